@@ -1,5 +1,5 @@
-/* Binds the gRPC port.  gRPC reads an address as env_posix_listen does: 0.0.0.0 and [::] are all
- * addresses of both families, a name is all addresses that it resolves to. */
+/* Binds the gRPC port. gRPC interprets addresses like env_posix_listen: 0.0.0.0 and [::] mean all
+ * IPv4 and IPv6 addresses, and a host name means every address that it resolves to. */
 
 #include "services/gateway/grpc/internal.h"
 
@@ -9,21 +9,22 @@
 #include "common/base/assert.h"
 
 static grpc_server_credentials *make_credentials(struct gateway_grpc *front);
-static void explain(struct nk_text *reason, const char *address, const char *what);
+static void format_bind_error(struct nk_text *reason, const char *address, const char *what);
 
 enum nk_err rpc_bind(struct gateway_grpc *front, const char *address, struct nk_text *reason)
 {
     struct nk_config_address parsed;
     if (nk_config_address_parse(address, &parsed) != NK_OK) {
-        explain(reason, address, "not an address; host:port is wanted, IPv6 hosts in brackets");
+        format_bind_error(reason, address,
+                          "not an address; host:port is wanted, IPv6 hosts in brackets");
         return NK_INVALID;
     }
     grpc_server_credentials *credentials = make_credentials(front);
     int port = grpc_server_add_http2_port(front->server, address, credentials);
     grpc_server_credentials_release(credentials);
     if (port <= 0) {
-        /* gRPC does not say why.  The program has checked before that the port is free. */
-        explain(reason, address, "gRPC cannot listen there");
+        /* gRPC does not report the cause. Startup has already checked that the port is free. */
+        format_bind_error(reason, address, "gRPC cannot listen there");
         return NK_IO;
     }
     listener_init(port);
@@ -34,10 +35,10 @@ enum nk_err rpc_bind(struct gateway_grpc *front, const char *address, struct nk_
     return NK_OK;
 }
 
-/* Called before each handshake.  gRPC aborts without authorities, even if it asks for no client
- * certificate. */
-static grpc_ssl_certificate_config_reload_status fetch(void *ctx,
-                                                       grpc_ssl_server_certificate_config **out)
+/* Supplies the current certificates before each handshake. The server's own chain is the fallback
+ * CA list, because gRPC aborts on a missing list even if client certificates are not requested. */
+static grpc_ssl_certificate_config_reload_status
+fetch_certificates(void *ctx, grpc_ssl_server_certificate_config **out)
 {
     struct gateway_grpc *front = ctx;
     const struct nk_tls_files *files = nk_tls_acquire(front->options.tls);
@@ -52,8 +53,8 @@ static grpc_ssl_certificate_config_reload_status fetch(void *ctx,
                   : GRPC_SSL_CERTIFICATE_CONFIG_RELOAD_UNCHANGED;
 }
 
-/* They must get no metadata processor: with one, gRPC 1.51 aborts at the request header
- * grpclb_client_stats. */
+/* Creates the server credentials. Do not attach a metadata processor, because gRPC 1.51 then aborts
+ * when a request carries the grpclb_client_stats header. */
 static grpc_server_credentials *make_credentials(struct gateway_grpc *front)
 {
     if (front->options.tls == NULL) {
@@ -67,10 +68,10 @@ static grpc_server_credentials *make_credentials(struct gateway_grpc *front)
             front->has_client_certificates
                 ? GRPC_SSL_REQUEST_AND_REQUIRE_CLIENT_CERTIFICATE_AND_VERIFY
                 : GRPC_SSL_DONT_REQUEST_CLIENT_CERTIFICATE,
-            fetch, front));
+            fetch_certificates, front));
 }
 
-static void explain(struct nk_text *reason, const char *address, const char *what)
+static void format_bind_error(struct nk_text *reason, const char *address, const char *what)
 {
     nk_text_add(reason, address);
     nk_text_add(reason, ": ");

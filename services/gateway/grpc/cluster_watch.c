@@ -1,4 +1,4 @@
-/* Meta.WatchCluster: sends what a gateway_watch reports to a rpc_stream. */
+/* Implements Meta.WatchCluster by forwarding the updates of a gateway_watch to an rpc_stream. */
 
 #include "services/gateway/grpc/stream.h"
 
@@ -10,7 +10,7 @@
 #include "common/base/units.h"
 #include "services/gateway/request/wire.h"
 
-/* norikv.v1.ClusterView */
+/* The field number of the epoch in norikv.v1.ClusterView. */
 #define FIELD_EPOCH 1
 
 struct watch_call {
@@ -18,7 +18,9 @@ struct watch_call {
     grpc_call *call;
     struct rpc_tag received_tag;
     grpc_byte_buffer *payload;
-    char address[NK_ADDRESS_BYTES_MAX + 1]; /* by which the client has come; "": not known */
+
+    /* The address that the client connected to, or an empty string if unknown. */
+    char address[NK_ADDRESS_BYTES_MAX + 1];
     struct rpc_stream stream;
     struct gateway_watch watch;
 };
@@ -27,7 +29,7 @@ static void read_authority(struct nk_bytes authority, char out_address[NK_ADDRES
 static void watch_received(struct rpc_tag *tag, bool ok);
 static bool read_epoch(grpc_byte_buffer *payload, uint64_t *out_epoch);
 static void watch_changed(struct gateway_watch *watch, struct nk_bytes view);
-static void watch_over(struct gateway_watch *watch, enum nk_err err);
+static void watch_finished(struct gateway_watch *watch, enum nk_err err);
 static void watch_closed(struct rpc_stream *stream);
 static void watch_release(struct rpc_stream *stream);
 
@@ -47,29 +49,32 @@ void rpc_cluster_watch_start(struct gateway_grpc *front, grpc_call *grpc_call,
     rpc_start_batch(grpc_call, &op, 1, &call->received_tag);
 }
 
-/* Copies the authority, or "" if it is no address.  It may have no port: the client's library then
- * used its default one, and will again for an address in the view without a port. */
+/* Copies the :authority header, or writes an empty string if it is not a valid address. The port
+ * may be missing. In that case the client library used its default port, and it will do the same
+ * for an address in the view. */
 static void read_authority(struct nk_bytes authority, char out_address[NK_ADDRESS_BYTES_MAX + 1])
 {
     char with_port[NK_ADDRESS_BYTES_MAX + 1];
     struct nk_text text;
-    struct nk_text told;
+    struct nk_text result;
     nk_text_init(&text, with_port, sizeof with_port);
-    nk_text_init(&told, out_address, NK_ADDRESS_BYTES_MAX + 1);
+    nk_text_init(&result, out_address, NK_ADDRESS_BYTES_MAX + 1);
     nk_text_add_bytes(&text, authority);
     struct nk_config_address parsed;
     if (nk_config_address_parse(with_port, &parsed) != NK_OK) {
-        nk_text_add(&text, ":1"); /* any */
+        /* Append a placeholder port so that the host can be validated. */
+        nk_text_add(&text, ":1");
     }
     if (!text.truncated && nk_config_address_parse(with_port, &parsed) == NK_OK &&
         parsed.port != 0) {
-        nk_text_add_bytes(&told, authority);
+        nk_text_add_bytes(&result, authority);
     }
 }
 
 static void watch_received(struct rpc_tag *tag, bool ok)
 {
-    (void)ok; /* without a message there is no payload */
+    /* A failed receive leaves the payload NULL, which is checked below. */
+    (void)ok;
     struct watch_call *call = NK_CONTAINER_OF(tag, struct watch_call, received_tag);
     struct gateway_grpc *front = call->front;
     if (!rpc_admit(front, call->call, call->payload != NULL)) {
@@ -88,7 +93,7 @@ static void watch_received(struct rpc_tag *tag, bool ok)
     }
     call->watch.address = call->address;
     call->watch.changed = watch_changed;
-    call->watch.closed = watch_over;
+    call->watch.closed = watch_finished;
     call->stream.closed = watch_closed;
     call->stream.release = watch_release;
     call->stream.metadata = &front->http_port;
@@ -127,8 +132,9 @@ static void watch_changed(struct gateway_watch *watch, struct nk_bytes view)
     rpc_stream_send_latest(&call->stream, grpc_raw_byte_buffer_create(&front->view, 1));
 }
 
-/* Loop thread; the event thread when the gateway refuses at once. */
-static void watch_over(struct gateway_watch *watch, enum nk_err err)
+/* Finishes the stream. Runs on the event loop thread, or on the completion queue thread if the
+ * gateway rejects the watch immediately. */
+static void watch_finished(struct gateway_watch *watch, enum nk_err err)
 {
     struct watch_call *call = NK_CONTAINER_OF(watch, struct watch_call, watch);
     const char *text = watch->text[0] != '\0' ? watch->text

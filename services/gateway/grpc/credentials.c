@@ -5,7 +5,8 @@
 #include <grpc/support/alloc.h>
 #include <stdlib.h>
 
-/* "ipv4:10.0.0.1:4711", "ipv6:%5B::1%5D:4711", "ipv6:%5Bfe80::1%25eth0%5D:4711" */
+/* Parses gRPC's peer string, for example "ipv4:10.0.0.1:4711", "ipv6:%5B::1%5D:4711" or
+ * "ipv6:%5Bfe80::1%25eth0%5D:4711". */
 struct nk_endpoint rpc_peer_address(grpc_call *call)
 {
     struct sockaddr_in ipv4 = {.sin_family = AF_INET};
@@ -50,7 +51,9 @@ void rpc_read_credentials(const struct gateway_grpc *front, grpc_call *call,
     for (size_t i = 0; i < metadata->count; i++) {
         if (grpc_slice_str_cmp(metadata->metadata[i].key, "authorization") == 0) {
             const grpc_slice *value = &metadata->metadata[i].value;
-            bool is_first = out_caller->token[0] == '\0'; /* a second header is invalid */
+
+            /* A duplicate header makes the token invalid. */
+            bool is_first = out_caller->token[0] == '\0';
             nk_token_of_header(
                 nk_bytes_of(GRPC_SLICE_START_PTR(*value), is_first ? GRPC_SLICE_LENGTH(*value) : 0),
                 out_caller->token);

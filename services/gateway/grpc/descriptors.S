@@ -1,5 +1,5 @@
-/* The compiled .proto files of all services that are served: one google.protobuf.FileDescriptorSet,
- * made by protoc at build time. */
+/* Embeds the descriptors of all served services as one google.protobuf.FileDescriptorSet,
+ * which protoc generates at build time. */
     .section .rodata
     .global descriptor_set_begin
     .hidden descriptor_set_begin

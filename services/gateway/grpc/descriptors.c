@@ -7,11 +7,12 @@
 extern const uint8_t descriptor_set_begin[];
 extern const uint8_t descriptor_set_end[];
 
-/* google.protobuf.FileDescriptorSet, FileDescriptorProto */
+/* Field numbers in google.protobuf.FileDescriptorSet and FileDescriptorProto. */
 #define FIELD_FILE    1
 #define FIELD_PACKAGE 2
 
-/* What can be declared inside of what: a FileDescriptorProto has the kind FILE, and so on. */
+/* The kinds of descriptors. The table below lists the fields in which each kind nests other
+ * declarations. */
 enum kind { FILE_KIND, MESSAGE, ENUMERATION, SERVICE, LEAF };
 
 static const struct {
@@ -33,9 +34,9 @@ static const struct {
 };
 
 static bool declares(struct nk_bytes outer, enum kind kind, struct nk_bytes symbol);
-static bool is_or_has(struct nk_bytes inner, enum kind kind, struct nk_bytes symbol);
-static bool inside(struct nk_bytes symbol, struct nk_bytes scope, struct nk_bytes *out_rest);
-static struct nk_bytes first_part(struct nk_bytes message, uint32_t number);
+static bool matches_or_declares(struct nk_bytes inner, enum kind kind, struct nk_bytes symbol);
+static bool strip_scope(struct nk_bytes symbol, struct nk_bytes scope, struct nk_bytes *out_rest);
+static struct nk_bytes first_field(struct nk_bytes message, uint32_t number);
 
 bool descriptors_next(size_t *position, struct descriptor_file *out_file)
 {
@@ -47,8 +48,8 @@ bool descriptors_next(size_t *position, struct descriptor_file *out_file)
     }
     *out_file = (struct descriptor_file){
         .bytes = file,
-        .name = first_part(file, DESCRIPTOR_NAME),
-        .package = first_part(file, FIELD_PACKAGE),
+        .name = first_field(file, DESCRIPTOR_NAME),
+        .package = first_field(file, FIELD_PACKAGE),
     };
     return true;
 }
@@ -67,7 +68,7 @@ bool descriptors_find(struct nk_bytes name, struct descriptor_file *out_file)
 bool descriptor_declares(const struct descriptor_file *file, struct nk_bytes symbol)
 {
     struct nk_bytes rest;
-    return inside(symbol, file->package, &rest) && declares(file->bytes, FILE_KIND, rest);
+    return strip_scope(symbol, file->package, &rest) && declares(file->bytes, FILE_KIND, rest);
 }
 
 bool descriptor_part(struct nk_bytes message, uint32_t number, size_t *position,
@@ -81,11 +82,14 @@ bool descriptor_part(struct nk_bytes message, uint32_t number, size_t *position,
             return true;
         }
     }
-    NK_ASSERT(err == NK_NOT_FOUND); /* protoc made these bytes */
+
+    /* The bytes are well formed, because protoc generated them. */
+    NK_ASSERT(err == NK_NOT_FOUND);
     return false;
 }
 
-/* The dots of the symbol bound the recursion. */
+/* Searches the declarations nested in `outer`. The recursion depth is bounded by the number of
+ * components in the symbol. */
 static bool declares(struct nk_bytes outer, enum kind kind, struct nk_bytes symbol)
 {
     for (size_t i = 0; i < NK_COUNT_OF(declarations); i++) {
@@ -95,7 +99,7 @@ static bool declares(struct nk_bytes outer, enum kind kind, struct nk_bytes symb
         size_t position = 0;
         struct nk_bytes inner;
         while (descriptor_part(outer, declarations[i].number, &position, &inner)) {
-            if (is_or_has(inner, declarations[i].inner, symbol)) {
+            if (matches_or_declares(inner, declarations[i].inner, symbol)) {
                 return true;
             }
         }
@@ -103,21 +107,24 @@ static bool declares(struct nk_bytes outer, enum kind kind, struct nk_bytes symb
     return false;
 }
 
-static bool is_or_has(struct nk_bytes inner, enum kind kind, struct nk_bytes symbol)
+static bool matches_or_declares(struct nk_bytes inner, enum kind kind, struct nk_bytes symbol)
 {
-    struct nk_bytes name = first_part(inner, DESCRIPTOR_NAME);
+    struct nk_bytes name = first_field(inner, DESCRIPTOR_NAME);
     struct nk_bytes rest;
     if (nk_bytes_equal(name, symbol)) {
         return true;
     }
-    if (kind == ENUMERATION) { /* its values are names beside it, not inside */
+
+    /* Enum values are siblings of their enum, not children. */
+    if (kind == ENUMERATION) {
         return declares(inner, kind, symbol);
     }
-    return kind != LEAF && inside(symbol, name, &rest) && declares(inner, kind, rest);
+    return kind != LEAF && strip_scope(symbol, name, &rest) && declares(inner, kind, rest);
 }
 
-/* "a.b.C" inside "a.b" is "C". */
-static bool inside(struct nk_bytes symbol, struct nk_bytes scope, struct nk_bytes *out_rest)
+/* Removes a scope prefix from a symbol. For example, "a.b.C" in scope "a.b" yields "C". Returns
+ * false if the symbol is not in the scope. */
+static bool strip_scope(struct nk_bytes symbol, struct nk_bytes scope, struct nk_bytes *out_rest)
 {
     if (symbol.size <= scope.size || !nk_bytes_starts_with(symbol, scope) ||
         symbol.data[scope.size] != '.') {
@@ -127,7 +134,7 @@ static bool inside(struct nk_bytes symbol, struct nk_bytes scope, struct nk_byte
     return true;
 }
 
-static struct nk_bytes first_part(struct nk_bytes message, uint32_t number)
+static struct nk_bytes first_field(struct nk_bytes message, uint32_t number)
 {
     size_t position = 0;
     struct nk_bytes part = nk_bytes_of(NULL, 0);

@@ -1,8 +1,8 @@
 #pragma once
 
-/* What protoc knows about the services of this gateway: one google.protobuf.FileDescriptorProto for
- * each .proto file, packed, embedded at build time (descriptors.S).  Everything here is borrowed
- * for ever.  Any thread. */
+/* Provides the descriptors of the gateway's services. One serialized
+ * google.protobuf.FileDescriptorProto per .proto file is embedded at build time (see
+ * descriptors.S). All returned bytes are static, and all functions are thread-safe. */
 
 #include "common/base/bytes.h"
 
@@ -10,25 +10,27 @@
 enum {
     DESCRIPTOR_FILE_DEPENDENCY = 3,
     DESCRIPTOR_FILE_SERVICE = 6,
-    DESCRIPTOR_NAME = 1, /* of everything that has one */
+    /* The name has this field number in every named descriptor. */
+    DESCRIPTOR_NAME = 1,
 };
 
 struct descriptor_file {
-    struct nk_bytes bytes; /* the packed FileDescriptorProto */
+    /* The serialized FileDescriptorProto. */
+    struct nk_bytes bytes;
     struct nk_bytes name;
     struct nk_bytes package;
 };
 
-/* The next file; `*position` starts at 0.  False: there is none. */
+/* Reads the next file. Initialize *position to 0. Returns false after the last file. */
 bool descriptors_next(size_t *position, struct descriptor_file *out_file);
 
 bool descriptors_find(struct nk_bytes name, struct descriptor_file *out_file);
 
-/* Whether the file declares a message, field, enumeration, value, service or method of that full
- * name ("norikv.v1.Kv.Put"). */
+/* Returns whether the file declares a message, field, enum, enum value, service or method with the
+ * given fully qualified name, such as "norikv.v1.Kv.Put". */
 bool descriptor_declares(const struct descriptor_file *file, struct nk_bytes symbol);
 
-/* The next text or message with that field number in a packed message; `*position` starts at 0.
- * False: there is none. */
+/* Reads the next length-delimited field with the given number from a serialized message. Initialize
+ * *position to 0. Returns false if there are no more such fields. */
 bool descriptor_part(struct nk_bytes message, uint32_t number, size_t *position,
                      struct nk_bytes *out_part);

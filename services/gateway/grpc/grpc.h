@@ -1,9 +1,10 @@
 #pragma once
 
-/* The gateway's gRPC side: norikv.v1 Kv, Meta and Admin, grpc.health.v1, server reflection.  Turns
- * a call into a gateway_request or gateway_watch and back; decides nothing about data.
+/* The gateway's gRPC frontend. It serves Kv, Meta and Admin from norikv.v1, grpc.health.v1 and
+ * server reflection. It only translates between calls and gateway_request or gateway_watch objects.
  *
- * gateway_grpc_open, _serve, _stop and _close are called in this order, on the main thread. */
+ * Call gateway_grpc_open, gateway_grpc_serve, gateway_grpc_stop and gateway_grpc_close in that
+ * order, on the main thread. */
 
 #include "common/env/clock.h"
 #include "common/env/log.h"
@@ -12,38 +13,51 @@
 
 struct gateway_grpc;
 
-/* Health watches and reflection need no credentials, so they get only a part of `inflight_max`. */
+/* Health watches and reflection streams are limited to a share of `inflight_max`, because they
+ * require no credentials. */
 #define GATEWAY_GRPC_PUBLIC_STREAMS_MAX ((size_t)2048)
 
 struct gateway_grpc_options {
-    const char *address;        /* "host:port", "[ipv6]:port"; port 0: any free one */
-    size_t request_bytes_max;   /* larger messages are refused */
-    size_t inflight_max;        /* calls that are being served, streams too */
-    uint32_t connection_age_ms; /* 0: no limit */
+    /* The listen address, as "host:port" or "[ipv6]:port". Port 0 selects a free port. */
+    const char *address;
+
+    /* Larger requests are rejected. */
+    size_t request_bytes_max;
+
+    /* The maximum number of concurrent calls, including streams. */
+    size_t inflight_max;
+
+    /* The maximum age of a connection, or 0 for no limit. */
+    uint32_t connection_age_ms;
     struct nk_clock clock;
     struct nk_log log;
-    struct nk_health *health; /* borrowed until close, as are the next two */
-    struct nk_tls *tls;       /* NULL: none */
+
+    /* `health`, `tls` and `audit` are borrowed until gateway_grpc_close. */
+    struct nk_health *health;
+
+    /* NULL disables TLS. */
+    struct nk_tls *tls;
     struct nk_audit *audit;
 };
 
-/* Binds.  NK_CONFLICT: the port is taken; NK_INVALID: not an address; NK_IO.  `reason` has one line
- * for the operator.  At most one front exists in a process: gRPC's own log lines go to its log. */
+/* Creates the server and binds its port. Returns NK_INVALID if the address is malformed, or NK_IO
+ * if binding fails, and appends a one-line explanation to `reason`. A process can have only one
+ * frontend, which also receives gRPC's internal log messages. */
 NK_MUST_CHECK enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options,
                                             struct gateway_grpc **out_front,
                                             struct nk_text *reason);
 
-/* host:port as bound; borrowed until close. */
+/* Returns the bound address as host:port. The string is valid until gateway_grpc_close. */
 const char *gateway_grpc_address(const struct gateway_grpc *front);
 
-/* Takes calls from now on.  The gateway is borrowed until close. */
+/* Starts accepting calls. `gateway` is borrowed until gateway_grpc_close. */
 void gateway_grpc_serve(struct gateway_grpc *front, struct gateway *gateway);
 
-/* Takes no new connection and no new call; calls under way go on.  Blocks for a quarter of a second
- * at most, until calls that are arriving have come. */
+/* Stops accepting connections and calls, and lets calls in progress continue. Blocks for up to 250
+ * ms to wait for calls that have been partially received. */
 void gateway_grpc_stop(struct gateway_grpc *front);
 
-/* Cancels the calls that are left, waits for their last events, and frees the front.  They need
- * their answers: call it after gateway_end, or while the gateway's loop still runs.  *front becomes
- * NULL; NULL is a no-op. */
+/* Cancels the remaining calls, waits for their completion events, frees the frontend and sets
+ * *front to NULL. Does nothing if *front is NULL. Call it after gateway_end or while the gateway's
+ * event loop is still running, because every submitted request must complete. */
 void gateway_grpc_close(struct gateway_grpc **front);

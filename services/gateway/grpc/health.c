@@ -1,4 +1,5 @@
-/* grpc.health.v1.Health: what /readyz says, for gRPC clients and Kubernetes probes. */
+/* Implements grpc.health.v1.Health, which reports the same status as /readyz to gRPC clients and
+ * Kubernetes probes. */
 
 #include "services/gateway/grpc/stream.h"
 
@@ -10,7 +11,7 @@
 #include "grpc/health/v1/health.pb-c.h"
 #include "proto/frame.h"
 
-/* A request is a short name; this bounds what a hostile one costs. */
+/* Bounds the memory that a malicious request can use. A valid request holds only a short name. */
 #define ARENA_BYTES_MAX ((size_t)(8 * NK_KIB))
 
 typedef Grpc__Health__V1__HealthCheckRequest health_request;
@@ -28,8 +29,12 @@ struct check_call {
 struct health_watch {
     struct rpc_incoming arrival;
     struct rpc_stream stream;
-    struct nk_list list; /* in gateway_grpc.health_watches; the event thread's own */
-    bool known;          /* the service is one of ours */
+
+    /* The link in gateway_grpc.health_watches. Only the completion queue thread accesses it. */
+    struct nk_list list;
+
+    /* Whether this server provides the requested service. */
+    bool known;
 };
 
 static void check_arrived(struct rpc_tag *tag, bool ok);
@@ -37,8 +42,8 @@ static void health_watch_arrived(struct rpc_tag *tag, bool ok);
 static void health_watch_closed(struct rpc_stream *stream);
 static void health_watch_release(struct rpc_stream *stream);
 static enum nk_err read_service(grpc_byte_buffer *payload, bool *out_known);
-static bool serves(const struct gateway_grpc *front);
-static grpc_byte_buffer *pack(serving_status status);
+static bool is_serving(const struct gateway_grpc *front);
+static grpc_byte_buffer *pack_health_response(serving_status status);
 
 void rpc_health_check_request(struct rpc_endpoint *endpoint)
 {
@@ -55,16 +60,17 @@ void rpc_health_watch_request(struct rpc_endpoint *endpoint)
 
 void rpc_health_poll(struct gateway_grpc *front)
 {
-    bool now = serves(front);
-    if (now == front->health_told) {
+    bool now = is_serving(front);
+    if (now == front->health_reported) {
         return;
     }
-    front->health_told = now;
+    front->health_reported = now;
     for (struct nk_list *node = front->health_watches.next; node != &front->health_watches;
          node = node->next) {
         struct health_watch *watch = NK_CONTAINER_OF(node, struct health_watch, list);
         if (watch->known) {
-            rpc_stream_send_latest(&watch->stream, pack(now ? SERVING : NOT_SERVING));
+            rpc_stream_send_latest(&watch->stream,
+                                   pack_health_response(now ? SERVING : NOT_SERVING));
         }
     }
 }
@@ -82,8 +88,8 @@ static void check_arrived(struct rpc_tag *tag, bool ok)
         } else if (!known) {
             rpc_reply(front, call->arrival.call, NULL, NK_NOT_FOUND, "no such service here");
         } else {
-            rpc_reply(front, call->arrival.call, pack(serves(front) ? SERVING : NOT_SERVING), NK_OK,
-                      "");
+            rpc_reply(front, call->arrival.call,
+                      pack_health_response(is_serving(front) ? SERVING : NOT_SERVING), NK_OK, "");
         }
         rpc_incoming_finish(&call->arrival);
     }
@@ -109,13 +115,15 @@ static void health_watch_arrived(struct rpc_tag *tag, bool ok)
         nk_free(watch);
         return;
     }
-    rpc_health_poll(front); /* older watches get the current status first */
+
+    /* Update the existing watches first, which also refreshes `health_reported`. */
+    rpc_health_poll(front);
     watch->stream.closed = health_watch_closed;
     watch->stream.release = health_watch_release;
     rpc_stream_start(&watch->stream, front, watch->arrival.call);
     nk_list_append(&front->health_watches, &watch->list);
-    serving_status status = front->health_told ? SERVING : NOT_SERVING;
-    rpc_stream_send_latest(&watch->stream, pack(watch->known ? status : UNKNOWN));
+    serving_status status = front->health_reported ? SERVING : NOT_SERVING;
+    rpc_stream_send_latest(&watch->stream, pack_health_response(watch->known ? status : UNKNOWN));
 }
 
 static void health_watch_closed(struct rpc_stream *stream)
@@ -131,7 +139,8 @@ static void health_watch_release(struct rpc_stream *stream)
     nk_free(NK_CONTAINER_OF(stream, struct health_watch, stream));
 }
 
-/* Known names are "", for the whole server, and norikv.v1.Kv. */
+/* Parses a request and sets *out_known if it names norikv.v1.Kv or the whole server (an empty
+ * name). */
 static enum nk_err read_service(grpc_byte_buffer *payload, bool *out_known)
 {
     grpc_slice slice;
@@ -151,13 +160,13 @@ static enum nk_err read_service(grpc_byte_buffer *payload, bool *out_known)
     return request != NULL ? NK_OK : NK_INVALID;
 }
 
-static bool serves(const struct gateway_grpc *front)
+static bool is_serving(const struct gateway_grpc *front)
 {
     const char *reason = NULL;
     return nk_health_ready(front->options.health, &reason) && !atomic_load(&front->stopping);
 }
 
-static grpc_byte_buffer *pack(serving_status status)
+static grpc_byte_buffer *pack_health_response(serving_status status)
 {
     health_response response = GRPC__HEALTH__V1__HEALTH_CHECK_RESPONSE__INIT;
     response.status = status;

@@ -1,4 +1,4 @@
-/* What all kinds of calls have in common: how they arrive, and how they are refused. */
+/* Admission, request decoding and replies shared by all call types. */
 
 #include "services/gateway/grpc/internal.h"
 
@@ -11,10 +11,12 @@
 #include "common/base/units.h"
 #include "services/gateway/request/status.h"
 
-/* The gateway's deadline is so much before the caller's.  So its answer, which says what happened,
- * comes before the caller gives up. */
-#define ANSWER_TRAVEL_US_MAX ((uint64_t)(20 * NK_US_PER_MS))
-#define ANSWER_TRAVEL_PART   8 /* but no more than an eighth of the caller's time */
+/* The gateway's deadline is earlier than the client's by up to this margin, so that a descriptive
+ * error reaches the client before the client times out. */
+#define DEADLINE_MARGIN_US_MAX  ((uint64_t)(20 * NK_US_PER_MS))
+
+/* The margin is at most one eighth of the client's remaining time. */
+#define DEADLINE_MARGIN_DIVISOR 8
 
 struct reply {
     struct rpc_tag tag;
@@ -25,16 +27,16 @@ struct reply {
     int cancelled;
 };
 
-static void replied(struct rpc_tag *tag, bool ok);
+static void reply_sent(struct rpc_tag *tag, bool ok);
 
 void rpc_queue_ref(struct gateway_grpc *front)
 {
-    atomic_fetch_add(&front->holder_count, 1);
+    atomic_fetch_add(&front->ref_count, 1);
 }
 
 void rpc_queue_unref(struct gateway_grpc *front)
 {
-    if (atomic_fetch_sub(&front->holder_count, 1) == 1) {
+    if (atomic_fetch_sub(&front->ref_count, 1) == 1) {
         grpc_completion_queue_shutdown(front->queue);
     }
 }
@@ -64,8 +66,9 @@ void rpc_incoming_request(struct rpc_incoming *arrival, struct rpc_endpoint *end
     NK_ASSERT(error == GRPC_CALL_OK);
 }
 
-/* Changes how many public streams the host of the call has; returns that. */
-static uintptr_t count_public(const struct rpc_incoming *arrival, int change)
+/* Adds `change` to the number of unauthenticated streams from the caller's host, and returns the
+ * new count. */
+static uintptr_t adjust_public_count(const struct rpc_incoming *arrival, int change)
 {
     struct gateway_grpc *front = arrival->endpoint->front;
     struct nk_bytes host = nk_bytes_of(arrival->peer.ip, sizeof arrival->peer.ip);
@@ -76,10 +79,10 @@ static uintptr_t count_public(const struct rpc_incoming *arrival, int change)
     return count;
 }
 
-static bool has_public_room(const struct rpc_incoming *arrival)
+static bool can_admit_public_stream(const struct rpc_incoming *arrival)
 {
     return arrival->endpoint->front->public_count < GATEWAY_GRPC_PUBLIC_STREAMS_MAX &&
-           (count_public(arrival, 0) < GATEWAY_GRPC_PUBLIC_STREAMS_MAX / 2 ||
+           (adjust_public_count(arrival, 0) < GATEWAY_GRPC_PUBLIC_STREAMS_MAX / 2 ||
             nk_endpoint_is_localhost(&arrival->peer));
 }
 
@@ -92,9 +95,9 @@ bool rpc_incoming_admit(struct rpc_incoming *arrival, bool ok)
         return false;
     }
     atomic_fetch_add(&front->arrived_count, 1);
-    method->ask(arrival->endpoint);
+    method->request_call(arrival->endpoint);
     arrival->peer = rpc_peer_address(arrival->call);
-    if (method->public_stream && !has_public_room(arrival)) {
+    if (method->public_stream && !can_admit_public_stream(arrival)) {
         static const char text[] = "OVERLOADED: too many streams of health and reflection";
         nk_audit(front->options.audit, &(struct nk_audit_event){.check = NK_AUDIT_LIMIT,
                                                                 .address = arrival->peer,
@@ -106,7 +109,7 @@ bool rpc_incoming_admit(struct rpc_incoming *arrival, bool ok)
     bool admitted =
         rpc_admit(front, arrival->call, !method->has_payload || arrival->payload != NULL);
     if (admitted && method->public_stream) {
-        (void)count_public(arrival, 1);
+        (void)adjust_public_count(arrival, 1);
     }
     return admitted;
 }
@@ -117,17 +120,17 @@ void rpc_incoming_finish(struct rpc_incoming *arrival)
     NK_ASSERT(front->open_count > 0);
     front->open_count--;
     if (arrival->endpoint->method->public_stream) {
-        (void)count_public(arrival, -1);
+        (void)adjust_public_count(arrival, -1);
     }
 }
 
-bool rpc_admit(struct gateway_grpc *front, grpc_call *call, bool is_whole)
+bool rpc_admit(struct gateway_grpc *front, grpc_call *call, bool is_complete)
 {
-    if (!is_whole) {
+    if (!is_complete) {
         rpc_reply(front, call, NULL, NK_INVALID, "the request message is incomplete");
         return false;
     }
-    /* gRPC itself queues without limit, so the gateway refuses what is too much. */
+    /* Enforce the concurrency limit here, because gRPC queues calls without bound. */
     if (front->open_count >= front->options.inflight_max) {
         rpc_reply(front, call, NULL, NK_BUSY,
                   "OVERLOADED: this gateway serves as many calls as it may");
@@ -194,15 +197,15 @@ uint64_t rpc_deadline_us(const struct gateway_grpc *front, gpr_timespec deadline
                                      gpr_now(GPR_CLOCK_MONOTONIC));
     uint64_t left_us =
         left.tv_sec < 0 ? 0 : (uint64_t)left.tv_sec * NK_US_PER_SEC + (uint64_t)left.tv_nsec / 1000;
-    uint64_t travel_us = nk_min_u64(left_us / ANSWER_TRAVEL_PART, ANSWER_TRAVEL_US_MAX);
-    return nk_mono_us(&front->options.clock) + left_us - travel_us;
+    uint64_t margin_us = nk_min_u64(left_us / DEADLINE_MARGIN_DIVISOR, DEADLINE_MARGIN_US_MAX);
+    return nk_mono_us(&front->options.clock) + left_us - margin_us;
 }
 
 void rpc_reply(struct gateway_grpc *front, grpc_call *call, grpc_byte_buffer *message,
                enum nk_err err, const char *text)
 {
     struct reply *reply = nk_alloc_zero(1, sizeof *reply);
-    reply->tag.event = replied;
+    reply->tag.event = reply_sent;
     reply->front = front;
     reply->call = call;
     reply->message = message;
@@ -223,9 +226,10 @@ void rpc_reply(struct gateway_grpc *front, grpc_call *call, grpc_byte_buffer *me
     rpc_start_batch(call, ops, count, &reply->tag);
 }
 
-static void replied(struct rpc_tag *tag, bool ok)
+static void reply_sent(struct rpc_tag *tag, bool ok)
 {
-    (void)ok; /* the client may have disconnected */
+    /* A failure only means that the client has disconnected. */
+    (void)ok;
     struct reply *reply = NK_CONTAINER_OF(tag, struct reply, tag);
     if (reply->message != NULL) {
         grpc_byte_buffer_destroy(reply->message);

@@ -1,7 +1,7 @@
 #pragma once
 
-/* What the files of this directory share.  One completion queue, one thread that waits on it ("the
- * event thread"); everything here happens on it unless a comment says otherwise. */
+/* Declarations shared within the gRPC frontend. A single thread polls the single completion queue.
+ * All functions run on that thread unless noted otherwise. */
 
 #include <grpc/grpc.h>
 #include <grpc/slice.h>
@@ -12,21 +12,32 @@
 #include "common/base/map.h"
 #include "services/gateway/grpc/grpc.h"
 
-/* gRPC ends each operation with exactly one event, which has the tag of the operation. */
+/* Identifies a gRPC operation. Each operation produces exactly one completion event with its
+ * tag. */
 struct rpc_tag {
     void (*event)(struct rpc_tag *tag, bool ok);
 };
 
 struct rpc_endpoint;
 
-/* A method that is served. */
+/* Describes a served method. */
 struct rpc_method {
     const char *name;
-    bool has_payload;                           /* one message of the client, read with the call */
-    unsigned ask_count;                         /* how many calls are requested in advance */
-    bool public_stream;                         /* it stays open, and needs no credentials */
-    enum gateway_op op;                         /* Kv and Admin methods */
-    void (*ask)(struct rpc_endpoint *endpoint); /* requests one more call from gRPC */
+
+    /* Whether the client sends a single message, which gRPC delivers with the call. */
+    bool has_payload;
+
+    /* The number of calls to request from gRPC in advance. */
+    unsigned prefetch_count;
+
+    /* Whether the method is a long-lived stream that requires no credentials. */
+    bool public_stream;
+
+    /* The operation of a Kv or Admin method. */
+    enum gateway_op op;
+
+    /* Requests one more call from gRPC. */
+    void (*request_call)(struct rpc_endpoint *endpoint);
 };
 
 #define RPC_METHODS_MAX ((size_t)GATEWAY_OP_END + 4)
@@ -34,11 +45,13 @@ struct rpc_method {
 struct rpc_endpoint {
     const struct rpc_method *method;
     struct gateway_grpc *front;
-    void *handle; /* gRPC's name for the method */
+
+    /* The handle returned by grpc_server_register_method. */
+    void *handle;
 };
 
 struct gateway_grpc {
-    /* Constant after open, `gateway` after serve. */
+    /* These fields are constant once gateway_grpc_serve has returned. */
     struct gateway_grpc_options options;
     struct gateway *gateway;
     grpc_server *server;
@@ -47,37 +60,54 @@ struct gateway_grpc {
     struct rpc_endpoint endpoints[RPC_METHODS_MAX];
     size_t endpoint_count;
     char address[300];
-    grpc_metadata http_port; /* "norikv-http-port": where this node's HTTP routes are */
+
+    /* The "norikv-http-port" metadata, which advertises this node's HTTP port. */
+    grpc_metadata http_port;
     pthread_t thread;
-    bool serving; /* the thread runs */
+
+    /* Whether `thread` has been started. */
+    bool serving;
 
     bool has_client_certificates;
 
-    _Atomic uint64_t tls_number; /* of the files that gRPC has */
+    /* The generation of the TLS files that gRPC last loaded. */
+    _Atomic uint64_t tls_number;
     _Atomic bool stopping;
-    _Atomic uint64_t arrived_count; /* calls that gRPC has delivered */
+
+    /* The number of calls that gRPC has delivered. */
+    _Atomic uint64_t arrived_count;
     struct rpc_tag stopped_tag;
-    _Atomic size_t holder_count; /* references to `queue` (server.c) */
 
-    /* The event thread's own. */
-    size_t open_count;            /* calls and streams that are being served */
-    size_t public_count;          /* of them, streams that need no credentials */
-    struct nk_map public_by_host; /* IP address -> how many of these, as the pointer */
-    struct nk_list free_calls;    /* of call.c */
+    /* The number of references to `queue`. See server.c. */
+    _Atomic size_t ref_count;
+
+    /* The following fields belong to the completion queue thread. */
+    size_t open_count;
+
+    /* The number of open streams that require no credentials. They are included in `open_count`. */
+    size_t public_count;
+
+    /* Maps an IP address to its share of `public_count`, which is stored in the pointer value. */
+    struct nk_map public_by_host;
+    struct nk_list free_calls;
     size_t free_count;
-    struct nk_list health_watches; /* of health.c */
-    bool health_told;              /* what was sent to them last: does this process serve? */
-    uint64_t beat_due_us;          /* when the gateway is told next that the port answers */
+    struct nk_list health_watches;
 
-    /* The view that was sent last. Only watch.c accesses it, on the event loop thread. */
+    /* The serving status that was last sent to the health watches. */
+    bool health_reported;
+
+    /* The time of the next heartbeat to the gateway. */
+    uint64_t heartbeat_due_us;
+
+    /* The view that was sent last. Only cluster_watch.c accesses it, on the event loop thread. */
     grpc_slice view;
 };
 
-/* ---- Between a tag's owner and the event thread ---- */
+/* ---- Synchronization with the completion queue thread ---- */
 
-/* What the owner writes before rpc_tsan_release, the event thread sees after rpc_tsan_acquire.
- * gRPC's locks ensure it; these calls only tell ThreadSanitizer, which does not see into the
- * library. */
+/* Writes made before rpc_tsan_release are visible to the completion queue thread after
+ * rpc_tsan_acquire. gRPC's locks provide this ordering. The macros only annotate it for
+ * ThreadSanitizer, because the library is not instrumented. */
 #if defined(__has_feature)
 #if __has_feature(thread_sanitizer)
 #define RPC_TSAN 1
@@ -93,99 +123,114 @@ void __tsan_release(void *address);
 #define rpc_tsan_acquire(tag) ((void)(tag))
 #endif
 
-/* Starts a batch of operations, which gRPC accepts (asserted).  Any thread.  The event of `tag` may
- * have freed the call when this returns. */
+/* Starts a batch of operations and asserts that gRPC accepts it. May be called on any thread. The
+ * completion handler may already have freed the call when this function returns. */
 void rpc_start_batch(grpc_call *call, const grpc_op *ops, size_t op_count, struct rpc_tag *tag);
 
-/* Each call has a reference to `queue`, from the request for it to its release (server.c).  Any
- * thread; the front may be gone after the last rpc_queue_unref. */
+/* Acquires and releases a reference to the completion queue. Each call holds one from the time it
+ * is requested until it is released. May be called on any thread. The frontend may be freed after
+ * the last rpc_queue_unref. */
 void rpc_queue_ref(struct gateway_grpc *front);
 void rpc_queue_unref(struct gateway_grpc *front);
 
-/* ---- A call that arrives, whatever its kind ---- */
+/* ---- Incoming calls ---- */
 
 struct rpc_incoming {
-    struct rpc_tag tag; /* its event is set by rpc_incoming_request */
+    struct rpc_tag tag;
     struct rpc_endpoint *endpoint;
     grpc_call *call;
     gpr_timespec deadline;
     grpc_metadata_array metadata;
-    grpc_byte_buffer *payload; /* NULL for a method that has one: it was incomplete */
-    struct nk_endpoint peer;   /* set by rpc_incoming_admit */
+
+    /* The request message. It is NULL if the message was incomplete or the method has no
+     * payload. */
+    grpc_byte_buffer *payload;
+
+    /* The client's address, set by rpc_incoming_admit. */
+    struct nk_endpoint peer;
 };
 
-/* Takes a reference (rpc_queue_ref) and requests a call.  tag.event follows, with `ok` false if the
- * server stops first. */
+/* Acquires a queue reference and requests a call from gRPC. `event` runs when the call arrives, or
+ * with `ok` set to false if the server shuts down first. */
 void rpc_incoming_request(struct rpc_incoming *arrival, struct rpc_endpoint *endpoint,
                           void (*event)(struct rpc_tag *tag, bool ok));
 
-/* tag.event calls it first, with its `ok`: counts the call and requests the next one.  False: there
- * is no call, or it has been refused; `call` and the reference are released. */
+/* Admits a call and requests the next one. The arrival handler must call this first. Returns false
+ * if no call arrived or the call was rejected, in which case the call and its queue reference are
+ * released. */
 bool rpc_incoming_admit(struct rpc_incoming *arrival, bool ok);
 
-/* For a call that was not requested with rpc_incoming_request: counts it.  False: it has been
- * refused and released. */
-bool rpc_admit(struct gateway_grpc *front, grpc_call *call, bool is_whole);
+/* Admits a call that was not requested with rpc_incoming_request. Returns false if the call was
+ * rejected and released. */
+bool rpc_admit(struct gateway_grpc *front, grpc_call *call, bool is_complete);
 
-/* The end of a call that rpc_incoming_admit has counted. */
+/* Removes a call admitted by rpc_incoming_admit from the counts of open calls. */
 void rpc_incoming_finish(struct rpc_incoming *arrival);
 
-/* Frees what came with the call, not the call itself. */
+/* Frees the metadata and payload of a call, but not the call itself. */
 void rpc_incoming_release(struct rpc_incoming *arrival);
 
-/* The message as contiguous bytes: in gRPC's memory if it is there in one piece, else a copy.
- * Valid until the payload is released and *out_slice is unreferenced.  False: gRPC cannot read
- * it. */
+/* Returns the message as contiguous bytes, copying it only if it spans several slices. The bytes
+ * are valid while both `payload` and *out_slice are alive. Returns false if the payload cannot be
+ * read. */
 bool rpc_read_message(grpc_byte_buffer *payload, grpc_slice *out_slice,
                       struct nk_bytes *out_message);
 
-grpc_byte_buffer *
-rpc_copy_to_buffer(struct nk_bytes bytes); /* a copy, as gRPC wants it; any thread */
+/* Copies `bytes` into a new gRPC buffer. May be called on any thread. */
+grpc_byte_buffer *rpc_copy_to_buffer(struct nk_bytes bytes);
 
-/* The caller's deadline (nk_mono_us), less some time for the answer to travel; UINT64_MAX: none. */
+/* Converts the client's deadline to nk_mono_us time, minus a margin for delivering the response.
+ * Returns UINT64_MAX if there is no deadline. */
 uint64_t rpc_deadline_us(const struct gateway_grpc *front, gpr_timespec deadline);
 
-/* Ends a call: sends `message` (taken; may be NULL), then the status of `err` (status.h) with
- * `text` (copied).  Releases the call and its reference. */
+/* Finishes a call by sending `message`, if not NULL, and the status for `err` with a copy of
+ * `text`. Takes ownership of `message`, and releases the call and its queue reference. */
 void rpc_reply(struct gateway_grpc *front, grpc_call *call, grpc_byte_buffer *message,
                enum nk_err err, const char *text);
 
-/* ---- One file each ---- */
+/* ---- Listener and method handlers ---- */
 
-/* Has the server listen at options.address and writes front->address.  Errors: gateway_grpc_open;
- * bind.c. */
+/* Binds the server to `address` and sets front->address. See gateway_grpc_open for the errors. */
 enum nk_err rpc_bind(struct gateway_grpc *front, const char *address, struct nk_text *reason);
 
-/* The connections of the gRPC port, from the binding of `port` to the closing of the server; one
- * front at a time.  accept.c */
+/* Starts managing the connections on `port`. Call it after binding, and call listener_deinit after
+ * the server is destroyed. Only one port can be managed at a time. */
 void listener_init(int port);
 void listener_deinit(void);
 
-/* Both are called twice a second, by the event thread.  make_room ends silent connections while few
- * descriptors are left for new ones.  works is false when there is none left, or when connections
- * have been waiting since its last call and none was accepted in between. */
+/* Closes idle connections if few descriptors remain for new ones. Called twice a second. */
 void listener_close_idle(void);
+
+/* Returns false if no connection has been accepted since the previous call, and either the accept
+ * queue is stalled or no descriptor is free. Called twice a second. */
 bool listener_is_healthy(void);
 
-/* The client's address.  caller.c */
+/* Returns the client's address. */
 struct nk_endpoint rpc_peer_address(grpc_call *call);
 
-/* The credentials of a call; `out_caller` is zeros, but for its address.  caller.c */
+/* Reads the credentials of a call. All fields of *out_caller except the address must be zero. */
 void rpc_read_credentials(const struct gateway_grpc *front, grpc_call *call,
                           const grpc_metadata_array *metadata, struct gateway_caller *out_caller);
 
-void rpc_unary_request(struct rpc_endpoint *endpoint); /* call.c */
-void rpc_unary_free_pool(struct gateway_grpc *front);  /* frees recycled calls */
-void rpc_cluster_watch_start(
-    struct gateway_grpc *front, grpc_call *call, struct nk_bytes authority,
-    const struct gateway_caller *caller);                     /* takes the call over; watch.c */
-void rpc_health_check_request(struct rpc_endpoint *endpoint); /* health.c */
-void rpc_health_watch_request(struct rpc_endpoint *endpoint);
-void rpc_health_poll(struct gateway_grpc *front); /* tells the watches if something changed */
-void rpc_reflection_request(struct rpc_endpoint *endpoint); /* reflection.c */
-void rpc_unregistered_request(struct gateway_grpc *front);  /* unknown.c: all other methods */
+void rpc_unary_request(struct rpc_endpoint *endpoint);
 
-/* gRPC's own log lines go to our log (borrowed; NULL: nowhere) from begin to end.  Any
- * thread; log.c. */
+/* Frees the pool of recycled calls. */
+void rpc_unary_free_pool(struct gateway_grpc *front);
+
+/* Starts a WatchCluster stream. Takes ownership of `call`. */
+void rpc_cluster_watch_start(struct gateway_grpc *front, grpc_call *call, struct nk_bytes authority,
+                             const struct gateway_caller *caller);
+void rpc_health_check_request(struct rpc_endpoint *endpoint);
+void rpc_health_watch_request(struct rpc_endpoint *endpoint);
+
+/* Notifies the health watches if the serving status has changed. */
+void rpc_health_poll(struct gateway_grpc *front);
+void rpc_reflection_request(struct rpc_endpoint *endpoint);
+
+/* Requests a call to any method that is not registered with gRPC. */
+void rpc_unregistered_request(struct gateway_grpc *front);
+
+/* Redirects gRPC's internal logging to options->log until rpc_log_deinit. `options` is borrowed,
+ * and NULL discards the messages. May be called on any thread. */
 void rpc_log_init(const struct gateway_grpc_options *options);
 void rpc_log_deinit(void);

@@ -1,5 +1,5 @@
-/* grpc.reflection.v1 and v1alpha, which differ only in their names.  A bidirectional stream: each
- * question gets one answer, until the client closes its side. */
+/* Implements grpc.reflection.v1 and v1alpha, which differ only in name. Each request on the
+ * bidirectional stream gets one response, until the client half-closes the stream. */
 
 #include "services/gateway/grpc/internal.h"
 
@@ -14,208 +14,216 @@
 #include "services/gateway/request/status.h"
 #include "services/gateway/request/utf8.h"
 
-/* A question is a name or two; this bounds what a hostile one costs. */
-#define QUESTION_BYTES_MAX ((size_t)(16 * NK_KIB))
-#define FILES_MAX          ((size_t)16)
-#define SERVICES_MAX       ((size_t)16)
-#define NAME_BYTES_MAX     ((size_t)128)
+/* Bounds the memory that a malicious request can use. A valid request holds only a few names. */
+#define REQUEST_BYTES_MAX ((size_t)(16 * NK_KIB))
+#define FILES_MAX         ((size_t)16)
+#define SERVICES_MAX      ((size_t)16)
+#define NAME_BYTES_MAX    ((size_t)128)
 
 typedef Grpc__Reflection__V1__ServerReflectionRequest reflection_request;
 typedef Grpc__Reflection__V1__ServerReflectionResponse reflection_response;
 
-#define QUESTION(what) GRPC__REFLECTION__V1__SERVER_REFLECTION_REQUEST__MESSAGE_REQUEST_##what
-#define ANSWER(what)   GRPC__REFLECTION__V1__SERVER_REFLECTION_RESPONSE__MESSAGE_RESPONSE_##what
+#define REQUEST_CASE(what) GRPC__REFLECTION__V1__SERVER_REFLECTION_REQUEST__MESSAGE_REQUEST_##what
+#define RESPONSE_CASE(what)                                                                        \
+    GRPC__REFLECTION__V1__SERVER_REFLECTION_RESPONSE__MESSAGE_RESPONSE_##what
 
-/* At any time either a question is awaited, an answer is on its way, or the end is. */
-struct conversation {
+/* A reflection stream. At any time it is receiving a request, sending a response or sending the
+ * final status. */
+struct reflection_stream {
     struct rpc_incoming arrival;
     struct rpc_tag closed_tag;
-    struct rpc_tag asked_tag;
-    struct rpc_tag answered_tag;
+    struct rpc_tag received_tag;
+    struct rpc_tag sent_tag;
     struct rpc_tag ended_tag;
-    unsigned pending; /* closed and ended */
+
+    /* The number of outstanding events among `closed_tag` and `ended_tag`. */
+    unsigned pending;
     int cancelled;
-    bool begun; /* the initial metadata has been sent */
-    grpc_byte_buffer *question;
-    grpc_byte_buffer *answer;
+
+    /* Whether the initial metadata has been sent. */
+    bool metadata_sent;
+    grpc_byte_buffer *payload;
+    grpc_byte_buffer *reply;
 };
 
-/* One answer and all that it points to. */
-struct answer {
+/* A response and the storage that it points to. */
+struct reply {
     reflection_response response;
     Grpc__Reflection__V1__FileDescriptorResponse files;
     ProtobufCBinaryData file[FILES_MAX];
     Grpc__Reflection__V1__ListServiceResponse services;
     Grpc__Reflection__V1__ServiceResponse service[SERVICES_MAX];
-    Grpc__Reflection__V1__ServiceResponse *service_place[SERVICES_MAX];
+    Grpc__Reflection__V1__ServiceResponse *service_pointers[SERVICES_MAX];
     char service_name[SERVICES_MAX][NAME_BYTES_MAX];
     Grpc__Reflection__V1__ExtensionNumberResponse extensions;
     Grpc__Reflection__V1__ErrorResponse error;
 };
 
-static void arrived(struct rpc_tag *tag, bool ok);
-static void await_question(struct conversation *talk);
-static void asked(struct rpc_tag *tag, bool ok);
-static void answered(struct rpc_tag *tag, bool ok);
-static void end(struct conversation *talk, enum nk_err err, const char *text);
-static void ended(struct rpc_tag *tag, bool ok);
-static void closed(struct rpc_tag *tag, bool ok);
-static void event_over(struct conversation *talk);
-static grpc_byte_buffer *answer_to(grpc_byte_buffer *question);
-static bool write_answer(const reflection_request *request, struct answer *answer);
-static void tell_file(struct answer *answer, const char *name);
-static void tell_symbol(struct answer *answer, const char *symbol);
-static void tell_extensions(struct answer *answer, char *type);
-static void tell_services(struct answer *answer);
-static void tell_missing(struct answer *answer, const char *what);
-static void add_file_and_imports(struct answer *answer, struct descriptor_file file);
-static bool symbol_home(const char *symbol, struct descriptor_file *out_file);
+static void reflection_arrived(struct rpc_tag *tag, bool ok);
+static void receive_request(struct reflection_stream *stream);
+static void request_received(struct rpc_tag *tag, bool ok);
+static void response_sent(struct rpc_tag *tag, bool ok);
+static void finish_reflection(struct reflection_stream *stream, enum nk_err err, const char *text);
+static void status_sent(struct rpc_tag *tag, bool ok);
+static void reflection_closed(struct rpc_tag *tag, bool ok);
+static void release_if_done(struct reflection_stream *stream);
+static grpc_byte_buffer *handle_request(grpc_byte_buffer *payload);
+static bool build_response(const reflection_request *request, struct reply *reply);
+static void reply_with_file(struct reply *reply, const char *name);
+static void reply_with_symbol(struct reply *reply, const char *symbol);
+static void reply_with_extensions(struct reply *reply, char *type);
+static void reply_with_services(struct reply *reply);
+static void reply_not_found(struct reply *reply, const char *what);
+static void add_file_and_imports(struct reply *reply, struct descriptor_file file);
+static bool find_declaring_file(const char *symbol, struct descriptor_file *out_file);
 
 void rpc_reflection_request(struct rpc_endpoint *endpoint)
 {
-    struct conversation *talk = nk_alloc_zero(1, sizeof *talk);
-    rpc_incoming_request(&talk->arrival, endpoint, arrived);
+    struct reflection_stream *stream = nk_alloc_zero(1, sizeof *stream);
+    rpc_incoming_request(&stream->arrival, endpoint, reflection_arrived);
 }
 
-/* ---- The conversation ---- */
+/* ---- Stream handling ---- */
 
-static void arrived(struct rpc_tag *tag, bool ok)
+static void reflection_arrived(struct rpc_tag *tag, bool ok)
 {
-    struct conversation *talk = NK_CONTAINER_OF(tag, struct conversation, arrival.tag);
-    if (!rpc_incoming_admit(&talk->arrival, ok)) {
-        rpc_incoming_release(&talk->arrival);
-        nk_free(talk);
+    struct reflection_stream *stream = NK_CONTAINER_OF(tag, struct reflection_stream, arrival.tag);
+    if (!rpc_incoming_admit(&stream->arrival, ok)) {
+        rpc_incoming_release(&stream->arrival);
+        nk_free(stream);
         return;
     }
-    talk->pending = 2;
-    talk->closed_tag.event = closed;
-    talk->asked_tag.event = asked;
-    talk->answered_tag.event = answered;
-    talk->ended_tag.event = ended;
+    stream->pending = 2;
+    stream->closed_tag.event = reflection_closed;
+    stream->received_tag.event = request_received;
+    stream->sent_tag.event = response_sent;
+    stream->ended_tag.event = status_sent;
     grpc_op op;
     memset(&op, 0, sizeof op);
     op.op = GRPC_OP_RECV_CLOSE_ON_SERVER;
-    op.data.recv_close_on_server.cancelled = &talk->cancelled;
-    rpc_start_batch(talk->arrival.call, &op, 1, &talk->closed_tag);
-    await_question(talk);
+    op.data.recv_close_on_server.cancelled = &stream->cancelled;
+    rpc_start_batch(stream->arrival.call, &op, 1, &stream->closed_tag);
+    receive_request(stream);
 }
 
-static void await_question(struct conversation *talk)
+static void receive_request(struct reflection_stream *stream)
 {
     grpc_op op;
     memset(&op, 0, sizeof op);
     op.op = GRPC_OP_RECV_MESSAGE;
-    op.data.recv_message.recv_message = &talk->question;
-    rpc_start_batch(talk->arrival.call, &op, 1, &talk->asked_tag);
+    op.data.recv_message.recv_message = &stream->payload;
+    rpc_start_batch(stream->arrival.call, &op, 1, &stream->received_tag);
 }
 
-static void asked(struct rpc_tag *tag, bool ok)
+static void request_received(struct rpc_tag *tag, bool ok)
 {
-    struct conversation *talk = NK_CONTAINER_OF(tag, struct conversation, asked_tag);
-    if (!ok || talk->question == NULL) {
-        end(talk, NK_OK, "");
+    struct reflection_stream *stream = NK_CONTAINER_OF(tag, struct reflection_stream, received_tag);
+    if (!ok || stream->payload == NULL) {
+        finish_reflection(stream, NK_OK, "");
         return;
     }
-    talk->answer = answer_to(talk->question);
-    grpc_byte_buffer_destroy(talk->question);
-    talk->question = NULL;
-    if (talk->answer == NULL) {
-        end(talk, NK_INVALID, "the message is no valid ServerReflectionRequest");
+    stream->reply = handle_request(stream->payload);
+    grpc_byte_buffer_destroy(stream->payload);
+    stream->payload = NULL;
+    if (stream->reply == NULL) {
+        finish_reflection(stream, NK_INVALID, "the message is no valid ServerReflectionRequest");
         return;
     }
     grpc_op ops[2];
     memset(ops, 0, sizeof ops);
     size_t count = 0;
-    if (!talk->begun) {
+    if (!stream->metadata_sent) {
         ops[count++].op = GRPC_OP_SEND_INITIAL_METADATA;
-        talk->begun = true;
+        stream->metadata_sent = true;
     }
     ops[count].op = GRPC_OP_SEND_MESSAGE;
-    ops[count++].data.send_message.send_message = talk->answer;
-    rpc_start_batch(talk->arrival.call, ops, count, &talk->answered_tag);
+    ops[count++].data.send_message.send_message = stream->reply;
+    rpc_start_batch(stream->arrival.call, ops, count, &stream->sent_tag);
 }
 
-static void answered(struct rpc_tag *tag, bool ok)
+static void response_sent(struct rpc_tag *tag, bool ok)
 {
-    struct conversation *talk = NK_CONTAINER_OF(tag, struct conversation, answered_tag);
-    grpc_byte_buffer_destroy(talk->answer);
-    talk->answer = NULL;
+    struct reflection_stream *stream = NK_CONTAINER_OF(tag, struct reflection_stream, sent_tag);
+    grpc_byte_buffer_destroy(stream->reply);
+    stream->reply = NULL;
     if (ok) {
-        await_question(talk);
+        receive_request(stream);
     } else {
-        end(talk, NK_CANCELLED, "the caller has gone");
+        finish_reflection(stream, NK_CANCELLED, "the caller has gone");
     }
 }
 
-static void end(struct conversation *talk, enum nk_err err, const char *text)
+static void finish_reflection(struct reflection_stream *stream, enum nk_err err, const char *text)
 {
     grpc_slice details = grpc_slice_from_static_string(text);
     grpc_op ops[2];
     memset(ops, 0, sizeof ops);
     size_t count = 0;
-    if (!talk->begun) {
+    if (!stream->metadata_sent) {
         ops[count++].op = GRPC_OP_SEND_INITIAL_METADATA;
-        talk->begun = true;
+        stream->metadata_sent = true;
     }
     ops[count].op = GRPC_OP_SEND_STATUS_FROM_SERVER;
     ops[count].data.send_status_from_server.status = (grpc_status_code)gateway_status_of(err)->grpc;
     ops[count++].data.send_status_from_server.status_details = &details;
-    rpc_start_batch(talk->arrival.call, ops, count, &talk->ended_tag);
+    rpc_start_batch(stream->arrival.call, ops, count, &stream->ended_tag);
 }
 
-static void ended(struct rpc_tag *tag, bool ok)
+static void status_sent(struct rpc_tag *tag, bool ok)
 {
-    (void)ok; /* the client may have disconnected */
-    event_over(NK_CONTAINER_OF(tag, struct conversation, ended_tag));
+    /* A failure only means that the client has disconnected. */
+    (void)ok;
+    release_if_done(NK_CONTAINER_OF(tag, struct reflection_stream, ended_tag));
 }
 
-static void closed(struct rpc_tag *tag, bool ok)
+static void reflection_closed(struct rpc_tag *tag, bool ok)
 {
-    (void)ok; /* always true for this operation; what is under way fails and leads to the end */
-    event_over(NK_CONTAINER_OF(tag, struct conversation, closed_tag));
+    /* This operation always succeeds. The pending receive or send fails and finishes the stream. */
+    (void)ok;
+    release_if_done(NK_CONTAINER_OF(tag, struct reflection_stream, closed_tag));
 }
 
-static void event_over(struct conversation *talk)
+static void release_if_done(struct reflection_stream *stream)
 {
-    NK_ASSERT(talk->pending > 0);
-    if (--talk->pending > 0) {
+    NK_ASSERT(stream->pending > 0);
+    if (--stream->pending > 0) {
         return;
     }
-    struct gateway_grpc *front = talk->arrival.endpoint->front;
-    NK_ASSERT(talk->question == NULL);
-    NK_ASSERT(talk->answer == NULL);
-    rpc_incoming_finish(&talk->arrival);
-    rpc_incoming_release(&talk->arrival);
-    grpc_call_unref(talk->arrival.call);
-    nk_free(talk);
+    struct gateway_grpc *front = stream->arrival.endpoint->front;
+    NK_ASSERT(stream->payload == NULL);
+    NK_ASSERT(stream->reply == NULL);
+    rpc_incoming_finish(&stream->arrival);
+    rpc_incoming_release(&stream->arrival);
+    grpc_call_unref(stream->arrival.call);
+    nk_free(stream);
     rpc_queue_unref(front);
 }
 
-/* ---- The answers ---- */
+/* ---- Responses ---- */
 
-/* NULL: not a question. */
-static grpc_byte_buffer *answer_to(grpc_byte_buffer *question)
+/* Returns the serialized response, or NULL if the request is invalid. */
+static grpc_byte_buffer *handle_request(grpc_byte_buffer *payload)
 {
     struct nk_arena arena;
-    nk_arena_init(&arena, NK_KIB, QUESTION_BYTES_MAX);
+    nk_arena_init(&arena, NK_KIB, REQUEST_BYTES_MAX);
     grpc_slice slice;
     struct nk_bytes message;
     reflection_request *request = NULL;
-    if (rpc_read_message(question, &slice, &message)) {
+    if (rpc_read_message(payload, &slice, &message)) {
         request = (reflection_request *)nk_unpack(
             &grpc__reflection__v1__server_reflection_request__descriptor, message, &arena);
     }
     grpc_byte_buffer *buffer = NULL;
-    struct answer answer;
-    if (request != NULL && write_answer(request, &answer)) {
-        answer.response.original_request = request;
-        answer.response.valid_host = request->host;
+    struct reply reply;
+    if (request != NULL && build_response(request, &reply)) {
+        reply.response.original_request = request;
+        reply.response.valid_host = request->host;
         struct nk_buf out;
         nk_buf_init(&out);
         (void)grpc__reflection__v1__server_reflection_response__pack(
-            &answer.response,
+            &reply.response,
             nk_buf_extend(&out, grpc__reflection__v1__server_reflection_response__get_packed_size(
-                                    &answer.response)));
+                                    &reply.response)));
         buffer = rpc_copy_to_buffer(nk_buf_bytes(&out));
         nk_buf_deinit(&out);
     }
@@ -224,77 +232,82 @@ static grpc_byte_buffer *answer_to(grpc_byte_buffer *question)
     return buffer;
 }
 
-/* False: the request has no question, or a text that is not UTF-8 and so cannot be sent back. */
-static bool write_answer(const reflection_request *request, struct answer *answer)
+/* Builds the response. Returns false if the request is empty or contains invalid UTF-8, which
+ * cannot be echoed back. */
+static bool build_response(const reflection_request *request, struct reply *reply)
 {
-    grpc__reflection__v1__server_reflection_response__init(&answer->response);
+    grpc__reflection__v1__server_reflection_response__init(&reply->response);
     if (!gateway_utf8_valid(nk_bytes_of_string(request->host))) {
         return false;
     }
-    char *text = request->list_services; /* each text of the union */
-    if (request->message_request_case == QUESTION(FILE_CONTAINING_EXTENSION)) {
+
+    /* All string members of the union share this pointer. */
+    char *text = request->list_services;
+    if (request->message_request_case == REQUEST_CASE(FILE_CONTAINING_EXTENSION)) {
         text = request->file_containing_extension->containing_type;
     }
-    if (request->message_request_case == QUESTION(_NOT_SET) ||
+    if (request->message_request_case == REQUEST_CASE(_NOT_SET) ||
         !gateway_utf8_valid(nk_bytes_of_string(text))) {
         return false;
     }
     switch (request->message_request_case) {
-    case QUESTION(FILE_BY_FILENAME):
-        tell_file(answer, text);
+    case REQUEST_CASE(FILE_BY_FILENAME):
+        reply_with_file(reply, text);
         break;
-    case QUESTION(FILE_CONTAINING_SYMBOL):
-        tell_symbol(answer, text);
+    case REQUEST_CASE(FILE_CONTAINING_SYMBOL):
+        reply_with_symbol(reply, text);
         break;
-    case QUESTION(ALL_EXTENSION_NUMBERS_OF_TYPE):
-        tell_extensions(answer, text);
+    case REQUEST_CASE(ALL_EXTENSION_NUMBERS_OF_TYPE):
+        reply_with_extensions(reply, text);
         break;
-    case QUESTION(LIST_SERVICES):
-        tell_services(answer);
+    case REQUEST_CASE(LIST_SERVICES):
+        reply_with_services(reply);
         break;
-    default: /* proto3 knows no extensions */
-        tell_missing(answer, "no such extension here");
+
+    /* proto3 has no extensions. */
+    default:
+        reply_not_found(reply, "no such extension here");
         break;
     }
     return true;
 }
 
-static void tell_file(struct answer *answer, const char *name)
+static void reply_with_file(struct reply *reply, const char *name)
 {
     struct descriptor_file file;
     if (descriptors_find(nk_bytes_of_string(name), &file)) {
-        add_file_and_imports(answer, file);
+        add_file_and_imports(reply, file);
     } else {
-        tell_missing(answer, "no such file here");
+        reply_not_found(reply, "no such file here");
     }
 }
 
-static void tell_symbol(struct answer *answer, const char *symbol)
+static void reply_with_symbol(struct reply *reply, const char *symbol)
 {
     struct descriptor_file file;
-    if (symbol_home(symbol, &file)) {
-        add_file_and_imports(answer, file);
+    if (find_declaring_file(symbol, &file)) {
+        add_file_and_imports(reply, file);
     } else {
-        tell_missing(answer, "no such symbol here");
+        reply_not_found(reply, "no such symbol here");
     }
 }
 
-static void tell_extensions(struct answer *answer, char *type)
+static void reply_with_extensions(struct reply *reply, char *type)
 {
     struct descriptor_file file;
-    if (!symbol_home(type, &file)) {
-        tell_missing(answer, "no such type here");
+    if (!find_declaring_file(type, &file)) {
+        reply_not_found(reply, "no such type here");
         return;
     }
-    grpc__reflection__v1__extension_number_response__init(&answer->extensions);
-    answer->extensions.base_type_name = type;
-    answer->response.message_response_case = ANSWER(ALL_EXTENSION_NUMBERS_RESPONSE);
-    answer->response.all_extension_numbers_response = &answer->extensions;
+    grpc__reflection__v1__extension_number_response__init(&reply->extensions);
+    reply->extensions.base_type_name = type;
+    reply->response.message_response_case = RESPONSE_CASE(ALL_EXTENSION_NUMBERS_RESPONSE);
+    reply->response.all_extension_numbers_response = &reply->extensions;
 }
 
-static void tell_services(struct answer *answer)
+static void reply_with_services(struct reply *reply)
 {
-    grpc__reflection__v1__list_service_response__init(&answer->services);
+    grpc__reflection__v1__list_service_response__init(&reply->services);
     size_t count = 0;
     size_t position = 0;
     struct descriptor_file file;
@@ -307,34 +320,37 @@ static void tell_services(struct answer *answer)
             struct nk_bytes name = nk_bytes_of(NULL, 0);
             (void)descriptor_part(service, DESCRIPTOR_NAME, &start, &name);
             struct nk_text text;
-            nk_text_init(&text, answer->service_name[count], NAME_BYTES_MAX);
+            nk_text_init(&text, reply->service_name[count], NAME_BYTES_MAX);
             nk_text_add_bytes(&text, file.package);
             nk_text_add(&text, ".");
             nk_text_add_bytes(&text, name);
             NK_ASSERT(!text.truncated);
-            grpc__reflection__v1__service_response__init(&answer->service[count]);
-            answer->service[count].name = answer->service_name[count];
-            answer->service_place[count] = &answer->service[count];
+            grpc__reflection__v1__service_response__init(&reply->service[count]);
+            reply->service[count].name = reply->service_name[count];
+            reply->service_pointers[count] = &reply->service[count];
             count++;
         }
     }
-    answer->services.n_service = count;
-    answer->services.service = answer->service_place;
-    answer->response.message_response_case = ANSWER(LIST_SERVICES_RESPONSE);
-    answer->response.list_services_response = &answer->services;
+    reply->services.n_service = count;
+    reply->services.service = reply->service_pointers;
+    reply->response.message_response_case = RESPONSE_CASE(LIST_SERVICES_RESPONSE);
+    reply->response.list_services_response = &reply->services;
 }
 
-static void tell_missing(struct answer *answer, const char *what)
+static void reply_not_found(struct reply *reply, const char *what)
 {
-    grpc__reflection__v1__error_response__init(&answer->error);
-    answer->error.error_code = gateway_status_of(NK_NOT_FOUND)->grpc;
-    answer->error.error_message = (char *)(uintptr_t)what; /* only read */
-    answer->response.message_response_case = ANSWER(ERROR_RESPONSE);
-    answer->response.error_response = &answer->error;
+    grpc__reflection__v1__error_response__init(&reply->error);
+    reply->error.error_code = gateway_status_of(NK_NOT_FOUND)->grpc;
+
+    /* The cast is safe, because packing does not modify the string. */
+    reply->error.error_message = (char *)(uintptr_t)what;
+    reply->response.message_response_case = RESPONSE_CASE(ERROR_RESPONSE);
+    reply->response.error_response = &reply->error;
 }
 
-/* A caller needs the imports to make sense of the file, and is saved asking for each. */
-static void add_file_and_imports(struct answer *answer, struct descriptor_file file)
+/* Adds a file and its transitive imports to the response, which saves the client a round trip per
+ * import. */
+static void add_file_and_imports(struct reply *reply, struct descriptor_file file)
 {
     struct nk_bytes files[FILES_MAX] = {file.bytes};
     size_t count = 1;
@@ -343,7 +359,9 @@ static void add_file_and_imports(struct answer *answer, struct descriptor_file f
         struct nk_bytes name;
         while (descriptor_part(files[i], DESCRIPTOR_FILE_DEPENDENCY, &position, &name)) {
             bool found = descriptors_find(name, &file);
-            NK_ASSERT(found); /* protoc was told to include all imports */
+
+            /* protoc runs with --include_imports. */
+            NK_ASSERT(found);
             size_t known = 0;
             while (known < count && files[known].data != file.bytes.data) {
                 known++;
@@ -355,17 +373,19 @@ static void add_file_and_imports(struct answer *answer, struct descriptor_file f
         }
     }
     for (size_t i = 0; i < count; i++) {
-        answer->file[i].len = files[i].size;
-        answer->file[i].data = (uint8_t *)(uintptr_t)files[i].data; /* only read */
+        reply->file[i].len = files[i].size;
+
+        /* The cast is safe, because packing does not modify the bytes. */
+        reply->file[i].data = (uint8_t *)(uintptr_t)files[i].data;
     }
-    grpc__reflection__v1__file_descriptor_response__init(&answer->files);
-    answer->files.n_file_descriptor_proto = count;
-    answer->files.file_descriptor_proto = answer->file;
-    answer->response.message_response_case = ANSWER(FILE_DESCRIPTOR_RESPONSE);
-    answer->response.file_descriptor_response = &answer->files;
+    grpc__reflection__v1__file_descriptor_response__init(&reply->files);
+    reply->files.n_file_descriptor_proto = count;
+    reply->files.file_descriptor_proto = reply->file;
+    reply->response.message_response_case = RESPONSE_CASE(FILE_DESCRIPTOR_RESPONSE);
+    reply->response.file_descriptor_response = &reply->files;
 }
 
-static bool symbol_home(const char *symbol, struct descriptor_file *out_file)
+static bool find_declaring_file(const char *symbol, struct descriptor_file *out_file)
 {
     size_t position = 0;
     while (descriptors_next(&position, out_file)) {

@@ -1,10 +1,10 @@
-/* The gRPC server: start, dispatch of events, shutdown.
+/* Starts the gRPC server, dispatches its completion events and shuts it down.
  *
- * Shutdown.  The event thread ends when the completion queue is shut down, and from then on gRPC
- * must not be called with that queue.  So everything that may still use it has a reference
- * (rpc_queue_ref): each call from its request until its release, and the server until it has
- * stopped. Releasing the last reference shuts the queue down.  The server alone is not enough: when
- * it has stopped all connections are closed, but calls may not have been released yet. */
+ * The completion queue must not be used after it has been shut down, so it is reference counted
+ * (see rpc_queue_ref). Each call holds a reference from its request until its release, and the
+ * server holds one until it has stopped. Releasing the last reference shuts down the queue, and the
+ * polling thread then exits. Waiting for the server alone is not enough, because calls can outlive
+ * their connections. */
 
 #include "services/gateway/grpc/internal.h"
 
@@ -19,67 +19,68 @@
 
 #include "services/gateway/grpc/compat/connections.h"
 
-/* Calls at once on one connection.  A client with more keeps them back. */
+/* The maximum number of concurrent calls per connection. Clients queue additional calls. */
 #define CONNECTION_STREAMS_MAX  1024
 
 #define METADATA_BYTES_MAX      (16 * (int)NK_KIB)
 
-/* A connection that has not become HTTP/2 by then is closed. */
+/* A connection is closed if it has not completed the HTTP/2 handshake within this time. */
 #define HANDSHAKE_TIMEOUT_MS    10000
 
-/* A silent connection gets a ping, and is closed if no answer comes in time.  The timeout is long
- * enough for a busy client.  Connections without calls are checked too, or dead ones would stay for
- * ever. */
+/* An idle connection is pinged, and closed if the ping is not acknowledged in time. The timeout
+ * allows for a busy client. Connections without calls are also pinged, because dead connections
+ * would otherwise never be closed. */
 #define KEEPALIVE_TIME_MS       60000
 #define KEEPALIVE_TIMEOUT_MS    20000
 
-/* What calls may still take on a connection that has reached its age. */
+/* The time that calls have to finish after their connection reaches its maximum age. */
 #define CONNECTION_GRACE_MS     60000
 
 /* Clients that send pings more often than this are disconnected. */
 #define CLIENT_PING_INTERVAL_MS 5000
 
-/* gRPC takes only the identity: a small compressed message can unfold into hundreds of MiB before
- * its size is found to be too large. */
+/* Compression is disabled, because a small compressed message can expand to hundreds of MiB before
+ * gRPC checks its size. */
 #define IDENTITY_ONLY           (1 << GRPC_COMPRESS_NONE)
 
-/* What gRPC may hold of all callers' requests and answers, also of requests that never become
- * complete; beyond it resets streams, which callers see as RESOURCE_EXHAUSTED. */
+/* The memory quota for all requests and responses, including incomplete requests. Above it, gRPC
+ * resets streams, and clients receive RESOURCE_EXHAUSTED. */
 #define MEMORY_BYTES_MAX        (2 * NK_GATEWAY_INFLIGHT_BYTES_MAX)
 
-/* How soon a change of our health reaches those who watch it. */
+/* The maximum delay before a health change is sent to the watches. */
 #define HEALTH_POLL_MS          100
 
-/* How often the gateway is told that the port answers. */
-#define BEAT_MS                 500
+/* The interval between heartbeats to the gateway. */
+#define HEARTBEAT_MS            500
 
-/* The message of a call follows its metadata at once.  Where the client died in between it never
- * comes, and gRPC does not tell. */
+/* How long shutdown waits for partially received calls. The message normally follows the metadata
+ * immediately, but gRPC reports nothing if the client dies in between. */
 #define ARRIVAL_MS_MAX          250
 
-/* How many calls of a method are requested in advance: so many can arrive at once without delay. */
-#define ASK_MANY                64
-#define ASK_FEW                 4
+/* The number of calls requested in advance per method, which is the largest burst that is accepted
+ * without delay. */
+#define PREFETCH_MANY           64
+#define PREFETCH_FEW            4
 
 /* The standard gRPC services. The methods of NoriKV come from the operation table. */
 static const struct rpc_method methods[] = {
     {.name = "/grpc.health.v1.Health/Check",
      .has_payload = true,
-     .ask_count = ASK_FEW,
-     .ask = rpc_health_check_request},
+     .prefetch_count = PREFETCH_FEW,
+     .request_call = rpc_health_check_request},
     {.name = "/grpc.health.v1.Health/Watch",
      .has_payload = true,
-     .ask_count = ASK_FEW,
+     .prefetch_count = PREFETCH_FEW,
      .public_stream = true,
-     .ask = rpc_health_watch_request},
+     .request_call = rpc_health_watch_request},
     {.name = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
-     .ask_count = ASK_FEW,
+     .prefetch_count = PREFETCH_FEW,
      .public_stream = true,
-     .ask = rpc_reflection_request},
+     .request_call = rpc_reflection_request},
     {.name = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
-     .ask_count = ASK_FEW,
+     .prefetch_count = PREFETCH_FEW,
      .public_stream = true,
-     .ask = rpc_reflection_request},
+     .request_call = rpc_reflection_request},
 };
 static_assert(GATEWAY_OP_END + NK_COUNT_OF(methods) <= RPC_METHODS_MAX,
               "RPC_METHODS_MAX is too small");
@@ -88,20 +89,24 @@ static grpc_server *make_server(const struct gateway_grpc_options *options);
 static void register_methods(struct gateway_grpc *front);
 static void *run_events(void *arg);
 static gpr_timespec next_poll(const struct gateway_grpc *front);
-static void beat(struct gateway_grpc *front);
-static void stopped(struct rpc_tag *tag, bool ok);
+static void send_heartbeat(struct gateway_grpc *front);
+static void server_stopped(struct rpc_tag *tag, bool ok);
 
 enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options,
                               struct gateway_grpc **out_front, struct nk_text *reason)
 {
     hooks_init();
     grpc_init();
-    rpc_log_init(NULL); /* no log lines about a port that is taken: see `reason` */
+
+    /* Suppress gRPC's log messages while binding, because failures are returned in `reason`. */
+    rpc_log_init(NULL);
     struct gateway_grpc *front = nk_alloc_zero(1, sizeof *front);
     front->options = *options;
     connections_begin(&front->options);
-    front->stopped_tag.event = stopped;
-    atomic_init(&front->holder_count, 1); /* the server */
+    front->stopped_tag.event = server_stopped;
+
+    /* The server holds the first reference. */
+    atomic_init(&front->ref_count, 1);
     nk_list_init(&front->free_calls);
     nk_map_init(&front->public_by_host);
     nk_list_init(&front->health_watches);
@@ -135,8 +140,8 @@ void gateway_grpc_serve(struct gateway_grpc *front, struct gateway *gateway)
     grpc_server_start(front->server);
     for (size_t i = 0; i < front->endpoint_count; i++) {
         struct rpc_endpoint *endpoint = &front->endpoints[i];
-        for (unsigned ahead = 0; ahead < endpoint->method->ask_count; ahead++) {
-            endpoint->method->ask(endpoint);
+        for (unsigned ahead = 0; ahead < endpoint->method->prefetch_count; ahead++) {
+            endpoint->method->request_call(endpoint);
         }
     }
     rpc_unregistered_request(front);
@@ -150,7 +155,8 @@ void gateway_grpc_stop(struct gateway_grpc *front)
     if (atomic_exchange(&front->stopping, true)) {
         return;
     }
-    /* After its shutdown gRPC answers new calls with CANCELLED, which no client tries again. */
+    /* Hide new streams first, because after shutdown gRPC fails new calls with CANCELLED, which
+     * clients do not retry. */
     connections_hide_new_streams();
     for (int ms = 0;
          ms < ARRIVAL_MS_MAX && atomic_load(&front->arrived_count) < connections_stream_count();
@@ -196,7 +202,8 @@ static grpc_server *make_server(const struct gateway_grpc_options *options)
         const char *key;
         int value;
     } settings[] = {
-        {GRPC_ARG_ALLOW_REUSEPORT, 0}, /* else two servers share a port without a word */
+        /* With SO_REUSEPORT, two servers could silently share a port. */
+        {GRPC_ARG_ALLOW_REUSEPORT, 0},
         {GRPC_ARG_MAX_RECEIVE_MESSAGE_LENGTH, (int)options->request_bytes_max},
         {GRPC_ARG_MAX_METADATA_SIZE, METADATA_BYTES_MAX},
         {GRPC_ARG_MAX_CONCURRENT_STREAMS, CONNECTION_STREAMS_MAX},
@@ -214,7 +221,9 @@ static grpc_server *make_server(const struct gateway_grpc_options *options)
     grpc_arg args[NK_COUNT_OF(settings) + 1];
     for (size_t i = 0; i < NK_COUNT_OF(settings); i++) {
         args[i].type = GRPC_ARG_INTEGER;
-        args[i].key = (char *)(uintptr_t)settings[i].key; /* only read */
+
+        /* The cast is safe, because gRPC does not modify the key. */
+        args[i].key = (char *)(uintptr_t)settings[i].key;
         args[i].value.integer = settings[i].value;
     }
     grpc_arg *last = &args[NK_COUNT_OF(settings)];
@@ -247,9 +256,9 @@ static void register_methods(struct gateway_grpc *front)
             front->operation_methods[op] = (struct rpc_method){
                 .name = path,
                 .has_payload = true,
-                .ask_count = gateway_op_is_admin(op) ? ASK_FEW : ASK_MANY,
+                .prefetch_count = gateway_op_is_admin(op) ? PREFETCH_FEW : PREFETCH_MANY,
                 .op = op,
-                .ask = rpc_unary_request,
+                .request_call = rpc_unary_request,
             };
             register_method(front, &front->operation_methods[op]);
         }
@@ -259,13 +268,13 @@ static void register_methods(struct gateway_grpc *front)
     }
 }
 
-/* ---- The event thread ---- */
+/* ---- Completion queue thread ---- */
 
 static void *run_events(void *arg)
 {
     struct gateway_grpc *front = arg;
     for (;;) {
-        beat(front);
+        send_heartbeat(front);
         grpc_event event = grpc_completion_queue_next(front->queue, next_poll(front), NULL);
         if (event.type == GRPC_QUEUE_SHUTDOWN) {
             return NULL;
@@ -281,20 +290,20 @@ static void *run_events(void *arg)
     }
 }
 
-/* Nothing wakes this thread when the health of this process changes, so while a client watches it
- * the thread looks more often. */
+/* Returns the deadline of the next poll. The interval is shorter while health watches are open,
+ * because a health change does not wake this thread. */
 static gpr_timespec next_poll(const struct gateway_grpc *front)
 {
-    int64_t ms = nk_list_empty(&front->health_watches) ? BEAT_MS : HEALTH_POLL_MS;
+    int64_t ms = nk_list_empty(&front->health_watches) ? HEARTBEAT_MS : HEALTH_POLL_MS;
     return gpr_time_add(gpr_now(GPR_CLOCK_MONOTONIC), gpr_time_from_millis(ms, GPR_TIMESPAN));
 }
 
-/* Tells the gateway that the port answers: this thread runs, and connections are accepted. */
-static void beat(struct gateway_grpc *front)
+/* Sends a heartbeat to the gateway if one is due and the port is accepting connections. */
+static void send_heartbeat(struct gateway_grpc *front)
 {
     uint64_t now_us = nk_mono_us(&front->options.clock);
-    if (front->gateway != NULL && now_us >= front->beat_due_us) {
-        front->beat_due_us = now_us + BEAT_MS * NK_US_PER_MS;
+    if (front->gateway != NULL && now_us >= front->heartbeat_due_us) {
+        front->heartbeat_due_us = now_us + HEARTBEAT_MS * NK_US_PER_MS;
         listener_close_idle();
         if (listener_is_healthy()) {
             gateway_beat(front->gateway);
@@ -302,7 +311,7 @@ static void beat(struct gateway_grpc *front)
     }
 }
 
-static void stopped(struct rpc_tag *tag, bool ok)
+static void server_stopped(struct rpc_tag *tag, bool ok)
 {
     (void)ok;
     rpc_queue_unref(NK_CONTAINER_OF(tag, struct gateway_grpc, stopped_tag));

@@ -1,7 +1,7 @@
-/* Two threads may want to send at the same time: the owner's, which offers a message or ends the
- * stream, and the event thread, when the previous message has been sent.  The one that changes
- * `sending` to true sends; the other one returns.  The sender looks for messages again after it has
- * set `sending` to false, so none is left behind. */
+/* Two threads can try to send concurrently: the owner, when it queues a message or finishes the
+ * stream, and the completion queue thread, when the previous send completes. Only the thread that
+ * sets `sending` proceeds. It checks the queue again after clearing the flag, so that no message is
+ * missed. */
 
 #include "services/gateway/grpc/stream.h"
 
@@ -11,16 +11,16 @@
 #include "common/base/units.h"
 #include "services/gateway/request/status.h"
 
-/* The owner, the closed event, the ended event. */
-#define HOLDERS 3
+/* The owner, the close event and the status event each hold a reference. */
+#define INITIAL_REFERENCES 3
 
-static void pump(struct rpc_stream *stream);
+static void flush_stream(struct rpc_stream *stream);
 static void send_message(struct rpc_stream *stream, grpc_byte_buffer *message);
 static void send_status(struct rpc_stream *stream, const char *text);
 static void stream_closed(struct rpc_tag *tag, bool ok);
 static void stream_sent(struct rpc_tag *tag, bool ok);
 static void stream_ended(struct rpc_tag *tag, bool ok);
-static void let_go(struct rpc_stream *stream);
+static void stream_unref(struct rpc_stream *stream);
 
 void rpc_stream_start(struct rpc_stream *stream, struct gateway_grpc *front, grpc_call *call)
 {
@@ -32,8 +32,8 @@ void rpc_stream_start(struct rpc_stream *stream, struct gateway_grpc *front, grp
     atomic_init(&stream->next, NULL);
     atomic_init(&stream->end_text, NULL);
     atomic_init(&stream->sending, false);
-    atomic_init(&stream->holder_count, HOLDERS);
-    stream->begun = false;
+    atomic_init(&stream->ref_count, INITIAL_REFERENCES);
+    stream->metadata_sent = false;
     stream->current = NULL;
     grpc_op op;
     memset(&op, 0, sizeof op);
@@ -44,22 +44,22 @@ void rpc_stream_start(struct rpc_stream *stream, struct gateway_grpc *front, grp
 
 void rpc_stream_send_latest(struct rpc_stream *stream, grpc_byte_buffer *message)
 {
-    grpc_byte_buffer *former = atomic_exchange(&stream->next, message);
-    if (former != NULL) {
-        grpc_byte_buffer_destroy(former);
+    grpc_byte_buffer *replaced = atomic_exchange(&stream->next, message);
+    if (replaced != NULL) {
+        grpc_byte_buffer_destroy(replaced);
     }
-    pump(stream);
+    flush_stream(stream);
 }
 
 void rpc_stream_finish(struct rpc_stream *stream, enum nk_err err, const char *text)
 {
     stream->end_err = err;
     atomic_store(&stream->end_text, text);
-    pump(stream);
-    let_go(stream);
+    flush_stream(stream);
+    stream_unref(stream);
 }
 
-static void pump(struct rpc_stream *stream)
+static void flush_stream(struct rpc_stream *stream)
 {
     while (atomic_load(&stream->next) != NULL || atomic_load(&stream->end_text) != NULL) {
         if (atomic_exchange(&stream->sending, true)) {
@@ -67,7 +67,8 @@ static void pump(struct rpc_stream *stream)
         }
         const char *end_text = atomic_load(&stream->end_text);
         if (end_text != NULL) {
-            send_status(stream, end_text); /* `sending` stays true: nothing follows */
+            /* `sending` stays set, because nothing may be sent after the status. */
+            send_status(stream, end_text);
             return;
         }
         grpc_byte_buffer *message = atomic_exchange(&stream->next, NULL);
@@ -84,11 +85,11 @@ static void send_message(struct rpc_stream *stream, grpc_byte_buffer *message)
     grpc_op ops[2];
     memset(ops, 0, sizeof ops);
     size_t count = 0;
-    if (!stream->begun) {
+    if (!stream->metadata_sent) {
         ops[count].data.send_initial_metadata.count = stream->metadata != NULL ? 1 : 0;
         ops[count].data.send_initial_metadata.metadata = stream->metadata;
         ops[count++].op = GRPC_OP_SEND_INITIAL_METADATA;
-        stream->begun = true;
+        stream->metadata_sent = true;
     }
     ops[count].op = GRPC_OP_SEND_MESSAGE;
     ops[count++].data.send_message.send_message = message;
@@ -101,9 +102,9 @@ static void send_status(struct rpc_stream *stream, const char *text)
     grpc_op ops[2];
     memset(ops, 0, sizeof ops);
     size_t count = 0;
-    if (!stream->begun) {
+    if (!stream->metadata_sent) {
         ops[count++].op = GRPC_OP_SEND_INITIAL_METADATA;
-        stream->begun = true;
+        stream->metadata_sent = true;
     }
     grpc_slice details = grpc_slice_from_static_string(text);
     ops[count].op = GRPC_OP_SEND_STATUS_FROM_SERVER;
@@ -115,31 +116,33 @@ static void send_status(struct rpc_stream *stream, const char *text)
 
 static void stream_closed(struct rpc_tag *tag, bool ok)
 {
-    (void)ok; /* always true for this operation */
+    /* This operation always succeeds. */
+    (void)ok;
     struct rpc_stream *stream = NK_CONTAINER_OF(tag, struct rpc_stream, closed_tag);
     stream->closed(stream);
-    let_go(stream);
+    stream_unref(stream);
 }
 
 static void stream_sent(struct rpc_tag *tag, bool ok)
 {
-    (void)ok; /* the client has disconnected: the closed event follows */
+    /* If the send failed, the client has disconnected and the close event will follow. */
+    (void)ok;
     struct rpc_stream *stream = NK_CONTAINER_OF(tag, struct rpc_stream, sent_tag);
     grpc_byte_buffer_destroy(stream->current);
     stream->current = NULL;
     atomic_store(&stream->sending, false);
-    pump(stream);
+    flush_stream(stream);
 }
 
 static void stream_ended(struct rpc_tag *tag, bool ok)
 {
     (void)ok;
-    let_go(NK_CONTAINER_OF(tag, struct rpc_stream, ended_tag));
+    stream_unref(NK_CONTAINER_OF(tag, struct rpc_stream, ended_tag));
 }
 
-static void let_go(struct rpc_stream *stream)
+static void stream_unref(struct rpc_stream *stream)
 {
-    if (atomic_fetch_sub(&stream->holder_count, 1) > 1) {
+    if (atomic_fetch_sub(&stream->ref_count, 1) > 1) {
         return;
     }
     NK_ASSERT(stream->current == NULL);

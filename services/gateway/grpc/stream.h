@@ -1,20 +1,26 @@
 #pragma once
 
-/* A server stream of states, of which only the latest counts.  At most one message is being sent,
- * and one waits; a newer one replaces it.  So a client that reads slowly, or not at all, costs two
- * messages of memory, and gets the latest state when it reads on.
+/* A server stream that delivers only the latest state. At most one message is in flight and one is
+ * queued, and a newer message replaces the queued one. A slow client therefore uses memory for at
+ * most two messages, and receives the latest state when it resumes reading.
  *
- * The owner has a reference until rpc_stream_finish, gRPC until its last event; releasing the last
- * reference calls `release`. */
+ * The owner holds a reference until rpc_stream_finish, and gRPC holds references until its last
+ * event. Dropping the last reference calls `release`. */
 
 #include "services/gateway/grpc/internal.h"
 
 struct rpc_stream {
-    /* Set by the owner before begin. */
-    void (*closed)(struct rpc_stream *stream);  /* the call is over: event thread, once; the
-                                                   * owner ends the stream if it has not */
-    void (*release)(struct rpc_stream *stream); /* any thread; frees it */
-    grpc_metadata *metadata; /* sent before the first message; borrowed until release; NULL: none */
+    /* The owner sets `closed`, `release` and `metadata` before rpc_stream_start. */
+
+    /* Called once, on the completion queue thread, when the call has closed. The owner must then
+     * finish the stream if it has not already done so. */
+    void (*closed)(struct rpc_stream *stream);
+
+    /* Frees the stream. May be called on any thread. */
+    void (*release)(struct rpc_stream *stream);
+
+    /* Optional initial metadata, borrowed until `release`. */
+    grpc_metadata *metadata;
 
     struct gateway_grpc *front;
     grpc_call *call;
@@ -23,21 +29,29 @@ struct rpc_stream {
     struct rpc_tag ended_tag;
     int cancelled;
 
-    _Atomic(grpc_byte_buffer *) next; /* offered and not on its way; NULL: nothing */
-    _Atomic(const char *) end_text;   /* NULL: not ended; set after end_err */
+    /* The queued message, or NULL. */
+    _Atomic(grpc_byte_buffer *) next;
+
+    /* The status message, or NULL until the stream is finished. It is written after `end_err`. */
+    _Atomic(const char *) end_text;
     enum nk_err end_err;
-    _Atomic bool sending;      /* the thread that set it owns the fields below */
-    bool begun;                /* the initial metadata has been sent */
-    grpc_byte_buffer *current; /* on its way */
-    _Atomic int holder_count;
+
+    /* The thread that sets this flag owns `metadata_sent` and `current`. */
+    _Atomic bool sending;
+    bool metadata_sent;
+
+    /* The message in flight. */
+    grpc_byte_buffer *current;
+    _Atomic int ref_count;
 };
 
-/* Takes the call over. */
+/* Starts the stream and takes ownership of `call`. */
 void rpc_stream_start(struct rpc_stream *stream, struct gateway_grpc *front, grpc_call *call);
 
-/* Any thread, one at a time, before end.  Takes the message. */
+/* Queues a message and takes ownership of it. May be called on any thread before rpc_stream_finish,
+ * but not concurrently. */
 void rpc_stream_send_latest(struct rpc_stream *stream, grpc_byte_buffer *message);
 
-/* Any thread, once: what was offered and has not left is dropped.  `text` is a constant.  The
- * stream must not be touched afterwards. */
+/* Finishes the stream and drops the queued message. `text` must be a static string. Call it exactly
+ * once, on any thread, and do not access the stream afterward. */
 void rpc_stream_finish(struct rpc_stream *stream, enum nk_err err, const char *text);

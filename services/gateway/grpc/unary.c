@@ -1,12 +1,13 @@
-/* Put, Get, Delete.  A write in ten files (/README.md): the client -> this file -> ../gateway.c.
+/* Handles unary calls, such as Put, Get and Delete, by submitting them to the gateway.
  *
- * A call has three events: arrived, answered, closed.  RECV_CLOSE_ON_SERVER has a batch of its own,
- * which starts first, so that a client that disconnects is noticed while its request is under way.
- * This costs about 2 % of a call that does nothing.
+ * A call has three events: arrival, response sent and close. RECV_CLOSE_ON_SERVER is started first,
+ * in its own batch, so that a client disconnect is detected while the request is in progress. This
+ * adds about 2% to the cost of an empty call.
  *
- * The event thread receives a call, submits it, and recycles it after the last event.  The loop
- * thread calls call_done, which starts the answer itself, so no other thread has to be woken.
- * After that call_done must not touch the call: the event thread may have recycled it. */
+ * The completion queue thread receives and submits a call, and recycles it after its last event.
+ * The event loop thread sends the response directly from call_done, which avoids waking another
+ * thread. call_done must not access the call after starting the batch, because the call may already
+ * have been recycled. */
 
 #include "services/gateway/grpc/internal.h"
 
@@ -17,18 +18,25 @@
 #include "common/base/units.h"
 #include "services/gateway/request/status.h"
 
-/* Memory that was used a moment ago is warm; more than this is given back. */
+/* The size of the pool of recycled calls. Reusing them improves cache locality. */
 #define FREE_CALLS_MAX ((size_t)2048)
 
 struct call {
-    struct nk_list list; /* in gateway_grpc.free_calls */
+    /* The link in gateway_grpc.free_calls. */
+    struct nk_list list;
     struct rpc_incoming arrival;
     struct rpc_tag closed_tag;
-    struct rpc_tag answered_tag;
-    unsigned pending; /* of these two events */
-    int cancelled;    /* written by gRPC before the closed event */
+    struct rpc_tag sent_tag;
+
+    /* The number of outstanding events among `closed_tag` and `sent_tag`. */
+    unsigned pending;
+
+    /* gRPC sets this before the close event. */
+    int cancelled;
     struct gateway_request request;
-    grpc_slice message; /* holds request.message if it had to be copied */
+
+    /* Owns the bytes of request.message if they had to be copied. */
+    grpc_slice message;
     grpc_byte_buffer *response;
     grpc_metadata hint;
     bool hint_sent;
@@ -37,9 +45,9 @@ struct call {
 static void call_arrived(struct rpc_tag *tag, bool ok);
 static void call_begin(struct gateway_grpc *front, struct call *call);
 static void call_done(struct gateway_request *request);
-static void call_answered(struct rpc_tag *tag, bool ok);
+static void call_response_sent(struct rpc_tag *tag, bool ok);
 static void call_closed(struct rpc_tag *tag, bool ok);
-static void call_event(struct call *call);
+static void call_release_if_done(struct call *call);
 static void call_recycle(struct gateway_grpc *front, struct call *call);
 
 void rpc_unary_request(struct rpc_endpoint *endpoint)
@@ -94,7 +102,7 @@ static void call_begin(struct gateway_grpc *front, struct call *call)
     call->response = NULL;
     call->hint_sent = false;
     call->closed_tag.event = call_closed;
-    call->answered_tag.event = call_answered;
+    call->sent_tag.event = call_response_sent;
     grpc_op close;
     memset(&close, 0, sizeof close);
     close.op = GRPC_OP_RECV_CLOSE_ON_SERVER;
@@ -109,7 +117,8 @@ static void call_begin(struct gateway_grpc *front, struct call *call)
     gateway_submit(front->gateway, request);
 }
 
-/* The loop thread; the event thread when the gateway refuses at once. */
+/* Sends the response. Runs on the event loop thread, or on the completion queue thread if the
+ * gateway rejects the request immediately. */
 static void call_done(struct gateway_request *request)
 {
     struct call *call = NK_CONTAINER_OF(request, struct call, request);
@@ -134,33 +143,38 @@ static void call_done(struct gateway_request *request)
         call->hint.key = grpc_slice_from_static_string("leader-hint");
         call->hint.value = grpc_slice_from_copied_string(request->leader_hint);
         call->hint_sent = true;
-        /* gRPC refuses a batch with an illegal value; the answer then has no hint. */
+        /* Omit a hint that is not a legal header value, because gRPC would reject the whole
+         * batch. */
         bool legal = grpc_header_nonbin_value_is_legal(call->hint.value) != 0;
         ops[count].data.send_status_from_server.trailing_metadata_count = legal ? 1 : 0;
         ops[count].data.send_status_from_server.trailing_metadata = &call->hint;
     }
     count++;
-    rpc_start_batch(call->arrival.call, ops, count, &call->answered_tag);
-    grpc_slice_unref(text); /* gRPC keeps its own reference from the start of the batch on */
+    rpc_start_batch(call->arrival.call, ops, count, &call->sent_tag);
+
+    /* gRPC took its own reference when the batch started. */
+    grpc_slice_unref(text);
 }
 
-static void call_answered(struct rpc_tag *tag, bool ok)
+static void call_response_sent(struct rpc_tag *tag, bool ok)
 {
-    (void)ok; /* the client may have disconnected */
-    call_event(NK_CONTAINER_OF(tag, struct call, answered_tag));
+    /* A failure only means that the client has disconnected. */
+    (void)ok;
+    call_release_if_done(NK_CONTAINER_OF(tag, struct call, sent_tag));
 }
 
 static void call_closed(struct rpc_tag *tag, bool ok)
 {
-    (void)ok; /* always true for this operation */
+    /* This operation always succeeds. */
+    (void)ok;
     struct call *call = NK_CONTAINER_OF(tag, struct call, closed_tag);
     if (call->cancelled != 0) {
         gateway_cancel(call->arrival.endpoint->front->gateway, &call->request);
     }
-    call_event(call);
+    call_release_if_done(call);
 }
 
-static void call_event(struct call *call)
+static void call_release_if_done(struct call *call)
 {
     NK_ASSERT(call->pending > 0);
     if (--call->pending > 0) {

@@ -1,8 +1,8 @@
-/* Calls of methods that are not registered with gRPC.
+/* Handles calls to methods that are not registered with gRPC.
  *
- * WatchCluster is served: it needs the address that the client connected to (`:authority`), which
- * gRPC gives only for such methods.  All others are refused, or they would wait for their
- * deadlines. */
+ * WatchCluster is served here, because it needs the :authority header, which gRPC provides only for
+ * unregistered methods. All other calls are rejected, because they would otherwise hang until their
+ * deadline. */
 
 #include "services/gateway/grpc/internal.h"
 
@@ -22,7 +22,8 @@ struct unknown_call {
 };
 
 static void unknown_arrived(struct rpc_tag *tag, bool ok);
-static void refuse(struct gateway_grpc *front, grpc_call *call, struct nk_bytes method);
+static void reject_unknown_method(struct gateway_grpc *front, grpc_call *call,
+                                  struct nk_bytes method);
 
 void rpc_unregistered_request(struct gateway_grpc *front)
 {
@@ -55,7 +56,7 @@ static void unknown_arrived(struct rpc_tag *tag, bool ok)
                                                 GRPC_SLICE_LENGTH(call->details.host)),
                                     &caller);
         } else {
-            refuse(call->front, call->call, method);
+            reject_unknown_method(call->front, call->call, method);
         }
     } else {
         rpc_queue_unref(call->front);
@@ -65,7 +66,8 @@ static void unknown_arrived(struct rpc_tag *tag, bool ok)
     nk_free(call);
 }
 
-static void refuse(struct gateway_grpc *front, grpc_call *call, struct nk_bytes method)
+static void reject_unknown_method(struct gateway_grpc *front, grpc_call *call,
+                                  struct nk_bytes method)
 {
     char memory[TEXT_BYTES_MAX];
     struct nk_text text;

@@ -1,6 +1,5 @@
-/* The call owns the message and, until its answer, the exchange.  A client that disconnects is not
- * noticed (common/ops_http D2): the request runs to its end, at most the configured
- * request timeout. */
+/* A call owns its request message, and owns the exchange until it responds. Client disconnects are
+ * not detected, so a request runs until it completes or the configured request timeout expires. */
 
 #include "services/gateway/http/call.h"
 
@@ -14,7 +13,7 @@
 
 #include "services/gateway/http/message.h"
 
-/* A cache between client and gateway would break the promises about reads. */
+/* Responses must not be cached, because a cache would violate the read consistency guarantees. */
 static const struct nk_http_field no_store = {"Cache-Control", "no-store"};
 
 struct call {
@@ -25,11 +24,11 @@ struct call {
 };
 
 static void call_done(struct gateway_request *request);
-static void answer_read(struct nk_http_exchange *exchange, const struct http_outcome *outcome);
-static void answer_write(struct nk_http_exchange *exchange, enum gateway_op op,
-                         const struct http_outcome *outcome);
-static void answer_error(struct nk_http_exchange *exchange, const struct gateway_status *status,
-                         const char *text);
+static void respond_to_read(struct nk_http_exchange *exchange, const struct http_outcome *outcome);
+static void respond_to_write(struct nk_http_exchange *exchange, enum gateway_op op,
+                             const struct http_outcome *outcome);
+static void respond_with_error(struct nk_http_exchange *exchange,
+                               const struct gateway_status *status, const char *text);
 
 static void read_caller(struct nk_http_exchange *exchange, struct gateway_caller *out_caller)
 {
@@ -55,7 +54,7 @@ bool http_call_may(struct gateway *gateway, struct nk_http_exchange *exchange,
     nk_text_init(&text, memory, sizeof memory);
     enum nk_err err = gateway_authorize(gateway, &caller, need, key, &text);
     if (err != NK_OK) {
-        answer_error(exchange, gateway_status_of(err), memory);
+        respond_with_error(exchange, gateway_status_of(err), memory);
     }
     return err == NK_OK;
 }
@@ -70,38 +69,41 @@ void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange
     read_caller(exchange, &call->request.caller);
     call->request.op = request->op;
     call->request.message = nk_buf_bytes(&call->message);
-    call->request.deadline_us = UINT64_MAX; /* the configured one */
+
+    /* Use the configured request timeout. */
+    call->request.deadline_us = UINT64_MAX;
     call->request.done = call_done;
     gateway_submit(gateway, &call->request);
 }
 
-/* The loop thread; the HTTP thread when the gateway refuses at once. */
+/* Sends the response. Runs on the event loop thread, or on the HTTP thread if the gateway rejects
+ * the request immediately. */
 static void call_done(struct gateway_request *request)
 {
     struct call *call = NK_CONTAINER_OF(request, struct call, request);
     struct http_outcome outcome;
     if (request->err != NK_OK) {
-        answer_error(call->exchange, gateway_status_of(request->err), request->text);
+        respond_with_error(call->exchange, gateway_status_of(request->err), request->text);
     } else if (http_message_read(request->op, request->response, &outcome)) {
         if (request->op == GATEWAY_OP_GET) {
-            answer_read(call->exchange, &outcome);
+            respond_to_read(call->exchange, &outcome);
         } else {
-            answer_write(call->exchange, request->op, &outcome);
+            respond_to_write(call->exchange, request->op, &outcome);
         }
     } else {
         struct nk_text text;
         nk_text_init(&text, request->text, sizeof request->text);
         gateway_report_fault(call->gateway, NK_CORRUPT, "a response that is none", &text);
-        answer_error(call->exchange, gateway_status_of(NK_CORRUPT), request->text);
+        respond_with_error(call->exchange, gateway_status_of(NK_CORRUPT), request->text);
     }
     nk_buf_deinit(&call->message);
     nk_free(call);
 }
 
-static void answer_read(struct nk_http_exchange *exchange, const struct http_outcome *outcome)
+static void respond_to_read(struct nk_http_exchange *exchange, const struct http_outcome *outcome)
 {
     if (!outcome->found) {
-        answer_error(exchange, gateway_status_of(NK_NOT_FOUND), "no such key");
+        respond_with_error(exchange, gateway_status_of(NK_NOT_FOUND), "no such key");
         return;
     }
     char etag[HTTP_ETAG_BYTES];
@@ -121,8 +123,8 @@ static void answer_read(struct nk_http_exchange *exchange, const struct http_out
     exchange->ops->answer(exchange, &answer);
 }
 
-static void answer_write(struct nk_http_exchange *exchange, enum gateway_op op,
-                         const struct http_outcome *outcome)
+static void respond_to_write(struct nk_http_exchange *exchange, enum gateway_op op,
+                             const struct http_outcome *outcome)
 {
     struct nk_buf body = {0};
     struct nk_json json;
@@ -148,15 +150,16 @@ static void answer_write(struct nk_http_exchange *exchange, enum gateway_op op,
         .status = 200,
         .content_type = "application/json",
         .fields = fields,
-        .field_count = op == GATEWAY_OP_PUT ? 2 : 1, /* a deleted key has no entity tag */
+        /* Omit the ETag for a delete, because a deleted key has no entity tag. */
+        .field_count = op == GATEWAY_OP_PUT ? 2 : 1,
         .body = nk_buf_bytes(&body),
     };
     exchange->ops->answer(exchange, &answer);
     nk_buf_deinit(&body);
 }
 
-static void answer_error(struct nk_http_exchange *exchange, const struct gateway_status *status,
-                         const char *text)
+static void respond_with_error(struct nk_http_exchange *exchange,
+                               const struct gateway_status *status, const char *text)
 {
     exchange->ops->answer_error(exchange, (unsigned)status->http, status->name, text, &no_store, 1);
 }

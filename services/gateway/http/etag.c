@@ -13,8 +13,8 @@ void http_etag_write(const struct http_version *version, char out_text[HTTP_ETAG
     nk_text_add(&text, "\"");
 }
 
-/* Whatever the numbers are read from must be what they are written as: "01.2" is another tag than
- * "1.2". */
+/* Accepts only the canonical encoding, because tags are compared as strings. For example, "01.2"
+ * does not match "1.2". */
 bool http_etag_read(struct nk_bytes text, struct http_version *out_version)
 {
     if (text.size < 2) {

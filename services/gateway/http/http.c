@@ -12,13 +12,15 @@
 static const struct page {
     const char *path;
     void (*write)(struct gateway *gateway, const struct nk_http_client *client, struct nk_buf *out);
-    bool for_monitors; /* the HTTP server has judged the caller */
+
+    /* Set for monitoring routes, which the HTTP server has already authorized. */
+    bool for_monitors;
 } pages[] = {
     {"/meta/cluster", gateway_view_json, false},
     {"/meta/targets", gateway_targets_json, true},
 };
 
-/* status.S */
+/* These symbols are defined in status.S. */
 extern const uint8_t http_status_page_begin[];
 extern const uint8_t http_status_page_end[];
 
@@ -27,32 +29,32 @@ static bool begin_kv(struct gateway *gateway, struct nk_http_exchange *exchange,
 static bool read_kv(struct gateway *gateway, struct nk_http_exchange *exchange, enum gateway_op op,
                     struct http_request *out_request);
 static enum gateway_op find_operation(const struct nk_http_exchange *exchange);
-static struct http_header header_of(struct nk_http_exchange *exchange, const char *name);
-static void answer_page(struct gateway *gateway, struct nk_http_exchange *exchange,
-                        const struct page *page);
-static void answer_status(struct nk_http_exchange *exchange);
-static bool reads(struct nk_http_exchange *exchange);
-static void refuse_method(struct nk_http_exchange *exchange, const char *allowed);
+static struct http_header get_header(struct nk_http_exchange *exchange, const char *name);
+static void serve_page(struct gateway *gateway, struct nk_http_exchange *exchange,
+                       const struct page *page);
+static void serve_status_page(struct nk_http_exchange *exchange);
+static bool require_get_or_head(struct nk_http_exchange *exchange);
+static void reject_method(struct nk_http_exchange *exchange, const char *allowed);
 
-static bool admits(void *gateway, struct nk_http_exchange *exchange)
+static bool authorize_view(void *gateway, struct nk_http_exchange *exchange)
 {
     return http_call_may(gateway, exchange, GATEWAY_PERMISSION_VIEW, (struct nk_bytes){0});
 }
 
-static bool begin(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
+static bool route_request(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
 {
     struct gateway *gateway = ctx;
     for (size_t i = 0; i < NK_COUNT_OF(pages); i++) {
         if (strcmp(pages[i].path, exchange->path) == 0) {
-            if (pages[i].for_monitors || admits(gateway, exchange)) {
-                answer_page(gateway, exchange, &pages[i]);
+            if (pages[i].for_monitors || authorize_view(gateway, exchange)) {
+                serve_page(gateway, exchange, &pages[i]);
             }
             return true;
         }
     }
     if (strcmp(exchange->path, "/") == 0) {
-        if (admits(gateway, exchange)) {
-            answer_status(exchange);
+        if (authorize_view(gateway, exchange)) {
+            serve_status_page(exchange);
         }
         return true;
     }
@@ -62,36 +64,39 @@ static bool begin(void *ctx, struct nk_http_exchange *exchange, size_t *out_body
     return false;
 }
 
-/* Everything that the head alone shows to be wrong is refused before the body is read.  What was
- * read is not kept: request() reads it once more, which costs less than looking after it while the
- * client may go away. */
+/* Validates the request line and headers, so that an invalid request is rejected before its body is
+ * read. The result is discarded and serve_kv parses the request again, which is cheaper than
+ * managing its lifetime across a client disconnect. */
 static bool begin_kv(struct gateway *gateway, struct nk_http_exchange *exchange,
                      size_t *out_body_max)
 {
     enum gateway_op op = find_operation(exchange);
     struct http_request request;
     if (op == GATEWAY_OP_NONE) {
-        refuse_method(exchange, "GET, HEAD, PUT, DELETE");
+        reject_method(exchange, "GET, HEAD, PUT, DELETE");
     } else if (read_kv(gateway, exchange, op, &request) &&
                gateway_operation_of(op)->fields.value != 0 &&
                http_call_may(gateway, exchange, gateway_operation_of(op)->permission,
                              nk_bytes_of(request.key, request.key_size))) {
-        /* The gateway knows the limit of a value and says so; this is the limit of what is read. */
+        /* This only bounds the body. The gateway enforces the value size limit and reports the
+         * error. */
         *out_body_max = gateway_config(gateway)->limits.request_max_bytes;
     }
     return true;
 }
 
-static void serve(void *ctx, struct nk_http_exchange *exchange)
+static void serve_kv(void *ctx, struct nk_http_exchange *exchange)
 {
     struct gateway *gateway = ctx;
     struct http_request request;
     bool read = read_kv(gateway, exchange, find_operation(exchange), &request);
-    NK_ASSERT(read); /* as in begin() */
+
+    /* begin_kv has already validated the request. */
+    NK_ASSERT(read);
     http_call_submit(gateway, exchange, &request);
 }
 
-/* False: it makes no sense, and is answered. */
+/* Parses a /kv request. If it is invalid, sends an error response and returns false. */
 static bool read_kv(struct gateway *gateway, struct nk_http_exchange *exchange, enum gateway_op op,
                     struct http_request *out_request)
 {
@@ -99,9 +104,9 @@ static bool read_kv(struct gateway *gateway, struct nk_http_exchange *exchange, 
         .op = op,
         .key = nk_bytes_of_string(exchange->path + strlen(KV_PREFIX)),
         .query = nk_bytes_of_string(exchange->query),
-        .if_match = header_of(exchange, "If-Match"),
-        .if_none_match = header_of(exchange, "If-None-Match"),
-        .idempotency_key = header_of(exchange, "Idempotency-Key"),
+        .if_match = get_header(exchange, "If-Match"),
+        .if_none_match = get_header(exchange, "If-None-Match"),
+        .idempotency_key = get_header(exchange, "Idempotency-Key"),
     };
     char message[REASON_BYTES_MAX];
     struct nk_text reason;
@@ -127,21 +132,21 @@ static enum gateway_op find_operation(const struct nk_http_exchange *exchange)
     return GATEWAY_OP_NONE;
 }
 
-static struct http_header header_of(struct nk_http_exchange *exchange, const char *name)
+static struct http_header get_header(struct nk_http_exchange *exchange, const char *name)
 {
     struct http_header header;
     header.value = exchange->ops->header(exchange, name, &header.count);
     return header;
 }
 
-static void answer_page(struct gateway *gateway, struct nk_http_exchange *exchange,
-                        const struct page *page)
+static void serve_page(struct gateway *gateway, struct nk_http_exchange *exchange,
+                       const struct page *page)
 {
-    if (!reads(exchange)) {
+    if (!require_get_or_head(exchange)) {
         return;
     }
     struct nk_buf body = {0};
-    const struct nk_http_client client = {header_of(exchange, "Host").value, exchange->peer};
+    const struct nk_http_client client = {get_header(exchange, "Host").value, exchange->peer};
     page->write(gateway, &client, &body);
     const struct nk_http_answer answer = {
         .status = 200, .content_type = "application/json", .body = nk_buf_bytes(&body)};
@@ -149,13 +154,14 @@ static void answer_page(struct gateway *gateway, struct nk_http_exchange *exchan
     nk_buf_deinit(&body);
 }
 
-/* For people.  Nothing in the page comes from elsewhere, and the browser is told so. */
-static void answer_status(struct nk_http_exchange *exchange)
+/* Serves the HTML status page. The page is self-contained, so its security policy forbids external
+ * resources. */
+static void serve_status_page(struct nk_http_exchange *exchange)
 {
     static const struct nk_http_field policy = {
         "Content-Security-Policy", "default-src 'none'; img-src data:; connect-src 'self'; "
                                    "script-src 'unsafe-inline'; style-src 'unsafe-inline'"};
-    if (reads(exchange)) {
+    if (require_get_or_head(exchange)) {
         const struct nk_http_answer answer = {
             .status = 200,
             .content_type = "text/html; charset=utf-8",
@@ -168,17 +174,17 @@ static void answer_status(struct nk_http_exchange *exchange)
     }
 }
 
-/* False: it has another method than GET and HEAD, and is answered. */
-static bool reads(struct nk_http_exchange *exchange)
+/* Returns true for GET and HEAD. Otherwise, sends a 405 response and returns false. */
+static bool require_get_or_head(struct nk_http_exchange *exchange)
 {
     if (strcmp(exchange->method, "GET") == 0 || strcmp(exchange->method, "HEAD") == 0) {
         return true;
     }
-    refuse_method(exchange, "GET, HEAD");
+    reject_method(exchange, "GET, HEAD");
     return false;
 }
 
-static void refuse_method(struct nk_http_exchange *exchange, const char *allowed)
+static void reject_method(struct nk_http_exchange *exchange, const char *allowed)
 {
     const struct nk_http_field allow = {"Allow", allowed};
     exchange->ops->answer_error(exchange, 405, "UNIMPLEMENTED", "this route has no such method",
@@ -187,5 +193,5 @@ static void refuse_method(struct nk_http_exchange *exchange, const char *allowed
 
 struct nk_http_handler gateway_http_handler(struct gateway *gateway)
 {
-    return (struct nk_http_handler){begin, serve, gateway, admits};
+    return (struct nk_http_handler){route_request, serve_kv, gateway, authorize_view};
 }

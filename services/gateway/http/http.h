@@ -1,28 +1,27 @@
 #pragma once
 
-/* The gateway's HTTP side.  Turns a request into a gateway_request and back; decides nothing about
- * data.  The exchanges are common/ops_http's.
+/* The gateway's HTTP frontend. It only translates between common/ops_http exchanges and
+ * gateway_request objects.
  *
  *   PUT    /kv/{key}   body: the value; ?ttl_ms=; If-Match, If-None-Match: *, Idempotency-Key
  *                      200, ETag, {"version":{"term":3,"index":14}}
  *   GET    /kv/{key}   ?consistency=
- *                      200, ETag, the value; Norikv-Ttl-Ms: milliseconds that the key still lives,
- *                      if it expires.  404: no such key
- *   HEAD   /kv/{key}   as GET, without the value
+ *                      200, ETag, the value; 404 if the key does not exist
+ *                      Norikv-Ttl-Ms is the remaining lifetime of a key that has a TTL.
+ *   HEAD   /kv/{key}   same as GET, without the body
  *   DELETE /kv/{key}   If-Match, Idempotency-Key
- *                      200, {"tombstoned":true,"version":{…}}; false: there was no such key
+ *                      200, {"tombstoned":true,"version":{…}}; false if the key did not exist
  *   GET    /meta/cluster, /meta/targets   JSON
  *
- * {key} is everything between "/kv/" and the question mark, percent-decoded once: any bytes, also
- * '/' and "..".  An ETag is "term.index", the version of the key; If-Match takes exactly one.
- * Reads ignore conditions and idempotency keys.  A query parameter that the method does not have is
- * an error, as is one given twice.
+ * {key} is the path after "/kv/", percent-decoded once. It may contain any bytes, including '/' and
+ * "..". An ETag is the key's version as "term.index", and If-Match accepts exactly one ETag. Reads
+ * ignore preconditions and idempotency keys. Unknown and duplicate query parameters are rejected.
  *
- * Errors are those of gRPC (services/gateway/request/status.h), with 414 for a key that is too
- * long. */
+ * Errors are mapped as in services/gateway/request/status.h, except that an oversized key returns
+ * 414. */
 
 #include "common/env/http.h"
 #include "services/gateway/gateway.h"
 
-/* Valid as long as the gateway: from its init to its deinit. */
+/* Returns the HTTP handler, which is valid for the lifetime of the gateway. */
 struct nk_http_handler gateway_http_handler(struct gateway *gateway);

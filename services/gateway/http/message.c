@@ -5,11 +5,11 @@
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/request/wire.h"
 
-static void append(const ProtobufCMessage *message, struct nk_buf *out);
+static void append_packed(const ProtobufCMessage *message, struct nk_buf *out);
 static bool read_version(struct nk_bytes message, struct http_version *out_version);
 static bool read_meta(struct nk_bytes entry, struct http_outcome *outcome);
 
-/* protobuf-c has no const; packing does not write. */
+/* Casting away const is safe here, because protobuf-c does not modify a message when packing it. */
 void http_message_write(const struct http_request *request, struct nk_bytes value,
                         struct nk_buf *out_message)
 {
@@ -29,51 +29,51 @@ void http_message_write(const struct http_request *request, struct nk_bytes valu
         put.ttl_ms = request->ttl_ms;
         put.idempotency_key = idempotency_key;
         put.if_match = if_match;
-        append(&put.base, out_message);
+        append_packed(&put.base, out_message);
     } else if (request->op == GATEWAY_OP_GET) {
         get.key = key;
         get.consistency = (char *)(uintptr_t)request->consistency;
-        append(&get.base, out_message);
+        append_packed(&get.base, out_message);
     } else {
         NK_ASSERT(request->op == GATEWAY_OP_DELETE);
         delete.key = key;
         delete.idempotency_key = idempotency_key;
         delete.if_match = if_match;
-        append(&delete.base, out_message);
+        append_packed(&delete.base, out_message);
     }
 }
 
-static void append(const ProtobufCMessage *message, struct nk_buf *out)
+static void append_packed(const ProtobufCMessage *message, struct nk_buf *out)
 {
     size_t size = protobuf_c_message_get_packed_size(message);
     size_t packed = protobuf_c_message_pack(message, nk_buf_extend(out, size));
     NK_ASSERT(packed == size);
 }
 
-/* The fields of the three responses that HTTP has a place for. */
-enum meaning { OTHER, VALUE, VERSION, META, TOMBSTONED };
+/* The response fields that are exposed over HTTP. */
+enum field_role { OTHER, VALUE, VERSION, META, TOMBSTONED };
 
 bool http_message_read(enum gateway_op op, struct nk_bytes response,
                        struct http_outcome *out_outcome)
 {
-    static const enum meaning meanings[][4] = {
+    static const enum field_role field_roles[][4] = {
         [GATEWAY_OP_PUT] = {OTHER, VERSION, OTHER, OTHER},
         [GATEWAY_OP_GET] = {OTHER, VALUE, VERSION, META},
         [GATEWAY_OP_DELETE] = {OTHER, TOMBSTONED, VERSION, OTHER},
     };
-    NK_ASSERT((size_t)op < NK_COUNT_OF(meanings));
+    NK_ASSERT((size_t)op < NK_COUNT_OF(field_roles));
     memset(out_outcome, 0, sizeof *out_outcome);
     out_outcome->found = op == GATEWAY_OP_PUT;
     size_t position = 0;
     struct wire_field field;
     enum nk_err err;
     while ((err = wire_next(response, &position, &field)) == NK_OK) {
-        enum meaning meaning = field.number < 4 ? meanings[op][field.number] : OTHER;
-        enum wire_type type = meaning == TOMBSTONED ? WIRE_VARINT : WIRE_BYTES;
-        if (meaning != OTHER && field.type != type) {
+        enum field_role field_role = field.number < 4 ? field_roles[op][field.number] : OTHER;
+        enum wire_type type = field_role == TOMBSTONED ? WIRE_VARINT : WIRE_BYTES;
+        if (field_role != OTHER && field.type != type) {
             return false;
         }
-        switch (meaning) {
+        switch (field_role) {
         case VALUE:
             out_outcome->value = field.bytes;
             break;
@@ -116,7 +116,7 @@ static bool read_version(struct nk_bytes message, struct http_version *out_versi
     return err == NK_NOT_FOUND;
 }
 
-/* One entry of the map "meta": its key is field 1, its value field 2. */
+/* Parses one entry of the `meta` map. The key is field 1 and the value is field 2. */
 static bool read_meta(struct nk_bytes entry, struct http_outcome *outcome)
 {
     struct nk_bytes texts[2] = {{NULL, 0}, {NULL, 0}};

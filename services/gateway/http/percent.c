@@ -1,6 +1,6 @@
 #include "services/gateway/http/percent.h"
 
-static int digit_of(uint8_t character);
+static int hex_digit_value(uint8_t character);
 
 bool http_percent_decode(struct nk_bytes text, uint8_t *out, size_t capacity, size_t *out_size)
 {
@@ -8,8 +8,8 @@ bool http_percent_decode(struct nk_bytes text, uint8_t *out, size_t capacity, si
     for (size_t i = 0; i < text.size; i++) {
         uint8_t byte = text.data[i];
         if (byte == '%') {
-            int high = text.size - i > 2 ? digit_of(text.data[i + 1]) : -1;
-            int low = text.size - i > 2 ? digit_of(text.data[i + 2]) : -1;
+            int high = text.size - i > 2 ? hex_digit_value(text.data[i + 1]) : -1;
+            int low = text.size - i > 2 ? hex_digit_value(text.data[i + 2]) : -1;
             if (high < 0 || low < 0) {
                 return false;
             }
@@ -25,8 +25,8 @@ bool http_percent_decode(struct nk_bytes text, uint8_t *out, size_t capacity, si
     return true;
 }
 
-/* -1: none. */
-static int digit_of(uint8_t character)
+/* Returns the value of a hexadecimal digit, or -1 for any other character. */
+static int hex_digit_value(uint8_t character)
 {
     if (character >= '0' && character <= '9') {
         return character - '0';

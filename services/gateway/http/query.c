@@ -1,21 +1,22 @@
 #include "services/gateway/http/query.h"
 
-static struct nk_bytes cut_at(struct nk_bytes text, char separator, struct nk_bytes *out_rest);
+static struct nk_bytes split_at(struct nk_bytes text, char separator, struct nk_bytes *out_rest);
 
 bool http_query_next(struct nk_bytes *query, struct http_parameter *out_parameter)
 {
     while (query->size > 0) {
-        struct nk_bytes part = cut_at(*query, '&', query);
+        struct nk_bytes part = split_at(*query, '&', query);
         if (part.size > 0) {
-            out_parameter->name = cut_at(part, '=', &out_parameter->value);
+            out_parameter->name = split_at(part, '=', &out_parameter->value);
             return true;
         }
     }
     return false;
 }
 
-/* What is in front of the first separator; *out_rest: what is behind it, empty if there is none. */
-static struct nk_bytes cut_at(struct nk_bytes text, char separator, struct nk_bytes *out_rest)
+/* Returns the text before the first separator and sets *out_rest to the text after it. If there is
+ * no separator, *out_rest is empty. */
+static struct nk_bytes split_at(struct nk_bytes text, char separator, struct nk_bytes *out_rest)
 {
     const uint8_t *found = text.size > 0 ? memchr(text.data, separator, text.size) : NULL;
     if (found == NULL) {

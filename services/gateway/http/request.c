@@ -5,8 +5,8 @@
 #include "services/gateway/http/percent.h"
 #include "services/gateway/http/query.h"
 
-/* How much of something that makes no sense is shown. */
-#define SHOWN_BYTES_MAX ((size_t)32)
+/* The maximum number of bytes of invalid input quoted in an error message. */
+#define QUOTED_BYTES_MAX ((size_t)32)
 
 static enum nk_err read_key(struct nk_bytes text, size_t key_bytes_max,
                             struct http_request *request, struct nk_text *reason);
@@ -18,8 +18,8 @@ static enum nk_err read_conditions(const struct http_parts *parts, struct http_r
                                    struct nk_text *reason);
 static enum nk_err read_idempotency_key(const struct http_header *header,
                                         struct http_request *request, struct nk_text *reason);
-static enum nk_err refuse(struct nk_text *reason, const char *before, struct nk_bytes shown,
-                          const char *after);
+static enum nk_err reject_input(struct nk_text *reason, const char *before, struct nk_bytes input,
+                                const char *after);
 
 enum nk_err http_request_read(const struct http_parts *parts, size_t key_bytes_max,
                               struct http_request *out_request, struct nk_text *reason)
@@ -59,7 +59,7 @@ static enum nk_err read_key(struct nk_bytes text, size_t key_bytes_max,
     return NK_OK;
 }
 
-/* Each method has at most one parameter. */
+/* Parses the query string. Each method accepts at most one parameter. */
 static enum nk_err read_query(struct nk_bytes query, struct http_request *request,
                               struct nk_text *reason)
 {
@@ -71,11 +71,11 @@ static enum nk_err read_query(struct nk_bytes query, struct http_request *reques
     struct http_parameter parameter;
     while (http_query_next(&query, &parameter)) {
         if (name == NULL || !nk_bytes_equal(parameter.name, nk_bytes_of_string(name))) {
-            return refuse(reason, "query parameter \"", parameter.name,
-                          "\" is unknown for this method");
+            return reject_input(reason, "query parameter \"", parameter.name,
+                                "\" is unknown for this method");
         }
         if (found) {
-            return refuse(reason, "query parameter \"", parameter.name, "\" is given twice");
+            return reject_input(reason, "query parameter \"", parameter.name, "\" is given twice");
         }
         found = true;
         enum nk_err err = read_parameter(&parameter, name, request, reason);
@@ -91,19 +91,19 @@ static enum nk_err read_parameter(const struct http_parameter *parameter, const 
 {
     uint8_t value[HTTP_CONSISTENCY_BYTES];
     size_t size;
-    bool whole = http_percent_decode(parameter->value, value, sizeof value, &size) &&
+    bool valid = http_percent_decode(parameter->value, value, sizeof value, &size) &&
                  size < sizeof value && memchr(value, 0, size) == NULL;
-    if (whole && request->op == GATEWAY_OP_GET) {
+    if (valid && request->op == GATEWAY_OP_GET) {
         memcpy(request->consistency, value, size);
         return NK_OK;
     }
-    if (whole && nk_text_parse_u64(nk_bytes_of(value, size), &request->ttl_ms)) {
+    if (valid && nk_text_parse_u64(nk_bytes_of(value, size), &request->ttl_ms)) {
         return NK_OK;
     }
     nk_text_add(reason, name);
-    return refuse(reason, " \"", parameter->value,
-                  request->op == GATEWAY_OP_GET ? "\" is unknown"
-                                                : "\" is not a number of milliseconds");
+    return reject_input(reason, " \"", parameter->value,
+                        request->op == GATEWAY_OP_GET ? "\" is unknown"
+                                                      : "\" is not a number of milliseconds");
 }
 
 static enum nk_err read_conditions(const struct http_parts *parts, struct http_request *request,
@@ -117,25 +117,29 @@ static enum nk_err read_conditions(const struct http_parts *parts, struct http_r
             nk_text_add(reason, "If-None-Match may only be *, for PUT, and without If-Match");
             return NK_INVALID;
         }
-        request->is_conditional = true; /* and the version is {0,0} */
+
+        /* The version remains {0, 0}, which requires that the key not exist. */
+        request->is_conditional = true;
         return NK_OK;
     }
     if (match->count == 0) {
         return NK_OK;
     }
     struct http_version *version = &request->if_match;
-    /* No key ever has version 0.0: to the store it means that there is none, which is not what the
-     * header says. */
+    /* Reject version 0.0. No key has that version, and the store would interpret it as "the key
+     * must not exist", which is not what If-Match means. */
     if (match->count > 1 || !http_etag_read(match->value, version) ||
         (version->term == 0 && version->index == 0)) {
-        return refuse(reason, "If-Match must be one entity tag that an ETag header told, not ",
-                      match->value, "");
+        return reject_input(reason,
+                            "If-Match must be one entity tag that an ETag header told, not ",
+                            match->value, "");
     }
     request->is_conditional = true;
     return NK_OK;
 }
 
-/* An empty one is a mistake that would cost its sender the protection that was asked for. */
+/* Parses the Idempotency-Key header. An empty key is rejected, because it would silently disable
+ * the deduplication that the client requested. */
 static enum nk_err read_idempotency_key(const struct http_header *header,
                                         struct http_request *request, struct nk_text *reason)
 {
@@ -156,11 +160,11 @@ static enum nk_err read_idempotency_key(const struct http_header *header,
     return NK_OK;
 }
 
-static enum nk_err refuse(struct nk_text *reason, const char *before, struct nk_bytes shown,
-                          const char *after)
+static enum nk_err reject_input(struct nk_text *reason, const char *before, struct nk_bytes input,
+                                const char *after)
 {
     nk_text_add(reason, before);
-    nk_text_add_escaped(reason, nk_bytes_of(shown.data, nk_min_size(shown.size, SHOWN_BYTES_MAX)));
+    nk_text_add_escaped(reason, nk_bytes_of(input.data, nk_min_size(input.size, QUOTED_BYTES_MAX)));
     nk_text_add(reason, after);
     return NK_INVALID;
 }

@@ -1,4 +1,4 @@
-/* The status page, as it is sent. */
+/* Embeds the HTML status page. */
     .section .rodata
     .global http_status_page_begin
     .hidden http_status_page_begin

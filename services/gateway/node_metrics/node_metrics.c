@@ -10,13 +10,14 @@
 #include "common/base/units.h"
 #include "common/config/config.h"
 
-#define PAGE_BYTES_MAX ((size_t)(64 * NK_MIB)) /* of one process */
+/* The maximum size of the metrics of one process. */
+#define PAGE_BYTES_MAX ((size_t)(64 * NK_MIB))
 #define URL_BYTES_MAX  ((size_t)512)
 #define IDLE_MS        60000
 
 static const char path[] = "/metrics";
 
-/* The processes that norikv-server starts, this one first. */
+/* The processes that norikv-server starts. The gateway must be first. */
 static const char *const roles[] = {"gateway", "shardhost", "gossip", "admin"};
 
 #define ROLE_COUNT NK_COUNT_OF(roles)
@@ -25,46 +26,56 @@ struct node_metrics {
     struct nk_registry *metrics;
     struct gateway *gateway;
     struct nk_http_handler others;
-    struct nk_gauge up[ROLE_COUNT]; /* as the last page found it */
+
+    /* Whether each process responded to the latest scrape. */
+    struct nk_gauge up[ROLE_COUNT];
     pthread_t thread;
-    struct nk_mpsc asked; /* struct page: from the HTTP thread to ours */
+
+    /* Passes struct page objects from the HTTP thread to the scrape thread. */
+    struct nk_mpsc queue;
     _Atomic size_t page_count;
-    _Atomic bool ended;
-    struct curl_slist *headers[2]; /* by enum nk_metrics_format */
+    _Atomic bool stopping;
+
+    /* Indexed by enum nk_metrics_format. */
+    struct curl_slist *headers[2];
     CURLM *transfers;
 };
 
-/* One transfer: the metrics of another process. */
+/* The scrape of one process. */
 struct part {
     struct page *page;
     CURL *transfer;
     struct nk_buf text;
-    bool whole;
+    bool complete;
 };
 
-/* One request for /metrics, until it is answered. */
+/* A pending request for /metrics. */
 struct page {
     struct nk_mpsc_node node;
     struct nk_http_exchange *exchange;
     enum nk_metrics_format format;
-    struct part parts[ROLE_COUNT]; /* [0], the gateway's own, has no transfer */
-    size_t running;                /* transfers */
+
+    /* Element 0 holds the gateway's own metrics and has no transfer. */
+    struct part parts[ROLE_COUNT];
+
+    /* The number of transfers in progress. */
+    size_t running;
 };
 
-static void *run(void *ctx);
+static void *run_scrape_thread(void *ctx);
 static void begin_page(struct node_metrics *front, struct page *page);
 static bool write_url(struct node_metrics *front, const char *role, char out_url[URL_BYTES_MAX]);
 static void begin_transfer(struct node_metrics *front, struct part *part, const char *url);
-static size_t take_bytes(char *data, size_t size, size_t count, void *ctx);
-static void end_transfers(struct node_metrics *front);
-static void end_page(struct node_metrics *front, struct page *page);
+static size_t append_response_data(char *data, size_t size, size_t count, void *ctx);
+static void collect_transfers(struct node_metrics *front);
+static void finish_page(struct node_metrics *front, struct page *page);
 
 void node_metrics_open(struct nk_registry *metrics, const char *token,
                        struct node_metrics **out_front)
 {
     struct node_metrics *front = nk_alloc_zero(1, sizeof *front);
     front->metrics = metrics;
-    nk_mpsc_init(&front->asked);
+    nk_mpsc_init(&front->queue);
     for (size_t i = 0; i < ROLE_COUNT; i++) {
         struct nk_metric metric = {
             .name = "norikv_role_up",
@@ -88,14 +99,14 @@ void node_metrics_open(struct nk_registry *metrics, const char *token,
         NK_ASSERT(front->headers[format] != NULL);
     }
     NK_ASSERT(front->transfers != NULL);
-    int error = pthread_create(&front->thread, NULL, run, front);
+    int error = pthread_create(&front->thread, NULL, run_scrape_thread, front);
     NK_ASSERT(error == 0);
     *out_front = front;
 }
 
 void node_metrics_stop(struct node_metrics *front)
 {
-    if (front == NULL || atomic_exchange(&front->ended, true)) {
+    if (front == NULL || atomic_exchange(&front->stopping, true)) {
         return;
     }
     (void)curl_multi_wakeup(front->transfers);
@@ -120,9 +131,9 @@ void node_metrics_close(struct node_metrics **front_p)
     *front_p = NULL;
 }
 
-/* ---- The HTTP thread ---- */
+/* ---- HTTP thread ---- */
 
-static bool begin(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
+static bool begin_request(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
 {
     struct node_metrics *front = ctx;
     if (strcmp(exchange->path, path) != 0) {
@@ -146,33 +157,37 @@ static enum nk_metrics_format format_of(struct nk_http_exchange *exchange)
     return format;
 }
 
-static void request(void *ctx, struct nk_http_exchange *exchange)
+static void handle_request(void *ctx, struct nk_http_exchange *exchange)
 {
     struct node_metrics *front = ctx;
     if (strcmp(exchange->path, path) != 0) {
         front->others.request(front->others.ctx, exchange);
         return;
     }
-    /* Counted before looking at `ended`, so that the thread does not end in between. */
+    /* Increment the count before checking `stopping`, so that the scrape thread cannot exit in
+     * between. */
     size_t before = atomic_fetch_add(&front->page_count, 1);
-    if (atomic_load(&front->ended) || before >= NODE_METRICS_SCRAPES_MAX) {
+    if (atomic_load(&front->stopping) || before >= NODE_METRICS_SCRAPES_MAX) {
         atomic_fetch_sub(&front->page_count, 1);
-        (void)curl_multi_wakeup(front->transfers); /* the thread may have seen this page counted */
-        bool ended = atomic_load(&front->ended);
+
+        /* Wake the scrape thread, because it may have seen the incremented count and postponed its
+         * exit. */
+        (void)curl_multi_wakeup(front->transfers);
+        bool stopping = atomic_load(&front->stopping);
         exchange->ops->answer_error(
-            exchange, ended ? 503 : 429, ended ? "UNAVAILABLE" : "RESOURCE_EXHAUSTED",
-            ended ? "the process is stopping" : "OVERLOADED: too many requests for metrics", NULL,
-            0);
+            exchange, stopping ? 503 : 429, stopping ? "UNAVAILABLE" : "RESOURCE_EXHAUSTED",
+            stopping ? "the process is stopping" : "OVERLOADED: too many requests for metrics",
+            NULL, 0);
         return;
     }
     struct page *page = nk_alloc_zero(1, sizeof *page);
     page->exchange = exchange;
     page->format = format_of(exchange);
-    (void)nk_mpsc_push(&front->asked, &page->node);
+    (void)nk_mpsc_push(&front->queue, &page->node);
     (void)curl_multi_wakeup(front->transfers);
 }
 
-static bool admits(void *ctx, struct nk_http_exchange *exchange)
+static bool authorize_request(void *ctx, struct nk_http_exchange *exchange)
 {
     const struct node_metrics *front = ctx;
     return front->others.admits(front->others.ctx, exchange);
@@ -183,16 +198,16 @@ struct nk_http_handler node_metrics_handler(struct node_metrics *front, struct g
 {
     front->gateway = gateway;
     front->others = others;
-    return (struct nk_http_handler){begin, request, front, admits};
+    return (struct nk_http_handler){begin_request, handle_request, front, authorize_request};
 }
 
-/* ---- The thread ---- */
+/* ---- Scrape thread ---- */
 
-static void *run(void *ctx)
+static void *run_scrape_thread(void *ctx)
 {
     struct node_metrics *front = ctx;
     while (true) {
-        struct nk_mpsc_node *node = nk_mpsc_take_all(&front->asked);
+        struct nk_mpsc_node *node = nk_mpsc_take_all(&front->queue);
         while (node != NULL) {
             struct page *page = NK_CONTAINER_OF(node, struct page, node);
             node = node->next;
@@ -200,11 +215,11 @@ static void *run(void *ctx)
         }
         int running;
         (void)curl_multi_perform(front->transfers, &running);
-        end_transfers(front);
-        if (atomic_load(&front->ended) && atomic_load(&front->page_count) == 0) {
+        collect_transfers(front);
+        if (atomic_load(&front->stopping) && atomic_load(&front->page_count) == 0) {
             return NULL;
         }
-        /* Returns at once if curl_multi_wakeup was called since the last time. */
+        /* This returns immediately if curl_multi_wakeup has been called since the previous poll. */
         (void)curl_multi_poll(front->transfers, NULL, 0, IDLE_MS, NULL);
     }
 }
@@ -219,25 +234,28 @@ static void begin_page(struct node_metrics *front, struct page *page)
         }
     }
     if (page->running == 0) {
-        end_page(front, page);
+        finish_page(front, page);
     }
 }
 
-/* All processes of the node listen at the same host.  What another process tells the cluster may be
- * an address that is only reachable from outside, so only its port is taken from there. */
+/* Builds the metrics URL of a local process. Only the port comes from the advertised address,
+ * because that address may be reachable only from outside. All processes of a node listen on the
+ * same host. */
 static bool write_url(struct node_metrics *front, const char *role, char out_url[URL_BYTES_MAX])
 {
     struct nk_config_address own;
-    struct nk_config_address told;
+    struct nk_config_address advertised;
     char address[NK_ADDRESS_BYTES_MAX + 1];
     if (!gateway_process_address(front->gateway, role, address) ||
-        nk_config_address_parse(address, &told) != NK_OK ||
+        nk_config_address_parse(address, &advertised) != NK_OK ||
         nk_config_address_parse(gateway_config(front->gateway)->http_addr, &own) != NK_OK) {
         return false;
     }
-    bool any = nk_config_host_is_any(own.host); /* also where IPv6 is off */
+
+    /* For a wildcard address, use the IPv4 loopback, which also works when IPv6 is disabled. */
+    bool any = nk_config_host_is_any(own.host);
     (void)snprintf(out_url, URL_BYTES_MAX, own.ipv6 && !any ? "http://[%s]:%u%s" : "http://%s:%u%s",
-                   any ? "127.0.0.1" : own.host, told.port, path);
+                   any ? "127.0.0.1" : own.host, advertised.port, path);
     return true;
 }
 
@@ -246,13 +264,15 @@ static void begin_transfer(struct node_metrics *front, struct part *part, const 
     CURL *transfer = curl_easy_init();
     NK_ASSERT(transfer != NULL);
     (void)curl_easy_setopt(transfer, CURLOPT_URL, url);
-    (void)curl_easy_setopt(transfer, CURLOPT_PROXY, ""); /* not that of the environment */
+
+    /* Ignore proxy settings in the environment. */
+    (void)curl_easy_setopt(transfer, CURLOPT_PROXY, "");
     (void)curl_easy_setopt(transfer, CURLOPT_NOSIGNAL, 1L);
     (void)curl_easy_setopt(transfer, CURLOPT_TIMEOUT_MS, NODE_METRICS_TIMEOUT_MS);
     (void)curl_easy_setopt(transfer, CURLOPT_FORBID_REUSE, 1L);
     (void)curl_easy_setopt(transfer, CURLOPT_FAILONERROR, 1L);
     (void)curl_easy_setopt(transfer, CURLOPT_HTTPHEADER, front->headers[part->page->format]);
-    (void)curl_easy_setopt(transfer, CURLOPT_WRITEFUNCTION, take_bytes);
+    (void)curl_easy_setopt(transfer, CURLOPT_WRITEFUNCTION, append_response_data);
     (void)curl_easy_setopt(transfer, CURLOPT_WRITEDATA, part);
     (void)curl_easy_setopt(transfer, CURLOPT_PRIVATE, part);
     CURLMcode failed = curl_multi_add_handle(front->transfers, transfer);
@@ -261,8 +281,8 @@ static void begin_transfer(struct node_metrics *front, struct part *part, const 
     part->page->running++;
 }
 
-/* Taking less than what there is ends the transfer. */
-static size_t take_bytes(char *data, size_t size, size_t count, void *ctx)
+/* Appends response data. Returning a short count makes libcurl abort the transfer. */
+static size_t append_response_data(char *data, size_t size, size_t count, void *ctx)
 {
     struct part *part = ctx;
     if (size * count > PAGE_BYTES_MAX - part->text.size) {
@@ -272,7 +292,7 @@ static size_t take_bytes(char *data, size_t size, size_t count, void *ctx)
     return size * count;
 }
 
-static void end_transfers(struct node_metrics *front)
+static void collect_transfers(struct node_metrics *front)
 {
     int left;
     CURLMsg *message;
@@ -283,25 +303,26 @@ static void end_transfers(struct node_metrics *front)
         struct part *part = NULL;
         (void)curl_easy_getinfo(transfer, CURLINFO_PRIVATE, &part);
         struct page *page = part->page;
-        part->whole = done && nk_metrics_page_valid(nk_buf_bytes(&part->text), page->format);
+        part->complete = done && nk_metrics_page_valid(nk_buf_bytes(&part->text), page->format);
         (void)curl_multi_remove_handle(front->transfers, transfer);
         curl_easy_cleanup(transfer);
         page->running--;
         if (page->running == 0) {
-            end_page(front, page);
+            finish_page(front, page);
         }
     }
 }
 
-/* The gateway's own part is rendered last, when it is known who is up. */
-static void end_page(struct node_metrics *front, struct page *page)
+/* Merges the results and sends the response. The gateway's metrics are rendered last, because they
+ * include norikv_role_up. */
+static void finish_page(struct node_metrics *front, struct page *page)
 {
     struct nk_bytes texts[ROLE_COUNT];
     size_t count = 1;
-    page->parts[0].whole = true;
+    page->parts[0].complete = true;
     for (size_t i = 0; i < ROLE_COUNT; i++) {
-        nk_gauge_set(&front->up[i], page->parts[i].whole);
-        if (i > 0 && page->parts[i].whole) {
+        nk_gauge_set(&front->up[i], page->parts[i].complete);
+        if (i > 0 && page->parts[i].complete) {
             texts[count++] = nk_buf_bytes(&page->parts[i].text);
         }
     }

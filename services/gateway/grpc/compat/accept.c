@@ -1,19 +1,19 @@
-/* The connections of the gRPC port, and the descriptors that they may take.
+/* Accepts connections on the gRPC port and limits the file descriptors that they use.
  *
- * gRPC 1.51 ends a listener for good when accept4() fails for any reason but EAGAIN: for want of a
- * free descriptor (CVE-2023-4785), or because one client has gone again.  It has no setting for
- * this and none for the number of connections.  But it calls accept4() through the dynamic linker,
- * which finds the one below: a program's own functions come before those of the C library.
+ * gRPC 1.51 permanently stops a listener when accept4() fails with an error other than EAGAIN, for
+ * example when the process runs out of descriptors (CVE-2023-4785) or a client disconnects early.
+ * No setting changes this or limits the number of connections. This file therefore interposes
+ * accept4(). The dynamic linker prefers the executable's definition to the C library's.
  *
  *   descriptor number   0 ............... limit / 2 ................... limit
- *                       files, bus, HTTP  | gRPC connections | room for new ones
+ *                       files, bus, HTTP  | gRPC connections | reserve
  *
- * Each new connection moves to the upper half, so the rest of the process always finds a free
- * number below.  When the upper half is full, new connections are closed at once.  As long as
- * numbers at its end are taken, connections that have been silent longest are ended to make room.
- * Every other caller of accept4() (HTTP, ZeroMQ) gets what the system says.
+ * Each new connection is moved to the upper half of the descriptor range, so that gRPC clients
+ * cannot starve the rest of the process. When the upper half is full, new connections are closed
+ * immediately. While descriptors in the reserve are in use, the longest-idle connections are
+ * closed. Calls for other listeners (HTTP, ZeroMQ) pass through unchanged.
  *
- * accept4() has no context, so this state exists once in a process. */
+ * The state is global, because accept4() has no context argument. */
 
 #include "services/gateway/grpc/internal.h"
 
@@ -33,18 +33,31 @@
 
 #include "services/gateway/grpc/compat/connections.h"
 
-/* A higher limit of the process is not used: the kernel's table would grow to the highest number,
- * 8 bytes for each. */
-#define DESCRIPTORS_MAX       ((uint64_t)65536)
-#define LISTENERS_MAX         8    /* one for each address that the host part of rpc_addr has */
-#define LISTENER_FD_MAX       4096 /* they are opened at the start, when numbers are low */
-#define ROOM_MAX              64   /* numbers that are to be free for new connections */
-#define CANDIDATES            32   /* connections that are compared to find a silent one */
-#define SILENT_MS             1000 /* a connection that sent something later is never ended */
-#define HTTP2_PREFACE_BYTES   33   /* what a client sends first: RFC 9113, 3.4 */
-#define SYSTEM_SHORT_PAUSE_MS 10
+/* Caps the descriptor range even if RLIMIT_NOFILE is higher, because the kernel's descriptor table
+ * takes 8 bytes per slot up to the highest descriptor in use. */
+#define DESCRIPTORS_MAX     ((uint64_t)65536)
 
-#define STATE_ESTABLISHED     1 /* tcpi_state; the kernel's header has no name for it */
+/* gRPC opens one listener for each address that the host in rpc_addr resolves to. */
+#define LISTENERS_MAX       8
+
+/* Listeners have low descriptor numbers, because they are opened at startup. */
+#define LISTENER_FD_MAX     4096
+
+/* The maximum number of descriptors reserved for new connections. */
+#define RESERVE_MAX         64
+
+/* The number of connections sampled when choosing an idle connection to close. */
+#define CANDIDATES          32
+
+/* A connection that received data within this period is never closed as idle. */
+#define IDLE_MIN_MS         1000
+
+/* The minimum size of the client connection preface (RFC 9113, section 3.4). */
+#define HTTP2_PREFACE_BYTES 33
+#define SHORTAGE_BACKOFF_MS 10
+
+/* The tcpi_state of an established connection. The kernel header does not define it. */
+#define STATE_ESTABLISHED   1
 
 static struct {
     _Atomic size_t count;
@@ -52,18 +65,23 @@ static struct {
     int port;
 } listeners;
 
-static _Atomic unsigned accept_count; /* calls for one of them */
-static _Atomic unsigned served_count; /* connections that gRPC was given */
-static int spare = -1;                /* a descriptor to be given up for refusing a connection */
+/* The number of accept attempts on the gRPC listeners. */
+static _Atomic unsigned accept_count;
+
+/* The number of connections returned to gRPC. */
+static _Atomic unsigned served_count;
+
+/* A descriptor that is released temporarily to reject a connection when none are free. */
+static int spare = -1;
 
 static bool is_grpc_listener(int fd);
-static void refuse_one(int listener);
+static void reject_pending_connection(int listener);
 static int move_to_upper_half(int fd);
 static int descriptor_limit(void);
-static void end_a_silent_one(int first, int limit);
-static uint64_t silence_ms(int fd);
-static bool listens(int fd);
-static int port_of(int fd);
+static void close_idlest_connection(int first, int limit);
+static uint64_t idle_time_ms(int fd);
+static bool is_listening(int fd);
+static int local_port(int fd);
 
 int accept4(int listener, __SOCKADDR_ARG address, socklen_t *restrict size, int flags)
 {
@@ -83,11 +101,12 @@ int accept4(int listener, __SOCKADDR_ARG address, socklen_t *restrict size, int 
                 return fd;
             }
         } else if (errno == EAGAIN || errno == EBADF || errno == EINVAL) {
-            return -1; /* no connection is waiting; the listener is closed */
+            /* No connection is pending, or the listener has been closed. */
+            return -1;
         } else if (errno == EMFILE || errno == ENFILE || errno == ENOBUFS || errno == ENOMEM) {
-            refuse_one(listener);
+            reject_pending_connection(listener);
         }
-        /* Any other error is that of one connection: the next one is accepted. */
+        /* Other errors affect only one connection, so continue with the next. */
         if (size != NULL) {
             *size = capacity;
         }
@@ -96,9 +115,10 @@ int accept4(int listener, __SOCKADDR_ARG address, socklen_t *restrict size, int 
 
 void listener_init(int port)
 {
-    size_t count = 0; /* gRPC does not tell which descriptors it listens on */
+    /* Scan for the listening sockets, because gRPC does not expose them. */
+    size_t count = 0;
     for (int fd = 0; fd < LISTENER_FD_MAX && count < LISTENERS_MAX; fd++) {
-        if (listens(fd) && port_of(fd) == port) {
+        if (is_listening(fd) && local_port(fd) == port) {
             listeners.fds[count++] = fd;
         }
     }
@@ -121,41 +141,43 @@ void listener_close_idle(void)
 {
     int limit = descriptor_limit();
     int first = limit / 2;
-    int room = (limit - first) / 8 < ROOM_MAX ? (limit - first) / 8 : ROOM_MAX;
-    for (int fd = limit - room; fd < limit; fd++) {
+    int reserve = (limit - first) / 8 < RESERVE_MAX ? (limit - first) / 8 : RESERVE_MAX;
+    for (int fd = limit - reserve; fd < limit; fd++) {
         if (fcntl(fd, F_GETFD) != -1) {
-            end_a_silent_one(first, limit);
+            close_idlest_connection(first, limit);
         }
     }
 }
 
 bool listener_is_healthy(void)
 {
-    static bool waited;
-    static unsigned count_then;
-    static unsigned served_then;
-    bool waits = false;
+    static bool had_backlog;
+    static unsigned previous_accept_count;
+    static unsigned previous_served_count;
+    bool has_backlog = false;
     for (size_t i = 0; i < atomic_load(&listeners.count); i++) {
         struct tcp_info info = {0};
         socklen_t size = sizeof info;
-        /* Of a listener tcpi_unacked is the number of connections that wait to be accepted. */
-        waits = waits || (getsockopt(listeners.fds[i], IPPROTO_TCP, TCP_INFO, &info, &size) == 0 &&
-                          info.tcpi_unacked > 0);
+        /* For a listening socket, tcpi_unacked is the length of the accept queue. */
+        has_backlog = has_backlog ||
+                      (getsockopt(listeners.fds[i], IPPROTO_TCP, TCP_INFO, &info, &size) == 0 &&
+                       info.tcpi_unacked > 0);
     }
     unsigned count = atomic_load(&accept_count);
-    bool stands_still = waits && waited && count == count_then;
-    waited = waits;
-    count_then = count;
+    bool stalled = has_backlog && had_backlog && count == previous_accept_count;
+    had_backlog = has_backlog;
+    previous_accept_count = count;
     int limit = descriptor_limit();
     int next = fcntl(spare, F_DUPFD_CLOEXEC, limit / 2);
     if (next >= 0) {
         (void)close(next);
     }
-    /* While clients take every number that becomes free, there may be none at each look. */
+    /* Under load, clients may take every freed descriptor before this check sees it. The port is
+     * still healthy if it has accepted a connection since the previous check. */
     unsigned served = atomic_load(&served_count);
-    bool serves = served != served_then;
-    served_then = served;
-    return serves || (!stands_still && next >= 0 && next < limit);
+    bool made_progress = served != previous_served_count;
+    previous_served_count = served;
+    return made_progress || (!stalled && next >= 0 && next < limit);
 }
 
 static bool is_grpc_listener(int fd)
@@ -168,10 +190,10 @@ static bool is_grpc_listener(int fd)
     return false;
 }
 
-/* The process has no free descriptor.  gRPC accepts until EAGAIN, and then waits for new
- * connections only (epoll, edge-triggered).  So the waiting ones must be taken off the queue:
- * closing the spare descriptor gives room to accept one and close it. */
-static void refuse_one(int listener)
+/* Accepts and closes one connection when the process is out of descriptors, using the slot of the
+ * spare descriptor. The accept queue must be drained, because gRPC uses edge-triggered epoll and is
+ * not notified again about connections that are already pending. */
+static void reject_pending_connection(int listener)
 {
     if (spare >= 0) {
         (void)close(spare);
@@ -180,12 +202,14 @@ static void refuse_one(int listener)
     if (fd >= 0) {
         (void)close(fd);
     } else if (errno != EAGAIN) {
-        (void)poll(NULL, 0, SYSTEM_SHORT_PAUSE_MS); /* the whole system is short of files */
+        /* Back off, because the shortage is system-wide. */
+        (void)poll(NULL, 0, SHORTAGE_BACKOFF_MS);
     }
     spare = eventfd(0, EFD_CLOEXEC);
 }
 
-/* -1: it is full, and the connection is closed. */
+/* Moves `fd` to the upper half of the descriptor range and returns the new descriptor. If the upper
+ * half is full, closes the connection and returns -1. */
 static int move_to_upper_half(int fd)
 {
     int limit = descriptor_limit();
@@ -198,7 +222,7 @@ static int move_to_upper_half(int fd)
     return moved;
 }
 
-/* Asked for each time: it can change while the process runs. */
+/* Returns the descriptor limit. It is not cached, because it can change at run time. */
 static int descriptor_limit(void)
 {
     struct rlimit files;
@@ -207,49 +231,51 @@ static int descriptor_limit(void)
     return (int)nk_min_u64(files.rlim_cur, DESCRIPTORS_MAX);
 }
 
-/* Looks at a few connections, at the next few the next time. */
-static void end_a_silent_one(int first, int limit)
+/* Samples CANDIDATES descriptors and shuts down the connection that has been idle longest.
+ * Successive calls cycle through the range. */
+static void close_idlest_connection(int first, int limit)
 {
     static unsigned position;
-    int silent = -1;
-    uint64_t longest_ms = SILENT_MS;
+    int idlest = -1;
+    uint64_t longest_ms = IDLE_MIN_MS;
     for (int i = 0; i < CANDIDATES; i++) {
         int fd = first + (int)(position++ % (unsigned)(limit - first));
-        uint64_t ms = silence_ms(fd);
+        uint64_t ms = idle_time_ms(fd);
         if (ms > longest_ms) {
             longest_ms = ms;
-            silent = fd;
+            idlest = fd;
         }
     }
-    if (silent >= 0) {
-        (void)shutdown(silent, SHUT_RDWR); /* gRPC sees the end of the connection and closes it */
+    if (idlest >= 0) {
+        /* gRPC closes the descriptor when it reads EOF. */
+        (void)shutdown(idlest, SHUT_RDWR);
     }
 }
 
-/* Since the client sent something; 0: this is no open connection of the gRPC port.  A client that
- * has not even begun to speak HTTP/2 counts as silent for longer than all that have. */
-static uint64_t silence_ms(int fd)
+/* Returns the time since the client last sent data, or 0 if `fd` is not an established gRPC
+ * connection. An idle client that has not sent the HTTP/2 preface ranks above all other clients. */
+static uint64_t idle_time_ms(int fd)
 {
     struct tcp_info info = {0};
     socklen_t size = sizeof info;
     if (getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &size) != 0 ||
-        info.tcpi_state != STATE_ESTABLISHED || port_of(fd) != listeners.port) {
+        info.tcpi_state != STATE_ESTABLISHED || local_port(fd) != listeners.port) {
         return 0;
     }
     uint64_t ms = info.tcpi_last_data_recv;
-    bool never_began = info.tcpi_bytes_received < HTTP2_PREFACE_BYTES && ms > SILENT_MS;
-    return never_began ? ms + UINT32_MAX : ms;
+    bool no_preface = info.tcpi_bytes_received < HTTP2_PREFACE_BYTES && ms > IDLE_MIN_MS;
+    return no_preface ? ms + UINT32_MAX : ms;
 }
 
-static bool listens(int fd)
+static bool is_listening(int fd)
 {
     int listening = 0;
     socklen_t size = sizeof listening;
     return getsockopt(fd, SOL_SOCKET, SO_ACCEPTCONN, &listening, &size) == 0 && listening != 0;
 }
 
-/* 0: it has none. */
-static int port_of(int fd)
+/* Returns the local port of a socket, or 0 if it is not an IP socket. */
+static int local_port(int fd)
 {
     struct sockaddr_storage bound = {0};
     socklen_t size = sizeof bound;
@@ -257,6 +283,6 @@ static int port_of(int fd)
         (bound.ss_family != AF_INET && bound.ss_family != AF_INET6)) {
         return 0;
     }
-    /* It lies at the same place for both families. */
+    /* The port has the same offset in sockaddr_in and sockaddr_in6. */
     return ntohs(((const struct sockaddr_in *)(const void *)&bound)->sin_port);
 }

@@ -1,5 +1,5 @@
-/* gRPC does not tell when it closes a connection.  So a host is swept for closed ones before a
- * limit is held against it, and all others are forgotten when their descriptors come again. */
+/* gRPC does not report when it closes a connection. A host's closed connections are therefore swept
+ * before a limit is enforced. Other stale entries are removed when their descriptors are reused. */
 
 #include "services/gateway/grpc/compat/connections.h"
 
@@ -14,18 +14,23 @@
 #include "services/gateway/grpc/compat/frames.h"
 
 #define NEW_MAX        ((size_t)1024)
-#define COST_BYTES_MAX ((size_t)(320 * NK_MIB)) /* what the gateway may have in flight, and more */
+
+/* This exceeds the gateway's own limit on in-flight bytes. */
+#define COST_BYTES_MAX ((size_t)(320 * NK_MIB))
 #define SWEEP_US       (100 * NK_US_PER_MS)
 
-/* The heads of a TLS record and of a ClientHello, and a version (RFC 8446, 5.1 and 4.1.2). */
-#define RANDOM_AT      ((size_t)11)
+/* The offset of the ClientHello random, after the record header, the handshake header and the
+ * version (RFC 8446, sections 5.1 and 4.1.2). */
+#define RANDOM_OFFSET  ((size_t)11)
 
 struct host {
     struct nk_list connections;
     size_t count;
     size_t new_count;
     size_t cost_bytes;
-    uint64_t sweep_us; /* not again before */
+
+    /* The earliest time of the next sweep. */
+    uint64_t sweep_us;
 };
 
 struct connection {
@@ -34,19 +39,30 @@ struct connection {
     struct connection_id id;
     struct nk_endpoint peer;
     uint64_t expires_us;
-    uint8_t hello[RANDOM_AT + CONNECTIONS_RANDOM_BYTES]; /* its first bytes, with TLS */
+
+    /* The first bytes received on a TLS connection. */
+    uint8_t hello[RANDOM_OFFSET + CONNECTIONS_RANDOM_BYTES];
     size_t hello_size;
     struct frames frames;
-    bool is_new; /* these two as the host has them */
+
+    /* `is_new` and `cost_bytes` are this connection's current contribution to the host's totals. */
+    bool is_new;
     size_t cost_bytes;
 };
 
 static struct {
-    pthread_mutex_t lock;                       /* protects all below, and what it points to */
-    const struct gateway_grpc_options *options; /* NULL: there is no port */
+    /* Protects all other fields and the objects that they point to. */
+    pthread_mutex_t lock;
+
+    /* NULL while the port is closed. */
+    const struct gateway_grpc_options *options;
     struct nk_map by_fd;
-    struct nk_map by_random; /* those that no TLS session has claimed yet */
-    struct nk_map hosts;     /* by IP address */
+
+    /* Connections that no TLS session has claimed yet. */
+    struct nk_map by_random;
+
+    /* Maps an IP address to its struct host. */
+    struct nk_map hosts;
     uint64_t number_last;
     uint64_t stream_count;
     bool closing;
@@ -74,17 +90,17 @@ static struct nk_bytes host_key(const struct nk_endpoint *peer)
 
 static struct nk_bytes random_key(const struct connection *connection)
 {
-    return nk_bytes_of(connection->hello + RANDOM_AT, CONNECTIONS_RANDOM_BYTES);
+    return nk_bytes_of(connection->hello + RANDOM_OFFSET, CONNECTIONS_RANDOM_BYTES);
 }
 
-static struct connection *find(struct connection_id id)
+static struct connection *find_connection(struct connection_id id)
 {
     struct connection *connection = nk_map_get(&port.by_fd, fd_key(&id.fd));
     return connection != NULL && connection->id.number == id.number ? connection : NULL;
 }
 
-static void tell_audit(const struct connection *connection, enum nk_audit_check check,
-                       const char *reason)
+static void audit_rejection(const struct connection *connection, enum nk_audit_check check,
+                            const char *reason)
 {
     nk_audit(port.options->audit,
              &(struct nk_audit_event){
@@ -94,22 +110,22 @@ static void tell_audit(const struct connection *connection, enum nk_audit_check 
                  .reason = reason});
 }
 
-/* ---- The table ---- */
+/* ---- Connection table ---- */
 
-/* Brings the sums of its host up to date.  One that is refused counts for nothing. */
-static void settle(struct connection *connection)
+/* Updates the host's totals for this connection. A rejected connection contributes nothing. */
+static void update_host_totals(struct connection *connection)
 {
     const struct frames *frames = &connection->frames;
-    bool is_new = frames->refusal == NULL && frames->stream_count == 0;
-    size_t cost_bytes = frames->refusal == NULL ? frames->cost_bytes : 0;
+    bool is_new = frames->violation == NULL && frames->stream_count == 0;
+    size_t cost_bytes = frames->violation == NULL ? frames->cost_bytes : 0;
     connection->host->new_count += (size_t)is_new - connection->is_new;
     connection->host->cost_bytes += cost_bytes - connection->cost_bytes;
     connection->is_new = is_new;
     connection->cost_bytes = cost_bytes;
 }
 
-/* With its host, if that has no other.  NULL is a no-op. */
-static void forget(struct connection *connection)
+/* Frees a connection, and also its host if this was the last connection. Accepts NULL. */
+static void remove_connection(struct connection *connection)
 {
     if (connection == NULL) {
         return;
@@ -129,7 +145,8 @@ static void forget(struct connection *connection)
     nk_free(connection);
 }
 
-/* Forgets the closed ones of the host of `open`, and finds those that are drained. */
+/* Removes the closed connections of the host that `open` belongs to, and releases the cost of reset
+ * streams on connections whose send queue is empty. */
 static void sweep(const struct connection *open)
 {
     struct nk_list *list = &open->host->connections;
@@ -138,10 +155,10 @@ static void sweep(const struct connection *open)
         at = at->next;
         int unsent_bytes = -1;
         if (ioctl(connection->id.fd, SIOCOUTQ, &unsent_bytes) != 0 && connection != open) {
-            forget(connection);
+            remove_connection(connection);
         } else if (unsent_bytes == 0) {
             frames_drained(&connection->frames);
-            settle(connection);
+            update_host_totals(connection);
         }
     }
 }
@@ -164,7 +181,7 @@ void connections_end(void)
     size_t position = 0;
     const struct nk_map_entry *entry;
     while ((entry = nk_map_next(&port.by_fd, &position)) != NULL) {
-        forget(entry->value);
+        remove_connection(entry->value);
     }
     nk_map_deinit(&port.by_fd);
     nk_map_deinit(&port.by_random);
@@ -188,9 +205,9 @@ uint64_t connections_stream_count(void)
     return count;
 }
 
-static struct connection *add(int fd, const struct nk_endpoint *peer)
+static struct connection *add_connection(int fd, const struct nk_endpoint *peer)
 {
-    forget(nk_map_get(&port.by_fd, fd_key(&fd)));
+    remove_connection(nk_map_get(&port.by_fd, fd_key(&fd)));
     struct host *host = nk_map_get(&port.hosts, host_key(peer));
     if (host == NULL) {
         host = nk_alloc_zero(1, sizeof *host);
@@ -204,12 +221,12 @@ static struct connection *add(int fd, const struct nk_endpoint *peer)
     nk_list_init(&connection->link);
     nk_list_append(&host->connections, &connection->link);
     host->count++;
-    settle(connection);
+    update_host_totals(connection);
     (void)nk_map_put(&port.by_fd, fd_key(&fd), connection);
     return connection;
 }
 
-static const char *excess_of(const struct connection *connection, size_t count_max)
+static const char *exceeded_limit(const struct connection *connection, size_t count_max)
 {
     const struct host *host = connection->host;
     return nk_endpoint_is_localhost(&connection->peer) ? NULL
@@ -223,20 +240,21 @@ bool connections_add(int fd, size_t count_max)
     struct sockaddr_storage address = {0};
     socklen_t size = sizeof address;
     if (getpeername(fd, (struct sockaddr *)&address, &size) != 0) {
-        return false; /* the client has gone */
+        /* The client has already disconnected. */
+        return false;
     }
     struct nk_endpoint peer = nk_endpoint_of(&address);
     lock();
-    struct connection *connection = add(fd, &peer);
+    struct connection *connection = add_connection(fd, &peer);
     uint64_t now_us = nk_mono_us(&port.options->clock);
-    if (excess_of(connection, count_max) != NULL && now_us >= connection->host->sweep_us) {
+    if (exceeded_limit(connection, count_max) != NULL && now_us >= connection->host->sweep_us) {
         connection->host->sweep_us = now_us + SWEEP_US;
         sweep(connection);
     }
-    const char *excess = excess_of(connection, count_max);
+    const char *excess = exceeded_limit(connection, count_max);
     if (excess != NULL) {
-        tell_audit(connection, NK_AUDIT_LIMIT, excess);
-        forget(connection);
+        audit_rejection(connection, NK_AUDIT_LIMIT, excess);
+        remove_connection(connection);
     }
     unlock();
     return excess == NULL;
@@ -252,31 +270,34 @@ struct connection_id connections_find(int fd, bool *out_plain)
     return id;
 }
 
-/* ---- Their bytes ---- */
+/* ---- Traffic inspection ---- */
 
-/* gRPC sees the end of the connection and closes it.  Until then its reads fail. */
-static void refuse(struct connection *connection, enum nk_audit_check check, const char *reason)
+/* Shuts down a connection. Reads fail from now on, which makes gRPC close the descriptor. */
+static void reject_connection(struct connection *connection, enum nk_audit_check check,
+                              const char *reason)
 {
-    connection->frames.refusal = reason;
-    settle(connection);
-    tell_audit(connection, check, reason);
+    connection->frames.violation = reason;
+    update_host_totals(connection);
+    audit_rejection(connection, check, reason);
     (void)shutdown(connection->id.fd, SHUT_RDWR);
 }
 
-/* The random must lie in the first record, or OpenSSL would find another one. */
-static void take_hello(struct connection *connection, struct nk_bytes bytes)
+/* Collects the start of the ClientHello and indexes the connection by its random. The random must
+ * be within the first record, because OpenSSL would otherwise parse a different value. */
+static void parse_client_hello(struct connection *connection, struct nk_bytes bytes)
 {
     const uint8_t *hello = connection->hello;
     size_t taken = nk_min_size(bytes.size, sizeof connection->hello - connection->hello_size);
     memcpy(connection->hello + connection->hello_size, bytes.data, taken);
     connection->hello_size += taken;
-    bool is_whole = connection->hello_size == sizeof connection->hello;
-    if (hello[0] != 22 || (is_whole && (hello[5] != 1 || (size_t)(hello[3] << 8 | hello[4]) <
-                                                             sizeof connection->hello))) {
-        refuse(connection, NK_AUDIT_TLS, "the client does not speak TLS");
-    } else if (is_whole && nk_map_get(&port.by_random, random_key(connection)) != NULL) {
-        refuse(connection, NK_AUDIT_TLS, "its ClientHello is that of another connection");
-    } else if (is_whole) {
+    bool is_complete = connection->hello_size == sizeof connection->hello;
+    if (hello[0] != 22 || (is_complete && (hello[5] != 1 || (size_t)(hello[3] << 8 | hello[4]) <
+                                                                sizeof connection->hello))) {
+        reject_connection(connection, NK_AUDIT_TLS, "the client does not speak TLS");
+    } else if (is_complete && nk_map_get(&port.by_random, random_key(connection)) != NULL) {
+        reject_connection(connection, NK_AUDIT_TLS,
+                          "its ClientHello is that of another connection");
+    } else if (is_complete) {
         (void)nk_map_put(&port.by_random, random_key(connection), connection);
     }
 }
@@ -284,14 +305,14 @@ static void take_hello(struct connection *connection, struct nk_bytes bytes)
 bool connections_received_tls(struct connection_id id, struct nk_bytes bytes)
 {
     lock();
-    struct connection *connection = find(id);
-    if (connection != NULL && connection->frames.refusal == NULL &&
+    struct connection *connection = find_connection(id);
+    if (connection != NULL && connection->frames.violation == NULL &&
         connection->hello_size < sizeof connection->hello) {
-        take_hello(connection, bytes);
+        parse_client_hello(connection, bytes);
     }
-    bool goes_on = connection != NULL && connection->frames.refusal == NULL;
+    bool allowed = connection != NULL && connection->frames.violation == NULL;
     unlock();
-    return goes_on;
+    return allowed;
 }
 
 struct connection_id connections_claim(const uint8_t random[CONNECTIONS_RANDOM_BYTES])
@@ -304,7 +325,7 @@ struct connection_id connections_claim(const uint8_t random[CONNECTIONS_RANDOM_B
     return id;
 }
 
-static void end_costliest(const struct host *host)
+static void close_costliest_connection(const struct host *host)
 {
     struct connection *costliest = NULL;
     for (struct nk_list *at = host->connections.next; at != &host->connections; at = at->next) {
@@ -312,23 +333,24 @@ static void end_costliest(const struct host *host)
         costliest = costliest == NULL || connection->cost_bytes > costliest->cost_bytes ? connection
                                                                                         : costliest;
     }
-    refuse(costliest, NK_AUDIT_LIMIT, "the unfinished calls of its host take too much memory");
+    reject_connection(costliest, NK_AUDIT_LIMIT,
+                      "the unfinished calls of its host take too much memory");
 }
 
-static void receive(struct connection *connection, uint8_t *data, size_t size)
+static void inspect_received(struct connection *connection, uint8_t *data, size_t size)
 {
     struct frames *frames = &connection->frames;
     uint64_t now_us = nk_mono_us(&port.options->clock);
     if (now_us >= connection->expires_us) {
-        refuse(connection, NK_AUDIT_TLS, "the client certificate has expired");
+        reject_connection(connection, NK_AUDIT_TLS, "the client certificate has expired");
         return;
     }
     uint64_t streams_before = frames->stream_count;
     frames->closing = port.closing;
     frames_received(frames, data, size, now_us);
-    settle(connection);
-    if (frames->refusal != NULL) {
-        refuse(connection, NK_AUDIT_LIMIT, frames->refusal);
+    update_host_totals(connection);
+    if (frames->violation != NULL) {
+        reject_connection(connection, NK_AUDIT_LIMIT, frames->violation);
         return;
     }
     port.stream_count += frames->stream_count - streams_before;
@@ -336,7 +358,7 @@ static void receive(struct connection *connection, uint8_t *data, size_t size)
     if (host->cost_bytes > COST_BYTES_MAX && !nk_endpoint_is_localhost(&connection->peer)) {
         sweep(connection);
         while (host->cost_bytes > COST_BYTES_MAX) {
-            end_costliest(host);
+            close_costliest_connection(host);
         }
     }
 }
@@ -344,25 +366,25 @@ static void receive(struct connection *connection, uint8_t *data, size_t size)
 bool connections_received(struct connection_id id, uint8_t *data, size_t size)
 {
     lock();
-    struct connection *connection = find(id);
-    if (connection != NULL && connection->frames.refusal == NULL) {
-        receive(connection, data, size);
+    struct connection *connection = find_connection(id);
+    if (connection != NULL && connection->frames.violation == NULL) {
+        inspect_received(connection, data, size);
     }
-    bool goes_on = connection != NULL && connection->frames.refusal == NULL;
+    bool allowed = connection != NULL && connection->frames.violation == NULL;
     unlock();
-    return goes_on;
+    return allowed;
 }
 
 void connections_sent(struct connection_id id, struct nk_bytes bytes, bool drained)
 {
     lock();
-    struct connection *connection = find(id);
+    struct connection *connection = find_connection(id);
     if (connection != NULL) {
         frames_sent(&connection->frames, bytes);
         if (drained) {
             frames_drained(&connection->frames);
         }
-        settle(connection);
+        update_host_totals(connection);
     }
     unlock();
 }
@@ -370,7 +392,7 @@ void connections_sent(struct connection_id id, struct nk_bytes bytes, bool drain
 void connections_expire(struct connection_id id, int64_t left_ms)
 {
     lock();
-    struct connection *connection = find(id);
+    struct connection *connection = find_connection(id);
     if (connection != NULL) {
         connection->expires_us =
             left_ms > 0 ? nk_mono_us(&port.options->clock) + (uint64_t)left_ms * NK_US_PER_MS : 0;
@@ -378,11 +400,11 @@ void connections_expire(struct connection_id id, int64_t left_ms)
     unlock();
 }
 
-void connections_tell_tls_failure(struct connection_id id, const char *reason)
+void connections_audit_tls_failure(struct connection_id id, const char *reason)
 {
     lock();
     if (port.options != NULL) {
-        tell_audit(find(id), NK_AUDIT_TLS, reason);
+        audit_rejection(find_connection(id), NK_AUDIT_TLS, reason);
     }
     unlock();
 }

@@ -1,56 +1,66 @@
 #pragma once
 
-/* The connections of the gRPC port by their descriptors, and what one host may take of it.  A host
- * other than localhost may have
+/* Tracks gRPC connections by descriptor and enforces per-host limits. Each host other than
+ * localhost is limited to:
  *
  *   - half of the port's connections;
- *   - 1,024 connections that have brought no call yet, which covers unfinished handshakes;
- *   - open streams that cost 320 MiB (frames.h).  Beyond that its costliest connection is ended.
+ *   - 1,024 connections that have not started a call, including incomplete handshakes;
+ *   - 320 MiB of estimated stream memory (see frames.h). Above this limit, the host's most
+ *     expensive connection is closed.
  *
- * The hooks have no context, so the table exists once in a process.  Any thread. */
+ * The table is global, because the hooks have no context argument. All functions are
+ * thread-safe. */
 
 #include "services/gateway/grpc/grpc.h"
 
-void connections_begin(const struct gateway_grpc_options *options); /* borrowed until the end */
+/* Initializes the table. `options` is borrowed until connections_end. */
+void connections_begin(const struct gateway_grpc_options *options);
 void connections_end(void);
 
-/* gRPC sees no new stream from now on. */
+/* Hides all subsequent streams from gRPC. */
 void connections_hide_new_streams(void);
 
-/* How many streams gRPC has been shown. */
+/* Returns the number of streams that have been passed to gRPC. */
 uint64_t connections_stream_count(void);
 
-/* The port has room for `count_max`.  False: this host has too many, and it is to be closed. */
+/* Registers a connection. `count_max` is the capacity of the port. Returns false if the host is
+ * over its limit or the client has disconnected, in which case the caller must close `fd`. */
 bool connections_add(int fd, size_t count_max);
 
-/* Of hooks.c.  Nothing else names that file, so without this call the linker would leave it out. */
+/* Initializes hooks.c. This is the only reference to that file, so the linker would omit the hooks
+ * without it. */
 void hooks_init(void);
 
-/* ---- For hooks.c.  A descriptor that is no connection of the port is left alone. ---- */
+/* ---- Functions for hooks.c, which ignore descriptors that are not gRPC connections ---- */
 
-/* A connection, also when its descriptor has been given to another one; zeros: none. */
+/* Identifies a connection even after its descriptor has been reused. A zeroed ID is invalid. */
 struct connection_id {
     int fd;
     uint64_t number;
 };
 
-/* Zeros if it is no connection of the port.  Its bytes as the system has them are HTTP/2 if
- * `*out_plain`, else TLS. */
+/* Returns the ID of the connection on `fd`, or a zeroed ID if it is not a gRPC connection. Sets
+ * *out_plain if the socket carries plaintext HTTP/2 rather than TLS. */
 struct connection_id connections_find(int fd, bool *out_plain);
 
-/* The next bytes of TLS from the client.  False: the connection has to end. */
+/* Processes TLS bytes from the client. Returns false if the connection must be closed. */
 bool connections_received_tls(struct connection_id id, struct nk_bytes bytes);
 
 #define CONNECTIONS_RANDOM_BYTES ((size_t)32)
 
-/* The connection whose ClientHello has this random, once. */
+/* Returns the connection whose ClientHello contained `random`. A connection can be claimed only
+ * once. */
 struct connection_id connections_claim(const uint8_t random[CONNECTIONS_RANDOM_BYTES]);
 
-/* These take HTTP/2.  False: the connection has to end.  `drained`: see frames_drained. */
+/* Processes HTTP/2 bytes from the client. Returns false if the connection must be closed. */
 bool connections_received(struct connection_id id, uint8_t *data, size_t size);
+
+/* Processes HTTP/2 bytes sent to the client. See frames_drained for the meaning of `drained`. */
 void connections_sent(struct connection_id id, struct nk_bytes bytes, bool drained);
 
-/* The connection is ended after that time, when its client's certificate expires. */
+/* Records that the client certificate expires in `left_ms`. Data received after that closes the
+ * connection. */
 void connections_expire(struct connection_id id, int64_t left_ms);
 
-void connections_tell_tls_failure(struct connection_id id, const char *reason); /* also for zeros */
+/* Writes a TLS failure to the audit log. `id` may be zeroed. */
+void connections_audit_tls_failure(struct connection_id id, const char *reason);

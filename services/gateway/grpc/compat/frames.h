@@ -1,48 +1,70 @@
 #pragma once
 
-/* Follows the frames of one HTTP/2 connection (RFC 9113, 4.1) in both directions, without decoding
- * headers.  It knows which streams are open and what they cost, and refuses what gRPC 1.51 does
- * not limit:
+/* Tracks the frames of one HTTP/2 connection (RFC 9113, section 4.1) in both directions, without
+ * decoding headers. It estimates the memory used by open streams and rejects the following abuses,
+ * which gRPC 1.51 does not limit:
  *
- *   - a header block in CONTINUATION frames, which it parses anew with each (CVE-2023-33953);
- *   - streams and headers of a client that never acknowledges the server's limits;
- *   - frames that cost the client nothing and bring no call: RST_STREAM (CVE-2023-44487), SETTINGS,
- *     PRIORITY, empty DATA, unknown types.
+ *   - long runs of CONTINUATION frames, each of which makes gRPC parse the header block again
+ *     (CVE-2023-33953);
+ *   - excess streams and headers from a client that never acknowledges the server's SETTINGS;
+ *   - floods of cheap frames that start no call: RST_STREAM (CVE-2023-44487), SETTINGS,
+ *     PRIORITY, empty DATA and unknown types.
  *
- * Everything else is left to gRPC.  No I/O; one thread at a time. */
+ * All other validation is left to gRPC. This module performs no I/O and is not thread-safe. */
 
 #include "common/base/map.h"
 #include "common/base/units.h"
 
-#define FRAMES_BLOCK_BYTES_MAX  ((size_t)(64 * NK_KIB)) /* a smaller one gets a status */
+/* A larger header block closes the connection. Below this size, gRPC rejects oversized metadata
+ * with a status code. */
+#define FRAMES_BLOCK_BYTES_MAX  ((size_t)(64 * NK_KIB))
 #define FRAMES_BLOCK_FRAMES_MAX ((size_t)16)
-#define FRAMES_EARLY_BYTES_MAX  ((size_t)(512 * NK_KIB)) /* of headers before the acknowledgement */
+
+/* The limit on header bytes received before the client acknowledges the server's SETTINGS. */
+#define FRAMES_EARLY_BYTES_MAX  ((size_t)(512 * NK_KIB))
 #define FRAMES_STREAMS_MAX      ((size_t)4096)
-#define FRAMES_IDLE_MAX         ((size_t)16384)         /* in one second */
-#define FRAMES_STREAM_BYTES     ((size_t)(24 * NK_KIB)) /* what gRPC and the gateway need for one */
+
+/* The limit on frames per second that carry no request data. */
+#define FRAMES_IDLE_MAX         ((size_t)16384)
+
+/* The estimated memory that gRPC and the gateway use for each stream. */
+#define FRAMES_STREAM_BYTES     ((size_t)(24 * NK_KIB))
 
 struct frames_reader {
-    size_t skip_bytes; /* of the preface or a payload */
-    uint8_t head[9];
-    size_t head_size;
+    /* The remaining bytes of the preface or of the current payload. */
+    size_t skip_bytes;
+    uint8_t header[9];
+    size_t header_size;
 };
 
 struct frames {
-    const char *refusal;   /* a constant sentence, from the first offence on; NULL: none */
-    size_t cost_bytes;     /* of memory that the streams may take */
-    uint64_t stream_count; /* that were ever opened */
+    /* A static description of the first violation, or NULL if there has been none. */
+    const char *violation;
 
-    /* The owner sets it.  New streams are then hidden from gRPC, as frames of an unknown type.  Its
-     * GOAWAY tells the client that they were not processed (RFC 9113, 6.8). */
+    /* The estimated memory used by the streams. */
+    size_t cost_bytes;
+
+    /* The total number of streams opened. */
+    uint64_t stream_count;
+
+    /* Set by the owner during shutdown. New streams are then hidden from gRPC by rewriting their
+     * frames to an unknown type. gRPC's GOAWAY frame indicates to the client that they were not
+     * processed (RFC 9113, section 6.8). */
     bool closing;
 
-    /* Of frames.c. */
+    /* The remaining fields are private to frames.c. */
     struct frames_reader in;
     struct frames_reader out;
-    struct nk_map streams; /* id -> its cost, as the pointer */
-    size_t reset_bytes; /* the part of cost_bytes that is of streams which the client has reset */
+
+    /* Maps a stream ID to its cost, which is stored in the pointer value. */
+    struct nk_map streams;
+
+    /* The part of `cost_bytes` that belongs to streams reset by the client. */
+    size_t reset_bytes;
     uint32_t stream_last;
-    bool hiding; /* the header block that is under way */
+
+    /* Whether the current header block is being hidden. */
+    bool hiding;
     bool settings_sent;
     bool settings_acknowledged;
     size_t block_bytes;
@@ -55,12 +77,13 @@ struct frames {
 void frames_init(struct frames *frames);
 void frames_deinit(struct frames *frames);
 
-/* The next bytes from the client, which are changed while `closing`. */
+/* Processes bytes from the client. Modifies `data` in place if `closing` is set. */
 void frames_received(struct frames *frames, uint8_t *data, size_t size, uint64_t now_us);
 
-/* The next ones to the client.  From the first call on, also one without bytes, the client may have
- * the server's SETTINGS. */
+/* Processes bytes sent to the client. After the first call, even with no bytes, the client is
+ * assumed to be able to acknowledge the server's SETTINGS. */
 void frames_sent(struct frames *frames, struct nk_bytes bytes);
 
-/* No write is under way.  Until then gRPC keeps the streams that the client has reset. */
+/* Releases the cost of streams that the client has reset. Call it when no write is in progress,
+ * because gRPC retains those streams until then. */
 void frames_drained(struct frames *frames);

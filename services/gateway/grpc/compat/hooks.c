@@ -1,10 +1,11 @@
-/* gRPC shows neither its connections nor their bytes.  As with accept4() (accept.c), the program
- * has its own of the functions that gRPC reads and writes with.  Each calls the real one, and
- * shows the bytes to connections.h: recvmsg() and sendmsg() without TLS, SSL_read() and SSL_write()
- * with it.
+/* Interposes the I/O functions that gRPC calls, because gRPC exposes neither its connections nor
+ * their traffic (see also accept.c). Each hook calls the real function and passes the bytes to
+ * connections.h. Plaintext connections use recvmsg() and sendmsg(), and TLS connections use
+ * SSL_read() and SSL_write().
  *
- * gRPC gives OpenSSL no descriptor.  A session finds its connection by the random of the
- * ClientHello, which recvmsg() has seen.  A session without a connection cannot read. */
+ * gRPC does not pass descriptors to OpenSSL, so a TLS session is matched to its connection by the
+ * ClientHello random that recvmsg() recorded. Reads fail on a session without a matching
+ * connection. */
 
 #include <dlfcn.h>
 #include <errno.h>
@@ -33,7 +34,7 @@ static struct {
     int number_index;
 } openssl;
 
-/* ---- The system ---- */
+/* ---- System calls ---- */
 
 ssize_t recvmsg(int fd, struct msghdr *message, int flags)
 {
@@ -60,7 +61,10 @@ ssize_t sendmsg(int fd, const struct msghdr *message, int flags)
 {
     bool plain;
     struct connection_id id = connections_find(fd, &plain);
-    if (plain) { /* another thread may read the answer before this call has returned */
+
+    /* Record the send first, because another thread may read the client's reply before the system
+     * call returns. */
+    if (plain) {
         connections_sent(id, nk_bytes_of(NULL, 0), false);
     }
     ssize_t size = syscall(SYS_sendmsg, fd, message, flags);
@@ -114,22 +118,24 @@ static void set_id(SSL *ssl, struct connection_id id)
     NK_ASSERT(stored == 2);
 }
 
-static const char *failure_of(const SSL *ssl)
+static const char *handshake_error(const SSL *ssl)
 {
-    long verdict = SSL_get_verify_result(ssl);
+    long verify_result = SSL_get_verify_result(ssl);
     unsigned long error = ERR_peek_error();
-    if (verdict != X509_V_OK) {
-        return X509_verify_cert_error_string(verdict);
+    if (verify_result != X509_V_OK) {
+        return X509_verify_cert_error_string(verify_result);
     }
     const char *reason = ERR_reason_error_string(error);
     return reason != NULL ? reason : "the TLS handshake did not succeed";
 }
 
-/* OpenSSL checks the client's certificate only in a full handshake.  A connection, and a session
- * that is resumed, would outlive it. */
+/* Runs the handshake and records when the client certificate expires. OpenSSL verifies the
+ * certificate only during a full handshake, so an open connection or a resumed session could
+ * otherwise outlive it. */
 int SSL_do_handshake(SSL *ssl)
 {
-    static const uint8_t no_random[CONNECTIONS_RANDOM_BYTES]; /* the ClientHello is not read yet */
+    /* The random is all zeros until the ClientHello has been read. */
+    static const uint8_t no_random[CONNECTIONS_RANDOM_BYTES];
     struct connection_id id;
     bool server = get_id(ssl, &id);
     int result = openssl.do_handshake(ssl);
@@ -137,7 +143,10 @@ int SSL_do_handshake(SSL *ssl)
     (void)SSL_get_client_random(ssl, random, sizeof random);
     if (server && id.number == 0 && memcmp(random, no_random, sizeof random) != 0) {
         id = connections_claim(random);
-        id.number = id.number != 0 ? id.number : UINT64_MAX; /* it gets no later one */
+
+        /* If the claim failed, store a sentinel so that the session cannot claim a later
+         * connection. */
+        id.number = id.number != 0 ? id.number : UINT64_MAX;
         set_id(ssl, id);
     }
     const X509 *certificate = SSL_get0_peer_certificate(ssl);
@@ -147,12 +156,12 @@ int SSL_do_handshake(SSL *ssl)
         (void)ASN1_TIME_diff(&days, &seconds, NULL, X509_get0_notAfter(certificate));
         connections_expire(id, (days * SECONDS_PER_DAY + seconds) * (int64_t)NK_MS_PER_SEC);
     } else if (server && result != 1 && SSL_get_error(ssl, result) == SSL_ERROR_SSL) {
-        connections_tell_tls_failure(id, failure_of(ssl));
+        connections_audit_tls_failure(id, handshake_error(ssl));
     }
     return result;
 }
 
-/* gRPC ends a connection whose read fails. */
+/* Reads and inspects decrypted data. Returning an error makes gRPC close the connection. */
 int SSL_read(SSL *ssl, void *data, int capacity)
 {
     struct connection_id id;
@@ -161,7 +170,8 @@ int SSL_read(SSL *ssl, void *data, int capacity)
     return size <= 0 || !server || connections_received(id, data, (size_t)size) ? size : -1;
 }
 
-/* gRPC encrypts only when its last write has ended. */
+/* Writes data and treats the connection as drained, because gRPC encrypts new data only after its
+ * previous write has completed. */
 int SSL_write(SSL *ssl, const void *data, int size)
 {
     struct connection_id id;

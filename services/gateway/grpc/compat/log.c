@@ -1,16 +1,18 @@
-/* The one place that meets gRPC's logging, which newer versions have changed. */
+/* Isolates the use of gRPC's logging API, which has changed in newer versions. */
 
 #include "services/gateway/grpc/internal.h"
 
 #include <grpc/support/log.h>
 
-#define LINES_MAX 20 /* in one period of the audit */
+/* The maximum number of lines logged per audit period. */
+#define LINES_MAX 20
 
-/* gRPC's hook has no context, so there is one log for the process. */
+/* The target is global, because gRPC's log callback has no context argument. */
 static _Atomic(const struct gateway_grpc_options *) target;
 
-/* What gRPC calls an error is mostly a caller who broke the protocol, as often as it likes. */
-static bool has_room(const struct gateway_grpc_options *options)
+/* Applies the rate limit. Most errors that gRPC logs are protocol violations, which a client can
+ * trigger at will. */
+static bool within_rate_limit(const struct gateway_grpc_options *options)
 {
     static _Atomic uint64_t period;
     static _Atomic unsigned count;
@@ -24,7 +26,8 @@ static bool has_room(const struct gateway_grpc_options *options)
 static void write_line(gpr_log_func_args *args)
 {
     const struct gateway_grpc_options *options = atomic_load(&target);
-    if (options == NULL || (strcasestr(args->message, "assertion") == NULL && !has_room(options))) {
+    if (options == NULL ||
+        (strcasestr(args->message, "assertion") == NULL && !within_rate_limit(options))) {
         return;
     }
     enum nk_log_level level = args->severity == GPR_LOG_SEVERITY_ERROR ? NK_LOG_WARN : NK_LOG_DEBUG;
