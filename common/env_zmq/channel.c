@@ -1,16 +1,16 @@
-/* Options of the sockets.  Those that are not obvious, found by trying:
- *   - no ZMTP heartbeats: libzmq 4.3.4 aborts the process when a consumer with heartbeats falls
- *     behind; TCP keepalive and TCP_USER_TIMEOUT find dead machines instead;
- *   - ROUTER_MANDATORY: else frames to a process that has gone vanish without an error;
- *   - IMMEDIATE: else frames to an absent process wait, and are delivered when it is back, long
- *     after their sender has given up;
- *   - CONNECT_TIMEOUT: TCP doubles the interval between connection attempts, so without it a link
- *     would stay down for many seconds after an outage has ended;
- *   - MAXMSGSIZE: refuses a declared length before memory is spent on it;
- *   - LINGER: never the default, which keeps the context alive for ever;
- *   - monitors: ZeroMQ's thread sends their events and waits when there is no room, for ever if
- *     they are not read.  So their queues have no bound (a link makes at most some
- *     40 events a second), and a monitor is told to end before anything of it is closed. */
+/* Notes on the socket options:
+ *
+ *   - ZMTP heartbeats are disabled, because libzmq 4.3.4 aborts when a consumer with heartbeats
+ *     falls behind. TCP keepalive and TCP_USER_TIMEOUT detect dead machines instead.
+ *   - ROUTER_MANDATORY makes a send to a disconnected peer fail instead of dropping the frame.
+ *   - IMMEDIATE prevents frames from being queued for a disconnected peer and delivered long
+ *     after the sender has timed out.
+ *   - CONNECT_TIMEOUT bounds TCP's exponential backoff, which would otherwise keep a link down
+ *     for many seconds after an outage.
+ *   - MAXMSGSIZE rejects an oversized frame before memory is allocated for it.
+ *   - LINGER is always set, because the default can block context termination forever.
+ *   - Monitor queues are unbounded, because ZeroMQ's I/O thread blocks when one is full. A link
+ *     produces at most about 40 events per second. Monitoring is stopped before a socket closes. */
 
 #include "channel.h"
 
@@ -49,7 +49,7 @@ static void set_option(void *socket, int option, int value);
 static bool is_bound(const struct channel *channel);
 static int descriptor_of(void *socket);
 static void set_keys(const struct channel *channel, const char *address);
-static enum nk_err explain(const char *address, int error, struct nk_text *reason);
+static enum nk_err translate_error(const char *address, int error, struct nk_text *reason);
 
 enum nk_err channel_open(void *context, enum channel_kind kind, const char *address,
                          const struct channel_keys *keys, struct channel **out_channel,
@@ -63,12 +63,12 @@ enum nk_err channel_open(void *context, enum channel_kind kind, const char *addr
     };
     struct channel *channel = nk_alloc_zero(1, sizeof *channel);
     nk_list_init(&channel->hot);
-    nk_list_init(&channel->grave);
+    nk_list_init(&channel->closed_link);
     channel->kind = kind;
     channel->keys = keys;
     channel->socket = zmq_socket(context, types[kind]);
     if (channel->socket == NULL) {
-        enum nk_err err = explain(address, errno, reason);
+        enum nk_err err = translate_error(address, errno, reason);
         nk_free(channel);
         return err;
     }
@@ -84,7 +84,7 @@ enum nk_err channel_open(void *context, enum channel_kind kind, const char *addr
                                    : zmq_connect(channel->socket, address);
     }
     if (failed != 0) {
-        enum nk_err err = explain(address, errno, reason);
+        enum nk_err err = translate_error(address, errno, reason);
         channel_close(&channel);
         return err;
     }
@@ -102,7 +102,7 @@ void channel_close(struct channel **channel)
         return;
     }
     nk_list_remove(&(*channel)->hot);
-    nk_list_remove(&(*channel)->grave);
+    nk_list_remove(&(*channel)->closed_link);
     if ((*channel)->monitor != NULL) {
         int failed = zmq_socket_monitor((*channel)->socket, NULL, 0);
         NK_ASSERT(failed == 0);
@@ -116,8 +116,8 @@ void channel_close(struct channel **channel)
     *channel = NULL;
 }
 
-/* Without zmq_unbind, which would end the connections (README D1).  The former listener keeps the
- * inode of its deleted file, so no other file can get the same number. */
+/* This does not call zmq_unbind, because that would close existing connections. The old listener
+ * keeps the inode of its deleted file allocated, so the inode number cannot be reused. */
 enum nk_err channel_keep_bound(struct channel *channel, const char *address, bool *out_again,
                                struct nk_text *reason)
 {
@@ -130,22 +130,24 @@ enum nk_err channel_keep_bound(struct channel *channel, const char *address, boo
     }
     set_keys(channel, address);
     if (zmq_bind(channel->socket, address) != 0) {
-        return explain(address, errno, reason);
+        return translate_error(address, errno, reason);
     }
     remember_file(channel, address);
     *out_again = true;
     return NK_OK;
 }
 
-enum nk_err channel_bind_too(struct channel *channel, const char *address, uint16_t *out_port,
-                             struct nk_text *reason)
+enum nk_err channel_add_binding(struct channel *channel, const char *address, uint16_t *out_port,
+                                struct nk_text *reason)
 {
     char endpoint[NK_ADDRESS_BYTES_MAX + 1];
     size_t size = sizeof endpoint;
-    set_option(channel->socket, ZMQ_IPV6, 1); /* "*" is then each address of both families */
+
+    /* With IPv6 enabled, "*" covers both IPv4 and IPv6. */
+    set_option(channel->socket, ZMQ_IPV6, 1);
     set_keys(channel, address);
     if (zmq_bind(channel->socket, address) != 0) {
-        return explain(address, errno, reason);
+        return translate_error(address, errno, reason);
     }
     int failed = zmq_getsockopt(channel->socket, ZMQ_LAST_ENDPOINT, endpoint, &size);
     NK_ASSERT(failed == 0);
@@ -157,7 +159,8 @@ enum nk_err channel_bind_too(struct channel *channel, const char *address, uint1
     return NK_OK;
 }
 
-/* An event is two parts: its number (16 bits) and a value (32 bits), then the address. */
+/* An event has two parts. The first holds a 16-bit event number and a 32-bit value, and the second
+ * holds the address. */
 bool channel_event(struct channel *channel, uint16_t *out_event, uint32_t *out_value)
 {
     uint8_t part[6];
@@ -174,21 +177,25 @@ bool channel_event(struct channel *channel, uint16_t *out_event, uint32_t *out_v
         int failed = zmq_getsockopt(channel->monitor, ZMQ_RCVMORE, &more, &more_size);
         NK_ASSERT(failed == 0);
         if (more != 0) {
-            memcpy(out_event, part, sizeof *out_event); /* in the byte order of this machine */
+            /* Both fields are in host byte order. */
+            memcpy(out_event, part, sizeof *out_event);
             memcpy(out_value, part + sizeof *out_event, sizeof *out_value);
             return true;
         }
     }
 }
 
-/* A server has the key of its first line, which may be any of ours. */
+/* Keys are tried in rotation, because the server uses the first line of its secret, which may be
+ * any line of the local secret. */
 void channel_retry(struct channel *channel)
 {
     channel->failed = false;
     channel->key = (channel->key + 1) % nk_max_size(channel->keys->count, 1);
     (void)zmq_disconnect(channel->socket, channel->address);
     set_keys(channel, channel->address);
-    (void)zmq_connect(channel->socket, channel->address); /* it has taken the address before */
+
+    /* The result is ignored, because ZeroMQ has already accepted this address once. */
+    (void)zmq_connect(channel->socket, channel->address);
 }
 
 void channel_read_monitor(struct channel *channel)
@@ -242,7 +249,7 @@ static void remember_file(struct channel *channel, const char *address)
     }
 }
 
-/* False: not ipc, or the path leads to nothing. */
+/* Calls stat() on the socket file. Returns false if the address is not ipc:// or the call fails. */
 static bool find_file(const char *address, struct stat *out_file)
 {
     return strncmp(address, IPC_PREFIX, strlen(IPC_PREFIX)) == 0 &&
@@ -288,12 +295,13 @@ static void set_key(void *socket, int option, const uint8_t key[NK_SECRET_BYTES]
     NK_ASSERT(failed == 0);
 }
 
-/* For the next bind or connect: each keeps the options that the socket has then. */
+/* Sets the keys for the next bind or connect, which takes a snapshot of the socket's options. */
 static void set_keys(const struct channel *channel, const char *address)
 {
     const struct nk_key_pair *pair = &channel->keys->pairs[channel->key];
     if (channel->keys->count == 0 || strncmp(address, IPC_PREFIX, strlen(IPC_PREFIX)) == 0) {
-        set_option(channel->socket, ZMQ_CURVE_SERVER, 0); /* no mechanism */
+        /* This selects the NULL security mechanism. */
+        set_option(channel->socket, ZMQ_CURVE_SERVER, 0);
     } else if (is_bound(channel)) {
         set_option(channel->socket, ZMQ_CURVE_SERVER, 1);
         set_key(channel->socket, ZMQ_CURVE_SECRETKEY, pair->secret_key);
@@ -319,9 +327,9 @@ static int descriptor_of(void *socket)
     return fd;
 }
 
-/* ZeroMQ gives an address back some time after its socket was closed, so none is used twice.  It
- * signals the descriptor only to a reader that has found nothing: without the first read no event
- * would ever be heard of. */
+/* Each monitor gets a unique address, because ZeroMQ releases addresses asynchronously. The initial
+ * read is required, because ZeroMQ signals the descriptor only after a read has found the queue
+ * empty. */
 bool channel_open_monitor(void *context, struct channel *channel, int events)
 {
     static _Atomic uint64_t number_last;
@@ -350,7 +358,7 @@ static bool is_bound(const struct channel *channel)
     return channel->kind == CHANNEL_ROUTER || channel->kind == CHANNEL_PUBLISHER;
 }
 
-static enum nk_err explain(const char *address, int error, struct nk_text *reason)
+static enum nk_err translate_error(const char *address, int error, struct nk_text *reason)
 {
     nk_text_add(reason, address);
     nk_text_add(reason, ": ");

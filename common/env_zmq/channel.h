@@ -1,9 +1,9 @@
 #pragma once
 
-/* One ZeroMQ socket with its options.
+/* Wraps a ZeroMQ socket and its options.
  *
- * A request link also has a monitor: ZeroMQ says EAGAIN both for a full queue and for a link that
- * is not connected, and the callers of send() treat the two differently. */
+ * A request link also has a socket monitor, because ZeroMQ returns EAGAIN both for a full queue and
+ * for a disconnected link, and senders must distinguish the two. */
 
 #include <sys/types.h>
 
@@ -13,71 +13,102 @@
 #include "common/env/net.h"
 #include "common/secret/secret.h"
 
-/* One pair for each line of the secret.  With any, TCP is CURVE; ipc rests on file permissions. */
+/* One key pair per line of the cluster secret. If there are any keys, TCP connections use CURVE.
+ * Unix sockets rely on file permissions instead. */
 struct channel_keys {
     size_t count;
     struct nk_key_pair pairs[NK_SECRET_LINES_MAX];
 };
 
 enum channel_kind {
-    CHANNEL_ROUTER,         /* bound: takes requests of other processes */
-    CHANNEL_PUBLISHER,      /* bound: publishes to subscribers */
-    CHANNEL_REQUEST_LINK,   /* connected: sends requests to one process */
-    CHANNEL_SUBSCRIBE_LINK, /* connected: receives what one process publishes */
+    /* A bound socket that receives requests from other processes. */
+    CHANNEL_ROUTER,
+    /* A bound socket that publishes to subscribers. */
+    CHANNEL_PUBLISHER,
+    /* A connecting socket that sends requests to one process. */
+    CHANNEL_REQUEST_LINK,
+    /* A connecting socket that subscribes to one process. */
+    CHANNEL_SUBSCRIBE_LINK,
 };
 
 struct channel {
     enum channel_kind kind;
     void *socket;
-    int fd;            /* readable, an edge: the socket has news */
-    void *monitor;     /* request links, and a router that asks for it; else NULL */
-    int monitor_fd;    /* of the monitor, likewise */
-    dev_t file_device; /* bound to ipc://path: the socket file, while the path leads to it */
+
+    /* The socket's edge-triggered notification descriptor (ZMQ_FD). */
+    int fd;
+
+    /* The monitor of a request link or a guarded router, or NULL. */
+    void *monitor;
+    int monitor_fd;
+
+    /* The device and inode of the socket file, if the channel is bound to an ipc:// address. */
+    dev_t file_device;
     ino_t file_number;
-    bool connected; /* request links: as last read from the monitor */
+
+    /* Whether a request link was connected when its monitor was last read. */
+    bool connected;
     const struct channel_keys *keys;
-    char *address;      /* request links; else NULL */
-    size_t key;         /* that is tried */
-    size_t failures;    /* of handshakes */
-    bool failed;        /* channel_retry is due */
-    nk_peer peer;       /* links: their number; else 0 */
-    struct nk_list hot; /* the net's: linked while frames may be waiting */
-    bool closed;        /* the net's: linked in its list of channels to be released */
-    struct nk_list grave;
+
+    /* The remote address of a request link, or NULL. */
+    char *address;
+
+    /* The index of the key pair in use. */
+    size_t key;
+
+    /* The number of failed handshakes. */
+    size_t failures;
+
+    /* Set when the owner must call channel_retry. */
+    bool failed;
+
+    /* The peer number of a link, or 0. */
+    nk_peer peer;
+
+    /* The remaining fields belong to net_zmq.c. `hot` is linked while frames may be pending. */
+    struct nk_list hot;
+
+    /* Set while the channel is queued for deferred release. */
+    bool closed;
+    struct nk_list closed_link;
 };
 
-/* Binds or starts to connect, by kind.  NK_INVALID: not an address that can be; NK_CONFLICT: taken
- * (bound ones); NK_BUSY: no more sockets or descriptors.  `reason` has one line after a failure. */
+/* Binds or starts connecting, depending on `kind`. Returns NK_INVALID for an unusable address,
+ * NK_CONFLICT if the address is in use, NK_BUSY if sockets or descriptors are exhausted, or NK_IO.
+ * On failure, appends an explanation to `reason`. */
 NK_MUST_CHECK enum nk_err channel_open(void *context, enum channel_kind kind, const char *address,
                                        const struct channel_keys *keys,
                                        struct channel **out_channel, struct nk_text *reason);
 void channel_close(struct channel **channel);
 
-/* Binds again if the path of a bound ipc channel was deleted or leads to another file.  `address`
- * is as channel_address wrote it; tcp needs nothing.  Connections that exist stay.  *out_again: it
- * was needed and done.  Errors as of channel_open. */
+/* Rebinds an ipc channel if its socket file was deleted or replaced, and sets *out_again if it did.
+ * Existing connections are unaffected. `address` must come from channel_address. Returns the same
+ * errors as channel_open. */
 NK_MUST_CHECK enum nk_err channel_keep_bound(struct channel *channel, const char *address,
                                              bool *out_again, struct nk_text *reason);
 
-/* Binds a bound channel to a further address: "tcp://host:port"; port 0: any free one.  Errors as
- * of channel_open. */
-NK_MUST_CHECK enum nk_err channel_bind_too(struct channel *channel, const char *address,
-                                           uint16_t *out_port, struct nk_text *reason);
+/* Binds the channel to an additional "tcp://host:port" address. Port 0 selects a free port. Returns
+ * the same errors as channel_open. */
+NK_MUST_CHECK enum nk_err channel_add_binding(struct channel *channel, const char *address,
+                                              uint16_t *out_port, struct nk_text *reason);
 
-/* Reports these ZMQ_EVENTs from now on.  False: no more sockets or descriptors. */
+/* Starts monitoring the given ZMQ_EVENT_* mask. Returns false if sockets or descriptors are
+ * exhausted. */
 bool channel_open_monitor(void *context, struct channel *channel, int events);
 
-/* The next event and its value.  False: there is none now. */
+/* Reads the next monitor event without blocking. Returns false if there is none. */
 bool channel_event(struct channel *channel, uint16_t *out_event, uint32_t *out_value);
 
-/* For a request link: reads the events into `connected`, and tries the next key if a handshake has
- * failed.  After each round of keys it sets `failed` instead, so that the owner pauses. */
+/* Updates `connected` from a request link's monitor, and tries the next key after a failed
+ * handshake. Once every key has failed, it sets `failed` instead, so that the owner can back
+ * off. */
 void channel_read_monitor(struct channel *channel);
 
-/* Connects anew, with the next key.  After some failures ZeroMQ itself never would. */
+/* Reconnects with the next key. This is necessary because ZeroMQ does not reconnect after some
+ * handshake failures. */
 void channel_retry(struct channel *channel);
 
-/* The address of a bound channel as others reach it, its host replaced by `host` unless that is
- * NULL.  `out_address` has NK_ADDRESS_BYTES_MAX + 1 bytes; NK_TOO_LARGE if that is not enough. */
+/* Writes the address of a bound channel, substituting `host` if it is not NULL. `out_address` must
+ * hold NK_ADDRESS_BYTES_MAX + 1 bytes. Returns NK_TOO_LARGE if the address does not fit. */
 NK_MUST_CHECK enum nk_err channel_address(const struct channel *channel, const char *host,
                                           char *out_address);

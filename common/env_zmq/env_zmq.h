@@ -1,9 +1,9 @@
 #pragma once
 
-/* Frames between processes over ZeroMQ, and the loop that drives a role with them.  The only place
- * that knows ZeroMQ.
+/* The ZeroMQ transport between processes, and the event loop that drives a role. No other module
+ * depends on ZeroMQ.
  *
- * Reasons: where a call takes `reason`, it has one line for the operator after a failure. */
+ * Functions that take `reason` append a one-line explanation to it on failure. */
 
 #include "common/env/clock.h"
 #include "common/env/log.h"
@@ -13,68 +13,89 @@
 #include "common/service/health.h"
 #include "common/service/service.h"
 
-/* ---- The net ---- */
+/* ---- Transport ---- */
 
 struct env_zmq;
 
 #define ENV_ZMQ_NODE_HOSTS_MAX 8
 
 struct env_zmq_options {
-    /* "tcp://host:port" (host: an address of this machine or '*'; port 0: any free one) or
-     * "ipc://path".  NULL: not offered. */
+    /* The bind addresses, as "tcp://host:port" or "ipc://path". The host is a local address or '*',
+     * and port 0 selects a free port. NULL disables the socket. */
     const char *bus_bind;
     const char *publish_bind;
-    const char *advertise_host; /* replaces the host in what others are told; NULL: as bound */
 
-    /* Where processes of other nodes reach the same bus: TCP at one port of each of these hosts, an
-     * IP address of this machine or "*". */
+    /* If not NULL, replaces the host in advertised addresses. */
+    const char *advertise_host;
+
+    /* The local IP addresses, or "*", on which the bus also accepts TCP connections from other
+     * nodes. All of them use `node_port`. */
     const char *node_hosts[ENV_ZMQ_NODE_HOSTS_MAX];
     size_t node_host_count;
-    uint16_t node_port; /* 0: any free one */
 
-    /* With it the port for other nodes and all links over TCP are encrypted, and only for processes
-     * that have it; NULL: they are open. */
+    /* Port 0 selects a free port. */
+    uint16_t node_port;
+
+    /* If not NULL, all TCP connections are encrypted, and peers must have the same secret. */
     const struct nk_secret *secret;
-    struct nk_audit *audit; /* borrowed until close */
+
+    /* Borrowed until env_zmq_close. */
+    struct nk_audit *audit;
 };
 
-/* Binds.  NK_INVALID: not an address; NK_CONFLICT: taken by another process; NK_IO. */
+/* Creates the transport and binds its sockets. Returns NK_INVALID for an unusable address,
+ * NK_CONFLICT if an address is in use, or NK_IO. */
 NK_MUST_CHECK enum nk_err env_zmq_open(const struct env_zmq_options *options,
                                        struct env_zmq **out_zmq, struct nk_text *reason);
 
-/* Frames that were handed over get a moment (LINGER_MS) to leave.  *zmq becomes NULL. */
+/* Closes the transport and sets *zmq to NULL. Bound sockets get up to LINGER_MS to flush queued
+ * frames. */
 void env_zmq_close(struct env_zmq **zmq);
 
-/* Binds again each ipc address whose path was deleted or leads to another file; the directory must
- * exist.  Links that exist stay.  *out_again: at least one was bound again.  Errors as of
- * env_zmq_open.  Loop thread only. */
+/* Rebinds every ipc address whose socket file was deleted or replaced, and sets *out_again if any
+ * was rebound. The directory must exist. Existing links are unaffected. Returns the same errors as
+ * env_zmq_open. Must be called on the event loop thread. */
 NK_MUST_CHECK enum nk_err env_zmq_keep_bound(struct env_zmq *zmq, bool *out_again,
                                              struct nk_text *reason);
 
-/* Loop thread only; before nk_run any one thread. */
+/* Returns the network interface. Once nk_run has started, only the event loop thread may use it. */
 struct nk_net env_zmq_net(struct env_zmq *zmq);
 
-/* norikv_bus_* and norikv_loop_iteration_seconds (README.md). */
+/* Registers the norikv_bus_* and norikv_loop_iteration_seconds metrics. */
 void env_zmq_register(struct env_zmq *zmq, struct nk_registry *metrics);
 
-/* ---- The loop ---- */
+/* ---- Event loop ---- */
 
 struct nk_run_options {
     const struct nk_role_ops *ops;
-    void *role; /* initialised; the caller calls deinit after nk_run */
+
+    /* An initialized role. The caller must deinitialize it after nk_run returns. */
+    void *role;
     struct env_zmq *zmq;
     struct nk_loop_source jobs;
     struct nk_clock clock;
     struct nk_log log;
     struct nk_health *health;
-    int stop_fd; /* readable: stop; read only by nk_run */
-    int udp_fd;  /* readable: the role's tick has datagrams to receive; -1: it has none */
-    uint32_t stop_delay_ms; /* a process that is ready leaves: not ready, but serving for so long */
-    uint32_t stop_timeout_ms;   /* from then on */
-    uint32_t finish_timeout_ms; /* for jobs that still run at the end */
 
-    /* Called once, before the role's stop(), when the stop begins: fronts close their doors.  May
-     * be NULL. */
+    /* Becomes readable when a stop signal arrives. Only nk_run may read it. */
+    int stop_fd;
+
+    /* The role is ticked when this descriptor is readable. It is -1 if the role does not use
+     * UDP. */
+    int udp_fd;
+
+    /* How long a ready process continues to serve after a stop signal, while reporting that it is
+     * not ready. */
+    uint32_t stop_delay_ms;
+
+    /* The timeout for graceful shutdown, which starts after the delay. */
+    uint32_t stop_timeout_ms;
+
+    /* How long to wait for running jobs before returning. */
+    uint32_t finish_timeout_ms;
+
+    /* Called once at the start of shutdown, before the role's stop(), so that frontends can stop
+     * accepting requests. May be NULL. */
     void (*stopping)(void *ctx);
 
     /* Called about once a second until the role has stopped.  May be NULL. */
@@ -82,9 +103,11 @@ struct nk_run_options {
     void *ctx;
 };
 
-/* Drives the role until it has stopped, or a second stop signal or `stop_timeout_ms` cut that short
- * (NK_TIMEOUT), or it reports a fault (that error).  No jobs are taken any more when it returns,
- * and all are done unless *out_stuck: then one has not ended in `finish_timeout_ms` (its disk
- * hangs), nothing that jobs use may be closed, and all that is left to the process is _exit. */
+/* Runs the role until it stops. Returns NK_TIMEOUT if shutdown exceeds `stop_timeout_ms`, or the
+ * role's error if it reports a fault.
+ *
+ * On return, no new jobs are accepted. *out_stuck is set if a job did not finish within
+ * `finish_timeout_ms`, typically because of a hung disk. The caller must then call _exit without
+ * freeing anything that jobs use. */
 NK_MUST_CHECK enum nk_err nk_run(const struct nk_run_options *options, bool *out_stuck,
                                  struct nk_text *reason);

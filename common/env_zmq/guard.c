@@ -1,6 +1,7 @@
-/* ZeroMQ accepts any number of connections, and reads NK_FRAME_BYTES_MAX of each before it looks at
- * them.  Its events name the descriptor when a connection begins and ends, but not when a handshake
- * succeeds.  So a connection counts as a stranger's until its first frame. */
+/* ZeroMQ accepts any number of connections and buffers up to NK_FRAME_BYTES_MAX for each before
+ * authenticating it. Its monitor reports the descriptor on accept and disconnect, but not on a
+ * successful handshake. A connection therefore counts as unauthenticated until its first frame
+ * arrives. */
 
 #include "guard.h"
 
@@ -10,12 +11,12 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
-#define STRANGERS_MAX ((size_t)32)
+#define PENDING_MAX ((size_t)32)
 
 /* The parts of a ZAP request. */
 enum { VERSION, REQUEST_ID, DOMAIN, ADDRESS, IDENTITY, MECHANISM, CLIENT_KEY, PART_COUNT };
 
-struct stranger {
+struct handshake {
     int fd;
     struct nk_endpoint address;
 };
@@ -24,9 +25,13 @@ struct guard {
     struct channel *router;
     struct nk_audit *audit;
     void *zap;
-    struct stranger strangers[STRANGERS_MAX + 1]; /* the oldest first */
+
+    /* The unauthenticated connections, oldest first. */
+    struct handshake pending[PENDING_MAX + 1];
     size_t count;
-    size_t admitted; /* so many of them have shown the secret */
+
+    /* The number of pending connections that have passed ZAP authentication. */
+    size_t admitted;
 };
 
 struct guard *guard_open(void *context, struct channel *router, struct nk_audit *audit)
@@ -65,9 +70,9 @@ int guard_fd(const struct guard *guard)
     return fd;
 }
 
-/* ---- Strangers ---- */
+/* ---- Unauthenticated connections ---- */
 
-/* Port 0: it is ipc, or the other side has gone. */
+/* Returns the peer's address. The port is 0 for a Unix socket or a disconnected peer. */
 static struct nk_endpoint peer_of(int fd)
 {
     struct sockaddr_storage peer = {0};
@@ -83,84 +88,85 @@ static bool is_ipc(int fd)
     return getsockname(fd, (struct sockaddr *)&own, &size) == 0 && own.ss_family == AF_UNIX;
 }
 
-/* guard->count: there is none. */
-static size_t find(const struct guard *guard, int fd)
+/* Returns the index of the pending connection on `fd`, or guard->count if there is none. */
+static size_t find_pending(const struct guard *guard, int fd)
 {
     size_t at = 0;
-    while (at < guard->count && guard->strangers[at].fd != fd) {
+    while (at < guard->count && guard->pending[at].fd != fd) {
         at++;
     }
     return at;
 }
 
-static void forget(struct guard *guard, size_t at)
+static void remove_pending(struct guard *guard, size_t at)
 {
     guard->count--;
-    memmove(&guard->strangers[at], &guard->strangers[at + 1],
-            (guard->count - at) * sizeof *guard->strangers);
+    memmove(&guard->pending[at], &guard->pending[at + 1],
+            (guard->count - at) * sizeof *guard->pending);
     guard->admitted = nk_min_size(guard->admitted, guard->count);
 }
 
-static void refuse(struct guard *guard, size_t at, const char *reason)
+static void reject_pending(struct guard *guard, size_t at, const char *reason)
 {
     nk_audit(guard->audit, &(struct nk_audit_event){.check = NK_AUDIT_BUS,
-                                                    .address = guard->strangers[at].address,
+                                                    .address = guard->pending[at].address,
                                                     .action = "connection to the bus",
                                                     .reason = reason});
-    forget(guard, at);
+    remove_pending(guard, at);
 }
 
-/* Ends the oldest one of the host that has most. */
-static void make_room(struct guard *guard)
+/* Closes the oldest pending connection of the host that has the most. */
+static void evict_pending(struct guard *guard)
 {
     size_t chosen = 0;
     size_t most = 0;
     for (size_t i = 0; i < guard->count; i++) {
         size_t count = 0;
         for (size_t k = i; k < guard->count; k++) {
-            count +=
-                nk_endpoint_same_host(&guard->strangers[i].address, &guard->strangers[k].address);
+            count += nk_endpoint_same_host(&guard->pending[i].address, &guard->pending[k].address);
         }
         chosen = count > most ? i : chosen;
         most = nk_max_size(most, count);
     }
-    const struct stranger *stranger = &guard->strangers[chosen];
-    struct nk_endpoint now = peer_of(stranger->fd); /* the number may be another socket's by now */
-    if (now.port != 0 && nk_endpoint_equal(&now, &stranger->address)) {
-        (void)shutdown(stranger->fd, SHUT_RDWR);
+    const struct handshake *handshake = &guard->pending[chosen];
+
+    /* Verify the peer address, because the descriptor may have been reused. */
+    struct nk_endpoint now = peer_of(handshake->fd);
+    if (now.port != 0 && nk_endpoint_equal(&now, &handshake->address)) {
+        (void)shutdown(handshake->fd, SHUT_RDWR);
     }
-    refuse(guard, chosen, "too many handshakes are under way");
+    reject_pending(guard, chosen, "too many handshakes are under way");
 }
 
-static void take_events(struct guard *guard)
+static void process_monitor_events(struct guard *guard)
 {
     uint16_t event;
     uint32_t fd;
     while (channel_event(guard->router, &event, &fd)) {
-        size_t at = find(guard, (int)fd);
+        size_t at = find_pending(guard, (int)fd);
         if (at < guard->count && guard->admitted > 0) {
             guard->admitted--;
-            forget(guard, at);
+            remove_pending(guard, at);
         } else if (at < guard->count) {
-            refuse(guard, at,
-                   "the handshake did not complete; the peer has a different "
-                   "cluster.secret_file, or it closed the connection");
+            reject_pending(guard, at,
+                           "the handshake did not complete; the peer has a different "
+                           "cluster.secret_file, or it closed the connection");
         }
         if (event == ZMQ_EVENT_ACCEPTED && !is_ipc((int)fd)) {
-            guard->strangers[guard->count++] = (struct stranger){(int)fd, peer_of((int)fd)};
+            guard->pending[guard->count++] = (struct handshake){(int)fd, peer_of((int)fd)};
         }
-        if (guard->count > STRANGERS_MAX) {
-            make_room(guard);
+        if (guard->count > PENDING_MAX) {
+            evict_pending(guard);
         }
     }
 }
 
-void guard_heard(struct guard *guard, const zmq_msg_t *frame)
+void guard_frame_received(struct guard *guard, const zmq_msg_t *frame)
 {
-    size_t at = guard->count > 0 ? find(guard, zmq_msg_get(frame, ZMQ_SRCFD)) : 0;
+    size_t at = guard->count > 0 ? find_pending(guard, zmq_msg_get(frame, ZMQ_SRCFD)) : 0;
     if (at < guard->count) {
         guard->admitted -= guard->admitted > 0;
-        forget(guard, at);
+        remove_pending(guard, at);
     }
 }
 
@@ -171,7 +177,7 @@ static struct nk_bytes bytes_of(zmq_msg_t *part)
     return nk_bytes_of(zmq_msg_data(part), zmq_msg_size(part));
 }
 
-static bool is_ours(const struct channel_keys *keys, zmq_msg_t parts[PART_COUNT])
+static bool is_cluster_key(const struct channel_keys *keys, zmq_msg_t parts[PART_COUNT])
 {
     bool known = false;
     for (size_t i = 0; i < keys->count; i++) {
@@ -181,10 +187,11 @@ static bool is_ours(const struct channel_keys *keys, zmq_msg_t parts[PART_COUNT]
     return known && nk_bytes_equal(bytes_of(&parts[MECHANISM]), nk_bytes_of_string("CURVE"));
 }
 
-/* 300, not 400: after 400 a client never connects again. */
-static void answer(struct guard *guard, zmq_msg_t parts[PART_COUNT])
+/* Replies to a ZAP request. A rejection uses status 300, because a client never reconnects after
+ * status 400. */
+static void send_zap_reply(struct guard *guard, zmq_msg_t parts[PART_COUNT])
 {
-    bool admits = is_ours(guard->router->keys, parts);
+    bool admits = is_cluster_key(guard->router->keys, parts);
     const struct nk_bytes none = nk_bytes_of_string("");
     const struct nk_bytes reply[] = {bytes_of(&parts[VERSION]),
                                      bytes_of(&parts[REQUEST_ID]),
@@ -192,7 +199,9 @@ static void answer(struct guard *guard, zmq_msg_t parts[PART_COUNT])
                                      none,
                                      none,
                                      none};
-    take_events(guard); /* the beginning of this connection is among them */
+
+    /* Process the monitor events first, because they include the accept of this connection. */
+    process_monitor_events(guard);
     guard->admitted += admits && guard->admitted < guard->count;
     for (size_t i = 0; i < NK_COUNT_OF(reply); i++) {
         int flags = ZMQ_DONTWAIT | (i + 1 < NK_COUNT_OF(reply) ? ZMQ_SNDMORE : 0);
@@ -201,8 +210,8 @@ static void answer(struct guard *guard, zmq_msg_t parts[PART_COUNT])
     }
 }
 
-/* False: there is no request. */
-static bool receive(struct guard *guard, zmq_msg_t parts[PART_COUNT])
+/* Reads a ZAP request. Returns false if none is pending. */
+static bool receive_zap_request(struct guard *guard, zmq_msg_t parts[PART_COUNT])
 {
     for (size_t i = 0;;) {
         zmq_msg_t *part = &parts[nk_min_size(i, PART_COUNT - 1)];
@@ -224,13 +233,13 @@ void guard_serve(struct guard *guard)
         for (size_t i = 0; i < PART_COUNT; i++) {
             (void)zmq_msg_init(&parts[i]);
         }
-        more = receive(guard, parts);
+        more = receive_zap_request(guard, parts);
         if (more) {
-            answer(guard, parts);
+            send_zap_reply(guard, parts);
         }
         for (size_t i = 0; i < PART_COUNT; i++) {
             (void)zmq_msg_close(&parts[i]);
         }
     }
-    take_events(guard);
+    process_monitor_events(guard);
 }

@@ -1,8 +1,8 @@
 #pragma once
 
-/* Guards the TCP port of a bus that has a secret: answers ZeroMQ's question whether a client's key
- * is one of ours (ZAP, ZeroMQ RFC 27), tells the audit of connections that fail, and bounds those
- * that have not shown the secret yet.  Loop thread. */
+/* Protects the TCP port of a bus that has a secret. It authenticates client keys (ZAP, ZeroMQ RFC
+ * 27), writes failed connections to the audit log, and limits the number of unauthenticated
+ * connections. All functions must be called on the event loop thread. */
 
 #include <zmq.h>
 
@@ -12,14 +12,15 @@
 
 struct guard;
 
-/* Before the router binds to TCP: without a guard CURVE takes any client's key.  NULL: no more
- * sockets or descriptors. */
+/* Creates a guard. Call it before the router binds to TCP, because CURVE accepts any client key
+ * without a ZAP handler. Returns NULL if sockets or descriptors are exhausted. */
 struct guard *guard_open(void *context, struct channel *router, struct nk_audit *audit);
 void guard_close(struct guard **guard);
 
-/* guard_serve is due when this or the descriptor of the router's monitor has become readable. */
+/* Returns the ZAP descriptor. Call guard_serve when it or the router's monitor descriptor becomes
+ * readable. */
 int guard_fd(const struct guard *guard);
 void guard_serve(struct guard *guard);
 
-/* The router has received this frame. */
-void guard_heard(struct guard *guard, const zmq_msg_t *frame);
+/* Marks the connection on which the router received `frame` as authenticated. */
+void guard_frame_received(struct guard *guard, const zmq_msg_t *frame);

@@ -1,19 +1,15 @@
-/* struct nk_net over ZeroMQ.
+/* Implements struct nk_net over ZeroMQ.
  *
- *   - requests to us: one ROUTER.  ZeroMQ gives each connection a routing id, and we give each
- *     routing id a peer number;
- *   - our links: one DEALER (request) or SUB (subscribe) each;
- *   - what we publish: one PUB.
+ * One ROUTER socket receives requests, and each of its routing IDs is assigned a peer number. Each
+ * outgoing link is a DEALER or SUB socket, and one PUB socket publishes. A message consists of a
+ * single frame, preceded by the routing ID on the ROUTER. Any client can send messages of another
+ * shape, so those are counted and dropped.
  *
- * A message is one frame; at the ROUTER the routing id comes before it.  Messages of another shape
- * are dropped and counted: any client that connects can send them.
- *
- * Waiting.  zmq_poll costs two or three system calls per socket and call.  Instead the sockets'
- * event descriptors are in one epoll set, and a socket is "hot" while frames may be waiting in it:
- *   - its descriptor became readable; that is an edge, so it stays hot until a receive says EAGAIN;
- *   - we sent through it: a send may take the note "frames have arrived" off the descriptor, and
- *     nothing would wake us for those frames.
- * The loop sleeps only when no socket is hot. */
+ * The loop waits with epoll, because zmq_poll costs two or three system calls per socket. ZeroMQ's
+ * descriptors are edge-triggered, so a socket is marked "hot" while it may have pending frames. It
+ * becomes hot when its descriptor is readable, and also after a send, because a send can consume
+ * the notification. It stays hot until a receive returns EAGAIN. The loop sleeps only when no
+ * socket is hot. */
 
 #include "net_zmq.h"
 
@@ -33,95 +29,124 @@
 #include "channel.h"
 #include "guard.h"
 
-#define FRAMES_PER_TURN 128 /* of one socket, before the others and the role have theirs */
-#define EVENTS_PER_WAIT 64
-#define RETRY_US        (100 * NK_US_PER_MS) /* between attempts after a failed handshake */
+/* The maximum number of frames received from one socket per iteration. */
+#define FRAMES_PER_ITERATION 128
+#define EVENTS_PER_WAIT      64
 
-/* The other end of a link of ours, or a caller: a process with a link to us. */
+/* The delay before reconnecting after a failed handshake. */
+#define RETRY_US             (100 * NK_US_PER_MS)
+
+/* The remote end of an outgoing link, or a caller, which is a process connected to the router. */
 struct peer {
     nk_peer number;
     struct channel *channel;
-    struct nk_list age;     /* callers: in env_zmq.callers */
-    size_t routing_id_size; /* callers: 1..255; links: 0 */
+
+    /* A caller's link in env_zmq.callers. */
+    struct nk_list age;
+
+    /* Between 1 and 255 for a caller, and 0 for an outgoing link. */
+    size_t routing_id_size;
     uint8_t routing_id[];
 };
 
 struct env_zmq {
     void *context;
     int epoll_fd;
-    struct channel *router;    /* NULL: not offered */
-    struct channel *publisher; /* NULL: not offered */
+
+    /* `router` and `publisher` are NULL if they are disabled. */
+    struct channel *router;
+    struct channel *publisher;
     struct channel_keys keys;
-    struct guard *guard; /* NULL: no secret, or no port for other nodes */
+
+    /* NULL unless there is both a secret and a port for other nodes. */
+    struct guard *guard;
     char bus_address[NK_ADDRESS_BYTES_MAX + 1];
     char publish_address[NK_ADDRESS_BYTES_MAX + 1];
-    uint16_t node_port; /* 0: the bus is not offered to other nodes */
 
-    struct nk_list hot;    /* channels that may have frames */
-    bool frames_wait;      /* the last pump has left some */
-    struct nk_list graves; /* closed links that the pump may still have in hand */
+    /* The TCP port for other nodes, or 0 if there is none. */
+    uint16_t node_port;
+
+    /* The channels that may have pending frames. */
+    struct nk_list hot;
+
+    /* Whether the last pump stopped before draining every socket. */
+    bool frames_wait;
+
+    /* Closed links whose release is deferred, because the pump may still be using them. */
+    struct nk_list closed_links;
     bool links_failed;
     uint64_t retry_us;
-    size_t link_count; /* <= NK_PEERS_MAX */
+    size_t link_count;
 
     nk_peer last_peer;
-    struct nk_map peers;         /* by number; all of them */
-    struct nk_map callers_by_id; /* by routing id */
-    struct nk_list callers;      /* who was heard or spoken to longest ago comes first */
-    size_t caller_count;         /* <= NK_PEERS_MAX */
+
+    /* All peers, indexed by peer number. */
+    struct nk_map peers;
+    struct nk_map callers_by_id;
+
+    /* The callers in least recently used order. */
+    struct nk_list callers;
+    size_t caller_count;
 
     struct nk_counter received;
     struct nk_counter sent;
-    struct nk_counter refused;
+    struct nk_counter unsent;
     struct nk_counter malformed;
     struct nk_gauge links_open;
     struct nk_gauge links_connected;
-    struct nk_histogram turns; /* of the loop */
+
+    /* The durations of event loop iterations. */
+    struct nk_histogram iterations;
 };
 
-/* What an event of the epoll set is about: the channel's socket, or one of these in its low bits.
- */
-#define EVENT_MONITOR ((uint64_t)1) /* with a channel */
-#define EVENT_WATCHED ((uint64_t)2) /* with enum env_zmq_wake above it */
-#define EVENT_GUARD   ((uint64_t)4) /* alone */
+/* The data of an epoll event is a channel pointer, or is tagged with one of these low bits. */
+
+/* The monitor of the channel in the remaining bits. */
+#define EVENT_MONITOR ((uint64_t)1)
+
+/* A watched descriptor. The upper bits hold its enum env_zmq_wake value. */
+#define EVENT_WATCHED ((uint64_t)2)
+
+/* The guard. No other bits are set. */
+#define EVENT_GUARD   ((uint64_t)4)
 
 enum got {
     GOT_NOTHING,
     GOT_FRAME,
-    GOT_GARBAGE,
+    GOT_MALFORMED,
 };
 
 static enum nk_err open_bound(struct env_zmq *zmq, enum channel_kind kind, const char *address,
                               const char *host, struct nk_text *reason);
 static enum nk_err bind_for_nodes(struct env_zmq *zmq, const struct env_zmq_options *options,
                                   struct nk_text *reason);
-static bool watch(struct env_zmq *zmq, int fd, uint64_t data);
+static bool add_to_epoll(struct env_zmq *zmq, int fd, uint64_t data);
 static enum nk_err send_frame(struct env_zmq *zmq, struct peer *peer, struct nk_bytes frame);
 static bool send_part(struct channel *channel, struct nk_bytes bytes, int flags);
-static size_t drain(struct env_zmq *zmq, struct channel *channel, const struct nk_clock *clock,
-                    env_zmq_sink sink, void *ctx);
+static size_t drain_channel(struct env_zmq *zmq, struct channel *channel,
+                            const struct nk_clock *clock, env_zmq_sink sink, void *ctx);
 static enum got receive_message(struct channel *channel, zmq_msg_t *routing_id, zmq_msg_t *frame);
 static bool receive_part(struct channel *channel, zmq_msg_t *part);
-static struct peer *caller_of(struct env_zmq *zmq, struct nk_bytes routing_id);
+static struct peer *find_or_add_caller(struct env_zmq *zmq, struct nk_bytes routing_id);
 static struct peer *new_peer(struct env_zmq *zmq, struct channel *channel,
                              struct nk_bytes routing_id);
-static void forget(struct env_zmq *zmq, struct peer *peer);
-static void touch(struct env_zmq *zmq, struct peer *caller);
+static void remove_peer(struct env_zmq *zmq, struct peer *peer);
+static void touch_caller(struct env_zmq *zmq, struct peer *caller);
 static void mark_hot(struct env_zmq *zmq, struct channel *channel);
 static void refresh_connected(struct env_zmq *zmq, struct channel *channel);
 static void retry_links(struct env_zmq *zmq, uint64_t now_us);
-static void bury_closed(struct env_zmq *zmq);
+static void release_closed_links(struct env_zmq *zmq);
 
 enum nk_err env_zmq_open(const struct env_zmq_options *options, struct env_zmq **out_zmq,
                          struct nk_text *reason)
 {
     struct env_zmq *zmq = nk_alloc_zero(1, sizeof *zmq);
-    nk_list_init(&zmq->graves);
+    nk_list_init(&zmq->closed_links);
     nk_list_init(&zmq->hot);
     nk_list_init(&zmq->callers);
     nk_map_init(&zmq->peers);
     nk_map_init(&zmq->callers_by_id);
-    nk_histogram_init(&zmq->turns, nk_latency_bounds_us, NK_LATENCY_BOUND_COUNT);
+    nk_histogram_init(&zmq->iterations, nk_latency_bounds_us, NK_LATENCY_BOUND_COUNT);
     for (; options->secret != NULL && zmq->keys.count < options->secret->count; zmq->keys.count++) {
         zmq->keys.pairs[zmq->keys.count] = nk_secret_key_pair(options->secret, zmq->keys.count);
     }
@@ -163,9 +188,9 @@ void env_zmq_close(struct env_zmq **zmq_p)
     size_t position = 0;
     for (const struct nk_map_entry *entry = nk_map_next(&zmq->peers, &position); entry != NULL;
          entry = nk_map_next(&zmq->peers, &position)) {
-        forget(zmq, entry->value);
+        remove_peer(zmq, entry->value);
     }
-    bury_closed(zmq);
+    release_closed_links(zmq);
     channel_close(&zmq->publisher);
     channel_close(&zmq->router);
     guard_close(&zmq->guard);
@@ -207,29 +232,31 @@ void env_zmq_register(struct env_zmq *zmq, struct nk_registry *metrics)
                         "Frames that were handed over for other processes.", &zmq->sent);
     nk_registry_counter(metrics, "norikv_bus_frames_unsent_total",
                         "Frames not sent because the partner was away or its queue was full.",
-                        &zmq->refused);
+                        &zmq->unsent);
     nk_registry_counter(metrics, "norikv_bus_messages_malformed_total",
                         "Messages dropped because they were not one frame.", &zmq->malformed);
     nk_registry_gauge(metrics, "norikv_bus_links", "Links to other processes that are wanted.",
                       &zmq->links_open);
     nk_registry_gauge(metrics, "norikv_bus_links_connected",
                       "Request links that are connected now.", &zmq->links_connected);
-    struct nk_metric turns = {
+    struct nk_metric iterations = {
         .name = "norikv_loop_iteration_seconds",
         .help = "Turns of the loop thread, for which everything that reaches the process waits.",
         .scale = NK_SCALE_US_AS_SECONDS,
     };
-    (void)nk_registry_add_histogram(metrics, &turns, &zmq->turns);
+    (void)nk_registry_add_histogram(metrics, &iterations, &zmq->iterations);
 }
 
-/* ---- The slots of nk_net ---- */
+/* ---- nk_net operations ---- */
 
 static enum nk_err net_open(void *ctx, const char *address, enum nk_link_kind kind,
                             nk_peer *out_peer)
 {
     struct env_zmq *zmq = ctx;
     struct channel *channel;
-    char memory[NK_ADDRESS_BYTES_MAX + 128]; /* the caller knows the address; it wants the code */
+
+    /* The explanation is discarded, because callers need only the error code. */
+    char memory[NK_ADDRESS_BYTES_MAX + 128];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
     if (strlen(address) > NK_ADDRESS_BYTES_MAX) {
@@ -244,10 +271,11 @@ static enum nk_err net_open(void *ctx, const char *address, enum nk_link_kind ki
     if (err != NK_OK) {
         return err;
     }
-    if (!watch(zmq, channel->fd, (uint64_t)(uintptr_t)channel) ||
+    if (!add_to_epoll(zmq, channel->fd, (uint64_t)(uintptr_t)channel) ||
         (channel->monitor != NULL &&
-         !watch(zmq, channel->monitor_fd, (uint64_t)(uintptr_t)channel | EVENT_MONITOR))) {
-        channel_close(&channel); /* its descriptors leave the epoll set by being closed */
+         !add_to_epoll(zmq, channel->monitor_fd, (uint64_t)(uintptr_t)channel | EVENT_MONITOR))) {
+        /* Closing the descriptors also removes them from the epoll set. */
+        channel_close(&channel);
         return NK_BUSY;
     }
     *out_peer = new_peer(zmq, channel, nk_bytes_of(NULL, 0))->number;
@@ -259,7 +287,7 @@ static void net_close(void *ctx, nk_peer number)
     struct env_zmq *zmq = ctx;
     struct peer *peer = nk_map_get(&zmq->peers, nk_map_key_u64(&number));
     if (peer != NULL) {
-        forget(zmq, peer);
+        remove_peer(zmq, peer);
     }
 }
 
@@ -271,9 +299,11 @@ static enum nk_err net_send(void *ctx, nk_peer number, struct nk_bytes frame)
     enum nk_err err = NK_UNAVAILABLE;
     if (peer != NULL && peer->channel->kind != CHANNEL_SUBSCRIBE_LINK) {
         mark_hot(zmq, peer->channel);
-        err = send_frame(zmq, peer, frame); /* may forget the peer */
+
+        /* This may free the peer. */
+        err = send_frame(zmq, peer, frame);
     }
-    nk_counter_add(err == NK_OK ? &zmq->sent : &zmq->refused, 1);
+    nk_counter_add(err == NK_OK ? &zmq->sent : &zmq->unsent, 1);
     return err;
 }
 
@@ -323,11 +353,11 @@ struct nk_net env_zmq_net(struct env_zmq *zmq)
     return (struct nk_net){&ops, zmq};
 }
 
-/* ---- The loop's side ---- */
+/* ---- Event loop interface ---- */
 
 enum nk_err env_zmq_watch(struct env_zmq *zmq, int fd, enum env_zmq_wake wake)
 {
-    return watch(zmq, fd, (uint64_t)wake << 8 | EVENT_WATCHED) ? NK_OK : NK_IO;
+    return add_to_epoll(zmq, fd, (uint64_t)wake << 8 | EVENT_WATCHED) ? NK_OK : NK_IO;
 }
 
 void env_zmq_unwatch(struct env_zmq *zmq, int fd)
@@ -341,19 +371,20 @@ size_t env_zmq_pump(struct env_zmq *zmq, const struct nk_clock *clock, env_zmq_s
     if (zmq->links_failed && nk_mono_us(clock) >= zmq->retry_us) {
         retry_links(zmq, nk_mono_us(clock));
     }
-    /* One turn for each channel that is hot now; those that stay or become so come next time. */
-    struct nk_list turn;
-    nk_list_init(&turn);
-    nk_list_append(&zmq->hot, &turn);
+    /* The marker limits this pass to the channels that are already hot. Channels queued behind it
+     * are served in the next pass. */
+    struct nk_list marker;
+    nk_list_init(&marker);
+    nk_list_append(&zmq->hot, &marker);
     size_t count = 0;
     zmq->frames_wait = false;
-    while (zmq->hot.next != &turn) {
+    while (zmq->hot.next != &marker) {
         struct channel *channel = NK_CONTAINER_OF(zmq->hot.next, struct channel, hot);
         nk_list_remove(&channel->hot);
-        count += drain(zmq, channel, clock, sink, ctx);
+        count += drain_channel(zmq, channel, clock, sink, ctx);
     }
-    nk_list_remove(&turn);
-    bury_closed(zmq);
+    nk_list_remove(&marker);
+    release_closed_links(zmq);
     return count;
 }
 
@@ -383,12 +414,12 @@ unsigned env_zmq_wait(struct env_zmq *zmq, int timeout_ms)
     return wakes;
 }
 
-void env_zmq_turned(struct env_zmq *zmq, uint64_t took_us)
+void env_zmq_record_iteration(struct env_zmq *zmq, uint64_t took_us)
 {
-    nk_histogram_observe(&zmq->turns, took_us);
+    nk_histogram_observe(&zmq->iterations, took_us);
 }
 
-/* ---- Statics ---- */
+/* ---- Helpers ---- */
 
 static enum nk_err open_bound(struct env_zmq *zmq, enum channel_kind kind, const char *address,
                               const char *host, struct nk_text *reason)
@@ -405,7 +436,7 @@ static enum nk_err open_bound(struct env_zmq *zmq, enum channel_kind kind, const
         nk_text_add(reason, ": the address is too long");
         return err;
     }
-    if (router && !watch(zmq, (*channel)->fd, (uint64_t)(uintptr_t)*channel)) {
+    if (router && !add_to_epoll(zmq, (*channel)->fd, (uint64_t)(uintptr_t)*channel)) {
         nk_text_add(reason, "too many open files");
         return NK_IO;
     }
@@ -418,8 +449,8 @@ static enum nk_err bind_for_nodes(struct env_zmq *zmq, const struct env_zmq_opti
     enum nk_err err = NK_OK;
     if (options->secret != NULL) {
         zmq->guard = guard_open(zmq->context, zmq->router, options->audit);
-        if (zmq->guard == NULL || !watch(zmq, guard_fd(zmq->guard), EVENT_GUARD) ||
-            !watch(zmq, zmq->router->monitor_fd, EVENT_GUARD)) {
+        if (zmq->guard == NULL || !add_to_epoll(zmq, guard_fd(zmq->guard), EVENT_GUARD) ||
+            !add_to_epoll(zmq, zmq->router->monitor_fd, EVENT_GUARD)) {
             nk_text_add(reason, "too many open files");
             return NK_IO;
         }
@@ -431,18 +462,19 @@ static enum nk_err bind_for_nodes(struct env_zmq *zmq, const struct env_zmq_opti
                             (unsigned)zmq->node_port);
         NK_ASSERT(size > 0);
         NK_ASSERT((size_t)size < sizeof address);
-        err = channel_bind_too(zmq->router, address, &zmq->node_port, reason);
+        err = channel_add_binding(zmq->router, address, &zmq->node_port, reason);
     }
     return err;
 }
 
-static bool watch(struct env_zmq *zmq, int fd, uint64_t data)
+static bool add_to_epoll(struct env_zmq *zmq, int fd, uint64_t data)
 {
     struct epoll_event event = {.events = EPOLLIN, .data.u64 = data};
     return epoll_ctl(zmq->epoll_fd, EPOLL_CTL_ADD, fd, &event) == 0;
 }
 
-/* The second part cannot fail once the first was taken: a message goes whole or not at all. */
+/* Sends one frame. ZeroMQ queues a multipart message atomically, so the second part cannot fail
+ * once the first has been accepted. */
 static enum nk_err send_frame(struct env_zmq *zmq, struct peer *peer, struct nk_bytes frame)
 {
     struct channel *channel = peer->channel;
@@ -459,12 +491,12 @@ static enum nk_err send_frame(struct env_zmq *zmq, struct peer *peer, struct nk_
             return NK_BUSY;
         }
         NK_ASSERT(errno == EHOSTUNREACH);
-        forget(zmq, peer);
+        remove_peer(zmq, peer);
         return NK_UNAVAILABLE;
     }
     bool sent = send_part(channel, frame, 0);
     NK_ASSERT(sent);
-    touch(zmq, peer);
+    touch_caller(zmq, peer);
     return NK_OK;
 }
 
@@ -477,10 +509,10 @@ static bool send_part(struct channel *channel, struct nk_bytes bytes, int flags)
     return sent >= 0;
 }
 
-/* One turn of a channel.  The frame's bytes stay ZeroMQ's: they are lent to the sink and not
- * copied. */
-static size_t drain(struct env_zmq *zmq, struct channel *channel, const struct nk_clock *clock,
-                    env_zmq_sink sink, void *ctx)
+/* Delivers a bounded number of frames from one channel. The sink borrows ZeroMQ's buffer, so frames
+ * are not copied. */
+static size_t drain_channel(struct env_zmq *zmq, struct channel *channel,
+                            const struct nk_clock *clock, env_zmq_sink sink, void *ctx)
 {
     uint64_t end_us = nk_mono_us(clock) + ENV_ZMQ_TURN_US;
     zmq_msg_t routing_id;
@@ -490,19 +522,19 @@ static size_t drain(struct env_zmq *zmq, struct channel *channel, const struct n
     size_t count = 0;
     enum got got = GOT_FRAME;
     bool in_time = true;
-    for (size_t i = 0; i < FRAMES_PER_TURN && in_time && !channel->closed && got != GOT_NOTHING;
-         i++) {
+    for (size_t i = 0;
+         i < FRAMES_PER_ITERATION && in_time && !channel->closed && got != GOT_NOTHING; i++) {
         got = receive_message(channel, &routing_id, &frame);
-        if (got == GOT_GARBAGE) {
+        if (got == GOT_MALFORMED) {
             nk_counter_add(&zmq->malformed, 1);
         } else if (got == GOT_FRAME) {
             nk_peer from = channel->peer;
             if (channel->kind == CHANNEL_ROUTER) {
-                from = caller_of(zmq,
-                                 nk_bytes_of(zmq_msg_data(&routing_id), zmq_msg_size(&routing_id)))
+                from = find_or_add_caller(
+                           zmq, nk_bytes_of(zmq_msg_data(&routing_id), zmq_msg_size(&routing_id)))
                            ->number;
                 if (zmq->guard != NULL) {
-                    guard_heard(zmq->guard, &frame);
+                    guard_frame_received(zmq->guard, &frame);
                 }
             }
             count++;
@@ -514,8 +546,8 @@ static size_t drain(struct env_zmq *zmq, struct channel *channel, const struct n
     (void)zmq_msg_close(&frame);
     nk_counter_add(&zmq->received, count);
     if (channel->closed || got == GOT_NOTHING) {
-        nk_list_remove(
-            &channel->hot); /* what was sent meanwhile hid nothing from the last receive */
+        /* A send by the sink may have marked the channel hot, but no frame is pending. */
+            nk_list_remove(&channel->hot);
     } else {
         mark_hot(zmq, channel);
         zmq->frames_wait = true;
@@ -532,7 +564,7 @@ static enum got receive_message(struct channel *channel, zmq_msg_t *routing_id, 
         }
         whole = zmq_msg_more(routing_id) != 0;
     }
-    /* Parts of one message arrive together: only the first receive can find nothing. */
+    /* Only the first receive can fail, because the parts of a message arrive atomically. */
     if (whole && !receive_part(channel, frame)) {
         NK_ASSERT(channel->kind != CHANNEL_ROUTER);
         return GOT_NOTHING;
@@ -542,7 +574,7 @@ static enum got receive_message(struct channel *channel, zmq_msg_t *routing_id, 
         NK_ASSERT(received);
         whole = zmq_msg_more(frame) != 0;
     }
-    return whole ? GOT_FRAME : GOT_GARBAGE;
+    return whole ? GOT_FRAME : GOT_MALFORMED;
 }
 
 static bool receive_part(struct channel *channel, zmq_msg_t *part)
@@ -557,17 +589,17 @@ static bool receive_part(struct channel *channel, zmq_msg_t *part)
     return size >= 0;
 }
 
-/* The caller with that routing id, known or new.  Beyond NK_PEERS_MAX the one that was silent for
- * the longest time is forgotten; should it speak again, it is a new peer. */
-static struct peer *caller_of(struct env_zmq *zmq, struct nk_bytes routing_id)
+/* Returns the caller with this routing ID, creating it if necessary. At NK_PEERS_MAX, the least
+ * recently used caller is evicted, and gets a new peer number if it sends again. */
+static struct peer *find_or_add_caller(struct env_zmq *zmq, struct nk_bytes routing_id)
 {
     struct peer *caller = nk_map_get(&zmq->callers_by_id, routing_id);
     if (caller != NULL) {
-        touch(zmq, caller);
+        touch_caller(zmq, caller);
         return caller;
     }
     if (zmq->caller_count == NK_PEERS_MAX) {
-        forget(zmq, NK_CONTAINER_OF(zmq->callers.next, struct peer, age));
+        remove_peer(zmq, NK_CONTAINER_OF(zmq->callers.next, struct peer, age));
     }
     return new_peer(zmq, zmq->router, routing_id);
 }
@@ -597,9 +629,9 @@ static struct peer *new_peer(struct env_zmq *zmq, struct channel *channel,
     return peer;
 }
 
-/* A link's socket may be the one that the pump is draining; it is closed when the pump is through.
- */
-static void forget(struct env_zmq *zmq, struct peer *peer)
+/* Removes a peer. A link's socket is closed after the current pump, which may be reading from
+ * it. */
+static void remove_peer(struct env_zmq *zmq, struct peer *peer)
 {
     struct channel *channel = peer->channel;
     (void)nk_map_remove(&zmq->peers, nk_map_key_u64(&peer->number));
@@ -615,7 +647,7 @@ static void forget(struct env_zmq *zmq, struct peer *peer)
             nk_gauge_add(&zmq->links_connected, channel->connected ? -1 : 0);
         }
         nk_list_remove(&channel->hot);
-        nk_list_append(&zmq->graves, &channel->grave);
+        nk_list_append(&zmq->closed_links, &channel->closed_link);
         channel->closed = true;
         zmq->link_count--;
         nk_gauge_set(&zmq->links_open, (int64_t)zmq->link_count);
@@ -623,7 +655,7 @@ static void forget(struct env_zmq *zmq, struct peer *peer)
     nk_free(peer);
 }
 
-static void touch(struct env_zmq *zmq, struct peer *caller)
+static void touch_caller(struct env_zmq *zmq, struct peer *caller)
 {
     nk_list_remove(&caller->age);
     nk_list_append(&zmq->callers, &caller->age);
@@ -643,7 +675,8 @@ static void refresh_connected(struct env_zmq *zmq, struct channel *channel)
     channel_read_monitor(channel);
     zmq->links_failed |= channel->failed;
     if (channel->failures != failures) {
-        mark_hot(zmq, channel); /* zmq_connect, like a send, may consume the edge of ZMQ_FD */
+        /* Like a send, zmq_connect may consume the edge-triggered notification. */
+        mark_hot(zmq, channel);
     }
     nk_gauge_add(&zmq->links_connected, (int64_t)channel->connected - (int64_t)before);
 }
@@ -663,10 +696,11 @@ static void retry_links(struct env_zmq *zmq, uint64_t now_us)
     }
 }
 
-static void bury_closed(struct env_zmq *zmq)
+static void release_closed_links(struct env_zmq *zmq)
 {
-    while (!nk_list_empty(&zmq->graves)) {
-        struct channel *channel = NK_CONTAINER_OF(zmq->graves.next, struct channel, grave);
+    while (!nk_list_empty(&zmq->closed_links)) {
+        struct channel *channel =
+            NK_CONTAINER_OF(zmq->closed_links.next, struct channel, closed_link);
         channel_close(&channel);
     }
 }

@@ -1,6 +1,6 @@
 #pragma once
 
-/* What the loop needs of the net besides struct nk_net. */
+/* The parts of the transport that only the event loop uses. */
 
 #include "common/base/units.h"
 
@@ -8,7 +8,7 @@
 
 typedef void (*env_zmq_sink)(void *ctx, nk_peer from, struct nk_bytes frame);
 
-/* Further descriptors to wait for. */
+/* Identifies additional descriptors that wake the event loop. */
 enum env_zmq_wake {
     ENV_ZMQ_WAKE_JOBS = 1,
     ENV_ZMQ_WAKE_STOP = 2,
@@ -18,18 +18,20 @@ enum env_zmq_wake {
 NK_MUST_CHECK enum nk_err env_zmq_watch(struct env_zmq *zmq, int fd, enum env_zmq_wake wake);
 void env_zmq_unwatch(struct env_zmq *zmq, int fd);
 
-/* Hands over what has arrived; how many frames.  Of each socket it is a bounded number, and none
- * begins after ENV_ZMQ_TURN_US, so that the rest of the loop has its turn soon. */
+/* The time budget for receiving from one socket in one iteration, which keeps a busy socket from
+ * starving the rest of the loop. */
 #define ENV_ZMQ_TURN_US (5 * NK_US_PER_MS)
+
+/* Delivers a bounded number of frames from each socket to `sink`, and returns the total. */
 size_t env_zmq_pump(struct env_zmq *zmq, const struct nk_clock *clock, env_zmq_sink sink,
                     void *ctx);
 
-/* More may be there: wait with timeout 0, then pump again. */
+/* Returns whether more frames may be pending. If so, wait with a timeout of 0 and pump again. */
 bool env_zmq_pending(const struct env_zmq *zmq);
 
-/* Waits until a socket or a watched descriptor is ready, or the time is over (-1: none).  Returns
- * the watched ones that are ready, as bits of enum env_zmq_wake. */
+/* Waits until a socket or watched descriptor is ready or the timeout expires. A timeout of -1 waits
+ * forever. Returns the ready descriptors as a mask of enum env_zmq_wake. */
 unsigned env_zmq_wait(struct env_zmq *zmq, int timeout_ms);
 
-/* A turn of the loop took so long. */
-void env_zmq_turned(struct env_zmq *zmq, uint64_t took_us);
+/* Records the duration of an event loop iteration. */
+void env_zmq_record_iteration(struct env_zmq *zmq, uint64_t took_us);

@@ -1,17 +1,17 @@
-/* The loop of a process.  One turn:
+/* The event loop of a process. Each iteration performs these steps:
  *
- *   1. hand over what arrived at each socket, for a bounded time              role.receive
- *   2. run done() of finished jobs                                            job.done
- *   3. if either did something, another thread woke us, or its time has come  role.tick
- *   4. once a second                                                          each_second
- *   5. wait: not at all while sockets may have more, else until the next tick is due
- *   6. under load: let other threads run first (README D2)
+ *   1. Deliver frames from each socket to role.receive, for a bounded time.
+ *   2. Run the done() callbacks of completed jobs.
+ *   3. Call role.tick if there was any work, another thread woke the loop, or a timer is due.
+ *   4. Call each_second once a second.
+ *   5. Poll all descriptors. Block until the next tick only if no socket has pending frames.
+ *   6. Under load, yield the CPU (see README.md).
  *
- * What a burst gathers leaves in one tick, so batches grow with the load and need no timer.  The
- * wait of step 5 also looks at all other descriptors, so that a busy socket starves no other.
+ * A single tick flushes the output of a whole iteration, so batches grow with the load without a
+ * timer. Step 5 always polls, so that a busy socket cannot starve other descriptors.
  *
- * What reaches the process waits for at most one turn.  So each turn is measured, from the moment
- * when the loop wanted to wake up. */
+ * The duration of an iteration bounds the queueing delay of incoming events. It is therefore
+ * measured from the time at which the loop was due to wake up. */
 
 #include "net_zmq.h"
 
@@ -21,44 +21,67 @@
 
 #include "common/base/units.h"
 
-/* The longest sleep: nk_health_beat is due every second. */
-#define SLEEP_US_MAX (500 * NK_US_PER_MS)
+/* The maximum sleep time. It must be under a second, which is the heartbeat interval. */
+#define SLEEP_US_MAX      (500 * NK_US_PER_MS)
 
-/* A turn that is worth a line in the log; at most one line in LINE_US. */
-#define LONG_US      (200 * NK_US_PER_MS)
-#define LINE_US      (10 * NK_US_PER_SEC)
+/* Iterations that take at least SLOW_ITERATION_US are logged, at most once per LOG_INTERVAL_US. */
+#define SLOW_ITERATION_US (200 * NK_US_PER_MS)
+#define LOG_INTERVAL_US   (10 * NK_US_PER_SEC)
 
-/* Where the time of a turn went. */
-struct turn {
-    uint64_t late_us; /* it began so late: others had the processor, or the process was stopped */
+/* The time spent in each phase of an iteration. */
+struct iteration {
+    /* The wakeup delay, caused by CPU contention or by the process being suspended. */
+    uint64_t late_us;
     uint64_t frames_us;
-    uint64_t jobs_us; /* done() */
-    uint64_t tick_us; /* and each_second */
+    uint64_t jobs_us;
+
+    /* Includes the time spent in each_second. */
+    uint64_t tick_us;
 };
 
 struct loop {
     const struct nk_run_options *options;
-    uint64_t next_tick_us;   /* UINT64_MAX: not by time */
-    uint64_t ticked_wakeups; /* wakeups that the last tick has seen */
-    uint64_t second_us;      /* when each_second() is due */
-    bool loaded;             /* several frames or jobs came in the last turn */
-    uint64_t late_us;        /* of the turn that comes */
-    uint64_t woken_us;       /* when it began; no time is left out between two turns */
-    struct turn longest;     /* since the last line */
-    uint64_t line_us;        /* when the next one may come */
-    uint64_t leave_us; /* when the stop begins, after a stop signal; UINT64_MAX: none has come */
+
+    /* UINT64_MAX if no timer is pending. */
+    uint64_t next_tick_us;
+
+    /* The wakeup count at the last tick. */
+    uint64_t ticked_wakeups;
+
+    /* When each_second is next due. */
+    uint64_t second_us;
+
+    /* Whether the last iteration handled more than one frame or job. */
+    bool loaded;
+
+    /* The wakeup delay of the next iteration. */
+    uint64_t late_us;
+
+    /* The start time of the next iteration. */
+    uint64_t woken_us;
+
+    /* The slowest iteration since the last log message. */
+    struct iteration longest;
+
+    /* The earliest time of the next log message. */
+    uint64_t next_log_us;
+
+    /* When shutdown begins, or UINT64_MAX if no stop signal has arrived. */
+    uint64_t leave_us;
     bool stopping;
-    uint64_t stop_deadline_us; /* while stopping */
+
+    /* Valid while `stopping` is set. */
+    uint64_t stop_deadline_us;
 };
 
-static enum nk_err turn(struct loop *loop, bool *out_end, struct nk_text *reason);
-static void deliver(void *ctx, nk_peer from, struct nk_bytes frame);
-static void measure(struct loop *loop, const struct turn *turn, uint64_t now_us);
-static void wait_for_news(struct loop *loop, uint64_t wakeups, uint64_t now_us);
+static enum nk_err run_iteration(struct loop *loop, bool *out_end, struct nk_text *reason);
+static void deliver_frame(void *ctx, nk_peer from, struct nk_bytes frame);
+static void record_iteration(struct loop *loop, const struct iteration *iteration, uint64_t now_us);
+static void wait_for_events(struct loop *loop, uint64_t wakeups, uint64_t now_us);
 static int sleep_ms(const struct loop *loop, uint64_t now_us);
-static void leave(struct loop *loop, uint64_t now_us);
+static void announce_shutdown(struct loop *loop, uint64_t now_us);
 static void begin_stop(struct loop *loop);
-static void empty_signals(int fd);
+static void drain_signals(int fd);
 
 enum nk_err nk_run(const struct nk_run_options *options, bool *out_stuck, struct nk_text *reason)
 {
@@ -79,7 +102,7 @@ enum nk_err nk_run(const struct nk_run_options *options, bool *out_stuck, struct
     bool end = false;
     loop.woken_us = nk_mono_us(&options->clock);
     while (!end && err == NK_OK) {
-        err = turn(&loop, &end, reason);
+        err = run_iteration(&loop, &end, reason);
     }
     *out_stuck = !jobs.ops->finish(jobs.ctx, (int)options->finish_timeout_ms);
     env_zmq_unwatch(options->zmq, jobs.fd);
@@ -90,22 +113,22 @@ enum nk_err nk_run(const struct nk_run_options *options, bool *out_stuck, struct
     return err;
 }
 
-static enum nk_err turn(struct loop *loop, bool *out_end, struct nk_text *reason)
+static enum nk_err run_iteration(struct loop *loop, bool *out_end, struct nk_text *reason)
 {
     const struct nk_run_options *options = loop->options;
     const struct nk_loop_source *jobs = &options->jobs;
     uint64_t wakeups = jobs->ops->wakeups(jobs->ctx);
-    size_t news = env_zmq_pump(options->zmq, &options->clock, deliver, loop);
+    size_t event_count = env_zmq_pump(options->zmq, &options->clock, deliver_frame, loop);
     uint64_t pumped_us = nk_mono_us(&options->clock);
-    news += jobs->ops->run_done(jobs->ctx);
-    loop->loaded = news > 1;
+    event_count += jobs->ops->run_done(jobs->ctx);
+    loop->loaded = event_count > 1;
     uint64_t now_us = nk_mono_us(&options->clock);
-    struct turn turn = {.late_us = loop->late_us,
-                        .frames_us = pumped_us - loop->woken_us,
-                        .jobs_us = now_us - pumped_us};
+    struct iteration iteration = {.late_us = loop->late_us,
+                                  .frames_us = pumped_us - loop->woken_us,
+                                  .jobs_us = now_us - pumped_us};
     uint64_t done_us = now_us;
     nk_health_beat(options->health);
-    if (news > 0 || wakeups != loop->ticked_wakeups || now_us >= loop->next_tick_us) {
+    if (event_count > 0 || wakeups != loop->ticked_wakeups || now_us >= loop->next_tick_us) {
         loop->next_tick_us = options->ops->tick(options->role);
         loop->ticked_wakeups = wakeups;
         enum nk_err err = options->ops->fault(options->role, reason);
@@ -127,25 +150,25 @@ static enum nk_err turn(struct loop *loop, bool *out_end, struct nk_text *reason
         options->each_second(options->ctx);
         now_us = nk_mono_us(&options->clock);
     }
-    turn.tick_us = now_us - done_us;
-    measure(loop, &turn, now_us);
-    wait_for_news(loop, wakeups, now_us);
+    iteration.tick_us = now_us - done_us;
+    record_iteration(loop, &iteration, now_us);
+    wait_for_events(loop, wakeups, now_us);
     return NK_OK;
 }
 
-static uint64_t whole_us(const struct turn *turn)
+static uint64_t total_us(const struct iteration *iteration)
 {
-    return turn->late_us + turn->frames_us + turn->jobs_us + turn->tick_us;
+    return iteration->late_us + iteration->frames_us + iteration->jobs_us + iteration->tick_us;
 }
 
-static void measure(struct loop *loop, const struct turn *turn, uint64_t now_us)
+static void record_iteration(struct loop *loop, const struct iteration *iteration, uint64_t now_us)
 {
     const struct nk_run_options *options = loop->options;
-    env_zmq_turned(options->zmq, whole_us(turn));
-    if (whole_us(turn) > whole_us(&loop->longest)) {
-        loop->longest = *turn;
+    env_zmq_record_iteration(options->zmq, total_us(iteration));
+    if (total_us(iteration) > total_us(&loop->longest)) {
+        loop->longest = *iteration;
     }
-    if (whole_us(&loop->longest) < LONG_US || now_us < loop->line_us) {
+    if (total_us(&loop->longest) < SLOW_ITERATION_US || now_us < loop->next_log_us) {
         return;
     }
     nk_log_warn(&options->log, options->ops->name, "the loop stood still",
@@ -153,17 +176,17 @@ static void measure(struct loop *loop, const struct turn *turn, uint64_t now_us)
                 NK_LOG_NUMBER("frames_ms", loop->longest.frames_us / NK_US_PER_MS),
                 NK_LOG_NUMBER("jobs_ms", loop->longest.jobs_us / NK_US_PER_MS),
                 NK_LOG_NUMBER("tick_ms", loop->longest.tick_us / NK_US_PER_MS));
-    loop->longest = (struct turn){0};
-    loop->line_us = now_us + LINE_US;
+    loop->longest = (struct iteration){0};
+    loop->next_log_us = now_us + LOG_INTERVAL_US;
 }
 
-static void deliver(void *ctx, nk_peer from, struct nk_bytes frame)
+static void deliver_frame(void *ctx, nk_peer from, struct nk_bytes frame)
 {
     struct loop *loop = ctx;
     loop->options->ops->receive(loop->options->role, from, frame);
 }
 
-static void wait_for_news(struct loop *loop, uint64_t wakeups, uint64_t now_us)
+static void wait_for_events(struct loop *loop, uint64_t wakeups, uint64_t now_us)
 {
     const struct nk_run_options *options = loop->options;
     const struct nk_loop_source *jobs = &options->jobs;
@@ -184,9 +207,9 @@ static void wait_for_news(struct loop *loop, uint64_t wakeups, uint64_t now_us)
         loop->next_tick_us = 0;
     }
     if ((wakes & ENV_ZMQ_WAKE_STOP) != 0) {
-        empty_signals(options->stop_fd);
+        drain_signals(options->stop_fd);
         if (loop->leave_us == UINT64_MAX) {
-            leave(loop, woken_us);
+            announce_shutdown(loop, woken_us);
         }
     }
     if (!loop->stopping && woken_us >= loop->leave_us) {
@@ -194,7 +217,8 @@ static void wait_for_news(struct loop *loop, uint64_t wakeups, uint64_t now_us)
     }
 }
 
-/* Rounded up: a millisecond late costs less than turns that find nothing due yet. */
+/* Returns the poll timeout, rounded up because waking a millisecond late is cheaper than waking
+ * before anything is due. */
 static int sleep_ms(const struct loop *loop, uint64_t now_us)
 {
     uint64_t until_us = nk_min_u64(loop->next_tick_us, now_us + SLEEP_US_MAX);
@@ -205,9 +229,9 @@ static int sleep_ms(const struct loop *loop, uint64_t now_us)
     return (int)((until_us - now_us + NK_US_PER_MS - 1) / NK_US_PER_MS);
 }
 
-/* Clients and load balancers go on sending requests until they have noticed that this process
- * leaves. */
-static void leave(struct loop *loop, uint64_t now_us)
+/* Marks the process as not ready and schedules the shutdown. The process serves during the delay,
+ * because clients and load balancers keep sending requests until they notice. */
+static void announce_shutdown(struct loop *loop, uint64_t now_us)
 {
     const struct nk_run_options *options = loop->options;
     const char *reason = NULL;
@@ -242,9 +266,9 @@ static void begin_stop(struct loop *loop)
     options->ops->stop(options->role);
 }
 
-/* Further signals change nothing: Ctrl-C reaches every process of a terminal, and then the
- * supervisor says the same once more. */
-static void empty_signals(int fd)
+/* Discards pending stop signals. Repeated signals are ignored, because Ctrl-C reaches the whole
+ * process group and the supervisor then sends its own signal. */
+static void drain_signals(int fd)
 {
     struct signalfd_siginfo signal;
     while (read(fd, &signal, sizeof signal) == (ssize_t)sizeof signal) {

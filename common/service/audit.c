@@ -6,10 +6,13 @@
 #include "common/base/hash.h"
 #include "common/base/spin.h"
 
-/* Different events of one period.  Refusals get only a part: they must not hide a call. */
-#define LINES_MAX    ((size_t)256)
-#define REFUSALS_MAX ((size_t)128)
-#define OF_HOST_MAX  ((size_t)16) /* refusals, so that one host does not hide the others */
+/* The maximum number of distinct events per period. Rejections may use only part of the table, so
+ * that they cannot crowd out administrative calls. */
+#define LINES_MAX           ((size_t)256)
+#define REJECTIONS_MAX      ((size_t)128)
+
+/* Rejections are also limited per host, so that one host cannot crowd out the others. */
+#define HOST_REJECTIONS_MAX ((size_t)16)
 
 static const char target[] = "audit";
 
@@ -19,7 +22,7 @@ static const char *const checks[] = {"bus",           "gossip", "tls", "authenti
 static const struct {
     const char *name;
     const char *warning;
-} doors[NK_DOOR_COUNT] = {
+} protections[NK_DOOR_COUNT] = {
     {"bus", "cluster.secret_file is not set: any process that reaches the ports between nodes has "
             "all data"},
     {"plaintext", "tls.cert_file is not set: keys, values and tokens of clients are not encrypted"},
@@ -40,20 +43,26 @@ struct line {
 
 struct period {
     size_t count;
-    size_t refusals;  /* among them */
-    uint64_t omitted; /* refusals beyond these */
+
+    /* The number of lines that are rejections. */
+    size_t rejections;
+
+    /* The number of rejections that were not logged because of the limits. */
+    uint64_t omitted;
     uint64_t hashes[LINES_MAX];
     struct line lines[LINES_MAX];
 };
 
 struct nk_audit {
     struct nk_log log;
-    struct nk_counter refused[NK_COUNT_OF(checks)];
+    struct nk_counter rejected[NK_COUNT_OF(checks)];
     struct nk_gauge open[NK_DOOR_COUNT];
-    struct nk_series *door_series[NK_DOOR_COUNT];
+    struct nk_series *insecure_series[NK_DOOR_COUNT];
     bool was_open[NK_DOOR_COUNT];
     uint64_t end_us;
-    atomic_flag lock; /* protects `period` and what it points to */
+
+    /* Protects `period` and the object that it points to. */
+    atomic_flag lock;
     struct period *period;
     struct period periods[2];
 };
@@ -63,7 +72,9 @@ void nk_audit_open(const struct nk_log *log, struct nk_registry *metrics,
 {
     struct nk_audit *audit = nk_alloc_zero(1, sizeof *audit);
     audit->log = *log;
-    audit->log.level_min = NK_LOG_DEBUG; /* log.level does not switch the trail off */
+
+    /* Audit events are logged regardless of log.level. */
+    audit->log.level_min = NK_LOG_DEBUG;
     audit->period = &audit->periods[0];
     atomic_flag_clear(&audit->lock);
     for (size_t i = 0; i < NK_COUNT_OF(checks); i++) {
@@ -72,16 +83,16 @@ void nk_audit_open(const struct nk_log *log, struct nk_registry *metrics,
             .help = "Connections, packets and requests that were refused, by what they failed.",
             .labels = {{"check", checks[i]}},
         };
-        (void)nk_registry_add_counter(metrics, &metric, &audit->refused[i]);
+        (void)nk_registry_add_counter(metrics, &metric, &audit->rejected[i]);
     }
     for (size_t i = 0; i < NK_DOOR_COUNT; i++) {
         struct nk_metric metric = {
             .name = "norikv_insecure_listener",
             .help = "1 if other machines can reach a port that lacks this protection.",
-            .labels = {{"reason", doors[i].name}},
+            .labels = {{"reason", protections[i].name}},
         };
-        audit->door_series[i] = nk_registry_add_gauge(metrics, &metric, &audit->open[i]);
-        nk_series_show(audit->door_series[i], false);
+        audit->insecure_series[i] = nk_registry_add_gauge(metrics, &metric, &audit->open[i]);
+        nk_series_show(audit->insecure_series[i], false);
     }
     *out_audit = audit;
 }
@@ -107,27 +118,28 @@ static void write_line(const struct nk_audit *audit, const struct line *line)
                  NK_COUNT_OF(fields) - (line->repeated == 0));
 }
 
-/* Whether it gets a line now. */
+/* Records an event in the current period. Returns true if it should be logged now. */
 static bool count_line(struct period *period, const struct line *line, uint64_t hash)
 {
-    size_t of_host = 0;
+    size_t host_rejections = 0;
     for (size_t i = 0; i < period->count; i++) {
-        of_host += period->lines[i].same.check != NK_AUDIT_PASSED &&
-                   memcmp(period->lines[i].same.ip, line->same.ip, sizeof line->same.ip) == 0;
+        host_rejections +=
+            period->lines[i].same.check != NK_AUDIT_PASSED &&
+            memcmp(period->lines[i].same.ip, line->same.ip, sizeof line->same.ip) == 0;
         if (period->hashes[i] == hash &&
             memcmp(&period->lines[i].same, &line->same, sizeof line->same) == 0) {
             period->lines[i].repeated++;
             return false;
         }
     }
-    bool is_refusal = line->same.check != NK_AUDIT_PASSED;
-    if (is_refusal && (of_host == OF_HOST_MAX || period->refusals == REFUSALS_MAX ||
-                       period->count == LINES_MAX)) {
+    bool is_rejection = line->same.check != NK_AUDIT_PASSED;
+    if (is_rejection && (host_rejections == HOST_REJECTIONS_MAX ||
+                         period->rejections == REJECTIONS_MAX || period->count == LINES_MAX)) {
         period->omitted++;
         return false;
     }
     if (period->count < LINES_MAX) {
-        period->refusals += is_refusal;
+        period->rejections += is_rejection;
         period->hashes[period->count] = hash;
         period->lines[period->count++] = *line;
     }
@@ -150,7 +162,7 @@ void nk_audit(struct nk_audit *audit, const struct nk_audit_event *event)
     (void)snprintf(line.same.reason, sizeof line.same.reason, "%s",
                    event->reason != NULL ? event->reason : "");
     if (event->check != NK_AUDIT_PASSED) {
-        nk_counter_add(&audit->refused[event->check], 1);
+        nk_counter_add(&audit->rejected[event->check], 1);
     }
     uint64_t hash = nk_xxh64(nk_bytes_of(&line.same, sizeof line.same), 0);
     nk_spin_lock(&audit->lock);
@@ -177,7 +189,7 @@ static void end_period(struct nk_audit *audit)
                     NK_LOG_NUMBER("count", ended->omitted));
     }
     ended->count = 0;
-    ended->refusals = 0;
+    ended->rejections = 0;
     ended->omitted = 0;
 }
 
@@ -204,10 +216,10 @@ void nk_audit_door(struct nk_audit *audit, enum nk_door door, bool open)
         return;
     }
     if (open && !audit->was_open[door]) {
-        nk_log_warn(&audit->log, target, doors[door].warning,
-                    NK_LOG_TEXT("insecure_listener", doors[door].name));
+        nk_log_warn(&audit->log, target, protections[door].warning,
+                    NK_LOG_TEXT("insecure_listener", protections[door].name));
     }
     audit->was_open[door] = open;
     nk_gauge_set(&audit->open[door], open);
-    nk_series_show(audit->door_series[door], true);
+    nk_series_show(audit->insecure_series[door], true);
 }

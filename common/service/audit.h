@@ -1,11 +1,11 @@
 #pragma once
 
-/* The audit trail: what a process has refused, and the administrative calls that it has let in, as
- * log lines with the target "audit".  An event that comes again within NK_AUDIT_PERIOD_US is
- * counted, and the count is one line at the end of the period.  Events are the same if they differ
- * only in the port of the address.  So a stranger cannot fill the log.
+/* The audit log records rejected requests and accepted administrative calls under the log target
+ * "audit". To prevent log flooding, an event that repeats within NK_AUDIT_PERIOD_US is only
+ * counted, and the count is logged at the end of the period. Events that differ only in the
+ * client's port count as repeats.
  *
- * Any thread.  Without an audit (NULL) nothing happens. */
+ * Recording an event is thread-safe, and does nothing if `audit` is NULL. */
 
 #include "common/base/endpoint.h"
 #include "common/base/units.h"
@@ -14,7 +14,7 @@
 
 #define NK_AUDIT_PERIOD_US (10 * NK_US_PER_SEC)
 
-/* The label `check` of norikv_rejected_total. */
+/* The values of the `check` label of norikv_rejected_total. */
 enum nk_audit_check {
     NK_AUDIT_BUS,
     NK_AUDIT_GOSSIP,
@@ -22,32 +22,42 @@ enum nk_audit_check {
     NK_AUDIT_AUTHENTICATION,
     NK_AUDIT_AUTHORIZATION,
     NK_AUDIT_LIMIT,
-    NK_AUDIT_PASSED, /* no refusal: an administrative call */
+    /* An accepted administrative call. It is not counted as a rejection. */
+    NK_AUDIT_PASSED,
 };
 
-/* Texts are copied, and may be cut.  None has a token, a key or a value. */
+/* An audit event. The strings are copied and may be truncated. They must not contain tokens, keys
+ * or values. */
 struct nk_audit_event {
     enum nk_audit_check check;
-    const char *user;           /* NULL: not known */
-    struct nk_endpoint address; /* port 0: not known */
+
+    /* NULL if the user is unknown. */
+    const char *user;
+
+    /* The port is 0 if the address is unknown. */
+    struct nk_endpoint address;
     const char *action;
-    const char *reason; /* NULL: none */
+
+    /* May be NULL. */
+    const char *reason;
 };
 
 struct nk_audit;
 
-/* `log` is copied; `metrics` is not rendered after close. */
+/* Creates an audit log. `log` is copied. `metrics` must not be rendered after nk_audit_close. */
 void nk_audit_open(const struct nk_log *log, struct nk_registry *metrics,
                    struct nk_audit **out_audit);
-void nk_audit_close(struct nk_audit **audit); /* writes the last counts */
+
+/* Logs the pending repeat counts and frees the audit log. */
+void nk_audit_close(struct nk_audit **audit);
 
 void nk_audit(struct nk_audit *audit, const struct nk_audit_event *event);
 
-/* Ends the period if it is time.  One thread. */
+/* Starts a new period if the current one has elapsed. Must not be called concurrently. */
 void nk_audit_tick(struct nk_audit *audit, uint64_t now_us);
 
-/* A port beyond loopback is without this protection: the label `reason` of
- * norikv_insecure_listener. */
+/* The protections that an externally reachable port can lack. These are the values of the `reason`
+ * label of norikv_insecure_listener. */
 enum nk_door {
     NK_DOOR_BUS,
     NK_DOOR_PLAINTEXT,
@@ -55,5 +65,6 @@ enum nk_door {
     NK_DOOR_COUNT,
 };
 
-/* Sets the metric, and logs a warning when the door has opened.  Loop thread. */
+/* Updates norikv_insecure_listener, and logs a warning when a listener becomes insecure. Must be
+ * called on the event loop thread. */
 void nk_audit_door(struct nk_audit *audit, enum nk_door door, bool open);

@@ -25,7 +25,7 @@
 static const char target[] = "bus";
 static const char state_key[] = "bus";
 
-/* The process at the other end of a conversation. */
+/* The process at the other end of a connection. */
 struct partner {
     struct nk_process_name name;
     /* True for a link that this process opened, and false for an incoming connection. */
@@ -193,7 +193,7 @@ static uint64_t hash_process(const struct nk_process_name *name, uint64_t seed)
     return nk_xxh64(nk_bytes_of_string(name->node_id), seed);
 }
 
-/* Returns true if the rejection has not been logged yet and the log has room for it. */
+/* Returns true if the rejection has not been logged yet and the rate limit allows it. */
 static bool should_log(struct nk_bus *bus, enum nk_bus_rejection rejection,
                        const struct nk_frame_identity *claimed)
 {

@@ -7,24 +7,27 @@
 #include "common/base/round_trip.h"
 #include "common/service/relay.h"
 
-#define PAUSE_FIRST_US        (5 * NK_US_PER_MS) /* between attempts; it doubles */
-#define PAUSE_LAST_US         (160 * NK_US_PER_MS)
-#define ANSWER_US             NK_US_PER_SEC /* for the first attempt; it doubles, too */
-#define ANSWER_US_MAX         (4 * NK_US_PER_SEC)
+/* The backoff between attempts doubles from the first value up to the second. */
+#define BACKOFF_MIN_US         (5 * NK_US_PER_MS)
+#define BACKOFF_MAX_US         (160 * NK_US_PER_MS)
+
+/* The timeout of the first attempt. It doubles after each timeout. */
+#define ATTEMPT_TIMEOUT_US     NK_US_PER_SEC
+#define ATTEMPT_TIMEOUT_US_MAX (4 * NK_US_PER_SEC)
 
 /* An idle link is closed, because shardhosts send heartbeats on it. */
-#define LINK_IDLE_US          (2 * NK_US_PER_SEC)
+#define LINK_IDLE_US           (2 * NK_US_PER_SEC)
 
 /* The timeouts above grow by these multiples of the round-trip time. A distant link stays open
  * longer because it takes long to set up. */
-#define ANSWER_ROUND_TRIPS    4
-#define LINK_IDLE_ROUND_TRIPS 20
-#define ROUND_TRIP_US_MAX     NK_US_PER_SEC
+#define ATTEMPT_ROUND_TRIPS    4
+#define LINK_IDLE_ROUND_TRIPS  20
+#define ROUND_TRIP_US_MAX      NK_US_PER_SEC
 
 /* How long the direct connection and then each relay may take to respond before the next relay is
  * tried. The time doubles whenever every relay has failed. */
-#define RELAY_TRY_US          (500 * NK_US_PER_MS)
-#define RELAY_DOUBLINGS_MAX   4
+#define RELAY_TRY_US           (500 * NK_US_PER_MS)
+#define RELAY_DOUBLINGS_MAX    4
 
 struct connection {
     /* 0 if the connection is closed. */
@@ -51,9 +54,13 @@ struct nk_calls {
     const struct nk_env *env;
     const struct nk_member *member;
     struct nk_list calls;
-    struct nk_map links; /* "node_id/role/bus_address" -> link */
+
+    /* Maps "node_id/role/bus_address" to a struct link. */
+    struct nk_map links;
     uint64_t id_last;
-    uint64_t generation; /* of the cluster's state, at the last tick */
+
+    /* The generation of the cluster state at the previous tick. */
+    uint64_t generation;
 };
 
 void nk_calls_open(const struct nk_env *env, const struct nk_member *member,
@@ -67,10 +74,13 @@ void nk_calls_open(const struct nk_env *env, const struct nk_member *member,
     *out_calls = calls;
 }
 
-static void end(struct nk_call *call, enum nk_err err, const char *text, struct nk_bytes response)
+static void finish_call(struct nk_call *call, enum nk_err err, const char *text,
+                        struct nk_bytes response)
 {
     char copy[sizeof call->obstacle];
-    if (text == call->obstacle) { /* `done` may free the call */
+
+    /* Copy the text, because the callback may free the call. */
+    if (text == call->obstacle) {
         (void)snprintf(copy, sizeof copy, "%s", text);
         text = copy;
     }
@@ -81,8 +91,8 @@ static void end(struct nk_call *call, enum nk_err err, const char *text, struct 
 void nk_calls_abandon(struct nk_calls *calls)
 {
     while (!nk_list_empty(&calls->calls)) {
-        end(NK_CONTAINER_OF(calls->calls.next, struct nk_call, link), NK_CANCELLED,
-            "the process stops", (struct nk_bytes){0});
+        finish_call(NK_CONTAINER_OF(calls->calls.next, struct nk_call, link), NK_CANCELLED,
+                    "the process stops", (struct nk_bytes){0});
     }
 }
 
@@ -118,9 +128,9 @@ void nk_calls_close(struct nk_calls **calls)
     *calls = NULL;
 }
 
-static void note(struct nk_call *call, const char *obstacle)
+static void set_last_error(struct nk_call *call, const char *error)
 {
-    (void)snprintf(call->obstacle, sizeof call->obstacle, "%s", obstacle);
+    (void)snprintf(call->obstacle, sizeof call->obstacle, "%s", error);
 }
 
 void nk_call_begin(struct nk_calls *calls, struct nk_call *call)
@@ -131,7 +141,7 @@ void nk_call_begin(struct nk_calls *calls, struct nk_call *call)
     call->attempts = 0;
     call->timeouts = 0;
     call->peer = 0;
-    note(call, "no answer");
+    set_last_error(call, "no answer");
     nk_list_append(&calls->calls, &call->link);
 }
 
@@ -140,23 +150,25 @@ void nk_call_cancel(struct nk_call *call)
     nk_list_remove(&call->link);
 }
 
-/* ---- Whom to ask ---- */
+/* ---- Target selection ---- */
 
-static const struct nk_cluster_member *living(const struct nk_cluster *cluster, const char *node_id,
-                                              const char *role)
+static const struct nk_cluster_member *find_live_member(const struct nk_cluster *cluster,
+                                                        const char *node_id, const char *role)
 {
     const struct nk_cluster_member *member = nk_cluster_member(cluster, node_id, role);
     return member != NULL && member->state != NK_MEMBER_FAILED ? member : NULL;
 }
 
-/* The node that the last answer named; else, by turns, the one that gossip names and any. */
+/* Picks the node to try as the leader. The leader hint from the last response takes priority.
+ * Without a hint, attempts alternate between the leader known to gossip and the live shardhosts in
+ * rotation. */
 static const struct nk_cluster_member *find_leader(const struct nk_cluster *cluster,
                                                    const struct nk_call *call)
 {
-    const struct nk_cluster_member *found = living(cluster, call->node_id, "shardhost");
+    const struct nk_cluster_member *found = find_live_member(cluster, call->node_id, "shardhost");
     const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, call->shard);
     if (found == NULL && shard != NULL && call->attempts % 2 == 0) {
-        found = living(cluster, shard->leader_node, "shardhost");
+        found = find_live_member(cluster, shard->leader_node, "shardhost");
     }
     if (found != NULL) {
         return found;
@@ -180,9 +192,9 @@ static const struct nk_cluster_member *find_callee(const struct nk_calls *calls,
     case NK_CALLEE_LEADER:
         return find_leader(cluster, call);
     case NK_CALLEE_SHARDHOST:
-        return living(cluster, call->node_id, "shardhost");
+        return find_live_member(cluster, call->node_id, "shardhost");
     case NK_CALLEE_ADMIN:
-        return living(cluster, call->node_id, "admin");
+        return find_live_member(cluster, call->node_id, "admin");
     case NK_CALLEE_ACTIVE_ADMIN:
         break;
     }
@@ -319,17 +331,17 @@ static void add_round_trip(struct link *link, uint64_t sent_us, uint64_t now_us)
                       UINT64_MAX);
 }
 
-static void pause_call(struct nk_call *call, uint64_t now_us)
+static void schedule_retry(struct nk_call *call, uint64_t now_us)
 {
     call->peer = 0;
     call->due_us =
-        now_us + nk_min_u64(PAUSE_FIRST_US << nk_min_u64(call->attempts, 8), PAUSE_LAST_US);
+        now_us + nk_min_u64(BACKOFF_MIN_US << nk_min_u64(call->attempts, 8), BACKOFF_MAX_US);
     call->attempts++;
 }
 
-/* The last attempt got no answer.  If its link has brought nothing either, the connection may be
- * dead. */
-static void time_out(struct nk_calls *calls, struct nk_call *call)
+/* Handles an attempt that timed out. If nothing has arrived on its connection since the attempt was
+ * sent, the connection may be dead and is closed. */
+static void handle_attempt_timeout(struct nk_calls *calls, struct nk_call *call)
 {
     struct link *link;
     struct connection *connection = find_connection(calls, call->peer, &link);
@@ -338,7 +350,7 @@ static void time_out(struct nk_calls *calls, struct nk_call *call)
     }
     call->timeouts++;
     call->attempts++;
-    note(call, "no answer");
+    set_last_error(call, "no answer");
 }
 
 /* Returns false if the call could not be sent. */
@@ -346,8 +358,9 @@ static bool send_call(struct nk_calls *calls, struct nk_call *call,
                       const struct nk_cluster_member *callee, uint64_t now_us)
 {
     struct link *link = link_to(calls, callee, now_us);
-    uint64_t wait_us = nk_min_u64(ANSWER_US << nk_min_u64(call->timeouts, 8), ANSWER_US_MAX) +
-                       ANSWER_ROUND_TRIPS * nk_round_trip_get(&link->round_trip);
+    uint64_t wait_us =
+        nk_min_u64(ATTEMPT_TIMEOUT_US << nk_min_u64(call->timeouts, 8), ATTEMPT_TIMEOUT_US_MAX) +
+        ATTEMPT_ROUND_TRIPS * nk_round_trip_get(&link->round_trip);
     link->used_us = now_us + wait_us;
     call->incarnation = callee->incarnation;
     Norikv__Internal__V1__ShardRequest request = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
@@ -366,10 +379,10 @@ static bool send_call(struct nk_calls *calls, struct nk_call *call,
     return true;
 }
 
-static void attempt(struct nk_calls *calls, struct nk_call *call, uint64_t now_us)
+static void start_attempt(struct nk_calls *calls, struct nk_call *call, uint64_t now_us)
 {
     if (call->peer != 0) {
-        time_out(calls, call);
+        handle_attempt_timeout(calls, call);
     }
     const struct nk_cluster_member *callee = find_callee(calls, call);
     if (call->callee == NK_CALLEE_LEADER) {
@@ -379,22 +392,25 @@ static void attempt(struct nk_calls *calls, struct nk_call *call, uint64_t now_u
         return;
     }
     if (callee == NULL) {
-        note(call, call->callee >= NK_CALLEE_ADMIN ? "no admin process is alive"
-                                                   : "no shardhost is alive there");
+        set_last_error(call, call->callee >= NK_CALLEE_ADMIN ? "no admin process is alive"
+                                                             : "no shardhost is alive there");
     }
-    pause_call(call, now_us);
+    schedule_retry(call, now_us);
 }
 
-static void take_reply(struct nk_call *call, const Norikv__Internal__V1__ShardReply *reply,
-                       uint64_t now_us)
+static void handle_reply(struct nk_call *call, const Norikv__Internal__V1__ShardReply *reply,
+                         uint64_t now_us)
 {
     enum nk_err err = (enum nk_err)reply->err;
-    bool elsewhere = /* another replica may lead soon */
+
+    /* These errors are retryable, because another replica may soon become the leader. */
+    bool leader_may_move =
         (err == NK_QUARANTINED || err == NK_NO_SPACE) && call->callee == NK_CALLEE_LEADER;
     bool overloaded = err == NK_BUSY && call->callee != NK_CALLEE_ACTIVE_ADMIN;
     if (err != NK_NOT_LEADER && err != NK_UNAVAILABLE && err != NK_TIMEOUT &&
-        err != NK_WOULD_BLOCK && !elsewhere && !overloaded) {
-        end(call, err, reply->message, nk_bytes_of(reply->response.data, reply->response.len));
+        err != NK_WOULD_BLOCK && !leader_may_move && !overloaded) {
+        finish_call(call, err, reply->message,
+                    nk_bytes_of(reply->response.data, reply->response.len));
         return;
     }
     if (err == NK_WOULD_BLOCK && call->polls) {
@@ -403,8 +419,8 @@ static void take_reply(struct nk_call *call, const Norikv__Internal__V1__ShardRe
     if (call->callee == NK_CALLEE_LEADER) {
         (void)snprintf(call->node_id, sizeof call->node_id, "%s", reply->leader_node);
     }
-    note(call, reply->message);
-    pause_call(call, now_us);
+    set_last_error(call, reply->message);
+    schedule_retry(call, now_us);
 }
 
 bool nk_calls_receive(struct nk_calls *calls, nk_peer from, struct nk_bytes message)
@@ -431,7 +447,7 @@ bool nk_calls_receive(struct nk_calls *calls, nk_peer from, struct nk_bytes mess
                 if (call->peer == from && call->timeouts == 0) {
                     add_round_trip(link, call->sent_us, now_us);
                 }
-                take_reply(call, batch->replies[i], now_us);
+                handle_reply(call, batch->replies[i], now_us);
                 break;
             }
         }
@@ -440,7 +456,7 @@ bool nk_calls_receive(struct nk_calls *calls, nk_peer from, struct nk_bytes mess
     return true;
 }
 
-/* ---- The tick ---- */
+/* ---- Timers ---- */
 
 static bool is_running(const struct nk_cluster *cluster, uint64_t incarnation)
 {
@@ -453,7 +469,7 @@ static bool is_running(const struct nk_cluster *cluster, uint64_t incarnation)
     return false;
 }
 
-static uint64_t end_us(const struct nk_call *call)
+static uint64_t call_deadline_us(const struct nk_call *call)
 {
     return call->heard_us + nk_min_u64(call->patience_us, UINT64_MAX - call->heard_us);
 }
@@ -462,7 +478,7 @@ static struct nk_call *find_expired(const struct nk_calls *calls, uint64_t now_u
 {
     for (struct nk_list *at = calls->calls.next; at != &calls->calls; at = at->next) {
         struct nk_call *call = NK_CONTAINER_OF(at, struct nk_call, link);
-        if (now_us >= end_us(call)) {
+        if (now_us >= call_deadline_us(call)) {
             return call;
         }
     }
@@ -478,8 +494,10 @@ uint64_t nk_calls_tick(struct nk_calls *calls)
     uint64_t next_us = UINT64_MAX;
     struct nk_call *call;
     while ((call = find_expired(calls, now_us)) != NULL) {
-        end(call, NK_UNAVAILABLE, call->obstacle, (struct nk_bytes){0});
-        next_us = now_us; /* the owner goes on */
+        finish_call(call, NK_UNAVAILABLE, call->obstacle, (struct nk_bytes){0});
+
+        /* Request another tick immediately, so that the owner can act on the failure. */
+        next_us = now_us;
     }
     bool changed = calls->generation != nk_member_generation(calls->member);
     calls->generation = nk_member_generation(calls->member);
@@ -488,9 +506,9 @@ uint64_t nk_calls_tick(struct nk_calls *calls)
         if (now_us >= call->due_us ||
             (changed && call->peer != 0 &&
              !is_running(nk_member_cluster(calls->member), call->incarnation))) {
-            attempt(calls, call, now_us);
+            start_attempt(calls, call, now_us);
         }
-        next_us = nk_min_u64(next_us, nk_min_u64(call->due_us, end_us(call)));
+        next_us = nk_min_u64(next_us, nk_min_u64(call->due_us, call_deadline_us(call)));
     }
     size_t position = 0;
     const struct nk_map_entry *entry;

@@ -1,64 +1,87 @@
 #pragma once
 
-/* Requests to shardhosts and admin processes (shard.proto) that may be carried out any number of
- * times.  A call finds its process, and is repeated until it has an answer or its patience ends.
- * Each is a frame of its own: this is for hundreds of calls, not for the requests of clients.  Loop
- * thread. */
+/* An RPC client for idempotent requests to shardhosts and admin processes (see shard.proto). A call
+ * locates its target and is retried until it gets a response or times out. Requests are not
+ * batched, so this client suits control traffic rather than client requests. All functions must be
+ * called on the event loop thread. */
 
 #include "common/base/list.h"
 #include "common/service/member.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 
 enum nk_callee {
-    NK_CALLEE_LEADER,    /* of the shard */
-    NK_CALLEE_SHARDHOST, /* of the node */
-    NK_CALLEE_ADMIN,     /* of the node */
+    /* The leader of `shard`. */
+    NK_CALLEE_LEADER,
+    /* The shardhost on `node_id`. */
+    NK_CALLEE_SHARDHOST,
+    /* The admin process on `node_id`. */
+    NK_CALLEE_ADMIN,
     NK_CALLEE_ACTIVE_ADMIN,
 };
 
 struct nk_call {
-    /* Set by the caller, who keeps the call in place until `done` or nk_call_cancel. */
+    /* The caller sets the fields up to `done`. The struct must remain valid and must not move until
+     * `done` is called or the call is canceled. */
     enum nk_callee callee;
     char node_id[NK_NODE_ID_BYTES_MAX + 1];
     uint32_t shard;
     Norikv__Internal__V1__ShardOp op;
-    struct nk_bytes request; /* borrowed as long */
-    uint64_t patience_us;    /* UINT64_MAX: for ever */
-    bool polls;              /* the patience begins anew with each answer NK_WOULD_BLOCK */
 
-    /* May free the call, and begin or cancel others.  NK_UNAVAILABLE: the patience has ended, and
-     * `text` has the last obstacle.  `text` and `response` are borrowed for the call. */
+    /* Borrowed for the duration of the call. */
+    struct nk_bytes request;
+
+    /* The overall timeout, or UINT64_MAX to retry forever. */
+    uint64_t patience_us;
+
+    /* If set, every NK_WOULD_BLOCK response restarts the timeout. */
+    bool polls;
+
+    /* Called on completion. It may free the call, and start or cancel other calls. On timeout,
+     * `err` is NK_UNAVAILABLE and `text` is the last error. `text` and `response` are valid only
+     * during the callback. */
     void (*done)(struct nk_call *call, enum nk_err err, const char *text, struct nk_bytes response);
 
-    /* Of calls.c. */
+    /* The remaining fields are private to calls.c. */
     struct nk_list link;
     uint64_t id;
-    uint64_t heard_us; /* the patience counts from here */
-    uint64_t due_us;   /* of the next attempt */
+
+    /* The start of the overall timeout. */
+    uint64_t heard_us;
+
+    /* The time of the next attempt. */
+    uint64_t due_us;
     uint32_t attempts;
     uint32_t timeouts;
-    nk_peer peer;         /* that has the attempt; 0: none */
-    uint64_t incarnation; /* of its process */
+
+    /* The connection of the attempt in flight, or 0. */
+    nk_peer peer;
+
+    /* The incarnation of the process that the attempt was sent to. */
+    uint64_t incarnation;
     uint64_t sent_us;
     char obstacle[128];
 };
 
 struct nk_calls;
 
-/* Borrows both. */
+/* Creates a client. `env` and `member` are borrowed until nk_calls_close. */
 void nk_calls_open(const struct nk_env *env, const struct nk_member *member,
                    struct nk_calls **out_calls);
 
-/* Calls that are left end with NK_CANCELLED. */
+/* Fails all pending calls with NK_CANCELLED and frees the client. */
 void nk_calls_close(struct nk_calls **calls);
-void nk_calls_abandon(struct nk_calls *calls); /* only that */
 
-/* The call leaves with the next nk_calls_tick. */
+/* Fails all pending calls with NK_CANCELLED but leaves the client open. */
+void nk_calls_abandon(struct nk_calls *calls);
+
+/* Queues a call, which is sent by the next nk_calls_tick. */
 void nk_call_begin(struct nk_calls *calls, struct nk_call *call);
-void nk_call_cancel(struct nk_call *call); /* `done` is not called */
 
-/* Offers a ShardReplies message.  False: it did not come over a link of these calls. */
+/* Cancels a call without invoking its callback. */
+void nk_call_cancel(struct nk_call *call);
+
+/* Handles a ShardReplies message. Returns false if `from` is not a connection of this client. */
 bool nk_calls_receive(struct nk_calls *calls, nk_peer from, struct nk_bytes message);
 
-/* Sends what is due; returns when it wants to be called again (nk_mono_us clock). */
+/* Sends the calls that are due. Returns the time of the next tick on the nk_mono_us clock. */
 uint64_t nk_calls_tick(struct nk_calls *calls);

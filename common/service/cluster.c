@@ -1,6 +1,6 @@
-/* Two sorted arrays of pointers.  Sorted, so that everything derived from them is the same on every
- * machine; pointers, so that an insertion moves eight bytes an entry.  Shards are also found by
- * number directly: the gateway asks for one with every request. */
+/* Members and shards are stored in sorted arrays of pointers. Sorting makes derived output
+ * identical on every node, and pointers keep insertions cheap. Shards also have a direct index,
+ * because the gateway looks up a shard for every request. */
 #include "common/service/cluster.h"
 
 #include "common/base/alloc.h"
@@ -11,14 +11,18 @@ struct nk_cluster {
     uint64_t sequence;
     uint64_t epoch;
 
-    struct nk_cluster_member **members; /* rising (node_id, role) */
+    /* Sorted by (node_id, role). */
+    struct nk_cluster_member **members;
     size_t member_count;
     size_t member_capacity;
 
-    struct nk_cluster_shard **shards; /* rising number */
+    /* Sorted by shard number. */
+    struct nk_cluster_shard **shards;
     size_t shard_count;
     size_t shard_capacity;
-    struct nk_cluster_shard **by_number; /* NULL: unknown; each one is also in shards */
+
+    /* Indexes the entries of `shards` by number. Unknown shards are NULL. */
+    struct nk_cluster_shard **by_number;
     size_t by_number_count;
 };
 
@@ -29,7 +33,7 @@ static int member_order(const struct nk_cluster_member *member, const char *node
     return order != 0 ? order : strcmp(member->role, role);
 }
 
-/* The first position that is not below (node_id, role). */
+/* Returns the index of the first member that is not less than (node_id, role). */
 static size_t member_position(const struct nk_cluster *cluster, const char *node_id,
                               const char *role)
 {
@@ -46,14 +50,14 @@ static size_t member_position(const struct nk_cluster *cluster, const char *node
     return first;
 }
 
-static bool member_here(const struct nk_cluster *cluster, size_t position, const char *node_id,
-                        const char *role)
+static bool is_member_at(const struct nk_cluster *cluster, size_t position, const char *node_id,
+                         const char *role)
 {
     return position < cluster->member_count &&
            member_order(cluster->members[position], node_id, role) == 0;
 }
 
-static void clear(struct nk_cluster *cluster)
+static void clear_entries(struct nk_cluster *cluster)
 {
     for (size_t i = 0; i < cluster->member_count; i++) {
         nk_free(cluster->members[i]);
@@ -76,7 +80,7 @@ void nk_cluster_free(struct nk_cluster **cluster)
     if (cluster == NULL || *cluster == NULL) {
         return;
     }
-    clear(*cluster);
+    clear_entries(*cluster);
     nk_free((*cluster)->members);
     nk_free((*cluster)->shards);
     nk_free((*cluster)->by_number);
@@ -86,9 +90,9 @@ void nk_cluster_free(struct nk_cluster **cluster)
 
 /* ---- Updates ---- */
 
-/* Whether one of the messages names this process. */
-static bool named(Norikv__Internal__V1__Member *const *messages, size_t count,
-                  const Norikv__Internal__V1__Member *member)
+/* Returns whether any of the messages refers to the same process as `member`. */
+static bool contains_member(Norikv__Internal__V1__Member *const *messages, size_t count,
+                            const Norikv__Internal__V1__Member *member)
 {
     for (size_t i = 0; i < count; i++) {
         if (strcmp(messages[i]->node_id, member->node_id) == 0 &&
@@ -99,7 +103,7 @@ static bool named(Norikv__Internal__V1__Member *const *messages, size_t count,
     return false;
 }
 
-/* How many members there would be after a delta, at most. */
+/* Returns an upper bound on the number of members after applying a delta. */
 static size_t member_count_after(const struct nk_cluster *cluster,
                                  const Norikv__Internal__V1__StateUpdate *update)
 {
@@ -108,18 +112,18 @@ static size_t member_count_after(const struct nk_cluster *cluster,
         const Norikv__Internal__V1__Member *member = update->members[i];
         count += nk_cluster_member(cluster, member->node_id, member->role) == NULL;
     }
-    /* Only a table that is nearly full need look at what leaves it: each process once, and not if
-     * it comes back in the same delta. */
+    /* Removals matter only if the table would overflow. Count each removed process once, and skip
+     * processes that the same delta adds again. */
     for (size_t i = 0; count > NK_MEMBERS_MAX && i < update->n_removed; i++) {
         const Norikv__Internal__V1__Member *removed = update->removed[i];
         count -= nk_cluster_member(cluster, removed->node_id, removed->role) != NULL &&
-                 !named(update->removed, i, removed) &&
-                 !named(update->members, update->n_members, removed);
+                 !contains_member(update->removed, i, removed) &&
+                 !contains_member(update->members, update->n_members, removed);
     }
     return count;
 }
 
-/* Whether every entry makes sense: an update is taken whole or not at all. */
+/* Validates every entry in advance, so that an update is applied atomically. */
 static bool update_valid(const Norikv__Internal__V1__StateUpdate *update)
 {
     struct nk_cluster_member member;
@@ -141,7 +145,8 @@ static bool update_valid(const Norikv__Internal__V1__StateUpdate *update)
     return true;
 }
 
-static void apply(struct nk_cluster *cluster, const Norikv__Internal__V1__StateUpdate *update)
+static void apply_update(struct nk_cluster *cluster,
+                         const Norikv__Internal__V1__StateUpdate *update)
 {
     for (size_t i = 0; i < update->n_removed; i++) {
         nk_cluster_remove_member(cluster, update->removed[i]->node_id, update->removed[i]->role);
@@ -162,9 +167,10 @@ static void apply(struct nk_cluster *cluster, const Norikv__Internal__V1__StateU
     nk_cluster_stamp(cluster, update->publisher, update->sequence, update->epoch);
 }
 
-/* Where the update stands against what is here, before its content is looked at. */
-static enum nk_err update_order(const struct nk_cluster *cluster,
-                                const Norikv__Internal__V1__StateUpdate *update)
+/* Checks the position of an update relative to the current state. See nk_cluster_update for the
+ * results. */
+static enum nk_err check_update_order(const struct nk_cluster *cluster,
+                                      const Norikv__Internal__V1__StateUpdate *update)
 {
     bool same = update->publisher == cluster->publisher;
     if (update->snapshot) {
@@ -186,7 +192,7 @@ enum nk_err nk_cluster_update(struct nk_cluster *cluster,
     if (!update_valid(update)) {
         return NK_INVALID;
     }
-    enum nk_err err = update_order(cluster, update);
+    enum nk_err err = check_update_order(cluster, update);
     if (err != NK_OK) {
         return err;
     }
@@ -197,13 +203,13 @@ enum nk_err nk_cluster_update(struct nk_cluster *cluster,
         return NK_INVALID;
     }
     if (update->snapshot) {
-        clear(cluster);
+        clear_entries(cluster);
     }
-    apply(cluster, update);
+    apply_update(cluster, update);
     return NK_OK;
 }
 
-/* ---- What is here ---- */
+/* ---- Queries ---- */
 
 uint64_t nk_cluster_publisher(const struct nk_cluster *cluster)
 {
@@ -235,7 +241,7 @@ const struct nk_cluster_member *nk_cluster_member(const struct nk_cluster *clust
                                                   const char *node_id, const char *role)
 {
     size_t position = member_position(cluster, node_id, role);
-    return member_here(cluster, position, node_id, role) ? cluster->members[position] : NULL;
+    return is_member_at(cluster, position, node_id, role) ? cluster->members[position] : NULL;
 }
 
 const char *nk_cluster_node_of(const struct nk_cluster *cluster, uint64_t store)
@@ -253,7 +259,8 @@ const struct nk_cluster_member *nk_cluster_active_admin(const struct nk_cluster 
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (strcmp(member->role, "admin") == 0 && member->state != NK_MEMBER_FAILED &&
-            member->bus_address[0] != '\0') { /* before 0.4.0 it had none */
+            /* An admin process without a bus address cannot receive calls. */
+            member->bus_address[0] != '\0') {
             return member;
         }
     }
@@ -336,13 +343,13 @@ uint32_t nk_cluster_version(const struct nk_cluster *cluster)
     return version;
 }
 
-/* ---- The publisher's side ---- */
+/* ---- Publisher interface ---- */
 
 enum nk_err nk_cluster_put_member(struct nk_cluster *cluster,
                                   const struct nk_cluster_member *member)
 {
     size_t position = member_position(cluster, member->node_id, member->role);
-    if (member_here(cluster, position, member->node_id, member->role)) {
+    if (is_member_at(cluster, position, member->node_id, member->role)) {
         *cluster->members[position] = *member;
         return NK_OK;
     }
@@ -362,7 +369,7 @@ enum nk_err nk_cluster_put_member(struct nk_cluster *cluster,
 void nk_cluster_remove_member(struct nk_cluster *cluster, const char *node_id, const char *role)
 {
     size_t position = member_position(cluster, node_id, role);
-    if (!member_here(cluster, position, node_id, role)) {
+    if (!is_member_at(cluster, position, node_id, role)) {
         return;
     }
     nk_free(cluster->members[position]);
@@ -371,7 +378,7 @@ void nk_cluster_remove_member(struct nk_cluster *cluster, const char *node_id, c
             (cluster->member_count - position) * sizeof(void *));
 }
 
-static void grow_numbers(struct nk_cluster *cluster, uint32_t shard)
+static void grow_shard_index(struct nk_cluster *cluster, uint32_t shard)
 {
     if (shard < cluster->by_number_count) {
         return;
@@ -391,23 +398,23 @@ void nk_cluster_put_shard(struct nk_cluster *cluster, const struct nk_cluster_sh
 {
     NK_ASSERT(shard->shard < NK_SHARDS_MAX);
     NK_ASSERT(shard->replica_count <= NK_CLUSTER_REPLICAS_MAX);
-    grow_numbers(cluster, shard->shard);
-    struct nk_cluster_shard *here = cluster->by_number[shard->shard];
-    if (here == NULL) {
-        here = nk_alloc(sizeof *here);
-        cluster->by_number[shard->shard] = here;
+    grow_shard_index(cluster, shard->shard);
+    struct nk_cluster_shard *stored = cluster->by_number[shard->shard];
+    if (stored == NULL) {
+        stored = nk_alloc(sizeof *stored);
+        cluster->by_number[shard->shard] = stored;
         cluster->shards = nk_grow(cluster->shards, cluster->shard_count, &cluster->shard_capacity,
                                   sizeof(void *));
-        /* Reports come in rising order as a rule, so this walk is short. */
+        /* Insertion from the end is fast, because reports usually arrive in ascending order. */
         size_t position = cluster->shard_count;
         while (position > 0 && cluster->shards[position - 1]->shard > shard->shard) {
             cluster->shards[position] = cluster->shards[position - 1];
             position--;
         }
-        cluster->shards[position] = here;
+        cluster->shards[position] = stored;
         cluster->shard_count++;
     }
-    *here = *shard;
+    *stored = *shard;
 }
 
 void nk_cluster_stamp(struct nk_cluster *cluster, uint64_t publisher, uint64_t sequence,

@@ -1,7 +1,8 @@
 #pragma once
 
-/* What a process knows of its cluster: the replica of gossip's state that arrives as a snapshot and
- * deltas.  Gossip keeps its own state in the same table.  Loop thread only. */
+/* A process's view of the cluster. It is a replica of the gossip state, maintained from a snapshot
+ * and subsequent deltas. The gossip process stores its own state in the same structure. It must be
+ * accessed only on the event loop thread. */
 
 #include "common/base/buf.h"
 #include "common/base/endpoint.h"
@@ -21,28 +22,49 @@ enum nk_member_state {
 #define NK_CLUSTER_SEEDS_MAX    ((size_t)16)
 #define NK_CLUSTER_REMOVED_MAX  ((size_t)16)
 
-/* One process.  (node_id, role) is unique; addresses may change with the incarnation. */
+/* A process in the cluster, identified by (node_id, role). Its addresses may change between
+ * incarnations. */
 struct nk_cluster_member {
     char node_id[65];
     char role[16];
     uint64_t incarnation;
     char bus_address[256];
-    uint16_t bus_port; /* where other nodes reach its bus; 0: nowhere */
+
+    /* The TCP port of the bus for other nodes, or 0 if there is none. */
+    uint16_t bus_port;
     char rpc_address[256];
-    bool rpc_any_host; /* it listens everywhere and has no advertised address */
-    bool leaving;      /* gateways: it stops soon, clients are told another one */
+
+    /* Set if the gRPC server listens on a wildcard address and has no advertised address. */
+    bool rpc_any_host;
+
+    /* Set by a gateway that is about to shut down, so that clients are directed to another
+     * gateway. */
+    bool leaving;
     char http_address[256];
     enum nk_member_state state;
-    uint32_t total_shards;  /* shardhosts */
-    uint64_t store;         /* shardhosts: the id of their data_dir; 0: not known */
-    uint8_t cluster_id[16]; /* shardhosts and gossip; zero: it belongs to none yet */
-    bool supervised;        /* by norikv-server: /metrics of the node's gateway answers for it */
-    uint32_t revision;      /* grows with each change of what the process says of itself */
 
-    uint32_t version;         /* of the program (version.h); 0: not reported */
-    uint32_t cluster_version; /* shardhosts: of the cluster; 0: not known there */
+    /* The number of shards. Only shardhosts set it. */
+    uint32_t total_shards;
 
-    /* Shardhosts: stores that were removed from the cluster, those first that gossip names. */
+    /* The store ID of a shardhost, or 0 if unknown. */
+    uint64_t store;
+
+    /* The cluster of a shardhost or gossip process, or zeros if it has not joined one. */
+    uint8_t cluster_id[16];
+
+    /* Set if norikv-server runs the process. The node's gateway then serves its metrics. */
+    bool supervised;
+
+    /* Incremented whenever the process changes this record. */
+    uint32_t revision;
+
+    /* The release of the process (see version.h), or 0 if not reported. */
+    uint32_t version;
+
+    /* The cluster version known to a shardhost, or 0 if unknown. */
+    uint32_t cluster_version;
+
+    /* The removed stores that a shardhost reports. Stores that gossip still lists come first. */
     uint64_t removed_stores[NK_CLUSTER_REMOVED_MAX];
     size_t removed_count;
 
@@ -75,24 +97,36 @@ struct nk_cluster_member {
      * know any process of that cluster yet. */
     bool fetching_cluster;
 
-    /* How stores without a cluster become one (services/shardhost/cluster/bootstrap/discovery). */
-    uint64_t promised_to;                       /* shardhosts; 0: no promise */
-    uint64_t seed_stores[NK_CLUSTER_SEEDS_MAX]; /* gossip: the stores at its seeds */
+    /* The next four fields are used for bootstrap (see services/shardhost/cluster/bootstrap).
+     * `promised_to` is set by shardhosts, and is 0 if no promise has been made. */
+    uint64_t promised_to;
+
+    /* The stores that a gossip process has found at its seeds. */
+    uint64_t seed_stores[NK_CLUSTER_SEEDS_MAX];
     size_t seed_count;
-    char seeds_missing[128]; /* gossip: seeds at which there is no store, for people */
+
+    /* A human-readable list of the seeds at which a gossip process has found no store. */
+    char seeds_missing[128];
 
     /* The values in a shardhost's configuration, or zero for other roles and older releases. */
     struct nk_cluster_settings settings;
 };
 
 struct nk_cluster_shard {
-    uint32_t shard; /* < NK_SHARDS_MAX */
+    /* Less than NK_SHARDS_MAX. */
+    uint32_t shard;
     uint64_t term;
-    char leader_node[65]; /* "": none known */
+
+    /* Empty if no leader is known. */
+    char leader_node[65];
     char replica_nodes[NK_CLUSTER_REPLICAS_MAX][65];
     size_t replica_count;
-    uint32_t lost;    /* bit i: the group counts on replica i, but its node has lost that data */
-    uint32_t copying; /* bit i: node i gets the data of the shard now */
+
+    /* Bit i is set if replica i is in the Raft configuration but its node has lost the data. */
+    uint32_t lost;
+
+    /* Bit i is set if replica i is currently receiving a copy of the shard. */
+    uint32_t copying;
 
     /* Set when the leader reports that the shard has applied a command. Only written shards count
      * as active. Every shard that a 0.5.0 leader reports counts as written. */
@@ -104,38 +138,41 @@ struct nk_cluster;
 void nk_cluster_new(struct nk_cluster **out_cluster);
 void nk_cluster_free(struct nk_cluster **cluster);
 
-/* Takes an update.  NK_OK: applied; NK_NOT_FOUND: a number is missing or the publisher is another
- * one, ask for the whole; NK_CONFLICT: older than what is here, ignored; NK_INVALID: senseless,
- * ignored.
+/* Applies an update atomically. Returns NK_NOT_FOUND if a delta skips a sequence number or comes
+ * from another publisher, in which case the caller should request a snapshot. Returns NK_CONFLICT
+ * if the update is stale, or NK_INVALID if it is malformed.
  *
- * The epoch never goes back: a whole state of another publisher counts as older until its epoch is
- * above ours.  That publisher learns ours with the next registration or heartbeat. */
+ * The epoch never decreases. A snapshot from another publisher is stale until its epoch exceeds the
+ * local one. That publisher learns the local epoch from the next registration or heartbeat. */
 NK_MUST_CHECK enum nk_err nk_cluster_update(struct nk_cluster *cluster,
                                             const Norikv__Internal__V1__StateUpdate *update);
 
-uint64_t nk_cluster_publisher(const struct nk_cluster *cluster); /* 0: nothing known yet */
-uint64_t nk_cluster_sequence(const struct nk_cluster *cluster);  /* of the last update */
-uint64_t nk_cluster_epoch(const struct nk_cluster *cluster);     /* 0: nothing known yet */
+/* Return the publisher, sequence number and epoch of the last update, or 0 before the first. */
+uint64_t nk_cluster_publisher(const struct nk_cluster *cluster);
+uint64_t nk_cluster_sequence(const struct nk_cluster *cluster);
+uint64_t nk_cluster_epoch(const struct nk_cluster *cluster);
 
-/* Members by (node_id, role), shards by number; pointers are borrowed until the next update. */
+/* Members are sorted by (node_id, role), and shards by number. Returned pointers are valid until
+ * the next update. */
 size_t nk_cluster_member_count(const struct nk_cluster *cluster);
 const struct nk_cluster_member *nk_cluster_member_at(const struct nk_cluster *cluster, size_t i);
 const struct nk_cluster_member *nk_cluster_member(const struct nk_cluster *cluster,
                                                   const char *node_id, const char *role);
 
-/* The node of the shardhost with that store; "": not known. */
+/* Returns the ID of the node that has `store`, or an empty string if it is unknown. */
 const char *nk_cluster_node_of(const struct nk_cluster *cluster, uint64_t store);
 
-/* The admin process that takes calls and runs operations: of those that have not failed, the one
- * with the lowest node id.  NULL: there is none. */
+/* Returns the active admin process, which serves admin calls and runs operations, or NULL if there
+ * is none. It is the admin process with the lowest node ID that has not failed. */
 const struct nk_cluster_member *nk_cluster_active_admin(const struct nk_cluster *cluster);
 
 size_t nk_cluster_shard_count(const struct nk_cluster *cluster);
 const struct nk_cluster_shard *nk_cluster_shard_at(const struct nk_cluster *cluster, size_t i);
 const struct nk_cluster_shard *nk_cluster_shard(const struct nk_cluster *cluster, uint32_t shard);
 
-/* What the cluster's data was created with: of the live shardhosts; 0 while none is known.  One
- * that belongs to no cluster yet has no data, and may be configured with another number. */
+/* Returns the number of shards that the cluster was created with, or 0 if no live shardhost reports
+ * it. Shardhosts that have not joined a cluster are ignored, because they have no data and may be
+ * configured differently. */
 uint32_t nk_cluster_total_shards(const struct nk_cluster *cluster);
 
 /* Returns the cluster ID of the shardhosts that have not failed, borrowed until the next update.
@@ -148,10 +185,11 @@ const struct nk_cluster_member *nk_cluster_publishing_member(const struct nk_clu
 /* Returns true if the member has joined a cluster. */
 bool nk_cluster_member_has_joined(const struct nk_cluster_member *member);
 
-/* The lowest release that all shardhosts run, as recorded in the cluster; 0: not known. */
+/* Returns the cluster version, which is the oldest release that any shardhost runs, or 0 if it is
+ * unknown. */
 uint32_t nk_cluster_version(const struct nk_cluster *cluster);
 
-/* ---- What the outside is told (cluster_view.c) ---- */
+/* ---- External views (cluster_view.c) ---- */
 
 /* How a client has reached the serving process. */
 enum nk_client_route {
@@ -188,19 +226,20 @@ struct nk_cluster_reader {
 void nk_cluster_rpc_address(const struct nk_cluster_member *gateway,
                             char out_address[NK_ADDRESS_BYTES_MAX + 1]);
 
-/* One entry per node that holds data, in the order of node ids: its id, the gRPC address that
- * clients should use for it (of its own gateway, else of the first live one, "" while there is
- * none), and leader, follower, suspect or failed.  Returns how many were written. */
+/* Writes one entry per storage node, sorted by node ID, and returns the number written. Each entry
+ * has the node's ID, role (leader, follower, suspect or failed) and gRPC address. The address is
+ * that of the node's own gateway if it is available, and otherwise that of the first live gateway.
+ * It is empty if there is no gateway. */
 size_t nk_cluster_nodes(const struct nk_cluster *cluster, const struct nk_cluster_reader *reader,
                         struct nk_health_node *out_nodes, size_t capacity);
 
-/* Whether clients of the node can be sent to another gateway than its own. */
+/* Returns whether the node's clients can be redirected to a gateway on another node. */
 bool nk_cluster_has_other_gateway(const struct nk_cluster *cluster, const char *node_id);
 
-/* Shows the same in the health of this process. */
+/* Publishes the node list and the cluster version in `health`. */
 void nk_cluster_show_nodes(const struct nk_cluster *cluster, struct nk_health *health);
 
-/* Appends the norikv.v1.ClusterView, packed. */
+/* Appends the serialized norikv.v1.ClusterView. */
 void nk_cluster_view_pack(const struct nk_cluster *cluster, const struct nk_cluster_reader *reader,
                           struct nk_buf *out);
 
@@ -220,34 +259,37 @@ void nk_cluster_view_template(const struct nk_cluster *cluster, const char *node
 void nk_cluster_view_json(struct nk_bytes view_template, const struct nk_http_client *client,
                           struct nk_buf *out);
 
-/* Appends what is to be scraped in the form of Prometheus' HTTP service discovery: the body of
- * /meta/targets.  A node that norikv-server runs is one target, its gateway, with the label
- * node_id; the series themselves carry the role.  A process that runs alone is a target of its own,
- * with the labels role and node_id.  All processes name a target alike, or it would be scraped
- * twice.  Only a single target is "*:port", for nk_cluster_json_tell, if it is on `node_id` and
- * has no advertised address. */
+/* Appends the body of /meta/targets in the Prometheus HTTP service discovery format.
+ *
+ * A node run by norikv-server is a single target, its gateway, with a node_id label. Its series
+ * carry their own role labels. A standalone process is a separate target with role and node_id
+ * labels. Every process must report a target under the same address, because Prometheus would
+ * otherwise scrape it twice. As an exception, a sole target on `node_id` without an advertised
+ * address is written as "*:port" for nk_cluster_json_tell to complete. */
 void nk_cluster_targets_json(const struct nk_cluster *cluster, const char *node_id,
                              struct nk_buf *out);
 
-/* Replaces each "*" of such a page by the host of a request's Host header. */
+/* Replaces each "*" in `json` with the host from a request's Host header. */
 void nk_cluster_json_tell(struct nk_buf *json, struct nk_bytes host_header);
 
-/* ---- The publisher's side ---- */
+/* ---- Publisher interface ---- */
 
-/* Adds or replaces one entry.  NK_BUSY: NK_MEMBERS_MAX are here, nothing changed. */
+/* Adds or replaces a member. Returns NK_BUSY if adding it would exceed NK_MEMBERS_MAX. */
 NK_MUST_CHECK enum nk_err nk_cluster_put_member(struct nk_cluster *cluster,
                                                 const struct nk_cluster_member *member);
 void nk_cluster_remove_member(struct nk_cluster *cluster, const char *node_id, const char *role);
 void nk_cluster_put_shard(struct nk_cluster *cluster, const struct nk_cluster_shard *shard);
 
-/* Sets the publisher, the number of its update, and the epoch. */
+/* Sets the publisher, sequence number and epoch. */
 void nk_cluster_stamp(struct nk_cluster *cluster, uint64_t publisher, uint64_t sequence,
                       uint64_t epoch);
 
-/* ---- To and from messages (cluster_wire.c) ---- */
+/* ---- Serialization (cluster_wire.c) ---- */
 
-/* "tcp://10.0.0.1:4711": where the process at that IP address has its bus; "" for port 0. */
+/* The size of a TCP bus address such as "tcp://10.0.0.1:4711". */
 #define NK_NODE_BUS_ADDRESS_BYTES (NK_ENDPOINT_TEXT_BYTES + 8)
+
+/* Formats the bus address for `host` and `port`, or writes an empty string if `port` is 0. */
 void nk_cluster_node_bus_address(const struct nk_endpoint *host, uint16_t port,
                                  char out_address[NK_NODE_BUS_ADDRESS_BYTES]);
 
@@ -256,16 +298,20 @@ void nk_cluster_node_bus_address(const struct nk_endpoint *host, uint16_t port,
 struct nk_config;
 void nk_cluster_member_configure(struct nk_cluster_member *member, const struct nk_config *config);
 
-bool nk_cluster_node_id_valid(const char *node_id); /* 1..64 of [A-Za-z0-9._-] */
-bool nk_cluster_role_valid(const char *role);       /* 1..15 of [a-z] */
+/* Returns whether `node_id` consists of 1 to 64 characters from [A-Za-z0-9._-]. */
+bool nk_cluster_node_id_valid(const char *node_id);
 
-/* Strict: NK_INVALID for anything that the other direction does not make. */
+/* Returns whether `role` consists of 1 to 15 lowercase letters. */
+bool nk_cluster_role_valid(const char *role);
+
+/* Validate and convert a received message. Return NK_INVALID if any field is malformed. */
 NK_MUST_CHECK enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
                                                  struct nk_cluster_member *out_member);
 NK_MUST_CHECK enum nk_err nk_cluster_shard_read(const Norikv__Internal__V1__ShardState *message,
                                                 struct nk_cluster_shard *out_shard);
 
-/* The message borrows the struct; `replicas` has room for NK_CLUSTER_REPLICAS_MAX names. */
+/* Convert a struct to a message that borrows from it. `replicas` must have space for
+ * NK_CLUSTER_REPLICAS_MAX pointers. */
 void nk_cluster_member_write(const struct nk_cluster_member *member,
                              Norikv__Internal__V1__Member *out_message);
 void nk_cluster_shard_write(const struct nk_cluster_shard *shard, char **replicas,

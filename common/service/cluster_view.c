@@ -1,5 +1,5 @@
-/* The cluster as clients, operators and Prometheus see it.  One row per node that holds data: its
- * shardhost gives the state, its gateway the address. */
+/* Builds the cluster views for clients, operators and Prometheus. Each storage node has one row,
+ * with the state of its shardhost and the address of its gateway. */
 #include <stdio.h>
 #include <strings.h>
 
@@ -157,7 +157,7 @@ static bool is_alive(const struct nk_cluster_member *member)
     return member != NULL && member->state == NK_MEMBER_ALIVE;
 }
 
-/* Another gateway than that of `node_id` which clients can use; NULL: there is none. */
+/* Returns a usable gateway on a node other than `node_id`, or NULL. */
 static const struct nk_cluster_member *other_gateway(const struct nk_cluster *cluster,
                                                      const char *node_id)
 {
@@ -188,7 +188,8 @@ static const struct nk_cluster_member *client_gateway(const struct nk_cluster *c
     return has_own && ((is_alive(own) && !own->leaving) || other == NULL) ? own : other;
 }
 
-/* Without the system shard, which comes last: it has no keys of clients. */
+/* Returns the number of known shards, excluding the system shard, which sorts last and holds no
+ * client keys. */
 static size_t shard_count(const struct nk_cluster *cluster)
 {
     size_t count = nk_cluster_shard_count(cluster);
@@ -201,7 +202,7 @@ static size_t shard_count(const struct nk_cluster *cluster)
     return count;
 }
 
-static bool leads(const struct nk_cluster *cluster, const char *node_id)
+static bool leads_any_shard(const struct nk_cluster *cluster, const char *node_id)
 {
     size_t count = shard_count(cluster);
     for (size_t i = 0; i < count; i++) {
@@ -223,7 +224,7 @@ static const char *node_role(const struct nk_cluster *cluster,
     case NK_MEMBER_ALIVE:
         break;
     }
-    return leads(cluster, shardhost->node_id) ? "leader" : "follower";
+    return leads_any_shard(cluster, shardhost->node_id) ? "leader" : "follower";
 }
 
 size_t nk_cluster_nodes(const struct nk_cluster *cluster, const struct nk_cluster_reader *reader,
@@ -255,7 +256,7 @@ void nk_cluster_show_nodes(const struct nk_cluster *cluster, struct nk_health *h
                         nk_cluster_nodes(cluster, &anonymous_reader, nodes, NK_COUNT_OF(nodes)));
 }
 
-/* Everything a packed view points at. */
+/* The storage that a ClusterView message points to. */
 struct view_parts {
     struct nk_health_node *nodes;
     size_t node_count;
@@ -263,9 +264,11 @@ struct view_parts {
     Norikv__V1__ClusterNode **node_list;
     Norikv__V1__ShardInfo *shard_messages;
     Norikv__V1__ShardInfo **shard_list;
-    Norikv__V1__ShardReplica *replica_messages; /* NK_CLUSTER_REPLICAS_MAX for each shard */
+
+    /* This array and the next two have NK_CLUSTER_REPLICAS_MAX elements per shard. */
+    Norikv__V1__ShardReplica *replica_messages;
     Norikv__V1__ShardReplica **replica_list;
-    char **copying_list; /* likewise */
+    char **copying_list;
 };
 
 static void view_parts_init(struct view_parts *parts, const struct nk_cluster *cluster,
@@ -297,7 +300,7 @@ static void view_parts_deinit(struct view_parts *parts)
     nk_free(parts->copying_list);
 }
 
-/* Clients are not told of a replica that has no data. */
+/* Returns whether a replica has lost its data. Such replicas are omitted from client views. */
 static bool is_lost(const struct nk_cluster_shard *shard, size_t replica)
 {
     return (shard->lost >> replica & 1) != 0;
@@ -379,7 +382,7 @@ static void write_shard(struct nk_json *json, const struct nk_cluster_shard *sha
     nk_json_close(json, '}');
 }
 
-/* "*:port" of an address; "": it has none. */
+/* An address of the form "*:port", or an empty string if the port is unknown. */
 struct any_host {
     char address[8];
 };

@@ -1,6 +1,6 @@
-/* Members and shards to and from messages.  What comes from another process is copied only after
- * every field was looked at: the texts end up in JSON, in log lines and in addresses to connect to.
- */
+/* Converts members and shards to and from protobuf messages. Every received field is validated
+ * before it is copied, because the strings end up in JSON, log messages and connection
+ * addresses. */
 #include "common/service/cluster.h"
 
 #include "common/config/config.h"
@@ -12,7 +12,7 @@ static_assert(sizeof((struct nk_cluster_member *)0)->node_id == NK_NODE_ID_BYTES
 static_assert(sizeof((struct nk_cluster_member *)0)->bus_address == NK_ADDRESS_BYTES_MAX + 1,
               "room for every address");
 
-/* The settings travel as an array, so that a message can borrow them. */
+/* The settings are sent as an array, so that a message can borrow them. */
 #define SETTING_COUNT (sizeof(struct nk_cluster_settings) / sizeof(uint64_t))
 
 bool nk_cluster_node_id_valid(const char *node_id)
@@ -29,7 +29,8 @@ bool nk_cluster_role_valid(const char *role)
     return size > 0 && size < sizeof((struct nk_cluster_member *)0)->role && role[size] == '\0';
 }
 
-/* No control characters; may be empty.  A socket's path may hold anything else. */
+/* Returns whether `text` fits in `size_max` bytes and has no control characters. All other bytes
+ * are allowed, because they can occur in a socket path. */
 static bool text_valid(const char *text, size_t size_max)
 {
     size_t size = 0;
@@ -186,7 +187,7 @@ enum nk_err nk_cluster_shard_read(const Norikv__Internal__V1__ShardState *messag
     return NK_OK;
 }
 
-/* protobuf-c has no const texts; packing does not write to them. */
+/* Casting away const is safe here, because protobuf-c does not modify a message when packing it. */
 void nk_cluster_member_write(const struct nk_cluster_member *member,
                              Norikv__Internal__V1__Member *out_message)
 {

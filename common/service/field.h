@@ -6,7 +6,7 @@
 #include "common/service/health.h"
 #include "common/service/json.h"
 
-/* Copies a text that is known to fit, with its NUL. */
+/* Copies a NUL-terminated string and asserts that it fits. */
 static inline void field_copy(char *out, size_t capacity, const char *text)
 {
     size_t size = strlen(text);
@@ -14,5 +14,5 @@ static inline void field_copy(char *out, size_t capacity, const char *text)
     memcpy(out, text, size + 1);
 }
 
-/* "nodes": [{id, addr, role}, ...], the same in /health and in /meta/cluster. */
+/* Writes the "nodes" array that /health and /meta/cluster share. */
 void field_write_nodes(struct nk_json *json, const struct nk_health_node *nodes, size_t count);

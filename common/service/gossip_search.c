@@ -4,8 +4,10 @@
 #include "common/service/bus.h"
 #include "proto/locate.h"
 
-#define POLL_US    (5 * NK_US_PER_MS)
-#define PLACES_MAX ((size_t)64) /* addresses of all seeds that are asked */
+#define POLL_US       (5 * NK_US_PER_MS)
+
+/* The maximum number of seed addresses that are queried. */
+#define ADDRESSES_MAX ((size_t)64)
 
 void nk_gossip_search_begin(struct nk_gossip_search *search,
                             const struct nk_service_context *context)
@@ -18,26 +20,26 @@ void nk_gossip_search_begin(struct nk_gossip_search *search,
     search->number++;
 }
 
-static void ask(struct nk_gossip_search *search, const struct nk_endpoint *places, size_t count,
-                bool members_only, uint64_t now_us)
+static void send_queries(struct nk_gossip_search *search, const struct nk_endpoint *addresses,
+                         size_t count, bool members_only, uint64_t now_us)
 {
     if (count > 0 && search->asked_us == 0) {
         search->asked_us = now_us;
     }
     struct nk_locate_filter filter = {.members_only = members_only};
     memcpy(filter.cluster_id, nk_bus_cluster_id(search->bus), sizeof filter.cluster_id);
-    uint8_t question[NK_LOCATE_BYTES];
-    nk_locate_ask(search->number, &filter, question);
+    uint8_t query[NK_LOCATE_BYTES];
+    nk_locate_ask(search->number, &filter, query);
     for (size_t i = 0; i < count; i++) {
-        search->udp->ops->send(search->udp->ctx, &places[i],
-                               nk_bytes_of(question, sizeof question));
+        search->udp->ops->send(search->udp->ctx, &addresses[i], nk_bytes_of(query, sizeof query));
     }
 }
 
-static bool take_answer(struct nk_gossip_search *search, struct nk_endpoint *out_bus,
-                        struct nk_endpoint *out_self)
+static bool receive_response(struct nk_gossip_search *search, struct nk_endpoint *out_bus,
+                             struct nk_endpoint *out_self)
 {
-    uint8_t datagram[NK_LOCATE_BYTES + 1]; /* a longer one is cut, and refused for that */
+    /* The extra byte allows oversized datagrams to be detected and rejected. */
+    uint8_t datagram[NK_LOCATE_BYTES + 1];
     struct nk_endpoint from;
     size_t size;
     while (search->udp->ops->receive(search->udp->ctx, &from, datagram, sizeof datagram, &size)) {
@@ -54,30 +56,30 @@ bool nk_gossip_search_run(struct nk_gossip_search *search, uint64_t now_us,
                           uint64_t *out_next_us)
 {
     const struct nk_udp *udp = search->udp;
-    struct nk_endpoint places[PLACES_MAX];
+    struct nk_endpoint addresses[ADDRESSES_MAX];
     size_t count;
     *out_next_us = UINT64_MAX;
     if (udp->ops == NULL || search->seeds->count == 0) {
         return false;
     }
-    if (take_answer(search, out_bus, out_self)) {
+    if (receive_response(search, out_bus, out_self)) {
         search->response_us = search->asked_us != 0 ? now_us - search->asked_us : 0;
         return true;
     }
-    if (search->looking_up && udp->ops->found(udp->ctx, places, PLACES_MAX, &count)) {
+    if (search->looking_up && udp->ops->found(udp->ctx, addresses, ADDRESSES_MAX, &count)) {
         search->looking_up = false;
         search->seeds_are_remote = count > 0;
         for (size_t i = 0; i < count; i++) {
-            search->seeds_are_remote &= !nk_endpoint_is_loopback(&places[i]);
+            search->seeds_are_remote &= !nk_endpoint_is_loopback(&addresses[i]);
         }
-        ask(search, places, count, false, now_us);
+        send_queries(search, addresses, count, false, now_us);
     }
     if (now_us >= search->again_us) {
-        /* A remembered address may have been reassigned, so only a member may respond there. These
-         * questions do not wait for the name lookup, which can take many seconds. */
+        /* A remembered address may have been reassigned, so only a cluster member may respond
+         * there. These queries do not wait for the name lookup, which can take many seconds. */
         const struct nk_endpoint *remembered;
         count = nk_bus_remembered_gossip(search->bus, &remembered);
-        ask(search, remembered, count, true, now_us);
+        send_queries(search, remembered, count, true, now_us);
         search->looking_up = search->looking_up || udp->ops->look_up(udp->ctx, search->seeds->items,
                                                                      search->seeds->count) == NK_OK;
         search->again_us = now_us + NK_GOSSIP_SEARCH_AGAIN_US;

@@ -5,23 +5,29 @@
 
 #include "common/service/service.h"
 
-/* Questions that get no answer are repeated, and names looked up again, after so long. */
+/* The interval at which queries and name lookups are retried. */
 #define NK_GOSSIP_SEARCH_AGAIN_US (500 * NK_US_PER_MS)
 
 struct nk_gossip_search {
     const struct nk_bus *bus;
-    const struct nk_udp *udp;           /* without ops: it finds nothing */
-    const struct nk_config_list *seeds; /* of the configuration */
-    bool looking_up;                    /* their names */
-    uint32_t number;                    /* of the questions */
+
+    /* The search finds nothing if this has no ops. */
+    const struct nk_udp *udp;
+    const struct nk_config_list *seeds;
+
+    /* Set while the seed names are being resolved. */
+    bool looking_up;
+
+    /* Identifies the current search in queries and responses. */
+    uint32_t number;
     uint64_t again_us;
     /* The UDP address of the gossip process that responded last. */
     struct nk_endpoint responder;
 
-    /* When the first question with the current number was sent, or 0 if none was. */
+    /* When the first query of the current search was sent, or 0 if none has been sent. */
     uint64_t asked_us;
 
-    /* The time from that question to the last response. It is at least one round trip. */
+    /* The time from the first query to the last response. It is at least one round trip. */
     uint64_t response_us;
 
     /* Set if the last name lookup found seeds, and none of them is on a loopback address. */
@@ -31,8 +37,9 @@ struct nk_gossip_search {
 void nk_gossip_search_begin(struct nk_gossip_search *search,
                             const struct nk_service_context *context);
 
-/* True, once: one has answered.  `*out_bus` is where it takes links, `*out_self` the IP address of
- * this process as others see it.  Else call again at *out_next_us. */
+/* Advances the search. When a gossip process responds, returns true and sets *out_bus to its bus
+ * address and *out_self to this process's IP address as seen by that process. Otherwise, call it
+ * again at *out_next_us. */
 bool nk_gossip_search_run(struct nk_gossip_search *search, uint64_t now_us,
                           struct nk_endpoint *out_bus, struct nk_endpoint *out_self,
                           uint64_t *out_next_us);

@@ -1,8 +1,8 @@
-/* Health: one loop thread writes, any number of HTTP threads read.
+/* The event loop thread writes the health state, and any number of HTTP threads read it.
  *
- * Numbers are atomics of their own, in relaxed order: a reader may see a row of which one number is
- * newer than the other, which is what a health page may show.  Reasons are constants of the
- * program, so a pointer is enough. */
+ * Values are independent relaxed atomics. A reader may therefore see a mix of old and new fields in
+ * one row, which is acceptable for a health report. Reasons are static strings, so storing the
+ * pointer is sufficient. */
 #include "common/service/health.h"
 
 #include "common/base/alloc.h"
@@ -13,31 +13,38 @@
 
 #include "field.h"
 
-/* A loop that did not beat for this long is stuck: it promises a beat a second. */
+/* The event loop is considered stalled after this long without a heartbeat. */
 #define STALL_US   (5 * NK_US_PER_SEC)
 
 #define NEVER_BEAT UINT64_MAX
 
 struct nk_health {
-    /* Constant after open. */
+    /* These fields are constant after nk_health_open. */
     struct nk_clock clock;
     char role[16];
     char node_id[NK_NODE_ID_BYTES_MAX + 1];
     uint64_t opened_us;
     uint32_t total_shards;
-    struct nk_health_row *rows; /* total_shards of them */
+
+    /* An array of `total_shards` rows. */
+    struct nk_health_row *rows;
 
     _Atomic uint64_t beat_us;
-    _Atomic int status; /* enum nk_health_status */
+
+    /* An enum nk_health_status value. */
+    _Atomic int status;
     _Atomic uint32_t cluster_version;
     _Atomic(const char *) reason;
     _Atomic bool ready;
     _Atomic(const char *) ready_reason;
     _Atomic bool leaving;
     _Atomic bool loopback_only;
-    _Atomic bool shard0_answers; /* always true but on a gateway */
 
-    struct nk_published nodes; /* of struct nk_health_node */
+    /* Always true in roles other than the gateway. */
+    _Atomic bool shard0_responsive;
+
+    /* An array of struct nk_health_node. */
+    struct nk_published nodes;
     struct nk_published explanation;
     struct nk_published replication;
 };
@@ -63,7 +70,7 @@ void nk_health_open(const struct nk_clock *clock, const char *role, const char *
     atomic_init(&health->reason, "starting");
     atomic_init(&health->ready, false);
     atomic_init(&health->ready_reason, "starting");
-    atomic_init(&health->shard0_answers, strcmp(role, "gateway") != 0);
+    atomic_init(&health->shard0_responsive, strcmp(role, "gateway") != 0);
     nk_published_init(&health->nodes);
     nk_published_init(&health->replication);
     nk_published_init(&health->explanation);
@@ -83,7 +90,7 @@ void nk_health_close(struct nk_health **health)
     *health = NULL;
 }
 
-/* ---- The loop writes ---- */
+/* ---- Updates (event loop thread) ---- */
 
 void nk_health_beat(struct nk_health *health)
 {
@@ -117,9 +124,9 @@ void nk_health_set_loopback_only(struct nk_health *health, bool loopback_only)
     atomic_store_explicit(&health->loopback_only, loopback_only, memory_order_relaxed);
 }
 
-void nk_health_set_shard0(struct nk_health *health, bool answers)
+void nk_health_set_shard0(struct nk_health *health, bool responsive)
 {
-    atomic_store_explicit(&health->shard0_answers, answers, memory_order_relaxed);
+    atomic_store_explicit(&health->shard0_responsive, responsive, memory_order_relaxed);
 }
 
 struct nk_health_row *nk_health_row(struct nk_health *health, uint32_t shard)
@@ -145,9 +152,10 @@ void nk_health_set_replication(struct nk_health *health,
     nk_published_set(&health->replication, nk_bytes_of(replication, sizeof *replication));
 }
 
-/* ---- Any thread reads ---- */
+/* ---- Queries (any thread) ---- */
 
-/* The beat of another core may be newer than our own look at the clock. */
+/* Returns whether the heartbeat is overdue. A heartbeat recorded on another CPU may be later than
+ * this thread's clock reading. */
 static bool stalled(struct nk_health *health, uint64_t beat_us)
 {
     uint64_t now_us = nk_mono_us(&health->clock);
@@ -158,10 +166,11 @@ bool nk_health_quick(struct nk_health *health)
 {
     uint64_t beat_us = atomic_load_explicit(&health->beat_us, memory_order_relaxed);
     return beat_us != NEVER_BEAT && !stalled(health, beat_us) &&
-           atomic_load_explicit(&health->shard0_answers, memory_order_relaxed);
+           atomic_load_explicit(&health->shard0_responsive, memory_order_relaxed);
 }
 
-/* Recovery before the first beat may take long and is not a stall: the supervisor watches that. */
+/* A process is live before its first heartbeat, because recovery can take a long time. The
+ * supervisor monitors startup. */
 bool nk_health_live(struct nk_health *health, const char **out_reason)
 {
     uint64_t beat_us = atomic_load_explicit(&health->beat_us, memory_order_relaxed);

@@ -1,10 +1,10 @@
 #pragma once
 
-/* The health of one process.  Its loop writes, any thread reads; neither waits for the other, for
- * the disk or for the network.
+/* The health state of a process. The event loop thread writes it, and any thread may read it. No
+ * operation blocks on another thread's work or on I/O.
  *
- * Threads: every field of a shard row and every number is an atomic of its own; the list of nodes
- * is an immutable block whose pointer is swapped and shared under a spin flag. */
+ * Scalars and the fields of shard rows are individual atomics. The node list is an immutable block
+ * that is replaced atomically (see published.h). */
 
 #include "common/base/buf.h"
 #include "common/env/clock.h"
@@ -18,14 +18,16 @@ enum nk_health_status {
 };
 
 enum nk_shard_health {
-    NK_SHARD_UNUSED = 0, /* not active: not listed */
+    /* The shard is inactive and is omitted from /health. */
+    NK_SHARD_UNUSED = 0,
     NK_SHARD_HEALTHY = 1,
     NK_SHARD_DEGRADED = 2,
     NK_SHARD_UNAVAILABLE = 3,
 };
 
 struct nk_health_row {
-    _Atomic int status; /* enum nk_shard_health */
+    /* An enum nk_shard_health value. */
+    _Atomic int status;
     _Atomic bool is_leader;
     _Atomic uint64_t raft_term;
     _Atomic uint64_t commit_index;
@@ -37,12 +39,21 @@ struct nk_health_row {
 struct nk_health_node {
     char id[65];
     char addr[256];
-    char role[16]; /* leader, follower, suspect, failed */
 
-    bool described;                        /* the next three are known */
-    uint32_t sync_us;                      /* how long its log needs for a sync, on average */
-    char trouble[NK_HEALTH_TROUBLE_BYTES]; /* why other nodes should lead; "": nothing */
-    char damaged[NK_HEALTH_TROUBLE_BYTES]; /* shards whose only copy is there and damaged */
+    /* One of "leader", "follower", "suspect" or "failed". */
+    char role[16];
+
+    /* Whether the next three fields are valid. */
+    bool described;
+
+    /* The average latency of a log sync on the node. */
+    uint32_t sync_us;
+
+    /* Why the node is degraded and should not lead shards, or an empty string. */
+    char trouble[NK_HEALTH_TROUBLE_BYTES];
+
+    /* The shards whose only copy is on this node and is corrupt. */
+    char damaged[NK_HEALTH_TROUBLE_BYTES];
 
     /* A set of conditions (node_condition.h). Valid if `described` is set. */
     uint32_t conditions;
@@ -81,35 +92,40 @@ struct nk_health_replication {
 
 struct nk_health;
 
-/* `role` and `node_id` are copied.  It begins as not ready and unhealthy ("starting"). */
+/* Creates the health state, initially unhealthy and not ready with the reason "starting". `role`
+ * and `node_id` are copied. */
 void nk_health_open(const struct nk_clock *clock, const char *role, const char *node_id,
                     uint32_t total_shards, struct nk_health **out_health);
 void nk_health_close(struct nk_health **health);
 
-/* ---- The loop writes ---- */
+/* ---- Updates (event loop thread) ---- */
 
-void nk_health_beat(struct nk_health *health); /* the loop is alive; at least once a second */
+/* Records an event loop heartbeat. Call it at least once a second. */
+void nk_health_beat(struct nk_health *health);
 
-/* `reason` is one short word-with-dashes for people, a constant of the program that is borrowed for
- * ever: "starting", "no-gossip", "". */
+/* Sets the status. `reason` must be a static string holding a short code, such as "starting" or
+ * "no-gossip", or an empty string. */
 void nk_health_set(struct nk_health *health, enum nk_health_status status, const char *reason);
 void nk_health_set_ready(struct nk_health *health, bool ready, const char *reason);
 
-/* From now on it is not ready ("stopping"), whatever nk_health_set_ready says. */
+/* Permanently marks the process as not ready with the reason "stopping", overriding
+ * nk_health_set_ready. */
 void nk_health_leave(struct nk_health *health);
 
-/* What /readyz adds to the reason, for people; "": nothing.  Copied. */
+/* Sets the human-readable detail that /readyz appends to the reason. `text` is copied and may be
+ * empty. */
 void nk_health_explain(struct nk_health *health, const char *text);
 
 /* Records whether remote seeds are unreachable because rpc_addr is a loopback address. That is then
  * reported instead of any other reason for not being ready, because it causes those reasons. */
 void nk_health_set_loopback_only(struct nk_health *health, bool loopback_only);
 
-/* Gateway only: whether shard 0 answered lately; others leave it alone. */
+/* Records whether shard 0 has responded recently. Only gateways call it. */
 void nk_health_set_shard0(struct nk_health *health, bool answers);
 
-struct nk_health_row *nk_health_row(struct nk_health *health, uint32_t shard);  /* < total_shards */
-void nk_health_set_cluster_version(struct nk_health *health, uint32_t version); /* version.h */
+/* Returns the row of a shard. `shard` must be less than total_shards. */
+struct nk_health_row *nk_health_row(struct nk_health *health, uint32_t shard);
+void nk_health_set_cluster_version(struct nk_health *health, uint32_t version);
 void nk_health_set_nodes(struct nk_health *health, const struct nk_health_node *nodes,
                          size_t count);
 
@@ -117,15 +133,17 @@ void nk_health_set_nodes(struct nk_health *health, const struct nk_health_node *
 void nk_health_set_replication(struct nk_health *health,
                                const struct nk_health_replication *replication);
 
-/* ---- Any thread reads ---- */
+/* ---- Queries (any thread) ---- */
 
-bool nk_health_quick(struct nk_health *health); /* /health/quick */
+/* Returns the result for /health/quick. */
+bool nk_health_quick(struct nk_health *health);
 
-/* *out_reason: the check that fails, "" if none does. */
-bool nk_health_live(struct nk_health *health, const char **out_reason);  /* /healthz */
-bool nk_health_ready(struct nk_health *health, const char **out_reason); /* /readyz */
+/* Return the results for /healthz and /readyz, respectively. *out_reason is set to the failing
+ * check, or to an empty string on success. */
+bool nk_health_live(struct nk_health *health, const char **out_reason);
+bool nk_health_ready(struct nk_health *health, const char **out_reason);
 void nk_health_explanation(struct nk_health *health, struct nk_buf *out);
 enum nk_health_status nk_health_status(struct nk_health *health);
 
-/* The JSON of /health (deploy/README.md), appended to `out`. */
+/* Appends the JSON body of /health, which deploy/README.md describes. */
 void nk_health_json(struct nk_health *health, struct nk_buf *out);

@@ -1,7 +1,6 @@
 #pragma once
 
-/* Writes JSON into a buffer, one value after the other; commas come by themselves.  There is no
- * tree and no reading.
+/* A streaming JSON writer that appends to a buffer and inserts commas automatically. For example:
  *
  *   nk_json_open(&json, '{');
  *   nk_json_name(&json, "role");
@@ -11,17 +10,23 @@
 #include "common/base/buf.h"
 
 struct nk_json {
-    struct nk_buf *out; /* appended to */
-    bool comma;         /* one is due before the next name or value */
+    struct nk_buf *out;
+
+    /* Whether a comma must precede the next name or value. */
+    bool comma;
 };
 
 void nk_json_init(struct nk_json *json, struct nk_buf *out);
 
-void nk_json_open(struct nk_json *json, char bracket); /* '{' or '[' */
+/* Starts an object or array. `bracket` is '{' or '['. */
+void nk_json_open(struct nk_json *json, char bracket);
 void nk_json_close(struct nk_json *json, char bracket);
-void nk_json_name(struct nk_json *json, const char *name); /* a name of ours: not escaped */
+
+/* Writes a member name. The name is not escaped, so it must be trusted. */
+void nk_json_name(struct nk_json *json, const char *name);
 void nk_json_number(struct nk_json *json, uint64_t number);
 void nk_json_bool(struct nk_json *json, bool value);
 
-/* Escaped; what is not printable ASCII beyond that becomes U+FFFD, so the output is always JSON. */
+/* Writes an escaped string. Bytes outside printable ASCII are replaced with U+FFFD, so the output
+ * is always valid JSON. */
 void nk_json_text(struct nk_json *json, const char *text);

@@ -1,14 +1,14 @@
-/* Two states: registering (publisher_confirmed == false) sends Register until a Registered comes;
- * registered sends heartbeats.  Every answer names the publisher, an incarnation of gossip: another
- * one than before means that gossip has forgotten us, and we begin again.
+/* The client sends Register until gossip confirms the registration, and then sends heartbeats.
+ * Every response identifies its publisher, which is an incarnation of the gossip process. A new
+ * publisher has no record of this process, so the client registers again.
  *
- * Updates come over the subscribe link and snapshots over the request link, in no common order, and
- * updates that are published before the subscription is up are lost.  So each answer to a heartbeat
- * carries the number of gossip's last update, and the first heartbeats follow each other closely: a
- * missed update is noticed within milliseconds.
+ * Deltas arrive on the subscribe link and snapshots on the request link, in no particular order.
+ * Deltas published before the subscription is established are lost. To detect this, each heartbeat
+ * response carries the latest sequence number, and the first heartbeats are sent in quick
+ * succession.
  *
- * Shard reports are numbered, too: each heartbeat carries the number of the last one, and the
- * answer says whether a report got lost.  Then all shards are reported again. */
+ * Shard reports are also numbered. Each heartbeat carries the number of the last report, and the
+ * response indicates whether a report was lost. If so, all shards are reported again. */
 #include "common/service/member.h"
 
 #include "common/base/alloc.h"
@@ -21,18 +21,29 @@
 
 #include "field.h"
 
-#define RETRY_US          (100 * NK_US_PER_MS) /* unanswered registrations and state requests */
-#define REFUSED_RETRY_US  NK_US_PER_SEC        /* gossip said no: busy, or an unknown reason */
-#define GOSSIP_TRY_US     NK_US_PER_SEC        /* without an answer, then others are looked for */
-#define FIRST_BEAT_US     (25 * NK_US_PER_MS)  /* then twice as long, up to a third of the lease */
-#define LEASE_MS_MIN      ((uint32_t)100)
-#define LEASE_MS_MAX      ((uint32_t)600000)
-#define SHARDS_PER_REPORT ((size_t)256)
-#define UPDATE_MEMORY_MAX ((size_t)(64 * NK_MIB)) /* what a received message may unpack to */
+/* The retry interval for registrations and state requests that get no response. */
+#define RETRY_US           (100 * NK_US_PER_MS)
+
+/* The retry interval after gossip rejects a registration, for example because it is busy. */
+#define REJECTED_RETRY_US  NK_US_PER_SEC
+
+/* How long to wait for a gossip process before searching for another. */
+#define GOSSIP_TRY_US      NK_US_PER_SEC
+
+/* The first heartbeat interval. It doubles up to one third of the lease. */
+#define FIRST_HEARTBEAT_US (25 * NK_US_PER_MS)
+#define LEASE_MS_MIN       ((uint32_t)100)
+#define LEASE_MS_MAX       ((uint32_t)600000)
+#define SHARDS_PER_REPORT  ((size_t)256)
+
+/* The memory limit for decoding a received message. */
+#define UPDATE_MEMORY_MAX  ((size_t)(64 * NK_MIB))
 
 struct shard_report {
     struct nk_cluster_shard shard;
-    struct nk_list unsent; /* linked: gossip has not been told */
+
+    /* Linked into nk_member.unsent until the report has been sent. */
+    struct nk_list unsent;
 };
 
 struct nk_member {
@@ -43,40 +54,81 @@ struct nk_member {
     struct nk_counter dropped;
     enum nk_err fault;
 
-    char local_address[NK_PATH_BYTES_MAX]; /* of the gossip process on this data_dir */
-    struct nk_endpoint gossip;             /* port 0: that one; else one that a seed has told */
-    struct nk_endpoint own;                /* as that one sees this process */
+    /* The bus address of the gossip process that shares this data_dir. */
+    char local_address[NK_PATH_BYTES_MAX];
+
+    /* The remote gossip process in use. The port is 0 when the local one is used. */
+    struct nk_endpoint gossip;
+
+    /* This process's address as seen by the remote gossip process. */
+    struct nk_endpoint own;
     struct nk_gossip_search search;
     bool searching;
     bool loopback_logged;
-    nk_peer request_link;   /* 0: not open */
-    nk_peer subscribe_link; /* 0: not open */
+
+    /* Each link is 0 while it is closed. */
+    nk_peer request_link;
+    nk_peer subscribe_link;
     char publish_address[NK_ADDRESS_BYTES_MAX + 1];
 
-    bool confirmed;       /* gossip has our `self` as it is now */
-    uint64_t publisher;   /* that accepted us; 0: none, or its lease ran out */
-    uint64_t lease_us;    /* as long as it said */
-    uint64_t answered_us; /* when it last accepted us; publisher != 0 */
-    uint64_t tried_us;    /* since when this gossip process is being tried; publisher == 0 */
-    uint64_t send_due_us; /* the next Register or Heartbeat */
-    uint64_t beat_us;     /* the distance to the heartbeat after it */
-    uint64_t conflict_us; /* since when registering is refused for another process; 0: it is not */
-    uint64_t refused_us;  /* when that was last answered */
-    bool accepted_once;   /* by any gossip process, in this incarnation */
+    /* Whether gossip has acknowledged the current revision of `self`. */
+    bool confirmed;
 
-    bool state_due;         /* ask for the whole state */
-    uint64_t state_due_us;  /* but not before */
-    uint64_t sequence_seen; /* the highest that `publisher` is known to have published */
+    /* The gossip incarnation that accepted the registration, or 0 if there is no lease. */
+    uint64_t publisher;
 
-    struct nk_map reports;  /* shard number -> struct shard_report */
-    struct nk_list unsent;  /* of them, the oldest change first */
-    bool report_due;        /* even if nothing is unsent */
-    bool report_all;        /* the next report is the first of all */
-    uint64_t report_count;  /* sent */
-    uint64_t report_due_us; /* but not before: the queue was full */
+    /* The lease duration granted by gossip. */
+    uint64_t lease_us;
 
-    struct nk_arena arena; /* of the message being received */
-    struct nk_buf frame;   /* being sent */
+    /* When the lease was last renewed. */
+    uint64_t renewed_us;
+
+    /* When registration with the current gossip process began. Valid while `publisher` is 0. */
+    uint64_t tried_us;
+
+    /* When the next Register or Heartbeat is due. */
+    uint64_t send_due_us;
+
+    /* The current heartbeat interval. */
+    uint64_t heartbeat_us;
+
+    /* When registration was first rejected because of a duplicate process, or 0. */
+    uint64_t conflict_us;
+
+    /* When registration was last rejected for that reason. */
+    uint64_t last_conflict_us;
+
+    /* Whether any gossip process has accepted this incarnation. */
+    bool accepted_once;
+
+    /* Whether to request a snapshot, and the earliest time to do so. */
+    bool state_due;
+    uint64_t state_due_us;
+
+    /* The highest sequence number that `publisher` is known to have published. */
+    uint64_t sequence_seen;
+
+    /* Maps a shard number to its struct shard_report. */
+    struct nk_map reports;
+
+    /* The unsent reports, oldest first. */
+    struct nk_list unsent;
+
+    /* Forces a report even if `unsent` is empty. */
+    bool report_due;
+
+    /* Whether the next report starts a full resend. */
+    bool report_all;
+
+    /* The number of reports sent. */
+    uint64_t report_count;
+
+    /* The earliest time to retry after a failed send. */
+    uint64_t report_due_us;
+
+    /* Scratch space for the message being received and the frame being sent. */
+    struct nk_arena arena;
+    struct nk_buf frame;
 };
 
 static uint64_t now_us(const struct nk_member *member)
@@ -157,21 +209,21 @@ void nk_member_close(struct nk_member **member)
 
 /* ---- Receiving ---- */
 
-static void ask_for_state(struct nk_member *member)
+static void schedule_state_request(struct nk_member *member)
 {
     member->state_due = true;
 }
 
-/* An update that was published has not come: on the way still, or lost. */
-static void ask_if_behind(struct nk_member *member)
+/* Requests a snapshot if a published delta has not arrived, because it may have been lost. */
+static void request_state_if_behind(struct nk_member *member)
 {
     if (nk_cluster_publisher(member->cluster) == member->publisher &&
         nk_cluster_sequence(member->cluster) < member->sequence_seen) {
-        ask_for_state(member);
+        schedule_state_request(member);
     }
 }
 
-/* Gossip does not know us, or not as we are now. */
+/* Drops the lease and schedules a new registration. */
 static void begin_registration(struct nk_member *member)
 {
     if (member->publisher != 0) {
@@ -185,7 +237,9 @@ static void begin_registration(struct nk_member *member)
 static void subscribe_to(struct nk_member *member, const char *address)
 {
     const struct nk_net *net = &member->context->env->net;
-    if (member->gossip.port != 0) { /* it publishes on a socket below its own data_dir */
+
+    /* A remote gossip process publishes only on a Unix socket, which is not reachable from here. */
+    if (member->gossip.port != 0) {
         close_link(member, &member->subscribe_link);
         return;
     }
@@ -195,7 +249,8 @@ static void subscribe_to(struct nk_member *member, const char *address)
     close_link(member, &member->subscribe_link);
     if (strlen(address) > NK_ADDRESS_BYTES_MAX ||
         net->ops->open(net->ctx, address, NK_LINK_SUBSCRIBE, &member->subscribe_link) != NK_OK) {
-        /* Without the subscription the state still comes, by asking: slower, not wrong. */
+        /* Without a subscription, the client falls back to requesting snapshots, which is slower
+         * but correct. */
         member->subscribe_link = 0;
         nk_counter_add(&member->dropped, 1);
         return;
@@ -234,77 +289,86 @@ void nk_member_change(struct nk_member *member, const struct nk_cluster_member *
     member->send_due_us = 0;
 }
 
-static void accepted(struct nk_member *member, const Norikv__Internal__V1__Registered *answer)
+static void handle_acceptance(struct nk_member *member,
+                              const Norikv__Internal__V1__Registered *response)
 {
-    uint32_t lease_ms = answer->lease_ms;
-    if (answer->publisher == 0 || lease_ms < LEASE_MS_MIN || lease_ms > LEASE_MS_MAX) {
+    uint32_t lease_ms = response->lease_ms;
+    if (response->publisher == 0 || lease_ms < LEASE_MS_MIN || lease_ms > LEASE_MS_MAX) {
         nk_counter_add(&member->dropped, 1);
         return;
     }
     member->lease_us = lease_ms * NK_US_PER_MS;
-    member->answered_us = now_us(member);
+    member->renewed_us = now_us(member);
     member->conflict_us = 0;
     member->accepted_once = true;
-    member->confirmed = answer->revision == member->self.revision;
-    subscribe_to(member, answer->publish_address);
-    if (member->publisher != answer->publisher) {
-        member->publisher = answer->publisher;
+    member->confirmed = response->revision == member->self.revision;
+    subscribe_to(member, response->publish_address);
+    if (member->publisher != response->publisher) {
+        member->publisher = response->publisher;
         member->sequence_seen = 0;
-        member->beat_us = FIRST_BEAT_US;
-        member->send_due_us = member->answered_us + member->beat_us;
+        member->heartbeat_us = FIRST_HEARTBEAT_US;
+        member->send_due_us = member->renewed_us + member->heartbeat_us;
         report_everything(member);
-        ask_for_state(member);
-    } else if (answer->report_missing) {
+        schedule_state_request(member);
+    } else if (response->report_missing) {
         report_everything(member);
     }
-    member->sequence_seen = nk_max_u64(member->sequence_seen, answer->sequence);
-    ask_if_behind(member);
+    member->sequence_seen = nk_max_u64(member->sequence_seen, response->sequence);
+    request_state_if_behind(member);
 }
 
-/* Registering, it may be the process before us whose lease still runs: wait that long.  Once
- * accepted, it can only be a newer one. */
-static void conflicting(struct nk_member *member, const Norikv__Internal__V1__Registered *answer)
+/* Handles a rejection caused by another process with the same node ID and role. During the first
+ * registration, the other process may be a predecessor whose lease has not expired, so the client
+ * waits. After a successful registration, it can only be a newer process, and the conflict is
+ * fatal. */
+static void handle_conflict(struct nk_member *member,
+                            const Norikv__Internal__V1__Registered *response)
 {
     uint64_t now = now_us(member);
-    uint64_t patience_us = 2 * nk_min_u64(answer->lease_ms, LEASE_MS_MAX) * NK_US_PER_MS;
-    /* While gossip stands still, so does that lease. */
-    if (member->conflict_us == 0 || now - member->refused_us >= patience_us / 2) {
+    uint64_t wait_us = 2 * nk_min_u64(response->lease_ms, LEASE_MS_MAX) * NK_US_PER_MS;
+    /* Restart the wait after a gap in responses, because leases do not expire while gossip is
+     * paused. */
+    if (member->conflict_us == 0 || now - member->last_conflict_us >= wait_us / 2) {
         member->conflict_us = now;
     }
-    member->refused_us = now;
-    if (member->accepted_once || now - member->conflict_us >= patience_us) {
+    member->last_conflict_us = now;
+    if (member->accepted_once || now - member->conflict_us >= wait_us) {
         member->fault = NK_CONFLICT;
     }
-    member->tried_us = now; /* it did answer */
+
+    /* The gossip process responded, so do not search for another. */
+    member->tried_us = now;
 }
 
 static void receive_registered(struct nk_member *member,
-                               const Norikv__Internal__V1__Registered *answer)
+                               const Norikv__Internal__V1__Registered *response)
 {
-    if (answer->incarnation != member->self.incarnation) {
+    if (response->incarnation != member->self.incarnation) {
         nk_counter_add(&member->dropped, 1);
         return;
     }
-    switch ((enum nk_err)answer->err) {
+    switch ((enum nk_err)response->err) {
     case NK_OK:
-        accepted(member, answer);
+        handle_acceptance(member, response);
         break;
     case NK_NOT_FOUND:
         begin_registration(member);
         break;
     case NK_CONFLICT:
-        conflicting(member, answer);
+        handle_conflict(member, response);
         break;
     default:
         begin_registration(member);
-        member->send_due_us = now_us(member) + REFUSED_RETRY_US;
+        member->send_due_us = now_us(member) + REJECTED_RETRY_US;
         break;
     }
 }
 
-/* A gossip process elsewhere names the sockets of its own data_dir.  The processes behind them are
- * also reached at its IP address, unless they advertise another one. */
-static void name_for_others(struct nk_member *member, Norikv__Internal__V1__StateUpdate *update)
+/* Rewrites the Unix socket addresses in an update from a remote gossip process to TCP addresses.
+ * Those processes are reachable at the gossip process's IP address unless they advertise
+ * another. */
+static void rewrite_local_addresses(struct nk_member *member,
+                                    Norikv__Internal__V1__StateUpdate *update)
 {
     for (size_t i = 0; member->gossip.port != 0 && i < update->n_members; i++) {
         Norikv__Internal__V1__Member *other = update->members[i];
@@ -413,7 +477,8 @@ static void receive_update(struct nk_member *member,
     if (update->publisher == member->publisher) {
         member->sequence_seen = nk_max_u64(member->sequence_seen, update->sequence);
     } else if (member->publisher != 0) {
-        begin_registration(member); /* gossip was started anew */
+        /* The gossip process has restarted. */
+        begin_registration(member);
     }
     switch (nk_cluster_update(member->cluster, update)) {
     case NK_OK:
@@ -424,20 +489,21 @@ static void receive_update(struct nk_member *member,
         member->state_due_us = 0;
         break;
     case NK_NOT_FOUND:
-        ask_for_state(member);
+        schedule_state_request(member);
         break;
     case NK_CONFLICT:
         if (update->snapshot && update->publisher != nk_cluster_publisher(member->cluster)) {
-            /* Its epoch is not above ours: a heartbeat tells it, then we ask again. */
+            /* The new publisher's epoch is too low. Send the local epoch in a heartbeat, and then
+             * request the snapshot again. */
             member->send_due_us = 0;
-            ask_for_state(member);
+            schedule_state_request(member);
         }
         break;
     default:
         nk_counter_add(&member->dropped, 1);
         break;
     }
-    ask_if_behind(member);
+    request_state_if_behind(member);
 }
 
 bool nk_member_receive(struct nk_member *member, nk_peer from, enum nk_frame_type type,
@@ -461,7 +527,7 @@ bool nk_member_receive(struct nk_member *member, nk_peer from, enum nk_frame_typ
     } else {
         Norikv__Internal__V1__StateUpdate *update = (Norikv__Internal__V1__StateUpdate *)unpacked;
         remove_foreign_members(member->context->bus, update);
-        name_for_others(member, update);
+        rewrite_local_addresses(member, update);
         receive_update(member, update);
     }
     nk_arena_reset(&member->arena);
@@ -508,7 +574,7 @@ static enum nk_err send_heartbeat(struct nk_member *member)
     return send_message(member, NK_FRAME_HEARTBEAT, &message.base);
 }
 
-static void turn_to(struct nk_member *member, const struct nk_endpoint *gossip)
+static void switch_gossip(struct nk_member *member, const struct nk_endpoint *gossip)
 {
     if (!nk_endpoint_equal(&member->gossip, gossip)) {
         close_link(member, &member->request_link);
@@ -537,15 +603,15 @@ static void report_loopback_only(struct nk_member *member)
     }
 }
 
-/* A process that hears nothing from its gossip process for a lease, or from a new one within
- * `timeout_us`, asks the seeds for one.  Until one answers it tries that of its data_dir. */
-static void leave_silent_gossip(struct nk_member *member, uint64_t now)
+/* Starts a search through the seeds if the lease has expired or a new gossip process has not
+ * responded in time. The local gossip process is tried while the search runs. */
+static void check_gossip_timeout(struct nk_member *member, uint64_t now)
 {
     static const struct nk_endpoint local;
 
     /* Setting up the link and registering take up to eight round trips. */
     uint64_t timeout_us = round_trips_us(member, 10, GOSSIP_TRY_US);
-    if (member->publisher != 0 && now - member->answered_us >= member->lease_us) {
+    if (member->publisher != 0 && now - member->renewed_us >= member->lease_us) {
         begin_registration(member);
         member->tried_us = now - timeout_us;
     }
@@ -554,12 +620,12 @@ static void leave_silent_gossip(struct nk_member *member, uint64_t now)
         member->tried_us = now;
         member->searching = true;
         nk_gossip_search_begin(&member->search, member->context);
-        turn_to(member, &local);
+        switch_gossip(member, &local);
     }
 }
 
-/* Returns when it is due again. */
-static uint64_t search(struct nk_member *member, uint64_t now)
+/* Advances the search for a gossip process, and returns when to call it again. */
+static uint64_t run_gossip_search(struct nk_member *member, uint64_t now)
 {
     struct nk_endpoint gossip;
     uint64_t next_us = UINT64_MAX;
@@ -568,13 +634,13 @@ static uint64_t search(struct nk_member *member, uint64_t now)
         nk_gossip_search_run(&member->search, now, &gossip, &member->own, &next_us)) {
         member->searching = false;
         member->tried_us = now;
-        turn_to(member, &gossip);
+        switch_gossip(member, &gossip);
         set_host(member, &member->own, "");
     }
     return next_us;
 }
 
-/* False: there is no link, and none to be had now. */
+/* Opens the request link if necessary. Returns false if it cannot be opened. */
 static bool open_link(struct nk_member *member)
 {
     if (member->request_link == 0) {
@@ -590,7 +656,7 @@ static bool open_link(struct nk_member *member)
     return member->request_link != 0;
 }
 
-static void keep_lease(struct nk_member *member, uint64_t now)
+static void renew_lease(struct nk_member *member, uint64_t now)
 {
     if (now < member->send_due_us) {
         return;
@@ -599,14 +665,14 @@ static void keep_lease(struct nk_member *member, uint64_t now)
         (void)send_register(member);
         member->send_due_us = now + RETRY_US;
     } else if (send_heartbeat(member) == NK_OK) {
-        member->send_due_us = now + member->beat_us;
-        member->beat_us = nk_min_u64(2 * member->beat_us, member->lease_us / 3);
+        member->send_due_us = now + member->heartbeat_us;
+        member->heartbeat_us = nk_min_u64(2 * member->heartbeat_us, member->lease_us / 3);
     } else {
         member->send_due_us = now + RETRY_US;
     }
 }
 
-/* One frame of the oldest unsent shards.  False: it could not be sent now. */
+/* Sends the oldest unsent shard reports in one frame. Returns false if the send fails. */
 static bool send_report(struct nk_member *member)
 {
     Norikv__Internal__V1__ShardState shards[SHARDS_PER_REPORT];
@@ -669,19 +735,19 @@ uint64_t nk_member_tick(struct nk_member *member)
 {
     uint64_t now = now_us(member);
     nk_bus_tick(member->context->bus);
-    leave_silent_gossip(member, now);
-    uint64_t next_us = search(member, now);
+    check_gossip_timeout(member, now);
+    uint64_t next_us = run_gossip_search(member, now);
     if (!open_link(member)) {
         return nk_min_u64(next_us, now + RETRY_US);
     }
-    keep_lease(member, now);
+    renew_lease(member, now);
     next_us = nk_min_u64(next_us, member->send_due_us);
     if (member->publisher == 0) {
         return next_us;
     }
     send_reports(member, now);
     request_state(member, now);
-    next_us = nk_min_u64(next_us, member->answered_us + member->lease_us);
+    next_us = nk_min_u64(next_us, member->renewed_us + member->lease_us);
     if (member->report_due || !nk_list_empty(&member->unsent)) {
         next_us = nk_min_u64(next_us, member->report_due_us);
     }
@@ -691,7 +757,7 @@ uint64_t nk_member_tick(struct nk_member *member)
     return next_us;
 }
 
-/* ---- What the role says and asks ---- */
+/* ---- Shard reports and accessors ---- */
 
 void nk_member_report_shard(struct nk_member *member, const struct nk_cluster_shard *shard)
 {
@@ -710,7 +776,7 @@ void nk_member_report_shard(struct nk_member *member, const struct nk_cluster_sh
 
 bool nk_member_registered(const struct nk_member *member)
 {
-    return member->accepted_once && now_us(member) - member->answered_us < member->lease_us;
+    return member->accepted_once && now_us(member) - member->renewed_us < member->lease_us;
 }
 
 const struct nk_cluster *nk_member_cluster(const struct nk_member *member)

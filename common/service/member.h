@@ -1,8 +1,8 @@
 #pragma once
 
-/* Membership as seen by every process but gossip: registers with a gossip process, keeps the lease,
- * reports shards, follows the cluster's state.  When that gossip process dies it goes to the next
- * address of the list.  Loop thread only. */
+/* The membership client used by every role except gossip. It registers with a gossip process,
+ * renews its lease, reports shards and follows the cluster state. If that gossip process fails, the
+ * client searches for another. All functions must be called on the event loop thread. */
 
 #include "common/service/cluster.h"
 #include "common/service/service.h"
@@ -10,8 +10,8 @@
 
 struct nk_member;
 
-/* `self` is what gossip shall tell the others; copied.  Borrows context; its metrics borrow a
- * counter of the member, so they are not rendered after nk_member_close.
+/* Creates a client. `self` is copied and advertised through gossip. `context` is borrowed, and its
+ * metrics must not be rendered after nk_member_close.
  *
  * `context` must come from nk_bus_context. The member passes the cluster ID and the cluster version
  * to the bus, and calls nk_bus_tick. */
@@ -21,29 +21,32 @@ void nk_member_close(struct nk_member **member);
 
 const struct nk_cluster_member *nk_member_self(const struct nk_member *member);
 
-/* What gossip shall tell the others has changed; node id, role and incarnation stay.  Copied. */
+/* Replaces the advertised record with a copy of `self`. The node ID, role and incarnation must not
+ * change. */
 void nk_member_change(struct nk_member *member, const struct nk_cluster_member *self);
 
-/* Offers a received frame.  True: it was for membership and has been taken. */
+/* Handles a received frame. Returns false if it is not a membership frame. */
 bool nk_member_receive(struct nk_member *member, nk_peer from, enum nk_frame_type type,
                        struct nk_bytes message);
 
-/* Sends what is due; returns when it wants to be called again (nk_mono_us clock). */
+/* Sends the messages that are due. Returns the time of the next tick on the nk_mono_us clock. */
 uint64_t nk_member_tick(struct nk_member *member);
 
-/* A shard of ours changed its leader or term, or appeared; sent, batched, with the next tick. */
+/* Queues a report that a local shard is new or has a new leader or term. Reports are sent in
+ * batches on the next tick. */
 void nk_member_report_shard(struct nk_member *member, const struct nk_cluster_shard *shard);
 
-/* Gossip has answered within the lease. */
+/* Returns whether this process holds an unexpired lease from gossip. */
 bool nk_member_registered(const struct nk_member *member);
 
 const struct nk_cluster *nk_member_cluster(const struct nk_member *member);
 
-/* Grows with each change of the cluster's state. */
+/* Returns a counter that increases whenever the cluster state changes. */
 uint64_t nk_member_generation(const struct nk_member *member);
 
-/* Frames that were for membership and made no sense. */
+/* Returns the number of invalid membership frames that were dropped. */
 uint64_t nk_member_dropped(struct nk_member *member);
 
-/* A second process claims this node_id and role and lives: this one must end (NK_CONFLICT). */
+/* Returns NK_CONFLICT if another live process has the same node ID and role, in which case this
+ * process must exit. Otherwise, returns NK_OK. */
 enum nk_err nk_member_fault(const struct nk_member *member);

@@ -6,7 +6,8 @@
 #include "common/base/spin.h"
 
 struct nk_published_block {
-    _Atomic size_t users; /* readers, and the published value while this block is current */
+    /* Each reader holds a reference, and so does the nk_published while this block is current. */
+    _Atomic size_t ref_count;
     size_t size;
     alignas(16) uint8_t data[];
 };
@@ -26,16 +27,16 @@ void nk_published_deinit(struct nk_published *published)
 void nk_published_set(struct nk_published *published, struct nk_bytes bytes)
 {
     struct nk_published_block *block = nk_alloc(sizeof *block + bytes.size);
-    atomic_init(&block->users, 1);
+    atomic_init(&block->ref_count, 1);
     block->size = bytes.size;
     if (bytes.size > 0) {
         memcpy(block->data, bytes.data, bytes.size);
     }
     nk_spin_lock(&published->flag);
-    struct nk_published_block *former = published->block;
+    struct nk_published_block *previous = published->block;
     published->block = block;
     nk_spin_unlock(&published->flag);
-    nk_published_release(former);
+    nk_published_release(previous);
 }
 
 struct nk_bytes nk_published_ref(struct nk_published *published,
@@ -44,7 +45,7 @@ struct nk_bytes nk_published_ref(struct nk_published *published,
     nk_spin_lock(&published->flag);
     struct nk_published_block *block = published->block;
     if (block != NULL) {
-        atomic_fetch_add_explicit(&block->users, 1, memory_order_relaxed);
+        atomic_fetch_add_explicit(&block->ref_count, 1, memory_order_relaxed);
     }
     nk_spin_unlock(&published->flag);
     *out_block = block;
@@ -53,7 +54,8 @@ struct nk_bytes nk_published_ref(struct nk_published *published,
 
 void nk_published_release(struct nk_published_block *block)
 {
-    if (block != NULL && atomic_fetch_sub_explicit(&block->users, 1, memory_order_acq_rel) == 1) {
+    if (block != NULL &&
+        atomic_fetch_sub_explicit(&block->ref_count, 1, memory_order_acq_rel) == 1) {
         nk_free(block);
     }
 }

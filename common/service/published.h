@@ -1,31 +1,40 @@
 #pragma once
 
-/* A published value: bytes that one thread replaces and any number of threads read.  Each value is
- * an immutable block with a reference count.  The spin flag is held only while the pointer is
- * swapped or copied, so a reader that is preempted while it uses a block delays no other thread. */
+/* A byte string that one thread replaces and any number of threads read. Each version is an
+ * immutable, reference-counted block. The spin lock is held only while the pointer is swapped or
+ * copied, so a reader that is preempted while using a block does not delay other threads. */
 
 #include <stdatomic.h>
 
 #include "common/base/buf.h"
 
-struct nk_published_block; /* 16-byte aligned bytes */
+/* The data in a block is aligned to 16 bytes. */
+struct nk_published_block;
 
 struct nk_published {
-    atomic_flag flag;                 /* protects the pointer, not the block */
-    struct nk_published_block *block; /* NULL: nothing was published yet */
+    /* Protects the pointer, but not the block. */
+    atomic_flag flag;
+
+    /* NULL until the first value is published. */
+    struct nk_published_block *block;
 };
 
 void nk_published_init(struct nk_published *published);
-void nk_published_deinit(struct nk_published *published); /* after the last read */
 
-/* The writing thread only.  Copies. */
+/* Releases the current value. Call it only after the last read. */
+void nk_published_deinit(struct nk_published *published);
+
+/* Publishes a copy of `bytes`. Only the writer thread may call it. */
 void nk_published_set(struct nk_published *published, struct nk_bytes bytes);
 
-/* Any thread: the current value, valid until nk_published_release(*out_block); empty and NULL
- * before the first nk_published_set. */
+/* Returns the current value, which is valid until nk_published_release(*out_block). Before the
+ * first nk_published_set, the value is empty and *out_block is NULL. May be called on any
+ * thread. */
 struct nk_bytes nk_published_ref(struct nk_published *published,
                                  struct nk_published_block **out_block);
-void nk_published_release(struct nk_published_block *block); /* NULL is a no-op */
 
-/* Any thread: appends the current value. */
+/* Releases a reference. Accepts NULL. */
+void nk_published_release(struct nk_published_block *block);
+
+/* Appends the current value to `out`. May be called on any thread. */
 void nk_published_copy(struct nk_published *published, struct nk_buf *out);

@@ -1,16 +1,18 @@
 #pragma once
 
-/* A new data_dir whose node_id belongs to a live node stays refused under that node_id.
+/* Persists the rejection of a new data directory whose node ID belongs to a live node.
  *
- * Service managers start a refused process again and again.  Without this record, a start during a
- * restart of the live node would look like that node with a new disk, and would take its replicas.
- * The record is the key "refused" of the role's metadata; its value is the node_id. */
+ * Service managers restart a rejected process repeatedly. Without this record, an attempt that
+ * coincides with a restart of the live node would look like a disk replacement and take over that
+ * node's replicas. The record is stored in the role's metadata under the key "refused", and its
+ * value is the node ID. */
 
 #include "common/service/service.h"
 
-/* Waits for the disk; the process ends next.  A failure is ignored. */
+/* Records the rejection synchronously, just before the process exits. Errors are ignored. */
 void nk_refusal_record(const struct nk_service_context *context);
 
-/* At a start.  A failure has one line in `reason`.  NK_CONFLICT: this node_id was refused. */
+/* Checks for a recorded rejection at startup. Returns NK_CONFLICT if this node ID was rejected, or
+ * the error from the metadata store, and appends an explanation to `reason`. */
 NK_MUST_CHECK enum nk_err nk_refusal_check(const struct nk_service_context *context,
                                            struct nk_text *reason);

@@ -1,9 +1,9 @@
 #pragma once
 
-/* A role is a struct with a handful of functions; main.c drives it with ZeroMQ and real disks
- * (common/env_zmq/run_zmq.c), the simulator drives all roles of all nodes in one process.
+/* The interface between a role and its driver. In production, common/env_zmq/run_zmq.c drives one
+ * role per process. The simulator drives all roles of all nodes in a single process.
  *
- * Everything here is called on the role's loop thread. */
+ * All callbacks run on the role's event loop thread. */
 
 #include "common/base/text.h"
 #include "common/base/units.h"
@@ -16,25 +16,42 @@
 struct nk_bus;
 struct nk_secret;
 
-/* What a role is given; borrowed from init to deinit. */
+/* The dependencies of a role. They are borrowed from init until deinit. */
 struct nk_service_context {
     const struct nk_env *env;
     const struct nk_config *config;
-    struct nk_registry *metrics; /* the role registers its own at init */
-    struct nk_health *health;    /* the role keeps it up to date */
-    uint64_t incarnation;     /* incarnation of this process: another one at each start, never 0 */
-    const char *rpc_address;  /* host:port to tell others; "" where the process serves no gRPC */
-    const char *http_address; /* host:port to tell others */
-    struct nk_audit *audit;   /* NULL in the simulator */
-    bool exposed;             /* other machines can reach its ports for clients */
+
+    /* The role registers its metrics here during init. */
+    struct nk_registry *metrics;
+
+    /* The role keeps its health state up to date. */
+    struct nk_health *health;
+
+    /* A nonzero ID that changes each time the process starts. */
+    uint64_t incarnation;
+
+    /* The advertised gRPC address as host:port, or an empty string if the role does not serve
+     * gRPC. */
+    const char *rpc_address;
+
+    /* The advertised HTTP address as host:port. */
+    const char *http_address;
+
+    /* NULL in the simulator. */
+    struct nk_audit *audit;
+
+    /* Whether the client ports are reachable from other machines. */
+    bool exposed;
 
     /* Set if rpc_addr resolves only to loopback addresses, so that the process cannot communicate
      * with other machines. */
     bool loopback_only;
 
-    /* What the files of the settings have; NULL: not set. */
+    /* The contents of the configured secret and token files. Each is NULL if not configured. */
     const struct nk_secret *secret;
-    const char *admin_token; /* gateways only */
+
+    /* Only gateways have an admin token. */
+    const char *admin_token;
     const char *metrics_token;
 
     /* Set only in the context that nk_bus_context returns. */
@@ -42,41 +59,45 @@ struct nk_service_context {
 };
 
 struct nk_role_ops {
-    const char *name; /* "gateway", "shardhost", "gossip", "admin": in logs, labels, file names */
+    /* The name used in logs, labels and file names: "gateway", "shardhost", "gossip" or "admin". */
+    const char *name;
 
-    /* Builds the role.  On failure *out_role is NULL and `reason` has one line for the operator.
-     * NK_INVALID and NK_CONFLICT: configuration and data do not fit, NK_FORMAT_TOO_NEW: a later
-     * version wrote the data (the process ends with code 78); anything else ends it with 1.  May
-     * block: it is the start. */
+    /* Creates the role, and may block. On failure, *out_role is NULL and `reason` holds a one-line
+     * explanation. NK_INVALID and NK_CONFLICT mean that the configuration does not match the data,
+     * and NK_FORMAT_TOO_NEW means that a later release wrote the data. The process exits with
+     * status 78 for these errors and with status 1 for all others. */
     enum nk_err (*init)(const struct nk_service_context *context, void **out_role,
                         struct nk_text *reason);
 
-    /* One frame from a partner; borrowed for the call.  Garbage is dropped and counted. */
+    /* Handles a frame from a peer. `frame` is valid only during the call. Malformed frames are
+     * counted and dropped. */
     void (*receive)(void *role, nk_peer from, struct nk_bytes frame);
 
-    /* Called after every burst of frames and finished jobs, and when the returned time has come.
-     * Sends what the burst gathered.  Returns when it wants to be called again at the latest:
-     * nk_mono_us clock, UINT64_MAX for "not by time". */
+    /* Runs timers and flushes batched output. It is called after each batch of frames and completed
+     * jobs, and when the previously returned deadline passes. Returns the next deadline on the
+     * nk_mono_us clock, or UINT64_MAX if there is none. */
     uint64_t (*tick)(void *role);
 
-    /* A stop comes, and everything goes on until then: tells those who should know.  Returns how
-     * long they need (µs).  NULL: no other process has to know. */
+    /* Announces an upcoming shutdown to other processes while the role continues to serve. Returns
+     * the time in microseconds that they need to react. May be NULL. */
     uint64_t (*leave)(void *role);
 
-    /* Begin an ordered stop: take nothing new, finish what is under way. */
+    /* Starts a graceful shutdown. The role rejects new work and completes work in progress. */
     void (*stop)(void *role);
-    bool (*stopped)(void *role); /* true once that is done; the driver then calls deinit */
 
-    /* Releases everything, at any time after init; jobs have been waited for.  *role becomes NULL.
-     */
+    /* Returns true once the shutdown is complete. The driver then calls deinit. */
+    bool (*stopped)(void *role);
+
+    /* Frees the role and sets *role to NULL. It may be called at any time after init, provided that
+     * all jobs have finished. */
     void (*deinit)(void **role);
 
-    /* A fault after which the process must end (a failed log sync, a corrupt log): not NK_OK, with
-     * one line in `reason`.  Asked after every tick. */
+    /* Returns an error if the process must exit, for example after a failed log sync or log
+     * corruption, and appends an explanation to `reason`. It is called after every tick. */
     enum nk_err (*fault)(void *role, struct nk_text *reason);
 };
 
-/* Adds the bus address of the process of `role` on this data_dir:
+/* Appends the bus address of a role in this data directory, which is
  * "ipc://<data_dir>/run/<role>.bus". */
 void nk_service_bus_address(const struct nk_config *config, const char *role,
                             struct nk_text *out_address);

@@ -1,6 +1,6 @@
 #pragma once
 
-/* A release as a number that can be compared: 0.3.1 is 0x000301. */
+/* Encodes releases as comparable integers. For example, 0.3.1 is 0x000301. */
 
 #include "common/base/text.h"
 
@@ -9,6 +9,6 @@
 /* Returns the version of this program. */
 uint32_t nk_version_own(void);
 
-/* Of "0.3.1"; NK_VERSION_UNKNOWN: it is no such text. */
+/* Parses a version such as "0.3.1". Returns NK_VERSION_UNKNOWN if the text is malformed. */
 uint32_t nk_version_parse(const char *text);
 void nk_version_add(struct nk_text *out, uint32_t version);
