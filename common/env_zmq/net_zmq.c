@@ -547,7 +547,7 @@ static size_t drain_channel(struct env_zmq *zmq, struct channel *channel,
     nk_counter_add(&zmq->received, count);
     if (channel->closed || got == GOT_NOTHING) {
         /* A send by the sink may have marked the channel hot, but no frame is pending. */
-            nk_list_remove(&channel->hot);
+        nk_list_remove(&channel->hot);
     } else {
         mark_hot(zmq, channel);
         zmq->frames_wait = true;

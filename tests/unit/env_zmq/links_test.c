@@ -1,5 +1,5 @@
-/* norikv_bus_links and norikv_bus_links_connected: whatever partners do, they end at what is so.
- * And what one turn takes of a link. */
+/* Tests the link gauges as peers connect and disconnect, and the time budget for receiving
+ * frames. */
 
 #include <criterion/criterion.h>
 
@@ -12,15 +12,19 @@
 
 TestSuite(env_zmq_links, .timeout = 20);
 
-#define TURN_MS 10
+#define POLL_MS 10
 
-struct rig {
+struct fixture {
     char root[32];
-    char address[64]; /* where the partner listens while it is there */
+
+    /* The address that the peer listens on. */
+    char address[64];
     struct nk_registry *metrics;
     struct env_zmq *zmq;
     struct nk_net net;
-    struct env_zmq *partner; /* NULL: it is away */
+
+    /* NULL while the peer is offline. */
+    struct env_zmq *partner;
 };
 
 static void open_zmq(const char *bus_bind, struct env_zmq **out_zmq)
@@ -32,37 +36,37 @@ static void open_zmq(const char *bus_bind, struct env_zmq **out_zmq)
     cr_assert_eq(env_zmq_open(&options, out_zmq, &reason), NK_OK, "%s", memory);
 }
 
-static void rig_open(struct rig *rig)
+static void fixture_open(struct fixture *fixture)
 {
-    *rig = (struct rig){.root = "/tmp/norikv-links-XXXXXX"};
-    cr_assert_not_null(mkdtemp(rig->root));
-    (void)snprintf(rig->address, sizeof rig->address, "ipc://%s/partner", rig->root);
-    nk_registry_open(&rig->metrics);
-    open_zmq(NULL, &rig->zmq);
-    env_zmq_register(rig->zmq, rig->metrics);
-    rig->net = env_zmq_net(rig->zmq);
+    *fixture = (struct fixture){.root = "/tmp/norikv-links-XXXXXX"};
+    cr_assert_not_null(mkdtemp(fixture->root));
+    (void)snprintf(fixture->address, sizeof fixture->address, "ipc://%s/partner", fixture->root);
+    nk_registry_open(&fixture->metrics);
+    open_zmq(NULL, &fixture->zmq);
+    env_zmq_register(fixture->zmq, fixture->metrics);
+    fixture->net = env_zmq_net(fixture->zmq);
 }
 
-static void rig_close(struct rig *rig)
+static void fixture_close(struct fixture *fixture)
 {
-    env_zmq_close(&rig->partner);
-    env_zmq_close(&rig->zmq);
-    nk_registry_close(&rig->metrics);
-    (void)unlink(rig->address + strlen("ipc://"));
-    cr_expect_eq(rmdir(rig->root), 0);
+    env_zmq_close(&fixture->partner);
+    env_zmq_close(&fixture->zmq);
+    nk_registry_close(&fixture->metrics);
+    (void)unlink(fixture->address + strlen("ipc://"));
+    cr_expect_eq(rmdir(fixture->root), 0);
 }
 
-static nk_peer open_link(struct rig *rig, enum nk_link_kind kind)
+static nk_peer open_link(struct fixture *fixture, enum nk_link_kind kind)
 {
     nk_peer peer = 0;
-    cr_assert_eq(rig->net.ops->open(rig->net.ctx, rig->address, kind, &peer), NK_OK);
+    cr_assert_eq(fixture->net.ops->open(fixture->net.ctx, fixture->address, kind, &peer), NK_OK);
     return peer;
 }
 
-static long value(struct rig *rig, const char *name)
+static long value(struct fixture *fixture, const char *name)
 {
     struct nk_buf text = {0};
-    nk_registry_render(rig->metrics, NK_METRICS_TEXT, &text);
+    nk_registry_render(fixture->metrics, NK_METRICS_TEXT, &text);
     nk_buf_append_u8(&text, '\0');
     char start[64];
     int size = snprintf(start, sizeof start, "\n%s ", name);
@@ -73,12 +77,12 @@ static long value(struct rig *rig, const char *name)
     return number;
 }
 
-static long connected(struct rig *rig)
+static long connected(struct fixture *fixture)
 {
-    return value(rig, "norikv_bus_links_connected");
+    return value(fixture, "norikv_bus_links_connected");
 }
 
-/* A clock that stands still unless the test moves it. */
+/* A clock that advances only when the test changes it. */
 static uint64_t time_us(void *ctx)
 {
     return *(const uint64_t *)ctx;
@@ -95,110 +99,113 @@ static void drop(void *ctx, nk_peer from, struct nk_bytes frame)
     (void)frame;
 }
 
-static void turn(struct rig *rig)
+static void run_iteration(struct fixture *fixture)
 {
-    (void)env_zmq_pump(rig->zmq, &test_clock, drop, NULL);
-    (void)env_zmq_wait(rig->zmq, TURN_MS);
+    (void)env_zmq_pump(fixture->zmq, &test_clock, drop, NULL);
+    (void)env_zmq_wait(fixture->zmq, POLL_MS);
 }
 
-/* The suite's timeout bounds it. */
-static void turn_until(struct rig *rig, long wanted)
+/* Runs the loop until `wanted` links are connected. The suite's timeout bounds the wait. */
+static void wait_for_connected(struct fixture *fixture, long wanted)
 {
-    while (connected(rig) != wanted) {
-        turn(rig);
+    while (connected(fixture) != wanted) {
+        run_iteration(fixture);
     }
 }
 
-Test(env_zmq_links, the_gauge_follows_a_partner_that_comes_and_goes)
+Test(env_zmq_links, gauge_tracks_connects_and_disconnects)
 {
-    struct rig rig;
-    rig_open(&rig);
-    nk_peer peer = open_link(&rig, NK_LINK_REQUEST);
-    cr_expect_eq(connected(&rig), 0);
+    struct fixture fixture;
+    fixture_open(&fixture);
+    nk_peer peer = open_link(&fixture, NK_LINK_REQUEST);
+    cr_expect_eq(connected(&fixture), 0);
     for (int i = 0; i < 5; i++) {
-        open_zmq(rig.address, &rig.partner);
-        turn_until(&rig, 1);
-        env_zmq_close(&rig.partner);
-        turn_until(&rig, 0);
+        open_zmq(fixture.address, &fixture.partner);
+        wait_for_connected(&fixture, 1);
+        env_zmq_close(&fixture.partner);
+        wait_for_connected(&fixture, 0);
     }
-    cr_expect_eq(value(&rig, "norikv_bus_links"), 1);
-    rig.net.ops->close(rig.net.ctx, peer);
-    cr_expect_eq(value(&rig, "norikv_bus_links"), 0);
-    cr_expect_eq(connected(&rig), 0);
-    rig_close(&rig);
+    cr_expect_eq(value(&fixture, "norikv_bus_links"), 1);
+    fixture.net.ops->close(fixture.net.ctx, peer);
+    cr_expect_eq(value(&fixture, "norikv_bus_links"), 0);
+    cr_expect_eq(connected(&fixture), 0);
+    fixture_close(&fixture);
 }
 
-/* A send that fails asks the monitor too, in the middle of a turn. */
-Test(env_zmq_links, sends_meanwhile_change_nothing)
+/* A failed send also reads the monitor, which must not skew the gauge. */
+Test(env_zmq_links, sends_do_not_skew_the_gauge)
 {
-    struct rig rig;
-    rig_open(&rig);
-    nk_peer peer = open_link(&rig, NK_LINK_REQUEST);
+    struct fixture fixture;
+    fixture_open(&fixture);
+    nk_peer peer = open_link(&fixture, NK_LINK_REQUEST);
     struct nk_bytes frame = nk_bytes_of_string("frame");
     for (int i = 0; i < 10; i++) {
         long wanted = i % 2 == 0;
         if (wanted == 1) {
-            open_zmq(rig.address, &rig.partner);
+            open_zmq(fixture.address, &fixture.partner);
         } else {
-            env_zmq_close(&rig.partner);
+            env_zmq_close(&fixture.partner);
         }
-        while (connected(&rig) != wanted) {
-            (void)rig.net.ops->send(rig.net.ctx, peer, frame);
-            turn(&rig);
+        while (connected(&fixture) != wanted) {
+            (void)fixture.net.ops->send(fixture.net.ctx, peer, frame);
+            run_iteration(&fixture);
         }
     }
-    cr_expect_eq(rig.net.ops->send(rig.net.ctx, peer, frame), NK_UNAVAILABLE);
-    rig_close(&rig);
+    cr_expect_eq(fixture.net.ops->send(fixture.net.ctx, peer, frame), NK_UNAVAILABLE);
+    fixture_close(&fixture);
 }
 
 Test(env_zmq_links, only_request_links_are_counted_as_connected)
 {
-    struct rig rig;
-    rig_open(&rig);
-    open_zmq(rig.address, &rig.partner);
-    nk_peer first = open_link(&rig, NK_LINK_REQUEST);
-    (void)open_link(&rig, NK_LINK_SUBSCRIBE);
-    (void)open_link(&rig, NK_LINK_REQUEST);
-    turn_until(&rig, 2);
-    cr_expect_eq(value(&rig, "norikv_bus_links"), 3);
-    rig.net.ops->close(rig.net.ctx, first);
-    cr_expect_eq(connected(&rig), 1);
-    rig_close(&rig);
+    struct fixture fixture;
+    fixture_open(&fixture);
+    open_zmq(fixture.address, &fixture.partner);
+    nk_peer first = open_link(&fixture, NK_LINK_REQUEST);
+    (void)open_link(&fixture, NK_LINK_SUBSCRIBE);
+    (void)open_link(&fixture, NK_LINK_REQUEST);
+    wait_for_connected(&fixture, 2);
+    cr_expect_eq(value(&fixture, "norikv_bus_links"), 3);
+    fixture.net.ops->close(fixture.net.ctx, first);
+    cr_expect_eq(connected(&fixture), 1);
+    fixture_close(&fixture);
 }
 
-/* Before it is connected, while its events are unread, and afterwards. */
-Test(env_zmq_links, a_link_closed_at_any_moment_leaves_no_count)
+/* Closes links before they connect, while their events are unread, and after they connect. */
+Test(env_zmq_links, closing_a_link_always_resets_the_gauge)
 {
-    struct rig rig;
-    rig_open(&rig);
-    open_zmq(rig.address, &rig.partner);
+    struct fixture fixture;
+    fixture_open(&fixture);
+    open_zmq(fixture.address, &fixture.partner);
     for (int i = 0; i < 100; i++) {
-        nk_peer peer = open_link(&rig, NK_LINK_REQUEST);
-        for (int turns = i % 4; turns > 0; turns--) {
-            turn(&rig);
+        nk_peer peer = open_link(&fixture, NK_LINK_REQUEST);
+        for (int iterations = i % 4; iterations > 0; iterations--) {
+            run_iteration(&fixture);
         }
-        rig.net.ops->close(rig.net.ctx, peer);
-        cr_expect_eq(connected(&rig), 0, "round %d", i);
-        turn(&rig);
-        cr_expect_eq(connected(&rig), 0, "round %d", i);
+        fixture.net.ops->close(fixture.net.ctx, peer);
+        cr_expect_eq(connected(&fixture), 0, "round %d", i);
+        run_iteration(&fixture);
+        cr_expect_eq(connected(&fixture), 0, "round %d", i);
     }
-    cr_expect_eq(value(&rig, "norikv_bus_links"), 0);
-    (void)open_link(&rig, NK_LINK_REQUEST);
-    turn_until(&rig, 1); /* ZeroMQ's thread is alive: it can hang in an event that is not read */
-    rig_close(&rig);
+    cr_expect_eq(value(&fixture, "norikv_bus_links"), 0);
+    (void)open_link(&fixture, NK_LINK_REQUEST);
+
+    /* Check that ZeroMQ's I/O thread is not blocked on an unread monitor event. */
+    wait_for_connected(&fixture, 1);
+    fixture_close(&fixture);
 }
 
-/* With an address for its monitor that a closed link had, opening failed now and then. */
+/* Opening a link used to fail intermittently when it reused the monitor address of a closed
+ * link. */
 Test(env_zmq_links, a_link_can_always_be_opened_again)
 {
-    struct rig rig;
-    rig_open(&rig);
+    struct fixture fixture;
+    fixture_open(&fixture);
     for (int i = 0; i < 500; i++) {
-        nk_peer peer = open_link(&rig, NK_LINK_REQUEST);
-        rig.net.ops->close(rig.net.ctx, peer);
-        (void)env_zmq_pump(rig.zmq, &test_clock, drop, NULL);
+        nk_peer peer = open_link(&fixture, NK_LINK_REQUEST);
+        fixture.net.ops->close(fixture.net.ctx, peer);
+        (void)env_zmq_pump(fixture.zmq, &test_clock, drop, NULL);
     }
-    rig_close(&rig);
+    fixture_close(&fixture);
 }
 
 static void take_a_millisecond(void *ctx, nk_peer from, struct nk_bytes frame)
@@ -207,29 +214,29 @@ static void take_a_millisecond(void *ctx, nk_peer from, struct nk_bytes frame)
     now_us += NK_US_PER_MS;
 }
 
-Test(env_zmq_links, a_turn_ends_in_time_and_says_that_frames_wait)
+Test(env_zmq_links, pump_respects_its_time_budget)
 {
     enum { FRAMES = 100 };
-    struct rig rig;
-    rig_open(&rig);
-    open_zmq(rig.address, &rig.partner);
-    struct nk_net partner = env_zmq_net(rig.partner);
-    nk_peer peer = open_link(&rig, NK_LINK_REQUEST);
-    turn_until(&rig, 1);
+    struct fixture fixture;
+    fixture_open(&fixture);
+    open_zmq(fixture.address, &fixture.partner);
+    struct nk_net partner = env_zmq_net(fixture.partner);
+    nk_peer peer = open_link(&fixture, NK_LINK_REQUEST);
+    wait_for_connected(&fixture, 1);
     for (int i = 0; i < FRAMES; i++) {
-        while (rig.net.ops->send(rig.net.ctx, peer, nk_bytes_of_string("frame")) != NK_OK) {
-            turn(&rig);
+        while (fixture.net.ops->send(fixture.net.ctx, peer, nk_bytes_of_string("frame")) != NK_OK) {
+            run_iteration(&fixture);
         }
     }
     size_t longest = 0;
     for (size_t count = 0, taken; count < FRAMES; count += taken) {
-        (void)env_zmq_wait(rig.partner, env_zmq_pending(rig.partner) ? 0 : TURN_MS);
-        taken = env_zmq_pump(rig.partner, &test_clock, take_a_millisecond, NULL);
+        (void)env_zmq_wait(fixture.partner, env_zmq_pending(fixture.partner) ? 0 : POLL_MS);
+        taken = env_zmq_pump(fixture.partner, &test_clock, take_a_millisecond, NULL);
         longest = taken > longest ? taken : longest;
         cr_expect(taken < 5 || partner.ops->frames_wait(partner.ctx));
     }
     cr_expect_leq(longest, 5);
-    (void)env_zmq_pump(rig.partner, &test_clock, take_a_millisecond, NULL);
+    (void)env_zmq_pump(fixture.partner, &test_clock, take_a_millisecond, NULL);
     cr_expect_not(partner.ops->frames_wait(partner.ctx));
-    rig_close(&rig);
+    fixture_close(&fixture);
 }

@@ -1,4 +1,4 @@
-/* Which links get a frame into a bus that has a secret. */
+/* Tests which clients can connect to a bus that has a secret. */
 
 #include <criterion/criterion.h>
 
@@ -12,7 +12,7 @@
 
 TestSuite(env_zmq_secret, .timeout = 60);
 
-/* Each look is a second later, so links never pause. */
+/* Advances by one second on every read, so that links never wait to reconnect. */
 static uint64_t fast_time(void *ctx)
 {
     static uint64_t now_us;
@@ -51,7 +51,7 @@ static struct env_zmq *open_zmq(const char *lines, struct env_zmq_options option
     return zmq;
 }
 
-static bool has_refused(struct nk_registry *metrics, long times)
+static bool has_rejected(struct nk_registry *metrics, long times)
 {
     struct nk_buf page = {0};
     nk_registry_render(metrics, NK_METRICS_TEXT, &page);
@@ -62,7 +62,7 @@ static bool has_refused(struct nk_registry *metrics, long times)
     return has;
 }
 
-/* It knows the public key of the server of line `server_line`, and has another pair itself. */
+/* Opens a socket that has the server's public key but an unauthorized key pair of its own. */
 static void *open_forger(void *context, char server_line, const char *address)
 {
     const struct nk_secret secret = {2, {{(uint8_t)server_line}, {'?'}}};
@@ -78,9 +78,9 @@ static void *open_forger(void *context, char server_line, const char *address)
     return socket;
 }
 
-/* A link with these lines, and a forger beside it.  False: neither got in, and they were refused
- * more often than the link has keys. */
-static bool gets_in(const char *client_lines, const char *server_lines)
+/* Connects a client with the given secret alongside a forger. Returns true if a frame arrives, or
+ * false after 20 rejections, which is more than the client has keys. */
+static bool can_connect(const char *client_lines, const char *server_lines)
 {
     static const struct nk_log_ops log_ops = {ignore_line};
     struct nk_registry *metrics;
@@ -104,7 +104,7 @@ static bool gets_in(const char *client_lines, const char *server_lines)
     void *context = zmq_ctx_new();
     void *forger = open_forger(context, server_lines[0], address);
     size_t count = 0;
-    while (count == 0 && !has_refused(metrics, 20)) {
+    while (count == 0 && !has_rejected(metrics, 20)) {
         (void)zmq_send(forger, "x", 1, ZMQ_DONTWAIT);
         (void)net.ops->send(net.ctx, peer, nk_bytes_of_string("x"));
         (void)env_zmq_wait(client, 1);
@@ -121,18 +121,18 @@ static bool gets_in(const char *client_lines, const char *server_lines)
     return count > 0;
 }
 
-Test(env_zmq_secret, a_link_needs_the_first_line_of_the_server)
+Test(env_zmq_secret, client_needs_the_first_line_of_the_server_secret)
 {
-    cr_expect(gets_in("a", "a"));
-    cr_expect(gets_in("a", "ab"));
-    cr_expect(gets_in("ab", "ba"));
-    cr_expect(gets_in("abcd", "d"));
-    cr_expect_not(gets_in("a", "b"));
-    cr_expect_not(gets_in("ac", "b"));
+    cr_expect(can_connect("a", "a"));
+    cr_expect(can_connect("a", "ab"));
+    cr_expect(can_connect("ab", "ba"));
+    cr_expect(can_connect("abcd", "d"));
+    cr_expect_not(can_connect("a", "b"));
+    cr_expect_not(can_connect("ac", "b"));
 }
 
-/* The loop ends only if the link has come back. */
-Test(env_zmq_secret, a_link_comes_back_after_a_server_without_the_secret)
+/* The loop exits only once the link has reconnected. */
+Test(env_zmq_secret, reconnects_once_the_server_has_the_secret)
 {
     struct env_zmq_options options = {.node_hosts = {"127.0.0.1"}, .node_host_count = 1};
     char address[64];
@@ -147,8 +147,8 @@ Test(env_zmq_secret, a_link_comes_back_after_a_server_without_the_secret)
     net = env_zmq_net(client);
     nk_peer peer;
     cr_assert_eq(net.ops->open(net.ctx, target, NK_LINK_REQUEST, &peer), NK_OK);
-    for (size_t turn = 0, count = 0; count == 0; turn++) {
-        if (turn == 200) {
+    for (size_t iteration = 0, count = 0; count == 0; iteration++) {
+        if (iteration == 200) {
             env_zmq_close(&server);
             server = open_zmq("a", options);
         }
@@ -157,7 +157,7 @@ Test(env_zmq_secret, a_link_comes_back_after_a_server_without_the_secret)
         (void)env_zmq_wait(server, 1);
         (void)env_zmq_pump(server, &fast_clock, count_frame, &count);
         (void)env_zmq_pump(client, &fast_clock, count_frame, &count);
-        cr_assert(count == 0 || turn >= 200);
+        cr_assert(count == 0 || iteration >= 200);
     }
     env_zmq_close(&client);
     env_zmq_close(&server);

@@ -1,4 +1,4 @@
-/* The role: queues of the fronts, membership, the probe of shard 0, the stop. */
+/* Tests the gateway role: frontend queues, membership, the shard 0 probe and shutdown. */
 
 #include <criterion/criterion.h>
 
@@ -13,20 +13,24 @@ static const struct nk_role_ops *const ops = &gateway_role_ops;
 
 typedef Norikv__Internal__V1__ShardRequests batch_message;
 
-struct serving {
+struct fixture {
     struct fake_env fake;
     void *role;
-    uint64_t incarnation; /* of the shardhost */
-    uint64_t number;      /* of its last frame */
-    bool has_other;       /* another node has a gateway, too */
+
+    /* The incarnation of the shardhost and the number of its last frame. */
+    uint64_t incarnation;
+    uint64_t number;
+
+    /* Whether a second node also runs a gateway. */
+    bool has_other;
 };
 
-struct asking {
+struct test_request {
     struct gateway_request request;
     size_t done;
 };
 
-struct hearing {
+struct subscriber {
     struct gateway_watch watch;
     size_t changed;
     size_t closed;
@@ -35,88 +39,88 @@ struct hearing {
 
 static void done(struct gateway_request *request)
 {
-    NK_CONTAINER_OF(request, struct asking, request)->done++;
+    NK_CONTAINER_OF(request, struct test_request, request)->done++;
 }
 
 static void changed(struct gateway_watch *watch, struct nk_bytes view)
 {
     (void)view;
-    NK_CONTAINER_OF(watch, struct hearing, watch)->changed++;
+    NK_CONTAINER_OF(watch, struct subscriber, watch)->changed++;
 }
 
 static void closed(struct gateway_watch *watch, enum nk_err err)
 {
-    struct hearing *hearing = NK_CONTAINER_OF(watch, struct hearing, watch);
-    hearing->closed++;
-    hearing->err = err;
+    struct subscriber *subscriber = NK_CONTAINER_OF(watch, struct subscriber, watch);
+    subscriber->closed++;
+    subscriber->err = err;
 }
 
-static struct asking get_request(void)
+static struct test_request get_request(void)
 {
-    return (struct asking){.request = {.op = GATEWAY_OP_GET,
-                                       .message = nk_bytes_of_string("\x0a\x01k"),
-                                       .deadline_us = UINT64_MAX,
-                                       .done = done}};
+    return (struct test_request){.request = {.op = GATEWAY_OP_GET,
+                                             .message = nk_bytes_of_string("\x0a\x01k"),
+                                             .deadline_us = UINT64_MAX,
+                                             .done = done}};
 }
 
 static char *text(const char *constant)
 {
-    return (char *)(uintptr_t)constant; /* protobuf-c has no const texts */
+    return (char *)(uintptr_t)constant;
 }
 
-static void tick(struct serving *serving)
+static void tick(struct fixture *fixture)
 {
-    (void)ops->tick(serving->role);
+    (void)ops->tick(fixture->role);
 }
 
-static void open_gateway(struct serving *serving)
+static void open_gateway(struct fixture *fixture)
 {
-    *serving = (struct serving){0};
-    fake_env_open(&serving->fake);
+    *fixture = (struct fixture){0};
+    fake_env_open(&fixture->fake);
     char memory[128];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
-    cr_assert_eq(ops->init(&serving->fake.context, &serving->role, &reason), NK_OK);
-    tick(serving);
+    cr_assert_eq(ops->init(&fixture->fake.context, &fixture->role, &reason), NK_OK);
+    tick(fixture);
 }
 
-static void close_gateway(struct serving *serving)
+static void close_gateway(struct fixture *fixture)
 {
-    ops->deinit(&serving->role);
-    cr_expect_null(serving->role);
-    fake_env_close(&serving->fake);
+    ops->deinit(&fixture->role);
+    cr_expect_null(fixture->role);
+    fake_env_close(&fixture->fake);
 }
 
-static void say(struct serving *serving, Norikv__Internal__V1__ShardReplies *message)
+static void deliver_replies(struct fixture *fixture, Norikv__Internal__V1__ShardReplies *message)
 {
-    message->incarnation = serving->incarnation;
-    message->number = ++serving->number;
-    fake_env_deliver(ops, serving->role, fake_env_link(&serving->fake, "fake://n1"),
+    message->incarnation = fixture->incarnation;
+    message->number = ++fixture->number;
+    fake_env_deliver(ops, fixture->role, fake_env_link(&fixture->fake, "fake://n1"),
                      NK_FRAME_SHARD_REPLIES, &message->base);
-    tick(serving);
+    tick(fixture);
 }
 
-/* The shardhost is there, in a new incarnation. */
-static void greet(struct serving *serving, uint64_t incarnation)
+/* Delivers the first frame from a new incarnation of the shardhost. */
+static void greet(struct fixture *fixture, uint64_t incarnation)
 {
     Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
-    serving->incarnation = incarnation;
-    serving->number = 0;
-    say(serving, &message);
+    fixture->incarnation = incarnation;
+    fixture->number = 0;
+    deliver_replies(fixture, &message);
 }
 
-/* Gossip tells of one shardhost, in `incarnation`, and of shard 0 of `total_shards`. */
-static void know(struct serving *serving, uint64_t incarnation, uint32_t total_shards)
+/* Delivers a gossip snapshot that lists one shardhost and shard 0. */
+static void deliver_snapshot(struct fixture *fixture, uint64_t incarnation, uint32_t total_shards)
 {
-    nk_peer gossip = fake_env_link(&serving->fake, "ipc:///data/run/gossip.bus");
+    nk_peer gossip = fake_env_link(&fixture->fake, "ipc:///data/run/gossip.bus");
     cr_assert_not_null(gossip);
     Norikv__Internal__V1__Registered answer = NORIKV__INTERNAL__V1__REGISTERED__INIT;
-    answer.incarnation = serving->fake.context.incarnation;
+    answer.incarnation = fixture->fake.context.incarnation;
     answer.lease_ms = 3000;
     answer.publisher = 50;
     answer.sequence = incarnation;
     answer.publish_address = text("fake://state");
-    fake_env_deliver(ops, serving->role, gossip, NK_FRAME_REGISTERED, &answer.base);
+    fake_env_deliver(ops, fixture->role, gossip, NK_FRAME_REGISTERED, &answer.base);
     Norikv__Internal__V1__Member member = NORIKV__INTERNAL__V1__MEMBER__INIT;
     member.node_id = text("n1");
     member.role = text("shardhost");
@@ -146,25 +150,25 @@ static void know(struct serving *serving, uint64_t incarnation, uint32_t total_s
     update.epoch = 100 + incarnation;
     update.snapshot = true;
     update.members = members;
-    update.n_members = serving->has_other ? 2 : 1;
+    update.n_members = fixture->has_other ? 2 : 1;
     update.shards = shards;
     update.n_shards = 1;
-    fake_env_deliver(ops, serving->role, gossip, NK_FRAME_STATE_UPDATE, &update.base);
-    tick(serving);
+    fake_env_deliver(ops, fixture->role, gossip, NK_FRAME_STATE_UPDATE, &update.base);
+    tick(fixture);
 }
 
-/* And the shardhost is heard. */
-static void reach(struct serving *serving, uint64_t incarnation)
+/* Announces the shardhost through gossip and connects to it. */
+static void connect_shardhost(struct fixture *fixture, uint64_t incarnation)
 {
-    know(serving, incarnation, 16);
-    greet(serving, incarnation);
+    deliver_snapshot(fixture, incarnation, 16);
+    greet(fixture, incarnation);
 }
 
-/* The shardhost answers everything that the last batch asks with NK_OK. */
-static void answer_all(struct serving *serving)
+/* Replies with NK_OK to every request in the last batch. */
+static void reply_to_all(struct fixture *fixture)
 {
     const batch_message *batch =
-        (const batch_message *)fake_env_sent(&serving->fake, NK_FRAME_SHARD_REQUESTS);
+        (const batch_message *)fake_env_sent(&fixture->fake, NK_FRAME_SHARD_REQUESTS);
     cr_assert_not_null(batch);
     Norikv__Internal__V1__ShardReply replies[8];
     Norikv__Internal__V1__ShardReply *list[8];
@@ -177,253 +181,268 @@ static void answer_all(struct serving *serving)
     Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
     message.replies = list;
     message.n_replies = batch->n_requests;
-    say(serving, &message);
+    deliver_replies(fixture, &message);
 }
 
-Test(gateway_role, it_registers_with_the_address_that_clients_should_use)
+Test(gateway_role, registers_its_advertised_address)
 {
     static const struct {
         const char *advertised;
-        const char *told;
+        const char *expected;
     } cases[] = {{"", "127.0.0.1:7447"}, {"public:1", "public:1"}};
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct serving serving;
-        fake_env_open(&serving.fake);
-        serving.fake.config.advertise_rpc_addr = cases[i].advertised;
+        struct fixture fixture;
+        fake_env_open(&fixture.fake);
+        fixture.fake.config.advertise_rpc_addr = cases[i].advertised;
         char memory[128];
         struct nk_text reason;
         nk_text_init(&reason, memory, sizeof memory);
-        cr_assert_eq(ops->init(&serving.fake.context, &serving.role, &reason), NK_OK);
-        tick(&serving);
+        cr_assert_eq(ops->init(&fixture.fake.context, &fixture.role, &reason), NK_OK);
+        tick(&fixture);
         const Norikv__Internal__V1__Register *message =
-            (const Norikv__Internal__V1__Register *)fake_env_sent(&serving.fake, NK_FRAME_REGISTER);
+            (const Norikv__Internal__V1__Register *)fake_env_sent(&fixture.fake, NK_FRAME_REGISTER);
         cr_assert_not_null(message);
         cr_expect_str_eq(message->member->role, "gateway");
-        cr_expect_str_eq(message->member->rpc_address, cases[i].told, "case %zu", i);
+        cr_expect_str_eq(message->member->rpc_address, cases[i].expected, "case %zu", i);
         cr_expect_str_eq(message->member->http_address, "127.0.0.1:8080");
-        close_gateway(&serving);
+        close_gateway(&fixture);
     }
 }
 
-Test(gateway_role, it_is_ready_once_a_shardhost_is_heard_and_quick_health_asks_shard_0)
+Test(gateway_role, becomes_ready_and_probes_shard_0)
 {
-    struct serving serving;
-    open_gateway(&serving);
-    struct nk_health *health = serving.fake.context.health;
+    struct fixture fixture;
+    open_gateway(&fixture);
+    struct nk_health *health = fixture.fake.context.health;
     const char *reason;
     cr_expect(!nk_health_ready(health, &reason));
     cr_expect_str_eq(reason, "no-shardhost");
-    know(&serving, 7, 16);
+    deliver_snapshot(&fixture, 7, 16);
     cr_expect(!nk_health_ready(health, &reason));
-    greet(&serving, 7);
+    greet(&fixture, 7);
     cr_expect(nk_health_ready(health, &reason));
     const batch_message *batch =
-        (const batch_message *)fake_env_sent(&serving.fake, NK_FRAME_SHARD_REQUESTS);
+        (const batch_message *)fake_env_sent(&fixture.fake, NK_FRAME_SHARD_REQUESTS);
     cr_assert_not_null(batch);
     cr_expect_eq(batch->requests[0]->op, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PROBE);
     cr_expect_eq(batch->requests[0]->shard, 0);
-    answer_all(&serving);
+    reply_to_all(&fixture);
     cr_expect(nk_health_quick(health));
-    fake_env_advance(&serving.fake, 1000);
-    tick(&serving); /* asked again */
-    fake_env_advance(&serving.fake, 1000);
-    tick(&serving); /* and not answered */
+    fake_env_advance(&fixture.fake, 1000);
+
+    /* This tick sends a second probe. */
+    tick(&fixture);
+    fake_env_advance(&fixture.fake, 1000);
+
+    /* The second probe times out. */
+    tick(&fixture);
     cr_expect(!nk_health_quick(health));
-    close_gateway(&serving);
+    close_gateway(&fixture);
 }
 
-Test(gateway_role, a_request_from_another_thread_is_taken_with_the_tick_and_answered_once)
+Test(gateway_role, submitted_request_completes_exactly_once)
 {
-    struct serving serving;
-    open_gateway(&serving);
-    reach(&serving, 7);
-    struct asking asking = get_request();
-    uint64_t wakes = serving.fake.wakes;
-    gateway_submit(serving.role, &asking.request);
-    cr_expect_eq(serving.fake.wakes, wakes + 1); /* or the loop would sleep on */
-    struct asking second = get_request();
-    gateway_submit(serving.role, &second.request);
-    cr_expect_eq(serving.fake.wakes, wakes + 1); /* one is enough */
-    tick(&serving);
-    cr_expect_eq(asking.done, 0);
-    answer_all(&serving);
-    cr_expect_eq(asking.done, 1);
-    cr_expect_eq(asking.request.err, NK_OK);
+    struct fixture fixture;
+    open_gateway(&fixture);
+    connect_shardhost(&fixture, 7);
+    struct test_request test_request = get_request();
+    uint64_t wakes = fixture.fake.wakes;
+    gateway_submit(fixture.role, &test_request.request);
+
+    /* The first submission must wake the event loop. */
+    cr_expect_eq(fixture.fake.wakes, wakes + 1);
+    struct test_request second = get_request();
+    gateway_submit(fixture.role, &second.request);
+
+    /* A wakeup is already pending, so the second submission does not need one. */
+    cr_expect_eq(fixture.fake.wakes, wakes + 1);
+    tick(&fixture);
+    cr_expect_eq(test_request.done, 0);
+    reply_to_all(&fixture);
+    cr_expect_eq(test_request.done, 1);
+    cr_expect_eq(test_request.request.err, NK_OK);
     cr_expect_eq(second.done, 1);
     cr_expect_eq(
-        fake_env_metric(&serving.fake, "kv_requests_total{operation=\"get\",status=\"success\"}"),
+        fake_env_metric(&fixture.fake, "kv_requests_total{operation=\"get\",status=\"success\"}"),
         2);
-    gateway_cancel(serving.role, &asking.request); /* too late: nothing follows */
-    tick(&serving);
-    cr_expect_eq(asking.done, 1);
-    cr_expect_eq(asking.request.err, NK_OK);
-    close_gateway(&serving);
+
+    /* Canceling a completed request has no effect. */
+    gateway_cancel(fixture.role, &test_request.request);
+    tick(&fixture);
+    cr_expect_eq(test_request.done, 1);
+    cr_expect_eq(test_request.request.err, NK_OK);
+    close_gateway(&fixture);
 }
 
-Test(gateway_role, a_cancelled_request_is_done_once_wherever_it_was)
+Test(gateway_role, cancel_completes_once_at_every_stage)
 {
     for (size_t stage = 0; stage < 3; stage++) {
-        struct serving serving;
-        open_gateway(&serving);
+        struct fixture fixture;
+        open_gateway(&fixture);
         if (stage > 0) {
-            reach(&serving, 7); /* sent; else it waits for a shardhost */
+            /* In stage 0, the request waits for a shardhost instead of being sent. */
+            connect_shardhost(&fixture, 7);
         }
-        struct asking asking = get_request();
-        gateway_submit(serving.role, &asking.request);
+        struct test_request test_request = get_request();
+        gateway_submit(fixture.role, &test_request.request);
         if (stage < 2) {
-            tick(&serving);
-        } /* else the loop meets both at once */
-        gateway_cancel(serving.role, &asking.request);
-        cr_expect_eq(asking.done, 0, "case %zu", stage);
-        tick(&serving);
-        cr_expect_eq(asking.done, 1, "case %zu", stage);
-        cr_expect_eq(asking.request.err, NK_CANCELLED, "case %zu", stage);
-        tick(&serving);
-        cr_expect_eq(asking.done, 1, "case %zu", stage);
-        cr_expect_eq(fake_env_metric(&serving.fake,
+            tick(&fixture);
+        }
+        gateway_cancel(fixture.role, &test_request.request);
+        cr_expect_eq(test_request.done, 0, "case %zu", stage);
+        tick(&fixture);
+        cr_expect_eq(test_request.done, 1, "case %zu", stage);
+        cr_expect_eq(test_request.request.err, NK_CANCELLED, "case %zu", stage);
+        tick(&fixture);
+        cr_expect_eq(test_request.done, 1, "case %zu", stage);
+        cr_expect_eq(fake_env_metric(&fixture.fake,
                                      "kv_requests_total{operation=\"get\",status=\"cancelled\"}"),
                      1);
-        close_gateway(&serving);
+        close_gateway(&fixture);
     }
 }
 
-Test(gateway_role, a_watch_hears_the_view_and_closes_once)
+Test(gateway_role, watch_receives_views_and_closes_once)
 {
-    struct serving serving;
-    open_gateway(&serving);
-    struct hearing hearing = {.watch = {.changed = changed, .closed = closed}};
-    gateway_watch_open(serving.role, &hearing.watch);
-    tick(&serving);
-    cr_expect_eq(hearing.changed, 0);
-    know(&serving, 7, 16);
-    cr_expect_eq(hearing.changed, 1);
-    cr_expect_eq(hearing.watch.epoch, 107);
-    know(&serving, 8, 16);
-    cr_expect_eq(hearing.changed, 2);
-    gateway_watch_close(serving.role, &hearing.watch);
-    tick(&serving);
-    cr_expect_eq(hearing.closed, 1);
-    cr_expect_eq(hearing.err, NK_CANCELLED);
-    know(&serving, 9, 16);
-    cr_expect_eq(hearing.changed, 2);
-    close_gateway(&serving);
-    cr_expect_eq(hearing.closed, 1);
+    struct fixture fixture;
+    open_gateway(&fixture);
+    struct subscriber subscriber = {.watch = {.changed = changed, .closed = closed}};
+    gateway_watch_open(fixture.role, &subscriber.watch);
+    tick(&fixture);
+    cr_expect_eq(subscriber.changed, 0);
+    deliver_snapshot(&fixture, 7, 16);
+    cr_expect_eq(subscriber.changed, 1);
+    cr_expect_eq(subscriber.watch.epoch, 107);
+    deliver_snapshot(&fixture, 8, 16);
+    cr_expect_eq(subscriber.changed, 2);
+    gateway_watch_close(fixture.role, &subscriber.watch);
+    tick(&fixture);
+    cr_expect_eq(subscriber.closed, 1);
+    cr_expect_eq(subscriber.err, NK_CANCELLED);
+    deliver_snapshot(&fixture, 9, 16);
+    cr_expect_eq(subscriber.changed, 2);
+    close_gateway(&fixture);
+    cr_expect_eq(subscriber.closed, 1);
 }
 
-Test(gateway_role, before_a_stop_clients_are_sent_to_another_gateway_if_there_is_one)
+Test(gateway_role, redirects_clients_before_shutdown)
 {
     for (int has_other = 0; has_other < 2; has_other++) {
-        struct serving serving;
-        open_gateway(&serving);
-        serving.has_other = has_other;
-        reach(&serving, 7);
-        cr_expect_eq(ops->leave(serving.role) > 0, has_other);
-        tick(&serving);
+        struct fixture fixture;
+        open_gateway(&fixture);
+        fixture.has_other = has_other;
+        connect_shardhost(&fixture, 7);
+        cr_expect_eq(ops->leave(fixture.role) > 0, has_other);
+        tick(&fixture);
         const Norikv__Internal__V1__Register *message =
-            (const Norikv__Internal__V1__Register *)fake_env_sent(&serving.fake, NK_FRAME_REGISTER);
+            (const Norikv__Internal__V1__Register *)fake_env_sent(&fixture.fake, NK_FRAME_REGISTER);
         cr_assert_not_null(message);
         cr_expect_eq(message->member->leaving, has_other);
-        struct asking late = get_request();
-        gateway_submit(serving.role, &late.request);
-        tick(&serving);
-        answer_all(&serving);
+        struct test_request late = get_request();
+        gateway_submit(fixture.role, &late.request);
+        tick(&fixture);
+        reply_to_all(&fixture);
         cr_expect_eq(late.done, 1);
         cr_expect_eq(late.request.err, NK_OK);
-        close_gateway(&serving);
+        close_gateway(&fixture);
     }
 }
 
-Test(gateway_role, a_stop_ends_everything_and_later_calls_are_refused_at_once)
+Test(gateway_role, shutdown_drains_requests_and_rejects_new_ones)
 {
-    struct serving serving;
-    open_gateway(&serving);
-    reach(&serving, 7);
-    struct asking sent = get_request();
-    gateway_submit(serving.role, &sent.request);
-    tick(&serving);
-    struct asking queued = get_request();
-    gateway_submit(serving.role, &queued.request);
-    struct hearing hearing = {.watch = {.changed = changed, .closed = closed}};
-    gateway_watch_open(serving.role, &hearing.watch);
-    tick(&serving);
-    ops->stop(serving.role);
-    cr_expect_eq(hearing.closed, 1);
-    cr_expect_eq(hearing.err, NK_UNAVAILABLE);
-    cr_expect(!ops->stopped(serving.role)); /* a shardhost has two of them */
-    struct asking late = get_request();
-    gateway_submit(serving.role, &late.request);
+    struct fixture fixture;
+    open_gateway(&fixture);
+    connect_shardhost(&fixture, 7);
+    struct test_request sent = get_request();
+    gateway_submit(fixture.role, &sent.request);
+    tick(&fixture);
+    struct test_request queued = get_request();
+    gateway_submit(fixture.role, &queued.request);
+    struct subscriber subscriber = {.watch = {.changed = changed, .closed = closed}};
+    gateway_watch_open(fixture.role, &subscriber.watch);
+    tick(&fixture);
+    ops->stop(fixture.role);
+    cr_expect_eq(subscriber.closed, 1);
+    cr_expect_eq(subscriber.err, NK_UNAVAILABLE);
+
+    /* Two requests are still in flight to the shardhost. */
+    cr_expect(!ops->stopped(fixture.role));
+    struct test_request late = get_request();
+    gateway_submit(fixture.role, &late.request);
     cr_expect_eq(late.done, 1);
     cr_expect_eq(late.request.err, NK_UNAVAILABLE);
-    struct hearing deaf = {.watch = {.changed = changed, .closed = closed}};
-    gateway_watch_open(serving.role, &deaf.watch);
-    cr_expect_eq(deaf.closed, 1);
-    fake_env_advance(&serving.fake, 4999);
-    tick(&serving);
+    struct subscriber late_subscriber = {.watch = {.changed = changed, .closed = closed}};
+    gateway_watch_open(fixture.role, &late_subscriber.watch);
+    cr_expect_eq(late_subscriber.closed, 1);
+    fake_env_advance(&fixture.fake, 4999);
+    tick(&fixture);
     cr_expect_eq(sent.done, 0);
-    fake_env_advance(&serving.fake, 1); /* their time to be answered is over */
-    tick(&serving);
+
+    /* The request timeout expires. */
+    fake_env_advance(&fixture.fake, 1);
+    tick(&fixture);
     cr_expect_eq(sent.done, 1);
     cr_expect_eq(queued.done, 1);
     cr_expect_eq(sent.request.err, NK_EXPIRED);
-    tick(&serving);
-    cr_expect(ops->stopped(serving.role));
-    close_gateway(&serving);
+    tick(&fixture);
+    cr_expect(ops->stopped(fixture.role));
+    close_gateway(&fixture);
 }
 
-Test(gateway_role, other_data_than_ours_is_a_fault)
+Test(gateway_role, shard_count_mismatch_is_fatal)
 {
     static const struct {
         uint32_t total_shards;
         enum nk_err err;
     } cases[] = {{16, NK_OK}, {0, NK_OK}, {32, NK_CONFLICT}};
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct serving serving;
-        open_gateway(&serving);
-        know(&serving, 7, cases[i].total_shards);
+        struct fixture fixture;
+        open_gateway(&fixture);
+        deliver_snapshot(&fixture, 7, cases[i].total_shards);
         char memory[160];
         struct nk_text reason;
         nk_text_init(&reason, memory, sizeof memory);
-        cr_expect_eq(ops->fault(serving.role, &reason), cases[i].err, "case %zu", i);
+        cr_expect_eq(ops->fault(fixture.role, &reason), cases[i].err, "case %zu", i);
         cr_expect_str_eq(
             memory,
             cases[i].err == NK_OK
                 ? ""
                 : "cluster.total_shards: the cluster has 32 shards, the configuration says 16");
-        close_gateway(&serving);
+        close_gateway(&fixture);
     }
 }
 
-Test(gateway_role, frames_that_make_no_sense_are_counted)
+Test(gateway_role, counts_invalid_frames)
 {
-    struct serving serving;
-    open_gateway(&serving);
-    nk_peer stranger = fake_env_partner(&serving.fake);
-    ops->receive(serving.role, stranger, nk_bytes_of_string("garbage"));
-    cr_expect_eq(fake_env_metric(&serving.fake, "gateway_garbage_frames_total"), 1);
+    struct fixture fixture;
+    open_gateway(&fixture);
+    nk_peer unknown_peer = fake_env_partner(&fixture.fake);
+    ops->receive(fixture.role, unknown_peer, nk_bytes_of_string("garbage"));
+    cr_expect_eq(fake_env_metric(&fixture.fake, "gateway_garbage_frames_total"), 1);
     Norikv__Internal__V1__Heartbeat misplaced = NORIKV__INTERNAL__V1__HEARTBEAT__INIT;
     misplaced.node_id = text("n1");
-    fake_env_deliver(ops, serving.role, stranger, NK_FRAME_HEARTBEAT, &misplaced.base);
-    cr_expect_eq(fake_env_metric(&serving.fake, "gateway_garbage_frames_total"), 2);
-    fake_env_deliver(ops, serving.role, stranger, NK_FRAME_SHARD_REPLIES, &misplaced.base);
-    cr_expect_eq(fake_env_metric(&serving.fake, "gateway_garbage_frames_total"), 3);
-    close_gateway(&serving);
+    fake_env_deliver(ops, fixture.role, unknown_peer, NK_FRAME_HEARTBEAT, &misplaced.base);
+    cr_expect_eq(fake_env_metric(&fixture.fake, "gateway_garbage_frames_total"), 2);
+    fake_env_deliver(ops, fixture.role, unknown_peer, NK_FRAME_SHARD_REPLIES, &misplaced.base);
+    cr_expect_eq(fake_env_metric(&fixture.fake, "gateway_garbage_frames_total"), 3);
+    close_gateway(&fixture);
 }
 
-Test(gateway_role, the_texts_of_the_view_are_there_from_the_first_moment)
+Test(gateway_role, serves_view_json_from_startup)
 {
-    struct serving serving;
-    open_gateway(&serving);
+    struct fixture fixture;
+    open_gateway(&fixture);
     struct nk_buf out = {0};
-    gateway_view_json(serving.role, &(struct nk_http_client){0}, &out);
+    gateway_view_json(fixture.role, &(struct nk_http_client){0}, &out);
     cr_expect(nk_bytes_equal(nk_buf_bytes(&out),
                              nk_bytes_of_string("{\"epoch\":0,\"nodes\":[],\"shards\":[]}\n")));
-    know(&serving, 7, 16);
+    deliver_snapshot(&fixture, 7, 16);
     nk_buf_clear(&out);
-    gateway_view_json(serving.role, &(struct nk_http_client){0}, &out);
+    gateway_view_json(fixture.role, &(struct nk_http_client){0}, &out);
     cr_expect(nk_bytes_starts_with(nk_buf_bytes(&out), nk_bytes_of_string("{\"epoch\":107,")));
     nk_buf_clear(&out);
-    gateway_targets_json(serving.role, &(struct nk_http_client){0}, &out);
+    gateway_targets_json(fixture.role, &(struct nk_http_client){0}, &out);
     cr_expect(nk_bytes_equal(nk_buf_bytes(&out), nk_bytes_of_string("[]\n")));
     nk_buf_deinit(&out);
-    close_gateway(&serving);
+    close_gateway(&fixture);
 }

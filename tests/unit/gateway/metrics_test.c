@@ -1,4 +1,4 @@
-/* What a gateway counts. */
+/* Tests the gateway's request metrics. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -8,7 +8,7 @@
 
 TestSuite(gateway_metrics, .timeout = 10);
 
-Test(gateway_metrics, every_outcome_has_its_word)
+Test(gateway_metrics, maps_each_error_to_a_status_label)
 {
     static const struct {
         enum nk_err err;
@@ -47,7 +47,7 @@ Test(gateway_metrics, every_outcome_has_its_word)
     }
 }
 
-Test(gateway_metrics, durations_tell_apart_what_was_found)
+Test(gateway_metrics, labels_durations_by_result)
 {
     static const struct {
         enum gateway_op op;

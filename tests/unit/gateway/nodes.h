@@ -1,17 +1,18 @@
 #pragma once
 
-/* A cluster as gossip would tell it, put together by hand. */
+/* Builds cluster states for tests. */
 
 #include "common/service/cluster.h"
 
-/* A shardhost and, unless `gateway` is NULL, the gateway of the same node with that gRPC address.
- * Its bus address is "fake://<node_id>". */
+/* Adds a shardhost with the bus address "fake://<node_id>". If `gateway` is not NULL, also adds a
+ * gateway with that gRPC address on the same node. */
 void nodes_put(struct nk_cluster *cluster, const char *node_id, uint64_t incarnation,
                enum nk_member_state state, const char *gateway);
 
-/* `leader` "": none.  `replicas`: their node ids with commas between them, "" for none. */
+/* Adds a shard. `replicas` is a comma-separated list of node IDs. Both `leader` and `replicas` may
+ * be empty. */
 void nodes_shard(struct nk_cluster *cluster, uint32_t shard, const char *leader,
                  const char *replicas);
 
-/* A new cluster of one shardhost "n1" in incarnation 7 that leads shards 0 .. total - 1. */
+/* Creates a cluster in which shardhost "n1", with incarnation 7, leads every shard. */
 struct nk_cluster *nodes_single(uint32_t total_shards);

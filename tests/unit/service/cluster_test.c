@@ -1,4 +1,4 @@
-/* The replica of gossip's state: what is taken, in which order, and what is refused. */
+/* Tests how the cluster state applies, orders and rejects updates. */
 
 #include <criterion/criterion.h>
 #include <signal.h>
@@ -7,26 +7,27 @@
 #include "common/base/alloc.h"
 #include "common/base/units.h"
 
-#include "telling.h"
+#include "update_builder.h"
 
 TestSuite(service_cluster, .timeout = 10);
 
-/* Two nodes and a gateway, shards 2 and 5; publisher 50, number 10, epoch 100. */
-static struct nk_cluster *known(void)
+/* Creates a cluster with two shardhosts, a gateway and shards 2 and 5, at publisher 50, sequence 10
+ * and epoch 100. */
+static struct nk_cluster *sample_cluster(void)
 {
     struct nk_cluster *cluster;
     nk_cluster_new(&cluster);
-    struct telling *telling = telling_new(50, 10, 100, true);
-    telling_member(telling, "n2", "shardhost")->total_shards = 16;
-    (void)telling_member(telling, "n1", "shardhost");
-    (void)telling_member(telling, "n1", "gateway");
-    (void)telling_shard(telling, 5, 3, "n2");
-    (void)telling_shard(telling, 2, 7, "n1");
-    cr_assert_eq(telling_tell(telling, cluster), NK_OK);
+    struct update_builder *builder = update_builder_new(50, 10, 100, true);
+    update_builder_member(builder, "n2", "shardhost")->total_shards = 16;
+    (void)update_builder_member(builder, "n1", "shardhost");
+    (void)update_builder_member(builder, "n1", "gateway");
+    (void)update_builder_shard(builder, 5, 3, "n2");
+    (void)update_builder_shard(builder, 2, 7, "n1");
+    cr_assert_eq(update_builder_apply(builder, cluster), NK_OK);
     return cluster;
 }
 
-Test(service_cluster, a_new_one_knows_nothing)
+Test(service_cluster, starts_empty)
 {
     struct nk_cluster *cluster;
     nk_cluster_new(&cluster);
@@ -46,7 +47,7 @@ Test(service_cluster, a_new_one_knows_nothing)
 
 Test(service_cluster, members_are_sorted_by_node_and_role_and_shards_by_number)
 {
-    struct nk_cluster *cluster = known();
+    struct nk_cluster *cluster = sample_cluster();
     static const char *const members[][2] = {
         {"n1", "gateway"}, {"n1", "shardhost"}, {"n2", "shardhost"}};
     cr_assert_eq(nk_cluster_member_count(cluster), NK_COUNT_OF(members));
@@ -67,11 +68,11 @@ Test(service_cluster, members_are_sorted_by_node_and_role_and_shards_by_number)
 
 Test(service_cluster, a_snapshot_replaces_everything)
 {
-    struct nk_cluster *cluster = known();
-    struct telling *telling = telling_new(50, 11, 101, true);
-    (void)telling_member(telling, "n3", "admin");
-    (void)telling_shard(telling, 6, 1, "n3");
-    cr_assert_eq(telling_tell(telling, cluster), NK_OK);
+    struct nk_cluster *cluster = sample_cluster();
+    struct update_builder *builder = update_builder_new(50, 11, 101, true);
+    (void)update_builder_member(builder, "n3", "admin");
+    (void)update_builder_shard(builder, 6, 1, "n3");
+    cr_assert_eq(update_builder_apply(builder, cluster), NK_OK);
     cr_expect_eq(nk_cluster_member_count(cluster), 1);
     cr_expect_not_null(nk_cluster_member(cluster, "n3", "admin"));
     cr_expect_eq(nk_cluster_shard_count(cluster), 1);
@@ -82,15 +83,17 @@ Test(service_cluster, a_snapshot_replaces_everything)
 
 Test(service_cluster, a_delta_changes_only_what_it_names)
 {
-    struct nk_cluster *cluster = known();
-    struct telling *telling = telling_new(50, 11, 101, false);
-    telling_removed(telling, "n1", "gateway");
-    telling_removed(telling, "n9", "gateway"); /* not here: nothing to do */
-    telling_member(telling, "n2", "shardhost")->incarnation = 8;
-    (void)telling_member(telling, "n3", "shardhost");
-    (void)telling_shard(telling, 5, 4, "n1");
-    (void)telling_shard(telling, 3, 1, "n3");
-    cr_assert_eq(telling_tell(telling, cluster), NK_OK);
+    struct nk_cluster *cluster = sample_cluster();
+    struct update_builder *builder = update_builder_new(50, 11, 101, false);
+    update_builder_remove(builder, "n1", "gateway");
+
+    /* Removing an unknown member has no effect. */
+    update_builder_remove(builder, "n9", "gateway");
+    update_builder_member(builder, "n2", "shardhost")->incarnation = 8;
+    (void)update_builder_member(builder, "n3", "shardhost");
+    (void)update_builder_shard(builder, 5, 4, "n1");
+    (void)update_builder_shard(builder, 3, 1, "n3");
+    cr_assert_eq(update_builder_apply(builder, cluster), NK_OK);
     cr_expect_eq(nk_cluster_member_count(cluster), 3);
     cr_expect_null(nk_cluster_member(cluster, "n1", "gateway"));
     cr_expect_eq(nk_cluster_member(cluster, "n2", "shardhost")->incarnation, 8);
@@ -103,7 +106,7 @@ Test(service_cluster, a_delta_changes_only_what_it_names)
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster, updates_are_taken_in_their_order_and_epochs_never_go_back)
+Test(service_cluster, applies_updates_in_order)
 {
     static const struct {
         uint64_t publisher;
@@ -114,50 +117,57 @@ Test(service_cluster, updates_are_taken_in_their_order_and_epochs_never_go_back)
     } cases[] = {
         {50, 11, 101, false, NK_OK},
         {50, 11, 900, false, NK_OK},
-        {50, 11, 100, false, NK_INVALID}, /* a change without a higher epoch */
+        /* A delta must increase the epoch. */
+        {50, 11, 100, false, NK_INVALID},
         {50, 11, 99, false, NK_INVALID},
-        {50, 12, 102, false, NK_NOT_FOUND}, /* one is missing */
-        {50, 10, 101, false, NK_CONFLICT},  /* had it */
+        /* A sequence number was skipped. */
+        {50, 12, 102, false, NK_NOT_FOUND},
+        /* The delta was already applied. */
+        {50, 10, 101, false, NK_CONFLICT},
         {50, 9, 101, false, NK_CONFLICT},
-        {51, 11, 101, false, NK_NOT_FOUND}, /* a delta of another publisher */
-        {50, 10, 100, true, NK_OK},         /* the same again */
+        /* The delta comes from another publisher. */
+        {51, 11, 101, false, NK_NOT_FOUND},
+        /* A repeated snapshot is accepted. */
+        {50, 10, 100, true, NK_OK},
         {50, 13, 103, true, NK_OK},
         {50, 9, 99, true, NK_CONFLICT},
         {50, 11, 99, true, NK_INVALID},
         {51, 1, 101, true, NK_OK},
-        {51, 1, 100, true, NK_CONFLICT}, /* it must first learn our epoch */
+        /* A new publisher must exceed the local epoch. */
+        {51, 1, 100, true, NK_CONFLICT},
         {49, 99, 99, true, NK_CONFLICT},
         {0, 11, 101, true, NK_INVALID},
         {50, 0, 101, true, NK_INVALID},
         {50, 11, 0, false, NK_INVALID},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct nk_cluster *cluster = known();
-        struct telling *telling =
-            telling_new(cases[i].publisher, cases[i].sequence, cases[i].epoch, cases[i].snapshot);
-        (void)telling_member(telling, "new", "admin");
-        cr_expect_eq(telling_tell(telling, cluster), cases[i].err, "case %zu", i);
-        bool taken = cases[i].err == NK_OK;
-        cr_expect_eq(nk_cluster_member(cluster, "new", "admin") != NULL, taken, "case %zu", i);
-        cr_expect_eq(nk_cluster_epoch(cluster), taken ? cases[i].epoch : 100, "case %zu", i);
-        cr_expect_eq(nk_cluster_publisher(cluster), taken ? cases[i].publisher : 50, "case %zu", i);
+        struct nk_cluster *cluster = sample_cluster();
+        struct update_builder *builder = update_builder_new(cases[i].publisher, cases[i].sequence,
+                                                            cases[i].epoch, cases[i].snapshot);
+        (void)update_builder_member(builder, "new", "admin");
+        cr_expect_eq(update_builder_apply(builder, cluster), cases[i].err, "case %zu", i);
+        bool applied = cases[i].err == NK_OK;
+        cr_expect_eq(nk_cluster_member(cluster, "new", "admin") != NULL, applied, "case %zu", i);
+        cr_expect_eq(nk_cluster_epoch(cluster), applied ? cases[i].epoch : 100, "case %zu", i);
+        cr_expect_eq(nk_cluster_publisher(cluster), applied ? cases[i].publisher : 50, "case %zu",
+                     i);
         nk_cluster_free(&cluster);
     }
 }
 
-Test(service_cluster, an_update_with_one_invalid_entry_is_refused_whole)
+Test(service_cluster, rejects_an_update_with_any_invalid_entry)
 {
     for (size_t i = 0; i < 4; i++) {
-        struct nk_cluster *cluster = known();
-        struct telling *telling = telling_new(50, 11, 101, i % 2 == 0);
-        (void)telling_member(telling, "new", "admin");
-        (void)telling_shard(telling, 2, 9, "n2");
+        struct nk_cluster *cluster = sample_cluster();
+        struct update_builder *builder = update_builder_new(50, 11, 101, i % 2 == 0);
+        (void)update_builder_member(builder, "new", "admin");
+        (void)update_builder_shard(builder, 2, 9, "n2");
         if (i < 2) {
-            telling_member(telling, "new2", "admin")->incarnation = 0;
+            update_builder_member(builder, "new2", "admin")->incarnation = 0;
         } else {
-            telling_shard(telling, 3, 9, "n2")->shard = NK_SHARDS_MAX;
+            update_builder_shard(builder, 3, 9, "n2")->shard = NK_SHARDS_MAX;
         }
-        cr_expect_eq(telling_tell(telling, cluster), NK_INVALID, "case %zu", i);
+        cr_expect_eq(update_builder_apply(builder, cluster), NK_INVALID, "case %zu", i);
         cr_expect_null(nk_cluster_member(cluster, "new", "admin"), "case %zu", i);
         cr_expect_eq(nk_cluster_shard(cluster, 2)->term, 7, "case %zu", i);
         cr_expect_eq(nk_cluster_sequence(cluster), 10, "case %zu", i);
@@ -165,23 +175,23 @@ Test(service_cluster, an_update_with_one_invalid_entry_is_refused_whole)
     }
 }
 
-/* A cluster with as many members as there may be: "m0" .. */
-static struct nk_cluster *full(char names[][8])
+/* Creates a cluster with the maximum number of members, named "m0", "m1" and so on. */
+static struct nk_cluster *full_cluster(char names[][8])
 {
     struct nk_cluster *cluster;
     nk_cluster_new(&cluster);
-    struct telling *telling = telling_new(50, 10, 100, true);
+    struct update_builder *builder = update_builder_new(50, 10, 100, true);
     for (size_t i = 0; i < NK_MEMBERS_MAX; i++) {
         (void)snprintf(names[i], sizeof names[i], "m%zu", i);
-        (void)telling_member(telling, names[i], "admin");
+        (void)update_builder_member(builder, names[i], "admin");
     }
-    cr_assert_eq(telling_tell(telling, cluster), NK_OK);
+    cr_assert_eq(update_builder_apply(builder, cluster), NK_OK);
     return cluster;
 }
 
-/* Whatever an update says, the table stays within its bounds: a name that is removed twice, or
- * removed and put, leaves less room than it seems. */
-Test(service_cluster, no_update_makes_more_members_than_there_may_be)
+/* A member that is removed twice, or removed and added again, must not be counted as freeing extra
+ * capacity. */
+Test(service_cluster, delta_cannot_exceed_the_member_limit)
 {
     static const struct {
         const char *removed[2];
@@ -199,38 +209,38 @@ Test(service_cluster, no_update_makes_more_members_than_there_may_be)
     };
     static char names[NK_MEMBERS_MAX][8];
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct nk_cluster *cluster = full(names);
-        struct telling *telling = telling_new(50, 11, 101, false);
+        struct nk_cluster *cluster = full_cluster(names);
+        struct update_builder *builder = update_builder_new(50, 11, 101, false);
         for (size_t j = 0; j < 2 && cases[i].removed[j] != NULL; j++) {
-            telling_removed(telling, cases[i].removed[j], "admin");
+            update_builder_remove(builder, cases[i].removed[j], "admin");
         }
         for (size_t j = 0; j < 3 && cases[i].put[j] != NULL; j++) {
-            (void)telling_member(telling, cases[i].put[j], "admin");
+            (void)update_builder_member(builder, cases[i].put[j], "admin");
         }
-        cr_expect_eq(telling_tell(telling, cluster), cases[i].err, "case %zu", i);
+        cr_expect_eq(update_builder_apply(builder, cluster), cases[i].err, "case %zu", i);
         cr_expect_leq(nk_cluster_member_count(cluster), NK_MEMBERS_MAX, "case %zu", i);
         nk_cluster_free(&cluster);
     }
 }
 
-Test(service_cluster, a_snapshot_of_more_members_than_there_may_be_is_refused)
+Test(service_cluster, snapshot_cannot_exceed_the_member_limit)
 {
-    struct nk_cluster *cluster = known();
-    struct telling *telling = telling_new(50, 11, 101, true);
+    struct nk_cluster *cluster = sample_cluster();
+    struct update_builder *builder = update_builder_new(50, 11, 101, true);
     static char names[NK_MEMBERS_MAX + 1][8];
     for (size_t i = 0; i < NK_COUNT_OF(names); i++) {
         (void)snprintf(names[i], sizeof names[i], "m%zu", i);
-        (void)telling_member(telling, names[i], "admin");
+        (void)update_builder_member(builder, names[i], "admin");
     }
-    cr_expect_eq(telling_tell(telling, cluster), NK_INVALID);
+    cr_expect_eq(update_builder_apply(builder, cluster), NK_INVALID);
     cr_expect_eq(nk_cluster_member_count(cluster), 3);
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster, a_publisher_cannot_put_more_members_than_there_may_be)
+Test(service_cluster, put_cannot_exceed_the_member_limit)
 {
     static char names[NK_MEMBERS_MAX][8];
-    struct nk_cluster *cluster = full(names);
+    struct nk_cluster *cluster = full_cluster(names);
     struct nk_cluster_member member = *nk_cluster_member(cluster, "m7", "admin");
     member.incarnation = 9;
     cr_expect_eq(nk_cluster_put_member(cluster, &member), NK_OK);
@@ -242,7 +252,7 @@ Test(service_cluster, a_publisher_cannot_put_more_members_than_there_may_be)
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster, total_shards_is_what_a_live_shardhost_of_a_cluster_says)
+Test(service_cluster, total_shards_comes_from_a_live_joined_shardhost)
 {
     static const struct {
         enum nk_member_state state;
@@ -269,7 +279,7 @@ Test(service_cluster, total_shards_is_what_a_live_shardhost_of_a_cluster_says)
     }
 }
 
-Test(service_cluster, every_number_of_a_shard_finds_its_own_entry)
+Test(service_cluster, finds_shards_by_number)
 {
     static const uint32_t numbers[] = {NK_SHARDS_MAX - 1, 0, 64, 63, 65, 4096, 1};
     struct nk_cluster *cluster;
@@ -288,14 +298,14 @@ Test(service_cluster, every_number_of_a_shard_finds_its_own_entry)
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster, the_publishers_epoch_never_goes_back, .signal = SIGABRT)
+Test(service_cluster, aborts_if_the_epoch_decreases, .signal = SIGABRT)
 {
-    struct nk_cluster *cluster = known();
+    struct nk_cluster *cluster = sample_cluster();
     nk_cluster_stamp(cluster, 50, 11, 99);
 }
 
-Test(service_cluster, a_position_behind_the_last_member_is_a_programmer_error, .signal = SIGABRT)
+Test(service_cluster, aborts_on_an_out_of_range_member_index, .signal = SIGABRT)
 {
-    struct nk_cluster *cluster = known();
+    struct nk_cluster *cluster = sample_cluster();
     (void)nk_cluster_member_at(cluster, 3);
 }

@@ -1,4 +1,4 @@
-/* What clients, operators and Prometheus are told about a cluster. */
+/* Tests the cluster views for clients, operators and Prometheus. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -38,8 +38,8 @@ static void put_shard(struct nk_cluster *cluster, uint32_t number, const char *l
     nk_cluster_put_shard(cluster, &shard);
 }
 
-/* n1 leads and has a gateway; n2 follows without one; n3 is suspect, n4 has failed though the state
- * still names it a leader. */
+/* n1 is a leader with a gateway, n2 is a follower without one, n3 is suspect, and n4 has failed but
+ * is still recorded as a leader. */
 static struct nk_cluster *four_nodes(void)
 {
     struct nk_cluster *cluster;
@@ -54,7 +54,9 @@ static struct nk_cluster *four_nodes(void)
     put_shard(cluster, 3, "n1", "n1", "n2");
     put_shard(cluster, 9, "n4", "n4", "n3");
     put_shard(cluster, 11, "", "n2", "n3");
-    put_shard(cluster, SHARDS, "n2", "n1", "n2"); /* the system shard: clients have no use for it */
+
+    /* This is the system shard, which client views omit. */
+    put_shard(cluster, SHARDS, "n2", "n1", "n2");
     nk_cluster_stamp(cluster, 50, 1, 7);
     return cluster;
 }
@@ -65,12 +67,13 @@ static const struct {
     const char *role;
 } four_rows[] = {
     {"n1", "g1:7447", "leader"},
-    {"n2", "g1:7447", "follower"}, /* without a gateway of its own: the first live one */
+    /* n2 has no gateway, so it uses the first live one. */
+    {"n2", "g1:7447", "follower"},
     {"n3", "g3:7447", "suspect"},
     {"n4", "g1:7447", "failed"},
 };
 
-Test(service_cluster_view, nodes_are_the_shardhosts_with_the_address_clients_should_use)
+Test(service_cluster_view, lists_shardhosts_with_their_client_addresses)
 {
     struct nk_cluster *cluster = four_nodes();
     struct nk_health_node nodes[8];
@@ -86,7 +89,7 @@ Test(service_cluster_view, nodes_are_the_shardhosts_with_the_address_clients_sho
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster_view, a_node_whose_gateway_is_gone_is_reached_through_another_one)
+Test(service_cluster_view, substitutes_a_failed_gateway)
 {
     static const enum nk_member_state shardhosts[] = {NK_MEMBER_ALIVE, NK_MEMBER_FAILED};
     for (size_t i = 0; i < NK_COUNT_OF(shardhosts); i++) {
@@ -101,29 +104,32 @@ Test(service_cluster_view, a_node_whose_gateway_is_gone_is_reached_through_anoth
     }
 }
 
-Test(service_cluster_view, a_node_whose_gateway_leaves_is_reached_through_another_one)
+Test(service_cluster_view, substitutes_a_leaving_gateway)
 {
     struct nk_cluster *cluster = four_nodes();
     static const char *const leaving[] = {"n1", "n3"};
-    static const char *const told[] = {"g3:7447", "g1:7447"}; /* its own again when all leave */
+
+    /* When every gateway is leaving, a node falls back to its own. */
+    static const char *const expected[] = {"g3:7447", "g1:7447"};
     for (size_t i = 0; i < NK_COUNT_OF(leaving); i++) {
         struct nk_cluster_member gateway = *nk_cluster_member(cluster, leaving[i], "gateway");
         gateway.leaving = true;
         cr_assert_eq(nk_cluster_put_member(cluster, &gateway), NK_OK);
         struct nk_health_node node;
         cr_assert_eq(nk_cluster_nodes(cluster, &anonymous_reader, &node, 1), 1);
-        cr_expect_str_eq(node.addr, told[i]);
+        cr_expect_str_eq(node.addr, expected[i]);
         cr_expect(!nk_cluster_has_other_gateway(cluster, "n3"));
         cr_expect_eq(nk_cluster_has_other_gateway(cluster, "n1"), i == 0);
     }
     nk_cluster_free(&cluster);
 }
 
-/* The client has come to n1 through the published port of a container. */
-Test(service_cluster_view, nodes_without_an_advertised_address_are_told_by_that_of_the_reader)
+/* The client reaches n1 through a published container port. */
+Test(service_cluster_view, unadvertised_nodes_use_the_dialed_address)
 {
     static const struct {
-        bool any_host; /* n1 and n3 listen everywhere */
+        /* Whether n1 and n3 listen on wildcard addresses. */
+        bool any_host;
         bool n1_advertised;
         const char *dialed;
         const char *n1;
@@ -263,11 +269,11 @@ Test(service_cluster_view, an_unknown_client_gets_the_ip_address_unless_the_node
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster_view, the_json_view_names_the_host_that_the_client_names)
+Test(service_cluster_view, json_view_uses_the_host_header)
 {
     static const struct {
         const char *host_header;
-        const char *told;
+        const char *expected;
     } cases[] = {{"db.example:18080", "\"db.example:7447\""},
                  {"db.example", "\"db.example:7447\""},
                  {"[::1]:8080", "\"[::1]:7447\""},
@@ -278,7 +284,7 @@ Test(service_cluster_view, the_json_view_names_the_host_that_the_client_names)
         struct nk_buf out = {0};
         render_view(cluster, "n1", cases[i].host_header, &out);
         nk_buf_append_u8(&out, 0);
-        cr_expect_not_null(strstr((const char *)out.data, cases[i].told), "%s",
+        cr_expect_not_null(strstr((const char *)out.data, cases[i].expected), "%s",
                            (const char *)out.data);
         cr_expect_not_null(strstr((const char *)out.data, "\"g3:7447\""));
         nk_buf_deinit(&out);
@@ -299,11 +305,13 @@ Test(service_cluster_view, without_a_live_gateway_a_node_has_no_address)
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster_view, the_packed_view_says_what_the_cluster_is)
+Test(service_cluster_view, packs_nodes_and_shards)
 {
     struct nk_cluster *cluster = four_nodes();
     struct nk_buf packed = {0};
-    nk_buf_append_u8(&packed, 0xee); /* it appends */
+
+    /* The view must be appended after existing content. */
+    nk_buf_append_u8(&packed, 0xee);
     nk_cluster_view_pack(cluster, &anonymous_reader, &packed);
     struct nk_arena arena;
     nk_arena_init(&arena, 4096, 0);
@@ -337,7 +345,7 @@ static void expect_text(const struct nk_buf *out, const char *text)
               (const char *)out->data);
 }
 
-Test(service_cluster_view, the_json_view_says_the_same)
+Test(service_cluster_view, renders_nodes_and_shards_as_json)
 {
     struct nk_cluster *cluster;
     nk_cluster_new(&cluster);
@@ -357,7 +365,7 @@ Test(service_cluster_view, the_json_view_says_the_same)
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster_view, a_node_of_norikv_server_is_one_target)
+Test(service_cluster_view, supervised_node_is_one_target)
 {
     struct nk_cluster *cluster = four_nodes();
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {

@@ -1,11 +1,11 @@
-/* Members and shards to and from messages: only what makes sense is taken. */
+/* Tests the conversion and validation of member and shard messages. */
 
 #include <criterion/criterion.h>
 
 #include "common/base/alloc.h"
 #include "common/base/units.h"
 
-#include "telling.h"
+#include "update_builder.h"
 
 TestSuite(service_cluster_wire, .timeout = 10);
 
@@ -26,7 +26,7 @@ Test(service_cluster_wire, a_node_id_is_1_to_64_of_the_allowed_characters)
     }
 }
 
-Test(service_cluster_wire, a_role_is_1_to_15_small_letters)
+Test(service_cluster_wire, validates_role_names)
 {
     static const struct {
         const char *role;
@@ -46,7 +46,7 @@ Test(service_cluster_wire, a_role_is_1_to_15_small_letters)
     }
 }
 
-static struct nk_cluster_member whole_member(void)
+static struct nk_cluster_member valid_member(void)
 {
     struct nk_cluster_member member = {
         .node_id = "n1",
@@ -64,9 +64,9 @@ static struct nk_cluster_member whole_member(void)
     return member;
 }
 
-Test(service_cluster_wire, a_member_comes_back_as_it_was)
+Test(service_cluster_wire, round_trips_a_member)
 {
-    struct nk_cluster_member members[] = {whole_member(), whole_member()};
+    struct nk_cluster_member members[] = {valid_member(), valid_member()};
     members[1].cluster_id[0] = members[1].cluster_id[1] = members[1].cluster_id[2] = 0;
     members[1].rpc_address[0] = '\0';
     memset(members[1].rpc_address, 0, sizeof members[1].rpc_address);
@@ -74,15 +74,15 @@ Test(service_cluster_wire, a_member_comes_back_as_it_was)
         Norikv__Internal__V1__Member message;
         nk_cluster_member_write(&members[i], &message);
         cr_expect_eq(message.cluster_id.len, i == 0 ? 16 : 0, "case %zu", i);
-        struct nk_cluster_member back;
-        memset(&back, 0xff, sizeof back);
-        cr_assert_eq(nk_cluster_member_read(&message, &back), NK_OK, "case %zu", i);
-        cr_expect_eq(memcmp(&back, &members[i], sizeof back), 0, "case %zu", i);
+        struct nk_cluster_member decoded;
+        memset(&decoded, 0xff, sizeof decoded);
+        cr_assert_eq(nk_cluster_member_read(&message, &decoded), NK_OK, "case %zu", i);
+        cr_expect_eq(memcmp(&decoded, &members[i], sizeof decoded), 0, "case %zu", i);
     }
 }
 
-/* What a test does to an otherwise good member. */
-static void spoil_member(Norikv__Internal__V1__Member *message, size_t how, char *long_text)
+/* Makes one field of a valid member invalid. */
+static void corrupt_member(Norikv__Internal__V1__Member *message, size_t how, char *long_text)
 {
     static uint8_t id[17];
     switch (how) {
@@ -127,28 +127,30 @@ static void spoil_member(Norikv__Internal__V1__Member *message, size_t how, char
     }
 }
 
-Test(service_cluster_wire, a_member_with_one_wrong_field_is_refused)
+Test(service_cluster_wire, rejects_a_member_with_an_invalid_field)
 {
     char long_text[NK_ADDRESS_BYTES_MAX + 2];
     memset(long_text, 'a', sizeof long_text);
     long_text[NK_ADDRESS_BYTES_MAX + 1] = '\0';
-    struct nk_cluster_member member = whole_member();
+    struct nk_cluster_member member = valid_member();
     for (size_t i = 0; i <= 11; i++) {
         Norikv__Internal__V1__Member message;
         nk_cluster_member_write(&member, &message);
-        spoil_member(&message, i, long_text);
+        corrupt_member(&message, i, long_text);
         struct nk_cluster_member out;
         cr_expect_eq(nk_cluster_member_read(&message, &out), NK_INVALID, "case %zu", i);
     }
-    long_text[NK_ADDRESS_BYTES_MAX] = '\0'; /* as long as it may be */
+
+    /* An address of the maximum length is accepted. */
+    long_text[NK_ADDRESS_BYTES_MAX] = '\0';
     Norikv__Internal__V1__Member message;
     nk_cluster_member_write(&member, &message);
-    spoil_member(&message, 5, long_text);
+    corrupt_member(&message, 5, long_text);
     struct nk_cluster_member out;
     cr_expect_eq(nk_cluster_member_read(&message, &out), NK_OK);
 }
 
-Test(service_cluster_wire, a_shard_comes_back_as_it_was)
+Test(service_cluster_wire, round_trips_a_shard)
 {
     struct nk_cluster_shard shard = {
         .shard = NK_SHARDS_MAX - 1,
@@ -160,10 +162,10 @@ Test(service_cluster_wire, a_shard_comes_back_as_it_was)
     char *replicas[NK_CLUSTER_REPLICAS_MAX];
     Norikv__Internal__V1__ShardState message;
     nk_cluster_shard_write(&shard, replicas, &message);
-    struct nk_cluster_shard back;
-    memset(&back, 0xff, sizeof back);
-    cr_assert_eq(nk_cluster_shard_read(&message, &back), NK_OK);
-    cr_expect_eq(memcmp(&back, &shard, sizeof back), 0);
+    struct nk_cluster_shard decoded;
+    memset(&decoded, 0xff, sizeof decoded);
+    cr_assert_eq(nk_cluster_shard_read(&message, &decoded), NK_OK);
+    cr_expect_eq(memcmp(&decoded, &shard, sizeof decoded), 0);
 }
 
 Test(service_cluster_wire, a_shard_reported_by_version_0_5_counts_as_written)
@@ -174,7 +176,7 @@ Test(service_cluster_wire, a_shard_reported_by_version_0_5_counts_as_written)
     cr_expect(shard.written);
 }
 
-Test(service_cluster_wire, a_shard_with_one_wrong_field_is_refused)
+Test(service_cluster_wire, rejects_a_shard_with_an_invalid_field)
 {
     static const char *const replicas[] = {"n1", "n2", "n3", "n4", "n5", "n6", "n7", "n8"};
     static const char *const wrong_replicas[] = {"n1", ""};

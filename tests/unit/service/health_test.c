@@ -1,4 +1,4 @@
-/* The health of one process: what the loop writes, and what readers get. */
+/* Tests the health state of a process. */
 
 #include <criterion/criterion.h>
 #include <signal.h>
@@ -21,7 +21,7 @@ static uint64_t wall_ms(void *ctx)
 
 static const struct nk_clock_ops clock_ops = {mono_us, wall_ms};
 
-static struct nk_health *opened(uint64_t *now_us, const char *role)
+static struct nk_health *open_health(uint64_t *now_us, const char *role)
 {
     struct nk_clock clock = {&clock_ops, now_us};
     struct nk_health *health;
@@ -29,10 +29,10 @@ static struct nk_health *opened(uint64_t *now_us, const char *role)
     return health;
 }
 
-Test(service_health, a_new_process_lives_but_is_neither_ready_nor_healthy)
+Test(service_health, starts_live_but_not_ready_or_healthy)
 {
     uint64_t now_us = 0;
-    struct nk_health *health = opened(&now_us, "shardhost");
+    struct nk_health *health = open_health(&now_us, "shardhost");
     const char *reason = NULL;
     cr_expect(nk_health_live(health, &reason));
     cr_expect_str_eq(reason, "");
@@ -40,7 +40,9 @@ Test(service_health, a_new_process_lives_but_is_neither_ready_nor_healthy)
     cr_expect_str_eq(reason, "starting");
     cr_expect_eq(nk_health_status(health), NK_UNHEALTHY);
     cr_expect(!nk_health_quick(health));
-    now_us = 3600 * NK_US_PER_SEC; /* a long recovery is no stall */
+
+    /* A long recovery does not count as a stall. */
+    now_us = 3600 * NK_US_PER_SEC;
     cr_expect(nk_health_live(health, &reason));
     nk_health_close(&health);
     cr_expect_null(health);
@@ -48,7 +50,7 @@ Test(service_health, a_new_process_lives_but_is_neither_ready_nor_healthy)
     nk_health_close(NULL);
 }
 
-Test(service_health, a_loop_that_stopped_beating_is_stalled_whatever_it_said)
+Test(service_health, missed_heartbeats_override_the_status)
 {
     static const struct {
         uint64_t later_us;
@@ -61,30 +63,31 @@ Test(service_health, a_loop_that_stopped_beating_is_stalled_whatever_it_said)
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         uint64_t now_us = NK_US_PER_SEC;
-        struct nk_health *health = opened(&now_us, "shardhost");
+        struct nk_health *health = open_health(&now_us, "shardhost");
         nk_health_beat(health);
         nk_health_set(health, NK_HEALTHY, "");
         nk_health_set_ready(health, true, "");
         now_us += cases[i].later_us;
         const char *reason;
-        bool fine = !cases[i].stalled;
-        cr_expect_eq(nk_health_live(health, &reason), fine, "case %zu", i);
-        cr_expect_str_eq(reason, fine ? "" : "loop-stalled", "case %zu", i);
-        cr_expect_eq(nk_health_ready(health, &reason), fine, "case %zu", i);
-        cr_expect_str_eq(reason, fine ? "" : "loop-stalled", "case %zu", i);
-        cr_expect_eq(nk_health_quick(health), fine, "case %zu", i);
-        cr_expect_eq(nk_health_status(health), fine ? NK_HEALTHY : NK_UNHEALTHY, "case %zu", i);
+        bool responsive = !cases[i].stalled;
+        cr_expect_eq(nk_health_live(health, &reason), responsive, "case %zu", i);
+        cr_expect_str_eq(reason, responsive ? "" : "loop-stalled", "case %zu", i);
+        cr_expect_eq(nk_health_ready(health, &reason), responsive, "case %zu", i);
+        cr_expect_str_eq(reason, responsive ? "" : "loop-stalled", "case %zu", i);
+        cr_expect_eq(nk_health_quick(health), responsive, "case %zu", i);
+        cr_expect_eq(nk_health_status(health), responsive ? NK_HEALTHY : NK_UNHEALTHY, "case %zu",
+                     i);
         nk_health_beat(health);
         cr_expect(nk_health_live(health, &reason), "case %zu", i);
         nk_health_close(&health);
     }
 }
 
-/* Another core's beat may be newer than this reader's look at the clock. */
-Test(service_health, a_beat_from_the_future_is_no_stall)
+/* A heartbeat recorded on another CPU may be later than the reader's clock. */
+Test(service_health, future_heartbeat_is_not_a_stall)
 {
     uint64_t now_us = 100 * NK_US_PER_SEC;
-    struct nk_health *health = opened(&now_us, "shardhost");
+    struct nk_health *health = open_health(&now_us, "shardhost");
     nk_health_beat(health);
     now_us = 0;
     const char *reason;
@@ -93,10 +96,10 @@ Test(service_health, a_beat_from_the_future_is_no_stall)
     nk_health_close(&health);
 }
 
-Test(service_health, quick_on_a_gateway_is_whether_shard_0_answers)
+Test(service_health, gateway_quick_check_follows_shard_0)
 {
     uint64_t now_us = 0;
-    struct nk_health *health = opened(&now_us, "gateway");
+    struct nk_health *health = open_health(&now_us, "gateway");
     nk_health_beat(health);
     cr_expect(!nk_health_quick(health));
     nk_health_set_shard0(health, true);
@@ -106,10 +109,10 @@ Test(service_health, quick_on_a_gateway_is_whether_shard_0_answers)
     nk_health_close(&health);
 }
 
-Test(service_health, a_process_that_leaves_is_not_ready_whatever_the_role_says)
+Test(service_health, leaving_overrides_readiness)
 {
     uint64_t now_us = 0;
-    struct nk_health *health = opened(&now_us, "gateway");
+    struct nk_health *health = open_health(&now_us, "gateway");
     nk_health_beat(health);
     nk_health_leave(health);
     nk_health_set_ready(health, true, "");
@@ -119,10 +122,10 @@ Test(service_health, a_process_that_leaves_is_not_ready_whatever_the_role_says)
     nk_health_close(&health);
 }
 
-Test(service_health, ready_names_the_check_that_fails)
+Test(service_health, readiness_reports_the_failing_check)
 {
     uint64_t now_us = 0;
-    struct nk_health *health = opened(&now_us, "gateway");
+    struct nk_health *health = open_health(&now_us, "gateway");
     nk_health_beat(health);
     nk_health_set_ready(health, false, "no-shardhost");
     const char *reason;
@@ -143,10 +146,10 @@ static void expect_json(struct nk_health *health, const char *text)
     nk_buf_deinit(&out);
 }
 
-Test(service_health, the_json_has_every_field_of_the_contract)
+Test(service_health, json_includes_all_fields)
 {
     uint64_t now_us = 7 * NK_US_PER_SEC;
-    struct nk_health *health = opened(&now_us, "gateway");
+    struct nk_health *health = open_health(&now_us, "gateway");
     nk_health_beat(health);
     expect_json(health, "{\"status\":\"unhealthy\",\"reason\":\"starting\",\"role\":\"gateway\","
                         "\"node_id\":\"n1\",\"uptime_seconds\":0,\"total_shards\":4,"
@@ -189,10 +192,10 @@ Test(service_health, the_json_has_every_field_of_the_contract)
     nk_health_close(&health);
 }
 
-Test(service_health, the_json_of_a_stalled_process_says_so)
+Test(service_health, json_reports_a_stalled_loop)
 {
     uint64_t now_us = 0;
-    struct nk_health *health = opened(&now_us, "shardhost");
+    struct nk_health *health = open_health(&now_us, "shardhost");
     nk_health_beat(health);
     nk_health_set(health, NK_HEALTHY, "");
     now_us = 10 * NK_US_PER_SEC;
@@ -202,9 +205,9 @@ Test(service_health, the_json_of_a_stalled_process_says_so)
     nk_health_close(&health);
 }
 
-Test(service_health, a_shard_beyond_the_last_is_a_programmer_error, .signal = SIGABRT)
+Test(service_health, aborts_on_an_out_of_range_shard, .signal = SIGABRT)
 {
     uint64_t now_us = 0;
-    struct nk_health *health = opened(&now_us, "gateway");
+    struct nk_health *health = open_health(&now_us, "gateway");
     (void)nk_health_row(health, 4);
 }

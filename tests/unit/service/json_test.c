@@ -13,7 +13,7 @@ static void expect_text(struct nk_buf *out, const char *text)
     nk_buf_deinit(out);
 }
 
-Test(service_json, commas_stand_between_values_and_nowhere_else)
+Test(service_json, separates_values_with_commas)
 {
     struct nk_buf out = {0};
     struct nk_json json;
@@ -36,7 +36,7 @@ Test(service_json, commas_stand_between_values_and_nowhere_else)
     expect_text(&out, "{\"empty\":[],\"list\":[0,true,{},\"x\"],\"last\":false}");
 }
 
-Test(service_json, texts_are_escaped_and_always_valid)
+Test(service_json, escapes_strings)
 {
     static const struct {
         const char *text;
@@ -58,7 +58,7 @@ Test(service_json, texts_are_escaped_and_always_valid)
     }
 }
 
-Test(service_json, numbers_are_whole_up_to_the_largest)
+Test(service_json, writes_the_full_uint64_range)
 {
     static const struct {
         uint64_t number;
@@ -73,7 +73,7 @@ Test(service_json, numbers_are_whole_up_to_the_largest)
     }
 }
 
-Test(service_json, it_appends)
+Test(service_json, appends_to_the_buffer)
 {
     struct nk_buf out = {0};
     nk_buf_append_string(&out, "data: ");
@@ -83,7 +83,7 @@ Test(service_json, it_appends)
     expect_text(&out, "data: 1");
 }
 
-Test(service_json, anything_but_a_bracket_is_a_programmer_error, .signal = SIGABRT)
+Test(service_json, aborts_on_an_invalid_bracket, .signal = SIGABRT)
 {
     struct nk_buf out = {0};
     struct nk_json json;

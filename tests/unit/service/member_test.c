@@ -1,4 +1,4 @@
-/* Membership as every process but gossip has it.  Gossip's side is played by the test. */
+/* Tests the membership client. The test acts as the gossip process. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -10,28 +10,30 @@
 #include "proto/locate.h"
 #include "tests/unit/fake_env/fake_env.h"
 
-#include "telling.h"
+#include "update_builder.h"
 
 TestSuite(service_member, .timeout = 10);
 
 #define GOSSIP   "ipc:///data/run/gossip.bus"
 #define LEASE_MS ((uint32_t)3000)
 
-/* Member names of protobuf-c, shortened. */
+/* Short aliases for the protobuf-c message types. */
 typedef Norikv__Internal__V1__Register register_message;
 typedef Norikv__Internal__V1__Registered registered_message;
 typedef Norikv__Internal__V1__Heartbeat heartbeat_message;
 typedef Norikv__Internal__V1__ShardReport report_message;
 
-struct joining {
+struct fixture {
     struct fake_env fake;
     struct nk_member *member;
-    registered_message answer; /* what gossip will say; a test may change it */
+
+    /* The response that gossip will send. Tests may modify it. */
+    registered_message response;
 };
 
-static void join(struct joining *joining, const char *role)
+static void set_up(struct fixture *fixture, const char *role)
 {
-    fake_env_open(&joining->fake);
+    fake_env_open(&fixture->fake);
     struct nk_cluster_member self = {
         .node_id = "n1", .incarnation = 1000, .state = NK_MEMBER_ALIVE};
     (void)snprintf(self.role, sizeof self.role, "%s", role);
@@ -39,188 +41,190 @@ static void join(struct joining *joining, const char *role)
     char memory[128];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
-    struct nk_service_context *context = &joining->fake.context;
+    struct nk_service_context *context = &fixture->fake.context;
     cr_assert_eq(nk_bus_open(context, role, &context->bus, &reason), NK_OK);
-    nk_member_open(&joining->fake.context, &self, &joining->member);
-    norikv__internal__v1__registered__init(&joining->answer);
-    joining->answer.incarnation = 1000;
-    joining->answer.lease_ms = LEASE_MS;
-    joining->answer.publish_address = (char *)"ipc:///data/run/gossip.bus.out";
-    joining->answer.publisher = 50;
+    nk_member_open(&fixture->fake.context, &self, &fixture->member);
+    norikv__internal__v1__registered__init(&fixture->response);
+    fixture->response.incarnation = 1000;
+    fixture->response.lease_ms = LEASE_MS;
+    fixture->response.publish_address = (char *)"ipc:///data/run/gossip.bus.out";
+    fixture->response.publisher = 50;
 }
 
-static void leave(struct joining *joining)
+static void tear_down(struct fixture *fixture)
 {
-    nk_member_close(&joining->member);
-    nk_bus_close(&joining->fake.context.bus);
-    fake_env_close(&joining->fake);
+    nk_member_close(&fixture->member);
+    nk_bus_close(&fixture->fake.context.bus);
+    fake_env_close(&fixture->fake);
 }
 
-/* Ticks; returns in how many milliseconds it wants to be called again. */
-static uint64_t tick(struct joining *joining)
+/* Ticks the client and returns the delay until its next tick, in milliseconds. */
+static uint64_t tick(struct fixture *fixture)
 {
-    return (nk_member_tick(joining->member) - joining->fake.now_us) / NK_US_PER_MS;
+    return (nk_member_tick(fixture->member) - fixture->fake.now_us) / NK_US_PER_MS;
 }
 
-static void advance(struct joining *joining, uint64_t span_ms)
+static void advance(struct fixture *fixture, uint64_t span_ms)
 {
-    fake_env_advance(&joining->fake, span_ms);
-    (void)nk_member_tick(joining->member);
+    fake_env_advance(&fixture->fake, span_ms);
+    (void)nk_member_tick(fixture->member);
 }
 
-static size_t sent(const struct joining *joining, enum nk_frame_type type)
+static size_t sent(const struct fixture *fixture, enum nk_frame_type type)
 {
-    return fake_env_sent_count(&joining->fake, type);
+    return fake_env_sent_count(&fixture->fake, type);
 }
 
-static bool receive_from(struct joining *joining, nk_peer from, enum nk_frame_type type,
+static bool receive_from(struct fixture *fixture, nk_peer from, enum nk_frame_type type,
                          const ProtobufCMessage *message)
 {
     struct nk_buf packed = {0};
     size_t size = protobuf_c_message_get_packed_size(message);
     (void)protobuf_c_message_pack(message, nk_buf_extend(&packed, size));
-    bool taken = nk_member_receive(joining->member, from, type, nk_buf_bytes(&packed));
+    bool taken = nk_member_receive(fixture->member, from, type, nk_buf_bytes(&packed));
     nk_buf_deinit(&packed);
     return taken;
 }
 
-static nk_peer gossip_peer(const struct joining *joining, const char *address)
+static nk_peer gossip_peer(const struct fixture *fixture, const char *address)
 {
-    nk_peer link = fake_env_link(&joining->fake, address);
+    nk_peer link = fake_env_link(&fixture->fake, address);
     cr_assert_neq(link, 0, "no link to %s", address);
     return link;
 }
 
-/* Gossip answers as `answer` says. */
-static void answer(struct joining *joining, enum nk_err err)
+/* Delivers the prepared response from gossip with the given result. */
+static void respond(struct fixture *fixture, enum nk_err err)
 {
-    joining->answer.err = (uint32_t)err;
-    cr_expect(receive_from(joining, gossip_peer(joining, GOSSIP), NK_FRAME_REGISTERED,
-                           &joining->answer.base));
+    fixture->response.err = (uint32_t)err;
+    cr_expect(receive_from(fixture, gossip_peer(fixture, GOSSIP), NK_FRAME_REGISTERED,
+                           &fixture->response.base));
 }
 
-static void update(struct joining *joining, struct telling *telling)
+static void update(struct fixture *fixture, struct update_builder *builder)
 {
-    cr_expect(receive_from(joining, gossip_peer(joining, GOSSIP), NK_FRAME_STATE_UPDATE,
-                           &telling->message.base));
-    nk_free(telling);
+    cr_expect(receive_from(fixture, gossip_peer(fixture, GOSSIP), NK_FRAME_STATE_UPDATE,
+                           &builder->message.base));
+    nk_free(builder);
 }
 
-/* Registered, with the whole state (epoch 100, number `sequence`) and nothing left to say. */
-static void settle(struct joining *joining, uint64_t sequence)
+/* Completes registration and delivers a snapshot at epoch 100, leaving nothing to send. */
+static void settle(struct fixture *fixture, uint64_t sequence)
 {
-    (void)tick(joining);
-    joining->answer.sequence = sequence;
-    answer(joining, NK_OK);
-    (void)tick(joining);
-    update(joining, telling_new(joining->answer.publisher, sequence, 100, true));
-    (void)tick(joining);
-    fake_env_forget_sent(&joining->fake);
+    (void)tick(fixture);
+    fixture->response.sequence = sequence;
+    respond(fixture, NK_OK);
+    (void)tick(fixture);
+    update(fixture, update_builder_new(fixture->response.publisher, sequence, 100, true));
+    (void)tick(fixture);
+    fake_env_forget_sent(&fixture->fake);
 }
 
-Test(service_member, it_registers_and_asks_again_until_it_is_answered)
+Test(service_member, retries_registration_until_accepted)
 {
-    struct joining joining;
-    join(&joining, "gateway");
-    cr_expect_eq(tick(&joining), 100);
-    cr_assert_eq(sent(&joining, NK_FRAME_REGISTER), 1);
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    cr_expect_eq(tick(&fixture), 100);
+    cr_assert_eq(sent(&fixture, NK_FRAME_REGISTER), 1);
     const register_message *message =
-        (const register_message *)fake_env_sent(&joining.fake, NK_FRAME_REGISTER);
+        (const register_message *)fake_env_sent(&fixture.fake, NK_FRAME_REGISTER);
     cr_expect_str_eq(message->member->node_id, "n1");
     cr_expect_str_eq(message->member->role, "gateway");
     cr_expect_eq(message->member->incarnation, 1000);
     cr_expect_str_eq(message->member->bus_address, "fake://bus");
     cr_expect_eq(message->epoch_seen, 0);
-    advance(&joining, 99);
-    cr_expect_eq(sent(&joining, NK_FRAME_REGISTER), 1);
-    advance(&joining, 1);
-    cr_expect_eq(sent(&joining, NK_FRAME_REGISTER), 2);
-    cr_expect(!nk_member_registered(joining.member));
-    answer(&joining, NK_OK);
-    cr_expect(nk_member_registered(joining.member));
-    advance(&joining, 1);
-    cr_expect_eq(sent(&joining, NK_FRAME_REGISTER), 2);
-    leave(&joining);
+    advance(&fixture, 99);
+    cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 1);
+    advance(&fixture, 1);
+    cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 2);
+    cr_expect(!nk_member_registered(fixture.member));
+    respond(&fixture, NK_OK);
+    cr_expect(nk_member_registered(fixture.member));
+    advance(&fixture, 1);
+    cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 2);
+    tear_down(&fixture);
 }
 
-Test(service_member, once_accepted_it_listens_and_asks_for_the_state_until_that_comes)
+Test(service_member, subscribes_and_requests_a_snapshot)
 {
-    struct joining joining;
-    join(&joining, "gateway");
-    (void)tick(&joining);
-    answer(&joining, NK_OK);
-    nk_peer listen = fake_env_link(&joining.fake, joining.answer.publish_address);
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    (void)tick(&fixture);
+    respond(&fixture, NK_OK);
+    nk_peer listen = fake_env_link(&fixture.fake, fixture.response.publish_address);
     cr_assert_neq(listen, 0);
-    cr_expect_eq(sim_net_peer(&joining.fake.net, listen)->kind, NK_LINK_SUBSCRIBE);
-    (void)tick(&joining);
-    cr_expect_eq(sent(&joining, NK_FRAME_STATE_REQUEST), 1);
-    cr_expect_eq(sent(&joining, NK_FRAME_SHARD_REPORT), 0); /* only shardhosts have something */
-    advance(&joining, 99);
-    cr_expect_eq(sent(&joining, NK_FRAME_STATE_REQUEST), 1);
-    advance(&joining, 1);
-    cr_expect_eq(sent(&joining, NK_FRAME_STATE_REQUEST), 2);
-    uint64_t generation = nk_member_generation(joining.member);
-    struct telling *telling = telling_new(50, 1, 100, true);
-    (void)telling_member(telling, "n2", "shardhost");
-    update(&joining, telling);
-    cr_expect_gt(nk_member_generation(joining.member), generation);
-    cr_expect_not_null(nk_cluster_member(nk_member_cluster(joining.member), "n2", "shardhost"));
-    advance(&joining, 500);
-    cr_expect_eq(sent(&joining, NK_FRAME_STATE_REQUEST), 2);
-    leave(&joining);
+    cr_expect_eq(sim_net_peer(&fixture.fake.net, listen)->kind, NK_LINK_SUBSCRIBE);
+    (void)tick(&fixture);
+    cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 1);
+
+    /* Only shardhosts send shard reports. */
+    cr_expect_eq(sent(&fixture, NK_FRAME_SHARD_REPORT), 0);
+    advance(&fixture, 99);
+    cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 1);
+    advance(&fixture, 1);
+    cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 2);
+    uint64_t generation = nk_member_generation(fixture.member);
+    struct update_builder *builder = update_builder_new(50, 1, 100, true);
+    (void)update_builder_member(builder, "n2", "shardhost");
+    update(&fixture, builder);
+    cr_expect_gt(nk_member_generation(fixture.member), generation);
+    cr_expect_not_null(nk_cluster_member(nk_member_cluster(fixture.member), "n2", "shardhost"));
+    advance(&fixture, 500);
+    cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 2);
+    tear_down(&fixture);
 }
 
-Test(service_member, heartbeats_begin_close_together_and_end_at_a_third_of_the_lease)
+Test(service_member, heartbeat_interval_grows_to_a_third_of_the_lease)
 {
-    static const uint64_t distances_ms[] = {25, 25, 50, 100, 200, 400, 800, 1000, 1000};
-    struct joining joining;
-    join(&joining, "gateway");
-    (void)tick(&joining);
-    answer(&joining, NK_OK);
-    update(&joining, telling_new(50, 1, 100, true));
-    for (size_t i = 0; i < NK_COUNT_OF(distances_ms); i++) {
-        (void)tick(&joining);
-        advance(&joining, distances_ms[i] - 1);
-        cr_expect_eq(sent(&joining, NK_FRAME_HEARTBEAT), i, "beat %zu", i);
-        advance(&joining, 1);
-        cr_expect_eq(sent(&joining, NK_FRAME_HEARTBEAT), i + 1, "beat %zu", i);
-        answer(&joining, NK_OK);
+    static const uint64_t intervals_ms[] = {25, 25, 50, 100, 200, 400, 800, 1000, 1000};
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    (void)tick(&fixture);
+    respond(&fixture, NK_OK);
+    update(&fixture, update_builder_new(50, 1, 100, true));
+    for (size_t i = 0; i < NK_COUNT_OF(intervals_ms); i++) {
+        (void)tick(&fixture);
+        advance(&fixture, intervals_ms[i] - 1);
+        cr_expect_eq(sent(&fixture, NK_FRAME_HEARTBEAT), i, "beat %zu", i);
+        advance(&fixture, 1);
+        cr_expect_eq(sent(&fixture, NK_FRAME_HEARTBEAT), i + 1, "beat %zu", i);
+        respond(&fixture, NK_OK);
     }
     const heartbeat_message *beat =
-        (const heartbeat_message *)fake_env_sent(&joining.fake, NK_FRAME_HEARTBEAT);
+        (const heartbeat_message *)fake_env_sent(&fixture.fake, NK_FRAME_HEARTBEAT);
     cr_expect_str_eq(beat->node_id, "n1");
     cr_expect_eq(beat->incarnation, 1000);
     cr_expect_eq(beat->publisher, 50);
     cr_expect_eq(beat->epoch_seen, 100);
-    leave(&joining);
+    tear_down(&fixture);
 }
 
-Test(service_member, without_an_answer_within_the_lease_it_registers_anew)
+Test(service_member, registers_again_when_the_lease_expires)
 {
-    struct joining joining;
-    join(&joining, "gateway");
-    settle(&joining, 1);
-    advance(&joining, LEASE_MS - 1);
-    cr_expect(nk_member_registered(joining.member));
-    cr_expect_eq(sent(&joining, NK_FRAME_REGISTER), 0);
-    advance(&joining, 1);
-    cr_expect(!nk_member_registered(joining.member));
-    cr_expect_eq(sent(&joining, NK_FRAME_REGISTER), 1);
-    leave(&joining);
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    settle(&fixture, 1);
+    advance(&fixture, LEASE_MS - 1);
+    cr_expect(nk_member_registered(fixture.member));
+    cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 0);
+    advance(&fixture, 1);
+    cr_expect(!nk_member_registered(fixture.member));
+    cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 1);
+    tear_down(&fixture);
 }
 
-/* ---- Gossip elsewhere ---- */
+/* ---- Remote gossip processes ---- */
 
-#define ELSEWHERE "tcp://10.0.0.9:4711"
+#define REMOTE_GOSSIP "tcp://10.0.0.9:4711"
 
-/* The seeds as the test plays them: one process answers questions if `answers`. */
+/* A fake seed, which responds to queries if `responds` is set. */
 struct seeds {
     bool unresolvable;
     bool looked_up;
-    bool answers;
+    bool responds;
     struct nk_endpoint from;
-    uint8_t answer[NK_LOCATE_BYTES];
-    bool answered;
+    uint8_t response[NK_LOCATE_BYTES];
+    bool responded;
 };
 
 static enum nk_err look_up(void *ctx, const char *const *addresses, size_t count)
@@ -245,13 +249,14 @@ static bool found(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
 
 static void send_datagram(void *ctx, const struct nk_endpoint *to, struct nk_bytes datagram)
 {
-    static const struct nk_endpoint asker = {{[10] = 0xff, 0xff, 10, 0, 0, 5}, 999};
+    static const struct nk_endpoint client = {{[10] = 0xff, 0xff, 10, 0, 0, 5}, 999};
     struct seeds *seeds = ctx;
     if (!nk_endpoint_equal(to, &seeds->from)) {
         cr_expect(seeds->unresolvable, "only a remembered address may differ from the seed");
         return;
     }
-    seeds->answered = seeds->answers && nk_locate_answer(datagram, &asker, 4711, seeds->answer);
+    seeds->responded =
+        seeds->responds && nk_locate_answer(datagram, &client, 4711, seeds->response);
 }
 
 static bool receive_datagram(void *ctx, struct nk_endpoint *out_from, uint8_t *out_data,
@@ -259,567 +264,583 @@ static bool receive_datagram(void *ctx, struct nk_endpoint *out_from, uint8_t *o
 {
     struct seeds *seeds = ctx;
     cr_assert_geq(capacity, NK_LOCATE_BYTES);
-    bool had = seeds->answered;
+    bool had = seeds->responded;
     *out_from = seeds->from;
-    memcpy(out_data, seeds->answer, NK_LOCATE_BYTES);
+    memcpy(out_data, seeds->response, NK_LOCATE_BYTES);
     *out_size = NK_LOCATE_BYTES;
-    seeds->answered = false;
+    seeds->responded = false;
     return had;
 }
 
-static void give_seeds(struct joining *joining, struct seeds *seeds)
+static void give_seeds(struct fixture *fixture, struct seeds *seeds)
 {
     static const char *const names[] = {"seed:7447"};
     static const struct nk_udp_ops ops = {
         .send = send_datagram, .receive = receive_datagram, .look_up = look_up, .found = found};
-    joining->fake.config.cluster.seed_nodes = (struct nk_config_list){names, 1};
-    joining->fake.env.udp = (struct nk_udp){&ops, seeds};
-    *seeds = (struct seeds){.answers = true, .from = {{[10] = 0xff, 0xff, 10, 0, 0, 9}, 7447}};
+    fixture->fake.config.cluster.seed_nodes = (struct nk_config_list){names, 1};
+    fixture->fake.env.udp = (struct nk_udp){&ops, seeds};
+    *seeds = (struct seeds){.responds = true, .from = {{[10] = 0xff, 0xff, 10, 0, 0, 9}, 7447}};
 }
 
-Test(service_member, without_gossip_on_its_data_dir_it_asks_at_the_seeds)
+Test(service_member, queries_the_seeds_without_local_gossip)
 {
-    struct joining joining;
+    struct fixture fixture;
     struct seeds seeds;
-    join(&joining, "shardhost");
-    give_seeds(&joining, &seeds);
-    advance(&joining, 999);
-    cr_expect_neq(fake_env_link(&joining.fake, GOSSIP), 0);
+    set_up(&fixture, "shardhost");
+    give_seeds(&fixture, &seeds);
+    advance(&fixture, 999);
+    cr_expect_neq(fake_env_link(&fixture.fake, GOSSIP), 0);
     cr_expect_not(seeds.looked_up);
     for (size_t i = 0; i < 4; i++) {
-        advance(&joining, 1);
+        advance(&fixture, 1);
     }
-    cr_expect_eq(fake_env_link(&joining.fake, GOSSIP), 0);
-    cr_expect_neq(fake_env_link(&joining.fake, ELSEWHERE), 0);
-    cr_expect_eq(fake_env_link_count(&joining.fake), 1);
-    leave(&joining);
+    cr_expect_eq(fake_env_link(&fixture.fake, GOSSIP), 0);
+    cr_expect_neq(fake_env_link(&fixture.fake, REMOTE_GOSSIP), 0);
+    cr_expect_eq(fake_env_link_count(&fixture.fake), 1);
+    tear_down(&fixture);
 }
 
-/* It tells the address by which gossip sees it, and takes the processes that gossip knows by their
- * sockets for those at gossip's address. */
-Test(service_member, registered_elsewhere_it_uses_addresses_of_the_network)
+/* The client registers the address at which gossip sees it, and maps the Unix socket addresses in
+ * updates to the gossip process's IP address. */
+Test(service_member, uses_tcp_addresses_with_remote_gossip)
 {
-    struct joining joining;
+    struct fixture fixture;
     struct seeds seeds;
-    join(&joining, "shardhost");
-    struct nk_cluster_member self = *nk_member_self(joining.member);
+    set_up(&fixture, "shardhost");
+    struct nk_cluster_member self = *nk_member_self(fixture.member);
     self.bus_port = 5000;
-    nk_member_change(joining.member, &self);
-    give_seeds(&joining, &seeds);
+    nk_member_change(fixture.member, &self);
+    give_seeds(&fixture, &seeds);
     for (size_t i = 0; i < 5; i++) {
-        advance(&joining, i == 0 ? 1000 : 1);
+        advance(&fixture, i == 0 ? 1000 : 1);
     }
     const register_message *message =
-        (const register_message *)fake_env_sent(&joining.fake, NK_FRAME_REGISTER);
+        (const register_message *)fake_env_sent(&fixture.fake, NK_FRAME_REGISTER);
     cr_expect_str_eq(message->member->bus_address, "tcp://10.0.0.5:5000");
-    nk_peer gossip = gossip_peer(&joining, ELSEWHERE);
-    joining.answer.revision = 1;
-    cr_expect(receive_from(&joining, gossip, NK_FRAME_REGISTERED, &joining.answer.base));
-    struct telling *telling = telling_new(joining.answer.publisher, 1, 100, true);
-    (void)telling_member(telling, "n2", "shardhost");
-    telling->members[0].bus_address = (char *)"ipc:///data/run/shardhost.bus";
-    telling->members[0].bus_port = 6000;
-    cr_expect(receive_from(&joining, gossip, NK_FRAME_STATE_UPDATE, &telling->message.base));
-    nk_free(telling);
+    nk_peer gossip = gossip_peer(&fixture, REMOTE_GOSSIP);
+    fixture.response.revision = 1;
+    cr_expect(receive_from(&fixture, gossip, NK_FRAME_REGISTERED, &fixture.response.base));
+    struct update_builder *builder = update_builder_new(fixture.response.publisher, 1, 100, true);
+    (void)update_builder_member(builder, "n2", "shardhost");
+    builder->members[0].bus_address = (char *)"ipc:///data/run/shardhost.bus";
+    builder->members[0].bus_port = 6000;
+    cr_expect(receive_from(&fixture, gossip, NK_FRAME_STATE_UPDATE, &builder->message.base));
+    nk_free(builder);
     cr_expect_str_eq(
-        nk_cluster_member(nk_member_cluster(joining.member), "n2", "shardhost")->bus_address,
+        nk_cluster_member(nk_member_cluster(fixture.member), "n2", "shardhost")->bus_address,
         "tcp://10.0.0.9:6000");
-    leave(&joining);
+    tear_down(&fixture);
 }
 
 Test(service_member, a_standalone_process_finds_a_remembered_gossip_process_without_its_seeds)
 {
-    struct joining joining;
+    struct fixture fixture;
     struct seeds seeds;
-    join(&joining, "gateway");
-    give_seeds(&joining, &seeds);
+    set_up(&fixture, "gateway");
+    give_seeds(&fixture, &seeds);
     for (size_t i = 0; i < 5; i++) {
-        advance(&joining, i == 0 ? 1000 : 1);
+        advance(&fixture, i == 0 ? 1000 : 1);
     }
-    nk_peer gossip = gossip_peer(&joining, ELSEWHERE);
-    cr_expect(receive_from(&joining, gossip, NK_FRAME_REGISTERED, &joining.answer.base));
+    nk_peer gossip = gossip_peer(&fixture, REMOTE_GOSSIP);
+    cr_expect(receive_from(&fixture, gossip, NK_FRAME_REGISTERED, &fixture.response.base));
     struct nk_endpoint other = {{[10] = 0xff, 0xff, 10, 0, 0, 10}, 7447};
-    struct telling *telling = telling_new(joining.answer.publisher, 1, 100, true);
-    (void)telling_member(telling, "n2", "gossip");
-    telling->members[0].gossip_ip = (ProtobufCBinaryData){sizeof other.ip, other.ip};
-    telling->members[0].gossip_port = other.port;
-    cr_expect(receive_from(&joining, gossip, NK_FRAME_STATE_UPDATE, &telling->message.base));
-    nk_free(telling);
+    struct update_builder *builder = update_builder_new(fixture.response.publisher, 1, 100, true);
+    (void)update_builder_member(builder, "n2", "gossip");
+    builder->members[0].gossip_ip = (ProtobufCBinaryData){sizeof other.ip, other.ip};
+    builder->members[0].gossip_port = other.port;
+    cr_expect(receive_from(&fixture, gossip, NK_FRAME_STATE_UPDATE, &builder->message.base));
+    nk_free(builder);
     seeds.unresolvable = true;
     seeds.from = other;
     for (size_t i = 0; i < 5; i++) {
-        advance(&joining, i == 0 ? LEASE_MS : 1);
+        advance(&fixture, i == 0 ? LEASE_MS : 1);
     }
-    cr_expect_neq(fake_env_link(&joining.fake, "tcp://10.0.0.10:4711"), 0);
-    leave(&joining);
+    cr_expect_neq(fake_env_link(&fixture.fake, "tcp://10.0.0.10:4711"), 0);
+    tear_down(&fixture);
 }
 
 Test(service_member, a_gateway_joins_the_cluster_of_its_gossip_process_and_ignores_other_clusters)
 {
-    struct joining joining;
-    join(&joining, "gateway");
-    settle(&joining, 1);
-    const struct nk_bus *bus = joining.fake.context.bus;
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    settle(&fixture, 1);
+    const struct nk_bus *bus = fixture.fake.context.bus;
     uint8_t ours[NK_CLUSTER_ID_BYTES] = {1};
     uint8_t theirs[NK_CLUSTER_ID_BYTES] = {2};
     /* Gossip has not joined a cluster in the first update, which lists a foreign shardhost. */
     for (uint64_t i = 0; i < 3; i++) {
-        struct telling *telling = telling_new(joining.answer.publisher, 2 + i, 101 + i, true);
-        (void)telling_member(telling, "n1", "gossip");
-        (void)telling_member(telling, "other", "shardhost");
-        telling->members[0].incarnation = joining.answer.publisher;
-        telling->members[0].version = nk_version_own();
-        telling->members[0].cluster_id = (ProtobufCBinaryData){i > 0 ? sizeof ours : 0, ours};
-        telling->members[1].cluster_id = (ProtobufCBinaryData){sizeof theirs, theirs};
-        update(&joining, telling);
+        struct update_builder *builder =
+            update_builder_new(fixture.response.publisher, 2 + i, 101 + i, true);
+        (void)update_builder_member(builder, "n1", "gossip");
+        (void)update_builder_member(builder, "other", "shardhost");
+        builder->members[0].incarnation = fixture.response.publisher;
+        builder->members[0].version = nk_version_own();
+        builder->members[0].cluster_id = (ProtobufCBinaryData){i > 0 ? sizeof ours : 0, ours};
+        builder->members[1].cluster_id = (ProtobufCBinaryData){sizeof theirs, theirs};
+        update(&fixture, builder);
         cr_expect_eq(nk_bus_has_cluster(bus), i > 0);
     }
     cr_expect_arr_eq(nk_bus_cluster_id(bus), ours, sizeof ours);
-    cr_expect_null(nk_cluster_member(nk_member_cluster(joining.member), "other", "shardhost"));
-    leave(&joining);
+    cr_expect_null(nk_cluster_member(nk_member_cluster(fixture.member), "other", "shardhost"));
+    tear_down(&fixture);
 }
 
-Test(service_member, when_its_gossip_dies_it_goes_to_another_one)
+Test(service_member, fails_over_to_another_gossip_process)
 {
-    struct joining joining;
+    struct fixture fixture;
     struct seeds seeds;
-    join(&joining, "gateway");
-    settle(&joining, 1);
-    give_seeds(&joining, &seeds);
+    set_up(&fixture, "gateway");
+    settle(&fixture, 1);
+    give_seeds(&fixture, &seeds);
     for (size_t i = 0; i < 5; i++) {
-        advance(&joining, i == 0 ? LEASE_MS : 1);
+        advance(&fixture, i == 0 ? LEASE_MS : 1);
     }
-    cr_expect_neq(fake_env_link(&joining.fake, ELSEWHERE), 0);
+    cr_expect_neq(fake_env_link(&fixture.fake, REMOTE_GOSSIP), 0);
     const register_message *message =
-        (const register_message *)fake_env_sent(&joining.fake, NK_FRAME_REGISTER);
-    cr_expect_eq(message->epoch_seen, 100); /* what the new one says must be above it */
-    seeds.answers = false;
-    fake_env_advance(&joining.fake, 1000);
-    (void)tick(&joining); /* that one is silent, too */
-    cr_expect_neq(fake_env_link(&joining.fake, GOSSIP), 0);
-    leave(&joining);
+        (const register_message *)fake_env_sent(&fixture.fake, NK_FRAME_REGISTER);
+
+    /* The new gossip process must publish a higher epoch than this. */
+    cr_expect_eq(message->epoch_seen, 100);
+    seeds.responds = false;
+    fake_env_advance(&fixture.fake, 1000);
+
+    /* The remote gossip process does not respond either. */
+    (void)tick(&fixture);
+    cr_expect_neq(fake_env_link(&fixture.fake, GOSSIP), 0);
+    tear_down(&fixture);
 }
 
 Test(service_member, a_link_that_cannot_be_opened_is_tried_again)
 {
     for (uint64_t failing = 1; failing <= 3; failing++) {
-        struct joining joining;
-        join(&joining, "gateway");
-        fake_env_fail_from(&joining.fake, FAKE_ENV_NET_OPEN, 1, NK_BUSY);
+        struct fixture fixture;
+        set_up(&fixture, "gateway");
+        fake_env_fail_from(&fixture.fake, FAKE_ENV_NET_OPEN, 1, NK_BUSY);
         for (uint64_t i = 0; i < failing; i++) {
-            cr_expect_eq(tick(&joining), 100);
-            cr_expect_eq(joining.fake.frame_count, 0);
-            fake_env_advance(&joining.fake, 100);
+            cr_expect_eq(tick(&fixture), 100);
+            cr_expect_eq(fixture.fake.frame_count, 0);
+            fake_env_advance(&fixture.fake, 100);
         }
-        fake_env_mend(&joining.fake, FAKE_ENV_NET_OPEN);
-        (void)tick(&joining);
-        cr_expect_eq(sent(&joining, NK_FRAME_REGISTER), 1);
-        leave(&joining);
+        fake_env_mend(&fixture.fake, FAKE_ENV_NET_OPEN);
+        (void)tick(&fixture);
+        cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 1);
+        tear_down(&fixture);
     }
 }
 
-Test(service_member, without_a_subscription_the_state_comes_by_asking)
+Test(service_member, requests_snapshots_without_a_subscription)
 {
-    struct joining joining;
-    join(&joining, "gateway");
-    (void)tick(&joining);
-    fake_env_fail(&joining.fake, FAKE_ENV_NET_OPEN, 1, NK_BUSY);
-    answer(&joining, NK_OK);
-    cr_expect(nk_member_registered(joining.member));
-    cr_expect_eq(nk_member_dropped(joining.member), 1);
-    update(&joining, telling_new(50, 1, 100, true));
-    /* The next answer opens the subscription. */
-    answer(&joining, NK_OK);
-    cr_expect_neq(fake_env_link(&joining.fake, joining.answer.publish_address), 0);
-    leave(&joining);
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    (void)tick(&fixture);
+    fake_env_fail(&fixture.fake, FAKE_ENV_NET_OPEN, 1, NK_BUSY);
+    respond(&fixture, NK_OK);
+    cr_expect(nk_member_registered(fixture.member));
+    cr_expect_eq(nk_member_dropped(fixture.member), 1);
+    update(&fixture, update_builder_new(50, 1, 100, true));
+    /* The next response opens the subscription. */
+    respond(&fixture, NK_OK);
+    cr_expect_neq(fake_env_link(&fixture.fake, fixture.response.publish_address), 0);
+    tear_down(&fixture);
 }
 
-/* The whole conversation with the 1st, 2nd, 3rd ... frame not handed over: nothing of it is lost
- * for good. */
-Test(service_member, whatever_frame_is_refused_everything_is_said_in_the_end)
+/* Fails each of the first 12 sends in turn, and checks that the client always recovers. */
+Test(service_member, recovers_from_any_failed_send)
 {
     for (uint64_t nth = 1; nth <= 12; nth++) {
-        struct joining joining;
-        join(&joining, "shardhost");
+        struct fixture fixture;
+        set_up(&fixture, "shardhost");
         struct nk_cluster_shard shard = {.shard = 4, .term = 2, .leader_node = "n1"};
-        nk_member_report_shard(joining.member, &shard);
-        fake_env_fail(&joining.fake, FAKE_ENV_NET_SEND, nth,
+        nk_member_report_shard(fixture.member, &shard);
+        fake_env_fail(&fixture.fake, FAKE_ENV_NET_SEND, nth,
                       nth % 2 == 0 ? NK_BUSY : NK_UNAVAILABLE);
         bool reported = false;
         size_t seen = 0;
         for (size_t round = 0; round < 200; round++) {
-            (void)tick(&joining);
-            for (; seen < joining.fake.frame_count; seen++) {
-                const struct fake_env_frame *frame = &joining.fake.frames[seen];
-                const ProtobufCMessage *message = fake_env_message(&joining.fake, frame);
+            (void)tick(&fixture);
+            for (; seen < fixture.fake.frame_count; seen++) {
+                const struct fake_env_frame *frame = &fixture.fake.frames[seen];
+                const ProtobufCMessage *message = fake_env_message(&fixture.fake, frame);
                 if (frame->type == NK_FRAME_REGISTER || frame->type == NK_FRAME_HEARTBEAT) {
-                    answer(&joining, NK_OK);
+                    respond(&fixture, NK_OK);
                 } else if (frame->type == NK_FRAME_STATE_REQUEST) {
-                    update(&joining, telling_new(50, 1, 100, true));
+                    update(&fixture, update_builder_new(50, 1, 100, true));
                 } else {
                     reported |= ((const report_message *)message)->n_shards == 1;
                 }
             }
-            fake_env_advance(&joining.fake, 50);
+            fake_env_advance(&fixture.fake, 50);
         }
-        cr_expect(nk_member_registered(joining.member), "frame %llu", (unsigned long long)nth);
+        cr_expect(nk_member_registered(fixture.member), "frame %llu", (unsigned long long)nth);
         cr_expect(reported, "frame %llu", (unsigned long long)nth);
-        cr_expect_eq(nk_cluster_epoch(nk_member_cluster(joining.member)), 100, "frame %llu",
+        cr_expect_eq(nk_cluster_epoch(nk_member_cluster(fixture.member)), 100, "frame %llu",
                      (unsigned long long)nth);
-        cr_expect_eq(nk_member_fault(joining.member), NK_OK);
-        leave(&joining);
+        cr_expect_eq(nk_member_fault(fixture.member), NK_OK);
+        tear_down(&fixture);
     }
 }
 
-Test(service_member, gossip_that_does_not_know_it_hears_everything_again)
+Test(service_member, resends_state_when_gossip_loses_it)
 {
     static const struct {
         enum nk_err err;
         uint64_t publisher;
     } cases[] = {
-        {NK_NOT_FOUND, 50}, /* it has forgotten us */
-        {NK_OK, 51},        /* it was started anew */
+        /* Gossip has dropped the registration. */
+        {NK_NOT_FOUND, 50},
+        /* Gossip has restarted. */
+        {NK_OK, 51},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct joining joining;
-        join(&joining, "shardhost");
+        struct fixture fixture;
+        set_up(&fixture, "shardhost");
         struct nk_cluster_shard shard = {.shard = 4, .term = 2, .leader_node = "n1"};
-        nk_member_report_shard(joining.member, &shard);
-        settle(&joining, 1);
-        advance(&joining, 25);
-        joining.answer.publisher = cases[i].publisher;
-        answer(&joining, cases[i].err);
-        (void)tick(&joining);
+        nk_member_report_shard(fixture.member, &shard);
+        settle(&fixture, 1);
+        advance(&fixture, 25);
+        fixture.response.publisher = cases[i].publisher;
+        respond(&fixture, cases[i].err);
+        (void)tick(&fixture);
         if (cases[i].err == NK_NOT_FOUND) {
-            cr_expect_eq(sent(&joining, NK_FRAME_REGISTER), 1, "case %zu", i);
-            cr_expect_eq(sent(&joining, NK_FRAME_SHARD_REPORT), 0, "case %zu", i);
-            answer(&joining, NK_OK);
-            (void)tick(&joining);
+            cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 1, "case %zu", i);
+            cr_expect_eq(sent(&fixture, NK_FRAME_SHARD_REPORT), 0, "case %zu", i);
+            respond(&fixture, NK_OK);
+            (void)tick(&fixture);
         }
-        cr_expect_eq(sent(&joining, NK_FRAME_STATE_REQUEST), 1, "case %zu", i);
+        cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 1, "case %zu", i);
         const report_message *report =
-            (const report_message *)fake_env_sent(&joining.fake, NK_FRAME_SHARD_REPORT);
+            (const report_message *)fake_env_sent(&fixture.fake, NK_FRAME_SHARD_REPORT);
         cr_assert_not_null(report, "case %zu", i);
         cr_assert_eq(report->n_shards, 1, "case %zu", i);
         cr_expect_eq(report->shards[0]->shard, 4, "case %zu", i);
-        leave(&joining);
+        tear_down(&fixture);
     }
 }
 
-Test(service_member, a_refusal_for_another_reason_is_tried_again_after_a_second)
+Test(service_member, retries_a_rejection_after_a_second)
 {
-    struct joining joining;
-    join(&joining, "gateway");
-    (void)tick(&joining);
-    answer(&joining, NK_BUSY);
-    advance(&joining, 999);
-    cr_expect_eq(sent(&joining, NK_FRAME_REGISTER), 1);
-    advance(&joining, 1);
-    cr_expect_eq(sent(&joining, NK_FRAME_REGISTER), 2);
-    cr_expect_eq(nk_member_fault(joining.member), NK_OK);
-    leave(&joining);
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    (void)tick(&fixture);
+    respond(&fixture, NK_BUSY);
+    advance(&fixture, 999);
+    cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 1);
+    advance(&fixture, 1);
+    cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 2);
+    cr_expect_eq(nk_member_fault(fixture.member), NK_OK);
+    tear_down(&fixture);
 }
 
-Test(service_member, a_conflict_ends_the_process_only_when_the_other_outlives_its_lease)
+Test(service_member, conflict_is_fatal_only_after_the_lease_wait)
 {
-    struct joining joining;
-    join(&joining, "gateway");
-    (void)tick(&joining);
-    answer(&joining, NK_CONFLICT); /* it may be our own predecessor */
-    cr_expect_eq(nk_member_fault(joining.member), NK_OK);
-    advance(&joining, 3 * LEASE_MS); /* gossip stands still, and so does that lease */
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    (void)tick(&fixture);
+
+    /* The conflicting process may be this process's predecessor. */
+    respond(&fixture, NK_CONFLICT);
+    cr_expect_eq(nk_member_fault(fixture.member), NK_OK);
+
+    /* Gossip is paused, so the predecessor's lease does not expire. */
+    advance(&fixture, 3 * LEASE_MS);
     for (size_t ms = 0; ms < 2 * LEASE_MS; ms++) {
-        answer(&joining, NK_CONFLICT);
-        cr_assert_eq(nk_member_fault(joining.member), NK_OK);
-        advance(&joining, 1);
+        respond(&fixture, NK_CONFLICT);
+        cr_assert_eq(nk_member_fault(fixture.member), NK_OK);
+        advance(&fixture, 1);
     }
-    answer(&joining, NK_CONFLICT);
-    cr_expect_eq(nk_member_fault(joining.member), NK_CONFLICT);
-    leave(&joining);
+    respond(&fixture, NK_CONFLICT);
+    cr_expect_eq(nk_member_fault(fixture.member), NK_CONFLICT);
+    tear_down(&fixture);
 }
 
-Test(service_member, a_conflict_that_goes_away_is_forgotten)
+Test(service_member, recovers_from_a_transient_conflict)
 {
-    struct joining joining;
-    join(&joining, "gateway");
-    (void)tick(&joining);
-    answer(&joining, NK_CONFLICT);
-    advance(&joining, LEASE_MS);
-    answer(&joining, NK_OK);
-    cr_expect(nk_member_registered(joining.member));
-    cr_expect_eq(nk_member_fault(joining.member), NK_OK);
-    leave(&joining);
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    (void)tick(&fixture);
+    respond(&fixture, NK_CONFLICT);
+    advance(&fixture, LEASE_MS);
+    respond(&fixture, NK_OK);
+    cr_expect(nk_member_registered(fixture.member));
+    cr_expect_eq(nk_member_fault(fixture.member), NK_OK);
+    tear_down(&fixture);
 }
 
-Test(service_member, once_accepted_a_conflict_means_that_a_newer_one_lives)
+Test(service_member, conflict_after_registration_is_fatal)
 {
-    struct joining joining;
-    join(&joining, "gateway");
-    settle(&joining, 1);
-    advance(&joining, 25);
-    answer(&joining, NK_CONFLICT);
-    cr_expect_eq(nk_member_fault(joining.member), NK_CONFLICT);
-    leave(&joining);
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    settle(&fixture, 1);
+    advance(&fixture, 25);
+    respond(&fixture, NK_CONFLICT);
+    cr_expect_eq(nk_member_fault(fixture.member), NK_CONFLICT);
+    tear_down(&fixture);
 }
 
-Test(service_member, a_missed_update_is_noticed_and_the_whole_state_asked_for)
+Test(service_member, requests_a_snapshot_after_a_gap)
 {
-    struct joining joining;
-    join(&joining, "gateway");
-    settle(&joining, 5);
-    update(&joining, telling_new(50, 6, 101, false));
-    (void)tick(&joining);
-    cr_expect_eq(sent(&joining, NK_FRAME_STATE_REQUEST), 0);
-    update(&joining, telling_new(50, 8, 103, false)); /* 7 is missing */
-    (void)tick(&joining);
-    cr_expect_eq(sent(&joining, NK_FRAME_STATE_REQUEST), 1);
-    cr_expect_eq(nk_cluster_sequence(nk_member_cluster(joining.member)), 6);
-    update(&joining, telling_new(50, 8, 103, true));
-    advance(&joining, 24);
-    cr_expect_eq(sent(&joining, NK_FRAME_STATE_REQUEST), 1);
-    joining.answer.sequence = 9; /* told by the answer to a heartbeat */
-    answer(&joining, NK_OK);
-    update(&joining, telling_new(50, 8, 103, true));
-    (void)tick(&joining);
-    cr_expect_eq(sent(&joining, NK_FRAME_STATE_REQUEST), 2);
-    leave(&joining);
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    settle(&fixture, 5);
+    update(&fixture, update_builder_new(50, 6, 101, false));
+    (void)tick(&fixture);
+    cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 0);
+
+    /* Update 7 is skipped. */
+    update(&fixture, update_builder_new(50, 8, 103, false));
+    (void)tick(&fixture);
+    cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 1);
+    cr_expect_eq(nk_cluster_sequence(nk_member_cluster(fixture.member)), 6);
+    update(&fixture, update_builder_new(50, 8, 103, true));
+    advance(&fixture, 24);
+    cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 1);
+
+    /* A heartbeat response reveals a newer update. */
+    fixture.response.sequence = 9;
+    respond(&fixture, NK_OK);
+    update(&fixture, update_builder_new(50, 8, 103, true));
+    (void)tick(&fixture);
+    cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 2);
+    tear_down(&fixture);
 }
 
-/* The last update for a long time got lost: nothing but the answers to heartbeats tells of it. */
-Test(service_member, an_update_that_nothing_follows_is_missed_by_the_next_answer)
+/* If the most recent update is lost, only the heartbeat responses reveal the gap. */
+Test(service_member, detects_a_lost_final_update)
 {
-    struct joining joining;
-    join(&joining, "gateway");
-    settle(&joining, 5);
-    joining.answer.sequence = 6;
-    answer(&joining, NK_OK);
-    (void)tick(&joining);
-    cr_expect_eq(sent(&joining, NK_FRAME_STATE_REQUEST), 1);
-    update(&joining, telling_new(50, 6, 101, true));
-    answer(&joining, NK_OK);
-    advance(&joining, 200);
-    cr_expect_eq(sent(&joining, NK_FRAME_STATE_REQUEST), 1);
-    leave(&joining);
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    settle(&fixture, 5);
+    fixture.response.sequence = 6;
+    respond(&fixture, NK_OK);
+    (void)tick(&fixture);
+    cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 1);
+    update(&fixture, update_builder_new(50, 6, 101, true));
+    respond(&fixture, NK_OK);
+    advance(&fixture, 200);
+    cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 1);
+    tear_down(&fixture);
 }
 
-/* A publisher that has not heard of our epoch yet: everything it says counts as old. */
-Test(service_member, a_publisher_with_an_old_epoch_is_told_ours_and_asked_again)
+/* Updates from a new publisher are stale until it has learned the client's epoch. */
+Test(service_member, sends_its_epoch_to_a_stale_publisher)
 {
-    struct joining joining;
-    join(&joining, "gateway");
-    settle(&joining, 5);
-    joining.answer.publisher = 51;
-    joining.answer.sequence = 1;
-    answer(&joining, NK_OK);
-    (void)tick(&joining);
-    fake_env_forget_sent(&joining.fake);
-    update(&joining, telling_new(51, 1, 99, true));
-    cr_expect_eq(nk_cluster_publisher(nk_member_cluster(joining.member)), 50);
-    (void)tick(&joining);
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    settle(&fixture, 5);
+    fixture.response.publisher = 51;
+    fixture.response.sequence = 1;
+    respond(&fixture, NK_OK);
+    (void)tick(&fixture);
+    fake_env_forget_sent(&fixture.fake);
+    update(&fixture, update_builder_new(51, 1, 99, true));
+    cr_expect_eq(nk_cluster_publisher(nk_member_cluster(fixture.member)), 50);
+    (void)tick(&fixture);
     const heartbeat_message *beat =
-        (const heartbeat_message *)fake_env_sent(&joining.fake, NK_FRAME_HEARTBEAT);
+        (const heartbeat_message *)fake_env_sent(&fixture.fake, NK_FRAME_HEARTBEAT);
     cr_assert_not_null(beat);
     cr_expect_eq(beat->epoch_seen, 100);
-    advance(&joining, 100);
-    cr_expect_geq(sent(&joining, NK_FRAME_STATE_REQUEST), 1);
-    update(&joining, telling_new(51, 2, 101, true));
-    cr_expect_eq(nk_cluster_publisher(nk_member_cluster(joining.member)), 51);
-    leave(&joining);
+    advance(&fixture, 100);
+    cr_expect_geq(sent(&fixture, NK_FRAME_STATE_REQUEST), 1);
+    update(&fixture, update_builder_new(51, 2, 101, true));
+    cr_expect_eq(nk_cluster_publisher(nk_member_cluster(fixture.member)), 51);
+    tear_down(&fixture);
 }
 
-Test(service_member, an_update_of_a_publisher_that_did_not_accept_it_makes_it_register)
+Test(service_member, registers_with_a_new_publisher)
 {
-    struct joining joining;
-    join(&joining, "gateway");
-    settle(&joining, 5);
-    update(&joining, telling_new(51, 1, 101, false));
-    (void)tick(&joining);
-    cr_expect_eq(sent(&joining, NK_FRAME_REGISTER), 1);
-    leave(&joining);
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    settle(&fixture, 5);
+    update(&fixture, update_builder_new(51, 1, 101, false));
+    (void)tick(&fixture);
+    cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 1);
+    tear_down(&fixture);
 }
 
-Test(service_member, frames_that_make_no_sense_are_counted_and_change_nothing)
+Test(service_member, counts_and_ignores_invalid_frames)
 {
-    struct joining joining;
-    join(&joining, "gateway");
-    settle(&joining, 5);
-    nk_peer gossip = gossip_peer(&joining, GOSSIP);
-    nk_peer listen = gossip_peer(&joining, joining.answer.publish_address);
-    nk_peer stranger = fake_env_partner(&joining.fake);
-    uint64_t dropped = nk_member_dropped(joining.member);
-    uint64_t generation = nk_member_generation(joining.member);
-    registered_message foreign = joining.answer;
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    settle(&fixture, 5);
+    nk_peer gossip = gossip_peer(&fixture, GOSSIP);
+    nk_peer listen = gossip_peer(&fixture, fixture.response.publish_address);
+    nk_peer unknown_peer = fake_env_partner(&fixture.fake);
+    uint64_t dropped = nk_member_dropped(fixture.member);
+    uint64_t generation = nk_member_generation(fixture.member);
+    registered_message foreign = fixture.response;
     foreign.incarnation = 999;
-    registered_message hasty = joining.answer;
-    hasty.lease_ms = 99;
-    registered_message lazy = joining.answer;
-    lazy.lease_ms = 600001;
-    registered_message no_publisher = joining.answer;
+    registered_message short_lease = fixture.response;
+    short_lease.lease_ms = 99;
+    registered_message long_lease = fixture.response;
+    long_lease.lease_ms = 600001;
+    registered_message no_publisher = fixture.response;
     no_publisher.publisher = 0;
     const struct {
         nk_peer from;
         const registered_message *message;
     } cases[] = {
-        {stranger, &joining.answer},
-        {listen, &joining.answer},
+        {unknown_peer, &fixture.response},
+        {listen, &fixture.response},
         {gossip, &foreign},
-        {gossip, &hasty},
-        {gossip, &lazy},
+        {gossip, &short_lease},
+        {gossip, &long_lease},
         {gossip, &no_publisher},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         cr_expect(
-            receive_from(&joining, cases[i].from, NK_FRAME_REGISTERED, &cases[i].message->base),
+            receive_from(&fixture, cases[i].from, NK_FRAME_REGISTERED, &cases[i].message->base),
             "case %zu", i);
-        cr_expect_eq(nk_member_dropped(joining.member), ++dropped, "case %zu", i);
+        cr_expect_eq(nk_member_dropped(fixture.member), ++dropped, "case %zu", i);
     }
-    cr_expect(nk_member_receive(joining.member, gossip, NK_FRAME_STATE_UPDATE,
+    cr_expect(nk_member_receive(fixture.member, gossip, NK_FRAME_STATE_UPDATE,
                                 nk_bytes_of_string("\xff")));
-    cr_expect_eq(nk_member_dropped(joining.member), ++dropped);
-    struct telling *telling = telling_new(50, 6, 101, false);
-    telling_member(telling, "n2", "shardhost")->incarnation = 0;
-    update(&joining, telling);
-    cr_expect_eq(nk_member_dropped(joining.member), ++dropped);
-    cr_expect_eq(fake_env_metric(&joining.fake, "norikv_member_frames_dropped_total"), dropped);
-    cr_expect_eq(nk_member_generation(joining.member), generation);
-    cr_expect(nk_member_registered(joining.member));
+    cr_expect_eq(nk_member_dropped(fixture.member), ++dropped);
+    struct update_builder *builder = update_builder_new(50, 6, 101, false);
+    update_builder_member(builder, "n2", "shardhost")->incarnation = 0;
+    update(&fixture, builder);
+    cr_expect_eq(nk_member_dropped(fixture.member), ++dropped);
+    cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"), dropped);
+    cr_expect_eq(nk_member_generation(fixture.member), generation);
+    cr_expect(nk_member_registered(fixture.member));
     cr_expect(
-        !nk_member_receive(joining.member, gossip, NK_FRAME_SHARD_REPLIES, nk_bytes_of(NULL, 0)));
-    leave(&joining);
+        !nk_member_receive(fixture.member, gossip, NK_FRAME_SHARD_REPLIES, nk_bytes_of(NULL, 0)));
+    tear_down(&fixture);
 }
 
-Test(service_member, deltas_come_by_the_subscription_too)
+Test(service_member, applies_deltas_from_the_subscription)
 {
-    struct joining joining;
-    join(&joining, "gateway");
-    settle(&joining, 5);
-    struct telling *telling = telling_new(50, 6, 101, false);
-    (void)telling_member(telling, "n2", "shardhost");
-    cr_expect(receive_from(&joining, gossip_peer(&joining, joining.answer.publish_address),
-                           NK_FRAME_STATE_UPDATE, &telling->message.base));
-    nk_free(telling);
-    cr_expect_not_null(nk_cluster_member(nk_member_cluster(joining.member), "n2", "shardhost"));
-    leave(&joining);
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    settle(&fixture, 5);
+    struct update_builder *builder = update_builder_new(50, 6, 101, false);
+    (void)update_builder_member(builder, "n2", "shardhost");
+    cr_expect(receive_from(&fixture, gossip_peer(&fixture, fixture.response.publish_address),
+                           NK_FRAME_STATE_UPDATE, &builder->message.base));
+    nk_free(builder);
+    cr_expect_not_null(nk_cluster_member(nk_member_cluster(fixture.member), "n2", "shardhost"));
+    tear_down(&fixture);
 }
 
 Test(service_member, a_new_publish_address_replaces_the_former_subscription)
 {
-    struct joining joining;
-    join(&joining, "gateway");
-    settle(&joining, 5);
-    joining.answer.publish_address = (char *)"tcp://g:9";
-    answer(&joining, NK_OK);
-    cr_expect_neq(fake_env_link(&joining.fake, "tcp://g:9"), 0);
-    cr_expect_eq(fake_env_link(&joining.fake, "ipc:///data/run/gossip.bus.out"), 0);
-    size_t links = fake_env_link_count(&joining.fake);
-    answer(&joining, NK_OK);
-    cr_expect_eq(fake_env_link_count(&joining.fake), links); /* the same again: nothing to do */
-    leave(&joining);
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    settle(&fixture, 5);
+    fixture.response.publish_address = (char *)"tcp://g:9";
+    respond(&fixture, NK_OK);
+    cr_expect_neq(fake_env_link(&fixture.fake, "tcp://g:9"), 0);
+    cr_expect_eq(fake_env_link(&fixture.fake, "ipc:///data/run/gossip.bus.out"), 0);
+    size_t links = fake_env_link_count(&fixture.fake);
+    respond(&fixture, NK_OK);
+
+    /* An unchanged address does not open another link. */
+    cr_expect_eq(fake_env_link_count(&fixture.fake), links);
+    tear_down(&fixture);
 }
 
 Test(service_member, a_shardhost_reports_even_if_it_has_no_shards)
 {
-    struct joining joining;
-    join(&joining, "shardhost");
-    (void)tick(&joining);
-    answer(&joining, NK_OK);
-    (void)tick(&joining);
-    cr_assert_eq(sent(&joining, NK_FRAME_SHARD_REPORT), 1);
+    struct fixture fixture;
+    set_up(&fixture, "shardhost");
+    (void)tick(&fixture);
+    respond(&fixture, NK_OK);
+    (void)tick(&fixture);
+    cr_assert_eq(sent(&fixture, NK_FRAME_SHARD_REPORT), 1);
     const report_message *report =
-        (const report_message *)fake_env_sent(&joining.fake, NK_FRAME_SHARD_REPORT);
+        (const report_message *)fake_env_sent(&fixture.fake, NK_FRAME_SHARD_REPORT);
     cr_expect_eq(report->n_shards, 0);
     cr_expect_eq(report->incarnation, 1000);
-    leave(&joining);
+    tear_down(&fixture);
 }
 
-Test(service_member, reports_wait_for_the_registration_and_travel_in_batches)
+Test(service_member, batches_reports_after_registration)
 {
-    struct joining joining;
-    join(&joining, "shardhost");
+    struct fixture fixture;
+    set_up(&fixture, "shardhost");
     for (uint32_t i = 0; i < 600; i++) {
         struct nk_cluster_shard shard = {.shard = i, .term = 1, .leader_node = "n1"};
-        nk_member_report_shard(joining.member, &shard);
+        nk_member_report_shard(fixture.member, &shard);
     }
-    (void)tick(&joining);
-    cr_expect_eq(sent(&joining, NK_FRAME_SHARD_REPORT), 0);
-    answer(&joining, NK_OK);
-    (void)tick(&joining);
+    (void)tick(&fixture);
+    cr_expect_eq(sent(&fixture, NK_FRAME_SHARD_REPORT), 0);
+    respond(&fixture, NK_OK);
+    (void)tick(&fixture);
     static const size_t sizes[] = {256, 256, 88};
     size_t batch = 0;
-    for (size_t i = 0; i < joining.fake.frame_count; i++) {
-        const struct fake_env_frame *frame = &joining.fake.frames[i];
+    for (size_t i = 0; i < fixture.fake.frame_count; i++) {
+        const struct fake_env_frame *frame = &fixture.fake.frames[i];
         if (frame->type == NK_FRAME_SHARD_REPORT) {
             const report_message *report =
-                (const report_message *)fake_env_message(&joining.fake, frame);
+                (const report_message *)fake_env_message(&fixture.fake, frame);
             cr_assert_lt(batch, NK_COUNT_OF(sizes));
             cr_expect_eq(report->n_shards, sizes[batch], "batch %zu", batch);
             batch++;
         }
     }
     cr_expect_eq(batch, NK_COUNT_OF(sizes));
-    leave(&joining);
+    tear_down(&fixture);
 }
 
-Test(service_member, of_a_shard_that_changed_twice_only_the_newest_is_told)
+Test(service_member, reports_only_the_latest_shard_state)
 {
-    struct joining joining;
-    join(&joining, "shardhost");
-    settle(&joining, 5);
+    struct fixture fixture;
+    set_up(&fixture, "shardhost");
+    settle(&fixture, 5);
     struct nk_cluster_shard shard = {.shard = 4, .term = 2};
-    nk_member_report_shard(joining.member, &shard);
+    nk_member_report_shard(fixture.member, &shard);
     shard.term = 3;
-    nk_member_report_shard(joining.member, &shard);
-    (void)tick(&joining);
-    cr_assert_eq(sent(&joining, NK_FRAME_SHARD_REPORT), 1);
+    nk_member_report_shard(fixture.member, &shard);
+    (void)tick(&fixture);
+    cr_assert_eq(sent(&fixture, NK_FRAME_SHARD_REPORT), 1);
     const report_message *report =
-        (const report_message *)fake_env_sent(&joining.fake, NK_FRAME_SHARD_REPORT);
+        (const report_message *)fake_env_sent(&fixture.fake, NK_FRAME_SHARD_REPORT);
     cr_assert_eq(report->n_shards, 1);
     cr_expect_eq(report->shards[0]->term, 3);
-    (void)tick(&joining);
-    cr_expect_eq(sent(&joining, NK_FRAME_SHARD_REPORT), 1);
-    leave(&joining);
+    (void)tick(&fixture);
+    cr_expect_eq(sent(&fixture, NK_FRAME_SHARD_REPORT), 1);
+    tear_down(&fixture);
 }
 
-Test(service_member, closing_nothing_is_allowed)
+Test(service_member, close_accepts_null)
 {
     struct nk_member *nothing = NULL;
     nk_member_close(&nothing);
     nk_member_close(NULL);
 }
 
-/* Reports are not answered: gossip says in its answers to heartbeats that one of them is missing.
- */
+/* Reports are not acknowledged individually. Gossip flags a missing report in its heartbeat
+ * response. */
 Test(service_member, after_a_lost_report_everything_is_reported_again)
 {
-    struct joining joining;
-    join(&joining, "shardhost");
+    struct fixture fixture;
+    set_up(&fixture, "shardhost");
     struct nk_cluster_shard shard = {.shard = 1, .term = 1};
-    nk_member_report_shard(joining.member, &shard);
-    settle(&joining, 1);
+    nk_member_report_shard(fixture.member, &shard);
+    settle(&fixture, 1);
     shard.shard = 2;
-    nk_member_report_shard(joining.member, &shard);
-    (void)tick(&joining);
+    nk_member_report_shard(fixture.member, &shard);
+    (void)tick(&fixture);
     const report_message *report =
-        (const report_message *)fake_env_sent(&joining.fake, NK_FRAME_SHARD_REPORT);
+        (const report_message *)fake_env_sent(&fixture.fake, NK_FRAME_SHARD_REPORT);
     cr_assert_not_null(report);
     cr_expect_eq(report->sequence, 2);
     cr_expect(!report->first_of_all);
-    advance(&joining, 25);
+    advance(&fixture, 25);
     const heartbeat_message *beat =
-        (const heartbeat_message *)fake_env_sent(&joining.fake, NK_FRAME_HEARTBEAT);
+        (const heartbeat_message *)fake_env_sent(&fixture.fake, NK_FRAME_HEARTBEAT);
     cr_assert_not_null(beat);
     cr_expect_eq(beat->reports, 2);
-    fake_env_forget_sent(&joining.fake);
-    answer(&joining, NK_OK);
-    (void)tick(&joining);
-    cr_expect_eq(sent(&joining, NK_FRAME_SHARD_REPORT), 0);
-    joining.answer.report_missing = true;
-    answer(&joining, NK_OK);
-    (void)tick(&joining);
-    report = (const report_message *)fake_env_sent(&joining.fake, NK_FRAME_SHARD_REPORT);
+    fake_env_forget_sent(&fixture.fake);
+    respond(&fixture, NK_OK);
+    (void)tick(&fixture);
+    cr_expect_eq(sent(&fixture, NK_FRAME_SHARD_REPORT), 0);
+    fixture.response.report_missing = true;
+    respond(&fixture, NK_OK);
+    (void)tick(&fixture);
+    report = (const report_message *)fake_env_sent(&fixture.fake, NK_FRAME_SHARD_REPORT);
     cr_assert_not_null(report);
     cr_expect_eq(report->n_shards, 2);
     cr_expect_eq(report->sequence, 3);
     cr_expect(report->first_of_all);
-    leave(&joining);
+    tear_down(&fixture);
 }

@@ -1,12 +1,12 @@
-/* Bytes that one thread replaces and others read (several threads: tests/stress). */
+/* Single-threaded tests of nk_published. The concurrent tests are in tests/stress. */
 
 #include <criterion/criterion.h>
 
 #include "common/service/published.h"
 
-TestSuite(service_board, .timeout = 10);
+TestSuite(service_published, .timeout = 10);
 
-Test(service_board, a_new_one_shows_nothing)
+Test(service_published, starts_empty)
 {
     struct nk_published published;
     nk_published_init(&published);
@@ -21,7 +21,7 @@ Test(service_board, a_new_one_shows_nothing)
     nk_published_deinit(&published);
 }
 
-Test(service_board, what_was_shared_stays_while_something_else_is_shown)
+Test(service_published, referenced_value_survives_replacement)
 {
     struct nk_published published;
     nk_published_init(&published);
@@ -40,7 +40,7 @@ Test(service_board, what_was_shared_stays_while_something_else_is_shown)
     nk_published_release(blocks[2]);
 }
 
-Test(service_board, it_copies_what_it_shows)
+Test(service_published, set_copies_its_input)
 {
     struct nk_published published;
     nk_published_init(&published);
@@ -59,7 +59,7 @@ Test(service_board, it_copies_what_it_shows)
     nk_published_deinit(&published);
 }
 
-Test(service_board, shown_bytes_are_aligned_for_any_struct)
+Test(service_published, values_are_16_byte_aligned)
 {
     struct nk_published published;
     nk_published_init(&published);
@@ -67,8 +67,8 @@ Test(service_board, shown_bytes_are_aligned_for_any_struct)
         uint8_t bytes[40] = {0};
         nk_published_set(&published, nk_bytes_of(bytes, size));
         struct nk_published_block *block;
-        struct nk_bytes shown = nk_published_ref(&published, &block);
-        cr_expect_eq((uintptr_t)shown.data % 16, 0, "size %zu", size);
+        struct nk_bytes value = nk_published_ref(&published, &block);
+        cr_expect_eq((uintptr_t)value.data % 16, 0, "size %zu", size);
         nk_published_release(block);
     }
     nk_published_deinit(&published);

@@ -5,7 +5,7 @@
 
 TestSuite(service, .timeout = 10);
 
-Test(service, the_bus_of_a_role_is_a_socket_below_the_data_directory)
+Test(service, bus_address_is_under_the_data_directory)
 {
     struct nk_config config;
     nk_config_defaults(&config);

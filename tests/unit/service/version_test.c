@@ -4,7 +4,7 @@
 
 TestSuite(service_version, .timeout = 10);
 
-Test(service_version, a_release_is_a_number_that_can_be_compared)
+Test(service_version, parses_and_formats_versions)
 {
     cr_expect_eq(nk_version_parse("0.3.1"), 0x000301);
     cr_expect_eq(nk_version_parse("1.0.255"), 0x0100ff);

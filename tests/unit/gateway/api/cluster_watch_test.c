@@ -1,4 +1,4 @@
-/* Subscribers of the cluster view. */
+/* Tests subscriptions to the cluster view. */
 
 #include <criterion/criterion.h>
 
@@ -9,58 +9,64 @@
 
 TestSuite(gateway_watch, .timeout = 10);
 
-struct hearing {
+struct subscriber {
     struct gateway_watch watch;
-    size_t heard;
-    size_t view_bytes; /* of the last view */
+    size_t received;
+
+    /* The size of the last view received. */
+    size_t view_bytes;
 };
 
 static void changed(struct gateway_watch *watch, struct nk_bytes view)
 {
-    struct hearing *hearing = NK_CONTAINER_OF(watch, struct hearing, watch);
-    hearing->heard++;
-    hearing->view_bytes = view.size;
+    struct subscriber *subscriber = NK_CONTAINER_OF(watch, struct subscriber, watch);
+    subscriber->received++;
+    subscriber->view_bytes = view.size;
 }
 
-static struct hearing hearing_since(uint64_t epoch)
+static struct subscriber subscriber_at(uint64_t epoch)
 {
-    return (struct hearing){.watch = {.epoch = epoch, .changed = changed}};
+    return (struct subscriber){.watch = {.epoch = epoch, .changed = changed}};
 }
 
-Test(gateway_watch, a_watch_hears_every_view_above_what_it_knows)
+Test(gateway_watch, delivers_only_newer_epochs)
 {
     static const struct {
-        uint64_t knows;
-        size_t at_once; /* the current epoch is 100 */
-        size_t after;   /* and then 101 */
+        uint64_t known_epoch;
+
+        /* The expected number of views received at epoch 100 and at epoch 101. */
+        size_t at_once;
+        size_t after;
     } cases[] = {{0, 1, 2}, {99, 1, 2}, {100, 0, 1}, {101, 0, 0}, {UINT64_MAX, 0, 0}};
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct cluster_watches watches;
         cluster_watches_init(&watches, 4, "n1");
         struct nk_cluster *cluster = nodes_single(2);
         cluster_watches_publish(&watches, cluster);
-        struct hearing hearing = hearing_since(cases[i].knows);
-        cr_assert_eq(cluster_watches_add(&watches, &hearing.watch), NK_OK);
-        cr_expect_eq(hearing.heard, cases[i].at_once, "case %zu", i);
+        struct subscriber subscriber = subscriber_at(cases[i].known_epoch);
+        cr_assert_eq(cluster_watches_add(&watches, &subscriber.watch), NK_OK);
+        cr_expect_eq(subscriber.received, cases[i].at_once, "case %zu", i);
         nk_cluster_stamp(cluster, 50, 2, 101);
         cluster_watches_publish(&watches, cluster);
-        cr_expect_eq(hearing.heard, cases[i].after, "case %zu", i);
-        cr_expect_eq(hearing.view_bytes > 0, cases[i].after > 0, "case %zu", i);
-        cluster_watches_publish(&watches, cluster); /* nothing new */
-        cr_expect_eq(hearing.heard, cases[i].after, "case %zu", i);
-        cluster_watches_remove(&watches, &hearing.watch);
+        cr_expect_eq(subscriber.received, cases[i].after, "case %zu", i);
+        cr_expect_eq(subscriber.view_bytes > 0, cases[i].after > 0, "case %zu", i);
+
+        /* Publishing the same epoch again sends nothing. */
+        cluster_watches_publish(&watches, cluster);
+        cr_expect_eq(subscriber.received, cases[i].after, "case %zu", i);
+        cluster_watches_remove(&watches, &subscriber.watch);
         nk_cluster_free(&cluster);
         cluster_watches_deinit(&watches);
     }
 }
 
-Test(gateway_watch, before_anything_is_known_nobody_hears_anything)
+Test(gateway_watch, sends_nothing_before_the_first_view)
 {
     struct cluster_watches watches;
     cluster_watches_init(&watches, 4, "n1");
-    struct hearing hearing = hearing_since(0);
-    cr_assert_eq(cluster_watches_add(&watches, &hearing.watch), NK_OK);
-    cr_expect_eq(hearing.heard, 0);
+    struct subscriber subscriber = subscriber_at(0);
+    cr_assert_eq(cluster_watches_add(&watches, &subscriber.watch), NK_OK);
+    cr_expect_eq(subscriber.received, 0);
     struct nk_buf text = {0};
     struct nk_published_block *block;
     nk_cluster_view_json(nk_published_ref(&watches.view_template, &block),
@@ -72,64 +78,64 @@ Test(gateway_watch, before_anything_is_known_nobody_hears_anything)
     nk_published_copy(&watches.targets_json, &text);
     cr_expect(nk_bytes_equal(nk_buf_bytes(&text), nk_bytes_of_string("[]\n")));
     nk_buf_deinit(&text);
-    cluster_watches_remove(&watches, &hearing.watch);
+    cluster_watches_remove(&watches, &subscriber.watch);
     cluster_watches_deinit(&watches);
 }
 
-Test(gateway_watch, there_are_only_so_many)
+Test(gateway_watch, limits_the_number_of_watches)
 {
     struct cluster_watches watches;
     cluster_watches_init(&watches, 2, "n1");
-    struct hearing hearings[] = {hearing_since(0), hearing_since(0), hearing_since(0)};
-    cr_expect_eq(cluster_watches_add(&watches, &hearings[0].watch), NK_OK);
-    cr_expect_eq(cluster_watches_add(&watches, &hearings[1].watch), NK_OK);
-    cr_expect_eq(cluster_watches_add(&watches, &hearings[2].watch), NK_BUSY);
-    cluster_watches_remove(&watches, &hearings[0].watch);
-    cr_expect_eq(cluster_watches_next(&watches, NULL), &hearings[1].watch);
-    cr_expect_eq(cluster_watches_add(&watches, &hearings[2].watch), NK_OK);
-    cluster_watches_remove(&watches, &hearings[1].watch);
-    cluster_watches_remove(&watches, &hearings[2].watch);
+    struct subscriber subscribers[] = {subscriber_at(0), subscriber_at(0), subscriber_at(0)};
+    cr_expect_eq(cluster_watches_add(&watches, &subscribers[0].watch), NK_OK);
+    cr_expect_eq(cluster_watches_add(&watches, &subscribers[1].watch), NK_OK);
+    cr_expect_eq(cluster_watches_add(&watches, &subscribers[2].watch), NK_BUSY);
+    cluster_watches_remove(&watches, &subscribers[0].watch);
+    cr_expect_eq(cluster_watches_next(&watches, NULL), &subscribers[1].watch);
+    cr_expect_eq(cluster_watches_add(&watches, &subscribers[2].watch), NK_OK);
+    cluster_watches_remove(&watches, &subscribers[1].watch);
+    cluster_watches_remove(&watches, &subscribers[2].watch);
     cr_expect_null(cluster_watches_next(&watches, NULL));
     cluster_watches_deinit(&watches);
 }
 
-Test(gateway_watch, one_that_left_hears_nothing_more)
+Test(gateway_watch, removed_watch_receives_no_updates)
 {
     struct cluster_watches watches;
     cluster_watches_init(&watches, 2, "n1");
-    struct hearing hearings[] = {hearing_since(0), hearing_since(0)};
-    cr_assert_eq(cluster_watches_add(&watches, &hearings[0].watch), NK_OK);
-    cr_assert_eq(cluster_watches_add(&watches, &hearings[1].watch), NK_OK);
-    cluster_watches_remove(&watches, &hearings[0].watch);
+    struct subscriber subscribers[] = {subscriber_at(0), subscriber_at(0)};
+    cr_assert_eq(cluster_watches_add(&watches, &subscribers[0].watch), NK_OK);
+    cr_assert_eq(cluster_watches_add(&watches, &subscribers[1].watch), NK_OK);
+    cluster_watches_remove(&watches, &subscribers[0].watch);
     struct nk_cluster *cluster = nodes_single(2);
     cluster_watches_publish(&watches, cluster);
-    cr_expect_eq(hearings[0].heard, 0);
-    cr_expect_eq(hearings[1].heard, 1);
-    cluster_watches_remove(&watches, &hearings[1].watch);
+    cr_expect_eq(subscribers[0].received, 0);
+    cr_expect_eq(subscribers[1].received, 1);
+    cluster_watches_remove(&watches, &subscribers[1].watch);
     nk_cluster_free(&cluster);
     cluster_watches_deinit(&watches);
 }
 
-/* One gateway serves clients that have come by different addresses. */
-Test(gateway_watch, each_subscriber_is_told_the_address_by_which_it_has_come)
+/* One gateway can serve clients that dialed different addresses. */
+Test(gateway_watch, view_uses_the_address_each_client_dialed)
 {
     struct cluster_watches watches;
     cluster_watches_init(&watches, 4, "n1");
     struct nk_cluster *cluster = nodes_single(2);
     cluster_watches_publish(&watches, cluster);
     static const char *const addresses[] = {"a:1", "longer.example:17447", "a:1"};
-    struct hearing hearings[NK_COUNT_OF(addresses)];
+    struct subscriber subscribers[NK_COUNT_OF(addresses)];
     for (size_t i = 0; i < NK_COUNT_OF(addresses); i++) {
-        hearings[i] = hearing_since(0);
-        hearings[i].watch.address = addresses[i];
-        cr_assert_eq(cluster_watches_add(&watches, &hearings[i].watch), NK_OK);
-        cr_expect_eq(hearings[i].heard, 1);
+        subscribers[i] = subscriber_at(0);
+        subscribers[i].watch.address = addresses[i];
+        cr_assert_eq(cluster_watches_add(&watches, &subscribers[i].watch), NK_OK);
+        cr_expect_eq(subscribers[i].received, 1);
     }
-    cr_expect_eq(hearings[1].view_bytes - hearings[0].view_bytes,
+    cr_expect_eq(subscribers[1].view_bytes - subscribers[0].view_bytes,
                  strlen(addresses[1]) - strlen(addresses[0]));
-    cr_expect_eq(hearings[2].view_bytes, hearings[0].view_bytes);
+    cr_expect_eq(subscribers[2].view_bytes, subscribers[0].view_bytes);
     for (size_t i = 0; i < NK_COUNT_OF(addresses); i++) {
-        cluster_watches_remove(&watches, &hearings[i].watch);
+        cluster_watches_remove(&watches, &subscribers[i].watch);
     }
     nk_cluster_free(&cluster);
     cluster_watches_deinit(&watches);

@@ -10,7 +10,7 @@ struct etag_case {
     const char *text;
 };
 
-Test(http_etag, a_version_is_read_as_it_was_written)
+Test(http_etag, round_trips_versions)
 {
     static const struct etag_case cases[] = {
         {{0, 0}, "\"0.0\""},
@@ -28,7 +28,7 @@ Test(http_etag, a_version_is_read_as_it_was_written)
     }
 }
 
-Test(http_etag, every_other_text_is_none_of_ours)
+Test(http_etag, rejects_malformed_tags)
 {
     static const char *const bad[] = {
         "",

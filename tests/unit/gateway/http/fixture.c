@@ -11,58 +11,58 @@
 #define GOSSIP_SESSION 500
 #define HOST_SESSION   600
 
-static void tick(struct serving *serving)
+static void tick(struct fixture *fixture)
 {
-    (void)gateway_role_ops.tick(serving->gateway);
+    (void)gateway_role_ops.tick(fixture->gateway);
 }
 
-/* A frame of the shardhost. */
-static void say(struct serving *serving, Norikv__Internal__V1__ShardReplies *message)
+/* Delivers a frame from the shardhost. */
+static void deliver_replies(struct fixture *fixture, Norikv__Internal__V1__ShardReplies *message)
 {
     message->incarnation = HOST_SESSION;
-    message->number = ++serving->shardhost_number;
-    fake_env_deliver(&gateway_role_ops, serving->gateway, serving->shardhost,
+    message->number = ++fixture->shardhost_number;
+    fake_env_deliver(&gateway_role_ops, fixture->gateway, fixture->shardhost,
                      NK_FRAME_SHARD_REPLIES, &message->base);
-    tick(serving);
+    tick(fixture);
 }
 
-static nk_peer link_to(const struct serving *serving, const char *address)
+static nk_peer link_to(const struct fixture *fixture, const char *address)
 {
-    nk_peer link = fake_env_link(&serving->fake, address);
+    nk_peer link = fake_env_link(&fixture->fake, address);
     cr_assert_neq(link, 0, "no link to %s", address);
     return link;
 }
 
-void serving_open(struct serving *serving)
+void fixture_open(struct fixture *fixture)
 {
-    memset(serving, 0, sizeof *serving);
-    fake_env_open(&serving->fake);
+    memset(fixture, 0, sizeof *fixture);
+    fake_env_open(&fixture->fake);
     void *role = NULL;
     char memory[256];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
-    enum nk_err err = gateway_role_ops.init(&serving->fake.context, &role, &reason);
+    enum nk_err err = gateway_role_ops.init(&fixture->fake.context, &role, &reason);
     cr_assert_eq(err, NK_OK, "%s", memory);
-    serving->gateway = role;
-    serving->handler = gateway_http_handler(serving->gateway);
-    tick(serving);
+    fixture->gateway = role;
+    fixture->handler = gateway_http_handler(fixture->gateway);
+    tick(fixture);
 }
 
-void serving_join(struct serving *serving)
+void fixture_join(struct fixture *fixture)
 {
     char address[NK_PATH_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, address, sizeof address);
-    nk_service_bus_address(&serving->fake.config, "gossip", &text);
-    nk_peer gossip = link_to(serving, address);
+    nk_service_bus_address(&fixture->fake.config, "gossip", &text);
+    nk_peer gossip = link_to(fixture, address);
 
     Norikv__Internal__V1__Registered registered = NORIKV__INTERNAL__V1__REGISTERED__INIT;
-    registered.incarnation = serving->fake.context.incarnation;
+    registered.incarnation = fixture->fake.context.incarnation;
     registered.lease_ms = 60000;
     registered.publish_address = (char *)"fake://published";
     registered.publisher = GOSSIP_SESSION;
     registered.sequence = 1;
-    fake_env_deliver(&gateway_role_ops, serving->gateway, gossip, NK_FRAME_REGISTERED,
+    fake_env_deliver(&gateway_role_ops, fixture->gateway, gossip, NK_FRAME_REGISTERED,
                      &registered.base);
 
     Norikv__Internal__V1__Member member = NORIKV__INTERNAL__V1__MEMBER__INIT;
@@ -72,7 +72,7 @@ void serving_join(struct serving *serving)
     member.bus_address = (char *)"fake://shardhost";
     member.http_address = (char *)"127.0.0.1:8180";
     member.state = NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_ALIVE;
-    member.total_shards = serving->fake.config.cluster.total_shards;
+    member.total_shards = fixture->fake.config.cluster.total_shards;
     Norikv__Internal__V1__Member *members[] = {&member};
     Norikv__Internal__V1__StateUpdate update = NORIKV__INTERNAL__V1__STATE_UPDATE__INIT;
     update.publisher = GOSSIP_SESSION;
@@ -81,19 +81,19 @@ void serving_join(struct serving *serving)
     update.snapshot = true;
     update.members = members;
     update.n_members = 1;
-    fake_env_deliver(&gateway_role_ops, serving->gateway, gossip, NK_FRAME_STATE_UPDATE,
+    fake_env_deliver(&gateway_role_ops, fixture->gateway, gossip, NK_FRAME_STATE_UPDATE,
                      &update.base);
-    tick(serving);
-    serving->shardhost = link_to(serving, "fake://shardhost");
+    tick(fixture);
+    fixture->shardhost = link_to(fixture, "fake://shardhost");
     Norikv__Internal__V1__ShardReplies greeting = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
-    say(serving, &greeting);
+    deliver_replies(fixture, &greeting);
 }
 
-void serving_close(struct serving *serving)
+void fixture_close(struct fixture *fixture)
 {
-    void *role = serving->gateway;
+    void *role = fixture->gateway;
     gateway_role_ops.deinit(&role);
-    fake_env_close(&serving->fake);
+    fake_env_close(&fixture->fake);
 }
 
 /* ---- The client ---- */
@@ -101,91 +101,95 @@ void serving_close(struct serving *serving)
 static struct nk_bytes exchange_header(struct nk_http_exchange *plain, const char *name,
                                        size_t *out_count)
 {
-    struct asked *asked = (struct asked *)plain;
+    struct test_call *test_call = (struct test_call *)plain;
     struct nk_bytes first = {NULL, 0};
     *out_count = 0;
-    for (size_t i = 0; asked->headers != NULL && asked->headers[i] != NULL; i += 2) {
-        if (strcasecmp(asked->headers[i], name) == 0) {
-            first = *out_count == 0 ? nk_bytes_of_string(asked->headers[i + 1]) : first;
+    for (size_t i = 0; test_call->headers != NULL && test_call->headers[i] != NULL; i += 2) {
+        if (strcasecmp(test_call->headers[i], name) == 0) {
+            first = *out_count == 0 ? nk_bytes_of_string(test_call->headers[i + 1]) : first;
             ++*out_count;
         }
     }
     return first;
 }
 
-static void keep_answer(struct asked *asked, unsigned status, const char *type,
-                        const struct nk_http_field *fields, size_t field_count)
+static void record_response(struct test_call *test_call, unsigned status, const char *type,
+                            const struct nk_http_field *fields, size_t field_count)
 {
     size_t size = 0;
-    asked->answer_count++;
-    asked->status = status;
-    (void)snprintf(asked->type, sizeof asked->type, "%s", type != NULL ? type : "");
+    test_call->response_count++;
+    test_call->status = status;
+    (void)snprintf(test_call->type, sizeof test_call->type, "%s", type != NULL ? type : "");
     for (size_t i = 0; i < field_count; i++) {
-        size += (size_t)snprintf(asked->fields + size, sizeof asked->fields - size, "%s: %s\n",
-                                 fields[i].name, fields[i].value);
+        size += (size_t)snprintf(test_call->fields + size, sizeof test_call->fields - size,
+                                 "%s: %s\n", fields[i].name, fields[i].value);
     }
 }
 
 static void exchange_answer(struct nk_http_exchange *plain, const struct nk_http_answer *answer)
 {
-    struct asked *asked = (struct asked *)plain;
-    keep_answer(asked, answer->status, answer->content_type, answer->fields, answer->field_count);
-    nk_buf_append(&asked->body, answer->body);
+    struct test_call *test_call = (struct test_call *)plain;
+    record_response(test_call, answer->status, answer->content_type, answer->fields,
+                    answer->field_count);
+    nk_buf_append(&test_call->body, answer->body);
 }
 
 static void exchange_answer_error(struct nk_http_exchange *plain, unsigned status, const char *code,
                                   const char *message, const struct nk_http_field *fields,
                                   size_t field_count)
 {
-    struct asked *asked = (struct asked *)plain;
-    keep_answer(asked, status, "error", fields, field_count);
-    nk_buf_append_string(&asked->body, code);
-    nk_buf_append_string(&asked->body, ": ");
-    nk_buf_append_string(&asked->body, message);
+    struct test_call *test_call = (struct test_call *)plain;
+    record_response(test_call, status, "error", fields, field_count);
+    nk_buf_append_string(&test_call->body, code);
+    nk_buf_append_string(&test_call->body, ": ");
+    nk_buf_append_string(&test_call->body, message);
 }
 
 static const struct nk_http_exchange_ops exchange_ops = {exchange_header, exchange_answer,
                                                          exchange_answer_error};
 
-void serving_ask(struct serving *serving, struct asked *asked, const char *method,
-                 const char *target, const char *const *headers, const char *body)
+void fixture_send(struct fixture *fixture, struct test_call *test_call, const char *method,
+                  const char *target, const char *const *headers, const char *body)
 {
-    static char path[4096]; /* one request at a time has its target here */
-    memset(asked, 0, sizeof *asked);
+    /* The buffer is static, so only one request can be active at a time. */
+    static char path[4096];
+    memset(test_call, 0, sizeof *test_call);
     (void)snprintf(path, sizeof path, "%s", target);
     char *mark = strchr(path, '?');
     if (mark != NULL) {
         *mark = '\0';
     }
-    asked->plain.ops = &exchange_ops;
-    asked->plain.method = method;
-    asked->plain.path = path;
-    asked->plain.query = mark != NULL ? mark + 1 : "";
-    asked->headers = headers;
-    const struct nk_http_handler *handler = &serving->handler;
-    asked->is_route = handler->begin(handler->ctx, &asked->plain, &asked->body_max);
-    if (asked->is_route && asked->answer_count == 0) {
-        asked->plain.body = nk_bytes_of_string(body);
-        handler->request(handler->ctx, &asked->plain);
-        tick(serving);
+    test_call->plain.ops = &exchange_ops;
+    test_call->plain.method = method;
+    test_call->plain.path = path;
+    test_call->plain.query = mark != NULL ? mark + 1 : "";
+    test_call->headers = headers;
+    const struct nk_http_handler *handler = &fixture->handler;
+    test_call->is_route = handler->begin(handler->ctx, &test_call->plain, &test_call->body_max);
+    if (test_call->is_route && test_call->response_count == 0) {
+        test_call->plain.body = nk_bytes_of_string(body);
+        handler->request(handler->ctx, &test_call->plain);
+        tick(fixture);
     }
-    nk_buf_append_u8(&asked->body, 0); /* a text for the test */
-    asked->body.size--;
+
+    /* NUL-terminate the body so that tests can treat it as a string. */
+    nk_buf_append_u8(&test_call->body, 0);
+    test_call->body.size--;
 }
 
-void asked_deinit(struct asked *asked)
+void test_call_deinit(struct test_call *test_call)
 {
-    nk_buf_deinit(&asked->body);
+    nk_buf_deinit(&test_call->body);
 }
 
 /* ---- The shardhost ---- */
 
-const Norikv__Internal__V1__ShardRequest *serving_request(struct serving *serving)
+const Norikv__Internal__V1__ShardRequest *fixture_last_request(struct fixture *fixture)
 {
-    struct fake_env *fake = &serving->fake;
+    struct fake_env *fake = &fixture->fake;
     for (size_t i = fake->frame_count; i > 0; i--) {
         const struct fake_env_frame *frame = &fake->frames[i - 1];
-        if (frame->type != NK_FRAME_SHARD_REQUESTS || frame->to != serving->shardhost) {
+        if (frame->type != NK_FRAME_SHARD_REQUESTS || frame->to != fixture->shardhost) {
             continue;
         }
         const Norikv__Internal__V1__ShardRequests *batch =
@@ -199,11 +203,11 @@ const Norikv__Internal__V1__ShardRequest *serving_request(struct serving *servin
     return NULL;
 }
 
-void serving_reply(struct serving *serving, enum nk_err err, const char *message,
+void fixture_reply(struct fixture *fixture, enum nk_err err, const char *message,
                    struct nk_bytes response)
 {
-    const Norikv__Internal__V1__ShardRequest *request = serving_request(serving);
-    cr_assert_not_null(request, "the shardhost was asked nothing");
+    const Norikv__Internal__V1__ShardRequest *request = fixture_last_request(fixture);
+    cr_assert_not_null(request, "the shardhost received no request");
     Norikv__Internal__V1__ShardReply reply = NORIKV__INTERNAL__V1__SHARD_REPLY__INIT;
     reply.id = request->id;
     reply.err = (uint32_t)err;
@@ -214,5 +218,5 @@ void serving_reply(struct serving *serving, enum nk_err err, const char *message
     Norikv__Internal__V1__ShardReplies batch = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
     batch.replies = replies;
     batch.n_replies = 1;
-    say(serving, &batch);
+    deliver_replies(fixture, &batch);
 }

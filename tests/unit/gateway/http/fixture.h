@@ -1,46 +1,56 @@
 #pragma once
 
-/* The handler on a gateway role in a fake environment.  The test is the client, through exchanges
- * of its own, and the shardhost that leads every shard. */
+/* Runs the HTTP handler on a gateway in a fake environment. The test acts as both the client and
+ * the shardhost that leads every shard. */
 
 #include "common/env/http.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 #include "services/gateway/gateway.h"
 #include "tests/unit/fake_env/fake_env.h"
 
-struct serving {
+struct fixture {
     struct fake_env fake;
     struct gateway *gateway;
     struct nk_http_handler handler;
-    nk_peer shardhost;         /* the link to it */
-    uint64_t shardhost_number; /* of its last frame */
+
+    /* The link to the shardhost and the number of its last frame. */
+    nk_peer shardhost;
+    uint64_t shardhost_number;
 };
 
-void serving_open(struct serving *serving); /* no shardhost is known yet */
-void serving_join(struct serving *serving); /* now it is */
-void serving_close(struct serving *serving);
+/* Starts a gateway that does not know any shardhost yet. */
+void fixture_open(struct fixture *fixture);
 
-/* A request and what became of it. */
-struct asked {
+/* Announces the shardhost and connects to it. */
+void fixture_join(struct fixture *fixture);
+void fixture_close(struct fixture *fixture);
+
+/* An HTTP request and its recorded response. */
+struct test_call {
     struct nk_http_exchange plain;
-    const char *const *headers; /* name, value, name, ..., NULL */
+
+    /* Alternating names and values, terminated by NULL. */
+    const char *const *headers;
     bool is_route;
     size_t body_max;
-    unsigned answer_count;
+    unsigned response_count;
     unsigned status;
     char type[64];
-    char fields[256]; /* "name: value\n" for each */
+
+    /* The response headers, one "name: value" line each. */
+    char fields[256];
     struct nk_buf body;
 };
 
-/* begin(), and if that asks for the body, request() and a tick of the gateway. */
-void serving_ask(struct serving *serving, struct asked *asked, const char *method,
-                 const char *target, const char *const *headers, const char *body);
-void asked_deinit(struct asked *asked);
+/* Passes a request to the handler. Unless the handler responds immediately, also delivers the body
+ * and ticks the gateway. */
+void fixture_send(struct fixture *fixture, struct test_call *test_call, const char *method,
+                  const char *target, const char *const *headers, const char *body);
+void test_call_deinit(struct test_call *test_call);
 
-/* What the shardhost was asked last; NULL: nothing (its probes aside). */
-const Norikv__Internal__V1__ShardRequest *serving_request(struct serving *serving);
+/* Returns the last request sent to the shardhost, ignoring probes, or NULL if there is none. */
+const Norikv__Internal__V1__ShardRequest *fixture_last_request(struct fixture *fixture);
 
-/* It answers that one. */
-void serving_reply(struct serving *serving, enum nk_err err, const char *message,
+/* Replies to that request on behalf of the shardhost. */
+void fixture_reply(struct fixture *fixture, enum nk_err err, const char *message,
                    struct nk_bytes response);

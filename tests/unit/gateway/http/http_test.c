@@ -8,43 +8,44 @@
 
 TestSuite(gateway_http, .timeout = 10);
 
-static struct serving serving;
-static struct asked asked;
+static struct fixture fixture;
+static struct test_call test_call;
 
 static void open_joined(void)
 {
-    serving_open(&serving);
-    serving_join(&serving);
+    fixture_open(&fixture);
+    fixture_join(&fixture);
 }
 
 static void open_alone(void)
 {
-    serving_open(&serving);
+    fixture_open(&fixture);
 }
 
-static void close_serving(void)
+static void close_fixture(void)
 {
-    asked_deinit(&asked);
-    serving_close(&serving);
+    test_call_deinit(&test_call);
+    fixture_close(&fixture);
 }
 
-static void ask(const char *method, const char *target, const char *const *headers,
-                const char *body)
+static void send_request(const char *method, const char *target, const char *const *headers,
+                         const char *body)
 {
-    asked_deinit(&asked);
-    serving_ask(&serving, &asked, method, target, headers, body);
+    test_call_deinit(&test_call);
+    fixture_send(&fixture, &test_call, method, target, headers, body);
 }
 
-static void expect_answer(unsigned status, const char *fields, const char *body)
+static void expect_response(unsigned status, const char *fields, const char *body)
 {
-    cr_expect_eq(asked.answer_count, 1);
-    cr_expect_eq(asked.status, status, "%u %s", asked.status, (const char *)asked.body.data);
-    cr_expect_str_eq(asked.fields, fields);
-    cr_expect(nk_bytes_equal(nk_buf_bytes(&asked.body), nk_bytes_of_string(body)), "%.*s",
-              (int)asked.body.size, (const char *)asked.body.data);
+    cr_expect_eq(test_call.response_count, 1);
+    cr_expect_eq(test_call.status, status, "%u %s", test_call.status,
+                 (const char *)test_call.body.data);
+    cr_expect_str_eq(test_call.fields, fields);
+    cr_expect(nk_bytes_equal(nk_buf_bytes(&test_call.body), nk_bytes_of_string(body)), "%.*s",
+              (int)test_call.body.size, (const char *)test_call.body.data);
 }
 
-/* The response of a shardhost: version 3.14, and what else there is. */
+/* Builds a shardhost response with version 3.14. */
 static struct nk_bytes response(enum gateway_op op, bool found, const char *value)
 {
     static uint8_t memory[256];
@@ -70,18 +71,18 @@ static struct nk_bytes response(enum gateway_op op, bool found, const char *valu
 #define VERSION  "\"version\":{\"term\":3,\"index\":14}"
 #define ETAG     "ETag: \"3.14\"\n"
 
-Test(gateway_http, a_put_travels_whole_and_its_version_comes_back, .init = open_joined,
-     .fini = close_serving)
+Test(gateway_http, put_forwards_all_fields_and_returns_the_version, .init = open_joined,
+     .fini = close_fixture)
 {
     static const char *const headers[] = {
         "If-Match", "\"1.2\"", "idempotency-key", "once", "X-Other-Header!", "x", NULL};
-    ask("PUT", "/kv/a%2f/%00b?ttl_ms=250", headers, "value");
-    cr_expect_eq(asked.body_max, NK_REQUEST_BYTES_MAX);
-    cr_expect_eq(asked.answer_count, 0, "not before the shardhost has");
-    const Norikv__Internal__V1__ShardRequest *sent = serving_request(&serving);
+    send_request("PUT", "/kv/a%2f/%00b?ttl_ms=250", headers, "value");
+    cr_expect_eq(test_call.body_max, NK_REQUEST_BYTES_MAX);
+    cr_expect_eq(test_call.response_count, 0, "responded before the shardhost replied");
+    const Norikv__Internal__V1__ShardRequest *sent = fixture_last_request(&fixture);
     cr_assert_not_null(sent);
     cr_expect_eq(sent->op, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT);
-    cr_expect_eq(sent->timeout_ms, serving.fake.config.limits.request_timeout_ms);
+    cr_expect_eq(sent->timeout_ms, fixture.fake.config.limits.request_timeout_ms);
     Norikv__V1__PutRequest *put =
         norikv__v1__put_request__unpack(NULL, sent->request.len, sent->request.data);
     cr_assert_not_null(put);
@@ -96,18 +97,18 @@ Test(gateway_http, a_put_travels_whole_and_its_version_comes_back, .init = open_
     cr_expect_eq(put->if_match->index, 2);
     norikv__v1__put_request__free_unpacked(put, NULL);
 
-    serving_reply(&serving, NK_OK, "", response(GATEWAY_OP_PUT, true, ""));
-    expect_answer(200, NO_STORE ETAG, "{" VERSION "}\n");
-    cr_expect_str_eq(asked.type, "application/json");
+    fixture_reply(&fixture, NK_OK, "", response(GATEWAY_OP_PUT, true, ""));
+    expect_response(200, NO_STORE ETAG, "{" VERSION "}\n");
+    cr_expect_str_eq(test_call.type, "application/json");
 }
 
-Test(gateway_http, a_get_is_a_value_with_its_tag, .init = open_joined, .fini = close_serving)
+Test(gateway_http, get_returns_the_value_and_etag, .init = open_joined, .fini = close_fixture)
 {
     static const char *const methods[] = {"GET", "HEAD"};
     for (size_t i = 0; i < NK_COUNT_OF(methods); i++) {
-        ask(methods[i], "/kv/k?consistency=linearizable", NULL, "");
-        cr_expect_eq(asked.body_max, 0);
-        const Norikv__Internal__V1__ShardRequest *sent = serving_request(&serving);
+        send_request(methods[i], "/kv/k?consistency=linearizable", NULL, "");
+        cr_expect_eq(test_call.body_max, 0);
+        const Norikv__Internal__V1__ShardRequest *sent = fixture_last_request(&fixture);
         cr_assert_not_null(sent);
         cr_expect_eq(sent->op, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET);
         Norikv__V1__GetRequest *get =
@@ -115,47 +116,46 @@ Test(gateway_http, a_get_is_a_value_with_its_tag, .init = open_joined, .fini = c
         cr_assert_not_null(get);
         cr_expect_str_eq(get->consistency, "linearizable");
         norikv__v1__get_request__free_unpacked(get, NULL);
-        serving_reply(&serving, NK_OK, "", response(GATEWAY_OP_GET, true, "value"));
-        expect_answer(200, NO_STORE ETAG, "value");
-        cr_expect_str_eq(asked.type, "application/octet-stream");
+        fixture_reply(&fixture, NK_OK, "", response(GATEWAY_OP_GET, true, "value"));
+        expect_response(200, NO_STORE ETAG, "value");
+        cr_expect_str_eq(test_call.type, "application/octet-stream");
     }
 }
 
-Test(gateway_http, a_missing_key_is_not_found, .init = open_joined, .fini = close_serving)
+Test(gateway_http, a_missing_key_is_not_found, .init = open_joined, .fini = close_fixture)
 {
-    ask("GET", "/kv/k", NULL, "");
-    serving_reply(&serving, NK_OK, "", response(GATEWAY_OP_GET, false, ""));
-    expect_answer(404, NO_STORE, "NOT_FOUND: no such key");
-    ask("GET", "/kv/k", NULL, "");
-    serving_reply(&serving, NK_OK, "", response(GATEWAY_OP_GET, true, ""));
-    expect_answer(200, NO_STORE ETAG, "");
+    send_request("GET", "/kv/k", NULL, "");
+    fixture_reply(&fixture, NK_OK, "", response(GATEWAY_OP_GET, false, ""));
+    expect_response(404, NO_STORE, "NOT_FOUND: no such key");
+    send_request("GET", "/kv/k", NULL, "");
+    fixture_reply(&fixture, NK_OK, "", response(GATEWAY_OP_GET, true, ""));
+    expect_response(200, NO_STORE ETAG, "");
 }
 
-Test(gateway_http, a_get_tells_how_long_the_key_still_lives, .init = open_joined,
-     .fini = close_serving)
+Test(gateway_http, get_returns_the_remaining_ttl, .init = open_joined, .fini = close_fixture)
 {
-    ask("GET", "/kv/k", NULL, "");
+    send_request("GET", "/kv/k", NULL, "");
     static const char with_ttl[] = "\x0a\x01v\x12\x04\x08\x03\x10\x0e"
                                    "\x1a\x0e\x0a\x06ttl_ms\x12\x04"
                                    "1500";
-    serving_reply(&serving, NK_OK, "", nk_bytes_of(with_ttl, sizeof with_ttl - 1));
-    expect_answer(200, NO_STORE ETAG "Norikv-Ttl-Ms: 1500\n", "v");
+    fixture_reply(&fixture, NK_OK, "", nk_bytes_of(with_ttl, sizeof with_ttl - 1));
+    expect_response(200, NO_STORE ETAG "Norikv-Ttl-Ms: 1500\n", "v");
 }
 
-Test(gateway_http, a_delete_tells_whether_a_key_was_there, .init = open_joined,
-     .fini = close_serving)
+Test(gateway_http, delete_reports_whether_the_key_existed, .init = open_joined,
+     .fini = close_fixture)
 {
     static const char *const headers[] = {"If-Match", "\"3.14\"", NULL};
-    ask("DELETE", "/kv/k", headers, "");
-    const Norikv__Internal__V1__ShardRequest *sent = serving_request(&serving);
+    send_request("DELETE", "/kv/k", headers, "");
+    const Norikv__Internal__V1__ShardRequest *sent = fixture_last_request(&fixture);
     cr_assert_not_null(sent);
     cr_expect_eq(sent->op, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE);
-    serving_reply(&serving, NK_OK, "", response(GATEWAY_OP_DELETE, true, ""));
-    expect_answer(200, NO_STORE, "{\"tombstoned\":true," VERSION "}\n");
-    cr_expect_str_eq(asked.type, "application/json");
-    ask("DELETE", "/kv/k", NULL, "");
-    serving_reply(&serving, NK_OK, "", response(GATEWAY_OP_DELETE, false, ""));
-    expect_answer(200, NO_STORE, "{\"tombstoned\":false," VERSION "}\n");
+    fixture_reply(&fixture, NK_OK, "", response(GATEWAY_OP_DELETE, true, ""));
+    expect_response(200, NO_STORE, "{\"tombstoned\":true," VERSION "}\n");
+    cr_expect_str_eq(test_call.type, "application/json");
+    send_request("DELETE", "/kv/k", NULL, "");
+    fixture_reply(&fixture, NK_OK, "", response(GATEWAY_OP_DELETE, false, ""));
+    expect_response(200, NO_STORE, "{\"tombstoned\":false," VERSION "}\n");
 }
 
 struct outcome_case {
@@ -165,7 +165,7 @@ struct outcome_case {
     const char *answer;
 };
 
-Test(gateway_http, outcomes_have_their_status, .init = open_joined, .fini = close_serving)
+Test(gateway_http, maps_errors_to_http_statuses, .init = open_joined, .fini = close_fixture)
 {
     static const struct outcome_case cases[] = {
         {NK_CONFLICT, "version mismatch: expected 1.2, found 3.14", 412,
@@ -178,43 +178,45 @@ Test(gateway_http, outcomes_have_their_status, .init = open_joined, .fini = clos
         {NK_TIMEOUT, "not in time", 504, "DEADLINE_EXCEEDED: COMMIT_TIMEOUT: not in time"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        ask("PUT", "/kv/k", NULL, "value");
-        serving_reply(&serving, cases[i].err, cases[i].message, nk_bytes_of(NULL, 0));
-        expect_answer(cases[i].status, NO_STORE, cases[i].answer);
+        send_request("PUT", "/kv/k", NULL, "value");
+        fixture_reply(&fixture, cases[i].err, cases[i].message, nk_bytes_of(NULL, 0));
+        expect_response(cases[i].status, NO_STORE, cases[i].answer);
     }
 }
 
-Test(gateway_http, a_response_that_is_none_is_our_fault_and_is_logged, .init = open_joined,
-     .fini = close_serving)
+Test(gateway_http, malformed_response_is_a_logged_internal_error, .init = open_joined,
+     .fini = close_fixture)
 {
-    ask("PUT", "/kv/k", NULL, "value");
-    serving_reply(&serving, NK_OK, "", nk_bytes_of("\xff", 1));
-    cr_expect_eq(asked.status, 500);
-    cr_expect_eq(strncmp((const char *)asked.body.data, "INTERNAL: internal error, id ", 29), 0,
-                 "%s", (const char *)asked.body.data);
-    cr_expect_eq(serving.fake.log_counts[NK_LOG_ERROR], 1);
+    send_request("PUT", "/kv/k", NULL, "value");
+    fixture_reply(&fixture, NK_OK, "", nk_bytes_of("\xff", 1));
+    cr_expect_eq(test_call.status, 500);
+    cr_expect_eq(strncmp((const char *)test_call.body.data, "INTERNAL: internal error, id ", 29), 0,
+                 "%s", (const char *)test_call.body.data);
+    cr_expect_eq(fixture.fake.log_counts[NK_LOG_ERROR], 1);
 }
 
-Test(gateway_http, the_gateway_checks_what_the_front_does_not, .init = open_joined,
-     .fini = close_serving)
+Test(gateway_http, gateway_validates_the_remaining_fields, .init = open_joined,
+     .fini = close_fixture)
 {
-    ask("GET", "/kv/", NULL, "");
-    cr_expect_eq(asked.status, 400);
-    cr_expect_eq(strncmp((const char *)asked.body.data, "INVALID_ARGUMENT: key is empty", 30), 0);
-    ask("GET", "/kv/k?consistency=quorum", NULL, "");
-    cr_expect_eq(asked.status, 400);
+    send_request("GET", "/kv/", NULL, "");
+    cr_expect_eq(test_call.status, 400);
+    cr_expect_eq(strncmp((const char *)test_call.body.data, "INVALID_ARGUMENT: key is empty", 30),
+                 0);
+    send_request("GET", "/kv/k?consistency=quorum", NULL, "");
+    cr_expect_eq(test_call.status, 400);
     static const char *const headers[] = {"Idempotency-Key", "\xff", NULL};
-    ask("PUT", "/kv/k", headers, "");
-    cr_expect_eq(asked.status, 400);
+    send_request("PUT", "/kv/k", headers, "");
+    cr_expect_eq(test_call.status, 400);
     static char value[NK_VALUE_BYTES_MAX + 2];
     memset(value, 'v', NK_VALUE_BYTES_MAX + 1);
-    ask("PUT", "/kv/k", NULL, value);
-    expect_answer(413, NO_STORE, "INVALID_ARGUMENT: value has 1048577 bytes; the limit is 1048576");
-    cr_expect_null(serving_request(&serving));
+    send_request("PUT", "/kv/k", NULL, value);
+    expect_response(413, NO_STORE,
+                    "INVALID_ARGUMENT: value has 1048577 bytes; the limit is 1048576");
+    cr_expect_null(fixture_last_request(&fixture));
 }
 
-Test(gateway_http, what_the_head_shows_is_refused_before_the_body, .init = open_joined,
-     .fini = close_serving)
+Test(gateway_http, rejects_invalid_headers_before_reading_the_body, .init = open_joined,
+     .fini = close_fixture)
 {
     static char long_key[4 + NK_KEY_BYTES_MAX + 2] = "/kv/";
     memset(long_key + 4, 'k', NK_KEY_BYTES_MAX + 1);
@@ -229,108 +231,105 @@ Test(gateway_http, what_the_head_shows_is_refused_before_the_body, .init = open_
         {"/kv/k?other=1", NULL, 400}, {"/kv/k", tag, 400},    {"/kv/k", twice, 400},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        ask("PUT", cases[i].target, cases[i].headers, "value");
-        cr_expect_eq(asked.status, cases[i].status, "case %zu", i);
-        cr_expect_eq(asked.answer_count, 1, "case %zu", i);
-        cr_expect_eq(asked.body_max, 0, "case %zu", i);
-        cr_expect_eq(strncmp((const char *)asked.body.data, "INVALID_ARGUMENT: ", 18), 0);
+        send_request("PUT", cases[i].target, cases[i].headers, "value");
+        cr_expect_eq(test_call.status, cases[i].status, "case %zu", i);
+        cr_expect_eq(test_call.response_count, 1, "case %zu", i);
+        cr_expect_eq(test_call.body_max, 0, "case %zu", i);
+        cr_expect_eq(strncmp((const char *)test_call.body.data, "INVALID_ARGUMENT: ", 18), 0);
     }
-    cr_expect_null(serving_request(&serving));
+    cr_expect_null(fixture_last_request(&fixture));
 }
 
-Test(gateway_http, the_limits_are_those_of_the_settings)
+Test(gateway_http, applies_the_configured_limits)
 {
-    serving_open(&serving);
-    serving.fake.config.limits.max_key_bytes = 2;
-    serving.fake.config.limits.request_max_bytes = 4096;
-    ask("PUT", "/kv/abc", NULL, "");
-    expect_answer(414, "", "INVALID_ARGUMENT: key has 3 bytes; the limit is 2");
-    ask("PUT", "/kv/ab", NULL, "");
-    cr_expect_eq(asked.body_max, 4096);
-    fake_env_advance(&serving.fake, 2 * serving.fake.config.limits.request_timeout_ms);
-    (void)gateway_role_ops.tick(serving.gateway);
-    cr_expect_eq(asked.status, 503);
-    close_serving();
+    fixture_open(&fixture);
+    fixture.fake.config.limits.max_key_bytes = 2;
+    fixture.fake.config.limits.request_max_bytes = 4096;
+    send_request("PUT", "/kv/abc", NULL, "");
+    expect_response(414, "", "INVALID_ARGUMENT: key has 3 bytes; the limit is 2");
+    send_request("PUT", "/kv/ab", NULL, "");
+    cr_expect_eq(test_call.body_max, 4096);
+    fake_env_advance(&fixture.fake, 2 * fixture.fake.config.limits.request_timeout_ms);
+    (void)gateway_role_ops.tick(fixture.gateway);
+    cr_expect_eq(test_call.status, 503);
+    close_fixture();
 }
 
-Test(gateway_http, without_a_shardhost_it_is_unavailable_in_time, .init = open_alone,
-     .fini = close_serving)
+Test(gateway_http, times_out_without_a_shardhost, .init = open_alone, .fini = close_fixture)
 {
-    ask("GET", "/kv/k", NULL, "");
-    cr_expect_eq(asked.answer_count, 0);
-    fake_env_advance(&serving.fake, serving.fake.config.limits.request_timeout_ms);
-    (void)gateway_role_ops.tick(serving.gateway);
-    cr_expect_eq(asked.answer_count, 1);
-    cr_expect_eq(asked.status, 503);
-    cr_expect_eq(strncmp((const char *)asked.body.data, "UNAVAILABLE: NOT_LEADER", 23), 0, "%s",
-                 (const char *)asked.body.data);
+    send_request("GET", "/kv/k", NULL, "");
+    cr_expect_eq(test_call.response_count, 0);
+    fake_env_advance(&fixture.fake, fixture.fake.config.limits.request_timeout_ms);
+    (void)gateway_role_ops.tick(fixture.gateway);
+    cr_expect_eq(test_call.response_count, 1);
+    cr_expect_eq(test_call.status, 503);
+    cr_expect_eq(strncmp((const char *)test_call.body.data, "UNAVAILABLE: NOT_LEADER", 23), 0, "%s",
+                 (const char *)test_call.body.data);
 }
 
-Test(gateway_http, a_gateway_that_has_stopped_refuses_at_once, .init = open_joined,
-     .fini = close_serving)
+Test(gateway_http, stopped_gateway_rejects_immediately, .init = open_joined, .fini = close_fixture)
 {
-    gateway_end(serving.gateway);
-    ask("PUT", "/kv/k", NULL, "value");
-    cr_expect_eq(asked.answer_count, 1);
-    cr_expect_eq(asked.status, 503);
+    gateway_end(fixture.gateway);
+    send_request("PUT", "/kv/k", NULL, "value");
+    cr_expect_eq(test_call.response_count, 1);
+    cr_expect_eq(test_call.status, 503);
 }
 
-Test(gateway_http, pages_of_the_cluster, .init = open_joined, .fini = close_serving)
+Test(gateway_http, serves_cluster_metadata, .init = open_joined, .fini = close_fixture)
 {
-    ask("GET", "/meta/cluster", NULL, "");
-    cr_expect_eq(asked.status, 200);
-    cr_expect_str_eq(asked.type, "application/json");
-    cr_expect_not_null(strstr((const char *)asked.body.data, "\"epoch\":77"), "%s",
-                       (const char *)asked.body.data);
-    cr_expect_not_null(strstr((const char *)asked.body.data, "{\"id\":\"n1\""));
-    ask("HEAD", "/meta/targets", NULL, "");
-    expect_answer(200, "",
-                  "[{\"targets\":[\"localhost:8180\"],"
-                  "\"labels\":{\"role\":\"shardhost\",\"node_id\":\"n1\"}}]\n");
+    send_request("GET", "/meta/cluster", NULL, "");
+    cr_expect_eq(test_call.status, 200);
+    cr_expect_str_eq(test_call.type, "application/json");
+    cr_expect_not_null(strstr((const char *)test_call.body.data, "\"epoch\":77"), "%s",
+                       (const char *)test_call.body.data);
+    cr_expect_not_null(strstr((const char *)test_call.body.data, "{\"id\":\"n1\""));
+    send_request("HEAD", "/meta/targets", NULL, "");
+    expect_response(200, "",
+                    "[{\"targets\":[\"localhost:8180\"],"
+                    "\"labels\":{\"role\":\"shardhost\",\"node_id\":\"n1\"}}]\n");
 }
 
-Test(gateway_http, people_get_the_status_page, .init = open_alone, .fini = close_serving)
+Test(gateway_http, serves_the_status_page, .init = open_alone, .fini = close_fixture)
 {
-    ask("GET", "/", NULL, "");
-    cr_expect_eq(asked.status, 200);
-    cr_expect_str_eq(asked.type, "text/html; charset=utf-8");
-    cr_expect_not_null(strstr((const char *)asked.body.data, "<title>NoriKV</title>"));
-    ask("PUT", "/", NULL, "");
-    expect_answer(405, "Allow: GET, HEAD\n", "UNIMPLEMENTED: this route has no such method");
+    send_request("GET", "/", NULL, "");
+    cr_expect_eq(test_call.status, 200);
+    cr_expect_str_eq(test_call.type, "text/html; charset=utf-8");
+    cr_expect_not_null(strstr((const char *)test_call.body.data, "<title>NoriKV</title>"));
+    send_request("PUT", "/", NULL, "");
+    expect_response(405, "Allow: GET, HEAD\n", "UNIMPLEMENTED: this route has no such method");
 }
 
-Test(gateway_http, before_there_is_a_cluster_the_pages_are_json_too, .init = open_alone,
-     .fini = close_serving)
+Test(gateway_http, serves_empty_metadata_before_joining, .init = open_alone, .fini = close_fixture)
 {
-    ask("GET", "/meta/cluster", NULL, "");
-    expect_answer(200, "", "{\"epoch\":0,\"nodes\":[],\"shards\":[]}\n");
-    ask("GET", "/meta/targets", NULL, "");
-    expect_answer(200, "", "[]\n");
+    send_request("GET", "/meta/cluster", NULL, "");
+    expect_response(200, "", "{\"epoch\":0,\"nodes\":[],\"shards\":[]}\n");
+    send_request("GET", "/meta/targets", NULL, "");
+    expect_response(200, "", "[]\n");
 }
 
-Test(gateway_http, other_methods_are_told_what_is_allowed, .init = open_alone,
-     .fini = close_serving)
+Test(gateway_http, unsupported_method_returns_allow_header, .init = open_alone,
+     .fini = close_fixture)
 {
     static const char *const methods[] = {"POST", "PATCH", "OPTIONS", "get", "NONSENSE", ""};
     for (size_t i = 0; i < NK_COUNT_OF(methods); i++) {
-        ask(methods[i], "/kv/k", NULL, "");
-        expect_answer(405, "Allow: GET, HEAD, PUT, DELETE\n",
-                      "UNIMPLEMENTED: this route has no such method");
-        ask(methods[i], "/meta/cluster", NULL, "");
-        expect_answer(405, "Allow: GET, HEAD\n", "UNIMPLEMENTED: this route has no such method");
+        send_request(methods[i], "/kv/k", NULL, "");
+        expect_response(405, "Allow: GET, HEAD, PUT, DELETE\n",
+                        "UNIMPLEMENTED: this route has no such method");
+        send_request(methods[i], "/meta/cluster", NULL, "");
+        expect_response(405, "Allow: GET, HEAD\n", "UNIMPLEMENTED: this route has no such method");
     }
-    ask("PUT", "/meta/targets", NULL, "");
-    cr_expect_eq(asked.status, 405);
+    send_request("PUT", "/meta/targets", NULL, "");
+    cr_expect_eq(test_call.status, 405);
 }
 
-Test(gateway_http, other_paths_are_no_routes, .init = open_alone, .fini = close_serving)
+Test(gateway_http, ignores_unknown_paths, .init = open_alone, .fini = close_fixture)
 {
     static const char *const paths[] = {"/index",         "/kv",    "/kvx",  "/KV/a",
                                         "/kv%2fa",        "//kv/a", "/meta", "/meta/cluster/",
                                         "/meta/clusters", "*",      "kv/a",  ""};
     for (size_t i = 0; i < NK_COUNT_OF(paths); i++) {
-        ask("GET", paths[i], NULL, "");
-        cr_expect_not(asked.is_route, "%s", paths[i]);
-        cr_expect_eq(asked.answer_count, 0, "%s", paths[i]);
+        send_request("GET", paths[i], NULL, "");
+        cr_expect_not(test_call.is_route, "%s", paths[i]);
+        cr_expect_eq(test_call.response_count, 0, "%s", paths[i]);
     }
 }

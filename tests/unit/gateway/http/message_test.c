@@ -23,7 +23,7 @@ static bool is_key(const ProtobufCBinaryData *bytes)
     return bytes->len == 3 && memcmp(bytes->data, "a\0b", 3) == 0;
 }
 
-Test(http_message, a_put_says_everything)
+Test(http_message, encodes_all_put_fields)
 {
     struct http_request request = request_of(GATEWAY_OP_PUT);
     struct nk_buf packed = {0};
@@ -42,7 +42,7 @@ Test(http_message, a_put_says_everything)
     nk_buf_deinit(&packed);
 }
 
-Test(http_message, create_only_is_a_version_that_is_there_and_zero)
+Test(http_message, encodes_create_only_as_version_zero)
 {
     struct http_request request = request_of(GATEWAY_OP_PUT);
     request.if_match = (struct http_version){0, 0};
@@ -66,7 +66,7 @@ Test(http_message, create_only_is_a_version_that_is_there_and_zero)
     nk_buf_deinit(&packed);
 }
 
-Test(http_message, a_get_has_a_consistency_and_a_delete_a_condition)
+Test(http_message, encodes_get_and_delete)
 {
     struct http_request request = request_of(GATEWAY_OP_GET);
     struct nk_buf packed = {0};
@@ -97,7 +97,7 @@ static struct nk_bytes packed_response(const ProtobufCMessage *message)
     return nk_bytes_of(memory, protobuf_c_message_pack(message, memory));
 }
 
-Test(http_message, responses_are_read)
+Test(http_message, decodes_responses)
 {
     Norikv__V1__Version version = NORIKV__V1__VERSION__INIT;
     version.term = 3;
@@ -112,10 +112,10 @@ Test(http_message, responses_are_read)
 
     Norikv__V1__GetResponse get = NORIKV__V1__GET_RESPONSE__INIT;
     cr_assert(http_message_read(GATEWAY_OP_GET, packed_response(&get.base), &outcome));
-    cr_expect_not(outcome.found, "no version: no such key");
+    cr_expect_not(outcome.found, "a missing version means a missing key");
     get.version = &version;
     cr_assert(http_message_read(GATEWAY_OP_GET, packed_response(&get.base), &outcome));
-    cr_expect(outcome.found, "an empty value is a value");
+    cr_expect(outcome.found, "an empty value must count as found");
     cr_expect_eq(outcome.value.size, 0);
     get.value = (ProtobufCBinaryData){2, (uint8_t[]){0, 255}};
     cr_assert(http_message_read(GATEWAY_OP_GET, packed_response(&get.base), &outcome));
@@ -133,19 +133,20 @@ Test(http_message, responses_are_read)
     cr_expect_eq(outcome.version.term, 3);
 }
 
-Test(http_message, what_is_no_response_is_not_read)
+Test(http_message, rejects_malformed_responses)
 {
     struct http_outcome outcome;
     static const struct {
         enum gateway_op op;
         struct nk_bytes bytes;
     } cases[] = {
-        {GATEWAY_OP_PUT, {(const uint8_t *)"\x0a", 1}},             /* cut */
-        {GATEWAY_OP_PUT, {(const uint8_t *)"\x08\x01", 2}},         /* a number for a version */
-        {GATEWAY_OP_PUT, {(const uint8_t *)"\x0a\x02\x0a\x00", 4}}, /* bytes for a term */
-        {GATEWAY_OP_PUT, {(const uint8_t *)"\x0a\x01\x08", 3}},     /* a cut version */
-        {GATEWAY_OP_GET, {(const uint8_t *)"\x08\x01", 2}},         /* a number for a value */
-        {GATEWAY_OP_DELETE, {(const uint8_t *)"\x0a\x00", 2}},      /* bytes for a truth */
+        /* These messages are truncated or have a field with the wrong wire type. */
+        {GATEWAY_OP_PUT, {(const uint8_t *)"\x0a", 1}},
+        {GATEWAY_OP_PUT, {(const uint8_t *)"\x08\x01", 2}},
+        {GATEWAY_OP_PUT, {(const uint8_t *)"\x0a\x02\x0a\x00", 4}},
+        {GATEWAY_OP_PUT, {(const uint8_t *)"\x0a\x01\x08", 3}},
+        {GATEWAY_OP_GET, {(const uint8_t *)"\x08\x01", 2}},
+        {GATEWAY_OP_DELETE, {(const uint8_t *)"\x0a\x00", 2}},
         {GATEWAY_OP_GET, {(const uint8_t *)"\xff", 1}},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
@@ -153,6 +154,6 @@ Test(http_message, what_is_no_response_is_not_read)
     }
     static const uint8_t newer[] = {0x0a, 0x04, 0x08, 0x03, 0x28, 0x01, 0x28, 0x05};
     cr_expect(http_message_read(GATEWAY_OP_PUT, nk_bytes_of(newer, sizeof newer), &outcome),
-              "fields of a newer version are passed over");
+              "unknown fields must be skipped");
     cr_expect_eq(outcome.version.term, 3);
 }

@@ -11,7 +11,7 @@ static bool decode(const char *text, uint8_t *out, size_t capacity, size_t *out_
     return http_percent_decode(nk_bytes_of_string(text), out, capacity, out_size);
 }
 
-Test(http_percent, every_byte_has_its_escape_in_both_cases)
+Test(http_percent, decodes_every_byte_in_either_case)
 {
     for (unsigned byte = 0; byte < 256; byte++) {
         static const char *const forms[] = {"%%%02x", "%%%02X"};
@@ -27,7 +27,7 @@ Test(http_percent, every_byte_has_its_escape_in_both_cases)
     }
 }
 
-Test(http_percent, all_else_is_itself)
+Test(http_percent, copies_unescaped_bytes)
 {
     static const char text[] = "aZ09-._~+/?#[]@!$&'()*,;=:\"<>\\^`{|}\x01 \x7f\x80\xff";
     uint8_t out[sizeof text];
@@ -37,7 +37,7 @@ Test(http_percent, all_else_is_itself)
     cr_expect_eq(memcmp(out, text, size), 0);
 }
 
-Test(http_percent, it_decodes_once)
+Test(http_percent, decodes_only_once)
 {
     uint8_t out[8];
     size_t size = 0;
@@ -59,7 +59,7 @@ Test(http_percent, a_percent_sign_needs_two_hexadecimal_digits)
     }
 }
 
-Test(http_percent, what_does_not_fit_is_counted_and_not_written)
+Test(http_percent, reports_the_full_size_when_truncating)
 {
     uint8_t out[4] = {9, 9, 9, 9};
     size_t size = 0;

@@ -8,10 +8,12 @@ TestSuite(http_query, .timeout = 5);
 
 struct query_case {
     const char *query;
-    const char *read; /* "name=value;" for each parameter */
+
+    /* The expected parameters, each formatted as "name=value;". */
+    const char *read;
 };
 
-Test(http_query, parameters_come_in_order_as_they_are)
+Test(http_query, returns_raw_parameters_in_order)
 {
     static const struct query_case cases[] = {
         {"", ""},
@@ -37,11 +39,11 @@ Test(http_query, parameters_come_in_order_as_they_are)
                                      (int)parameter.value.size, (const char *)parameter.value.data);
         }
         cr_expect_str_eq(read, cases[i].read, "case %zu", i);
-        cr_expect_not(http_query_next(&query, &parameter), "case %zu: the end stays", i);
+        cr_expect_not(http_query_next(&query, &parameter), "case %zu: read past the end", i);
     }
 }
 
-Test(http_query, no_bytes_at_all_are_an_empty_query)
+Test(http_query, null_query_is_empty)
 {
     struct nk_bytes query = {NULL, 0};
     struct http_parameter parameter;

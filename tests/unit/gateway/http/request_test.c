@@ -13,7 +13,7 @@ static enum nk_err read_parts(const struct http_parts *parts, size_t key_bytes_m
     struct nk_text reason;
     nk_text_init(&reason, reason_text, sizeof reason_text);
     enum nk_err err = http_request_read(parts, key_bytes_max, out_request, &reason);
-    cr_expect_eq(err == NK_OK, reason_text[0] == '\0', "a reason if and only if refused: %s",
+    cr_expect_eq(err == NK_OK, reason_text[0] == '\0', "a reason must be set only on failure: %s",
                  reason_text);
     return err;
 }
@@ -23,7 +23,7 @@ static struct nk_bytes text(const char *string)
     return nk_bytes_of_string(string);
 }
 
-static struct http_header one(const char *value)
+static struct http_header single_header(const char *value)
 {
     return (struct http_header){nk_bytes_of_string(value), 1};
 }
@@ -33,7 +33,7 @@ static struct http_parts parts_of(enum gateway_op op)
     return (struct http_parts){.op = op, .key = text("k"), .query = text("")};
 }
 
-Test(http_request, a_plain_request_has_a_key_and_nothing_else)
+Test(http_request, parses_a_request_with_only_a_key)
 {
     static const enum gateway_op ops[] = {GATEWAY_OP_PUT, GATEWAY_OP_GET, GATEWAY_OP_DELETE};
     for (size_t i = 0; i < NK_COUNT_OF(ops); i++) {
@@ -51,7 +51,7 @@ Test(http_request, a_plain_request_has_a_key_and_nothing_else)
     }
 }
 
-Test(http_request, a_key_is_measured_decoded)
+Test(http_request, limits_the_decoded_key_size)
 {
     static char long_key[3 * NK_KEY_BYTES_MAX + 4];
     for (size_t i = 0; i + 3 < sizeof long_key; i += 3) {
@@ -69,7 +69,7 @@ Test(http_request, a_key_is_measured_decoded)
     cr_expect_eq(read_parts(&parts, 3, &request), NK_OK);
     cr_expect_eq(read_parts(&parts, 2, &request), NK_TOO_LARGE);
     parts.key = text("");
-    cr_expect_eq(read_parts(&parts, 3, &request), NK_OK, "the gateway's to refuse");
+    cr_expect_eq(read_parts(&parts, 3, &request), NK_OK, "the gateway rejects empty keys later");
     parts.key = text("%6");
     cr_expect_eq(read_parts(&parts, 3, &request), NK_INVALID);
     cr_expect_not_null(strstr(reason_text, "percent"), "%s", reason_text);
@@ -78,10 +78,12 @@ Test(http_request, a_key_is_measured_decoded)
 struct query_case {
     enum gateway_op op;
     const char *query;
-    const char *reason; /* NULL: fine */
+
+    /* The expected error prefix, or NULL if the query is valid. */
+    const char *reason;
 };
 
-Test(http_request, each_method_has_its_parameter)
+Test(http_request, validates_query_parameters_per_method)
 {
     static const struct query_case cases[] = {
         {GATEWAY_OP_PUT, "ttl_ms=0", NULL},
@@ -147,14 +149,16 @@ Test(http_request, parameters_are_decoded)
 
 struct condition_case {
     enum gateway_op op;
-    const char *if_match;      /* NULL: none */
-    const char *if_none_match; /* NULL: none */
-    bool fine;
+
+    /* Each header is omitted if it is NULL. */
+    const char *if_match;
+    const char *if_none_match;
+    bool valid;
     bool is_conditional;
     struct http_version version;
 };
 
-Test(http_request, conditions_name_one_version_or_none)
+Test(http_request, parses_preconditions)
 {
     static const struct condition_case cases[] = {
         {GATEWAY_OP_PUT, "\"3.14\"", NULL, true, true, {3, 14}},
@@ -178,13 +182,13 @@ Test(http_request, conditions_name_one_version_or_none)
         struct http_parts parts = parts_of(cases[i].op);
         struct http_request request;
         if (cases[i].if_match != NULL) {
-            parts.if_match = one(cases[i].if_match);
+            parts.if_match = single_header(cases[i].if_match);
         }
         if (cases[i].if_none_match != NULL) {
-            parts.if_none_match = one(cases[i].if_none_match);
+            parts.if_none_match = single_header(cases[i].if_none_match);
         }
         enum nk_err err = read_parts(&parts, 1024, &request);
-        cr_expect_eq(err, cases[i].fine ? NK_OK : NK_INVALID, "case %zu: %s", i, reason_text);
+        cr_expect_eq(err, cases[i].valid ? NK_OK : NK_INVALID, "case %zu: %s", i, reason_text);
         if (err == NK_OK) {
             cr_expect_eq(request.is_conditional, cases[i].is_conditional, "case %zu", i);
             cr_expect_eq(request.if_match.term, cases[i].version.term, "case %zu", i);
@@ -193,7 +197,7 @@ Test(http_request, conditions_name_one_version_or_none)
     }
 }
 
-Test(http_request, a_header_that_comes_twice_is_refused)
+Test(http_request, rejects_duplicate_headers)
 {
     struct http_request request;
     struct http_parts parts = parts_of(GATEWAY_OP_PUT);
@@ -216,24 +220,24 @@ Test(http_request, an_idempotency_key_has_1_to_128_bytes)
     for (size_t i = 0; i < NK_COUNT_OF(ops); i++) {
         struct http_request request;
         struct http_parts parts = parts_of(ops[i]);
-        parts.idempotency_key = one(key);
+        parts.idempotency_key = single_header(key);
         cr_expect_eq(read_parts(&parts, 1024, &request), NK_INVALID);
         cr_expect_eq(strstr(reason_text, "idempotency_key has 129 bytes"), reason_text, "%s",
                      reason_text);
         parts.idempotency_key.value.size--;
         cr_assert_eq(read_parts(&parts, 1024, &request), NK_OK);
         cr_expect_eq(strlen(request.idempotency_key), NK_IDEMPOTENCY_KEY_BYTES_MAX);
-        parts.idempotency_key = one("\"a, b\"");
+        parts.idempotency_key = single_header("\"a, b\"");
         cr_assert_eq(read_parts(&parts, 1024, &request), NK_OK);
-        cr_expect_str_eq(request.idempotency_key, "\"a, b\"", "taken as it is");
-        parts.idempotency_key = one("");
+        cr_expect_str_eq(request.idempotency_key, "\"a, b\"", "the key must be copied verbatim");
+        parts.idempotency_key = single_header("");
         cr_expect_eq(read_parts(&parts, 1024, &request), NK_INVALID);
         parts.idempotency_key = (struct http_header){nk_bytes_of("a\0b", 3), 1};
         cr_expect_eq(read_parts(&parts, 1024, &request), NK_INVALID);
     }
     struct http_request request;
     struct http_parts parts = parts_of(GATEWAY_OP_GET);
-    parts.idempotency_key = one("");
-    cr_expect_eq(read_parts(&parts, 1024, &request), NK_OK, "a read has no use for it");
+    parts.idempotency_key = single_header("");
+    cr_expect_eq(read_parts(&parts, 1024, &request), NK_OK, "reads ignore the header");
     cr_expect_str_eq(request.idempotency_key, "");
 }

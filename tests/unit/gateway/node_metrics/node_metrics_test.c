@@ -1,5 +1,5 @@
-/* The page of a node.  The gateway role is in a fake environment; the shardhost is a socket whose
- * answers the test chooses; gossip and admin are not there. */
+/* Tests the merged metrics of a node. The gateway runs in a fake environment, the shardhost is a
+ * socket with a canned response, and the gossip and admin processes are absent. */
 
 #include <criterion/criterion.h>
 #include <netinet/in.h>
@@ -16,14 +16,17 @@
 
 TestSuite(node_metrics, .timeout = 30);
 
-#define PATIENCE_MS 20000 /* bounds a hang, decides nothing */
+/* This timeout only guards against a hang. */
+#define TIMEOUT_MS 20000
 
-/* ---- A process that answers each connection with the same bytes ---- */
+/* ---- Fake shardhost ---- */
 
 struct shardhost {
     int listener;
     char address[32];
-    const char *reply; /* NULL: connections are accepted and never answered */
+
+    /* If NULL, the server accepts connections but never responds. */
+    const char *reply;
     pthread_t thread;
 };
 
@@ -36,7 +39,8 @@ static void *serve(void *ctx)
         if (recv(fd, request, sizeof request, 0) > 0 && shardhost->reply != NULL) {
             (void)send(fd, shardhost->reply, strlen(shardhost->reply), MSG_NOSIGNAL);
         } else {
-            (void)recv(fd, request, sizeof request, 0); /* until the client gives up */
+            /* Block until the client disconnects. */
+            (void)recv(fd, request, sizeof request, 0);
         }
         (void)close(fd);
         fd = accept(shardhost->listener, NULL, NULL);
@@ -46,15 +50,15 @@ static void *serve(void *ctx)
 
 static void shardhost_open(struct shardhost *shardhost, const char *reply)
 {
-    struct sockaddr_in place = {.sin_family = AF_INET, .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
-    socklen_t size = sizeof place;
+    struct sockaddr_in address = {.sin_family = AF_INET, .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
+    socklen_t size = sizeof address;
     shardhost->reply = reply;
     shardhost->listener = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
-    cr_assert_eq(bind(shardhost->listener, (struct sockaddr *)&place, size), 0);
+    cr_assert_eq(bind(shardhost->listener, (struct sockaddr *)&address, size), 0);
     cr_assert_eq(listen(shardhost->listener, 16), 0);
-    cr_assert_eq(getsockname(shardhost->listener, (struct sockaddr *)&place, &size), 0);
+    cr_assert_eq(getsockname(shardhost->listener, (struct sockaddr *)&address, &size), 0);
     (void)snprintf(shardhost->address, sizeof shardhost->address, "elsewhere.example:%u",
-                   ntohs(place.sin_port));
+                   ntohs(address.sin_port));
     cr_assert_eq(pthread_create(&shardhost->thread, NULL, serve, shardhost), 0);
 }
 
@@ -65,7 +69,7 @@ static void shardhost_close(struct shardhost *shardhost)
     (void)close(shardhost->listener);
 }
 
-/* ---- A gateway that knows it ---- */
+/* ---- Gateway ---- */
 
 struct node {
     struct fake_env fake;
@@ -132,12 +136,14 @@ static void node_close(struct node *node)
     fake_env_close(&node->fake);
 }
 
-/* ---- The monitor ---- */
+/* ---- Scraper ---- */
 
-struct asked {
+struct scrape {
     struct nk_http_exchange plain;
     struct nk_buf body;
-    _Atomic unsigned status; /* 0: not answered yet */
+
+    /* 0 until the response arrives. */
+    _Atomic unsigned status;
 };
 
 static struct nk_bytes no_header(struct nk_http_exchange *exchange, const char *name,
@@ -149,12 +155,12 @@ static struct nk_bytes no_header(struct nk_http_exchange *exchange, const char *
     return nk_bytes_of(NULL, 0);
 }
 
-static void answer(struct nk_http_exchange *exchange, const struct nk_http_answer *given)
+static void answer(struct nk_http_exchange *exchange, const struct nk_http_answer *response)
 {
-    struct asked *asked = (struct asked *)exchange;
-    nk_buf_append(&asked->body, given->body);
-    nk_buf_append_u8(&asked->body, '\0');
-    atomic_store(&asked->status, given->status);
+    struct scrape *scrape = (struct scrape *)exchange;
+    nk_buf_append(&scrape->body, response->body);
+    nk_buf_append_u8(&scrape->body, '\0');
+    atomic_store(&scrape->status, response->status);
 }
 
 static void answer_error(struct nk_http_exchange *exchange, unsigned status, const char *code,
@@ -164,44 +170,46 @@ static void answer_error(struct nk_http_exchange *exchange, unsigned status, con
     (void)message;
     (void)fields;
     (void)field_count;
-    const struct nk_http_answer given = {.status = status, .body = nk_bytes_of_string(code)};
-    answer(exchange, &given);
+    const struct nk_http_answer response = {.status = status, .body = nk_bytes_of_string(code)};
+    answer(exchange, &response);
 }
 
 static const struct nk_http_exchange_ops exchange_ops = {no_header, answer, answer_error};
 
-static void ask(struct node *node, struct asked *asked)
+static void start_scrape(struct node *node, struct scrape *scrape)
 {
-    memset(asked, 0, sizeof *asked);
-    asked->plain.ops = &exchange_ops;
-    asked->plain.method = "GET";
-    asked->plain.path = "/metrics";
+    memset(scrape, 0, sizeof *scrape);
+    scrape->plain.ops = &exchange_ops;
+    scrape->plain.method = "GET";
+    scrape->plain.path = "/metrics";
     size_t body_max = 0;
-    cr_assert(node->handler.begin(node->handler.ctx, &asked->plain, &body_max));
-    node->handler.request(node->handler.ctx, &asked->plain);
+    cr_assert(node->handler.begin(node->handler.ctx, &scrape->plain, &body_max));
+    node->handler.request(node->handler.ctx, &scrape->plain);
 }
 
-static unsigned wait_for(struct asked *asked)
+static unsigned wait_for(struct scrape *scrape)
 {
-    for (int waited_ms = 0; atomic_load(&asked->status) == 0; waited_ms++) {
-        cr_assert_lt(waited_ms, PATIENCE_MS, "no answer");
+    for (int waited_ms = 0; atomic_load(&scrape->status) == 0; waited_ms++) {
+        cr_assert_lt(waited_ms, TIMEOUT_MS, "timed out waiting for the response");
         (void)poll(NULL, 0, 1);
     }
-    return atomic_load(&asked->status);
+    return atomic_load(&scrape->status);
 }
 
 #define GAUGE "# HELP raft_term T.\n# TYPE raft_term gauge\nraft_term{shard_id=\"0\"} 3\n"
 #define OK    "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: "
 
-Test(node_metrics, what_is_no_page_is_left_out_and_the_process_is_not_up)
+Test(node_metrics, omits_invalid_metrics_and_marks_the_role_down)
 {
     static const struct {
         const char *reply;
         bool up;
     } cases[] = {
         {OK "69\r\n\r\n" GAUGE, true},
-        {OK "70\r\n\r\n" GAUGE, false}, /* cut */
-        {OK "68\r\n\r\n" GAUGE, false}, /* no newline at its end */
+        /* The body is shorter than its declared length. */
+        {OK "70\r\n\r\n" GAUGE, false},
+        /* The body lacks its final newline. */
+        {OK "68\r\n\r\n" GAUGE, false},
         {OK "7\r\n\r\n<html>\n", false},
         {"HTTP/1.1 503 Starting\r\nContent-Length: 0\r\n\r\n", false},
         {"SSH-2.0\r\n", false},
@@ -212,44 +220,44 @@ Test(node_metrics, what_is_no_page_is_left_out_and_the_process_is_not_up)
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct shardhost shardhost;
         struct node node;
-        struct asked asked;
+        struct scrape scrape;
         shardhost_open(&shardhost, cases[i].reply);
         node_open(&node, shardhost.address);
-        ask(&node, &asked);
-        cr_expect_eq(wait_for(&asked), 200, "case %zu", i);
-        const char *page = (const char *)asked.body.data;
+        start_scrape(&node, &scrape);
+        cr_expect_eq(wait_for(&scrape), 200, "case %zu", i);
+        const char *page = (const char *)scrape.body.data;
         cr_expect_eq(strstr(page, GAUGE) != NULL, cases[i].up, "case %zu", i);
         cr_expect_not_null(strstr(page, cases[i].up ? "norikv_role_up{role=\"shardhost\"} 1\n"
                                                     : "norikv_role_up{role=\"shardhost\"} 0\n"),
                            "case %zu", i);
         cr_expect_not_null(strstr(page, "norikv_role_up{role=\"gateway\"} 1\n"), "case %zu", i);
         cr_expect_not_null(strstr(page, "norikv_role_up{role=\"gossip\"} 0\n"), "case %zu", i);
-        nk_buf_deinit(&asked.body);
+        nk_buf_deinit(&scrape.body);
         node_close(&node);
         shardhost_close(&shardhost);
     }
 }
 
-/* The shardhost never answers, so none of the pages is ready before the last one is asked for. */
-Test(node_metrics, pages_are_bounded_and_an_end_answers_them_all)
+/* The shardhost never responds, so all scrapes are still pending when the last one starts. */
+Test(node_metrics, limits_scrapes_and_completes_them_on_stop)
 {
     struct shardhost shardhost;
     struct node node;
-    struct asked asked[NODE_METRICS_SCRAPES_MAX + 2];
+    struct scrape scrape[NODE_METRICS_SCRAPES_MAX + 2];
     shardhost_open(&shardhost, NULL);
     node_open(&node, shardhost.address);
     for (size_t i = 0; i <= NODE_METRICS_SCRAPES_MAX; i++) {
-        ask(&node, &asked[i]);
+        start_scrape(&node, &scrape[i]);
     }
-    cr_expect_eq(wait_for(&asked[NODE_METRICS_SCRAPES_MAX]), 429);
+    cr_expect_eq(wait_for(&scrape[NODE_METRICS_SCRAPES_MAX]), 429);
     node_metrics_stop(node.front);
     for (size_t i = 0; i < NODE_METRICS_SCRAPES_MAX; i++) {
-        cr_expect_eq(atomic_load(&asked[i].status), 200, "page %zu", i);
+        cr_expect_eq(atomic_load(&scrape[i].status), 200, "page %zu", i);
     }
-    ask(&node, &asked[NODE_METRICS_SCRAPES_MAX + 1]);
-    cr_expect_eq(atomic_load(&asked[NODE_METRICS_SCRAPES_MAX + 1].status), 503);
-    for (size_t i = 0; i < NK_COUNT_OF(asked); i++) {
-        nk_buf_deinit(&asked[i].body);
+    start_scrape(&node, &scrape[NODE_METRICS_SCRAPES_MAX + 1]);
+    cr_expect_eq(atomic_load(&scrape[NODE_METRICS_SCRAPES_MAX + 1].status), 503);
+    for (size_t i = 0; i < NK_COUNT_OF(scrape); i++) {
+        nk_buf_deinit(&scrape[i].body);
     }
     node_close(&node);
     shardhost_close(&shardhost);

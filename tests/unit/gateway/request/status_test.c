@@ -1,4 +1,4 @@
-/* The table of outcomes that both fronts answer by: it is a promise to clients. */
+/* Tests the mapping from errors to gRPC and HTTP statuses, which is part of the public API. */
 
 #include <criterion/criterion.h>
 
@@ -7,7 +7,7 @@
 
 TestSuite(gateway_status, .timeout = 10);
 
-Test(gateway_status, every_outcome_has_the_status_that_clients_were_promised)
+Test(gateway_status, maps_errors_to_documented_statuses)
 {
     static const struct {
         enum nk_err err;
@@ -45,7 +45,7 @@ Test(gateway_status, every_outcome_has_the_status_that_clients_were_promised)
     }
 }
 
-Test(gateway_status, everything_else_is_our_bug)
+Test(gateway_status, maps_other_errors_to_internal)
 {
     static const enum nk_err errs[] = {NK_WOULD_BLOCK,    NK_IO,           NK_CORRUPT,
                                        NK_FORMAT_TOO_NEW, (enum nk_err)99, (enum nk_err) - 1};
@@ -58,7 +58,7 @@ Test(gateway_status, everything_else_is_our_bug)
     }
 }
 
-Test(gateway_status, a_message_has_its_prefix_once)
+Test(gateway_status, adds_the_prefix_only_once)
 {
     static const struct {
         enum nk_err err;

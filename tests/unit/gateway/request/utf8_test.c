@@ -5,7 +5,8 @@
 
 TestSuite(gateway_utf8, .timeout = 10);
 
-/* RFC 3629, section 3, without its exceptions. */
+/* Encodes a code point as in RFC 3629, section 3, but without rejecting surrogates or out-of-range
+ * values. */
 static size_t encode(uint32_t c, uint8_t *out)
 {
     if (c < 0x80) {
@@ -22,7 +23,7 @@ static size_t encode(uint32_t c, uint8_t *out)
     return size;
 }
 
-Test(gateway_utf8, exactly_the_characters_of_unicode_are_valid)
+Test(gateway_utf8, accepts_exactly_the_unicode_scalar_values)
 {
     for (uint32_t c = 0; c <= 0x13FFFF; c++) {
         uint8_t bytes[4];
@@ -34,7 +35,7 @@ Test(gateway_utf8, exactly_the_characters_of_unicode_are_valid)
     }
 }
 
-Test(gateway_utf8, what_is_no_whole_character_is_invalid)
+Test(gateway_utf8, rejects_malformed_sequences)
 {
     static const struct {
         const char *bytes;
@@ -43,18 +44,23 @@ Test(gateway_utf8, what_is_no_whole_character_is_invalid)
     } cases[] = {
         {"", 0, true},
         {"a\0b", 3, true},
-        {"\x80", 1, false},     /* begins in the middle */
-        {"\xC0\x80", 2, false}, /* overlong */
+        /* A continuation byte without a lead byte. */
+        {"\x80", 1, false},
+        /* Overlong encodings. */
+        {"\xC0\x80", 2, false},
         {"\xC1\xBF", 2, false},
         {"\xE0\x9F\xBF", 3, false},
         {"\xF0\x8F\xBF\xBF", 4, false},
-        {"\xC3", 1, false}, /* cut */
+        /* Truncated sequences. */
+        {"\xC3", 1, false},
         {"\xE2\x82", 2, false},
         {"\xF0\x9F\x98", 3, false},
-        {"\xC3\x41", 2, false}, /* not continued */
+        /* Invalid continuation bytes. */
+        {"\xC3\x41", 2, false},
         {"\xE2\x82\x41", 3, false},
         {"\xF0\x9F\x98\x41", 4, false},
-        {"\xF5\x80\x80\x80", 4, false}, /* beyond the last */
+        /* Values above U+10FFFF. */
+        {"\xF5\x80\x80\x80", 4, false},
         {"\xFF", 1, false},
         {"ok\xC3\xB6\xE2\x82\xAC\xF0\x9F\x98\x80", 11, true},
         {"ok\xC3\xB6\xE2\x82", 6, false},
@@ -66,7 +72,7 @@ Test(gateway_utf8, what_is_no_whole_character_is_invalid)
     cr_expect_eq(gateway_utf8_character(nk_bytes_of("", 0)), 0);
 }
 
-Test(gateway_utf8, a_sanitized_text_is_valid_and_keeps_what_was)
+Test(gateway_utf8, sanitize_replaces_only_invalid_bytes)
 {
     static const struct {
         const char *text;

@@ -1,4 +1,4 @@
-/* The check of a public request where it lies. */
+/* Tests the in-place validation of client requests. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -31,7 +31,7 @@ static enum nk_err check(enum gateway_op op, struct nk_bytes message,
     return gateway_check(op, message, &limits, out_checked, &out);
 }
 
-Test(gateway_check, a_good_request_gives_its_key)
+Test(gateway_check, extracts_the_key_from_a_valid_request)
 {
     static const struct {
         enum gateway_op op;
@@ -46,13 +46,15 @@ Test(gateway_check, a_good_request_gives_its_key)
          BYTES("\x0a\x01"
                "a\x0a\x01"
                "b"),
-         "b", false}, /* the last one wins, as in every parser */
+         "b", false},
         {GATEWAY_OP_PUT, BYTES("\x0a\x01k\x22\x02id\x22\x00"), "k", false},
         {GATEWAY_OP_PUT, BYTES("\x0a\x01k\x2a\x00"), "k", false},
-        {GATEWAY_OP_PUT, BYTES("\x0a\x01k\x7a\x03new\x30\x01"), "k", false}, /* a newer client */
+        /* Unknown fields from a newer client are ignored. */
+        {GATEWAY_OP_PUT, BYTES("\x0a\x01k\x7a\x03new\x30\x01"), "k", false},
         {GATEWAY_OP_GET, BYTES("\x0a\x01k"), "k", false},
         {GATEWAY_OP_GET, BYTES("\x0a\x01k\x12\x08stale_ok"), "k", false},
-        {GATEWAY_OP_GET, BYTES("\x0a\x01k\x1a\x02id"), "k", false}, /* a get has no such field */
+        /* A get has no idempotency key, so field 3 is ignored. */
+        {GATEWAY_OP_GET, BYTES("\x0a\x01k\x1a\x02id"), "k", false},
         {GATEWAY_OP_DELETE, BYTES("\x0a\x01k\x12\x02id\x1a\x04\x08\x01\x10\x02"), "k", true},
         {GATEWAY_OP_PUT,
          BYTES("\x0a\x08"
@@ -70,7 +72,7 @@ Test(gateway_check, a_good_request_gives_its_key)
     }
 }
 
-Test(gateway_check, a_bad_request_is_told_what_is_wrong)
+Test(gateway_check, explains_why_a_request_is_invalid)
 {
     static const struct {
         enum gateway_op op;
@@ -99,13 +101,16 @@ Test(gateway_check, a_bad_request_is_told_what_is_wrong)
          "consistency \"Lease" NO_CONSISTENCY},
         {GATEWAY_OP_GET, BYTES("\x0a\x01k\x12\x02\"\n"), NK_INVALID,
          "consistency \"\"\\x0a" NO_CONSISTENCY},
-        {GATEWAY_OP_PUT, BYTES("\x0a\x02k"), NK_INVALID, NO_MESSAGE}, /* cut */
-        {GATEWAY_OP_PUT, BYTES("\x08\x01"), NK_INVALID, NO_MESSAGE},  /* a key that is a number */
-        {GATEWAY_OP_PUT, BYTES("\x0a\x01k\x1a\x01x"), NK_INVALID, NO_MESSAGE}, /* ttl_ms as bytes */
-        {GATEWAY_OP_PUT, BYTES("\x0a\x01k\x28\x01"), NK_INVALID, NO_MESSAGE},  /* if_match */
+        /* The message is truncated. */
+        {GATEWAY_OP_PUT, BYTES("\x0a\x02k"), NK_INVALID, NO_MESSAGE},
+        /* In the following cases, a known field has the wrong wire type or is malformed. */
+        {GATEWAY_OP_PUT, BYTES("\x08\x01"), NK_INVALID, NO_MESSAGE},
+        {GATEWAY_OP_PUT, BYTES("\x0a\x01k\x1a\x01x"), NK_INVALID, NO_MESSAGE},
+        {GATEWAY_OP_PUT, BYTES("\x0a\x01k\x28\x01"), NK_INVALID, NO_MESSAGE},
         {GATEWAY_OP_PUT, BYTES("\x0a\x01k\x2a\x01\x08"), NK_INVALID, NO_MESSAGE},
         {GATEWAY_OP_DELETE, BYTES("\x0a\x01k\x1a\x02\x0a\x00"), NK_INVALID, NO_MESSAGE},
-        {GATEWAY_OP_GET, BYTES("\x0a\x01k\x13\x14"), NK_INVALID, NO_MESSAGE}, /* a group */
+        /* Groups are not supported. */
+        {GATEWAY_OP_GET, BYTES("\x0a\x01k\x13\x14"), NK_INVALID, NO_MESSAGE},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct gateway_checked checked = {0};
@@ -140,7 +145,9 @@ Test(gateway_check, the_number_of_fields_is_bounded)
         for (size_t inside = 0; inside < 2; inside++) {
             struct nk_buf message = {0};
             nk_buf_append(&message, nk_bytes_of("\x0a\x01k", 3));
-            if (inside == 1) { /* in the version instead */
+
+            /* Put the fields in the nested version message instead. */
+            if (inside == 1) {
                 nk_buf_append_u8(&message, 0x2a);
                 nk_buf_append_u8(&message, (uint8_t)(0x80 | (count * 2 & 0x7f)));
                 nk_buf_append_u8(&message, (uint8_t)(count * 2 >> 7));
@@ -157,7 +164,7 @@ Test(gateway_check, the_number_of_fields_is_bounded)
     }
 }
 
-Test(gateway_check, every_name_of_a_consistency_is_known)
+Test(gateway_check, accepts_every_consistency_level)
 {
     static const char *const names[] = {"",         "lease",    "linearizable",     "strong",
                                         "stale_ok", "eventual", "bounded_staleness"};
@@ -175,9 +182,9 @@ Test(gateway_check, every_name_of_a_consistency_is_known)
     }
 }
 
-/* The key that routes a request must be the one that the shardhost will use: if the two parsers
- * disagreed, a key would be written to a shard where no get looks for it. */
-Test(gateway_check, what_protobuf_reads_is_what_was_checked)
+/* The gateway must route by the same key that the shardhost parses. If the two parsers disagreed, a
+ * key could be written to a shard where reads never find it. */
+Test(gateway_check, agrees_with_the_protobuf_parser)
 {
     static const struct nk_bytes seeds[] = {
         BYTES("\x0a\x01k\x12\x01v\x18\x05\x22\x02id\x2a\x04\x08\x01\x10\x02"),
@@ -212,10 +219,12 @@ Test(gateway_check, what_protobuf_reads_is_what_was_checked)
         }
         nk_arena_deinit(&arena);
     }
-    cr_expect_gt(both, 10000); /* else it would prove little */
+
+    /* Make sure that enough mutated messages were valid for the test to be meaningful. */
+    cr_expect_gt(both, 10000);
 }
 
-Test(gateway_check, an_answer_tells_whether_the_key_was_there)
+Test(gateway_check, detects_whether_the_key_was_found)
 {
     static const struct {
         enum gateway_op op;
@@ -237,11 +246,13 @@ Test(gateway_check, an_answer_tells_whether_the_key_was_there)
     }
 }
 
-Test(gateway_check, a_transfer_names_a_shard_and_one_leader)
+Test(gateway_check, validates_transfer_requests)
 {
     static const struct {
         struct nk_bytes message;
-        const char *text; /* "": it is good */
+
+        /* The expected error, or an empty string if the request is valid. */
+        const char *text;
     } cases[] = {
         {BYTES("\x08\x03\x12\x05\x0a\x01n\x10\x01"), ""},
         {BYTES("\x08\x03\x12\x03\x0a\x01m\x12\x05\x0a\x01n\x10\x01"), ""},

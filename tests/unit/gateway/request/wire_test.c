@@ -1,4 +1,4 @@
-/* Protobuf bytes, field by field. */
+/* Tests the protobuf wire format reader. */
 
 #include <criterion/criterion.h>
 #include <signal.h>
@@ -26,7 +26,8 @@ Test(gateway_wire, each_type_of_field_is_read)
         {BYTES("\x08\x00"), 1, WIRE_VARINT, 0, 0},
         {BYTES("\x08\x96\x01"), 1, WIRE_VARINT, 150, 0},
         {BYTES("\x78\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01"), 15, WIRE_VARINT, UINT64_MAX, 0},
-        {BYTES("\x08\x80\x80\x80\x00"), 1, WIRE_VARINT, 0, 0}, /* longer than needed */
+        /* A varint may have a non-minimal encoding. */
+        {BYTES("\x08\x80\x80\x80\x00"), 1, WIRE_VARINT, 0, 0},
         {BYTES("\x09\x01\x02\x03\x04\x05\x06\x07\x08"), 1, WIRE_FIXED64, 0x0807060504030201, 0},
         {BYTES("\x0d\x01\x02\x03\x04"), 1, WIRE_FIXED32, 0x04030201, 0},
         {BYTES("\x0a\x00"), 1, WIRE_BYTES, 0, 0},
@@ -48,23 +49,29 @@ Test(gateway_wire, each_type_of_field_is_read)
     }
 }
 
-Test(gateway_wire, what_is_no_field_is_invalid_and_the_position_stays)
+Test(gateway_wire, rejects_malformed_fields_without_advancing)
 {
     static const struct nk_bytes cases[] = {
-        BYTES("\x08"),                                             /* no value */
-        BYTES("\x08\x80"),                                         /* half a value */
-        BYTES("\x80"),                                             /* half a tag */
-        BYTES("\x08\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01"), /* eleven bytes */
-        BYTES("\x00\x01"),                                         /* field 0 */
-        BYTES("\x80\x80\x80\x80\x10\x01"),                         /* field 2^29 */
-        BYTES("\x09\x01\x02\x03\x04\x05\x06\x07"),                 /* cut fixed64 */
-        BYTES("\x0d\x01\x02\x03"),                                 /* cut fixed32 */
+        /* Missing, truncated and oversized varints. */
+        BYTES("\x08"),
+        BYTES("\x08\x80"),
+        BYTES("\x80"),
+        BYTES("\x08\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01"),
+        /* Field numbers 0 and 2^29 are out of range. */
+        BYTES("\x00\x01"),
+        BYTES("\x80\x80\x80\x80\x10\x01"),
+        /* Truncated fixed-size and length-delimited values. */
+        BYTES("\x09\x01\x02\x03\x04\x05\x06\x07"),
+        BYTES("\x0d\x01\x02\x03"),
         BYTES("\x0a\x04"
-              "abc"), /* cut bytes */
+              "abc"),
         BYTES("\x0a"),
-        BYTES("\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01"), /* a length beyond all */
-        BYTES("\x0b\x0c"),                                     /* groups */
-        BYTES("\x0e\x01"),                                     /* types that mean nothing */
+        /* The length exceeds the message. */
+        BYTES("\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01"),
+        /* Groups are not supported. */
+        BYTES("\x0b\x0c"),
+        /* Wire types 6 and 7 are undefined. */
+        BYTES("\x0e\x01"),
         BYTES("\x0f\x01"),
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
@@ -75,13 +82,14 @@ Test(gateway_wire, what_is_no_field_is_invalid_and_the_position_stays)
     }
 }
 
-Test(gateway_wire, a_message_cut_anywhere_is_read_up_to_the_cut_and_not_beyond)
+Test(gateway_wire, never_reads_past_a_truncated_message)
 {
     static const char whole[] = "\x08\x96\x01\x12\x03"
                                 "abc\x1d\x01\x02\x03\x04\x21\x01\x02\x03\x04\x05\x06\x07\x08";
     static const size_t ends[] = {0, 3, 8, 13, 22};
     for (size_t size = 0; size < sizeof whole; size++) {
-        uint8_t *exact = malloc(size > 0 ? size : 1); /* so that reading past it shows */
+        /* Allocate the exact size so that a sanitizer detects any overread. */
+        uint8_t *exact = malloc(size > 0 ? size : 1);
         memcpy(exact, whole, size);
         size_t position = 0;
         size_t fields = 0;
@@ -101,7 +109,7 @@ Test(gateway_wire, a_message_cut_anywhere_is_read_up_to_the_cut_and_not_beyond)
     }
 }
 
-Test(gateway_wire, a_position_behind_the_message_is_a_programmer_error, .signal = SIGABRT)
+Test(gateway_wire, aborts_on_an_out_of_range_position, .signal = SIGABRT)
 {
     size_t position = 1;
     struct wire_field field;

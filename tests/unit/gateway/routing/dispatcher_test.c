@@ -1,5 +1,5 @@
-/* The life of a request: sent, repeated where that is safe, answered exactly once.  The shardhosts
- * are played by the test. */
+/* Tests that requests are sent, retried only when safe, and completed exactly once. The test acts
+ * as the shardhosts. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -23,48 +23,57 @@ typedef Norikv__Internal__V1__ShardRequests batch_message;
 typedef Norikv__Internal__V1__ShardReplies replies_message;
 typedef Norikv__Internal__V1__ShardReply reply_message;
 
-/* One request and how often it ended. */
-struct asking {
+/* A request and the number of times that it has completed. */
+struct test_request {
     struct gateway_request request;
     size_t ended;
-    char response[16]; /* as it was when it ended */
+
+    /* A copy of the response, taken at completion. */
+    char response[16];
 };
 
-/* What the test remembers as one of the shardhosts n1, n2, n3. */
+/* The state of one fake shardhost. */
 struct host {
-    nk_peer peer; /* the gateway's link, when the last frame came over it */
+    /* The link used for the last frame, and the number of that frame. */
+    nk_peer peer;
     uint64_t incarnation;
-    uint64_t number; /* of the last frame over it */
+    uint64_t number;
 };
 
-struct dispatching {
+struct fixture {
     struct fake_env fake;
     struct gateway_dispatcher dispatcher;
     struct host hosts[3];
     uint64_t term;
-    size_t frames_read;         /* of those that the gateway has sent */
-    size_t batch_count;         /* that asked something */
-    const batch_message *batch; /* the last of them; NULL: none */
+
+    /* The number of sent frames that read_sent has processed. */
+    size_t frames_read;
+
+    /* The number of batches that contained requests. */
+    size_t batch_count;
+
+    /* The last such batch, or NULL. */
+    const batch_message *batch;
     nk_peer batch_to;
 };
 
 static void ended(void *ctx, struct gateway_request *request)
 {
     (void)ctx;
-    struct asking *asking = NK_CONTAINER_OF(request, struct asking, request);
-    asking->ended++;
+    struct test_request *test_request = NK_CONTAINER_OF(request, struct test_request, request);
+    test_request->ended++;
     size_t size = request->response.size;
-    if (request->err == NK_OK && size > 0 && size < sizeof asking->response) {
-        memcpy(asking->response, request->response.data, size);
+    if (request->err == NK_OK && size > 0 && size < sizeof test_request->response) {
+        memcpy(test_request->response, request->response.data, size);
     }
 }
 
-static void open_dispatcher(struct dispatching *dispatching)
+static void open_dispatcher(struct fixture *fixture)
 {
-    *dispatching = (struct dispatching){0};
-    fake_env_open(&dispatching->fake);
+    *fixture = (struct fixture){0};
+    fake_env_open(&fixture->fake);
     struct gateway_dispatcher_options options = {
-        .env = &dispatching->fake.env,
+        .env = &fixture->fake.env,
         .node_id = "n1",
         .timeouts = {100 * NK_US_PER_MS, 400 * NK_US_PER_MS, 1200 * NK_US_PER_MS},
         .total_shards = SHARDS,
@@ -74,27 +83,27 @@ static void open_dispatcher(struct dispatching *dispatching)
         .inflight_bytes_max = 4096,
         .ended = ended,
     };
-    gateway_dispatcher_init(&dispatching->dispatcher, &options);
+    gateway_dispatcher_init(&fixture->dispatcher, &options);
 }
 
-static void close_dispatcher(struct dispatching *dispatching)
+static void close_dispatcher(struct fixture *fixture)
 {
-    gateway_dispatcher_deinit(&dispatching->dispatcher);
-    fake_env_close(&dispatching->fake);
+    gateway_dispatcher_deinit(&fixture->dispatcher);
+    fake_env_close(&fixture->fake);
 }
 
-static void follow(struct dispatching *dispatching, const struct nk_cluster *cluster)
+static void follow(struct fixture *fixture, const struct nk_cluster *cluster)
 {
-    gateway_dispatcher_update_cluster(&dispatching->dispatcher, cluster, dispatching->fake.now_us);
+    gateway_dispatcher_update_cluster(&fixture->dispatcher, cluster, fixture->fake.now_us);
 }
 
-/* A frame of a shardhost, with the next number of its connection. */
-static void say(struct dispatching *dispatching, const char *node_id, replies_message *message)
+/* Delivers a frame from a shardhost with the next sequence number of its connection. */
+static void deliver_replies(struct fixture *fixture, const char *node_id, replies_message *message)
 {
-    struct host *host = &dispatching->hosts[node_id[1] - '1'];
+    struct host *host = &fixture->hosts[node_id[1] - '1'];
     char address[16];
     (void)snprintf(address, sizeof address, "fake://%s", node_id);
-    nk_peer peer = fake_env_link(&dispatching->fake, address);
+    nk_peer peer = fake_env_link(&fixture->fake, address);
     cr_assert_neq(peer, 0, "no link to %s", node_id);
     if (peer != host->peer) {
         host->peer = peer;
@@ -105,63 +114,63 @@ static void say(struct dispatching *dispatching, const char *node_id, replies_me
     struct nk_buf packed = {0};
     size_t size = protobuf_c_message_get_packed_size(&message->base);
     (void)protobuf_c_message_pack(&message->base, nk_buf_extend(&packed, size));
-    cr_expect(gateway_dispatcher_receive(&dispatching->dispatcher, peer, nk_buf_bytes(&packed),
-                                         dispatching->fake.now_us));
+    cr_expect(gateway_dispatcher_receive(&fixture->dispatcher, peer, nk_buf_bytes(&packed),
+                                         fixture->fake.now_us));
     nk_buf_deinit(&packed);
 }
 
-static void heartbeat(struct dispatching *dispatching, const char *node_id)
+static void heartbeat(struct fixture *fixture, const char *node_id)
 {
     replies_message message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
-    say(dispatching, node_id, &message);
+    deliver_replies(fixture, node_id, &message);
 }
 
-/* From now on the node leads all shards, in a new term, or none. */
-static void lead(struct dispatching *dispatching, const char *node_id, bool leads)
+/* Reports that the node leads either all shards, in a new term, or no shards. */
+static void lead(struct fixture *fixture, const char *node_id, bool leads)
 {
     uint32_t shards[SHARDS];
     uint64_t terms[SHARDS];
-    dispatching->term++;
+    fixture->term++;
     for (uint32_t i = 0; i < SHARDS; i++) {
         shards[i] = i;
-        terms[i] = leads ? dispatching->term : 0;
+        terms[i] = leads ? fixture->term : 0;
     }
     replies_message message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
     message.led_shard = shards;
     message.n_led_shard = SHARDS;
     message.led_term = terms;
     message.n_led_term = SHARDS;
-    say(dispatching, node_id, &message);
+    deliver_replies(fixture, node_id, &message);
 }
 
-/* The process begins a life: it knows no connection of before. */
-static void start_host(struct dispatching *dispatching, const char *node_id, uint64_t incarnation)
+/* Starts a new incarnation of a shardhost, which has no connections. */
+static void start_host(struct fixture *fixture, const char *node_id, uint64_t incarnation)
 {
-    dispatching->hosts[node_id[1] - '1'] = (struct host){.incarnation = incarnation};
+    fixture->hosts[node_id[1] - '1'] = (struct host){.incarnation = incarnation};
 }
 
-/* One node, in `incarnation`, that leads everything. */
-static void follow_single(struct dispatching *dispatching, uint64_t incarnation)
+/* Announces a single node that leads every shard. */
+static void follow_single(struct fixture *fixture, uint64_t incarnation)
 {
     struct nk_cluster *cluster = nodes_single(SHARDS);
     nodes_put(cluster, "n1", incarnation, NK_MEMBER_ALIVE, "g1:7447");
-    follow(dispatching, cluster);
+    follow(fixture, cluster);
     nk_cluster_free(&cluster);
-    start_host(dispatching, "n1", incarnation);
-    lead(dispatching, "n1", true);
+    start_host(fixture, "n1", incarnation);
+    lead(fixture, "n1", true);
 }
 
-/* A dispatcher that knows this node, "n1" in incarnation 7. */
-static void open_single(struct dispatching *dispatching)
+/* Opens a dispatcher with the single node "n1" at incarnation 7. */
+static void open_single(struct fixture *fixture)
 {
-    open_dispatcher(dispatching);
-    follow_single(dispatching, 7);
+    open_dispatcher(fixture);
+    follow_single(fixture, 7);
 }
 
-/* n1, n2 and n3 with replicas of everything; n1 leads. */
-static void open_three(struct dispatching *dispatching)
+/* Opens a dispatcher with three nodes that replicate every shard. n1 is the leader. */
+static void open_three(struct fixture *fixture)
 {
-    open_dispatcher(dispatching);
+    open_dispatcher(fixture);
     struct nk_cluster *cluster;
     nk_cluster_new(&cluster);
     nodes_put(cluster, "n1", 7, NK_MEMBER_ALIVE, "g1:1");
@@ -170,149 +179,151 @@ static void open_three(struct dispatching *dispatching)
     for (uint32_t i = 0; i < SHARDS; i++) {
         nodes_shard(cluster, i, "", "n1,n2,n3");
     }
-    follow(dispatching, cluster);
+    follow(fixture, cluster);
     nk_cluster_free(&cluster);
     static const char *const nodes[] = {"n1", "n2", "n3"};
     for (size_t i = 0; i < NK_COUNT_OF(nodes); i++) {
-        start_host(dispatching, nodes[i], 7);
-        heartbeat(dispatching, nodes[i]);
+        start_host(fixture, nodes[i], 7);
+        heartbeat(fixture, nodes[i]);
     }
-    lead(dispatching, "n1", true);
+    lead(fixture, "n1", true);
 }
 
 static const uint8_t get_bytes[] = "\x0a\x01k";
 static const uint8_t put_bytes[] = "\x0a\x01k\x12\x01v";
 static const uint8_t put_with_id_bytes[] = "\x0a\x01k\x12\x01v\x22\x02id";
 
-static struct asking get_request(void)
+static struct test_request get_request(void)
 {
-    return (struct asking){.request = {.op = GATEWAY_OP_GET,
-                                       .message = {get_bytes, sizeof get_bytes - 1},
-                                       .deadline_us = UINT64_MAX}};
+    return (struct test_request){.request = {.op = GATEWAY_OP_GET,
+                                             .message = {get_bytes, sizeof get_bytes - 1},
+                                             .deadline_us = UINT64_MAX}};
 }
 
-static struct asking put_request(bool idempotency_key)
+static struct test_request put_request(bool idempotency_key)
 {
-    struct asking asking = {.request = {.op = GATEWAY_OP_PUT,
-                                        .message = {put_bytes, sizeof put_bytes - 1},
-                                        .deadline_us = UINT64_MAX}};
+    struct test_request test_request = {.request = {.op = GATEWAY_OP_PUT,
+                                                    .message = {put_bytes, sizeof put_bytes - 1},
+                                                    .deadline_us = UINT64_MAX}};
     if (idempotency_key) {
-        asking.request.message = nk_bytes_of(put_with_id_bytes, sizeof put_with_id_bytes - 1);
+        test_request.request.message = nk_bytes_of(put_with_id_bytes, sizeof put_with_id_bytes - 1);
     }
-    return asking;
+    return test_request;
 }
 
-static void accept(struct dispatching *dispatching, struct asking *asking)
+static void accept(struct fixture *fixture, struct test_request *test_request)
 {
-    gateway_dispatcher_accept(&dispatching->dispatcher, &asking->request, dispatching->fake.now_us);
+    gateway_dispatcher_accept(&fixture->dispatcher, &test_request->request, fixture->fake.now_us);
 }
 
-static void tick(struct dispatching *dispatching)
+static void tick(struct fixture *fixture)
 {
-    (void)gateway_dispatcher_tick(&dispatching->dispatcher, dispatching->fake.now_us);
+    (void)gateway_dispatcher_tick(&fixture->dispatcher, fixture->fake.now_us);
 }
 
-/* The request is taken, and sent if there is a leader. */
-static void dispatch(struct dispatching *dispatching, struct asking *asking)
+/* Submits a request, which is sent if the shard has a leader. */
+static void dispatch(struct fixture *fixture, struct test_request *test_request)
 {
-    accept(dispatching, asking);
-    tick(dispatching);
+    accept(fixture, test_request);
+    tick(fixture);
 }
 
-/* Nothing is heard meanwhile. */
-static void advance_silent(struct dispatching *dispatching, uint64_t span_ms)
+/* Advances the clock without delivering heartbeats. */
+static void advance_silent(struct fixture *fixture, uint64_t span_ms)
 {
-    fake_env_advance(&dispatching->fake, span_ms);
-    tick(dispatching);
+    fake_env_advance(&fixture->fake, span_ms);
+    tick(fixture);
 }
 
-/* Those that have been heard send heartbeats. */
-static void advance(struct dispatching *dispatching, uint64_t span_ms)
+/* Advances the clock and delivers a heartbeat from every connected shardhost. */
+static void advance(struct fixture *fixture, uint64_t span_ms)
 {
-    fake_env_advance(&dispatching->fake, span_ms);
+    fake_env_advance(&fixture->fake, span_ms);
     static const char *const nodes[] = {"n1", "n2", "n3"};
     for (size_t i = 0; i < NK_COUNT_OF(nodes); i++) {
-        if (dispatching->hosts[i].number > 0) {
-            heartbeat(dispatching, nodes[i]);
+        if (fixture->hosts[i].number > 0) {
+            heartbeat(fixture, nodes[i]);
         }
     }
-    tick(dispatching);
+    tick(fixture);
 }
 
-/* Looks at the frames that are new. */
-static void read_sent(struct dispatching *dispatching)
+/* Processes the frames sent since the last call. */
+static void read_sent(struct fixture *fixture)
 {
-    struct fake_env *fake = &dispatching->fake;
-    for (; dispatching->frames_read < fake->frame_count; dispatching->frames_read++) {
-        const struct fake_env_frame *frame = &fake->frames[dispatching->frames_read];
+    struct fake_env *fake = &fixture->fake;
+    for (; fixture->frames_read < fake->frame_count; fixture->frames_read++) {
+        const struct fake_env_frame *frame = &fake->frames[fixture->frames_read];
         const batch_message *batch = (const batch_message *)fake_env_message(fake, frame);
         if (batch->n_requests > 0) {
-            dispatching->batch_count++;
-            dispatching->batch = batch;
-            dispatching->batch_to = frame->to;
+            fixture->batch_count++;
+            fixture->batch = batch;
+            fixture->batch_to = frame->to;
         }
     }
 }
 
-/* How many batches asked something. */
-static size_t batches(struct dispatching *dispatching)
+/* Returns the number of batches that contained requests. */
+static size_t batches(struct fixture *fixture)
 {
-    read_sent(dispatching);
-    return dispatching->batch_count;
+    read_sent(fixture);
+    return fixture->batch_count;
 }
 
-/* The last of them. */
-static const batch_message *last_batch(struct dispatching *dispatching)
+static const batch_message *last_batch(struct fixture *fixture)
 {
-    read_sent(dispatching);
-    cr_assert_not_null(dispatching->batch);
-    return dispatching->batch;
+    read_sent(fixture);
+    cr_assert_not_null(fixture->batch);
+    return fixture->batch;
 }
 
-/* The node that it went to. */
-static const char *last_target(struct dispatching *dispatching)
+/* Returns the address that the last batch was sent to. */
+static const char *last_target(struct fixture *fixture)
 {
-    (void)last_batch(dispatching);
-    return fake_env_address(&dispatching->fake, dispatching->batch_to);
+    (void)last_batch(fixture);
+    return fake_env_address(&fixture->fake, fixture->batch_to);
 }
 
-struct said {
+struct canned_reply {
     enum nk_err err;
     const char *message;
     const char *response;
     const char *leader;
 };
 
-static void answer_request(struct dispatching *dispatching, const char *node_id, uint64_t id,
-                           const struct said *said)
+static void reply_to_request(struct fixture *fixture, const char *node_id, uint64_t id,
+                             const struct canned_reply *canned_reply)
 {
     reply_message reply = NORIKV__INTERNAL__V1__SHARD_REPLY__INIT;
     reply_message *list[] = {&reply};
     reply.id = id;
-    reply.err = (uint32_t)said->err;
-    reply.message = (char *)(uintptr_t)(said->message != NULL ? said->message : "");
-    reply.leader_node = (char *)(uintptr_t)(said->leader != NULL ? said->leader : "");
-    if (said->response != NULL) {
-        reply.response.data = (uint8_t *)(uintptr_t)said->response;
-        reply.response.len = strlen(said->response);
+    reply.err = (uint32_t)canned_reply->err;
+    reply.message = (char *)(uintptr_t)(canned_reply->message != NULL ? canned_reply->message : "");
+    reply.leader_node =
+        (char *)(uintptr_t)(canned_reply->leader != NULL ? canned_reply->leader : "");
+    if (canned_reply->response != NULL) {
+        reply.response.data = (uint8_t *)(uintptr_t)canned_reply->response;
+        reply.response.len = strlen(canned_reply->response);
     }
     replies_message replies = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
     replies.replies = list;
     replies.n_replies = 1;
-    say(dispatching, node_id, &replies);
+    deliver_replies(fixture, node_id, &replies);
 }
 
-/* The node answers the first request of the last batch. */
-static void answer(struct dispatching *dispatching, const char *node_id, const struct said *said)
+/* Replies from the given node to the first request of the last batch. */
+static void reply_to_last(struct fixture *fixture, const char *node_id,
+                          const struct canned_reply *canned_reply)
 {
-    answer_request(dispatching, node_id, last_batch(dispatching)->requests[0]->id, said);
+    reply_to_request(fixture, node_id, last_batch(fixture)->requests[0]->id, canned_reply);
 }
 
-static void expect_end(const struct asking *asking, enum nk_err err, const char *text)
+static void expect_completion(const struct test_request *test_request, enum nk_err err,
+                              const char *text)
 {
-    cr_expect_eq(asking->ended, 1, "ended %zu times", asking->ended);
-    cr_expect_eq(asking->request.err, err, "%s", asking->request.text);
-    cr_expect_str_eq(asking->request.text, text);
+    cr_expect_eq(test_request->ended, 1, "ended %zu times", test_request->ended);
+    cr_expect_eq(test_request->request.err, err, "%s", test_request->request.text);
+    cr_expect_str_eq(test_request->request.text, text);
 }
 
 #define NOT_DONE "deadline exceeded before a response arrived; no changes were made"
@@ -329,67 +340,67 @@ static void expect_end(const struct asking *asking, enum nk_err err, const char 
     "was proposed"
 #define STOPPING "NOT_LEADER: the gateway is shutting down; nothing was proposed"
 
-Test(gateway_dispatcher, a_request_goes_to_the_leader_of_its_keys_shard_and_its_answer_back)
+Test(gateway_dispatcher, routes_a_request_to_the_shard_leader)
 {
-    struct dispatching dispatching;
-    open_three(&dispatching);
-    lead(&dispatching, "n2", true);
-    struct asking asking = get_request();
-    dispatch(&dispatching, &asking);
-    cr_assert_eq(batches(&dispatching), 1);
-    cr_expect_str_eq(last_target(&dispatching), "fake://n2");
-    const batch_message *batch = last_batch(&dispatching);
+    struct fixture fixture;
+    open_three(&fixture);
+    lead(&fixture, "n2", true);
+    struct test_request test_request = get_request();
+    dispatch(&fixture, &test_request);
+    cr_assert_eq(batches(&fixture), 1);
+    cr_expect_str_eq(last_target(&fixture), "fake://n2");
+    const batch_message *batch = last_batch(&fixture);
     cr_expect_eq(batch->incarnation, 7);
     cr_expect_eq(batch->requests[0]->shard, nk_shard_of_key(nk_bytes_of_string("k"), SHARDS));
     cr_expect_eq(batch->requests[0]->timeout_ms, 5000);
-    cr_expect_eq(asking.ended, 0);
-    answer(&dispatching, "n2", &(struct said){.response = "value"});
-    expect_end(&asking, NK_OK, "");
-    cr_expect_str_eq(asking.response, "value");
-    close_dispatcher(&dispatching);
+    cr_expect_eq(test_request.ended, 0);
+    reply_to_last(&fixture, "n2", &(struct canned_reply){.response = "value"});
+    expect_completion(&test_request, NK_OK, "");
+    cr_expect_str_eq(test_request.response, "value");
+    close_dispatcher(&fixture);
 }
 
-static struct asking transfer_request(void)
+static struct test_request transfer_request(void)
 {
     /* ShardInfo {id: 2, replicas {node_id: "n3", leader: true}} */
     static const uint8_t bytes[] = "\x08\x02\x12\x06\x0a\x02n3\x10\x01";
-    return (struct asking){.request = {.op = GATEWAY_OP_TRANSFER,
-                                       .message = {bytes, sizeof bytes - 1},
-                                       .deadline_us = UINT64_MAX}};
+    return (struct test_request){.request = {.op = GATEWAY_OP_TRANSFER,
+                                             .message = {bytes, sizeof bytes - 1},
+                                             .deadline_us = UINT64_MAX}};
 }
 
-Test(gateway_dispatcher, a_transfer_is_asked_of_the_leader_and_then_of_the_node_that_is_to_lead)
+Test(gateway_dispatcher, transfer_goes_to_the_leader_and_then_the_target)
 {
-    struct dispatching dispatching;
-    open_three(&dispatching);
-    struct asking asking = transfer_request();
-    dispatch(&dispatching, &asking);
-    cr_expect_str_eq(last_target(&dispatching), "fake://n1");
-    cr_expect_eq(last_batch(&dispatching)->requests[0]->shard, 2);
-    answer(&dispatching, "n1", &(struct said){NK_NOT_LEADER, NULL, NULL, "n3"});
-    tick(&dispatching);
-    cr_expect_str_eq(last_target(&dispatching), "fake://n3");
-    answer(&dispatching, "n3", &(struct said){NK_NOT_LEADER, NULL, NULL, NULL});
-    lead(&dispatching, "n3", true);
-    tick(&dispatching);
-    cr_expect_str_eq(last_target(&dispatching), "fake://n3");
-    answer(&dispatching, "n3", &(struct said){NK_OK, NULL, "info", NULL});
-    expect_end(&asking, NK_OK, "");
-    cr_expect_str_eq(asking.response, "info");
+    struct fixture fixture;
+    open_three(&fixture);
+    struct test_request test_request = transfer_request();
+    dispatch(&fixture, &test_request);
+    cr_expect_str_eq(last_target(&fixture), "fake://n1");
+    cr_expect_eq(last_batch(&fixture)->requests[0]->shard, 2);
+    reply_to_last(&fixture, "n1", &(struct canned_reply){NK_NOT_LEADER, NULL, NULL, "n3"});
+    tick(&fixture);
+    cr_expect_str_eq(last_target(&fixture), "fake://n3");
+    reply_to_last(&fixture, "n3", &(struct canned_reply){NK_NOT_LEADER, NULL, NULL, NULL});
+    lead(&fixture, "n3", true);
+    tick(&fixture);
+    cr_expect_str_eq(last_target(&fixture), "fake://n3");
+    reply_to_last(&fixture, "n3", &(struct canned_reply){NK_OK, NULL, "info", NULL});
+    expect_completion(&test_request, NK_OK, "");
+    cr_expect_str_eq(test_request.response, "info");
 
-    asking = transfer_request();
-    dispatch(&dispatching, &asking);
-    answer(&dispatching, "n3", &(struct said){NK_NOT_LEADER, NULL, NULL, NULL});
-    advance(&dispatching, 5000);
-    expect_end(&asking, NK_EXPIRED,
-               "the operation has not completed yet; retry the request to continue");
-    close_dispatcher(&dispatching);
+    test_request = transfer_request();
+    dispatch(&fixture, &test_request);
+    reply_to_last(&fixture, "n3", &(struct canned_reply){NK_NOT_LEADER, NULL, NULL, NULL});
+    advance(&fixture, 5000);
+    expect_completion(&test_request, NK_EXPIRED,
+                      "the operation has not completed yet; retry the request to continue");
+    close_dispatcher(&fixture);
 }
 
-Test(gateway_dispatcher, what_a_shardhost_refuses_for_good_is_told_with_its_words)
+Test(gateway_dispatcher, forwards_permanent_errors_with_their_message)
 {
     static const struct {
-        struct said said;
+        struct canned_reply canned_reply;
         const char *text;
     } cases[] = {
         {{NK_CONFLICT, "version mismatch: expected 1.2, found 1.3", NULL, NULL},
@@ -400,96 +411,97 @@ Test(gateway_dispatcher, what_a_shardhost_refuses_for_good_is_told_with_its_word
         {{NK_QUARANTINED, "SHARD_QUARANTINED: damaged", NULL, NULL}, "SHARD_QUARANTINED: damaged"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct dispatching dispatching;
-        open_single(&dispatching);
-        struct asking asking = put_request(false);
-        dispatch(&dispatching, &asking);
-        answer(&dispatching, "n1", &cases[i].said);
-        expect_end(&asking, cases[i].said.err, cases[i].text);
-        close_dispatcher(&dispatching);
+        struct fixture fixture;
+        open_single(&fixture);
+        struct test_request test_request = put_request(false);
+        dispatch(&fixture, &test_request);
+        reply_to_last(&fixture, "n1", &cases[i].canned_reply);
+        expect_completion(&test_request, cases[i].canned_reply.err, cases[i].text);
+        close_dispatcher(&fixture);
     }
 }
 
-Test(gateway_dispatcher, a_fault_is_told_by_a_number_and_its_words_stay_in_the_log)
+Test(gateway_dispatcher, hides_internal_errors_behind_an_id)
 {
-    struct dispatching dispatching;
-    open_single(&dispatching);
-    struct asking asking = get_request();
-    dispatch(&dispatching, &asking);
-    answer(&dispatching, "n1", &(struct said){.err = NK_IO, .message = "secret path"});
-    cr_expect_eq(asking.request.err, NK_IO);
-    cr_expect_eq(strncmp(asking.request.text, "internal error, id ", 19), 0);
-    cr_expect_eq(strlen(asking.request.text), 19 + 16);
-    cr_expect_eq(dispatching.fake.log_counts[NK_LOG_ERROR], 1);
-    close_dispatcher(&dispatching);
+    struct fixture fixture;
+    open_single(&fixture);
+    struct test_request test_request = get_request();
+    dispatch(&fixture, &test_request);
+    reply_to_last(&fixture, "n1", &(struct canned_reply){.err = NK_IO, .message = "secret path"});
+    cr_expect_eq(test_request.request.err, NK_IO);
+    cr_expect_eq(strncmp(test_request.request.text, "internal error, id ", 19), 0);
+    cr_expect_eq(strlen(test_request.request.text), 19 + 16);
+    cr_expect_eq(fixture.fake.log_counts[NK_LOG_ERROR], 1);
+    close_dispatcher(&fixture);
 }
 
-Test(gateway_dispatcher, what_makes_no_sense_never_leaves)
+Test(gateway_dispatcher, does_not_send_invalid_requests)
 {
-    struct dispatching dispatching;
-    open_single(&dispatching);
-    struct asking asking = get_request();
-    asking.request.message = nk_bytes_of(NULL, 0);
-    accept(&dispatching, &asking);
-    expect_end(&asking, NK_INVALID, "key is empty; it must have 1 to 16 bytes");
-    tick(&dispatching);
-    cr_expect_eq(batches(&dispatching), 0);
-    close_dispatcher(&dispatching);
+    struct fixture fixture;
+    open_single(&fixture);
+    struct test_request test_request = get_request();
+    test_request.request.message = nk_bytes_of(NULL, 0);
+    accept(&fixture, &test_request);
+    expect_completion(&test_request, NK_INVALID, "key is empty; it must have 1 to 16 bytes");
+    tick(&fixture);
+    cr_expect_eq(batches(&fixture), 0);
+    close_dispatcher(&fixture);
 }
 
-Test(gateway_dispatcher, a_hint_is_followed_at_once_and_only_once)
+Test(gateway_dispatcher, follows_only_the_first_hint_without_backoff)
 {
-    struct dispatching dispatching;
-    open_three(&dispatching);
-    struct asking asking = put_request(false);
-    dispatch(&dispatching, &asking);
-    cr_expect_str_eq(last_target(&dispatching), "fake://n1");
-    answer(&dispatching, "n1", &(struct said){.err = NK_NOT_LEADER, .leader = "n2"});
-    tick(&dispatching);
-    cr_assert_eq(batches(&dispatching), 2);
-    cr_expect_str_eq(last_target(&dispatching), "fake://n2");
-    /* Two that name each other must not play ball with it. */
-    answer(&dispatching, "n2", &(struct said){.err = NK_NOT_LEADER, .leader = "n1"});
-    tick(&dispatching);
-    cr_expect_eq(batches(&dispatching), 2);
-    advance(&dispatching, 10);
-    cr_expect_eq(batches(&dispatching), 3);
-    cr_expect_eq(asking.ended, 0);
-    answer(&dispatching, "n1", &(struct said){.response = "done"});
-    expect_end(&asking, NK_OK, "");
-    close_dispatcher(&dispatching);
+    struct fixture fixture;
+    open_three(&fixture);
+    struct test_request test_request = put_request(false);
+    dispatch(&fixture, &test_request);
+    cr_expect_str_eq(last_target(&fixture), "fake://n1");
+    reply_to_last(&fixture, "n1", &(struct canned_reply){.err = NK_NOT_LEADER, .leader = "n2"});
+    tick(&fixture);
+    cr_assert_eq(batches(&fixture), 2);
+    cr_expect_str_eq(last_target(&fixture), "fake://n2");
+    /* Two nodes that point to each other must not cause a tight redirect loop. */
+    reply_to_last(&fixture, "n2", &(struct canned_reply){.err = NK_NOT_LEADER, .leader = "n1"});
+    tick(&fixture);
+    cr_expect_eq(batches(&fixture), 2);
+    advance(&fixture, 10);
+    cr_expect_eq(batches(&fixture), 3);
+    cr_expect_eq(test_request.ended, 0);
+    reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "done"});
+    expect_completion(&test_request, NK_OK, "");
+    close_dispatcher(&fixture);
 }
 
-Test(gateway_dispatcher, without_a_hint_it_asks_again_after_pauses_until_the_time_is_over)
+Test(gateway_dispatcher, retries_with_backoff_until_the_deadline)
 {
-    struct dispatching dispatching;
-    open_single(&dispatching);
-    struct asking asking = put_request(false);
-    accept(&dispatching, &asking);
+    struct fixture fixture;
+    open_single(&fixture);
+    struct test_request test_request = put_request(false);
+    accept(&fixture, &test_request);
     size_t attempts = 0;
     for (size_t ms = 0; ms < 5000; ms++) {
-        tick(&dispatching);
-        if (batches(&dispatching) > attempts) {
+        tick(&fixture);
+        if (batches(&fixture) > attempts) {
             attempts++;
-            answer(&dispatching, "n1", &(struct said){.err = NK_NOT_LEADER});
+            reply_to_last(&fixture, "n1", &(struct canned_reply){.err = NK_NOT_LEADER});
         }
-        cr_assert_eq(asking.ended, 0, "after %zu ms", ms);
-        advance(&dispatching, 1);
+        cr_assert_eq(test_request.ended, 0, "after %zu ms", ms);
+        advance(&fixture, 1);
     }
-    tick(&dispatching);
-    expect_end(&asking, NK_NOT_LEADER, NO_LEADER);
-    cr_expect_str_eq(asking.request.leader_hint, "g1:7447");
+    tick(&fixture);
+    expect_completion(&test_request, NK_NOT_LEADER, NO_LEADER);
+    cr_expect_str_eq(test_request.request.leader_hint, "g1:7447");
     cr_expect_gt(attempts, 30);
     cr_expect_lt(attempts, 45);
-    close_dispatcher(&dispatching);
+    close_dispatcher(&fixture);
 }
 
-/* What the caller is told when its time is over, by what is known then. */
-Test(gateway_dispatcher, out_of_time_the_answer_says_whether_it_may_have_been_done)
+Test(gateway_dispatcher, timeout_error_reports_whether_the_outcome_is_unknown)
 {
     static const struct {
         bool put;
-        bool known; /* a shardhost leads the shard */
+
+        /* Whether the shard has a known leader. */
+        bool known;
         enum nk_err err;
         const char *text;
     } cases[] = {
@@ -499,42 +511,44 @@ Test(gateway_dispatcher, out_of_time_the_answer_says_whether_it_may_have_been_do
         {false, false, NK_NOT_LEADER, NO_LEADER},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct dispatching dispatching;
-        open_dispatcher(&dispatching);
+        struct fixture fixture;
+        open_dispatcher(&fixture);
         if (cases[i].known) {
-            follow_single(&dispatching, 7);
+            follow_single(&fixture, 7);
         }
-        struct asking asking = cases[i].put ? put_request(true) : get_request();
-        asking.request.deadline_us = dispatching.fake.now_us + 100 * NK_US_PER_MS;
-        dispatch(&dispatching, &asking);
-        cr_expect_eq(batches(&dispatching), cases[i].known ? 1 : 0, "case %zu", i);
-        advance(&dispatching, 99);
-        cr_expect_eq(asking.ended, 0, "case %zu", i);
-        advance(&dispatching, 1);
-        expect_end(&asking, cases[i].err, cases[i].text);
-        if (cases[i].known) { /* the shardhost is told to forget it */
+        struct test_request test_request = cases[i].put ? put_request(true) : get_request();
+        test_request.request.deadline_us = fixture.fake.now_us + 100 * NK_US_PER_MS;
+        dispatch(&fixture, &test_request);
+        cr_expect_eq(batches(&fixture), cases[i].known ? 1 : 0, "case %zu", i);
+        advance(&fixture, 99);
+        cr_expect_eq(test_request.ended, 0, "case %zu", i);
+        advance(&fixture, 1);
+        expect_completion(&test_request, cases[i].err, cases[i].text);
+
+        /* The gateway cancels the request on the shardhost. */
+        if (cases[i].known) {
             const batch_message *batch =
-                (const batch_message *)fake_env_sent(&dispatching.fake, NK_FRAME_SHARD_REQUESTS);
+                (const batch_message *)fake_env_sent(&fixture.fake, NK_FRAME_SHARD_REQUESTS);
             cr_expect_eq(batch->n_cancelled, 1, "case %zu", i);
         }
-        close_dispatcher(&dispatching);
+        close_dispatcher(&fixture);
     }
 }
 
-Test(gateway_dispatcher, a_deadline_that_has_passed_is_answered_at_once)
+Test(gateway_dispatcher, expired_deadline_fails_immediately)
 {
-    struct dispatching dispatching;
-    open_single(&dispatching);
-    struct asking asking = put_request(false);
-    asking.request.deadline_us = dispatching.fake.now_us;
-    accept(&dispatching, &asking);
-    expect_end(&asking, NK_EXPIRED, NOT_DONE);
-    tick(&dispatching);
-    cr_expect_eq(batches(&dispatching), 0);
-    close_dispatcher(&dispatching);
+    struct fixture fixture;
+    open_single(&fixture);
+    struct test_request test_request = put_request(false);
+    test_request.request.deadline_us = fixture.fake.now_us;
+    accept(&fixture, &test_request);
+    expect_completion(&test_request, NK_EXPIRED, NOT_DONE);
+    tick(&fixture);
+    cr_expect_eq(batches(&fixture), 0);
+    close_dispatcher(&fixture);
 }
 
-Test(gateway_dispatcher, when_a_shardhost_dies_only_what_is_safe_is_repeated)
+Test(gateway_dispatcher, retries_only_idempotent_requests_after_a_crash)
 {
     static const struct {
         bool put;
@@ -542,64 +556,65 @@ Test(gateway_dispatcher, when_a_shardhost_dies_only_what_is_safe_is_repeated)
         bool repeated;
     } cases[] = {{false, false, true}, {true, true, true}, {true, false, false}};
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct dispatching dispatching;
-        open_single(&dispatching);
-        struct asking asking = cases[i].put ? put_request(cases[i].idempotency_key) : get_request();
-        dispatch(&dispatching, &asking);
-        follow_single(&dispatching, 8);
-        tick(&dispatching);
+        struct fixture fixture;
+        open_single(&fixture);
+        struct test_request test_request =
+            cases[i].put ? put_request(cases[i].idempotency_key) : get_request();
+        dispatch(&fixture, &test_request);
+        follow_single(&fixture, 8);
+        tick(&fixture);
         if (!cases[i].repeated) {
-            expect_end(&asking, NK_TIMEOUT, LOST);
+            expect_completion(&test_request, NK_TIMEOUT, LOST);
         } else {
-            cr_expect_eq(asking.ended, 0, "case %zu", i);
-            cr_expect_eq(batches(&dispatching), 2, "case %zu", i);
-            answer(&dispatching, "n1", &(struct said){.response = "again"});
-            expect_end(&asking, NK_OK, "");
+            cr_expect_eq(test_request.ended, 0, "case %zu", i);
+            cr_expect_eq(batches(&fixture), 2, "case %zu", i);
+            reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "again"});
+            expect_completion(&test_request, NK_OK, "");
         }
-        close_dispatcher(&dispatching);
+        close_dispatcher(&fixture);
     }
 }
 
-Test(gateway_dispatcher, after_a_lost_attempt_nothing_says_that_a_write_was_not_done)
+Test(gateway_dispatcher, write_outcome_stays_unknown_after_a_lost_attempt)
 {
     static const enum nk_err errs[] = {NK_BUSY, NK_NO_SPACE, NK_NO_QUORUM, NK_EXPIRED};
     for (size_t i = 0; i < NK_COUNT_OF(errs); i++) {
-        struct dispatching dispatching;
-        open_single(&dispatching);
-        struct asking asking = put_request(true);
-        dispatch(&dispatching, &asking);
-        follow_single(&dispatching, 8);
-        tick(&dispatching);
-        answer(&dispatching, "n1", &(struct said){.err = errs[i]});
-        expect_end(&asking, NK_TIMEOUT, UNKNOWN);
-        close_dispatcher(&dispatching);
+        struct fixture fixture;
+        open_single(&fixture);
+        struct test_request test_request = put_request(true);
+        dispatch(&fixture, &test_request);
+        follow_single(&fixture, 8);
+        tick(&fixture);
+        reply_to_last(&fixture, "n1", &(struct canned_reply){.err = errs[i]});
+        expect_completion(&test_request, NK_TIMEOUT, UNKNOWN);
+        close_dispatcher(&fixture);
     }
 }
 
-Test(gateway_dispatcher, only_who_was_asked_can_answer_and_only_once)
+Test(gateway_dispatcher, ignores_duplicate_and_unsolicited_replies)
 {
-    struct dispatching dispatching;
-    open_three(&dispatching);
-    struct asking asking = put_request(true);
-    dispatch(&dispatching, &asking);
-    answer(&dispatching, "n2", &(struct said){.response = "wrong"});
-    cr_expect_eq(asking.ended, 0);
-    answer(&dispatching, "n1", &(struct said){.response = "right"});
-    expect_end(&asking, NK_OK, "");
-    cr_expect_str_eq(asking.response, "right");
-    answer(&dispatching, "n1", &(struct said){.response = "again"});
-    cr_expect_eq(asking.ended, 1);
-    struct gateway_dispatcher *dispatcher = &dispatching.dispatcher;
-    uint64_t now_us = dispatching.fake.now_us;
+    struct fixture fixture;
+    open_three(&fixture);
+    struct test_request test_request = put_request(true);
+    dispatch(&fixture, &test_request);
+    reply_to_last(&fixture, "n2", &(struct canned_reply){.response = "wrong"});
+    cr_expect_eq(test_request.ended, 0);
+    reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "right"});
+    expect_completion(&test_request, NK_OK, "");
+    cr_expect_str_eq(test_request.response, "right");
+    reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "again"});
+    cr_expect_eq(test_request.ended, 1);
+    struct gateway_dispatcher *dispatcher = &fixture.dispatcher;
+    uint64_t now_us = fixture.fake.now_us;
     cr_expect(!gateway_dispatcher_receive(dispatcher, 1, nk_bytes_of_string("\xff"), now_us));
-    /* One shard, no term. */
+    /* This message lists a led shard without a term. */
     cr_expect(!gateway_dispatcher_receive(dispatcher, 1, nk_bytes_of_string("\x20\x01"), now_us));
     cr_expect(gateway_dispatcher_receive(dispatcher, 999, nk_bytes_of(NULL, 0), now_us));
-    close_dispatcher(&dispatching);
+    close_dispatcher(&fixture);
 }
 
-/* What can be done elsewhere is done there, the rest waits for its shardhost. */
-Test(gateway_dispatcher, when_a_shardhost_is_silent_others_are_asked_if_that_is_safe)
+/* Retryable requests move to another replica. Other requests wait for the original shardhost. */
+Test(gateway_dispatcher, fails_over_only_idempotent_requests)
 {
     static const struct {
         bool put;
@@ -607,570 +622,594 @@ Test(gateway_dispatcher, when_a_shardhost_is_silent_others_are_asked_if_that_is_
         bool moves;
     } cases[] = {{false, false, true}, {true, true, true}, {true, false, false}};
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct dispatching dispatching;
-        open_three(&dispatching);
-        struct asking asking = cases[i].put ? put_request(cases[i].idempotency_key) : get_request();
-        dispatch(&dispatching, &asking);
+        struct fixture fixture;
+        open_three(&fixture);
+        struct test_request test_request =
+            cases[i].put ? put_request(cases[i].idempotency_key) : get_request();
+        dispatch(&fixture, &test_request);
         for (size_t ms = 100; ms <= 400; ms += 100) {
-            cr_expect_eq(batches(&dispatching), 1, "case %zu", i);
-            fake_env_advance(&dispatching.fake, 100);
-            heartbeat(&dispatching, "n2");
-            heartbeat(&dispatching, "n3");
-            tick(&dispatching);
+            cr_expect_eq(batches(&fixture), 1, "case %zu", i);
+            fake_env_advance(&fixture.fake, 100);
+            heartbeat(&fixture, "n2");
+            heartbeat(&fixture, "n3");
+            tick(&fixture);
         }
-        cr_expect_eq(asking.ended, 0, "case %zu", i);
-        cr_expect_eq(batches(&dispatching), cases[i].moves ? 2 : 1, "case %zu", i);
+        cr_expect_eq(test_request.ended, 0, "case %zu", i);
+        cr_expect_eq(batches(&fixture), cases[i].moves ? 2 : 1, "case %zu", i);
         if (cases[i].moves) {
-            cr_expect_str_neq(last_target(&dispatching), "fake://n1", "case %zu", i);
-            const char *node = last_target(&dispatching) + strlen("fake://");
-            answer(&dispatching, node, &(struct said){.err = NK_NOT_LEADER});
-            tick(&dispatching);
-            cr_expect_eq(batches(&dispatching), 2, "case %zu", i); /* there is no leader yet */
-            lead(&dispatching, "n3", true);
-            tick(&dispatching);
-            cr_expect_eq(batches(&dispatching), 3, "case %zu", i);
-            cr_expect_str_eq(last_target(&dispatching), "fake://n3", "case %zu", i);
-            answer(&dispatching, "n3", &(struct said){.response = "done"});
+            cr_expect_str_neq(last_target(&fixture), "fake://n1", "case %zu", i);
+            const char *node = last_target(&fixture) + strlen("fake://");
+            reply_to_last(&fixture, node, &(struct canned_reply){.err = NK_NOT_LEADER});
+            tick(&fixture);
+
+            /* There is no leader yet. */
+            cr_expect_eq(batches(&fixture), 2, "case %zu", i);
+            lead(&fixture, "n3", true);
+            tick(&fixture);
+            cr_expect_eq(batches(&fixture), 3, "case %zu", i);
+            cr_expect_str_eq(last_target(&fixture), "fake://n3", "case %zu", i);
+            reply_to_last(&fixture, "n3", &(struct canned_reply){.response = "done"});
         } else {
-            answer(&dispatching, "n1", &(struct said){.response = "done"}); /* it was only slow */
+            /* The shardhost was merely slow. */
+            reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "done"});
         }
-        expect_end(&asking, NK_OK, "");
-        close_dispatcher(&dispatching);
+        expect_completion(&test_request, NK_OK, "");
+        close_dispatcher(&fixture);
     }
 }
 
-/* The disk of n1 hangs: it does not learn what has become of the writes that it has proposed. */
-Test(gateway_dispatcher, the_new_leader_is_asked_for_what_a_former_one_does_not_answer)
+/* The disk of n1 hangs, so n1 never learns the outcome of the writes that it proposed. */
+Test(gateway_dispatcher, retries_on_the_new_leader_if_the_old_one_hangs)
 {
     for (size_t i = 0; i < 2; i++) {
         bool idempotency_key = i == 1;
-        struct dispatching dispatching;
-        open_three(&dispatching);
-        advance(&dispatching, 1000);
-        struct asking asking = put_request(idempotency_key);
-        dispatch(&dispatching, &asking);
-        lead(&dispatching, "n1", false);
-        lead(&dispatching, "n2", true);
-        advance(&dispatching, 100);
-        cr_expect_eq(batches(&dispatching), 1, "it mostly answers at once");
+        struct fixture fixture;
+        open_three(&fixture);
+        advance(&fixture, 1000);
+        struct test_request test_request = put_request(idempotency_key);
+        dispatch(&fixture, &test_request);
+        lead(&fixture, "n1", false);
+        lead(&fixture, "n2", true);
+        advance(&fixture, 100);
+        cr_expect_eq(batches(&fixture), 1, "the former leader must get time to respond");
         for (size_t ms = 0; ms < 600; ms += 100) {
-            advance(&dispatching, 100);
+            advance(&fixture, 100);
         }
-        cr_expect_eq(batches(&dispatching), idempotency_key ? 2 : 1);
+        cr_expect_eq(batches(&fixture), idempotency_key ? 2 : 1);
         const char *node = idempotency_key ? "n2" : "n1";
-        cr_expect_str_eq(last_target(&dispatching) + strlen("fake://"), node);
-        answer(&dispatching, node, &(struct said){.response = "done"});
-        expect_end(&asking, NK_OK, "");
-        close_dispatcher(&dispatching);
+        cr_expect_str_eq(last_target(&fixture) + strlen("fake://"), node);
+        reply_to_last(&fixture, node, &(struct canned_reply){.response = "done"});
+        expect_completion(&test_request, NK_OK, "");
+        close_dispatcher(&fixture);
     }
 }
 
-Test(gateway_dispatcher, a_write_without_key_is_given_up_when_its_connection_is)
+Test(gateway_dispatcher, non_idempotent_write_fails_with_its_connection)
 {
-    struct dispatching dispatching;
-    open_three(&dispatching);
-    struct asking asking = put_request(false);
-    dispatch(&dispatching, &asking);
-    nk_peer before = fake_env_link(&dispatching.fake, "fake://n1");
+    struct fixture fixture;
+    open_three(&fixture);
+    struct test_request test_request = put_request(false);
+    dispatch(&fixture, &test_request);
+    nk_peer before = fake_env_link(&fixture.fake, "fake://n1");
     for (size_t ms = 100; ms <= 1200; ms += 100) {
-        cr_assert_eq(asking.ended, 0, "after %zu ms", ms);
-        fake_env_advance(&dispatching.fake, 100);
-        heartbeat(&dispatching, "n2");
-        tick(&dispatching);
+        cr_assert_eq(test_request.ended, 0, "after %zu ms", ms);
+        fake_env_advance(&fixture.fake, 100);
+        heartbeat(&fixture, "n2");
+        tick(&fixture);
     }
-    expect_end(&asking, NK_TIMEOUT, LOST);
-    cr_expect_neq(fake_env_link(&dispatching.fake, "fake://n1"), before);
-    close_dispatcher(&dispatching);
+    expect_completion(&test_request, NK_TIMEOUT, LOST);
+    cr_expect_neq(fake_env_link(&fixture.fake, "fake://n1"), before);
+    close_dispatcher(&fixture);
 }
 
-Test(gateway_dispatcher, the_only_shardhost_is_waited_for)
+Test(gateway_dispatcher, waits_for_the_only_shardhost)
 {
-    struct dispatching dispatching;
-    open_single(&dispatching);
-    struct asking sent = get_request();
-    dispatch(&dispatching, &sent);
+    struct fixture fixture;
+    open_single(&fixture);
+    struct test_request sent = get_request();
+    dispatch(&fixture, &sent);
     for (size_t i = 0; i < 9; i++) {
-        advance_silent(&dispatching, 100);
+        advance_silent(&fixture, 100);
     }
-    struct asking late = put_request(false);
-    dispatch(&dispatching, &late);
-    cr_expect_eq(batches(&dispatching), 1);
-    answer(&dispatching, "n1", &(struct said){.response = "slow"});
-    expect_end(&sent, NK_OK, "");
-    tick(&dispatching);
-    cr_expect_eq(batches(&dispatching), 2);
-    answer(&dispatching, "n1", &(struct said){.response = "now"});
-    expect_end(&late, NK_OK, "");
-    close_dispatcher(&dispatching);
+    struct test_request late = put_request(false);
+    dispatch(&fixture, &late);
+    cr_expect_eq(batches(&fixture), 1);
+    reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "slow"});
+    expect_completion(&sent, NK_OK, "");
+    tick(&fixture);
+    cr_expect_eq(batches(&fixture), 2);
+    reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "now"});
+    expect_completion(&late, NK_OK, "");
+    close_dispatcher(&fixture);
 }
 
-/* A process that did not run itself has no reason to think that the others are silent. */
-Test(gateway_dispatcher, after_a_pause_of_its_own_it_listens_first)
+/* Time during which the gateway itself was paused must not count as silence from the shardhosts. */
+Test(gateway_dispatcher, local_pause_does_not_time_out_links)
 {
-    struct dispatching dispatching;
-    open_three(&dispatching);
-    tick(&dispatching);
-    struct asking asking = put_request(false);
-    dispatch(&dispatching, &asking);
-    advance_silent(&dispatching, 5000 - 1);
-    cr_expect_eq(asking.ended, 0);
-    answer(&dispatching, "n1", &(struct said){.response = "done"});
-    expect_end(&asking, NK_OK, "");
-    close_dispatcher(&dispatching);
+    struct fixture fixture;
+    open_three(&fixture);
+    tick(&fixture);
+    struct test_request test_request = put_request(false);
+    dispatch(&fixture, &test_request);
+    advance_silent(&fixture, 5000 - 1);
+    cr_expect_eq(test_request.ended, 0);
+    reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "done"});
+    expect_completion(&test_request, NK_OK, "");
+    close_dispatcher(&fixture);
 }
 
-Test(gateway_dispatcher, a_missing_frame_counts_like_silence)
+Test(gateway_dispatcher, treats_a_frame_gap_as_a_lost_attempt)
 {
     static const struct {
         bool put;
         bool repeated;
     } cases[] = {{false, true}, {true, false}};
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct dispatching dispatching;
-        open_single(&dispatching);
-        struct asking asking = cases[i].put ? put_request(false) : get_request();
-        dispatch(&dispatching, &asking);
-        dispatching.hosts[0].number++; /* this frame had the answer */
-        heartbeat(&dispatching, "n1");
-        cr_expect_eq(asking.ended, cases[i].repeated ? 0 : 1, "case %zu", i);
-        tick(&dispatching); /* greets over a new connection */
-        cr_expect_eq(batches(&dispatching), 1, "case %zu", i);
-        lead(&dispatching, "n1", true);
-        tick(&dispatching);
-        cr_expect_eq(batches(&dispatching), cases[i].repeated ? 2 : 1, "case %zu", i);
-        gateway_dispatcher_cancel(&dispatching.dispatcher, &asking.request);
-        close_dispatcher(&dispatching);
+        struct fixture fixture;
+        open_single(&fixture);
+        struct test_request test_request = cases[i].put ? put_request(false) : get_request();
+        dispatch(&fixture, &test_request);
+
+        /* Drop the frame that would have carried the response. */
+        fixture.hosts[0].number++;
+        heartbeat(&fixture, "n1");
+        cr_expect_eq(test_request.ended, cases[i].repeated ? 0 : 1, "case %zu", i);
+
+        /* The gateway opens a new connection. */
+        tick(&fixture);
+        cr_expect_eq(batches(&fixture), 1, "case %zu", i);
+        lead(&fixture, "n1", true);
+        tick(&fixture);
+        cr_expect_eq(batches(&fixture), cases[i].repeated ? 2 : 1, "case %zu", i);
+        gateway_dispatcher_cancel(&fixture.dispatcher, &test_request.request);
+        close_dispatcher(&fixture);
     }
 }
 
-Test(gateway_dispatcher, stale_reads_go_to_the_nearest_replica_and_to_the_leader_if_it_refuses)
+Test(gateway_dispatcher, stale_reads_try_the_nearest_replica_first)
 {
     static const char *const levels[] = {"stale_ok", "eventual", "bounded_staleness", "lease"};
     for (size_t i = 0; i < NK_COUNT_OF(levels); i++) {
-        struct dispatching dispatching;
-        open_three(&dispatching);
-        lead(&dispatching, "n2", true);
+        struct fixture fixture;
+        open_three(&fixture);
+        lead(&fixture, "n2", true);
         char message[32];
         int size = snprintf(message, sizeof message, "\x0a\x01k\x12%c%s", (char)strlen(levels[i]),
                             levels[i]);
-        struct asking asking = get_request();
-        asking.request.message = nk_bytes_of(message, (size_t)size);
-        dispatch(&dispatching, &asking);
+        struct test_request test_request = get_request();
+        test_request.request.message = nk_bytes_of(message, (size_t)size);
+        dispatch(&fixture, &test_request);
         if (i < 3) {
-            cr_expect_str_eq(last_target(&dispatching), "fake://n1", "%s", levels[i]);
-            answer(&dispatching, "n1", &(struct said){.err = NK_NOT_LEADER, .leader = "n2"});
-            tick(&dispatching);
+            cr_expect_str_eq(last_target(&fixture), "fake://n1", "%s", levels[i]);
+            reply_to_last(&fixture, "n1",
+                          &(struct canned_reply){.err = NK_NOT_LEADER, .leader = "n2"});
+            tick(&fixture);
         }
-        cr_expect_str_eq(last_target(&dispatching), "fake://n2", "%s", levels[i]);
-        answer(&dispatching, "n2", &(struct said){.response = "value"});
-        expect_end(&asking, NK_OK, "");
-        close_dispatcher(&dispatching);
+        cr_expect_str_eq(last_target(&fixture), "fake://n2", "%s", levels[i]);
+        reply_to_last(&fixture, "n2", &(struct canned_reply){.response = "value"});
+        expect_completion(&test_request, NK_OK, "");
+        close_dispatcher(&fixture);
     }
 }
 
-Test(gateway_dispatcher, a_leader_that_cannot_be_reached_from_here_is_named_to_the_caller)
+Test(gateway_dispatcher, returns_a_hint_for_an_unreachable_leader)
 {
-    struct dispatching dispatching;
-    open_three(&dispatching);
-    lead(&dispatching, "n1", false);
-    dispatching.hosts[2].number = 0; /* n3 is not heard any more */
-    struct asking asking = put_request(false);
-    asking.request.deadline_us = dispatching.fake.now_us + 2000 * NK_US_PER_MS;
+    struct fixture fixture;
+    open_three(&fixture);
+    lead(&fixture, "n1", false);
+
+    /* n3 stops sending heartbeats. */
+    fixture.hosts[2].number = 0;
+    struct test_request test_request = put_request(false);
+    test_request.request.deadline_us = fixture.fake.now_us + 2000 * NK_US_PER_MS;
     for (size_t i = 0; i < 10; i++) {
-        advance(&dispatching, 100);
+        advance(&fixture, 100);
     }
-    accept(&dispatching, &asking);
-    size_t answered = 0;
-    while (asking.ended == 0) {
-        advance(&dispatching, 10);
-        if (batches(&dispatching) > answered) {
-            answered++;
-            const char *node = last_target(&dispatching) + strlen("fake://");
+    accept(&fixture, &test_request);
+    size_t replied = 0;
+    while (test_request.ended == 0) {
+        advance(&fixture, 10);
+        if (batches(&fixture) > replied) {
+            replied++;
+            const char *node = last_target(&fixture) + strlen("fake://");
             cr_expect_str_neq(node, "n3");
-            answer(&dispatching, node, &(struct said){.err = NK_NOT_LEADER, .leader = "n3"});
+            reply_to_last(&fixture, node,
+                          &(struct canned_reply){.err = NK_NOT_LEADER, .leader = "n3"});
         }
     }
-    expect_end(&asking, NK_NOT_LEADER, NO_LEADER);
-    cr_expect_str_eq(asking.request.leader_hint, "g3:3");
-    close_dispatcher(&dispatching);
+    expect_completion(&test_request, NK_NOT_LEADER, NO_LEADER);
+    cr_expect_str_eq(test_request.request.leader_hint, "g3:3");
+    close_dispatcher(&fixture);
 }
 
-Test(gateway_dispatcher, without_a_majority_the_caller_is_told_so)
+Test(gateway_dispatcher, reports_loss_of_quorum)
 {
-    struct dispatching dispatching;
-    open_three(&dispatching);
-    lead(&dispatching, "n1", false);
-    dispatching.hosts[1].number = 0;
-    dispatching.hosts[2].number = 0;
+    struct fixture fixture;
+    open_three(&fixture);
+    lead(&fixture, "n1", false);
+    fixture.hosts[1].number = 0;
+    fixture.hosts[2].number = 0;
     for (size_t i = 0; i < 10; i++) {
-        advance(&dispatching, 100);
+        advance(&fixture, 100);
     }
-    struct asking asking = put_request(false);
-    accept(&dispatching, &asking);
-    gateway_dispatcher_abort_all(&dispatching.dispatcher);
-    expect_end(&asking, NK_NO_QUORUM, NO_QUORUM);
-    close_dispatcher(&dispatching);
+    struct test_request test_request = put_request(false);
+    accept(&fixture, &test_request);
+    gateway_dispatcher_abort_all(&fixture.dispatcher);
+    expect_completion(&test_request, NK_NO_QUORUM, NO_QUORUM);
+    close_dispatcher(&fixture);
 }
 
-/* n3 is cut off, and after 3 s n2 as well; no other node leads. */
-Test(gateway_dispatcher, without_a_majority_the_caller_is_told_so_before_its_deadline)
+/* n3 is partitioned from the start, and n2 after 3 seconds. There is no leader. */
+Test(gateway_dispatcher, reports_loss_of_quorum_before_the_deadline)
 {
-    struct dispatching dispatching;
-    open_three(&dispatching);
-    lead(&dispatching, "n1", false);
-    dispatching.hosts[2].number = 0;
-    struct asking asking = get_request();
-    dispatch(&dispatching, &asking);
-    size_t answered = 0;
-    for (uint64_t ms = 0; ms < 4000 && asking.ended == 0; ms += 10) {
+    struct fixture fixture;
+    open_three(&fixture);
+    lead(&fixture, "n1", false);
+    fixture.hosts[2].number = 0;
+    struct test_request test_request = get_request();
+    dispatch(&fixture, &test_request);
+    size_t replied = 0;
+    for (uint64_t ms = 0; ms < 4000 && test_request.ended == 0; ms += 10) {
         if (ms == 3000) {
-            dispatching.hosts[1].number = 0;
+            fixture.hosts[1].number = 0;
         }
-        cr_expect(asking.ended == 0 || ms > 3000, "there may be a leader soon");
-        if (batches(&dispatching) > answered) {
-            answered = batches(&dispatching);
-            const char *node = last_target(&dispatching) + strlen("fake://");
-            if (dispatching.hosts[node[1] - '1'].number > 0) {
-                answer(&dispatching, node, &(struct said){.err = NK_NOT_LEADER});
+        cr_expect(test_request.ended == 0 || ms > 3000, "there may be a leader soon");
+        if (batches(&fixture) > replied) {
+            replied = batches(&fixture);
+            const char *node = last_target(&fixture) + strlen("fake://");
+            if (fixture.hosts[node[1] - '1'].number > 0) {
+                reply_to_last(&fixture, node, &(struct canned_reply){.err = NK_NOT_LEADER});
             }
         }
-        advance(&dispatching, 10);
+        advance(&fixture, 10);
     }
-    expect_end(&asking, NK_NO_QUORUM, NO_QUORUM);
-    close_dispatcher(&dispatching);
+    expect_completion(&test_request, NK_NO_QUORUM, NO_QUORUM);
+    close_dispatcher(&fixture);
 }
 
-/* There is no other gateway to ask. */
-Test(gateway_dispatcher, a_single_shardhost_that_restarts_is_awaited)
+/* Failing early would not help, because the client has no other gateway to try. */
+Test(gateway_dispatcher, waits_for_a_single_shardhost_to_restart)
 {
-    struct dispatching dispatching;
-    open_single(&dispatching);
-    struct asking asking = get_request();
-    dispatching.hosts[0].number = 0;
+    struct fixture fixture;
+    open_single(&fixture);
+    struct test_request test_request = get_request();
+    fixture.hosts[0].number = 0;
     for (size_t i = 0; i < 50; i++) {
-        advance(&dispatching, 100);
+        advance(&fixture, 100);
         if (i == 5) {
-            dispatch(&dispatching, &asking);
+            dispatch(&fixture, &test_request);
         }
     }
-    cr_expect_eq(asking.ended, 0);
-    follow_single(&dispatching, 8);
-    tick(&dispatching);
-    answer(&dispatching, "n1", &(struct said){.response = "value"});
-    expect_end(&asking, NK_OK, "");
-    close_dispatcher(&dispatching);
+    cr_expect_eq(test_request.ended, 0);
+    follow_single(&fixture, 8);
+    tick(&fixture);
+    reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "value"});
+    expect_completion(&test_request, NK_OK, "");
+    close_dispatcher(&fixture);
 }
 
-Test(gateway_dispatcher, a_full_table_refuses_at_once_and_nothing_was_done)
+Test(gateway_dispatcher, rejects_requests_when_the_table_is_full)
 {
-    struct dispatching dispatching;
-    open_dispatcher(&dispatching);
-    struct asking asking[9];
-    for (size_t i = 0; i < NK_COUNT_OF(asking); i++) {
-        asking[i] = put_request(false);
-        accept(&dispatching, &asking[i]);
+    struct fixture fixture;
+    open_dispatcher(&fixture);
+    struct test_request test_request[9];
+    for (size_t i = 0; i < NK_COUNT_OF(test_request); i++) {
+        test_request[i] = put_request(false);
+        accept(&fixture, &test_request[i]);
     }
-    expect_end(&asking[8], NK_BUSY, "OVERLOADED: too many requests in flight on this gateway");
-    cr_expect_eq(asking[7].ended, 0);
-    gateway_dispatcher_abort_all(&dispatching.dispatcher);
+    expect_completion(&test_request[8], NK_BUSY,
+                      "OVERLOADED: too many requests in flight on this gateway");
+    cr_expect_eq(test_request[7].ended, 0);
+    gateway_dispatcher_abort_all(&fixture.dispatcher);
     for (size_t i = 0; i < 8; i++) {
-        expect_end(&asking[i], NK_NOT_LEADER, NO_LEADER);
+        expect_completion(&test_request[i], NK_NOT_LEADER, NO_LEADER);
     }
-    close_dispatcher(&dispatching);
+    close_dispatcher(&fixture);
 }
 
-Test(gateway_dispatcher, a_full_queue_to_the_shardhost_is_overload_and_a_missing_one_is_waited_for)
+Test(gateway_dispatcher, fails_on_a_full_queue_and_retries_a_closed_link)
 {
     static const struct {
         enum nk_err err;
         bool ends;
     } cases[] = {{NK_BUSY, true}, {NK_UNAVAILABLE, false}};
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct dispatching dispatching;
-        open_single(&dispatching);
-        fake_env_fail(&dispatching.fake, FAKE_ENV_NET_SEND, 1, cases[i].err);
-        struct asking asking = put_request(false);
-        dispatch(&dispatching, &asking);
+        struct fixture fixture;
+        open_single(&fixture);
+        fake_env_fail(&fixture.fake, FAKE_ENV_NET_SEND, 1, cases[i].err);
+        struct test_request test_request = put_request(false);
+        dispatch(&fixture, &test_request);
         if (cases[i].ends) {
-            expect_end(&asking, NK_BUSY, "OVERLOADED: the send queue to the shardhost is full");
+            expect_completion(&test_request, NK_BUSY,
+                              "OVERLOADED: the send queue to the shardhost is full");
         } else {
-            cr_expect_eq(asking.ended, 0);
-            advance(&dispatching, 5);
-            cr_expect_eq(batches(&dispatching), 1);
+            cr_expect_eq(test_request.ended, 0);
+            advance(&fixture, 5);
+            cr_expect_eq(batches(&fixture), 1);
         }
-        close_dispatcher(&dispatching);
+        close_dispatcher(&fixture);
     }
 }
 
-Test(gateway_dispatcher, a_request_waits_for_a_leader_and_goes_as_soon_as_there_is_one)
+Test(gateway_dispatcher, sends_as_soon_as_a_leader_is_known)
 {
-    struct dispatching dispatching;
-    open_dispatcher(&dispatching);
-    struct asking asking = get_request();
-    dispatch(&dispatching, &asking);
-    advance(&dispatching, 4);
-    cr_expect_eq(batches(&dispatching), 0);
-    follow_single(&dispatching, 7);
-    tick(&dispatching); /* before its pause is over */
-    cr_expect_eq(batches(&dispatching), 1);
-    gateway_dispatcher_cancel(&dispatching.dispatcher, &asking.request);
-    close_dispatcher(&dispatching);
+    struct fixture fixture;
+    open_dispatcher(&fixture);
+    struct test_request test_request = get_request();
+    dispatch(&fixture, &test_request);
+    advance(&fixture, 4);
+    cr_expect_eq(batches(&fixture), 0);
+    follow_single(&fixture, 7);
+
+    /* The request is sent before its backoff expires. */
+    tick(&fixture);
+    cr_expect_eq(batches(&fixture), 1);
+    gateway_dispatcher_cancel(&fixture.dispatcher, &test_request.request);
+    close_dispatcher(&fixture);
 }
 
-Test(gateway_dispatcher, a_withdrawn_request_never_ends_and_its_shardhost_is_told)
+Test(gateway_dispatcher, cancel_skips_completion_and_notifies_the_shardhost)
 {
-    struct dispatching dispatching;
-    open_single(&dispatching);
-    struct asking asking = put_request(false);
-    dispatch(&dispatching, &asking);
-    gateway_dispatcher_cancel(&dispatching.dispatcher, &asking.request);
-    gateway_dispatcher_cancel(&dispatching.dispatcher, &asking.request); /* not in any more */
-    answer(&dispatching, "n1", &(struct said){.response = "late"});
-    tick(&dispatching);
-    cr_expect_eq(asking.ended, 0);
+    struct fixture fixture;
+    open_single(&fixture);
+    struct test_request test_request = put_request(false);
+    dispatch(&fixture, &test_request);
+    gateway_dispatcher_cancel(&fixture.dispatcher, &test_request.request);
+
+    /* Canceling twice has no effect. */
+    gateway_dispatcher_cancel(&fixture.dispatcher, &test_request.request);
+    reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "late"});
+    tick(&fixture);
+    cr_expect_eq(test_request.ended, 0);
     const batch_message *batch =
-        (const batch_message *)fake_env_sent(&dispatching.fake, NK_FRAME_SHARD_REQUESTS);
+        (const batch_message *)fake_env_sent(&fixture.fake, NK_FRAME_SHARD_REQUESTS);
     cr_expect_eq(batch->n_cancelled, 1);
-    close_dispatcher(&dispatching);
+    close_dispatcher(&fixture);
 }
 
-Test(gateway_dispatcher, a_stop_ends_what_was_not_sent_and_lets_the_rest_be_answered)
+Test(gateway_dispatcher, stop_fails_unsent_requests_and_drains_the_rest)
 {
-    struct dispatching dispatching;
-    open_single(&dispatching);
-    struct asking sent = put_request(false);
-    struct asking unsent = put_request(false);
-    struct asking refused = put_request(false);
-    struct asking late = put_request(false);
-    dispatch(&dispatching, &sent);
-    accept(&dispatching, &unsent);
-    gateway_dispatcher_stop(&dispatching.dispatcher);
-    expect_end(&unsent, NK_UNAVAILABLE, STOPPING);
-    accept(&dispatching, &refused);
-    expect_end(&refused, NK_UNAVAILABLE, STOPPING);
+    struct fixture fixture;
+    open_single(&fixture);
+    struct test_request sent = put_request(false);
+    struct test_request unsent = put_request(false);
+    struct test_request rejected = put_request(false);
+    struct test_request late = put_request(false);
+    dispatch(&fixture, &sent);
+    accept(&fixture, &unsent);
+    gateway_dispatcher_stop(&fixture.dispatcher);
+    expect_completion(&unsent, NK_UNAVAILABLE, STOPPING);
+    accept(&fixture, &rejected);
+    expect_completion(&rejected, NK_UNAVAILABLE, STOPPING);
     gateway_dispatcher_reject_stopping(&late.request);
     cr_expect_eq(late.request.err, NK_UNAVAILABLE);
     cr_expect_str_eq(late.request.text, STOPPING);
-    answer(&dispatching, "n1", &(struct said){.err = NK_NOT_LEADER}); /* no more attempts */
-    expect_end(&sent, NK_UNAVAILABLE, STOPPING);
-    close_dispatcher(&dispatching);
+
+    /* The request is not retried during shutdown. */
+    reply_to_last(&fixture, "n1", &(struct canned_reply){.err = NK_NOT_LEADER});
+    expect_completion(&sent, NK_UNAVAILABLE, STOPPING);
+    close_dispatcher(&fixture);
 }
 
-Test(gateway_dispatcher, it_wants_to_be_called_when_the_next_thing_is_due)
+Test(gateway_dispatcher, tick_returns_the_next_deadline)
 {
-    struct dispatching dispatching;
-    open_dispatcher(&dispatching);
-    uint64_t now_us = dispatching.fake.now_us;
-    cr_expect_eq(gateway_dispatcher_tick(&dispatching.dispatcher, now_us), UINT64_MAX);
-    struct asking asking = get_request();
-    asking.request.deadline_us = now_us + 7 * NK_US_PER_MS;
-    accept(&dispatching, &asking);
-    cr_expect_eq(gateway_dispatcher_tick(&dispatching.dispatcher, now_us),
-                 now_us + 5 * NK_US_PER_MS); /* the next attempt */
+    struct fixture fixture;
+    open_dispatcher(&fixture);
+    uint64_t now_us = fixture.fake.now_us;
+    cr_expect_eq(gateway_dispatcher_tick(&fixture.dispatcher, now_us), UINT64_MAX);
+    struct test_request test_request = get_request();
+    test_request.request.deadline_us = now_us + 7 * NK_US_PER_MS;
+    accept(&fixture, &test_request);
+    cr_expect_eq(gateway_dispatcher_tick(&fixture.dispatcher, now_us), now_us + 5 * NK_US_PER_MS);
     now_us += 5 * NK_US_PER_MS;
-    cr_expect_eq(gateway_dispatcher_tick(&dispatching.dispatcher, now_us),
-                 asking.request.deadline_us);
-    gateway_dispatcher_cancel(&dispatching.dispatcher, &asking.request);
-    follow_single(&dispatching, 7);
-    cr_expect_eq(gateway_dispatcher_tick(&dispatching.dispatcher, now_us),
-                 now_us + 200 * NK_US_PER_MS); /* the next look at the link */
-    close_dispatcher(&dispatching);
+    cr_expect_eq(gateway_dispatcher_tick(&fixture.dispatcher, now_us),
+                 test_request.request.deadline_us);
+    gateway_dispatcher_cancel(&fixture.dispatcher, &test_request.request);
+    follow_single(&fixture, 7);
+    cr_expect_eq(gateway_dispatcher_tick(&fixture.dispatcher, now_us), now_us + 200 * NK_US_PER_MS);
+    close_dispatcher(&fixture);
 }
 
-/* Whatever happens in whatever order, each request ends exactly once, and a write without
- * idempotency key is handed to at most one incarnation. */
-Test(gateway_dispatcher, every_request_ends_exactly_once_whatever_happens)
+/* Under random failures, each request must complete exactly once. */
+Test(gateway_dispatcher, every_request_completes_exactly_once)
 {
     for (uint64_t seed = 1; seed <= 200; seed++) {
         struct nk_prng prng;
         nk_prng_init(&prng, seed);
-        struct dispatching dispatching;
-        open_dispatcher(&dispatching);
+        struct fixture fixture;
+        open_dispatcher(&fixture);
         uint64_t incarnation = 7;
-        follow_single(&dispatching, incarnation);
-        struct asking asking[200];
+        follow_single(&fixture, incarnation);
+        struct test_request test_request[200];
         size_t count = 0;
-        while (count < NK_COUNT_OF(asking)) {
+        while (count < NK_COUNT_OF(test_request)) {
             switch (nk_prng_below(&prng, 9)) {
             case 0:
-                follow_single(&dispatching, ++incarnation);
+                follow_single(&fixture, ++incarnation);
                 break;
             case 1:
-                fake_env_fail(&dispatching.fake, FAKE_ENV_NET_SEND, nk_prng_between(&prng, 1, 3),
+                fake_env_fail(&fixture.fake, FAKE_ENV_NET_SEND, nk_prng_between(&prng, 1, 3),
                               nk_prng_below(&prng, 2) == 0 ? NK_BUSY : NK_UNAVAILABLE);
                 break;
             case 2:
             case 3:
-                if (dispatching.fake.frame_count > 0) {
+                if (fixture.fake.frame_count > 0) {
                     static const enum nk_err errs[] = {NK_OK, NK_OK, NK_NOT_LEADER, NK_BUSY, NK_IO};
-                    struct said said = {
+                    struct canned_reply canned_reply = {
                         .err = errs[nk_prng_below(&prng, NK_COUNT_OF(errs))],
                         .leader = nk_prng_below(&prng, 2) == 0 ? "n1" : "",
                     };
-                    if (batches(&dispatching) > 0) {
-                        answer(&dispatching, "n1", &said);
+                    if (batches(&fixture) > 0) {
+                        reply_to_last(&fixture, "n1", &canned_reply);
                     }
                 }
                 break;
             case 4:
-                advance_silent(&dispatching, nk_prng_below(&prng, 300));
+                advance_silent(&fixture, nk_prng_below(&prng, 300));
                 break;
             case 5:
-                dispatching.hosts[0].number += nk_prng_below(&prng, 2);
-                heartbeat(&dispatching, "n1");
+                fixture.hosts[0].number += nk_prng_below(&prng, 2);
+                heartbeat(&fixture, "n1");
                 break;
             default:
-                asking[count] = nk_prng_below(&prng, 2) == 0
-                                    ? get_request()
-                                    : put_request(nk_prng_below(&prng, 2) == 0);
+                test_request[count] = nk_prng_below(&prng, 2) == 0
+                                          ? get_request()
+                                          : put_request(nk_prng_below(&prng, 2) == 0);
                 if (nk_prng_below(&prng, 4) == 0) {
-                    asking[count].request.deadline_us =
-                        dispatching.fake.now_us + nk_prng_below(&prng, 400 * NK_US_PER_MS);
+                    test_request[count].request.deadline_us =
+                        fixture.fake.now_us + nk_prng_below(&prng, 400 * NK_US_PER_MS);
                 }
-                accept(&dispatching, &asking[count]);
+                accept(&fixture, &test_request[count]);
                 count++;
-                tick(&dispatching);
+                tick(&fixture);
                 break;
             }
         }
-        gateway_dispatcher_stop(&dispatching.dispatcher);
-        gateway_dispatcher_abort_all(&dispatching.dispatcher);
+        gateway_dispatcher_stop(&fixture.dispatcher);
+        gateway_dispatcher_abort_all(&fixture.dispatcher);
         for (size_t i = 0; i < count; i++) {
-            cr_assert_eq(asking[i].ended, 1, "seed %llu, request %zu", (unsigned long long)seed, i);
-            cr_assert_null(asking[i].request.entry);
+            cr_assert_eq(test_request[i].ended, 1, "seed %llu, request %zu",
+                         (unsigned long long)seed, i);
+            cr_assert_null(test_request[i].request.entry);
         }
-        close_dispatcher(&dispatching);
+        close_dispatcher(&fixture);
     }
 }
 
-/* A request as it was handed to a shardhost. */
-struct handed {
+/* One delivery of a request to a shardhost. */
+struct delivery {
     uint64_t id;
     nk_peer to;
-    bool refused; /* the shardhost said that it did nothing */
+
+    /* Whether the shardhost replied that it did not execute the request. */
+    bool rejected;
 };
 
-struct handing {
-    struct dispatching dispatching;
-    struct handed handed[4096];
+struct tracker {
+    struct fixture fixture;
+    struct delivery delivery[4096];
     size_t count;
     size_t frames_read;
 };
 
-/* Of the puts that have left since the last call none is with a shardhost already. */
-static void check_handed(struct handing *handing, uint64_t seed)
+/* Checks that no newly sent put may already have been executed by a shardhost. */
+static void check_deliveries(struct tracker *tracker, uint64_t seed)
 {
-    struct fake_env *fake = &handing->dispatching.fake;
-    for (; handing->frames_read < fake->frame_count; handing->frames_read++) {
-        const struct fake_env_frame *frame = &fake->frames[handing->frames_read];
+    struct fake_env *fake = &tracker->fixture.fake;
+    for (; tracker->frames_read < fake->frame_count; tracker->frames_read++) {
+        const struct fake_env_frame *frame = &fake->frames[tracker->frames_read];
         const batch_message *batch = (const batch_message *)fake_env_message(fake, frame);
         for (size_t i = 0; i < batch->n_requests; i++) {
             uint64_t id = batch->requests[i]->id;
-            for (size_t k = 0; k < handing->count; k++) {
-                cr_assert(handing->handed[k].id != id || handing->handed[k].refused,
-                          "seed %llu: a write was handed over twice", (unsigned long long)seed);
+            for (size_t k = 0; k < tracker->count; k++) {
+                cr_assert(tracker->delivery[k].id != id || tracker->delivery[k].rejected,
+                          "seed %llu: a write was delivered twice", (unsigned long long)seed);
             }
-            cr_assert_lt(handing->count, NK_COUNT_OF(handing->handed));
-            handing->handed[handing->count++] = (struct handed){id, frame->to, false};
+            cr_assert_lt(tracker->count, NK_COUNT_OF(tracker->delivery));
+            tracker->delivery[tracker->count++] = (struct delivery){id, frame->to, false};
         }
     }
 }
 
-/* One of the shardhosts that have a write answers, if its connection is still there. */
-static void answer_any(struct handing *handing, struct nk_prng *prng)
+/* Replies to a randomly chosen delivery, if its connection is still open. */
+static void reply_to_random(struct tracker *tracker, struct nk_prng *prng)
 {
     static const enum nk_err errs[] = {NK_OK, NK_NOT_LEADER, NK_NOT_LEADER, NK_UNAVAILABLE};
     static const char *const leaders[] = {"", "n1", "n2", "n3"};
-    if (handing->count == 0) {
+    if (tracker->count == 0) {
         return;
     }
-    struct handed *handed = &handing->handed[nk_prng_below(prng, handing->count)];
-    const char *address = fake_env_address(&handing->dispatching.fake, handed->to);
-    if (address[0] == '\0' || handed->refused) {
+    struct delivery *delivery = &tracker->delivery[nk_prng_below(prng, tracker->count)];
+    const char *address = fake_env_address(&tracker->fixture.fake, delivery->to);
+    if (address[0] == '\0' || delivery->rejected) {
         return;
     }
-    struct said said = {.err = errs[nk_prng_below(prng, NK_COUNT_OF(errs))],
-                        .leader = leaders[nk_prng_below(prng, NK_COUNT_OF(leaders))]};
-    handed->refused = said.err != NK_OK;
-    answer_request(&handing->dispatching, address + strlen("fake://"), handed->id, &said);
+    struct canned_reply canned_reply = {.err = errs[nk_prng_below(prng, NK_COUNT_OF(errs))],
+                                        .leader =
+                                            leaders[nk_prng_below(prng, NK_COUNT_OF(leaders))]};
+    delivery->rejected = canned_reply.err != NK_OK;
+    reply_to_request(&tracker->fixture, address + strlen("fake://"), delivery->id, &canned_reply);
 }
 
-/* Whatever becomes of three shardhosts and the links to them. */
-Test(gateway_dispatcher, a_write_without_key_is_never_with_two_shardhosts)
+/* Injects random failures into three shardhosts and their links. */
+Test(gateway_dispatcher, never_sends_a_non_idempotent_write_twice)
 {
     static const char *const nodes[] = {"n1", "n2", "n3"};
     for (uint64_t seed = 1; seed <= 200; seed++) {
         struct nk_prng prng;
         nk_prng_init(&prng, seed);
-        static struct handing handing;
-        memset(&handing, 0, sizeof handing);
-        struct dispatching *dispatching = &handing.dispatching;
-        open_three(dispatching);
-        struct asking asking[100];
+        static struct tracker tracker;
+        memset(&tracker, 0, sizeof tracker);
+        struct fixture *fixture = &tracker.fixture;
+        open_three(fixture);
+        struct test_request test_request[100];
         size_t count = 0;
-        while (count < NK_COUNT_OF(asking)) {
+        while (count < NK_COUNT_OF(test_request)) {
             const char *node = nodes[nk_prng_below(&prng, NK_COUNT_OF(nodes))];
-            struct host *host = &dispatching->hosts[node[1] - '1'];
+            struct host *host = &fixture->hosts[node[1] - '1'];
             switch (nk_prng_below(&prng, 12)) {
             case 0:
-                lead(dispatching, node, nk_prng_below(&prng, 2) == 0);
+                lead(fixture, node, nk_prng_below(&prng, 2) == 0);
                 break;
             case 1:
-                host->number += nk_prng_below(&prng, 2); /* a frame was lost */
-                heartbeat(dispatching, node);
+                /* Simulate a lost frame half of the time. */
+                host->number += nk_prng_below(&prng, 2);
+                heartbeat(fixture, node);
                 break;
             case 2:
-                start_host(dispatching, node, host->incarnation + 1);
-                heartbeat(dispatching, node);
+                start_host(fixture, node, host->incarnation + 1);
+                heartbeat(fixture, node);
                 break;
             case 3:
-                advance_silent(dispatching, nk_prng_below(&prng, 200));
+                advance_silent(fixture, nk_prng_below(&prng, 200));
                 break;
             case 4:
             case 5:
-                heartbeat(dispatching, node);
+                heartbeat(fixture, node);
                 break;
             case 6:
-                fake_env_fail(&dispatching->fake, FAKE_ENV_NET_SEND, nk_prng_between(&prng, 1, 3),
+                fake_env_fail(&fixture->fake, FAKE_ENV_NET_SEND, nk_prng_between(&prng, 1, 3),
                               NK_UNAVAILABLE);
                 break;
             case 7:
             case 8:
             case 9:
-                answer_any(&handing, &prng);
+                reply_to_random(&tracker, &prng);
                 break;
             default:
-                asking[count] = put_request(false);
-                accept(dispatching, &asking[count]);
+                test_request[count] = put_request(false);
+                accept(fixture, &test_request[count]);
                 count++;
                 break;
             }
-            tick(dispatching);
-            check_handed(&handing, seed);
+            tick(fixture);
+            check_deliveries(&tracker, seed);
         }
-        gateway_dispatcher_abort_all(&dispatching->dispatcher);
+        gateway_dispatcher_abort_all(&fixture->dispatcher);
         for (size_t i = 0; i < count; i++) {
-            cr_assert_eq(asking[i].ended, 1, "seed %llu, request %zu", (unsigned long long)seed, i);
+            cr_assert_eq(test_request[i].ended, 1, "seed %llu, request %zu",
+                         (unsigned long long)seed, i);
         }
-        close_dispatcher(dispatching);
+        close_dispatcher(fixture);
     }
 }
 
 Test(gateway_dispatcher, a_probe_waits_longer_only_on_a_congested_link)
 {
     for (int congested = 0; congested <= 1; congested++) {
-        struct dispatching dispatching;
-        open_single(&dispatching);
-        dispatching.dispatcher.links.congestion_us = congested ? NK_US_PER_SEC : 0;
-        dispatching.dispatcher.links.congestion_end_us = UINT64_MAX;
-        struct asking probe = {.request = {.op = GATEWAY_OP_PROBE,
-                                           .deadline_us = dispatching.fake.now_us + NK_US_PER_SEC}};
-        dispatch(&dispatching, &probe);
-        advance(&dispatching, 4999);
+        struct fixture fixture;
+        open_single(&fixture);
+        fixture.dispatcher.links.congestion_us = congested ? NK_US_PER_SEC : 0;
+        fixture.dispatcher.links.congestion_end_us = UINT64_MAX;
+        struct test_request probe = {
+            .request = {.op = GATEWAY_OP_PROBE,
+                        .deadline_us = fixture.fake.now_us + NK_US_PER_SEC}};
+        dispatch(&fixture, &probe);
+        advance(&fixture, 4999);
         cr_expect_eq(probe.ended, congested ? 0 : 1);
-        advance(&dispatching, 1);
-        expect_end(&probe, NK_EXPIRED, NOT_DONE);
-        close_dispatcher(&dispatching);
+        advance(&fixture, 1);
+        expect_completion(&probe, NK_EXPIRED, NOT_DONE);
+        close_dispatcher(&fixture);
     }
 }
 
@@ -1178,17 +1217,17 @@ Test(gateway_dispatcher, a_probe_waits_longer_only_on_a_congested_link)
 
 /* Lets 400 ms pass in which only n1 is silent. Returns the connection of the last batch that named
  * n1 as its destination and was not a probe, or 0 if there was none. */
-static nk_peer silence_leader(struct dispatching *dispatching)
+static nk_peer silence_leader(struct fixture *fixture)
 {
     for (size_t i = 0; i < 4; i++) {
-        heartbeat(dispatching, "n2");
-        heartbeat(dispatching, "n3");
-        advance_silent(dispatching, 100);
+        heartbeat(fixture, "n2");
+        heartbeat(fixture, "n3");
+        advance_silent(fixture, 100);
     }
     nk_peer relayed = 0;
-    for (size_t i = 0; i < dispatching->fake.frame_count; i++) {
-        const struct fake_env_frame *frame = &dispatching->fake.frames[i];
-        const batch_message *batch = (const void *)fake_env_message(&dispatching->fake, frame);
+    for (size_t i = 0; i < fixture->fake.frame_count; i++) {
+        const struct fake_env_frame *frame = &fixture->fake.frames[i];
+        const batch_message *batch = (const void *)fake_env_message(&fixture->fake, frame);
         if (strcmp(batch->destination_node, "n1") == 0 && batch->probe == 0) {
             relayed = frame->to;
         }
@@ -1197,8 +1236,7 @@ static nk_peer silence_leader(struct dispatching *dispatching)
 }
 
 /* Delivers a frame of n1 through a relay. It acknowledges request `id` unless that is 0. */
-static void say_relayed(struct dispatching *dispatching, nk_peer relayed, uint64_t number,
-                        uint64_t id)
+static void deliver_relayed(struct fixture *fixture, nk_peer relayed, uint64_t number, uint64_t id)
 {
     reply_message reply = NORIKV__INTERNAL__V1__SHARD_REPLY__INIT;
     reply.id = id;
@@ -1210,115 +1248,115 @@ static void say_relayed(struct dispatching *dispatching, nk_peer relayed, uint64
     message.n_replies = id != 0 ? 1 : 0;
     uint32_t shard = nk_shard_of_key(nk_bytes_of_string("k"), SHARDS);
     message.led_shard = &shard;
-    message.led_term = &dispatching->term;
+    message.led_term = &fixture->term;
     message.n_led_shard = message.n_led_term = number == 1 ? 1 : 0;
     struct nk_buf packed = {0};
     nk_pack(&message.base, &packed);
-    cr_expect(gateway_dispatcher_receive(&dispatching->dispatcher, relayed, nk_buf_bytes(&packed),
-                                         dispatching->fake.now_us));
+    cr_expect(gateway_dispatcher_receive(&fixture->dispatcher, relayed, nk_buf_bytes(&packed),
+                                         fixture->fake.now_us));
     nk_buf_deinit(&packed);
 }
 
 Test(gateway_dispatcher, no_relay_is_used_before_the_upgrade_is_complete)
 {
-    struct dispatching dispatching;
-    open_three(&dispatching);
-    cr_expect_eq(silence_leader(&dispatching), 0);
-    close_dispatcher(&dispatching);
+    struct fixture fixture;
+    open_three(&fixture);
+    cr_expect_eq(silence_leader(&fixture), 0);
+    close_dispatcher(&fixture);
 }
 
-static void set_round_trip(struct dispatching *dispatching, const char *node_id, uint64_t span_ms)
+static void set_round_trip(struct fixture *fixture, const char *node_id, uint64_t span_ms)
 {
-    uint32_t node = gateway_router_find(&dispatching->dispatcher.router, node_id);
-    struct nk_round_trip *round_trip = &dispatching->dispatcher.links.links[node].round_trip;
+    uint32_t node = gateway_router_find(&fixture->dispatcher.router, node_id);
+    struct nk_round_trip *round_trip = &fixture->dispatcher.links.links[node].round_trip;
     *round_trip = (struct nk_round_trip){0};
-    nk_round_trip_add(round_trip, span_ms * NK_US_PER_MS, dispatching->fake.now_us, NK_US_PER_SEC);
+    nk_round_trip_add(round_trip, span_ms * NK_US_PER_MS, fixture->fake.now_us, NK_US_PER_SEC);
 }
 
 Test(gateway_dispatcher, a_standby_link_takes_over_only_after_a_new_probe_has_succeeded)
 {
     for (int probe_succeeds = 0; probe_succeeds <= 1; probe_succeeds++) {
-        struct dispatching dispatching;
-        open_three(&dispatching);
-        dispatching.dispatcher.router.may_relay = true;
-        set_round_trip(&dispatching, "n1", 100);
-        struct gateway_links *links = &dispatching.dispatcher.links;
-        uint32_t node = gateway_router_find(&dispatching.dispatcher.router, "n1");
+        struct fixture fixture;
+        open_three(&fixture);
+        fixture.dispatcher.router.may_relay = true;
+        set_round_trip(&fixture, "n1", 100);
+        struct gateway_links *links = &fixture.dispatcher.links;
+        uint32_t node = gateway_router_find(&fixture.dispatcher.router, "n1");
         const struct gateway_link *relayed = &links->links[gateway_link_relayed(node)];
-        advance(&dispatching, 200);
-        advance(&dispatching, 200);
+        advance(&fixture, 200);
+        advance(&fixture, 200);
         nk_peer standby = relayed->peer;
-        cr_assert_str_eq(fake_env_address(&dispatching.fake, standby), "fake://n2");
+        cr_assert_str_eq(fake_env_address(&fixture.fake, standby), "fake://n2");
 
         /* The response belongs to a probe from before or after the direct link became late. */
         replies_message response = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
         response.incarnation = 7;
         response.probe = relayed->probe_sent_us;
-        cr_expect_eq(silence_leader(&dispatching), 0);
+        cr_expect_eq(silence_leader(&fixture), 0);
         response.probe = probe_succeeds ? relayed->probe_sent_us : response.probe;
         gateway_link_receive_probe(links, gateway_link_relayed(node), &response,
-                                   dispatching.fake.now_us);
+                                   fixture.fake.now_us);
         cr_expect_eq(gateway_links_route(links, node), node);
 
-        cr_expect_eq(silence_leader(&dispatching), standby);
+        cr_expect_eq(silence_leader(&fixture), standby);
         cr_expect_eq(gateway_links_route(links, node),
                      probe_succeeds ? gateway_link_relayed(node) : GATEWAY_NODE_NONE);
-        close_dispatcher(&dispatching);
+        close_dispatcher(&fixture);
     }
 }
 
 Test(gateway_dispatcher, a_write_stays_on_its_link_when_the_route_changes)
 {
-    struct dispatching dispatching;
-    open_three(&dispatching);
-    dispatching.dispatcher.router.may_relay = true;
-    struct asking direct_write = put_request(false);
-    dispatch(&dispatching, &direct_write);
-    uint64_t direct_id = last_batch(&dispatching)->requests[0]->id;
+    struct fixture fixture;
+    open_three(&fixture);
+    fixture.dispatcher.router.may_relay = true;
+    struct test_request direct_write = put_request(false);
+    dispatch(&fixture, &direct_write);
+    uint64_t direct_id = last_batch(&fixture)->requests[0]->id;
 
     /* The first write may have been applied, so only the second one goes through the relay. */
-    nk_peer relayed = silence_leader(&dispatching);
-    cr_assert_str_eq(fake_env_address(&dispatching.fake, relayed), "fake://n2");
-    say_relayed(&dispatching, relayed, 1, 0);
-    struct asking relayed_write = put_request(false);
-    dispatch(&dispatching, &relayed_write);
-    cr_expect_eq(batches(&dispatching), 2);
-    cr_expect_eq(dispatching.batch_to, relayed);
-    cr_expect_eq(last_batch(&dispatching)->n_requests, 1);
-    uint64_t relayed_id = last_batch(&dispatching)->requests[0]->id;
+    nk_peer relayed = silence_leader(&fixture);
+    cr_assert_str_eq(fake_env_address(&fixture.fake, relayed), "fake://n2");
+    deliver_relayed(&fixture, relayed, 1, 0);
+    struct test_request relayed_write = put_request(false);
+    dispatch(&fixture, &relayed_write);
+    cr_expect_eq(batches(&fixture), 2);
+    cr_expect_eq(fixture.batch_to, relayed);
+    cr_expect_eq(last_batch(&fixture)->n_requests, 1);
+    uint64_t relayed_id = last_batch(&fixture)->requests[0]->id;
 
     /* The direct link returns. It takes new requests, and the relayed link stays open for its
      * outstanding reply. */
-    answer_request(&dispatching, "n1", direct_id, &(struct said){.err = NK_OK});
-    expect_end(&direct_write, NK_OK, "");
-    struct asking read = get_request();
-    accept(&dispatching, &read);
-    advance_silent(&dispatching, 200);
-    cr_expect_str_eq(last_target(&dispatching), "fake://n1");
-    say_relayed(&dispatching, relayed, 2, relayed_id);
-    expect_end(&relayed_write, NK_OK, "");
-    heartbeat(&dispatching, "n1");
-    advance_silent(&dispatching, 200);
-    cr_expect_str_eq(fake_env_address(&dispatching.fake, relayed), "");
-    close_dispatcher(&dispatching);
+    reply_to_request(&fixture, "n1", direct_id, &(struct canned_reply){.err = NK_OK});
+    expect_completion(&direct_write, NK_OK, "");
+    struct test_request read = get_request();
+    accept(&fixture, &read);
+    advance_silent(&fixture, 200);
+    cr_expect_str_eq(last_target(&fixture), "fake://n1");
+    deliver_relayed(&fixture, relayed, 2, relayed_id);
+    expect_completion(&relayed_write, NK_OK, "");
+    heartbeat(&fixture, "n1");
+    advance_silent(&fixture, 200);
+    cr_expect_str_eq(fake_env_address(&fixture.fake, relayed), "");
+    close_dispatcher(&fixture);
 }
 
 Test(gateway_dispatcher, a_write_that_a_relay_loses_is_not_sent_again)
 {
-    struct dispatching dispatching;
-    open_three(&dispatching);
-    dispatching.dispatcher.router.may_relay = true;
-    nk_peer relayed = silence_leader(&dispatching);
-    say_relayed(&dispatching, relayed, 1, 0);
-    struct asking write = put_request(false);
-    dispatch(&dispatching, &write);
+    struct fixture fixture;
+    open_three(&fixture);
+    fixture.dispatcher.router.may_relay = true;
+    nk_peer relayed = silence_leader(&fixture);
+    deliver_relayed(&fixture, relayed, 1, 0);
+    struct test_request write = put_request(false);
+    dispatch(&fixture, &write);
 
     /* The relay has opened a new connection to n1, on which the numbers restart. */
-    say_relayed(&dispatching, relayed, 1, 0);
-    tick(&dispatching);
-    expect_end(&write, NK_TIMEOUT, LOST);
-    cr_expect_eq(batches(&dispatching), 1);
-    close_dispatcher(&dispatching);
+    deliver_relayed(&fixture, relayed, 1, 0);
+    tick(&fixture);
+    expect_completion(&write, NK_TIMEOUT, LOST);
+    cr_expect_eq(batches(&fixture), 1);
+    close_dispatcher(&fixture);
 }
 
 Test(gateway_dispatcher, only_the_default_deadline_grows_with_the_round_trip_time)
@@ -1329,18 +1367,18 @@ Test(gateway_dispatcher, only_the_default_deadline_grows_with_the_round_trip_tim
         uint32_t timeout_ms;
     } cases[] = {{0, 0, 5000}, {10, 0, 5000}, {500, 0, 12840}, {500, 2000, 2000}};
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct dispatching dispatching;
-        open_three(&dispatching);
-        set_round_trip(&dispatching, "n3", cases[i].round_trip_ms);
-        advance(&dispatching, 200);
-        struct asking write = put_request(false);
+        struct fixture fixture;
+        open_three(&fixture);
+        set_round_trip(&fixture, "n3", cases[i].round_trip_ms);
+        advance(&fixture, 200);
+        struct test_request write = put_request(false);
         write.request.deadline_us =
             cases[i].client_timeout_ms == 0
                 ? UINT64_MAX
-                : dispatching.fake.now_us + cases[i].client_timeout_ms * NK_US_PER_MS;
-        dispatch(&dispatching, &write);
-        cr_expect_eq(last_batch(&dispatching)->requests[0]->timeout_ms, cases[i].timeout_ms,
-                     "case %zu", i);
-        close_dispatcher(&dispatching);
+                : fixture.fake.now_us + cases[i].client_timeout_ms * NK_US_PER_MS;
+        dispatch(&fixture, &write);
+        cr_expect_eq(last_batch(&fixture)->requests[0]->timeout_ms, cases[i].timeout_ms, "case %zu",
+                     i);
+        close_dispatcher(&fixture);
     }
 }

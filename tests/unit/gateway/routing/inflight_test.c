@@ -1,4 +1,4 @@
-/* The in-flight table: its bounds, its ids, and the place that the probe has for itself. */
+/* Tests the limits, IDs and timers of the in-flight table, and the slot reserved for the probe. */
 
 #include <criterion/criterion.h>
 #include <signal.h>
@@ -17,7 +17,7 @@ static struct gateway_request request_of(enum gateway_op op, size_t bytes)
     return request;
 }
 
-Test(gateway_inflight, beyond_its_count_or_its_bytes_a_request_is_refused)
+Test(gateway_inflight, enforces_count_and_byte_limits)
 {
     struct gateway_inflight inflight;
     gateway_inflight_init(&inflight, COUNT_MAX, BYTES_MAX);
@@ -37,7 +37,7 @@ Test(gateway_inflight, beyond_its_count_or_its_bytes_a_request_is_refused)
     gateway_inflight_deinit(&inflight);
 }
 
-Test(gateway_inflight, the_probe_takes_no_place_of_a_request_and_waits_for_none)
+Test(gateway_inflight, probe_has_a_reserved_slot)
 {
     struct gateway_inflight inflight;
     gateway_inflight_init(&inflight, COUNT_MAX, BYTES_MAX);
@@ -45,7 +45,8 @@ Test(gateway_inflight, the_probe_takes_no_place_of_a_request_and_waits_for_none)
     struct gateway_request puts[COUNT_MAX + 1];
     struct gateway_entry *entry = NULL;
     for (size_t round = 0; round < 2; round++) {
-        if (round == 0) { /* the probe first, then last */
+        /* Add the probe first in round 0 and last in round 1. */
+        if (round == 0) {
             cr_assert_eq(gateway_inflight_add(&inflight, &probe, 1, &entry), NK_OK);
         }
         for (size_t i = 0; i < COUNT_MAX; i++) {
@@ -66,26 +67,26 @@ Test(gateway_inflight, the_probe_takes_no_place_of_a_request_and_waits_for_none)
     gateway_inflight_deinit(&inflight);
 }
 
-Test(gateway_inflight, the_id_of_one_that_is_gone_never_names_the_next_in_its_place)
+Test(gateway_inflight, does_not_reuse_ids)
 {
     struct gateway_inflight inflight;
     gateway_inflight_init(&inflight, 1, BYTES_MAX);
     struct gateway_request request = request_of(GATEWAY_OP_PUT, 1);
     struct gateway_entry *entry = NULL;
-    uint64_t former = 0;
+    uint64_t previous_id = 0;
     for (size_t i = 0; i < 100; i++) {
         cr_assert_eq(gateway_inflight_add(&inflight, &request, 1, &entry), NK_OK);
-        cr_assert_neq(entry->id, former);
-        cr_assert_null(gateway_inflight_find(&inflight, former));
+        cr_assert_neq(entry->id, previous_id);
+        cr_assert_null(gateway_inflight_find(&inflight, previous_id));
         cr_assert_eq(gateway_inflight_find(&inflight, entry->id), entry);
-        former = entry->id;
+        previous_id = entry->id;
         gateway_inflight_remove(&inflight, entry);
     }
     cr_assert_null(gateway_inflight_find(&inflight, UINT64_MAX));
     gateway_inflight_deinit(&inflight);
 }
 
-Test(gateway_inflight, deadlines_and_retries_come_due_in_the_order_of_their_times)
+Test(gateway_inflight, orders_deadlines_and_retries_by_time)
 {
     struct gateway_inflight inflight;
     gateway_inflight_init(&inflight, COUNT_MAX, BYTES_MAX);
@@ -99,18 +100,24 @@ Test(gateway_inflight, deadlines_and_retries_come_due_in_the_order_of_their_time
     cr_expect_eq(gateway_inflight_next_us(&inflight), 100);
     cr_expect_null(gateway_inflight_expired(&inflight, 99));
     cr_expect_eq(gateway_inflight_expired(&inflight, 100), second);
-    cr_expect_null(gateway_inflight_due(&inflight, UINT64_MAX)); /* none waits yet */
+
+    /* No entry is waiting for a retry yet. */
+    cr_expect_null(gateway_inflight_due(&inflight, UINT64_MAX));
     gateway_inflight_wait(&inflight, first, 60);
     gateway_inflight_wait(&inflight, second, 50);
     cr_expect_eq(gateway_inflight_next_us(&inflight), 50);
     cr_expect_null(gateway_inflight_due(&inflight, 49));
     cr_expect_eq(gateway_inflight_due(&inflight, 50), second);
-    gateway_inflight_wait(&inflight, second, 70); /* again, later */
+
+    /* Reschedule the entry for a later time. */
+    gateway_inflight_wait(&inflight, second, 70);
     cr_expect_eq(gateway_inflight_due(&inflight, 65), first);
     struct nk_list list;
     nk_list_init(&list);
     gateway_inflight_move(&inflight, first, GATEWAY_ENTRY_UNSENT, &list);
-    cr_expect_eq(gateway_inflight_due(&inflight, UINT64_MAX), second); /* who is sent pauses not */
+
+    /* Queuing an entry for sending cancels its retry timer. */
+    cr_expect_eq(gateway_inflight_due(&inflight, UINT64_MAX), second);
     cr_expect_eq(list.next, &first->place);
     gateway_inflight_remove(&inflight, first);
     cr_expect(nk_list_empty(&list));
@@ -121,7 +128,7 @@ Test(gateway_inflight, deadlines_and_retries_come_due_in_the_order_of_their_time
     gateway_inflight_deinit(&inflight);
 }
 
-Test(gateway_inflight, ending_with_requests_inside_is_a_programmer_error, .signal = SIGABRT)
+Test(gateway_inflight, deinit_aborts_with_pending_requests, .signal = SIGABRT)
 {
     struct gateway_inflight inflight;
     gateway_inflight_init(&inflight, COUNT_MAX, BYTES_MAX);

@@ -1,5 +1,5 @@
-/* Never two effects of one request, and never a definite "not done" about what may have been done.
- */
+/* Tests the retry policy. A request must never take effect twice, and a write that may have been
+ * applied must never be reported as not applied. */
 
 #include <criterion/criterion.h>
 #include <signal.h>
@@ -9,12 +9,14 @@
 
 TestSuite(gateway_retry, .timeout = 10);
 
-Test(gateway_retry, an_answer_is_final_unless_it_says_that_nothing_was_proposed)
+Test(gateway_retry, classifies_responses_as_final_or_retryable)
 {
     static const struct {
         enum nk_err err;
-        enum gateway_verdict first;      /* of the only attempt */
-        enum gateway_verdict after_loss; /* when an earlier attempt was lost */
+
+        /* The expected verdicts for a first attempt and for an attempt that follows a lost one. */
+        enum gateway_verdict first;
+        enum gateway_verdict after_loss;
     } cases[] = {
         {NK_OK, GATEWAY_VERDICT_ANSWER, GATEWAY_VERDICT_ANSWER},
         {NK_CONFLICT, GATEWAY_VERDICT_ANSWER, GATEWAY_VERDICT_ANSWER},
@@ -25,7 +27,8 @@ Test(gateway_retry, an_answer_is_final_unless_it_says_that_nothing_was_proposed)
         {(enum nk_err)77, GATEWAY_VERDICT_ANSWER, GATEWAY_VERDICT_ANSWER},
         {NK_NOT_LEADER, GATEWAY_VERDICT_RETRY, GATEWAY_VERDICT_RETRY},
         {NK_UNAVAILABLE, GATEWAY_VERDICT_RETRY, GATEWAY_VERDICT_RETRY},
-        {NK_TIMEOUT, GATEWAY_VERDICT_RETRY, GATEWAY_VERDICT_RETRY}, /* it has an idempotency key */
+        /* A retry is safe, because the request has an idempotency key. */
+        {NK_TIMEOUT, GATEWAY_VERDICT_RETRY, GATEWAY_VERDICT_RETRY},
         {NK_BUSY, GATEWAY_VERDICT_ANSWER, GATEWAY_VERDICT_UNKNOWN},
         {NK_NO_SPACE, GATEWAY_VERDICT_ANSWER, GATEWAY_VERDICT_UNKNOWN},
         {NK_NO_QUORUM, GATEWAY_VERDICT_ANSWER, GATEWAY_VERDICT_UNKNOWN},
@@ -66,7 +69,7 @@ Test(gateway_retry, a_lost_write_without_idempotency_key_is_never_repeated)
     }
 }
 
-Test(gateway_retry, a_quarantined_replica_is_passed_over_if_there_are_others)
+Test(gateway_retry, skips_a_quarantined_replica_if_others_exist)
 {
     struct gateway_history history = {.op = GATEWAY_OP_PUT};
     cr_expect_eq(gateway_verdict_answered(&history, NK_QUARANTINED), GATEWAY_VERDICT_RETRY);
@@ -74,7 +77,7 @@ Test(gateway_retry, a_quarantined_replica_is_passed_over_if_there_are_others)
     cr_expect_eq(gateway_verdict_answered(&history, NK_QUARANTINED), GATEWAY_VERDICT_ANSWER);
 }
 
-Test(gateway_retry, out_of_time_a_write_that_may_have_been_done_is_a_timeout)
+Test(gateway_retry, expired_write_with_unknown_outcome_is_a_timeout)
 {
     static const struct {
         enum gateway_op op;
@@ -106,7 +109,7 @@ Test(gateway_retry, out_of_time_a_write_that_may_have_been_done_is_a_timeout)
     }
 }
 
-Test(gateway_retry, pauses_double_up_to_their_limit)
+Test(gateway_retry, backoff_doubles_up_to_the_limit)
 {
     static const uint64_t pauses_ms[] = {5, 10, 20, 40, 80, 160, 160, 160};
     for (uint32_t i = 0; i < NK_COUNT_OF(pauses_ms); i++) {
@@ -115,7 +118,7 @@ Test(gateway_retry, pauses_double_up_to_their_limit)
     cr_expect_eq(gateway_retry_pause_us(UINT32_MAX), 160 * NK_US_PER_MS);
 }
 
-Test(gateway_retry, the_first_attempt_has_no_pause_before_it, .signal = SIGABRT)
+Test(gateway_retry, backoff_aborts_for_attempt_zero, .signal = SIGABRT)
 {
     (void)gateway_retry_pause_us(0);
 }

@@ -1,4 +1,4 @@
-/* Whom to ask for a shard. */
+/* Tests how the gateway chooses a node for a shard. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -12,7 +12,8 @@ TestSuite(gateway_router, .timeout = 10);
 
 #define NONE GATEWAY_NODE_NONE
 
-/* Of n1, n2 and n3 only n3 is not heard; what gossip thinks of them does not matter. */
+/* Creates three nodes. open_router leaves only n3 unreachable, regardless of their gossip
+ * states. */
 static struct nk_cluster *three_nodes(void)
 {
     struct nk_cluster *cluster;
@@ -23,18 +24,18 @@ static struct nk_cluster *three_nodes(void)
     return cluster;
 }
 
-static void hear(struct gateway_router *router, const char *node_id, bool heard)
+static void set_reachable(struct gateway_router *router, const char *node_id, bool reachable)
 {
-    gateway_router_set_reachable(router, gateway_router_find(router, node_id), heard);
+    gateway_router_set_reachable(router, gateway_router_find(router, node_id), reachable);
 }
 
-/* Our own node is n1. */
+/* Opens a router on the local node n1. */
 static void open_router(struct gateway_router *router, const struct nk_cluster *cluster)
 {
     gateway_router_init(router, "n1", 4);
     gateway_router_update(router, cluster);
-    hear(router, "n1", true);
-    hear(router, "n2", true);
+    set_reachable(router, "n1", true);
+    set_reachable(router, "n2", true);
 }
 
 static void expect_node(const struct gateway_router *router, uint32_t node, const char *node_id,
@@ -48,7 +49,7 @@ static void expect_node(const struct gateway_router *router, uint32_t node, cons
     }
 }
 
-Test(gateway_router, before_it_knows_anybody_there_is_nobody_to_ask)
+Test(gateway_router, picks_no_node_when_empty)
 {
     struct gateway_router router;
     gateway_router_init(&router, "n1", 4);
@@ -59,27 +60,32 @@ Test(gateway_router, before_it_knows_anybody_there_is_nobody_to_ask)
     gateway_router_deinit(&router);
 }
 
-Test(gateway_router, the_hint_comes_first_then_the_leader_then_the_replicas_in_turn)
+Test(gateway_router, prefers_hint_then_leader_then_replicas)
 {
     static const struct {
-        const char *leader; /* NULL: none */
+        /* In each case, a NULL node name means that there is no such node. */
+        const char *leader;
         const char *replicas;
         const char *hint;
         uint32_t attempt;
-        const char *picked; /* NULL: none */
+        const char *picked;
     } cases[] = {
         {"n1", "n1,n2,n3", NULL, 0, "n1"},
         {"n1", "n1,n2,n3", "n2", 0, "n2"},
-        {"n1", "n1,n2,n3", "n3", 0, "n1"}, /* the hint cannot be asked */
-        {"n3", "n1,n2,n3", NULL, 0, "n1"}, /* nor can a silent leader be asked */
+        /* An unreachable hint or leader is ignored. */
+        {"n1", "n1,n2,n3", "n3", 0, "n1"},
+        {"n3", "n1,n2,n3", NULL, 0, "n1"},
         {"n3", "n1,n2,n3", NULL, 1, "n2"},
-        {"n3", "n1,n2,n3", NULL, 2, "n1"}, /* n3 is passed over */
+        /* The rotation skips n3. */
+        {"n3", "n1,n2,n3", NULL, 2, "n1"},
         {NULL, "n2,n1", NULL, 0, "n2"},
         {NULL, "n2,n1", NULL, 1, "n1"},
         {NULL, "n2,n1", NULL, UINT32_MAX, "n1"},
-        {NULL, "n9", NULL, 0, NULL}, /* in use somewhere that is not listed */
+        /* The only replica is on an unknown node. */
+        {NULL, "n9", NULL, 0, NULL},
         {NULL, "n3", NULL, 0, NULL},
-        {"n2", "", NULL, 0, "n2"}, /* first used a moment ago */
+        /* The shard is so new that gossip lists no replicas. */
+        {"n2", "", NULL, 0, "n2"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct nk_cluster *cluster = three_nodes();
@@ -97,23 +103,38 @@ Test(gateway_router, the_hint_comes_first_then_the_leader_then_the_replicas_in_t
     }
 }
 
-Test(gateway_router, of_two_that_say_they_lead_the_one_of_the_higher_term_does)
+Test(gateway_router, leader_with_the_higher_term_wins)
 {
     struct nk_cluster *cluster = three_nodes();
-    nodes_shard(cluster, 2, "n3", "n1,n2,n3"); /* what gossip says about leaders does not count */
+
+    /* The router ignores the leader that gossip reports. */
+    nodes_shard(cluster, 2, "n3", "n1,n2,n3");
     struct gateway_router router;
     open_router(&router, cluster);
     uint32_t n1 = gateway_router_find(&router, "n1");
     uint32_t n2 = gateway_router_find(&router, "n2");
     static const struct {
         int node;
-        uint64_t term; /* 0: it leads no more */
-        int leader;    /* 0: none */
+
+        /* A term of 0 means that the node has stepped down. */
+        uint64_t term;
+
+        /* The expected leader, or 0 for no leader. */
+        int leader;
     } steps[] = {
-        {1, 5, 1}, {2, 0, 1},                       /* it never did */
-        {2, 6, 2}, {1, 5, 2},                       /* an old leader that does not know yet */
-        {1, 0, 2}, {2, 7, 2}, {2, 0, 0}, {2, 7, 2}, /* told again on a new connection */
-        {2, 0, 0}, {1, 8, 1},
+        /* A step-down from a node that is not the leader is ignored. */
+        {1, 5, 1},
+        {2, 0, 1},
+        /* A claim from a deposed leader is ignored. */
+        {2, 6, 2},
+        {1, 5, 2},
+        /* A leader may repeat its claim on a new connection. */
+        {1, 0, 2},
+        {2, 7, 2},
+        {2, 0, 0},
+        {2, 7, 2},
+        {2, 0, 0},
+        {1, 8, 1},
     };
     for (size_t i = 0; i < NK_COUNT_OF(steps); i++) {
         gateway_router_set_leader(&router, steps[i].node == 1 ? n1 : n2, 2, steps[i].term);
@@ -123,9 +144,9 @@ Test(gateway_router, of_two_that_say_they_lead_the_one_of_the_higher_term_does)
     }
     gateway_router_update(&router, cluster);
     cr_expect_eq(router.routes[2].leader, n1);
-    hear(&router, "n1", false);
+    set_reachable(&router, "n1", false);
     cr_expect(!gateway_router_has_leader(&router, 2));
-    hear(&router, "n1", true);
+    set_reachable(&router, "n1", true);
     cr_expect(gateway_router_has_leader(&router, 2));
     gateway_router_clear_leaders(&router, n1);
     cr_expect_eq(router.routes[2].leader, NONE);
@@ -133,7 +154,7 @@ Test(gateway_router, of_two_that_say_they_lead_the_one_of_the_higher_term_does)
     nk_cluster_free(&cluster);
 }
 
-Test(gateway_router, the_nearest_replica_is_our_own_then_the_one_that_answers_fastest)
+Test(gateway_router, nearest_prefers_local_then_lowest_latency)
 {
     static const struct {
         const char *replicas;
@@ -145,14 +166,13 @@ Test(gateway_router, the_nearest_replica_is_our_own_then_the_one_that_answers_fa
         nodes_shard(cluster, 2, "", cases[i].replicas);
         struct gateway_router router;
         open_router(&router, cluster);
-        hear(&router, "n4", true);
+        set_reachable(&router, "n4", true);
         gateway_router_record_round_trip(&router, gateway_router_find(&router, "n1"), 9000);
         for (size_t k = 0; k < 9; k++) {
             gateway_router_record_round_trip(&router, gateway_router_find(&router, "n2"), 1000);
             gateway_router_record_round_trip(&router, gateway_router_find(&router, "n4"), 500);
         }
-        gateway_router_record_round_trip(&router, gateway_router_find(&router, "n4"),
-                                         2000); /* once */
+        gateway_router_record_round_trip(&router, gateway_router_find(&router, "n4"), 2000);
         expect_node(&router, gateway_router_nearest(&router, 2), cases[i].nearest, i);
         gateway_router_deinit(&router);
         nk_cluster_free(&cluster);
@@ -177,7 +197,7 @@ Test(gateway_router, more_than_half_of_the_replicas_are_a_quorum)
     }
 }
 
-Test(gateway_router, the_first_use_of_a_shard_has_one_place_whatever_order_the_nodes_came_in)
+Test(gateway_router, unused_shard_routing_is_independent_of_join_order)
 {
     struct gateway_router first;
     struct gateway_router second;
@@ -190,28 +210,36 @@ Test(gateway_router, the_first_use_of_a_shard_has_one_place_whatever_order_the_n
     static const char *const nodes[] = {"n5", "n1", "n4", "n2", "n3"};
     for (size_t i = 0; i < NK_COUNT_OF(nodes); i++) {
         nodes_put(growing, nodes[i], 7, NK_MEMBER_ALIVE, NULL);
-        gateway_router_update(&first, growing); /* one at a time: other places in the table */
+
+        /* Adding the nodes one at a time gives them different indexes in this router. */
+        gateway_router_update(&first, growing);
         nodes_put(cluster, nodes[i], 7, NK_MEMBER_ALIVE, NULL);
     }
     gateway_router_update(&second, cluster);
     for (size_t i = 0; i < NK_COUNT_OF(nodes); i++) {
-        hear(&first, nodes[i], true);
-        hear(&second, nodes[i], true);
+        set_reachable(&first, nodes[i], true);
+        set_reachable(&second, nodes[i], true);
     }
     size_t used[NK_COUNT_OF(nodes)] = {0};
     for (uint32_t shard = 0; shard < 256; shard++) {
-        uint32_t home = gateway_router_pick(&first, shard, NONE, 0);
+        uint32_t first_choice = gateway_router_pick(&first, shard, NONE, 0);
         uint32_t other = gateway_router_pick(&second, shard, NONE, 0);
-        cr_assert_neq(home, NONE);
-        cr_expect_str_eq(first.nodes[home].node_id, second.nodes[other].node_id, "shard %u", shard);
-        used[first.nodes[home].node_id[1] - '1']++;
-        cr_expect_neq(gateway_router_pick(&first, shard, NONE, 1), home); /* the next attempt */
-        gateway_router_set_reachable(&first, home, false);
-        cr_expect_neq(gateway_router_pick(&first, shard, NONE, 0), NONE); /* another one is there */
-        gateway_router_set_reachable(&first, home, true);
+        cr_assert_neq(first_choice, NONE);
+        cr_expect_str_eq(first.nodes[first_choice].node_id, second.nodes[other].node_id, "shard %u",
+                         shard);
+        used[first.nodes[first_choice].node_id[1] - '1']++;
+
+        /* The next attempt goes to another node. */
+        cr_expect_neq(gateway_router_pick(&first, shard, NONE, 1), first_choice);
+        gateway_router_set_reachable(&first, first_choice, false);
+
+        /* Another node takes over if the first choice is unreachable. */
+        cr_expect_neq(gateway_router_pick(&first, shard, NONE, 0), NONE);
+        gateway_router_set_reachable(&first, first_choice, true);
     }
     for (size_t i = 0; i < NK_COUNT_OF(used); i++) {
-        cr_expect_gt(used[i], 20, "node %zu", i); /* spread over all of them */
+        /* The shards must be spread over all nodes. */
+        cr_expect_gt(used[i], 20, "node %zu", i);
     }
     gateway_router_deinit(&first);
     gateway_router_deinit(&second);
@@ -219,7 +247,7 @@ Test(gateway_router, the_first_use_of_a_shard_has_one_place_whatever_order_the_n
     nk_cluster_free(&cluster);
 }
 
-Test(gateway_router, a_node_keeps_its_number_while_it_is_listed_and_one_update_after)
+Test(gateway_router, node_index_outlives_removal_by_one_update)
 {
     struct gateway_router router;
     gateway_router_init(&router, "n1", 4);
@@ -237,12 +265,14 @@ Test(gateway_router, a_node_keeps_its_number_while_it_is_listed_and_one_update_a
     cr_expect_eq(router.nodes[number].state, NK_MEMBER_FAILED);
     nodes_put(cluster, "n8", 7, NK_MEMBER_ALIVE, NULL);
     gateway_router_update(&router, cluster);
-    cr_expect_eq(gateway_router_find(&router, "n8"), number); /* its place is free now */
+
+    /* The freed index is reused. */
+    cr_expect_eq(gateway_router_find(&router, "n8"), number);
     gateway_router_deinit(&router);
     nk_cluster_free(&cluster);
 }
 
-Test(gateway_router, a_node_that_is_heard_stays_though_gossip_has_forgotten_it)
+Test(gateway_router, keeps_a_reachable_node_that_gossip_dropped)
 {
     struct gateway_router router;
     struct nk_cluster *cluster = three_nodes();
@@ -255,7 +285,7 @@ Test(gateway_router, a_node_that_is_heard_stays_though_gossip_has_forgotten_it)
         gateway_router_update(&router, nothing);
     }
     cr_expect_eq(gateway_router_pick(&router, 2, NONE, 0), number);
-    hear(&router, "n2", false);
+    set_reachable(&router, "n2", false);
     for (size_t i = 0; i < 2; i++) {
         gateway_router_update(&router, nothing);
     }
@@ -266,7 +296,7 @@ Test(gateway_router, a_node_that_is_heard_stays_though_gossip_has_forgotten_it)
     nk_cluster_free(&cluster);
 }
 
-Test(gateway_router, nodes_that_come_and_go_do_not_use_up_the_places)
+Test(gateway_router, reuses_node_indexes)
 {
     struct gateway_router router;
     gateway_router_init(&router, "n1", 4);
@@ -284,7 +314,7 @@ Test(gateway_router, nodes_that_come_and_go_do_not_use_up_the_places)
     gateway_router_deinit(&router);
 }
 
-Test(gateway_router, a_node_has_the_address_of_its_own_gateway_as_hint)
+Test(gateway_router, hint_is_the_gateway_address_of_the_node)
 {
     struct gateway_router router;
     gateway_router_init(&router, "n1", 4);
@@ -299,7 +329,7 @@ Test(gateway_router, a_node_has_the_address_of_its_own_gateway_as_hint)
     nk_cluster_free(&cluster);
 }
 
-Test(gateway_router, shards_beyond_our_number_are_ignored)
+Test(gateway_router, ignores_out_of_range_shards)
 {
     struct gateway_router router;
     gateway_router_init(&router, "n1", 4);
@@ -308,7 +338,9 @@ Test(gateway_router, shards_beyond_our_number_are_ignored)
     nodes_shard(cluster, NK_SHARDS_MAX - 1, "n1", "n1");
     gateway_router_update(&router, cluster);
     gateway_router_set_reachable(&router, 0, true);
-    gateway_router_set_leader(&router, 0, 4, 5); /* the system shard */
+
+    /* Shard 4 is the system shard. */
+    gateway_router_set_leader(&router, 0, 4, 5);
     gateway_router_set_leader(&router, 0, UINT32_MAX, 5);
     cr_expect(!gateway_router_has_leader(&router, 3));
     gateway_router_deinit(&router);
