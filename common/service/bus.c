@@ -16,6 +16,7 @@
 #include "common/base/list.h"
 #include "common/base/map.h"
 #include "common/service/cluster_registry.h"
+#include "common/service/meta_writer.h"
 #include "common/service/relocation.h"
 
 #define STATE_VERSION 1
@@ -50,11 +51,8 @@ struct nk_bus {
     struct nk_endpoint gossip_addresses[NK_BUS_GOSSIP_ADDRESSES_MAX];
     size_t gossip_address_count;
 
-    /* While `saving` is set, the job owns `record` and `save_err`. */
-    struct nk_job save_job;
+    struct nk_meta_writer writer;
     struct nk_buf record;
-    enum nk_err save_err;
-    bool saving;
     bool unsaved;
     /* The earliest time of the next attempt, or 0 if the last attempt succeeded. */
     uint64_t save_retry_us;
@@ -468,25 +466,16 @@ static const struct nk_net_ops net_ops = {
 
 /* ---- Saved state ---- */
 
-static void run_save_job(struct nk_job *job)
+static void on_state_saved(void *ctx, enum nk_err err)
 {
-    struct nk_bus *bus = NK_CONTAINER_OF(job, struct nk_bus, save_job);
-    const struct nk_meta *meta = &bus->env.meta;
-    bus->save_err =
-        meta->ops->put(meta->ctx, nk_bytes_of_string(state_key), nk_buf_bytes(&bus->record));
-}
-
-static void finish_save_job(struct nk_job *job)
-{
-    struct nk_bus *bus = NK_CONTAINER_OF(job, struct nk_bus, save_job);
-    bus->saving = false;
-    if (bus->save_err == NK_OK) {
+    struct nk_bus *bus = ctx;
+    if (err == NK_OK) {
         bus->save_retry_us = 0;
         return;
     }
     if (bus->save_retry_us == 0) {
         nk_log_warn(&bus->env.log, target, "failed to save the cluster ID; will retry",
-                    NK_LOG_TEXT("err", nk_err_name(bus->save_err)));
+                    NK_LOG_TEXT("err", nk_err_name(err)));
     }
     bus->unsaved = true;
     bus->save_retry_us = nk_mono_us(&bus->env.clock) + SAVE_RETRY_US;
@@ -506,14 +495,13 @@ static void encode_state(struct nk_bus *bus)
 
 void nk_bus_tick(struct nk_bus *bus)
 {
-    if (!bus->unsaved || !bus->identity_required || bus->saving ||
+    if (!bus->unsaved || !bus->identity_required || nk_meta_writer_busy(&bus->writer) ||
         nk_mono_us(&bus->env.clock) < bus->save_retry_us) {
         return;
     }
     encode_state(bus);
-    bus->save_job = (struct nk_job){.run = run_save_job, .done = finish_save_job};
-    bus->saving = nk_worker_submit(&bus->env.worker, NK_LANE_BACKGROUND, &bus->save_job) == NK_OK;
-    bus->unsaved = !bus->saving;
+    nk_meta_writer_put(&bus->writer, nk_bytes_of_string(state_key), nk_buf_bytes(&bus->record));
+    bus->unsaved = !nk_meta_writer_flush(&bus->writer);
 }
 
 static enum nk_err decode_state(struct nk_bus *bus, struct nk_bytes record)
@@ -561,8 +549,8 @@ static enum nk_err forget_gossip_addresses(void *ctx)
     }
     bus->gossip_address_count = 0;
     encode_state(bus);
-    run_save_job(&bus->save_job);
-    return bus->save_err;
+    const struct nk_meta *meta = &bus->env.meta;
+    return meta->ops->put(meta->ctx, nk_bytes_of_string(state_key), nk_buf_bytes(&bus->record));
 }
 
 /* ---- Open and close ---- */
@@ -579,6 +567,7 @@ enum nk_err nk_bus_open(const struct nk_service_context *context, const char *ro
     bus->context.bus = bus;
     bus->self.sender = nk_process_name_of(role, context->config->node_id, 0);
     nk_map_init(&bus->partners);
+    nk_meta_writer_init(&bus->writer, &bus->env, NK_LANE_BACKGROUND, on_state_saved, bus);
     enum nk_err err = load_state(bus);
     if (err != NK_OK) {
         nk_text_add(reason, "failed to read the saved cluster ID from data_dir/meta/");
@@ -614,6 +603,7 @@ void nk_bus_close(struct nk_bus **bus)
     nk_map_deinit(&(*bus)->partners);
     nk_buf_deinit(&(*bus)->frame);
     nk_buf_deinit(&(*bus)->record);
+    nk_meta_writer_deinit(&(*bus)->writer);
     nk_free(*bus);
     *bus = NULL;
 }

@@ -16,6 +16,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/service/bus.h"
+#include "common/service/meta_writer.h"
 #include "common/service/published.h"
 #include "common/service/refusal.h"
 #include "common/service/relocation.h"
@@ -27,7 +28,6 @@
 #include "metrics.h"
 #include "peers.h"
 #include "processes.h"
-#include "saver.h"
 #include "wire.h"
 
 /* Must be longer than the heartbeat interval. */
@@ -65,7 +65,7 @@ struct gossip {
     struct nk_bus *bus;
     struct gossip_processes processes;
     struct gossip_epoch epoch;
-    struct gossip_saver *saver;
+    struct nk_meta_writer meta_writer;
     struct gossip_resolver *resolver;
     struct gossip_membership *membership;
     struct gossip_peers *peers;
@@ -157,21 +157,31 @@ static void save_changed(struct gossip *gossip)
         member_key(&member, &key);
         nk_buf_clear(&gossip->frame);
         gossip_wire_write_member(&member, &gossip->frame);
-        gossip_saver_put(gossip->saver, nk_bytes_of(key.data, key.size),
-                         nk_buf_bytes(&gossip->frame));
+        nk_meta_writer_put(&gossip->meta_writer, nk_bytes_of(key.data, key.size),
+                           nk_buf_bytes(&gossip->frame));
         registration->unsaved = false;
     }
-    gossip_saver_flush(gossip->saver);
+    (void)nk_meta_writer_flush(&gossip->meta_writer);
+}
+
+/* A failed write is not retried, because a restarted process can recover the registrations. */
+static void log_save_failure(void *ctx, enum nk_err err)
+{
+    const struct gossip *gossip = ctx;
+    if (err != NK_OK) {
+        nk_log_warn(&gossip->env->log, "gossip", "failed to save registrations",
+                    NK_LOG_TEXT("err", nk_err_name(err)));
+    }
 }
 
 static void delete_saved(void *ctx, const struct nk_cluster_member *member)
 {
-    const struct gossip *gossip = ctx;
+    struct gossip *gossip = ctx;
     char memory[MEMBER_KEY_BYTES];
     struct nk_text key;
     nk_text_init(&key, memory, sizeof memory);
     member_key(member, &key);
-    gossip_saver_put(gossip->saver, nk_bytes_of(key.data, key.size), (struct nk_bytes){NULL, 0});
+    nk_meta_writer_remove(&gossip->meta_writer, nk_bytes_of(key.data, key.size));
 }
 
 static void restore_registration(void *visitor, struct nk_bytes key, struct nk_bytes value)
@@ -244,7 +254,7 @@ static void role_deinit(void **role)
     gossip_membership_close(&gossip->membership);
     gossip_resolver_close(&gossip->resolver);
     gossip_processes_deinit(&gossip->processes);
-    gossip_saver_close(&gossip->saver);
+    nk_meta_writer_deinit(&gossip->meta_writer);
     nk_map_deinit(&gossip->snapshot_waiters);
     nk_published_deinit(&gossip->cluster_page);
     nk_published_deinit(&gossip->targets_page);
@@ -344,7 +354,8 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     nk_published_init(&gossip->targets_page);
     nk_arena_init(&gossip->arena, 64 * NK_KIB, MESSAGE_MEMORY_MAX);
     nk_buf_init(&gossip->frame);
-    gossip_saver_open(gossip->env, &gossip->saver);
+    nk_meta_writer_init(&gossip->meta_writer, gossip->env, NK_LANE_BACKGROUND, log_save_failure,
+                        gossip);
     gossip_resolver_open(context, &gossip->resolver);
     gossip_peers_open(context, &gossip->processes, &gossip->epoch, gossip->resolver,
                       &gossip->peers);

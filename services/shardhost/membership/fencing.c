@@ -199,7 +199,7 @@ const char *fencing_explanation(const struct host *host)
 enum nk_err fencing_fault(const struct host *host, struct nk_text *reason)
 {
     const struct fencing *fencing = host->fencing;
-    if (fencing->logged_verdict != HISTORY_DUPLICATE || fencing->history.job_runs) {
+    if (fencing->logged_verdict != HISTORY_DUPLICATE || kept_value_is_writing(&fencing->history)) {
         return NK_OK;
     }
     nk_text_add(reason, explanations[HISTORY_DUPLICATE]);

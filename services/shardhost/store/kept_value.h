@@ -1,42 +1,46 @@
 #pragma once
 
-/* Writes a value in meta/shardhost on a worker, so that the event loop does not block on the disk.
- * Use it only for best-effort state, because a failed write leaves the previous value in place.
+/* Caches one metadata key, and persists its changes in the background with an nk_meta_writer.
  *
- * No other code may write the same key. All functions must be called on the event loop thread. */
+ * Use it only for values whose latest version is not required after a restart, because a failed
+ * write is ignored and leaves the previous value on disk. Nothing else may write the same key while
+ * a write is running. All functions run on the event loop thread. */
 
-#include "common/env/env.h"
+#include "common/service/meta_writer.h"
 
 struct kept_value {
     const struct nk_env *env;
-
-    /* Must outlive this struct. */
     const char *key;
-
-    /* The host's job count, which includes `job`. A graceful shutdown waits for it to reach
-     * zero. */
     size_t *jobs_running;
+    struct nk_meta_writer writer;
+
+    /* The value of the most recent put. */
     struct nk_buf newest;
 
-    /* The value that was last written or is being written. */
+    /* The value that was most recently read or handed to the writer. */
     struct nk_buf written;
-    struct nk_job job;
-    bool job_runs;
 };
 
+/* Initializes an empty value. `key` must outlive it. A running write is counted in *jobs_running,
+ * so that a graceful shutdown waits for it. */
 void kept_value_init(struct kept_value *value, const struct nk_env *env, const char *key,
                      size_t *jobs_running);
 
-/* Frees the buffers. The job must not be running. */
+/* Frees the value. No write may be running. */
 void kept_value_deinit(struct kept_value *value);
 
-/* Returns the stored value, which is empty if it is missing or unreadable. The result is valid
- * until the next put. Blocks on the disk, so call it before the event loop starts. */
+/* Reads the stored value, which is empty if it is missing or unreadable. The result is valid until
+ * the next put. This blocks on the disk, so call it only during startup. */
 struct nk_bytes kept_value_read(struct kept_value *value);
 
-/* Returns the value that was last read or put. The result is valid until the next put. */
+/* Returns the value that was most recently read or put. It is valid until the next put. */
 struct nk_bytes kept_value_last(const struct kept_value *value);
 
-/* Writes the value in the background if it has changed. Consecutive puts may be coalesced, and the
- * last one wins. */
+/* Sets the value, and starts writing it if it has changed. */
 void kept_value_put(struct kept_value *value, struct nk_bytes bytes);
+
+/* Returns whether a write is running. */
+static inline bool kept_value_is_writing(const struct kept_value *value)
+{
+    return nk_meta_writer_busy(&value->writer);
+}
