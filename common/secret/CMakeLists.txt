@@ -1,4 +1,4 @@
 nk_library(nk_secret FLOOR 2
-  SOURCES encoding.c seal.c secret.c token.c
+  SOURCES encoding.c load.c seal.c secret.c token.c
   DEPS nk_base nk_env
   SYSTEM sodium)

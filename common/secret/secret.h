@@ -74,6 +74,19 @@ void nk_proof_make(const struct nk_secret *secret, uint64_t wall_ms, char out_to
 NK_MUST_CHECK enum nk_err nk_proof_check(const struct nk_secret *secret, uint64_t wall_ms,
                                          const char *token);
 
+/* ---- Secret and token files ---- */
+
+/* Appends a file's contents to *out, like env_posix_read_file. */
+typedef enum nk_err nk_read_file_fn(const char *path, size_t bytes_max, struct nk_buf *out,
+                                    struct nk_text *reason);
+
+/* Read and parse a secret file or a token file. On failure, they return NK_INVALID and append a
+ * message that starts with the path to `reason`. */
+NK_MUST_CHECK enum nk_err nk_secret_load(nk_read_file_fn *read_file, const char *path,
+                                         struct nk_secret *out_secret, struct nk_text *reason);
+NK_MUST_CHECK enum nk_err nk_token_load(nk_read_file_fn *read_file, const char *path,
+                                        char out_token[NK_TOKEN_SIZE], struct nk_text *reason);
+
 /* ---- Sealed datagrams (see README.md) ---- */
 
 /* The maximum payload size. Sealing adds 51 bytes. */

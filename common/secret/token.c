@@ -19,9 +19,8 @@ static const char proof_prefix[] = "nk-proof.";
 
 static void add_hex(struct nk_text *text, const uint8_t *bytes, size_t size)
 {
-    for (size_t i = 0; i < size; i++) {
-        nk_text_add_hex(text, bytes[i], 2);
-    }
+    char hex[NK_TOKEN_SIZE];
+    nk_text_add(text, sodium_bin2hex(hex, sizeof hex, bytes, size));
 }
 
 void nk_token_new(char out_token[NK_TOKEN_SIZE])

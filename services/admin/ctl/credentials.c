@@ -39,25 +39,16 @@ static bool read_pem(const char *path, struct nk_buf *out, struct nk_text *reaso
 static bool read_token(const struct credential_files *files, char out_token[NK_TOKEN_SIZE],
                        struct nk_text *reason)
 {
-    const char *path = files->secret != NULL ? files->secret : files->token;
-    char memory[256];
-    struct nk_text why;
-    nk_text_init(&why, memory, sizeof memory);
-    struct nk_buf file = {0};
-    struct nk_secret secret;
-    bool read = env_posix_read_file(path, 4 * NK_KIB, &file, reason) == NK_OK;
-    enum nk_err err = !read ? NK_OK
-                      : files->secret != NULL
-                          ? nk_secret_parse(nk_buf_bytes(&file), &secret, &why)
-                          : nk_token_parse(nk_buf_bytes(&file), out_token, &why);
-    nk_buf_deinit(&file);
-    if (err != NK_OK) {
-        nk_text_printf(reason, "%s: %s", path, memory);
-    } else if (read && files->secret != NULL) {
-        struct nk_clock clock = env_posix_clock();
-        nk_proof_make(&secret, nk_wall_ms(&clock), out_token);
+    if (files->secret == NULL) {
+        return nk_token_load(env_posix_read_file, files->token, out_token, reason) == NK_OK;
     }
-    return read && err == NK_OK;
+    struct nk_secret secret;
+    if (nk_secret_load(env_posix_read_file, files->secret, &secret, reason) != NK_OK) {
+        return false;
+    }
+    struct nk_clock clock = env_posix_clock();
+    nk_proof_make(&secret, nk_wall_ms(&clock), out_token);
+    return true;
 }
 
 bool credentials_read(const struct credential_files *files, struct credentials *out,

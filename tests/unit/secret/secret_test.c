@@ -97,3 +97,29 @@ Test(secret, invalid_header_yields_unmatchable_token)
         cr_expect_str_eq(token, cases[i][1], "case %zu", i);
     }
 }
+
+/* A fake file reader that returns the path as the file's contents. */
+static enum nk_err read_path_as_contents(const char *path, size_t bytes_max, struct nk_buf *out,
+                                         struct nk_text *reason)
+{
+    (void)bytes_max;
+    (void)reason;
+    nk_buf_append_string(out, path);
+    return NK_OK;
+}
+
+Test(secret, loads_files_and_names_the_path_in_errors)
+{
+    char memory[256];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    struct nk_secret secret;
+    char token[NK_TOKEN_SIZE];
+    cr_assert_eq(nk_secret_load(read_path_as_contents, FIRST "\n", &secret, &reason), NK_OK);
+    cr_expect_eq(secret.count, 1);
+    cr_assert_eq(nk_token_load(read_path_as_contents, HALF "\n", token, &reason), NK_OK);
+    cr_expect_str_eq(token, HALF);
+    cr_expect_str_eq(memory, "");
+    cr_expect_eq(nk_token_load(read_path_as_contents, "short", token, &reason), NK_INVALID);
+    cr_expect_eq(strstr(memory, "short: a token must be"), memory);
+}
