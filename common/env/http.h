@@ -60,7 +60,7 @@ struct nk_http_exchange_ops {
 
     /* Sends a copy of the response, after which the handler must not use the exchange. May be
      * called on any thread. */
-    void (*answer)(struct nk_http_exchange *exchange, const struct nk_http_answer *answer);
+    void (*respond)(struct nk_http_exchange *exchange, const struct nk_http_answer *response);
 
     /* Sends a response with a JSON body such as {"error": "no such key", "code": "NOT_FOUND"}. */
     void (*answer_error)(struct nk_http_exchange *exchange, unsigned status, const char *code,

@@ -32,11 +32,11 @@ static bool check_certificate(const struct ops_http_options *options, struct exc
     if (link->files == NULL || link->files->client_ca == NULL) {
         return true;
     }
-    if (link->client.refusal == NULL && nk_wall_ms(&options->clock) >= link->client.expires_ms) {
+    if (link->client.rejection == NULL && nk_wall_ms(&options->clock) >= link->client.expires_ms) {
         nk_tls_verify(link->session, &link->client);
     }
-    if (link->client.refusal != NULL) {
-        return deny_request(options, exchange, NK_AUDIT_TLS, link->client.refusal);
+    if (link->client.rejection != NULL) {
+        return deny_request(options, exchange, NK_AUDIT_TLS, link->client.rejection);
     }
     exchange->base.certificate_name = link->client.name;
     return true;

@@ -309,7 +309,7 @@ static bool handle_packet(struct nk_seal *seal, const struct nk_endpoint *from,
         return false;
     }
     if (!check_replay_window(seal, packet)) {
-        seal->options.refused(seal->options.ctx, from, "replayed packet");
+        seal->options.on_reject(seal->options.ctx, from, "replayed packet");
         return false;
     }
     if (packet->kind == KIND_WELCOME) {
@@ -331,8 +331,8 @@ static bool seal_receive(void *ctx, struct nk_endpoint *out_from, uint8_t *out_d
          i++) {
         struct packet packet;
         if (!open_packet(seal, nk_bytes_of(bytes, size), memory, &packet)) {
-            seal->options.refused(seal->options.ctx, out_from,
-                                  "packet is not encrypted with a key from cluster.secret_file");
+            seal->options.on_reject(seal->options.ctx, out_from,
+                                    "packet is not encrypted with a key from cluster.secret_file");
         } else if (handle_packet(seal, out_from, &packet)) {
             *out_size = nk_min_size(packet.payload.size, capacity);
             memcpy(out_data, packet.payload.data, *out_size);

@@ -102,7 +102,7 @@ struct nk_seal_options {
     struct nk_udp udp;
 
     /* Called from receive() for each packet that fails authentication or is a replay. */
-    void (*refused)(void *ctx, const struct nk_endpoint *from, const char *reason);
+    void (*on_reject)(void *ctx, const struct nk_endpoint *from, const char *reason);
     void *ctx;
 };
 

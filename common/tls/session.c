@@ -44,7 +44,7 @@ void nk_tls_verify(void *session, struct nk_tls_client *out_client)
 {
     static unsigned char for_clients[] = GNUTLS_KP_TLS_WWW_CLIENT;
     gnutls_typed_vdata_st purpose = {.type = GNUTLS_DT_KEY_PURPOSE_OID, .data = for_clients};
-    *out_client = (struct nk_tls_client){.refusal = "a client certificate is required"};
+    *out_client = (struct nk_tls_client){.rejection = "a client certificate is required"};
     unsigned count = 0;
     unsigned status;
     const gnutls_datum_t *chain = gnutls_certificate_get_peers(session, &count);
@@ -55,7 +55,7 @@ void nk_tls_verify(void *session, struct nk_tls_client *out_client)
     int error = gnutls_x509_crt_init(&certificate);
     NK_ASSERT(error == 0);
     if (gnutls_x509_crt_import(certificate, &chain[0], GNUTLS_X509_FMT_DER) == 0) {
-        out_client->refusal = describe_verify_status(status);
+        out_client->rejection = describe_verify_status(status);
         out_client->expires_ms =
             (uint64_t)gnutls_x509_crt_get_expiration_time(certificate) * NK_MS_PER_SEC;
         size_t size = sizeof out_client->name;

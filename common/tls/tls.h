@@ -66,7 +66,7 @@ void nk_tls_serve(const struct nk_tls_files *files, void *session, bool *establi
 
 struct nk_tls_client {
     /* A static string that explains why the certificate was rejected, or NULL if it is valid. */
-    const char *refusal;
+    const char *rejection;
 
     /* The expiration time in milliseconds since the Unix epoch. */
     uint64_t expires_ms;

@@ -13,7 +13,7 @@ static void serve_page(struct gossip *gossip, struct nk_http_exchange *exchange,
     (cluster ? gossip_cluster_json : gossip_targets_json)(gossip, &client, &body);
     struct nk_http_answer response = {
         .status = 200, .content_type = "application/json", .body = nk_buf_bytes(&body)};
-    exchange->ops->answer(exchange, &response);
+    exchange->ops->respond(exchange, &response);
     nk_buf_deinit(&body);
 }
 

@@ -72,7 +72,7 @@ static void send_echo(struct nk_http_exchange *exchange)
                                         .field_count = 1,
                                         .body = exchange->body};
     atomic_fetch_add(&stress.responded, 1);
-    exchange->ops->answer(exchange, &echo);
+    exchange->ops->respond(exchange, &echo);
 }
 
 static bool handler_begin(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)

@@ -44,7 +44,7 @@ static void send_echo(struct stress *stress, struct nk_http_exchange *exchange)
 {
     const struct nk_http_answer response = {.status = 200, .body = exchange->body};
     atomic_fetch_add(&stress->responded, 1);
-    exchange->ops->answer(exchange, &response);
+    exchange->ops->respond(exchange, &response);
 }
 
 static bool handle_headers(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)

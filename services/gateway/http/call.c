@@ -120,7 +120,7 @@ static void respond_to_read(struct nk_http_exchange *exchange, const struct http
         .field_count = outcome->expires ? 3 : 2,
         .body = outcome->value,
     };
-    exchange->ops->answer(exchange, &answer);
+    exchange->ops->respond(exchange, &answer);
 }
 
 static void respond_to_write(struct nk_http_exchange *exchange, enum gateway_op op,
@@ -154,7 +154,7 @@ static void respond_to_write(struct nk_http_exchange *exchange, enum gateway_op 
         .field_count = op == GATEWAY_OP_PUT ? 2 : 1,
         .body = nk_buf_bytes(&body),
     };
-    exchange->ops->answer(exchange, &answer);
+    exchange->ops->respond(exchange, &answer);
     nk_buf_deinit(&body);
 }
 

@@ -150,7 +150,7 @@ static void serve_page(struct gateway *gateway, struct nk_http_exchange *exchang
     page->write(gateway, &client, &body);
     const struct nk_http_answer answer = {
         .status = 200, .content_type = "application/json", .body = nk_buf_bytes(&body)};
-    exchange->ops->answer(exchange, &answer);
+    exchange->ops->respond(exchange, &answer);
     nk_buf_deinit(&body);
 }
 
@@ -170,7 +170,7 @@ static void serve_status_page(struct nk_http_exchange *exchange)
             .body = nk_bytes_of(http_status_page_begin,
                                 (size_t)(http_status_page_end - http_status_page_begin)),
         };
-        exchange->ops->answer(exchange, &answer);
+        exchange->ops->respond(exchange, &answer);
     }
 }
 

@@ -335,7 +335,7 @@ static void finish_page(struct node_metrics *front, struct page *page)
         .content_type = nk_metrics_content_type(page->format),
         .body = nk_buf_bytes(&body),
     };
-    page->exchange->ops->answer(page->exchange, &answer);
+    page->exchange->ops->respond(page->exchange, &answer);
     nk_buf_deinit(&body);
     for (size_t i = 0; i < ROLE_COUNT; i++) {
         nk_buf_deinit(&page->parts[i].text);

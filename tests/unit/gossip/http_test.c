@@ -54,7 +54,7 @@ static void record_error(struct nk_http_exchange *exchange, unsigned status, con
 }
 
 static const struct nk_http_exchange_ops exchange_ops = {
-    .header = header, .answer = record_response, .answer_error = record_error};
+    .header = header, .respond = record_response, .answer_error = record_error};
 
 static struct recorder make_request(const char *method, const char *path)
 {

@@ -280,8 +280,8 @@ Test(ops_http, no_content_response_has_no_length, .init = open_rig, .fini = clos
     int fd = rig_connect(&rig);
     rig_send(fd, "DELETE /held HTTP/1.1\r\nHost: x\r\n\r\n");
     struct nk_http_exchange *held = rig_take_held(&rig);
-    const struct nk_http_answer answer = {.status = 204};
-    held->ops->answer(held, &answer);
+    const struct nk_http_answer response = {.status = 204};
+    held->ops->respond(held, &response);
     rig_send(fd, "GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     rig_receive(fd, &reply);
     cr_expect_eq(reply.status, 204);
@@ -432,9 +432,9 @@ Test(ops_http, enforces_total_body_budget)
     rig_receive(fd, &reply);
     cr_expect_eq(reply.status, 200);
 
-    struct nk_http_answer answer = {.status = 200};
-    held->ops->answer(held, &answer);
-    second_held->ops->answer(second_held, &answer);
+    struct nk_http_answer response = {.status = 200};
+    held->ops->respond(held, &response);
+    second_held->ops->respond(second_held, &response);
     rig_receive(second, &reply);
     rig_receive(slow, &reply);
 
@@ -481,8 +481,8 @@ Test(ops_http, does_not_evict_pending_requests)
     }
     send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_eq(reply.status, 200);
-    struct nk_http_answer answer = {.status = 200};
-    held->ops->answer(held, &answer);
+    struct nk_http_answer response = {.status = 200};
+    held->ops->respond(held, &response);
     rig_receive(first, &reply);
     cr_expect_eq(reply.status, 200);
     (void)close(first);
@@ -531,8 +531,8 @@ Test(ops_http, does_not_time_out_slow_handlers, .init = open_rig, .fini = close_
     struct nk_http_exchange *held = rig_take_held(&rig);
     rig_advance(&rig, 10 * OPS_HTTP_IDLE_TIMEOUT_S * 1000);
     send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
-    struct nk_http_answer answer = {.status = 200};
-    held->ops->answer(held, &answer);
+    struct nk_http_answer response = {.status = 200};
+    held->ops->respond(held, &response);
     rig_receive(fd, &reply);
     cr_expect_eq(reply.status, 200);
     (void)close(fd);
@@ -580,8 +580,8 @@ Test(ops_http, stop_completes_pending_requests, .init = open_rig, .fini = close_
     struct nk_http_exchange *held = rig_take_held(&rig);
     ops_http_stop(rig.http);
     ops_http_stop(rig.http);
-    struct nk_http_answer answer = {.status = 200};
-    held->ops->answer(held, &answer);
+    struct nk_http_answer response = {.status = 200};
+    held->ops->respond(held, &response);
     rig_receive(fd, &reply);
     cr_expect_eq(reply.status, 200);
     cr_expect_str_eq(reply_header(&reply, "Connection"), "close");
@@ -634,9 +634,9 @@ Test(ops_http, serves_externally_accepted_connection, .init = open_rig, .fini = 
     cr_assert_geq(served, 0);
     ops_http_add(rig.http, served);
     cr_assert_eq(write(client, request, sizeof request - 1), (ssize_t)sizeof request - 1);
-    char answer[1024] = "";
-    cr_assert_gt(read(client, answer, sizeof answer - 1), 0);
-    cr_expect_eq(strncmp(answer, "HTTP/1.1 200 ", 13), 0, "%s", answer);
+    char response[1024] = "";
+    cr_assert_gt(read(client, response, sizeof response - 1), 0);
+    cr_expect_eq(strncmp(response, "HTTP/1.1 200 ", 13), 0, "%s", response);
     (void)close(client);
     env_posix_unbind(&listener);
 }

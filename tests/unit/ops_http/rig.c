@@ -33,14 +33,14 @@ static void echo(struct nk_http_exchange *exchange)
     (void)snprintf(echoed, sizeof echoed, "%zu%s%.*s", echoed_count, value.data != NULL ? ":" : "",
                    (int)value.size, value.data != NULL ? (const char *)value.data : "");
     const struct nk_http_field fields[] = {{"X-Echo", echoed}, {"X-Broken", "a\r\nX-Forged: b"}};
-    const struct nk_http_answer answer = {
+    const struct nk_http_answer response = {
         .status = 200,
         .content_type = "text/plain",
         .fields = fields,
         .field_count = NK_COUNT_OF(fields),
         .body = nk_buf_bytes(&body),
     };
-    exchange->ops->answer(exchange, &answer);
+    exchange->ops->respond(exchange, &response);
     nk_buf_deinit(&body);
 }
 
@@ -59,8 +59,8 @@ static bool handle_headers(void *ctx, struct nk_http_exchange *exchange, size_t 
 static void *respond_later(void *exchange)
 {
     struct nk_http_exchange *plain = exchange;
-    const struct nk_http_answer answer = {.status = 200, .body = plain->body};
-    plain->ops->answer(plain, &answer);
+    const struct nk_http_answer response = {.status = 200, .body = plain->body};
+    plain->ops->respond(plain, &response);
     return NULL;
 }
 
