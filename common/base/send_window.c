@@ -1,15 +1,16 @@
 #include "send_window.h"
 
-#define IDLE_PERIOD_US (5 * NK_US_PER_SEC)
+#define IDLE_PERIOD_US   (5 * NK_US_PER_SEC)
 
-/* Each sender adds the same amount to its share, so that senders with a common bottleneck converge
- * to equal windows. */
-#define FAIRNESS_BYTES (NK_SEND_WINDOW_BYTES_MIN / 8)
+/* Each sender adds this fraction of the smallest window to its share, so that senders with a common
+ * bottleneck converge to equal windows. */
+#define FAIRNESS_DIVISOR 8
 
 void nk_send_window_init(struct nk_send_window *window, size_t bytes_max)
 {
     *window = (struct nk_send_window){
         .bytes = NK_SEND_WINDOW_BYTES_MIN,
+        .bytes_min = NK_SEND_WINDOW_BYTES_MIN,
         .bytes_max = nk_max_size(bytes_max, NK_SEND_WINDOW_BYTES_MIN),
     };
 }
@@ -19,13 +20,14 @@ void nk_send_window_acknowledge(struct nk_send_window *window, size_t in_flight,
 {
     /* A sample taken under load may only lower the estimate. Otherwise the sender would mistake its
      * own queue for distance and add to it. */
-    if (in_flight <= NK_SEND_WINDOW_BYTES_MIN || !window->idle.measured ||
+    if (in_flight <= window->bytes_min || !window->idle.measured ||
         round_trip_us < nk_round_trip_get(&window->idle)) {
         nk_round_trip_add(&window->idle, round_trip_us, now_us, IDLE_PERIOD_US);
     }
     uint64_t idle_us = nk_round_trip_get(&window->idle);
     uint64_t permitted_us = idle_us + NK_SEND_WINDOW_DELAY_US;
-    uint64_t fitting = in_flight * permitted_us / nk_max_u64(round_trip_us, 1) + FAIRNESS_BYTES;
+    uint64_t fitting = in_flight * permitted_us / nk_max_u64(round_trip_us, 1) +
+                       window->bytes_min / FAIRNESS_DIVISOR;
     uint64_t bytes = window->bytes;
     window->queueing = round_trip_us > idle_us + NK_SEND_WINDOW_DELAY_US / 2;
     if (round_trip_us > permitted_us) {
@@ -37,6 +39,5 @@ void nk_send_window_acknowledge(struct nk_send_window *window, size_t in_flight,
         bytes = nk_max_u64(bytes,
                            window->queueing ? nk_min_u64(fitting, 2 * in_flight) : 2 * in_flight);
     }
-    window->bytes =
-        (size_t)nk_min_u64(nk_max_u64(bytes, NK_SEND_WINDOW_BYTES_MIN), window->bytes_max);
+    window->bytes = (size_t)nk_min_u64(nk_max_u64(bytes, window->bytes_min), window->bytes_max);
 }

@@ -19,8 +19,10 @@
 #define NK_SEND_WINDOW_BYTES_MIN ((size_t)(32 * NK_KIB))
 
 struct nk_send_window {
-    /* The current limit. NK_SEND_WINDOW_BYTES_MIN <= bytes <= bytes_max. */
+    /* The current limit. bytes_min <= bytes <= bytes_max. The caller may lower `bytes_min` from its
+     * initial value, NK_SEND_WINDOW_BYTES_MIN. */
     size_t bytes;
+    size_t bytes_min;
     size_t bytes_max;
 
     /* Whether the latest sample showed a queue of at least half the permitted delay. */

@@ -207,7 +207,7 @@ static bool handle_replies(struct gateway_dispatcher *dispatcher, uint32_t numbe
                            const shard_replies *frame)
 {
     struct nk_buf *fragments = &dispatcher->links.links[number].fragments;
-    if (fragments->size > 0 && !frame->more_fragments) {
+    if (fragments->size > 0 && frame->fragment.len > 0 && !frame->more_fragments) {
         frame = (const shard_replies *)nk_unpack(&norikv__internal__v1__shard_replies__descriptor,
                                                  nk_buf_bytes(fragments), &dispatcher->arena);
         nk_buf_deinit(fragments);

@@ -29,9 +29,6 @@
 /* An acknowledgment is overdue only after a frame has had time to pass a queue in the network. */
 #define QUEUE_DELAY_US         ((uint64_t)(500 * NK_US_PER_MS))
 
-/* Larger batches are sent in fragments of this size, so that acknowledgments show progress. */
-#define FRAGMENT_BYTES         ((size_t)(64 * NK_KIB))
-
 /* Connections that share a full queue lose packets, and one of them may stall for several
  * retransmission timeouts while the others use the bandwidth. */
 #define CONGESTION_US_MAX      ((uint64_t)(1500 * NK_US_PER_MS))
@@ -43,6 +40,13 @@
 typedef Norikv__Internal__V1__ShardRequest shard_request;
 typedef Norikv__Internal__V1__ShardRequests shard_requests;
 
+/* Selects the unsent requests for a batch. */
+enum request_class {
+    REQUESTS_ALL,
+    REQUESTS_SMALL,
+    REQUESTS_LARGE,
+};
+
 static const uint8_t padding[PADDING_BYTES];
 
 static void open_link(struct gateway_links *links, struct gateway_link *link, uint64_t now_us);
@@ -50,10 +54,12 @@ static void close_link(struct gateway_links *links, struct gateway_link *link);
 static void send_greeting(struct gateway_links *links, struct gateway_link *link, uint64_t now_us);
 static enum nk_err send_requests(struct gateway_links *links, struct gateway_link *link,
                                  shard_requests *batch, uint64_t now_us);
-static enum nk_err send_batch(struct gateway_links *links, struct gateway_link *link,
+static void reset_window(struct gateway_link *link);
+static enum nk_err flush_link(struct gateway_links *links, struct gateway_link *link,
                               struct gateway_inflight *inflight, uint64_t now_us);
+static bool is_in_class(const struct gateway_entry *entry, enum request_class class);
 static size_t collect_batch(struct gateway_links *links, const struct gateway_link *link,
-                            uint64_t now_us);
+                            enum request_class class, uint64_t now_us);
 static void mark_dirty(struct gateway_links *links, struct gateway_link *link);
 static uint64_t silent_at_us(const struct gateway_links *links, const struct gateway_link *link);
 
@@ -70,6 +76,7 @@ void gateway_links_init(struct gateway_links *links, const struct nk_env *env,
         nk_list_init(&links->links[i].unsent);
         nk_list_init(&links->links[i].sent);
         nk_list_init(&links->links[i].dirty);
+        nk_frame_window_init(&links->links[i].window);
     }
 }
 
@@ -83,7 +90,6 @@ void gateway_links_deinit(struct gateway_links *links)
         nk_buf_deinit(&link->cancelled);
     }
     nk_buf_deinit(&links->frame);
-    nk_buf_deinit(&links->fragmented);
     nk_buf_deinit(&links->scratch);
     nk_free(links->links);
     links->links = NULL;
@@ -221,6 +227,7 @@ enum gateway_heard gateway_link_hear(struct gateway_links *links, uint32_t numbe
     bool next = frame->number == link->number + 1 && frame->incarnation == link->incarnation;
     if (!next) {
         nk_buf_deinit(&link->fragments);
+        reset_window(link);
     }
     if ((!next && (frame->number != 1 || frame->incarnation == 0)) ||
         link->fragments.size + frame->fragment.len > NK_FRAME_BYTES_MAX) {
@@ -247,6 +254,11 @@ enum gateway_heard gateway_link_hear(struct gateway_links *links, uint32_t numbe
     link->incarnation = frame->incarnation;
     link->number = frame->number;
     link->heard_us = now_us;
+    nk_frame_window_acknowledge(&link->window, frame->acknowledged, now_us);
+    if (frame->acknowledgment_requested) {
+        link->acknowledgment_due = true;
+        mark_dirty(links, link);
+    }
 
     /* The relayed link reports the same leader changes, possibly later. Only the complete list in
      * the first frame of a new connection can safely take over from it. */
@@ -464,11 +476,21 @@ static void close_link(struct gateway_links *links, struct gateway_link *link)
     link->asked_us = 0;
     link->sent_batch = 0;
     link->acknowledged_batch = 0;
-    link->timed_batch = 0;
     link->probe_sent_us = 0;
     link->verified_us = 0;
     nk_buf_clear(&link->cancelled);
     nk_buf_deinit(&link->fragments);
+    reset_window(link);
+}
+
+/* Discards a partly sent batch too, because it must not reach another incarnation. */
+static void reset_window(struct gateway_link *link)
+{
+    nk_frame_window_init(&link->window);
+    nk_buf_deinit(&link->outgoing);
+    link->outgoing_offset = 0;
+    link->timed_batch = 0;
+    link->acknowledgment_due = false;
 }
 
 /* Sends an empty batch. A shardhost that does not know the connection responds with frame number
@@ -495,6 +517,7 @@ void gateway_link_enqueue(struct gateway_links *links, struct gateway_inflight *
     struct gateway_link *link = &links->links[number];
     entry->target = number;
     gateway_inflight_move(inflight, entry, GATEWAY_ENTRY_UNSENT, &link->unsent);
+    link->has_small_requests |= is_in_class(entry, REQUESTS_SMALL);
     mark_dirty(links, link);
 }
 
@@ -513,19 +536,27 @@ void gateway_links_flush(struct gateway_links *links, struct gateway_inflight *i
                          void (*send_failed)(void *ctx, uint32_t number, enum nk_err err),
                          void *ctx)
 {
+    struct nk_list blocked;
+    nk_list_init(&blocked);
     while (!nk_list_empty(&links->dirty)) {
         struct gateway_link *link = NK_CONTAINER_OF(links->dirty.next, struct gateway_link, dirty);
         nk_list_remove(&link->dirty);
-        enum nk_err err = NK_OK;
-        while (err == NK_OK && (!nk_list_empty(&link->unsent) || link->cancelled.size > 0)) {
-            err = send_batch(links, link, inflight, now_us);
-        }
+        enum nk_err err = flush_link(links, link, inflight, now_us);
         if (err != NK_OK) {
             /* Cancellations can be dropped, because they only save work on the shardhost. */
             nk_buf_clear(&link->cancelled);
             send_failed(ctx, (uint32_t)(link - links->links), err);
             NK_ASSERT(nk_list_empty(&link->unsent));
         }
+        if (!nk_list_linked(&link->dirty) &&
+            (link->outgoing.size > 0 || !nk_list_empty(&link->unsent))) {
+            nk_list_append(&blocked, &link->dirty);
+        }
+    }
+    while (!nk_list_empty(&blocked)) {
+        struct gateway_link *link = NK_CONTAINER_OF(blocked.next, struct gateway_link, dirty);
+        nk_list_remove(&link->dirty);
+        mark_dirty(links, link);
     }
 }
 
@@ -553,6 +584,21 @@ void gateway_links_ask_positions(struct gateway_links *links, struct nk_bytes me
     }
 }
 
+/* Release 0.5.0 acknowledges nothing and cannot reassemble fragments. */
+static bool has_send_window(const struct gateway_link *link)
+{
+    return link->acknowledged_batch != 0 && !nk_address_is_local(link->address);
+}
+
+static size_t payload_bytes(const shard_requests *batch)
+{
+    size_t bytes = batch->fragment.len;
+    for (size_t i = 0; i < batch->n_requests; i++) {
+        bytes += batch->requests[i]->request.len + REQUEST_OVERHEAD_BYTES;
+    }
+    return bytes;
+}
+
 static enum nk_err send_requests(struct gateway_links *links, struct gateway_link *link,
                                  shard_requests *batch, uint64_t now_us)
 {
@@ -563,6 +609,10 @@ static enum nk_err send_requests(struct gateway_links *links, struct gateway_lin
     message.incarnation = link->incarnation;
     message.number = link->sent_batch + 1;
     message.accepts_fragments = !nk_address_is_local(link->address);
+    message.acknowledged = message.accepts_fragments ? link->number : 0;
+    size_t bytes = has_send_window(link) ? payload_bytes(batch) : 0;
+    message.acknowledgment_requested =
+        nk_frame_window_needs_acknowledgment(&link->window, bytes, now_us);
     uint32_t number = (uint32_t)(link - links->links);
     if (number != gateway_link_node(number)) {
         message.destination_node = links->links[gateway_link_node(number)].node_id;
@@ -579,44 +629,62 @@ static enum nk_err send_requests(struct gateway_links *links, struct gateway_lin
         link->progress_us = now_us;
     }
     link->sent_batch++;
+    link->acknowledgment_due = false;
+    nk_frame_window_add(&link->window, link->sent_batch, bytes, now_us);
     return NK_OK;
 }
 
-/* Stops at the first error. The shardhost then discards the earlier fragments, so none of the
- * requests in `whole` is executed. */
-static enum nk_err send_fragments(struct gateway_links *links, struct gateway_link *link,
-                                  const shard_requests *whole, uint64_t now_us)
+/* Sends the next fragment of `outgoing`. After an error, the same fragment can be sent again. */
+static enum nk_err send_fragment(struct gateway_links *links, struct gateway_link *link,
+                                 uint64_t now_us)
 {
-    struct nk_buf *packed = &links->fragmented;
-    nk_buf_clear(packed);
-    nk_pack(&whole->base, packed);
-    enum nk_err err = NK_OK;
-    for (size_t offset = 0; offset < packed->size && err == NK_OK; offset += FRAGMENT_BYTES) {
-        shard_requests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
-        batch.fragment.data = packed->data + offset;
-        batch.fragment.len = nk_min_size(packed->size - offset, FRAGMENT_BYTES);
-        batch.fragment_offset = (uint32_t)offset;
-        batch.more_fragments = offset + batch.fragment.len < packed->size;
-        err = send_requests(links, link, &batch, now_us);
+    size_t remaining = link->outgoing.size - link->outgoing_offset;
+    shard_requests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+    batch.fragment.data = link->outgoing.data + link->outgoing_offset;
+    batch.fragment.len = nk_min_size(remaining, nk_frame_window_fragment_bytes(&link->window));
+    batch.fragment_offset = (uint32_t)link->outgoing_offset;
+    batch.more_fragments = batch.fragment.len < remaining;
+    enum nk_err err = send_requests(links, link, &batch, now_us);
+    if (err != NK_OK) {
+        return err;
     }
-    if (link->timed_batch <= link->acknowledged_batch) {
-        link->timed_batch = link->sent_batch;
+    link->outgoing_offset += batch.fragment.len;
+    if (!batch.more_fragments) {
+        nk_buf_deinit(&link->outgoing);
+        link->outgoing_offset = 0;
+        link->timed_batch = nk_min_u64(link->timed_batch, link->sent_batch);
+    }
+    return NK_OK;
+}
+
+/* Sends the first fragment of `whole`, and keeps the rest in `outgoing`. After an error, nothing
+ * was sent or kept. */
+static enum nk_err start_fragments(struct gateway_links *links, struct gateway_link *link,
+                                   const shard_requests *whole, uint64_t now_us)
+{
+    nk_pack(&whole->base, &link->outgoing);
+    enum nk_err err = send_fragment(links, link, now_us);
+    if (err != NK_OK) {
+        nk_buf_deinit(&link->outgoing);
+    } else if (link->timed_batch <= link->acknowledged_batch) {
+        link->timed_batch = UINT64_MAX;
         link->timed_since_us = now_us;
     }
     return err;
 }
 
-/* Release 0.5.0, which acknowledges nothing, cannot reassemble fragments. */
-static bool needs_fragments(const struct gateway_link *link, const shard_requests *batch)
+static bool is_in_class(const struct gateway_entry *entry, enum request_class class)
 {
-    return link->acknowledged_batch != 0 && !nk_address_is_local(link->address) &&
-           protobuf_c_message_get_packed_size(&batch->base) > FRAGMENT_BYTES;
+    bool small = entry->request->message.size <= NK_FRAME_WINDOW_SMALL_BYTES;
+    return class == REQUESTS_ALL || small == (class == REQUESTS_SMALL);
 }
 
+/* Sends the cancellations and the `count` requests that `collect_batch` has selected for
+ * `class`. */
 static enum nk_err send_batch(struct gateway_links *links, struct gateway_link *link,
-                              struct gateway_inflight *inflight, uint64_t now_us)
+                              struct gateway_inflight *inflight, enum request_class class,
+                              size_t count, uint64_t now_us)
 {
-    size_t count = collect_batch(links, link, now_us);
     shard_request *requests = (shard_request *)(void *)links->scratch.data;
     shard_request **pointers = (shard_request **)(void *)(requests + count);
     for (size_t i = 0; i < count; i++) {
@@ -627,34 +695,89 @@ static enum nk_err send_batch(struct gateway_links *links, struct gateway_link *
     batch.n_requests = count;
     batch.cancelled = (uint64_t *)(void *)link->cancelled.data;
     batch.n_cancelled = link->cancelled.size / sizeof(uint64_t);
-    enum nk_err err = needs_fragments(link, &batch) ? send_fragments(links, link, &batch, now_us)
-                                                    : send_requests(links, link, &batch, now_us);
+    bool split = class == REQUESTS_LARGE &&
+                 protobuf_c_message_get_packed_size(&batch.base) > NK_FRAME_WINDOW_FRAME_BYTES;
+    enum nk_err err = split ? start_fragments(links, link, &batch, now_us)
+                            : send_requests(links, link, &batch, now_us);
     if (err != NK_OK) {
         return err;
     }
     nk_buf_clear(&link->cancelled);
-    for (size_t i = 0; i < count; i++) {
-        struct gateway_entry *entry =
-            NK_CONTAINER_OF(link->unsent.next, struct gateway_entry, place);
-        gateway_inflight_move(inflight, entry, GATEWAY_ENTRY_SENT, &link->sent);
+    for (struct nk_list *node = link->unsent.next; count > 0;) {
+        struct gateway_entry *entry = NK_CONTAINER_OF(node, struct gateway_entry, place);
+        node = node->next;
+        if (is_in_class(entry, class)) {
+            gateway_inflight_move(inflight, entry, GATEWAY_ENTRY_SENT, &link->sent);
+            count--;
+        }
     }
     return NK_OK;
 }
 
-/* Fills `scratch` with the requests of the next batch, and reserves space for one pointer per
- * request after them. Returns the number of requests. */
-static size_t collect_batch(struct gateway_links *links, const struct gateway_link *link,
-                            uint64_t now_us)
+/* Sends the cancellations and all requests of a class, regardless of the send window. */
+static enum nk_err send_class(struct gateway_links *links, struct gateway_link *link,
+                              struct gateway_inflight *inflight, enum request_class class,
+                              uint64_t now_us)
 {
+    enum nk_err err = NK_OK;
+    while (err == NK_OK) {
+        size_t count = collect_batch(links, link, class, now_us);
+        if (count == 0 && link->cancelled.size == 0) {
+            break;
+        }
+        err = send_batch(links, link, inflight, class, count, now_us);
+    }
+    return err;
+}
+
+static enum nk_err flush_link(struct gateway_links *links, struct gateway_link *link,
+                              struct gateway_inflight *inflight, uint64_t now_us)
+{
+    enum nk_err err = NK_OK;
+    if (!has_send_window(link)) {
+        err = send_class(links, link, inflight, REQUESTS_ALL, now_us);
+    } else if (link->has_small_requests || link->cancelled.size > 0) {
+        err = send_class(links, link, inflight, REQUESTS_SMALL, now_us);
+    }
+    link->has_small_requests = false;
+    while (err == NK_OK && nk_frame_window_is_open(&link->window)) {
+        if (link->outgoing.size > 0) {
+            err = send_fragment(links, link, now_us);
+            continue;
+        }
+        size_t count = collect_batch(links, link, REQUESTS_LARGE, now_us);
+        if (count == 0) {
+            break;
+        }
+        err = send_batch(links, link, inflight, REQUESTS_LARGE, count, now_us);
+    }
+    if (err == NK_OK && link->acknowledgment_due) {
+        shard_requests empty = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+        (void)send_requests(links, link, &empty, now_us);
+    }
+    return err;
+}
+
+/* Fills `scratch` with the messages of the next batch, and reserves space for as many pointers
+ * after them. Returns the number of messages. */
+static size_t collect_batch(struct gateway_links *links, const struct gateway_link *link,
+                            enum request_class class, uint64_t now_us)
+{
+    size_t bytes_max = class == REQUESTS_ALL     ? NK_FRAME_BYTES_SOFT
+                       : class == REQUESTS_SMALL ? NK_FRAME_WINDOW_FRAME_BYTES
+                                                 : nk_frame_window_fragment_bytes(&link->window);
     size_t count = 0;
     size_t bytes = 0;
     nk_buf_clear(&links->scratch);
     for (const struct nk_list *node = link->unsent.next;
          node != &link->unsent && count < BATCH_REQUESTS_MAX; node = node->next) {
         const struct gateway_entry *entry = NK_CONTAINER_OF(node, struct gateway_entry, place);
+        if (!is_in_class(entry, class)) {
+            continue;
+        }
         struct nk_bytes message = entry->request->message;
         bytes += message.size + REQUEST_OVERHEAD_BYTES;
-        if (count > 0 && bytes > NK_FRAME_BYTES_SOFT) {
+        if (count > 0 && bytes > bytes_max) {
             break;
         }
         shard_request request = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;

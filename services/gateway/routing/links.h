@@ -8,12 +8,16 @@
  * sends at least one every raft.heartbeat_ms. The gateway can thus detect every loss, as a gap in
  * the numbers, as a restart of the numbers (a new connection or process), or as a timeout.
  *
+ * On a link to a remote shardhost, large requests wait for a send window so that they do not fill
+ * the queues of a slow network. Small requests overtake them.
+ *
  * A node has a direct link and, while that link does not respond, a relayed link through another
  * shardhost (relays.h). The two links are independent sessions with the same shardhost. A direct
  * link has the number of its node, and gateway_link_relayed returns the number of the relayed link.
  *
  * All functions must be called on the event loop thread. */
 
+#include "common/base/frame_window.h"
 #include "common/base/list.h"
 #include "common/base/round_trip.h"
 #include "common/env/env.h"
@@ -86,11 +90,23 @@ struct gateway_link {
     uint64_t progress_us;
 
     /* One fragmented batch at a time is timed to detect congestion. These are the number of its
-     * last fragment and the time when it was sent. */
+     * last fragment (UINT64_MAX until that is sent) and the time when the first one was sent. */
     uint64_t timed_batch;
     uint64_t timed_since_us;
 
     struct nk_round_trip round_trip;
+    struct nk_frame_window window;
+
+    /* The packed batch that is being sent in fragments, and the offset of the next fragment. Its
+     * entries are already in `sent`. */
+    struct nk_buf outgoing;
+    size_t outgoing_offset;
+
+    /* Set if `unsent` may contain a small request. */
+    bool has_small_requests;
+
+    /* Set while the shardhost waits for an acknowledgment that it has requested. */
+    bool acknowledgment_due;
 
     /* The fragments of an incomplete message, and when the first of them arrived. */
     struct nk_buf fragments;
@@ -123,9 +139,6 @@ struct gateway_links {
     /* Reusable buffers for the outgoing frame and for the ShardRequest structs of one batch. */
     struct nk_buf frame;
     struct nk_buf scratch;
-
-    /* The packed batch that is being split into fragments. The buffer is kept for reuse. */
-    struct nk_buf fragmented;
 
     /* Nonzero while large messages take long to transfer, until `congestion_end_us`. It is added to
      * the timeouts of every link, because the links may share the bottleneck. */
@@ -245,9 +258,9 @@ void gateway_link_cancel(struct gateway_links *links, const struct gateway_entry
 void gateway_links_ask_positions(struct gateway_links *links, struct nk_bytes message,
                                  uint64_t now_us);
 
-/* Sends all queued requests and cancellations. If a frame cannot be sent, its entries stay in
- * `unsent`, and `send_failed` is called once for the link with NK_BUSY or NK_UNAVAILABLE. The
- * callback must remove those entries. */
+/* Sends the cancellations, and the queued requests that the send windows allow. If a frame cannot
+ * be sent, its entries stay in `unsent`, and `send_failed` is called once for the link with NK_BUSY
+ * or NK_UNAVAILABLE. The callback must remove those entries. */
 void gateway_links_flush(struct gateway_links *links, struct gateway_inflight *inflight,
                          uint64_t now_us,
                          void (*send_failed)(void *ctx, uint32_t number, enum nk_err err),

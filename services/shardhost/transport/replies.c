@@ -1,12 +1,24 @@
 #include "services/shardhost/transport/replies.h"
 
 #include "common/base/alloc.h"
+#include "common/base/frame_window.h"
 #include "common/base/limits.h"
+#include "common/base/list.h"
 #include "common/base/map.h"
 #include "proto/frame.h"
 
 /* The approximate size of a ShardReply, excluding its response and message. */
 #define REPLY_OVERHEAD_BYTES ((size_t)64)
+
+/* A packed ShardReplies message that waits for the send window. */
+struct queued_message {
+    struct nk_list link;
+    struct nk_buf packed;
+    size_t reply_count;
+
+    /* The offset of the next fragment. */
+    size_t offset;
+};
 
 /* The responses queued for one gateway in the current tick. */
 struct outbox {
@@ -15,7 +27,12 @@ struct outbox {
     /* The number of the last frame sent to the gateway, or 0. */
     uint64_t number;
     uint64_t acknowledged;
-    bool accepts_fragments;
+
+    /* Set if the gateway reassembles fragments and acknowledges frames. Release 0.5.0 does not. */
+    bool has_send_window;
+
+    /* Set while the gateway waits for an acknowledgment that it has requested. */
+    bool acknowledgment_due;
     Norikv__Internal__V1__ShardReply **replies;
     size_t count;
     size_t capacity;
@@ -23,6 +40,12 @@ struct outbox {
 
     /* The fragments of an incomplete batch from the gateway. */
     struct nk_buf fragments;
+
+    struct nk_frame_window window;
+
+    /* The queued messages, oldest first, and their total size. */
+    struct nk_list backlog;
+    size_t backlog_bytes;
 };
 
 struct led {
@@ -53,12 +76,13 @@ struct replies {
     /* Holds the responses of the current tick. */
     struct nk_arena arena;
     struct nk_buf frame;
-    struct nk_buf fragmented;
 };
 
 static struct outbox *outbox_of(struct replies *replies, nk_peer peer);
 static char *copy_text(struct nk_arena *arena, const char *text);
 static enum nk_err send_outbox(struct replies *replies, struct outbox *outbox);
+static void queue_reply(struct replies *replies, struct outbox *outbox,
+                        Norikv__Internal__V1__ShardReply *reply);
 static void add_led(struct replies *replies, bool all, Norikv__Internal__V1__ShardReplies *message);
 static void free_outbox(struct replies *replies, struct outbox *outbox);
 
@@ -80,7 +104,16 @@ void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
         (void)protobuf_c_message_pack(response, reply->response.data);
     }
     size_t bytes = REPLY_OVERHEAD_BYTES + reply->response.len + strlen(reply->message);
-    if (outbox->bytes + bytes > NK_FRAME_BYTES_SOFT) {
+    size_t bytes_max = outbox->has_send_window ? NK_FRAME_WINDOW_FRAME_BYTES : NK_FRAME_BYTES_SOFT;
+
+    /* Health reports must not wait behind values, so they are queued only if they need
+     * fragments. */
+    size_t small_bytes = caller.is_client ? NK_FRAME_WINDOW_SMALL_BYTES : bytes_max;
+    if (outbox->has_send_window && reply->response.len > small_bytes) {
+        queue_reply(replies, outbox, reply);
+        return;
+    }
+    if (outbox->count > 0 && outbox->bytes + bytes > bytes_max) {
         (void)send_outbox(replies, outbox);
     }
     outbox->replies =
@@ -107,6 +140,8 @@ static struct outbox *outbox_of(struct replies *replies, nk_peer peer)
     if (outbox == NULL) {
         outbox = nk_alloc_zero(1, sizeof *outbox);
         outbox->peer = peer;
+        nk_frame_window_init(&outbox->window);
+        nk_list_init(&outbox->backlog);
         (void)nk_map_put(&replies->outboxes, nk_map_key_u64(&peer), outbox);
     }
     return outbox;
@@ -124,11 +159,15 @@ void replies_greet(struct replies *replies, nk_peer gateway,
                    const Norikv__Internal__V1__ShardRequests *batch)
 {
     struct outbox *outbox = outbox_of(replies, gateway);
-    if (batch->number != outbox->acknowledged + 1 || batch->fragment_offset == 0) {
+    if (batch->number != outbox->acknowledged + 1 ||
+        (batch->fragment.len > 0 && batch->fragment_offset == 0)) {
         nk_buf_deinit(&outbox->fragments);
     }
     outbox->acknowledged = batch->number;
-    outbox->accepts_fragments = batch->accepts_fragments;
+    outbox->acknowledgment_due |= batch->acknowledgment_requested;
+    outbox->has_send_window = batch->accepts_fragments && batch->acknowledged != 0;
+    nk_frame_window_acknowledge(&outbox->window, batch->acknowledged,
+                                nk_mono_us(&replies->context->env->clock));
 }
 
 void replies_echo_probe(struct replies *replies, nk_peer sender, uint64_t probe)
@@ -172,13 +211,20 @@ void replies_lead(struct replies *replies, uint32_t shard, uint64_t term)
 
 /* Adds the fields that every frame has to `message`, and sends it. */
 static enum nk_err send_numbered(struct replies *replies, struct outbox *outbox,
-                                 Norikv__Internal__V1__ShardReplies *message)
+                                 Norikv__Internal__V1__ShardReplies *message, size_t payload_bytes)
 {
     message->incarnation = replies->context->incarnation;
     message->acknowledged = outbox->acknowledged;
 
     /* The number is consumed even if the send fails, so that the gateway detects the loss. */
     message->number = ++outbox->number;
+    outbox->acknowledgment_due = false;
+    if (outbox->has_send_window) {
+        uint64_t now_us = nk_mono_us(&replies->context->env->clock);
+        message->acknowledgment_requested =
+            nk_frame_window_needs_acknowledgment(&outbox->window, payload_bytes, now_us);
+        nk_frame_window_add(&outbox->window, outbox->number, payload_bytes, now_us);
+    }
     if (outbox->number == 1 || replies->led_changed) {
         add_led(replies, outbox->number == 1, message);
     }
@@ -188,23 +234,74 @@ static enum nk_err send_numbered(struct replies *replies, struct outbox *outbox,
     return net->ops->send(net->ctx, outbox->peer, nk_buf_bytes(&replies->frame));
 }
 
-/* Stops at the first error. The gateway then sees a gap and discards the earlier fragments. */
-static enum nk_err send_fragments(struct replies *replies, struct outbox *outbox,
-                                  const Norikv__Internal__V1__ShardReplies *whole)
+static void free_queued_message(struct outbox *outbox, struct queued_message *queued)
 {
-    struct nk_buf *packed = &replies->fragmented;
-    nk_buf_clear(packed);
-    nk_pack(&whole->base, packed);
-    enum nk_err err = NK_OK;
-    for (size_t offset = 0; offset < packed->size && err == NK_OK;) {
-        Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
-        message.fragment.data = packed->data + offset;
-        message.fragment.len = nk_min_size(packed->size - offset, REPLIES_FRAGMENT_BYTES);
-        offset += message.fragment.len;
-        message.more_fragments = offset < packed->size;
-        err = send_numbered(replies, outbox, &message);
+    outbox->backlog_bytes -= queued->packed.size;
+    nk_list_remove(&queued->link);
+    nk_buf_deinit(&queued->packed);
+    nk_free(queued);
+}
+
+static void drop_backlog(struct replies *replies, struct outbox *outbox)
+{
+    while (!nk_list_empty(&outbox->backlog)) {
+        struct queued_message *queued =
+            NK_CONTAINER_OF(outbox->backlog.next, struct queued_message, link);
+        nk_counter_add(&replies->metrics->dropped_replies, queued->reply_count);
+        free_queued_message(outbox, queued);
     }
-    return err;
+}
+
+/* Sends fragments while the window is open. After an error, the gateway sees a gap and treats all
+ * outstanding replies as lost, so the backlog is dropped. */
+static void send_backlog(struct replies *replies, struct outbox *outbox)
+{
+    while (!nk_list_empty(&outbox->backlog) && nk_frame_window_is_open(&outbox->window)) {
+        struct queued_message *queued =
+            NK_CONTAINER_OF(outbox->backlog.next, struct queued_message, link);
+        size_t size = queued->packed.size;
+        Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
+        message.fragment.data = queued->packed.data + queued->offset;
+        message.fragment.len = size <= NK_FRAME_WINDOW_FRAME_BYTES
+                                   ? size
+                                   : nk_min_size(size - queued->offset,
+                                                 nk_frame_window_fragment_bytes(&outbox->window));
+        queued->offset += message.fragment.len;
+        message.more_fragments = queued->offset < size;
+        if (send_numbered(replies, outbox, &message, message.fragment.len) != NK_OK) {
+            drop_backlog(replies, outbox);
+        } else if (!message.more_fragments) {
+            free_queued_message(outbox, queued);
+        }
+    }
+}
+
+/* Appends a reply to the backlog. Replies that fit into one frame share a message, because the
+ * concatenation of packed messages decodes as one message with all of their replies. */
+static void queue_reply(struct replies *replies, struct outbox *outbox,
+                        Norikv__Internal__V1__ShardReply *reply)
+{
+    Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
+    message.replies = &reply;
+    message.n_replies = 1;
+    size_t bytes = protobuf_c_message_get_packed_size(&message.base);
+    if (outbox->backlog_bytes + bytes > REPLIES_BACKLOG_BYTES_MAX) {
+        drop_backlog(replies, outbox);
+        outbox->number++;
+    }
+    struct queued_message *queued =
+        nk_list_empty(&outbox->backlog)
+            ? NULL
+            : NK_CONTAINER_OF(outbox->backlog.prev, struct queued_message, link);
+    if (queued == NULL ||
+        queued->packed.size + bytes > nk_frame_window_fragment_bytes(&outbox->window)) {
+        queued = nk_alloc_zero(1, sizeof *queued);
+        nk_list_init(&queued->link);
+        nk_list_append(&outbox->backlog, &queued->link);
+    }
+    (void)protobuf_c_message_pack(&message.base, nk_buf_extend(&queued->packed, bytes));
+    queued->reply_count++;
+    outbox->backlog_bytes += bytes;
 }
 
 static enum nk_err send_outbox(struct replies *replies, struct outbox *outbox)
@@ -212,9 +309,7 @@ static enum nk_err send_outbox(struct replies *replies, struct outbox *outbox)
     Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
     message.replies = outbox->replies;
     message.n_replies = outbox->count;
-    enum nk_err err = outbox->accepts_fragments && outbox->bytes > REPLIES_FRAGMENT_BYTES
-                          ? send_fragments(replies, outbox, &message)
-                          : send_numbered(replies, outbox, &message);
+    enum nk_err err = send_numbered(replies, outbox, &message, outbox->bytes);
     if (err != NK_OK) {
         nk_counter_add(&replies->metrics->dropped_replies, outbox->count);
     }
@@ -253,10 +348,13 @@ uint64_t replies_flush(struct replies *replies, uint64_t now_us, uint64_t wake_u
     struct nk_map_entry *entry;
     while ((entry = nk_map_next(&replies->outboxes, &position)) != NULL) {
         struct outbox *outbox = entry->value;
-        if ((beat || replies->led_changed || outbox->count > 0 || outbox->number == 0) &&
+        if ((beat || replies->led_changed || outbox->count > 0 || outbox->number == 0 ||
+             outbox->acknowledgment_due) &&
             send_outbox(replies, outbox) == NK_UNAVAILABLE) {
             /* If the gateway reconnects, its frame numbers restart at 1. */
             free_outbox(replies, outbox);
+        } else {
+            send_backlog(replies, outbox);
         }
     }
     if (replies->led_changed) {
@@ -295,7 +393,6 @@ void replies_close(struct replies **replies)
     nk_map_deinit(&(*replies)->outboxes);
     nk_arena_deinit(&(*replies)->arena);
     nk_buf_deinit(&(*replies)->frame);
-    nk_buf_deinit(&(*replies)->fragmented);
     nk_free((*replies)->led);
     nk_free(*replies);
     *replies = NULL;
@@ -306,6 +403,7 @@ static void free_outbox(struct replies *replies, struct outbox *outbox)
     nk_peer peer = outbox->peer;
     (void)nk_map_remove(&replies->outboxes, nk_map_key_u64(&peer));
     nk_buf_deinit(&outbox->fragments);
+    drop_backlog(replies, outbox);
     nk_free(outbox->replies);
     nk_free(outbox);
 }

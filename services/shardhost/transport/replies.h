@@ -20,9 +20,10 @@ struct caller {
     bool is_client;
 };
 
-/* A gateway sees a frame only when all of it has arrived, so a large frame on a slow link would
- * look like silence. Larger replies are therefore sent in fragments of this size. */
-#define REPLIES_FRAGMENT_BYTES ((size_t)(64 * NK_KIB))
+/* Large replies to a remote gateway wait for a send window (frame_window.h), and small replies
+ * overtake them. If more than this many bytes wait, they are dropped, and the gateway sees a
+ * gap. */
+#define REPLIES_BACKLOG_BYTES_MAX ((size_t)(256 * NK_MIB))
 
 struct replies;
 

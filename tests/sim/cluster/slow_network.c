@@ -29,6 +29,13 @@
 #define SMALL_VALUE_BYTES    ((size_t)64)
 #define SMALL_INTERVAL_US    (100 * NK_US_PER_MS)
 
+/* The number of values in a burst, and the time that one of them occupies a thin link. */
+#define BURST_VALUES         8
+#define BURST_VALUE_MS       420
+
+/* The value of shardhost_leader_penalty for a node whose links are saturated. */
+#define SATURATED_PENALTY    500
+
 /* A gateway recovers from a partial partition within RECOVERY_US plus this many round trips. It
  * needs three and a half to detect the failure, and three for a write through a relay. */
 #define RECOVERY_US          (750 * NK_US_PER_MS)
@@ -62,6 +69,9 @@ struct slow_network {
 
     /* If set, the run fails when a gateway reports that the cluster is not healthy. */
     bool must_stay_healthy;
+
+    /* Set while the load may saturate a node for so long that the node transfers its leaders. */
+    bool may_saturate;
 
     /* The load consists of small puts and gets, and of large puts at a fixed rate. */
     bool load_on;
@@ -213,6 +223,18 @@ static bool inspect_replica(const struct sim_node *node, uint32_t shard,
     return role != NULL && shardhost_inspect(role, shard, out);
 }
 
+/* Returns true if no node has had saturated links within the last 30 seconds. */
+static bool is_unsaturated(const struct slow_network *run)
+{
+    for (size_t i = 0; i < run->world->node_count; i++) {
+        if (sim_metric(&run->world->nodes[i].processes[SIM_SHARDHOST],
+                       "shardhost_leader_penalty") >= SATURATED_PENALTY) {
+            return false;
+        }
+    }
+    return true;
+}
+
 /* Leader balancing may transfer a shard to the node that has returned, so that node's terms do not
  * count as elections. A replica only raises its term for a transfer or after a successful pre-vote,
  * and the candidate does so first. */
@@ -231,7 +253,11 @@ static void check_terms(struct slow_network *run)
             }
             run->terms[shard] = replica.term;
             run->term_changed_us = world->now_us;
-            if (run->phase_without_elections != NULL) {
+            if (run->may_saturate && !is_unsaturated(run)) {
+                /* The transfer is intended. Until the new leader has reached every follower through
+                 * the saturated links, the shard counts as under-replicated. */
+                run->must_stay_healthy = false;
+            } else if (run->phase_without_elections != NULL) {
                 sim_fail(world, SIM_CHECK_ELECTION, "shard %u had an election %s", shard,
                          run->phase_without_elections);
             }
@@ -288,6 +314,16 @@ static void check_health(const struct slow_network *run)
             nk_buf_deinit(&page);
         }
     }
+}
+
+static double count_link_failures(const struct slow_network *run)
+{
+    double count = 0;
+    for (size_t i = 0; i < run->world->node_count; i++) {
+        count += sim_metric(&run->world->nodes[i].processes[SIM_GATEWAY],
+                            "gateway_shardhosts_lost_total");
+    }
+    return count;
 }
 
 static bool leaders_are_stable(const struct slow_network *run)
@@ -380,6 +416,56 @@ static void serve_load(struct slow_network *run)
     run->must_stay_healthy = false;
 }
 
+/* Writes several large values at once through one gateway, and then reads them at once. They wait
+ * for each other for seconds, which must not look like a failure of any kind. */
+static void serve_bursts(struct slow_network *run)
+{
+    struct sim_world *world = run->world;
+
+    /* At 2 Mbit/s, the smallest windows of one node add up to 350 ms, of which replication accounts
+     * for 280 ms. A queue that holds this much delays heartbeats enough to cause elections. */
+    if (run->shape.bytes_per_s == 2 * BYTES_PER_MBIT && run->shape.queue_us >= NK_US_PER_SEC) {
+        return;
+    }
+    uint64_t bytes = run->shape.bytes_per_s * BURST_VALUE_MS / 1000 / 8 * 8;
+    size_t value_bytes = bytes != 0 ? nk_min_size(bytes, NK_VALUE_BYTES_MAX) : NK_VALUE_BYTES_MAX;
+    double link_failures = count_link_failures(run);
+    run->entry_node = sim_draw_node(world, run->prng);
+    run->phase_without_elections = "during a burst";
+    run->may_saturate = true;
+    run->must_stay_healthy = true;
+    for (size_t i = 0; i < BURST_VALUES; i++) {
+        put_new_key(run, value_bytes, world->now_us + HANG_US);
+    }
+    wait_for(run, is_idle, HANG_US, SIM_CHECK_AVAILABILITY, "a burst of puts");
+    for (size_t i = 0; i < BURST_VALUES && !world->failed; i++) {
+        struct request request = {.kind = HISTORY_GET,
+                                  .value = run->last_key_number - i,
+                                  .value_bytes = value_bytes,
+                                  .consistency = "lease"};
+        submit_call(run, request, world->now_us + HANG_US);
+    }
+    wait_for(run, is_idle, HANG_US, SIM_CHECK_AVAILABILITY, "a burst of gets");
+    if (!world->failed && count_link_failures(run) > link_failures) {
+        sim_fail(world, SIM_CHECK_ROUTING, "a gateway mistook a burst for a link failure");
+    }
+    run->must_stay_healthy = false;
+    run->phase_without_elections = NULL;
+    run->may_saturate = false;
+    run->entry_node = NULL;
+
+    /* Leaders return to a saturated node later. Scraping the metrics in every step would be
+     * slow. */
+    for (uint64_t end_us = world->now_us + HANG_US; !world->failed && !is_unsaturated(run);) {
+        run_for(run, NK_US_PER_SEC);
+        if (world->now_us >= end_us) {
+            sim_fail(world, SIM_CHECK_ELECTION, "a node stayed saturated after a burst");
+        }
+    }
+    run->term_changed_us = world->now_us;
+    wait_for(run, leaders_are_stable, HANG_US, SIM_CHECK_ELECTION, "stable leaders");
+}
+
 static void drop_frames_between(struct sim_process *a, struct sim_process *b, bool drop)
 {
     a->world->drops_all[a->number][b->number] = drop;
@@ -387,13 +473,10 @@ static void drop_frames_between(struct sim_process *a, struct sim_process *b, bo
 }
 
 /* Cuts one gateway off from the shardhost of another node, and writes to every shard through that
- * gateway. The ordinary scenario covers networks without delay. */
+ * gateway. */
 static void cut_gateway_link(struct slow_network *run)
 {
     struct sim_world *world = run->world;
-    if (run->shape.round_trip_us == 0) {
-        return;
-    }
     run->term_changed_us = world->now_us;
     wait_for(run, leaders_are_stable, HANG_US, SIM_CHECK_ELECTION, "stable leaders");
     run->entry_node = sim_draw_node(world, run->prng);
@@ -533,8 +616,9 @@ void slow_network_run_seed(uint64_t seed, const struct sim_options *options,
     world->slow_network = &run;
     sim_net_set_shape(world, run.shape);
 
-    static void (*const phases[])(struct slow_network * run) = {
-        bootstrap, cut_gateway_link, serve_load, fail_over, settle_survivors, catch_up};
+    static void (*const phases[])(struct slow_network *
+                                  run) = {bootstrap, cut_gateway_link, serve_load, serve_bursts,
+                                          fail_over, settle_survivors, catch_up};
     for (size_t i = 0; i < NK_COUNT_OF(phases) && !world->failed; i++) {
         phases[i](&run);
     }

@@ -483,17 +483,67 @@ Test(gateway_links, a_large_batch_may_be_slow_while_its_fragments_are_acknowledg
     (void)enqueue(&linking, &request, UINT64_MAX);
     fake_env_forget_sent(&linking.fake);
     flush(&linking);
-    cr_assert_eq(linking.fake.frame_count, 17);
-    cr_expect_eq(sent_batch(&linking)->fragment_offset, NK_MIB);
-    cr_expect_not(sent_batch(&linking)->more_fragments);
+    cr_expect(sent_batch(&linking)->more_fragments);
 
     /* One fragment arrives every 500 ms, until the path fails after the tenth. */
     uint64_t ms = 0;
     while (ms < 10000 && check_after(&linking, 100) == GATEWAY_SILENCE_NONE) {
         ms += 100;
         (void)hear_next(&linking, 1 + nk_min_u64(ms / 500, 10), (struct nk_bytes){0});
+        flush(&linking);
     }
     cr_expect_eq(ms + 100, 5000 + 2400);
+    close_links(&linking);
+    nk_free(bytes);
+}
+
+Test(gateway_links, large_requests_wait_for_the_send_window_and_small_ones_overtake_them)
+{
+    struct linking linking;
+    open_distant_link(&linking, 0);
+    uint8_t *bytes = nk_alloc_zero(1, NK_MIB);
+    struct gateway_request requests[] = {
+        {.op = GATEWAY_OP_PUT, .message = nk_bytes_of(bytes, NK_MIB)},
+        {.op = GATEWAY_OP_PUT, .message = nk_bytes_of(bytes, NK_MIB)},
+        {.op = GATEWAY_OP_GET, .message = nk_bytes_of_string("get")},
+    };
+    (void)enqueue(&linking, &requests[0], UINT64_MAX);
+    const struct gateway_entry *second = enqueue(&linking, &requests[1], UINT64_MAX);
+    flush(&linking);
+    cr_expect_lt(sent_batch(&linking)->fragment_offset, 16 * NK_KIB);
+    cr_expect(sent_batch(&linking)->acknowledgment_requested);
+    cr_expect_eq(second->state, GATEWAY_ENTRY_UNSENT);
+
+    const struct gateway_entry *small = enqueue(&linking, &requests[2], UINT64_MAX);
+    flush(&linking);
+    cr_expect_eq(small->state, GATEWAY_ENTRY_SENT);
+    cr_expect_eq(second->state, GATEWAY_ENTRY_UNSENT);
+
+    /* The window doubles in each round trip. */
+    for (size_t round = 0; round < 7; round++) {
+        uint64_t number = sent_batch(&linking)->number;
+        fake_env_forget_sent(&linking.fake);
+        (void)hear_next(&linking, number, (struct nk_bytes){0});
+        flush(&linking);
+    }
+    cr_expect_eq(second->state, GATEWAY_ENTRY_SENT);
+    cr_expect_not(sent_batch(&linking)->more_fragments);
+    close_links(&linking);
+    nk_free(bytes);
+}
+
+Test(gateway_links, a_partly_sent_batch_is_not_continued_to_a_new_incarnation)
+{
+    struct linking linking;
+    open_distant_link(&linking, 0);
+    uint8_t *bytes = nk_alloc_zero(1, NK_MIB);
+    struct gateway_request request = {.op = GATEWAY_OP_PUT, .message = nk_bytes_of(bytes, NK_MIB)};
+    (void)enqueue(&linking, &request, UINT64_MAX);
+    flush(&linking);
+    fake_env_forget_sent(&linking.fake);
+    cr_expect_eq(hear(&linking, 8, 1), GATEWAY_HEARD_FIRST);
+    flush(&linking);
+    cr_expect_eq(linking.fake.frame_count, 0);
     close_links(&linking);
     nk_free(bytes);
 }
