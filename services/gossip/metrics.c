@@ -20,7 +20,7 @@ void gossip_metrics_init(struct gossip_metrics *metrics, struct nk_registry *reg
                         &metrics->membership_flaps);
     struct nk_metric epoch = {
         .name = "cluster_view_epoch",
-        .help = "Epoch of the cluster view that this process has.",
+        .help = "Epoch of this process's cluster view.",
         .labels = {{"role", "gossip"}},
     };
     (void)nk_registry_add_gauge(registry, &epoch, &metrics->cluster_view_epoch);

@@ -19,10 +19,16 @@ OTHER_PROGRAMS = r"\b(apt-get|cmake|cpack|ctest|curl|docker|kubectl|podman|syste
 COMPOSE_FLAGS = {"--volumes", "--wait"}  # named without their command
 
 
+def without_former_names(text):
+    """Removes the "Before" column from tables of renamed names, because those names are gone."""
+    return re.sub(r"(?m)^\| Kind \| Before \| Now \|\n(?:\|.*\n)+",
+                  lambda table: re.sub(r"(?m)^(\|[^|]*\|)[^|]*\|", r"\1", table[0]), text)
+
+
 def documents():
     for pattern in DOCUMENTS:
         for path in harness.SOURCE.glob(pattern):
-            yield path, path.read_text("utf-8")
+            yield path, without_former_names(path.read_text("utf-8"))
 
 
 def code():
