@@ -138,9 +138,27 @@ static uint64_t transfer_delay_us(const struct host *host)
     return WAIT_US + 6 * peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
 }
 
+/* Writes one record to a log that was slow and is now idle. Only a fast sync ends the condition, so
+ * a node of an idle cluster would otherwise never get its leaders back. */
+static void probe_slow_log(struct host *host, uint64_t now_us)
+{
+    if (!condition_awaits_recovery(&host->disk.slow_log, now_us) || host->stopping ||
+        fencing_is_fenced(host) || !group_commit_idle(host->commit)) {
+        return;
+    }
+    for (uint32_t id = 0; id < host->shard_count; id++) {
+        const struct replica *replica = host->by_id[id];
+        if (replica != NULL && replica_takes_part(replica) && replica->log.term_staged != 0) {
+            replica_stage_hard_state(replica);
+            return;
+        }
+    }
+}
+
 uint64_t leader_balance_tick(struct host *host)
 {
     uint64_t now_us = host_now_us(host);
+    probe_slow_log(host, now_us);
     measure_loop_lag(host, now_us);
     uint32_t trouble = condition_penalty(host);
     uint32_t penalty =

@@ -49,6 +49,16 @@ void replica_directory(uint32_t shard, char *out, size_t size)
     (void)snprintf(out, size, "lsm/shard-%u", shard);
 }
 
+void replica_stage_hard_state(const struct replica *replica)
+{
+    struct raftlog_record state = {0};
+    state.kind = RAFTLOG_STATE;
+    state.shard = replica->shard_id;
+    state.term = replica->log.term_staged;
+    state.index = replica->log.vote_staged;
+    raftlog_stage(replica->host->log, &state);
+}
+
 enum nk_err replica_propose(const struct request *write, enum kv_op op,
                             const struct kv_stamp *stamp)
 {
@@ -166,14 +176,9 @@ static void stage_records(struct replica *replica, const struct raft_ready *read
 {
     struct raftlog *log = replica->host->log;
     if (ready->term != replica->log.term_staged || ready->voted_for != replica->log.vote_staged) {
-        struct raftlog_record state = {0};
-        state.kind = RAFTLOG_STATE;
-        state.shard = replica->shard_id;
-        state.term = ready->term;
-        state.index = ready->voted_for;
-        raftlog_stage(log, &state);
         replica->log.term_staged = ready->term;
         replica->log.vote_staged = ready->voted_for;
+        replica_stage_hard_state(replica);
     }
     for (size_t i = 0; i < ready->entry_count; i++) {
         struct raftlog_record record = {0};

@@ -250,6 +250,9 @@ struct replica {
 /* Writes the path of a shard's LSM tree, relative to the data directory. */
 void replica_directory(uint32_t shard, char *out, size_t size);
 
+/* Adds the replica's current term and vote to the next group commit. Repeating them is harmless. */
+void replica_stage_hard_state(const struct replica *replica);
+
 /* Proposes a write. The response is sent when the entry has been applied. Returns NK_NOT_LEADER, or
  * NK_BUSY if the shard has too many unapplied entries. A failed call has no effect. */
 NK_MUST_CHECK enum nk_err replica_propose(const struct request *write, enum kv_op op,

@@ -30,3 +30,8 @@ void condition_observe_delay(struct condition *condition, uint64_t now_us, uint6
         condition_observe(condition, now_us, condition->delay_us == CONDITION_US);
     }
 }
+
+bool condition_awaits_recovery(const struct condition *condition, uint64_t now_us)
+{
+    return condition_is_active(condition) && now_us - condition->seen_us >= RECOVERY_US;
+}

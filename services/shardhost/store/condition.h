@@ -36,3 +36,6 @@ void condition_observe(struct condition *condition, uint64_t now_us, bool bad);
  * `slow_us` are also a symptom if together they take more than half of the elapsed time. */
 void condition_observe_delay(struct condition *condition, uint64_t now_us, uint64_t took_us,
                              uint64_t slow_us);
+
+/* Returns whether the condition is active and a single favorable observation would end it. */
+bool condition_awaits_recovery(const struct condition *condition, uint64_t now_us);

@@ -418,3 +418,14 @@ Test(shardhost_leader_balance, does_not_transfer_leaders_to_a_slow_peer)
     cr_expect_eq(trio_leader(&trio, 0), 0);
     trio_close(&trio);
 }
+
+Test(shardhost_leaderships, slow_disk_condition_ends_on_an_idle_cluster)
+{
+    struct trio trio;
+    trio_open(&trio);
+    run_slowly(&trio, 0, 4);
+    cr_assert_gt(fake_env_metric(&trio.hosts[0].fake, "shardhost_leader_penalty"), 0);
+    trio_run(&trio, 32000);
+    cr_expect_eq(fake_env_metric(&trio.hosts[0].fake, "shardhost_leader_penalty"), 0);
+    trio_close(&trio);
+}
