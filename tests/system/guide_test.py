@@ -18,7 +18,7 @@ CTL = str(harness.BUILD / "services/admin/ctl/norikvctl")
 
 ELSEWHERE = {  # sign: the test, and the words there
     "everything is slow": ("illness_test.py", "test_a_slow_disk"),
-    "data.mdb: damaged": ("metadata_test.py", ": damaged"),
+    "data.mdb: corrupt": ("metadata_test.py", ": corrupt"),
     "DISK_FULL": ("full_disk_test.py", "DISK_FULL"),
     "disk full: it takes no more puts": ("full_disk_test.py", "disk-full"),
     "catching-up": ("replication_test.py", "catching-up"),

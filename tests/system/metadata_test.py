@@ -51,7 +51,7 @@ class OneNode(unittest.TestCase):
         self.node.kill()
 
     def expect_one_line(self, path):
-        self.assertEqual(self.node.log_path.read_text("utf-8").count(f"{path}: damaged"), 1)
+        self.assertEqual(self.node.log_path.read_text("utf-8").count(f"{path}: corrupt"), 1)
 
     def test_the_file_of_the_shardhost_is_named_and_left_alone(self):
         path = flip(self.node, "shardhost", "node offset")
