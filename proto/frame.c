@@ -136,7 +136,7 @@ static bool decode_identity(struct nk_frame *frame)
     }
     memcpy(frame->identity.cluster_id, cluster_id.data, NK_CLUSTER_ID_BYTES);
     frame->has_identity = true;
-    frame->message = nk_read_bytes(&message, nk_reader_left(&message));
+    frame->message = nk_read_bytes(&message, nk_reader_remaining(&message));
     return true;
 }
 

@@ -35,8 +35,8 @@ static bool has_type(struct nk_bytes datagram, uint8_t type)
                nk_crc32c(nk_bytes_of(datagram.data, CRC_OFFSET));
 }
 
-void nk_locate_ask(uint32_t number, const struct nk_locate_filter *filter,
-                   uint8_t out_request[NK_LOCATE_BYTES])
+void nk_locate_encode_request(uint32_t number, const struct nk_locate_filter *filter,
+                              uint8_t out_request[NK_LOCATE_BYTES])
 {
     encode_datagram(TYPE_REQUEST, number, filter->cluster_id, 0, filter->members_only, out_request);
 }
@@ -51,8 +51,8 @@ bool nk_locate_read_filter(struct nk_bytes datagram, struct nk_locate_filter *ou
     return true;
 }
 
-bool nk_locate_answer(struct nk_bytes datagram, const struct nk_endpoint *from, uint16_t bus_port,
-                      uint8_t out_response[NK_LOCATE_BYTES])
+bool nk_locate_encode_response(struct nk_bytes datagram, const struct nk_endpoint *from,
+                               uint16_t bus_port, uint8_t out_response[NK_LOCATE_BYTES])
 {
     if (!has_type(datagram, TYPE_REQUEST)) {
         return false;

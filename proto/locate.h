@@ -29,15 +29,15 @@ struct nk_locate_filter {
     bool members_only;
 };
 
-void nk_locate_ask(uint32_t number, const struct nk_locate_filter *filter,
-                   uint8_t out_request[NK_LOCATE_BYTES]);
+void nk_locate_encode_request(uint32_t number, const struct nk_locate_filter *filter,
+                              uint8_t out_request[NK_LOCATE_BYTES]);
 
 /* Reads the filter of a request. Returns false if the datagram is not a request. */
 bool nk_locate_read_filter(struct nk_bytes datagram, struct nk_locate_filter *out_filter);
 
 /* Builds the response to a request. Returns false if the datagram is not a request. */
-bool nk_locate_answer(struct nk_bytes datagram, const struct nk_endpoint *from, uint16_t bus_port,
-                      uint8_t out_response[NK_LOCATE_BYTES]);
+bool nk_locate_encode_response(struct nk_bytes datagram, const struct nk_endpoint *from,
+                               uint16_t bus_port, uint8_t out_response[NK_LOCATE_BYTES]);
 
 /* Parses the response to request `number`, and returns false for any other datagram. *out_bus is
  * the gossip process's bus address, and *out_self is this process's IP address as seen by the

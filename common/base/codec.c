@@ -13,7 +13,7 @@ size_t nk_put_varint(uint8_t *out, uint64_t value)
 
 struct nk_bytes nk_read_bytes(struct nk_reader *reader, uint64_t size)
 {
-    if (reader->failed || size > nk_reader_left(reader)) {
+    if (reader->failed || size > nk_reader_remaining(reader)) {
         reader->failed = true;
         return nk_bytes_of(NULL, 0);
     }

@@ -64,7 +64,7 @@ static inline struct nk_reader nk_reader_of(struct nk_bytes bytes)
     return reader;
 }
 
-static inline size_t nk_reader_left(const struct nk_reader *reader)
+static inline size_t nk_reader_remaining(const struct nk_reader *reader)
 {
     return (size_t)(reader->end - reader->next);
 }

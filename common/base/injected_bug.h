@@ -7,7 +7,7 @@
 
 #define NK_BUGS(X)                                                                                 \
     /* The shardhost treats entries as persisted before they are synced. */                        \
-    X(answer_before_fsync)                                                                         \
+    X(responds_before_fsync)                                                                       \
     /* The Raft log accepts a batch with an invalid checksum. */                                   \
     X(torn_tail_accepted)                                                                          \
     /* Idempotency records are not recovered after a restart. */                                   \
@@ -31,9 +31,9 @@
     /* A read that is not confirmed immediately never completes. */                                \
     X(waiting_reads_forgotten)                                                                     \
     /* Reads wait for a CLOCK entry that has been truncated. */                                    \
-    X(cut_off_clock_awaited)                                                                       \
+    X(truncated_clock_awaited)                                                                     \
     /* A write that a snapshot covers is reported as not applied. */                               \
-    X(skipped_write_refused)                                                                       \
+    X(skipped_write_rejected)                                                                      \
     /* A node with a full disk does not transfer its leaders. */                                   \
     X(full_disk_leads)                                                                             \
     /* Puts are accepted although a quorum of disks is full. */                                    \
@@ -49,21 +49,21 @@
     /* The local settings override the cluster's settings. */                                      \
     X(local_replication_factor)                                                                    \
     /* An installed snapshot is mistaken for corruption at startup. */                             \
-    X(checkpoint_taken_for_damage)                                                                 \
+    X(snapshot_mistaken_for_corruption)                                                            \
     /* Log catch-up sends entries that were overwritten. */                                        \
-    X(void_entries_fed)                                                                            \
+    X(overwritten_entries_sent)                                                                    \
     /* Snapshot chunks fill the queue of a slow link. */                                           \
     X(snapshot_window_ignored)                                                                     \
     /* The snapshot request timeout also limits the handshake. */                                  \
     X(snapshot_setup_cut_short)                                                                    \
     /* Log catch-up sends the wrong previous term. */                                              \
-    X(fed_behind_wrong_term)                                                                       \
+    X(catchup_wrong_previous_term)                                                                 \
     /* A store keeps running without its oldest log segment. */                                    \
     X(incomplete_log_kept)                                                                         \
     /* A replica does not resume applying after a repair. */                                       \
     X(repaired_stays_paused)                                                                       \
     /* Log entries are released without a flush. */                                                \
-    X(written_taken_for_never_written)                                                             \
+    X(log_released_without_flush)                                                                  \
     /* A backup checkpoint omits the memtables. */                                                 \
     X(backup_before_flush)                                                                         \
     /* A restored shard reuses versions. */                                                        \
@@ -77,7 +77,7 @@
     /* A restore omits the idempotency records. */                                                 \
     X(sessions_not_restored)                                                                       \
     /* A restore ignores the time that has passed since the backup. */                             \
-    X(ttl_stands_still)                                                                            \
+    X(restore_ignores_elapsed_time)                                                                \
     /* Deleting a backup deletes objects that other backups share. */                              \
     X(shared_object_swept)                                                                         \
     /* A transient error of the target fails the backup. */                                        \
@@ -141,19 +141,19 @@
     /* A leader does not resign when it loses its support. */                                      \
     X(leads_without_support)                                                                       \
     /* A new leader that cannot commit never resigns. */                                           \
-    X(never_gives_up)                                                                              \
+    X(unsupported_leader_stays)                                                                    \
     /* A leader resigns without notifying its followers. */                                        \
     X(resigns_silently)                                                                            \
     /* A former leader does not respond to append replies. */                                      \
     X(former_leader_silent)                                                                        \
     /* A leader does not respond to pre-votes. */                                                  \
-    X(pre_vote_unanswered)                                                                         \
+    X(pre_vote_ignored)                                                                            \
     /* A follower acknowledges entries that it had no space for. */                                \
     X(full_follower_acknowledges)                                                                  \
     /* A follower does not report that it has space again. */                                      \
-    X(room_not_told)                                                                               \
+    X(free_space_not_reported)                                                                     \
     /* The final commit index is not sent to followers. */                                         \
-    X(commit_not_told)                                                                             \
+    X(commit_index_not_sent)                                                                       \
     /* A replica campaigns without a pre-vote. */                                                  \
     X(no_pre_vote)                                                                                 \
     /* A candidate becomes leader before its own vote is durable. */                               \
@@ -181,11 +181,11 @@
     /* Election timeouts are not randomized. */                                                    \
     X(campaigns_coincide)                                                                          \
     /* Election timeouts do not back off. */                                                       \
-    X(waits_do_not_grow)                                                                           \
+    X(no_election_backoff)                                                                         \
     /* A replica ignores a leader outside its configuration. */                                    \
     X(unknown_leader_ignored)                                                                      \
     /* Entries are retransmitted while a follower syncs. */                                        \
-    X(slow_sync_taken_for_loss)                                                                    \
+    X(slow_sync_mistaken_for_loss)                                                                 \
     /* A replica that lost its log returns with the same ID. */                                    \
     X(lost_log_keeps_id)                                                                           \
     /* A replica is deleted because of an outdated configuration. */                               \

@@ -13,7 +13,7 @@ struct nk_http_field {
     const char *value;
 };
 
-struct nk_http_answer {
+struct nk_http_response {
     /* The status code, from 200 to 599. */
     unsigned status;
 
@@ -60,12 +60,12 @@ struct nk_http_exchange_ops {
 
     /* Sends a copy of the response, after which the handler must not use the exchange. May be
      * called on any thread. */
-    void (*respond)(struct nk_http_exchange *exchange, const struct nk_http_answer *response);
+    void (*respond)(struct nk_http_exchange *exchange, const struct nk_http_response *response);
 
     /* Sends a response with a JSON body such as {"error": "no such key", "code": "NOT_FOUND"}. */
-    void (*answer_error)(struct nk_http_exchange *exchange, unsigned status, const char *code,
-                         const char *message, const struct nk_http_field *fields,
-                         size_t field_count);
+    void (*respond_error)(struct nk_http_exchange *exchange, unsigned status, const char *code,
+                          const char *message, const struct nk_http_field *fields,
+                          size_t field_count);
 };
 
 /* The callbacks run on the HTTP thread and must not block. */

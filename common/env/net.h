@@ -62,7 +62,7 @@ struct nk_net_ops {
 
     /* Returns whether received frames are still queued because there were too many to process in
      * one event loop iteration. Meaningful only during a tick. */
-    bool (*frames_wait)(void *ctx);
+    bool (*has_pending_frames)(void *ctx);
 };
 
 struct nk_net {

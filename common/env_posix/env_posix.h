@@ -49,7 +49,7 @@ NK_MUST_CHECK enum nk_err env_posix_stop_fd(int *out_fd);
 
 /* Starts a thread that kills this process when the write end of the pipe `fd` is closed. This
  * happens at the latest when the process that holds the write end exits. */
-void env_posix_end_with(int fd);
+void env_posix_exit_on_eof(int fd);
 
 /* Returns the number of CPUs in the affinity mask, limited to the cgroup's CPU quota rounded up.
  * The result is at least 1. */
@@ -61,7 +61,7 @@ uint64_t env_posix_raise_file_limit(void);
 /* Configures malloc to grow and trim the heap rarely and in large steps. On a busy machine, each
  * such system call can stall the event loop for 100 ms. Must be called before any thread is
  * started. */
-void env_posix_keep_heap(void);
+void env_posix_tune_allocator(void);
 
 #define ENV_POSIX_HOST_NAME_BYTES 65
 
@@ -98,8 +98,8 @@ NK_MUST_CHECK enum nk_err env_posix_fs_open(const char *root, struct env_posix_f
 
 /* Opens an existing directory as a read-only file system. An attempt to modify it fails an
  * assertion. Returns NK_NOT_FOUND if the directory does not exist, or NK_IO. */
-NK_MUST_CHECK enum nk_err env_posix_fs_open_to_read(const char *root, struct env_posix_fs **out_fs,
-                                                    struct nk_text *reason);
+NK_MUST_CHECK enum nk_err
+env_posix_fs_open_read_only(const char *root, struct env_posix_fs **out_fs, struct nk_text *reason);
 
 /* Closes the file system. All of its files must already be closed. */
 void env_posix_fs_close(struct env_posix_fs **fs);

@@ -81,8 +81,8 @@ enum nk_err env_posix_fs_open(const char *root, struct env_posix_fs **out_fs,
     return err == NK_NOT_FOUND ? NK_IO : err;
 }
 
-enum nk_err env_posix_fs_open_to_read(const char *root, struct env_posix_fs **out_fs,
-                                      struct nk_text *reason)
+enum nk_err env_posix_fs_open_read_only(const char *root, struct env_posix_fs **out_fs,
+                                        struct nk_text *reason)
 {
     return open_root(root, false, out_fs, reason);
 }
@@ -93,7 +93,7 @@ static enum nk_err open_root(const char *root, bool writable, struct env_posix_f
     int root_fd = open(root, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
     if (root_fd < 0) {
         int error = errno;
-        env_posix_explain(reason, "cannot open directory", root, error);
+        env_posix_describe_errno(reason, "cannot open directory", root, error);
         return error == ENOENT ? NK_NOT_FOUND : NK_IO;
     }
     size_t name_size = strlen(root) + 1;
@@ -123,7 +123,7 @@ void env_posix_fs_last_fault(struct env_posix_fs *fs, struct nk_text *out_text)
 {
     (void)pthread_mutex_lock(&fs->fault_lock);
     if (fs->fault.call != NULL && fs->fault.error != NOT_REGULAR) {
-        env_posix_explain(out_text, fs->fault.call, fs->fault.name, fs->fault.error);
+        env_posix_describe_errno(out_text, fs->fault.call, fs->fault.name, fs->fault.error);
     } else if (fs->fault.call != NULL) {
         nk_text_printf(out_text, "%s %s: not a regular file", fs->fault.call, fs->fault.name);
     }
@@ -140,7 +140,7 @@ const char *env_posix_fs_root_name(const struct env_posix_fs *fs)
     return fs->root_name;
 }
 
-void env_posix_explain(struct nk_text *text, const char *what, const char *name, int error)
+void env_posix_describe_errno(struct nk_text *text, const char *what, const char *name, int error)
 {
     char memory[128];
     nk_text_printf(text, "%s %s: %s", what, name, strerror_r(error, memory, sizeof memory));
@@ -466,8 +466,8 @@ static enum nk_err make_directories(const char *path, struct nk_text *reason)
     char part[NK_PATH_BYTES_MAX + 1];
     size_t size = strlen(path);
     if (size == 0 || size > NK_PATH_BYTES_MAX) {
-        env_posix_explain(reason, "cannot create directory", path,
-                          size == 0 ? ENOENT : ENAMETOOLONG);
+        env_posix_describe_errno(reason, "cannot create directory", path,
+                                 size == 0 ? ENOENT : ENAMETOOLONG);
         return NK_INVALID;
     }
     memcpy(part, path, size + 1);
@@ -478,11 +478,11 @@ static enum nk_err make_directories(const char *path, struct nk_text *reason)
         part[i] = '\0';
         if (mkdir(part, DIRECTORY_MODE) == 0) {
             if (!sync_parent(part)) {
-                env_posix_explain(reason, "cannot sync the parent of", part, errno);
+                env_posix_describe_errno(reason, "cannot sync the parent of", part, errno);
                 return NK_IO;
             }
         } else if (errno != EEXIST) {
-            env_posix_explain(reason, "cannot create directory", part, errno);
+            env_posix_describe_errno(reason, "cannot create directory", part, errno);
             return NK_IO;
         }
         part[i] = path[i];

@@ -9,4 +9,4 @@ int env_posix_fs_root(const struct env_posix_fs *fs);
 const char *env_posix_fs_root_name(const struct env_posix_fs *fs);
 
 /* Appends "<what> <name>: <strerror(error)>". */
-void env_posix_explain(struct nk_text *text, const char *what, const char *name, int error);
+void env_posix_describe_errno(struct nk_text *text, const char *what, const char *name, int error);

@@ -127,7 +127,7 @@ static void describe_lock_error(struct env_posix_fs *fs, const char *what, const
                                 int error, struct nk_text *reason)
 {
     nk_text_printf(reason, "%s: ", env_posix_fs_root_name(fs));
-    env_posix_explain(reason, what, name, error);
+    env_posix_describe_errno(reason, what, name, error);
 }
 
 /* Reports which process holds a lock. `process` is 0 if the PID is unknown. */

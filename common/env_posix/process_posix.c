@@ -127,7 +127,7 @@ static void *kill_self_on_eof(void *argument)
     return NULL;
 }
 
-void env_posix_end_with(int fd)
+void env_posix_exit_on_eof(int fd)
 {
     pthread_t thread;
     int failed = pthread_create(&thread, NULL, kill_self_on_eof, (void *)(intptr_t)fd);
@@ -193,7 +193,7 @@ uint64_t env_posix_raise_file_limit(void)
     return setrlimit(RLIMIT_NOFILE, &raised) == 0 ? raised.rlim_cur : files.rlim_cur;
 }
 
-void env_posix_keep_heap(void)
+void env_posix_tune_allocator(void)
 {
     (void)mallopt(M_TOP_PAD, HEAP_STEP_BYTES);
     (void)mallopt(M_TRIM_THRESHOLD, HEAP_SPARE_BYTES_MAX);

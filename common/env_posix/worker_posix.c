@@ -93,7 +93,7 @@ enum nk_err env_posix_worker_open(const struct env_posix_worker_options *options
     nk_mpsc_init(&worker->finished);
     enum nk_err err = wakeup_init(&worker->wakeup);
     if (err != NK_OK) {
-        env_posix_explain(reason, "cannot create", "an eventfd", errno);
+        env_posix_describe_errno(reason, "cannot create", "an eventfd", errno);
         nk_free(worker);
         return err;
     }
@@ -285,7 +285,7 @@ static enum nk_err lane_start(struct lane *lane, const char *name, unsigned thre
     int restored = pthread_sigmask(SIG_SETMASK, &before, NULL);
     NK_ASSERT(restored == 0);
     if (error != 0) {
-        env_posix_explain(reason, "cannot start a thread for", name, error);
+        env_posix_describe_errno(reason, "cannot start a thread for", name, error);
         return NK_IO;
     }
     return NK_OK;

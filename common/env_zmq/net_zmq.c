@@ -70,7 +70,7 @@ struct env_zmq {
     struct nk_list hot;
 
     /* Whether the last pump stopped before draining every socket. */
-    bool frames_wait;
+    bool has_pending_frames;
 
     /* Closed links whose release is deferred, because the pump may still be using them. */
     struct nk_list closed_links;
@@ -335,7 +335,7 @@ static uint16_t net_bus_port(void *ctx)
 
 static bool net_frames_wait(void *ctx)
 {
-    return ((const struct env_zmq *)ctx)->frames_wait;
+    return ((const struct env_zmq *)ctx)->has_pending_frames;
 }
 
 struct nk_net env_zmq_net(struct env_zmq *zmq)
@@ -348,7 +348,7 @@ struct nk_net env_zmq_net(struct env_zmq *zmq)
         .bus_address = net_bus_address,
         .publish_address = net_publish_address,
         .bus_port = net_bus_port,
-        .frames_wait = net_frames_wait,
+        .has_pending_frames = net_frames_wait,
     };
     return (struct nk_net){&ops, zmq};
 }
@@ -377,7 +377,7 @@ size_t env_zmq_pump(struct env_zmq *zmq, const struct nk_clock *clock, env_zmq_s
     nk_list_init(&marker);
     nk_list_append(&zmq->hot, &marker);
     size_t count = 0;
-    zmq->frames_wait = false;
+    zmq->has_pending_frames = false;
     while (zmq->hot.next != &marker) {
         struct channel *channel = NK_CONTAINER_OF(zmq->hot.next, struct channel, hot);
         nk_list_remove(&channel->hot);
@@ -514,7 +514,7 @@ static bool send_part(struct channel *channel, struct nk_bytes bytes, int flags)
 static size_t drain_channel(struct env_zmq *zmq, struct channel *channel,
                             const struct nk_clock *clock, env_zmq_sink sink, void *ctx)
 {
-    uint64_t end_us = nk_mono_us(clock) + ENV_ZMQ_TURN_US;
+    uint64_t end_us = nk_mono_us(clock) + ENV_ZMQ_RECEIVE_BUDGET_US;
     zmq_msg_t routing_id;
     zmq_msg_t frame;
     (void)zmq_msg_init(&routing_id);
@@ -550,7 +550,7 @@ static size_t drain_channel(struct env_zmq *zmq, struct channel *channel,
         nk_list_remove(&channel->hot);
     } else {
         mark_hot(zmq, channel);
-        zmq->frames_wait = true;
+        zmq->has_pending_frames = true;
     }
     return count;
 }

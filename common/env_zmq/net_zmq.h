@@ -20,7 +20,7 @@ void env_zmq_unwatch(struct env_zmq *zmq, int fd);
 
 /* The time budget for receiving from one socket in one iteration, which keeps a busy socket from
  * starving the rest of the loop. */
-#define ENV_ZMQ_TURN_US (5 * NK_US_PER_MS)
+#define ENV_ZMQ_RECEIVE_BUDGET_US (5 * NK_US_PER_MS)
 
 /* Delivers a bounded number of frames from each socket to `sink`, and returns the total. */
 size_t env_zmq_pump(struct env_zmq *zmq, const struct nk_clock *clock, env_zmq_sink sink,

@@ -388,7 +388,7 @@ meta_list(void *ctx, struct nk_bytes prefix,
     return code == MDB_NOTFOUND ? NK_OK : err_from_lmdb(code);
 }
 
-struct nk_meta nk_meta_lmdb_contract(struct nk_meta_lmdb *lmdb)
+struct nk_meta nk_meta_lmdb_interface(struct nk_meta_lmdb *lmdb)
 {
     static const struct nk_meta_ops ops = {meta_get, meta_put, meta_remove, meta_list};
     struct nk_meta meta = {&ops, lmdb};

@@ -19,4 +19,4 @@ NK_MUST_CHECK enum nk_err nk_meta_lmdb_open(const char *directory, struct nk_met
 void nk_meta_lmdb_close(struct nk_meta_lmdb **lmdb);
 
 /* Returns the nk_meta interface, which is valid until the store is closed. */
-struct nk_meta nk_meta_lmdb_contract(struct nk_meta_lmdb *lmdb);
+struct nk_meta nk_meta_lmdb_interface(struct nk_meta_lmdb *lmdb);

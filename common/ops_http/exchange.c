@@ -51,7 +51,7 @@ static struct nk_bytes get_header(struct nk_http_exchange *base, const char *nam
     return value;
 }
 
-static void respond(struct nk_http_exchange *base, const struct nk_http_answer *reply)
+static void respond(struct nk_http_exchange *base, const struct nk_http_response *reply)
 {
     struct exchange *exchange = (struct exchange *)base;
     NK_ASSERT(reply->status >= 200);
@@ -66,9 +66,9 @@ static void respond(struct nk_http_exchange *base, const struct nk_http_answer *
     set_response(exchange, reply->status, reply->content_type, response);
 }
 
-static void answer_error(struct nk_http_exchange *base, unsigned status, const char *code,
-                         const char *message, const struct nk_http_field *fields,
-                         size_t field_count)
+static void respond_error(struct nk_http_exchange *base, unsigned status, const char *code,
+                          const char *message, const struct nk_http_field *fields,
+                          size_t field_count)
 {
     struct nk_buf body = {0};
     struct nk_json json;
@@ -79,7 +79,7 @@ static void answer_error(struct nk_http_exchange *base, unsigned status, const c
     nk_json_name(&json, "code");
     nk_json_text(&json, code);
     nk_json_close(&json, '}');
-    const struct nk_http_answer reply = {
+    const struct nk_http_response reply = {
         .status = status,
         .content_type = "application/json",
         .fields = fields,
@@ -93,7 +93,7 @@ static void answer_error(struct nk_http_exchange *base, unsigned status, const c
 struct exchange *exchange_new(struct exchanges *all, struct MHD_Connection *connection,
                               char *target)
 {
-    static const struct nk_http_exchange_ops ops = {get_header, respond, answer_error};
+    static const struct nk_http_exchange_ops ops = {get_header, respond, respond_error};
     struct exchange *exchange = nk_alloc_zero(1, sizeof *exchange);
     exchange->all = all;
     exchange->connection = connection;
@@ -152,15 +152,15 @@ void exchange_respond_owned(struct exchange *exchange, unsigned status, const ch
 void exchange_respond_error(struct exchange *exchange, unsigned status, const char *code,
                             const char *message)
 {
-    answer_error(&exchange->base, status, code, message, NULL, 0);
+    respond_error(&exchange->base, status, code, message, NULL, 0);
 }
 
-void exchange_reject(struct exchange *exchange, const struct head_refusal *rejection)
+void exchange_reject(struct exchange *exchange, const struct head_rejection *rejection)
 {
     const struct nk_http_field close = {MHD_HTTP_HEADER_CONNECTION, "close"};
     exchange->is_rejected = true;
-    answer_error(&exchange->base, rejection->status, rejection->code, rejection->message, &close,
-                 1);
+    respond_error(&exchange->base, rejection->status, rejection->code, rejection->message, &close,
+                  1);
 }
 
 bool exchange_has_response(const struct exchange *exchange)

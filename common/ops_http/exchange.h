@@ -93,4 +93,4 @@ void exchange_respond_error(struct exchange *exchange, unsigned status, const ch
 
 /* Sends an error response and closes the connection, because the start of the next request cannot
  * be determined reliably. */
-void exchange_reject(struct exchange *exchange, const struct head_refusal *rejection);
+void exchange_reject(struct exchange *exchange, const struct head_rejection *rejection);

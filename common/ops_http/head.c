@@ -24,22 +24,22 @@ enum line {
     LINE_BAD,
 };
 
-static const struct head_refusal target_too_long = {414, "INVALID_ARGUMENT",
-                                                    "request target exceeds 4096 bytes"};
-static const struct head_refusal head_too_long = {431, "INVALID_ARGUMENT",
-                                                  "request headers exceed 8192 bytes"};
-static const struct head_refusal bad_line = {400, "INVALID_ARGUMENT", "malformed request line"};
-static const struct head_refusal bad_target = {
+static const struct head_rejection target_too_long = {414, "INVALID_ARGUMENT",
+                                                      "request target exceeds 4096 bytes"};
+static const struct head_rejection head_too_long = {431, "INVALID_ARGUMENT",
+                                                    "request headers exceed 8192 bytes"};
+static const struct head_rejection bad_line = {400, "INVALID_ARGUMENT", "malformed request line"};
+static const struct head_rejection bad_target = {
     400, "INVALID_ARGUMENT", "request target contains a space or a control character"};
-static const struct head_refusal bad_field = {400, "INVALID_ARGUMENT", "malformed header line"};
-static const struct head_refusal bad_host = {400, "INVALID_ARGUMENT",
-                                             "exactly one Host header is required"};
-static const struct head_refusal two_lengths = {
+static const struct head_rejection bad_field = {400, "INVALID_ARGUMENT", "malformed header line"};
+static const struct head_rejection bad_host = {400, "INVALID_ARGUMENT",
+                                               "exactly one Host header is required"};
+static const struct head_rejection two_lengths = {
     400, "INVALID_ARGUMENT", "multiple Content-Length or Transfer-Encoding headers"};
-static const struct head_refusal old_chunked = {400, "INVALID_ARGUMENT",
-                                                "HTTP/1.0 does not support Transfer-Encoding"};
-static const struct head_refusal unknown_coding = {501, "UNIMPLEMENTED",
-                                                   "only chunked Transfer-Encoding is supported"};
+static const struct head_rejection old_chunked = {400, "INVALID_ARGUMENT",
+                                                  "HTTP/1.0 does not support Transfer-Encoding"};
+static const struct head_rejection unknown_coding = {501, "UNIMPLEMENTED",
+                                                     "only chunked Transfer-Encoding is supported"};
 
 static bool target_is_clean(struct nk_bytes target);
 static enum line next_line(struct nk_bytes fields, size_t *position, struct field *out_field);
@@ -47,12 +47,12 @@ static bool is_name_byte(uint8_t byte);
 static bool is_value_byte(uint8_t byte);
 static void count_field(const struct field *field, struct frame *frame);
 static bool equals_ignore_case(struct nk_bytes bytes, const char *text);
-static const struct head_refusal *check_framing(const struct frame *frame, const char *version);
+static const struct head_rejection *check_framing(const struct frame *frame, const char *version);
 
 static_assert(HEAD_BYTES_MAX == 8192, "update the error message");
 static_assert(HEAD_TARGET_BYTES_MAX == 4096, "update the error message");
 
-const struct head_refusal *head_check(const struct head *head)
+const struct head_rejection *head_check(const struct head *head)
 {
     if (head->target.size > HEAD_TARGET_BYTES_MAX) {
         return &target_too_long;
@@ -153,7 +153,7 @@ static bool equals_ignore_case(struct nk_bytes bytes, const char *text)
            strncasecmp((const char *)bytes.data, text, bytes.size) == 0;
 }
 
-static const struct head_refusal *check_framing(const struct frame *frame, const char *version)
+static const struct head_rejection *check_framing(const struct frame *frame, const char *version)
 {
     bool is_http_1_0 = strcmp(version, "HTTP/1.0") == 0;
     if (frame->hosts > 1 || (frame->hosts == 0 && !is_http_1_0)) {

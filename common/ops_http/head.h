@@ -24,11 +24,11 @@ struct head {
     struct nk_bytes fields;
 };
 
-struct head_refusal {
+struct head_rejection {
     unsigned status;
     const char *code;
     const char *message;
 };
 
 /* Returns the reason for rejecting the request, or NULL if it is valid. */
-const struct head_refusal *head_check(const struct head *head);
+const struct head_rejection *head_check(const struct head *head);

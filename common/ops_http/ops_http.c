@@ -316,7 +316,7 @@ static struct exchange *begin_exchange(struct ops_http *http, struct MHD_Connect
     close_slow_links(http);
     struct link *link = link_of(connection);
     const struct head head = head_of(connection, link, method, version);
-    const struct head_refusal *rejection = head_check(&head);
+    const struct head_rejection *rejection = head_check(&head);
     struct exchange *exchange = exchange_new(&http->exchanges, connection, link->target);
     link->target = NULL;
     exchange->link = link;

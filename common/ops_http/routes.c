@@ -92,9 +92,9 @@ bool routes_serve(struct exchange *exchange, struct nk_health *health, struct nk
     const char *method = exchange->base.method;
     if (strcmp(method, "GET") != 0 && strcmp(method, "HEAD") != 0) {
         const struct nk_http_field allow = {"Allow", "GET, HEAD"};
-        exchange->base.ops->answer_error(&exchange->base, MHD_HTTP_METHOD_NOT_ALLOWED,
-                                         "UNIMPLEMENTED", "only GET and HEAD are allowed", &allow,
-                                         1);
+        exchange->base.ops->respond_error(&exchange->base, MHD_HTTP_METHOD_NOT_ALLOWED,
+                                          "UNIMPLEMENTED", "only GET and HEAD are allowed", &allow,
+                                          1);
         return true;
     }
     struct page page = {

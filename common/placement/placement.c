@@ -53,8 +53,8 @@ static size_t wanted_count(uint32_t factor)
     return nk_min_size(factor, PLACEMENT_REPLICAS_MAX);
 }
 
-struct placement_plan placement_begin(uint32_t shard, uint32_t factor, uint64_t first,
-                                      const uint64_t *stores, size_t store_count)
+struct placement_plan placement_initial(uint32_t shard, uint32_t factor, uint64_t first,
+                                        const uint64_t *stores, size_t store_count)
 {
     struct placement_plan plan = {.replicas = {{first, true, true, false}}, .count = 1};
     while (plan.count < wanted_count(factor) &&
@@ -175,8 +175,9 @@ static const struct placement_load *load_of(uint64_t store, const struct placeme
 }
 
 /* A transfer helps only if the leader counts differ by at least two. */
-uint64_t placement_hand_over(uint64_t from, const struct placement_load *loads, size_t load_count,
-                             const struct placement_replica *replicas, size_t replica_count)
+uint64_t placement_leader_target(uint64_t from, const struct placement_load *loads,
+                                 size_t load_count, const struct placement_replica *replicas,
+                                 size_t replica_count)
 {
     const struct placement_load *own = load_of(from, loads, load_count);
     const struct placement_load *least = own;

@@ -38,8 +38,8 @@ struct placement_plan {
 /* Returns the replicas with which a group starts. The first replica is on the store `first` and
  * always votes. `stores` lists the eligible stores in any order, including `first`. `factor` is the
  * replication factor. */
-struct placement_plan placement_begin(uint32_t shard, uint32_t factor, uint64_t first,
-                                      const uint64_t *stores, size_t store_count);
+struct placement_plan placement_initial(uint32_t shard, uint32_t factor, uint64_t first,
+                                        const uint64_t *stores, size_t store_count);
 
 /* Returns the next step toward `factor` replicas for a group whose current replicas are `now`.
  * `now_count` is at most PLACEMENT_REPLICAS_MAX. The caller must commit each step before requesting
@@ -71,5 +71,6 @@ struct placement_load {
 
 /* Returns the store to which the leader on `from` should transfer leadership in order to balance
  * the number of leaders per store, or 0 if no transfer is needed. */
-uint64_t placement_hand_over(uint64_t from, const struct placement_load *loads, size_t load_count,
-                             const struct placement_replica *replicas, size_t replica_count);
+uint64_t placement_leader_target(uint64_t from, const struct placement_load *loads,
+                                 size_t load_count, const struct placement_replica *replicas,
+                                 size_t replica_count);

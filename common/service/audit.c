@@ -22,7 +22,7 @@ static const char *const checks[] = {"bus",           "gossip", "tls", "authenti
 static const struct {
     const char *name;
     const char *warning;
-} protections[NK_DOOR_COUNT] = {
+} protections[NK_PROTECTION_COUNT] = {
     {"bus", "cluster.secret_file is not set: any process that reaches the ports between nodes has "
             "all data"},
     {"plaintext", "tls.cert_file is not set: keys, values and tokens of clients are not encrypted"},
@@ -56,9 +56,9 @@ struct period {
 struct nk_audit {
     struct nk_log log;
     struct nk_counter rejected[NK_COUNT_OF(checks)];
-    struct nk_gauge open[NK_DOOR_COUNT];
-    struct nk_series *insecure_series[NK_DOOR_COUNT];
-    bool was_open[NK_DOOR_COUNT];
+    struct nk_gauge open[NK_PROTECTION_COUNT];
+    struct nk_series *insecure_series[NK_PROTECTION_COUNT];
+    bool was_open[NK_PROTECTION_COUNT];
     uint64_t end_us;
 
     /* Protects `period` and the object that it points to. */
@@ -85,7 +85,7 @@ void nk_audit_open(const struct nk_log *log, struct nk_registry *metrics,
         };
         (void)nk_registry_add_counter(metrics, &metric, &audit->rejected[i]);
     }
-    for (size_t i = 0; i < NK_DOOR_COUNT; i++) {
+    for (size_t i = 0; i < NK_PROTECTION_COUNT; i++) {
         struct nk_metric metric = {
             .name = "norikv_insecure_listener",
             .help = "1 if other machines can reach a port that lacks this protection.",
@@ -210,7 +210,7 @@ void nk_audit_close(struct nk_audit **audit)
     }
 }
 
-void nk_audit_door(struct nk_audit *audit, enum nk_door door, bool open)
+void nk_audit_set_insecure(struct nk_audit *audit, enum nk_protection door, bool open)
 {
     if (audit == NULL) {
         return;

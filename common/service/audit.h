@@ -58,13 +58,13 @@ void nk_audit_tick(struct nk_audit *audit, uint64_t now_us);
 
 /* The protections that an externally reachable port can lack. These are the values of the `reason`
  * label of norikv_insecure_listener. */
-enum nk_door {
-    NK_DOOR_BUS,
-    NK_DOOR_PLAINTEXT,
-    NK_DOOR_ANONYMOUS,
-    NK_DOOR_COUNT,
+enum nk_protection {
+    NK_PROTECTION_BUS,
+    NK_PROTECTION_TLS,
+    NK_PROTECTION_AUTH,
+    NK_PROTECTION_COUNT,
 };
 
 /* Updates norikv_insecure_listener, and logs a warning when a listener becomes insecure. Must be
  * called on the event loop thread. */
-void nk_audit_door(struct nk_audit *audit, enum nk_door door, bool open);
+void nk_audit_set_insecure(struct nk_audit *audit, enum nk_protection door, bool open);

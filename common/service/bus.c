@@ -449,7 +449,7 @@ static uint16_t net_bus_port(void *ctx)
 static bool net_frames_wait(void *ctx)
 {
     const struct nk_bus *bus = ctx;
-    return bus->transport.ops->frames_wait(bus->transport.ctx);
+    return bus->transport.ops->has_pending_frames(bus->transport.ctx);
 }
 
 static const struct nk_net_ops net_ops = {
@@ -461,7 +461,7 @@ static const struct nk_net_ops net_ops = {
     .bus_address = net_bus_address,
     .publish_address = net_publish_address,
     .bus_port = net_bus_port,
-    .frames_wait = net_frames_wait,
+    .has_pending_frames = net_frames_wait,
 };
 
 /* ---- Saved state ---- */
@@ -512,9 +512,9 @@ static enum nk_err decode_state(struct nk_bus *bus, struct nk_bytes record)
         return NK_FORMAT_TOO_NEW;
     }
     struct nk_bytes cluster_id = nk_read_bytes(&reader, NK_CLUSTER_ID_BYTES);
-    size_t count = nk_reader_left(&reader) / sizeof(struct nk_endpoint);
+    size_t count = nk_reader_remaining(&reader) / sizeof(struct nk_endpoint);
     if (reader.failed || version != STATE_VERSION || count > NK_BUS_GOSSIP_ADDRESSES_MAX ||
-        nk_reader_left(&reader) % sizeof(struct nk_endpoint) != 0) {
+        nk_reader_remaining(&reader) % sizeof(struct nk_endpoint) != 0) {
         /* The process can learn everything in the record again, so it need not exit. */
         nk_log_warn(&bus->env.log, target, "ignoring a corrupt saved cluster ID",
                     NK_LOG_NUMBER("bytes", record.size));

@@ -265,12 +265,12 @@ void nk_cluster_view_json(struct nk_bytes view_template, const struct nk_http_cl
  * carry their own role labels. A standalone process is a separate target with role and node_id
  * labels. Every process must report a target under the same address, because Prometheus would
  * otherwise scrape it twice. As an exception, a sole target on `node_id` without an advertised
- * address is written as "*:port" for nk_cluster_json_tell to complete. */
+ * address is written as "*:port" for nk_cluster_json_set_host to complete. */
 void nk_cluster_targets_json(const struct nk_cluster *cluster, const char *node_id,
                              struct nk_buf *out);
 
 /* Replaces each "*" in `json` with the host from a request's Host header. */
-void nk_cluster_json_tell(struct nk_buf *json, struct nk_bytes host_header);
+void nk_cluster_json_set_host(struct nk_buf *json, struct nk_bytes host_header);
 
 /* ---- Publisher interface ---- */
 

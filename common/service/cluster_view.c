@@ -501,7 +501,7 @@ void nk_cluster_view_json(struct nk_bytes view_template, const struct nk_http_cl
     nk_buf_append(out, nk_bytes_of(view_template.data + rest, view_template.size - rest));
 }
 
-void nk_cluster_json_tell(struct nk_buf *json, struct nk_bytes host_header)
+void nk_cluster_json_set_host(struct nk_buf *json, struct nk_bytes host_header)
 {
     char authority[ADDRESS_BYTES];
     read_host_header(host_header, authority);

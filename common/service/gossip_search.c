@@ -29,7 +29,7 @@ static void send_queries(struct nk_gossip_search *search, const struct nk_endpoi
     struct nk_locate_filter filter = {.members_only = members_only};
     memcpy(filter.cluster_id, nk_bus_cluster_id(search->bus), sizeof filter.cluster_id);
     uint8_t query[NK_LOCATE_BYTES];
-    nk_locate_ask(search->number, &filter, query);
+    nk_locate_encode_request(search->number, &filter, query);
     for (size_t i = 0; i < count; i++) {
         search->udp->ops->send(search->udp->ctx, &addresses[i], nk_bytes_of(query, sizeof query));
     }
@@ -82,7 +82,7 @@ bool nk_gossip_search_run(struct nk_gossip_search *search, uint64_t now_us,
         send_queries(search, remembered, count, true, now_us);
         search->looking_up = search->looking_up || udp->ops->look_up(udp->ctx, search->seeds->items,
                                                                      search->seeds->count) == NK_OK;
-        search->again_us = now_us + NK_GOSSIP_SEARCH_AGAIN_US;
+        search->again_us = now_us + NK_GOSSIP_SEARCH_RETRY_US;
     }
     *out_next_us = now_us + POLL_US;
     return false;

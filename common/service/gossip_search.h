@@ -6,7 +6,7 @@
 #include "common/service/service.h"
 
 /* The interval at which queries and name lookups are retried. */
-#define NK_GOSSIP_SEARCH_AGAIN_US (500 * NK_US_PER_MS)
+#define NK_GOSSIP_SEARCH_RETRY_US (500 * NK_US_PER_MS)
 
 struct nk_gossip_search {
     const struct nk_bus *bus;

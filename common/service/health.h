@@ -34,7 +34,7 @@ struct nk_health_row {
     _Atomic uint64_t last_applied;
 };
 
-#define NK_HEALTH_TROUBLE_BYTES ((size_t)128)
+#define NK_HEALTH_DETAIL_BYTES ((size_t)128)
 
 struct nk_health_node {
     char id[65];
@@ -50,10 +50,10 @@ struct nk_health_node {
     uint32_t sync_us;
 
     /* Why the node is degraded and should not lead shards, or an empty string. */
-    char trouble[NK_HEALTH_TROUBLE_BYTES];
+    char trouble[NK_HEALTH_DETAIL_BYTES];
 
     /* The shards whose only copy is on this node and is corrupt. */
-    char damaged[NK_HEALTH_TROUBLE_BYTES];
+    char damaged[NK_HEALTH_DETAIL_BYTES];
 
     /* A set of conditions (node_condition.h). Valid if `described` is set. */
     uint32_t conditions;

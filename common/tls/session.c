@@ -83,8 +83,8 @@ static bool wait_for_retry(gnutls_session_t session, ssize_t result, int timeout
            poll(&wanted, 1, timeout_ms) == 1;
 }
 
-size_t nk_tls_ask(int fd, int timeout_ms, struct nk_bytes request, char *out_answer,
-                  size_t capacity)
+size_t nk_tls_probe(int fd, int timeout_ms, struct nk_bytes request, char *out_answer,
+                    size_t capacity)
 {
     gnutls_certificate_credentials_t credentials;
     gnutls_session_t session;

@@ -66,7 +66,7 @@ int main(int argc, char **argv)
         .name = "norikv-admin",
         .role = &admin_role_ops,
         .has_bus = true,
-        .meets_nodes = true,
+        .accepts_remote_peers = true,
         .bus_port_step = 2,
         .uses_meta = true,
         .background_threads = BACKGROUND_THREADS,

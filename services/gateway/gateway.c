@@ -221,7 +221,7 @@ void gateway_targets_json(struct gateway *gateway, const struct nk_http_client *
                           struct nk_buf *out)
 {
     nk_published_copy(&gateway->watches.targets_json, out);
-    nk_cluster_json_tell(out, client->host_header);
+    nk_cluster_json_set_host(out, client->host_header);
 }
 
 bool gateway_process_address(struct gateway *gateway, const char *role, char *out_address)
@@ -723,7 +723,7 @@ static void poll_reports(struct gateway *gateway, uint64_t now)
     request.registry_index = known.index;
     struct nk_buf packed = {0};
     nk_pack(&request.base, &packed);
-    gateway_links_ask_positions(&gateway->dispatcher.links, nk_buf_bytes(&packed), now);
+    gateway_links_request_positions(&gateway->dispatcher.links, nk_buf_bytes(&packed), now);
     nk_buf_deinit(&packed);
     gateway->polled_us = now;
 }

@@ -90,7 +90,7 @@ int main(int argc, char **argv)
         .uses_meta = true,
         .front = &frontend,
         .http_handler = http_handler,
-        .metrics_of_node = true,
+        .serves_node_metrics = true,
         .end = shut_down_role,
     };
     return program_main(&program, argc, argv);

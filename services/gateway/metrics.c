@@ -73,8 +73,9 @@ void gateway_metrics_count(struct gateway_metrics *metrics, const struct gateway
     nk_counter_add(&metrics->requests[op][gateway_outcome_of(request->err)], 1);
     struct nk_histogram *histogram = &metrics->failed[op];
     if (request->err == NK_OK) {
-        histogram = gateway_answer_found(request->op, request->response) ? &metrics->found[op]
-                                                                         : &metrics->not_found[op];
+        histogram = gateway_response_found(request->op, request->response)
+                        ? &metrics->found[op]
+                        : &metrics->not_found[op];
     }
     nk_histogram_observe(histogram, duration_us);
 }

@@ -360,7 +360,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     gossip_peers_open(context, &gossip->processes, &gossip->epoch, gossip->resolver,
                       &gossip->peers);
     *out_role = gossip;
-    err = nk_refusal_check(context, reason);
+    err = nk_rejection_check(context, reason);
     if (err == NK_OK) {
         err = load_saved_state(gossip, reason);
     }
@@ -869,7 +869,7 @@ void gossip_targets_json(struct gossip *gossip, const struct nk_http_client *cli
                          struct nk_buf *out)
 {
     nk_published_copy(&gossip->targets_page, out);
-    nk_cluster_json_tell(out, client->host_header);
+    nk_cluster_json_set_host(out, client->host_header);
 }
 
 const struct nk_role_ops gossip_role_ops = {

@@ -11,7 +11,7 @@ static void serve_page(struct gossip *gossip, struct nk_http_exchange *exchange,
     const struct nk_http_client client = {exchange->ops->header(exchange, "Host", &count),
                                           exchange->peer};
     (cluster ? gossip_cluster_json : gossip_targets_json)(gossip, &client, &body);
-    struct nk_http_answer response = {
+    struct nk_http_response response = {
         .status = 200, .content_type = "application/json", .body = nk_buf_bytes(&body)};
     exchange->ops->respond(exchange, &response);
     nk_buf_deinit(&body);
@@ -26,8 +26,8 @@ static bool handle_headers(void *ctx, struct nk_http_exchange *exchange, size_t 
     }
     if (strcmp(exchange->method, "GET") != 0 && strcmp(exchange->method, "HEAD") != 0) {
         static const struct nk_http_field allow = {"Allow", "GET, HEAD"};
-        exchange->ops->answer_error(exchange, 405, "UNIMPLEMENTED",
-                                    "only GET and HEAD are supported", &allow, 1);
+        exchange->ops->respond_error(exchange, 405, "UNIMPLEMENTED",
+                                     "only GET and HEAD are supported", &allow, 1);
     } else {
         serve_page(ctx, exchange, cluster);
     }
@@ -38,7 +38,7 @@ static bool handle_headers(void *ctx, struct nk_http_exchange *exchange, size_t 
 static void handle_body(void *ctx, struct nk_http_exchange *exchange)
 {
     (void)ctx;
-    exchange->ops->answer_error(exchange, 500, "INTERNAL", "unexpected body", NULL, 0);
+    exchange->ops->respond_error(exchange, 500, "INTERNAL", "unexpected body", NULL, 0);
 }
 
 struct nk_http_handler gossip_http_handler(struct gossip *gossip)

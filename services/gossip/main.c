@@ -15,8 +15,8 @@ int main(int argc, char **argv)
         .role = &gossip_role_ops,
         .has_bus = true,
         .publishes = true,
-        .takes_datagrams = true,
-        .meets_nodes = true,
+        .receives_datagrams = true,
+        .accepts_remote_peers = true,
         .uses_meta = true,
         .http_handler = http_handler,
     };

@@ -177,7 +177,7 @@ static bool handle_locate_request(const struct gossip_membership *membership,
     struct nk_locate_filter filter;
     uint8_t response[NK_LOCATE_BYTES];
     if (!nk_locate_read_filter(datagram, &filter) ||
-        !nk_locate_answer(datagram, from, net->ops->bus_port(net->ctx), response)) {
+        !nk_locate_encode_response(datagram, from, net->ops->bus_port(net->ctx), response)) {
         return false;
     }
     bool foreign = nk_bus_is_foreign(bus, filter.cluster_id);
@@ -296,7 +296,7 @@ void gossip_membership_probe_known(struct gossip_membership *membership,
     struct nk_locate_filter filter = {.members_only = true};
     memcpy(filter.cluster_id, nk_bus_cluster_id(bus), sizeof filter.cluster_id);
     uint8_t request[NK_LOCATE_BYTES];
-    nk_locate_ask(++membership->known_probe, &filter, request);
+    nk_locate_encode_request(++membership->known_probe, &filter, request);
     for (size_t i = 0; i < nk_cluster_member_count(known); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(known, i);
         if (member->gossip_address.port != 0 && !is_swim_member(membership, member->node_id)) {
@@ -554,7 +554,7 @@ enum nk_err gossip_membership_fault(const struct gossip_membership *membership,
     if (membership->is_new) {
         nk_text_add(reason,
                     "; start this node with a different node_id and an empty data directory");
-        nk_refusal_record(membership->context);
+        nk_rejection_record(membership->context);
     } else {
         nk_text_add(reason,
                     "; run only one of the two nodes, and do not empty this data directory while "

@@ -16,7 +16,7 @@ enum nk_err program_open(struct program_base *base, struct nk_text *reason)
         return err;
     }
     if (base->config->server.supervised) {
-        env_posix_end_with(STDIN_FILENO);
+        env_posix_exit_on_eof(STDIN_FILENO);
     }
     open_log(base);
     warn_about_telemetry(base);
@@ -39,8 +39,8 @@ void program_close(struct program_base *base)
     nk_settings_free(&base->settings);
 }
 
-void program_explain(const struct program_base *base, const char *what, const char *reason,
-                     enum nk_err err)
+void program_report_error(const struct program_base *base, const char *what, const char *reason,
+                          enum nk_err err)
 {
     if (base->writer != NULL) {
         nk_log_error(&base->log, base->role, what, NK_LOG_TEXT("reason", reason),

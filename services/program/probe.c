@@ -50,7 +50,7 @@ static bool query_readyz(int fd, bool tls, int timeout_ms)
     char response[sizeof ready - 1];
     size_t size = 0;
     if (tls) {
-        size = nk_tls_ask(fd, timeout_ms, nk_bytes_of_string(request), response, sizeof response);
+        size = nk_tls_probe(fd, timeout_ms, nk_bytes_of_string(request), response, sizeof response);
     } else if (send(fd, request, sizeof request - 1, MSG_NOSIGNAL) != (ssize_t)sizeof request - 1) {
         return false;
     }
@@ -66,7 +66,7 @@ static bool query_readyz(int fd, bool tls, int timeout_ms)
 
 /* A wildcard address is probed through loopback. For a host name, every address is tried, because
  * the process may not listen on all of them. */
-bool program_answers_ready(const char *http_address, bool tls, int timeout_ms)
+bool program_probe_ready(const char *http_address, bool tls, int timeout_ms)
 {
     struct nk_config_address address;
     if (nk_config_address_parse(http_address, &address) != NK_OK) {
@@ -99,7 +99,7 @@ static bool role_ready(const struct nk_fs *fs, const char *role)
 {
     struct program_run_file file;
     bool ready = program_run_file_read(fs, role, &file) == NK_OK &&
-                 program_answers_ready(file.http_addr, file.tls, READY_TIMEOUT_MS);
+                 program_probe_ready(file.http_addr, file.tls, READY_TIMEOUT_MS);
     if (!ready) {
         (void)fprintf(stderr, "the %s is not ready\n", role);
     }
@@ -113,7 +113,7 @@ bool program_ready(const char *role, const char *data_dir)
     struct nk_text reason;
     nk_text_init(&reason, line, sizeof line);
     struct env_posix_fs *posix = NULL;
-    if (env_posix_fs_open_to_read(data_dir, &posix, &reason) != NK_OK) {
+    if (env_posix_fs_open_read_only(data_dir, &posix, &reason) != NK_OK) {
         (void)fprintf(stderr, "%s\n", line);
         return false;
     }

@@ -52,8 +52,8 @@ NK_MUST_CHECK enum nk_err program_open(struct program_base *base, struct nk_text
 void program_close(struct program_base *base);
 
 /* Reports a fatal error to the log, or to stderr if the log is not open yet. */
-void program_explain(const struct program_base *base, const char *what, const char *reason,
-                     enum nk_err err);
+void program_report_error(const struct program_base *base, const char *what, const char *reason,
+                          enum nk_err err);
 
 int program_exit_code(enum nk_err err);
 
@@ -108,7 +108,7 @@ NK_MUST_CHECK enum nk_err program_run_file_write(const struct nk_fs *fs, const c
                                                  const char *bus_addr);
 
 /* Returns whether the run file has been deleted. Recreates the run directory if necessary. */
-bool program_run_file_lost(const struct nk_fs *fs, const char *role);
+bool program_run_file_missing(const struct nk_fs *fs, const char *role);
 
 /* Reads a run file. Returns NK_INVALID if it is missing or malformed. */
 NK_MUST_CHECK enum nk_err program_run_file_read(const struct nk_fs *fs, const char *role,
@@ -121,7 +121,7 @@ void program_run_file_remove(const struct nk_fs *fs, const char *role);
 
 /* Returns whether GET /readyz at `http_address` (host:port) responds with status 200. `timeout_ms`
  * applies separately to connecting and to each read, and does not cover name resolution. */
-bool program_answers_ready(const char *http_address, bool tls, int timeout_ms);
+bool program_probe_ready(const char *http_address, bool tls, int timeout_ms);
 
 /* Returns whether the process of `role` that uses `data_dir` is ready. For the role "server",
  * checks all four roles. Prints each role that is not ready to stderr. */
@@ -167,10 +167,10 @@ struct program {
     bool publishes;
 
     /* Whether the role receives UDP datagrams on the port of rpc_addr. */
-    bool takes_datagrams;
+    bool receives_datagrams;
 
     /* Whether other nodes connect to the role's bus. Its port is bus.port + bus_port_step. */
-    bool meets_nodes;
+    bool accepts_remote_peers;
     uint16_t bus_port_step;
 
     /* Whether the role needs a metadata store in data_dir/meta/<role>. */
@@ -197,7 +197,7 @@ struct program {
 
     /* Whether the handler serves /metrics for the whole node when norikv-server runs this
      * process. */
-    bool metrics_of_node;
+    bool serves_node_metrics;
 
     /* An optional hook that runs after the event loop has exited, before the HTTP server, the
      * frontend and the role are closed. It must complete all pending requests and reject later

@@ -138,7 +138,7 @@ int program_main(const struct program *program, int argc, char **argv)
         err = run_event_loop(&process, &reason);
     }
     if (err != NK_OK) {
-        program_explain(&process.base, stage, line, err);
+        program_report_error(&process.base, stage, line, err);
     }
     if (process.stuck) {
         /* A worker is blocked on the disk. Closing would wait for it and might block on the disk
@@ -233,7 +233,7 @@ static enum nk_err open_workers(struct process *process, struct nk_text *reason)
         .background_threads = (unsigned)nk_max_u64(process->program->background_threads, 1),
     };
     if (process->program->scales_workers) {
-        env_posix_keep_heap();
+        env_posix_tune_allocator();
         workers.read_threads = core_count < WORKER_READ_MAX ? core_count : WORKER_READ_MAX;
         workers.background_threads = jobs > 0 ? jobs : core_count;
     }
@@ -297,7 +297,7 @@ static enum nk_err open_meta(struct process *process, struct nk_text *reason)
         nk_text_add(reason, line);
     }
     if (err == NK_OK) {
-        process->env.meta = nk_meta_lmdb_contract(process->meta);
+        process->env.meta = nk_meta_lmdb_interface(process->meta);
     }
     return err;
 }
@@ -338,12 +338,13 @@ static void report_insecure_listeners(struct process *process)
     bool has_clients = process->program->front != NULL;
     bool rpc_exposed = !process->context.loopback_only;
     if (has_clients || !config->server.supervised) {
-        nk_audit_door(process->audit, NK_DOOR_BUS, rpc_exposed && process->context.secret == NULL);
+        nk_audit_set_insecure(process->audit, NK_PROTECTION_BUS,
+                              rpc_exposed && process->context.secret == NULL);
     }
     if (has_clients) {
         process->context.exposed = rpc_exposed || is_exposed(config->http_addr);
-        nk_audit_door(process->audit, NK_DOOR_PLAINTEXT,
-                      process->context.exposed && process->tls == NULL);
+        nk_audit_set_insecure(process->audit, NK_PROTECTION_TLS,
+                              process->context.exposed && process->tls == NULL);
     }
 }
 
@@ -355,7 +356,7 @@ static enum nk_err open_addresses(struct process *process, struct nk_text *reaso
     enum nk_err err = open_bus(process, reason);
     const struct nk_config *config = process->base.config;
     bool queries_seeds = !config->server.supervised && config->cluster.seed_nodes.count > 0;
-    if (err == NK_OK && (process->program->takes_datagrams || queries_seeds)) {
+    if (err == NK_OK && (process->program->receives_datagrams || queries_seeds)) {
         err = open_udp(process, reason);
     }
     if (err == NK_OK) {
@@ -385,7 +386,7 @@ static enum nk_err open_udp(struct process *process, struct nk_text *reason)
     const char *bound = process->base.config->rpc_addr;
     const char *port = strrchr(bound, ':');
     (void)snprintf(address, sizeof address, "%.*s:0", (int)(port - bound), bound);
-    enum nk_err err = env_posix_udp_open(process->program->takes_datagrams ? bound : address,
+    enum nk_err err = env_posix_udp_open(process->program->receives_datagrams ? bound : address,
                                          &process->udp, reason);
     if (err != NK_OK) {
         nk_text_add(reason, " (rpc_addr, UDP)");
@@ -411,7 +412,7 @@ static uint16_t last_bus_port(const struct process *process)
     const struct nk_meta *meta = &process->env.meta;
     struct nk_buf value = {0};
     uint16_t port = 0;
-    if (process->program->uses_meta && process->program->meets_nodes &&
+    if (process->program->uses_meta && process->program->accepts_remote_peers &&
         meta->ops->get(meta->ctx, nk_bytes_of_string("bus-port"), &value) == NK_OK &&
         value.size == 2) {
         port = nk_get_u16(value.data);
@@ -465,7 +466,7 @@ static enum nk_err open_bus(struct process *process, struct nk_text *reason)
     nk_service_bus_address(config, process->base.role, &publish_text);
     nk_text_add(&publish_text, ".out");
     struct env_posix_hosts hosts = {.count = 0};
-    if (process->program->meets_nodes) {
+    if (process->program->accepts_remote_peers) {
         enum nk_err err = env_posix_hosts(config->rpc_addr, &hosts, reason);
         if (err != NK_OK) {
             return err;
@@ -526,8 +527,8 @@ static bool gate_is_open(struct gate *gate, struct nk_http_exchange *exchange)
 {
     bool open = atomic_load(&gate->open);
     if (!open) {
-        exchange->ops->answer_error(exchange, 503, "UNAVAILABLE", "this process is starting", NULL,
-                                    0);
+        exchange->ops->respond_error(exchange, 503, "UNAVAILABLE", "this process is starting", NULL,
+                                     0);
     }
     return open;
 }
@@ -623,7 +624,7 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
         return err;
     }
     bool has_own_page = config->telemetry.prometheus.enabled &&
-                        !(program->metrics_of_node && config->server.supervised);
+                        !(program->serves_node_metrics && config->server.supervised);
     struct ops_http_options options = {
         .listen_fd = listener.fds[0],
         .address = listener.address,
@@ -677,7 +678,7 @@ static void restore_run_dir(struct process *process)
     struct nk_text reason;
     nk_text_init(&reason, line, sizeof line);
     bool bound_again = false;
-    bool lost = program_run_file_lost(&process->env.fs, process->base.role);
+    bool lost = program_run_file_missing(&process->env.fs, process->base.role);
     enum nk_err err = env_zmq_keep_bound(process->zmq, &bound_again, &reason);
     if (err == NK_OK && lost) {
         err = write_run_file(process, &reason);
@@ -717,7 +718,7 @@ static enum nk_err run_event_loop(struct process *process, struct nk_text *reaso
         .log = process->env.log,
         .health = process->health,
         .stop_fd = process->base.stop_fd,
-        .udp_fd = process->program->takes_datagrams ? env_posix_udp_fd(process->udp) : -1,
+        .udp_fd = process->program->receives_datagrams ? env_posix_udp_fd(process->udp) : -1,
         .stop_delay_ms =
             process->program->front != NULL ? process->base.config->server.stop_delay_ms : 0,
         .stop_timeout_ms = STOP_TIMEOUT_MS,

@@ -67,7 +67,7 @@ enum nk_err program_run_file_write(const struct nk_fs *fs, const char *role, con
     return err;
 }
 
-bool program_run_file_lost(const struct nk_fs *fs, const char *role)
+bool program_run_file_missing(const struct nk_fs *fs, const char *role)
 {
     char name[NAME_BYTES_MAX];
     run_file_name(role, run_file, "", name);

@@ -367,7 +367,7 @@ static void check_readiness(struct children *children, enum supervise_child whic
         supervise_serving(&children->policy, which);
     }
     if (child->serving &&
-        program_answers_ready(child->run_file.http_addr, child->run_file.tls, PROBE_MS)) {
+        program_probe_ready(child->run_file.http_addr, child->run_file.tls, PROBE_MS)) {
         child->check_due_ms = UINT64_MAX;
         supervise_ready(&children->policy, which);
         nk_log_info(&children->options.log, target, "child process is ready",
@@ -428,7 +428,7 @@ static enum nk_err write_server_file(struct children *children)
 static void restore_server_file(struct children *children)
 {
     children->file_check_due_ms = now_ms(children) + FILE_CHECK_MS;
-    if (program_run_file_lost(&children->options.fs, target)) {
+    if (program_run_file_missing(&children->options.fs, target)) {
         enum nk_err err = write_server_file(children);
         (void)err;
     }

@@ -42,7 +42,7 @@ int main(int argc, char **argv)
             err = run_children(&base, argc, argv, &code, &reason);
         }
         if (err != NK_OK) {
-            program_explain(&base, "cannot start", line, err);
+            program_report_error(&base, "cannot start", line, err);
             code = program_exit_code(err);
         }
     }

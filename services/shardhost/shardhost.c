@@ -458,7 +458,7 @@ static enum nk_err role_fault(void *ctx, struct nk_text *reason)
     if (nk_member_fault(host->member) != NK_OK) {
         nk_text_add(reason, "another live shardhost has this node_id");
         if (nk_list_empty(&host->shards)) {
-            nk_refusal_record(host->context);
+            nk_rejection_record(host->context);
         }
     }
     return nk_member_fault(host->member);
@@ -504,7 +504,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     err = recovery_identify(host, &previous_support_ms, reason);
     membership_open(host);
     if (err == NK_OK) {
-        err = nk_refusal_check(context, reason);
+        err = nk_rejection_check(context, reason);
     }
     if (err == NK_OK) {
         err = replica_ids_open(context, &host->replica_ids, reason);

@@ -192,13 +192,13 @@ static struct nk_bytes build_block(struct nk_reader *input, struct lsm_block_bui
     uint8_t key[512];
     uint8_t last[512];
     size_t last_size = 0;
-    while (nk_reader_left(input) >= 3) {
+    while (nk_reader_remaining(input) >= 3) {
         size_t shared_size = nk_min_size(nk_read_u8(input), last_size);
         struct nk_bytes rest =
-            nk_read_bytes(input, nk_min_size(nk_read_u8(input), nk_reader_left(input)));
-        size_t value_size = nk_reader_left(input) > 0 ? nk_read_u8(input) : 0;
+            nk_read_bytes(input, nk_min_size(nk_read_u8(input), nk_reader_remaining(input)));
+        size_t value_size = nk_reader_remaining(input) > 0 ? nk_read_u8(input) : 0;
         struct nk_bytes value =
-            nk_read_bytes(input, nk_min_size(value_size, nk_reader_left(input)));
+            nk_read_bytes(input, nk_min_size(value_size, nk_reader_remaining(input)));
         rest.size = nk_min_size(rest.size, sizeof key - shared_size);
         memcpy(key, last, shared_size);
         if (rest.size > 0) {
@@ -255,7 +255,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     if (entries) {
         fuzz_entries(&input);
     } else {
-        fuzz_bytes(nk_bytes_of(input.next, nk_reader_left(&input)));
+        fuzz_bytes(nk_bytes_of(input.next, nk_reader_remaining(&input)));
     }
     return 0;
 }

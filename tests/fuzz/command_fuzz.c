@@ -72,9 +72,9 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 
     struct nk_reader reader = nk_reader_of(nk_bytes_of(data, size));
     bool running = true;
-    for (uint64_t index = 1; running && nk_reader_left(&reader) >= 2; index++) {
+    for (uint64_t index = 1; running && nk_reader_remaining(&reader) >= 2; index++) {
         size_t length = nk_read_u16(&reader);
-        length = nk_min_size(length, nk_reader_left(&reader));
+        length = nk_min_size(length, nk_reader_remaining(&reader));
         running = apply_entry(kv, index, nk_read_bytes(&reader, length));
     }
     kv_close(&kv);

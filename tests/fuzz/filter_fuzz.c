@@ -14,7 +14,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 static void fuzz_bytes(struct nk_reader *input)
 {
     uint64_t hash = nk_read_u64(input);
-    struct nk_bytes filter = nk_bytes_of(input->next, nk_reader_left(input));
+    struct nk_bytes filter = nk_bytes_of(input->next, nk_reader_remaining(input));
     bool matches = lsm_filter_may_contain(filter, hash);
     bool valid_size =
         filter.size > LSM_FILTER_LINE_BYTES && filter.size % LSM_FILTER_LINE_BYTES == 1;
@@ -29,7 +29,7 @@ static void fuzz_hashes(struct nk_reader *input)
     uint32_t bits_per_key = 1 + nk_read_u16(input);
     uint64_t hashes[512];
     size_t count = 0;
-    while (nk_reader_left(input) >= 8 && count < sizeof hashes / sizeof hashes[0]) {
+    while (nk_reader_remaining(input) >= 8 && count < sizeof hashes / sizeof hashes[0]) {
         hashes[count++] = nk_read_u64(input);
     }
     if (count == 0) {

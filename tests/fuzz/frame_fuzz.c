@@ -45,7 +45,7 @@ static const ProtobufCMessageDescriptor *const types[] = {
 
 /* The first elements of `types` correspond to the frame types in numeric order. */
 static_assert(NK_FRAME_SHARD_REQUESTS == 1, "types[0]");
-static_assert(NK_FRAME_CHECKPOINT_PIECE == 12, "types[11]");
+static_assert(NK_FRAME_CHECKPOINT_CHUNK == 12, "types[11]");
 static_assert(NK_FRAME_TYPE_LIMIT == 13, "add the new frame type to types[]");
 
 static void pack(const ProtobufCMessage *message, struct nk_buf *out)

@@ -20,7 +20,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     }
     memset(&history, 0, sizeof history);
     history_begin(&history, nk_read_u8(&input));
-    for (size_t steps = 0; steps < STEPS_MAX && nk_reader_left(&input) >= 2; steps++) {
+    for (size_t steps = 0; steps < STEPS_MAX && nk_reader_remaining(&input) >= 2; steps++) {
         uint64_t choice = (uint64_t)nk_read_u8(&input) * HISTORY_CHOICES / 256;
         nk_prng_init(&history.prng, nk_read_u8(&input));
         history_step(&history, choice);

@@ -378,7 +378,7 @@ static size_t mutate_file(struct rig *rig, struct nk_reader *input)
     struct nk_buf file = {0};
     sim_fs_read(rig->sim, MANIFEST, &before);
     nk_buf_append(&file, nk_buf_bytes(&before));
-    while (nk_reader_left(input) >= 4 && file.size > 0) {
+    while (nk_reader_remaining(input) >= 4 && file.size > 0) {
         mutate(&file, input);
         changes++;
     }
@@ -421,7 +421,7 @@ static void fuzz_history(struct nk_reader *input)
     rig_init(&history.rig);
     NK_ASSERT(lsm_open(history.rig.engine, DIRECTORY, &history.rig.db, NULL) == NK_OK);
     size_t count = nk_read_u8(input);
-    for (size_t i = 0; i < count && nk_reader_left(input) > 0; i++) {
+    for (size_t i = 0; i < count && nk_reader_remaining(input) > 0; i++) {
         run_operation(&history, nk_read_u8(input));
     }
     if (history.flush_count > 0) {
@@ -438,7 +438,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     if (input.failed || mode > 2) {
         return 0;
     }
-    struct nk_bytes rest = nk_bytes_of(input.next, nk_reader_left(&input));
+    struct nk_bytes rest = nk_bytes_of(input.next, nk_reader_remaining(&input));
     if (mode == 0) {
         fuzz_file(rest);
     } else if (mode == 1) {

@@ -74,9 +74,9 @@ static void fix_checksums(uint8_t *file, size_t size)
 static struct sim_fs *make_files(struct nk_reader *input, bool sealed)
 {
     struct sim_fs *sim = sim_fs_new(1);
-    for (size_t i = 0; i < FILES_MAX && nk_reader_left(input) >= 2; i++) {
+    for (size_t i = 0; i < FILES_MAX && nk_reader_remaining(input) >= 2; i++) {
         size_t declared_length = nk_read_u16(input);
-        size_t length = nk_min_size(declared_length, nk_reader_left(input));
+        size_t length = nk_min_size(declared_length, nk_reader_remaining(input));
         struct nk_bytes bytes = nk_read_bytes(input, length);
         uint8_t *file = nk_alloc(length);
         memcpy(file, bytes.data, length);
@@ -363,9 +363,9 @@ static void fuzz_history(struct nk_reader *input)
     static struct history history;
     memset(&history, 0, sizeof history);
     history.sim = sim_fs_new(1);
-    nk_prng_init(&history.prng, nk_reader_left(input));
+    nk_prng_init(&history.prng, nk_reader_remaining(input));
     open_and_check(&history);
-    while (nk_reader_left(input) >= 2) {
+    while (nk_reader_remaining(input) >= 2) {
         uint8_t operation = nk_read_u8(input);
         run_operation(&history, operation, nk_read_u8(input));
     }

@@ -106,7 +106,7 @@ static const ProtobufCMessageDescriptor *const frame_types[] = {
     [NK_FRAME_REGISTRY_REQUEST] = &norikv__internal__v1__registry_request__descriptor,
     [NK_FRAME_PEER] = &norikv__internal__v1__peer_frame__descriptor,
     [NK_FRAME_CHECKPOINT_REQUEST] = &norikv__internal__v1__checkpoint_request__descriptor,
-    [NK_FRAME_CHECKPOINT_PIECE] = &norikv__internal__v1__checkpoint_piece__descriptor,
+    [NK_FRAME_CHECKPOINT_CHUNK] = &norikv__internal__v1__checkpoint_piece__descriptor,
 };
 
 static_assert(NK_COUNT_OF(frame_types) == NK_FRAME_TYPE_LIMIT,
@@ -250,7 +250,7 @@ static void inject(struct fixture *fixture, const char *peer, uint8_t type, stru
 static struct nk_bytes read_chunk(struct nk_reader *input)
 {
     size_t size = nk_read_u16(input);
-    return nk_read_bytes(input, nk_min_size(size, nk_reader_left(input)));
+    return nk_read_bytes(input, nk_min_size(size, nk_reader_remaining(input)));
 }
 
 /* Sends a packed batch to a shardhost in two fragments. */
@@ -453,7 +453,7 @@ static void step(struct fixture *fixture, struct nk_reader *input)
     switch (step % 4) {
     case 0:
         fixture->now_us += (uint64_t)nk_read_u16(input) * NK_US_PER_MS;
-        (void)sim_cluster_turn(fixture->cluster);
+        (void)sim_cluster_run_until_idle(fixture->cluster);
         break;
     case 1:
         if (fixture->ops == &gateway_role_ops) {
@@ -469,7 +469,7 @@ static void step(struct fixture *fixture, struct nk_reader *input)
     }
     }
     if (step & 0x80) {
-        (void)sim_cluster_turn(fixture->cluster);
+        (void)sim_cluster_run_until_idle(fixture->cluster);
     }
 }
 
@@ -544,7 +544,7 @@ static void tear_down(struct fixture *fixture)
     }
     nk_buf_deinit(&page);
     sim_cluster_stop(fixture->cluster);
-    (void)sim_cluster_turn(fixture->cluster);
+    (void)sim_cluster_run_until_idle(fixture->cluster);
     if (fixture->ops == &gateway_role_ops) {
         gateway_end(fixture->role);
         struct request late = {.request = {.op = GATEWAY_OP_GET, .done = request_done}};
@@ -593,9 +593,9 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     };
     sim_cluster_new(&options, &fixture.cluster);
     fixture.role = sim_cluster_add(fixture.cluster, fixture.ops, SESSION);
-    (void)sim_cluster_turn(fixture.cluster);
+    (void)sim_cluster_run_until_idle(fixture.cluster);
     enum nk_err fault = NK_OK;
-    for (size_t i = 0; i < STEPS_MAX && fault == NK_OK && nk_reader_left(&input) > 0; i++) {
+    for (size_t i = 0; i < STEPS_MAX && fault == NK_OK && nk_reader_remaining(&input) > 0; i++) {
         step(&fixture, &input);
         fault = sim_cluster_fault(fixture.cluster);
         NK_ASSERT(fault == NK_OK || fault == NK_CONFLICT);

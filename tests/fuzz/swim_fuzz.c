@@ -84,7 +84,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     }
     advance_clock(&pair, 0);
     struct nk_reader reader = nk_reader_of(nk_bytes_of(data, size));
-    while (nk_reader_left(&reader) > 0 && !reader.failed) {
+    while (nk_reader_remaining(&reader) > 0 && !reader.failed) {
         uint8_t opcode = nk_read_u8(&reader);
         if (opcode % 2 == 0 && opcode != 2) {
             advance_clock(&pair, opcode * 10 * NK_US_PER_MS);

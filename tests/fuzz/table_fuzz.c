@@ -348,7 +348,7 @@ static bool mutate_file(struct table_rig *rig, struct nk_reader *input)
     struct nk_buf file = {0};
     sim_fs_read(rig->sim, FILE_NAME, &before);
     nk_buf_append(&file, nk_buf_bytes(&before));
-    while (nk_reader_left(input) >= 6 && file.size > 0) {
+    while (nk_reader_remaining(input) >= 6 && file.size > 0) {
         uint8_t kind = nk_read_u8(input);
         size_t at = nk_read_u32(input) % file.size;
         uint8_t byte = nk_read_u8(input);
@@ -493,7 +493,7 @@ static void fuzz_records(struct nk_reader *input)
     };
     size_t count = 0;
     uint32_t counter = 0;
-    while (count < wanted && nk_reader_left(input) >= 4 && counter + 256 <= UINT16_MAX) {
+    while (count < wanted && nk_reader_remaining(input) >= 4 && counter + 256 <= UINT16_MAX) {
         make_record(input, &counter, 1 + count, &records[count]);
         count++;
     }
@@ -531,7 +531,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     if (input.failed || mode > 2) {
         return 0;
     }
-    struct nk_bytes rest = nk_bytes_of(input.next, nk_reader_left(&input));
+    struct nk_bytes rest = nk_bytes_of(input.next, nk_reader_remaining(&input));
     if (mode == 0) {
         fuzz_file(rest);
     } else if (mode == 1) {

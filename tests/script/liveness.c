@@ -41,7 +41,7 @@ static void print(void *ctx, uint64_t now_ms, const char *text)
 
 static void start_mesh(struct liveness_script *script, uint64_t node_count)
 {
-    struct network_options options = network_options_calm(node_count, 1);
+    struct network_options options = network_default_options(node_count, 1);
     options.trace = print;
     options.trace_ctx = script;
     script->node_count = node_count;

@@ -106,10 +106,10 @@ static bool parse_cluster_option(struct cluster_options *options, const char *wo
 static bool start_cluster(struct raft_script *script, char *const *words, size_t word_count,
                           struct nk_text *problem)
 {
-    struct cluster_options options = cluster_options_calm(0, 0);
+    struct cluster_options options = cluster_default_options(0, 0);
     options.network.trace = print;
     options.network.trace_ctx = script;
-    options.meet_ms = 200;
+    options.store_warmup_ms = 200;
     for (size_t i = 1; i < word_count; i++) {
         if (!parse_cluster_option(&options, words[i])) {
             return fail(problem, "unknown option: ", words[i]);
@@ -368,7 +368,7 @@ static bool execute_replica_command(struct raft_script *script, enum verb verb,
         cluster_open_replica(cluster, id);
         break;
     case VERB_CORRUPT:
-        cluster_damage(cluster, id);
+        cluster_corrupt_replica(cluster, id);
         break;
     case VERB_REPLACE:
         replace(script, id);

@@ -316,7 +316,7 @@ static void run_iteration(const struct loop *loop)
     const struct nk_loop_source *source = &loop->source;
     uint64_t seen = source->ops->wakeups(source->ctx);
     (void)source->ops->run_done(source->ctx);
-    uint64_t next_us = sim_cluster_turn(loop->cluster);
+    uint64_t next_us = sim_cluster_run_until_idle(loop->cluster);
     enum nk_err fault = sim_cluster_fault(loop->cluster);
     NK_ASSERT(fault == NK_OK);
     uint64_t now_us = nk_mono_us(&loop->clock);

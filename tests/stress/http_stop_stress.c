@@ -66,11 +66,11 @@ static struct stress stress;
 static void send_echo(struct nk_http_exchange *exchange)
 {
     const struct nk_http_field fields[] = {{"X-Path", exchange->path}};
-    const struct nk_http_answer echo = {.status = 200,
-                                        .content_type = "application/octet-stream",
-                                        .fields = fields,
-                                        .field_count = 1,
-                                        .body = exchange->body};
+    const struct nk_http_response echo = {.status = 200,
+                                          .content_type = "application/octet-stream",
+                                          .fields = fields,
+                                          .field_count = 1,
+                                          .body = exchange->body};
     atomic_fetch_add(&stress.responded, 1);
     exchange->ops->respond(exchange, &echo);
 }

@@ -42,7 +42,7 @@ struct stress {
 
 static void send_echo(struct stress *stress, struct nk_http_exchange *exchange)
 {
-    const struct nk_http_answer response = {.status = 200, .body = exchange->body};
+    const struct nk_http_response response = {.status = 200, .body = exchange->body};
     atomic_fetch_add(&stress->responded, 1);
     exchange->ops->respond(exchange, &response);
 }

@@ -391,7 +391,8 @@ static void read_run(struct task *task)
         return;
     }
     uint64_t elapsed_ms = import->wall_ms - nk_min_u64(shard->wall_ms, import->wall_ms);
-    uint64_t time_ms = shard->log_time_ms + (NK_BUG_INJECTED(ttl_stands_still) ? 0 : elapsed_ms);
+    uint64_t time_ms =
+        shard->log_time_ms + (NK_BUG_INJECTED(restore_ignores_elapsed_time) ? 0 : elapsed_ms);
     nk_arena_reset(&import->arena);
     import->count = 0;
     import->sent = 0;
@@ -569,7 +570,7 @@ static size_t count_waits(struct job *job)
 
 static void wait_for_gateways(struct task *task)
 {
-    task_pause(task, NK_USERS_KNOWN_US, task_finish);
+    task_pause(task, NK_USERS_PROPAGATION_US, task_finish);
 }
 
 static void report_restore_result(struct job *job)

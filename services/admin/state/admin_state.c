@@ -21,7 +21,7 @@ static bool is_valid_admin_state(const void *value)
 }
 
 const struct system_record_type admin_state_type = {
-    .key = NK_JOURNAL_KEY,
+    .key = NK_ADMIN_STATE_KEY,
     .descriptor = &norikv__internal__v1__admin_state__descriptor,
     .stamp = stamp_admin_state,
     .is_valid = is_valid_admin_state,

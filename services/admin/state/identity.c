@@ -19,7 +19,7 @@ static enum nk_err decode_identity(struct admin_identity *identity, struct nk_by
     }
     struct nk_bytes cluster_id = nk_read_bytes(&reader, CLUSTER_ID_BYTES);
     uint32_t total_shards = nk_read_u32(&reader);
-    if (reader.failed || nk_reader_left(&reader) > 0 || version != IDENTITY_VERSION ||
+    if (reader.failed || nk_reader_remaining(&reader) > 0 || version != IDENTITY_VERSION ||
         total_shards == 0 || total_shards > NK_SHARDS_MAX) {
         return NK_CORRUPT;
     }

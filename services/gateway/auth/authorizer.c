@@ -44,9 +44,9 @@ static void publish(struct gateway_authorizer *access, Norikv__V1__User *const *
     gateway_users_build(users, count, context->config->auth.required, &table);
     nk_published_set(&access->table, nk_buf_bytes(&table));
     const struct gateway_caller anonymous_caller = {.token = ""};
-    nk_audit_door(context->audit, NK_DOOR_ANONYMOUS,
-                  context->exposed &&
-                      gateway_users_find(nk_buf_bytes(&table), &anonymous_caller)->admin);
+    nk_audit_set_insecure(context->audit, NK_PROTECTION_AUTH,
+                          context->exposed &&
+                              gateway_users_find(nk_buf_bytes(&table), &anonymous_caller)->admin);
     nk_buf_deinit(&table);
     access->generation++;
 }
@@ -55,7 +55,7 @@ static void publish(struct gateway_authorizer *access, Norikv__V1__User *const *
  * their own key. */
 static void select_users_source(struct gateway_authorizer *access, bool users_moved)
 {
-    const char *key = users_moved ? NK_USERS_KEY : NK_JOURNAL_KEY;
+    const char *key = users_moved ? NK_USERS_KEY : NK_ADMIN_STATE_KEY;
     Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
     get.key = (ProtobufCBinaryData){strlen(key), (uint8_t *)key};
     nk_buf_clear(&access->request);
@@ -162,7 +162,7 @@ uint64_t gateway_authorizer_tick(struct gateway_authorizer *access, uint64_t now
         };
         access->calling = true;
         access->asked_us = now_us;
-        access->due_us = now_us + NK_USERS_ASK_US;
+        access->due_us = now_us + NK_USERS_POLL_INTERVAL_US;
         nk_call_begin(access->calls, &access->call);
     }
     return access->calling ? UINT64_MAX : access->due_us;

@@ -44,8 +44,8 @@ static void read_caller(struct nk_http_exchange *exchange, struct gateway_caller
     }
 }
 
-bool http_call_may(struct gateway *gateway, struct nk_http_exchange *exchange,
-                   enum gateway_permission need, struct nk_bytes key)
+bool http_call_authorize(struct gateway *gateway, struct nk_http_exchange *exchange,
+                         enum gateway_permission need, struct nk_bytes key)
 {
     struct gateway_caller caller;
     read_caller(exchange, &caller);
@@ -113,7 +113,7 @@ static void respond_to_read(struct nk_http_exchange *exchange, const struct http
     nk_text_init(&text, ttl_ms, sizeof ttl_ms);
     nk_text_add_u64(&text, outcome->ttl_ms);
     const struct nk_http_field fields[] = {no_store, {"ETag", etag}, {"Norikv-Ttl-Ms", ttl_ms}};
-    const struct nk_http_answer answer = {
+    const struct nk_http_response answer = {
         .status = 200,
         .content_type = "application/octet-stream",
         .fields = fields,
@@ -146,7 +146,7 @@ static void respond_to_write(struct nk_http_exchange *exchange, enum gateway_op 
     char etag[HTTP_ETAG_BYTES];
     http_etag_write(&outcome->version, etag);
     const struct nk_http_field fields[] = {no_store, {"ETag", etag}};
-    const struct nk_http_answer answer = {
+    const struct nk_http_response answer = {
         .status = 200,
         .content_type = "application/json",
         .fields = fields,
@@ -161,5 +161,6 @@ static void respond_to_write(struct nk_http_exchange *exchange, enum gateway_op 
 static void respond_with_error(struct nk_http_exchange *exchange,
                                const struct gateway_status *status, const char *text)
 {
-    exchange->ops->answer_error(exchange, (unsigned)status->http, status->name, text, &no_store, 1);
+    exchange->ops->respond_error(exchange, (unsigned)status->http, status->name, text, &no_store,
+                                 1);
 }

@@ -38,7 +38,7 @@ static void reject_method(struct nk_http_exchange *exchange, const char *allowed
 
 static bool authorize_view(void *gateway, struct nk_http_exchange *exchange)
 {
-    return http_call_may(gateway, exchange, GATEWAY_PERMISSION_VIEW, (struct nk_bytes){0});
+    return http_call_authorize(gateway, exchange, GATEWAY_PERMISSION_VIEW, (struct nk_bytes){0});
 }
 
 static bool route_request(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
@@ -76,8 +76,8 @@ static bool begin_kv(struct gateway *gateway, struct nk_http_exchange *exchange,
         reject_method(exchange, "GET, HEAD, PUT, DELETE");
     } else if (read_kv(gateway, exchange, op, &request) &&
                gateway_operation_of(op)->fields.value != 0 &&
-               http_call_may(gateway, exchange, gateway_operation_of(op)->permission,
-                             nk_bytes_of(request.key, request.key_size))) {
+               http_call_authorize(gateway, exchange, gateway_operation_of(op)->permission,
+                                   nk_bytes_of(request.key, request.key_size))) {
         /* This only bounds the body. The gateway enforces the value size limit and reports the
          * error. */
         *out_body_max = gateway_config(gateway)->limits.request_max_bytes;
@@ -114,8 +114,8 @@ static bool read_kv(struct gateway *gateway, struct nk_http_exchange *exchange, 
     size_t key_bytes_max = gateway_config(gateway)->limits.max_key_bytes;
     enum nk_err err = http_request_read(&parts, key_bytes_max, out_request, &reason);
     if (err != NK_OK) {
-        exchange->ops->answer_error(exchange, err == NK_TOO_LARGE ? 414 : 400, "INVALID_ARGUMENT",
-                                    message, NULL, 0);
+        exchange->ops->respond_error(exchange, err == NK_TOO_LARGE ? 414 : 400, "INVALID_ARGUMENT",
+                                     message, NULL, 0);
     }
     return err == NK_OK;
 }
@@ -148,7 +148,7 @@ static void serve_page(struct gateway *gateway, struct nk_http_exchange *exchang
     struct nk_buf body = {0};
     const struct nk_http_client client = {get_header(exchange, "Host").value, exchange->peer};
     page->write(gateway, &client, &body);
-    const struct nk_http_answer answer = {
+    const struct nk_http_response answer = {
         .status = 200, .content_type = "application/json", .body = nk_buf_bytes(&body)};
     exchange->ops->respond(exchange, &answer);
     nk_buf_deinit(&body);
@@ -162,7 +162,7 @@ static void serve_status_page(struct nk_http_exchange *exchange)
         "Content-Security-Policy", "default-src 'none'; img-src data:; connect-src 'self'; "
                                    "script-src 'unsafe-inline'; style-src 'unsafe-inline'"};
     if (require_get_or_head(exchange)) {
-        const struct nk_http_answer answer = {
+        const struct nk_http_response answer = {
             .status = 200,
             .content_type = "text/html; charset=utf-8",
             .fields = &policy,
@@ -187,8 +187,8 @@ static bool require_get_or_head(struct nk_http_exchange *exchange)
 static void reject_method(struct nk_http_exchange *exchange, const char *allowed)
 {
     const struct nk_http_field allow = {"Allow", allowed};
-    exchange->ops->answer_error(exchange, 405, "UNIMPLEMENTED", "this route has no such method",
-                                &allow, 1);
+    exchange->ops->respond_error(exchange, 405, "UNIMPLEMENTED", "this route has no such method",
+                                 &allow, 1);
 }
 
 struct nk_http_handler gateway_http_handler(struct gateway *gateway)

@@ -141,7 +141,8 @@ static bool begin_request(void *ctx, struct nk_http_exchange *exchange, size_t *
     }
     if (strcmp(exchange->method, "GET") != 0 && strcmp(exchange->method, "HEAD") != 0) {
         static const struct nk_http_field allow = {"Allow", "GET, HEAD"};
-        exchange->ops->answer_error(exchange, 405, "UNIMPLEMENTED", "only GET and HEAD", &allow, 1);
+        exchange->ops->respond_error(exchange, 405, "UNIMPLEMENTED", "only GET and HEAD", &allow,
+                                     1);
     }
     return true;
 }
@@ -174,7 +175,7 @@ static void handle_request(void *ctx, struct nk_http_exchange *exchange)
          * exit. */
         (void)curl_multi_wakeup(front->transfers);
         bool stopping = atomic_load(&front->stopping);
-        exchange->ops->answer_error(
+        exchange->ops->respond_error(
             exchange, stopping ? 503 : 429, stopping ? "UNAVAILABLE" : "RESOURCE_EXHAUSTED",
             stopping ? "the process is stopping" : "OVERLOADED: too many requests for metrics",
             NULL, 0);
@@ -330,7 +331,7 @@ static void finish_page(struct node_metrics *front, struct page *page)
     texts[0] = nk_buf_bytes(&page->parts[0].text);
     struct nk_buf body = {0};
     nk_metrics_merge(texts, count, page->format, &body);
-    const struct nk_http_answer answer = {
+    const struct nk_http_response answer = {
         .status = 200,
         .content_type = nk_metrics_content_type(page->format),
         .body = nk_buf_bytes(&body),

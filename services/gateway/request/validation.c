@@ -135,7 +135,7 @@ enum nk_err gateway_check_node(struct nk_bytes message, struct nk_text *text)
     return NK_OK;
 }
 
-bool gateway_answer_found(enum gateway_op op, struct nk_bytes response)
+bool gateway_response_found(enum gateway_op op, struct nk_bytes response)
 {
     uint32_t found_field = gateway_operation_of(op)->found_field;
     if (found_field == 0) {

@@ -39,4 +39,4 @@ enum nk_err gateway_check_transfer(struct nk_bytes message, uint32_t total_shard
 NK_MUST_CHECK enum nk_err gateway_check_node(struct nk_bytes message, struct nk_text *text);
 
 /* Returns whether a packed response shows that the key existed. Always returns true for a put. */
-bool gateway_answer_found(enum gateway_op op, struct nk_bytes response);
+bool gateway_response_found(enum gateway_op op, struct nk_bytes response);

@@ -126,7 +126,8 @@ void gateway_dispatcher_update_cluster(struct gateway_dispatcher *dispatcher,
     dispatcher->now_us = now_us;
     gateway_router_update(&dispatcher->router, cluster);
     for (uint32_t i = 0; i < dispatcher->router.node_count; i++) {
-        if (gateway_link_follow(&dispatcher->links, i, &dispatcher->router.nodes[i], now_us)) {
+        if (gateway_link_update_address(&dispatcher->links, i, &dispatcher->router.nodes[i],
+                                        now_us)) {
             handle_link_loss(dispatcher, i, GATEWAY_LINK_CONNECTING);
             handle_link_loss(dispatcher, gateway_link_relayed(i), GATEWAY_LINK_CONNECTING);
         }
@@ -158,19 +159,19 @@ bool gateway_dispatcher_receive(struct gateway_dispatcher *dispatcher, nk_peer f
         return true;
     }
     uint32_t node = gateway_link_node(number);
-    enum gateway_heard sequence = gateway_link_hear(links, number, replies, now_us);
-    bool reconnected = sequence == GATEWAY_HEARD_FIRST || !dispatcher->router.nodes[node].reachable;
+    enum gateway_frame_order sequence = gateway_link_record_frame(links, number, replies, now_us);
+    bool reconnected = sequence == GATEWAY_FRAME_FIRST || !dispatcher->router.nodes[node].reachable;
 
     /* A draining link may lag behind the direct link, and may be closed before it catches up. */
     if (!links->links[number].draining) {
         record_leaders(dispatcher, node, replies,
-                       sequence != GATEWAY_HEARD_GAP && replies->number == 1);
+                       sequence != GATEWAY_FRAME_GAP && replies->number == 1);
     }
     bool decoded = handle_replies(dispatcher, number, replies);
-    if (sequence != GATEWAY_HEARD_NEXT) {
+    if (sequence != GATEWAY_FRAME_NEXT) {
         handle_link_loss(dispatcher, number, GATEWAY_LINK_CONNECTING);
     }
-    if (sequence == GATEWAY_HEARD_GAP) {
+    if (sequence == GATEWAY_FRAME_GAP) {
         /* The link was reopened, so send its greeting on the next tick. */
         dispatcher->next_check_us = 0;
         return decoded;
@@ -224,8 +225,8 @@ static void handle_reply(struct gateway_dispatcher *dispatcher, uint32_t number,
     if (reply->id == GATEWAY_POSITIONS_ID) {
         uint32_t node = gateway_link_node(number);
         uint64_t round_trip_us;
-        if (gateway_link_take_positions(&dispatcher->links, number, dispatcher->now_us,
-                                        &round_trip_us)) {
+        if (gateway_link_record_positions(&dispatcher->links, number, dispatcher->now_us,
+                                          &round_trip_us)) {
             gateway_router_record_round_trip(&dispatcher->router, node, round_trip_us);
         }
         dispatcher->options.positions(dispatcher->options.ctx,
@@ -474,7 +475,7 @@ static void schedule_retry(struct gateway_dispatcher *dispatcher, struct gateway
     }
     entry->attempt_count++;
     gateway_inflight_wait(&dispatcher->inflight, entry,
-                          dispatcher->now_us + gateway_retry_pause_us(entry->attempt_count));
+                          dispatcher->now_us + gateway_retry_backoff_us(entry->attempt_count));
 }
 
 static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
@@ -482,8 +483,8 @@ static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gate
 {
     enum nk_err err = (enum nk_err)reply->err;
     struct gateway_history history = history_of(dispatcher, entry);
-    switch (gateway_verdict_answered(&history, err)) {
-    case GATEWAY_VERDICT_ANSWER:
+    switch (gateway_verdict_for_response(&history, err)) {
+    case GATEWAY_VERDICT_RESPOND:
         entry->request->response = nk_bytes_of(reply->response.data, reply->response.len);
         complete_entry(dispatcher, entry, err, reply->message);
         break;
@@ -548,7 +549,8 @@ static void check_links(struct gateway_dispatcher *dispatcher)
     uint64_t now_us = dispatcher->now_us;
     uint64_t silent_us = dispatcher->options.timeouts.silent_us;
     if (now_us - dispatcher->last_check_us >= silent_us) {
-        gateway_links_excuse(&dispatcher->links, now_us - dispatcher->last_check_us, now_us);
+        gateway_links_extend_timeouts(&dispatcher->links, now_us - dispatcher->last_check_us,
+                                      now_us);
     }
     dispatcher->last_check_us = now_us;
     dispatcher->next_check_us = dispatcher->links.count > 0 ? now_us + silent_us / 2 : UINT64_MAX;
@@ -689,7 +691,7 @@ static void expire_entry(struct gateway_dispatcher *dispatcher, struct gateway_e
 
     /* After a rejection, the leader in the routing table may be out of date. */
     bool rejected = entry->last_err != NK_OK;
-    struct gateway_outlook outlook = {
+    struct gateway_shard_availability outlook = {
         .has_leader = !rejected && gateway_router_has_leader(&dispatcher->router, entry->shard),
         .has_quorum = gateway_router_has_quorum(&dispatcher->router, entry->shard),
     };

@@ -95,8 +95,8 @@ void gateway_links_deinit(struct gateway_links *links)
     links->links = NULL;
 }
 
-bool gateway_link_follow(struct gateway_links *links, uint32_t number,
-                         const struct gateway_node *node, uint64_t now_us)
+bool gateway_link_update_address(struct gateway_links *links, uint32_t number,
+                                 const struct gateway_node *node, uint64_t now_us)
 {
     struct gateway_link *link = &links->links[number];
     const char *address = node->listed || node->reachable ? node->bus_address : "";
@@ -219,9 +219,9 @@ static void measure_congestion(struct gateway_links *links, const struct gateway
     }
 }
 
-enum gateway_heard gateway_link_hear(struct gateway_links *links, uint32_t number,
-                                     const Norikv__Internal__V1__ShardReplies *frame,
-                                     uint64_t now_us)
+enum gateway_frame_order gateway_link_record_frame(struct gateway_links *links, uint32_t number,
+                                                   const Norikv__Internal__V1__ShardReplies *frame,
+                                                   uint64_t now_us)
 {
     struct gateway_link *link = &links->links[number];
     bool next = frame->number == link->number + 1 && frame->incarnation == link->incarnation;
@@ -232,7 +232,7 @@ enum gateway_heard gateway_link_hear(struct gateway_links *links, uint32_t numbe
     if ((!next && (frame->number != 1 || frame->incarnation == 0)) ||
         link->fragments.size + frame->fragment.len > NK_FRAME_BYTES_MAX) {
         open_link(links, link, now_us);
-        return GATEWAY_HEARD_GAP;
+        return GATEWAY_FRAME_GAP;
     }
     if (!link->round_trip.measured && link->sent_batch > 0) {
         /* Take the first sample from the time since the first greeting. */
@@ -266,9 +266,9 @@ enum gateway_heard gateway_link_hear(struct gateway_links *links, uint32_t numbe
         links->links[gateway_link_relayed(number)].peer != 0 &&
         now_us >= silent_at_us(links, link)) {
         open_link(links, link, now_us);
-        return GATEWAY_HEARD_GAP;
+        return GATEWAY_FRAME_GAP;
     }
-    return next ? GATEWAY_HEARD_NEXT : GATEWAY_HEARD_FIRST;
+    return next ? GATEWAY_FRAME_NEXT : GATEWAY_FRAME_FIRST;
 }
 
 /* Returns the time from which the silence of a link counts. Heartbeats prove only that one
@@ -327,8 +327,8 @@ void gateway_link_confirm(struct gateway_links *links, uint32_t number, uint64_t
     }
 }
 
-bool gateway_link_take_positions(struct gateway_links *links, uint32_t number, uint64_t now_us,
-                                 uint64_t *out_round_trip_us)
+bool gateway_link_record_positions(struct gateway_links *links, uint32_t number, uint64_t now_us,
+                                   uint64_t *out_round_trip_us)
 {
     struct gateway_link *link = &links->links[number];
     if (link->asked_us == 0 ||
@@ -439,7 +439,7 @@ static void extend_link_timeouts(struct gateway_link *link, uint64_t span_us, ui
     link->progress_us = nk_min_u64(link->progress_us + span_us, now_us);
 }
 
-void gateway_links_excuse(struct gateway_links *links, uint64_t span_us, uint64_t now_us)
+void gateway_links_extend_timeouts(struct gateway_links *links, uint64_t span_us, uint64_t now_us)
 {
     for (uint32_t node = 0; node < links->count; node++) {
         extend_link_timeouts(&links->links[node], span_us, now_us);
@@ -560,8 +560,8 @@ void gateway_links_flush(struct gateway_links *links, struct gateway_inflight *i
     }
 }
 
-void gateway_links_ask_positions(struct gateway_links *links, struct nk_bytes message,
-                                 uint64_t now_us)
+void gateway_links_request_positions(struct gateway_links *links, struct nk_bytes message,
+                                     uint64_t now_us)
 {
     shard_request request = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
     request.id = GATEWAY_POSITIONS_ID;

@@ -165,8 +165,8 @@ void gateway_links_deinit(struct gateway_links *links);
 /* Opens, reopens or closes the direct link to match the node's current address. If the function
  * returns true, the relayed link has been closed too, and the caller must remove the `sent` and
  * `unsent` entries of both links. */
-bool gateway_link_follow(struct gateway_links *links, uint32_t number,
-                         const struct gateway_node *node, uint64_t now_us);
+bool gateway_link_update_address(struct gateway_links *links, uint32_t number,
+                                 const struct gateway_node *node, uint64_t now_us);
 
 /* Opens the relayed link to `node` through the shardhost of `relay`, or closes it. The previous
  * connection, if any, must have no requests. */
@@ -203,28 +203,28 @@ uint64_t gateway_link_late_at_us(const struct gateway_links *links, uint32_t num
 /* Returns the number of the link that uses `peer`, or GATEWAY_NODE_NONE. */
 uint32_t gateway_links_find(const struct gateway_links *links, nk_peer peer);
 
-enum gateway_heard {
+enum gateway_frame_order {
     /* The frame is the next one in sequence. */
-    GATEWAY_HEARD_NEXT,
+    GATEWAY_FRAME_NEXT,
     /* The frame is the first one of a new connection or process. Outstanding requests are lost. */
-    GATEWAY_HEARD_FIRST,
+    GATEWAY_FRAME_FIRST,
     /* Frames were lost, so the link has been reopened. Outstanding requests are lost. */
-    GATEWAY_HEARD_GAP,
+    GATEWAY_FRAME_GAP,
 };
 
 /* Records a received frame, and collects its fragment if it has one. After the last fragment, the
  * caller must decode and release `fragments`. */
-enum gateway_heard gateway_link_hear(struct gateway_links *links, uint32_t number,
-                                     const Norikv__Internal__V1__ShardReplies *frame,
-                                     uint64_t now_us);
+enum gateway_frame_order gateway_link_record_frame(struct gateway_links *links, uint32_t number,
+                                                   const Norikv__Internal__V1__ShardReplies *frame,
+                                                   uint64_t now_us);
 
 /* Marks a link as responsive after a frame, unless an acknowledgment is overdue. */
 void gateway_link_confirm(struct gateway_links *links, uint32_t number, uint64_t now_us);
 
-/* Records the response to gateway_links_ask_positions. Returns true and sets *out_round_trip_us if
- * it belongs to the latest request. */
-bool gateway_link_take_positions(struct gateway_links *links, uint32_t number, uint64_t now_us,
-                                 uint64_t *out_round_trip_us);
+/* Records the response to gateway_links_request_positions. Returns true and sets *out_round_trip_us
+ * if it belongs to the latest request. */
+bool gateway_link_record_positions(struct gateway_links *links, uint32_t number, uint64_t now_us,
+                                   uint64_t *out_round_trip_us);
 
 enum gateway_silence {
     GATEWAY_SILENCE_NONE,
@@ -241,7 +241,7 @@ enum gateway_silence gateway_link_check(struct gateway_links *links, uint32_t nu
 
 /* Extends the timeouts of all links by `span_us`, because this process was paused for that long and
  * could not receive frames. */
-void gateway_links_excuse(struct gateway_links *links, uint64_t span_us, uint64_t now_us);
+void gateway_links_extend_timeouts(struct gateway_links *links, uint64_t span_us, uint64_t now_us);
 
 /* Queues an entry for the next batch of link `number`, which must be responsive. */
 void gateway_link_enqueue(struct gateway_links *links, struct gateway_inflight *inflight,
@@ -255,8 +255,8 @@ void gateway_link_cancel(struct gateway_links *links, const struct gateway_entry
  * a packed ReportRequest. The reply carries GATEWAY_POSITIONS_ID, which is never the ID of an
  * entry. Failed sends are ignored. */
 #define GATEWAY_POSITIONS_ID ((uint64_t)0)
-void gateway_links_ask_positions(struct gateway_links *links, struct nk_bytes message,
-                                 uint64_t now_us);
+void gateway_links_request_positions(struct gateway_links *links, struct nk_bytes message,
+                                     uint64_t now_us);
 
 /* Sends the cancellations, and the queued requests that the send windows allow. If a frame cannot
  * be sent, its entries stay in `unsent`, and `send_failed` is called once for the link with NK_BUSY

@@ -13,8 +13,8 @@ static bool is_write(enum gateway_op op)
     return gateway_operation_of(op)->retry == GATEWAY_RETRY_NEEDS_KEY;
 }
 
-enum gateway_verdict gateway_verdict_answered(const struct gateway_history *history,
-                                              enum nk_err err)
+enum gateway_verdict gateway_verdict_for_response(const struct gateway_history *history,
+                                                  enum nk_err err)
 {
     switch (err) {
     case NK_NOT_LEADER:
@@ -25,7 +25,7 @@ enum gateway_verdict gateway_verdict_answered(const struct gateway_history *hist
     /* A deposed leader cannot determine whether its write was committed. */
     case NK_TIMEOUT:
         return gateway_verdict_lost(history) == GATEWAY_VERDICT_RETRY ? GATEWAY_VERDICT_RETRY
-                                                                      : GATEWAY_VERDICT_ANSWER;
+                                                                      : GATEWAY_VERDICT_RESPOND;
     case NK_QUARANTINED:
         if (!history->only_replica) {
             /* Another replica may have an intact copy. */
@@ -40,11 +40,11 @@ enum gateway_verdict gateway_verdict_answered(const struct gateway_history *hist
     case NK_CANCELLED:
         break;
     default:
-        return GATEWAY_VERDICT_ANSWER;
+        return GATEWAY_VERDICT_RESPOND;
     }
     /* This attempt had no effect, but an earlier attempt whose reply was lost may have been
      * applied. */
-    return history->maybe_done ? GATEWAY_VERDICT_UNKNOWN : GATEWAY_VERDICT_ANSWER;
+    return history->maybe_done ? GATEWAY_VERDICT_UNKNOWN : GATEWAY_VERDICT_RESPOND;
 }
 
 enum gateway_verdict gateway_verdict_lost(const struct gateway_history *history)
@@ -57,7 +57,7 @@ enum gateway_verdict gateway_verdict_lost(const struct gateway_history *history)
 }
 
 enum nk_err gateway_expired_err(const struct gateway_history *history, bool outstanding,
-                                const struct gateway_outlook *outlook)
+                                const struct gateway_shard_availability *outlook)
 {
     if (is_write(history->op) && (outstanding || history->maybe_done)) {
         return NK_TIMEOUT;
@@ -68,7 +68,7 @@ enum nk_err gateway_expired_err(const struct gateway_history *history, bool outs
     return outlook->has_quorum ? NK_NOT_LEADER : NK_NO_QUORUM;
 }
 
-uint64_t gateway_retry_pause_us(uint32_t attempt)
+uint64_t gateway_retry_backoff_us(uint32_t attempt)
 {
     NK_ASSERT(attempt > 0);
     uint32_t doublings = attempt - 1 < 8 ? attempt - 1 : 8;

@@ -7,7 +7,7 @@
 
 enum gateway_verdict {
     /* Return the shardhost's response to the client. */
-    GATEWAY_VERDICT_ANSWER,
+    GATEWAY_VERDICT_RESPOND,
     /* Retry, because the attempt had no effect or the request is idempotent. */
     GATEWAY_VERDICT_RETRY,
     /* Return NK_TIMEOUT, because the write may have been applied. */
@@ -27,7 +27,7 @@ struct gateway_history {
 };
 
 /* The state of a shard when a request's deadline passes. */
-struct gateway_outlook {
+struct gateway_shard_availability {
     /* Set if the leader is reachable and has not rejected the request. */
     bool has_leader;
 
@@ -36,8 +36,8 @@ struct gateway_outlook {
 };
 
 /* Returns the action to take after the shardhost responded with `err`. */
-enum gateway_verdict gateway_verdict_answered(const struct gateway_history *history,
-                                              enum nk_err err);
+enum gateway_verdict gateway_verdict_for_response(const struct gateway_history *history,
+                                                  enum nk_err err);
 
 /* Returns the action to take when no response is expected, because the shardhost timed out or
  * restarted, or a frame was lost. */
@@ -46,7 +46,7 @@ enum gateway_verdict gateway_verdict_lost(const struct gateway_history *history)
 /* Returns the error for a request whose deadline has passed. `outstanding` is true if a shardhost
  * is still processing the request. */
 enum nk_err gateway_expired_err(const struct gateway_history *history, bool outstanding,
-                                const struct gateway_outlook *outlook);
+                                const struct gateway_shard_availability *outlook);
 
 /* Returns the delay before a retry. `attempt` is 1 for the first retry. */
-uint64_t gateway_retry_pause_us(uint32_t attempt);
+uint64_t gateway_retry_backoff_us(uint32_t attempt);

@@ -69,7 +69,7 @@ static void read_member(struct nk_reader *reader, struct swim_member *out_member
 
 bool swim_packet_next(struct nk_reader *members, struct swim_member *out_member)
 {
-    if (nk_reader_left(members) == 0 || *members->next == 0) {
+    if (nk_reader_remaining(members) == 0 || *members->next == 0) {
         return false;
     }
     read_member(members, out_member);
@@ -82,7 +82,7 @@ static bool members_valid(struct nk_reader members)
     struct swim_member member;
     while (swim_packet_next(&members, &member)) {
     }
-    while (!members.failed && nk_reader_left(&members) > 0) {
+    while (!members.failed && nk_reader_remaining(&members) > 0) {
         members.failed = nk_read_u8(&members) != 0;
     }
     return !members.failed;

@@ -62,7 +62,7 @@ void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
         snapshot_source_serve(host, from, message);
         return;
     }
-    if (type == NK_FRAME_CHECKPOINT_PIECE) {
+    if (type == NK_FRAME_CHECKPOINT_CHUNK) {
         snapshot_installer_receive(host, message);
         return;
     }

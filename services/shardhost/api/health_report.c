@@ -232,8 +232,8 @@ static void send_positions(struct host *host, struct caller caller,
     positions.restoring = backup_ops_refuse_clients(host);
     positions.sync_us =
         (uint32_t)nk_min_u64(disk_commit_us(&host->disk, host_now_us(host)), UINT32_MAX);
-    char trouble[NK_HEALTH_TROUBLE_BYTES];
-    char damaged[NK_HEALTH_TROUBLE_BYTES];
+    char trouble[NK_HEALTH_DETAIL_BYTES];
+    char damaged[NK_HEALTH_DETAIL_BYTES];
     struct nk_text text;
     nk_text_init(&text, trouble, sizeof trouble);
     leader_balance_explain(host, &text);

@@ -206,11 +206,12 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
             /* A member may have to be replaced. */
             replica_repair_wake(host);
         }
-    } else if (raft_answer_absent(message, exists || is_for_successor(replica, message), &reply)) {
+    } else if (raft_reply_for_absent_replica(message, exists || is_for_successor(replica, message),
+                                             &reply)) {
         peers_send(host->peers, event->shard, &reply, (struct peers_time){0});
     }
     if (replica != NULL && !replica->leads &&
-        raft_removes(message, replica->replica_id, replica->term)) {
+        raft_message_removes_replica(message, replica->replica_id, replica->term)) {
         destroy_begin(replica);
     }
 }
@@ -379,7 +380,7 @@ static void trim_entry_cache(struct host *host)
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
         replica->retention.entries_awaited =
-            replica_takes_part(replica) && raft_entries_awaited(replica->raft);
+            replica_takes_part(replica) && raft_has_lagging_follower(replica->raft);
     }
     size_t awaited_level = find_cache_limit(host, true, wanted);
     size_t awaited_bytes = cached_bytes_with_limit(host, true, awaited_level);

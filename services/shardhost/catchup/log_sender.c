@@ -64,7 +64,7 @@ struct feed {
     uint64_t store;
 
     /* The read position. Its segment is 0 before a pass has started. */
-    struct raftlog_reading at;
+    struct raftlog_cursor at;
 
     /* The offset of the current chunk in that segment. */
     uint64_t piece_offset;
@@ -129,7 +129,7 @@ static void sort_records(struct feed *feed)
     while (left.size > 0 && raftlog_record_decode(&left, &record) == NK_OK) {
         struct part *part = &feed->parts[record.shard];
         uint64_t place = record.index - part->from;
-        bool is_void = place < part->count && NK_BUG_INJECTED(void_entries_fed);
+        bool is_void = place < part->count && NK_BUG_INJECTED(overwritten_entries_sent);
         if (place <= part->count && !is_void) {
             part->count = (size_t)place + 1;
             feed->entries[part->first + place] = (struct raft_entry){
@@ -184,14 +184,14 @@ static void start_chunk_read(struct feed *feed)
 /* Finds the entries that the follower on `store` is missing. Returns false if it needs no entries
  * from the log or may not receive any now. */
 static bool find_missing_entries(const struct replica *replica, uint64_t store,
-                                 struct raft_lack *out_lack)
+                                 struct raft_lagging_follower *out_lagging)
 {
     size_t position = 0;
     if (!nk_list_linked(&replica->queued.lacking) || admission_spares(replica, store)) {
         return false;
     }
-    while (raft_next_lack(replica->raft, &position, out_lack)) {
-        if (out_lack->store == store) {
+    while (raft_next_lagging_follower(replica->raft, &position, out_lagging)) {
+        if (out_lagging->store == store) {
             return true;
         }
     }
@@ -201,11 +201,11 @@ static bool find_missing_entries(const struct replica *replica, uint64_t store,
 /* Selects the groups whose next entries are still ahead of the read position, and returns their
  * number. Sets *out_earliest to the position at which a pass for the remaining groups must
  * start. */
-static size_t join_groups_to_pass(struct feed *feed, struct raftlog_place *out_earliest)
+static size_t join_groups_to_pass(struct feed *feed, struct raftlog_location *out_earliest)
 {
     struct host *host = feed->host;
     size_t count = 0;
-    *out_earliest = (struct raftlog_place){0};
+    *out_earliest = (struct raftlog_location){0};
     for (uint32_t id = 0; id < host->shard_count; id++) {
         struct part *part = &feed->parts[id];
 
@@ -216,21 +216,21 @@ static size_t join_groups_to_pass(struct feed *feed, struct raftlog_place *out_e
     for (struct nk_list *at = host->queues.lacking.next; at != &host->queues.lacking;) {
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, queued.lacking);
         struct part *part = &feed->parts[replica->shard_id];
-        struct raftlog_place place;
-        struct raft_lack lack;
+        struct raftlog_location place;
+        struct raft_lagging_follower lack;
         at = at->next;
         if (!find_missing_entries(replica, feed->store, &lack)) {
             continue;
         }
         if (feed->passes > PASSES_MAX ||
             !raftlog_find(host->log, replica->shard_id, lack.next, &place)) {
-            struct raft_event none = {.type = RAFT_EVENT_OLDER, .u.catchup.store = feed->store};
+            struct raft_event none = {.type = RAFT_EVENT_CATCHUP, .u.catchup.store = feed->store};
 
             /* The follower needs a snapshot. */
             (void)replica_step(replica, &none, NULL);
             continue;
         }
-        const struct raftlog_place *now = &feed->at.place;
+        const struct raftlog_location *now = &feed->at.place;
         bool ahead = place.segment > now->segment ||
                      (place.segment == now->segment && place.offset >= now->offset);
         bool joined = part->from != 0 && lack.next >= part->from;
@@ -257,7 +257,7 @@ static bool advance_to_next_chunk(struct feed *feed)
         feed->parts[id].room = 0;
         feed->parts[id].count = 0;
     }
-    struct raftlog_place earliest;
+    struct raftlog_location earliest;
     size_t joined = join_groups_to_pass(feed, &earliest);
     if (earliest.segment != 0 && (joined == 0 || !feed->leaves_some)) {
         for (uint32_t id = 0; id < host->shard_count; id++) {
@@ -293,7 +293,7 @@ static size_t count_sendable_entries(const struct feed *feed, const struct repli
             break;
         }
     }
-    while (fitting > 0 && !NK_BUG_INJECTED(void_entries_fed) &&
+    while (fitting > 0 && !NK_BUG_INJECTED(overwritten_entries_sent) &&
            raftlog_term(host->log, replica->shard_id, entries[fitting - 1].index) !=
                entries[fitting - 1].term) {
         fitting--;
@@ -302,7 +302,7 @@ static size_t count_sendable_entries(const struct feed *feed, const struct repli
 }
 
 static void send_entries(struct feed *feed, struct replica *replica, struct part *part,
-                         const struct raft_lack *lack)
+                         const struct raft_lagging_follower *lack)
 {
     struct host *host = feed->host;
     size_t passed = (size_t)(lack->next - part->from);
@@ -317,10 +317,11 @@ static void send_entries(struct feed *feed, struct replica *replica, struct part
         part->count = passed;
         return;
     }
-    struct raft_event event = {.type = RAFT_EVENT_OLDER};
-    event.u.catchup = (struct raft_older){
+    struct raft_event event = {.type = RAFT_EVENT_CATCHUP};
+    event.u.catchup = (struct raft_catchup){
         .store = feed->store,
-        .previous_term = NK_BUG_INJECTED(fed_behind_wrong_term) ? entries[0].term : previous_term,
+        .previous_term =
+            NK_BUG_INJECTED(catchup_wrong_previous_term) ? entries[0].term : previous_term,
         .entries = entries,
         .count = count,
     };
@@ -340,7 +341,7 @@ static bool send_chunk_to_group(struct feed *feed, uint32_t id)
 {
     struct replica *replica = feed->host->by_id[id];
     struct part *part = &feed->parts[id];
-    struct raft_lack lack;
+    struct raft_lagging_follower lack;
 
     /* The local replica may have been destroyed in the meantime. */
     if (replica == NULL) {
@@ -420,8 +421,8 @@ static void start_needed_feeds(struct host *host)
          at = at->next) {
         const struct replica *replica = NK_CONTAINER_OF(at, struct replica, queued.lacking);
         size_t position = 0;
-        struct raft_lack lack;
-        while (raft_next_lack(replica->raft, &position, &lack)) {
+        struct raft_lagging_follower lack;
+        while (raft_next_lagging_follower(replica->raft, &position, &lack)) {
             if (peers_heard(host->peers, lack.store) && !admission_spares(replica, lack.store)) {
                 start_feed(host, lack.store);
             }

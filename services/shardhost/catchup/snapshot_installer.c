@@ -61,7 +61,7 @@ struct pull {
 
     /* When the transfer entered STAGE_KEEP. */
     uint64_t kept_us;
-    struct raft_checkpoint named;
+    struct raft_snapshot named;
     /* The link to the leader. It is NULL unless files are being fetched or installed. */
     struct snapshot_link *link;
 
@@ -294,7 +294,7 @@ void snapshot_installer_receive(struct host *host, struct nk_bytes content)
 
 static bool still_needed(const struct pull *pull)
 {
-    const struct raft_checkpoint *named = pull->replica->last_step.checkpoint_named;
+    const struct raft_snapshot *named = pull->replica->last_step.checkpoint_named;
     return pull->replica->state != REPLICA_REMOVED && named != NULL &&
            named->id == pull->named.id && raft_may_install(pull->replica->raft, pull->named.index);
 }
@@ -367,7 +367,7 @@ static void advance_install(struct pull *pull)
 static void notify_installed(struct pull *pull)
 {
     struct replica *replica = pull->replica;
-    struct raft_event event = {.type = RAFT_EVENT_INSTALLED, .u.snapshot = &pull->named};
+    struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_INSTALLED, .u.snapshot = &pull->named};
     if (!raft_may_install(replica->raft, pull->named.index)) {
         /* The replica was elected in the meantime and must step down. */
         struct raft_event resign = {.type = RAFT_EVENT_RESIGN};

@@ -47,7 +47,7 @@ struct checkpoint {
     struct lsm_checkpoint *tables;
 
     /* The description that is sent to followers. */
-    struct raft_checkpoint named;
+    struct raft_snapshot named;
 
     /* The amount charged to the checkpoint budget, or 0. */
     uint64_t charge;
@@ -137,7 +137,7 @@ static void start_checkpoint(struct replica *replica)
     mark_active(checkpoint);
     checkpoint->named.id = nk_prng_next(&host->prng) | 1;
     replica->source.checkpoint = checkpoint;
-    struct raft_event event = {.type = RAFT_EVENT_CHECKPOINT_BEGUN};
+    struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_STARTED};
     (void)replica_step(replica, &event, NULL);
 }
 
@@ -166,21 +166,22 @@ static void offer_when_flushed(struct checkpoint *checkpoint)
     /* The log always has a configuration, starting with the group's initial one. */
     NK_ASSERT(known);
     mark_active(checkpoint);
-    struct raft_event event = {.type = RAFT_EVENT_CHECKPOINT, .u.snapshot = &checkpoint->named};
+    struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_CREATED,
+                               .u.snapshot = &checkpoint->named};
     (void)replica_step(replica, &event, NULL);
 }
 
 /* Withdraws the checkpoint from Raft, which requests a new one if a follower still needs it. */
 static void withdraw_checkpoint(struct replica *replica)
 {
-    struct raft_event event = {.type = RAFT_EVENT_CHECKPOINT};
+    struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_CREATED};
     (void)replica_step(replica, &event, NULL);
 }
 
 static void release_if_unneeded(struct checkpoint *checkpoint, bool serves)
 {
     struct replica *replica = checkpoint->replica;
-    const struct raft_checkpoint *named = replica->last_step.checkpoint_named;
+    const struct raft_snapshot *named = replica->last_step.checkpoint_named;
     if (!serves || replica->last_step.checkpoint_wanted || named == NULL ||
         named->id != checkpoint->named.id) {
         checkpoint->over = true;
@@ -197,7 +198,7 @@ void snapshot_source_run(struct replica *replica)
     bool serves = replica->state == REPLICA_RUNNING && replica->leads && !replica->host->stopping;
     if (checkpoint == NULL) {
         if (serves && replica->last_step.checkpoint_wanted &&
-            raft_checkpoint_awaited(replica->raft) &&
+            raft_has_snapshot_waiter(replica->raft) &&
             snapshot_budget_admits(&replica->host->snapshot_source->budget, BUDGET_BYTES)) {
             start_checkpoint(replica);
             offer_when_flushed(replica->source.checkpoint);
@@ -242,7 +243,7 @@ static void send_chunk(struct host *host, nk_peer to,
                        const Norikv__Internal__V1__CheckpointPiece *message)
 {
     struct nk_buf frame = {0};
-    nk_frame_pack(&frame, NK_FRAME_CHECKPOINT_PIECE, &message->base);
+    nk_frame_pack(&frame, NK_FRAME_CHECKPOINT_CHUNK, &message->base);
     /* If the chunk is lost, the follower requests it again. */
     (void)!host->env->net.ops->send(host->env->net.ctx, to, nk_buf_bytes(&frame));
     nk_buf_deinit(&frame);

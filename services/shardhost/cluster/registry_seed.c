@@ -194,7 +194,7 @@ static enum nk_err copy_first_configurations(struct nk_cluster_registry *registr
 {
     struct nk_reader reader = nk_reader_of(nk_buf_bytes(&legacy->first_configurations));
     enum nk_err err = NK_OK;
-    while (nk_reader_left(&reader) > 0 && err == NK_OK) {
+    while (nk_reader_remaining(&reader) > 0 && err == NK_OK) {
         uint32_t shard = nk_read_u32(&reader);
         struct raft_configuration recorded;
         err = raft_configuration_decode(nk_read_bytes(&reader, nk_read_u32(&reader)), &recorded)
@@ -226,10 +226,10 @@ static void place_new_shards(const struct host *host, struct nk_cluster_registry
         first->first_replica_id = 1;
         if (host->by_id[shard] != NULL) {
             /* Releases before 0.3 ran on a single node and recorded no configurations. */
-            plan = placement_begin(shard, 1, host->identity.store, stores, count);
+            plan = placement_initial(shard, 1, host->identity.store, stores, count);
         } else {
             bool pair = count == 2 && factor > 1;
-            plan = placement_begin(
+            plan = placement_initial(
                 shard, factor, pair ? host->identity.store : stores[shard % count], stores, count);
         }
         for (size_t i = 0; i < plan.count; i++) {

@@ -274,7 +274,7 @@ static bool should_replace_on_full_disk(const struct replica *replica, uint64_t 
         const struct raft_member *other = &members->members[i];
         may = other->store == store || other->after != RAFT_VOTER ||
               (leader_balance_may_go_to(replica->host, other->store) &&
-               !raft_needs_checkpoint(replica->raft, other->id));
+               !raft_needs_snapshot(replica->raft, other->id));
     }
     return may && !replica->host->stopping;
 }
@@ -395,7 +395,7 @@ static bool restore_sole_vote(struct replica *replica, const struct placement_pl
         return false;
     }
     raft_id id = raft_current_configuration(replica->raft)->members[other].id;
-    if (heir->caught_up && !raft_needs_checkpoint(replica->raft, id) &&
+    if (heir->caught_up && !raft_needs_snapshot(replica->raft, id) &&
         leader_balance_may_go_to(host, heir->store)) {
         move_sole_vote(replica, heir->store,
                        "the vote goes to the node that has the votes of other shards");
@@ -411,7 +411,7 @@ static bool rebalance_leader(struct replica *replica, const struct placement_pla
 {
     uint64_t from = replica->host->identity.store;
     uint64_t to =
-        placement_hand_over(from, stores->loads, stores->count, now->replicas, now->count);
+        placement_leader_target(from, stores->loads, stores->count, now->replicas, now->count);
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
 
     /* Balancing can wait. Behind a full send window, the successor would learn of the transfer only

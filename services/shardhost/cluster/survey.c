@@ -61,8 +61,8 @@ static uint8_t examine_as_leader(const struct replica *replica,
         bool reachable =
             member->store == host->identity.store || peers_heard(host->peers, member->store);
         bool lost = replica_member_is_lost(replica, member);
-        bool current = raft_keeps_up(replica->raft, member->id) &&
-                       !raft_needs_checkpoint(replica->raft, member->id);
+        bool current = raft_replicates_from_memory(replica->raft, member->id) &&
+                       !raft_needs_snapshot(replica->raft, member->id);
         bool voter = member->before == RAFT_VOTER && member->after == RAFT_VOTER;
         remains[i] = reachable && current && !is_surveyed(request, member->store);
 

@@ -77,7 +77,7 @@ static enum nk_err decode_header(struct nk_bytes payload, struct kv_command *out
     stamp->time.wall_ms = nk_read_u64(&reader);
     stamp->session_ttl_ms = nk_read_u64(&reader);
     stamp->session_count_max = nk_read_u32(&reader);
-    *out_request = nk_read_bytes(&reader, nk_reader_left(&reader));
+    *out_request = nk_read_bytes(&reader, nk_reader_remaining(&reader));
     return reader.failed || version != COMMAND_VERSION ? NK_CORRUPT : NK_OK;
 }
 

@@ -220,7 +220,7 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
     kv->restore.restored = version >= 4 && nk_read_u8(&reader) != 0;
     kv->restore.operation = version < 4 ? 0 : nk_read_u64(&reader);
     kv->restore.backup = version < 4 ? 0 : nk_read_u64(&reader);
-    bool complete = !reader.failed && nk_reader_left(&reader) == 0;
+    bool complete = !reader.failed && nk_reader_remaining(&reader) == 0;
     bool valid = shard == kv->shard && kv->queue.first <= kv->queue.next && kv->digest.first > 0 &&
                  kv->digest.first <= applied + 1 && phase <= KV_PHASE_FILLING;
     return version >= 3 && complete && valid ? NK_OK : NK_CORRUPT;

@@ -99,7 +99,7 @@ static void open_group(struct replica *replica, raft_id replica_id,
         /* peer_messages.c enforces a host-wide limit instead. */
         .retained_bytes_max = SIZE_MAX,
         .retained_entries_max = config->raft.snapshot_entry_count,
-        .older_entries = config->raft.retained_log_bytes > 0,
+        .catchup_from_disk = config->raft.retained_log_bytes > 0,
     };
     raft_open(&options, state, host_now_us(host) / NK_US_PER_MS, &replica->raft);
     log_clock_init(&replica->clock,

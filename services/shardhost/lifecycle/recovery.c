@@ -296,7 +296,7 @@ static bool discard_outdated_tables(struct recovery *recovery, uint32_t id)
 
 static void warn_about_truncated_log(const struct host *host)
 {
-    const struct raftlog_cut *cut = raftlog_cut(host->log);
+    const struct raftlog_torn_tail *cut = raftlog_torn_tail(host->log);
     if (cut != NULL) {
         nk_log_warn(&host->env->log, "shardhost",
                     "the end of the raft log is not whole and was cut: torn by a crash, or damaged",

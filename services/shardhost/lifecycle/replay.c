@@ -222,7 +222,7 @@ static bool log_reaches_tables(const struct replay *replay)
 {
     raft_index applied = replay->applied.index;
     return replay->last == 0 || replay->last >= applied || replay->released.index >= applied ||
-           (replay->base.index == applied && !NK_BUG_INJECTED(checkpoint_taken_for_damage));
+           (replay->base.index == applied && !NK_BUG_INJECTED(snapshot_mistaken_for_corruption));
 }
 
 static enum nk_err check_entries(const struct replay *replay, const char **out_what)

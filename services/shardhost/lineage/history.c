@@ -83,13 +83,14 @@ enum nk_err history_decode(struct nk_bytes bytes, struct history *out_history)
     history.admitted_incarnation = nk_read_u64(&reader);
     uint64_t verdict = nk_read_u64(&reader);
     history.reporter = nk_read_u64(&reader);
-    while (!reader.failed && nk_reader_left(&reader) > 0 && history.run_count < HISTORY_RUNS_MAX) {
+    while (!reader.failed && nk_reader_remaining(&reader) > 0 &&
+           history.run_count < HISTORY_RUNS_MAX) {
         struct history_run *run = &history.runs[history.run_count++];
         run->incarnation = nk_read_u64(&reader);
         run->run = nk_read_u64(&reader);
         run->end_position = nk_read_u64(&reader);
     }
-    if (reader.failed || nk_reader_left(&reader) > 0 || verdict > HISTORY_DUPLICATE) {
+    if (reader.failed || nk_reader_remaining(&reader) > 0 || verdict > HISTORY_DUPLICATE) {
         return NK_CORRUPT;
     }
     history.verdict = (enum history_verdict)verdict;

@@ -69,7 +69,7 @@ static void load_records(struct lineage *lineage, struct nk_bytes bytes)
     if (envelope_open(bytes, &reader) != NK_OK) {
         return;
     }
-    while (nk_reader_left(&reader) >= 4 * sizeof(uint64_t)) {
+    while (nk_reader_remaining(&reader) >= 4 * sizeof(uint64_t)) {
         struct history_point *seen = &ensure_record(lineage, nk_read_u64(&reader))->seen;
         seen->incarnation = nk_read_u64(&reader);
         seen->run = nk_read_u64(&reader);

@@ -62,7 +62,7 @@ struct liveness_heartbeat {
     uint64_t sent_ms;
 
     /* False if the sender has not recently received a frame from the receiver (P1). */
-    bool hears_you;
+    bool receives_from_peer;
 
     /* Set on a copy that bypassed the stream (L7). */
     bool express;
@@ -80,7 +80,7 @@ struct liveness_heartbeat_reply {
     uint64_t epoch;
 
     /* How long the support lasts, measured from the arrival of the heartbeat. */
-    uint32_t lasts_ms;
+    uint32_t support_duration_ms;
 
     /* Every established leader on the sender was certainly still the leader this long before the
      * reply was produced. It is 0 if all of them held their leases (R3). */
@@ -260,17 +260,17 @@ uint64_t liveness_last_heartbeat(const struct liveness *liveness);
 
 /* Requests a heartbeat to confirm a linearizable read (R2). It is sent immediately, or as soon as
  * the heartbeat in flight is acknowledged. */
-void liveness_ask(struct liveness *liveness, uint64_t store, uint64_t now_ms,
-                  struct liveness_ready *out_ready);
+void liveness_request_heartbeat(struct liveness *liveness, uint64_t store, uint64_t now_ms,
+                                struct liveness_ready *out_ready);
 
 /* ---- Queries for the host ---- */
 
 /* Returns the time at which the last frame from the peer arrived or, before the first frame, at
  * which the peer was added. Returns 0 if `store` is not a peer. */
-uint64_t liveness_heard_ms(const struct liveness *liveness, uint64_t store);
+uint64_t liveness_last_received_ms(const struct liveness *liveness, uint64_t store);
 
 /* Returns whether a frame came from the peer within `lease_ms` plus its allowance (P1). */
-bool liveness_hears(const struct liveness *liveness, uint64_t store, uint64_t now_ms);
+bool liveness_is_receiving(const struct liveness *liveness, uint64_t store, uint64_t now_ms);
 
 /* Appends a one-line description of the peer's state, for traces and script tests. */
 void liveness_describe(const struct liveness *liveness, uint64_t store, struct nk_text *out);

@@ -83,7 +83,7 @@ uint64_t liveness_stream(const struct liveness *liveness, uint64_t store)
     return peer == NULL ? 0 : peer->stream;
 }
 
-uint64_t liveness_heard_ms(const struct liveness *liveness, uint64_t store)
+uint64_t liveness_last_received_ms(const struct liveness *liveness, uint64_t store)
 {
     const struct liveness_peer *peer = liveness_find(liveness, store);
     return peer == NULL ? 0 : peer->last_received_ms;

@@ -71,7 +71,7 @@ void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
 
     /* Ignore heartbeats from a peer that does not receive this node's frames. Otherwise, a leader
      * that can send but not receive would be supported forever (P1). */
-    if (heartbeat->hears_you || NK_BUG_INJECTED(deaf_node_supported)) {
+    if (heartbeat->receives_from_peer || NK_BUG_INJECTED(deaf_node_supported)) {
         struct liveness_peer *from = liveness_peer(liveness, store);
         extend_support(liveness, from);
         set_ignores_lapse(liveness, from, heartbeat->ignores_lapse);
@@ -84,7 +84,7 @@ void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
                 .number = heartbeat->number,
                 .sent_ms = heartbeat->sent_ms,
                 .epoch = from->given_epoch,
-                .lasts_ms = liveness->options.support_ms,
+                .support_duration_ms = liveness->options.support_ms,
                 .lapse_ms = lapse_ms(liveness),
                 .express = heartbeat->express,
             };
@@ -149,7 +149,7 @@ void liveness_heartbeat_send(struct liveness *liveness, struct liveness_peer *pe
         (struct liveness_heartbeat){
             .number = peer->heartbeat,
             .sent_ms = liveness->now_ms,
-            .hears_you = liveness_hears(liveness, peer->store, liveness->now_ms),
+            .receives_from_peer = liveness_is_receiving(liveness, peer->store, liveness->now_ms),
         };
 }
 
@@ -200,12 +200,12 @@ void liveness_receive_heartbeat_reply(struct liveness *liveness, uint64_t store,
 static uint64_t lease_end_ms(const struct liveness *liveness,
                              const struct liveness_heartbeat_reply *reply)
 {
-    uint64_t lasts_ms = (uint64_t)reply->lasts_ms * 9 / 10;
+    uint64_t support_duration_ms = (uint64_t)reply->support_duration_ms * 9 / 10;
     if (NK_BUG_INJECTED(lease_ignores_peer_settings)) {
-        lasts_ms = UINT64_MAX;
+        support_duration_ms = UINT64_MAX;
     }
     uint64_t from_ms = NK_BUG_INJECTED(lease_from_reply) ? liveness->now_ms : reply->sent_ms;
-    return from_ms + nk_min_u64(liveness->options.lease_ms, lasts_ms);
+    return from_ms + nk_min_u64(liveness->options.lease_ms, support_duration_ms);
 }
 
 uint64_t liveness_active_until_ms(const struct liveness *liveness, const struct liveness_peer *peer)
@@ -240,7 +240,7 @@ uint64_t liveness_allowance_ms(const struct liveness *liveness, uint64_t store)
                : nk_min_u64(2 * liveness_round_trip_ms(liveness, store), ALLOWANCE_MAX_MS);
 }
 
-bool liveness_hears(const struct liveness *liveness, uint64_t store, uint64_t now_ms)
+bool liveness_is_receiving(const struct liveness *liveness, uint64_t store, uint64_t now_ms)
 {
     const struct liveness_peer *peer = liveness_find(liveness, store);
     return peer != NULL && now_ms - peer->last_received_ms <
@@ -260,8 +260,8 @@ uint64_t liveness_last_heartbeat(const struct liveness *liveness)
     return liveness->heartbeat;
 }
 
-void liveness_ask(struct liveness *liveness, uint64_t store, uint64_t now_ms,
-                  struct liveness_ready *out_ready)
+void liveness_request_heartbeat(struct liveness *liveness, uint64_t store, uint64_t now_ms,
+                                struct liveness_ready *out_ready)
 {
     liveness_begin(liveness, now_ms);
     struct liveness_peer *to = liveness_peer(liveness, store);

@@ -50,7 +50,7 @@ enum nk_err lsm_block_next(struct lsm_block_cursor *cursor)
     uint64_t shared = lsm_read_varint(&reader);
     uint64_t unshared = lsm_read_varint(&reader);
     uint64_t value_size = lsm_read_varint(&reader);
-    size_t left = nk_reader_left(&reader);
+    size_t left = nk_reader_remaining(&reader);
     if (reader.failed || shared > cursor->key_size || unshared > LSM_KEY_BYTES_MAX - shared ||
         unshared > left || value_size > left - unshared) {
         return NK_CORRUPT;

@@ -60,7 +60,7 @@ enum nk_err lsm_entry_decode(struct nk_bytes payload, struct lsm_entry *out_entr
     if (reader.failed || (tag & ~TAG_KNOWN) != 0) {
         return NK_CORRUPT;
     }
-    *out_value = nk_bytes_of(reader.next, nk_reader_left(&reader));
+    *out_value = nk_bytes_of(reader.next, nk_reader_remaining(&reader));
     if (entry.tombstone && out_value->size > 0) {
         return NK_CORRUPT;
     }

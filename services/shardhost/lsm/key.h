@@ -16,7 +16,7 @@
 static inline uint64_t lsm_read_varint(struct nk_reader *reader)
 {
     const uint8_t *at = reader->next;
-    if (nk_reader_left(reader) >= 2) {
+    if (nk_reader_remaining(reader) >= 2) {
         if (at[0] < 0x80) {
             reader->next = at + 1;
             return at[0];

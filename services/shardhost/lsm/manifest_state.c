@@ -130,7 +130,7 @@ static void read_meta(struct nk_reader *reader, struct lsm_table_meta *meta)
 
 enum nk_err lsm_edit_next(struct nk_reader *payload, struct lsm_edit *out_edit)
 {
-    if (nk_reader_left(payload) == 0) {
+    if (nk_reader_remaining(payload) == 0) {
         return NK_NOT_FOUND;
     }
     uint64_t kind = nk_read_varint(payload);

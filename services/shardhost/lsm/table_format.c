@@ -87,7 +87,7 @@ bool lsm_handle_decode(struct nk_bytes bytes, uint64_t limit, struct lsm_handle 
     struct lsm_handle handle;
     handle.offset = nk_read_varint(&reader);
     handle.size = nk_read_varint(&reader);
-    if (reader.failed || nk_reader_left(&reader) > 0 || !handle_fits(handle, limit)) {
+    if (reader.failed || nk_reader_remaining(&reader) > 0 || !handle_fits(handle, limit)) {
         return false;
     }
     *out_handle = handle;
@@ -224,7 +224,7 @@ enum nk_err lsm_properties_decode(struct nk_bytes bytes, struct lsm_table_meta *
         .digest = out_meta->digest,
     };
     struct nk_reader reader = nk_reader_of(bytes);
-    while (nk_reader_left(&reader) > 0) {
+    while (nk_reader_remaining(&reader) > 0) {
         uint64_t id = nk_read_varint(&reader);
         struct nk_bytes value = nk_read_bytes(&reader, nk_read_varint(&reader));
         if (reader.failed || !decode_property(id, value, &meta)) {

@@ -68,9 +68,8 @@ static bool is_quarantined_or_flushing(void *ctx, uint32_t shard)
  * of the last released entry, or 0 if the replica has to be flushed instead. */
 static uint64_t release_never_written(struct replica *replica)
 {
-    bool written = NK_BUG_INJECTED(written_taken_for_never_written)
-                       ? lsm_durable(replica->db).index > 0
-                       : replica_is_written(replica);
+    bool written = NK_BUG_INJECTED(log_released_without_flush) ? lsm_durable(replica->db).index > 0
+                                                               : replica_is_written(replica);
     if (written || !cluster_version_allow_never_written(replica->host)) {
         return 0;
     }

@@ -59,7 +59,7 @@ static struct nk_reader entries_of(const struct host *host)
 
 static bool next_entry(struct nk_reader *entries, struct entry *out_entry)
 {
-    if (nk_reader_left(entries) == 0) {
+    if (nk_reader_remaining(entries) == 0) {
         return false;
     }
     out_entry->store = nk_read_u64(entries);

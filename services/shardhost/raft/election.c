@@ -122,7 +122,7 @@ static void schedule_campaign_retry(struct raft_node *node)
 static void record_campaign(struct raft_node *node)
 {
     if (node->campaigned && node->failures < RAFT_FAILURES_MAX &&
-        !NK_BUG_INJECTED(waits_do_not_grow)) {
+        !NK_BUG_INJECTED(no_election_backoff)) {
         node->failures++;
     }
     node->campaigned = true;
@@ -342,7 +342,7 @@ void raft_receive_pre_vote(struct raft_node *node, const struct raft_message *me
     struct raft_replica from = {message->from, message->from_store};
     if (node->role == RAFT_ROLE_LEADER) {
         struct raft_progress *follower = raft_follower_add(node, from);
-        if (follower != NULL && !NK_BUG_INJECTED(pre_vote_unanswered)) {
+        if (follower != NULL && !NK_BUG_INJECTED(pre_vote_ignored)) {
             /* The sender has no leader, so the leader announces itself with an append (G9). */
             follower->append_requested = true;
         }

@@ -204,7 +204,7 @@ void raft_follower_persisted(struct raft_node *node)
 
 void raft_follower_applied(struct raft_node *node)
 {
-    if (node->following.full && has_capacity(node) && !NK_BUG_INJECTED(room_not_told)) {
+    if (node->following.full && has_capacity(node) && !NK_BUG_INJECTED(free_space_not_reported)) {
         node->following.full = false;
 
         /* Enough memory has been freed, so ask the leader to resume replication (G10). */
@@ -280,7 +280,7 @@ static size_t count_existing_entries(const struct raft_node *node,
  * cancels the fetch (S1). */
 static void update_snapshot_fetch(struct raft_node *node, const struct raft_message *append)
 {
-    const struct raft_checkpoint *offered = append->snapshot;
+    const struct raft_snapshot *offered = append->snapshot;
     bool needed = offered != NULL && raft_may_install(node, offered->index) &&
                   (node->corrupt || !previous_entry_matches(node, append));
     if (!needed) {
@@ -301,7 +301,7 @@ bool raft_may_install(const struct raft_node *node, raft_index index)
     return node->corrupt ? index >= min_snapshot_index(node) : index > node->log.applied;
 }
 
-void raft_install_snapshot(struct raft_node *node, const struct raft_checkpoint *snapshot)
+void raft_install_snapshot(struct raft_node *node, const struct raft_snapshot *snapshot)
 {
     NK_ASSERT(raft_may_install(node, snapshot->index));
     if (node->role != RAFT_ROLE_FOLLOWER) {

@@ -280,7 +280,7 @@ void raft_leader_tick(struct raft_node *node)
         node->now_ms < leading->establish_deadline_ms) {
         return;
     }
-    if (!is_supported(node) && !NK_BUG_INJECTED(never_gives_up)) {
+    if (!is_supported(node) && !NK_BUG_INJECTED(unsupported_leader_stays)) {
         /* A leader that is neither established nor supported by a quorum resigns after a timeout
          * (G6). */
         raft_resign(node, 0);

@@ -63,7 +63,8 @@ bool raft_configuration_decode(struct nk_bytes payload,
         member->before = (enum raft_membership)nk_read_u8(&reader);
         member->after = (enum raft_membership)nk_read_u8(&reader);
     }
-    if (reader.failed || nk_reader_left(&reader) > 0 || !raft_configuration_valid(&configuration)) {
+    if (reader.failed || nk_reader_remaining(&reader) > 0 ||
+        !raft_configuration_valid(&configuration)) {
         return false;
     }
     *out_configuration = configuration;

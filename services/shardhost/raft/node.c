@@ -158,7 +158,7 @@ void raft_configuration_update(struct raft_node *node, raft_index first)
     }
 }
 
-void raft_set_snapshot(struct raft_node *node, const struct raft_checkpoint *snapshot)
+void raft_set_snapshot(struct raft_node *node, const struct raft_snapshot *snapshot)
 {
     if (snapshot == NULL) {
         nk_free(node->snapshot);
@@ -173,8 +173,8 @@ void raft_set_snapshot(struct raft_node *node, const struct raft_checkpoint *sna
 
 /* ---- Replicas that are not open ---- */
 
-bool raft_answer_absent(const struct raft_message *message, bool exists,
-                        struct raft_message *out_reply)
+bool raft_reply_for_absent_replica(const struct raft_message *message, bool exists,
+                                   struct raft_message *out_reply)
 {
     *out_reply = (struct raft_message){
         .from = message->to,
@@ -202,7 +202,7 @@ bool raft_answer_absent(const struct raft_message *message, bool exists,
 
 /* The checks on the ID and the term reject messages that were sent before this replica was added to
  * the group. */
-bool raft_removes(const struct raft_message *message, raft_id id, raft_term term)
+bool raft_message_removes_replica(const struct raft_message *message, raft_id id, raft_term term)
 {
     return message->type == RAFT_MESSAGE_APPEND && message->members != NULL && id != 0 &&
            message->to >= id && message->term >= term &&

@@ -87,7 +87,7 @@ struct raft_leader_state {
     struct raft_progress *followers;
 
     /* The buffer for raft_ready.due, with one element per follower. */
-    struct raft_due *due;
+    struct raft_pending_append *due;
     size_t count;
     size_t capacity;
 };
@@ -132,7 +132,7 @@ struct raft_node {
     struct raft_freshness fresh;
 
     /* The snapshot that a leader offers or that a follower must fetch, or NULL. */
-    struct raft_checkpoint *snapshot;
+    struct raft_snapshot *snapshot;
 
     /* The time of the next campaign, or UINT64_MAX if the replica has a leader or is the leader. */
     uint64_t campaign_ms;
@@ -240,9 +240,9 @@ void raft_leader_stream_began(struct raft_node *node, uint64_t store);
 /* Fills in leading.due and returns the number of elements. */
 size_t raft_leader_find_due(const struct raft_node *node);
 bool raft_leader_needs_catchup(const struct raft_node *node);
-void raft_leader_send_catchup(struct raft_node *node, const struct raft_older *catchup);
+void raft_leader_send_catchup(struct raft_node *node, const struct raft_catchup *catchup);
 bool raft_leader_needs_snapshot(const struct raft_node *node);
-void raft_leader_set_snapshot(struct raft_node *node, const struct raft_checkpoint *snapshot);
+void raft_leader_set_snapshot(struct raft_node *node, const struct raft_snapshot *snapshot);
 void raft_receive_append_reply(struct raft_node *node, const struct raft_message *message);
 
 /* ---- follower.c ---- */
@@ -254,7 +254,7 @@ void raft_follower_stream_began(struct raft_node *node, uint64_t store);
 void raft_request_append(struct raft_node *node);
 void raft_follower_persisted(struct raft_node *node);
 void raft_follower_applied(struct raft_node *node);
-void raft_install_snapshot(struct raft_node *node, const struct raft_checkpoint *snapshot);
+void raft_install_snapshot(struct raft_node *node, const struct raft_snapshot *snapshot);
 
 /* ---- lease.c ---- */
 
@@ -287,5 +287,5 @@ void raft_freshness_applied(struct raft_node *node);
 
 /* Recomputes the configuration in effect after the entries at and after `first` have changed. */
 void raft_configuration_update(struct raft_node *node, raft_index first);
-void raft_set_snapshot(struct raft_node *node, const struct raft_checkpoint *snapshot);
+void raft_set_snapshot(struct raft_node *node, const struct raft_snapshot *snapshot);
 bool raft_node_check(const struct raft_node *node);

@@ -51,7 +51,7 @@ struct raft_options {
     uint64_t retained_entries_max;
 
     /* Set if the host can read entries that are no longer in memory from its log on disk. */
-    bool older_entries;
+    bool catchup_from_disk;
 };
 
 /* The state from which a replica is opened. */
@@ -111,10 +111,10 @@ enum raft_event_type {
     RAFT_EVENT_PERSISTED,
     /* The state machine has applied the entries up to u.applied. */
     RAFT_EVENT_APPLIED,
-    /* Produces the pending append for the replica on u.send.store. See raft_due. */
+    /* Produces the pending append for the replica on u.send.store. See raft_pending_append. */
     RAFT_EVENT_SEND,
     /* Supplies entries that the host has read from disk for a lagging follower. */
-    RAFT_EVENT_OLDER,
+    RAFT_EVENT_CATCHUP,
 
     /* A new stream to u.store has begun, so earlier messages may have been lost (L5). */
     RAFT_EVENT_STREAM_BEGAN,
@@ -137,20 +137,20 @@ enum raft_event_type {
 
     /* The leader's host has started a snapshot in response to ready.checkpoint_wanted. The snapshot
      * will contain all entries applied so far. */
-    RAFT_EVENT_CHECKPOINT_BEGUN,
+    RAFT_EVENT_SNAPSHOT_STARTED,
     /* The leader's snapshot is ready. If u.snapshot is NULL, the previous snapshot is no longer
      * available. */
-    RAFT_EVENT_CHECKPOINT,
+    RAFT_EVENT_SNAPSHOT_CREATED,
     /* The follower's host has replaced the state machine with u.snapshot. */
-    RAFT_EVENT_INSTALLED,
+    RAFT_EVENT_SNAPSHOT_INSTALLED,
     /* The state machine is corrupt and must be replaced by a snapshot. The host repeats the event
      * if u.snapshot_min_index increases. */
-    RAFT_EVENT_DAMAGED,
+    RAFT_EVENT_CORRUPTED,
 };
 
 /* Entries that the host has read from disk for a lagging follower, starting at the `next` index
- * that raft_next_lack returned. They must remain valid until the next step. */
-struct raft_older {
+ * that raft_next_lagging_follower returned. They must remain valid until the next step. */
+struct raft_catchup {
     uint64_t store;
 
     /* The term of the entry that precedes `entries`. */
@@ -183,7 +183,7 @@ struct raft_event {
              * entries are sent. */
             size_t bytes_max;
         } send;
-        struct raft_older catchup;
+        struct raft_catchup catchup;
         uint64_t store;
 
         /* The desired membership, given by the `after` field of each member. */
@@ -192,19 +192,19 @@ struct raft_event {
 
         /* If this is 0, the leader chooses the most up-to-date voter. */
         raft_id successor;
-        const struct raft_checkpoint *snapshot;
+        const struct raft_snapshot *snapshot;
     } u;
 };
 
 /* Indicates that an append is pending for the replica on `store`. The host produces it with
  * RAFT_EVENT_SEND. This lets the host batch the proposals of one event loop iteration into a single
  * append and limit the bytes in flight to each store. */
-struct raft_due {
+struct raft_pending_append {
     uint64_t store;
 
     /* If set, the append must be sent in the current event loop iteration. Otherwise, it must be
-     * sent before the next heartbeat reply to the store, or the next heartbeat with `hears_you` set
-     * (G11). */
+     * sent before the next heartbeat reply to the store, or the next heartbeat with
+     * `receives_from_peer` set (G11). */
     bool now;
 };
 
@@ -230,19 +230,20 @@ struct raft_ready {
     size_t entry_count;
 
     /* All pending appends, including those from earlier steps. */
-    const struct raft_due *due;
+    const struct raft_pending_append *due;
     size_t due_count;
 
-    /* Set if a follower needs entries from the log on disk. See raft_next_lack. */
-    bool older_wanted;
+    /* Set if a follower needs entries from the log on disk. See raft_next_lagging_follower. */
+    bool catchup_needed;
 
-    /* Set if a follower needs a new snapshot. The host responds with RAFT_EVENT_CHECKPOINT. */
+    /* Set if a follower needs a new snapshot. The host responds with
+     * RAFT_EVENT_SNAPSHOT_CREATED. */
     bool checkpoint_wanted;
 
     /* On a leader, the snapshot that the host must keep available for followers. On a follower, the
      * snapshot that the host must fetch from the leader's store and report with
-     * RAFT_EVENT_INSTALLED. Otherwise NULL. */
-    const struct raft_checkpoint *snapshot;
+     * RAFT_EVENT_SNAPSHOT_INSTALLED. Otherwise NULL. */
+    const struct raft_snapshot *snapshot;
 
     /* After a proposal, the index of its first entry. All of its entries have the term `term`. */
     raft_index proposed_first;
@@ -300,8 +301,8 @@ struct raft_read {
     raft_index index;
 };
 
-/* Starts a linearizable read. The host must then call liveness_ask for the store of each voter.
- * Returns NK_NOT_LEADER if this replica is not the leader. */
+/* Starts a linearizable read. The host must then call liveness_request_heartbeat for the store of
+ * each voter. Returns NK_NOT_LEADER if this replica is not the leader. */
 NK_MUST_CHECK enum nk_err raft_read_begin(const struct raft_node *node, struct raft_read *out_read);
 
 /* Returns NK_OK if the read is confirmed, NK_WOULD_BLOCK if the host should check again after the
@@ -363,14 +364,14 @@ struct raft_status {
 void raft_get_status(const struct raft_node *node, uint64_t now_ms, struct raft_status *out_status);
 
 /* Returns whether a follower on a live store is missing entries that this leader has applied. */
-bool raft_entries_awaited(const struct raft_node *node);
+bool raft_has_lagging_follower(const struct raft_node *node);
 
 /* Returns whether a follower on a live store needs a snapshot. The host does not create snapshots
  * for offline followers. */
-bool raft_checkpoint_awaited(const struct raft_node *node);
+bool raft_has_snapshot_waiter(const struct raft_node *node);
 
 /* A follower that needs entries that are no longer in memory. */
-struct raft_lack {
+struct raft_lagging_follower {
     uint64_t store;
 
     /* The next entry to send. */
@@ -384,8 +385,9 @@ struct raft_lack {
 };
 
 /* Iterates over the leader's lagging followers. *position must initially be 0. Returns false at the
- * end. The host supplies the missing entries with RAFT_EVENT_OLDER. */
-bool raft_next_lack(const struct raft_node *node, size_t *position, struct raft_lack *out_lack);
+ * end. The host supplies the missing entries with RAFT_EVENT_CATCHUP. */
+bool raft_next_lagging_follower(const struct raft_node *node, size_t *position,
+                                struct raft_lagging_follower *out_lagging);
 
 /* Returns the last entry that the given replica, which may be the leader itself, is known to have
  * persisted. Returns 0 if it is unknown or this replica is not the leader. */
@@ -394,7 +396,7 @@ raft_index raft_match(const struct raft_node *node, raft_id id);
 /* Returns whether this leader can send the given replica its entries from memory. A follower that
  * needs entries from disk or a snapshot may take minutes to acknowledge a new entry. Returns true
  * for the leader itself. */
-bool raft_keeps_up(const struct raft_node *node, raft_id id);
+bool raft_replicates_from_memory(const struct raft_node *node, raft_id id);
 
 /* Returns whether this leader is replicating to the given member normally: the member has responded
  * on the current connection, receives its entries from memory and needs no snapshot. Returns true
@@ -403,11 +405,11 @@ bool raft_is_replicating(const struct raft_node *node, raft_id id);
 
 /* Returns whether the given follower needs a snapshot, because it is too far behind or corrupt
  * (S1). */
-bool raft_needs_checkpoint(const struct raft_node *node, raft_id id);
+bool raft_needs_snapshot(const struct raft_node *node, raft_id id);
 
 /* Returns whether the follower's store has reported to this leader that the replica does not exist
  * (G10). */
-bool raft_is_gone(const struct raft_node *node, raft_id id);
+bool raft_is_replica_missing(const struct raft_node *node, raft_id id);
 
 /* Returns the configuration in effect, which is the latest one in the log. */
 const struct raft_configuration *raft_current_configuration(const struct raft_node *node);
@@ -416,14 +418,14 @@ const struct raft_configuration *raft_current_configuration(const struct raft_no
 
 /* Builds the reply to a message for a replica that is not open on this store. `exists` is true if
  * the replica will be opened later. Returns false if no reply should be sent (G8, G10). */
-bool raft_answer_absent(const struct raft_message *message, bool exists,
-                        struct raft_message *out_reply);
+bool raft_reply_for_absent_replica(const struct raft_message *message, bool exists,
+                                   struct raft_message *out_reply);
 
 /* Returns whether the message proves that replica `id`, whose current term is `term`, has been
  * removed from the group. The host then destroys the replica, which can never rejoin because IDs
  * are not reused. The message may be addressed to a newer replica on the same store, which cannot
  * be created until then. Returns false if `id` is 0. */
-bool raft_removes(const struct raft_message *message, raft_id id, raft_term term);
+bool raft_message_removes_replica(const struct raft_message *message, raft_id id, raft_term term);
 
 /* Append a one-line description for traces, script tests and diagnostics. */
 void raft_describe(const struct raft_node *node, struct nk_text *out);

@@ -26,8 +26,8 @@ static struct raft_progress *find_catchup_follower(const struct raft_node *node,
 static void check_stream(const struct raft_node *node, struct raft_progress *follower);
 static void update_progress(struct raft_node *node, struct raft_progress *follower,
                             const struct raft_message *reply);
-static const struct raft_checkpoint *snapshot_for(const struct raft_node *node,
-                                                  const struct raft_progress *follower);
+static const struct raft_snapshot *snapshot_for(const struct raft_node *node,
+                                                const struct raft_progress *follower);
 static void release_unused_snapshot(struct raft_node *node);
 
 /* ---- Followers ---- */
@@ -107,7 +107,7 @@ raft_index raft_match(const struct raft_node *node, raft_id id)
     return id == node->options.id ? node->log.persisted : follower != NULL ? follower->match : 0;
 }
 
-bool raft_keeps_up(const struct raft_node *node, raft_id id)
+bool raft_replicates_from_memory(const struct raft_node *node, raft_id id)
 {
     const struct raft_progress *follower = raft_follower(node, id);
     return id == node->options.id || (follower != NULL && !follower->not_found &&
@@ -117,18 +117,18 @@ bool raft_keeps_up(const struct raft_node *node, raft_id id)
 bool raft_is_replicating(const struct raft_node *node, raft_id id)
 {
     const struct raft_progress *follower = raft_follower(node, id);
-    return id == node->options.id ||
-           (raft_keeps_up(node, id) && follower->responded && follower->snapshot_min_index == 0 &&
-            follower->stream == raft_stream(node, follower->store));
+    return id == node->options.id || (raft_replicates_from_memory(node, id) &&
+                                      follower->responded && follower->snapshot_min_index == 0 &&
+                                      follower->stream == raft_stream(node, follower->store));
 }
 
-bool raft_needs_checkpoint(const struct raft_node *node, raft_id id)
+bool raft_needs_snapshot(const struct raft_node *node, raft_id id)
 {
     const struct raft_progress *follower = raft_follower(node, id);
     return follower != NULL && follower->snapshot_min_index != 0;
 }
 
-bool raft_is_gone(const struct raft_node *node, raft_id id)
+bool raft_is_replica_missing(const struct raft_node *node, raft_id id)
 {
     const struct raft_progress *follower = raft_follower(node, id);
     return follower != NULL && follower->not_found;
@@ -144,7 +144,7 @@ size_t raft_leader_find_due(const struct raft_node *node)
         bool now =
             !follower->not_found && (follower->append_requested || has_entries_for(node, follower));
         if (now || must_send_commit(node, follower)) {
-            node->leading.due[count++] = (struct raft_due){follower->store, now};
+            node->leading.due[count++] = (struct raft_pending_append){follower->store, now};
         }
     }
     return count;
@@ -162,7 +162,7 @@ static bool has_entries_for(const struct raft_node *node, const struct raft_prog
  * not have the current commit index or has not replied in this stream and term (G11). */
 static bool must_send_commit(const struct raft_node *node, const struct raft_progress *follower)
 {
-    return !follower->not_found && !NK_BUG_INJECTED(commit_not_told) &&
+    return !follower->not_found && !NK_BUG_INJECTED(commit_index_not_sent) &&
            (follower->sent_commit < node->log.commit || !follower->responded);
 }
 
@@ -266,12 +266,13 @@ static bool needs_disk_entries(const struct raft_node *node, const struct raft_p
            raft_member_position(&node->configuration, follower->id) < node->configuration.count;
 }
 
-bool raft_next_lack(const struct raft_node *node, size_t *position, struct raft_lack *out_lack)
+bool raft_next_lagging_follower(const struct raft_node *node, size_t *position,
+                                struct raft_lagging_follower *out_lagging)
 {
     while (*position < node->leading.count) {
         const struct raft_progress *follower = &node->leading.followers[(*position)++];
         if (needs_disk_entries(node, follower)) {
-            *out_lack = (struct raft_lack){
+            *out_lagging = (struct raft_lagging_follower){
                 .store = follower->store,
                 .next = follower->next,
                 .match = follower->match,
@@ -286,11 +287,11 @@ bool raft_next_lack(const struct raft_node *node, size_t *position, struct raft_
 bool raft_leader_needs_catchup(const struct raft_node *node)
 {
     size_t position = 0;
-    struct raft_lack lagging;
-    return raft_next_lack(node, &position, &lagging);
+    struct raft_lagging_follower lagging;
+    return raft_next_lagging_follower(node, &position, &lagging);
 }
 
-void raft_leader_send_catchup(struct raft_node *node, const struct raft_older *catchup)
+void raft_leader_send_catchup(struct raft_node *node, const struct raft_catchup *catchup)
 {
     raft_leader_stream_began(node, catchup->store);
     struct raft_progress *follower = find_catchup_follower(node, catchup->store);
@@ -366,11 +367,11 @@ static void update_progress(struct raft_node *node, struct raft_progress *follow
         raft_index hint = raft_log_last_not_after(
             &node->log, nk_min_u64(reply->index, reply->rejected_index - 1), reply->index_term);
         raft_progress_rejected(follower, reply->rejected_index, hint, node->log.base,
-                               node->options.older_entries);
+                               node->options.catchup_from_disk);
     } else {
         follower->match = nk_max_u64(follower->match, nk_min_u64(reply->durable, reply->index));
         raft_progress_matched(follower, reply->index);
-        if (NK_BUG_INJECTED(slow_sync_taken_for_loss)) {
+        if (NK_BUG_INJECTED(slow_sync_mistaken_for_loss)) {
             follower->next = follower->match + 1;
         }
     }
@@ -404,8 +405,8 @@ static bool should_offer_snapshot(const struct raft_node *node,
 
 /* Returns the snapshot to offer to the follower, or NULL if it needs no snapshot or the current one
  * is too old. */
-static const struct raft_checkpoint *snapshot_for(const struct raft_node *node,
-                                                  const struct raft_progress *follower)
+static const struct raft_snapshot *snapshot_for(const struct raft_node *node,
+                                                const struct raft_progress *follower)
 {
     bool usable = should_offer_snapshot(node, follower) && node->snapshot != NULL &&
                   node->snapshot->index >= follower->snapshot_min_index;
@@ -424,7 +425,7 @@ bool raft_leader_needs_snapshot(const struct raft_node *node)
     return wanted;
 }
 
-void raft_leader_set_snapshot(struct raft_node *node, const struct raft_checkpoint *snapshot)
+void raft_leader_set_snapshot(struct raft_node *node, const struct raft_snapshot *snapshot)
 {
     raft_set_snapshot(node, snapshot);
     node->leading.pending_snapshot_index = 0;
@@ -484,7 +485,7 @@ void raft_release_entries(struct raft_node *node)
     raft_log_release(&node->log, unneeded, node->options.retained_bytes_max);
 }
 
-bool raft_entries_awaited(const struct raft_node *node)
+bool raft_has_lagging_follower(const struct raft_node *node)
 {
     bool awaited = false;
     for (size_t i = 0; i < node->leading.count; i++) {
@@ -495,7 +496,7 @@ bool raft_entries_awaited(const struct raft_node *node)
     return awaited;
 }
 
-bool raft_checkpoint_awaited(const struct raft_node *node)
+bool raft_has_snapshot_waiter(const struct raft_node *node)
 {
     bool awaited = false;
     for (size_t i = 0; i < node->leading.count; i++) {

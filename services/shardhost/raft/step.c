@@ -78,7 +78,7 @@ static enum nk_err dispatch_event(struct raft_node *node, const struct raft_even
     case RAFT_EVENT_SEND:
         raft_leader_send(node, event->u.send.store, event->u.send.bytes_max);
         break;
-    case RAFT_EVENT_OLDER:
+    case RAFT_EVENT_CATCHUP:
         if (node->role == RAFT_ROLE_LEADER) {
             raft_leader_send_catchup(node, &event->u.catchup);
         }
@@ -109,20 +109,20 @@ static enum nk_err dispatch_event(struct raft_node *node, const struct raft_even
     case RAFT_EVENT_SKIP_TERMS:
         raft_skip_terms(node, event->u.term);
         break;
-    case RAFT_EVENT_CHECKPOINT_BEGUN:
+    case RAFT_EVENT_SNAPSHOT_STARTED:
         if (node->role == RAFT_ROLE_LEADER) {
             node->leading.pending_snapshot_index = node->log.applied;
         }
         break;
-    case RAFT_EVENT_CHECKPOINT:
+    case RAFT_EVENT_SNAPSHOT_CREATED:
         if (node->role == RAFT_ROLE_LEADER) {
             raft_leader_set_snapshot(node, event->u.snapshot);
         }
         break;
-    case RAFT_EVENT_INSTALLED:
+    case RAFT_EVENT_SNAPSHOT_INSTALLED:
         raft_install_snapshot(node, event->u.snapshot);
         break;
-    case RAFT_EVENT_DAMAGED:
+    case RAFT_EVENT_CORRUPTED:
         handle_corruption(node, event->u.snapshot_min_index);
         break;
     }
@@ -160,7 +160,7 @@ static void finish_step(struct raft_node *node, struct raft_ready *out_ready)
         .voted_for = node->voted_for,
         .due = node->leading.due,
         .due_count = raft_leader_find_due(node),
-        .older_wanted = raft_leader_needs_catchup(node),
+        .catchup_needed = raft_leader_needs_catchup(node),
         .checkpoint_wanted = raft_leader_needs_snapshot(node),
         .snapshot = node->snapshot,
         .next_tick_ms =
@@ -334,7 +334,7 @@ static bool has_valid_entries(const struct raft_message *message)
     if (message->type != RAFT_MESSAGE_APPEND) {
         return message->entry_count == 0;
     }
-    const struct raft_checkpoint *snapshot = message->snapshot;
+    const struct raft_snapshot *snapshot = message->snapshot;
     if (snapshot != NULL &&
         (snapshot->index == 0 || snapshot->index >= RAFT_NUMBER_LIMIT || snapshot->term == 0 ||
          snapshot->term > message->term || !raft_configuration_valid(&snapshot->configuration))) {

@@ -78,7 +78,7 @@ struct raft_entry {
 
 /* Describes a snapshot of the state machine. The leader's host keeps the files while the leader
  * offers the snapshot. */
-struct raft_checkpoint {
+struct raft_snapshot {
     /* A nonzero ID chosen by the leader's host. */
     uint64_t id;
 
@@ -170,11 +170,11 @@ struct raft_message {
     const struct raft_configuration *first_configuration;
 
     /* In an append, the committed, non-joint configuration if the recipient may have been removed
-     * from the group, and otherwise NULL. See raft_removes. */
+     * from the group, and otherwise NULL. See raft_message_removes_replica. */
     const struct raft_configuration *members;
 
     /* In an append, the snapshot that the follower must fetch (S1), or NULL. */
-    const struct raft_checkpoint *snapshot;
+    const struct raft_snapshot *snapshot;
 
     /* In an append, the entries starting at index + 1. */
     const struct raft_entry *entries;

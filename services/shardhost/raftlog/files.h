@@ -52,7 +52,7 @@ struct raftlog_files {
     bool directory_dirty;
     struct raftlog_stats stats;
     struct raftlog_fault fault;
-    struct raftlog_cut cut;
+    struct raftlog_torn_tail cut;
 };
 
 void raftlog_files_init(struct raftlog_files *files, const struct nk_fs *fs, const char *directory,

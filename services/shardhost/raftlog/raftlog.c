@@ -85,7 +85,7 @@ enum nk_err raftlog_open(const struct nk_fs *fs, const char *directory,
     return NK_OK;
 }
 
-const struct raftlog_cut *raftlog_cut(const struct raftlog *log)
+const struct raftlog_torn_tail *raftlog_torn_tail(const struct raftlog *log)
 {
     return log->files.cut.size_bytes > 0 ? &log->files.cut : NULL;
 }
@@ -355,12 +355,12 @@ uint64_t raftlog_retained(const struct raftlog *log, size_t *out_segment_count)
 }
 
 bool raftlog_find(const struct raftlog *log, uint32_t shard, uint64_t index,
-                  struct raftlog_place *out_place)
+                  struct raftlog_location *out_place)
 {
     const struct raftlog_spans *spans = raftlog_index_spans(&log->segment_index, shard);
     const struct raftlog_span *span = spans != NULL ? raftlog_spans_find(spans, index) : NULL;
     if (span != NULL) {
-        *out_place = (struct raftlog_place){span->segment, RAFTLOG_SECTOR_BYTES};
+        *out_place = (struct raftlog_location){span->segment, RAFTLOG_SECTOR_BYTES};
     }
     return span != NULL;
 }
@@ -375,10 +375,10 @@ uint64_t raftlog_term(const struct raftlog *log, uint32_t shard, uint64_t index)
     return span != NULL ? span->term : index == spans->before.index ? spans->before.term : 0;
 }
 
-bool raftlog_read_begin(const struct raftlog *log, struct raftlog_place place,
-                        struct raftlog_reading *out_reading)
+bool raftlog_read_begin(const struct raftlog *log, struct raftlog_location place,
+                        struct raftlog_cursor *out_reading)
 {
-    struct raftlog_reading reading = {.place = place};
+    struct raftlog_cursor reading = {.place = place};
     for (;;) {
         bool newest = reading.place.segment >= log->durable.sequence;
         reading.end = newest ? log->durable.offset
@@ -390,7 +390,7 @@ bool raftlog_read_begin(const struct raftlog *log, struct raftlog_place place,
         if (newest || reading.end == 0) {
             return false;
         }
-        reading.place = (struct raftlog_place){reading.place.segment + 1, RAFTLOG_SECTOR_BYTES};
+        reading.place = (struct raftlog_location){reading.place.segment + 1, RAFTLOG_SECTOR_BYTES};
     }
 }
 
@@ -414,7 +414,7 @@ static enum nk_err read_records(const struct raftlog_batch *batch,
 /* This function accesses only the immutable fields of the log. If the segment is dropped and
  * recycled during the read, its batches fail validation because they have another sequence
  * number. */
-enum nk_err raftlog_read(const struct raftlog *log, struct raftlog_reading *reading,
+enum nk_err raftlog_read(const struct raftlog *log, struct raftlog_cursor *reading,
                          size_t bytes_max,
                          void (*visit)(void *visitor, const struct raftlog_record *record),
                          void *visitor)

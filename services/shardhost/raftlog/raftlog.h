@@ -110,7 +110,7 @@ struct raftlog_fault {
 };
 
 /* The torn tail that recovery truncated from the log. */
-struct raftlog_cut {
+struct raftlog_torn_tail {
     char file[64];
     uint64_t offset;
 
@@ -145,7 +145,7 @@ enum nk_err raftlog_open(const struct nk_fs *fs, const char *directory,
 /* Returns the tail that raftlog_open truncated, or NULL. A crash during a write leaves such a tail,
  * but so does corruption of the last group commit if its sync marker is missing. In a recycled
  * segment, a batch with a corrupt header is discarded without being reported here. */
-const struct raftlog_cut *raftlog_cut(const struct raftlog *log);
+const struct raftlog_torn_tail *raftlog_torn_tail(const struct raftlog *log);
 
 /* Closes the log, discarding any staged records, and sets *log to NULL. Does nothing if it already
  * is NULL. No write may be in progress. */
@@ -234,7 +234,7 @@ void raftlog_set_retained_max(struct raftlog *log, uint64_t bytes);
 uint64_t raftlog_retained(const struct raftlog *log, size_t *out_segment_count);
 
 /* A position in the segment files. */
-struct raftlog_place {
+struct raftlog_location {
     uint64_t segment;
     uint64_t offset;
 };
@@ -242,22 +242,22 @@ struct raftlog_place {
 /* Returns whether the log contains all entries of the shard starting at `index`, and knows the term
  * of the preceding entry. If so, sets *out_place to the position from which to read them. */
 bool raftlog_find(const struct raftlog *log, uint32_t shard, uint64_t index,
-                  struct raftlog_place *out_place);
+                  struct raftlog_location *out_place);
 
 /* Returns the term of an entry in the log, or of the entry that precedes the first one, or 0 if it
  * is unknown. A record with the same index and a different term has been overwritten. */
 uint64_t raftlog_term(const struct raftlog *log, uint32_t shard, uint64_t index);
 
 /* A cursor over the durable part of one segment. raftlog_read advances `place` toward `end`. */
-struct raftlog_reading {
-    struct raftlog_place place;
+struct raftlog_cursor {
+    struct raftlog_location place;
     uint64_t end;
 };
 
 /* Prepares to read the durable records from `place` to the end of its segment. Returns false if
  * there are no such records or the segment was dropped. */
-bool raftlog_read_begin(const struct raftlog *log, struct raftlog_place place,
-                        struct raftlog_reading *out_reading);
+bool raftlog_read_begin(const struct raftlog *log, struct raftlog_location place,
+                        struct raftlog_cursor *out_reading);
 
 /* Passes about `bytes_max` bytes of records to `visit` in the order in which they were written,
  * including overwritten entries. Payloads are valid only during the callback. Must be called on a
@@ -267,7 +267,7 @@ bool raftlog_read_begin(const struct raftlog *log, struct raftlog_place place,
  * NK_BUSY if file descriptors are exhausted, or NK_IO. Some records may have been visited before
  * the failure. */
 NK_MUST_CHECK
-enum nk_err raftlog_read(const struct raftlog *log, struct raftlog_reading *reading,
+enum nk_err raftlog_read(const struct raftlog *log, struct raftlog_cursor *reading,
                          size_t bytes_max,
                          void (*visit)(void *visitor, const struct raftlog_record *record),
                          void *visitor);

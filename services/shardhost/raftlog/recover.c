@@ -431,7 +431,7 @@ static enum nk_err read_newest_segment(struct recovery *recovery, const struct s
     if (err != NK_OK) {
         return err;
     }
-    struct raftlog_cut *cut = &recovery->files->cut;
+    struct raftlog_torn_tail *cut = &recovery->files->cut;
     (void)snprintf(cut->file, sizeof cut->file, "%s/%s", recovery->files->directory,
                    recovery->name);
     cut->offset = end;

@@ -16,7 +16,7 @@ static enum disk_room disk_state_for_entries(const struct replica *replica,
         return disk_room(&host->disk);
     }
     bool follows = peers_state_of(host->peers, member->store, &state) &&
-                   raft_keeps_up(replica->raft, member->id);
+                   raft_replicates_from_memory(replica->raft, member->id);
     return follows ? (enum disk_room)state.disk_room : DISK_HANGS;
 }
 

@@ -160,7 +160,7 @@ enum nk_err replica_step(struct replica *replica, const struct raft_event *event
     }
     set_timer(replica, ready.next_tick_ms);
     queue_due_appends(replica, &ready);
-    set_listed(&host->queues.lacking, &replica->queued.lacking, ready.older_wanted);
+    set_listed(&host->queues.lacking, &replica->queued.lacking, ready.catchup_needed);
     replica->last_step.checkpoint_wanted = ready.checkpoint_wanted;
     replica->last_step.checkpoint_named = ready.snapshot;
     if (ready.checkpoint_wanted || ready.snapshot != NULL) {
@@ -349,7 +349,7 @@ uint64_t replica_time_ms(const struct replica *replica)
 static void update_clock(struct replica *replica, const struct raft_event *event,
                          const struct raft_ready *ready)
 {
-    bool installed = event->type == RAFT_EVENT_INSTALLED;
+    bool installed = event->type == RAFT_EVENT_SNAPSHOT_INSTALLED;
     log_clock_append(&replica->clock, ready->entries, ready->entry_count);
     if (!installed &&
         (ready->entry_count == 0 || (replica->leads && ready->term == replica->term))) {
@@ -524,7 +524,7 @@ bool replica_member_is_lost(const struct replica *replica, const struct raft_mem
         nk_cluster_node_of(nk_member_cluster(host->member), member->store)[0] == '\0') {
         return true;
     }
-    return raft_is_gone(replica->raft, member->id) ||
+    return raft_is_replica_missing(replica->raft, member->id) ||
            membership_store_state(host, member->store) == NK_STORE_REPLACED ||
            peer_addresses_is_removed(host, member->store);
 }
@@ -748,7 +748,7 @@ static void change_leader(struct replica *replica, bool leads, raft_term term)
 static void reject_waiting_gets(struct replica *replica)
 {
     struct host *host = replica->host;
-    if (NK_BUG_INJECTED(cut_off_clock_awaited)) {
+    if (NK_BUG_INJECTED(truncated_clock_awaited)) {
         return;
     }
     replica->log.clock_index = 0;
@@ -809,7 +809,7 @@ enum nk_err replica_reopen(struct replica *replica, raft_index index)
 void replica_fail_skipped(struct replica *replica, raft_index index)
 {
     struct host *host = replica->host;
-    enum nk_err outcome = NK_BUG_INJECTED(skipped_write_refused) ? NK_NOT_LEADER : NK_TIMEOUT;
+    enum nk_err outcome = NK_BUG_INJECTED(skipped_write_rejected) ? NK_NOT_LEADER : NK_TIMEOUT;
     struct pending *pending;
     while ((pending = pending_first(&replica->requests.awaiting_apply)) != NULL &&
            pending->index <= index) {
@@ -929,7 +929,7 @@ void replica_end(struct replica *replica)
 
 void replica_ask_repair(struct replica *replica)
 {
-    struct raft_event event = {.type = RAFT_EVENT_DAMAGED};
+    struct raft_event event = {.type = RAFT_EVENT_CORRUPTED};
     event.u.snapshot_min_index = replica->db != NULL ? lsm_durable(replica->db).index : 0;
     (void)replica_step(replica, &event, NULL);
 }
@@ -956,7 +956,7 @@ void replica_record_commit(struct replica *replica, uint64_t now_us)
 void replica_record_applied(struct replica *replica, raft_index index)
 {
     if (index >= replica->log.clock_index &&
-        (replica->leads || !NK_BUG_INJECTED(cut_off_clock_awaited))) {
+        (replica->leads || !NK_BUG_INJECTED(truncated_clock_awaited))) {
         replica->log.clock_index = 0;
     }
 }

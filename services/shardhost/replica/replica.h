@@ -65,12 +65,12 @@ struct replica_requests {
  * the next step. */
 struct replica_last_step {
     /* The appends that have to be sent. */
-    const struct raft_due *due;
+    const struct raft_pending_append *due;
     size_t due_count;
 
     /* Whether a follower needs a new snapshot, and the snapshot on offer, or NULL. */
     bool checkpoint_wanted;
-    const struct raft_checkpoint *checkpoint_named;
+    const struct raft_snapshot *checkpoint_named;
 };
 
 /* The progress of the log (replica.c). */

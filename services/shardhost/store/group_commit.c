@@ -100,7 +100,7 @@ void group_commit_begin(struct group_commit *commit)
     commit->running = true;
     commit->begun++;
     take_next_waiters(commit,
-                      NK_BUG_INJECTED(answer_before_fsync) ? &commit->durable : &commit->current);
+                      NK_BUG_INJECTED(responds_before_fsync) ? &commit->durable : &commit->current);
     submit_write(commit);
 }
 

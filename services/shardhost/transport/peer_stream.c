@@ -114,13 +114,13 @@ static size_t whole_messages_size(struct nk_bytes bytes, bool *out_valid)
     struct nk_reader reader = nk_reader_of(bytes);
     size_t size = 0;
     *out_valid = true;
-    while (nk_reader_left(&reader) > 0) {
+    while (nk_reader_remaining(&reader) > 0) {
         *out_valid = nk_read_u8(&reader) == MESSAGE_KEY;
         (void)nk_read_bytes(&reader, nk_read_varint(&reader));
         if (!*out_valid || reader.failed) {
             break;
         }
-        size = bytes.size - nk_reader_left(&reader);
+        size = bytes.size - nk_reader_remaining(&reader);
     }
     return size;
 }

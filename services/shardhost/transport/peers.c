@@ -181,7 +181,7 @@ struct peers {
     struct raft_message message;
     struct raft_configuration first_configuration;
     struct raft_configuration members;
-    struct raft_checkpoint checkpoint;
+    struct raft_snapshot checkpoint;
     struct raft_entry *entries;
     size_t entry_capacity;
 
@@ -455,7 +455,7 @@ bool peers_next_working_link(const struct peers *peers, size_t *position,
     while (*position < peers->count) {
         const struct peer *peer = peers->list[(*position)++];
         uint64_t silence_ms =
-            now_us / NK_US_PER_MS - liveness_heard_ms(peers->liveness, peer->store);
+            now_us / NK_US_PER_MS - liveness_last_received_ms(peers->liveness, peer->store);
         uint64_t delay_us = peer_stream_delay_us(peer->stream, now_us);
         if (peer->probed_us != 0 && now_us - peer->probed_us < PROBE_VALID_US + delay_us &&
             silence_ms < 2 * link_timeout_ms(peers, peer)) {
@@ -669,7 +669,8 @@ static bool next_liveness_event(struct peers *peers, struct peers_event *out_eve
         const struct liveness_message *message = &peers->ready.messages[peers->messages_taken];
         bool tell =
             (message->type == LIVENESS_MESSAGE_HEARTBEAT_REPLY && !message->u.reply.express) ||
-            (message->type == LIVENESS_MESSAGE_HEARTBEAT && message->u.heartbeat.hears_you);
+            (message->type == LIVENESS_MESSAGE_HEARTBEAT &&
+             message->u.heartbeat.receives_from_peer);
         if (tell && !peers->leaving_told) {
             peers->leaving_told = true;
             *out_event =
@@ -860,7 +861,7 @@ static void receive_heartbeat(struct peers *peers, uint64_t from,
     struct liveness_heartbeat heartbeat = {
         .number = message->number,
         .sent_ms = message->sent_ms,
-        .hears_you = message->hears_you,
+        .receives_from_peer = message->receives_from_peer,
         .express = peers->frame->express,
         .ignores_lapse = !peers->frame->adaptive,
     };
@@ -875,7 +876,7 @@ static void receive_heartbeat_reply(struct peers *peers, uint64_t from,
         .number = message->number,
         .sent_ms = message->sent_ms,
         .epoch = message->epoch,
-        .lasts_ms = message->lasts_ms,
+        .support_duration_ms = message->support_duration_ms,
         .lapse_ms = message->lapse_ms,
         .express = peers->frame->express,
     };
@@ -906,7 +907,7 @@ static bool send_requested_heartbeat(struct peers *peers)
         if (peer->asked) {
             peer->asked = false;
             expect_ready(peers);
-            liveness_ask(peers->liveness, peer->store, now_ms(peers), &peers->ready);
+            liveness_request_heartbeat(peers->liveness, peer->store, now_ms(peers), &peers->ready);
             return true;
         }
     }
@@ -937,7 +938,7 @@ void peers_tick(struct peers *peers)
     if (peers->count > 0 && now >= liveness_next_tick_ms(peers->liveness)) {
         expect_ready(peers);
         const struct nk_net *net = &peers->env->net;
-        liveness_tick(peers->liveness, now, net->ops->frames_wait(net->ctx), &peers->ready);
+        liveness_tick(peers->liveness, now, net->ops->has_pending_frames(net->ctx), &peers->ready);
         for (size_t i = 0; i < peers->count; i++) {
             if (peers->list[i]->address[0] != '\0') {
                 follow_announcement(peers, peers->list[i]);
@@ -1217,7 +1218,7 @@ static void send_heartbeat(struct peers *peers, struct peer *peer,
     Norikv__Internal__V1__PeerHeartbeat heartbeat = NORIKV__INTERNAL__V1__PEER_HEARTBEAT__INIT;
     heartbeat.number = from->number;
     heartbeat.sent_ms = from->sent_ms;
-    heartbeat.hears_you = from->hears_you;
+    heartbeat.receives_from_peer = from->receives_from_peer;
     heartbeat.disk_room = peers->state.disk_room;
     heartbeat.penalty = peers->state.penalty;
     heartbeat.fitting_bytes = peers->state.fitting_bytes;
@@ -1242,7 +1243,7 @@ static void send_heartbeat_reply(struct peers *peers, struct peer *peer,
     reply.number = from->number;
     reply.sent_ms = from->sent_ms;
     reply.epoch = from->epoch;
-    reply.lasts_ms = from->lasts_ms;
+    reply.support_duration_ms = from->support_duration_ms;
     reply.lapse_ms = from->lapse_ms;
     Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;
     packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_HEARTBEAT_REPLY;
@@ -1399,7 +1400,7 @@ struct peers_network peers_measure_network(const struct peers *peers)
 
 bool peers_heard(const struct peers *peers, uint64_t store)
 {
-    return liveness_hears(peers->liveness, store, now_ms(peers));
+    return liveness_is_receiving(peers->liveness, store, now_ms(peers));
 }
 
 void peers_tell_state(struct peers *peers, struct peers_state state)

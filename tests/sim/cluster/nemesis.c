@@ -182,13 +182,13 @@ static void toggle_descriptor_shortage(struct sim_event *event)
         return;
     }
     struct sim_node *node = nemesis->descriptor_victim;
-    bool exhaust = !sim_fs_refuses_files(node->fs);
+    bool exhaust = !sim_fs_descriptors_exhausted(node->fs);
     if (exhaust) {
         node = nemesis->descriptor_victim = sim_draw_node(world, &nemesis->prng_files);
     }
     sim_trace(world, exhaust ? "descriptors-exhausted" : "descriptors-available", "", 0);
     sim_clock_disturb(world, world->now_us + FAULT_US_MAX);
-    sim_fs_refuse_files(node->fs, exhaust);
+    sim_fs_exhaust_descriptors(node->fs, exhaust);
     node->files_short_us = world->now_us;
     uint64_t us_max = (nk_prng_chance(&nemesis->prng_files, 300000) ? 2000 : 50) * NK_US_PER_MS;
     sim_at(world, world->now_us + nk_prng_between(&nemesis->prng_files, 1, us_max), event);
@@ -302,7 +302,7 @@ void sim_nemesis_shardhost_starts(struct sim_node *node)
         return;
     }
     if (nk_heap_contains(&nemesis->files.due) &&
-        !sim_fs_refuses_files(nemesis->descriptor_victim->fs)) {
+        !sim_fs_descriptors_exhausted(nemesis->descriptor_victim->fs)) {
         /* Exhaust the descriptors during log replay, when no table is open yet. */
         sim_at(world, world->now_us + nk_prng_between(&nemesis->prng_files, 1, 3000),
                &nemesis->files);
@@ -483,7 +483,7 @@ bool sim_nemesis_stopped(const struct sim_world *world)
 static void repair_disk(struct sim_node *node)
 {
     sim_fs_limit_space(node->fs, UINT64_MAX);
-    sim_fs_refuse_files(node->fs, false);
+    sim_fs_exhaust_descriptors(node->fs, false);
     node->disk_slow_until_us = 0;
     if (sim_fs_io_faults(node->fs) != node->io_faults_seen || node->cut_armed) {
         sim_process_kill(&node->processes[SIM_SHARDHOST], 10 * NK_US_PER_MS);

@@ -270,7 +270,7 @@ void slow_network_observe_frame(struct sim_world *world, struct nk_bytes frame)
 {
     enum nk_frame_type type;
     struct nk_bytes message;
-    if (nk_frame_parse(frame, &type, &message) != NK_OK || type != NK_FRAME_CHECKPOINT_PIECE) {
+    if (nk_frame_parse(frame, &type, &message) != NK_OK || type != NK_FRAME_CHECKPOINT_CHUNK) {
         return;
     }
     Norikv__Internal__V1__CheckpointPiece *chunk =

@@ -134,7 +134,7 @@ static uint16_t net_bus_port(void *ctx)
 
 static bool net_frames_wait(void *ctx)
 {
-    return ((const struct sim_net *)ctx)->frames_wait;
+    return ((const struct sim_net *)ctx)->has_pending_frames;
 }
 
 void sim_net_init(struct sim_net *net, const struct sim_net_ops *ops, void *ctx)
@@ -158,7 +158,7 @@ struct nk_net sim_net_handle(struct sim_net *net)
         .bus_address = net_bus_address,
         .publish_address = net_publish_address,
         .bus_port = net_bus_port,
-        .frames_wait = net_frames_wait,
+        .has_pending_frames = net_frames_wait,
     };
     return (struct nk_net){&ops, net};
 }

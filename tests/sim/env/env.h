@@ -55,8 +55,8 @@ struct sim_net {
     /* 0 if the process does not accept connections from other nodes. */
     uint16_t bus_port;
 
-    /* The value that the frames_wait operation returns. */
-    bool frames_wait;
+    /* The value that the has_pending_frames operation returns. */
+    bool has_pending_frames;
     struct sim_peer *peers;
     size_t peer_count;
     size_t peer_capacity;

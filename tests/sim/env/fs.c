@@ -468,12 +468,12 @@ void sim_fs_fail_at(struct sim_fs *fs, uint64_t operation, enum nk_err err)
     fs->fail_err = err;
 }
 
-void sim_fs_refuse_files(struct sim_fs *fs, bool refuse)
+void sim_fs_exhaust_descriptors(struct sim_fs *fs, bool refuse)
 {
     fs->descriptors_exhausted = refuse;
 }
 
-bool sim_fs_refuses_files(const struct sim_fs *fs)
+bool sim_fs_descriptors_exhausted(const struct sim_fs *fs)
 {
     return fs->descriptors_exhausted;
 }

@@ -57,8 +57,8 @@ void sim_fs_fail_at(struct sim_fs *fs, uint64_t operation, enum nk_err err);
 
 /* Makes every operation that needs a file descriptor fail with NK_BUSY. This models exhaustion by
  * other processes, so it persists across sim_fs_kill and sim_fs_crash. */
-void sim_fs_refuse_files(struct sim_fs *fs, bool refuse);
-bool sim_fs_refuses_files(const struct sim_fs *fs);
+void sim_fs_exhaust_descriptors(struct sim_fs *fs, bool refuse);
+bool sim_fs_descriptors_exhausted(const struct sim_fs *fs);
 
 /* Lets `operations` more operations succeed and fails all later ones with NK_IO, until sim_fs_crash
  * or sim_fs_kill is called. Unless `operations` is 0, the first failing operation is interrupted,

@@ -330,7 +330,7 @@ static bool deliver_frames(struct sim_cluster *cluster)
     return any;
 }
 
-uint64_t sim_cluster_turn(struct sim_cluster *cluster)
+uint64_t sim_cluster_run_until_idle(struct sim_cluster *cluster)
 {
     uint64_t next_us = UINT64_MAX;
     bool more = true;

@@ -54,7 +54,7 @@ void sim_cluster_inject(struct sim_cluster *cluster, const char *role, const cha
 
 /* Delivers frames and ticks every role until the cluster is idle. Returns the earliest deadline of
  * any role. */
-uint64_t sim_cluster_turn(struct sim_cluster *cluster);
+uint64_t sim_cluster_run_until_idle(struct sim_cluster *cluster);
 
 /* Starts a graceful shutdown of every role. */
 void sim_cluster_stop(struct sim_cluster *cluster);

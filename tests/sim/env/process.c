@@ -54,7 +54,7 @@ static bool is_explained_by_fault(const struct sim_process *process, const char 
     }
     if (strcmp(err_name, nk_err_name(NK_BUSY)) == 0) {
         /* Deferred work is retried within a second. */
-        return owns_disk && (sim_fs_refuses_files(node->fs) ||
+        return owns_disk && (sim_fs_descriptors_exhausted(node->fs) ||
                              world->now_us <= node->files_short_us + NK_US_PER_SEC);
     }
 

@@ -31,7 +31,7 @@ struct message {
     struct raft_message raft;
     struct raft_configuration first_configuration;
     struct raft_configuration members;
-    struct raft_checkpoint checkpoint;
+    struct raft_snapshot checkpoint;
     struct raft_entry entries[];
 };
 
@@ -63,7 +63,7 @@ struct replica {
     /* The Raft node's view of its log, including unsynced entries. */
     struct disk_log log;
     struct disk_state state;
-    struct raft_due due[DUE_MAX];
+    struct raft_pending_append due[DUE_MAX];
     size_t due_count;
 
     /* All times are measured on the store's clock. */
@@ -76,7 +76,7 @@ struct replica {
     struct retained retained;
 
     /* The checkpoint that is being fetched. Its ID is 0 if there is no fetch. */
-    struct raft_checkpoint fetching;
+    struct raft_snapshot fetching;
     uint64_t fetch_done_ms;
 
     /* The status after the previous step, which is used to detect changes. */
@@ -320,8 +320,9 @@ static void update_checkpoints(struct cluster *cluster, struct replica *replica,
         replica->fetching.id = 0;
     } else if (replica->fetching.id != id) {
         replica->fetching = *ready->snapshot;
-        replica->fetch_done_ms = clock_ms(cluster, replica) +
-                                 nk_prng_between(&cluster->prng, 0, cluster->options.pull_ms_max);
+        replica->fetch_done_ms =
+            clock_ms(cluster, replica) +
+            nk_prng_between(&cluster->prng, 0, cluster->options.snapshot_fetch_ms_max);
     }
 }
 
@@ -522,7 +523,7 @@ static void send_due(struct cluster *cluster, struct replica *replica, uint64_t 
 /* Sends one append to each store for which an append is due immediately. */
 static void send_all_due(struct cluster *cluster, struct replica *replica)
 {
-    struct raft_due due[DUE_MAX];
+    struct raft_pending_append due[DUE_MAX];
     size_t count = replica->due_count;
     for (size_t i = 0; i < count; i++) {
         due[i] = replica->due[i];
@@ -566,11 +567,11 @@ static void send_older(struct cluster *cluster, struct replica *replica)
 {
     const struct disk *disk = &replica->disk;
     size_t position = 0;
-    struct raft_lack lack;
-    while (raft_next_lack(replica->node, &position, &lack)) {
+    struct raft_lagging_follower lack;
+    while (raft_next_lagging_follower(replica->node, &position, &lack)) {
         struct raft_entry entries[OLDER_ENTRIES];
-        struct raft_event event = {.type = RAFT_EVENT_OLDER, .u.catchup = {.store = lack.store}};
-        struct raft_older *older = &event.u.catchup;
+        struct raft_event event = {.type = RAFT_EVENT_CATCHUP, .u.catchup = {.store = lack.store}};
+        struct raft_catchup *older = &event.u.catchup;
         bool available = (disk->skipped == 0 || lack.next > disk->skipped + 1) &&
                          lack.next <= disk->log.last &&
                          disk->log.last - lack.next < cluster->options.older_max;
@@ -592,13 +593,13 @@ static void make_checkpoint(struct cluster *cluster, struct replica *replica)
 {
     const struct disk_state *state = &replica->state;
     replica->retained = (struct retained){.id = ++cluster->checkpoints, .state = *state};
-    struct raft_checkpoint checkpoint = {
+    struct raft_snapshot checkpoint = {
         .id = replica->retained.id,
         .index = state->index,
         .term = state->term,
         .configuration = state->configuration,
     };
-    struct raft_event event = {.type = RAFT_EVENT_CHECKPOINT, .u.snapshot = &checkpoint};
+    struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_CREATED, .u.snapshot = &checkpoint};
     (void)step_replica(cluster, replica, &event);
 }
 
@@ -624,10 +625,11 @@ static void install_checkpoint(struct cluster *cluster, struct replica *replica)
      * first. */
     if (from == NULL || replica->disk.syncs != NULL ||
         !raft_may_install(replica->node, replica->fetching.index)) {
-        replica->fetch_done_ms = clock_ms(cluster, replica) + 1 + cluster->options.pull_ms_max;
+        replica->fetch_done_ms =
+            clock_ms(cluster, replica) + 1 + cluster->options.snapshot_fetch_ms_max;
         return;
     }
-    struct raft_checkpoint checkpoint = replica->fetching;
+    struct raft_snapshot checkpoint = replica->fetching;
     if (log_term(replica, checkpoint.index) != checkpoint.term) {
         /* The log conflicts with the checkpoint, so the entries after the checkpoint are
          * discarded. */
@@ -636,7 +638,7 @@ static void install_checkpoint(struct cluster *cluster, struct replica *replica)
     replica->state = from->retained.state;
     disk_install(&replica->disk, &replica->state);
     trace(cluster, replica, "installs a checkpoint up to ", checkpoint.index);
-    struct raft_event event = {.type = RAFT_EVENT_INSTALLED, .u.snapshot = &checkpoint};
+    struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_INSTALLED, .u.snapshot = &checkpoint};
     (void)step_replica(cluster, replica, &event);
 }
 
@@ -781,7 +783,7 @@ static void delete_removed(struct cluster *cluster, uint64_t store,
     const struct replica *replica = replica_of(cluster, message->from, store);
     if (!cluster->options.deletes_removed || replica == NULL || replica->node == NULL ||
         replica->last.role == RAFT_ROLE_LEADER ||
-        !raft_removes(message, replica->id, replica->last.term)) {
+        !raft_message_removes_replica(message, replica->id, replica->last.term)) {
         return;
     }
     raft_id leader = cluster_leader(cluster, replica->group);
@@ -816,7 +818,7 @@ static void on_receive(void *ctx, uint64_t store, uint64_t from, const void *con
     if (replica != NULL && replica->node != NULL) {
         struct raft_event event = {.type = RAFT_EVENT_MESSAGE, .u.message = &message};
         (void)step_replica(cluster, replica, &event);
-    } else if (raft_answer_absent(
+    } else if (raft_reply_for_absent_replica(
                    &message, awaits_predecessor || (replica != NULL && !replica->gone), &reply)) {
         struct message *copy = nk_alloc_zero(1, sizeof *copy);
         copy->raft = reply;
@@ -903,7 +905,7 @@ enum nk_err cluster_read(struct cluster *cluster, raft_id id, uint64_t read_id)
     struct raft_configuration members = *raft_current_configuration(replica->node);
     for (size_t i = 0; i < members.count; i++) {
         if (members.members[i].store != replica->store) {
-            network_ask(cluster->network, replica->store, members.members[i].store);
+            network_request_heartbeat(cluster->network, replica->store, members.members[i].store);
         }
     }
     network_wake(cluster->network, replica->store);
@@ -936,7 +938,7 @@ void cluster_open_replica(struct cluster *cluster, raft_id id)
         .entries_per_append_max = options->entries_per_append_max,
         .unapplied_bytes_max = options->unapplied_bytes_max,
         .retained_bytes_max = options->retained_bytes_max,
-        .older_entries = options->older_max > 0,
+        .catchup_from_disk = options->older_max > 0,
     };
     struct raft_restore restore;
     disk_restore(&replica->disk, cluster->invariants[replica->group], &restore);
@@ -1012,11 +1014,11 @@ static void delete_log(struct cluster *cluster, raft_id id, bool permanently)
     }
 }
 
-void cluster_damage(struct cluster *cluster, raft_id id)
+void cluster_corrupt_replica(struct cluster *cluster, raft_id id)
 {
     struct replica *replica = find_open(cluster, id);
     replica->disk.damaged = true;
-    struct raft_event event = {.type = RAFT_EVENT_DAMAGED};
+    struct raft_event event = {.type = RAFT_EVENT_CORRUPTED};
     (void)step_replica(cluster, replica, &event);
 }
 
@@ -1026,7 +1028,7 @@ void cluster_campaign(struct cluster *cluster, raft_id id)
     (void)step_replica(cluster, find_open(cluster, id), &event);
 }
 
-void cluster_ask(struct cluster *cluster, raft_id id)
+void cluster_query_membership(struct cluster *cluster, raft_id id)
 {
     const struct replica *replica = find_open(cluster, id);
     raft_id leader = cluster_leader(cluster, replica->group);
@@ -1153,10 +1155,10 @@ void cluster_disk_hold(struct cluster *cluster, uint64_t store, bool held)
 
 /* ---- The cluster ---- */
 
-struct cluster_options cluster_options_calm(size_t store_count, uint64_t seed)
+struct cluster_options cluster_default_options(size_t store_count, uint64_t seed)
 {
     return (struct cluster_options){
-        .network = network_options_calm(store_count, seed),
+        .network = network_default_options(store_count, seed),
         .group_count = 1,
         .voter_count = store_count,
         .disk_ms_min = 2,
@@ -1185,7 +1187,7 @@ struct cluster *cluster_open(const struct cluster_options *options)
         .describe = describe_message,
     };
     cluster->network = network_open(&options->network, &host);
-    network_advance(cluster->network, options->meet_ms);
+    network_advance(cluster->network, options->store_warmup_ms);
     for (size_t group = 0; group < options->group_count; group++) {
         cluster->invariants[group] = invariants_open();
         cluster->next_ids[group] = group * CLUSTER_GROUP_IDS + options->network.store_count + 1;
@@ -1238,9 +1240,9 @@ void cluster_advance(struct cluster *cluster, uint64_t span_ms)
     network_advance(cluster->network, span_ms);
 }
 
-void cluster_calm(struct cluster *cluster)
+void cluster_stop_faults(struct cluster *cluster)
 {
-    network_calm(cluster->network);
+    network_stop_faults(cluster->network);
     cluster->options.late_per_million = 0;
     for (uint64_t store = 1; store <= cluster->options.network.store_count; store++) {
         cluster_disk_hold(cluster, store, false);
@@ -1262,7 +1264,7 @@ raft_id cluster_member_id(struct cluster *cluster, size_t group, uint64_t store)
     return cluster->next_ids[group]++;
 }
 
-bool cluster_has_damage(const struct cluster *cluster, size_t group)
+bool cluster_has_corruption(const struct cluster *cluster, size_t group)
 {
     bool corrupt = false;
     for (size_t i = 0; i < cluster->replica_count; i++) {
@@ -1272,7 +1274,7 @@ bool cluster_has_damage(const struct cluster *cluster, size_t group)
     return corrupt;
 }
 
-bool cluster_can_bear_loss(const struct cluster *cluster, raft_id id)
+bool cluster_tolerates_loss(const struct cluster *cluster, raft_id id)
 {
     size_t group = find_replica(cluster, id)->group;
     raft_id leader = cluster_leader(cluster, group);
@@ -1289,7 +1291,7 @@ bool cluster_can_bear_loss(const struct cluster *cluster, raft_id id)
         stable = stable && member->before == member->after && replica != NULL && !replica->gone;
         voters += member->after == RAFT_VOTER;
     }
-    return stable && voters >= 3 && !cluster_has_damage(cluster, group);
+    return stable && voters >= 3 && !cluster_has_corruption(cluster, group);
 }
 
 raft_id cluster_leader(const struct cluster *cluster, size_t group)

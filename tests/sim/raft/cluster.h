@@ -24,7 +24,7 @@ struct cluster_options {
     size_t voter_count;
 
     /* How long the stores exchange heartbeats before the first replicas are opened. */
-    uint32_t meet_ms;
+    uint32_t store_warmup_ms;
 
     /* The range of the duration of a sync. */
     uint32_t disk_ms_min;
@@ -34,7 +34,7 @@ struct cluster_options {
     uint32_t apply_ms_max;
 
     /* The maximum time to fetch a checkpoint. */
-    uint32_t pull_ms_max;
+    uint32_t snapshot_fetch_ms_max;
 
     /* The probability that the state machine is flushed after entries are applied. */
     uint32_t flush_per_million;
@@ -63,7 +63,7 @@ struct cluster_options {
 
 /* Returns fault-free options with a network delay of 10 ms and a sync time of 2 ms. State machines
  * are never flushed. */
-struct cluster_options cluster_options_calm(size_t store_count, uint64_t seed);
+struct cluster_options cluster_default_options(size_t store_count, uint64_t seed);
 
 struct cluster;
 
@@ -74,7 +74,7 @@ size_t cluster_store_count(const struct cluster *cluster);
 void cluster_advance(struct cluster *cluster, uint64_t span_ms);
 
 /* Stops the random network and disk faults. Partitions remain until network_heal is called. */
-void cluster_calm(struct cluster *cluster);
+void cluster_stop_faults(struct cluster *cluster);
 
 /* ---- Stores ---- */
 
@@ -106,13 +106,13 @@ void cluster_lose_log(struct cluster *cluster, raft_id id);
 
 /* Corrupts the replica's state machine. This function and the remaining ones in this section
  * require an open replica. */
-void cluster_damage(struct cluster *cluster, raft_id id);
+void cluster_corrupt_replica(struct cluster *cluster, raft_id id);
 
 void cluster_campaign(struct cluster *cluster, raft_id id);
 
 /* Sends a pre-vote to the current leader on behalf of a leaderless replica. A removed replica may
  * know only former members, so it could not otherwise learn of its removal. */
-void cluster_ask(struct cluster *cluster, raft_id id);
+void cluster_query_membership(struct cluster *cluster, raft_id id);
 enum nk_err cluster_propose(struct cluster *cluster, raft_id id, struct nk_bytes payload);
 enum nk_err cluster_read(struct cluster *cluster, raft_id id, uint64_t read_id);
 enum nk_err cluster_transfer(struct cluster *cluster, raft_id id, raft_id successor);
@@ -133,11 +133,11 @@ void cluster_describe(const struct cluster *cluster, raft_id id, struct nk_text 
 raft_id cluster_member_id(struct cluster *cluster, size_t group, uint64_t store);
 
 /* Returns whether a corrupt state machine of the group is waiting for a checkpoint. */
-bool cluster_has_damage(const struct cluster *cluster, size_t group);
+bool cluster_has_corruption(const struct cluster *cluster, size_t group);
 
 /* Returns whether the group can tolerate the loss of this replica's log or state machine. That
  * requires at least three voters, and all earlier losses must have been repaired. */
-bool cluster_can_bear_loss(const struct cluster *cluster, raft_id id);
+bool cluster_tolerates_loss(const struct cluster *cluster, raft_id id);
 
 /* Returns the leader with the highest term, or 0 if there is no leader. */
 raft_id cluster_leader(const struct cluster *cluster, size_t group);

@@ -117,7 +117,7 @@ void directed_run_seed(uint64_t seed, bool trace, struct sim_result *out_result)
         strand_follower, isolate_new_leader, block_inbound_frames, delay_leader};
     struct nk_prng prng;
     nk_prng_init(&prng, seed);
-    struct cluster_options options = cluster_options_calm(STORES, seed);
+    struct cluster_options options = cluster_default_options(STORES, seed);
     options.network.delay_ms_min = 1;
     options.network.delay_ms_max = (uint32_t)nk_prng_between(&prng, 1, 10);
     options.network.in_order = true;

@@ -262,8 +262,8 @@ static void trace_frame(struct network *network, const struct frame *frame, cons
     for (size_t i = 0; i < frame->items.count; i++) {
         const struct item *item = &frame->items.list[i];
         if (item->type == ITEM_HEARTBEAT) {
-            nk_text_add(&text,
-                        item->u.heartbeat.hears_you ? " heartbeat" : " heartbeat(hears nothing)");
+            nk_text_add(&text, item->u.heartbeat.receives_from_peer ? " heartbeat"
+                                                                    : " heartbeat(hears nothing)");
         } else if (item->type == ITEM_HEARTBEAT_REPLY) {
             nk_text_add(&text, " heartbeat-reply epoch=");
             nk_text_add_u64(&text, item->u.reply.epoch >> 32);
@@ -362,7 +362,7 @@ static void queue_liveness_message(struct network *network, size_t at,
         copy.u.heartbeat.express = true;
         send_express(network, at, to, &copy);
     }
-    if (item.type == ITEM_HEARTBEAT_REPLY || item.u.heartbeat.hears_you) {
+    if (item.type == ITEM_HEARTBEAT_REPLY || item.u.heartbeat.receives_from_peer) {
         network->host.speak(network->host.ctx, at + 1, message->store);
     }
     append_item(&network->stores[at].links[to].outbox, &item);
@@ -576,10 +576,11 @@ void network_send(struct network *network, uint64_t from, uint64_t to, void *mes
     network_wake(network, from);
 }
 
-void network_ask(struct network *network, uint64_t store, uint64_t peer)
+void network_request_heartbeat(struct network *network, uint64_t store, uint64_t peer)
 {
     struct liveness_ready ready;
-    liveness_ask(network_liveness(network, store), peer, network_clock_ms(network, store), &ready);
+    liveness_request_heartbeat(network_liveness(network, store), peer,
+                               network_clock_ms(network, store), &ready);
     process_ready(network, (size_t)store - 1, &ready);
     network_wake(network, store);
 }
@@ -669,14 +670,14 @@ const struct liveness_options *network_settings(const struct network *network, u
     return &network->stores[store - 1].options;
 }
 
-uint64_t network_heard_ms(const struct network *network, uint64_t store, uint64_t from)
+uint64_t network_last_received_ms(const struct network *network, uint64_t store, uint64_t from)
 {
     return network->stores[store - 1].links[from - 1].received_ms;
 }
 
 /* ---- The network ---- */
 
-struct network_options network_options_calm(size_t store_count, uint64_t seed)
+struct network_options network_default_options(size_t store_count, uint64_t seed)
 {
     return (struct network_options){
         .store_count = store_count, .seed = seed, .delay_ms_min = 10, .delay_ms_max = 10};
@@ -738,9 +739,9 @@ void network_trace_frames(struct network *network, bool on)
     network->options.trace_frames = on;
 }
 
-void network_calm(struct network *network)
+void network_stop_faults(struct network *network)
 {
-    struct network_options defaults = network_options_calm(0, 0);
+    struct network_options defaults = network_default_options(0, 0);
     network->options.delay_ms_min = defaults.delay_ms_min;
     network->options.delay_ms_max = defaults.delay_ms_max;
     network->options.drop_per_million = 0;

@@ -46,7 +46,7 @@ struct network_options {
 };
 
 /* Returns fault-free options with a one-way delay of 10 ms, exact clocks and default settings. */
-struct network_options network_options_calm(size_t store_count, uint64_t seed);
+struct network_options network_default_options(size_t store_count, uint64_t seed);
 
 /* The callbacks of the code that runs on the stores. Times are measured on the clock of `store`. */
 struct network_host {
@@ -91,7 +91,7 @@ void network_trace_frames(struct network *network, bool on);
 /* ---- Network faults ---- */
 
 /* Stops the random faults of the options. Partitions remain until network_heal is called. */
-void network_calm(struct network *network);
+void network_stop_faults(struct network *network);
 
 /* Drops all frames from one store to another, including the frames in flight. */
 void network_cut(struct network *network, uint64_t from, uint64_t to);
@@ -109,7 +109,7 @@ bool network_connected(const struct network *network, uint64_t from, uint64_t to
 void network_lose_next(struct network *network, uint64_t from, uint64_t to);
 
 /* Adds a one-way delay to every frame that is sent from now on, until the next call for that link
- * or network_calm. */
+ * or network_stop_faults. */
 void network_delay(struct network *network, uint64_t from, uint64_t to, uint64_t delay_ms);
 
 /* Kills the store's process and closes its liveness instance. */
@@ -137,11 +137,11 @@ uint64_t network_time_of(const struct network *network, uint64_t store, uint64_t
 void network_send(struct network *network, uint64_t from, uint64_t to, void *message);
 
 /* Requests a heartbeat to `peer` in order to confirm a linearizable read. */
-void network_ask(struct network *network, uint64_t store, uint64_t peer);
+void network_request_heartbeat(struct network *network, uint64_t store, uint64_t peer);
 
 /* Returns when `store` last processed a frame from `from`, or when it started if it has not
  * processed one. */
-uint64_t network_heard_ms(const struct network *network, uint64_t store, uint64_t from);
+uint64_t network_last_received_ms(const struct network *network, uint64_t store, uint64_t from);
 
 /* Returns whether the sender of every lost frame has since begun a new stream. This becomes true
  * only some time after the faults stop. */

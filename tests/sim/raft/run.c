@@ -108,7 +108,7 @@ static void run_open(struct run *run, uint64_t seed, bool with_trace)
     nk_prng_init(&run->prng, seed);
     run->store_count = nk_prng_between(&run->prng, 3, 7);
     run->group_count = nk_prng_between(&run->prng, 1, 2);
-    struct cluster_options options = cluster_options_calm(run->store_count, seed);
+    struct cluster_options options = cluster_default_options(run->store_count, seed);
     options.group_count = run->group_count;
     options.voter_count = nk_prng_between(&run->prng, 1, run->store_count);
     options.network.delay_ms_min = 1;
@@ -125,7 +125,7 @@ static void run_open(struct run *run, uint64_t seed, bool with_trace)
     options.disk_ms_min = 1;
     options.disk_ms_max = 1 + draw_intensity(run, 120);
     options.apply_ms_max = draw_intensity(run, 30);
-    options.pull_ms_max = draw_intensity(run, 600);
+    options.snapshot_fetch_ms_max = draw_intensity(run, 600);
     options.flush_per_million = draw_intensity(run, 300000);
     options.late_per_million = draw_intensity(run, 600000);
     options.entries_per_append_max = (uint32_t)nk_prng_between(&run->prng, 1, 8);
@@ -262,7 +262,7 @@ static void act_on_leader(struct run *run, enum action action, size_t group, raf
     } else if (action == ACTION_TRANSFER) {
         uint64_t store = nk_prng_between(&run->prng, 1, run->store_count);
         (void)cluster_transfer(run->cluster, leader, cluster_replica(run->cluster, group, store));
-    } else if (!cluster_has_damage(run->cluster, group)) {
+    } else if (!cluster_has_corruption(run->cluster, group)) {
         /* A change during a repair could remove the last intact state machine. */
         propose_configuration(run, group, leader);
     }
@@ -280,9 +280,9 @@ static void act_on_replica(struct run *run, enum action action, raft_id id)
         if (nk_prng_below(&run->prng, 2) == 0) {
             cluster_open_replica(run->cluster, id);
         }
-    } else if (action == ACTION_CORRUPT && open && cluster_can_bear_loss(run->cluster, id)) {
-        cluster_damage(run->cluster, id);
-    } else if (action == ACTION_LOSE_LOG && cluster_can_bear_loss(run->cluster, id)) {
+    } else if (action == ACTION_CORRUPT && open && cluster_tolerates_loss(run->cluster, id)) {
+        cluster_corrupt_replica(run->cluster, id);
+    } else if (action == ACTION_LOSE_LOG && cluster_tolerates_loss(run->cluster, id)) {
         cluster_lose_log(run->cluster, id);
     }
 }
@@ -342,7 +342,7 @@ static void change_link_delays(struct run *run)
 
 static void stop_faults(struct run *run)
 {
-    cluster_calm(run->cluster);
+    cluster_stop_faults(run->cluster);
     network_heal(run->network);
     for (uint64_t store = 1; store <= run->store_count; store++) {
         if (network_liveness(run->network, store) == NULL) {
@@ -391,7 +391,7 @@ static bool has_only_members(struct run *run, size_t group)
     for (uint64_t store = 1; store <= run->store_count; store++) {
         raft_id id = cluster_replica(run->cluster, group, store);
         if (id != 0) {
-            cluster_ask(run->cluster, id);
+            cluster_query_membership(run->cluster, id);
             replicas++;
         }
     }

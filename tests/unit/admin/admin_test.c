@@ -144,7 +144,7 @@ Test(admin_role, retries_saving_the_identity_on_each_tick)
     expect_health(&fixture, NK_DEGRADED, "");
     (void)ops->tick(fixture.role);
     cr_expect_eq(fixture.fake.log_counts[NK_LOG_ERROR], 1);
-    fake_env_mend(&fixture.fake, FAKE_ENV_META_PUT);
+    fake_env_clear_fault(&fixture.fake, FAKE_ENV_META_PUT);
     (void)ops->tick(fixture.role);
     expect_health(&fixture, NK_HEALTHY, "");
     close_admin(&fixture);
@@ -166,7 +166,7 @@ Test(admin_role, counts_unexpected_frames)
 {
     struct fixture fixture;
     open_admin(&fixture);
-    nk_peer peer = fake_env_partner(&fixture.fake);
+    nk_peer peer = fake_env_inbound_peer(&fixture.fake);
     ops->receive(fixture.role, peer, nk_bytes_of_string("garbage"));
     Norikv__Internal__V1__StateRequest request = NORIKV__INTERNAL__V1__STATE_REQUEST__INIT;
     fake_env_deliver(ops, fixture.role, peer, NK_FRAME_STATE_REQUEST, &request.base);

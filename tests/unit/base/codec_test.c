@@ -46,7 +46,7 @@ Test(base_codec, varint_uses_seven_bits_per_byte)
         struct nk_reader reader = nk_reader_of(nk_bytes_of(out, cases[i].size));
         cr_expect_eq(nk_read_varint(&reader), cases[i].value, "case %zu", i);
         cr_expect_not(reader.failed, "case %zu", i);
-        cr_expect_eq(nk_reader_left(&reader), 0, "case %zu", i);
+        cr_expect_eq(nk_reader_remaining(&reader), 0, "case %zu", i);
     }
 }
 
@@ -105,7 +105,7 @@ Test(base_codec, reads_fields_in_order)
     struct nk_bytes tail = nk_read_bytes(&reader, 4);
     cr_expect(nk_bytes_equal(tail, nk_bytes_of_string("tail")));
     cr_expect_eq(tail.data, out + 15, "the result must point into the input");
-    cr_expect_eq(nk_reader_left(&reader), 0);
+    cr_expect_eq(nk_reader_remaining(&reader), 0);
     cr_expect_not(reader.failed);
 }
 
@@ -116,13 +116,13 @@ Test(base_codec, read_failure_is_sticky)
     cr_expect_eq(nk_read_u8(&reader), 1);
     cr_expect_eq(nk_read_u32(&reader), 0, "only two bytes remain");
     cr_expect(reader.failed);
-    cr_expect_eq(nk_reader_left(&reader), 2);
+    cr_expect_eq(nk_reader_remaining(&reader), 2);
     cr_expect_eq(nk_read_u8(&reader), 0);
     cr_expect_eq(nk_read_u16(&reader), 0);
     cr_expect_eq(nk_read_u64(&reader), 0);
     cr_expect_eq(nk_read_varint(&reader), 0);
     cr_expect_eq(nk_read_bytes(&reader, 0).size, 0);
-    cr_expect_eq(nk_reader_left(&reader), 2);
+    cr_expect_eq(nk_reader_remaining(&reader), 2);
 }
 
 Test(base_codec, rejects_length_beyond_input)
@@ -139,7 +139,7 @@ Test(base_codec, rejects_length_beyond_input)
 Test(base_codec, accepts_null_empty_input)
 {
     struct nk_reader reader = nk_reader_of(nk_bytes_of(NULL, 0));
-    cr_expect_eq(nk_reader_left(&reader), 0);
+    cr_expect_eq(nk_reader_remaining(&reader), 0);
     cr_expect_eq(nk_read_bytes(&reader, 0).size, 0);
     cr_expect_not(reader.failed);
     cr_expect_eq(nk_read_u8(&reader), 0);

@@ -377,18 +377,18 @@ Test(env_posix_fs, read_only_root_must_exist)
     char path[128];
     temp_dir_open(&dir);
     file_make(&dir, "a", "hello");
-    cr_assert_eq(env_posix_fs_open_to_read(dir.root, &reading, reason_init(&reason)), NK_OK);
+    cr_assert_eq(env_posix_fs_open_read_only(dir.root, &reading, reason_init(&reason)), NK_OK);
     struct nk_fs fs = env_posix_fs(reading);
     cr_assert_eq(nk_fs_open(&fs, "a", NK_FS_READ, &file), NK_OK);
     nk_fs_close(&fs, &file);
     env_posix_fs_close(&reading);
 
     (void)snprintf(path, sizeof path, "%s/missing", dir.root);
-    cr_expect_eq(env_posix_fs_open_to_read(path, &reading, reason_init(&reason)), NK_NOT_FOUND);
+    cr_expect_eq(env_posix_fs_open_read_only(path, &reading, reason_init(&reason)), NK_NOT_FOUND);
     cr_expect_neq(access(path, F_OK), 0);
     cr_expect_gt(reason.text.size, 0);
     (void)snprintf(path, sizeof path, "%s/a", dir.root);
-    cr_expect_eq(env_posix_fs_open_to_read(path, &reading, reason_init(&reason)), NK_IO);
+    cr_expect_eq(env_posix_fs_open_read_only(path, &reading, reason_init(&reason)), NK_IO);
     cr_expect_null(reading);
     temp_dir_close(&dir);
 }
@@ -397,7 +397,7 @@ static struct nk_fs open_read_only_root(void)
 {
     struct reason reason;
     struct env_posix_fs *reading = NULL;
-    cr_assert_eq(env_posix_fs_open_to_read("/tmp", &reading, reason_init(&reason)), NK_OK);
+    cr_assert_eq(env_posix_fs_open_read_only("/tmp", &reading, reason_init(&reason)), NK_OK);
     return env_posix_fs(reading);
 }
 

@@ -179,7 +179,7 @@ Test(env_posix_process, exits_when_pipe_is_closed)
     cr_assert_geq(child, 0);
     if (child == 0) {
         (void)close(fds[1]);
-        env_posix_end_with(fds[0]);
+        env_posix_exit_on_eof(fds[0]);
         for (;;) {
             (void)pause();
         }

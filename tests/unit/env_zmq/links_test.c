@@ -233,10 +233,10 @@ Test(env_zmq_links, pump_respects_its_time_budget)
         (void)env_zmq_wait(fixture.partner, env_zmq_pending(fixture.partner) ? 0 : POLL_MS);
         taken = env_zmq_pump(fixture.partner, &test_clock, take_a_millisecond, NULL);
         longest = taken > longest ? taken : longest;
-        cr_expect(taken < 5 || partner.ops->frames_wait(partner.ctx));
+        cr_expect(taken < 5 || partner.ops->has_pending_frames(partner.ctx));
     }
     cr_expect_leq(longest, 5);
     (void)env_zmq_pump(fixture.partner, &test_clock, take_a_millisecond, NULL);
-    cr_expect_not(partner.ops->frames_wait(partner.ctx));
+    cr_expect_not(partner.ops->has_pending_frames(partner.ctx));
     fixture_close(&fixture);
 }

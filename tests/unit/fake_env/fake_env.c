@@ -39,7 +39,7 @@ static enum nk_err count_call(struct fake_env *fake, enum fake_env_call which)
 static uint64_t clock_mono_us(void *ctx)
 {
     struct fake_env *fake = ctx;
-    fake->now_us += fake->us_per_look;
+    fake->now_us += fake->us_per_clock_read;
     return fake->now_us;
 }
 
@@ -223,7 +223,7 @@ void fake_env_restart(struct fake_env *fake)
     NK_ASSERT(nk_list_empty(&fake->jobs));
     sim_context_close(&fake->context);
     sim_net_forget(&fake->net, NULL);
-    fake_env_forget_sent(fake);
+    fake_env_clear_sent(fake);
     fake->context.incarnation++;
     fake->env.random_seed++;
     sim_context_open(&fake->context, "fake");
@@ -233,7 +233,7 @@ void fake_env_close(struct fake_env *fake)
 {
     NK_ASSERT(nk_list_empty(&fake->jobs));
     sim_context_close(&fake->context);
-    fake_env_forget_sent(fake);
+    fake_env_clear_sent(fake);
     last_sender = last_sender != &fake->net ? last_sender : NULL;
     nk_free(fake->frames);
     sim_meta_deinit(&fake->meta);
@@ -260,7 +260,7 @@ void fake_env_fail_from(struct fake_env *fake, enum fake_env_call call_kind, uin
     fake->faults[call_kind] = (struct fake_env_fault){nth, true, err};
 }
 
-void fake_env_mend(struct fake_env *fake, enum fake_env_call call_kind)
+void fake_env_clear_fault(struct fake_env *fake, enum fake_env_call call_kind)
 {
     fake->faults[call_kind] = (struct fake_env_fault){0};
 }
@@ -296,7 +296,7 @@ size_t fake_env_link_count(const struct fake_env *fake)
     return count;
 }
 
-nk_peer fake_env_partner(struct fake_env *fake)
+nk_peer fake_env_inbound_peer(struct fake_env *fake)
 {
     return sim_net_inbound(&fake->net, NULL, 0, fake->net.number_next);
 }
@@ -324,7 +324,7 @@ const ProtobufCMessage *fake_env_message(struct fake_env *fake, const struct fak
         [NK_FRAME_REGISTRY_REQUEST] = &norikv__internal__v1__registry_request__descriptor,
         [NK_FRAME_PEER] = &norikv__internal__v1__peer_frame__descriptor,
         [NK_FRAME_CHECKPOINT_REQUEST] = &norikv__internal__v1__checkpoint_request__descriptor,
-        [NK_FRAME_CHECKPOINT_PIECE] = &norikv__internal__v1__checkpoint_piece__descriptor,
+        [NK_FRAME_CHECKPOINT_CHUNK] = &norikv__internal__v1__checkpoint_piece__descriptor,
     };
     enum nk_frame_type type;
     struct nk_bytes bytes;
@@ -345,7 +345,7 @@ const ProtobufCMessage *fake_env_sent(struct fake_env *fake, enum nk_frame_type 
     return NULL;
 }
 
-void fake_env_forget_sent(struct fake_env *fake)
+void fake_env_clear_sent(struct fake_env *fake)
 {
     for (size_t i = 0; i < fake->frame_count; i++) {
         nk_buf_deinit(&fake->frames[i].bytes);

@@ -50,7 +50,7 @@ struct fake_env {
     uint64_t now_us;
 
     /* The amount by which each read of the monotonic clock advances it. The default is 0. */
-    uint64_t us_per_look;
+    uint64_t us_per_clock_read;
 
     /* The wall clock, which starts on 2020-09-13 and advances with fake_env_advance. */
     uint64_t wall_ms;
@@ -96,7 +96,7 @@ void fake_env_advance(struct fake_env *fake, uint64_t span_ms);
 void fake_env_fail(struct fake_env *fake, enum fake_env_call call, uint64_t nth, enum nk_err err);
 void fake_env_fail_from(struct fake_env *fake, enum fake_env_call call, uint64_t nth,
                         enum nk_err err);
-void fake_env_mend(struct fake_env *fake, enum fake_env_call call);
+void fake_env_clear_fault(struct fake_env *fake, enum fake_env_call call);
 
 /* ---- Links and frames ---- */
 
@@ -108,14 +108,14 @@ const char *fake_env_address(const struct fake_env *fake, nk_peer peer);
 size_t fake_env_link_count(const struct fake_env *fake);
 
 /* Simulates an incoming connection and returns its peer ID. */
-nk_peer fake_env_partner(struct fake_env *fake);
+nk_peer fake_env_inbound_peer(struct fake_env *fake);
 
 /* Return the number of recorded frames of a type, and the last such frame or NULL. Decoded messages
  * are valid until fake_env_close. */
 size_t fake_env_sent_count(const struct fake_env *fake, enum nk_frame_type type);
 const ProtobufCMessage *fake_env_sent(struct fake_env *fake, enum nk_frame_type type);
 const ProtobufCMessage *fake_env_message(struct fake_env *fake, const struct fake_env_frame *frame);
-void fake_env_forget_sent(struct fake_env *fake);
+void fake_env_clear_sent(struct fake_env *fake);
 
 /* Packs `message` and hands it to `ops->receive` as a frame from `from`. The frame carries the
  * cluster ID of the role that sent a frame last, or no identity if that role had no cluster. */

@@ -416,7 +416,7 @@ Test(gateway_role, counts_invalid_frames)
 {
     struct fixture fixture;
     open_gateway(&fixture);
-    nk_peer unknown_peer = fake_env_partner(&fixture.fake);
+    nk_peer unknown_peer = fake_env_inbound_peer(&fixture.fake);
     ops->receive(fixture.role, unknown_peer, nk_bytes_of_string("garbage"));
     cr_expect_eq(fake_env_metric(&fixture.fake, "gateway_garbage_frames_total"), 1);
     Norikv__Internal__V1__Heartbeat misplaced = NORIKV__INTERNAL__V1__HEARTBEAT__INIT;

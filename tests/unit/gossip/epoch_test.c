@@ -196,7 +196,7 @@ Test(gossip_epoch, retries_failed_writes)
     cr_expect_eq(next_of(&fake, &epoch, WALL_MS), first + 1);
     cr_expect(epoch.unsafe);
     cr_expect_eq(fake.calls[FAKE_ENV_META_PUT], 3);
-    fake_env_mend(&fake, FAKE_ENV_META_PUT);
+    fake_env_clear_fault(&fake, FAKE_ENV_META_PUT);
     uint64_t last = next_of(&fake, &epoch, WALL_MS);
     cr_expect(!epoch.unsafe);
     cr_assert_eq(gossip_epoch_open(&epoch, &fake.env, WALL_MS), NK_OK);

@@ -33,7 +33,7 @@ static void start_role(struct fixture *gossip)
     nk_text_init(&reason, memory, sizeof memory);
     enum nk_err err = ops->init(&gossip->fake.context, &gossip->role, &reason);
     cr_assert_eq(err, NK_OK, "%s", memory);
-    gossip->peer = fake_env_partner(&gossip->fake);
+    gossip->peer = fake_env_inbound_peer(&gossip->fake);
 }
 
 static void open_gossip(struct fixture *gossip)
@@ -159,7 +159,7 @@ Test(gossip_role, acknowledges_a_registration_and_publishes_it_on_the_next_tick)
     open_gossip(&gossip);
     tick(&gossip);
     uint64_t before = last_update(&gossip)->epoch;
-    fake_env_forget_sent(&gossip.fake);
+    fake_env_clear_sent(&gossip.fake);
     cr_expect_eq(send_register(&gossip, "gateway", 9, 0), NK_OK);
     const registered_message *response =
         (const registered_message *)fake_env_sent(&gossip.fake, NK_FRAME_REGISTERED);
@@ -188,7 +188,7 @@ Test(gossip_role, does_not_publish_a_duplicate_registration)
     open_gossip(&gossip);
     (void)send_register(&gossip, "gateway", 9, 0);
     tick(&gossip);
-    fake_env_forget_sent(&gossip.fake);
+    fake_env_clear_sent(&gossip.fake);
     cr_expect_eq(send_register(&gossip, "gateway", 9, 0), NK_OK);
     tick(&gossip);
     cr_expect_null(last_update(&gossip));
@@ -223,7 +223,7 @@ Test(gossip_role, batches_shard_changes)
     open_gossip(&gossip);
     (void)send_register(&gossip, "shardhost", 9, 0);
     tick(&gossip);
-    fake_env_forget_sent(&gossip.fake);
+    fake_env_clear_sent(&gossip.fake);
     size_t published = 0;
     for (uint32_t shard = 0; shard < 200; shard++) {
         send_report_of(&gossip, 9, shard);
@@ -253,7 +253,7 @@ Test(gossip_role, lease_expiry_fails_the_process_and_clears_its_leaders)
     tick_for(&gossip, GOSSIP_LEASE_MS - 1);
     cr_expect_eq(send_heartbeat(&gossip, 1000, 0), NK_OK);
     tick_for(&gossip, GOSSIP_LEASE_MS - 1);
-    fake_env_forget_sent(&gossip.fake);
+    fake_env_clear_sent(&gossip.fake);
     tick(&gossip);
     cr_expect_null(last_update(&gossip));
     cr_expect_eq(nk_health_status(gossip.fake.context.health), NK_HEALTHY);
@@ -283,7 +283,7 @@ Test(gossip_role, extends_leases_after_a_pause)
     open_gossip(&gossip);
     (void)send_register(&gossip, "shardhost", 9, 0);
     tick(&gossip);
-    fake_env_forget_sent(&gossip.fake);
+    fake_env_clear_sent(&gossip.fake);
     fake_env_advance(&gossip.fake, 10 * GOSSIP_LEASE_MS);
     tick(&gossip);
     cr_expect_null(last_update(&gossip));
@@ -303,7 +303,7 @@ Test(gossip_role, removed_process_stays_removed_after_a_restart)
     tick(&gossip);
     tick_for(&gossip, GOSSIP_LEASE_MS);
     tick(&gossip);
-    fake_env_forget_sent(&gossip.fake);
+    fake_env_clear_sent(&gossip.fake);
     tick_for(&gossip, GOSSIP_FORGET_AFTER_MS);
     tick(&gossip);
     const update_message *update = last_update(&gossip);
@@ -372,7 +372,7 @@ Test(gossip_role, epoch_exceeds_observed_epochs)
         (void)send_register(&gossip, "shardhost", 9, 0);
         tick(&gossip);
         uint64_t seen = last_update(&gossip)->epoch + 100000;
-        fake_env_forget_sent(&gossip.fake);
+        fake_env_clear_sent(&gossip.fake);
         if (by_heartbeat == 1) {
             (void)send_heartbeat(&gossip, 1000, seen);
         } else {
@@ -381,7 +381,7 @@ Test(gossip_role, epoch_exceeds_observed_epochs)
         tick(&gossip);
         cr_assert_not_null(last_update(&gossip), "case %zu", by_heartbeat);
         cr_expect_gt(last_update(&gossip)->epoch, seen, "case %zu", by_heartbeat);
-        fake_env_forget_sent(&gossip.fake);
+        fake_env_clear_sent(&gossip.fake);
 
         /* An out-of-range epoch is dropped. */
         (void)send_heartbeat(&gossip, 1000, UINT64_MAX);
@@ -442,7 +442,7 @@ Test(gossip_role, drops_and_counts_invalid_frames)
     struct fixture gossip;
     open_gossip(&gossip);
     tick(&gossip);
-    fake_env_forget_sent(&gossip.fake);
+    fake_env_clear_sent(&gossip.fake);
     ops->receive(gossip.role, gossip.peer, nk_bytes_of_string("garbage"));
     ops->receive(gossip.role, gossip.peer, nk_bytes_of(NULL, 0));
     uint64_t dropped = 2;
@@ -596,7 +596,7 @@ Test(gossip_role, keeps_publishing_after_write_errors)
         fake_env_fail_from(&gossip.fake, FAKE_ENV_META_PUT, nth, NK_NO_SPACE);
         fake_env_fail(&gossip.fake, FAKE_ENV_META_REMOVE, 1, NK_IO);
         for (uint64_t incarnation = 9; incarnation < 12; incarnation++) {
-            fake_env_forget_sent(&gossip.fake);
+            fake_env_clear_sent(&gossip.fake);
             cr_expect_eq(send_register(&gossip, "gateway", incarnation, 0), NK_OK);
             tick(&gossip);
             cr_assert_not_null(member_in(last_update(&gossip), "gateway"));
@@ -715,7 +715,7 @@ Test(gossip_role, retries_saving_the_epoch)
     fake_env_advance(&gossip.fake, 1100);
     tick(&gossip);
     cr_expect(!is_healthy(&gossip));
-    fake_env_mend(&gossip.fake, FAKE_ENV_META_PUT);
+    fake_env_clear_fault(&gossip.fake, FAKE_ENV_META_PUT);
 
     /* The write must be retried even though the view does not change. */
     fake_env_advance(&gossip.fake, 1100);

@@ -28,7 +28,7 @@ static struct nk_bytes header(struct nk_http_exchange *exchange, const char *nam
 }
 
 static void record_response(struct nk_http_exchange *exchange,
-                            const struct nk_http_answer *response)
+                            const struct nk_http_response *response)
 {
     struct recorder *recorder = NK_CONTAINER_OF(exchange, struct recorder, exchange);
     recorder->response_count++;
@@ -54,7 +54,7 @@ static void record_error(struct nk_http_exchange *exchange, unsigned status, con
 }
 
 static const struct nk_http_exchange_ops exchange_ops = {
-    .header = header, .respond = record_response, .answer_error = record_error};
+    .header = header, .respond = record_response, .respond_error = record_error};
 
 static struct recorder make_request(const char *method, const char *path)
 {

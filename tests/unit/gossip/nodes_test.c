@@ -180,7 +180,7 @@ static void route_frame(struct node *node, const struct fake_env_frame *frame)
         struct node *receiver = &cluster->nodes[other];
         if (strcmp(fake_env_address(&node->fake, frame->to), remote_bus) == 0) {
             if (receiver->incoming_links[node->number] == 0) {
-                receiver->incoming_links[node->number] = fake_env_partner(&receiver->fake);
+                receiver->incoming_links[node->number] = fake_env_inbound_peer(&receiver->fake);
             }
             deliver_frame(cluster, node->number, other, receiver->incoming_links[node->number],
                           frame);
@@ -197,7 +197,7 @@ static void tick(struct node *node)
     for (size_t i = 0; i < node->fake.frame_count; i++) {
         route_frame(node, &node->fake.frames[i]);
     }
-    fake_env_forget_sent(&node->fake);
+    fake_env_clear_sent(&node->fake);
     (void)fake_env_run_jobs(&node->fake);
 }
 
@@ -262,7 +262,7 @@ static void start(struct node *node)
     nk_text_init(&reason, memory, sizeof memory);
     enum nk_err err = ops->init(&node->fake.context, &node->role, &reason);
     cr_assert_eq(err, NK_OK, "%s", memory);
-    node->client = fake_env_partner(&node->fake);
+    node->client = fake_env_inbound_peer(&node->fake);
     memset(node->incoming_links, 0, sizeof node->incoming_links);
 }
 

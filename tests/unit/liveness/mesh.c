@@ -127,7 +127,7 @@ static void check_pair(struct mesh *mesh, uint64_t leader, uint64_t follower)
         network_clock_ms(mesh->network, follower) >= liveness_votes_from_ms(remote)) {
         record_violation(mesh, "lease", leader, follower);
     }
-    uint64_t heard_ms = network_heard_ms(mesh->network, leader, follower);
+    uint64_t heard_ms = network_last_received_ms(mesh->network, leader, follower);
     if (follows != 0 && network_now_ms(mesh->network) - heard_ms > ONE_WAY_LIMIT_MS) {
         record_violation(mesh, "one-way", leader, follower);
     }
@@ -175,7 +175,7 @@ static void append_at_random(struct mesh *mesh, uint64_t store)
     uint64_t now_ms = network_now_ms(mesh->network);
     if (network_liveness(mesh->network, store) != NULL && to != store &&
         nk_prng_below(&mesh->prng, mesh->append_every_ms) == 0 &&
-        now_ms - network_heard_ms(mesh->network, store, to) < LEASE_MS) {
+        now_ms - network_last_received_ms(mesh->network, store, to) < LEASE_MS) {
         mesh_append(mesh, store, to);
     }
 }

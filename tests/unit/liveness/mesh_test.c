@@ -31,7 +31,7 @@ static void run_open(struct run *run, uint64_t seed)
     nk_prng_init(&run->prng, seed);
     run->store_count = nk_prng_between(&run->prng, 2, 5);
     /* Each kind of fault is disabled for some seeds and frequent for others. */
-    struct network_options options = network_options_calm(run->store_count, seed);
+    struct network_options options = network_default_options(run->store_count, seed);
     options.delay_ms_min = 1;
     options.delay_ms_max = 1 + (uint32_t)nk_prng_below(&run->prng, 3) * 150;
     options.drop_per_million = (uint32_t)nk_prng_below(&run->prng, 3) * 100000;
@@ -86,7 +86,7 @@ static bool is_fully_supported(const struct run *run)
  * that no further events occur. Returns a description of the failure, or NULL. */
 static const char *settle(struct run *run)
 {
-    network_calm(run->network);
+    network_stop_faults(run->network);
     network_heal(run->network);
     for (uint64_t store = 1; store <= run->store_count; store++) {
         if (network_liveness(run->network, store) == NULL) {

@@ -55,16 +55,19 @@ void solo_tick(struct solo *solo, uint64_t after_ms)
     liveness_tick(solo->liveness, solo->now_ms, false, &solo->ready);
 }
 
-void solo_heartbeat(struct solo *solo, uint64_t number, bool hears_you)
+void solo_heartbeat(struct solo *solo, uint64_t number, bool receives_from_peer)
 {
-    struct liveness_heartbeat heartbeat = {.number = number, .sent_ms = 77, .hears_you = hears_you};
+    struct liveness_heartbeat heartbeat = {
+        .number = number, .sent_ms = 77, .receives_from_peer = receives_from_peer};
     liveness_receive_heartbeat(solo->liveness, SOLO_PEER, &heartbeat, solo->now_ms, &solo->ready);
 }
 
 void solo_reply(struct solo *solo, uint64_t number, uint64_t sent_ms, uint64_t epoch)
 {
-    struct liveness_heartbeat_reply reply = {
-        .number = number, .sent_ms = sent_ms, .epoch = epoch, .lasts_ms = SOLO_SUPPORT_MS};
+    struct liveness_heartbeat_reply reply = {.number = number,
+                                             .sent_ms = sent_ms,
+                                             .epoch = epoch,
+                                             .support_duration_ms = SOLO_SUPPORT_MS};
     liveness_receive_heartbeat_reply(solo->liveness, SOLO_PEER, &reply, solo->now_ms, &solo->ready);
 }
 

@@ -31,7 +31,7 @@ bool solo_frame(struct solo *solo, uint64_t incarnation, uint64_t stream, uint64
 void solo_connect(struct solo *solo);
 
 void solo_tick(struct solo *solo, uint64_t after_ms);
-void solo_heartbeat(struct solo *solo, uint64_t number, bool hears_you);
+void solo_heartbeat(struct solo *solo, uint64_t number, bool receives_from_peer);
 void solo_reply(struct solo *solo, uint64_t number, uint64_t sent_ms, uint64_t epoch);
 
 /* Returns whether the last ready contains an event of the given type. */

@@ -140,12 +140,12 @@ Test(liveness_stream, dropped_frames_update_last_received_time)
 {
     struct solo solo;
     solo_open(&solo);
-    cr_assert_eq(liveness_heard_ms(solo.liveness, SOLO_PEER), solo.now_ms);
+    cr_assert_eq(liveness_last_received_ms(solo.liveness, SOLO_PEER), solo.now_ms);
     cr_assert(solo_frame(&solo, 1, 2, 1));
     solo.now_ms += 50;
     cr_assert_not(solo_frame(&solo, 1, 1, 1));
-    cr_assert_eq(liveness_heard_ms(solo.liveness, SOLO_PEER), solo.now_ms);
-    cr_assert_eq(liveness_heard_ms(solo.liveness, 99), 0, "store 99 is not a peer");
+    cr_assert_eq(liveness_last_received_ms(solo.liveness, SOLO_PEER), solo.now_ms);
+    cr_assert_eq(liveness_last_received_ms(solo.liveness, 99), 0, "store 99 is not a peer");
     solo_close(&solo);
 }
 

@@ -19,9 +19,9 @@ Test(liveness_support, heartbeat_reports_whether_peer_frames_arrive)
     solo_open(&solo);
     solo_connect(&solo);
     solo_tick(&solo, SOLO_LEASE_MS - 1);
-    cr_assert(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT)->u.heartbeat.hears_you);
+    cr_assert(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT)->u.heartbeat.receives_from_peer);
     solo_tick(&solo, SOLO_HEARTBEAT_MS);
-    cr_assert_not(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT)->u.heartbeat.hears_you);
+    cr_assert_not(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT)->u.heartbeat.receives_from_peer);
     solo_close(&solo);
 }
 
@@ -50,7 +50,7 @@ Test(liveness_support, heartbeat_extends_support_and_gets_reply)
         cr_assert_eq(reply->u.reply.number, number);
         cr_assert_eq(reply->u.reply.sent_ms, 77, "the send time must be echoed");
         cr_assert_eq(reply->u.reply.epoch, EPOCH(1, 0));
-        cr_assert_eq(reply->u.reply.lasts_ms, SOLO_SUPPORT_MS);
+        cr_assert_eq(reply->u.reply.support_duration_ms, SOLO_SUPPORT_MS);
         solo_tick(&solo, SOLO_SUPPORT_MS - 1);
         cr_assert_not(solo_has_event(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
     }
@@ -179,7 +179,7 @@ Test(liveness_support, lease_is_limited_by_peer_settings)
     solo_connect(&solo);
     solo_tick(&solo, 0);
     struct liveness_heartbeat_reply reply = {
-        .number = 1, .sent_ms = solo.now_ms, .epoch = EPOCH(1, 0), .lasts_ms = 200};
+        .number = 1, .sent_ms = solo.now_ms, .epoch = EPOCH(1, 0), .support_duration_ms = 200};
     liveness_receive_heartbeat_reply(solo.liveness, SOLO_PEER, &reply, solo.now_ms, &solo.ready);
     cr_assert_eq(liveness_received_support(solo.liveness, SOLO_PEER).until_ms, solo.now_ms + 180);
     solo_close(&solo);
@@ -246,7 +246,8 @@ Test(liveness_support, checks_leases_before_replying_to_release_0_5)
 {
     struct solo solo;
     open_with_expired_lease(&solo);
-    struct liveness_heartbeat heartbeat = {.number = 1, .hears_you = true, .ignores_lapse = true};
+    struct liveness_heartbeat heartbeat = {
+        .number = 1, .receives_from_peer = true, .ignores_lapse = true};
     liveness_receive_heartbeat(solo.liveness, SOLO_PEER, &heartbeat, solo.now_ms, &solo.ready);
     cr_assert(solo_has_event(&solo, LIVENESS_SUPPORT_RECEIVED_ENDED));
     cr_assert_eq(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT_REPLY)->u.reply.lapse_ms, 0);
@@ -269,7 +270,7 @@ Test(liveness_support, support_lasts_two_round_trips_longer_than_promised)
     solo.now_ms += 500;
     solo_reply(&solo, 1, sent_ms, EPOCH(1, 0));
     solo_heartbeat(&solo, 1, true);
-    cr_assert_eq(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT_REPLY)->u.reply.lasts_ms,
+    cr_assert_eq(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT_REPLY)->u.reply.support_duration_ms,
                  SOLO_SUPPORT_MS);
     solo_tick(&solo, SOLO_SUPPORT_MS + 999);
     cr_assert_not(solo_has_event(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
@@ -287,7 +288,7 @@ Test(liveness_support, an_express_reply_renews_the_lease_but_not_the_freshness)
     struct liveness_heartbeat_reply reply = {.number = 1,
                                              .sent_ms = solo.now_ms,
                                              .epoch = EPOCH(1, 0),
-                                             .lasts_ms = SOLO_SUPPORT_MS,
+                                             .support_duration_ms = SOLO_SUPPORT_MS,
                                              .lapse_ms = 30,
                                              .express = true};
     liveness_receive_heartbeat_reply(solo.liveness, SOLO_PEER, &reply, solo.now_ms, &solo.ready);
@@ -341,10 +342,10 @@ Test(liveness_support, reads_share_next_heartbeat)
     struct solo solo;
     solo_open(&solo);
     solo_connect(&solo);
-    liveness_ask(solo.liveness, SOLO_PEER, solo.now_ms, &solo.ready);
+    liveness_request_heartbeat(solo.liveness, SOLO_PEER, solo.now_ms, &solo.ready);
     cr_assert_eq(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT)->u.heartbeat.number, 1);
-    liveness_ask(solo.liveness, SOLO_PEER, solo.now_ms, &solo.ready);
-    liveness_ask(solo.liveness, SOLO_PEER, solo.now_ms, &solo.ready);
+    liveness_request_heartbeat(solo.liveness, SOLO_PEER, solo.now_ms, &solo.ready);
+    liveness_request_heartbeat(solo.liveness, SOLO_PEER, solo.now_ms, &solo.ready);
     cr_assert_eq(solo.ready.message_count, 0);
     solo_reply(&solo, 1, solo.now_ms, EPOCH(1, 0));
     cr_assert_eq(solo.ready.message_count, 1);
@@ -362,7 +363,7 @@ Test(liveness_support, periodic_heartbeat_replaces_lost_heartbeat)
 
     /* Heartbeat 1 is lost. */
     solo_tick(&solo, 0);
-    liveness_ask(solo.liveness, SOLO_PEER, solo.now_ms, &solo.ready);
+    liveness_request_heartbeat(solo.liveness, SOLO_PEER, solo.now_ms, &solo.ready);
 
     /* The read waits for the periodic heartbeat 2 instead. */
     solo_tick(&solo, SOLO_HEARTBEAT_MS);

@@ -211,20 +211,20 @@ Test(lsm_faults, descriptor_exhaustion_defers_work_without_data_loss)
     for (uint64_t entry = 1; entry <= 100; entry++) {
         write_entry(&rig, entry);
         if (entry % 50 == 0) {
-            sim_fs_refuse_files(rig.sim, true);
+            sim_fs_exhaust_descriptors(rig.sim, true);
             lsm_request_flush(rig.db);
             cr_expect_eq(rig_work(&rig, SIZE_MAX), NK_BUSY);
             cr_expect_eq(lsm_last_fault(rig.db)->err, NK_OK);
-            sim_fs_refuse_files(rig.sim, false);
+            sim_fs_exhaust_descriptors(rig.sim, false);
             lsm_resume_work(rig.db);
             rig_flush(&rig);
         }
     }
     rig_reopen(&rig);
-    sim_fs_refuse_files(rig.sim, true);
+    sim_fs_exhaust_descriptors(rig.sim, true);
     cr_expect_str_eq(rig_get(&rig, "key-00"), nk_err_name(NK_BUSY));
     cr_expect_eq(lsm_last_fault(rig.db)->err, NK_OK);
-    sim_fs_refuse_files(rig.sim, false);
+    sim_fs_exhaust_descriptors(rig.sim, false);
     check_contents(&rig, 100);
     rig_deinit(&rig);
 }

@@ -30,7 +30,7 @@ static enum nk_err try_open(struct fixture *fixture)
     nk_text_init(&reason, fixture->reason, sizeof fixture->reason);
     enum nk_err err = nk_meta_lmdb_open(fixture->directory, &fixture->lmdb, &reason);
     if (err == NK_OK) {
-        fixture->meta = nk_meta_lmdb_contract(fixture->lmdb);
+        fixture->meta = nk_meta_lmdb_interface(fixture->lmdb);
     }
     return err;
 }

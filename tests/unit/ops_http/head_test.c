@@ -42,7 +42,7 @@ static unsigned rejection_status(const char *version, struct nk_bytes lines)
         .version = version,
         .fields = fields_of(lines, &memory),
     };
-    const struct head_refusal *rejection = head_check(&head);
+    const struct head_rejection *rejection = head_check(&head);
     return rejection != NULL ? rejection->status : 0;
 }
 
@@ -144,7 +144,7 @@ Test(ops_http_head, rejects_invalid_targets)
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         head.target = cases[i].lines;
-        const struct head_refusal *rejection = head_check(&head);
+        const struct head_rejection *rejection = head_check(&head);
         cr_expect_eq(rejection != NULL ? rejection->status : 0, cases[i].status, "case %zu", i);
     }
     head.target = TEXT("/");

@@ -244,7 +244,7 @@ Test(ops_http, pending_request_does_not_block_others, .init = open_rig, .fini = 
     struct nk_http_exchange *held = rig_take_held(&rig);
     send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_eq(reply.status, 200);
-    held->ops->answer_error(held, 507, "RESOURCE_EXHAUSTED", "DISK_FULL", NULL, 0);
+    held->ops->respond_error(held, 507, "RESOURCE_EXHAUSTED", "DISK_FULL", NULL, 0);
     rig_receive(fd, &reply);
     cr_expect_eq(reply.status, 507);
     (void)close(fd);
@@ -260,7 +260,7 @@ Test(ops_http, survives_client_disconnects, .init = open_rig, .fini = close_rig)
     /* This round trip gives the server time to notice the disconnect. */
     send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_str_eq(held->path, "/held");
-    held->ops->answer_error(held, 500, "INTERNAL", "", NULL, 0);
+    held->ops->respond_error(held, 500, "INTERNAL", "", NULL, 0);
     static const char *const partial_requests[] = {
         "", "GE", "GET /echo HTTP/1.1\r\nHo",
         "PUT /echo HTTP/1.1\r\nHost: x\r\n"
@@ -280,7 +280,7 @@ Test(ops_http, no_content_response_has_no_length, .init = open_rig, .fini = clos
     int fd = rig_connect(&rig);
     rig_send(fd, "DELETE /held HTTP/1.1\r\nHost: x\r\n\r\n");
     struct nk_http_exchange *held = rig_take_held(&rig);
-    const struct nk_http_answer response = {.status = 204};
+    const struct nk_http_response response = {.status = 204};
     held->ops->respond(held, &response);
     rig_send(fd, "GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     rig_receive(fd, &reply);
@@ -432,7 +432,7 @@ Test(ops_http, enforces_total_body_budget)
     rig_receive(fd, &reply);
     cr_expect_eq(reply.status, 200);
 
-    struct nk_http_answer response = {.status = 200};
+    struct nk_http_response response = {.status = 200};
     held->ops->respond(held, &response);
     second_held->ops->respond(second_held, &response);
     rig_receive(second, &reply);
@@ -481,7 +481,7 @@ Test(ops_http, does_not_evict_pending_requests)
     }
     send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_eq(reply.status, 200);
-    struct nk_http_answer response = {.status = 200};
+    struct nk_http_response response = {.status = 200};
     held->ops->respond(held, &response);
     rig_receive(first, &reply);
     cr_expect_eq(reply.status, 200);
@@ -531,7 +531,7 @@ Test(ops_http, does_not_time_out_slow_handlers, .init = open_rig, .fini = close_
     struct nk_http_exchange *held = rig_take_held(&rig);
     rig_advance(&rig, 10 * OPS_HTTP_IDLE_TIMEOUT_S * 1000);
     send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
-    struct nk_http_answer response = {.status = 200};
+    struct nk_http_response response = {.status = 200};
     held->ops->respond(held, &response);
     rig_receive(fd, &reply);
     cr_expect_eq(reply.status, 200);
@@ -580,7 +580,7 @@ Test(ops_http, stop_completes_pending_requests, .init = open_rig, .fini = close_
     struct nk_http_exchange *held = rig_take_held(&rig);
     ops_http_stop(rig.http);
     ops_http_stop(rig.http);
-    struct nk_http_answer response = {.status = 200};
+    struct nk_http_response response = {.status = 200};
     held->ops->respond(held, &response);
     rig_receive(fd, &reply);
     cr_expect_eq(reply.status, 200);

@@ -33,7 +33,7 @@ static void echo(struct nk_http_exchange *exchange)
     (void)snprintf(echoed, sizeof echoed, "%zu%s%.*s", echoed_count, value.data != NULL ? ":" : "",
                    (int)value.size, value.data != NULL ? (const char *)value.data : "");
     const struct nk_http_field fields[] = {{"X-Echo", echoed}, {"X-Broken", "a\r\nX-Forged: b"}};
-    const struct nk_http_answer response = {
+    const struct nk_http_response response = {
         .status = 200,
         .content_type = "text/plain",
         .fields = fields,
@@ -49,7 +49,7 @@ static bool handle_headers(void *ctx, struct nk_http_exchange *exchange, size_t 
     (void)ctx;
     *out_body_max = RIG_BODY_MAX;
     if (strcmp(exchange->path, "/rejected") == 0) {
-        exchange->ops->answer_error(exchange, 418, "TEAPOT", "no \"coffee\"", NULL, 0);
+        exchange->ops->respond_error(exchange, 418, "TEAPOT", "no \"coffee\"", NULL, 0);
         return true;
     }
     return strcmp(exchange->path, "/echo") == 0 || strcmp(exchange->path, "/later") == 0 ||
@@ -59,7 +59,7 @@ static bool handle_headers(void *ctx, struct nk_http_exchange *exchange, size_t 
 static void *respond_later(void *exchange)
 {
     struct nk_http_exchange *plain = exchange;
-    const struct nk_http_answer response = {.status = 200, .body = plain->body};
+    const struct nk_http_response response = {.status = 200, .body = plain->body};
     plain->ops->respond(plain, &response);
     return NULL;
 }

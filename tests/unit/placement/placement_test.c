@@ -27,7 +27,8 @@ Test(placement, initial_replica_count_is_limited_by_stores_and_factor)
     } cases[] = {{3, 1, 1, 1}, {3, 2, 2, 1}, {3, 3, 3, 3},
                  {3, 5, 3, 3}, {1, 5, 1, 1}, {5, 5, 5, 5}};
     for (size_t i = 0; i < sizeof cases / sizeof cases[0]; i++) {
-        struct placement_plan plan = placement_begin(7, cases[i].factor, 11, five, cases[i].stores);
+        struct placement_plan plan =
+            placement_initial(7, cases[i].factor, 11, five, cases[i].stores);
         cr_expect_eq(plan.count, cases[i].replicas, "case %zu", i);
         cr_expect_eq(voters_in(&plan), cases[i].voters, "case %zu", i);
         cr_expect_eq(plan.replicas[0].store, 11, "case %zu", i);
@@ -39,7 +40,7 @@ Test(placement, spreads_replicas_over_stores)
 {
     size_t held[5] = {0};
     for (uint32_t shard = 0; shard < SHARDS; shard++) {
-        struct placement_plan plan = placement_begin(shard, 3, five[shard % 5], five, 5);
+        struct placement_plan plan = placement_initial(shard, 3, five[shard % 5], five, 5);
         for (size_t i = 0; i < plan.count; i++) {
             held[plan.replicas[i].store / 11 - 1]++;
         }
@@ -70,7 +71,7 @@ static size_t grow(struct placement_plan *group, uint32_t factor, size_t stores)
 
 Test(placement, group_grows_without_having_two_voters)
 {
-    struct placement_plan group = placement_begin(7, 3, 11, five, 1);
+    struct placement_plan group = placement_initial(7, 3, 11, five, 1);
     cr_expect_eq(grow(&group, 3, 1), 0);
     cr_expect_eq(grow(&group, 3, 2), 1, "a learner");
     cr_expect_eq(voters_in(&group), 1);
@@ -136,12 +137,12 @@ Test(placement, transfers_leadership_to_least_loaded_voter)
                                                  {44, true, true, false},
                                                  {55, true, false, false}};
     const struct placement_load loads[] = {{11, 5}, {22, 4}, {33, 0}, {55, 0}};
-    cr_expect_eq(placement_hand_over(11, loads, 4, replicas, 5), 0,
+    cr_expect_eq(placement_leader_target(11, loads, 4, replicas, 5), 0,
                  "a difference of one is balanced");
     const struct placement_load uneven[] = {{11, 6}, {22, 4}, {33, 0}, {55, 0}};
-    cr_expect_eq(placement_hand_over(11, uneven, 4, replicas, 5), 22,
+    cr_expect_eq(placement_leader_target(11, uneven, 4, replicas, 5), 22,
                  "33 is a learner, 44 is down and 55 is lagging");
-    cr_expect_eq(placement_hand_over(66, uneven, 4, replicas, 5), 0);
+    cr_expect_eq(placement_leader_target(66, uneven, 4, replicas, 5), 0);
 }
 
 /* Applies the steps of a move until it is complete, and returns their number. */
@@ -165,7 +166,7 @@ static size_t move(struct placement_plan *group, uint64_t from, uint64_t to)
 
 Test(placement, move_replaces_a_voter)
 {
-    struct placement_plan group = placement_begin(7, 3, 11, five, 3);
+    struct placement_plan group = placement_initial(7, 3, 11, five, 3);
     cr_expect_eq(placement_displaced(7, 55, group.replicas, group.count),
                  placement_displaced(7, 44, group.replicas, group.count));
     cr_expect_eq(move(&group, 22, 55), 2, "expected one addition and one replacement step");
@@ -175,7 +176,7 @@ Test(placement, move_replaces_a_voter)
         cr_expect_neq(group.replicas[i].store, 22);
     }
     cr_expect_eq(move(&group, 22, 44), 0, "store 22 has no replica");
-    struct placement_plan two = placement_begin(7, 3, 11, five, 2);
+    struct placement_plan two = placement_initial(7, 3, 11, five, 2);
     (void)move(&two, 11, 44);
     cr_expect_eq(two.count, 2);
     cr_expect_eq(voters_in(&two), 1, "the replica on 22 must remain a learner");
@@ -183,7 +184,7 @@ Test(placement, move_replaces_a_voter)
 
 Test(placement, removes_learner_of_abandoned_move)
 {
-    struct placement_plan group = placement_begin(7, 3, 11, five, 3);
+    struct placement_plan group = placement_initial(7, 3, 11, five, 3);
     struct placement_plan more = placement_move(22, 55, group.replicas, group.count);
     more.replicas[3].caught_up = true;
     struct placement_plan plan = placement_grow(7, 3, five, 5, more.replicas, more.count);

@@ -90,7 +90,7 @@ Test(program_probe, ready_only_on_status_200)
         char address[32];
         int listener = listen_on_free_port(address, sizeof address);
         pid_t child = respond_in_child(listener, cases[i].chunks);
-        cr_expect_eq(program_answers_ready(address, false, TIMEOUT_MS), cases[i].ready, "case %zu",
+        cr_expect_eq(program_probe_ready(address, false, TIMEOUT_MS), cases[i].ready, "case %zu",
                      i);
         int status = -1;
         cr_assert_eq(waitpid(child, &status, 0), child);
@@ -103,11 +103,11 @@ Test(program_probe, unresponsive_server_is_not_ready)
 {
     char address[32];
     int listener = listen_on_free_port(address, sizeof address);
-    cr_expect_not(program_answers_ready(address, false, TIMEOUT_MS), "the server does not respond");
+    cr_expect_not(program_probe_ready(address, false, TIMEOUT_MS), "the server does not respond");
     (void)close(listener);
-    cr_expect_not(program_answers_ready(address, false, TIMEOUT_MS), "the port is closed");
-    cr_expect_not(program_answers_ready("nonsense", false, TIMEOUT_MS), "no address");
-    cr_expect_not(program_answers_ready("no-such-host.invalid:80", false, TIMEOUT_MS),
+    cr_expect_not(program_probe_ready(address, false, TIMEOUT_MS), "the port is closed");
+    cr_expect_not(program_probe_ready("nonsense", false, TIMEOUT_MS), "no address");
+    cr_expect_not(program_probe_ready("no-such-host.invalid:80", false, TIMEOUT_MS),
                   "no such host");
 }
 
@@ -122,7 +122,7 @@ Test(program_probe, tries_all_addresses_of_a_name)
     (void)snprintf(named, sizeof named, "localhost%s", strchr(address, ':'));
     static const char *const chunks[] = {"HTTP/1.1 200 OK\r\n\r\n", NULL};
     pid_t child = respond_in_child(listener, chunks);
-    cr_expect(program_answers_ready(named, false, TIMEOUT_MS));
+    cr_expect(program_probe_ready(named, false, TIMEOUT_MS));
     cr_assert_eq(waitpid(child, NULL, 0), child);
     (void)close(listener);
 }

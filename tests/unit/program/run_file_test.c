@@ -86,14 +86,14 @@ Test(program_run_file, detects_and_recreates_deleted_file)
 {
     struct sim_fs *sim = sim_fs_new(7);
     struct nk_fs fs = sim_fs_handle(sim);
-    cr_expect(program_run_file_lost(&fs, "gossip"));
+    cr_expect(program_run_file_missing(&fs, "gossip"));
 
     /* The check has recreated the directory. */
     cr_assert_eq(write_gossip(&fs), NK_OK);
-    cr_expect_not(program_run_file_lost(&fs, "gossip"));
-    cr_expect(program_run_file_lost(&fs, "admin"));
+    cr_expect_not(program_run_file_missing(&fs, "gossip"));
+    cr_expect(program_run_file_missing(&fs, "admin"));
     sim_fs_fail_at(sim, 1, NK_IO);
-    cr_expect_not(program_run_file_lost(&fs, "gossip"),
+    cr_expect_not(program_run_file_missing(&fs, "gossip"),
                   "an I/O error must not count as a deleted file");
     sim_fs_free(&sim);
 }

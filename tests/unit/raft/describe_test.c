@@ -35,7 +35,7 @@ Test(raft_describe, formats_node)
 
 Test(raft_describe, formats_messages)
 {
-    static const struct raft_checkpoint snapshot = {.index = 6, .term = 2};
+    static const struct raft_snapshot snapshot = {.index = 6, .term = 2};
     static const struct {
         struct raft_message message;
         const char *expected;

@@ -139,7 +139,7 @@ Test(raft_leader, stops_sending_to_missing_replica)
     cr_assert_eq(solo_propose(&solo, 1, 10), NK_OK);
     const struct raft_message *append = solo_append_to(&solo, 3);
     struct raft_message not_found_reply;
-    cr_assert(raft_answer_absent(append, false, &not_found_reply));
+    cr_assert(raft_reply_for_absent_replica(append, false, &not_found_reply));
     solo_receive(&solo, not_found_reply);
     cr_assert_eq(solo_propose(&solo, 3, 10), NK_OK);
     cr_assert_null(solo_append_to(&solo, 3));
@@ -251,7 +251,7 @@ Test(raft_leader, keeps_leading_without_lease_while_heartbeats_arrive)
     solo_open(&solo, 3);
     solo_establish(&solo);
     for (uint64_t number = 1; number <= 20; number++) {
-        struct liveness_heartbeat heartbeat = {.number = number, .hears_you = true};
+        struct liveness_heartbeat heartbeat = {.number = number, .receives_from_peer = true};
         struct liveness_ready ready;
         liveness_receive_heartbeat(solo.liveness, SOLO_STORE(2), &heartbeat, solo.now_ms, &ready);
         tick_liveness(&solo, SOLO_HEARTBEAT_MS);
@@ -328,12 +328,13 @@ Test(raft_leader, non_leader_responds_to_follower_with_resignation)
 
     struct raft_message response;
     reply.epoch = SOLO_EPOCH;
-    cr_assert(raft_answer_absent(&reply, true, &response), "a closed replica must resign too");
+    cr_assert(raft_reply_for_absent_replica(&reply, true, &response),
+              "a closed replica must resign too");
     cr_assert_eq(response.type, RAFT_MESSAGE_RESIGN);
     cr_assert_eq(response.to, 3);
     cr_assert_eq(response.term, 4);
     struct raft_message append = {.type = RAFT_MESSAGE_APPEND, .from = 3, .term = 4};
-    cr_assert_not(raft_answer_absent(&append, true, &response));
+    cr_assert_not(raft_reply_for_absent_replica(&append, true, &response));
 }
 
 /* ---- Leadership transfer ---- */
@@ -396,7 +397,7 @@ Test(raft_leader, corrupt_leader_transfers_leadership)
     struct solo solo;
     solo_open(&solo, 3);
     solo_establish(&solo);
-    solo_event(&solo, RAFT_EVENT_DAMAGED);
+    solo_event(&solo, RAFT_EVENT_CORRUPTED);
     cr_assert_eq(solo_status(&solo).role, RAFT_ROLE_FOLLOWER);
     cr_assert_neq(solo_sent(&solo, RAFT_MESSAGE_RESIGN, 2)->successor, 0);
     solo_close(&solo);
@@ -512,10 +513,10 @@ Test(raft_leader, retains_applied_entries_within_entry_limit)
     solo_persisted(&solo);
     solo_acked(&solo, 2, 10);
     solo_apply(&solo);
-    cr_assert(raft_entries_awaited(solo.node));
+    cr_assert(raft_has_lagging_follower(solo.node));
     solo_tick(&solo, 0);
     cr_assert_eq(solo_status(&solo).retained_bytes, 3 * (RAFT_ENTRY_BYTES + 10));
     solo_acked(&solo, 3, 10);
-    cr_assert_not(raft_entries_awaited(solo.node));
+    cr_assert_not(raft_has_lagging_follower(solo.node));
     solo_close(&solo);
 }

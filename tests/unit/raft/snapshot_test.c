@@ -6,14 +6,14 @@
 
 TestSuite(raft_snapshots, .timeout = 10);
 
-static struct raft_checkpoint snapshot_at(raft_index index, raft_term term)
+static struct raft_snapshot snapshot_at(raft_index index, raft_term term)
 {
-    return (struct raft_checkpoint){
+    return (struct raft_snapshot){
         .id = index + 1000, .index = index, .term = term, .configuration = solo_voters(3)};
 }
 
 static void deliver_snapshot_event(struct solo *solo, enum raft_event_type type,
-                                   const struct raft_checkpoint *snapshot)
+                                   const struct raft_snapshot *snapshot)
 {
     struct raft_event event = {.type = type, .u.snapshot = snapshot};
     cr_assert_eq(solo_step(solo, &event), NK_OK);
@@ -52,8 +52,8 @@ Test(raft_snapshots, leader_probes_oldest_entry_before_offering_snapshot)
     cr_assert_null(solo_append_to(&solo, 3)->snapshot, "the snapshot has not been created yet");
     cr_assert_not(solo_is_due(&solo, 3, true));
 
-    struct raft_checkpoint snapshot = snapshot_at(20, 2);
-    deliver_snapshot_event(&solo, RAFT_EVENT_CHECKPOINT, &snapshot);
+    struct raft_snapshot snapshot = snapshot_at(20, 2);
+    deliver_snapshot_event(&solo, RAFT_EVENT_SNAPSHOT_CREATED, &snapshot);
     cr_assert_not(solo.ready.checkpoint_wanted);
     cr_assert_eq(solo_append_to(&solo, 3)->snapshot->id, snapshot.id);
     cr_assert_eq(solo_propose(&solo, 2, 10), NK_OK);
@@ -80,8 +80,8 @@ Test(raft_snapshots, leader_retains_entries_after_snapshot)
     open_leader(&solo);
     (void)solo_append_to(&solo, 3);
     solo_rejected(&solo, 3, 20, 1, 1);
-    struct raft_checkpoint snapshot = snapshot_at(20, 2);
-    deliver_snapshot_event(&solo, RAFT_EVENT_CHECKPOINT, &snapshot);
+    struct raft_snapshot snapshot = snapshot_at(20, 2);
+    deliver_snapshot_event(&solo, RAFT_EVENT_SNAPSHOT_CREATED, &snapshot);
     raft_set_budget(solo.node, (size_t)(64 * NK_KIB), (size_t)(64 * NK_KIB));
     cr_assert_eq(solo_propose(&solo, 5, 10), NK_OK);
     solo_persisted(&solo);
@@ -99,7 +99,7 @@ Test(raft_snapshots, leader_retains_entries_while_snapshot_is_created)
     open_leader(&solo);
     (void)solo_append_to(&solo, 3);
     solo_rejected(&solo, 3, 20, 1, 1);
-    solo_event(&solo, RAFT_EVENT_CHECKPOINT_BEGUN);
+    solo_event(&solo, RAFT_EVENT_SNAPSHOT_STARTED);
     raft_set_budget(solo.node, (size_t)(64 * NK_KIB), (size_t)(64 * NK_KIB));
     cr_assert_eq(solo_propose(&solo, 5, 10), NK_OK);
     solo_persisted(&solo);
@@ -107,7 +107,7 @@ Test(raft_snapshots, leader_retains_entries_while_snapshot_is_created)
     solo_apply(&solo);
     solo_tick(&solo, 0);
     cr_assert_eq(solo_status(&solo).retained_bytes, 5 * (RAFT_ENTRY_BYTES + 10));
-    cr_assert(raft_entries_awaited(solo.node));
+    cr_assert(raft_has_lagging_follower(solo.node));
     solo_close(&solo);
 }
 
@@ -118,10 +118,10 @@ Test(raft_snapshots, leader_requests_new_snapshot_after_deletion)
     open_leader(&solo);
     (void)solo_append_to(&solo, 3);
     solo_rejected(&solo, 3, 20, 1, 1);
-    struct raft_checkpoint snapshot = snapshot_at(20, 2);
-    deliver_snapshot_event(&solo, RAFT_EVENT_CHECKPOINT, &snapshot);
+    struct raft_snapshot snapshot = snapshot_at(20, 2);
+    deliver_snapshot_event(&solo, RAFT_EVENT_SNAPSHOT_CREATED, &snapshot);
     cr_assert_not(solo.ready.checkpoint_wanted);
-    deliver_snapshot_event(&solo, RAFT_EVENT_CHECKPOINT, NULL);
+    deliver_snapshot_event(&solo, RAFT_EVENT_SNAPSHOT_CREATED, NULL);
     cr_assert(solo.ready.checkpoint_wanted);
     cr_assert_null(solo.ready.snapshot);
     solo_close(&solo);
@@ -141,8 +141,8 @@ Test(raft_snapshots, corrupt_follower_receives_snapshot_and_entries)
                                  .snapshot_min_index = 1};
     solo_receive(&solo, reply);
     cr_assert(solo.ready.checkpoint_wanted);
-    struct raft_checkpoint snapshot = snapshot_at(1, 1);
-    deliver_snapshot_event(&solo, RAFT_EVENT_CHECKPOINT, &snapshot);
+    struct raft_snapshot snapshot = snapshot_at(1, 1);
+    deliver_snapshot_event(&solo, RAFT_EVENT_SNAPSHOT_CREATED, &snapshot);
     solo_receive(&solo, reply);
     cr_assert_not(solo.ready.checkpoint_wanted);
     cr_assert_eq(solo_propose(&solo, 2, 10), NK_OK);
@@ -155,7 +155,7 @@ Test(raft_snapshots, corrupt_follower_receives_snapshot_and_entries)
 /* ---- Follower ---- */
 
 static void offer_snapshot(struct solo *solo, raft_id from, raft_term term,
-                           const struct raft_checkpoint *snapshot, raft_index previous,
+                           const struct raft_snapshot *snapshot, raft_index previous,
                            raft_term previous_term)
 {
     solo_receive(solo, (struct raft_message){.type = RAFT_MESSAGE_APPEND,
@@ -170,14 +170,14 @@ static void offer_snapshot(struct solo *solo, raft_id from, raft_term term,
 Test(raft_snapshots, follower_installs_offered_snapshot_and_resumes)
 {
     static const raft_term terms[] = {1, 1, 1};
-    struct raft_checkpoint snapshot = snapshot_at(30, 2);
+    struct raft_snapshot snapshot = snapshot_at(30, 2);
     struct solo solo;
     solo_open_log(&solo, 3, 1, terms, 3);
     offer_snapshot(&solo, 2, 2, &snapshot, 35, 2);
     cr_assert_eq(solo.ready.snapshot->id, snapshot.id);
     cr_assert(solo_sent(&solo, RAFT_MESSAGE_APPEND_REPLY, 2)->no_room);
     cr_assert(raft_may_install(solo.node, 30));
-    deliver_snapshot_event(&solo, RAFT_EVENT_INSTALLED, &snapshot);
+    deliver_snapshot_event(&solo, RAFT_EVENT_SNAPSHOT_INSTALLED, &snapshot);
     cr_assert_null(solo.ready.snapshot);
     struct raft_status status = solo_status(&solo);
     cr_assert_eq(status.applied, 30);
@@ -194,7 +194,7 @@ Test(raft_snapshots, follower_installs_offered_snapshot_and_resumes)
 
 Test(raft_snapshots, append_from_new_leader_cancels_fetch)
 {
-    struct raft_checkpoint snapshot = snapshot_at(30, 2);
+    struct raft_snapshot snapshot = snapshot_at(30, 2);
     struct solo solo;
     solo_open(&solo, 3);
     offer_snapshot(&solo, 2, 2, &snapshot, 35, 2);
@@ -217,8 +217,8 @@ Test(raft_snapshots, install_keeps_later_entries_only_if_logs_match)
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct solo solo;
         solo_open_log(&solo, 3, 3, terms, NK_COUNT_OF(terms));
-        struct raft_checkpoint snapshot = snapshot_at(cases[i].index, cases[i].term);
-        deliver_snapshot_event(&solo, RAFT_EVENT_INSTALLED, &snapshot);
+        struct raft_snapshot snapshot = snapshot_at(cases[i].index, cases[i].term);
+        deliver_snapshot_event(&solo, RAFT_EVENT_SNAPSHOT_INSTALLED, &snapshot);
         cr_expect_eq(solo_status(&solo).last, cases[i].last, "case %zu", i);
         cr_expect_eq(solo_status(&solo).applied, cases[i].index, "case %zu", i);
         solo_close(&solo);
@@ -235,15 +235,15 @@ Test(raft_snapshots, corrupt_follower_installs_older_snapshot_and_reapplies)
     solo_apply(&solo);
     cr_assert_eq(solo_status(&solo).applied, 4);
     cr_assert_not(raft_may_install(solo.node, 3));
-    solo_event(&solo, RAFT_EVENT_DAMAGED);
+    solo_event(&solo, RAFT_EVENT_CORRUPTED);
     cr_assert_eq(solo_sent(&solo, RAFT_MESSAGE_APPEND_REPLY, 2)->snapshot_min_index, 1);
     const struct raft_entry *entries;
     cr_assert_eq(raft_committed(solo.node, SIZE_MAX, &entries), 0);
     cr_assert(raft_may_install(solo.node, 3));
-    struct raft_checkpoint snapshot = snapshot_at(3, 1);
+    struct raft_snapshot snapshot = snapshot_at(3, 1);
     offer_snapshot(&solo, 2, 1, &snapshot, 5, 1);
     cr_assert_not(solo_sent(&solo, RAFT_MESSAGE_APPEND_REPLY, 2)->no_room);
-    deliver_snapshot_event(&solo, RAFT_EVENT_INSTALLED, &snapshot);
+    deliver_snapshot_event(&solo, RAFT_EVENT_SNAPSHOT_INSTALLED, &snapshot);
     cr_assert_eq(raft_committed(solo.node, SIZE_MAX, &entries), 2);
     cr_assert_eq(entries[0].index, 4);
     cr_assert_eq(solo_sent(&solo, RAFT_MESSAGE_APPEND_REPLY, 2)->snapshot_min_index, 0);

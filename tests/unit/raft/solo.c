@@ -113,7 +113,7 @@ void solo_event(struct solo *solo, enum raft_event_type type)
 
 void solo_corrupt(struct solo *solo, raft_index snapshot_min_index)
 {
-    struct raft_event event = {.type = RAFT_EVENT_DAMAGED,
+    struct raft_event event = {.type = RAFT_EVENT_CORRUPTED,
                                .u.snapshot_min_index = snapshot_min_index};
     step(solo, &event);
 }
@@ -180,7 +180,7 @@ const struct raft_message *solo_append_to(struct solo *solo, raft_id id)
 bool solo_is_due(const struct solo *solo, raft_id id, bool now)
 {
     for (size_t i = 0; i < solo->ready.due_count; i++) {
-        const struct raft_due *due = &solo->ready.due[i];
+        const struct raft_pending_append *due = &solo->ready.due[i];
         if (due->store == SOLO_STORE(id)) {
             return due->now == now;
         }
@@ -203,7 +203,7 @@ void solo_supported_by(struct solo *solo, raft_id id)
     struct liveness_ready ready;
     liveness_tick(solo->liveness, solo->now_ms, false, &ready);
     record_heartbeats(solo, &ready);
-    liveness_ask(solo->liveness, SOLO_STORE(id), solo->now_ms, &ready);
+    liveness_request_heartbeat(solo->liveness, SOLO_STORE(id), solo->now_ms, &ready);
     record_heartbeats(solo, &ready);
     /* Replying to the heartbeat in flight may release a queued heartbeat, so reply to that one
      * too. */
@@ -213,7 +213,7 @@ void solo_supported_by(struct solo *solo, raft_id id)
             .number = sent,
             .sent_ms = solo->heartbeats[id].sent_ms,
             .epoch = SOLO_EPOCH,
-            .lasts_ms = (uint32_t)SOLO_TIMEOUT_MIN_MS,
+            .support_duration_ms = (uint32_t)SOLO_TIMEOUT_MIN_MS,
         };
         liveness_receive_heartbeat_reply(solo->liveness, SOLO_STORE(id), &reply, solo->now_ms,
                                          &ready);

@@ -997,7 +997,7 @@ Test(raftlog, discards_intact_batches_after_torn_batch)
     memset(&transcript, 0, sizeof transcript);
     cr_assert_eq(raftlog_open(&fs, "raft", &large, visit, &transcript, &log, NULL), NK_OK);
     cr_expect_str_eq(transcript.text, "entry 1 1.1 2 4:kept\n");
-    const struct raftlog_cut *cut = raftlog_cut(log);
+    const struct raftlog_torn_tail *cut = raftlog_torn_tail(log);
     cr_assert_not_null(cut);
     cr_expect_eq(cut->offset, 1024);
     cr_expect_gt(cut->size_bytes, 3 * 900000, "the intact batches must be included");
@@ -1031,14 +1031,14 @@ Test(raftlog, reports_location_of_torn_tail)
         raftlog_close(&log);
         static struct transcript transcript;
         log = must_open(sim, &transcript);
-        cr_expect_null(raftlog_cut(log), "the log is still intact");
+        cr_expect_null(raftlog_torn_tail(log), "the log is still intact");
         cr_expect_eq(transcript.count, 2);
         raftlog_close(&log);
 
         sim_fs_flip(sim, "raft/0000000000000001.log", 1024 + offsets[i], 1);
         log = must_open(sim, &transcript);
         cr_expect_eq(transcript.count, 1);
-        const struct raftlog_cut *cut = raftlog_cut(log);
+        const struct raftlog_torn_tail *cut = raftlog_torn_tail(log);
         cr_assert_not_null(cut, "case %zu", i);
         cr_expect_str_eq(cut->file, "raft/0000000000000001.log");
         cr_expect_eq(cut->offset, 1024, "case %zu", i);
@@ -1062,7 +1062,7 @@ Test(raftlog, stale_data_in_recycled_segment_is_not_torn_tail)
         write_group_commit(log);
         raftlog_close(&log);
         log = must_open(sim, NULL);
-        cr_expect_null(raftlog_cut(log), "after %llu", (unsigned long long)index);
+        cr_expect_null(raftlog_torn_tail(log), "after %llu", (unsigned long long)index);
     }
     raftlog_close(&log);
     cr_assert(!sim_fs_exists(sim, "raft/0000000000000001.log"));
@@ -1089,7 +1089,7 @@ Test(raftlog, stale_data_in_recycled_segment_is_not_torn_tail)
     /* The open succeeds only if that was also the last group commit. */
     if (err == NK_OK) {
         log = must_open(sim, &transcript);
-        cr_expect_not_null(raftlog_cut(log));
+        cr_expect_not_null(raftlog_torn_tail(log));
         raftlog_close(&log);
     } else {
         cr_expect_eq(err, NK_CORRUPT);
@@ -1154,7 +1154,7 @@ Test(raftlog, sync_marker_distinguishes_corruption_from_torn_write)
     raftlog_close(&log);
     log = must_open(sim, &transcript);
     cr_expect_eq(transcript.count, 1);
-    cr_expect_null(raftlog_cut(log), "the sync marker must not be reported as a torn tail");
+    cr_expect_null(raftlog_torn_tail(log), "the sync marker must not be reported as a torn tail");
     raftlog_close(&log);
     for (uint64_t offset = 512; offset < 512 + 32 + 28 + 3; offset++) {
         struct raftlog_fault fault = {0};

@@ -151,8 +151,8 @@ static void collect_index(void *visitor, const struct raftlog_record *record)
 static struct seen read_from(struct raftlog *log, uint64_t index)
 {
     struct seen seen = {0};
-    struct raftlog_reading reading;
-    struct raftlog_place place;
+    struct raftlog_cursor reading;
+    struct raftlog_location place;
     cr_assert(raftlog_find(log, 1, index, &place));
     while (raftlog_read_begin(log, place, &reading)) {
         cr_assert_eq(raftlog_read(log, &reading, 100, collect_index, &seen), NK_OK);
@@ -172,7 +172,7 @@ Test(raftlog_retained, retains_readable_segments_up_to_limit)
     uint64_t retained = raftlog_retained(log, &segments);
     cr_expect_leq(retained, 10000);
     cr_expect_geq(segments, 2);
-    struct raftlog_place place;
+    struct raftlog_location place;
     cr_expect_not(raftlog_find(log, 1, 3, &place), "the segment exceeds the retention limit");
     struct seen seen = read_from(log, 8);
     cr_assert_eq(seen.count, 2);
@@ -266,8 +266,8 @@ Test(raftlog_retained, reads_only_durable_records_and_detects_dropped_segment)
     struct raftlog_record record = {.kind = RAFTLOG_ENTRY, .shard = 1, .term = 1, .index = 3};
     raftlog_stage(log, &record);
     cr_expect_eq(read_from(log, 1).count, 2);
-    struct raftlog_place place;
-    struct raftlog_reading reading;
+    struct raftlog_location place;
+    struct raftlog_cursor reading;
     cr_assert(raftlog_find(log, 1, 1, &place));
     cr_assert(raftlog_read_begin(log, place, &reading));
     raftlog_release(log, 1, 3, 1);

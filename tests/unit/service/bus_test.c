@@ -30,7 +30,7 @@ static enum nk_err start(struct fixture *fixture)
     enum nk_err err = nk_bus_open(&fixture->fake.context, "shardhost", &fixture->bus, &reason);
     if (err == NK_OK) {
         fixture->net = &nk_bus_context(fixture->bus)->env->net;
-        fixture->caller = fake_env_partner(&fixture->fake);
+        fixture->caller = fake_env_inbound_peer(&fixture->fake);
     }
     return err;
 }
@@ -167,9 +167,9 @@ Test(bus, a_link_names_its_receiver_and_accepts_responses_only_from_it)
     cr_expect_eq(sent.identity.receiver.store, 7);
     struct nk_frame_identity identity = from_gateway(ours);
     identity.sender = nk_process_name_of("shardhost", "n2", 7);
-    cr_expect_eq(receive(&fixture, link, NK_FRAME_CHECKPOINT_PIECE, &identity), NK_OK);
+    cr_expect_eq(receive(&fixture, link, NK_FRAME_CHECKPOINT_CHUNK, &identity), NK_OK);
     identity.sender.store = 8;
-    cr_expect_eq(receive(&fixture, link, NK_FRAME_CHECKPOINT_PIECE, &identity), NK_CONFLICT);
+    cr_expect_eq(receive(&fixture, link, NK_FRAME_CHECKPOINT_CHUNK, &identity), NK_CONFLICT);
     cr_expect_eq(rejected(&fixture, "wrong_sender"), 1);
     tear_down(&fixture);
 }

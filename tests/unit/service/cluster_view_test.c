@@ -375,7 +375,7 @@ Test(service_cluster_view, supervised_node_is_one_target)
     }
     struct nk_buf out = {0};
     nk_cluster_targets_json(cluster, "n1", &out);
-    nk_cluster_json_tell(&out, nk_bytes_of_string("db.example:18080"));
+    nk_cluster_json_set_host(&out, nk_bytes_of_string("db.example:18080"));
     expect_text(&out,
                 "[{\"targets\":[\"h1:80\"],\"labels\":{\"node_id\":\"n1\"}},"
                 "{\"targets\":[\"h3:81\"],\"labels\":{\"role\":\"shardhost\",\"node_id\":\"n3\"}},"

@@ -117,7 +117,7 @@ static void settle(struct fixture *fixture, uint64_t sequence)
     (void)tick(fixture);
     update(fixture, update_builder_new(fixture->response.publisher, sequence, 100, true));
     (void)tick(fixture);
-    fake_env_forget_sent(&fixture->fake);
+    fake_env_clear_sent(&fixture->fake);
 }
 
 Test(service_member, retries_registration_until_accepted)
@@ -256,7 +256,7 @@ static void send_datagram(void *ctx, const struct nk_endpoint *to, struct nk_byt
         return;
     }
     seeds->responded =
-        seeds->responds && nk_locate_answer(datagram, &client, 4711, seeds->response);
+        seeds->responds && nk_locate_encode_response(datagram, &client, 4711, seeds->response);
 }
 
 static bool receive_datagram(void *ctx, struct nk_endpoint *out_from, uint8_t *out_data,
@@ -421,7 +421,7 @@ Test(service_member, a_link_that_cannot_be_opened_is_tried_again)
             cr_expect_eq(fixture.fake.frame_count, 0);
             fake_env_advance(&fixture.fake, 100);
         }
-        fake_env_mend(&fixture.fake, FAKE_ENV_NET_OPEN);
+        fake_env_clear_fault(&fixture.fake, FAKE_ENV_NET_OPEN);
         (void)tick(&fixture);
         cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 1);
         tear_down(&fixture);
@@ -631,7 +631,7 @@ Test(service_member, sends_its_epoch_to_a_stale_publisher)
     fixture.response.sequence = 1;
     respond(&fixture, NK_OK);
     (void)tick(&fixture);
-    fake_env_forget_sent(&fixture.fake);
+    fake_env_clear_sent(&fixture.fake);
     update(&fixture, update_builder_new(51, 1, 99, true));
     cr_expect_eq(nk_cluster_publisher(nk_member_cluster(fixture.member)), 50);
     (void)tick(&fixture);
@@ -664,7 +664,7 @@ Test(service_member, counts_and_ignores_invalid_frames)
     settle(&fixture, 5);
     nk_peer gossip = gossip_peer(&fixture, GOSSIP);
     nk_peer listen = gossip_peer(&fixture, fixture.response.publish_address);
-    nk_peer unknown_peer = fake_env_partner(&fixture.fake);
+    nk_peer unknown_peer = fake_env_inbound_peer(&fixture.fake);
     uint64_t dropped = nk_member_dropped(fixture.member);
     uint64_t generation = nk_member_generation(fixture.member);
     registered_message foreign = fixture.response;
@@ -830,7 +830,7 @@ Test(service_member, after_a_lost_report_everything_is_reported_again)
         (const heartbeat_message *)fake_env_sent(&fixture.fake, NK_FRAME_HEARTBEAT);
     cr_assert_not_null(beat);
     cr_expect_eq(beat->reports, 2);
-    fake_env_forget_sent(&fixture.fake);
+    fake_env_clear_sent(&fixture.fake);
     respond(&fixture, NK_OK);
     (void)tick(&fixture);
     cr_expect_eq(sent(&fixture, NK_FRAME_SHARD_REPORT), 0);

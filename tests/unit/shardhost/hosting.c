@@ -41,7 +41,7 @@ static void start(struct hosting *hosting)
 
 void hosting_meet(struct hosting *hosting)
 {
-    hosting->gateway = fake_env_partner(&hosting->fake);
+    hosting->gateway = fake_env_inbound_peer(&hosting->fake);
     hosting->incarnation = hosting->fake.context.incarnation;
 }
 

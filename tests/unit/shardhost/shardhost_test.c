@@ -173,7 +173,7 @@ Test(shardhost_role, shutdown_times_out_on_an_unwritable_log)
         struct hosting hosting;
         hosting_open(&hosting);
         cr_assert_eq(hosting_put_many(&hosting, 1), 1);
-        sim_fs_refuse_files(hosting.fake.fs, obstacle == NK_BUSY);
+        sim_fs_exhaust_descriptors(hosting.fake.fs, obstacle == NK_BUSY);
 
         /* Write more than one 4 MiB log segment. */
         for (size_t mib = 0; mib < 5; mib++) {

@@ -90,7 +90,7 @@ void trio_start(struct trio *trio, size_t at)
     trio->seen[at] = 0;
     hosting_meet(hosting);
     for (size_t other = 0; other < TRIO_HOSTS; other++) {
-        trio->inbound[at][other] = fake_env_partner(&hosting->fake);
+        trio->inbound[at][other] = fake_env_inbound_peer(&hosting->fake);
     }
     hosting_tick(hosting);
     if (!trio->gossip_is_down) {
@@ -324,7 +324,7 @@ static void deliver_from(struct trio *trio, size_t from)
     for (size_t count = fake->frame_count; trio->seen[from] < count; trio->seen[from]++) {
         const struct fake_env_frame *frame = &fake->frames[trio->seen[from]];
         if (frame->type != NK_FRAME_PEER && frame->type != NK_FRAME_CHECKPOINT_REQUEST &&
-            frame->type != NK_FRAME_CHECKPOINT_PIECE) {
+            frame->type != NK_FRAME_CHECKPOINT_CHUNK) {
             continue;
         }
         size_t to = receiver_of(trio, from, frame);

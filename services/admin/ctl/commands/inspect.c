@@ -158,7 +158,7 @@ static enum ctl_exit inspect_path(struct inspection *inspection, const char *pat
     nk_text_init(&reason, line, sizeof line);
     inspection->inspect.prefix = directory;
     enum nk_err err =
-        env_posix_fs_open_to_read(directory[0] == '\0' ? "." : directory, &root, &reason);
+        env_posix_fs_open_read_only(directory[0] == '\0' ? "." : directory, &root, &reason);
     if (err == NK_OK) {
         err = run_inspection(inspection, root, name, &corruption_count);
         if (err == NK_IO) {

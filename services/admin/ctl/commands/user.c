@@ -171,7 +171,8 @@ static void change_user(struct ctl_admin *command, const struct verb *verb,
     /* The next command of a script may depend on the change, so wait until the gateways have polled
      * the users. On a slow network, their request takes about as long as this call did. */
     (void)fflush(stdout);
-    uint64_t wait_us = 3 * NK_USERS_ASK_US / 2 + nk_min_u64(call_us, NK_USERS_KNOWN_US);
+    uint64_t wait_us =
+        3 * NK_USERS_POLL_INTERVAL_US / 2 + nk_min_u64(call_us, NK_USERS_PROPAGATION_US);
     (void)poll(NULL, 0, (int)(wait_us / NK_US_PER_MS));
 }
 

@@ -140,7 +140,7 @@ enum nk_err bootstrap_new_cluster(const struct nk_service_context *context,
     NK_ASSERT(store_count > 0 && stores[0] == identity->store);
     uint32_t system = context->config->cluster.total_shards;
     struct placement_plan plan =
-        placement_begin(system, PLACEMENT_SYSTEM_REPLICAS, stores[0], stores, store_count);
+        placement_initial(system, PLACEMENT_SYSTEM_REPLICAS, stores[0], stores, store_count);
     struct bootstrap_record record = {.first = group_plan_initial(&plan, 1)};
     enum nk_err err = bootstrap_record_write(&context->env->meta, &record);
     if (err != NK_OK) {

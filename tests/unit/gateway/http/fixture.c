@@ -126,7 +126,7 @@ static void record_response(struct test_call *test_call, unsigned status, const 
     }
 }
 
-static void exchange_answer(struct nk_http_exchange *plain, const struct nk_http_answer *answer)
+static void exchange_answer(struct nk_http_exchange *plain, const struct nk_http_response *answer)
 {
     struct test_call *test_call = (struct test_call *)plain;
     record_response(test_call, answer->status, answer->content_type, answer->fields,

@@ -155,7 +155,7 @@ static struct nk_bytes no_header(struct nk_http_exchange *exchange, const char *
     return nk_bytes_of(NULL, 0);
 }
 
-static void answer(struct nk_http_exchange *exchange, const struct nk_http_answer *response)
+static void answer(struct nk_http_exchange *exchange, const struct nk_http_response *response)
 {
     struct scrape *scrape = (struct scrape *)exchange;
     nk_buf_append(&scrape->body, response->body);
@@ -163,18 +163,18 @@ static void answer(struct nk_http_exchange *exchange, const struct nk_http_answe
     atomic_store(&scrape->status, response->status);
 }
 
-static void answer_error(struct nk_http_exchange *exchange, unsigned status, const char *code,
-                         const char *message, const struct nk_http_field *fields,
-                         size_t field_count)
+static void respond_error(struct nk_http_exchange *exchange, unsigned status, const char *code,
+                          const char *message, const struct nk_http_field *fields,
+                          size_t field_count)
 {
     (void)message;
     (void)fields;
     (void)field_count;
-    const struct nk_http_answer response = {.status = status, .body = nk_bytes_of_string(code)};
+    const struct nk_http_response response = {.status = status, .body = nk_bytes_of_string(code)};
     answer(exchange, &response);
 }
 
-static const struct nk_http_exchange_ops exchange_ops = {no_header, answer, answer_error};
+static const struct nk_http_exchange_ops exchange_ops = {no_header, answer, respond_error};
 
 static void start_scrape(struct node *node, struct scrape *scrape)
 {

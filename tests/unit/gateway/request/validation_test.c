@@ -241,7 +241,7 @@ Test(gateway_check, detects_whether_the_key_was_found)
         {GATEWAY_OP_GET, BYTES("\xff"), false},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        cr_expect_eq(gateway_answer_found(cases[i].op, cases[i].response), cases[i].found,
+        cr_expect_eq(gateway_response_found(cases[i].op, cases[i].response), cases[i].found,
                      "case %zu", i);
     }
 }

@@ -36,15 +36,15 @@ static void open_links(struct linking *linking)
 
 static bool follow(struct linking *linking)
 {
-    return gateway_link_follow(&linking->links, 0, &linking->node, linking->fake.now_us);
+    return gateway_link_update_address(&linking->links, 0, &linking->node, linking->fake.now_us);
 }
 
-static enum gateway_heard hear(struct linking *linking, uint64_t incarnation, uint64_t number)
+static enum gateway_frame_order hear(struct linking *linking, uint64_t incarnation, uint64_t number)
 {
     Norikv__Internal__V1__ShardReplies frame = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
     frame.incarnation = incarnation;
     frame.number = number;
-    return gateway_link_hear(&linking->links, 0, &frame, linking->fake.now_us);
+    return gateway_link_record_frame(&linking->links, 0, &frame, linking->fake.now_us);
 }
 
 /* Incarnation 7 has greeted. */
@@ -52,7 +52,7 @@ static void open_link(struct linking *linking)
 {
     open_links(linking);
     cr_expect(follow(linking));
-    cr_expect_eq(hear(linking, 7, 1), GATEWAY_HEARD_FIRST);
+    cr_expect_eq(hear(linking, 7, 1), GATEWAY_FRAME_FIRST);
 }
 
 static void drop_all(struct linking *linking)
@@ -271,25 +271,25 @@ Test(gateway_links, the_numbers_of_frames_show_what_was_lost)
     static const struct {
         uint64_t incarnation;
         uint64_t number;
-        enum gateway_heard heard;
+        enum gateway_frame_order heard;
     } cases[] = {
-        {7, 3, GATEWAY_HEARD_NEXT},  {7, 4, GATEWAY_HEARD_GAP}, {7, 2, GATEWAY_HEARD_GAP},
-        {7, 1, GATEWAY_HEARD_FIRST}, {7, 0, GATEWAY_HEARD_GAP}, {8, 1, GATEWAY_HEARD_FIRST},
-        {8, 3, GATEWAY_HEARD_GAP},   {0, 1, GATEWAY_HEARD_GAP},
+        {7, 3, GATEWAY_FRAME_NEXT},  {7, 4, GATEWAY_FRAME_GAP}, {7, 2, GATEWAY_FRAME_GAP},
+        {7, 1, GATEWAY_FRAME_FIRST}, {7, 0, GATEWAY_FRAME_GAP}, {8, 1, GATEWAY_FRAME_FIRST},
+        {8, 3, GATEWAY_FRAME_GAP},   {0, 1, GATEWAY_FRAME_GAP},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct linking linking;
         open_link(&linking);
-        cr_expect_eq(hear(&linking, 7, 2), GATEWAY_HEARD_NEXT);
+        cr_expect_eq(hear(&linking, 7, 2), GATEWAY_FRAME_NEXT);
         nk_peer peer = linking.links.links[0].peer;
         cr_expect_eq(gateway_links_find(&linking.links, peer), 0);
         cr_expect_eq(hear(&linking, cases[i].incarnation, cases[i].number), cases[i].heard,
                      "case %zu", i);
         bool anew = linking.links.links[0].peer != peer;
-        cr_expect_eq(anew, cases[i].heard == GATEWAY_HEARD_GAP, "case %zu", i);
+        cr_expect_eq(anew, cases[i].heard == GATEWAY_FRAME_GAP, "case %zu", i);
         if (anew) {
             cr_expect_eq(gateway_links_find(&linking.links, peer), GATEWAY_NODE_NONE);
-            cr_expect_eq(hear(&linking, 7, 1), GATEWAY_HEARD_FIRST, "case %zu", i);
+            cr_expect_eq(hear(&linking, 7, 1), GATEWAY_FRAME_FIRST, "case %zu", i);
         }
         close_links(&linking);
     }
@@ -323,7 +323,7 @@ Test(gateway_links, a_silent_shardhost_is_greeted_and_in_the_end_called_anew)
     const batch_message *greeting = sent_batch(&linking);
     cr_expect_eq(greeting->incarnation, 0);
     cr_expect_eq(greeting->n_requests, 0);
-    gateway_links_excuse(&linking.links, 5000, linking.fake.now_us);
+    gateway_links_extend_timeouts(&linking.links, 5000, linking.fake.now_us);
     cr_expect_eq(linking.links.links[0].heard_us, linking.fake.now_us);
     close_links(&linking);
 }
@@ -358,8 +358,8 @@ Test(gateway_links, a_new_connection_hears_nothing_of_what_the_one_before_had)
     struct gateway_entry *entry = enqueue(&linking, &request, UINT64_MAX);
     flush(&linking);
     gateway_link_cancel(&linking.links, entry);
-    cr_expect_eq(hear(&linking, 7, 9), GATEWAY_HEARD_GAP);
-    fake_env_forget_sent(&linking.fake);
+    cr_expect_eq(hear(&linking, 7, 9), GATEWAY_FRAME_GAP);
+    fake_env_clear_sent(&linking.fake);
     flush(&linking);
     cr_expect_eq(linking.fake.frame_count, 0);
     close_links(&linking);
@@ -378,8 +378,8 @@ static enum gateway_silence check_after(struct linking *linking, uint64_t span_m
 }
 
 /* Delivers the next frame of the shardhost. */
-static enum gateway_heard hear_next(struct linking *linking, uint64_t acknowledged,
-                                    struct nk_bytes fragment)
+static enum gateway_frame_order hear_next(struct linking *linking, uint64_t acknowledged,
+                                          struct nk_bytes fragment)
 {
     Norikv__Internal__V1__ShardReplies frame = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
     frame.incarnation = 7;
@@ -387,7 +387,7 @@ static enum gateway_heard hear_next(struct linking *linking, uint64_t acknowledg
     frame.acknowledged = acknowledged;
     frame.fragment = (ProtobufCBinaryData){fragment.size, (uint8_t *)fragment.data};
     frame.more_fragments = fragment.size > 0;
-    return gateway_link_hear(&linking->links, 0, &frame, linking->fake.now_us);
+    return gateway_link_record_frame(&linking->links, 0, &frame, linking->fake.now_us);
 }
 
 /* Opens a link with the default timeouts, whose greeting is acknowledged after one round trip. */
@@ -398,7 +398,7 @@ static void open_distant_link(struct linking *linking, uint64_t round_trip_ms)
     cr_expect(follow(linking));
     (void)check_after(linking, 0);
     fake_env_advance(&linking->fake, round_trip_ms);
-    cr_expect_eq(hear_next(linking, 1, (struct nk_bytes){0}), GATEWAY_HEARD_FIRST);
+    cr_expect_eq(hear_next(linking, 1, (struct nk_bytes){0}), GATEWAY_FRAME_FIRST);
 }
 
 Test(gateway_links, a_new_link_is_replaced_only_after_the_setup_timeout)
@@ -481,7 +481,7 @@ Test(gateway_links, a_large_batch_may_be_slow_while_its_fragments_are_acknowledg
     uint8_t *bytes = nk_alloc_zero(1, NK_MIB);
     struct gateway_request request = {.op = GATEWAY_OP_PUT, .message = nk_bytes_of(bytes, NK_MIB)};
     (void)enqueue(&linking, &request, UINT64_MAX);
-    fake_env_forget_sent(&linking.fake);
+    fake_env_clear_sent(&linking.fake);
     flush(&linking);
     cr_expect(sent_batch(&linking)->more_fragments);
 
@@ -522,7 +522,7 @@ Test(gateway_links, large_requests_wait_for_the_send_window_and_small_ones_overt
     /* The window doubles in each round trip. */
     for (size_t round = 0; round < 7; round++) {
         uint64_t number = sent_batch(&linking)->number;
-        fake_env_forget_sent(&linking.fake);
+        fake_env_clear_sent(&linking.fake);
         (void)hear_next(&linking, number, (struct nk_bytes){0});
         flush(&linking);
     }
@@ -540,8 +540,8 @@ Test(gateway_links, a_partly_sent_batch_is_not_continued_to_a_new_incarnation)
     struct gateway_request request = {.op = GATEWAY_OP_PUT, .message = nk_bytes_of(bytes, NK_MIB)};
     (void)enqueue(&linking, &request, UINT64_MAX);
     flush(&linking);
-    fake_env_forget_sent(&linking.fake);
-    cr_expect_eq(hear(&linking, 8, 1), GATEWAY_HEARD_FIRST);
+    fake_env_clear_sent(&linking.fake);
+    cr_expect_eq(hear(&linking, 8, 1), GATEWAY_FRAME_FIRST);
     flush(&linking);
     cr_expect_eq(linking.fake.frame_count, 0);
     close_links(&linking);
@@ -574,13 +574,13 @@ Test(gateway_links, fragments_are_bounded_and_do_not_outlive_their_connection)
     open_distant_link(&linking, 0);
     const struct nk_buf *fragments = &linking.links.links[0].fragments;
     uint8_t *bytes = nk_alloc_zero(1, NK_FRAME_BYTES_MAX);
-    cr_expect_eq(hear_next(&linking, 1, nk_bytes_of(bytes, 10)), GATEWAY_HEARD_NEXT);
+    cr_expect_eq(hear_next(&linking, 1, nk_bytes_of(bytes, 10)), GATEWAY_FRAME_NEXT);
     cr_expect_eq(fragments->size, 10);
-    cr_expect_eq(hear(&linking, 8, 1), GATEWAY_HEARD_FIRST);
+    cr_expect_eq(hear(&linking, 8, 1), GATEWAY_FRAME_FIRST);
     cr_expect_eq(fragments->size, 0);
-    cr_expect_eq(hear(&linking, 7, 1), GATEWAY_HEARD_FIRST);
-    cr_expect_eq(hear_next(&linking, 1, nk_bytes_of(bytes, 1)), GATEWAY_HEARD_NEXT);
-    cr_expect_eq(hear_next(&linking, 1, nk_bytes_of(bytes, NK_FRAME_BYTES_MAX)), GATEWAY_HEARD_GAP);
+    cr_expect_eq(hear(&linking, 7, 1), GATEWAY_FRAME_FIRST);
+    cr_expect_eq(hear_next(&linking, 1, nk_bytes_of(bytes, 1)), GATEWAY_FRAME_NEXT);
+    cr_expect_eq(hear_next(&linking, 1, nk_bytes_of(bytes, NK_FRAME_BYTES_MAX)), GATEWAY_FRAME_GAP);
     cr_expect_eq(fragments->size, 0);
     close_links(&linking);
     nk_free(bytes);

@@ -18,31 +18,31 @@ Test(gateway_retry, classifies_responses_as_final_or_retryable)
         enum gateway_verdict first;
         enum gateway_verdict after_loss;
     } cases[] = {
-        {NK_OK, GATEWAY_VERDICT_ANSWER, GATEWAY_VERDICT_ANSWER},
-        {NK_CONFLICT, GATEWAY_VERDICT_ANSWER, GATEWAY_VERDICT_ANSWER},
-        {NK_EXISTS, GATEWAY_VERDICT_ANSWER, GATEWAY_VERDICT_ANSWER},
-        {NK_INVALID, GATEWAY_VERDICT_ANSWER, GATEWAY_VERDICT_ANSWER},
-        {NK_TOO_LARGE, GATEWAY_VERDICT_ANSWER, GATEWAY_VERDICT_ANSWER},
-        {NK_IO, GATEWAY_VERDICT_ANSWER, GATEWAY_VERDICT_ANSWER},
-        {(enum nk_err)77, GATEWAY_VERDICT_ANSWER, GATEWAY_VERDICT_ANSWER},
+        {NK_OK, GATEWAY_VERDICT_RESPOND, GATEWAY_VERDICT_RESPOND},
+        {NK_CONFLICT, GATEWAY_VERDICT_RESPOND, GATEWAY_VERDICT_RESPOND},
+        {NK_EXISTS, GATEWAY_VERDICT_RESPOND, GATEWAY_VERDICT_RESPOND},
+        {NK_INVALID, GATEWAY_VERDICT_RESPOND, GATEWAY_VERDICT_RESPOND},
+        {NK_TOO_LARGE, GATEWAY_VERDICT_RESPOND, GATEWAY_VERDICT_RESPOND},
+        {NK_IO, GATEWAY_VERDICT_RESPOND, GATEWAY_VERDICT_RESPOND},
+        {(enum nk_err)77, GATEWAY_VERDICT_RESPOND, GATEWAY_VERDICT_RESPOND},
         {NK_NOT_LEADER, GATEWAY_VERDICT_RETRY, GATEWAY_VERDICT_RETRY},
         {NK_UNAVAILABLE, GATEWAY_VERDICT_RETRY, GATEWAY_VERDICT_RETRY},
         /* A retry is safe, because the request has an idempotency key. */
         {NK_TIMEOUT, GATEWAY_VERDICT_RETRY, GATEWAY_VERDICT_RETRY},
-        {NK_BUSY, GATEWAY_VERDICT_ANSWER, GATEWAY_VERDICT_UNKNOWN},
-        {NK_NO_SPACE, GATEWAY_VERDICT_ANSWER, GATEWAY_VERDICT_UNKNOWN},
-        {NK_NO_QUORUM, GATEWAY_VERDICT_ANSWER, GATEWAY_VERDICT_UNKNOWN},
-        {NK_EXPIRED, GATEWAY_VERDICT_ANSWER, GATEWAY_VERDICT_UNKNOWN},
-        {NK_CANCELLED, GATEWAY_VERDICT_ANSWER, GATEWAY_VERDICT_UNKNOWN},
-        {NK_QUARANTINED, GATEWAY_VERDICT_ANSWER, GATEWAY_VERDICT_UNKNOWN},
+        {NK_BUSY, GATEWAY_VERDICT_RESPOND, GATEWAY_VERDICT_UNKNOWN},
+        {NK_NO_SPACE, GATEWAY_VERDICT_RESPOND, GATEWAY_VERDICT_UNKNOWN},
+        {NK_NO_QUORUM, GATEWAY_VERDICT_RESPOND, GATEWAY_VERDICT_UNKNOWN},
+        {NK_EXPIRED, GATEWAY_VERDICT_RESPOND, GATEWAY_VERDICT_UNKNOWN},
+        {NK_CANCELLED, GATEWAY_VERDICT_RESPOND, GATEWAY_VERDICT_UNKNOWN},
+        {NK_QUARANTINED, GATEWAY_VERDICT_RESPOND, GATEWAY_VERDICT_UNKNOWN},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct gateway_history history = {
             .op = GATEWAY_OP_PUT, .has_idempotency_key = true, .only_replica = true};
-        cr_expect_eq(gateway_verdict_answered(&history, cases[i].err), cases[i].first, "case %zu",
-                     i);
+        cr_expect_eq(gateway_verdict_for_response(&history, cases[i].err), cases[i].first,
+                     "case %zu", i);
         history.maybe_done = true;
-        cr_expect_eq(gateway_verdict_answered(&history, cases[i].err), cases[i].after_loss,
+        cr_expect_eq(gateway_verdict_for_response(&history, cases[i].err), cases[i].after_loss,
                      "case %zu", i);
     }
 }
@@ -64,7 +64,7 @@ Test(gateway_retry, a_lost_write_without_idempotency_key_is_never_repeated)
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct gateway_history history = {.op = cases[i].op, .has_idempotency_key = cases[i].key};
         cr_expect_eq(gateway_verdict_lost(&history), cases[i].verdict, "case %zu", i);
-        enum gateway_verdict unsure = gateway_verdict_answered(&history, NK_TIMEOUT);
+        enum gateway_verdict unsure = gateway_verdict_for_response(&history, NK_TIMEOUT);
         cr_expect_eq(unsure == GATEWAY_VERDICT_RETRY, cases[i].verdict == GATEWAY_VERDICT_RETRY);
     }
 }
@@ -72,9 +72,9 @@ Test(gateway_retry, a_lost_write_without_idempotency_key_is_never_repeated)
 Test(gateway_retry, skips_a_quarantined_replica_if_others_exist)
 {
     struct gateway_history history = {.op = GATEWAY_OP_PUT};
-    cr_expect_eq(gateway_verdict_answered(&history, NK_QUARANTINED), GATEWAY_VERDICT_RETRY);
+    cr_expect_eq(gateway_verdict_for_response(&history, NK_QUARANTINED), GATEWAY_VERDICT_RETRY);
     history.only_replica = true;
-    cr_expect_eq(gateway_verdict_answered(&history, NK_QUARANTINED), GATEWAY_VERDICT_ANSWER);
+    cr_expect_eq(gateway_verdict_for_response(&history, NK_QUARANTINED), GATEWAY_VERDICT_RESPOND);
 }
 
 Test(gateway_retry, expired_write_with_unknown_outcome_is_a_timeout)
@@ -100,7 +100,8 @@ Test(gateway_retry, expired_write_with_unknown_outcome_is_a_timeout)
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct gateway_history history = {.op = cases[i].op, .maybe_done = cases[i].maybe_done};
-        struct gateway_outlook outlook = {.has_leader = cases[i].has_leader, .has_quorum = true};
+        struct gateway_shard_availability outlook = {.has_leader = cases[i].has_leader,
+                                                     .has_quorum = true};
         cr_expect_eq(gateway_expired_err(&history, cases[i].outstanding, &outlook), cases[i].err,
                      "case %zu", i);
         outlook.has_quorum = false;
@@ -113,12 +114,12 @@ Test(gateway_retry, backoff_doubles_up_to_the_limit)
 {
     static const uint64_t pauses_ms[] = {5, 10, 20, 40, 80, 160, 160, 160};
     for (uint32_t i = 0; i < NK_COUNT_OF(pauses_ms); i++) {
-        cr_expect_eq(gateway_retry_pause_us(i + 1), pauses_ms[i] * NK_US_PER_MS, "attempt %u", i);
+        cr_expect_eq(gateway_retry_backoff_us(i + 1), pauses_ms[i] * NK_US_PER_MS, "attempt %u", i);
     }
-    cr_expect_eq(gateway_retry_pause_us(UINT32_MAX), 160 * NK_US_PER_MS);
+    cr_expect_eq(gateway_retry_backoff_us(UINT32_MAX), 160 * NK_US_PER_MS);
 }
 
 Test(gateway_retry, backoff_aborts_for_attempt_zero, .signal = SIGABRT)
 {
-    (void)gateway_retry_pause_us(0);
+    (void)gateway_retry_backoff_us(0);
 }

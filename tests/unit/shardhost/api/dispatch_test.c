@@ -102,7 +102,7 @@ Test(shardhost_requests, drops_expired_requests)
     hosting_close(&hosting);
 }
 
-/* Returns the last frame sent to `gateway` since fake_env_forget_sent, or NULL. */
+/* Returns the last frame sent to `gateway` since fake_env_clear_sent, or NULL. */
 static const Norikv__Internal__V1__ShardReplies *frame_to(struct hosting *hosting, nk_peer gateway)
 {
     const struct fake_env *fake = &hosting->fake;
@@ -122,7 +122,7 @@ Test(shardhost_requests, sends_leaders_and_heartbeats_to_a_new_gateway)
     uint64_t put = hosting_send_put(&hosting, "a", "1");
     hosting_settle(&hosting);
     cr_expect_eq(hosting_err(&hosting, put), NK_OK);
-    nk_peer gateway = fake_env_partner(&hosting.fake);
+    nk_peer gateway = fake_env_inbound_peer(&hosting.fake);
     Norikv__Internal__V1__ShardRequests greeting = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
     fake_env_deliver(&shardhost_role_ops, hosting.role, gateway, NK_FRAME_SHARD_REQUESTS,
                      &greeting.base);
@@ -138,7 +138,7 @@ Test(shardhost_requests, sends_leaders_and_heartbeats_to_a_new_gateway)
     cr_expect_eq(frame->led_shard[HOSTING_SHARD], HOSTING_SHARD);
     cr_expect_gt(frame->led_term[HOSTING_SHARD], 0);
     cr_expect_eq(frame->led_shard[16], 16);
-    fake_env_forget_sent(&hosting.fake);
+    fake_env_clear_sent(&hosting.fake);
     hosting_tick(&hosting);
     cr_expect_null(frame_to(&hosting, gateway));
 

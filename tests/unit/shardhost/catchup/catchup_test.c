@@ -162,7 +162,7 @@ Test(shardhost_catchup, sends_evicted_entries_from_the_log_once)
 {
     struct trio trio;
     open_with_cold_keys(&trio, NK_GIB);
-    trio.hosts[0].fake.us_per_look = 1;
+    trio.hosts[0].fake.us_per_clock_read = 1;
     trio_start(&trio, 2);
     write_for(&trio, "hot", HOT_KEYS, 300);
     expect_caught_up(&trio);

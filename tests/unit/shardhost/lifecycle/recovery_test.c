@@ -772,7 +772,7 @@ Test(shardhost_recovery, new_replica_votes_only_after_its_id_is_durable)
     hosting_settle(&hosting);
     cr_expect_eq(hosting_err(&hosting, put), NK_NO_SPACE);
     cr_expect_eq(highest_id(&hosting, 3), 0);
-    fake_env_mend(&hosting.fake, FAKE_ENV_META_PUT);
+    fake_env_clear_fault(&hosting.fake, FAKE_ENV_META_PUT);
     fake_env_advance(&hosting.fake, 999);
     put = hosting_send_put(&hosting, "a", "1");
     hosting_settle(&hosting);

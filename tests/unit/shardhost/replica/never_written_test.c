@@ -48,7 +48,7 @@ static void truncate_log(struct hosting *hosting)
         log_truncation_request_flush(host);
         hosting_settle(hosting);
     }
-    struct raftlog_place place;
+    struct raftlog_location place;
     cr_assert_not(raftlog_find(host->log, HOSTING_SHARD, applied_index(hosting), &place));
 }
 

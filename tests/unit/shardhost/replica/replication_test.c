@@ -906,7 +906,7 @@ Test(shardhost_replication, snapshot_fetch_survives_link_failures)
     fake_env_fail_from(&behind->fake, FAKE_ENV_NET_OPEN, 1, NK_BUSY);
     trio_run(&trio, 1000);
     cr_expect_str_eq(trio_get(&trio, 2, key, "stale_ok"), "");
-    fake_env_mend(&behind->fake, FAKE_ENV_NET_OPEN);
+    fake_env_clear_fault(&behind->fake, FAKE_ENV_NET_OPEN);
     trio_cut_off(&trio, 2, true);
     trio_run(&trio, 4000);
     trio_cut_off(&trio, 2, false);

@@ -232,7 +232,7 @@ Test(shardhost_disk, descriptor_exhaustion_postpones_work_without_quarantine)
     cr_assert_eq(hosting_put_many(&hosting, 6), 6);
     hosting_restart_cold(&hosting);
     uint64_t before = WARNINGS(&hosting);
-    sim_fs_refuse_files(hosting.fake.fs, true);
+    sim_fs_exhaust_descriptors(hosting.fake.fs, true);
     uint64_t get = hosting_send_get(&hosting, "k0", "");
     hosting_settle(&hosting);
     cr_expect_eq(hosting_err(&hosting, get), NK_BUSY);
@@ -241,7 +241,7 @@ Test(shardhost_disk, descriptor_exhaustion_postpones_work_without_quarantine)
                      "no free file descriptor or kernel memory: work is put off");
     (void)hosting_put_many(&hosting, 6);
     cr_expect_eq(hosting_fault(&hosting, &reason), NK_OK);
-    sim_fs_refuse_files(hosting.fake.fs, false);
+    sim_fs_exhaust_descriptors(hosting.fake.fs, false);
     for (size_t i = 0; i < 3; i++) {
         fake_env_advance(&hosting.fake, 1000);
         hosting_settle(&hosting);
@@ -265,7 +265,7 @@ Test(shardhost_disk, apply_waits_for_a_file_descriptor)
     hosting_settle(&hosting);
     cr_assert_eq(hosting_err(&hosting, drop), NK_OK);
     hosting_restart(&hosting);
-    sim_fs_refuse_files(hosting.fake.fs, true);
+    sim_fs_exhaust_descriptors(hosting.fake.fs, true);
     fake_env_advance(&hosting.fake, 500);
     uint64_t put = hosting_send_put(&hosting, "new", "1");
     hosting_settle(&hosting);
@@ -274,7 +274,7 @@ Test(shardhost_disk, apply_waits_for_a_file_descriptor)
     cr_expect_eq(hosting_fault(&hosting, &reason), NK_OK, "%s", reason);
     cr_expect_null(hosting_reply(&hosting, put));
     cr_expect_null(hosting_reply(&hosting, get));
-    sim_fs_refuse_files(hosting.fake.fs, false);
+    sim_fs_exhaust_descriptors(hosting.fake.fs, false);
     fake_env_advance(&hosting.fake, 500);
     hosting_settle(&hosting);
     cr_expect_eq(hosting_err(&hosting, put), NK_OK);
@@ -346,7 +346,7 @@ Test(shardhost_disk, new_group_commit_is_not_a_stall)
 {
     struct hosting hosting;
     hosting_open(&hosting);
-    hosting.fake.us_per_look = 1;
+    hosting.fake.us_per_clock_read = 1;
     cr_expect_eq(hosting_put_many(&hosting, 6), 6);
     cr_expect_eq(hosting.fake.log_counts[NK_LOG_ERROR], 0);
     cr_expect_eq(WARNINGS(&hosting), 0);

@@ -321,7 +321,7 @@ Test(shardhost_peers, messages_survive_a_round_trip)
     struct raft_configuration members = {
         .members = {{7, 100, RAFT_VOTER, RAFT_VOTER}, {8, 101, RAFT_LEARNER, RAFT_VOTER}},
         .count = 2};
-    struct raft_checkpoint checkpoint = {5, 90, 3, members, 2048, true};
+    struct raft_snapshot checkpoint = {5, 90, 3, members, 2048, true};
     struct raft_entry entries[] = {
         {41, 3, RAFT_ENTRY_NOOP, {0}},
         {42, 4, RAFT_ENTRY_COMMAND, nk_bytes_of_string("a command")},
@@ -665,11 +665,11 @@ Test(shardhost_peers, support_does_not_expire_while_frames_are_queued)
     run(&mesh, 250);
     struct host_of *host = &mesh.hosts[0];
     mesh.now_us += mesh.config.raft.election_timeout_min_ms * NK_US_PER_MS;
-    host->net.frames_wait = true;
+    host->net.has_pending_frames = true;
     peers_tick(host->peers);
     take_events(host);
     cr_expect_eq(host->seen[PEERS_SUPPORT_GIVEN_ENDED], 0);
-    host->net.frames_wait = false;
+    host->net.has_pending_frames = false;
     peers_tick(host->peers);
     take_events(host);
     cr_expect_eq(host->seen[PEERS_SUPPORT_GIVEN_ENDED], HOSTS - 1);
