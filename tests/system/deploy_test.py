@@ -35,7 +35,7 @@ class Files(unittest.TestCase):
     def test_every_variable_is_a_setting_and_takes_its_value(self):
         text = subprocess.run([harness.program("server"), "--help"], capture_output=True, text=True,
                               check=True).stdout
-        known = set(re.findall(r"also (NORIKV_\w+)", text)) | {
+        known = set(re.findall(r"variable (NORIKV_\w+)", text)) | {
             "NORIKV_" + key.upper().replace(".", "_")
             for key in re.findall(r"(?m)^  ([a-z_]+(?:\.[a-z_0-9]+)*) ", text)}
         for name, text in {**self.compose, **self.kubernetes}.items():
