@@ -154,7 +154,7 @@ class Cluster(unittest.TestCase):
         others = (self.nodes[0], self.nodes[2])
         with self.nodes[1].gossip.frozen("gossip"):
             for node in others:
-                harness.wait_for(lambda n=node: any("node has failed" in line["message"]
+                harness.wait_for(lambda n=node: any("gossip peer failed" in line["message"]
                                                     for line in n.gossip.log()),
                                  f"{node.name} to take n2 for failed")
             self.wait_for_all(seen_by=others)
