@@ -30,8 +30,9 @@ void nk_frame_window_init(struct nk_frame_window *window)
 bool nk_frame_window_is_open(const struct nk_frame_window *window)
 {
     /* Without a sample, no acknowledgment would arrive to open the window. */
-    return window->sample_count == 0 || (window->in_flight < window->limit.bytes &&
-                                         window->sample_count < NK_FRAME_WINDOW_SAMPLES_MAX);
+    return window->sample_count == 0 || window->large_number == 0 ||
+           (window->in_flight < window->limit.bytes &&
+            window->sample_count < NK_FRAME_WINDOW_SAMPLES_MAX);
 }
 
 size_t nk_frame_window_fragment_bytes(const struct nk_frame_window *window)
@@ -47,7 +48,7 @@ bool nk_frame_window_needs_acknowledgment(const struct nk_frame_window *window, 
             now_us - window->sampled_us >= SAMPLE_INTERVAL_US);
 }
 
-void nk_frame_window_add(struct nk_frame_window *window, uint64_t number, size_t bytes,
+void nk_frame_window_add(struct nk_frame_window *window, uint64_t number, size_t bytes, bool large,
                          uint64_t now_us)
 {
     if (bytes == 0) {
@@ -55,6 +56,9 @@ void nk_frame_window_add(struct nk_frame_window *window, uint64_t number, size_t
     }
     bool sampled = nk_frame_window_needs_acknowledgment(window, bytes, now_us);
     window->last_number = number;
+    if (large) {
+        window->large_number = number;
+    }
     window->in_flight += bytes;
     window->unsampled += bytes;
     if (sampled) {
@@ -99,6 +103,9 @@ void nk_frame_window_acknowledge(struct nk_frame_window *window, uint64_t number
     }
     if (window->sample_count == 0 && now_us - window->used_us >= PAUSE_US) {
         window->limit.bytes = nk_min_size(window->limit.bytes, window->restart_bytes);
+    }
+    if (number >= window->large_number) {
+        window->large_number = 0;
     }
     if (number >= window->last_number) {
         window->in_flight = 0;

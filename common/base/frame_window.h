@@ -35,6 +35,9 @@ struct nk_frame_window {
     /* The bytes in flight that were sent after the newest sample. */
     size_t unsampled;
 
+    /* The number of the newest unacknowledged frame that had to wait for the window, or 0. */
+    uint64_t large_number;
+
     /* The number of the newest frame that was counted. */
     uint64_t last_number;
     struct nk_frame_sample samples[NK_FRAME_WINDOW_SAMPLES_MAX];
@@ -51,8 +54,9 @@ struct nk_frame_window {
 /* Starts with a small window and nothing in flight. */
 void nk_frame_window_init(struct nk_frame_window *window);
 
-/* Returns true if another frame may be sent. While the result is false, a requested acknowledgment
- * is outstanding. */
+/* Returns true if another large frame may be sent. One is always permitted, so that small frames
+ * cannot starve the large ones. While the result is false, a requested acknowledgment is
+ * outstanding. */
 bool nk_frame_window_is_open(const struct nk_frame_window *window);
 
 /* Returns the size of the next fragment, which is at most NK_FRAME_WINDOW_FRAME_BYTES. */
@@ -62,8 +66,9 @@ size_t nk_frame_window_fragment_bytes(const struct nk_frame_window *window);
 bool nk_frame_window_needs_acknowledgment(const struct nk_frame_window *window, size_t bytes,
                                           uint64_t now_us);
 
-/* Counts a frame that was sent. A frame without payload is ignored. */
-void nk_frame_window_add(struct nk_frame_window *window, uint64_t number, size_t bytes,
+/* Counts a frame that was sent. `large` is set for the kind of frame that waits for the window. A
+ * frame without payload is ignored. */
+void nk_frame_window_add(struct nk_frame_window *window, uint64_t number, size_t bytes, bool large,
                          uint64_t now_us);
 
 /* Releases the frames up to `number`, and adjusts the window. */

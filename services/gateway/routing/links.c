@@ -521,9 +521,24 @@ void gateway_link_enqueue(struct gateway_links *links, struct gateway_inflight *
     mark_dirty(links, link);
 }
 
+static void finish_outgoing(struct gateway_link *link)
+{
+    nk_buf_deinit(&link->outgoing);
+    link->outgoing_offset = 0;
+    link->timed_batch = nk_min_u64(link->timed_batch, link->sent_batch);
+}
+
 void gateway_link_cancel(struct gateway_links *links, const struct gateway_entry *entry)
 {
     struct gateway_link *link = &links->links[entry->target];
+
+    /* A cancellation would overtake the remaining fragments and find no request, so they are not
+     * sent. The shardhost discards the incomplete request. */
+    if (entry->state == GATEWAY_ENTRY_SENT && link->outgoing.size > 0 &&
+        link->outgoing_id == entry->id) {
+        finish_outgoing(link);
+        return;
+    }
     if (entry->state == GATEWAY_ENTRY_SENT &&
         link->cancelled.size < BATCH_REQUESTS_MAX * sizeof entry->id) {
         nk_buf_append(&link->cancelled, nk_map_key_u64(&entry->id));
@@ -584,10 +599,19 @@ void gateway_links_request_positions(struct gateway_links *links, struct nk_byte
     }
 }
 
-/* Release 0.5.0 acknowledges nothing and cannot reassemble fragments. */
-static bool has_send_window(const struct gateway_link *link)
+/* Release 0.5.0 acknowledges nothing and cannot reassemble fragments. It takes no part in relaying,
+ * so a relayed link has a window even before the first acknowledgment. */
+static bool has_send_window(const struct gateway_links *links, const struct gateway_link *link)
 {
-    return link->acknowledged_batch != 0 && !nk_address_is_local(link->address);
+    uint32_t number = (uint32_t)(link - links->links);
+    return (link->acknowledged_batch != 0 || number != gateway_link_node(number)) &&
+           !nk_address_is_local(link->address);
+}
+
+static bool is_large(const shard_requests *batch)
+{
+    return batch->fragment.len > 0 ||
+           (batch->n_requests > 0 && batch->requests[0]->request.len > NK_FRAME_WINDOW_SMALL_BYTES);
 }
 
 static size_t payload_bytes(const shard_requests *batch)
@@ -610,7 +634,7 @@ static enum nk_err send_requests(struct gateway_links *links, struct gateway_lin
     message.number = link->sent_batch + 1;
     message.accepts_fragments = !nk_address_is_local(link->address);
     message.acknowledged = message.accepts_fragments ? link->number : 0;
-    size_t bytes = has_send_window(link) ? payload_bytes(batch) : 0;
+    size_t bytes = has_send_window(links, link) ? payload_bytes(batch) : 0;
     message.acknowledgment_requested =
         nk_frame_window_needs_acknowledgment(&link->window, bytes, now_us);
     uint32_t number = (uint32_t)(link - links->links);
@@ -630,7 +654,7 @@ static enum nk_err send_requests(struct gateway_links *links, struct gateway_lin
     }
     link->sent_batch++;
     link->acknowledgment_due = false;
-    nk_frame_window_add(&link->window, link->sent_batch, bytes, now_us);
+    nk_frame_window_add(&link->window, link->sent_batch, bytes, is_large(batch), now_us);
     return NK_OK;
 }
 
@@ -650,9 +674,7 @@ static enum nk_err send_fragment(struct gateway_links *links, struct gateway_lin
     }
     link->outgoing_offset += batch.fragment.len;
     if (!batch.more_fragments) {
-        nk_buf_deinit(&link->outgoing);
-        link->outgoing_offset = 0;
-        link->timed_batch = nk_min_u64(link->timed_batch, link->sent_batch);
+        finish_outgoing(link);
     }
     return NK_OK;
 }
@@ -663,6 +685,7 @@ static enum nk_err start_fragments(struct gateway_links *links, struct gateway_l
                                    const shard_requests *whole, uint64_t now_us)
 {
     nk_pack(&whole->base, &link->outgoing);
+    link->outgoing_id = whole->n_requests == 1 ? whole->requests[0]->id : 0;
     enum nk_err err = send_fragment(links, link, now_us);
     if (err != NK_OK) {
         nk_buf_deinit(&link->outgoing);
@@ -734,7 +757,7 @@ static enum nk_err flush_link(struct gateway_links *links, struct gateway_link *
                               struct gateway_inflight *inflight, uint64_t now_us)
 {
     enum nk_err err = NK_OK;
-    if (!has_send_window(link)) {
+    if (!has_send_window(links, link)) {
         err = send_class(links, link, inflight, REQUESTS_ALL, now_us);
     } else if (link->has_small_requests || link->cancelled.size > 0) {
         err = send_class(links, link, inflight, REQUESTS_SMALL, now_us);

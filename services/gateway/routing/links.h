@@ -102,6 +102,9 @@ struct gateway_link {
     struct nk_buf outgoing;
     size_t outgoing_offset;
 
+    /* The ID of the request in `outgoing` if it is the only one there, and otherwise 0. */
+    uint64_t outgoing_id;
+
     /* Set if `unsent` may contain a small request. */
     bool has_small_requests;
 

@@ -107,6 +107,7 @@ void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
             struct caller caller = {.peer = from, .id = batch->cancelled[i]};
             struct pending *pending = pending_find(&host->pending, caller);
             pending_free(&host->pending, &pending);
+            replies_cancel(host->replies, caller);
         }
         for (size_t i = 0; i < batch->n_requests; i++) {
             const Norikv__Internal__V1__ShardRequest *request = batch->requests[i];

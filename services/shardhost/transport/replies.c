@@ -14,7 +14,11 @@
 struct queued_message {
     struct nk_list link;
     struct nk_buf packed;
+
+    /* The request IDs of the replies that have not been canceled. */
+    uint64_t *ids;
     size_t reply_count;
+    size_t id_capacity;
 
     /* The offset of the next fragment. */
     size_t offset;
@@ -165,7 +169,7 @@ void replies_greet(struct replies *replies, nk_peer gateway,
     }
     outbox->acknowledged = batch->number;
     outbox->acknowledgment_due |= batch->acknowledgment_requested;
-    outbox->has_send_window = batch->accepts_fragments && batch->acknowledged != 0;
+    outbox->has_send_window = batch->accepts_fragments;
     nk_frame_window_acknowledge(&outbox->window, batch->acknowledged,
                                 nk_mono_us(&replies->context->env->clock));
 }
@@ -223,7 +227,8 @@ static enum nk_err send_numbered(struct replies *replies, struct outbox *outbox,
         uint64_t now_us = nk_mono_us(&replies->context->env->clock);
         message->acknowledgment_requested =
             nk_frame_window_needs_acknowledgment(&outbox->window, payload_bytes, now_us);
-        nk_frame_window_add(&outbox->window, outbox->number, payload_bytes, now_us);
+        nk_frame_window_add(&outbox->window, outbox->number, payload_bytes,
+                            message->fragment.len > 0, now_us);
     }
     if (outbox->number == 1 || replies->led_changed) {
         add_led(replies, outbox->number == 1, message);
@@ -239,7 +244,28 @@ static void free_queued_message(struct outbox *outbox, struct queued_message *qu
     outbox->backlog_bytes -= queued->packed.size;
     nk_list_remove(&queued->link);
     nk_buf_deinit(&queued->packed);
+    nk_free(queued->ids);
     nk_free(queued);
+}
+
+void replies_cancel(struct replies *replies, struct caller caller)
+{
+    struct outbox *outbox = outbox_of(replies, caller.peer);
+    for (struct nk_list *node = outbox->backlog.next; node != &outbox->backlog; node = node->next) {
+        struct queued_message *queued = NK_CONTAINER_OF(node, struct queued_message, link);
+        for (size_t i = 0; i < queued->reply_count; i++) {
+            if (queued->ids[i] != caller.id) {
+                continue;
+            }
+            queued->ids[i] = queued->ids[--queued->reply_count];
+
+            /* A partly sent message is completed, because the gateway is reassembling it. */
+            if (queued->reply_count == 0 && queued->offset == 0) {
+                free_queued_message(outbox, queued);
+            }
+            return;
+        }
+    }
 }
 
 static void drop_backlog(struct replies *replies, struct outbox *outbox)
@@ -300,7 +326,9 @@ static void queue_reply(struct replies *replies, struct outbox *outbox,
         nk_list_append(&outbox->backlog, &queued->link);
     }
     (void)protobuf_c_message_pack(&message.base, nk_buf_extend(&queued->packed, bytes));
-    queued->reply_count++;
+    queued->ids =
+        nk_grow(queued->ids, queued->reply_count, &queued->id_capacity, sizeof *queued->ids);
+    queued->ids[queued->reply_count++] = reply->id;
     outbox->backlog_bytes += bytes;
 }
 

@@ -35,6 +35,10 @@ void replies_close(struct replies **replies);
 void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
                  const char *message, const ProtobufCMessage *response);
 
+/* Discards the reply to a canceled request if it still waits for the send window, so that it does
+ * not delay the replies behind it. */
+void replies_cancel(struct replies *replies, struct caller caller);
+
 /* Returns how many client requests have received NK_BUSY since the process started. */
 uint64_t replies_rejected_count(const struct replies *replies);
 

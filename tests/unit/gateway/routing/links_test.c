@@ -585,3 +585,21 @@ Test(gateway_links, fragments_are_bounded_and_do_not_outlive_their_connection)
     close_links(&linking);
     nk_free(bytes);
 }
+
+Test(gateway_links, the_rest_of_a_canceled_request_is_not_sent)
+{
+    struct linking linking;
+    open_distant_link(&linking, 0);
+    uint8_t *bytes = nk_alloc_zero(1, NK_MIB);
+    struct gateway_request request = {.op = GATEWAY_OP_PUT, .message = nk_bytes_of(bytes, NK_MIB)};
+    const struct gateway_entry *entry = enqueue(&linking, &request, UINT64_MAX);
+    flush(&linking);
+    uint64_t number = sent_batch(&linking)->number;
+    gateway_link_cancel(&linking.links, entry);
+    fake_env_clear_sent(&linking.fake);
+    (void)hear_next(&linking, number, (struct nk_bytes){0});
+    flush(&linking);
+    cr_expect_eq(linking.fake.frame_count, 0);
+    close_links(&linking);
+    nk_free(bytes);
+}
