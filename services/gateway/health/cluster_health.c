@@ -149,11 +149,18 @@ static bool has_recent_leader(const struct evaluation *evaluation,
 
 /* Returns the time as of which a follower of the shard must be caught up. A slow link moves this
  * time back, but never to before the start of an ok-to-stop check. */
-static uint64_t progress_cutoff_us(const struct evaluation *evaluation, uint32_t id)
+static uint64_t progress_cutoff_us(const struct evaluation *evaluation, uint32_t id,
+                                   uint64_t follower)
 {
     const struct evidence_host *leader =
         evaluation->stores[evaluation->evidence->shards[id].leader].host;
-    uint64_t allowance_us = 2 * nk_min_u64(leader->link_delay_us, HEALTH_LINK_DELAY_US_MAX);
+    uint64_t delay_us = 0;
+    for (size_t i = 0; i < leader->link_count; i++) {
+        if (leader->links[i].store == follower) {
+            delay_us = leader->links[i].delay_us;
+        }
+    }
+    uint64_t allowance_us = 2 * nk_min_u64(delay_us, HEALTH_LINK_DELAY_US_MAX);
     return nk_max_u64(evaluation->cutoff_us - nk_min_u64(allowance_us, evaluation->cutoff_us),
                       evaluation->query->since_us);
 }
@@ -169,7 +176,8 @@ static bool is_following(const struct evaluation *evaluation, uint32_t id,
         return true;
     }
     const struct evidence_host *host = evaluation->stores[member->store].host;
-    return member->caught_up_us > progress_cutoff_us(evaluation, id) &&
+    uint64_t store = evaluation->evidence->registry.stores[member->store].store;
+    return member->caught_up_us > progress_cutoff_us(evaluation, id, store) &&
            are_linked(evaluation, member->store, evaluation->evidence->shards[id].leader) &&
            !nk_node_conditions_block(host->conditions) && !is_corrupt(host, id);
 }

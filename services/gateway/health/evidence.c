@@ -75,8 +75,9 @@ static bool is_well_formed(const replication_report *report, uint32_t total_shar
 {
     if (report->asked_us > now_us || report->store == 0 || report->n_stores > NK_STORES_MAX ||
         report->n_link_store > NK_STORES_MAX || report->n_link_age_us != report->n_link_store ||
-        report->n_term != report->n_shard || report->n_last_index != report->n_shard ||
-        report->n_member_count != report->n_shard || report->n_member_lag != report->n_member) {
+        report->n_link_delay_us != report->n_link_store || report->n_term != report->n_shard ||
+        report->n_last_index != report->n_shard || report->n_member_count != report->n_shard ||
+        report->n_member_lag != report->n_member) {
         return false;
     }
     size_t members = 0;
@@ -134,7 +135,6 @@ static void record_host(struct evidence *evidence, const char *node_id,
         .store = report->store,
         .reported_us = report->asked_us,
         .conditions = report->conditions,
-        .link_delay_us = report->link_delay_us,
         .links = nk_alloc_zero(report->n_link_store + 1, sizeof *host.links),
         .link_count = report->n_link_store,
         .corrupt_shards = nk_alloc_zero(report->n_corrupt_shards + 1, sizeof *host.corrupt_shards),
@@ -145,7 +145,8 @@ static void record_host(struct evidence *evidence, const char *node_id,
         /* The report was produced after `asked_us`, so the result is a lower bound. */
         uint64_t age_us = nk_min_u64(report->link_age_us[i], report->asked_us);
         age_us = nk_min_u64(age_us + age_us / DRIFT_DIVISOR, report->asked_us);
-        host.links[i] = (struct evidence_link){report->link_store[i], report->asked_us - age_us};
+        host.links[i] = (struct evidence_link){report->link_store[i], report->asked_us - age_us,
+                                               report->link_delay_us[i]};
     }
     for (size_t i = 0; i < host.corrupt_count; i++) {
         host.corrupt_shards[i] = report->corrupt_shards[i];

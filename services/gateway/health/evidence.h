@@ -24,6 +24,9 @@ struct evidence_link {
 
     /* When the last successful probe of the link started. */
     uint64_t probed_us;
+
+    /* How long the link has recently delayed the entries that the host sends. */
+    uint64_t delay_us;
 };
 
 struct evidence_host {
@@ -33,9 +36,6 @@ struct evidence_host {
 
     /* A set of conditions (node_condition.h). */
     uint32_t conditions;
-
-    /* How long a slow link has recently delayed the entries that this host sends. */
-    uint64_t link_delay_us;
 
     /* The working links to other stores. */
     struct evidence_link *links;

@@ -22,6 +22,7 @@ struct report_arrays {
     struct nk_buf stores;
     struct nk_buf link_store;
     struct nk_buf link_age_us;
+    struct nk_buf link_delay_us;
     struct nk_buf corrupt_shards;
     struct nk_buf shard;
     struct nk_buf term;
@@ -174,7 +175,7 @@ static void build_report(const struct host *host,
     for (size_t position = 0; peers_next_working_link(host->peers, &position, &link);) {
         append_u64(&arrays->link_store, link.store);
         append_u64(&arrays->link_age_us, now_us - nk_min_u64(link.probed_us, now_us));
-        out->link_delay_us = nk_max_u64(out->link_delay_us, link.delay_us);
+        append_u64(&arrays->link_delay_us, link.delay_us);
     }
     struct nk_registry_version known = {request->registry_recovery, request->registry_index};
     if (nk_registry_version_compare(membership_version(host), known) > 0) {
@@ -188,6 +189,7 @@ static void build_report(const struct host *host,
     out->stores = as_u64(&arrays->stores, &out->n_stores);
     out->link_store = as_u64(&arrays->link_store, &out->n_link_store);
     out->link_age_us = as_u64(&arrays->link_age_us, &out->n_link_age_us);
+    out->link_delay_us = as_u64(&arrays->link_delay_us, &out->n_link_delay_us);
     out->corrupt_shards = as_u32(&arrays->corrupt_shards, &out->n_corrupt_shards);
     out->shard = as_u32(&arrays->shard, &out->n_shard);
     out->term = as_u64(&arrays->term, &out->n_term);
@@ -199,10 +201,10 @@ static void build_report(const struct host *host,
 
 static void free_arrays(struct report_arrays *arrays)
 {
-    struct nk_buf *all[] = {&arrays->stores,         &arrays->link_store,   &arrays->link_age_us,
-                            &arrays->corrupt_shards, &arrays->shard,        &arrays->term,
-                            &arrays->last_index,     &arrays->member_count, &arrays->member,
-                            &arrays->member_lag,     &arrays->registry};
+    struct nk_buf *all[] = {&arrays->stores,        &arrays->link_store,     &arrays->link_age_us,
+                            &arrays->link_delay_us, &arrays->corrupt_shards, &arrays->shard,
+                            &arrays->term,          &arrays->last_index,     &arrays->member_count,
+                            &arrays->member,        &arrays->member_lag,     &arrays->registry};
     for (size_t i = 0; i < NK_COUNT_OF(all); i++) {
         nk_buf_deinit(all[i]);
     }

@@ -137,6 +137,31 @@ Test(cluster_health, a_follower_under_load_is_following_until_it_stops_advancing
     cr_expect_eq(health.under_replicated, ALL_SHARDS);
 }
 
+static void delay_links_to(size_t position)
+{
+    for (size_t i = 0; i < evidence.host_count; i++) {
+        for (size_t j = 0; j < evidence.hosts[i].link_count; j++) {
+            if (evidence.hosts[i].links[j].store == evidence.registry.stores[position].store) {
+                evidence.hosts[i].links[j].delay_us = UINT64_MAX;
+            }
+        }
+    }
+}
+
+Test(cluster_health, a_slow_link_does_not_excuse_a_follower_on_another_link)
+{
+    reports_init(&reports, 3, 3, "VVV", "VVV");
+    poll();
+    reports.stores[2].lag = 1;
+    reports.last_index++;
+    for (int second = 1; second <= 8; second++) {
+        poll();
+    }
+    delay_links_to(1);
+    evaluate((struct health_query){0});
+    cr_expect_eq(health.healthy, 0);
+}
+
 Test(cluster_health, a_slow_link_extends_the_permitted_lag_but_not_for_a_stop_check)
 {
     reports_init(&reports, 3, 3, "VVV", "VVV");
@@ -146,9 +171,7 @@ Test(cluster_health, a_slow_link_extends_the_permitted_lag_but_not_for_a_stop_ch
     reports.last_index++;
     for (int second = 1; second <= 15; second++) {
         poll();
-        for (size_t i = 0; i < evidence.host_count; i++) {
-            evidence.hosts[i].link_delay_us = UINT64_MAX;
-        }
+        delay_links_to(2);
         evaluate((struct health_query){0});
         cr_expect_eq(health.healthy, second < 15 ? ALL_SHARDS : 0, "second %d", second);
         cr_expect_eq(risk_since("n2", request_us), SHARD_RISK_NO_QUORUM);

@@ -74,6 +74,7 @@ void reports_pack(const struct reports *reports, size_t store, uint64_t asked_us
     report.stores = (uint64_t[REPORTS_STORES_MAX]){0};
     report.link_store = (uint64_t[REPORTS_STORES_MAX]){0};
     report.link_age_us = (uint64_t[REPORTS_STORES_MAX]){0};
+    report.link_delay_us = (uint64_t[REPORTS_STORES_MAX]){0};
     report.shard = (uint32_t[GROUPS]){0};
     report.term = (uint64_t[GROUPS]){0};
     report.last_index = (uint64_t[GROUPS]){0};
@@ -85,6 +86,7 @@ void reports_pack(const struct reports *reports, size_t store, uint64_t asked_us
         if (i != store && !reports->link_down[store][i]) {
             report.link_store[report.n_link_store++] = FIRST_STORE + i;
             report.link_age_us[report.n_link_age_us++] = reports->probe_age_us;
+            report.n_link_delay_us++;
         }
     }
     for (uint32_t shard = 0; shard < GROUPS; shard++) {

@@ -603,3 +603,19 @@ Test(gateway_links, the_rest_of_a_canceled_request_is_not_sent)
     close_links(&linking);
     nk_free(bytes);
 }
+
+Test(gateway_links, a_relayed_link_has_a_send_window_before_the_first_acknowledgment)
+{
+    struct linking linking;
+    open_distant_link(&linking, 0);
+    gateway_link_open_relayed(&linking.links, 1, 0, linking.fake.now_us);
+    uint8_t *bytes = nk_alloc_zero(1, NK_MIB);
+    struct gateway_request request = {.op = GATEWAY_OP_PUT, .message = nk_bytes_of(bytes, NK_MIB)};
+    struct gateway_entry *entry;
+    cr_assert_eq(gateway_inflight_add(&linking.inflight, &request, UINT64_MAX, &entry), NK_OK);
+    gateway_link_enqueue(&linking.links, &linking.inflight, gateway_link_relayed(1), entry);
+    flush(&linking);
+    cr_expect(sent_batch(&linking)->more_fragments);
+    close_links(&linking);
+    nk_free(bytes);
+}

@@ -1,0 +1,43 @@
+/* Tests the replies that wait for the send window of a remote gateway. */
+
+#include <criterion/criterion.h>
+
+#include "common/base/units.h"
+#include "services/shardhost/host/host.h"
+#include "services/shardhost/transport/replies.h"
+
+#include "tests/unit/shardhost/hosting.h"
+
+TestSuite(shardhost_replies, .timeout = 20);
+
+#define VALUE_BYTES ((size_t)(60 * NK_KIB))
+
+Test(shardhost_replies, queued_reply_to_a_canceled_request_is_not_sent)
+{
+    static uint8_t value[VALUE_BYTES];
+    struct hosting hosting;
+    hosting_open_leading(&hosting);
+    struct replies *replies = ((struct host *)hosting.role)->replies;
+    nk_peer gateway = fake_env_inbound_peer(&hosting.fake);
+    Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+    batch.accepts_fragments = true;
+    replies_greet(replies, gateway, &batch);
+    Norikv__V1__GetResponse response = NORIKV__V1__GET_RESPONSE__INIT;
+    response.value = (ProtobufCBinaryData){sizeof value, value};
+    for (uint64_t id = 1; id <= 3; id++) {
+        replies_add(replies, (struct caller){gateway, id, true}, NK_OK, NULL, &response.base);
+    }
+    fake_env_clear_sent(&hosting.fake);
+    replies_cancel(replies, (struct caller){gateway, 2, true});
+    batch.acknowledged = UINT64_MAX;
+    for (size_t round = 0; round < 5; round++) {
+        (void)replies_flush(replies, hosting.fake.now_us, UINT64_MAX);
+        replies_greet(replies, gateway, &batch);
+    }
+    size_t sent_bytes = 0;
+    for (size_t i = 0; i < hosting.fake.frame_count; i++) {
+        sent_bytes += hosting.fake.frames[i].bytes.size;
+    }
+    cr_expect_eq(sent_bytes / VALUE_BYTES, 2);
+    hosting_close(&hosting);
+}
