@@ -1,4 +1,5 @@
-"""A node of another cluster takes over the IP address and the ports of a stopped node."""
+"""Tests that clusters stay isolated when a node of another cluster takes over the IP address and
+ports of a stopped node."""
 
 import unittest
 
@@ -16,7 +17,7 @@ class AddressReuse(unittest.TestCase):
         theirs = operated_cluster.Cluster(self, *flags, on_network=ours.network)
         *survivors, stopped = ours.bootstrap()
 
-        # Clusters that are made from one template also have the same node IDs.
+        # Clusters created from the same template also have the same node IDs.
         foreign = theirs.add_node(3, seeds=())
         foreign.node_id = stopped.node_id
         foreign.start()
@@ -45,7 +46,7 @@ class AddressReuse(unittest.TestCase):
         theirs.wait_healthy()
         theirs.wait_replicas_on(foreign)
 
-        # The foreign node does not count as the stopped one.
+        # The foreign node must not be mistaken for the stopped node.
         ours.expect_not_healthy()
         self.assertEqual(ours.shards_at_risk(survivors[1]), set(range(ours.shards + 1)))
 

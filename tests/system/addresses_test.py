@@ -1,4 +1,4 @@
-"""The addresses that nodes use for each other and report to clients."""
+"""Tests the addresses that nodes use to reach each other and advertise to clients."""
 
 import json
 import unittest
@@ -11,7 +11,8 @@ import operated_cluster
 from network import HTTP_PORT, RPC_PORT, address_of
 from operated_cluster import log_fields, page
 
-# The source address of all incoming connections behind the simulated NAT. No machine has it.
+# The source address of all incoming connections behind the simulated NAT. It is not assigned to any
+# machine.
 PROXY_ADDRESS = address_of(199)
 SHARDS = ("--total-shards", "4")
 
@@ -164,14 +165,15 @@ class ClusterView(AddressTest):
             self.assertEqual([entry["targets"] for entry in page(node, "gateway", "/meta/targets")],
                              [[f"{host}:{HTTP_PORT}"] for host in hosts])
 
-        # A load balancer, and container ports that are published with another or the same number.
+        # Simulate a load balancer, and container ports published under a different or the same port
+        # number.
         for authority in (f"balancer:{RPC_PORT}", f"{hosts[0]}:17447", f"127.0.0.1:{RPC_PORT}"):
             self.assertEqual(self.watched(hosts[0], ("grpc.default_authority", authority)),
                              [authority] * 3)
         self.assertEqual(self.listed(nodes[0], "gateway", "/meta/cluster", {"Host": "balancer"}),
                          [f"balancer:{RPC_PORT}"] * 3)
 
-        # A client that dials a host name or a seed name learns names of the same kind.
+        # A client that dials a host name or a seed name receives names of the same kind.
         for naming in (name_of, alias_of):
             names = [f"{naming(number)}:{RPC_PORT}" for number in range(3)]
             option = ("grpc.default_authority", names[0])

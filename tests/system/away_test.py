@@ -1,8 +1,10 @@
-"""A node that was away while all shards were written gets the entries from the logs of the others.
+"""Tests that a node catches up from its peers' logs after missing writes to every shard.
 
-By hand, with the default settings and 1,024 shards, away for three minutes:
-NK_KILLS=0 NK_AWAY_SECONDS=180 /usr/bin/python3 tests/system/away_test.py
-NK_KILLS=50: it is killed at so many random moments while it comes back."""
+To run manually with the default settings, 1,024 shards and a three-minute outage:
+
+  NK_KILLS=0 NK_AWAY_SECONDS=180 /usr/bin/python3 tests/system/away_test.py
+
+NK_KILLS sets how many times the node is killed at random points during its recovery."""
 
 import contextlib
 import json
@@ -20,7 +22,8 @@ KILLS = int(os.environ.get("NK_KILLS", "1"))
 KEYS = 20 * SHARDS
 VALUE_BYTES = 4000 if SECONDS else 20000
 WRITERS = 8
-SMALL_BYTES = 32_000_000  # more than memory and the newest segment have
+# This exceeds the combined size of the in-memory log and the newest segment.
+SMALL_BYTES = 32_000_000
 FLAGS = ("--total-shards", str(SHARDS))
 if not SECONDS:
     FLAGS += ("--set", "raft.snapshot_log_bytes=1MiB", "--set", "raft.segment_bytes=4MiB",
@@ -28,11 +31,12 @@ if not SECONDS:
 
 
 class Writers:
-    """Put values until they are stopped, and remember how long each took."""
+    """Writes values from several threads until stopped, and records the latency of each put."""
 
     def __init__(self, nodes):
         self.nodes = nodes
-        self.values = {}  # as last acknowledged; each writer has its own keys
+        # The last acknowledged value of each key. The writers use disjoint keys.
+        self.values = {}
         self.bytes = 0
         self.may_write = threading.Event()
         self.may_write.set()
@@ -86,7 +90,7 @@ def replicas_are_equal(nodes):
 
 
 class Away(unittest.TestCase):
-    def test_a_node_that_was_away_while_all_shards_were_written(self):
+    def test_offline_node_catches_up_on_all_shards_from_the_log(self):
         nodes = harness.make_cluster(self._testMethodName, 3, *FLAGS)
         away = nodes[2]
         for node in nodes:
@@ -100,8 +104,8 @@ class Away(unittest.TestCase):
         harness.wait_for(lambda: away.metric("raft_commit_index")
                          >= nodes[0].metric("raft_commit_index") * 0.9, "the third replicas", 600)
 
-        # The log is retained once the others have noticed that the node is offline. Until then, the
-        # writers would fill and release several of this test's small segments.
+        # The log is only retained after the peers detect that the node is offline. Pause the
+        # writers until then, because they would fill and release several of the small segments.
         if not SECONDS:
             writers.may_write.clear()
             harness.wait_for(lambda: replicas_are_equal(nodes), "the replicas to be equal")
@@ -135,7 +139,8 @@ class Away(unittest.TestCase):
               f"p99 of puts {writers.p99_ms(gone - 10, gone - 1):.0f} ms before, "
               f"{writers.p99_ms(gone, back):.0f} ms while it was away and "
               f"{writers.p99_ms(back, ready):.0f} ms while it came back")
-        if not SECONDS:  # by hand it may be in memory
+        # With the default settings, the missing entries may still be in memory.
+        if not SECONDS:
             self.assertGreater(fed, 0)
         elif not KILLS:
             self.assertLess(ready - back, 60)

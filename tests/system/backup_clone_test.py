@@ -1,4 +1,4 @@
-"""A cluster and a clone made from a copy of its disk share one backup target."""
+"""Tests a cluster that shares its backup target with a clone created from a copy of its disk."""
 
 import json
 import shutil
@@ -22,14 +22,15 @@ def own_backups(cluster):
 
 class ClonedCluster(backups.Test):
     def clone(self, original):
-        """Returns a stopped cluster with a copy of the disk of `original`, which must not run."""
+        """Returns a stopped cluster with a copy of the disk of `original`, which must be
+        stopped."""
         clone = backups.Cluster(self, "clone", 1, 4, *self.settings)
         shutil.copytree(original.nodes[0].data_dir, clone.nodes[0].data_dir, dirs_exist_ok=True,
                         ignore=shutil.ignore_patterns("run"))
         return clone
 
     def start_original_and_clone(self):
-        """Returns both clusters and a backup from before the copy. Their data has diverged."""
+        """Returns two clusters with diverged data, and a backup taken before the cloning."""
         original = self.cluster("original")
         original.fill(Values(20, 100))
         common = original.back_up()
@@ -41,7 +42,7 @@ class ClonedCluster(backups.Test):
         return original, clone, common
 
     def run_schedule(self, *clusters):
-        """Runs a schedule that keeps one backup until it has made two more in each cluster."""
+        """Runs a schedule with --keep-last 1 until each cluster has completed two more backups."""
         def completed(cluster):
             return sum(each["schedule"] == "often" and each["state"] == "done"
                        for each in cluster.json("operations")["operations"])
@@ -64,7 +65,7 @@ class ClonedCluster(backups.Test):
         self.assertIn(SUSPENDED, cluster.ctl("backup", "list").stderr)
 
     def expect_name(self, cluster, backup, name):
-        """Checks from which cluster the backup was taken."""
+        """Checks that the backup was taken from the cluster called `name`."""
         prefix = f"from/{backup}/"
         cluster.json("restore", backup, "--prefix", "name", "--to-prefix", prefix)
         self.assertEqual(cluster.call("get", key=prefix.encode()).value, name)
@@ -108,7 +109,7 @@ class ClonedCluster(backups.Test):
             self.expect_name(cluster, own_backups(cluster)[-1], name)
 
     def test_a_writer_that_leaves_no_token_is_detected_by_its_manifest(self):
-        """Version 0.5.0 is such a writer."""
+        """Version 0.5.0 does not write a token."""
         original, clone, common = self.start_original_and_clone()
         original.back_up()
         for path in (*self.files("*/writer"), *self.files("*/candidate")):
@@ -129,7 +130,8 @@ class ClonedCluster(backups.Test):
         original, operation = self.start_slow_backup("8KiB")
         original.nodes[0].kill()
         clone = self.clone(original)
-        original.nodes[0].flags = clone.nodes[0].flags  # This removes the rate limit.
+        # Remove the rate limit.
+        original.nodes[0].flags = clone.nodes[0].flags
         original.start().json("operations", operation.id)
         files = {path: path.read_bytes() for path in self.files()}
 

@@ -1,8 +1,11 @@
-"""Backups and restores under load, and while processes are killed.
+"""Tests backups and restores under load and while processes are killed.
 
-    NK_BACKUP_BYTES   of data under load (default 16 MiB; the acceptance run is 1 GiB, and only that
-                      one judges latencies)
-    NK_KILLS          at so many random moments of backups and restores (default 4; 50)"""
+Environment variables:
+
+  NK_BACKUP_BYTES   Data size for the load test (default 16 MiB). Latency is only checked in the
+                    long run, which uses 1 GiB.
+  NK_KILLS          Number of kills at random points during backups and restores (default 4; the
+                    long run uses 50)."""
 
 import contextlib
 import json
@@ -25,7 +28,7 @@ LONG = BYTES >= 1 << 30
 SHARDS = 1024 if LONG else 100
 VALUE_BYTES = 16384
 
-# One more crash of the admin process would fail the operation (backup_target_test.py).
+# One more crash of the admin process would fail the operation (see backup_target_test.py).
 ADMIN_KILLS_MAX = 4
 
 
@@ -38,22 +41,26 @@ def put_p99_ms(cluster, seconds):
 
 
 def settle(cluster):
-    """A minute or two after a fill, shardhosts flush all memtables to free their logs
-    (log_space.h).  That slows puts with or without a backup, so it has to be over before the two
-    are compared."""
+    """Waits for the memtable flushes that follow a bulk load.
+
+    A minute or two after the load, shardhosts flush all memtables to reclaim log space (see
+    log_truncation.h). The flushes slow down puts, so they must finish before latencies with and
+    without a backup are compared."""
     windows = []
 
     def flushed():
         windows.append(put_p99_ms(cluster, 10))
         return all(node.metric("wal_segment_count") <= 2 for node in cluster.nodes)
     harness.wait_for(flushed, "the logs of the fill to be freed", patience=240)
-    windows.append(put_p99_ms(cluster, 10))  # compactions follow the flushes
+    # Wait one more interval for the compactions that follow the flushes.
+    windows.append(put_p99_ms(cluster, 10))
     print(f"p99 of puts in each 10 s until the logs of the fill were freed: {windows} ms")
 
 
 @contextlib.contextmanager
 def client_that_keeps_trying(cluster, values):
-    """It is served in the end, and never with a value that is missing or wrong."""
+    """Runs a client in the background, and checks that it is eventually served and never reads a
+    missing or incorrect value."""
     keys = list(values)
     answers = []
 
@@ -71,7 +78,7 @@ def client_that_keeps_trying(cluster, values):
 
 
 class UnderLoad(backups.Test):
-    def test_backed_up_destroyed_and_restored(self):
+    def test_backup_under_load_restores_into_a_new_cluster(self):
         old = self.cluster("old", 3, SHARDS)
         values = Values(BYTES // VALUE_BYTES, VALUE_BYTES)
         old.fill(values)
@@ -124,7 +131,8 @@ class UnderLoad(backups.Test):
 
 class Kills(backups.Test):
     def kill_during(self, cluster, operation, seconds):
-        """Kills a process at some moment of it; how it ends, and whether that was soon enough."""
+        """Kills a random process after a random delay of up to `seconds`. Returns False without
+        killing anything if the operation has already finished."""
         time.sleep(self.chance.random() * seconds)
         role = self.chance.choice(("admin", "admin", "gateway", "shardhost", "shardhost"))
         if role == "admin" and self.admin_kills == ADMIN_KILLS_MAX:
@@ -144,7 +152,7 @@ class Kills(backups.Test):
                 node.wait_ready()
         return cluster.json("operations", operation["id"])
 
-    def test_each_ends_complete(self):
+    def test_backups_and_restores_complete_despite_kills(self):
         self.chance = random.Random(KILLS)
         self.kills = 0
         old = self.cluster("old", 3, 16, "backup.rate_limit_bytes_per_s=24MiB")

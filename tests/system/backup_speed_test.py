@@ -1,6 +1,6 @@
-"""Backups adapt to client activity and to the bandwidth between nodes.
+"""Tests that backups adapt to client activity and to the bandwidth between nodes.
 
-These tests assert no durations. tests/bench/backup measures the speed."""
+These tests make no assertions about duration. Use tests/bench/backup to measure throughput."""
 
 import os
 import re
@@ -59,7 +59,7 @@ class Pacing(backups.Test):
 
 
 class ThinLink(backups.Test):
-    def test_a_backup_over_a_thin_link_is_complete(self):
+    def test_a_backup_completes_over_a_low_bandwidth_link(self):
         nodes = network.start_three_nodes(self, "--total-shards", "6", "--set", *self.settings)
         cluster = backups.Cluster(self, "client", 0, 0)
         cluster.addresses = lambda: [nodes[0].rpc_address]
@@ -71,7 +71,8 @@ class ThinLink(backups.Test):
         network.limit_bandwidth(nodes[0], mbit_per_s=20, queue_ms=2000, incoming=True)
 
         # A busy machine can cause an election, which restarts the backup of a shard. The test
-        # asserts their absence only if NK_LOAD_SECONDS is set, which requires an idle machine.
+        # therefore only checks for elections and restarts if NK_LOAD_SECONDS is set, which requires
+        # an idle machine.
         def disturbances():
             return (sum(node.metric("raft_elections_total") for node in nodes),
                     [line["message"] for line in nodes[0].log()].count(

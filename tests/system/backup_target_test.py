@@ -1,6 +1,8 @@
-"""Backup targets that fail, hang or are not shared, and operations that crash the admin process.
+"""Tests backup targets that fail, hang or are not shared, and operations that crash the admin
+process.
 
-    NK_OUTAGE_SECONDS   the minimum length of the S3 outage during a backup (default 0; 120)"""
+NK_OUTAGE_SECONDS sets the minimum duration of the S3 outage during a backup (default 0; the long
+run uses 120)."""
 
 import concurrent.futures
 import contextlib
@@ -27,7 +29,7 @@ requires_fuse = unittest.skipUnless(os.geteuid() == 0 and os.path.exists("/dev/f
 
 
 def wait_until_retrying(cluster, operation):
-    """Returns the reason for which the operation is retrying."""
+    """Waits until the operation is retrying, and returns the reason."""
     def retry_reason():
         current = cluster.admin("GetOperation", id=operation["id"])
         assert current.ended_ms == 0, current
@@ -41,11 +43,11 @@ def wait_for_admin_health(node, status):
 
 
 class SwitchableTarget:
-    """A directory target behind a symbolic link, which can point to a faulty location instead.
+    """A directory target behind a symbolic link that can be redirected to a faulty location.
 
-    "hung" is a FUSE mount that nobody serves, "disconnected" is one that returns ENOTCONN, and
-    "file" is not a directory. The mounts exist only in the node's mount namespace, so they cannot
-    block other tests."""
+    "hung" is a FUSE mount whose requests are never served, "disconnected" is a FUSE mount that
+    returns ENOTCONN, and "file" is a regular file. The mounts exist only in the node's mount
+    namespace, so they cannot block other tests."""
 
     def __init__(self, directory, node):
         self.directory = directory
@@ -240,7 +242,7 @@ class HungTarget(S3Test):
         wait_for_admin_health(node, "healthy")
         self.assertEqual(list(cluster.backups()), [first])
 
-        # The node stops and starts during a hang, and then resumes the backup.
+        # Restart the node while the target hangs. It must resume the backup afterward.
         with hang():
             operation = cluster.json("backup", "create", "--no-wait")
             harness.wait_for(lambda: cluster.admin("GetOperation", id=operation["id"]).step,
@@ -280,7 +282,8 @@ class UnsharedStorage(backups.Test):
 
     @staticmethod
     def wait_for_state(cluster, backup, state):
-        """Asserts that every successful listing has the backup while the active admin changes."""
+        """Waits until the backup is listed in `state`. Every successful listing must include the
+        backup, even while the active admin changes."""
         def listed():
             result = cluster.ctl("backup", "list", "--json")
             if result.returncode != 0:

@@ -1,4 +1,4 @@
-"""Backups, schedules and restores, as an operator uses them."""
+"""Tests backups, schedules and restores through the operator commands."""
 
 import hashlib
 import os
@@ -100,7 +100,7 @@ class Commands(backups.Test):
         self.assertIn("was deleted", ctl("backup", "schedule", "delete", "nightly").stdout)
         self.assertEqual(cluster.json("backup", "schedule", "list"), {"schedules": []})
 
-    def test_a_progress_bar_and_a_cancellation(self):
+    def test_progress_bar_and_cancellation(self):
         cluster = self.cluster("one", 1, 4, "backup.rate_limit_bytes_per_s=8KiB")
         cluster.fill(Values(40, 100000))
         ours, theirs = pty.openpty()
@@ -119,7 +119,7 @@ class Commands(backups.Test):
         os.close(theirs)
         self.assertEqual(self.files(), [])
 
-    def test_without_a_target_it_lies_below_data_dir(self):
+    def test_default_target_is_under_data_dir(self):
         self.settings = ()
         cluster = self.cluster("one")
         cluster.fill(Values(20, 100))
@@ -153,7 +153,7 @@ class Commands(backups.Test):
 
 
 class Restores(backups.Test):
-    def test_into_another_number_of_nodes_and_shards(self):
+    def test_restore_with_different_node_and_shard_counts(self):
         old = self.cluster("old", 3, 4)
         values = Values(200, 20000)
         old.fill(values)
@@ -189,7 +189,7 @@ class Restores(backups.Test):
         new.start()
         self.assertEqual(new.wrong_keys(values), [])
 
-    def test_a_range_into_the_cluster_that_runs(self):
+    def test_restore_key_range_into_live_cluster(self):
         cluster = self.cluster("one")
         cluster.fill({key: key for key in (b"a", b"user/1", b"user/2", b"user/3", b"user0")})
         backup = cluster.back_up()
@@ -211,7 +211,7 @@ class Restores(backups.Test):
 
 
 class BrokenOff(backups.Test):
-    def test_a_restore_is_resumed_and_no_other_backup_is_taken(self):
+    def test_canceled_restore_resumes_only_from_the_same_backup(self):
         old = self.cluster("old", 1, 64)
         other = old.back_up()
         values = Values(400, 50000)
@@ -222,7 +222,8 @@ class BrokenOff(backups.Test):
         node = new.nodes[0]
         disk = SlowDisk(node)
         new.start()
-        with disk.delayed(200000):  # the restore needs 16 syncs or more, its cancellation two
+        # The restore needs at least 16 syncs, whereas canceling it needs only two.
+        with disk.delayed(200000):
             operation = new.admin("Restore", backup_id=backup)
             harness.wait_for(lambda: node.metric("wal_bytes_total") > 100000, "the first keys")
             new.admin("CancelOperation", id=operation.id)
@@ -235,7 +236,7 @@ class BrokenOff(backups.Test):
         new.json("restore", backup)
         self.assertEqual(new.wrong_keys(values), [])
 
-    def test_a_backup_waits_only_once_for_a_node_that_stands_still(self):
+    def test_backup_waits_only_once_for_a_paused_node(self):
         cluster = self.cluster("three", 3, 240, "backup.rate_limit_bytes_per_s=64MiB")
         cluster.fill(Values(1000, 4000))
         operation = cluster.admin("CreateBackup")
@@ -250,7 +251,7 @@ class BrokenOff(backups.Test):
 
 
 class Damage(backups.Test):
-    def test_every_file_of_a_backup(self):
+    def test_corruption_of_any_backup_file_is_detected(self):
         old = self.cluster("old")
         values = Values(100, 60000)
         old.fill(values)
@@ -280,7 +281,7 @@ class Damage(backups.Test):
         self.assertEqual([each["state"] for each in old.backups().values()], ["good", "good"])
         self.assertEqual(old.ctl("backup", "verify").returncode, 0)
 
-    def test_the_files_of_an_unreadable_backup_stay(self):
+    def test_objects_of_unreadable_backup_are_retained(self):
         cluster = self.cluster("one")
         cluster.fill(Values(20, 100))
         first = cluster.back_up()
@@ -292,13 +293,13 @@ class Damage(backups.Test):
         cluster.json("backup", "delete", first)
         self.assertEqual(self.files(), [])
 
-    def test_backups_that_have_vanished(self):
+    def test_verify_reports_missing_backups(self):
         cluster = self.cluster("one")
         cluster.back_up()
         shutil.rmtree(self.files("*")[0])
         self.expect_error(cluster.ctl("backup", "verify"), 1, "are missing from the target")
 
-    def test_a_damaged_table_is_taken_from_another_replica(self):
+    def test_corrupt_table_is_copied_from_another_replica(self):
         cluster = self.cluster("three", 3, 1)
         values = Values(30, 10000)
         cluster.fill(values)
@@ -323,7 +324,7 @@ class Targets(backups.Test):
         self.addCleanup(subprocess.run, ["umount", "--lazy", directory], check=True)
 
     @unittest.skipUnless(os.geteuid() == 0, "only root may mount")
-    def test_a_full_one(self):
+    def test_backup_fails_cleanly_when_target_is_full(self):
         self.mount(self.target, "3m")
         cluster = self.cluster("one")
         cluster.fill(Values(10, 100000))
@@ -335,7 +336,7 @@ class Targets(backups.Test):
         cluster.json("backup", "verify", first)
 
     @unittest.skipUnless(os.geteuid() == 0, "only root may mount")
-    def test_a_backup_gives_up_before_the_reserve(self):
+    def test_backup_fails_before_using_the_disk_reserve(self):
         cluster = backups.Cluster(self, "one", 1, 1, *self.settings, "disk.reserve_bytes=16MiB",
                                   "raft.segment_bytes=4MiB")
         disk = cluster.nodes[0].data_dir
@@ -348,7 +349,7 @@ class Targets(backups.Test):
         cluster.fill(Values(10, 1000))
 
     @unittest.skipUnless(os.geteuid() == 0, "only root may mount")
-    def test_one_on_the_disk_of_the_data_leaves_the_reserve_free(self):
+    def test_target_on_data_disk_preserves_the_reserve(self):
         cluster = backups.Cluster(self, "three", 3, 1, f"backup.target={self.target}/backups",
                                   "disk.reserve_bytes=16MiB", "raft.segment_bytes=4MiB")
         self.mount(self.target, "128m")
@@ -358,7 +359,8 @@ class Targets(backups.Test):
         cluster.json("operations", cluster.admin("FlushShard", id=0).id)
 
         def leave_40_mib():
-            """The raft log gives its space back some time after the flush."""
+            """Grows the ballast file, because the Raft log only releases its space some time after
+            the flush."""
             with open(self.target / "ballast", "ab") as ballast:
                 page = cluster.nodes[0].http("admin", "GET", "/metrics").body.decode()
                 free = shutil.disk_usage(self.target).free
@@ -369,7 +371,7 @@ class Targets(backups.Test):
             self.expect_error(cluster.ctl("backup", "create"), 1, "with the data_dir of n0")
         self.assertEqual(self.files("backups/*/*/*"), [])
 
-    def test_one_that_is_not_there_or_not_shared(self):
+    def test_missing_or_unshared_target_is_rejected(self):
         cluster = backups.Cluster(self, "two", 2, 4)
         for node in cluster.nodes:
             node.flags += ("--set", f"backup.target={self.target}/{node.node_id}")
@@ -423,7 +425,7 @@ class Targets(backups.Test):
 
 
 class Schedules(backups.Test):
-    def test_they_run_and_keep_and_another_admin_goes_on(self):
+    def test_schedules_apply_retention_and_survive_admin_failover(self):
         cluster = self.cluster("three", 3)
         values = Values(40, 1000)
         cluster.fill(values)

@@ -1,4 +1,4 @@
-"""Clusters that share a target, and what tests of backups do with them."""
+"""Helpers for tests of clusters that share a backup target."""
 
 import concurrent.futures
 import contextlib
@@ -21,7 +21,7 @@ PASSING = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED,
 
 @contextlib.contextmanager
 def repeating(action):
-    """Calls it in a thread, until the end of the block."""
+    """Calls `action` repeatedly in a background thread until the `with` block exits."""
     ended = threading.Event()
 
     def repeat():
@@ -42,7 +42,8 @@ class Cluster:
         self.nodes = harness.make_cluster(f"{test.id().rsplit('.', 1)[-1][:40]}-{name}", count,
                                           "--total-shards", str(shards), *flags)
         if count == 1:
-            self.nodes[0].flags = self.nodes[0].flags[2:]  # it has no seeds to wait for
+            # Drop --seed-nodes, because a single node has no peers to wait for.
+            self.nodes[0].flags = self.nodes[0].flags[2:]
         self.links = {}
         test.addCleanup(self.destroy)
 
@@ -71,7 +72,7 @@ class Cluster:
         return self.links[address]
 
     def call(self, method, **fields):
-        """Put, get or delete, until it is answered."""
+        """Calls put, get or delete, retrying on transient errors, and returns the response."""
         def answered():
             try:
                 return [getattr(self.link(), method)(**fields)]
@@ -112,7 +113,7 @@ class Cluster:
 
 
 class Values(dict):
-    """Keys whose values follow from their names and are not kept in memory."""
+    """A mapping that derives each value from its key on demand instead of storing it."""
 
     def __init__(self, count, size, prefix=b"key"):
         super().__init__((b"%s%d" % (prefix, i), 0) for i in range(count))

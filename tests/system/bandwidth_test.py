@@ -1,8 +1,8 @@
-"""Large values and snapshots on thin links do not cause elections.
+"""Tests that large values and snapshots do not cause elections on low-bandwidth links.
 
-Set NK_LOAD_SECONDS on an idle machine to run FullRun, which tolerates no election or failed
-request. NK_MBIT sets its bandwidth (default 20), and NK_ROUND_TRIP_MS makes the node that fetches
-the snapshots a distant one."""
+Set NK_LOAD_SECONDS on an idle machine to run FullRun, which fails on any election or failed
+request. NK_MBIT sets its bandwidth (default 20), and NK_ROUND_TRIP_MS adds latency to the node that
+fetches the snapshots."""
 
 import os
 import time
@@ -20,13 +20,13 @@ ROUND_TRIP_MS = int(os.environ.get("NK_ROUND_TRIP_MS", "0"))
 
 
 class ThinLinks(unittest.TestCase):
-    def test_a_large_value_reaches_every_replica_over_a_thin_link(self):
+    def test_a_large_value_reaches_every_replica_over_a_slow_link(self):
         cluster = operated_cluster.Cluster(self, shards=1)
         nodes = cluster.bootstrap()
         network.limit_bandwidth(*nodes, mbit_per_s=10)
 
         # A busy machine can cause an election, so only FullRun and the simulator's --slow-network
-        # mode assert that there is none.
+        # mode assert that no election occurs.
         cluster.create(0, os.urandom(MIB))
         commit_index = max(node.metric("raft_commit_index") for node in nodes)
         harness.wait_for(lambda: all(node.metric("raft_commit_index") >= commit_index
@@ -45,7 +45,7 @@ class ThinLinks(unittest.TestCase):
                              "the node to notice the saturation")
             harness.wait_for(lambda: slow.metric("raft_leader") == 0, "the leaders to leave")
 
-    def test_snapshots_of_many_shards_cross_a_thin_and_distant_link(self):
+    def test_snapshots_transfer_over_a_low_bandwidth_high_latency_link(self):
         cluster = operated_cluster.Cluster(self, *slow_cluster.snapshot_flags(1), shards=16)
         *serving, lagging = cluster.bootstrap()
         lagging.kill()
@@ -57,7 +57,7 @@ class ThinLinks(unittest.TestCase):
         slow_cluster.wait_for_snapshot(lagging)
         cluster.wait_healthy()
 
-        # The node that has caught up is now part of every quorum.
+        # Stop another node, so that every quorum must include the node that has caught up.
         network.delay(lagging, *serving, round_trip_ms=0)
         network.limit_bandwidth(*serving, mbit_per_s=None)
         cluster.stop(serving[0])

@@ -43,7 +43,7 @@ ROOT = pathlib.Path("/srv")
 
 
 def key_names(prefix, count, shards=USED_SHARDS):
-    """Returns `count` keys with the prefix, which belong to the given shards in turn."""
+    """Returns `count` keys with the prefix, distributed round-robin over the given shards."""
     names, number = [], 0
     while len(names) < count:
         name = f"{prefix}{number}"
@@ -89,7 +89,7 @@ class Capture(unittest.TestCase):
         for key in key_names("app/", 24):
             self.put(key, f"first value of {key}")
 
-        # These values exceed the memtable, so half of the used shards get tables.
+        # These values exceed the memtable size, so half of the used shards flush SSTables.
         for key in key_names("large/", 8, USED_SHARDS[:4]):
             self.put(key, key, repeat=8000)
         for key in key_names("deleted/", 4):
@@ -99,8 +99,8 @@ class Capture(unittest.TestCase):
             self.put(key, "expires", ttl_ms=ttl_ms)
 
     def write_later_keys(self):
-        """Returns the idempotent requests. Their keys are overwritten afterwards, so applying one
-        of them again would be visible."""
+        """Writes the keys that are not in the backup, and returns the idempotent requests. Their
+        keys are overwritten afterward, so that a duplicate application would be visible."""
         for key in key_names("app/", 8):
             self.put(key, f"second value of {key}")
         for key, ttl_ms in zip(key_names("short-ttl/", 2), (10 * MINUTE_MS, DAY_MS)):

@@ -1,8 +1,9 @@
-"""A node that was away for longer than entries are kept catches up by snapshots, while writes go on
-and although it is killed meanwhile.
+"""Tests that a node catches up from snapshots after an outage that exceeds the log retention.
+Writes continue during the recovery, and the node is killed repeatedly.
 
-By hand, with the default settings, under which 256 MiB of entries are kept:
-NK_AWAY_BYTES=1000000000 NK_KILLS=20 /usr/bin/python3 tests/system/catching_up_test.py"""
+To run manually with the default settings, which retain 256 MiB of entries:
+
+  NK_AWAY_BYTES=1000000000 NK_KILLS=20 /usr/bin/python3 tests/system/catching_up_test.py"""
 
 import contextlib
 import os
@@ -20,7 +21,8 @@ KILLS = int(os.environ.get("NK_KILLS", "3"))
 VALUE_BYTES = 200000 if BY_HAND else 20000
 BUSY_KEYS = 50
 FLAGS = ("--total-shards", "1", "--set", "raft.retained_log_bytes=0")
-if not BY_HAND:  # small tables, and a pull that takes a while
+# Use small tables, and throttle the snapshot transfer so that it can be interrupted.
+if not BY_HAND:
     FLAGS += ("--set", "raft.snapshot_log_bytes=2MiB", "--set", "lsm.memtable_bytes=1MiB",
               "--set", "lsm.table_bytes=256KiB",
               "--set", "raft.snapshot_rate_limit_bytes_per_s=8MiB")
@@ -35,7 +37,8 @@ def metric(node, name):
 class CatchingUp(unittest.TestCase):
     def setUp(self):
         self.nodes = harness.make_cluster(self._testMethodName, 3, *FLAGS)
-        self.values = {}  # as last acknowledged
+        # The last acknowledged value of each key.
+        self.values = {}
         self.written = 0
         self.stopping = threading.Event()
         self.addCleanup(self.end)
@@ -59,7 +62,8 @@ class CatchingUp(unittest.TestCase):
             return False
         harness.wait_for(taken, f"{key} to be written")
         self.values.pop(key, None)
-        self.values[key] = value  # the last one
+        # Reinserting the key keeps the dictionary in write order.
+        self.values[key] = value
         self.written += 1
 
     def has(self, node, key):
@@ -79,7 +83,7 @@ class CatchingUp(unittest.TestCase):
             return behind < 20
         return False
 
-    def test_a_node_that_was_away(self):
+    def test_offline_node_catches_up_from_snapshots(self):
         away = self.nodes[2]
         away.kill()
         for i in range(AWAY_BYTES // VALUE_BYTES):
@@ -103,8 +107,10 @@ class CatchingUp(unittest.TestCase):
               f"{metric(away, 'shardhost_snapshot_received_bytes_total') / 1e6:.0f} MB")
         self.stopping.set()
         writer.join()
-        away.wait_ready()  # the shardhost may have caught up before the gateway has started
-        # Alone it commits nothing more, so it must know that the last write is committed.
+        # The shardhost may have caught up before the gateway has started.
+        away.wait_ready()
+        # The node cannot commit without its peers, so it must learn that the last write is
+        # committed before they are killed.
         last = next(reversed(self.values))
         harness.wait_for(lambda: self.has(away, last), "the last entry")
         for other in self.nodes[:2]:

@@ -1,4 +1,4 @@
-"""Three nodes, one of which has a wall clock that is wrong by more than a day."""
+"""Tests a three-node cluster in which one wall clock is off by more than a day."""
 
 import time
 import unittest
@@ -17,7 +17,7 @@ WARNING = "clock differs from a peer's clock; check time synchronization on both
 
 
 def shift_clocks(nodes, shifts_s):
-    """Sets the offset of each node's wall clock from its next start on."""
+    """Sets the offset of each node's wall clock. It takes effect when the node next starts."""
     for node, shift_s in zip(nodes, shifts_s):
         node.environment = {
             "LD_PRELOAD": str(harness.BUILD / "tests/system/libshifted_clock.so"),
@@ -54,7 +54,7 @@ class OneWrongClock(unittest.TestCase):
 
     @staticmethod
     def put_in_every_shard(cluster, ttl_s):
-        """Returns the keys."""
+        """Writes one key with the given TTL to each shard and returns the keys."""
         names = [cluster.new_key(shard) for shard in range(cluster.shards)]
         for key in names:
             harness.wait_for(lambda key=key: operated_cluster.request(
@@ -62,7 +62,7 @@ class OneWrongClock(unittest.TestCase):
         return names
 
     def expect_no_early_expiry(self, node, names, earliest_expiry_s):
-        """`earliest_expiry_s` is on the monotonic clock."""
+        """Checks that no key expires before `earliest_expiry_s`, a time on the monotonic clock."""
         for key in names:
             responses = []
 
@@ -105,7 +105,8 @@ class OneWrongClock(unittest.TestCase):
             cluster.wait_healthy()
             self.expect_retries_have_no_effect(cluster)
 
-        # Incarnations derive from the wall clock, so the replacement has lower ones.
+        # Incarnation numbers are derived from the wall clock, so the replacement node starts with
+        # lower numbers than its predecessor.
         cluster.wipe(wrong)
         shift_clocks([wrong], [0])
         cluster.start(wrong)
@@ -120,7 +121,7 @@ class OneWrongClock(unittest.TestCase):
         for node in cluster.nodes:
             self.assertEqual(node.stop(), 0, node.log_tail())
 
-        # The outage lasts two hours.
+        # Simulate a two-hour outage.
         shift_clocks(cluster.nodes, (2 * HOUR_S, 2 * HOUR_S + ERROR_S, 2 * HOUR_S))
         cluster.start(*cluster.nodes)
         node = cluster.nodes[0]

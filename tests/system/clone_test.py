@@ -1,4 +1,4 @@
-"""A node is cloned, or its data directory is restored from an earlier copy."""
+"""Tests nodes that are cloned or whose data directory is restored from an earlier copy."""
 
 import contextlib
 import shutil
@@ -34,7 +34,7 @@ class Copies(members.Cluster):
             self.put(key, value)
 
     def expect_in_quorum(self, node):
-        """Writes while another node is stopped, which needs the acknowledgments of `node`."""
+        """Checks that `node` counts toward the quorum by writing while another node is stopped."""
         other = self.nodes[1]
         self.assertEqual(other.stop(), 0)
         self.overwrite_values("needs the victim")
@@ -101,7 +101,8 @@ class Rollbacks(Copies):
         self.assertNotIn("no working link", self.run_ctl("status")[1])
         self.assertNotEqual(self.run_ctl("ok-to-stop", self.nodes[1].node_id)[0], 0)
 
-        # The store stays fenced and keeps its files, even if no peer is there to accuse it.
+        # The store stays fenced and keeps its files even if no peer is running to report the
+        # rollback.
         for node in self.nodes:
             self.assertEqual(node.stop(), 0)
         self.expect_fenced(self.victim.start(wait=False))
@@ -165,7 +166,8 @@ class OnlyVoter(Copies):
         self.assertEqual(voter.stop(), 0)
         self.restore(voter, copy)
         self.expect_fenced(voter.start(wait=False))
-        self.nodes = [learner, voter]  # the following requests go to the first node
+        # Send the following requests to the learner. The helpers use the first node.
+        self.nodes = [learner, voter]
         harness.wait_for(lambda: not any(any(shard.values()) for shard in self.view().values()),
                          "the view to name no leader")
         self.assertEqual(self.run_ctl("shards")[0], 1)

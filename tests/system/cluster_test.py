@@ -1,5 +1,5 @@
-"""Three nodes find each other through their seeds and show one view of the cluster, whatever
-happens to one of them.  Each node is a gossip process, a shardhost and a gateway by themselves."""
+"""Tests that three nodes discover each other through their seeds and converge on the same cluster
+view after failures. Each node runs standalone gossip, shardhost and gateway processes."""
 
 import contextlib
 import json
@@ -12,7 +12,7 @@ NAMES = ("n1", "n2", "n3")
 
 
 class ClusterNode:
-    """The processes of one node.  Its address is `port`, for clients and for other nodes."""
+    """The processes of one node. Clients and peers both connect to `port`."""
 
     def __init__(self, directory, name, seeds):
         self.name = name
@@ -21,7 +21,7 @@ class ClusterNode:
         self.processes = []
 
     def start(self, port):
-        """Ready with a majority of the others."""
+        """Starts the processes without waiting, because readiness requires a majority of nodes."""
         self.port = port
         self.processes = [
             harness.Role(self.directory, role, "--seed-nodes", ",".join(self.seeds),
@@ -52,7 +52,7 @@ class ClusterNode:
         return json.loads(process.http(process.program, "GET", "/meta/cluster").body)
 
     def nodes(self):
-        """id -> (address, role), as clients of this node are told."""
+        """Returns a map from node ID to (address, role), as reported to clients of this node."""
         return {node["id"]: (node["addr"], node["role"]) for node in self.view()["nodes"]}
 
 
@@ -76,7 +76,7 @@ class Cluster(unittest.TestCase):
             node.kill()
 
     def wait_for_node(self, node, ports, roles, seen_by):
-        """Clients of those nodes are told that it is so, and that one of the ports is for it."""
+        """Waits until every node in `seen_by` reports `node` with one of `roles` and `ports`."""
         addresses = [f"127.0.0.1:{port}" for port in ports]
         for watcher in seen_by:
             def seen(watcher=watcher):
@@ -86,13 +86,13 @@ class Cluster(unittest.TestCase):
                              f"{watcher.nodes()}")
 
     def wait_for_all(self, seen_by=None):
-        """Every node is told to clients of all nodes, at its address, and as it is."""
+        """Waits until every node is reported as live and at its own address."""
         for node in self.nodes:
             self.wait_for_node(node, [node.port], ("leader", "follower"),
                                seen_by or self.nodes)
 
-    def test_one_view(self):
-        """All nodes, leaders and epochs are the same everywhere, and a key is found from each."""
+    def test_all_nodes_share_the_same_view(self):
+        """All nodes report the same members, leaders and epoch, and can read every key."""
         self.wait_for_all()
         for i, node in enumerate(self.nodes):
             answer = node.gateway.http("gateway", "PUT", f"/kv/key{i}", b"value")
@@ -106,14 +106,14 @@ class Cluster(unittest.TestCase):
         self.assertGreaterEqual(len(views["shards"]), 1)
 
     def equal_views(self):
-        """The view that all gossip processes and gateways have; None while they differ."""
+        """Returns the view if all gossip processes and gateways agree on it, or None otherwise."""
         views = [node.view(process) for node in self.nodes
                  for process in (node.gossip, node.gateway)]
         return views[0] if all(view == views[0] for view in views) else None
 
-    def test_killed(self):
-        """A node that is killed fails for the others, which then serve its clients, and comes back
-        at another address."""
+    def test_killed_node_rejoins_at_a_new_address(self):
+        """The peers mark a killed node as failed and take over its clients. The node then rejoins
+        at a different address."""
         self.wait_for_all()
         epochs = [node.view()["epoch"] for node in self.nodes]
         *others, killed = self.nodes
@@ -126,8 +126,8 @@ class Cluster(unittest.TestCase):
         for node, epoch in zip(self.nodes, epochs):
             self.assertGreater(node.view()["epoch"], epoch)
 
-    def test_a_gateway_leaves(self):
-        """Before it closes, clients that follow the view are sent to others."""
+    def test_stopping_gateway_redirects_clients(self):
+        """Clients that follow the view are redirected to other nodes before the gateway exits."""
         self.wait_for_all()
         leaving, *others = self.nodes
         leaving.gateway.process.terminate()
@@ -137,8 +137,8 @@ class Cluster(unittest.TestCase):
         answer = leaving.gateway.http("gateway", "PUT", "/kv/key", b"value")
         self.assertEqual(answer.status, 200, answer.body)
 
-    def test_all_moved(self):
-        """All nodes are killed and start at other addresses.  The seeds have changed with them."""
+    def test_all_nodes_restart_at_new_addresses(self):
+        """All nodes are killed and restarted at new addresses with an updated seed list."""
         self.wait_for_all()
         self.end()
         ports = [harness.free_port() for _ in NAMES]
@@ -147,9 +147,9 @@ class Cluster(unittest.TestCase):
         self.start_all(ports)
         self.wait_for_all()
 
-    def test_frozen(self):
-        """A gossip process that stands still fails, and is back when it goes on.  The other
-        processes of its node register with those of other nodes."""
+    def test_paused_gossip_process_fails_and_rejoins(self):
+        """A paused gossip process is marked as failed and rejoins when it resumes. In the meantime,
+        the other processes of its node register with the gossip processes of other nodes."""
         self.wait_for_all()
         others = (self.nodes[0], self.nodes[2])
         with self.nodes[1].gossip.frozen("gossip"):
@@ -162,8 +162,8 @@ class Cluster(unittest.TestCase):
         for line in self.nodes[1].gossip.log():
             self.assertNotIn("has failed", line["message"], "it was the one who was away")
 
-    def test_one_name(self):
-        """A second node with the node_id of a live one stays outside, and says so."""
+    def test_duplicate_node_id_is_rejected(self):
+        """A node that reuses the node_id of a live node is rejected and logs the reason."""
         self.wait_for_all()
         first = self.nodes[0]
         impostor = ClusterNode(harness.make_directory("impostor"), first.name, first.seeds)
@@ -183,8 +183,8 @@ class Cluster(unittest.TestCase):
 
 
 class Apart(unittest.TestCase):
-    """Each process has an address and a data directory of its own, as in a container, and knows
-    only the addresses of the gossip processes."""
+    """Gives each process its own address and data directory, as in a container deployment. Only the
+    addresses of the gossip processes are configured."""
 
     def setUp(self):
         port = harness.free_port()
@@ -212,7 +212,7 @@ class Apart(unittest.TestCase):
                 self.assertEqual(answer.body, value)
 
     def view(self, role, name):
-        """An empty one while a gossip process that has just started is silent about it."""
+        """Returns the view of a process. It is empty if a new gossip process has no view yet."""
         body = self.processes[role, name].http(role, "GET", "/meta/cluster").body
         return json.loads(body or '{"nodes": [], "shards": []}')
 
@@ -222,7 +222,7 @@ class Apart(unittest.TestCase):
                 all(node["role"] in ("leader", "follower") for node in view["nodes"]) and
                 {len(shard["replicas"]) for shard in view["shards"]} == {len(NAMES)})
 
-    def test_one_cluster_that_does_not_need_the_volume_of_gossip(self):
+    def test_cluster_survives_loss_of_a_gossip_volume(self):
         self.expect_service(b"first")
         name = NAMES[0]
         gossip = self.processes["gossip", name]

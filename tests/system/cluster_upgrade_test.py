@@ -1,7 +1,8 @@
-"""Upgrades of a three-node cluster from version 0.5.0: from recorded data, and one node at a time.
+"""Tests upgrades of a three-node cluster from version 0.5.0, both from recorded data and as a
+rolling upgrade.
 
-capture_cluster.py describes the recorded data. previous_release.py explains where the programs of
-version 0.5.0 come from."""
+capture_cluster.py describes the recorded data. previous_release.py explains how the 0.5.0 binaries
+are obtained."""
 
 import json
 import tarfile
@@ -44,7 +45,7 @@ class RecordedCluster(unittest.TestCase):
         self.flags = (*self.keys.secret, *keys.settings(backup__target=self.recorded / "backups"))
 
     def start_recorded_nodes(self):
-        """The shardhosts always start one hour after the capture, whatever the date is."""
+        """Starts the nodes with the shardhost clocks set to one hour after the capture."""
         shift_s = self.manifest["captured_at"] + HOUR_MS // 1000 - int(time.time())
         cluster = operated_cluster.Cluster(self, *self.flags, shards=self.manifest["total_shards"])
         for number in range(3):
@@ -102,7 +103,7 @@ class RecordedCluster(unittest.TestCase):
     def test_all_state_survives_and_every_shard_becomes_writable(self):
         cluster = self.start_recorded_nodes()
 
-        # The unused and the abandoned shards get their groups without any request.
+        # Raft groups are created for the unused and abandoned shards without any client request.
         cluster.wait_replicas_on(*cluster.nodes)
         self.expect_recorded_state(cluster.nodes[0])
         cluster.write_every_shard()
@@ -118,7 +119,7 @@ class RecordedCluster(unittest.TestCase):
         self.assertEqual(cluster.ctl("backup", "create")[0], 0, cluster.last_command)
         self.assertEqual(cluster.ctl("backup", "verify")[0], 0, cluster.last_command)
 
-        # The upgraded cluster owns the backup that version 0.5.0 made.
+        # The upgraded cluster owns the backup that version 0.5.0 created.
         self.assertEqual(cluster.ctl("backup", "delete", self.manifest["backup_id"])[0], 0,
                          cluster.last_command)
 
@@ -154,7 +155,7 @@ class RecordedCluster(unittest.TestCase):
 
 
 class RollingUpgrade(unittest.TestCase):
-    """The first half of the shards is in use before the upgrade."""
+    """Tests rolling upgrades. The first half of the shards is in use before the upgrade."""
 
     SHARDS = 16
     USED_SHARDS = range(SHARDS // 2)
@@ -283,7 +284,7 @@ class RollingUpgrade(unittest.TestCase):
         dead.kill()
         self.write_used_shards()
 
-        # A node that is merely down may come back with the previous release.
+        # The upgrade must not finish yet, because the dead node could return with the old release.
         self.expect_not_upgraded()
         self.cluster.remove(dead, via=survivors[0])
         self.cluster.start(self.cluster.add_node(3))
@@ -292,8 +293,8 @@ class RollingUpgrade(unittest.TestCase):
         self.expect_upgrade_to_finish()
 
     def test_the_highest_configured_replication_factor_wins(self):
-        # The files differ only from the upgrade on, because a 0.5.0 node with a higher factor than
-        # its peers may never become ready.
+        # Change the configuration only at the upgrade, because a 0.5.0 node with a higher
+        # replication factor than its peers may never become ready.
         nodes = self.start_previous_release(replication_factor=1)
         nodes[1].flags = (*nodes[1].flags[:-1], "3")
         for node in nodes:

@@ -1,7 +1,8 @@
-"""The images and compose files of deploy/, run by podman: one node, and three nodes with a
-container for each role.  Clients come through the published ports and follow WatchCluster.
+"""Tests the images and compose files in deploy/ under podman, with a single node and with three
+nodes that have one container per role. Clients connect through the published ports and follow
+WatchCluster.
 
-    NK_LONG   1: the acceptance run (podman.py)"""
+Set NK_LONG=1 for the long run (see podman.py)."""
 
 import contextlib
 import json
@@ -36,7 +37,7 @@ def is_ready(container):
 
 
 class Images(podman.Test):
-    def test_they_are_small_and_name_version_and_source(self):
+    def test_images_are_small_and_have_version_and_source_labels(self):
         version = podman.command(harness.program("server"), "--version").stdout.split()
         images = podman.run("image", "inspect", *(f"norikv-{target}" for target in TARGETS))
         for target, image in zip(TARGETS, json.loads(images.stdout), strict=True):
@@ -48,7 +49,7 @@ class Images(podman.Test):
 
 class Composed(podman.Test):
     def up(self, name, services):
-        """Starts what a compose file describes."""
+        """Starts the services of a compose file and waits until they are healthy."""
         file = podman.DEPLOY / f"compose/{name}.yaml"
         self.grace = re.search(r"stop_grace_period: (\d+)s", file.read_text("utf-8"))[1]
         overlay = podman.STATE / "settings.yaml"
@@ -75,7 +76,8 @@ class Composed(podman.Test):
 
     @staticmethod
     def wait_healthy(*containers):
-        """By the health checks of their images.  Asking /readyz first saves processor time."""
+        """Waits until the health check of each container passes. Polls /readyz first, because that
+        uses less CPU."""
         for each in podman.inspect(*containers):
             harness.wait_for(
                 lambda each=each: is_ready(each) and podman.run(
@@ -83,7 +85,8 @@ class Composed(podman.Test):
                 f"{each['Name']} to be healthy")
 
     def stop_all(self):
-        """At once.  A container that outlasts its grace time is killed, and has the code 137."""
+        """Stops all containers concurrently and checks that they exit cleanly. A container that
+        exceeds its grace period is killed and exits with status 137."""
         began = time.monotonic()
         podman.at_once(lambda name: podman.run("stop", "--time", self.grace, name), self.containers)
         for each in podman.inspect(*self.containers):
@@ -94,13 +97,13 @@ class Composed(podman.Test):
 
     @staticmethod
     def kill(*containers):
-        """SIGKILL, without the restart that the compose files ask for."""
+        """Sends SIGKILL without triggering the restart policy of the compose files."""
         podman.run("kill", *containers)
         podman.run("wait", *containers)
 
 
 class OneNode(Composed):
-    def test_it_keeps_its_data_and_ends_in_order(self):
+    def test_node_persists_data_and_shuts_down_gracefully(self):
         self.up("one-node", ["norikv"])
         node, = self.containers
         self.http(8080, "/kv/greeting", "-X", "PUT", "--data", "good morning")
@@ -122,7 +125,7 @@ class OneNode(Composed):
 
 
 class ThreeNodes(Composed):
-    def test_service_goes_on_and_the_data_is_complete(self):
+    def test_cluster_stays_available_and_loses_no_data(self):
         self.up("three-nodes", [f"{role}{node}" for node in NODES for role in harness.ROLES])
         self.acknowledged = []
         self.client = LeaderAwareClient([f"127.0.0.1:{7447 + node}" for node in NODES],
@@ -144,7 +147,7 @@ class ThreeNodes(Composed):
         self.expect_complete()
 
     def kill_each_in_turn(self):
-        """The short run kills one container of each role."""
+        """Kills and restarts containers under load. The short run kills only one per role."""
         victims = self.containers if podman.LONG else [
             f"test_{role}{number % 3}_1" for number, role in enumerate(harness.ROLES)]
         with podman.Load(self, f"{len(victims)} containers killed in turn") as load:
@@ -155,8 +158,8 @@ class ThreeNodes(Composed):
                 self.wait_healthy(container)
 
     def silence_dns(self):
-        """The name server stands still.  A shardhost dies meanwhile, so the other processes try
-        to connect to it again, and elect leaders."""
+        """Pauses the DNS server and kills a shardhost, so that the other processes try to reconnect
+        and elect leaders while name resolution hangs."""
         pid = int(pathlib.Path("/run/containers/networks/aardvark-dns/aardvark.pid")
                   .read_text("utf-8"))
         victim = "test_shardhost0_1"

@@ -1,7 +1,7 @@
-"""The promises of the gRPC API, row by row: semantics and error table.
+"""Tests the documented semantics and errors of the gRPC API.
 
-Every test runs with stubs made from our .proto and again with a client that has nothing but
-reflection; the tests of the wire and of the service's own services come after them."""
+Each test of the semantics runs twice, with generated stubs and with a reflection-only client. The
+remaining classes cover the wire format, the health and reflection services, and failures."""
 
 import collections
 import concurrent.futures
@@ -32,7 +32,8 @@ def pair(version):
 
 class ContractTest(harness.NodeTest):
     make_client = clients.StubClient
-    keep_ports = True  # a restart must not move the server away from its clients
+    # Keep the ports, so that clients can reach the server after a restart.
+    keep_ports = True
 
     def setUp(self):
         self.connect()
@@ -42,7 +43,7 @@ class ContractTest(harness.NodeTest):
         self.addCleanup(self.client.close)
 
     def key(self, name="key"):
-        """A key that no other test uses."""
+        """Returns a key that is unique to this test."""
         return f"{self.id()}/{name}".encode()
 
     def expect_error(self, code, prefix, call, **fields):
@@ -73,14 +74,15 @@ class ContractTest(harness.NodeTest):
         return pair(answer.version)
 
     def restart(self, end):
-        """With a new channel: the old one may learn of the end of the server by a failed call."""
+        """Stops the node with `end`, restarts it and reconnects. The old channel might not detect
+        the restart until a call fails."""
         end()
         self.node.start()
         self.connect()
 
 
 class Semantics:
-    """Mixed into ContractTest once per client."""
+    """Test cases that are mixed into ContractTest once for each client type."""
 
     def test_a_put_is_read_back_with_its_version(self):
         version = self.put(self.key(), b"value")
@@ -89,11 +91,11 @@ class Semantics:
     def test_a_missing_key_is_ok_without_value_and_version(self):
         self.expect_missing(self.key())
 
-    def test_an_empty_value_is_a_value(self):
+    def test_an_empty_value_is_stored(self):
         version = self.put(self.key(), b"")
         self.expect_value(self.key(), b"", version)
 
-    def test_versions_of_a_key_strictly_grow(self):
+    def test_versions_of_a_key_strictly_increase(self):
         last = (0, 0)
         for number in range(20):
             version = self.put(self.key(), b"%d" % number)
@@ -103,14 +105,14 @@ class Semantics:
         self.assertGreater(pair(deleted.version), last)
         self.assertGreater(self.put(self.key(), b"again"), pair(deleted.version))
 
-    def test_a_delete_tells_whether_a_live_key_was_there(self):
+    def test_a_delete_reports_whether_the_key_existed(self):
         self.put(self.key(), b"value")
         self.assertTrue(self.client.delete(key=self.key()).tombstoned)
         self.expect_missing(self.key())
         self.assertFalse(self.client.delete(key=self.key()).tombstoned)
         self.assertFalse(self.client.delete(key=self.key("never")).tombstoned)
 
-    def test_keys_and_values_are_any_bytes(self):
+    def test_keys_and_values_are_binary_safe(self):
         every_byte = bytes(range(256))
         keys = [self.key() + tail for tail in
                 (b"\0", b"\0\0", b"\0a", b"\xff", b"\xff\xff", every_byte, b"%2F/../", b"\r\n")]
@@ -161,14 +163,14 @@ class Semantics:
         self.put(self.key(), b"3", if_match=(0, 0))
         self.expect_value(self.key(), b"3")
 
-    def test_of_many_creators_exactly_one_wins(self):
+    def test_only_one_concurrent_create_succeeds(self):
         def create(number):
             return self.client.put(key=self.key(), value=b"%d" % number, if_match=(0, 0))
         codes = self.in_threads(8, create)
         self.assertEqual(sorted(codes, key=str),
                          sorted([Code.OK] + [Code.ALREADY_EXISTS] * 7, key=str))
 
-    def test_counting_by_compare_and_set_loses_nothing(self):
+    def test_concurrent_compare_and_set_loses_no_increments(self):
         self.put(self.key(), b"0")
 
         def count(_):
@@ -187,7 +189,7 @@ class Semantics:
         self.expect_value(self.key(), b"60")
 
     def in_threads(self, count, call):
-        """The status of call(0) ... call(count - 1), each in a thread."""
+        """Runs call(0) to call(count - 1) in separate threads and returns their status codes."""
         codes = [None] * count
 
         def run(number):
@@ -209,7 +211,7 @@ class Semantics:
     def wait_until_missing(self, key):
         harness.wait_for(lambda: not self.client.get(key=key).HasField("version"), "the expiry")
 
-    def test_a_key_expires_and_not_before_its_time(self):
+    def test_a_key_expires_no_earlier_than_its_ttl(self):
         ttl_ms = 700
         started = time.monotonic()
         self.put(self.key(), b"value", ttl_ms=ttl_ms)
@@ -221,7 +223,7 @@ class Semantics:
         for consistency in CONSISTENCIES:
             self.expect_missing(self.key(), consistency=consistency)
 
-    def test_an_expired_key_is_missing_to_writes_too(self):
+    def test_an_expired_key_is_treated_as_missing_by_writes(self):
         version = self.put(self.key(), b"1", ttl_ms=50)
         self.wait_until_missing(self.key())
         self.expect_error(Code.FAILED_PRECONDITION, "version mismatch", self.client.put,
@@ -230,7 +232,7 @@ class Semantics:
         self.put(self.key(), b"3", if_match=(0, 0))
         self.expect_value(self.key(), b"3")
 
-    def test_an_overwrite_without_a_time_to_live_lives_for_ever(self):
+    def test_an_overwrite_without_a_ttl_clears_the_ttl(self):
         self.put(self.key(), b"1", ttl_ms=50)
         self.put(self.key(), b"2")
         self.put(self.key("clock"), b"", ttl_ms=200)
@@ -244,13 +246,13 @@ class Semantics:
 
     # Idempotency.
 
-    def test_a_retry_gets_the_first_answer_and_has_no_effect(self):
+    def test_a_retry_gets_the_original_response_and_has_no_effect(self):
         first = self.put(self.key(), b"1", idempotency_key="a")
         second = self.put(self.key(), b"2")
         self.assertEqual(self.put(self.key(), b"1", idempotency_key="a"), first)
         self.expect_value(self.key(), b"2", second)
 
-    def test_a_retried_delete_gets_the_first_answer_and_has_no_effect(self):
+    def test_a_retried_delete_gets_the_original_response_and_has_no_effect(self):
         self.put(self.key(), b"1")
         first = self.client.delete(key=self.key(), idempotency_key="d")
         self.assertTrue(first.tombstoned)
@@ -266,7 +268,7 @@ class Semantics:
         again = self.put(self.key(), b"2", if_match=before, idempotency_key="c")
         self.assertEqual(again, first)
 
-    def test_a_retry_of_a_refused_write_is_refused_again(self):
+    def test_a_retry_of_a_rejected_write_is_rejected_again(self):
         self.expect_error(Code.FAILED_PRECONDITION, "version mismatch", self.client.put,
                           key=self.key(), value=b"1", if_match=(3, 4), idempotency_key="r")
         created = self.put(self.key(), b"1", if_match=(0, 0), idempotency_key="e")
@@ -274,7 +276,7 @@ class Semantics:
         self.expect_error(Code.FAILED_PRECONDITION, "version mismatch", self.client.put,
                           key=self.key(), value=b"1", if_match=(3, 4), idempotency_key="r")
 
-    def test_a_retry_gets_the_first_answer_after_restarts_too(self):
+    def test_a_retry_gets_the_original_response_after_restarts(self):
         first = self.put(self.key(), b"1", idempotency_key="s")
         self.client.delete(key=self.key("other"), idempotency_key="d")
         self.restart(self.node.stop)
@@ -285,7 +287,7 @@ class Semantics:
         self.assertEqual(self.put(self.key(), b"1", idempotency_key="s"), first)
         self.expect_value(self.key(), b"2", second)
 
-    def test_an_idempotency_key_belongs_to_one_request(self):
+    def test_an_idempotency_key_cannot_be_reused_for_another_request(self):
         version = self.put(self.key(), b"1", idempotency_key="k")
         others = ((self.client.put, {"value": b"2"}), (self.client.delete, {}),
                   (self.client.put, {"value": b"1", "ttl_ms": LONG_MS}),
@@ -295,8 +297,8 @@ class Semantics:
                               idempotency_key="k", **fields)
         self.expect_value(self.key(), b"1", version)
 
-    def test_an_idempotency_key_is_known_to_the_shard_of_the_request(self):
-        """Of 1024 shards, "hello" and "hello:1793" are in 309 and "world" is in 752."""
+    def test_an_idempotency_key_is_scoped_to_a_shard(self):
+        """With 1,024 shards, "hello" and "hello:1793" map to shard 309, and "world" to 752."""
         first = self.put(b"hello", b"1", idempotency_key="of a shard")
         for call, fields in ((self.client.put, {"value": b"1"}), (self.client.delete, {})):
             self.expect_error(Code.INVALID_ARGUMENT, "idempotency", call, key=b"hello:1793",
@@ -308,7 +310,7 @@ class Semantics:
         self.expect_value(b"hello", b"1", first)
         self.expect_value(b"world", b"2", other)
 
-    def test_many_simultaneous_retries_are_one_write(self):
+    def test_many_concurrent_retries_are_applied_once(self):
         versions = set()
 
         def put(_):
@@ -318,22 +320,22 @@ class Semantics:
 
     # Consistency.
 
-    def test_every_consistency_reads_the_value(self):
+    def test_every_consistency_level_reads_the_value(self):
         version = self.put(self.key(), b"value")
         for consistency in CONSISTENCIES:
             with self.subTest(consistency):
                 self.expect_value(self.key(), b"value", version, consistency=consistency)
                 self.expect_missing(self.key("missing"), consistency=consistency)
 
-    def test_an_unknown_consistency_is_refused(self):
+    def test_an_unknown_consistency_level_is_rejected(self):
         for consistency in ("quorum", "LEASE", "lease ", "\0", "ü" * 200):
             with self.subTest(consistency):
                 self.expect_error(Code.INVALID_ARGUMENT, "consistency", self.client.get,
                                   key=self.key(), consistency=consistency)
 
-    # Limits: at the limit, and one above.
+    # Size limits, tested at the limit and one byte above it.
 
-    def test_the_key_has_1_to_1024_bytes(self):
+    def test_the_key_must_be_1_to_1024_bytes(self):
         key = self.key().ljust(KEY_MAX, b"k")
         self.put(key, b"value")
         self.expect_value(key, b"value")
@@ -344,7 +346,7 @@ class Semantics:
             self.assertIn(str(KEY_MAX), error.details())
             self.expect_error(Code.INVALID_ARGUMENT, "key", call, key=b"", **fields)
 
-    def test_the_value_has_up_to_a_mebibyte(self):
+    def test_the_value_is_limited_to_1_mib(self):
         value = bytes(range(256)) * (VALUE_MAX // 256)
         version = self.put(self.key(), value)
         self.expect_value(self.key(), value, version)
@@ -353,7 +355,7 @@ class Semantics:
         self.assertIn(str(VALUE_MAX), error.details())
         self.expect_value(self.key(), value, version)
 
-    def test_the_idempotency_key_has_up_to_128_bytes(self):
+    def test_the_idempotency_key_is_limited_to_128_bytes(self):
         for idempotency_key in ("k" * IDEMPOTENCY_KEY_MAX, "ü" * (IDEMPOTENCY_KEY_MAX // 2)):
             first = self.put(self.key(), b"1", idempotency_key=idempotency_key)
             self.assertEqual(self.put(self.key(), b"1", idempotency_key=idempotency_key), first)
@@ -363,16 +365,16 @@ class Semantics:
                                           **fields)
                 self.assertIn(str(IDEMPOTENCY_KEY_MAX), error.details())
 
-    # Calls that end early, and methods that this version does not serve.
+    # Deadlines, cancellation and admin methods.
 
-    def test_an_expired_deadline_ends_the_call_and_nothing_else(self):
+    def test_an_expired_deadline_fails_only_that_call(self):
         self.expect_error(Code.DEADLINE_EXCEEDED, "", self.client.put, key=self.key(),
                           value=b"late", timeout=-1)
         self.expect_missing(self.key())
         self.put(self.key("other"), b"value")
         self.expect_value(self.key("other"), b"value")
 
-    def test_a_cancelled_call_ends_and_nothing_else(self):
+    def test_a_canceled_call_does_not_affect_later_calls(self):
         method = self.client.method("Kv", "Put")
         for number in range(50):
             call = method.future(self.client.request(
@@ -382,7 +384,7 @@ class Semantics:
         version = self.put(self.key(), b"last")
         self.expect_value(self.key(), b"last", version)
 
-    def test_a_shard_can_be_led_by_a_node_that_has_a_replica(self):
+    def test_a_shard_transfer_requires_a_valid_target(self):
         call = self.client.method("Admin", "TransferShard")
         shard = 1000
 
@@ -400,7 +402,7 @@ class Semantics:
         self.expect_error(Code.INVALID_ARGUMENT, "exactly one", call,
                           request=self.client.request("Admin", "TransferShard", {"id": 1}))
 
-    def test_a_snapshot_of_a_shard(self):
+    def test_a_snapshot_contains_only_the_requested_shard(self):
         call = self.client.method("Admin", "SnapshotShard")
         info = call(self.client.request("Admin", "SnapshotShard", {"id": 0}), timeout=60)
         described = self.client.method("Admin", "DescribeBackup")(
@@ -419,19 +421,19 @@ class ByReflection(Semantics, ContractTest):
 
 
 class Wire(ContractTest):
-    """Bytes that no client library would send."""
+    """Tests raw requests that a client library would not produce."""
 
     METHODS = ("/norikv.v1.Kv/Put", "/norikv.v1.Kv/Get", "/norikv.v1.Kv/Delete")
 
     def field(self, number, data):
-        """A length-delimited field."""
+        """Encodes a length-delimited field."""
         size, length = len(data), b""
         while size >= 0x80:
             length += bytes([size & 0x7f | 0x80])
             size >>= 7
         return bytes([number << 3 | 2]) + length + bytes([size]) + data
 
-    def test_malformed_messages_are_refused(self):
+    def test_malformed_messages_are_rejected(self):
         bad = {
             "a tag without a field": b"\x0a",
             "a length beyond the end": b"\x0a\x05k",
@@ -469,9 +471,10 @@ class Wire(ContractTest):
         self.client.raw("/norikv.v1.Kv/Put", body)
         self.expect_value(self.key(), b"value")
 
-    def test_the_request_has_up_to_two_mebibytes(self):
+    def test_the_request_is_limited_to_2_mib(self):
         body = self.field(1, self.key()) + self.field(2, b"value")
-        padding = REQUEST_MAX - len(body) - 1 - 3  # a tag and a length of three bytes
+        # Subtract one byte for the tag and three bytes for the length.
+        padding = REQUEST_MAX - len(body) - 1 - 3
         self.assertEqual(len(body + self.field(15, b"x" * padding)), REQUEST_MAX)
         self.expect_error(Code.RESOURCE_EXHAUSTED, "", self.client.raw, path="/norikv.v1.Kv/Put",
                           body=body + self.field(15, b"x" * (padding + 1)))
@@ -486,7 +489,7 @@ class Wire(ContractTest):
 
 
 class OwnServices(ContractTest):
-    """Health and reflection."""
+    """Tests the health and reflection services."""
 
     SERVICES = {"norikv.v1.Kv", "norikv.v1.Meta", "norikv.v1.Admin", "grpc.health.v1.Health",
                 "grpc.reflection.v1.ServerReflection",
@@ -498,7 +501,7 @@ class OwnServices(ContractTest):
         stub = clients.stub_module("grpc.health.v1.health_pb2_grpc").HealthStub
         self.health = stub(self.client.link)
 
-    def test_health_check_knows_the_server_and_its_services(self):
+    def test_health_check_covers_the_server_and_its_services(self):
         status = self.messages.HealthCheckResponse
         for service in ("", "norikv.v1.Kv"):
             answer = self.health.Check(self.messages.HealthCheckRequest(service=service),
@@ -507,16 +510,17 @@ class OwnServices(ContractTest):
         self.expect_error(Code.NOT_FOUND, "", self.health.Check,
                           request=self.messages.HealthCheckRequest(service="nope"), timeout=30)
 
-    def test_health_watch_tells_the_status_at_once(self):
+    def test_health_watch_sends_the_status_immediately(self):
         status = self.messages.HealthCheckResponse
         for service, expected in (("", status.SERVING), ("nope", status.SERVICE_UNKNOWN)):
             watch = self.health.Watch(self.messages.HealthCheckRequest(service=service), timeout=60)
             self.assertEqual(next(watch).status, expected)
             watch.cancel()
 
-    def test_health_watch_sees_the_shardhost_go_and_come(self):
-        """Not serving while nobody can answer.  It stands still rather than dies: a supervisor that
-        is quick would bring it back before anybody misses it."""
+    def test_health_watch_reports_shardhost_failure_and_recovery(self):
+        """The status is NOT_SERVING while the shardhost is unavailable. The test pauses the
+        process, because the supervisor could restart a killed process before the failure is
+        detected."""
         status = self.messages.HealthCheckResponse
         watch = self.health.Watch(self.messages.HealthCheckRequest(service=""), timeout=60)
         self.addCleanup(watch.cancel)
@@ -531,7 +535,7 @@ class OwnServices(ContractTest):
             client = make(self.client.link)
             self.assertEqual(set(client.services()), self.SERVICES, make.name)
 
-    def test_reflection_finds_files_and_symbols_and_says_what_it_does_not_know(self):
+    def test_reflection_finds_files_and_symbols_or_returns_not_found(self):
         for make in (clients.ReflectionClient, clients.OldReflectionClient):
             client = make(self.client.link)
             for question in ({"file_by_filename": "norikv/v1/kv.proto"},
@@ -554,7 +558,7 @@ class OwnServices(ContractTest):
 
 
 class Trouble(unittest.TestCase):
-    """The rows of the error table that need a node in trouble."""
+    """Tests the errors that only a degraded node returns."""
 
     def start(self, *flags):
         node = harness.Node(harness.make_directory(self.id().rsplit(".", 1)[-1]), *flags,
@@ -564,7 +568,8 @@ class Trouble(unittest.TestCase):
         return node, self.connect(node)
 
     def connect(self, node):
-        """After every restart too: an old channel may learn of it by a failed call."""
+        """Returns a new client. Call this again after a restart, because the old channel might not
+        detect the restart until a call fails."""
         client = clients.StubClient(clients.channel(node.rpc_address))
         self.addCleanup(client.close)
         return client
@@ -575,15 +580,16 @@ class Trouble(unittest.TestCase):
         self.assertEqual(raised.exception.code(), code, raised.exception.details())
         self.assertTrue(raised.exception.details().startswith(prefix), raised.exception.details())
 
-    def test_a_write_that_nobody_answers_is_a_commit_timeout(self):
+    def test_unacknowledged_write_returns_commit_timeout(self):
         node, client = self.start("--set", "limits.request_timeout_ms=1000")
         client.put(key=b"a", value=b"1")
         with node.frozen("shardhost"):
             self.expect_error(Code.DEADLINE_EXCEEDED, "COMMIT_TIMEOUT", client.put, key=b"a",
-                              value=b"2", timeout=None)  # so the configured one counts
+                              # Without a client deadline, limits.request_timeout_ms applies.
+                              value=b"2", timeout=None)
         self.assertIn(client.get(key=b"a").value, (b"1", b"2"))
 
-    def test_a_deadline_that_passes_under_way_ends_the_call(self):
+    def test_deadline_expires_while_call_is_in_progress(self):
         node, client = self.start()
         for call, fields in ((client.put, {"value": b"2"}), (client.get, {}), (client.delete, {})):
             client.put(key=b"a", value=b"1")
@@ -592,7 +598,7 @@ class Trouble(unittest.TestCase):
         client.put(key=b"a", value=b"3")
         self.assertEqual(client.get(key=b"a").value, b"3")
 
-    def test_beyond_the_limit_of_requests_under_way_calls_are_refused_at_once(self):
+    def test_calls_above_the_inflight_limit_are_rejected_immediately(self):
         node, client = self.start("--set", "limits.inflight_max=10",
                                   "--set", "limits.request_timeout_ms=60000")
         client.put(key=b"a", value=b"1")
@@ -609,9 +615,9 @@ class Trouble(unittest.TestCase):
         for call in set(waiting) - set(refused):
             self.assertEqual(call.code(), Code.OK)
 
-    def test_writes_that_the_trees_cannot_take_at_once_are_slowed_down(self):
-        """They come as fast as they are answered, to all of 1,024 shards, and are three times what
-        the memtables may take: so the callers are faster than the flushes of any disk."""
+    def test_writes_that_outpace_flushes_are_throttled(self):
+        """The clients write to all 1,024 shards without pausing. The total is three times the
+        memtable budget, so the writes outpace the flushes on any disk."""
         _, client = self.start("--total-shards", "1024",
                                "--set", "lsm.memtable_bytes=16MiB",
                                "--set", "lsm.write_buffer_total_bytes=16MiB")
@@ -627,8 +633,8 @@ class Trouble(unittest.TestCase):
         self.assertEqual(errors, {})
 
     def test_without_a_shardhost_nothing_is_proposed(self):
-        """A gateway and a gossip process alone: each role also runs by itself.  The gateway serves,
-        and says that it is not ready."""
+        """Runs only a gateway and a gossip process. The gateway accepts requests but reports that
+        it is not ready."""
         directory = harness.make_directory(self.id().rsplit(".", 1)[-1])
         roles = [harness.Role(directory, role, "--set", "limits.request_timeout_ms=1000")
                  for role in ("gossip", "gateway")]
@@ -649,7 +655,7 @@ class Trouble(unittest.TestCase):
 
     @staticmethod
     def runs(role):
-        """It has said where it listens."""
+        """Returns the HTTP address of the process, or None if it has not published one yet."""
         try:
             return role.http_address(role.program)
         except (OSError, ValueError):

@@ -1,21 +1,24 @@
-"""kill -9 under load: single processes at random, or all at once, again and again.
+"""Repeatedly kills random processes, or all processes at once, with SIGKILL under load.
 
-Writers put all the time: plain, with idempotency keys, and counters by compare-and-set.  Every
-value is written by one operation only, so what a key holds in the end names the operation, and its
-version says when it was applied.  From that follows:
+Writers continuously issue plain puts, puts with idempotency keys, and compare-and-set increments of
+counters. Every operation writes a unique value, so the final value of a key identifies the
+operation, and its version shows when the operation was applied. The test checks these invariants:
 
-  1. the version of a key is never below one that was acknowledged      (nothing lost),
-  2. a value whose write was acknowledged has exactly that version      (nothing changed, and
-     no retry was applied a second time: that would have given it a later version),
-  3. every answer to one idempotency key has the same version           (one effect),
-  4. a counter is the number of its acknowledged increments, when each has been retried to the end,
-  5. a refusal that promises "nothing was done" left nothing,
-  6. a reader never sees a key go back.
+  1. The version of a key is never lower than an acknowledged version, so no write is lost.
+  2. An acknowledged value has exactly the acknowledged version. A retry that was applied twice
+     would have a later version.
+  3. All responses for the same idempotency key have the same version.
+  4. A counter equals the number of its acknowledged increments, each of which is retried until its
+     outcome is known.
+  5. A write that was rejected with a definite error has no effect.
+  6. A reader never sees the version of a key decrease.
 
-    NK_CRASH_KILLS   how often (default 8; the acceptance run is 200)
-    NK_SEED          which processes, when (default: another one at each run, printed)
+Environment variables:
 
-The load decides when to kill next (so many more acknowledged writes), not the clock."""
+  NK_CRASH_KILLS   Number of kills (default 8; the long run uses 200).
+  NK_SEED          Seed that selects the victims and timing (default: random, and printed).
+
+The interval between kills is measured in acknowledged writes rather than in time."""
 
 import collections
 import itertools
@@ -33,8 +36,10 @@ import harness
 
 KILLS = int(os.environ.get("NK_CRASH_KILLS", "8"))
 SEED = int(os.environ.get("NK_SEED", str(random.SystemRandom().randrange(1 << 32))))
-WRITERS = 6          # plain and idempotent puts
-COUNTER_WRITERS = 2  # on shared counters
+# The number of threads that issue plain and idempotent puts.
+WRITERS = 6
+# The number of threads that increment the shared counters.
+COUNTER_WRITERS = 2
 KEYS_PER_WRITER = 12
 COUNTERS = 3
 VICTIMS = ("gateway", "shardhost", "shardhost", "gossip", "admin", "server", "all")
@@ -44,7 +49,8 @@ DEFINITE = ("NOT_LEADER", "QUORUM_UNAVAILABLE", "OVERLOADED", "DISK_FULL")
 
 
 class Operation:
-    """One intended write.  version: of its acknowledgement; refused: surely without effect."""
+    """One logical write. `version` is the acknowledged version, and `refused` is set if the write
+    definitely had no effect."""
 
     def __init__(self, key, value, idempotency_key=""):
         self.key = key
@@ -55,7 +61,7 @@ class Operation:
 
 
 class Load:
-    """The writers, the reader and what they know."""
+    """Runs the writer and reader threads and records their history."""
 
     def __init__(self, address):
         self.address = address
@@ -63,10 +69,13 @@ class Load:
         self.acknowledged_count = 0
         self.failed_count = 0
         self.last_acknowledged = time.monotonic()
-        self.longest_gap = 0.0  # between two acknowledgements, since it was last set to 0
+        # The longest interval between two acknowledgments since the last reset, in seconds.
+        self.longest_gap = 0.0
         self.lock = threading.Lock()
-        self.by_key = collections.defaultdict(dict)  # key -> value -> Operation
-        self.floor = collections.defaultdict(lambda: (0, 0))  # key -> highest acknowledged version
+        # Maps each key to a dictionary from value to Operation.
+        self.by_key = collections.defaultdict(dict)
+        # Maps each key to its highest acknowledged version.
+        self.floor = collections.defaultdict(lambda: (0, 0))
         self.increments = collections.Counter()
         self.violations = []
         self.threads = []
@@ -82,7 +91,7 @@ class Load:
             thread.start()
 
     def finish(self):
-        """Every operation under way comes to its end, and so do the threads."""
+        """Waits for the operations in progress to finish and joins the threads."""
         self.stopping.set()
         for thread in self.threads:
             thread.join(harness.PATIENCE)
@@ -93,7 +102,8 @@ class Load:
         with clients.channel(self.address, ("grpc.lb_policy_name", "round_robin")) as link:
             try:
                 job(clients.StubClient(link), number, random.Random(SEED * 100 + number))
-            except Exception as error:  # a thread must not die unseen
+            # Record the exception, because it would not otherwise fail the test.
+            except Exception as error:
                 self.violation(f"{job.__name__} {number}: {error!r}")
 
     def violation(self, text):
@@ -113,7 +123,8 @@ class Load:
             self.last_acknowledged = now
 
     def attempt(self, client, operation, **fields):
-        """One try.  True: acknowledged; None: outcome unknown; False: surely no effect."""
+        """Sends the put once. Returns True if it was acknowledged, False if it definitely had no
+        effect, or None if the outcome is unknown."""
         try:
             answer = client.put(key=operation.key, value=operation.value,
                                 idempotency_key=operation.idempotency_key, timeout=CALL_SECONDS,
@@ -135,8 +146,8 @@ class Load:
             self.by_key[operation.key][operation.value] = operation
 
     def _write(self, client, number, choice):
-        """Puts to keys of its own; half of them with an idempotency key, retried until they are
-        acknowledged and later, when the key has moved on, once more."""
+        """Writes to this writer's own keys. Half of the puts have an idempotency key and are
+        retried until acknowledged. Some are replayed later, after the key has been overwritten."""
         old = collections.deque(maxlen=50)
         for serial in itertools.count():
             if self.stopping.is_set():
@@ -157,7 +168,7 @@ class Load:
                 operation.refused = True
 
     def _count(self, client, number, choice):
-        """Increments shared counters; each is retried until its outcome is known."""
+        """Increments the shared counters, retrying each increment until its outcome is known."""
         for serial in itertools.count():
             if self.stopping.is_set():
                 break
@@ -176,8 +187,9 @@ class Load:
                     self.increments[key] += 1
 
     def attempt_increment(self, client, operation, now):
-        """True: applied; False: somebody else was faster; None: not known yet.  A refusal without
-        effect may follow an attempt with one, so it is no outcome of the operation."""
+        """Returns True if the increment was applied, False if another writer won the race, or None
+        if the outcome is unknown. Other definite errors also return None, because an earlier
+        attempt may have been applied."""
         try:
             answer = client.put(key=operation.key, value=operation.value,
                                 idempotency_key=operation.idempotency_key, timeout=CALL_SECONDS,
@@ -191,7 +203,8 @@ class Load:
         return True
 
     def _read(self, client, _, choice):
-        """No key ever goes back, as seen by one reader and against what was acknowledged before."""
+        """Checks that no read returns a version older than a previous read or acknowledged
+        write."""
         seen = {}
         while not self.stopping.is_set():
             key = b"w%d-%d" % (choice.randrange(WRITERS), choice.randrange(KEYS_PER_WRITER))
@@ -209,7 +222,7 @@ class Load:
 
 
 class HistoryTest(unittest.TestCase):
-    """Compares what a store has in the end with what its writers know."""
+    """Base class for tests that compare the final state with the writers' history."""
 
     FLAGS = ("--set", "limits.request_timeout_ms=5000", "--set", "raft.segment_bytes=4MiB",
              "--set", "lsm.memtable_bytes=64KiB", "--set", "lsm.write_buffer_total_bytes=256KiB",
@@ -217,7 +230,7 @@ class HistoryTest(unittest.TestCase):
 
     @staticmethod
     def wait_acknowledged(load, more):
-        """The longest time without an acknowledgement until `more` have come."""
+        """Waits for `more` acknowledged writes and returns the longest gap between them."""
         wanted = load.acknowledged_count + more
         load.longest_gap = 0.0
         harness.wait_for(lambda: load.acknowledged_count >= wanted or load.violations,
@@ -279,7 +292,8 @@ class Crash(HistoryTest):
         self.node.start()
 
     def kill_one(self):
-        """Kills what the seed says, and everything that has to be started by hand again."""
+        """Kills a random victim, restarts the node if its supervisor died, and returns the
+        victim."""
         victim = self.choice.choice(VICTIMS)
         if victim == "all":
             self.node.kill()

@@ -1,5 +1,5 @@
-"""norikvctl against a node and a cluster: what they print, their exit codes, and that
-a failure that passes is not one of theirs."""
+"""Tests the output and exit status of norikvctl against a single node and a cluster, and its
+retries after transient failures."""
 
 import base64
 import json
@@ -12,11 +12,12 @@ import unittest
 import harness
 
 PROGRAM = str(harness.BUILD / "services/admin/ctl/norikvctl")
-PATIENT = ("--timeout", "60s")  # bounds a hang
+# This timeout only guards against hangs.
+PATIENT = ("--timeout", "60s")
 
 
 def run(address, *words, stdin=b""):
-    """The exit code, standard output and the one line on standard error."""
+    """Runs norikvctl and returns its exit status, stdout and stderr (at most one line)."""
     environment = {**os.environ, "NORIKV_ADDR": address}
     done = subprocess.run([PROGRAM, *words], input=stdin, capture_output=True, check=False,
                           timeout=harness.PATIENCE, env=environment)
@@ -40,7 +41,7 @@ class Commands(harness.NodeTest):
         self.assertEqual(self.ctl("delete", "a"), (0, b"0\n", ""))
         self.assertEqual(self.ctl("get", "a"), (1, b"", "norikvctl get: no such key"))
 
-    def test_keys_and_values_are_any_bytes(self):
+    def test_keys_and_values_are_binary_safe(self):
         value = bytes(range(256)) * 100 + b"\n"
         key = base64.b64encode(bytes([0, 255, 10, 45])).decode()
         self.assertEqual(self.ctl("put", "--key-base64", key, stdin=value)[0], 0)
@@ -53,13 +54,13 @@ class Commands(harness.NodeTest):
         self.assertEqual(self.ctl("put", "--", "-k", "--json")[0], 0)
         self.assertEqual(self.ctl("get", "--", "-k"), (0, b"--json", ""))
 
-    def test_the_largest_value_and_one_byte_more(self):
+    def test_the_value_is_limited_to_1_mib(self):
         self.assertEqual(self.ctl("put", "large", stdin=b"v" * (1 << 20))[0], 0)
         self.assertEqual(len(self.ctl("get", "large")[1]), 1 << 20)
         code, _, error = self.ctl("put", "large", stdin=b"v" * ((1 << 20) + 1))
         self.assertEqual((code, error), (2, "norikvctl put: the value is longer than 1 MiB"))
 
-    def test_conditions_end_with_1(self):
+    def test_conditional_write_failures_exit_with_1(self):
         version = self.json("put", "--if-version", "none", "c", "1")["version"]
         text = f"{version['term']}.{version['index']}"
         self.assertEqual(self.json("get", "c")["version"], version)
@@ -90,7 +91,7 @@ class Commands(harness.NodeTest):
             self.assertEqual(self.ctl("get", "--consistency", word, "s"), (0, b"x", ""))
         self.assertEqual(self.ctl("get", "--consistency", "none", "s")[0], 2)
 
-    def test_wrong_use_is_one_line_and_2(self):
+    def test_usage_errors_print_one_line_and_exit_with_2(self):
         for words in (("put",), ("put", "a", "b", "c"), ("get", "a", "b"), ("get",),
                       ("put", "", "x"), ("put", "--ttl", "5", "a", "b"),
                       ("put", "--ttl", "0s", "a", "b"),
@@ -123,7 +124,8 @@ class Commands(harness.NodeTest):
         status = harness.wait_for(counted, "the keys to be counted")
         node = status["nodes"][0]
         self.assertGreater(node.pop("sync_us"), 0)
-        self.assertIsInstance(node.pop("degraded_reason"), str)  # the machine may be busy
+        # The node may be degraded if the machine is busy.
+        self.assertIsInstance(node.pop("degraded_reason"), str)
         self.assertEqual(node.pop("corrupt_shards"), "")
         self.assertLessEqual(set(node.pop("conditions")), {"disk-slow", "event-loop-slow"})
         self.assertEqual(status["nodes"],
@@ -145,7 +147,7 @@ class Commands(harness.NodeTest):
                                        r"keys    about \d+\n"
                                        r"bytes   [\d.]+ \w+\n\Z")
 
-    def test_status_watch_goes_on(self):
+    def test_status_watch_prints_repeatedly(self):
         with subprocess.Popen([PROGRAM, "status", "--watch", "--addr", self.node.rpc_address],
                               stdout=subprocess.PIPE) as process:
             for _ in range(2):
@@ -155,7 +157,7 @@ class Commands(harness.NodeTest):
 
 
 class Cluster(unittest.TestCase):
-    """Three nodes with one shard, so that no leadership is moved for balance."""
+    """Tests three nodes with a single shard, so that leader balancing does not interfere."""
 
     @classmethod
     def setUpClass(cls):
@@ -172,7 +174,7 @@ class Cluster(unittest.TestCase):
         return run(self.nodes[0].rpc_address, *words, *PATIENT)
 
     def shard(self):
-        """Once it has a leader and replicas on all nodes."""
+        """Waits until the shard has a leader and a replica on every node, and returns the shard."""
         def whole():
             code, out, _ = self.ctl("shards", "--json")
             shard = json.loads(out)["shards"][0]
@@ -196,8 +198,8 @@ class Cluster(unittest.TestCase):
                              (0, heads.split(), rows, ""))
 
     def test_transfer(self):
-        """A busy machine may have an election at any time, so the view is compared after another
-        transfer until it agrees."""
+        """Repeats each transfer until the view agrees, because a busy machine can cause an election
+        at any time."""
         self.shard()
 
         def leads(node_id):
@@ -224,17 +226,19 @@ class Cluster(unittest.TestCase):
 class Failures(unittest.TestCase):
     @staticmethod
     def run_until_an_attempt_ends(address, *words):
-        """norikvctl tries until the timeout, and then tells why the last attempt failed.  On a busy
-        machine a short timeout may be over before one has ended, or cut off a later one, whose
-        outcome is not known then."""
+        """Runs norikvctl with increasing timeouts until it reports the result of a full attempt.
+
+        norikvctl retries until the timeout and then reports the last error. On a busy machine, a
+        short timeout can expire during an attempt, which leaves the outcome unknown."""
         for timeout in ("100ms", "1s", "10s", "60s"):
             result = run(address, *words, "--timeout", timeout)
             if "no response from" not in result[2] and "been applied" not in result[2]:
                 break
         return result
 
-    def test_no_node(self):
-        with socket.socket() as nothing:  # bound, and does not listen
+    def test_connection_refused(self):
+        # The socket is bound but not listening, so connections are refused.
+        with socket.socket() as nothing:
             nothing.bind(("127.0.0.1", 0))
             address = f"127.0.0.1:{nothing.getsockname()[1]}"
             for command in (("get", "a"), ("put", "a", "b"), ("delete", "a"), ("status",)):
@@ -243,7 +247,7 @@ class Failures(unittest.TestCase):
                 self.assertEqual(error, f"norikvctl {command[0]}: cannot connect to {address}: "
                                         "Connection refused (use --addr to select another node)")
 
-    def test_a_node_that_does_not_answer(self):
+    def test_unresponsive_node_times_out(self):
         with socket.socket() as silent:
             silent.bind(("127.0.0.1", 0))
             silent.listen()
@@ -252,8 +256,8 @@ class Failures(unittest.TestCase):
             self.assertEqual(code, 2)
             self.assertIn(f"no response from {address} within 200 ms", error)
 
-    def test_puts_while_the_gateway_is_killed_are_done_once(self):
-        """Each key is made by a put that must find none: done twice, it would be refused."""
+    def test_puts_are_applied_once_across_gateway_crashes(self):
+        """Each put is create-only, so it would be rejected if it were applied a second time."""
         node = harness.Node(harness.make_directory("killed"), keep_ports=True).start()
         address = node.rpc_address
         stop = threading.Event()

@@ -1,8 +1,8 @@
-"""One node finds its files damaged or missing when it starts.  It answers nothing wrong, loses no
-write, and is complete again by itself.
+"""Tests a node that starts with corrupt or missing files. The node must not return incorrect data
+or lose writes, and must repair itself automatically.
 
-    NK_DAMAGES       rounds with any damage, in which the node is killed during its repair; in every
-                     second one another node restarts, too (default 2; the acceptance run is 50)"""
+NK_DAMAGES sets the number of rounds with random corruption (default 2; the long run uses 50). In
+each round, the node is killed during its repair. Every other round also restarts a second node."""
 
 import json
 import os
@@ -32,14 +32,15 @@ class ThreeNodes(members.Cluster):
     def setUp(self):
         super().setUp()
         self.chance = random.Random(ROUNDS)
-        for i in range(200):  # so that there are tables
+        # Write enough data to flush SSTables.
+        for i in range(200):
             self.put(f"long{i}", f"{i}" * 2000)
 
     def files(self, node, pattern):
         return sorted(path for path in node.data_dir.glob(pattern) if path.stat().st_size > 0)
 
     def damage(self, pattern, do, another=None, killed=False):
-        """Something happens to one file while its node is down."""
+        """Kills a random node, applies `do` to one of its files, and checks that it recovers."""
         node = self.chance.choice(self.nodes)
         node.kill()
         path = self.chance.choice(self.files(node, pattern))
@@ -61,20 +62,20 @@ class ThreeNodes(members.Cluster):
         self.expect_values(node)
 
     def expect_removed(self):
-        """What was set aside goes when the nodes are whole."""
+        """Waits for the data in lost/ to be deleted, which happens once the repair is complete."""
         harness.wait_for(lambda: not any((node.data_dir / "lost").exists() for node in self.nodes),
                          "no damaged data to stay")
 
     def flip(self, path):
         flip(self.chance, path)
 
-    def test_a_table_or_manifest_is_damaged_or_gone(self):
+    def test_recovers_from_corrupt_or_missing_table_or_manifest(self):
         for pattern in ("lsm/shard-*/*.sst", "lsm/shard-*/manifest*"):
             for do in (self.flip, os.unlink):
                 with self.subTest(pattern=pattern, do=do.__name__):
                     self.damage(pattern, do)
 
-    def test_a_damaged_table_that_no_request_reads_is_replaced(self):
+    def test_corrupt_table_is_replaced_without_client_reads(self):
         node = self.nodes[2]
         harness.wait_for(lambda: node.metric("lsm_sstable_count") > 0, "a table")
         self.assertEqual(node.stop(), 0)
@@ -86,13 +87,13 @@ class ThreeNodes(members.Cluster):
         harness.wait_for(lambda: node.metric("shardhost_snapshots_installed_total") > 0, "a repair")
         self.expect_values(node)
 
-    def test_the_log_is_damaged_or_gone(self):
+    def test_recovers_from_corrupt_or_missing_log(self):
         for do in (self.flip, os.unlink, lambda path: shutil.rmtree(path.parent)):
             with self.subTest(do=do.__name__):
                 self.damage("raft/*.log", do)
         self.expect_removed()
 
-    def test_setting_aside_can_be_undone_after_all_logs_were_missing(self):
+    def test_previous_stores_can_be_restored_after_all_logs_were_missing(self):
         for node in self.nodes:
             self.assertEqual(node.stop(), 0)
         for node in self.nodes:
@@ -112,7 +113,7 @@ class ThreeNodes(members.Cluster):
                 shutil.rmtree(node.data_dir / part)
                 saved.rename(node.data_dir / part)
 
-        # The new store must not run the replicas of the old one.
+        # The new store must not run the replicas of the old store.
         self.assertEqual(self.nodes[0].start(wait=False).wait_ended(), 78)
         self.assertIn("belongs to another store", self.nodes[0].log_tail())
         for node in self.nodes:
@@ -123,16 +124,17 @@ class ThreeNodes(members.Cluster):
             node.wait_ready()
             self.expect_values(node)
 
-    def test_the_last_write_of_the_log_is_damaged_and_only_one_other_node_has_it(self):
+    def test_corrupt_last_entry_is_recovered_from_its_only_other_copy(self):
         self.damage_the_last_write(lambda log: log.replace(b"very last", b"very lost"))
 
-    def test_the_end_of_the_log_is_gone_and_only_one_other_node_has_it(self):
+    def test_truncated_log_tail_is_recovered_from_its_only_other_copy(self):
         self.damage_the_last_write(lambda log: log[:log.index(b"very last") // 4096 * 4096])
 
     def damage_the_last_write(self, change):
         other, absent, damaged = self.nodes
         absent.kill()
-        for i in range(members.KEYS):  # all elections are over
+        # Write every key to ensure that all elections have finished.
+        for i in range(members.KEYS):
             self.put(f"key{i}", "second")
         self.put("key0", "the very last value")
         damaged.kill()
@@ -147,7 +149,7 @@ class ThreeNodes(members.Cluster):
         damaged.wait_ready()
         self.expect_values(damaged)
 
-    def test_the_metadata_are_damaged_or_gone(self):
+    def test_recovers_from_corrupt_or_missing_metadata(self):
         def cut(path):
             os.truncate(path, 5000)
         for do in (cut, os.unlink):
@@ -155,7 +157,7 @@ class ThreeNodes(members.Cluster):
                 self.damage("meta/shardhost/data.mdb", do)
         self.expect_removed()
 
-    def test_status_tells_what_is_repaired(self):
+    def test_status_reports_failure_and_repair(self):
         def tells(*lines):
             harness.wait_for(lambda: all(line in self.run_ctl("status")[1] for line in lines),
                              f"status to say {lines}")
@@ -173,7 +175,7 @@ class ThreeNodes(members.Cluster):
     def empty(path):
         shutil.rmtree(next(parent for parent in path.parents if parent.name == "data"))
 
-    def test_anything_while_another_node_restarts(self):
+    def test_recovers_from_random_corruption_while_another_node_restarts(self):
         patterns = ("lsm/shard-*/*.sst", "lsm/shard-*/manifest*", "raft/*.log", "raft/*.log",
                     "meta/*/data.mdb")
         for number in range(ROUNDS):

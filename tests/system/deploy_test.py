@@ -1,4 +1,4 @@
-"""What the files below deploy/ say about the programs is so: settings, versions, ports, times."""
+"""Checks that the settings, versions, ports and timeouts in deploy/ match the programs."""
 
 import json
 import os
@@ -32,7 +32,7 @@ class Files(unittest.TestCase):
         return re.search(r"project\(norikv VERSION (\S+)",
                          (harness.SOURCE / "CMakeLists.txt").read_text("utf-8"))[1]
 
-    def test_every_variable_is_a_setting_and_takes_its_value(self):
+    def test_every_variable_is_a_setting_with_a_valid_value(self):
         text = subprocess.run([harness.program("server"), "--help"], capture_output=True, text=True,
                               check=True).stdout
         known = set(re.findall(r"variable (NORIKV_\w+)", text)) | {
@@ -55,7 +55,7 @@ class Files(unittest.TestCase):
                 for tag in re.findall(r"newTag: ([\w.-]+)", text)]
         self.assertEqual(tags, [version], "the image is named in one place")
 
-    def test_the_sources_that_an_image_gets_can_be_configured(self):
+    def test_cmake_configures_the_docker_build_context(self):
         copy = harness.make_directory("image-sources")
         ignored = (harness.SOURCE / ".dockerignore").read_text("utf-8")
         for name in re.findall(r"(?m)^!/(.+)", ignored):
@@ -64,7 +64,7 @@ class Files(unittest.TestCase):
                              text=True, check=False)
         self.assertEqual(run.returncode, 0, run.stderr)
 
-    def test_clients_inside_are_told_the_names_of_the_gateways(self):
+    def test_gateways_advertise_their_names_to_internal_clients(self):
         three, inside = (yaml.safe_load(self.compose[f"compose/{name}.yaml"])["services"]
                          for name in ("three-nodes", "inside"))
         self.assertEqual(inside, {
@@ -106,16 +106,16 @@ class Files(unittest.TestCase):
         self.assertEqual({panel["datasource"]["uid"] for each in dashboards.values()
                           for panel in each["panels"]}, {source["uid"]})
 
-    def test_pods_have_time_for_an_ordered_stop(self):
+    def test_grace_period_allows_graceful_shutdown(self):
         base = self.kubernetes["kubernetes/base/kustomization.yaml"]
         delay_s = int(re.search(r"STOP_DELAY_MS=(\d+)", base)[1]) / 1000
         for role in harness.ROLES:
             text = self.kubernetes[f"kubernetes/base/{role}.yaml"]
             grace_s = int(re.search(r"terminationGracePeriodSeconds: (\d+)", text)[1])
-            # services/program/role.c: STOP_TIMEOUT_MS and FINISH_TIMEOUT_MS
+            # The constants are STOP_TIMEOUT_MS and FINISH_TIMEOUT_MS in services/program/role.c.
             self.assertGreater(grace_s, 10 + 1 + (delay_s if role == "gateway" else 0), role)
 
-    def test_pods_open_the_ports_that_the_programs_take(self):
+    def test_pods_declare_the_configured_bus_ports(self):
         base = self.kubernetes["kubernetes/base/kustomization.yaml"]
         bus = int(re.search(r"BUS_PORT=(\d+)", base)[1])
         for role, port in (("gossip", bus), ("shardhost", bus + 1)):
@@ -126,12 +126,12 @@ class Files(unittest.TestCase):
 class Overlays(unittest.TestCase):
     names = sorted(path.name for path in manifests.OVERLAYS.iterdir())
 
-    def test_all_objects_fit_their_schemas(self):
+    def test_all_objects_match_their_schemas(self):
         objects = [each for name in self.names for each in manifests.build(name)]
         self.assertEqual(manifests.schema_mistakes(objects), [])
         print(f"{len(objects)} objects of {len(self.names)} overlays fit their schemas")
 
-    def test_the_schemas_refuse_a_wrong_type_and_a_misspelled_field(self):
+    def test_the_schemas_reject_a_wrong_type_and_a_misspelled_field(self):
         first, second = manifests.build("small", "StatefulSet")
         first["spec"]["replicas"] = "three"
         second["spec"]["template"]["spec"]["containers"][0]["livenessProbe"]["period"] = 1
@@ -152,7 +152,7 @@ class Overlays(unittest.TestCase):
         self.assertIn(("PersistentVolumeClaim", volume["persistentVolumeClaim"]["claimName"]),
                       named)
 
-    def test_all_pods_have_the_one_image(self):
+    def test_all_pods_use_the_same_image(self):
         for name in self.names:
             images = {container["image"]
                       for each in manifests.build(name, "StatefulSet", "Deployment")

@@ -1,5 +1,5 @@
-"""File descriptors: a node with few of them uses many shards, and one whose shardhost has none left
-loses nothing and goes on by itself."""
+"""Tests file descriptor limits. A node must serve many shards under a low limit, and a shardhost
+that runs out of descriptors must recover automatically without losing data."""
 
 import http.client
 import itertools
@@ -9,12 +9,14 @@ import unittest
 
 import harness
 
-KEYS = 400  # in about 330 shards
+# These keys map to about 330 shards.
+KEYS = 400
 PADDING = b"." * 8000
 FLAGS = ("--set", "lsm.memtable_bytes=1MiB", "--set", "lsm.write_buffer_total_bytes=2MiB",
          "--set", "lsm.block_cache_bytes=1MiB", "--set", "limits.request_timeout_ms=1000")
 SHORTAGE = "no free file descriptor"
-LEAST = 64  # services/program/role.c
+# The minimum descriptor limit, as defined in services/program/role.c.
+LEAST = 64
 
 
 class Descriptors(unittest.TestCase):
@@ -23,7 +25,8 @@ class Descriptors(unittest.TestCase):
         self.addCleanup(self.node.kill)
         self.link = None
         self.next_keys = itertools.cycle(range(KEYS))
-        self.tried = [0] * KEYS  # the last value of each key, and the last one acknowledged
+        # The last attempted value and the last acknowledged value of each key.
+        self.tried = [0] * KEYS
         self.kept = [0] * KEYS
 
     def start(self):
@@ -38,7 +41,7 @@ class Descriptors(unittest.TestCase):
         return response.status, response.read()
 
     def put(self, key):
-        """True: acknowledged."""
+        """Writes the next value of the key and returns whether the put was acknowledged."""
         self.tried[key] += 1
         status, text = self.call("PUT", key, b"%d" % self.tried[key] + PADDING)
         self.assertIn(status, (200, 429, 504), text)
@@ -51,7 +54,8 @@ class Descriptors(unittest.TestCase):
             harness.wait_for(lambda key=key: self.put(key), f"a put of k{key}")
 
     def read(self, key):
-        """The value's number; None: it is refused."""
+        """Returns the sequence number in the value, or None if the read is rejected or times
+        out."""
         status, value = self.call("GET", key)
         self.assertIn(status, (200, 429, 504), value)
         return int(value.rstrip(b".")) if status == 200 else None
@@ -66,13 +70,14 @@ class Descriptors(unittest.TestCase):
         return self.node.log_path.read_text("utf-8")
 
     def use_some_and_meet_it(self):
-        """Few at a time: once memtables cannot be flushed, a put waits for most of its time."""
+        """Writes and reads a few keys, and returns whether the descriptor shortage was logged. The
+        batch is small because puts block for most of their timeout once flushes fail."""
         for key in itertools.islice(self.next_keys, 10):
             self.put(key)
             self.read(key)
         return SHORTAGE in self.log()
 
-    def test_the_least_limit_is_enough_for_many_shards(self):
+    def test_minimum_limit_supports_many_shards(self):
         self.node.wrapper = ("prlimit", f"--nofile={LEAST}:{LEAST}")
         for _ in range(3):
             self.start()
@@ -81,13 +86,13 @@ class Descriptors(unittest.TestCase):
             self.node.kill()
         self.assertNotIn(SHORTAGE, self.log())
 
-    def test_a_lower_limit_is_refused_in_plain_words(self):
+    def test_lower_limit_is_rejected_with_a_clear_error(self):
         self.node.wrapper = ("prlimit", f"--nofile={LEAST - 1}:{LEAST - 1}")
         self.node.start(wait=False)
         self.assertEqual(self.node.wait_ended(), os.EX_CONFIG)
         self.assertIn(f"(ulimit -n) is {LEAST - 1}; it must be at least {LEAST}", self.log())
 
-    def test_a_shortage_loses_nothing_and_ends_by_itself(self):
+    def test_recovers_from_descriptor_exhaustion_without_data_loss(self):
         self.start()
         self.put_all()
         shardhost = self.node.pid("shardhost")

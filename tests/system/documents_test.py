@@ -1,5 +1,5 @@
-"""What the documents tell an operator to type exists: commands, flags, settings, routes, metrics,
-files and containers."""
+"""Checks that the commands, flags, settings, routes, metrics, files and containers mentioned in the
+documentation exist."""
 
 import functools
 import re
@@ -16,7 +16,8 @@ CTL = harness.BUILD / "services/admin/ctl/norikvctl"
 DOCUMENTS = ("README.md", "deploy/**/*.md", "deploy/prometheus/alerts.yml",
              "common/config/README.md", "services/admin/ctl/README.md")
 OTHER_PROGRAMS = r"\b(apt-get|cmake|cpack|ctest|curl|docker|kubectl|podman|systemctl)\b"
-COMPOSE_FLAGS = {"--volumes", "--wait"}  # named without their command
+# The documentation mentions these flags without their command.
+COMPOSE_FLAGS = {"--volumes", "--wait"}
 
 
 def without_former_names(text):
@@ -32,7 +33,7 @@ def documents():
 
 
 def code():
-    """(document, text) of each line of a block, and of each span between backticks."""
+    """Yields (path, text) for each line of a code block and for each inline code span."""
     for path, text in documents():
         for number, part in enumerate(text.split("```")):
             for piece in part.splitlines() if number % 2 else re.findall(r"`([^`]+)`", part):
@@ -53,7 +54,7 @@ def server_help():
 
 
 def manual_of(command):
-    """With those that it refers to."""
+    """Returns the help text of a command, followed by the help texts that it refers to."""
     text = output(CTL, "help", command)
     return text + "".join(output(CTL, *words.split())
                           for words in re.findall(r"see (?:norikvctl )?([a-z ]*--help)", text))
@@ -76,11 +77,12 @@ class Commands(unittest.TestCase):
                            *map(manual_of, commands)))
         known = set(re.findall(r"--[a-z-]+", manuals)) | COMPOSE_FLAGS
         for path, piece in code():
-            if re.search(OTHER_PROGRAMS, piece):  # what is ours begins with the program
+            # For third-party commands, check only the arguments that follow a NoriKV program.
+            if re.search(OTHER_PROGRAMS, piece):
                 piece = "".join(re.findall(r" norikv(?:ctl|-[a-z]+) .*", piece.split(" -t ")[0]))
             self.assertLessEqual(set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", piece)), known, path)
 
-    def test_each_start_of_a_server_is_one(self):
+    def test_each_server_command_line_is_valid(self):
         lines = [line for _, text in documents()
                  for line in re.findall(r"(?m)^norikv-server (--[^#\n]*)", text)]
         self.assertGreater(len(lines), 1)
@@ -98,20 +100,23 @@ class Names(unittest.TestCase):
         keys = set(re.findall(r"(?m)^  ([a-z_]+(?:\.[a-z_0-9]+)*) ", server_help()))
         sections = "|".join({key.split(".")[0] for key in keys if "." in key})
         used = named(rf"(?<![\w./-])(?:{sections})\.[a-z_0-9]+(?![\w./-])")
-        removed = {"bus.addr", "bus.gossip_addrs"}  # the guide says so
+        # The guide documents these settings as removed.
+        removed = {"bus.addr", "bus.gossip_addrs"}
         self.assertGreater(len(used), 20)
         files = (".c", ".h", ".key", ".pem", ".secret", ".token")
         self.assertEqual({key for key in used - keys if not key.endswith(files)}, removed)
         variables = {"NORIKV_" + key.upper().replace(".", "_") for key in keys}
         variables |= set(re.findall(r"NORIKV_\w+", server_help() + output(CTL, "--help")))
         self.assertEqual(named(r"\bNORIKV_[A-Z0-9_]*[A-Z0-9]\b") - variables,
-                         {"NORIKV_PORT", "NORIKV_SERVICE_HOST"})  # Kubernetes sets them
+                         # Kubernetes sets these variables.
+                         {"NORIKV_PORT", "NORIKV_SERVICE_HOST"})
 
     def test_each_file_exists(self):
         tops = "base|common|components|deploy|grafana|overlays|prometheus|proto|services|tests"
         for path, piece in code():
             for name in re.findall(rf"(?<![\w./-])(?:{tops})/[\w./*-]*\w", piece):
-                if name != "deploy/norikv-gateway":  # a Deployment, to kubectl
+                # In a kubectl command, this name refers to a Deployment rather than a file.
+                if name != "deploy/norikv-gateway":
                     self.assertTrue([*harness.SOURCE.glob(name), *path.parent.glob(name)],
                                     f"{path}: {name}")
 
@@ -132,7 +137,7 @@ class Names(unittest.TestCase):
 
 
 class OfANode(harness.NodeTest):
-    def test_each_route_answers(self):
+    def test_each_route_responds(self):
         routes = {route.replace("{key}", "greeting") for route in named(
             r"(?:^|(?:GET|HEAD|PUT|DELETE) |https?://[\w.]+:8\d+)"
             r"(/(?!etc/|proc/|run/|tmp|usr|var/)[\w/{}]*)")}
@@ -143,7 +148,7 @@ class OfANode(harness.NodeTest):
             harness.wait_for(lambda r=route: self.node.http("gateway", "GET", r).status == 200,
                              f"{route} to answer", 20)
 
-    def test_each_metric_is_there(self):
+    def test_each_metric_is_exported(self):
         self.assertEqual(self.node.http("gateway", "PUT", "/kv/a", b"x").status, 200)
         used = named(r"^(?:admin|disk|gateway|gossip|kv|lsm|norikv|process|raft|shardhost|swim|wal)"
                      r"_[a-z_]+(?=$|\{)") - {"disk_full"}

@@ -1,5 +1,5 @@
-"""Three nodes with one shard: whatever happens to its leader, a client of any living gateway sees
-a pause and no failure.  Each request here is one call: it is the gateway that asks again."""
+"""Tests leader failover on three nodes with one shard. Clients of the surviving gateways must see a
+delay but no errors. The tests send each request once, so all retries come from the gateway."""
 
 import json
 import unittest
@@ -21,7 +21,7 @@ class Failover(unittest.TestCase):
         cls.number = 0
 
     def setUp(self):
-        """All nodes are there, and have replicas that vote."""
+        """Restarts any stopped nodes and waits until every node has a voting replica."""
         for node in self.nodes:
             if node.process is None:
                 node.start(wait=False)
@@ -44,8 +44,8 @@ class Failover(unittest.TestCase):
                     for shard in view["shards"]))
 
     def leader(self):
-        """The node that leads, and the other two.  A node that a former test has slowed down may
-        be handing over just now."""
+        """Returns the leader's node and the other two nodes. Waits for a leader, because a node
+        that an earlier test slowed down may be transferring leadership."""
         name = harness.wait_for(lambda: next(
             (replica["node_id"] for replica in self.view(self.nodes[0])["shards"][0]["replicas"]
              if replica.get("leader")), None), "a leader")
@@ -53,7 +53,7 @@ class Failover(unittest.TestCase):
                 [node for node in self.nodes if node.node_id != name])
 
     def put(self, node, key="key"):
-        """One call with an idempotency key; the status."""
+        """Sends one put with an idempotency key and returns the HTTP status."""
         type(self).number += 1
         return node.http("gateway", "PUT", f"/kv/{key}", str(self.number),
                          {"Idempotency-Key": f"write-{self.number}"}).status
@@ -63,7 +63,7 @@ class Failover(unittest.TestCase):
         return answer.status, answer.body.decode()
 
     def expect_service(self, nodes):
-        """Each of these gateways takes a write and reads it."""
+        """Checks that each gateway accepts a write and that all of the gateways can read it."""
         for node in nodes:
             self.assertEqual(self.put(node), 200, node.node_id)
             for reader in nodes:
@@ -97,7 +97,7 @@ class Failover(unittest.TestCase):
             leader.kill()
             self.expect_service(others)
 
-    def test_health_gets_worse_with_each_node_that_dies_and_good_again(self):
+    def test_health_degrades_with_each_node_failure_and_recovers(self):
         def becomes(code, status, reason):
             def holds():
                 answer = self.nodes[0].http("gateway", "GET", "/health")
@@ -114,7 +114,7 @@ class Failover(unittest.TestCase):
         self.nodes[2].start(wait=False)
         becomes(200, "healthy", "")
 
-    def test_without_a_majority_old_values_can_be_read_and_nothing_written(self):
+    def test_without_a_quorum_stale_reads_succeed_and_writes_fail(self):
         leader, others = self.leader()
         harness.wait_for(lambda: self.get(others[0], "stale_ok") == (200, str(self.number)),
                          "the follower to have the value")
@@ -127,7 +127,8 @@ class Failover(unittest.TestCase):
         def is_refused():
             answer = others[0].http("gateway", "PUT", "/kv/key", "lost")
             self.assertIn(answer.status, (503, 504))
-            return b"QUORUM_UNAVAILABLE" in answer.body  # else the leader counted as alive
+            # Other errors occur while the leader is still considered alive.
+            return b"QUORUM_UNAVAILABLE" in answer.body
         harness.wait_for(is_refused, "the put to be refused")
 
 

@@ -1,9 +1,13 @@
-"""Faults at random on three nodes under load: processes are killed or stand still, nodes are cut
-off each other without a trace, one at a time and sometimes two at once.  The writers and what they
-check are those of crash_test.py; they call all gateways in turn.
+"""Injects random faults into three nodes under load.
 
-    NK_FAULTS        how many (default 20; the acceptance run is 300)
-    NK_SEED          which ones (default: others at each run, printed)"""
+Processes are killed or paused, and nodes are silently partitioned. Most faults affect one node, but
+some affect two. The workload and invariants come from crash_test.py, and requests are sent to the
+gateways round-robin.
+
+Environment variables:
+
+  NK_FAULTS   Number of faults (default 20; the long run uses 300).
+  NK_SEED     Seed that selects the faults (default: random, and printed)."""
 
 import collections
 import os
@@ -62,7 +66,7 @@ class Faults(crash_test.HistoryTest):
         network.heal(node, other)
 
     def kill_two_nodes(self, node):
-        """No majority for a moment."""
+        """Kills two nodes, so that the cluster briefly loses its quorum."""
         other = self.choice.choice([other for other in self.nodes if other is not node])
         other.kill()
         self.kill_node(node)

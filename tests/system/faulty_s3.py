@@ -91,7 +91,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 
 
 class FaultyS3(http.server.ThreadingHTTPServer):
-    """Serves until the test ends. `settings` makes a node use this server as its target."""
+    """Serves requests until the test finishes. Pass `settings` to a node to use this server as its
+    backup target."""
 
     request_queue_size = 128
 

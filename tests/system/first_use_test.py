@@ -1,6 +1,6 @@
-"""The first command and the commands of the README, as a newcomer types them.
+"""Runs the quickstart script and the commands in the README as a new user would.
 
-They use the default ports, so each test has a network of its own."""
+The commands use the default ports, so each test runs in its own network namespace."""
 
 import contextlib
 import os
@@ -18,9 +18,10 @@ PRESET = harness.BUILD.name
 
 
 def in_own_network(*command):
-    """The command with a loopback interface that nothing else uses."""
+    """Wraps the command so that it runs in a new network namespace with only loopback."""
     script = 'ip link set lo up && exec "$@"'
-    return ["env", "--default-signal=INT,HUP",  # ignored in a background job, under nohup
+    # Restore SIGINT and SIGHUP, which are ignored in background jobs and under nohup.
+    return ["env", "--default-signal=INT,HUP",
             "unshare", *([] if os.geteuid() == 0 else ["--map-root-user"]), "--net",
             "sh", "-c", script, "sh", *command]
 
@@ -31,13 +32,13 @@ def blocks(readme, language):
 
 
 def readme_commands(readme):
-    """The lines of the shell blocks, without those that install, build and test."""
+    """Returns the lines of the shell blocks, except for install, build and test commands."""
     lines = [line.strip() for block in blocks(readme, "sh") for line in block.splitlines()]
     return [line for line in lines if not line.startswith(("apt-get", "deploy/", "tests/"))]
 
 
 class Quickstart(unittest.TestCase):
-    """With the build that is there: only the preset is another one."""
+    """Runs the quickstart script against the existing build by overriding the CMake preset."""
 
     def setUp(self):
         self.directory = harness.make_directory(self.id().rsplit(".", 1)[1][:20])
@@ -46,11 +47,13 @@ class Quickstart(unittest.TestCase):
 
     def kill_node(self):
         for pid in harness.processes_of(self.data):
-            with contextlib.suppress(ProcessLookupError):  # they end with their norikv-server
+            # Child processes may already have exited with their norikv-server.
+            with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 
     def command(self, script):
-        """`script` in a network of its own; $quickstart is the first command."""
+        """Returns a command that runs `script` in a new network namespace, with $quickstart set to
+        the quickstart command."""
         return in_own_network("bash", "-c", f"quickstart='deploy/quickstart {self.data}'; {script}")
 
     def run_script(self, script, path=""):
@@ -59,7 +62,7 @@ class Quickstart(unittest.TestCase):
                               stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False,
                               timeout=harness.PATIENCE)
 
-    def test_it_runs_twice_and_then_the_readme_works(self):
+    def test_quickstart_is_idempotent_and_readme_commands_work(self):
         python = self.directory / "python"
         python.mkdir()
         (python / "python3").write_text("#!/bin/sh\necho wrong python >&2; exit 1\n")
@@ -87,7 +90,7 @@ class Quickstart(unittest.TestCase):
                               capture_output=True, check=False, timeout=harness.PATIENCE)
         self.assertEqual(done.returncode, 0, done.stderr)
 
-    def test_three_nodes_and_again(self):
+    def test_rerun_restarts_only_the_killed_node(self):
         pids = f"cat {self.data}*/run/server.json | grep -o '\"pid\": *[0-9]*' | tr -dc '0-9\\n'"
         quickstart = f"deploy/quickstart --nodes 3 {self.data}"
         done = self.run_script("\n".join((
@@ -99,7 +102,7 @@ class Quickstart(unittest.TestCase):
                          [2, 1, 1], done.stdout)
         self.assertEqual(len(re.findall(r"(?m)^  kill( \d+){3} ", done.stdout)), 2, done.stdout)
 
-    def test_the_client_in_python_works(self):
+    def test_python_client_example_works(self):
         client = self.directory / "client"
         script = "\n".join(("set -ex", "$quickstart", *readme_commands("proto/README.md"),
                             f"cp {self.directory}/hello.py build/client",
@@ -108,15 +111,15 @@ class Quickstart(unittest.TestCase):
         done = self.run_script(script.replace("build/client", str(client)), path="/usr/bin:")
         self.assertRegex(done.stdout, r"hello.py\ngood morning\n$")
 
-    def test_a_failure_names_the_step_and_leaves_nothing(self):
+    def test_failure_names_the_step_and_leaves_no_processes(self):
         self.data.write_text("not a directory")
         done = self.run_script("$quickstart; echo code $?")
         self.assertRegex(done.stdout, r"quickstart: failed: starting node0")
         self.assertNotIn("code 0", done.stdout)
         self.assertEqual(harness.processes_of(self.data), {})
 
-    def test_interrupted_at_any_point_it_leaves_nothing(self):
-        """The point is a line of its output, or the first file of the node."""
+    def test_interruption_leaves_no_processes(self):
+        """Sends a signal after a given line of output, or once the node creates its log file."""
         for signal_number, point in ((signal.SIGTERM, "== installing"),
                                      (signal.SIGINT, "== building"),
                                      (signal.SIGHUP, "== starting"), (signal.SIGTERM, "file")):
@@ -125,7 +128,8 @@ class Quickstart(unittest.TestCase):
 
     def interrupt(self, signal_number, point):
         environment = {**os.environ, "NORIKV_PRESET": PRESET}
-        data = [] if point == "== installing" else [str(self.data)]  # the default is ./data
+        # Without an argument, the data directory defaults to ./data.
+        data = [] if point == "== installing" else [str(self.data)]
         command = in_own_network("deploy/quickstart", *data)
         with subprocess.Popen(command, cwd=ROOT, env=environment, text=True,
                               stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:

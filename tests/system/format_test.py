@@ -1,5 +1,7 @@
-"""FORMAT.md lets a stranger read our tables: sst_reader.py, which was made from it alone, reads
-what the engine reads, of the golden tables and of those that nodes have just written."""
+"""Checks that FORMAT.md is sufficient to implement an independent SSTable reader.
+
+sst_reader.py was written from that document alone. It must return the same records as the engine,
+both for the golden tables and for newly written tables."""
 
 import contextlib
 import os
@@ -31,7 +33,7 @@ def quoted(data):
 
 
 def told(record):
-    """A record of the reader as norikvctl tells it."""
+    """Formats a record from sst_reader in the output format of norikvctl."""
     key, term, index, expires, value = record
     line = f"record key={quoted(key)} version={term}.{index}"
     if expires is not None:
@@ -46,7 +48,7 @@ def records_of(lines):
 
 
 def refused(data):
-    """What the reader says of a damaged table; None if it reads it."""
+    """Returns the reader's error message for a corrupt table, or None if the table is readable."""
     with tempfile.NamedTemporaryFile(suffix=".sst") as file:
         file.write(data)
         file.flush()
@@ -60,11 +62,12 @@ def refused(data):
 
 class Tables(unittest.TestCase):
     def check(self, path):
-        """The number of records."""
+        """Checks that both readers return the same records, and returns the record count."""
         expected = records_of(inspect("sst", "--values", str(path)))
         table = sst_reader.Table(path)
         self.assertEqual([told(record) for record in table.records()], expected)
-        properties = table.block(*table.properties)  # the first one is the number of records
+        # The first property is the record count.
+        properties = table.block(*table.properties)
         self.assertEqual(properties[:10], struct.pack("<BBQ", 1, 8, len(expected)))
         return len(expected)
 
@@ -75,10 +78,11 @@ class Tables(unittest.TestCase):
             with self.subTest(path):
                 self.assertGreater(self.check(path), 10)
 
-    def test_damage_is_refused_where_the_engine_sees_it(self):
+    def test_reader_detects_corruption_outside_the_properties_block(self):
         path = GOLDEN / "v2/lz4/0000000002.sst"
         whole = path.read_bytes()
-        unread = range(*self.properties(path))  # records are read without them
+        # The reader does not use the properties block, so it cannot detect corruption there.
+        unread = range(*self.properties(path))
         self.assertIsNone(refused(whole))
         for offset in range(0, len(whole), 13):
             data = bytearray(whole)
@@ -96,8 +100,8 @@ class Tables(unittest.TestCase):
                 self.check_node(way)
 
     def check_node(self, way):
-        """Writes until several levels have tables, looks at the shard while the node runs, and
-        compares all of it once it has stopped."""
+        """Writes until a compaction has run, checks the shards while the node is running, and
+        compares all tables after the node has stopped."""
         node = harness.Node(harness.make_directory(way), "--total-shards", "2",
                             "--set", f"lsm.compression={way}", "--set", "lsm.memtable_bytes=64KiB")
         node.start()
@@ -128,8 +132,8 @@ class Tables(unittest.TestCase):
 
 
 def write_until_compacted(client, data_dir):
-    """Values that compress and values that do not, expiries, binary keys; deletes, whose tombstones
-    a compaction may have dropped."""
+    """Writes until a level below L0 has tables. The workload includes compressible and random
+    values, TTLs, binary keys and deletes. Compaction may drop the tombstones."""
     number = 0
 
     def is_compacted():
@@ -138,7 +142,7 @@ def write_until_compacted(client, data_dir):
                    for line in inspect("shard", str(manifest.parent)))
 
     def put(key):
-        """False: the node wants us to wait."""
+        """Returns False if the put was rejected because of backpressure."""
         try:
             client.put(key=key, value=os.urandom(number % 300) + b"again " * (number % 50),
                        ttl_ms=10 ** 9 if number % 5 == 0 else 0)

@@ -1,7 +1,7 @@
-"""A full disk: what was deleted, has expired or was overwritten makes room for puts by itself, also
-after a restart, and a node that can only read can be started again.
+"""Tests behavior on a full disk. Space used by deleted, expired and overwritten values must be
+reclaimed automatically, including after a restart, and a read-only node must be able to restart.
 
-The disks are small file systems in memory, which only root may mount."""
+The disks are small tmpfs file systems, so the tests require root."""
 
 import contextlib
 import os
@@ -34,7 +34,7 @@ class FullDisk(unittest.TestCase):
         return self.node.http("gateway", method, f"/kv/{key}", body).status
 
     def fill(self, query="", count_max=sys.maxsize):
-        """Puts until the disk is full; how many were taken."""
+        """Writes until the disk is full and returns the number of accepted puts."""
         count = 0
         while count < count_max:
             status = harness.wait_for(lambda: self.put_unless_overloaded(f"k{count}{query}"),
@@ -52,7 +52,7 @@ class FullDisk(unittest.TestCase):
     def expect_room(self):
         harness.wait_for(lambda: self.call("PUT", "x", VALUE) == 200, "room for a put", 60)
 
-    def test_deletes_make_room(self):
+    def test_deletes_free_space(self):
         self.start("96m", *FLAGS)
         for restart in (False, True):
             for i in range(self.fill()):
@@ -62,7 +62,7 @@ class FullDisk(unittest.TestCase):
                 self.node.start()
             self.expect_room()
 
-    def test_without_a_reserve_deletes_make_room_too(self):
+    def test_deletes_free_space_without_a_reserve(self):
         node = self.start("64m", "--set", "disk.reserve_bytes=0")
         for i in range(self.fill()):
             self.assertEqual(self.call("DELETE", f"k{i}"), 200)
@@ -71,7 +71,7 @@ class FullDisk(unittest.TestCase):
         self.assertEqual(node.stop(), 0)
 
     def test_half_of_one_large_shard_is_deleted(self):
-        """Compactions write the other half again, which is larger than the room that is left."""
+        """Compactions must rewrite the remaining half, which is larger than the free space."""
         self.start("96m", "--total-shards", "1", *FLAGS)
         self.put_all(range(700))
         for i in range(0, 700, 2):
@@ -79,27 +79,28 @@ class FullDisk(unittest.TestCase):
         self.put_all(range(0, 600, 2))
 
     def put_all(self, numbers):
-        """Each put may wait for space that comes back by itself."""
+        """Writes the keys, retrying each put until enough space has been reclaimed."""
         for i in numbers:
             harness.wait_for(lambda i=i: self.call("PUT", f"k{i}", VALUE) == 200,
                              f"room for k{i}", 60)
 
-    def test_puts_are_taken_until_live_data_fill_the_disk(self):
-        """The segments of the log, of 128 MiB, give back their space before a put is refused."""
+    def test_puts_are_accepted_until_live_data_fills_the_disk(self):
+        """The 128 MiB log segments must release their space before any put is rejected."""
         self.start("200m", "--set", "disk.reserve_bytes=40MiB")
         self.assertGreater(self.fill() * len(VALUE), 0.9 * (160 << 20))
 
-    def test_expiry_makes_room(self):
+    def test_expiry_frees_space(self):
         self.start("96m", *FLAGS)
-        self.fill("?ttl_ms=3000", 2000)  # of twice the disk, if room comes back that fast
+        # Write at most twice the disk size, because expiry may free space as fast as it is used.
+        self.fill("?ttl_ms=3000", 2000)
         self.expect_room()
 
-    def test_overwrites_make_room(self):
-        """Twice the disk is written, to ten keys."""
+    def test_overwrites_free_space(self):
+        """Writes twice the disk size to ten keys."""
         self.start("64m", "--total-shards", "1", *FLAGS)
         self.put_all(i % 10 for i in range(1300))
 
-    def test_a_node_that_only_reads_starts_again(self):
+    def test_read_only_node_restarts(self):
         node = self.start("64m", "--set", "disk.reserve_bytes=0")
         self.assertEqual(self.call("PUT", "k", b"value"), 200)
         other = node.data_dir / "other"
@@ -110,7 +111,7 @@ class FullDisk(unittest.TestCase):
             node.start()
             self.assertEqual(node.http("gateway", "GET", "/kv/k").body, b"value")
 
-    def test_puts_are_refused_and_the_rest_is_served(self):
+    def test_puts_are_rejected_while_gets_and_deletes_succeed(self):
         node = self.start("64m", "--set", "disk.reserve_bytes=16MiB")
         with clients.channel(node.rpc_address) as channel:
             client = clients.StubClient(channel)
@@ -130,7 +131,7 @@ class FullDisk(unittest.TestCase):
             client.put(key=b"a", value=b"3")
             self.assertEqual(client.get(key=b"a").value, b"3")
 
-    def test_health_status_and_refusals_say_it(self):
+    def test_status_and_errors_report_the_full_disk(self):
         node = self.start("64m", "--set", "disk.reserve_bytes=16MiB")
         other = node.data_dir / "other"
         self.take_rest(other)

@@ -1,5 +1,5 @@
-"""The troubleshooting tables of deploy/README.md: each sign is brought about, here or in the test
-that ELSEWHERE names, and the guide and the programs use the same words."""
+"""Checks the troubleshooting tables in deploy/README.md. Each symptom must be reproduced, either
+here or in the test listed in ELSEWHERE, and the guide must quote the programs accurately."""
 
 import contextlib
 import json
@@ -16,7 +16,8 @@ from slow_disk import BROKEN, HANG, SlowDisk
 GUIDE = (harness.SOURCE / "deploy/README.md").read_text("utf-8")
 CTL = str(harness.BUILD / "services/admin/ctl/norikvctl")
 
-ELSEWHERE = {  # sign: the test, and the words there
+# Maps each symptom that is tested elsewhere to the test file and a string in that file.
+ELSEWHERE = {
     "everything is slow": ("illness_test.py", "test_a_slow_disk"),
     "data.mdb: corrupt": ("metadata_test.py", ": corrupt"),
     "DISK_FULL": ("full_disk_test.py", "DISK_FULL"),
@@ -46,7 +47,7 @@ ELSEWHERE = {  # sign: the test, and the words there
 
 
 def signs():
-    """The first column of the tables, entry by entry."""
+    """Yields the entries in the first column of the troubleshooting tables."""
     for begin, end in (("| what the log or `/readyz`", "The address of a node may"),
                        ("## When something is wrong", None)):
         table = GUIDE[GUIDE.index(begin):GUIDE.index(end) if end else None]
@@ -64,7 +65,7 @@ class Signs(unittest.TestCase):
         return node
 
     def told(self, node, sign, *more):
-        """The log or /readyz says what the guide does."""
+        """Checks that the guide contains `sign`, and waits for it in the log or in /readyz."""
         self.assertTrue(sign in GUIDE or sign.split(":")[0] in GUIDE, sign)
 
         def said():
@@ -74,7 +75,7 @@ class Signs(unittest.TestCase):
             return all(words in text for words in (sign, *more))
         harness.wait_for(said, f"{node.log_path} to have: {sign}")
 
-    def test_every_sign_is_brought_about(self):
+    def test_every_symptom_has_a_test(self):
         here = pathlib.Path(__file__).read_text("utf-8").split("class Signs", 1)[1]
         found = list(signs())
         self.assertGreater(len(found), 30)
@@ -137,7 +138,7 @@ class Signs(unittest.TestCase):
         self.assertEqual(node.wait_ended(), 78)
         self.assertIn("raft.lease_ms", node.log_tail(3))
 
-    def test_an_address_for_clients(self):
+    def test_advertised_client_address(self):
         self.assertIn("a client connects to an address that it cannot reach", GUIDE)
         node = self.node("told-n0", "--set", "advertise_rpc_addr=db.example:7447").start()
         self.assertIn(b'"db.example:7447"', node.http("gateway", "GET", "/meta/cluster").body)
@@ -161,8 +162,8 @@ class Signs(unittest.TestCase):
         alone.start(wait=False)
         self.told(alone, "missing: another store: the seeds name only this node")
 
-    def test_a_name_of_several_nodes(self):
-        """As in Kubernetes."""
+    def test_seed_name_resolves_to_several_nodes(self):
+        """The seed name resolves to several nodes, as it does in Kubernetes."""
         hosts = harness.make_directory("hosts") / "hosts"
         hosts.write_text("127.0.0.1 localhost\n127.0.0.1 db.example\n127.0.0.2 db.example\n")
         nodes = [self.node(f"several-n{i}") for i in range(2)]
@@ -176,7 +177,7 @@ class Signs(unittest.TestCase):
             node.start(wait=False)
         self.told(nodes[0], "several nodes: set cluster.bootstrap_expect")
 
-    def test_numbers_of_shards_differ_and_then_the_other_node_is_gone(self):
+    def test_shard_count_mismatch_and_unreachable_seed(self):
         one, other = harness.make_cluster("shards", 2, "--total-shards", "4")
         right, one.flags = one.flags, (*one.flags[:-1], "8")
         for node in (one, other):
@@ -193,8 +194,8 @@ class Signs(unittest.TestCase):
         one.stop()
         self.told(one.start(wait=False), "no seed is reachable", f"127.0.0.1:{other.rpc_port}")
 
-    def test_the_founder_dies(self):
-        """Two of three are there, so one has promised to join the other's cluster."""
+    def test_bootstrapping_node_dies(self):
+        """Only two of three nodes start, so one commits to joining the other's cluster."""
         nodes = harness.make_cluster("founder", 3, "--total-shards", "4")
         for node in nodes[:2]:
             self.addCleanup(node.kill)
@@ -221,7 +222,8 @@ class Signs(unittest.TestCase):
             node.start(wait=False)
         for node in nodes:
             node.wait_ready()
-        for i in range(80):  # so that there are tables
+        # Write enough data to flush tables to disk.
+        for i in range(80):
             self.assertEqual(nodes[0].http("gateway", "PUT", f"/kv/{i}", f"{i}" * 8000).status, 200)
         ill = nodes[2]
         logs = "".join(node.log_path.read_text("utf-8") for node in nodes)

@@ -1,11 +1,12 @@
-"""One node of real processes, for tests: started in a directory of its own, found through the
-addresses that it writes into data_dir/run, ended without leaving anything behind.
+"""Runs NoriKV processes for system tests.
 
-Nothing keeps running: every process dies with the test program (PR_SET_PDEATHSIG, process group,
-atexit), and a process that outlives its node fails the test.  Nothing is thrown away after a
-failure: the logs stay below build/tests/system/ and their place is printed.
+Each node runs in its own directory, and the harness reads its addresses from data_dir/run.
 
-Waiting is always for a condition, with a deadline that only bounds a hang."""
+All processes are killed when the test program exits, using PR_SET_PDEATHSIG, process groups and
+atexit. A process that outlives its node fails the test. After a failure, the logs are preserved
+under tests/system in the build directory, and their path is printed.
+
+Tests wait for conditions rather than for fixed durations. Timeouts only guard against hangs."""
 
 import atexit
 import contextlib
@@ -33,7 +34,8 @@ SANITIZED = re.search(r"^NK_SANITIZE:\w+=.", (BUILD / "CMakeCache.txt").read_tex
                       re.MULTILINE) is not None
 
 ROLES = ("gateway", "shardhost", "gossip", "admin")
-PATIENCE = 120  # seconds; bounds a hang, decides nothing
+# The default timeout in seconds. It only guards against hangs.
+PATIENCE = 120
 
 TRUSTING = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 TRUSTING.check_hostname, TRUSTING.verify_mode = False, ssl.CERT_NONE
@@ -43,12 +45,12 @@ if tsan.is_used(BUILD):
 
 
 class Hang(AssertionError):
-    """A condition did not come true."""
+    """Raised when a wait for a condition times out."""
 
 
 def wait_for(condition, what, patience=PATIENCE):
-    """The first true result of condition().  One that takes long is asked less often, so that the
-    processors are left to the servers."""
+    """Polls condition() and returns its first true result. Raises Hang after `patience` seconds.
+    Slow conditions are polled less often, to leave CPU time for the servers."""
     deadline = time.monotonic() + patience
     while True:
         began = time.monotonic()
@@ -60,11 +62,13 @@ def wait_for(condition, what, patience=PATIENCE):
         time.sleep(min(max(2 * (time.monotonic() - began), 0.01), 0.1))
 
 
-_taken = []  # sockets whose names say that a port is ours until this program ends
+# Abstract Unix sockets that reserve port numbers until this program exits.
+_taken = []
 
 
 def _take(port):
-    """False: a server has it, or a test gave it to one that may be down for the moment."""
+    """Reserves a port. Returns False if the port is in use or is reserved by a test, whose server
+    may be temporarily down."""
     mark = socket.socket(socket.AF_UNIX)
     with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
         try:
@@ -79,8 +83,8 @@ def _take(port):
 
 
 def free_ports_apart(count):
-    """(first, step): `count` ports at one distance, for servers that must keep them over restarts:
-    outside of the range that the system hands out for port 0."""
+    """Reserves `count` evenly spaced ports and returns (first, step). The ports are outside the
+    ephemeral range, so servers can reuse them across restarts."""
     while True:
         first, step = random.SystemRandom().randrange(20000, 32000), 100
         if all(_take(first + i * step) for i in range(count)):
@@ -100,22 +104,24 @@ def program(role):
 
 
 def dying_with_us(*command):
-    """The command, to be killed with the thread that starts it.  No stop signal is ignored, as
-    SIGINT is in a background job of a shell.  Not a preexec_fn: that would need a fork, and gRPC's
-    fork handlers hang now and then while other threads are calling."""
+    """Wraps the command so that it is killed when the thread that started it exits.
+
+    Also restores the default handling of termination signals, because a shell ignores SIGINT in
+    background jobs. A preexec_fn would require a fork, and gRPC's fork handlers occasionally hang
+    while other threads have calls in progress."""
     return ["env", "--default-signal=HUP,INT,TERM", "setpriv", "--pdeathsig", "KILL", *command]
 
 
 def with_own_mounts():
-    """A command whose argument runs with mounts of its own.  In a chroot "/" is no mount point, and
-    unshare cannot make it private."""
+    """Returns a command prefix that creates a mount namespace. In a chroot, "/" is not a mount
+    point, so unshare cannot make it private."""
     with open("/proc/self/mountinfo", encoding="utf-8") as mounts:
         rooted = any(line.split()[4] == "/" for line in mounts)
     return ("unshare", "--mount", *(() if rooted else ("--propagation", "unchanged")))
 
 
 def processes_of(data_dir):
-    """pid -> name of all processes that were started for `data_dir`, zombies aside."""
+    """Returns a map from PID to name for the processes that use `data_dir`, excluding zombies."""
     found = {}
     for entry in os.listdir("/proc"):
         if not entry.isdigit():
@@ -131,9 +137,9 @@ def processes_of(data_dir):
 
 
 class Process:
-    """A program with a data directory, and whatever it starts.
+    """A program with a data directory, together with its child processes.
 
-    `flags` are added to its command line at the next start."""
+    `flags` are appended to the command line at the next start."""
 
     def __init__(self, directory, *flags, environment=None):
         self.directory = pathlib.Path(directory)
@@ -142,13 +148,17 @@ class Process:
         self.flags = flags
         self.environment = environment or {}
         self.process = None
-        self.wrapper = ()  # words before the command, as ("env", "--ignore-signal=HUP")
+        # A command prefix, such as ("env", "--ignore-signal=HUP").
+        self.wrapper = ()
         _started.append(self)
 
     node_id = "node0"
-    program = None       # which one
-    command_path = None  # where, if not in the build
-    roles = ()           # who must be ready
+    # The program name without the "norikv-" prefix.
+    program = None
+    # The path of the executable, or None to use the build directory.
+    command_path = None
+    # The roles that wait_ready() waits for.
+    roles = ()
 
     def address_flags(self):
         return ("--rpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0")
@@ -160,7 +170,8 @@ class Process:
 
     def start(self, wait=True):
         assert self.process is None, "already running"
-        for role in (self.program, *self.roles):  # what a former process wrote
+        # Remove the run files left by a previous process.
+        for role in (self.program, *self.roles):
             (self.data_dir / "run" / f"{role}.json").unlink(missing_ok=True)
         with open(self.log_path, "ab") as log:
             self.process = subprocess.Popen(
@@ -172,8 +183,7 @@ class Process:
         return self
 
     def wait_ready(self):
-        """All roles have written their addresses and say that they are ready, and so does the
-        program."""
+        """Waits until every role is ready and the program has written its run file."""
         for role in self.roles:
             wait_for(lambda role=role: self.is_ready(role), f"{role} to be ready; {self.log_path}")
         wait_for(self.is_announced, f"norikv-{self.program} to be ready; {self.log_path}")
@@ -195,13 +205,13 @@ class Process:
             return False
 
     def obstacle(self):
-        """The first line of the shardhost's /readyz; None: it does not answer."""
+        """Returns the first line of the shardhost's /readyz, or None if the request fails."""
         with contextlib.suppress(OSError, http.client.HTTPException, KeyError, ValueError):
             return self.http("shardhost", "GET", "/readyz").body.decode().split("\n")[0]
         return None
 
     def run_file(self, role):
-        """What the process wrote into data_dir/run."""
+        """Returns the parsed contents of the role's file in data_dir/run."""
         return json.loads((self.data_dir / "run" / f"{role}.json").read_text(encoding="utf-8"))
 
     @property
@@ -215,15 +225,15 @@ class Process:
         return processes_of(self.data_dir)
 
     def pid(self, role):
-        """The process of that role that runs now; None if none does."""
+        """Returns the PID of the role's process, or None if it is not running."""
         for pid, name in self.processes().items():
             if name == f"norikv-{role}":
                 return pid
         return None
 
     def http(self, role, method, path, body=None, headers=None, tls=None):
-        """One request on a connection of its own; the response has its body in `.body`.  Without
-        `tls`, an SSLContext, any certificate is taken."""
+        """Sends one request on a new connection and returns the response, with its body in `.body`.
+        Certificates are only verified if `tls`, an SSLContext, is given."""
         file = self.run_file(role)
         host, port = file["http_addr"].rsplit(":", 1)
         link = http.client.HTTPSConnection(host, int(port), timeout=30, context=tls or TRUSTING) \
@@ -235,12 +245,12 @@ class Process:
             return response
 
     def metric(self, name):
-        """Of the shardhost: the sum over all shards."""
+        """Returns the value of a shardhost metric, summed over all shards."""
         text = self.http("shardhost", "GET", "/metrics").body.decode()
         return sum(int(value) for value in re.findall(rf"(?m)^{name}(?:{{[^}}]*}})? (\d+)", text))
 
     def value_of(self, key):
-        """The answer for the key, 200 or 404, once the gateway has a leader for it."""
+        """Retries a GET of the key until it returns 200 or 404, and returns the response body."""
         def answered():
             with contextlib.suppress(OSError):
                 answer = self.http("gateway", "GET", f"/kv/{key}")
@@ -249,7 +259,7 @@ class Process:
         return wait_for(answered, f"{self.node_id} to answer for {key}").body
 
     def kill_role(self, role):
-        """kill -9 of one process.  False: it is not running just now."""
+        """Sends SIGKILL to the role's process. Returns False if it is not running."""
         pid = self.pid(role)
         if pid is None:
             return False
@@ -259,7 +269,7 @@ class Process:
 
     @contextlib.contextmanager
     def frozen(self, role):
-        """The process stands still, and goes on afterwards if it is still there."""
+        """Pauses the role's process with SIGSTOP for the duration of the `with` block."""
         pid = self.pid(role)
         os.kill(pid, signal.SIGSTOP)
         try:
@@ -269,7 +279,7 @@ class Process:
                 os.kill(pid, signal.SIGCONT)
 
     def kill(self):
-        """kill -9 of everything at once."""
+        """Sends SIGKILL to all processes and waits for them to exit."""
         if self.process is None:
             return
         for pid in (self.process.pid, *self.processes()):
@@ -278,21 +288,21 @@ class Process:
         self._ended(30)
 
     def kill_launcher(self):
-        """kill -9 of the first process alone: its children have to die with it."""
+        """Sends SIGKILL to the parent process only, and checks that its children also exit."""
         self.process.kill()
         self._ended(30)
 
     def stop(self, signal_number=signal.SIGTERM):
-        """An ordered stop; the exit code."""
+        """Shuts the program down gracefully and returns its exit status."""
         self.process.send_signal(signal_number)
         return self._ended(PATIENCE)
 
     def wait_ended(self):
-        """It ends by itself; the exit code."""
+        """Waits for the program to exit on its own and returns its exit status."""
         return self._ended(PATIENCE)
 
     def _ended(self, patience):
-        """Waits for the first process and for all others; the exit code of the first."""
+        """Waits for all processes to exit and returns the exit status of the parent."""
         try:
             code = self.process.wait(patience)
             wait_for(lambda: not self.processes(), "all processes to end", 30)
@@ -310,7 +320,7 @@ class Process:
                 os.kill(pid, signal.SIGKILL)
 
     def log(self):
-        """The parsed lines of the log; a line that is no JSON fails."""
+        """Returns the parsed log lines. Raises an exception if a line is not valid JSON."""
         return [json.loads(line) for line in
                 self.log_path.read_text(encoding="utf-8").splitlines()]
 
@@ -320,8 +330,8 @@ class Process:
 
 
 class Node(Process):
-    """norikv-server with its four children.  `keep_ports`: the same addresses after every restart,
-    else any free ones."""
+    """A norikv-server with its four child processes. If `keep_ports` is set, the node uses the same
+    ports after every restart. Otherwise it uses ephemeral ports."""
 
     program = "server"
     roles = ROLES
@@ -347,7 +357,7 @@ def ok_to_stop(node):
 
 
 def make_cluster(name, count, *flags, kind=Node):
-    """Nodes n0, n1 ... that know each other as seeds; none is started."""
+    """Returns nodes n0, n1, ... that have each other as seeds. Does not start them."""
     nodes = [kind(make_directory(f"{name}-{i}"), keep_ports=True) for i in range(count)]
     seeds = ",".join(f"127.0.0.1:{node.rpc_port}" for node in nodes)
     for i, node in enumerate(nodes):
@@ -357,8 +367,8 @@ def make_cluster(name, count, *flags, kind=Node):
 
 
 class Role(Process):
-    """One role by itself.  Roles in the same directory make one node.  `rpc_port`: 0 is any free
-    one."""
+    """A standalone role process. Roles that share a directory form one node. An `rpc_port` of 0
+    selects an ephemeral port."""
 
     def __init__(self, directory, role, *flags, node_id="node0", host="127.0.0.1", rpc_port=0):
         super().__init__(directory, *flags)
@@ -393,26 +403,29 @@ def _kill_everything():
 
 
 def own_work():
-    """What this test program leaves, if it leaves anything."""
+    """Returns the working directory of this test program."""
     return WORK / f"{pathlib.Path(sys.argv[0]).stem}-{os.getpid()}"
 
 
 def make_directory(name):
-    """An empty directory below WORK, kept if a test of this program fails.  It is given out under a
-    short name of its own, since the paths of local sockets may not be long."""
+    """Creates an empty directory under WORK, which is preserved if a test fails. Returns a short
+    symbolic link to it, because the length of Unix socket paths is limited."""
     directory = own_work() / name
-    shutil.rmtree(directory, ignore_errors=True)  # of a process that failed and had our number
+    # A failed run with the same PID may have left the directory behind.
+    shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True)
-    pid = os.environ.get("NK_OUTER_PID", os.getpid())  # in namespaces of podman.py all have one
+    # PIDs are not unique across the namespaces that podman.py creates, so use the outer PID.
+    pid = os.environ.get("NK_OUTER_PID", os.getpid())
     short = pathlib.Path(f"/tmp/norikv-{pid}-{len(_short_names)}")
-    short.unlink(missing_ok=True)  # of a process that was killed and had our number
+    # A killed run with the same PID may have left the link behind.
+    short.unlink(missing_ok=True)
     short.symlink_to(directory)
     _short_names.append(short)
     return short
 
 
 class NodeTest(unittest.TestCase):
-    """Tests that share one node; each class sets `flags` and the like."""
+    """Base class for tests that share one node. Subclasses can set `flags` and `keep_ports`."""
 
     flags = ()
     keep_ports = False
@@ -433,7 +446,7 @@ class NodeTest(unittest.TestCase):
 
 
 def sanitizer_reports(directory):
-    """Lines in the logs below that a sanitizer or a failed assertion wrote."""
+    """Returns the sanitizer reports and assertion failures in the logs under `directory`."""
     found = []
     for path in directory.rglob("*.log"):
         for line in path.read_text(encoding="utf-8", errors="replace").splitlines():
@@ -445,8 +458,8 @@ def sanitizer_reports(directory):
 
 
 def main():
-    """unittest.main, and at the end: reports of the sanitizers fail too, and the directory goes
-    unless something failed."""
+    """Runs the tests and exits. Sanitizer reports count as failures. The working directory is
+    removed only on success."""
     outcome = unittest.main(module="__main__", exit=False, verbosity=1).result
     directory = own_work()
     reports = sanitizer_reports(directory) if directory.exists() else []

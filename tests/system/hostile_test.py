@@ -1,6 +1,6 @@
-"""Callers that speak HTTP/2 just well enough to be a nuisance: requests that stop half-way, streams
-that nobody reads, sizes that lie, more than there is memory for.  Each of them gets what it is
-due, and everybody else is served as if they were not there."""
+"""Tests the gateway against misbehaving HTTP/2 clients that send partial requests, never read their
+streams, declare false lengths or try to exhaust memory. Each such client must receive the
+appropriate status, and other clients must be unaffected."""
 
 import contextlib
 import http.client
@@ -23,21 +23,25 @@ PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = (
     0, 1, 3, 4, 6, 7, 8, 9)
 END_STREAM, END_HEADERS, ACK = 1, 4, 1
-INITIAL_WINDOW_SIZE = 4  # a setting
+# The identifier of SETTINGS_INITIAL_WINDOW_SIZE.
+INITIAL_WINDOW_SIZE = 4
 CANCEL = struct.pack(">I", 8)
 
 PUT = "/norikv.v1.Kv/Put"
 WATCH = "/norikv.v1.Meta/WatchCluster"
 HEALTH_WATCH = "/grpc.health.v1.Health/Watch"
 REFLECTION = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
-GOOD_PUT = b"\x0a\x07hostile\x12\x01v"  # key and value
+# A serialized PutRequest with a key and a value.
+GOOD_PUT = b"\x0a\x07hostile\x12\x01v"
 
 OK, INVALID_ARGUMENT, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNIMPLEMENTED, UNAVAILABLE = (
     "0", "3", "4", "8", "12", "14")
 
 REQUEST_MAX = 2 << 20
-MEMORY_MAX = 512 << 20  # what gRPC may hold in the gateway
-MEMORY_BESIDE = 1 << 30  # the gateway's own, what the allocator keeps, and a sanitizer's part
+# The gateway's memory limit for gRPC.
+MEMORY_MAX = 512 << 20
+# An allowance for the gateway's other memory, allocator caches and sanitizer overhead.
+MEMORY_BESIDE = 1 << 30
 
 
 def frame(kind, flags, stream, body=b""):
@@ -46,7 +50,7 @@ def frame(kind, flags, stream, body=b""):
 
 
 def literal(name, value):
-    """A header field in its plainest form."""
+    """Encodes an HPACK literal header field without indexing or Huffman coding."""
     def text(data):
         size, length = len(data), b""
         if size < 127:
@@ -82,7 +86,8 @@ def many(count, make):
     return b"".join(make(2 * number + 1) for number in range(count))
 
 
-# What is sent on a fresh connection -> the status that stream 1 gets; None: none is due.
+# Each entry holds the bytes to send on a new connection and the expected status of stream 1, or
+# None if no status is expected.
 SESSIONS = {
     "headers alone": (begin(1, PUT), None),
     "half a message": (call(1, PUT, message(GOOD_PUT)[:7], end=False), None),
@@ -138,14 +143,15 @@ SESSIONS = {
 
 
 class Link:
-    """One connection, polite so far: settings are exchanged and acknowledged.  What comes in is
-    kept as (kind, flags, stream, body)."""
+    """An HTTP/2 connection that has completed the SETTINGS exchange. Received frames are stored as
+    (kind, flags, stream, body) tuples."""
 
     def __init__(self, address):
         host, port = address.rsplit(":", 1)
         self.socket = socket.create_connection((host, int(port)), timeout=harness.PATIENCE)
         self.socket.setblocking(False)
-        self.waiting = PREFACE + frame(SETTINGS, 0, 0)  # to be sent
+        # The bytes that have not been sent yet.
+        self.waiting = PREFACE + frame(SETTINGS, 0, 0)
         self.received = b""
         self.frames = []
         self.open = True
@@ -154,7 +160,7 @@ class Link:
         self.send(frame(SETTINGS, ACK, 0))
 
     def pump(self):
-        """Sends and reads what can be without waiting."""
+        """Sends and receives as much as possible without blocking."""
         try:
             if self.waiting:
                 self.waiting = self.waiting[self.socket.send(self.waiting[:1 << 20]):]
@@ -180,12 +186,12 @@ class Link:
             self.received = self.received[9 + size:]
 
     def send(self, data):
-        """All of it, unless the other side hangs up."""
+        """Blocks until all data has been sent or the peer closes the connection."""
         self.waiting += data
         harness.wait_for(lambda: self.pump() or not self.waiting or not self.open, "data to leave")
 
     def status(self, stream):
-        """The grpc-status of a call, once it is there; None: the connection ends without it."""
+        """Waits for the grpc-status of a stream. Returns None if the connection closes first."""
         def ended():
             self.pump()
             for kind, _, of, body in self.frames:
@@ -197,7 +203,7 @@ class Link:
         return None if result == "closed" else result
 
     def settled(self):
-        """Everything that was sent before has been read by the server: it answers a ping."""
+        """Waits for a PING acknowledgment, which shows that the server has read all prior data."""
         self.send(frame(PING, 0, 0, b"settled?"))
         harness.wait_for(lambda: self.pump() or not self.open or any(
             kind == PING and flags & ACK and body == b"settled?"
@@ -214,8 +220,8 @@ class Link:
 
 
 class Hog(Link):
-    """Begins requests of nearly the largest size and sends all of each but its end, as far as the
-    server's windows let it."""
+    """Starts requests close to the maximum size and sends as much as flow control allows, but never
+    completes them."""
 
     PIECE = 16000
 
@@ -286,7 +292,7 @@ class Hostile(harness.NodeTest):
         self.addCleanup(link.socket.close)
         return link
 
-    def test_each_session_gets_its_due_and_disturbs_nobody(self):
+    def test_each_session_gets_the_expected_status_and_service_continues(self):
         for number, (what, (sent, status)) in enumerate(SESSIONS.items()):
             with self.subTest(what):
                 link = self.link()
@@ -299,8 +305,9 @@ class Hostile(harness.NodeTest):
                 link.close(reset=number % 2 == 0)
         self.expect_service()
 
-    def test_requests_that_never_end_have_a_bounded_cost(self):
-        hogs = [Hog(self.node.rpc_address, 250) for _ in range(6)]  # 3 GiB if they were let
+    def test_incomplete_requests_use_bounded_memory(self):
+        # Without a limit, these requests would use 3 GiB.
+        hogs = [Hog(self.node.rpc_address, 250) for _ in range(6)]
         for hog in hogs:
             self.addCleanup(hog.socket.close)
         peak = 0
@@ -320,16 +327,17 @@ class Hostile(harness.NodeTest):
         self.expect_service()
 
     def serves(self):
-        """While memory is short a stream of anybody may be reset."""
+        """Returns whether a get succeeds. Under memory pressure, any stream may be reset."""
         try:
             return self.client.get(key=b"a", timeout=10).value == b"1"
         except grpc.RpcError:
             return False
 
-    def test_a_call_whose_message_comes_during_a_stop_may_be_tried_again(self):
-        """gRPC itself would end it as CANCELLED, which no client tries again."""
+    def test_a_call_whose_message_arrives_during_shutdown_is_retryable(self):
+        """By default, gRPC would fail the call with CANCELLED, which clients do not retry."""
         took = 1.0
-        while took > 0.2:  # the gateway does not wait longer than a quarter of a second
+        # Repeat if the machine was too slow, because the gateway waits for at most 250 ms.
+        while took > 0.2:
             harness.wait_for(self.serves, "a gateway")
             link = self.link()
             link.send(begin(1, PUT))
@@ -341,10 +349,11 @@ class Hostile(harness.NodeTest):
             link.send(frame(DATA, END_STREAM, 1, message(GOOD_PUT)))
             took = time.monotonic() - stopped
         self.assertEqual(link.status(1), UNAVAILABLE)
-        self.node.wait_ready()  # the next test wants a gateway
+        # The next test needs a running gateway.
+        self.node.wait_ready()
 
-    def test_a_stop_waits_for_none_of_them(self):
-        """Whoever is connected, and whatever has begun."""
+    def test_a_shutdown_does_not_wait_for_misbehaving_clients(self):
+        """Shutdown completes regardless of open connections and partial requests."""
         links = []
         for sent, _ in SESSIONS.values():
             link = self.link()
@@ -358,7 +367,7 @@ class Hostile(harness.NodeTest):
 
 
 class Shortage(unittest.TestCase):
-    """Clients want more descriptors than the gateway may have."""
+    """Tests clients that open more connections than the gateway's descriptor limit allows."""
 
     def setUp(self):
         self.node = harness.Node(harness.make_directory(self.id().rsplit(".", 1)[-1]),
@@ -370,7 +379,7 @@ class Shortage(unittest.TestCase):
         self.gateway = self.node.pid("gateway")
 
     def expect_service(self, name):
-        """By new connections, on both ports, from a shard that was not in use."""
+        """Checks that new connections to both ports can access a previously unused shard."""
         with clients.channel(self.node.rpc_address) as channel:
             grpc.channel_ready_future(channel).result(harness.PATIENCE)
             client = clients.StubClient(channel)
@@ -392,7 +401,7 @@ class Shortage(unittest.TestCase):
                 links[-1].sendall(sent)
         return links
 
-    def test_both_ports_answer_while_and_after_clients_hold_all_they_may(self):
+    def test_both_ports_respond_during_and_after_a_connection_flood(self):
         idle = PREFACE + frame(SETTINGS, 0, 0) + frame(SETTINGS, ACK, 0)
         for number, sent in enumerate((b"", PREFACE[:10], idle)):
             with self.subTest(sent):
@@ -404,7 +413,7 @@ class Shortage(unittest.TestCase):
                 self.expect_service(b"free%d" % number)
 
     def test_ports_that_cannot_accept_are_not_ready_and_recover(self):
-        """The limit sinks below what the process has open."""
+        """Lowers the descriptor limit below the number of descriptors that are already open."""
         host, port = self.node.http_address().rsplit(":", 1)
         monitor = http.client.HTTPConnection(host, int(port), timeout=harness.PATIENCE)
         self.addCleanup(monitor.close)

@@ -1,5 +1,5 @@
-"""The promises of the HTTP API, with curl: the same rows as contract_test.py, and what only HTTP
-has (percent-encoding, entity tags, methods, bodies, half requests)."""
+"""Tests the HTTP API with curl. Covers the same semantics as contract_test.py, as well as
+percent-encoding, entity tags, methods, request bodies and partial requests."""
 
 import json
 import pathlib
@@ -25,7 +25,8 @@ LONG_MS = 3600 * 1000
 class Answer:
     def __init__(self, status, headers, body):
         self.status = status
-        self.headers = headers  # lower-case name -> value
+        # Header names are in lowercase.
+        self.headers = headers
         self.body = body
 
     @property
@@ -38,7 +39,7 @@ class Answer:
 
 
 def curl(url, *arguments, body=None):
-    """One run of curl; the last answer if there were interim ones (100 Continue)."""
+    """Runs curl and returns the final response, skipping interim responses such as 100 Continue."""
     with tempfile.TemporaryDirectory(prefix="norikv-curl-") as directory:
         head, out = pathlib.Path(directory, "head"), pathlib.Path(directory, "body")
         command = ["curl", "--silent", "--show-error", "--path-as-is", "--max-time", "120",
@@ -52,7 +53,8 @@ def curl(url, *arguments, body=None):
         headers = {name.lower(): value.strip() for name, value in
                    (line.split(":", 1) for line in lines)}
         content = out.read_bytes() if out.exists() else b""
-        if "--head" in arguments:  # curl counts the head as content then
+        # With --head, curl also writes the headers to the output file.
+        if "--head" in arguments:
             content = content.removeprefix(heads)
         return Answer(int(status.split()[1]), headers, content)
 
@@ -133,18 +135,18 @@ class Semantics(HttpTest):
         self.assertEqual(answer.headers["content-length"], "5")
         self.assertEqual(self.head(self.key("missing")).status, 404)
 
-    def test_an_empty_value_is_a_value(self):
+    def test_an_empty_value_is_stored(self):
         for arguments in (("--data-binary", ""), ("--header", "Content-Length: 0")):
             answer = curl(self.url(self.key()), "--request", "PUT", *arguments)
             self.assertEqual(answer.status, 200, answer.body)
             self.expect_value(self.key(), b"", answer.etag)
 
-    def test_a_chunked_body_is_a_value(self):
+    def test_a_chunked_body_is_stored(self):
         value = bytes(range(256)) * 64
         etag = self.expect_put(self.key(), value, "Transfer-Encoding: chunked")
         self.expect_value(self.key(), value, etag)
 
-    def test_a_delete_tells_whether_a_live_key_was_there(self):
+    def test_a_delete_reports_whether_the_key_existed(self):
         written = version_of(self.expect_put(self.key(), b"value"))
         for there in (True, False):
             answer = self.delete(self.key())
@@ -155,7 +157,7 @@ class Semantics(HttpTest):
             self.assertGreater((body["version"]["term"], body["version"]["index"]), written)
             self.assertEqual(self.get(self.key()).status, 404)
 
-    def test_http_and_grpc_are_the_same_store(self):
+    def test_http_and_grpc_access_the_same_store(self):
         with clients.channel(self.node.rpc_address) as link:
             client = clients.StubClient(link)
             key = bytes(range(256)) + self.key().encode()
@@ -186,7 +188,7 @@ class Semantics(HttpTest):
                           "key exists")
         self.expect_value(self.key(), b"1", created)
 
-    def test_conditions_that_make_no_sense_are_refused(self):
+    def test_conditional_headers_are_validated(self):
         self.expect_put(self.key(), b"1")
         for header in ("If-Match: 1.2", 'If-Match: "x"', 'If-Match: "1"', 'If-Match: "1.2.3"',
                        'If-Match: "99999999999999999999.1"', 'If-Match: "1.2", "3.4"',
@@ -197,13 +199,13 @@ class Semantics(HttpTest):
                           "INVALID_ARGUMENT")
         self.expect_value(self.key(), b"1")
 
-    def test_a_time_to_live_ends(self):
+    def test_a_ttl_expires_the_key(self):
         self.expect_put(self.key(), b"value", query="ttl_ms=100")
         self.expect_put(self.key("long"), b"value", query=f"ttl_ms={LONG_MS}")
         harness.wait_for(lambda: self.get(self.key()).status == 404, "the expiry")
         self.expect_value(self.key("long"), b"value")
 
-    def test_a_retry_gets_the_first_answer_and_has_no_effect(self):
+    def test_a_retry_gets_the_original_response_and_has_no_effect(self):
         first = self.expect_put(self.key(), b"1", "Idempotency-Key: a")
         second = self.expect_put(self.key(), b"2")
         self.assertEqual(self.expect_put(self.key(), b"1", "Idempotency-Key: a"), first)
@@ -215,8 +217,8 @@ class Semantics(HttpTest):
         self.expect_error(self.put(self.key(), b"other", "Idempotency-Key: a"), 400,
                           "INVALID_ARGUMENT", "idempotency")
 
-    def test_an_idempotency_key_is_known_to_the_shard_of_the_request(self):
-        """Of 1024 shards, "hello" and "hello:1793" are in 309 and "world" is in 752."""
+    def test_an_idempotency_key_is_scoped_to_a_shard(self):
+        """With 1,024 shards, "hello" and "hello:1793" map to shard 309, and "world" to 752."""
         header = "Idempotency-Key: of a shard"
         first = self.expect_put("hello", b"1", header)
         self.expect_error(self.put("hello:1793", b"1", header), 400, "INVALID_ARGUMENT",
@@ -228,7 +230,7 @@ class Semantics(HttpTest):
         self.expect_value("hello", b"1", first)
         self.expect_value("world", b"2", other)
 
-    def test_every_consistency_reads_the_value_and_others_are_refused(self):
+    def test_every_consistency_level_works_and_unknown_levels_are_rejected(self):
         self.expect_put(self.key(), b"value")
         for consistency in CONSISTENCIES:
             answer = self.get(self.key(), f"consistency={consistency}")
@@ -236,7 +238,7 @@ class Semantics(HttpTest):
         self.expect_error(self.get(self.key(), "consistency=quorum"), 400, "INVALID_ARGUMENT",
                           "consistency")
 
-    def test_queries_that_make_no_sense_are_refused(self):
+    def test_query_parameters_are_validated(self):
         for query in ("ttl_ms=abc", "ttl_ms=-1", "ttl_ms=1.5", "ttl_ms=18446744073709551616",
                       "ttl_ms="):
             with self.subTest(query):
@@ -249,7 +251,7 @@ class Semantics(HttpTest):
                           "query parameter")
         self.assertEqual(self.get(self.key()).status, 404)
 
-    def test_headers_that_count_come_once_and_are_not_empty(self):
+    def test_headers_must_not_be_repeated_or_empty(self):
         for headers in (("Idempotency-Key: a", "Idempotency-Key: a"), ("Idempotency-Key;",),
                         ('If-Match: "1.2"', 'If-Match: "1.2"'), ("If-Match;",),
                         ("If-None-Match: *", "If-None-Match: *")):
@@ -260,7 +262,7 @@ class Semantics(HttpTest):
 
 
 class Keys(HttpTest):
-    """The key is what stands between /kv/ and the question mark, percent-decoded once."""
+    """Tests key parsing. The key is the path after /kv/, percent-decoded once."""
 
     def raw(self, path, *arguments, **rest):
         return curl(f"http://{self.node.http_address()}{path}", "--globoff", *arguments, **rest)
@@ -273,12 +275,12 @@ class Keys(HttpTest):
                 etag = self.expect_put(prefix + tail, tail)
                 self.expect_value(prefix + tail, tail, etag)
 
-    def test_one_key_has_many_spellings(self):
+    def test_percent_encodings_of_a_key_are_equivalent(self):
         self.assertEqual(self.raw("/kv/spelt%2fA%41", "--request", "PUT", body=b"v").status, 200)
         for spelling in ("/kv/spelt%2FAA", "/kv/spelt/AA", "/kv/%73pelt/A%41"):
             self.assertEqual(self.raw(spelling).body, b"v", spelling)
 
-    def test_plus_is_plus_and_dots_are_dots(self):
+    def test_plus_signs_and_dot_segments_are_literal(self):
         self.assertEqual(self.raw("/kv/a+b", "--request", "PUT", body=b"plus").status, 200)
         self.assertEqual(self.raw("/kv/a%20b").status, 404)
         self.assertEqual(self.raw("/kv/a%2Bb").body, b"plus")
@@ -286,7 +288,7 @@ class Keys(HttpTest):
         self.assertEqual(self.raw("/kv/dots").status, 404)
         self.assertEqual(self.raw("/kv/%2e%2e/kv/dots").body, b"dots")
 
-    def test_bad_percent_encoding_is_refused(self):
+    def test_bad_percent_encoding_is_rejected(self):
         for path in ("/kv/%", "/kv/a%2", "/kv/%zz", "/kv/%0g", "/kv/a%%20"):
             for arguments in ((), ("--request", "PUT"), ("--request", "DELETE"), ):
                 with self.subTest(f"{arguments} {path}"):
@@ -294,7 +296,7 @@ class Keys(HttpTest):
                     self.expect_error(self.raw(path, *arguments, body=body), 400,
                                       "INVALID_ARGUMENT")
 
-    def test_the_key_has_1_to_1024_bytes(self):
+    def test_the_key_must_be_1_to_1024_bytes(self):
         key = self.key().encode().ljust(KEY_MAX, b"\xe4")
         self.expect_put(key, b"value")
         self.expect_value(key, b"value")
@@ -305,7 +307,7 @@ class Keys(HttpTest):
 
 
 class Bodies(HttpTest):
-    def test_the_value_has_up_to_a_mebibyte(self):
+    def test_the_value_is_limited_to_1_mib(self):
         value = bytes(range(256)) * (VALUE_MAX // 256)
         etag = self.expect_put(self.key(), value)
         self.expect_value(self.key(), value, etag)
@@ -315,26 +317,26 @@ class Bodies(HttpTest):
             self.assertIn(str(VALUE_MAX), message)
         self.expect_value(self.key(), value, etag)
 
-    def test_a_request_beyond_two_mebibytes_is_refused_before_it_is_read(self):
-        """By its header alone: the body is never sent, so there is nothing to wait for."""
+    def test_a_request_above_2_mib_is_rejected_before_it_is_read(self):
+        """The server must reject the request based on its headers, because no body is sent."""
         for length in (REQUEST_MAX + 1, 2**62):
             with self.subTest(length):
                 head = (f"PUT /kv/{urllib.parse.quote(self.key(), safe='')} HTTP/1.1\r\nHost: x\r\n"
                         f"Content-Length: {length}\r\n\r\n")
                 self.assertIn(b" 413 ", self.talk(head.encode())[:16])
 
-    def test_targets_and_heads_have_a_limit(self):
+    def test_target_and_header_sizes_are_limited(self):
         self.expect_error(self.get("k" * 4200), 414, "INVALID_ARGUMENT")
         self.expect_error(self.put(self.key(), b"x", "X-Long: " + "x" * 9000), 431,
                           "INVALID_ARGUMENT")
 
-    def test_the_idempotency_key_has_up_to_128_bytes(self):
+    def test_the_idempotency_key_is_limited_to_128_bytes(self):
         self.expect_put(self.key(), b"1", "Idempotency-Key: " + "k" * 128)
         self.expect_error(self.put(self.key(), b"1", "Idempotency-Key: " + "k" * 129), 400,
                           "INVALID_ARGUMENT", "idempotency_key")
 
-    def test_bodies_of_two_lengths_are_refused(self):
-        """A proxy and this server could see two requests where one was sent."""
+    def test_ambiguous_body_lengths_are_rejected(self):
+        """An ambiguous length would allow request smuggling through a proxy."""
         path = urllib.parse.quote(self.key(), safe="")
         for headers in ("Content-Length: 1\r\nContent-Length: 2\r\n",
                         "Transfer-Encoding: chunked\r\nContent-Length: 2\r\n",
@@ -346,13 +348,13 @@ class Bodies(HttpTest):
         self.assertEqual(self.get(self.key()).status, 404)
 
     def talk(self, data):
-        """What comes back for these bytes."""
+        """Sends raw bytes on a new connection and returns the start of the response."""
         host, port = self.node.http_address().rsplit(":", 1)
         with socket.create_connection((host, int(port)), timeout=60) as link:
             link.sendall(data)
             return link.recv(65536)
 
-    def test_half_requests_disturb_nobody(self):
+    def test_incomplete_requests_do_not_affect_other_clients(self):
         host, port = self.node.http_address().rsplit(":", 1)
         path = urllib.parse.quote(self.key(), safe="")
         halves = (b"", b"G", b"GET /kv/a HTTP/1.1\r\nHo", b"\0\xff\r\n\r\n",
@@ -368,7 +370,7 @@ class Bodies(HttpTest):
             link.close()
         self.assertEqual(self.get(self.key()).status, 404)
 
-    def test_many_clients_at_once(self):
+    def test_many_concurrent_clients(self):
         problems = []
 
         def work(number):
@@ -394,7 +396,7 @@ class Routes(HttpTest):
         self.assertEqual({word.strip() for word in answer.headers["allow"].split(",")}, allowed)
         self.assertEqual(answer.error["code"], "UNIMPLEMENTED")
 
-    def test_other_methods_are_refused(self):
+    def test_other_methods_are_rejected(self):
         for method in ("POST", "PATCH", "OPTIONS", "NONSENSE"):
             self.expect_method_refused(method, "/kv/a", {"GET", "HEAD", "PUT", "DELETE"})
         for path in ("/health", "/health/quick", "/metrics", "/readyz", "/healthz",
@@ -407,7 +409,7 @@ class Routes(HttpTest):
             self.assertEqual(answer.status, 404, path)
             self.assertEqual(answer.error["code"], "UNIMPLEMENTED", path)
 
-    def test_the_cluster_is_told_as_json(self):
+    def test_the_cluster_view_is_returned_as_json(self):
         self.expect_put(self.key(), b"value")
 
         def led():

@@ -1,11 +1,11 @@
-"""Three nodes under load, and one of them falls ill: its disk is full, slow or hangs, its processes
-stand still, or its network loses a third of the packets.  Leaderships leave it and do not come back
-meanwhile, and clients notice it for a moment only.
+"""Tests three nodes under load while one node is degraded by a full, slow or hung disk, a paused
+process, or the loss of a third of its packets. Leaders must move off the node and stay off it
+during the fault, and clients must be affected only briefly.
 
-    NK_ILL_SECONDS   how long it is ill (default 8; the acceptance run is 30)
+NK_ILL_SECONDS sets the duration of the fault (default 8; the long run uses 30).
 
-How long requests took and how many elections there were is printed.  Only the acceptance run
-judges it: it needs a machine that does nothing else."""
+Request latencies and election counts are printed. Only the long run checks the latencies, because
+that requires an idle machine."""
 
 import contextlib
 import json
@@ -22,19 +22,21 @@ import network
 from slow_disk import HANG, SlowDisk
 
 ILL_SECONDS = float(os.environ.get("NK_ILL_SECONDS", "8"))
-LEAVE_SECONDS = 5  # so long leaderships may take to leave
+# The time allowed for leaders to move off the degraded node.
+LEAVE_SECONDS = 5
 SHARDS = 6
 FLAGS = ("--total-shards", str(SHARDS), "--set", "limits.request_timeout_ms=15000")
 
-# Classic BPF: random number < 2^32 / 3 -> drop (TC_ACT_SHOT).
+# A classic BPF program that drops a packet (TC_ACT_SHOT) with a probability of one third.
 LOSE_A_THIRD = "4,32 0 0 4294963256,53 0 1 2863311531,6 0 0 2,6 0 0 0"
 
 
 class Load:
-    """Puts through the gateways of some nodes, one after the other in each thread."""
+    """Sends puts to the gateways of the given nodes, sequentially within each thread."""
 
     def __init__(self, nodes):
-        self.results = []  # (when it ended, seconds, status)
+        # Each result is a tuple of completion time, latency in seconds and status.
+        self.results = []
         self.running = True
         self.threads = [threading.Thread(target=self.run, args=(node, i))
                         for i in range(2) for node in nodes]
@@ -59,7 +61,7 @@ class Load:
             thread.join()
 
     def p99(self, first, last):
-        """In milliseconds, of the requests that began in that time."""
+        """Returns the p99 latency in milliseconds of the requests started in [first, last)."""
         took = sorted(seconds for ended, seconds, _ in self.results
                       if first <= ended - seconds < last)
         return 1000 * took[int(len(took) * 0.99)]
@@ -69,7 +71,7 @@ class Load:
 
 
 def leaderships(nodes, node):
-    """How many shards the node leads, as another one says."""
+    """Returns the number of shards that `node` leads, according to another node."""
     other = nodes[0] if node is not nodes[0] else nodes[1]
     view = json.loads(other.http("gateway", "GET", "/meta/cluster").body)
     return sum(replica["node_id"] == node.node_id and replica.get("leader", False)
@@ -91,7 +93,7 @@ class Illness(unittest.TestCase):
 
     @contextlib.contextmanager
     def lost_packets(self, node):
-        """In both directions."""
+        """Drops a third of the node's packets in each direction."""
         def tc(*words):
             subprocess.run(["tc", *words], check=True)
         tc("qdisc", "add", "dev", node.machine.cable, "clsact")
@@ -104,7 +106,8 @@ class Illness(unittest.TestCase):
             tc("qdisc", "delete", "dev", node.machine.cable, "clsact")
 
     def fall_ill(self, ill, illness, clients, afterwards=1):
-        """Without one failed request.  It leads nothing for some seconds `afterwards`, either."""
+        """Injects the fault under load and checks that no request fails. The degraded node must not
+        lead any shard until `afterwards` seconds after the fault has cleared."""
         load = Load(clients)
         try:
             time.sleep(LEAVE_SECONDS)
@@ -160,18 +163,18 @@ class Illness(unittest.TestCase):
         self.fall_ill(ill, hung_disk(), self.nodes)
 
     def test_a_network_that_loses_a_third_of_the_packets(self):
-        """Clients of the node itself cannot be served well."""
+        """Sends no load to the degraded node, because its own clients are affected by the loss."""
         ill = self.nodes[1]
         self.fall_ill(ill, self.lost_packets(ill), [node for node in self.nodes if node is not ill])
 
-    def test_a_shardhost_that_stands_still(self):
+    def test_a_paused_shardhost(self):
         ill = self.nodes[1]
         self.fall_ill(ill, ill.frozen("shardhost"), self.nodes, afterwards=8)
 
 
 @unittest.skipUnless(os.geteuid() == 0, "only root may mount")
 class FullDisks(unittest.TestCase):
-    """Each node has a small disk of its own."""
+    """Tests a cluster in which each node has its own small disk."""
 
     def setUp(self):
         self.nodes = network.start_three_nodes(
@@ -186,7 +189,7 @@ class FullDisks(unittest.TestCase):
 
     @staticmethod
     def fill(node):
-        """Another program leaves two thirds of the reserve."""
+        """Simulates another program that fills the disk until two thirds of the reserve remain."""
         space = os.statvfs(node.data_dir)
         (node.data_dir / "other").write_bytes(bytes(space.f_bavail * space.f_frsize - (16 << 20)))
 
@@ -194,7 +197,7 @@ class FullDisks(unittest.TestCase):
         return self.nodes[node].http("gateway", method, f"/kv/{key}",
                                      b"value" if method == "PUT" else None)
 
-    def test_puts_go_on_while_a_quorum_has_room_and_deletes_always(self):
+    def test_puts_need_a_quorum_with_free_space_but_deletes_do_not(self):
         for i in range(40):
             self.assertEqual(self.call("PUT", f"k{i}").status, 200)
         load = Load(self.nodes)
@@ -208,7 +211,8 @@ class FullDisks(unittest.TestCase):
         self.assertEqual(load.failures(), [])
         for number in (2, 0):
             self.fill(self.nodes[number])
-            harness.wait_for(  # a leader on another node learns of it with the next heartbeat
+            # A leader on another node only learns of the full disk with the next heartbeat.
+            harness.wait_for(
                 lambda: all(self.call("PUT", f"k{i}").status == 507 for i in range(10)),
                 "refusals")
             self.assertIn(b"DISK_FULL: ", self.call("PUT", "k0").body)
@@ -222,9 +226,10 @@ class FullDisks(unittest.TestCase):
     def put_large(self, key):
         return self.nodes[2].http("gateway", "PUT", f"/kv/{key}", os.urandom(500000)).status
 
-    def test_a_disk_that_its_own_data_have_filled_gets_room_by_deletes(self):
-        """It is smaller than the others, so it gets no entries any more, nor the deletes.  The
-        others are small, too: large disks take minutes to free what was deleted."""
+    def test_deletes_free_space_on_a_disk_filled_by_replica_data(self):
+        """The smallest disk fills first, so its node stops accepting entries, including the
+        deletes. The other disks are also small, because large disks take minutes to reclaim deleted
+        data."""
         small = self.nodes[0]
         for node in self.nodes:
             size = "48m" if node is small else "88m"
@@ -246,7 +251,7 @@ class FullDisks(unittest.TestCase):
             self.assertEqual(len(small.value_of(key)) == 500000, key == keys[0])
             harness.wait_for(lambda k=key: self.call("PUT", k).status == 200, "a put")
 
-    def test_a_damaged_log_is_replaced_on_a_disk_that_is_more_than_half_full(self):
+    def test_a_corrupt_log_is_replaced_on_a_disk_that_is_more_than_half_full(self):
         """The data that was set aside could be the last copy, so only the operator may free the
         space that the new replicas need."""
         for i in range(140):
@@ -266,7 +271,7 @@ class FullDisks(unittest.TestCase):
         self.nodes[1].kill()
         self.assertEqual(len(node.value_of("k139")), 500000)
 
-    def test_shards_that_were_never_used_answer_like_others(self):
+    def test_unused_shards_serve_gets_and_deletes_when_disks_are_full(self):
         for node in self.nodes[1:]:
             self.fill(node)
         harness.wait_for(lambda: b"no room on n" in self.call("PUT", "k0").body,

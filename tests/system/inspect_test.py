@@ -1,9 +1,11 @@
-"""norikvctl inspect: what it says of the golden databases, whole and damaged, is what
-tests/golden/inspect has; nothing that it looks at is changed.
+"""Compares the output of `norikvctl inspect` for intact and corrupted golden databases with the
+files in tests/golden/inspect, and checks that the command does not modify its input.
 
-    python3 tests/system/inspect_test.py --rewrite
+To regenerate the expected output, run:
 
-writes those texts anew: read the difference, since others may read them with scripts."""
+  python3 tests/system/inspect_test.py --rewrite
+
+Review the resulting diff, because users' scripts may parse this output."""
 
 import os
 import pathlib
@@ -30,7 +32,7 @@ if REWRITE:
 
 
 def flip(name, *offsets):
-    """Damages bytes; an offset below 0 counts from the end."""
+    """Returns a function that flips a bit at each offset. Negative offsets count from the end."""
     def damage(directory):
         data = bytearray((directory / name).read_bytes())
         for offset in offsets:
@@ -67,10 +69,12 @@ def remove(name):
     return lambda directory: (directory / name).unlink()
 
 
-# What the text is called: the words, the database, the exit code, what was done to the database.
-# Of the lz4 one the first table has data blocks at 0, 1192, 1440, 1614, 1782 and 1967, index blocks
-# at 2076 and 2188, the top index at 2230, properties at 2288; the manifest has records at 1024,
-# 1039 and 2129.
+# Maps the name of each golden file to the arguments, the database, the expected exit status and the
+# modifications to apply.
+#
+# In the lz4 database, the first table has data blocks at offsets 0, 1192, 1440, 1614, 1782 and
+# 1967, index blocks at 2076 and 2188, the top-level index at 2230 and the properties at 2288. The
+# manifest has records at 1024, 1039 and 2129.
 CASES = {
     "sst-none": ("sst", "none", 0, ()),
     "sst-lz4": ("sst", "lz4", 0, ()),
@@ -120,7 +124,7 @@ CASES = {
 
 
 def picture(directory):
-    """Everything of the files that a program could have changed, but for when they were read."""
+    """Returns the contents and metadata of all files, excluding access times."""
     found = {}
     for path in sorted(directory.rglob("*")):
         status = path.stat()
@@ -141,8 +145,8 @@ class Inspect(unittest.TestCase):
         cls.directory = harness.make_directory("inspect")
 
     def prepare(self, name, database, damages):
-        """A copy of a golden database, of the newest version unless it says another one, below a
-        directory of its own, which is returned."""
+        """Copies a golden database into a new directory, applies `damages`, and returns the
+        directory. Uses the newest format version unless `database` is a path."""
         place = self.directory / name
         (place / "shard-7").mkdir(parents=True)
         source = DATABASES / database if "/" in database else DATABASES / NEWEST / database
@@ -157,7 +161,7 @@ class Inspect(unittest.TestCase):
         return {"sst": [f"shard-7/{OLD}", f"shard-7/{NEW}"], "manifest": ["shard-7/manifest"],
                 "shard": ["shard-7"], "log": [f"shard-7/{name}" for name in SEGMENTS]}[subject]
 
-    def test_texts_are_the_golden_ones(self):
+    def test_output_matches_golden_files(self):
         for name, (words, database, code, damages) in CASES.items():
             with self.subTest(name):
                 place = self.prepare(name, database, damages)
@@ -172,17 +176,17 @@ class Inspect(unittest.TestCase):
                 self.assertEqual(done.stdout.decode("ascii"), golden.read_text("ascii"))
                 self.assertEqual(b"CORRUPT" in done.stdout, code == 1)
 
-    def test_every_golden_text_is_of_a_case(self):
+    def test_every_golden_file_has_a_test_case(self):
         self.assertEqual({path.stem for path in TEXTS.iterdir()}, set(CASES))
 
-    def test_a_directory_that_may_not_be_written_is_looked_at(self):
+    def test_read_only_directory_can_be_inspected(self):
         place = self.prepare("read-only", "lz4", ())
         for path in (place / "shard-7", *(place / "shard-7").iterdir()):
             path.chmod(0o555 if path.is_dir() else 0o444)
         self.addCleanup((place / "shard-7").chmod, 0o755)
         self.assertEqual(run("inspect", "shard", "--check", "shard-7", cwd=place).returncode, 0)
 
-    def test_paths_of_any_form(self):
+    def test_accepts_absolute_and_relative_paths(self):
         place = self.prepare("paths", "lz4", ())
         inside = place / "shard-7"
         for words, where in ((("shard", str(inside)), "/"), (("shard", "."), inside),
@@ -192,7 +196,7 @@ class Inspect(unittest.TestCase):
             with self.subTest(words):
                 self.assertEqual(run("inspect", *words, cwd=where).returncode, 0)
 
-    def test_what_cannot_be_looked_at_is_one_line_and_2(self):
+    def test_invalid_input_prints_one_line_and_exits_with_2(self):
         place = self.prepare("nothing", "lz4", ())
         (place / "empty").mkdir()
         later = bytearray((DATABASES / NEWEST / "lz4" / OLD).read_bytes())
@@ -217,7 +221,7 @@ class Inspect(unittest.TestCase):
                 self.assertRegex(done.stderr.decode(), r"\Anorikvctl[^\n]*: [^\n]+\n\Z")
         self.assertEqual(picture(place), before)
 
-    def test_what_is_no_file_is_called_so(self):
+    def test_special_files_are_rejected(self):
         place = self.prepare("special", "lz4", [move(OLD, "moved"), fifo(OLD)])
         for subject in ("sst", "manifest"):
             for path in (f"shard-7/{OLD}", "/dev/null", "/dev/zero"):
@@ -231,7 +235,7 @@ class Inspect(unittest.TestCase):
             self.assertIn(f"CORRUPT shard-7/{OLD} at 0: cannot be read".encode(), done.stdout)
 
     @unittest.skipIf(harness.SANITIZED, "a sanitizer takes more address space than there is")
-    def test_short_memory_is_told(self):
+    def test_out_of_memory_is_reported(self):
         place = self.prepare("short", "lz4", [cut(OLD, 1 << 30), copy("manifest", "whole"),
                                               cut("manifest", 1 << 30)])
 
@@ -255,7 +259,8 @@ class Inspect(unittest.TestCase):
         self.assertRegex(done.stdout, NEW.encode() + rb" .* state=ok\n")
         self.assertRegex(done.stdout, rb"\nend corruptions=0\n\Z")
         self.assertEqual(done.stderr.count(b"\n"), 1)
-        flip(NEW, 100)(place / "shard-7")  # that something is damaged is known nevertheless
+        # Corruption in another table is still reported.
+        flip(NEW, 100)(place / "shard-7")
         done = look("shard", "--check", "shard-7", limit=256 << 20)
         self.assertEqual(done.returncode, 1)
         self.assertRegex(done.stdout, OLD.encode() + rb" .* state=unread\n")
@@ -263,13 +268,13 @@ class Inspect(unittest.TestCase):
         self.assertEqual(done.stderr.decode(),
                          "norikvctl: shard-7: not enough memory to inspect the file\n")
 
-    def test_one_bad_path_does_not_keep_the_others_from_being_told(self):
+    def test_bad_path_does_not_prevent_inspecting_other_paths(self):
         place = self.prepare("several", "lz4", [flip(OLD, 1450)])
         done = run("inspect", "sst", "gone.sst", *self.paths("sst"), cwd=place)
         self.assertEqual(done.returncode, 2)
         self.assertEqual(done.stdout.count(b"\nend corruptions="), 2)
 
-    def test_output_that_does_not_arrive_is_told(self):
+    def test_stdout_write_failure_is_reported(self):
         place = self.prepare("full", "lz4", ())
         for words in (("inspect", "shard", "shard-7"), ("--help",), ("--version",)):
             with self.subTest(words), open("/dev/full", "wb") as full:
@@ -288,7 +293,7 @@ class Inspect(unittest.TestCase):
         for words in ((), ("nonsense",)):
             self.assertEqual(run(*words, cwd="/").returncode, 2)
 
-    def test_the_readmes_name_every_option_and_every_line(self):
+    def test_readmes_document_every_option_and_line_type(self):
         text = run("inspect", "--help", cwd="/").stdout.decode()
         shardhost = harness.SOURCE / "services/shardhost"
         readme = "".join((shardhost / directory / "README.md").read_text("utf-8")

@@ -1,5 +1,5 @@
-"""What cmake --install and the Debian package bring: where it lies, what it needs, and that a node
-starts from it as the unit file says."""
+"""Tests the file layout and dependencies of `cmake --install` and the Debian package, and that a
+node starts with the command in the systemd unit."""
 
 import os
 import re
@@ -11,7 +11,8 @@ import harness
 
 PROGRAMS = ("norikv-server", "norikv-gateway", "norikv-shardhost", "norikv-gossip", "norikv-admin",
             "norikvctl")
-UNIT = "lib/systemd/system/norikv.service"  # below the prefix
+# This path is relative to the installation prefix.
+UNIT = "lib/systemd/system/norikv.service"
 FILES = (*(f"bin/{name}" for name in PROGRAMS), UNIT,
          "share/man/man1/norikvctl.1", "share/man/man1/norikv-server.1",
          "share/bash-completion/completions/norikvctl", "share/zsh/vendor-completions/_norikvctl",
@@ -35,7 +36,7 @@ class Installed(unittest.TestCase):
         self.directory = harness.make_directory(self.id().rsplit(".", 1)[1][:12])
 
     def starts(self, program, settings):
-        """The unit's command line, with addresses that are free and data of the test's own."""
+        """Runs the unit's command line with free ports and a temporary data directory."""
         units = program.parents[1] / "lib/systemd/system"
         *make, secret, size = exec_start(units / "norikv-secret.service")
         self.assertIn(f"\nLoadCredential=cluster.secret:{secret}\n",
@@ -49,7 +50,7 @@ class Installed(unittest.TestCase):
         node.start()
         self.assertEqual(node.stop(), 0)
 
-    def test_a_prefix_is_whole(self):
+    def test_install_to_prefix_is_complete(self):
         prefix = self.directory / "prefix"
         run("cmake", "--install", str(harness.BUILD), "--prefix", str(prefix))
         for file in FILES:
@@ -64,7 +65,7 @@ class Installed(unittest.TestCase):
         run("cmake", "--install", str(harness.BUILD), "--prefix", str(prefix))
         self.assertEqual(settings.read_text("utf-8"), "node_id: mine\n")
 
-    def test_the_package(self):
+    def test_debian_package(self):
         run("cpack", "-G", "DEB", "--config", str(harness.BUILD / "CPackConfig.cmake"),
             "-B", str(self.directory))
         packages = list(self.directory.glob("*.deb"))
@@ -89,7 +90,7 @@ class Installed(unittest.TestCase):
             self.assertNotRegex((root / "DEBIAN" / script).read_text("utf-8"), r"systemctl start")
         self.starts(root / "usr/bin/norikv-server", root / "etc/norikv/norikv.yaml")
 
-    def test_man_page_and_completion_know_every_option(self):
+    def test_man_page_and_completions_list_every_option(self):
         program = str(harness.BUILD / "services/admin/ctl/norikvctl")
         deploy = harness.SOURCE / "deploy"
         man = (deploy / "man/norikvctl.1").read_text("utf-8").replace("\\-", "-")

@@ -1,8 +1,8 @@
-"""Strangers at the ports of a closed cluster: processes without its secret, recordings, floods, and
-clients that take more than their part.  And a change of the secret under load.
+"""Tests a secured cluster against peers without the cluster secret, replayed traffic, floods and
+clients that exceed resource limits. Also tests secret rotation under load.
 
-    NK_FLOOD   frames, packets and requests for each port (default 3000; the acceptance run is
-               1000000)"""
+NK_FLOOD sets the number of frames, packets or requests sent to each port (default 3000; the long
+run uses 1000000)."""
 
 import collections
 import concurrent.futures
@@ -28,7 +28,8 @@ from leader_aware_test import LeaderAwareClient
 FLOOD = int(os.environ.get("NK_FLOOD", "3000"))
 SHARDS = 4
 BUS_ROLES = ("shardhost", "gossip", "admin")
-STRANGER = "127.0.0.9"  # localhost has no limits
+# Use a different source address, because localhost is exempt from the limits.
+STRANGER = "127.0.0.9"
 TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 TLS.check_hostname, TLS.verify_mode = False, ssl.CERT_NONE
 TLS.set_alpn_protocols(["h2"])
@@ -52,7 +53,8 @@ def connect(port, tls=False, narrow=False):
     link.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     link.settimeout(harness.PATIENCE)
-    if narrow:  # the server's writes block soon
+    # A small receive buffer makes the server's writes block early.
+    if narrow:
         link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2048)
         link.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 200)
     link.bind((STRANGER, 0))
@@ -61,7 +63,7 @@ def connect(port, tls=False, narrow=False):
 
 
 def is_ended(link, data=b""):
-    """Sends it, and reads until the server ends the connection."""
+    """Sends `data` and reads until the server closes the connection."""
     with contextlib.suppress(ConnectionError, ssl.SSLError):
         link.sendall(data)
         while link.recv(1 << 16):
@@ -78,7 +80,7 @@ def mutated(chance, data):
 
 
 def memory_mib(node):
-    """The most that each process has had."""
+    """Returns the peak resident memory of each role in MiB."""
     peaks = {}
     for role in harness.ROLES:
         with open(f"/proc/{node.pid(role)}/status", encoding="utf-8") as status:
@@ -88,7 +90,7 @@ def memory_mib(node):
 
 @contextlib.contextmanager
 def recording(ports):
-    """Yields (protocol, source port, port) -> payloads of all that is sent to these ports."""
+    """Captures traffic to `ports`. Yields a map from (protocol, source port, port) to payloads."""
     packets = collections.defaultdict(list)
     try:
         tap = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(0x0800))
@@ -132,7 +134,7 @@ class Closed(unittest.TestCase):
 
     @contextlib.contextmanager
     def served(self):
-        """No call of a client that retries with idempotency keys fails meanwhile."""
+        """Runs a client that retries with idempotency keys, and checks that no call fails."""
         client = LeaderAwareClient([f"127.0.0.1:{node.rpc_port}" for node in self.nodes], SHARDS,
                                    self.keys.root_channel)
         ended = threading.Event()
@@ -155,7 +157,7 @@ class Closed(unittest.TestCase):
         self.assertEqual(client.counts["failed"], 0, client.counts)
 
     def expect_untouched(self):
-        """No frame and no packet of a stranger has come as far as a role."""
+        """Checks that no unauthenticated frame or packet has reached a role's message handlers."""
         page = self.node.http("gateway", "GET", "/metrics").body.decode()
         self.assertEqual(set(re.findall(
             r"(?m)^(?:swim_packets_malformed|norikv_bus_messages_malformed|shardhost_dropped_frames"
@@ -163,7 +165,7 @@ class Closed(unittest.TestCase):
         self.assertIn(f"\nswim_cluster_size {len(self.nodes)}\n", page)
 
     def expect_kept_out(self, *flags):
-        """A whole node with these settings."""
+        """Starts a node with the given flags and checks that it cannot join the cluster."""
         before = refusals(self.node, "gossip", "gossip")
         intruder = harness.Node(harness.make_directory("intruder"), "--total-shards", str(SHARDS),
                                 "--seed-nodes", f"127.0.0.1:{self.node.rpc_port}", *flags)
@@ -177,7 +179,7 @@ class Closed(unittest.TestCase):
 
 
 class Inside(Closed):
-    def test_the_secret_is_changed_under_load(self):
+    def test_secret_rotation_under_load(self):
         self.start(3)
         former = Keys()
         old, new = (keys.secret_file.read_text("utf-8") for keys in (self.keys, former))
@@ -195,7 +197,7 @@ class Inside(Closed):
         self.keys.user(self.node, "list")
 
     def record(self):
-        """Datagrams for the first node, and a connection to its shardhost from its beginning."""
+        """Captures datagrams sent to the first node, and the start of a shardhost connection."""
         bus = bus_port(self.node, "shardhost")
         with recording({bus, self.node.rpc_port}) as packets:
             def found(protocol):
@@ -210,7 +212,7 @@ class Inside(Closed):
         self.nodes[1].wait_ready()
         return [*itertools.chain(*found(socket.IPPROTO_UDP))], connections()[0]
 
-    def test_recordings_and_floods_change_nothing(self):
+    def test_replays_and_floods_have_no_effect(self):
         self.start(3)
         datagrams, connection = self.record()
         self.assertNotIn(b"n1\0", b"".join(datagrams))
@@ -219,7 +221,8 @@ class Inside(Closed):
             for datagram in datagrams:
                 udp.sendto(datagram, ("127.0.0.1", self.node.rpc_port))
             harness.wait_for(lambda: refusals(self.node, "gossip", "gossip") >= len(datagrams) - 2,
-                             "the recorded datagrams to be refused")  # a hello is only answered
+                             # A replayed hello receives a reply and is not counted as a rejection.
+                             "the recorded datagrams to be refused")
             self.assertIn("replayed packet", [line["reason"] for line in audit(self.node)])
             self.flood_gossip(chance, udp, datagrams)
             for role in BUS_ROLES:
@@ -243,7 +246,7 @@ class Inside(Closed):
         print(f"gossip: {refused} packets refused")
 
     def flood_bus(self, chance, role, recorded):
-        """Ten frames on each connection."""
+        """Floods the role's bus port with ten random frames per connection."""
         port = bus_port(self.node, role)
         before = refusals(self.node, "bus", role)
         for beginning in (recorded, CLEAR_GREETING + b"\0\1x", b"\1\0\2\0x" * 20):
@@ -260,7 +263,7 @@ class Inside(Closed):
         print(f"{role}: {refusals(self.node, 'bus', role) - before} connections refused")
 
     def flood_grpc(self, chance, token):
-        """99 calls that are answered, then one that is mutated as a whole."""
+        """Sends 99 well-framed calls on each connection, followed by one with mutated framing."""
         paths = (h2.PUT, "/norikv.v1.Kv/Get", "/norikv.v1.Kv/Delete", "/norikv.v1.Admin/AddUser",
                  "/norikv.v1.Admin/TransferShard", "/grpc.health.v1.Health/Check", "/none")
         for _ in range(FLOOD // 100):
@@ -280,7 +283,8 @@ class Inside(Closed):
                 link.sendall(mutated(chance, calls[-1]))
 
     def flood_http(self, chance, token):
-        """The same."""
+        """Sends 99 well-framed requests on each connection, followed by one with mutated
+        framing."""
         def text(model):
             return re.sub(rb"[^!-~]", b"%", mutated(chance, model))
         for _ in range(FLOOD // 100):
@@ -311,7 +315,7 @@ class Greed(Closed):
         harness.wait_for(lambda: [line for line in audit(self.node) if reason in line["reason"]
                                   and line["address"].startswith(STRANGER)], reason)
 
-    def test_frames_that_gRPC_does_not_limit(self):
+    def test_gateway_limits_frames_that_grpc_does_not(self):
         beginning = h2.PREFACE + h2.frame(h2.SETTINGS, 0, 0)
         endless = h2.frame(h2.HEADERS, 0, 1, b"\0\1x\x7f\x81\xff\xff\x7f") \
             + h2.frame(h2.CONTINUATION, 0, 1, b"a") * 100000
@@ -324,7 +328,7 @@ class Greed(Closed):
                 self.assertTrue(is_ended(self.open(self.node.rpc_port, tls), beginning + frames))
                 self.expect_told(reason)
 
-    def test_one_host_gets_only_a_part(self):
+    def test_connections_are_limited_per_host(self):
         with self.served():
             for _ in range(1100):
                 self.open(self.node.rpc_port)
@@ -334,7 +338,8 @@ class Greed(Closed):
                 self.open(first.getpeername()[1]).sendall(b"\xff")
             self.expect_told("too many handshakes")
             self.node.kill_role("admin")
-            self.keys.user(self.node, "list")  # it has come through to the shardhost
+            # This succeeds only if the restarted admin process can connect to the shardhost.
+            self.keys.user(self.node, "list")
             with socket.create_connection(self.node.http_address().split(":")) as own:
                 for _ in range(1100):
                     self.open(port_of(self.node.http_address()))
@@ -343,7 +348,7 @@ class Greed(Closed):
                     self.assertIn(b" 200 ", link.recv(100))
 
     def begin(self, narrow=False):
-        """A connection that has acknowledged the server's settings, and reads nothing more."""
+        """Returns a connection that has acknowledged the server's settings and stopped reading."""
         link = self.enterContext(connect(self.node.rpc_port, True, narrow))
         link.sendall(h2.PREFACE + h2.frame(h2.SETTINGS, 0, 0, struct.pack(
             ">HI", h2.INITIAL_WINDOW_SIZE, 0)))
@@ -353,7 +358,8 @@ class Greed(Closed):
 
     @staticmethod
     def send(link, pieces):
-        """(frames, bytes of DATA in them): each when the window of the connection has room."""
+        """Sends each (frames, DATA length) pair once the connection's flow control window
+        allows."""
         window = 65535
         with link.makefile("rb") as answers:
             for piece, data_bytes in pieces:
@@ -379,19 +385,19 @@ class Greed(Closed):
         if not harness.SANITIZED:
             self.assertLess(memory_mib(self.node)["gateway"], 640)
 
-    def test_calls_that_do_not_end(self):
+    def test_incomplete_calls_use_bounded_memory(self):
         piece = h2.message(b"x" * 16000, length=1 << 20)
         check = "/grpc.health.v1.Health/Check"
         self.expect_bounded(12, [(h2.begin(stream, check) + h2.frame(h2.DATA, 0, stream, piece) * 4,
                                   4 * len(piece)) for stream in range(1, 2000, 2)])
         self.expect_bounded(60, [(h2.many(1000, lambda stream: h2.begin(stream, h2.WATCH)), 0)])
 
-    def test_streams_that_need_no_token(self):
+    def test_unauthenticated_streams_are_limited(self):
         watches = h2.many(1000, lambda stream: h2.call(stream, h2.HEALTH_WATCH, h2.message(b"")))
         self.expect_bounded(3, [(watches, 5000)], "streams of health")
 
     def test_a_client_that_reads_nothing_and_resets_its_calls(self):
-        """While its answers are stuck, gRPC's handshakes run on more than one thread."""
+        """While the responses are blocked, gRPC runs handshakes on multiple threads."""
         link = self.begin(narrow=True)
         streams = itertools.count(1, 2)
 
@@ -399,7 +405,8 @@ class Greed(Closed):
             batch = [*itertools.islice(streams, 400)]
             link.sendall(b"".join(h2.call(stream, h2.PUT, h2.message(h2.GOOD_PUT))
                                   for stream in batch))
-            time.sleep(0.05)  # 8,000 resets a second: half of FRAMES_IDLE_MAX
+            # Send 8,000 resets per second, which is half of FRAMES_IDLE_MAX.
+            time.sleep(0.05)
             link.sendall(b"".join(h2.frame(h2.RST_STREAM, 0, each, h2.CANCEL) for each in batch))
 
         def is_answered(_):
@@ -416,7 +423,7 @@ class Greed(Closed):
                 call_and_reset()
         self.expect_told("take too much memory")
 
-    def test_half_a_handshake_costs_no_processor(self):
+    def test_partial_handshake_uses_no_cpu(self):
         def seconds():
             page = self.node.http("gateway", "GET", "/metrics").body.decode()
             return float(re.search(r'process_cpu_seconds_total{role="gateway"} (\S+)', page)[1])
@@ -426,7 +433,7 @@ class Greed(Closed):
         time.sleep(3)
         self.assertLess(seconds() - before, 0.5)
 
-    def test_limits_hold_before_they_are_acknowledged(self):
+    def test_limits_apply_before_settings_are_acknowledged(self):
         bomb = h2.headers(h2.PUT) + b"\x40\1x\1y" + b"\xbe" * 16000
         for make in (lambda stream: h2.frame(h2.HEADERS, h2.END_HEADERS, stream, bomb),
                      lambda stream: h2.begin(stream, h2.WATCH)):
@@ -435,8 +442,8 @@ class Greed(Closed):
         self.expect_told("does not keep to the limits")
         self.assertEqual(refusals(self.node, "limit"), 2)
 
-    def test_headers_that_grpc_knows_end_no_process(self):
-        """With a metadata processor the first of them aborts gRPC 1.51."""
+    def test_reserved_grpc_headers_do_not_crash_the_gateway(self):
+        """The first of these headers aborts gRPC 1.51 if a metadata processor is installed."""
         pid = self.node.pid("gateway")
         for name in ("grpclb_client_stats", "lb-token", "lb-cost-bin", "grpc-tags-bin", "host",
                      "grpc-trace-bin", "grpc-status", "grpc-message", "grpc-retry-pushback-ms",

@@ -1,4 +1,4 @@
-"""The files of deploy/make-secrets, the settings that name them, and clients that use them."""
+"""Generates credentials with deploy/make-secrets and provides settings and clients for them."""
 
 import itertools
 import re
@@ -15,7 +15,7 @@ _numbers = itertools.count()
 
 
 def settings(**values):
-    """Flags; "__" in a name is a dot."""
+    """Converts keyword arguments to --set flags, replacing "__" in each name with a dot."""
     return tuple(word for name, value in values.items()
                  for word in ("--set", f"{name.replace('__', '.')}={value}"))
 
@@ -37,7 +37,7 @@ def audit(node):
 
 
 def status_of(call, *arguments, **options):
-    """The name of its gRPC status."""
+    """Makes the call and returns the name of its gRPC status code."""
     try:
         call(*arguments, **options)
         return "OK"
@@ -63,7 +63,7 @@ class Keys:
                        *settings(auth__required="true", auth__admin_token_file=self.root_file))
 
     def issue(self, *words):
-        """deploy/make-certs; for a client its certificate and key."""
+        """Runs deploy/make-certs. For a client, returns the paths of its certificate and key."""
         subprocess.run([harness.SOURCE / "deploy/make-certs", self.directory, *words], check=True)
         return self.directory / f"{words[-1]}.pem", self.directory / f"{words[-1]}.key"
 
@@ -85,7 +85,7 @@ class Keys:
         return context
 
     def ctl(self, node, *words, as_holder=True):
-        """norikvctl with the secret."""
+        """Runs norikvctl, authenticating with the cluster secret if `as_holder` is set."""
         return subprocess.run(
             [members.CTL, *words, "--addr", node.rpc_address,
              *(("--ca-file", self.ca) if node.run_file("gateway").get("tls") else ()),
@@ -93,7 +93,7 @@ class Keys:
             capture_output=True, text=True, timeout=harness.PATIENCE, check=False)
 
     def user(self, node, *words):
-        """norikvctl user, which must succeed; what it prints."""
+        """Runs `norikvctl user`, checks that it succeeds, and returns its output."""
         result = self.ctl(node, "user", *words)
         assert result.returncode == 0, result
         return result.stdout.strip()

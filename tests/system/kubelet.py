@@ -1,12 +1,12 @@
-"""The parts of Kubernetes that `podman kube play` lacks, for kubernetes_test.py.
+"""Emulates the Kubernetes features that `podman kube play` lacks, for kubernetes_test.py.
 
-    kubelet       fills in the fields of the pod in its environment, runs its probes, and stops it
-    controllers   make pods of the templates of StatefulSets and Deployments, and replace them
-    Secrets       a volume of one is a directory of the host
-    Services      a headless one is a name of its pods in podman's DNS; the other one is an address
-                  that iptables translates to a ready pod, as kube-proxy does
+  - The kubelet injects pod fields into the environment, runs probes and stops pods.
+  - Controllers create and replace pods from StatefulSet and Deployment templates.
+  - Secret volumes are backed by host directories.
+  - A headless Service is an alias for its pods in podman's DNS. The other Service is an address
+    that iptables translates to a ready pod, as kube-proxy does.
 
-No container is started again.  Where a kubelet would do so, the test fails."""
+Containers are never restarted. The test fails wherever a real kubelet would restart a container."""
 
 import copy
 import itertools
@@ -32,15 +32,17 @@ SECRET_KEYS = re.findall(r'--from-file "\$2/([\w.]+)"',
 class Pod:
     def __init__(self, cluster, workload, name):
         self.cluster, self.name = cluster, name
-        self.address = f"{SUBNET}.{next(cluster.addresses)}"  # each one is new
+        # Addresses are never reused.
+        self.address = f"{SUBNET}.{next(cluster.addresses)}"
         template = copy.deepcopy(workload["spec"]["template"])
         self.labels, self.spec = template["metadata"]["labels"], template["spec"]
         self.container, = self.spec["containers"]
         self.role = self.container["name"]
         self.container_name = f"{name}-{self.role}"
-        self.declared_ports = self.container.pop("ports")  # podman would publish them on the host
+        # Remove the ports from the spec, because podman would publish them on the host.
+        self.declared_ports = self.container.pop("ports")
         self.ports = {port["name"]: port["containerPort"] for port in self.declared_ports}
-        # Podman would run curl in the container for these.
+        # Remove the probes, because podman would implement them by running curl in the container.
         self.readiness = self.container.pop("readinessProbe")
         self.liveness = self.container.pop("livenessProbe")
         self.ready = False
@@ -65,7 +67,8 @@ class Pod:
             known[entry["name"]] = entry["value"]
 
     def _name_volumes(self, claim_templates):
-        """Podman 4.3 gives all pods the same emptyDir, so each pod gets a new claim for it."""
+        """Maps the pod's volumes to types that podman supports. Podman 4.3 shares an emptyDir
+        between all pods, so each emptyDir is replaced with a new claim."""
         volumes = self.spec.setdefault("volumes", [])
         for volume in volumes:
             if volume.pop("emptyDir", None) is not None:
@@ -101,7 +104,7 @@ class Pod:
         return podman.http_get(self.address, self.ports[port], path, timeout, scheme == "HTTPS")
 
     def _failures(self, probe):
-        """After each period: how often the probe has failed in a row."""
+        """Runs the probe once per period and yields the number of consecutive failures."""
         count = 0
         while not self.terminating.wait(probe["periodSeconds"]):
             status, _ = self.get(**probe["httpGet"], timeout=probe["timeoutSeconds"])
@@ -134,7 +137,8 @@ class Pod:
             thread.join()
 
     def delete(self):
-        """It must have run until now, and end with code 0 within its grace time."""
+        """Deletes the pod. It must still be running, and must exit with status 0 within its grace
+        period."""
         self.end_probes()
         self.cluster.update_endpoints()
         assert pathlib.Path(f"/proc/{self.pid}").exists(), f"{self.name} has ended"
@@ -158,10 +162,12 @@ class Cluster:
         self.keys = Keys(names=("127.0.0.1", SERVICE_ADDRESS,
                                 *(f"{SUBNET}.{i}" for i in range(2, 99))))
         self.pods = {}
-        self.killed = []  # names of the pods that a kubelet would have killed
+        # The names of the pods that a real kubelet would have killed.
+        self.killed = []
         self.liveness_results = []
         self.addresses, self.suffixes = itertools.count(2), itertools.count()
-        self.podman_lock = threading.Lock()  # one change of the network at a time
+        # Serializes changes to the podman network.
+        self.podman_lock = threading.Lock()
         self.endpoints_lock = threading.Lock()
         podman.run("network", "create", "--subnet", f"{SUBNET}.0/24", NETWORK)
         podman.command("ip", "address", "add", SERVICE_ADDRESS, "dev", "lo")
@@ -177,11 +183,11 @@ class Cluster:
         return [pod for _, pod in sorted(self.pods.copy().items()) if role in (None, pod.role)]
 
     def pod_spec(self, role):
-        """The template.  A change holds for the pods that are made after it."""
+        """Returns the role's pod template. Changes apply to pods that are created later."""
         return self.workloads[role]["spec"]["template"]["spec"]
 
     def update_endpoints(self):
-        """New connections go to any ready pod.  Open connections stay."""
+        """Routes new connections to a random ready pod. Existing connections are unaffected."""
         with self.endpoints_lock:
             spec = self.service["spec"]
             ready = [pod for pod in self.pods_of() if pod.ready and not pod.terminating.is_set()
@@ -200,7 +206,8 @@ class Cluster:
         return Pod(self, workload, f"{workload['metadata']['name']}-{suffix}")
 
     def start(self):
-        """Gossip comes last: the name of the seed does not exist when the others start."""
+        """Starts all pods. Gossip starts last, so that the seed name does not yet resolve when the
+        other roles start."""
         for role in sorted(self.workloads, key=lambda role: role == "gossip"):
             workload = self.workloads[role]
             for ordinal in range(workload["spec"]["replicas"]):
@@ -212,8 +219,10 @@ class Cluster:
             pod.wait_ready()
 
     def roll(self, role):
-        """A StatefulSet stops a pod, starts it, and goes on when it is ready.  A Deployment of up
-        to three starts a new pod first, and does not wait for the end of the old one."""
+        """Performs a rolling update of the role's pods.
+
+        A StatefulSet replaces one pod at a time and waits for it to become ready. A Deployment with
+        up to three replicas starts the new pod first and does not wait for the old pod to exit."""
         if self.workloads[role]["kind"] == "StatefulSet":
             for ordinal, old in reversed(list(enumerate(self.pods_of(role)))):
                 old.delete()

@@ -1,8 +1,11 @@
-"""The pods of deploy/kubernetes, run by `podman kube play` with their own probes and limits;
-kubelet.py acts as Kubernetes.  Clients come through the Service and retry with idempotency keys.
+"""Runs the pods in deploy/kubernetes with `podman kube play`, using their declared probes and
+limits. kubelet.py emulates Kubernetes. Clients connect through the Service and retry with
+idempotency keys.
 
-    NK_LONG      1: the acceptance run (podman.py)
-    NK_OVERLAY   which overlay (default production)"""
+Environment variables:
+
+  NK_LONG      Set to 1 for the long run (see podman.py).
+  NK_OVERLAY   The overlay to test (default: production)."""
 
 import contextlib
 import json
@@ -29,14 +32,15 @@ def setUpModule():
 
 
 class ClientInCluster(LeaderAwareClient):
-    """It can resolve the name of the Service."""
+    """A client that resolves the Service name, as a client inside the cluster would."""
 
     def link(self, address):
         return super().link(address.replace(SERVICE_NAME, kubelet.SERVICE_ADDRESS))
 
 
 def cgroup_value(pod, *files):
-    """The first number in one of these files of its cgroup; versions 1 and 2 have other names."""
+    """Returns the first number in whichever of `files` exists in the pod's cgroup. The file names
+    differ between cgroup v1 and v2."""
     paths = [pathlib.Path(f"/proc/{pod.pid}/root/sys/fs/cgroup", file) for file in files]
     return int(next(path for path in paths if path.exists()).read_text("utf-8").split()[0])
 
@@ -73,7 +77,8 @@ class Pods(podman.Test):
         self.hang_a_disk()
         with self.nothing_killed("full load"):
             self.full_load(podman.FAULT_SECONDS, value_bytes=256)
-            if podman.LONG:  # fills all buffers and caches
+            # Large values fill all buffers and caches.
+            if podman.LONG:
                 self.full_load(podman.FAULT_SECONDS, value_bytes=65536)
         self.limit_processors()
         self.expect_complete()
@@ -104,8 +109,8 @@ class Pods(podman.Test):
                                             check=False).returncode == 0, "a healthy cluster")
 
     def lose_a_volume(self):
-        """The next pod is stopped as soon as the emptied one is ready.  So each quorum needs the
-        replicas that the emptied one has received."""
+        """Wipes one pod's volume and stops another pod as soon as the first is ready. Every quorum
+        then depends on the replicas that the wiped pod has received."""
         _, following, emptied = self.cluster.pods_of("shardhost")
         with podman.Load(self, "a volume emptied, then the next pod stopped") as load:
             emptied.delete()
@@ -119,7 +124,8 @@ class Pods(podman.Test):
 
     @contextlib.contextmanager
     def template_with_slow_disk(self):
-        """A shardhost that is made meanwhile has slow_disk.c, which reads the file self.delay."""
+        """Preloads slow_disk.c into shardhosts that are created inside the `with` block. The file
+        self.delay controls the delay."""
         directory = podman.STATE / "slow-disk"
         directory.mkdir()
         shutil.copy(harness.BUILD / "tests/system/libslow_disk.so", directory)
@@ -135,8 +141,9 @@ class Pods(podman.Test):
         del spec["volumes"][-1], container["volumeMounts"][-1], container["env"][-2:]
 
     def hang_a_disk(self):
-        """Service goes on.  A write that waits for this disk may get OVERLOADED, which the client
-        does not retry; illness_test.py judges what clients notice."""
+        """Checks that the cluster stays available while a disk hangs. A write that waits for the
+        disk may fail with OVERLOADED, which the client does not retry. illness_test.py checks the
+        impact on clients."""
         ill = self.cluster.pods_of("shardhost")[1]
         self.assertIn("/test/delay", pathlib.Path(f"/proc/{ill.pid}/maps").read_text("utf-8"))
         what = f"a disk hangs for {podman.FAULT_SECONDS} s"
@@ -149,7 +156,7 @@ class Pods(podman.Test):
             os.pwrite(delay.fileno(), bytes(4), 0)
 
     def limit_processors(self):
-        """All pods start again, so they also read their logs under the limit."""
+        """Restarts all pods with a CPU limit, so that log replay also runs under the limit."""
         podman.at_once(kubelet.Pod.delete, self.cluster.pods_of())
         for role in harness.ROLES:
             for resources in self.template(role)["resources"].values():
@@ -161,7 +168,7 @@ class Pods(podman.Test):
             self.full_load(podman.FAULT_SECONDS, value_bytes=256)
 
     def full_load(self, seconds, value_bytes):
-        """Callers without a pause and without retries.  Overload may refuse some of their calls."""
+        """Generates load without pauses or retries. Some calls may be rejected due to overload."""
         targets = [word for pod in self.cluster.pods_of("gateway")
                    for word in ("--target", f"{pod.address}:{pod.ports['grpc']}")]
         result = json.loads(podman.command(
@@ -176,7 +183,8 @@ class Pods(podman.Test):
 
     @contextlib.contextmanager
     def nothing_killed(self, what):
-        """Neither by a liveness probe nor for its memory.  The cluster is healthy afterwards."""
+        """Checks that no pod is killed by a liveness probe or the OOM killer during the `with`
+        block, and that the cluster is healthy afterward."""
         first = len(self.cluster.liveness_results)
         yield
         self.assertEqual(self.cluster.killed, [])

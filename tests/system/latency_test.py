@@ -1,7 +1,7 @@
-"""Clusters with a secret and default timeouts work at round-trip times of up to 500 ms.
+"""Tests clusters with a secret and default timeouts at round-trip times of up to 500 ms.
 
-The default run asserts only results, because a busy machine can cause elections and timeouts. Set
-NK_LOAD_SECONDS on an idle machine to run FullRun, which tolerates neither."""
+The default run only checks correctness, because a busy machine can cause elections and timeouts.
+Set NK_LOAD_SECONDS on an idle machine to run FullRun, which fails on any election or timeout."""
 
 import itertools
 import os
@@ -19,8 +19,8 @@ CONFIRMED_LEVELS = ("lease", "linearizable")
 
 
 def start_cluster(case, shards, round_trip_ms, one_distant=False):
-    """Returns a healthy cluster that has bootstrapped with the delay. The distant node is the last
-    one."""
+    """Bootstraps a cluster with the given latency and returns it once it is healthy. If
+    `one_distant` is set, only the links of the last node are delayed."""
     cluster = operated_cluster.Cluster(case, *keys.Keys().secret, shards=shards)
     *near, distant = nodes = [cluster.add_node(number) for number in range(3)]
     if one_distant:

@@ -1,4 +1,4 @@
-"""Shards that have never been written have no storage, and backups and repairs keep it that way."""
+"""Tests that shards have no storage until they are written, even after backups and repairs."""
 
 import json
 import shutil

@@ -1,9 +1,13 @@
-"""A client that follows WatchCluster and calls the node that leads its key's shard, as those of the
-public protocol do.  Three nodes are restarted, each as soon as the one before is ready; it sees no
-call fail.  Then the same from a network that reaches only a TCP balancer in front of the three.
+"""Tests a leader-aware client, which follows WatchCluster and sends each request to the leader of
+the key's shard.
 
-    NK_ROUNDS        how many times all are restarted (default 1; the acceptance run is 10)
-    NK_CALLERS       how many calls at once (default 4)"""
+No call may fail during a rolling restart of three nodes. The test is repeated from a network that
+can only reach the nodes through a TCP load balancer.
+
+Environment variables:
+
+  NK_ROUNDS    Number of rolling restarts (default 1; the long run uses 10).
+  NK_CALLERS   Number of concurrent calls (default 4)."""
 
 import contextlib
 import itertools
@@ -27,7 +31,8 @@ TOTAL_SHARDS = 16
 ROUNDS = int(os.environ.get("NK_ROUNDS", "1"))
 CALLERS = int(os.environ.get("NK_CALLERS", "4"))
 ATTEMPTS = 5
-REPEATED = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)  # others are final
+# Only these status codes are retried.
+REPEATED = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
 class LeaderAwareClient:
@@ -35,11 +40,13 @@ class LeaderAwareClient:
         self.channel = channel
         self.seeds = seeds
         self.total_shards = total_shards
-        self.leaders = {}  # shard -> address
+        # Maps each shard to the address of its leader.
+        self.leaders = {}
         self.links = {}
         self.lock = threading.Lock()
         self.counts = {"calls": 0, "failed": 0, "attempts": 0, "to_leaders": 0, "whole_views": 0}
-        self.follows = threading.Event()  # it has seen a leader for each shard
+        # Set once the client has seen a leader for every shard.
+        self.follows = threading.Event()
         threading.Thread(target=self._follow, daemon=True).start()
 
     def link(self, address):
@@ -67,10 +74,11 @@ class LeaderAwareClient:
         return self.call("put", key, value=value, idempotency_key=tag)
 
     def call(self, method, key, **fields):
-        """The answer; None if the call failed."""
+        """Makes the call with retries. Returns the response, or None if the call failed."""
         self.counts["calls"] += 1
         hint = None
-        seeds = itertools.cycle(random.sample(self.seeds, len(self.seeds)))  # one may be down
+        # Rotate through the seeds, because one of them may be down.
+        seeds = itertools.cycle(random.sample(self.seeds, len(self.seeds)))
         for attempt in range(ATTEMPTS):
             leader = self.leaders.get(shard_of(key, self.total_shards))
             self.counts["attempts"] += 1
@@ -90,7 +98,8 @@ class LeaderAwareClient:
 
 
 def work(seeds):
-    """Writes on several threads until stdin ends, and tells when it follows; how it went."""
+    """Writes from several threads until stdin is closed, and returns the call counts. Prints
+    "follows" once the client knows all leaders."""
     client = LeaderAwareClient(seeds)
     running = True
 
@@ -112,7 +121,7 @@ def work(seeds):
 
 
 class NodeAnywhere(harness.Node):
-    """It listens everywhere, so clients are told the address by which they came."""
+    """A node that listens on all interfaces, so it advertises the address the client dialed."""
 
     def address_flags(self):
         return ("--rpc-addr", f"0.0.0.0:{self.rpc_port}", *super().address_flags()[2:])
@@ -120,7 +129,7 @@ class NodeAnywhere(harness.Node):
 
 class LeaderAware(unittest.TestCase):
     def start(self, kind):
-        """The first node alone, and the others with its address as seed."""
+        """Starts the first node alone, and then starts the others with the first as their seed."""
         self.nodes = harness.make_cluster(self._testMethodName, 3, kind=kind)
         self.addCleanup(lambda: [node.kill() for node in self.nodes])
         first, *others = self.nodes
@@ -154,8 +163,8 @@ class LeaderAware(unittest.TestCase):
             self.expect_service_during_restarts(process)
 
     def test_restarts_behind_a_balancer(self):
-        """The client's namespace has nothing but a loopback interface.  The socket that listens
-        there is handed out to the balancer, which connects to the nodes."""
+        """The client runs in a network namespace that only has a loopback interface. It passes a
+        listening socket to the load balancer, which forwards connections to the nodes."""
         self.start(NodeAnywhere)
         for node in self.nodes:
             warned = [line["fields"]["insecure_listener"] for line in node.log()
@@ -176,7 +185,8 @@ class LeaderAware(unittest.TestCase):
             self.expect_service_during_restarts(process)
 
     def balance(self, listener):
-        with contextlib.suppress(OSError):  # the listener ends
+        # accept() raises OSError when the listener is shut down.
+        with contextlib.suppress(OSError):
             while True:
                 client, _ = listener.accept()
                 server = self.connect_to_any()
@@ -198,7 +208,8 @@ class LeaderAware(unittest.TestCase):
             while data := source.recv(65536):
                 target.sendall(data)
         with contextlib.suppress(OSError):
-            target.shutdown(socket.SHUT_RDWR)  # ends the thread of the other direction
+            # This also stops the thread that forwards the opposite direction.
+            target.shutdown(socket.SHUT_RDWR)
         source.close()
 
 

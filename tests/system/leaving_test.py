@@ -1,4 +1,4 @@
-"""A node leads nothing because an operator wants so, or leaves the cluster for good."""
+"""Tests draining the leaders from a node and permanently removing a node from the cluster."""
 
 import contextlib
 import json
@@ -16,7 +16,7 @@ class Leaderships(members.Cluster):
         nodes = json.loads(self.run_ctl("nodes", "--json")[1])["nodes"]
         return next(node for node in nodes if node["id"] == node_id)
 
-    def test_a_node_leads_nothing_until_it_may_or_is_started_again(self):
+    def test_drained_node_leads_no_shards_until_reenabled_or_restarted(self):
         harness.wait_for(lambda: self.led_by("n1"), "n1 to lead a shard")
         for end in (lambda: self.assertEqual(self.run_ctl("transfer", "--to", "n1"), (0, "OK\n")),
                     lambda: (self.by_id["n1"].stop(), self.by_id["n1"].start())):
@@ -26,7 +26,8 @@ class Leaderships(members.Cluster):
             harness.wait_for(lambda: not self.led_by("n1"), "the view to know")
             harness.wait_for(lambda: "operator" in self.state_of("n1").get("degraded_reason", ""),
                              "norikvctl nodes to say so")
-            self.put("key0", "meanwhile")  # the load is spread once a second
+            # Leader balancing runs once per second.
+            self.put("key0", "meanwhile")
             self.assertEqual(self.run_ctl("transfer", "--from", "n1", "--json")[0], 0)
             self.assertEqual(self.led_by("n1"), set())
             end()
@@ -34,7 +35,7 @@ class Leaderships(members.Cluster):
         for node in self.nodes:
             self.expect_values(node)
 
-    def test_what_cannot_be_done(self):
+    def test_invalid_transfers_are_rejected(self):
         for words, code, why in ((("--from", "n7"), 1, "no node of that name"),
                                  (("--from", "n1", "--to", "n2"), 2, "mutually exclusive"),
                                  (("1", "--from", "n1"), 2, "expected a shard ID")):
@@ -46,7 +47,7 @@ class Departure(members.Cluster):
     COUNT = 4
 
     def answer(self, node_id):
-        """A node that was killed counts as alive for a moment."""
+        """Runs `norikvctl remove`, retrying while a killed node is still considered alive."""
         def answered():
             code, out = self.run_ctl("remove", node_id)
             return (code, out) if "is alive" not in out else None
@@ -58,7 +59,7 @@ class Departure(members.Cluster):
         self.assertIn(f"{node_id} was removed", out)
 
     def expect_nothing_left_of(self, node_id, replicas=3):
-        """The others are whole, and do not speak of the node."""
+        """Checks that the remaining nodes are fully replicated and no longer report the node."""
         others = [node for node in self.nodes if node.node_id != node_id]
 
         def whole():
@@ -79,7 +80,7 @@ class Departure(members.Cluster):
             harness.wait_for(forgotten, f"{node.node_id} to forget {node_id}")
             self.expect_values(node)
 
-    def test_a_dead_node_is_replaced_and_cannot_come_back(self):
+    def test_dead_node_is_replaced_and_cannot_rejoin(self):
         code, out = self.run_ctl("remove", "n1")
         self.assertEqual(code, 1)
         self.assertRegex(out, r"n1 is alive and has copies of \d shards: stop it first")
@@ -115,17 +116,17 @@ class Departure(members.Cluster):
 
 
 class FewerNodes(Departure):
-    """There is no node that could take the copies."""
+    """Tests removal when no spare node can take over the replicas."""
 
     COUNT = 3
 
-    def test_a_dead_node_is_replaced_and_cannot_come_back(self):
+    def test_dead_node_is_replaced_and_cannot_rejoin(self):
         self.by_id["n1"].kill()
         self.remove("n1")
         self.expect_nothing_left_of("n1", replicas=2)
 
     def test_a_node_that_is_needed_stays(self):
-        """Shards that have had no leader since the last start are in no view."""
+        """Shards that have had no leader since the last restart do not appear in the view."""
         node = self.by_id["n0"]
         for other in ("n1", "n2"):
             self.by_id[other].kill()
@@ -133,7 +134,8 @@ class FewerNodes(Departure):
         node.start(wait=False)
 
         def answered():
-            with contextlib.suppress(FileNotFoundError):  # no address yet
+            # The node may not have published its address yet.
+            with contextlib.suppress(FileNotFoundError):
                 code, out = self.run_ctl("remove", "n1")
                 return (code, out) if code != 2 and "is alive" not in out else None
             return None
@@ -145,11 +147,11 @@ class FewerNodes(Departure):
 
 
 class OneNodeIsLeft(Departure):
-    """Of two replicas one votes, for all shards the same."""
+    """With two nodes, only one replica of each shard votes, and all voters are on the same node."""
 
     COUNT = 2
 
-    def test_a_dead_node_is_replaced_and_cannot_come_back(self):
+    def test_dead_node_is_replaced_and_cannot_rejoin(self):
         leaders = {node for replicas in self.view().values()
                    for node, leads in replicas.items() if leads}
         self.assertEqual(len(leaders), 1)
