@@ -1,4 +1,4 @@
-"""The objects that kustomize makes of deploy/kubernetes, and their check against the schemas."""
+"""Renders deploy/kubernetes with kustomize and validates the objects against their schemas."""
 
 import functools
 import hashlib
@@ -24,7 +24,8 @@ def _skip(reason):
 
 
 def has_kustomize():
-    """An old kubectl, such as that of Debian 12, has one that cannot read our files."""
+    """Returns whether kubectl includes a recent kustomize. Older versions, such as the one in
+    Debian 12, cannot parse the manifests."""
     return shutil.which("kubectl") is not None and "kustomizeVersion" in subprocess.run(
         ["kubectl", "version", "--client", "--output=json"], capture_output=True, text=True,
         check=False).stdout
@@ -38,7 +39,7 @@ def _text_of(overlay):
 
 
 def build(overlay, *kinds):
-    """Its objects of these kinds; without kinds, all."""
+    """Returns the overlay's objects of the given kinds, or all objects if no kind is given."""
     return [each for each in yaml.safe_load_all(_text_of(overlay))
             if not kinds or each["kind"] in kinds]
 
@@ -65,7 +66,8 @@ def _has_registry():
 
 
 def npm_packages(directory):
-    """Installs those of its package-lock.json below the build, once; their node_modules."""
+    """Installs the packages in the directory's package-lock.json under the build directory, unless
+    they are already installed. Returns the path of node_modules."""
     locked = hashlib.sha256((directory / "package-lock.json").read_bytes()).hexdigest()
     target = harness.BUILD / "tests/system" / f"{directory.name}-{locked[:16]}"
     if not (target / "node_modules").exists():

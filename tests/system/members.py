@@ -1,4 +1,4 @@
-"""A cluster of which a test can say which node has which replica."""
+"""A cluster fixture for tests that inspect replica placement."""
 
 import contextlib
 import itertools
@@ -14,7 +14,7 @@ CTL = str(harness.BUILD / "services/admin/ctl/norikvctl")
 
 
 class Cluster(unittest.TestCase):
-    """Each shard is on three of its nodes, or on all."""
+    """A cluster of COUNT nodes in which each shard has up to three replicas."""
 
     COUNT = 3
     FLAGS = ()
@@ -80,7 +80,8 @@ class Cluster(unittest.TestCase):
         return (node.data_dir / "lsm" / f"shard-{shard}").exists()
 
     def places(self, shard, leads=False):
-        """A node that has a replica, which leads or not, and the one that has none."""
+        """Returns the IDs of two nodes. The first is a follower of the shard, or its leader if
+        `leads` is set. The second has no replica of the shard."""
         replicas = harness.wait_for(
             lambda: next((each for number, each in self.view().items()
                           if number == shard and any(each.values())), None), "a leader")
@@ -88,7 +89,8 @@ class Cluster(unittest.TestCase):
                 next(node for node in self.by_id if node not in replicas))
 
     def expect_only_members(self):
-        """Every host has the replicas that the groups count on, and no file of another one."""
+        """Waits until each node hosts exactly the replicas that the Raft groups assign to it and
+        has no table files for any other shard."""
         def whole():
             members = self.members()
             for node in self.nodes:

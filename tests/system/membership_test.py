@@ -132,7 +132,7 @@ class Replacement(unittest.TestCase):
                          "ok-to-stop to reject the removed node")
         cluster.expect_acknowledged_writes()
 
-    def test_an_outdated_replica_is_no_evidence_that_a_node_can_be_removed(self):
+    def test_an_outdated_replica_does_not_allow_a_node_to_be_removed(self):
         cluster = operated_cluster.Cluster(self, shards=1)
         nodes = cluster.bootstrap(range(5))
         harness.wait_for(lambda: len(cluster.replicas().get(0, ())) == 3, "the shard's replicas")
@@ -230,7 +230,7 @@ class Replacement(unittest.TestCase):
 
 
 class ClusterWideSettings(unittest.TestCase):
-    def test_founders_with_different_settings_do_not_bootstrap(self):
+    def test_initial_nodes_with_different_settings_do_not_bootstrap(self):
         cluster = operated_cluster.Cluster(self)
         nodes = [cluster.add_node(0), cluster.add_node(1),
                  cluster.add_node(2, "--replication-factor", "1")]

@@ -1,11 +1,12 @@
-"""Memory stays flat: under mixed load, and whatever connections are opened, abandoned or left in
-the middle of a request.
+"""Checks that memory usage is stable under a mixed load and when clients abandon connections,
+including in the middle of a request.
 
-What has a budget by configuration (write buffers, caches, the idempotency table) gets a small one
-here and is filled before the first measurement, so that what grows afterwards is a leak.
+Write buffers, caches and the idempotency table are configured with small limits and are filled
+before the first measurement, so any later growth indicates a leak.
 
-    NK_SOAK_SECONDS   length of the load that is measured (default 0: a fixed number of requests)
-    NK_CONNECTIONS    how many connections are abandoned (default 1000; for acceptance 10000)"""
+  NK_SOAK_SECONDS  Minimum duration of the measured load. The default is 0, which sends a fixed
+                   number of requests.
+  NK_CONNECTIONS   Number of connections to abandon. The default is 1000; a long run uses 10000."""
 
 import os
 import pathlib
@@ -25,18 +26,22 @@ import harness
 SOAK_SECONDS = float(os.environ.get("NK_SOAK_SECONDS", "0"))
 CONNECTIONS = int(os.environ.get("NK_CONNECTIONS", "1000"))
 THREADS = 4
-REQUESTS = 20000  # of one round of the load, all threads together
+# The number of requests in one round of load, summed over all threads.
+REQUESTS = 20000
 KEYS = 2000
 VALUE_BYTES = 512
 GROWTH_BYTES_MAX = 12 << 20
-AT_ONCE = 200  # connections that are open at the same time
-FILLING_ROUNDS = 3  # of them, before memory is measured
+# The number of connections that are open at the same time.
+AT_ONCE = 200
+# The number of warm-up rounds of connections before memory usage is measured.
+FILLING_ROUNDS = 3
 
 FLAGS = ("--total-shards", "8", "--set", "limits.idempotency_max_per_shard=100",
          "--set", "lsm.memtable_bytes=256KiB", "--set", "lsm.write_buffer_total_bytes=2MiB",
          "--set", "lsm.block_cache_bytes=4MiB", "--set", "raft.segment_bytes=4MiB",
          "--log-level", "warn")
-# Freed memory is kept for a while by the sanitizer; a small quarantine fills in the first round.
+# AddressSanitizer holds freed memory in a quarantine. Keep the quarantine small so that it fills up
+# during the first round.
 ENVIRONMENT = {"ASAN_OPTIONS": "quarantine_size_mb=1:thread_local_quarantine_size_kb=64:"
                                + os.environ.get("ASAN_OPTIONS", "")}
 
@@ -73,7 +78,8 @@ class Memory(unittest.TestCase):
                          {role: self.pids[role] for role in harness.ROLES}, "a process restarted")
 
     def load(self, until):
-        """Mixed requests from several threads; until(number of the request) ends it."""
+        """Sends mixed requests from several threads. Each thread stops when until(n) is true, where
+        n is the number of requests that it has sent."""
         problems = []
 
         def work(number):
@@ -114,18 +120,21 @@ class Memory(unittest.TestCase):
         else:
             client.get(key=key, consistency=choice.choice(("", "linearizable", "stale_ok")))
 
-    def test_mixed_load_leaves_memory_flat(self):
-        for _ in range(2):  # fill every budget
+    def test_memory_is_stable_under_mixed_load(self):
+        # Warm up until all buffers and caches have reached their limits.
+        for _ in range(2):
             self.load(lambda serial: serial >= REQUESTS // THREADS)
         before = self.measure(resident_bytes)
         deadline = time.monotonic() + SOAK_SECONDS
         self.load(lambda serial: serial >= REQUESTS // THREADS and time.monotonic() >= deadline)
         self.expect_flat(before, self.measure(resident_bytes))
 
-    def test_abandoned_connections_leave_nothing(self):
-        """After the first rounds another one costs nothing.  They fill what the allocator keeps for
-        each thread of gRPC's; which of them gets a connection is chance, so one round is not enough
-        (34 to 50 MiB from one to the next was seen, and then never more than 50)."""
+    def test_abandoned_connections_do_not_leak(self):
+        """Checks that memory usage stops growing after the warm-up rounds.
+
+        The warm-up fills the allocator's cache for each gRPC thread. It takes several rounds
+        because connections are assigned to threads unpredictably. Usage has been observed to grow
+        from 34 to 50 MiB between rounds and then to stay at or below 50 MiB."""
         for _ in range(FILLING_ROUNDS):
             self.abandon(CONNECTIONS)
             self.wait_closed()
@@ -139,12 +148,13 @@ class Memory(unittest.TestCase):
             self.assertEqual(client.get(key=b"a").value, b"1")
 
     def wait_closed(self):
-        """Every process has closed what its clients have."""
+        """Waits until every process has closed the connections that its clients abandoned."""
         harness.wait_for(lambda: max(self.measure(open_files).values()) < AT_ONCE // 2,
                          "the connections to be closed")
 
     def abandon(self, count):
-        """Connections of every kind, AT_ONCE open at a time, half of them ended with a reset."""
+        """Opens and abandons `count` connections in various protocol states, AT_ONCE at a time.
+        Half of the connections are closed with a TCP reset."""
         targets = [("grpc", self.node.rpc_address)]
         targets += [("http", self.node.http_address(role)) for role in harness.ROLES]
         openings = {

@@ -1,5 +1,5 @@
-"""A byte of meta/<role>/data.mdb is flipped.  tests/unit/meta_lmdb tries all kinds of bytes; here
-the programs deal with the result."""
+"""Tests how each process handles a corrupt byte in meta/<role>/data.mdb. The unit tests in
+tests/unit/meta_lmdb cover corruption in the other parts of the file."""
 
 import struct
 import unittest
@@ -9,7 +9,8 @@ import members
 
 
 def flip(node, role, field):
-    """The offsets are in common/meta_lmdb/FORMAT.md."""
+    """Flips a bit in the given field of the role's database and returns the path of the file. The
+    offsets are documented in common/meta_lmdb/FORMAT.md."""
     path = node.data_dir / "meta" / role / "data.mdb"
     data = bytearray(path.read_bytes())
     page, = struct.unpack_from("<I", data, 40)
@@ -30,11 +31,11 @@ class ThreeNodes(members.Cluster):
         self.expect_only_members()
         self.expect_values(node)
 
-    def test_the_node_is_complete_again(self):
+    def test_node_recovers_from_corrupt_metadata(self):
         for field in ("node offset", "version", "transaction"):
             self.expect_repair(self.nodes[2], field)
 
-    def test_so_is_a_node_without_seeds(self):
+    def test_node_without_seeds_recovers_from_corrupt_metadata(self):
         node = self.nodes[0]
         node.kill()
         node.flags = ("--total-shards", str(members.SHARDS))
@@ -53,20 +54,20 @@ class OneNode(unittest.TestCase):
     def expect_one_line(self, path):
         self.assertEqual(self.node.log_path.read_text("utf-8").count(f"{path}: corrupt"), 1)
 
-    def test_the_file_of_the_shardhost_is_named_and_left_alone(self):
+    def test_corrupt_shardhost_metadata_is_reported_and_preserved(self):
         path = flip(self.node, "shardhost", "node offset")
         damaged = path.read_bytes()
         self.assertEqual(self.node.start(wait=False).wait_ended(), 78)
         self.expect_one_line(path)
         self.assertEqual(path.read_bytes(), damaged)
 
-    def test_seeds_do_not_make_it_give_up_its_only_copy(self):
+    def test_only_copy_is_preserved_even_if_seeds_are_configured(self):
         flip(self.node, "shardhost", "node offset")
         self.node.flags = ("--seed-nodes", f"127.0.0.1:{harness.free_port()}")
         self.assertEqual(self.node.start(wait=False).wait_ended(), 78)
         self.assertFalse((self.node.data_dir / "lost").exists())
 
-    def test_the_files_of_other_roles_are_named_and_replaced(self):
+    def test_corrupt_gossip_and_admin_metadata_is_reported_and_replaced(self):
         paths = [flip(self.node, role, "node offset") for role in ("gossip", "admin")]
         self.assertEqual(self.node.start().value_of("key"), b"value")
         for path in paths:

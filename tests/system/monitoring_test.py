@@ -1,8 +1,10 @@
-"""deploy/prometheus and deploy/grafana with a real Prometheus: it finds the whole cluster through
-one node, each alert has its test, and every query of every dashboard has an answer.
+"""Tests deploy/prometheus and deploy/grafana against a real Prometheus server. Prometheus must
+discover the whole cluster through one node, every alert must have a unit test, and every dashboard
+query must return data.
 
-    NK_LOAD_SECONDS  so long 1,024 shards are under full load, without an alert or an election; for
-                     the release build on an idle machine (default 0; the acceptance run is 900)"""
+  NK_LOAD_SECONDS  Duration of a full load on 1,024 shards, which must not cause any alert or
+                   election. Use a release build on an idle machine. The default is 0, which
+                   skips the test; a long run uses 900."""
 
 import json
 import math
@@ -23,7 +25,7 @@ PROMETHEUS = harness.SOURCE / "deploy/prometheus"
 DASHBOARDS = sorted((harness.SOURCE / "deploy/grafana/dashboards").glob("*.json"))
 LOAD_SECONDS = int(os.environ.get("NK_LOAD_SECONDS", "0"))
 
-# Dashboards and alerts that were made for other servers of NoriKV select these series.
+# Dashboards and alerts written for other NoriKV server implementations depend on these series.
 PUBLIC_SERIES = (
     'up{job="norikv"}', 'kv_requests_total{operation="put"}', 'kv_requests_total{status="error"}',
     'kv_request_duration_ms_bucket{operation="get",result="found"}',
@@ -37,7 +39,7 @@ PUBLIC_SERIES = (
 
 
 class Rules(unittest.TestCase):
-    def test_each_alert_fires_in_its_bad_situation(self):
+    def test_every_alert_has_a_passing_rule_test(self):
         run = subprocess.run(["promtool", "test", "rules", PROMETHEUS / "alerts_test.yml"],
                              capture_output=True, text=True, check=False)
         self.assertEqual(run.returncode, 0, run.stdout + run.stderr)
@@ -82,7 +84,8 @@ class Watched(unittest.TestCase):
         return data and [target["health"] for target in data["activeTargets"]] == ["up"] * 3
 
     def ask(self, path, **fields):
-        """None: Prometheus does not answer yet."""
+        """Calls the Prometheus HTTP API. Returns the data, or None if Prometheus is not ready
+        yet."""
         try:
             with urllib.request.urlopen(f"http://{self.address}/api/v1/{path}?"
                                         f"{urllib.parse.urlencode(fields)}") as answer:
@@ -97,7 +100,7 @@ class Watched(unittest.TestCase):
 
 class Scraping(Watched):
     def use(self):
-        """A little of everything that has a metric."""
+        """Sends puts, gets and deletes so that the request metrics have samples."""
         for number in range(20):
             node = self.nodes[number % len(self.nodes)]
             path = f"/kv/key{number}"
@@ -112,7 +115,7 @@ class Scraping(Watched):
 
     @staticmethod
     def named_metrics():
-        """By the alerts, and by the guide in its section."""
+        """Returns the metric names used in the alerts and in the Metrics section of the guide."""
         alerts = "".join(re.findall(r"expr: (.*?)\n +\w+: ", (PROMETHEUS / "alerts.yml").read_text(
             "utf-8"), re.DOTALL))
         guide = (harness.SOURCE / "deploy/README.md").read_text("utf-8")
@@ -122,7 +125,7 @@ class Scraping(Watched):
                 set(re.findall(r"`([a-z]+_[a-z_]+)[`{]", guide)) - {"disk_full", "not_found",
                                                                    "not_leader"})
 
-    def test_queries_and_names_have_an_answer(self):
+    def test_dashboard_queries_and_documented_metrics_return_data(self):
         self.start(8, "1s")
         subprocess.run([members.CTL, "backup", "create", "--addr", self.nodes[0].rpc_address,
                         "--ca-file", self.keys.ca], capture_output=True, check=True)
@@ -140,7 +143,8 @@ class Scraping(Watched):
         harness.wait_for(self.is_missed, "an alert for the node that was killed")
 
     def is_missed(self):
-        """Pending is enough: it fires after a minute."""
+        """Returns whether the alert for n2 is active. A pending alert counts, because the alert
+        takes a minute to fire."""
         return any(alert["labels"]["alertname"] == "NorikvProcessDown" and
                    alert["annotations"]["summary"] == "n2 does not answer: the whole node"
                    for alert in self.ask("alerts")["alerts"])
@@ -160,10 +164,11 @@ class FullLoad(Watched):
 
     def are_spread(self):
         before = self.elections()
-        time.sleep(3)  # leaderships are spread once a second
+        # Leader balancing runs once per second.
+        time.sleep(3)
         return self.elections() == before
 
-    def test_no_alert_and_no_election(self):
+    def test_full_load_causes_no_alerts_or_elections(self):
         self.start(1024, "5s")
         self.load("--fill")
         harness.wait_for(self.are_spread, "the leaderships to be spread")

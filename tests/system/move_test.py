@@ -1,5 +1,5 @@
-"""Replicas move from node to node on command, whoever dies meanwhile.  The long form, with
-NK_MOVES=50, kills a node at so many random moments of a move."""
+"""Tests moving replicas between nodes with norikvctl, including when a node crashes during a move.
+NK_MOVES sets the number of moves during which a random node is killed. A long run uses 50."""
 
 import os
 import random
@@ -14,7 +14,7 @@ MOVES = int(os.environ.get("NK_MOVES", "3"))
 class FourNodes(members.Cluster):
     COUNT = 4
 
-    def test_a_replica_moves_and_comes_back(self):
+    def test_moves_a_replica_to_another_node_and_back(self):
         for leads in (False, True):
             origin, target = self.places(1, leads)
             for source, to in ((origin, target), (target, origin)):
@@ -25,13 +25,13 @@ class FourNodes(members.Cluster):
         for node in self.nodes:
             self.expect_values(node)
 
-    def test_a_node_without_a_replica_leads(self):
+    def test_transfers_leadership_to_a_node_without_a_replica(self):
         _, target = self.places(1)
         self.assertEqual(self.run_ctl("transfer", "1", target), (0, "OK\n"))
         self.expect_only_members()
         self.assertIn(target, self.members()[1])
 
-    def test_what_cannot_be_done(self):
+    def test_rejects_invalid_moves(self):
         origin, target = self.places(1)
         other = next(node for node in self.members()[1] if node != origin)
         for words, why in (((origin, other), "has a replica of the shard already"),
@@ -41,7 +41,7 @@ class FourNodes(members.Cluster):
             self.assertEqual(code, 1, out)
             self.assertIn(why, out)
 
-    def test_a_node_dies_while_a_replica_moves(self):
+    def test_node_crash_during_a_move_loses_no_data(self):
         chance = random.Random(MOVES)
         for number in range(MOVES):
             shard = chance.randrange(members.SHARDS)

@@ -1,4 +1,4 @@
-"""A second node is started with the node_id of another one."""
+"""Tests starting a second node with a node_id that is already in use."""
 
 import contextlib
 import shutil
@@ -28,7 +28,7 @@ class SecondNode(members.Cluster):
         self.expect_only_members()
         self.expect_values(self.first)
 
-    def test_it_is_refused_until_it_replaces_a_dead_node(self):
+    def test_duplicate_id_is_rejected_unless_it_replaces_a_dead_node(self):
         self.expect_refused(self.second.start(wait=False), "node_id is already in use")
         self.expect_refused_during_a_restart(self.second)
         shutil.rmtree(self.second.data_dir)
@@ -37,16 +37,17 @@ class SecondNode(members.Cluster):
         self.expect_only_members()
         self.expect_values(self.second)
 
-    def test_it_is_refused_if_its_seeds_answer_late(self):
+    def test_duplicate_id_is_rejected_when_seeds_respond_late(self):
         with contextlib.ExitStack() as stack:
             for node in self.nodes:
                 stack.enter_context(node.frozen("gossip"))
             self.second.start(wait=False)
-            time.sleep(2.5)  # it takes the name after a second without an answer
+            # The node claims the ID if its seeds do not respond within one second.
+            time.sleep(2.5)
         self.expect_refused(self.second, "node_id is already in use by a live node")
         self.expect_refused_during_a_restart(self.second)
 
-    def test_the_same_with_a_container_for_each_role(self):
+    def test_duplicate_id_is_rejected_when_roles_run_separately(self):
         roles = {role: harness.Role(harness.make_directory(f"second-{role}"), role,
                                     *self.first.flags, node_id=self.first.node_id)
                  for role in harness.ROLES}

@@ -1,7 +1,7 @@
-"""A cluster on a private network that a test operates as the manual prescribes.
+"""A cluster on a private network that tests operate by following the documented procedures.
 
-The operator trusts the product: it stops or wipes a node as soon as `norikvctl ok-to-stop` allows
-it, and it checks nothing else. Every acknowledged write must survive that."""
+The simulated operator stops or wipes a node as soon as `norikvctl ok-to-stop` allows it, without
+any other checks. No acknowledged write may be lost as a result."""
 
 import collections
 import contextlib

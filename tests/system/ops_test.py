@@ -1,5 +1,5 @@
-"""What operators rely on: the routes of all four processes, their metrics, their logs, the command
-line, ordered stops, and that nothing is left behind."""
+"""Tests the operational interfaces of all four processes: HTTP endpoints, metrics, logs, the
+command line, graceful shutdown and cleanup on exit."""
 
 import json
 import os
@@ -17,7 +17,8 @@ import grpc
 import clients
 import harness
 
-METRICS = {  # of the contract; those of the other processes are checked by what serves them
+# The metrics that each process is required to export.
+METRICS = {
     "gateway": ("kv_requests_total", "kv_request_duration_ms", "cluster_view_epoch"),
     "shardhost": ("lsm_memtable_size_bytes", "lsm_sstable_count", "lsm_compaction_debt_bytes",
                   "lsm_compaction_duration_ms",
@@ -30,10 +31,10 @@ METRICS = {  # of the contract; those of the other processes are checked by what
                "cluster_view_epoch"),
     "admin": (),
 }
-# The gateway's page has everything of the node.
+# The gateway exports the metrics of all processes on the node.
 METRICS["gateway"] += METRICS["shardhost"] + METRICS["gossip"] + ("norikv_role_up",)
-# What promtool would name otherwise than the contract.  It ends with 3 for matters of taste and
-# with 1 for what it cannot read.
+# These promtool warnings are expected, because the metric names are part of the public API.
+# promtool exits with status 3 for style warnings and with status 1 for parse errors.
 PROMTOOL_TASTE = (r"(?:kv_request_duration|raft_commit|raft_apply|read_index|wal_fsync|swim_rtt|"
                   r"swim_gossip_latency|lsm_compaction_duration)_ms metric names should not "
                   r"contain abbreviated units",
@@ -43,10 +44,11 @@ EVERY_PROCESS = ("process_cpu_seconds_total", "process_resident_memory_bytes", "
                  "process_start_time_seconds", "norikv_build_info")
 
 
-# The pages follow the view, and the view follows who is ready: a moment later they tell it.
+# The next two functions poll, because the cluster view and the endpoints that serve it are updated
+# shortly after a process becomes ready.
 
 def expect_nodes(node, role, key, expected):
-    """The page of that role lists one node, with this."""
+    """Waits until the role's /meta/cluster lists a single node whose `key` is `expected`."""
     def told():
         view = json.loads(node.http(role, "GET", "/meta/cluster").body)
         return [each[key] for each in view["nodes"]] == [expected]
@@ -54,7 +56,7 @@ def expect_nodes(node, role, key, expected):
 
 
 def expect_targets(node, role, expected):
-    """The page of that role lists exactly these: address -> labels."""
+    """Waits until the role's /meta/targets equals `expected`, a map from address to labels."""
     def told():
         entries = json.loads(node.http(role, "GET", "/meta/targets").body)
         return {target: entry["labels"]
@@ -63,7 +65,7 @@ def expect_targets(node, role, expected):
 
 
 def roles_up(node):
-    """What the gateway's page says of each process of the node."""
+    """Returns the value of norikv_role_up for each role, as reported by the gateway."""
     text = node.http("gateway", "GET", "/metrics").body.decode()
     return {role: int(up) for role, up in
             re.findall(r'^norikv_role_up{role="(\w+)"} (\d)$', text, re.MULTILINE)}
@@ -81,7 +83,7 @@ class Routes(harness.NodeTest):
             client.get(key=b"missing")
             client.delete(key=b"k1")
 
-    def test_every_process_has_its_own_address_and_writes_it_down(self):
+    def test_every_process_has_a_unique_address_in_its_run_file(self):
         addresses = set()
         for role in harness.ROLES:
             with self.subTest(role):
@@ -92,7 +94,7 @@ class Routes(harness.NodeTest):
         self.assertEqual(len(addresses), len(harness.ROLES))
         self.assertEqual(self.node.run_file("server")["pid"], self.node.process.pid)
 
-    def test_health_quick_says_ok(self):
+    def test_health_quick_returns_ok(self):
         for role in harness.ROLES:
             with self.subTest(role):
                 answer = self.node.http(role, "GET", "/health/quick")
@@ -100,12 +102,12 @@ class Routes(harness.NodeTest):
                 self.assertEqual(answer.headers["Content-Type"].split(";")[0], "text/plain")
 
     def healthy(self, role):
-        """What /health says, once that is healthy: a gateway is degraded while its view has no
-        leader for a shard that was just opened."""
+        """Returns the body of /health if the status is healthy, or None otherwise. A gateway is
+        degraded until its view includes the leader of each newly opened shard."""
         health = json.loads(self.node.http(role, "GET", "/health").body)
         return health if health["status"] == "healthy" else None
 
-    def test_health_tells_the_state_as_json(self):
+    def test_health_reports_the_state_as_json(self):
         for role in harness.ROLES:
             with self.subTest(role):
                 answer = self.node.http(role, "GET", "/health")
@@ -123,7 +125,8 @@ class Routes(harness.NodeTest):
     def test_every_process_lists_the_nodes(self):
         expected = [{"id": "node0", "addr": self.node.rpc_address, "role": "leader"}]
         for role in harness.ROLES:
-            def lists(role=role):  # some know more of a node than this
+            # Some roles report additional fields for a node, which are ignored here.
+            def lists(role=role):
                 nodes = json.loads(self.node.http(role, "GET", "/health").body)["nodes"]
                 return [{key: node[key] for key in expected[0]} for node in nodes] == expected
             with self.subTest(role=role):
@@ -140,7 +143,7 @@ class Routes(harness.NodeTest):
             self.assertGreater(shard["raft_term"], 0)
             self.assertGreaterEqual(shard["commit_index"], shard["last_applied"])
 
-    def test_the_gateway_tells_the_positions_of_the_shardhost(self):
+    def test_the_gateway_reports_the_log_positions_of_the_shardhost(self):
         def shards(role):
             return json.loads(self.node.http(role, "GET", "/health").body)["shards"]
         self.assertGreater(len(shards("shardhost")), 0)
@@ -159,7 +162,7 @@ class Routes(harness.NodeTest):
                     answer = self.node.http(role, "HEAD", path)
                     self.assertEqual((answer.status, answer.body), (200, b""), path)
 
-    def test_other_paths_and_methods_are_refused_as_json(self):
+    def test_other_paths_and_methods_return_json_errors(self):
         for role in harness.ROLES:
             with self.subTest(role):
                 answer = self.node.http(role, "GET", "/nope")
@@ -174,7 +177,7 @@ class Routes(harness.NodeTest):
             expect_nodes(self.node, role, "id", "node0")
             expect_targets(self.node, role, {self.node.http_address(): {"node_id": "node0"}})
 
-    def test_the_status_page_needs_nothing_from_elsewhere(self):
+    def test_the_status_page_is_self_contained(self):
         answer = self.node.http("gateway", "GET", "/")
         self.assertEqual((answer.status, answer.headers["Content-Type"]),
                          (200, "text/html; charset=utf-8"))
@@ -219,7 +222,7 @@ class Routes(harness.NodeTest):
                 self.assertEqual([line for line in (check.stdout + check.stderr).splitlines() if not
                                   any(re.fullmatch(taste, line) for taste in PROMTOOL_TASTE)], [])
 
-    def test_open_metrics_when_asked_for(self):
+    def test_open_metrics_format_is_served_on_request(self):
         wanted = "application/openmetrics-text; version=1.0.0"
         for role in harness.ROLES:
             with self.subTest(role):
@@ -251,7 +254,7 @@ class Routes(harness.NodeTest):
                 return family
         return None
 
-    def test_the_promised_metrics_are_there(self):
+    def test_the_required_metrics_are_exported(self):
         for role in harness.ROLES:
             with self.subTest(role):
                 _, text = self.metrics(role)
@@ -259,7 +262,7 @@ class Routes(harness.NodeTest):
                 for name in METRICS[role] + EVERY_PROCESS:
                     self.assertIn(name, names)
 
-    def test_the_gateway_answers_for_all_processes_of_the_node(self):
+    def test_the_gateway_exports_the_metrics_of_all_processes(self):
         _, text = self.metrics("gateway")
         series = [line.rsplit(" ", 1)[0] for line in text.splitlines() if line[0] != "#"]
         self.assertEqual(len(series), len(set(series)), "a series comes once")
@@ -268,7 +271,7 @@ class Routes(harness.NodeTest):
                              set(harness.ROLES), name)
         self.assertEqual(roles_up(self.node), dict.fromkeys(harness.ROLES, 1))
 
-    def test_levels_have_the_names_that_public_guides_have(self):
+    def test_level_labels_match_the_public_documentation(self):
         _, text = self.metrics("gateway")
         levels = {labels["level"] for labels, _ in self.samples(text, "lsm_sstable_count")}
         self.assertEqual(levels, {f"L{number}" for number in range(7)})
@@ -285,7 +288,7 @@ class Routes(harness.NodeTest):
         self.assertEqual([float(bound) for bound in dict.fromkeys(bounds)],
                          [0.125, 0.25, 0.5, 1, 2, 4, 8, 16, 32, 64, 128, 256, 512, float("inf")])
 
-    def test_no_label_names_a_key_a_client_or_an_address(self):
+    def test_no_label_contains_a_key_client_or_address(self):
         allowed = {"operation", "status", "result", "level", "shard_id", "node_id", "le", "version",
                    "commit", "compiler", "role", "check", "reason", "state"}
         for role in harness.ROLES:
@@ -309,12 +312,13 @@ class Routes(harness.NodeTest):
             self.assertIn(line["level"], ("DEBUG", "INFO", "WARN", "ERROR"))
             self.assertIsInstance(line["fields"], dict)
 
-    def test_a_loop_that_stood_still_says_so(self):
+    def test_an_event_loop_stall_is_logged(self):
         earlier = len(self.node.log())
         with self.node.frozen("admin"):
             time.sleep(0.8)
 
-        # The signal can arrive in any phase of the event loop, and the time counts for that phase.
+        # The signal can arrive in any phase of the event loop, and the stall is attributed to that
+        # phase.
         def stall_ms(line):
             phases = ("late_ms", "frames_ms", "jobs_ms", "tick_ms")
             return sum(line["fields"][phase] for phase in phases)
@@ -335,7 +339,7 @@ class CommandLine(unittest.TestCase):
                               timeout=harness.PATIENCE, check=False,
                               env={**os.environ, **(environment or {})})
 
-    def test_help_names_flags_and_keys(self):
+    def test_help_lists_flags_and_settings(self):
         for name in self.PROGRAMS:
             run = self.run_program(name, "--help")
             self.assertEqual((run.returncode, run.stderr), (0, ""))
@@ -351,7 +355,7 @@ class CommandLine(unittest.TestCase):
             self.assertEqual((run.returncode, run.stderr), (0, ""))
             self.assertRegex(run.stdout, rf"^norikv-{name} \d+\.\d+\.\d+\b.*\n$")
 
-    def test_print_config_shows_values_and_origins_and_loads_again(self):
+    def test_print_config_shows_value_sources_and_round_trips(self):
         for name in self.PROGRAMS:
             run = self.run_program(
                 name, "--print-config", "--node-id", "n1", "--data-dir", "/nowhere/at/all",
@@ -384,7 +388,7 @@ class LifeCycle(unittest.TestCase):
             client.put(key=b"a", value=b"1")
             self.assertEqual(client.get(key=b"a").value, b"1")
 
-    def test_the_command_of_the_readme_serves(self):
+    def test_readme_command_starts_a_working_node(self):
         node = self.node(keep_ports=True)
         node.address_flags = lambda: ("--rpc-addr", f"127.0.0.1:{node.rpc_port}",
                                       "--http-addr", f"127.0.0.1:{node.http_port}")
@@ -393,7 +397,7 @@ class LifeCycle(unittest.TestCase):
         self.assertEqual(node.http_address(), f"127.0.0.1:{node.http_port}")
         self.put_and_get(node)
 
-    def test_an_ordered_stop_ends_with_0_and_leaves_nothing(self):
+    def test_graceful_shutdown_exits_with_0_and_removes_run_files(self):
         node = self.node()
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             node.start()
@@ -404,8 +408,9 @@ class LifeCycle(unittest.TestCase):
                    if line["message"] == "child process has stopped"]
         self.assertEqual(stopped, ["gateway", "shardhost", "admin", "gossip"] * 3)
 
-    def test_a_stop_that_may_lose_writes_ends_with_1_and_says_so(self):
-        """A log that a full disk does not take; what was answered is there afterwards."""
+    def test_shutdown_on_a_full_disk_exits_with_1_and_logs_the_reason(self):
+        """Fills the disk so that the log cannot be written at shutdown. Acknowledged writes must
+        still be readable after a restart."""
         directory = harness.make_directory(self.id().rsplit(".", 1)[-1])
         data_dir = directory / "data"
         data_dir.mkdir()
@@ -418,7 +423,8 @@ class LifeCycle(unittest.TestCase):
         self.addCleanup(node.kill)
         node.start()
         self.put_and_get(node)
-        with clients.channel(node.rpc_address) as link:  # a full disk may take no new shard
+        # Open the shard now, because that may fail once the disk is full.
+        with clients.channel(node.rpc_address) as link:
             clients.StubClient(link).delete(key=bytes(1024))
         fill = data_dir / "fill"
         with open(fill, "wb", buffering=0) as file, self.assertRaises(OSError):
@@ -429,7 +435,8 @@ class LifeCycle(unittest.TestCase):
             with self.assertRaises(grpc.RpcError):
                 while True:
                     client.put(timeout=5, key=b"b", value=bytes(60000))
-            with self.assertRaises(grpc.RpcError):  # taken until a group commit finds no room
+            # Deletes are accepted until a group commit runs out of space.
+            with self.assertRaises(grpc.RpcError):
                 while True:
                     client.delete(timeout=5, key=bytes(1024))
             for request in (lambda: client.put(key=b"b", value=b"2"),
@@ -451,13 +458,14 @@ class LifeCycle(unittest.TestCase):
         self.assertEqual(node.stop(), 0)
 
     def expect_told(self, node, host):
-        """What clients and Prometheus are told: the host, and the ports that the processes have."""
+        """Checks that the addresses advertised to clients and to Prometheus consist of `host` and
+        the ports on which the processes listen."""
         def told(address):
             return f"{host}:{address.rsplit(':', 1)[1]}"
         expect_nodes(node, "gateway", "addr", told(node.rpc_address))
         expect_targets(node, "gateway", {told(node.http_address()): {"node_id": "node0"}})
 
-    def test_a_node_that_listens_everywhere_is_told_by_the_host_that_was_asked(self):
+    def test_wildcard_listener_advertises_the_requested_host(self):
         node = self.node()
         node.address_flags = lambda: ("--rpc-addr", "0.0.0.0:0", "--http-addr", "0.0.0.0:0",
                                       "--set", "server.http_port_step=0")
@@ -470,7 +478,7 @@ class LifeCycle(unittest.TestCase):
         node.start()
         self.expect_told(node, "node0.example")
 
-    def test_a_process_that_hangs_is_missing_on_the_page_of_the_node(self):
+    def test_hung_process_is_reported_as_down_in_the_metrics(self):
         node = self.node().start()
         all_up = dict.fromkeys(harness.ROLES, 1)
         harness.wait_for(lambda: roles_up(node) == all_up, "all processes to be on the page")
@@ -480,7 +488,7 @@ class LifeCycle(unittest.TestCase):
         harness.wait_for(lambda: roles_up(node) == all_up, "the process to be back")
         self.assertEqual(node.stop(), 0)
 
-    def test_roles_that_run_alone_answer_for_themselves(self):
+    def test_standalone_roles_export_their_own_metrics(self):
         directory = harness.make_directory(self.id().rsplit(".", 1)[-1])
         roles = [harness.Role(directory, role) for role in ("gossip", "admin")]
         for role in roles:
@@ -494,8 +502,8 @@ class LifeCycle(unittest.TestCase):
             self.assertEqual(set(re.findall(r'role="(\w+)"', text)), {role.program})
             self.assertEqual(role.stop(), 0)
 
-    def test_a_gateway_serves_for_a_while_after_it_has_said_that_it_stops(self):
-        """Load balancers need time to notice."""
+    def test_gateway_keeps_serving_during_the_shutdown_delay(self):
+        """The delay gives load balancers time to notice that the gateway is no longer ready."""
         node = self.node("--set", "server.stop_delay_ms=3000").start()
         self.put_and_get(node)
         node.process.send_signal(signal.SIGTERM)
@@ -505,20 +513,21 @@ class LifeCycle(unittest.TestCase):
         self.put_and_get(node)
         self.assertEqual(node.wait_ended(), 0)
 
-    def test_clients_are_asked_to_connect_again_when_their_connection_is_old(self):
+    def test_sends_goaway_at_the_maximum_connection_age(self):
         node = self.node("--set", "limits.connection_age_ms=500").start()
         host, port = node.rpc_address.rsplit(":", 1)
         with socket.create_connection((host, int(port)), harness.PATIENCE) as link:
             link.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0)))
             frames = link.makefile("rb")
             kind = None
-            while kind != 7:  # GOAWAY
+            # Read until an HTTP/2 GOAWAY frame (type 7) arrives.
+            while kind != 7:
                 head = frames.read(9)
                 self.assertEqual(len(head), 9, "the connection ends without a word")
                 frames.read(int.from_bytes(head[:3], "big"))
                 kind = head[3]
 
-    def test_ready_asks_the_process_that_runs_on_a_data_directory(self):
+    def test_ready_flag_probes_the_process_using_the_data_directory(self):
         node = self.node()
 
         def ready(name):
@@ -535,15 +544,16 @@ class LifeCycle(unittest.TestCase):
             self.assertEqual((run.returncode, run.stderr), (1, "the admin is not ready\n"))
             self.assertEqual(ready("gateway").returncode, 0)
 
-    def test_a_stop_that_tells_everybody_at_once_is_an_ordered_one(self):
-        """As some service managers do.  A child that ends before the server hears of the stop may
-        be started once more, and is ended again."""
+    def test_shutdown_is_graceful_when_all_processes_receive_sigterm(self):
+        """Some service managers signal all processes at once. If a child exits before the server
+        receives its own signal, the server may restart the child and must then stop it again."""
         node = self.node().start()
-        for pid in sorted(node.processes(), reverse=True):  # the server comes last
+        # Signal the server last.
+        for pid in sorted(node.processes(), reverse=True):
             os.kill(pid, signal.SIGTERM)
         self.assertEqual(node.wait_ended(), 0)
 
-    def test_two_nodes_on_one_machine_do_not_meet(self):
+    def test_two_nodes_on_one_machine_are_independent(self):
         nodes = []
         for name in ("left", "right"):
             nodes.append(harness.Node(harness.make_directory(name)))
@@ -559,16 +569,17 @@ class LifeCycle(unittest.TestCase):
                                  bytes(node.data_dir))
             expect_nodes(node, "gossip", "addr", node.rpc_address)
 
-    def test_a_stop_at_any_moment_of_the_start_is_an_ordered_one(self):
+    def test_shutdown_is_graceful_at_any_point_during_startup(self):
         node = self.node()
-        for count in range(2, len(harness.ROLES) + 2):  # so many processes there are by then
+        # Stop the node as soon as `count` of its processes exist.
+        for count in range(2, len(harness.ROLES) + 2):
             with self.subTest(count):
                 node.start(wait=False)
                 harness.wait_for(lambda count=count: len(node.processes()) >= count,
                                  f"{count} processes; {node.log_path}")
                 self.assertEqual(node.stop(), 0, node.log_tail())
 
-    def test_a_second_signal_ends_at_once_what_does_not_end(self):
+    def test_second_signal_kills_unresponsive_children(self):
         node = self.node().start()
         with node.frozen("shardhost"):
             node.process.send_signal(signal.SIGTERM)
@@ -587,7 +598,7 @@ class LifeCycle(unittest.TestCase):
         with clients.channel(node.rpc_address) as link:
             self.assertEqual(clients.StubClient(link).get(key=b"a").value, b"1")
 
-    def test_a_launcher_killed_at_any_moment_of_the_start_leaves_nobody(self):
+    def test_killing_the_launcher_during_startup_leaves_no_orphans(self):
         node = self.node(keep_ports=True)
         for count in range(len(harness.ROLES) + 2):
             with self.subTest(count):
@@ -598,7 +609,7 @@ class LifeCycle(unittest.TestCase):
         node.start()
         self.put_and_get(node)
 
-    def test_a_node_started_at_once_after_a_kill_waits_for_its_ports(self):
+    def test_immediate_restart_after_a_kill_waits_for_the_ports(self):
         node = self.node(keep_ports=True).start()
         for _ in range(5):
             node.process.kill()
@@ -607,7 +618,7 @@ class LifeCycle(unittest.TestCase):
             node.start()
             self.put_and_get(node)
 
-    def test_a_killed_role_comes_back_by_itself_and_the_others_stay(self):
+    def test_killed_role_is_restarted_without_affecting_the_others(self):
         node = self.node(keep_ports=True).start()
         for role in harness.ROLES:
             with self.subTest(role):
@@ -632,7 +643,7 @@ class LifeCycle(unittest.TestCase):
         self.assertEqual(homes, {os.path.realpath(prefix / "bin")})
         self.assertEqual(node.stop(), 0)
 
-    def test_a_program_that_is_missing_is_named(self):
+    def test_missing_binary_is_reported(self):
         node = self.node()
         alone = node.directory / "norikv-server"
         shutil.copy(harness.program("server"), alone)
@@ -667,8 +678,9 @@ class LifeCycle(unittest.TestCase):
         with socket.create_connection((host, int(port)), timeout=harness.PATIENCE) as idle:
             self.assertEqual(idle.recv(1), b"", "an idle connection ends")
 
-    def test_clients_who_only_connect_keep_nobody_out(self):
-        """More of them than a process may open files: it keeps its data, its peers and its port."""
+    def test_idle_connections_do_not_exhaust_file_descriptors(self):
+        """Opens more connections than the file descriptor limit allows. Each process must still be
+        able to write its files, reach its peers and accept new clients."""
         node = self.node("--total-shards", "4", "--set", "lsm.memtable_bytes=256KiB",
                          "--set", "raft.segment_bytes=4MiB")
         command = node.command()
@@ -685,12 +697,13 @@ class LifeCycle(unittest.TestCase):
             self.assertEqual(node.http(role, "GET", "/healthz").status, 200)
         with clients.channel(node.rpc_address) as link:
             client = clients.StubClient(link)
-            for number in range(2000):  # enough for new files
+            # Write enough data to force the creation of new files.
+            for number in range(2000):
                 client.put(key=b"k%d" % number, value=bytes(1000))
         self.put_and_get(node)
         self.assertEqual({role: node.pid(role) for role in harness.ROLES}, pids)
 
-    def test_metrics_can_be_switched_off(self):
+    def test_metrics_can_be_disabled(self):
         node = self.node("--set", "telemetry.prometheus.enabled=false").start()
         for role in harness.ROLES:
             self.assertEqual(node.http(role, "GET", "/metrics").status, 404)

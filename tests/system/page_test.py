@@ -1,8 +1,8 @@
-"""The status page in headless Chromium, while a node of three is killed and comes back.  How long
-the page took to show it is printed, not judged.
+"""Tests the status page in headless Chromium while one of three nodes is killed and restarted. By
+default, the time until the page shows the failure is printed but not asserted.
 
-    NK_PICTURES      a directory for screenshots (default: none are taken); the page must also
-                     show the death within 2 s then"""
+  NK_PICTURES  Directory in which to save screenshots. If it is set, the page must also show the
+               failure within 2 seconds."""
 
 import os
 import shutil
@@ -73,7 +73,7 @@ class Page(members.Cluster):
         self.assertNotEqual(self.browser.execute_script(colour), light)
         self.assertEqual(self.browser.execute_script("return document.body.scrollWidth"), 360)
 
-    def test_it_shows_a_node_that_dies_and_comes_back(self):
+    def test_shows_node_failure_and_recovery(self):
         self.assertLess(len(self.nodes[0].http("gateway", "GET", "/").body), 100 << 10)
         harness.wait_for(lambda: self.text("state") == "healthy", "a healthy cluster")
         harness.wait_for(self.counts_requests, "a rate of requests")
@@ -88,7 +88,8 @@ class Page(members.Cluster):
         self.shows("todo", "n2")
         print(f"the state changed after {noticed - killed:.1f} s, "
               f"the node was named after {time.monotonic() - killed:.1f} s")
-        if PICTURES:  # by hand, on a machine that does nothing else
+        # Check the timing only in manual runs, which use an otherwise idle machine.
+        if PICTURES:
             self.assertLess(time.monotonic() - killed, 2)
         self.shows("todo", "n2 is down")
         self.picture("after")
@@ -99,7 +100,7 @@ class Page(members.Cluster):
         harness.wait_for(lambda: self.text("state") == "healthy", "a healthy cluster again")
         self.assertEqual(self.browser.get_log("browser"), [])
 
-    def test_it_names_open_doors_and_takes_a_token_as_the_password(self):
+    def test_shows_insecure_listeners_and_accepts_a_token_as_the_password(self):
         keys = Secrets()
         node = NodeAnywhere(harness.make_directory("open"), *keys.secret, keep_ports=True).start()
         self.addCleanup(node.kill)

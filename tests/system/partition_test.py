@@ -1,9 +1,11 @@
-"""Three nodes with networks of their own.  The leader's node loses its network without a word: no
-FIN, no RST.  The others go on; when the network is back, there is one view, and no acknowledged
-write is lost.  Clients reach every node all the time, and are told what it can do.
+"""Tests network partitions among three nodes in separate network namespaces.
 
-    NK_CUTS          so often a node is cut off that leads some of 1,024 shards, and it is printed
-                     how long the first writes to them took (default 0; the acceptance run is 50)"""
+The leader is disconnected silently, without a FIN or RST. The other nodes must keep serving
+requests. After the partition heals, all nodes must converge without losing an acknowledged write. A
+node in the minority must reject the requests that it cannot serve.
+
+  NK_CUTS  Number of times to disconnect a node in a cluster with 1,024 shards and print the latency
+           of the first writes to the shards that it led. The default is 0; a long run uses 50."""
 
 import os
 import re
@@ -34,7 +36,7 @@ class Partition(unittest.TestCase):
                          {"Idempotency-Key": f"write-{self.number}"}).status
 
     def leader(self):
-        """The node whose shardhost leads the shard, as it says itself."""
+        """Returns the node that reports itself as the leader of shard 0, or None."""
         for node in self.nodes:
             for line in node.http("shardhost", "GET", "/metrics").body.decode().splitlines():
                 if line.startswith('raft_leader{shard_id="0"}') and line.endswith(" 1"):
@@ -46,7 +48,7 @@ class Partition(unittest.TestCase):
         leader = harness.wait_for(self.leader, "a leader")
         return leader, [node for node in self.nodes if node is not leader]
 
-    def test_a_silent_network(self):
+    def test_fails_over_when_the_leader_is_silently_disconnected(self):
         for _ in range(ROUNDS):
             leader, others = self.leader_and_others()
             leader.machine.plug(False)
@@ -69,8 +71,9 @@ class Partition(unittest.TestCase):
 
     @staticmethod
     def refusal(node):
-        """What a client of the node is told about a write that was not done.  None: it was done, or
-        it is not known, since the node has not noticed yet whom it has lost."""
+        """Sends a write and returns the error code and leader hint if the node rejects it. Returns
+        None if the write succeeded, or if its outcome is unknown because the node has not yet
+        detected the partition."""
         with clients.channel(f"{node.address}:7447") as channel:
             try:
                 clients.StubClient(channel).put(key=b"other", value=b"", timeout=None)
@@ -80,7 +83,7 @@ class Partition(unittest.TestCase):
                             dict(error.trailing_metadata()).get("leader-hint"))
         return None
 
-    def test_a_minority_refuses(self):
+    def test_minority_rejects_writes_and_consistent_reads(self):
         leader, others = self.leader_and_others()
         before = str(self.number)
         network.cut(leader, *others)
@@ -113,14 +116,14 @@ class AllShards(unittest.TestCase):
 
     @staticmethod
     def put_all(client, keys, tag):
-        """At once."""
+        """Writes all keys concurrently."""
         put = client.method("Kv", "Put")
         calls = [put.future(client.request("Kv", "Put", {"key": key, "idempotency_key": tag}),
                             timeout=30) for key in keys]
         for call in calls:
             call.result()
 
-    def test_the_first_write_to_each_shard_of_a_node_that_is_cut_off(self):
+    def test_first_write_latency_after_a_node_is_disconnected(self):
         nodes = network.start_three_nodes(self)
         links = [clients.StubClient(clients.channel(f"{node.address}:7447")) for node in nodes]
         keys = sharding.one_key_each(1024)
@@ -128,7 +131,8 @@ class AllShards(unittest.TestCase):
         for number in range(CUTS):
             for link in links:
                 self.put_all(link, keys.values(), f"before {number}")
-            time.sleep(2)  # the cluster is idle
+            # Let the cluster become idle.
+            time.sleep(2)
             victim = max(nodes, key=lambda node: len(self.led(node)))
             led = [keys[shard] for shard in self.led(victim) & keys.keys()]
             victim.machine.plug(False)

@@ -1,12 +1,11 @@
-"""What containers_test.py and kubernetes_test.py share: podman, images, checks of a container, and
-a load that remembers its writes.
+"""Helpers shared by containers_test.py and kubernetes_test.py for running podman, building images,
+inspecting containers and generating a load that records its acknowledged writes.
 
-The images get the programs of this build; deploy/docker/Dockerfile makes the rest.  The test
-program runs in namespaces of its own, which are the host for its containers.  So it does not meet
-the containers of the user or of another test, and all processes, mounts and ports end with it.
+The images are built from deploy/docker/Dockerfile with the binaries of the current build. The test
+runs in its own namespaces, which act as the container host. This isolates it from the containers of
+the user and of other tests, and releases all processes, mounts and ports when the test exits.
 
-    NK_LONG   1: the acceptance run, with 1,024 shards and faults of a minute (default: 16 shards,
-              and seconds)"""
+  NK_LONG  Set to 1 to use 1,024 shards and 60-second faults instead of 16 shards and 4 seconds."""
 
 import atexit
 import concurrent.futures
@@ -30,14 +29,16 @@ import harness
 LONG = os.environ.get("NK_LONG") == "1"
 TOTAL_SHARDS = 1024 if LONG else 16
 FAULT_SECONDS = 60 if LONG else 4
-# The acceptance run changes no setting.
+# A long run uses the default configuration.
 SETTINGS = {} if LONG else {"NORIKV_TOTAL_SHARDS": str(TOTAL_SHARDS)}
 DEPLOY = harness.SOURCE / "deploy"
 SOURCE_URL = "https://git.example/norikv"
 USER = 10001
-STATE = pathlib.Path("/run/test")  # in memory: podman syncs its database at each step
+# The state is stored on a tmpfs, because podman syncs its database after every operation.
+STATE = pathlib.Path("/run/test")
 
-# File locks keep our podman from the locks of the user's.  runc and cgroupfs work without systemd.
+# File locks avoid conflicts with the user's own podman instance. runc and cgroupfs are selected
+# because they work without systemd.
 CONTAINERS_CONF = """
 [containers]
 default_ulimits = ["nofile=4096:4096", "nproc=4096:4096"]
@@ -78,7 +79,7 @@ def inspect(*containers):
 
 
 def http_get(address, port, path, timeout, tls=False):
-    """(status, body); without an answer (None, the reason)."""
+    """Returns (status, body), or (None, error message) if there is no response."""
     link = http.client.HTTPSConnection(address, port, timeout=timeout, context=harness.TRUSTING) \
         if tls else http.client.HTTPConnection(address, port, timeout=timeout)
     try:
@@ -91,7 +92,7 @@ def http_get(address, port, path, timeout, tls=False):
 
 
 def at_once(function, items):
-    """function(item) for all items, each on a thread; the results."""
+    """Calls the function for each item on a thread pool and returns the results."""
     with concurrent.futures.ThreadPoolExecutor(16) as pool:
         return list(pool.map(function, items))
 
@@ -104,13 +105,14 @@ def report(text):
 
 
 def skip(reason):
-    """ctest looks for these words."""
+    """Skips the test. CTest detects the skip by matching the printed prefix."""
     print(f"no containers here: {reason}", file=sys.stderr)
     raise unittest.SkipTest(reason)
 
 
 def _deny_all_names(server):
-    """Podman's name server passes unknown names on.  The answer is NXDOMAIN (RFC 1035, 4.1.1)."""
+    """Responds to every DNS query with NXDOMAIN (RFC 1035, section 4.1.1). Podman's DNS server
+    forwards the names that it cannot resolve to this server."""
     while True:
         query, sender = server.recvfrom(512)
         server.sendto(query[:2] + b"\x81\x83" + query[4:], sender)
@@ -118,13 +120,17 @@ def _deny_all_names(server):
 
 def _make_host():
     command("ip", "link", "set", "lo", "up")
-    # Podman's bridge changes its MAC address when containers come and go.  Without an announcement
-    # the other containers cannot reach the host or its name server for up to a minute.
+    # Podman's bridge changes its MAC address when containers are added or removed. Without a
+    # gratuitous ARP, the other containers cannot reach the host or its DNS server for up to a
+    # minute.
     command("sysctl", "net.ipv4.conf.all.arp_notify=1")
     resolver = pathlib.Path("/etc/resolv.conf").resolve()
-    command("mount", "-t", "tmpfs", "run", "/run")  # podman has fixed paths there
-    shutil.rmtree(harness.own_work(), ignore_errors=True)  # of a run that had our number
-    volumes = harness.own_work() / "volumes"  # these are on a real disk
+    # Podman uses hard-coded paths under /run.
+    command("mount", "-t", "tmpfs", "run", "/run")
+    # Remove any files left by an earlier run with the same process ID.
+    shutil.rmtree(harness.own_work(), ignore_errors=True)
+    # Volumes are stored on a real disk.
+    volumes = harness.own_work() / "volumes"
     volumes.mkdir(parents=True)
     command("mount", "--mkdir", "--bind", volumes, STATE / "images/volumes")
     if resolver.is_relative_to("/run"):
@@ -138,7 +144,8 @@ def _make_host():
 
 
 def set_up(targets, tools=()):
-    """Builds the images norikv-TARGET, or skips."""
+    """Builds the image norikv-<target> for each target. Skips the test if containers cannot run in
+    this environment."""
     missing = [name for name in ("podman", "runc", "catatonit", "iptables", *tools)
                if shutil.which(name) is None]
     if missing:
@@ -152,7 +159,8 @@ def set_up(targets, tools=()):
                        ("CONTAINERS_STORAGE_CONF", STORAGE_CONF)):
         (STATE / name).write_text(text.format(directory=STATE), encoding="utf-8")
         os.environ[name] = str(STATE / name)
-    os.environ["BUILDAH_FORMAT"] = "docker"  # the other one has no health checks
+    # The OCI image format does not support health checks.
+    os.environ["BUILDAH_FORMAT"] = "docker"
     command("cmake", "--install", harness.BUILD, "--prefix", "/usr", "--strip",
             env={**os.environ, "DESTDIR": str(STATE / "programs")})
     command(DEPLOY / "docker/collect", STATE / "programs", STATE / "context/files",
@@ -168,7 +176,7 @@ def set_up(targets, tools=()):
 
 
 def keep_logs(*containers):
-    """Copies their logs to the directory that stays after a failure."""
+    """Copies the containers' logs to the work directory, which is preserved after a failure."""
     harness.own_work().mkdir(parents=True, exist_ok=True)
     for each in containers:
         log = pathlib.Path(each["HostConfig"]["LogConfig"]["Path"])
@@ -189,11 +197,12 @@ def remove_all():
 
 
 class Load:
-    """A context in which callers write new keys through a LeaderAwareClient, and read each one
-    back.  At its end no call has failed, unless calls `may_fail`."""
+    """A context manager that writes new keys through a LeaderAwareClient on several threads and
+    reads each key back. On exit, it asserts that no request failed, unless `may_fail` is set."""
 
     CALLERS = 8 if LONG else 3
-    PAUSE_SECONDS = 0.04  # bounds the number of keys, which are all read again
+    # The pause limits the number of keys, because every key is read again later.
+    PAUSE_SECONDS = 0.04
     numbers = itertools.count()
 
     def __init__(self, test, what, may_fail=False):
@@ -231,7 +240,7 @@ class Load:
                 self.rounds[caller] += 1
 
     def wait_for_service(self):
-        """Each caller writes and reads five more keys."""
+        """Waits until each thread has written and read five more keys."""
         before = list(self.rounds)
         harness.wait_for(lambda: all(now >= then + 5 for now, then in zip(self.rounds, before)),
                          f"service: {self.what}")
@@ -255,8 +264,10 @@ class Load:
 
 
 class Test(unittest.TestCase):
-    client = None        # a LeaderAwareClient
-    acknowledged = None  # the keys that Load has written; the value of each is the key
+    # The LeaderAwareClient used for all requests.
+    client = None
+    # The keys that Load has written successfully. Each key is stored with itself as the value.
+    acknowledged = None
 
     def expect_complete(self):
         def is_there(key):
@@ -267,7 +278,8 @@ class Test(unittest.TestCase):
         report(f"all {len(self.acknowledged)} acknowledged keys are there")
 
     def expect_closed(self, address):
-        """The gateway at this host."""
+        """Checks that the gateway at `address` requires TLS and authentication and reports no
+        insecure listeners."""
         self.assertIsNone(http_get(address, 8080, "/kv/a", 5)[0])
         self.assertEqual(http_get(address, 8080, "/kv/a", 5, tls=True)[0], 401)
         doors = re.findall(r"(?m)^norikv_insecure_listener{.*} (\d)$",
@@ -287,10 +299,11 @@ class Test(unittest.TestCase):
 
 
 def main():
-    """harness.main, in namespaces of its own if that is allowed."""
+    """Runs harness.main() in new namespaces, or in the current ones if that is not permitted."""
     inside = ("unshare", "--net", "--pid", "--mount-proc", "--kill-child", "catatonit", "--")
     if "NK_OUTER_PID" in os.environ:
-        harness.WORK /= f"podman-{os.environ['NK_OUTER_PID']}"  # our own pid is always 2
+        # Use the outer process ID, because the ID inside the namespace is always 2.
+        harness.WORK /= f"podman-{os.environ['NK_OUTER_PID']}"
         atexit.register(command, "rmdir", harness.WORK, check=False)
     elif command(*inside, "true", check=False).returncode == 0:
         os.execvpe("unshare", [*inside, sys.executable, "-B", *sys.argv],

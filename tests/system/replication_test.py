@@ -1,5 +1,5 @@
-"""Three norikv-server with the same seeds are one store: each key is on a majority of their disks,
-and any of them may die."""
+"""Tests that three servers with the same seeds form one cluster, which stores each key on a
+majority of nodes and tolerates the failure of any one node."""
 
 import contextlib
 import json
@@ -27,7 +27,7 @@ class ThreeNodes(unittest.TestCase):
             node.wait_ready()
 
     def put(self, node, key, value):
-        """Until the node's gateway has a leader for it."""
+        """Writes a key, retrying until the node's gateway can reach the shard's leader."""
         def answered():
             answer = node.http("gateway", "PUT", f"/kv/{key}", value,
                                {"Idempotency-Key": f"{key}-{value}"})
@@ -43,7 +43,7 @@ class ThreeNodes(unittest.TestCase):
         return [line["fields"]["cluster"] for node in self.nodes for line in node.log()
                 if line["message"].startswith("founded a new cluster")]
 
-    def test_any_one_may_die(self):
+    def test_tolerates_the_failure_of_any_one_node(self):
         self.start_all()
         self.assertEqual(len(self.founders()), 1)
         for i in range(KEYS):
@@ -60,7 +60,7 @@ class ThreeNodes(unittest.TestCase):
             dead.start()
             self.expect_values(dead, value)
 
-    def test_all_restart_at_other_addresses(self):
+    def test_all_nodes_restart_with_new_addresses(self):
         self.start_all()
         for i in range(KEYS):
             self.put(self.nodes[i % 3], f"key{i}", "first")
@@ -73,7 +73,7 @@ class ThreeNodes(unittest.TestCase):
             self.expect_values(node, "first")
         self.assertEqual(len(self.founders()), 1)
 
-    def test_of_two_nodes_one_has_a_copy_and_no_vote(self):
+    def test_second_of_two_nodes_is_a_learner(self):
         self.nodes = harness.make_cluster("two", 2)
         self.start_all()
         for i in range(KEYS):
@@ -83,12 +83,13 @@ class ThreeNodes(unittest.TestCase):
         first, second = self.nodes
         second.kill()
         self.expect_values(first, "first")
-        for i in range(2 * KEYS):  # shards that are new, too
+        # Also write keys that belong to shards that have not been used yet.
+        for i in range(2 * KEYS):
             self.put(first, f"key{i}", "second")
         second.start()
         self.expect_values(second, "second")
 
-    def test_of_two_nodes_the_first_one_gets_its_vote_back_after_a_repair(self):
+    def test_first_of_two_nodes_becomes_a_voter_again_after_a_repair(self):
         self.nodes = harness.make_cluster("vote", 2, "--total-shards", "1",
                                           "--set", "lsm.memtable_bytes=65536")
         first, second = self.nodes
@@ -120,11 +121,13 @@ class ThreeNodes(unittest.TestCase):
         return json.loads(node.http("gateway", "GET", "/meta/cluster").body)
 
     def test_a_node_that_lost_its_disk_gets_its_replicas_back(self):
-        """Until then its shards have two replicas of three, so no other node may be stopped."""
+        """The node must not become ready before its replicas are restored, because stopping another
+        node would leave its shards without a quorum."""
         self.start_all()
         for i in range(KEYS):
             self.put(self.nodes[i % 3], f"key{i}", "first")
-        for empty in self.nodes[:2]:  # a majority, one after the other
+        # Wipe a majority of the nodes, one at a time.
+        for empty in self.nodes[:2]:
             empty.kill()
             shutil.rmtree(empty.data_dir)
             empty.start(wait=False)
@@ -140,7 +143,7 @@ class ThreeNodes(unittest.TestCase):
         return sum(shard["status"] == "degraded" for shard in health["shards"])
 
     def has_grown(self, node):
-        """Each shard has three voters, and each node leads about a third."""
+        """Returns whether every shard has three voters and the leaders are evenly distributed."""
         shards = self.view(node)["shards"]
         leads = dict.fromkeys((each.node_id for each in self.nodes), 0)
         for shard in shards:
@@ -150,8 +153,8 @@ class ThreeNodes(unittest.TestCase):
                 and max(leads.values()) - min(leads.values()) <= 1
                 and all(harness.ok_to_stop(each) for each in self.nodes))
 
-    def test_a_single_node_grows(self):
-        """It has data before the others join it."""
+    def test_single_node_cluster_grows_to_three_nodes(self):
+        """Adds two nodes to a single-node cluster that already contains data."""
         first, *others = self.nodes
         first.flags = ()
         first.start()
@@ -169,11 +172,12 @@ class ThreeNodes(unittest.TestCase):
             self.put(others[i % 2], f"key{i}", "second")
         self.assertEqual(len(self.founders()), 1)
 
-    def test_nodes_that_join_are_ready_when_the_first_one_may_die(self):
+    def test_joining_nodes_are_ready_only_when_the_first_node_can_fail(self):
         first, *others = self.nodes
         first.flags = ()
         first.start()
-        for i in range(5 * KEYS):  # shards grow a few at a time
+        # Use many shards, because only a few are up-replicated at a time.
+        for i in range(5 * KEYS):
             self.put(first, f"key{i}", "first")
         for node in others:
             node.start(wait=False)
@@ -186,7 +190,7 @@ class ThreeNodes(unittest.TestCase):
 
 
 class Strangers(unittest.TestCase):
-    """Nodes that are no cluster, or not one yet."""
+    """Tests nodes that belong to different clusters or have not joined a cluster yet."""
 
     def node(self, name, *flags):
         node = harness.Node(harness.make_directory(f"{self._testMethodName}-{name}"), *flags,
@@ -198,7 +202,7 @@ class Strangers(unittest.TestCase):
     def seeds_of(self, *nodes):
         return ("--seed-nodes", ",".join(f"127.0.0.1:{node.rpc_port}" for node in nodes))
 
-    def test_two_clusters_that_meet_refuse_each_other(self):
+    def test_nodes_of_different_clusters_reject_each_other(self):
         one, other = self.node("n1"), self.node("n2")
         for node in (one, other):
             node.start()
@@ -214,8 +218,8 @@ class Strangers(unittest.TestCase):
             self.assertEqual(len(json.loads(node.http("gateway", "GET", "/meta/cluster").body)
                                  ["nodes"]), 1)
 
-    def test_a_node_that_waits_says_for_whom(self):
-        """Its seeds name another one, and those of the other one itself alone."""
+    def test_waiting_node_reports_the_missing_seed(self):
+        """The first node lists both nodes as seeds, while the second node lists only itself."""
         node, later = self.node("n1"), self.node("n2")
         node.flags, later.flags = self.seeds_of(node, later), self.seeds_of(later)
         node.start(wait=False)
@@ -230,7 +234,7 @@ class Strangers(unittest.TestCase):
         self.assertEqual(later.http("gateway", "PUT", "/kv/key", "value").status, 200)
         self.assertEqual(node.http("gateway", "GET", "/kv/key").body, b"value")
 
-    def test_a_node_with_another_number_of_shards_is_refused(self):
+    def test_rejects_a_node_with_a_different_shard_count(self):
         one = self.node("n1", "--total-shards", "16").start()
         other = self.node("n0", "--total-shards", "32", *self.seeds_of(one))
         other.start(wait=False)

@@ -180,7 +180,7 @@ class SlowLinks(RoutingTest):
                          "ok-to-stop to succeed")
         self.expect_no_disturbance(gateway)
 
-    def test_large_values_on_a_slow_link_do_not_count_as_silence(self):
+    def test_large_values_on_a_slow_link_do_not_cause_a_link_timeout(self):
         lab = network.Network(self)
         flags = ("--total-shards", "1", *PATIENT)
         node = lab.add_node(0, *flags).start()

@@ -1,10 +1,11 @@
-"""An S3 server for tests: OpenStack Swift with its S3 API, on 127.0.0.1, as one process group.
+"""Runs OpenStack Swift with its S3 API on 127.0.0.1 as an S3 server for tests.
 
-    s3_server.py DIR PORT       (PORT + 100, + 200 ... + 400 are used, too)
+  Usage: s3_server.py DIR PORT
 
-Access key test:tester, secret testing.  Data stay below DIR.  Ready when PORT answers (3 to 7 s).
-Listings have 7 entries a page.  Ending this process ends all the others.
-"""
+The server also uses PORT + 100, PORT + 200, PORT + 300 and PORT + 400, and stores its data in DIR.
+It is ready when PORT responds, which takes 3 to 7 seconds. The access key is test:tester and the
+secret key is testing. Listings return 7 entries per page. All child processes are killed when this
+process exits."""
 import ctypes
 import os
 import pwd
@@ -55,7 +56,7 @@ use = egg:swift#slo
 
 
 def write_ring(top, role, port):
-    """Two partitions, one replica, one device."""
+    """Writes a ring with two partitions, one replica and one device."""
     ring = RingBuilder(1, 1, 0)
     ring.add_dev(dict(id=0, region=1, zone=1, ip=HOST, port=port, device="d1", weight=1))
     ring.rebalance()
@@ -63,8 +64,9 @@ def write_ring(top, role, port):
 
 
 def run(top, role, base, user):
-    """The child: becomes the server of one role, and ends with its parent."""
-    ctypes.CDLL(None).prctl(1, 9)  # PR_SET_PDEATHSIG, SIGKILL
+    """Runs the server for one role in a forked child. Does not return."""
+    # Call prctl(PR_SET_PDEATHSIG, SIGKILL) so that the child is killed when its parent exits.
+    ctypes.CDLL(None).prctl(1, 9)
     log = os.open(f"{top}/{role}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(log, 1)
     os.dup2(log, 2)
@@ -91,7 +93,8 @@ def main():
     for role in ("memcached", "account", "container", "object", "proxy"):
         if os.fork() == 0:
             run(top, role, base, user)
-    os.wait()  # one of them ended: so does this process, and the others with it
+    # Exit as soon as any child exits, which also kills the remaining children.
+    os.wait()
 
 
 if __name__ == "__main__":

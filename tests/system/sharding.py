@@ -1,4 +1,4 @@
-"""The shard of a key, as clients compute it."""
+"""Maps keys to shards in the same way as the client libraries."""
 
 MASK = (1 << 64) - 1
 PRIMES = (0x9E3779B185EBCA87, 0xC2B2AE3D27D4EB4F, 0x165667B19E3779F9, 0x85EBCA77C2B2AE63,
@@ -10,7 +10,7 @@ def rotate(number, bits):
 
 
 def xxhash64(data):
-    """Of less than 32 bytes, with seed 0."""
+    """Returns the XXH64 hash with seed 0. The input must be shorter than 32 bytes."""
     result = (PRIMES[4] + len(data)) & MASK
     while len(data) >= 8:
         lane = rotate(int.from_bytes(data[:8], "little") * PRIMES[1] & MASK, 31) * PRIMES[0] & MASK
@@ -37,7 +37,7 @@ def shard_of(key, total):
 
 
 def one_key_each(total):
-    """shard -> a key of it, of digits."""
+    """Returns a map from each shard to a numeric key that belongs to the shard."""
     keys = {}
     number = 0
     while len(keys) < total:

@@ -1,4 +1,4 @@
-"""The disk of a node, made slow by slow_disk.c."""
+"""Injects disk latency into a node by preloading the library built from slow_disk.c."""
 
 import contextlib
 import struct
@@ -10,7 +10,7 @@ HANG, BROKEN = 0xffffffff, 0xfffffffe
 
 class SlowDisk:
     def __init__(self, node):
-        """Before the node is started."""
+        """Configures the node to load the library. Must be called before the node is started."""
         self.path = node.directory / "slow-disk"
         self.path.write_bytes(bytes(4))
         node.environment = {"LD_PRELOAD": str(harness.BUILD / "tests/system/libslow_disk.so"),

@@ -1,6 +1,7 @@
-"""A reader of table files in another language, made from services/shardhost/lsm/FORMAT.md alone:
-`python3 sst_reader.py FILE...` lists every record, in order.  What is damaged is refused (Damaged,
-with file and offset).  LZ4 and zstd are their libraries'."""
+"""An independent reader for table files, based only on services/shardhost/lsm/FORMAT.md.
+
+`python3 sst_reader.py FILE...` prints all records in key order. Corruption raises Damaged with the
+file name and offset. Decompression uses the system's LZ4 and zstd libraries."""
 
 import ctypes
 import pathlib
@@ -14,7 +15,7 @@ for _ in range(8):
 
 
 class Damaged(Exception):
-    """What is wrong, and where."""
+    """Raised when a table is corrupt. The message includes the file, offset and failed check."""
 
 
 def crc32c(data):
@@ -65,7 +66,7 @@ class Table:
         return bytes(raw)
 
     def entries(self, offset, size):
-        """(key, value) of each entry of the block there."""
+        """Yields (key, value) for each entry in the block at the given offset."""
         raw, at, key = self.block(offset, size), 0, b""
         end = len(raw) - 4 - 4 * struct.unpack("<I", raw[-4:])[0]
         while at < end:
@@ -79,7 +80,8 @@ class Table:
         self.check(at == end > 0, offset, "end of the entries")
 
     def records(self):
-        """(key, term, index, expires_ms, value), keys rising; None: never expires; a tombstone."""
+        """Yields (key, term, index, expires_ms, value) in ascending key order. expires_ms is None
+        if the record never expires, and value is None for a tombstone."""
         last, handle = b"", lambda data: (varint(data, 0)[0], varint(data, varint(data, 0)[1])[0])
         for _, index in self.entries(*self.top):
             for limit, data in self.entries(*handle(index)):

@@ -1,5 +1,5 @@
-"""What a start finds on the machine: another process on the same data, the state that a process
-inherits, IPv4 and IPv6."""
+"""Tests startup in various environments, including a data directory that is already in use,
+inherited process state, and IPv4 and IPv6 addresses."""
 
 import collections
 import concurrent.futures
@@ -37,7 +37,8 @@ class NodeCase(unittest.TestCase):
         return node
 
     def clear_run(self, node):
-        """Deletes data_dir/run under a running node, which may write there meanwhile."""
+        """Deletes data_dir/run. The directory is renamed first, because the running node may be
+        writing to it."""
         gone = (node.data_dir / "run").rename(self.directory / "gone")
         shutil.rmtree(gone)
 
@@ -50,7 +51,8 @@ class NodeCase(unittest.TestCase):
 
 
 class OneProcessPerData(NodeCase):
-    """Whatever happened to run/, and by whatever path: a second process is refused."""
+    """A second process must not be able to use a data directory, even if run/ was deleted or the
+    directory is reached through a different path."""
 
     def expect_refused(self, data_dir, *words, name="server", wrapper=()):
         run = subprocess.run(
@@ -61,7 +63,7 @@ class OneProcessPerData(NodeCase):
         for word in ("is in use", *words):
             self.assertIn(word, run.stderr)
 
-    def test_with_run_cleared(self):
+    def test_rejects_a_second_process_after_run_is_deleted(self):
         node = self.node().start()
         address = node.rpc_address
         self.clear_run(node)
@@ -72,8 +74,9 @@ class OneProcessPerData(NodeCase):
                 self.expect_refused(node.data_dir, directory, name=role)
         self.put_and_get(address)
 
-    def test_with_a_run_of_its_own(self):
-        """Two containers with one volume and a tmpfs each at data_dir/run."""
+    def test_rejects_a_second_process_with_a_separate_run_directory(self):
+        """Simulates two containers that share a volume but mount separate tmpfs file systems at
+        data_dir/run."""
         node = self.node().start()
         own_run = (*harness.with_own_mounts(), "sh", "-c",
                    f'mount -t tmpfs run "{node.data_dir}/run" && exec "$@"', "sh")
@@ -81,7 +84,7 @@ class OneProcessPerData(NodeCase):
         self.expect_refused(node.data_dir, "raft", name="shardhost", wrapper=own_run)
         self.put_and_get(node.rpc_address)
 
-    def test_through_links_and_bind_mounts(self):
+    def test_rejects_a_second_process_through_symlinks_and_bind_mounts(self):
         node = self.node().start()
         other = self.directory / "other"
         other.mkdir()
@@ -99,10 +102,10 @@ class OneProcessPerData(NodeCase):
 
 
 class RunCleared(NodeCase):
-    """A cleaner of /tmp deletes data_dir/run under a running node.  Processes that start later must
-    find the others there."""
+    """Simulates a temporary file cleaner that deletes data_dir/run while the node is running.
+    Processes that start later must still be able to find the other processes."""
 
-    def test_each_role_may_be_restarted_afterwards(self):
+    def test_each_role_can_restart_after_run_is_deleted(self):
         node = self.node().start()
         for role in harness.ROLES:
             before = node.pid(role)
@@ -113,7 +116,7 @@ class RunCleared(NodeCase):
             self.put_and_get(node.rpc_address)
         self.assertEqual(node.stop(), 0)
 
-    def test_nothing_else_is_disturbed(self):
+    def test_run_files_are_recreated_without_a_restart(self):
         node = self.node().start()
         files = ["server.json", *(f"{role}.json" for role in harness.ROLES),
                  "gossip.bus", "gossip.bus.out", "shardhost.bus"]
@@ -131,7 +134,8 @@ class RunCleared(NodeCase):
 
 class Inherited(NodeCase):
     def test_ignored_signals_stay_ignored(self):
-        """nohup.  SIGCHLD must not be: without it the server would not notice the end of a role."""
+        """An ignored SIGHUP must stay ignored to support nohup. SIGCHLD is the exception, because
+        the server needs it to detect that a child has exited."""
         node = self.node()
         node.wrapper = ("env", "--ignore-signal=HUP,CHLD")
         node.start()
@@ -145,7 +149,7 @@ class Inherited(NodeCase):
         self.put_and_get(node.rpc_address)
         self.assertEqual(node.stop(), 0)
 
-    def test_closed_standard_descriptors_are_no_data_files(self):
+    def test_closed_standard_descriptors_are_not_reused_for_data_files(self):
         node = self.node()
         node.wrapper = ("sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh")
         node.start()
@@ -154,7 +158,7 @@ class Inherited(NodeCase):
             self.assertEqual(os.readlink(f"/proc/{pid}/fd/2"), "/dev/null", role)
         self.put_and_get(node.rpc_address)
 
-    def test_the_umask_holds_for_every_file(self):
+    def test_umask_applies_to_every_file(self):
         node = self.node()
         node.wrapper = ("sh", "-c", 'umask 077; exec "$@"', "sh")
         node.start()
@@ -162,8 +166,9 @@ class Inherited(NodeCase):
         for path in (node.data_dir, *node.data_dir.rglob("*")):
             self.assertEqual(path.lstat().st_mode & 0o077, 0, path)
 
-    def test_a_file_alone_starts_a_node(self):
-        """As the helpers of the public SDKs do; and without any argument, ./norikv.yaml."""
+    def test_starts_with_only_a_configuration_file(self):
+        """The test helpers of the public SDKs pass only a configuration file. Without any
+        arguments, the server reads ./norikv.yaml."""
         file = self.directory / "norikv.yaml"
         file.write_text(textwrap.dedent(f"""\
             node_id: "$(POD_NAME)"
@@ -176,7 +181,8 @@ class Inherited(NodeCase):
             with self.subTest(arguments):
                 node = self.node(environment={"NORIKV_NODE_ID": "n7", "NORIKV_TOTAL_SHARDS": "8"})
                 node.command = lambda: (harness.program("server"), *arguments)
-                # The command line does not name data_dir, by which the harness finds the roles.
+                # The harness normally finds the processes by the data directory on their command
+                # line, which is absent here.
                 node.processes = lambda: children_of(node.process)
                 node.wrapper = ("env", "-C", str(self.directory))
                 node.start()
@@ -191,7 +197,7 @@ class Inherited(NodeCase):
                 node.log_path.write_text(node.log_path.read_text("utf-8").replace("otlp", "OTLP"),
                                          encoding="utf-8")
 
-    def test_seeds_of_the_environment_are_not_ignored(self):
+    def test_reads_seeds_from_the_environment(self):
         run = subprocess.run(
             [harness.program("server"), "--node-id=n", "--data-dir=/nowhere", "--print-config"],
             env={**os.environ, "NORIKV_SEED_NODES": "127.0.0.1:7001,192.0.2.1:7001"},
@@ -200,7 +206,7 @@ class Inherited(NodeCase):
 
 
 def children_of(process):
-    """pid -> name of the processes that `process` has started."""
+    """Returns a map from process ID to executable name for the children of `process`."""
     if process is None:
         return {}
     try:
@@ -211,10 +217,10 @@ def children_of(process):
 
 
 class Capabilities(NodeCase):
-    """For a program with a file capability, as for ports below 1024, the kernel forgets
-    PR_SET_PDEATHSIG."""
+    """The kernel clears PR_SET_PDEATHSIG when it executes a binary that has a file capability, such
+    as the capability to bind ports below 1024."""
 
-    def test_the_roles_end_with_their_launcher(self):
+    def test_roles_exit_when_the_launcher_is_killed(self):
         uid = 12345
         directory = pathlib.Path(tempfile.mkdtemp(prefix="norikv-capability-"))
         self.addCleanup(shutil.rmtree, directory)
@@ -231,14 +237,16 @@ class Capabilities(NodeCase):
         os.chown(node.data_dir, uid, uid)
         node.wrapper = ("setpriv", f"--reuid={uid}", f"--regid={uid}", "--clear-groups")
         node.start()
-        node.kill_launcher()  # waits for all of them
+        # This also waits for all child processes to exit.
+        node.kill_launcher()
         node.start()
         self.put_and_get(node.rpc_address)
         self.assertEqual(node.stop(), 0)
 
 
 class WithoutAnHttpAddress(NodeCase):
-    """The test helpers of client libraries start nodes with a file like this, several at a time."""
+    """The test helpers of client libraries start several nodes at once from configuration files
+    that do not set http_addr."""
 
     FILE = """
 node_id: {name}
@@ -273,8 +281,8 @@ telemetry: {{prometheus: {{enabled: false}}, otlp: {{enabled: false}}}}
 
 
 class OrderedStop(NodeCase):
-    def test_calls_that_arrive_during_it_may_be_tried_again(self):
-        """None of them ends as CANCELLED or without an answer."""
+    def test_calls_during_shutdown_fail_with_a_retryable_status(self):
+        """No call may fail with CANCELLED or remain without a response."""
         node = self.node(keep_ports=True)
         codes = collections.Counter()
         ended = threading.Event()
@@ -324,8 +332,9 @@ for host in sys.argv[1:]:
 
 
 class Families(NodeCase):
-    """One text means the same for gRPC and HTTP.  In a network namespace with the addresses
-    10.7.7.7 and fd00::7, where `both` is a name of the two."""
+    """Checks that gRPC and HTTP interpret a listen address in the same way. The node runs in a
+    network namespace with the addresses 10.7.7.7 and fd00::7, and the host name `both` resolves to
+    both addresses."""
 
     SETUP = ('rm -rf "$0"; cp -a /etc "$0"; ip link set lo up; ip addr add 10.7.7.7/32 dev lo; '
              'printf "%s\\n" "127.0.0.1 localhost" "::1 localhost" "10.7.7.7 both" "fd00::7 both" '
@@ -335,7 +344,8 @@ class Families(NodeCase):
     NO_IPV6 = ('mount -t proc proc /proc; echo 1 >/proc/sys/net/ipv6/conf/all/disable_ipv6; ')
 
     def reached(self, host, setup, *clients_hosts):
-        """What answers at each address of a node that listens at `host`."""
+        """Starts a node that listens on `host`. Returns one line for each of `clients_hosts` that
+        lists the protocols reachable at that address."""
         node = self.node()
         node.address_flags = lambda: (("--rpc-addr", f"{host}:7447", "--http-addr", f"{host}:8080")
                                       if host else ())
@@ -349,14 +359,14 @@ class Families(NodeCase):
         self.assertEqual(node.stop(), 0)
         return run.stdout.splitlines()
 
-    def test_all_addresses(self):
+    def test_wildcard_address_accepts_ipv4_and_ipv6(self):
         everywhere = ("127.0.0.1", "10.7.7.7", "::1", "fd00::7")
         for host in ("", "0.0.0.0", "[::]"):
             with self.subTest(host):
                 self.assertEqual(self.reached(host, self.IPV6, *everywhere),
                                  [f"{address} http grpc" for address in everywhere])
 
-    def test_one_address_and_one_name(self):
+    def test_listens_only_on_the_given_address_or_host_name(self):
         self.assertEqual(self.reached("[fd00::7]", self.IPV6, "fd00::7", "::1", "10.7.7.7"),
                          ["fd00::7 http grpc", "::1 - -", "10.7.7.7 - -"])
         self.assertEqual(self.reached("both", self.IPV6, "fd00::7", "10.7.7.7", "::1", "127.0.0.1"),

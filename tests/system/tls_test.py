@@ -1,7 +1,7 @@
-"""TLS at both ports of a gateway: clients in Python and TypeScript, client certificates, and
-certificates that are replaced under load.
+"""Tests TLS on the gateway's gRPC and HTTP ports, including Python and TypeScript clients, client
+certificates and certificate rotation under load.
 
-    NK_CERTIFICATES   how often (default 3; the acceptance run is 20)"""
+  NK_CERTIFICATES  Number of certificate rotations. The default is 3; a long run uses 20."""
 
 import collections
 import contextlib
@@ -27,7 +27,7 @@ TYPESCRIPT = pathlib.Path(__file__).parent / "typescript"
 
 
 def put(keys, node, token=None, pair=()):
-    """Over gRPC, on a connection of its own."""
+    """Sends a put over a new gRPC connection and returns the name of the status code."""
     with contextlib.closing(keys.channel(node.rpc_address, token, pair)) as channel:
         return status_of(clients.StubClient(channel).put, key=b"shop/a", value=b"v")
 
@@ -79,7 +79,8 @@ class Certificates(unittest.TestCase):
                 for path in ("/readyz", "/health/quick", "/metrics"):
                     self.assertEqual(node.http("gateway", "GET", path,
                                                tls=keys.context(pair)).status, 200)
-        for name in ("root", "secret", "nobody"):  # valid, and of no user
+        # These certificates are valid but do not belong to any user.
+        for name in ("root", "secret", "nobody"):
             pair = keys.issue("client", name)
             self.assertEqual((put(keys, node, pair=pair), http_put(keys, node, pair=pair)),
                              ("UNAUTHENTICATED", 401))
@@ -160,7 +161,7 @@ class Server(unittest.TestCase):
         return int(re.search(rf"(?m)^{name}\S* (\d+)", page)[1])
 
     def shown(self):
-        """The certificates of the two ports."""
+        """Returns the set of certificates presented on the gRPC and HTTP ports."""
         found = set()
         context = self.keys.context()
         context.set_alpn_protocols(["h2"])
@@ -195,11 +196,12 @@ class Server(unittest.TestCase):
             keys.issue("server", *keys.names)
             wanted = {ssl.PEM_cert_to_DER_cert(file.read_text("utf-8"))}
             harness.wait_for(lambda w=wanted: self.shown() == w, "the new certificate")
-        # In the second in which it was issued, a certificate has all of its 365 days.
+        # A certificate reports 365 remaining days during the first second after it is issued.
         harness.wait_for(lambda: self.metric("tls_certificate_days_left") == 364,
                          "its first second to pass")
 
-        shutil.copy(Keys().directory / "server.pem", file)  # it has another key
+        # Install a certificate that does not match the private key.
+        shutil.copy(Keys().directory / "server.pem", file)
         harness.wait_for(lambda: self.metric("tls_files_unusable"), "the mistake to be told")
         self.assertEqual(self.shown(), wanted)
         ended.set()
@@ -209,7 +211,7 @@ class Server(unittest.TestCase):
         self.assertEqual(set(outcomes), {"OK", 200})
         self.assertEqual(node.stop(), 0)
 
-    def test_plain_text_and_old_versions_are_refused(self):
+    def test_rejects_plaintext_and_old_tls_versions(self):
         for address in (self.node.rpc_address, self.node.http_address()):
             for command in (("curl", "--noproxy", "*", f"http://{address}/readyz"),
                             ("openssl", "s_client", "-connect", address, "-tls1_1", "-cipher",

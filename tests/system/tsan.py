@@ -1,8 +1,8 @@
-"""What ThreadSanitizer has to be told about the libraries of the system, which were not built with
-it: their own synchronisation is invisible to it, so everything that they do looks like a race.
+"""Generates ThreadSanitizer suppressions for system libraries. These libraries are not
+instrumented, so ThreadSanitizer cannot see their synchronization and reports false data races.
 
-Our code is watched all the same; where memory passes through a library from one thread of ours to
-another, the code says so (services/gateway/grpc/internal.h, common/env_zmq)."""
+NoriKV code is still checked. It is annotated wherever a library passes memory from one NoriKV
+thread to another (see services/gateway/grpc/internal.h and common/env_zmq)."""
 
 import os
 import re
@@ -19,7 +19,7 @@ def is_used(build):
 
 
 def libraries(build):
-    """All that the programs are linked with, by what ldd prints."""
+    """Returns the shared libraries that ldd lists for the binaries, except for INSTRUMENTED."""
     found = set()
     for role in ROLES:
         listing = subprocess.run(["ldd", build / "services" / role / f"norikv-{role}"], check=True,
@@ -29,15 +29,17 @@ def libraries(build):
 
 
 def options(build):
-    """The value of TSAN_OPTIONS.  Several test programs may start at once, so the file is renamed
-    into place."""
+    """Writes the suppression file and returns the value for TSAN_OPTIONS. The file is replaced
+    atomically, because several tests may start at the same time."""
     lines = [f"called_from_lib:{name}" for name in libraries(build)]
     lines += ["race:libgrpc.so", "deadlock:libgrpc.so", "deadlock:libzmq.so"]
-    lines += ["thread:libgpr.so"]  # now and then gRPC ends without joining a thread of its own
+    # gRPC occasionally shuts down without joining one of its threads.
+    lines += ["thread:libgpr.so"]
     place = build / "tests/system/tsan.suppressions"
     place.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.NamedTemporaryFile("w", dir=place.parent, delete=False) as file:
         file.write("\n".join(lines) + "\n")
-    os.chmod(file.name, 0o644)  # some tests run programs as another user
+    # Some tests run the binaries as a different user.
+    os.chmod(file.name, 0o644)
     os.replace(file.name, place)
     return f"suppressions={place}:" + os.environ.get("TSAN_OPTIONS", "")

@@ -1,7 +1,7 @@
-"""Users, their rights, the audit trail, and that no token gets out.
+"""Tests user management, permissions and the audit log, and checks that tokens are not leaked.
 
-    NK_REQUESTS   random requests that are compared with a model (default 2000; the acceptance run
-                  is 1000000)"""
+  NK_REQUESTS  Number of random requests to check against a model. The default is 2000; a long run
+               uses 1000000."""
 
 import collections
 import contextlib
@@ -62,7 +62,8 @@ class Rights(Test):
 
     @staticmethod
     def model(users, token, operation, key):
-        """The status that refuses it; None: it is let in."""
+        """Returns the status with which the request should be rejected, or None if it is
+        allowed."""
         if token not in users:
             return "UNAUTHENTICATED"
         user = users[token]
@@ -76,7 +77,8 @@ class Rights(Test):
         return None if may else "UNAUTHENTICATED" if token is None else "PERMISSION_DENIED"
 
     def draw_users(self, node, client, chance, number):
-        """Replaces them.  The gateway has all once it has the last."""
+        """Replaces all users with randomly generated ones. Waits only for the last user, because a
+        gateway that has received the last change has also received the earlier ones."""
         users = {}
         for i in range(12):
             token = None if i == 0 else f"{number:016}{i:016}"
@@ -104,7 +106,7 @@ class Rights(Test):
         return {200: None, 404: None, 401: "UNAUTHENTICATED",
                 403: "PERMISSION_DENIED"}[answer.status]
 
-    def test_random_requests_are_decided_as_the_model_does(self):
+    def test_authorization_of_random_requests_matches_the_model(self):
         node = self.start(*self.keys.secret, *settings(auth__admin_token_file=self.keys.root_file))
         client = self.client(node)
         link = http.client.HTTPConnection(node.http_address())
@@ -144,7 +146,7 @@ class Rights(Test):
         print(f"{seen.total()} requests: {dict(seen)}")
         self.assertEqual(len(seen), 4)
 
-    def test_users_have_idempotency_keys_of_their_own(self):
+    def test_idempotency_keys_are_scoped_per_user(self):
         node = self.start(*self.keys.secret)
         client = self.client(node)
         tokens = [None, *(self.keys.user(node, "add", name, "--admin") for name in ("a", "b"))]
@@ -163,7 +165,7 @@ class Rights(Test):
         self.assertEqual(backups[:3], backups[3:])
         self.assertEqual(len(set(backups)), 3)
 
-    def test_without_a_secret_there_are_no_users(self):
+    def test_users_require_a_cluster_secret(self):
         node = self.start()
         self.assertEqual(self.get(node, "for a proxy in front"), 404)
         self.assertIn("no cluster.secret_file", self.keys.ctl(node, "user", "add", "a").stderr)
@@ -174,7 +176,7 @@ class Commands(Test):
         self.assertEqual(result.returncode, code, result)
         self.assertIn(text, result.stderr)
 
-    def test_from_the_first_administrator_to_a_closed_store(self):
+    def test_securing_a_cluster_with_the_user_commands(self):
         node = self.start(*self.keys.secret)
         self.expect_error(self.keys.ctl(node, "user", "add", "first", "--admin", as_holder=False),
                           2, "anonymous may not administer users")
@@ -225,7 +227,7 @@ class Commands(Test):
         self.assertEqual(sum(line.get("repeated", 1) for line in denied), before + 50)
         self.assertRegex(denied[0]["address"], r"^127\.0\.0\.1:\d+$")
 
-    def test_the_trail_is_neither_forged_nor_drowned(self):
+    def test_audit_log_cannot_be_forged_or_flooded(self):
         node = self.start(*self.keys.secret, *settings(auth__admin_token_file=self.keys.root_file))
         client = self.client(node)
         user = client.request("Admin", "AddUser", {"name": "b", "admin": True, "certificate": True})
@@ -240,7 +242,7 @@ class Commands(Test):
                          "UNAUTHENTICATED")
         self.assertEqual({line["action"] for line in audit(node)[1:]}, {"RemoveUser", "Restore"})
 
-    def test_wrong_files_refuse_the_start(self):
+    def test_invalid_credential_files_prevent_startup(self):
         line = self.keys.secret_file.read_text("utf-8")
         file = self.keys.directory / "wrong"
         for flags, text, reason in (
@@ -258,7 +260,7 @@ class Commands(Test):
             self.assertIn(reason, node.log_tail(100))
             self.assertNotIn(line[1:-1], node.log_tail(100))
 
-    def test_open_doors_are_told(self):
+    def test_insecure_listeners_are_reported(self):
         def doors(node):
             page = node.http("gateway", "GET", "/metrics").body.decode()
             return re.findall(r'norikv_insecure_listener{.*reason="(\w+)".*} 1', page)
@@ -275,7 +277,7 @@ class Commands(Test):
 
 
 class Leaks(Test):
-    def test_no_secret_gets_out_and_users_come_back_from_a_backup(self):
+    def test_secrets_do_not_leak_and_users_are_restored_from_a_backup(self):
         metrics = "m" * 16 + os.urandom(16).hex()
         (self.keys.directory / "metrics.token").write_text(metrics, "utf-8")
         target = harness.make_directory("target")
@@ -323,7 +325,7 @@ class Leaks(Test):
 
 
 class Gateways(Test):
-    def test_a_removed_user_is_out_everywhere_and_an_old_list_serves_nobody(self):
+    def test_gateways_reject_removed_users_and_stale_user_lists(self):
         nodes = harness.make_cluster("three", 3, *SHARDS, *self.keys.secret,
                                      *settings(auth__users_max_age_ms=4000))
         for node in nodes:
@@ -349,7 +351,8 @@ class Gateways(Test):
                 self.assertEqual(status_of(list, stream), "UNAUTHENTICATED")
                 self.assertEqual(self.get(node, token), 401)
             print(f"out at three gateways after {time.monotonic() - began:.2f} s")
-            if REQUESTS >= 1000000:  # by hand, on a machine that does nothing else
+            # Check the timing only in manual runs, which use an otherwise idle machine.
+            if REQUESTS >= 1000000:
                 self.assertLess(time.monotonic() - began, 2)
 
         for node in nodes[1:]:

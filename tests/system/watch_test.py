@@ -1,4 +1,5 @@
-"""Meta.WatchCluster: the view at once, every change, and epochs that grow over every restart."""
+"""Tests that Meta.WatchCluster sends the current view immediately and then streams changes, and
+that epochs increase across restarts."""
 
 import json
 import queue
@@ -12,7 +13,7 @@ import harness
 
 
 class Watch:
-    """A subscription whose views are read by a thread of its own."""
+    """A WatchCluster stream that is read by a background thread."""
 
     def __init__(self, client, epoch=0):
         self.views = queue.SimpleQueue()
@@ -32,14 +33,14 @@ class Watch:
         self.views.put(None)
 
     def next(self):
-        """The next view; None: the stream has ended."""
+        """Returns the next view, or None if the stream has ended."""
         view = self.views.get(timeout=harness.PATIENCE)
         if view is not None:
             self.seen.append(view)
         return view
 
     def until(self, condition):
-        """The first view for which the condition holds."""
+        """Returns the next view that satisfies the condition."""
         while True:
             view = self.next()
             if view is None:
@@ -71,7 +72,7 @@ class WatchTest(harness.NodeTest):
         self.assertEqual(epochs, sorted(set(epochs)))
 
     def expect_change(self, watch, before):
-        """A view above `before`, and one in which the node leads again."""
+        """Waits for a view newer than `before`, and then until the node is the leader again."""
         watch.until(lambda view: view.epoch > before.epoch)
         self.node.wait_ready()
         harness.wait_for(self.served, "the store to be back")
@@ -81,7 +82,7 @@ class WatchTest(harness.NodeTest):
     def leads(self, view):
         return any(node.id == "node0" and node.role == "leader" for node in view.nodes)
 
-    def test_the_view_comes_at_once_and_names_node_and_leaders(self):
+    def test_the_view_is_sent_immediately_and_lists_nodes_and_leaders(self):
         self.client.put(key=b"a", value=b"1")
         view = self.watch().until(lambda view: self.leads(view) and view.shards)
         self.assertGreater(view.epoch, 0)
@@ -91,8 +92,9 @@ class WatchTest(harness.NodeTest):
             self.assertEqual([(replica.node_id, replica.leader) for replica in shard.replicas],
                              [("node0", True)])
 
-    def test_the_node_has_the_address_by_which_the_client_has_come(self):
-        """As through the published port of a container."""
+    def test_the_node_is_listed_with_the_address_that_the_client_dialed(self):
+        """The dialed address can differ from the listen address, for example when a client connects
+        through a container's published port."""
         self.client.put(key=b"a", value=b"1")
         for came_by, told in (("127.0.0.1:17447", "127.0.0.1:17447"),
                               ("db.example:17447", "db.example:17447"),
@@ -131,7 +133,7 @@ class WatchTest(harness.NodeTest):
             watch.until(self.leads_all_shards)
         self.assertLess(len(watch.seen), (time.monotonic() - begin) * 10 + 10)
 
-    def test_who_knows_the_view_hears_only_of_changes(self):
+    def test_watch_from_the_current_epoch_receives_only_changes(self):
         self.client.put(key=b"a", value=b"1")
         first = self.watch()
         current = first.next()
@@ -140,14 +142,14 @@ class WatchTest(harness.NodeTest):
         self.assertGreater(knowing.next().epoch, current.epoch)
         self.node.wait_ready()
 
-    def test_a_watch_of_the_future_waits_for_it(self):
-        """An epoch above all that is known: nothing is sent until there is a higher one."""
+    def test_a_watch_with_a_future_epoch_receives_no_views(self):
+        """No view is sent until the cluster's epoch exceeds the requested epoch."""
         watch = self.watch(epoch=2**64 - 1)
         self.client.put(key=b"a", value=b"1")
         watch.close()
         self.assertEqual(watch.next(), None)
 
-    def test_a_restart_of_the_shardhost_is_seen(self):
+    def test_a_shardhost_restart_produces_a_new_view(self):
         self.client.put(key=b"a", value=b"1")
         watch = self.watch()
         before = watch.until(self.leads)
@@ -155,7 +157,7 @@ class WatchTest(harness.NodeTest):
         self.expect_change(watch, before)
         self.expect_growing(watch.epochs())
 
-    def test_epochs_grow_over_restarts_of_gateway_gossip_and_all(self):
+    def test_epochs_increase_across_process_and_node_restarts(self):
         self.client.put(key=b"a", value=b"1")
         last = self.watch().until(self.leads).epoch
         for kill in (lambda: self.node.kill_role("gateway"),
@@ -167,7 +169,7 @@ class WatchTest(harness.NodeTest):
             harness.wait_for(self.served, "the store to be back")
             watch = self.watch()
             view = watch.until(self.leads)
-            # A gateway that starts knows nothing older than what gossip tells it.
+            # A restarted gateway must not serve a view older than the one it receives from gossip.
             self.assertGreaterEqual(watch.seen[0].epoch, last)
             last = view.epoch
             self.expect_growing(watch.epochs())
@@ -185,7 +187,7 @@ class WatchTest(harness.NodeTest):
         except grpc.RpcError:
             return False
 
-    def test_a_watch_lives_on_while_gossip_restarts(self):
+    def test_a_watch_survives_a_gossip_restart(self):
         self.client.put(key=b"a", value=b"1")
         watch = self.watch()
         before = watch.until(self.leads)
@@ -195,7 +197,7 @@ class WatchTest(harness.NodeTest):
         self.expect_change(watch, before)
         self.expect_growing(watch.epochs())
 
-    def test_many_watchers_all_hear_and_may_leave(self):
+    def test_remaining_watchers_receive_changes_after_others_cancel(self):
         watches = [self.watch() for _ in range(50)]
         first = [watch.next() for watch in watches]
         for watch in watches[::2]:

@@ -1,4 +1,5 @@
-"""Wrong use: one clear line, the right exit code, nothing damaged."""
+"""Checks that misconfiguration produces a single clear error message and the correct exit status,
+and does not corrupt any data."""
 
 import json
 import os
@@ -34,7 +35,8 @@ class WrongUse(unittest.TestCase):
                 for word in (flag, value)]
 
     def expect_one_line(self, run, code, *words):
-        """One line on stderr that has all the words, nothing on stdout."""
+        """Checks the exit status, that stdout is empty, and that stderr is a single line containing
+        all of `words`."""
         self.assertEqual(run.returncode, code, run.stderr)
         self.assertEqual(run.stdout, "")
         lines = run.stderr.splitlines()
@@ -54,7 +56,7 @@ class WrongUse(unittest.TestCase):
             lambda: len(json.loads(node.http("gateway", "GET", "/meta/cluster").body)["shards"])
             == 8192, "the view to list every shard")
 
-    def test_bad_configuration_is_one_line_and_78(self):
+    def test_invalid_configuration_prints_one_line_and_exits_with_78(self):
         file = self.directory / "node.yaml"
         file.write_text("raft:\n  leese_ms: 5\n", encoding="utf-8")
         cut = self.directory / "cut.yaml"
@@ -62,7 +64,8 @@ class WrongUse(unittest.TestCase):
         cases = (
             (self.basic() + ["--nope"], "--nope"),
             (self.basic() + ["--node-id"], "--node-id"),
-            (self.basic() + ["stray"], "stray"),  # a file that is not there
+            # A positional argument names a configuration file, and this file does not exist.
+            (self.basic() + ["stray"], "stray"),
             (self.basic() + ["--set", "raft.nope=1"], "raft.nope"),
             (self.basic() + ["--config", str(file)], "node.yaml:2", "leese_ms", "raft.lease_ms"),
             (self.basic() + ["--config", str(self.directory / "none.yaml")], "none.yaml"),
@@ -84,7 +87,8 @@ class WrongUse(unittest.TestCase):
         for name in ("server", "shardhost", "gateway", "gossip", "admin"):
             for arguments, *words in cases:
                 if name == "gossip" and "seed_nodes" in words:
-                    continue  # it joins them
+                    # The gossip process joins the seeds instead of rejecting them.
+                    continue
                 with self.subTest(f"{name} {arguments[-2:]}"):
                     self.expect_one_line(self.run_program(*arguments, name=name), EXIT_CONFIG,
                                          *words)
@@ -94,8 +98,8 @@ class WrongUse(unittest.TestCase):
         self.assertFalse((self.directory / "data").exists(), "a refused start made a directory")
 
     def expect_refused(self, codes, *words, **changes):
-        """A start that gets as far as the system: other lines may come before and after the clear
-        one, but it is the only one of level error."""
+        """Checks a startup failure that occurs after the configuration has been parsed. The log may
+        contain other lines, but exactly one line must have the level ERROR."""
         run = self.run_program(*self.basic(**changes))
         self.assertIn(run.returncode, codes, run.stderr)
         errors = [line for line in map(json.loads, run.stderr.splitlines())
@@ -105,7 +109,7 @@ class WrongUse(unittest.TestCase):
             self.assertIn(word, errors[0]["fields"]["reason"])
         return run
 
-    def test_an_unwritable_data_dir_is_refused(self):
+    def test_rejects_an_unwritable_data_dir(self):
         file = self.directory / "file"
         file.write_text("not a directory", encoding="utf-8")
         for path in (file, file / "below", "/proc/norikv"):
@@ -114,8 +118,8 @@ class WrongUse(unittest.TestCase):
                                     **{"--data-dir": str(path)})
         self.assertEqual(file.read_text(encoding="utf-8"), "not a directory")
 
-    def test_a_read_only_data_dir_is_refused(self):
-        """Root may write anywhere but on a read-only file system."""
+    def test_rejects_a_read_only_data_dir(self):
+        """Uses a read-only file system, because file permissions do not apply to root."""
         path = self.directory / "read-only"
         path.mkdir()
         mount = subprocess.run(["mount", "-t", "tmpfs", "-o", "ro", "tmpfs", str(path)],
@@ -142,7 +146,7 @@ class WrongUse(unittest.TestCase):
             self.assertEqual(client.get(key=b"a").value, b"1")
             client.put(key=b"b", value=b"2")
 
-    def test_a_second_node_on_one_data_dir_is_refused(self):
+    def test_rejects_a_second_node_on_the_same_data_dir(self):
         node = self.running_node()
         before = {role: node.pid(role) for role in harness.ROLES}
         self.expect_one_line(self.run_program(*self.basic()), EXIT_CONFIG, str(node.data_dir),
@@ -153,13 +157,13 @@ class WrongUse(unittest.TestCase):
         node.start()
         self.expect_undamaged(node)
 
-    def test_a_second_shardhost_on_one_data_dir_is_refused(self):
+    def test_rejects_a_second_shardhost_on_the_same_data_dir(self):
         node = self.running_node()
         self.expect_one_line(self.run_program(*self.basic(), name="shardhost"), EXIT_CONFIG,
                              str(node.data_dir), str(node.pid("shardhost")))
         self.expect_undamaged(node)
 
-    def test_other_total_shards_than_at_creation_are_refused_with_both_numbers(self):
+    def test_rejects_a_changed_shard_count_and_reports_both_values(self):
         node = self.running_node("--total-shards", "16")
         self.assertEqual(node.stop(), 0)
         before = self.files(node.data_dir)
@@ -168,7 +172,7 @@ class WrongUse(unittest.TestCase):
         node.start()
         self.expect_undamaged(node)
 
-    def test_data_of_another_node_is_refused_with_both_names(self):
+    def test_rejects_data_of_another_node_and_reports_both_ids(self):
         node = self.running_node()
         self.assertEqual(node.stop(), 0)
         before = self.files(node.data_dir)
@@ -177,7 +181,7 @@ class WrongUse(unittest.TestCase):
         node.start()
         self.expect_undamaged(node)
 
-    def test_data_without_its_log_or_its_identity_is_refused(self):
+    def test_rejects_data_with_a_missing_log_or_identity(self):
         for lost, words in (("raft", ("raft log", "missing")),
                             ("meta/shardhost", ("identity", "meta/shardhost"))):
             with self.subTest(lost):
@@ -195,10 +199,12 @@ class WrongUse(unittest.TestCase):
                 shutil.rmtree(node.data_dir)
 
     SHARDS = 4
-    COLD = [b"cold-%d" % i for i in range(24)]  # some in each shard
+    # These keys cover every shard.
+    COLD = [b"cold-%d" % i for i in range(24)]
 
     def node_with_cold_data(self):
-        """A stopped node whose log has given up what is in tables."""
+        """Returns a stopped node on which the cold keys exist only in tables, because the log
+        segment that contained them has been deleted."""
         node = self.running_node("--total-shards", str(self.SHARDS),
                                  "--set", "raft.segment_bytes=4MiB",
                                  "--set", "lsm.memtable_bytes=1MiB")
@@ -215,7 +221,8 @@ class WrongUse(unittest.TestCase):
         return node
 
     def count_quarantined(self, node):
-        """Asks for all cold keys: how many are of quarantined shards.  The others must be there."""
+        """Reads all cold keys and returns the number that belong to quarantined shards. All other
+        keys must have their original values."""
         quarantined = 0
         with clients.channel(node.rpc_address) as link:
             client = clients.StubClient(link)
@@ -236,7 +243,7 @@ class WrongUse(unittest.TestCase):
         return subprocess.run([program, "status", "--addr", node.rpc_address], check=False,
                               capture_output=True, text=True, timeout=harness.PATIENCE).stdout
 
-    def test_tables_that_are_gone_are_told_and_nothing_is_invented(self):
+    def test_missing_tables_quarantine_the_shard(self):
         node = self.node_with_cold_data()
         lsm = node.data_dir / "lsm"
         kept = self.directory / "kept"
@@ -248,7 +255,8 @@ class WrongUse(unittest.TestCase):
                         (lsm / "shard-1").write_text("x", encoding="utf-8")
                     else:
                         shutil.rmtree(lsm / name)
-                for _ in range(2):  # another start does not forget
+                # The quarantine must persist across a restart.
+                for _ in range(2):
                     node.start()
                     quarantined = self.count_quarantined(node)
                     health = node.http("shardhost", "GET", "/health").body
@@ -266,11 +274,13 @@ class WrongUse(unittest.TestCase):
         node.start()
         self.assertEqual(self.count_quarantined(node), 0)
 
-    def test_tables_of_a_later_version_are_refused(self):
+    def test_rejects_tables_from_a_newer_version(self):
         node = self.node_with_cold_data()
         manifest = node.data_dir / "lsm/shard-1/manifest"
         whole = manifest.read_bytes()
-        slot = bytearray(whole[:32])  # magic, version, checksum of all others, sequence, length
+        # The header contains the magic number, version, checksum of the other fields, sequence
+        # number and length.
+        slot = bytearray(whole[:32])
         slot[8:12] = (99).to_bytes(4, "little")
         slot[12:16] = sst_reader.crc32c(slot[:12] + slot[16:]).to_bytes(4, "little")
         manifest.write_bytes(bytes(slot) + whole[32:])
@@ -280,7 +290,7 @@ class WrongUse(unittest.TestCase):
         node.start()
         self.assertEqual(self.count_quarantined(node), 0)
 
-    def test_a_log_without_its_newest_segment_is_refused(self):
+    def test_rejects_a_log_without_its_newest_segment(self):
         node = self.node_with_cold_data()
         raft = node.data_dir / "raft"
         newest = max(raft.glob("*.log"))
@@ -288,7 +298,8 @@ class WrongUse(unittest.TestCase):
         run = self.run_program(*self.basic(), *node.flags, name="shardhost")
         if any(path.suffix in (".log", ".old") for path in raft.iterdir()):
             self.expect_one_line(run, EXIT_FAILURE, f"raft/{newest.name}", "missing")
-        else:  # memtables have just been flushed: it was the only segment
+        else:
+            # The memtables had just been flushed, so the removed segment was the only one.
             self.expect_one_line(run, EXIT_CONFIG, "the raft log", "missing")
         (self.directory / "kept").rename(newest)
         node.start()
@@ -296,12 +307,13 @@ class WrongUse(unittest.TestCase):
 
     @staticmethod
     def files(directory):
-        """Names and contents of the data; run/ holds what belongs to a running process."""
+        """Returns a map from path to contents for the log and table files. run/ is excluded,
+        because it contains only runtime state."""
         return {path.relative_to(directory): path.read_bytes()
                 for part in ("raft", "lsm") for path in sorted((directory / part).rglob("*"))
                 if path.is_file()}
 
-    def test_a_port_in_use_is_refused(self):
+    def test_fails_if_a_port_is_in_use(self):
         for flag in ("--rpc-addr", "--http-addr"):
             with self.subTest(flag), socket.socket() as other:
                 other.bind(("127.0.0.1", 0))
@@ -310,7 +322,7 @@ class WrongUse(unittest.TestCase):
                 self.expect_one_line(self.run_program(*self.basic(**{flag: address})),
                                      EXIT_FAILURE, address)
 
-    def test_a_port_in_use_for_the_last_child_is_refused(self):
+    def test_fails_if_the_port_of_the_last_child_is_in_use(self):
         first, step = harness.free_ports_apart(len(harness.ROLES))
         with socket.socket() as other:
             other.bind(("127.0.0.1", first + step * (len(harness.ROLES) - 1)))
@@ -321,8 +333,8 @@ class WrongUse(unittest.TestCase):
         self.expect_one_line(run, EXIT_FAILURE, address)
         self.assertEqual(harness.processes_of(self.directory / "data"), {})
 
-    def test_a_role_whose_port_is_in_use_may_be_tried_again(self):
-        """1, not 78: the port may be free the next time."""
+    def test_role_exits_with_a_retryable_status_if_its_port_is_in_use(self):
+        """The exit status is 1 rather than 78, because the port may be free on the next attempt."""
         for name in harness.ROLES:
             for flag in ("--rpc-addr", "--http-addr") if name == "gateway" else ("--http-addr",):
                 with self.subTest(f"{name} {flag}"), socket.socket() as other:
@@ -332,18 +344,18 @@ class WrongUse(unittest.TestCase):
                     self.expect_one_line(self.run_program(*self.basic(**{flag: address}),
                                                           name=name), EXIT_FAILURE, address)
 
-    def test_a_foreign_address_is_refused(self):
+    def test_rejects_a_non_local_listen_address(self):
         for flag in ("--rpc-addr", "--http-addr"):
             self.expect_one_line(self.run_program(*self.basic(**{flag: "203.0.113.1:0"})),
                                  EXIT_FAILURE, "203.0.113.1")
 
-    def test_addresses_that_contradict_each_other_are_refused(self):
+    def test_rejects_conflicting_addresses(self):
         cases = (({"--rpc-addr": "127.0.0.1:28200", "--http-addr": "127.0.0.1:28000"}, "rpc_addr"),
                  ({"--http-addr": "127.0.0.1:65500"}, "server.http_port_step"))
         for changes, word in cases:
             self.expect_one_line(self.run_program(*self.basic(**changes)), EXIT_CONFIG, word)
 
-    def test_a_server_beside_a_role_of_its_data_dir_is_refused(self):
+    def test_rejects_a_data_dir_used_by_a_standalone_role(self):
         role = harness.Role(self.directory, "gossip")
         self.addCleanup(role.kill)
         role.start()

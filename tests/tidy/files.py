@@ -1,5 +1,5 @@
-"""The tree as text: dead links, sources that nothing builds, files that git does not have, words
-that do not belong into a finished tree, long lines, formatting."""
+"""Checks the source tree for dead links, sources missing from the build, untracked files, forbidden
+words, long lines and formatting errors."""
 
 import os
 import re
@@ -11,7 +11,7 @@ TEXT_ENDINGS = (".c", ".h", ".S", ".py", ".sh", ".proto", ".md", ".txt", ".yaml"
                 ".cmake", ".in")
 CODE_ENDINGS = (".c", ".h", ".S", ".py", ".proto")
 
-# Put together here, so that this file does not hold the words itself.
+# The patterns are split into pieces so that this file does not match them.
 FORBIDDEN = {
     "unfinished work": re.compile(r"\b(TO" r"DO|FIX" r"ME|X" r"XX)\b"),
     "a path of somebody's machine": re.compile(r"/wo" r"rk/|/ho" r"me/\w|\.\./sha" r"red"),
@@ -47,7 +47,7 @@ def _link_holds(tree, file, target):
 
 
 def _anchors(text):
-    """The anchors that a forge makes of headings."""
+    """Returns the anchors that a Git hosting service generates for Markdown headings."""
     found = set()
     for heading in re.findall(r"^#+\s+(.*?)\s*$", text, re.MULTILINE):
         words = re.sub(r"[^\w\- ]", "", heading.lower())
@@ -61,7 +61,7 @@ def check_built(tree):
 
 
 def check_git(tree):
-    """A file that only this checkout has builds here and fails in every clone."""
+    """Reports untracked files, because a build that depends on them fails in a fresh clone."""
     if not tree.is_git():
         return []
     unknown = tree.git_files("--others", "--exclude-standard")

@@ -1,10 +1,12 @@
-"""Who may include whom.
+"""Checks that #include directives follow the layering rules.
 
-A file of a library includes its own directory, and of the libraries that it declares as
-dependencies the header named after their directory (raft/raft.h).  The ground and the contracts
-(OPEN_DIRECTORIES) are open: any header; so is a directory to the libraries below it, as a role to
-its fronts.  Programs in services/ are bound in the same way; tests may look at private headers,
-except for the simulator, which is a host like any other."""
+A library may include any header in its own directory. From a declared dependency, it may include
+only the public header, which is named after the directory (for example, raft/raft.h). There are two
+exceptions. All headers in OPEN_DIRECTORIES are public, and a library in a subdirectory, such as a
+role's frontend, may include any header of the enclosing library.
+
+The same rules apply to the programs in services/. Tests may include private headers, except for the
+simulator, which must use the public interfaces like any other program."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""Each check of tidy passes on a small healthy house and fails when one thing in it is wrong."""
+"""Tests that each tidy check passes on a small valid source tree and detects a single violation."""
 
 import os
 import shutil
@@ -90,7 +90,7 @@ ARCHIVES = {
 
 
 class House:
-    """A healthy house in a temporary directory, to be spoilt by a test."""
+    """A valid source tree in a temporary directory, into which a test introduces a violation."""
 
     def __init__(self, directory):
         self.source = os.path.join(directory, "source")
@@ -115,8 +115,8 @@ class House:
             out.write(text)
 
     def compile(self, *spoilt):
-        """Objects and archives where CMake would put them; only the spoilt libraries differ from
-        those of the healthy house."""
+        """Creates object files and archives at the paths that CMake would use. Only the libraries
+        named in `spoilt` are recompiled; the others reuse the objects of the valid tree."""
         for name in ARCHIVES:
             built = self.compile_one(name) if name in spoilt else HEALTHY_OBJECTS[name]
             directory, source = ARCHIVES[name]
@@ -155,7 +155,8 @@ class TidyTest(unittest.TestCase):
         self.house = House(directory.name)
 
     def expect(self, check, *pieces):
-        """Exactly one problem, with these pieces of text; no pieces: none."""
+        """Asserts that the check reports exactly one problem containing all of `pieces`, or no
+        problems if `pieces` is empty."""
         problems = self.house.problems(check)
         self.assertEqual(len(problems), 1 if pieces else 0, problems)
         for piece in pieces:
@@ -163,7 +164,7 @@ class TidyTest(unittest.TestCase):
 
 
 class Floors(TidyTest):
-    def test_the_healthy_house_passes(self):
+    def test_valid_tree_passes(self):
         self.expect(floors.check)
 
     def test_an_upward_include_is_found(self):
@@ -174,7 +175,7 @@ class Floors(TidyTest):
         self.house.append("common/base/base.h", '  #  include "services/role/engine/engine.h"\n')
         self.expect(floors.check, "common/base/base.h", "does not declare engine")
 
-    def test_an_undeclared_neighbour_is_found(self):
+    def test_an_undeclared_dependency_is_found(self):
         self.house.append("services/role/role.c", '#include "services/role/other/other.h"\n')
         self.expect(floors.check, "role.c", "does not declare other")
 
@@ -182,11 +183,11 @@ class Floors(TidyTest):
         self.house.append("services/role/role.c", '#include "services/role/engine/private.h"\n')
         self.expect(floors.check, "private to its directory")
 
-    def test_a_program_is_bound_too(self):
+    def test_programs_are_checked(self):
         self.house.append("services/role/main.c", '#include "services/role/engine/engine.h"\n')
         self.expect(floors.check, "role-main does not declare engine")
 
-    def test_a_program_that_a_function_made_elsewhere_is_bound_too(self):
+    def test_programs_declared_in_another_directory_are_checked(self):
         source = os.path.join(self.house.source, "services/role/main.c")
         self.house.write("services/role/CMakeLists.txt",
                          "nk_library(role FLOOR 4 SOURCES role.c DEPS engine nk_base)\n")
@@ -198,13 +199,13 @@ class Floors(TidyTest):
         self.house.append("services/role/main.c", '#include "services/role/engine/engine.h"\n')
         self.expect(floors.check, "role-main does not declare engine")
 
-    def test_a_program_with_a_librarys_source_does_not_free_the_library(self):
+    def test_library_source_reused_by_a_program_is_checked_as_library_code(self):
         self.house._write(os.path.join(self.house.build, "programs.txt"),
                           PROGRAMS + "broken|tests/sim|../../services/role/role.c|role;other\n")
         self.house.append("services/role/role.c", '#include "services/role/other/other.h"\n')
         self.expect(floors.check, "role does not declare other")
 
-    def test_a_library_below_sees_the_private_headers_of_what_it_declares(self):
+    def test_nested_library_may_include_private_headers_of_its_parent(self):
         self.house._write(os.path.join(self.house.build, "floors.txt"),
                           FLOORS + "front|5|FALSE|FALSE|services/role/front|role\n")
         self.house.write("services/role/status.h", "#pragma once\n")
@@ -213,13 +214,13 @@ class Floors(TidyTest):
         self.house.append("services/role/engine/engine.c", '#include "services/role/status.h"\n')
         self.expect(floors.check, "engine does not declare role")
 
-    def test_a_header_that_the_build_makes_is_there(self):
+    def test_generated_headers_are_accepted(self):
         self.house.append("services/role/role.c", '#include "made/role.pb-c.h"\n')
         self.expect(floors.check, "no such file")
         self.house._write(os.path.join(self.house.build, "services/role/made/role.pb-c.h"), "")
         self.expect(floors.check)
 
-    def test_a_bare_name_of_another_directory_is_found(self):
+    def test_unqualified_include_from_another_directory_is_found(self):
         self.house.append("services/role/role.c", '#include "engine.h"\n')
         self.expect(floors.check, "not in this directory")
 
@@ -227,7 +228,7 @@ class Floors(TidyTest):
         self.house.append("services/role/role.c", '#include "services/role/gone.h"\n')
         self.expect(floors.check, "no such file")
 
-    def test_tests_are_for_tests_only(self):
+    def test_production_code_may_not_include_test_headers(self):
         self.house.write("tests/sim/fs.h", "#pragma once\n")
         self.house.append("services/role/role.c", '#include "tests/sim/fs.h"\n')
         self.expect(floors.check, "tests are used by tests only")
@@ -241,14 +242,14 @@ class Floors(TidyTest):
 
 
 class Homes(TidyTest):
-    def test_the_healthy_house_passes(self):
+    def test_valid_tree_passes(self):
         self.house.compile()
         self.expect(symbols.check_homes)
 
-    def test_nothing_built_is_no_success(self):
+    def test_fails_if_nothing_is_built(self):
         self.expect(symbols.check_homes, "build first")
 
-    def test_a_call_outside_its_home_is_found(self):
+    def test_external_call_outside_the_allowed_paths_is_found(self):
         for call, family in (("zmq_ctx_new", "ZeroMQ"), ("czmq_version", "ZeroMQ"),
                              ("grpc_init", "gRPC"), ("gpr_free", "gRPC"), ("mdb_env_open", "LMDB"),
                              ("MHD_start_daemon", "libmicrohttpd"), ("pthread_create", "threads"),
@@ -261,25 +262,25 @@ class Homes(TidyTest):
                 self.house.compile("role")
                 self.expect(symbols.check_homes, "services/role/role.c", call, family)
 
-    def test_a_header_outside_its_home_is_found(self):
+    def test_external_header_outside_the_allowed_paths_is_found(self):
         for header in ("zmq.h", "czmq.h", "grpc/grpc.h", "microhttpd.h", "lmdb.h", "pthread.h"):
             with self.subTest(header):
                 self.setUp()
                 self.house.append("services/role/role.h", f"#include <{header}>\n")
                 self.expect(symbols.check_includes, "services/role/role.h", header)
 
-    def test_a_home_may(self):
+    def test_external_header_in_an_allowed_path_passes(self):
         self.house.write("common/env_zmq/net_zmq.c", "#include <zmq.h>\n")
         self.house.write("services/gateway/grpc/server.c", "#include <grpc/grpc.h>\n")
         self.expect(symbols.check_includes)
 
 
 class Purity(TidyTest):
-    def test_the_healthy_house_passes(self):
+    def test_valid_tree_passes(self):
         self.house.compile()
         self.expect(symbols.check_purity)
 
-    def test_nothing_built_is_no_success(self):
+    def test_fails_if_nothing_is_built(self):
         problems = self.house.problems(symbols.check_purity)
         self.assertEqual(len(problems), 2)
         self.assertIn("is not built", problems[0])
@@ -292,7 +293,7 @@ class Purity(TidyTest):
         self.spoil("int engine_count;\n")
         self.expect(symbols.check_purity, "engine.c.o", "engine_count is writable data")
 
-    def test_an_initialised_static_is_found(self):
+    def test_an_initialized_static_is_found(self):
         self.spoil("static int last = 4;\nint engine_last(void)\n{\n    return last++;\n}\n")
         self.expect(symbols.check_purity, "last is writable data")
 
@@ -304,11 +305,11 @@ class Purity(TidyTest):
         self.spoil("__attribute__((common)) int engine_common;\n")
         self.expect(symbols.check_purity, "engine_common is writable data")
 
-    def test_a_call_to_the_system_is_found(self):
+    def test_a_system_call_is_found(self):
         self.spoil("long time(long *);\nlong engine_now(void)\n{\n    return time(0);\n}\n")
         self.expect(symbols.check_purity, "needs time")
 
-    def test_a_call_to_a_higher_floor_is_found(self):
+    def test_a_call_to_a_higher_layer_is_found(self):
         self.spoil("int role_run(void);\nint engine_up(void)\n{\n    return role_run();\n}\n")
         self.expect(symbols.check_purity, "needs role_run")
 
@@ -316,16 +317,17 @@ class Purity(TidyTest):
 class Layers(unittest.TestCase):
     @staticmethod
     def circle(*calls):
-        """Each file defines a function of its name; `calls` are (caller, called)."""
+        """Returns the files in cycles, given `calls` as (caller, callee) pairs. Each file defines
+        one function with the same name as the file."""
         names = {name for call in calls for name in call}
         return symbols.files_in_circles(
             [symbols.Symbol(name, ".text", name) for name in names]
             + [symbols.Symbol(caller, "*UND*", called) for caller, called in calls])
 
-    def test_layers_pass(self):
+    def test_acyclic_calls_pass(self):
         self.assertEqual(self.circle(("a", "b"), ("a", "c"), ("b", "c")), [])
 
-    def test_a_circle_is_found_without_what_is_above_and_below(self):
+    def test_only_the_files_in_a_cycle_are_reported(self):
         self.assertEqual(self.circle(("top", "a"), ("a", "b"), ("b", "c"), ("c", "a"),
                                      ("c", "ground")), ["a", "b", "c"])
 
@@ -338,20 +340,20 @@ class Simulator(TidyTest):
         subprocess.run(["gcc", "-shared", "-fPIC", "-I", self.house.source, "-Wl,--no-as-needed",
                         "-o", target, source, *libraries], check=True)
 
-    def test_a_closed_simulator_passes(self):
+    def test_simulator_without_io_libraries_passes(self):
         self.link("-lpthread")
         self.expect(symbols.check_simulator)
 
-    def test_the_outside_world_is_found(self):
+    def test_simulator_linked_with_an_io_library_fails(self):
         self.link("-lzmq")
         self.expect(symbols.check_simulator, "libzmq")
 
-    def test_nothing_built_is_no_success(self):
+    def test_fails_if_nothing_is_built(self):
         self.expect(symbols.check_simulator, "is not built")
 
 
 class Files(TidyTest):
-    def test_the_healthy_house_passes(self):
+    def test_valid_tree_passes(self):
         for check in (files.check_links, files.check_built, files.check_git, files.check_words,
                       files.check_columns):
             self.expect(check)
@@ -363,7 +365,7 @@ class Files(TidyTest):
                 self.house.append("README.md", f"[dead]({link})\n")
                 self.expect(files.check_links, "README.md", link)
 
-    def test_links_out_of_the_house_and_in_code_are_not_judged(self):
+    def test_external_links_and_links_in_code_are_ignored(self):
         self.house.append("README.md", "[x](https://x.example/y)\n```\n[a](b)\n```\n`[c](d)`\n")
         self.expect(files.check_links)
 
@@ -383,7 +385,7 @@ class Files(TidyTest):
                           PROGRAMS + "role-made|services|role/made.c|role\n")
         self.expect(files.check_built)
 
-    def test_a_file_that_git_does_not_have_is_found(self):
+    def test_an_untracked_file_is_found(self):
         for command in (["init", "-q"], ["add", "."]):
             subprocess.run(["git", *command], cwd=self.house.source, check=True)
         self.expect(files.check_git)
@@ -432,14 +434,14 @@ class Settings(TidyTest):
         self.house.write("common/config/README.md", self.README)
         self.house.append("services/role/role.c", "int count = config->role.count;\n")
 
-    def test_the_healthy_house_passes(self):
+    def test_valid_tree_passes(self):
         self.expect(settings.check)
 
     def test_a_key_that_nothing_reads_is_found(self):
         self.house.write("services/role/role.c", "int count = config->role.counter;\n")
         self.expect(settings.check, "role.count: nothing reads it")
 
-    def test_a_reader_inside_the_library_is_none(self):
+    def test_reads_inside_the_config_library_do_not_count(self):
         self.house.write("services/role/role.c", "")
         self.house.write("common/config/check.c", "int count = config->role.count;\n")
         self.expect(settings.check, "role.count: nothing reads it")
@@ -448,15 +450,15 @@ class Settings(TidyTest):
         self.house.write("common/config/README.md", "| `role.later` | 2 | not used yet |\n")
         self.expect(settings.check, "role.count is not listed")
 
-    def test_a_listed_key_that_is_none_is_found(self):
+    def test_a_documented_key_that_does_not_exist_is_found(self):
         self.house.append("common/config/README.md", "| `role.gone` | 3 |\n")
         self.expect(settings.check, "role.gone is no key")
 
-    def test_a_key_without_use_must_say_so(self):
+    def test_an_unused_key_must_be_documented_as_unused(self):
         self.house.write("common/config/README.md", "| `role.count` | 1 |\n| `role.later` | 2 |\n")
         self.expect(settings.check, "role.later", "not used yet")
 
-    def test_no_keys_at_all_is_no_success(self):
+    def test_fails_if_no_keys_are_found(self):
         self.house.write("common/config/table.c", "")
         self.expect(settings.check, "no keys found")
 

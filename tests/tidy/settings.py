@@ -1,7 +1,7 @@
-"""Every setting does what it says, or says that it does nothing yet.
+"""Checks that every setting is documented and is either used or marked as unused.
 
-A key of common/config/table.c that is not marked `unused` is read somewhere outside of that
-library, and one that is marked says so in common/config/README.md, as that lists every key."""
+Each key in common/config/table.c must be read outside the config library unless it is marked
+`unused`. common/config/README.md must list every key and identify the unused keys."""
 
 import re
 
@@ -16,7 +16,7 @@ README_ROW = re.compile(r"^\| `([\w.]+)` \|(.*)\|$", re.MULTILINE)
 
 
 def keys_of(tree):
-    """(name, field of struct nk_config, whether it is marked unused) of each row."""
+    """Returns (name, field of struct nk_config, unused flag) for each row of the table."""
     found = []
     for name, row in ROW.findall(tree.read(TABLE)):
         found.append((name, FIELD.search(row).group(1), ".unused = true" in row))

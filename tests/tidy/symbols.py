@@ -1,7 +1,8 @@
-"""The outside world has one home for each of its parts, and PURE libraries know none of it.
+"""Checks that each external dependency is used only in its designated locations (`homes`), and that
+PURE libraries have no external dependencies.
 
-Homes are checked twice: by the headers that sources include, and by the undefined symbols of the
-object files, which macros and hand-written prototypes cannot hide from."""
+Both the included headers and the undefined symbols of the object files are checked, because macros
+and hand-written prototypes can bypass a check of the headers alone."""
 
 import os
 import re
@@ -10,7 +11,7 @@ from collections import namedtuple
 
 Family = namedtuple("Family", "name headers symbols homes")
 
-# Symbols of which only the homes may leave one undefined.
+# The headers and symbols of each family may be referenced only from the paths in `homes`.
 FAMILIES = (
     Family("ZeroMQ", r"c?zmq.*\.h",
            r"c?zmq_.*|z(sock|msg|frame|poller|loop|actor|auth|cert|sys)_.*",
@@ -31,7 +32,7 @@ FAMILIES = (
            ("services/gateway/grpc",)),
     Family("GnuTLS", r"gnutls/.*", r"gnutls_.*", ("common/tls",)),
     Family("libsodium", r"sodium.h", r"sodium_.*|crypto_.*|randombytes_.*", ("common/secret",)),
-    # Its test writes what another version would have written.
+    # The unit test calls LMDB directly to create the files that another version would write.
     Family("LMDB", r"lmdb.h", r"mdb_.*", ("common/meta_lmdb", "tests/unit/meta_lmdb")),
     Family("threads, clocks and files of the system",
            r"pthread.h|threads.h|fcntl.h",
@@ -39,9 +40,9 @@ FAMILIES = (
            r"nanosleep|usleep|sleep|open|open64|openat|openat64|creat|fopen|fopen64|fsync|"
            r"fdatasync|rename|renameat|unlink|unlinkat|fork|vfork|execv.*|posix_spawn.*|getrandom|"
            r"rand|srand|random|srandom",
-           # gateway/grpc: the thread that waits for gRPC's events (services/gateway/README.md);
-           # node_metrics: the thread that waits for the metrics of other processes;
-           # meta_lmdb: the loop and a worker call it, and LMDB wants one call at a time.
+           # gateway/grpc runs a thread that waits for gRPC events (see services/gateway/README.md),
+           # and node_metrics runs a thread that fetches the metrics of other processes. meta_lmdb
+           # must serialize LMDB calls, because both the event loop and a worker use it.
            ("common/env_posix", "common/meta_lmdb", "services/server",
             "services/gateway/grpc", "services/gateway/node_metrics", "tests")),
 )
@@ -51,15 +52,17 @@ PURE_SYMBOLS = {
     "strcmp", "strncmp", "nk_assert_fail",
     # Formatting into memory is deterministic because no NoriKV program sets a locale.
     "vsnprintf", "__vsnprintf_chk",
-    # The compiler's own: stack protection, position independence, processor features.
+    # The compiler emits these for stack protection, position-independent code and CPU detection.
     "__stack_chk_fail", "_GLOBAL_OFFSET_TABLE_", "__cpu_model",
 }
-# Written once, before the first thread starts, and only in builds that can inject bugs.
+# This global is allowed because it exists only in builds with bug injection and is written once,
+# before the first thread starts.
 INJECTED_BUG = "nk_injected_bug"
 SANITIZER_SYMBOLS = re.compile(r"__(asan|ubsan|tsan|sanitizer|sancov|odr_asan|start___sancov|"
                                r"stop___sancov)_.*|__odr_asan\..*|___asan_.*|\.LASAN.*")
 WRITABLE_SECTION = re.compile(r"(\.data|\.bss|\.tdata|\.tbss|\*COM\*)(\..*)?")
-CONSTANT_SECTION = re.compile(r"\.data\.rel\.ro(\..*)?")  # constant once it is relocated
+# These sections are read-only after relocation.
+CONSTANT_SECTION = re.compile(r"\.data\.rel\.ro(\..*)?")
 
 SYSTEM_INCLUDE = re.compile(r"^[ \t]*#[ \t]*include[ \t]+<([^>]+)>", re.MULTILINE)
 
@@ -71,11 +74,12 @@ class Symbol(namedtuple("Symbol", "member section name")):
 
 
 def symbols_of(paths):
-    """All symbols of object files and archives; `member` is the path of the file or the name of the
-    archive's member."""
+    """Returns all symbols in the given object files and archives. Symbol.member is the path of the
+    object file or the name of the archive member."""
     if not paths:
         return []
-    # objdump ends with 1 when a file is missing or no object file: an exception here.
+    # objdump exits with status 1 if a file is missing or is not an object file, which raises an
+    # exception here.
     dump = subprocess.run(["objdump", "-t", *paths], check=True, capture_output=True, text=True)
     found = []
     member = None
@@ -108,7 +112,7 @@ def check_includes(tree):
 
 
 def _objects(tree):
-    """Object file -> its source, for all sources of common/ and services/ in the tree."""
+    """Returns a map from object file to source file for all sources in common/ and services/."""
     objects = {}
     for file in tree.files:
         if not file.endswith(".c") or not file.startswith(("common/", "services/")):
@@ -140,7 +144,7 @@ def check_homes(tree):
 
 
 def _below(tree, library):
-    """The library's dependencies, direct and indirect, that have an archive."""
+    """Returns the library's direct and transitive dependencies, except for header-only ones."""
     found = {}
     waiting = list(library.dependencies)
     while waiting:
@@ -186,13 +190,13 @@ def _is_sanitized(tree):
         return re.search(r"^NK_SANITIZE:\w+=.+$", cache.read(), re.MULTILINE) is not None
 
 
-# The files of a library are layers: none calls a file that calls it, directly or through others.
-# Not yet in these:
+# The call graph between the files of a library must be acyclic. These libraries are exempt because
+# they still contain cycles.
 NOT_LAYERED = ("raft",)
 
 
 def files_in_circles(archive_symbols):
-    """The members of an archive that call each other in a circle, with those between circles."""
+    """Returns the archive members that are part of a call cycle or on a path between cycles."""
     home = {symbol.name: symbol.member for symbol in archive_symbols if not symbol.undefined}
     calls = {(symbol.member, home[symbol.name]) for symbol in archive_symbols
              if symbol.undefined and symbol.name in home}

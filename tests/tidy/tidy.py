@@ -1,6 +1,8 @@
-"""The architecture test: tidy.py CHECK SOURCE_DIRECTORY BUILD_DIRECTORY.
+"""Runs one of the architecture checks.
 
-Prints one line a problem; ends with 1 if there is one."""
+  Usage: tidy.py CHECK SOURCE_DIRECTORY BUILD_DIRECTORY
+
+Prints one line per problem, and exits with status 1 if any problem was found."""
 
 import sys
 

@@ -1,5 +1,5 @@
-"""What every check looks at: the source tree, the libraries of floors.txt and the programs of
-programs.txt, the words of the CMakeLists files, the object files of the build."""
+"""The model of the project that all checks share. It contains the source files, the libraries in
+floors.txt, the programs in programs.txt and the sources named in CMakeLists.txt files."""
 
 import os
 import re
@@ -14,7 +14,8 @@ class Library:
     name: str
     floor: int
     pure: bool
-    interface: bool  # headers only: there is no archive
+    # True for a header-only library, which has no archive.
+    interface: bool
     directory: str
     dependencies: tuple
 
@@ -27,16 +28,18 @@ class Program:
 
 
 class Tree:
-    """A source directory and its build directory.  All paths given out are relative to the source
-    directory, with '/'."""
+    """A source directory and its build directory. Source paths are relative to the source directory
+    and use '/' as the separator."""
 
     def __init__(self, source, build):
         self.source = os.path.realpath(source)
         self.build = os.path.realpath(build)
         self.files = self._list_files()
         self.libraries = self._read_floors()
-        self.named_sources = set()  # every .c and .S that some CMakeLists.txt names
-        self.program_of_source = {}  # of those that no library has
+        # All .c and .S files that are named in a CMakeLists.txt.
+        self.named_sources = set()
+        # Maps each source file that is not part of a library to its program.
+        self.program_of_source = {}
         library_sources = self._read_cmake_lists()
         self._read_programs(library_sources)
 
@@ -51,7 +54,7 @@ class Tree:
         return os.path.exists(self.path(relative))
 
     def library_of(self, relative):
-        """The library whose directory holds the file: the deepest one, or None."""
+        """Returns the innermost library whose directory contains the file, or None."""
         directory = os.path.dirname(relative)
         while directory:
             for library in self.libraries.values():
@@ -73,7 +76,8 @@ class Tree:
         return [name for name in listing.split("\0") if name]
 
     def _list_files(self):
-        """Walked, not asked from git: a new file counts before it is committed."""
+        """Lists the source files. Walks the directory instead of querying git, so that new files
+        are checked before they are committed."""
         found = []
         for directory, names, files in os.walk(self.source):
             names[:] = sorted(name for name in names if name not in SKIPPED_DIRECTORIES
@@ -105,7 +109,8 @@ class Tree:
                         self.program_of_source[source] = program
 
     def _read_cmake_lists(self):
-        """Returns the sources of libraries."""
+        """Adds the sources in all CMakeLists.txt files to named_sources, and returns the subset
+        that belongs to libraries."""
         library_sources = set()
         for file in self.files:
             if os.path.basename(file) != "CMakeLists.txt":
@@ -128,7 +133,7 @@ class Tree:
 
 
 def cmake_commands(text):
-    """(command, words) of each call in a CMakeLists.txt.  Control flow is not followed."""
+    """Yields (command, arguments) for each call in a CMakeLists.txt, ignoring control flow."""
     text = re.sub(r"#.*", "", text)
     for call in re.finditer(r"(\w+)\s*\(([^()]*(?:\([^()]*\)[^()]*)*)\)", text):
         words = [word.strip('"') for word in call.group(2).split()]
