@@ -105,8 +105,12 @@ class AddressTest(unittest.TestCase):
 
 class AdvertisedHost(AddressTest):
     def expect_proxy_unused(self, processes):
+        """The audit log is exempt, because it records the source address of a connection, such as
+        one that a peer closed during the handshake."""
         for process in processes:
-            self.assertNotIn(PROXY_ADDRESS, process.log_path.read_text("utf-8"))
+            for line in operated_cluster.read_log(process):
+                if line["target"] != "audit":
+                    self.assertNotIn(PROXY_ADDRESS, str(line))
 
     def test_nodes_behind_nat_use_advertised_addresses_and_names(self):
         flags = (*seed_flags(map(address_of, range(3))), *keys.Keys().secret)
