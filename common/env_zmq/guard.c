@@ -135,7 +135,7 @@ static void evict_pending(struct guard *guard)
     if (now.port != 0 && nk_endpoint_equal(&now, &handshake->address)) {
         (void)shutdown(handshake->fd, SHUT_RDWR);
     }
-    reject_pending(guard, chosen, "too many handshakes are under way");
+    reject_pending(guard, chosen, "too many handshakes are in progress");
 }
 
 static void process_monitor_events(struct guard *guard)

@@ -12,7 +12,7 @@
  *   3. Write a copy of the users to the users key, conditional on the version from step 1.
  *   4. Set `users_moved` and remove the users from the admin state, in one conditional write.
  *
- * Step 4 is the commit point. Nobody uses the copy before it, so the migration can restart after a
+ * Step 4 is the commit point. The copy is unused until then, so the migration can restart after a
  * crash or a conflict at any step. Step 4 fails if another process has changed the admin state
  * since step 2, so a committed copy is never stale. Because step 1 precedes step 2, a delayed step
  * 3 of a former active process either fails or writes the same users.

@@ -118,7 +118,7 @@ static void evacuate_leaders(struct host *host, uint64_t now_us)
     if (count > 0) {
         nk_counter_add(&host->metrics.handed_over, count);
         nk_log_warn(
-            &host->env->log, "shardhost", "leaderships leave this host for better ones",
+            &host->env->log, "shardhost", "transferring leaders to other nodes",
             NK_LOG_NUMBER("shards", count),
             NK_LOG_NUMBER("disk_full", condition_is_active(&host->disk.fullness)),
             NK_LOG_NUMBER("log_hangs", condition_is_active(&host->disk.hanging_log)),
@@ -240,7 +240,7 @@ void leader_balance_explain(const struct host *host, struct nk_text *out)
     } reasons[] = {
         {fencing_is_fenced(host),
          "store fenced; once ok-to-stop allows it, restart with an empty data directory"},
-        {host->leader_balance->drain.since_us != 0, "an operator has taken its leaderships away"},
+        {host->leader_balance->drain.since_us != 0, "leaders drained by an operator"},
         {condition_is_active(&host->disk.fullness), "disk full"},
         {condition_is_active(&host->disk.hanging_log),
          host->disk.log_full ? "no room for the log" : "disk hangs"},

@@ -1,6 +1,6 @@
 #pragma once
 
-/* Shuts the host down gracefully: transfers its leaderships, and waits a limited time for the disk.
+/* Shuts the host down gracefully: transfers its leaders and waits a limited time for the disk.
  * All functions must be called on the event loop thread. */
 
 #include "services/shardhost/host/host.h"

@@ -285,9 +285,9 @@ Test(gateway_links, the_numbers_of_frames_show_what_was_lost)
         cr_expect_eq(gateway_links_find(&linking.links, peer), 0);
         cr_expect_eq(hear(&linking, cases[i].incarnation, cases[i].number), cases[i].heard,
                      "case %zu", i);
-        bool anew = linking.links.links[0].peer != peer;
-        cr_expect_eq(anew, cases[i].heard == GATEWAY_FRAME_GAP, "case %zu", i);
-        if (anew) {
+        bool reopened = linking.links.links[0].peer != peer;
+        cr_expect_eq(reopened, cases[i].heard == GATEWAY_FRAME_GAP, "case %zu", i);
+        if (reopened) {
             cr_expect_eq(gateway_links_find(&linking.links, peer), GATEWAY_NODE_NONE);
             cr_expect_eq(hear(&linking, 7, 1), GATEWAY_FRAME_FIRST, "case %zu", i);
         }
