@@ -28,7 +28,7 @@ nk_library(shardhost FLOOR 4
     transport/peer_link.c transport/peer_stream.c transport/peers.c transport/pending.c
       transport/relay.c transport/replies.c
     store/bootstrap_record.c store/condition.c store/disk.c store/disk_stall.c
-      store/group_commit.c store/identity.c store/kept_value.c store/replica_ids.c
+      store/group_commit.c store/identity.c store/meta_value.c store/replica_ids.c
     metrics/metrics.c
   DEPS kv lsm raft lineage liveness discovery placement raftlog nk_service nk_proto nk_config nk_observe
        nk_env nk_base)

@@ -134,8 +134,8 @@ static uint64_t run_snapshots(struct host *host)
         at = at->next;
         snapshot_source_run(replica);
         snapshot_installer_run(replica);
-        if (!replica->last_step.checkpoint_wanted && replica->last_step.checkpoint_named == NULL &&
-            replica->source.checkpoint == NULL && replica->installer.pull == NULL) {
+        if (!replica->last_step.snapshot_wanted && replica->last_step.offered_snapshot == NULL &&
+            replica->source.checkpoint == NULL && replica->installer.fetch == NULL) {
             nk_list_remove(&replica->queued.snapshots);
         }
     }
@@ -181,8 +181,9 @@ static void estimate_space(struct host *host)
 {
     struct lsm_space space = lsm_engine_space(host->engine);
     host->disk.flush_bytes = space.memtable_bytes;
-    host->disk.returned_bytes = log_truncation_returned(host, space.memtable_bytes) +
-                                space.file_bytes - nk_min_u64(space.table_bytes, space.file_bytes);
+    host->disk.reclaimable_bytes = log_truncation_returned(host, space.memtable_bytes) +
+                                   space.file_bytes -
+                                   nk_min_u64(space.table_bytes, space.file_bytes);
 }
 
 static uint64_t update_health(struct host *host)
@@ -491,13 +492,13 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     nk_list_init(&host->queues.heartbeat);
     nk_list_init(&host->queues.unconfirmed);
     nk_list_init(&host->queues.snapshots);
-    nk_list_init(&host->queues.lacking);
+    nk_list_init(&host->queues.catchup);
     nk_heap_init(&host->queues.timers);
     kv_arena_init(&host->commands);
     nk_arena_init(&host->decode, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
     pending_open(&host->pending);
     leader_events_open(host->env, host->shard_count, &host->leader_events);
-    kept_value_init(&host->kept_identity, host->env, IDENTITY_KEY, &host->jobs_running);
+    meta_value_init(&host->identity_value, host->env, IDENTITY_KEY, &host->jobs_running);
     open_modules(host);
 
     uint32_t previous_support_ms = 0;
@@ -541,7 +542,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     }
     if (err == NK_OK) {
         store_reset_load(host);
-        disk_look(&host->disk);
+        disk_measure_space(&host->disk);
     } else {
         role_deinit(out_role);
     }
@@ -636,7 +637,7 @@ static void role_deinit(void **ctx)
     disk_close(&host->disk);
     peers_close(&host->peers);
     fencing_close(host);
-    kept_value_deinit(&host->kept_identity);
+    meta_value_deinit(&host->identity_value);
     relay_close(&host->relay);
     nk_member_close(&host->member);
     replies_close(&host->replies);

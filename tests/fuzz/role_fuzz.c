@@ -525,7 +525,7 @@ static void prepare_store(void *ctx, const struct nk_service_context *context)
     struct nk_prng prng;
     nk_prng_init(&prng, 1);
     struct identity identity;
-    identity_begin(&identity, &prng);
+    identity_init(&identity, &prng);
     err = bootstrap_new_cluster(context, &identity, &identity.store, 1, &prng, &reason);
     NK_ASSERT(err == NK_OK);
 }

@@ -87,7 +87,7 @@ static void reply_read_point(const struct request *request, bool has_keys)
     point.history = kv_digest(replica->kv).hash;
     point.has_keys = has_keys;
     point.never_written = !replica_is_written(replica);
-    point.closed = replica_closed_for_restore(replica) != NULL;
+    point.closed = replica_restore_error(replica) != NULL;
     point.filled_from = restore.phase == KV_PHASE_FILLING ? restore.backup : 0;
     replies_add(replica->host->replies, request->caller, NK_OK, NULL, &point.base);
 }
@@ -149,7 +149,7 @@ bool backup_ops_admit_restore(const struct request *request)
                     "not all nodes are known to run " RESTORES_SINCE " or later", NULL);
         return false;
     }
-    if (command->operation == 0 && replica_closed_for_restore(replica) != NULL) {
+    if (command->operation == 0 && replica_restore_error(replica) != NULL) {
         replies_add(host->replies, request->caller, NK_RESTORING,
                     "the cluster waits for a restore of all keys, and takes no range", NULL);
         return false;
@@ -167,7 +167,7 @@ bool backup_ops_refuse_clients(const struct host *host)
 {
     for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
-        if (replica->state == REPLICA_RUNNING && replica_closed_for_restore(replica) != NULL) {
+        if (replica->state == REPLICA_RUNNING && replica_restore_error(replica) != NULL) {
             return true;
         }
     }
@@ -239,7 +239,7 @@ static void release_checkpoint(struct held *held)
     held->dropped = true;
     if (held->reads == 0) {
         lsm_checkpoint_end(&held->tables);
-        held->replica->backup.held = NULL;
+        held->replica->backup.checkpoint = NULL;
         nk_list_remove(&held->link);
         nk_free(held);
     }
@@ -260,7 +260,7 @@ static enum nk_err take_checkpoint(struct replica *replica,
     if (lacks_space(host)) {
         return NK_NO_SPACE;
     }
-    struct held *held = replica->backup.held;
+    struct held *held = replica->backup.checkpoint;
     if (held != NULL) {
         struct lsm_sequence applied;
         struct nk_bytes state;
@@ -273,7 +273,7 @@ static enum nk_err take_checkpoint(struct replica *replica,
     }
     enum nk_err err =
         NK_BUG_INJECTED(backup_before_flush) ? NK_OK : ensure_flushed(replica, request->index);
-    if (err != NK_OK || replica->backup.held != NULL) {
+    if (err != NK_OK || replica->backup.checkpoint != NULL) {
         return err != NK_OK ? err : NK_WOULD_BLOCK;
     }
     held = nk_alloc(sizeof *held);
@@ -285,7 +285,7 @@ static enum nk_err take_checkpoint(struct replica *replica,
         .tables = replica_begin_checkpoint(replica),
     };
     nk_list_append(&host->backup_ops->held, &held->link);
-    replica->backup.held = held;
+    replica->backup.checkpoint = held;
     return NK_OK;
 }
 
@@ -372,7 +372,7 @@ static enum nk_err start_chunk_read(struct replica *replica, struct caller calle
         strlen(request->file) >= sizeof piece->file) {
         return NK_INVALID;
     }
-    struct held *held = replica->backup.held;
+    struct held *held = replica->backup.checkpoint;
     if (held == NULL || held->dropped || held->id != request->checkpoint) {
         return lacks_space(host) ? NK_NO_SPACE : NK_NOT_FOUND;
     }
@@ -461,9 +461,9 @@ static enum nk_err serve_tree(struct host *host, struct replica *replica,
     case NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TAKE_CHECKPOINT:
         return replica != NULL ? take_checkpoint(replica, request) : NK_NOT_FOUND;
     case NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DROP_CHECKPOINT:
-        if (replica != NULL && replica->backup.held != NULL &&
-            replica->backup.held->operation == request->operation) {
-            release_checkpoint(replica->backup.held);
+        if (replica != NULL && replica->backup.checkpoint != NULL &&
+            replica->backup.checkpoint->operation == request->operation) {
+            release_checkpoint(replica->backup.checkpoint);
         }
         return NK_OK;
     default:
@@ -493,7 +493,7 @@ void backup_ops_serve(struct host *host, struct caller caller,
         err = serve_tree(host, replica, request->op, bytes);
     }
     if (err == NK_OK && request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TAKE_CHECKPOINT) {
-        reply_checkpoint(replica->backup.held, caller);
+        reply_checkpoint(replica->backup.checkpoint, caller);
     } else {
         replies_add(host->replies, caller, err, err != NK_OK ? error_message(err) : NULL, NULL);
     }

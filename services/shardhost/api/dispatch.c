@@ -93,7 +93,7 @@ void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
         nk_arena_deinit(&arena);
         return;
     }
-    replies_greet(host->replies, from, batch);
+    replies_accept_batch(host->replies, from, batch);
     uint64_t incarnation = batch->incarnation;
     if (batch->fragment.len > 0) {
         batch = reassemble_batch(host, from, batch, &arena);
@@ -206,8 +206,8 @@ static void dispatch_to_replica(const struct request *request)
     struct replica *replica = request->replica;
     struct host *host = replica->host;
     if (replica->state != REPLICA_RUNNING) {
-        replica_refuse_damaged(replica, request->caller);
-    } else if (!replica->leads && replica->may_lead && !request->at_read_point) {
+        replica_reject_request(replica, request->caller);
+    } else if (!replica->leads && replica->may_lead && !request->read_index_applied) {
         await_leader(request);
     } else if (request_is_write(request) && !replica->leads) {
         replies_not_leader(host->replies, request->caller, replica_leader_node(replica));
@@ -224,7 +224,7 @@ static void await_leader(const struct request *request)
     const char *message;
 
     /* An election requires a writable log. */
-    enum nk_err err = group_commit_refusal(host->commit, &message);
+    enum nk_err err = group_commit_check_writable(host->commit, &message);
     if (err == NK_OK && replica_id_writer_lacks_space(replica)) {
         err = NK_NO_SPACE;
         message = disk_full_message(&host->disk);

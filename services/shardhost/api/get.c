@@ -60,13 +60,13 @@ void get_serve(const struct request *get)
 
     /* A new replica has no data yet, so it cannot serve even stale reads. */
     bool is_new = status.applied == 0 && status.persisted == 0;
-    if (get->at_read_point || (mode == READ_LOCAL && !is_new) ||
+    if (get->read_index_applied || (mode == READ_LOCAL && !is_new) ||
         (mode == READ_BOUNDED && !replica->leads && is_fresh(replica))) {
         look_up_value(get, key);
         return;
     }
     if (mode == READ_CONFIRMED || !status.lease_valid) {
-        if (replica_await_read_point(get) != NK_OK) {
+        if (replica_await_read_index(get) != NK_OK) {
             replies_not_leader(replica->host->replies, get->caller, replica_leader_node(replica));
         }
     } else if (status.applied < status.commit) {
@@ -182,7 +182,7 @@ static void look_up_value(const struct request *get, struct nk_bytes key)
         backup_ops_answer_read_point(get);
         return;
     }
-    const char *closed = replica_closed_for_restore(replica);
+    const char *closed = replica_restore_error(replica);
     if (closed != NULL && !NK_BUG_INJECTED(restoring_shard_serves)) {
         reject_get(get, NK_RESTORING, closed);
         return;
@@ -238,7 +238,7 @@ static void complete_get(const struct request *get, enum nk_err err, const struc
     }
     if (err == NK_BUSY) {
         reject_get(get, err, HOST_SHORTAGE_TEXT);
-        disk_note_shortage(&replica->host->disk, "a read");
+        disk_report_shortage(&replica->host->disk, "a read");
         return;
     }
     if (err != NK_OK) {
@@ -246,7 +246,7 @@ static void complete_get(const struct request *get, enum nk_err err, const struc
         replica_quarantine(replica, err, "reading", lsm_last_fault(replica->db));
 
         /* Redirect the client if possible, because another replica may have the value. */
-        replica_refuse_damaged(replica, caller);
+        replica_reject_request(replica, caller);
         return;
     }
     if (value->expire_at_ms == 0) {

@@ -121,7 +121,7 @@ static bool appears_alive(const struct host *host, uint64_t store)
     const struct nk_cluster *cluster = nk_member_cluster(host->member);
     const struct nk_cluster_member *member =
         nk_cluster_member(cluster, nk_cluster_node_of(cluster, store), "shardhost");
-    return store == host->identity.store || peers_heard(host->peers, store) ||
+    return store == host->identity.store || peers_is_reachable(host->peers, store) ||
            (member != NULL && member->state == NK_MEMBER_ALIVE);
 }
 

@@ -139,7 +139,7 @@ static uint64_t choose_leaving(const struct replica *replica, uint64_t to,
     for (size_t i = 0; i < now->count; i++) {
         uint64_t store = now->replicas[i].store;
         if (now->replicas[i].voter && store != host->identity.store &&
-            !peers_heard(host->peers, store)) {
+            !peers_is_reachable(host->peers, store)) {
             return store;
         }
     }

@@ -101,10 +101,10 @@ static void process_peer_events(struct host *host)
         case PEERS_SUPPORT_RECEIVED_ENDED:
             step_all_replicas(host, RAFT_EVENT_SUPPORT_RECEIVED, event.store);
             break;
-        case PEERS_HEARTBEAT_ANSWERED:
+        case PEERS_HEARTBEAT_ACKNOWLEDGED:
             step_unconfirmed_leaders(host, event.store);
             break;
-        case PEERS_HEARTBEAT_LEAVES:
+        case PEERS_BEFORE_HEARTBEAT:
             send_commit_indexes(&host->queues.sending, event.store);
             send_commit_indexes(&host->queues.heartbeat, event.store);
             break;
@@ -194,7 +194,7 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
     bool exists =
         replica != NULL && (replica->replica_id == message->to || replica->replica_id == 0);
     struct raft_message reply;
-    if (exists && replica_takes_part(replica)) {
+    if (exists && replica_is_participating(replica)) {
         struct raft_event received = {.type = RAFT_EVENT_MESSAGE, .u.message = message};
         receive_log_time_report(replica, event);
         /* Limit the unapplied entries of a follower with a slow disk to the host's request
@@ -223,7 +223,7 @@ static void step_all_replicas(struct host *host, enum raft_event_type type, uint
     struct raft_event event = {.type = type, .u.store = store};
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
-        if (replica_takes_part(replica)) {
+        if (replica_is_participating(replica)) {
             (void)replica_step(replica, &event, NULL);
         }
     }
@@ -266,8 +266,9 @@ static void send_commit_indexes(struct nk_list *due, uint64_t store)
         nk_list_append(due, &replica->queued.sending);
         for (size_t i = 0; i < replica->last_step.due_count; i++) {
             if (replica->last_step.due[i].store == store) {
-                bool spared = admission_spares(replica, store);
-                send_appends(replica, store, spared ? 0 : peers_room(replica->host->peers, store));
+                bool spared = admission_withholds_entries(replica, store);
+                send_appends(replica, store,
+                             spared ? 0 : peers_available_window(replica->host->peers, store));
                 break;
             }
         }
@@ -294,11 +295,11 @@ static bool send_urgent_appends(struct replica *replica)
     }
     bool any = false;
     for (size_t i = 0; i < count; i++) {
-        if (admission_spares(replica, stores[i])) {
+        if (admission_withholds_entries(replica, stores[i])) {
             continue;
         }
-        any |= peers_heard(replica->host->peers, stores[i]);
-        size_t room = peers_room(replica->host->peers, stores[i]);
+        any |= peers_is_reachable(replica->host->peers, stores[i]);
+        size_t room = peers_available_window(replica->host->peers, stores[i]);
         if (room > 0) {
             send_appends(replica, stores[i], room);
         }
@@ -339,7 +340,7 @@ static size_t cached_bytes_with_limit(const struct host *host, bool awaited, siz
     size_t sum = 0;
     for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
-        if (replica_takes_part(replica) && replica->retention.entries_awaited == awaited) {
+        if (replica_is_participating(replica) && replica->retention.entries_awaited == awaited) {
             sum += nk_min_size(replica->log.retained_bytes, level);
         }
     }
@@ -380,14 +381,14 @@ static void trim_entry_cache(struct host *host)
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
         replica->retention.entries_awaited =
-            replica_takes_part(replica) && raft_has_lagging_follower(replica->raft);
+            replica_is_participating(replica) && raft_has_lagging_follower(replica->raft);
     }
     size_t awaited_level = find_cache_limit(host, true, wanted);
     size_t awaited_bytes = cached_bytes_with_limit(host, true, awaited_level);
     size_t other_level = find_cache_limit(host, false, wanted - awaited_bytes);
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
-        if (replica_takes_part(replica)) {
+        if (replica_is_participating(replica)) {
             trim_replica_cache(replica,
                                replica->retention.entries_awaited ? awaited_level : other_level);
         }
@@ -414,10 +415,10 @@ void replication_stop(struct host *host)
 {
     /* Announce the shutdown first, so that peers do not rebalance leaders back to this host. */
     leader_balance_tick(host);
-    peers_ask_all(host->peers);
+    peers_request_all_heartbeats(host->peers);
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
-        if (replica->leads && replica_has_others(replica)) {
+        if (replica->leads && replica_has_peers(replica)) {
             transfer_or_step_down(replica);
         }
     }
@@ -426,7 +427,7 @@ void replication_stop(struct host *host)
 bool replication_has_others(const struct host *host)
 {
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        if (replica_has_others(NK_CONTAINER_OF(at, struct replica, link))) {
+        if (replica_has_peers(NK_CONTAINER_OF(at, struct replica, link))) {
             return true;
         }
     }
@@ -437,7 +438,7 @@ bool replication_stopped(const struct host *host)
 {
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
-        if (replica_has_others(replica) && (replica->leads || replica->leader_store == 0)) {
+        if (replica_has_peers(replica) && (replica->leads || replica->leader_store == 0)) {
             return false;
         }
     }

@@ -31,7 +31,8 @@ static unsigned count_liveness_signals(const struct host *host, const char *node
     if (member == NULL || strcmp(node_id, host->config->node_id) == 0) {
         return member != NULL ? 2 : 0;
     }
-    return (unsigned)(member->state == NK_MEMBER_ALIVE) + peers_heard(host->peers, member->store);
+    return (unsigned)(member->state == NK_MEMBER_ALIVE) +
+           peers_is_reachable(host->peers, member->store);
 }
 
 /* ---- Removal during an upgrade from 0.5 ----
@@ -150,7 +151,7 @@ static const char *system_leader_node(const struct host *host)
     const struct replica *system = host->by_id[host->total_shards];
     const struct nk_cluster_shard *gossiped =
         nk_cluster_shard(nk_member_cluster(host->member), host->total_shards);
-    if (system != NULL && replica_takes_part(system)) {
+    if (system != NULL && replica_is_participating(system)) {
         return replica_leader_node(system);
     }
     return gossiped != NULL ? gossiped->leader_node : "";
@@ -169,7 +170,7 @@ static void remove_through_registry(struct host *host, struct caller caller, con
         replies_add(host->replies, caller, NK_OK, NULL, &done.base);
     } else if (err == NK_CONFLICT) {
         replies_add(host->replies, caller, err, memory, NULL);
-    } else if (system_leader_node(host)[0] == '\0' && peers_missing(host->peers) > 0) {
+    } else if (system_leader_node(host)[0] == '\0' && peers_unreachable_count(host->peers) > 0) {
         /* The request is rejected in any case. Gossip only selects the more specific reason. */
         nk_text_init(&reason, memory, sizeof memory);
         if (can_remove_node(host, node_id, &reason)) {

@@ -136,15 +136,15 @@ static enum nk_err check_write_admission(const struct request *write, const char
         *out_message = "NOT_LEADER";
         return NK_NOT_LEADER;
     }
-    *out_message = replica_closed_for_restore(write->replica);
+    *out_message = replica_restore_error(write->replica);
     if (*out_message != NULL && op_of(write) != KV_OP_RESTORE) {
         return NK_RESTORING;
     }
     /* Writes to the system shard are admitted like deletes, because a repair may depend on them. */
     bool is_put = op_of(write) != KV_OP_DELETE && write->replica->shard_id != host->total_shards;
-    enum nk_err err = admission_refusal(write->replica, is_put, out_message);
+    enum nk_err err = admission_check_write(write->replica, is_put, out_message);
     if (err == NK_OK) {
-        err = group_commit_refusal(host->commit, out_message);
+        err = group_commit_check_writable(host->commit, out_message);
     }
     if (err == NK_OK && commit_is_overdue(write->replica)) {
         *out_message = "OVERLOADED: earlier writes of the shard have waited for seconds";
@@ -228,8 +228,8 @@ static void reject_inadmissible_writes(struct replica *replica)
 static void reject_deferred_writes(struct host *host)
 {
     const char *message;
-    if (host->stopping || admission_is_short(host) ||
-        group_commit_refusal(host->commit, &message) != NK_OK) {
+    if (host->stopping || admission_is_restricted(host) ||
+        group_commit_check_writable(host->commit, &message) != NK_OK) {
         for (struct nk_list *at = host->write->deferring.next; at != &host->write->deferring;
              at = at->next) {
             reject_inadmissible_writes(NK_CONTAINER_OF(at, struct replica, write.link));
@@ -288,7 +288,7 @@ static void prefetch_done(struct nk_job *job)
     struct replica *replica = read->replica;
     struct host *host = replica->host;
     if (read->err == NK_BUSY) {
-        disk_note_shortage(&host->disk, "a read");
+        disk_report_shortage(&host->disk, "a read");
     } else if (read->err != NK_OK) {
         /* Quarantining the replica also fails the write. */
         replica_quarantine(replica, read->err, "reading", lsm_last_fault(replica->db));

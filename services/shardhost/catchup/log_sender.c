@@ -187,7 +187,7 @@ static bool find_missing_entries(const struct replica *replica, uint64_t store,
                                  struct raft_lagging_follower *out_lagging)
 {
     size_t position = 0;
-    if (!nk_list_linked(&replica->queued.lacking) || admission_spares(replica, store)) {
+    if (!nk_list_linked(&replica->queued.catchup) || admission_withholds_entries(replica, store)) {
         return false;
     }
     while (raft_next_lagging_follower(replica->raft, &position, out_lagging)) {
@@ -213,8 +213,8 @@ static size_t join_groups_to_pass(struct feed *feed, struct raftlog_location *ou
         part->from = part->wanted ? part->from : 0;
         part->wanted = false;
     }
-    for (struct nk_list *at = host->queues.lacking.next; at != &host->queues.lacking;) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, queued.lacking);
+    for (struct nk_list *at = host->queues.catchup.next; at != &host->queues.catchup;) {
+        struct replica *replica = NK_CONTAINER_OF(at, struct replica, queued.catchup);
         struct part *part = &feed->parts[replica->shard_id];
         struct raftlog_location place;
         struct raft_lagging_follower lack;
@@ -285,7 +285,7 @@ static size_t count_sendable_entries(const struct feed *feed, const struct repli
                                      const struct raft_entry *entries, size_t count)
 {
     const struct host *host = feed->host;
-    size_t room = peers_room(host->peers, feed->store);
+    size_t room = peers_available_window(host->peers, feed->store);
     size_t fitting = 0;
     for (size_t bytes = 0; fitting < count; fitting++) {
         bytes += entries[fitting].payload.size;
@@ -354,7 +354,7 @@ static bool send_chunk_to_group(struct feed *feed, uint32_t id)
             feed->passes = 0;
             return false;
         }
-        if (peers_room(feed->host->peers, feed->store) == 0) {
+        if (peers_available_window(feed->host->peers, feed->store) == 0) {
             return false;
         }
         send_entries(feed, replica, part, &lack);
@@ -371,7 +371,7 @@ static bool advance_feed(struct feed *feed)
     if (feed->reading || now_us < feed->look_us) {
         return true;
     }
-    if (!peers_heard(host->peers, feed->store)) {
+    if (!peers_is_reachable(host->peers, feed->store)) {
         return false;
     }
     feed->look_us = now_us + POLL_INTERVAL_US;
@@ -417,13 +417,14 @@ static void start_feed(struct host *host, uint64_t store)
 
 static void start_needed_feeds(struct host *host)
 {
-    for (const struct nk_list *at = host->queues.lacking.next; at != &host->queues.lacking;
+    for (const struct nk_list *at = host->queues.catchup.next; at != &host->queues.catchup;
          at = at->next) {
-        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, queued.lacking);
+        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, queued.catchup);
         size_t position = 0;
         struct raft_lagging_follower lack;
         while (raft_next_lagging_follower(replica->raft, &position, &lack)) {
-            if (peers_heard(host->peers, lack.store) && !admission_spares(replica, lack.store)) {
+            if (peers_is_reachable(host->peers, lack.store) &&
+                !admission_withholds_entries(replica, lack.store)) {
                 start_feed(host, lack.store);
             }
         }
@@ -436,7 +437,7 @@ uint64_t log_sender_run(struct host *host)
     if (host->stopping) {
         return UINT64_MAX;
     }
-    if (!nk_list_empty(&host->queues.lacking) && now_us >= host->log_sender->scan_due_us) {
+    if (!nk_list_empty(&host->queues.catchup) && now_us >= host->log_sender->scan_due_us) {
         host->log_sender->scan_due_us = now_us + GATHER_US / 4;
         start_needed_feeds(host);
     }
@@ -453,7 +454,7 @@ uint64_t log_sender_run(struct host *host)
 uint64_t log_sender_next_us(const struct host *host)
 {
     uint64_t next_us =
-        nk_list_empty(&host->queues.lacking) ? UINT64_MAX : host->log_sender->scan_due_us;
+        nk_list_empty(&host->queues.catchup) ? UINT64_MAX : host->log_sender->scan_due_us;
     for (const struct nk_list *at = host->log_sender->feeds.next; at != &host->log_sender->feeds;
          at = at->next) {
         const struct feed *feed = NK_CONTAINER_OF(at, struct feed, link);

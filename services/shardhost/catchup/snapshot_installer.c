@@ -108,17 +108,17 @@ static struct pull *pull_new(struct replica *replica)
     pull->replica = replica;
     pull->stage = STAGE_KEEP;
     pull->kept_us = host_now_us(replica->host);
-    replica->installer.pull = pull;
+    replica->installer.fetch = pull;
     return pull;
 }
 
 /* Returns whether the checkpoint that the leader offers can be installed without any file. */
 static bool can_skip(const struct replica *replica)
 {
-    return replica->last_step.checkpoint_named->never_written &&
+    return replica->last_step.offered_snapshot->never_written &&
            replica->state == REPLICA_RUNNING && !replica_is_written(replica) &&
            cluster_version_allow_never_written(replica->host) &&
-           raft_may_install(replica->raft, replica->last_step.checkpoint_named->index);
+           raft_may_install(replica->raft, replica->last_step.offered_snapshot->index);
 }
 
 static bool can_start_fetch(const struct replica *replica)
@@ -129,7 +129,7 @@ static bool can_start_fetch(const struct replica *replica)
     }
     /* A corrupt leader must transfer leadership before it can fetch a snapshot. */
     bool leads = replica->leads || replica->leader_store == host->identity.store;
-    return replica->last_step.checkpoint_named != NULL && !leads && replica->leader_store != 0 &&
+    return replica->last_step.offered_snapshot != NULL && !leads && replica->leader_store != 0 &&
            !host->stopping &&
            (can_skip(replica) ||
             snapshot_budget_admits(&host->snapshot_installer->budget, BUDGET_BYTES));
@@ -141,7 +141,7 @@ static void start_snapshot_fetch(struct pull *pull)
     struct host *host = replica->host;
     char directory[64];
     pull->stage = STAGE_COPY;
-    pull->named = *replica->last_step.checkpoint_named;
+    pull->named = *replica->last_step.offered_snapshot;
     pull->link = snapshot_link_acquire(host->snapshot_installer->links, replica->leader_store);
     pull->charge =
         snapshot_budget_acquire(&host->snapshot_installer->budget, pull->named.size_bytes);
@@ -167,7 +167,7 @@ static void retain_copy(struct pull *pull)
 static void free_pull(struct pull *pull)
 {
     retain_copy(pull);
-    pull->replica->installer.pull = NULL;
+    pull->replica->installer.fetch = NULL;
     lsm_copy_free(&pull->copy);
     nk_buf_deinit(&pull->data);
     nk_free(pull);
@@ -284,8 +284,8 @@ void snapshot_installer_receive(struct host *host, struct nk_bytes content)
             &norikv__internal__v1__checkpoint_piece__descriptor, content, &arena);
     const struct replica *replica =
         piece != NULL && piece->shard < host->shard_count ? host->by_id[piece->shard] : NULL;
-    if (replica != NULL && replica->installer.pull != NULL) {
-        receive_chunk(replica->installer.pull, piece);
+    if (replica != NULL && replica->installer.fetch != NULL) {
+        receive_chunk(replica->installer.fetch, piece);
     }
     nk_arena_deinit(&arena);
 }
@@ -294,7 +294,7 @@ void snapshot_installer_receive(struct host *host, struct nk_bytes content)
 
 static bool still_needed(const struct pull *pull)
 {
-    const struct raft_snapshot *named = pull->replica->last_step.checkpoint_named;
+    const struct raft_snapshot *named = pull->replica->last_step.offered_snapshot;
     return pull->replica->state != REPLICA_REMOVED && named != NULL &&
            named->id == pull->named.id && raft_may_install(pull->replica->raft, pull->named.index);
 }
@@ -398,7 +398,7 @@ static void finish_install(struct pull *pull)
         if (replica->state == REPLICA_REPAIRING) {
             /* Renew the request, because a flush may have completed after the corruption was
              * detected. */
-            replica_ask_repair(replica);
+            replica_request_repair(replica);
         }
 
         /* Resume applying entries. Raft still requests a snapshot. */
@@ -422,7 +422,7 @@ static void start_skip(struct pull *pull)
     struct replica *replica = pull->replica;
     struct raftlog *log = replica->host->log;
     pull->stage = STAGE_SKIP;
-    pull->named = *replica->last_step.checkpoint_named;
+    pull->named = *replica->last_step.offered_snapshot;
     replica->installer.installing = true;
     nk_list_remove(&replica->queued.applying);
     log_snapshot_position(pull);
@@ -514,7 +514,7 @@ static void run_stage(struct pull *pull)
 
 void snapshot_installer_run(struct replica *replica)
 {
-    struct pull *pull = replica->installer.pull;
+    struct pull *pull = replica->installer.fetch;
     if (pull == NULL) {
         if (!can_start_fetch(replica)) {
             return;
@@ -569,7 +569,7 @@ static void adopt_copy(struct host *host, const struct left *left)
     directory_of(left->shard, left->number, directory);
     struct replica *replica = left->shard < host->shard_count ? host->by_id[left->shard] : NULL;
     struct lsm_copy *copy = NULL;
-    if (replica == NULL || replica->raft == NULL || replica->installer.pull != NULL ||
+    if (replica == NULL || replica->raft == NULL || replica->installer.fetch != NULL ||
         lsm_copy_open(host->engine, directory, &copy) != NK_OK) {
         /* If the deletion fails, it is retried at the next start. */
         (void)!lsm_remove(host->engine, directory);
@@ -598,8 +598,8 @@ void snapshot_installer_recover(struct host *host)
 
 void snapshot_installer_close_replica(struct replica *replica)
 {
-    if (replica->installer.pull != NULL) {
-        free_pull(replica->installer.pull);
+    if (replica->installer.fetch != NULL) {
+        free_pull(replica->installer.fetch);
     }
 }
 

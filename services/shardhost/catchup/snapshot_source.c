@@ -181,8 +181,8 @@ static void withdraw_checkpoint(struct replica *replica)
 static void release_if_unneeded(struct checkpoint *checkpoint, bool serves)
 {
     struct replica *replica = checkpoint->replica;
-    const struct raft_snapshot *named = replica->last_step.checkpoint_named;
-    if (!serves || replica->last_step.checkpoint_wanted || named == NULL ||
+    const struct raft_snapshot *named = replica->last_step.offered_snapshot;
+    if (!serves || replica->last_step.snapshot_wanted || named == NULL ||
         named->id != checkpoint->named.id) {
         checkpoint->over = true;
     } else if (host_now_us(replica->host) - checkpoint->active_us >= IDLE_US) {
@@ -197,13 +197,13 @@ void snapshot_source_run(struct replica *replica)
     struct checkpoint *checkpoint = replica->source.checkpoint;
     bool serves = replica->state == REPLICA_RUNNING && replica->leads && !replica->host->stopping;
     if (checkpoint == NULL) {
-        if (serves && replica->last_step.checkpoint_wanted &&
+        if (serves && replica->last_step.snapshot_wanted &&
             raft_has_snapshot_waiter(replica->raft) &&
             snapshot_budget_admits(&replica->host->snapshot_source->budget, BUDGET_BYTES)) {
             start_checkpoint(replica);
             offer_when_flushed(replica->source.checkpoint);
-        } else if (serves && !replica->last_step.checkpoint_wanted &&
-                   replica->last_step.checkpoint_named != NULL) {
+        } else if (serves && !replica->last_step.snapshot_wanted &&
+                   replica->last_step.offered_snapshot != NULL) {
             /* The checkpoint was released in favor of a newer one, which is no longer needed. */
             withdraw_checkpoint(replica);
         }

@@ -201,7 +201,7 @@ static size_t list_known_stores(const struct host *host, uint64_t stores[NK_STOR
     for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
         const struct raft_configuration *members =
-            replica_takes_part(replica) ? raft_current_configuration(replica->raft) : NULL;
+            replica_is_participating(replica) ? raft_current_configuration(replica->raft) : NULL;
         for (size_t i = 0; members != NULL && i < members->count; i++) {
             size_t position = 0;
             while (position < count && stores[position] != members->members[i].store) {
@@ -293,7 +293,7 @@ uint64_t joins_tick(struct host *host)
         nk_log_warn(&host->env->log, "shardhost.membership",
                     "waiting to join the cluster; the system shard needs a quorum, and its leader "
                     "must be reachable",
-                    NK_LOG_NUMBER("unreachable_peers", peers_missing(host->peers)));
+                    NK_LOG_NUMBER("unreachable_peers", peers_unreachable_count(host->peers)));
     }
     return joins->send_due_us;
 }

@@ -39,8 +39,8 @@ static void measure_loop_lag(struct host *host, uint64_t now_us)
     uint64_t slow_us = host->config->raft.lease_ms * NK_US_PER_MS / CONDITION_LEASE_SHARE;
 
     /* Skip the first sample, which includes the startup time. */
-    if (host->leader_balance->late_loop.noted_us == 0) {
-        host->leader_balance->late_loop.noted_us = now_us;
+    if (host->leader_balance->late_loop.updated_us == 0) {
+        host->leader_balance->late_loop.updated_us = now_us;
     } else if (due_us != UINT64_MAX) {
         condition_observe_delay(&host->leader_balance->late_loop, now_us,
                                 now_us - nk_min_u64(due_us, now_us), slow_us);
@@ -51,7 +51,8 @@ static void measure_loop_lag(struct host *host, uint64_t now_us)
 static uint32_t condition_penalty(const struct host *host)
 {
     bool full = condition_is_active(&host->disk.fullness) && !NK_BUG_INJECTED(full_disk_leads);
-    bool hangs = condition_is_active(&host->disk.hanging_log) && !NK_BUG_INJECTED(slow_disk_leads);
+    bool hangs =
+        condition_is_active(&host->disk.unwritable_log) && !NK_BUG_INJECTED(slow_disk_leads);
     bool slow = (condition_is_active(&host->disk.slow_log) && !NK_BUG_INJECTED(slow_disk_leads)) ||
                 condition_is_active(&host->leader_balance->late_loop);
     bool saturated = peers_saturation(host->peers) != PEERS_NOT_SATURATED;
@@ -121,7 +122,7 @@ static void evacuate_leaders(struct host *host, uint64_t now_us)
             &host->env->log, "shardhost", "transferring leaders to other nodes",
             NK_LOG_NUMBER("shards", count),
             NK_LOG_NUMBER("disk_full", condition_is_active(&host->disk.fullness)),
-            NK_LOG_NUMBER("log_hangs", condition_is_active(&host->disk.hanging_log)),
+            NK_LOG_NUMBER("log_hangs", condition_is_active(&host->disk.unwritable_log)),
             NK_LOG_NUMBER("log_slow", condition_is_active(&host->disk.slow_log)),
             NK_LOG_NUMBER("loop_late", condition_is_active(&host->leader_balance->late_loop)),
             NK_LOG_NUMBER("peers_slow", peers_slow_count(host->peers)),
@@ -148,7 +149,7 @@ static void probe_slow_log(struct host *host, uint64_t now_us)
     }
     for (uint32_t id = 0; id < host->shard_count; id++) {
         const struct replica *replica = host->by_id[id];
-        if (replica != NULL && replica_takes_part(replica) && replica->log.term_staged != 0) {
+        if (replica != NULL && replica_is_participating(replica) && replica->log.term_staged != 0) {
             replica_stage_hard_state(replica);
             return;
         }
@@ -175,10 +176,11 @@ uint64_t leader_balance_tick(struct host *host)
     nk_gauge_set(&host->metrics.penalty, trouble);
     uint32_t told = penalty + !readiness_was_ready(host) * LEADER_BALANCE_BEHIND +
                     host->stopping * LEADER_BALANCE_STOPPING;
-    peers_tell_state(host->peers,
-                     (struct peers_state){disk_room_told(&host->disk, now_us), told,
-                                          admission_fitting_bytes(host), membership_version(host),
-                                          (uint32_t)host->totals.leader_count});
+    peers_set_local_state(host->peers,
+                          (struct peers_state){disk_reported_state(&host->disk, now_us), told,
+                                               admission_replica_capacity_bytes(host),
+                                               membership_version(host),
+                                               (uint32_t)host->totals.leader_count});
 
     /* Past saturation keeps leaders from returning, but does not move any. After a burst that has
      * saturated every host, the last one to recover would otherwise give away all its leaders. */
@@ -233,7 +235,7 @@ void leader_balance_explain(const struct host *host, struct nk_text *out)
 {
     /* Links to peers that are down do not count as slow. */
     uint32_t slow_links = peers_slow_count(host->peers);
-    slow_links -= (uint32_t)nk_min_size(slow_links, peers_missing(host->peers));
+    slow_links -= (uint32_t)nk_min_size(slow_links, peers_unreachable_count(host->peers));
     const struct {
         bool holds;
         const char *text;
@@ -242,7 +244,7 @@ void leader_balance_explain(const struct host *host, struct nk_text *out)
          "store fenced; once ok-to-stop allows it, restart with an empty data directory"},
         {host->leader_balance->drain.since_us != 0, "leaders drained by an operator"},
         {condition_is_active(&host->disk.fullness), "disk full"},
-        {condition_is_active(&host->disk.hanging_log),
+        {condition_is_active(&host->disk.unwritable_log),
          host->disk.log_full ? "no room for the log" : "disk hangs"},
         {condition_is_active(&host->disk.slow_log), "disk slow"},
         {condition_is_active(&host->leader_balance->late_loop), "processor busy"},

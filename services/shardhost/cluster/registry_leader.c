@@ -212,7 +212,8 @@ static void propose_registry(struct replica *system, struct nk_cluster_registry 
     raft_index index;
     if (kv_request_check(system->kv, KV_OP_PUT, nk_buf_bytes(&request)) != NK_OK) {
         log_blocked(host, "cannot update the cluster registry", "it exceeds the value size limit");
-    } else if (replica_propose_own(system, KV_OP_PUT, nk_buf_bytes(&request), &index) == NK_OK) {
+    } else if (replica_propose_internal(system, KV_OP_PUT, nk_buf_bytes(&request), &index) ==
+               NK_OK) {
         leader->proposed_term = system->term;
         leader->proposed_index = index;
     }
@@ -244,7 +245,8 @@ static bool seems_alive(const struct host *host, const struct nk_store_record *r
 {
     const struct nk_cluster_member *member =
         nk_cluster_member(nk_member_cluster(host->member), record->node_id, "shardhost");
-    return record->store == host->identity.store || peers_heard(host->peers, record->store) ||
+    return record->store == host->identity.store ||
+           peers_is_reachable(host->peers, record->store) ||
            (member != NULL && member->store == record->store && member->state == NK_MEMBER_ALIVE);
 }
 
@@ -258,8 +260,8 @@ static bool record_joins(struct host *host, struct nk_cluster_registry *registry
         const struct join_request *request = &requests[i];
         const struct nk_store_record *present =
             nk_cluster_registry_find_node(registry, request->node_id);
-        bool running =
-            request->store == host->identity.store || peers_heard(host->peers, request->store);
+        bool running = request->store == host->identity.store ||
+                       peers_is_reachable(host->peers, request->store);
         if (!running || (present != NULL && seems_alive(host, present))) {
             continue;
         }

@@ -88,7 +88,7 @@ struct copies {
 static bool has_disk_space(const struct host *host, uint64_t store)
 {
     struct peers_state state;
-    return !peers_state_of(host->peers, store, &state) || state.disk_room == DISK_ROOM;
+    return !peers_state_of(host->peers, store, &state) || state.disk_state == DISK_AVAILABLE;
 }
 
 /* During an upgrade from 0.5 there is no registry, and every store that was not removed counts. */
@@ -140,7 +140,7 @@ static void count_replicas(const struct host *host, struct stores *stores)
     for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
         const struct raft_configuration *members =
-            replica_takes_part(replica) ? raft_current_configuration(replica->raft) : NULL;
+            replica_is_participating(replica) ? raft_current_configuration(replica->raft) : NULL;
         for (size_t i = 0; members != NULL && i < members->count; i++) {
             count_replica(stores, members->members[i].store);
         }
@@ -269,7 +269,7 @@ static uint32_t copying_mask(const struct placement_plan *now)
 static bool should_replace_on_full_disk(const struct replica *replica, uint64_t store)
 {
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
-    bool may = admission_replaces(replica, store);
+    bool may = admission_should_replace(replica, store);
     for (size_t i = 0; may && i < members->count; i++) {
         const struct raft_member *other = &members->members[i];
         may = other->store == store || other->after != RAFT_VOTER ||
@@ -385,7 +385,7 @@ static bool restore_sole_vote(struct replica *replica, const struct placement_pl
     const struct host *host = replica->host;
     const struct replica *system = host->by_id[host->total_shards];
     struct placement_plan of_system;
-    if (only_voter(now) == 0 || system == NULL || !replica_takes_part(system) ||
+    if (only_voter(now) == 0 || system == NULL || !replica_is_participating(system) ||
         !group_plan_current(system->raft, &of_system)) {
         return false;
     }
@@ -416,7 +416,7 @@ static bool rebalance_leader(struct replica *replica, const struct placement_pla
 
     /* Balancing can wait. Behind a full send window, the successor would learn of the transfer only
      * after another replica has started an election. */
-    bool reachable = to != 0 && peers_room(replica->host->peers, to) > 0;
+    bool reachable = to != 0 && peers_available_window(replica->host->peers, to) > 0;
     for (size_t i = 0; reachable && i < members->count; i++) {
         /* A failed transfer is retried in a later review. */
         if (members->members[i].store == to &&
@@ -483,7 +483,7 @@ static bool review_groups(struct host *host, struct stores *stores, size_t hand_
             continue;
         }
         bool settled = group_plan_current(replica->raft, &now);
-        replica_tell_repair(replica, settled ? copying_mask(&now) : replica->reported.copying);
+        replica_report_repair(replica, settled ? copying_mask(&now) : replica->reported.copying);
         if (!settled) {
             changing = true;
             continue;
@@ -569,7 +569,7 @@ void replica_repair_tick(struct host *host)
         now_us < repair->join_wait_us) {
         repair->due_us = now_us + STEP_US;
     } else if (busy || !balances || !settled || repair->unlogged[0].reason != NULL ||
-               admission_is_short(host)) {
+               admission_is_restricted(host)) {
         repair->due_us = repair->balance_due_us;
     } else {
         repair->due_us = now_us + IDLE_US;

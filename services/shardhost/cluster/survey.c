@@ -59,7 +59,7 @@ static uint8_t examine_as_leader(const struct replica *replica,
     for (size_t i = 0; i < members->count; i++) {
         const struct raft_member *member = &members->members[i];
         bool reachable =
-            member->store == host->identity.store || peers_heard(host->peers, member->store);
+            member->store == host->identity.store || peers_is_reachable(host->peers, member->store);
         bool lost = replica_member_is_lost(replica, member);
         bool current = raft_replicates_from_memory(replica->raft, member->id) &&
                        !raft_needs_snapshot(replica->raft, member->id);

@@ -10,7 +10,7 @@
 #include "common/service/member.h"
 #include "services/shardhost/store/group_commit.h"
 #include "services/shardhost/store/identity.h"
-#include "services/shardhost/store/kept_value.h"
+#include "services/shardhost/store/meta_value.h"
 #include "services/shardhost/store/replica_ids.h"
 #include "services/shardhost/transport/peers.h"
 #include "services/shardhost/transport/pending.h"
@@ -58,7 +58,7 @@ struct host_queues {
     struct nk_list snapshots;
 
     /* Leaders whose followers need entries that are only in the log on disk. */
-    struct nk_list lacking;
+    struct nk_list catchup;
 
     /* Pending requests that can resume. */
     struct nk_list ready;
@@ -100,9 +100,9 @@ struct host {
     /* Whether a graceful shutdown has started. */
     bool stopping;
 
-    /* Storage. `kept_identity` writes the identity once the store belongs to a cluster. */
+    /* Storage. `identity_value` writes the identity once the store belongs to a cluster. */
     struct identity identity;
-    struct kept_value kept_identity;
+    struct meta_value identity_value;
     struct replica_ids replica_ids;
     struct disk disk;
     struct lsm_engine *engine;

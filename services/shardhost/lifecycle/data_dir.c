@@ -60,7 +60,7 @@ enum nk_err data_dir_check(const struct host *host, bool is_new, struct nk_text 
                     " is gone; put it back, or start with an empty data_dir");
         return NK_NOT_FOUND;
     }
-    if (!log && (host->identity.log_made || trees)) {
+    if (!log && (host->identity.log_created || trees)) {
         nk_text_add(reason,
                     "the raft log (data_dir/" DATA_LOG_DIRECTORY
                     ") of this data is missing or empty, "

@@ -57,7 +57,7 @@ void destroy_begin(struct replica *replica)
                  NK_LOG_NUMBER("shard", replica->shard_id),
                  NK_LOG_NUMBER("replica", replica->replica_id));
     host->destroy->unlogged_count++;
-    replica_end(replica);
+    replica_mark_removed(replica);
     if (host->disk.full) {
         readiness_fall_behind(host);
     }
@@ -79,8 +79,8 @@ static bool is_used(const struct removal *removal)
     const struct replica *replica = removal->replica;
     const struct group_commit *commit = replica->host->commit;
     return replica->compaction.running_count > 0 || replica->readers.count > 0 ||
-           replica->apply.fetching || replica->installer.pull != NULL ||
-           replica->source.checkpoint != NULL || replica->backup.held != NULL ||
+           replica->apply.fetching || replica->installer.fetch != NULL ||
+           replica->source.checkpoint != NULL || replica->backup.checkpoint != NULL ||
            (!group_commit_written(commit, removal->commit) && !group_commit_idle(commit));
 }
 
@@ -181,7 +181,7 @@ void destroy_probe_leaders(struct host *host)
 {
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
-        if (!replica_takes_part(replica) || replica->leads || replica->leader_store != 0) {
+        if (!replica_is_participating(replica) || replica->leads || replica->leader_store != 0) {
             continue;
         }
 

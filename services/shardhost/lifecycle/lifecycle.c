@@ -18,7 +18,7 @@ static struct replica *add_shard(struct host *host, uint32_t id)
     nk_list_init(&replica->requests.deferred);
     nk_list_init(&replica->requests.awaiting_leader);
     nk_list_init(&replica->requests.awaiting_apply);
-    nk_list_init(&replica->requests.awaiting_read_point);
+    nk_list_init(&replica->requests.awaiting_read_index);
     nk_list_init(&replica->requests.awaiting_tables);
     nk_list_init(&replica->link);
     nk_list_init(&replica->id_writer.link);
@@ -26,7 +26,7 @@ static struct replica *add_shard(struct host *host, uint32_t id)
     nk_list_init(&replica->queued.sending);
     nk_list_init(&replica->queued.unconfirmed);
     nk_list_init(&replica->queued.snapshots);
-    nk_list_init(&replica->queued.lacking);
+    nk_list_init(&replica->queued.catchup);
     host->by_id[id] = replica;
     nk_list_append(&host->shards, &replica->link);
     host->replica_count++;
@@ -209,7 +209,7 @@ void lifecycle_free_replica(struct replica *replica)
     nk_list_remove(&replica->queued.sending);
     nk_list_remove(&replica->queued.unconfirmed);
     nk_list_remove(&replica->queued.snapshots);
-    nk_list_remove(&replica->queued.lacking);
+    nk_list_remove(&replica->queued.catchup);
     snapshot_source_close_replica(replica);
     snapshot_installer_close_replica(replica);
     metrics_shard_close(&replica->metrics);

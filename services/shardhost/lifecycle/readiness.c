@@ -81,7 +81,7 @@ static bool is_caught_up(const struct replica *replica)
         /* A removed replica may be replaced by a new replica on this host. */
         return replica->state != REPLICA_REMOVED;
     }
-    if (!replica_has_others(replica)) {
+    if (!replica_has_peers(replica)) {
         /* A new replica may know no members yet, or only the first one. */
         return is_fully_promoted(replica);
     }
@@ -140,7 +140,7 @@ static bool knows_no_leader(const struct host *host)
 static bool entries_are_withheld(const struct host *host)
 {
     uint64_t others[2];
-    return disk_room(&host->disk) >= DISK_SCARCE &&
+    return disk_state(&host->disk) >= DISK_CRITICAL &&
            peer_addresses_stores(host, others, NK_COUNT_OF(others)) == NK_COUNT_OF(others);
 }
 
@@ -151,7 +151,7 @@ static bool gossip_knows_peers(const struct host *host)
     uint64_t stores[NK_MEMBERS_MAX];
     size_t count = peer_addresses_stores(host, stores, NK_COUNT_OF(stores));
     for (size_t i = 0; i < count; i++) {
-        if (peers_heard(host->peers, stores[i]) &&
+        if (peers_is_reachable(host->peers, stores[i]) &&
             nk_cluster_node_of(nk_member_cluster(host->member), stores[i])[0] == '\0') {
             return false;
         }

@@ -91,7 +91,7 @@ enum nk_err recovery_identify(struct host *host, uint32_t *out_previous_support_
     enum nk_err err = identity_read(host->context, identity, reason);
     bool is_new = err == NK_NOT_FOUND;
     if (is_new) {
-        identity_begin(identity, &host->prng);
+        identity_init(identity, &host->prng);
         err = NK_OK;
     }
     if (err == NK_OK) {
@@ -112,7 +112,7 @@ enum nk_err recovery_identify(struct host *host, uint32_t *out_previous_support_
 static enum nk_err give_store(struct host *host, struct nk_text *reason)
 {
     struct identity store;
-    identity_begin(&store, &host->prng);
+    identity_init(&store, &host->prng);
     host->identity.store = store.store;
     const struct bootstrap_record record = {
         .first = {.members = {{1, store.store, RAFT_VOTER, RAFT_VOTER}}, .count = 1},
@@ -204,10 +204,10 @@ static enum nk_err open_log(struct recovery *recovery, struct nk_text *reason)
     }
     metrics_add_log(host->context->metrics, raftlog_stats(host->log));
     group_commit_open(host->context, host->log, &host->disk, &host->commit);
-    if (host->identity.log_made) {
+    if (host->identity.log_created) {
         return NK_OK;
     }
-    host->identity.log_made = true;
+    host->identity.log_created = true;
     return identity_write(host->context, &host->identity, reason);
 }
 

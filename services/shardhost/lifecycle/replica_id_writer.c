@@ -75,7 +75,7 @@ static void write_ids_done(struct nk_job *job)
     for (struct nk_list *at = host->replica_id_writer->waiting.next;
          at != &host->replica_id_writer->waiting; at = at->next) {
         /* Resume the waiting requests, so that they are rejected with DISK_FULL. */
-        replica_serve_waiting(NK_CONTAINER_OF(at, struct replica, id_writer.link));
+        replica_resume_waiting(NK_CONTAINER_OF(at, struct replica, id_writer.link));
     }
 }
 

@@ -193,7 +193,7 @@ static enum nk_err move_files(const struct nk_fs *fs, const char *place)
 static enum nk_err write_new_identity(struct host *host, struct nk_text *reason)
 {
     struct identity next;
-    identity_begin(&next, &host->prng);
+    identity_init(&next, &host->prng);
     memcpy(next.cluster_id, host->identity.cluster_id, sizeof next.cluster_id);
     next.promised_to = identity_has_cluster(&next) ? 0 : NOBODY;
     enum nk_err err = replica_ids_remove(host->context);

@@ -57,7 +57,7 @@ static void work_done(struct nk_job *job)
     replica->compaction.running_count--;
     if (err == NK_BUSY) {
         replica->compaction.paused = true;
-        disk_note_shortage(&host->disk, "a flush or compaction");
+        disk_report_shortage(&host->disk, "a flush or compaction");
     } else if (err == NK_OK || err == NK_NO_SPACE) {
         disk_set_tree_full(&host->disk, &replica->compaction.tree_full, err == NK_NO_SPACE);
         replica->compaction.paused = replica->compaction.paused || err == NK_NO_SPACE;

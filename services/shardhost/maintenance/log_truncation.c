@@ -197,7 +197,7 @@ static bool has_offline_member(const struct host *host, const struct replica *re
         replica->raft != NULL ? raft_current_configuration(replica->raft) : NULL;
     for (size_t i = 0; members != NULL && i < members->count; i++) {
         uint64_t store = members->members[i].store;
-        if (store != host->identity.store && !peers_heard(host->peers, store)) {
+        if (store != host->identity.store && !peers_is_reachable(host->peers, store)) {
             return true;
         }
     }
@@ -207,8 +207,8 @@ static bool has_offline_member(const struct host *host, const struct replica *re
 /* Returns whether any member is offline or is still catching up from this host's log. */
 static bool is_log_awaited(const struct host *host)
 {
-    bool awaited = !nk_list_empty(&host->queues.lacking);
-    if (peers_missing(host->peers) == 0) {
+    bool awaited = !nk_list_empty(&host->queues.catchup);
+    if (peers_unreachable_count(host->peers) == 0) {
         return awaited;
     }
     for (const struct nk_list *at = host->shards.next; !awaited && at != &host->shards;

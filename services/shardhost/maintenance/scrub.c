@@ -49,7 +49,7 @@ static void check_done(struct nk_job *job)
 
 static bool has_tables_to_check(const struct replica *replica)
 {
-    return replica != NULL && replica_has_others(replica) && !replica->installer.installing &&
+    return replica != NULL && replica_has_peers(replica) && !replica->installer.installing &&
            lsm_durable(replica->db).index > 0;
 }
 

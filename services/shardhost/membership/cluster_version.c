@@ -60,7 +60,7 @@ void cluster_version_prevent_downgrade(struct host *host)
         host->identity.legacy = false;
         struct nk_buf image = {0};
         identity_encode(host->config, &host->identity, &image);
-        kept_value_put(&host->kept_identity, nk_buf_bytes(&image));
+        meta_value_put(&host->identity_value, nk_buf_bytes(&image));
         nk_buf_deinit(&image);
     }
 }

@@ -14,8 +14,8 @@
 
 struct fencing {
     struct lineage *lineage;
-    struct kept_value history;
-    struct kept_value records;
+    struct meta_value history;
+    struct meta_value records;
     uint64_t positions_due_us;
     enum history_verdict logged_verdict;
 };
@@ -103,9 +103,9 @@ enum nk_err fencing_open(struct host *host, struct nk_text *reason)
         return err;
     }
     struct fencing *fencing = nk_alloc_zero(1, sizeof *fencing);
-    kept_value_init(&fencing->history, host->env, HISTORY_KEY, &host->jobs_running);
-    kept_value_init(&fencing->records, host->env, RECORDS_KEY, &host->jobs_running);
-    lineage_open(&history, kept_value_read(&fencing->records), host->config->raft.lease_ms,
+    meta_value_init(&fencing->history, host->env, HISTORY_KEY, &host->jobs_running);
+    meta_value_init(&fencing->records, host->env, RECORDS_KEY, &host->jobs_running);
+    lineage_open(&history, meta_value_read(&fencing->records), host->config->raft.lease_ms,
                  &fencing->lineage);
     host->fencing = fencing;
     return NK_OK;
@@ -116,8 +116,8 @@ void fencing_close(struct host *host)
     struct fencing *fencing = host->fencing;
     if (fencing != NULL) {
         lineage_close(&fencing->lineage);
-        kept_value_deinit(&fencing->history);
-        kept_value_deinit(&fencing->records);
+        meta_value_deinit(&fencing->history);
+        meta_value_deinit(&fencing->records);
         nk_free(fencing);
         host->fencing = NULL;
     }
@@ -150,12 +150,12 @@ static bool report_verdict(struct host *host)
     return true;
 }
 
-static void persist(struct fencing *fencing, struct kept_value *value,
+static void persist(struct fencing *fencing, struct meta_value *value,
                     void (*save)(struct lineage *lineage, struct nk_buf *out))
 {
     struct nk_buf bytes = {0};
     save(fencing->lineage, &bytes);
-    kept_value_put(value, nk_buf_bytes(&bytes));
+    meta_value_put(value, nk_buf_bytes(&bytes));
     nk_buf_deinit(&bytes);
 }
 
@@ -199,7 +199,7 @@ const char *fencing_explanation(const struct host *host)
 enum nk_err fencing_fault(const struct host *host, struct nk_text *reason)
 {
     const struct fencing *fencing = host->fencing;
-    if (fencing->logged_verdict != HISTORY_DUPLICATE || kept_value_is_writing(&fencing->history)) {
+    if (fencing->logged_verdict != HISTORY_DUPLICATE || meta_value_is_writing(&fencing->history)) {
         return NK_OK;
     }
     nk_text_add(reason, explanations[HISTORY_DUPLICATE]);

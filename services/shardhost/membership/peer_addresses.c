@@ -16,7 +16,7 @@
 #define UNKNOWN             "?"
 
 struct peer_addresses {
-    struct kept_value stored;
+    struct meta_value stored;
 
     /* The cluster generation from which the list was last updated. */
     uint64_t generation;
@@ -51,7 +51,7 @@ static const char *read_text(struct nk_reader *reader)
 
 static struct nk_reader entries_of(const struct host *host)
 {
-    struct nk_bytes kept = kept_value_last(&host->peer_addresses->stored);
+    struct nk_bytes kept = meta_value_last(&host->peer_addresses->stored);
     bool whole = kept.size >= 4 &&
                  nk_get_u32(kept.data) == nk_crc32c(nk_bytes_of(kept.data + 4, kept.size - 4));
     return nk_reader_of(whole ? nk_bytes_of(kept.data + 4, kept.size - 4) : nk_bytes_of(NULL, 0));
@@ -115,15 +115,15 @@ static enum nk_err forget_addresses(void *ctx)
     enum nk_err err = meta->ops->put(
         meta->ctx, nk_bytes_of_string(host->peer_addresses->stored.key), nk_buf_bytes(&value));
     nk_buf_deinit(&value);
-    (void)kept_value_read(&host->peer_addresses->stored);
+    (void)meta_value_read(&host->peer_addresses->stored);
     return err;
 }
 
 void peer_addresses_load(struct host *host)
 {
-    kept_value_deinit(&host->peer_addresses->stored);
-    kept_value_init(&host->peer_addresses->stored, host->env, "stores", &host->jobs_running);
-    (void)kept_value_read(&host->peer_addresses->stored);
+    meta_value_deinit(&host->peer_addresses->stored);
+    meta_value_init(&host->peer_addresses->stored, host->env, "stores", &host->jobs_running);
+    (void)meta_value_read(&host->peer_addresses->stored);
     nk_relocation_check(host->context, "seeds", forget_addresses, host);
 }
 
@@ -269,7 +269,7 @@ static void update_connections(struct host *host)
         const struct nk_cluster_member *member =
             nk_cluster_member(cluster, entry.node, "shardhost");
         bool linked = member != NULL && member->store == entry.store && needs_link(host, member);
-        if (lacks_address(&entry) && !linked && !peers_heard(host->peers, entry.store)) {
+        if (lacks_address(&entry) && !linked && !peers_is_reachable(host->peers, entry.store)) {
             peers_disconnect(host->peers, entry.store);
         }
     }
@@ -303,7 +303,7 @@ static void save_list(struct host *host, const uint64_t *removed, size_t removed
     struct nk_buf value = {0};
     encode_list(host, removed, removed_count, &value);
     if (value.size > 4) {
-        kept_value_put(&host->peer_addresses->stored, nk_buf_bytes(&value));
+        meta_value_put(&host->peer_addresses->stored, nk_buf_bytes(&value));
     }
     nk_buf_deinit(&value);
 }
@@ -393,7 +393,7 @@ void peer_addresses_open(struct host *host)
 
 void peer_addresses_close(struct host *host)
 {
-    kept_value_deinit(&host->peer_addresses->stored);
+    meta_value_deinit(&host->peer_addresses->stored);
     nk_free(host->peer_addresses);
     host->peer_addresses = NULL;
 }

@@ -6,38 +6,38 @@
 #define SPARE_SHARE 4
 
 /* Returns the disk state of a member for the purpose of replication. A member that is unreachable
- * or far behind counts as DISK_HANGS, because it will not acknowledge entries soon. */
-static enum disk_room disk_state_for_entries(const struct replica *replica,
-                                             const struct raft_member *member)
+ * or far behind counts as DISK_UNRESPONSIVE, because it will not acknowledge entries soon. */
+static enum disk_state disk_state_for_entries(const struct replica *replica,
+                                              const struct raft_member *member)
 {
     const struct host *host = replica->host;
     struct peers_state state;
     if (member->store == host->identity.store) {
-        return disk_room(&host->disk);
+        return disk_state(&host->disk);
     }
     bool follows = peers_state_of(host->peers, member->store, &state) &&
                    raft_replicates_from_memory(replica->raft, member->id);
-    return follows ? (enum disk_room)state.disk_room : DISK_HANGS;
+    return follows ? (enum disk_state)state.disk_state : DISK_UNRESPONSIVE;
 }
 
 /* Returns the disk state of a member for the purpose of elections. An unreachable member counts as
  * healthy, because another candidate may be able to reach it. */
-static enum disk_room disk_state_for_votes(const struct replica *replica,
-                                           const struct raft_member *member)
+static enum disk_state disk_state_for_votes(const struct replica *replica,
+                                            const struct raft_member *member)
 {
     const struct host *host = replica->host;
     struct peers_state state = {0};
     if (member->store == host->identity.store) {
-        return disk_room_told(&host->disk, host_now_us(host));
+        return disk_reported_state(&host->disk, host_now_us(host));
     }
     (void)peers_state_of(host->peers, member->store, &state);
-    return (enum disk_room)state.disk_room;
+    return (enum disk_state)state.disk_state;
 }
 
 static bool is_quorum(const struct replica *replica,
-                      enum disk_room (*room)(const struct replica *replica,
-                                             const struct raft_member *member),
-                      enum disk_room worst)
+                      enum disk_state (*room)(const struct replica *replica,
+                                              const struct raft_member *member),
+                      enum disk_state worst)
 {
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
     bool counts[RAFT_MEMBERS_MAX];
@@ -48,23 +48,23 @@ static bool is_quorum(const struct replica *replica,
 }
 
 /* Returns whether the members whose disk state is `worst` or better form a quorum. */
-static bool has_quorum(const struct replica *replica, enum disk_room worst)
+static bool has_quorum(const struct replica *replica, enum disk_state worst)
 {
     return is_quorum(replica, disk_state_for_entries, worst);
 }
 
-bool admission_is_short(const struct host *host)
+bool admission_is_restricted(const struct host *host)
 {
-    return disk_room(&host->disk) != DISK_ROOM || peers_lack_room(host->peers);
+    return disk_state(&host->disk) != DISK_AVAILABLE || peers_any_disk_restricted(host->peers);
 }
 
 /* Appends the nodes whose disk states are between `best` and `worst`. */
-static void add_nodes(const struct replica *replica, enum disk_room best, enum disk_room worst,
+static void add_nodes(const struct replica *replica, enum disk_state best, enum disk_state worst,
                       const char *before, struct nk_text *text)
 {
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
     for (size_t i = 0; i < members->count; i++) {
-        enum disk_room room = disk_state_for_entries(replica, &members->members[i]);
+        enum disk_state room = disk_state_for_entries(replica, &members->members[i]);
         if (room >= best && room <= worst) {
             nk_text_add(text, before);
             nk_text_add(text,
@@ -79,64 +79,66 @@ static const char *describe_full_disks(const struct replica *replica)
     struct disk *disk = &replica->host->disk;
     struct nk_text text;
     nk_text_init(&text, disk->full_message, sizeof disk->full_message);
-    add_nodes(replica, DISK_FULL, DISK_NONE, "DISK_FULL: no room on ", &text);
-    add_nodes(replica, DISK_HANGS, DISK_HANGS, "; not following: ", &text);
+    add_nodes(replica, DISK_FULL, DISK_EXHAUSTED, "DISK_FULL: no room on ", &text);
+    add_nodes(replica, DISK_UNRESPONSIVE, DISK_UNRESPONSIVE, "; not following: ", &text);
     return disk->full_message;
 }
 
-enum nk_err admission_refusal(const struct replica *replica, bool is_put, const char **out_message)
+enum nk_err admission_check_write(const struct replica *replica, bool is_put,
+                                  const char **out_message)
 {
     struct disk *disk = &replica->host->disk;
-    if (!admission_is_short(replica->host)) {
+    if (!admission_is_restricted(replica->host)) {
         return NK_OK;
     }
-    bool own_takes = disk_room(disk) < (is_put ? DISK_SCARCE : DISK_NONE);
-    if (has_quorum(replica, is_put ? DISK_ROOM : DISK_SCARCE)) {
+    bool own_takes = disk_state(disk) < (is_put ? DISK_CRITICAL : DISK_EXHAUSTED);
+    if (has_quorum(replica, is_put ? DISK_AVAILABLE : DISK_CRITICAL)) {
         *out_message = "NOT_LEADER";
 
         /* If this disk cannot accept the write, leadership is about to be transferred. */
         return own_takes ? NK_OK : NK_NOT_LEADER;
     }
     /* If no quorum is following at all, disk space is not the reason why writes fail to commit. */
-    if (own_takes && (!has_quorum(replica, DISK_NONE) || NK_BUG_INJECTED(full_quorum_ignored))) {
+    if (own_takes &&
+        (!has_quorum(replica, DISK_EXHAUSTED) || NK_BUG_INJECTED(full_quorum_ignored))) {
         return NK_OK;
     }
     *out_message = disk->full ? disk_full_message(disk) : describe_full_disks(replica);
     return NK_NO_SPACE;
 }
 
-bool admission_spares(const struct replica *replica, uint64_t store)
+bool admission_withholds_entries(const struct replica *replica, uint64_t store)
 {
     struct peers_state state;
     return peers_state_of(replica->host->peers, store, &state) &&
-           (state.disk_room == DISK_SCARCE || state.disk_room == DISK_NONE) &&
+           (state.disk_state == DISK_CRITICAL || state.disk_state == DISK_EXHAUSTED) &&
            has_quorum(replica, DISK_FULL);
 }
 
-uint64_t admission_fitting_bytes(const struct host *host)
+uint64_t admission_replica_capacity_bytes(const struct host *host)
 {
     const struct disk *disk = &host->disk;
-    if (disk_room(disk) < DISK_SCARCE || host->replica_count == 0) {
+    if (disk_state(disk) < DISK_CRITICAL || host->replica_count == 0) {
         return 0;
     }
     uint64_t usable = disk->free_bytes + lsm_engine_space(host->engine).table_bytes;
     return (usable - nk_min_u64(disk->reserve_bytes, usable)) / host->replica_count;
 }
 
-bool admission_replaces(const struct replica *replica, uint64_t store)
+bool admission_should_replace(const struct replica *replica, uint64_t store)
 {
     const struct host *host = replica->host;
     struct peers_state state;
     if (replica->shard_id == host->total_shards || !peers_state_of(host->peers, store, &state) ||
-        !admission_spares(replica, store)) {
+        !admission_withholds_entries(replica, store)) {
         return false;
     }
     struct lsm_space space = lsm_engine_space(host->engine);
     uint64_t bytes = (space.table_bytes + space.memtable_bytes) / host->replica_count;
-    return bytes + bytes / SPARE_SHARE < state.fitting_bytes;
+    return bytes + bytes / SPARE_SHARE < state.replica_capacity_bytes;
 }
 
 bool admission_may_elect(const struct replica *replica)
 {
-    return is_quorum(replica, disk_state_for_votes, DISK_SCARCE);
+    return is_quorum(replica, disk_state_for_votes, DISK_CRITICAL);
 }

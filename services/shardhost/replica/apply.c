@@ -113,7 +113,7 @@ static void apply_slice(struct replica *replica)
         start_prefetch(replica, &entries[done + 1], count - done - 1);
     } else if (err == NK_BUSY) {
         pause_applying(replica, RETRY_SHORTAGE_US);
-        disk_note_shortage(&host->disk, "an apply");
+        disk_report_shortage(&host->disk, "an apply");
     } else if (err != NK_OK) {
         replica_quarantine(replica, err, "applying an entry", lsm_last_fault(replica->db));
         return;
@@ -208,7 +208,7 @@ static void fetch_done(struct nk_job *job)
     replica->apply.fetching = false;
     if (err == NK_BUSY) {
         pause_applying(replica, RETRY_SHORTAGE_US);
-        disk_note_shortage(&replica->host->disk, "an apply");
+        disk_report_shortage(&replica->host->disk, "an apply");
     } else if (err != NK_OK) {
         replica_quarantine(replica, err, "applying an entry", lsm_last_fault(replica->db));
     } else {
@@ -256,7 +256,7 @@ static void complete_waiting_requests(struct replica *replica, const struct raft
     while ((pending = pending_first(&replica->requests.awaiting_apply)) != NULL &&
            (pending->index <= entry->index || pending->term < entry->term)) {
         if (!request_is_write(&pending->request)) {
-            replica_set_at_read_point(replica, pending);
+            replica_resume_read(replica, pending);
             continue;
         }
         if (pending->index == entry->index && pending->term == entry->term) {

@@ -32,7 +32,7 @@ struct anchor_page {
     char key[32];
     uint32_t first_shard;
     uint32_t shard_count;
-    struct kept_value stored;
+    struct meta_value stored;
 
     /* The page as it was last read or written. Empty if there is no valid page. */
     struct nk_buf image;
@@ -66,8 +66,8 @@ void clock_anchors_open(struct host *host)
         page->shard_count =
             (uint32_t)nk_min_u64(PAGE_SHARDS, host->shard_count - page->first_shard);
         (void)snprintf(page->key, sizeof page->key, "clock_anchors.%u", i);
-        kept_value_init(&page->stored, host->env, page->key, &host->jobs_running);
-        struct nk_bytes image = kept_value_read(&page->stored);
+        meta_value_init(&page->stored, host->env, page->key, &host->jobs_running);
+        struct nk_bytes image = meta_value_read(&page->stored);
         if (is_valid_image(page, image)) {
             nk_buf_append(&page->image, image);
         }
@@ -82,7 +82,7 @@ void clock_anchors_close(struct host *host)
         return;
     }
     for (size_t i = 0; i < anchors->page_count; i++) {
-        kept_value_deinit(&anchors->pages[i].stored);
+        meta_value_deinit(&anchors->pages[i].stored);
         nk_buf_deinit(&anchors->pages[i].image);
     }
     nk_free(anchors->pages);
@@ -128,7 +128,7 @@ void clock_anchors_restore(struct replica *replica)
 static struct log_time current_anchor(const struct host *host, uint32_t id, uint64_t now_us)
 {
     const struct replica *replica = host->by_id[id];
-    if (replica == NULL || !replica_takes_part(replica) || replica_is_sole_voter(replica)) {
+    if (replica == NULL || !replica_is_participating(replica) || replica_is_sole_voter(replica)) {
         return (struct log_time){0};
     }
     struct log_time time = log_clock_synced(&replica->clock, now_us);
@@ -191,7 +191,7 @@ void clock_anchors_save(struct host *host)
 
         /* This does nothing if the image has been written, and retries if no worker was free. */
         if (page->image.size > 0) {
-            kept_value_put(&page->stored, nk_buf_bytes(&page->image));
+            meta_value_put(&page->stored, nk_buf_bytes(&page->image));
         }
     }
 }

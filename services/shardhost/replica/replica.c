@@ -77,8 +77,8 @@ enum nk_err replica_propose(const struct request *write, enum kv_op op,
     return err;
 }
 
-enum nk_err replica_propose_own(struct replica *replica, enum kv_op op, struct nk_bytes request,
-                                raft_index *out_index)
+enum nk_err replica_propose_internal(struct replica *replica, enum kv_op op,
+                                     struct nk_bytes request, raft_index *out_index)
 {
     struct kv_stamp stamp = replica_stamp(replica);
     return propose_command(replica, op, &stamp, request, out_index);
@@ -109,7 +109,7 @@ void replica_persisted(struct replica *replica, uint64_t persist_id)
 {
     struct raft_event event = {.type = RAFT_EVENT_PERSISTED};
     event.u.persist_id = persist_id;
-    if (replica_takes_part(replica)) {
+    if (replica_is_participating(replica)) {
         (void)replica_step(replica, &event, NULL);
     }
 }
@@ -117,7 +117,7 @@ void replica_persisted(struct replica *replica, uint64_t persist_id)
 void replica_tick(struct replica *replica)
 {
     struct raft_event event = {.type = RAFT_EVENT_TICK};
-    if (replica_takes_part(replica)) {
+    if (replica_is_participating(replica)) {
         (void)replica_step(replica, &event, NULL);
     }
 }
@@ -125,13 +125,13 @@ void replica_tick(struct replica *replica)
 enum nk_err replica_configure(struct replica *replica, const struct raft_configuration *wanted)
 {
     struct raft_event event = {.type = RAFT_EVENT_CONFIGURE, .u.configuration = wanted};
-    return replica_takes_part(replica) ? replica_step(replica, &event, NULL) : NK_NOT_LEADER;
+    return replica_is_participating(replica) ? replica_step(replica, &event, NULL) : NK_NOT_LEADER;
 }
 
 enum nk_err replica_transfer(struct replica *replica, raft_id successor)
 {
     struct raft_event event = {.type = RAFT_EVENT_TRANSFER, .u.successor = successor};
-    return replica_takes_part(replica) ? replica_step(replica, &event, NULL) : NK_NOT_LEADER;
+    return replica_is_participating(replica) ? replica_step(replica, &event, NULL) : NK_NOT_LEADER;
 }
 
 void replica_campaign(struct replica *replica)
@@ -144,7 +144,7 @@ enum nk_err replica_step(struct replica *replica, const struct raft_event *event
                          raft_index *out_proposed)
 {
     struct host *host = replica->host;
-    NK_ASSERT(replica_takes_part(replica));
+    NK_ASSERT(replica_is_participating(replica));
     struct raft_ready ready;
     enum nk_err err = raft_step(replica->raft, event, host_now_us(host) / NK_US_PER_MS, &ready);
     if (out_proposed != NULL) {
@@ -160,9 +160,9 @@ enum nk_err replica_step(struct replica *replica, const struct raft_event *event
     }
     set_timer(replica, ready.next_tick_ms);
     queue_due_appends(replica, &ready);
-    set_listed(&host->queues.lacking, &replica->queued.lacking, ready.catchup_needed);
-    replica->last_step.checkpoint_wanted = ready.checkpoint_wanted;
-    replica->last_step.checkpoint_named = ready.snapshot;
+    set_listed(&host->queues.catchup, &replica->queued.catchup, ready.catchup_needed);
+    replica->last_step.snapshot_wanted = ready.checkpoint_wanted;
+    replica->last_step.offered_snapshot = ready.snapshot;
     if (ready.checkpoint_wanted || ready.snapshot != NULL) {
         set_listed(&host->queues.snapshots, &replica->queued.snapshots, true);
     }
@@ -216,15 +216,15 @@ static void set_ready(struct replica *replica, struct pending *pending)
     nk_list_append(&replica->host->queues.ready, &pending->link);
 }
 
-void replica_set_at_read_point(struct replica *replica, struct pending *get)
+void replica_resume_read(struct replica *replica, struct pending *get)
 {
-    get->request.at_read_point = true;
+    get->request.read_index_applied = true;
     set_ready(replica, get);
 }
 
 /* ---- Waiting reads ---- */
 
-enum nk_err replica_await_read_point(const struct request *get)
+enum nk_err replica_await_read_index(const struct request *get)
 {
     struct replica *replica = get->replica;
     struct host *host = replica->host;
@@ -235,10 +235,10 @@ enum nk_err replica_await_read_point(const struct request *get)
     }
     struct pending *pending = pending_new(&host->pending, get);
     pending->read = read;
-    pending->asked_us = host_now_us(host);
-    pending_wait(&host->pending, &replica->requests.awaiting_read_point, pending);
+    pending->read_started_us = host_now_us(host);
+    pending_wait(&host->pending, &replica->requests.awaiting_read_index, pending);
     confirm_read_points(replica);
-    if (!nk_list_empty(&replica->requests.awaiting_read_point)) {
+    if (!nk_list_empty(&replica->requests.awaiting_read_index)) {
         request_heartbeats(replica);
     }
     return NK_OK;
@@ -251,7 +251,7 @@ static void request_heartbeats(struct replica *replica)
     struct host *host = replica->host;
     const struct raft_configuration *configuration = raft_current_configuration(replica->raft);
     for (size_t i = 0; i < configuration->count; i++) {
-        peers_ask(host->peers, configuration->members[i].store);
+        peers_request_heartbeat(host->peers, configuration->members[i].store);
     }
     if (!nk_list_linked(&replica->queued.unconfirmed)) {
         nk_list_append(&host->queues.unconfirmed, &replica->queued.unconfirmed);
@@ -267,7 +267,7 @@ void replica_await_applied(const struct request *get, raft_index index)
 static void confirm_read_points(struct replica *replica)
 {
     struct pending *pending;
-    while ((pending = pending_first(&replica->requests.awaiting_read_point)) != NULL) {
+    while ((pending = pending_first(&replica->requests.awaiting_read_index)) != NULL) {
         enum nk_err err = raft_read_check(replica->raft, &pending->read);
         if (err == NK_WOULD_BLOCK) {
             return;
@@ -284,12 +284,12 @@ static void end_wait_for_read_point(struct replica *replica, struct pending *get
         pending_free(&host->pending, &get);
         return;
     }
-    nk_histogram_observe(&host->metrics.read_index, host_now_us(host) - get->asked_us);
+    nk_histogram_observe(&host->metrics.read_index, host_now_us(host) - get->read_started_us);
     struct lsm_sequence applied;
     struct nk_bytes state;
     lsm_applied(replica->db, &applied, &state);
     if (applied.index >= get->read.index) {
-        replica_set_at_read_point(replica, get);
+        replica_resume_read(replica, get);
     } else {
         pending_resume(get);
         await_applied(get, get->read.index);
@@ -301,7 +301,7 @@ static enum nk_err propose_clock(struct replica *replica, const char **out_messa
 {
     /* The group commit's size limit is ignored, because a CLOCK is small and each shard has at most
      * one pending. */
-    enum nk_err err = group_commit_refusal(replica->host->commit, out_message);
+    enum nk_err err = group_commit_check_writable(replica->host->commit, out_message);
     if (err == NK_OK && replica->log.clock_index == 0) {
         struct kv_stamp stamp = replica_stamp(replica);
         err = propose_command(replica, KV_OP_CLOCK, &stamp, nk_bytes_of(NULL, 0),
@@ -397,7 +397,7 @@ static bool needs_clock(const struct replica *replica, uint64_t now_us, uint64_t
            lsm_reclaim_time_ms(replica->db) <= log_clock_now_ms(&replica->clock, now_us);
 }
 
-void replica_keep_time(struct replica *replica, uint64_t now_us, uint64_t wall_ms)
+void replica_maintain_log_time(struct replica *replica, uint64_t now_us, uint64_t wall_ms)
 {
     const char *message;
     if (replica->state == REPLICA_RUNNING && replica->leads &&
@@ -456,7 +456,7 @@ static void charge_entries(struct replica *replica, size_t unapplied_bytes, size
     replica->log.retained_bytes = retained_bytes;
 }
 
-const char *replica_closed_for_restore(const struct replica *replica)
+const char *replica_restore_error(const struct replica *replica)
 {
     const struct host *host = replica->host;
     struct kv_restore restore = kv_restore(replica->kv);
@@ -480,13 +480,13 @@ struct lsm_checkpoint *replica_begin_checkpoint(struct replica *replica)
                                                   : lsm_checkpoint_begin_latest(replica->db);
 }
 
-bool replica_has_others(const struct replica *replica)
+bool replica_has_peers(const struct replica *replica)
 {
     return replica->state == REPLICA_RUNNING &&
            raft_current_configuration(replica->raft)->count > 1;
 }
 
-bool replica_takes_part(const struct replica *replica)
+bool replica_is_participating(const struct replica *replica)
 {
     return replica->state == REPLICA_RUNNING || replica->state == REPLICA_REPAIRING;
 }
@@ -520,7 +520,7 @@ bool replica_member_is_lost(const struct replica *replica, const struct raft_mem
 {
     const struct host *host = replica->host;
     if (NK_BUG_INJECTED(unknown_store_is_lost) && member->store != host->identity.store &&
-        !peers_heard(host->peers, member->store) &&
+        !peers_is_reachable(host->peers, member->store) &&
         nk_cluster_node_of(nk_member_cluster(host->member), member->store)[0] == '\0') {
         return true;
     }
@@ -619,7 +619,8 @@ static size_t count_named_members(const struct replica *replica)
  * gossip. */
 static void report_leader(struct replica *replica)
 {
-    replies_lead(replica->host->replies, replica->shard_id, replica->leads ? replica->term : 0);
+    replies_announce_leader(replica->host->replies, replica->shard_id,
+                            replica->leads ? replica->term : 0);
     leader_events_record(replica->host->leader_events, replica->shard_id, replica->leads);
     const struct raft_configuration *members = members_of(replica);
     struct nk_cluster_shard info;
@@ -631,7 +632,7 @@ static void report_leader(struct replica *replica)
     nk_member_report_shard(replica->host->member, &info);
 }
 
-void replica_tell_repair(struct replica *replica, uint32_t copying)
+void replica_report_repair(struct replica *replica, uint32_t copying)
 {
     uint32_t lost = lost_members(replica);
     if (replica->leads && (lost != replica->reported.lost || copying != replica->reported.copying ||
@@ -669,7 +670,7 @@ static void update_status(struct replica *replica)
     set_listed(&host->queues.unconfirmed, &replica->queued.unconfirmed,
                status.role == RAFT_ROLE_LEADER &&
                    (!status.established || awaits_successor ||
-                    (!nk_list_empty(&replica->requests.awaiting_read_point) &&
+                    (!nk_list_empty(&replica->requests.awaiting_read_index) &&
                      !NK_BUG_INJECTED(waiting_reads_forgotten))));
     replica->transferring = status.transferring;
     replica->leader_store = status.leader_store;
@@ -697,7 +698,7 @@ static void update_status(struct replica *replica)
         metrics_shard_raft(replica->metrics, &status);
     }
     if (leads || !replica->may_lead) {
-        replica_serve_waiting(replica);
+        replica_resume_waiting(replica);
     }
 }
 
@@ -764,7 +765,7 @@ static void reject_waiting_gets(struct replica *replica)
     }
 }
 
-void replica_serve_waiting(struct replica *replica)
+void replica_resume_waiting(struct replica *replica)
 {
     while (!nk_list_empty(&replica->requests.awaiting_leader)) {
         set_ready(replica, pending_first(&replica->requests.awaiting_leader));
@@ -821,7 +822,7 @@ void replica_fail_skipped(struct replica *replica, raft_index index)
 
 /* ---- Quarantine ---- */
 
-void replica_refuse_damaged(const struct replica *replica, struct caller caller)
+void replica_reject_request(const struct replica *replica, struct caller caller)
 {
     struct replies *replies = replica->host->replies;
     if (replica->state == REPLICA_REPAIRING || replica->state == REPLICA_REMOVED) {
@@ -843,7 +844,7 @@ static void fail_requests(struct replica *replica, struct nk_list *list)
             replies_add(host->replies, caller, NK_TIMEOUT,
                         "COMMIT_TIMEOUT: the replica was quarantined or removed", NULL);
         } else {
-            replica_refuse_damaged(replica, caller);
+            replica_reject_request(replica, caller);
         }
         pending_free(&host->pending, &pending);
     }
@@ -853,7 +854,7 @@ static void stop_serving(struct replica *replica)
 {
     fail_requests(replica, &replica->requests.deferred);
     fail_requests(replica, &replica->requests.awaiting_leader);
-    fail_requests(replica, &replica->requests.awaiting_read_point);
+    fail_requests(replica, &replica->requests.awaiting_read_index);
     fail_requests(replica, &replica->requests.awaiting_tables);
     fail_requests(replica, &replica->requests.awaiting_apply);
     replica->host->hooks->stopped_serving(replica);
@@ -867,7 +868,7 @@ static void leave_group(struct replica *replica)
 {
     nk_heap_remove(&replica->host->queues.timers, &replica->queued.timer);
     nk_list_remove(&replica->queued.sending);
-    nk_list_remove(&replica->queued.lacking);
+    nk_list_remove(&replica->queued.catchup);
     nk_list_remove(&replica->queued.unconfirmed);
 
     /* The entries stay in memory but no longer grow, so they must not count against other
@@ -909,13 +910,13 @@ void replica_quarantine(struct replica *replica, enum nk_err err, const char *wh
         host->hooks->repair_needed(host);
 
         /* This also makes a leader transfer its leadership. */
-        replica_ask_repair(replica);
+        replica_request_repair(replica);
     } else {
         leave_group(replica);
     }
 }
 
-void replica_end(struct replica *replica)
+void replica_mark_removed(struct replica *replica)
 {
     struct host *host = replica->host;
     NK_ASSERT(!replica->leads);
@@ -927,7 +928,7 @@ void replica_end(struct replica *replica)
     leave_group(replica);
 }
 
-void replica_ask_repair(struct replica *replica)
+void replica_request_repair(struct replica *replica)
 {
     struct raft_event event = {.type = RAFT_EVENT_CORRUPTED};
     event.u.snapshot_min_index = replica->db != NULL ? lsm_durable(replica->db).index : 0;
@@ -938,7 +939,7 @@ void replica_expire(struct replica *replica, uint64_t now_us)
 {
     struct nk_list *lists[] = {&replica->requests.deferred, &replica->requests.awaiting_leader,
                                &replica->requests.awaiting_apply,
-                               &replica->requests.awaiting_read_point,
+                               &replica->requests.awaiting_read_index,
                                &replica->requests.awaiting_tables};
     for (size_t i = 0; i < NK_COUNT_OF(lists); i++) {
         pending_expire(&replica->host->pending, lists[i], now_us);

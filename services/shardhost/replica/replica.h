@@ -40,7 +40,7 @@ struct replica_queued {
     struct nk_list sending;
     struct nk_list unconfirmed;
     struct nk_list snapshots;
-    struct nk_list lacking;
+    struct nk_list catchup;
 };
 
 /* The pending requests, by what they are waiting for. */
@@ -55,7 +55,7 @@ struct replica_requests {
     struct nk_list awaiting_apply;
 
     /* Reads whose read index is not confirmed yet. */
-    struct nk_list awaiting_read_point;
+    struct nk_list awaiting_read_index;
 
     /* Requests for which a worker is reading tables. */
     struct nk_list awaiting_tables;
@@ -69,8 +69,8 @@ struct replica_last_step {
     size_t due_count;
 
     /* Whether a follower needs a new snapshot, and the snapshot on offer, or NULL. */
-    bool checkpoint_wanted;
-    const struct raft_snapshot *checkpoint_named;
+    bool snapshot_wanted;
+    const struct raft_snapshot *offered_snapshot;
 };
 
 /* The progress of the log (replica.c). */
@@ -137,7 +137,7 @@ struct replica_retention {
 /* The state of backup_ops.c. */
 struct replica_backup {
     /* The checkpoint that is pinned for a backup, or NULL. */
-    struct held *held;
+    struct held *checkpoint;
 
     /* The last admin operation that requested a compaction. */
     uint64_t compacted_for;
@@ -186,7 +186,7 @@ struct replica_source {
 /* The state of snapshot_installer.c. */
 struct replica_installer {
     /* The snapshot that this follower is fetching or has fetched, or NULL. */
-    struct pull *pull;
+    struct pull *fetch;
 
     /* No entry is applied while this is set. */
     bool installing;
@@ -259,8 +259,8 @@ NK_MUST_CHECK enum nk_err replica_propose(const struct request *write, enum kv_o
                                           const struct kv_stamp *stamp);
 
 /* Proposes a command for which no client is waiting. Fails like replica_propose. */
-NK_MUST_CHECK enum nk_err replica_propose_own(struct replica *replica, enum kv_op op,
-                                              struct nk_bytes request, raft_index *out_index);
+NK_MUST_CHECK enum nk_err replica_propose_internal(struct replica *replica, enum kv_op op,
+                                                   struct nk_bytes request, raft_index *out_index);
 
 /* Returns the stamp for a command that is proposed now, which consists of the log time and the
  * limits on idempotency keys. */
@@ -274,7 +274,7 @@ uint64_t replica_time_ms(const struct replica *replica);
  * after a restart or failover (log_clock_needs_stamp), or because so much data has expired that a
  * compaction would free space. Call it once per second with the monotonic and the wall clock. It
  * costs a few comparisons per table. */
-void replica_keep_time(struct replica *replica, uint64_t now_us, uint64_t wall_ms);
+void replica_maintain_log_time(struct replica *replica, uint64_t now_us, uint64_t wall_ms);
 
 /* Passes one event to Raft and carries out the resulting actions. Returns the errors of raft_step.
  * Unless `out_proposed` is NULL, it receives the index of the first proposed entry. */
@@ -300,13 +300,13 @@ void replica_campaign(struct replica *replica);
 
 /* Reports to gossip, if this replica leads, which members have lost their data and which are
  * receiving a copy. Bit i of `copying` stands for member i. */
-void replica_tell_repair(struct replica *replica, uint32_t copying);
+void replica_report_repair(struct replica *replica, uint32_t copying);
 
 /* Resumes the requests that are waiting for a leader, so that they are served or rejected. */
-void replica_serve_waiting(struct replica *replica);
+void replica_resume_waiting(struct replica *replica);
 
 /* Returns the error message for clients if a restore is in progress or expected, or else NULL. */
-const char *replica_closed_for_restore(const struct replica *replica);
+const char *replica_restore_error(const struct replica *replica);
 
 /* Returns false only if this replica is known never to have applied a command. Such a replica has
  * no directory, no per-shard metrics and no row in /health. A replica whose tables cannot be opened
@@ -318,14 +318,14 @@ bool replica_is_written(const struct replica *replica);
 struct lsm_checkpoint *replica_begin_checkpoint(struct replica *replica);
 
 /* Returns whether the replica is running and its group has other members. */
-bool replica_has_others(const struct replica *replica);
+bool replica_has_peers(const struct replica *replica);
 
 /* Returns whether the replica forms a quorum by itself. It must take part in its group. */
 bool replica_is_sole_voter(const struct replica *replica);
 
 /* Returns whether the replica takes part in its group, which means that it is running or
  * repairing. */
-bool replica_takes_part(const struct replica *replica);
+bool replica_is_participating(const struct replica *replica);
 
 /* Returns whether a leader may evict the member. That requires positive evidence: the cluster
  * registry marks its store as replaced or removed, or the store itself has reported that it no
@@ -344,14 +344,14 @@ void replica_describe(const struct replica *replica, struct nk_cluster_shard *ou
 /* Queues a copy of the request until Raft has confirmed a read index and that index has been
  * applied. The copy then moves to host->queues.ready. Returns NK_NOT_LEADER without queuing it if
  * this replica does not lead. */
-NK_MUST_CHECK enum nk_err replica_await_read_point(const struct request *get);
+NK_MUST_CHECK enum nk_err replica_await_read_index(const struct request *get);
 
 /* Queues a copy of the request until the entry at `index` has been applied. The copy then moves to
  * host->queues.ready. */
 void replica_await_applied(const struct request *get, raft_index index);
 
 /* Resumes a read whose read index has been applied. */
-void replica_set_at_read_point(struct replica *replica, struct pending *get);
+void replica_resume_read(struct replica *replica, struct pending *get);
 
 /* Queues a copy of the request until a CLOCK command has advanced log time. All reads share one
  * such command, which may predate this call, so a resumed read may have to wait again. On
@@ -367,14 +367,14 @@ void replica_quarantine(struct replica *replica, enum nk_err err, const char *wh
 
 /* Fails the pending requests of a replica that is no longer a member, and stops its participation
  * in the group. The replica must not be the leader. */
-void replica_end(struct replica *replica);
+void replica_mark_removed(struct replica *replica);
 
 /* Requests a snapshot for a repairing replica. The snapshot must not be older than its tables. */
-void replica_ask_repair(struct replica *replica);
+void replica_request_repair(struct replica *replica);
 
 /* Rejects a request to a replica that is not running, with a redirect if other replicas can serve
  * it. */
-void replica_refuse_damaged(const struct replica *replica, struct caller caller);
+void replica_reject_request(const struct replica *replica, struct caller caller);
 
 /* Reopens the state machine after a snapshot that ends at `index` has replaced the tables. Fails
  * like kv_open, and quarantines the replica in that case. */

@@ -41,7 +41,7 @@ static void shorten_support(struct host *host)
         identity_shorten_support(host->config, &host->identity)) {
         struct nk_buf image = {0};
         identity_encode(host->config, &host->identity, &image);
-        kept_value_put(&host->kept_identity, nk_buf_bytes(&image));
+        meta_value_put(&host->identity_value, nk_buf_bytes(&image));
         nk_buf_deinit(&image);
     }
 }
@@ -76,7 +76,7 @@ static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t 
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
         replica_expire(replica, now_us);
         if (!host->stopping) {
-            replica_keep_time(replica, now_us, wall_ms);
+            replica_maintain_log_time(replica, now_us, wall_ms);
         }
     }
     compaction_retry(host);
@@ -85,7 +85,7 @@ static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t 
 
 /* Returns whether per-shard housekeeping is due. It is skipped while the host is idle, because
  * scanning thousands of shards every second costs one percent of a core. A change of the wall clock
- * also triggers it, for replica_keep_time. */
+ * also triggers it, for replica_maintain_log_time. */
 static bool shards_due(struct host *host, uint64_t now_us, uint64_t wall_ms)
 {
     uint64_t ahead_ms = wall_ms - now_us / NK_US_PER_MS;
@@ -122,7 +122,7 @@ static void run_periodic_tasks(struct host *host, uint64_t now_us)
         clock_anchors_save(host);
         destroy_probe_leaders(host);
     }
-    nk_gauge_set(&host->metrics.missing_peers, (int64_t)peers_missing(host->peers));
+    nk_gauge_set(&host->metrics.missing_peers, (int64_t)peers_unreachable_count(host->peers));
     struct peers_network network = peers_measure_network(host->peers);
     nk_gauge_set(&host->metrics.peer_round_trip, (int64_t)(network.round_trip_ms * NK_US_PER_MS));
     nk_gauge_set(&host->metrics.peer_queued_bytes, (int64_t)network.queued_bytes);

@@ -42,7 +42,7 @@ uint64_t shutdown_tick(struct host *host)
     }
     host->shutdown->timed_out = true;
     if (!group_commit_idle(host->commit)) {
-        host->shutdown->fault = group_commit_obstacle(host->commit);
+        host->shutdown->fault = group_commit_delay_cause(host->commit);
     } else if (host->jobs_running > 0) {
         const char *call;
         uint64_t since_us = disk_stall_oldest_us(host->disk.stall, &call);

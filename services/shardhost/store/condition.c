@@ -12,18 +12,18 @@
 void condition_observe(struct condition *condition, uint64_t now_us, bool bad)
 {
     if (bad) {
-        condition->seen_us = now_us;
-    } else if (now_us - condition->seen_us >= RECOVERY_US) {
-        condition->seen_us = 0;
+        condition->last_symptom_us = now_us;
+    } else if (now_us - condition->last_symptom_us >= RECOVERY_US) {
+        condition->last_symptom_us = 0;
     }
 }
 
 void condition_observe_delay(struct condition *condition, uint64_t now_us, uint64_t took_us,
                              uint64_t slow_us)
 {
-    uint64_t leaked_us = (now_us - condition->noted_us) / LEAK;
+    uint64_t leaked_us = (now_us - condition->updated_us) / LEAK;
     bool slow = took_us >= slow_us;
-    condition->noted_us = now_us;
+    condition->updated_us = now_us;
     condition->delay_us -= nk_min_u64(condition->delay_us, leaked_us);
     condition->delay_us = nk_min_u64(condition->delay_us + (slow ? took_us : 0), CONDITION_US);
     if (condition->delay_us == CONDITION_US || !slow) {
@@ -33,5 +33,5 @@ void condition_observe_delay(struct condition *condition, uint64_t now_us, uint6
 
 bool condition_awaits_recovery(const struct condition *condition, uint64_t now_us)
 {
-    return condition_is_active(condition) && now_us - condition->seen_us >= RECOVERY_US;
+    return condition_is_active(condition) && now_us - condition->last_symptom_us >= RECOVERY_US;
 }

@@ -15,18 +15,18 @@
 
 struct condition {
     /* The time of the last symptom, or 0 if the condition is inactive. */
-    uint64_t seen_us;
+    uint64_t last_symptom_us;
 
     /* The time recently spent in slow calls, as computed by condition_observe_delay. */
     uint64_t delay_us;
 
     /* When delay_us was last updated. */
-    uint64_t noted_us;
+    uint64_t updated_us;
 };
 
 static inline bool condition_is_active(const struct condition *condition)
 {
-    return condition->seen_us != 0;
+    return condition->last_symptom_us != 0;
 }
 
 /* Records a symptom if `bad` is set, or a healthy observation otherwise. */

@@ -16,7 +16,7 @@
 /* A group commit that takes this long triggers leader transfers and suppresses elections. */
 #define SLOW_COMMIT_US         NK_US_PER_SEC
 
-/* The disk is DISK_SCARCE when less than the reserve divided by this value is free. */
+/* The disk is DISK_CRITICAL when less than the reserve divided by this value is free. */
 #define SCARCE_SHARE           2
 
 /* The approximate number of group commits in the moving average. */
@@ -66,13 +66,13 @@ void disk_check_space(struct disk *disk)
     disk->space_job = (struct nk_job){.run = measure_space_run, .done = measure_space_done};
     /* On NK_BUSY, the next call retries. */
     if (nk_worker_submit(&disk->context->env->worker, NK_LANE_READ, &disk->space_job) == NK_OK) {
-        disk->unseen_bytes = 0;
+        disk->unmeasured_bytes = 0;
         disk->space_job_runs = true;
         ++*disk->jobs_running;
     }
 }
 
-void disk_look(struct disk *disk)
+void disk_measure_space(struct disk *disk)
 {
     measure_space_run(&disk->space_job);
     apply_space_measurement(disk);
@@ -86,7 +86,7 @@ static void apply_space_measurement(struct disk *disk)
     disk->free_bytes = disk->space_free_bytes;
     disk->total_bytes = disk->space_total_bytes;
     set_reserve(disk, disk->space_total_bytes);
-    disk->below_reserve = disk->free_bytes + disk->returned_bytes < disk->reserve_bytes ||
+    disk->below_reserve = disk->free_bytes + disk->reclaimable_bytes < disk->reserve_bytes ||
                           disk->free_bytes < disk->flush_bytes + disk->reserve_bytes / 4;
     update_full_state(disk);
     disk->nearly_full = is_nearly_full(disk);
@@ -95,8 +95,8 @@ static void apply_space_measurement(struct disk *disk)
 
 void disk_log_written(struct disk *disk, uint64_t bytes)
 {
-    disk->unseen_bytes += bytes;
-    if (disk->unseen_bytes >= MEASURE_INTERVAL_BYTES) {
+    disk->unmeasured_bytes += bytes;
+    if (disk->unmeasured_bytes >= MEASURE_INTERVAL_BYTES) {
         disk_check_space(disk);
     }
 }
@@ -115,21 +115,21 @@ static void set_reserve(struct disk *disk, uint64_t total_bytes)
     disk->reserve_bytes = reserve;
 }
 
-enum disk_room disk_room(const struct disk *disk)
+enum disk_state disk_state(const struct disk *disk)
 {
     if (disk->log_full) {
-        return DISK_NONE;
+        return DISK_EXHAUSTED;
     }
     bool scarce = disk->free_bytes < disk->reserve_bytes / SCARCE_SHARE;
-    return !disk->full ? DISK_ROOM : scarce ? DISK_SCARCE : DISK_FULL;
+    return !disk->full ? DISK_AVAILABLE : scarce ? DISK_CRITICAL : DISK_FULL;
 }
 
-enum disk_room disk_room_told(const struct disk *disk, uint64_t now_us)
+enum disk_state disk_reported_state(const struct disk *disk, uint64_t now_us)
 {
-    return disk_log_is_slow(disk, now_us) ? DISK_HANGS : disk_room(disk);
+    return disk_log_is_slow(disk, now_us) ? DISK_UNRESPONSIVE : disk_state(disk);
 }
 
-void disk_note_commit(struct disk *disk, uint64_t now_us, uint64_t took_us)
+void disk_record_commit(struct disk *disk, uint64_t now_us, uint64_t took_us)
 {
     nk_histogram_observe(&disk->metrics->sync, took_us);
     disk->commit_mean_us = disk->commit_mean_us == 0
@@ -204,7 +204,7 @@ static void update_full_state(struct disk *disk)
                 NK_LOG_NUMBER("reserve_bytes", disk->reserve_bytes));
 }
 
-void disk_note_shortage(struct disk *disk, const char *put_off)
+void disk_report_shortage(struct disk *disk, const char *put_off)
 {
     const struct nk_env *env = disk->context->env;
     uint64_t now_us = nk_mono_us(&env->clock);
@@ -219,7 +219,7 @@ void disk_note_shortage(struct disk *disk, const char *put_off)
 static bool is_nearly_full(const struct disk *disk)
 {
     uint64_t margin = nk_max_u64(disk->reserve_bytes / 4, NEARLY_FULL_BYTES);
-    return disk->full || disk->free_bytes + disk->returned_bytes < disk->reserve_bytes + margin;
+    return disk->full || disk->free_bytes + disk->reclaimable_bytes < disk->reserve_bytes + margin;
 }
 
 /* Individual calls are timed rather than whole jobs, because a large compaction can legitimately
@@ -231,7 +231,8 @@ void disk_check_calls(struct disk *disk, uint64_t now_us)
     check_call(disk, "tables", call, since_us, now_us, &disk->trees_stalled_us);
     check_call(disk, "log", "group commit", disk->commit_since_us, now_us, &disk->log_stalled_us);
     nk_gauge_set(&disk->metrics->disk_stalled, disk_stalled(disk));
-    condition_observe(&disk->hanging_log, now_us, disk_log_is_slow(disk, now_us) || disk->log_full);
+    condition_observe(&disk->unwritable_log, now_us,
+                      disk_log_is_slow(disk, now_us) || disk->log_full);
     condition_observe(&disk->fullness, now_us, disk->full);
 }
 

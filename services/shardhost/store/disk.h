@@ -12,19 +12,19 @@
 
 /* The ability of a disk to accept writes (admission.h), from best to worst. The values are sent in
  * heartbeats and must not change. */
-enum disk_room {
+enum disk_state {
     /* The disk accepts all writes. */
-    DISK_ROOM = 0,
+    DISK_AVAILABLE = 0,
     /* The disk is full. It still accepts deletes, and puts that the rest of the group has
      * admitted. */
     DISK_FULL = 1,
     /* Half of the reserve is used. The disk accepts only entries for which the quorum needs it. */
-    DISK_SCARCE = 2,
+    DISK_CRITICAL = 2,
     /* The last group commit failed for lack of space. */
-    DISK_NONE = 3,
-    /* The current group commit has been running for a second. Only disk_room_told returns this
+    DISK_EXHAUSTED = 3,
+    /* The current group commit has been running for a second. Only disk_reported_state returns this
      * value. */
-    DISK_HANGS = 4,
+    DISK_UNRESPONSIVE = 4,
 };
 
 struct disk {
@@ -52,7 +52,7 @@ struct disk {
     uint64_t total_bytes;
 
     /* The bytes that group commits have written since the last measurement. */
-    uint64_t unseen_bytes;
+    uint64_t unmeasured_bytes;
 
     /* The effective reserve. It is disk.reserve_bytes, or a quarter of the disk if that setting
      * exceeds half of the disk. The minimum is 64 MiB, or an eighth of a small disk. */
@@ -61,7 +61,7 @@ struct disk {
     /* The bytes that pending flushes will write, and the bytes that will be freed when those
      * flushes and the running compactions finish. The host sets both fields. */
     uint64_t flush_bytes;
-    uint64_t returned_bytes;
+    uint64_t reclaimable_bytes;
 
     /* Set if puts are rejected for any of the following three reasons. */
     bool full;
@@ -91,7 +91,7 @@ struct disk {
     struct condition slow_log;
 
     /* Active while the log accepts no writes, because of disk_log_is_slow or `log_full`. */
-    struct condition hanging_log;
+    struct condition unwritable_log;
 
     /* Active if the disk is full or was full recently. */
     struct condition fullness;
@@ -109,10 +109,10 @@ static inline bool disk_stalled(const struct disk *disk)
     return disk->log_stalled_us != 0 || disk->trees_stalled_us != 0;
 }
 
-enum disk_room disk_room(const struct disk *disk);
+enum disk_state disk_state(const struct disk *disk);
 
 /* Returns the disk state to report to peers. */
-enum disk_room disk_room_told(const struct disk *disk, uint64_t now_us);
+enum disk_state disk_reported_state(const struct disk *disk, uint64_t now_us);
 
 void disk_open(struct disk *disk, const struct nk_service_context *context, struct metrics *metrics,
                size_t *jobs_running);
@@ -121,7 +121,7 @@ void disk_open(struct disk *disk, const struct nk_service_context *context, stru
 void disk_close(struct disk *disk);
 
 /* Records the duration of a group commit. */
-void disk_note_commit(struct disk *disk, uint64_t now_us, uint64_t took_us);
+void disk_record_commit(struct disk *disk, uint64_t now_us, uint64_t took_us);
 
 /* Returns the mean duration of a group commit. The current group commit is taken into account if it
  * has already run for longer. */
@@ -145,10 +145,10 @@ const char *disk_full_message(struct disk *disk);
 
 /* Logs that an operation was postponed for lack of file descriptors or kernel memory. Logs at most
  * once every ten seconds. */
-void disk_note_shortage(struct disk *disk, const char *put_off);
+void disk_report_shortage(struct disk *disk, const char *put_off);
 
 /* Measures the free space synchronously. Call it before the event loop starts. */
-void disk_look(struct disk *disk);
+void disk_measure_space(struct disk *disk);
 
 /* Measures the free space on a worker. Call it once per second. A measurement also starts whenever
  * the log has grown by a few MiB, so that fast writers cannot exhaust the reserve. */

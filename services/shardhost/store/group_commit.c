@@ -148,13 +148,13 @@ static void log_written(struct nk_job *job)
         disk_set_log_full(commit->disk, true);
     } else if (commit->job_err == NK_BUSY) {
         commit->retry_us = now_us + RETRY_US;
-        disk_note_shortage(commit->disk, "a group commit");
+        disk_report_shortage(commit->disk, "a group commit");
     } else if (commit->job_err != NK_OK) {
         commit->fault = commit->job_err;
     } else {
         commit->running = false;
         raftlog_end(commit->log);
-        disk_note_commit(commit->disk, now_us, took_us);
+        disk_record_commit(commit->disk, now_us, took_us);
         disk_set_log_full(commit->disk, false);
         disk_log_written(commit->disk, commit->bytes);
         commit->bytes = 0;
@@ -191,7 +191,7 @@ bool group_commit_full(const struct group_commit *commit)
     return raftlog_staged_bytes(commit->log) >= NK_GROUP_COMMIT_BYTES_MAX;
 }
 
-enum nk_err group_commit_refusal(const struct group_commit *commit, const char **out_message)
+enum nk_err group_commit_check_writable(const struct group_commit *commit, const char **out_message)
 {
     /* The flag remains set during a retry. */
     if (commit->disk->log_full) {
@@ -204,7 +204,7 @@ enum nk_err group_commit_refusal(const struct group_commit *commit, const char *
     return waits ? NK_BUSY : NK_OK;
 }
 
-enum nk_err group_commit_obstacle(const struct group_commit *commit)
+enum nk_err group_commit_delay_cause(const struct group_commit *commit)
 {
     return commit->disk->log_full ? NK_NO_SPACE : commit->lacks_file ? NK_BUSY : NK_TIMEOUT;
 }

@@ -40,13 +40,13 @@ bool group_commit_full(const struct group_commit *commit);
 /* Returns NK_OK if the log can accept new requests. Otherwise, sets *out_message for the client and
  * returns NK_NO_SPACE if the disk is full, or NK_BUSY if the group commit is stalled or out of file
  * descriptors. */
-NK_MUST_CHECK enum nk_err group_commit_refusal(const struct group_commit *commit,
-                                               const char **out_message);
+NK_MUST_CHECK enum nk_err group_commit_check_writable(const struct group_commit *commit,
+                                                      const char **out_message);
 
 /* Returns why the current group commit has not completed: NK_NO_SPACE if the disk is full, NK_BUSY
  * if file descriptors or kernel memory are exhausted, or NK_TIMEOUT if the disk is not
  * responding. */
-enum nk_err group_commit_obstacle(const struct group_commit *commit);
+enum nk_err group_commit_delay_cause(const struct group_commit *commit);
 
 /* Returns the number of bytes that are staged or being written. */
 size_t group_commit_bytes(const struct group_commit *commit);

@@ -28,7 +28,7 @@ static enum nk_err check_owner(const struct nk_config *config, const struct owne
                                struct nk_text *reason);
 static enum nk_err explain_identity_error(enum nk_err err, struct nk_text *reason);
 
-void identity_begin(struct identity *out_identity, struct nk_prng *prng)
+void identity_init(struct identity *out_identity, struct nk_prng *prng)
 {
     *out_identity = (struct identity){.store = nk_prng_next(prng) | 1};
 }
@@ -95,7 +95,7 @@ void identity_encode(const struct nk_config *config, const struct identity *iden
     nk_put_u32(image, identity->legacy ? LEGACY_VERSION : VERSION);
     memcpy(image + 4, identity->cluster_id, sizeof identity->cluster_id);
     nk_put_u32(image + 20, config->cluster.total_shards);
-    image[24] = identity->log_made;
+    image[24] = identity->log_created;
     image[25] = (uint8_t)id_size;
     nk_put_u64(image + 26, identity->store);
     nk_put_u64(image + 34, identity->incarnation);
@@ -150,7 +150,7 @@ static enum nk_err decode_identity(struct nk_bytes image, struct identity *out_i
         out_identity->promised_to = nk_get_u64(image.data + 46);
     }
     memcpy(out_identity->cluster_id, image.data + 4, sizeof out_identity->cluster_id);
-    out_identity->log_made = image.data[24] != 0;
+    out_identity->log_created = image.data[24] != 0;
     out_identity->legacy = version <= LEGACY_VERSION && identity_has_cluster(out_identity);
     out_owner->total_shards = nk_get_u32(image.data + 20);
     memcpy(out_owner->node_id, image.data + head_size, id_size);

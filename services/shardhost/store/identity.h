@@ -49,14 +49,14 @@ struct identity {
     uint64_t promised_to;
 
     /* Set once the Raft log has been created. A missing log then indicates data loss. */
-    bool log_made;
+    bool log_created;
 
     /* The store joined its cluster under release 0.5 or earlier, and has no registry yet. */
     bool legacy;
 };
 
 /* Initializes the identity of a new store without a cluster. Does not persist it. */
-void identity_begin(struct identity *out_identity, struct nk_prng *prng);
+void identity_init(struct identity *out_identity, struct nk_prng *prng);
 
 /* Makes the store the first member of a new cluster. Does not persist the identity. */
 void identity_create_cluster(struct identity *identity, struct nk_prng *prng);

@@ -154,7 +154,7 @@ void peer_stream_discard_queue(struct peer_stream *stream)
     stream->queue_sent = 0;
 }
 
-size_t peer_stream_room(const struct peer_stream *stream)
+size_t peer_stream_available_window(const struct peer_stream *stream)
 {
     size_t window = stream->flow_control ? stream->window.bytes : NK_PEER_BYTES_MAX;
     return window - nk_min_size(window, stream->in_flight + peer_stream_queued_bytes(stream));
@@ -162,13 +162,13 @@ size_t peer_stream_room(const struct peer_stream *stream)
 
 bool peer_stream_is_congested(const struct peer_stream *stream)
 {
-    return stream->flow_control && peer_stream_room(stream) == 0 &&
+    return stream->flow_control && peer_stream_available_window(stream) == 0 &&
            stream->window.bytes < stream->window.bytes_max;
 }
 
 bool peer_stream_is_saturated(const struct peer_stream *stream)
 {
-    return peer_stream_room(stream) == 0 && stream->window.queueing;
+    return peer_stream_available_window(stream) == 0 && stream->window.queueing;
 }
 
 bool peer_stream_has_backlog(const struct peer_stream *stream)

@@ -43,7 +43,7 @@ size_t peer_stream_queued_bytes(const struct peer_stream *stream);
 void peer_stream_discard_queue(struct peer_stream *stream);
 
 /* Returns how many bytes of the send window are neither in flight nor queued. */
-size_t peer_stream_room(const struct peer_stream *stream);
+size_t peer_stream_available_window(const struct peer_stream *stream);
 
 /* Returns whether the window is full although it is below its maximum, which means that the network
  * path limits the stream. */

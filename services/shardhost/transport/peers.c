@@ -73,7 +73,7 @@ struct peer {
     /* Empty after peers_disconnect. */
     char address[NK_ADDRESS_BYTES_MAX + 1];
 
-    /* Set if peers_ask has requested a heartbeat. */
+    /* Set if peers_request_heartbeat has requested a heartbeat. */
     bool asked;
 
     /* False for release 0.5, and until the peer has sent a frame. */
@@ -161,7 +161,7 @@ struct peers {
     size_t events_taken;
     size_t messages_taken;
 
-    /* Set if PEERS_HEARTBEAT_LEAVES has been returned for the next liveness message. */
+    /* Set if PEERS_BEFORE_HEARTBEAT has been returned for the next liveness message. */
     bool leaving_told;
 
     /* The peer whose heartbeat response has yet to be reported, or 0. */
@@ -354,7 +354,8 @@ static void check_links(struct peers *peers, struct peer *peer)
 
     /* While the peer's frames keep arriving, the latency may have just risen, and a new link would
      * take much longer than the late acknowledgment. */
-    uint64_t timeout_ms = link_timeout_ms(peers, peer) * (peers_heard(peers, peer->store) ? 2 : 1);
+    uint64_t timeout_ms =
+        link_timeout_ms(peers, peer) * (peers_is_reachable(peers, peer->store) ? 2 : 1);
     if (now - peer->alive_ms >= timeout_ms) {
         record_acknowledgment_gap(peers, peer);
         peer->alive_ms = now;
@@ -412,7 +413,7 @@ static void probe_link(struct peers *peers, struct peer *peer, uint64_t interval
     bool lost = stream != peer->probe_stream &&
                 (peer->probed_us < peer->probe_sent_us || !peer_stream_carries_data(peer->stream));
     bool due = peer->probe_sent_us == 0 || lost || now_us - peer->probe_sent_us >= interval_us;
-    if (due && stream != 0 && peer->address[0] != '\0' && peers_heard(peers, peer->store)) {
+    if (due && stream != 0 && peer->address[0] != '\0' && peers_is_reachable(peers, peer->store)) {
         peer->probe_sent_us = now_us;
         peer->probe_stream = stream;
         queue_probe(peers, peer, now_us, false);
@@ -550,7 +551,7 @@ static void track_claimant(struct peers *peers, struct peer *peer, nk_peer link,
             .heartbeat = liveness_last_heartbeat(peers->liveness),
         };
         if (is_alive(peers, peer)) {
-            peers_ask(peers, peer->store);
+            peers_request_heartbeat(peers, peer->store);
         }
     }
     claimant->link = link;
@@ -661,7 +662,7 @@ static bool next_liveness_event(struct peers *peers, struct peers_event *out_eve
     }
     if (peers->answered != 0) {
         *out_event =
-            (struct peers_event){.type = PEERS_HEARTBEAT_ANSWERED, .store = peers->answered};
+            (struct peers_event){.type = PEERS_HEARTBEAT_ACKNOWLEDGED, .store = peers->answered};
         peers->answered = 0;
         return true;
     }
@@ -674,7 +675,7 @@ static bool next_liveness_event(struct peers *peers, struct peers_event *out_eve
         if (tell && !peers->leaving_told) {
             peers->leaving_told = true;
             *out_event =
-                (struct peers_event){.type = PEERS_HEARTBEAT_LEAVES, .store = message->store};
+                (struct peers_event){.type = PEERS_BEFORE_HEARTBEAT, .store = message->store};
             return true;
         }
         peers->leaving_told = false;
@@ -899,7 +900,8 @@ static void receive_heartbeat_reply(struct peers *peers, uint64_t from,
     reject_duplicate(peers, peer);
 }
 
-/* Sends one of the heartbeats that peers_ask has requested. Returns false if there are no more. */
+/* Sends one of the heartbeats that peers_request_heartbeat has requested. Returns false if there
+ * are no more. */
 static bool send_requested_heartbeat(struct peers *peers)
 {
     for (size_t i = 0; peers->asked && i < peers->count; i++) {
@@ -915,14 +917,14 @@ static bool send_requested_heartbeat(struct peers *peers)
     return false;
 }
 
-void peers_ask_all(struct peers *peers)
+void peers_request_all_heartbeats(struct peers *peers)
 {
     for (size_t i = 0; i < peers->count; i++) {
-        peers_ask(peers, peers->list[i]->store);
+        peers_request_heartbeat(peers, peers->list[i]->store);
     }
 }
 
-void peers_ask(struct peers *peers, uint64_t store)
+void peers_request_heartbeat(struct peers *peers, uint64_t store)
 {
     struct peer *peer = find_peer(peers, store);
     if (peer != NULL) {
@@ -1135,7 +1137,7 @@ void peers_broadcast_membership(struct peers *peers,
                                 const Norikv__Internal__V1__MembershipMessage *message)
 {
     for (size_t i = 0; i < peers->count; i++) {
-        if (peers_heard(peers, peers->list[i]->store)) {
+        if (peers_is_reachable(peers, peers->list[i]->store)) {
             peers_send_membership(peers, peers->list[i]->store, message);
         }
     }
@@ -1219,9 +1221,9 @@ static void send_heartbeat(struct peers *peers, struct peer *peer,
     heartbeat.number = from->number;
     heartbeat.sent_ms = from->sent_ms;
     heartbeat.receives_from_peer = from->receives_from_peer;
-    heartbeat.disk_room = peers->state.disk_room;
+    heartbeat.disk_room = peers->state.disk_state;
     heartbeat.penalty = peers->state.penalty;
-    heartbeat.fitting_bytes = peers->state.fitting_bytes;
+    heartbeat.fitting_bytes = peers->state.replica_capacity_bytes;
     heartbeat.registry_recovery = peers->state.registry.recovery;
     heartbeat.registry_index = peers->state.registry.index;
     heartbeat.leader_count = peers->state.leader_count;
@@ -1338,7 +1340,7 @@ static bool all_links_saturated(const struct peers *peers)
 {
     bool any = false;
     for (size_t i = 0; i < peers->count; i++) {
-        if (peers_heard(peers, peers->list[i]->store)) {
+        if (peers_is_reachable(peers, peers->list[i]->store)) {
             if (!peer_stream_is_saturated(peers->list[i]->stream)) {
                 return false;
             }
@@ -1389,7 +1391,7 @@ struct peers_network peers_measure_network(const struct peers *peers)
     struct peers_network network = {0};
     for (size_t i = 0; i < peers->count; i++) {
         const struct peer *peer = peers->list[i];
-        if (peers_heard(peers, peer->store)) {
+        if (peers_is_reachable(peers, peer->store)) {
             network.round_trip_ms = nk_max_u64(
                 network.round_trip_ms, liveness_round_trip_ms(peers->liveness, peer->store));
             network.queued_bytes += peer_stream_queued_bytes(peer->stream);
@@ -1398,12 +1400,12 @@ struct peers_network peers_measure_network(const struct peers *peers)
     return network;
 }
 
-bool peers_heard(const struct peers *peers, uint64_t store)
+bool peers_is_reachable(const struct peers *peers, uint64_t store)
 {
     return liveness_is_receiving(peers->liveness, store, now_ms(peers));
 }
 
-void peers_tell_state(struct peers *peers, struct peers_state state)
+void peers_set_local_state(struct peers *peers, struct peers_state state)
 {
     peers->state = state;
 }
@@ -1411,7 +1413,7 @@ void peers_tell_state(struct peers *peers, struct peers_state state)
 bool peers_state_of(const struct peers *peers, uint64_t store, struct peers_state *out_state)
 {
     const struct peer *peer = find_peer(peers, store);
-    if (peer == NULL || !peer->state_known || !peers_heard(peers, store)) {
+    if (peer == NULL || !peer->state_known || !peers_is_reachable(peers, store)) {
         return false;
     }
     *out_state = peer->state;
@@ -1435,12 +1437,12 @@ uint32_t peers_lowest_penalty(const struct peers *peers)
     return lowest;
 }
 
-bool peers_lack_room(const struct peers *peers)
+bool peers_any_disk_restricted(const struct peers *peers)
 {
     bool lack = false;
     for (size_t i = 0; i < peers->count && !lack; i++) {
         const struct peer *peer = peers->list[i];
-        lack = peer->state.disk_room != 0 && peers_heard(peers, peer->store);
+        lack = peer->state.disk_state != 0 && peers_is_reachable(peers, peer->store);
     }
     return lack;
 }
@@ -1460,30 +1462,30 @@ uint32_t peers_slow_count(const struct peers *peers)
     return count;
 }
 
-size_t peers_missing(const struct peers *peers)
+size_t peers_unreachable_count(const struct peers *peers)
 {
     size_t count = 0;
     for (size_t i = 0; i < peers->count; i++) {
         const struct peer *peer = peers->list[i];
-        count += peer->address[0] != '\0' && !peers_heard(peers, peer->store);
+        count += peer->address[0] != '\0' && !peers_is_reachable(peers, peer->store);
     }
     return count;
 }
 
-size_t peers_room(const struct peers *peers, uint64_t store)
+size_t peers_available_window(const struct peers *peers, uint64_t store)
 {
     const struct peer *peer = find_peer(peers, store);
-    if (peer == NULL || !peers_heard(peers, store)) {
+    if (peer == NULL || !peers_is_reachable(peers, store)) {
         return 0;
     }
-    return peer_stream_room(peer->stream);
+    return peer_stream_available_window(peer->stream);
 }
 
 bool peers_are_congested(const struct peers *peers)
 {
     for (size_t i = 0; i < peers->count; i++) {
         const struct peer *peer = peers->list[i];
-        if (peer_stream_is_congested(peer->stream) && peers_heard(peers, peer->store)) {
+        if (peer_stream_is_congested(peer->stream) && peers_is_reachable(peers, peer->store)) {
             return true;
         }
     }

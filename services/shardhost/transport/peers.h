@@ -48,14 +48,14 @@ uint64_t peers_store_at(const struct peers *peers, size_t position);
 /* ---- Host state, which is carried in every heartbeat ---- */
 
 struct peers_state {
-    /* A value of enum disk_room. */
-    uint32_t disk_room;
+    /* A value of enum disk_state. */
+    uint32_t disk_state;
 
     /* The leader penalty (leader_balance.h), which is 0 for a healthy host. */
     uint32_t penalty;
 
-    /* The result of admission_fitting_bytes. */
-    uint64_t fitting_bytes;
+    /* The result of admission_replica_capacity_bytes. */
+    uint64_t replica_capacity_bytes;
 
     /* The version of the host's copy of the cluster registry. */
     struct nk_registry_version registry;
@@ -65,7 +65,7 @@ struct peers_state {
 };
 
 /* Sets the state that this host reports in its heartbeats. */
-void peers_tell_state(struct peers *peers, struct peers_state state);
+void peers_set_local_state(struct peers *peers, struct peers_state state);
 
 /* Gets the state that the peer last reported. Returns false if the peer is unreachable or has not
  * reported its state yet. */
@@ -77,8 +77,8 @@ uint32_t peers_lowest_penalty(const struct peers *peers);
 /* Returns a counter that increases whenever the penalty of a peer changes. */
 uint64_t peers_penalty_changes(const struct peers *peers);
 
-/* Returns whether any reachable peer reports a disk state other than DISK_ROOM. */
-bool peers_lack_room(const struct peers *peers);
+/* Returns whether any reachable peer reports a disk state other than DISK_AVAILABLE. */
+bool peers_any_disk_restricted(const struct peers *peers);
 
 /* Returns the number of peers whose heartbeat responses are slow (condition.h). The cause may be
  * the peer, the link or this host. */
@@ -140,11 +140,11 @@ enum peers_event_type {
     PEERS_STREAM_BEGAN,
     PEERS_SUPPORT_GIVEN_ENDED,
     PEERS_SUPPORT_RECEIVED_ENDED,
-    PEERS_HEARTBEAT_ANSWERED,
+    PEERS_HEARTBEAT_ACKNOWLEDGED,
 
     /* A heartbeat or heartbeat response is about to be sent to the peer. Local leaders must queue
      * their pending messages for that peer now, so that the messages precede the heartbeat. */
-    PEERS_HEARTBEAT_LEAVES,
+    PEERS_BEFORE_HEARTBEAT,
 };
 
 struct peers_event {
@@ -194,21 +194,21 @@ void peers_broadcast_membership(struct peers *peers,
 
 /* Requests an immediate heartbeat to the peer, which the next peers_next sends. A linearizable read
  * needs the response to a heartbeat that was sent after the read arrived. */
-void peers_ask(struct peers *peers, uint64_t store);
+void peers_request_heartbeat(struct peers *peers, uint64_t store);
 
 /* Requests an immediate heartbeat to every peer, which also publishes this host's state. */
-void peers_ask_all(struct peers *peers);
+void peers_request_all_heartbeats(struct peers *peers);
 
 /* Returns whether a frame has recently arrived from the peer, regardless of its status in
  * gossip. */
-bool peers_heard(const struct peers *peers, uint64_t store);
+bool peers_is_reachable(const struct peers *peers, uint64_t store);
 
 /* Returns the number of peers that should be reachable but are not. */
-size_t peers_missing(const struct peers *peers);
+size_t peers_unreachable_count(const struct peers *peers);
 
 /* Returns how many bytes of entries fit into the send window to the peer. The window adapts to the
  * link, and frees up as the peer acknowledges frames. Returns 0 if the peer is unreachable. */
-size_t peers_room(const struct peers *peers, uint64_t store);
+size_t peers_available_window(const struct peers *peers, uint64_t store);
 
 /* Returns whether messages to any reachable peer are waiting for a slow network path. */
 bool peers_are_congested(const struct peers *peers);

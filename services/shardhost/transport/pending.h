@@ -23,7 +23,7 @@ struct request {
 
     /* Set for a get whose read index has been applied, so that only the value remains to be
      * read. */
-    bool at_read_point;
+    bool read_index_applied;
 
     /* Set for a write once the blocks needed to apply it have been prefetched. */
     bool blocks_fetched;
@@ -55,7 +55,7 @@ struct pending {
     struct raft_read read;
 
     /* When the read index was requested. */
-    uint64_t asked_us;
+    uint64_t read_started_us;
 
     /* Points to the table read's reference to this request, which pending_free clears. */
     struct pending **read_slot;

@@ -159,8 +159,8 @@ static char *copy_text(struct nk_arena *arena, const char *text)
     return copy;
 }
 
-void replies_greet(struct replies *replies, nk_peer gateway,
-                   const Norikv__Internal__V1__ShardRequests *batch)
+void replies_accept_batch(struct replies *replies, nk_peer gateway,
+                          const Norikv__Internal__V1__ShardRequests *batch)
 {
     struct outbox *outbox = outbox_of(replies, gateway);
     if (batch->number != outbox->acknowledged + 1 ||
@@ -204,7 +204,7 @@ bool replies_collect_fragment(struct replies *replies, nk_peer gateway,
     return true;
 }
 
-void replies_lead(struct replies *replies, uint32_t shard, uint64_t term)
+void replies_announce_leader(struct replies *replies, uint32_t shard, uint64_t term)
 {
     struct led *led = &replies->led[shard];
     if (led->term != term) {

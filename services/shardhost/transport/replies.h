@@ -48,23 +48,23 @@ void replies_not_leader(struct replies *replies, struct caller caller, const cha
 
 /* Registers the gateway that sent `batch`, so that it receives leader changes and heartbeats.
  * The next frame to the gateway acknowledges the batch. */
-void replies_greet(struct replies *replies, nk_peer gateway,
-                   const Norikv__Internal__V1__ShardRequests *batch);
+void replies_accept_batch(struct replies *replies, nk_peer gateway,
+                          const Norikv__Internal__V1__ShardRequests *batch);
 
 /* Responds to ShardRequests.probe immediately, without registering the sender. */
 void replies_echo_probe(struct replies *replies, nk_peer sender, uint64_t probe);
 
-/* Collects the fragment in `batch`, which must have been passed to replies_greet. Returns true if
- * the fragment completes a packed ShardRequests message, and moves that message to *out_packed,
- * which the caller must release. A message is discarded if it lacks a fragment or exceeds
- * NK_FRAME_BYTES_MAX. */
+/* Collects the fragment in `batch`, which must have been passed to replies_accept_batch. Returns
+ * true if the fragment completes a packed ShardRequests message, and moves that message to
+ * *out_packed, which the caller must release. A message is discarded if it lacks a fragment or
+ * exceeds NK_FRAME_BYTES_MAX. */
 bool replies_collect_fragment(struct replies *replies, nk_peer gateway,
                               const Norikv__Internal__V1__ShardRequests *batch,
                               struct nk_buf *out_packed);
 
 /* Announces that this process leads `shard` in `term`, or that it does not lead the shard if `term`
  * is 0. */
-void replies_lead(struct replies *replies, uint32_t shard, uint64_t term);
+void replies_announce_leader(struct replies *replies, uint32_t shard, uint64_t term);
 
 /* Sends the queued output and the heartbeats that are due. Returns the time of the next heartbeat,
  * or UINT64_MAX if no gateway is connected. Heartbeats are sent early if the host will wake up at

@@ -2,7 +2,7 @@ add_subdirectory(cluster/bootstrap/discovery)
 
 nk_unit_test(shardhost
   SOURCES
-    hosting.c shardhost_test.c trio.c
+    test_host.c shardhost_test.c test_cluster.c
     api/deferred_write_test.c api/dispatch_test.c api/get_test.c api/write_test.c
     cluster/bootstrap/bootstrap_test.c cluster/leader_balance_test.c
     lifecycle/readiness_test.c lifecycle/recovery_test.c lifecycle/replay_test.c

@@ -5,7 +5,7 @@
 
 #include "services/shardhost/shardhost.h"
 
-#include "hosting.h"
+#include "test_host.h"
 
 TestSuite(shardhost_role, .timeout = 120);
 
@@ -13,18 +13,18 @@ static const struct nk_role_ops *const ops = &shardhost_role_ops;
 
 Test(shardhost_role, rejects_data_with_a_different_shard_count)
 {
-    struct hosting hosting;
-    hosting_open(&hosting);
-    hosting_settle(&hosting);
-    ops->deinit(&hosting.role);
-    fake_env_restart(&hosting.fake);
-    hosting.fake.config.cluster.total_shards = 32;
+    struct test_host node;
+    test_host_open(&node);
+    test_host_settle(&node);
+    ops->deinit(&node.role);
+    fake_env_restart(&node.fake);
+    node.fake.config.cluster.total_shards = 32;
     const char *reason;
-    cr_expect_eq(hosting_try_start(&hosting, &reason), NK_INVALID);
-    cr_expect_null(hosting.role);
+    cr_expect_eq(test_host_try_start(&node, &reason), NK_INVALID);
+    cr_expect_null(node.role);
     cr_expect_not_null(strstr(reason, "created with 16 shards, the configuration says 32"), "%s",
                        reason);
-    fake_env_close(&hosting.fake);
+    fake_env_close(&node.fake);
 }
 
 Test(shardhost_role, identity_io_error_fails_startup)
@@ -35,55 +35,55 @@ Test(shardhost_role, identity_io_error_fails_startup)
     } cases[] = {
         {FAKE_ENV_META_GET, NK_IO}, {FAKE_ENV_META_PUT, NK_IO}, {FAKE_ENV_META_PUT, NK_NO_SPACE}};
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct hosting hosting;
-        fake_env_open(&hosting.fake);
+        struct test_host node;
+        fake_env_open(&node.fake);
         /* The bus makes the first read. */
         uint64_t nth = cases[i].call == FAKE_ENV_META_GET ? 2 : 1;
-        fake_env_fail(&hosting.fake, cases[i].call, nth, cases[i].err);
+        fake_env_fail(&node.fake, cases[i].call, nth, cases[i].err);
         const char *reason;
-        cr_expect_eq(hosting_try_start(&hosting, &reason), cases[i].err, "case %zu", i);
-        cr_expect_null(hosting.role, "case %zu", i);
+        cr_expect_eq(test_host_try_start(&node, &reason), cases[i].err, "case %zu", i);
+        cr_expect_null(node.role, "case %zu", i);
         cr_expect_not_null(strstr(reason, "identity"), "case %zu", i);
-        fake_env_close(&hosting.fake);
+        fake_env_close(&node.fake);
     }
-    struct hosting hosting;
-    fake_env_open(&hosting.fake);
-    const struct nk_meta *meta = &hosting.fake.env.meta;
+    struct test_host node;
+    fake_env_open(&node.fake);
+    const struct nk_meta *meta = &node.fake.env.meta;
     cr_assert_eq(
         meta->ops->put(meta->ctx, nk_bytes_of_string("identity"), nk_bytes_of_string("short")),
         NK_OK);
     const char *reason;
-    cr_expect_eq(hosting_try_start(&hosting, &reason), NK_CORRUPT);
-    fake_env_close(&hosting.fake);
+    cr_expect_eq(test_host_try_start(&node, &reason), NK_CORRUPT);
+    fake_env_close(&node.fake);
 }
 
-static bool has_table(const struct hosting *hosting)
+static bool has_table(const struct test_host *node)
 {
     struct nk_buf names = {0};
-    sim_fs_list(hosting->fake.fs, "lsm/shard-3", &names);
+    sim_fs_list(node->fake.fs, "lsm/shard-3", &names);
     nk_buf_append_u8(&names, '\0');
     bool found = strstr((const char *)names.data, ".sst") != NULL;
     nk_buf_deinit(&names);
     return found;
 }
 
-static void expect_all(struct hosting *hosting, size_t count, uint64_t nth)
+static void expect_all(struct test_host *node, size_t count, uint64_t nth)
 {
     for (size_t i = 0; i < count; i++) {
         char key[24];
         (void)snprintf(key, sizeof key, "k%zu", i);
-        uint64_t get = hosting_send_get(hosting, key, "");
-        hosting_settle(hosting);
-        cr_assert_str_eq(hosting_value(hosting, get), hosting_long_value(),
+        uint64_t get = test_host_send_get(node, key, "");
+        test_host_settle(node);
+        cr_assert_str_eq(test_host_value(node, get), test_host_long_value(),
                          "operation %llu: %s is lost", (unsigned long long)nth, key);
     }
 }
 
-static bool is_quarantined(struct hosting *hosting)
+static bool is_quarantined(struct test_host *node)
 {
-    uint64_t get = hosting_send_get(hosting, "k0", "");
-    hosting_settle(hosting);
-    return hosting_reply(hosting, get) != NULL && hosting_err(hosting, get) == NK_QUARANTINED;
+    uint64_t get = test_host_send_get(node, "k0", "");
+    test_host_settle(node);
+    return test_host_reply(node, get) != NULL && test_host_err(node, get) == NK_QUARANTINED;
 }
 
 /* Fails each disk operation in turn while puts are being served. The process may fail, quarantine
@@ -93,33 +93,33 @@ Test(shardhost_role, io_errors_lose_no_acknowledged_write)
     bool met = true;
     uint64_t calls = 0;
     for (uint64_t nth = 1; met; nth++) {
-        struct hosting hosting;
-        hosting_open(&hosting);
-        uint64_t before = sim_fs_operations(hosting.fake.fs);
-        sim_fs_fail_at(hosting.fake.fs, nth, NK_IO);
-        size_t answered = hosting_put_many(&hosting, 6);
-        met = sim_fs_operations(hosting.fake.fs) >= before + nth;
+        struct test_host node;
+        test_host_open(&node);
+        uint64_t before = sim_fs_operations(node.fake.fs);
+        sim_fs_fail_at(node.fake.fs, nth, NK_IO);
+        size_t answered = test_host_put_many(&node, 6);
+        met = sim_fs_operations(node.fake.fs) >= before + nth;
 
         /* The operations must have included a flush. */
-        cr_expect(met || has_table(&hosting));
+        cr_expect(met || has_table(&node));
         const char *reason;
-        enum nk_err fault = hosting_fault(&hosting, &reason);
+        enum nk_err fault = test_host_fault(&node, &reason);
         /* A shard that failed to open is retried. */
-        if (answered < 6 && fault == NK_OK && !is_quarantined(&hosting)) {
-            answered = hosting_put_many(&hosting, 6);
+        if (answered < 6 && fault == NK_OK && !is_quarantined(&node)) {
+            answered = test_host_put_many(&node, 6);
             cr_expect_eq(answered, 6, "operation %llu: %zu answered", (unsigned long long)nth,
                          answered);
         }
         if (fault != NK_OK) {
             cr_expect_neq(reason[0], '\0');
-            cr_expect_eq(nk_health_status(hosting.fake.context.health), NK_UNHEALTHY);
+            cr_expect_eq(nk_health_status(node.fake.context.health), NK_UNHEALTHY);
         }
-        hosting_kill(&hosting);
-        cr_assert_eq(hosting_try_start(&hosting, &reason), NK_OK, "operation %llu: %s",
+        test_host_kill(&node);
+        cr_assert_eq(test_host_try_start(&node, &reason), NK_OK, "operation %llu: %s",
                      (unsigned long long)nth, reason);
-        hosting_meet(&hosting);
-        expect_all(&hosting, answered, nth);
-        hosting_close(&hosting);
+        test_host_connect_gateway(&node);
+        expect_all(&node, answered, nth);
+        test_host_close(&node);
         calls = nth;
     }
 
@@ -133,28 +133,28 @@ Test(shardhost_role, io_errors_during_startup_lose_no_data)
 {
     bool met = true;
     for (uint64_t nth = 1; met; nth++) {
-        struct hosting hosting;
-        hosting_open(&hosting);
-        cr_assert_eq(hosting_put_many(&hosting, 4), 4);
-        hosting_kill(&hosting);
-        uint64_t before = sim_fs_operations(hosting.fake.fs);
-        sim_fs_fail_at(hosting.fake.fs, nth, NK_IO);
+        struct test_host node;
+        test_host_open(&node);
+        cr_assert_eq(test_host_put_many(&node, 4), 4);
+        test_host_kill(&node);
+        uint64_t before = sim_fs_operations(node.fake.fs);
+        sim_fs_fail_at(node.fake.fs, nth, NK_IO);
         const char *reason;
-        enum nk_err err = hosting_try_start(&hosting, &reason);
-        met = sim_fs_operations(hosting.fake.fs) >= before + nth;
+        enum nk_err err = test_host_try_start(&node, &reason);
+        met = sim_fs_operations(node.fake.fs) >= before + nth;
         if (err == NK_OK) {
-            hosting_kill(&hosting);
+            test_host_kill(&node);
         } else {
             cr_expect_eq(err, NK_IO, "operation %llu: %s", (unsigned long long)nth, reason);
-            cr_expect_null(hosting.role);
+            cr_expect_null(node.role);
             cr_expect_neq(reason[0], '\0');
-            sim_fs_kill(hosting.fake.fs);
+            sim_fs_kill(node.fake.fs);
         }
-        cr_assert_eq(hosting_try_start(&hosting, &reason), NK_OK, "operation %llu: %s",
+        cr_assert_eq(test_host_try_start(&node, &reason), NK_OK, "operation %llu: %s",
                      (unsigned long long)nth, reason);
-        hosting_meet(&hosting);
-        expect_all(&hosting, 4, nth);
-        hosting_close(&hosting);
+        test_host_connect_gateway(&node);
+        expect_all(&node, 4, nth);
+        test_host_close(&node);
     }
 }
 
@@ -170,104 +170,104 @@ Test(shardhost_role, shutdown_times_out_on_an_unwritable_log)
     };
     for (size_t i = 0; i < NK_COUNT_OF(obstacles); i++) {
         enum nk_err obstacle = obstacles[i].err;
-        struct hosting hosting;
-        hosting_open(&hosting);
-        cr_assert_eq(hosting_put_many(&hosting, 1), 1);
-        sim_fs_exhaust_descriptors(hosting.fake.fs, obstacle == NK_BUSY);
+        struct test_host node;
+        test_host_open(&node);
+        cr_assert_eq(test_host_put_many(&node, 1), 1);
+        sim_fs_exhaust_descriptors(node.fake.fs, obstacle == NK_BUSY);
 
         /* Write more than one 4 MiB log segment. */
         for (size_t mib = 0; mib < 5; mib++) {
-            (void)hosting_send_put(&hosting, "a", hosting_large_value());
+            (void)test_host_send_put(&node, "a", test_host_large_value());
         }
-        hosting_tick(&hosting);
-        ops->stop(hosting.role);
+        test_host_tick(&node);
+        ops->stop(node.role);
         const char *reason;
         for (size_t second = 0; second < 3; second++) {
-            cr_expect(!ops->stopped(hosting.role), "%s, second %zu", obstacles[i].reason, second);
-            cr_expect_eq(hosting_fault(&hosting, &reason), NK_OK);
+            cr_expect(!ops->stopped(node.role), "%s, second %zu", obstacles[i].reason, second);
+            cr_expect_eq(test_host_fault(&node, &reason), NK_OK);
             if (obstacle == NK_NO_SPACE) {
-                (void)hosting_run_jobs_without_room(&hosting);
+                (void)test_host_run_jobs_on_full_disk(&node);
             } else if (obstacle == NK_BUSY) {
-                (void)fake_env_run_jobs(&hosting.fake);
+                (void)fake_env_run_jobs(&node.fake);
             }
-            fake_env_advance(&hosting.fake, 1000);
-            hosting_tick(&hosting);
+            fake_env_advance(&node.fake, 1000);
+            test_host_tick(&node);
         }
-        cr_expect_eq(hosting_fault(&hosting, &reason), obstacle);
+        cr_expect_eq(test_host_fault(&node, &reason), obstacle);
         cr_expect_not_null(strstr(reason, obstacles[i].reason), "%s", reason);
-        hosting_close(&hosting);
+        test_host_close(&node);
     }
 }
 
-static void stop_meanwhile(struct hosting *hosting)
+static void stop_meanwhile(struct test_host *node)
 {
-    hosting->tables.meanwhile = NULL;
-    ops->stop(hosting->role);
+    node->tables.on_read = NULL;
+    ops->stop(node->role);
     for (size_t second = 0; second < 3; second++) {
-        cr_expect(!ops->stopped(hosting->role), "second %zu", second);
-        fake_env_advance(&hosting->fake, 1000);
-        hosting_tick(hosting);
+        cr_expect(!ops->stopped(node->role), "second %zu", second);
+        fake_env_advance(&node->fake, 1000);
+        test_host_tick(node);
     }
-    cr_expect(ops->stopped(hosting->role));
-    cr_expect_str_eq(hosting->fake.log_message,
+    cr_expect(ops->stopped(node->role));
+    cr_expect_str_eq(node->fake.log_message,
                      "the stop waits no longer for reads, flushes and compactions");
 }
 
 Test(shardhost_role, shutdown_does_not_wait_for_a_stalled_read)
 {
-    struct hosting hosting;
-    hosting_open_cold(&hosting);
-    hosting.tables.meanwhile = stop_meanwhile;
-    (void)hosting_send_get(&hosting, "k0", "");
-    hosting_settle(&hosting);
-    cr_expect_null(hosting.tables.meanwhile, "no call was met");
+    struct test_host node;
+    test_host_open_cold(&node);
+    node.tables.on_read = stop_meanwhile;
+    (void)test_host_send_get(&node, "k0", "");
+    test_host_settle(&node);
+    cr_expect_null(node.tables.on_read, "no call was met");
     const char *reason;
-    cr_expect_eq(hosting_fault(&hosting, &reason), NK_OK, "%s", reason);
-    hosting_close(&hosting);
+    cr_expect_eq(test_host_fault(&node, &reason), NK_OK, "%s", reason);
+    test_host_close(&node);
 }
 
 Test(shardhost_role, shutdown_rejects_new_requests_and_finishes_pending_ones)
 {
-    struct hosting hosting;
-    hosting_open(&hosting);
-    cr_assert_eq(hosting_put_many(&hosting, 1), 1);
-    uint64_t put = hosting_send_put(&hosting, "a", "1");
-    hosting_tick(&hosting);
-    ops->stop(hosting.role);
-    uint64_t late = hosting_send_get(&hosting, "a", "");
-    cr_expect(!ops->stopped(hosting.role));
-    hosting_settle(&hosting);
-    cr_expect_eq(hosting_err(&hosting, late), NK_UNAVAILABLE);
-    cr_expect_eq(hosting_err(&hosting, put), NK_OK);
-    cr_expect(ops->stopped(hosting.role));
+    struct test_host node;
+    test_host_open(&node);
+    cr_assert_eq(test_host_put_many(&node, 1), 1);
+    uint64_t put = test_host_send_put(&node, "a", "1");
+    test_host_tick(&node);
+    ops->stop(node.role);
+    uint64_t late = test_host_send_get(&node, "a", "");
+    cr_expect(!ops->stopped(node.role));
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, late), NK_UNAVAILABLE);
+    cr_expect_eq(test_host_err(&node, put), NK_OK);
+    cr_expect(ops->stopped(node.role));
     const char *reason;
-    cr_expect(!nk_health_ready(hosting.fake.context.health, &reason));
+    cr_expect(!nk_health_ready(node.fake.context.health, &reason));
     cr_expect_str_eq(reason, "stopping");
-    hosting_close(&hosting);
+    test_host_close(&node);
 }
 
 /* After a flush, the engine requests timer wakeups to release memory gradually. A stopping host no
  * longer runs the engine, so it must ignore that deadline or it would spin. */
 Test(shardhost_role, shutdown_does_not_busy_wait)
 {
-    struct hosting hosting;
-    hosting_open(&hosting);
-    cr_assert_eq(hosting_put_many(&hosting, 1), 1);
-    for (int i = 0; fake_env_metric(&hosting.fake, "lsm_flushes_total") == 0; i++) {
+    struct test_host node;
+    test_host_open(&node);
+    cr_assert_eq(test_host_put_many(&node, 1), 1);
+    for (int i = 0; fake_env_metric(&node.fake, "lsm_flushes_total") == 0; i++) {
         cr_assert_lt(i, 100);
-        (void)hosting_send_put(&hosting, "k", hosting_long_value());
-        hosting_tick(&hosting);
-        (void)fake_env_run_jobs(&hosting.fake);
+        (void)test_host_send_put(&node, "k", test_host_long_value());
+        test_host_tick(&node);
+        (void)fake_env_run_jobs(&node.fake);
     }
-    (void)hosting_send_put(&hosting, "k", "last");
-    ops->stop(hosting.role);
+    (void)test_host_send_put(&node, "k", "last");
+    ops->stop(node.role);
     for (int i = 0; i < 100; i++) {
-        fake_env_advance(&hosting.fake, 10);
-        uint64_t next_us = ops->tick(hosting.role);
-        cr_expect(next_us > nk_mono_us(&hosting.fake.env.clock), "%d", i);
+        fake_env_advance(&node.fake, 10);
+        uint64_t next_us = ops->tick(node.role);
+        cr_expect(next_us > nk_mono_us(&node.fake.env.clock), "%d", i);
     }
-    cr_expect(!ops->stopped(hosting.role));
-    hosting_settle(&hosting);
-    cr_expect(ops->stopped(hosting.role));
-    hosting_close(&hosting);
+    cr_expect(!ops->stopped(node.role));
+    test_host_settle(&node);
+    cr_expect(ops->stopped(node.role));
+    test_host_close(&node);
 }

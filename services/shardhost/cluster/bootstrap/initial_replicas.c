@@ -22,7 +22,7 @@ static struct raft_configuration configuration_of(const struct host *host, uint3
         uint64_t store = registry->stores[first->members[i]].store;
         enum raft_membership role = i < first->voter_count ? RAFT_VOTER : RAFT_LEARNER;
         if (NK_BUG_INJECTED(bootstrap_from_known_peers) && store != host->identity.store &&
-            !peers_heard(host->peers, store)) {
+            !peers_is_reachable(host->peers, store)) {
             continue;
         }
         configuration.members[configuration.count++] =

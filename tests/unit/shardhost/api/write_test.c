@@ -9,8 +9,8 @@
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/shardhost.h"
 
-#include "tests/unit/shardhost/hosting.h"
-#include "tests/unit/shardhost/trio.h"
+#include "tests/unit/shardhost/test_host.h"
+#include "tests/unit/shardhost/test_cluster.h"
 
 TestSuite(shardhost_writes, .timeout = 60);
 
@@ -38,7 +38,7 @@ static ProtobufCBinaryData data_of(const char *text)
 /* The version of the first write made by open_cold. */
 static Norikv__V1__Version first;
 
-static uint64_t send_write(struct hosting *hosting, const struct write *write)
+static uint64_t send_write(struct test_host *node, const struct write *write)
 {
     Norikv__V1__Version if_match = NORIKV__V1__VERSION__INIT;
     if (write->if_match_index != 0) {
@@ -53,23 +53,23 @@ static uint64_t send_write(struct hosting *hosting, const struct write *write)
         message.key = data_of(write->key);
         message.idempotency_key = idempotency_key;
         message.if_match = write->has_if_match ? &if_match : NULL;
-        return hosting_send_message(hosting, DELETE, &message.base);
+        return test_host_send_message(node, DELETE, &message.base);
     }
     Norikv__V1__PutRequest message = NORIKV__V1__PUT_REQUEST__INIT;
     message.key = data_of(write->key);
     message.value = data_of(write->value);
     message.idempotency_key = idempotency_key;
     message.if_match = write->has_if_match ? &if_match : NULL;
-    return hosting_send_message(hosting, PUT, &message.base);
+    return test_host_send_message(node, PUT, &message.base);
 }
 
-static Norikv__V1__Version version_of(struct hosting *hosting, uint64_t put)
+static Norikv__V1__Version version_of(struct test_host *node, uint64_t put)
 {
-    cr_assert_eq(hosting_err(hosting, put), NK_OK);
-    const Norikv__Internal__V1__ShardReply *reply = hosting_reply(hosting, put);
+    cr_assert_eq(test_host_err(node, put), NK_OK);
+    const Norikv__Internal__V1__ShardReply *reply = test_host_reply(node, put);
     const Norikv__V1__PutResponse *response = (const Norikv__V1__PutResponse *)nk_unpack(
         &norikv__v1__put_response__descriptor,
-        nk_bytes_of(reply->response.data, reply->response.len), &hosting->fake.unpacked);
+        nk_bytes_of(reply->response.data, reply->response.len), &node->fake.unpacked);
     cr_assert_not_null(response);
     return *response->version;
 }
@@ -78,22 +78,22 @@ static const struct write once = {PUT, "cold", "1", .idempotency_key = "once"};
 static const struct write removal = {DELETE, "cold", .idempotency_key = NULL};
 
 /* Opens a shard in which the key "cold" and its idempotency record exist only on disk. */
-static void open_cold(struct hosting *hosting)
+static void open_cold(struct test_host *node)
 {
-    hosting_open_tables(hosting);
-    hosting->fake.config.limits.idempotency_max_per_shard = 2;
-    uint64_t put = send_write(hosting, &once);
-    hosting_settle(hosting);
-    first = version_of(hosting, put);
-    cr_assert_eq(hosting_put_many(hosting, 8), 8);
-    hosting_restart_cold(hosting);
+    test_host_open_tables(node);
+    node->fake.config.limits.idempotency_max_per_shard = 2;
+    uint64_t put = send_write(node, &once);
+    test_host_settle(node);
+    first = version_of(node, put);
+    cr_assert_eq(test_host_put_many(node, 8), 8);
+    test_host_restart_cold(node);
 }
 
-static void expect_cold(struct hosting *hosting, const char *value)
+static void expect_cold(struct test_host *node, const char *value)
 {
-    uint64_t get = hosting_send_get(hosting, "cold", "");
-    hosting_settle(hosting);
-    cr_expect_str_eq(hosting_value(hosting, get), value);
+    uint64_t get = test_host_send_get(node, "cold", "");
+    test_host_settle(node);
+    cr_expect_str_eq(test_host_value(node, get), value);
 }
 
 Test(shardhost_writes, writes_do_not_read_tables_on_the_event_loop)
@@ -116,75 +116,75 @@ Test(shardhost_writes, writes_do_not_read_tables_on_the_event_loop)
         {{PUT, "cold", "2", .idempotency_key = "twice"}, NK_OK, "2"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct hosting hosting;
-        open_cold(&hosting);
+        struct test_host node;
+        open_cold(&node);
         cr_assert_gt(first.index, 1);
-        uint64_t write = send_write(&hosting, &cases[i].write);
-        hosting_settle(&hosting);
-        cr_expect_eq(hosting_err(&hosting, write), cases[i].err, "case %zu", i);
-        cr_expect_eq(hosting.tables.by_loop, 0, "case %zu: %zu", i, hosting.tables.by_loop);
-        cr_expect_gt(hosting.tables.by_workers, 0, "case %zu", i);
-        expect_cold(&hosting, cases[i].value);
-        hosting_close(&hosting);
+        uint64_t write = send_write(&node, &cases[i].write);
+        test_host_settle(&node);
+        cr_expect_eq(test_host_err(&node, write), cases[i].err, "case %zu", i);
+        cr_expect_eq(node.tables.loop_calls, 0, "case %zu: %zu", i, node.tables.loop_calls);
+        cr_expect_gt(node.tables.worker_calls, 0, "case %zu", i);
+        expect_cold(&node, cases[i].value);
+        test_host_close(&node);
     }
 }
 
 /* Both attempts are prefetched and proposed. The duplicate is detected when it is applied. */
 Test(shardhost_writes, concurrent_retry_is_applied_once)
 {
-    struct hosting hosting;
-    open_cold(&hosting);
+    struct test_host node;
+    open_cold(&node);
     struct write swap = {PUT, "cold", "2", "swap", true, first.index};
-    uint64_t attempts[2] = {send_write(&hosting, &swap), send_write(&hosting, &swap)};
-    hosting_settle(&hosting);
-    Norikv__V1__Version versions[2] = {version_of(&hosting, attempts[0]),
-                                       version_of(&hosting, attempts[1])};
+    uint64_t attempts[2] = {send_write(&node, &swap), send_write(&node, &swap)};
+    test_host_settle(&node);
+    Norikv__V1__Version versions[2] = {version_of(&node, attempts[0]),
+                                       version_of(&node, attempts[1])};
     cr_expect_eq(versions[0].index, versions[1].index);
-    uint64_t late = send_write(&hosting, &once);
-    hosting_settle(&hosting);
-    cr_expect_eq(version_of(&hosting, late).index, first.index);
-    cr_expect_eq(hosting.tables.by_loop, 0);
-    expect_cold(&hosting, "2");
-    hosting_close(&hosting);
+    uint64_t late = send_write(&node, &once);
+    test_host_settle(&node);
+    cr_expect_eq(version_of(&node, late).index, first.index);
+    cr_expect_eq(node.tables.loop_calls, 0);
+    expect_cold(&node, "2");
+    test_host_close(&node);
 }
 
 Test(shardhost_writes, does_not_prefetch_cached_blocks)
 {
-    struct hosting hosting;
-    open_cold(&hosting);
-    expect_cold(&hosting, "1");
-    uint64_t write = send_write(&hosting, &removal);
+    struct test_host node;
+    open_cold(&node);
+    expect_cold(&node, "1");
+    uint64_t write = send_write(&node, &removal);
 
     /* An unconditional put does not read the old value, even though it is on disk. */
-    (void)hosting_send_put(&hosting, "k0", "2");
-    cr_expect(nk_list_empty(&hosting.fake.jobs));
-    hosting_settle(&hosting);
-    cr_expect_eq(hosting_err(&hosting, write), NK_OK);
-    cr_expect_eq(hosting.tables.by_loop, 0);
-    expect_cold(&hosting, "");
-    hosting_close(&hosting);
+    (void)test_host_send_put(&node, "k0", "2");
+    cr_expect(nk_list_empty(&node.fake.jobs));
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, write), NK_OK);
+    cr_expect_eq(node.tables.loop_calls, 0);
+    expect_cold(&node, "");
+    test_host_close(&node);
 }
 
 Test(shardhost_writes, drops_canceled_or_expired_write)
 {
     enum { CANCELLED, SWEPT, LATE, COUNT };
     for (size_t i = 0; i < COUNT; i++) {
-        struct hosting hosting;
-        open_cold(&hosting);
-        uint64_t write = send_write(&hosting, &removal);
+        struct test_host node;
+        open_cold(&node);
+        uint64_t write = send_write(&node, &removal);
         if (i == CANCELLED) {
-            hosting_cancel(&hosting, &write, 1);
+            test_host_cancel(&node, &write, 1);
         } else {
-            fake_env_advance(&hosting.fake, 1000);
+            fake_env_advance(&node.fake, 1000);
         }
         if (i == SWEPT) {
-            hosting_tick(&hosting);
+            test_host_tick(&node);
         }
-        (void)fake_env_run_jobs(&hosting.fake);
-        hosting_settle(&hosting);
-        cr_expect_null(hosting_reply(&hosting, write), "case %zu", i);
-        expect_cold(&hosting, "1");
-        hosting_close(&hosting);
+        (void)fake_env_run_jobs(&node.fake);
+        test_host_settle(&node);
+        cr_expect_null(test_host_reply(&node, write), "case %zu", i);
+        expect_cold(&node, "1");
+        test_host_close(&node);
     }
 }
 
@@ -193,26 +193,26 @@ Test(shardhost_writes, failed_prefetch_quarantines_the_shard)
     static const enum nk_err failures[] = {NK_IO, NK_CORRUPT};
     for (size_t i = 0; i < 2 * NK_COUNT_OF(failures); i++) {
         bool cancelled = i % 2 == 1;
-        struct hosting hosting;
-        open_cold(&hosting);
-        hosting.tables.failure = failures[i / 2];
-        uint64_t write = send_write(&hosting, &removal);
-        uint64_t other = send_write(&hosting, &removal);
+        struct test_host node;
+        open_cold(&node);
+        node.tables.failure = failures[i / 2];
+        uint64_t write = send_write(&node, &removal);
+        uint64_t other = send_write(&node, &removal);
         if (cancelled) {
-            hosting_cancel(&hosting, &write, 1);
+            test_host_cancel(&node, &write, 1);
         }
-        hosting_settle(&hosting);
-        cr_expect_eq(hosting_reply(&hosting, write) == NULL, cancelled, "case %zu", i);
-        cr_expect(cancelled || hosting_err(&hosting, write) == NK_QUARANTINED, "case %zu", i);
-        cr_expect_eq(hosting_err(&hosting, other), NK_QUARANTINED, "case %zu", i);
-        cr_expect_eq(nk_health_status(hosting.fake.context.health), NK_DEGRADED);
-        cr_expect_eq(hosting.tables.by_loop, 0, "case %zu", i);
-        hosting.tables.failure = NK_OK;
-        hosting_restart(&hosting);
+        test_host_settle(&node);
+        cr_expect_eq(test_host_reply(&node, write) == NULL, cancelled, "case %zu", i);
+        cr_expect(cancelled || test_host_err(&node, write) == NK_QUARANTINED, "case %zu", i);
+        cr_expect_eq(test_host_err(&node, other), NK_QUARANTINED, "case %zu", i);
+        cr_expect_eq(nk_health_status(node.fake.context.health), NK_DEGRADED);
+        cr_expect_eq(node.tables.loop_calls, 0, "case %zu", i);
+        node.tables.failure = NK_OK;
+        test_host_restart(&node);
 
         /* The rejected writes had no effect. */
-        expect_cold(&hosting, "1");
-        hosting_close(&hosting);
+        expect_cold(&node, "1");
+        test_host_close(&node);
     }
 }
 
@@ -220,50 +220,50 @@ Test(shardhost_writes, shutdown_does_not_wait_for_a_prefetch)
 {
     for (size_t i = 0; i < 2; i++) {
         bool hangs = i == 1;
-        struct hosting hosting;
-        open_cold(&hosting);
-        uint64_t write = send_write(&hosting, &removal);
-        hosting_tick(&hosting);
-        ops->stop(hosting.role);
-        cr_expect(!ops->stopped(hosting.role));
+        struct test_host node;
+        open_cold(&node);
+        uint64_t write = send_write(&node, &removal);
+        test_host_tick(&node);
+        ops->stop(node.role);
+        cr_expect(!ops->stopped(node.role));
         if (hangs) {
             /* Wait until housekeeping drops the expired request. */
-            fake_env_advance(&hosting.fake, 3000);
-            hosting_tick(&hosting);
-            cr_expect(ops->stopped(hosting.role));
+            fake_env_advance(&node.fake, 3000);
+            test_host_tick(&node);
+            cr_expect(ops->stopped(node.role));
         }
-        hosting_settle(&hosting);
-        cr_expect(ops->stopped(hosting.role));
-        cr_expect_eq(hosting_reply(&hosting, write) == NULL, hangs);
-        cr_expect(hangs || hosting_err(&hosting, write) == NK_UNAVAILABLE);
+        test_host_settle(&node);
+        cr_expect(ops->stopped(node.role));
+        cr_expect_eq(test_host_reply(&node, write) == NULL, hangs);
+        cr_expect(hangs || test_host_err(&node, write) == NK_UNAVAILABLE);
         const char *reason;
-        cr_expect_eq(hosting_fault(&hosting, &reason), NK_OK, "%s", reason);
-        hosting_restart(&hosting);
-        expect_cold(&hosting, "1");
-        hosting_close(&hosting);
+        cr_expect_eq(test_host_fault(&node, &reason), NK_OK, "%s", reason);
+        test_host_restart(&node);
+        expect_cold(&node, "1");
+        test_host_close(&node);
     }
 }
 
 Test(shardhost_writes, rejects_write_when_the_worker_queue_is_full)
 {
-    struct hosting hosting;
-    open_cold(&hosting);
-    fake_env_fail(&hosting.fake, FAKE_ENV_WORKER_SUBMIT, 1, NK_BUSY);
-    uint64_t write = send_write(&hosting, &removal);
-    hosting_settle(&hosting);
-    cr_expect_eq(hosting_err(&hosting, write), NK_BUSY);
-    cr_expect_eq(hosting.tables.by_loop, 0);
-    expect_cold(&hosting, "1");
-    hosting_close(&hosting);
+    struct test_host node;
+    open_cold(&node);
+    fake_env_fail(&node.fake, FAKE_ENV_WORKER_SUBMIT, 1, NK_BUSY);
+    uint64_t write = send_write(&node, &removal);
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, write), NK_BUSY);
+    cr_expect_eq(node.tables.loop_calls, 0);
+    expect_cold(&node, "1");
+    test_host_close(&node);
 }
 
-static void expect_client_requests(struct hosting *hosting, uint64_t pending, uint64_t rejected)
+static void expect_client_requests(struct test_host *node, uint64_t pending, uint64_t rejected)
 {
-    uint64_t poll = hosting_send(hosting, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_CLIENT_LATENCIES,
-                                 nk_bytes_of(NULL, 0));
-    hosting_tick(hosting);
-    cr_assert_eq(hosting_err(hosting, poll), NK_OK);
-    ProtobufCBinaryData response = hosting_reply(hosting, poll)->response;
+    uint64_t poll = test_host_send(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_CLIENT_LATENCIES,
+                                   nk_bytes_of(NULL, 0));
+    test_host_tick(node);
+    cr_assert_eq(test_host_err(node, poll), NK_OK);
+    ProtobufCBinaryData response = test_host_reply(node, poll)->response;
     Norikv__Internal__V1__ClientLatencies *report =
         norikv__internal__v1__client_latencies__unpack(NULL, response.len, response.data);
     cr_expect_eq(report->pending, pending);
@@ -273,72 +273,72 @@ static void expect_client_requests(struct hosting *hosting, uint64_t pending, ui
 
 Test(shardhost_writes, pending_and_rejected_writes_are_reported_for_backup_pacing)
 {
-    struct hosting hosting;
-    open_cold(&hosting);
-    expect_client_requests(&hosting, 0, 0);
-    fake_env_fail(&hosting.fake, FAKE_ENV_WORKER_SUBMIT, 1, NK_BUSY);
-    (void)send_write(&hosting, &removal);
-    hosting_settle(&hosting);
-    expect_client_requests(&hosting, 0, 1);
-    (void)send_write(&hosting, &removal);
-    expect_client_requests(&hosting, 1, 1);
-    hosting_settle(&hosting);
-    expect_client_requests(&hosting, 0, 1);
-    hosting_close(&hosting);
+    struct test_host node;
+    open_cold(&node);
+    expect_client_requests(&node, 0, 0);
+    fake_env_fail(&node.fake, FAKE_ENV_WORKER_SUBMIT, 1, NK_BUSY);
+    (void)send_write(&node, &removal);
+    test_host_settle(&node);
+    expect_client_requests(&node, 0, 1);
+    (void)send_write(&node, &removal);
+    expect_client_requests(&node, 1, 1);
+    test_host_settle(&node);
+    expect_client_requests(&node, 0, 1);
+    test_host_close(&node);
 }
 
 /* A write counts against the memory limit while its blocks are being prefetched. */
 Test(shardhost_writes, prefetching_writes_count_against_the_memory_limit)
 {
-    struct hosting hosting;
-    open_cold(&hosting);
-    const struct write large = {PUT, "cold", hosting_large_value(), .has_if_match = true};
+    struct test_host node;
+    open_cold(&node);
+    const struct write large = {PUT, "cold", test_host_large_value(), .has_if_match = true};
     size_t most = NK_SHARDHOST_BYTES_MAX / (NK_VALUE_BYTES_MAX - 1) + 1;
     uint64_t write = 0;
     for (size_t i = 0; i <= most; i++) {
-        write = send_write(&hosting, &large);
+        write = send_write(&node, &large);
     }
-    hosting_tick(&hosting);
-    cr_expect_eq(hosting_err(&hosting, write), NK_BUSY);
-    hosting_settle(&hosting);
-    write = send_write(&hosting, &removal);
-    hosting_settle(&hosting);
+    test_host_tick(&node);
+    cr_expect_eq(test_host_err(&node, write), NK_BUSY);
+    test_host_settle(&node);
+    write = send_write(&node, &removal);
+    test_host_settle(&node);
 
     /* The memory has been released. */
-    cr_expect_eq(hosting_err(&hosting, write), NK_OK);
-    hosting_close(&hosting);
+    cr_expect_eq(test_host_err(&node, write), NK_OK);
+    test_host_close(&node);
 }
 
-/* The number of additional shards, which follow HOSTING_SHARD. */
+/* The number of additional shards, which follow TEST_HOST_SHARD. */
 #define OTHERS 4
 
-static void lead_others(struct hosting *hosting)
+static void lead_others(struct test_host *node)
 {
     for (uint32_t i = 0; i < OTHERS; i++) {
-        hosting->shard = HOSTING_SHARD + 1 + i;
-        (void)hosting_send_put(hosting, "a", "1");
+        node->shard = TEST_HOST_SHARD + 1 + i;
+        (void)test_host_send_put(node, "a", "1");
     }
-    hosting_settle(hosting);
-    hosting->shard = HOSTING_SHARD;
+    test_host_settle(node);
+    node->shard = TEST_HOST_SHARD;
 }
 
 /* Fills a group commit with writes to the additional shards. */
-static void fill_group_commit(struct hosting *hosting)
+static void fill_group_commit(struct test_host *node)
 {
     for (size_t i = 0; i < NK_GROUP_COMMIT_BYTES_MAX / NK_MIB + 1; i++) {
-        hosting->shard = HOSTING_SHARD + 1 + (uint32_t)i % OTHERS;
-        (void)hosting_send_put(hosting, "large", hosting_large_value());
+        node->shard = TEST_HOST_SHARD + 1 + (uint32_t)i % OTHERS;
+        (void)test_host_send_put(node, "large", test_host_large_value());
     }
-    hosting->shard = HOSTING_SHARD;
+    node->shard = TEST_HOST_SHARD;
 }
 
 /* Sends a delete whose prefetch completes while the group commit is full. */
-static uint64_t fetch_into_a_full_group_commit(struct hosting *hosting)
+static uint64_t fetch_into_a_full_group_commit(struct test_host *node)
 {
-    lead_others(hosting);
-    uint64_t write = send_write(hosting, &removal);
-    fill_group_commit(hosting);
-    cr_assert_eq(fake_env_run_jobs(&hosting->fake), 1);
+    lead_others(node);
+    uint64_t write = send_write(node, &removal);
+    fill_group_commit(node);
+    cr_assert_eq(fake_env_run_jobs(&node->fake), 1);
     return write;
 }
 
@@ -347,126 +347,126 @@ Test(shardhost_writes, defers_prefetched_write_if_the_group_commit_is_full)
 {
     for (size_t i = 0; i < 2; i++) {
         bool cancelled = i == 1;
-        struct hosting hosting;
-        open_cold(&hosting);
-        uint64_t write = fetch_into_a_full_group_commit(&hosting);
-        size_t reads = hosting.tables.by_workers;
+        struct test_host node;
+        open_cold(&node);
+        uint64_t write = fetch_into_a_full_group_commit(&node);
+        size_t reads = node.tables.worker_calls;
         if (cancelled) {
-            hosting_cancel(&hosting, &write, 1);
+            test_host_cancel(&node, &write, 1);
         }
-        uint64_t submitted = hosting.fake.calls[FAKE_ENV_WORKER_SUBMIT];
+        uint64_t submitted = node.fake.calls[FAKE_ENV_WORKER_SUBMIT];
 
         /* Start the group commit. */
-        hosting_tick(&hosting);
-        cr_expect_eq(hosting.fake.calls[FAKE_ENV_WORKER_SUBMIT], submitted + 1);
-        cr_expect_eq(hosting.tables.by_workers, reads);
-        hosting_settle(&hosting);
-        cr_expect_eq(hosting_reply(&hosting, write) == NULL, cancelled);
-        cr_expect_eq(hosting.tables.by_loop, 0);
-        expect_cold(&hosting, cancelled ? "1" : "");
-        hosting_close(&hosting);
+        test_host_tick(&node);
+        cr_expect_eq(node.fake.calls[FAKE_ENV_WORKER_SUBMIT], submitted + 1);
+        cr_expect_eq(node.tables.worker_calls, reads);
+        test_host_settle(&node);
+        cr_expect_eq(test_host_reply(&node, write) == NULL, cancelled);
+        cr_expect_eq(node.tables.loop_calls, 0);
+        expect_cold(&node, cancelled ? "1" : "");
+        test_host_close(&node);
     }
 }
 
 Test(shardhost_writes, prefetches_after_a_deferred_write_resumes)
 {
-    struct hosting hosting;
-    open_cold(&hosting);
-    lead_others(&hosting);
-    fill_group_commit(&hosting);
-    uint64_t write = send_write(&hosting, &removal);
-    cr_expect(nk_list_empty(&hosting.fake.jobs));
-    hosting_settle(&hosting);
-    cr_expect_eq(hosting_err(&hosting, write), NK_OK);
-    cr_expect_eq(hosting.tables.by_loop, 0);
-    expect_cold(&hosting, "");
-    hosting_close(&hosting);
+    struct test_host node;
+    open_cold(&node);
+    lead_others(&node);
+    fill_group_commit(&node);
+    uint64_t write = send_write(&node, &removal);
+    cr_expect(nk_list_empty(&node.fake.jobs));
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, write), NK_OK);
+    cr_expect_eq(node.tables.loop_calls, 0);
+    expect_cold(&node, "");
+    test_host_close(&node);
 }
 
-static uint64_t send_named(struct hosting *hosting, const char *name, size_t number)
+static uint64_t send_named(struct test_host *node, const char *name, size_t number)
 {
     char key[24];
     (void)snprintf(key, sizeof key, "%s%zu", name, number);
     const struct write write = {PUT, key, "1", .idempotency_key = key};
-    return send_write(hosting, &write);
+    return send_write(node, &write);
 }
 
 /* Each write evicts an old idempotency record, and those records span several blocks. */
 Test(shardhost_writes, prefetches_for_a_burst_of_idempotency_keys)
 {
-    struct hosting hosting;
-    hosting_open_tables(&hosting);
-    hosting.fake.config.limits.idempotency_max_per_shard = 1000;
+    struct test_host node;
+    test_host_open_tables(&node);
+    node.fake.config.limits.idempotency_max_per_shard = 1000;
     for (size_t i = 0; i < 1000; i++) {
-        (void)send_named(&hosting, "old", i);
+        (void)send_named(&node, "old", i);
         if (i % 20 == 0) {
-            hosting_settle(&hosting);
+            test_host_settle(&node);
         }
     }
     for (size_t i = 0; i < 100; i++) {
-        (void)hosting_send_put(&hosting, "k", hosting_long_value());
-        hosting_settle(&hosting);
+        (void)test_host_send_put(&node, "k", test_host_long_value());
+        test_host_settle(&node);
     }
-    hosting_restart_cold(&hosting);
+    test_host_restart_cold(&node);
     for (size_t burst = 0; burst < 3; burst++) {
         uint64_t writes[300];
         for (size_t i = 0; i < NK_COUNT_OF(writes); i++) {
-            writes[i] = send_named(&hosting, "new", burst * 1000 + i);
+            writes[i] = send_named(&node, "new", burst * 1000 + i);
         }
-        hosting_settle(&hosting);
+        test_host_settle(&node);
         for (size_t i = 0; i < NK_COUNT_OF(writes); i++) {
-            cr_expect_eq(hosting_err(&hosting, writes[i]), NK_OK);
+            cr_expect_eq(test_host_err(&node, writes[i]), NK_OK);
         }
-        cr_expect_eq(hosting.tables.by_loop, 0, "burst %zu: %zu", burst, hosting.tables.by_loop);
-        cr_expect_gt(hosting.tables.by_workers, 0);
+        cr_expect_eq(node.tables.loop_calls, 0, "burst %zu: %zu", burst, node.tables.loop_calls);
+        cr_expect_gt(node.tables.worker_calls, 0);
     }
-    hosting_close(&hosting);
+    test_host_close(&node);
 }
 
 Test(shardhost_writes, compaction_read_error_quarantines_the_shard)
 {
-    struct hosting hosting;
-    hosting_open_tables(&hosting);
+    struct test_host node;
+    test_host_open_tables(&node);
 
     /* Only compactions read tables in this test. */
-    hosting.tables.failure = NK_IO;
+    node.tables.failure = NK_IO;
     enum nk_err err = NK_OK;
     for (size_t i = 0; i < 40 && err == NK_OK; i++) {
-        uint64_t put = hosting_send_put(&hosting, "k", hosting_long_value());
-        hosting_settle(&hosting);
-        err = hosting_err(&hosting, put);
+        uint64_t put = test_host_send_put(&node, "k", test_host_long_value());
+        test_host_settle(&node);
+        err = test_host_err(&node, put);
     }
     cr_expect_eq(err, NK_QUARANTINED);
     const char *reason;
-    cr_expect_eq(hosting_fault(&hosting, &reason), NK_OK, "%s", reason);
-    hosting.shard = HOSTING_SHARD + 1;
-    uint64_t put = hosting_send_put(&hosting, "k", hosting_long_value());
-    hosting_settle(&hosting);
-    cr_expect_eq(hosting_err(&hosting, put), NK_OK);
-    hosting_close(&hosting);
+    cr_expect_eq(test_host_fault(&node, &reason), NK_OK, "%s", reason);
+    node.shard = TEST_HOST_SHARD + 1;
+    uint64_t put = test_host_send_put(&node, "k", test_host_long_value());
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, put), NK_OK);
+    test_host_close(&node);
 }
 
 /* Blocks that are evicted while the write is deferred are prefetched again when it is applied. If
  * the cache retains nothing, the event loop falls back to a blocking read. */
 Test(shardhost_writes, applies_deferred_write_without_a_block_cache)
 {
-    struct hosting hosting;
-    open_cold(&hosting);
-    hosting.fake.config.lsm.block_cache_bytes = 0;
+    struct test_host node;
+    open_cold(&node);
+    node.fake.config.lsm.block_cache_bytes = 0;
 
     /* Prevent flushes and compactions. */
-    hosting.fake.config.lsm.memtable_bytes = 64 * NK_MIB;
-    hosting.fake.config.raft.segment_bytes = 64 * NK_MIB;
-    hosting_restart_cold(&hosting);
-    uint64_t write = fetch_into_a_full_group_commit(&hosting);
-    size_t reads = hosting.tables.by_workers;
+    node.fake.config.lsm.memtable_bytes = 64 * NK_MIB;
+    node.fake.config.raft.segment_bytes = 64 * NK_MIB;
+    test_host_restart_cold(&node);
+    uint64_t write = fetch_into_a_full_group_commit(&node);
+    size_t reads = node.tables.worker_calls;
     cr_expect_gt(reads, 0);
-    hosting_settle(&hosting);
-    cr_expect_eq(hosting_err(&hosting, write), NK_OK);
-    cr_expect_gt(hosting.tables.by_workers, reads);
-    cr_expect_gt(hosting.tables.by_loop, 0);
-    expect_cold(&hosting, "");
-    hosting_close(&hosting);
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, write), NK_OK);
+    cr_expect_gt(node.tables.worker_calls, reads);
+    cr_expect_gt(node.tables.loop_calls, 0);
+    expect_cold(&node, "");
+    test_host_close(&node);
 }
 
 Test(shardhost_writes, commit_timeout_grows_with_the_round_trip_time)
@@ -476,11 +476,11 @@ Test(shardhost_writes, commit_timeout_grows_with_the_round_trip_time)
         uint64_t waited_ms;
         bool rejected;
     } cases[] = {{0, 4999, false}, {0, 5000, true}, {510, 12999, false}, {510, 13000, true}};
-    static struct trio trio;
-    trio_open(&trio);
+    static struct test_cluster cluster;
+    test_cluster_open(&cluster);
     /* The clock must be older than the oldest proposal. */
-    trio_run(&trio, 13000);
-    struct hosting *leader = &trio.hosts[0];
+    test_cluster_run(&cluster, 13000);
+    struct test_host *leader = &cluster.hosts[0];
     struct host *host = leader->role;
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         for (size_t at = 0; at < peers_count(host->peers); at++) {
@@ -489,10 +489,10 @@ Test(shardhost_writes, commit_timeout_grows_with_the_round_trip_time)
             peer->round_trip_ms = (struct nk_round_trip){0};
             nk_round_trip_add(&peer->round_trip_ms, cases[i].round_trip_ms, 0, 1);
         }
-        host->by_id[HOSTING_SHARD]->log.proposed_at_us =
+        host->by_id[TEST_HOST_SHARD]->log.proposed_at_us =
             host_now_us(host) - cases[i].waited_ms * NK_US_PER_MS;
-        cr_expect_eq(trio_put(&trio, 0, "key", "value"), cases[i].rejected ? NK_BUSY : NK_OK,
-                     "case %zu", i);
+        cr_expect_eq(test_cluster_put(&cluster, 0, "key", "value"),
+                     cases[i].rejected ? NK_BUSY : NK_OK, "case %zu", i);
     }
-    trio_close(&trio);
+    test_cluster_close(&cluster);
 }

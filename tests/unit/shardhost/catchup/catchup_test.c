@@ -7,7 +7,7 @@
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/shardhost.h"
 
-#include "tests/unit/shardhost/trio.h"
+#include "tests/unit/shardhost/test_cluster.h"
 #include "services/shardhost/cluster/replica_repair.h"
 
 TestSuite(shardhost_catchup, .timeout = 60);
@@ -20,37 +20,38 @@ TestSuite(shardhost_catchup, .timeout = 60);
 #define LOG_BYTES    (600 * NK_KIB)
 #define OTHER_SHARDS 12
 
-static struct raft_status status_of(const struct trio *trio, size_t at)
+static struct raft_status status_of(const struct test_cluster *cluster, size_t at)
 {
-    const struct host *host = trio->hosts[at].role;
+    const struct host *host = cluster->hosts[at].role;
     struct raft_status status;
-    raft_get_status(host->by_id[HOSTING_SHARD]->raft, host_now_us(host) / NK_US_PER_MS, &status);
+    raft_get_status(host->by_id[TEST_HOST_SHARD]->raft, host_now_us(host) / NK_US_PER_MS, &status);
     return status;
 }
 
 /* Creates additional shards, led by the first host, that compete for the entry cache on all
  * hosts. */
-static void fill_others(struct trio *trio, size_t puts)
+static void fill_others(struct test_cluster *cluster, size_t puts)
 {
-    struct raft_configuration first = {.count = TRIO_HOSTS};
-    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+    struct raft_configuration first = {.count = TEST_CLUSTER_HOSTS};
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
         first.members[at] = (struct raft_member){at + 1, 100 + at, RAFT_VOTER, RAFT_VOTER};
     }
-    struct host *host = trio->hosts[0].role;
+    struct host *host = cluster->hosts[0].role;
     replica_repair_schedule(host, replica_repair_next_us(host), UINT64_MAX);
     for (uint32_t id = 4; id < 4 + OTHER_SHARDS; id++) {
         struct replica *replica;
-        cr_assert_eq(lifecycle_create_replica(trio->hosts[0].role, id, 1, &first, &replica), NK_OK);
+        cr_assert_eq(lifecycle_create_replica(cluster->hosts[0].role, id, 1, &first, &replica),
+                     NK_OK);
         replica_campaign(replica);
     }
-    trio_run(trio, 200);
+    test_cluster_run(cluster, 200);
     for (uint32_t id = 4; id < 4 + OTHER_SHARDS; id++) {
-        trio->hosts[0].shard = id;
+        cluster->hosts[0].shard = id;
         for (size_t i = 0; i < puts; i++) {
-            cr_assert_eq(trio_put(trio, 0, "other", hosting_long_value()), NK_OK);
+            cr_assert_eq(test_cluster_put(cluster, 0, "other", test_host_long_value()), NK_OK);
         }
     }
-    trio->hosts[0].shard = HOSTING_SHARD;
+    cluster->hosts[0].shard = TEST_HOST_SHARD;
 }
 
 /* Returns an incompressible value. */
@@ -65,155 +66,159 @@ static const char *random_value(void)
 }
 
 /* Overwrites one key per millisecond without waiting for the responses. */
-static void write_for(struct trio *trio, const char *name, size_t key_count, uint64_t span_ms)
+static void write_for(struct test_cluster *cluster, const char *name, size_t key_count,
+                      uint64_t span_ms)
 {
     static size_t written;
     char key[24];
     for (uint64_t ms = 0; ms < span_ms; ms++) {
         (void)snprintf(key, sizeof key, "%s%zu", name, written++ % key_count);
-        (void)hosting_send_put(&trio->hosts[0], key, random_value());
-        trio_run(trio, 1);
+        (void)test_host_send_put(&cluster->hosts[0], key, random_value());
+        test_cluster_run(cluster, 1);
     }
 }
 
-static uint64_t pulled_bytes(struct trio *trio)
+static uint64_t pulled_bytes(struct test_cluster *cluster)
 {
-    struct host *host = trio->hosts[2].role;
+    struct host *host = cluster->hosts[2].role;
     return nk_counter_get(&host->metrics.pulled_bytes);
 }
 
-static void open_with_cold_keys(struct trio *trio, uint64_t retained_log_bytes)
+static void open_with_cold_keys(struct test_cluster *cluster, uint64_t retained_log_bytes)
 {
-    trio_open_retaining(trio, retained_log_bytes);
-    for (size_t at = 0; at < TRIO_HOSTS; at++) {
-        trio->hosts[at].fake.config.raft.snapshot_log_bytes = LOG_BYTES;
-        trio->hosts[at].fake.config.raft.snapshot_chunk_bytes = 16 * NK_KIB;
+    test_cluster_open_retaining(cluster, retained_log_bytes);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        cluster->hosts[at].fake.config.raft.snapshot_log_bytes = LOG_BYTES;
+        cluster->hosts[at].fake.config.raft.snapshot_chunk_bytes = 16 * NK_KIB;
     }
-    fill_others(trio, 10);
-    trio_kill(trio, 2);
-    write_for(trio, "cold", COLD_KEYS, COLD_KEYS);
+    fill_others(cluster, 10);
+    test_cluster_kill(cluster, 2);
+    write_for(cluster, "cold", COLD_KEYS, COLD_KEYS);
 }
 
 /* More data is written during a full snapshot transfer than the entry cache holds. The follower can
  * therefore catch up only if later snapshots copy just the tables that have changed. */
 Test(shardhost_catchup, follower_catches_up_under_write_load)
 {
-    struct trio trio;
-    open_with_cold_keys(&trio, 0);
-    write_for(&trio, "hot", HOT_KEYS, 1000);
-    trio_start(&trio, 2);
+    struct test_cluster cluster;
+    open_with_cold_keys(&cluster, 0);
+    write_for(&cluster, "hot", HOT_KEYS, 1000);
+    test_cluster_start(&cluster, 2);
     uint64_t behind = UINT64_MAX;
     for (size_t i = 0; i < 30 && behind > 20; i++) {
-        write_for(&trio, "hot", HOT_KEYS, 100);
-        behind = status_of(&trio, 0).commit - status_of(&trio, 2).applied;
-        const struct host *leader = trio.hosts[0].role;
+        write_for(&cluster, "hot", HOT_KEYS, 100);
+        behind = status_of(&cluster, 0).commit - status_of(&cluster, 2).applied;
+        const struct host *leader = cluster.hosts[0].role;
         cr_expect_leq(leader->totals.retained_bytes, LOG_BYTES + 10 * VALUE_BYTES);
     }
     cr_expect_leq(behind, 20, "%llu", (unsigned long long)behind);
-    cr_expect_str_eq(trio_get(&trio, 2, "cold0", "stale_ok"), trio_get(&trio, 0, "cold0", ""));
-    trio_close(&trio);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "cold0", "stale_ok"),
+                     test_cluster_get(&cluster, 0, "cold0", ""));
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_catchup, snapshot_fetch_resumes_after_a_crash)
 {
-    struct trio trio;
-    open_with_cold_keys(&trio, 0);
-    trio_start(&trio, 2);
+    struct test_cluster cluster;
+    open_with_cold_keys(&cluster, 0);
+    test_cluster_start(&cluster, 2);
     uint64_t pulled = 0;
     size_t kills = 0;
-    while (kills < 20 && status_of(&trio, 2).applied == 0) {
-        trio_run(&trio, 250);
-        pulled += pulled_bytes(&trio);
-        trio_kill(&trio, 2);
-        trio_start(&trio, 2);
+    while (kills < 20 && status_of(&cluster, 2).applied == 0) {
+        test_cluster_run(&cluster, 250);
+        pulled += pulled_bytes(&cluster);
+        test_cluster_kill(&cluster, 2);
+        test_cluster_start(&cluster, 2);
         kills++;
     }
-    trio_run(&trio, 1000);
+    test_cluster_run(&cluster, 1000);
     cr_expect_geq(kills, 3);
     cr_expect_leq(pulled, COLD_KEYS * VALUE_BYTES * 5 / 4);
-    cr_expect_str_eq(trio_get(&trio, 2, "cold0", "stale_ok"), trio_get(&trio, 0, "cold0", ""));
-    trio_close(&trio);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "cold0", "stale_ok"),
+                     test_cluster_get(&cluster, 0, "cold0", ""));
+    test_cluster_close(&cluster);
 }
 
 /* ---- Catch-up from the log ---- */
 
-static uint64_t fed_bytes(const struct trio *trio)
+static uint64_t fed_bytes(const struct test_cluster *cluster)
 {
     uint64_t bytes = 0;
-    for (size_t at = 0; at < TRIO_HOSTS; at++) {
-        struct host *host = trio->hosts[at].role;
-        bytes += trio->runs[at] ? nk_counter_get(&host->metrics.fed_bytes) : 0;
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        struct host *host = cluster->hosts[at].role;
+        bytes += cluster->running[at] ? nk_counter_get(&host->metrics.fed_bytes) : 0;
     }
     return bytes;
 }
 
-static void expect_caught_up(struct trio *trio)
+static void expect_caught_up(struct test_cluster *cluster)
 {
-    for (size_t ms = 0; ms < 5000 && status_of(trio, 2).applied < status_of(trio, 0).commit; ms++) {
-        trio_run(trio, 1);
+    for (size_t ms = 0; ms < 5000 && status_of(cluster, 2).applied < status_of(cluster, 0).commit;
+         ms++) {
+        test_cluster_run(cluster, 1);
     }
-    cr_expect_eq(status_of(trio, 2).applied, status_of(trio, 0).commit);
-    cr_expect_str_eq(trio_get(trio, 2, "cold0", "stale_ok"),
-                     trio_get(trio, 0, "cold0", "stale_ok"));
-    cr_expect_eq(pulled_bytes(trio), 0);
+    cr_expect_eq(status_of(cluster, 2).applied, status_of(cluster, 0).commit);
+    cr_expect_str_eq(test_cluster_get(cluster, 2, "cold0", "stale_ok"),
+                     test_cluster_get(cluster, 0, "cold0", "stale_ok"));
+    cr_expect_eq(pulled_bytes(cluster), 0);
 }
 
 Test(shardhost_catchup, sends_evicted_entries_from_the_log_once)
 {
-    struct trio trio;
-    open_with_cold_keys(&trio, NK_GIB);
-    trio.hosts[0].fake.us_per_clock_read = 1;
-    trio_start(&trio, 2);
-    write_for(&trio, "hot", HOT_KEYS, 300);
-    expect_caught_up(&trio);
+    struct test_cluster cluster;
+    open_with_cold_keys(&cluster, NK_GIB);
+    cluster.hosts[0].fake.us_per_clock_read = 1;
+    test_cluster_start(&cluster, 2);
+    write_for(&cluster, "hot", HOT_KEYS, 300);
+    expect_caught_up(&cluster);
     uint64_t missed = (uint64_t)COLD_KEYS * VALUE_BYTES;
     uint64_t meanwhile = (uint64_t)300 * VALUE_BYTES;
-    cr_expect_geq(fed_bytes(&trio), missed - 2 * LOG_BYTES);
-    cr_expect_leq(fed_bytes(&trio), (missed + meanwhile) * 5 / 4);
-    struct host *leader = trio.hosts[0].role;
+    cr_expect_geq(fed_bytes(&cluster), missed - 2 * LOG_BYTES);
+    cr_expect_leq(fed_bytes(&cluster), (missed + meanwhile) * 5 / 4);
+    struct host *leader = cluster.hosts[0].role;
     uint64_t read = nk_counter_get(&leader->metrics.feed_read_bytes);
     cr_expect_leq(read, raftlog_bytes(leader->log) * 5 / 4);
-    trio_close(&trio);
+    test_cluster_close(&cluster);
 }
 
 /* After the restarts, the entries exist only in the log on disk. */
 Test(shardhost_catchup, catches_up_from_the_log_after_a_leader_restart)
 {
-    struct trio trio;
-    open_with_cold_keys(&trio, NK_GIB);
+    struct test_cluster cluster;
+    open_with_cold_keys(&cluster, NK_GIB);
     for (size_t at = 0; at < 2; at++) {
-        trio_kill(&trio, at);
-        trio_start(&trio, at);
-        (void)trio_leader(&trio, 3000);
+        test_cluster_kill(&cluster, at);
+        test_cluster_start(&cluster, at);
+        (void)test_cluster_leader(&cluster, 3000);
     }
-    trio_start(&trio, 2);
-    expect_caught_up(&trio);
-    trio_close(&trio);
+    test_cluster_start(&cluster, 2);
+    expect_caught_up(&cluster);
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_catchup, catch_up_resumes_after_a_follower_disk_stall)
 {
-    struct trio trio;
-    open_with_cold_keys(&trio, NK_GIB);
-    trio_start(&trio, 2);
-    trio_run(&trio, 250);
-    trio.disk_hangs[2] = true;
-    trio_run(&trio, 8000);
-    trio.disk_hangs[2] = false;
-    expect_caught_up(&trio);
-    trio_close(&trio);
+    struct test_cluster cluster;
+    open_with_cold_keys(&cluster, NK_GIB);
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 250);
+    cluster.disk_stalled[2] = true;
+    test_cluster_run(&cluster, 8000);
+    cluster.disk_stalled[2] = false;
+    expect_caught_up(&cluster);
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_catchup, releases_retained_log_when_all_members_return)
 {
-    struct trio trio;
-    open_with_cold_keys(&trio, NK_GIB);
-    trio_run(&trio, 3000);
-    struct host *host = trio.hosts[0].role;
+    struct test_cluster cluster;
+    open_with_cold_keys(&cluster, NK_GIB);
+    test_cluster_run(&cluster, 3000);
+    struct host *host = cluster.hosts[0].role;
     size_t segments;
     cr_expect_geq(nk_gauge_get(&raftlog_stats(host->log)->segments), 1);
-    trio_start(&trio, 2);
-    trio_run(&trio, 70000);
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 70000);
     cr_expect_eq(raftlog_retained(host->log, &segments), 0);
-    trio_close(&trio);
+    test_cluster_close(&cluster);
 }

@@ -4,7 +4,7 @@
 #include <criterion/new/assert.h>
 #include <stdio.h>
 
-#include "tests/unit/shardhost/hosting.h"
+#include "tests/unit/shardhost/test_host.h"
 
 TestSuite(shardhost_metrics, .timeout = 20);
 
@@ -23,28 +23,28 @@ TestSuite(shardhost_metrics, .timeout = 20);
 #define DURATION_OF(what, result)                                                                  \
     "lsm_compaction_duration_ms_" what "{" LEVEL_BOTTOM ",result=\"" result "\"}"
 
-static struct hosting hosting;
+static struct test_host node;
 
 static void setup(void)
 {
-    hosting_open(&hosting);
+    test_host_open(&node);
 }
 
 static void teardown(void)
 {
-    hosting_close(&hosting);
+    test_host_close(&node);
 }
 
 static uint64_t metric(const char *series)
 {
-    return fake_env_metric(&hosting.fake, series);
+    return fake_env_metric(&node.fake, series);
 }
 
 /* Advances the clock so that the once-per-second metrics are updated. */
 static void pass_a_second(void)
 {
-    fake_env_advance(&hosting.fake, 1000);
-    hosting_settle(&hosting);
+    fake_env_advance(&node.fake, 1000);
+    test_host_settle(&node);
 }
 
 static uint64_t send_long_put(size_t key)
@@ -53,14 +53,14 @@ static uint64_t send_long_put(size_t key)
     char name[24];
     memset(value, 'v', VALUE_BYTES);
     (void)snprintf(name, sizeof name, "k%zu", key);
-    return hosting_send_put(&hosting, name, value);
+    return test_host_send_put(&node, name, value);
 }
 
 static void put(size_t key)
 {
     uint64_t id = send_long_put(key);
-    hosting_settle(&hosting);
-    cr_assert_eq(hosting_err(&hosting, id), NK_OK);
+    test_host_settle(&node);
+    cr_assert_eq(test_host_err(&node, id), NK_OK);
 }
 
 static void put_until_flushed(uint64_t flushes)
@@ -73,9 +73,9 @@ static void put_until_flushed(uint64_t flushes)
 
 static void get(const char *key, uint64_t value_bytes)
 {
-    uint64_t id = hosting_send_get(&hosting, key, "");
-    hosting_settle(&hosting);
-    cr_assert_eq(strlen(hosting_value(&hosting, id)), value_bytes);
+    uint64_t id = test_host_send_get(&node, key, "");
+    test_host_settle(&node);
+    cr_assert_eq(strlen(test_host_value(&node, id)), value_bytes);
 }
 
 /* Returns the number of tables in the shard's directory, and their total size in *out_bytes. */
@@ -84,14 +84,14 @@ static size_t tables(uint64_t *out_bytes)
     struct nk_buf names = {0};
     size_t count = 0;
     *out_bytes = 0;
-    sim_fs_list(hosting.fake.fs, DIRECTORY, &names);
+    sim_fs_list(node.fake.fs, DIRECTORY, &names);
     nk_buf_append_u8(&names, '\0');
     for (char *name = strtok((char *)names.data, "\n"); name != NULL; name = strtok(NULL, "\n")) {
         if (strstr(name, ".sst") != NULL) {
             char path[64];
             struct nk_buf bytes = {0};
             (void)snprintf(path, sizeof path, DIRECTORY "/%s", name);
-            sim_fs_read(hosting.fake.fs, path, &bytes);
+            sim_fs_read(node.fake.fs, path, &bytes);
             *out_bytes += bytes.size;
             count++;
             nk_buf_deinit(&bytes);
@@ -111,19 +111,19 @@ static uint64_t sstable_count(uint32_t shard, size_t level)
 
 Test(shardhost_metrics, memtable_size_tracks_puts_and_flushes, .init = setup, .fini = teardown)
 {
-    hosting.fake.config.lsm.memtable_bytes = 64 * NK_KIB;
-    hosting_restart(&hosting);
+    node.fake.config.lsm.memtable_bytes = 64 * NK_KIB;
+    test_host_restart(&node);
     put(0);
     pass_a_second();
     uint64_t of_one = metric(MEMTABLE);
     cr_expect_geq(of_one, VALUE_BYTES);
-    hosting.shard = 5;
+    node.shard = 5;
     put(0);
     put(1);
     pass_a_second();
     cr_expect_eq(metric(MEMTABLE), of_one, "these are another shard's");
     cr_expect_geq(metric("lsm_memtable_size_bytes{shard_id=\"5\"}"), 2 * VALUE_BYTES);
-    hosting.shard = HOSTING_SHARD;
+    node.shard = TEST_HOST_SHARD;
     for (size_t i = 1; i < 10; i++) {
         put(i);
     }
@@ -134,7 +134,7 @@ Test(shardhost_metrics, memtable_size_tracks_puts_and_flushes, .init = setup, .f
     put_until_flushed(1);
     pass_a_second();
     cr_expect_lt(metric(MEMTABLE), 2 * VALUE_BYTES);
-    cr_expect_eq(sstable_count(HOSTING_SHARD, 0), 1);
+    cr_expect_eq(sstable_count(TEST_HOST_SHARD, 0), 1);
     cr_expect_eq(sstable_count(5, 0), 0);
 }
 
@@ -146,7 +146,7 @@ static void flush_and_check(uint64_t flushes)
     pass_a_second();
     cr_expect_eq(metric("lsm_flushes_total"), flushes);
     cr_expect_eq(tables(&bytes), flushes);
-    cr_expect_eq(sstable_count(HOSTING_SHARD, 0), flushes);
+    cr_expect_eq(sstable_count(TEST_HOST_SHARD, 0), flushes);
     cr_expect_eq(metric("lsm_flushed_bytes_total"), bytes);
     cr_expect_eq(metric("lsm_compaction_debt_bytes"), 0);
     cr_expect_eq(metric("lsm_compactions_total"), 0);
@@ -164,8 +164,8 @@ static void flush_until_due(void)
         if (i % 8 == 0) {
             (void)send_long_put(i / 8 % 3);
         }
-        hosting_tick(&hosting);
-        (void)fake_env_run_jobs(&hosting.fake);
+        test_host_tick(&node);
+        (void)fake_env_run_jobs(&node.fake);
     }
     cr_expect_eq(tables(&bytes), FLUSHES_DUE);
     cr_expect_eq(metric("lsm_flushed_bytes_total"), bytes);
@@ -176,10 +176,10 @@ static void flush_until_due(void)
 /* Runs the pending compaction so that it takes `took_ms`. */
 static void compact(uint64_t took_ms)
 {
-    hosting_tick(&hosting);
-    fake_env_advance(&hosting.fake, took_ms);
-    (void)fake_env_run_jobs(&hosting.fake);
-    hosting_settle(&hosting);
+    test_host_tick(&node);
+    fake_env_advance(&node.fake, took_ms);
+    (void)fake_env_run_jobs(&node.fake);
+    test_host_settle(&node);
 }
 
 static void check_all_compacted(void)
@@ -187,8 +187,8 @@ static void check_all_compacted(void)
     uint64_t bytes;
     pass_a_second();
     cr_expect_eq(tables(&bytes), 1);
-    cr_expect_eq(sstable_count(HOSTING_SHARD, 0), 0);
-    cr_expect_eq(sstable_count(HOSTING_SHARD, 6), 1);
+    cr_expect_eq(sstable_count(TEST_HOST_SHARD, 0), 0);
+    cr_expect_eq(sstable_count(TEST_HOST_SHARD, 6), 1);
     cr_expect_eq(metric("lsm_flushes_total"), FLUSHES_DUE);
     cr_expect_eq(metric("lsm_compactions_total"), 1);
     cr_expect_eq(metric("lsm_compaction_debt_bytes"), 0);
@@ -211,14 +211,14 @@ Test(shardhost_metrics, counts_out_of_space_compaction_as_an_error, .init = setu
 {
     uint64_t bytes;
     flush_until_due();
-    sim_fs_limit_space(hosting.fake.fs, 100);
+    sim_fs_limit_space(node.fake.fs, 100);
     compact(50);
     cr_expect_eq(metric(DURATION_OF("count", "error")), 1);
     cr_expect_eq(metric(DURATION_OF("sum", "error")), 50);
     cr_expect_eq(metric(DURATION_OF("count", "success")), 0);
     cr_expect_eq(metric("lsm_compactions_total"), 0);
     cr_expect_eq(metric("lsm_compaction_debt_bytes"), metric("lsm_flushed_bytes_total"));
-    sim_fs_limit_space(hosting.fake.fs, UINT64_MAX);
+    sim_fs_limit_space(node.fake.fs, UINT64_MAX);
 
     /* The compaction is retried. */
     pass_a_second();
@@ -244,11 +244,11 @@ static void check_get(const char *key, uint64_t value_bytes, uint64_t hits, uint
  * table has two data blocks. */
 Test(shardhost_metrics, counts_block_cache_hits_and_misses, .init = setup, .fini = teardown)
 {
-    hosting.fake.config.lsm.memtable_bytes = 16 * NK_KIB;
-    hosting_restart(&hosting);
+    node.fake.config.lsm.memtable_bytes = 16 * NK_KIB;
+    test_host_restart(&node);
     put_until_flushed(1);
-    hosting_restart(&hosting);
-    hosting_settle(&hosting);
+    test_host_restart(&node);
+    test_host_settle(&node);
     cr_expect_eq(metric(HITS), 0);
     cr_expect_eq(metric(MISSES), 0);
     cr_expect_eq(metric("lsm_block_cache_bytes"), 0);

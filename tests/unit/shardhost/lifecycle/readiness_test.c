@@ -9,7 +9,7 @@
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/shardhost.h"
 
-#include "tests/unit/shardhost/trio.h"
+#include "tests/unit/shardhost/test_cluster.h"
 #include "services/shardhost/cluster/replica_repair.h"
 
 TestSuite(shardhost_readiness, .timeout = 60);
@@ -25,7 +25,7 @@ static void log_entry_behind_a_gap(const struct nk_fs *fs)
     const struct raftlog_options options = {.segment_bytes = 4 * NK_MIB};
     const struct raftlog_record entry = {
         .kind = RAFTLOG_ENTRY,
-        .shard = HOSTING_SHARD,
+        .shard = TEST_HOST_SHARD,
         .term = 100,
         .index = 100000,
         .entry_kind = RAFT_ENTRY_NOOP,
@@ -40,12 +40,12 @@ static void log_entry_behind_a_gap(const struct nk_fs *fs)
 }
 
 /* Checks the reported list of shards whose only copy is corrupt. */
-static void expect_corrupt_only_copies(struct hosting *hosting, const char *shards)
+static void expect_corrupt_only_copies(struct test_host *node, const char *shards)
 {
-    uint64_t id = hosting_send(hosting, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_POSITIONS,
-                               nk_bytes_of(NULL, 0));
-    hosting_tick(hosting);
-    const Norikv__Internal__V1__ShardReply *reply = hosting_reply(hosting, id);
+    uint64_t id = test_host_send(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_POSITIONS,
+                                 nk_bytes_of(NULL, 0));
+    test_host_tick(node);
+    const Norikv__Internal__V1__ShardReply *reply = test_host_reply(node, id);
     cr_assert_not_null(reply);
     Norikv__Internal__V1__ShardPositions *positions = norikv__internal__v1__shard_positions__unpack(
         NULL, reply->response.len, reply->response.data);
@@ -62,63 +62,63 @@ static void keep_two_copies(struct nk_cluster_registry *registry)
 /* Only two usable replicas remain, so stopping another host would be unsafe. */
 Test(shardhost_readiness, not_ready_with_a_corrupt_replica)
 {
-    struct trio trio;
-    trio_open(&trio);
-    cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
-    trio_run(&trio, 200);
-    trio_kill(&trio, 2);
-    trio_start(&trio, 2);
-    trio_run(&trio, 1000);
-    cr_expect_str_eq(readiness_obstacle(trio.hosts[2].role), "");
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    test_cluster_run(&cluster, 200);
+    test_cluster_kill(&cluster, 2);
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 1000);
+    cr_expect_str_eq(readiness_obstacle(cluster.hosts[2].role), "");
 
     /* With a replication factor of two, the store is not reset automatically. */
-    trio_change_registry(&trio, keep_two_copies);
-    trio_run(&trio, 1);
-    trio_kill(&trio, 2);
-    log_entry_behind_a_gap(&trio.hosts[2].fake.env.fs);
-    trio_start(&trio, 2);
-    trio_run(&trio, 1000);
-    struct host *host = trio.hosts[2].role;
-    cr_assert_null(host->by_id[HOSTING_SHARD]->raft);
+    test_cluster_change_registry(&cluster, keep_two_copies);
+    test_cluster_run(&cluster, 1);
+    test_cluster_kill(&cluster, 2);
+    log_entry_behind_a_gap(&cluster.hosts[2].fake.env.fs);
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 1000);
+    struct host *host = cluster.hosts[2].role;
+    cr_assert_null(host->by_id[TEST_HOST_SHARD]->raft);
     cr_expect_str_eq(readiness_obstacle(host), "replicas-corrupt");
-    expect_corrupt_only_copies(&trio.hosts[2], "");
-    trio_close(&trio);
+    expect_corrupt_only_copies(&cluster.hosts[2], "");
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_readiness, resets_store_whose_log_has_a_gap)
 {
-    struct trio trio;
-    trio_open(&trio);
-    trio_run(&trio, 200);
-    trio_kill(&trio, 2);
-    log_entry_behind_a_gap(&trio.hosts[2].fake.env.fs);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_run(&cluster, 200);
+    test_cluster_kill(&cluster, 2);
+    log_entry_behind_a_gap(&cluster.hosts[2].fake.env.fs);
     const char *reason;
-    cr_expect_eq(hosting_try_start(&trio.hosts[2], &reason), NK_CORRUPT);
+    cr_expect_eq(test_host_try_start(&cluster.hosts[2], &reason), NK_CORRUPT);
     cr_expect_not_null(strstr(reason, "the log lacks an entry; other nodes have copies"), "%s",
                        reason);
-    trio_start(&trio, 2);
-    trio_close(&trio);
+    test_cluster_start(&cluster, 2);
+    test_cluster_close(&cluster);
 }
 
-static void send_gossip_update(struct hosting *hosting, uint64_t number,
+static void send_gossip_update(struct test_host *node, uint64_t number,
                                Norikv__Internal__V1__StateUpdate *update)
 {
     update->publisher = 50;
     update->sequence = number;
     update->epoch = 100 + number;
-    fake_env_deliver(&shardhost_role_ops, hosting->role,
-                     fake_env_link(&hosting->fake, "ipc:///data/run/gossip.bus"),
+    fake_env_deliver(&shardhost_role_ops, node->role,
+                     fake_env_link(&node->fake, "ipc:///data/run/gossip.bus"),
                      NK_FRAME_STATE_UPDATE, &update->base);
 }
 
 /* Makes gossip report a shard that has no replica on any of the test's hosts. */
-static void gossip_shard(struct hosting *hosting, uint64_t number, uint32_t lost)
+static void gossip_shard(struct test_host *node, uint64_t number, uint32_t lost)
 {
     char names[][4] = {"n0", "n1", "n2"};
     char *nodes[] = {names[0], names[1], names[2]};
     Norikv__Internal__V1__ShardState shard = NORIKV__INTERNAL__V1__SHARD_STATE__INIT;
     Norikv__Internal__V1__ShardState *shards[] = {&shard};
-    shard.shard = HOSTING_SHARD + 1;
+    shard.shard = TEST_HOST_SHARD + 1;
     shard.term = 1;
     shard.replica_nodes = nodes;
     shard.n_replica_nodes = NK_COUNT_OF(nodes);
@@ -126,15 +126,15 @@ static void gossip_shard(struct hosting *hosting, uint64_t number, uint32_t lost
     Norikv__Internal__V1__StateUpdate update = NORIKV__INTERNAL__V1__STATE_UPDATE__INIT;
     update.shards = shards;
     update.n_shards = 1;
-    send_gossip_update(hosting, number, &update);
+    send_gossip_update(node, number, &update);
 }
 
 /* Makes gossip report that node n2 has restarted with an empty data directory. */
-static void gossip_new_store(struct hosting *hosting, uint64_t number)
+static void gossip_new_store(struct test_host *node, uint64_t number)
 {
     Norikv__Internal__V1__Member member = NORIKV__INTERNAL__V1__MEMBER__INIT;
     Norikv__Internal__V1__Member *members[] = {&member};
-    const struct host *host = hosting->role;
+    const struct host *host = node->role;
     member.node_id = (char *)(uintptr_t) "n2";
     member.role = (char *)(uintptr_t) "shardhost";
     member.incarnation = 2;
@@ -147,53 +147,53 @@ static void gossip_new_store(struct hosting *hosting, uint64_t number)
     Norikv__Internal__V1__StateUpdate update = NORIKV__INTERNAL__V1__STATE_UPDATE__INIT;
     update.members = members;
     update.n_members = 1;
-    send_gossip_update(hosting, number, &update);
+    send_gossip_update(node, number, &update);
 }
 
 /* The host's data directory was wiped, and the shard's leader may not have detected that yet. */
 Test(shardhost_readiness, not_ready_if_a_listed_replica_is_missing_at_startup)
 {
-    struct trio trio;
-    trio_open(&trio);
-    trio_run(&trio, 200);
-    trio_kill(&trio, 2);
-    trio_start(&trio, 2);
-    gossip_shard(&trio.hosts[2], 2, 0);
-    trio_run(&trio, 1000);
-    cr_expect_str_eq(readiness_obstacle(trio.hosts[2].role), "replicas-lost");
-    trio_close(&trio);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_run(&cluster, 200);
+    test_cluster_kill(&cluster, 2);
+    test_cluster_start(&cluster, 2);
+    gossip_shard(&cluster.hosts[2], 2, 0);
+    test_cluster_run(&cluster, 1000);
+    cr_expect_str_eq(readiness_obstacle(cluster.hosts[2].role), "replicas-lost");
+    test_cluster_close(&cluster);
 }
 
 /* Gossip may report a new group shortly before the group's first message arrives. */
 Test(shardhost_readiness, stays_ready_unless_its_own_replica_is_lost)
 {
-    struct trio trio;
-    trio_open(&trio);
-    trio_run(&trio, 1000);
-    struct host *host = trio.hosts[2].role;
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_run(&cluster, 1000);
+    struct host *host = cluster.hosts[2].role;
     cr_expect_str_eq(readiness_obstacle(host), "");
-    gossip_shard(&trio.hosts[2], 2, 0);
-    trio_run(&trio, 1500);
+    gossip_shard(&cluster.hosts[2], 2, 0);
+    test_cluster_run(&cluster, 1500);
     cr_expect_str_eq(readiness_obstacle(host), "");
-    gossip_shard(&trio.hosts[2], 3, 1 << 0);
-    trio_run(&trio, 1500);
+    gossip_shard(&cluster.hosts[2], 3, 1 << 0);
+    test_cluster_run(&cluster, 1500);
     cr_expect_str_eq(readiness_obstacle(host), "");
-    gossip_shard(&trio.hosts[2], 4, 1 << 2);
-    trio_run(&trio, 1500);
+    gossip_shard(&cluster.hosts[2], 4, 1 << 2);
+    test_cluster_run(&cluster, 1500);
     cr_expect_str_eq(readiness_obstacle(host), "replicas-lost");
     const char *reason;
-    cr_expect_not(nk_health_ready(trio.hosts[2].fake.context.health, &reason));
+    cr_expect_not(nk_health_ready(cluster.hosts[2].fake.context.health, &reason));
     cr_expect_str_eq(reason, "replicas-lost");
-    trio_close(&trio);
+    test_cluster_close(&cluster);
 }
 
-static uint32_t lost_as_reported(struct hosting *hosting)
+static uint32_t lost_as_reported(struct test_host *node)
 {
     const Norikv__Internal__V1__ShardReport *report =
-        (const Norikv__Internal__V1__ShardReport *)fake_env_sent(&hosting->fake,
+        (const Norikv__Internal__V1__ShardReport *)fake_env_sent(&node->fake,
                                                                  NK_FRAME_SHARD_REPORT);
     for (size_t i = 0; i < report->n_shards; i++) {
-        if (report->shards[i]->shard == HOSTING_SHARD) {
+        if (report->shards[i]->shard == TEST_HOST_SHARD) {
             cr_expect_eq(report->shards[i]->n_replica_nodes, 3);
             return report->shards[i]->lost;
         }
@@ -208,98 +208,98 @@ static void replace_third_store(struct nk_cluster_registry *registry)
 
 Test(shardhost_readiness, leader_reports_lost_replicas)
 {
-    struct trio trio;
-    trio_open(&trio);
-    trio_run(&trio, 1000);
-    cr_expect_eq(lost_as_reported(&trio.hosts[0]), 0);
-    trio_kill(&trio, 2);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_run(&cluster, 1000);
+    cr_expect_eq(lost_as_reported(&cluster.hosts[0]), 0);
+    test_cluster_kill(&cluster, 2);
     for (size_t at = 0; at < 2; at++) {
-        gossip_new_store(&trio.hosts[at], 2);
+        gossip_new_store(&cluster.hosts[at], 2);
     }
-    trio_run(&trio, 2500);
-    cr_expect_eq(lost_as_reported(&trio.hosts[0]), 0, "gossip is not evidence");
-    trio_change_registry(&trio, replace_third_store);
-    hosting_tick(&trio.hosts[0]);
-    cr_expect_eq(lost_as_reported(&trio.hosts[0]), 1 << 2);
-    trio_close(&trio);
+    test_cluster_run(&cluster, 2500);
+    cr_expect_eq(lost_as_reported(&cluster.hosts[0]), 0, "gossip is not evidence");
+    test_cluster_change_registry(&cluster, replace_third_store);
+    test_host_tick(&cluster.hosts[0]);
+    cr_expect_eq(lost_as_reported(&cluster.hosts[0]), 1 << 2);
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_readiness, not_ready_while_entries_are_withheld)
 {
-    struct trio trio;
-    trio_open(&trio);
-    trio_run(&trio, 1000);
-    trio_limit_disk(&trio, 2, 25);
-    trio_run(&trio, 3000);
-    cr_expect_str_eq(readiness_obstacle(trio.hosts[2].role), "disk-full");
-    trio_limit_disk(&trio, 2, TRIO_NO_LIMIT);
-    trio_run(&trio, 3000);
-    cr_expect_str_eq(readiness_obstacle(trio.hosts[2].role), "");
-    trio_close(&trio);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_run(&cluster, 1000);
+    test_cluster_limit_disk(&cluster, 2, 25);
+    test_cluster_run(&cluster, 3000);
+    cr_expect_str_eq(readiness_obstacle(cluster.hosts[2].role), "disk-full");
+    test_cluster_limit_disk(&cluster, 2, TEST_CLUSTER_NO_LIMIT);
+    test_cluster_run(&cluster, 3000);
+    cr_expect_str_eq(readiness_obstacle(cluster.hosts[2].role), "");
+    test_cluster_close(&cluster);
 }
 
 /* Readiness is checked only once per second, and the deletion may free space before the next
  * check. */
 Test(shardhost_readiness, not_ready_after_destroying_a_replica_on_a_full_disk)
 {
-    struct trio trio;
-    trio_open(&trio);
-    trio_run(&trio, 1000);
-    trio_limit_disk(&trio, 2, 75);
-    trio_run(&trio, 1500);
-    struct host *host = trio.hosts[2].role;
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_run(&cluster, 1000);
+    test_cluster_limit_disk(&cluster, 2, 75);
+    test_cluster_run(&cluster, 1500);
+    struct host *host = cluster.hosts[2].role;
     cr_assert_str_eq(readiness_obstacle(host), "");
-    destroy_begin(host->by_id[HOSTING_SHARD]);
+    destroy_begin(host->by_id[TEST_HOST_SHARD]);
     cr_expect_str_eq(readiness_obstacle(host), "disk-full");
-    trio_close(&trio);
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_readiness, not_ready_until_a_new_replica_has_a_configuration)
 {
-    struct trio trio;
-    trio_open(&trio);
-    trio_run(&trio, 200);
-    trio_kill(&trio, 2);
-    trio_start(&trio, 2);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_run(&cluster, 200);
+    test_cluster_kill(&cluster, 2);
+    test_cluster_start(&cluster, 2);
     struct replica *replica;
-    cr_assert_eq(lifecycle_create_replica(trio.hosts[2].role, 5, 3, NULL, &replica), NK_OK);
-    trio_run(&trio, 1000);
-    cr_expect_str_eq(readiness_obstacle(trio.hosts[2].role), "catching-up");
-    trio_close(&trio);
+    cr_assert_eq(lifecycle_create_replica(cluster.hosts[2].role, 5, 3, NULL, &replica), NK_OK);
+    test_cluster_run(&cluster, 1000);
+    cr_expect_str_eq(readiness_obstacle(cluster.hosts[2].role), "catching-up");
+    test_cluster_close(&cluster);
 }
 
-static void set_third_member(struct trio *trio, enum raft_membership membership)
+static void set_third_member(struct test_cluster *cluster, enum raft_membership membership)
 {
-    struct replica *replica = ((struct host *)trio->hosts[0].role)->by_id[HOSTING_SHARD];
+    struct replica *replica = ((struct host *)cluster->hosts[0].role)->by_id[TEST_HOST_SHARD];
     struct raft_configuration wanted = *raft_current_configuration(replica->raft);
     wanted.members[2].before = membership;
     wanted.members[2].after = membership;
     cr_assert_eq(replica_configure(replica, &wanted), NK_OK);
-    trio_run(trio, 500);
+    test_cluster_run(cluster, 500);
 }
 
 /* Until the joint configuration ends, the group needs both old voters. */
 Test(shardhost_readiness, not_ready_until_promotion_completes)
 {
-    struct trio trio;
-    trio_open(&trio);
-    trio_run(&trio, 200);
-    trio_kill(&trio, 2);
-    set_third_member(&trio, RAFT_LEARNER);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_run(&cluster, 200);
+    test_cluster_kill(&cluster, 2);
+    set_third_member(&cluster, RAFT_LEARNER);
     /* Disable automatic promotion, because the test promotes the learner itself. */
-    replica_repair_schedule(trio.hosts[0].role, UINT64_MAX, UINT64_MAX);
-    trio_start(&trio, 2);
-    trio_run(&trio, 1000);
-    struct host *host = trio.hosts[2].role;
+    replica_repair_schedule(cluster.hosts[0].role, UINT64_MAX, UINT64_MAX);
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 1000);
+    struct host *host = cluster.hosts[2].role;
     cr_expect_str_eq(readiness_obstacle(host), "catching-up");
-    trio.disk_hangs[1] = true;
-    set_third_member(&trio, RAFT_VOTER);
+    cluster.disk_stalled[1] = true;
+    set_third_member(&cluster, RAFT_VOTER);
     const struct raft_member *own =
-        &raft_current_configuration(host->by_id[HOSTING_SHARD]->raft)->members[2];
+        &raft_current_configuration(host->by_id[TEST_HOST_SHARD]->raft)->members[2];
     cr_assert(own->before == RAFT_LEARNER && own->after == RAFT_VOTER);
     cr_expect_str_eq(readiness_obstacle(host), "catching-up");
-    trio.disk_hangs[1] = false;
-    trio_run(&trio, 500);
+    cluster.disk_stalled[1] = false;
+    test_cluster_run(&cluster, 500);
     cr_expect_str_eq(readiness_obstacle(host), "");
-    trio_close(&trio);
+    test_cluster_close(&cluster);
 }

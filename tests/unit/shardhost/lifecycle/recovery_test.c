@@ -14,28 +14,28 @@
 #include "services/shardhost/membership/registry_file.h"
 #include "services/shardhost/store/replica_ids.h"
 
-#include "tests/unit/shardhost/hosting.h"
+#include "tests/unit/shardhost/test_host.h"
 
 TestSuite(shardhost_recovery, .timeout = 60);
 
-static void put_many(struct hosting *hosting, size_t count)
+static void put_many(struct test_host *node, size_t count)
 {
-    cr_assert_eq(hosting_put_many(hosting, count), count);
+    cr_assert_eq(test_host_put_many(node, count), count);
 }
 
-static void open_with_data(struct hosting *hosting)
+static void open_with_data(struct test_host *node)
 {
-    hosting_open(hosting);
-    put_many(hosting, 12);
-    hosting_kill(hosting);
+    test_host_open(node);
+    put_many(node, 12);
+    test_host_kill(node);
 }
 
 /* Finds the path of the first file in `directory` whose name contains `part`. */
-static bool find_file(const struct hosting *hosting, const char *directory, const char *part,
+static bool find_file(const struct test_host *node, const char *directory, const char *part,
                       char *out_name, size_t size)
 {
     struct nk_buf names = {0};
-    sim_fs_list(hosting->fake.fs, directory, &names);
+    sim_fs_list(node->fake.fs, directory, &names);
     nk_buf_append_u8(&names, '\0');
     bool found = false;
     for (char *at = strtok((char *)names.data, "\n"); at != NULL && !found;
@@ -49,142 +49,141 @@ static bool find_file(const struct hosting *hosting, const char *directory, cons
     return found;
 }
 
-static void remove_log(struct hosting *hosting)
+static void remove_log(struct test_host *node)
 {
     char name[128];
-    while (find_file(hosting, "raft", ".", name, sizeof name)) {
-        cr_assert_eq(nk_fs_remove(&hosting->fake.env.fs, name), NK_OK);
+    while (find_file(node, "raft", ".", name, sizeof name)) {
+        cr_assert_eq(nk_fs_remove(&node->fake.env.fs, name), NK_OK);
     }
 }
 
-static void set_identity(struct hosting *hosting, struct nk_bytes image)
+static void set_identity(struct test_host *node, struct nk_bytes image)
 {
-    const struct nk_meta *meta = &hosting->fake.env.meta;
+    const struct nk_meta *meta = &node->fake.env.meta;
     cr_assert_eq(meta->ops->put(meta->ctx, nk_bytes_of_string("identity"), image), NK_OK);
 }
 
-static void get_identity(struct hosting *hosting, struct nk_buf *image)
+static void get_identity(struct test_host *node, struct nk_buf *image)
 {
-    const struct nk_meta *meta = &hosting->fake.env.meta;
+    const struct nk_meta *meta = &node->fake.env.meta;
     cr_assert_eq(meta->ops->get(meta->ctx, nk_bytes_of_string("identity"), image), NK_OK);
 }
 
-static void expect_start_fails(struct hosting *hosting, enum nk_err expected, const char *words)
+static void expect_start_fails(struct test_host *node, enum nk_err expected, const char *words)
 {
     const char *reason;
-    enum nk_err err = hosting_try_start(hosting, &reason);
+    enum nk_err err = test_host_try_start(node, &reason);
     cr_assert_eq(err, expected, "%s: %s", nk_err_name(err), reason);
-    cr_expect_null(hosting->role);
+    cr_expect_null(node->role);
     cr_expect_not_null(strstr(reason, words), "%s", reason);
 }
 
-static void expect_served(struct hosting *hosting, uint32_t shard)
+static void expect_served(struct test_host *node, uint32_t shard)
 {
-    hosting->shard = shard;
-    uint64_t put = hosting_send_put(hosting, "new", "1");
-    hosting_settle(hosting);
-    cr_expect_eq(hosting_err(hosting, put), NK_OK);
+    node->shard = shard;
+    uint64_t put = test_host_send_put(node, "new", "1");
+    test_host_settle(node);
+    cr_expect_eq(test_host_err(node, put), NK_OK);
 }
 
-static void expect_quarantined(struct hosting *hosting, uint32_t shard)
+static void expect_quarantined(struct test_host *node, uint32_t shard)
 {
-    hosting->shard = shard;
-    uint64_t get = hosting_send_get(hosting, "k0", "");
-    uint64_t put = hosting_send_put(hosting, "k0", "new");
-    hosting_settle(hosting);
-    cr_expect_neq(hosting_err(hosting, get), NK_OK);
-    cr_expect_neq(hosting_err(hosting, put), NK_OK);
-    cr_expect_not_null(strstr(hosting_reply(hosting, get)->message, "damaged"));
-    cr_expect_not_null(strstr(hosting_reply(hosting, put)->message, "damaged"));
+    node->shard = shard;
+    uint64_t get = test_host_send_get(node, "k0", "");
+    uint64_t put = test_host_send_put(node, "k0", "new");
+    test_host_settle(node);
+    cr_expect_neq(test_host_err(node, get), NK_OK);
+    cr_expect_neq(test_host_err(node, put), NK_OK);
+    cr_expect_not_null(strstr(test_host_reply(node, get)->message, "damaged"));
+    cr_expect_not_null(strstr(test_host_reply(node, put)->message, "damaged"));
 }
 
-static int is_quarantined(struct hosting *hosting, uint32_t shard)
+static int is_quarantined(struct test_host *node, uint32_t shard)
 {
-    hosting->shard = shard;
-    uint64_t get = hosting_send_get(hosting, "k0", "");
-    hosting_settle(hosting);
-    if (hosting_err(hosting, get) == NK_OK || hosting_err(hosting, get) == NK_NOT_FOUND) {
+    node->shard = shard;
+    uint64_t get = test_host_send_get(node, "k0", "");
+    test_host_settle(node);
+    if (test_host_err(node, get) == NK_OK || test_host_err(node, get) == NK_NOT_FOUND) {
         return 0;
     }
-    cr_expect_not_null(strstr(hosting_reply(hosting, get)->message, "damaged"));
+    cr_expect_not_null(strstr(test_host_reply(node, get)->message, "damaged"));
     return 1;
 }
 
-static void must_start(struct hosting *hosting)
+static void must_start(struct test_host *node)
 {
     const char *reason;
-    cr_assert_eq(hosting_try_start(hosting, &reason), NK_OK, "%s", reason);
-    hosting_meet(hosting);
+    cr_assert_eq(test_host_try_start(node, &reason), NK_OK, "%s", reason);
+    test_host_connect_gateway(node);
 }
 
 Test(shardhost_recovery, rejects_data_without_its_log)
 {
-    struct hosting hosting;
-    open_with_data(&hosting);
-    remove_log(&hosting);
-    expect_start_fails(&hosting, NK_INVALID, "raft log");
+    struct test_host node;
+    open_with_data(&node);
+    remove_log(&node);
+    expect_start_fails(&node, NK_INVALID, "raft log");
     char name[128];
-    cr_expect(!find_file(&hosting, "raft", ".", name, sizeof name), "no new log was made");
+    cr_expect(!find_file(&node, "raft", ".", name, sizeof name), "no new log was made");
 
     /* The failed start must not change the outcome of the next one. */
-    expect_start_fails(&hosting, NK_INVALID, "raft log");
-    fake_env_close(&hosting.fake);
+    expect_start_fails(&node, NK_INVALID, "raft log");
+    fake_env_close(&node.fake);
 }
 
 Test(shardhost_recovery, rejects_missing_log_even_without_tables)
 {
-    struct hosting hosting;
-    hosting_open(&hosting);
-    hosting_kill(&hosting);
-    remove_log(&hosting);
-    expect_start_fails(&hosting, NK_INVALID, "raft log");
-    fake_env_close(&hosting.fake);
+    struct test_host node;
+    test_host_open(&node);
+    test_host_kill(&node);
+    remove_log(&node);
+    expect_start_fails(&node, NK_INVALID, "raft log");
+    fake_env_close(&node.fake);
 }
 
 Test(shardhost_recovery, rejects_data_without_its_identity)
 {
-    struct hosting hosting;
-    open_with_data(&hosting);
-    const struct nk_meta *meta = &hosting.fake.env.meta;
+    struct test_host node;
+    open_with_data(&node);
+    const struct nk_meta *meta = &node.fake.env.meta;
     cr_assert_eq(meta->ops->remove(meta->ctx, nk_bytes_of_string("identity")), NK_OK);
-    expect_start_fails(&hosting, NK_INVALID, "identity");
+    expect_start_fails(&node, NK_INVALID, "identity");
 
     /* The tables alone must also prevent the start. */
-    remove_log(&hosting);
-    expect_start_fails(&hosting, NK_INVALID, "identity");
-    fake_env_close(&hosting.fake);
+    remove_log(&node);
+    expect_start_fails(&node, NK_INVALID, "identity");
+    fake_env_close(&node.fake);
 }
 
 Test(shardhost_recovery, rejects_data_of_another_node)
 {
-    struct hosting hosting;
-    open_with_data(&hosting);
-    hosting.fake.config.node_id = "n2";
-    expect_start_fails(&hosting, NK_INVALID,
-                       "the data belongs to node n1, the configuration says n2");
-    hosting.fake.config.node_id = "n1";
-    must_start(&hosting);
-    hosting_close(&hosting);
+    struct test_host node;
+    open_with_data(&node);
+    node.fake.config.node_id = "n2";
+    expect_start_fails(&node, NK_INVALID, "the data belongs to node n1, the configuration says n2");
+    node.fake.config.node_id = "n1";
+    must_start(&node);
+    test_host_close(&node);
 }
 
 Test(shardhost_recovery, rejects_corrupt_or_truncated_identity)
 {
-    struct hosting hosting;
-    open_with_data(&hosting);
+    struct test_host node;
+    open_with_data(&node);
     struct nk_buf image = {0};
-    get_identity(&hosting, &image);
+    get_identity(&node, &image);
     for (size_t i = 0; i < image.size; i++) {
         image.data[i] ^= 1;
-        set_identity(&hosting, nk_buf_bytes(&image));
-        expect_start_fails(&hosting, NK_CORRUPT, "identity");
+        set_identity(&node, nk_buf_bytes(&image));
+        expect_start_fails(&node, NK_CORRUPT, "identity");
         image.data[i] ^= 1;
         if (i != 20) {
-            set_identity(&hosting, nk_bytes_of(image.data, i));
-            expect_start_fails(&hosting, NK_CORRUPT, "identity");
+            set_identity(&node, nk_bytes_of(image.data, i));
+            expect_start_fails(&node, NK_CORRUPT, "identity");
         }
     }
     nk_buf_deinit(&image);
-    fake_env_close(&hosting.fake);
+    fake_env_close(&node.fake);
 }
 
 static void seal(struct nk_buf *image)
@@ -193,41 +192,41 @@ static void seal(struct nk_buf *image)
 }
 
 /* Rewrites the identity in the format of release 0.1.0 (version 2) or 0.2.0 (version 3). */
-static void set_earlier_identity(struct hosting *hosting, uint32_t version)
+static void set_earlier_identity(struct test_host *node, uint32_t version)
 {
     struct nk_buf image = {0};
-    get_identity(hosting, &image);
+    get_identity(node, &image);
     nk_put_u32(image.data, version);
 
     /* These versions had no store ID. */
     memmove(image.data + 26, image.data + 54, image.size - 54);
     image.size -= 28;
     seal(&image);
-    set_identity(hosting, nk_buf_bytes(&image));
+    set_identity(node, nk_buf_bytes(&image));
     nk_buf_deinit(&image);
 }
 
 Test(shardhost_recovery, rejects_identity_from_a_newer_version)
 {
-    struct hosting hosting;
-    open_with_data(&hosting);
+    struct test_host node;
+    open_with_data(&node);
     struct nk_buf image = {0};
-    get_identity(&hosting, &image);
+    get_identity(&node, &image);
     nk_put_u32(image.data, 6);
     seal(&image);
-    set_identity(&hosting, nk_buf_bytes(&image));
+    set_identity(&node, nk_buf_bytes(&image));
     nk_buf_deinit(&image);
-    expect_start_fails(&hosting, NK_FORMAT_TOO_NEW, "written by a newer version");
-    fake_env_close(&hosting.fake);
+    expect_start_fails(&node, NK_FORMAT_TOO_NEW, "written by a newer version");
+    fake_env_close(&node.fake);
 }
 
-static struct identity stored_identity(struct hosting *hosting)
+static struct identity stored_identity(struct test_host *node)
 {
     char memory[256];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
     struct identity identity;
-    cr_assert_eq(identity_read(&hosting->fake.context, &identity, &reason), NK_OK, "%s", memory);
+    cr_assert_eq(identity_read(&node->fake.context, &identity, &reason), NK_OK, "%s", memory);
     return identity;
 }
 
@@ -235,127 +234,127 @@ static struct identity stored_identity(struct hosting *hosting)
 Test(shardhost_recovery, an_identity_of_an_earlier_version_gets_a_store_and_keeps_its_cluster)
 {
     for (uint32_t version = 1; version <= 3; version++) {
-        struct hosting hosting;
-        open_with_data(&hosting);
-        cr_assert_eq(nk_fs_remove(&hosting.fake.env.fs, REGISTRY_FILE), NK_OK);
-        struct identity before = stored_identity(&hosting);
+        struct test_host node;
+        open_with_data(&node);
+        cr_assert_eq(nk_fs_remove(&node.fake.env.fs, REGISTRY_FILE), NK_OK);
+        struct identity before = stored_identity(&node);
         if (version == 1) {
             struct nk_buf image = {0};
-            get_identity(&hosting, &image);
-            set_identity(&hosting, nk_bytes_of(image.data + 4, 20));
+            get_identity(&node, &image);
+            set_identity(&node, nk_bytes_of(image.data + 4, 20));
             nk_buf_deinit(&image);
         } else {
-            set_earlier_identity(&hosting, version);
+            set_earlier_identity(&node, version);
         }
-        cr_assert_eq(stored_identity(&hosting).store, 0);
-        must_start(&hosting);
-        expect_served(&hosting, HOSTING_SHARD);
-        hosting_kill(&hosting);
-        struct identity after = stored_identity(&hosting);
+        cr_assert_eq(stored_identity(&node).store, 0);
+        must_start(&node);
+        expect_served(&node, TEST_HOST_SHARD);
+        test_host_kill(&node);
+        struct identity after = stored_identity(&node);
         cr_expect_arr_eq(after.cluster_id, before.cluster_id, sizeof after.cluster_id);
         cr_expect_neq(after.store, 0);
-        cr_expect(after.log_made);
-        fake_env_close(&hosting.fake);
+        cr_expect(after.log_created);
+        fake_env_close(&node.fake);
     }
 }
 
 /* Version 1 does not record that a log existed, but the tables prove it. */
 Test(shardhost_recovery, data_of_version_1_whose_log_is_gone_is_refused)
 {
-    struct hosting hosting;
-    open_with_data(&hosting);
+    struct test_host node;
+    open_with_data(&node);
     struct nk_buf image = {0};
-    get_identity(&hosting, &image);
-    set_identity(&hosting, nk_bytes_of(image.data + 4, 20));
+    get_identity(&node, &image);
+    set_identity(&node, nk_bytes_of(image.data + 4, 20));
     nk_buf_deinit(&image);
-    remove_log(&hosting);
-    expect_start_fails(&hosting, NK_INVALID, "raft log");
-    fake_env_close(&hosting.fake);
+    remove_log(&node);
+    expect_start_fails(&node, NK_INVALID, "raft log");
+    fake_env_close(&node.fake);
 }
 
 Test(shardhost_recovery, restart_increments_the_incarnation)
 {
-    struct hosting hosting;
-    hosting_open(&hosting);
-    struct identity first = stored_identity(&hosting);
+    struct test_host node;
+    test_host_open(&node);
+    struct identity first = stored_identity(&node);
     cr_expect_eq(first.incarnation, 1);
-    hosting_kill(&hosting);
-    must_start(&hosting);
-    struct identity second = stored_identity(&hosting);
+    test_host_kill(&node);
+    must_start(&node);
+    struct identity second = stored_identity(&node);
     cr_expect_eq(second.store, first.store);
     cr_expect_eq(second.incarnation, first.incarnation + 1);
-    hosting_close(&hosting);
+    test_host_close(&node);
 }
 
 /* A peer may still rely on support that an earlier incarnation granted with a longer timeout. */
 Test(shardhost_recovery, keeps_the_longer_support_duration_until_it_expires)
 {
-    struct hosting hosting;
-    hosting_open(&hosting);
-    uint32_t longer = hosting.fake.config.raft.election_timeout_min_ms;
-    hosting_kill(&hosting);
+    struct test_host node;
+    test_host_open(&node);
+    uint32_t longer = node.fake.config.raft.election_timeout_min_ms;
+    test_host_kill(&node);
     uint32_t shorter = longer / 2;
-    hosting.fake.config.raft.election_timeout_min_ms = shorter;
-    hosting.fake.config.raft.lease_ms = shorter * 9 / 10;
-    hosting.fake.config.raft.heartbeat_ms = shorter / 5;
-    must_start(&hosting);
-    hosting_settle(&hosting);
-    cr_expect_eq(stored_identity(&hosting).support_ms, longer);
-    uint64_t by_loop = hosting.fake.loop_calls[FAKE_ENV_META_PUT];
-    fake_env_advance(&hosting.fake, 1000 + longer);
-    hosting_settle(&hosting);
-    cr_expect_eq(stored_identity(&hosting).support_ms, shorter);
-    cr_expect_eq(hosting.fake.loop_calls[FAKE_ENV_META_PUT], by_loop);
-    hosting_close(&hosting);
+    node.fake.config.raft.election_timeout_min_ms = shorter;
+    node.fake.config.raft.lease_ms = shorter * 9 / 10;
+    node.fake.config.raft.heartbeat_ms = shorter / 5;
+    must_start(&node);
+    test_host_settle(&node);
+    cr_expect_eq(stored_identity(&node).support_ms, longer);
+    uint64_t by_loop = node.fake.loop_calls[FAKE_ENV_META_PUT];
+    fake_env_advance(&node.fake, 1000 + longer);
+    test_host_settle(&node);
+    cr_expect_eq(stored_identity(&node).support_ms, shorter);
+    cr_expect_eq(node.fake.loop_calls[FAKE_ENV_META_PUT], by_loop);
+    test_host_close(&node);
 }
 
-static void remove_tree(struct hosting *hosting, const char *directory)
+static void remove_tree(struct test_host *node, const char *directory)
 {
     char name[128];
-    while (find_file(hosting, directory, "", name, sizeof name)) {
-        cr_assert_eq(nk_fs_remove(&hosting->fake.env.fs, name), NK_OK);
+    while (find_file(node, directory, "", name, sizeof name)) {
+        cr_assert_eq(nk_fs_remove(&node->fake.env.fs, name), NK_OK);
     }
-    cr_assert_eq(nk_fs_remove(&hosting->fake.env.fs, directory), NK_OK);
+    cr_assert_eq(nk_fs_remove(&node->fake.env.fs, directory), NK_OK);
 }
 
 /* Creates a shard that was flushed long ago, so that the log has only its term, vote and released
  * position. */
-static void open_with_cold_data(struct hosting *hosting)
+static void open_with_cold_data(struct test_host *node)
 {
-    hosting_open(hosting);
-    hosting_kill(hosting);
-    hosting->fake.config.raft.segment_bytes = 64 * NK_KIB;
-    must_start(hosting);
-    put_many(hosting, 12);
-    expect_served(hosting, 5);
-    hosting->shard = 7;
-    put_many(hosting, 100);
+    test_host_open(node);
+    test_host_kill(node);
+    node->fake.config.raft.segment_bytes = 64 * NK_KIB;
+    must_start(node);
+    put_many(node, 12);
+    expect_served(node, 5);
+    node->shard = 7;
+    put_many(node, 100);
 
     /* Log truncation flushes the cold shards one at a time. */
     for (size_t i = 0; i < 10; i++) {
-        fake_env_advance(&hosting->fake, 1000);
-        hosting_settle(hosting);
-        put_many(hosting, 20);
+        fake_env_advance(&node->fake, 1000);
+        test_host_settle(node);
+        put_many(node, 20);
     }
-    cr_assert(!sim_fs_exists(hosting->fake.fs, "raft/0000000000000001.log"));
-    hosting_kill(hosting);
+    cr_assert(!sim_fs_exists(node->fake.fs, "raft/0000000000000001.log"));
+    test_host_kill(node);
 }
 
 /* Corrupts the manifest of shard 3 or deletes one of its tables. Saves the file's original contents
  * in *out_whole. */
-static void corrupt_tree(struct hosting *hosting, const char *file, char *name, size_t size,
+static void corrupt_tree(struct test_host *node, const char *file, char *name, size_t size,
                          struct nk_buf *out_whole)
 {
-    cr_assert(find_file(hosting, "lsm/shard-3", file, name, size));
-    sim_fs_read(hosting->fake.fs, name, out_whole);
+    cr_assert(find_file(node, "lsm/shard-3", file, name, size));
+    sim_fs_read(node->fake.fs, name, out_whole);
     if (strcmp(file, "manifest") != 0) {
-        cr_assert_eq(nk_fs_remove(&hosting->fake.env.fs, name), NK_OK);
+        cr_assert_eq(nk_fs_remove(&node->fake.env.fs, name), NK_OK);
         return;
     }
 
     /* Flip every byte, because a single byte might be unused. */
     for (size_t at = 0; at < out_whole->size; at++) {
-        sim_fs_flip(hosting->fake.fs, name, at, 1);
+        sim_fs_flip(node->fake.fs, name, at, 1);
     }
 }
 
@@ -366,40 +365,40 @@ static const char *const tree_files[] = {"manifest", ".sst"};
 Test(shardhost_recovery, corruption_quarantines_only_the_affected_shard)
 {
     for (size_t i = 0; i < NK_COUNT_OF(tree_files); i++) {
-        struct hosting hosting;
-        open_with_cold_data(&hosting);
-        must_start(&hosting);
-        hosting.shard = 3;
-        uint64_t put = hosting_send_put(&hosting, "last", "only in the log");
-        hosting_settle(&hosting);
-        cr_assert_eq(hosting_err(&hosting, put), NK_OK);
-        hosting_kill(&hosting);
+        struct test_host node;
+        open_with_cold_data(&node);
+        must_start(&node);
+        node.shard = 3;
+        uint64_t put = test_host_send_put(&node, "last", "only in the log");
+        test_host_settle(&node);
+        cr_assert_eq(test_host_err(&node, put), NK_OK);
+        test_host_kill(&node);
         char name[128];
         struct nk_buf whole = {0};
-        corrupt_tree(&hosting, tree_files[i], name, sizeof name, &whole);
-        uint64_t errors = hosting.fake.log_counts[NK_LOG_ERROR];
-        must_start(&hosting);
-        cr_expect_eq(hosting.fake.log_counts[NK_LOG_ERROR], errors + 1);
-        expect_quarantined(&hosting, 3);
-        expect_served(&hosting, 5);
-        hosting.shard = 7;
+        corrupt_tree(&node, tree_files[i], name, sizeof name, &whole);
+        uint64_t errors = node.fake.log_counts[NK_LOG_ERROR];
+        must_start(&node);
+        cr_expect_eq(node.fake.log_counts[NK_LOG_ERROR], errors + 1);
+        expect_quarantined(&node, 3);
+        expect_served(&node, 5);
+        node.shard = 7;
 
         /* Write enough that segments would normally be deleted. */
-        put_many(&hosting, 1500);
-        fake_env_advance(&hosting.fake, 1000);
+        put_many(&node, 1500);
+        fake_env_advance(&node.fake, 1000);
 
         /* Housekeeping must skip the quarantined shard. */
-        hosting_settle(&hosting);
-        expect_quarantined(&hosting, 3);
-        hosting_kill(&hosting);
-        sim_fs_put(hosting.fake.fs, name, nk_buf_bytes(&whole));
+        test_host_settle(&node);
+        expect_quarantined(&node, 3);
+        test_host_kill(&node);
+        sim_fs_put(node.fake.fs, name, nk_buf_bytes(&whole));
         nk_buf_deinit(&whole);
-        must_start(&hosting);
-        hosting.shard = 3;
-        uint64_t get = hosting_send_get(&hosting, "last", "");
-        hosting_settle(&hosting);
-        cr_expect_str_eq(hosting_value(&hosting, get), "only in the log", "%s", tree_files[i]);
-        hosting_close(&hosting);
+        must_start(&node);
+        node.shard = 3;
+        uint64_t get = test_host_send_get(&node, "last", "");
+        test_host_settle(&node);
+        cr_expect_str_eq(test_host_value(&node, get), "only in the log", "%s", tree_files[i]);
+        test_host_close(&node);
     }
 }
 
@@ -407,42 +406,42 @@ Test(shardhost_recovery, corruption_quarantines_only_the_affected_shard)
 Test(shardhost_recovery, rebuilds_corrupt_tables_from_a_complete_log)
 {
     for (size_t i = 0; i < NK_COUNT_OF(tree_files); i++) {
-        struct hosting hosting;
-        hosting_open(&hosting);
-        put_many(&hosting, 12);
-        uint64_t put = hosting_send_put(&hosting, "last", "1");
-        hosting_settle(&hosting);
-        cr_assert_eq(hosting_err(&hosting, put), NK_OK);
-        hosting_kill(&hosting);
+        struct test_host node;
+        test_host_open(&node);
+        put_many(&node, 12);
+        uint64_t put = test_host_send_put(&node, "last", "1");
+        test_host_settle(&node);
+        cr_assert_eq(test_host_err(&node, put), NK_OK);
+        test_host_kill(&node);
         char name[128];
         struct nk_buf whole = {0};
-        corrupt_tree(&hosting, tree_files[i], name, sizeof name, &whole);
+        corrupt_tree(&node, tree_files[i], name, sizeof name, &whole);
         nk_buf_deinit(&whole);
         for (size_t start = 0; start < 3; start++) {
-            must_start(&hosting);
-            hosting.shard = 3;
-            uint64_t first = hosting_send_get(&hosting, "k0", "");
-            uint64_t last = hosting_send_get(&hosting, "last", "");
-            hosting_settle(&hosting);
-            cr_expect_eq(strlen(hosting_value(&hosting, first)), 3999, "start %zu", start);
-            cr_expect_str_eq(hosting_value(&hosting, last), "1", "start %zu", start);
+            must_start(&node);
+            node.shard = 3;
+            uint64_t first = test_host_send_get(&node, "k0", "");
+            uint64_t last = test_host_send_get(&node, "last", "");
+            test_host_settle(&node);
+            cr_expect_eq(strlen(test_host_value(&node, first)), 3999, "start %zu", start);
+            cr_expect_str_eq(test_host_value(&node, last), "1", "start %zu", start);
 
             /* Cause a flush, so that the log releases entries. */
-            put_many(&hosting, 4);
-            hosting_kill(&hosting);
+            put_many(&node, 4);
+            test_host_kill(&node);
         }
-        cr_expect_eq(hosting.fake.log_counts[NK_LOG_ERROR], 0);
-        fake_env_close(&hosting.fake);
+        cr_expect_eq(node.fake.log_counts[NK_LOG_ERROR], 0);
+        fake_env_close(&node.fake);
     }
 }
 
 /* Checks that the replica is reported to gossip, because gateways contact only the replicas that
  * gossip lists. */
-static void expect_replica_reported(struct hosting *hosting, uint32_t shard)
+static void expect_replica_reported(struct test_host *node, uint32_t shard)
 {
-    hosting_register(hosting);
+    test_host_register(node);
     const Norikv__Internal__V1__ShardReport *report =
-        (const Norikv__Internal__V1__ShardReport *)fake_env_sent(&hosting->fake,
+        (const Norikv__Internal__V1__ShardReport *)fake_env_sent(&node->fake,
                                                                  NK_FRAME_SHARD_REPORT);
     cr_assert_not_null(report);
     size_t i = 0;
@@ -456,121 +455,121 @@ static void expect_replica_reported(struct hosting *hosting, uint32_t shard)
 
 Test(shardhost_recovery, quarantines_missing_tree_if_the_log_is_truncated)
 {
-    struct hosting hosting;
-    open_with_cold_data(&hosting);
-    remove_tree(&hosting, "lsm/shard-3");
+    struct test_host node;
+    open_with_cold_data(&node);
+    remove_tree(&node, "lsm/shard-3");
 
     /* The first start leaves an empty tree behind. */
     for (size_t start = 0; start < 2; start++) {
-        must_start(&hosting);
-        cr_expect_str_eq(hosting.fake.log_message,
+        must_start(&node);
+        cr_expect_str_eq(node.fake.log_message,
                          "the shard is quarantined: its data cannot be trusted");
-        expect_quarantined(&hosting, 3);
-        expect_replica_reported(&hosting, 3);
-        expect_served(&hosting, 5);
-        expect_served(&hosting, 7);
+        expect_quarantined(&node, 3);
+        expect_replica_reported(&node, 3);
+        expect_served(&node, 5);
+        expect_served(&node, 7);
 
         /* Force the shard's records to be carried over to a new segment. */
-        put_many(&hosting, 100);
-        expect_quarantined(&hosting, 3);
-        hosting_kill(&hosting);
+        put_many(&node, 100);
+        expect_quarantined(&node, 3);
+        test_host_kill(&node);
     }
-    fake_env_close(&hosting.fake);
+    fake_env_close(&node.fake);
 }
 
 /* No data is lost as long as the log has every entry. */
 Test(shardhost_recovery, rebuilds_missing_tree_from_a_complete_log)
 {
-    struct hosting hosting;
-    open_with_data(&hosting);
-    remove_tree(&hosting, "lsm/shard-3");
-    must_start(&hosting);
-    uint64_t get = hosting_send_get(&hosting, "k0", "");
-    hosting_settle(&hosting);
-    cr_expect_eq(strlen(hosting_value(&hosting, get)), 3999);
-    hosting_close(&hosting);
+    struct test_host node;
+    open_with_data(&node);
+    remove_tree(&node, "lsm/shard-3");
+    must_start(&node);
+    uint64_t get = test_host_send_get(&node, "k0", "");
+    test_host_settle(&node);
+    cr_expect_eq(strlen(test_host_value(&node, get)), 3999);
+    test_host_close(&node);
 }
 
 /* Fails each I/O call of the startup in turn. A log error aborts the startup, and a table error
  * quarantines the shard. In both cases, the next start finds all data intact. */
 Test(shardhost_recovery, read_error_quarantines_only_the_affected_shard)
 {
-    struct hosting hosting;
-    open_with_data(&hosting);
-    must_start(&hosting);
-    expect_served(&hosting, 5);
-    hosting_kill(&hosting);
+    struct test_host node;
+    open_with_data(&node);
+    must_start(&node);
+    expect_served(&node, 5);
+    test_host_kill(&node);
     size_t quarantined = 0;
     bool failed = true;
     for (uint64_t operation = 1; failed; operation++) {
-        uint64_t errors = hosting.fake.log_counts[NK_LOG_ERROR];
-        uint64_t faults = sim_fs_io_faults(hosting.fake.fs);
-        sim_fs_fail_at(hosting.fake.fs, operation, NK_IO);
+        uint64_t errors = node.fake.log_counts[NK_LOG_ERROR];
+        uint64_t faults = sim_fs_io_faults(node.fake.fs);
+        sim_fs_fail_at(node.fake.fs, operation, NK_IO);
         const char *reason;
-        enum nk_err err = hosting_try_start(&hosting, &reason);
-        failed = sim_fs_io_faults(hosting.fake.fs) > faults;
-        sim_fs_fail_at(hosting.fake.fs, UINT64_MAX, NK_IO);
+        enum nk_err err = test_host_try_start(&node, &reason);
+        failed = sim_fs_io_faults(node.fake.fs) > faults;
+        sim_fs_fail_at(node.fake.fs, UINT64_MAX, NK_IO);
         if (err != NK_OK) {
             cr_expect_null(strstr(reason, "shard-"), "%s", reason);
             continue;
         }
-        size_t told = hosting.fake.log_counts[NK_LOG_ERROR] - errors;
-        hosting_meet(&hosting);
-        const struct host *host = hosting.role;
+        size_t told = node.fake.log_counts[NK_LOG_ERROR] - errors;
+        test_host_connect_gateway(&node);
+        const struct host *host = node.role;
         size_t found = host->by_id[host->total_shards]->state == REPLICA_QUARANTINED;
         for (uint32_t id = 0; id < host->total_shards; id++) {
-            found += (size_t)is_quarantined(&hosting, id);
+            found += (size_t)is_quarantined(&node, id);
         }
         cr_expect_eq(found, told);
         quarantined += told;
-        hosting_kill(&hosting);
+        test_host_kill(&node);
     }
     cr_expect_gt(quarantined, 3);
-    must_start(&hosting);
-    hosting.shard = 3;
-    uint64_t get = hosting_send_get(&hosting, "k0", "");
-    hosting_settle(&hosting);
-    cr_expect_eq(strlen(hosting_value(&hosting, get)), 3999);
-    hosting_close(&hosting);
+    must_start(&node);
+    node.shard = 3;
+    uint64_t get = test_host_send_get(&node, "k0", "");
+    test_host_settle(&node);
+    cr_expect_eq(strlen(test_host_value(&node, get)), 3999);
+    test_host_close(&node);
 }
 
 /* An older program must not modify the data. */
 Test(shardhost_recovery, rejects_tree_from_a_newer_version)
 {
-    struct hosting hosting;
-    open_with_data(&hosting);
+    struct test_host node;
+    open_with_data(&node);
     struct nk_buf manifest = {0};
-    sim_fs_read(hosting.fake.fs, "lsm/shard-3/manifest", &manifest);
+    sim_fs_read(node.fake.fs, "lsm/shard-3/manifest", &manifest);
 
     /* Change the version in the first slot and update its checksum. */
     nk_put_u32(manifest.data + 8, 99);
     uint32_t crc = nk_crc32c(nk_bytes_of(manifest.data, 12));
     nk_put_u32(manifest.data + 12, nk_crc32c_extend(crc, nk_bytes_of(manifest.data + 16, 16)));
-    cr_assert_eq(nk_fs_remove(&hosting.fake.env.fs, "lsm/shard-3/manifest"), NK_OK);
-    sim_fs_put(hosting.fake.fs, "lsm/shard-3/manifest", nk_buf_bytes(&manifest));
+    cr_assert_eq(nk_fs_remove(&node.fake.env.fs, "lsm/shard-3/manifest"), NK_OK);
+    sim_fs_put(node.fake.fs, "lsm/shard-3/manifest", nk_buf_bytes(&manifest));
     nk_buf_deinit(&manifest);
-    expect_start_fails(&hosting, NK_FORMAT_TOO_NEW, "shard 3 cannot be opened");
-    expect_start_fails(&hosting, NK_FORMAT_TOO_NEW, "written by a newer version");
-    fake_env_close(&hosting.fake);
+    expect_start_fails(&node, NK_FORMAT_TOO_NEW, "shard 3 cannot be opened");
+    expect_start_fails(&node, NK_FORMAT_TOO_NEW, "written by a newer version");
+    fake_env_close(&node.fake);
 }
 
 Test(shardhost_recovery, rejects_log_without_its_newest_segment)
 {
-    struct hosting hosting;
-    hosting_open(&hosting);
+    struct test_host node;
+    test_host_open(&node);
 
     /* The entries of this shard pin the oldest segment. */
-    expect_served(&hosting, 5);
-    hosting.shard = 3;
-    put_many(&hosting, 1500);
-    hosting_kill(&hosting);
+    expect_served(&node, 5);
+    node.shard = 3;
+    put_many(&node, 1500);
+    test_host_kill(&node);
     char name[128];
-    cr_assert(find_file(&hosting, "raft", ".top", name, sizeof name));
+    cr_assert(find_file(&node, "raft", ".top", name, sizeof name));
     (void)memcpy(strrchr(name, '.'), ".log", 4);
-    cr_assert_eq(nk_fs_remove(&hosting.fake.env.fs, name), NK_OK);
-    expect_start_fails(&hosting, NK_CORRUPT, "the newest segment is missing");
-    expect_start_fails(&hosting, NK_CORRUPT, name);
-    fake_env_close(&hosting.fake);
+    cr_assert_eq(nk_fs_remove(&node.fake.env.fs, name), NK_OK);
+    expect_start_fails(&node, NK_CORRUPT, "the newest segment is missing");
+    expect_start_fails(&node, NK_CORRUPT, name);
+    fake_env_close(&node.fake);
 }
 
 static void ignore(void *visitor, const struct raftlog_record *record)
@@ -580,12 +579,12 @@ static void ignore(void *visitor, const struct raftlog_record *record)
 }
 
 /* Replaces the log with one that contains only `records`. */
-static void replace_log(struct hosting *hosting, const struct raftlog_record *records, size_t count)
+static void replace_log(struct test_host *node, const struct raftlog_record *records, size_t count)
 {
-    remove_log(hosting);
+    remove_log(node);
     struct raftlog_options options = {.segment_bytes = 4 * NK_MIB, .recycled_max = 0};
     struct raftlog *log;
-    cr_assert_eq(raftlog_open(&hosting->fake.env.fs, "raft", &options, ignore, NULL, &log, NULL),
+    cr_assert_eq(raftlog_open(&node->fake.env.fs, "raft", &options, ignore, NULL, &log, NULL),
                  NK_OK);
     for (size_t i = 0; i < count; i++) {
         if (records[i].kind == RAFTLOG_FORGET) {
@@ -600,12 +599,12 @@ static void replace_log(struct hosting *hosting, const struct raftlog_record *re
     }
     raftlog_close(&log);
     /* Clears the replica IDs of the other shards, which the rewritten log does not contain. */
-    const struct nk_meta *meta = &hosting->fake.env.meta;
+    const struct nk_meta *meta = &node->fake.env.meta;
     const struct nk_bytes key = nk_bytes_of_string("replica-ids/0");
     struct nk_buf ids = {0};
     if (meta->ops->get(meta->ctx, key, &ids) == NK_OK) {
-        for (size_t id = 0; id <= hosting->fake.config.cluster.total_shards; id++) {
-            if (id != HOSTING_SHARD) {
+        for (size_t id = 0; id <= node->fake.config.cluster.total_shards; id++) {
+            if (id != TEST_HOST_SHARD) {
                 nk_put_u64(ids.data + 4 + 8 * id, 0);
             }
         }
@@ -639,13 +638,13 @@ Test(shardhost_recovery, quarantines_shard_if_log_and_tables_disagree)
         {{ENTRY(1, 1, RAFT_ENTRY_NOOP)}, 1},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct hosting hosting;
-        open_with_data(&hosting);
-        replace_log(&hosting, cases[i].records, cases[i].count);
-        must_start(&hosting);
-        expect_quarantined(&hosting, 3);
-        expect_served(&hosting, 5);
-        hosting_close(&hosting);
+        struct test_host node;
+        open_with_data(&node);
+        replace_log(&node, cases[i].records, cases[i].count);
+        must_start(&node);
+        expect_quarantined(&node, 3);
+        expect_served(&node, 5);
+        test_host_close(&node);
     }
 }
 
@@ -660,13 +659,13 @@ Test(shardhost_recovery, quarantines_shard_with_invalid_entries)
         {{state, ENTRY(2, 1, RAFT_ENTRY_NOOP), ENTRY(2, 3, RAFT_ENTRY_NOOP)}},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct hosting hosting;
-        hosting_open(&hosting);
-        hosting_kill(&hosting);
-        replace_log(&hosting, cases[i].records, NK_COUNT_OF(cases[i].records));
-        must_start(&hosting);
-        expect_quarantined(&hosting, 3);
-        hosting_close(&hosting);
+        struct test_host node;
+        test_host_open(&node);
+        test_host_kill(&node);
+        replace_log(&node, cases[i].records, NK_COUNT_OF(cases[i].records));
+        must_start(&node);
+        expect_quarantined(&node, 3);
+        test_host_close(&node);
     }
 }
 
@@ -674,12 +673,12 @@ Test(shardhost_recovery, rejects_entry_from_a_newer_version)
 {
     const struct raftlog_record records[] = {{.kind = RAFTLOG_STATE, .shard = 3, .term = 4},
                                              ENTRY(2, 1, 77)};
-    struct hosting hosting;
-    hosting_open(&hosting);
-    hosting_kill(&hosting);
-    replace_log(&hosting, records, NK_COUNT_OF(records));
-    expect_start_fails(&hosting, NK_FORMAT_TOO_NEW, "a shard's state cannot be read");
-    fake_env_close(&hosting.fake);
+    struct test_host node;
+    test_host_open(&node);
+    test_host_kill(&node);
+    replace_log(&node, records, NK_COUNT_OF(records));
+    expect_start_fails(&node, NK_FORMAT_TOO_NEW, "a shard's state cannot be read");
+    fake_env_close(&node.fake);
 }
 #undef ENTRY
 
@@ -696,28 +695,28 @@ Test(shardhost_recovery, replicas_of_earlier_versions_get_an_id)
     const struct raftlog_record states[] = {
         {.kind = RAFTLOG_STATE, .shard = 3, .term = 4, .index = UINT64_C(0x123456789ABCDEF1)},
     };
-    struct hosting hosting;
-    hosting_open_unformed(&hosting);
-    hosting_kill(&hosting);
-    replace_log(&hosting, states, 1);
-    must_start(&hosting);
-    expect_served(&hosting, 3);
-    hosting_kill(&hosting);
+    struct test_host node;
+    test_host_open_without_groups(&node);
+    test_host_kill(&node);
+    replace_log(&node, states, 1);
+    must_start(&node);
+    expect_served(&node, 3);
+    test_host_kill(&node);
     struct raftlog_options options = {.segment_bytes = 4 * NK_MIB};
     struct raftlog_record last = {0};
     struct raftlog *log;
-    cr_assert_eq(
-        raftlog_open(&hosting.fake.env.fs, "raft", &options, take_state, &last, &log, NULL), NK_OK);
+    cr_assert_eq(raftlog_open(&node.fake.env.fs, "raft", &options, take_state, &last, &log, NULL),
+                 NK_OK);
     cr_expect_eq(last.index, 1, "its own vote");
     cr_expect_eq(last.state.replica, 1);
     struct raft_configuration configuration;
     cr_assert(raft_configuration_decode(raftlog_configuration(log, 3, 0), &configuration));
     cr_expect_eq(configuration.count, 1);
     cr_expect_eq(configuration.members[0].id, 1);
-    cr_expect_eq(configuration.members[0].store, stored_identity(&hosting).store);
+    cr_expect_eq(configuration.members[0].store, stored_identity(&node).store);
     cr_expect_eq(configuration.members[0].after, RAFT_VOTER);
     raftlog_close(&log);
-    fake_env_close(&hosting.fake);
+    fake_env_close(&node.fake);
 }
 
 /* The shard has moved to other nodes, so recreating the replica here would create a second
@@ -729,115 +728,115 @@ Test(shardhost_recovery, does_not_recreate_a_destroyed_replica)
         {.kind = RAFTLOG_FORGET, .shard = 3},
         {.kind = RAFTLOG_STATE, .shard = 4, .term = 4, .state = {.replica = 1}},
     };
-    struct hosting hosting;
-    hosting_open(&hosting);
-    hosting_kill(&hosting);
-    replace_log(&hosting, records, 3);
-    must_start(&hosting);
-    const struct host *host = hosting.role;
+    struct test_host node;
+    test_host_open(&node);
+    test_host_kill(&node);
+    replace_log(&node, records, 3);
+    must_start(&node);
+    const struct host *host = node.role;
     cr_expect_null(host->by_id[3]);
     cr_expect_not_null(host->by_id[4]);
-    hosting_close(&hosting);
+    test_host_close(&node);
 }
 
-static uint64_t highest_id(struct hosting *hosting, uint32_t shard)
+static uint64_t highest_id(struct test_host *node, uint32_t shard)
 {
     char memory[256];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
     struct replica_ids ids;
-    cr_assert_eq(replica_ids_open(&hosting->fake.context, &ids, &reason), NK_OK, "%s", memory);
+    cr_assert_eq(replica_ids_open(&node->fake.context, &ids, &reason), NK_OK, "%s", memory);
     uint64_t highest = ids.highest[shard];
     replica_ids_close(&ids);
     return highest;
 }
 
 /* Stops at the moment when the registry is known and no data shard has a replica yet. */
-static void open_before_shard_exists(struct hosting *hosting)
+static void open_before_shard_exists(struct test_host *node)
 {
-    hosting_open_unformed(hosting);
-    while (membership_registry(hosting->role) == NULL) {
-        hosting_tick(hosting);
-        cr_assert_gt(fake_env_run_jobs(&hosting->fake), 0);
+    test_host_open_without_groups(node);
+    while (membership_registry(node->role) == NULL) {
+        test_host_tick(node);
+        cr_assert_gt(fake_env_run_jobs(&node->fake), 0);
     }
 }
 
 /* The replica cannot become the leader before its vote counts, so requests fail until then. */
 Test(shardhost_recovery, new_replica_votes_only_after_its_id_is_durable)
 {
-    struct hosting hosting;
-    open_before_shard_exists(&hosting);
-    fake_env_fail_from(&hosting.fake, FAKE_ENV_META_PUT, 1, NK_NO_SPACE);
-    uint64_t put = hosting_send_put(&hosting, "a", "1");
-    hosting_settle(&hosting);
-    cr_expect_eq(hosting_err(&hosting, put), NK_NO_SPACE);
-    cr_expect_eq(highest_id(&hosting, 3), 0);
-    fake_env_clear_fault(&hosting.fake, FAKE_ENV_META_PUT);
-    fake_env_advance(&hosting.fake, 999);
-    put = hosting_send_put(&hosting, "a", "1");
-    hosting_settle(&hosting);
-    cr_expect_eq(hosting_err(&hosting, put), NK_NO_SPACE, "it is tried again each second");
-    fake_env_advance(&hosting.fake, 1);
-    hosting_settle(&hosting);
-    expect_served(&hosting, 3);
-    cr_expect_eq(highest_id(&hosting, 3), 1);
-    hosting_close(&hosting);
+    struct test_host node;
+    open_before_shard_exists(&node);
+    fake_env_fail_from(&node.fake, FAKE_ENV_META_PUT, 1, NK_NO_SPACE);
+    uint64_t put = test_host_send_put(&node, "a", "1");
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, put), NK_NO_SPACE);
+    cr_expect_eq(highest_id(&node, 3), 0);
+    fake_env_clear_fault(&node.fake, FAKE_ENV_META_PUT);
+    fake_env_advance(&node.fake, 999);
+    put = test_host_send_put(&node, "a", "1");
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, put), NK_NO_SPACE, "it is tried again each second");
+    fake_env_advance(&node.fake, 1);
+    test_host_settle(&node);
+    expect_served(&node, 3);
+    cr_expect_eq(highest_id(&node, 3), 1);
+    test_host_close(&node);
 }
 
 Test(shardhost_recovery, writes_replica_ids_off_the_event_loop)
 {
-    struct hosting hosting;
-    open_before_shard_exists(&hosting);
-    uint64_t by_loop = hosting.fake.loop_calls[FAKE_ENV_META_PUT];
-    expect_served(&hosting, 3);
-    cr_expect_eq(hosting.fake.loop_calls[FAKE_ENV_META_PUT], by_loop);
-    cr_expect_eq(highest_id(&hosting, 3), 1);
-    hosting_close(&hosting);
+    struct test_host node;
+    open_before_shard_exists(&node);
+    uint64_t by_loop = node.fake.loop_calls[FAKE_ENV_META_PUT];
+    expect_served(&node, 3);
+    cr_expect_eq(node.fake.loop_calls[FAKE_ENV_META_PUT], by_loop);
+    cr_expect_eq(highest_id(&node, 3), 1);
+    test_host_close(&node);
 }
 
 /* If the log has no record of the shard, the old replica's vote has been lost. */
 Test(shardhost_recovery, never_reuses_a_replica_id)
 {
-    struct hosting hosting;
-    hosting_open(&hosting);
-    expect_served(&hosting, 3);
-    hosting_kill(&hosting);
-    replace_log(&hosting, NULL, 0);
-    must_start(&hosting);
-    uint64_t put = hosting_send_put(&hosting, "a", "1");
-    hosting_settle(&hosting);
-    cr_expect_eq(hosting_err(&hosting, put), NK_NOT_LEADER);
-    cr_expect_null(((const struct host *)hosting.role)->by_id[3]);
-    hosting_close(&hosting);
+    struct test_host node;
+    test_host_open(&node);
+    expect_served(&node, 3);
+    test_host_kill(&node);
+    replace_log(&node, NULL, 0);
+    must_start(&node);
+    uint64_t put = test_host_send_put(&node, "a", "1");
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, put), NK_NOT_LEADER);
+    cr_expect_null(((const struct host *)node.role)->by_id[3]);
+    test_host_close(&node);
 }
 
 Test(shardhost_recovery, replica_id_write_error_is_fatal)
 {
-    struct hosting hosting;
-    open_before_shard_exists(&hosting);
-    fake_env_fail_from(&hosting.fake, FAKE_ENV_META_PUT, 1, NK_IO);
-    (void)hosting_send_put(&hosting, "a", "1");
-    hosting_settle(&hosting);
+    struct test_host node;
+    open_before_shard_exists(&node);
+    fake_env_fail_from(&node.fake, FAKE_ENV_META_PUT, 1, NK_IO);
+    (void)test_host_send_put(&node, "a", "1");
+    test_host_settle(&node);
     const char *reason;
-    cr_expect_eq(hosting_fault(&hosting, &reason), NK_IO);
+    cr_expect_eq(test_host_fault(&node, &reason), NK_IO);
     cr_expect_not_null(strstr(reason, "id of a new replica"), "%s", reason);
-    hosting_close(&hosting);
+    test_host_close(&node);
 }
 
 Test(shardhost_recovery, logs_a_truncated_log_tail)
 {
-    struct hosting hosting;
-    hosting_open(&hosting);
-    uint64_t put = hosting_send_put(&hosting, "a", "1");
-    hosting_settle(&hosting);
-    cr_assert_eq(hosting_err(&hosting, put), NK_OK);
-    hosting_kill(&hosting);
-    uint64_t warnings = hosting.fake.log_counts[NK_LOG_WARN];
-    must_start(&hosting);
-    cr_expect_eq(hosting.fake.log_counts[NK_LOG_WARN], warnings, "the log is whole");
-    hosting_kill(&hosting);
+    struct test_host node;
+    test_host_open(&node);
+    uint64_t put = test_host_send_put(&node, "a", "1");
+    test_host_settle(&node);
+    cr_assert_eq(test_host_err(&node, put), NK_OK);
+    test_host_kill(&node);
+    uint64_t warnings = node.fake.log_counts[NK_LOG_WARN];
+    must_start(&node);
+    cr_expect_eq(node.fake.log_counts[NK_LOG_WARN], warnings, "the log is whole");
+    test_host_kill(&node);
     struct nk_buf log = {0};
-    sim_fs_read(hosting.fake.fs, "raft/0000000000000001.log", &log);
+    sim_fs_read(node.fake.fs, "raft/0000000000000001.log", &log);
     size_t end = log.size;
     while (log.data[end - 1] == 0) {
         end--;
@@ -846,9 +845,9 @@ Test(shardhost_recovery, logs_a_truncated_log_tail)
 
     /* Round up to the offset at which the next group commit would start. */
     end = (end + 511) / 512 * 512;
-    sim_fs_flip(hosting.fake.fs, "raft/0000000000000001.log", end, 1);
-    warnings = hosting.fake.log_counts[NK_LOG_WARN];
-    must_start(&hosting);
-    cr_expect_eq(hosting.fake.log_counts[NK_LOG_WARN], warnings + 1);
-    hosting_close(&hosting);
+    sim_fs_flip(node.fake.fs, "raft/0000000000000001.log", end, 1);
+    warnings = node.fake.log_counts[NK_LOG_WARN];
+    must_start(&node);
+    cr_expect_eq(node.fake.log_counts[NK_LOG_WARN], warnings + 1);
+    test_host_close(&node);
 }

@@ -7,7 +7,7 @@
 #include "services/shardhost/raftlog/raftlog.h"
 #include "services/shardhost/store/replica_ids.h"
 
-#include "tests/unit/shardhost/hosting.h"
+#include "tests/unit/shardhost/test_host.h"
 
 TestSuite(shardhost_upgrade, .timeout = 120);
 
@@ -38,21 +38,21 @@ static void copy_old(void *visitor, const struct raftlog_record *record)
     old->payload = nk_bytes_of(payload, record->payload.size);
 }
 
-static struct raftlog *open_log(struct hosting *hosting, struct log_copy *copy)
+static struct raftlog *open_log(struct test_host *node, struct log_copy *copy)
 {
     const struct raftlog_options options = {.segment_bytes = 4 * NK_MIB};
     struct raftlog *log;
-    cr_assert_eq(raftlog_open(&hosting->fake.env.fs, "raft", &options, copy_old, copy, &log, NULL),
+    cr_assert_eq(raftlog_open(&node->fake.env.fs, "raft", &options, copy_old, copy, &log, NULL),
                  NK_OK);
     return log;
 }
 
-static void make_log_old(struct hosting *hosting)
+static void make_log_old(struct test_host *node)
 {
     static struct log_copy copy;
     copy.count = 0;
     nk_arena_init(&copy.payloads, 4 * NK_KIB, NK_MIB);
-    struct raftlog *log = open_log(hosting, &copy);
+    struct raftlog *log = open_log(node, &copy);
     for (size_t i = 0, count = copy.count; i < count; i++) {
         raftlog_forget(log, copy.records[i].shard);
     }
@@ -66,9 +66,9 @@ static void make_log_old(struct hosting *hosting)
     nk_arena_deinit(&copy.payloads);
 }
 
-static void make_identity_old(struct hosting *hosting)
+static void make_identity_old(struct test_host *node)
 {
-    const struct nk_meta *meta = &hosting->fake.env.meta;
+    const struct nk_meta *meta = &node->fake.env.meta;
     struct nk_bytes key = nk_bytes_of_string("identity");
     struct nk_buf image = {0};
     cr_assert_eq(meta->ops->get(meta->ctx, key, &image), NK_OK);
@@ -81,39 +81,39 @@ static void make_identity_old(struct hosting *hosting)
     cr_assert_eq(meta->ops->remove(meta->ctx, nk_bytes_of_string("replica-ids/0")), NK_OK);
 }
 
-static void put(struct hosting *hosting, uint32_t shard, const char *value)
+static void put(struct test_host *node, uint32_t shard, const char *value)
 {
-    hosting->shard = shard;
-    uint64_t id = hosting_send_put(hosting, "k", value);
-    hosting_settle(hosting);
-    cr_assert_eq(hosting_err(hosting, id), NK_OK);
+    node->shard = shard;
+    uint64_t id = test_host_send_put(node, "k", value);
+    test_host_settle(node);
+    cr_assert_eq(test_host_err(node, id), NK_OK);
 }
 
-static void open_with_old_data(struct hosting *hosting)
+static void open_with_old_data(struct test_host *node)
 {
-    hosting_open(hosting);
-    put(hosting, 3, "three");
-    put(hosting, 5, "five");
-    hosting_kill(hosting);
-    make_log_old(hosting);
-    make_identity_old(hosting);
+    test_host_open(node);
+    put(node, 3, "three");
+    put(node, 5, "five");
+    test_host_kill(node);
+    make_log_old(node);
+    make_identity_old(node);
 }
 
-static void expect_complete(struct hosting *hosting)
+static void expect_complete(struct test_host *node)
 {
     const char *reason;
-    cr_assert_eq(hosting_try_start(hosting, &reason), NK_OK, "%s", reason);
-    hosting_meet(hosting);
-    for (hosting->shard = 3; hosting->shard <= 5; hosting->shard += 2) {
-        uint64_t get = hosting_send_get(hosting, "k", "");
-        hosting_settle(hosting);
-        cr_expect_str_eq(hosting_value(hosting, get), hosting->shard == 3 ? "three" : "five");
+    cr_assert_eq(test_host_try_start(node, &reason), NK_OK, "%s", reason);
+    test_host_connect_gateway(node);
+    for (node->shard = 3; node->shard <= 5; node->shard += 2) {
+        uint64_t get = test_host_send_get(node, "k", "");
+        test_host_settle(node);
+        cr_expect_str_eq(test_host_value(node, get), node->shard == 3 ? "three" : "five");
     }
     char memory[256];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
     struct replica_ids ids;
-    cr_assert_eq(replica_ids_open(&hosting->fake.context, &ids, &text), NK_OK);
+    cr_assert_eq(replica_ids_open(&node->fake.context, &ids, &text), NK_OK);
     cr_expect_eq(ids.highest[3], 1);
     cr_expect_eq(ids.highest[4], 1);
     cr_expect_eq(ids.highest[5], 1);
@@ -125,23 +125,23 @@ Test(shardhost_upgrade, a_power_loss_at_any_point_of_the_first_start_changes_not
     bool finished = false;
     uint64_t operations = 0;
     for (; !finished; operations++) {
-        struct hosting hosting;
+        struct test_host node;
         struct nk_prng prng;
         nk_prng_init(&prng, operations);
-        open_with_old_data(&hosting);
-        sim_fs_cut_power_after(hosting.fake.fs, operations);
+        open_with_old_data(&node);
+        sim_fs_cut_power_after(node.fake.fs, operations);
         const char *reason;
-        if (hosting_try_start(&hosting, &reason) == NK_OK) {
-            hosting_meet(&hosting);
-            hosting.shard = 3;
-            uint64_t get = hosting_send_get(&hosting, "k", "");
-            hosting_settle(&hosting);
-            finished = hosting_reply(&hosting, get) != NULL && hosting_err(&hosting, get) == NK_OK;
-            hosting_kill(&hosting);
+        if (test_host_try_start(&node, &reason) == NK_OK) {
+            test_host_connect_gateway(&node);
+            node.shard = 3;
+            uint64_t get = test_host_send_get(&node, "k", "");
+            test_host_settle(&node);
+            finished = test_host_reply(&node, get) != NULL && test_host_err(&node, get) == NK_OK;
+            test_host_kill(&node);
         }
-        sim_fs_crash(hosting.fake.fs, &prng);
-        expect_complete(&hosting);
-        hosting_close(&hosting);
+        sim_fs_crash(node.fake.fs, &prng);
+        expect_complete(&node);
+        test_host_close(&node);
     }
     cr_expect_gt(operations, 20, "%llu", (unsigned long long)operations);
 }

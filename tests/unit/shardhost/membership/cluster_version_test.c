@@ -6,24 +6,24 @@
 #include "services/shardhost/shardhost.h"
 #include "services/shardhost/membership/cluster_version.h"
 
-#include "tests/unit/shardhost/trio.h"
+#include "tests/unit/shardhost/test_cluster.h"
 
 TestSuite(shardhost_versions, .timeout = 60);
 
-static uint32_t announced_version(const struct hosting *hosting)
+static uint32_t announced_version(const struct test_host *node)
 {
-    const struct host *host = hosting->role;
+    const struct host *host = node->role;
     return nk_member_self(host->member)->cluster_version;
 }
 
 Test(shardhost_versions, single_node_cluster_uses_its_build_version)
 {
-    struct hosting hosting;
-    hosting_open(&hosting);
-    cr_assert_eq(hosting_put_many(&hosting, 1), 1);
-    fake_env_advance(&hosting.fake, 1000);
-    hosting_tick(&hosting);
+    struct test_host node;
+    test_host_open(&node);
+    cr_assert_eq(test_host_put_many(&node, 1), 1);
+    fake_env_advance(&node.fake, 1000);
+    test_host_tick(&node);
     cr_expect_gt(cluster_version_of_build(), 0);
-    cr_expect_eq(announced_version(&hosting), cluster_version_of_build());
-    hosting_close(&hosting);
+    cr_expect_eq(announced_version(&node), cluster_version_of_build());
+    test_host_close(&node);
 }

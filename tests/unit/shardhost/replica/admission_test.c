@@ -5,7 +5,7 @@
 
 #include "services/shardhost/replica/replica.h"
 
-#include "tests/unit/shardhost/trio.h"
+#include "tests/unit/shardhost/test_cluster.h"
 
 TestSuite(shardhost_disk_quorum, .timeout = 400);
 
@@ -22,34 +22,34 @@ enum disk_fault {
 static const char *const names[DISK_FAULT_COUNT] = {"well", "full", "nearly full", "hangs"};
 
 struct situation {
-    enum disk_fault disks[TRIO_HOSTS];
+    enum disk_fault disks[TEST_CLUSTER_HOSTS];
 
-    /* The host whose two peers cannot reach each other, or TRIO_HOSTS if all links work. */
+    /* The host whose two peers cannot reach each other, or TEST_CLUSTER_HOSTS if all links work. */
     size_t cut;
 };
 
-static void inject_faults(struct trio *trio, const struct situation *situation)
+static void inject_faults(struct test_cluster *cluster, const struct situation *situation)
 {
-    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
         enum disk_fault fault = situation->disks[at];
-        trio->disk_hangs[at] = fault == HANGS;
+        cluster->disk_stalled[at] = fault == HANGS;
         if (fault == FULL || fault == NEARLY_FULL) {
-            trio_limit_disk(trio, at, fault == FULL ? 75 : 25);
+            test_cluster_limit_disk(cluster, at, fault == FULL ? 75 : 25);
         }
     }
-    if (situation->cut < TRIO_HOSTS) {
-        size_t one = (situation->cut + 1) % TRIO_HOSTS;
-        size_t other = (situation->cut + 2) % TRIO_HOSTS;
-        trio->cut[one][other] = trio->cut[other][one] = true;
+    if (situation->cut < TEST_CLUSTER_HOSTS) {
+        size_t one = (situation->cut + 1) % TEST_CLUSTER_HOSTS;
+        size_t other = (situation->cut + 2) % TEST_CLUSTER_HOSTS;
+        cluster->cut[one][other] = cluster->cut[other][one] = true;
     }
 }
 
 /* Returns whether two connected hosts both have disks no worse than `worst`. */
 static bool has_quorum(const struct situation *situation, enum disk_fault worst)
 {
-    for (size_t i = 0; i < TRIO_HOSTS; i++) {
-        size_t one = (i + 1) % TRIO_HOSTS;
-        size_t other = (i + 2) % TRIO_HOSTS;
+    for (size_t i = 0; i < TEST_CLUSTER_HOSTS; i++) {
+        size_t one = (i + 1) % TEST_CLUSTER_HOSTS;
+        size_t other = (i + 2) % TEST_CLUSTER_HOSTS;
         if (i != situation->cut && situation->disks[one] <= worst &&
             situation->disks[other] <= worst) {
             return true;
@@ -58,60 +58,60 @@ static bool has_quorum(const struct situation *situation, enum disk_fault worst)
     return false;
 }
 
-/* Returns the host that considers itself the leader, or TRIO_HOSTS. */
-static size_t leader_of(const struct trio *trio)
+/* Returns the host that considers itself the leader, or TEST_CLUSTER_HOSTS. */
+static size_t leader_of(const struct test_cluster *cluster)
 {
-    for (size_t at = 0; at < TRIO_HOSTS; at++) {
-        const struct host *host = trio->hosts[at].role;
-        if (host->by_id[HOSTING_SHARD]->leads) {
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        const struct host *host = cluster->hosts[at].role;
+        if (host->by_id[TEST_HOST_SHARD]->leads) {
             return at;
         }
     }
-    return TRIO_HOSTS;
+    return TEST_CLUSTER_HOSTS;
 }
 
 /* Sends a write with a five-second deadline and follows leader changes as a gateway does. Returns
  * NK_NOT_LEADER if there is no leader, or NK_TIMEOUT if no response arrives. */
-static enum nk_err write_within_deadline(struct trio *trio, bool is_put)
+static enum nk_err write_within_deadline(struct test_cluster *cluster, bool is_put)
 {
-    size_t asked = TRIO_HOSTS;
+    size_t asked = TEST_CLUSTER_HOSTS;
     uint64_t id = 0;
     for (size_t ms = 0; ms < 5000; ms++) {
-        size_t leader = leader_of(trio);
-        if (leader != TRIO_HOSTS && leader != asked) {
-            struct hosting *hosting = &trio->hosts[leader];
+        size_t leader = leader_of(cluster);
+        if (leader != TEST_CLUSTER_HOSTS && leader != asked) {
+            struct test_host *node = &cluster->hosts[leader];
             asked = leader;
-            id = is_put ? hosting_send_put(hosting, "a", "1") : hosting_send_delete(hosting, "a");
+            id = is_put ? test_host_send_put(node, "a", "1") : test_host_send_delete(node, "a");
         }
-        trio_run(trio, 1);
-        if (asked != TRIO_HOSTS && hosting_reply(&trio->hosts[asked], id) != NULL) {
-            enum nk_err err = hosting_err(&trio->hosts[asked], id);
+        test_cluster_run(cluster, 1);
+        if (asked != TEST_CLUSTER_HOSTS && test_host_reply(&cluster->hosts[asked], id) != NULL) {
+            enum nk_err err = test_host_err(&cluster->hosts[asked], id);
             if (err != NK_NOT_LEADER) {
                 return err;
             }
-            asked = TRIO_HOSTS;
+            asked = TEST_CLUSTER_HOSTS;
         }
     }
-    return asked == TRIO_HOSTS ? NK_NOT_LEADER : NK_TIMEOUT;
+    return asked == TEST_CLUSTER_HOSTS ? NK_NOT_LEADER : NK_TIMEOUT;
 }
 
 static void check_situation(const struct situation *situation)
 {
-    struct trio trio;
-    trio_open(&trio);
-    inject_faults(&trio, situation);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    inject_faults(&cluster, situation);
 
     /* A stall is detected only after a write to the disk. */
-    (void)write_within_deadline(&trio, false);
-    enum nk_err put = write_within_deadline(&trio, true);
-    enum nk_err deletion = write_within_deadline(&trio, false);
+    (void)write_within_deadline(&cluster, false);
+    enum nk_err put = write_within_deadline(&cluster, true);
+    enum nk_err deletion = write_within_deadline(&cluster, false);
     bool as_wanted = put != NK_TIMEOUT && put != NK_INVALID &&
                      (deletion == NK_OK) == has_quorum(situation, NEARLY_FULL) &&
                      deletion != NK_TIMEOUT && (put == NK_OK || !has_quorum(situation, HEALTHY));
     cr_expect(as_wanted, "disks: %s, %s, %s; cut %zu: put %s, delete %s",
               names[situation->disks[0]], names[situation->disks[1]], names[situation->disks[2]],
               situation->cut, nk_err_name(put), nk_err_name(deletion));
-    trio_close(&trio);
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_disk_quorum, writes_complete_under_all_disk_and_link_faults)
@@ -125,7 +125,7 @@ Test(shardhost_disk_quorum, writes_complete_under_all_disk_and_link_faults)
             /* Skip the case, because it is symmetric to another one. */
             continue;
         }
-        for (situation.cut = 0; situation.cut <= TRIO_HOSTS; situation.cut++) {
+        for (situation.cut = 0; situation.cut <= TEST_CLUSTER_HOSTS; situation.cut++) {
             check_situation(&situation);
         }
     }

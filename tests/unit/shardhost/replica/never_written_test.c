@@ -7,7 +7,7 @@
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/shardhost.h"
 
-#include "tests/unit/shardhost/trio.h"
+#include "tests/unit/shardhost/test_cluster.h"
 #include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/catchup/snapshot_budget.h"
 
@@ -16,185 +16,185 @@ TestSuite(shardhost_never_written, .timeout = 60);
 #define DIRECTORY   "lsm/shard-3"
 #define VERSION_0_5 ((uint32_t)0x000500)
 
-static struct replica *replica_of(const struct hosting *hosting)
+static struct replica *replica_of(const struct test_host *node)
 {
-    const struct host *host = hosting->role;
-    return host->by_id[HOSTING_SHARD];
+    const struct host *host = node->role;
+    return host->by_id[TEST_HOST_SHARD];
 }
 
-static uint64_t applied_index(const struct hosting *hosting)
+static uint64_t applied_index(const struct test_host *node)
 {
     struct shardhost_replica replica;
-    cr_assert(shardhost_inspect(hosting->role, HOSTING_SHARD, &replica));
+    cr_assert(shardhost_inspect(node->role, TEST_HOST_SHARD, &replica));
     return replica.applied;
 }
 
 /* Overrides the cluster version that the host knows. */
-static void set_cluster_version(struct hosting *hosting, uint32_t version)
+static void set_cluster_version(struct test_host *node, uint32_t version)
 {
-    const struct host *host = hosting->role;
+    const struct host *host = node->role;
     struct nk_cluster_member self = *nk_member_self(host->member);
     self.cluster_version = version;
     nk_member_change(host->member, &self);
 }
 
 /* Makes the host drop every segment that it has written so far. */
-static void truncate_log(struct hosting *hosting)
+static void truncate_log(struct test_host *node)
 {
-    struct host *host = hosting->role;
+    struct host *host = node->role;
     raftlog_set_retained_max(host->log, 0);
     raftlog_close_segment(host->log);
     for (size_t i = 0; i < 4; i++) {
         log_truncation_request_flush(host);
-        hosting_settle(hosting);
+        test_host_settle(node);
     }
     struct raftlog_location place;
-    cr_assert_not(raftlog_find(host->log, HOSTING_SHARD, applied_index(hosting), &place));
+    cr_assert_not(raftlog_find(host->log, TEST_HOST_SHARD, applied_index(node), &place));
 }
 
-static const char *get(struct hosting *hosting, const char *key)
+static const char *get(struct test_host *node, const char *key)
 {
-    uint64_t id = hosting_send_get(hosting, key, "");
-    hosting_settle(hosting);
-    cr_assert_eq(hosting_err(hosting, id), NK_OK);
-    return hosting_value(hosting, id);
+    uint64_t id = test_host_send_get(node, key, "");
+    test_host_settle(node);
+    cr_assert_eq(test_host_err(node, id), NK_OK);
+    return test_host_value(node, id);
 }
 
-static void put(struct hosting *hosting, const char *key, const char *value)
+static void put(struct test_host *node, const char *key, const char *value)
 {
-    uint64_t id = hosting_send_put(hosting, key, value);
-    hosting_settle(hosting);
-    cr_assert_eq(hosting_err(hosting, id), NK_OK);
+    uint64_t id = test_host_send_put(node, key, value);
+    test_host_settle(node);
+    cr_assert_eq(test_host_err(node, id), NK_OK);
 }
 
-static void restart(struct hosting *hosting)
+static void restart(struct test_host *node)
 {
-    hosting_restart(hosting);
-    set_cluster_version(hosting, NK_REGISTRY_SINCE_VERSION);
+    test_host_restart(node);
+    set_cluster_version(node, NK_REGISTRY_SINCE_VERSION);
 }
 
-static void open_released(struct hosting *hosting)
+static void open_released(struct test_host *node)
 {
-    hosting_open(hosting);
-    set_cluster_version(hosting, NK_REGISTRY_SINCE_VERSION);
-    cr_assert_str_eq(get(hosting, "key"), "");
-    truncate_log(hosting);
+    test_host_open(node);
+    set_cluster_version(node, NK_REGISTRY_SINCE_VERSION);
+    cr_assert_str_eq(get(node, "key"), "");
+    truncate_log(node);
 }
 
-static void expect_never_written(const struct hosting *hosting)
+static void expect_never_written(const struct test_host *node)
 {
-    const struct replica *replica = replica_of(hosting);
+    const struct replica *replica = replica_of(node);
     cr_expect_eq(replica->state, REPLICA_RUNNING);
     cr_expect_not(replica_is_written(replica));
     cr_expect_null(replica->metrics);
-    cr_expect_not(sim_fs_exists(hosting->fake.fs, DIRECTORY));
-    cr_expect_eq(nk_health_row(hosting->fake.context.health, HOSTING_SHARD)->status,
+    cr_expect_not(sim_fs_exists(node->fake.fs, DIRECTORY));
+    cr_expect_eq(nk_health_row(node->fake.context.health, TEST_HOST_SHARD)->status,
                  NK_SHARD_UNUSED);
 }
 
 /* Removes the directory of a stopped host. */
-static void remove_tables(struct hosting *hosting)
+static void remove_tables(struct test_host *node)
 {
-    struct nk_fs fs = sim_fs_handle(hosting->fake.fs);
+    struct nk_fs fs = sim_fs_handle(node->fake.fs);
     struct lsm_options options = {.memtable_bytes = NK_MIB, .write_buffer_total_bytes = NK_MIB};
     struct lsm_engine *engine;
     lsm_engine_open(&fs, &options, &engine);
-    cr_assert(sim_fs_exists(hosting->fake.fs, DIRECTORY));
+    cr_assert(sim_fs_exists(node->fake.fs, DIRECTORY));
     cr_assert_eq(lsm_remove(engine, DIRECTORY), NK_OK);
     lsm_engine_close(&engine);
 }
 
 Test(shardhost_never_written, log_truncation_and_restarts_create_no_directory)
 {
-    struct hosting hosting;
-    open_released(&hosting);
+    struct test_host node;
+    open_released(&node);
     for (size_t round = 0; round < 3; round++) {
-        uint64_t applied = applied_index(&hosting);
-        restart(&hosting);
-        cr_expect_str_eq(get(&hosting, "key"), "");
-        cr_expect_gt(applied_index(&hosting), applied);
+        uint64_t applied = applied_index(&node);
+        restart(&node);
+        cr_expect_str_eq(get(&node, "key"), "");
+        cr_expect_gt(applied_index(&node), applied);
         if (round != 1) {
-            truncate_log(&hosting);
+            truncate_log(&node);
         }
-        expect_never_written(&hosting);
+        expect_never_written(&node);
     }
-    hosting_close(&hosting);
+    test_host_close(&node);
 }
 
 Test(shardhost_never_written, the_first_write_after_a_release_survives_restarts)
 {
-    struct hosting hosting;
-    open_released(&hosting);
-    put(&hosting, "key", "value");
-    cr_expect(replica_is_written(replica_of(&hosting)));
-    cr_expect_not_null(replica_of(&hosting)->metrics);
-    restart(&hosting);
-    cr_expect_str_eq(get(&hosting, "key"), "value");
-    truncate_log(&hosting);
-    cr_expect(sim_fs_exists(hosting.fake.fs, DIRECTORY));
-    restart(&hosting);
-    cr_expect_str_eq(get(&hosting, "key"), "value");
-    hosting_close(&hosting);
+    struct test_host node;
+    open_released(&node);
+    put(&node, "key", "value");
+    cr_expect(replica_is_written(replica_of(&node)));
+    cr_expect_not_null(replica_of(&node)->metrics);
+    restart(&node);
+    cr_expect_str_eq(get(&node, "key"), "value");
+    truncate_log(&node);
+    cr_expect(sim_fs_exists(node.fake.fs, DIRECTORY));
+    restart(&node);
+    cr_expect_str_eq(get(&node, "key"), "value");
+    test_host_close(&node);
 }
 
 Test(shardhost_never_written, a_power_loss_during_the_first_flush_loses_nothing)
 {
     bool interrupted = true;
     for (uint64_t operations = 0; interrupted; operations++) {
-        struct hosting hosting;
-        open_released(&hosting);
-        put(&hosting, "key", "value");
-        struct host *host = hosting.role;
+        struct test_host node;
+        open_released(&node);
+        put(&node, "key", "value");
+        struct host *host = node.role;
         raftlog_close_segment(host->log);
         log_truncation_request_flush(host);
-        sim_fs_cut_power_after(hosting.fake.fs, operations);
+        sim_fs_cut_power_after(node.fake.fs, operations);
         for (size_t i = 0; i < 4; i++) {
-            hosting_tick(&hosting);
-            (void)fake_env_run_jobs(&hosting.fake);
+            test_host_tick(&node);
+            (void)fake_env_run_jobs(&node.fake);
         }
-        interrupted = sim_fs_power_missed(hosting.fake.fs);
-        hosting_kill(&hosting);
+        interrupted = sim_fs_power_missed(node.fake.fs);
+        test_host_kill(&node);
         struct nk_prng prng;
         nk_prng_init(&prng, operations);
-        sim_fs_crash(hosting.fake.fs, &prng);
+        sim_fs_crash(node.fake.fs, &prng);
         const char *reason;
-        cr_assert_eq(hosting_try_start(&hosting, &reason), NK_OK, "%s", reason);
-        hosting_meet(&hosting);
-        cr_expect_str_eq(get(&hosting, "key"), "value");
+        cr_assert_eq(test_host_try_start(&node, &reason), NK_OK, "%s", reason);
+        test_host_connect_gateway(&node);
+        cr_expect_str_eq(get(&node, "key"), "value");
         cr_expect(interrupted || operations > 10);
-        hosting_close(&hosting);
+        test_host_close(&node);
     }
 }
 
 Test(shardhost_never_written, a_missing_directory_of_a_written_replica_is_corruption)
 {
-    struct hosting hosting;
-    open_released(&hosting);
-    put(&hosting, "key", "value");
-    truncate_log(&hosting);
-    hosting_kill(&hosting);
-    remove_tables(&hosting);
+    struct test_host node;
+    open_released(&node);
+    put(&node, "key", "value");
+    truncate_log(&node);
+    test_host_kill(&node);
+    remove_tables(&node);
     const char *reason;
-    cr_assert_eq(hosting_try_start(&hosting, &reason), NK_OK, "%s", reason);
-    cr_expect_eq(replica_of(&hosting)->state, REPLICA_QUARANTINED);
-    cr_expect(replica_is_written(replica_of(&hosting)));
-    hosting_close(&hosting);
+    cr_assert_eq(test_host_try_start(&node, &reason), NK_OK, "%s", reason);
+    cr_expect_eq(replica_of(&node)->state, REPLICA_QUARANTINED);
+    cr_expect(replica_is_written(replica_of(&node)));
+    test_host_close(&node);
 }
 
 Test(shardhost_never_written, corrupt_tables_are_rebuilt_if_the_log_has_every_command)
 {
-    struct hosting hosting;
-    open_released(&hosting);
-    put(&hosting, "key", "value");
-    lsm_request_flush(replica_of(&hosting)->db);
-    hosting_settle(&hosting);
-    hosting_kill(&hosting);
-    sim_fs_put(hosting.fake.fs, DIRECTORY "/manifest", nk_bytes_of_string("corrupt"));
+    struct test_host node;
+    open_released(&node);
+    put(&node, "key", "value");
+    lsm_request_flush(replica_of(&node)->db);
+    test_host_settle(&node);
+    test_host_kill(&node);
+    sim_fs_put(node.fake.fs, DIRECTORY "/manifest", nk_bytes_of_string("corrupt"));
     const char *reason;
-    cr_assert_eq(hosting_try_start(&hosting, &reason), NK_OK, "%s", reason);
-    hosting_meet(&hosting);
-    cr_expect_str_eq(get(&hosting, "key"), "value");
-    hosting_close(&hosting);
+    cr_assert_eq(test_host_try_start(&node, &reason), NK_OK, "%s", reason);
+    test_host_connect_gateway(&node);
+    cr_expect_str_eq(get(&node, "key"), "value");
+    test_host_close(&node);
 }
 
 Test(shardhost_never_written, admin_requests_create_no_directory)
@@ -204,112 +204,113 @@ Test(shardhost_never_written, admin_requests_create_no_directory)
         NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_COMPACT,
         NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TAKE_CHECKPOINT,
     };
-    struct hosting hosting;
-    open_released(&hosting);
+    struct test_host node;
+    open_released(&node);
     Norikv__Internal__V1__TreeRequest request = NORIKV__INTERNAL__V1__TREE_REQUEST__INIT;
     request.operation = 1;
-    request.index = applied_index(&hosting);
+    request.index = applied_index(&node);
     for (size_t i = 0; i < NK_COUNT_OF(ops); i++) {
-        uint64_t id = hosting_send_message(&hosting, ops[i], &request.base);
-        hosting_settle(&hosting);
-        cr_expect_eq(hosting_err(&hosting, id), NK_OK);
+        uint64_t id = test_host_send_message(&node, ops[i], &request.base);
+        test_host_settle(&node);
+        cr_expect_eq(test_host_err(&node, id), NK_OK);
     }
-    fake_env_advance(&hosting.fake, 600 * 1000);
-    hosting_settle(&hosting);
-    expect_never_written(&hosting);
-    hosting_close(&hosting);
+    fake_env_advance(&node.fake, 600 * 1000);
+    test_host_settle(&node);
+    expect_never_written(&node);
+    test_host_close(&node);
 }
 
 /* Stops host 2, appends entries that are not commands, and removes those entries from the memory
  * and the logs of the other hosts, so that host 2 needs a snapshot. */
-static void open_with_lagging_follower(struct trio *trio, uint32_t version)
+static void open_with_lagging_follower(struct test_cluster *cluster, uint32_t version)
 {
-    trio_open(trio);
-    trio_run(trio, 200);
-    trio_kill(trio, 2);
+    test_cluster_open(cluster);
+    test_cluster_run(cluster, 200);
+    test_cluster_kill(cluster, 2);
     for (size_t round = 0; round < 2; round++) {
         for (size_t at = 0; at < 2; at++) {
-            set_cluster_version(&trio->hosts[at], version);
-            truncate_log(&trio->hosts[at]);
-            trio_kill(trio, at);
-            trio_start(trio, at);
-            set_cluster_version(&trio->hosts[at], version);
+            set_cluster_version(&cluster->hosts[at], version);
+            truncate_log(&cluster->hosts[at]);
+            test_cluster_kill(cluster, at);
+            test_cluster_start(cluster, at);
+            set_cluster_version(&cluster->hosts[at], version);
         }
-        (void)trio_leader(trio, 5000);
-        trio_run(trio, 200);
+        (void)test_cluster_leader(cluster, 5000);
+        test_cluster_run(cluster, 200);
     }
 }
 
-static void rejoin(struct trio *trio, uint32_t version)
+static void rejoin(struct test_cluster *cluster, uint32_t version)
 {
-    trio_start(trio, 2);
-    set_cluster_version(&trio->hosts[2], version);
-    trio_run(trio, 1000);
-    struct host *host = trio->hosts[2].role;
+    test_cluster_start(cluster, 2);
+    set_cluster_version(&cluster->hosts[2], version);
+    test_cluster_run(cluster, 1000);
+    struct host *host = cluster->hosts[2].role;
     cr_expect_eq(nk_counter_get(&host->metrics.installed_checkpoints), 1);
-    cr_expect_eq(applied_index(&trio->hosts[2]), applied_index(&trio->hosts[0]));
+    cr_expect_eq(applied_index(&cluster->hosts[2]), applied_index(&cluster->hosts[0]));
 }
 
-static void expect_write_reaches_follower_after_restart(struct trio *trio)
+static void expect_write_reaches_follower_after_restart(struct test_cluster *cluster)
 {
-    trio_kill(trio, 2);
-    trio_start(trio, 2);
-    cr_assert_eq(trio_put(trio, trio_leader(trio, 5000), "key", "value"), NK_OK);
-    trio_run(trio, 1000);
-    cr_expect_str_eq(trio_get(trio, 2, "key", "stale_ok"), "value");
+    test_cluster_kill(cluster, 2);
+    test_cluster_start(cluster, 2);
+    cr_assert_eq(test_cluster_put(cluster, test_cluster_leader(cluster, 5000), "key", "value"),
+                 NK_OK);
+    test_cluster_run(cluster, 1000);
+    cr_expect_str_eq(test_cluster_get(cluster, 2, "key", "stale_ok"), "value");
 }
 
 Test(shardhost_never_written, a_snapshot_is_installed_without_files)
 {
-    struct trio trio;
-    open_with_lagging_follower(&trio, NK_REGISTRY_SINCE_VERSION);
-    rejoin(&trio, NK_REGISTRY_SINCE_VERSION);
-    for (size_t at = 0; at < TRIO_HOSTS; at++) {
-        expect_never_written(&trio.hosts[at]);
+    struct test_cluster cluster;
+    open_with_lagging_follower(&cluster, NK_REGISTRY_SINCE_VERSION);
+    rejoin(&cluster, NK_REGISTRY_SINCE_VERSION);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        expect_never_written(&cluster.hosts[at]);
     }
-    cr_expect_not(sim_fs_exists(trio.hosts[2].fake.fs, "pulled"));
-    expect_write_reaches_follower_after_restart(&trio);
-    trio_close(&trio);
+    cr_expect_not(sim_fs_exists(cluster.hosts[2].fake.fs, "pulled"));
+    expect_write_reaches_follower_after_restart(&cluster);
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_never_written, a_follower_that_cannot_skip_fetches_a_manifest)
 {
-    struct trio trio;
-    open_with_lagging_follower(&trio, NK_REGISTRY_SINCE_VERSION);
-    rejoin(&trio, VERSION_0_5);
-    expect_never_written(&trio.hosts[0]);
-    expect_never_written(&trio.hosts[1]);
-    cr_expect(sim_fs_exists(trio.hosts[2].fake.fs, DIRECTORY));
-    expect_write_reaches_follower_after_restart(&trio);
-    trio_close(&trio);
+    struct test_cluster cluster;
+    open_with_lagging_follower(&cluster, NK_REGISTRY_SINCE_VERSION);
+    rejoin(&cluster, VERSION_0_5);
+    expect_never_written(&cluster.hosts[0]);
+    expect_never_written(&cluster.hosts[1]);
+    cr_expect(sim_fs_exists(cluster.hosts[2].fake.fs, DIRECTORY));
+    expect_write_reaches_follower_after_restart(&cluster);
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_never_written, before_version_0_6_a_release_requires_a_flush)
 {
-    struct trio trio;
-    open_with_lagging_follower(&trio, VERSION_0_5);
-    cr_expect(sim_fs_exists(trio.hosts[0].fake.fs, DIRECTORY));
-    cr_expect(replica_is_written(replica_of(&trio.hosts[0])));
-    rejoin(&trio, VERSION_0_5);
-    trio_close(&trio);
+    struct test_cluster cluster;
+    open_with_lagging_follower(&cluster, VERSION_0_5);
+    cr_expect(sim_fs_exists(cluster.hosts[0].fake.fs, DIRECTORY));
+    cr_expect(replica_is_written(replica_of(&cluster.hosts[0])));
+    rejoin(&cluster, VERSION_0_5);
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_never_written, a_checkpoint_needs_no_flush_for_entries_without_records)
 {
-    struct hosting hosting;
-    open_released(&hosting);
-    put(&hosting, "key", "value");
-    truncate_log(&hosting);
-    restart(&hosting);
-    cr_assert_str_eq(get(&hosting, "key"), "value");
-    cr_assert_lt(lsm_durable(replica_of(&hosting)->db).index, applied_index(&hosting));
-    struct lsm_checkpoint *checkpoint = replica_begin_checkpoint(replica_of(&hosting));
+    struct test_host node;
+    open_released(&node);
+    put(&node, "key", "value");
+    truncate_log(&node);
+    restart(&node);
+    cr_assert_str_eq(get(&node, "key"), "value");
+    cr_assert_lt(lsm_durable(replica_of(&node)->db).index, applied_index(&node));
+    struct lsm_checkpoint *checkpoint = replica_begin_checkpoint(replica_of(&node));
     struct lsm_sequence position;
     struct nk_bytes state;
     lsm_checkpoint_applied(checkpoint, &position, &state);
-    cr_expect_eq(position.index, applied_index(&hosting));
+    cr_expect_eq(position.index, applied_index(&node));
     lsm_checkpoint_end(&checkpoint);
-    hosting_close(&hosting);
+    test_host_close(&node);
 }
 
 Test(shardhost_snapshot_budget, admits_many_small_snapshots_but_few_large_ones)

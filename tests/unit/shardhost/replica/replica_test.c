@@ -6,7 +6,7 @@
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "services/shardhost/shardhost.h"
 
-#include "tests/unit/shardhost/hosting.h"
+#include "tests/unit/shardhost/test_host.h"
 
 TestSuite(shardhost_shard, .timeout = 20);
 
@@ -15,32 +15,32 @@ TestSuite(shardhost_shard, .timeout = 20);
 
 Test(shardhost_shard, acknowledges_write_only_after_it_is_durable)
 {
-    struct hosting hosting;
-    hosting_open(&hosting);
-    uint64_t first = hosting_send_put(&hosting, "a", "1");
-    hosting_settle(&hosting);
-    cr_expect_eq(hosting_err(&hosting, first), NK_OK);
-    uint64_t put = hosting_send_put(&hosting, "a", "2");
-    hosting_tick(&hosting);
-    hosting_tick(&hosting);
-    cr_expect_null(hosting_reply(&hosting, put));
-    hosting_settle(&hosting);
-    cr_expect_eq(hosting_err(&hosting, put), NK_OK);
-    hosting_close(&hosting);
+    struct test_host node;
+    test_host_open(&node);
+    uint64_t first = test_host_send_put(&node, "a", "1");
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, first), NK_OK);
+    uint64_t put = test_host_send_put(&node, "a", "2");
+    test_host_tick(&node);
+    test_host_tick(&node);
+    cr_expect_null(test_host_reply(&node, put));
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, put), NK_OK);
+    test_host_close(&node);
 }
 
 Test(shardhost_shard, acknowledged_write_survives_restart)
 {
-    struct hosting hosting;
-    hosting_open(&hosting);
-    uint64_t put = hosting_send_put(&hosting, "a", "1");
-    hosting_settle(&hosting);
-    cr_assert_eq(hosting_err(&hosting, put), NK_OK);
-    hosting_restart(&hosting);
-    uint64_t get = hosting_send_get(&hosting, "a", "");
-    hosting_settle(&hosting);
-    cr_expect_str_eq(hosting_value(&hosting, get), "1");
-    hosting_close(&hosting);
+    struct test_host node;
+    test_host_open(&node);
+    uint64_t put = test_host_send_put(&node, "a", "1");
+    test_host_settle(&node);
+    cr_assert_eq(test_host_err(&node, put), NK_OK);
+    test_host_restart(&node);
+    uint64_t get = test_host_send_get(&node, "a", "");
+    test_host_settle(&node);
+    cr_expect_str_eq(test_host_value(&node, get), "1");
+    test_host_close(&node);
 }
 
 /* An invalid request must never enter the log, because it would stop the shard on every replica,
@@ -81,26 +81,26 @@ Test(shardhost_shard, rejects_invalid_request_without_logging_it)
         {DELETE, {long_key, sizeof long_key}},
         {PUT, {long_value, sizeof long_value}},
     };
-    struct hosting hosting;
-    hosting_open(&hosting);
+    struct test_host node;
+    test_host_open(&node);
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         /* The first request arrives before the election and waits for it. */
-        uint64_t bad = hosting_send(&hosting, cases[i].op, cases[i].request);
-        hosting_settle(&hosting);
-        cr_expect_eq(hosting_err(&hosting, bad), NK_INVALID, "case %zu: %s", i,
-                     nk_err_name(hosting_err(&hosting, bad)));
-        uint64_t put = hosting_send_put(&hosting, "k", "v");
-        hosting_settle(&hosting);
-        cr_expect_eq(hosting_err(&hosting, put), NK_OK, "case %zu: the shard is lost", i);
+        uint64_t bad = test_host_send(&node, cases[i].op, cases[i].request);
+        test_host_settle(&node);
+        cr_expect_eq(test_host_err(&node, bad), NK_INVALID, "case %zu: %s", i,
+                     nk_err_name(test_host_err(&node, bad)));
+        uint64_t put = test_host_send_put(&node, "k", "v");
+        test_host_settle(&node);
+        cr_expect_eq(test_host_err(&node, put), NK_OK, "case %zu: the shard is lost", i);
     }
-    hosting_restart(&hosting);
-    uint64_t get = hosting_send_get(&hosting, "k", "");
-    hosting_settle(&hosting);
-    cr_expect_str_eq(hosting_value(&hosting, get), "v");
-    hosting_close(&hosting);
+    test_host_restart(&node);
+    uint64_t get = test_host_send_get(&node, "k", "");
+    test_host_settle(&node);
+    cr_expect_str_eq(test_host_value(&node, get), "v");
+    test_host_close(&node);
 }
 
-static uint64_t send_put_with_ttl(struct hosting *hosting, const char *key, uint64_t ttl_ms)
+static uint64_t send_put_with_ttl(struct test_host *node, const char *key, uint64_t ttl_ms)
 {
     Norikv__V1__PutRequest put = NORIKV__V1__PUT_REQUEST__INIT;
     put.key = (ProtobufCBinaryData){strlen(key), (uint8_t *)(uintptr_t)key};
@@ -108,57 +108,57 @@ static uint64_t send_put_with_ttl(struct hosting *hosting, const char *key, uint
     uint8_t packed[64];
     cr_assert_leq(norikv__v1__put_request__get_packed_size(&put), sizeof packed);
     size_t size = norikv__v1__put_request__pack(&put, packed);
-    return hosting_send(hosting, PUT, nk_bytes_of(packed, size));
+    return test_host_send(node, PUT, nk_bytes_of(packed, size));
 }
 
 /* Leaves "old" in an uncached table and the expired key "short" in the memtable. */
-static void fill(struct hosting *hosting)
+static void fill(struct test_host *node)
 {
     static char value[3000];
     memset(value, 'v', sizeof value - 1);
-    hosting->fake.config.lsm.memtable_bytes = 8192;
-    hosting->fake.config.lsm.block_cache_bytes = 0;
-    hosting_restart(hosting);
-    (void)hosting_send_put(hosting, "old", value);
-    hosting_settle(hosting);
-    (void)hosting_send_put(hosting, "next", value);
-    (void)hosting_send_put(hosting, "last", value);
-    hosting_settle(hosting);
-    (void)send_put_with_ttl(hosting, "short", 10);
-    hosting_settle(hosting);
-    fake_env_advance(&hosting->fake, 1000);
+    node->fake.config.lsm.memtable_bytes = 8192;
+    node->fake.config.lsm.block_cache_bytes = 0;
+    test_host_restart(node);
+    (void)test_host_send_put(node, "old", value);
+    test_host_settle(node);
+    (void)test_host_send_put(node, "next", value);
+    (void)test_host_send_put(node, "last", value);
+    test_host_settle(node);
+    (void)send_put_with_ttl(node, "short", 10);
+    test_host_settle(node);
+    fake_env_advance(&node->fake, 1000);
 }
 
 Test(shardhost_shard, quarantine_fails_gets_and_times_out_proposed_writes)
 {
-    struct hosting hosting;
-    hosting_open(&hosting);
-    fill(&hosting);
-    uint64_t fails = hosting_send_get(&hosting, "old", "");
+    struct test_host node;
+    test_host_open(&node);
+    fill(&node);
+    uint64_t fails = test_host_send_get(&node, "old", "");
 
     /* This get waits for a CLOCK command. */
-    uint64_t waits = hosting_send_get(&hosting, "short", "");
-    uint64_t put = hosting_send_put(&hosting, "a", "1");
-    hosting_tick(&hosting);
-    cr_assert_null(hosting_reply(&hosting, waits));
-    sim_fs_fail_at(hosting.fake.fs, 1, NK_IO);
-    hosting_settle(&hosting);
-    cr_expect_eq(hosting_err(&hosting, fails), NK_QUARANTINED);
-    cr_expect_eq(hosting_err(&hosting, waits), NK_QUARANTINED);
-    cr_expect_eq(hosting_err(&hosting, put), NK_TIMEOUT);
-    hosting_close(&hosting);
+    uint64_t waits = test_host_send_get(&node, "short", "");
+    uint64_t put = test_host_send_put(&node, "a", "1");
+    test_host_tick(&node);
+    cr_assert_null(test_host_reply(&node, waits));
+    sim_fs_fail_at(node.fake.fs, 1, NK_IO);
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, fails), NK_QUARANTINED);
+    cr_expect_eq(test_host_err(&node, waits), NK_QUARANTINED);
+    cr_expect_eq(test_host_err(&node, put), NK_TIMEOUT);
+    test_host_close(&node);
 }
 
-static const char *leader_reported(struct hosting *hosting)
+static const char *leader_reported(struct test_host *node)
 {
     const Norikv__Internal__V1__ShardReport *report =
-        (const Norikv__Internal__V1__ShardReport *)fake_env_sent(&hosting->fake,
+        (const Norikv__Internal__V1__ShardReport *)fake_env_sent(&node->fake,
                                                                  NK_FRAME_SHARD_REPORT);
     cr_assert_not_null(report);
 
     /* The report may also include the system shard. */
     for (size_t i = 0; i < report->n_shards; i++) {
-        if (report->shards[i]->shard == HOSTING_SHARD) {
+        if (report->shards[i]->shard == TEST_HOST_SHARD) {
             return report->shards[i]->leader_node;
         }
     }
@@ -168,39 +168,39 @@ static const char *leader_reported(struct hosting *hosting)
 
 Test(shardhost_shard, a_new_shard_is_reported_when_it_has_a_leader_and_when_it_is_first_written)
 {
-    struct hosting hosting;
-    hosting_open(&hosting);
-    hosting_register(&hosting);
-    size_t before = fake_env_sent_count(&hosting.fake, NK_FRAME_SHARD_REPORT);
-    (void)hosting_send_get(&hosting, "a", "");
-    hosting_settle(&hosting);
-    cr_expect_eq(fake_env_sent_count(&hosting.fake, NK_FRAME_SHARD_REPORT), before);
-    cr_expect_str_eq(leader_reported(&hosting), "n1");
+    struct test_host node;
+    test_host_open(&node);
+    test_host_register(&node);
+    size_t before = fake_env_sent_count(&node.fake, NK_FRAME_SHARD_REPORT);
+    (void)test_host_send_get(&node, "a", "");
+    test_host_settle(&node);
+    cr_expect_eq(fake_env_sent_count(&node.fake, NK_FRAME_SHARD_REPORT), before);
+    cr_expect_str_eq(leader_reported(&node), "n1");
     for (size_t i = 0; i < 2; i++) {
-        (void)hosting_send_put(&hosting, "a", "1");
-        hosting_settle(&hosting);
-        cr_expect_eq(fake_env_sent_count(&hosting.fake, NK_FRAME_SHARD_REPORT), before + 1);
+        (void)test_host_send_put(&node, "a", "1");
+        test_host_settle(&node);
+        cr_expect_eq(fake_env_sent_count(&node.fake, NK_FRAME_SHARD_REPORT), before + 1);
     }
-    hosting_close(&hosting);
+    test_host_close(&node);
 }
 
 Test(shardhost_shard, quarantine_is_reported_in_gossip_metrics_and_health)
 {
-    struct hosting hosting;
-    hosting_open(&hosting);
-    fill(&hosting);
-    hosting_register(&hosting);
-    struct fake_env *fake = &hosting.fake;
-    struct nk_health_row *row = nk_health_row(fake->context.health, HOSTING_SHARD);
-    cr_expect_str_eq(leader_reported(&hosting), "n1");
+    struct test_host node;
+    test_host_open(&node);
+    fill(&node);
+    test_host_register(&node);
+    struct fake_env *fake = &node.fake;
+    struct nk_health_row *row = nk_health_row(fake->context.health, TEST_HOST_SHARD);
+    cr_expect_str_eq(leader_reported(&node), "n1");
     cr_expect_eq(fake_env_metric(fake, "raft_leader{shard_id=\"3\"}"), 1);
     cr_expect_eq(fake_env_metric(fake, "shardhost_quarantined_shards"), 0);
     cr_expect_eq(nk_health_status(fake->context.health), NK_HEALTHY);
-    uint64_t fails = hosting_send_get(&hosting, "old", "");
+    uint64_t fails = test_host_send_get(&node, "old", "");
     sim_fs_fail_at(fake->fs, 1, NK_IO);
-    hosting_settle(&hosting);
-    cr_expect_eq(hosting_err(&hosting, fails), NK_QUARANTINED);
-    cr_expect_str_eq(leader_reported(&hosting), "");
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, fails), NK_QUARANTINED);
+    cr_expect_str_eq(leader_reported(&node), "");
     cr_expect_eq(fake_env_metric(fake, "raft_leader{shard_id=\"3\"}"), 0);
     cr_expect_eq(fake_env_metric(fake, "shardhost_quarantined_shards"), 1);
     cr_expect_eq(nk_health_status(fake->context.health), NK_DEGRADED);
@@ -208,8 +208,8 @@ Test(shardhost_shard, quarantine_is_reported_in_gossip_metrics_and_health)
     cr_expect_not(atomic_load(&row->is_leader));
 
     /* New requests must fail instead of waiting. */
-    uint64_t put = hosting_send_put(&hosting, "a", "1");
-    hosting_settle(&hosting);
-    cr_expect_eq(hosting_err(&hosting, put), NK_QUARANTINED);
-    hosting_close(&hosting);
+    uint64_t put = test_host_send_put(&node, "a", "1");
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, put), NK_QUARANTINED);
+    test_host_close(&node);
 }

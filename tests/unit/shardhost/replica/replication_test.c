@@ -14,198 +14,200 @@
 #include "services/shardhost/api/peer_messages.h"
 #include "services/shardhost/shardhost.h"
 
-#include "tests/unit/shardhost/trio.h"
+#include "tests/unit/shardhost/test_cluster.h"
 #include "services/shardhost/cluster/replica_repair.h"
 
 TestSuite(shardhost_replication, .timeout = 60);
 
 Test(shardhost_replication, acknowledges_put_when_durable_on_a_majority)
 {
-    struct trio trio;
-    trio_open(&trio);
-    cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
-    cr_expect_str_eq(trio_get(&trio, 0, "a", ""), "1");
-    trio.disk_hangs[1] = true;
-    cr_expect_eq(trio_put(&trio, 0, "b", "2"), NK_OK, "two are enough");
-    trio.disk_hangs[2] = true;
-    uint64_t put = hosting_send_put(&trio.hosts[0], "c", "3");
-    trio_run(&trio, 100);
-    cr_expect_null(hosting_reply(&trio.hosts[0], put), "only one disk has it");
-    trio.disk_hangs[2] = false;
-    trio_run(&trio, 5);
-    cr_expect_eq(hosting_err(&trio.hosts[0], put), NK_OK);
-    trio.disk_hangs[1] = false;
-    trio_close(&trio);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    cr_expect_str_eq(test_cluster_get(&cluster, 0, "a", ""), "1");
+    cluster.disk_stalled[1] = true;
+    cr_expect_eq(test_cluster_put(&cluster, 0, "b", "2"), NK_OK, "two are enough");
+    cluster.disk_stalled[2] = true;
+    uint64_t put = test_host_send_put(&cluster.hosts[0], "c", "3");
+    test_cluster_run(&cluster, 100);
+    cr_expect_null(test_host_reply(&cluster.hosts[0], put), "only one disk has it");
+    cluster.disk_stalled[2] = false;
+    test_cluster_run(&cluster, 5);
+    cr_expect_eq(test_host_err(&cluster.hosts[0], put), NK_OK);
+    cluster.disk_stalled[1] = false;
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_replication, fails_over_and_the_old_leader_catches_up)
 {
-    struct trio trio;
-    trio_open(&trio);
-    cr_expect_eq(trio_put(&trio, 0, "before", "1"), NK_OK);
-    trio_kill(&trio, 0);
-    size_t leader = trio_leader(&trio, 700);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "before", "1"), NK_OK);
+    test_cluster_kill(&cluster, 0);
+    size_t leader = test_cluster_leader(&cluster, 700);
     cr_expect_neq(leader, 0);
-    cr_expect_str_eq(trio_get(&trio, leader, "before", ""), "1");
-    cr_expect_eq(trio_put(&trio, leader, "meanwhile", "2"), NK_OK);
-    trio_start(&trio, 0);
-    trio_run(&trio, 300);
-    cr_expect_eq(trio_leader(&trio, 0), leader, "it does not depose the leader");
-    cr_expect_str_eq(trio_get(&trio, 0, "meanwhile", "stale_ok"), "2");
-    trio_kill(&trio, 3 - leader);
-    cr_expect_eq(trio_put(&trio, leader, "after", "3"), NK_OK, "it counts again");
-    trio_close(&trio);
+    cr_expect_str_eq(test_cluster_get(&cluster, leader, "before", ""), "1");
+    cr_expect_eq(test_cluster_put(&cluster, leader, "meanwhile", "2"), NK_OK);
+    test_cluster_start(&cluster, 0);
+    test_cluster_run(&cluster, 300);
+    cr_expect_eq(test_cluster_leader(&cluster, 0), leader, "it does not depose the leader");
+    cr_expect_str_eq(test_cluster_get(&cluster, 0, "meanwhile", "stale_ok"), "2");
+    test_cluster_kill(&cluster, 3 - leader);
+    cr_expect_eq(test_cluster_put(&cluster, leader, "after", "3"), NK_OK, "it counts again");
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_replication, isolated_leader_steps_down)
 {
-    struct trio trio;
-    trio_open(&trio);
-    cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
-    trio_cut_off(&trio, 0, true);
-    uint64_t lost = hosting_send_put(&trio.hosts[0], "a", "lost");
-    trio_run(&trio, 450);
-    uint64_t refused = hosting_send_put(&trio.hosts[0], "a", "refused");
-    trio_run(&trio, 250);
-    cr_expect_null(hosting_reply(&trio.hosts[0], lost), "its outcome is unknown");
-    cr_expect_eq(hosting_err(&trio.hosts[0], refused), NK_NOT_LEADER);
-    size_t leader = trio_leader(&trio, 0);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    test_cluster_isolate(&cluster, 0, true);
+    uint64_t lost = test_host_send_put(&cluster.hosts[0], "a", "lost");
+    test_cluster_run(&cluster, 450);
+    uint64_t refused = test_host_send_put(&cluster.hosts[0], "a", "refused");
+    test_cluster_run(&cluster, 250);
+    cr_expect_null(test_host_reply(&cluster.hosts[0], lost), "its outcome is unknown");
+    cr_expect_eq(test_host_err(&cluster.hosts[0], refused), NK_NOT_LEADER);
+    size_t leader = test_cluster_leader(&cluster, 0);
     cr_assert_neq(leader, 0);
-    cr_expect_eq(trio_put(&trio, leader, "a", "2"), NK_OK);
-    trio_cut_off(&trio, 0, false);
-    trio_run(&trio, 200);
-    cr_expect_eq(hosting_err(&trio.hosts[0], lost), NK_NOT_LEADER, "now it is known");
-    cr_expect_str_eq(trio_get(&trio, 0, "a", "stale_ok"), "2");
-    trio_close(&trio);
+    cr_expect_eq(test_cluster_put(&cluster, leader, "a", "2"), NK_OK);
+    test_cluster_isolate(&cluster, 0, false);
+    test_cluster_run(&cluster, 200);
+    cr_expect_eq(test_host_err(&cluster.hosts[0], lost), NK_NOT_LEADER, "now it is known");
+    cr_expect_str_eq(test_cluster_get(&cluster, 0, "a", "stale_ok"), "2");
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_replication, follower_redirects_and_serves_stale_reads)
 {
-    struct trio trio;
-    trio_open(&trio);
-    cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
-    uint64_t put = hosting_send_put(&trio.hosts[1], "a", "2");
-    uint64_t get = hosting_send_get(&trio.hosts[1], "a", "");
-    trio_run(&trio, 1);
-    cr_expect_eq(hosting_err(&trio.hosts[1], put), NK_NOT_LEADER);
-    cr_expect_str_eq(hosting_reply(&trio.hosts[1], put)->leader_node, "n0");
-    cr_expect_eq(hosting_err(&trio.hosts[1], get), NK_NOT_LEADER);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    uint64_t put = test_host_send_put(&cluster.hosts[1], "a", "2");
+    uint64_t get = test_host_send_get(&cluster.hosts[1], "a", "");
+    test_cluster_run(&cluster, 1);
+    cr_expect_eq(test_host_err(&cluster.hosts[1], put), NK_NOT_LEADER);
+    cr_expect_str_eq(test_host_reply(&cluster.hosts[1], put)->leader_node, "n0");
+    cr_expect_eq(test_host_err(&cluster.hosts[1], get), NK_NOT_LEADER);
 
     /* After two heartbeats, the follower knows the commit index and how fresh it is. */
-    trio_run(&trio, 210);
-    cr_expect_str_eq(trio_get(&trio, 1, "a", "stale_ok"), "1");
-    cr_expect_str_eq(trio_get(&trio, 1, "a", "bounded_staleness"), "1");
-    trio_cut_off(&trio, 1, true);
-    trio_run(&trio, trio.hosts[1].fake.config.limits.max_staleness_ms + 1);
-    cr_expect_str_eq(trio_get(&trio, 1, "a", "stale_ok"), "1");
-    get = hosting_send_get(&trio.hosts[1], "a", "bounded_staleness");
-    trio_run(&trio, 1);
-    cr_expect_eq(hosting_err(&trio.hosts[1], get), NK_NOT_LEADER, "it may be older");
-    trio_close(&trio);
+    test_cluster_run(&cluster, 210);
+    cr_expect_str_eq(test_cluster_get(&cluster, 1, "a", "stale_ok"), "1");
+    cr_expect_str_eq(test_cluster_get(&cluster, 1, "a", "bounded_staleness"), "1");
+    test_cluster_isolate(&cluster, 1, true);
+    test_cluster_run(&cluster, cluster.hosts[1].fake.config.limits.max_staleness_ms + 1);
+    cr_expect_str_eq(test_cluster_get(&cluster, 1, "a", "stale_ok"), "1");
+    get = test_host_send_get(&cluster.hosts[1], "a", "bounded_staleness");
+    test_cluster_run(&cluster, 1);
+    cr_expect_eq(test_host_err(&cluster.hosts[1], get), NK_NOT_LEADER, "it may be older");
+    test_cluster_close(&cluster);
 }
 
-static uint64_t send_transfer(struct trio *trio, size_t at, const char *node_id)
+static uint64_t send_transfer(struct test_cluster *cluster, size_t at, const char *node_id)
 {
     Norikv__V1__ShardReplica replica = NORIKV__V1__SHARD_REPLICA__INIT;
     Norikv__V1__ShardReplica *replicas[] = {&replica};
     Norikv__V1__ShardInfo info = NORIKV__V1__SHARD_INFO__INIT;
     replica.node_id = (char *)(uintptr_t)node_id;
     replica.leader = true;
-    info.id = HOSTING_SHARD;
+    info.id = TEST_HOST_SHARD;
     info.replicas = replicas;
     info.n_replicas = 1;
-    return hosting_send_message(&trio->hosts[at], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TRANSFER,
-                                &info.base);
+    return test_host_send_message(&cluster->hosts[at],
+                                  NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TRANSFER, &info.base);
 }
 
 Test(shardhost_replication, transfers_leadership_to_the_requested_node)
 {
-    struct trio trio;
-    trio_open(&trio);
-    cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
-    trio_run(&trio, 250);
-    uint64_t asked = send_transfer(&trio, 0, "n2");
-    trio_run(&trio, 50);
-    cr_expect_eq(hosting_err(&trio.hosts[0], asked), NK_NOT_LEADER);
-    cr_expect_str_eq(hosting_reply(&trio.hosts[0], asked)->leader_node, "n2");
-    cr_expect_eq(trio_leader(&trio, 0), 2);
-    asked = send_transfer(&trio, 2, "n2");
-    uint64_t unknown = send_transfer(&trio, 2, "n7");
-    trio_run(&trio, 1);
-    cr_expect_eq(hosting_err(&trio.hosts[2], asked), NK_OK);
-    cr_expect_eq(hosting_err(&trio.hosts[2], unknown), NK_CONFLICT);
-    cr_expect_eq(trio_leader(&trio, 0), 2);
-    trio_close(&trio);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    test_cluster_run(&cluster, 250);
+    uint64_t asked = send_transfer(&cluster, 0, "n2");
+    test_cluster_run(&cluster, 50);
+    cr_expect_eq(test_host_err(&cluster.hosts[0], asked), NK_NOT_LEADER);
+    cr_expect_str_eq(test_host_reply(&cluster.hosts[0], asked)->leader_node, "n2");
+    cr_expect_eq(test_cluster_leader(&cluster, 0), 2);
+    asked = send_transfer(&cluster, 2, "n2");
+    uint64_t unknown = send_transfer(&cluster, 2, "n7");
+    test_cluster_run(&cluster, 1);
+    cr_expect_eq(test_host_err(&cluster.hosts[2], asked), NK_OK);
+    cr_expect_eq(test_host_err(&cluster.hosts[2], unknown), NK_CONFLICT);
+    cr_expect_eq(test_cluster_leader(&cluster, 0), 2);
+    test_cluster_close(&cluster);
 }
 
 /* A quorum must respond to a heartbeat that was sent after the get arrived. */
 Test(shardhost_replication, linearizable_get_confirms_leadership)
 {
-    struct trio trio;
-    trio_open(&trio);
-    cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
-    uint64_t get = hosting_send_get(&trio.hosts[0], "a", "linearizable");
-    trio_run(&trio, 1);
-    cr_expect_null(hosting_reply(&trio.hosts[0], get));
-    trio_run(&trio, 3);
-    cr_expect_str_eq(hosting_value(&trio.hosts[0], get), "1");
-    trio_cut_off(&trio, 0, true);
-    get = hosting_send_get(&trio.hosts[0], "a", "linearizable");
-    trio_run(&trio, 500);
-    cr_expect_eq(hosting_err(&trio.hosts[0], get), NK_NOT_LEADER);
-    trio_close(&trio);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    uint64_t get = test_host_send_get(&cluster.hosts[0], "a", "linearizable");
+    test_cluster_run(&cluster, 1);
+    cr_expect_null(test_host_reply(&cluster.hosts[0], get));
+    test_cluster_run(&cluster, 3);
+    cr_expect_str_eq(test_host_value(&cluster.hosts[0], get), "1");
+    test_cluster_isolate(&cluster, 0, true);
+    get = test_host_send_get(&cluster.hosts[0], "a", "linearizable");
+    test_cluster_run(&cluster, 500);
+    cr_expect_eq(test_host_err(&cluster.hosts[0], get), NK_NOT_LEADER);
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_replication, recovers_from_lost_frames)
 {
-    struct trio trio;
-    trio_open(&trio);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
     for (size_t i = 0; i < 40; i++) {
         char value[24];
         (void)snprintf(value, sizeof value, "%zu", i);
-        trio.cut[i % 3][(i + 1) % 3] = i % 4 == 0;
-        cr_expect_eq(trio_put(&trio, trio_leader(&trio, 1500), "a", value), NK_OK, "put %zu", i);
-        trio.cut[i % 3][(i + 1) % 3] = false;
+        cluster.cut[i % 3][(i + 1) % 3] = i % 4 == 0;
+        cr_expect_eq(test_cluster_put(&cluster, test_cluster_leader(&cluster, 1500), "a", value),
+                     NK_OK, "put %zu", i);
+        cluster.cut[i % 3][(i + 1) % 3] = false;
     }
-    trio_run(&trio, 250);
-    for (size_t at = 0; at < TRIO_HOSTS; at++) {
-        cr_expect_str_eq(trio_get(&trio, at, "a", "stale_ok"), "39", "host %zu", at);
+    test_cluster_run(&cluster, 250);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        cr_expect_str_eq(test_cluster_get(&cluster, at, "a", "stale_ok"), "39", "host %zu", at);
     }
-    trio_close(&trio);
+    test_cluster_close(&cluster);
 }
 
 /* The follower's disk stalls under heavy load, and no entry sent in the meantime may be lost. */
 Test(shardhost_replication, a_slow_follower_catches_up)
 {
-    struct trio trio;
-    trio_open(&trio);
-    trio.disk_hangs[2] = true;
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cluster.disk_stalled[2] = true;
     char key[24];
     for (size_t i = 0; i < 400; i++) {
         (void)snprintf(key, sizeof key, "k%zu", i);
-        cr_assert_eq(trio_put(&trio, 0, key, hosting_long_value()), NK_OK, "put %zu", i);
+        cr_assert_eq(test_cluster_put(&cluster, 0, key, test_host_long_value()), NK_OK, "put %zu",
+                     i);
     }
-    trio.disk_hangs[2] = false;
-    trio_run(&trio, 400);
-    cr_expect_str_eq(trio_get(&trio, 2, key, "stale_ok"), hosting_long_value());
-    trio_close(&trio);
+    cluster.disk_stalled[2] = false;
+    test_cluster_run(&cluster, 400);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, key, "stale_ok"), test_host_long_value());
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_replication, recovers_from_a_full_cluster_restart)
 {
-    struct trio trio;
-    trio_open(&trio);
-    cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
-    for (size_t at = 0; at < TRIO_HOSTS; at++) {
-        trio_kill(&trio, at);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        test_cluster_kill(&cluster, at);
     }
-    for (size_t at = 0; at < TRIO_HOSTS; at++) {
-        trio_start(&trio, at);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        test_cluster_start(&cluster, at);
     }
-    size_t leader = trio_leader(&trio, 1000);
-    cr_expect_str_eq(trio_get(&trio, leader, "a", ""), "1");
-    cr_expect_eq(trio_put(&trio, leader, "a", "2"), NK_OK);
-    trio_close(&trio);
+    size_t leader = test_cluster_leader(&cluster, 1000);
+    cr_expect_str_eq(test_cluster_get(&cluster, leader, "a", ""), "1");
+    cr_expect_eq(test_cluster_put(&cluster, leader, "a", "2"), NK_OK);
+    test_cluster_close(&cluster);
 }
 
 /* Without a CLOCK command, the next leader might still return the value. */
@@ -215,12 +217,12 @@ Test(shardhost_replication, former_leader_redirects_get_of_an_expired_key)
         const char *consistency;
         enum nk_err expected;
     } cases[] = {{"linearizable", NK_NOT_LEADER}, {"", NK_NOT_LEADER}, {"stale_ok", NK_OK}};
-    struct trio trio;
-    trio_open(&trio);
-    uint64_t put = hosting_send_put_for(&trio.hosts[0], "a", 100);
-    trio_run(&trio, 300);
-    cr_assert_eq(hosting_err(&trio.hosts[0], put), NK_OK);
-    struct hosting *follower = &trio.hosts[1];
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    uint64_t put = test_host_send_put_with_ttl(&cluster.hosts[0], "a", 100);
+    test_cluster_run(&cluster, 300);
+    cr_assert_eq(test_host_err(&cluster.hosts[0], put), NK_OK);
+    struct test_host *follower = &cluster.hosts[1];
     const struct host *host = follower->role;
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         Norikv__V1__GetRequest message = NORIKV__V1__GET_REQUEST__INIT;
@@ -229,156 +231,157 @@ Test(shardhost_replication, former_leader_redirects_get_of_an_expired_key)
         uint8_t packed[64];
         const struct request get = {
             .caller = {follower->gateway, follower->id_next++},
-            .replica = host->by_id[HOSTING_SHARD],
+            .replica = host->by_id[TEST_HOST_SHARD],
             .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET,
             .bytes = nk_bytes_of(packed, protobuf_c_message_pack(&message.base, packed)),
             /* Simulate a replica that lost leadership after confirming the read index. */
-            .at_read_point = true,
+            .read_index_applied = true,
         };
         get_serve(&get);
-        trio_run(&trio, 1);
-        cr_expect_eq(hosting_err(follower, get.caller.id), cases[i].expected, "case %zu", i);
+        test_cluster_run(&cluster, 1);
+        cr_expect_eq(test_host_err(follower, get.caller.id), cases[i].expected, "case %zu", i);
     }
-    trio_close(&trio);
+    test_cluster_close(&cluster);
 }
 
 /* The followers restart with wall clocks that are an hour ahead, and must take log time from the
  * leader. */
 Test(shardhost_replication, log_time_continues_across_failover)
 {
-    struct trio trio;
-    trio_open(&trio);
-    uint64_t put = hosting_send_put_for(&trio.hosts[0], "a", 60000);
-    trio_run(&trio, 5);
-    cr_expect_eq(hosting_err(&trio.hosts[0], put), NK_OK);
-    for (size_t at = 1; at < TRIO_HOSTS; at++) {
-        trio.hosts[at].fake.wall_ms += 3600000;
-        trio_kill(&trio, at);
-        trio_start(&trio, at);
-        trio_run(&trio, 600);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    uint64_t put = test_host_send_put_with_ttl(&cluster.hosts[0], "a", 60000);
+    test_cluster_run(&cluster, 5);
+    cr_expect_eq(test_host_err(&cluster.hosts[0], put), NK_OK);
+    for (size_t at = 1; at < TEST_CLUSTER_HOSTS; at++) {
+        cluster.hosts[at].fake.wall_ms += 3600000;
+        test_cluster_kill(&cluster, at);
+        test_cluster_start(&cluster, at);
+        test_cluster_run(&cluster, 600);
     }
-    trio_kill(&trio, 0);
-    size_t leader = trio_leader(&trio, 1000);
-    cr_expect_str_eq(trio_get(&trio, leader, "a", ""), "for a while");
-    trio_run(&trio, 60000);
-    cr_expect_str_eq(trio_get(&trio, leader, "a", ""), "");
-    trio_close(&trio);
+    test_cluster_kill(&cluster, 0);
+    size_t leader = test_cluster_leader(&cluster, 1000);
+    cr_expect_str_eq(test_cluster_get(&cluster, leader, "a", ""), "for a while");
+    test_cluster_run(&cluster, 60000);
+    cr_expect_str_eq(test_cluster_get(&cluster, leader, "a", ""), "");
+    test_cluster_close(&cluster);
 }
 
 /* A transfer costs clients two messages and a sync instead of an election timeout. */
 Test(shardhost_replication, graceful_shutdown_transfers_leadership)
 {
-    struct trio trio;
-    trio_open(&trio);
-    cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
-    uint64_t begun = hosting_send_put(&trio.hosts[0], "b", "1");
-    shardhost_role_ops.stop(trio.hosts[0].role);
-    cr_expect_not(shardhost_role_ops.stopped(trio.hosts[0].role));
-    uint64_t late = hosting_send_put(&trio.hosts[0], "a", "late");
-    trio_run(&trio, 10);
-    cr_expect_eq(hosting_err(&trio.hosts[0], begun), NK_OK);
-    cr_expect_eq(hosting_err(&trio.hosts[0], late), NK_NOT_LEADER);
-    size_t leader = trio_leader(&trio, 0);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    uint64_t begun = test_host_send_put(&cluster.hosts[0], "b", "1");
+    shardhost_role_ops.stop(cluster.hosts[0].role);
+    cr_expect_not(shardhost_role_ops.stopped(cluster.hosts[0].role));
+    uint64_t late = test_host_send_put(&cluster.hosts[0], "a", "late");
+    test_cluster_run(&cluster, 10);
+    cr_expect_eq(test_host_err(&cluster.hosts[0], begun), NK_OK);
+    cr_expect_eq(test_host_err(&cluster.hosts[0], late), NK_NOT_LEADER);
+    size_t leader = test_cluster_leader(&cluster, 0);
     cr_expect_neq(leader, 0);
-    const struct host *stopping = trio.hosts[0].role;
-    cr_expect_not(leader_balance_may_go_to(trio.hosts[leader].role, stopping->identity.store));
-    cr_expect_eq(trio_put(&trio, leader, "a", "2"), NK_OK);
-    cr_expect_not(shardhost_role_ops.stopped(trio.hosts[0].role));
-    uint64_t later = hosting_send_put(&trio.hosts[0], "a", "from one that has not heard of it");
-    trio_run(&trio, 100);
-    cr_expect_eq(hosting_err(&trio.hosts[0], later), NK_NOT_LEADER);
-    cr_expect(shardhost_role_ops.stopped(trio.hosts[0].role));
-    trio_close(&trio);
+    const struct host *stopping = cluster.hosts[0].role;
+    cr_expect_not(leader_balance_may_go_to(cluster.hosts[leader].role, stopping->identity.store));
+    cr_expect_eq(test_cluster_put(&cluster, leader, "a", "2"), NK_OK);
+    cr_expect_not(shardhost_role_ops.stopped(cluster.hosts[0].role));
+    uint64_t later =
+        test_host_send_put(&cluster.hosts[0], "a", "from one that has not heard of it");
+    test_cluster_run(&cluster, 100);
+    cr_expect_eq(test_host_err(&cluster.hosts[0], later), NK_NOT_LEADER);
+    cr_expect(shardhost_role_ops.stopped(cluster.hosts[0].role));
+    test_cluster_close(&cluster);
 }
 
 /* The followers commit the put, but the old leader cannot apply it until its own log has the
  * entry. */
 Test(shardhost_replication, stalled_leader_transfers_leadership)
 {
-    struct trio trio;
-    trio_open(&trio);
-    trio.disk_hangs[0] = true;
-    uint64_t put = hosting_send_put(&trio.hosts[0], "a", "1");
-    trio_run(&trio, 2500);
-    cr_expect_null(hosting_reply(&trio.hosts[0], put));
-    size_t leader = trio_leader(&trio, 0);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cluster.disk_stalled[0] = true;
+    uint64_t put = test_host_send_put(&cluster.hosts[0], "a", "1");
+    test_cluster_run(&cluster, 2500);
+    cr_expect_null(test_host_reply(&cluster.hosts[0], put));
+    size_t leader = test_cluster_leader(&cluster, 0);
     cr_expect_neq(leader, 0);
-    cr_expect_str_eq(trio_get(&trio, leader, "a", ""), "1");
-    cr_expect_eq(trio_put(&trio, leader, "a", "2"), NK_OK);
-    trio.disk_hangs[0] = false;
-    trio_run(&trio, 200);
-    cr_expect_str_eq(trio_get(&trio, 0, "a", "stale_ok"), "2");
-    trio_close(&trio);
+    cr_expect_str_eq(test_cluster_get(&cluster, leader, "a", ""), "1");
+    cr_expect_eq(test_cluster_put(&cluster, leader, "a", "2"), NK_OK);
+    cluster.disk_stalled[0] = false;
+    test_cluster_run(&cluster, 200);
+    cr_expect_str_eq(test_cluster_get(&cluster, 0, "a", "stale_ok"), "2");
+    test_cluster_close(&cluster);
 }
 
 /* The replica's log and vote are intact, so it remains a member and receives a snapshot. */
 Test(shardhost_replication, corrupt_leader_steps_down_and_is_repaired)
 {
-    struct trio trio;
-    trio_open(&trio);
-    cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
-    const struct host *host = trio.hosts[0].role;
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    const struct host *host = cluster.hosts[0].role;
     struct lsm_fault fault = {.err = NK_CORRUPT, .file = "x.sst", .what = "checksum"};
-    replica_quarantine(host->by_id[HOSTING_SHARD], NK_CORRUPT, "reading", &fault);
+    replica_quarantine(host->by_id[TEST_HOST_SHARD], NK_CORRUPT, "reading", &fault);
     cr_expect_eq(host->totals.quarantined_count, 1);
-    uint64_t get = hosting_send_get(&trio.hosts[0], "a", "stale_ok");
-    trio_run(&trio, 1);
-    cr_expect_eq(hosting_err(&trio.hosts[0], get), NK_NOT_LEADER, "others have it");
-    size_t leader = trio_leader(&trio, 20);
+    uint64_t get = test_host_send_get(&cluster.hosts[0], "a", "stale_ok");
+    test_cluster_run(&cluster, 1);
+    cr_expect_eq(test_host_err(&cluster.hosts[0], get), NK_NOT_LEADER, "others have it");
+    size_t leader = test_cluster_leader(&cluster, 20);
     cr_assert_neq(leader, 0);
-    cr_expect_eq(trio_put(&trio, leader, "a", "2"), NK_OK);
-    trio_run(&trio, 200);
+    cr_expect_eq(test_cluster_put(&cluster, leader, "a", "2"), NK_OK);
+    test_cluster_run(&cluster, 200);
     cr_expect_eq(host->totals.quarantined_count, 0);
-    cr_expect_str_eq(trio_get(&trio, 0, "a", "stale_ok"), "2");
-    trio_kill(&trio, 3 - leader);
-    cr_expect_eq(trio_put(&trio, leader, "a", "3"), NK_OK, "it counts");
-    trio_close(&trio);
+    cr_expect_str_eq(test_cluster_get(&cluster, 0, "a", "stale_ok"), "2");
+    test_cluster_kill(&cluster, 3 - leader);
+    cr_expect_eq(test_cluster_put(&cluster, leader, "a", "3"), NK_OK, "it counts");
+    test_cluster_close(&cluster);
 }
 
 /* A restarted leader caches only the entries that its tables do not contain. */
 Test(shardhost_replication, lagging_follower_receives_a_snapshot)
 {
-    struct trio trio;
-    trio_open(&trio);
-    cr_expect_eq(trio_put(&trio, 0, "first", "1"), NK_OK);
-    trio_kill(&trio, 2);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "first", "1"), NK_OK);
+    test_cluster_kill(&cluster, 2);
     char key[24];
     for (size_t i = 0; i < 12; i++) {
         (void)snprintf(key, sizeof key, "k%zu", i);
-        cr_assert_eq(trio_put(&trio, 0, key, hosting_long_value()), NK_OK);
+        cr_assert_eq(test_cluster_put(&cluster, 0, key, test_host_long_value()), NK_OK);
     }
-    trio_kill(&trio, 0);
-    trio_start(&trio, 0);
-    trio_run(&trio, 1000);
-    trio_kill(&trio, 1);
-    trio_start(&trio, 1);
-    trio_start(&trio, 2);
-    trio_run(&trio, 1500);
-    size_t leader = trio_leader(&trio, 0);
-    cr_expect_eq(trio_put(&trio, leader, "last", "2"), NK_OK);
-    trio_run(&trio, 200);
-    cr_expect_str_eq(trio_get(&trio, 2, key, "stale_ok"), hosting_long_value());
-    cr_expect_str_eq(trio_get(&trio, 2, "last", "stale_ok"), "2");
-    trio_kill(&trio, 1 - leader);
-    cr_expect_eq(trio_put(&trio, leader, "last", "3"), NK_OK, "it counts");
-    trio_close(&trio);
+    test_cluster_kill(&cluster, 0);
+    test_cluster_start(&cluster, 0);
+    test_cluster_run(&cluster, 1000);
+    test_cluster_kill(&cluster, 1);
+    test_cluster_start(&cluster, 1);
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 1500);
+    size_t leader = test_cluster_leader(&cluster, 0);
+    cr_expect_eq(test_cluster_put(&cluster, leader, "last", "2"), NK_OK);
+    test_cluster_run(&cluster, 200);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, key, "stale_ok"), test_host_long_value());
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "last", "stale_ok"), "2");
+    test_cluster_kill(&cluster, 1 - leader);
+    cr_expect_eq(test_cluster_put(&cluster, leader, "last", "3"), NK_OK, "it counts");
+    test_cluster_close(&cluster);
 }
 
 /* Stops host 2 and writes enough that it needs a snapshot. Sets `out_key` to the last key
  * written. */
-static void leave_behind(struct trio *trio, char out_key[24])
+static void leave_behind(struct test_cluster *cluster, char out_key[24])
 {
-    trio_kill(trio, 2);
+    test_cluster_kill(cluster, 2);
     for (size_t i = 0; i < 12; i++) {
         (void)snprintf(out_key, 24, "k%zu", i);
-        cr_assert_eq(trio_put(trio, 0, out_key, hosting_long_value()), NK_OK);
+        cr_assert_eq(test_cluster_put(cluster, 0, out_key, test_host_long_value()), NK_OK);
     }
 
     /* Restart the other hosts to clear their entry caches. */
     for (size_t at = 0; at < 2; at++) {
-        trio_kill(trio, at);
-        trio_start(trio, at);
-        trio_run(trio, 1500);
+        test_cluster_kill(cluster, at);
+        test_cluster_start(cluster, at);
+        test_cluster_run(cluster, 1500);
     }
 }
 
@@ -386,115 +389,115 @@ static void leave_behind(struct trio *trio, char out_key[24])
  * disappear before the new checkpoint is created. */
 Test(shardhost_replication, withdraws_a_released_checkpoint)
 {
-    struct trio trio;
-    trio_open(&trio);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
     char key[24];
-    leave_behind(&trio, key);
-    struct host *leader = trio.hosts[trio_leader(&trio, 0)].role;
-    struct replica *replica = leader->by_id[HOSTING_SHARD];
-    trio_start(&trio, 2);
-    for (size_t ms = 0; replica->last_step.checkpoint_named == NULL; ms++) {
+    leave_behind(&cluster, key);
+    struct host *leader = cluster.hosts[test_cluster_leader(&cluster, 0)].role;
+    struct replica *replica = leader->by_id[TEST_HOST_SHARD];
+    test_cluster_start(&cluster, 2);
+    for (size_t ms = 0; replica->last_step.offered_snapshot == NULL; ms++) {
         cr_assert_lt(ms, 2000);
-        trio_run(&trio, 1);
+        test_cluster_run(&cluster, 1);
     }
     snapshot_source_close_replica(replica);
-    trio_run(&trio, 3000);
-    cr_expect_str_eq(trio_get(&trio, 2, key, "stale_ok"), hosting_long_value());
-    trio_close(&trio);
+    test_cluster_run(&cluster, 3000);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, key, "stale_ok"), test_host_long_value());
+    test_cluster_close(&cluster);
 }
 
-static void corrupt_file(struct trio *trio, size_t at, const char *path)
+static void corrupt_file(struct test_cluster *cluster, size_t at, const char *path)
 {
     struct nk_buf bytes = {0};
-    sim_fs_read(trio->hosts[at].fake.fs, path, &bytes);
+    sim_fs_read(cluster->hosts[at].fake.fs, path, &bytes);
     cr_assert_gt(bytes.size, 0);
     for (size_t i = 0; i < bytes.size; i++) {
-        sim_fs_flip(trio->hosts[at].fake.fs, path, i, 1);
+        sim_fs_flip(cluster->hosts[at].fake.fs, path, i, 1);
     }
     nk_buf_deinit(&bytes);
 }
 
 Test(shardhost_replication, repairs_tables_that_are_corrupt_at_startup)
 {
-    struct trio trio;
-    trio_open(&trio);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
     char key[24];
     for (size_t i = 0; i < 12; i++) {
         (void)snprintf(key, sizeof key, "k%zu", i);
-        cr_assert_eq(trio_put(&trio, 0, key, hosting_long_value()), NK_OK);
+        cr_assert_eq(test_cluster_put(&cluster, 0, key, test_host_long_value()), NK_OK);
     }
-    trio_kill(&trio, 2);
-    corrupt_file(&trio, 2, "lsm/shard-3/manifest");
-    trio_start(&trio, 2);
-    const struct host *host = trio.hosts[2].role;
+    test_cluster_kill(&cluster, 2);
+    corrupt_file(&cluster, 2, "lsm/shard-3/manifest");
+    test_cluster_start(&cluster, 2);
+    const struct host *host = cluster.hosts[2].role;
     cr_expect_eq(host->totals.quarantined_count, 1);
-    trio_run(&trio, 1500);
+    test_cluster_run(&cluster, 1500);
     cr_expect_eq(host->totals.quarantined_count, 0);
-    cr_expect_str_eq(trio_get(&trio, 2, "k0", "stale_ok"), hosting_long_value());
-    cr_expect_str_eq(trio_get(&trio, 2, key, "stale_ok"), hosting_long_value());
-    size_t leader = trio_leader(&trio, 0);
-    trio_kill(&trio, 1 - leader);
-    cr_expect_eq(trio_put(&trio, leader, "last", "1"), NK_OK, "it counts");
-    trio_close(&trio);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "k0", "stale_ok"), test_host_long_value());
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, key, "stale_ok"), test_host_long_value());
+    size_t leader = test_cluster_leader(&cluster, 0);
+    test_cluster_kill(&cluster, 1 - leader);
+    cr_expect_eq(test_cluster_put(&cluster, leader, "last", "1"), NK_OK, "it counts");
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_replication, leader_verifies_a_table_that_arrived_corrupt)
 {
-    struct trio trio;
-    trio_open(&trio);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
 
     /* Wait for the first scrub to finish. */
-    trio_run(&trio, 1000);
-    cr_assert_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
-    const struct host *leader = trio.hosts[0].role;
-    const struct host *follower = trio.hosts[2].role;
-    lsm_request_flush(leader->by_id[HOSTING_SHARD]->db);
-    trio_run(&trio, 200);
-    corrupt_file(&trio, 0, "lsm/shard-3/0000000001.sst");
+    test_cluster_run(&cluster, 1000);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    const struct host *leader = cluster.hosts[0].role;
+    const struct host *follower = cluster.hosts[2].role;
+    lsm_request_flush(leader->by_id[TEST_HOST_SHARD]->db);
+    test_cluster_run(&cluster, 200);
+    corrupt_file(&cluster, 0, "lsm/shard-3/0000000001.sst");
     struct lsm_fault fault = {.err = NK_CORRUPT, .file = "x.sst", .what = "checksum"};
-    replica_quarantine(follower->by_id[HOSTING_SHARD], NK_CORRUPT, "reading", &fault);
-    trio_run(&trio, 6000);
-    cr_expect_str_eq(trio_get(&trio, 2, "a", "stale_ok"), "1");
-    cr_expect_str_eq(trio_get(&trio, 0, "a", "stale_ok"), "1");
-    trio_close(&trio);
+    replica_quarantine(follower->by_id[TEST_HOST_SHARD], NK_CORRUPT, "reading", &fault);
+    test_cluster_run(&cluster, 6000);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "1");
+    cr_expect_str_eq(test_cluster_get(&cluster, 0, "a", "stale_ok"), "1");
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_replication, leadership_does_not_flap_between_corrupt_replicas)
 {
-    struct trio trio;
-    trio_open(&trio);
-    cr_assert_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
-    trio_run(&trio, 1000);
-    trio_kill(&trio, 2);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    test_cluster_run(&cluster, 1000);
+    test_cluster_kill(&cluster, 2);
     struct lsm_fault fault = {.err = NK_CORRUPT, .file = "x.sst", .what = "checksum"};
     struct replica *replica;
     for (size_t at = 0; at < 2; at++) {
-        replica = ((struct host *)trio.hosts[at].role)->by_id[HOSTING_SHARD];
+        replica = ((struct host *)cluster.hosts[at].role)->by_id[TEST_HOST_SHARD];
         replica_quarantine(replica, NK_CORRUPT, "reading", &fault);
     }
-    trio_run(&trio, 5000);
+    test_cluster_run(&cluster, 5000);
     cr_expect_lt(replica->term, 20);
-    trio_start(&trio, 2);
-    trio_run(&trio, 8000);
-    cr_expect_str_eq(trio_get(&trio, 0, "a", "stale_ok"), "1");
-    trio_close(&trio);
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 8000);
+    cr_expect_str_eq(test_cluster_get(&cluster, 0, "a", "stale_ok"), "1");
+    test_cluster_close(&cluster);
 }
 
 /* Simulates the loss of the segment that held all records of the replica. */
 Test(shardhost_replication, replaces_a_member_whose_replica_is_missing)
 {
-    struct trio trio;
-    trio_open(&trio);
-    cr_assert_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
-    trio_run(&trio, 1000);
-    raftlog_forget(((struct host *)trio.hosts[2].role)->log, HOSTING_SHARD);
-    trio_run(&trio, 10);
-    trio_kill(&trio, 2);
-    trio_start(&trio, 2);
-    cr_assert_null(((struct host *)trio.hosts[2].role)->by_id[HOSTING_SHARD]);
-    trio_run(&trio, 5000);
-    cr_expect_str_eq(trio_get(&trio, 2, "a", "stale_ok"), "1");
-    trio_close(&trio);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    test_cluster_run(&cluster, 1000);
+    raftlog_forget(((struct host *)cluster.hosts[2].role)->log, TEST_HOST_SHARD);
+    test_cluster_run(&cluster, 10);
+    test_cluster_kill(&cluster, 2);
+    test_cluster_start(&cluster, 2);
+    cr_assert_null(((struct host *)cluster.hosts[2].role)->by_id[TEST_HOST_SHARD]);
+    test_cluster_run(&cluster, 5000);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "1");
+    test_cluster_close(&cluster);
 }
 
 static void remove_tables(const struct fake_env *fake)
@@ -513,106 +516,107 @@ static void remove_tables(const struct fake_env *fake)
 /* A crash during a repair leaves an empty tree, which every later start must recognize. */
 Test(shardhost_replication, interrupted_repair_resumes_after_restart)
 {
-    struct trio trio;
-    trio_open(&trio);
-    trio_kill(&trio, 2);
-    trio.hosts[2].fake.config.raft.segment_bytes = 64 * NK_KIB;
-    trio_start(&trio, 2);
-    trio_run(&trio, 500);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_kill(&cluster, 2);
+    cluster.hosts[2].fake.config.raft.segment_bytes = 64 * NK_KIB;
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 500);
     char key[24];
     for (size_t i = 0; i < 100; i++) {
         (void)snprintf(key, sizeof key, "k%zu", i);
-        cr_assert_eq(trio_put(&trio, 0, key, hosting_long_value()), NK_OK);
+        cr_assert_eq(test_cluster_put(&cluster, 0, key, test_host_long_value()), NK_OK);
     }
-    trio_run(&trio, 100);
-    cr_assert(!sim_fs_exists(trio.hosts[2].fake.fs, "raft/0000000000000001.log"));
-    trio_kill(&trio, 2);
-    remove_tables(&trio.hosts[2].fake);
+    test_cluster_run(&cluster, 100);
+    cr_assert(!sim_fs_exists(cluster.hosts[2].fake.fs, "raft/0000000000000001.log"));
+    test_cluster_kill(&cluster, 2);
+    remove_tables(&cluster.hosts[2].fake);
     for (size_t start = 0; start < 2; start++) {
-        trio_start(&trio, 2);
-        const struct host *started = trio.hosts[2].role;
+        test_cluster_start(&cluster, 2);
+        const struct host *started = cluster.hosts[2].role;
         cr_expect_eq(started->totals.quarantined_count, 1);
-        cr_assert_not_null(started->by_id[HOSTING_SHARD]->raft, "it still votes");
+        cr_assert_not_null(started->by_id[TEST_HOST_SHARD]->raft, "it still votes");
         if (start == 0) {
-            trio_kill(&trio, 2);
+            test_cluster_kill(&cluster, 2);
         }
     }
-    const struct host *host = trio.hosts[2].role;
-    const struct replica *replica = host->by_id[HOSTING_SHARD];
-    trio.disk_hangs[2] = true;
+    const struct host *host = cluster.hosts[2].role;
+    const struct replica *replica = host->by_id[TEST_HOST_SHARD];
+    cluster.disk_stalled[2] = true;
     for (size_t ms = 0; ms < 3000 && replica->db == NULL; ms++) {
-        (void)fake_env_run_jobs(&trio.hosts[2].fake);
-        trio_run(&trio, 1);
+        (void)fake_env_run_jobs(&cluster.hosts[2].fake);
+        test_cluster_run(&cluster, 1);
     }
     cr_assert_not_null(replica->db);
     cr_assert_null(replica->kv);
 
     /* Run a metrics update while the replica has a tree but no state machine. */
-    trio_run(&trio, 1100);
-    trio.disk_hangs[2] = false;
-    trio_run(&trio, 1500);
+    test_cluster_run(&cluster, 1100);
+    cluster.disk_stalled[2] = false;
+    test_cluster_run(&cluster, 1500);
     cr_expect_eq(host->totals.quarantined_count, 0);
-    cr_expect_str_eq(trio_get(&trio, 2, "k0", "stale_ok"), hosting_long_value());
-    trio_kill(&trio, 1);
-    cr_expect_eq(trio_put(&trio, trio_leader(&trio, 1000), "last", "2"), NK_OK, "it counts");
-    trio_close(&trio);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "k0", "stale_ok"), test_host_long_value());
+    test_cluster_kill(&cluster, 1);
+    cr_expect_eq(test_cluster_put(&cluster, test_cluster_leader(&cluster, 1000), "last", "2"),
+                 NK_OK, "it counts");
+    test_cluster_close(&cluster);
 }
 
-static enum nk_err configure(struct trio *trio, enum raft_membership others)
+static enum nk_err configure(struct test_cluster *cluster, enum raft_membership others)
 {
-    struct host *host = trio->hosts[0].role;
-    struct raft_configuration wanted = {.count = TRIO_HOSTS};
-    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+    struct host *host = cluster->hosts[0].role;
+    struct raft_configuration wanted = {.count = TEST_CLUSTER_HOSTS};
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
         struct raft_member member = {at + 1, 100 + at, RAFT_NO_MEMBER,
                                      at == 0 ? RAFT_VOTER : others};
         wanted.members[at] = member;
     }
-    return replica_configure(host->by_id[trio->hosts[0].shard], &wanted);
+    return replica_configure(host->by_id[cluster->hosts[0].shard], &wanted);
 }
 
 /* The new replicas are added as learners, receive a snapshot, and are then promoted. */
 Test(shardhost_replication, up_replicates_a_single_member_group)
 {
-    struct trio trio;
-    trio_open(&trio);
-    for (size_t at = 0; at < TRIO_HOSTS; at++) {
-        trio.hosts[at].shard = 5;
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        cluster.hosts[at].shard = 5;
     }
     const struct raft_configuration first = {.members = {{1, 100, RAFT_VOTER, RAFT_VOTER}},
                                              .count = 1};
     struct replica *replica;
-    cr_assert_eq(lifecycle_create_replica(trio.hosts[0].role, 5, 1, &first, &replica), NK_OK);
+    cr_assert_eq(lifecycle_create_replica(cluster.hosts[0].role, 5, 1, &first, &replica), NK_OK);
     replica_campaign(replica);
-    trio_run(&trio, 5);
+    test_cluster_run(&cluster, 5);
     char key[24];
     for (size_t i = 0; i < 10; i++) {
         (void)snprintf(key, sizeof key, "k%zu", i);
-        cr_assert_eq(trio_put(&trio, 0, key, hosting_long_value()), NK_OK);
+        cr_assert_eq(test_cluster_put(&cluster, 0, key, test_host_long_value()), NK_OK);
     }
 
     /* Let the leader flush most entries and drop them from its cache. */
-    trio_run(&trio, 300);
-    cr_assert_eq(configure(&trio, RAFT_LEARNER), NK_OK);
-    trio_run(&trio, 500);
-    cr_expect_str_eq(trio_get(&trio, 1, key, "stale_ok"), hosting_long_value());
-    cr_expect_str_eq(trio_get(&trio, 2, "k0", "stale_ok"), hosting_long_value());
-    cr_assert_eq(configure(&trio, RAFT_VOTER), NK_OK);
-    trio_run(&trio, 200);
-    cr_expect_eq(trio_put(&trio, 0, "last", "1"), NK_OK);
-    trio_kill(&trio, 0);
-    size_t leader = trio_leader(&trio, 1000);
-    cr_expect_str_eq(trio_get(&trio, leader, "last", ""), "1");
-    cr_expect_eq(trio_put(&trio, leader, "last", "2"), NK_OK);
+    test_cluster_run(&cluster, 300);
+    cr_assert_eq(configure(&cluster, RAFT_LEARNER), NK_OK);
+    test_cluster_run(&cluster, 500);
+    cr_expect_str_eq(test_cluster_get(&cluster, 1, key, "stale_ok"), test_host_long_value());
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "k0", "stale_ok"), test_host_long_value());
+    cr_assert_eq(configure(&cluster, RAFT_VOTER), NK_OK);
+    test_cluster_run(&cluster, 200);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "last", "1"), NK_OK);
+    test_cluster_kill(&cluster, 0);
+    size_t leader = test_cluster_leader(&cluster, 1000);
+    cr_expect_str_eq(test_cluster_get(&cluster, leader, "last", ""), "1");
+    cr_expect_eq(test_cluster_put(&cluster, leader, "last", "2"), NK_OK);
 
     /* This replica's log starts with a single-member configuration. */
-    corrupt_file(&trio, 0, "lsm/shard-5/manifest");
-    trio_start(&trio, 0);
-    trio_run(&trio, 1500);
-    const struct host *host = trio.hosts[0].role;
+    corrupt_file(&cluster, 0, "lsm/shard-5/manifest");
+    test_cluster_start(&cluster, 0);
+    test_cluster_run(&cluster, 1500);
+    const struct host *host = cluster.hosts[0].role;
     cr_expect_eq(host->totals.quarantined_count, 0);
-    cr_expect_str_eq(trio_get(&trio, 0, "last", "stale_ok"), "2");
-    cr_expect_str_eq(trio_get(&trio, 0, "k0", "stale_ok"), hosting_long_value());
-    trio_close(&trio);
+    cr_expect_str_eq(test_cluster_get(&cluster, 0, "last", "stale_ok"), "2");
+    cr_expect_str_eq(test_cluster_get(&cluster, 0, "k0", "stale_ok"), test_host_long_value());
+    test_cluster_close(&cluster);
 }
 
 static void note_any_name(void *visitor, const char *name)
@@ -620,80 +624,81 @@ static void note_any_name(void *visitor, const char *name)
     *(bool *)visitor |= name[0] != '\0';
 }
 
-static bool has_tables(const struct hosting *hosting, const char *directory)
+static bool has_tables(const struct test_host *node, const char *directory)
 {
     bool any = false;
-    enum nk_err err = nk_fs_list(&hosting->fake.env.fs, directory, note_any_name, &any);
+    enum nk_err err = nk_fs_list(&node->fake.env.fs, directory, note_any_name, &any);
     return err == NK_OK && any;
 }
 
 /* The replica is removed while its host is down, and learns of the removal from the leader. */
 Test(shardhost_replication, a_removed_replica_is_deleted_and_the_next_one_has_a_new_id)
 {
-    struct trio trio;
-    trio_open(&trio);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
     for (size_t i = 0; i < 10; i++) {
         char key[24];
         (void)snprintf(key, sizeof key, "k%zu", i);
-        cr_assert_eq(trio_put(&trio, 0, key, hosting_long_value()), NK_OK);
+        cr_assert_eq(test_cluster_put(&cluster, 0, key, test_host_long_value()), NK_OK);
     }
-    trio_run(&trio, 300);
-    cr_assert(has_tables(&trio.hosts[2], "lsm/shard-3"));
-    trio_kill(&trio, 2);
-    struct host *leader = trio.hosts[0].role;
-    struct replica *replica = leader->by_id[HOSTING_SHARD];
+    test_cluster_run(&cluster, 300);
+    cr_assert(has_tables(&cluster.hosts[2], "lsm/shard-3"));
+    test_cluster_kill(&cluster, 2);
+    struct host *leader = cluster.hosts[0].role;
+    struct replica *replica = leader->by_id[TEST_HOST_SHARD];
     struct raft_configuration wanted = *raft_current_configuration(replica->raft);
     raft_id removed = wanted.members[2].id;
     wanted.count = 2;
     cr_assert_eq(replica_configure(replica, &wanted), NK_OK);
-    trio_run(&trio, 300);
-    trio_start(&trio, 2);
-    const struct host *host = trio.hosts[2].role;
-    for (size_t ms = 0; ms < 1500 && host->by_id[HOSTING_SHARD] != NULL; ms++) {
-        trio_run(&trio, 1);
+    test_cluster_run(&cluster, 300);
+    test_cluster_start(&cluster, 2);
+    const struct host *host = cluster.hosts[2].role;
+    for (size_t ms = 0; ms < 1500 && host->by_id[TEST_HOST_SHARD] != NULL; ms++) {
+        test_cluster_run(&cluster, 1);
     }
-    cr_assert_null(host->by_id[HOSTING_SHARD]);
-    cr_expect_not(has_tables(&trio.hosts[2], "lsm/shard-3"));
+    cr_assert_null(host->by_id[TEST_HOST_SHARD]);
+    cr_expect_not(has_tables(&cluster.hosts[2], "lsm/shard-3"));
 
     /* The leader adds a third replica again. */
-    trio_run(&trio, 2000);
-    cr_assert_not_null(host->by_id[HOSTING_SHARD]);
-    cr_expect_gt(host->by_id[HOSTING_SHARD]->replica_id, removed);
-    cr_expect_str_eq(trio_get(&trio, 2, "k9", "stale_ok"), hosting_long_value());
-    trio_close(&trio);
+    test_cluster_run(&cluster, 2000);
+    cr_assert_not_null(host->by_id[TEST_HOST_SHARD]);
+    cr_expect_gt(host->by_id[TEST_HOST_SHARD]->replica_id, removed);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "k9", "stale_ok"), test_host_long_value());
+    test_cluster_close(&cluster);
 }
 
 /* A new leader would create its own checkpoint, and the learner would have to start over. */
 Test(shardhost_replication, a_group_with_a_learner_that_is_behind_keeps_its_leader)
 {
-    struct trio trio;
-    trio_open(&trio);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
     const struct raft_configuration first = {
         .members = {{1, 100, RAFT_VOTER, RAFT_VOTER},
                     {2, 101, RAFT_VOTER, RAFT_VOTER},
                     {3, 102, RAFT_LEARNER, RAFT_LEARNER}},
         .count = 3,
     };
-    trio_kill(&trio, 2);
+    test_cluster_kill(&cluster, 2);
     struct replica *growing;
-    cr_assert_eq(lifecycle_create_replica(trio.hosts[0].role, 5, 1, &first, &growing), NK_OK);
+    cr_assert_eq(lifecycle_create_replica(cluster.hosts[0].role, 5, 1, &first, &growing), NK_OK);
     replica_campaign(growing);
-    trio_run(&trio, 100);
-    const struct host *host = trio.hosts[0].role;
+    test_cluster_run(&cluster, 100);
+    const struct host *host = cluster.hosts[0].role;
     cr_assert(growing->leads);
-    cr_assert(host->by_id[HOSTING_SHARD]->leads);
-    trio_run(&trio, 3000);
-    cr_expect_not(host->by_id[HOSTING_SHARD]->leads, "leaderships spread");
+    cr_assert(host->by_id[TEST_HOST_SHARD]->leads);
+    test_cluster_run(&cluster, 3000);
+    cr_expect_not(host->by_id[TEST_HOST_SHARD]->leads, "leaderships spread");
     cr_expect(growing->leads);
-    trio_close(&trio);
+    test_cluster_close(&cluster);
 }
 
-static struct replica *begin_with_a_learner(struct trio *trio, uint32_t number, size_t learner)
+static struct replica *begin_with_a_learner(struct test_cluster *cluster, uint32_t number,
+                                            size_t learner)
 {
-    for (size_t at = 0; at < TRIO_HOSTS; at++) {
-        trio->hosts[at].shard = number;
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        cluster->hosts[at].shard = number;
     }
-    struct host *host = trio->hosts[0].role;
+    struct host *host = cluster->hosts[0].role;
     const struct raft_configuration first = {
         .members = {{1, 100, RAFT_VOTER, RAFT_VOTER},
                     {2, 100 + learner, RAFT_LEARNER, RAFT_LEARNER}},
@@ -702,38 +707,38 @@ static struct replica *begin_with_a_learner(struct trio *trio, uint32_t number, 
     struct replica *replica;
     cr_assert_eq(lifecycle_create_replica(host, number, 1, &first, &replica), NK_OK);
     replica_campaign(replica);
-    cr_assert_eq(trio_put(trio, 0, "a", "1"), NK_OK);
+    cr_assert_eq(test_cluster_put(cluster, 0, "a", "1"), NK_OK);
     return replica;
 }
 
 Test(shardhost_replication, empty_replica_rejects_stale_reads)
 {
-    struct trio trio;
-    trio_open(&trio);
-    trio.disk_hangs[1] = true;
-    (void)begin_with_a_learner(&trio, 5, 1);
-    trio_run(&trio, 50);
-    uint64_t get = hosting_send_get(&trio.hosts[1], "a", "stale_ok");
-    trio_run(&trio, 50);
-    cr_expect_eq(hosting_err(&trio.hosts[1], get), NK_NOT_LEADER);
-    trio.disk_hangs[1] = false;
-    trio_run(&trio, 200);
-    cr_expect_str_eq(trio_get(&trio, 1, "a", "stale_ok"), "1");
-    trio_close(&trio);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cluster.disk_stalled[1] = true;
+    (void)begin_with_a_learner(&cluster, 5, 1);
+    test_cluster_run(&cluster, 50);
+    uint64_t get = test_host_send_get(&cluster.hosts[1], "a", "stale_ok");
+    test_cluster_run(&cluster, 50);
+    cr_expect_eq(test_host_err(&cluster.hosts[1], get), NK_NOT_LEADER);
+    cluster.disk_stalled[1] = false;
+    test_cluster_run(&cluster, 200);
+    cr_expect_str_eq(test_cluster_get(&cluster, 1, "a", "stale_ok"), "1");
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_replication, lost_learner_does_not_block_up_replication)
 {
-    struct trio trio;
-    trio_open(&trio);
-    trio_kill(&trio, 2);
-    struct replica *replica = begin_with_a_learner(&trio, 5, 2);
-    trio_tell(&trio.hosts[0], 2, "");
-    trio_run(&trio, 3000);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_kill(&cluster, 2);
+    struct replica *replica = begin_with_a_learner(&cluster, 5, 2);
+    test_cluster_gossip_subset(&cluster.hosts[0], 2, "");
+    test_cluster_run(&cluster, 3000);
     const struct raft_configuration *now = raft_current_configuration(replica->raft);
     cr_expect_eq(now->count, 3);
-    cr_expect_str_eq(trio_get(&trio, 1, "a", "stale_ok"), "1");
-    trio_close(&trio);
+    cr_expect_str_eq(test_cluster_get(&cluster, 1, "a", "stale_ok"), "1");
+    test_cluster_close(&cluster);
 }
 
 static void keep_one_copy(struct nk_cluster_registry *registry)
@@ -743,28 +748,28 @@ static void keep_one_copy(struct nk_cluster_registry *registry)
 
 Test(shardhost_replication, removes_surplus_learner_before_it_catches_up)
 {
-    struct trio trio;
-    trio_open(&trio);
-    trio_change_registry(&trio, keep_one_copy);
-    trio.disk_hangs[2] = true;
-    const struct replica *replica = begin_with_a_learner(&trio, 5, 2);
-    trio_run(&trio, 5000);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_change_registry(&cluster, keep_one_copy);
+    cluster.disk_stalled[2] = true;
+    const struct replica *replica = begin_with_a_learner(&cluster, 5, 2);
+    test_cluster_run(&cluster, 5000);
     cr_expect_eq(raft_current_configuration(replica->raft)->count, 2, "a new leader waits");
-    trio_run(&trio, 7000);
+    test_cluster_run(&cluster, 7000);
     cr_expect_eq(raft_current_configuration(replica->raft)->count, 1);
-    trio.disk_hangs[2] = false;
-    trio_run(&trio, 100);
-    trio_close(&trio);
+    cluster.disk_stalled[2] = false;
+    test_cluster_run(&cluster, 100);
+    test_cluster_close(&cluster);
 }
 
 /* Release 0.2.0 derived replica IDs from store IDs, so most are higher than an ID based only on the
  * term. */
 Test(shardhost_replication, new_replica_id_exceeds_ids_from_earlier_releases)
 {
-    struct trio trio;
-    trio_open(&trio);
-    for (size_t at = 0; at < TRIO_HOSTS; at++) {
-        trio.hosts[at].shard = 5;
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        cluster.hosts[at].shard = 5;
     }
     const raft_id earlier = 65536 + (UINT64_MAX >> 24);
     const struct raft_configuration first = {
@@ -773,218 +778,218 @@ Test(shardhost_replication, new_replica_id_exceeds_ids_from_earlier_releases)
                     {earlier, 102, RAFT_VOTER, RAFT_VOTER}},
         .count = 3,
     };
-    struct host *host = trio.hosts[0].role;
+    struct host *host = cluster.hosts[0].role;
     struct replica *replica;
     cr_assert_eq(lifecycle_create_replica(host, 5, 1, &first, &replica), NK_OK);
     replica_campaign(replica);
-    cr_assert_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
-    trio_run(&trio, 100);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    test_cluster_run(&cluster, 100);
     struct raft_configuration wanted = *raft_current_configuration(replica->raft);
     wanted.count = 2;
     cr_assert_eq(replica_configure(replica, &wanted), NK_OK);
-    trio_run(&trio, 300);
+    test_cluster_run(&cluster, 300);
 
     /* Trigger a review, as a gossip update would. */
     replica_repair_wake_now(host);
-    trio_run(&trio, 3000);
-    const struct host *other = trio.hosts[2].role;
+    test_cluster_run(&cluster, 3000);
+    const struct host *other = cluster.hosts[2].role;
     cr_assert_not_null(other->by_id[5]);
     cr_expect_gt(other->by_id[5]->replica_id, earlier);
-    cr_expect_str_eq(trio_get(&trio, 2, "a", "stale_ok"), "1");
-    trio_close(&trio);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "1");
+    test_cluster_close(&cluster);
 }
 
 /* Simulates unapplied entries in the host's other groups. */
-static void add_unapplied_bytes(struct trio *trio, size_t at, int64_t bytes)
+static void add_unapplied_bytes(struct test_cluster *cluster, size_t at, int64_t bytes)
 {
-    struct host *host = trio->hosts[at].role;
+    struct host *host = cluster->hosts[at].role;
     host->totals.entry_bytes = (size_t)((int64_t)host->totals.entry_bytes + bytes);
 }
 
-static raft_index last_of(struct trio *trio, size_t at)
+static raft_index last_of(struct test_cluster *cluster, size_t at)
 {
-    const struct host *host = trio->hosts[at].role;
+    const struct host *host = cluster->hosts[at].role;
     struct raft_status status;
-    raft_get_status(host->by_id[HOSTING_SHARD]->raft, 0, &status);
+    raft_get_status(host->by_id[TEST_HOST_SHARD]->raft, 0, &status);
     return status.last;
 }
 
 Test(shardhost_replication, follower_respects_the_host_memory_limit)
 {
-    struct trio trio;
-    trio_open(&trio);
-    cr_expect_eq(trio_put(&trio, 0, "a", "0"), NK_OK);
-    trio.disk_hangs[2] = true;
-    add_unapplied_bytes(&trio, 2, NK_SHARDHOST_BYTES_MAX / 2);
-    raft_index before = last_of(&trio, 2);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "0"), NK_OK);
+    cluster.disk_stalled[2] = true;
+    add_unapplied_bytes(&cluster, 2, NK_SHARDHOST_BYTES_MAX / 2);
+    raft_index before = last_of(&cluster, 2);
     for (size_t i = 0; i < 50; i++) {
-        cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
+        cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
     }
-    cr_expect_lt(last_of(&trio, 2), before + 10);
-    trio.disk_hangs[2] = false;
-    add_unapplied_bytes(&trio, 2, -(int64_t)(NK_SHARDHOST_BYTES_MAX / 2));
-    trio_run(&trio, 500);
-    cr_expect_eq(last_of(&trio, 2), last_of(&trio, 0));
-    trio_close(&trio);
+    cr_expect_lt(last_of(&cluster, 2), before + 10);
+    cluster.disk_stalled[2] = false;
+    add_unapplied_bytes(&cluster, 2, -(int64_t)(NK_SHARDHOST_BYTES_MAX / 2));
+    test_cluster_run(&cluster, 500);
+    cr_expect_eq(last_of(&cluster, 2), last_of(&cluster, 0));
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_replication, follower_memory_limit_does_not_block_proposals)
 {
-    struct trio trio;
-    trio_open(&trio);
-    trio.disk_hangs[0] = true;
-    uint64_t first = hosting_send_put(&trio.hosts[0], "a", "1");
-    add_unapplied_bytes(&trio, 0, NK_SHARDHOST_BYTES_MAX / 2);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cluster.disk_stalled[0] = true;
+    uint64_t first = test_host_send_put(&cluster.hosts[0], "a", "1");
+    add_unapplied_bytes(&cluster, 0, NK_SHARDHOST_BYTES_MAX / 2);
 
     /* Wait for the followers' responses. */
-    trio_run(&trio, 10);
-    uint64_t second = hosting_send_put(&trio.hosts[0], "a", "2");
-    trio_run(&trio, 10);
-    trio.disk_hangs[0] = false;
-    trio_run(&trio, 50);
-    cr_expect_eq(hosting_err(&trio.hosts[0], first), NK_OK);
-    cr_expect_eq(hosting_err(&trio.hosts[0], second), NK_OK);
-    add_unapplied_bytes(&trio, 0, -(int64_t)(NK_SHARDHOST_BYTES_MAX / 2));
-    trio_close(&trio);
+    test_cluster_run(&cluster, 10);
+    uint64_t second = test_host_send_put(&cluster.hosts[0], "a", "2");
+    test_cluster_run(&cluster, 10);
+    cluster.disk_stalled[0] = false;
+    test_cluster_run(&cluster, 50);
+    cr_expect_eq(test_host_err(&cluster.hosts[0], first), NK_OK);
+    cr_expect_eq(test_host_err(&cluster.hosts[0], second), NK_OK);
+    add_unapplied_bytes(&cluster, 0, -(int64_t)(NK_SHARDHOST_BYTES_MAX / 2));
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_replication, does_not_poll_appends_for_a_dead_node)
 {
-    struct trio trio;
-    trio_open(&trio);
-    trio_kill(&trio, 2);
-    trio_run(&trio, 1000);
-    cr_expect_eq(trio_put(&trio, trio_leader(&trio, 700), "a", "1"), NK_OK);
-    trio_run(&trio, 10);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_kill(&cluster, 2);
+    test_cluster_run(&cluster, 1000);
+    cr_expect_eq(test_cluster_put(&cluster, test_cluster_leader(&cluster, 700), "a", "1"), NK_OK);
+    test_cluster_run(&cluster, 10);
     for (size_t at = 0; at < 2; at++) {
-        const struct host *host = trio.hosts[at].role;
+        const struct host *host = cluster.hosts[at].role;
         cr_expect(nk_list_empty(&host->queues.sending));
     }
-    trio_start(&trio, 2);
-    trio_run(&trio, 300);
-    cr_expect_str_eq(trio_get(&trio, 2, "a", "stale_ok"), "1");
-    trio_close(&trio);
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 300);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "1");
+    test_cluster_close(&cluster);
 }
 
 /* Gossip reports no leaders here, so the hosts must rely on each other's heartbeats. */
 Test(shardhost_replication, leaders_are_balanced_again_after_a_partition)
 {
-    struct trio trio;
-    trio_open(&trio);
-    struct host *first = trio.hosts[0].role;
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct host *first = cluster.hosts[0].role;
     struct raft_configuration members =
-        *raft_current_configuration(first->by_id[HOSTING_SHARD]->raft);
+        *raft_current_configuration(first->by_id[TEST_HOST_SHARD]->raft);
     for (uint32_t id = 4; id < 15; id++) {
         struct replica *replica;
         cr_assert_eq(lifecycle_create_replica(first, id, 1, &members, &replica), NK_OK);
         replica_campaign(replica);
     }
-    trio_run(&trio, 3000);
-    trio.cut[1][2] = trio.cut[2][1] = true;
-    trio_run(&trio, 8000);
+    test_cluster_run(&cluster, 3000);
+    cluster.cut[1][2] = cluster.cut[2][1] = true;
+    test_cluster_run(&cluster, 8000);
     cr_assert_eq(first->totals.leader_count, 12, "only the first host reaches both others");
-    trio.cut[1][2] = trio.cut[2][1] = false;
-    trio_run(&trio, 36000);
-    for (size_t at = 0; at < TRIO_HOSTS; at++) {
-        const struct host *host = trio.hosts[at].role;
+    cluster.cut[1][2] = cluster.cut[2][1] = false;
+    test_cluster_run(&cluster, 36000);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        const struct host *host = cluster.hosts[at].role;
         cr_expect_eq(host->totals.leader_count, 4, "host %zu leads %zu", at,
                      host->totals.leader_count);
     }
-    trio_close(&trio);
+    test_cluster_close(&cluster);
 }
 
 /* The first connection cannot be opened, and the second one drops frames for a while. */
 Test(shardhost_replication, snapshot_fetch_survives_link_failures)
 {
-    struct trio trio;
-    trio_open(&trio);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
     char key[24];
-    leave_behind(&trio, key);
-    trio_start(&trio, 2);
-    trio_run(&trio, 5);
-    struct hosting *behind = &trio.hosts[2];
+    leave_behind(&cluster, key);
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 5);
+    struct test_host *behind = &cluster.hosts[2];
     fake_env_fail_from(&behind->fake, FAKE_ENV_NET_OPEN, 1, NK_BUSY);
-    trio_run(&trio, 1000);
-    cr_expect_str_eq(trio_get(&trio, 2, key, "stale_ok"), "");
+    test_cluster_run(&cluster, 1000);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, key, "stale_ok"), "");
     fake_env_clear_fault(&behind->fake, FAKE_ENV_NET_OPEN);
-    trio_cut_off(&trio, 2, true);
-    trio_run(&trio, 4000);
-    trio_cut_off(&trio, 2, false);
-    trio_run(&trio, 6000);
-    cr_expect_str_eq(trio_get(&trio, 2, key, "stale_ok"), hosting_long_value());
-    trio_close(&trio);
+    test_cluster_isolate(&cluster, 2, true);
+    test_cluster_run(&cluster, 4000);
+    test_cluster_isolate(&cluster, 2, false);
+    test_cluster_run(&cluster, 6000);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, key, "stale_ok"), test_host_long_value());
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_replication, writes_peer_addresses_off_the_event_loop)
 {
-    struct trio trio;
-    trio_open(&trio);
-    const struct fake_env *fake = &trio.hosts[0].fake;
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    const struct fake_env *fake = &cluster.hosts[0].fake;
     const struct nk_meta *meta = &fake->env.meta;
-    trio.gossip_is_down = true;
+    cluster.gossip_is_down = true;
 
     /* Isolate the host, because frames from peers would cause writes of their history. */
-    trio_cut_off(&trio, 0, true);
-    trio_kill(&trio, 0);
+    test_cluster_isolate(&cluster, 0, true);
+    test_cluster_kill(&cluster, 0);
     cr_assert_eq(meta->ops->remove(meta->ctx, nk_bytes_of_string("stores")), NK_OK);
-    trio_start(&trio, 0);
-    trio_run(&trio, 5);
+    test_cluster_start(&cluster, 0);
+    test_cluster_run(&cluster, 5);
     uint64_t all = fake->calls[FAKE_ENV_META_PUT];
     uint64_t by_loop = fake->loop_calls[FAKE_ENV_META_PUT];
-    trio_tell(&trio.hosts[0], 2, "");
-    trio_run(&trio, 5);
+    test_cluster_gossip_subset(&cluster.hosts[0], 2, "");
+    test_cluster_run(&cluster, 5);
     cr_expect_eq(fake->calls[FAKE_ENV_META_PUT], all + 1);
     cr_expect_eq(fake->loop_calls[FAKE_ENV_META_PUT], by_loop);
-    trio_close(&trio);
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_replication, a_restart_does_not_need_gossip)
 {
-    struct trio trio;
-    trio_open(&trio);
-    trio.gossip_is_down = true;
-    for (size_t at = 0; at < TRIO_HOSTS; at++) {
-        trio_kill(&trio, at);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cluster.gossip_is_down = true;
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        test_cluster_kill(&cluster, at);
     }
-    for (size_t at = 0; at < TRIO_HOSTS; at++) {
-        trio_start(&trio, at);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        test_cluster_start(&cluster, at);
     }
-    size_t leader = trio_leader(&trio, 1500);
-    cr_expect_eq(trio_put(&trio, leader, "a", "1"), NK_OK);
-    trio_close(&trio);
+    size_t leader = test_cluster_leader(&cluster, 1500);
+    cr_expect_eq(test_cluster_put(&cluster, leader, "a", "1"), NK_OK);
+    test_cluster_close(&cluster);
 }
 
-static size_t frames_in_a_second(struct trio *trio)
+static size_t frames_in_a_second(struct test_cluster *cluster)
 {
-    trio_run(trio, 500);
-    size_t before = trio->frame_count;
-    trio_run(trio, 1000);
-    return trio->frame_count - before;
+    test_cluster_run(cluster, 500);
+    size_t before = cluster->frame_count;
+    test_cluster_run(cluster, 1000);
+    return cluster->frame_count - before;
 }
 
 /* Heartbeats are exchanged per host, not per group. */
 Test(shardhost_replication, idle_groups_send_nothing)
 {
-    struct trio trio;
-    trio_open(&trio);
-    size_t with_one = frames_in_a_second(&trio);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    size_t with_one = frames_in_a_second(&cluster);
     cr_expect_leq(with_one, 3 * 2 * 2 * 11, "ten heartbeats and replies for each pair");
-    struct raft_configuration first = {.count = TRIO_HOSTS};
-    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+    struct raft_configuration first = {.count = TEST_CLUSTER_HOSTS};
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
         first.members[at] = (struct raft_member){at + 1, 100 + at, RAFT_VOTER, RAFT_VOTER};
     }
     for (uint32_t id = 4; id < 16; id++) {
         struct replica *replica;
         cr_assert_eq(
-            lifecycle_create_replica(trio.hosts[id % 3].role, id, id % 3 + 1, &first, &replica),
+            lifecycle_create_replica(cluster.hosts[id % 3].role, id, id % 3 + 1, &first, &replica),
             NK_OK);
         replica_campaign(replica);
     }
-    cr_expect_leq(frames_in_a_second(&trio), with_one + 2);
-    const struct host *host = trio.hosts[0].role;
+    cr_expect_leq(frames_in_a_second(&cluster), with_one + 2);
+    const struct host *host = cluster.hosts[0].role;
     cr_expect_eq(host->by_id[15]->term, 1, "%llu: nothing was elected anew",
                  (unsigned long long)host->by_id[15]->term);
-    trio_close(&trio);
+    test_cluster_close(&cluster);
 }
 
 /* ---- Randomized faults ---- */
@@ -1000,62 +1005,63 @@ struct written {
     bool acknowledged;
 };
 
-static void inject_random_fault(struct trio *trio, struct nk_prng *prng)
+static void inject_random_fault(struct test_cluster *cluster, struct nk_prng *prng)
 {
-    size_t at = nk_prng_below(prng, TRIO_HOSTS);
-    size_t other = nk_prng_below(prng, TRIO_HOSTS);
+    size_t at = nk_prng_below(prng, TEST_CLUSTER_HOSTS);
+    size_t other = nk_prng_below(prng, TEST_CLUSTER_HOSTS);
     switch (nk_prng_below(prng, 12)) {
     case 0:
-        if (trio->runs[at]) {
-            trio_kill(trio, at);
+        if (cluster->running[at]) {
+            test_cluster_kill(cluster, at);
         }
         break;
     case 1:
     case 2:
-        trio->cut[at][other] = true;
+        cluster->cut[at][other] = true;
         break;
     case 3:
-        trio_cut_off(trio, at, true);
+        test_cluster_isolate(cluster, at, true);
         break;
     case 4:
-        trio->disk_hangs[at] = true;
+        cluster->disk_stalled[at] = true;
         break;
     case 5:
     case 6:
-        trio->disk_hangs[at] = false;
+        cluster->disk_stalled[at] = false;
         break;
     case 7:
     case 8:
-        trio_cut_off(trio, at, false);
+        test_cluster_isolate(cluster, at, false);
         break;
     default:
-        if (!trio->runs[at]) {
-            trio_start(trio, at);
+        if (!cluster->running[at]) {
+            test_cluster_start(cluster, at);
         }
     }
 }
 
-static void collect_acknowledgments(struct trio *trio, struct written *written, size_t count)
+static void collect_acknowledgments(struct test_cluster *cluster, struct written *written,
+                                    size_t count)
 {
     for (size_t i = 0; i < count; i++) {
-        struct hosting *hosting = &trio->hosts[written[i].at];
-        if (!written[i].acknowledged && trio->runs[written[i].at] &&
-            hosting->incarnation == written[i].incarnation) {
-            const Norikv__Internal__V1__ShardReply *reply = hosting_reply(hosting, written[i].put);
+        struct test_host *node = &cluster->hosts[written[i].at];
+        if (!written[i].acknowledged && cluster->running[written[i].at] &&
+            node->incarnation == written[i].incarnation) {
+            const Norikv__Internal__V1__ShardReply *reply = test_host_reply(node, written[i].put);
             written[i].acknowledged = reply != NULL && reply->err == NK_OK;
         }
     }
 }
 
 /* Returns a host that considers itself the leader, or a random host if there is no such host. */
-static size_t choose_host(const struct trio *trio, struct nk_prng *prng)
+static size_t choose_host(const struct test_cluster *cluster, struct nk_prng *prng)
 {
-    size_t chosen = nk_prng_below(prng, TRIO_HOSTS);
-    for (size_t i = 0; i < TRIO_HOSTS; i++) {
-        size_t at = (chosen + i) % TRIO_HOSTS;
-        const struct host *host = trio->hosts[at].role;
-        if (trio->runs[at] && host->by_id[HOSTING_SHARD] != NULL &&
-            host->by_id[HOSTING_SHARD]->leads) {
+    size_t chosen = nk_prng_below(prng, TEST_CLUSTER_HOSTS);
+    for (size_t i = 0; i < TEST_CLUSTER_HOSTS; i++) {
+        size_t at = (chosen + i) % TEST_CLUSTER_HOSTS;
+        const struct host *host = cluster->hosts[at].role;
+        if (cluster->running[at] && host->by_id[TEST_HOST_SHARD] != NULL &&
+            host->by_id[TEST_HOST_SHARD]->leads) {
             return at;
         }
     }
@@ -1064,51 +1070,51 @@ static size_t choose_host(const struct trio *trio, struct nk_prng *prng)
 
 static void run_seed(uint64_t seed)
 {
-    struct trio trio;
-    trio_open(&trio);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
     struct nk_prng prng;
     nk_prng_init(&prng, seed);
     struct written written[KEYS] = {0};
     char key[24];
     for (size_t i = 0; i < KEYS; i++) {
         if (nk_prng_below(&prng, 3) == 0) {
-            inject_random_fault(&trio, &prng);
+            inject_random_fault(&cluster, &prng);
         }
-        written[i].at = choose_host(&trio, &prng);
-        struct hosting *hosting = &trio.hosts[written[i].at];
+        written[i].at = choose_host(&cluster, &prng);
+        struct test_host *node = &cluster.hosts[written[i].at];
         (void)snprintf(key, sizeof key, "k%zu", i);
-        if (trio.runs[written[i].at]) {
-            written[i].incarnation = hosting->incarnation;
+        if (cluster.running[written[i].at]) {
+            written[i].incarnation = node->incarnation;
             written[i].put =
-                hosting_send_put(hosting, key, i % 8 == 0 ? hosting_long_value() : key);
+                test_host_send_put(node, key, i % 8 == 0 ? test_host_long_value() : key);
         }
-        trio_run(&trio, nk_prng_below(&prng, 100));
-        collect_acknowledgments(&trio, written, KEYS);
+        test_cluster_run(&cluster, nk_prng_below(&prng, 100));
+        collect_acknowledgments(&cluster, written, KEYS);
     }
-    for (size_t at = 0; at < TRIO_HOSTS; at++) {
-        trio_cut_off(&trio, at, false);
-        trio.disk_hangs[at] = false;
-        if (!trio.runs[at]) {
-            trio_start(&trio, at);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        test_cluster_isolate(&cluster, at, false);
+        cluster.disk_stalled[at] = false;
+        if (!cluster.running[at]) {
+            test_cluster_start(&cluster, at);
         }
     }
-    trio_run(&trio, 3000);
-    collect_acknowledgments(&trio, written, KEYS);
-    size_t leader = trio_leader(&trio, 0);
-    cr_assert_eq(trio_put(&trio, leader, "last", "1"), NK_OK, "seed %llu",
+    test_cluster_run(&cluster, 3000);
+    collect_acknowledgments(&cluster, written, KEYS);
+    size_t leader = test_cluster_leader(&cluster, 0);
+    cr_assert_eq(test_cluster_put(&cluster, leader, "last", "1"), NK_OK, "seed %llu",
                  (unsigned long long)seed);
-    trio_run(&trio, 200);
+    test_cluster_run(&cluster, 200);
     for (size_t i = 0; i < KEYS; i++) {
         (void)snprintf(key, sizeof key, "k%zu", i);
-        const char *value = trio_get(&trio, leader, key, "");
+        const char *value = test_cluster_get(&cluster, leader, key, "");
         cr_assert(!written[i].acknowledged || value[0] != '\0', "seed %llu: %s is lost",
                   (unsigned long long)seed, key);
-        for (size_t at = 0; at < TRIO_HOSTS; at++) {
-            cr_assert_str_eq(trio_get(&trio, at, key, "stale_ok"), value, "seed %llu: %s at %zu",
-                             (unsigned long long)seed, key, at);
+        for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+            cr_assert_str_eq(test_cluster_get(&cluster, at, key, "stale_ok"), value,
+                             "seed %llu: %s at %zu", (unsigned long long)seed, key, at);
         }
     }
-    trio_close(&trio);
+    test_cluster_close(&cluster);
 }
 
 Test(shardhost_replication, acknowledged_puts_survive_any_faults)

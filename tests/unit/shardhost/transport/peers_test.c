@@ -36,7 +36,7 @@ struct host_of {
     struct lineage *lineage;
 
     /* The number of events of each type. */
-    size_t seen[PEERS_HEARTBEAT_LEAVES + 1];
+    size_t seen[PEERS_BEFORE_HEARTBEAT + 1];
 
     /* The terms of the received messages, in order. */
     struct nk_text log;
@@ -296,7 +296,7 @@ Test(shardhost_peers, connected_hosts_support_each_other)
             cr_expect(at == other ||
                       liveness_received_support(liveness, store_of(other)).epoch != 0);
         }
-        cr_expect_gt(mesh.hosts[at].seen[PEERS_HEARTBEAT_ANSWERED], 2);
+        cr_expect_gt(mesh.hosts[at].seen[PEERS_HEARTBEAT_ACKNOWLEDGED], 2);
         cr_expect_eq(mesh.hosts[at].links_opened, LINKS);
     }
     mesh_close(&mesh);
@@ -441,7 +441,7 @@ Test(shardhost_peers, raft_messages_precede_the_heartbeat)
     peers_tick(peers);
     struct peers_event event;
     while (peers_next(peers, &event)) {
-        cr_assert_eq(event.type, PEERS_HEARTBEAT_LEAVES);
+        cr_assert_eq(event.type, PEERS_BEFORE_HEARTBEAT);
         send_term(&mesh, 0, (size_t)(event.store - 100), 1);
     }
     peers_flush(peers);
@@ -466,28 +466,29 @@ Test(shardhost_peers, limits_unacknowledged_bytes)
     struct mesh mesh;
     mesh_open(&mesh);
     struct peers *peers = mesh.hosts[0].peers;
-    cr_expect_eq(peers_room(peers, 77), 0, "no peer");
+    cr_expect_eq(peers_available_window(peers, 77), 0, "no peer");
 
     /* Wait until the first probes have been acknowledged. */
     run(&mesh, 500);
-    size_t whole = peers_room(peers, 101);
+    size_t whole = peers_available_window(peers, 101);
     cr_expect_leq(whole, 2 * NK_SEND_WINDOW_BYTES_MIN);
     send_value(&mesh, 0, 1, 1, 20 * NK_KIB);
-    cr_expect_lt(peers_room(peers, 101), whole - 20 * NK_KIB, "it has not left yet");
+    cr_expect_lt(peers_available_window(peers, 101), whole - 20 * NK_KIB, "it has not left yet");
     uint64_t sent_bytes = peers_sent_bytes(peers);
     send_value(&mesh, 0, 1, 2, NK_MIB);
     peers_flush(peers);
     cr_expect_lt(peers_sent_bytes(peers) - sent_bytes, whole + 20 * NK_KIB);
-    cr_expect_eq(peers_room(peers, 101), 0);
-    cr_expect_gt(peers_room(peers, 102), whole - 4 * NK_KIB, "each peer has its own bound");
+    cr_expect_eq(peers_available_window(peers, 101), 0);
+    cr_expect_gt(peers_available_window(peers, 102), whole - 4 * NK_KIB,
+                 "each peer has its own bound");
     deliver(&mesh);
-    cr_expect_eq(peers_room(peers, 101), 0);
+    cr_expect_eq(peers_available_window(peers, 101), 0);
     run(&mesh, 20);
     cr_expect_str_eq(mesh.hosts[1].log_memory, "1 2 ");
-    cr_expect_gt(peers_room(peers, 101), NK_MIB / 2, "the window has grown");
+    cr_expect_gt(peers_available_window(peers, 101), NK_MIB / 2, "the window has grown");
     mesh.cut[1][0] = true;
     run(&mesh, mesh.config.raft.lease_ms + 1);
-    cr_expect_eq(peers_room(peers, 101), 0, "it is not heard");
+    cr_expect_eq(peers_available_window(peers, 101), 0, "it is not heard");
     mesh_close(&mesh);
 }
 
@@ -513,7 +514,8 @@ Test(shardhost_peers, heartbeats_bypass_large_values_on_a_link_that_has_become_s
     }
     cr_expect_str_eq(mesh.hosts[0].log_memory, "1 2 3 4 ");
     cr_expect_str_eq(mesh.hosts[1].log_memory, "1 2 3 4 ");
-    cr_expect_lt(peers_room(mesh.hosts[0].peers, 101), 100 * NK_KIB, "the window has shrunk");
+    cr_expect_lt(peers_available_window(mesh.hosts[0].peers, 101), 100 * NK_KIB,
+                 "the window has shrunk");
     expect_undisturbed(&mesh);
     mesh_close(&mesh);
 }

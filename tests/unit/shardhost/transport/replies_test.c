@@ -6,7 +6,7 @@
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/transport/replies.h"
 
-#include "tests/unit/shardhost/hosting.h"
+#include "tests/unit/shardhost/test_host.h"
 
 TestSuite(shardhost_replies, .timeout = 20);
 
@@ -15,29 +15,29 @@ TestSuite(shardhost_replies, .timeout = 20);
 Test(shardhost_replies, queued_reply_to_a_canceled_request_is_not_sent)
 {
     static uint8_t value[VALUE_BYTES];
-    struct hosting hosting;
-    hosting_open_leading(&hosting);
-    struct replies *replies = ((struct host *)hosting.role)->replies;
-    nk_peer gateway = fake_env_inbound_peer(&hosting.fake);
+    struct test_host node;
+    test_host_open_leading(&node);
+    struct replies *replies = ((struct host *)node.role)->replies;
+    nk_peer gateway = fake_env_inbound_peer(&node.fake);
     Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
     batch.accepts_fragments = true;
-    replies_greet(replies, gateway, &batch);
+    replies_accept_batch(replies, gateway, &batch);
     Norikv__V1__GetResponse response = NORIKV__V1__GET_RESPONSE__INIT;
     response.value = (ProtobufCBinaryData){sizeof value, value};
     for (uint64_t id = 1; id <= 3; id++) {
         replies_add(replies, (struct caller){gateway, id, true}, NK_OK, NULL, &response.base);
     }
-    fake_env_clear_sent(&hosting.fake);
+    fake_env_clear_sent(&node.fake);
     replies_cancel(replies, (struct caller){gateway, 2, true});
     batch.acknowledged = UINT64_MAX;
     for (size_t round = 0; round < 5; round++) {
-        (void)replies_flush(replies, hosting.fake.now_us, UINT64_MAX);
-        replies_greet(replies, gateway, &batch);
+        (void)replies_flush(replies, node.fake.now_us, UINT64_MAX);
+        replies_accept_batch(replies, gateway, &batch);
     }
     size_t sent_bytes = 0;
-    for (size_t i = 0; i < hosting.fake.frame_count; i++) {
-        sent_bytes += hosting.fake.frames[i].bytes.size;
+    for (size_t i = 0; i < node.fake.frame_count; i++) {
+        sent_bytes += node.fake.frames[i].bytes.size;
     }
     cr_expect_eq(sent_bytes / VALUE_BYTES, 2);
-    hosting_close(&hosting);
+    test_host_close(&node);
 }

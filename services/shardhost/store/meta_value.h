@@ -8,7 +8,7 @@
 
 #include "common/service/meta_writer.h"
 
-struct kept_value {
+struct meta_value {
     const struct nk_env *env;
     const char *key;
     size_t *jobs_running;
@@ -23,24 +23,24 @@ struct kept_value {
 
 /* Initializes an empty value. `key` must outlive it. A running write is counted in *jobs_running,
  * so that a graceful shutdown waits for it. */
-void kept_value_init(struct kept_value *value, const struct nk_env *env, const char *key,
+void meta_value_init(struct meta_value *value, const struct nk_env *env, const char *key,
                      size_t *jobs_running);
 
 /* Frees the value. No write may be running. */
-void kept_value_deinit(struct kept_value *value);
+void meta_value_deinit(struct meta_value *value);
 
 /* Reads the stored value, which is empty if it is missing or unreadable. The result is valid until
  * the next put. This blocks on the disk, so call it only during startup. */
-struct nk_bytes kept_value_read(struct kept_value *value);
+struct nk_bytes meta_value_read(struct meta_value *value);
 
 /* Returns the value that was most recently read or put. It is valid until the next put. */
-struct nk_bytes kept_value_last(const struct kept_value *value);
+struct nk_bytes meta_value_last(const struct meta_value *value);
 
 /* Sets the value, and starts writing it if it has changed. */
-void kept_value_put(struct kept_value *value, struct nk_bytes bytes);
+void meta_value_put(struct meta_value *value, struct nk_bytes bytes);
 
 /* Returns whether a write is running. */
-static inline bool kept_value_is_writing(const struct kept_value *value)
+static inline bool meta_value_is_writing(const struct meta_value *value)
 {
     return nk_meta_writer_busy(&value->writer);
 }

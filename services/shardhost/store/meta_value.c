@@ -1,25 +1,25 @@
-#include "services/shardhost/store/kept_value.h"
+#include "services/shardhost/store/meta_value.h"
 
 #include "common/base/assert.h"
 
-static void write_newest(struct kept_value *value);
+static void write_newest(struct meta_value *value);
 
 static void on_write_done(void *ctx, enum nk_err err)
 {
     (void)err;
-    struct kept_value *value = ctx;
+    struct meta_value *value = ctx;
     --*value->jobs_running;
     write_newest(value);
 }
 
-void kept_value_init(struct kept_value *value, const struct nk_env *env, const char *key,
+void meta_value_init(struct meta_value *value, const struct nk_env *env, const char *key,
                      size_t *jobs_running)
 {
-    *value = (struct kept_value){.env = env, .key = key, .jobs_running = jobs_running};
+    *value = (struct meta_value){.env = env, .key = key, .jobs_running = jobs_running};
     nk_meta_writer_init(&value->writer, env, NK_LANE_READ, on_write_done, value);
 }
 
-void kept_value_deinit(struct kept_value *value)
+void meta_value_deinit(struct meta_value *value)
 {
     NK_ASSERT(!nk_meta_writer_busy(&value->writer));
     nk_meta_writer_deinit(&value->writer);
@@ -27,7 +27,7 @@ void kept_value_deinit(struct kept_value *value)
     nk_buf_deinit(&value->written);
 }
 
-struct nk_bytes kept_value_read(struct kept_value *value)
+struct nk_bytes meta_value_read(struct meta_value *value)
 {
     const struct nk_meta *meta = &value->env->meta;
     if (meta->ops->get(meta->ctx, nk_bytes_of_string(value->key), &value->written) != NK_OK) {
@@ -36,19 +36,19 @@ struct nk_bytes kept_value_read(struct kept_value *value)
     return nk_buf_bytes(&value->written);
 }
 
-struct nk_bytes kept_value_last(const struct kept_value *value)
+struct nk_bytes meta_value_last(const struct meta_value *value)
 {
     return nk_buf_bytes(value->newest.size > 0 ? &value->newest : &value->written);
 }
 
-void kept_value_put(struct kept_value *value, struct nk_bytes bytes)
+void meta_value_put(struct meta_value *value, struct nk_bytes bytes)
 {
     nk_buf_clear(&value->newest);
     nk_buf_append(&value->newest, bytes);
     write_newest(value);
 }
 
-static void write_newest(struct kept_value *value)
+static void write_newest(struct meta_value *value)
 {
     struct nk_bytes newest = nk_buf_bytes(&value->newest);
     if (nk_meta_writer_busy(&value->writer) ||
