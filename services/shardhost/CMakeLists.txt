@@ -22,7 +22,7 @@ nk_library(shardhost FLOOR 4
     catchup/log_sender.c catchup/snapshot_links.c catchup/snapshot_installer.c
       catchup/snapshot_source.c
     replica/admission.c replica/apply.c replica/clock_anchors.c replica/leader_events.c
-      replica/log_clock.c replica/replica.c replica/table_read.c
+      replica/log_clock.c replica/replica.c replica/table_read.c replica/work_queues.c
     membership/clock_offsets.c membership/cluster_version.c membership/fencing.c
       membership/membership.c membership/peer_addresses.c membership/registry_file.c
     transport/peer_link.c transport/peer_stream.c transport/peers.c transport/pending.c

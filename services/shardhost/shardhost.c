@@ -112,16 +112,12 @@ static void withdraw_leaders(struct host *host)
 
 static uint64_t run_timers(struct host *host)
 {
-    uint64_t now_us = host->tick_us;
-    struct nk_heap_node *due;
-    while ((due = nk_heap_peek(&host->queues.timers)) != NULL && due->order <= now_us) {
-        struct replica *replica = NK_CONTAINER_OF(due, struct replica, queued.timer);
-        nk_heap_remove(&host->queues.timers, due);
+    struct replica *replica;
+    while ((replica = work_queues_pop_due_timer(host, host->tick_us)) != NULL) {
         if (replica->may_lead || replication_may_campaign(host)) {
             replica_tick(replica);
         } else {
-            due->order = now_us + CAMPAIGN_RETRY_US;
-            nk_heap_push(&host->queues.timers, due);
+            work_queues_set_timer(replica, host->tick_us + CAMPAIGN_RETRY_US);
         }
     }
     return UINT64_MAX;
@@ -129,14 +125,12 @@ static uint64_t run_timers(struct host *host)
 
 static uint64_t run_snapshots(struct host *host)
 {
-    for (struct nk_list *at = host->queues.snapshots.next; at != &host->queues.snapshots;) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, queued.snapshots);
-        at = at->next;
+    WORK_QUEUE_FOR_EACH (replica, host, WORK_SNAPSHOT) {
         snapshot_source_run(replica);
         snapshot_installer_run(replica);
         if (!replica->last_step.snapshot_wanted && replica->last_step.offered_snapshot == NULL &&
             replica->source.checkpoint == NULL && replica->installer.fetch == NULL) {
-            nk_list_remove(&replica->queued.snapshots);
+            work_queue_remove(replica, WORK_SNAPSHOT);
         }
     }
     snapshot_installer_flush(host);
@@ -180,10 +174,9 @@ static bool notify_durable_replicas(struct host *host)
 static void estimate_space(struct host *host)
 {
     struct lsm_space space = lsm_engine_space(host->engine);
-    host->disk.flush_bytes = space.memtable_bytes;
-    host->disk.reclaimable_bytes = log_truncation_returned(host, space.memtable_bytes) +
-                                   space.file_bytes -
-                                   nk_min_u64(space.table_bytes, space.file_bytes);
+    uint64_t obsolete_bytes = space.file_bytes - nk_min_u64(space.table_bytes, space.file_bytes);
+    disk_set_pending_work(&host->disk, space.memtable_bytes,
+                          log_truncation_returned(host, space.memtable_bytes) + obsolete_bytes);
 }
 
 static uint64_t update_health(struct host *host)
@@ -257,15 +250,9 @@ static uint64_t report_to_gossip(struct host *host)
     return nk_member_tick(host->member);
 }
 
-static uint64_t timers_next_us(const struct host *host)
-{
-    const struct nk_heap_node *first = nk_heap_peek(&host->queues.timers);
-    return first != NULL ? first->order : UINT64_MAX;
-}
-
 static uint64_t snapshots_next_us(const struct host *host)
 {
-    return nk_list_empty(&host->queues.snapshots) ? UINT64_MAX : host_now_us(host) + SNAPSHOTS_US;
+    return work_queue_is_empty(host, WORK_SNAPSHOT) ? UINT64_MAX : host_now_us(host) + SNAPSHOTS_US;
 }
 
 static uint64_t destroy_next_us(const struct host *host)
@@ -309,7 +296,7 @@ static const struct module modules[] = {
     {.tick = check_disk},
     {.open = leader_balance_open, .tick = leader_balance_tick, .close = leader_balance_close},
     {.tick = peer_messages_tick, .deadline = peer_messages_next_tick_us},
-    {.tick = run_timers, .deadline = timers_next_us, .close = lifecycle_close},
+    {.tick = run_timers, .deadline = work_queues_next_timer_us, .close = lifecycle_close},
     {.open = housekeeping_open, .tick = housekeeping_tick, .close = housekeeping_close},
 
     /* Join the cluster, and create and repair replicas. */
@@ -361,6 +348,7 @@ static const struct module modules[] = {
     {.open = store_reset_open, .close = store_reset_close},
     {.close = clock_anchors_close},
     {.close = clock_offsets_close},
+    {.open = work_queues_open, .close = work_queues_close},
 };
 
 static void open_modules(struct host *host)
@@ -486,19 +474,11 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     host->by_id = nk_alloc_zero(host->shard_count, sizeof *host->by_id);
     nk_prng_init(&host->prng, context->env->random_seed);
     nk_list_init(&host->shards);
-    nk_list_init(&host->queues.ready);
-    nk_list_init(&host->queues.applying);
-    nk_list_init(&host->queues.sending);
-    nk_list_init(&host->queues.heartbeat);
-    nk_list_init(&host->queues.unconfirmed);
-    nk_list_init(&host->queues.snapshots);
-    nk_list_init(&host->queues.catchup);
-    nk_heap_init(&host->queues.timers);
     kv_arena_init(&host->commands);
     nk_arena_init(&host->decode, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
     pending_open(&host->pending);
     leader_events_open(host->env, host->shard_count, &host->leader_events);
-    meta_value_init(&host->identity_value, host->env, IDENTITY_KEY, &host->jobs_running);
+    meta_value_init(&host->identity_value, host->env, IDENTITY_KEY, &host->jobs);
     open_modules(host);
 
     uint32_t previous_support_ms = 0;
@@ -511,7 +491,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
         err = replica_ids_open(context, &host->replica_ids, reason);
     }
     if (err == NK_OK) {
-        disk_open(&host->disk, context, &host->metrics, &host->jobs_running);
+        disk_open(&host->disk, context, &host->metrics, &host->jobs);
         open_engine(host);
         metrics_open(&host->metrics, context->metrics, lsm_engine_stats(host->engine));
         replies_open(context, &host->metrics, &host->replies);
@@ -622,13 +602,11 @@ static void role_deinit(void **ctx)
         return;
     }
     struct host *host = &shardhost->host;
-    NK_ASSERT(host->jobs_running == 0);
-    pending_expire(&host->pending, &host->queues.ready, UINT64_MAX);
+    NK_ASSERT(host->jobs.running == 0);
     close_modules(host);
     metrics_close(&host->metrics);
     pending_close(&host->pending);
     leader_events_close(&host->leader_events);
-    nk_heap_deinit(&host->queues.timers);
     group_commit_close(&host->commit);
     raftlog_close(&host->log);
     if (host->engine != NULL) {

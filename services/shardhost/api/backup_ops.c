@@ -8,6 +8,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
+#include "common/base/latency.h"
 #include "common/service/version.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
@@ -23,6 +24,9 @@
 struct backup_ops {
     /* The checkpoints that are pinned for backups. */
     struct nk_list held;
+
+    /* The client latencies by which backups are paced. */
+    struct nk_latencies client_latencies;
 };
 
 struct held {
@@ -182,14 +186,15 @@ void backup_ops_record_latency(const struct request *request)
 {
     struct host *host = request->replica->host;
     if (request->caller.is_client) {
-        nk_latencies_add(&host->client_latencies, host_now_us(host) - request->received_us);
+        nk_latencies_add(&host->backup_ops->client_latencies,
+                         host_now_us(host) - request->received_us);
     }
 }
 
 void backup_ops_report_latencies(struct host *host, struct caller caller)
 {
     Norikv__Internal__V1__ClientLatencies message = NORIKV__INTERNAL__V1__CLIENT_LATENCIES__INIT;
-    message.counts = host->client_latencies.counts;
+    message.counts = host->backup_ops->client_latencies.counts;
     message.n_counts = NK_LATENCY_BUCKETS;
     message.rejected = replies_rejected_count(host->replies);
     message.pending = host->pending.client_count;
@@ -341,7 +346,7 @@ static void read_chunk_done(struct nk_job *job)
     struct piece *piece = NK_CONTAINER_OF(job, struct piece, job);
     struct held *held = piece->held;
     struct replica *replica = held->replica;
-    replica->host->jobs_running--;
+    job_counter_end(&replica->host->jobs);
     held->reads--;
     if (piece->request.check && nk_err_is_fault(piece->err)) {
         replica_quarantine(replica, piece->err, "a backup", lsm_last_fault(replica->db));
@@ -389,7 +394,7 @@ static enum nk_err start_chunk_read(struct replica *replica, struct caller calle
         return err;
     }
     held->reads++;
-    host->jobs_running++;
+    job_counter_begin(&host->jobs);
     return NK_OK;
 }
 

@@ -230,8 +230,7 @@ static void await_leader(const struct request *request)
         message = disk_full_message(&host->disk);
     }
     if (err == NK_OK) {
-        pending_wait(&host->pending, &replica->requests.awaiting_leader,
-                     pending_new(&host->pending, request));
+        replica_await_leader(request);
     } else {
         replies_add(host->replies, request->caller, err, message, NULL);
     }
@@ -240,7 +239,7 @@ static void await_leader(const struct request *request)
 void dispatch_resume(struct host *host)
 {
     struct pending *pending;
-    while ((pending = pending_first(&host->queues.ready)) != NULL) {
+    while ((pending = work_queues_first_resumable(host)) != NULL) {
         pending_resume(pending);
         if (pending->request.deadline_us > host_now_us(host)) {
             dispatch_to_replica(&pending->request);

@@ -7,5 +7,5 @@
 
 void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame);
 
-/* Resumes the requests in host->queues.ready, which have finished waiting. */
+/* Resumes the requests that have finished waiting (work_queues.h). */
 void dispatch_resume(struct host *host);

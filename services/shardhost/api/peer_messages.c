@@ -37,7 +37,7 @@ static void process_peer_events(struct host *host);
 static void receive_raft_message(struct host *host, const struct peers_event *event);
 static void step_all_replicas(struct host *host, enum raft_event_type type, uint64_t store);
 static void step_unconfirmed_leaders(struct host *host, uint64_t store);
-static void send_commit_indexes(struct nk_list *list, uint64_t store);
+static void send_commit_indexes(struct host *host, enum work_queue queue, uint64_t store);
 static void send_appends(struct replica *replica, uint64_t store, size_t room);
 static void trim_entry_cache(struct host *host);
 
@@ -105,8 +105,8 @@ static void process_peer_events(struct host *host)
             step_unconfirmed_leaders(host, event.store);
             break;
         case PEERS_BEFORE_HEARTBEAT:
-            send_commit_indexes(&host->queues.sending, event.store);
-            send_commit_indexes(&host->queues.heartbeat, event.store);
+            send_commit_indexes(host, WORK_SEND, event.store);
+            send_commit_indexes(host, WORK_SEND_WITH_HEARTBEAT, event.store);
             break;
         }
     }
@@ -229,25 +229,13 @@ static void step_all_replicas(struct host *host, enum raft_event_type type, uint
     }
 }
 
-/* Moves all elements to a private list. Iterating over the original list would be unsafe, because a
- * Raft step may remove a replica and append it again. */
-static void move_list(struct nk_list *from, struct nk_list *to)
-{
-    nk_list_init(to);
-    if (!nk_list_empty(from)) {
-        nk_list_insert_before(from->next, to);
-        nk_list_remove(from);
-    }
-}
-
 static void step_unconfirmed_leaders(struct host *host, uint64_t store)
 {
     struct raft_event event = {.type = RAFT_EVENT_SUPPORT_RECEIVED, .u.store = store};
-    struct nk_list list;
-    move_list(&host->queues.unconfirmed, &list);
-    while (!nk_list_empty(&list)) {
-        struct replica *replica = NK_CONTAINER_OF(list.next, struct replica, queued.unconfirmed);
-        nk_list_remove(&replica->queued.unconfirmed);
+    struct work_batch batch;
+    work_queue_take_all(host, WORK_CONFIRM, &batch);
+    struct replica *replica;
+    while ((replica = work_batch_pop(&batch)) != NULL) {
         (void)replica_step(replica, &event, NULL);
     }
 }
@@ -256,14 +244,13 @@ static void step_unconfirmed_leaders(struct host *host, uint64_t store)
 
 /* Sends the commit index to the followers on `store`. This must precede every heartbeat or
  * heartbeat response to that peer. */
-static void send_commit_indexes(struct nk_list *due, uint64_t store)
+static void send_commit_indexes(struct host *host, enum work_queue queue, uint64_t store)
 {
-    struct nk_list list;
-    move_list(due, &list);
-    while (!nk_list_empty(&list)) {
-        struct replica *replica = NK_CONTAINER_OF(list.next, struct replica, queued.sending);
-        nk_list_remove(&replica->queued.sending);
-        nk_list_append(due, &replica->queued.sending);
+    struct work_batch batch;
+    work_queue_take_all(host, queue, &batch);
+    struct replica *replica;
+    while ((replica = work_batch_pop(&batch)) != NULL) {
+        work_queue_add(replica, queue);
         for (size_t i = 0; i < replica->last_step.due_count; i++) {
             if (replica->last_step.due[i].store == store) {
                 bool spared = admission_withholds_entries(replica, store);
@@ -309,18 +296,18 @@ static bool send_urgent_appends(struct replica *replica)
 
 uint64_t replication_flush(struct host *host)
 {
-    struct nk_list list;
     trim_entry_cache(host);
-    move_list(&host->queues.sending, &list);
-    while (!nk_list_empty(&list)) {
-        struct replica *replica = NK_CONTAINER_OF(list.next, struct replica, queued.sending);
-        nk_list_remove(&replica->queued.sending);
-        nk_list_append(&host->queues.sending, &replica->queued.sending);
+    struct work_batch batch;
+    work_queue_take_all(host, WORK_SEND, &batch);
+    struct replica *replica;
+    while ((replica = work_batch_pop(&batch)) != NULL) {
+        work_queue_add(replica, WORK_SEND);
 
         /* Retry when a heartbeat is sent or a new stream starts. */
         if (!send_urgent_appends(replica)) {
-            nk_list_remove(&replica->queued.sending);
-            nk_list_append(&host->queues.heartbeat, &replica->queued.sending);
+            work_queue_remove(replica, WORK_SEND);
+            work_queue_remove(replica, WORK_SEND_WITH_HEARTBEAT);
+            work_queue_add(replica, WORK_SEND_WITH_HEARTBEAT);
         }
     }
     peers_flush(host->peers);

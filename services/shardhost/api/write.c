@@ -26,9 +26,6 @@
 #define COMMIT_ROUND_TRIPS 16
 
 struct write {
-    /* The replicas that have deferred writes, in round-robin order. */
-    struct nk_list deferring;
-
     /* Whether writes are waiting for the log or for memory, so that new writes must wait too. */
     bool backlogged;
 
@@ -70,26 +67,27 @@ bool write_resume(struct host *host)
     host->write->throttled_until_us = UINT64_MAX;
     bool any = false;
 
-    /* The shards up to and including this list node cannot accept writes now. */
-    struct nk_list *behind = &host->write->deferring;
-    while (behind->next != &host->write->deferring && host_accepts_write(host)) {
-        struct replica *replica = NK_CONTAINER_OF(behind->next, struct replica, write.link);
+    /* The replicas up to and including `blocked` cannot accept writes now. */
+    const struct replica *blocked = NULL;
+    struct replica *replica;
+    while ((replica = work_queue_next(host, WORK_PROPOSE, blocked)) != NULL &&
+           host_accepts_write(host)) {
         struct pending *pending = pending_first(&replica->requests.deferred);
         if (pending != NULL && !shard_accepts_write(replica)) {
-            behind = behind->next;
+            blocked = replica;
             continue;
         }
-        nk_list_remove(&replica->write.link);
+        work_queue_remove(replica, WORK_PROPOSE);
         if (pending != NULL) {
             /* Move the shard to the end of the list for fairness. */
-            nk_list_append(&host->write->deferring, &replica->write.link);
+            work_queue_add(replica, WORK_PROPOSE);
             pending_resume(pending);
             propose_write(&pending->request);
             pending_free(&host->pending, &pending);
             any = true;
         }
     }
-    host->write->backlogged = behind->next != &host->write->deferring;
+    host->write->backlogged = replica != NULL;
     return any;
 }
 
@@ -193,18 +191,7 @@ static enum nk_err defer_write(const struct request *write, const char **out_mes
         *out_message = "OVERLOADED: too many writes wait";
         return NK_BUSY;
     }
-    struct pending *pending = pending_new(&host->pending, write);
-    /* A write that returns from prefetching has already waited, so it goes to the front. */
-    pending_wait(&host->pending,
-                 write->blocks_fetched ? replica->requests.deferred.next
-                                       : &replica->requests.deferred,
-                 pending);
-    uint64_t now_us = host_now_us(host);
-    pending->defer.order = write->deadline_us - (write->deadline_us - now_us) / 4;
-    nk_heap_push(&host->pending.deferred, &pending->defer);
-    if (!nk_list_linked(&replica->write.link)) {
-        nk_list_append(&host->write->deferring, &replica->write.link);
-    }
+    replica_defer_write(write, write->deadline_us - (write->deadline_us - host_now_us(host)) / 4);
     return NK_OK;
 }
 
@@ -230,9 +217,8 @@ static void reject_deferred_writes(struct host *host)
     const char *message;
     if (host->stopping || admission_is_restricted(host) ||
         group_commit_check_writable(host->commit, &message) != NK_OK) {
-        for (struct nk_list *at = host->write->deferring.next; at != &host->write->deferring;
-             at = at->next) {
-            reject_inadmissible_writes(NK_CONTAINER_OF(at, struct replica, write.link));
+        WORK_QUEUE_FOR_EACH (replica, host, WORK_PROPOSE) {
+            reject_inadmissible_writes(replica);
         }
     }
     struct nk_heap_node *first;
@@ -314,7 +300,6 @@ static enum nk_err prefetch_blocks(const struct request *write, struct nk_bytes 
 void write_open(struct host *host)
 {
     host->write = nk_alloc_zero(1, sizeof *host->write);
-    nk_list_init(&host->write->deferring);
 }
 
 void write_close(struct host *host)

@@ -153,7 +153,7 @@ static void read_done(struct nk_job *job)
 {
     struct feed *feed = NK_CONTAINER_OF(job, struct feed, job);
     struct host *host = feed->host;
-    host->jobs_running--;
+    job_counter_end(&host->jobs);
     feed->reading = false;
     feed->moved_us = host_now_us(host);
     feed->look_us = feed->moved_us;
@@ -174,7 +174,7 @@ static void start_chunk_read(struct feed *feed)
     feed->piece_offset = feed->at.place.offset;
     feed->job = (struct nk_job){.run = read_run, .done = read_done};
     if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &feed->job) == NK_OK) {
-        host->jobs_running++;
+        job_counter_begin(&host->jobs);
         feed->reading = true;
     }
 }
@@ -187,7 +187,8 @@ static bool find_missing_entries(const struct replica *replica, uint64_t store,
                                  struct raft_lagging_follower *out_lagging)
 {
     size_t position = 0;
-    if (!nk_list_linked(&replica->queued.catchup) || admission_withholds_entries(replica, store)) {
+    if (!work_queue_contains(replica, WORK_CATCHUP) ||
+        admission_withholds_entries(replica, store)) {
         return false;
     }
     while (raft_next_lagging_follower(replica->raft, &position, out_lagging)) {
@@ -213,12 +214,10 @@ static size_t join_groups_to_pass(struct feed *feed, struct raftlog_location *ou
         part->from = part->wanted ? part->from : 0;
         part->wanted = false;
     }
-    for (struct nk_list *at = host->queues.catchup.next; at != &host->queues.catchup;) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, queued.catchup);
+    WORK_QUEUE_FOR_EACH (replica, host, WORK_CATCHUP) {
         struct part *part = &feed->parts[replica->shard_id];
         struct raftlog_location place;
         struct raft_lagging_follower lack;
-        at = at->next;
         if (!find_missing_entries(replica, feed->store, &lack)) {
             continue;
         }
@@ -417,9 +416,7 @@ static void start_feed(struct host *host, uint64_t store)
 
 static void start_needed_feeds(struct host *host)
 {
-    for (const struct nk_list *at = host->queues.catchup.next; at != &host->queues.catchup;
-         at = at->next) {
-        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, queued.catchup);
+    WORK_QUEUE_FOR_EACH (replica, host, WORK_CATCHUP) {
         size_t position = 0;
         struct raft_lagging_follower lack;
         while (raft_next_lagging_follower(replica->raft, &position, &lack)) {
@@ -437,7 +434,7 @@ uint64_t log_sender_run(struct host *host)
     if (host->stopping) {
         return UINT64_MAX;
     }
-    if (!nk_list_empty(&host->queues.catchup) && now_us >= host->log_sender->scan_due_us) {
+    if (!work_queue_is_empty(host, WORK_CATCHUP) && now_us >= host->log_sender->scan_due_us) {
         host->log_sender->scan_due_us = now_us + GATHER_US / 4;
         start_needed_feeds(host);
     }
@@ -454,7 +451,7 @@ uint64_t log_sender_run(struct host *host)
 uint64_t log_sender_next_us(const struct host *host)
 {
     uint64_t next_us =
-        nk_list_empty(&host->queues.catchup) ? UINT64_MAX : host->log_sender->scan_due_us;
+        work_queue_is_empty(host, WORK_CATCHUP) ? UINT64_MAX : host->log_sender->scan_due_us;
     for (const struct nk_list *at = host->log_sender->feeds.next; at != &host->log_sender->feeds;
          at = at->next) {
         const struct feed *feed = NK_CONTAINER_OF(at, struct feed, link);

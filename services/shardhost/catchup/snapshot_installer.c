@@ -184,7 +184,7 @@ static void remove_run(struct nk_job *job)
 static void remove_done(struct nk_job *job)
 {
     struct pull *pull = NK_CONTAINER_OF(job, struct pull, job);
-    pull->replica->host->jobs_running--;
+    job_counter_end(&pull->replica->host->jobs);
     free_pull(pull);
 }
 
@@ -206,7 +206,7 @@ static void add_done(struct nk_job *job)
 {
     struct pull *pull = NK_CONTAINER_OF(job, struct pull, job);
     struct host *host = pull->replica->host;
-    host->jobs_running--;
+    job_counter_end(&host->jobs);
     nk_buf_clear(&pull->data);
     pull->stage = STAGE_COPY;
     if (pull->err == NK_OK) {
@@ -332,7 +332,7 @@ static void replace_run(struct nk_job *job)
 static void replace_done(struct nk_job *job)
 {
     struct pull *pull = NK_CONTAINER_OF(job, struct pull, job);
-    pull->replica->host->jobs_running--;
+    job_counter_end(&pull->replica->host->jobs);
 
     /* After an error, STAGE_LOG submits the job again. */
     pull->stage = STAGE_LOG;
@@ -355,7 +355,7 @@ static void advance_install(struct pull *pull)
         char directory[64];
         directory_of(replica->shard_id, pull->number, directory);
         replica->installer.installing = true;
-        nk_list_remove(&replica->queued.applying);
+        work_queue_remove(replica, WORK_APPLY);
 
         /* Background work is paused if the replica is corrupt. */
         lsm_resume_work(replica->db);
@@ -424,7 +424,7 @@ static void start_skip(struct pull *pull)
     pull->stage = STAGE_SKIP;
     pull->named = *replica->last_step.offered_snapshot;
     replica->installer.installing = true;
-    nk_list_remove(&replica->queued.applying);
+    work_queue_remove(replica, WORK_APPLY);
     log_snapshot_position(pull);
     raftlog_release_never_written(log, replica->shard_id, pull->named.index, pull->named.term);
     struct raftlog_record state = {
@@ -465,7 +465,7 @@ static void submit_stage_job(struct pull *pull, enum stage stage, void (*run)(st
     pull->job.run = run;
     pull->job.done = done;
     if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &pull->job) == NK_OK) {
-        host->jobs_running++;
+        job_counter_begin(&host->jobs);
         pull->stage = stage;
     } else {
         pull->job.run = NULL;
@@ -578,9 +578,7 @@ static void adopt_copy(struct host *host, const struct left *left)
     struct pull *pull = pull_new(replica);
     pull->copy = copy;
     pull->number = left->number;
-    if (!nk_list_linked(&replica->queued.snapshots)) {
-        nk_list_append(&host->queues.snapshots, &replica->queued.snapshots);
-    }
+    work_queue_add(replica, WORK_SNAPSHOT);
 }
 
 void snapshot_installer_recover(struct host *host)

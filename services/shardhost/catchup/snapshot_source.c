@@ -254,7 +254,7 @@ static void read_chunk_done(struct nk_job *job)
     struct piece *piece = NK_CONTAINER_OF(job, struct piece, job);
     struct checkpoint *checkpoint = piece->checkpoint;
     struct host *host = checkpoint->replica->host;
-    host->jobs_running--;
+    job_counter_end(&host->jobs);
     checkpoint->reads--;
     if (piece->check_err == NK_CORRUPT || piece->check_err == NK_IO) {
         replica_quarantine(checkpoint->replica, piece->check_err, "sending a checkpoint",
@@ -294,7 +294,7 @@ static void read_deferred_chunks(struct checkpoint *checkpoint)
         nk_list_remove(&piece->node);
         if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &piece->job) == NK_OK) {
             checkpoint->reads++;
-            host->jobs_running++;
+            job_counter_begin(&host->jobs);
         } else {
             /* The follower repeats the request after a timeout. */
             nk_free(piece);

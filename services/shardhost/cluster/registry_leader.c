@@ -132,7 +132,7 @@ static void read_done(struct nk_job *job)
     struct replica *system = read->system;
     struct host *host = system->host;
     struct registry_leader *leader = host->registry_leader;
-    host->jobs_running--;
+    job_counter_end(&host->jobs);
     replica_unpin_tables(system);
     leader->reading = false;
     enum nk_err err = read->err;
@@ -165,7 +165,7 @@ static void start_read(struct replica *system, raft_index applied)
         host->registry_leader->read_due_us = host_now_us(host) + READ_RETRY_US;
         return;
     }
-    host->jobs_running++;
+    job_counter_begin(&host->jobs);
     replica_pin_tables(system);
     host->registry_leader->reading = true;
 }

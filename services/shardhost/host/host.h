@@ -4,8 +4,6 @@
  * is private to its source file, and the host holds only a pointer to it. Everything here belongs
  * to the event loop thread. */
 
-#include "common/base/heap.h"
-#include "common/base/latency.h"
 #include "common/base/prng.h"
 #include "common/service/member.h"
 #include "services/shardhost/store/group_commit.h"
@@ -38,35 +36,6 @@ struct host_hooks {
     void (*registry_changed)(struct host *host);
 };
 
-/* The work that Raft steps leave for later in the tick. A step cannot start that work itself,
- * because another step would invalidate its raft_ready. The lists hold replicas, except `ready`. */
-struct host_queues {
-    /* The replicas by the time of their next Raft tick. */
-    struct nk_heap timers;
-
-    /* Replicas with entries that are committed but not applied. */
-    struct nk_list applying;
-
-    /* Leaders with appends to send in this tick, or before the next heartbeat. */
-    struct nk_list sending;
-    struct nk_list heartbeat;
-
-    /* Leaders that are waiting for heartbeat responses. */
-    struct nk_list unconfirmed;
-
-    /* Replicas that are creating, sending or fetching a snapshot. */
-    struct nk_list snapshots;
-
-    /* Leaders whose followers need entries that are only in the log on disk. */
-    struct nk_list catchup;
-
-    /* Pending requests that can resume. */
-    struct nk_list ready;
-
-    /* Whether any replica has changed since housekeeping last visited the replicas. */
-    bool housekeeping_due;
-};
-
 /* Sums over all replicas. Only replica.c writes them. */
 struct host_totals {
     /* The number of data shards that this host leads. */
@@ -88,14 +57,11 @@ struct host {
     struct metrics metrics;
     struct nk_prng prng;
 
-    /* The client latencies by which backups are paced. */
-    struct nk_latencies client_latencies;
-
     /* The monotonic time at which the current tick started. */
     uint64_t tick_us;
 
-    /* The number of worker jobs in progress, not counting the group commit. */
-    size_t jobs_running;
+    /* The worker jobs in progress, not counting the group commit. */
+    struct job_counter jobs;
 
     /* Whether a graceful shutdown has started. */
     bool stopping;
@@ -121,19 +87,20 @@ struct host {
     uint32_t shard_count;
 
     /* The replicas by shard, with NULL for a shard that has none here, and in the order in which
-     * they were opened. Only lifecycle.c adds and removes replicas. */
+     * they were opened. Only replica_new and replica_free change them. */
     struct replica **by_id;
     struct nk_list shards;
     size_t replica_count;
-    struct host_queues queues;
+
     struct host_totals totals;
 
-    /* Scratch memory for one decoded request, the state machines, one encoded command, and one
-     * value or list of block names. */
+    /* Scratch memory for one decoded request, the state machines, one encoded command, one value
+     * or list of block names, and one error message. The contents are valid until the next use. */
     struct nk_arena decode;
     struct nk_arena commands;
     struct nk_buf scratch;
     struct nk_buf value;
+    char error_message[128];
 
     /* The private state of the modules. */
     struct apply *apply;
@@ -161,6 +128,7 @@ struct host {
     struct snapshot_installer *snapshot_installer;
     struct snapshot_source *snapshot_source;
     struct store_reset *store_reset;
+    struct work_queues *work_queues;
     struct write *write;
 };
 

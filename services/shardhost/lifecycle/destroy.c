@@ -102,7 +102,7 @@ static void delete_done(struct nk_job *job)
 {
     struct removal *removal = NK_CONTAINER_OF(job, struct removal, job);
     struct host *host = removal->replica->host;
-    host->jobs_running--;
+    job_counter_end(&host->jobs);
     removal->deletes = false;
     removal->deleted = removal->err == NK_OK;
     removal->retry_us = host_now_us(host) + RETRY_US;
@@ -115,7 +115,7 @@ static void start_table_deletion(struct removal *removal)
     removal->job = (struct nk_job){.run = delete_run, .done = delete_done};
     if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &removal->job) == NK_OK) {
         removal->deletes = true;
-        host->jobs_running++;
+        job_counter_begin(&host->jobs);
     }
 }
 
@@ -186,7 +186,7 @@ void destroy_probe_leaders(struct host *host)
         }
 
         /* Schedule another probe in a second. */
-        host->queues.housekeeping_due = true;
+        work_queues_request_housekeeping(host);
         /* A leader responds to a pre-vote with an append. `to` stays 0 because the leader's replica
          * ID is unknown. */
         const struct raft_message question = {

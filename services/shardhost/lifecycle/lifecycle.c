@@ -6,30 +6,14 @@
 #include "common/base/assert.h"
 #include "common/base/limits.h"
 #include "services/shardhost/catchup/snapshot_source.h"
-#include "services/shardhost/replica/clock_anchors.h"
+#include "services/shardhost/lifecycle/replica_id_writer.h"
 #include "services/shardhost/catchup/snapshot_installer.h"
+#include "services/shardhost/replica/clock_anchors.h"
 
 static struct replica *add_shard(struct host *host, uint32_t id)
 {
-    struct replica *replica = nk_alloc_zero(1, sizeof *replica);
-    replica->host = host;
-    replica->shard_id = id;
-    nk_list_init(&replica->write.link);
-    nk_list_init(&replica->requests.deferred);
-    nk_list_init(&replica->requests.awaiting_leader);
-    nk_list_init(&replica->requests.awaiting_apply);
-    nk_list_init(&replica->requests.awaiting_read_index);
-    nk_list_init(&replica->requests.awaiting_tables);
-    nk_list_init(&replica->link);
-    nk_list_init(&replica->id_writer.link);
-    nk_list_init(&replica->queued.applying);
-    nk_list_init(&replica->queued.sending);
-    nk_list_init(&replica->queued.unconfirmed);
-    nk_list_init(&replica->queued.snapshots);
-    nk_list_init(&replica->queued.catchup);
-    host->by_id[id] = replica;
-    nk_list_append(&host->shards, &replica->link);
-    host->replica_count++;
+    struct replica *replica = replica_new(host, id);
+    replica_id_writer_attach(replica);
     return replica;
 }
 
@@ -51,9 +35,6 @@ static void stage_initial_state(const struct replica *replica, const struct raft
     nk_buf_deinit(&configuration);
 }
 
-static void open_group(struct replica *replica, raft_id replica_id,
-                       const struct raft_restore *state);
-
 /* `is_new` is set if the log has no record of the replica yet. */
 static enum nk_err open_replica(struct host *host, uint32_t id, struct lsm_db **db,
                                 raft_id replica_id, const struct raft_restore *state, bool is_new)
@@ -70,43 +51,14 @@ static enum nk_err open_replica(struct host *host, uint32_t id, struct lsm_db **
     struct replica *replica = add_shard(host, id);
     replica_attach_tables(replica, *db);
     *db = NULL;
-    replica->kv = kv;
-    open_group(replica, replica_id, state);
+    replica_attach_state_machine(replica, kv);
+    replica_open_raft(replica, replica_id, state);
+    clock_anchors_restore(replica);
     if (is_new) {
         stage_initial_state(replica, state);
     }
     replica_tick(replica);
     return NK_OK;
-}
-
-static void open_group(struct replica *replica, raft_id replica_id,
-                       const struct raft_restore *state)
-{
-    struct host *host = replica->host;
-    const struct nk_config *config = host->config;
-    replica->replica_id = replica_id;
-    struct raft_options options = {
-        .id = replica_id,
-        .store = host->identity.store,
-        .liveness = peers_liveness(host->peers),
-        .shard = replica->shard_id,
-        .seed = nk_prng_next(&host->prng),
-        .heartbeat_ms = config->raft.heartbeat_ms,
-        .election_timeout_min_ms = config->raft.election_timeout_min_ms,
-        .election_timeout_max_ms = config->raft.election_timeout_max_ms,
-        .entries_per_append_max = config->raft.max_entries_per_append,
-        .unapplied_bytes_max = REPLICA_ENTRY_BYTES_MAX,
-        /* peer_messages.c enforces a host-wide limit instead. */
-        .retained_bytes_max = SIZE_MAX,
-        .retained_entries_max = config->raft.snapshot_entry_count,
-        .catchup_from_disk = config->raft.retained_log_bytes > 0,
-    };
-    raft_open(&options, state, host_now_us(host) / NK_US_PER_MS, &replica->raft);
-    log_clock_init(&replica->clock,
-                   replica->kv != NULL ? kv_time(replica->kv) : (struct kv_time){0}, state);
-    clock_anchors_restore(replica);
-    replica->log.term_staged = state->term;
-    replica->log.vote_staged = state->voted_for;
 }
 
 static struct raft_configuration only_member(const struct host *host, raft_id replica)
@@ -167,7 +119,8 @@ void lifecycle_open_without_tables(struct host *host, uint32_t id, raft_id repli
                                    const struct lsm_fault *fault)
 {
     struct replica *replica = add_shard(host, id);
-    open_group(replica, replica_id, restore);
+    replica_open_raft(replica, replica_id, restore);
+    clock_anchors_restore(replica);
     replica_quarantine(replica, fault->err, "starting", fault);
     replica_tick(replica);
 }
@@ -190,35 +143,12 @@ void lifecycle_open_quarantined(struct host *host, uint32_t id, const struct lsm
     replica_quarantine(add_shard(host, id), fault->err, "starting", fault);
 }
 
-void replica_close_tables(struct replica *replica)
-{
-    kv_close(&replica->kv);
-    lsm_close(&replica->db);
-}
-
 void lifecycle_free_replica(struct replica *replica)
 {
-    struct host *host = replica->host;
-    NK_ASSERT(replica->compaction.running_count == 0 && replica->readers.count == 0);
-    replica_expire(replica, UINT64_MAX);
-    nk_heap_remove(&host->queues.timers, &replica->queued.timer);
-    nk_list_remove(&replica->write.link);
-    nk_list_remove(&replica->link);
-    nk_list_remove(&replica->id_writer.link);
-    nk_list_remove(&replica->queued.applying);
-    nk_list_remove(&replica->queued.sending);
-    nk_list_remove(&replica->queued.unconfirmed);
-    nk_list_remove(&replica->queued.snapshots);
-    nk_list_remove(&replica->queued.catchup);
+    replica_id_writer_cancel(replica);
     snapshot_source_close_replica(replica);
     snapshot_installer_close_replica(replica);
-    metrics_shard_close(&replica->metrics);
-    raft_close(&replica->raft);
-    log_clock_deinit(&replica->clock);
-    replica_close_tables(replica);
-    host->by_id[replica->shard_id] = NULL;
-    host->replica_count--;
-    nk_free(replica);
+    replica_free(replica);
 }
 
 void lifecycle_close(struct host *host)

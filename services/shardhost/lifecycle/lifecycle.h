@@ -38,10 +38,6 @@ bool lifecycle_has_other_replicas(const struct host *host, uint32_t id);
 /* Opens a corrupt shard in quarantine, without an LSM tree, state machine or Raft node. */
 void lifecycle_open_quarantined(struct host *host, uint32_t id, const struct lsm_fault *fault);
 
-/* Closes the LSM tree and state machine of a replica in the state REPLICA_REMOVED. No job may be
- * using them. */
-void replica_close_tables(struct replica *replica);
-
 /* Removes the replica from the host and frees it. Its log records and tables remain on disk. */
 void lifecycle_free_replica(struct replica *replica);
 

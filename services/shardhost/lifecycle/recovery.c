@@ -207,7 +207,7 @@ static enum nk_err open_log(struct recovery *recovery, struct nk_text *reason)
     if (host->identity.log_created) {
         return NK_OK;
     }
-    host->identity.log_created = true;
+    identity_mark_log_created(&host->identity);
     return identity_write(host->context, &host->identity, reason);
 }
 

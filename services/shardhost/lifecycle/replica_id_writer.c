@@ -56,7 +56,7 @@ static void notify_persisted_replicas(struct host *host)
 static void write_ids_done(struct nk_job *job)
 {
     struct host *host = NK_CONTAINER_OF(job, struct replica_id_writer, job)->host;
-    host->jobs_running--;
+    job_counter_end(&host->jobs);
     host->replica_id_writer->job_running = false;
     if (host->replica_id_writer->job_err != NK_NO_SPACE) {
         host->replica_id_writer->retry_us = 0;
@@ -97,7 +97,7 @@ void replica_id_writer_run(struct host *host)
     if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &host->replica_id_writer->job) ==
         NK_OK) {
         host->replica_id_writer->job_running = true;
-        host->jobs_running++;
+        job_counter_begin(&host->jobs);
     }
 }
 
@@ -123,6 +123,11 @@ void replica_id_writer_close(struct host *host)
 enum nk_err replica_id_writer_fault(const struct host *host)
 {
     return host->replica_id_writer->fault;
+}
+
+void replica_id_writer_attach(struct replica *replica)
+{
+    nk_list_init(&replica->id_writer.link);
 }
 
 void replica_id_writer_cancel(struct replica *replica)

@@ -25,5 +25,8 @@ void replica_id_writer_close(struct host *host);
  * must exit. */
 enum nk_err replica_id_writer_fault(const struct host *host);
 
+/* Initializes the part of a new replica that belongs to this module. */
+void replica_id_writer_attach(struct replica *replica);
+
 /* Stops waiting for the ID of a replica that is being deleted. */
 void replica_id_writer_cancel(struct replica *replica);

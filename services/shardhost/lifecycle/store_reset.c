@@ -72,7 +72,7 @@ static void mark_done(struct nk_job *job)
 {
     struct marking *marking = NK_CONTAINER_OF(job, struct marking, job);
     struct host *host = marking->host;
-    host->jobs_running--;
+    job_counter_end(&host->jobs);
     host->store_reset->marking = false;
     if (marking->err == NK_OK) {
         host->store_reset->marked = marking->wanted;
@@ -107,7 +107,7 @@ void store_reset_keep_mark(struct host *host)
     host->store_reset->marking =
         nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &marking->job) == NK_OK;
     if (host->store_reset->marking) {
-        host->jobs_running++;
+        job_counter_begin(&host->jobs);
     } else {
         nk_free(marking);
     }
@@ -194,8 +194,8 @@ static enum nk_err write_new_identity(struct host *host, struct nk_text *reason)
 {
     struct identity next;
     identity_init(&next, &host->prng);
-    memcpy(next.cluster_id, host->identity.cluster_id, sizeof next.cluster_id);
-    next.promised_to = identity_has_cluster(&next) ? 0 : NOBODY;
+    identity_join_cluster(&next, host->identity.cluster_id);
+    identity_promise(&next, identity_has_cluster(&next) ? 0 : NOBODY);
     enum nk_err err = replica_ids_remove(host->context);
     if (err == NK_OK) {
         err = bootstrap_record_remove(&host->env->meta);
@@ -271,7 +271,7 @@ static void remove_done(struct nk_job *job)
 {
     struct removal *removal = NK_CONTAINER_OF(job, struct removal, job);
     struct host *host = removal->host;
-    host->jobs_running--;
+    job_counter_end(&host->jobs);
     if (removal->err == NK_OK) {
         nk_log_info(&host->env->log, "shardhost",
                     "damaged data that was set aside is removed: all groups have other copies",
@@ -340,7 +340,7 @@ void store_reset_tick(struct host *host)
     removal->host = host;
     removal->job = (struct nk_job){.run = remove_run, .done = remove_done};
     if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &removal->job) == NK_OK) {
-        host->jobs_running++;
+        job_counter_begin(&host->jobs);
         /* If the deletion fails, it is retried after the next start. */
         host->store_reset->lost_data_present = false;
     } else {

@@ -14,6 +14,14 @@ struct work {
     enum nk_err err;
 };
 
+static void set_tree_full(struct replica *replica, bool full)
+{
+    if (replica->compaction.tree_full != full) {
+        replica->compaction.tree_full = full;
+        disk_count_full_tree(&replica->host->disk, full);
+    }
+}
+
 static void work_run(struct nk_job *job);
 static void work_done(struct nk_job *job);
 
@@ -33,7 +41,7 @@ uint64_t compaction_begin(struct host *host)
             return UINT64_MAX;
         }
         work->replica->compaction.running_count++;
-        host->jobs_running++;
+        job_counter_begin(&host->jobs);
     }
     return UINT64_MAX;
 }
@@ -53,13 +61,13 @@ static void work_done(struct nk_job *job)
     struct host *host = replica->host;
     enum nk_err err = work->err;
     nk_free(work);
-    host->jobs_running--;
+    job_counter_end(&host->jobs);
     replica->compaction.running_count--;
     if (err == NK_BUSY) {
         replica->compaction.paused = true;
         disk_report_shortage(&host->disk, "a flush or compaction");
     } else if (err == NK_OK || err == NK_NO_SPACE) {
-        disk_set_tree_full(&host->disk, &replica->compaction.tree_full, err == NK_NO_SPACE);
+        set_tree_full(replica, err == NK_NO_SPACE);
         replica->compaction.paused = replica->compaction.paused || err == NK_NO_SPACE;
     }
     lsm_work_ended(replica->db, host_now_us(host));
@@ -70,7 +78,7 @@ static void work_done(struct nk_job *job)
     }
     struct lsm_sequence durable = lsm_durable(replica->db);
     raftlog_release(host->log, replica->shard_id, durable.index, durable.term);
-    host->queues.housekeeping_due = true;
+    work_queues_request_housekeeping(host);
 }
 
 void compaction_retry(struct host *host)
@@ -84,12 +92,12 @@ void compaction_retry(struct host *host)
         } else if (replica->compaction.tree_full && replica->compaction.running_count == 0 &&
                    !lsm_flush_pending(replica->db)) {
             /* Work was resumed a second ago and had nothing left to write. */
-            disk_set_tree_full(&host->disk, &replica->compaction.tree_full, false);
+            set_tree_full(replica, false);
         }
     }
 }
 
 void compaction_clear_disk_full(struct replica *replica)
 {
-    disk_set_tree_full(&replica->host->disk, &replica->compaction.tree_full, false);
+    set_tree_full(replica, false);
 }

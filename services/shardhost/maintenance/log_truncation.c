@@ -207,7 +207,7 @@ static bool has_offline_member(const struct host *host, const struct replica *re
 /* Returns whether any member is offline or is still catching up from this host's log. */
 static bool is_log_awaited(const struct host *host)
 {
-    bool awaited = !nk_list_empty(&host->queues.catchup);
+    bool awaited = !work_queue_is_empty(host, WORK_CATCHUP);
     if (peers_unreachable_count(host->peers) == 0) {
         return awaited;
     }

@@ -36,7 +36,7 @@ static void check_done(struct nk_job *job)
     struct host *host = NK_CONTAINER_OF(job, struct scrub, job)->host;
     struct scrub *scrub = host->scrub;
     struct replica *replica = host->by_id[scrub->shard];
-    host->jobs_running--;
+    job_counter_end(&host->jobs);
     replica_unpin_tables(replica);
     lsm_checkpoint_end(&scrub->tables);
     nk_counter_add(&host->metrics.scrubbed_bytes, scrub->bytes);
@@ -72,7 +72,7 @@ uint64_t scrub_tick(struct host *host)
     scrub->tables = lsm_checkpoint_begin(replica->db);
     scrub->job = (struct nk_job){.run = check_run, .done = check_done};
     if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &scrub->job) == NK_OK) {
-        host->jobs_running++;
+        job_counter_begin(&host->jobs);
         replica_pin_tables(replica);
     } else {
         /* The next tick retries. */

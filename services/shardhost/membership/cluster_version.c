@@ -57,10 +57,7 @@ void cluster_version_announce(struct host *host, const struct nk_cluster_registr
 void cluster_version_prevent_downgrade(struct host *host)
 {
     if (host->identity.legacy) {
-        host->identity.legacy = false;
-        struct nk_buf image = {0};
-        identity_encode(host->config, &host->identity, &image);
-        meta_value_put(&host->identity_value, nk_buf_bytes(&image));
-        nk_buf_deinit(&image);
+        identity_clear_legacy(&host->identity);
+        identity_write_async(host->config, &host->identity, &host->identity_value);
     }
 }

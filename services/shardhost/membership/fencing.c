@@ -103,8 +103,8 @@ enum nk_err fencing_open(struct host *host, struct nk_text *reason)
         return err;
     }
     struct fencing *fencing = nk_alloc_zero(1, sizeof *fencing);
-    meta_value_init(&fencing->history, host->env, HISTORY_KEY, &host->jobs_running);
-    meta_value_init(&fencing->records, host->env, RECORDS_KEY, &host->jobs_running);
+    meta_value_init(&fencing->history, host->env, HISTORY_KEY, &host->jobs);
+    meta_value_init(&fencing->records, host->env, RECORDS_KEY, &host->jobs);
     lineage_open(&history, meta_value_read(&fencing->records), host->config->raft.lease_ms,
                  &fencing->lineage);
     host->fencing = fencing;

@@ -173,7 +173,7 @@ static void save_done(struct nk_job *job)
 {
     struct membership *membership = NK_CONTAINER_OF(job, struct membership, save_job);
     struct host *host = membership->host;
-    host->jobs_running--;
+    job_counter_end(&host->jobs);
     membership->saving = false;
     nk_buf_deinit(&membership->save_input);
     bool failed = membership->save_result != NK_OK;
@@ -198,7 +198,7 @@ static void start_save(struct membership *membership)
         membership->save_due_us = host_now_us(host) + SAVE_RETRY_US;
         return;
     }
-    host->jobs_running++;
+    job_counter_begin(&host->jobs);
     membership->saving = true;
     membership->save_due_us = UINT64_MAX;
 }

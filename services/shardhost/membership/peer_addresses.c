@@ -122,7 +122,7 @@ static enum nk_err forget_addresses(void *ctx)
 void peer_addresses_load(struct host *host)
 {
     meta_value_deinit(&host->peer_addresses->stored);
-    meta_value_init(&host->peer_addresses->stored, host->env, "stores", &host->jobs_running);
+    meta_value_init(&host->peer_addresses->stored, host->env, "stores", &host->jobs);
     (void)meta_value_read(&host->peer_addresses->stored);
     nk_relocation_check(host->context, "seeds", forget_addresses, host);
 }

@@ -76,12 +76,12 @@ static void add_nodes(const struct replica *replica, enum disk_state best, enum 
 
 static const char *describe_full_disks(const struct replica *replica)
 {
-    struct disk *disk = &replica->host->disk;
+    struct host *host = replica->host;
     struct nk_text text;
-    nk_text_init(&text, disk->full_message, sizeof disk->full_message);
+    nk_text_init(&text, host->error_message, sizeof host->error_message);
     add_nodes(replica, DISK_FULL, DISK_EXHAUSTED, "DISK_FULL: no room on ", &text);
     add_nodes(replica, DISK_UNRESPONSIVE, DISK_UNRESPONSIVE, "; not following: ", &text);
-    return disk->full_message;
+    return host->error_message;
 }
 
 enum nk_err admission_check_write(const struct replica *replica, bool is_put,

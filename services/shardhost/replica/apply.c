@@ -60,14 +60,13 @@ void apply_run(struct host *host)
     uint64_t end_us = now_us + TIME_SLICE_US;
     if (now_us >= host->apply->retry_us) {
         host->apply->retry_us = UINT64_MAX;
-        for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-            resume_applying(NK_CONTAINER_OF(at, struct replica, link));
+        NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
+            resume_applying(replica);
         }
     }
-    while (!nk_list_empty(&host->queues.applying)) {
-        struct replica *replica =
-            NK_CONTAINER_OF(host->queues.applying.next, struct replica, queued.applying);
-        nk_list_remove(&replica->queued.applying);
+    struct replica *replica;
+    while ((replica = work_queue_next(host, WORK_APPLY, NULL)) != NULL) {
+        work_queue_remove(replica, WORK_APPLY);
 
         /* This requeues the replica if it has more entries to apply. */
         apply_slice(replica);
@@ -79,7 +78,7 @@ void apply_run(struct host *host)
 
 uint64_t apply_next_us(const struct host *host)
 {
-    return nk_list_empty(&host->queues.applying) ? host->apply->retry_us : 0;
+    return work_queue_is_empty(host, WORK_APPLY) ? host->apply->retry_us : 0;
 }
 
 /* Returns whether a follower must pause applying. Leaders apply backpressure before proposing, but
@@ -204,7 +203,7 @@ static void fetch_done(struct nk_job *job)
     struct replica *replica = fetch->replica;
     enum nk_err err = fetch->err;
     free_fetch(fetch);
-    replica->host->jobs_running--;
+    job_counter_end(&replica->host->jobs);
     replica->apply.fetching = false;
     if (err == NK_BUSY) {
         pause_applying(replica, RETRY_SHORTAGE_US);
@@ -237,7 +236,7 @@ static void start_prefetch(struct replica *replica, const struct raft_entry *nex
         pause_applying(replica, RETRY_READ_US);
         return;
     }
-    host->jobs_running++;
+    job_counter_begin(&host->jobs);
     replica->apply.paused = true;
     replica->apply.fetching = true;
     replica->apply.fetch_count++;

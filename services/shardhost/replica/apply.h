@@ -6,7 +6,7 @@
 
 #include "services/shardhost/replica/replica.h"
 
-/* Applies the entries of the shards in host->queues.applying. Shards are served round-robin, so
+/* Applies the entries of the replicas in WORK_APPLY. Shards are served round-robin, so
  * that one backlog does not block the others. Returns when the list is empty or after a few
  * milliseconds. */
 void apply_run(struct host *host);

@@ -66,7 +66,7 @@ void clock_anchors_open(struct host *host)
         page->shard_count =
             (uint32_t)nk_min_u64(PAGE_SHARDS, host->shard_count - page->first_shard);
         (void)snprintf(page->key, sizeof page->key, "clock_anchors.%u", i);
-        meta_value_init(&page->stored, host->env, page->key, &host->jobs_running);
+        meta_value_init(&page->stored, host->env, page->key, &host->jobs);
         struct nk_bytes image = meta_value_read(&page->stored);
         if (is_valid_image(page, image)) {
             nk_buf_append(&page->image, image);

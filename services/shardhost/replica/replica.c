@@ -38,9 +38,7 @@ static void request_heartbeats(struct replica *replica);
 static void confirm_read_points(struct replica *replica);
 static void end_wait_for_read_point(struct replica *replica, struct pending *get, enum nk_err err);
 static void await_applied(struct pending *pending, raft_index index);
-static void set_timer(struct replica *replica, uint64_t next_tick_ms);
 static void update_status(struct replica *replica);
-static void set_listed(struct nk_list *list, struct nk_list *link, bool listed);
 static void change_leader(struct replica *replica, bool leads, raft_term term);
 static void reject_waiting_gets(struct replica *replica);
 
@@ -158,17 +156,18 @@ enum nk_err replica_step(struct replica *replica, const struct raft_event *event
     if (ready.persist_id != 0) {
         stage_records(replica, &ready);
     }
-    set_timer(replica, ready.next_tick_ms);
+    uint64_t tick_ms = ready.next_tick_ms;
+    work_queues_set_timer(replica, tick_ms == UINT64_MAX ? UINT64_MAX : tick_ms * NK_US_PER_MS);
     queue_due_appends(replica, &ready);
-    set_listed(&host->queues.catchup, &replica->queued.catchup, ready.catchup_needed);
+    work_queue_set(replica, WORK_CATCHUP, ready.catchup_needed);
     replica->last_step.snapshot_wanted = ready.checkpoint_wanted;
     replica->last_step.offered_snapshot = ready.snapshot;
     if (ready.checkpoint_wanted || ready.snapshot != NULL) {
-        set_listed(&host->queues.snapshots, &replica->queued.snapshots, true);
+        work_queue_add(replica, WORK_SNAPSHOT);
     }
     confirm_read_points(replica);
     update_status(replica);
-    host->queues.housekeeping_due = true;
+    work_queues_request_housekeeping(host);
     return err;
 }
 
@@ -195,31 +194,23 @@ static void stage_records(struct replica *replica, const struct raft_ready *read
 
 static void queue_due_appends(struct replica *replica, const struct raft_ready *ready)
 {
-    struct host *host = replica->host;
-    bool now = false;
+    bool urgent = false;
     for (size_t i = 0; i < ready->due_count; i++) {
-        now |= ready->due[i].now;
+        urgent |= ready->due[i].now;
     }
     replica->last_step.due = ready->due;
     replica->last_step.due_count = ready->due_count;
-    nk_list_remove(&replica->queued.sending);
+    work_queue_remove(replica, WORK_SEND);
+    work_queue_remove(replica, WORK_SEND_WITH_HEARTBEAT);
     if (ready->due_count > 0) {
-        nk_list_append(now ? &host->queues.sending : &host->queues.heartbeat,
-                       &replica->queued.sending);
+        work_queue_add(replica, urgent ? WORK_SEND : WORK_SEND_WITH_HEARTBEAT);
     }
-}
-
-/* Queues a request to be resumed in the next tick. */
-static void set_ready(struct replica *replica, struct pending *pending)
-{
-    nk_list_remove(&pending->link);
-    nk_list_append(&replica->host->queues.ready, &pending->link);
 }
 
 void replica_resume_read(struct replica *replica, struct pending *get)
 {
     get->request.read_index_applied = true;
-    set_ready(replica, get);
+    work_queues_add_resumable(replica->host, get);
 }
 
 /* ---- Waiting reads ---- */
@@ -253,9 +244,7 @@ static void request_heartbeats(struct replica *replica)
     for (size_t i = 0; i < configuration->count; i++) {
         peers_request_heartbeat(host->peers, configuration->members[i].store);
     }
-    if (!nk_list_linked(&replica->queued.unconfirmed)) {
-        nk_list_append(&host->queues.unconfirmed, &replica->queued.unconfirmed);
-    }
+    work_queue_add(replica, WORK_CONFIRM);
 }
 
 void replica_await_applied(const struct request *get, raft_index index)
@@ -335,7 +324,7 @@ static void await_applied(struct pending *pending, raft_index index)
            NK_CONTAINER_OF(after, struct pending, link)->index > index) {
         after = after->prev;
     }
-    nk_list_insert_before(after->next, &pending->link);
+    pending_move(pending, after->next);
 }
 
 /* ---- Log time ---- */
@@ -424,22 +413,6 @@ struct kv_stamp replica_stamp(const struct replica *replica)
 }
 
 /* ---- Processing the result of a step ---- */
-
-static void set_timer(struct replica *replica, uint64_t next_tick_ms)
-{
-    struct nk_heap *timers = &replica->host->queues.timers;
-    uint64_t due_us = next_tick_ms == UINT64_MAX ? UINT64_MAX : next_tick_ms * NK_US_PER_MS;
-    if (nk_heap_contains(&replica->queued.timer)) {
-        if (replica->queued.timer.order == due_us) {
-            return;
-        }
-        nk_heap_remove(timers, &replica->queued.timer);
-    }
-    if (due_us != UINT64_MAX) {
-        replica->queued.timer.order = due_us;
-        nk_heap_push(timers, &replica->queued.timer);
-    }
-}
 
 /* Updates the host-wide totals of unapplied and cached entries with this replica's current
  * sizes. */
@@ -659,19 +632,19 @@ static void update_status(struct replica *replica)
     raft_get_status(replica->raft, host_now_us(host) / NK_US_PER_MS, &status);
     charge_entries(replica, status.unapplied_bytes, status.retained_bytes);
     const struct raft_entry *entry;
-    set_listed(&host->queues.applying, &replica->queued.applying,
-               !replica->apply.paused && !replica->installer.installing &&
-                   raft_committed(replica->raft, 1, &entry) > 0);
+    work_queue_set(replica, WORK_APPLY,
+                   !replica->apply.paused && !replica->installer.installing &&
+                       raft_committed(replica->raft, 1, &entry) > 0);
     bool leads = status.role == RAFT_ROLE_LEADER && replica->state == REPLICA_RUNNING &&
                  !fencing_is_fenced(host);
 
     /* A corrupt leader needs heartbeat responses to find a successor that supports it. */
     bool awaits_successor = replica->state == REPLICA_REPAIRING;
-    set_listed(&host->queues.unconfirmed, &replica->queued.unconfirmed,
-               status.role == RAFT_ROLE_LEADER &&
-                   (!status.established || awaits_successor ||
-                    (!nk_list_empty(&replica->requests.awaiting_read_index) &&
-                     !NK_BUG_INJECTED(waiting_reads_forgotten))));
+    work_queue_set(replica, WORK_CONFIRM,
+                   status.role == RAFT_ROLE_LEADER &&
+                       (!status.established || awaits_successor ||
+                        (!nk_list_empty(&replica->requests.awaiting_read_index) &&
+                         !NK_BUG_INJECTED(waiting_reads_forgotten))));
     replica->transferring = status.transferring;
     replica->leader_store = status.leader_store;
     replica->may_lead = leads || raft_current_configuration(replica->raft)->count == 1 ||
@@ -699,15 +672,6 @@ static void update_status(struct replica *replica)
     }
     if (leads || !replica->may_lead) {
         replica_resume_waiting(replica);
-    }
-}
-
-static void set_listed(struct nk_list *list, struct nk_list *link, bool listed)
-{
-    if (!listed) {
-        nk_list_remove(link);
-    } else if (!nk_list_linked(link)) {
-        nk_list_append(list, link);
     }
 }
 
@@ -768,7 +732,7 @@ static void reject_waiting_gets(struct replica *replica)
 void replica_resume_waiting(struct replica *replica)
 {
     while (!nk_list_empty(&replica->requests.awaiting_leader)) {
-        set_ready(replica, pending_first(&replica->requests.awaiting_leader));
+        work_queues_add_resumable(replica->host, pending_first(&replica->requests.awaiting_leader));
     }
 }
 
@@ -861,15 +825,16 @@ static void stop_serving(struct replica *replica)
     if (replica->db != NULL) {
         lsm_pause_work(replica->db);
     }
-    nk_list_remove(&replica->queued.applying);
+    work_queue_remove(replica, WORK_APPLY);
 }
 
 static void leave_group(struct replica *replica)
 {
-    nk_heap_remove(&replica->host->queues.timers, &replica->queued.timer);
-    nk_list_remove(&replica->queued.sending);
-    nk_list_remove(&replica->queued.catchup);
-    nk_list_remove(&replica->queued.unconfirmed);
+    work_queues_set_timer(replica, UINT64_MAX);
+    work_queue_remove(replica, WORK_SEND);
+    work_queue_remove(replica, WORK_SEND_WITH_HEARTBEAT);
+    work_queue_remove(replica, WORK_CATCHUP);
+    work_queue_remove(replica, WORK_CONFIRM);
 
     /* The entries stay in memory but no longer grow, so they must not count against other
      * shards. */
@@ -976,4 +941,109 @@ void replica_pin_tables(struct replica *replica)
 void replica_unpin_tables(struct replica *replica)
 {
     replica->readers.count--;
+}
+
+static void replica_init_requests(struct replica *replica)
+{
+    nk_list_init(&replica->requests.deferred);
+    nk_list_init(&replica->requests.awaiting_leader);
+    nk_list_init(&replica->requests.awaiting_apply);
+    nk_list_init(&replica->requests.awaiting_read_index);
+    nk_list_init(&replica->requests.awaiting_tables);
+}
+
+struct replica *replica_new(struct host *host, uint32_t shard)
+{
+    struct replica *replica = nk_alloc_zero(1, sizeof *replica);
+    replica->host = host;
+    replica->shard_id = shard;
+    replica_init_requests(replica);
+    work_queues_attach(replica);
+    host->by_id[shard] = replica;
+    nk_list_append(&host->shards, &replica->link);
+    host->replica_count++;
+    return replica;
+}
+
+void replica_free(struct replica *replica)
+{
+    struct host *host = replica->host;
+    NK_ASSERT(replica->compaction.running_count == 0 && replica->readers.count == 0);
+    replica_expire(replica, UINT64_MAX);
+    work_queues_detach(replica);
+    metrics_shard_close(&replica->metrics);
+    raft_close(&replica->raft);
+    log_clock_deinit(&replica->clock);
+    replica_close_tables(replica);
+    nk_list_remove(&replica->link);
+    host->by_id[replica->shard_id] = NULL;
+    host->replica_count--;
+    nk_free(replica);
+}
+
+void replica_open_raft(struct replica *replica, raft_id replica_id,
+                       const struct raft_restore *state)
+{
+    struct host *host = replica->host;
+    const struct nk_config *config = host->config;
+    replica->replica_id = replica_id;
+    struct raft_options options = {
+        .id = replica_id,
+        .store = host->identity.store,
+        .liveness = peers_liveness(host->peers),
+        .shard = replica->shard_id,
+        .seed = nk_prng_next(&host->prng),
+        .heartbeat_ms = config->raft.heartbeat_ms,
+        .election_timeout_min_ms = config->raft.election_timeout_min_ms,
+        .election_timeout_max_ms = config->raft.election_timeout_max_ms,
+        .entries_per_append_max = config->raft.max_entries_per_append,
+        .unapplied_bytes_max = REPLICA_ENTRY_BYTES_MAX,
+        /* peer_messages.c enforces a host-wide limit instead. */
+        .retained_bytes_max = SIZE_MAX,
+        .retained_entries_max = config->raft.snapshot_entry_count,
+        .catchup_from_disk = config->raft.retained_log_bytes > 0,
+    };
+    raft_open(&options, state, host_now_us(host) / NK_US_PER_MS, &replica->raft);
+    log_clock_init(&replica->clock,
+                   replica->kv != NULL ? kv_time(replica->kv) : (struct kv_time){0}, state);
+    replica->log.term_staged = state->term;
+    replica->log.vote_staged = state->voted_for;
+}
+
+void replica_attach_state_machine(struct replica *replica, struct kv *kv)
+{
+    replica->kv = kv;
+}
+
+void replica_close_tables(struct replica *replica)
+{
+    kv_close(&replica->kv);
+    lsm_close(&replica->db);
+}
+
+void replica_defer_write(const struct request *write, uint64_t reject_us)
+{
+    struct replica *replica = write->replica;
+    struct pending_table *table = &replica->host->pending;
+    struct nk_list *deferred = &replica->requests.deferred;
+    struct pending *pending = pending_new(table, write);
+
+    /* A write that returns from prefetching has already waited, so it goes to the front. */
+    pending_wait(table, write->blocks_fetched ? deferred->next : deferred, pending);
+    pending_set_reject_time(table, pending, reject_us);
+    work_queue_add(replica, WORK_PROPOSE);
+}
+
+void replica_await_leader(const struct request *request)
+{
+    struct pending_table *table = &request->replica->host->pending;
+    pending_wait(table, &request->replica->requests.awaiting_leader, pending_new(table, request));
+}
+
+struct pending *replica_await_tables(const struct request *request)
+{
+    struct pending_table *table = &request->replica->host->pending;
+    struct pending *pending = pending_new(table, request);
+    pending_wait(table, &request->replica->requests.awaiting_tables, pending);
+    return pending;
 }

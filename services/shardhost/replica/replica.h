@@ -2,13 +2,14 @@
 
 /* This host's replica of one shard: a Raft node and the key-value state machine to which its
  * entries are applied. Each feature keeps its part of the replica in a struct that other modules
- * may read but not write, except that lifecycle.c initializes and releases it. All functions must
+ * may read but not write. All functions must
  * be called on the event loop thread. */
 
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/kv/kv.h"
 #include "services/shardhost/replica/log_clock.h"
 #include "services/shardhost/membership/peer_addresses.h"
+#include "services/shardhost/replica/work_queues.h"
 
 enum replica_state {
     REPLICA_RUNNING,
@@ -32,16 +33,6 @@ struct replica_move {
     uint64_t until_us;
 };
 #define REPLICA_MOVE_US (10 * NK_US_PER_SEC)
-
-/* The links into host->queues. */
-struct replica_queued {
-    struct nk_heap_node timer;
-    struct nk_list applying;
-    struct nk_list sending;
-    struct nk_list unconfirmed;
-    struct nk_list snapshots;
-    struct nk_list catchup;
-};
 
 /* The pending requests, by what they are waiting for. */
 struct replica_requests {
@@ -120,12 +111,6 @@ struct replica_apply {
 /* The workers that are reading the tables (replica_pin_tables). */
 struct replica_readers {
     size_t count;
-};
-
-/* The state of write.c. */
-struct replica_write {
-    /* The link into the list of replicas with deferred writes. */
-    struct nk_list link;
 };
 
 /* The state of peer_messages.c. */
@@ -223,14 +208,13 @@ struct replica {
      * Requests then wait here instead of being redirected. */
     bool may_lead;
 
-    struct replica_queued queued;
+    struct work_links work;
     struct replica_requests requests;
     struct replica_last_step last_step;
     struct replica_log log;
     struct replica_reported reported;
     struct replica_apply apply;
     struct replica_readers readers;
-    struct replica_write write;
     struct replica_retention retention;
     struct replica_backup backup;
     struct replica_repair_state repair;
@@ -246,6 +230,34 @@ struct replica {
 
 #define SHARD_QUARANTINED_TEXT  "SHARD_QUARANTINED: the shard's data on its node is damaged"
 #define SHARD_RESTORING_TEXT    "RESTORING: a restore of a backup into this cluster has not ended"
+
+/* Creates a replica without engines and adds it to the host, which owns it until replica_free. */
+struct replica *replica_new(struct host *host, uint32_t shard);
+
+/* Drops the replica's requests, closes its engines, removes it from the host and frees it. No job
+ * may be using the replica. */
+void replica_free(struct replica *replica);
+
+/* Opens the Raft node with the state that was recovered from the log. The state machine, if there
+ * is one, must have been attached. */
+void replica_open_raft(struct replica *replica, raft_id replica_id,
+                       const struct raft_restore *state);
+
+/* Gives a state machine to a replica that has none. The replica takes ownership of `kv`. */
+void replica_attach_state_machine(struct replica *replica, struct kv *kv);
+
+/* Closes the LSM tree and the state machine. No job may be using them. */
+void replica_close_tables(struct replica *replica);
+
+/* Queues a copy of a write that cannot be proposed yet, and adds the replica to WORK_PROPOSE. The
+ * write is to be rejected if it is still waiting at the monotonic time `reject_us`. */
+void replica_defer_write(const struct request *write, uint64_t reject_us);
+
+/* Queues a copy of the request until the current or imminent election has finished. */
+void replica_await_leader(const struct request *request);
+
+/* Queues and returns a copy of a request for which a worker is reading the tables. */
+struct pending *replica_await_tables(const struct request *request);
 
 /* Writes the path of a shard's LSM tree, relative to the data directory. */
 void replica_directory(uint32_t shard, char *out, size_t size);
@@ -342,12 +354,12 @@ const char *replica_leader_node(const struct replica *replica);
 void replica_describe(const struct replica *replica, struct nk_cluster_shard *out_info);
 
 /* Queues a copy of the request until Raft has confirmed a read index and that index has been
- * applied. The copy then moves to host->queues.ready. Returns NK_NOT_LEADER without queuing it if
- * this replica does not lead. */
+ * applied. The copy then becomes resumable (work_queues.h). Returns NK_NOT_LEADER without queuing
+ * it if this replica does not lead. */
 NK_MUST_CHECK enum nk_err replica_await_read_index(const struct request *get);
 
-/* Queues a copy of the request until the entry at `index` has been applied. The copy then moves to
- * host->queues.ready. */
+/* Queues a copy of the request until the entry at `index` has been applied. The copy then becomes
+ * resumable (work_queues.h). */
 void replica_await_applied(const struct request *get, raft_index index);
 
 /* Resumes a read whose read index has been applied. */

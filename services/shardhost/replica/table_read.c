@@ -27,11 +27,10 @@ enum nk_err table_read_begin(const struct request *request, struct nk_bytes name
         free_read(read);
         return err;
     }
-    host->jobs_running++;
+    job_counter_begin(&host->jobs);
     replica_pin_tables(replica);
-    read->pending = pending_new(&host->pending, request);
+    read->pending = replica_await_tables(request);
     read->pending->read_slot = &read->pending;
-    pending_wait(&host->pending, &replica->requests.awaiting_tables, read->pending);
     return NK_OK;
 }
 
@@ -47,8 +46,8 @@ const struct request *table_read_request(struct table_read *read)
 void table_read_end(struct table_read *read)
 {
     struct host *host = read->replica->host;
-    NK_ASSERT(host->jobs_running > 0 && read->replica->readers.count > 0);
-    host->jobs_running--;
+    NK_ASSERT(read->replica->readers.count > 0);
+    job_counter_end(&host->jobs);
     replica_unpin_tables(read->replica);
     pending_free(&host->pending, &read->pending);
     free_read(read);

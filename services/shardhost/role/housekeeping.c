@@ -39,10 +39,7 @@ static void shorten_support(struct host *host)
 {
     if (identity_has_cluster(&host->identity) &&
         identity_shorten_support(host->config, &host->identity)) {
-        struct nk_buf image = {0};
-        identity_encode(host->config, &host->identity, &image);
-        meta_value_put(&host->identity_value, nk_buf_bytes(&image));
-        nk_buf_deinit(&image);
+        identity_write_async(host->config, &host->identity, &host->identity_value);
     }
 }
 
@@ -91,11 +88,11 @@ static bool shards_due(struct host *host, uint64_t now_us, uint64_t wall_ms)
     uint64_t ahead_ms = wall_ms - now_us / NK_US_PER_MS;
     uint64_t set_by_ms = nk_max_u64(ahead_ms, host->housekeeping->wall_ahead_ms) -
                          nk_min_u64(ahead_ms, host->housekeeping->wall_ahead_ms);
-    if (!host->queues.housekeeping_due && host->pending.count == 0 && !host->disk.full &&
-        set_by_ms < CLOCK_SET_MS && now_us - host->housekeeping->shards_us < SHARDS_REST_US) {
+    if (!work_queues_take_housekeeping_request(host) && host->pending.count == 0 &&
+        !host->disk.full && set_by_ms < CLOCK_SET_MS &&
+        now_us - host->housekeeping->shards_us < SHARDS_REST_US) {
         return false;
     }
-    host->queues.housekeeping_due = false;
     host->housekeeping->wall_ahead_ms = ahead_ms;
     host->housekeeping->shards_us = now_us;
     return true;

@@ -43,13 +43,13 @@ uint64_t shutdown_tick(struct host *host)
     host->shutdown->timed_out = true;
     if (!group_commit_idle(host->commit)) {
         host->shutdown->fault = group_commit_delay_cause(host->commit);
-    } else if (host->jobs_running > 0) {
+    } else if (host->jobs.running > 0) {
         const char *call;
         uint64_t since_us = disk_stall_oldest_us(host->disk.stall, &call);
         uint64_t running_us = since_us != 0 && since_us < now_us ? now_us - since_us : 0;
         nk_log_warn(&host->env->log, "shardhost",
                     "the stop waits no longer for reads, flushes and compactions",
-                    NK_LOG_NUMBER("jobs", host->jobs_running), NK_LOG_TEXT("call", call),
+                    NK_LOG_NUMBER("jobs", host->jobs.running), NK_LOG_TEXT("call", call),
                     NK_LOG_NUMBER("running_ms", running_us / NK_US_PER_MS));
     }
     return UINT64_MAX;
@@ -70,7 +70,7 @@ bool shutdown_is_complete(const struct host *host)
     bool handed_over = now_us - host->shutdown->started_us >= timeout_us ||
                        (replication_stopped(host) && now_us - host->shutdown->busy_us >= late_us);
     return handed_over && group_commit_idle(host->commit) &&
-           (host->jobs_running == 0 || host->shutdown->timed_out);
+           (host->jobs.running == 0 || host->shutdown->timed_out);
 }
 
 void shutdown_open(struct host *host)

@@ -30,9 +30,9 @@ static void check_call(const struct disk *disk, const char *files, const char *c
                        uint64_t since_us, uint64_t now_us, uint64_t *stalled_us);
 
 void disk_open(struct disk *disk, const struct nk_service_context *context, struct metrics *metrics,
-               size_t *jobs_running)
+               struct job_counter *jobs)
 {
-    disk->jobs_running = jobs_running;
+    disk->jobs = jobs;
     disk->context = context;
     disk->metrics = metrics;
     disk_stall_open(&context->env->fs, &context->env->clock, &disk->stall);
@@ -54,7 +54,7 @@ static void measure_space_done(struct nk_job *job)
 {
     struct disk *disk = NK_CONTAINER_OF(job, struct disk, space_job);
     disk->space_job_runs = false;
-    --*disk->jobs_running;
+    job_counter_end(disk->jobs);
     apply_space_measurement(disk);
 }
 
@@ -68,7 +68,7 @@ void disk_check_space(struct disk *disk)
     if (nk_worker_submit(&disk->context->env->worker, NK_LANE_READ, &disk->space_job) == NK_OK) {
         disk->unmeasured_bytes = 0;
         disk->space_job_runs = true;
-        ++*disk->jobs_running;
+        job_counter_begin(disk->jobs);
     }
 }
 
@@ -158,13 +158,21 @@ void disk_set_log_full(struct disk *disk, bool full)
     update_full_state(disk);
 }
 
-void disk_set_tree_full(struct disk *disk, bool *tree_full, bool full)
+void disk_count_full_tree(struct disk *disk, bool full)
 {
-    if (*tree_full != full) {
-        *tree_full = full;
-        disk->trees_full += full ? 1 : SIZE_MAX;
-        update_full_state(disk);
-    }
+    disk->trees_full = full ? disk->trees_full + 1 : disk->trees_full - 1;
+    update_full_state(disk);
+}
+
+void disk_set_pending_work(struct disk *disk, uint64_t flush_bytes, uint64_t reclaimable_bytes)
+{
+    disk->flush_bytes = flush_bytes;
+    disk->reclaimable_bytes = reclaimable_bytes;
+}
+
+void disk_set_commit_start(struct disk *disk, uint64_t since_us)
+{
+    disk->commit_since_us = since_us;
 }
 
 const char *disk_full_message(struct disk *disk)

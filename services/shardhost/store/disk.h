@@ -9,6 +9,7 @@
 #include "services/shardhost/store/disk_stall.h"
 #include "services/shardhost/metrics/metrics.h"
 #include "services/shardhost/store/condition.h"
+#include "services/shardhost/store/job_counter.h"
 
 /* The ability of a disk to accept writes (admission.h), from best to worst. The values are sent in
  * heartbeats and must not change. */
@@ -27,6 +28,7 @@ enum disk_state {
     DISK_UNRESPONSIVE = 4,
 };
 
+/* Other modules may read the fields, but only disk.c writes them. */
 struct disk {
     const struct nk_service_context *context;
     struct metrics *metrics;
@@ -36,7 +38,7 @@ struct disk {
 
     /* The host's job count, which includes space_job. A graceful shutdown waits for it to reach
      * zero. */
-    size_t *jobs_running;
+    struct job_counter *jobs;
 
     /* Measures the free space. */
     struct nk_job space_job;
@@ -59,7 +61,7 @@ struct disk {
     uint64_t reserve_bytes;
 
     /* The bytes that pending flushes will write, and the bytes that will be freed when those
-     * flushes and the running compactions finish. The host sets both fields. */
+     * flushes and the running compactions finish. */
     uint64_t flush_bytes;
     uint64_t reclaimable_bytes;
 
@@ -115,12 +117,15 @@ enum disk_state disk_state(const struct disk *disk);
 enum disk_state disk_reported_state(const struct disk *disk, uint64_t now_us);
 
 void disk_open(struct disk *disk, const struct nk_service_context *context, struct metrics *metrics,
-               size_t *jobs_running);
+               struct job_counter *jobs);
 
 /* Releases the monitor. No table I/O may be in progress. */
 void disk_close(struct disk *disk);
 
-/* Records the duration of a group commit. */
+/* Records when the running group commit started, or that none is running if `since_us` is 0. */
+void disk_set_commit_start(struct disk *disk, uint64_t since_us);
+
+/* Records the duration of a successful group commit. */
 void disk_record_commit(struct disk *disk, uint64_t now_us, uint64_t took_us);
 
 /* Returns the mean duration of a group commit. The current group commit is taken into account if it
@@ -133,9 +138,12 @@ bool disk_log_is_slow(const struct disk *disk, uint64_t now_us);
 /* Records whether the last group commit failed for lack of space. */
 void disk_set_log_full(struct disk *disk, bool full);
 
-/* Records whether a shard's last flush or compaction failed for lack of space. *tree_full holds the
- * shard's previous state and is updated. */
-void disk_set_tree_full(struct disk *disk, bool *tree_full, bool full);
+/* Records that the flushes or compactions of a shard have started to fail for lack of space, or
+ * that they no longer fail. The caller must report each change once. */
+void disk_count_full_tree(struct disk *disk, bool full);
+
+/* Sets `flush_bytes` and `reclaimable_bytes`, which take effect at the next measurement. */
+void disk_set_pending_work(struct disk *disk, uint64_t flush_bytes, uint64_t reclaimable_bytes);
 
 /* Returns the DISK_FULL message for rejected requests, which includes the free space and the
  * reserve. The message is valid until the next call. */

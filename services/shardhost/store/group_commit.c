@@ -124,7 +124,7 @@ static void submit_write(struct group_commit *commit)
 {
     uint64_t now_us = nk_mono_us(&commit->env->clock);
     bool submitted = nk_worker_submit(&commit->env->worker, NK_LANE_LOG, &commit->job) == NK_OK;
-    commit->disk->commit_since_us = submitted ? now_us : 0;
+    disk_set_commit_start(commit->disk, submitted ? now_us : 0);
 
     /* Submission does not fail in practice, because this is the only job in the lane. */
     commit->retry_us = submitted ? 0 : now_us;
@@ -141,7 +141,7 @@ static void log_written(struct nk_job *job)
     struct group_commit *commit = NK_CONTAINER_OF(job, struct group_commit, job);
     uint64_t now_us = nk_mono_us(&commit->env->clock);
     uint64_t took_us = now_us - commit->disk->commit_since_us;
-    commit->disk->commit_since_us = 0;
+    disk_set_commit_start(commit->disk, 0);
     commit->lacks_file = commit->job_err == NK_BUSY;
     if (commit->job_err == NK_NO_SPACE) {
         commit->retry_us = now_us + RETRY_US;

@@ -40,6 +40,26 @@ void identity_create_cluster(struct identity *identity, struct nk_prng *prng)
     }
 }
 
+void identity_join_cluster(struct identity *identity, const uint8_t cluster_id[16])
+{
+    memcpy(identity->cluster_id, cluster_id, sizeof identity->cluster_id);
+}
+
+void identity_promise(struct identity *identity, uint64_t store)
+{
+    identity->promised_to = store;
+}
+
+void identity_mark_log_created(struct identity *identity)
+{
+    identity->log_created = true;
+}
+
+void identity_clear_legacy(struct identity *identity)
+{
+    identity->legacy = false;
+}
+
 bool identity_has_cluster(const struct identity *identity)
 {
     static const uint8_t none[sizeof identity->cluster_id] = {0};
@@ -85,8 +105,8 @@ bool identity_shorten_support(const struct nk_config *config, struct identity *i
     return shorter;
 }
 
-void identity_encode(const struct nk_config *config, const struct identity *identity,
-                     struct nk_buf *out)
+static void encode_identity(const struct nk_config *config, const struct identity *identity,
+                            struct nk_buf *out)
 {
     size_t id_size = strlen(config->node_id);
     NK_ASSERT(id_size <= NK_NODE_ID_BYTES_MAX);
@@ -105,12 +125,21 @@ void identity_encode(const struct nk_config *config, const struct identity *iden
     nk_put_u32(image + size, nk_crc32c(nk_bytes_of(image, size)));
 }
 
+void identity_write_async(const struct nk_config *config, const struct identity *identity,
+                          struct meta_value *value)
+{
+    struct nk_buf image = {0};
+    encode_identity(config, identity, &image);
+    meta_value_put(value, nk_buf_bytes(&image));
+    nk_buf_deinit(&image);
+}
+
 enum nk_err identity_write(const struct nk_service_context *context,
                            const struct identity *identity, struct nk_text *reason)
 {
     const struct nk_meta *meta = &context->env->meta;
     struct nk_buf image = {0};
-    identity_encode(context->config, identity, &image);
+    encode_identity(context->config, identity, &image);
     enum nk_err err =
         meta->ops->put(meta->ctx, nk_bytes_of_string(IDENTITY_KEY), nk_buf_bytes(&image));
     nk_buf_deinit(&image);

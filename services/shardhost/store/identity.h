@@ -27,9 +27,11 @@
 #include "common/base/prng.h"
 #include "common/base/text.h"
 #include "common/service/service.h"
+#include "services/shardhost/store/meta_value.h"
 
 #define IDENTITY_KEY "identity"
 
+/* Other modules may read the fields, but only identity.c writes them. */
 struct identity {
     /* All zero if the store does not belong to a cluster yet. */
     uint8_t cluster_id[16];
@@ -61,6 +63,15 @@ void identity_init(struct identity *out_identity, struct nk_prng *prng);
 /* Makes the store the first member of a new cluster. Does not persist the identity. */
 void identity_create_cluster(struct identity *identity, struct nk_prng *prng);
 
+/* Makes the store a member of an existing cluster. Does not persist the identity. */
+void identity_join_cluster(struct identity *identity, const uint8_t cluster_id[16]);
+
+/* Set `promised_to`, set `log_created` and clear `legacy`, respectively. They do not persist the
+ * identity. */
+void identity_promise(struct identity *identity, uint64_t store);
+void identity_mark_log_created(struct identity *identity);
+void identity_clear_legacy(struct identity *identity);
+
 bool identity_has_cluster(const struct identity *identity);
 
 /* Reads the identity. Returns NK_NOT_FOUND if it does not exist, or NK_INVALID if the data belongs
@@ -79,9 +90,10 @@ NK_MUST_CHECK enum nk_err identity_start(const struct nk_service_context *contex
  * that write only makes the next start wait longer than necessary. */
 bool identity_shorten_support(const struct nk_config *config, struct identity *identity);
 
-/* Appends the value that identity_write writes. */
-void identity_encode(const struct nk_config *config, const struct identity *identity,
-                     struct nk_buf *out);
+/* Writes the identity in the background through `value`, whose key must be IDENTITY_KEY. A failure
+ * is ignored. The store must belong to a cluster, because identity_write is used until then. */
+void identity_write_async(const struct nk_config *config, const struct identity *identity,
+                          struct meta_value *value);
 
 /* Writes the identity durably. */
 NK_MUST_CHECK enum nk_err identity_write(const struct nk_service_context *context,

@@ -8,14 +8,14 @@ static void on_write_done(void *ctx, enum nk_err err)
 {
     (void)err;
     struct meta_value *value = ctx;
-    --*value->jobs_running;
+    job_counter_end(value->jobs);
     write_newest(value);
 }
 
 void meta_value_init(struct meta_value *value, const struct nk_env *env, const char *key,
-                     size_t *jobs_running)
+                     struct job_counter *jobs)
 {
-    *value = (struct meta_value){.env = env, .key = key, .jobs_running = jobs_running};
+    *value = (struct meta_value){.env = env, .key = key, .jobs = jobs};
     nk_meta_writer_init(&value->writer, env, NK_LANE_READ, on_write_done, value);
 }
 
@@ -60,6 +60,6 @@ static void write_newest(struct meta_value *value)
     nk_meta_writer_put(&value->writer, nk_bytes_of_string(value->key), newest);
     if (nk_meta_writer_flush(&value->writer)) {
         nk_buf_append(&value->written, newest);
-        ++*value->jobs_running;
+        job_counter_begin(value->jobs);
     }
 }

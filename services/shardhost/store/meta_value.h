@@ -7,11 +7,12 @@
  * a write is running. All functions run on the event loop thread. */
 
 #include "common/service/meta_writer.h"
+#include "services/shardhost/store/job_counter.h"
 
 struct meta_value {
     const struct nk_env *env;
     const char *key;
-    size_t *jobs_running;
+    struct job_counter *jobs;
     struct nk_meta_writer writer;
 
     /* The value of the most recent put. */
@@ -21,10 +22,10 @@ struct meta_value {
     struct nk_buf written;
 };
 
-/* Initializes an empty value. `key` must outlive it. A running write is counted in *jobs_running,
+/* Initializes an empty value. `key` must outlive it. A running write is counted in `jobs`,
  * so that a graceful shutdown waits for it. */
 void meta_value_init(struct meta_value *value, const struct nk_env *env, const char *key,
-                     size_t *jobs_running);
+                     struct job_counter *jobs);
 
 /* Frees the value. No write may be running. */
 void meta_value_deinit(struct meta_value *value);

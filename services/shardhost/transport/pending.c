@@ -77,6 +77,18 @@ void pending_resume(struct pending *pending)
     nk_list_remove(&pending->same_bucket);
 }
 
+void pending_move(struct pending *pending, struct nk_list *next)
+{
+    nk_list_remove(&pending->link);
+    nk_list_insert_before(next, &pending->link);
+}
+
+void pending_set_reject_time(struct pending_table *table, struct pending *write, uint64_t reject_us)
+{
+    write->defer.order = reject_us;
+    nk_heap_push(&table->deferred, &write->defer);
+}
+
 struct pending *pending_find(struct pending_table *table, struct caller caller)
 {
     struct nk_list *bucket = bucket_of(table, caller);

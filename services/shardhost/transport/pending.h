@@ -96,6 +96,14 @@ void pending_free(struct pending_table *table, struct pending **pending);
 void pending_wait(struct pending_table *table, struct nk_list *next, struct pending *pending);
 void pending_resume(struct pending *pending);
 
+/* Moves a request from its wait list, if any, to the position before `next`. This does not change
+ * whether the request can be canceled. */
+void pending_move(struct pending *pending, struct nk_list *next);
+
+/* Sets the monotonic time at which a deferred write is to be rejected. */
+void pending_set_reject_time(struct pending_table *table, struct pending *write,
+                             uint64_t reject_us);
+
 /* Returns the cancelable request of `caller`, or NULL. */
 struct pending *pending_find(struct pending_table *table, struct caller caller);
 

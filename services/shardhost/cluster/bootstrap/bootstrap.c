@@ -123,7 +123,7 @@ static void publish_identity(struct host *host)
 static enum nk_err promise_to_join(struct host *host, const struct discovery_store *store,
                                    struct nk_text *reason)
 {
-    host->identity.promised_to = store->id;
+    identity_promise(&host->identity, store->id);
     enum nk_err err = identity_write(host->context, &host->identity, reason);
     if (err == NK_OK) {
         nk_log_info(&host->env->log, target,
@@ -211,7 +211,7 @@ static enum nk_err join_cluster(struct host *host, const struct discovery_store 
         nk_text_add(reason, nk_err_name(err));
         return err;
     }
-    memcpy(host->identity.cluster_id, store->cluster_id, sizeof host->identity.cluster_id);
+    identity_join_cluster(&host->identity, store->cluster_id);
     err = identity_write(host->context, &host->identity, reason);
     if (err == NK_OK) {
         /* A store that took part in the bootstrap has nothing to catch up on, unless

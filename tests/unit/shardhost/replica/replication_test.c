@@ -863,7 +863,7 @@ Test(shardhost_replication, does_not_poll_appends_for_a_dead_node)
     test_cluster_run(&cluster, 10);
     for (size_t at = 0; at < 2; at++) {
         const struct host *host = cluster.hosts[at].role;
-        cr_expect(nk_list_empty(&host->queues.sending));
+        cr_expect(work_queue_is_empty(host, WORK_SEND));
     }
     test_cluster_start(&cluster, 2);
     test_cluster_run(&cluster, 300);
