@@ -19,7 +19,6 @@
 #include <string.h>
 #include <sys/stat.h>
 #include <sys/un.h>
-#include <zmq.h>
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
@@ -42,12 +41,11 @@
 
 #define IPC_PREFIX  "ipc://"
 
+static bool is_ipc(const char *address);
 static void remember_file(struct channel *channel, const char *address);
 static bool find_file(const char *address, struct stat *out_file);
 static void set_options(const struct channel *channel, const char *address);
-static void set_option(void *socket, int option, int value);
 static bool is_bound(const struct channel *channel);
-static int descriptor_of(void *socket);
 static void set_keys(const struct channel *channel, const char *address);
 static enum nk_err translate_error(const char *address, int error, struct nk_text *reason);
 
@@ -88,7 +86,7 @@ enum nk_err channel_open(void *context, enum channel_kind kind, const char *addr
         channel_close(&channel);
         return err;
     }
-    channel->fd = descriptor_of(channel->socket);
+    channel->fd = zsock_fd(channel->socket);
     if (is_bound(channel)) {
         remember_file(channel, address);
     }
@@ -123,9 +121,8 @@ enum nk_err channel_keep_bound(struct channel *channel, const char *address, boo
 {
     struct stat file;
     *out_again = false;
-    if (strncmp(address, IPC_PREFIX, strlen(IPC_PREFIX)) != 0 ||
-        (find_file(address, &file) && file.st_dev == channel->file_device &&
-         file.st_ino == channel->file_number)) {
+    if (!is_ipc(address) || (find_file(address, &file) && file.st_dev == channel->file_device &&
+                             file.st_ino == channel->file_number)) {
         return NK_OK;
     }
     set_keys(channel, address);
@@ -140,49 +137,44 @@ enum nk_err channel_keep_bound(struct channel *channel, const char *address, boo
 enum nk_err channel_add_binding(struct channel *channel, const char *address, uint16_t *out_port,
                                 struct nk_text *reason)
 {
-    char endpoint[NK_ADDRESS_BYTES_MAX + 1];
-    size_t size = sizeof endpoint;
-
     /* With IPv6 enabled, "*" covers both IPv4 and IPv6. */
-    set_option(channel->socket, ZMQ_IPV6, 1);
+    zsock_set_ipv6(channel->socket, 1);
     set_keys(channel, address);
     if (zmq_bind(channel->socket, address) != 0) {
         return translate_error(address, errno, reason);
     }
-    int failed = zmq_getsockopt(channel->socket, ZMQ_LAST_ENDPOINT, endpoint, &size);
-    NK_ASSERT(failed == 0);
+    char *endpoint = zsock_last_endpoint(channel->socket);
     uint64_t port = 0;
     const char *colon = strrchr(endpoint, ':');
     bool parsed = colon != NULL && nk_text_parse_u64(nk_bytes_of_string(colon + 1), &port);
     NK_ASSERT(parsed);
+    zstr_free(&endpoint);
     *out_port = (uint16_t)port;
     return NK_OK;
 }
 
-/* An event has two parts. The first holds a 16-bit event number and a 32-bit value, and the second
- * holds the address. */
+zmsg_t *channel_receive_control(void *socket)
+{
+    zmsg_t *message;
+    do {
+        message = zmsg_recv(socket);
+    } while (message == NULL && errno == EINTR);
+    return message;
+}
+
+/* An event has two parts. The first holds a 16-bit event number and a 32-bit value in host byte
+ * order, and the second holds the address. */
 bool channel_event(struct channel *channel, uint16_t *out_event, uint32_t *out_value)
 {
-    uint8_t part[6];
-    for (;;) {
-        int size = zmq_recv(channel->monitor, part, sizeof part, ZMQ_DONTWAIT);
-        if (size < 0 && errno == EINTR) {
-            continue;
-        }
-        if (size < 0) {
-            return false;
-        }
-        int more = 0;
-        size_t more_size = sizeof more;
-        int failed = zmq_getsockopt(channel->monitor, ZMQ_RCVMORE, &more, &more_size);
-        NK_ASSERT(failed == 0);
-        if (more != 0) {
-            /* Both fields are in host byte order. */
-            memcpy(out_event, part, sizeof *out_event);
-            memcpy(out_value, part + sizeof *out_event, sizeof *out_value);
-            return true;
-        }
+    zmsg_t *message = channel_receive_control(channel->monitor);
+    if (message == NULL) {
+        return false;
     }
+    const uint8_t *data = zframe_data(zmsg_first(message));
+    memcpy(out_event, data, sizeof *out_event);
+    memcpy(out_value, data + sizeof *out_event, sizeof *out_value);
+    zmsg_destroy(&message);
+    return true;
 }
 
 /* Keys are tried in rotation, because the server uses the first line of its secret, which may be
@@ -216,28 +208,24 @@ void channel_read_monitor(struct channel *channel)
 
 enum nk_err channel_address(const struct channel *channel, const char *host, char *out_address)
 {
-    char endpoint[NK_ADDRESS_BYTES_MAX + 1];
-    size_t size = sizeof endpoint;
-    if (zmq_getsockopt(channel->socket, ZMQ_LAST_ENDPOINT, endpoint, &size) != 0) {
-        return NK_TOO_LARGE;
-    }
-    const char *address = endpoint;
-    char replaced[2 * NK_ADDRESS_BYTES_MAX + 32];
-    if (host != NULL && strncmp(endpoint, IPC_PREFIX, strlen(IPC_PREFIX)) != 0) {
+    struct nk_text address;
+    nk_text_init(&address, out_address, NK_ADDRESS_BYTES_MAX + 1);
+    char *endpoint = zsock_last_endpoint(channel->socket);
+    if (host == NULL || is_ipc(endpoint)) {
+        nk_text_add(&address, endpoint);
+    } else {
         const char *port = strrchr(endpoint, ':');
         NK_ASSERT(port != NULL);
         bool ipv6 = strchr(host, ':') != NULL && host[0] != '[';
-        if (strlen(host) > NK_ADDRESS_BYTES_MAX) {
-            return NK_TOO_LARGE;
-        }
-        (void)snprintf(replaced, sizeof replaced, ipv6 ? "tcp://[%s]%s" : "tcp://%s%s", host, port);
-        address = replaced;
+        nk_text_printf(&address, ipv6 ? "tcp://[%s]%s" : "tcp://%s%s", host, port);
     }
-    if (strlen(address) > NK_ADDRESS_BYTES_MAX) {
-        return NK_TOO_LARGE;
-    }
-    memcpy(out_address, address, strlen(address) + 1);
-    return NK_OK;
+    zstr_free(&endpoint);
+    return address.truncated ? NK_TOO_LARGE : NK_OK;
+}
+
+static bool is_ipc(const char *address)
+{
+    return strncmp(address, IPC_PREFIX, strlen(IPC_PREFIX)) == 0;
 }
 
 static void remember_file(struct channel *channel, const char *address)
@@ -252,79 +240,54 @@ static void remember_file(struct channel *channel, const char *address)
 /* Calls stat() on the socket file. Returns false if the address is not ipc:// or the call fails. */
 static bool find_file(const char *address, struct stat *out_file)
 {
-    return strncmp(address, IPC_PREFIX, strlen(IPC_PREFIX)) == 0 &&
-           stat(address + strlen(IPC_PREFIX), out_file) == 0;
+    return is_ipc(address) && stat(address + strlen(IPC_PREFIX), out_file) == 0;
 }
 
 static void set_options(const struct channel *channel, const char *address)
 {
     void *socket = channel->socket;
-    int64_t frame_bytes_max = (int64_t)NK_FRAME_BYTES_MAX;
-    int failed = zmq_setsockopt(socket, ZMQ_MAXMSGSIZE, &frame_bytes_max, sizeof frame_bytes_max);
-    NK_ASSERT(failed == 0);
-    set_option(socket, ZMQ_SNDHWM, (int)NK_PEER_QUEUE_FRAMES_MAX);
-    set_option(socket, ZMQ_RCVHWM, (int)NK_PEER_QUEUE_FRAMES_MAX);
-    set_option(socket, ZMQ_HANDSHAKE_IVL, HANDSHAKE_MS);
-    set_option(socket, ZMQ_IPV6, strchr(address, '[') != NULL);
-    set_option(socket, ZMQ_TCP_KEEPALIVE, 1);
-    set_option(socket, ZMQ_TCP_KEEPALIVE_IDLE, KEEPALIVE_IDLE_S);
-    set_option(socket, ZMQ_TCP_KEEPALIVE_INTVL, KEEPALIVE_INTERVAL_S);
-    set_option(socket, ZMQ_TCP_KEEPALIVE_CNT, KEEPALIVE_COUNT);
-    set_option(socket, ZMQ_TCP_MAXRT, UNACKNOWLEDGED_MS);
+    zsock_set_maxmsgsize(socket, (int)NK_FRAME_BYTES_MAX);
+    zsock_set_sndhwm(socket, (int)NK_PEER_QUEUE_FRAMES_MAX);
+    zsock_set_rcvhwm(socket, (int)NK_PEER_QUEUE_FRAMES_MAX);
+    zsock_set_handshake_ivl(socket, HANDSHAKE_MS);
+    zsock_set_ipv6(socket, strchr(address, '[') != NULL);
+    zsock_set_tcp_keepalive(socket, 1);
+    zsock_set_tcp_keepalive_idle(socket, KEEPALIVE_IDLE_S);
+    zsock_set_tcp_keepalive_intvl(socket, KEEPALIVE_INTERVAL_S);
+    zsock_set_tcp_keepalive_cnt(socket, KEEPALIVE_COUNT);
+    zsock_set_tcp_maxrt(socket, UNACKNOWLEDGED_MS);
     if (is_bound(channel)) {
-        set_option(socket, ZMQ_LINGER, LINGER_MS);
+        zsock_set_linger(socket, LINGER_MS);
     } else {
-        set_option(socket, ZMQ_LINGER, 0);
-        set_option(socket, ZMQ_IMMEDIATE, 1);
-        set_option(socket, ZMQ_CONNECT_TIMEOUT, CONNECT_MS);
-        set_option(socket, ZMQ_RECONNECT_IVL, RECONNECT_MS);
-        set_option(socket, ZMQ_RECONNECT_IVL_MAX, RECONNECT_MAX_MS);
+        zsock_set_linger(socket, 0);
+        zsock_set_immediate(socket, 1);
+        zsock_set_connect_timeout(socket, CONNECT_MS);
+        zsock_set_reconnect_ivl(socket, RECONNECT_MS);
+        zsock_set_reconnect_ivl_max(socket, RECONNECT_MAX_MS);
     }
     if (channel->kind == CHANNEL_ROUTER) {
-        set_option(socket, ZMQ_ROUTER_MANDATORY, 1);
+        zsock_set_router_mandatory(socket, 1);
     }
     if (channel->kind == CHANNEL_SUBSCRIBE_LINK) {
-        failed = zmq_setsockopt(socket, ZMQ_SUBSCRIBE, "", 0);
-        NK_ASSERT(failed == 0);
+        zsock_set_subscribe(socket, "");
     }
-}
-
-static void set_key(void *socket, int option, const uint8_t key[NK_SECRET_BYTES])
-{
-    int failed = zmq_setsockopt(socket, option, key, NK_SECRET_BYTES);
-    NK_ASSERT(failed == 0);
 }
 
 /* Sets the keys for the next bind or connect, which takes a snapshot of the socket's options. */
 static void set_keys(const struct channel *channel, const char *address)
 {
     const struct nk_key_pair *pair = &channel->keys->pairs[channel->key];
-    if (channel->keys->count == 0 || strncmp(address, IPC_PREFIX, strlen(IPC_PREFIX)) == 0) {
+    if (channel->keys->count == 0 || is_ipc(address)) {
         /* This selects the NULL security mechanism. */
-        set_option(channel->socket, ZMQ_CURVE_SERVER, 0);
+        zsock_set_curve_server(channel->socket, 0);
     } else if (is_bound(channel)) {
-        set_option(channel->socket, ZMQ_CURVE_SERVER, 1);
-        set_key(channel->socket, ZMQ_CURVE_SECRETKEY, pair->secret_key);
+        zsock_set_curve_server(channel->socket, 1);
+        zsock_set_curve_secretkey_bin(channel->socket, pair->secret_key);
     } else {
-        set_key(channel->socket, ZMQ_CURVE_SERVERKEY, pair->public_key);
-        set_key(channel->socket, ZMQ_CURVE_PUBLICKEY, pair->public_key);
-        set_key(channel->socket, ZMQ_CURVE_SECRETKEY, pair->secret_key);
+        zsock_set_curve_serverkey_bin(channel->socket, pair->public_key);
+        zsock_set_curve_publickey_bin(channel->socket, pair->public_key);
+        zsock_set_curve_secretkey_bin(channel->socket, pair->secret_key);
     }
-}
-
-static void set_option(void *socket, int option, int value)
-{
-    int failed = zmq_setsockopt(socket, option, &value, sizeof value);
-    NK_ASSERT(failed == 0);
-}
-
-static int descriptor_of(void *socket)
-{
-    int fd = -1;
-    size_t size = sizeof fd;
-    int failed = zmq_getsockopt(socket, ZMQ_FD, &fd, &size);
-    NK_ASSERT(failed == 0);
-    return fd;
 }
 
 /* Each monitor gets a unique address, because ZeroMQ releases addresses asynchronously. The initial
@@ -343,9 +306,10 @@ bool channel_open_monitor(void *context, struct channel *channel, int events)
     if (channel->monitor == NULL) {
         return false;
     }
-    set_option(channel->monitor, ZMQ_LINGER, 0);
-    set_option(channel->monitor, ZMQ_RCVHWM, 0);
-    channel->monitor_fd = descriptor_of(channel->monitor);
+    zsock_set_linger(channel->monitor, 0);
+    zsock_set_rcvhwm(channel->monitor, 0);
+    zsock_set_rcvtimeo(channel->monitor, 0);
+    channel->monitor_fd = zsock_fd(channel->monitor);
     if (zmq_connect(channel->monitor, address) != 0) {
         return false;
     }

@@ -5,6 +5,7 @@
  * A request link also has a socket monitor, because ZeroMQ returns EAGAIN both for a full queue and
  * for a disconnected link, and senders must distinguish the two. */
 
+#include <czmq.h>
 #include <sys/types.h>
 
 #include "common/base/err.h"
@@ -33,6 +34,9 @@ enum channel_kind {
 
 struct channel {
     enum channel_kind kind;
+
+    /* A libzmq handle instead of a zsock_t, because zsock_new aborts when the process is out of
+     * descriptors. The zsock, zmsg and zframe functions accept both. */
     void *socket;
 
     /* The socket's edge-triggered notification descriptor (ZMQ_FD). */
@@ -95,6 +99,10 @@ NK_MUST_CHECK enum nk_err channel_add_binding(struct channel *channel, const cha
 /* Starts monitoring the given ZMQ_EVENT_* mask. Returns false if sockets or descriptors are
  * exhausted. */
 bool channel_open_monitor(void *context, struct channel *channel, int events);
+
+/* Receives a message from a monitor or ZAP socket, which must have a receive timeout of 0. Returns
+ * NULL if no message is pending. The caller must destroy the message. */
+zmsg_t *channel_receive_control(void *socket);
 
 /* Reads the next monitor event without blocking. Returns false if there is none. */
 bool channel_event(struct channel *channel, uint16_t *out_event, uint32_t *out_value);

@@ -36,14 +36,16 @@ struct guard {
 
 struct guard *guard_open(void *context, struct channel *router, struct nk_audit *audit)
 {
-    static const int linger_ms = 0;
     struct guard *guard = nk_alloc_zero(1, sizeof *guard);
     guard->router = router;
     guard->audit = audit;
     guard->zap = zmq_socket(context, ZMQ_REP);
-    if (guard->zap == NULL ||
-        zmq_setsockopt(guard->zap, ZMQ_LINGER, &linger_ms, sizeof linger_ms) != 0 ||
-        zmq_bind(guard->zap, "inproc://zeromq.zap.01") != 0 ||
+    if (guard->zap != NULL) {
+        zsock_set_linger(guard->zap, 0);
+        zsock_set_rcvtimeo(guard->zap, 0);
+        zsock_set_sndtimeo(guard->zap, 0);
+    }
+    if (guard->zap == NULL || zmq_bind(guard->zap, "inproc://zeromq.zap.01") != 0 ||
         !channel_open_monitor(context, router, ZMQ_EVENT_ACCEPTED | ZMQ_EVENT_DISCONNECTED)) {
         guard_close(&guard);
         return NULL;
@@ -63,11 +65,7 @@ void guard_close(struct guard **guard)
 
 int guard_fd(const struct guard *guard)
 {
-    int fd = -1;
-    size_t size = sizeof fd;
-    int failed = zmq_getsockopt(guard->zap, ZMQ_FD, &fd, &size);
-    NK_ASSERT(failed == 0);
-    return fd;
+    return zsock_fd(guard->zap);
 }
 
 /* ---- Unauthenticated connections ---- */
@@ -172,74 +170,45 @@ void guard_frame_received(struct guard *guard, const zmq_msg_t *frame)
 
 /* ---- ZAP ---- */
 
-static struct nk_bytes bytes_of(zmq_msg_t *part)
+static bool is_cluster_key(const struct channel_keys *keys, zframe_t *key)
 {
-    return nk_bytes_of(zmq_msg_data(part), zmq_msg_size(part));
-}
-
-static bool is_cluster_key(const struct channel_keys *keys, zmq_msg_t parts[PART_COUNT])
-{
-    bool known = false;
+    struct nk_bytes bytes = nk_bytes_of(zframe_data(key), zframe_size(key));
     for (size_t i = 0; i < keys->count; i++) {
-        known = known || nk_bytes_equal(bytes_of(&parts[CLIENT_KEY]),
-                                        nk_bytes_of(keys->pairs[i].public_key, NK_SECRET_BYTES));
+        if (nk_bytes_equal(bytes, nk_bytes_of(keys->pairs[i].public_key, NK_SECRET_BYTES))) {
+            return true;
+        }
     }
-    return known && nk_bytes_equal(bytes_of(&parts[MECHANISM]), nk_bytes_of_string("CURVE"));
+    return false;
 }
 
 /* Replies to a ZAP request. A rejection uses status 300, because a client never reconnects after
  * status 400. */
-static void send_zap_reply(struct guard *guard, zmq_msg_t parts[PART_COUNT])
+static void send_zap_reply(struct guard *guard, zmsg_t *request)
 {
-    bool admits = is_cluster_key(guard->router->keys, parts);
-    const struct nk_bytes none = nk_bytes_of_string("");
-    const struct nk_bytes reply[] = {bytes_of(&parts[VERSION]),
-                                     bytes_of(&parts[REQUEST_ID]),
-                                     nk_bytes_of_string(admits ? "200" : "300"),
-                                     none,
-                                     none,
-                                     none};
+    zframe_t *parts[PART_COUNT];
+    for (size_t i = 0; i < PART_COUNT; i++) {
+        parts[i] = i == 0 ? zmsg_first(request) : zmsg_next(request);
+    }
+    bool authorized = zmsg_size(request) == PART_COUNT && zframe_streq(parts[MECHANISM], "CURVE") &&
+                      is_cluster_key(guard->router->keys, parts[CLIENT_KEY]);
 
     /* Process the monitor events first, because they include the accept of this connection. */
     process_monitor_events(guard);
-    guard->admitted += admits && guard->admitted < guard->count;
-    for (size_t i = 0; i < NK_COUNT_OF(reply); i++) {
-        int flags = ZMQ_DONTWAIT | (i + 1 < NK_COUNT_OF(reply) ? ZMQ_SNDMORE : 0);
-        while (zmq_send(guard->zap, reply[i].data, reply[i].size, flags) < 0 && errno == EINTR) {
-        }
-    }
-}
+    guard->admitted += authorized && guard->admitted < guard->count;
 
-/* Reads a ZAP request. Returns false if none is pending. */
-static bool receive_zap_request(struct guard *guard, zmq_msg_t parts[PART_COUNT])
-{
-    for (size_t i = 0;;) {
-        zmq_msg_t *part = &parts[nk_min_size(i, PART_COUNT - 1)];
-        if (zmq_msg_recv(part, guard->zap, ZMQ_DONTWAIT) >= 0) {
-            i++;
-            if (zmq_msg_more(part) == 0) {
-                return true;
-            }
-        } else if (errno != EINTR) {
-            return false;
-        }
+    /* The three empty parts are the status text, the user ID and the metadata. */
+    while (zsock_send(guard->zap, "ffszzz", parts[VERSION], parts[REQUEST_ID],
+                      authorized ? "200" : "300") != 0 &&
+           errno == EINTR) {
     }
 }
 
 void guard_serve(struct guard *guard)
 {
-    for (bool more = true; more;) {
-        zmq_msg_t parts[PART_COUNT];
-        for (size_t i = 0; i < PART_COUNT; i++) {
-            (void)zmq_msg_init(&parts[i]);
-        }
-        more = receive_zap_request(guard, parts);
-        if (more) {
-            send_zap_reply(guard, parts);
-        }
-        for (size_t i = 0; i < PART_COUNT; i++) {
-            (void)zmq_msg_close(&parts[i]);
-        }
+    zmsg_t *request;
+    while ((request = channel_receive_control(guard->zap)) != NULL) {
+        send_zap_reply(guard, request);
+        zmsg_destroy(&request);
     }
     process_monitor_events(guard);
 }

@@ -4,8 +4,6 @@
  * 27), writes failed connections to the audit log, and limits the number of unauthenticated
  * connections. All functions must be called on the event loop thread. */
 
-#include <zmq.h>
-
 #include "common/service/audit.h"
 
 #include "channel.h"

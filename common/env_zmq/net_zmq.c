@@ -150,6 +150,10 @@ enum nk_err env_zmq_open(const struct env_zmq_options *options, struct env_zmq *
     for (; options->secret != NULL && zmq->keys.count < options->secret->count; zmq->keys.count++) {
         zmq->keys.pairs[zmq->keys.count] = nk_secret_key_pair(options->secret, zmq->keys.count);
     }
+
+    /* czmq must never handle SIGINT or SIGTERM, because the event loop reads them from a signalfd.
+     * The transport has its own context, so czmq's global context is never created. */
+    zsys_handler_set(NULL);
     zmq->epoll_fd = epoll_create1(EPOLL_CLOEXEC);
     zmq->context = zmq_ctx_new();
     enum nk_err err = NK_OK;

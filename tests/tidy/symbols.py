@@ -14,7 +14,7 @@ Family = namedtuple("Family", "name headers symbols homes")
 # The headers and symbols of each family may be referenced only from the paths in `homes`.
 FAMILIES = (
     Family("ZeroMQ", r"c?zmq.*\.h",
-           r"c?zmq_.*|z(sock|msg|frame|poller|loop|actor|auth|cert|sys)_.*",
+           r"c?zmq_.*|z(sock|msg|frame|str|poller|loop|actor|auth|cert|sys)_.*",
            ("common/env_zmq", "tests/unit/env_zmq/secret_test.c")),
     Family("gRPC", r"grpc/.*", r"grpc_.*|gpr_.*",
            ("services/gateway/grpc", "services/admin/ctl/client_grpc.c", "tests")),

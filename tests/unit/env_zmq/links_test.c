@@ -3,8 +3,10 @@
 
 #include <criterion/criterion.h>
 
+#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <sys/resource.h>
 #include <unistd.h>
 
 #include "common/env_zmq/env_zmq.h"
@@ -238,5 +240,37 @@ Test(env_zmq_links, pump_respects_its_time_budget)
     cr_expect_leq(longest, 5);
     (void)env_zmq_pump(fixture.partner, &test_clock, take_a_millisecond, NULL);
     cr_expect_not(partner.ops->has_pending_frames(partner.ctx));
+    fixture_close(&fixture);
+}
+
+/* zsock_new would abort in this situation. */
+Test(env_zmq_links, returns_busy_when_descriptors_are_exhausted)
+{
+    struct fixture fixture;
+    fixture_open(&fixture);
+    (void)open_link(&fixture, NK_LINK_REQUEST);
+    struct rlimit limit;
+    cr_assert_eq(getrlimit(RLIMIT_NOFILE, &limit), 0);
+
+    /* poll() fails if the limit is below the number of polled descriptors, so it cannot be 0. */
+    cr_assert_eq(setrlimit(RLIMIT_NOFILE, &(struct rlimit){3, limit.rlim_max}), 0);
+    nk_peer peer;
+    enum nk_err err =
+        fixture.net.ops->open(fixture.net.ctx, fixture.address, NK_LINK_REQUEST, &peer);
+    cr_assert_eq(setrlimit(RLIMIT_NOFILE, &limit), 0);
+    cr_expect_eq(err, NK_BUSY);
+    (void)open_link(&fixture, NK_LINK_REQUEST);
+    fixture_close(&fixture);
+}
+
+Test(env_zmq_links, ignores_czmq_environment_and_installs_no_signal_handler)
+{
+    cr_assert_eq(setenv("ZSYS_MAX_SOCKETS", "1", 1), 0);
+    cr_assert_neq(signal(SIGTERM, SIG_DFL), SIG_ERR);
+    struct fixture fixture;
+    fixture_open(&fixture);
+    open_zmq(fixture.address, &fixture.partner);
+    (void)open_link(&fixture, NK_LINK_REQUEST);
+    cr_expect_eq(signal(SIGTERM, SIG_DFL), SIG_DFL);
     fixture_close(&fixture);
 }
