@@ -16,9 +16,9 @@ set(sim_sources
   cluster/partial_partition.c cluster/profile.c cluster/replica_moves.c cluster/slow_network.c
   cluster/wall_clock.c cluster/workload/bulk_keys.c cluster/workload/client.c
   cluster/workload/generator.c cluster/workload/idempotency.c cluster/workload/request.c
-  cluster/workload/watcher.c cluster/workload/workload.c cluster/world.c env/corruption.c
-  env/links.c env/meta.c env/net.c env/node.c env/process.c env/udp.c env/worker.c
-  raft/directed.c
+  cluster/workload/watcher.c cluster/workload/workload.c cluster/run.c env/corruption.c
+  env/links.c env/meta.c env/net.c env/node.c env/process.c env/udp.c env/worker.c env/world.c
+  cluster/hooks.c raft/directed.c
   raft/leader_races.c raft/run.c raft/single_fault.c shardhost/clients.c shardhost/disk_faults.c
   shardhost/hosts.c shardhost/invariants.c shardhost/net.c shardhost/replica_moves.c shardhost/run.c
   shardhost/worker.c)

@@ -134,16 +134,6 @@ static void set_cpu_limit(int seconds)
     (void)setitimer(ITIMER_PROF, &timer, NULL);
 }
 
-static void run_world(uint64_t seed, const struct sim_options *options,
-                      struct sim_result *out_result)
-{
-    struct sim_world *world;
-    sim_world_open(seed, options, &world);
-    (void)sim_world_run(world);
-    sim_world_result(world, out_result);
-    sim_world_close(&world);
-}
-
 static bool run_once(uint64_t seed, const struct run_command *command,
                      struct scenario_counts *counts, uint64_t *out_hash, uint64_t *out_events)
 {
@@ -164,7 +154,7 @@ static bool run_once(uint64_t seed, const struct run_command *command,
     } else if (command->options.slow_network) {
         slow_network_run_seed(seed, &command->options, &result);
     } else {
-        run_world(seed, &command->options, &result);
+        tier3_run_seed(seed, &command->options, &result);
     }
     if (result.check != NULL) {
         (void)printf("seed %llu: [%s] %s\n", (unsigned long long)seed, result.check,

@@ -2,7 +2,7 @@
 
 /* Runs batches of seeds and reports the results. */
 
-#include "tests/sim/cluster/world.h"
+#include "tests/sim/cluster/cluster.h"
 
 struct run_command {
     /* 1 runs Raft groups, 2 runs shardhosts, and 3 runs entire clusters. */

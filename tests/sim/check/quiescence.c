@@ -4,7 +4,7 @@
 #include "common/observe/observe.h"
 #include "services/gateway/gateway.h"
 #include "services/gossip/gossip.h"
-#include "tests/sim/cluster/world.h"
+#include "tests/sim/cluster/cluster.h"
 #include "tests/sim/cluster/workload/workload.h"
 
 #include <stdlib.h>

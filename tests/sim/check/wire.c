@@ -10,7 +10,7 @@
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
-#include "tests/sim/cluster/world.h"
+#include "tests/sim/cluster/cluster.h"
 
 #define ARENA_BYTES_MAX ((size_t)(64 * NK_MIB))
 

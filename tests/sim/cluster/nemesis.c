@@ -1,7 +1,7 @@
 /* Injects the random faults of tier 3. Each seed enables its own subset of the fault kinds and
  * draws its own fault frequency. */
 
-#include "tests/sim/cluster/world.h"
+#include "tests/sim/cluster/cluster.h"
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
@@ -107,11 +107,6 @@ struct sim_nemesis {
 static struct sim_process *draw_process(struct sim_world *world)
 {
     return sim_process_at(world, nk_prng_below(&world->prng_faults, sim_process_count(world)));
-}
-
-struct sim_node *sim_draw_node(struct sim_world *world, struct nk_prng *prng)
-{
-    return &world->nodes[world->node_count > 1 ? nk_prng_below(prng, world->node_count) : 0];
 }
 
 uint64_t sim_nemesis_down_us(struct sim_world *world)

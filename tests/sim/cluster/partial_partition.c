@@ -2,7 +2,7 @@
  * shardhosts, in one direction or in both. Within RECOVERY_US, it must write to and read from every
  * shard and find a relay for each of those shardhosts. */
 
-#include "tests/sim/cluster/world.h"
+#include "tests/sim/cluster/cluster.h"
 
 #include <stdio.h>
 

@@ -2,7 +2,7 @@
  * probabilities, as in swarm testing, because fixed probabilities rarely make two rare events
  * coincide. Some seeds also focus on one area and make the relevant events frequent. */
 
-#include "tests/sim/cluster/world.h"
+#include "tests/sim/cluster/cluster.h"
 
 #include "common/base/limits.h"
 

@@ -1,7 +1,7 @@
 /* Moves replicas and leaders through a random gateway. Many of the requests are rejected or time
  * out, so only the resulting state of the shards is checked. */
 
-#include "tests/sim/cluster/world.h"
+#include "tests/sim/cluster/cluster.h"
 
 #include "common/base/alloc.h"
 #include "proto/norikv/v1/meta.pb-c.h"

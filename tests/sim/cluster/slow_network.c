@@ -602,8 +602,7 @@ static void draw_source(struct slow_network *run)
 void slow_network_run_seed(uint64_t seed, const struct sim_options *options,
                            struct sim_result *out_result)
 {
-    struct sim_world *world;
-    sim_world_open(seed, options, &world);
+    struct sim_world *world = tier3_open(seed, options);
     struct slow_network run = {
         .world = world,
         .prng = &world->prng_clients,
@@ -633,8 +632,7 @@ void slow_network_run_seed(uint64_t seed, const struct sim_options *options,
                        run.shape.one_distant ? " to one node" : "",
                        run.shape.bytes_per_s / BYTES_PER_MBIT, run.shape.queue_us / NK_US_PER_MS);
     }
-    sim_world_result(world, out_result);
-    sim_world_close(&world);
+    sim_world_close(&world, out_result);
     nk_map_deinit(&run.sent_chunks);
     nk_free(run.keys);
 }

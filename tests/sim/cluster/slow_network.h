@@ -4,10 +4,10 @@
  * that is distant, thin or both, but loses nothing. ../README.md describes the phases and
  * checks. */
 
-#include "tests/sim/cluster/world.h"
+#include "tests/sim/cluster/cluster.h"
 
 void slow_network_run_seed(uint64_t seed, const struct sim_options *options,
                            struct sim_result *out_result);
 
-/* Checks a frame that a process sends. net.c calls it if world->slow_network is set. */
+/* Checks a frame that a process sends. hooks.c calls it if world->slow_network is set. */
 void slow_network_observe_frame(struct sim_world *world, struct nk_bytes frame);

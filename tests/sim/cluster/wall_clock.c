@@ -13,7 +13,7 @@
  * With --wrong-clock, the fast clock is exactly the simulated time, because a majority of the wall
  * clocks is correct. */
 
-#include "tests/sim/cluster/world.h"
+#include "tests/sim/cluster/cluster.h"
 
 /* The slow clock starts high enough that it cannot underflow. */
 #define SLOW_START_MS (UINT64_C(1) << 50)
@@ -27,11 +27,6 @@
 
 /* The rounding error that each restart may add. */
 #define ROUNDING_MS   2
-
-uint64_t sim_wall_ms(const struct sim_node *node)
-{
-    return (uint64_t)node->wall_start_ms + node->world->now_us / NK_US_PER_MS;
-}
 
 uint64_t sim_fast_ms(const struct sim_world *world)
 {

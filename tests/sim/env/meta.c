@@ -1,7 +1,7 @@
 /* Injects metadata faults. A call can fail, or the process can be killed during the call. In both
  * cases, the change may or may not take effect. */
 
-#include "tests/sim/cluster/world.h"
+#include "tests/sim/env/world.h"
 
 /* Each scheduled fault fails at most one call. */
 static enum nk_err inject_fault(void *ctx, enum sim_meta_call call, bool *out_applied)
@@ -19,8 +19,11 @@ static enum nk_err inject_fault(void *ctx, enum sim_meta_call call, bool *out_ap
     sim_trace(process->world, "meta-fault", nk_err_name(fault->err), fault->happens);
     *out_applied = fault->happens;
     process->meta_failed = true;
-    process->kill_due = fault->err == NK_OK;
-    return fault->err == NK_OK ? NK_IO : fault->err;
+    if (fault->err != NK_OK) {
+        return fault->err;
+    }
+    sim_process_kill_after_event(process);
+    return NK_IO;
 }
 
 void sim_meta_attach(struct sim_process *process)

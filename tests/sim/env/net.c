@@ -3,13 +3,12 @@
  * all frames in flight. A frame for a dead process is either lost or queued for its next
  * incarnation, as in ZeroMQ. */
 
-#include "tests/sim/cluster/world.h"
+#include "tests/sim/env/world.h"
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/hash.h"
 #include "proto/frame.h"
-#include "tests/sim/cluster/slow_network.h"
 
 struct frame {
     struct sim_event event;
@@ -102,7 +101,9 @@ static void receive_frame(struct frame *frame)
     if (known) {
         struct nk_bytes bytes = nk_bytes_of(frame->data, frame->size);
         sim_trace(world, type_name(bytes), to->name, nk_xxh64(bytes, peer));
-        sim_wire_delivered(to, peer, bytes);
+        if (world->hooks->frame_delivered != NULL) {
+            world->hooks->frame_delivered(to, peer, bytes);
+        }
         to->ops->receive(to->role, peer, bytes);
         sim_process_request_tick(to);
     }
@@ -304,7 +305,7 @@ static bool is_killed_before_send(struct sim_process *process)
         return true;
     }
     if (process->sends_left > 0 && --process->sends_left == 0) {
-        process->kill_due = true;
+        sim_process_kill_after_event(process);
         return true;
     }
     return false;
@@ -336,9 +337,8 @@ static enum nk_err net_send(void *ctx, struct sim_peer *peer, struct nk_bytes fr
         (outbound ? is_in_handshake(process, peer, to) : !is_link_open(to, peer))) {
         return NK_UNAVAILABLE;
     }
-    sim_wire_sent(process, peer->number, frame);
-    if (process->world->slow_network != NULL) {
-        slow_network_observe_frame(process->world, frame);
+    if (process->world->hooks->frame_sent != NULL) {
+        process->world->hooks->frame_sent(process, peer->number, frame);
     }
     return try_send(process, outbound ? peer->number : 0, to, outbound ? 0 : peer->from_number,
                     frame, peer);

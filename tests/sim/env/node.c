@@ -1,26 +1,19 @@
 /* A node holds the configuration, disk, wall clock and power supply that its processes share. */
 
-#include "tests/sim/cluster/world.h"
+#include "tests/sim/env/corruption.h"
+#include "tests/sim/env/world.h"
 
 static const char *const seeds[SIM_INITIAL_NODES_MAX] = {
     "node0:7447", "node1:7447", "node2:7447", "node3:7447", "node4:7447",
 };
 
-void sim_node_open(struct sim_world *world, size_t number, uint64_t disk_seed)
+static void open_node(struct sim_world *world, size_t number)
 {
     struct sim_node *node = &world->nodes[number];
     node->world = world;
     node->number = number;
-    node->wall_start_ms = SIM_WALL_START_MS;
-    if (world->options.backups != NULL) {
-        node->wall_start_ms += (int64_t)world->options.backups->wall_ahead_ms;
-    }
-    if (world->options.wrong_clock && number == world->profile.wrong_clock_node &&
-        nk_prng_chance(&world->prng_faults, 500000)) {
-        node->clock_error_ms = sim_draw_clock_error_ms(&world->prng_faults);
-        node->wall_start_ms += node->clock_error_ms;
-    }
-    node->fs = sim_fs_new(disk_seed);
+    node->wall_start_ms = SIM_WALL_START_MS + (int64_t)world->options.wall_ahead_ms;
+    node->fs = sim_fs_new(world->disk_seed + number);
     (void)snprintf(node->node_id, sizeof node->node_id, "node%zu", number);
     (void)snprintf(node->data_dir, sizeof node->data_dir, "node%zu", number);
     node->config = world->config;
@@ -31,6 +24,23 @@ void sim_node_open(struct sim_world *world, size_t number, uint64_t disk_seed)
         sim_process_open(node, which);
     }
     sim_node_set_host(node, (uint8_t)(number + 1));
+}
+
+void sim_nodes_open(struct sim_world *world)
+{
+    for (size_t i = 0; i < world->node_count; i++) {
+        open_node(world, i);
+    }
+}
+
+struct sim_node *sim_draw_node(struct sim_world *world, struct nk_prng *prng)
+{
+    return &world->nodes[world->node_count > 1 ? nk_prng_below(prng, world->node_count) : 0];
+}
+
+uint64_t sim_wall_ms(const struct sim_node *node)
+{
+    return (uint64_t)node->wall_start_ms + node->world->now_us / NK_US_PER_MS;
 }
 
 void sim_node_set_host(struct sim_node *node, uint8_t host)
@@ -86,4 +96,18 @@ void sim_node_power_loss(struct sim_node *node, uint64_t restart_us)
         uint64_t extra_us = nk_prng_below(&world->prng, 50 * NK_US_PER_MS);
         sim_at(world, world->now_us + restart_us + extra_us, &process->restart);
     }
+}
+
+const char *sim_node_corrupt(struct sim_node *node, uint64_t restart_us)
+{
+    struct sim_world *world = node->world;
+    sim_node_power_loss(node, restart_us);
+    struct sim_corruption corruption =
+        sim_corrupt_store(node->fs, &node->processes[SIM_SHARDHOST].meta,
+                          world->config.cluster.total_shards + 1, &world->prng_faults);
+    if (corruption.what != NULL) {
+        sim_trace(world, corruption.what, corruption.file, corruption.offset);
+        node->corrupted = true;
+    }
+    return corruption.what;
 }

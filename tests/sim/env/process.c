@@ -1,7 +1,7 @@
 /* Runs one role in a simulated environment. As in the real event loop, a tick follows each batch of
- * frames. Every exit and every logged error must be explained by an injected fault. */
+ * frames. */
 
-#include "tests/sim/cluster/world.h"
+#include "tests/sim/env/world.h"
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
@@ -10,7 +10,6 @@
 #include "services/gossip/gossip.h"
 #include "services/shardhost/shardhost.h"
 #include "tests/sim/env/corruption.h"
-#include "tests/sim/cluster/operator/run.h"
 
 /* The maximum time between an event and the following tick. */
 #define BURST_US_MAX    60
@@ -38,83 +37,11 @@ static uint64_t clock_wall_ms(void *ctx)
 
 static const struct nk_clock_ops clock_ops = {clock_mono_us, clock_wall_ms};
 
-/* Returns whether an injected fault explains the error. */
-static bool is_explained_by_fault(const struct sim_process *process, const char *err_name)
-{
-    const struct sim_world *world = process->world;
-    const struct sim_node *node = process->node;
-    bool owns_disk = process->which == SIM_SHARDHOST;
-    bool io_failed = owns_disk && sim_fs_io_faults(node->fs) != node->io_faults_seen;
-    bool space_failed = owns_disk && sim_fs_space_faults(node->fs) != node->space_faults_seen;
-    if (strcmp(err_name, nk_err_name(NK_IO)) == 0) {
-        return io_failed || process->meta_failed;
-    }
-    if (strcmp(err_name, nk_err_name(NK_NO_SPACE)) == 0) {
-        return space_failed || process->meta_failed;
-    }
-    if (strcmp(err_name, nk_err_name(NK_BUSY)) == 0) {
-        /* Deferred work is retried within a second. */
-        return owns_disk && (sim_fs_descriptors_exhausted(node->fs) ||
-                             world->now_us <= node->files_short_us + NK_US_PER_SEC);
-    }
-
-    /* A log sync has stalled. */
-    if (strcmp(err_name, nk_err_name(NK_TIMEOUT)) == 0) {
-        return owns_disk && world->now_us <= node->disk_slow_latest_us + NK_US_PER_SEC;
-    }
-    return node->corrupted && strcmp(err_name, nk_err_name(NK_CORRUPT)) == 0;
-}
-
-/* Fails the run unless an injected fault explains the logged error. */
-static void check_logged_error(struct sim_process *process, const char *message,
-                               const struct nk_log_field *fields, size_t field_count)
-{
-    const char *err_name = strncmp(message, "disk full", 9) == 0       ? nk_err_name(NK_NO_SPACE)
-                           : strncmp(message, "disk stalled", 12) == 0 ? nk_err_name(NK_TIMEOUT)
-                                                                       : "";
-    if (process->node->corrupted && strcmp(message, "store fenced") == 0) {
-        process->node->wipe_due = true;
-        return;
-    }
-    const char *what = "";
-    for (size_t i = 0; i < field_count; i++) {
-        const char *text = fields[i].text != NULL ? fields[i].text : "";
-        if (strcmp(fields[i].name, "error") == 0 || strcmp(fields[i].name, "err") == 0) {
-            err_name = text;
-        } else if (strcmp(fields[i].name, "what") == 0 || strcmp(fields[i].name, "detail") == 0) {
-            what = text;
-        }
-    }
-    bool quarantine = strstr(message, "is quarantined") != NULL;
-    if (process->world->scenario != NULL && !quarantine && scenario_expects_errors(process)) {
-        return;
-    }
-    if (!process->dying && !is_explained_by_fault(process, err_name)) {
-        sim_fail(process->world, quarantine ? SIM_CHECK_QUARANTINE : SIM_CHECK_LOG,
-                 "%s: %s (%s, %s)", process->name, message, err_name, what);
-    }
-}
-
-static void check_single_bootstrap(struct sim_process *process)
-{
-    struct sim_world *world = process->world;
-    sim_trace(world, "bootstrap", process->node->node_id, 0);
-    if (world->bootstrap_node != NULL) {
-        sim_fail(world, SIM_CHECK_CLUSTER, "%s and %s bootstrapped separate clusters",
-                 world->bootstrap_node, process->node->node_id);
-    }
-    world->bootstrap_node = process->node->node_id;
-}
-
 static void log_event(void *ctx, enum nk_log_level level, const char *target, const char *message,
                       const struct nk_log_field *fields, size_t field_count)
 {
     struct sim_process *process = ctx;
     (void)target;
-    if (strstr(message, "founded a new cluster") != NULL &&
-        process->node->use != SIM_NODE_FOREIGN) {
-        check_single_bootstrap(process);
-    }
     if (level >= NK_LOG_INFO) {
         sim_trace(process->world, process->name, message, level);
         for (size_t i = 0; i < field_count; i++) {
@@ -122,8 +49,10 @@ static void log_event(void *ctx, enum nk_log_level level, const char *target, co
                       fields[i].number);
         }
     }
-    if (level >= NK_LOG_ERROR) {
-        check_logged_error(process, message, fields, field_count);
+    if (process->node->corrupted && strcmp(message, "store fenced") == 0) {
+        process->node->wipe_due = true;
+    } else {
+        process->world->hooks->logged(process, level, message, fields, field_count);
     }
 }
 
@@ -133,18 +62,15 @@ static void handle_exit(struct sim_process *process, bool starting, enum nk_err 
                         const char *reason)
 {
     struct sim_world *world = process->world;
+    uint64_t restart_us;
     sim_trace(world, "exit", reason, err);
-    if (world->scenario != NULL && scenario_accept_exit(process)) {
-        sim_process_kill(process, SIM_NEVER_US);
-        return;
-    }
-    if (!is_explained_by_fault(process, nk_err_name(err))) {
+    if (world->hooks->accept_exit(process, starting, err, &restart_us)) {
+        sim_process_kill(process, restart_us);
+    } else {
         sim_fail(world, starting ? SIM_CHECK_START : SIM_CHECK_EXIT, "%s %s: %s (%s)",
                  process->name, starting ? "failed to start" : "exited unexpectedly", reason,
                  nk_err_name(err));
-        return;
     }
-    sim_process_kill(process, nk_prng_between(&world->prng, 1, 200) * NK_US_PER_MS);
 }
 
 static void check_fatal_error(struct sim_process *process)
@@ -210,8 +136,8 @@ static void tick_fire(struct sim_event *event)
          * immediate tick. */
         sim_at(world, nk_max_u64(next_us, world->now_us + 1), &process->tick);
     }
-    if (world->scenario != NULL && process->which == SIM_SHARDHOST) {
-        scenario_observe_shardhost(process);
+    if (world->hooks->ticked != NULL) {
+        world->hooks->ticked(process);
     }
     check_fatal_error(process);
     check_shutdown(process);
@@ -282,19 +208,6 @@ void sim_process_open(struct sim_node *node, enum sim_role which)
     sim_meta_attach(process);
 }
 
-/* Sometimes schedules a disk failure during recovery. */
-static void prepare_disk(struct sim_node *node)
-{
-    struct sim_world *world = node->world;
-    node->io_faults_seen = sim_fs_io_faults(node->fs);
-    node->space_faults_seen = sim_fs_space_faults(node->fs);
-    if (!node->cut_armed && !sim_nemesis_stopped(world) &&
-        nk_prng_chance(&world->prng_faults, world->profile.cut_at_start)) {
-        sim_nemesis_cut(node, nk_prng_between(&world->prng_faults, 1, 30),
-                        nk_prng_chance(&world->prng_faults, 700000));
-    }
-}
-
 void sim_process_start(struct sim_process *process)
 {
     struct sim_world *world = process->world;
@@ -303,20 +216,15 @@ void sim_process_start(struct sim_process *process)
     process->incarnation++;
     process->started_us = world->now_us;
     process->meta_failed = false;
-    if (process->which == SIM_SHARDHOST) {
-        prepare_disk(node);
-        sim_nemesis_shardhost_starts(node);
-        sim_clock_restarted(world);
-        sim_workload_shardhost_starts(world);
+    if (world->hooks->starting != NULL) {
+        world->hooks->starting(process);
     }
     /* Derive the incarnation from the wall clock, as the real programs do. */
     uint64_t incarnation = sim_wall_ms(node) << 16 | (nk_prng_next(&world->prng) & 0xffff) | 1;
     process->incarnation_last = nk_max_u64(incarnation, process->incarnation_last + 1);
     process->env.clock = (struct nk_clock){&clock_ops, node};
     process->env.fs = sim_fs_handle(node->fs);
-    if (world->options.backups != NULL) {
-        process->env.target = world->options.backups->target;
-    }
+    process->env.target = world->options.target;
     process->env.log = (struct nk_log){&log_ops, process, NK_LOG_INFO};
     process->env.random_seed = nk_prng_next(&world->prng);
     sim_worker_attach(process);
@@ -345,8 +253,8 @@ void sim_process_end(struct sim_process *process)
 {
     struct sim_world *world = process->world;
     process->dying = true;
-    if (process->which == SIM_GATEWAY) {
-        sim_workload_gateway_exiting(process);
+    if (world->hooks->exiting != NULL) {
+        world->hooks->exiting(process);
     }
     if (process->role != NULL) {
         sim_worker_drain(process);
@@ -354,9 +262,6 @@ void sim_process_end(struct sim_process *process)
     }
     sim_net_detach(process);
     sim_udp_detach(process);
-    if (process->which == SIM_SHARDHOST) {
-        sim_wire_forget(process);
-    }
     sim_context_close(&process->context);
     sim_cancel(world, &process->tick);
     sim_cancel(world, &process->resume);
@@ -384,8 +289,18 @@ void sim_process_kill(struct sim_process *process, uint64_t restart_us)
     sim_at(world, world->now_us + restart_us, &process->restart);
 }
 
+void sim_process_kill_after_event(struct sim_process *process)
+{
+    process->kill_due = true;
+    process->world->kill_due = true;
+}
+
 void sim_process_kill_due(struct sim_world *world)
 {
+    if (!world->kill_due) {
+        return;
+    }
+    world->kill_due = false;
     for (size_t i = 0; i < sim_process_count(world); i++) {
         struct sim_process *process = sim_process_at(world, i);
         if (process->kill_due) {

@@ -1,7 +1,7 @@
 /* Simulates UDP with the guarantees of common/env/udp.h. Datagrams may be delayed, duplicated,
  * reordered or lost. Node names resolve after a random delay. */
 
-#include "tests/sim/cluster/world.h"
+#include "tests/sim/env/world.h"
 
 #include <stdlib.h>
 

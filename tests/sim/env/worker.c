@@ -2,7 +2,7 @@
  * delivered after another delay, but not while the event loop is paused. Only the log lane
  * preserves order. */
 
-#include "tests/sim/cluster/world.h"
+#include "tests/sim/env/world.h"
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"

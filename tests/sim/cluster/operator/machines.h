@@ -4,7 +4,7 @@
  * operator knows about it. Its node ID, address, configuration file and disk may change while it is
  * powered off. */
 
-#include "tests/sim/cluster/world.h"
+#include "tests/sim/cluster/cluster.h"
 
 struct scenario;
 

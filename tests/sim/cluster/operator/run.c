@@ -268,8 +268,7 @@ static void recover(struct scenario *scenario)
 void scenario_run_seed(uint64_t seed, const struct sim_options *options,
                        struct scenario_counts *counts, struct sim_result *out_result)
 {
-    struct sim_world *world;
-    sim_world_open(seed, options, &world);
+    struct sim_world *world = tier3_open(seed, options);
     struct scenario scenario = {.world = world, .prng = &world->prng_faults, .counts = counts};
     world->scenario = &scenario;
     machines_open(&scenario);
@@ -285,9 +284,8 @@ void scenario_run_seed(uint64_t seed, const struct sim_options *options,
         sim_world_trace_replicas(world);
     }
 
-    sim_world_result(world, out_result);
     call_close(&scenario.removal);
-    sim_world_close(&world);
+    sim_world_close(&world, out_result);
     faults_close(&scenario.faults);
     oracle_close(&scenario.oracle);
     machines_close(&scenario);

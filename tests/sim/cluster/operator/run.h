@@ -14,7 +14,7 @@
  *
  * Everything runs on the simulator's only thread. */
 
-#include "tests/sim/cluster/world.h"
+#include "tests/sim/cluster/cluster.h"
 
 /* The events that are counted to show that the seeds exercise what they are meant to. */
 enum scenario_action {
@@ -59,7 +59,7 @@ const char *scenario_action_name(enum scenario_action action);
 void scenario_run_seed(uint64_t seed, const struct sim_options *options,
                        struct scenario_counts *counts, struct sim_result *out_result);
 
-/* ---- Hooks for process.c, which calls them only if world->scenario is set ---- */
+/* ---- Hooks for ../hooks.c, which calls them only if world->scenario is set ---- */
 
 /* Checks the replicas of a running shardhost. Must be called after each of its ticks. */
 void scenario_observe_shardhost(struct sim_process *shardhost);

@@ -14,7 +14,7 @@
 #include "common/base/limits.h"
 #include "services/gateway/gateway.h"
 #include "tests/sim/check/linearizable.h"
-#include "tests/sim/cluster/world.h"
+#include "tests/sim/cluster/cluster.h"
 
 #define CLIENTS_MAX       12
 #define KEYS_MAX          48

@@ -1,7 +1,11 @@
 #pragma once
 
-/* Tier 3 runs entire nodes, with all four roles, on simulated clocks, networks, disks and workers.
- * The seed determines every event. ../README.md describes the faults and the checks. */
+/* The runtime of tiers 2 and 3. A world consists of an event queue and a set of nodes, whose
+ * processes run the production roles on simulated clocks, networks, disks and workers. The seed
+ * determines every event, and everything runs on one thread.
+ *
+ * The runtime provides the mechanisms of all faults. A tier decides when faults occur, generates
+ * the load, and checks the processes through struct sim_hooks. */
 
 #include <stdio.h>
 
@@ -11,10 +15,10 @@
 #include "common/base/prng.h"
 #include "common/base/units.h"
 #include "common/service/service.h"
-#include "tests/sim/cluster/backups.h"
 #include "tests/sim/env/env.h"
 #include "tests/sim/env/fs.h"
 #include "tests/sim/env/links.h"
+#include "tests/sim/result.h"
 
 /* The number of machines in a world, and the size of the largest cluster that a run starts with. */
 #define SIM_NODES_MAX         9
@@ -68,8 +72,6 @@ enum sim_check {
     SIM_CHECK_COUNT,
 };
 
-const char *sim_check_name(enum sim_check check);
-
 /* The largest frame that passes a link with a path MTU problem. */
 #define SIM_SMALL_FRAME_BYTES ((size_t)1400)
 
@@ -77,6 +79,8 @@ const char *sim_check_name(enum sim_check check);
 
 struct sim_world;
 struct sim_node;
+struct sim_process;
+struct backups_setting;
 
 /* A scheduled event, which is embedded in the object that it affects. */
 struct sim_event {
@@ -162,7 +166,7 @@ struct sim_process {
     /* Whether a metadata call has failed since the last start. */
     bool meta_failed;
 
-    /* Set to kill the process after the current event. */
+    /* Set by sim_process_kill_after_event. */
     bool kill_due;
 
     /* The number of sends until the process is killed, or 0. */
@@ -241,6 +245,12 @@ struct sim_options {
 
     /* NULL unless the backup scenario replaces the workload. */
     const struct backups_setting *backups;
+
+    /* The backup target of all processes. */
+    struct nk_target target;
+
+    /* An offset for all wall clocks. */
+    uint64_t wall_ahead_ms;
     bool with_operator;
     bool slow_network;
     bool wrong_clock;
@@ -324,8 +334,37 @@ struct sim_clock {
     uint64_t slow_max_ms;
 };
 
+/* The callbacks through which a tier observes the processes. `logged`, `accept_exit` and `close`
+ * are required, and the others may be NULL. */
+struct sim_hooks {
+    /* Called before the role is initialized, after each tick, and before the role is closed. */
+    void (*starting)(struct sim_process *process);
+    void (*ticked)(struct sim_process *process);
+    void (*exiting)(struct sim_process *process);
+
+    /* Called for every log message, except when a store is fenced after injected corruption. */
+    void (*logged)(struct sim_process *process, enum nk_log_level level, const char *message,
+                   const struct nk_log_field *fields, size_t field_count);
+
+    /* Called when a role fails to start or reports a fatal error. Returns true and stores the delay
+     * before the restart if an injected fault explains the error. Otherwise, the run fails. */
+    bool (*accept_exit)(struct sim_process *process, bool starting, enum nk_err err,
+                        uint64_t *out_restart_us);
+
+    /* Called when a role sends a frame that may still be lost, and before it receives a frame. */
+    void (*frame_sent)(struct sim_process *from, nk_peer peer, struct nk_bytes frame);
+    void (*frame_delivered)(struct sim_process *to, nk_peer peer, struct nk_bytes frame);
+
+    /* Called after every event. */
+    void (*event_handled)(struct sim_world *world);
+
+    /* Frees the state of the tier and cancels its events. All processes have exited. */
+    void (*close)(struct sim_world *world);
+};
+
 struct sim_world {
     uint64_t seed;
+    const struct sim_hooks *hooks;
     struct sim_options options;
     struct sim_profile profile;
 
@@ -333,6 +372,7 @@ struct sim_world {
     struct nk_prng prng;
     struct nk_prng prng_clients;
     struct nk_prng prng_faults;
+    uint64_t disk_seed;
     uint64_t now_us;
     struct sim_clock clock;
     struct nk_heap events;
@@ -377,6 +417,9 @@ struct sim_world {
     struct sim_nemesis *nemesis;
     struct sim_wire *wire;
 
+    /* Set if any process has `kill_due` set. */
+    bool kill_due;
+
     /* Set during teardown, when events only release their resources. */
     bool ending;
     bool failed;
@@ -386,12 +429,29 @@ struct sim_world {
 
 /* ---- world.c ---- */
 
-void sim_world_open(uint64_t seed, const struct sim_options *options, struct sim_world **out_world);
-void sim_world_close(struct sim_world **world);
+/* Returns a world without nodes. The caller sets the profile, the configuration and the node count,
+ * and then calls sim_nodes_open. */
+struct sim_world *sim_world_open(uint64_t seed, const struct sim_options *options,
+                                 const struct sim_hooks *hooks);
 
-/* Runs the workload, the faults, the recovery and the checks. Returns true if all checks pass. */
-bool sim_world_run(struct sim_world *world);
-void sim_world_result(const struct sim_world *world, struct sim_result *out_result);
+/* Stores the result of the run, frees the world and sets *world to NULL. */
+void sim_world_close(struct sim_world **world, struct sim_result *out_result);
+
+/* Handles events until `end_us`, until a check fails, or until `done` returns true. `done` may be
+ * NULL. */
+void sim_world_run_until(struct sim_world *world, uint64_t end_us,
+                         bool (*done)(const struct sim_world *world));
+
+/* Returns whether a condition holds. If not, appends the cause to `reason`. */
+typedef bool sim_condition(struct sim_world *world, struct nk_text *reason);
+
+/* Runs until the condition holds or a check fails. Returns false if `end_us` is reached first. */
+bool sim_world_wait(struct sim_world *world, uint64_t end_us, sim_condition *holds);
+
+/* Like sim_world_wait, but fails `check` on a timeout. `after` names the preceding event for the
+ * failure message. */
+void sim_world_require(struct sim_world *world, uint64_t end_us, sim_condition *holds,
+                       enum sim_check check, const char *after);
 
 /* Handles the events of the next `span_us` microseconds, or until a check fails. */
 void sim_world_advance(struct sim_world *world, uint64_t span_us);
@@ -409,43 +469,23 @@ void sim_trace(struct sim_world *world, const char *what, const char *detail, ui
 void sim_fail(struct sim_world *world, enum sim_check check, const char *format, ...)
     __attribute__((format(printf, 3, 4)));
 
-/* ---- wall_clock.c ---- */
-
-uint64_t sim_wall_ms(const struct sim_node *node);
-
-/* Moves the wall clock, but not before 1970. Returns the actual change. */
-int64_t sim_wall_jump(struct sim_node *node, int64_t by_ms);
-
-/* Returns a large error for a wall clock, which is usually a little more than a day. */
-int64_t sim_draw_clock_error_ms(struct nk_prng *prng);
-
-/* Log time advances at most as fast as the fast clock and at least as fast as the slow clock. A
- * shardhost restart may set the slow clock back, and sim_slow_max_ms returns its highest reading.
- * */
-uint64_t sim_fast_ms(const struct sim_world *world);
-uint64_t sim_slow_ms(const struct sim_world *world);
-uint64_t sim_slow_max_ms(const struct sim_world *world);
-
-/* Updates the bounds when a shardhost starts. */
-void sim_clock_restarted(struct sim_world *world);
-
-/* Records that a fault may prevent the shardhost from writing to its log until `until_us`. */
-void sim_clock_disturb(struct sim_world *world, uint64_t until_us);
-
-/* ---- profile.c ---- */
-
-void sim_profile_draw(struct sim_world *world);
-
 /* ---- node.c ---- */
 
-void sim_node_open(struct sim_world *world, size_t number, uint64_t disk_seed);
+/* Creates world->node_count nodes from the profile and the configuration of the world. */
+void sim_nodes_open(struct sim_world *world);
 void sim_node_close(struct sim_node *node);
+struct sim_node *sim_draw_node(struct sim_world *world, struct nk_prng *prng);
+uint64_t sim_wall_ms(const struct sim_node *node);
 
 /* Gives a node whose processes are not running the IP address 10.0.0.`host`. */
 void sim_node_set_host(struct sim_node *node, uint8_t host);
 
 /* Cuts the power of the node. The disk retains all synced data and a random part of the rest. */
 void sim_node_power_loss(struct sim_node *node, uint64_t restart_us);
+
+/* Cuts the power of the node and corrupts or deletes a part of its store. Returns a static
+ * description of the corruption, or NULL if the disk was not changed. */
+const char *sim_node_corrupt(struct sim_node *node, uint64_t restart_us);
 
 /* Kills all processes of the node. */
 void sim_node_kill(struct sim_node *node, uint64_t restart_us);
@@ -476,7 +516,11 @@ void sim_process_end(struct sim_process *process);
 /* Schedules a tick within a few microseconds. */
 void sim_process_request_tick(struct sim_process *process);
 
-/* Kills the processes that the last event marked with `kill_due`. */
+/* Kills the process after the current event, because a role cannot be closed during one of its own
+ * calls. Until then, the process cannot send frames or change its metadata. */
+void sim_process_kill_after_event(struct sim_process *process);
+
+/* Performs the kills that sim_process_kill_after_event has scheduled. */
 void sim_process_kill_due(struct sim_world *world);
 
 /* ---- net.c, udp.c, worker.c, meta.c ---- */
@@ -502,68 +546,3 @@ void sim_worker_attach(struct sim_process *process);
 /* Completes all jobs. Must be called before the role is closed. */
 void sim_worker_drain(struct sim_process *process);
 void sim_meta_attach(struct sim_process *process);
-
-/* ---- workload.c ---- */
-
-void sim_workload_open(struct sim_world *world);
-void sim_workload_close(struct sim_world *world);
-void sim_workload_delivered(struct sim_world *world, struct nk_bytes message);
-
-/* Must be called before the role is closed. */
-void sim_workload_gateway_exiting(struct sim_process *gateway);
-
-/* Must be called after sim_clock_restarted. */
-void sim_workload_shardhost_starts(struct sim_world *world);
-
-/* Makes the clients finish their tasks, replay some old writes and read every key. */
-void sim_workload_settle(struct sim_world *world);
-
-/* Resumes the normal workload after sim_workload_settle. */
-void sim_workload_resume(struct sim_world *world);
-bool sim_workload_settled(const struct sim_world *world);
-void sim_workload_read_after_corruption(struct sim_world *world);
-void sim_workload_check(struct sim_world *world);
-
-/* ---- nemesis.c ---- */
-
-void sim_nemesis_open(struct sim_world *world);
-void sim_nemesis_close(struct sim_world *world);
-void sim_nemesis_shardhost_starts(struct sim_node *node);
-
-/* Stops injecting faults and repairs the existing ones. */
-void sim_nemesis_stop(struct sim_world *world);
-
-/* Returns a random outage duration. */
-uint64_t sim_nemesis_down_us(struct sim_world *world);
-struct sim_node *sim_draw_node(struct sim_world *world, struct nk_prng *prng);
-bool sim_nemesis_stopped(const struct sim_world *world);
-
-/* Stops the disk after `operations` more operations, by cutting the power or by killing the
- * shardhost. */
-void sim_nemesis_cut(struct sim_node *node, uint64_t operations, bool power);
-
-/* ---- partial_partition.c ---- */
-
-/* Makes the network reliable and runs the `routing` check. The cluster must be healthy and have at
- * least three nodes. */
-void sim_partial_partition_run(struct sim_world *world);
-
-/* ---- replica_moves.c ---- */
-
-/* Requests a random leader transfer through the gateway of the node, if it is running. */
-void sim_move(struct sim_node *through);
-
-/* ---- check/ ---- */
-
-void sim_wire_open(struct sim_world *world);
-void sim_wire_close(struct sim_world *world);
-void sim_wire_forget(struct sim_process *shardhost);
-void sim_wire_delivered(struct sim_process *to, nk_peer peer, struct nk_bytes frame);
-void sim_wire_sent(struct sim_process *from, nk_peer peer, struct nk_bytes frame);
-
-/* Returns whether the idle cluster is in a clean state. Otherwise, appends the cause to `reason`.
- * */
-bool sim_is_quiescent(struct sim_world *world, struct nk_text *reason);
-
-/* Returns the value of a metric without labels, or -1 if the process does not have it. */
-double sim_metric(struct sim_process *process, const char *name);

@@ -1,0 +1,110 @@
+#pragma once
+
+/* Tier 3 runs entire nodes, each with all four roles. This header declares the functions that its
+ * files share. ../README.md describes the faults and the checks. */
+
+#include "tests/sim/cluster/backups.h"
+#include "tests/sim/env/world.h"
+
+/* ---- run.c ---- */
+
+/* Returns a world with the profile and the nodes of the seed. No process is running yet. The caller
+ * releases the world with sim_world_close. */
+struct sim_world *tier3_open(uint64_t seed, const struct sim_options *options);
+
+/* Runs the default scenario: the workload, random faults, the recovery and the checks. */
+void tier3_run_seed(uint64_t seed, const struct sim_options *options,
+                    struct sim_result *out_result);
+
+/* ---- hooks.c ---- */
+
+extern const struct sim_hooks tier3_hooks;
+
+/* ---- wall_clock.c ---- */
+
+/* Moves the wall clock, but not before 1970. Returns the actual change. */
+int64_t sim_wall_jump(struct sim_node *node, int64_t by_ms);
+
+/* Returns a large error for a wall clock, which is usually a little more than a day. */
+int64_t sim_draw_clock_error_ms(struct nk_prng *prng);
+
+/* Log time advances at most as fast as the fast clock and at least as fast as the slow clock. A
+ * shardhost restart may set the slow clock back. sim_slow_max_ms returns the highest reading that
+ * the slow clock has had. */
+uint64_t sim_fast_ms(const struct sim_world *world);
+uint64_t sim_slow_ms(const struct sim_world *world);
+uint64_t sim_slow_max_ms(const struct sim_world *world);
+
+/* Updates the bounds when a shardhost starts. */
+void sim_clock_restarted(struct sim_world *world);
+
+/* Records that a fault may prevent the shardhost from writing to its log until `until_us`. */
+void sim_clock_disturb(struct sim_world *world, uint64_t until_us);
+
+/* ---- profile.c ---- */
+
+void sim_profile_draw(struct sim_world *world);
+
+/* ---- workload.c ---- */
+
+void sim_workload_open(struct sim_world *world);
+void sim_workload_close(struct sim_world *world);
+void sim_workload_delivered(struct sim_world *world, struct nk_bytes message);
+
+/* Must be called before the role is closed. */
+void sim_workload_gateway_exiting(struct sim_process *gateway);
+
+/* Must be called after sim_clock_restarted. */
+void sim_workload_shardhost_starts(struct sim_world *world);
+
+/* Makes the clients finish their tasks, replay some old writes and read every key. */
+void sim_workload_settle(struct sim_world *world);
+
+/* Resumes the normal workload after sim_workload_settle. */
+void sim_workload_resume(struct sim_world *world);
+bool sim_workload_settled(const struct sim_world *world);
+void sim_workload_read_after_corruption(struct sim_world *world);
+void sim_workload_check(struct sim_world *world);
+
+/* ---- nemesis.c ---- */
+
+void sim_nemesis_open(struct sim_world *world);
+void sim_nemesis_close(struct sim_world *world);
+void sim_nemesis_shardhost_starts(struct sim_node *node);
+
+/* Stops injecting faults and repairs the existing ones. */
+void sim_nemesis_stop(struct sim_world *world);
+
+/* Returns a random outage duration. */
+uint64_t sim_nemesis_down_us(struct sim_world *world);
+
+bool sim_nemesis_stopped(const struct sim_world *world);
+
+/* Stops the disk after `operations` more operations, by cutting the power or by killing the
+ * shardhost. */
+void sim_nemesis_cut(struct sim_node *node, uint64_t operations, bool power);
+
+/* ---- partial_partition.c ---- */
+
+/* Makes the network reliable and runs the `routing` check. The cluster must be healthy and have at
+ * least three nodes. */
+void sim_partial_partition_run(struct sim_world *world);
+
+/* ---- replica_moves.c ---- */
+
+/* Requests a random leader transfer through the gateway of the node, if it is running. */
+void sim_move(struct sim_node *through);
+
+/* ---- check/ ---- */
+
+void sim_wire_open(struct sim_world *world);
+void sim_wire_close(struct sim_world *world);
+void sim_wire_forget(struct sim_process *shardhost);
+void sim_wire_delivered(struct sim_process *to, nk_peer peer, struct nk_bytes frame);
+void sim_wire_sent(struct sim_process *from, nk_peer peer, struct nk_bytes frame);
+
+/* Returns whether the idle cluster is in a clean state. If not, appends the cause to `reason`. */
+bool sim_is_quiescent(struct sim_world *world, struct nk_text *reason);
+
+/* Returns the value of a metric without labels, or -1 if the process does not have it. */
+double sim_metric(struct sim_process *process, const char *name);
