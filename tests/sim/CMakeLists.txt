@@ -10,18 +10,17 @@ endif()
 
 set(sim_sources
   main.c runner.c check/linearizable.c check/quiescence.c check/register.c check/replication.c
-  check/visited_set.c check/wire.c cluster/backups.c cluster/nemesis.c cluster/operator/calls.c
-  cluster/operator/faults.c cluster/operator/incidents.c cluster/operator/machines.c
-  cluster/operator/operator.c cluster/operator/oracle.c cluster/operator/run.c
-  cluster/partial_partition.c cluster/profile.c cluster/replica_moves.c cluster/slow_network.c
-  cluster/wall_clock.c cluster/workload/bulk_keys.c cluster/workload/client.c
-  cluster/workload/generator.c cluster/workload/idempotency.c cluster/workload/request.c
-  cluster/workload/watcher.c cluster/workload/workload.c cluster/run.c env/corruption.c
+  check/visited_set.c check/wire.c cluster/backups.c cluster/hooks.c cluster/nemesis.c
+  cluster/operator/calls.c cluster/operator/faults.c cluster/operator/incidents.c
+  cluster/operator/machines.c cluster/operator/operator.c cluster/operator/oracle.c
+  cluster/operator/run.c cluster/partial_partition.c cluster/profile.c cluster/replica_moves.c
+  cluster/run.c cluster/slow_network.c cluster/wall_clock.c cluster/workload/bulk_keys.c
+  cluster/workload/client.c cluster/workload/generator.c cluster/workload/idempotency.c
+  cluster/workload/request.c cluster/workload/watcher.c cluster/workload/workload.c env/corruption.c
   env/links.c env/meta.c env/net.c env/node.c env/process.c env/udp.c env/worker.c env/world.c
-  cluster/hooks.c raft/directed.c
-  raft/leader_races.c raft/run.c raft/single_fault.c shardhost/clients.c shardhost/disk_faults.c
-  shardhost/hosts.c shardhost/invariants.c shardhost/net.c shardhost/replica_moves.c shardhost/run.c
-  shardhost/worker.c)
+  raft/directed.c raft/leader_races.c raft/run.c raft/single_fault.c shardhost/clients.c
+  shardhost/disk_faults.c shardhost/faults.c shardhost/invariants.c shardhost/run.c
+  shardhost/setup.c)
 set(sim_deps gateway shardhost gossip admin archive nk_service nk_proto nk_config nk_observe sim_env sim_consensus)
 
 nk_program(norikv-sim OWN_ASSERT SOURCES ${sim_sources} DEPS ${sim_deps})

@@ -148,7 +148,7 @@ static bool run_once(uint64_t seed, const struct run_command *command,
     } else if (command->tier == 1) {
         consensus_run(seed, command->options.trace, &result);
     } else if (command->tier == 2) {
-        hosts_run_seed(seed, command->options.trace, &result);
+        hosts_run_seed(seed, &command->options, &result);
     } else if (command->options.with_operator) {
         scenario_run_seed(seed, &command->options, counts, &result);
     } else if (command->options.slow_network) {

@@ -526,6 +526,18 @@ static enum history_verdict run_search(struct search *search)
     }
 }
 
+static int compare_ops(const void *left, const void *right)
+{
+    const struct history_op *a = left;
+    const struct history_op *b = right;
+    return (a->invoked > b->invoked) - (a->invoked < b->invoked);
+}
+
+void history_sort(struct history_op *ops, size_t count)
+{
+    qsort(ops, count, sizeof *ops, compare_ops);
+}
+
 enum history_verdict history_check(const struct history_op *ops, size_t count,
                                    struct history_report *out_report)
 {

@@ -94,6 +94,9 @@ struct history_report {
     size_t configurations;
 };
 
+/* Sorts the operations by `invoked`. `ops` must not be NULL. */
+void history_sort(struct history_op *ops, size_t count);
+
 /* Checks a history, which must be sorted by `invoked`. Equal timestamps are allowed. `out_report`
  * may be NULL. */
 enum history_verdict history_check(const struct history_op *ops, size_t count,

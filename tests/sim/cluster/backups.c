@@ -57,8 +57,8 @@ struct backup {
 
 struct backup_scenario {
     const struct backups_tier *tier;
-    void *cluster;
-    bool trace;
+    struct sim_world *world;
+    struct sim_options options;
     struct nk_prng prng;
     struct sim_fs *target;
     struct archive_directory directory;
@@ -123,17 +123,18 @@ static void stop_faults(struct backup_scenario *scenario)
 {
     if (!scenario->faults_stopped) {
         scenario->faults_stopped = true;
-        scenario->faults_end_us = scenario->tier->now_us(scenario->cluster);
+        scenario->faults_end_us = scenario->world->now_us;
         sim_fs_limit_space(scenario->target, UINT64_MAX);
         sim_fs_fail_at(scenario->target, 0, NK_IO);
-        scenario->tier->stop_faults(scenario->cluster);
+        scenario->tier->stop_faults(scenario->world);
     }
 }
 
 static void advance_time(struct backup_scenario *scenario, uint64_t span_us)
 {
-    scenario->failed |= !scenario->tier->run(scenario->cluster, span_us);
-    uint64_t now_us = scenario->tier->now_us(scenario->cluster);
+    scenario->tier->advance(scenario->world, span_us);
+    scenario->failed |= scenario->world->failed;
+    uint64_t now_us = scenario->world->now_us;
     if (now_us >= scenario->faults_end_us + HANG_US) {
         fail_scenario(scenario, "availability",
                       "timed out after the faults stopped; last error: %s", scenario->request.text);
@@ -166,13 +167,16 @@ static void *try_call(struct backup_scenario *scenario, enum gateway_op op,
     scenario->request = (struct gateway_request){
         .op = op, .message = nk_buf_bytes(&scenario->message), .done = call_done};
     scenario->request.err = NK_UNAVAILABLE;
-    scenario->completed = false;
-    scenario->completed |=
-        !scenario->tier->submit(scenario->cluster, &scenario->request, 2 * NK_US_PER_SEC);
+    struct sim_process *gateway = scenario->tier->choose_gateway(scenario->world);
+    scenario->request.deadline_us = sim_mono_us(gateway->node) + 2 * NK_US_PER_SEC;
+    scenario->completed = gateway->role == NULL;
+    if (gateway->role != NULL) {
+        gateway_submit(gateway->role, &scenario->request);
+    }
     do {
         advance_time(scenario, scenario->completed ? 20 * NK_US_PER_MS : 2 * NK_US_PER_MS);
     } while (!scenario->completed && !scenario->failed);
-    if (scenario->trace) {
+    if (scenario->options.trace) {
         (void)printf("backups: %s: %s %s\n", request->descriptor->short_name,
                      nk_err_name(scenario->request.err), scenario->request.text);
     }
@@ -315,8 +319,7 @@ run_operation(struct backup_scenario *scenario, enum gateway_op op, const Protob
 {
     const char *method = gateway_operation_of(op)->name;
     const ProtobufCMessageDescriptor *type = &norikv__v1__operation__descriptor;
-    bool fault_free = scenario->faults_stopped &&
-                      scenario->tier->now_us(scenario->cluster) > scenario->faults_end_us;
+    bool fault_free = scenario->faults_stopped && scenario->world->now_us > scenario->faults_end_us;
     const operation *current = call_with_retries(scenario, op, request, type);
     Norikv__V1__OperationRequest which = NORIKV__V1__OPERATION_REQUEST__INIT;
     which.id = current != NULL ? current->id : 0;
@@ -331,7 +334,7 @@ run_operation(struct backup_scenario *scenario, enum gateway_op op, const Protob
                                     now ? GATEWAY_OP_CANCEL_OPERATION : GATEWAY_OP_GET_OPERATION,
                                     &which.base, type);
     }
-    if (current != NULL && scenario->trace) {
+    if (current != NULL && scenario->options.trace) {
         (void)printf("backups: %s ended: %s\n", method, current->message);
     }
     if (current != NULL && fault_free && current->state != NORIKV__V1__OPERATION__STATE__DONE) {
@@ -419,7 +422,7 @@ static void check_target(struct backup_scenario *scenario)
     char memory[256];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
-    const struct nk_target *target = &scenario->setting.target;
+    const struct nk_target *target = &scenario->options.target;
     struct archive archive;
     struct archive_catalog catalogue = {0};
     char directory[64];
@@ -597,14 +600,13 @@ static void restore_backup(struct backup_scenario *scenario)
 static void run_cluster(struct backup_scenario *scenario,
                         void (*part)(struct backup_scenario *scenario))
 {
-    scenario->cluster =
-        scenario->tier->open(nk_prng_next(&scenario->prng), scenario->trace, &scenario->setting);
+    scenario->world = scenario->tier->open(nk_prng_next(&scenario->prng), &scenario->options);
     scenario->faults_stopped = false;
-    scenario->faults_end_us = scenario->tier->now_us(scenario->cluster) +
-                              nk_prng_between(&scenario->prng, 1, FAULTS_S_MAX) * NK_US_PER_SEC;
+    scenario->faults_end_us =
+        scenario->world->now_us + nk_prng_between(&scenario->prng, 1, FAULTS_S_MAX) * NK_US_PER_SEC;
     part(scenario);
     struct sim_result result;
-    scenario->tier->close(scenario->cluster, &result);
+    sim_world_close(&scenario->world, &result);
     result.trace_hash += scenario->result.trace_hash;
     result.events += scenario->result.events;
     if (result.check != NULL && scenario->result.check == NULL) {
@@ -620,7 +622,7 @@ void backups_run_seed(const struct backups_tier *tier, uint64_t seed, bool trace
 {
     struct backup_scenario *scenario = nk_alloc_zero(1, sizeof *scenario);
     scenario->tier = tier;
-    scenario->trace = trace;
+    scenario->options = (struct sim_options){.trace = trace, .backups = &scenario->setting};
     nk_prng_init(&scenario->prng, seed);
     nk_arena_init(&scenario->arena, 4 * NK_KIB, NK_MIB);
     scenario->target = sim_fs_new(seed);
@@ -628,7 +630,7 @@ void backups_run_seed(const struct backups_tier *tier, uint64_t seed, bool trace
     scenario->directory.path = "target";
     scenario->directory.shown = "/target";
     scenario->directory.creates = true;
-    scenario->setting.target = archive_directory_target(&scenario->directory);
+    scenario->options.target = archive_directory_target(&scenario->directory);
     scenario->first_shards = (uint32_t)nk_prng_between(&scenario->prng, 1, 3);
     scenario->setting.total_shards = scenario->first_shards;
     run_cluster(scenario, make_backups);
@@ -640,7 +642,9 @@ void backups_run_seed(const struct backups_tier *tier, uint64_t seed, bool trace
     if (!scenario->failed) {
         scenario->setting.total_shards = (uint32_t)nk_prng_between(&scenario->prng, 1, 3);
         scenario->setting.await_restore = true;
-        scenario->setting.wall_ahead_ms = RESTORE_DELAY_MS;
+
+        /* The wall clocks do not jump in this scenario, so exactly this much time has passed. */
+        scenario->options.wall_ahead_ms = RESTORE_DELAY_MS;
         run_cluster(scenario, restore_backup);
     }
     *out_result = scenario->result;

@@ -277,8 +277,7 @@ static void heal_network(struct sim_event *event)
 {
     struct sim_world *world = NK_CONTAINER_OF(event, struct sim_nemesis, heal)->world;
     if (!world->ending) {
-        sim_trace(world, "network-healed", "", 0);
-        memset(world->cut, 0, sizeof world->cut);
+        sim_net_heal(world);
     }
 }
 

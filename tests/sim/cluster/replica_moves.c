@@ -1,10 +1,9 @@
 /* Moves replicas and leaders through a random gateway. Many of the requests are rejected or time
  * out, so only the resulting state of the shards is checked. */
 
-#include "tests/sim/cluster/cluster.h"
+#include "tests/sim/cluster/workload/workload.h"
 
 #include "common/base/alloc.h"
-#include "proto/norikv/v1/meta.pb-c.h"
 #include "services/gateway/gateway.h"
 
 #define TIMEOUT_US_MAX (3 * NK_US_PER_SEC)
@@ -12,13 +11,14 @@
 struct move {
     struct gateway_request request;
     struct sim_world *world;
-    uint8_t message[64];
+    struct nk_buf message;
 };
 
 static void move_done(struct gateway_request *request)
 {
     struct move *move = NK_CONTAINER_OF(request, struct move, request);
     sim_trace(move->world, "moved", nk_err_name(request->err), 0);
+    nk_buf_deinit(&move->message);
     nk_free(move);
 }
 
@@ -30,23 +30,16 @@ void sim_move(struct sim_node *through)
     if (gateway == NULL) {
         return;
     }
-    Norikv__V1__ShardReplica to = NORIKV__V1__SHARD_REPLICA__INIT;
-    to.node_id = world->nodes[nk_prng_below(prng, world->node_count)].node_id;
-
-    /* If the node has no replica, it receives one first. */
-    to.leader = true;
-    Norikv__V1__ShardReplica *replicas[] = {&to};
-    Norikv__V1__ShardInfo wanted = NORIKV__V1__SHARD_INFO__INIT;
-    wanted.id = (uint32_t)nk_prng_below(prng, world->config.cluster.total_shards);
-    wanted.replicas = replicas;
-    wanted.n_replicas = 1;
+    struct move_request request = {.transfers_leader = true};
+    request.to = world->nodes[nk_prng_below(prng, world->node_count)].node_id;
+    request.shard = (uint32_t)nk_prng_below(prng, world->config.cluster.total_shards);
     struct move *move = nk_alloc_zero(1, sizeof *move);
     move->world = world;
     move->request.op = GATEWAY_OP_TRANSFER;
-    move->request.message =
-        nk_bytes_of(move->message, norikv__v1__shard_info__pack(&wanted, move->message));
+    request_pack_move(&request, &move->message);
+    move->request.message = nk_buf_bytes(&move->message);
     move->request.deadline_us = world->now_us + nk_prng_between(prng, 1, TIMEOUT_US_MAX);
     move->request.done = move_done;
-    sim_trace(world, "move", to.node_id, wanted.id);
+    sim_trace(world, "move", request.to, request.shard);
     gateway_submit(gateway, &move->request);
 }

@@ -206,13 +206,9 @@ void tier3_run_seed(uint64_t seed, const struct sim_options *options, struct sim
 
 /* ---- Backup scenario adapter ---- */
 
-static void *tier_open(uint64_t seed, bool trace, const struct backups_setting *setting)
+static struct sim_world *open_for_backups(uint64_t seed, const struct sim_options *options)
 {
-    struct sim_world *world =
-        tier3_open(seed, &(struct sim_options){.trace = trace,
-                                               .backups = setting,
-                                               .target = setting->target,
-                                               .wall_ahead_ms = setting->wall_ahead_ms});
+    struct sim_world *world = tier3_open(seed, options);
     sim_nemesis_open(world);
     for (size_t i = 0; i < sim_process_count(world); i++) {
         sim_process_start(sim_process_at(world, i));
@@ -220,41 +216,14 @@ static void *tier_open(uint64_t seed, bool trace, const struct backups_setting *
     return world;
 }
 
-static void tier_close(void *cluster, struct sim_result *out_result)
+static struct sim_process *choose_gateway(struct sim_world *world)
 {
-    struct sim_world *world = cluster;
-    sim_world_close(&world, out_result);
-}
-
-static uint64_t tier_now_us(void *cluster)
-{
-    return ((struct sim_world *)cluster)->now_us;
-}
-
-static bool tier_run(void *cluster, uint64_t span_us)
-{
-    struct sim_world *world = cluster;
-    sim_world_advance(world, span_us);
-    return !world->failed;
-}
-
-static void tier_stop_faults(void *cluster)
-{
-    sim_nemesis_stop(cluster);
-}
-
-static bool tier_submit(void *cluster, struct gateway_request *request, uint64_t timeout_us)
-{
-    struct sim_world *world = cluster;
-    struct gateway *gateway =
-        sim_draw_node(world, &world->prng_clients)->processes[SIM_GATEWAY].role;
-    request->deadline_us = world->now_us + timeout_us;
-    if (gateway != NULL) {
-        gateway_submit(gateway, request);
-    }
-    return gateway != NULL;
+    return &sim_draw_node(world, &world->prng_clients)->processes[SIM_GATEWAY];
 }
 
 const struct backups_tier backups_tier_3 = {
-    tier_open, tier_close, tier_now_us, tier_run, tier_stop_faults, tier_submit,
+    .open = open_for_backups,
+    .advance = sim_world_advance,
+    .stop_faults = sim_nemesis_stop,
+    .choose_gateway = choose_gateway,
 };

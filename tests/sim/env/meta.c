@@ -9,6 +9,7 @@ static enum nk_err inject_fault(void *ctx, enum sim_meta_call call, bool *out_ap
     struct sim_process *process = ctx;
     struct sim_meta_fault *fault = &process->meta_fault;
     (void)call;
+    process->meta_calls++;
     if (process->kill_due || process->dying) {
         *out_applied = false;
         return NK_IO;

@@ -36,13 +36,20 @@ struct frame {
     uint8_t data[];
 };
 
-/* Returns the process at an address. IPC addresses are reachable only from the same node. */
+/* Returns whether `from` can reach the local addresses of `to`. */
+static bool is_local(const struct sim_process *from, const struct sim_process *to)
+{
+    return from->node == to->node || from->world->shared_gossip;
+}
+
+/* Returns the process at an address, or NULL. */
 static struct sim_process *process_at(struct sim_process *from, const char *address)
 {
     for (size_t i = 0; i < sim_process_count(from->world); i++) {
         struct sim_process *process = sim_process_at(from->world, i);
-        if (strcmp(process->tcp_address, address) == 0 ||
-            (process->node == from->node && strcmp(process->net.bus_address, address) == 0)) {
+        if (!process->disabled &&
+            (strcmp(process->tcp_address, address) == 0 ||
+             (is_local(from, process) && strcmp(process->net.bus_address, address) == 0))) {
             return process;
         }
     }
@@ -104,7 +111,9 @@ static void receive_frame(struct frame *frame)
         if (world->hooks->frame_delivered != NULL) {
             world->hooks->frame_delivered(to, peer, bytes);
         }
+        sim_process_begin_callback(to);
         to->ops->receive(to->role, peer, bytes);
+        sim_process_end_callback(to, "a frame");
         sim_process_request_tick(to);
     }
     free_frame(frame);
@@ -152,6 +161,12 @@ void sim_net_break(struct sim_process *a, struct sim_process *b, uint64_t down_u
     sim_net_forget(&b->net, a);
 }
 
+void sim_net_heal(struct sim_world *world)
+{
+    sim_trace(world, "network-healed", "", 0);
+    memset(world->cut, 0, sizeof world->cut);
+}
+
 uint64_t sim_net_delay_us(struct sim_world *world)
 {
     const struct sim_profile *profile = &world->profile;
@@ -184,6 +199,13 @@ void sim_net_set_shape(struct sim_world *world, struct links_shape shape)
               shape.round_trip_us);
     sim_trace(world, "bytes-per-s", "", shape.bytes_per_s);
     links_set_shape(world->links, shape);
+}
+
+static bool uses_slow_link(const struct sim_process *from, const struct sim_process *to)
+{
+    const struct sim_world *world = from->world;
+    bool exempt = world->shared_gossip && (from->node->number == 0 || to->node->number == 0);
+    return world->links != NULL && from->node != to->node && !exempt;
 }
 
 static bool is_connected(struct links_message *message)
@@ -226,7 +248,7 @@ static bool is_in_handshake(const struct sim_process *from, const struct sim_pee
                             const struct sim_process *to)
 {
     const struct sim_world *world = from->world;
-    return world->links != NULL &&
+    return uses_slow_link(from, to) &&
            world->now_us - nk_max_u64(link->opened_us, to->started_us) <
                links_handshake_us(world->links, from->node->number, to->node->number);
 }
@@ -277,7 +299,7 @@ static void send_frame(struct sim_process *from, nk_peer from_link, struct sim_p
         memcpy(frame->data, bytes.data, bytes.size);
     }
     world->in_flight[from->number][to->number]++;
-    if (world->links != NULL && from->node != to->node) {
+    if (uses_slow_link(from, to)) {
         frame->from_peer = peer->number;
         send_over_link(frame);
         return;
@@ -351,9 +373,10 @@ static void net_publish(void *ctx, struct nk_bytes frame)
     if (is_killed_before_send(process)) {
         return;
     }
-    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
-        struct sim_process *to = &process->node->processes[which];
-        for (size_t i = 0; to->role != NULL && i < to->net.peer_count; i++) {
+    for (size_t number = 0; number < sim_process_count(world); number++) {
+        struct sim_process *to = sim_process_at(world, number);
+        for (size_t i = 0; to->role != NULL && is_local(process, to) && i < to->net.peer_count;
+             i++) {
             struct sim_peer *peer = &to->net.peers[i];
             if (strcmp(peer->address, process->net.publish_address) == 0 &&
                 world->now_us >= world->broken_until_us[process->number][to->number] &&

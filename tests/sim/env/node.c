@@ -12,6 +12,7 @@ static void open_node(struct sim_world *world, size_t number)
     struct sim_node *node = &world->nodes[number];
     node->world = world;
     node->number = number;
+    node->clock_rate_permille = 1000;
     node->wall_start_ms = SIM_WALL_START_MS + (int64_t)world->options.wall_ahead_ms;
     node->fs = sim_fs_new(world->disk_seed + number);
     (void)snprintf(node->node_id, sizeof node->node_id, "node%zu", number);
@@ -31,6 +32,36 @@ void sim_nodes_open(struct sim_world *world)
     for (size_t i = 0; i < world->node_count; i++) {
         open_node(world, i);
     }
+}
+
+void sim_nodes_share_gossip(struct sim_world *world)
+{
+    world->shared_gossip = true;
+    for (size_t i = 0; i < sim_process_count(world); i++) {
+        struct sim_process *process = sim_process_at(world, i);
+
+        /* A process derives the address of the gossip process from its data directory. */
+        process->node->config.data_dir = world->nodes[0].data_dir;
+        process->env.udp = (struct nk_udp){0};
+        process->net.bus_port = 0;
+
+        /* The roles assume that a peer with an IPC address runs on the same machine. */
+        if (process->which != SIM_GOSSIP) {
+            (void)snprintf(process->net.bus_address, sizeof process->net.bus_address, "sim://%s",
+                           process->name);
+        }
+    }
+}
+
+uint64_t sim_mono_us(const struct sim_node *node)
+{
+    return node->world->now_us * node->clock_rate_permille / 1000;
+}
+
+uint64_t sim_time_of(const struct sim_node *node, uint64_t mono_us)
+{
+    uint64_t rate = node->clock_rate_permille;
+    return mono_us / rate * 1000 + (mono_us % rate * 1000 + rate - 1) / rate;
 }
 
 struct sim_node *sim_draw_node(struct sim_world *world, struct nk_prng *prng)
@@ -85,6 +116,9 @@ void sim_node_power_loss(struct sim_node *node, uint64_t restart_us)
     node->cut_armed = false;
     for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
         struct sim_process *process = &node->processes[which];
+        if (process->disabled) {
+            continue;
+        }
         for (size_t other = 0; other < sim_process_count(world); other++) {
             /* Frames in flight are lost as well. */
             sim_net_break(process, sim_process_at(world, other), 0);

@@ -26,8 +26,7 @@ static const struct nk_role_ops *const role_ops[SIM_ROLE_COUNT] = {
 
 static uint64_t clock_mono_us(void *ctx)
 {
-    const struct sim_node *node = ctx;
-    return node->world->now_us;
+    return sim_mono_us(ctx);
 }
 
 static uint64_t clock_wall_ms(void *ctx)
@@ -114,6 +113,20 @@ static void wipe_if_fenced(struct sim_node *node)
     }
 }
 
+void sim_process_begin_callback(struct sim_process *process)
+{
+    if (process->world->hooks->callback_begins != NULL) {
+        process->world->hooks->callback_begins(process);
+    }
+}
+
+void sim_process_end_callback(struct sim_process *process, const char *callback)
+{
+    if (process->world->hooks->callback_ends != NULL) {
+        process->world->hooks->callback_ends(process, callback);
+    }
+}
+
 static void tick_fire(struct sim_event *event)
 {
     struct sim_process *process = NK_CONTAINER_OF(event, struct sim_process, tick);
@@ -125,8 +138,13 @@ static void tick_fire(struct sim_event *event)
         sim_at(world, process->paused_until_us, &process->tick);
         return;
     }
+    sim_process_begin_callback(process);
     uint64_t next_us = process->ops->tick(process->role);
+    sim_process_end_callback(process, "a tick");
     sim_trace(world, "tick", process->name, next_us);
+    if (next_us != UINT64_MAX) {
+        next_us = sim_time_of(process->node, next_us);
+    }
     if (process->stopping) {
         next_us = nk_min_u64(next_us, process->stop_deadline_us);
     }
@@ -159,7 +177,7 @@ void sim_process_request_tick(struct sim_process *process)
 static void restart_fire(struct sim_event *event)
 {
     struct sim_process *process = NK_CONTAINER_OF(event, struct sim_process, restart);
-    if (!process->world->ending && process->role == NULL) {
+    if (!process->world->ending && process->role == NULL && !process->disabled) {
         sim_process_start(process);
     }
 }

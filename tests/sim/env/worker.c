@@ -59,7 +59,9 @@ static void step_job(struct sim_event *event)
         sim_at(world, process->paused_until_us, event);
         return;
     }
+    sim_process_begin_callback(process);
     complete_job(job);
+    sim_process_end_callback(process, "a job completion");
     sim_process_request_tick(process);
 }
 
@@ -92,7 +94,9 @@ static enum nk_err submit_job(void *ctx, enum nk_lane lane, struct nk_job *nk_jo
     job->lane = lane;
     job->job = nk_job;
     nk_list_append(&process->jobs, &job->link);
-    sim_at(world, world->now_us + draw_job_delay_us(process), &job->event);
+    uint64_t fixed_us = lane == NK_LANE_LOG ? process->node->log_sync_us : 0;
+    sim_at(world, world->now_us + (fixed_us != 0 ? fixed_us : draw_job_delay_us(process)),
+           &job->event);
     return NK_OK;
 }
 

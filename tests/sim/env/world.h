@@ -56,6 +56,12 @@ enum sim_check {
     SIM_CHECK_ROUTING,
     SIM_CHECK_REPAIR,
 
+    /* These checks run only in tier 2. */
+    SIM_CHECK_SETTLE,
+    SIM_CHECK_DIVERGENCE,
+    SIM_CHECK_LOOP,
+    SIM_CHECK_DEGRADED,
+
     /* These checks run only with --operator. */
     SIM_CHECK_QUORUM,
     SIM_CHECK_HEALTH,
@@ -128,6 +134,9 @@ struct sim_process {
     char name[24];
     const struct nk_role_ops *ops;
 
+    /* Set if the node does not run this role. The process is then never started. */
+    bool disabled;
+
     /* NULL while the process is down. */
     void *role;
 
@@ -162,6 +171,9 @@ struct sim_process {
     /* The metadata survives restarts. */
     struct sim_meta meta;
     struct sim_meta_fault meta_fault;
+
+    /* The number of metadata calls so far. */
+    uint64_t meta_calls;
 
     /* Whether a metadata call has failed since the last start. */
     bool meta_failed;
@@ -201,12 +213,18 @@ struct sim_node {
     struct sim_fs *fs;
     struct sim_process processes[SIM_ROLE_COUNT];
 
+    /* The rate of the monotonic clock, which is 1000 if the clock does not drift. */
+    uint64_t clock_rate_permille;
+
     /* The wall clock reading at simulated time 0. */
     int64_t wall_start_ms;
 
     /* The clock error that will be corrected later. */
     int64_t clock_error_ms;
     uint64_t disk_slow_until_us;
+
+    /* A fixed delay for the jobs of the log lane, or 0 for a random delay. */
+    uint64_t log_sync_us;
 
     /* The end of the latest slow-disk fault. */
     uint64_t disk_slow_latest_us;
@@ -291,6 +309,8 @@ struct sim_profile {
     /* The probability that a worker rejects a job. */
     uint32_t lane_full;
 
+    /* The remaining fields are used only in tier 3. */
+
     /* Focuses the seed on TTLs and clock jumps. */
     bool clocks;
 
@@ -342,6 +362,10 @@ struct sim_hooks {
     void (*ticked)(struct sim_process *process);
     void (*exiting)(struct sim_process *process);
 
+    /* Called around each event loop callback of a role. `callback` describes its cause. */
+    void (*callback_begins)(struct sim_process *process);
+    void (*callback_ends)(struct sim_process *process, const char *callback);
+
     /* Called for every log message, except when a store is fenced after injected corruption. */
     void (*logged)(struct sim_process *process, enum nk_log_level level, const char *message,
                    const struct nk_log_field *fields, size_t field_count);
@@ -384,6 +408,9 @@ struct sim_world {
     struct sim_node nodes[SIM_NODES_MAX];
     size_t node_count;
 
+    /* Set by sim_nodes_share_gossip. */
+    bool shared_gossip;
+
     /* The node that bootstrapped the cluster, or NULL. */
     const char *bootstrap_node;
 
@@ -407,6 +434,9 @@ struct sim_world {
     /* NULL unless the seed has a slow network. The event fires when a bottleneck has space. */
     struct links *links;
     struct sim_event links_event;
+
+    /* The state of tier 2, or NULL. */
+    struct hosts *hosts;
 
     /* NULL without --slow-network. */
     struct slow_network *slow_network;
@@ -473,9 +503,19 @@ void sim_fail(struct sim_world *world, enum sim_check check, const char *format,
 
 /* Creates world->node_count nodes from the profile and the configuration of the world. */
 void sim_nodes_open(struct sim_world *world);
+
+/* Makes every process register with the gossip process of node 0, so that no membership protocol
+ * runs. All local addresses become reachable from every node, and the links of node 0 are never
+ * slow. Must be called before any process starts. */
+void sim_nodes_share_gossip(struct sim_world *world);
+
 void sim_node_close(struct sim_node *node);
 struct sim_node *sim_draw_node(struct sim_world *world, struct nk_prng *prng);
 uint64_t sim_wall_ms(const struct sim_node *node);
+uint64_t sim_mono_us(const struct sim_node *node);
+
+/* Returns the simulated time at which the node's monotonic clock reaches `mono_us`. */
+uint64_t sim_time_of(const struct sim_node *node, uint64_t mono_us);
 
 /* Gives a node whose processes are not running the IP address 10.0.0.`host`. */
 void sim_node_set_host(struct sim_node *node, uint8_t host);
@@ -513,6 +553,10 @@ bool sim_process_paused(const struct sim_process *process);
 /* Terminates the process immediately without scheduling a restart. */
 void sim_process_end(struct sim_process *process);
 
+/* These calls surround each event loop callback, and call the corresponding hooks. */
+void sim_process_begin_callback(struct sim_process *process);
+void sim_process_end_callback(struct sim_process *process, const char *callback);
+
 /* Schedules a tick within a few microseconds. */
 void sim_process_request_tick(struct sim_process *process);
 
@@ -533,6 +577,11 @@ void sim_net_resume(struct sim_process *process);
 
 /* Breaks the connections between two processes for `down_us`. Frames in flight are lost. */
 void sim_net_break(struct sim_process *a, struct sim_process *b, uint64_t down_us);
+
+/* Ends all partitions between nodes. */
+void sim_net_heal(struct sim_world *world);
+
+/* Returns a random delay for a frame or a datagram. */
 uint64_t sim_net_delay_us(struct sim_world *world);
 
 /* Sets the delay and the bandwidth of the links between nodes. */

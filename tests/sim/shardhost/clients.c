@@ -4,9 +4,6 @@
  * tries another node after a timeout. A write without an idempotency key is never resent if it may
  * have taken effect. */
 
-#include <stdio.h>
-#include <stdlib.h>
-
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "proto/frame.h"
@@ -30,8 +27,8 @@ struct hosts_client {
     size_t number;
 
     /* Starts the next attempt or operation. */
-    struct hosts_event next;
-    struct hosts_event timeout;
+    struct sim_event next;
+    struct sim_event timeout;
     bool busy;
     struct request request;
     struct history_op op;
@@ -60,7 +57,17 @@ struct history {
 };
 
 struct clients {
+    struct hosts *hosts;
     struct nk_prng prng;
+
+    /* The process that runs all clients, and its link to the shardhost of each node. */
+    struct sim_process *process;
+    nk_peer links[HOSTS_MAX + 1];
+
+    /* The probability that a put has a TTL, in parts per million. */
+    uint32_t ttl_chance;
+    uint64_t ttl_ms_max;
+    uint64_t value_bytes_max;
     struct hosts_client list[CLIENTS];
     struct history histories[KEYS];
 
@@ -84,19 +91,18 @@ static uint64_t next_order(struct clients *clients, uint64_t now_us)
 
 /* ---- Choosing operations ---- */
 
-static void choose_write(struct clients *clients, const struct hosts_profile *profile,
-                         struct request *request)
+static void choose_write(struct clients *clients, struct request *request)
 {
     const struct history *history = &clients->histories[request->key];
     static const enum history_kind kinds[] = {HISTORY_PUT, HISTORY_PUT,    HISTORY_PUT,
                                               HISTORY_CAS, HISTORY_CREATE, HISTORY_DELETE};
     request->kind = kinds[nk_prng_below(&clients->prng, NK_COUNT_OF(kinds))];
     request->value = ++clients->values;
-    if (nk_prng_chance(&clients->prng, profile->expiring)) {
-        request->ttl_ms = nk_prng_between(&clients->prng, 20, profile->ttl_ms_max);
+    if (nk_prng_chance(&clients->prng, clients->ttl_chance)) {
+        request->ttl_ms = nk_prng_between(&clients->prng, 20, clients->ttl_ms_max);
     }
     request->value_bytes =
-        8 * (size_t)nk_prng_between(&clients->prng, 1, profile->value_bytes_max / 8);
+        8 * (size_t)nk_prng_between(&clients->prng, 1, clients->value_bytes_max / 8);
     if (request->kind == HISTORY_CAS && history->seen.index == 0) {
         request->kind = HISTORY_PUT;
     }
@@ -126,7 +132,7 @@ static void choose_operation(struct hosts_client *client)
     }
     request->key = (size_t)nk_prng_below(&clients->prng, KEYS);
     if (nk_prng_below(&clients->prng, 2) == 0) {
-        choose_write(clients, &client->hosts->profile, request);
+        choose_write(clients, request);
     } else {
         size_t read = (size_t)nk_prng_below(&clients->prng, NK_COUNT_OF(reads));
         request->consistency = reads[read].name;
@@ -143,7 +149,7 @@ static void begin_operation(struct hosts_client *client)
     client->uncertain = false;
     client->op = (struct history_op){
         .kind = request->kind,
-        .invoked = next_order(clients, hosts->now_us),
+        .invoked = next_order(clients, hosts->world->now_us),
         .returned = UINT64_MAX,
         .value = request->kind == HISTORY_GET ? 0 : request->value,
         .expected = request->expected,
@@ -153,13 +159,13 @@ static void begin_operation(struct hosts_client *client)
         /* Log time follows the leaders' clocks. It may lag, but it advances at most as fast as they
          * do. */
         client->op.expires_first =
-            hosts->now_us / NK_US_PER_MS + (request->ttl_ms - 1) * 1000 / HOSTS_RATE_MAX - 1;
+            hosts->world->now_us / NK_US_PER_MS + (request->ttl_ms - 1) * 1000 / HOSTS_RATE_MAX - 1;
         client->op.expires_last = UINT64_MAX;
     }
     if (request->age == READ_ANY) {
         client->op.invoked = 0;
     } else if (request->age == READ_BOUNDED) {
-        uint64_t now_us = hosts->now_us;
+        uint64_t now_us = hosts->world->now_us;
         client->op.invoked = now_us > clients->staleness_us
                                  ? (now_us - clients->staleness_us) * TIMESTAMPS_PER_US
                                  : 0;
@@ -170,7 +176,7 @@ static void begin_operation(struct hosts_client *client)
 
 static void schedule_step(struct hosts_client *client, uint64_t span_us)
 {
-    hosts_at(client->hosts, client->hosts->now_us + span_us, &client->next);
+    sim_at(client->hosts->world, client->hosts->world->now_us + span_us, &client->next);
 }
 
 static void switch_host(struct hosts_client *client)
@@ -178,11 +184,27 @@ static void switch_host(struct hosts_client *client)
     client->host = (size_t)nk_prng_between(&client->hosts->clients->prng, 1, client->hosts->count);
 }
 
+void clients_send(struct hosts *hosts, size_t number, Norikv__Internal__V1__ShardRequest *request)
+{
+    const struct sim_process *to = hosts_process(hosts, number);
+    Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+    batch.incarnation = to->context.incarnation;
+    batch.requests = &request;
+    batch.n_requests = 1;
+    struct nk_buf frame = {0};
+    nk_frame_pack(&frame, NK_FRAME_SHARD_REQUESTS, &batch.base);
+    sim_net_add_identity(&to->net, &frame);
+    const struct nk_net *net = &hosts->clients->process->env.net;
+    enum nk_err err = net->ops->send(net->ctx, hosts->clients->links[number], nk_buf_bytes(&frame));
+    NK_ASSERT(err == NK_OK);
+    nk_buf_deinit(&frame);
+}
+
 static void send_attempt(struct hosts_client *client)
 {
     struct hosts *hosts = client->hosts;
     struct clients *clients = hosts->clients;
-    struct hosts_process *process = &hosts->processes[client->host];
+    struct sim_process *process = hosts_process(hosts, client->host);
     if (process->role == NULL) {
         switch_host(client);
         schedule_step(client, 10 * NK_US_PER_MS);
@@ -202,20 +224,19 @@ static void send_attempt(struct hosts_client *client)
                      : NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT;
     message.request = (ProtobufCBinaryData){bytes.size, bytes.data};
     message.timeout_ms = (uint32_t)timeout_ms;
-    hosts_send_request(process, &message);
+    clients_send(hosts, client->host, &message);
     nk_buf_deinit(&bytes);
     client->target_incarnation = process->incarnation;
-    client->sent_us = hosts->now_us;
-    hosts_at(hosts, hosts->now_us + (timeout_ms + 100) * NK_US_PER_MS, &client->timeout);
+    client->sent_us = hosts->world->now_us;
+    sim_at(hosts->world, hosts->world->now_us + (timeout_ms + 100) * NK_US_PER_MS,
+           &client->timeout);
 }
 
-static void next_fire(struct hosts_event *event)
+static void next_fire(struct sim_event *event)
 {
     struct hosts_client *client = NK_CONTAINER_OF(event, struct hosts_client, next);
     const struct clients *clients = client->hosts->clients;
-    if (client->hosts->ending) {
-        return;
-    }
+
     if (!client->busy) {
         if (clients->settling && client->read_next == KEYS) {
             return;
@@ -246,7 +267,7 @@ static void retry_or_abandon(struct hosts_client *client, bool had_no_effect)
     bool write = client->request.kind != HISTORY_GET;
     client->attempt = 0;
     client->uncertain = client->uncertain || !had_no_effect;
-    hosts_cancel(client->hosts, &client->timeout);
+    sim_cancel(client->hosts->world, &client->timeout);
     if (!write && !clients->settling) {
         client->busy = false;
     } else if (write && client->uncertain && client->request.session[0] == '\0') {
@@ -257,38 +278,36 @@ static void retry_or_abandon(struct hosts_client *client, bool had_no_effect)
     schedule_step(client, nk_prng_between(&client->hosts->clients->prng, 1, 50) * NK_US_PER_MS);
 }
 
-static void timeout_fire(struct hosts_event *event)
+static void timeout_fire(struct sim_event *event)
 {
     struct hosts_client *client = NK_CONTAINER_OF(event, struct hosts_client, timeout);
     struct hosts *hosts = client->hosts;
-    if (!hosts->ending) {
-        hosts_trace(hosts, client->host, "request timed out for client", client->number);
-        if (hosts->clients->settling && client->sent_us > hosts->clients->calm_us &&
-            client->target_incarnation == hosts->processes[client->host].incarnation) {
-            hosts_fail(hosts, "availability",
-                       "node%zu let a request time out after the faults had stopped", client->host);
-        }
-        switch_host(client);
-        retry_or_abandon(client, false);
+    sim_trace(hosts->world, "timeout", hosts->world->nodes[client->host].node_id, client->number);
+    if (hosts->clients->settling && client->sent_us > hosts->clients->calm_us &&
+        client->target_incarnation == hosts_process(hosts, client->host)->incarnation) {
+        sim_fail(hosts->world, SIM_CHECK_AVAILABILITY,
+                 "node%zu let a request time out after the faults had stopped", client->host);
     }
+    switch_host(client);
+    retry_or_abandon(client, false);
 }
 
 static void handle_success(struct hosts_client *client, const struct gateway_request *response)
 {
     struct clients *clients = client->hosts->clients;
     if (!request_decode_response(&client->request, response, &client->op)) {
-        hosts_fail(client->hosts, "response", "malformed response: %s \"%s\"",
-                   nk_err_name(response->err), response->text);
+        sim_fail(client->hosts->world, SIM_CHECK_RESPONSE, "malformed response: %s \"%s\"",
+                 nk_err_name(response->err), response->text);
     }
     client->attempt = 0;
-    hosts_cancel(client->hosts, &client->timeout);
+    sim_cancel(client->hosts->world, &client->timeout);
     if (client->sent_us >= clients->counts.since_us && client->op.outcome == HISTORY_DONE) {
         clients->counts.deletes += client->request.kind == HISTORY_DELETE;
         clients->counts.puts +=
             client->request.kind != HISTORY_DELETE && client->request.kind != HISTORY_GET;
     }
-    client->op.returned = next_order(clients, client->hosts->now_us);
-    client->op.time_max = client->hosts->now_us / NK_US_PER_MS + 1;
+    client->op.returned = next_order(clients, client->hosts->world->now_us);
+    client->op.time_max = client->hosts->world->now_us / NK_US_PER_MS + 1;
     if (client->op.outcome == HISTORY_DONE && client->request.age == READ_NOW) {
         clients->histories[client->request.key].seen = client->op.version;
     }
@@ -303,7 +322,7 @@ static void handle_reply(struct hosts_client *client, const Norikv__Internal__V1
         .response = nk_bytes_of(reply->response.data, reply->response.len),
     };
     (void)snprintf(response.text, sizeof response.text, "%s", reply->message);
-    hosts_trace(hosts, client->host, nk_err_name(response.err), client->number);
+    sim_trace(hosts->world, "response", nk_err_name(response.err), client->number);
     switch (response.err) {
     case NK_OK:
     case NK_CONFLICT:
@@ -313,7 +332,7 @@ static void handle_reply(struct hosts_client *client, const Norikv__Internal__V1
     case NK_NOT_LEADER:
         switch_host(client);
         for (size_t i = 1; i <= hosts->count; i++) {
-            if (strcmp(hosts->processes[i].node_id, reply->leader_node) == 0) {
+            if (strcmp(hosts->world->nodes[i].node_id, reply->leader_node) == 0) {
                 client->host = i;
             }
         }
@@ -336,19 +355,22 @@ static void handle_reply(struct hosts_client *client, const Norikv__Internal__V1
         retry_or_abandon(client, false);
         break;
     default:
-        hosts_fail(hosts, "response", "a request failed with unexpected error %s \"%s\"",
-                   nk_err_name(response.err), response.text);
+        sim_fail(hosts->world, SIM_CHECK_RESPONSE,
+                 "a request failed with unexpected error %s \"%s\"", nk_err_name(response.err),
+                 response.text);
         break;
     }
 }
 
-void clients_receive(struct hosts *hosts, const struct hosts_process *from, struct nk_bytes frame)
+static void receive_replies(void *role, nk_peer from, struct nk_bytes frame)
 {
+    struct hosts *hosts = ((struct clients *)role)->hosts;
     enum nk_frame_type type;
     struct nk_bytes message;
     if (nk_frame_parse(frame, &type, &message) != NK_OK || type != NK_FRAME_SHARD_REPLIES) {
-        hosts_fail(hosts, "wire", "node%zu sent a client a frame that is not a reply",
-                   from->number);
+        sim_fail(hosts->world, SIM_CHECK_WIRE,
+                 "a client received a frame from %s that is not a reply",
+                 sim_net_peer(&hosts->clients->process->net, from)->address);
         return;
     }
     Norikv__Internal__V1__ShardReplies *batch =
@@ -365,15 +387,75 @@ void clients_receive(struct hosts *hosts, const struct hosts_process *from, stru
 
 /* ---- Lifecycle ---- */
 
+static enum nk_err init_role(const struct nk_service_context *context, void **out_role,
+                             struct nk_text *reason)
+{
+    const struct sim_process *process = NK_CONTAINER_OF(context, struct sim_process, context);
+    struct hosts *hosts = process->world->hosts;
+    const struct nk_net *net = &process->env.net;
+    (void)reason;
+    for (size_t i = 1; i <= hosts->count; i++) {
+        enum nk_err err = net->ops->open(net->ctx, hosts_process(hosts, i)->net.bus_address,
+                                         NK_LINK_REQUEST, &hosts->clients->links[i]);
+        NK_ASSERT(err == NK_OK);
+    }
+    *out_role = hosts->clients;
+    return NK_OK;
+}
+
+/* The clients need no ticks, because they schedule their own events. */
+static uint64_t tick_role(void *role)
+{
+    (void)role;
+    return UINT64_MAX;
+}
+
+static enum nk_err get_role_fault(void *role, struct nk_text *reason)
+{
+    (void)role;
+    (void)reason;
+    return NK_OK;
+}
+
+static void deinit_role(void **role)
+{
+    *role = NULL;
+}
+
+/* The clients replace the gateway of node 0, so that their frames pass through the same network as
+ * all other frames. */
+static void start_client_process(struct clients *clients)
+{
+    static const struct nk_role_ops ops = {
+        .name = "clients",
+        .init = init_role,
+        .receive = receive_replies,
+        .tick = tick_role,
+        .deinit = deinit_role,
+        .fault = get_role_fault,
+    };
+    struct sim_process *process = &clients->hosts->world->nodes[0].processes[SIM_GATEWAY];
+    (void)snprintf(process->name, sizeof process->name, "%s", ops.name);
+    process->ops = &ops;
+    process->disabled = false;
+    clients->process = process;
+    sim_process_start(process);
+}
+
 void clients_open(struct hosts *hosts)
 {
     struct clients *clients = nk_alloc_zero(1, sizeof *clients);
     hosts->clients = clients;
-    nk_prng_init(&clients->prng, nk_prng_next(&hosts->prng));
+    clients->hosts = hosts;
+    nk_prng_init(&clients->prng, nk_prng_next(&hosts->world->prng_clients));
+    clients->ttl_chance = nk_prng_chance(&clients->prng, 500000) ? 800000 : 100000;
+    clients->ttl_ms_max = nk_prng_chance(&clients->prng, 500000) ? 100 : 1500;
+    clients->value_bytes_max = nk_prng_chance(&clients->prng, 500000) ? 4000 : 480;
+    start_client_process(clients);
 
     /* Allow for the slowest clock and for truncation to milliseconds. */
     clients->staleness_us =
-        (hosts->processes[1].config.limits.max_staleness_ms + 1) * NK_US_PER_SEC / HOSTS_RATE_MIN;
+        (hosts->world->config.limits.max_staleness_ms + 1) * NK_US_PER_SEC / HOSTS_RATE_MIN;
     for (size_t i = 0; i < KEYS; i++) {
         struct key *key = &clients->histories[i].key;
         key->shard = (uint32_t)i % HOSTS_SHARDS;
@@ -394,8 +476,8 @@ void clients_close(struct hosts *hosts)
 {
     struct clients *clients = hosts->clients;
     for (size_t i = 0; i < CLIENTS; i++) {
-        hosts_cancel(hosts, &clients->list[i].next);
-        hosts_cancel(hosts, &clients->list[i].timeout);
+        sim_cancel(hosts->world, &clients->list[i].next);
+        sim_cancel(hosts->world, &clients->list[i].timeout);
     }
     for (size_t i = 0; i < KEYS; i++) {
         nk_free(clients->histories[i].ops);
@@ -407,7 +489,7 @@ void clients_settle(struct hosts *hosts)
 {
     struct clients *clients = hosts->clients;
     clients->settling = true;
-    clients->calm_us = hosts->now_us + CALM_AFTER_US;
+    clients->calm_us = hosts->world->now_us + CALM_AFTER_US;
     for (size_t i = 0; i < CLIENTS; i++) {
         struct hosts_client *client = &clients->list[i];
         client->read_next = 0;
@@ -430,21 +512,14 @@ struct clients_counts *clients_counts(struct hosts *hosts)
     return &hosts->clients->counts;
 }
 
-bool clients_settled(struct hosts *hosts)
+bool clients_settled(const struct sim_world *world)
 {
-    const struct clients *clients = hosts->clients;
+    const struct clients *clients = world->hosts->clients;
     bool settled = true;
     for (size_t i = 0; i < CLIENTS; i++) {
         settled = settled && clients->list[i].read_next == KEYS && !clients->list[i].busy;
     }
     return settled;
-}
-
-static int compare_ops(const void *left, const void *right)
-{
-    const struct history_op *a = left;
-    const struct history_op *b = right;
-    return (a->invoked > b->invoked) - (a->invoked < b->invoked);
 }
 
 void clients_check(struct hosts *hosts)
@@ -454,14 +529,14 @@ void clients_check(struct hosts *hosts)
         if (history->count == 0) {
             continue;
         }
-        qsort(history->ops, history->count, sizeof *history->ops, compare_ops);
+        history_sort(history->ops, history->count);
         struct history_report report;
         enum history_verdict verdict = history_check(history->ops, history->count, &report);
         if (verdict != HISTORY_LINEARIZABLE) {
             history_print(history->ops, history->count, report.stuck);
-            hosts_fail(hosts, "history", "key %zu: operation %zu of %zu is not linearizable%s", i,
-                       report.stuck, history->count,
-                       verdict == HISTORY_UNDECIDED ? " (undecided)" : "");
+            sim_fail(hosts->world, SIM_CHECK_HISTORY,
+                     "key %zu: operation %zu of %zu is not linearizable%s", i, report.stuck,
+                     history->count, verdict == HISTORY_UNDECIDED ? " (undecided)" : "");
         }
     }
 }

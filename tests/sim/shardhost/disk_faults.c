@@ -24,11 +24,11 @@
 #define FREE_PERCENT   70
 
 /* Returns a leader of a data shard, because an idle node would not notice a disk fault. */
-static struct hosts_process *find_leader(struct hosts *hosts)
+static struct sim_process *find_leader(struct hosts *hosts)
 {
     for (size_t i = 1; i <= hosts->count; i++) {
-        if (hosts_leads(&hosts->processes[i], HOSTS_SHARDS)) {
-            return &hosts->processes[i];
+        if (hosts_leads(hosts_process(hosts, i), HOSTS_SHARDS)) {
+            return hosts_process(hosts, i);
         }
     }
     return NULL;
@@ -37,40 +37,42 @@ static struct hosts_process *find_leader(struct hosts *hosts)
 /* Runs while keeping the full disks equally full, regardless of compactions and log growth. */
 static void run_for(struct hosts *hosts, uint64_t span_us)
 {
-    uint64_t end_us = hosts->now_us + span_us;
-    while (hosts->result.check == NULL && hosts->now_us < end_us) {
+    uint64_t end_us = hosts->world->now_us + span_us;
+    while (!hosts->world->failed && hosts->world->now_us < end_us) {
         for (size_t i = 1; i <= hosts->count; i++) {
-            if (hosts->processes[i].stays_full) {
-                hosts_fill(&hosts->processes[i], FREE_PERCENT);
+            if (hosts->nodes[i].stays_full) {
+                hosts_fill_disk(&hosts->world->nodes[i], FREE_PERCENT);
             }
         }
-        hosts_run(hosts, nk_min_u64(hosts->now_us + REFILL_US, end_us), NULL);
+        sim_world_run_until(hosts->world, nk_min_u64(hosts->world->now_us + REFILL_US, end_us),
+                            NULL);
     }
 }
 
 static void count_from_now(struct hosts *hosts)
 {
-    *clients_counts(hosts) = (struct clients_counts){.since_us = hosts->now_us};
+    *clients_counts(hosts) = (struct clients_counts){.since_us = hosts->world->now_us};
 }
 
 /* Checks that the degraded node transfers its leaders and that the cluster then remains stable. */
-static void expect_leaders_moved(struct hosts *hosts, const struct hosts_process *degraded,
+static void expect_leaders_moved(struct hosts *hosts, const struct sim_process *degraded,
                                  const char *how)
 {
     run_for(hosts, LEAVE_US);
     size_t changes = hosts_leader_changes(hosts);
-    if (hosts->result.check == NULL && hosts_leads(degraded, HOSTS_SHARDS + 1)) {
-        hosts_fail(hosts, "degraded", "%s is still a leader although it %s", degraded->node_id,
-                   how);
+    if (!hosts->world->failed && hosts_leads(degraded, HOSTS_SHARDS + 1)) {
+        sim_fail(hosts->world, SIM_CHECK_DEGRADED, "%s is still a leader although it %s",
+                 degraded->name, how);
     }
     count_from_now(hosts);
     run_for(hosts, STEADY_US);
-    if (hosts->result.check == NULL && hosts_leader_changes(hosts) != changes) {
-        hosts_fail(hosts, "degraded", "leaders kept changing although only one host %s", how);
+    if (!hosts->world->failed && hosts_leader_changes(hosts) != changes) {
+        sim_fail(hosts->world, SIM_CHECK_DEGRADED,
+                 "leaders kept changing although only one host %s", how);
     }
-    if (hosts->result.check == NULL &&
+    if (!hosts->world->failed &&
         (clients_counts(hosts)->puts == 0 || clients_counts(hosts)->no_space > 0)) {
-        hosts_fail(hosts, "degraded", "puts failed although only one host %s", how);
+        sim_fail(hosts->world, SIM_CHECK_DEGRADED, "puts failed although only one host %s", how);
     }
 }
 
@@ -80,7 +82,7 @@ static bool are_full(const struct hosts *hosts)
 {
     bool full = true;
     for (size_t i = 1; i < hosts->count; i++) {
-        full = full && nk_health_status(hosts->processes[i].context.health) == NK_DEGRADED;
+        full = full && nk_health_status(hosts_process(hosts, i)->context.health) == NK_DEGRADED;
     }
     return full;
 }
@@ -89,22 +91,25 @@ static bool are_full(const struct hosts *hosts)
 static void fill_quorum(struct hosts *hosts)
 {
     for (size_t i = 1; i < hosts->count; i++) {
-        hosts->processes[i].stays_full = true;
+        hosts->nodes[i].stays_full = true;
     }
     size_t rejected = 0;
-    uint64_t full_since_us = hosts->now_us;
-    uint64_t end_us = hosts->now_us + LEAVE_US + STEADY_US;
-    while (hosts->result.check == NULL && hosts->now_us < end_us) {
+    uint64_t full_since_us = hosts->world->now_us;
+    uint64_t end_us = hosts->world->now_us + LEAVE_US + STEADY_US;
+    while (!hosts->world->failed && hosts->world->now_us < end_us) {
         count_from_now(hosts);
         run_for(hosts, REFILL_US);
-        full_since_us = are_full(hosts) ? full_since_us : hosts->now_us;
+        full_since_us = are_full(hosts) ? full_since_us : hosts->world->now_us;
         rejected += clients_counts(hosts)->no_space;
-        if (clients_counts(hosts)->puts > 0 && hosts->now_us >= full_since_us + PROPAGATION_US) {
-            hosts_fail(hosts, "degraded", "puts were accepted although a quorum of disks was full");
+        if (clients_counts(hosts)->puts > 0 &&
+            hosts->world->now_us >= full_since_us + PROPAGATION_US) {
+            sim_fail(hosts->world, SIM_CHECK_DEGRADED,
+                     "puts were accepted although a quorum of disks was full");
         }
     }
-    if (hosts->result.check == NULL && rejected == 0) {
-        hosts_fail(hosts, "degraded", "no write was rejected although the disks were full");
+    if (!hosts->world->failed && rejected == 0) {
+        sim_fail(hosts->world, SIM_CHECK_DEGRADED,
+                 "no write was rejected although the disks were full");
     }
 }
 
@@ -112,46 +117,44 @@ static void fill_quorum(struct hosts *hosts)
 static void fill_all_disks(struct hosts *hosts)
 {
     for (size_t i = 1; i <= hosts->count; i++) {
-        hosts_fill(&hosts->processes[i], 0);
+        hosts_fill_disk(&hosts->world->nodes[i], 0);
     }
-    hosts_run(hosts, hosts->now_us + STEADY_US, NULL);
-    for (size_t i = 1; i <= hosts->count && hosts->result.check == NULL; i++) {
-        hosts_kill(&hosts->processes[i], true, 100 * NK_US_PER_MS);
+    sim_world_advance(hosts->world, STEADY_US);
+    for (size_t i = 1; i <= hosts->count && !hosts->world->failed; i++) {
+        sim_node_power_loss(&hosts->world->nodes[i], 100 * NK_US_PER_MS);
     }
 }
 
 void hosts_run_disk_fault(struct hosts *hosts)
 {
-    hosts_run(hosts, hosts->now_us + FORGET_US, NULL);
+    sim_world_advance(hosts->world, FORGET_US);
     clients_resume(hosts);
-    hosts_run(hosts, hosts->now_us + SPREAD_US, NULL);
-    struct hosts_process *degraded = find_leader(hosts);
-    if (hosts->result.check != NULL || degraded == NULL) {
+    sim_world_advance(hosts->world, SPREAD_US);
+    struct sim_process *degraded = find_leader(hosts);
+    if (hosts->world->failed || degraded == NULL) {
         return;
     }
-    switch (nk_prng_below(&hosts->prng, 5)) {
+    switch (nk_prng_below(&hosts->world->prng_faults, 5)) {
     case 0:
-        degraded->stays_full = true;
+        hosts->nodes[degraded->node->number].stays_full = true;
         expect_leaders_moved(hosts, degraded, "has a full disk");
         break;
     case 1:
-        degraded->sync_us = nk_prng_between(&hosts->prng, 400, 900) * NK_US_PER_MS;
+        degraded->node->log_sync_us =
+            nk_prng_between(&hosts->world->prng_faults, 400, 900) * NK_US_PER_MS;
         expect_leaders_moved(hosts, degraded, "has a slow disk");
         break;
     case 2:
         fill_quorum(hosts);
         break;
     case 3:
-        hosts_pause(degraded, PAUSE_US);
+        sim_process_pause(degraded, PAUSE_US);
         expect_leaders_moved(hosts, degraded, "was paused");
         break;
     default:
         fill_all_disks(hosts);
         break;
     }
-    degraded->sync_us = 0;
-    for (size_t i = 1; i <= hosts->count; i++) {
-        hosts->processes[i].stays_full = false;
-        hosts_free_disk_space(&hosts->processes[i]);
-    }
+    degraded->node->log_sync_us = 0;
+    hosts_free_disk_space(hosts);
 }

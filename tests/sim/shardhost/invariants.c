@@ -17,16 +17,17 @@ struct hosts_leaders {
     size_t capacity;
 };
 
-static void note_leader(struct hosts_process *process, uint32_t shard, uint64_t term)
+static void note_leader(struct sim_process *process, uint32_t shard, uint64_t term)
 {
-    struct hosts_leaders *leaders = process->hosts->leaders;
+    struct hosts_leaders *leaders = process->world->hosts->leaders;
     for (size_t i = leaders->count; i > 0; i--) {
         const struct leader *leader = &leaders->list[i - 1];
         if (leader->shard == shard && leader->term == term) {
-            if (leader->process != process->number || leader->incarnation != process->incarnation) {
-                hosts_fail(process->hosts, "term",
-                           "shard %u has two leaders in term %llu: node%zu and node%zu", shard,
-                           (unsigned long long)term, leader->process, process->number);
+            if (leader->process != process->node->number ||
+                leader->incarnation != process->incarnation) {
+                sim_fail(process->world, SIM_CHECK_TERM,
+                         "shard %u has two leaders in term %llu: node%zu and node%zu", shard,
+                         (unsigned long long)term, leader->process, process->node->number);
             }
             return;
         }
@@ -34,14 +35,14 @@ static void note_leader(struct hosts_process *process, uint32_t shard, uint64_t 
     leaders->list =
         nk_grow(leaders->list, leaders->count, &leaders->capacity, sizeof *leaders->list);
     leaders->list[leaders->count++] =
-        (struct leader){shard, term, process->number, process->incarnation};
-    hosts_trace(process->hosts, process->number, "leads a shard", shard);
+        (struct leader){shard, term, process->node->number, process->incarnation};
+    sim_trace(process->world, "leader", process->name, shard);
 }
 
-void hosts_check_leaders(struct hosts_process *process)
+void hosts_check_leaders(struct sim_process *process)
 {
-    if (process->hosts->leaders == NULL) {
-        process->hosts->leaders = nk_alloc_zero(1, sizeof *process->hosts->leaders);
+    if (process->world->hosts->leaders == NULL) {
+        process->world->hosts->leaders = nk_alloc_zero(1, sizeof *process->world->hosts->leaders);
     }
     for (uint32_t id = 0; id <= HOSTS_SHARDS; id++) {
         struct shardhost_replica replica;
@@ -56,7 +57,7 @@ size_t hosts_leader_changes(const struct hosts *hosts)
     return hosts->leaders->count;
 }
 
-bool hosts_leads(const struct hosts_process *process, uint32_t count)
+bool hosts_leads(const struct sim_process *process, uint32_t count)
 {
     bool leads = false;
     for (uint32_t id = 0; id < count; id++) {
@@ -89,8 +90,8 @@ static void inspect_group(const struct hosts *hosts, uint32_t id, struct group *
     *out_group = (struct group){0};
     for (size_t i = 1; i <= hosts->count; i++) {
         struct shardhost_replica *replica = &out_group->replicas[out_group->count];
-        if (hosts->processes[i].role != NULL &&
-            shardhost_inspect(hosts->processes[i].role, id, replica)) {
+        if (hosts_process(hosts, i)->role != NULL &&
+            shardhost_inspect(hosts_process(hosts, i)->role, id, replica)) {
             out_group->count++;
             out_group->leader = replica->lease_valid ? replica : out_group->leader;
         }
@@ -131,23 +132,24 @@ static bool group_converged(struct hosts *hosts, uint32_t id, struct nk_text *re
             return false;
         }
         if (replica->awaits_clock && replica->last == replica->applied) {
-            hosts_fail(hosts, "availability", "shard %u: reads are waiting for a truncated entry",
-                       id);
+            sim_fail(hosts->world, SIM_CHECK_AVAILABILITY,
+                     "shard %u: reads are waiting for a truncated entry", id);
             return false;
         }
         if (replica->applied == group.leader->applied &&
             replica->digest_first == group.leader->digest_first &&
             replica->digest != group.leader->digest) {
-            hosts_fail(hosts, "divergence", "two replicas of shard %u differ at %llu", id,
-                       (unsigned long long)replica->applied);
+            sim_fail(hosts->world, SIM_CHECK_DIVERGENCE, "two replicas of shard %u differ at %llu",
+                     id, (unsigned long long)replica->applied);
             return false;
         }
     }
     return true;
 }
 
-bool hosts_converged(struct hosts *hosts, struct nk_text *reason)
+bool hosts_converged(struct sim_world *world, struct nk_text *reason)
 {
+    struct hosts *hosts = world->hosts;
     bool converged = true;
     for (uint32_t id = 0; id <= HOSTS_SHARDS && converged; id++) {
         reason->size = 0;
@@ -156,23 +158,24 @@ bool hosts_converged(struct hosts *hosts, struct nk_text *reason)
     return converged;
 }
 
-bool hosts_fully_replicated(struct hosts *hosts, struct nk_text *reason)
+bool hosts_fully_replicated(struct sim_world *world, struct nk_text *reason)
 {
-    if (!hosts_converged(hosts, reason)) {
+    const struct hosts *hosts = world->hosts;
+    if (!hosts_converged(world, reason)) {
         return false;
     }
     reason->size = 0;
     void *roles[HOSTS_MAX];
     for (size_t i = 1; i <= hosts->count; i++) {
-        const struct hosts_process *process = &hosts->processes[i];
+        const struct sim_process *process = hosts_process(hosts, i);
         const char *cause = "not running";
         if (process->role == NULL || !nk_health_ready(process->context.health, &cause)) {
-            nk_text_add(reason, process->node_id);
+            nk_text_add(reason, process->name);
             nk_text_add(reason, " is not ready: ");
             nk_text_add(reason, cause);
             return false;
         }
         roles[i - 1] = process->role;
     }
-    return sim_groups_fully_replicated(roles, hosts->count, &hosts->processes[1].config, reason);
+    return sim_groups_fully_replicated(roles, hosts->count, &world->config, reason);
 }

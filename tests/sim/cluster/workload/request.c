@@ -2,6 +2,7 @@
 
 #include "common/base/codec.h"
 #include "proto/norikv/v1/kv.pb-c.h"
+#include "proto/norikv/v1/meta.pb-c.h"
 #include "tests/sim/cluster/workload/workload.h"
 
 enum gateway_op request_operation(const struct request *request)
@@ -141,6 +142,22 @@ void request_pack_invalid(struct sim_workload *workload, struct nk_prng *prng,
     }
     *out_op = request_operation(&request);
     request_pack(&request, &key, out);
+}
+
+void request_pack_move(const struct move_request *move, struct nk_buf *out)
+{
+    Norikv__V1__ShardReplica to = NORIKV__V1__SHARD_REPLICA__INIT;
+    to.node_id = move->to;
+    to.leader = move->transfers_leader;
+    Norikv__V1__ShardReplica from = NORIKV__V1__SHARD_REPLICA__INIT;
+    from.node_id = move->from;
+    from.leaving = true;
+    Norikv__V1__ShardReplica *replicas[] = {&to, &from};
+    Norikv__V1__ShardInfo info = NORIKV__V1__SHARD_INFO__INIT;
+    info.id = move->shard;
+    info.replicas = replicas;
+    info.n_replicas = move->from != NULL ? 2 : 1;
+    pack_message(&info.base, out);
 }
 
 /* ---- Responses ---- */

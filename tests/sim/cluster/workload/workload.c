@@ -280,13 +280,6 @@ static struct history_op op_of(const struct sim_workload *workload, const struct
     return op;
 }
 
-static int compare_ops(const void *left, const void *right)
-{
-    const struct history_op *a = left;
-    const struct history_op *b = right;
-    return (a->invoked > b->invoked) - (a->invoked < b->invoked);
-}
-
 static void check_history(struct sim_workload *workload, size_t number)
 {
     const struct key *key = &workload->keys[number];
@@ -294,7 +287,7 @@ static void check_history(struct sim_workload *workload, size_t number)
     for (size_t i = 0; i < key->count; i++) {
         ops[i] = op_of(workload, &key->records[i]);
     }
-    qsort(ops, key->count, sizeof *ops, compare_ops);
+    history_sort(ops, key->count);
     struct history_report report;
     enum history_verdict verdict = history_check(ops, key->count, &report);
     if (verdict == HISTORY_VIOLATION) {

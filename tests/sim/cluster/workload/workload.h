@@ -327,6 +327,20 @@ void request_pack_invalid(struct sim_workload *workload, struct nk_prng *prng,
                           enum gateway_op *out_op, struct nk_buf *out);
 enum gateway_op request_operation(const struct request *request);
 
+/* A request to move a replica or a leader. */
+struct move_request {
+    uint32_t shard;
+
+    /* The ID of the node that receives a replica, unless it already has one. */
+    char *to;
+    bool transfers_leader;
+
+    /* The ID of the node whose replica is removed, or NULL. */
+    char *from;
+};
+
+void request_pack_move(const struct move_request *move, struct nk_buf *out);
+
 /* Decodes a definite response into `op`. Returns false if the API does not allow the response. */
 bool request_decode_response(const struct request *request, const struct gateway_request *response,
                              struct history_op *op);
