@@ -6,6 +6,7 @@
 #include "common/base/limits.h"
 #include "common/service/bus.h"
 #include "common/service/member.h"
+#include "common/service/published.h"
 #include "proto/frame.h"
 #include "services/gateway/api/admin_proxy.h"
 #include "services/gateway/health/monitor.h"
@@ -83,13 +84,13 @@ struct gateway {
     struct admin_proxy *admin;
 
     /* Any thread may check permissions. */
-    struct gateway_authorizer access;
+    struct gateway_authorizer *authorizer;
 
     /* The generation of the authorizer against which the watches were last checked. */
     uint64_t authorized_generation;
 
     /* Any thread may read the published JSON documents. */
-    struct cluster_watches watches;
+    struct cluster_watches *watches;
 
     /* The registry points into this struct, so it must not be rendered after deinit. */
     struct gateway_metrics metrics;
@@ -162,7 +163,7 @@ enum nk_err gateway_authorize(struct gateway *gateway, const struct gateway_call
                               enum gateway_permission need, struct nk_bytes key,
                               struct nk_text *text)
 {
-    return gateway_authorizer_check(&gateway->access, caller, need, key, text);
+    return gateway_authorizer_check(gateway->authorizer, caller, need, key, text);
 }
 
 void gateway_submit(struct gateway *gateway, struct gateway_request *request)
@@ -212,16 +213,13 @@ void gateway_watch_close(struct gateway *gateway, struct gateway_watch *watch)
 void gateway_view_json(struct gateway *gateway, const struct nk_http_client *client,
                        struct nk_buf *out)
 {
-    struct nk_published_block *block;
-    nk_cluster_view_json(nk_published_ref(&gateway->watches.view_template, &block), client, out);
-    nk_published_release(block);
+    cluster_watches_view_json(gateway->watches, client, out);
 }
 
 void gateway_targets_json(struct gateway *gateway, const struct nk_http_client *client,
                           struct nk_buf *out)
 {
-    nk_published_copy(&gateway->watches.targets_json, out);
-    nk_cluster_json_set_host(out, client->host_header);
+    cluster_watches_targets_json(gateway->watches, client, out);
 }
 
 bool gateway_process_address(struct gateway *gateway, const char *role, char *out_address)
@@ -259,6 +257,9 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     nk_mpsc_init(&gateway->cancels);
     nk_mpsc_init(&gateway->watch_opens);
     nk_mpsc_init(&gateway->watch_closes);
+    open_member(gateway);
+    nk_calls_open(context->env, gateway->member, &gateway->calls);
+    gateway_authorizer_open(&gateway->context, gateway->calls, &gateway->authorizer);
     struct gateway_dispatcher_options options = {
         .env = context->env,
         .node_id = config->node_id,
@@ -272,13 +273,13 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .request_timeout_us = config->limits.request_timeout_ms * NK_US_PER_MS,
         .inflight_max = nk_min_size(config->limits.inflight_max, NK_GATEWAY_INFLIGHT_MAX),
         .inflight_bytes_max = NK_GATEWAY_INFLIGHT_BYTES_MAX,
-        .access = &gateway->access,
+        .access = gateway->authorizer,
         .ended = handle_request_completed,
         .positions = positions_received,
         .ctx = gateway,
     };
     gateway_dispatcher_init(&gateway->dispatcher, &options);
-    cluster_watches_init(&gateway->watches, NK_GATEWAY_WATCHERS_MAX, config->node_id);
+    cluster_watches_open(NK_GATEWAY_WATCHERS_MAX, config->node_id, &gateway->watches);
     nk_published_init(&gateway->processes);
     gateway_metrics_init(&gateway->metrics, context->metrics);
     nk_registry_counter(context->metrics, "gateway_retries_total",
@@ -290,7 +291,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     health_monitor_open(&gateway->context, &gateway->monitor);
     uint64_t poll_us = poll_interval_min_us(gateway);
     struct ok_to_stop_options checks = {
-        .access = &gateway->access,
+        .authorizer = gateway->authorizer,
         .evidence = health_monitor_evidence(gateway->monitor),
         .timeout_us = options.timeouts.broken_us + SETTLE_POLLS * poll_us,
         .interval_us = poll_us,
@@ -298,10 +299,9 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .ctx = gateway,
     };
     ok_to_stop_open(&checks, &gateway->ok_to_stop);
-    open_member(gateway);
-    nk_calls_open(context->env, gateway->member, &gateway->calls);
+
     struct admin_proxy_options proxy = {
-        .access = &gateway->access,
+        .authorizer = gateway->authorizer,
         .calls = gateway->calls,
         .timeout_us = ADMIN_TIMEOUT_US,
         .random_seed = ~context->env->random_seed,
@@ -309,7 +309,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .ctx = gateway,
     };
     admin_proxy_open(&proxy, &gateway->admin);
-    gateway_authorizer_init(&gateway->access, &gateway->context, gateway->calls);
+
     *out_role = gateway;
     return NK_OK;
 }
@@ -350,11 +350,12 @@ static uint64_t gateway_tick(void *role)
         /* Operations that these calls have started continue in the admin process. */
         nk_calls_abandon(gateway->calls);
     } else {
-        next_us = nk_min_u64(next_us, gateway_authorizer_tick(&gateway->access, now));
+        next_us = nk_min_u64(next_us, gateway_authorizer_tick(gateway->authorizer, now));
     }
-    if (gateway->authorized_generation != gateway->access.generation) {
-        gateway->authorized_generation = gateway->access.generation;
-        health_monitor_set_users_current(gateway->monitor, gateway->access.current);
+    if (gateway->authorized_generation != gateway_authorizer_generation(gateway->authorizer)) {
+        gateway->authorized_generation = gateway_authorizer_generation(gateway->authorizer);
+        health_monitor_set_users_current(gateway->monitor,
+                                         gateway_authorizer_is_current(gateway->authorizer));
         reauthorize_watches(gateway);
     }
     next_us = nk_min_u64(next_us, nk_calls_tick(gateway->calls));
@@ -382,7 +383,7 @@ static uint64_t gateway_tick(void *role)
     nk_gauge_set(&gateway->metrics.inflight_requests, (int64_t)gateway->dispatcher.inflight.count);
     nk_gauge_set(&gateway->metrics.inflight_bytes, (int64_t)gateway->dispatcher.inflight.bytes);
     nk_gauge_set(&gateway->metrics.relayed, gateway_relays_in_use(gateway->dispatcher.relays));
-    nk_gauge_set(&gateway->metrics.watches, (int64_t)gateway->watches.count);
+    nk_gauge_set(&gateway->metrics.watches, (int64_t)cluster_watches_count(gateway->watches));
     next_us = nk_min_u64(next_us, now + BEAT_INTERVAL_US);
     if (!stopping && !gateway->probe_running) {
         next_us = nk_min_u64(next_us, gateway->probe_due_us + PROBE_SLACK_US);
@@ -449,8 +450,8 @@ static void gateway_deinit(void **role)
     health_monitor_close(&gateway->monitor);
     nk_calls_close(&gateway->calls);
     admin_proxy_close(&gateway->admin);
-    gateway_authorizer_deinit(&gateway->access);
-    cluster_watches_deinit(&gateway->watches);
+    gateway_authorizer_close(&gateway->authorizer);
+    cluster_watches_close(&gateway->watches);
     nk_published_deinit(&gateway->processes);
     nk_member_close(&gateway->member);
     nk_bus_close(&gateway->context.bus);
@@ -525,7 +526,7 @@ static void apply_cluster_state(struct gateway *gateway)
     const struct nk_cluster *cluster = nk_member_cluster(gateway->member);
     gateway->generation = nk_member_generation(gateway->member);
     gateway_dispatcher_update_cluster(&gateway->dispatcher, cluster, now_us(gateway));
-    cluster_watches_publish(&gateway->watches, cluster);
+    cluster_watches_publish(gateway->watches, cluster);
     publish_processes(gateway, cluster);
     nk_gauge_set(&gateway->metrics.epoch, (int64_t)nk_cluster_epoch(cluster));
 
@@ -610,7 +611,7 @@ static void drain_watch_queues(struct gateway *gateway)
         node = node->next;
         enum nk_err err =
             atomic_load(&gateway->stopping) ? NK_UNAVAILABLE : authorize_watch(gateway, watch);
-        err = err == NK_OK ? cluster_watches_add(&gateway->watches, watch) : err;
+        err = err == NK_OK ? cluster_watches_add(gateway->watches, watch) : err;
         if (err != NK_OK) {
             terminate_watch(gateway, watch, err);
         }
@@ -661,16 +662,14 @@ static void terminate_watch(struct gateway *gateway, struct gateway_watch *watch
 {
     if (transition_from_live(&watch->progress, GATEWAY_PROGRESS_ENDED)) {
         release_watch(gateway, watch, err);
-    } else if (watch->place != NULL) {
-        cluster_watches_remove(&gateway->watches, watch);
+    } else {
+        cluster_watches_remove(gateway->watches, watch);
     }
 }
 
 static void release_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err)
 {
-    if (watch->place != NULL) {
-        cluster_watches_remove(&gateway->watches, watch);
-    }
+    cluster_watches_remove(gateway->watches, watch);
     gateway->released_count++;
     watch->closed(watch, err);
 }
@@ -678,7 +677,7 @@ static void release_watch(struct gateway *gateway, struct gateway_watch *watch, 
 static void terminate_all_watches(struct gateway *gateway)
 {
     struct gateway_watch *watch = NULL;
-    while ((watch = cluster_watches_next(&gateway->watches, NULL)) != NULL) {
+    while ((watch = cluster_watches_next(gateway->watches, NULL)) != NULL) {
         terminate_watch(gateway, watch, NK_UNAVAILABLE);
     }
 }
@@ -693,10 +692,10 @@ static enum nk_err authorize_watch(struct gateway *gateway, struct gateway_watch
 
 static void reauthorize_watches(struct gateway *gateway)
 {
-    struct gateway_watch *next = cluster_watches_next(&gateway->watches, NULL);
+    struct gateway_watch *next = cluster_watches_next(gateway->watches, NULL);
     while (next != NULL) {
         struct gateway_watch *watch = next;
-        next = cluster_watches_next(&gateway->watches, watch);
+        next = cluster_watches_next(gateway->watches, watch);
         enum nk_err err = authorize_watch(gateway, watch);
         if (err != NK_OK) {
             terminate_watch(gateway, watch, err);

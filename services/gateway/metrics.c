@@ -9,6 +9,7 @@ static const char *const outcomes[GATEWAY_OUTCOME_COUNT] = {
     "overloaded", "disk_full", "cancelled", "denied",     "error",
 };
 
+static enum gateway_outcome outcome_of(enum nk_err err);
 static void add_duration(struct nk_registry *registry, struct nk_histogram *histogram,
                          const char *operation, const char *status, const char *result);
 
@@ -70,7 +71,7 @@ void gateway_metrics_count(struct gateway_metrics *metrics, const struct gateway
 {
     enum gateway_op op = request->op;
     NK_ASSERT(gateway_operation_of(op)->metric_label != NULL);
-    nk_counter_add(&metrics->requests[op][gateway_outcome_of(request->err)], 1);
+    nk_counter_add(&metrics->requests[op][outcome_of(request->err)], 1);
     struct nk_histogram *histogram = &metrics->failed[op];
     if (request->err == NK_OK) {
         histogram = gateway_response_found(request->op, request->response)
@@ -80,7 +81,7 @@ void gateway_metrics_count(struct gateway_metrics *metrics, const struct gateway
     nk_histogram_observe(histogram, duration_us);
 }
 
-enum gateway_outcome gateway_outcome_of(enum nk_err err)
+static enum gateway_outcome outcome_of(enum nk_err err)
 {
     switch (err) {
     case NK_OK:

@@ -51,5 +51,3 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
  * since the request was submitted. */
 void gateway_metrics_count(struct gateway_metrics *metrics, const struct gateway_request *request,
                            uint64_t duration_us);
-
-enum gateway_outcome gateway_outcome_of(enum nk_err err);

@@ -81,7 +81,7 @@ void admin_proxy_accept(struct admin_proxy *admin, struct gateway_request *reque
     char memory[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    enum nk_err err = gateway_authorizer_admit_admin(admin->options.access, request, &text);
+    enum nk_err err = gateway_authorizer_admit_admin(admin->options.authorizer, request, &text);
     if (err != NK_OK) {
         complete_request(admin, request, err, memory);
         return;

@@ -10,7 +10,7 @@ struct admin_proxy;
 
 struct admin_proxy_options {
     /* The authorizer and the RPC client are borrowed until admin_proxy_close. */
-    struct gateway_authorizer *access;
+    struct gateway_authorizer *authorizer;
     struct nk_calls *calls;
 
     /* The timeout of requests that have no deadline. */

@@ -4,6 +4,33 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/list.h"
+#include "common/service/published.h"
+
+struct cluster_watches {
+    /* One entry for each open watch. */
+    struct nk_list entries;
+    size_t count;
+    size_t count_max;
+
+    /* The epoch of the current view, or 0 before the first view. */
+    uint64_t epoch;
+
+    /* The ID of this node. It is borrowed. */
+    const char *node_id;
+
+    /* The cluster state at `epoch`, or NULL before the first view. It is borrowed. */
+    const struct nk_cluster *cluster;
+
+    /* The view that was packed last. It is reused for subscribers with the same address and
+     * route. */
+    struct nk_buf view;
+    char view_address[256];
+    enum nk_client_route view_route;
+    struct nk_published view_template;
+    struct nk_published targets_json;
+    struct nk_buf scratch;
+};
 
 struct watch_entry {
     struct nk_list list;
@@ -13,8 +40,10 @@ struct watch_entry {
 static void send_view(struct cluster_watches *watches, struct gateway_watch *watch);
 static void publish_json(struct cluster_watches *watches, const struct nk_cluster *cluster);
 
-void cluster_watches_init(struct cluster_watches *watches, size_t count_max, const char *node_id)
+void cluster_watches_open(size_t count_max, const char *node_id,
+                          struct cluster_watches **out_watches)
 {
+    struct cluster_watches *watches = nk_alloc(sizeof *watches);
     *watches = (struct cluster_watches){.count_max = count_max, .node_id = node_id};
     nk_list_init(&watches->entries);
     nk_published_init(&watches->view_template);
@@ -25,15 +54,23 @@ void cluster_watches_init(struct cluster_watches *watches, size_t count_max, con
     nk_cluster_new(&empty);
     publish_json(watches, empty);
     nk_cluster_free(&empty);
+    *out_watches = watches;
 }
 
-void cluster_watches_deinit(struct cluster_watches *watches)
+void cluster_watches_close(struct cluster_watches **watches)
 {
-    NK_ASSERT(watches->count == 0);
-    nk_published_deinit(&watches->view_template);
-    nk_published_deinit(&watches->targets_json);
-    nk_buf_deinit(&watches->view);
-    nk_buf_deinit(&watches->scratch);
+    NK_ASSERT((*watches)->count == 0);
+    nk_published_deinit(&(*watches)->view_template);
+    nk_published_deinit(&(*watches)->targets_json);
+    nk_buf_deinit(&(*watches)->view);
+    nk_buf_deinit(&(*watches)->scratch);
+    nk_free(*watches);
+    *watches = NULL;
+}
+
+size_t cluster_watches_count(const struct cluster_watches *watches)
+{
+    return watches->count;
 }
 
 enum nk_err cluster_watches_add(struct cluster_watches *watches, struct gateway_watch *watch)
@@ -41,11 +78,11 @@ enum nk_err cluster_watches_add(struct cluster_watches *watches, struct gateway_
     if (watches->count == watches->count_max) {
         return NK_BUSY;
     }
-    struct watch_entry *place = nk_alloc(sizeof *place);
-    place->watch = watch;
-    nk_list_init(&place->list);
-    nk_list_append(&watches->entries, &place->list);
-    watch->place = place;
+    struct watch_entry *entry = nk_alloc(sizeof *entry);
+    entry->watch = watch;
+    nk_list_init(&entry->list);
+    nk_list_append(&watches->entries, &entry->list);
+    watch->entry = entry;
     watches->count++;
     send_view(watches, watch);
     return NK_OK;
@@ -53,23 +90,25 @@ enum nk_err cluster_watches_add(struct cluster_watches *watches, struct gateway_
 
 void cluster_watches_remove(struct cluster_watches *watches, struct gateway_watch *watch)
 {
-    struct watch_entry *place = watch->place;
-    NK_ASSERT(place != NULL);
+    struct watch_entry *entry = watch->entry;
+    if (entry == NULL) {
+        return;
+    }
     NK_ASSERT(watches->count > 0);
-    nk_list_remove(&place->list);
-    nk_free(place);
-    watch->place = NULL;
+    nk_list_remove(&entry->list);
+    nk_free(entry);
+    watch->entry = NULL;
     watches->count--;
 }
 
 struct gateway_watch *cluster_watches_next(const struct cluster_watches *watches,
                                            const struct gateway_watch *watch)
 {
-    const struct nk_list *next = watch != NULL
-                                     ? ((const struct watch_entry *)watch->place)->list.next
-                                     : watches->entries.next;
-    return next != &watches->entries ? NK_CONTAINER_OF(next, struct watch_entry, list)->watch
-                                     : NULL;
+    const struct watch_entry *current = watch != NULL ? watch->entry : NULL;
+    const struct watch_entry *next =
+        current != NULL ? NK_LIST_NEXT(struct watch_entry, current, &watches->entries, list)
+                        : NK_LIST_FIRST(struct watch_entry, &watches->entries, list);
+    return next != NULL ? next->watch : NULL;
 }
 
 void cluster_watches_publish(struct cluster_watches *watches, const struct nk_cluster *cluster)
@@ -78,10 +117,24 @@ void cluster_watches_publish(struct cluster_watches *watches, const struct nk_cl
     watches->cluster = cluster;
     nk_buf_clear(&watches->view);
     publish_json(watches, cluster);
-    for (struct nk_list *node = watches->entries.next; node != &watches->entries;
-         node = node->next) {
-        send_view(watches, NK_CONTAINER_OF(node, struct watch_entry, list)->watch);
+    NK_LIST_FOR_EACH (struct watch_entry, entry, &watches->entries, list) {
+        send_view(watches, entry->watch);
     }
+}
+
+void cluster_watches_view_json(struct cluster_watches *watches, const struct nk_http_client *client,
+                               struct nk_buf *out)
+{
+    struct nk_published_block *block;
+    nk_cluster_view_json(nk_published_ref(&watches->view_template, &block), client, out);
+    nk_published_release(block);
+}
+
+void cluster_watches_targets_json(struct cluster_watches *watches,
+                                  const struct nk_http_client *client, struct nk_buf *out)
+{
+    nk_published_copy(&watches->targets_json, out);
+    nk_cluster_json_set_host(out, client->host_header);
 }
 
 /* Sends the current view. A subscriber that received a later epoch from another gateway gets no

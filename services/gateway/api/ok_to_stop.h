@@ -14,7 +14,7 @@ struct ok_to_stop;
 
 struct ok_to_stop_options {
     /* Both are borrowed until ok_to_stop_close. */
-    struct gateway_authorizer *access;
+    struct gateway_authorizer *authorizer;
     const struct evidence *evidence;
 
     /* How long a check waits for evidence before it responds that the nodes must not stop. */

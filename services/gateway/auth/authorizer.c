@@ -2,8 +2,10 @@
 
 #include <stdio.h>
 
+#include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/hash.h"
+#include "common/service/published.h"
 #include "common/service/users.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
@@ -23,6 +25,35 @@ static const char *const actions[] = {
     [GATEWAY_PERMISSION_MANAGE_USERS] = "administer users",
 };
 
+struct gateway_authorizer {
+    const struct nk_service_context *context;
+    struct nk_calls *calls;
+
+    /* The user table (users.h), which any thread may read. */
+    struct nk_published table;
+
+    /* The time at which the table becomes stale, or 0 if it has never been loaded. */
+    _Atomic uint64_t good_until_us;
+
+    /* Incremented whenever an authorization decision may have changed. */
+    uint64_t generation;
+
+    /* Whether the table was current at the last tick. */
+    bool current;
+
+    /* The version of the record from which the table was built. */
+    uint64_t term;
+    uint64_t index;
+    struct nk_call call;
+    struct nk_buf request;
+    bool calling;
+
+    /* Set if `request` reads the users key instead of the admin state. */
+    bool users_moved;
+    uint64_t asked_us;
+    uint64_t due_us;
+};
+
 struct access_check {
     const struct gateway_caller *caller;
     enum gateway_permission need;
@@ -37,54 +68,69 @@ struct access_check {
 
 /* ---- User cache ---- */
 
-static void publish(struct gateway_authorizer *access, Norikv__V1__User *const *users, size_t count)
+static void publish(struct gateway_authorizer *authorizer, Norikv__V1__User *const *users,
+                    size_t count)
 {
-    const struct nk_service_context *context = access->context;
+    const struct nk_service_context *context = authorizer->context;
     struct nk_buf table = {0};
     gateway_users_build(users, count, context->config->auth.required, &table);
-    nk_published_set(&access->table, nk_buf_bytes(&table));
+    nk_published_set(&authorizer->table, nk_buf_bytes(&table));
     const struct gateway_caller anonymous_caller = {.token = ""};
     nk_audit_set_insecure(context->audit, NK_PROTECTION_AUTH,
                           context->exposed &&
                               gateway_users_find(nk_buf_bytes(&table), &anonymous_caller)->admin);
     nk_buf_deinit(&table);
-    access->generation++;
+    authorizer->generation++;
 }
 
 /* Selects the key to poll. The admin state holds the users until it records that they have moved to
  * their own key. */
-static void select_users_source(struct gateway_authorizer *access, bool users_moved)
+static void select_users_source(struct gateway_authorizer *authorizer, bool users_moved)
 {
     const char *key = users_moved ? NK_USERS_KEY : NK_ADMIN_STATE_KEY;
     Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
     get.key = (ProtobufCBinaryData){strlen(key), (uint8_t *)key};
-    nk_buf_clear(&access->request);
-    nk_pack(&get.base, &access->request);
-    access->users_moved = users_moved;
+    nk_buf_clear(&authorizer->request);
+    nk_pack(&get.base, &authorizer->request);
+    authorizer->users_moved = users_moved;
 }
 
-void gateway_authorizer_init(struct gateway_authorizer *access,
-                             const struct nk_service_context *context, struct nk_calls *calls)
+void gateway_authorizer_open(const struct nk_service_context *context, struct nk_calls *calls,
+                             struct gateway_authorizer **out_authorizer)
 {
-    *access = (struct gateway_authorizer){.context = context, .calls = calls, .generation = 1};
-    nk_published_init(&access->table);
+    struct gateway_authorizer *authorizer = nk_alloc(sizeof *authorizer);
+    *authorizer = (struct gateway_authorizer){.context = context, .calls = calls, .generation = 1};
+    nk_published_init(&authorizer->table);
     if (context->secret == NULL) {
-        publish(access, NULL, 0);
-        atomic_store(&access->good_until_us, UINT64_MAX);
-        access->due_us = UINT64_MAX;
-        access->current = true;
+        publish(authorizer, NULL, 0);
+        atomic_store(&authorizer->good_until_us, UINT64_MAX);
+        authorizer->due_us = UINT64_MAX;
+        authorizer->current = true;
     }
-    select_users_source(access, false);
+    select_users_source(authorizer, false);
+    *out_authorizer = authorizer;
 }
 
-void gateway_authorizer_deinit(struct gateway_authorizer *access)
+void gateway_authorizer_close(struct gateway_authorizer **authorizer)
 {
-    nk_published_deinit(&access->table);
-    nk_buf_deinit(&access->request);
+    nk_published_deinit(&(*authorizer)->table);
+    nk_buf_deinit(&(*authorizer)->request);
+    nk_free(*authorizer);
+    *authorizer = NULL;
+}
+
+uint64_t gateway_authorizer_generation(const struct gateway_authorizer *authorizer)
+{
+    return authorizer->generation;
+}
+
+bool gateway_authorizer_is_current(const struct gateway_authorizer *authorizer)
+{
+    return authorizer->current;
 }
 
 /* Updates the table of users from a GetResponse. Returns true if the table is now current. */
-static bool update_users(struct gateway_authorizer *access, struct nk_bytes response,
+static bool update_users(struct gateway_authorizer *authorizer, struct nk_bytes response,
                          struct nk_arena *arena)
 {
     const Norikv__V1__GetResponse *found =
@@ -92,26 +138,26 @@ static bool update_users(struct gateway_authorizer *access, struct nk_bytes resp
     if (found == NULL) {
         return false;
     }
-    if (access->users_moved && found->version == NULL) {
+    if (authorizer->users_moved && found->version == NULL) {
         /* A missing key must not be treated as an empty list, which would disable access
          * control. */
-        select_users_source(access, false);
+        select_users_source(authorizer, false);
         return false;
     }
     uint64_t term = found->version != NULL ? found->version->term : 0;
     uint64_t index = found->version != NULL ? found->version->index : 0;
-    if (atomic_load(&access->good_until_us) != 0 && term == access->term &&
-        index == access->index) {
+    if (atomic_load(&authorizer->good_until_us) != 0 && term == authorizer->term &&
+        index == authorizer->index) {
         return true;
     }
     struct nk_bytes value = nk_bytes_of(found->value.data, found->value.len);
-    if (access->users_moved) {
+    if (authorizer->users_moved) {
         const Norikv__Internal__V1__UserList *list =
             (const void *)nk_unpack(&norikv__internal__v1__user_list__descriptor, value, arena);
         if (list == NULL) {
             return false;
         }
-        publish(access, list->users, list->n_users);
+        publish(authorizer, list->users, list->n_users);
     } else {
         const Norikv__Internal__V1__AdminState *state =
             (const void *)nk_unpack(&norikv__internal__v1__admin_state__descriptor, value, arena);
@@ -119,14 +165,14 @@ static bool update_users(struct gateway_authorizer *access, struct nk_bytes resp
             return false;
         }
         if (state->users_moved) {
-            select_users_source(access, true);
-            access->due_us = 0;
+            select_users_source(authorizer, true);
+            authorizer->due_us = 0;
             return false;
         }
-        publish(access, state->users, state->n_users);
+        publish(authorizer, state->users, state->n_users);
     }
-    access->term = term;
-    access->index = index;
+    authorizer->term = term;
+    authorizer->index = index;
     return true;
 }
 
@@ -134,48 +180,48 @@ static void answered(struct nk_call *call, enum nk_err err, const char *text,
                      struct nk_bytes response)
 {
     (void)text;
-    struct gateway_authorizer *access = NK_CONTAINER_OF(call, struct gateway_authorizer, call);
+    struct gateway_authorizer *authorizer = NK_CONTAINER_OF(call, struct gateway_authorizer, call);
     struct nk_arena arena;
     nk_arena_init(&arena, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
-    if (err == NK_OK && update_users(access, response, &arena)) {
-        atomic_store(&access->good_until_us,
-                     access->asked_us +
-                         access->context->config->auth.users_max_age_ms * NK_US_PER_MS);
+    if (err == NK_OK && update_users(authorizer, response, &arena)) {
+        atomic_store(&authorizer->good_until_us,
+                     authorizer->asked_us +
+                         authorizer->context->config->auth.users_max_age_ms * NK_US_PER_MS);
     }
     nk_arena_deinit(&arena);
-    access->calling = false;
+    authorizer->calling = false;
 }
 
-uint64_t gateway_authorizer_tick(struct gateway_authorizer *access, uint64_t now_us)
+uint64_t gateway_authorizer_tick(struct gateway_authorizer *authorizer, uint64_t now_us)
 {
-    bool current = now_us < atomic_load(&access->good_until_us);
-    access->generation += current != access->current;
-    access->current = current;
-    if (!access->calling && now_us >= access->due_us) {
-        access->call = (struct nk_call){
+    bool current = now_us < atomic_load(&authorizer->good_until_us);
+    authorizer->generation += current != authorizer->current;
+    authorizer->current = current;
+    if (!authorizer->calling && now_us >= authorizer->due_us) {
+        authorizer->call = (struct nk_call){
             .callee = NK_CALLEE_LEADER,
-            .shard = access->context->config->cluster.total_shards,
+            .shard = authorizer->context->config->cluster.total_shards,
             .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET,
-            .request = nk_buf_bytes(&access->request),
+            .request = nk_buf_bytes(&authorizer->request),
             .patience_us = UINT64_MAX,
             .done = answered,
         };
-        access->calling = true;
-        access->asked_us = now_us;
-        access->due_us = now_us + NK_USERS_POLL_INTERVAL_US;
-        nk_call_begin(access->calls, &access->call);
+        authorizer->calling = true;
+        authorizer->asked_us = now_us;
+        authorizer->due_us = now_us + NK_USERS_POLL_INTERVAL_US;
+        nk_call_begin(authorizer->calls, &authorizer->call);
     }
-    return access->calling ? UINT64_MAX : access->due_us;
+    return authorizer->calling ? UINT64_MAX : authorizer->due_us;
 }
 
 /* ---- Access checks ---- */
 
-static enum nk_err deny_access(const struct gateway_authorizer *access,
+static enum nk_err deny_access(const struct gateway_authorizer *authorizer,
                                const struct access_check *check, enum nk_err err,
                                const char *reason, struct nk_text *text)
 {
     nk_text_add(text, reason);
-    nk_audit(access->context->audit,
+    nk_audit(authorizer->context->audit,
              &(struct nk_audit_event){
                  .check = err == NK_DENIED ? NK_AUDIT_AUTHORIZATION : NK_AUDIT_AUTHENTICATION,
                  .user = check->user,
@@ -186,19 +232,19 @@ static enum nk_err deny_access(const struct gateway_authorizer *access,
     return err;
 }
 
-static enum nk_err authorize_user(const struct gateway_authorizer *access,
+static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
                                   struct access_check *check, const struct gateway_user *user,
                                   struct nk_text *text)
 {
     if (user == NULL) {
-        return deny_access(access, check, NK_UNAUTHENTICATED, "unknown token", text);
+        return deny_access(authorizer, check, NK_UNAUTHENTICATED, "unknown token", text);
     }
     memcpy(check->user, user->name, sizeof check->user);
     if (gateway_user_has_permission(user, check->need, check->key)) {
         return NK_OK;
     }
-    if (check->need == GATEWAY_PERMISSION_MANAGE_USERS && access->context->secret == NULL) {
-        return deny_access(access, check, NK_CONFLICT,
+    if (check->need == GATEWAY_PERMISSION_MANAGE_USERS && authorizer->context->secret == NULL) {
+        return deny_access(authorizer, check, NK_CONFLICT,
                            "users are disabled because this gateway has no cluster.secret_file",
                            text);
     }
@@ -214,30 +260,30 @@ static enum nk_err authorize_user(const struct gateway_authorizer *access,
     } else if (user->anonymous) {
         nk_text_add(&line, "; provide a token or a client certificate");
     }
-    return deny_access(access, check, user->anonymous ? NK_UNAUTHENTICATED : NK_DENIED, reason,
+    return deny_access(authorizer, check, user->anonymous ? NK_UNAUTHENTICATED : NK_DENIED, reason,
                        text);
 }
 
-static enum nk_err authenticate_and_authorize(struct gateway_authorizer *access,
+static enum nk_err authenticate_and_authorize(struct gateway_authorizer *authorizer,
                                               struct access_check *check, struct nk_text *text)
 {
     static const struct gateway_user root = {.name = NK_USER_ROOT, .admin = true};
     static const struct gateway_user secret_user = {.name = NK_USER_SECRET, .admin = true};
     static const struct gateway_caller anonymous_caller;
-    const struct nk_service_context *context = access->context;
+    const struct nk_service_context *context = authorizer->context;
     const struct gateway_caller *caller =
         context->secret != NULL ? check->caller : &anonymous_caller;
     if (caller->token[0] != '\0') {
         if (context->admin_token != NULL && nk_token_equal(caller->token, context->admin_token)) {
-            return authorize_user(access, check, &root, text);
+            return authorize_user(authorizer, check, &root, text);
         }
         enum nk_err err =
             nk_proof_check(context->secret, nk_wall_ms(&context->env->clock), caller->token);
         if (err == NK_OK) {
-            return authorize_user(access, check, &secret_user, text);
+            return authorize_user(authorizer, check, &secret_user, text);
         }
         if (err != NK_NOT_FOUND) {
-            return deny_access(access, check, NK_UNAUTHENTICATED,
+            return deny_access(authorizer, check, NK_UNAUTHENTICATED,
                                err == NK_EXPIRED ? "the secret proof has expired; check that the "
                                                    "clocks differ by less than 5 minutes"
                                                  : "this is not the secret of this cluster",
@@ -245,25 +291,25 @@ static enum nk_err authenticate_and_authorize(struct gateway_authorizer *access,
         }
     }
     if (context->secret != NULL &&
-        nk_mono_us(&context->env->clock) >= atomic_load(&access->good_until_us)) {
+        nk_mono_us(&context->env->clock) >= atomic_load(&authorizer->good_until_us)) {
         nk_text_add(text, "NOT_LEADER: this gateway's user list is missing or stale");
         return NK_UNAVAILABLE;
     }
     struct nk_published_block *block;
-    struct nk_bytes table = nk_published_ref(&access->table, &block);
-    enum nk_err err = authorize_user(access, check, gateway_users_find(table, caller), text);
+    struct nk_bytes table = nk_published_ref(&authorizer->table, &block);
+    enum nk_err err = authorize_user(authorizer, check, gateway_users_find(table, caller), text);
     nk_published_release(block);
     return err;
 }
 
-enum nk_err gateway_authorizer_check(struct gateway_authorizer *access,
+enum nk_err gateway_authorizer_check(struct gateway_authorizer *authorizer,
                                      const struct gateway_caller *caller,
                                      enum gateway_permission need, struct nk_bytes key,
                                      struct nk_text *text)
 {
     struct access_check check = {
         .caller = caller, .need = need, .key = key, .action = actions[need]};
-    return authenticate_and_authorize(access, &check, text);
+    return authenticate_and_authorize(authorizer, &check, text);
 }
 
 /* ---- Requests ---- */
@@ -299,7 +345,7 @@ static void append_user_permissions(struct nk_bytes message, struct nk_text *tex
  * determines the permission that it requires. The last occurrence of a field wins. Returns false if
  * the message is malformed, because the admin process might then decode a different subject than
  * the one logged. */
-static bool describe_admin_call(const struct gateway_authorizer *access,
+static bool describe_admin_call(const struct gateway_authorizer *authorizer,
                                 const struct gateway_request *request,
                                 enum gateway_permission *out_need, struct nk_text *text)
 {
@@ -323,12 +369,12 @@ static bool describe_admin_call(const struct gateway_authorizer *access,
         append_user_permissions(request->message, text);
     }
     bool restores_users =
-        request->op == GATEWAY_OP_RESTORE && !has_range && access->context->secret != NULL;
+        request->op == GATEWAY_OP_RESTORE && !has_range && authorizer->context->secret != NULL;
     *out_need = restores_users ? GATEWAY_PERMISSION_MANAGE_USERS : operation->permission;
     return err == NK_NOT_FOUND;
 }
 
-enum nk_err gateway_authorizer_admit_admin(struct gateway_authorizer *access,
+enum nk_err gateway_authorizer_admit_admin(struct gateway_authorizer *authorizer,
                                            struct gateway_request *request, struct nk_text *text)
 {
     char action[ACTION_SIZE];
@@ -336,8 +382,8 @@ enum nk_err gateway_authorizer_admit_admin(struct gateway_authorizer *access,
     nk_text_init(&line, action, sizeof action);
     struct access_check question = {.caller = &request->caller,
                                     .action = gateway_operation_of(request->op)->name};
-    bool well_formed = describe_admin_call(access, request, &question.need, &line);
-    enum nk_err err = authenticate_and_authorize(access, &question, text);
+    bool well_formed = describe_admin_call(authorizer, request, &question.need, &line);
+    enum nk_err err = authenticate_and_authorize(authorizer, &question, text);
     if (err == NK_OK && !well_formed) {
         nk_text_add(text, "the request is malformed");
         return NK_INVALID;
@@ -347,7 +393,7 @@ enum nk_err gateway_authorizer_admit_admin(struct gateway_authorizer *access,
     if (err == NK_OK && question.need != GATEWAY_PERMISSION_VIEW) {
         bool anonymous = strcmp(question.user, NK_USER_ANONYMOUS) == 0;
         request->user = anonymous ? 0 : nk_xxh64(nk_bytes_of_string(question.user), 0);
-        nk_audit(access->context->audit,
+        nk_audit(authorizer->context->audit,
                  &(struct nk_audit_event){.check = NK_AUDIT_PASSED,
                                           .user = question.user,
                                           .address = request->caller.address,
@@ -384,14 +430,14 @@ static void replace_idempotency_key(struct gateway_request *request, const char 
     request->message = nk_buf_bytes(&request->rewritten);
 }
 
-enum nk_err gateway_authorizer_admit(struct gateway_authorizer *access,
+enum nk_err gateway_authorizer_admit(struct gateway_authorizer *authorizer,
                                      struct gateway_request *request, struct nk_bytes key,
                                      struct nk_bytes idempotency_key, struct nk_text *text)
 {
     enum gateway_permission need = gateway_operation_of(request->op)->permission;
     struct access_check check = {
         .caller = &request->caller, .need = need, .key = key, .action = actions[need]};
-    enum nk_err err = authenticate_and_authorize(access, &check, text);
+    enum nk_err err = authenticate_and_authorize(authorizer, &check, text);
     if (err == NK_OK && idempotency_key.size > 0 && strcmp(check.user, NK_USER_ANONYMOUS) != 0) {
         replace_idempotency_key(request, check.user, idempotency_key);
     }

@@ -10,64 +10,44 @@
  * All functions except gateway_authorizer_check must be called on the event loop thread. */
 
 #include "common/service/calls.h"
-#include "common/service/published.h"
+
 #include "services/gateway/request/request.h"
 
-struct gateway_authorizer {
-    const struct nk_service_context *context;
-    struct nk_calls *calls;
+struct gateway_authorizer;
 
-    /* The user table (users.h), which any thread may read. */
-    struct nk_published table;
+/* Creates an authorizer, which borrows `context` and `calls`. */
+void gateway_authorizer_open(const struct nk_service_context *context, struct nk_calls *calls,
+                             struct gateway_authorizer **out_authorizer);
 
-    /* The time at which the table becomes stale, or 0 if it has never been loaded. */
-    _Atomic uint64_t good_until_us;
+/* Frees the authorizer and sets *authorizer to NULL. The caller must close `calls` first. */
+void gateway_authorizer_close(struct gateway_authorizer **authorizer);
 
-    /* Incremented whenever an authorization decision may have changed. */
-    uint64_t generation;
+/* Returns a number that increases whenever an authorization decision may have changed. */
+uint64_t gateway_authorizer_generation(const struct gateway_authorizer *authorizer);
 
-    /* Whether the table was current at the last tick. */
-    bool current;
-
-    /* The version of the record from which the table was built. */
-    uint64_t term;
-    uint64_t index;
-    struct nk_call call;
-    struct nk_buf request;
-    bool calling;
-
-    /* Set if `request` reads the users key instead of the admin state. */
-    bool users_moved;
-    uint64_t asked_us;
-    uint64_t due_us;
-};
-
-/* Initializes the authorizer, which borrows `context` and `calls`. The caller must close `calls`
- * before deinit. */
-void gateway_authorizer_init(struct gateway_authorizer *access,
-                             const struct nk_service_context *context, struct nk_calls *calls);
-void gateway_authorizer_deinit(struct gateway_authorizer *access);
+/* Returns whether the user list was loaded and not stale at the last tick. */
+bool gateway_authorizer_is_current(const struct gateway_authorizer *authorizer);
 
 /* Starts a poll of the user list if one is due, and returns the time of the next tick. Must be
  * called before nk_calls_tick. */
-uint64_t gateway_authorizer_tick(struct gateway_authorizer *access, uint64_t now_us);
+uint64_t gateway_authorizer_tick(struct gateway_authorizer *authorizer, uint64_t now_us);
 
 /* Checks a caller's permission. See gateway_authorize for the errors. Thread-safe. */
-NK_MUST_CHECK enum nk_err gateway_authorizer_check(struct gateway_authorizer *access,
+NK_MUST_CHECK enum nk_err gateway_authorizer_check(struct gateway_authorizer *authorizer,
                                                    const struct gateway_caller *caller,
                                                    enum gateway_permission need,
                                                    struct nk_bytes key, struct nk_text *text);
 
 /* Authorizes an Admin call, records it in the audit log and sets request->user. Returns the errors
  * of gateway_authorizer_check, or NK_INVALID if the message is malformed. */
-NK_MUST_CHECK enum nk_err gateway_authorizer_admit_admin(struct gateway_authorizer *access,
+NK_MUST_CHECK enum nk_err gateway_authorizer_admit_admin(struct gateway_authorizer *authorizer,
                                                          struct gateway_request *request,
                                                          struct nk_text *text);
 
 /* Authorizes a validated key-value request for `key`. If an authenticated user sent an idempotency
  * key, the message is rewritten with a key that is scoped to that user. Returns the errors of
  * gateway_authorizer_check. */
-NK_MUST_CHECK enum nk_err gateway_authorizer_admit(struct gateway_authorizer *access,
+NK_MUST_CHECK enum nk_err gateway_authorizer_admit(struct gateway_authorizer *authorizer,
                                                    struct gateway_request *request,
                                                    struct nk_bytes key,
                                                    struct nk_bytes idempotency_key,

@@ -65,7 +65,8 @@ void evidence_forget_host(struct evidence *evidence, const char *node_id)
     }
 }
 
-uint16_t evidence_store_position(const struct evidence *evidence, uint64_t store)
+/* Returns the position of a store in the registry, or EVIDENCE_UNKNOWN_STORE. */
+static uint16_t find_store_position(const struct evidence *evidence, uint64_t store)
 {
     const struct nk_store_record *record = nk_cluster_registry_find(&evidence->registry, store);
     return record != NULL ? (uint16_t)(record - evidence->registry.stores) : EVIDENCE_UNKNOWN_STORE;
@@ -208,13 +209,13 @@ bool evidence_add_report(struct evidence *evidence, const char *node_id,
         return false;
     }
     record_host(evidence, node_id, report);
-    uint16_t leader = evidence_store_position(evidence, report->store);
+    uint16_t leader = find_store_position(evidence, report->store);
     if (leader == EVIDENCE_UNKNOWN_STORE) {
         return true;
     }
     uint16_t positions[NK_STORES_MAX];
     for (size_t i = 0; i < report->n_stores; i++) {
-        positions[i] = evidence_store_position(evidence, report->stores[i]);
+        positions[i] = find_store_position(evidence, report->stores[i]);
     }
     size_t first = 0;
     for (size_t i = 0; i < report->n_shard; first += report->member_count[i++]) {

@@ -106,6 +106,3 @@ void evidence_forget_host(struct evidence *evidence, const char *node_id);
 /* Returns the last report of a node, or NULL. It is valid until the evidence changes. */
 const struct evidence_host *evidence_find_host(const struct evidence *evidence,
                                                const char *node_id);
-
-/* Returns the position of a store in the registry, or EVIDENCE_UNKNOWN_STORE. */
-uint16_t evidence_store_position(const struct evidence *evidence, uint64_t store);

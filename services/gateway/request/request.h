@@ -97,5 +97,5 @@ struct gateway_watch {
     struct nk_mpsc_node node;
     struct nk_mpsc_node close_node;
     _Atomic int progress;
-    void *place;
+    void *entry;
 };

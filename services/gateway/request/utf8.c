@@ -2,7 +2,8 @@
 
 #include "common/base/assert.h"
 
-size_t gateway_utf8_character(struct nk_bytes bytes)
+/* Returns the length of the first character in `bytes`, or 0 if it is invalid. */
+static size_t character_size(struct nk_bytes bytes)
 {
     if (bytes.size == 0) {
         return 0;
@@ -30,7 +31,7 @@ size_t gateway_utf8_character(struct nk_bytes bytes)
 bool gateway_utf8_valid(struct nk_bytes bytes)
 {
     while (bytes.size > 0) {
-        size_t size = gateway_utf8_character(bytes);
+        size_t size = character_size(bytes);
         if (size == 0) {
             return false;
         }
@@ -43,7 +44,7 @@ void gateway_utf8_sanitize(char *text)
 {
     size_t left = strlen(text);
     while (left > 0) {
-        size_t size = gateway_utf8_character(nk_bytes_of(text, left));
+        size_t size = character_size(nk_bytes_of(text, left));
         if (size == 0 || (size == 1 && ((unsigned char)*text < 0x20 || *text == 0x7F))) {
             *text = '?';
             size = 1;

@@ -5,9 +5,6 @@
 
 #include "common/base/bytes.h"
 
-/* Returns the length of the first character in `bytes`, or 0 if it is invalid. */
-size_t gateway_utf8_character(struct nk_bytes bytes);
-
 bool gateway_utf8_valid(struct nk_bytes bytes);
 
 /* Prepares a NUL-terminated string for use in a status message by replacing control characters and

@@ -30,7 +30,7 @@ Test(gateway_utf8, accepts_exactly_the_unicode_scalar_values)
         size_t size = encode(c, bytes);
         bool valid = c <= 0x10FFFF && !(c >= 0xD800 && c <= 0xDFFF);
         struct nk_bytes text = nk_bytes_of(bytes, size);
-        cr_assert_eq(gateway_utf8_character(text), valid ? size : 0, "U+%X", c);
+        cr_assert_not(size > 1 && gateway_utf8_valid(nk_bytes_of(bytes, size - 1)), "U+%X", c);
         cr_assert_eq(gateway_utf8_valid(text), valid, "U+%X", c);
     }
 }
@@ -69,7 +69,6 @@ Test(gateway_utf8, rejects_malformed_sequences)
         cr_expect_eq(gateway_utf8_valid(nk_bytes_of(cases[i].bytes, cases[i].size)), cases[i].valid,
                      "case %zu", i);
     }
-    cr_expect_eq(gateway_utf8_character(nk_bytes_of("", 0)), 0);
 }
 
 Test(gateway_utf8, sanitize_replaces_only_invalid_bytes)
