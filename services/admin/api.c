@@ -151,8 +151,7 @@ static enum nk_err parse_shard_request(struct request *request, job_record *out_
     if (out_model->shard < total_shards) {
         return NK_OK;
     }
-    nk_text_printf(&request->text, "no such shard; the highest shard ID is %" PRIu64,
-                   (uint64_t)(total_shards - 1));
+    nk_text_printf(&request->text, "no such shard; the highest shard ID is %u", total_shards - 1);
     return NK_INVALID;
 }
 
@@ -756,8 +755,8 @@ void api_free(struct api **api)
     if (*api == NULL) {
         return;
     }
-    while (!nk_list_empty(&(*api)->requests)) {
-        free_request(NK_CONTAINER_OF((*api)->requests.next, struct request, link));
+    NK_LIST_FOR_EACH_SAFE (struct request, request, &(*api)->requests, link) {
+        free_request(request);
     }
     nk_free(*api);
     *api = NULL;

@@ -1,6 +1,8 @@
 
 #include "services/gateway/gateway.h"
 
+#include <stdio.h>
+
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/limits.h"
@@ -464,8 +466,8 @@ static enum nk_err gateway_fault(void *role, struct nk_text *reason)
     struct gateway *gateway = role;
     enum nk_err err = nk_member_fault(gateway->member);
     if (err != NK_OK) {
-        nk_text_add(reason, "another running gateway already uses node_id ");
-        nk_text_add(reason, gateway->context.config->node_id);
+        nk_text_printf(reason, "another running gateway already uses node_id %s",
+                       gateway->context.config->node_id);
         return err;
     }
     uint32_t cluster_shards = nk_cluster_total_shards(nk_member_cluster(gateway->member));
@@ -498,15 +500,11 @@ static void open_member(struct gateway *gateway)
     const struct nk_service_context *context = &gateway->context;
     const char *rpc_address = context->config->advertise_rpc_addr;
     struct nk_cluster_member self = {.incarnation = context->incarnation, .state = NK_MEMBER_ALIVE};
-    struct nk_text text;
-    nk_text_init(&text, self.node_id, sizeof self.node_id);
-    nk_text_add(&text, context->config->node_id);
-    nk_text_init(&text, self.role, sizeof self.role);
-    nk_text_add(&text, GATEWAY_ROLE);
-    nk_text_init(&text, self.rpc_address, sizeof self.rpc_address);
-    nk_text_add(&text, rpc_address[0] != '\0' ? rpc_address : context->rpc_address);
-    nk_text_init(&text, self.http_address, sizeof self.http_address);
-    nk_text_add(&text, context->http_address);
+    (void)snprintf(self.node_id, sizeof self.node_id, "%s", context->config->node_id);
+    (void)snprintf(self.role, sizeof self.role, "%s", GATEWAY_ROLE);
+    (void)snprintf(self.rpc_address, sizeof self.rpc_address, "%s",
+                   rpc_address[0] != '\0' ? rpc_address : context->rpc_address);
+    (void)snprintf(self.http_address, sizeof self.http_address, "%s", context->http_address);
     nk_member_open(context, &self, &gateway->member);
     gateway->generation = nk_member_generation(gateway->member);
 }

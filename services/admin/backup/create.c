@@ -699,8 +699,7 @@ static void read_back_run(struct task *task)
 static void handle_replica_check(struct task *task)
 {
     nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
-    nk_text_printf(&task->reason, "shard %" PRIu64 " has a corrupt table",
-                   (uint64_t)(shard_of(task)));
+    nk_text_printf(&task->reason, "shard %u has a corrupt table", shard_of(task));
     try_next_replica(task);
 }
 

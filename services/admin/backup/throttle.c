@@ -75,8 +75,7 @@ void throttle_free(struct throttle **throttle)
     if (freed == NULL) {
         return;
     }
-    while (!nk_list_empty(&freed->polls)) {
-        struct poll *poll = NK_CONTAINER_OF(freed->polls.next, struct poll, link);
+    NK_LIST_FOR_EACH_SAFE (struct poll, poll, &freed->polls, link) {
         nk_call_cancel(&poll->call);
         free_poll(poll);
     }

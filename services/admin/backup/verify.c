@@ -261,8 +261,8 @@ static void report_verification(struct task *task)
     nk_text_init(&text, memory, sizeof memory);
     nk_text_add(&text, verify->first_error);
     if (verify->corrupt_backup_count > 1) {
-        nk_text_printf(&text, ", and %" PRIu64 " more (see norikvctl backup list)",
-                       (uint64_t)(verify->corrupt_backup_count - 1));
+        nk_text_printf(&text, ", and %zu more (see norikvctl backup list)",
+                       verify->corrupt_backup_count - 1);
     }
     nk_text_add(&text, job->operation->n_damaged_shards > 0 ? "; corruption in " : "");
     job_format_shards(job->operation->damaged_shards, job->operation->n_damaged_shards, &text);

@@ -53,7 +53,7 @@ static void call_done(struct nk_call *call, enum nk_err err, const char *text,
         }
     } else if (task != NULL && task->err == NK_OK) {
         task->err = err;
-        nk_text_printf(&task->reason, "shard %" PRIu64 "%s%s: %s", (uint64_t)call->shard,
+        nk_text_printf(&task->reason, "shard %u%s%s: %s", call->shard,
                        call->callee == NK_CALLEE_LEADER ? "" : " on ",
                        call->callee == NK_CALLEE_LEADER ? "" : call->node_id, text);
     }
@@ -298,14 +298,11 @@ void task_finish(struct task *task)
 void job_format_shards(const uint32_t *shards, size_t count, struct nk_text *out)
 {
     for (size_t i = 0; i < count && i < LISTED_MAX; i++) {
-        nk_text_printf(out, "%s%" PRIu64,
-                       i > 0       ? ", "
-                       : count > 1 ? "shards "
-                                   : "shard ",
-                       (uint64_t)shards[i]);
+        const char *prefix = i > 0 ? ", " : count > 1 ? "shards " : "shard ";
+        nk_text_printf(out, "%s%u", prefix, shards[i]);
     }
     if (count > LISTED_MAX) {
-        nk_text_printf(out, " and %" PRIu64 " more", (uint64_t)(count - LISTED_MAX));
+        nk_text_printf(out, " and %zu more", count - LISTED_MAX);
     }
 }
 
@@ -349,8 +346,7 @@ static void free_task(struct task *task)
 {
     struct job *job = task->job;
     NK_ASSERT(!task->worker_submitted);
-    while (!nk_list_empty(&task->calls)) {
-        struct owned_call *owned = NK_CONTAINER_OF(task->calls.next, struct owned_call, link);
+    NK_LIST_FOR_EACH_SAFE (struct owned_call, owned, &task->calls, link) {
         nk_call_cancel(&owned->call);
         free_call(owned);
     }
@@ -510,8 +506,8 @@ void job_free(struct job **job)
     if (*job == NULL) {
         return;
     }
-    while (!nk_list_empty(&(*job)->tasks)) {
-        free_task(NK_CONTAINER_OF((*job)->tasks.next, struct task, link));
+    NK_LIST_FOR_EACH_SAFE (struct task, task, &(*job)->tasks, link) {
+        free_task(task);
     }
     if ((*job)->kind->release != NULL) {
         (*job)->kind->release(*job);

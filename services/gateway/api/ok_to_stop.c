@@ -73,8 +73,7 @@ static void complete_check(struct ok_to_stop *checks, struct gateway_request *re
 {
     struct nk_text text;
     nk_text_init(&text, request->text, sizeof request->text);
-    nk_text_add(&text, message);
-    nk_text_add(&text, subject);
+    nk_text_printf(&text, "%s%s", message, subject);
     request->err = err;
     ok_to_stop_cancel(checks, request);
     checks->options.ended(checks->options.ctx, request);
@@ -82,8 +81,7 @@ static void complete_check(struct ok_to_stop *checks, struct gateway_request *re
 
 void ok_to_stop_abort_all(struct ok_to_stop *checks)
 {
-    while (!nk_list_empty(&checks->pending)) {
-        struct stop_check *check = NK_CONTAINER_OF(checks->pending.next, struct stop_check, link);
+    NK_LIST_FOR_EACH_SAFE (struct stop_check, check, &checks->pending, link) {
         complete_check(checks, check->request, NK_UNAVAILABLE, "the gateway is shutting down", "");
     }
 }
@@ -261,9 +259,7 @@ static void evaluate_check(struct ok_to_stop *checks, struct stop_check *check, 
 uint64_t ok_to_stop_tick(struct ok_to_stop *checks, bool upgrading, uint64_t now_us)
 {
     uint64_t next_us = UINT64_MAX;
-    for (struct nk_list *at = checks->pending.next; at != &checks->pending;) {
-        struct stop_check *check = NK_CONTAINER_OF(at, struct stop_check, link);
-        at = at->next;
+    NK_LIST_FOR_EACH_SAFE (struct stop_check, check, &checks->pending, link) {
         if (now_us >= check->request->deadline_us) {
             complete_check(checks, check->request, NK_EXPIRED,
                            "the deadline passed before the shardhosts had reported", "");

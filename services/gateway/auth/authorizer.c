@@ -251,9 +251,7 @@ static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
     char reason[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text line;
     nk_text_init(&line, reason, sizeof reason);
-    nk_text_add(&line, user->name);
-    nk_text_add(&line, " may not ");
-    nk_text_add(&line, actions[check->need]);
+    nk_text_printf(&line, "%s may not %s", user->name, actions[check->need]);
     if (user->anonymous && check->caller->certificate_name[0] != '\0') {
         nk_text_add(&line, ", and no user has the certificate of ");
         nk_text_add_escaped(&line, nk_bytes_of_string(check->caller->certificate_name));
@@ -410,7 +408,7 @@ static void replace_idempotency_key(struct gateway_request *request, const char 
 {
     char scoped_key[NK_USER_NAME_BYTES_MAX + 1 + NK_IDEMPOTENCY_KEY_BYTES_MAX + 1];
     uint8_t hash[NK_TOKEN_HASH_BYTES];
-    char field[2 + 1 + 2 * sizeof hash + 1];
+    char digits[2 * sizeof hash + 1];
     (void)snprintf(scoped_key, sizeof scoped_key, "%s %.*s", user, (int)key.size,
                    (const char *)key.data);
     nk_token_hash(nk_bytes_of_string(scoped_key), hash);
@@ -418,15 +416,11 @@ static void replace_idempotency_key(struct gateway_request *request, const char 
     /* The tag is encoded in a single byte. */
     NK_ASSERT(number > 0 && number < 16);
     const uint8_t head[] = {(uint8_t)(number << 3 | WIRE_BYTES), 1 + 2 * sizeof hash, 0xFF};
-    struct nk_text text;
-    nk_text_init(&text, field, sizeof field);
-    nk_text_add_bytes(&text, nk_bytes_of(head, sizeof head));
-    for (size_t i = 0; i < sizeof hash; i++) {
-        nk_text_add_hex(&text, hash[i], 2);
-    }
-    nk_buf_reserve(&request->rewritten, request->message.size + text.size);
+    nk_hex_encode(nk_bytes_of(hash, sizeof hash), digits);
+    nk_buf_reserve(&request->rewritten, request->message.size + sizeof head + 2 * sizeof hash);
     nk_buf_append(&request->rewritten, request->message);
-    nk_buf_append_string(&request->rewritten, field);
+    nk_buf_append(&request->rewritten, nk_bytes_of(head, sizeof head));
+    nk_buf_append_string(&request->rewritten, digits);
     request->message = nk_buf_bytes(&request->rewritten);
 }
 

@@ -32,8 +32,8 @@ set_source_files_properties(descriptors.S PROPERTIES
   COMPILE_DEFINITIONS DESCRIPTOR_SET="${descriptors}" OBJECT_DEPENDS ${descriptors})
 
 nk_library(gateway_grpc FLOOR 5
-  SOURCES bind.c cluster_watch.c credentials.c descriptors.S descriptors.c health.c incoming.c
-    reflection.c server.c stream.c unary.c unregistered.c
+  SOURCES batch.c bind.c cluster_watch.c credentials.c descriptors.S descriptors.c health.c
+    incoming.c reflection.c server.c stream.c unary.c unregistered.c
     compat/accept.c compat/connections.c compat/frames.c compat/hooks.c compat/log.c
     ${generated_sources}
   DEPS gateway nk_tls nk_secret nk_service nk_proto nk_config nk_observe nk_env nk_base

@@ -9,14 +9,14 @@
 #include "common/base/assert.h"
 
 static grpc_server_credentials *make_credentials(struct gateway_grpc *front);
-static void format_bind_error(struct nk_text *reason, const char *address, const char *what);
 
 enum nk_err rpc_bind(struct gateway_grpc *front, const char *address, struct nk_text *reason)
 {
     struct nk_config_address parsed;
     if (nk_config_address_parse(address, &parsed) != NK_OK) {
-        format_bind_error(reason, address,
-                          "not an address; host:port is wanted, IPv6 hosts in brackets");
+        nk_text_printf(reason,
+                       "%s: invalid address; expected host:port, with an IPv6 host in brackets",
+                       address);
         return NK_INVALID;
     }
     grpc_server_credentials *credentials = make_credentials(front);
@@ -24,7 +24,7 @@ enum nk_err rpc_bind(struct gateway_grpc *front, const char *address, struct nk_
     grpc_server_credentials_release(credentials);
     if (port <= 0) {
         /* gRPC does not report the cause. Startup has already checked that the port is free. */
-        format_bind_error(reason, address, "gRPC cannot listen there");
+        nk_text_printf(reason, "%s: failed to bind the gRPC port", address);
         return NK_IO;
     }
     listener_init(port);
@@ -69,11 +69,4 @@ static grpc_server_credentials *make_credentials(struct gateway_grpc *front)
                 ? GRPC_SSL_REQUEST_AND_REQUIRE_CLIENT_CERTIFICATE_AND_VERIFY
                 : GRPC_SSL_DONT_REQUEST_CLIENT_CERTIFICATE,
             fetch_certificates, front));
-}
-
-static void format_bind_error(struct nk_text *reason, const char *address, const char *what)
-{
-    nk_text_add(reason, address);
-    nk_text_add(reason, ": ");
-    nk_text_add(reason, what);
 }

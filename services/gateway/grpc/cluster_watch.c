@@ -8,6 +8,7 @@
 #include "common/base/assert.h"
 #include "common/base/limits.h"
 #include "common/base/units.h"
+#include "services/gateway/grpc/batch.h"
 #include "services/gateway/request/wire.h"
 
 /* The field number of the epoch in norikv.v1.ClusterView. */
@@ -42,11 +43,7 @@ void rpc_cluster_watch_start(struct gateway_grpc *front, grpc_call *grpc_call,
     call->watch.caller = *caller;
     read_authority(authority, call->address);
     call->received_tag.event = watch_received;
-    grpc_op op;
-    memset(&op, 0, sizeof op);
-    op.op = GRPC_OP_RECV_MESSAGE;
-    op.data.recv_message.recv_message = &call->payload;
-    rpc_start_batch(grpc_call, &op, 1, &call->received_tag);
+    rpc_receive_message(grpc_call, &call->payload, &call->received_tag);
 }
 
 /* Copies the :authority header, or writes an empty string if it is not a valid address. The port

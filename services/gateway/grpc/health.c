@@ -65,9 +65,7 @@ void rpc_health_poll(struct gateway_grpc *front)
         return;
     }
     front->health_reported = now;
-    for (struct nk_list *node = front->health_watches.next; node != &front->health_watches;
-         node = node->next) {
-        struct health_watch *watch = NK_CONTAINER_OF(node, struct health_watch, list);
+    NK_LIST_FOR_EACH (struct health_watch, watch, &front->health_watches, list) {
         if (watch->known) {
             rpc_stream_send_latest(&watch->stream,
                                    pack_health_response(now ? SERVING : NOT_SERVING));

@@ -9,7 +9,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/units.h"
-#include "services/gateway/request/status.h"
+#include "services/gateway/grpc/batch.h"
 
 /* The gateway's deadline is earlier than the client's by up to this margin, so that a descriptive
  * error reaches the client before the client times out. */
@@ -39,13 +39,6 @@ void rpc_queue_unref(struct gateway_grpc *front)
     if (atomic_fetch_sub(&front->ref_count, 1) == 1) {
         grpc_completion_queue_shutdown(front->queue);
     }
-}
-
-void rpc_start_batch(grpc_call *call, const grpc_op *ops, size_t op_count, struct rpc_tag *tag)
-{
-    rpc_tsan_release(tag);
-    grpc_call_error error = grpc_call_start_batch(call, ops, op_count, tag, NULL);
-    NK_ASSERT(error == GRPC_CALL_OK);
 }
 
 void rpc_incoming_request(struct rpc_incoming *arrival, struct rpc_endpoint *endpoint,
@@ -210,20 +203,14 @@ void rpc_reply(struct gateway_grpc *front, grpc_call *call, grpc_byte_buffer *me
     reply->call = call;
     reply->message = message;
     reply->text = grpc_slice_from_copied_string(text);
-    grpc_op ops[4];
-    memset(ops, 0, sizeof ops);
-    size_t count = 0;
-    ops[count++].op = GRPC_OP_SEND_INITIAL_METADATA;
+    struct rpc_batch batch = {0};
+    rpc_batch_send_metadata(&batch, NULL);
     if (message != NULL) {
-        ops[count].op = GRPC_OP_SEND_MESSAGE;
-        ops[count++].data.send_message.send_message = message;
+        rpc_batch_send_message(&batch, message);
     }
-    ops[count].op = GRPC_OP_SEND_STATUS_FROM_SERVER;
-    ops[count].data.send_status_from_server.status = (grpc_status_code)gateway_status_of(err)->grpc;
-    ops[count++].data.send_status_from_server.status_details = &reply->text;
-    ops[count].op = GRPC_OP_RECV_CLOSE_ON_SERVER;
-    ops[count++].data.recv_close_on_server.cancelled = &reply->cancelled;
-    rpc_start_batch(call, ops, count, &reply->tag);
+    rpc_batch_send_status(&batch, err, &reply->text, NULL);
+    rpc_batch_receive_close(&batch, &reply->cancelled);
+    rpc_batch_start(&batch, call, &reply->tag);
 }
 
 static void reply_sent(struct rpc_tag *tag, bool ok)

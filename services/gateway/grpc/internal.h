@@ -123,10 +123,6 @@ void __tsan_release(void *address);
 #define rpc_tsan_acquire(tag) ((void)(tag))
 #endif
 
-/* Starts a batch of operations and asserts that gRPC accepts it. May be called on any thread. The
- * completion handler may already have freed the call when this function returns. */
-void rpc_start_batch(grpc_call *call, const grpc_op *ops, size_t op_count, struct rpc_tag *tag);
-
 /* Acquires and releases a reference to the completion queue. Each call holds one from the time it
  * is requested until it is released. May be called on any thread. The frontend may be freed after
  * the last rpc_queue_unref. */

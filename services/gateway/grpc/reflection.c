@@ -8,6 +8,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/units.h"
+#include "services/gateway/grpc/batch.h"
 #include "grpc/reflection/v1/reflection.pb-c.h"
 #include "proto/frame.h"
 #include "services/gateway/grpc/descriptors.h"
@@ -98,21 +99,24 @@ static void reflection_arrived(struct rpc_tag *tag, bool ok)
     stream->received_tag.event = request_received;
     stream->sent_tag.event = response_sent;
     stream->ended_tag.event = status_sent;
-    grpc_op op;
-    memset(&op, 0, sizeof op);
-    op.op = GRPC_OP_RECV_CLOSE_ON_SERVER;
-    op.data.recv_close_on_server.cancelled = &stream->cancelled;
-    rpc_start_batch(stream->arrival.call, &op, 1, &stream->closed_tag);
+    rpc_receive_close(stream->arrival.call, &stream->cancelled, &stream->closed_tag);
     receive_request(stream);
 }
 
 static void receive_request(struct reflection_stream *stream)
 {
-    grpc_op op;
-    memset(&op, 0, sizeof op);
-    op.op = GRPC_OP_RECV_MESSAGE;
-    op.data.recv_message.recv_message = &stream->payload;
-    rpc_start_batch(stream->arrival.call, &op, 1, &stream->received_tag);
+    rpc_receive_message(stream->arrival.call, &stream->payload, &stream->received_tag);
+}
+
+/* Returns a batch that contains the initial metadata unless it has already been sent. */
+static struct rpc_batch new_send_batch(struct reflection_stream *stream)
+{
+    struct rpc_batch batch = {0};
+    if (!stream->metadata_sent) {
+        rpc_batch_send_metadata(&batch, NULL);
+        stream->metadata_sent = true;
+    }
+    return batch;
 }
 
 static void request_received(struct rpc_tag *tag, bool ok)
@@ -129,16 +133,9 @@ static void request_received(struct rpc_tag *tag, bool ok)
         finish_reflection(stream, NK_INVALID, "the message is no valid ServerReflectionRequest");
         return;
     }
-    grpc_op ops[2];
-    memset(ops, 0, sizeof ops);
-    size_t count = 0;
-    if (!stream->metadata_sent) {
-        ops[count++].op = GRPC_OP_SEND_INITIAL_METADATA;
-        stream->metadata_sent = true;
-    }
-    ops[count].op = GRPC_OP_SEND_MESSAGE;
-    ops[count++].data.send_message.send_message = stream->reply;
-    rpc_start_batch(stream->arrival.call, ops, count, &stream->sent_tag);
+    struct rpc_batch batch = new_send_batch(stream);
+    rpc_batch_send_message(&batch, stream->reply);
+    rpc_batch_start(&batch, stream->arrival.call, &stream->sent_tag);
 }
 
 static void response_sent(struct rpc_tag *tag, bool ok)
@@ -156,17 +153,9 @@ static void response_sent(struct rpc_tag *tag, bool ok)
 static void finish_reflection(struct reflection_stream *stream, enum nk_err err, const char *text)
 {
     grpc_slice details = grpc_slice_from_static_string(text);
-    grpc_op ops[2];
-    memset(ops, 0, sizeof ops);
-    size_t count = 0;
-    if (!stream->metadata_sent) {
-        ops[count++].op = GRPC_OP_SEND_INITIAL_METADATA;
-        stream->metadata_sent = true;
-    }
-    ops[count].op = GRPC_OP_SEND_STATUS_FROM_SERVER;
-    ops[count].data.send_status_from_server.status = (grpc_status_code)gateway_status_of(err)->grpc;
-    ops[count++].data.send_status_from_server.status_details = &details;
-    rpc_start_batch(stream->arrival.call, ops, count, &stream->ended_tag);
+    struct rpc_batch batch = new_send_batch(stream);
+    rpc_batch_send_status(&batch, err, &details, NULL);
+    rpc_batch_start(&batch, stream->arrival.call, &stream->ended_tag);
 }
 
 static void status_sent(struct rpc_tag *tag, bool ok)
@@ -218,12 +207,8 @@ static grpc_byte_buffer *handle_request(grpc_byte_buffer *payload)
     if (request != NULL && build_response(request, &reply)) {
         reply.response.original_request = request;
         reply.response.valid_host = request->host;
-        struct nk_buf out;
-        nk_buf_init(&out);
-        (void)grpc__reflection__v1__server_reflection_response__pack(
-            &reply.response,
-            nk_buf_extend(&out, grpc__reflection__v1__server_reflection_response__get_packed_size(
-                                    &reply.response)));
+        struct nk_buf out = {0};
+        nk_pack(&reply.response.base, &out);
         buffer = rpc_copy_to_buffer(nk_buf_bytes(&out));
         nk_buf_deinit(&out);
     }
@@ -321,9 +306,9 @@ static void reply_with_services(struct reply *reply)
             (void)descriptor_part(service, DESCRIPTOR_NAME, &start, &name);
             struct nk_text text;
             nk_text_init(&text, reply->service_name[count], NAME_BYTES_MAX);
-            nk_text_add_bytes(&text, file.package);
-            nk_text_add(&text, ".");
-            nk_text_add_bytes(&text, name);
+            nk_text_printf(&text, "%.*s.%.*s", (int)file.package.size,
+                           (const char *)file.package.data, (int)name.size,
+                           (const char *)name.data);
             NK_ASSERT(!text.truncated);
             grpc__reflection__v1__service_response__init(&reply->service[count]);
             reply->service[count].name = reply->service_name[count];

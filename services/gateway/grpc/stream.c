@@ -9,7 +9,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/units.h"
-#include "services/gateway/request/status.h"
+#include "services/gateway/grpc/batch.h"
 
 /* The owner, the close event and the status event each hold a reference. */
 #define INITIAL_REFERENCES 3
@@ -35,11 +35,7 @@ void rpc_stream_start(struct rpc_stream *stream, struct gateway_grpc *front, grp
     atomic_init(&stream->ref_count, INITIAL_REFERENCES);
     stream->metadata_sent = false;
     stream->current = NULL;
-    grpc_op op;
-    memset(&op, 0, sizeof op);
-    op.op = GRPC_OP_RECV_CLOSE_ON_SERVER;
-    op.data.recv_close_on_server.cancelled = &stream->cancelled;
-    rpc_start_batch(call, &op, 1, &stream->closed_tag);
+    rpc_receive_close(call, &stream->cancelled, &stream->closed_tag);
 }
 
 void rpc_stream_send_latest(struct rpc_stream *stream, grpc_byte_buffer *message)
@@ -82,36 +78,25 @@ static void flush_stream(struct rpc_stream *stream)
 
 static void send_message(struct rpc_stream *stream, grpc_byte_buffer *message)
 {
-    grpc_op ops[2];
-    memset(ops, 0, sizeof ops);
-    size_t count = 0;
+    struct rpc_batch batch = {0};
     if (!stream->metadata_sent) {
-        ops[count].data.send_initial_metadata.count = stream->metadata != NULL ? 1 : 0;
-        ops[count].data.send_initial_metadata.metadata = stream->metadata;
-        ops[count++].op = GRPC_OP_SEND_INITIAL_METADATA;
+        rpc_batch_send_metadata(&batch, stream->metadata);
         stream->metadata_sent = true;
     }
-    ops[count].op = GRPC_OP_SEND_MESSAGE;
-    ops[count++].data.send_message.send_message = message;
+    rpc_batch_send_message(&batch, message);
     stream->current = message;
-    rpc_start_batch(stream->call, ops, count, &stream->sent_tag);
+    rpc_batch_start(&batch, stream->call, &stream->sent_tag);
 }
 
 static void send_status(struct rpc_stream *stream, const char *text)
 {
-    grpc_op ops[2];
-    memset(ops, 0, sizeof ops);
-    size_t count = 0;
+    struct rpc_batch batch = {0};
     if (!stream->metadata_sent) {
-        ops[count++].op = GRPC_OP_SEND_INITIAL_METADATA;
-        stream->metadata_sent = true;
+        rpc_batch_send_metadata(&batch, NULL);
     }
     grpc_slice details = grpc_slice_from_static_string(text);
-    ops[count].op = GRPC_OP_SEND_STATUS_FROM_SERVER;
-    ops[count].data.send_status_from_server.status =
-        (grpc_status_code)gateway_status_of(stream->end_err)->grpc;
-    ops[count++].data.send_status_from_server.status_details = &details;
-    rpc_start_batch(stream->call, ops, count, &stream->ended_tag);
+    rpc_batch_send_status(&batch, stream->end_err, &details, NULL);
+    rpc_batch_start(&batch, stream->call, &stream->ended_tag);
 }
 
 static void stream_closed(struct rpc_tag *tag, bool ok)

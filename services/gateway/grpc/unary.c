@@ -16,7 +16,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/units.h"
-#include "services/gateway/request/status.h"
+#include "services/gateway/grpc/batch.h"
 
 /* The size of the pool of recycled calls. Reusing them improves cache locality. */
 #define FREE_CALLS_MAX ((size_t)2048)
@@ -39,7 +39,7 @@ struct call {
     grpc_slice message;
     grpc_byte_buffer *response;
     grpc_metadata hint;
-    bool hint_sent;
+    bool has_hint;
 };
 
 static void call_arrived(struct rpc_tag *tag, bool ok);
@@ -53,12 +53,11 @@ static void call_recycle(struct gateway_grpc *front, struct call *call);
 void rpc_unary_request(struct rpc_endpoint *endpoint)
 {
     struct gateway_grpc *front = endpoint->front;
-    struct call *call = NULL;
-    if (nk_list_empty(&front->free_calls)) {
+    struct call *call = NK_LIST_FIRST(struct call, &front->free_calls, list);
+    if (call == NULL) {
         call = nk_alloc_zero(1, sizeof *call);
         nk_list_init(&call->list);
     } else {
-        call = NK_CONTAINER_OF(front->free_calls.next, struct call, list);
         nk_list_remove(&call->list);
         front->free_count--;
     }
@@ -67,8 +66,7 @@ void rpc_unary_request(struct rpc_endpoint *endpoint)
 
 void rpc_unary_free_pool(struct gateway_grpc *front)
 {
-    while (!nk_list_empty(&front->free_calls)) {
-        struct call *call = NK_CONTAINER_OF(front->free_calls.next, struct call, list);
+    NK_LIST_FOR_EACH_SAFE (struct call, call, &front->free_calls, list) {
         nk_list_remove(&call->list);
         nk_free(call);
     }
@@ -100,14 +98,10 @@ static void call_begin(struct gateway_grpc *front, struct call *call)
     }
     call->pending = 2;
     call->response = NULL;
-    call->hint_sent = false;
+    call->has_hint = false;
     call->closed_tag.event = call_closed;
     call->sent_tag.event = call_response_sent;
-    grpc_op close;
-    memset(&close, 0, sizeof close);
-    close.op = GRPC_OP_RECV_CLOSE_ON_SERVER;
-    close.data.recv_close_on_server.cancelled = &call->cancelled;
-    rpc_start_batch(call->arrival.call, &close, 1, &call->closed_tag);
+    rpc_receive_close(call->arrival.call, &call->cancelled, &call->closed_tag);
 
     request->caller.address = call->arrival.peer;
     rpc_read_credentials(front, call->arrival.call, &call->arrival.metadata, &request->caller);
@@ -122,37 +116,27 @@ static void call_begin(struct gateway_grpc *front, struct call *call)
 static void call_done(struct gateway_request *request)
 {
     struct call *call = NK_CONTAINER_OF(request, struct call, request);
-    const struct gateway_status *status = gateway_status_of(request->err);
-    grpc_op ops[3];
-    memset(ops, 0, sizeof ops);
-    size_t count = 0;
-    ops[count++].op = GRPC_OP_SEND_INITIAL_METADATA;
+    struct rpc_batch batch = {0};
+    rpc_batch_send_metadata(&batch, NULL);
+    grpc_slice text = grpc_empty_slice();
     if (request->err == NK_OK) {
         call->response = rpc_copy_to_buffer(request->response);
-        ops[count].op = GRPC_OP_SEND_MESSAGE;
-        ops[count++].data.send_message.send_message = call->response;
-    }
-    ops[count].op = GRPC_OP_SEND_STATUS_FROM_SERVER;
-    ops[count].data.send_status_from_server.status = (grpc_status_code)status->grpc;
-    grpc_slice text = grpc_empty_slice();
-    if (request->err != NK_OK) {
+        rpc_batch_send_message(&batch, call->response);
+    } else {
         text = grpc_slice_from_copied_string(request->text);
-        ops[count].data.send_status_from_server.status_details = &text;
     }
+    grpc_metadata *trailer = NULL;
     if (request->leader_hint[0] != '\0') {
         call->hint.key = grpc_slice_from_static_string("leader-hint");
         call->hint.value = grpc_slice_from_copied_string(request->leader_hint);
-        call->hint_sent = true;
-        /* Omit a hint that is not a legal header value, because gRPC would reject the whole
-         * batch. */
-        bool legal = grpc_header_nonbin_value_is_legal(call->hint.value) != 0;
-        ops[count].data.send_status_from_server.trailing_metadata_count = legal ? 1 : 0;
-        ops[count].data.send_status_from_server.trailing_metadata = &call->hint;
-    }
-    count++;
-    rpc_start_batch(call->arrival.call, ops, count, &call->sent_tag);
+        call->has_hint = true;
 
-    /* gRPC took its own reference when the batch started. */
+        /* Omit a hint that is not a legal header value, because gRPC would reject the whole
+ * batch. */
+        trailer = grpc_header_nonbin_value_is_legal(call->hint.value) ? &call->hint : NULL;
+    }
+    rpc_batch_send_status(&batch, request->err, request->err != NK_OK ? &text : NULL, trailer);
+    rpc_batch_start(&batch, call->arrival.call, &call->sent_tag);
     grpc_slice_unref(text);
 }
 
@@ -185,7 +169,7 @@ static void call_release_if_done(struct call *call)
     if (call->response != NULL) {
         grpc_byte_buffer_destroy(call->response);
     }
-    if (call->hint_sent) {
+    if (call->has_hint) {
         grpc_slice_unref(call->hint.value);
     }
     rpc_incoming_release(&call->arrival);

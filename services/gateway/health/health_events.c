@@ -58,8 +58,7 @@ static void track_lagging_nodes(struct health_events *events, const struct nk_he
     nk_text_init(&text, list, sizeof list);
     for (size_t i = 0; i < node_count; i++) {
         if (nodes[i].registered && (!nodes[i].reporting || nodes[i].replicas_not_following > 0)) {
-            nk_text_add(&text, text.size > 0 ? "," : "");
-            nk_text_add(&text, nodes[i].id);
+            nk_text_printf(&text, "%s%s", text.size > 0 ? "," : "", nodes[i].id);
         }
     }
     if (strcmp(list, events->nodes) != 0) {

@@ -6,11 +6,7 @@ void http_etag_write(const struct http_version *version, char out_text[HTTP_ETAG
 {
     struct nk_text text;
     nk_text_init(&text, out_text, HTTP_ETAG_BYTES);
-    nk_text_add(&text, "\"");
-    nk_text_add_u64(&text, version->term);
-    nk_text_add(&text, ".");
-    nk_text_add_u64(&text, version->index);
-    nk_text_add(&text, "\"");
+    nk_text_printf(&text, "\"%" PRIu64 ".%" PRIu64 "\"", version->term, version->index);
 }
 
 /* Accepts only the canonical encoding, because tags are compared as strings. For example, "01.2"

@@ -2,10 +2,10 @@
 
 #include "common/base/assert.h"
 #include "common/base/units.h"
+#include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/request/wire.h"
 
-static void append_packed(const ProtobufCMessage *message, struct nk_buf *out);
 static bool read_version(struct nk_bytes message, struct http_version *out_version);
 static bool read_meta(struct nk_bytes entry, struct http_outcome *outcome);
 
@@ -29,25 +29,18 @@ void http_message_write(const struct http_request *request, struct nk_bytes valu
         put.ttl_ms = request->ttl_ms;
         put.idempotency_key = idempotency_key;
         put.if_match = if_match;
-        append_packed(&put.base, out_message);
+        nk_pack(&put.base, out_message);
     } else if (request->op == GATEWAY_OP_GET) {
         get.key = key;
         get.consistency = (char *)(uintptr_t)request->consistency;
-        append_packed(&get.base, out_message);
+        nk_pack(&get.base, out_message);
     } else {
         NK_ASSERT(request->op == GATEWAY_OP_DELETE);
         delete.key = key;
         delete.idempotency_key = idempotency_key;
         delete.if_match = if_match;
-        append_packed(&delete.base, out_message);
+        nk_pack(&delete.base, out_message);
     }
-}
-
-static void append_packed(const ProtobufCMessage *message, struct nk_buf *out)
-{
-    size_t size = protobuf_c_message_get_packed_size(message);
-    size_t packed = protobuf_c_message_pack(message, nk_buf_extend(out, size));
-    NK_ASSERT(packed == size);
 }
 
 /* The response fields that are exposed over HTTP. */

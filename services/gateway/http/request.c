@@ -50,10 +50,8 @@ static enum nk_err read_key(struct nk_bytes text, size_t key_bytes_max,
         return NK_INVALID;
     }
     if (request->key_size > key_bytes_max) {
-        nk_text_add(reason, "key has ");
-        nk_text_add_u64(reason, request->key_size);
-        nk_text_add(reason, " bytes; the limit is ");
-        nk_text_add_u64(reason, key_bytes_max);
+        nk_text_printf(reason, "key has %zu bytes; the limit is %zu", request->key_size,
+                       key_bytes_max);
         return NK_TOO_LARGE;
     }
     return NK_OK;
@@ -149,11 +147,10 @@ static enum nk_err read_idempotency_key(const struct http_header *header,
     size_t size = header->value.size;
     if (header->count > 1 || size == 0 || size > NK_IDEMPOTENCY_KEY_BYTES_MAX ||
         memchr(header->value.data, 0, size) != NULL) {
-        nk_text_add(reason, "idempotency_key has ");
-        nk_text_add_u64(reason, size);
-        nk_text_add(reason, " bytes; there must be one, of 1 to ");
-        nk_text_add_u64(reason, NK_IDEMPOTENCY_KEY_BYTES_MAX);
-        nk_text_add(reason, " bytes and without NUL");
+        nk_text_printf(reason,
+                       "idempotency_key has %zu bytes; expected a single Idempotency-Key header of "
+                       "1 to %zu bytes without NUL",
+                       size, (size_t)NK_IDEMPOTENCY_KEY_BYTES_MAX);
         return NK_INVALID;
     }
     memcpy(request->idempotency_key, header->value.data, size);

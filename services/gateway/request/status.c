@@ -40,8 +40,7 @@ void gateway_status_text(const struct gateway_status *status, const char *messag
                          struct nk_text *text)
 {
     if (!nk_bytes_starts_with(nk_bytes_of_string(message), nk_bytes_of_string(status->prefix))) {
-        nk_text_add(text, status->prefix);
-        nk_text_add(text, message[0] != '\0' ? ": " : "");
+        nk_text_printf(text, "%s%s", status->prefix, message[0] != '\0' ? ": " : "");
     }
     nk_text_add(text, message);
 }

@@ -278,8 +278,7 @@ static enum nk_err classify_response(const struct request *request, CURLcode cod
         nk_text_printf(reason, " cannot be reached: %s", curl_easy_strerror(code));
         return is_permanent_transfer_error(code) ? NK_DENIED : NK_IO;
     }
-    nk_text_printf(reason, " returned %" PRIu64 "%s%s", (uint64_t)request->status,
-                   error.size > 0 ? " " : "", memory);
+    nk_text_printf(reason, " returned %ld%s%s", request->status, error.size > 0 ? " " : "", memory);
     if (request->status == 507) {
         return NK_NO_SPACE;
     }

@@ -149,10 +149,7 @@ static void remove_connection(struct connection *connection)
  * streams on connections whose send queue is empty. */
 static void sweep(const struct connection *open)
 {
-    struct nk_list *list = &open->host->connections;
-    for (struct nk_list *at = list->next; at != list;) {
-        struct connection *connection = NK_CONTAINER_OF(at, struct connection, link);
-        at = at->next;
+    NK_LIST_FOR_EACH_SAFE (struct connection, connection, &open->host->connections, link) {
         int unsent_bytes = -1;
         if (ioctl(connection->id.fd, SIOCOUTQ, &unsent_bytes) != 0 && connection != open) {
             remove_connection(connection);
@@ -328,8 +325,7 @@ struct connection_id connections_claim(const uint8_t random[CONNECTIONS_RANDOM_B
 static void close_costliest_connection(const struct host *host)
 {
     struct connection *costliest = NULL;
-    for (struct nk_list *at = host->connections.next; at != &host->connections; at = at->next) {
-        struct connection *connection = NK_CONTAINER_OF(at, struct connection, link);
+    NK_LIST_FOR_EACH (struct connection, connection, &host->connections, link) {
         costliest = costliest == NULL || connection->cost_bytes > costliest->cost_bytes ? connection
                                                                                         : costliest;
     }
