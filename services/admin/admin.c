@@ -27,7 +27,7 @@
  * suspended. */
 #define SUSPEND_TIMEOUT_US  NK_US_PER_SEC
 
-static const char target[] = "admin";
+static const char log_target[] = "admin";
 
 struct role {
     struct admin admin;
@@ -179,11 +179,11 @@ static void update_identity(struct role *role)
     }
     role->generation = generation;
     const struct nk_cluster *cluster = nk_member_cluster(admin->member);
-    enum nk_err before = role->identity_err;
+    enum nk_err previous_err = role->identity_err;
     role->identity_err =
         nk_bus_has_cluster(role->bus) ? admin_identity_learn(&admin->identity, cluster) : NK_OK;
-    if (role->identity_err != before && role->identity_err != NK_OK) {
-        nk_log_error(&admin->env->log, target,
+    if (role->identity_err != previous_err && role->identity_err != NK_OK) {
+        nk_log_error(&admin->env->log, log_target,
                      role->identity_err == NK_CONFLICT
                          ? "shardhosts belong to a different cluster than this admin process"
                          : "failed to save the cluster ID",
@@ -205,11 +205,11 @@ static void update_active_state(struct role *role)
 {
     struct admin *admin = &role->admin;
 
-    const struct nk_cluster_member *named =
+    const struct nk_cluster_member *active_admin =
         nk_cluster_active_admin(nk_member_cluster(admin->member));
     bool active = admin->identity.known && role->identity_err == NK_OK &&
-                  !has_finished_suspending(role) && named != NULL &&
-                  named->incarnation == admin->context->incarnation;
+                  !has_finished_suspending(role) && active_admin != NULL &&
+                  active_admin->incarnation == admin->context->incarnation;
     if (!active && admin->active) {
         system_record_unload(admin->state);
         user_store_unload(admin->users);
@@ -267,7 +267,7 @@ static uint64_t role_tick(void *ctx)
         schedules_enqueue_due(admin);
     }
 
-    /* The first tick may end a migration for which requests are waiting. The second one sends the
+    /* The first tick may end a migration for which requests are waiting. The second tick sends the
      * reads and writes that they have requested. */
     uint32_t cluster_version = nk_cluster_version(nk_member_cluster(admin->member));
     (void)user_store_tick(admin->users, cluster_version);

@@ -88,10 +88,10 @@ static enum nk_err validate_backup_id(struct request *request, const char *id)
 /* ---- Operations ---- */
 
 /* Returns the operation that an earlier attempt of this request added, or adds a new operation with
- * the parameters in `model`. */
+ * the parameters in `job_template`. */
 static enum nk_err find_or_add_job(struct request *request, Norikv__V1__Operation__Kind kind,
                                    const char *idempotency_key, const char *backup_id,
-                                   const job_record *model, job_record **out_record)
+                                   const job_record *job_template, job_record **out_record)
 {
     const Norikv__Internal__V1__AdminState *record = admin_state(request->admin);
     uint64_t token = idempotency_key[0] != '\0'
@@ -105,7 +105,7 @@ static enum nk_err find_or_add_job(struct request *request, Norikv__V1__Operatio
                         (kind == KIND(BACKUP) || strcmp(operation->backup_id, backup_id) == 0);
             if (same && kind == KIND(RESTORE)) {
                 same = record->jobs[i]->restore != NULL &&
-                       message_equal(&record->jobs[i]->restore->base, &model->restore->base);
+                       message_equal(&record->jobs[i]->restore->base, &job_template->restore->base);
             }
             return same
                        ? NK_OK
@@ -114,7 +114,7 @@ static enum nk_err find_or_add_job(struct request *request, Norikv__V1__Operatio
         }
     }
     if (kind == KIND(BACKUP) &&
-        locations_check_target(request->admin, model != NULL, &request->text) != NK_OK) {
+        locations_check_target(request->admin, job_template != NULL, &request->text) != NK_OK) {
         return NK_CONFLICT;
     }
     job_record *entry = job_queue_add(request->admin, kind, token | 1);
@@ -124,10 +124,11 @@ static enum nk_err find_or_add_job(struct request *request, Norikv__V1__Operatio
     if (kind != KIND(BACKUP)) {
         message_set_text(&entry->operation->backup_id, backup_id);
     }
-    if (model != NULL) {
-        entry->one_shard = model->one_shard;
-        entry->shard = model->shard;
-        entry->restore = model->restore != NULL ? message_copy(&model->restore->base) : NULL;
+    if (job_template != NULL) {
+        entry->one_shard = job_template->one_shard;
+        entry->shard = job_template->shard;
+        entry->restore =
+            job_template->restore != NULL ? message_copy(&job_template->restore->base) : NULL;
     }
     *out_record = entry;
     return NK_OK;
@@ -135,20 +136,21 @@ static enum nk_err find_or_add_job(struct request *request, Norikv__V1__Operatio
 
 static enum nk_err start_operation(struct request *request, Norikv__V1__Operation__Kind kind,
                                    const char *idempotency_key, const char *backup_id,
-                                   const job_record *model)
+                                   const job_record *job_template)
 {
     job_record *entry;
-    enum nk_err err = find_or_add_job(request, kind, idempotency_key, backup_id, model, &entry);
+    enum nk_err err =
+        find_or_add_job(request, kind, idempotency_key, backup_id, job_template, &entry);
     return err == NK_OK ? respond(request, &job_queue_progress(request->admin, entry)->base) : err;
 }
 
-static enum nk_err parse_shard_request(struct request *request, job_record *out_model)
+static enum nk_err parse_shard_request(struct request *request, job_record *out_template)
 {
     uint32_t total_shards = request->admin->identity.total_shards;
-    *out_model = (job_record)NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
-    out_model->one_shard = true;
-    out_model->shard = ((const Norikv__V1__ShardInfo *)request->message)->id;
-    if (out_model->shard < total_shards) {
+    *out_template = (job_record)NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
+    out_template->one_shard = true;
+    out_template->shard = ((const Norikv__V1__ShardInfo *)request->message)->id;
+    if (out_template->shard < total_shards) {
         return NK_OK;
     }
     nk_text_printf(&request->text, "no such shard; the highest shard ID is %u", total_shards - 1);
@@ -157,10 +159,11 @@ static enum nk_err parse_shard_request(struct request *request, job_record *out_
 
 static enum nk_err snapshot_shard(struct request *request)
 {
-    job_record model;
+    job_record job_template;
     job_record *entry;
-    enum nk_err err = parse_shard_request(request, &model);
-    err = err == NK_OK ? find_or_add_job(request, KIND(BACKUP), "", "", &model, &entry) : err;
+    enum nk_err err = parse_shard_request(request, &job_template);
+    err =
+        err == NK_OK ? find_or_add_job(request, KIND(BACKUP), "", "", &job_template, &entry) : err;
     if (err != NK_OK) {
         return err;
     }
@@ -173,11 +176,11 @@ static enum nk_err snapshot_shard(struct request *request)
         return reject_request(request, NK_CONFLICT, entry->operation->message);
     }
     const struct nk_cluster_shard *known =
-        nk_cluster_shard(nk_member_cluster(request->admin->member), model.shard);
+        nk_cluster_shard(nk_member_cluster(request->admin->member), job_template.shard);
     Norikv__V1__ShardReplica replicas[NK_CLUSTER_REPLICAS_MAX];
     Norikv__V1__ShardReplica *list[NK_CLUSTER_REPLICAS_MAX];
     Norikv__V1__ShardInfo info = NORIKV__V1__SHARD_INFO__INIT;
-    info.id = model.shard;
+    info.id = job_template.shard;
     info.backup_id = entry->operation->backup_id;
     info.replicas = list;
     for (size_t i = 0; known != NULL && i < known->replica_count; i++) {
@@ -191,16 +194,16 @@ static enum nk_err snapshot_shard(struct request *request)
 
 static enum nk_err flush_shard(struct request *request)
 {
-    job_record model;
-    enum nk_err err = parse_shard_request(request, &model);
-    return err == NK_OK ? start_operation(request, KIND(FLUSH), "", "", &model) : err;
+    job_record job_template;
+    enum nk_err err = parse_shard_request(request, &job_template);
+    return err == NK_OK ? start_operation(request, KIND(FLUSH), "", "", &job_template) : err;
 }
 
 static enum nk_err compact_shard(struct request *request)
 {
-    job_record model;
-    enum nk_err err = parse_shard_request(request, &model);
-    return err == NK_OK ? start_operation(request, KIND(COMPACT), "", "", &model) : err;
+    job_record job_template;
+    enum nk_err err = parse_shard_request(request, &job_template);
+    return err == NK_OK ? start_operation(request, KIND(COMPACT), "", "", &job_template) : err;
 }
 
 static enum nk_err create_backup(struct request *request)
@@ -261,14 +264,14 @@ static enum nk_err start_restore(struct request *request)
         return reject_request(request, NK_INVALID,
                               "prefixes and range bounds must not exceed 1024 bytes");
     }
-    job_record model = NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
-    model.restore = parameters;
+    job_record job_template = NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
+    job_template.restore = parameters;
     return err == NK_OK ? start_operation(request, KIND(RESTORE), parameters->idempotency_key,
-                                          parameters->backup_id, &model)
+                                          parameters->backup_id, &job_template)
                         : err;
 }
 
-static enum nk_err show_operation(struct request *request, bool cancels)
+static enum nk_err show_operation(struct request *request, bool cancel)
 {
     job_record **entry = admin_state_find_job(
         request->admin, ((const Norikv__V1__OperationRequest *)request->message)->id);
@@ -276,7 +279,7 @@ static enum nk_err show_operation(struct request *request, bool cancels)
         return reject_request(request, NK_NOT_FOUND,
                               "no such operation; only recent operations are retained");
     }
-    if (cancels) {
+    if (cancel) {
         job_queue_cancel(request->admin, *entry);
     }
     return respond(request, &job_queue_progress(request->admin, *entry)->base);
@@ -588,7 +591,7 @@ static void free_request(struct request *request)
     nk_free(request);
 }
 
-static void run(struct request *request)
+static void run_method(struct request *request)
 {
     nk_text_init(&request->text, request->text_memory, sizeof request->text_memory);
     nk_buf_clear(&request->response);
@@ -597,7 +600,7 @@ static void run(struct request *request)
 
 static void run_on_worker(struct nk_job *worker_job)
 {
-    run(NK_CONTAINER_OF(worker_job, struct request, worker_job));
+    run_method(NK_CONTAINER_OF(worker_job, struct request, worker_job));
 }
 
 /* Fails a request because the target has timed out. A marker check is inconclusive in that case,
@@ -608,7 +611,7 @@ static void fail_after_target_timeout(struct request *request)
     request->state = COMPLETE;
 }
 
-/* Requests read the target one at a time. When one times out, those that are queued behind it fail
+/* Requests read the target one at a time. When one times out, the requests queued behind it fail
  * with the same error, so that the timeouts do not add up. */
 static void fail_queued_reads(const struct request *timed_out)
 {
@@ -688,7 +691,7 @@ static void advance_state_request(struct request *request)
             refresh_record(request, record);
             return;
         }
-        run(request);
+        run_method(request);
 
         /* The response may reflect unsaved changes of other requests, so it waits for them too. */
         request->ticket = system_record_last_ticket(record);
@@ -715,14 +718,14 @@ void api_tick(struct admin *admin)
 {
     bool reading = api_uses_worker(admin);
     NK_LIST_FOR_EACH_SAFE (struct request, request, &admin->api->requests, link) {
-        bool reads = request->method->reads_target;
-        if (reads && request->state == NEW && !reading && !awaits_admin_state(admin)) {
+        bool reads_target = request->method->reads_target;
+        if (reads_target && request->state == NEW && !reading && !awaits_admin_state(admin)) {
             reading = start_read(request);
         } else if (request->method->run == get_backup_status && admin_state(admin) != NULL) {
             /* The cached state is sufficient, and is available even if the system shard is not. */
-            run(request);
+            run_method(request);
             request->state = COMPLETE;
-        } else if (!reads && admin->active) {
+        } else if (!reads_target && admin->active) {
             advance_state_request(request);
         }
         if (request->state == COMPLETE && request->method->run == list_backups && !admin->active) {
@@ -736,7 +739,7 @@ void api_tick(struct admin *admin)
                        nk_buf_bytes(&request->response));
             free_request(request);
         } else if (request->state != READING &&
-                   ((!reads && !admin->active) ||
+                   ((!reads_target && !admin->active) ||
                     admin_now_us(admin) - request->last_received_us >= REQUEST_EXPIRY_US)) {
             free_request(request);
         }
@@ -843,12 +846,12 @@ bool api_receive(struct admin *admin, nk_peer from, struct nk_bytes message)
     if (batch != NULL) {
         send_replies(admin, from, NULL);
     }
-    bool is_ours = batch != NULL && batch->incarnation == admin->context->incarnation;
-    if (batch != NULL && !is_ours) {
+    bool incarnation_matches = batch != NULL && batch->incarnation == admin->context->incarnation;
+    if (batch != NULL && !incarnation_matches) {
         struct nk_bus *bus = admin->context->bus;
         nk_bus_reject(bus, NK_BUS_STALE_INCARNATION, nk_bus_last_identity(bus));
     }
-    for (size_t i = 0; is_ours && i < batch->n_requests; i++) {
+    for (size_t i = 0; incarnation_matches && i < batch->n_requests; i++) {
         const char *text;
         enum nk_err err = accept_request(admin, from, batch->requests[i], &arena, &text);
         if (err != NK_OK) {

@@ -9,7 +9,7 @@
 #define DISK_CHECK_TIMEOUT_US UINT64_C(3000000)
 
 static struct env_posix_fs *root;
-static struct admin_target_system system_of_target;
+static struct admin_target_system target_system;
 static struct admin_target *target;
 
 struct disk_check {
@@ -43,9 +43,9 @@ static enum nk_err open_target(const struct nk_config *config, struct nk_env *en
     }
     enum nk_err err = env_posix_fs_open("/", &root, reason);
     if (err == NK_OK) {
-        system_of_target =
+        target_system =
             (struct admin_target_system){env_posix_fs(root), env_posix_read_file, env->random_seed};
-        err = admin_target_open(config, &system_of_target, &target, reason);
+        err = admin_target_open(config, &target_system, &target, reason);
     }
     if (err == NK_OK) {
         env->target = admin_target(target);

@@ -29,30 +29,30 @@
 /* A probe may be delayed by up to this long, so that it coincides with a shardhost's heartbeat and
  * causes no extra wakeup. Probes are scheduled half of this time early to keep their average
  * interval at one second. */
-#define PROBE_SLACK_US    ((uint64_t)(100 * NK_US_PER_MS))
-#define PROBE_INTERVAL_US ((uint64_t)NK_US_PER_SEC)
-#define BEAT_INTERVAL_US  ((uint64_t)(NK_US_PER_SEC / 2))
-#define DRAIN_US          ((uint64_t)(5 * NK_US_PER_SEC))
+#define PROBE_SLACK_US            ((uint64_t)(100 * NK_US_PER_MS))
+#define PROBE_INTERVAL_US         ((uint64_t)NK_US_PER_SEC)
+#define HEARTBEAT_INTERVAL_US     ((uint64_t)(NK_US_PER_SEC / 2))
+#define DRAIN_TIMEOUT_US          ((uint64_t)(5 * NK_US_PER_SEC))
 
 /* The default timeout of Admin calls is long because snapshots are slow. */
-#define ADMIN_TIMEOUT_US  ((uint64_t)(600 * NK_US_PER_SEC))
-#define PORT_SILENCE_US   ((uint64_t)(5 * NK_US_PER_SEC))
+#define ADMIN_TIMEOUT_US          ((uint64_t)(600 * NK_US_PER_SEC))
+#define PORT_HEARTBEAT_TIMEOUT_US ((uint64_t)(5 * NK_US_PER_SEC))
 
 /* The time allowed for an updated cluster view to reach all clients before shutdown. */
-#define LEAVE_US          ((uint64_t)(300 * NK_US_PER_MS))
+#define LEAVE_DELAY_US            ((uint64_t)(300 * NK_US_PER_MS))
 
 /* A probe and its ReadIndex take two round trips, and a redirect takes another one. The cluster
  * view passes through gossip and then to the client. */
-#define PROBE_ROUND_TRIPS 4
-#define LEAVE_ROUND_TRIPS 2
+#define PROBE_ROUND_TRIPS         4
+#define LEAVE_ROUND_TRIPS         2
 
 /* Shardhosts are normally polled for their reports with each probe. While the cluster is not
  * healthy and has changed within SETTLE_US, they are polled more often, so that /health shows the
  * recovery promptly. A pending ok-to-stop check polls at the shortest interval. */
-#define POLL_MIN_US       ((uint64_t)(40 * NK_US_PER_MS))
-#define POLL_US_PER_SHARD ((uint64_t)10)
-#define SETTLE_POLLS      4
-#define SETTLE_US         ((uint64_t)(5 * NK_US_PER_SEC))
+#define POLL_MIN_US               ((uint64_t)(40 * NK_US_PER_MS))
+#define POLL_US_PER_SHARD         ((uint64_t)10)
+#define SETTLE_POLLS              4
+#define SETTLE_US                 ((uint64_t)(5 * NK_US_PER_SEC))
 
 struct gateway {
     /* The context is constant after init. */
@@ -67,7 +67,7 @@ struct gateway {
     _Atomic bool stopping;
 
     /* The time of the gRPC port's last heartbeat, or 0 if there has been no heartbeat. */
-    _Atomic uint64_t port_beat_us;
+    _Atomic uint64_t port_heartbeat_us;
 
     /* The remaining fields belong to the event loop thread unless noted otherwise. */
     uint64_t released_count;
@@ -110,7 +110,7 @@ struct gateway {
     uint64_t probe_due_us;
 
     /* During shutdown, the time at which the remaining requests are aborted. */
-    uint64_t drain_end_us;
+    uint64_t drain_deadline_us;
 };
 
 /* The HTTP address of a process on this node. */
@@ -127,7 +127,7 @@ static void apply_cluster_state(struct gateway *gateway);
 static void drain_request_queues(struct gateway *gateway);
 static void drain_watch_queues(struct gateway *gateway);
 static void handle_request_completed(void *ctx, struct gateway_request *request);
-static void positions_received(void *ctx, const char *node_id, struct nk_bytes message);
+static void handle_shard_positions(void *ctx, const char *node_id, struct nk_bytes message);
 static void release_request(struct gateway *gateway, struct gateway_request *request);
 static void terminate_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err);
 static void release_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err);
@@ -151,9 +151,9 @@ const struct nk_config *gateway_config(const struct gateway *gateway)
     return gateway->context.config;
 }
 
-void gateway_beat(struct gateway *gateway)
+void gateway_record_port_heartbeat(struct gateway *gateway)
 {
-    atomic_store_explicit(&gateway->port_beat_us, now_us(gateway), memory_order_relaxed);
+    atomic_store_explicit(&gateway->port_heartbeat_us, now_us(gateway), memory_order_relaxed);
 }
 
 const char *gateway_http_address(const struct gateway *gateway)
@@ -162,10 +162,10 @@ const char *gateway_http_address(const struct gateway *gateway)
 }
 
 enum nk_err gateway_authorize(struct gateway *gateway, const struct gateway_caller *caller,
-                              enum gateway_permission need, struct nk_bytes key,
+                              enum gateway_permission permission, struct nk_bytes key,
                               struct nk_text *text)
 {
-    return gateway_authorizer_check(gateway->authorizer, caller, need, key, text);
+    return gateway_authorizer_check(gateway->authorizer, caller, permission, key, text);
 }
 
 void gateway_submit(struct gateway *gateway, struct gateway_request *request)
@@ -177,14 +177,14 @@ void gateway_submit(struct gateway *gateway, struct gateway_request *request)
         wake_loop_if_first(gateway, nk_mpsc_push(&gateway->submits, &request->submit_node));
         return;
     }
-    atomic_store(&request->progress, GATEWAY_PROGRESS_ENDED);
+    atomic_store(&request->progress, GATEWAY_PROGRESS_COMPLETED);
     gateway_dispatcher_reject_stopping(request);
     request->done(request);
 }
 
 void gateway_cancel(struct gateway *gateway, struct gateway_request *request)
 {
-    if (transition_from_live(&request->progress, GATEWAY_PROGRESS_CANCELLED)) {
+    if (transition_from_live(&request->progress, GATEWAY_PROGRESS_CANCELED)) {
         wake_loop_if_first(gateway, nk_mpsc_push(&gateway->cancels, &request->cancel_node));
     }
 }
@@ -201,13 +201,13 @@ void gateway_watch_open(struct gateway *gateway, struct gateway_watch *watch)
         wake_loop_if_first(gateway, nk_mpsc_push(&gateway->watch_opens, &watch->node));
         return;
     }
-    atomic_store(&watch->progress, GATEWAY_PROGRESS_ENDED);
+    atomic_store(&watch->progress, GATEWAY_PROGRESS_COMPLETED);
     watch->closed(watch, NK_UNAVAILABLE);
 }
 
 void gateway_watch_close(struct gateway *gateway, struct gateway_watch *watch)
 {
-    if (transition_from_live(&watch->progress, GATEWAY_PROGRESS_CANCELLED)) {
+    if (transition_from_live(&watch->progress, GATEWAY_PROGRESS_CANCELED)) {
         wake_loop_if_first(gateway, nk_mpsc_push(&gateway->watch_closes, &watch->close_node));
     }
 }
@@ -277,7 +277,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .inflight_bytes_max = NK_GATEWAY_INFLIGHT_BYTES_MAX,
         .access = gateway->authorizer,
         .ended = handle_request_completed,
-        .positions = positions_received,
+        .positions = handle_shard_positions,
         .ctx = gateway,
     };
     gateway_dispatcher_init(&gateway->dispatcher, &options);
@@ -297,7 +297,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .evidence = health_monitor_evidence(gateway->monitor),
         .timeout_us = options.timeouts.broken_us + SETTLE_POLLS * poll_us,
         .interval_us = poll_us,
-        .ended = handle_request_completed,
+        .completed = handle_request_completed,
         .ctx = gateway,
     };
     ok_to_stop_open(&checks, &gateway->ok_to_stop);
@@ -307,7 +307,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .calls = gateway->calls,
         .timeout_us = ADMIN_TIMEOUT_US,
         .random_seed = ~context->env->random_seed,
-        .ended = handle_request_completed,
+        .completed = handle_request_completed,
         .ctx = gateway,
     };
     admin_proxy_open(&proxy, &gateway->admin);
@@ -361,7 +361,7 @@ static uint64_t gateway_tick(void *role)
         reauthorize_watches(gateway);
     }
     next_us = nk_min_u64(next_us, nk_calls_tick(gateway->calls));
-    if (stopping && now >= gateway->drain_end_us) {
+    if (stopping && now >= gateway->drain_deadline_us) {
         gateway_dispatcher_abort_all(&gateway->dispatcher);
     } else if (!stopping && !gateway->probe_running && now >= gateway->probe_due_us) {
         start_probe(gateway);
@@ -386,7 +386,7 @@ static uint64_t gateway_tick(void *role)
     nk_gauge_set(&gateway->metrics.inflight_bytes, (int64_t)gateway->dispatcher.inflight.bytes);
     nk_gauge_set(&gateway->metrics.relayed, gateway_relays_in_use(gateway->dispatcher.relays));
     nk_gauge_set(&gateway->metrics.watches, (int64_t)cluster_watches_count(gateway->watches));
-    next_us = nk_min_u64(next_us, now + BEAT_INTERVAL_US);
+    next_us = nk_min_u64(next_us, now + HEARTBEAT_INTERVAL_US);
     if (!stopping && !gateway->probe_running) {
         next_us = nk_min_u64(next_us, gateway->probe_due_us + PROBE_SLACK_US);
     }
@@ -407,7 +407,7 @@ static uint64_t gateway_leave(void *role)
     struct nk_cluster_member self = *nk_member_self(gateway->member);
     self.leaving = true;
     nk_member_change(gateway->member, &self);
-    return LEAVE_US + LEAVE_ROUND_TRIPS * longest_round_trip_us(gateway);
+    return LEAVE_DELAY_US + LEAVE_ROUND_TRIPS * longest_round_trip_us(gateway);
 }
 
 static void gateway_stop(void *role)
@@ -416,7 +416,7 @@ static void gateway_stop(void *role)
     if (atomic_exchange(&gateway->stopping, true)) {
         return;
     }
-    gateway->drain_end_us = now_us(gateway) + DRAIN_US;
+    gateway->drain_deadline_us = now_us(gateway) + DRAIN_TIMEOUT_US;
     health_monitor_stop(gateway->monitor);
     gateway_dispatcher_stop(&gateway->dispatcher);
     terminate_all_watches(gateway);
@@ -625,12 +625,12 @@ static void drain_watch_queues(struct gateway *gateway)
  * drain_request_queues releases it instead. */
 static void handle_request_completed(void *ctx, struct gateway_request *request)
 {
-    if (transition_from_live(&request->progress, GATEWAY_PROGRESS_ENDED)) {
+    if (transition_from_live(&request->progress, GATEWAY_PROGRESS_COMPLETED)) {
         release_request(ctx, request);
     }
 }
 
-static void positions_received(void *ctx, const char *node_id, struct nk_bytes message)
+static void handle_shard_positions(void *ctx, const char *node_id, struct nk_bytes message)
 {
     struct gateway *gateway = ctx;
     health_monitor_set_round_trip(gateway->monitor, longest_round_trip_us(gateway));
@@ -641,7 +641,7 @@ static void positions_received(void *ctx, const char *node_id, struct nk_bytes m
 
 static void release_request(struct gateway *gateway, struct gateway_request *request)
 {
-    if (atomic_load(&request->progress) == GATEWAY_PROGRESS_CANCELLED) {
+    if (atomic_load(&request->progress) == GATEWAY_PROGRESS_CANCELED) {
         request->err = NK_CANCELLED;
         request->response = nk_bytes_of(NULL, 0);
         struct nk_text text;
@@ -658,7 +658,7 @@ static void release_request(struct gateway *gateway, struct gateway_request *req
 
 static void terminate_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err)
 {
-    if (transition_from_live(&watch->progress, GATEWAY_PROGRESS_ENDED)) {
+    if (transition_from_live(&watch->progress, GATEWAY_PROGRESS_COMPLETED)) {
         release_watch(gateway, watch, err);
     } else {
         cluster_watches_remove(gateway->watches, watch);
@@ -748,8 +748,9 @@ static uint64_t poll_reports_if_due(struct gateway *gateway, uint64_t now)
 
 static bool is_grpc_port_healthy(struct gateway *gateway, uint64_t now)
 {
-    uint64_t beat_us = atomic_load_explicit(&gateway->port_beat_us, memory_order_relaxed);
-    return beat_us == 0 || now < beat_us + PORT_SILENCE_US;
+    uint64_t last_heartbeat_us =
+        atomic_load_explicit(&gateway->port_heartbeat_us, memory_order_relaxed);
+    return last_heartbeat_us == 0 || now < last_heartbeat_us + PORT_HEARTBEAT_TIMEOUT_US;
 }
 
 static void start_probe(struct gateway *gateway)

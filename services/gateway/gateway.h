@@ -15,7 +15,7 @@ const struct nk_config *gateway_config(const struct gateway *gateway);
 
 /* Records that the gRPC port is accepting connections. Once called, it must be called at least once
  * a second, or the "grpc-port" readiness check fails after a few seconds. Thread-safe. */
-void gateway_beat(struct gateway *gateway);
+void gateway_record_port_heartbeat(struct gateway *gateway);
 
 /* Returns the advertised HTTP host:port, or "" if there is no HTTP server. The string is valid
  * until deinit. Thread-safe. */
@@ -29,7 +29,7 @@ const char *gateway_http_address(const struct gateway *gateway);
  * list is not current. On failure, appends the reason to `text`. Thread-safe. */
 NK_MUST_CHECK enum nk_err gateway_authorize(struct gateway *gateway,
                                             const struct gateway_caller *caller,
-                                            enum gateway_permission need, struct nk_bytes key,
+                                            enum gateway_permission permission, struct nk_bytes key,
                                             struct nk_text *text);
 
 /* Submits a request. During shutdown, `done` is called immediately on the calling thread with

@@ -59,9 +59,9 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
     nk_registry_gauge(registry, "gateway_shardhosts", "Number of reachable shardhosts.",
                       &metrics->shardhosts);
     nk_registry_gauge(registry, "gateway_shardhosts_relayed",
-                      "Shardhosts that this gateway can reach only through another shardhost.",
+                      "Number of shardhosts reachable only through another shardhost.",
                       &metrics->relayed);
-    nk_registry_counter(registry, "gateway_garbage_frames_total",
+    nk_registry_counter(registry, "gateway_invalid_frames_total",
                         "Total number of received frames that were dropped as invalid.",
                         &metrics->invalid_frames);
 }

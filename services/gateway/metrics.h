@@ -1,6 +1,6 @@
 #pragma once
 
-/* The gateway's request metrics. deploy/README.md describes them for operators. */
+/* The gateway's request metrics.  */
 
 #include "common/observe/observe.h"
 #include "services/gateway/gateway.h"

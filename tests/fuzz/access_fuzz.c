@@ -129,7 +129,7 @@ static void try_frames(struct nk_bytes bytes)
     feed_frames(&whole, bytes, bytes.size);
     feed_frames(&chunked, bytes, 1 + bytes.data[0] % 16);
     NK_ASSERT(whole.violation == chunked.violation);
-    NK_ASSERT(whole.idle_count == chunked.idle_count);
+    NK_ASSERT(whole.non_request_count == chunked.non_request_count);
     NK_ASSERT(whole.cost_bytes == chunked.cost_bytes);
 }
 

@@ -96,7 +96,7 @@ static void check_request(enum gateway_op op, struct nk_bytes data)
         check_condition(&parts, &request);
         check_message(&request, rest);
     }
-    struct http_outcome outcome;
+    struct http_result outcome;
     (void)http_message_read(op, data, &outcome);
 }
 

@@ -193,7 +193,7 @@ class Inside(Closed):
         self.expect_kept_out(*former.secret)
         self.expect_kept_out()
         former.ca = self.keys.ca
-        self.assertIn("not the secret", former.ctl(self.node, "user", "list").stderr)
+        self.assertIn("secret does not match", former.ctl(self.node, "user", "list").stderr)
         self.keys.user(self.node, "list")
 
     def record(self):
@@ -323,8 +323,9 @@ class Greed(Closed):
         plain = harness.Node(harness.make_directory("plain"), keep_ports=True).start()
         self.addCleanup(plain.kill)
         for self.node, tls in ((self.node, True), (plain, False)):
-            for frames, reason in ((endless, "does not end"), (resets, "bring no call"),
-                                   (h2.begin(0x7FFFFFFE, h2.PUT), "an even number")):
+            for frames, reason in ((endless, "exceeds the size or frame limit"),
+                                   (resets, "without request data"),
+                                   (h2.begin(0x7FFFFFFE, h2.PUT), "an even stream ID")):
                 self.assertTrue(is_ended(self.open(self.node.rpc_port, tls), beginning + frames))
                 self.expect_told(reason)
 
@@ -370,7 +371,7 @@ class Greed(Closed):
                 link.sendall(piece)
                 window -= data_bytes
 
-    def expect_bounded(self, connections, pieces, reason="take too much memory"):
+    def expect_bounded(self, connections, pieces, reason="exceed the memory limit"):
         before = refusals(self.node, "limit")
         with contextlib.ExitStack() as links, self.served():
             for _ in range(connections):
@@ -394,7 +395,7 @@ class Greed(Closed):
 
     def test_unauthenticated_streams_are_limited(self):
         watches = h2.many(1000, lambda stream: h2.call(stream, h2.HEALTH_WATCH, h2.message(b"")))
-        self.expect_bounded(3, [(watches, 5000)], "streams of health")
+        self.expect_bounded(3, [(watches, 5000)], "health and reflection streams")
 
     def test_a_client_that_reads_nothing_and_resets_its_calls(self):
         """While the responses are blocked, gRPC runs handshakes on multiple threads."""
@@ -421,7 +422,7 @@ class Greed(Closed):
         with self.assertRaises((ConnectionError, ssl.SSLError)):
             for _ in range(150):
                 call_and_reset()
-        self.expect_told("take too much memory")
+        self.expect_told("exceed the memory limit")
 
     def test_partial_handshake_uses_no_cpu(self):
         def seconds():
@@ -439,7 +440,7 @@ class Greed(Closed):
                      lambda stream: h2.begin(stream, h2.WATCH)):
             self.assertTrue(is_ended(self.open(self.node.rpc_port, tls=True), h2.PREFACE
                                      + h2.frame(h2.SETTINGS, 0, 0) + h2.many(5000, make)))
-        self.expect_told("does not keep to the limits")
+        self.expect_told("exceeded the limits")
         self.assertEqual(refusals(self.node, "limit"), 2)
 
     def test_reserved_grpc_headers_do_not_crash_the_gateway(self):

@@ -180,7 +180,7 @@ class Commands(Test):
         node = self.start(*self.keys.secret)
         self.expect_error(self.keys.ctl(node, "user", "add", "first", "--admin", as_holder=False),
                           2, "anonymous may not administer users")
-        self.expect_error(Keys().ctl(node, "user", "list"), 2, "not the secret of this cluster")
+        self.expect_error(Keys().ctl(node, "user", "list"), 2, "the cluster secret does not match")
         token = self.keys.user(node, "add", "shop", "--read", "a", "--read", "", "--write", "a\tb")
         self.assertRegex(token, "^nk_[0-9a-f]{64}$")
         self.assertEqual([line.split() for line in self.keys.user(node, "list").splitlines()],

@@ -67,7 +67,7 @@ struct source {
 
     /* Set after an existing object was found to be corrupt. No objects are then reused for this
      * shard. */
-    bool rewrites;
+    bool rewrite_objects;
 };
 
 struct backup {
@@ -94,7 +94,7 @@ struct backup {
     uint8_t manifest_sha256[ARCHIVE_HASH_BYTES];
     struct gc gc;
     struct throttle *throttle;
-    uint32_t seconds;
+    uint32_t elapsed_seconds;
 };
 
 /* The state of a task that copies one shard. */
@@ -107,13 +107,13 @@ struct copy {
     size_t file;
 
     /* The number of files that have been verified. */
-    size_t checked;
+    size_t verified_count;
 
     /* The part of the current object that has been received. */
     struct nk_buf data;
     struct transfer transfer;
     struct archive_object object;
-    bool was_put;
+    bool uploaded;
     struct archive_tree *tree;
 };
 
@@ -329,7 +329,7 @@ static const struct archive_reusable_object *reusable_object(const struct task *
 
 static bool is_usable(const struct task *task, const archived_file *file)
 {
-    bool usable = !source_of(task)->rewrites;
+    bool usable = !source_of(task)->rewrite_objects;
     for (size_t i = 0; i < file->n_objects && usable; i++) {
         const struct archive_reusable_object *found =
             reusable_object(task, file->objects[i]->sha256.data);
@@ -426,27 +426,27 @@ static void handle_checkpoint(struct task *task)
         try_next_replica(task);
         return;
     }
-    const Norikv__Internal__V1__HeldCheckpoint *held =
+    const Norikv__Internal__V1__HeldCheckpoint *checkpoint =
         task_response(task, &norikv__internal__v1__held_checkpoint__descriptor);
-    if (held == NULL) {
+    if (checkpoint == NULL) {
         return;
     }
     Norikv__V1__BackupShard summary = NORIKV__V1__BACKUP_SHARD__INIT;
     summary.id = shard_of(task);
     summary.node_id = copy->node_id;
-    summary.term = held->term;
-    summary.index = held->index;
-    summary.files = (uint32_t)held->n_files;
-    for (size_t i = 0; i < held->n_files; i++) {
-        summary.bytes += held->files[i]->size;
+    summary.term = checkpoint->term;
+    summary.index = checkpoint->index;
+    summary.files = (uint32_t)checkpoint->n_files;
+    for (size_t i = 0; i < checkpoint->n_files; i++) {
+        summary.bytes += checkpoint->files[i]->size;
     }
     archived_shard entry = NORIKV__INTERNAL__V1__ARCHIVED_SHARD__INIT;
     entry.summary = &summary;
-    entry.replica = held->replica;
-    entry.history = held->index == copy->point->index ? copy->point->history : 0;
-    entry.files = held->files;
-    entry.n_files = held->n_files;
-    source_of(task)->checkpoint = held->id;
+    entry.replica = checkpoint->replica;
+    entry.history = checkpoint->index == copy->point->index ? copy->point->history : 0;
+    entry.files = checkpoint->files;
+    entry.n_files = checkpoint->n_files;
+    source_of(task)->checkpoint = checkpoint->id;
     set_entry(task, &entry, false);
 }
 
@@ -533,7 +533,7 @@ static void take_checkpoint(struct task *task)
 static void renew_checkpoints(struct job *job)
 {
     struct backup *backup = job->state;
-    if (++backup->seconds % RENEW_INTERVAL_S == 0 && job->record->stage == STAGE_COPY) {
+    if (++backup->elapsed_seconds % RENEW_INTERVAL_S == 0 && job->record->stage == STAGE_COPY) {
         notify_all_shardhosts(job, SHARD_OP(KEEP_CHECKPOINTS));
     }
 }
@@ -595,8 +595,8 @@ static void store_run(struct task *task)
     archive_hash(nk_buf_bytes(&copy->data), copy->object.sha256);
     const struct archive_reusable_object *found = reusable_object(task, copy->object.sha256);
     copy->object.operation = found != NULL ? found->operation : task->job->operation->id;
-    copy->was_put = found == NULL || !found->usable || source_of(task)->rewrites;
-    if (copy->was_put && (task->err = check_space(task->job->admin, &task->reason)) == NK_OK) {
+    copy->uploaded = found == NULL || !found->usable || source_of(task)->rewrite_objects;
+    if (copy->uploaded && (task->err = check_space(task->job->admin, &task->reason)) == NK_OK) {
         task->err =
             archive_object_put(archive, &copy->object, nk_buf_bytes(&copy->data), &task->reason);
     }
@@ -611,7 +611,7 @@ static void handle_object_stored(struct task *task)
 {
     struct copy *copy = task->state;
     throttle_end_target_job(throttle_of(task), &copy->transfer,
-                            task->err == NK_OK && copy->was_put);
+                            task->err == NK_OK && copy->uploaded);
     if (!task_succeeded(task)) {
         return;
     }
@@ -620,7 +620,7 @@ static void handle_object_stored(struct task *task)
     object.operation = copy->object.operation;
     archived_file *file = file_of(task);
     message_append(&file->objects, &file->n_objects, message_copy(&object.base));
-    if (copy->was_put) {
+    if (copy->uploaded) {
         task->job->operation->bytes += copy->data.size;
         backup_count_copied_bytes(task->job->admin, copy->data.size);
     }
@@ -690,7 +690,7 @@ static void read_back_run(struct task *task)
                                       &copy->tree, &task->reason);
     } else {
         task->err =
-            archive_tree_check(copy->tree, entry->files[copy->checked]->name, &task->reason);
+            archive_tree_check(copy->tree, entry->files[copy->verified_count]->name, &task->reason);
     }
 }
 
@@ -708,7 +708,7 @@ static void handle_read_back(struct task *task);
 static void start_read_back(struct task *task)
 {
     struct copy *copy = task->state;
-    uint64_t size = source_of(task)->entry->files[copy->checked]->size;
+    uint64_t size = source_of(task)->entry->files[copy->verified_count]->size;
     if (throttle_begin_target_job(throttle_of(task), task,
                                   (size_t)nk_min_u64(size, ARCHIVE_OBJECT_BYTES), &copy->transfer,
                                   start_read_back)) {
@@ -720,7 +720,7 @@ static void start_read_back(struct task *task)
 static void begin_read_back(struct task *task)
 {
     const struct copy *copy = task->state;
-    uint64_t size = source_of(task)->entry->files[copy->checked]->size;
+    uint64_t size = source_of(task)->entry->files[copy->verified_count]->size;
     if (throttle_admit(throttle_of(task), task, size / 4, begin_read_back)) {
         start_read_back(task);
     }
@@ -732,11 +732,11 @@ static void handle_read_back(struct task *task)
     struct source *source = source_of(task);
     throttle_end_target_job(throttle_of(task), &copy->transfer, false);
     if (task->err == NK_CORRUPT) {
-        request_chunk(task, source->entry->files[copy->checked], true, handle_replica_check);
+        request_chunk(task, source->entry->files[copy->verified_count], true, handle_replica_check);
         return;
     }
-    if (task->err == NK_NOT_FOUND && !source->rewrites) {
-        source->rewrites = true;
+    if (task->err == NK_NOT_FOUND && !source->rewrite_objects) {
+        source->rewrite_objects = true;
         try_next_replica(task);
         return;
     }
@@ -744,10 +744,10 @@ static void handle_read_back(struct task *task)
         return;
     }
     do {
-        copy->checked++;
-    } while (copy->checked < source->entry->n_files &&
-             previous_file(task, source->entry->files[copy->checked]) != NULL);
-    if (copy->checked < source->entry->n_files) {
+        copy->verified_count++;
+    } while (copy->verified_count < source->entry->n_files &&
+             previous_file(task, source->entry->files[copy->verified_count]) != NULL);
+    if (copy->verified_count < source->entry->n_files) {
         begin_read_back(task);
     } else {
         drop_checkpoint(task);
@@ -761,10 +761,10 @@ static void copy_next(struct task *task)
     archived_shard *entry = source_of(task)->entry;
     for (; copy->file < entry->n_files; copy->file++) {
         archived_file *file = file_of(task);
-        const archived_file *same = file->n_objects == 0 ? previous_file(task, file) : NULL;
-        if (same != NULL) {
+        const archived_file *previous = file->n_objects == 0 ? previous_file(task, file) : NULL;
+        if (previous != NULL) {
             message_free(file);
-            entry->files[copy->file] = message_copy(&same->base);
+            entry->files[copy->file] = message_copy(&previous->base);
         } else if (file->n_objects * ARCHIVE_OBJECT_BYTES < file->size) {
             /* Each object is transferred twice, because it is read back after it is written. */
             task_pace(task, 2 * object_size(file), begin_object);
@@ -778,7 +778,7 @@ static void copy_checkpoint(struct task *task)
 {
     struct copy *copy = task->state;
     copy->file = 0;
-    copy->checked = 0;
+    copy->verified_count = 0;
     if (!source_of(task)->complete) {
         copy_next(task);
     }
@@ -1002,11 +1002,11 @@ static void collect_garbage(struct task *task)
     const Norikv__V1__Schedule *schedule =
         schedules_find(task->job->admin, task->job->operation->schedule);
     backup->gc.schedule = schedule != NULL ? message_copy(&schedule->base) : NULL;
-    backup->gc.sweeps = true;
+    backup->gc.sweep = true;
     task_run_on_worker(task, collect_garbage_run, record_gc_result);
 }
 
-static void record_discarding(struct task *task)
+static void record_discard(struct task *task)
 {
     ownership_record(task, task_finish);
 }
@@ -1015,9 +1015,9 @@ static void discard_backup(struct task *task)
 {
     struct backup *backup = task->job->state;
     notify_all_shardhosts(task->job, SHARD_OP(DROP_CHECKPOINTS));
-    backup->gc.removed = task->job->operation->backup_id;
-    backup->gc.sweeps = true;
-    task_run_on_worker(task, collect_garbage_run, record_discarding);
+    backup->gc.backup_to_delete = task->job->operation->backup_id;
+    backup->gc.sweep = true;
+    task_run_on_worker(task, collect_garbage_run, record_discard);
 }
 
 static void release_copy_task(struct task *task)

@@ -11,11 +11,11 @@
 #define DAYS_MAX        (40 * 366)
 #define EVERY           "@every "
 
-static bool consume_char(const char **at, char wanted)
+static bool consume_char(const char **at, char expected)
 {
-    bool is_there = **at == wanted;
-    *at += is_there;
-    return is_there;
+    bool found = **at == expected;
+    *at += found;
+    return found;
 }
 
 static bool parse_cron_number(const char **at, uint64_t *out)

@@ -39,7 +39,8 @@ static enum nk_err remove_expired(struct task *task, struct gc *gc)
     return err;
 }
 
-/* Removes nothing while deletion is suspended. The inspection before the sweep reports that. */
+/* Deletes the selected backups. Nothing is deleted while deletion is suspended. The check before
+ * the sweep reports the suspension. */
 static enum nk_err remove_backups(struct task *task, struct gc *gc)
 {
     struct ownership *ownership = task->job->admin->ownership;
@@ -48,8 +49,8 @@ static enum nk_err remove_backups(struct task *task, struct gc *gc)
         nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
         return NK_OK;
     }
-    if (err == NK_OK && gc->removed != NULL) {
-        err = ownership_remove_backup(ownership, gc->removed, &task->reason);
+    if (err == NK_OK && gc->backup_to_delete != NULL) {
+        err = ownership_remove_backup(ownership, gc->backup_to_delete, &task->reason);
     }
     return err == NK_OK && gc->schedule != NULL ? remove_expired(task, gc) : err;
 }
@@ -59,11 +60,11 @@ void gc_run(struct task *task, struct gc *gc)
     struct ownership *ownership = task->job->admin->ownership;
     struct archive_catalog catalog = {0};
     enum nk_err err =
-        gc->removed != NULL || gc->schedule != NULL ? remove_backups(task, gc) : NK_OK;
+        gc->backup_to_delete != NULL || gc->schedule != NULL ? remove_backups(task, gc) : NK_OK;
     if (err == NK_OK) {
         err = ownership_read_catalog(ownership, &catalog, &task->reason);
     }
-    gc->counted = err == NK_OK;
+    gc->has_good_backup_result = err == NK_OK;
     uint64_t published_through = gc->published_through;
     for (size_t i = 0; i < catalog.count; i++) {
         const Norikv__V1__Backup *backup = catalog.backups[i];
@@ -80,10 +81,10 @@ void gc_run(struct task *task, struct gc *gc)
     /* This inspection follows the removal of the manifests. Another writer that claims the
      * directory after it cannot see those manifests, so it does not reuse their objects. */
     if (err == NK_OK) {
-        err = gc->sweeps ? ownership_check_deletion(ownership, &task->reason)
-                         : ownership_inspect(ownership, &task->reason);
+        err = gc->sweep ? ownership_check_deletion(ownership, &task->reason)
+                        : ownership_inspect(ownership, &task->reason);
     }
-    if (err == NK_OK && gc->sweeps) {
+    if (err == NK_OK && gc->sweep) {
         err = archive_sweep(ownership_archive(ownership), &catalog,
                             ownership_sweep_limit(ownership, published_through), &task->reason);
     }
@@ -96,7 +97,7 @@ void gc_record(struct task *task, const struct gc *gc, task_function *next)
     Norikv__Internal__V1__AdminState *record = admin_state(task->job->admin);
 
     /* These fields are saved together with the result of the operation. */
-    if (gc->counted) {
+    if (gc->has_good_backup_result) {
         record->good_backup_ms = gc->good_backup_ms;
         record->good_backup_bytes = gc->good_backup_bytes;
     }
@@ -155,7 +156,8 @@ static void delete_run(struct task *task)
 {
     struct gc *gc = task->job->state;
     const char *id = task->job->operation->backup_id;
-    *gc = (struct gc){.removed = id, .published_through = archive_operation_of(id), .sweeps = true};
+    *gc = (struct gc){
+        .backup_to_delete = id, .published_through = archive_operation_of(id), .sweep = true};
     gc_run(task, gc);
 }
 

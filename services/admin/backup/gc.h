@@ -7,26 +7,27 @@
 
 struct gc {
     /* The ID of a backup to delete, or NULL. */
-    const char *removed;
+    const char *backup_to_delete;
 
     /* The schedule whose retention policy to apply, or NULL. The caller owns it. */
     Norikv__V1__Schedule *schedule;
-    bool sweeps;
+    bool sweep;
 
-    /* The operation that created `removed` if that backup was published, and otherwise 0. */
+    /* The operation that created `backup_to_delete` if that backup was published, and otherwise
+     * 0. */
     uint64_t published_through;
 
     /* The remaining fields are results. */
     size_t expired_count;
 
     /* Set if the two fields below are valid. */
-    bool counted;
+    bool has_good_backup_result;
     uint64_t good_backup_ms;
     uint64_t good_backup_bytes;
 };
 
 /* Deletes the selected backups, sweeps unreferenced objects, and finds the last good backup. Sets
- * task->err and task->reason. With `sweeps`, the error is NK_CONFLICT if deletion is suspended.
+ * task->err and task->reason. With `sweep`, the error is NK_CONFLICT if deletion is suspended.
  * Runs on a worker thread. */
 void gc_run(struct task *task, struct gc *gc);
 

@@ -34,8 +34,8 @@ static void open_guarded_target(struct backup_manager *manager)
                    admin->config->data_dir, admin->config->node_id);
     manager->local_directory.fs = admin->env->fs;
     manager->local_directory.path = "backups";
-    manager->local_directory.shown = manager->local_name;
-    manager->local_directory.creates = true;
+    manager->local_directory.display_name = manager->local_name;
+    manager->local_directory.create_if_missing = true;
     manager->local_directory.nonce = admin->env->random_seed;
     struct nk_target unguarded = admin->env->target;
     if (unguarded.ops == NULL) {

@@ -57,11 +57,11 @@ struct ownership {
 
     /* The state of ownership_claim and ownership_record. */
     struct archive abandoned;
-    bool publishes;
+    bool publish;
     task_function *after_claim;
     task_function *after_record;
-    enum nk_err outcome;
-    char outcome_reason[ADMIN_TEXT_SIZE];
+    enum nk_err saved_err;
+    char saved_reason[ADMIN_TEXT_SIZE];
 };
 
 /* ---- The record ---- */
@@ -75,7 +75,7 @@ static size_t find_backup(const ownership_message *record, const char *id)
     return at;
 }
 
-static void forget_backup(ownership_message *record, size_t at)
+static void remove_backup_id(ownership_message *record, size_t at)
 {
     nk_free(record->backups[at]);
     memmove(record->backups + at, record->backups + at + 1,
@@ -91,7 +91,7 @@ static void add_backup(ownership_message *record, const char *id)
     if (record->n_backups > NAMED_BACKUPS_MAX) {
         record->unnamed_through =
             nk_max_u64(record->unnamed_through, archive_operation_of(record->backups[0]));
-        forget_backup(record, 0);
+        remove_backup_id(record, 0);
     }
 }
 
@@ -117,7 +117,7 @@ static ownership_message *derive_record(const Norikv__Internal__V1__AdminState *
     return record;
 }
 
-/* Returns the loaded admin state, creating it if necessary, or NULL during a rolling upgrade. */
+/* Returns the ownership record, creating it if necessary, or NULL during a rolling upgrade. */
 static ownership_message *writable_record(struct admin *admin)
 {
     Norikv__Internal__V1__AdminState *state = admin_state(admin);
@@ -298,7 +298,7 @@ enum nk_err ownership_remove_backup(struct ownership *ownership, const char *id,
 
 /* Returns a number that a copy of the cluster does not generate. The clock distinguishes two
  * processes that were resumed from one memory snapshot. */
-static uint64_t draw_token(const struct admin *admin, uint64_t salt)
+static uint64_t generate_token(const struct admin *admin, uint64_t salt)
 {
     uint8_t input[24];
     nk_put_u64(input, admin_state(admin)->serial);
@@ -311,8 +311,8 @@ static void move_to_new_directory(struct admin *admin)
 {
     Norikv__Internal__V1__AdminState *state = admin_state(admin);
     uint8_t directory[ARCHIVE_DIRECTORY_ID_BYTES];
-    nk_put_u64(directory, draw_token(admin, 1));
-    nk_put_u64(directory + 8, draw_token(admin, 2));
+    nk_put_u64(directory, generate_token(admin, 1));
+    nk_put_u64(directory + 8, generate_token(admin, 2));
     ownership_message record = NORIKV__INTERNAL__V1__BACKUP_OWNERSHIP__INIT;
     record.directory = (ProtobufCBinaryData){sizeof directory, directory};
     message_free(state->ownership);
@@ -325,9 +325,9 @@ static void finish_recording(struct task *task)
 {
     struct ownership *ownership = task->job->admin->ownership;
     ownership_refresh(ownership, task->job->admin);
-    task->err = ownership->outcome;
+    task->err = ownership->saved_err;
     nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
-    nk_text_add(&task->reason, ownership->outcome_reason);
+    nk_text_add(&task->reason, ownership->saved_reason);
     ownership->after_record(task);
 }
 
@@ -363,7 +363,7 @@ static void report_second_writer(struct task *task)
         return;
     }
     ownership->abandoned = ownership->archive;
-    ownership->notice = draw_token(admin, 3);
+    ownership->notice = generate_token(admin, 3);
     task_run_on_worker(task, write_notice_run, notice_written);
 }
 
@@ -372,8 +372,8 @@ void ownership_record(struct task *task, task_function *next)
     struct admin *admin = task->job->admin;
     struct ownership *ownership = task->job->admin->ownership;
     ownership->after_record = next;
-    ownership->outcome = task->err;
-    memcpy(ownership->outcome_reason, task->reason_memory, sizeof ownership->outcome_reason);
+    ownership->saved_err = task->err;
+    memcpy(ownership->saved_reason, task->reason_memory, sizeof ownership->saved_reason);
     ownership_message *record = writable_record(admin);
     if (record != NULL) {
         record->confirmed_token = ownership->confirmed_token;
@@ -382,7 +382,7 @@ void ownership_record(struct task *task, task_function *next)
         const char *id = (const char *)ownership->removed.data + at;
         size_t position = find_backup(record, id);
         if (position < record->n_backups) {
-            forget_backup(record, position);
+            remove_backup_id(record, position);
         }
         locations_remove(admin, id);
         at += strlen(id) + 1;
@@ -417,8 +417,8 @@ static void claim_run(struct task *task)
     struct ownership *ownership = task->job->admin->ownership;
     const ownership_message *record = ownership->record;
     enum nk_err err = NK_OK;
-    bool claims = ownership->uses_tokens && record->n_tokens > 0;
-    for (size_t i = 0; i < NK_COUNT_OF(rounds) && claims && err == NK_OK &&
+    bool should_claim = ownership->uses_tokens && record->n_tokens > 0;
+    for (size_t i = 0; i < NK_COUNT_OF(rounds) && should_claim && err == NK_OK &&
                        ownership->finding != FINDING_DISPLACED;
          i++) {
         uint64_t token = record->tokens[record->n_tokens - 1];
@@ -438,7 +438,7 @@ static void claim_recorded(struct task *task)
     }
 }
 
-static void claim_ended(struct task *task)
+static void finish_claim(struct task *task)
 {
     struct admin *admin = task->job->admin;
     if (task->err == NK_OK && admin->ownership->finding != FINDING_DISPLACED) {
@@ -459,7 +459,7 @@ static void token_saved(struct task *task)
     enum finding finding = ownership->finding;
     ownership_refresh(ownership, task->job->admin);
     ownership->finding = finding;
-    task_run_on_worker(task, claim_run, claim_ended);
+    task_run_on_worker(task, claim_run, finish_claim);
 }
 
 /* The token reaches the admin state before it reaches the target, so that the next admin process
@@ -469,7 +469,7 @@ static void save_new_token(struct task *task)
     struct job *job = task->job;
     const struct ownership *ownership = job->admin->ownership;
     if (task->err != NK_OK || ownership->finding == FINDING_DISPLACED) {
-        claim_ended(task);
+        finish_claim(task);
         return;
     }
     ownership_message *record = writable_record(job->admin);
@@ -481,9 +481,9 @@ static void save_new_token(struct task *task)
         }
         record->tokens =
             nk_realloc(record->tokens, (record->n_tokens + 1) * sizeof *record->tokens);
-        record->tokens[record->n_tokens++] = draw_token(job->admin, 0);
+        record->tokens[record->n_tokens++] = generate_token(job->admin, 0);
         record->written_through = job->operation->id;
-        if (ownership->publishes) {
+        if (ownership->publish) {
             add_backup(record, job->operation->backup_id);
         }
     }
@@ -497,11 +497,11 @@ static void inspect_run(struct task *task)
 
 /* The inspection comes first, so that a cluster that was displaced long ago does not disturb the
  * owner, and so that no token is generated while the target is unreadable. */
-void ownership_claim(struct task *task, bool publishes, task_function *next)
+void ownership_claim(struct task *task, bool publish, task_function *next)
 {
     struct ownership *ownership = task->job->admin->ownership;
     ownership_refresh(ownership, task->job->admin);
-    ownership->publishes = publishes;
+    ownership->publish = publish;
     ownership->after_claim = next;
     task_run_on_worker(task, inspect_run, save_new_token);
 }

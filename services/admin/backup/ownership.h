@@ -32,7 +32,7 @@ struct archive ownership_current_archive(const struct admin *admin);
 /* Clears the suspension of deletion. Returns false if deletion was not suspended. */
 bool ownership_resume_deletion(struct admin *admin);
 
-/* ---- For any one thread at a time ---- */
+/* ---- Functions that any thread may call, but not concurrently ---- */
 
 /* Returns the cluster's directory. The pointer is valid until the snapshot is freed. */
 const struct archive *ownership_archive(const struct ownership *ownership);
@@ -64,12 +64,12 @@ NK_MUST_CHECK enum nk_err ownership_remove_backup(struct ownership *ownership, c
  * last operation that is known to have published an owned backup, or 0. */
 uint64_t ownership_sweep_limit(const struct ownership *ownership, uint64_t published_through);
 
-/* ---- For the only task of a step. These functions use admin->ownership. ---- */
+/* ---- Functions for single-task steps, which use admin->ownership ---- */
 
 /* Claims the directory for the running backup, and moves to a new directory if the claim is lost.
- * With `publishes`, also records the backup as owned. If the target fails, the operation fails and
+ * With `publish`, also records the backup as owned. If the target fails, the operation fails and
  * `next` is not called. */
-void ownership_claim(struct task *task, bool publishes, task_function *next);
+void ownership_claim(struct task *task, bool publish, task_function *next);
 
 /* Writes the removed backups and the result of the last inspection to the admin state, then
  * continues with `next`. The outcome in task->err and task->reason is passed on to `next`. */

@@ -9,7 +9,7 @@
 #define MEASUREMENT_AGE_US   NK_US_PER_SEC
 #define RETRY_US             (10 * NK_US_PER_MS)
 
-/* A node is stalled if it has pending requests and completes none for this long. */
+/* A node is stalled if it has pending requests but completes no request for this long. */
 #define STALLED_AFTER_US     NK_US_PER_SEC
 
 /* Work that starts late because of timer granularity may catch up by this much. */
@@ -50,9 +50,9 @@ static uint64_t count_slow_requests(const struct pace *pace)
     return p99_us > 0 ? nk_latencies_count_above(&pace->loaded, p99_us * SLOW_PERCENT / 100) : 0;
 }
 
-/* The percentile of a single cycle is too noisy to steer by. Instead, slow requests beyond the
- * permitted share become a debt, and the rate does not grow until fast requests have repaid it. The
- * share of slow requests over the whole backup therefore stays near the permitted one. */
+/* The percentile of a single cycle is too noisy to control the rate. Instead, slow requests beyond
+ * the permitted share become a debt, and the rate does not grow until fast requests have repaid it.
+ * The share of slow requests over the whole backup therefore stays near the permitted share. */
 static void adjust_rate(struct pace *pace, uint64_t now_us)
 {
     uint64_t count = nk_latencies_count(&pace->loaded);
@@ -177,11 +177,12 @@ uint64_t pace_admit(struct pace *pace, uint64_t bytes, uint64_t now_us)
     if (pace->position < FIRST_COPYING || pace->position == DRAINING) {
         return RETRY_US;
     }
-    if (now_us < pace->paid_us) {
-        return nk_min_u64(pace->paid_us - now_us, RETRY_US);
+    if (now_us < pace->next_admission_us) {
+        return nk_min_u64(pace->next_admission_us - now_us, RETRY_US);
     }
-    pace->paid_us = nk_max_u64(pace->paid_us, now_us - nk_min_u64(now_us, CATCH_UP_US)) +
-                    bytes * NK_US_PER_SEC / pace->rate;
+    pace->next_admission_us =
+        nk_max_u64(pace->next_admission_us, now_us - nk_min_u64(now_us, CATCH_UP_US)) +
+        bytes * NK_US_PER_SEC / pace->rate;
     pace->cycle_bytes += bytes;
     return 0;
 }

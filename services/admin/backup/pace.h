@@ -33,7 +33,7 @@ struct pace_report {
 
 /* The controller's state for one node. The caller owns it and initializes it to zero. */
 struct pace_node {
-    /* When a report last yielded a measurement, or 0 if none has. */
+    /* When a report last yielded a measurement, or 0 if there has been no measurement. */
     uint64_t measured_us;
 
     /* The remaining fields are private. */
@@ -52,11 +52,12 @@ struct pace {
     uint32_t position;
     uint64_t interval_end_us;
 
-    /* When the work that has been admitted is paid for, and its amount in this cycle. */
-    uint64_t paid_us;
+    /* The earliest time at which the rate admits more work, and the bytes admitted in this
+     * cycle. */
+    uint64_t next_admission_us;
     uint64_t cycle_bytes;
 
-    /* Until when the reports of all nodes are recent, and until when clients count as active. */
+    /* The times at which the reports become stale and at which clients stop counting as active. */
     uint64_t measured_until_us;
     uint64_t active_until_us;
 

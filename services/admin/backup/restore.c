@@ -283,12 +283,12 @@ static restore_command command_of(const struct job *job,
 static void send_command(struct task *task, uint32_t shard, const restore_command *command,
                          task_function *next)
 {
-    bool opens = command->step == STEP(OPEN) || command->step == STEP(ABANDON);
+    bool reopens = command->step == STEP(OPEN) || command->step == STEP(ABANDON);
     struct nk_call call = {
         .callee = NK_CALLEE_LEADER,
         .shard = shard,
         .op = SHARD_OP(RESTORE),
-        .patience_us = opens ? UINT64_MAX : JOB_CALL_TIMEOUT_US,
+        .patience_us = reopens ? UINT64_MAX : JOB_CALL_TIMEOUT_US,
     };
     task_call(task, call, &command->base, next);
 }
@@ -587,15 +587,15 @@ static void report_restore_result(struct job *job)
 
 /* Returns the number of shards to reopen after a failure. The shards remain closed if any keys may
  * have been imported, because clients would see incomplete data. */
-static size_t count_abandoned(struct job *job)
+static size_t count_shards_to_reopen(struct job *job)
 {
-    bool wrote = job->record->resumes || job->record->stage > STAGE_CLOSE;
-    if (range_of(job) == NULL && wrote) {
+    bool may_have_imported = job->record->resumes || job->record->stage > STAGE_CLOSE;
+    if (range_of(job) == NULL && may_have_imported) {
         message_set_text(&job->operation->warning,
                          "the cluster rejects clients until you restore the same backup again or "
                          "restart its nodes with empty data directories");
     }
-    return job->record->stage == STAGE_CLOSE && !wrote ? count_shards(job) : 0;
+    return job->record->stage == STAGE_CLOSE && !may_have_imported ? count_shards(job) : 0;
 }
 
 static void abandon_shard(struct task *task)
@@ -646,7 +646,7 @@ static const struct step steps[] = {
 };
 
 static const struct step cleanup[] = {
-    {"opening shards", 0, count_abandoned, SHARDS_PARALLEL, abandon_shard, NULL},
+    {"opening shards", 0, count_shards_to_reopen, SHARDS_PARALLEL, abandon_shard, NULL},
     {0},
 };
 

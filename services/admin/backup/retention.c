@@ -29,11 +29,11 @@ void retention_choose(const Norikv__V1__Schedule *schedule, Norikv__V1__Backup *
     struct rule last = {schedule->keep_last, UINT64_MAX};
     struct rule daily = {schedule->keep_daily, UINT64_MAX};
     struct rule weekly = {schedule->keep_weekly, UINT64_MAX};
-    bool deletes = (last.remaining | daily.remaining | weekly.remaining) != 0;
+    bool has_policy = (last.remaining | daily.remaining | weekly.remaining) != 0;
     for (size_t i = count; i-- > 0;) {
         const Norikv__V1__Backup *backup = backups[i];
         out_expired[i] = false;
-        if (!deletes || strcmp(backup->schedule, schedule->name) != 0) {
+        if (!has_policy || strcmp(backup->schedule, schedule->name) != 0) {
             continue;
         }
         struct rule rules[] = {last, daily, weekly};

@@ -137,10 +137,10 @@ static void enqueue_if_due(struct admin *admin, Norikv__V1__Schedule *schedule, 
         has_unfinished_operation(admin_state(admin), schedule->name)) {
         return;
     }
-    Norikv__Internal__V1__JobRecord *order =
+    Norikv__Internal__V1__JobRecord *job_record =
         job_queue_add(admin, schedule->verify ? KIND(VERIFY) : KIND(BACKUP), 0);
-    if (order != NULL) {
-        message_set_text(&order->operation->schedule, schedule->name);
+    if (job_record != NULL) {
+        message_set_text(&job_record->operation->schedule, schedule->name);
         schedule->next_ms = next_ms;
         schedule->retrying = false;
     }

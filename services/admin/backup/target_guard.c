@@ -87,7 +87,7 @@ struct call {
     /* Whether the current attempt has hung. */
     bool hung;
 
-    /* The most recent error, or "" if there has been none. */
+    /* The most recent error, or "" if no attempt has failed. */
     char last_error[REASON_SIZE];
 };
 
@@ -602,10 +602,10 @@ struct target_guard *target_guard_open(const struct nk_service_context *context,
                       "1 while the backup target returns errors or does not respond.",
                       &guard->degraded_metric);
     nk_registry_gauge(context->metrics, "backup_target_abandoned_calls",
-                      "Calls to the backup target that timed out and have not returned yet.",
+                      "Number of timed-out calls to the backup target that are still running.",
                       &guard->abandoned_metric);
     nk_registry_counter(context->metrics, "backup_target_retries_total",
-                        "Retries of calls to the backup target after a transient error.",
+                        "Total number of retries after transient errors of the backup target.",
                         &guard->retries_metric);
     return guard;
 }

@@ -101,7 +101,7 @@ static struct node *find_or_add_node(struct throttle *throttle, const char *node
 
 /* ---- Client latency ---- */
 
-/* A failed node serves no clients, so its silence must not slow the backup down. */
+/* A failed node serves no clients, so its missing reports must not slow down the backup. */
 static bool is_live_shardhost(const struct nk_cluster_member *member)
 {
     return member->store != 0 && member->state != NK_MEMBER_FAILED;

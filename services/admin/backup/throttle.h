@@ -6,7 +6,7 @@
  * pace.h derives from those measurements. It also limits the bytes in flight from each shardhost
  * and to the target, so that a slow link builds no queue that would delay Raft heartbeats.
  *
- * Each function that takes `retry` either returns a nonzero result, or pauses the task and arranges
+ * Each function that takes `retry` either returns true, or pauses the task and arranges
  * for `retry` to be called. All functions must be called on the event loop thread. */
 
 #include "services/admin/jobs/runner.h"

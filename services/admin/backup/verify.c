@@ -6,7 +6,7 @@
 #include "services/admin/backup/gc.h"
 #include "services/admin/backup/manager.h"
 
-struct checked {
+struct checked_object {
     struct archive_object object;
     size_t size;
     bool corrupt;
@@ -21,8 +21,8 @@ void verifier_deinit(struct verifier *verifier)
     throttle_free(&verifier->throttle);
 }
 
-static struct checked *find_checked_object(const struct verifier *verifier,
-                                           const struct archive_object *object)
+static struct checked_object *find_checked_object(const struct verifier *verifier,
+                                                  const struct archive_object *object)
 {
     return nk_map_get(&verifier->objects, nk_bytes_of(object, sizeof *object));
 }
@@ -32,9 +32,9 @@ static void add_object(void *visitor, uint32_t shard, const struct archive_objec
     (void)shard;
     struct verifier *verifier = visitor;
     if (find_checked_object(verifier, object) == NULL) {
-        struct checked *checked = nk_alloc_zero(1, sizeof *checked);
-        checked->object = *object;
-        (void)nk_map_put(&verifier->objects, nk_bytes_of(object, sizeof *object), checked);
+        struct checked_object *checked_object = nk_alloc_zero(1, sizeof *checked_object);
+        checked_object->object = *object;
+        (void)nk_map_put(&verifier->objects, nk_bytes_of(object, sizeof *object), checked_object);
     }
 }
 
@@ -49,7 +49,7 @@ size_t verifier_count_tasks(struct job *job)
     return ((struct verifier *)job->state)->objects.count;
 }
 
-static struct checked *checked_of(const struct task *task)
+static struct checked_object *checked_object_of(const struct task *task)
 {
     return ((struct verifier *)task->job->state)->objects.entries[task->index].value;
 }
@@ -57,32 +57,33 @@ static struct checked *checked_of(const struct task *task)
 static void read_run(struct task *task)
 {
     const struct verifier *verifier = task->job->state;
-    struct checked *checked = checked_of(task);
-    task->err = archive_object_get(verifier->archive, &checked->object, ARCHIVE_OBJECT_BYTES,
+    struct checked_object *checked_object = checked_object_of(task);
+    task->err = archive_object_get(verifier->archive, &checked_object->object, ARCHIVE_OBJECT_BYTES,
                                    &task->response, &task->reason);
-    checked->size = task->response.size;
+    checked_object->size = task->response.size;
 }
 
 static void wait_for_throttle(struct task *task)
 {
     const struct verifier *verifier = task->job->state;
-    (void)throttle_admit(verifier->throttle, task, checked_of(task)->size, wait_for_throttle);
+    (void)throttle_admit(verifier->throttle, task, checked_object_of(task)->size,
+                         wait_for_throttle);
 }
 
 static void handle_object_read(struct task *task)
 {
     struct verifier *verifier = task->job->state;
-    struct checked *checked = checked_of(task);
+    struct checked_object *checked_object = checked_object_of(task);
     if (task->err == NK_CORRUPT) {
         nk_log_warn(&task->job->admin->env->log, "admin.verify", "corrupt backup object",
                     NK_LOG_TEXT("error", task->reason.data));
-        checked->corrupt = true;
+        checked_object->corrupt = true;
         verifier->corrupt_count++;
     } else if (task_succeeded(task)) {
-        task->job->operation->bytes += checked->size;
+        task->job->operation->bytes += checked_object->size;
     }
     if (verifier->throttle != NULL) {
-        task_pace(task, checked->size, wait_for_throttle);
+        task_pace(task, checked_object->size, wait_for_throttle);
     }
 }
 
@@ -100,8 +101,8 @@ struct search {
 static void mark_corrupt_shard(void *visitor, uint32_t shard, const struct archive_object *object)
 {
     struct search *search = visitor;
-    const struct checked *checked = find_checked_object(search->verifier, object);
-    if (checked != NULL && checked->corrupt) {
+    const struct checked_object *checked_object = find_checked_object(search->verifier, object);
+    if (checked_object != NULL && checked_object->corrupt) {
         search->shards[shard] = true;
         search->found = true;
     }
@@ -145,12 +146,12 @@ struct verify {
     struct gc gc;
 };
 
-static void record_corrupt_backup(struct verify *verify, const char *id, const char *what)
+static void record_corrupt_backup(struct verify *verify, const char *id, const char *problem)
 {
     if (verify->corrupt_backup_count++ == 0) {
         struct nk_text text;
         nk_text_init(&text, verify->first_error, sizeof verify->first_error);
-        nk_text_printf(&text, "%s%s", id, what);
+        nk_text_printf(&text, "%s%s", id, problem);
     }
 }
 
@@ -159,13 +160,13 @@ static void record_corrupt_backup(struct verify *verify, const char *id, const c
 static enum nk_err read_manifests(struct task *task, bool second_pass)
 {
     struct verify *verify = task->job->state;
-    const char *wanted = task->job->operation->backup_id;
+    const char *requested_id = task->job->operation->backup_id;
     enum nk_err err = NK_OK;
     for (size_t i = 0; i < verify->catalog.count && err == NK_OK; i++) {
         const char *id = verify->catalog.backups[i]->id;
-        if (wanted[0] != '\0' ? strcmp(id, wanted) != 0
-                              : !ownership_includes(task->job->admin->ownership,
-                                                    verify->archive.cluster_id, id)) {
+        if (requested_id[0] != '\0' ? strcmp(id, requested_id) != 0
+                                    : !ownership_includes(task->job->admin->ownership,
+                                                          verify->archive.cluster_id, id)) {
             continue;
         }
         struct nk_arena arena;
@@ -218,12 +219,13 @@ static enum nk_err update_corruption_marks(struct task *task)
     const struct verify *verify = task->job->state;
     enum nk_err err = NK_OK;
     for (size_t i = 0; i < verify->verifier.objects.entry_count && err == NK_OK; i++) {
-        const struct checked *checked = verify->verifier.objects.entries[i].value;
+        const struct checked_object *checked_object = verify->verifier.objects.entries[i].value;
         char name[ARCHIVE_NAME_SIZE];
-        archive_object_name(&checked->object, name);
+        archive_object_name(&checked_object->object, name);
         bool marked = nk_map_get(&verify->catalog.corrupt, nk_bytes_of_string(name)) != NULL;
-        if (marked != checked->corrupt) {
-            err = archive_object_mark(&verify->archive, name, checked->corrupt, &task->reason);
+        if (marked != checked_object->corrupt) {
+            err =
+                archive_object_mark(&verify->archive, name, checked_object->corrupt, &task->reason);
         }
     }
     return err;

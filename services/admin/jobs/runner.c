@@ -101,7 +101,7 @@ void *task_response(struct task *task, const ProtobufCMessageDescriptor *type)
     return response;
 }
 
-static struct nk_call to_leader(uint32_t shard, Norikv__Internal__V1__ShardOp op)
+static struct nk_call make_leader_call(uint32_t shard, Norikv__Internal__V1__ShardOp op)
 {
     return (struct nk_call){
         .callee = NK_CALLEE_LEADER, .shard = shard, .op = op, .patience_us = JOB_CALL_TIMEOUT_US};
@@ -111,7 +111,7 @@ static void request_read_point(struct task *task)
 {
     Norikv__Internal__V1__ReadPointRequest request = NORIKV__INTERNAL__V1__READ_POINT_REQUEST__INIT;
     request.find_keys = task->read_point.find_keys;
-    task_call(task, to_leader(task->read_point.shard, SHARD_OP(READ_POINT)), &request.base,
+    task_call(task, make_leader_call(task->read_point.shard, SHARD_OP(READ_POINT)), &request.base,
               task->read_point.next);
 }
 
@@ -119,8 +119,8 @@ static void get_system_key(struct task *task, char *key, task_function *next)
 {
     Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
     get.key = (ProtobufCBinaryData){strlen(key), (uint8_t *)key};
-    task_call(task, to_leader(task->job->admin->identity.total_shards, SHARD_OP(GET)), &get.base,
-              next);
+    task_call(task, make_leader_call(task->job->admin->identity.total_shards, SHARD_OP(GET)),
+              &get.base, next);
 }
 
 /* A missing key results in an empty GetResponse. */
@@ -497,7 +497,7 @@ bool job_uses_worker(const struct job *job)
 
 void job_detach(struct job *job)
 {
-    /* A admin state that has a record never has epoch 0. */
+    /* A loaded admin state never has epoch 0. */
     job->epoch = 0;
 }
 
@@ -571,8 +571,8 @@ bool job_tick(struct job *job, uint64_t *next_us)
         job->halting = true;
         return run_tasks(job, next_us);
     }
-    if (job->kind->each_second != NULL && admin_now_us(admin) >= job->second_us) {
-        job->second_us = admin_now_us(admin) + NK_US_PER_SEC;
+    if (job->kind->each_second != NULL && admin_now_us(admin) >= job->next_second_us) {
+        job->next_second_us = admin_now_us(admin) + NK_US_PER_SEC;
         job->kind->each_second(job);
     }
     while (job->step->name != NULL) {

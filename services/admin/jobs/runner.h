@@ -99,7 +99,7 @@ struct job {
     size_t worker_count;
     struct nk_list tasks;
     uint64_t paced_until_us;
-    uint64_t second_us;
+    uint64_t next_second_us;
 };
 
 struct task {

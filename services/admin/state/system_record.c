@@ -25,7 +25,7 @@ struct system_record {
     uint64_t completed_ticket;
 
     struct nk_call call;
-    bool calling;
+    bool call_in_progress;
     struct nk_buf request;
     uint64_t retry_us;
 
@@ -65,10 +65,10 @@ static void replace_value(struct system_record *record, ProtobufCMessage *value)
 
 void system_record_unload(struct system_record *record)
 {
-    if (record->calling) {
+    if (record->call_in_progress) {
         nk_call_cancel(&record->call);
     }
-    record->calling = false;
+    record->call_in_progress = false;
     record->write_rejected = false;
     record->completed_ticket = record->last_ticket;
     replace_value(record, NULL);
@@ -146,7 +146,7 @@ static void handle_record_response(struct nk_call *call, enum nk_err err, const 
     (void)text;
     struct system_record *record = NK_CONTAINER_OF(call, struct system_record, call);
     bool progressed = false;
-    record->calling = false;
+    record->call_in_progress = false;
     if (err == NK_OK && call->op == SHARD_OP(GET)) {
         Norikv__V1__GetResponse *found =
             norikv__v1__get_response__unpack(NULL, response.size, response.data);
@@ -180,13 +180,13 @@ static void call_system_shard(struct system_record *record, Norikv__Internal__V1
         .patience_us = CALL_TIMEOUT_US,
         .done = handle_record_response,
     };
-    record->calling = true;
+    record->call_in_progress = true;
     nk_call_begin(record->admin->calls, &record->call);
 }
 
 uint64_t system_record_tick(struct system_record *record)
 {
-    if (record->calling || record->completed_ticket == record->last_ticket) {
+    if (record->call_in_progress || record->completed_ticket == record->last_ticket) {
         return UINT64_MAX;
     }
     if (admin_now_us(record->admin) < record->retry_us) {

@@ -86,7 +86,7 @@ static void clear_users(Norikv__V1__User ***users, size_t *count)
     }
 }
 
-/* Replaces whatever an interrupted migration may have left under the users key. */
+/* Copies the users to the users key, overwriting any value from an interrupted migration. */
 static void copy_users(struct user_store *store, const Norikv__Internal__V1__AdminState *state)
 {
     Norikv__Internal__V1__UserList *list = system_record_value(store->record);

@@ -68,11 +68,11 @@ static enum nk_err encode_user(const user_message *user, struct nk_buf *response
 
 static bool prefixes_are_valid(const ProtobufCBinaryData *prefixes, size_t count)
 {
-    bool fit = count <= PREFIXES_MAX;
+    bool valid = count <= PREFIXES_MAX;
     for (size_t i = 0; i < count; i++) {
-        fit = fit && prefixes[i].len <= NK_KEY_BYTES_MAX;
+        valid = valid && prefixes[i].len <= NK_KEY_BYTES_MAX;
     }
-    return fit;
+    return valid;
 }
 
 static enum nk_err validate_user(const user_message *user, struct nk_text *reason)

@@ -17,27 +17,27 @@ struct admin_proxy {
 
 struct admin_call {
     struct nk_call call;
-    struct admin_proxy *admin;
+    struct admin_proxy *proxy;
     struct gateway_request *request;
     struct nk_buf message;
 };
 
-void admin_proxy_open(const struct admin_proxy_options *options, struct admin_proxy **out_admin)
+void admin_proxy_open(const struct admin_proxy_options *options, struct admin_proxy **out_proxy)
 {
-    struct admin_proxy *admin = nk_alloc_zero(1, sizeof *admin);
-    admin->options = *options;
-    nk_prng_init(&admin->prng, options->random_seed);
-    *out_admin = admin;
+    struct admin_proxy *proxy = nk_alloc_zero(1, sizeof *proxy);
+    proxy->options = *options;
+    nk_prng_init(&proxy->prng, options->random_seed);
+    *out_proxy = proxy;
 }
 
-void admin_proxy_close(struct admin_proxy **admin)
+void admin_proxy_close(struct admin_proxy **proxy)
 {
-    NK_ASSERT((*admin)->count == 0);
-    nk_free(*admin);
-    *admin = NULL;
+    NK_ASSERT((*proxy)->count == 0);
+    nk_free(*proxy);
+    *proxy = NULL;
 }
 
-static void complete_request(struct admin_proxy *admin, struct gateway_request *request,
+static void complete_request(struct admin_proxy *proxy, struct gateway_request *request,
                              enum nk_err err, const char *message)
 {
     struct nk_text text;
@@ -45,49 +45,49 @@ static void complete_request(struct admin_proxy *admin, struct gateway_request *
     nk_text_add(&text, message);
     gateway_utf8_sanitize(request->text);
     request->err = err;
-    admin->options.ended(admin->options.ctx, request);
+    proxy->options.completed(proxy->options.ctx, request);
 }
 
 static void free_admin_call(struct admin_call *call)
 {
-    call->admin->count--;
+    call->proxy->count--;
     call->request->entry = NULL;
     nk_buf_deinit(&call->message);
     nk_free(call);
 }
 
-static void handle_admin_response(struct nk_call *ended, enum nk_err err, const char *text,
+static void handle_admin_response(struct nk_call *rpc, enum nk_err err, const char *text,
                                   struct nk_bytes response)
 {
-    struct admin_call *call = NK_CONTAINER_OF(ended, struct admin_call, call);
-    struct admin_proxy *admin = call->admin;
+    struct admin_call *call = NK_CONTAINER_OF(rpc, struct admin_call, call);
+    struct admin_proxy *proxy = call->proxy;
     struct gateway_request *request = call->request;
     free_admin_call(call);
     request->response = response;
     /* The client returns NK_UNAVAILABLE after the deadline, and NK_CANCELLED during shutdown. */
-    complete_request(admin, request,
+    complete_request(proxy, request,
                      err == NK_UNAVAILABLE ? NK_EXPIRED
                      : err == NK_CANCELLED ? NK_UNAVAILABLE
                                            : err,
                      text);
 }
 
-void admin_proxy_accept(struct admin_proxy *admin, struct gateway_request *request, uint64_t now_us)
+void admin_proxy_accept(struct admin_proxy *proxy, struct gateway_request *request, uint64_t now_us)
 {
     if (request->message.size > REQUEST_BYTES_MAX) {
-        complete_request(admin, request, NK_TOO_LARGE, "the request exceeds 16384 bytes");
+        complete_request(proxy, request, NK_TOO_LARGE, "the request exceeds 16384 bytes");
         return;
     }
     char memory[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    enum nk_err err = gateway_authorizer_admit_admin(admin->options.authorizer, request, &text);
+    enum nk_err err = gateway_authorizer_admit_admin(proxy->options.authorizer, request, &text);
     if (err != NK_OK) {
-        complete_request(admin, request, err, memory);
+        complete_request(proxy, request, err, memory);
         return;
     }
-    if (admin->count >= CALLS_MAX) {
-        complete_request(admin, request, NK_BUSY,
+    if (proxy->count >= CALLS_MAX) {
+        complete_request(proxy, request, NK_BUSY,
                          "OVERLOADED: too many admin calls are in progress");
         return;
     }
@@ -96,9 +96,9 @@ void admin_proxy_accept(struct admin_proxy *admin, struct gateway_request *reque
     message.request =
         (ProtobufCBinaryData){request->message.size, (uint8_t *)request->message.data};
     message.user = request->user;
-    message.token = nk_prng_next(&admin->prng);
+    message.token = nk_prng_next(&proxy->prng);
     struct admin_call *call = nk_alloc_zero(1, sizeof *call);
-    call->admin = admin;
+    call->proxy = proxy;
     call->request = request;
     nk_pack(&message.base, &call->message);
     call->call = (struct nk_call){
@@ -106,13 +106,13 @@ void admin_proxy_accept(struct admin_proxy *admin, struct gateway_request *reque
         .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_ADMIN,
         .request = nk_buf_bytes(&call->message),
         .patience_us = request->deadline_us == UINT64_MAX
-                           ? admin->options.timeout_us
+                           ? proxy->options.timeout_us
                            : request->deadline_us - nk_min_u64(now_us, request->deadline_us),
         .done = handle_admin_response,
     };
     request->entry = call;
-    admin->count++;
-    nk_call_begin(admin->options.calls, &call->call);
+    proxy->count++;
+    nk_call_begin(proxy->options.calls, &call->call);
 }
 
 void admin_proxy_cancel(struct gateway_request *request)

@@ -20,18 +20,18 @@ struct admin_proxy_options {
     uint64_t random_seed;
 
     /* Called exactly once with the response to each request that is not canceled. */
-    void (*ended)(void *ctx, struct gateway_request *request);
+    void (*completed)(void *ctx, struct gateway_request *request);
     void *ctx;
 };
 
-void admin_proxy_open(const struct admin_proxy_options *options, struct admin_proxy **out_admin);
+void admin_proxy_open(const struct admin_proxy_options *options, struct admin_proxy **out_proxy);
 
-/* Frees the proxy and sets *admin to NULL. No call may be in progress. */
-void admin_proxy_close(struct admin_proxy **admin);
+/* Frees the proxy and sets *proxy to NULL. No call may be in progress. */
+void admin_proxy_close(struct admin_proxy **proxy);
 
 /* Forwards a request. It fails immediately if it is unauthorized or too large, or with NK_BUSY if
  * too many calls are in progress. */
-void admin_proxy_accept(struct admin_proxy *admin, struct gateway_request *request,
+void admin_proxy_accept(struct admin_proxy *proxy, struct gateway_request *request,
                         uint64_t now_us);
 
 /* Drops a canceled request, unless it has already completed. An operation that the request started

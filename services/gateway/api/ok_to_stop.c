@@ -11,7 +11,7 @@
 #define CHECKS_MAX        ((size_t)16)
 #define REQUEST_BYTES_MAX ((size_t)(16 * NK_KIB))
 
-/* A check waits for a report that is already on its way, for a request that starts the link probes,
+/* A check waits for a report that is already in flight, for a request that starts the link probes,
  * for the probes, and for two reports that show the progress of the followers. */
 #define CHECK_ROUND_TRIPS 8
 
@@ -76,7 +76,7 @@ static void complete_check(struct ok_to_stop *checks, struct gateway_request *re
     nk_text_printf(&text, "%s%s", message, subject);
     request->err = err;
     ok_to_stop_cancel(checks, request);
-    checks->options.ended(checks->options.ctx, request);
+    checks->options.completed(checks->options.ctx, request);
 }
 
 void ok_to_stop_abort_all(struct ok_to_stop *checks)

@@ -24,7 +24,7 @@ struct ok_to_stop_options {
     uint64_t interval_us;
 
     /* Called exactly once with the response to each request that is not canceled. */
-    void (*ended)(void *ctx, struct gateway_request *request);
+    void (*completed)(void *ctx, struct gateway_request *request);
     void *ctx;
 };
 

@@ -33,7 +33,7 @@ struct gateway_authorizer {
     struct nk_published table;
 
     /* The time at which the table becomes stale, or 0 if it has never been loaded. */
-    _Atomic uint64_t good_until_us;
+    _Atomic uint64_t fresh_until_us;
 
     /* Incremented whenever an authorization decision may have changed. */
     uint64_t generation;
@@ -46,17 +46,17 @@ struct gateway_authorizer {
     uint64_t index;
     struct nk_call call;
     struct nk_buf request;
-    bool calling;
+    bool poll_in_progress;
 
     /* Set if `request` reads the users key instead of the admin state. */
     bool users_moved;
-    uint64_t asked_us;
-    uint64_t due_us;
+    uint64_t poll_started_us;
+    uint64_t next_poll_us;
 };
 
 struct access_check {
     const struct gateway_caller *caller;
-    enum gateway_permission need;
+    enum gateway_permission permission;
     struct nk_bytes key;
 
     /* The action to record in the audit log. */
@@ -68,8 +68,8 @@ struct access_check {
 
 /* ---- User cache ---- */
 
-static void publish(struct gateway_authorizer *authorizer, Norikv__V1__User *const *users,
-                    size_t count)
+static void publish_user_table(struct gateway_authorizer *authorizer,
+                               Norikv__V1__User *const *users, size_t count)
 {
     const struct nk_service_context *context = authorizer->context;
     struct nk_buf table = {0};
@@ -102,9 +102,9 @@ void gateway_authorizer_open(const struct nk_service_context *context, struct nk
     *authorizer = (struct gateway_authorizer){.context = context, .calls = calls, .generation = 1};
     nk_published_init(&authorizer->table);
     if (context->secret == NULL) {
-        publish(authorizer, NULL, 0);
-        atomic_store(&authorizer->good_until_us, UINT64_MAX);
-        authorizer->due_us = UINT64_MAX;
+        publish_user_table(authorizer, NULL, 0);
+        atomic_store(&authorizer->fresh_until_us, UINT64_MAX);
+        authorizer->next_poll_us = UINT64_MAX;
         authorizer->current = true;
     }
     select_users_source(authorizer, false);
@@ -146,7 +146,7 @@ static bool update_users(struct gateway_authorizer *authorizer, struct nk_bytes 
     }
     uint64_t term = found->version != NULL ? found->version->term : 0;
     uint64_t index = found->version != NULL ? found->version->index : 0;
-    if (atomic_load(&authorizer->good_until_us) != 0 && term == authorizer->term &&
+    if (atomic_load(&authorizer->fresh_until_us) != 0 && term == authorizer->term &&
         index == authorizer->index) {
         return true;
     }
@@ -157,7 +157,7 @@ static bool update_users(struct gateway_authorizer *authorizer, struct nk_bytes 
         if (list == NULL) {
             return false;
         }
-        publish(authorizer, list->users, list->n_users);
+        publish_user_table(authorizer, list->users, list->n_users);
     } else {
         const Norikv__Internal__V1__AdminState *state =
             (const void *)nk_unpack(&norikv__internal__v1__admin_state__descriptor, value, arena);
@@ -166,52 +166,52 @@ static bool update_users(struct gateway_authorizer *authorizer, struct nk_bytes 
         }
         if (state->users_moved) {
             select_users_source(authorizer, true);
-            authorizer->due_us = 0;
+            authorizer->next_poll_us = 0;
             return false;
         }
-        publish(authorizer, state->users, state->n_users);
+        publish_user_table(authorizer, state->users, state->n_users);
     }
     authorizer->term = term;
     authorizer->index = index;
     return true;
 }
 
-static void answered(struct nk_call *call, enum nk_err err, const char *text,
-                     struct nk_bytes response)
+static void handle_users_response(struct nk_call *call, enum nk_err err, const char *text,
+                                  struct nk_bytes response)
 {
     (void)text;
     struct gateway_authorizer *authorizer = NK_CONTAINER_OF(call, struct gateway_authorizer, call);
     struct nk_arena arena;
     nk_arena_init(&arena, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
     if (err == NK_OK && update_users(authorizer, response, &arena)) {
-        atomic_store(&authorizer->good_until_us,
-                     authorizer->asked_us +
+        atomic_store(&authorizer->fresh_until_us,
+                     authorizer->poll_started_us +
                          authorizer->context->config->auth.users_max_age_ms * NK_US_PER_MS);
     }
     nk_arena_deinit(&arena);
-    authorizer->calling = false;
+    authorizer->poll_in_progress = false;
 }
 
 uint64_t gateway_authorizer_tick(struct gateway_authorizer *authorizer, uint64_t now_us)
 {
-    bool current = now_us < atomic_load(&authorizer->good_until_us);
+    bool current = now_us < atomic_load(&authorizer->fresh_until_us);
     authorizer->generation += current != authorizer->current;
     authorizer->current = current;
-    if (!authorizer->calling && now_us >= authorizer->due_us) {
+    if (!authorizer->poll_in_progress && now_us >= authorizer->next_poll_us) {
         authorizer->call = (struct nk_call){
             .callee = NK_CALLEE_LEADER,
             .shard = authorizer->context->config->cluster.total_shards,
             .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET,
             .request = nk_buf_bytes(&authorizer->request),
             .patience_us = UINT64_MAX,
-            .done = answered,
+            .done = handle_users_response,
         };
-        authorizer->calling = true;
-        authorizer->asked_us = now_us;
-        authorizer->due_us = now_us + NK_USERS_POLL_INTERVAL_US;
+        authorizer->poll_in_progress = true;
+        authorizer->poll_started_us = now_us;
+        authorizer->next_poll_us = now_us + NK_USERS_POLL_INTERVAL_US;
         nk_call_begin(authorizer->calls, &authorizer->call);
     }
-    return authorizer->calling ? UINT64_MAX : authorizer->due_us;
+    return authorizer->poll_in_progress ? UINT64_MAX : authorizer->next_poll_us;
 }
 
 /* ---- Access checks ---- */
@@ -240,23 +240,24 @@ static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
         return deny_access(authorizer, check, NK_UNAUTHENTICATED, "unknown token", text);
     }
     memcpy(check->user, user->name, sizeof check->user);
-    if (gateway_user_has_permission(user, check->need, check->key)) {
+    if (gateway_user_has_permission(user, check->permission, check->key)) {
         return NK_OK;
     }
-    if (check->need == GATEWAY_PERMISSION_MANAGE_USERS && authorizer->context->secret == NULL) {
+    if (check->permission == GATEWAY_PERMISSION_MANAGE_USERS &&
+        authorizer->context->secret == NULL) {
         return deny_access(authorizer, check, NK_CONFLICT,
                            "users are disabled because this gateway has no cluster.secret_file",
                            text);
     }
     char reason[GATEWAY_TEXT_BYTES_MAX];
-    struct nk_text line;
-    nk_text_init(&line, reason, sizeof reason);
-    nk_text_printf(&line, "%s may not %s", user->name, actions[check->need]);
+    struct nk_text message;
+    nk_text_init(&message, reason, sizeof reason);
+    nk_text_printf(&message, "%s may not %s", user->name, actions[check->permission]);
     if (user->anonymous && check->caller->certificate_name[0] != '\0') {
-        nk_text_add(&line, ", and no user has the certificate of ");
-        nk_text_add_escaped(&line, nk_bytes_of_string(check->caller->certificate_name));
+        nk_text_add(&message, ", and no user has the certificate of ");
+        nk_text_add_escaped(&message, nk_bytes_of_string(check->caller->certificate_name));
     } else if (user->anonymous) {
-        nk_text_add(&line, "; provide a token or a client certificate");
+        nk_text_add(&message, "; provide a token or a client certificate");
     }
     return deny_access(authorizer, check, user->anonymous ? NK_UNAUTHENTICATED : NK_DENIED, reason,
                        text);
@@ -284,12 +285,12 @@ static enum nk_err authenticate_and_authorize(struct gateway_authorizer *authori
             return deny_access(authorizer, check, NK_UNAUTHENTICATED,
                                err == NK_EXPIRED ? "the secret proof has expired; check that the "
                                                    "clocks differ by less than 5 minutes"
-                                                 : "this is not the secret of this cluster",
+                                                 : "the cluster secret does not match",
                                text);
         }
     }
     if (context->secret != NULL &&
-        nk_mono_us(&context->env->clock) >= atomic_load(&authorizer->good_until_us)) {
+        nk_mono_us(&context->env->clock) >= atomic_load(&authorizer->fresh_until_us)) {
         nk_text_add(text, "NOT_LEADER: this gateway's user list is missing or stale");
         return NK_UNAVAILABLE;
     }
@@ -302,11 +303,11 @@ static enum nk_err authenticate_and_authorize(struct gateway_authorizer *authori
 
 enum nk_err gateway_authorizer_check(struct gateway_authorizer *authorizer,
                                      const struct gateway_caller *caller,
-                                     enum gateway_permission need, struct nk_bytes key,
+                                     enum gateway_permission permission, struct nk_bytes key,
                                      struct nk_text *text)
 {
     struct access_check check = {
-        .caller = caller, .need = need, .key = key, .action = actions[need]};
+        .caller = caller, .permission = permission, .key = key, .action = actions[permission]};
     return authenticate_and_authorize(authorizer, &check, text);
 }
 
@@ -345,7 +346,7 @@ static void append_user_permissions(struct nk_bytes message, struct nk_text *tex
  * the one logged. */
 static bool describe_admin_call(const struct gateway_authorizer *authorizer,
                                 const struct gateway_request *request,
-                                enum gateway_permission *out_need, struct nk_text *text)
+                                enum gateway_permission *out_permission, struct nk_text *text)
 {
     const struct gateway_operation *operation = gateway_operation_of(request->op);
     size_t position = 0;
@@ -368,7 +369,7 @@ static bool describe_admin_call(const struct gateway_authorizer *authorizer,
     }
     bool restores_users =
         request->op == GATEWAY_OP_RESTORE && !has_range && authorizer->context->secret != NULL;
-    *out_need = restores_users ? GATEWAY_PERMISSION_MANAGE_USERS : operation->permission;
+    *out_permission = restores_users ? GATEWAY_PERMISSION_MANAGE_USERS : operation->permission;
     return err == NK_NOT_FOUND;
 }
 
@@ -376,24 +377,24 @@ enum nk_err gateway_authorizer_admit_admin(struct gateway_authorizer *authorizer
                                            struct gateway_request *request, struct nk_text *text)
 {
     char action[ACTION_SIZE];
-    struct nk_text line;
-    nk_text_init(&line, action, sizeof action);
-    struct access_check question = {.caller = &request->caller,
-                                    .action = gateway_operation_of(request->op)->name};
-    bool well_formed = describe_admin_call(authorizer, request, &question.need, &line);
-    enum nk_err err = authenticate_and_authorize(authorizer, &question, text);
+    struct nk_text message;
+    nk_text_init(&message, action, sizeof action);
+    struct access_check check = {.caller = &request->caller,
+                                 .action = gateway_operation_of(request->op)->name};
+    bool well_formed = describe_admin_call(authorizer, request, &check.permission, &message);
+    enum nk_err err = authenticate_and_authorize(authorizer, &check, text);
     if (err == NK_OK && !well_formed) {
         nk_text_add(text, "the request is malformed");
         return NK_INVALID;
     }
 
     /* Like other views of the cluster, a status query is not audited. */
-    if (err == NK_OK && question.need != GATEWAY_PERMISSION_VIEW) {
-        bool anonymous = strcmp(question.user, NK_USER_ANONYMOUS) == 0;
-        request->user = anonymous ? 0 : nk_xxh64(nk_bytes_of_string(question.user), 0);
+    if (err == NK_OK && check.permission != GATEWAY_PERMISSION_VIEW) {
+        bool anonymous = strcmp(check.user, NK_USER_ANONYMOUS) == 0;
+        request->user = anonymous ? 0 : nk_xxh64(nk_bytes_of_string(check.user), 0);
         nk_audit(authorizer->context->audit,
                  &(struct nk_audit_event){.check = NK_AUDIT_PASSED,
-                                          .user = question.user,
+                                          .user = check.user,
                                           .address = request->caller.address,
                                           .action = action});
     }
@@ -428,9 +429,11 @@ enum nk_err gateway_authorizer_admit(struct gateway_authorizer *authorizer,
                                      struct gateway_request *request, struct nk_bytes key,
                                      struct nk_bytes idempotency_key, struct nk_text *text)
 {
-    enum gateway_permission need = gateway_operation_of(request->op)->permission;
-    struct access_check check = {
-        .caller = &request->caller, .need = need, .key = key, .action = actions[need]};
+    enum gateway_permission permission = gateway_operation_of(request->op)->permission;
+    struct access_check check = {.caller = &request->caller,
+                                 .permission = permission,
+                                 .key = key,
+                                 .action = actions[permission]};
     enum nk_err err = authenticate_and_authorize(authorizer, &check, text);
     if (err == NK_OK && idempotency_key.size > 0 && strcmp(check.user, NK_USER_ANONYMOUS) != 0) {
         replace_idempotency_key(request, check.user, idempotency_key);

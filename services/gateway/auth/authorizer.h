@@ -35,7 +35,7 @@ uint64_t gateway_authorizer_tick(struct gateway_authorizer *authorizer, uint64_t
 /* Checks a caller's permission. See gateway_authorize for the errors. Thread-safe. */
 NK_MUST_CHECK enum nk_err gateway_authorizer_check(struct gateway_authorizer *authorizer,
                                                    const struct gateway_caller *caller,
-                                                   enum gateway_permission need,
+                                                   enum gateway_permission permission,
                                                    struct nk_bytes key, struct nk_text *text);
 
 /* Authorizes an Admin call, records it in the audit log and sets request->user. Returns the errors

@@ -27,12 +27,12 @@ static int compare_credentials(const void *a, const void *b)
     return memcmp(a, b, NK_TOKEN_HASH_BYTES);
 }
 
-static void add_grants(enum gateway_permission need, const ProtobufCBinaryData *prefixes,
+static void add_grants(enum gateway_permission permission, const ProtobufCBinaryData *prefixes,
                        size_t count, struct nk_buf *grants)
 {
     for (size_t i = 0; i < count; i++) {
         if (prefixes[i].len <= NK_KEY_BYTES_MAX) {
-            nk_buf_append_u8(grants, (uint8_t)need);
+            nk_buf_append_u8(grants, (uint8_t)permission);
             nk_put_u16(nk_buf_extend(grants, 2), (uint16_t)prefixes[i].len);
             nk_buf_append(grants, nk_bytes_of(prefixes[i].data, prefixes[i].len));
         }
@@ -100,13 +100,13 @@ const struct gateway_user *gateway_users_find(struct nk_bytes bytes,
     return user == NULL && caller->token[0] == '\0' ? &table->users[0] : user;
 }
 
-static bool has_grant(const struct gateway_user *user, enum gateway_permission need,
+static bool has_grant(const struct gateway_user *user, enum gateway_permission permission,
                       struct nk_bytes key)
 {
     const uint8_t *grants = (const uint8_t *)user + user->grants_offset;
     for (size_t at = 0; at < user->grants_bytes;) {
         struct nk_bytes prefix = nk_bytes_of(grants + at + 3, nk_get_u16(grants + at + 1));
-        if (grants[at] == need && nk_bytes_starts_with(key, prefix)) {
+        if (grants[at] == permission && nk_bytes_starts_with(key, prefix)) {
             return true;
         }
         at += 3 + prefix.size;
@@ -114,15 +114,15 @@ static bool has_grant(const struct gateway_user *user, enum gateway_permission n
     return false;
 }
 
-bool gateway_user_has_permission(const struct gateway_user *user, enum gateway_permission need,
-                                 struct nk_bytes key)
+bool gateway_user_has_permission(const struct gateway_user *user,
+                                 enum gateway_permission permission, struct nk_bytes key)
 {
-    switch (need) {
+    switch (permission) {
     case GATEWAY_PERMISSION_VIEW:
         return !user->anonymous || user->admin || user->grants_bytes > 0;
     case GATEWAY_PERMISSION_READ:
     case GATEWAY_PERMISSION_WRITE:
-        return user->admin || has_grant(user, need, key);
+        return user->admin || has_grant(user, permission, key);
     case GATEWAY_PERMISSION_ADMIN:
         return user->admin;
     case GATEWAY_PERMISSION_MANAGE_USERS:

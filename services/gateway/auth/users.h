@@ -32,5 +32,5 @@ const struct gateway_user *gateway_users_find(struct nk_bytes table,
 
 /* Returns whether the user has a permission. Every authorization decision in the gateway uses this
  * function. `key` applies only to reads and writes. */
-bool gateway_user_has_permission(const struct gateway_user *user, enum gateway_permission need,
-                                 struct nk_bytes key);
+bool gateway_user_has_permission(const struct gateway_user *user,
+                                 enum gateway_permission permission, struct nk_bytes key);

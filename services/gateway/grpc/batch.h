@@ -1,8 +1,8 @@
 #pragma once
 
-/* Builds and starts batches of gRPC operations. A zeroed batch is empty. The functions may be called
- * on any thread. Unless stated otherwise, a pointer argument must remain valid until the batch's
- * completion event. */
+/* Builds and starts batches of gRPC operations. A zeroed batch is empty. The functions may be
+ * called on any thread. Unless stated otherwise, a pointer argument must remain valid until the
+ * batch's completion event. */
 
 #include "services/gateway/grpc/internal.h"
 

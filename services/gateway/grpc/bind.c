@@ -8,9 +8,9 @@
 
 #include "common/base/assert.h"
 
-static grpc_server_credentials *make_credentials(struct gateway_grpc *front);
+static grpc_server_credentials *create_server_credentials(struct gateway_grpc *frontend);
 
-enum nk_err rpc_bind(struct gateway_grpc *front, const char *address, struct nk_text *reason)
+enum nk_err rpc_bind(struct gateway_grpc *frontend, const char *address, struct nk_text *reason)
 {
     struct nk_config_address parsed;
     if (nk_config_address_parse(address, &parsed) != NK_OK) {
@@ -19,8 +19,8 @@ enum nk_err rpc_bind(struct gateway_grpc *front, const char *address, struct nk_
                        address);
         return NK_INVALID;
     }
-    grpc_server_credentials *credentials = make_credentials(front);
-    int port = grpc_server_add_http2_port(front->server, address, credentials);
+    grpc_server_credentials *credentials = create_server_credentials(frontend);
+    int port = grpc_server_add_http2_port(frontend->server, address, credentials);
     grpc_server_credentials_release(credentials);
     if (port <= 0) {
         /* gRPC does not report the cause. Startup has already checked that the port is free. */
@@ -28,10 +28,10 @@ enum nk_err rpc_bind(struct gateway_grpc *front, const char *address, struct nk_
         return NK_IO;
     }
     listener_init(port);
-    int size = snprintf(front->address, sizeof front->address, parsed.ipv6 ? "[%s]:%d" : "%s:%d",
-                        parsed.host, port);
+    int size = snprintf(frontend->address, sizeof frontend->address,
+                        parsed.ipv6 ? "[%s]:%d" : "%s:%d", parsed.host, port);
     NK_ASSERT(size > 0);
-    NK_ASSERT((size_t)size < sizeof front->address);
+    NK_ASSERT((size_t)size < sizeof frontend->address);
     return NK_OK;
 }
 
@@ -40,33 +40,33 @@ enum nk_err rpc_bind(struct gateway_grpc *front, const char *address, struct nk_
 static grpc_ssl_certificate_config_reload_status
 fetch_certificates(void *ctx, grpc_ssl_server_certificate_config **out)
 {
-    struct gateway_grpc *front = ctx;
-    const struct nk_tls_files *files = nk_tls_acquire(front->options.tls);
-    bool is_new = atomic_exchange(&front->tls_number, files->number) != files->number;
-    if (is_new) {
+    struct gateway_grpc *frontend = ctx;
+    const struct nk_tls_files *files = nk_tls_acquire(frontend->options.tls);
+    bool changed = atomic_exchange(&frontend->tls_generation, files->number) != files->number;
+    if (changed) {
         const grpc_ssl_pem_key_cert_pair pair = {files->key, files->chain};
         *out = grpc_ssl_server_certificate_config_create(
             files->client_ca != NULL ? files->client_ca : files->chain, &pair, 1);
     }
     nk_tls_release(&files);
-    return is_new ? GRPC_SSL_CERTIFICATE_CONFIG_RELOAD_NEW
-                  : GRPC_SSL_CERTIFICATE_CONFIG_RELOAD_UNCHANGED;
+    return changed ? GRPC_SSL_CERTIFICATE_CONFIG_RELOAD_NEW
+                   : GRPC_SSL_CERTIFICATE_CONFIG_RELOAD_UNCHANGED;
 }
 
 /* Creates the server credentials. Do not attach a metadata processor, because gRPC 1.51 then aborts
  * when a request carries the grpclb_client_stats header. */
-static grpc_server_credentials *make_credentials(struct gateway_grpc *front)
+static grpc_server_credentials *create_server_credentials(struct gateway_grpc *frontend)
 {
-    if (front->options.tls == NULL) {
+    if (frontend->options.tls == NULL) {
         return grpc_insecure_server_credentials_create();
     }
-    const struct nk_tls_files *files = nk_tls_acquire(front->options.tls);
-    front->has_client_certificates = files->client_ca != NULL;
+    const struct nk_tls_files *files = nk_tls_acquire(frontend->options.tls);
+    frontend->has_client_certificates = files->client_ca != NULL;
     nk_tls_release(&files);
     return grpc_ssl_server_credentials_create_with_options(
         grpc_ssl_server_credentials_create_options_using_config_fetcher(
-            front->has_client_certificates
+            frontend->has_client_certificates
                 ? GRPC_SSL_REQUEST_AND_REQUIRE_CLIENT_CERTIFICATE_AND_VERIFY
                 : GRPC_SSL_DONT_REQUEST_CLIENT_CERTIFICATE,
-            fetch_certificates, front));
+            fetch_certificates, frontend));
 }

@@ -15,7 +15,7 @@
 #define FIELD_EPOCH 1
 
 struct watch_call {
-    struct gateway_grpc *front;
+    struct gateway_grpc *frontend;
     grpc_call *call;
     struct rpc_tag received_tag;
     grpc_byte_buffer *payload;
@@ -34,11 +34,11 @@ static void watch_finished(struct gateway_watch *watch, enum nk_err err);
 static void watch_closed(struct rpc_stream *stream);
 static void watch_release(struct rpc_stream *stream);
 
-void rpc_cluster_watch_start(struct gateway_grpc *front, grpc_call *grpc_call,
+void rpc_cluster_watch_start(struct gateway_grpc *frontend, grpc_call *grpc_call,
                              struct nk_bytes authority, const struct gateway_caller *caller)
 {
     struct watch_call *call = nk_alloc_zero(1, sizeof *call);
-    call->front = front;
+    call->frontend = frontend;
     call->call = grpc_call;
     call->watch.caller = *caller;
     read_authority(authority, call->address);
@@ -73,8 +73,8 @@ static void watch_received(struct rpc_tag *tag, bool ok)
     /* A failed receive leaves the payload NULL, which is checked below. */
     (void)ok;
     struct watch_call *call = NK_CONTAINER_OF(tag, struct watch_call, received_tag);
-    struct gateway_grpc *front = call->front;
-    if (!rpc_admit(front, call->call, call->payload != NULL)) {
+    struct gateway_grpc *frontend = call->frontend;
+    if (!rpc_admit(frontend, call->call, call->payload != NULL)) {
         grpc_byte_buffer_destroy(call->payload);
         nk_free(call);
         return;
@@ -82,9 +82,9 @@ static void watch_received(struct rpc_tag *tag, bool ok)
     bool valid = read_epoch(call->payload, &call->watch.epoch);
     grpc_byte_buffer_destroy(call->payload);
     if (!valid) {
-        rpc_reply(front, call->call, NULL, NK_INVALID,
-                  "the request is no valid norikv.v1.ClusterView");
-        front->open_count--;
+        rpc_reply(frontend, call->call, NULL, NK_INVALID,
+                  "the request is not a valid norikv.v1.ClusterView");
+        frontend->open_count--;
         nk_free(call);
         return;
     }
@@ -93,9 +93,9 @@ static void watch_received(struct rpc_tag *tag, bool ok)
     call->watch.closed = watch_finished;
     call->stream.closed = watch_closed;
     call->stream.release = watch_release;
-    call->stream.metadata = &front->http_port;
-    rpc_stream_start(&call->stream, front, call->call);
-    gateway_watch_open(front->gateway, &call->watch);
+    call->stream.metadata = &frontend->http_port;
+    rpc_stream_start(&call->stream, frontend, call->call);
+    gateway_watch_open(frontend->gateway, &call->watch);
 }
 
 static bool read_epoch(grpc_byte_buffer *payload, uint64_t *out_epoch)
@@ -116,17 +116,18 @@ static bool read_epoch(grpc_byte_buffer *payload, uint64_t *out_epoch)
     return valid && err == NK_NOT_FOUND;
 }
 
-/* Streams share the bytes of identical views. Must be called on the event loop thread. */
+/* Queues a view for the client. Streams share the bytes of identical views. Must be called on the
+ * event loop thread. */
 static void watch_changed(struct gateway_watch *watch, struct nk_bytes view)
 {
     struct watch_call *call = NK_CONTAINER_OF(watch, struct watch_call, watch);
-    struct gateway_grpc *front = call->stream.front;
-    if (!nk_bytes_equal(
-            view, nk_bytes_of(GRPC_SLICE_START_PTR(front->view), GRPC_SLICE_LENGTH(front->view)))) {
-        grpc_slice_unref(front->view);
-        front->view = grpc_slice_from_copied_buffer((const char *)view.data, view.size);
+    struct gateway_grpc *frontend = call->stream.frontend;
+    if (!nk_bytes_equal(view, nk_bytes_of(GRPC_SLICE_START_PTR(frontend->view),
+                                          GRPC_SLICE_LENGTH(frontend->view)))) {
+        grpc_slice_unref(frontend->view);
+        frontend->view = grpc_slice_from_copied_buffer((const char *)view.data, view.size);
     }
-    rpc_stream_send_latest(&call->stream, grpc_raw_byte_buffer_create(&front->view, 1));
+    rpc_stream_send_latest(&call->stream, grpc_raw_byte_buffer_create(&frontend->view, 1));
 }
 
 /* Finishes the stream. Runs on the event loop thread, or on the completion queue thread if the
@@ -135,18 +136,18 @@ static void watch_finished(struct gateway_watch *watch, enum nk_err err)
 {
     struct watch_call *call = NK_CONTAINER_OF(watch, struct watch_call, watch);
     const char *text = watch->text[0] != '\0' ? watch->text
-                       : err == NK_BUSY       ? "OVERLOADED: as many watches are open as may be"
-                       : err == NK_CANCELLED  ? "the caller has gone"
-                                              : "NOT_LEADER: this gateway is stopping";
+                       : err == NK_BUSY       ? "OVERLOADED: too many watches are open"
+                       : err == NK_CANCELLED  ? "the client canceled the call"
+                                              : "NOT_LEADER: the gateway is shutting down";
     rpc_stream_finish(&call->stream, err, text);
 }
 
 static void watch_closed(struct rpc_stream *stream)
 {
     struct watch_call *call = NK_CONTAINER_OF(stream, struct watch_call, stream);
-    NK_ASSERT(stream->front->open_count > 0);
-    stream->front->open_count--;
-    gateway_watch_close(stream->front->gateway, &call->watch);
+    NK_ASSERT(stream->frontend->open_count > 0);
+    stream->frontend->open_count--;
+    gateway_watch_close(stream->frontend->gateway, &call->watch);
 }
 
 static void watch_release(struct rpc_stream *stream)

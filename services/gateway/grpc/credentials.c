@@ -45,7 +45,7 @@ static void read_certificate_name(grpc_call *call, struct gateway_caller *out_ca
     grpc_auth_context_release(context);
 }
 
-void rpc_read_credentials(const struct gateway_grpc *front, grpc_call *call,
+void rpc_read_credentials(const struct gateway_grpc *frontend, grpc_call *call,
                           const grpc_metadata_array *metadata, struct gateway_caller *out_caller)
 {
     for (size_t i = 0; i < metadata->count; i++) {
@@ -59,7 +59,7 @@ void rpc_read_credentials(const struct gateway_grpc *front, grpc_call *call,
                 out_caller->token);
         }
     }
-    if (front->has_client_certificates && out_caller->token[0] == '\0') {
+    if (frontend->has_client_certificates && out_caller->token[0] == '\0') {
         read_certificate_name(call, out_caller);
     }
 }

@@ -43,7 +43,7 @@ bool descriptors_next(size_t *position, struct descriptor_file *out_file)
     struct nk_bytes set =
         nk_bytes_of(descriptor_set_begin, (size_t)(descriptor_set_end - descriptor_set_begin));
     struct nk_bytes file;
-    if (!descriptor_part(set, FIELD_FILE, position, &file)) {
+    if (!descriptor_next_field(set, FIELD_FILE, position, &file)) {
         return false;
     }
     *out_file = (struct descriptor_file){
@@ -71,14 +71,14 @@ bool descriptor_declares(const struct descriptor_file *file, struct nk_bytes sym
     return strip_scope(symbol, file->package, &rest) && declares(file->bytes, FILE_KIND, rest);
 }
 
-bool descriptor_part(struct nk_bytes message, uint32_t number, size_t *position,
-                     struct nk_bytes *out_part)
+bool descriptor_next_field(struct nk_bytes message, uint32_t number, size_t *position,
+                           struct nk_bytes *out_field)
 {
     struct wire_field field;
     enum nk_err err = NK_OK;
     while ((err = wire_next(message, position, &field)) == NK_OK) {
         if (field.number == number && field.type == WIRE_BYTES) {
-            *out_part = field.bytes;
+            *out_field = field.bytes;
             return true;
         }
     }
@@ -98,7 +98,7 @@ static bool declares(struct nk_bytes outer, enum kind kind, struct nk_bytes symb
         }
         size_t position = 0;
         struct nk_bytes inner;
-        while (descriptor_part(outer, declarations[i].number, &position, &inner)) {
+        while (descriptor_next_field(outer, declarations[i].number, &position, &inner)) {
             if (matches_or_declares(inner, declarations[i].inner, symbol)) {
                 return true;
             }
@@ -138,6 +138,6 @@ static struct nk_bytes first_field(struct nk_bytes message, uint32_t number)
 {
     size_t position = 0;
     struct nk_bytes part = nk_bytes_of(NULL, 0);
-    (void)descriptor_part(message, number, &position, &part);
+    (void)descriptor_next_field(message, number, &position, &part);
     return part;
 }

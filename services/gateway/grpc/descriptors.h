@@ -6,7 +6,7 @@
 
 #include "common/base/bytes.h"
 
-/* https://github.com/protocolbuffers/protobuf/blob/v3.21.12/src/google/protobuf/descriptor.proto */
+/* Field numbers from google/protobuf/descriptor.proto. */
 enum {
     DESCRIPTOR_FILE_DEPENDENCY = 3,
     DESCRIPTOR_FILE_SERVICE = 6,
@@ -32,5 +32,5 @@ bool descriptor_declares(const struct descriptor_file *file, struct nk_bytes sym
 
 /* Reads the next length-delimited field with the given number from a serialized message. Initialize
  * *position to 0. Returns false if there are no more such fields. */
-bool descriptor_part(struct nk_bytes message, uint32_t number, size_t *position,
-                     struct nk_bytes *out_part);
+bool descriptor_next_field(struct nk_bytes message, uint32_t number, size_t *position,
+                           struct nk_bytes *out_field);

@@ -44,20 +44,20 @@ struct gateway_grpc_options {
  * if binding fails, and appends a one-line explanation to `reason`. A process can have only one
  * frontend, which also receives gRPC's internal log messages. */
 NK_MUST_CHECK enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options,
-                                            struct gateway_grpc **out_front,
+                                            struct gateway_grpc **out_frontend,
                                             struct nk_text *reason);
 
 /* Returns the bound address as host:port. The string is valid until gateway_grpc_close. */
-const char *gateway_grpc_address(const struct gateway_grpc *front);
+const char *gateway_grpc_address(const struct gateway_grpc *frontend);
 
 /* Starts accepting calls. `gateway` is borrowed until gateway_grpc_close. */
-void gateway_grpc_serve(struct gateway_grpc *front, struct gateway *gateway);
+void gateway_grpc_serve(struct gateway_grpc *frontend, struct gateway *gateway);
 
 /* Stops accepting connections and calls, and lets calls in progress continue. Blocks for up to 250
  * ms to wait for calls that have been partially received. */
-void gateway_grpc_stop(struct gateway_grpc *front);
+void gateway_grpc_stop(struct gateway_grpc *frontend);
 
 /* Cancels the remaining calls, waits for their completion events, frees the frontend and sets
- * *front to NULL. Does nothing if *front is NULL. Call it after gateway_end or while the gateway's
- * event loop is still running, because every submitted request must complete. */
-void gateway_grpc_close(struct gateway_grpc **front);
+ * *frontend to NULL. Does nothing if *frontend is NULL. Call it after gateway_end or while the
+ * gateway's event loop is still running, because every submitted request must complete. */
+void gateway_grpc_close(struct gateway_grpc **frontend);

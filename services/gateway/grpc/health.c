@@ -23,11 +23,11 @@ typedef Grpc__Health__V1__HealthCheckResponse__ServingStatus serving_status;
 #define UNKNOWN     GRPC__HEALTH__V1__HEALTH_CHECK_RESPONSE__SERVING_STATUS__SERVICE_UNKNOWN
 
 struct check_call {
-    struct rpc_incoming arrival;
+    struct rpc_incoming incoming;
 };
 
 struct health_watch {
-    struct rpc_incoming arrival;
+    struct rpc_incoming incoming;
     struct rpc_stream stream;
 
     /* The link in gateway_grpc.health_watches. Only the completion queue thread accesses it. */
@@ -42,94 +42,95 @@ static void health_watch_arrived(struct rpc_tag *tag, bool ok);
 static void health_watch_closed(struct rpc_stream *stream);
 static void health_watch_release(struct rpc_stream *stream);
 static enum nk_err read_service(grpc_byte_buffer *payload, bool *out_known);
-static bool is_serving(const struct gateway_grpc *front);
+static bool is_serving(const struct gateway_grpc *frontend);
 static grpc_byte_buffer *pack_health_response(serving_status status);
 
 void rpc_health_check_request(struct rpc_endpoint *endpoint)
 {
     struct check_call *call = nk_alloc_zero(1, sizeof *call);
-    rpc_incoming_request(&call->arrival, endpoint, check_arrived);
+    rpc_incoming_request(&call->incoming, endpoint, check_arrived);
 }
 
 void rpc_health_watch_request(struct rpc_endpoint *endpoint)
 {
     struct health_watch *watch = nk_alloc_zero(1, sizeof *watch);
     nk_list_init(&watch->list);
-    rpc_incoming_request(&watch->arrival, endpoint, health_watch_arrived);
+    rpc_incoming_request(&watch->incoming, endpoint, health_watch_arrived);
 }
 
-void rpc_health_poll(struct gateway_grpc *front)
+void rpc_health_poll(struct gateway_grpc *frontend)
 {
-    bool now = is_serving(front);
-    if (now == front->health_reported) {
+    bool serving = is_serving(frontend);
+    if (serving == frontend->reported_serving) {
         return;
     }
-    front->health_reported = now;
-    NK_LIST_FOR_EACH (struct health_watch, watch, &front->health_watches, list) {
+    frontend->reported_serving = serving;
+    NK_LIST_FOR_EACH (struct health_watch, watch, &frontend->health_watches, list) {
         if (watch->known) {
             rpc_stream_send_latest(&watch->stream,
-                                   pack_health_response(now ? SERVING : NOT_SERVING));
+                                   pack_health_response(serving ? SERVING : NOT_SERVING));
         }
     }
 }
 
 static void check_arrived(struct rpc_tag *tag, bool ok)
 {
-    struct check_call *call = NK_CONTAINER_OF(tag, struct check_call, arrival.tag);
-    struct gateway_grpc *front = call->arrival.endpoint->front;
-    if (rpc_incoming_admit(&call->arrival, ok)) {
+    struct check_call *call = NK_CONTAINER_OF(tag, struct check_call, incoming.tag);
+    struct gateway_grpc *frontend = call->incoming.endpoint->frontend;
+    if (rpc_incoming_admit(&call->incoming, ok)) {
         bool known = false;
-        enum nk_err err = read_service(call->arrival.payload, &known);
+        enum nk_err err = read_service(call->incoming.payload, &known);
         if (err != NK_OK) {
-            rpc_reply(front, call->arrival.call, NULL, err,
-                      "the request is no valid grpc.health.v1.HealthCheckRequest");
+            rpc_reply(frontend, call->incoming.call, NULL, err,
+                      "the request is not a valid grpc.health.v1.HealthCheckRequest");
         } else if (!known) {
-            rpc_reply(front, call->arrival.call, NULL, NK_NOT_FOUND, "no such service here");
+            rpc_reply(frontend, call->incoming.call, NULL, NK_NOT_FOUND, "unknown service");
         } else {
-            rpc_reply(front, call->arrival.call,
-                      pack_health_response(is_serving(front) ? SERVING : NOT_SERVING), NK_OK, "");
+            rpc_reply(frontend, call->incoming.call,
+                      pack_health_response(is_serving(frontend) ? SERVING : NOT_SERVING), NK_OK,
+                      "");
         }
-        rpc_incoming_finish(&call->arrival);
+        rpc_incoming_finish(&call->incoming);
     }
-    rpc_incoming_release(&call->arrival);
+    rpc_incoming_release(&call->incoming);
     nk_free(call);
 }
 
 static void health_watch_arrived(struct rpc_tag *tag, bool ok)
 {
-    struct health_watch *watch = NK_CONTAINER_OF(tag, struct health_watch, arrival.tag);
-    struct gateway_grpc *front = watch->arrival.endpoint->front;
-    if (!rpc_incoming_admit(&watch->arrival, ok)) {
-        rpc_incoming_release(&watch->arrival);
+    struct health_watch *watch = NK_CONTAINER_OF(tag, struct health_watch, incoming.tag);
+    struct gateway_grpc *frontend = watch->incoming.endpoint->frontend;
+    if (!rpc_incoming_admit(&watch->incoming, ok)) {
+        rpc_incoming_release(&watch->incoming);
         nk_free(watch);
         return;
     }
-    enum nk_err err = read_service(watch->arrival.payload, &watch->known);
-    rpc_incoming_release(&watch->arrival);
+    enum nk_err err = read_service(watch->incoming.payload, &watch->known);
+    rpc_incoming_release(&watch->incoming);
     if (err != NK_OK) {
-        rpc_reply(front, watch->arrival.call, NULL, err,
-                  "the request is no valid grpc.health.v1.HealthCheckRequest");
-        rpc_incoming_finish(&watch->arrival);
+        rpc_reply(frontend, watch->incoming.call, NULL, err,
+                  "the request is not a valid grpc.health.v1.HealthCheckRequest");
+        rpc_incoming_finish(&watch->incoming);
         nk_free(watch);
         return;
     }
 
-    /* Update the existing watches first, which also refreshes `health_reported`. */
-    rpc_health_poll(front);
+    /* Update the existing watches first, which also refreshes `reported_serving`. */
+    rpc_health_poll(frontend);
     watch->stream.closed = health_watch_closed;
     watch->stream.release = health_watch_release;
-    rpc_stream_start(&watch->stream, front, watch->arrival.call);
-    nk_list_append(&front->health_watches, &watch->list);
-    serving_status status = front->health_reported ? SERVING : NOT_SERVING;
+    rpc_stream_start(&watch->stream, frontend, watch->incoming.call);
+    nk_list_append(&frontend->health_watches, &watch->list);
+    serving_status status = frontend->reported_serving ? SERVING : NOT_SERVING;
     rpc_stream_send_latest(&watch->stream, pack_health_response(watch->known ? status : UNKNOWN));
 }
 
 static void health_watch_closed(struct rpc_stream *stream)
 {
     struct health_watch *watch = NK_CONTAINER_OF(stream, struct health_watch, stream);
-    rpc_incoming_finish(&watch->arrival);
+    rpc_incoming_finish(&watch->incoming);
     nk_list_remove(&watch->list);
-    rpc_stream_finish(stream, NK_CANCELLED, "the caller has gone");
+    rpc_stream_finish(stream, NK_CANCELLED, "the client canceled the call");
 }
 
 static void health_watch_release(struct rpc_stream *stream)
@@ -158,10 +159,10 @@ static enum nk_err read_service(grpc_byte_buffer *payload, bool *out_known)
     return request != NULL ? NK_OK : NK_INVALID;
 }
 
-static bool is_serving(const struct gateway_grpc *front)
+static bool is_serving(const struct gateway_grpc *frontend)
 {
     const char *reason = NULL;
-    return nk_health_ready(front->options.health, &reason) && !atomic_load(&front->stopping);
+    return nk_health_ready(frontend->options.health, &reason) && !atomic_load(&frontend->stopping);
 }
 
 static grpc_byte_buffer *pack_health_response(serving_status status)

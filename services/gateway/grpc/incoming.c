@@ -20,125 +20,124 @@
 
 struct reply {
     struct rpc_tag tag;
-    struct gateway_grpc *front;
+    struct gateway_grpc *frontend;
     grpc_call *call;
     grpc_byte_buffer *message;
     grpc_slice text;
-    int cancelled;
+    int canceled;
 };
 
 static void reply_sent(struct rpc_tag *tag, bool ok);
 
-void rpc_queue_ref(struct gateway_grpc *front)
+void rpc_queue_ref(struct gateway_grpc *frontend)
 {
-    atomic_fetch_add(&front->ref_count, 1);
+    atomic_fetch_add(&frontend->ref_count, 1);
 }
 
-void rpc_queue_unref(struct gateway_grpc *front)
+void rpc_queue_unref(struct gateway_grpc *frontend)
 {
-    if (atomic_fetch_sub(&front->ref_count, 1) == 1) {
-        grpc_completion_queue_shutdown(front->queue);
+    if (atomic_fetch_sub(&frontend->ref_count, 1) == 1) {
+        grpc_completion_queue_shutdown(frontend->queue);
     }
 }
 
-void rpc_incoming_request(struct rpc_incoming *arrival, struct rpc_endpoint *endpoint,
+void rpc_incoming_request(struct rpc_incoming *incoming, struct rpc_endpoint *endpoint,
                           void (*event)(struct rpc_tag *tag, bool ok))
 {
-    struct gateway_grpc *front = endpoint->front;
-    arrival->tag.event = event;
-    arrival->endpoint = endpoint;
-    arrival->call = NULL;
-    arrival->payload = NULL;
-    grpc_metadata_array_init(&arrival->metadata);
-    rpc_queue_ref(front);
-    rpc_tsan_release(&arrival->tag);
+    struct gateway_grpc *frontend = endpoint->frontend;
+    incoming->tag.event = event;
+    incoming->endpoint = endpoint;
+    incoming->call = NULL;
+    incoming->payload = NULL;
+    grpc_metadata_array_init(&incoming->metadata);
+    rpc_queue_ref(frontend);
+    rpc_tsan_release(&incoming->tag);
     grpc_call_error error = grpc_server_request_registered_call(
-        front->server, endpoint->handle, &arrival->call, &arrival->deadline, &arrival->metadata,
-        endpoint->method->has_payload ? &arrival->payload : NULL, front->queue, front->queue,
-        &arrival->tag);
+        frontend->server, endpoint->handle, &incoming->call, &incoming->deadline,
+        &incoming->metadata, endpoint->method->has_payload ? &incoming->payload : NULL,
+        frontend->queue, frontend->queue, &incoming->tag);
     NK_ASSERT(error == GRPC_CALL_OK);
 }
 
 /* Adds `change` to the number of unauthenticated streams from the caller's host, and returns the
  * new count. */
-static uintptr_t adjust_public_count(const struct rpc_incoming *arrival, int change)
+static uintptr_t adjust_public_count(const struct rpc_incoming *incoming, int change)
 {
-    struct gateway_grpc *front = arrival->endpoint->front;
-    struct nk_bytes host = nk_bytes_of(arrival->peer.ip, sizeof arrival->peer.ip);
-    uintptr_t count = (uintptr_t)nk_map_get(&front->public_by_host, host) + (uintptr_t)change;
-    front->public_count += (size_t)change;
-    (void)(count > 0 ? nk_map_put(&front->public_by_host, host, (void *)count)
-                     : nk_map_remove(&front->public_by_host, host));
+    struct gateway_grpc *frontend = incoming->endpoint->frontend;
+    struct nk_bytes host = nk_bytes_of(incoming->peer.ip, sizeof incoming->peer.ip);
+    uintptr_t count = (uintptr_t)nk_map_get(&frontend->public_by_host, host) + (uintptr_t)change;
+    frontend->public_count += (size_t)change;
+    (void)(count > 0 ? nk_map_put(&frontend->public_by_host, host, (void *)count)
+                     : nk_map_remove(&frontend->public_by_host, host));
     return count;
 }
 
-static bool can_admit_public_stream(const struct rpc_incoming *arrival)
+static bool can_admit_public_stream(const struct rpc_incoming *incoming)
 {
-    return arrival->endpoint->front->public_count < GATEWAY_GRPC_PUBLIC_STREAMS_MAX &&
-           (adjust_public_count(arrival, 0) < GATEWAY_GRPC_PUBLIC_STREAMS_MAX / 2 ||
-            nk_endpoint_is_localhost(&arrival->peer));
+    return incoming->endpoint->frontend->public_count < GATEWAY_GRPC_PUBLIC_STREAMS_MAX &&
+           (adjust_public_count(incoming, 0) < GATEWAY_GRPC_PUBLIC_STREAMS_MAX / 2 ||
+            nk_endpoint_is_localhost(&incoming->peer));
 }
 
-bool rpc_incoming_admit(struct rpc_incoming *arrival, bool ok)
+bool rpc_incoming_admit(struct rpc_incoming *incoming, bool ok)
 {
-    struct gateway_grpc *front = arrival->endpoint->front;
-    const struct rpc_method *method = arrival->endpoint->method;
+    struct gateway_grpc *frontend = incoming->endpoint->frontend;
+    const struct rpc_method *method = incoming->endpoint->method;
     if (!ok) {
-        rpc_queue_unref(front);
+        rpc_queue_unref(frontend);
         return false;
     }
-    atomic_fetch_add(&front->arrived_count, 1);
-    method->request_call(arrival->endpoint);
-    arrival->peer = rpc_peer_address(arrival->call);
-    if (method->public_stream && !can_admit_public_stream(arrival)) {
-        static const char text[] = "OVERLOADED: too many streams of health and reflection";
-        nk_audit(front->options.audit, &(struct nk_audit_event){.check = NK_AUDIT_LIMIT,
-                                                                .address = arrival->peer,
-                                                                .action = method->name,
-                                                                .reason = text});
-        rpc_reply(front, arrival->call, NULL, NK_BUSY, text);
+    atomic_fetch_add(&frontend->arrived_count, 1);
+    method->request_call(incoming->endpoint);
+    incoming->peer = rpc_peer_address(incoming->call);
+    if (method->public_stream && !can_admit_public_stream(incoming)) {
+        static const char text[] = "OVERLOADED: too many health and reflection streams are open";
+        nk_audit(frontend->options.audit, &(struct nk_audit_event){.check = NK_AUDIT_LIMIT,
+                                                                   .address = incoming->peer,
+                                                                   .action = method->name,
+                                                                   .reason = text});
+        rpc_reply(frontend, incoming->call, NULL, NK_BUSY, text);
         return false;
     }
     bool admitted =
-        rpc_admit(front, arrival->call, !method->has_payload || arrival->payload != NULL);
+        rpc_admit(frontend, incoming->call, !method->has_payload || incoming->payload != NULL);
     if (admitted && method->public_stream) {
-        (void)adjust_public_count(arrival, 1);
+        (void)adjust_public_count(incoming, 1);
     }
     return admitted;
 }
 
-void rpc_incoming_finish(struct rpc_incoming *arrival)
+void rpc_incoming_finish(struct rpc_incoming *incoming)
 {
-    struct gateway_grpc *front = arrival->endpoint->front;
-    NK_ASSERT(front->open_count > 0);
-    front->open_count--;
-    if (arrival->endpoint->method->public_stream) {
-        (void)adjust_public_count(arrival, -1);
+    struct gateway_grpc *frontend = incoming->endpoint->frontend;
+    NK_ASSERT(frontend->open_count > 0);
+    frontend->open_count--;
+    if (incoming->endpoint->method->public_stream) {
+        (void)adjust_public_count(incoming, -1);
     }
 }
 
-bool rpc_admit(struct gateway_grpc *front, grpc_call *call, bool is_complete)
+bool rpc_admit(struct gateway_grpc *frontend, grpc_call *call, bool is_complete)
 {
     if (!is_complete) {
-        rpc_reply(front, call, NULL, NK_INVALID, "the request message is incomplete");
+        rpc_reply(frontend, call, NULL, NK_INVALID, "the request message is incomplete");
         return false;
     }
     /* Enforce the concurrency limit here, because gRPC queues calls without bound. */
-    if (front->open_count >= front->options.inflight_max) {
-        rpc_reply(front, call, NULL, NK_BUSY,
-                  "OVERLOADED: this gateway serves as many calls as it may");
+    if (frontend->open_count >= frontend->options.inflight_max) {
+        rpc_reply(frontend, call, NULL, NK_BUSY, "OVERLOADED: too many calls are in progress");
         return false;
     }
-    front->open_count++;
+    frontend->open_count++;
     return true;
 }
 
-void rpc_incoming_release(struct rpc_incoming *arrival)
+void rpc_incoming_release(struct rpc_incoming *incoming)
 {
-    grpc_metadata_array_destroy(&arrival->metadata);
-    if (arrival->payload != NULL) {
-        grpc_byte_buffer_destroy(arrival->payload);
-        arrival->payload = NULL;
+    grpc_metadata_array_destroy(&incoming->metadata);
+    if (incoming->payload != NULL) {
+        grpc_byte_buffer_destroy(incoming->payload);
+        incoming->payload = NULL;
     }
 }
 
@@ -153,10 +152,10 @@ bool rpc_read_message(grpc_byte_buffer *payload, grpc_slice *out_slice,
     if (!grpc_byte_buffer_reader_init(&reader, payload)) {
         return false;
     }
-    bool any = grpc_byte_buffer_reader_peek(&reader, &first) != 0;
-    bool more = any && grpc_byte_buffer_reader_peek(&reader, &second) != 0;
+    bool has_first = grpc_byte_buffer_reader_peek(&reader, &first) != 0;
+    bool has_second = has_first && grpc_byte_buffer_reader_peek(&reader, &second) != 0;
     grpc_byte_buffer_reader_destroy(&reader);
-    if (more) {
+    if (has_second) {
         if (!grpc_byte_buffer_reader_init(&reader, payload)) {
             return false;
         }
@@ -164,7 +163,7 @@ bool rpc_read_message(grpc_byte_buffer *payload, grpc_slice *out_slice,
         grpc_byte_buffer_reader_destroy(&reader);
         first = out_slice;
     }
-    if (any) {
+    if (has_first) {
         *out_message = nk_bytes_of(GRPC_SLICE_START_PTR(*first), GRPC_SLICE_LENGTH(*first));
     }
     return true;
@@ -181,25 +180,26 @@ grpc_byte_buffer *rpc_copy_to_buffer(struct nk_bytes bytes)
     return buffer;
 }
 
-uint64_t rpc_deadline_us(const struct gateway_grpc *front, gpr_timespec deadline)
+uint64_t rpc_deadline_us(const struct gateway_grpc *frontend, gpr_timespec deadline)
 {
     if (gpr_time_cmp(deadline, gpr_inf_future(deadline.clock_type)) == 0) {
         return UINT64_MAX;
     }
-    gpr_timespec left = gpr_time_sub(gpr_convert_clock_type(deadline, GPR_CLOCK_MONOTONIC),
-                                     gpr_now(GPR_CLOCK_MONOTONIC));
-    uint64_t left_us =
-        left.tv_sec < 0 ? 0 : (uint64_t)left.tv_sec * NK_US_PER_SEC + (uint64_t)left.tv_nsec / 1000;
-    uint64_t margin_us = nk_min_u64(left_us / DEADLINE_MARGIN_DIVISOR, DEADLINE_MARGIN_US_MAX);
-    return nk_mono_us(&front->options.clock) + left_us - margin_us;
+    gpr_timespec remaining = gpr_time_sub(gpr_convert_clock_type(deadline, GPR_CLOCK_MONOTONIC),
+                                          gpr_now(GPR_CLOCK_MONOTONIC));
+    uint64_t remaining_us = remaining.tv_sec < 0 ? 0
+                                                 : (uint64_t)remaining.tv_sec * NK_US_PER_SEC +
+                                                       (uint64_t)remaining.tv_nsec / 1000;
+    uint64_t margin_us = nk_min_u64(remaining_us / DEADLINE_MARGIN_DIVISOR, DEADLINE_MARGIN_US_MAX);
+    return nk_mono_us(&frontend->options.clock) + remaining_us - margin_us;
 }
 
-void rpc_reply(struct gateway_grpc *front, grpc_call *call, grpc_byte_buffer *message,
+void rpc_reply(struct gateway_grpc *frontend, grpc_call *call, grpc_byte_buffer *message,
                enum nk_err err, const char *text)
 {
     struct reply *reply = nk_alloc_zero(1, sizeof *reply);
     reply->tag.event = reply_sent;
-    reply->front = front;
+    reply->frontend = frontend;
     reply->call = call;
     reply->message = message;
     reply->text = grpc_slice_from_copied_string(text);
@@ -209,7 +209,7 @@ void rpc_reply(struct gateway_grpc *front, grpc_call *call, grpc_byte_buffer *me
         rpc_batch_send_message(&batch, message);
     }
     rpc_batch_send_status(&batch, err, &reply->text, NULL);
-    rpc_batch_receive_close(&batch, &reply->cancelled);
+    rpc_batch_receive_close(&batch, &reply->canceled);
     rpc_batch_start(&batch, call, &reply->tag);
 }
 
@@ -223,6 +223,6 @@ static void reply_sent(struct rpc_tag *tag, bool ok)
     }
     grpc_slice_unref(reply->text);
     grpc_call_unref(reply->call);
-    rpc_queue_unref(reply->front);
+    rpc_queue_unref(reply->frontend);
     nk_free(reply);
 }

@@ -44,7 +44,7 @@ struct rpc_method {
 
 struct rpc_endpoint {
     const struct rpc_method *method;
-    struct gateway_grpc *front;
+    struct gateway_grpc *frontend;
 
     /* The handle returned by grpc_server_register_method. */
     void *handle;
@@ -71,7 +71,7 @@ struct gateway_grpc {
     bool has_client_certificates;
 
     /* The generation of the TLS files that gRPC last loaded. */
-    _Atomic uint64_t tls_number;
+    _Atomic uint64_t tls_generation;
     _Atomic bool stopping;
 
     /* The number of calls that gRPC has delivered. */
@@ -94,7 +94,7 @@ struct gateway_grpc {
     struct nk_list health_watches;
 
     /* The serving status that was last sent to the health watches. */
-    bool health_reported;
+    bool reported_serving;
 
     /* The time of the next heartbeat to the gateway. */
     uint64_t heartbeat_due_us;
@@ -126,8 +126,8 @@ void __tsan_release(void *address);
 /* Acquires and releases a reference to the completion queue. Each call holds one from the time it
  * is requested until it is released. May be called on any thread. The frontend may be freed after
  * the last rpc_queue_unref. */
-void rpc_queue_ref(struct gateway_grpc *front);
-void rpc_queue_unref(struct gateway_grpc *front);
+void rpc_queue_ref(struct gateway_grpc *frontend);
+void rpc_queue_unref(struct gateway_grpc *frontend);
 
 /* ---- Incoming calls ---- */
 
@@ -148,23 +148,23 @@ struct rpc_incoming {
 
 /* Acquires a queue reference and requests a call from gRPC. `event` runs when the call arrives, or
  * with `ok` set to false if the server shuts down first. */
-void rpc_incoming_request(struct rpc_incoming *arrival, struct rpc_endpoint *endpoint,
+void rpc_incoming_request(struct rpc_incoming *incoming, struct rpc_endpoint *endpoint,
                           void (*event)(struct rpc_tag *tag, bool ok));
 
 /* Admits a call and requests the next one. The arrival handler must call this first. Returns false
  * if no call arrived or the call was rejected, in which case the call and its queue reference are
  * released. */
-bool rpc_incoming_admit(struct rpc_incoming *arrival, bool ok);
+bool rpc_incoming_admit(struct rpc_incoming *incoming, bool ok);
 
 /* Admits a call that was not requested with rpc_incoming_request. Returns false if the call was
  * rejected and released. */
-bool rpc_admit(struct gateway_grpc *front, grpc_call *call, bool is_complete);
+bool rpc_admit(struct gateway_grpc *frontend, grpc_call *call, bool is_complete);
 
 /* Removes a call admitted by rpc_incoming_admit from the counts of open calls. */
-void rpc_incoming_finish(struct rpc_incoming *arrival);
+void rpc_incoming_finish(struct rpc_incoming *incoming);
 
 /* Frees the metadata and payload of a call, but not the call itself. */
-void rpc_incoming_release(struct rpc_incoming *arrival);
+void rpc_incoming_release(struct rpc_incoming *incoming);
 
 /* Returns the message as contiguous bytes, copying it only if it spans several slices. The bytes
  * are valid while both `payload` and *out_slice are alive. Returns false if the payload cannot be
@@ -177,17 +177,18 @@ grpc_byte_buffer *rpc_copy_to_buffer(struct nk_bytes bytes);
 
 /* Converts the client's deadline to nk_mono_us time, minus a margin for delivering the response.
  * Returns UINT64_MAX if there is no deadline. */
-uint64_t rpc_deadline_us(const struct gateway_grpc *front, gpr_timespec deadline);
+uint64_t rpc_deadline_us(const struct gateway_grpc *frontend, gpr_timespec deadline);
 
 /* Finishes a call by sending `message`, if not NULL, and the status for `err` with a copy of
  * `text`. Takes ownership of `message`, and releases the call and its queue reference. */
-void rpc_reply(struct gateway_grpc *front, grpc_call *call, grpc_byte_buffer *message,
+void rpc_reply(struct gateway_grpc *frontend, grpc_call *call, grpc_byte_buffer *message,
                enum nk_err err, const char *text);
 
 /* ---- Listener and method handlers ---- */
 
-/* Binds the server to `address` and sets front->address. See gateway_grpc_open for the errors. */
-enum nk_err rpc_bind(struct gateway_grpc *front, const char *address, struct nk_text *reason);
+/* Binds the server to `address` and sets frontend->address. See gateway_grpc_open for the
+ * errors. */
+enum nk_err rpc_bind(struct gateway_grpc *frontend, const char *address, struct nk_text *reason);
 
 /* Starts managing the connections on `port`. Call it after binding, and call listener_deinit after
  * the server is destroyed. Only one port can be managed at a time. */
@@ -205,26 +206,26 @@ bool listener_is_healthy(void);
 struct nk_endpoint rpc_peer_address(grpc_call *call);
 
 /* Reads the credentials of a call. All fields of *out_caller except the address must be zero. */
-void rpc_read_credentials(const struct gateway_grpc *front, grpc_call *call,
+void rpc_read_credentials(const struct gateway_grpc *frontend, grpc_call *call,
                           const grpc_metadata_array *metadata, struct gateway_caller *out_caller);
 
 void rpc_unary_request(struct rpc_endpoint *endpoint);
 
 /* Frees the pool of recycled calls. */
-void rpc_unary_free_pool(struct gateway_grpc *front);
+void rpc_unary_free_pool(struct gateway_grpc *frontend);
 
 /* Starts a WatchCluster stream. Takes ownership of `call`. */
-void rpc_cluster_watch_start(struct gateway_grpc *front, grpc_call *call, struct nk_bytes authority,
-                             const struct gateway_caller *caller);
+void rpc_cluster_watch_start(struct gateway_grpc *frontend, grpc_call *call,
+                             struct nk_bytes authority, const struct gateway_caller *caller);
 void rpc_health_check_request(struct rpc_endpoint *endpoint);
 void rpc_health_watch_request(struct rpc_endpoint *endpoint);
 
 /* Notifies the health watches if the serving status has changed. */
-void rpc_health_poll(struct gateway_grpc *front);
+void rpc_health_poll(struct gateway_grpc *frontend);
 void rpc_reflection_request(struct rpc_endpoint *endpoint);
 
 /* Requests a call to any method that is not registered with gRPC. */
-void rpc_unregistered_request(struct gateway_grpc *front);
+void rpc_unregistered_request(struct gateway_grpc *frontend);
 
 /* Redirects gRPC's internal logging to options->log until rpc_log_deinit. `options` is borrowed,
  * and NULL discards the messages. May be called on any thread. */

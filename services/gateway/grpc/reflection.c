@@ -24,22 +24,23 @@
 typedef Grpc__Reflection__V1__ServerReflectionRequest reflection_request;
 typedef Grpc__Reflection__V1__ServerReflectionResponse reflection_response;
 
-#define REQUEST_CASE(what) GRPC__REFLECTION__V1__SERVER_REFLECTION_REQUEST__MESSAGE_REQUEST_##what
-#define RESPONSE_CASE(what)                                                                        \
-    GRPC__REFLECTION__V1__SERVER_REFLECTION_RESPONSE__MESSAGE_RESPONSE_##what
+#define REQUEST_CASE(message)                                                                      \
+    GRPC__REFLECTION__V1__SERVER_REFLECTION_REQUEST__MESSAGE_REQUEST_##message
+#define RESPONSE_CASE(message)                                                                     \
+    GRPC__REFLECTION__V1__SERVER_REFLECTION_RESPONSE__MESSAGE_RESPONSE_##message
 
 /* A reflection stream. At any time it is receiving a request, sending a response or sending the
  * final status. */
 struct reflection_stream {
-    struct rpc_incoming arrival;
+    struct rpc_incoming incoming;
     struct rpc_tag closed_tag;
     struct rpc_tag received_tag;
     struct rpc_tag sent_tag;
-    struct rpc_tag ended_tag;
+    struct rpc_tag status_tag;
 
-    /* The number of outstanding events among `closed_tag` and `ended_tag`. */
+    /* The number of outstanding events among `closed_tag` and `status_tag`. */
     unsigned pending;
-    int cancelled;
+    int canceled;
 
     /* Whether the initial metadata has been sent. */
     bool metadata_sent;
@@ -74,23 +75,23 @@ static void reply_with_file(struct reply *reply, const char *name);
 static void reply_with_symbol(struct reply *reply, const char *symbol);
 static void reply_with_extensions(struct reply *reply, char *type);
 static void reply_with_services(struct reply *reply);
-static void reply_not_found(struct reply *reply, const char *what);
+static void reply_not_found(struct reply *reply, const char *message);
 static void add_file_and_imports(struct reply *reply, struct descriptor_file file);
 static bool find_declaring_file(const char *symbol, struct descriptor_file *out_file);
 
 void rpc_reflection_request(struct rpc_endpoint *endpoint)
 {
     struct reflection_stream *stream = nk_alloc_zero(1, sizeof *stream);
-    rpc_incoming_request(&stream->arrival, endpoint, reflection_arrived);
+    rpc_incoming_request(&stream->incoming, endpoint, reflection_arrived);
 }
 
 /* ---- Stream handling ---- */
 
 static void reflection_arrived(struct rpc_tag *tag, bool ok)
 {
-    struct reflection_stream *stream = NK_CONTAINER_OF(tag, struct reflection_stream, arrival.tag);
-    if (!rpc_incoming_admit(&stream->arrival, ok)) {
-        rpc_incoming_release(&stream->arrival);
+    struct reflection_stream *stream = NK_CONTAINER_OF(tag, struct reflection_stream, incoming.tag);
+    if (!rpc_incoming_admit(&stream->incoming, ok)) {
+        rpc_incoming_release(&stream->incoming);
         nk_free(stream);
         return;
     }
@@ -98,14 +99,14 @@ static void reflection_arrived(struct rpc_tag *tag, bool ok)
     stream->closed_tag.event = reflection_closed;
     stream->received_tag.event = request_received;
     stream->sent_tag.event = response_sent;
-    stream->ended_tag.event = status_sent;
-    rpc_receive_close(stream->arrival.call, &stream->cancelled, &stream->closed_tag);
+    stream->status_tag.event = status_sent;
+    rpc_receive_close(stream->incoming.call, &stream->canceled, &stream->closed_tag);
     receive_request(stream);
 }
 
 static void receive_request(struct reflection_stream *stream)
 {
-    rpc_receive_message(stream->arrival.call, &stream->payload, &stream->received_tag);
+    rpc_receive_message(stream->incoming.call, &stream->payload, &stream->received_tag);
 }
 
 /* Returns a batch that contains the initial metadata unless it has already been sent. */
@@ -130,12 +131,12 @@ static void request_received(struct rpc_tag *tag, bool ok)
     grpc_byte_buffer_destroy(stream->payload);
     stream->payload = NULL;
     if (stream->reply == NULL) {
-        finish_reflection(stream, NK_INVALID, "the message is no valid ServerReflectionRequest");
+        finish_reflection(stream, NK_INVALID, "the request is not a valid ServerReflectionRequest");
         return;
     }
     struct rpc_batch batch = new_send_batch(stream);
     rpc_batch_send_message(&batch, stream->reply);
-    rpc_batch_start(&batch, stream->arrival.call, &stream->sent_tag);
+    rpc_batch_start(&batch, stream->incoming.call, &stream->sent_tag);
 }
 
 static void response_sent(struct rpc_tag *tag, bool ok)
@@ -146,7 +147,7 @@ static void response_sent(struct rpc_tag *tag, bool ok)
     if (ok) {
         receive_request(stream);
     } else {
-        finish_reflection(stream, NK_CANCELLED, "the caller has gone");
+        finish_reflection(stream, NK_CANCELLED, "the client canceled the call");
     }
 }
 
@@ -155,14 +156,14 @@ static void finish_reflection(struct reflection_stream *stream, enum nk_err err,
     grpc_slice details = grpc_slice_from_static_string(text);
     struct rpc_batch batch = new_send_batch(stream);
     rpc_batch_send_status(&batch, err, &details, NULL);
-    rpc_batch_start(&batch, stream->arrival.call, &stream->ended_tag);
+    rpc_batch_start(&batch, stream->incoming.call, &stream->status_tag);
 }
 
 static void status_sent(struct rpc_tag *tag, bool ok)
 {
     /* A failure only means that the client has disconnected. */
     (void)ok;
-    release_if_done(NK_CONTAINER_OF(tag, struct reflection_stream, ended_tag));
+    release_if_done(NK_CONTAINER_OF(tag, struct reflection_stream, status_tag));
 }
 
 static void reflection_closed(struct rpc_tag *tag, bool ok)
@@ -178,14 +179,14 @@ static void release_if_done(struct reflection_stream *stream)
     if (--stream->pending > 0) {
         return;
     }
-    struct gateway_grpc *front = stream->arrival.endpoint->front;
+    struct gateway_grpc *frontend = stream->incoming.endpoint->frontend;
     NK_ASSERT(stream->payload == NULL);
     NK_ASSERT(stream->reply == NULL);
-    rpc_incoming_finish(&stream->arrival);
-    rpc_incoming_release(&stream->arrival);
-    grpc_call_unref(stream->arrival.call);
+    rpc_incoming_finish(&stream->incoming);
+    rpc_incoming_release(&stream->incoming);
+    grpc_call_unref(stream->incoming.call);
     nk_free(stream);
-    rpc_queue_unref(front);
+    rpc_queue_unref(frontend);
 }
 
 /* ---- Responses ---- */
@@ -251,7 +252,7 @@ static bool build_response(const reflection_request *request, struct reply *repl
 
     /* proto3 has no extensions. */
     default:
-        reply_not_found(reply, "no such extension here");
+        reply_not_found(reply, "extension not found");
         break;
     }
     return true;
@@ -263,7 +264,7 @@ static void reply_with_file(struct reply *reply, const char *name)
     if (descriptors_find(nk_bytes_of_string(name), &file)) {
         add_file_and_imports(reply, file);
     } else {
-        reply_not_found(reply, "no such file here");
+        reply_not_found(reply, "file not found");
     }
 }
 
@@ -273,7 +274,7 @@ static void reply_with_symbol(struct reply *reply, const char *symbol)
     if (find_declaring_file(symbol, &file)) {
         add_file_and_imports(reply, file);
     } else {
-        reply_not_found(reply, "no such symbol here");
+        reply_not_found(reply, "symbol not found");
     }
 }
 
@@ -281,7 +282,7 @@ static void reply_with_extensions(struct reply *reply, char *type)
 {
     struct descriptor_file file;
     if (!find_declaring_file(type, &file)) {
-        reply_not_found(reply, "no such type here");
+        reply_not_found(reply, "type not found");
         return;
     }
     grpc__reflection__v1__extension_number_response__init(&reply->extensions);
@@ -299,11 +300,11 @@ static void reply_with_services(struct reply *reply)
     while (descriptors_next(&position, &file)) {
         size_t inner = 0;
         struct nk_bytes service;
-        while (descriptor_part(file.bytes, DESCRIPTOR_FILE_SERVICE, &inner, &service)) {
+        while (descriptor_next_field(file.bytes, DESCRIPTOR_FILE_SERVICE, &inner, &service)) {
             NK_ASSERT(count < SERVICES_MAX);
             size_t start = 0;
             struct nk_bytes name = nk_bytes_of(NULL, 0);
-            (void)descriptor_part(service, DESCRIPTOR_NAME, &start, &name);
+            (void)descriptor_next_field(service, DESCRIPTOR_NAME, &start, &name);
             struct nk_text text;
             nk_text_init(&text, reply->service_name[count], NAME_BYTES_MAX);
             nk_text_printf(&text, "%.*s.%.*s", (int)file.package.size,
@@ -322,13 +323,13 @@ static void reply_with_services(struct reply *reply)
     reply->response.list_services_response = &reply->services;
 }
 
-static void reply_not_found(struct reply *reply, const char *what)
+static void reply_not_found(struct reply *reply, const char *message)
 {
     grpc__reflection__v1__error_response__init(&reply->error);
     reply->error.error_code = gateway_status_of(NK_NOT_FOUND)->grpc;
 
     /* The cast is safe, because packing does not modify the string. */
-    reply->error.error_message = (char *)(uintptr_t)what;
+    reply->error.error_message = (char *)(uintptr_t)message;
     reply->response.message_response_case = RESPONSE_CASE(ERROR_RESPONSE);
     reply->response.error_response = &reply->error;
 }
@@ -342,7 +343,7 @@ static void add_file_and_imports(struct reply *reply, struct descriptor_file fil
     for (size_t i = 0; i < count; i++) {
         size_t position = 0;
         struct nk_bytes name;
-        while (descriptor_part(files[i], DESCRIPTOR_FILE_DEPENDENCY, &position, &name)) {
+        while (descriptor_next_field(files[i], DESCRIPTOR_FILE_DEPENDENCY, &position, &name)) {
             bool found = descriptors_find(name, &file);
 
             /* protoc runs with --include_imports. */

@@ -55,7 +55,7 @@
 
 /* How long shutdown waits for partially received calls. The message normally follows the metadata
  * immediately, but gRPC reports nothing if the client dies in between. */
-#define ARRIVAL_MS_MAX          250
+#define PARTIAL_CALL_TIMEOUT_MS 250
 
 /* The number of calls requested in advance per method, which is the largest burst that is accepted
  * without delay. */
@@ -85,117 +85,118 @@ static const struct rpc_method methods[] = {
 static_assert(GATEWAY_OP_END + NK_COUNT_OF(methods) <= RPC_METHODS_MAX,
               "RPC_METHODS_MAX is too small");
 
-static grpc_server *make_server(const struct gateway_grpc_options *options);
-static void register_methods(struct gateway_grpc *front);
-static void *run_events(void *arg);
-static gpr_timespec next_poll(const struct gateway_grpc *front);
-static void send_heartbeat(struct gateway_grpc *front);
+static grpc_server *create_server(const struct gateway_grpc_options *options);
+static void register_methods(struct gateway_grpc *frontend);
+static void *poll_completion_queue(void *arg);
+static gpr_timespec next_poll_deadline(const struct gateway_grpc *frontend);
+static void send_heartbeat(struct gateway_grpc *frontend);
 static void server_stopped(struct rpc_tag *tag, bool ok);
 
 enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options,
-                              struct gateway_grpc **out_front, struct nk_text *reason)
+                              struct gateway_grpc **out_frontend, struct nk_text *reason)
 {
     hooks_init();
     grpc_init();
 
     /* Suppress gRPC's log messages while binding, because failures are returned in `reason`. */
     rpc_log_init(NULL);
-    struct gateway_grpc *front = nk_alloc_zero(1, sizeof *front);
-    front->options = *options;
-    connections_begin(&front->options);
-    front->stopped_tag.event = server_stopped;
+    struct gateway_grpc *frontend = nk_alloc_zero(1, sizeof *frontend);
+    frontend->options = *options;
+    connections_init(&frontend->options);
+    frontend->stopped_tag.event = server_stopped;
 
     /* The server holds the first reference. */
-    atomic_init(&front->ref_count, 1);
-    nk_list_init(&front->free_calls);
-    nk_map_init(&front->public_by_host);
-    nk_list_init(&front->health_watches);
-    front->view = grpc_empty_slice();
-    front->queue = grpc_completion_queue_create_for_next(NULL);
-    front->server = make_server(options);
-    grpc_server_register_completion_queue(front->server, front->queue, NULL);
-    register_methods(front);
-    enum nk_err err = rpc_bind(front, options->address, reason);
+    atomic_init(&frontend->ref_count, 1);
+    nk_list_init(&frontend->free_calls);
+    nk_map_init(&frontend->public_by_host);
+    nk_list_init(&frontend->health_watches);
+    frontend->view = grpc_empty_slice();
+    frontend->queue = grpc_completion_queue_create_for_next(NULL);
+    frontend->server = create_server(options);
+    grpc_server_register_completion_queue(frontend->server, frontend->queue, NULL);
+    register_methods(frontend);
+    enum nk_err err = rpc_bind(frontend, options->address, reason);
     if (err != NK_OK) {
-        gateway_grpc_close(&front);
+        gateway_grpc_close(&frontend);
         return err;
     }
-    rpc_log_init(&front->options);
-    *out_front = front;
+    rpc_log_init(&frontend->options);
+    *out_frontend = frontend;
     return NK_OK;
 }
 
-const char *gateway_grpc_address(const struct gateway_grpc *front)
+const char *gateway_grpc_address(const struct gateway_grpc *frontend)
 {
-    return front->address;
+    return frontend->address;
 }
 
-void gateway_grpc_serve(struct gateway_grpc *front, struct gateway *gateway)
+void gateway_grpc_serve(struct gateway_grpc *frontend, struct gateway *gateway)
 {
-    NK_ASSERT(!front->serving);
-    front->gateway = gateway;
+    NK_ASSERT(!frontend->serving);
+    frontend->gateway = gateway;
     const char *http_port = strrchr(gateway_http_address(gateway), ':');
-    front->http_port.key = grpc_slice_from_static_string("norikv-http-port");
-    front->http_port.value = grpc_slice_from_static_string(http_port != NULL ? http_port + 1 : "0");
-    grpc_server_start(front->server);
-    for (size_t i = 0; i < front->endpoint_count; i++) {
-        struct rpc_endpoint *endpoint = &front->endpoints[i];
-        for (unsigned ahead = 0; ahead < endpoint->method->prefetch_count; ahead++) {
+    frontend->http_port.key = grpc_slice_from_static_string("norikv-http-port");
+    frontend->http_port.value =
+        grpc_slice_from_static_string(http_port != NULL ? http_port + 1 : "0");
+    grpc_server_start(frontend->server);
+    for (size_t i = 0; i < frontend->endpoint_count; i++) {
+        struct rpc_endpoint *endpoint = &frontend->endpoints[i];
+        for (unsigned requested = 0; requested < endpoint->method->prefetch_count; requested++) {
             endpoint->method->request_call(endpoint);
         }
     }
-    rpc_unregistered_request(front);
-    int error = pthread_create(&front->thread, NULL, run_events, front);
+    rpc_unregistered_request(frontend);
+    int error = pthread_create(&frontend->thread, NULL, poll_completion_queue, frontend);
     NK_ASSERT(error == 0);
-    front->serving = true;
+    frontend->serving = true;
 }
 
-void gateway_grpc_stop(struct gateway_grpc *front)
+void gateway_grpc_stop(struct gateway_grpc *frontend)
 {
-    if (atomic_exchange(&front->stopping, true)) {
+    if (atomic_exchange(&frontend->stopping, true)) {
         return;
     }
     /* Hide new streams first, because after shutdown gRPC fails new calls with CANCELLED, which
      * clients do not retry. */
     connections_hide_new_streams();
-    for (int ms = 0;
-         ms < ARRIVAL_MS_MAX && atomic_load(&front->arrived_count) < connections_stream_count();
+    for (int ms = 0; ms < PARTIAL_CALL_TIMEOUT_MS &&
+                     atomic_load(&frontend->arrived_count) < connections_stream_count();
          ms++) {
         gpr_sleep_until(
             gpr_time_add(gpr_now(GPR_CLOCK_MONOTONIC), gpr_time_from_millis(1, GPR_TIMESPAN)));
     }
-    rpc_tsan_release(&front->stopped_tag);
-    grpc_server_shutdown_and_notify(front->server, front->queue, &front->stopped_tag);
+    rpc_tsan_release(&frontend->stopped_tag);
+    grpc_server_shutdown_and_notify(frontend->server, frontend->queue, &frontend->stopped_tag);
 }
 
-void gateway_grpc_close(struct gateway_grpc **front_p)
+void gateway_grpc_close(struct gateway_grpc **frontend_pointer)
 {
-    struct gateway_grpc *front = *front_p;
-    if (front == NULL) {
+    struct gateway_grpc *frontend = *frontend_pointer;
+    if (frontend == NULL) {
         return;
     }
-    gateway_grpc_stop(front);
-    grpc_server_cancel_all_calls(front->server);
-    if (front->serving) {
-        int error = pthread_join(front->thread, NULL);
+    gateway_grpc_stop(frontend);
+    grpc_server_cancel_all_calls(frontend->server);
+    if (frontend->serving) {
+        int error = pthread_join(frontend->thread, NULL);
         NK_ASSERT(error == 0);
     } else {
-        (void)run_events(front);
+        (void)poll_completion_queue(frontend);
     }
-    rpc_unary_free_pool(front);
-    nk_map_deinit(&front->public_by_host);
-    grpc_slice_unref(front->view);
-    grpc_server_destroy(front->server);
-    grpc_completion_queue_destroy(front->queue);
+    rpc_unary_free_pool(frontend);
+    nk_map_deinit(&frontend->public_by_host);
+    grpc_slice_unref(frontend->view);
+    grpc_server_destroy(frontend->server);
+    grpc_completion_queue_destroy(frontend->queue);
     grpc_shutdown();
     listener_deinit();
-    connections_end();
+    connections_deinit();
     rpc_log_deinit();
-    nk_free(front);
-    *front_p = NULL;
+    nk_free(frontend);
+    *frontend_pointer = NULL;
 }
 
-static grpc_server *make_server(const struct gateway_grpc_options *options)
+static grpc_server *create_server(const struct gateway_grpc_options *options)
 {
     uint32_t age_ms = options->connection_age_ms;
     const struct {
@@ -237,45 +238,46 @@ static grpc_server *make_server(const struct gateway_grpc_options *options)
     return server;
 }
 
-static void register_method(struct gateway_grpc *front, const struct rpc_method *method)
+static void register_method(struct gateway_grpc *frontend, const struct rpc_method *method)
 {
-    struct rpc_endpoint *endpoint = &front->endpoints[front->endpoint_count++];
+    struct rpc_endpoint *endpoint = &frontend->endpoints[frontend->endpoint_count++];
     endpoint->method = method;
-    endpoint->front = front;
+    endpoint->frontend = frontend;
     endpoint->handle = grpc_server_register_method(
-        front->server, method->name, NULL,
+        frontend->server, method->name, NULL,
         method->has_payload ? GRPC_SRM_PAYLOAD_READ_INITIAL_BYTE_BUFFER : GRPC_SRM_PAYLOAD_NONE, 0);
     NK_ASSERT(endpoint->handle != NULL);
 }
 
-static void register_methods(struct gateway_grpc *front)
+static void register_methods(struct gateway_grpc *frontend)
 {
     for (enum gateway_op op = GATEWAY_OP_FIRST; op < GATEWAY_OP_END; op++) {
         const char *path = gateway_operation_of(op)->grpc_path;
         if (path != NULL) {
-            front->operation_methods[op] = (struct rpc_method){
+            frontend->operation_methods[op] = (struct rpc_method){
                 .name = path,
                 .has_payload = true,
                 .prefetch_count = gateway_op_is_admin(op) ? PREFETCH_FEW : PREFETCH_MANY,
                 .op = op,
                 .request_call = rpc_unary_request,
             };
-            register_method(front, &front->operation_methods[op]);
+            register_method(frontend, &frontend->operation_methods[op]);
         }
     }
     for (size_t i = 0; i < NK_COUNT_OF(methods); i++) {
-        register_method(front, &methods[i]);
+        register_method(frontend, &methods[i]);
     }
 }
 
 /* ---- Completion queue thread ---- */
 
-static void *run_events(void *arg)
+static void *poll_completion_queue(void *arg)
 {
-    struct gateway_grpc *front = arg;
+    struct gateway_grpc *frontend = arg;
     for (;;) {
-        send_heartbeat(front);
-        grpc_event event = grpc_completion_queue_next(front->queue, next_poll(front), NULL);
+        send_heartbeat(frontend);
+        grpc_event event =
+            grpc_completion_queue_next(frontend->queue, next_poll_deadline(frontend), NULL);
         if (event.type == GRPC_QUEUE_SHUTDOWN) {
             return NULL;
         }
@@ -284,29 +286,29 @@ static void *run_events(void *arg)
             rpc_tsan_acquire(tag);
             tag->event(tag, event.success != 0);
         }
-        if (!nk_list_empty(&front->health_watches)) {
-            rpc_health_poll(front);
+        if (!nk_list_empty(&frontend->health_watches)) {
+            rpc_health_poll(frontend);
         }
     }
 }
 
 /* Returns the deadline of the next poll. The interval is shorter while health watches are open,
  * because a health change does not wake this thread. */
-static gpr_timespec next_poll(const struct gateway_grpc *front)
+static gpr_timespec next_poll_deadline(const struct gateway_grpc *frontend)
 {
-    int64_t ms = nk_list_empty(&front->health_watches) ? HEARTBEAT_MS : HEALTH_POLL_MS;
+    int64_t ms = nk_list_empty(&frontend->health_watches) ? HEARTBEAT_MS : HEALTH_POLL_MS;
     return gpr_time_add(gpr_now(GPR_CLOCK_MONOTONIC), gpr_time_from_millis(ms, GPR_TIMESPAN));
 }
 
 /* Sends a heartbeat to the gateway if one is due and the port is accepting connections. */
-static void send_heartbeat(struct gateway_grpc *front)
+static void send_heartbeat(struct gateway_grpc *frontend)
 {
-    uint64_t now_us = nk_mono_us(&front->options.clock);
-    if (front->gateway != NULL && now_us >= front->heartbeat_due_us) {
-        front->heartbeat_due_us = now_us + HEARTBEAT_MS * NK_US_PER_MS;
+    uint64_t now_us = nk_mono_us(&frontend->options.clock);
+    if (frontend->gateway != NULL && now_us >= frontend->heartbeat_due_us) {
+        frontend->heartbeat_due_us = now_us + HEARTBEAT_MS * NK_US_PER_MS;
         listener_close_idle();
         if (listener_is_healthy()) {
-            gateway_beat(front->gateway);
+            gateway_record_port_heartbeat(frontend->gateway);
         }
     }
 }

@@ -19,23 +19,23 @@ static void send_message(struct rpc_stream *stream, grpc_byte_buffer *message);
 static void send_status(struct rpc_stream *stream, const char *text);
 static void stream_closed(struct rpc_tag *tag, bool ok);
 static void stream_sent(struct rpc_tag *tag, bool ok);
-static void stream_ended(struct rpc_tag *tag, bool ok);
+static void status_sent(struct rpc_tag *tag, bool ok);
 static void stream_unref(struct rpc_stream *stream);
 
-void rpc_stream_start(struct rpc_stream *stream, struct gateway_grpc *front, grpc_call *call)
+void rpc_stream_start(struct rpc_stream *stream, struct gateway_grpc *frontend, grpc_call *call)
 {
-    stream->front = front;
+    stream->frontend = frontend;
     stream->call = call;
     stream->closed_tag.event = stream_closed;
     stream->sent_tag.event = stream_sent;
-    stream->ended_tag.event = stream_ended;
+    stream->status_tag.event = status_sent;
     atomic_init(&stream->next, NULL);
-    atomic_init(&stream->end_text, NULL);
+    atomic_init(&stream->status_text, NULL);
     atomic_init(&stream->sending, false);
     atomic_init(&stream->ref_count, INITIAL_REFERENCES);
     stream->metadata_sent = false;
     stream->current = NULL;
-    rpc_receive_close(call, &stream->cancelled, &stream->closed_tag);
+    rpc_receive_close(call, &stream->canceled, &stream->closed_tag);
 }
 
 void rpc_stream_send_latest(struct rpc_stream *stream, grpc_byte_buffer *message)
@@ -49,22 +49,22 @@ void rpc_stream_send_latest(struct rpc_stream *stream, grpc_byte_buffer *message
 
 void rpc_stream_finish(struct rpc_stream *stream, enum nk_err err, const char *text)
 {
-    stream->end_err = err;
-    atomic_store(&stream->end_text, text);
+    stream->status_err = err;
+    atomic_store(&stream->status_text, text);
     flush_stream(stream);
     stream_unref(stream);
 }
 
 static void flush_stream(struct rpc_stream *stream)
 {
-    while (atomic_load(&stream->next) != NULL || atomic_load(&stream->end_text) != NULL) {
+    while (atomic_load(&stream->next) != NULL || atomic_load(&stream->status_text) != NULL) {
         if (atomic_exchange(&stream->sending, true)) {
             return;
         }
-        const char *end_text = atomic_load(&stream->end_text);
-        if (end_text != NULL) {
+        const char *status_text = atomic_load(&stream->status_text);
+        if (status_text != NULL) {
             /* `sending` stays set, because nothing may be sent after the status. */
-            send_status(stream, end_text);
+            send_status(stream, status_text);
             return;
         }
         grpc_byte_buffer *message = atomic_exchange(&stream->next, NULL);
@@ -95,8 +95,8 @@ static void send_status(struct rpc_stream *stream, const char *text)
         rpc_batch_send_metadata(&batch, NULL);
     }
     grpc_slice details = grpc_slice_from_static_string(text);
-    rpc_batch_send_status(&batch, stream->end_err, &details, NULL);
-    rpc_batch_start(&batch, stream->call, &stream->ended_tag);
+    rpc_batch_send_status(&batch, stream->status_err, &details, NULL);
+    rpc_batch_start(&batch, stream->call, &stream->status_tag);
 }
 
 static void stream_closed(struct rpc_tag *tag, bool ok)
@@ -119,10 +119,10 @@ static void stream_sent(struct rpc_tag *tag, bool ok)
     flush_stream(stream);
 }
 
-static void stream_ended(struct rpc_tag *tag, bool ok)
+static void status_sent(struct rpc_tag *tag, bool ok)
 {
     (void)ok;
-    stream_unref(NK_CONTAINER_OF(tag, struct rpc_stream, ended_tag));
+    stream_unref(NK_CONTAINER_OF(tag, struct rpc_stream, status_tag));
 }
 
 static void stream_unref(struct rpc_stream *stream)
@@ -136,7 +136,7 @@ static void stream_unref(struct rpc_stream *stream)
         grpc_byte_buffer_destroy(unsent);
     }
     grpc_call_unref(stream->call);
-    struct gateway_grpc *front = stream->front;
+    struct gateway_grpc *frontend = stream->frontend;
     stream->release(stream);
-    rpc_queue_unref(front);
+    rpc_queue_unref(frontend);
 }

@@ -22,19 +22,20 @@ struct rpc_stream {
     /* Optional initial metadata, borrowed until `release`. */
     grpc_metadata *metadata;
 
-    struct gateway_grpc *front;
+    struct gateway_grpc *frontend;
     grpc_call *call;
     struct rpc_tag closed_tag;
     struct rpc_tag sent_tag;
-    struct rpc_tag ended_tag;
-    int cancelled;
+    struct rpc_tag status_tag;
+    int canceled;
 
     /* The queued message, or NULL. */
     _Atomic(grpc_byte_buffer *) next;
 
-    /* The status message, or NULL until the stream is finished. It is written after `end_err`. */
-    _Atomic(const char *) end_text;
-    enum nk_err end_err;
+    /* The status message, or NULL until the stream is finished. It is written after
+     * `status_err`. */
+    _Atomic(const char *) status_text;
+    enum nk_err status_err;
 
     /* The thread that sets this flag owns `metadata_sent` and `current`. */
     _Atomic bool sending;
@@ -46,7 +47,7 @@ struct rpc_stream {
 };
 
 /* Starts the stream and takes ownership of `call`. */
-void rpc_stream_start(struct rpc_stream *stream, struct gateway_grpc *front, grpc_call *call);
+void rpc_stream_start(struct rpc_stream *stream, struct gateway_grpc *frontend, grpc_call *call);
 
 /* Queues a message and takes ownership of it. May be called on any thread before rpc_stream_finish,
  * but not concurrently. */

@@ -24,7 +24,7 @@
 struct call {
     /* The link in gateway_grpc.free_calls. */
     struct nk_list list;
-    struct rpc_incoming arrival;
+    struct rpc_incoming incoming;
     struct rpc_tag closed_tag;
     struct rpc_tag sent_tag;
 
@@ -32,7 +32,7 @@ struct call {
     unsigned pending;
 
     /* gRPC sets this before the close event. */
-    int cancelled;
+    int canceled;
     struct gateway_request request;
 
     /* Owns the bytes of request.message if they had to be copied. */
@@ -43,57 +43,58 @@ struct call {
 };
 
 static void call_arrived(struct rpc_tag *tag, bool ok);
-static void call_begin(struct gateway_grpc *front, struct call *call);
+static void submit_call(struct gateway_grpc *frontend, struct call *call);
 static void call_done(struct gateway_request *request);
 static void call_response_sent(struct rpc_tag *tag, bool ok);
 static void call_closed(struct rpc_tag *tag, bool ok);
 static void call_release_if_done(struct call *call);
-static void call_recycle(struct gateway_grpc *front, struct call *call);
+static void call_recycle(struct gateway_grpc *frontend, struct call *call);
 
 void rpc_unary_request(struct rpc_endpoint *endpoint)
 {
-    struct gateway_grpc *front = endpoint->front;
-    struct call *call = NK_LIST_FIRST(struct call, &front->free_calls, list);
+    struct gateway_grpc *frontend = endpoint->frontend;
+    struct call *call = NK_LIST_FIRST(struct call, &frontend->free_calls, list);
     if (call == NULL) {
         call = nk_alloc_zero(1, sizeof *call);
         nk_list_init(&call->list);
     } else {
         nk_list_remove(&call->list);
-        front->free_count--;
+        frontend->free_count--;
     }
-    rpc_incoming_request(&call->arrival, endpoint, call_arrived);
+    rpc_incoming_request(&call->incoming, endpoint, call_arrived);
 }
 
-void rpc_unary_free_pool(struct gateway_grpc *front)
+void rpc_unary_free_pool(struct gateway_grpc *frontend)
 {
-    NK_LIST_FOR_EACH_SAFE (struct call, call, &front->free_calls, list) {
+    NK_LIST_FOR_EACH_SAFE (struct call, call, &frontend->free_calls, list) {
         nk_list_remove(&call->list);
         nk_free(call);
     }
-    front->free_count = 0;
+    frontend->free_count = 0;
 }
 
 static void call_arrived(struct rpc_tag *tag, bool ok)
 {
-    struct call *call = NK_CONTAINER_OF(tag, struct call, arrival.tag);
-    struct gateway_grpc *front = call->arrival.endpoint->front;
-    if (!rpc_incoming_admit(&call->arrival, ok)) {
-        rpc_incoming_release(&call->arrival);
-        call_recycle(front, call);
+    struct call *call = NK_CONTAINER_OF(tag, struct call, incoming.tag);
+    struct gateway_grpc *frontend = call->incoming.endpoint->frontend;
+    if (!rpc_incoming_admit(&call->incoming, ok)) {
+        rpc_incoming_release(&call->incoming);
+        call_recycle(frontend, call);
         return;
     }
-    call_begin(front, call);
+    submit_call(frontend, call);
 }
 
-static void call_begin(struct gateway_grpc *front, struct call *call)
+static void submit_call(struct gateway_grpc *frontend, struct call *call)
 {
     struct gateway_request *request = &call->request;
     memset(request, 0, sizeof *request);
-    if (!rpc_read_message(call->arrival.payload, &call->message, &request->message)) {
-        rpc_reply(front, call->arrival.call, NULL, NK_INVALID, "the message cannot be read");
-        rpc_incoming_finish(&call->arrival);
-        rpc_incoming_release(&call->arrival);
-        call_recycle(front, call);
+    if (!rpc_read_message(call->incoming.payload, &call->message, &request->message)) {
+        rpc_reply(frontend, call->incoming.call, NULL, NK_INVALID,
+                  "failed to read the request message");
+        rpc_incoming_finish(&call->incoming);
+        rpc_incoming_release(&call->incoming);
+        call_recycle(frontend, call);
         return;
     }
     call->pending = 2;
@@ -101,14 +102,14 @@ static void call_begin(struct gateway_grpc *front, struct call *call)
     call->has_hint = false;
     call->closed_tag.event = call_closed;
     call->sent_tag.event = call_response_sent;
-    rpc_receive_close(call->arrival.call, &call->cancelled, &call->closed_tag);
+    rpc_receive_close(call->incoming.call, &call->canceled, &call->closed_tag);
 
-    request->caller.address = call->arrival.peer;
-    rpc_read_credentials(front, call->arrival.call, &call->arrival.metadata, &request->caller);
-    request->op = call->arrival.endpoint->method->op;
-    request->deadline_us = rpc_deadline_us(front, call->arrival.deadline);
+    request->caller.address = call->incoming.peer;
+    rpc_read_credentials(frontend, call->incoming.call, &call->incoming.metadata, &request->caller);
+    request->op = call->incoming.endpoint->method->op;
+    request->deadline_us = rpc_deadline_us(frontend, call->incoming.deadline);
     request->done = call_done;
-    gateway_submit(front->gateway, request);
+    gateway_submit(frontend->gateway, request);
 }
 
 /* Sends the response. Runs on the event loop thread, or on the completion queue thread if the
@@ -136,7 +137,7 @@ static void call_done(struct gateway_request *request)
         trailer = grpc_header_nonbin_value_is_legal(call->hint.value) ? &call->hint : NULL;
     }
     rpc_batch_send_status(&batch, request->err, request->err != NK_OK ? &text : NULL, trailer);
-    rpc_batch_start(&batch, call->arrival.call, &call->sent_tag);
+    rpc_batch_start(&batch, call->incoming.call, &call->sent_tag);
     grpc_slice_unref(text);
 }
 
@@ -152,8 +153,8 @@ static void call_closed(struct rpc_tag *tag, bool ok)
     /* This operation always succeeds. */
     (void)ok;
     struct call *call = NK_CONTAINER_OF(tag, struct call, closed_tag);
-    if (call->cancelled != 0) {
-        gateway_cancel(call->arrival.endpoint->front->gateway, &call->request);
+    if (call->canceled != 0) {
+        gateway_cancel(call->incoming.endpoint->frontend->gateway, &call->request);
     }
     call_release_if_done(call);
 }
@@ -164,7 +165,7 @@ static void call_release_if_done(struct call *call)
     if (--call->pending > 0) {
         return;
     }
-    struct gateway_grpc *front = call->arrival.endpoint->front;
+    struct gateway_grpc *frontend = call->incoming.endpoint->frontend;
     grpc_slice_unref(call->message);
     if (call->response != NULL) {
         grpc_byte_buffer_destroy(call->response);
@@ -172,19 +173,19 @@ static void call_release_if_done(struct call *call)
     if (call->has_hint) {
         grpc_slice_unref(call->hint.value);
     }
-    rpc_incoming_release(&call->arrival);
-    grpc_call_unref(call->arrival.call);
-    rpc_incoming_finish(&call->arrival);
-    call_recycle(front, call);
-    rpc_queue_unref(front);
+    rpc_incoming_release(&call->incoming);
+    grpc_call_unref(call->incoming.call);
+    rpc_incoming_finish(&call->incoming);
+    call_recycle(frontend, call);
+    rpc_queue_unref(frontend);
 }
 
-static void call_recycle(struct gateway_grpc *front, struct call *call)
+static void call_recycle(struct gateway_grpc *frontend, struct call *call)
 {
-    if (front->free_count >= FREE_CALLS_MAX) {
+    if (frontend->free_count >= FREE_CALLS_MAX) {
         nk_free(call);
         return;
     }
-    nk_list_prepend(&front->free_calls, &call->list);
-    front->free_count++;
+    nk_list_prepend(&frontend->free_calls, &call->list);
+    frontend->free_count++;
 }

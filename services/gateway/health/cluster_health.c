@@ -12,7 +12,7 @@
 typedef uint32_t member_set;
 
 struct store_view {
-    /* The store's report, or NULL if it has no recent one. */
+    /* The store's report, or NULL if there is no recent report. */
     const struct evidence_host *host;
 
     /* The position of the first record with the same node ID. */
@@ -29,10 +29,11 @@ struct evaluation {
     uint64_t cutoff_us;
     struct store_view *stores;
 
-    /* A square matrix over evidence->hosts: whether the first host has probed the second. */
+    /* A square matrix over evidence->hosts. Element (i, j) is set if host i has probed host j. */
     bool *probed;
 
-    /* By node position: the shards that are safe now, but not if that node stops as well. */
+    /* For each node position, the number of shards that are safe now but would be at risk if that
+     * node also stopped. */
     uint32_t *added_risk;
 };
 
@@ -65,7 +66,7 @@ static bool contains(member_set set, size_t member)
 
 /* ---- Stores and links ---- */
 
-static void view_stores(struct evaluation *evaluation)
+static void build_store_views(struct evaluation *evaluation)
 {
     const struct evidence *evidence = evaluation->evidence;
     const struct nk_store_record *records = evidence->registry.stores;
@@ -87,7 +88,7 @@ static void view_stores(struct evaluation *evaluation)
 
 /* Builds the matrix of working links. A host lists only links that it considers working, so their
  * age matters only for `since_us`. */
-static void view_links(struct evaluation *evaluation)
+static void build_link_matrix(struct evaluation *evaluation)
 {
     const struct evidence *evidence = evaluation->evidence;
     uint64_t since_us = evaluation->query->since_us;
@@ -142,9 +143,9 @@ static bool has_recent_leader(const struct evaluation *evaluation,
         return false;
     }
     const struct evidence_host *leader = evaluation->stores[shard->leader].host;
-    uint64_t handover_us =
-        HEALTH_HANDOVER_US + HEALTH_HANDOVER_ROUND_TRIPS * evaluation->evidence->round_trip_us;
-    return leader != NULL && leader->reported_us <= shard->reported_us + handover_us;
+    uint64_t transfer_us = HEALTH_LEADER_TRANSFER_US +
+                           HEALTH_LEADER_TRANSFER_ROUND_TRIPS * evaluation->evidence->round_trip_us;
+    return leader != NULL && leader->reported_us <= shard->reported_us + transfer_us;
 }
 
 /* Returns the time as of which a follower of the shard must be caught up. A slow link moves this
@@ -182,7 +183,7 @@ static bool is_following(const struct evaluation *evaluation, uint32_t id,
            !nk_node_conditions_block(host->conditions) && !is_corrupt(host, id);
 }
 
-static void view_group(const struct evaluation *evaluation, uint32_t id, struct group *group)
+static void build_group(const struct evaluation *evaluation, uint32_t id, struct group *group)
 {
     const struct evidence *evidence = evaluation->evidence;
     const struct evidence_shard *shard = &evidence->shards[id];
@@ -299,16 +300,17 @@ static enum shard_risk risk_without(const struct group *group, member_set stoppe
 
 /* ---- The cluster ---- */
 
-/* Returns the members that are on the same node as member `of`, or 0 if an earlier member is. */
+/* Returns the members that share a node with the given member. Returns 0 if an earlier member is on
+ * that node, so that each node is considered only once. */
 static member_set members_on_node(const struct evaluation *evaluation,
-                                  const struct evidence_shard *shard, size_t of)
+                                  const struct evidence_shard *shard, size_t member_index)
 {
-    uint16_t node = evaluation->stores[shard->members[of].store].node;
+    uint16_t node = evaluation->stores[shard->members[member_index].store].node;
     member_set members = 0;
     for (size_t i = 0; i < shard->member_count; i++) {
         uint16_t store = shard->members[i].store;
         if (store != EVIDENCE_UNKNOWN_STORE && evaluation->stores[store].node == node) {
-            if (i < of) {
+            if (i < member_index) {
                 return 0;
             }
             members |= (member_set)1 << i;
@@ -361,7 +363,7 @@ static struct shard_health evaluate_shard(struct evaluation *evaluation, uint32_
         return (struct shard_health){SHARD_REPLICATION_UNREPORTED, SHARD_RISK_NO_LEADER};
     }
     struct group group = {.expected_replicas = expected_replicas};
-    view_group(evaluation, id, &group);
+    build_group(evaluation, id, &group);
     member_set stopped = 0;
     for (size_t i = 0; i < group.count; i++) {
         uint16_t store = shard->members[i].store;
@@ -371,9 +373,9 @@ static struct shard_health evaluate_shard(struct evaluation *evaluation, uint32_
             evaluation->health->stores[store].not_following += !contains(group.following, i);
         }
     }
-    struct group grown = group;
-    add_possible_learners(evaluation, id, &grown);
-    enum shard_risk risk = risk_without(&grown, stopped);
+    struct group expanded = group;
+    add_possible_learners(evaluation, id, &expanded);
+    enum shard_risk risk = risk_without(&expanded, stopped);
     for (size_t i = 0; i < group.count && risk == SHARD_RISK_NONE; i++) {
         uint16_t store = shard->members[i].store;
         member_set node =
@@ -442,8 +444,8 @@ void cluster_health_evaluate(const struct evidence *evidence, const struct healt
         .probed = nk_alloc_zero(evidence->host_count * evidence->host_count + 1, sizeof(bool)),
         .added_risk = nk_alloc_zero(registry->store_count + 1, sizeof *evaluation.added_risk),
     };
-    view_stores(&evaluation);
-    view_links(&evaluation);
+    build_store_views(&evaluation);
+    build_link_matrix(&evaluation);
     size_t data_replicas = nk_cluster_registry_expected_replicas(registry, 0);
     size_t system_replicas =
         nk_cluster_registry_expected_replicas(registry, evidence->total_shards);

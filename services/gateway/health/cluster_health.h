@@ -16,20 +16,20 @@
 
 /* Evidence that is older than this is stale. While the gateway's links are congested, the limit
  * grows by twice the congestion allowance, because a follower's progress takes two reports. */
-#define HEALTH_STALE_US             (5 * NK_US_PER_SEC)
+#define HEALTH_STALE_US                    (5 * NK_US_PER_SEC)
 
 /* On a distant network, the limit also grows by this many round trips. */
-#define HEALTH_STALE_ROUND_TRIPS    4
+#define HEALTH_STALE_ROUND_TRIPS           4
 
 /* A follower may lag by twice the delay that its leader's host has measured on its links, counted
  * up to this value. */
-#define HEALTH_LINK_DELAY_US_MAX    (5 * NK_US_PER_SEC)
+#define HEALTH_LINK_DELAY_US_MAX           (5 * NK_US_PER_SEC)
 
 /* How long a leader's report remains valid after its host has stopped listing the shard. This
  * covers a leader transfer, during which neither host lists it. The transfer and the new leader's
  * report add several round trips. */
-#define HEALTH_HANDOVER_US          (1500 * NK_US_PER_MS)
-#define HEALTH_HANDOVER_ROUND_TRIPS 4
+#define HEALTH_LEADER_TRANSFER_US          (1500 * NK_US_PER_MS)
+#define HEALTH_LEADER_TRANSFER_ROUND_TRIPS 4
 
 enum shard_replication {
     /* No leader has reported recently. */
@@ -48,7 +48,8 @@ enum shard_risk {
     /* The remaining voters that are following do not form a quorum. */
     SHARD_RISK_NO_QUORUM,
 
-    /* They form a quorum, but no quorum has working links between all of its members. */
+    /* The remaining voters form a quorum, but no quorum has working links between all of its
+     * members. */
     SHARD_RISK_LINK_DOWN,
 
     /* The quorum would be lost after a membership change that the leader may start at any time. */
@@ -78,8 +79,8 @@ struct store_health {
     /* Whether the store has a recent report. */
     bool reporting;
 
-    /* The number of the store's replicas that are following, and that are not. Both count only
-     * shards that have a leader. */
+    /* The number of the store's replicas that are following and not following, respectively. Only
+     * shards that have a leader are counted. */
     uint32_t following;
     uint32_t not_following;
 

@@ -5,7 +5,7 @@
  *
  * This module validates and stores reports; cluster_health.h interprets them. It performs no I/O.
  * Every time is a lower bound on the gateway's monotonic clock, in microseconds, so evidence is
- * never older than its time says. A time of 0 means that there is no evidence. Callers may read
+ * never older than its timestamp. A time of 0 means that there is no evidence. Callers may read
  * the structs, but only these functions modify them. */
 
 #include "common/service/cluster_registry.h"
@@ -100,7 +100,7 @@ NK_MUST_CHECK bool evidence_add_report(struct evidence *evidence, const char *no
                                        const Norikv__Internal__V1__ReplicationReport *report,
                                        uint64_t now_us);
 
-/* Discards the report of a node, if there is one, because its shardhost no longer responds. */
+/* Discards the report of a node, if any, because its shardhost no longer responds. */
 void evidence_forget_host(struct evidence *evidence, const char *node_id);
 
 /* Returns the last report of a node, or NULL. It is valid until the evidence changes. */

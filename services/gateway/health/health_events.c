@@ -68,8 +68,8 @@ static void track_lagging_nodes(struct health_events *events, const struct nk_he
 }
 
 /* Returns whether the problem is present and has lasted long enough to be logged. */
-static bool has_lasted(const struct health_events *events, struct episode *episode, bool present,
-                       uint64_t now_us)
+static bool has_persisted(const struct health_events *events, struct episode *episode, bool present,
+                          uint64_t now_us)
 {
     if (present && episode->started_us == 0) {
         episode->started_us = now_us;
@@ -100,7 +100,7 @@ void health_events_observe(struct health_events *events,
         nk_min_u64(events->quiet_until_us, all_healthy ? now_us : now_us + STARTUP_US);
     track_lagging_nodes(events, nodes, node_count, now_us);
 
-    if (has_lasted(events, &events->unavailable, replication->unavailable > 0, now_us) &&
+    if (has_persisted(events, &events->unavailable, replication->unavailable > 0, now_us) &&
         !events->unavailable.logged) {
         events->unavailable.logged = true;
         nk_log_warn(events->log, TARGET, "shards unavailable",
@@ -112,12 +112,12 @@ void health_events_observe(struct health_events *events,
     }
 
     /* The failure of a further node is a new event. */
-    bool lasted =
-        has_lasted(events, &events->under_replicated, replication->under_replicated > 0, now_us);
+    bool persisted =
+        has_persisted(events, &events->under_replicated, replication->under_replicated > 0, now_us);
     bool is_new = !events->under_replicated.logged ||
                   (events->nodes[0] != '\0' && strcmp(events->nodes, events->logged_nodes) != 0 &&
                    now_us - events->nodes_changed_us >= STABLE_US);
-    if (lasted && is_new) {
+    if (persisted && is_new) {
         events->under_replicated.logged = true;
         memcpy(events->logged_nodes, events->nodes, sizeof events->nodes);
         nk_log_warn(events->log, TARGET, "redundancy lost",

@@ -57,10 +57,10 @@ struct health_monitor {
     uint32_t cluster_version;
 
     /* Set if the gRPC port has stopped sending heartbeats. */
-    bool port_silent;
+    bool port_unresponsive;
 
     /* Set if the user list is missing or stale. */
-    bool no_users;
+    bool users_unavailable;
     bool registered;
     bool stopping;
 
@@ -77,7 +77,7 @@ static void add_shard_gauge(struct nk_registry *registry, const char *state, str
 {
     struct nk_metric metric = {
         .name = "cluster_shards",
-        .help = "Shards by replication state, including the system shard.",
+        .help = "Number of shards by replication state, including the system shard.",
         .labels = {{"state", state}},
     };
     (void)nk_registry_add_gauge(registry, &metric, gauge);
@@ -101,13 +101,13 @@ void health_monitor_open(const struct nk_service_context *context,
     add_shard_gauge(context->metrics, "unavailable", &metrics->unavailable);
     add_shard_gauge(context->metrics, "unknown", &metrics->unknown);
     nk_registry_gauge(context->metrics, "cluster_shards_at_risk",
-                      "The highest number of shards that could have no quorum if one node failed.",
+                      "Maximum number of shards that would lack a quorum if one node failed.",
                       &metrics->at_risk);
     nk_registry_gauge(context->metrics, "cluster_absent_nodes",
-                      "Registered nodes from which this gateway has no recent report.",
+                      "Number of registered nodes without a recent report.",
                       &metrics->absent_nodes);
     nk_registry_gauge(context->metrics, "cluster_links_down",
-                      "Pairs of running nodes that cannot exchange large packets.",
+                      "Number of pairs of running nodes that cannot exchange large packets.",
                       &metrics->links_down);
     *out_monitor = monitor;
 }
@@ -133,13 +133,13 @@ static bool has_registry(const struct health_monitor *monitor)
 
 bool health_monitor_upgrading(const struct health_monitor *monitor)
 {
-    bool old =
+    bool has_old_version =
         monitor->cluster_version != 0 && monitor->cluster_version < NK_REGISTRY_SINCE_VERSION;
     for (size_t i = 0; i < monitor->listed_count; i++) {
-        old |= monitor->nodes[i].described &&
-               evidence_find_host(&monitor->evidence, monitor->nodes[i].id) == NULL;
+        has_old_version |= monitor->nodes[i].described &&
+                           evidence_find_host(&monitor->evidence, monitor->nodes[i].id) == NULL;
     }
-    return old && !has_registry(monitor);
+    return has_old_version && !has_registry(monitor);
 }
 
 /* ---- Inputs ---- */
@@ -178,13 +178,13 @@ static void update_nodes(struct health_monitor *monitor, const struct nk_cluster
     struct nk_health_node *nodes = nk_alloc(sizeof monitor->nodes);
     size_t count = nk_cluster_nodes(cluster, &anonymous_reader, nodes, NK_HEALTH_NODES_MAX);
     for (size_t i = 0; i < count; i++) {
-        const struct nk_health_node *before = find_node(monitor, nodes[i].id);
-        if (before != NULL && is_node_reachable(router, nodes[i].id)) {
-            nodes[i].described = before->described;
-            nodes[i].sync_us = before->sync_us;
-            nodes[i].conditions = before->conditions;
-            memcpy(nodes[i].trouble, before->trouble, sizeof before->trouble);
-            memcpy(nodes[i].damaged, before->damaged, sizeof before->damaged);
+        const struct nk_health_node *previous = find_node(monitor, nodes[i].id);
+        if (previous != NULL && is_node_reachable(router, nodes[i].id)) {
+            nodes[i].described = previous->described;
+            nodes[i].sync_us = previous->sync_us;
+            nodes[i].conditions = previous->conditions;
+            memcpy(nodes[i].trouble, previous->trouble, sizeof previous->trouble);
+            memcpy(nodes[i].damaged, previous->damaged, sizeof previous->damaged);
         }
     }
     memcpy(monitor->nodes, nodes, count * sizeof *nodes);
@@ -309,12 +309,12 @@ bool health_monitor_add_report(struct health_monitor *monitor, const char *node_
 
 void health_monitor_set_port_healthy(struct health_monitor *monitor, bool healthy)
 {
-    monitor->port_silent = !healthy;
+    monitor->port_unresponsive = !healthy;
 }
 
 void health_monitor_set_users_current(struct health_monitor *monitor, bool current)
 {
-    monitor->no_users = !current;
+    monitor->users_unavailable = !current;
 }
 
 void health_monitor_stop(struct health_monitor *monitor)
@@ -415,14 +415,14 @@ static uint32_t publish_nodes(struct health_monitor *monitor, const struct clust
 /* Returns whether the cluster has data shards but none of them has a leader. */
 static bool is_leaderless(const struct health_monitor *monitor)
 {
-    bool formed = has_registry(monitor);
+    bool bootstrapped = has_registry(monitor);
     for (uint32_t id = 0; id < monitor->total_shards; id++) {
         if (monitor->routes[id].has_leader) {
             return false;
         }
-        formed |= monitor->routes[id].ever_led;
+        bootstrapped |= monitor->routes[id].ever_led;
     }
-    return formed;
+    return bootstrapped;
 }
 
 /* Selects the status and its reason. Causes come before their consequences. */
@@ -441,7 +441,7 @@ static void select_status(struct health_monitor *monitor, const struct cluster_h
         joining |= !monitor->suspected[i] && !registered;
     }
     const struct {
-        bool holds;
+        bool applies;
         enum nk_health_status status;
         const char *reason;
     } rules[] = {
@@ -463,7 +463,7 @@ static void select_status(struct health_monitor *monitor, const struct cluster_h
         {true, NK_HEALTHY, ""},
     };
     size_t first = 0;
-    while (!rules[first].holds) {
+    while (!rules[first].applies) {
         first++;
     }
     monitor->status = rules[first].status;
@@ -500,10 +500,12 @@ static const char *not_ready_reason(const struct health_monitor *monitor)
     if (monitor->stopping) {
         return "stopping";
     }
-    if (monitor->port_silent) {
+    if (monitor->port_unresponsive) {
         return "grpc-port";
     }
-    return monitor->reachable_count == 0 ? "no-shardhost" : monitor->no_users ? "no-users" : "";
+    return monitor->reachable_count == 0 ? "no-shardhost"
+           : monitor->users_unavailable  ? "no-users"
+                                         : "";
 }
 
 void health_monitor_publish(struct health_monitor *monitor, bool registered, uint64_t now_us)

@@ -24,9 +24,9 @@ struct call {
 };
 
 static void call_done(struct gateway_request *request);
-static void respond_to_read(struct nk_http_exchange *exchange, const struct http_outcome *outcome);
+static void respond_to_read(struct nk_http_exchange *exchange, const struct http_result *result);
 static void respond_to_write(struct nk_http_exchange *exchange, enum gateway_op op,
-                             const struct http_outcome *outcome);
+                             const struct http_result *result);
 static void respond_with_error(struct nk_http_exchange *exchange,
                                const struct gateway_status *status, const char *text);
 
@@ -45,14 +45,14 @@ static void read_caller(struct nk_http_exchange *exchange, struct gateway_caller
 }
 
 bool http_call_authorize(struct gateway *gateway, struct nk_http_exchange *exchange,
-                         enum gateway_permission need, struct nk_bytes key)
+                         enum gateway_permission permission, struct nk_bytes key)
 {
     struct gateway_caller caller;
     read_caller(exchange, &caller);
     char memory[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    enum nk_err err = gateway_authorize(gateway, &caller, need, key, &text);
+    enum nk_err err = gateway_authorize(gateway, &caller, permission, key, &text);
     if (err != NK_OK) {
         respond_with_error(exchange, gateway_status_of(err), memory);
     }
@@ -81,50 +81,51 @@ void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange
 static void call_done(struct gateway_request *request)
 {
     struct call *call = NK_CONTAINER_OF(request, struct call, request);
-    struct http_outcome outcome;
+    struct http_result result;
     if (request->err != NK_OK) {
         respond_with_error(call->exchange, gateway_status_of(request->err), request->text);
-    } else if (http_message_read(request->op, request->response, &outcome)) {
+    } else if (http_message_read(request->op, request->response, &result)) {
         if (request->op == GATEWAY_OP_GET) {
-            respond_to_read(call->exchange, &outcome);
+            respond_to_read(call->exchange, &result);
         } else {
-            respond_to_write(call->exchange, request->op, &outcome);
+            respond_to_write(call->exchange, request->op, &result);
         }
     } else {
         struct nk_text text;
         nk_text_init(&text, request->text, sizeof request->text);
-        gateway_report_fault(call->gateway, NK_CORRUPT, "a response that is none", &text);
+        gateway_report_fault(call->gateway, NK_CORRUPT, "failed to decode the shardhost's response",
+                             &text);
         respond_with_error(call->exchange, gateway_status_of(NK_CORRUPT), request->text);
     }
     nk_buf_deinit(&call->message);
     nk_free(call);
 }
 
-static void respond_to_read(struct nk_http_exchange *exchange, const struct http_outcome *outcome)
+static void respond_to_read(struct nk_http_exchange *exchange, const struct http_result *result)
 {
-    if (!outcome->found) {
+    if (!result->found) {
         respond_with_error(exchange, gateway_status_of(NK_NOT_FOUND), "no such key");
         return;
     }
     char etag[HTTP_ETAG_BYTES];
-    http_etag_write(&outcome->version, etag);
+    http_etag_write(&result->version, etag);
     char ttl_ms[24];
     struct nk_text text;
     nk_text_init(&text, ttl_ms, sizeof ttl_ms);
-    nk_text_add_u64(&text, outcome->ttl_ms);
+    nk_text_add_u64(&text, result->ttl_ms);
     const struct nk_http_field fields[] = {no_store, {"ETag", etag}, {"Norikv-Ttl-Ms", ttl_ms}};
-    const struct nk_http_response answer = {
+    const struct nk_http_response response = {
         .status = 200,
         .content_type = "application/octet-stream",
         .fields = fields,
-        .field_count = outcome->expires ? 3 : 2,
-        .body = outcome->value,
+        .field_count = result->expires ? 3 : 2,
+        .body = result->value,
     };
-    exchange->ops->respond(exchange, &answer);
+    exchange->ops->respond(exchange, &response);
 }
 
 static void respond_to_write(struct nk_http_exchange *exchange, enum gateway_op op,
-                             const struct http_outcome *outcome)
+                             const struct http_result *result)
 {
     struct nk_buf body = {0};
     struct nk_json json;
@@ -132,21 +133,21 @@ static void respond_to_write(struct nk_http_exchange *exchange, enum gateway_op 
     nk_json_open(&json, '{');
     if (op == GATEWAY_OP_DELETE) {
         nk_json_name(&json, "tombstoned");
-        nk_json_bool(&json, outcome->found);
+        nk_json_bool(&json, result->found);
     }
     nk_json_name(&json, "version");
     nk_json_open(&json, '{');
     nk_json_name(&json, "term");
-    nk_json_number(&json, outcome->version.term);
+    nk_json_number(&json, result->version.term);
     nk_json_name(&json, "index");
-    nk_json_number(&json, outcome->version.index);
+    nk_json_number(&json, result->version.index);
     nk_json_close(&json, '}');
     nk_json_close(&json, '}');
     nk_buf_append_u8(&body, '\n');
     char etag[HTTP_ETAG_BYTES];
-    http_etag_write(&outcome->version, etag);
+    http_etag_write(&result->version, etag);
     const struct nk_http_field fields[] = {no_store, {"ETag", etag}};
-    const struct nk_http_response answer = {
+    const struct nk_http_response response = {
         .status = 200,
         .content_type = "application/json",
         .fields = fields,
@@ -154,7 +155,7 @@ static void respond_to_write(struct nk_http_exchange *exchange, enum gateway_op 
         .field_count = op == GATEWAY_OP_PUT ? 2 : 1,
         .body = nk_buf_bytes(&body),
     };
-    exchange->ops->respond(exchange, &answer);
+    exchange->ops->respond(exchange, &response);
     nk_buf_deinit(&body);
 }
 

@@ -14,4 +14,4 @@ void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange
 /* Authorizes the client of an exchange. If access is denied, sends the error response and returns
  * false. Must be called on the HTTP thread. */
 bool http_call_authorize(struct gateway *gateway, struct nk_http_exchange *exchange,
-                         enum gateway_permission need, struct nk_bytes key);
+                         enum gateway_permission permission, struct nk_bytes key);

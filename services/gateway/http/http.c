@@ -24,10 +24,10 @@ static const struct page {
 extern const uint8_t http_status_page_begin[];
 extern const uint8_t http_status_page_end[];
 
-static bool begin_kv(struct gateway *gateway, struct nk_http_exchange *exchange,
-                     size_t *out_body_max);
-static bool read_kv(struct gateway *gateway, struct nk_http_exchange *exchange, enum gateway_op op,
-                    struct http_request *out_request);
+static bool begin_kv_request(struct gateway *gateway, struct nk_http_exchange *exchange,
+                             size_t *out_body_max);
+static bool parse_kv_request(struct gateway *gateway, struct nk_http_exchange *exchange,
+                             enum gateway_op op, struct http_request *out_request);
 static enum gateway_op find_operation(const struct nk_http_exchange *exchange);
 static struct http_header get_header(struct nk_http_exchange *exchange, const char *name);
 static void serve_page(struct gateway *gateway, struct nk_http_exchange *exchange,
@@ -59,22 +59,22 @@ static bool route_request(void *ctx, struct nk_http_exchange *exchange, size_t *
         return true;
     }
     if (strncmp(exchange->path, KV_PREFIX, strlen(KV_PREFIX)) == 0) {
-        return begin_kv(gateway, exchange, out_body_max);
+        return begin_kv_request(gateway, exchange, out_body_max);
     }
     return false;
 }
 
 /* Validates the request line and headers, so that an invalid request is rejected before its body is
- * read. The result is discarded and serve_kv parses the request again, which is cheaper than
- * managing its lifetime across a client disconnect. */
-static bool begin_kv(struct gateway *gateway, struct nk_http_exchange *exchange,
-                     size_t *out_body_max)
+ * read. The result is discarded and serve_kv_request parses the request again, which is cheaper
+ * than managing its lifetime across a client disconnect. */
+static bool begin_kv_request(struct gateway *gateway, struct nk_http_exchange *exchange,
+                             size_t *out_body_max)
 {
     enum gateway_op op = find_operation(exchange);
     struct http_request request;
     if (op == GATEWAY_OP_NONE) {
         reject_method(exchange, "GET, HEAD, PUT, DELETE");
-    } else if (read_kv(gateway, exchange, op, &request) &&
+    } else if (parse_kv_request(gateway, exchange, op, &request) &&
                gateway_operation_of(op)->fields.value != 0 &&
                http_call_authorize(gateway, exchange, gateway_operation_of(op)->permission,
                                    nk_bytes_of(request.key, request.key_size))) {
@@ -85,20 +85,20 @@ static bool begin_kv(struct gateway *gateway, struct nk_http_exchange *exchange,
     return true;
 }
 
-static void serve_kv(void *ctx, struct nk_http_exchange *exchange)
+static void serve_kv_request(void *ctx, struct nk_http_exchange *exchange)
 {
     struct gateway *gateway = ctx;
     struct http_request request;
-    bool read = read_kv(gateway, exchange, find_operation(exchange), &request);
+    bool read = parse_kv_request(gateway, exchange, find_operation(exchange), &request);
 
-    /* begin_kv has already validated the request. */
+    /* begin_kv_request has already validated the request. */
     NK_ASSERT(read);
     http_call_submit(gateway, exchange, &request);
 }
 
 /* Parses a /kv request. If it is invalid, sends an error response and returns false. */
-static bool read_kv(struct gateway *gateway, struct nk_http_exchange *exchange, enum gateway_op op,
-                    struct http_request *out_request)
+static bool parse_kv_request(struct gateway *gateway, struct nk_http_exchange *exchange,
+                             enum gateway_op op, struct http_request *out_request)
 {
     const struct http_parts parts = {
         .op = op,
@@ -148,9 +148,9 @@ static void serve_page(struct gateway *gateway, struct nk_http_exchange *exchang
     struct nk_buf body = {0};
     const struct nk_http_client client = {get_header(exchange, "Host").value, exchange->peer};
     page->write(gateway, &client, &body);
-    const struct nk_http_response answer = {
+    const struct nk_http_response response = {
         .status = 200, .content_type = "application/json", .body = nk_buf_bytes(&body)};
-    exchange->ops->respond(exchange, &answer);
+    exchange->ops->respond(exchange, &response);
     nk_buf_deinit(&body);
 }
 
@@ -162,7 +162,7 @@ static void serve_status_page(struct nk_http_exchange *exchange)
         "Content-Security-Policy", "default-src 'none'; img-src data:; connect-src 'self'; "
                                    "script-src 'unsafe-inline'; style-src 'unsafe-inline'"};
     if (require_get_or_head(exchange)) {
-        const struct nk_http_response answer = {
+        const struct nk_http_response response = {
             .status = 200,
             .content_type = "text/html; charset=utf-8",
             .fields = &policy,
@@ -170,7 +170,7 @@ static void serve_status_page(struct nk_http_exchange *exchange)
             .body = nk_bytes_of(http_status_page_begin,
                                 (size_t)(http_status_page_end - http_status_page_begin)),
         };
-        exchange->ops->respond(exchange, &answer);
+        exchange->ops->respond(exchange, &response);
     }
 }
 
@@ -187,11 +187,10 @@ static bool require_get_or_head(struct nk_http_exchange *exchange)
 static void reject_method(struct nk_http_exchange *exchange, const char *allowed)
 {
     const struct nk_http_field allow = {"Allow", allowed};
-    exchange->ops->respond_error(exchange, 405, "UNIMPLEMENTED", "this route has no such method",
-                                 &allow, 1);
+    exchange->ops->respond_error(exchange, 405, "UNIMPLEMENTED", "method not allowed", &allow, 1);
 }
 
 struct nk_http_handler gateway_http_handler(struct gateway *gateway)
 {
-    return (struct nk_http_handler){route_request, serve_kv, gateway, authorize_view};
+    return (struct nk_http_handler){route_request, serve_kv_request, gateway, authorize_view};
 }

@@ -7,7 +7,7 @@
 #include "services/gateway/request/wire.h"
 
 static bool read_version(struct nk_bytes message, struct http_version *out_version);
-static bool read_meta(struct nk_bytes entry, struct http_outcome *outcome);
+static bool read_meta(struct nk_bytes entry, struct http_result *result);
 
 /* Casting away const is safe here, because protobuf-c does not modify a message when packing it. */
 void http_message_write(const struct http_request *request, struct nk_bytes value,
@@ -46,8 +46,7 @@ void http_message_write(const struct http_request *request, struct nk_bytes valu
 /* The response fields that are exposed over HTTP. */
 enum field_role { OTHER, VALUE, VERSION, META, TOMBSTONED };
 
-bool http_message_read(enum gateway_op op, struct nk_bytes response,
-                       struct http_outcome *out_outcome)
+bool http_message_read(enum gateway_op op, struct nk_bytes response, struct http_result *out_result)
 {
     static const enum field_role field_roles[][4] = {
         [GATEWAY_OP_PUT] = {OTHER, VERSION, OTHER, OTHER},
@@ -55,8 +54,8 @@ bool http_message_read(enum gateway_op op, struct nk_bytes response,
         [GATEWAY_OP_DELETE] = {OTHER, TOMBSTONED, VERSION, OTHER},
     };
     NK_ASSERT((size_t)op < NK_COUNT_OF(field_roles));
-    memset(out_outcome, 0, sizeof *out_outcome);
-    out_outcome->found = op == GATEWAY_OP_PUT;
+    memset(out_result, 0, sizeof *out_result);
+    out_result->found = op == GATEWAY_OP_PUT;
     size_t position = 0;
     struct wire_field field;
     enum nk_err err;
@@ -68,21 +67,21 @@ bool http_message_read(enum gateway_op op, struct nk_bytes response,
         }
         switch (field_role) {
         case VALUE:
-            out_outcome->value = field.bytes;
+            out_result->value = field.bytes;
             break;
         case VERSION:
-            if (!read_version(field.bytes, &out_outcome->version)) {
+            if (!read_version(field.bytes, &out_result->version)) {
                 return false;
             }
-            out_outcome->found = out_outcome->found || op == GATEWAY_OP_GET;
+            out_result->found = out_result->found || op == GATEWAY_OP_GET;
             break;
         case META:
-            if (!read_meta(field.bytes, out_outcome)) {
+            if (!read_meta(field.bytes, out_result)) {
                 return false;
             }
             break;
         case TOMBSTONED:
-            out_outcome->found = field.value != 0;
+            out_result->found = field.value != 0;
             break;
         case OTHER:
             break;
@@ -110,7 +109,7 @@ static bool read_version(struct nk_bytes message, struct http_version *out_versi
 }
 
 /* Parses one entry of the `meta` map. The key is field 1 and the value is field 2. */
-static bool read_meta(struct nk_bytes entry, struct http_outcome *outcome)
+static bool read_meta(struct nk_bytes entry, struct http_result *result)
 {
     struct nk_bytes texts[2] = {{NULL, 0}, {NULL, 0}};
     size_t position = 0;
@@ -125,8 +124,8 @@ static bool read_meta(struct nk_bytes entry, struct http_outcome *outcome)
         }
     }
     if (err == NK_NOT_FOUND && nk_bytes_equal(texts[0], nk_bytes_of_string("ttl_ms"))) {
-        outcome->expires = nk_text_parse_u64(texts[1], &outcome->ttl_ms);
-        return outcome->expires;
+        result->expires = nk_text_parse_u64(texts[1], &result->ttl_ms);
+        return result->expires;
     }
     return err == NK_NOT_FOUND;
 }

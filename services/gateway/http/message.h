@@ -12,7 +12,7 @@ void http_message_write(const struct http_request *request, struct nk_bytes valu
                         struct nk_buf *out_message);
 
 /* A decoded response. */
-struct http_outcome {
+struct http_result {
     /* Whether the key existed. Always true for a put. */
     bool found;
     struct http_version version;
@@ -27,4 +27,4 @@ struct http_outcome {
 
 /* Decodes the response to `op`. Returns false if it is malformed. */
 bool http_message_read(enum gateway_op op, struct nk_bytes response,
-                       struct http_outcome *out_outcome);
+                       struct http_result *out_result);

@@ -46,7 +46,9 @@ static enum nk_err read_key(struct nk_bytes text, size_t key_bytes_max,
                             struct http_request *request, struct nk_text *reason)
 {
     if (!http_percent_decode(text, request->key, key_bytes_max, &request->key_size)) {
-        nk_text_add(reason, "key is not percent-encoded: % needs two hexadecimal digits");
+        nk_text_add(
+            reason,
+            "invalid percent-encoding in key: % must be followed by two hexadecimal digits");
         return NK_INVALID;
     }
     if (request->key_size > key_bytes_max) {
@@ -73,7 +75,7 @@ static enum nk_err read_query(struct nk_bytes query, struct http_request *reques
                                 "\" is unknown for this method");
         }
         if (found) {
-            return reject_input(reason, "query parameter \"", parameter.name, "\" is given twice");
+            return reject_input(reason, "query parameter \"", parameter.name, "\" is repeated");
         }
         found = true;
         enum nk_err err = read_parameter(&parameter, name, request, reason);
@@ -108,11 +110,13 @@ static enum nk_err read_conditions(const struct http_parts *parts, struct http_r
                                    struct nk_text *reason)
 {
     const struct http_header *match = &parts->if_match;
-    const struct http_header *none = &parts->if_none_match;
-    if (none->count > 0) {
-        if (parts->op != GATEWAY_OP_PUT || match->count > 0 || none->count > 1 ||
-            !nk_bytes_equal(none->value, nk_bytes_of_string("*"))) {
-            nk_text_add(reason, "If-None-Match may only be *, for PUT, and without If-Match");
+    const struct http_header *none_match = &parts->if_none_match;
+    if (none_match->count > 0) {
+        if (parts->op != GATEWAY_OP_PUT || match->count > 0 || none_match->count > 1 ||
+            !nk_bytes_equal(none_match->value, nk_bytes_of_string("*"))) {
+            nk_text_add(
+                reason,
+                "If-None-Match on a write must be *, and is valid only for a PUT without If-Match");
             return NK_INVALID;
         }
 
@@ -129,7 +133,7 @@ static enum nk_err read_conditions(const struct http_parts *parts, struct http_r
     if (match->count > 1 || !http_etag_read(match->value, version) ||
         (version->term == 0 && version->index == 0)) {
         return reject_input(reason,
-                            "If-Match must be one entity tag that an ETag header told, not ",
+                            "If-Match must be a single entity tag from an ETag header; got ",
                             match->value, "");
     }
     request->is_conditional = true;

@@ -22,17 +22,17 @@ struct node_metrics;
 /* Registers norikv_role_up and starts the scrape thread. `metrics` is borrowed until
  * node_metrics_close. `token` is the bearer token sent to the other processes, or NULL. */
 void node_metrics_open(struct nk_registry *metrics, const char *token,
-                       struct node_metrics **out_front);
+                       struct node_metrics **out_scraper);
 
-/* Returns a handler that serves /metrics and delegates all other paths to `others`. Call it at most
- * once. The handler is valid, and `gateway` is borrowed, until node_metrics_close. */
-struct nk_http_handler node_metrics_handler(struct node_metrics *front, struct gateway *gateway,
-                                            struct nk_http_handler others);
+/* Returns a handler that serves /metrics and delegates all other paths to `fallback`. Call it at
+ * most once. The handler is valid, and `gateway` is borrowed, until node_metrics_close. */
+struct nk_http_handler node_metrics_handler(struct node_metrics *scraper, struct gateway *gateway,
+                                            struct nk_http_handler fallback);
 
 /* Completes the pending scrapes and stops the thread. Later requests receive status 503. Accepts
  * NULL. */
-void node_metrics_stop(struct node_metrics *front);
+void node_metrics_stop(struct node_metrics *scraper);
 
-/* Stops the thread if necessary, frees *front and sets it to NULL. The handler must no longer be in
- * use. Does nothing if *front is NULL. */
-void node_metrics_close(struct node_metrics **front);
+/* Stops the thread if necessary, frees *scraper and sets it to NULL. The handler must no longer be
+ * in use. Does nothing if *scraper is NULL. */
+void node_metrics_close(struct node_metrics **scraper);

@@ -70,9 +70,9 @@ struct gateway_request {
 enum gateway_progress {
     GATEWAY_PROGRESS_LIVE = 0,
     /* The client canceled, and the cancellation is queued for the event loop. */
-    GATEWAY_PROGRESS_CANCELLED = 1,
+    GATEWAY_PROGRESS_CANCELED = 1,
     /* The event loop completed the request or watch. */
-    GATEWAY_PROGRESS_ENDED = 2,
+    GATEWAY_PROGRESS_COMPLETED = 2,
 };
 
 /* A subscription to the cluster view. `changed` is called on the event loop thread after every

@@ -42,15 +42,15 @@ bool gateway_utf8_valid(struct nk_bytes bytes)
 
 void gateway_utf8_sanitize(char *text)
 {
-    size_t left = strlen(text);
-    while (left > 0) {
-        size_t size = character_size(nk_bytes_of(text, left));
+    size_t remaining = strlen(text);
+    while (remaining > 0) {
+        size_t size = character_size(nk_bytes_of(text, remaining));
         if (size == 0 || (size == 1 && ((unsigned char)*text < 0x20 || *text == 0x7F))) {
             *text = '?';
             size = 1;
         }
-        NK_ASSERT(size <= left);
+        NK_ASSERT(size <= remaining);
         text += size;
-        left -= size;
+        remaining -= size;
     }
 }

@@ -91,7 +91,7 @@ enum nk_err gateway_check_transfer(struct nk_bytes message, uint32_t total_shard
         return NK_INVALID;
     }
     if (shard->id >= total_shards) {
-        nk_text_printf(text, "there is no shard %u; the last one is %u", shard->id,
+        nk_text_printf(text, "there is no shard %u; the highest shard ID is %u", shard->id,
                        total_shards - 1);
         return NK_INVALID;
     }

@@ -64,8 +64,8 @@ static bool read_varint(struct nk_bytes message, size_t *position, size_t bytes_
                         uint64_t *out_value)
 {
     uint64_t value = 0;
-    size_t left = nk_min_size(message.size - *position, bytes_max);
-    for (size_t i = 0; i < left; i++) {
+    size_t remaining = nk_min_size(message.size - *position, bytes_max);
+    for (size_t i = 0; i < remaining; i++) {
         uint8_t byte = message.data[*position + i];
 
         /* Only the lowest bit of the tenth byte is used. */

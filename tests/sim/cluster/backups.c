@@ -628,8 +628,8 @@ void backups_run_seed(const struct backups_tier *tier, uint64_t seed, bool trace
     scenario->target = sim_fs_new(seed);
     scenario->directory.fs = sim_fs_handle(scenario->target);
     scenario->directory.path = "target";
-    scenario->directory.shown = "/target";
-    scenario->directory.creates = true;
+    scenario->directory.display_name = "/target";
+    scenario->directory.create_if_missing = true;
     scenario->options.target = archive_directory_target(&scenario->directory);
     scenario->first_shards = (uint32_t)nk_prng_between(&scenario->prng, 1, 3);
     scenario->setting.total_shards = scenario->first_shards;

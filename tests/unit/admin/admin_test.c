@@ -76,12 +76,13 @@ static void publish_state(struct fixture *fixture, uint64_t sequence, uint8_t id
 }
 
 static void expect_health(struct fixture *fixture, enum nk_health_status status,
-                          const char *missing)
+                          const char *not_ready_reason)
 {
     const char *reason;
     cr_expect_eq(nk_health_status(fixture->fake.context.health), status);
-    cr_expect_eq(nk_health_ready(fixture->fake.context.health, &reason), missing[0] == '\0');
-    cr_expect_str_eq(reason, missing);
+    cr_expect_eq(nk_health_ready(fixture->fake.context.health, &reason),
+                 not_ready_reason[0] == '\0');
+    cr_expect_str_eq(reason, not_ready_reason);
 }
 
 Test(admin_role, is_ready_only_while_registered_with_gossip)

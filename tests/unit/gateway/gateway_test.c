@@ -22,7 +22,7 @@ struct fixture {
     uint64_t number;
 
     /* Whether a second node also runs a gateway. */
-    bool has_other;
+    bool has_other_gateway;
 };
 
 struct test_request {
@@ -114,13 +114,13 @@ static void deliver_snapshot(struct fixture *fixture, uint64_t incarnation, uint
 {
     nk_peer gossip = fake_env_link(&fixture->fake, "ipc:///data/run/gossip.bus");
     cr_assert_not_null(gossip);
-    Norikv__Internal__V1__Registered answer = NORIKV__INTERNAL__V1__REGISTERED__INIT;
-    answer.incarnation = fixture->fake.context.incarnation;
-    answer.lease_ms = 3000;
-    answer.publisher = 50;
-    answer.sequence = incarnation;
-    answer.publish_address = text("fake://state");
-    fake_env_deliver(ops, fixture->role, gossip, NK_FRAME_REGISTERED, &answer.base);
+    Norikv__Internal__V1__Registered registered = NORIKV__INTERNAL__V1__REGISTERED__INIT;
+    registered.incarnation = fixture->fake.context.incarnation;
+    registered.lease_ms = 3000;
+    registered.publisher = 50;
+    registered.sequence = incarnation;
+    registered.publish_address = text("fake://state");
+    fake_env_deliver(ops, fixture->role, gossip, NK_FRAME_REGISTERED, &registered.base);
     Norikv__Internal__V1__Member member = NORIKV__INTERNAL__V1__MEMBER__INIT;
     member.node_id = text("n1");
     member.role = text("shardhost");
@@ -150,7 +150,7 @@ static void deliver_snapshot(struct fixture *fixture, uint64_t incarnation, uint
     update.epoch = 100 + incarnation;
     update.snapshot = true;
     update.members = members;
-    update.n_members = fixture->has_other ? 2 : 1;
+    update.n_members = fixture->has_other_gateway ? 2 : 1;
     update.shards = shards;
     update.n_shards = 1;
     fake_env_deliver(ops, fixture->role, gossip, NK_FRAME_STATE_UPDATE, &update.base);
@@ -327,17 +327,17 @@ Test(gateway_role, watch_receives_views_and_closes_once)
 
 Test(gateway_role, redirects_clients_before_shutdown)
 {
-    for (int has_other = 0; has_other < 2; has_other++) {
+    for (int has_other_gateway = 0; has_other_gateway < 2; has_other_gateway++) {
         struct fixture fixture;
         open_gateway(&fixture);
-        fixture.has_other = has_other;
+        fixture.has_other_gateway = has_other_gateway;
         connect_shardhost(&fixture, 7);
-        cr_expect_eq(ops->leave(fixture.role) > 0, has_other);
+        cr_expect_eq(ops->leave(fixture.role) > 0, has_other_gateway);
         tick(&fixture);
         const Norikv__Internal__V1__Register *message =
             (const Norikv__Internal__V1__Register *)fake_env_sent(&fixture.fake, NK_FRAME_REGISTER);
         cr_assert_not_null(message);
-        cr_expect_eq(message->member->leaving, has_other);
+        cr_expect_eq(message->member->leaving, has_other_gateway);
         struct test_request late = get_request();
         gateway_submit(fixture.role, &late.request);
         tick(&fixture);
@@ -418,13 +418,13 @@ Test(gateway_role, counts_invalid_frames)
     open_gateway(&fixture);
     nk_peer unknown_peer = fake_env_inbound_peer(&fixture.fake);
     ops->receive(fixture.role, unknown_peer, nk_bytes_of_string("garbage"));
-    cr_expect_eq(fake_env_metric(&fixture.fake, "gateway_garbage_frames_total"), 1);
+    cr_expect_eq(fake_env_metric(&fixture.fake, "gateway_invalid_frames_total"), 1);
     Norikv__Internal__V1__Heartbeat misplaced = NORIKV__INTERNAL__V1__HEARTBEAT__INIT;
     misplaced.node_id = text("n1");
     fake_env_deliver(ops, fixture.role, unknown_peer, NK_FRAME_HEARTBEAT, &misplaced.base);
-    cr_expect_eq(fake_env_metric(&fixture.fake, "gateway_garbage_frames_total"), 2);
+    cr_expect_eq(fake_env_metric(&fixture.fake, "gateway_invalid_frames_total"), 2);
     fake_env_deliver(ops, fixture.role, unknown_peer, NK_FRAME_SHARD_REPLIES, &misplaced.base);
-    cr_expect_eq(fake_env_metric(&fixture.fake, "gateway_garbage_frames_total"), 3);
+    cr_expect_eq(fake_env_metric(&fixture.fake, "gateway_invalid_frames_total"), 3);
     close_gateway(&fixture);
 }
 

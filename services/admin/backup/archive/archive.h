@@ -40,11 +40,11 @@ struct archive_directory {
     const char *path;
 
     /* The name to use in error messages. */
-    const char *shown;
+    const char *display_name;
 
     /* Whether to create the directory if it is missing. Otherwise, a missing directory is an error,
      * because it indicates an unmounted volume. */
-    bool creates;
+    bool create_if_missing;
 
     /* A random number that makes this process's temporary file names unique. */
     uint64_t nonce;

@@ -138,7 +138,7 @@ enum nk_err archive_find(const struct nk_target *target, const char *id,
 
 /* ---- The catalog ---- */
 
-struct reading {
+struct manifest_scan {
     struct archive_catalog *catalog;
     uint64_t operation;
     bool corrupt;
@@ -147,13 +147,14 @@ struct reading {
 static void add_object(void *visitor, uint32_t shard, const struct archive_object *object)
 {
     (void)shard;
-    struct reading *reading = visitor;
-    struct archive_catalog *catalog = reading->catalog;
+    struct manifest_scan *manifest_scan = visitor;
+    struct archive_catalog *catalog = manifest_scan->catalog;
     char name[ARCHIVE_NAME_SIZE];
     archive_object_name(object, name);
     struct nk_bytes key = nk_bytes_of_string(name);
-    reading->corrupt |= nk_map_get(&catalog->corrupt, key) != NULL;
-    bool skipped = NK_BUG_INJECTED(shared_object_swept) && object->operation != reading->operation;
+    manifest_scan->corrupt |= nk_map_get(&catalog->corrupt, key) != NULL;
+    bool skipped =
+        NK_BUG_INJECTED(shared_object_swept) && object->operation != manifest_scan->operation;
     if (nk_map_get(&catalog->objects, key) == NULL && !skipped) {
         void *copy = nk_arena_alloc(&catalog->arena, sizeof *object);
         (void)nk_map_put(&catalog->objects, key, memcpy(copy, object, sizeof *object));
@@ -174,22 +175,23 @@ static enum nk_err read_backup(const struct archive *archive, char *id,
 {
     struct nk_arena arena;
     nk_arena_init(&arena, 64 * NK_KIB, 4 * ARCHIVE_MANIFEST_BYTES_MAX);
-    struct reading reading = {.catalog = catalog, .operation = archive_operation_of(id)};
+    struct manifest_scan manifest_scan = {.catalog = catalog,
+                                          .operation = archive_operation_of(id)};
     Norikv__Internal__V1__Manifest *manifest;
     Norikv__V1__Backup summary = NORIKV__V1__BACKUP__INIT;
     enum nk_err err = archive_manifest_get(archive, id, &arena, &manifest, reason);
     if (err == NK_OK) {
-        archive_manifest_visit(manifest, add_object, &reading);
+        archive_manifest_visit(manifest, add_object, &manifest_scan);
         summary = *manifest->summary;
-        summary.state =
-            reading.corrupt ? NORIKV__V1__BACKUP__STATE__CORRUPT : NORIKV__V1__BACKUP__STATE__GOOD;
+        summary.state = manifest_scan.corrupt ? NORIKV__V1__BACKUP__STATE__CORRUPT
+                                              : NORIKV__V1__BACKUP__STATE__GOOD;
         add_backup(catalog, &summary);
     } else if (err == NK_NOT_FOUND) {
         /* The backup was deleted concurrently, and a backup that is not listed yet may reuse its
          * objects. */
         catalog->unknown_through = UINT64_MAX;
     } else if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW) {
-        catalog->unknown_through = nk_max_u64(catalog->unknown_through, reading.operation);
+        catalog->unknown_through = nk_max_u64(catalog->unknown_through, manifest_scan.operation);
         summary.id = id;
         summary.cluster_id = (char *)archive->cluster_id;
         summary.state = NORIKV__V1__BACKUP__STATE__UNREADABLE;
@@ -235,7 +237,7 @@ enum nk_err archive_catalog_read_with(const struct archive *archive, char *const
     nk_map_init(&catalog->corrupt);
     struct names marks;
     struct names ids = {0};
-    enum nk_err err = list_directory(archive, ARCHIVE_DAMAGED, &marks, reason);
+    enum nk_err err = list_directory(archive, ARCHIVE_CORRUPTION_MARKS, &marks, reason);
     for (size_t i = 0; i < marks.count; i++) {
         (void)nk_map_put(&catalog->corrupt, nk_bytes_of_string(marks.list[i]), catalog);
     }
@@ -382,7 +384,8 @@ static bool is_garbage(const struct archive_catalog *catalog, const char *direct
 enum nk_err archive_sweep(const struct archive *archive, const struct archive_catalog *catalog,
                           uint64_t operation, struct nk_text *reason)
 {
-    static const char *const directories[] = {ARCHIVE_OBJECTS, ARCHIVE_DAMAGED, ARCHIVE_BACKUPS};
+    static const char *const directories[] = {ARCHIVE_OBJECTS, ARCHIVE_CORRUPTION_MARKS,
+                                              ARCHIVE_BACKUPS};
     const struct nk_target *target = archive->target;
     enum nk_err err = NK_OK;
     for (size_t d = 0; d < NK_COUNT_OF(directories) && err == NK_OK; d++) {

@@ -47,7 +47,7 @@ static bool is_media_error(const struct nk_fs *fs)
 static enum nk_err describe_failure(const struct archive_directory *directory, enum nk_err err,
                                     const char *verb, struct nk_text *reason)
 {
-    nk_text_printf(reason, "the target %s", directory->shown);
+    nk_text_printf(reason, "the target %s", directory->display_name);
     if (err == NK_NO_SPACE || err == NK_NOT_FOUND) {
         nk_text_add(reason, err == NK_NO_SPACE ? " is full" : " does not exist");
         return err == NK_NO_SPACE ? err : NK_DENIED;
@@ -67,12 +67,12 @@ static void ignore_name(void *visitor, const char *name)
 static bool is_missing_object(const struct archive_directory *directory, enum nk_err err)
 {
     return err == NK_NOT_FOUND &&
-           (directory->creates ||
+           (directory->create_if_missing ||
             nk_fs_list(&directory->fs, directory->path, ignore_name, NULL) != NK_NOT_FOUND);
 }
 
 /* Syncs the parent directory of the path that consists of the first `size` bytes of `path`. */
-static enum nk_err sync_name(const struct nk_fs *fs, const char *path, size_t size)
+static enum nk_err sync_parent_directory(const struct nk_fs *fs, const char *path, size_t size)
 {
     char parent[PATH_SIZE];
     const char *slash = memrchr(path, '/', size);
@@ -86,13 +86,13 @@ static enum nk_err make_parents(const struct archive_directory *directory, const
 {
     enum nk_err err = NK_OK;
     const char *slash = path + strlen(directory->path);
-    slash = directory->creates ? slash : strchr(slash + 1, '/');
+    slash = directory->create_if_missing ? slash : strchr(slash + 1, '/');
     for (; slash != NULL && err == NK_OK; slash = strchr(slash + 1, '/')) {
         char parent[PATH_SIZE];
         (void)snprintf(parent, sizeof parent, "%.*s", (int)(slash - path), path);
         err = nk_fs_mkdir(&directory->fs, parent);
         if (err == NK_OK || err == NK_CONFLICT) {
-            err = sync_name(&directory->fs, path, (size_t)(slash - path));
+            err = sync_parent_directory(&directory->fs, path, (size_t)(slash - path));
         }
     }
     return err;
@@ -156,22 +156,22 @@ static enum nk_err directory_put(void *ctx, const char *name, struct nk_bytes da
     struct archive_directory *directory = ctx;
     const struct nk_fs *fs = &directory->fs;
     char path[PATH_SIZE];
-    char part[PATH_SIZE + 32];
+    char temporary_path[PATH_SIZE + 32];
     path_of(directory, name, path);
-    (void)snprintf(part, sizeof part, "%s.part%016" PRIx64, path,
+    (void)snprintf(temporary_path, sizeof temporary_path, "%s.part%016" PRIx64, path,
                    directory->nonce + atomic_fetch_add(&directory->put_count, 1));
     struct nk_file *file = NULL;
-    enum nk_err err = create_file(directory, part, &file);
+    enum nk_err err = create_file(directory, temporary_path, &file);
     err = err == NK_OK ? write_chunks(fs, file, data, progress) : err;
     err = err == NK_OK ? nk_fs_sync(fs, file) : err;
     nk_fs_close(fs, &file);
-    err = err == NK_OK ? nk_fs_rename(fs, part, path) : err;
-    err = err == NK_OK ? sync_name(fs, path, strlen(path)) : err;
+    err = err == NK_OK ? nk_fs_rename(fs, temporary_path, path) : err;
+    err = err == NK_OK ? sync_parent_directory(fs, path, strlen(path)) : err;
     if (err != NK_OK) {
         err = describe_failure(directory, err, "written", reason);
 
         /* If this fails, a later sweep removes the temporary file. */
-        (void)!nk_fs_remove(fs, part);
+        (void)!nk_fs_remove(fs, temporary_path);
     }
     return err;
 }
@@ -213,7 +213,7 @@ static enum nk_err directory_remove(void *ctx, const char *name, struct nk_text 
     /* Sync even if the file is missing, because the process that removed it may have crashed before
      * syncing. */
     if (err == NK_OK || err == NK_NOT_FOUND) {
-        err = sync_name(&directory->fs, path, strlen(path));
+        err = sync_parent_directory(&directory->fs, path, strlen(path));
     }
     return err == NK_OK || is_missing_object(directory, err)
                ? NK_OK
@@ -241,5 +241,5 @@ struct nk_target archive_directory_target(struct archive_directory *directory)
         .remove = directory_remove,
         .list = directory_list,
     };
-    return (struct nk_target){.ops = &ops, .ctx = directory, .name = directory->shown};
+    return (struct nk_target){.ops = &ops, .ctx = directory, .name = directory->display_name};
 }

@@ -4,10 +4,10 @@
 
 #include "services/admin/backup/archive/archive.h"
 
-#define ARCHIVE_BACKUPS   "backups"
-#define ARCHIVE_OBJECTS   "objects"
-#define ARCHIVE_DAMAGED   "damaged"
-#define ARCHIVE_PATH_SIZE (2 * ARCHIVE_NAME_SIZE)
+#define ARCHIVE_BACKUPS          "backups"
+#define ARCHIVE_OBJECTS          "objects"
+#define ARCHIVE_CORRUPTION_MARKS "damaged"
+#define ARCHIVE_PATH_SIZE        (2 * ARCHIVE_NAME_SIZE)
 
 /* Formats "<cluster id>/<directory>/<name>" and returns `out`. Omits the last component if `name`
  * is empty. */

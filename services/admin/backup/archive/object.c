@@ -96,7 +96,7 @@ enum nk_err archive_object_mark(const struct archive *archive, const char *name,
 {
     char path[ARCHIVE_PATH_SIZE];
     const struct nk_target *target = archive->target;
-    (void)archive_path(archive, ARCHIVE_DAMAGED, name, path);
+    (void)archive_path(archive, ARCHIVE_CORRUPTION_MARKS, name, path);
     return corrupt ? target->ops->put(target->ctx, path, (struct nk_bytes){0}, NULL, reason)
                    : target->ops->remove(target->ctx, path, reason);
 }

@@ -11,11 +11,11 @@
 
 typedef Norikv__Internal__V1__ArchivedFile archived_file;
 
-struct cached {
+struct cache_slot {
     /* NULL if the cache slot is empty. */
     const Norikv__Internal__V1__ArchivedObject *object;
     struct nk_buf data;
-    uint64_t used;
+    uint64_t last_used;
 };
 
 struct archive_tree {
@@ -24,7 +24,7 @@ struct archive_tree {
     struct nk_fs fs;
     struct lsm_engine *engine;
     struct lsm_db *db;
-    struct cached *cache;
+    struct cache_slot *cache;
     size_t cache_size;
     uint64_t use_count;
 
@@ -38,27 +38,28 @@ struct archive_tree {
 static enum nk_err load_object(struct archive_tree *tree, const archived_file *file, size_t index,
                                struct nk_bytes *out_data)
 {
-    const Norikv__Internal__V1__ArchivedObject *wanted = file->objects[index];
-    struct cached *cached = &tree->cache[0];
-    for (size_t i = 1; i < tree->cache_size && cached->object != wanted; i++) {
-        if (tree->cache[i].object == wanted || tree->cache[i].used < cached->used) {
-            cached = &tree->cache[i];
+    const Norikv__Internal__V1__ArchivedObject *requested = file->objects[index];
+    struct cache_slot *cache_slot = &tree->cache[0];
+    for (size_t i = 1; i < tree->cache_size && cache_slot->object != requested; i++) {
+        if (tree->cache[i].object == requested ||
+            tree->cache[i].last_used < cache_slot->last_used) {
+            cache_slot = &tree->cache[i];
         }
     }
-    if (cached->object != wanted) {
+    if (cache_slot->object != requested) {
         struct nk_text reason;
         nk_text_init(&reason, tree->reason, sizeof tree->reason);
-        struct archive_object object = archive_object_of(wanted);
-        cached->object = NULL;
-        tree->err = archive_object_get(tree->archive, &object, ARCHIVE_OBJECT_BYTES, &cached->data,
-                                       &reason);
+        struct archive_object object = archive_object_of(requested);
+        cache_slot->object = NULL;
+        tree->err = archive_object_get(tree->archive, &object, ARCHIVE_OBJECT_BYTES,
+                                       &cache_slot->data, &reason);
         if (tree->err != NK_OK) {
             return NK_IO;
         }
-        cached->object = wanted;
+        cache_slot->object = requested;
     }
-    cached->used = ++tree->use_count;
-    *out_data = nk_buf_bytes(&cached->data);
+    cache_slot->last_used = ++tree->use_count;
+    *out_data = nk_buf_bytes(&cache_slot->data);
     return NK_OK;
 }
 
@@ -81,10 +82,10 @@ static void view_close(void *ctx, struct nk_file **file)
     *file = NULL;
 }
 
-static enum nk_err view_pread(void *ctx, struct nk_file *opened, uint64_t offset, void *out_data,
+static enum nk_err view_pread(void *ctx, struct nk_file *handle, uint64_t offset, void *out_data,
                               size_t size, size_t *out_read)
 {
-    const archived_file *file = (const archived_file *)opened;
+    const archived_file *file = (const archived_file *)handle;
     *out_read = 0;
     while (*out_read < size && offset < file->size) {
         struct nk_bytes data;
@@ -101,10 +102,10 @@ static enum nk_err view_pread(void *ctx, struct nk_file *opened, uint64_t offset
     return NK_OK;
 }
 
-static enum nk_err view_size(void *ctx, struct nk_file *opened, uint64_t *out_size)
+static enum nk_err view_size(void *ctx, struct nk_file *handle, uint64_t *out_size)
 {
     (void)ctx;
-    *out_size = ((const archived_file *)opened)->size;
+    *out_size = ((const archived_file *)handle)->size;
     return NK_OK;
 }
 

@@ -22,8 +22,8 @@
 
 /* The number of idle handles that are cached, together with their connections. */
 #define HANDLES_MAX         8
-#define CONNECT_S           10L
-#define STALL_S             30L
+#define CONNECT_TIMEOUT_S   10L
+#define STALL_TIMEOUT_S     30L
 
 /* A listing fails after this many consecutive pages without a new name. */
 #define IDLE_PAGES_MAX      100
@@ -186,9 +186,9 @@ static CURLcode perform_request(struct request *request, const char *access_key,
     (void)curl_easy_setopt(curl, CURLOPT_XFERINFODATA, request);
     (void)curl_easy_setopt(curl, CURLOPT_NOPROGRESS, 0L);
     (void)curl_easy_setopt(curl, CURLOPT_NOSIGNAL, 1L);
-    (void)curl_easy_setopt(curl, CURLOPT_CONNECTTIMEOUT, CONNECT_S);
+    (void)curl_easy_setopt(curl, CURLOPT_CONNECTTIMEOUT, CONNECT_TIMEOUT_S);
     (void)curl_easy_setopt(curl, CURLOPT_LOW_SPEED_LIMIT, 1L);
-    (void)curl_easy_setopt(curl, CURLOPT_LOW_SPEED_TIME, STALL_S);
+    (void)curl_easy_setopt(curl, CURLOPT_LOW_SPEED_TIME, STALL_TIMEOUT_S);
     if (strcmp(request->method, "PUT") == 0) {
         (void)curl_easy_setopt(curl, CURLOPT_POSTFIELDSIZE_LARGE, (curl_off_t)request->body.size);
         (void)curl_easy_setopt(curl, CURLOPT_POSTFIELDS,
@@ -472,8 +472,8 @@ enum nk_err s3_open(const struct nk_config *config, const struct admin_target_sy
         nk_text_add(reason, "backup.s3.endpoint: must start with https:// or http://");
         return NK_INVALID;
     }
-    CURLcode failed = curl_global_init(CURL_GLOBAL_DEFAULT);
-    NK_ASSERT(failed == CURLE_OK);
+    CURLcode result = curl_global_init(CURL_GLOBAL_DEFAULT);
+    NK_ASSERT(result == CURLE_OK);
     struct s3 *s3 = nk_alloc_zero(1, sizeof *s3);
     s3->config = config;
     s3->system = system;

@@ -39,7 +39,7 @@ enum nk_err admin_target_open(const struct nk_config *config,
     target->path[size] = '\0';
     target->directory.fs = system->root;
     target->directory.path = target->path + 1;
-    target->directory.shown = name;
+    target->directory.display_name = name;
     target->directory.nonce = system->random_seed;
     return NK_OK;
 }

@@ -71,8 +71,8 @@ static _Atomic unsigned accept_count;
 /* The number of connections returned to gRPC. */
 static _Atomic unsigned served_count;
 
-/* A descriptor that is released temporarily to reject a connection when none are free. */
-static int spare = -1;
+/* A descriptor that is released temporarily to reject a connection if no descriptor is free. */
+static int spare_fd = -1;
 
 static bool is_grpc_listener(int fd);
 static void reject_pending_connection(int listener);
@@ -124,16 +124,16 @@ void listener_init(int port)
     }
     NK_ASSERT(count > 0);
     listeners.port = port;
-    spare = eventfd(0, EFD_CLOEXEC);
+    spare_fd = eventfd(0, EFD_CLOEXEC);
     atomic_store(&listeners.count, count);
 }
 
 void listener_deinit(void)
 {
     atomic_store(&listeners.count, 0);
-    if (spare >= 0) {
-        (void)close(spare);
-        spare = -1;
+    if (spare_fd >= 0) {
+        (void)close(spare_fd);
+        spare_fd = -1;
     }
 }
 
@@ -168,7 +168,7 @@ bool listener_is_healthy(void)
     had_backlog = has_backlog;
     previous_accept_count = count;
     int limit = descriptor_limit();
-    int next = fcntl(spare, F_DUPFD_CLOEXEC, limit / 2);
+    int next = fcntl(spare_fd, F_DUPFD_CLOEXEC, limit / 2);
     if (next >= 0) {
         (void)close(next);
     }
@@ -195,8 +195,8 @@ static bool is_grpc_listener(int fd)
  * not notified again about connections that are already pending. */
 static void reject_pending_connection(int listener)
 {
-    if (spare >= 0) {
-        (void)close(spare);
+    if (spare_fd >= 0) {
+        (void)close(spare_fd);
     }
     int fd = (int)syscall(SYS_accept4, listener, NULL, NULL, SOCK_CLOEXEC);
     if (fd >= 0) {
@@ -205,7 +205,7 @@ static void reject_pending_connection(int listener)
         /* Back off, because the shortage is system-wide. */
         (void)poll(NULL, 0, SHORTAGE_BACKOFF_MS);
     }
-    spare = eventfd(0, EFD_CLOEXEC);
+    spare_fd = eventfd(0, EFD_CLOEXEC);
 }
 
 /* Moves `fd` to the upper half of the descriptor range and returns the new descriptor. If the upper

@@ -13,20 +13,20 @@
 
 #include "services/gateway/grpc/compat/frames.h"
 
-#define NEW_MAX        ((size_t)1024)
+#define CONNECTIONS_WITHOUT_CALLS_MAX ((size_t)1024)
 
-/* This exceeds the gateway's own limit on in-flight bytes. */
-#define COST_BYTES_MAX ((size_t)(320 * NK_MIB))
-#define SWEEP_US       (100 * NK_US_PER_MS)
+/* The stream memory limit of one host. It exceeds the gateway's limit on in-flight bytes. */
+#define COST_BYTES_MAX                ((size_t)(320 * NK_MIB))
+#define SWEEP_US                      (100 * NK_US_PER_MS)
 
 /* The offset of the ClientHello random, after the record header, the handshake header and the
  * version (RFC 8446, sections 5.1 and 4.1.2). */
-#define RANDOM_OFFSET  ((size_t)11)
+#define RANDOM_OFFSET                 ((size_t)11)
 
 struct host {
     struct nk_list connections;
     size_t count;
-    size_t new_count;
+    size_t without_calls_count;
     size_t cost_bytes;
 
     /* The earliest time of the next sweep. */
@@ -45,8 +45,9 @@ struct connection {
     size_t hello_size;
     struct frames frames;
 
-    /* `is_new` and `cost_bytes` are this connection's current contribution to the host's totals. */
-    bool is_new;
+    /* `has_no_calls` and `cost_bytes` are this connection's current contribution to the host's
+     * totals. */
+    bool has_no_calls;
     size_t cost_bytes;
 };
 
@@ -63,7 +64,7 @@ static struct {
 
     /* Maps an IP address to its struct host. */
     struct nk_map hosts;
-    uint64_t number_last;
+    uint64_t last_number;
     uint64_t stream_count;
     bool closing;
 } port = {.lock = PTHREAD_MUTEX_INITIALIZER};
@@ -116,11 +117,11 @@ static void audit_rejection(const struct connection *connection, enum nk_audit_c
 static void update_host_totals(struct connection *connection)
 {
     const struct frames *frames = &connection->frames;
-    bool is_new = frames->violation == NULL && frames->stream_count == 0;
+    bool has_no_calls = frames->violation == NULL && frames->stream_count == 0;
     size_t cost_bytes = frames->violation == NULL ? frames->cost_bytes : 0;
-    connection->host->new_count += (size_t)is_new - connection->is_new;
+    connection->host->without_calls_count += (size_t)has_no_calls - connection->has_no_calls;
     connection->host->cost_bytes += cost_bytes - connection->cost_bytes;
-    connection->is_new = is_new;
+    connection->has_no_calls = has_no_calls;
     connection->cost_bytes = cost_bytes;
 }
 
@@ -131,7 +132,7 @@ static void remove_connection(struct connection *connection)
         return;
     }
     struct host *host = connection->host;
-    host->new_count -= connection->is_new;
+    host->without_calls_count -= connection->has_no_calls;
     host->cost_bytes -= connection->cost_bytes;
     nk_list_remove(&connection->link);
     if (--host->count == 0) {
@@ -145,13 +146,15 @@ static void remove_connection(struct connection *connection)
     nk_free(connection);
 }
 
-/* Removes the closed connections of the host that `open` belongs to, and releases the cost of reset
- * streams on connections whose send queue is empty. */
-static void sweep(const struct connection *open)
+/* Removes the closed connections of the host that `open_connection` belongs to, and releases the
+ * cost of reset streams on connections whose send queue is empty. */
+static void sweep_host_connections(const struct connection *open_connection)
 {
-    NK_LIST_FOR_EACH_SAFE (struct connection, connection, &open->host->connections, link) {
+    NK_LIST_FOR_EACH_SAFE (struct connection, connection, &open_connection->host->connections,
+                           link) {
         int unsent_bytes = -1;
-        if (ioctl(connection->id.fd, SIOCOUTQ, &unsent_bytes) != 0 && connection != open) {
+        if (ioctl(connection->id.fd, SIOCOUTQ, &unsent_bytes) != 0 &&
+            connection != open_connection) {
             remove_connection(connection);
         } else if (unsent_bytes == 0) {
             frames_drained(&connection->frames);
@@ -160,7 +163,7 @@ static void sweep(const struct connection *open)
     }
 }
 
-void connections_begin(const struct gateway_grpc_options *options)
+void connections_init(const struct gateway_grpc_options *options)
 {
     lock();
     port.options = options;
@@ -172,7 +175,7 @@ void connections_begin(const struct gateway_grpc_options *options)
     unlock();
 }
 
-void connections_end(void)
+void connections_deinit(void)
 {
     lock();
     size_t position = 0;
@@ -213,7 +216,7 @@ static struct connection *add_connection(int fd, const struct nk_endpoint *peer)
     }
     struct connection *connection = nk_alloc(sizeof *connection);
     *connection = (struct connection){
-        .host = host, .id = {fd, ++port.number_last}, .peer = *peer, .expires_us = UINT64_MAX};
+        .host = host, .id = {fd, ++port.last_number}, .peer = *peer, .expires_us = UINT64_MAX};
     frames_init(&connection->frames);
     nk_list_init(&connection->link);
     nk_list_append(&host->connections, &connection->link);
@@ -227,9 +230,10 @@ static const char *exceeded_limit(const struct connection *connection, size_t co
 {
     const struct host *host = connection->host;
     return nk_endpoint_is_localhost(&connection->peer) ? NULL
-           : host->count > count_max / 2               ? "its host has half of all connections"
-           : host->new_count > NEW_MAX ? "its host has too many connections without a call"
-                                       : NULL;
+           : host->count > count_max / 2 ? "the host uses more than half of all connections"
+           : host->without_calls_count > CONNECTIONS_WITHOUT_CALLS_MAX
+               ? "the host has too many connections without a call"
+               : NULL;
 }
 
 bool connections_add(int fd, size_t count_max)
@@ -246,23 +250,23 @@ bool connections_add(int fd, size_t count_max)
     uint64_t now_us = nk_mono_us(&port.options->clock);
     if (exceeded_limit(connection, count_max) != NULL && now_us >= connection->host->sweep_us) {
         connection->host->sweep_us = now_us + SWEEP_US;
-        sweep(connection);
+        sweep_host_connections(connection);
     }
-    const char *excess = exceeded_limit(connection, count_max);
-    if (excess != NULL) {
-        audit_rejection(connection, NK_AUDIT_LIMIT, excess);
+    const char *violation = exceeded_limit(connection, count_max);
+    if (violation != NULL) {
+        audit_rejection(connection, NK_AUDIT_LIMIT, violation);
         remove_connection(connection);
     }
     unlock();
-    return excess == NULL;
+    return violation == NULL;
 }
 
-struct connection_id connections_find(int fd, bool *out_plain)
+struct connection_id connections_find(int fd, bool *out_plaintext)
 {
     lock();
     const struct connection *connection = nk_map_get(&port.by_fd, fd_key(&fd));
     struct connection_id id = connection != NULL ? connection->id : (struct connection_id){0};
-    *out_plain = connection != NULL && port.options->tls == NULL;
+    *out_plaintext = connection != NULL && port.options->tls == NULL;
     unlock();
     return id;
 }
@@ -284,16 +288,16 @@ static void reject_connection(struct connection *connection, enum nk_audit_check
 static void parse_client_hello(struct connection *connection, struct nk_bytes bytes)
 {
     const uint8_t *hello = connection->hello;
-    size_t taken = nk_min_size(bytes.size, sizeof connection->hello - connection->hello_size);
-    memcpy(connection->hello + connection->hello_size, bytes.data, taken);
-    connection->hello_size += taken;
+    size_t copied = nk_min_size(bytes.size, sizeof connection->hello - connection->hello_size);
+    memcpy(connection->hello + connection->hello_size, bytes.data, copied);
+    connection->hello_size += copied;
     bool is_complete = connection->hello_size == sizeof connection->hello;
     if (hello[0] != 22 || (is_complete && (hello[5] != 1 || (size_t)(hello[3] << 8 | hello[4]) <
                                                                 sizeof connection->hello))) {
-        reject_connection(connection, NK_AUDIT_TLS, "the client does not speak TLS");
+        reject_connection(connection, NK_AUDIT_TLS, "the client did not start a TLS handshake");
     } else if (is_complete && nk_map_get(&port.by_random, random_key(connection)) != NULL) {
         reject_connection(connection, NK_AUDIT_TLS,
-                          "its ClientHello is that of another connection");
+                          "the ClientHello duplicates that of another connection");
     } else if (is_complete) {
         (void)nk_map_put(&port.by_random, random_key(connection), connection);
     }
@@ -329,8 +333,7 @@ static void close_costliest_connection(const struct host *host)
         costliest = costliest == NULL || connection->cost_bytes > costliest->cost_bytes ? connection
                                                                                         : costliest;
     }
-    reject_connection(costliest, NK_AUDIT_LIMIT,
-                      "the unfinished calls of its host take too much memory");
+    reject_connection(costliest, NK_AUDIT_LIMIT, "the host's open calls exceed the memory limit");
 }
 
 static void inspect_received(struct connection *connection, uint8_t *data, size_t size)
@@ -352,7 +355,7 @@ static void inspect_received(struct connection *connection, uint8_t *data, size_
     port.stream_count += frames->stream_count - streams_before;
     const struct host *host = connection->host;
     if (host->cost_bytes > COST_BYTES_MAX && !nk_endpoint_is_localhost(&connection->peer)) {
-        sweep(connection);
+        sweep_host_connections(connection);
         while (host->cost_bytes > COST_BYTES_MAX) {
             close_costliest_connection(host);
         }
@@ -385,13 +388,14 @@ void connections_sent(struct connection_id id, struct nk_bytes bytes, bool drain
     unlock();
 }
 
-void connections_expire(struct connection_id id, int64_t left_ms)
+void connections_set_expiry(struct connection_id id, int64_t remaining_ms)
 {
     lock();
     struct connection *connection = find_connection(id);
     if (connection != NULL) {
-        connection->expires_us =
-            left_ms > 0 ? nk_mono_us(&port.options->clock) + (uint64_t)left_ms * NK_US_PER_MS : 0;
+        connection->expires_us = remaining_ms > 0 ? nk_mono_us(&port.options->clock) +
+                                                        (uint64_t)remaining_ms * NK_US_PER_MS
+                                                  : 0;
     }
     unlock();
 }

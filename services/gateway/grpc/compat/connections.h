@@ -13,9 +13,9 @@
 
 #include "services/gateway/grpc/grpc.h"
 
-/* Initializes the table. `options` is borrowed until connections_end. */
-void connections_begin(const struct gateway_grpc_options *options);
-void connections_end(void);
+/* Initializes the table. `options` is borrowed until connections_deinit. */
+void connections_init(const struct gateway_grpc_options *options);
+void connections_deinit(void);
 
 /* Hides all subsequent streams from gRPC. */
 void connections_hide_new_streams(void);
@@ -40,8 +40,8 @@ struct connection_id {
 };
 
 /* Returns the ID of the connection on `fd`, or a zeroed ID if it is not a gRPC connection. Sets
- * *out_plain if the socket carries plaintext HTTP/2 rather than TLS. */
-struct connection_id connections_find(int fd, bool *out_plain);
+ * *out_plaintext if the socket carries plaintext HTTP/2 rather than TLS. */
+struct connection_id connections_find(int fd, bool *out_plaintext);
 
 /* Processes TLS bytes from the client. Returns false if the connection must be closed. */
 bool connections_received_tls(struct connection_id id, struct nk_bytes bytes);
@@ -58,9 +58,9 @@ bool connections_received(struct connection_id id, uint8_t *data, size_t size);
 /* Processes HTTP/2 bytes sent to the client. See frames_drained for the meaning of `drained`. */
 void connections_sent(struct connection_id id, struct nk_bytes bytes, bool drained);
 
-/* Records that the client certificate expires in `left_ms`. Data received after that closes the
- * connection. */
-void connections_expire(struct connection_id id, int64_t left_ms);
+/* Records that the client certificate expires in `remaining_ms`. Data received after that closes
+ * the connection. */
+void connections_set_expiry(struct connection_id id, int64_t remaining_ms);
 
 /* Writes a TLS failure to the audit log. `id` may be zeroed. */
 void connections_audit_tls_failure(struct connection_id id, const char *reason);

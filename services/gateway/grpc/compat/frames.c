@@ -105,8 +105,8 @@ static void process_header_frame(struct frames *frames, const struct header *hea
     frames->block_bytes = header->size + (header->type == CONTINUATION ? frames->block_bytes : 0);
     frames->block_frames = 1 + (header->type == CONTINUATION ? frames->block_frames : 0);
     frames->early_bytes += frames->settings_acknowledged ? 0 : header->size;
-    if (header->type == HEADERS && header->stream > frames->stream_last && !frames->hiding) {
-        frames->stream_last = header->stream;
+    if (header->type == HEADERS && header->stream > frames->last_stream_id && !frames->hiding) {
+        frames->last_stream_id = header->stream;
         frames->stream_count++;
         charge_stream(frames, header->stream, FRAMES_STREAM_BYTES, true);
     }
@@ -114,20 +114,21 @@ static void process_header_frame(struct frames *frames, const struct header *hea
         frames->settings_acknowledged ? nk_min_size(header->size, FIELDS_MAX) : header->size;
     charge_stream(frames, header->stream, fields * FIELD_BYTES, false);
 
-    /* gRPC ignores an even stream ID and would then accept IDs below `stream_last`, which would
+    /* gRPC ignores an even stream ID and would then accept IDs below `last_stream_id`, which would
      * bypass the accounting. */
     if (header->stream % 2 == 0) {
-        frames->violation = "a stream has an even number";
+        frames->violation = "the client used an even stream ID";
     } else if (frames->block_bytes > FRAMES_BLOCK_BYTES_MAX ||
                frames->block_frames > FRAMES_BLOCK_FRAMES_MAX) {
-        frames->violation = "a request header does not end";
+        frames->violation = "a header block exceeds the size or frame limit";
     } else if (frames->early_bytes > FRAMES_EARLY_BYTES_MAX ||
                frames->streams.count > FRAMES_STREAMS_MAX) {
-        frames->violation = "it does not keep to the limits in the server's SETTINGS";
+        frames->violation = "the client exceeded the limits in the server's SETTINGS";
     }
 }
 
-static void process_idle_frame(struct frames *frames, const struct header *header, uint64_t now_us)
+static void process_non_request_frame(struct frames *frames, const struct header *header,
+                                      uint64_t now_us)
 {
     if (header->type == RST_STREAM) {
         frames->reset_bytes += close_stream(frames, header->stream);
@@ -135,10 +136,11 @@ static void process_idle_frame(struct frames *frames, const struct header *heade
         frames->settings_acknowledged = frames->settings_sent;
     }
     uint64_t second = now_us / NK_US_PER_SEC;
-    frames->idle_count = 1 + (second == frames->idle_second ? frames->idle_count : 0);
-    frames->idle_second = second;
-    if (frames->idle_count > FRAMES_IDLE_MAX) {
-        frames->violation = "too many frames that bring no call";
+    frames->non_request_count =
+        1 + (second == frames->non_request_second ? frames->non_request_count : 0);
+    frames->non_request_second = second;
+    if (frames->non_request_count > FRAMES_NON_REQUEST_MAX) {
+        frames->violation = "too many frames without request data";
     }
 }
 
@@ -159,7 +161,7 @@ void frames_received(struct frames *frames, uint8_t *data, size_t size, uint64_t
         } else if (header.type == DATA && (header.size > 0 || (header.flags & END_STREAM) != 0)) {
             charge_stream(frames, header.stream, header.size, false);
         } else if (header.type != PING && header.type != WINDOW_UPDATE) {
-            process_idle_frame(frames, &header, now_us);
+            process_non_request_frame(frames, &header, now_us);
         }
     }
 }

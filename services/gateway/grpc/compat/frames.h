@@ -25,7 +25,7 @@
 #define FRAMES_STREAMS_MAX      ((size_t)4096)
 
 /* The limit on frames per second that carry no request data. */
-#define FRAMES_IDLE_MAX         ((size_t)16384)
+#define FRAMES_NON_REQUEST_MAX  ((size_t)16384)
 
 /* The estimated memory that gRPC and the gateway use for each stream. */
 #define FRAMES_STREAM_BYTES     ((size_t)(24 * NK_KIB))
@@ -38,7 +38,7 @@ struct frames_reader {
 };
 
 struct frames {
-    /* A static description of the first violation, or NULL if there has been none. */
+    /* A static description of the first violation, or NULL if there is no violation. */
     const char *violation;
 
     /* The estimated memory used by the streams. */
@@ -61,7 +61,7 @@ struct frames {
 
     /* The part of `cost_bytes` that belongs to streams reset by the client. */
     size_t reset_bytes;
-    uint32_t stream_last;
+    uint32_t last_stream_id;
 
     /* Whether the current header block is being hidden. */
     bool hiding;
@@ -70,8 +70,8 @@ struct frames {
     size_t block_bytes;
     size_t block_frames;
     size_t early_bytes;
-    size_t idle_count;
-    uint64_t idle_second;
+    size_t non_request_count;
+    uint64_t non_request_second;
 };
 
 void frames_init(struct frames *frames);

@@ -42,14 +42,14 @@ ssize_t recvmsg(int fd, struct msghdr *message, int flags)
     if (size <= 0 || (flags & MSG_ERRQUEUE) != 0) {
         return size;
     }
-    bool plain;
-    struct connection_id id = connections_find(fd, &plain);
-    for (size_t i = 0, left = (size_t)size; id.number != 0 && left > 0; i++) {
+    bool plaintext;
+    struct connection_id id = connections_find(fd, &plaintext);
+    for (size_t i = 0, remaining = (size_t)size; id.number != 0 && remaining > 0; i++) {
         uint8_t *data = message->msg_iov[i].iov_base;
-        size_t part = nk_min_size(message->msg_iov[i].iov_len, left);
-        left -= part;
-        if (!(plain ? connections_received(id, data, part)
-                    : connections_received_tls(id, nk_bytes_of(data, part)))) {
+        size_t part = nk_min_size(message->msg_iov[i].iov_len, remaining);
+        remaining -= part;
+        if (!(plaintext ? connections_received(id, data, part)
+                        : connections_received_tls(id, nk_bytes_of(data, part)))) {
             errno = ECONNABORTED;
             return -1;
         }
@@ -59,18 +59,18 @@ ssize_t recvmsg(int fd, struct msghdr *message, int flags)
 
 ssize_t sendmsg(int fd, const struct msghdr *message, int flags)
 {
-    bool plain;
-    struct connection_id id = connections_find(fd, &plain);
+    bool plaintext;
+    struct connection_id id = connections_find(fd, &plaintext);
 
     /* Record the send first, because another thread may read the client's reply before the system
      * call returns. */
-    if (plain) {
+    if (plaintext) {
         connections_sent(id, nk_bytes_of(NULL, 0), false);
     }
     ssize_t size = syscall(SYS_sendmsg, fd, message, flags);
-    for (size_t i = 0, left = size > 0 ? (size_t)size : 0; plain && left > 0; i++) {
-        size_t part = nk_min_size(message->msg_iov[i].iov_len, left);
-        left -= part;
+    for (size_t i = 0, remaining = size > 0 ? (size_t)size : 0; plaintext && remaining > 0; i++) {
+        size_t part = nk_min_size(message->msg_iov[i].iov_len, remaining);
+        remaining -= part;
         bool drained = i + 1 == message->msg_iovlen && part == message->msg_iov[i].iov_len;
         connections_sent(id, nk_bytes_of(message->msg_iov[i].iov_base, part), drained);
     }
@@ -102,7 +102,7 @@ void hooks_init(void)
 
 _Static_assert(sizeof(uintptr_t) >= sizeof(uint64_t), "a slot must hold a connection number");
 
-/* Returns false for a client's session. */
+/* Reads the session's connection ID. Returns false if this process is the TLS client. */
 static bool get_id(const SSL *ssl, struct connection_id *out_id)
 {
     hooks_init();
@@ -126,7 +126,7 @@ static const char *handshake_error(const SSL *ssl)
         return X509_verify_cert_error_string(verify_result);
     }
     const char *reason = ERR_reason_error_string(error);
-    return reason != NULL ? reason : "the TLS handshake did not succeed";
+    return reason != NULL ? reason : "the TLS handshake failed";
 }
 
 /* Runs the handshake and records when the client certificate expires. OpenSSL verifies the
@@ -154,7 +154,7 @@ int SSL_do_handshake(SSL *ssl)
     int seconds = 0;
     if (server && result == 1 && certificate != NULL) {
         (void)ASN1_TIME_diff(&days, &seconds, NULL, X509_get0_notAfter(certificate));
-        connections_expire(id, (days * SECONDS_PER_DAY + seconds) * (int64_t)NK_MS_PER_SEC);
+        connections_set_expiry(id, (days * SECONDS_PER_DAY + seconds) * (int64_t)NK_MS_PER_SEC);
     } else if (server && result != 1 && SSL_get_error(ssl, result) == SSL_ERROR_SSL) {
         connections_audit_tls_failure(id, handshake_error(ssl));
     }

@@ -23,7 +23,7 @@ static bool within_rate_limit(const struct gateway_grpc_options *options)
     return atomic_fetch_add(&count, 1) < LINES_MAX;
 }
 
-static void write_line(gpr_log_func_args *args)
+static void forward_log_line(gpr_log_func_args *args)
 {
     const struct gateway_grpc_options *options = atomic_load(&target);
     if (options == NULL ||
@@ -31,7 +31,7 @@ static void write_line(gpr_log_func_args *args)
         return;
     }
     enum nk_log_level level = args->severity == GPR_LOG_SEVERITY_ERROR ? NK_LOG_WARN : NK_LOG_DEBUG;
-    NK_LOG_AT(&options->log, level, "gateway.grpc", "gRPC says",
+    NK_LOG_AT(&options->log, level, "gateway.grpc", "gRPC library message",
               NK_LOG_TEXT("message", args->message), NK_LOG_TEXT("file", args->file),
               NK_LOG_NUMBER("line", args->line));
 }
@@ -39,7 +39,7 @@ static void write_line(gpr_log_func_args *args)
 void rpc_log_init(const struct gateway_grpc_options *options)
 {
     atomic_store(&target, options);
-    gpr_set_log_function(write_line);
+    gpr_set_log_function(forward_log_line);
     gpr_set_log_verbosity(GPR_LOG_SEVERITY_ERROR);
 }
 

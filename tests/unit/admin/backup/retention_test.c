@@ -7,9 +7,11 @@
 TestSuite(admin_retention, .timeout = 10);
 
 #define HOUR_MS   UINT64_C(3600000)
-#define MONDAY_MS UINT64_C(1797811200000) /* 2026-12-21 */
 
-/* Each case lists two backups per day, starting on a Monday. A backup is good (g), corrupt (d),
+/* Midnight UTC on Monday, December 21, 2026. */
+#define MONDAY_MS UINT64_C(1797811200000)
+
+/* Each case lists two backups per day, starting on a Monday. A backup is good (g), corrupt (c),
  * from another schedule (o) or deleted (x). */
 Test(admin_retention, combines_rules_and_counts_only_good_backups_of_the_schedule)
 {
@@ -19,11 +21,11 @@ Test(admin_retention, combines_rules_and_counts_only_good_backups_of_the_schedul
     } cases[] = {
         {0, 0, 0, "gggg", "gggg"},
         {2, 0, 0, "gggg", "xxgg"},
-        {2, 0, 0, "dggdg", "xxgdg"},
-        {1, 0, 0, "gddd", "gddd"},
+        {2, 0, 0, "cggcg", "xxgcg"},
+        {1, 0, 0, "gccc", "gccc"},
         {1, 0, 0, "ogog", "oxog"},
         {0, 2, 0, "gggggg", "xxxgxg"},
-        {0, 2, 0, "gggdgg", "xxgdxg"},
+        {0, 2, 0, "gggcgg", "xxgcxg"},
         {3, 3, 0, "gggggggg", "xxxgxggg"},
         {0, 0, 2, "gggggggggggggggg", "xxxxxxxxxxxxxgxg"},
     };
@@ -39,7 +41,7 @@ Test(admin_retention, combines_rules_and_counts_only_good_backups_of_the_schedul
         for (size_t i = 0; i < count; i++) {
             backups[i] = (Norikv__V1__Backup)NORIKV__V1__BACKUP__INIT;
             backups[i].schedule = (char *)(cases[c].before[i] == 'o' ? "" : "ours");
-            backups[i].state = cases[c].before[i] == 'd' ? NORIKV__V1__BACKUP__STATE__CORRUPT
+            backups[i].state = cases[c].before[i] == 'c' ? NORIKV__V1__BACKUP__STATE__CORRUPT
                                                          : NORIKV__V1__BACKUP__STATE__GOOD;
             backups[i].began_ms = MONDAY_MS + i * 12 * HOUR_MS;
             list[i] = &backups[i];

@@ -34,23 +34,23 @@ static struct {
     /* If nonzero, the next attempt transfers a byte during each of this many waits. It then
      * finishes unless `hang_next` is set. */
     size_t slow_waits;
-} rig;
+} fixture;
 
 static enum nk_err scripted_result(struct nk_text *reason)
 {
-    rig.attempt_count++;
-    if (rig.fake.now_us >= rig.fail_until_us) {
+    fixture.attempt_count++;
+    if (fixture.fake.now_us >= fixture.fail_until_us) {
         return NK_OK;
     }
     nk_text_add(reason, "injected error");
-    return rig.error;
+    return fixture.error;
 }
 
 static enum nk_err scripted_put(void *ctx, const char *name, struct nk_bytes data,
                                 struct nk_target_progress *progress, struct nk_text *reason)
 {
     (void)ctx, (void)name;
-    rig.progress = progress;
+    fixture.progress = progress;
     cr_assert(nk_bytes_equal(data, nk_bytes_of_string("value")));
     return scripted_result(reason);
 }
@@ -59,7 +59,7 @@ static enum nk_err scripted_get(void *ctx, const char *name, size_t size_max, st
                                 struct nk_target_progress *progress, struct nk_text *reason)
 {
     (void)ctx, (void)name, (void)size_max;
-    rig.progress = progress;
+    fixture.progress = progress;
     nk_buf_append_string(out, "value");
     return scripted_result(reason);
 }
@@ -75,7 +75,7 @@ static enum nk_err scripted_list(void *ctx, const char *directory,
                                  struct nk_text *reason)
 {
     (void)ctx, (void)directory;
-    for (size_t i = 0; i <= (rig.listings_grow ? rig.attempt_count : 0); i++) {
+    for (size_t i = 0; i <= (fixture.listings_grow ? fixture.attempt_count : 0); i++) {
         visit(visitor, "name");
     }
     return scripted_result(reason);
@@ -90,11 +90,11 @@ static void finish_call(struct nk_detached_call *call)
 static enum nk_err start_call(void *ctx, struct nk_detached_call *call)
 {
     (void)ctx;
-    if (rig.slow_waits > 0) {
+    if (fixture.slow_waits > 0) {
         call->run(call);
-    } else if (rig.hang_next) {
-        rig.hang_next = false;
-        rig.hung = call;
+    } else if (fixture.hang_next) {
+        fixture.hang_next = false;
+        fixture.hung = call;
     } else {
         finish_call(call);
     }
@@ -104,17 +104,17 @@ static enum nk_err start_call(void *ctx, struct nk_detached_call *call)
 static void advance_clock(void *ctx, uint64_t duration_us)
 {
     (void)ctx;
-    rig.fake.now_us += duration_us;
+    fixture.fake.now_us += duration_us;
 }
 
 static void wait_for_call(void *ctx, struct nk_detached_call *call, uint64_t timeout_us)
 {
     advance_clock(ctx, timeout_us);
-    if (rig.slow_waits > 0) {
-        cr_assert_eq(target_guard_tick(rig.guard, false), TARGET_HEALTHY);
-        atomic_fetch_add(&rig.progress->bytes, 1);
-        rig.hung = call;
-        atomic_store(&call->finished, --rig.slow_waits == 0 && !rig.hang_next);
+    if (fixture.slow_waits > 0) {
+        cr_assert_eq(target_guard_tick(fixture.guard, false), TARGET_HEALTHY);
+        atomic_fetch_add(&fixture.progress->bytes, 1);
+        fixture.hung = call;
+        atomic_store(&call->finished, --fixture.slow_waits == 0 && !fixture.hang_next);
     }
 }
 
@@ -123,40 +123,40 @@ static void set_up(void)
     static const struct nk_detached_ops detached_ops = {start_call, wait_for_call, advance_clock};
     static const struct nk_target_ops target_ops = {
         .put = scripted_put, .get = scripted_get, .remove = scripted_remove, .list = scripted_list};
-    fake_env_open(&rig.fake);
-    rig.fake.env.detached.ops = &detached_ops;
-    rig.guard =
-        target_guard_open(&rig.fake.context, &(struct nk_target){.ops = &target_ops, .name = "t"});
-    rig.target = target_guard_target(rig.guard, TARGET_CALLER_OPERATION);
+    fake_env_open(&fixture.fake);
+    fixture.fake.env.detached.ops = &detached_ops;
+    fixture.guard = target_guard_open(&fixture.fake.context,
+                                      &(struct nk_target){.ops = &target_ops, .name = "t"});
+    fixture.target = target_guard_target(fixture.guard, TARGET_CALLER_OPERATION);
 }
 
 static void tear_down(void)
 {
-    target_guard_close(&rig.guard);
-    fake_env_close(&rig.fake);
+    target_guard_close(&fixture.guard);
+    fake_env_close(&fixture.fake);
 }
 
 static void fail_for(uint64_t duration_us, enum nk_err error)
 {
-    rig.error = error;
-    rig.fail_until_us = rig.fake.now_us + duration_us;
+    fixture.error = error;
+    fixture.fail_until_us = fixture.fake.now_us + duration_us;
 }
 
 static struct nk_text *empty_reason(void)
 {
-    nk_text_init(&rig.reason, rig.reason_memory, sizeof rig.reason_memory);
-    return &rig.reason;
+    nk_text_init(&fixture.reason, fixture.reason_memory, sizeof fixture.reason_memory);
+    return &fixture.reason;
 }
 
 static enum nk_err put_object(const char *name)
 {
-    return rig.target.ops->put(rig.target.ctx, name, nk_bytes_of_string("value"), NULL,
-                               empty_reason());
+    return fixture.target.ops->put(fixture.target.ctx, name, nk_bytes_of_string("value"), NULL,
+                                   empty_reason());
 }
 
 static enum nk_err remove_object(const char *name)
 {
-    return rig.target.ops->remove(rig.target.ctx, name, empty_reason());
+    return fixture.target.ops->remove(fixture.target.ctx, name, empty_reason());
 }
 
 static void count_name(void *visitor, const char *name)
@@ -169,24 +169,26 @@ Test(target_guard, backs_off_through_a_four_minute_outage, .init = set_up, .fini
 {
     fail_for(240 * NK_US_PER_SEC, NK_IO);
     cr_assert_eq(put_object("a"), NK_OK);
-    cr_expect_eq(rig.reason.size, 0);
-    cr_expect(rig.attempt_count >= 30 && rig.attempt_count <= 70, "%zu", rig.attempt_count);
-    cr_expect_eq(target_guard_tick(rig.guard, false), TARGET_HEALTHY);
-    cr_expect_eq(fake_env_metric(&rig.fake, "backup_target_retries_total"), rig.attempt_count - 1);
+    cr_expect_eq(fixture.reason.size, 0);
+    cr_expect(fixture.attempt_count >= 30 && fixture.attempt_count <= 70, "%zu",
+              fixture.attempt_count);
+    cr_expect_eq(target_guard_tick(fixture.guard, false), TARGET_HEALTHY);
+    cr_expect_eq(fake_env_metric(&fixture.fake, "backup_target_retries_total"),
+                 fixture.attempt_count - 1);
 }
 
 Test(target_guard, a_timeout_shortens_later_timeouts, .init = set_up, .fini = tear_down)
 {
-    uint64_t start_us = rig.fake.now_us;
+    uint64_t start_us = fixture.fake.now_us;
     fail_for(10 * RETRY_TIMEOUT_US, NK_IO);
     cr_assert_eq(put_object("a"), NK_IO);
-    cr_expect_str_eq(rig.reason_memory, "injected error (timed out after 300 s)");
-    cr_expect(target_guard_timed_out(rig.guard, TARGET_CALLER_OPERATION));
-    cr_expect_not(target_guard_timed_out(rig.guard, TARGET_CALLER_REQUEST));
+    cr_expect_str_eq(fixture.reason_memory, "injected error (timed out after 300 s)");
+    cr_expect(target_guard_timed_out(fixture.guard, TARGET_CALLER_OPERATION));
+    cr_expect_not(target_guard_timed_out(fixture.guard, TARGET_CALLER_REQUEST));
     cr_assert_eq(remove_object("a"), NK_IO);
-    cr_expect_eq((rig.fake.now_us - start_us) / NK_US_PER_SEC, 305);
+    cr_expect_eq((fixture.fake.now_us - start_us) / NK_US_PER_SEC, 305);
 
-    target_guard_reset(rig.guard, TARGET_CALLER_OPERATION);
+    target_guard_reset(fixture.guard, TARGET_CALLER_OPERATION);
     fail_for(60 * NK_US_PER_SEC, NK_IO);
     cr_expect_eq(put_object("a"), NK_OK);
 }
@@ -197,18 +199,19 @@ Test(target_guard, permanent_errors_are_not_retried, .init = set_up, .fini = tea
     cr_expect_eq(put_object("a"), NK_NO_SPACE);
     fail_for(NK_US_PER_SEC, NK_DENIED);
     cr_expect_eq(put_object("a"), NK_IO);
-    cr_expect_str_eq(rig.reason_memory, "injected error");
-    cr_expect_eq(rig.attempt_count, 2);
+    cr_expect_str_eq(fixture.reason_memory, "injected error");
+    cr_expect_eq(fixture.attempt_count, 2);
 }
 
 Test(target_guard, only_a_persistent_read_error_is_corruption, .init = set_up, .fini = tear_down)
 {
     struct nk_buf data = {0};
     fail_for(60 * NK_US_PER_SEC, NK_CORRUPT);
-    cr_expect_eq(rig.target.ops->get(rig.target.ctx, "a", 5, &data, NULL, empty_reason()), NK_OK);
+    cr_expect_eq(fixture.target.ops->get(fixture.target.ctx, "a", 5, &data, NULL, empty_reason()),
+                 NK_OK);
     cr_expect(nk_bytes_equal(nk_buf_bytes(&data), nk_bytes_of_string("value")));
     fail_for(2 * RETRY_TIMEOUT_US, NK_CORRUPT);
-    cr_expect_eq(rig.target.ops->get(rig.target.ctx, "a", 5, &data, NULL, empty_reason()),
+    cr_expect_eq(fixture.target.ops->get(fixture.target.ctx, "a", 5, &data, NULL, empty_reason()),
                  NK_CORRUPT);
     nk_buf_deinit(&data);
 }
@@ -217,66 +220,71 @@ Test(target_guard, a_retried_listing_reports_each_name_once, .init = set_up, .fi
 {
     size_t count = 0;
     fail_for(NK_US_PER_SEC, NK_IO);
-    cr_expect_eq(rig.target.ops->list(rig.target.ctx, "", count_name, &count, empty_reason()),
-                 NK_OK);
+    cr_expect_eq(
+        fixture.target.ops->list(fixture.target.ctx, "", count_name, &count, empty_reason()),
+        NK_OK);
     cr_expect_eq(count, 1);
 }
 
 Test(target_guard, a_listing_that_progresses_does_not_time_out, .init = set_up, .fini = tear_down)
 {
     size_t count = 0;
-    rig.listings_grow = true;
+    fixture.listings_grow = true;
     fail_for(2 * RETRY_TIMEOUT_US, NK_IO);
-    cr_expect_eq(rig.target.ops->list(rig.target.ctx, "", count_name, &count, empty_reason()),
-                 NK_OK);
+    cr_expect_eq(
+        fixture.target.ops->list(fixture.target.ctx, "", count_name, &count, empty_reason()),
+        NK_OK);
 }
 
 Test(target_guard, a_slow_transfer_times_out_only_when_it_stops, .init = set_up, .fini = tear_down)
 {
     struct nk_buf data = {0};
-    rig.target = target_guard_target(rig.guard, TARGET_CALLER_REQUEST);
-    rig.slow_waits = 600;
-    cr_assert_eq(rig.target.ops->get(rig.target.ctx, "a", 5, &data, NULL, empty_reason()), NK_OK);
+    fixture.target = target_guard_target(fixture.guard, TARGET_CALLER_REQUEST);
+    fixture.slow_waits = 600;
+    cr_assert_eq(fixture.target.ops->get(fixture.target.ctx, "a", 5, &data, NULL, empty_reason()),
+                 NK_OK);
     nk_buf_deinit(&data);
-    rig.slow_waits = 600;
+    fixture.slow_waits = 600;
     cr_assert_eq(put_object("a"), NK_OK);
 
-    rig.slow_waits = 600;
-    rig.hang_next = true;
+    fixture.slow_waits = 600;
+    fixture.hang_next = true;
     cr_expect_eq(put_object("a"), NK_IO);
-    cr_expect_str_eq(rig.reason_memory, "the target t is not responding (timed out after 10 s)");
-    atomic_store(&rig.hung->finished, 1);
+    cr_expect_str_eq(fixture.reason_memory,
+                     "the target t is not responding (timed out after 10 s)");
+    atomic_store(&fixture.hung->finished, 1);
 }
 
 Test(target_guard, a_remove_never_overtakes_an_abandoned_put, .init = set_up, .fini = tear_down)
 {
-    rig.hang_next = true;
+    fixture.hang_next = true;
     cr_assert_eq(put_object("a"), NK_IO);
-    cr_expect_str_eq(rig.reason_memory, "the target t is not responding (timed out after 300 s)");
+    cr_expect_str_eq(fixture.reason_memory,
+                     "the target t is not responding (timed out after 300 s)");
     cr_expect_eq(remove_object("a"), NK_IO);
-    cr_expect_eq(rig.attempt_count, 0);
+    cr_expect_eq(fixture.attempt_count, 0);
     cr_expect_eq(remove_object("b"), NK_OK);
-    (void)target_guard_tick(rig.guard, false);
-    cr_expect_eq(fake_env_metric(&rig.fake, "backup_target_abandoned_calls"), 1);
+    (void)target_guard_tick(fixture.guard, false);
+    cr_expect_eq(fake_env_metric(&fixture.fake, "backup_target_abandoned_calls"), 1);
 
-    finish_call(rig.hung);
+    finish_call(fixture.hung);
     cr_expect_eq(remove_object("a"), NK_OK);
-    (void)target_guard_tick(rig.guard, false);
-    cr_expect_eq(fake_env_metric(&rig.fake, "backup_target_abandoned_calls"), 0);
+    (void)target_guard_tick(fixture.guard, false);
+    cr_expect_eq(fake_env_metric(&fixture.fake, "backup_target_abandoned_calls"), 0);
 }
 
 Test(target_guard, probes_detect_a_hang_and_the_recovery, .init = set_up, .fini = tear_down)
 {
-    rig.hang_next = true;
-    fake_env_advance(&rig.fake, 30000);
-    cr_expect_eq(target_guard_tick(rig.guard, true), TARGET_HEALTHY);
-    cr_assert_eq(fake_env_run_jobs(&rig.fake), 1);
-    cr_expect_eq(target_guard_tick(rig.guard, true), TARGET_HUNG);
-    cr_expect_str_eq(rig.fake.log_message, "backup target is not responding");
+    fixture.hang_next = true;
+    fake_env_advance(&fixture.fake, 30000);
+    cr_expect_eq(target_guard_tick(fixture.guard, true), TARGET_HEALTHY);
+    cr_assert_eq(fake_env_run_jobs(&fixture.fake), 1);
+    cr_expect_eq(target_guard_tick(fixture.guard, true), TARGET_HUNG);
+    cr_expect_str_eq(fixture.fake.log_message, "backup target is not responding");
 
-    finish_call(rig.hung);
-    fake_env_advance(&rig.fake, 2000);
-    cr_expect_eq(target_guard_tick(rig.guard, false), TARGET_HUNG);
-    cr_assert_eq(fake_env_run_jobs(&rig.fake), 1);
-    cr_expect_eq(target_guard_tick(rig.guard, false), TARGET_HEALTHY);
+    finish_call(fixture.hung);
+    fake_env_advance(&fixture.fake, 2000);
+    cr_expect_eq(target_guard_tick(fixture.guard, false), TARGET_HUNG);
+    cr_assert_eq(fake_env_run_jobs(&fixture.fake), 1);
+    cr_expect_eq(target_guard_tick(fixture.guard, false), TARGET_HEALTHY);
 }

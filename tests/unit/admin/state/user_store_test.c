@@ -48,7 +48,7 @@ static struct {
     uint64_t last_version;
     bool removal_started[USER_COUNT];
     bool removal_acknowledged[USER_COUNT];
-} rig;
+} fixture;
 
 /* The linker redirects the calls of the system records to these two functions. */
 void __wrap_nk_call_begin(struct nk_calls *calls, struct nk_call *call);
@@ -57,24 +57,24 @@ void __wrap_nk_call_cancel(struct nk_call *call);
 void __wrap_nk_call_begin(struct nk_calls *calls, struct nk_call *call)
 {
     (void)calls;
-    cr_assert_lt(rig.message_count, MESSAGES_MAX);
-    struct message *message = &rig.messages[rig.message_count++];
+    cr_assert_lt(fixture.message_count, MESSAGES_MAX);
+    struct message *message = &fixture.messages[fixture.message_count++];
     *message = (struct message){.call = call, .is_put = call->op == SHARD_OP(PUT)};
     nk_buf_append(&message->request, call->request);
 }
 
 void __wrap_nk_call_cancel(struct nk_call *call)
 {
-    for (size_t i = 0; i < rig.message_count; i++) {
-        if (rig.messages[i].call == call) {
-            rig.messages[i].call = NULL;
+    for (size_t i = 0; i < fixture.message_count; i++) {
+        if (fixture.messages[i].call == call) {
+            fixture.messages[i].call = NULL;
         }
     }
 }
 
 static bool one_in(uint64_t n)
 {
-    return nk_prng_between(&rig.prng, 1, n) == 1;
+    return nk_prng_between(&fixture.prng, 1, n) == 1;
 }
 
 static enum nk_err execute_request(const struct message *message, struct nk_buf *response)
@@ -83,29 +83,29 @@ static enum nk_err execute_request(const struct message *message, struct nk_buf 
     Norikv__V1__PutRequest *request =
         norikv__v1__put_request__unpack(NULL, message->request.size, message->request.data);
     size_t key = request->key.data[0] == 'u';
-    bool conflict = message->is_put && request->if_match->index != rig.versions[key];
+    bool conflict = message->is_put && request->if_match->index != fixture.versions[key];
     if (message->is_put && !conflict) {
-        nk_buf_clear(&rig.values[key]);
-        nk_buf_append(&rig.values[key], nk_bytes_of(request->value.data, request->value.len));
-        rig.versions[key] = ++rig.last_version;
+        nk_buf_clear(&fixture.values[key]);
+        nk_buf_append(&fixture.values[key], nk_bytes_of(request->value.data, request->value.len));
+        fixture.versions[key] = ++fixture.last_version;
     }
     message_free(request);
     Norikv__V1__Version version = NORIKV__V1__VERSION__INIT;
-    version.index = rig.versions[key];
+    version.index = fixture.versions[key];
     Norikv__V1__PutResponse put = NORIKV__V1__PUT_RESPONSE__INIT;
     put.version = &version;
     Norikv__V1__GetResponse get = NORIKV__V1__GET_RESPONSE__INIT;
     get.version = &version;
-    get.value = (ProtobufCBinaryData){rig.values[key].size, rig.values[key].data};
+    get.value = (ProtobufCBinaryData){fixture.values[key].size, fixture.values[key].data};
     nk_pack(message->is_put ? &put.base : &get.base, response);
     return conflict ? NK_CONFLICT : NK_OK;
 }
 
 static void deliver_random_message(bool with_faults)
 {
-    size_t index = (size_t)nk_prng_between(&rig.prng, 0, rig.message_count - 1);
-    struct message message = rig.messages[index];
-    rig.messages[index] = rig.messages[--rig.message_count];
+    size_t index = (size_t)nk_prng_between(&fixture.prng, 0, fixture.message_count - 1);
+    struct message message = fixture.messages[index];
+    fixture.messages[index] = fixture.messages[--fixture.message_count];
     struct nk_buf response = {0};
     enum nk_err err = execute_request(&message, &response);
     if (message.call != NULL) {
@@ -118,9 +118,9 @@ static void deliver_random_message(bool with_faults)
 
 static void start_process(struct process *process, uint32_t version)
 {
-    *process = (struct process){.env = rig.fake.env, .version = version};
-    process->env.random_seed = nk_prng_between(&rig.prng, 1, UINT64_MAX - 1);
-    process->admin = (struct admin){.context = &rig.fake.context, .env = &process->env};
+    *process = (struct process){.env = fixture.fake.env, .version = version};
+    process->env.random_seed = nk_prng_between(&fixture.prng, 1, UINT64_MAX - 1);
+    process->admin = (struct admin){.context = &fixture.fake.context, .env = &process->env};
     process->admin.state = system_record_new(&process->admin, &admin_state_type);
     process->admin.users = user_store_new(&process->admin);
     (void)system_record_refresh(process->admin.state);
@@ -136,7 +136,7 @@ static void advance_removal(struct process *process, bool may_start)
 {
     struct system_record *record = user_store_record(process->admin.users);
     if (process->record != NULL && system_record_is_complete(process->record, process->ticket)) {
-        rig.removal_acknowledged[process->user] |=
+        fixture.removal_acknowledged[process->user] |=
             process->epoch == system_record_epoch(process->record);
         process->record = NULL;
     } else if (process->record == NULL && record != NULL && may_start) {
@@ -144,7 +144,7 @@ static void advance_removal(struct process *process, bool may_start)
             (void)system_record_refresh(record);
             return;
         }
-        process->user = (size_t)nk_prng_between(&rig.prng, 1, USER_COUNT - 1);
+        process->user = (size_t)nk_prng_between(&fixture.prng, 1, USER_COUNT - 1);
         char name[] = {(char)('0' + process->user), '\0'};
         Norikv__V1__User user = NORIKV__V1__USER__INIT;
         user.name = name;
@@ -153,7 +153,7 @@ static void advance_removal(struct process *process, bool may_start)
         nk_text_init(&reason, memory, sizeof memory);
         struct nk_buf response = {0};
         if (users_remove(&process->admin, &user, &response, &reason) == NK_OK) {
-            rig.removal_started[process->user] = true;
+            fixture.removal_started[process->user] = true;
             process->record = record;
             process->ticket = system_record_last_ticket(record);
             process->epoch = system_record_epoch(record);
@@ -175,23 +175,24 @@ static void expect_access_control(Norikv__V1__User *const *users, size_t count, 
     }
     bool valid = anonymous_is_denied;
     for (size_t i = 0; i < USER_COUNT; i++) {
-        valid &= present[i] ? !rig.removal_acknowledged[i] : rig.removal_started[i] || !is_complete;
+        valid &= present[i] ? !fixture.removal_acknowledged[i]
+                            : fixture.removal_started[i] || !is_complete;
     }
     if (!valid) {
-        cr_assert_fail("a user was lost or came back, or anonymous access was enabled");
+        cr_assert_fail("a user was lost or reappeared, or anonymous access was enabled");
     }
 }
 
 /* Checks what an old and a new gateway would read. Returns whether the users have moved. */
 static bool check_stored_users(void)
 {
-    Norikv__Internal__V1__AdminState *state =
-        norikv__internal__v1__admin_state__unpack(NULL, rig.values[0].size, rig.values[0].data);
+    Norikv__Internal__V1__AdminState *state = norikv__internal__v1__admin_state__unpack(
+        NULL, fixture.values[0].size, fixture.values[0].data);
     bool moved = state->users_moved;
     expect_access_control(state->users, state->n_users, !moved);
     if (moved) {
-        Norikv__Internal__V1__UserList *list =
-            norikv__internal__v1__user_list__unpack(NULL, rig.values[1].size, rig.values[1].data);
+        Norikv__Internal__V1__UserList *list = norikv__internal__v1__user_list__unpack(
+            NULL, fixture.values[1].size, fixture.values[1].data);
         expect_access_control(list->users, list->n_users, true);
         message_free(list);
     }
@@ -209,8 +210,8 @@ static void store_legacy_users(void)
         user.name = i < USER_COUNT ? name : (char *)"anonymous";
         message_append(&state->users, &state->n_users, message_copy(&user.base));
     }
-    nk_pack(&state->base, &rig.values[0]);
-    rig.versions[0] = ++rig.last_version;
+    nk_pack(&state->base, &fixture.values[0]);
+    fixture.versions[0] = ++fixture.last_version;
     message_free(state);
 }
 
@@ -218,43 +219,43 @@ static void store_legacy_users(void)
  * written. */
 static bool run_scenario(uint64_t seed, uint32_t version)
 {
-    memset(&rig, 0, sizeof rig);
-    fake_env_open(&rig.fake);
-    rig.fake.context.secret = &rig.secret;
-    nk_prng_init(&rig.prng, seed);
+    memset(&fixture, 0, sizeof fixture);
+    fake_env_open(&fixture.fake);
+    fixture.fake.context.secret = &fixture.secret;
+    nk_prng_init(&fixture.prng, seed);
     store_legacy_users();
-    start_process(&rig.processes[0], version);
-    start_process(&rig.processes[1], one_in(2) ? 0x000500 : version);
+    start_process(&fixture.processes[0], version);
+    start_process(&fixture.processes[1], one_in(2) ? 0x000500 : version);
     for (size_t step = 0; step < 300; step++) {
         bool with_faults = step < 150;
-        struct process *process = &rig.processes[with_faults && one_in(2)];
+        struct process *process = &fixture.processes[with_faults && one_in(2)];
         if (with_faults && one_in(30)) {
             crash_process(process);
             start_process(process, one_in(3) ? 0x000500 : version);
         }
         process->version = with_faults ? process->version : version;
-        rig.fake.now_us += NK_US_PER_SEC;
+        fixture.fake.now_us += NK_US_PER_SEC;
         if (with_faults && one_in(3)) {
             (void)system_record_refresh(process->admin.state);
         }
         advance_removal(process, with_faults && one_in(3));
         (void)user_store_tick(process->admin.users, process->version);
         (void)system_record_tick(process->admin.state);
-        if (rig.message_count > 0 && (!with_faults || !one_in(4))) {
+        if (fixture.message_count > 0 && (!with_faults || !one_in(4))) {
             deliver_random_message(with_faults);
         }
         (void)check_stored_users();
     }
-    bool written = rig.versions[1] != 0;
+    bool written = fixture.versions[1] != 0;
     cr_assert_eq(check_stored_users(), written, "seed %" PRIu64, seed);
-    crash_process(&rig.processes[0]);
-    crash_process(&rig.processes[1]);
-    while (rig.message_count > 0) {
+    crash_process(&fixture.processes[0]);
+    crash_process(&fixture.processes[1]);
+    while (fixture.message_count > 0) {
         deliver_random_message(false);
     }
-    nk_buf_deinit(&rig.values[0]);
-    nk_buf_deinit(&rig.values[1]);
-    fake_env_close(&rig.fake);
+    nk_buf_deinit(&fixture.values[0]);
+    nk_buf_deinit(&fixture.values[1]);
+    fake_env_close(&fixture.fake);
     return written;
 }
 

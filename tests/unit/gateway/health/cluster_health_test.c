@@ -1,4 +1,4 @@
-/* The computation of health and of the risk of stopping nodes. */
+/* Tests the evaluation of cluster health and of the risk of stopping nodes. */
 
 #include <criterion/criterion.h>
 
@@ -148,7 +148,7 @@ static void delay_links_to(size_t position)
     }
 }
 
-Test(cluster_health, a_slow_link_does_not_excuse_a_follower_on_another_link)
+Test(cluster_health, a_slow_link_does_not_extend_the_lag_limit_of_other_links)
 {
     reports_init(&reports, 3, 3, "VVV", "VVV");
     poll();
@@ -261,7 +261,7 @@ Test(cluster_health, the_quorum_must_survive_the_promotion_of_learners)
     cr_expect_eq(risk_of("n4"), SHARD_RISK_NONE);
 }
 
-Test(cluster_health, the_quorum_must_survive_growth_onto_a_stopping_node)
+Test(cluster_health, the_quorum_must_survive_up_replication_onto_a_stopping_node)
 {
     reports_init(&reports, 4, 5, "VVV-", "VVV-");
     poll();

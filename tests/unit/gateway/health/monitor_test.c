@@ -17,7 +17,7 @@ struct fixture {
     struct fake_env fake;
     struct nk_health *health;
     struct gateway_router router;
-    struct health_monitor *report;
+    struct health_monitor *monitor;
     struct reports reports;
 };
 
@@ -29,14 +29,14 @@ static void open_monitor(struct fixture *fixture, size_t node_count)
     fixture->fake.config.cluster.total_shards = SHARDS;
     fixture->health = fixture->fake.context.health;
     gateway_router_init(&fixture->router, "n1", SHARDS);
-    health_monitor_open(&fixture->fake.context, &fixture->report);
+    health_monitor_open(&fixture->fake.context, &fixture->monitor);
     reports_init(&fixture->reports, node_count, 3, group, group);
 }
 
 static void publish(struct fixture *fixture, bool registered)
 {
     nk_health_beat(fixture->health);
-    health_monitor_publish(fixture->report, registered, fixture->fake.now_us);
+    health_monitor_publish(fixture->monitor, registered, fixture->fake.now_us);
 }
 
 /* Advances the clock by a second and delivers the reports of the stores that are not silent. */
@@ -48,7 +48,7 @@ static void poll(struct fixture *fixture)
         struct nk_buf packed = {0};
         reports_pack(reports, i, fixture->fake.now_us, &packed);
         cr_assert(reports->stores[i].silent ||
-                  health_monitor_add_report(fixture->report, reports->registry.stores[i].node_id,
+                  health_monitor_add_report(fixture->monitor, reports->registry.stores[i].node_id,
                                             nk_buf_bytes(&packed), fixture->fake.now_us));
         nk_buf_deinit(&packed);
     }
@@ -86,24 +86,25 @@ static void update_routes(struct fixture *fixture, const struct nk_cluster *clus
             gateway_router_set_leader(router, leader, shard->shard, shard->term);
         }
     }
-    health_monitor_update_routes(fixture->report, cluster, &fixture->router);
+    health_monitor_update_routes(fixture->monitor, cluster, &fixture->router);
 }
 
 static void close_monitor(struct fixture *fixture)
 {
     gateway_router_deinit(&fixture->router);
-    health_monitor_close(&fixture->report);
+    health_monitor_close(&fixture->monitor);
     reports_deinit(&fixture->reports);
     fake_env_close(&fixture->fake);
 }
 
-static void expect(struct fixture *fixture, enum nk_health_status status, const char *missing,
-                   const char *where)
+static void expect(struct fixture *fixture, enum nk_health_status status,
+                   const char *not_ready_reason, const char *where)
 {
     const char *reason;
     cr_expect_eq(nk_health_status(fixture->health), status, "%s", where);
-    cr_expect_eq(nk_health_ready(fixture->health, &reason), missing[0] == '\0', "%s", where);
-    cr_expect_str_eq(reason, missing, "%s", where);
+    cr_expect_eq(nk_health_ready(fixture->health, &reason), not_ready_reason[0] == '\0', "%s",
+                 where);
+    cr_expect_str_eq(reason, not_ready_reason, "%s", where);
 }
 
 static void expect_health(struct fixture *fixture, const char *part, bool present)
@@ -121,21 +122,21 @@ Test(health_monitor, tracks_readiness_and_health)
     struct fixture fixture;
     open_monitor(&fixture, 1);
     publish(&fixture, false);
-    expect(&fixture, NK_UNHEALTHY, "no-shardhost", "at the start");
+    expect(&fixture, NK_UNHEALTHY, "no-shardhost", "at startup");
     struct nk_cluster *cluster = nodes_single(2);
     update_routes(&fixture, cluster);
     publish(&fixture, true);
-    expect(&fixture, NK_DEGRADED, "", "heard, but without a report");
+    expect(&fixture, NK_DEGRADED, "", "reachable without a report");
     poll(&fixture);
-    expect(&fixture, NK_HEALTHY, "", "heard");
+    expect(&fixture, NK_HEALTHY, "", "reachable");
     publish(&fixture, false);
-    expect(&fixture, NK_DEGRADED, "", "gossip is gone");
+    expect(&fixture, NK_DEGRADED, "", "not registered with gossip");
     gateway_router_set_reachable(&fixture.router, 0, false);
-    health_monitor_update_routes(fixture.report, cluster, &fixture.router);
+    health_monitor_update_routes(fixture.monitor, cluster, &fixture.router);
     publish(&fixture, true);
-    expect(&fixture, NK_UNHEALTHY, "no-shardhost", "silent");
+    expect(&fixture, NK_UNHEALTHY, "no-shardhost", "unreachable");
     update_routes(&fixture, cluster);
-    health_monitor_stop(fixture.report);
+    health_monitor_stop(fixture.monitor);
     publish(&fixture, true);
     expect(&fixture, NK_UNHEALTHY, "stopping", "stopping");
     nk_cluster_free(&cluster);
@@ -197,7 +198,7 @@ Test(health_monitor, leaderless_cluster_is_unhealthy_but_ready)
     nodes_shard(cluster, 1, "", "n1,n2");
     update_routes(&fixture, cluster);
     publish(&fixture, true);
-    expect(&fixture, NK_UNHEALTHY, "", "stale reads go on");
+    expect(&fixture, NK_UNHEALTHY, "", "stale reads are still served");
     nk_cluster_free(&cluster);
     close_monitor(&fixture);
 }
@@ -260,7 +261,7 @@ Test(health_monitor, an_upgrade_degrades_the_cluster_and_leaves_the_gateway_read
     open_monitor(&fixture, 1);
     struct nk_cluster *cluster = nodes_single(2);
     update_routes(&fixture, cluster);
-    cr_expect(health_monitor_add_report(fixture.report, "n1", nk_bytes_of(NULL, 0), 0));
+    cr_expect(health_monitor_add_report(fixture.monitor, "n1", nk_bytes_of(NULL, 0), 0));
     expect_health(&fixture, "upgrade-in-progress", true);
     expect_health(&fixture, "\"unavailable\":0,\"unknown\":5", true);
     expect(&fixture, NK_DEGRADED, "", "upgrading");
@@ -308,12 +309,12 @@ Test(health_monitor, validates_reported_shard_positions)
     for (size_t count = 0; count <= 2; count++) {
         positions.n_last_applied = count;
         size_t size = norikv__internal__v1__shard_positions__pack(&positions, packed);
-        cr_expect_eq(health_monitor_add_report(fixture.report, "n1", nk_bytes_of(packed, size), 0),
+        cr_expect_eq(health_monitor_add_report(fixture.monitor, "n1", nk_bytes_of(packed, size), 0),
                      count == 2, "%zu", count);
     }
     cr_expect_eq(atomic_load(&nk_health_row(fixture.health, 2)->commit_index), 17);
     cr_expect_eq(atomic_load(&nk_health_row(fixture.health, 2)->last_applied), 15);
-    cr_expect_not(health_monitor_add_report(fixture.report, "n1", nk_bytes_of_string("\xff"), 0));
+    cr_expect_not(health_monitor_add_report(fixture.monitor, "n1", nk_bytes_of_string("\xff"), 0));
     close_monitor(&fixture);
 }
 
@@ -329,7 +330,7 @@ Test(health_monitor, shows_node_details_only_while_reachable)
     positions.damaged = (char *)"1, 7";
     uint8_t packed[64];
     size_t size = norikv__internal__v1__shard_positions__pack(&positions, packed);
-    cr_expect(health_monitor_add_report(fixture.report, "n1", nk_bytes_of(packed, size), 0));
+    cr_expect(health_monitor_add_report(fixture.monitor, "n1", nk_bytes_of(packed, size), 0));
     static const char expected[] =
         "\"sync_us\":85000,\"degraded_reason\":\"disk slow\",\"corrupt_shards\":\"1, 7\"";
     expect_health(&fixture, expected, true);
@@ -338,7 +339,7 @@ Test(health_monitor, shows_node_details_only_while_reachable)
     expect_health(&fixture, expected, true);
     gateway_router_set_reachable(&fixture.router, gateway_router_find(&fixture.router, "n1"),
                                  false);
-    health_monitor_update_routes(fixture.report, cluster, &fixture.router);
+    health_monitor_update_routes(fixture.monitor, cluster, &fixture.router);
     expect_health(&fixture, expected, false);
     nk_cluster_free(&cluster);
     close_monitor(&fixture);

@@ -69,5 +69,5 @@ Test(http_etag, rejects_malformed_tags)
     }
     cr_expect_not(http_etag_read(nk_bytes_of("\"1.2\0\"", 6), &version));
     cr_expect_not(http_etag_read(nk_bytes_of(NULL, 0), &version));
-    cr_expect_eq(version.term, 7, "untouched");
+    cr_expect_eq(version.term, 7, "the output must be unchanged");
 }

@@ -8,8 +8,8 @@
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "services/gateway/http/http.h"
 
-#define GOSSIP_SESSION 500
-#define HOST_SESSION   600
+#define GOSSIP_PUBLISHER      500
+#define SHARDHOST_INCARNATION 600
 
 static void tick(struct fixture *fixture)
 {
@@ -19,7 +19,7 @@ static void tick(struct fixture *fixture)
 /* Delivers a frame from the shardhost. */
 static void deliver_replies(struct fixture *fixture, Norikv__Internal__V1__ShardReplies *message)
 {
-    message->incarnation = HOST_SESSION;
+    message->incarnation = SHARDHOST_INCARNATION;
     message->number = ++fixture->shardhost_number;
     fake_env_deliver(&gateway_role_ops, fixture->gateway, fixture->shardhost,
                      NK_FRAME_SHARD_REPLIES, &message->base);
@@ -60,7 +60,7 @@ void fixture_join(struct fixture *fixture)
     registered.incarnation = fixture->fake.context.incarnation;
     registered.lease_ms = 60000;
     registered.publish_address = (char *)"fake://published";
-    registered.publisher = GOSSIP_SESSION;
+    registered.publisher = GOSSIP_PUBLISHER;
     registered.sequence = 1;
     fake_env_deliver(&gateway_role_ops, fixture->gateway, gossip, NK_FRAME_REGISTERED,
                      &registered.base);
@@ -68,14 +68,14 @@ void fixture_join(struct fixture *fixture)
     Norikv__Internal__V1__Member member = NORIKV__INTERNAL__V1__MEMBER__INIT;
     member.node_id = (char *)"n1";
     member.role = (char *)"shardhost";
-    member.incarnation = HOST_SESSION;
+    member.incarnation = SHARDHOST_INCARNATION;
     member.bus_address = (char *)"fake://shardhost";
     member.http_address = (char *)"127.0.0.1:8180";
     member.state = NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_ALIVE;
     member.total_shards = fixture->fake.config.cluster.total_shards;
     Norikv__Internal__V1__Member *members[] = {&member};
     Norikv__Internal__V1__StateUpdate update = NORIKV__INTERNAL__V1__STATE_UPDATE__INIT;
-    update.publisher = GOSSIP_SESSION;
+    update.publisher = GOSSIP_PUBLISHER;
     update.sequence = 1;
     update.epoch = 77;
     update.snapshot = true;
@@ -98,10 +98,10 @@ void fixture_close(struct fixture *fixture)
 
 /* ---- The client ---- */
 
-static struct nk_bytes exchange_header(struct nk_http_exchange *plain, const char *name,
+static struct nk_bytes exchange_header(struct nk_http_exchange *exchange, const char *name,
                                        size_t *out_count)
 {
-    struct test_call *test_call = (struct test_call *)plain;
+    struct test_call *test_call = (struct test_call *)exchange;
     struct nk_bytes first = {NULL, 0};
     *out_count = 0;
     for (size_t i = 0; test_call->headers != NULL && test_call->headers[i] != NULL; i += 2) {
@@ -126,27 +126,28 @@ static void record_response(struct test_call *test_call, unsigned status, const 
     }
 }
 
-static void exchange_answer(struct nk_http_exchange *plain, const struct nk_http_response *answer)
+static void exchange_respond(struct nk_http_exchange *exchange,
+                             const struct nk_http_response *response)
 {
-    struct test_call *test_call = (struct test_call *)plain;
-    record_response(test_call, answer->status, answer->content_type, answer->fields,
-                    answer->field_count);
-    nk_buf_append(&test_call->body, answer->body);
+    struct test_call *test_call = (struct test_call *)exchange;
+    record_response(test_call, response->status, response->content_type, response->fields,
+                    response->field_count);
+    nk_buf_append(&test_call->body, response->body);
 }
 
-static void exchange_answer_error(struct nk_http_exchange *plain, unsigned status, const char *code,
-                                  const char *message, const struct nk_http_field *fields,
-                                  size_t field_count)
+static void exchange_respond_error(struct nk_http_exchange *exchange, unsigned status,
+                                   const char *code, const char *message,
+                                   const struct nk_http_field *fields, size_t field_count)
 {
-    struct test_call *test_call = (struct test_call *)plain;
+    struct test_call *test_call = (struct test_call *)exchange;
     record_response(test_call, status, "error", fields, field_count);
     nk_buf_append_string(&test_call->body, code);
     nk_buf_append_string(&test_call->body, ": ");
     nk_buf_append_string(&test_call->body, message);
 }
 
-static const struct nk_http_exchange_ops exchange_ops = {exchange_header, exchange_answer,
-                                                         exchange_answer_error};
+static const struct nk_http_exchange_ops exchange_ops = {exchange_header, exchange_respond,
+                                                         exchange_respond_error};
 
 void fixture_send(struct fixture *fixture, struct test_call *test_call, const char *method,
                   const char *target, const char *const *headers, const char *body)
@@ -159,16 +160,16 @@ void fixture_send(struct fixture *fixture, struct test_call *test_call, const ch
     if (mark != NULL) {
         *mark = '\0';
     }
-    test_call->plain.ops = &exchange_ops;
-    test_call->plain.method = method;
-    test_call->plain.path = path;
-    test_call->plain.query = mark != NULL ? mark + 1 : "";
+    test_call->exchange.ops = &exchange_ops;
+    test_call->exchange.method = method;
+    test_call->exchange.path = path;
+    test_call->exchange.query = mark != NULL ? mark + 1 : "";
     test_call->headers = headers;
     const struct nk_http_handler *handler = &fixture->handler;
-    test_call->is_route = handler->begin(handler->ctx, &test_call->plain, &test_call->body_max);
+    test_call->is_route = handler->begin(handler->ctx, &test_call->exchange, &test_call->body_max);
     if (test_call->is_route && test_call->response_count == 0) {
-        test_call->plain.body = nk_bytes_of_string(body);
-        handler->request(handler->ctx, &test_call->plain);
+        test_call->exchange.body = nk_bytes_of_string(body);
+        handler->request(handler->ctx, &test_call->exchange);
         tick(fixture);
     }
 

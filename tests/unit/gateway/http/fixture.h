@@ -27,7 +27,7 @@ void fixture_close(struct fixture *fixture);
 
 /* An HTTP request and its recorded response. */
 struct test_call {
-    struct nk_http_exchange plain;
+    struct nk_http_exchange exchange;
 
     /* Alternating names and values, terminated by NULL. */
     const char *const *headers;
@@ -48,9 +48,10 @@ void fixture_send(struct fixture *fixture, struct test_call *test_call, const ch
                   const char *target, const char *const *headers, const char *body);
 void test_call_deinit(struct test_call *test_call);
 
-/* Returns the last request sent to the shardhost, ignoring probes, or NULL if there is none. */
+/* Returns the last request sent to the shardhost, ignoring probes, or NULL if no request was
+ * sent. */
 const Norikv__Internal__V1__ShardRequest *fixture_last_request(struct fixture *fixture);
 
-/* Replies to that request on behalf of the shardhost. */
+/* Replies to the last request on behalf of the shardhost. */
 void fixture_reply(struct fixture *fixture, enum nk_err err, const char *message,
                    struct nk_bytes response);

@@ -17,7 +17,7 @@ static void open_joined(void)
     fixture_join(&fixture);
 }
 
-static void open_alone(void)
+static void open_unjoined(void)
 {
     fixture_open(&fixture);
 }
@@ -158,16 +158,16 @@ Test(gateway_http, delete_reports_whether_the_key_existed, .init = open_joined,
     expect_response(200, NO_STORE, "{\"tombstoned\":false," VERSION "}\n");
 }
 
-struct outcome_case {
+struct error_case {
     enum nk_err err;
     const char *message;
     unsigned status;
-    const char *answer;
+    const char *body;
 };
 
 Test(gateway_http, maps_errors_to_http_statuses, .init = open_joined, .fini = close_fixture)
 {
-    static const struct outcome_case cases[] = {
+    static const struct error_case cases[] = {
         {NK_CONFLICT, "version mismatch: expected 1.2, found 3.14", 412,
          "FAILED_PRECONDITION: version mismatch: expected 1.2, found 3.14"},
         {NK_EXISTS, "key exists: version 3.14", 412, "ALREADY_EXISTS: key exists: version 3.14"},
@@ -180,7 +180,7 @@ Test(gateway_http, maps_errors_to_http_statuses, .init = open_joined, .fini = cl
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         send_request("PUT", "/kv/k", NULL, "value");
         fixture_reply(&fixture, cases[i].err, cases[i].message, nk_bytes_of(NULL, 0));
-        expect_response(cases[i].status, NO_STORE, cases[i].answer);
+        expect_response(cases[i].status, NO_STORE, cases[i].body);
     }
 }
 
@@ -255,7 +255,7 @@ Test(gateway_http, applies_the_configured_limits)
     close_fixture();
 }
 
-Test(gateway_http, times_out_without_a_shardhost, .init = open_alone, .fini = close_fixture)
+Test(gateway_http, times_out_without_a_shardhost, .init = open_unjoined, .fini = close_fixture)
 {
     send_request("GET", "/kv/k", NULL, "");
     cr_expect_eq(test_call.response_count, 0);
@@ -289,17 +289,18 @@ Test(gateway_http, serves_cluster_metadata, .init = open_joined, .fini = close_f
                     "\"labels\":{\"role\":\"shardhost\",\"node_id\":\"n1\"}}]\n");
 }
 
-Test(gateway_http, serves_the_status_page, .init = open_alone, .fini = close_fixture)
+Test(gateway_http, serves_the_status_page, .init = open_unjoined, .fini = close_fixture)
 {
     send_request("GET", "/", NULL, "");
     cr_expect_eq(test_call.status, 200);
     cr_expect_str_eq(test_call.type, "text/html; charset=utf-8");
     cr_expect_not_null(strstr((const char *)test_call.body.data, "<title>NoriKV</title>"));
     send_request("PUT", "/", NULL, "");
-    expect_response(405, "Allow: GET, HEAD\n", "UNIMPLEMENTED: this route has no such method");
+    expect_response(405, "Allow: GET, HEAD\n", "UNIMPLEMENTED: method not allowed");
 }
 
-Test(gateway_http, serves_empty_metadata_before_joining, .init = open_alone, .fini = close_fixture)
+Test(gateway_http, serves_empty_metadata_before_joining, .init = open_unjoined,
+     .fini = close_fixture)
 {
     send_request("GET", "/meta/cluster", NULL, "");
     expect_response(200, "", "{\"epoch\":0,\"nodes\":[],\"shards\":[]}\n");
@@ -307,22 +308,22 @@ Test(gateway_http, serves_empty_metadata_before_joining, .init = open_alone, .fi
     expect_response(200, "", "[]\n");
 }
 
-Test(gateway_http, unsupported_method_returns_allow_header, .init = open_alone,
+Test(gateway_http, unsupported_method_returns_allow_header, .init = open_unjoined,
      .fini = close_fixture)
 {
     static const char *const methods[] = {"POST", "PATCH", "OPTIONS", "get", "NONSENSE", ""};
     for (size_t i = 0; i < NK_COUNT_OF(methods); i++) {
         send_request(methods[i], "/kv/k", NULL, "");
         expect_response(405, "Allow: GET, HEAD, PUT, DELETE\n",
-                        "UNIMPLEMENTED: this route has no such method");
+                        "UNIMPLEMENTED: method not allowed");
         send_request(methods[i], "/meta/cluster", NULL, "");
-        expect_response(405, "Allow: GET, HEAD\n", "UNIMPLEMENTED: this route has no such method");
+        expect_response(405, "Allow: GET, HEAD\n", "UNIMPLEMENTED: method not allowed");
     }
     send_request("PUT", "/meta/targets", NULL, "");
     cr_expect_eq(test_call.status, 405);
 }
 
-Test(gateway_http, ignores_unknown_paths, .init = open_alone, .fini = close_fixture)
+Test(gateway_http, ignores_unknown_paths, .init = open_unjoined, .fini = close_fixture)
 {
     static const char *const paths[] = {"/index",         "/kv",    "/kvx",  "/KV/a",
                                         "/kv%2fa",        "//kv/a", "/meta", "/meta/cluster/",

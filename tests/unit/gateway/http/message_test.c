@@ -104,38 +104,38 @@ Test(http_message, decodes_responses)
     version.index = UINT64_MAX;
     Norikv__V1__PutResponse put = NORIKV__V1__PUT_RESPONSE__INIT;
     put.version = &version;
-    struct http_outcome outcome;
-    cr_assert(http_message_read(GATEWAY_OP_PUT, packed_response(&put.base), &outcome));
-    cr_expect(outcome.found);
-    cr_expect_eq(outcome.version.term, 3);
-    cr_expect_eq(outcome.version.index, UINT64_MAX);
+    struct http_result result;
+    cr_assert(http_message_read(GATEWAY_OP_PUT, packed_response(&put.base), &result));
+    cr_expect(result.found);
+    cr_expect_eq(result.version.term, 3);
+    cr_expect_eq(result.version.index, UINT64_MAX);
 
     Norikv__V1__GetResponse get = NORIKV__V1__GET_RESPONSE__INIT;
-    cr_assert(http_message_read(GATEWAY_OP_GET, packed_response(&get.base), &outcome));
-    cr_expect_not(outcome.found, "a missing version means a missing key");
+    cr_assert(http_message_read(GATEWAY_OP_GET, packed_response(&get.base), &result));
+    cr_expect_not(result.found, "a missing version means a missing key");
     get.version = &version;
-    cr_assert(http_message_read(GATEWAY_OP_GET, packed_response(&get.base), &outcome));
-    cr_expect(outcome.found, "an empty value must count as found");
-    cr_expect_eq(outcome.value.size, 0);
+    cr_assert(http_message_read(GATEWAY_OP_GET, packed_response(&get.base), &result));
+    cr_expect(result.found, "an empty value must count as found");
+    cr_expect_eq(result.value.size, 0);
     get.value = (ProtobufCBinaryData){2, (uint8_t[]){0, 255}};
-    cr_assert(http_message_read(GATEWAY_OP_GET, packed_response(&get.base), &outcome));
-    cr_expect_eq(outcome.value.size, 2);
-    cr_expect_eq(outcome.value.data[1], 255);
-    cr_expect_eq(outcome.version.term, 3);
+    cr_assert(http_message_read(GATEWAY_OP_GET, packed_response(&get.base), &result));
+    cr_expect_eq(result.value.size, 2);
+    cr_expect_eq(result.value.data[1], 255);
+    cr_expect_eq(result.version.term, 3);
 
     Norikv__V1__DeleteResponse delete = NORIKV__V1__DELETE_RESPONSE__INIT;
     delete.version = &version;
-    cr_assert(http_message_read(GATEWAY_OP_DELETE, packed_response(&delete.base), &outcome));
-    cr_expect_not(outcome.found);
+    cr_assert(http_message_read(GATEWAY_OP_DELETE, packed_response(&delete.base), &result));
+    cr_expect_not(result.found);
     delete.tombstoned = true;
-    cr_assert(http_message_read(GATEWAY_OP_DELETE, packed_response(&delete.base), &outcome));
-    cr_expect(outcome.found);
-    cr_expect_eq(outcome.version.term, 3);
+    cr_assert(http_message_read(GATEWAY_OP_DELETE, packed_response(&delete.base), &result));
+    cr_expect(result.found);
+    cr_expect_eq(result.version.term, 3);
 }
 
 Test(http_message, rejects_malformed_responses)
 {
-    struct http_outcome outcome;
+    struct http_result result;
     static const struct {
         enum gateway_op op;
         struct nk_bytes bytes;
@@ -150,10 +150,10 @@ Test(http_message, rejects_malformed_responses)
         {GATEWAY_OP_GET, {(const uint8_t *)"\xff", 1}},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        cr_expect_not(http_message_read(cases[i].op, cases[i].bytes, &outcome), "case %zu", i);
+        cr_expect_not(http_message_read(cases[i].op, cases[i].bytes, &result), "case %zu", i);
     }
     static const uint8_t newer[] = {0x0a, 0x04, 0x08, 0x03, 0x28, 0x01, 0x28, 0x05};
-    cr_expect(http_message_read(GATEWAY_OP_PUT, nk_bytes_of(newer, sizeof newer), &outcome),
+    cr_expect(http_message_read(GATEWAY_OP_PUT, nk_bytes_of(newer, sizeof newer), &result),
               "unknown fields must be skipped");
-    cr_expect_eq(outcome.version.term, 3);
+    cr_expect_eq(result.version.term, 3);
 }

@@ -65,8 +65,8 @@ Test(http_percent, reports_the_full_size_when_truncating)
     size_t size = 0;
     cr_assert(decode("a%62cde", out, 2, &size));
     cr_expect_eq(size, 5);
-    static const uint8_t wanted[] = {'a', 'b', 9, 9};
-    cr_expect_eq(memcmp(out, wanted, sizeof wanted), 0);
+    static const uint8_t expected[] = {'a', 'b', 9, 9};
+    cr_expect_eq(memcmp(out, expected, sizeof expected), 0);
     cr_assert(decode("", out, 0, &size));
     cr_expect_eq(size, 0);
 }

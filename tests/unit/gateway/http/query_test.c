@@ -10,7 +10,7 @@ struct query_case {
     const char *query;
 
     /* The expected parameters, each formatted as "name=value;". */
-    const char *read;
+    const char *parameters;
 };
 
 Test(http_query, returns_raw_parameters_in_order)
@@ -29,16 +29,16 @@ Test(http_query, returns_raw_parameters_in_order)
         {"a%3Db=%26+;?", "a%3Db=%26+;?;"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        char read[256] = "";
+        char parameters[256] = "";
         size_t size = 0;
         struct nk_bytes query = nk_bytes_of_string(cases[i].query);
         struct http_parameter parameter;
         while (http_query_next(&query, &parameter)) {
-            size += (size_t)snprintf(read + size, sizeof read - size, "%.*s=%.*s;",
+            size += (size_t)snprintf(parameters + size, sizeof parameters - size, "%.*s=%.*s;",
                                      (int)parameter.name.size, (const char *)parameter.name.data,
                                      (int)parameter.value.size, (const char *)parameter.value.data);
         }
-        cr_expect_str_eq(read, cases[i].read, "case %zu", i);
+        cr_expect_str_eq(parameters, cases[i].parameters, "case %zu", i);
         cr_expect_not(http_query_next(&query, &parameter), "case %zu: read past the end", i);
     }
 }

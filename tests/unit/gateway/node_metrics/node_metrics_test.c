@@ -74,11 +74,11 @@ static void shardhost_close(struct shardhost *shardhost)
 struct node {
     struct fake_env fake;
     void *gateway;
-    struct node_metrics *front;
+    struct node_metrics *scraper;
     struct nk_http_handler handler;
 };
 
-static void learn_cluster(struct node *node, const char *http_address)
+static void deliver_cluster_state(struct node *node, const char *http_address)
 {
     char address[NK_PATH_BYTES_MAX];
     struct nk_text text;
@@ -123,15 +123,15 @@ static void node_open(struct node *node, const char *http_address)
     enum nk_err err = gateway_role_ops.init(&node->fake.context, &node->gateway, &reason);
     cr_assert_eq(err, NK_OK, "%s", memory);
     (void)gateway_role_ops.tick(node->gateway);
-    learn_cluster(node, http_address);
-    node_metrics_open(node->fake.context.metrics, NULL, &node->front);
-    const struct nk_http_handler others = {.begin = no_route};
-    node->handler = node_metrics_handler(node->front, node->gateway, others);
+    deliver_cluster_state(node, http_address);
+    node_metrics_open(node->fake.context.metrics, NULL, &node->scraper);
+    const struct nk_http_handler fallback = {.begin = no_route};
+    node->handler = node_metrics_handler(node->scraper, node->gateway, fallback);
 }
 
 static void node_close(struct node *node)
 {
-    node_metrics_close(&node->front);
+    node_metrics_close(&node->scraper);
     gateway_role_ops.deinit(&node->gateway);
     fake_env_close(&node->fake);
 }
@@ -139,7 +139,7 @@ static void node_close(struct node *node)
 /* ---- Scraper ---- */
 
 struct scrape {
-    struct nk_http_exchange plain;
+    struct nk_http_exchange exchange;
     struct nk_buf body;
 
     /* 0 until the response arrives. */
@@ -155,7 +155,8 @@ static struct nk_bytes no_header(struct nk_http_exchange *exchange, const char *
     return nk_bytes_of(NULL, 0);
 }
 
-static void answer(struct nk_http_exchange *exchange, const struct nk_http_response *response)
+static void record_response(struct nk_http_exchange *exchange,
+                            const struct nk_http_response *response)
 {
     struct scrape *scrape = (struct scrape *)exchange;
     nk_buf_append(&scrape->body, response->body);
@@ -171,23 +172,23 @@ static void respond_error(struct nk_http_exchange *exchange, unsigned status, co
     (void)fields;
     (void)field_count;
     const struct nk_http_response response = {.status = status, .body = nk_bytes_of_string(code)};
-    answer(exchange, &response);
+    record_response(exchange, &response);
 }
 
-static const struct nk_http_exchange_ops exchange_ops = {no_header, answer, respond_error};
+static const struct nk_http_exchange_ops exchange_ops = {no_header, record_response, respond_error};
 
 static void start_scrape(struct node *node, struct scrape *scrape)
 {
     memset(scrape, 0, sizeof *scrape);
-    scrape->plain.ops = &exchange_ops;
-    scrape->plain.method = "GET";
-    scrape->plain.path = "/metrics";
+    scrape->exchange.ops = &exchange_ops;
+    scrape->exchange.method = "GET";
+    scrape->exchange.path = "/metrics";
     size_t body_max = 0;
-    cr_assert(node->handler.begin(node->handler.ctx, &scrape->plain, &body_max));
-    node->handler.request(node->handler.ctx, &scrape->plain);
+    cr_assert(node->handler.begin(node->handler.ctx, &scrape->exchange, &body_max));
+    node->handler.request(node->handler.ctx, &scrape->exchange);
 }
 
-static unsigned wait_for(struct scrape *scrape)
+static unsigned wait_for_response(struct scrape *scrape)
 {
     for (int waited_ms = 0; atomic_load(&scrape->status) == 0; waited_ms++) {
         cr_assert_lt(waited_ms, TIMEOUT_MS, "timed out waiting for the response");
@@ -224,7 +225,7 @@ Test(node_metrics, omits_invalid_metrics_and_marks_the_role_down)
         shardhost_open(&shardhost, cases[i].reply);
         node_open(&node, shardhost.address);
         start_scrape(&node, &scrape);
-        cr_expect_eq(wait_for(&scrape), 200, "case %zu", i);
+        cr_expect_eq(wait_for_response(&scrape), 200, "case %zu", i);
         const char *page = (const char *)scrape.body.data;
         cr_expect_eq(strstr(page, GAUGE) != NULL, cases[i].up, "case %zu", i);
         cr_expect_not_null(strstr(page, cases[i].up ? "norikv_role_up{role=\"shardhost\"} 1\n"
@@ -249,8 +250,8 @@ Test(node_metrics, limits_scrapes_and_completes_them_on_stop)
     for (size_t i = 0; i <= NODE_METRICS_SCRAPES_MAX; i++) {
         start_scrape(&node, &scrape[i]);
     }
-    cr_expect_eq(wait_for(&scrape[NODE_METRICS_SCRAPES_MAX]), 429);
-    node_metrics_stop(node.front);
+    cr_expect_eq(wait_for_response(&scrape[NODE_METRICS_SCRAPES_MAX]), 429);
+    node_metrics_stop(node.scraper);
     for (size_t i = 0; i < NODE_METRICS_SCRAPES_MAX; i++) {
         cr_expect_eq(atomic_load(&scrape[i].status), 200, "page %zu", i);
     }

@@ -66,9 +66,9 @@ Test(gateway_status, adds_the_prefix_only_once)
         const char *text;
     } cases[] = {
         {NK_NOT_LEADER, "", "NOT_LEADER"},
-        {NK_NOT_LEADER, "nobody leads", "NOT_LEADER: nobody leads"},
+        {NK_NOT_LEADER, "no leader", "NOT_LEADER: no leader"},
         {NK_NOT_LEADER, "NOT_LEADER", "NOT_LEADER"},
-        {NK_NOT_LEADER, "NOT_LEADER: nobody leads", "NOT_LEADER: nobody leads"},
+        {NK_NOT_LEADER, "NOT_LEADER: no leader", "NOT_LEADER: no leader"},
         {NK_EXISTS, "key exists: version 1.2", "key exists: version 1.2"},
         {NK_CONFLICT, "version mismatch", "version mismatch"},
         {NK_CONFLICT, "", ""},

@@ -19,8 +19,8 @@ static const struct gateway_limits limits = {.key_bytes_max = 8, .value_bytes_ma
     {                                                                                              \
         (const uint8_t *)(text), sizeof(text) - 1                                                  \
     }
-#define NO_MESSAGE "the request is malformed or has more than 64 fields"
-#define NO_CONSISTENCY                                                                             \
+#define MALFORMED_TEXT "the request is malformed or has more than 64 fields"
+#define UNKNOWN_CONSISTENCY_TEXT                                                                   \
     "\" is not one of lease, linearizable, strong, bounded_staleness, stale_ok, eventual"
 
 static enum nk_err check(enum gateway_op op, struct nk_bytes message,
@@ -98,19 +98,19 @@ Test(gateway_check, explains_why_a_request_is_invalid)
         {GATEWAY_OP_DELETE, BYTES("\x0a\x01k\x12\x02\xc3\x28"), NK_INVALID,
          "idempotency_key must be UTF-8 without NUL"},
         {GATEWAY_OP_GET, BYTES("\x0a\x01k\x12\x05Lease"), NK_INVALID,
-         "consistency \"Lease" NO_CONSISTENCY},
+         "consistency \"Lease" UNKNOWN_CONSISTENCY_TEXT},
         {GATEWAY_OP_GET, BYTES("\x0a\x01k\x12\x02\"\n"), NK_INVALID,
-         "consistency \"\"\\x0a" NO_CONSISTENCY},
+         "consistency \"\"\\x0a" UNKNOWN_CONSISTENCY_TEXT},
         /* The message is truncated. */
-        {GATEWAY_OP_PUT, BYTES("\x0a\x02k"), NK_INVALID, NO_MESSAGE},
+        {GATEWAY_OP_PUT, BYTES("\x0a\x02k"), NK_INVALID, MALFORMED_TEXT},
         /* In the following cases, a known field has the wrong wire type or is malformed. */
-        {GATEWAY_OP_PUT, BYTES("\x08\x01"), NK_INVALID, NO_MESSAGE},
-        {GATEWAY_OP_PUT, BYTES("\x0a\x01k\x1a\x01x"), NK_INVALID, NO_MESSAGE},
-        {GATEWAY_OP_PUT, BYTES("\x0a\x01k\x28\x01"), NK_INVALID, NO_MESSAGE},
-        {GATEWAY_OP_PUT, BYTES("\x0a\x01k\x2a\x01\x08"), NK_INVALID, NO_MESSAGE},
-        {GATEWAY_OP_DELETE, BYTES("\x0a\x01k\x1a\x02\x0a\x00"), NK_INVALID, NO_MESSAGE},
+        {GATEWAY_OP_PUT, BYTES("\x08\x01"), NK_INVALID, MALFORMED_TEXT},
+        {GATEWAY_OP_PUT, BYTES("\x0a\x01k\x1a\x01x"), NK_INVALID, MALFORMED_TEXT},
+        {GATEWAY_OP_PUT, BYTES("\x0a\x01k\x28\x01"), NK_INVALID, MALFORMED_TEXT},
+        {GATEWAY_OP_PUT, BYTES("\x0a\x01k\x2a\x01\x08"), NK_INVALID, MALFORMED_TEXT},
+        {GATEWAY_OP_DELETE, BYTES("\x0a\x01k\x1a\x02\x0a\x00"), NK_INVALID, MALFORMED_TEXT},
         /* Groups are not supported. */
-        {GATEWAY_OP_GET, BYTES("\x0a\x01k\x13\x14"), NK_INVALID, NO_MESSAGE},
+        {GATEWAY_OP_GET, BYTES("\x0a\x01k\x13\x14"), NK_INVALID, MALFORMED_TEXT},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct gateway_checked checked = {0};
@@ -193,7 +193,7 @@ Test(gateway_check, agrees_with_the_protobuf_parser)
     };
     struct nk_prng prng;
     nk_prng_init(&prng, 91733);
-    size_t both = 0;
+    size_t accepted_by_both = 0;
     for (size_t run = 0; run < 200000; run++) {
         struct nk_bytes seed = seeds[run % NK_COUNT_OF(seeds)];
         uint8_t bytes[64];
@@ -210,7 +210,7 @@ Test(gateway_check, agrees_with_the_protobuf_parser)
         struct gateway_checked checked = {0};
         char text[256];
         if (check(GATEWAY_OP_PUT, message, &checked, text, sizeof text) == NK_OK && put != NULL) {
-            both++;
+            accepted_by_both++;
             cr_assert(nk_bytes_equal(checked.key, nk_bytes_of(put->key.data, put->key.len)),
                       "run %zu", run);
             cr_assert_eq(checked.idempotency_key.size > 0, put->idempotency_key[0] != '\0',
@@ -221,7 +221,7 @@ Test(gateway_check, agrees_with_the_protobuf_parser)
     }
 
     /* Make sure that enough mutated messages were valid for the test to be meaningful. */
-    cr_expect_gt(both, 10000);
+    cr_expect_gt(accepted_by_both, 10000);
 }
 
 Test(gateway_check, detects_whether_the_key_was_found)
@@ -256,7 +256,8 @@ Test(gateway_check, validates_transfer_requests)
     } cases[] = {
         {BYTES("\x08\x03\x12\x05\x0a\x01n\x10\x01"), ""},
         {BYTES("\x08\x03\x12\x03\x0a\x01m\x12\x05\x0a\x01n\x10\x01"), ""},
-        {BYTES("\x08\x04\x12\x05\x0a\x01n\x10\x01"), "there is no shard 4; the last one is 3"},
+        {BYTES("\x08\x04\x12\x05\x0a\x01n\x10\x01"),
+         "there is no shard 4; the highest shard ID is 3"},
         {BYTES("\x08\x03\x12\x03\x0a\x01n"), "exactly one replica must be marked as leader"},
         {BYTES("\x08\x03\x12\x03\x0a\x01n\x12\x05\x0a\x01m\x18\x01"), ""},
         {BYTES("\x08\x03\x12\x05\x0a\x01m\x18\x01"),

@@ -6,7 +6,7 @@
 
 TestSuite(admin_archive, .timeout = 30);
 
-struct rig {
+struct fixture {
     struct sim_fs *fs;
     struct archive_directory directory;
     struct nk_target target;
@@ -15,30 +15,32 @@ struct rig {
     char memory[256];
 };
 
-static void rig_open(struct rig *rig)
+static void fixture_open(struct fixture *fixture)
 {
-    *rig = (struct rig){.fs = sim_fs_new(1)};
-    rig->directory.fs = sim_fs_handle(rig->fs);
-    rig->directory.path = rig->directory.shown = "target";
-    rig->directory.creates = true;
-    rig->target = archive_directory_target(&rig->directory);
-    archive_init(&rig->archive, &rig->target, (const uint8_t[16]){0x1a, 0x2b, 0x3c, 0x4d});
-    nk_text_init(&rig->reason, rig->memory, sizeof rig->memory);
+    *fixture = (struct fixture){.fs = sim_fs_new(1)};
+    fixture->directory.fs = sim_fs_handle(fixture->fs);
+    fixture->directory.path = fixture->directory.display_name = "target";
+    fixture->directory.create_if_missing = true;
+    fixture->target = archive_directory_target(&fixture->directory);
+    archive_init(&fixture->archive, &fixture->target, (const uint8_t[16]){0x1a, 0x2b, 0x3c, 0x4d});
+    nk_text_init(&fixture->reason, fixture->memory, sizeof fixture->memory);
 }
 
-static struct archive_object put_object(struct rig *rig, const char *text, uint64_t operation)
+static struct archive_object put_object(struct fixture *fixture, const char *text,
+                                        uint64_t operation)
 {
     struct archive_object object = {.operation = operation};
     archive_hash(nk_bytes_of_string(text), object.sha256);
-    cr_assert_eq(archive_object_put(&rig->archive, &object, nk_bytes_of_string(text), &rig->reason),
-                 NK_OK);
+    cr_assert_eq(
+        archive_object_put(&fixture->archive, &object, nk_bytes_of_string(text), &fixture->reason),
+        NK_OK);
     return object;
 }
 
-static bool object_exists(struct rig *rig, const struct archive_object *object)
+static bool object_exists(struct fixture *fixture, const struct archive_object *object)
 {
     struct nk_buf data = {0};
-    enum nk_err err = archive_object_get(&rig->archive, object, 100, &data, &rig->reason);
+    enum nk_err err = archive_object_get(&fixture->archive, object, 100, &data, &fixture->reason);
     nk_buf_deinit(&data);
     return err == NK_OK;
 }
@@ -66,14 +68,14 @@ static void encode(char *id, struct archive_object object, struct nk_buf *out)
     archive_manifest_encode(&manifest, out);
 }
 
-static void publish(struct rig *rig, uint64_t operation, struct archive_object object)
+static void publish(struct fixture *fixture, uint64_t operation, struct archive_object object)
 {
     char id[ARCHIVE_NAME_SIZE];
     struct nk_buf bytes = {0};
-    archive_backup_id(&rig->archive, 0, operation, id);
+    archive_backup_id(&fixture->archive, 0, operation, id);
     encode(id, object, &bytes);
-    cr_assert_eq(archive_manifest_put(&rig->archive, id, nk_buf_bytes(&bytes), &rig->reason),
-                 NK_OK);
+    cr_assert_eq(
+        archive_manifest_put(&fixture->archive, id, nk_buf_bytes(&bytes), &fixture->reason), NK_OK);
     nk_buf_deinit(&bytes);
 }
 
@@ -149,27 +151,28 @@ Test(admin_archive, rejects_bit_flips_and_truncation_of_a_manifest)
 
 Test(admin_archive, a_delayed_sweep_keeps_objects_of_later_operations)
 {
-    struct rig rig;
-    rig_open(&rig);
-    struct archive_object referenced = put_object(&rig, "kept", 1);
-    struct archive_object orphan = put_object(&rig, "same", 2);
-    publish(&rig, 2, referenced);
+    struct fixture fixture;
+    fixture_open(&fixture);
+    struct archive_object referenced = put_object(&fixture, "referenced", 1);
+    struct archive_object orphan = put_object(&fixture, "same", 2);
+    publish(&fixture, 2, referenced);
     struct archive_catalog catalog;
-    cr_assert_eq(archive_catalog_read(&rig.archive, &catalog, &rig.reason), NK_OK);
+    cr_assert_eq(archive_catalog_read(&fixture.archive, &catalog, &fixture.reason), NK_OK);
 
     struct nk_map reusable = {0};
-    cr_assert_eq(archive_read_reusable_objects(&rig.archive, &catalog, 3, &reusable, &rig.reason),
-                 NK_OK);
+    cr_assert_eq(
+        archive_read_reusable_objects(&fixture.archive, &catalog, 3, &reusable, &fixture.reason),
+        NK_OK);
     cr_expect_eq(reusable.count, 1, "the next backup must not reuse the orphaned object");
-    struct archive_object later = put_object(&rig, "same", 3);
+    struct archive_object later = put_object(&fixture, "same", 3);
 
-    cr_assert_eq(archive_sweep(&rig.archive, &catalog, 2, &rig.reason), NK_OK);
-    cr_expect(object_exists(&rig, &referenced));
-    cr_expect(object_exists(&rig, &later));
-    cr_expect_not(object_exists(&rig, &orphan));
+    cr_assert_eq(archive_sweep(&fixture.archive, &catalog, 2, &fixture.reason), NK_OK);
+    cr_expect(object_exists(&fixture, &referenced));
+    cr_expect(object_exists(&fixture, &later));
+    cr_expect_not(object_exists(&fixture, &orphan));
     nk_map_deinit(&reusable);
     archive_catalog_deinit(&catalog);
-    sim_fs_free(&rig.fs);
+    sim_fs_free(&fixture.fs);
 }
 
 static enum nk_err list_nothing(void *ctx, const char *directory,
@@ -186,11 +189,11 @@ static enum nk_err list_nothing(void *ctx, const char *directory,
 
 Test(admin_archive, an_object_that_is_not_listed_yet_is_not_reported_as_missing)
 {
-    struct rig rig;
-    rig_open(&rig);
-    struct nk_target_ops lagging = *rig.target.ops;
+    struct fixture fixture;
+    fixture_open(&fixture);
+    struct nk_target_ops lagging = *fixture.target.ops;
     lagging.list = list_nothing;
-    rig.target.ops = &lagging;
+    fixture.target.ops = &lagging;
     char id[] = "20261226-023000-1a2b3c4d-7";
     struct archive_object object = {.operation = 7};
     archive_hash(nk_bytes_of_string("data"), object.sha256);
@@ -201,12 +204,13 @@ Test(admin_archive, an_object_that_is_not_listed_yet_is_not_reported_as_missing)
     encode(id, object, &bytes);
     cr_assert_eq(archive_manifest_decode(nk_buf_bytes(&bytes), &arena, &manifest), NK_OK);
 
-    cr_expect_eq(archive_check_objects_exist(&rig.archive, manifest, &rig.reason), NK_NOT_FOUND);
-    (void)put_object(&rig, "data", 7);
-    cr_expect_eq(archive_check_objects_exist(&rig.archive, manifest, &rig.reason), NK_OK);
+    cr_expect_eq(archive_check_objects_exist(&fixture.archive, manifest, &fixture.reason),
+                 NK_NOT_FOUND);
+    (void)put_object(&fixture, "data", 7);
+    cr_expect_eq(archive_check_objects_exist(&fixture.archive, manifest, &fixture.reason), NK_OK);
     nk_arena_deinit(&arena);
     nk_buf_deinit(&bytes);
-    sim_fs_free(&rig.fs);
+    sim_fs_free(&fixture.fs);
 }
 
 static enum nk_err list_without_backups(void *ctx, const char *directory,
@@ -220,26 +224,26 @@ static enum nk_err list_without_backups(void *ctx, const char *directory,
 
 Test(admin_archive, a_sweep_keeps_the_objects_of_a_recent_backup_that_is_not_listed_yet)
 {
-    struct rig rig;
-    rig_open(&rig);
-    struct nk_target_ops lagging = *rig.target.ops;
+    struct fixture fixture;
+    fixture_open(&fixture);
+    struct nk_target_ops lagging = *fixture.target.ops;
     lagging.list = list_without_backups;
-    rig.target.ops = &lagging;
-    struct archive_object orphan = put_object(&rig, "orphan", 1);
-    struct archive_object referenced = put_object(&rig, "kept", 2);
-    publish(&rig, 2, referenced);
+    fixture.target.ops = &lagging;
+    struct archive_object orphan = put_object(&fixture, "orphan", 1);
+    struct archive_object referenced = put_object(&fixture, "referenced", 2);
+    publish(&fixture, 2, referenced);
     char failed[] = "19700101-000000-1a2b3c4d-1";
     char published[] = "19700101-000000-1a2b3c4d-2";
     struct archive_catalog catalog;
-    cr_assert_eq(archive_catalog_read_with(&rig.archive, (char *[]){failed, published}, 2, &catalog,
-                                           &rig.reason),
+    cr_assert_eq(archive_catalog_read_with(&fixture.archive, (char *[]){failed, published}, 2,
+                                           &catalog, &fixture.reason),
                  NK_OK);
     cr_expect_eq(catalog.count, 1);
-    cr_assert_eq(archive_sweep(&rig.archive, &catalog, 2, &rig.reason), NK_OK);
-    cr_expect(object_exists(&rig, &referenced));
-    cr_expect_not(object_exists(&rig, &orphan));
+    cr_assert_eq(archive_sweep(&fixture.archive, &catalog, 2, &fixture.reason), NK_OK);
+    cr_expect(object_exists(&fixture, &referenced));
+    cr_expect_not(object_exists(&fixture, &orphan));
     archive_catalog_deinit(&catalog);
-    sim_fs_free(&rig.fs);
+    sim_fs_free(&fixture.fs);
 }
 
 static enum nk_err read_bad_sector(void *ctx, struct nk_file *file, uint64_t offset, void *data,
@@ -251,56 +255,59 @@ static enum nk_err read_bad_sector(void *ctx, struct nk_file *file, uint64_t off
 
 Test(admin_archive, reports_a_bad_sector_as_corruption_of_one_file)
 {
-    struct rig rig;
-    rig_open(&rig);
-    struct archive_object object = put_object(&rig, "bytes", 1);
-    publish(&rig, 1, object);
-    struct nk_fs_ops failing = *rig.directory.fs.ops;
+    struct fixture fixture;
+    fixture_open(&fixture);
+    struct archive_object object = put_object(&fixture, "bytes", 1);
+    publish(&fixture, 1, object);
+    struct nk_fs_ops failing = *fixture.directory.fs.ops;
     failing.pread = read_bad_sector;
-    rig.directory.fs.ops = &failing;
+    fixture.directory.fs.ops = &failing;
     struct nk_buf data = {0};
-    cr_expect_eq(archive_object_get(&rig.archive, &object, 100, &data, &rig.reason), NK_CORRUPT);
+    cr_expect_eq(archive_object_get(&fixture.archive, &object, 100, &data, &fixture.reason),
+                 NK_CORRUPT);
     struct archive_catalog catalog;
-    cr_assert_eq(archive_catalog_read(&rig.archive, &catalog, &rig.reason), NK_OK);
+    cr_assert_eq(archive_catalog_read(&fixture.archive, &catalog, &fixture.reason), NK_OK);
     cr_expect_eq(catalog.backups[0]->state, NORIKV__V1__BACKUP__STATE__UNREADABLE);
     archive_catalog_deinit(&catalog);
     nk_buf_deinit(&data);
-    sim_fs_free(&rig.fs);
+    sim_fs_free(&fixture.fs);
 }
 
 Test(admin_archive, a_written_object_survives_a_power_loss)
 {
     for (uint64_t seed = 1; seed <= 20; seed++) {
-        struct rig rig;
+        struct fixture fixture;
         struct nk_prng prng;
         nk_prng_init(&prng, seed);
-        rig_open(&rig);
-        struct archive_object object = put_object(&rig, "durable", 1);
-        sim_fs_crash(rig.fs, &prng);
-        cr_expect(object_exists(&rig, &object));
-        sim_fs_free(&rig.fs);
+        fixture_open(&fixture);
+        struct archive_object object = put_object(&fixture, "durable", 1);
+        sim_fs_crash(fixture.fs, &prng);
+        cr_expect(object_exists(&fixture, &object));
+        sim_fs_free(&fixture.fs);
     }
 }
 
 Test(admin_archive, a_directory_reports_the_progress_of_a_large_object)
 {
-    struct rig rig;
-    rig_open(&rig);
+    struct fixture fixture;
+    fixture_open(&fixture);
     struct nk_buf written = {0};
     for (size_t i = 0; i < 2 * NK_MIB + 5; i++) {
         nk_buf_append_u8(&written, (uint8_t)(i % 251));
     }
-    const struct nk_target_ops *ops = rig.target.ops;
+    const struct nk_target_ops *ops = fixture.target.ops;
     struct nk_target_progress put = {0};
-    cr_assert_eq(ops->put(rig.target.ctx, "a/b", nk_buf_bytes(&written), &put, &rig.reason), NK_OK);
+    cr_assert_eq(ops->put(fixture.target.ctx, "a/b", nk_buf_bytes(&written), &put, &fixture.reason),
+                 NK_OK);
     cr_expect_eq(atomic_load(&put.bytes), written.size);
 
     struct nk_buf read = {0};
     struct nk_target_progress get = {0};
-    cr_assert_eq(ops->get(rig.target.ctx, "a/b", written.size, &read, &get, &rig.reason), NK_OK);
+    cr_assert_eq(ops->get(fixture.target.ctx, "a/b", written.size, &read, &get, &fixture.reason),
+                 NK_OK);
     cr_expect_eq(atomic_load(&get.bytes), written.size);
     cr_expect(nk_bytes_equal(nk_buf_bytes(&read), nk_buf_bytes(&written)));
     nk_buf_deinit(&read);
     nk_buf_deinit(&written);
-    sim_fs_free(&rig.fs);
+    sim_fs_free(&fixture.fs);
 }
