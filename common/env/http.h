@@ -4,6 +4,7 @@
  * independent of the HTTP library. common/ops_http implements the exchanges, and the gateway's HTTP
  * frontend implements a handler. */
 
+#include "common/base/buf.h"
 #include "common/base/endpoint.h"
 
 struct nk_http_field {
@@ -24,7 +25,7 @@ struct nk_http_response {
     const struct nk_http_field *fields;
     size_t field_count;
 
-    /* Set the body for HEAD requests too. Only its length is sent. */
+    /* Set the body for HEAD requests and 304 responses too. Only its length is sent. */
     struct nk_bytes body;
 };
 
@@ -66,6 +67,10 @@ struct nk_http_exchange_ops {
     void (*respond_error)(struct nk_http_exchange *exchange, unsigned status, const char *code,
                           const char *message, const struct nk_http_field *fields,
                           size_t field_count);
+
+    /* Appends the values of all headers called `name`, separated by commas, as RFC 9110 specifies
+     * for a list-valued header. Must be called from begin() or request(). */
+    void (*join_headers)(struct nk_http_exchange *exchange, const char *name, struct nk_buf *out);
 };
 
 /* The callbacks run on the HTTP thread and must not block. */

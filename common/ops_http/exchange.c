@@ -18,6 +18,9 @@ struct header_search {
     /* The value of the first matching header, or NULL. */
     const char *first;
     size_t count;
+
+    /* If not NULL, receives all values, separated by commas. */
+    struct nk_buf *joined;
 };
 
 static enum MHD_Result match_header(void *ctx, enum MHD_ValueKind kind, const char *name,
@@ -27,6 +30,10 @@ static enum MHD_Result match_header(void *ctx, enum MHD_ValueKind kind, const ch
     struct header_search *search = ctx;
     if (strcasecmp(name, search->name) == 0) {
         search->first = search->count == 0 ? value : search->first;
+        if (search->joined != NULL) {
+            nk_buf_append_string(search->joined, search->count > 0 ? "," : "");
+            nk_buf_append_string(search->joined, value != NULL ? value : "");
+        }
         search->count++;
     }
     return MHD_YES;
@@ -49,6 +56,13 @@ static struct nk_bytes get_header(struct nk_http_exchange *base, const char *nam
         value.size--;
     }
     return value;
+}
+
+static void join_headers(struct nk_http_exchange *base, const char *name, struct nk_buf *out)
+{
+    struct exchange *exchange = (struct exchange *)base;
+    struct header_search search = {.name = name, .joined = out};
+    (void)MHD_get_connection_values(exchange->connection, MHD_HEADER_KIND, match_header, &search);
 }
 
 static void respond(struct nk_http_exchange *base, const struct nk_http_response *reply)
@@ -93,7 +107,8 @@ static void respond_error(struct nk_http_exchange *base, unsigned status, const 
 struct exchange *exchange_new(struct exchanges *all, struct MHD_Connection *connection,
                               char *target)
 {
-    static const struct nk_http_exchange_ops ops = {get_header, respond, respond_error};
+    static const struct nk_http_exchange_ops ops = {get_header, respond, respond_error,
+                                                    join_headers};
     struct exchange *exchange = nk_alloc_zero(1, sizeof *exchange);
     exchange->all = all;
     exchange->connection = connection;

@@ -188,6 +188,33 @@ class Semantics(HttpTest):
                           "key exists")
         self.expect_value(self.key(), b"1", created)
 
+    def test_a_read_with_a_matching_if_none_match_is_not_modified(self):
+        def read(*values, method="--get"):
+            headers = [part for value in values for part in ("--header", f"If-None-Match: {value}")]
+            return curl(self.url(self.key()), method, *headers)
+
+        self.assertEqual(read("*").status, 404)
+        old = self.expect_put(self.key(), b"1")
+        etag = self.expect_put(self.key(), b"22")
+        for values in ([etag], ["*"], [f"W/{etag}"], [f"{old}, {etag}"], [old, etag]):
+            for method in ("--get", "--head"):
+                with self.subTest(values=values, method=method):
+                    response = read(*values, method=method)
+                    self.assertEqual((response.status, response.etag), (304, etag))
+        for value in (old, etag.strip('"')):
+            response = read(value)
+            self.assertEqual((response.status, response.body), (200, b"22"))
+
+        # Use a socket, because HTTP clients do not read the body of a 304 response.
+        url = urllib.parse.urlsplit(self.url(self.key()))
+        with socket.create_connection((url.hostname, url.port), timeout=60) as connection:
+            connection.sendall(f"GET {url.path} HTTP/1.1\r\nHost: x\r\nIf-None-Match: *\r\n"
+                               "Connection: close\r\n\r\n".encode())
+            head, _, body = connection.makefile("rb").read().partition(b"\r\n\r\n")
+        self.assertTrue(head.startswith(b"HTTP/1.1 304"), head)
+        self.assertNotIn(b"Content-Length: 0", head)
+        self.assertEqual(body, b"")
+
     def test_conditional_headers_are_validated(self):
         self.expect_put(self.key(), b"1")
         for header in ("If-Match: 1.2", 'If-Match: "x"', 'If-Match: "1"', 'If-Match: "1.2.3"',

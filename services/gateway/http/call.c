@@ -21,10 +21,13 @@ struct call {
     struct gateway *gateway;
     struct nk_http_exchange *exchange;
     struct nk_buf message;
+
+    /* The If-None-Match headers of a read, or empty. */
+    struct nk_buf if_none_match;
 };
 
 static void call_done(struct gateway_request *request);
-static void respond_to_read(struct nk_http_exchange *exchange, const struct http_result *result);
+static void respond_to_read(const struct call *call, const struct http_result *result);
 static void respond_to_write(struct nk_http_exchange *exchange, enum gateway_op op,
                              const struct http_result *result);
 static void respond_with_error(struct nk_http_exchange *exchange,
@@ -67,6 +70,9 @@ void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange
     call->exchange = exchange;
     http_message_write(request, exchange->body, &call->message);
     read_caller(exchange, &call->request.caller);
+    if (request->op == GATEWAY_OP_GET) {
+        exchange->ops->join_headers(exchange, "If-None-Match", &call->if_none_match);
+    }
     call->request.op = request->op;
     call->request.message = nk_buf_bytes(&call->message);
 
@@ -86,7 +92,7 @@ static void call_done(struct gateway_request *request)
         respond_with_error(call->exchange, gateway_status_of(request->err), request->text);
     } else if (http_message_read(request->op, request->response, &result)) {
         if (request->op == GATEWAY_OP_GET) {
-            respond_to_read(call->exchange, &result);
+            respond_to_read(call, &result);
         } else {
             respond_to_write(call->exchange, request->op, &result);
         }
@@ -98,11 +104,13 @@ static void call_done(struct gateway_request *request)
         respond_with_error(call->exchange, gateway_status_of(NK_CORRUPT), request->text);
     }
     nk_buf_deinit(&call->message);
+    nk_buf_deinit(&call->if_none_match);
     nk_free(call);
 }
 
-static void respond_to_read(struct nk_http_exchange *exchange, const struct http_result *result)
+static void respond_to_read(const struct call *call, const struct http_result *result)
 {
+    struct nk_http_exchange *exchange = call->exchange;
     if (!result->found) {
         respond_with_error(exchange, gateway_status_of(NK_NOT_FOUND), "no such key");
         return;
@@ -114,9 +122,11 @@ static void respond_to_read(struct nk_http_exchange *exchange, const struct http
     nk_text_init(&text, ttl_ms, sizeof ttl_ms);
     nk_text_add_u64(&text, result->ttl_ms);
     const struct nk_http_field fields[] = {no_store, {"ETag", etag}, {"Norikv-Ttl-Ms", ttl_ms}};
+    bool not_modified =
+        http_etag_list_matches(nk_buf_bytes(&call->if_none_match), &result->version);
     const struct nk_http_response response = {
-        .status = 200,
-        .content_type = "application/octet-stream",
+        .status = not_modified ? 304 : 200,
+        .content_type = not_modified ? NULL : "application/octet-stream",
         .fields = fields,
         .field_count = result->expires ? 3 : 2,
         .body = result->value,

@@ -5,8 +5,9 @@
  *
  *   PUT    /kv/{key}   body: the value; ?ttl_ms=; If-Match, If-None-Match: *, Idempotency-Key
  *                      200, ETag, {"version":{"term":3,"index":14}}
- *   GET    /kv/{key}   ?consistency=
+ *   GET    /kv/{key}   ?consistency=; If-None-Match
  *                      200, ETag, the value; 404 if the key does not exist
+ *                      304, ETag and no body if If-None-Match matches the key's version
  *                      Norikv-Ttl-Ms is the remaining lifetime of a key that has a TTL.
  *   HEAD   /kv/{key}   same as GET, without the body
  *   DELETE /kv/{key}   If-Match, Idempotency-Key
@@ -15,7 +16,7 @@
  *
  * {key} is the path after "/kv/", percent-decoded once. It may contain any bytes, including '/' and
  * "..". An ETag is the key's version as "term.index", and If-Match accepts exactly one ETag. Reads
- * ignore preconditions and idempotency keys. Unknown and duplicate query parameters are rejected.
+ * ignore If-Match and idempotency keys. Unknown and duplicate query parameters are rejected.
  *
  * Errors are mapped as in services/gateway/request/status.h, except that an oversized key returns
  * 414. */

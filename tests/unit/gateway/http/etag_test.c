@@ -71,3 +71,32 @@ Test(http_etag, rejects_malformed_tags)
     cr_expect_not(http_etag_read(nk_bytes_of(NULL, 0), &version));
     cr_expect_eq(version.term, 7, "the output must be unchanged");
 }
+
+Test(http_etag, matches_lists_with_weak_comparison)
+{
+    static const struct {
+        const char *list;
+        bool matches;
+    } cases[] = {
+        {"*", true},
+        {"\"3.14\"", true},
+        {"W/\"3.14\"", true},
+        {"\"1.2\", W/\"3.14\" ", true},
+        {",\t\"a,b\" ,, \"\",\"3.14\"", true},
+        {"", false},
+        {"\"3.1\", \"3.140\", \"03.14\"", false},
+        {"3.14", false},
+        {"\"3.14", false},
+        {"\"3.14\"x", false},
+        {"w/\"3.14\"", false},
+        {"W/", false},
+        {"\"a,\"3.14\"", false},
+        {"*x", false},
+        {"\"*\"", false},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        cr_expect_eq(http_etag_list_matches(nk_bytes_of_string(cases[i].list),
+                                            &(struct http_version){3, 14}),
+                     cases[i].matches, "%s", cases[i].list);
+    }
+}

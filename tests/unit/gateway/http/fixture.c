@@ -113,6 +113,18 @@ static struct nk_bytes exchange_header(struct nk_http_exchange *exchange, const 
     return first;
 }
 
+static void exchange_join_headers(struct nk_http_exchange *exchange, const char *name,
+                                  struct nk_buf *out)
+{
+    const char *const *headers = ((struct test_call *)exchange)->headers;
+    for (size_t i = 0; headers != NULL && headers[i] != NULL; i += 2) {
+        if (strcasecmp(headers[i], name) == 0) {
+            nk_buf_append_string(out, out->size > 0 ? "," : "");
+            nk_buf_append_string(out, headers[i + 1]);
+        }
+    }
+}
+
 static void record_response(struct test_call *test_call, unsigned status, const char *type,
                             const struct nk_http_field *fields, size_t field_count)
 {
@@ -146,8 +158,8 @@ static void exchange_respond_error(struct nk_http_exchange *exchange, unsigned s
     nk_buf_append_string(&test_call->body, message);
 }
 
-static const struct nk_http_exchange_ops exchange_ops = {exchange_header, exchange_respond,
-                                                         exchange_respond_error};
+static const struct nk_http_exchange_ops exchange_ops = {
+    exchange_header, exchange_respond, exchange_respond_error, exchange_join_headers};
 
 void fixture_send(struct fixture *fixture, struct test_call *test_call, const char *method,
                   const char *target, const char *const *headers, const char *body)

@@ -175,7 +175,8 @@ static void respond_error(struct nk_http_exchange *exchange, unsigned status, co
     record_response(exchange, &response);
 }
 
-static const struct nk_http_exchange_ops exchange_ops = {no_header, record_response, respond_error};
+static const struct nk_http_exchange_ops exchange_ops = {
+    .header = no_header, .respond = record_response, .respond_error = respond_error};
 
 static void start_scrape(struct node *node, struct scrape *scrape)
 {
