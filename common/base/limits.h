@@ -38,6 +38,11 @@
 #define NK_GATEWAY_INFLIGHT_BYTES_MAX ((size_t)(256 * NK_MIB))
 #define NK_GATEWAY_WATCHERS_MAX       ((size_t)4096)
 
+/* The requests that may wait for a starting gateway to load the user list. The same count applies
+ * separately to watches. The limits are low because the clients are not authenticated yet. */
+#define NK_GATEWAY_WAITING_MAX        ((size_t)1024)
+#define NK_GATEWAY_WAITING_BYTES_MAX  ((size_t)(32 * NK_MIB))
+
 /* The number of pending requests in a shardhost, across all shards. */
 #define NK_SHARDHOST_REQUESTS_MAX     ((size_t)65536)
 

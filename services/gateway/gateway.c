@@ -11,6 +11,7 @@
 #include "common/service/published.h"
 #include "proto/frame.h"
 #include "services/gateway/api/admin_proxy.h"
+#include "services/gateway/auth/wait_queue.h"
 #include "services/gateway/health/monitor.h"
 #include "services/gateway/metrics.h"
 #include "services/gateway/routing/dispatcher.h"
@@ -91,6 +92,10 @@ struct gateway {
     /* The generation of the authorizer against which the watches were last checked. */
     uint64_t authorized_generation;
 
+    /* The requests and watches that arrived before the user list was loaded. */
+    struct wait_queue *waiting_requests;
+    struct wait_queue *waiting_watches;
+
     /* Any thread may read the published JSON documents. */
     struct cluster_watches *watches;
 
@@ -124,6 +129,7 @@ static void publish_processes(struct gateway *gateway, const struct nk_cluster *
 static uint64_t now_us(const struct gateway *gateway);
 static uint64_t longest_round_trip_us(const struct gateway *gateway);
 static void apply_cluster_state(struct gateway *gateway);
+static void resume_waiters(struct gateway *gateway);
 static void drain_request_queues(struct gateway *gateway);
 static void drain_watch_queues(struct gateway *gateway);
 static void handle_request_completed(void *ctx, struct gateway_request *request);
@@ -166,6 +172,17 @@ enum nk_err gateway_authorize(struct gateway *gateway, const struct gateway_call
                               struct nk_text *text)
 {
     return gateway_authorizer_check(gateway->authorizer, caller, permission, key, text);
+}
+
+bool gateway_must_wait(struct gateway *gateway, const struct gateway_caller *caller)
+{
+    return gateway_authorizer_is_loading(gateway->authorizer) && !atomic_load(&gateway->stopping) &&
+           gateway_authorizer_needs_users(gateway->authorizer, caller);
+}
+
+uint64_t gateway_default_deadline_us(const struct gateway *gateway)
+{
+    return now_us(gateway) + gateway->context.config->limits.request_timeout_ms * NK_US_PER_MS;
 }
 
 void gateway_submit(struct gateway *gateway, struct gateway_request *request)
@@ -282,6 +299,9 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     };
     gateway_dispatcher_init(&gateway->dispatcher, &options);
     cluster_watches_open(NK_GATEWAY_WATCHERS_MAX, config->node_id, &gateway->watches);
+    wait_queue_open(NK_GATEWAY_WAITING_MAX, NK_GATEWAY_WAITING_BYTES_MAX,
+                    &gateway->waiting_requests);
+    wait_queue_open(NK_GATEWAY_WAITING_MAX, 0, &gateway->waiting_watches);
     nk_published_init(&gateway->processes);
     gateway_metrics_init(&gateway->metrics, context->metrics);
     nk_registry_counter(context->metrics, "gateway_retries_total",
@@ -342,8 +362,11 @@ static uint64_t gateway_tick(void *role)
     if (nk_member_generation(gateway->member) != gateway->generation) {
         apply_cluster_state(gateway);
     }
+    resume_waiters(gateway);
     drain_request_queues(gateway);
     drain_watch_queues(gateway);
+    next_us = nk_min_u64(next_us, wait_queue_next_deadline_us(gateway->waiting_requests));
+    next_us = nk_min_u64(next_us, wait_queue_next_deadline_us(gateway->waiting_watches));
     uint64_t now = now_us(gateway);
     bool stopping = atomic_load(&gateway->stopping);
     if (stopping) {
@@ -386,6 +409,9 @@ static uint64_t gateway_tick(void *role)
     nk_gauge_set(&gateway->metrics.inflight_bytes, (int64_t)gateway->dispatcher.inflight.bytes);
     nk_gauge_set(&gateway->metrics.relayed, gateway_relays_in_use(gateway->dispatcher.relays));
     nk_gauge_set(&gateway->metrics.watches, (int64_t)cluster_watches_count(gateway->watches));
+    nk_gauge_set(&gateway->metrics.waiting_for_users,
+                 (int64_t)(wait_queue_count(gateway->waiting_requests) +
+                           wait_queue_count(gateway->waiting_watches)));
     next_us = nk_min_u64(next_us, now + HEARTBEAT_INTERVAL_US);
     if (!stopping && !gateway->probe_running) {
         next_us = nk_min_u64(next_us, gateway->probe_due_us + PROBE_SLACK_US);
@@ -419,6 +445,7 @@ static void gateway_stop(void *role)
     gateway->drain_deadline_us = now_us(gateway) + DRAIN_TIMEOUT_US;
     health_monitor_stop(gateway->monitor);
     gateway_dispatcher_stop(&gateway->dispatcher);
+    resume_waiters(gateway);
     terminate_all_watches(gateway);
 }
 
@@ -453,6 +480,8 @@ static void gateway_deinit(void **role)
     nk_calls_close(&gateway->calls);
     admin_proxy_close(&gateway->admin);
     gateway_authorizer_close(&gateway->authorizer);
+    wait_queue_close(&gateway->waiting_requests);
+    wait_queue_close(&gateway->waiting_watches);
     cluster_watches_close(&gateway->watches);
     nk_published_deinit(&gateway->processes);
     nk_member_close(&gateway->member);
@@ -548,6 +577,16 @@ static void publish_processes(struct gateway *gateway, const struct nk_cluster *
     nk_buf_deinit(&processes);
 }
 
+static void complete_with_authorization(struct gateway *gateway, struct gateway_request *request)
+{
+    struct nk_text text;
+    nk_text_init(&text, request->text, sizeof request->text);
+    request->err =
+        gateway_authorize(gateway, &request->caller, gateway_operation_of(request->op)->permission,
+                          (struct nk_bytes){0}, &text);
+    handle_request_completed(gateway, request);
+}
+
 static void accept_request(struct gateway *gateway, struct gateway_request *request, uint64_t now)
 {
     switch (gateway_operation_of(request->op)->handler) {
@@ -560,11 +599,15 @@ static void accept_request(struct gateway *gateway, struct gateway_request *requ
     case GATEWAY_HANDLER_OK_TO_STOP:
         ok_to_stop_accept(gateway->ok_to_stop, request, now);
         break;
+    case GATEWAY_HANDLER_AUTHORIZER:
+        complete_with_authorization(gateway, request);
+        break;
     }
 }
 
 static void cancel_request(struct gateway *gateway, struct gateway_request *request)
 {
+    wait_queue_remove(gateway->waiting_requests, &request->waiter);
     switch (gateway_operation_of(request->op)->handler) {
     case GATEWAY_HANDLER_DISPATCHER:
         gateway_dispatcher_cancel(&gateway->dispatcher, request);
@@ -575,6 +618,68 @@ static void cancel_request(struct gateway *gateway, struct gateway_request *requ
     case GATEWAY_HANDLER_OK_TO_STOP:
         ok_to_stop_cancel(gateway->ok_to_stop, request);
         break;
+    case GATEWAY_HANDLER_AUTHORIZER:
+        break;
+    }
+}
+
+static void accept_watch(struct gateway *gateway, struct gateway_watch *watch)
+{
+    enum nk_err err =
+        atomic_load(&gateway->stopping) ? NK_UNAVAILABLE : authorize_watch(gateway, watch);
+    err = err == NK_OK ? cluster_watches_add(gateway->watches, watch) : err;
+    if (err != NK_OK) {
+        terminate_watch(gateway, watch, err);
+    }
+}
+
+/* Queues a request until the user list has been loaded, or rejects it if the queue is full. */
+static void delay_request(struct gateway *gateway, struct gateway_request *request)
+{
+    uint64_t deadline_us = request->deadline_us != UINT64_MAX
+                               ? request->deadline_us
+                               : gateway_default_deadline_us(gateway);
+
+    /* The wait counts toward the default timeout of a shard request. Other handlers have their own
+ * timeouts. */
+    if (gateway_operation_of(request->op)->handler == GATEWAY_HANDLER_DISPATCHER) {
+        request->deadline_us = deadline_us;
+    }
+    if (wait_queue_add(gateway->waiting_requests, &request->waiter, request->message.size,
+                       deadline_us) != NK_OK) {
+        request->err = NK_BUSY;
+        (void)snprintf(request->text, sizeof request->text,
+                       "OVERLOADED: too many requests are waiting for the user list");
+        handle_request_completed(gateway, request);
+    }
+}
+
+/* Queues a watch like delay_request. The wait is limited to the request timeout even if the
+ * deadline is later, because a stream's deadline covers its whole lifetime. */
+static void delay_watch(struct gateway *gateway, struct gateway_watch *watch)
+{
+    uint64_t deadline_us = nk_min_u64(watch->deadline_us != 0 ? watch->deadline_us : UINT64_MAX,
+                                      gateway_default_deadline_us(gateway));
+    if (wait_queue_add(gateway->waiting_watches, &watch->waiter, 0, deadline_us) != NK_OK) {
+        terminate_watch(gateway, watch, NK_BUSY);
+    }
+}
+
+/* Accepts all waiting requests and watches once the user list has been loaded or shutdown has
+ * begun. Until then, only expired waiters are accepted. Without the list, authorization rejects
+ * them with NK_UNAVAILABLE. */
+static void resume_waiters(struct gateway *gateway)
+{
+    bool loading =
+        gateway_authorizer_is_loading(gateway->authorizer) && !atomic_load(&gateway->stopping);
+    uint64_t due_us = loading ? now_us(gateway) : UINT64_MAX;
+    struct gateway_waiter *waiter;
+    while ((waiter = wait_queue_pop(gateway->waiting_requests, due_us)) != NULL) {
+        accept_request(gateway, NK_CONTAINER_OF(waiter, struct gateway_request, waiter),
+                       now_us(gateway));
+    }
+    while ((waiter = wait_queue_pop(gateway->waiting_watches, due_us)) != NULL) {
+        accept_watch(gateway, NK_CONTAINER_OF(waiter, struct gateway_watch, waiter));
     }
 }
 
@@ -589,7 +694,11 @@ static void drain_request_queues(struct gateway *gateway)
         struct gateway_request *request =
             NK_CONTAINER_OF(node, struct gateway_request, submit_node);
         node = node->next;
-        accept_request(gateway, request, now);
+        if (gateway_must_wait(gateway, &request->caller)) {
+            delay_request(gateway, request);
+        } else {
+            accept_request(gateway, request, now);
+        }
     }
     while (cancels != NULL) {
         struct gateway_request *request =
@@ -607,11 +716,10 @@ static void drain_watch_queues(struct gateway *gateway)
     while (node != NULL) {
         struct gateway_watch *watch = NK_CONTAINER_OF(node, struct gateway_watch, node);
         node = node->next;
-        enum nk_err err =
-            atomic_load(&gateway->stopping) ? NK_UNAVAILABLE : authorize_watch(gateway, watch);
-        err = err == NK_OK ? cluster_watches_add(gateway->watches, watch) : err;
-        if (err != NK_OK) {
-            terminate_watch(gateway, watch, err);
+        if (gateway_must_wait(gateway, &watch->caller)) {
+            delay_watch(gateway, watch);
+        } else {
+            accept_watch(gateway, watch);
         }
     }
     while (closes != NULL) {
@@ -667,6 +775,7 @@ static void terminate_watch(struct gateway *gateway, struct gateway_watch *watch
 
 static void release_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err)
 {
+    wait_queue_remove(gateway->waiting_watches, &watch->waiter);
     cluster_watches_remove(gateway->watches, watch);
     gateway->released_count++;
     watch->closed(watch, err);

@@ -32,6 +32,14 @@ NK_MUST_CHECK enum nk_err gateway_authorize(struct gateway *gateway,
                                             enum gateway_permission permission, struct nk_bytes key,
                                             struct nk_text *text);
 
+/* Returns whether a request from this caller would wait, because the gateway is still loading the
+ * user list. gateway_authorize does not wait, so a frontend must then submit the request instead.
+ * Thread-safe. */
+bool gateway_must_wait(struct gateway *gateway, const struct gateway_caller *caller);
+
+/* Returns the current time plus limits.request_timeout_ms. Thread-safe. */
+uint64_t gateway_default_deadline_us(const struct gateway *gateway);
+
 /* Submits a request. During shutdown, `done` is called immediately on the calling thread with
  * NK_UNAVAILABLE. Thread-safe. */
 void gateway_submit(struct gateway *gateway, struct gateway_request *request);

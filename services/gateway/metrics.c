@@ -56,6 +56,9 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
                       "Total size of the requests in flight, in bytes.", &metrics->inflight_bytes);
     nk_registry_gauge(registry, "gateway_watches", "Number of open watches of the cluster view.",
                       &metrics->watches);
+    nk_registry_gauge(registry, "gateway_requests_waiting_for_users",
+                      "Number of requests and watches that are waiting for the user list to load.",
+                      &metrics->waiting_for_users);
     nk_registry_gauge(registry, "gateway_shardhosts", "Number of reachable shardhosts.",
                       &metrics->shardhosts);
     nk_registry_gauge(registry, "gateway_shardhosts_relayed",

@@ -38,6 +38,7 @@ struct gateway_metrics {
     struct nk_gauge inflight_requests;
     struct nk_gauge inflight_bytes;
     struct nk_gauge watches;
+    struct nk_gauge waiting_for_users;
     struct nk_gauge relayed;
     struct nk_gauge shardhosts;
 

@@ -4,6 +4,7 @@
                uses 1000000."""
 
 import collections
+import concurrent.futures
 import contextlib
 import hashlib
 import http.client
@@ -365,6 +366,28 @@ class Gateways(Test):
         self.assertEqual(self.get(nodes[0], None, "/meta/cluster"), 503)
         nodes[1].start()
         self.wait_for_status(nodes[0], other, 404)
+
+    def test_requests_wait_while_the_gateway_loads_users(self):
+        node = self.start(*self.keys.secret, *settings(limits__request_timeout_ms=60000))
+        token = self.keys.user(node, "add", "app", "--admin")
+        self.wait_for_status(node, token, 404)
+        with concurrent.futures.ThreadPoolExecutor(6) as pool:
+            with node.frozen("shardhost"):
+                node.kill_role("gateway")
+                harness.wait_for(lambda: self.answers(node), "a new gateway")
+                client = self.client(node)
+                results = [pool.submit(request) for request in (
+                    lambda: self.get(node, token),
+                    lambda: self.get(node, token, "/meta/cluster"),
+                    lambda: self.get(node, "x" * 32),
+                    lambda: node.http("gateway", "PUT", "/kv/b", b"v", bearer(token)).status,
+                    lambda: self.call(client, token, "Kv", "Get", key=b"a").value,
+                    lambda: next(self.call(client, token, "Meta", "WatchCluster")).epoch > 0)]
+                waiting = f"gateway_requests_waiting_for_users {len(results)}\n".encode()
+                harness.wait_for(lambda: waiting in node.http("gateway", "GET", "/metrics").body,
+                                 "all requests to be queued")
+            self.assertEqual([result.result() for result in results],
+                             [404, 200, 401, 200, b"", True])
 
     def answers(self, node):
         with contextlib.suppress(OSError, http.client.HTTPException):

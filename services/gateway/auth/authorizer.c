@@ -214,7 +214,29 @@ uint64_t gateway_authorizer_tick(struct gateway_authorizer *authorizer, uint64_t
     return authorizer->poll_in_progress ? UINT64_MAX : authorizer->next_poll_us;
 }
 
+bool gateway_authorizer_is_loading(const struct gateway_authorizer *authorizer)
+{
+    return atomic_load(&authorizer->fresh_until_us) == 0;
+}
+
 /* ---- Access checks ---- */
+
+static bool is_root_token(const struct nk_service_context *context, const char *token)
+{
+    return context->admin_token != NULL && nk_token_equal(token, context->admin_token);
+}
+
+bool gateway_authorizer_needs_users(const struct gateway_authorizer *authorizer,
+                                    const struct gateway_caller *caller)
+{
+    const struct nk_service_context *context = authorizer->context;
+    if (context->secret == NULL || caller->token[0] == '\0') {
+        return context->secret != NULL;
+    }
+    return !is_root_token(context, caller->token) &&
+           nk_proof_check(context->secret, nk_wall_ms(&context->env->clock), caller->token) ==
+               NK_NOT_FOUND;
+}
 
 static enum nk_err deny_access(const struct gateway_authorizer *authorizer,
                                const struct access_check *check, enum nk_err err,
@@ -273,7 +295,7 @@ static enum nk_err authenticate_and_authorize(struct gateway_authorizer *authori
     const struct gateway_caller *caller =
         context->secret != NULL ? check->caller : &anonymous_caller;
     if (caller->token[0] != '\0') {
-        if (context->admin_token != NULL && nk_token_equal(caller->token, context->admin_token)) {
+        if (is_root_token(context, caller->token)) {
             return authorize_user(authorizer, check, &root, text);
         }
         enum nk_err err =
@@ -291,7 +313,9 @@ static enum nk_err authenticate_and_authorize(struct gateway_authorizer *authori
     }
     if (context->secret != NULL &&
         nk_mono_us(&context->env->clock) >= atomic_load(&authorizer->fresh_until_us)) {
-        nk_text_add(text, "NOT_LEADER: this gateway's user list is missing or stale");
+        nk_text_add(text, gateway_authorizer_is_loading(authorizer)
+                              ? "NOT_LEADER: this gateway has not loaded the user list yet"
+                              : "NOT_LEADER: this gateway's user list is stale");
         return NK_UNAVAILABLE;
     }
     struct nk_published_block *block;

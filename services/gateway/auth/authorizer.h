@@ -5,9 +5,10 @@
  * Without a cluster secret, credentials are ignored and every client is the anonymous user. With a
  * secret, the gateway polls the system shard for the user list twice a second. Requests are
  * rejected until the first poll succeeds, and whenever the list is older than
- * auth.users_max_age_ms. The built-in users "root" and "secret" do not depend on the list.
+ * auth.users_max_age_ms. The gateway delays requests in the first case (wait_queue.h). The built-in
+ * users "root" and "secret" do not depend on the list.
  *
- * All functions except gateway_authorizer_check must be called on the event loop thread. */
+ * Functions must be called on the event loop thread unless they are marked as thread-safe. */
 
 #include "common/service/calls.h"
 
@@ -27,6 +28,14 @@ uint64_t gateway_authorizer_generation(const struct gateway_authorizer *authoriz
 
 /* Returns whether the user list was loaded and not stale at the last tick. */
 bool gateway_authorizer_is_current(const struct gateway_authorizer *authorizer);
+
+/* Returns whether the user list has never been loaded. Thread-safe. */
+bool gateway_authorizer_is_loading(const struct gateway_authorizer *authorizer);
+
+/* Returns whether authorizing the caller requires the user list. The credentials of the built-in
+ * users do not. Thread-safe. */
+bool gateway_authorizer_needs_users(const struct gateway_authorizer *authorizer,
+                                    const struct gateway_caller *caller);
 
 /* Starts a poll of the user list if one is due, and returns the time of the next tick. Must be
  * called before nk_calls_tick. */

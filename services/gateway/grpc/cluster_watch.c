@@ -35,12 +35,14 @@ static void watch_closed(struct rpc_stream *stream);
 static void watch_release(struct rpc_stream *stream);
 
 void rpc_cluster_watch_start(struct gateway_grpc *frontend, grpc_call *grpc_call,
-                             struct nk_bytes authority, const struct gateway_caller *caller)
+                             struct nk_bytes authority, const struct gateway_caller *caller,
+                             uint64_t deadline_us)
 {
     struct watch_call *call = nk_alloc_zero(1, sizeof *call);
     call->frontend = frontend;
     call->call = grpc_call;
     call->watch.caller = *caller;
+    call->watch.deadline_us = deadline_us;
     read_authority(authority, call->address);
     call->received_tag.event = watch_received;
     rpc_receive_message(grpc_call, &call->payload, &call->received_tag);

@@ -216,7 +216,8 @@ void rpc_unary_free_pool(struct gateway_grpc *frontend);
 
 /* Starts a WatchCluster stream. Takes ownership of `call`. */
 void rpc_cluster_watch_start(struct gateway_grpc *frontend, grpc_call *call,
-                             struct nk_bytes authority, const struct gateway_caller *caller);
+                             struct nk_bytes authority, const struct gateway_caller *caller,
+                             uint64_t deadline_us);
 void rpc_health_check_request(struct rpc_endpoint *endpoint);
 void rpc_health_watch_request(struct rpc_endpoint *endpoint);
 

@@ -54,7 +54,8 @@ static void unregistered_call_arrived(struct rpc_tag *tag, bool ok)
             rpc_cluster_watch_start(call->frontend, call->call,
                                     nk_bytes_of(GRPC_SLICE_START_PTR(call->details.host),
                                                 GRPC_SLICE_LENGTH(call->details.host)),
-                                    &caller);
+                                    &caller,
+                                    rpc_deadline_us(call->frontend, call->details.deadline));
         } else {
             reject_unknown_method(call->frontend, call->call, method);
         }

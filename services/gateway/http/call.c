@@ -30,10 +30,8 @@ static void call_done(struct gateway_request *request);
 static void respond_to_read(const struct call *call, const struct http_result *result);
 static void respond_to_write(struct nk_http_exchange *exchange, enum gateway_op op,
                              const struct http_result *result);
-static void respond_with_error(struct nk_http_exchange *exchange,
-                               const struct gateway_status *status, const char *text);
 
-static void read_caller(struct nk_http_exchange *exchange, struct gateway_caller *out_caller)
+void http_call_read_caller(struct nk_http_exchange *exchange, struct gateway_caller *out_caller)
 {
     *out_caller = (struct gateway_caller){.address = exchange->peer};
     size_t count;
@@ -51,13 +49,13 @@ bool http_call_authorize(struct gateway *gateway, struct nk_http_exchange *excha
                          enum gateway_permission permission, struct nk_bytes key)
 {
     struct gateway_caller caller;
-    read_caller(exchange, &caller);
+    http_call_read_caller(exchange, &caller);
     char memory[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
     enum nk_err err = gateway_authorize(gateway, &caller, permission, key, &text);
     if (err != NK_OK) {
-        respond_with_error(exchange, gateway_status_of(err), memory);
+        http_call_respond_error(exchange, err, memory);
     }
     return err == NK_OK;
 }
@@ -69,7 +67,7 @@ void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange
     call->gateway = gateway;
     call->exchange = exchange;
     http_message_write(request, exchange->body, &call->message);
-    read_caller(exchange, &call->request.caller);
+    http_call_read_caller(exchange, &call->request.caller);
     if (request->op == GATEWAY_OP_GET) {
         exchange->ops->join_headers(exchange, "If-None-Match", &call->if_none_match);
     }
@@ -89,7 +87,7 @@ static void call_done(struct gateway_request *request)
     struct call *call = NK_CONTAINER_OF(request, struct call, request);
     struct http_result result;
     if (request->err != NK_OK) {
-        respond_with_error(call->exchange, gateway_status_of(request->err), request->text);
+        http_call_respond_error(call->exchange, request->err, request->text);
     } else if (http_message_read(request->op, request->response, &result)) {
         if (request->op == GATEWAY_OP_GET) {
             respond_to_read(call, &result);
@@ -97,11 +95,7 @@ static void call_done(struct gateway_request *request)
             respond_to_write(call->exchange, request->op, &result);
         }
     } else {
-        struct nk_text text;
-        nk_text_init(&text, request->text, sizeof request->text);
-        gateway_report_fault(call->gateway, NK_CORRUPT, "failed to decode the shardhost's response",
-                             &text);
-        respond_with_error(call->exchange, gateway_status_of(NK_CORRUPT), request->text);
+        http_call_reject_response(call->gateway, call->exchange);
     }
     nk_buf_deinit(&call->message);
     nk_buf_deinit(&call->if_none_match);
@@ -112,7 +106,7 @@ static void respond_to_read(const struct call *call, const struct http_result *r
 {
     struct nk_http_exchange *exchange = call->exchange;
     if (!result->found) {
-        respond_with_error(exchange, gateway_status_of(NK_NOT_FOUND), "no such key");
+        http_call_respond_error(exchange, NK_NOT_FOUND, "no such key");
         return;
     }
     char etag[HTTP_ETAG_BYTES];
@@ -169,9 +163,18 @@ static void respond_to_write(struct nk_http_exchange *exchange, enum gateway_op 
     nk_buf_deinit(&body);
 }
 
-static void respond_with_error(struct nk_http_exchange *exchange,
-                               const struct gateway_status *status, const char *text)
+void http_call_respond_error(struct nk_http_exchange *exchange, enum nk_err err, const char *text)
 {
+    const struct gateway_status *status = gateway_status_of(err);
     exchange->ops->respond_error(exchange, (unsigned)status->http, status->name, text, &no_store,
                                  1);
+}
+
+void http_call_reject_response(struct gateway *gateway, struct nk_http_exchange *exchange)
+{
+    char memory[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    gateway_report_fault(gateway, NK_CORRUPT, "failed to decode the response", &text);
+    http_call_respond_error(exchange, NK_CORRUPT, memory);
 }

@@ -11,6 +11,16 @@ struct nk_http_exchange;
 void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange,
                       const struct http_request *request);
 
+/* Reads the client's address and credentials. Must be called on the HTTP thread. */
+void http_call_read_caller(struct nk_http_exchange *exchange, struct gateway_caller *out_caller);
+
+/* Sends the error response for `err`. Thread-safe. */
+void http_call_respond_error(struct nk_http_exchange *exchange, enum nk_err err, const char *text);
+
+/* Logs that a successful response could not be decoded, and sends an internal error. Must be called
+ * from a request's `done` callback. */
+void http_call_reject_response(struct gateway *gateway, struct nk_http_exchange *exchange);
+
 /* Authorizes the client of an exchange. If access is denied, sends the error response and returns
  * false. Must be called on the HTTP thread. */
 bool http_call_authorize(struct gateway *gateway, struct nk_http_exchange *exchange,

@@ -2,27 +2,12 @@
 
 #include "common/base/assert.h"
 #include "common/base/units.h"
-#include "common/service/cluster.h"
 
 #include "services/gateway/http/call.h"
+#include "services/gateway/http/pages.h"
 
 #define KV_PREFIX        "/kv/"
 #define REASON_BYTES_MAX 256
-
-static const struct page {
-    const char *path;
-    void (*write)(struct gateway *gateway, const struct nk_http_client *client, struct nk_buf *out);
-
-    /* Set for monitoring routes, which the HTTP server has already authorized. */
-    bool for_monitors;
-} pages[] = {
-    {"/meta/cluster", gateway_view_json, false},
-    {"/meta/targets", gateway_targets_json, true},
-};
-
-/* These symbols are defined in status.S. */
-extern const uint8_t http_status_page_begin[];
-extern const uint8_t http_status_page_end[];
 
 static bool begin_kv_request(struct gateway *gateway, struct nk_http_exchange *exchange,
                              size_t *out_body_max);
@@ -30,10 +15,8 @@ static bool parse_kv_request(struct gateway *gateway, struct nk_http_exchange *e
                              enum gateway_op op, struct http_request *out_request);
 static enum gateway_op find_operation(const struct nk_http_exchange *exchange);
 static struct http_header get_header(struct nk_http_exchange *exchange, const char *name);
-static void serve_page(struct gateway *gateway, struct nk_http_exchange *exchange,
-                       const struct page *page);
-static void serve_status_page(struct nk_http_exchange *exchange);
-static bool require_get_or_head(struct nk_http_exchange *exchange);
+static bool authorize_before_body(struct gateway *gateway, struct nk_http_exchange *exchange,
+                                  const struct http_request *request);
 static void reject_method(struct nk_http_exchange *exchange, const char *allowed);
 
 static bool authorize_view(void *gateway, struct nk_http_exchange *exchange)
@@ -44,17 +27,9 @@ static bool authorize_view(void *gateway, struct nk_http_exchange *exchange)
 static bool route_request(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
 {
     struct gateway *gateway = ctx;
-    for (size_t i = 0; i < NK_COUNT_OF(pages); i++) {
-        if (strcmp(pages[i].path, exchange->path) == 0) {
-            if (pages[i].for_monitors || authorize_view(gateway, exchange)) {
-                serve_page(gateway, exchange, &pages[i]);
-            }
-            return true;
-        }
-    }
-    if (strcmp(exchange->path, "/") == 0) {
-        if (authorize_view(gateway, exchange)) {
-            serve_status_page(exchange);
+    if (http_page_find(exchange->path) != NULL) {
+        if (strcmp(exchange->method, "GET") != 0 && strcmp(exchange->method, "HEAD") != 0) {
+            reject_method(exchange, "GET, HEAD");
         }
         return true;
     }
@@ -65,7 +40,7 @@ static bool route_request(void *ctx, struct nk_http_exchange *exchange, size_t *
 }
 
 /* Validates the request line and headers, so that an invalid request is rejected before its body is
- * read. The result is discarded and serve_kv_request parses the request again, which is cheaper
+ * read. The result is discarded and serve_request parses the request again, which is cheaper
  * than managing its lifetime across a client disconnect. */
 static bool begin_kv_request(struct gateway *gateway, struct nk_http_exchange *exchange,
                              size_t *out_body_max)
@@ -76,8 +51,7 @@ static bool begin_kv_request(struct gateway *gateway, struct nk_http_exchange *e
         reject_method(exchange, "GET, HEAD, PUT, DELETE");
     } else if (parse_kv_request(gateway, exchange, op, &request) &&
                gateway_operation_of(op)->fields.value != 0 &&
-               http_call_authorize(gateway, exchange, gateway_operation_of(op)->permission,
-                                   nk_bytes_of(request.key, request.key_size))) {
+               authorize_before_body(gateway, exchange, &request)) {
         /* This only bounds the body. The gateway enforces the value size limit and reports the
          * error. */
         *out_body_max = gateway_config(gateway)->limits.request_max_bytes;
@@ -85,9 +59,26 @@ static bool begin_kv_request(struct gateway *gateway, struct nk_http_exchange *e
     return true;
 }
 
-static void serve_kv_request(void *ctx, struct nk_http_exchange *exchange)
+/* Rejects an unauthorized client early, and returns false in that case. A request that must wait
+ * for the user list is authorized only after it has been submitted. */
+static bool authorize_before_body(struct gateway *gateway, struct nk_http_exchange *exchange,
+                                  const struct http_request *request)
+{
+    struct gateway_caller caller;
+    http_call_read_caller(exchange, &caller);
+    return gateway_must_wait(gateway, &caller) ||
+           http_call_authorize(gateway, exchange, gateway_operation_of(request->op)->permission,
+                               nk_bytes_of(request->key, request->key_size));
+}
+
+static void serve_request(void *ctx, struct nk_http_exchange *exchange)
 {
     struct gateway *gateway = ctx;
+    const struct http_page *page = http_page_find(exchange->path);
+    if (page != NULL) {
+        http_page_serve(gateway, exchange, page);
+        return;
+    }
     struct http_request request;
     bool read = parse_kv_request(gateway, exchange, find_operation(exchange), &request);
 
@@ -139,51 +130,6 @@ static struct http_header get_header(struct nk_http_exchange *exchange, const ch
     return header;
 }
 
-static void serve_page(struct gateway *gateway, struct nk_http_exchange *exchange,
-                       const struct page *page)
-{
-    if (!require_get_or_head(exchange)) {
-        return;
-    }
-    struct nk_buf body = {0};
-    const struct nk_http_client client = {get_header(exchange, "Host").value, exchange->peer};
-    page->write(gateway, &client, &body);
-    const struct nk_http_response response = {
-        .status = 200, .content_type = "application/json", .body = nk_buf_bytes(&body)};
-    exchange->ops->respond(exchange, &response);
-    nk_buf_deinit(&body);
-}
-
-/* Serves the HTML status page. The page is self-contained, so its security policy forbids external
- * resources. */
-static void serve_status_page(struct nk_http_exchange *exchange)
-{
-    static const struct nk_http_field policy = {
-        "Content-Security-Policy", "default-src 'none'; img-src data:; connect-src 'self'; "
-                                   "script-src 'unsafe-inline'; style-src 'unsafe-inline'"};
-    if (require_get_or_head(exchange)) {
-        const struct nk_http_response response = {
-            .status = 200,
-            .content_type = "text/html; charset=utf-8",
-            .fields = &policy,
-            .field_count = 1,
-            .body = nk_bytes_of(http_status_page_begin,
-                                (size_t)(http_status_page_end - http_status_page_begin)),
-        };
-        exchange->ops->respond(exchange, &response);
-    }
-}
-
-/* Returns true for GET and HEAD. Otherwise, sends a 405 response and returns false. */
-static bool require_get_or_head(struct nk_http_exchange *exchange)
-{
-    if (strcmp(exchange->method, "GET") == 0 || strcmp(exchange->method, "HEAD") == 0) {
-        return true;
-    }
-    reject_method(exchange, "GET, HEAD");
-    return false;
-}
-
 static void reject_method(struct nk_http_exchange *exchange, const char *allowed)
 {
     const struct nk_http_field allow = {"Allow", allowed};
@@ -192,5 +138,5 @@ static void reject_method(struct nk_http_exchange *exchange, const char *allowed
 
 struct nk_http_handler gateway_http_handler(struct gateway *gateway)
 {
-    return (struct nk_http_handler){route_request, serve_kv_request, gateway, authorize_view};
+    return (struct nk_http_handler){route_request, serve_request, gateway, authorize_view};
 }

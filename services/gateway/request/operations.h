@@ -42,6 +42,9 @@ enum gateway_handler {
 
     /* api/ok_to_stop.h computes the response in the gateway. */
     GATEWAY_HANDLER_OK_TO_STOP,
+
+    /* auth/authorizer.h checks the permission, and the response is empty. */
+    GATEWAY_HANDLER_AUTHORIZER,
 };
 
 /* Selects the function in validation.h that the dispatcher applies to a request. */
@@ -130,6 +133,9 @@ struct gateway_operation {
     /* Only the gateway itself submits the probe of shard 0, so the probe skips authorization. */ \
     ROW(PROBE, VIEW, IDEMPOTENT, DISPATCHER, \
         .routing = GATEWAY_ROUTE_SHARD, GATEWAY_SHARD_OP(PROBE)) \
+    \
+    /* The HTTP frontend submits this operation for a page that must wait for the user list. */ \
+    ROW(AUTHORIZE_VIEW, VIEW, IDEMPOTENT, AUTHORIZER, .routing = GATEWAY_ROUTE_NONE) \
     \
     ROW(TRANSFER, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, TransferShard), \
         .validation = GATEWAY_VALIDATE_TRANSFER, .routing = GATEWAY_ROUTE_SHARD, \

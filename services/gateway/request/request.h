@@ -5,6 +5,7 @@
 #include "common/base/buf.h"
 #include "common/base/err.h"
 #include "common/base/limits.h"
+#include "common/base/list.h"
 #include "common/base/mpsc.h"
 #include "common/secret/secret.h"
 #include "common/service/cluster.h"
@@ -22,6 +23,14 @@ struct gateway_caller {
 
     /* The name in a valid client certificate, or empty. */
     char certificate_name[NK_USER_NAME_BYTES_MAX + 1];
+};
+
+/* The state of a request or watch that is waiting for the user list (auth/wait_queue.h). */
+struct gateway_waiter {
+    struct nk_list link;
+    bool queued;
+    size_t bytes;
+    uint64_t deadline_us;
 };
 
 /* A client request. The frontend owns it and must not move it between gateway_submit and `done`.
@@ -51,6 +60,7 @@ struct gateway_request {
     /* The remaining fields are private to the gateway. The frontend must zero them. */
     struct nk_mpsc_node submit_node;
     struct nk_mpsc_node cancel_node;
+    struct gateway_waiter waiter;
 
     /* A value of enum gateway_progress. */
     _Atomic int progress;
@@ -84,6 +94,10 @@ struct gateway_watch {
 
     /* The host[:port] that the client dialed, or NULL if unknown. It is borrowed. */
     const char *address;
+
+    /* The latest time until which the watch may wait for the user list, or 0 to use only the
+ * configured request timeout. */
+    uint64_t deadline_us;
     struct gateway_caller caller;
     void (*changed)(struct gateway_watch *watch, struct nk_bytes view);
 
@@ -96,6 +110,7 @@ struct gateway_watch {
     /* The remaining fields are private to the gateway. The subscriber must zero them. */
     struct nk_mpsc_node node;
     struct nk_mpsc_node close_node;
+    struct gateway_waiter waiter;
     _Atomic int progress;
     void *entry;
 };

@@ -2,6 +2,7 @@
 
 #include <criterion/criterion.h>
 
+#include "common/secret/secret.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 #include "services/gateway/gateway.h"
@@ -73,15 +74,33 @@ static void tick(struct fixture *fixture)
     (void)ops->tick(fixture->role);
 }
 
-static void open_gateway(struct fixture *fixture)
+static void start_gateway(struct fixture *fixture)
 {
-    *fixture = (struct fixture){0};
-    fake_env_open(&fixture->fake);
     char memory[128];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
     cr_assert_eq(ops->init(&fixture->fake.context, &fixture->role, &reason), NK_OK);
     tick(fixture);
+}
+
+static void open_gateway(struct fixture *fixture)
+{
+    *fixture = (struct fixture){0};
+    fake_env_open(&fixture->fake);
+    start_gateway(fixture);
+}
+
+#define ROOT_TOKEN "0123456789abcdef0123456789abcdef"
+
+/* Starts a gateway that has a cluster secret and therefore needs the user list. */
+static void open_secured_gateway(struct fixture *fixture)
+{
+    static const struct nk_secret secret = {.count = 1};
+    *fixture = (struct fixture){0};
+    fake_env_open(&fixture->fake);
+    fixture->fake.context.secret = &secret;
+    fixture->fake.context.admin_token = ROOT_TOKEN;
+    start_gateway(fixture);
 }
 
 static void close_gateway(struct fixture *fixture)
@@ -444,5 +463,79 @@ Test(gateway_role, serves_view_json_from_startup)
     gateway_targets_json(fixture.role, &(struct nk_http_client){0}, &out);
     cr_expect(nk_bytes_equal(nk_buf_bytes(&out), nk_bytes_of_string("[]\n")));
     nk_buf_deinit(&out);
+    close_gateway(&fixture);
+}
+
+Test(gateway_role, requests_wait_for_the_user_list_until_their_deadline)
+{
+    struct fixture fixture;
+    open_secured_gateway(&fixture);
+    struct test_request early = get_request();
+    early.request.deadline_us = fixture.fake.now_us + 100 * NK_US_PER_MS;
+    struct test_request without_deadline = get_request();
+    struct subscriber subscriber = {.watch = {.changed = changed, .closed = closed}};
+    gateway_submit(fixture.role, &without_deadline.request);
+    gateway_submit(fixture.role, &early.request);
+    gateway_watch_open(fixture.role, &subscriber.watch);
+    cr_expect_leq(ops->tick(fixture.role), early.request.deadline_us);
+    cr_expect_eq(fake_env_metric(&fixture.fake, "gateway_requests_waiting_for_users"), 3);
+
+    fake_env_advance(&fixture.fake, 100);
+    tick(&fixture);
+    cr_expect_eq(early.done, 1);
+    cr_expect_eq(early.request.err, NK_UNAVAILABLE);
+    cr_expect_str_eq(early.request.text,
+                     "NOT_LEADER: this gateway has not loaded the user list yet");
+    cr_expect_eq(without_deadline.done + subscriber.closed, 0);
+
+    fake_env_advance(&fixture.fake, fixture.fake.config.limits.request_timeout_ms - 100);
+    tick(&fixture);
+    cr_expect_eq(without_deadline.request.err, NK_UNAVAILABLE);
+    cr_expect_eq(subscriber.err, NK_UNAVAILABLE);
+    close_gateway(&fixture);
+}
+
+Test(gateway_role, waiting_requests_are_limited_and_complete_on_cancel_or_shutdown)
+{
+    static struct test_request requests[NK_GATEWAY_WAITING_MAX + 1];
+    struct fixture fixture;
+    open_secured_gateway(&fixture);
+    struct subscriber subscriber = {.watch = {.changed = changed, .closed = closed}};
+    gateway_watch_open(fixture.role, &subscriber.watch);
+    for (size_t i = 0; i < NK_COUNT_OF(requests); i++) {
+        requests[i] = get_request();
+        gateway_submit(fixture.role, &requests[i].request);
+    }
+    tick(&fixture);
+    cr_expect_eq(requests[NK_GATEWAY_WAITING_MAX - 1].done, 0);
+    cr_expect_eq(requests[NK_GATEWAY_WAITING_MAX].request.err, NK_BUSY);
+
+    gateway_cancel(fixture.role, &requests[0].request);
+    gateway_watch_close(fixture.role, &subscriber.watch);
+    tick(&fixture);
+    cr_expect_eq(requests[0].request.err, NK_CANCELLED);
+    cr_expect_eq(subscriber.err, NK_CANCELLED);
+
+    ops->stop(fixture.role);
+    cr_expect_eq(requests[1].request.err, NK_UNAVAILABLE);
+    close_gateway(&fixture);
+    for (size_t i = 0; i < NK_COUNT_OF(requests); i++) {
+        cr_expect_eq(requests[i].done, 1, "request %zu", i);
+    }
+    cr_expect_eq(subscriber.closed, 1);
+}
+
+Test(gateway_role, root_does_not_wait_for_the_user_list)
+{
+    struct fixture fixture;
+    open_secured_gateway(&fixture);
+    struct test_request test_request = {.request = {.op = GATEWAY_OP_AUTHORIZE_VIEW,
+                                                    .caller.token = ROOT_TOKEN,
+                                                    .deadline_us = UINT64_MAX,
+                                                    .done = done}};
+    gateway_submit(fixture.role, &test_request.request);
+    tick(&fixture);
+    cr_expect_eq(test_request.done, 1);
+    cr_expect_eq(test_request.request.err, NK_OK);
     close_gateway(&fixture);
 }

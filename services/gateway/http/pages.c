@@ -1,0 +1,132 @@
+#include "services/gateway/http/pages.h"
+
+#include <string.h>
+
+#include "common/base/alloc.h"
+#include "common/base/units.h"
+
+#include "services/gateway/http/call.h"
+
+/* These symbols are defined in status.S. */
+extern const uint8_t http_status_page_begin[];
+extern const uint8_t http_status_page_end[];
+
+struct page_call {
+    struct gateway_request request;
+    struct gateway *gateway;
+    struct nk_http_exchange *exchange;
+    struct nk_http_client client;
+    const struct http_page *page;
+};
+
+struct http_page {
+    const char *path;
+
+    /* The operation that authorizes the client and obtains the page's data. It is GATEWAY_OP_NONE
+     * for a monitoring route, which the HTTP server has already authorized. */
+    enum gateway_op op;
+
+    /* Sends the response after the operation has succeeded. */
+    void (*respond)(struct page_call *call);
+};
+
+/* Sends a JSON document and frees `body`. */
+static void respond_with_json(struct page_call *call, struct nk_buf *body)
+{
+    const struct nk_http_response response = {
+        .status = 200, .content_type = "application/json", .body = nk_buf_bytes(body)};
+    call->exchange->ops->respond(call->exchange, &response);
+    nk_buf_deinit(body);
+}
+
+/* The status page is self-contained, so its security policy forbids external resources. */
+static void respond_with_status_page(struct page_call *call)
+{
+    static const struct nk_http_field policy = {
+        "Content-Security-Policy", "default-src 'none'; img-src data:; connect-src 'self'; "
+                                   "script-src 'unsafe-inline'; style-src 'unsafe-inline'"};
+    const struct nk_http_response response = {
+        .status = 200,
+        .content_type = "text/html; charset=utf-8",
+        .fields = &policy,
+        .field_count = 1,
+        .body = nk_bytes_of(http_status_page_begin,
+                            (size_t)(http_status_page_end - http_status_page_begin)),
+    };
+    call->exchange->ops->respond(call->exchange, &response);
+}
+
+static void respond_with_cluster_view(struct page_call *call)
+{
+    struct nk_buf body = {0};
+    gateway_view_json(call->gateway, &call->client, &body);
+    respond_with_json(call, &body);
+}
+
+static void respond_with_targets(struct page_call *call)
+{
+    struct nk_buf body = {0};
+    gateway_targets_json(call->gateway, &call->client, &body);
+    respond_with_json(call, &body);
+}
+
+const struct http_page *http_page_find(const char *path)
+{
+    static const struct http_page pages[] = {
+        {"/", GATEWAY_OP_AUTHORIZE_VIEW, respond_with_status_page},
+
+        {"/meta/cluster", GATEWAY_OP_AUTHORIZE_VIEW, respond_with_cluster_view},
+        {"/meta/targets", GATEWAY_OP_NONE, respond_with_targets},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(pages); i++) {
+        if (strcmp(pages[i].path, path) == 0) {
+            return &pages[i];
+        }
+    }
+    return NULL;
+}
+
+static void finish_page_call(struct gateway_request *request)
+{
+    struct page_call *call = NK_CONTAINER_OF(request, struct page_call, request);
+    if (request->err == NK_OK) {
+        call->page->respond(call);
+    } else {
+        http_call_respond_error(call->exchange, request->err, request->text);
+    }
+    nk_free(call);
+}
+
+void http_page_serve(struct gateway *gateway, struct nk_http_exchange *exchange,
+                     const struct http_page *page)
+{
+    size_t count;
+    struct page_call *call = nk_alloc_zero(1, sizeof *call);
+    call->gateway = gateway;
+    call->exchange = exchange;
+    call->client =
+        (struct nk_http_client){exchange->ops->header(exchange, "Host", &count), exchange->peer};
+    call->page = page;
+    struct gateway_request *request = &call->request;
+    http_call_read_caller(exchange, &request->caller);
+
+    /* Authorize on this thread if possible, so that the status page remains available while the
+     * event loop is stalled or shutting down. */
+    if (page->op == GATEWAY_OP_AUTHORIZE_VIEW && !gateway_must_wait(gateway, &request->caller)) {
+        struct nk_text text;
+        nk_text_init(&text, request->text, sizeof request->text);
+        request->err = gateway_authorize(gateway, &request->caller, GATEWAY_PERMISSION_VIEW,
+                                         (struct nk_bytes){0}, &text);
+        finish_page_call(request);
+    } else if (page->op == GATEWAY_OP_NONE) {
+        finish_page_call(request);
+    } else {
+        request->op = page->op;
+
+        /* Client disconnects are not detected, so the long default timeout of Admin calls would let
+         * abandoned requests accumulate. */
+        request->deadline_us = gateway_default_deadline_us(gateway);
+        request->done = finish_page_call;
+        gateway_submit(gateway, request);
+    }
+}

@@ -1,0 +1,16 @@
+#pragma once
+
+/* Serves the status page and the JSON documents under /meta/. */
+
+#include "common/env/http.h"
+#include "services/gateway/gateway.h"
+
+struct http_page;
+
+/* Returns the page at `path`, or NULL if there is no such page. */
+const struct http_page *http_page_find(const char *path);
+
+/* Authorizes the client and sends the page, possibly later from the event loop thread. Must be
+ * called from the handler's request() callback. */
+void http_page_serve(struct gateway *gateway, struct nk_http_exchange *exchange,
+                     const struct http_page *page);
