@@ -244,6 +244,8 @@ static void write_node_replication(struct nk_json *json, const struct nk_health_
     write_count(json, "links_down", node->links_down);
     nk_json_name(json, "previous_store_needed");
     nk_json_bool(json, node->previous_store_needed);
+    nk_json_name(json, "lag_entries");
+    nk_json_number(json, node->lag_entries);
 }
 
 static void write_replication(struct nk_json *json, struct nk_health *health)
@@ -286,6 +288,10 @@ void field_write_nodes(struct nk_json *json, const struct nk_health_node *nodes,
         if (nodes[i].described) {
             nk_json_name(json, "sync_us");
             nk_json_number(json, nodes[i].sync_us);
+            if (nodes[i].has_disk_free) {
+                nk_json_name(json, "disk_free_bytes");
+                nk_json_number(json, nodes[i].disk_free_bytes);
+            }
             nk_json_name(json, "degraded_reason");
             nk_json_text(json, nodes[i].trouble);
             nk_json_name(json, "corrupt_shards");

@@ -43,11 +43,15 @@ struct nk_health_node {
     /* One of "leader", "follower", "suspect" or "failed". */
     char role[16];
 
-    /* Whether the next three fields are valid. */
+    /* Whether the node has reported the following details. */
     bool described;
 
     /* The average latency of a log sync on the node. */
     uint32_t sync_us;
+
+    /* The free space of the data directory's file system. A 0.5.0 node does not report it. */
+    bool has_disk_free;
+    uint64_t disk_free_bytes;
 
     /* Why the node is degraded and should not lead shards, or an empty string. */
     char trouble[NK_HEALTH_DETAIL_BYTES];
@@ -66,6 +70,7 @@ struct nk_health_node {
     uint32_t replicas_not_following;
     uint32_t shards_at_risk;
     uint32_t links_down;
+    uint64_t lag_entries;
 
     /* Whether the node has a new store while shards may still depend on its previous one. */
     bool previous_store_needed;

@@ -249,7 +249,10 @@ static enum nk_err get_backup_status(struct request *request)
     };
     Norikv__V1__BackupStatus status = NORIKV__V1__BACKUP_STATUS__INIT;
     status.target = codes[backup_target_health(request->admin)];
-    status.deletion_suspended = admin_state(request->admin)->deletion_suspended;
+    const Norikv__Internal__V1__AdminState *state = admin_state(request->admin);
+    status.deletion_suspended = state->deletion_suspended;
+    status.last_backup_started_ms = state->good_backup_ms;
+    status.last_backup_bytes = state->good_backup_bytes;
     return respond(request, &status.base);
 }
 

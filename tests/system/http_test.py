@@ -215,6 +215,12 @@ class Semantics(HttpTest):
         self.assertNotIn(b"Content-Length: 0", head)
         self.assertEqual(body, b"")
 
+    def test_the_backup_status_of_a_cluster_without_backups_has_no_last_backup(self):
+        url = urllib.parse.urljoin(self.url(self.key()), "/meta/backup")
+        harness.wait_for(lambda: curl(url).status == 200, "the admin process to become active")
+        self.assertEqual(json.loads(curl(url).body),
+                         {"target": "healthy", "deletion_suspended": False})
+
     def test_conditional_headers_are_validated(self):
         self.expect_put(self.key(), b"1")
         for header in ("If-Match: 1.2", 'If-Match: "x"', 'If-Match: "1"', 'If-Match: "1.2.3"',

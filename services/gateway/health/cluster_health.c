@@ -371,6 +371,7 @@ static struct shard_health evaluate_shard(struct evaluation *evaluation, uint32_
             stopped |= (member_set)evaluation->stores[store].stopping << i;
             evaluation->health->stores[store].following += contains(group.following, i);
             evaluation->health->stores[store].not_following += !contains(group.following, i);
+            evaluation->health->stores[store].lag_entries += shard->members[i].lag_entries;
         }
     }
     struct group expanded = group;

@@ -84,6 +84,10 @@ struct store_health {
     uint32_t following;
     uint32_t not_following;
 
+    /* The total number of entries by which the store's replicas are behind their leaders. It is
+     * only informational, because health measures lag in time. */
+    uint64_t lag_entries;
+
     /* The number of shards that would be at risk if the store's node stopped as well. */
     uint32_t shards_at_risk;
 

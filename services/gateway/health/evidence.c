@@ -161,7 +161,8 @@ static void record_host(struct evidence *evidence, const char *node_id,
 static void track_progress(struct evidence_member *member, uint64_t last_index, uint64_t lag,
                            uint64_t reported_us)
 {
-    uint64_t match = last_index - nk_min_u64(lag, last_index);
+    member->lag_entries = nk_min_u64(lag, last_index);
+    uint64_t match = last_index - member->lag_entries;
     if (match >= member->target_index) {
         member->caught_up_us = lag == 0 ? reported_us : member->target_us;
         member->target_index = last_index;

@@ -53,6 +53,9 @@ struct evidence_member {
     /* A set of EVIDENCE_FLAG values. */
     uint8_t flags;
 
+    /* The number of the leader's entries that the member was not known to have persisted. */
+    uint64_t lag_entries;
+
     /* The member has persisted every entry that the leader had at this time. */
     uint64_t caught_up_us;
 

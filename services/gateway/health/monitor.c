@@ -181,6 +181,8 @@ static void update_nodes(struct health_monitor *monitor, const struct nk_cluster
         const struct nk_health_node *previous = find_node(monitor, nodes[i].id);
         if (previous != NULL && is_node_reachable(router, nodes[i].id)) {
             nodes[i].described = previous->described;
+            nodes[i].has_disk_free = previous->has_disk_free;
+            nodes[i].disk_free_bytes = previous->disk_free_bytes;
             nodes[i].sync_us = previous->sync_us;
             nodes[i].conditions = previous->conditions;
             memcpy(nodes[i].trouble, previous->trouble, sizeof previous->trouble);
@@ -275,6 +277,8 @@ static void record_positions(struct health_monitor *monitor, const char *node_id
     struct nk_health_node *node = find_node(monitor, node_id);
     if (node != NULL) {
         node->described = true;
+        node->has_disk_free = positions->report != NULL;
+        node->disk_free_bytes = positions->disk_free_bytes;
         node->sync_us = positions->sync_us;
         node->conditions = conditions_of(positions);
         (void)snprintf(node->trouble, sizeof node->trouble, "%s", positions->trouble);
@@ -405,6 +409,7 @@ static uint32_t publish_nodes(struct health_monitor *monitor, const struct clust
             node->replicas_not_following = store->not_following;
             node->shards_at_risk = store->shards_at_risk;
             node->links_down = store->links_down;
+            node->lag_entries = store->lag_entries;
             node->previous_store_needed = needs_previous_store(&monitor->evidence, record);
         }
     }

@@ -12,7 +12,8 @@
  *   HEAD   /kv/{key}   same as GET, without the body
  *   DELETE /kv/{key}   If-Match, Idempotency-Key
  *                      200, {"tombstoned":true,"version":{…}}; false if the key did not exist
- *   GET    /meta/cluster, /meta/targets   JSON
+ *   GET    /meta/cluster, /meta/targets, /meta/backup   JSON
+ *   GET    /           the status page
  *
  * {key} is the path after "/kv/", percent-decoded once. It may contain any bytes, including '/' and
  * "..". An ETag is the key's version as "term.index", and If-Match accepts exactly one ETag. Reads

@@ -4,7 +4,8 @@
 
 #include "common/base/alloc.h"
 #include "common/base/units.h"
-
+#include "common/service/json.h"
+#include "proto/norikv/v1/admin.pb-c.h"
 #include "services/gateway/http/call.h"
 
 /* These symbols are defined in status.S. */
@@ -70,11 +71,57 @@ static void respond_with_targets(struct page_call *call)
     respond_with_json(call, &body);
 }
 
+static const char *target_health_name(Norikv__V1__BackupStatus__TargetHealth health)
+{
+    switch (health) {
+    case NORIKV__V1__BACKUP_STATUS__TARGET_HEALTH__HEALTHY:
+        return "healthy";
+    case NORIKV__V1__BACKUP_STATUS__TARGET_HEALTH__FAILING:
+        return "failing";
+    case NORIKV__V1__BACKUP_STATUS__TARGET_HEALTH__HUNG:
+        return "hung";
+    default:
+        return "unknown";
+    }
+}
+
+static void respond_with_backup_status(struct page_call *call)
+{
+    struct nk_bytes packed = call->request.response;
+    Norikv__V1__BackupStatus *status =
+        norikv__v1__backup_status__unpack(NULL, packed.size, packed.data);
+    if (status == NULL) {
+        http_call_reject_response(call->gateway, call->exchange);
+        return;
+    }
+    struct nk_buf body = {0};
+    struct nk_json json;
+    nk_json_init(&json, &body);
+    nk_json_open(&json, '{');
+    nk_json_name(&json, "target");
+    nk_json_text(&json, target_health_name(status->target));
+    nk_json_name(&json, "deletion_suspended");
+    nk_json_bool(&json, status->deletion_suspended);
+    if (status->last_backup_started_ms != 0) {
+        nk_json_name(&json, "last_backup");
+        nk_json_open(&json, '{');
+        nk_json_name(&json, "started_ms");
+        nk_json_number(&json, status->last_backup_started_ms);
+        nk_json_name(&json, "bytes");
+        nk_json_number(&json, status->last_backup_bytes);
+        nk_json_close(&json, '}');
+    }
+    nk_json_close(&json, '}');
+    nk_buf_append_u8(&body, '\n');
+    norikv__v1__backup_status__free_unpacked(status, NULL);
+    respond_with_json(call, &body);
+}
+
 const struct http_page *http_page_find(const char *path)
 {
     static const struct http_page pages[] = {
         {"/", GATEWAY_OP_AUTHORIZE_VIEW, respond_with_status_page},
-
+        {"/meta/backup", GATEWAY_OP_GET_BACKUP_STATUS, respond_with_backup_status},
         {"/meta/cluster", GATEWAY_OP_AUTHORIZE_VIEW, respond_with_cluster_view},
         {"/meta/targets", GATEWAY_OP_NONE, respond_with_targets},
     };

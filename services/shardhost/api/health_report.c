@@ -230,6 +230,7 @@ static void send_positions(struct host *host, struct caller caller,
     positions.commit_index = as_u64(&committed, &positions.n_commit_index);
     positions.last_applied = as_u64(&applied, &positions.n_last_applied);
     positions.disk_full = host->disk.full;
+    positions.disk_free_bytes = host->disk.free_bytes;
     positions.disk_stalled = disk_stalled(&host->disk);
     positions.restoring = backup_ops_refuse_clients(host);
     positions.sync_us =

@@ -370,3 +370,21 @@ Test(health_monitor, a_disk_condition_degrades_the_cluster_until_no_shardhost_ha
     nk_cluster_free(&cluster);
     close_monitor(&fixture);
 }
+
+Test(health_monitor, reports_free_disk_space_and_the_total_lag_of_each_node)
+{
+    struct fixture fixture;
+    open_monitor(&fixture, 2);
+    struct nk_cluster *cluster = two_nodes();
+    update_routes(&fixture, cluster);
+    fixture.reports.stores[1] = (struct reports_store){.lag = 7, .disk_free_bytes = 4096};
+    poll(&fixture);
+    update_routes(&fixture, cluster);
+    expect_health(&fixture, "\"disk_free_bytes\":4096,", true);
+    expect_health(&fixture, "\"lag_entries\":0},{\"id\":\"n2\"", true);
+
+    /* Each of the four data shards and the system shard lags by 7 entries. */
+    expect_health(&fixture, "\"lag_entries\":35}]", true);
+    nk_cluster_free(&cluster);
+    close_monitor(&fixture);
+}

@@ -99,6 +99,7 @@ void reports_pack(const struct reports *reports, size_t store, uint64_t asked_us
     report.registry = (ProtobufCBinaryData){registry.size, registry.data};
     Norikv__Internal__V1__ShardPositions positions = NORIKV__INTERNAL__V1__SHARD_POSITIONS__INIT;
     positions.report = &report;
+    positions.disk_free_bytes = reports->stores[store].disk_free_bytes;
     nk_pack(&positions.base, out);
     nk_buf_deinit(&registry);
 }

@@ -12,6 +12,7 @@ struct reports_store {
     bool silent;
     uint32_t conditions;
     bool shard0_corrupt;
+    uint64_t disk_free_bytes;
 
     /* Whether leaders have stopped replicating to the store, and how far it is behind. */
     bool detached;
