@@ -36,6 +36,7 @@ def setUpModule():
 
 class Page(members.Cluster):
     def setUp(self):
+        self.FLAGS = ("--set", f"backup.target={harness.make_directory('page-backups')}")
         super().setUp()
         options = webdriver.ChromeOptions()
         options.binary_location = shutil.which("chromium")
@@ -53,7 +54,7 @@ class Page(members.Cluster):
         return self.browser.find_element("id", name).text
 
     def shows(self, name, words):
-        harness.wait_for(lambda: words in self.text(name), f"#{name} to say {words}")
+        harness.wait_for(lambda: words in self.text(name), f"#{name} to contain {words}")
 
     def picture(self, name):
         if PICTURES:
@@ -64,13 +65,13 @@ class Page(members.Cluster):
         return self.text("rate") not in ("–", "0.0")
 
     def expect_narrow_and_dark(self):
-        colour = "return getComputedStyle(document.body).backgroundColor"
-        light = self.browser.execute_script(colour)
+        color = "return getComputedStyle(document.body).backgroundColor"
+        light = self.browser.execute_script(color)
         self.browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {
             "features": [{"name": "prefers-color-scheme", "value": "dark"}]})
         self.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", {
             "width": 360, "height": 1100, "deviceScaleFactor": 1, "mobile": True})
-        self.assertNotEqual(self.browser.execute_script(colour), light)
+        self.assertNotEqual(self.browser.execute_script(color), light)
         self.assertEqual(self.browser.execute_script("return document.body.scrollWidth"), 360)
 
     def test_shows_node_failure_and_recovery(self):
@@ -85,13 +86,13 @@ class Page(members.Cluster):
         self.nodes[2].kill()
         harness.wait_for(lambda: self.text("state") != "healthy", "another state")
         noticed = time.monotonic()
-        self.shows("todo", "n2")
+        self.shows("problems", "n2")
         print(f"the state changed after {noticed - killed:.1f} s, "
               f"the node was named after {time.monotonic() - killed:.1f} s")
         # Check the timing only in manual runs, which use an otherwise idle machine.
         if PICTURES:
             self.assertLess(time.monotonic() - killed, 2)
-        self.shows("todo", "n2 is down")
+        self.shows("problems", "n2 is down")
         self.picture("after")
         self.expect_narrow_and_dark()
         self.picture("narrow")
@@ -106,13 +107,13 @@ class Page(members.Cluster):
         self.addCleanup(node.kill)
         token = keys.user(node, "add", "watcher")
         self.browser.get(f"http://{node.http_address()}/")
-        self.shows("open", "Callers without credentials may do everything")
+        self.shows("security", "Clients without credentials have full access")
         self.picture("open")
         keys.user(node, "remove", "anonymous")
         self.browser.get(f"http://any:{token}@{node.http_address()}/")
         self.shows("state", "healthy")
-        self.shows("open", "not encrypted")
-        self.assertNotIn("credentials", self.text("open"))
+        self.shows("security", "not encrypted")
+        self.assertNotIn("credentials", self.text("security"))
 
 
 if __name__ == "__main__":
