@@ -2,7 +2,7 @@ cmake_minimum_required(VERSION 3.25)
 project(norikv VERSION 0.7.0 LANGUAGES C ASM)
 
 option(NK_INVARIANTS "check expensive invariants (NK_INVARIANT)" OFF)
-option(NK_INJECT_BUGS "let norikv-sim switch on the bugs of common/base/injected_bug.h" OFF)
+option(NK_INJECT_BUGS "let norikv-sim enable the bugs in common/base/injected_bug.h" OFF)
 option(NK_FUZZ "build the fuzz targets with libFuzzer instead of the replay main" OFF)
 set(NK_SANITIZE "" CACHE STRING "value of -fsanitize=, empty for none")
 
@@ -34,23 +34,23 @@ if(NK_SANITIZE)
 endif()
 include_directories(${PROJECT_SOURCE_DIR})
 
-# The floors of the libraries (README.md, "Floors").  A library names its floor and the libraries of
-# ours that it uses; a dependency on the same floor or a higher one stops the configuration.  PURE
-# libraries are checked by tests/tidy: no symbol but memory functions, no writable data.
+# Declares a library, its layer and the project libraries that it uses. Configuration fails if a
+# dependency is in the same layer or a higher one. tests/tidy checks that a PURE library has no
+# writable data and uses no external symbol other than the memory functions.
 #
-#   nk_library(raft FLOOR 2 PURE SOURCES node.c step.c DEPS nk_base SYSTEM lz4)
+#   nk_library(raft LAYER 2 PURE SOURCES node.c step.c DEPS nk_base SYSTEM lz4)
 set_property(GLOBAL PROPERTY NK_LIBRARIES "")
 function(nk_library name)
-  cmake_parse_arguments(L "PURE;INTERFACE" "FLOOR" "SOURCES;DEPS;SYSTEM" ${ARGN})
-  if(L_UNPARSED_ARGUMENTS OR NOT DEFINED L_FLOOR)
-    message(FATAL_ERROR "nk_library(${name}): FLOOR is missing or unknown words: ${L_UNPARSED_ARGUMENTS}")
+  cmake_parse_arguments(L "PURE;INTERFACE" "LAYER" "SOURCES;DEPS;SYSTEM" ${ARGN})
+  if(L_UNPARSED_ARGUMENTS OR NOT DEFINED L_LAYER)
+    message(FATAL_ERROR "nk_library(${name}): LAYER is missing or an argument is unknown: ${L_UNPARSED_ARGUMENTS}")
   endif()
   foreach(dep ${L_DEPS})
-    get_property(dep_floor GLOBAL PROPERTY NK_FLOOR_${dep})
-    if(NOT DEFINED dep_floor)
+    get_property(dep_layer GLOBAL PROPERTY NK_LAYER_${dep})
+    if(NOT DEFINED dep_layer)
       message(FATAL_ERROR "nk_library(${name}): ${dep} is not declared yet")
-    elseif(NOT dep_floor LESS L_FLOOR)
-      message(FATAL_ERROR "nk_library(${name}): floor ${L_FLOOR} may not use ${dep} of floor ${dep_floor}")
+    elseif(NOT dep_layer LESS L_LAYER)
+      message(FATAL_ERROR "nk_library(${name}): layer ${L_LAYER} may not use ${dep} of layer ${dep_layer}")
     endif()
     get_property(dep_pure GLOBAL PROPERTY NK_PURE_${dep})
     if(L_PURE AND NOT dep_pure)
@@ -65,12 +65,12 @@ function(nk_library name)
     add_library(${name} STATIC ${L_SOURCES})
     target_link_libraries(${name} PUBLIC ${L_DEPS} PRIVATE ${L_SYSTEM})
   endif()
-  set_property(GLOBAL PROPERTY NK_FLOOR_${name} ${L_FLOOR})
+  set_property(GLOBAL PROPERTY NK_LAYER_${name} ${L_LAYER})
   set_property(GLOBAL PROPERTY NK_PURE_${name} ${L_PURE})
   set_property(GLOBAL APPEND PROPERTY NK_LIBRARIES ${name})
   file(RELATIVE_PATH dir ${PROJECT_SOURCE_DIR} ${CMAKE_CURRENT_SOURCE_DIR})
-  set_property(GLOBAL APPEND_STRING PROPERTY NK_FLOOR_TABLE
-    "${name}|${L_FLOOR}|${L_PURE}|${L_INTERFACE}|${dir}|${L_DEPS}\n")
+  set_property(GLOBAL APPEND_STRING PROPERTY NK_LAYER_TABLE
+    "${name}|${L_LAYER}|${L_PURE}|${L_INTERFACE}|${dir}|${L_DEPS}\n")
 endfunction()
 
 # Declares the subdirectories of a role as layers, from the top down. Building `target` fails if a
@@ -89,7 +89,7 @@ function(nk_layers target)
   add_dependencies(${target} ${target}_layers)
 endfunction()
 
-# A program of floor 6.  OWN_ASSERT: it defines nk_assert_fail itself.
+# Declares an executable. Pass OWN_ASSERT if the executable defines nk_assert_fail itself.
 function(nk_program name)
   cmake_parse_arguments(P "OWN_ASSERT" "" "SOURCES;DEPS;SYSTEM" ${ARGN})
   add_executable(${name} ${P_SOURCES})
@@ -102,16 +102,18 @@ function(nk_program name)
 endfunction()
 
 enable_testing()
-add_subdirectory(common) # with proto, which stands between its floors
+# common/ also adds proto/, because proto/ lies between two of its layers.
+add_subdirectory(common)
 add_subdirectory(services)
-if(EXISTS ${PROJECT_SOURCE_DIR}/tests) # images are built without them
+# Container images are built without the tests.
+if(EXISTS ${PROJECT_SOURCE_DIR}/tests)
   add_subdirectory(tests)
 endif()
 add_subdirectory(deploy)
 
-# What tests/tidy reads: one line a library, name|floor|pure|interface|directory|dependencies, and one
-# line a program, name|directory|sources|dependencies.
-get_property(floor_table GLOBAL PROPERTY NK_FLOOR_TABLE)
-file(GENERATE OUTPUT ${PROJECT_BINARY_DIR}/floors.txt CONTENT "${floor_table}")
+# tests/tidy reads these files. Each library is a line "name|layer|pure|interface|directory|deps",
+# and each program is a line "name|directory|sources|deps".
+get_property(layer_table GLOBAL PROPERTY NK_LAYER_TABLE)
+file(GENERATE OUTPUT ${PROJECT_BINARY_DIR}/layers.txt CONTENT "${layer_table}")
 get_property(program_table GLOBAL PROPERTY NK_PROGRAM_TABLE)
 file(GENERATE OUTPUT ${PROJECT_BINARY_DIR}/programs.txt CONTENT "${program_table}")

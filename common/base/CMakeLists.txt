@@ -3,4 +3,4 @@ set(sources alloc.c arena.c buf.c codec.c crc32c.c endpoint.c err.c hash.c heap.
 if(NK_INJECT_BUGS)
   list(APPEND sources injected_bug.c)
 endif()
-nk_library(nk_base FLOOR 0 PURE SOURCES ${sources})
+nk_library(nk_base LAYER 0 PURE SOURCES ${sources})

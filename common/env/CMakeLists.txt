@@ -1,1 +1,1 @@
-nk_library(nk_env FLOOR 1 INTERFACE DEPS nk_base)
+nk_library(nk_env LAYER 1 INTERFACE DEPS nk_base)

@@ -1,3 +1,3 @@
-nk_library(nk_observe FLOOR 2
+nk_library(nk_observe LAYER 2
   SOURCES accept.c merge.c process.c registry.c render.c
   DEPS nk_base nk_env)

@@ -1,5 +1,5 @@
 add_subdirectory(backup/archive)
-nk_library(admin FLOOR 4
+nk_library(admin LAYER 4
   SOURCES admin.c api.c
     backup/create.c backup/cron.c backup/gc.c backup/locations.c backup/manager.c
     backup/ownership.c backup/pace.c backup/queue_hooks.c backup/restore.c backup/retention.c

@@ -1,4 +1,4 @@
-nk_library(gateway FLOOR 4
+nk_library(gateway LAYER 4
   SOURCES gateway.c metrics.c
     api/admin_proxy.c api/cluster_watch.c api/ok_to_stop.c
     health/cluster_health.c health/evidence.c health/health_events.c health/monitor.c

@@ -7,7 +7,7 @@ add_subdirectory(lsm/inspect)
 add_subdirectory(kv)
 add_subdirectory(cluster/bootstrap/discovery)
 
-nk_library(shardhost FLOOR 4
+nk_library(shardhost LAYER 4
   SOURCES
     inspect.c shardhost.c
     role/housekeeping.c role/shutdown.c

@@ -8,12 +8,12 @@ import textwrap
 import unittest
 
 import files
-import floors
+import layers
 import settings
 import symbols
 from tree import Tree
 
-FLOORS = """\
+LAYERS = """\
 nk_base|0|TRUE|FALSE|common/base|
 engine|2|TRUE|FALSE|services/role/engine|nk_base
 other|2|FALSE|FALSE|services/role/other|nk_base
@@ -25,7 +25,7 @@ PROGRAMS = "role-main|services/role|main.c|role\n"
 HEALTHY = {
     "README.md": "# House\n\n[the engine](services/role/engine/README.md#how-it-works)\n",
     "CMakeLists.txt": "project(house C)\n",
-    "common/base/CMakeLists.txt": "nk_library(nk_base FLOOR 0 PURE SOURCES base.c)\n",
+    "common/base/CMakeLists.txt": "nk_library(nk_base LAYER 0 PURE SOURCES base.c)\n",
     "common/base/base.h": "#pragma once\n\nint nk_base(void);\n",
     "common/base/base.c": """\
         #include "common/base/base.h"
@@ -37,7 +37,7 @@ HEALTHY = {
         """,
     "services/role/engine/README.md": "# Engine\n\n## How it works\n",
     "services/role/engine/CMakeLists.txt":
-        "nk_library(engine FLOOR 2 PURE SOURCES engine.c DEPS nk_base) # the heart\n",
+        "nk_library(engine LAYER 2 PURE SOURCES engine.c DEPS nk_base) # the heart\n",
     "services/role/engine/engine.h": "#pragma once\n\nint engine_run(int number);\n",
     "services/role/engine/private.h": "#pragma once\n",
     "services/role/engine/engine.c": """\
@@ -58,7 +58,7 @@ HEALTHY = {
         """,
     "services/role/other/other.h": "#pragma once\n",
     "services/role/CMakeLists.txt": """\
-        nk_library(role FLOOR 4 SOURCES role.c DEPS engine nk_base)
+        nk_library(role LAYER 4 SOURCES role.c DEPS engine nk_base)
         nk_program(role-main SOURCES main.c DEPS role)
         """,
     "services/role/role.h": "#pragma once\n\nint role_run(void);\n",
@@ -97,7 +97,7 @@ class House:
         self.build = os.path.join(directory, "build")
         for file, text in HEALTHY.items():
             self.write(file, text)
-        self._write(os.path.join(self.build, "floors.txt"), FLOORS)
+        self._write(os.path.join(self.build, "layers.txt"), LAYERS)
         self._write(os.path.join(self.build, "programs.txt"), PROGRAMS)
         self._write(os.path.join(self.build, "CMakeCache.txt"), "NK_SANITIZE:STRING=\n")
 
@@ -163,82 +163,82 @@ class TidyTest(unittest.TestCase):
             self.assertIn(piece, problems[0])
 
 
-class Floors(TidyTest):
+class Layers(TidyTest):
     def test_valid_tree_passes(self):
-        self.expect(floors.check)
+        self.expect(layers.check)
 
     def test_an_upward_include_is_found(self):
         self.house.append("services/role/engine/engine.c", '#include "services/role/role.h"\n')
-        self.expect(floors.check, "engine/engine.c", "does not declare role", "floor 2 to floor 4")
+        self.expect(layers.check, "engine/engine.c", "does not declare role", "layer 2 to layer 4")
 
     def test_an_upward_include_in_a_header_is_found(self):
         self.house.append("common/base/base.h", '  #  include "services/role/engine/engine.h"\n')
-        self.expect(floors.check, "common/base/base.h", "does not declare engine")
+        self.expect(layers.check, "common/base/base.h", "does not declare engine")
 
     def test_an_undeclared_dependency_is_found(self):
         self.house.append("services/role/role.c", '#include "services/role/other/other.h"\n')
-        self.expect(floors.check, "role.c", "does not declare other")
+        self.expect(layers.check, "role.c", "does not declare other")
 
     def test_a_private_header_is_found(self):
         self.house.append("services/role/role.c", '#include "services/role/engine/private.h"\n')
-        self.expect(floors.check, "private to its directory")
+        self.expect(layers.check, "private to its directory")
 
     def test_programs_are_checked(self):
         self.house.append("services/role/main.c", '#include "services/role/engine/engine.h"\n')
-        self.expect(floors.check, "role-main does not declare engine")
+        self.expect(layers.check, "role-main does not declare engine")
 
     def test_programs_declared_in_another_directory_are_checked(self):
         source = os.path.join(self.house.source, "services/role/main.c")
         self.house.write("services/role/CMakeLists.txt",
-                         "nk_library(role FLOOR 4 SOURCES role.c DEPS engine nk_base)\n")
+                         "nk_library(role LAYER 4 SOURCES role.c DEPS engine nk_base)\n")
         for word in ("role/main.c", source):
             with self.subTest(word):
                 self.house._write(os.path.join(self.house.build, "programs.txt"),
                                   f"role-main|services|{word}|role\n")
-                self.expect(floors.check)
+                self.expect(layers.check)
         self.house.append("services/role/main.c", '#include "services/role/engine/engine.h"\n')
-        self.expect(floors.check, "role-main does not declare engine")
+        self.expect(layers.check, "role-main does not declare engine")
 
     def test_library_source_reused_by_a_program_is_checked_as_library_code(self):
         self.house._write(os.path.join(self.house.build, "programs.txt"),
                           PROGRAMS + "broken|tests/sim|../../services/role/role.c|role;other\n")
         self.house.append("services/role/role.c", '#include "services/role/other/other.h"\n')
-        self.expect(floors.check, "role does not declare other")
+        self.expect(layers.check, "role does not declare other")
 
     def test_nested_library_may_include_private_headers_of_its_parent(self):
-        self.house._write(os.path.join(self.house.build, "floors.txt"),
-                          FLOORS + "front|5|FALSE|FALSE|services/role/front|role\n")
+        self.house._write(os.path.join(self.house.build, "layers.txt"),
+                          LAYERS + "front|5|FALSE|FALSE|services/role/front|role\n")
         self.house.write("services/role/status.h", "#pragma once\n")
         self.house.write("services/role/front/front.c", '#include "services/role/status.h"\n')
-        self.expect(floors.check)
+        self.expect(layers.check)
         self.house.append("services/role/engine/engine.c", '#include "services/role/status.h"\n')
-        self.expect(floors.check, "engine does not declare role")
+        self.expect(layers.check, "engine does not declare role")
 
     def test_generated_headers_are_accepted(self):
         self.house.append("services/role/role.c", '#include "made/role.pb-c.h"\n')
-        self.expect(floors.check, "no such file")
+        self.expect(layers.check, "no such file")
         self.house._write(os.path.join(self.house.build, "services/role/made/role.pb-c.h"), "")
-        self.expect(floors.check)
+        self.expect(layers.check)
 
     def test_unqualified_include_from_another_directory_is_found(self):
         self.house.append("services/role/role.c", '#include "engine.h"\n')
-        self.expect(floors.check, "not in this directory")
+        self.expect(layers.check, "not in this directory")
 
     def test_a_missing_header_is_found(self):
         self.house.append("services/role/role.c", '#include "services/role/gone.h"\n')
-        self.expect(floors.check, "no such file")
+        self.expect(layers.check, "no such file")
 
     def test_production_code_may_not_include_test_headers(self):
         self.house.write("tests/sim/fs.h", "#pragma once\n")
         self.house.append("services/role/role.c", '#include "tests/sim/fs.h"\n')
-        self.expect(floors.check, "tests are used by tests only")
+        self.expect(layers.check, "tests are used by tests only")
 
     def test_unit_tests_see_private_headers_and_the_simulator_does_not(self):
         private = '#include "services/role/engine/private.h"\n'
         self.house.write("tests/unit/engine/engine_test.c", private)
-        self.expect(floors.check)
+        self.expect(layers.check)
         self.house.write("tests/sim/world.c", private)
-        self.expect(floors.check, "tests/sim/world.c", "private to its directory")
+        self.expect(layers.check, "tests/sim/world.c", "private to its directory")
 
 
 class Homes(TidyTest):
@@ -314,7 +314,7 @@ class Purity(TidyTest):
         self.expect(symbols.check_purity, "needs role_run")
 
 
-class Layers(unittest.TestCase):
+class Cycles(unittest.TestCase):
     @staticmethod
     def circle(*calls):
         """Returns the files in cycles, given `calls` as (caller, callee) pairs. Each file defines

@@ -7,16 +7,16 @@ Prints one line per problem, and exits with status 1 if any problem was found.""
 import sys
 
 import files
-import floors
+import layers
 import settings
 import symbols
 from tree import Tree
 
 CHECKS = {
-    "floors": (floors.check,),
+    "layers": (layers.check,),
     "homes": (symbols.check_homes,),
     "purity": (symbols.check_purity,),
-    "layers": (symbols.check_layers,),
+    "cycles": (symbols.check_cycles,),
     "simulator": (symbols.check_simulator,),
     "settings": (settings.check,),
     "links": (files.check_links,),

@@ -1,5 +1,5 @@
 """The model of the project that all checks share. It contains the source files, the libraries in
-floors.txt, the programs in programs.txt and the sources named in CMakeLists.txt files."""
+layers.txt, the programs in programs.txt and the sources named in CMakeLists.txt files."""
 
 import os
 import re
@@ -12,7 +12,7 @@ SKIPPED_DIRECTORIES = {".git", "__pycache__", "corpus", "golden"}
 @dataclass(frozen=True)
 class Library:
     name: str
-    floor: int
+    layer: int
     pure: bool
     # True for a header-only library, which has no archive.
     interface: bool
@@ -35,7 +35,7 @@ class Tree:
         self.source = os.path.realpath(source)
         self.build = os.path.realpath(build)
         self.files = self._list_files()
-        self.libraries = self._read_floors()
+        self.libraries = self._read_layers()
         # All .c and .S files that are named in a CMakeLists.txt.
         self.named_sources = set()
         # Maps each source file that is not part of a library to its program.
@@ -87,12 +87,12 @@ class Tree:
                 found.append(os.path.relpath(os.path.join(directory, name), self.source))
         return found
 
-    def _read_floors(self):
+    def _read_layers(self):
         libraries = {}
-        with open(os.path.join(self.build, "floors.txt"), encoding="utf-8") as table:
+        with open(os.path.join(self.build, "layers.txt"), encoding="utf-8") as table:
             for line in table.read().split():
-                name, floor, pure, interface, directory, dependencies = line.split("|")
-                libraries[name] = Library(name, int(floor), pure == "TRUE", interface == "TRUE",
+                name, layer, pure, interface, directory, dependencies = line.split("|")
+                libraries[name] = Library(name, int(layer), pure == "TRUE", interface == "TRUE",
                                           directory, tuple(filter(None, dependencies.split(";"))))
         return libraries
 

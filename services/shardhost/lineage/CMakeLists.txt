@@ -1,1 +1,1 @@
-nk_library(lineage FLOOR 2 PURE SOURCES history.c lineage.c DEPS nk_base)
+nk_library(lineage LAYER 2 PURE SOURCES history.c lineage.c DEPS nk_base)

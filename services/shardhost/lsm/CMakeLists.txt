@@ -1,4 +1,4 @@
-nk_library(lsm FLOOR 2
+nk_library(lsm LAYER 2
   SOURCES block.c block_builder.c cache.c checkpoint.c chunk.c compact.c compactions.c compress.c copy.c
     describe.c directory.c engine.c fault.c files.c filter.c flush.c ingest.c iter.c job.c key.c
     manifest.c manifest_state.c memtable.c merge.c names.c open.c pick.c read.c reclaim.c recover.c

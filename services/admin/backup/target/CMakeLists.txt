@@ -1,4 +1,4 @@
-nk_library(admin_target FLOOR 5
+nk_library(admin_target LAYER 5
   SOURCES s3.c target.c
   DEPS archive nk_secret nk_config nk_env nk_base
   SYSTEM curl expat)

@@ -1,1 +1,1 @@
-nk_library(discovery FLOOR 2 PURE SOURCES discovery.c DEPS nk_base)
+nk_library(discovery LAYER 2 PURE SOURCES discovery.c DEPS nk_base)

@@ -61,8 +61,8 @@ def _judge_dependency(tree, file, target, home):
         if user is None:
             return f"{file} belongs to no library or program"
         if home.name not in user.dependencies:
-            floors = f" (floor {library.floor} to floor {home.floor})" if library else ""
-            return f"{user.name} does not declare {home.name}{floors}"
+            layers = f" (layer {library.layer} to layer {home.layer})" if library else ""
+            return f"{user.name} does not declare {home.name}{layers}"
     named = f"{home.directory}/{os.path.basename(home.directory)}.h"
     inside = os.path.dirname(file).startswith(home.directory + "/")
     if home.directory not in OPEN_DIRECTORIES and not inside and target != named:
