@@ -11,7 +11,7 @@
 #include <stdlib.h>
 
 #include "common/base/alloc.h"
-#include "common/service/bus.h"
+#include "common/cluster/bus.h"
 #include "common/base/hash.h"
 #include "services/admin/backup/locations.h"
 #include "services/admin/jobs/queue.h"

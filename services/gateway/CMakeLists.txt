@@ -1,4 +1,4 @@
-nk_library(gateway LAYER 4
+nk_library(gateway LAYER 5
   SOURCES gateway.c metrics.c
     api/admin_proxy.c api/cluster_watch.c api/ok_to_stop.c
     health/cluster_health.c health/evidence.c health/health_events.c health/monitor.c
@@ -7,7 +7,7 @@ nk_library(gateway LAYER 4
     auth/authorizer.c auth/users.c auth/wait_queue.c
     request/operations.c request/status.c request/utf8.c request/wire.c
     request/validation.c
-  DEPS nk_secret nk_service nk_proto nk_config nk_observe nk_env nk_base)
+  DEPS nk_secret nk_cluster nk_service nk_proto nk_config nk_observe nk_env nk_base)
 add_subdirectory(grpc)
 add_subdirectory(http)
 add_subdirectory(node_metrics)

@@ -15,7 +15,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/service/bus.h"
+#include "common/cluster/bus.h"
 #include "common/service/meta_writer.h"
 #include "common/service/published.h"
 #include "common/service/refusal.h"

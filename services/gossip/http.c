@@ -1,5 +1,5 @@
 /* Serves /meta/cluster and /meta/targets from the pages that the event loop has rendered. */
-#include "common/service/cluster.h"
+#include "common/cluster/cluster.h"
 
 #include "gossip.h"
 

@@ -1,7 +1,7 @@
 #include "membership.h"
 
 #include "common/base/alloc.h"
-#include "common/service/bus.h"
+#include "common/cluster/bus.h"
 #include "common/service/refusal.h"
 #include "proto/locate.h"
 

@@ -13,7 +13,7 @@
  * cluster. */
 
 #include "common/base/map.h"
-#include "common/service/cluster.h"
+#include "common/cluster/cluster.h"
 
 #define GOSSIP_LEASE_MS        ((uint32_t)3000)
 

@@ -21,7 +21,7 @@
  *
  * All functions must be called on the event loop thread, with times from the monotonic clock. */
 
-#include "common/service/cluster.h"
+#include "common/cluster/cluster.h"
 #include "common/service/service.h"
 
 struct gossip_resolver;

@@ -7,7 +7,7 @@ add_subdirectory(lsm/inspect)
 add_subdirectory(kv)
 add_subdirectory(cluster/bootstrap/discovery)
 
-nk_library(shardhost LAYER 4
+nk_library(shardhost LAYER 5
   SOURCES
     inspect.c shardhost.c
     role/housekeeping.c role/shutdown.c
@@ -30,7 +30,7 @@ nk_library(shardhost LAYER 4
     store/bootstrap_record.c store/condition.c store/disk.c store/disk_stall.c
       store/group_commit.c store/identity.c store/meta_value.c store/replica_ids.c
     metrics/metrics.c
-  DEPS kv lsm raft lineage liveness discovery placement raftlog nk_service nk_proto nk_config nk_observe
+  DEPS kv lsm raft lineage liveness discovery placement raftlog nk_cluster nk_service nk_proto nk_config nk_observe
        nk_env nk_base)
 
 nk_layers(shardhost . role api cluster maintenance lifecycle catchup replica membership host

@@ -10,7 +10,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/hash.h"
-#include "common/service/bus.h"
+#include "common/cluster/bus.h"
 #include "common/service/refusal.h"
 #include "services/shardhost/replica/apply.h"
 #include "services/shardhost/api/backup_ops.h"

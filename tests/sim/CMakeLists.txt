@@ -3,7 +3,7 @@ add_subdirectory(raft)
 add_library(sim_fs STATIC env/fs.c env/fs_data.c env/fs_names.c)
 target_link_libraries(sim_fs PUBLIC nk_base nk_env)
 add_library(sim_env STATIC env/env.c env/in_process_cluster.c)
-target_link_libraries(sim_env PUBLIC nk_base nk_env nk_service nk_observe nk_config sim_fs)
+target_link_libraries(sim_env PUBLIC nk_base nk_env nk_cluster nk_service nk_observe nk_config sim_fs)
 if(NK_FUZZ OR NOT TARGET shardhost OR NOT TARGET gateway OR NOT TARGET gossip OR NOT TARGET admin)
   return()
 endif()
@@ -21,7 +21,7 @@ set(sim_sources
   raft/directed.c raft/leader_races.c raft/run.c raft/single_fault.c shardhost/clients.c
   shardhost/disk_faults.c shardhost/faults.c shardhost/invariants.c shardhost/run.c
   shardhost/setup.c)
-set(sim_deps gateway shardhost gossip admin archive nk_service nk_proto nk_config nk_observe sim_env sim_consensus)
+set(sim_deps gateway shardhost gossip admin archive nk_cluster nk_service nk_proto nk_config nk_observe sim_env sim_consensus)
 
 nk_program(norikv-sim OWN_ASSERT SOURCES ${sim_sources} DEPS ${sim_deps})
 

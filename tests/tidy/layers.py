@@ -11,7 +11,7 @@ simulator, which must use the public interfaces like any other program."""
 import os
 import re
 
-OPEN_DIRECTORIES = {"common/base", "common/env", "common/service", "proto"}
+OPEN_DIRECTORIES = {"common/base", "common/cluster", "common/env", "common/service", "proto"}
 FREE_TESTS = ("tests/unit/", "tests/fuzz/", "tests/script/", "tests/stress/", "tests/bench/")
 
 INCLUDE = re.compile(r'^[ \t]*#[ \t]*include[ \t]+"([^"]+)"', re.MULTILINE)

@@ -208,7 +208,7 @@ def files_in_circles(archive_symbols):
         calls = kept
 
 
-def check_layers(tree):
+def check_cycles(tree):
     problems = []
     for library in tree.libraries.values():
         if library.interface or library.name in NOT_LAYERED:

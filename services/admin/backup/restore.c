@@ -17,7 +17,7 @@
 #include "common/base/alloc.h"
 #include "common/base/hash.h"
 #include "common/base/injected_bug.h"
-#include "common/service/users.h"
+#include "common/cluster/users.h"
 #include "services/admin/backup/verify.h"
 #include "services/admin/backup/schedules.h"
 #include "services/admin/state/users.h"

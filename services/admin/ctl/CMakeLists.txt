@@ -5,6 +5,6 @@ nk_program(norikvctl
     commands/backup.c commands/delete.c commands/get.c commands/inspect.c commands/nodes.c
     commands/ok_to_stop.c commands/operations.c commands/put.c commands/remove.c commands/restore.c
     commands/schedule.c commands/shards.c commands/status.c commands/transfer.c commands/user.c
-  DEPS ctl_health_page lsm_inspect raftlog nk_env_posix nk_secret nk_service nk_proto nk_config nk_env nk_base
+  DEPS ctl_health_page lsm_inspect raftlog nk_env_posix nk_secret nk_cluster nk_service nk_proto nk_config nk_env nk_base
   SYSTEM grpc gpr curl)
 install(TARGETS norikvctl)

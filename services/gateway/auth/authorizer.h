@@ -10,7 +10,7 @@
  *
  * Functions must be called on the event loop thread unless they are marked as thread-safe. */
 
-#include "common/service/calls.h"
+#include "common/cluster/calls.h"
 
 #include "services/gateway/request/request.h"
 

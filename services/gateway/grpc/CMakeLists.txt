@@ -31,7 +31,7 @@ add_custom_command(
 set_source_files_properties(descriptors.S PROPERTIES
   COMPILE_DEFINITIONS DESCRIPTOR_SET="${descriptors}" OBJECT_DEPENDS ${descriptors})
 
-nk_library(gateway_grpc LAYER 5
+nk_library(gateway_grpc LAYER 6
   SOURCES batch.c bind.c cluster_watch.c credentials.c descriptors.S descriptors.c health.c
     incoming.c reflection.c server.c stream.c unary.c unregistered.c
     compat/accept.c compat/connections.c compat/frames.c compat/hooks.c compat/log.c

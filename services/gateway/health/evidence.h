@@ -8,7 +8,7 @@
  * never older than its timestamp. A time of 0 means that there is no evidence. Callers may read
  * the structs, but only these functions modify them. */
 
-#include "common/service/cluster_registry.h"
+#include "common/cluster/cluster_registry.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 
 /* The largest number of members of a group, including both halves of a joint configuration. */

@@ -1,7 +1,7 @@
 #include "services/gateway/request/validation.h"
 
 #include "common/base/limits.h"
-#include "common/service/cluster.h"
+#include "common/cluster/cluster.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/meta.pb-c.h"
 #include "services/gateway/request/utf8.h"

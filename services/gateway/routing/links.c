@@ -4,7 +4,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/limits.h"
-#include "common/service/relay.h"
+#include "common/cluster/relay.h"
 #include "proto/frame.h"
 
 /* The maximum number of requests, and of canceled IDs, in one frame. Requests normally reach

@@ -2,7 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
-#include "common/service/relay.h"
+#include "common/cluster/relay.h"
 
 /* An attempt sets up two connections, one after the other. */
 #define ATTEMPT_ROUND_TRIPS 16

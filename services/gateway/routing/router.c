@@ -5,8 +5,8 @@
 #include "common/base/codec.h"
 #include "common/base/hash.h"
 #include "common/base/limits.h"
-#include "common/service/cluster_registry.h"
-#include "common/service/relay.h"
+#include "common/cluster/cluster_registry.h"
+#include "common/cluster/relay.h"
 
 static void remove_unlisted_nodes(struct gateway_router *router, const struct nk_cluster *cluster);
 static void update_node(struct gateway_router *router, const struct nk_cluster *cluster,

@@ -5,7 +5,7 @@
  * functions must be called on the event loop thread. */
 
 #include "common/base/map.h"
-#include "common/service/cluster.h"
+#include "common/cluster/cluster.h"
 
 #define GATEWAY_NODE_NONE UINT32_MAX
 #define GATEWAY_ROLE      "gateway"

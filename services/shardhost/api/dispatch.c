@@ -5,7 +5,7 @@
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
 #include "common/base/limits.h"
-#include "common/service/bus.h"
+#include "common/cluster/bus.h"
 #include "proto/frame.h"
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/membership/fencing.h"

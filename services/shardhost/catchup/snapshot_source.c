@@ -14,7 +14,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/service/bus.h"
+#include "common/cluster/bus.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/catchup/snapshot_budget.h"

@@ -10,7 +10,7 @@
  *
  * All functions must be called on the event loop thread. */
 
-#include "common/service/cluster_registry.h"
+#include "common/cluster/cluster_registry.h"
 #include "proto/norikv/internal/v1/membership.pb-c.h"
 
 struct host;

@@ -9,7 +9,7 @@
  * overwrite a newer registry. A change takes effect only when it has been applied and read back.
  * All functions must be called on the event loop thread. */
 
-#include "common/service/cluster_registry.h"
+#include "common/cluster/cluster_registry.h"
 #include "services/shardhost/cluster/survey.h"
 
 void registry_leader_open(struct host *host);

@@ -3,7 +3,7 @@
 /* Builds the first version of the cluster registry, either for a new cluster or at the end of an
  * upgrade from 0.5. Only the leader of the system shard does this (registry_leader.h). */
 
-#include "common/service/cluster_registry.h"
+#include "common/cluster/cluster_registry.h"
 #include "services/shardhost/kv/kv.h"
 
 struct host;

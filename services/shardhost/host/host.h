@@ -5,7 +5,7 @@
  * to the event loop thread. */
 
 #include "common/base/prng.h"
-#include "common/service/member.h"
+#include "common/cluster/member.h"
 #include "services/shardhost/store/group_commit.h"
 #include "services/shardhost/store/identity.h"
 #include "services/shardhost/store/meta_value.h"

@@ -4,7 +4,7 @@
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
 #include "common/base/limits.h"
-#include "common/service/bus.h"
+#include "common/cluster/bus.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/transport/peer_link.h"

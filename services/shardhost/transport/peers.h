@@ -10,7 +10,7 @@
  * Incoming events are consumed one at a time with peers_next, because handling one event may affect
  * the next. All functions must be called on the event loop thread. */
 
-#include "common/service/cluster_registry.h"
+#include "common/cluster/cluster_registry.h"
 #include "proto/norikv/internal/v1/membership.pb-c.h"
 #include "services/shardhost/store/identity.h"
 #include "services/shardhost/lineage/lineage.h"

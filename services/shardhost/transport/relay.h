@@ -7,7 +7,7 @@
  *
  * All functions must be called on the event loop thread. */
 
-#include "common/service/member.h"
+#include "common/cluster/member.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 
 /* Maximum number of tunnels. Frames that would need another one are dropped. */

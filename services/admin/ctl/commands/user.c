@@ -5,7 +5,7 @@
 
 #include "common/base/limits.h"
 #include "common/env_posix/env_posix.h"
-#include "common/service/users.h"
+#include "common/cluster/users.h"
 
 #include "services/admin/ctl/admin_call.h"
 

@@ -1,4 +1,4 @@
-#include "common/service/cluster_settings.h"
+#include "common/cluster/cluster_settings.h"
 
 #include "common/base/limits.h"
 

@@ -1,7 +1,7 @@
-#include "common/service/gossip_search.h"
+#include "common/cluster/gossip_search.h"
 
 #include "common/base/limits.h"
-#include "common/service/bus.h"
+#include "common/cluster/bus.h"
 #include "proto/locate.h"
 
 #define POLL_US       (5 * NK_US_PER_MS)

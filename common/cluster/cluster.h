@@ -8,7 +8,7 @@
 #include "common/base/endpoint.h"
 #include "common/base/err.h"
 #include "common/base/limits.h"
-#include "common/service/cluster_settings.h"
+#include "common/cluster/cluster_settings.h"
 #include "common/service/health.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 

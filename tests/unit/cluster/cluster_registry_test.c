@@ -1,4 +1,4 @@
-#include "common/service/cluster_registry.h"
+#include "common/cluster/cluster_registry.h"
 
 #include <criterion/criterion.h>
 

@@ -6,7 +6,7 @@
 #include "common/base/arena.h"
 #include "common/base/units.h"
 #include "common/config/config.h"
-#include "common/service/cluster.h"
+#include "common/cluster/cluster.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/meta.pb-c.h"
 

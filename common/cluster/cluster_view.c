@@ -5,10 +5,9 @@
 
 #include "common/base/alloc.h"
 #include "common/config/config.h"
-#include "common/service/cluster.h"
+#include "common/cluster/cluster.h"
 #include "proto/norikv/v1/meta.pb-c.h"
-
-#include "field.h"
+#include "common/service/field.h"
 
 #define ADDRESS_BYTES (NK_ADDRESS_BYTES_MAX + 1)
 

@@ -1,11 +1,11 @@
 /* Converts members and shards to and from protobuf messages. Every received field is validated
  * before it is copied, because the strings end up in JSON, log messages and connection
  * addresses. */
-#include "common/service/cluster.h"
+#include "common/cluster/cluster.h"
 
 #include "common/config/config.h"
 
-#include "field.h"
+#include "common/service/field.h"
 
 static_assert(sizeof((struct nk_cluster_member *)0)->node_id == NK_NODE_ID_BYTES_MAX + 1,
               "room for every node id");

@@ -4,7 +4,7 @@
  * renews its lease, reports shards and follows the cluster state. If that gossip process fails, the
  * client searches for another. All functions must be called on the event loop thread. */
 
-#include "common/service/cluster.h"
+#include "common/cluster/cluster.h"
 #include "common/service/service.h"
 #include "proto/frame.h"
 

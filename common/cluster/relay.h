@@ -5,7 +5,7 @@
  * connection. The shardhost forwards the messages in both directions. proto/README.md describes
  * the protocol. */
 
-#include "common/service/cluster.h"
+#include "common/cluster/cluster.h"
 
 /* Earlier releases ignore the destination and would execute the requests themselves. */
 #define NK_RELAY_SINCE_VERSION ((uint32_t)0x000700)

@@ -9,17 +9,17 @@
  *
  * Shard reports are also numbered. Each heartbeat carries the number of the last report, and the
  * response indicates whether a report was lost. If so, all shards are reported again. */
-#include "common/service/member.h"
+#include "common/cluster/member.h"
 
 #include "common/base/alloc.h"
 #include "common/base/list.h"
 #include "common/base/map.h"
-#include "common/service/bus.h"
-#include "common/service/cluster_registry.h"
-#include "common/service/gossip_search.h"
+#include "common/cluster/bus.h"
+#include "common/cluster/cluster_registry.h"
+#include "common/cluster/gossip_search.h"
 #include "common/service/version.h"
 
-#include "field.h"
+#include "common/service/field.h"
 
 /* The retry interval for registrations and state requests that get no response. */
 #define RETRY_US           (100 * NK_US_PER_MS)

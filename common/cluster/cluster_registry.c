@@ -1,11 +1,10 @@
-#include "common/service/cluster_registry.h"
+#include "common/cluster/cluster_registry.h"
 
 #include "common/base/alloc.h"
 #include "common/placement/placement.h"
-#include "common/service/cluster.h"
+#include "common/cluster/cluster.h"
 #include "proto/frame.h"
-
-#include "field.h"
+#include "common/service/field.h"
 
 #define FORMAT               ((uint32_t)1)
 #define DECODE_BYTES_MAX     ((size_t)(32 * NK_MIB))

@@ -1,7 +1,7 @@
 /* Members and shards are stored in sorted arrays of pointers. Sorting makes derived output
  * identical on every node, and pointers keep insertions cheap. Shards also have a direct index,
  * because the gateway looks up a shard for every request. */
-#include "common/service/cluster.h"
+#include "common/cluster/cluster.h"
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"

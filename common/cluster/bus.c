@@ -7,7 +7,7 @@
  * The record is written only when the cluster version is at least 0.6.0, so its presence also means
  * that frames must have an identity. */
 
-#include "common/service/bus.h"
+#include "common/cluster/bus.h"
 
 #include "common/base/alloc.h"
 #include "common/base/codec.h"
@@ -15,7 +15,7 @@
 #include "common/base/injected_bug.h"
 #include "common/base/list.h"
 #include "common/base/map.h"
-#include "common/service/cluster_registry.h"
+#include "common/cluster/cluster_registry.h"
 #include "common/service/meta_writer.h"
 #include "common/service/relocation.h"
 

@@ -1,8 +1,8 @@
 #include <criterion/criterion.h>
 #include <stdio.h>
 
-#include "common/service/bus.h"
-#include "common/service/cluster_registry.h"
+#include "common/cluster/bus.h"
+#include "common/cluster/cluster_registry.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 #include "tests/unit/fake_env/fake_env.h"
 

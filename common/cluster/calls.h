@@ -6,7 +6,7 @@
  * called on the event loop thread. */
 
 #include "common/base/list.h"
-#include "common/service/member.h"
+#include "common/cluster/member.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 
 enum nk_callee {

@@ -2,7 +2,7 @@
 
 /* Builds the StateUpdate that a gossip process would send. */
 
-#include "common/service/cluster.h"
+#include "common/cluster/cluster.h"
 
 #define BUILDER_MEMBERS_MAX (NK_MEMBERS_MAX + 8)
 #define BUILDER_SHARDS_MAX  ((size_t)8)

@@ -1,11 +1,11 @@
-#include "common/service/calls.h"
+#include "common/cluster/calls.h"
 
 #include <stdio.h>
 
 #include "common/base/alloc.h"
 #include "common/base/map.h"
 #include "common/base/round_trip.h"
-#include "common/service/relay.h"
+#include "common/cluster/relay.h"
 
 /* The backoff between attempts doubles from the first value up to the second. */
 #define BACKOFF_MIN_US         (5 * NK_US_PER_MS)

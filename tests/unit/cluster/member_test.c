@@ -4,8 +4,8 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
-#include "common/service/bus.h"
-#include "common/service/member.h"
+#include "common/cluster/bus.h"
+#include "common/cluster/member.h"
 #include "common/service/version.h"
 #include "proto/locate.h"
 #include "tests/unit/fake_env/fake_env.h"
