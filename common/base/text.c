@@ -3,6 +3,7 @@
 #include <stdio.h>
 
 #include "common/base/assert.h"
+#include "common/base/units.h"
 
 void nk_text_init(struct nk_text *text, char *memory, size_t capacity)
 {
@@ -109,4 +110,25 @@ bool nk_text_parse_u64(struct nk_bytes digits, uint64_t *out_number)
     }
     *out_number = number;
     return true;
+}
+
+size_t nk_edit_distance(struct nk_bytes input, struct nk_bytes known)
+{
+    NK_ASSERT(known.size <= NK_EDIT_DISTANCE_BYTES_MAX);
+
+    /* Only one row of the matrix is needed at a time. */
+    size_t row[NK_EDIT_DISTANCE_BYTES_MAX + 1];
+    for (size_t j = 0; j <= known.size; j++) {
+        row[j] = j;
+    }
+    for (size_t i = 0; i < input.size; i++) {
+        size_t diagonal = row[0];
+        row[0] = i + 1;
+        for (size_t j = 0; j < known.size; j++) {
+            size_t replaced = diagonal + (input.data[i] == known.data[j] ? 0 : 1);
+            diagonal = row[j + 1];
+            row[j + 1] = nk_min_size(replaced, nk_min_size(row[j], row[j + 1]) + 1);
+        }
+    }
+    return row[known.size];
 }

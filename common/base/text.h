@@ -38,3 +38,9 @@ void nk_text_add_escaped(struct nk_text *text, struct nk_bytes bytes);
 /* Parses a decimal number. Returns false if the input is empty, contains anything other than digits
  * or overflows 64 bits. */
 bool nk_text_parse_u64(struct nk_bytes digits, uint64_t *out_number);
+
+#define NK_EDIT_DISTANCE_BYTES_MAX ((size_t)64)
+
+/* Returns the Levenshtein distance between two strings. `known` must not be longer than
+ * NK_EDIT_DISTANCE_BYTES_MAX. */
+size_t nk_edit_distance(struct nk_bytes input, struct nk_bytes known);

@@ -5,6 +5,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/limits.h"
+#include "common/base/text.h"
 
 static const char *const level_choices[] = {"debug", "info", "warn", "error", NULL};
 static const char *const format_choices[] = {"json", "text", NULL};
@@ -572,8 +573,6 @@ bool config_key_is_section(struct nk_bytes name)
     return false;
 }
 
-static size_t edit_distance(struct nk_bytes a, struct nk_bytes b);
-
 const struct config_key *config_key_nearest(struct nk_bytes name)
 {
     if (name.size > CONFIG_NAME_BYTES_MAX) {
@@ -584,33 +583,13 @@ const struct config_key *config_key_nearest(struct nk_bytes name)
     /* A name that is further away than this is probably not a typo. */
     size_t nearest_distance = 1 + name.size / 3;
     for (size_t i = 0; i < NK_COUNT_OF(keys); i++) {
-        size_t distance = edit_distance(name, nk_bytes_of_string(keys[i].name));
+        size_t distance = nk_edit_distance(name, nk_bytes_of_string(keys[i].name));
         if (distance <= nearest_distance && (nearest == NULL || distance < nearest_distance)) {
             nearest = &keys[i];
             nearest_distance = distance;
         }
     }
     return nearest;
-}
-
-/* Computes the Levenshtein distance, using one row of the matrix at a time. */
-static size_t edit_distance(struct nk_bytes a, struct nk_bytes b)
-{
-    NK_ASSERT(b.size <= CONFIG_NAME_BYTES_MAX);
-    size_t row[CONFIG_NAME_BYTES_MAX + 1];
-    for (size_t j = 0; j <= b.size; j++) {
-        row[j] = j;
-    }
-    for (size_t i = 0; i < a.size; i++) {
-        size_t diagonal = row[0];
-        row[0] = i + 1;
-        for (size_t j = 0; j < b.size; j++) {
-            size_t replaced = diagonal + (a.data[i] == b.data[j] ? 0 : 1);
-            diagonal = row[j + 1];
-            row[j + 1] = nk_min_size(replaced, nk_min_size(row[j], row[j + 1]) + 1);
-        }
-    }
-    return row[b.size];
 }
 
 void config_key_variable(const struct config_key *key, char out_name[static CONFIG_VARIABLE_BYTES])
