@@ -220,6 +220,10 @@ const struct nk_config *nk_settings_values(const struct nk_settings *settings);
 /* Appends the effective settings as loadable YAML, with the source of each value in a comment. */
 void nk_settings_print(const struct nk_settings *settings, struct nk_buf *out);
 
+/* Appends the same document as nk_settings_print, but hides each value that could be a URL with
+ * embedded credentials. No other value is secret, because secrets are always read from files. */
+void nk_settings_print_redacted(const struct nk_settings *settings, struct nk_buf *out);
+
 /* Appends the --help text for `program`. */
 void nk_config_help(const char *program, struct nk_buf *out);
 

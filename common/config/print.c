@@ -52,7 +52,20 @@ static const char *open_sections(struct nk_buf *out, const char *previous, const
     return part;
 }
 
-void nk_settings_print(const struct nk_settings *settings, struct nk_buf *out)
+/* Replaces the value that starts at offset `start` if it contains the delimiter of a URL's user
+ * information or query. */
+static void redact_value(struct nk_buf *out, size_t start)
+{
+    for (size_t i = start; i < out->size; i++) {
+        if (out->data[i] == '@' || out->data[i] == '?') {
+            out->size = start;
+            nk_buf_append_string(out, "\"<redacted>\"");
+            return;
+        }
+    }
+}
+
+static void print_settings(const struct nk_settings *settings, bool redact, struct nk_buf *out)
 {
     nk_buf_append_string(out, "# Effective settings and their sources\n");
     const char *previous = "";
@@ -65,7 +78,11 @@ void nk_settings_print(const struct nk_settings *settings, struct nk_buf *out)
         append_indent(out, depth);
         nk_buf_append_string(out, part);
         nk_buf_append_string(out, ": ");
+        size_t value_start = out->size;
         config_value_format(key, &settings->values, out);
+        if (redact) {
+            redact_value(out, value_start);
+        }
         pad_to(out, line_start, COMMENT_COLUMN);
         char memory[NK_CONFIG_ERROR_BYTES];
         struct nk_text origin;
@@ -75,6 +92,16 @@ void nk_settings_print(const struct nk_settings *settings, struct nk_buf *out)
         nk_buf_append_string(out, memory);
         nk_buf_append_string(out, key->unused ? "; not used yet\n" : "\n");
     }
+}
+
+void nk_settings_print(const struct nk_settings *settings, struct nk_buf *out)
+{
+    print_settings(settings, false, out);
+}
+
+void nk_settings_print_redacted(const struct nk_settings *settings, struct nk_buf *out)
+{
+    print_settings(settings, true, out);
 }
 
 /* ---- --help ---- */
@@ -112,6 +139,11 @@ static void append_key(struct nk_buf *out, const struct config_key *key)
         nk_buf_printf(out, "; variable %s", key->variable_alias);
     }
     nk_buf_append_string(out, key->unused ? "; not used yet)\n" : ")\n");
+    char memory[NK_CONFIG_ERROR_BYTES];
+    struct nk_text expected;
+    nk_text_init(&expected, memory, sizeof memory);
+    config_value_expected(key, &expected);
+    nk_buf_printf(out, "%*sValue: %s\n", (int)HELP_COLUMN, "", memory);
 }
 
 void nk_config_help(const char *program, struct nk_buf *out)

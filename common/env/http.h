@@ -89,9 +89,9 @@ struct nk_http_handler {
 
     void *ctx;
 
-    /* Called if monitoring routes require a token and the request does not carry it. Returns true
-     * if the caller is a user with permission to view the cluster. Otherwise sends an error
-     * response and returns false. If this is NULL, the handler has no users, and all of its routes
-     * require the token. */
+    /* Called for /settings, and for a monitoring route if it requires a token that the request does
+     * not carry. Returns true if the caller is a user who may read the route. Otherwise sends an
+     * error response and returns false. If this is NULL, the handler has no users, and all of its
+     * routes require the token. */
     bool (*admits)(void *ctx, struct nk_http_exchange *exchange);
 };

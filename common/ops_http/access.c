@@ -47,6 +47,9 @@ bool access_check(const struct ops_http_options *options, struct exchange *excha
     struct nk_http_exchange *base = &exchange->base;
     const struct nk_http_handler *handler = options->handler;
     bool has_users = handler != NULL && handler->admits != NULL;
+    if (has_users && strcmp(base->path, "/settings") == 0) {
+        return check_certificate(options, exchange) && handler->admits(handler->ctx, base);
+    }
     if (has_users && strcmp(base->path, "/metrics") != 0 &&
         strcmp(base->path, "/meta/targets") != 0) {
         return check_certificate(options, exchange);

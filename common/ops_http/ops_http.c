@@ -405,7 +405,7 @@ static void route_request(struct ops_http *http, struct exchange *exchange)
     struct nk_http_exchange *base = &exchange->base;
     if (!read_content_length(exchange) ||
         (!routes_is_probe(exchange) && !access_check(&http->options, exchange)) ||
-        routes_serve(exchange, http->options.health, http->options.metrics)) {
+        routes_serve(exchange, &http->options)) {
         return;
     }
     if (http->options.handler == NULL ||

@@ -1,8 +1,8 @@
 #pragma once
 
-/* The HTTP server of every process. It serves /health/quick, /health, /healthz, /readyz and
- * /metrics from memory, without involving the event loop. A role can add routes on the same port by
- * providing a handler (see common/env/http.h).
+/* The HTTP server of every process. It serves /health/quick, /health, /healthz, /readyz,
+ * /metrics and /settings from memory, without involving the event loop. A role can add routes on
+ * the same port by providing a handler (see common/env/http.h).
  *
  * The server rejects some requests before the handler sees them: malformed headers (400),
  * unsupported transfer codings (501), targets over 4 KiB (414), headers over 8 KiB (431), bodies
@@ -34,6 +34,10 @@ struct ops_http_options {
 
     /* The registry to serve at /metrics, or NULL to disable that route. */
     struct nk_registry *metrics;
+
+    /* The YAML document to serve at /settings, or no bytes to disable that route. It must remain
+     * valid until the server is closed. */
+    struct nk_bytes settings;
 
     /* The handler for additional routes, or NULL. The struct is copied. */
     const struct nk_http_handler *handler;

@@ -6,6 +6,7 @@
 struct page {
     struct nk_health *health;
     struct nk_registry *metrics;
+    struct nk_bytes settings;
 
     /* The Accept header, or NULL. */
     const char *accept;
@@ -59,12 +60,18 @@ static void render_metrics(struct page *page)
     nk_registry_render(page->metrics, format, &page->body);
 }
 
+static void render_settings(struct page *page)
+{
+    page->content_type = "application/yaml";
+    nk_buf_append(&page->body, page->settings);
+}
+
 static const struct route {
     const char *path;
     void (*render)(struct page *page);
 } routes[] = {
     {"/health/quick", render_quick}, {"/health", render_health},   {"/healthz", render_live},
-    {"/readyz", render_ready},       {"/metrics", render_metrics},
+    {"/readyz", render_ready},       {"/metrics", render_metrics}, {"/settings", render_settings},
 };
 
 static const struct route *route_of(const struct exchange *exchange)
@@ -80,13 +87,14 @@ static const struct route *route_of(const struct exchange *exchange)
 bool routes_is_probe(const struct exchange *exchange)
 {
     const struct route *route = route_of(exchange);
-    return route != NULL && route->render != render_metrics;
+    return route != NULL && route->render != render_metrics && route->render != render_settings;
 }
 
-bool routes_serve(struct exchange *exchange, struct nk_health *health, struct nk_registry *metrics)
+bool routes_serve(struct exchange *exchange, const struct ops_http_options *options)
 {
     const struct route *route = route_of(exchange);
-    if (route == NULL || (route->render == render_metrics && metrics == NULL)) {
+    if (route == NULL || (route->render == render_metrics && options->metrics == NULL) ||
+        (route->render == render_settings && options->settings.size == 0)) {
         return false;
     }
     const char *method = exchange->base.method;
@@ -98,8 +106,9 @@ bool routes_serve(struct exchange *exchange, struct nk_health *health, struct nk
         return true;
     }
     struct page page = {
-        .health = health,
-        .metrics = metrics,
+        .health = options->health,
+        .metrics = options->metrics,
+        .settings = options->settings,
         .accept = MHD_lookup_connection_value(exchange->connection, MHD_HEADER_KIND, "Accept"),
         .ok = true,
         .content_type = "text/plain; charset=utf-8",

@@ -70,6 +70,9 @@ struct process {
     struct gate gate;
     struct ops_http *http;
 
+    /* The body of /settings. */
+    struct nk_buf settings_page;
+
     /* Accepts connections on additional addresses. NULL if there is only one address. */
     struct env_posix_acceptor *http_acceptor;
     void *role;
@@ -625,11 +628,19 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
     }
     bool has_own_page = config->telemetry.prometheus.enabled &&
                         !(program->serves_node_metrics && config->server.supervised);
+
+    /* Only gateways have users. In a secured cluster, the other roles can protect their settings
+     * only with the metrics token, so they do not serve them without it. */
+    if (program->front != NULL || process->context.secret == NULL ||
+        process->context.metrics_token != NULL) {
+        nk_settings_print_redacted(process->base.settings, &process->settings_page);
+    }
     struct ops_http_options options = {
         .listen_fd = listener.fds[0],
         .address = listener.address,
         .health = process->health,
         .metrics = has_own_page ? process->metrics : NULL,
+        .settings = nk_buf_bytes(&process->settings_page),
         .handler = program->http_handler != NULL ? &handler : NULL,
         .clock = process->env.clock,
         .log = process->env.log,
@@ -762,6 +773,7 @@ static void close_all(struct process *process)
     }
     env_posix_accept_stop(&process->http_acceptor);
     ops_http_close(&process->http);
+    nk_buf_deinit(&process->settings_page);
     if (program->front != NULL) {
         program->front->close(&process->front);
     }

@@ -24,6 +24,15 @@ static bool authorize_view(void *gateway, struct nk_http_exchange *exchange)
     return http_call_authorize(gateway, exchange, GATEWAY_PERMISSION_VIEW, (struct nk_bytes){0});
 }
 
+/* Authorizes a route that the HTTP server itself serves. */
+static bool authorize_server_route(void *gateway, struct nk_http_exchange *exchange)
+{
+    return strcmp(exchange->path, "/settings") == 0
+               ? http_call_authorize(gateway, exchange, GATEWAY_PERMISSION_ADMIN,
+                                     (struct nk_bytes){0})
+               : authorize_view(gateway, exchange);
+}
+
 static bool route_request(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
 {
     struct gateway *gateway = ctx;
@@ -138,5 +147,5 @@ static void reject_method(struct nk_http_exchange *exchange, const char *allowed
 
 struct nk_http_handler gateway_http_handler(struct gateway *gateway)
 {
-    return (struct nk_http_handler){route_request, serve_request, gateway, authorize_view};
+    return (struct nk_http_handler){route_request, serve_request, gateway, authorize_server_route};
 }
