@@ -306,6 +306,42 @@ void field_write_nodes(struct nk_json *json, const struct nk_health_node *nodes,
     nk_json_close(json, ']');
 }
 
+/* Writes the estimated size of the cluster's data, unless a responding node does not report its
+ * part. Shards without a leader are not counted. */
+static void write_data_size(struct nk_json *json, const struct nk_health_node *nodes, size_t count)
+{
+    bool known = false;
+    uint64_t keys = 0;
+    uint64_t bytes = 0;
+    for (size_t i = 0; i < count; i++) {
+        if (nodes[i].described && !nodes[i].leader_size.known) {
+            return;
+        }
+        known |= nodes[i].described;
+        keys += nodes[i].leader_size.keys;
+        bytes += nodes[i].leader_size.bytes;
+    }
+    if (known) {
+        nk_json_name(json, "keys_estimated");
+        nk_json_number(json, keys);
+        nk_json_name(json, "data_bytes");
+        nk_json_number(json, bytes);
+    }
+}
+
+static void write_detail(struct nk_json *json, struct nk_health *health)
+{
+    struct nk_buf detail = {0};
+    nk_health_explanation(health, &detail);
+    if (detail.size > 0) {
+        detail.size -= detail.data[detail.size - 1] == '\n';
+        nk_buf_append_u8(&detail, 0);
+        nk_json_name(json, "detail");
+        nk_json_text(json, (const char *)detail.data);
+    }
+    nk_buf_deinit(&detail);
+}
+
 static int row_status(struct nk_health_row *row)
 {
     return atomic_load_explicit(&row->status, memory_order_relaxed);
@@ -378,6 +414,9 @@ void nk_health_json(struct nk_health *health, struct nk_buf *out)
     nk_json_text(&json, status_names[nk_health_status(health)]);
     nk_json_name(&json, "reason");
     nk_json_text(&json, reason);
+    if (reason[0] != '\0') {
+        write_detail(&json, health);
+    }
     nk_json_name(&json, "role");
     nk_json_text(&json, health->role);
     nk_json_name(&json, "node_id");
@@ -389,6 +428,8 @@ void nk_health_json(struct nk_health *health, struct nk_buf *out)
     nk_json_number(&json, health->total_shards);
     nk_json_name(&json, "active_shards");
     nk_json_number(&json, active_shards(health));
+    write_data_size(&json, (const struct nk_health_node *)nodes.data,
+                    nodes.size / sizeof(struct nk_health_node));
     write_replication(&json, health);
     field_write_nodes(&json, (const struct nk_health_node *)nodes.data,
                       nodes.size / sizeof(struct nk_health_node));

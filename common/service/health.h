@@ -62,6 +62,14 @@ struct nk_health_node {
     /* A set of conditions (node_condition.h). Valid if `described` is set. */
     uint32_t conditions;
 
+    /* The estimated size of the data shards that the node leads. A 0.5.0 node does not report
+     * it. */
+    struct {
+        bool known;
+        uint64_t keys;
+        uint64_t bytes;
+    } leader_size;
+
     /* Whether the cluster registry lists the node. The remaining fields are valid only if it does.
      * They have the meanings of struct store_health in services/gateway/health/cluster_health.h. */
     bool registered;
@@ -117,8 +125,8 @@ void nk_health_set_ready(struct nk_health *health, bool ready, const char *reaso
  * nk_health_set_ready. */
 void nk_health_leave(struct nk_health *health);
 
-/* Sets the human-readable detail that /readyz appends to the reason. `text` is copied and may be
- * empty. */
+/* Sets the human-readable detail that /readyz appends to the reason, and that /health reports as
+ * `detail`. `text` is copied and may be empty. */
 void nk_health_explain(struct nk_health *health, const char *text);
 
 /* Records whether remote seeds are unreachable because rpc_addr is a loopback address. That is then

@@ -555,6 +555,7 @@ static void apply_cluster_state(struct gateway *gateway)
     gateway_dispatcher_update_cluster(&gateway->dispatcher, cluster, now_us(gateway));
     cluster_watches_publish(gateway->watches, cluster);
     publish_processes(gateway, cluster);
+    health_monitor_update_bootstrap(gateway->monitor, cluster);
     nk_gauge_set(&gateway->metrics.epoch, (int64_t)nk_cluster_epoch(cluster));
 
     /* Probe immediately, because the change may affect the availability of shard 0. */

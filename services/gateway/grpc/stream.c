@@ -92,7 +92,7 @@ static void send_status(struct rpc_stream *stream, const char *text)
 {
     struct rpc_batch batch = {0};
     if (!stream->metadata_sent) {
-        rpc_batch_send_metadata(&batch, NULL);
+        rpc_batch_send_metadata(&batch, stream->metadata);
     }
     grpc_slice details = grpc_slice_from_static_string(text);
     rpc_batch_send_status(&batch, stream->status_err, &details, NULL);

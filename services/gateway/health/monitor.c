@@ -56,6 +56,9 @@ struct health_monitor {
     bool suspected[NK_HEALTH_NODES_MAX];
     uint32_t cluster_version;
 
+    /* Set once gossip has listed a shardhost that belongs to a cluster. */
+    bool bootstrapped;
+
     /* Set if the gRPC port has stopped sending heartbeats. */
     bool port_unresponsive;
 
@@ -185,6 +188,7 @@ static void update_nodes(struct health_monitor *monitor, const struct nk_cluster
             nodes[i].disk_free_bytes = previous->disk_free_bytes;
             nodes[i].sync_us = previous->sync_us;
             nodes[i].conditions = previous->conditions;
+            nodes[i].leader_size = previous->leader_size;
             memcpy(nodes[i].trouble, previous->trouble, sizeof previous->trouble);
             memcpy(nodes[i].damaged, previous->damaged, sizeof previous->damaged);
         }
@@ -218,6 +222,28 @@ static void update_shard_routes(struct health_monitor *monitor, const struct nk_
         .ever_led = system != NULL,
         .has_leader = system != NULL && is_node_reachable(router, system->leader_node),
     };
+}
+
+void health_monitor_update_bootstrap(struct health_monitor *monitor,
+                                     const struct nk_cluster *cluster)
+{
+    if (monitor->bootstrapped) {
+        return;
+    }
+    monitor->bootstrapped = nk_cluster_total_shards(cluster) != 0;
+    monitor->changed = true;
+    char memory[2 * NK_HEALTH_DETAIL_BYTES];
+    struct nk_text detail;
+    nk_text_init(&detail, memory, sizeof memory);
+    for (size_t i = 0; !monitor->bootstrapped && i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (detail.size == 0 && member->state == NK_MEMBER_ALIVE &&
+            member->seeds_missing[0] != '\0') {
+            nk_text_printf(&detail, "%s is waiting for these seeds: %s\n", member->node_id,
+                           member->seeds_missing);
+        }
+    }
+    nk_health_explain(monitor->context->health, memory);
 }
 
 size_t health_monitor_update_routes(struct health_monitor *monitor,
@@ -281,6 +307,10 @@ static void record_positions(struct health_monitor *monitor, const char *node_id
         node->disk_free_bytes = positions->disk_free_bytes;
         node->sync_us = positions->sync_us;
         node->conditions = conditions_of(positions);
+        const Norikv__Internal__V1__DataSize *size = positions->leader_size;
+        node->leader_size.known = size != NULL;
+        node->leader_size.keys = size != NULL ? size->keys : 0;
+        node->leader_size.bytes = size != NULL ? size->bytes : 0;
         (void)snprintf(node->trouble, sizeof node->trouble, "%s", positions->trouble);
         gateway_utf8_sanitize(node->trouble);
         (void)snprintf(node->damaged, sizeof node->damaged, "%s", positions->damaged);
@@ -459,6 +489,7 @@ static void select_status(struct health_monitor *monitor, const struct cluster_h
         {(conditions & NK_CONDITION(DISK_STALLED)) != 0, NK_DEGRADED, "disk-stalled"},
         {(conditions & NK_CONDITION(DISK_FULL)) != 0, NK_DEGRADED, "disk-full"},
         {health_monitor_upgrading(monitor), NK_DEGRADED, "upgrade-in-progress"},
+        {!monitor->bootstrapped && !has_registry(monitor), NK_DEGRADED, "not-bootstrapped"},
         {!has_registry(monitor), NK_DEGRADED, "no-registry"},
         {summary->unavailable > 0, NK_DEGRADED, "shards-unavailable"},
         {health->links_down, NK_DEGRADED, "link-down"},
@@ -508,9 +539,15 @@ static const char *not_ready_reason(const struct health_monitor *monitor)
     if (monitor->port_unresponsive) {
         return "grpc-port";
     }
-    return monitor->reachable_count == 0 ? "no-shardhost"
-           : monitor->users_unavailable  ? "no-users"
-                                         : "";
+    if (monitor->reachable_count == 0) {
+        return "no-shardhost";
+    }
+
+    /* Users are stored in the system shard, which does not exist before bootstrap. */
+    if (monitor->users_unavailable) {
+        return monitor->bootstrapped ? "no-users" : "not-bootstrapped";
+    }
+    return "";
 }
 
 void health_monitor_publish(struct health_monitor *monitor, bool registered, uint64_t now_us)

@@ -42,6 +42,11 @@ void health_monitor_set_round_trip(struct health_monitor *monitor, uint64_t roun
 /* Records the allowance for congested links, by which reports remain valid for longer. */
 void health_monitor_set_congestion(struct health_monitor *monitor, uint64_t congestion_us);
 
+/* Records whether the cluster has bootstrapped. Until it has, /health and /readyz name the seeds
+ * that are missing. */
+void health_monitor_update_bootstrap(struct health_monitor *monitor,
+                                     const struct nk_cluster *cluster);
+
 /* Records whether the gRPC port is accepting connections. */
 void health_monitor_set_port_healthy(struct health_monitor *monitor, bool healthy);
 void health_monitor_set_users_current(struct health_monitor *monitor, bool current);

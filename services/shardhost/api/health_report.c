@@ -245,6 +245,10 @@ static void send_positions(struct host *host, struct caller caller,
     positions.trouble = trouble;
     positions.damaged = damaged;
     positions.report = report;
+    Norikv__Internal__V1__DataSize leader_size = NORIKV__INTERNAL__V1__DATA_SIZE__INIT;
+    leader_size.keys = (uint64_t)nk_gauge_get(&host->metrics.leader_keys);
+    leader_size.bytes = (uint64_t)nk_gauge_get(&host->metrics.leader_data_bytes);
+    positions.leader_size = &leader_size;
     replies_add(host->replies, caller, NK_OK, NULL, &positions.base);
     nk_buf_deinit(&shards);
     nk_buf_deinit(&committed);

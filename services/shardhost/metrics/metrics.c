@@ -152,6 +152,12 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
     nk_registry_gauge(registry, "kv_data_bytes",
                       "Tables and memtables of all shards of this process; not the raft log.",
                       &metrics->data_bytes);
+    nk_registry_gauge(registry, "kv_leader_keys_estimated",
+                      "Estimated number of keys in the shards that this process leads.",
+                      &metrics->leader_keys);
+    nk_registry_gauge(registry, "kv_leader_data_bytes",
+                      "Size of the tables and memtables of the shards that this process leads.",
+                      &metrics->leader_data_bytes);
     nk_registry_counter(registry, "lsm_block_cache_hits_total",
                         "Blocks that reads found in memory.", &lsm->cache_hits);
     nk_registry_counter(registry, "lsm_block_cache_misses_total",

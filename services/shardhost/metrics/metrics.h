@@ -44,6 +44,10 @@ struct metrics {
     /* The estimated number of keys. */
     struct nk_gauge keys;
     struct nk_gauge data_bytes;
+
+    /* The part of `keys` and `data_bytes` that belongs to the data shards that this host leads. */
+    struct nk_gauge leader_keys;
+    struct nk_gauge leader_data_bytes;
     struct nk_gauge pending_requests;
     struct nk_gauge pending_bytes;
     struct nk_gauge deferred_writes;

@@ -47,6 +47,8 @@ static void update_size_metrics(struct host *host)
 {
     uint64_t keys = 0;
     uint64_t data_bytes = 0;
+    uint64_t leader_keys = 0;
+    uint64_t leader_data_bytes = 0;
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
         /* A replica that was quarantined at startup has no state machine until it is repaired. */
@@ -57,7 +59,12 @@ static void update_size_metrics(struct host *host)
 
             /* The keys of the system shard are not counted. */
             if (replica->shard_id < host->total_shards) {
-                keys += shape.key_count - nk_min_u64(shape.key_count, session_records);
+                uint64_t count = shape.key_count - nk_min_u64(shape.key_count, session_records);
+                keys += count;
+                if (nk_health_row(host->context->health, replica->shard_id)->is_leader) {
+                    leader_keys += count;
+                    leader_data_bytes += shape.table_bytes + shape.memtable_bytes;
+                }
             }
             data_bytes += shape.table_bytes + shape.memtable_bytes;
             metrics_shard_tree(replica->metrics, &shape);
@@ -65,6 +72,8 @@ static void update_size_metrics(struct host *host)
     }
     nk_gauge_set(&host->metrics.keys, (int64_t)keys);
     nk_gauge_set(&host->metrics.data_bytes, (int64_t)data_bytes);
+    nk_gauge_set(&host->metrics.leader_keys, (int64_t)leader_keys);
+    nk_gauge_set(&host->metrics.leader_data_bytes, (int64_t)leader_data_bytes);
 }
 
 static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t wall_ms)
