@@ -1,38 +1,43 @@
-# Real processes and real clients: system.<subject> runs <subject>_test.py.  They need the node's
-# programs; until those are built there is nothing to run.
+# Each file SUBJECT_test.py is the test system.SUBJECT. The tests require the server programs.
 if(NOT TARGET norikv-server)
   return()
 endif()
-# Shifts the wall clock of a shardhost, so that recorded data does not age with the calendar.
-add_library(shifted_clock MODULE shifted_clock.c)
+
+# Tests preload this library to shift the wall clock of a process.
+add_library(shifted_clock MODULE support/shifted_clock.c)
 target_link_libraries(shifted_clock PRIVATE dl)
 target_compile_options(shifted_clock PRIVATE -fno-sanitize=all)
-# Delays the calls of a process for its disk; only a test loads it.
-add_library(slow_disk MODULE slow_disk.c)
+
+# Tests preload this library to delay or fail disk I/O. It is built without ThreadSanitizer, because
+# uninstrumented programs also load it.
+add_library(slow_disk MODULE support/slow_disk.c)
 target_link_libraries(slow_disk PRIVATE dl)
-target_compile_options(slow_disk PRIVATE -fno-sanitize=thread) # programs without it load it, too
-foreach(subject address_reuse addresses away backup backup_clone backup_faults backup_speed backup_target bandwidth catching_up clocks clone cluster cluster_upgrade containers contract crash ctl damage deploy descriptors documents failover faults first_use format full_disk guide hostile http illness inspect install intruder kubernetes latency lazy_storage leader_aware leaving membership memory metadata monitoring move network node_id ok_to_stop ops page partition random_operations replication replication_health routing start tls upgrade users watch wrong_use)
-  add_test(NAME system.${subject}
-    COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/${subject}_test.py)
+target_compile_options(slow_disk PRIVATE -fno-sanitize=thread)
+
+# These tests also run under ThreadSanitizer. The others generate too much load for it, measure
+# memory usage, or do not exercise threads.
+set(threaded_subjects backup cluster contract ctl http malformed_http2 misconfiguration ops
+  replication startup tls users watch)
+
+file(GLOB test_files RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS *_test.py)
+foreach(test_file ${test_files})
+  string(REPLACE "_test.py" "" subject ${test_file})
+  add_test(NAME system.${subject} COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/${test_file})
   set(labels system)
-  # Not load, which is too slow, sizes, which are not ours, files and installation, which no thread
-  # is about.
-  if(NOT subject MATCHES "address_reuse|addresses|away|backup_clone|backup_faults|backup_speed|backup_target|bandwidth|catching_up|clocks|clone|containers|crash|damage|deploy|failover|faults|kubernetes|latency|lazy_storage|leader_aware|leaving|membership|move|network|partition|random_operations|replication_health|routing|descriptors|documents|memory|metadata|node_id|ok_to_stop|page|monitoring|format|guide|inspect|install|first_use|full_disk|illness|intruder|upgrade")
-    list(APPEND labels threads) # also runs under ThreadSanitizer
+  if(subject IN_LIST threaded_subjects)
+    list(APPEND labels threads)
   endif()
+  # harness.py exits with status 77 if it skipped every test case.
   set_tests_properties(system.${subject} PROPERTIES LABELS "${labels}" TIMEOUT 900 COST 100
+    SKIP_RETURN_CODE 77
     ENVIRONMENT "NK_SOURCE_DIR=${PROJECT_SOURCE_DIR};NK_BUILD_DIR=${PROJECT_BINARY_DIR}")
 endforeach()
-# The longest begin first, and all before the tests that compute: those use all cores to the end.
-set_tests_properties(system.backup system.backup_target system.damage system.illness system.containers system.memory system.full_disk
-  system.kubernetes system.replication system.ops system.start system.intruder system.membership
-  system.cluster_upgrade PROPERTIES COST 1000)
-# Its requests have three seconds, and a change of leader must fit into them.
+
+# CTest starts tests in descending order of cost. The longest system tests start first, and the
+# CPU-bound unit tests start last, because they can keep every core busy until the run ends.
+set_tests_properties(system.backup system.backup_target system.cluster_upgrade system.containers
+  system.corruption system.degraded_node system.full_disk system.kubernetes system.membership
+  system.memory system.ops system.replication system.security system.startup PROPERTIES COST 1000)
+
+# This test gets a whole core, because a failover must finish within its 3-second request timeout.
 set_tests_properties(system.partition PROPERTIES PROCESSORS ${NK_SLOTS_PER_CORE})
-# Where there is no podman, and in builds with sanitizers.
-set_tests_properties(system.containers system.kubernetes
-  PROPERTIES SKIP_REGULAR_EXPRESSION "no containers here: ")
-set_tests_properties(system.page PROPERTIES SKIP_REGULAR_EXPRESSION "no browser here: ")
-# The clone has no history from which to build the previous release.
-set_tests_properties(system.cluster_upgrade
-  PROPERTIES SKIP_REGULAR_EXPRESSION "OK \\(skipped=")

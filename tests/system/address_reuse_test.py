@@ -3,11 +3,8 @@ ports of a stopped node."""
 
 import unittest
 
-import harness
-import keys
-import network
-import operated_cluster
-from operated_cluster import log_fields, metric, request
+from support import harness, keys, network, operated_cluster
+from support.operated_cluster import log_fields, metric, request
 
 
 class AddressReuse(unittest.TestCase):

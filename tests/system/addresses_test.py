@@ -3,13 +3,9 @@
 import json
 import unittest
 
-import clients
-import harness
-import keys
-import network
-import operated_cluster
-from network import HTTP_PORT, RPC_PORT, address_of
-from operated_cluster import log_fields, page
+from support import clients, harness, keys, network, operated_cluster
+from support.network import HTTP_PORT, RPC_PORT, address_of
+from support.operated_cluster import log_fields, page
 
 # The source address of all incoming connections behind the simulated NAT. It is not assigned to any
 # machine.

@@ -3,10 +3,9 @@
 import json
 import shutil
 
-import backups
-import harness
-from backups import Values
-from faulty_s3 import FaultyS3
+from support import backups, harness
+from support.backups import Values
+from support.faulty_s3 import FaultyS3
 
 SUSPENDED = "deletion is suspended"
 TOKENS_MAX = 64

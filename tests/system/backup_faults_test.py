@@ -17,10 +17,9 @@ import time
 
 import grpc
 
-import backups
-import harness
-from backups import Values, repeating
-from sharding import shard_of
+from support import backups, harness
+from support.backups import Values, repeating
+from support.sharding import shard_of
 
 BYTES = int(os.environ.get("NK_BACKUP_BYTES", 16 << 20))
 KILLS = int(os.environ.get("NK_KILLS", "4"))

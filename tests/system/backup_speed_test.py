@@ -5,10 +5,8 @@ These tests make no assertions about duration. Use tests/bench/backup to measure
 import os
 import re
 
-import backups
-import harness
-import network
-from backups import Values
+from support import backups, harness, network
+from support.backups import Values
 
 
 def admin_metric(node, name):

@@ -14,12 +14,10 @@ import signal
 import time
 import unittest
 
-import backups
-import faulty_s3
-import harness
-from backups import Values
-from faulty_s3 import FaultyS3
-from operated_cluster import metric, page
+from support import backups, faulty_s3, harness
+from support.backups import Values
+from support.faulty_s3 import FaultyS3
+from support.operated_cluster import metric, page
 
 OUTAGE_SECONDS = float(os.environ.get("NK_OUTAGE_SECONDS", "0"))
 CRASHES_MAX = 5

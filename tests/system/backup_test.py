@@ -13,11 +13,10 @@ import unittest
 
 import grpc
 
-import backups
-import harness
-from backups import Values
-from sharding import shard_of
-from slow_disk import SlowDisk
+from support import backups, harness
+from support.backups import Values
+from support.sharding import shard_of
+from support.slow_disk import SlowDisk
 
 NO_BACKUP = "20260101-000000-00000000-1"
 
@@ -386,7 +385,7 @@ class Targets(backups.Test):
     def test_s3(self):
         port, _ = harness.free_ports_apart(5)
         server = subprocess.Popen(harness.dying_with_us(
-            sys.executable, "-B", harness.SOURCE / "tests/system/s3_server.py", self.target,
+            sys.executable, "-B", harness.SOURCE / "tests/system/support/s3_server.py", self.target,
             str(port)))
         self.addCleanup(server.wait)
         self.addCleanup(server.kill)

@@ -8,11 +8,8 @@ import os
 import time
 import unittest
 
-import harness
-import network
-import operated_cluster
-import slow_cluster
-from slow_cluster import MIB
+from support import harness, network, operated_cluster, slow_cluster
+from support.slow_cluster import MIB
 
 LOAD_SECONDS = int(os.environ.get("NK_LOAD_SECONDS", "0"))
 MBIT_PER_S = int(os.environ.get("NK_MBIT", "20"))

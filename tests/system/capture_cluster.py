@@ -23,12 +23,7 @@ import unittest
 
 import grpc
 
-import clients
-import harness
-import keys
-import members
-import network
-import sharding
+from support import clients, harness, keys, members, network, sharding
 
 VERSION = "0.5.0"
 SHARDS = 16

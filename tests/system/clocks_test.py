@@ -3,11 +3,8 @@
 import time
 import unittest
 
-import harness
-import keys
-import network
-import operated_cluster
-from operated_cluster import log_fields, metric
+from support import harness, keys, network, operated_cluster
+from support.operated_cluster import log_fields, metric
 
 HOUR_S = 60 * 60
 

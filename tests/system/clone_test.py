@@ -3,8 +3,7 @@
 import contextlib
 import shutil
 
-import harness
-import members
+from support import harness, members
 
 EXIT_CONFIGURATION = 78
 

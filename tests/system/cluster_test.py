@@ -6,7 +6,7 @@ import json
 import shutil
 import unittest
 
-import harness
+from support import harness
 
 NAMES = ("n1", "n2", "n3")
 

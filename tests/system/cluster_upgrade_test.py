@@ -9,12 +9,8 @@ import tarfile
 import time
 import unittest
 
-import harness
-import keys
-import network
-import operated_cluster
-import previous_release
-from operated_cluster import page, request
+from support import harness, keys, network, operated_cluster, previous_release
+from support.operated_cluster import page, request
 
 GOLDEN = harness.SOURCE / "tests/golden/cluster"
 CURRENT_VERSION = "0.7.0"

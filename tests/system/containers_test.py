@@ -12,11 +12,9 @@ import re
 import signal
 import time
 
-import clients
-import harness
-import podman
-from keys import Keys
 from leader_aware_test import LeaderAwareClient
+from support import clients, harness, podman
+from support.keys import Keys
 
 NODES = range(3)
 TARGETS = ("server", *harness.ROLES)

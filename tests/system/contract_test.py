@@ -13,8 +13,7 @@ import unittest
 
 import grpc
 
-import clients
-import harness
+from support import clients, harness
 
 KEY_MAX = 1024
 VALUE_MAX = 1 << 20

@@ -31,8 +31,7 @@ import unittest
 
 import grpc
 
-import clients
-import harness
+from support import clients, harness
 
 KILLS = int(os.environ.get("NK_CRASH_KILLS", "8"))
 SEED = int(os.environ.get("NK_SEED", str(random.SystemRandom().randrange(1 << 32))))

@@ -9,7 +9,7 @@ import subprocess
 import threading
 import unittest
 
-import harness
+from support import harness
 
 PROGRAM = str(harness.BUILD / "services/admin/ctl/norikvctl")
 # This timeout only guards against hangs.

@@ -8,8 +8,7 @@ import unittest
 
 import yaml
 
-import harness
-import manifests
+from support import harness, manifests
 
 DEPLOY = harness.SOURCE / "deploy"
 SETTING = r"\b(NORIKV_[A-Z0-9_]+)(?:=|: )\"?([^\s\",}]+)"

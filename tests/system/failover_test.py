@@ -4,7 +4,7 @@ delay but no errors. The tests send each request once, so all retries come from 
 import json
 import unittest
 
-import harness
+from support import harness
 
 CONFIRMED = ("lease", "linearizable", "strong")
 ANY_REPLICA = ("bounded_staleness", "stale_ok", "eventual")

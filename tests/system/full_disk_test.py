@@ -11,8 +11,7 @@ import unittest
 
 import grpc
 
-import clients
-import harness
+from support import clients, harness
 
 VALUE = os.urandom(100000)
 FLAGS = ("--set", "disk.reserve_bytes=16MiB", "--set", "raft.segment_bytes=8MiB")

@@ -12,8 +12,7 @@ import urllib.parse
 
 import grpc
 
-import clients
-import harness
+from support import clients, harness
 
 KEY_MAX = 1024
 VALUE_MAX = 1 << 20

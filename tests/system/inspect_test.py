@@ -15,8 +15,7 @@ import subprocess
 import sys
 import unittest
 
-import harness
-import sst_reader
+from support import harness, sst_reader
 
 PROGRAM = harness.BUILD / "services/admin/ctl/norikvctl"
 DATABASES = harness.SOURCE / "tests/golden/lsm"

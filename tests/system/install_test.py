@@ -7,7 +7,7 @@ import shlex
 import subprocess
 import unittest
 
-import harness
+from support import harness
 
 PROGRAMS = ("norikv-server", "norikv-gateway", "norikv-shardhost", "norikv-gossip", "norikv-admin",
             "norikvctl")

@@ -15,11 +15,8 @@ import re
 import shutil
 import time
 
-import harness
-import kubelet
-import manifests
-import podman
 from leader_aware_test import LeaderAwareClient
+from support import harness, kubelet, manifests, podman
 
 OVERLAY = os.environ.get("NK_OVERLAY", "production")
 SERVICE_NAME = f"norikv.{kubelet.NAMESPACE}.svc"
@@ -142,7 +139,7 @@ class Pods(podman.Test):
 
     def hang_a_disk(self):
         """Checks that the cluster stays available while a disk hangs. A write that waits for the
-        disk may fail with OVERLOADED, which the client does not retry. illness_test.py checks the
+        disk may fail with OVERLOADED, which the client does not retry. degraded_node_test.py checks the
         impact on clients."""
         ill = self.cluster.pods_of("shardhost")[1]
         self.assertIn("/test/delay", pathlib.Path(f"/proc/{ill.pid}/maps").read_text("utf-8"))

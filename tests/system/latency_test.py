@@ -8,11 +8,7 @@ import os
 import time
 import unittest
 
-import harness
-import keys
-import network
-import operated_cluster
-import slow_cluster
+from support import harness, keys, network, operated_cluster, slow_cluster
 
 LOAD_SECONDS = int(os.environ.get("NK_LOAD_SECONDS", "0"))
 CONFIRMED_LEVELS = ("lease", "linearizable")

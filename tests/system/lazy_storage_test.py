@@ -4,9 +4,7 @@ import json
 import shutil
 import time
 
-import backups
-import harness
-import sharding
+from support import backups, harness, sharding
 
 SHARDS = 1024
 KEYS = sharding.one_key_each(SHARDS)

@@ -23,9 +23,8 @@ import unittest
 
 import grpc
 
-import clients
-import harness
-from sharding import shard_of
+from support import clients, harness
+from support.sharding import shard_of
 
 TOTAL_SHARDS = 16
 ROUNDS = int(os.environ.get("NK_ROUNDS", "1"))

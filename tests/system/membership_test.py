@@ -8,13 +8,8 @@ import unittest
 
 import grpc
 
-import clients
-import harness
-import keys
-import members
-import network
-import operated_cluster
-from operated_cluster import log_fields, page
+from support import clients, harness, keys, members, network, operated_cluster
+from support.operated_cluster import log_fields, page
 
 SHORT_REQUEST_TIMEOUT = keys.settings(limits__request_timeout_ms=500)
 

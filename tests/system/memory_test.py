@@ -20,8 +20,7 @@ import unittest
 
 import grpc
 
-import clients
-import harness
+from support import clients, harness
 
 SOAK_SECONDS = float(os.environ.get("NK_SOAK_SECONDS", "0"))
 CONNECTIONS = int(os.environ.get("NK_CONNECTIONS", "1000"))

@@ -4,8 +4,7 @@ tests/unit/meta_lmdb cover corruption in the other parts of the file."""
 import struct
 import unittest
 
-import harness
-import members
+from support import harness, members
 
 
 def flip(node, role, field):

@@ -17,9 +17,8 @@ import urllib.error
 import urllib.parse
 import urllib.request
 
-import harness
-import members
-from keys import Keys
+from support import harness, members
+from support.keys import Keys
 
 PROMETHEUS = harness.SOURCE / "deploy/prometheus"
 DASHBOARDS = sorted((harness.SOURCE / "deploy/grafana/dashboards").glob("*.json"))

@@ -7,8 +7,7 @@ import subprocess
 import sys
 import unittest
 
-import harness
-import network
+from support import harness, network
 
 # Responds to each datagram, and to each TCP stream when the stream ends.
 SERVER = """

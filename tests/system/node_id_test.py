@@ -4,8 +4,7 @@ import contextlib
 import shutil
 import time
 
-import harness
-import members
+from support import harness, members
 
 
 class SecondNode(members.Cluster):

@@ -4,9 +4,8 @@ import json
 import subprocess
 import unittest
 
-import harness
-import network
-from keys import Keys
+from support import harness, network
+from support.keys import Keys
 
 SHARDS = 64
 CTL = str(harness.BUILD / "services/admin/ctl/norikvctl")

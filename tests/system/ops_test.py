@@ -14,8 +14,7 @@ import unittest
 
 import grpc
 
-import clients
-import harness
+from support import clients, harness
 
 # The metrics that each process is required to export.
 METRICS = {

@@ -15,10 +15,7 @@ import unittest
 
 import grpc
 
-import clients
-import harness
-import network
-import sharding
+from support import clients, harness, network, sharding
 
 ROUNDS = 2
 CUTS = int(os.environ.get("NK_CUTS", "0"))

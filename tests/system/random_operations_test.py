@@ -14,10 +14,7 @@ import shutil
 import time
 import unittest
 
-import harness
-import keys
-import network
-import operated_cluster
+from support import harness, keys, network, operated_cluster
 
 STEPS = int(os.environ.get("NK_STEPS", "5"))
 SEED = int(os.environ.get("NK_SEED", str(random.SystemRandom().randrange(1 << 32))))

@@ -3,11 +3,8 @@
 import os
 import unittest
 
-import harness
-import keys
-import network
-import operated_cluster
-from operated_cluster import log_fields, read_log
+from support import harness, keys, network, operated_cluster
+from support.operated_cluster import log_fields, read_log
 
 
 class NetworkFaults(unittest.TestCase):

@@ -11,11 +11,7 @@ import unittest
 
 import grpc
 
-import clients
-import harness
-import keys
-import network
-import sharding
+from support import clients, harness, keys, network, sharding
 
 SHARDS = 15
 KEYS = tuple(sharding.one_key_each(SHARDS).values())

@@ -16,11 +16,9 @@ import threading
 import time
 import unittest
 
-import clients
-import harness
-import hostile_test as h2
-import manifests
-from keys import Keys, audit, bearer, refusals, settings, status_of
+import malformed_http2_test as h2
+from support import clients, harness, manifests
+from support.keys import Keys, audit, bearer, refusals, settings, status_of
 
 CERTIFICATES = int(os.environ.get("NK_CERTIFICATES", "3"))
 TYPESCRIPT = pathlib.Path(__file__).parent / "typescript"

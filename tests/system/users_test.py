@@ -19,10 +19,9 @@ import unittest
 import urllib.parse
 from base64 import b64encode
 
-import clients
-import harness
-from keys import Keys, audit, bearer, refusals, settings, status_of
 from leader_aware_test import NodeAnywhere
+from support import clients, harness
+from support.keys import Keys, audit, bearer, refusals, settings, status_of
 
 REQUESTS = int(os.environ.get("NK_REQUESTS", "2000"))
 SHARDS = ("--total-shards", "4")

@@ -8,8 +8,7 @@ import time
 
 import grpc
 
-import clients
-import harness
+from support import clients, harness
 
 
 class Watch:

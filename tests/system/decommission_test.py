@@ -1,0 +1,167 @@
+"""Tests draining the leaders from a node and permanently removing a node from the cluster."""
+
+import contextlib
+import json
+import shutil
+
+from support import harness, members
+
+
+class Leaderships(members.Cluster):
+    def led_by(self, node_id):
+        return {shard for shard, replicas in self.view().items() if replicas.get(node_id)}
+
+    def state_of(self, node_id):
+        nodes = json.loads(self.run_ctl("nodes", "--json")[1])["nodes"]
+        return next(node for node in nodes if node["id"] == node_id)
+
+    def test_drained_node_leads_no_shards_until_reenabled_or_restarted(self):
+        harness.wait_for(lambda: self.led_by("n1"), "n1 to lead a shard")
+        for end in (lambda: self.assertEqual(self.run_ctl("transfer", "--to", "n1"), (0, "OK\n")),
+                    lambda: (self.by_id["n1"].stop(), self.by_id["n1"].start())):
+            code, out = self.run_ctl("transfer", "--from", "n1")
+            self.assertEqual(code, 0, out)
+            self.assertRegex(out, r"\An1 transferred .* \d shards and no longer leads any\n\Z")
+            harness.wait_for(lambda: not self.led_by("n1"), "the view to know")
+            harness.wait_for(lambda: "operator" in self.state_of("n1").get("degraded_reason", ""),
+                             "norikvctl nodes to say so")
+            # Leader balancing runs once per second.
+            self.put("key0", "meanwhile")
+            self.assertEqual(self.run_ctl("transfer", "--from", "n1", "--json")[0], 0)
+            self.assertEqual(self.led_by("n1"), set())
+            end()
+            harness.wait_for(lambda: self.led_by("n1"), "n1 to lead again")
+        for node in self.nodes:
+            self.expect_values(node)
+
+    def test_invalid_transfers_are_rejected(self):
+        for words, code, why in ((("--from", "n7"), 1, "no node of that name"),
+                                 (("--from", "n1", "--to", "n2"), 2, "mutually exclusive"),
+                                 (("1", "--from", "n1"), 2, "expected a shard ID")):
+            self.assertEqual(self.run_ctl("transfer", *words)[0], code)
+            self.assertIn(why, self.run_ctl("transfer", *words)[1])
+
+
+class Departure(members.Cluster):
+    COUNT = 4
+
+    def answer(self, node_id):
+        """Runs `norikvctl remove`, retrying while a killed node is still considered alive."""
+        def answered():
+            code, out = self.run_ctl("remove", node_id)
+            return (code, out) if "is alive" not in out else None
+        return harness.wait_for(answered, f"{node_id} to be dead")
+
+    def remove(self, node_id):
+        code, out = self.answer(node_id)
+        self.assertEqual(code, 0, out)
+        self.assertIn(f"{node_id} was removed", out)
+
+    def expect_nothing_left_of(self, node_id, replicas=3):
+        """Checks that the remaining nodes are fully replicated and no longer report the node."""
+        others = [node for node in self.nodes if node.node_id != node_id]
+
+        def whole():
+            return all(node_id not in nodes and len(nodes) == replicas
+                       for nodes in self.members().values())
+        harness.wait_for(whole, "the copies to be replaced")
+        harness.wait_for(lambda: self.run_ctl("status")[0] == 0, "the cluster to be healthy")
+        for words in (("status",), ("nodes",), ("shards",)):
+            harness.wait_for(lambda words=words: f"{node_id} " not in self.run_ctl(*words)[1],
+                             f"{words[0]} to forget {node_id}")
+        for node in others:
+            def forgotten(node=node):
+                pages = [node.http(role, "GET", path).body.decode() for role, path in (
+                    ("gateway", "/meta/targets"), ("gossip", "/meta/cluster"))]
+                metrics = node.http("shardhost", "GET", "/metrics").body.decode()
+                return (not any(f'"{node_id}"' in page for page in pages) and
+                        "\nshardhost_peers_missing 0\n" in metrics)
+            harness.wait_for(forgotten, f"{node.node_id} to forget {node_id}")
+            self.expect_values(node)
+
+    def test_dead_node_is_replaced_and_cannot_rejoin(self):
+        code, out = self.run_ctl("remove", "n1")
+        self.assertEqual(code, 1)
+        self.assertRegex(out, r"n1 is alive and has copies of \d shards: stop it first")
+        self.assertIn("no node of that name", self.run_ctl("remove", "n7")[1])
+        dead = self.by_id["n1"]
+        dead.kill()
+        self.remove("n1")
+        self.expect_nothing_left_of("n1")
+        dead.start(wait=False)
+        self.assertEqual(dead.wait_ended(), 78)
+        self.assertIn("this node was removed from the cluster", dead.log_tail(40))
+        self.expect_nothing_left_of("n1")
+        shutil.rmtree(dead.data_dir)
+        dead.data_dir.mkdir()
+        dead.start()
+        harness.wait_for(lambda: "n1 " in self.run_ctl("nodes")[1], "the others to know it")
+
+    def test_a_node_that_is_needed_stays(self):
+        self.by_id["n1"].kill()
+        self.by_id["n2"].kill()
+        code, out = self.answer("n1")
+        self.assertEqual(code, 1)
+        self.assertRegex(out, r"\d shards have no majority without n1, the first is \d")
+
+    def test_an_empty_node_that_is_alive_ends(self):
+        for shard, nodes in self.members().items():
+            if "n3" in nodes:
+                other = next(node for node in self.by_id if node not in nodes)
+                self.assertEqual(self.run_ctl("move", str(shard), "n3", other), (0, "OK\n"))
+        self.remove("n3")
+        self.assertEqual(self.by_id["n3"].wait_ended(), 78)
+        self.expect_nothing_left_of("n3")
+
+
+class FewerNodes(Departure):
+    """Tests removal when no spare node can take over the replicas."""
+
+    COUNT = 3
+
+    def test_dead_node_is_replaced_and_cannot_rejoin(self):
+        self.by_id["n1"].kill()
+        self.remove("n1")
+        self.expect_nothing_left_of("n1", replicas=2)
+
+    def test_a_node_that_is_needed_stays(self):
+        """Shards that have had no leader since the last restart do not appear in the view."""
+        node = self.by_id["n0"]
+        for other in ("n1", "n2"):
+            self.by_id[other].kill()
+        node.kill()
+        node.start(wait=False)
+
+        def answered():
+            # The node may not have published its address yet.
+            with contextlib.suppress(FileNotFoundError):
+                code, out = self.run_ctl("remove", "n1")
+                return (code, out) if code != 2 and "is alive" not in out else None
+            return None
+        code, out = harness.wait_for(answered, "an answer")
+        self.assertEqual(code, 1, out)
+        self.assertRegex(out, r"\d shards have no majority without n1")
+
+    test_an_empty_node_that_is_alive_ends = None
+
+
+class OneNodeIsLeft(Departure):
+    """With two nodes, only one replica of each shard votes, and all voters are on the same node."""
+
+    COUNT = 2
+
+    def test_dead_node_is_replaced_and_cannot_rejoin(self):
+        leaders = {node for replicas in self.view().values()
+                   for node, leads in replicas.items() if leads}
+        self.assertEqual(len(leaders), 1)
+        other = next(node for node in self.by_id if node not in leaders)
+        self.by_id[other].kill()
+        self.remove(other)
+        self.expect_nothing_left_of(other, replicas=1)
+
+    test_a_node_that_is_needed_stays = None
+    test_an_empty_node_that_is_alive_ends = None
+
+
+if __name__ == "__main__":
+    harness.main()

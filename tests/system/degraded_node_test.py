@@ -1,0 +1,284 @@
+"""Tests three nodes under load while one node is degraded by a full, slow or hung disk, a paused
+process, or the loss of a third of its packets. Leaders must move off the node and stay off it
+during the fault, and clients must be affected only briefly.
+
+NK_ILL_SECONDS sets the duration of the fault (default 8; the long run uses 30).
+
+Request latencies and election counts are printed. Only the long run checks the latencies, because
+that requires an idle machine."""
+
+import contextlib
+import json
+import os
+import random
+import shutil
+import subprocess
+import threading
+import time
+import unittest
+
+from support import harness, network
+from support.slow_disk import HANG, SlowDisk
+
+ILL_SECONDS = float(os.environ.get("NK_ILL_SECONDS", "8"))
+# The time allowed for leaders to move off the degraded node.
+LEAVE_SECONDS = 5
+SHARDS = 6
+FLAGS = ("--total-shards", str(SHARDS), "--set", "limits.request_timeout_ms=15000")
+
+# A classic BPF program that drops a packet (TC_ACT_SHOT) with a probability of one third.
+LOSE_A_THIRD = "4,32 0 0 4294963256,53 0 1 2863311531,6 0 0 2,6 0 0 0"
+
+
+class Load:
+    """Sends puts to the gateways of the given nodes, sequentially within each thread."""
+
+    def __init__(self, nodes):
+        # Each result is a tuple of completion time, latency in seconds and status.
+        self.results = []
+        self.running = True
+        self.threads = [threading.Thread(target=self.run, args=(node, i))
+                        for i in range(2) for node in nodes]
+        for thread in self.threads:
+            thread.start()
+
+    def run(self, node, seed):
+        choice = random.Random(seed)
+        while self.running:
+            began = time.monotonic()
+            try:
+                status = node.http("gateway", "PUT", f"/kv/k{choice.randrange(100)}", b"value",
+                                   {"Idempotency-Key": f"{node.node_id}-{seed}-{began}"}).status
+            except OSError as error:
+                status = str(error)
+            ended = time.monotonic()
+            self.results.append((ended, ended - began, status))
+
+    def finish(self):
+        self.running = False
+        for thread in self.threads:
+            thread.join()
+
+    def p99(self, first, last):
+        """Returns the p99 latency in milliseconds of the requests started in [first, last)."""
+        took = sorted(seconds for ended, seconds, _ in self.results
+                      if first <= ended - seconds < last)
+        return 1000 * took[int(len(took) * 0.99)]
+
+    def failures(self):
+        return [status for _, _, status in self.results if status != 200]
+
+
+def leaderships(nodes, node):
+    """Returns the number of shards that `node` leads, according to another node."""
+    other = nodes[0] if node is not nodes[0] else nodes[1]
+    view = json.loads(other.http("gateway", "GET", "/meta/cluster").body)
+    return sum(replica["node_id"] == node.node_id and replica.get("leader", False)
+               for shard in view["shards"] for replica in shard["replicas"])
+
+
+@unittest.skipUnless(os.geteuid() == 0, "only root may mount, and lose packets")
+class Illness(unittest.TestCase):
+    def setUp(self):
+        self.disks = {}
+        self.nodes = network.start_three_nodes(self, *FLAGS, prepare=self.prepare)
+        for i in range(100):
+            self.assertEqual(self.nodes[0].http("gateway", "PUT", f"/kv/k{i}", b"").status, 200)
+        harness.wait_for(lambda: all(leaderships(self.nodes, node) > 0 for node in self.nodes),
+                         "the load to be spread")
+
+    def prepare(self, node):
+        self.disks[node] = SlowDisk(node)
+
+    @contextlib.contextmanager
+    def lost_packets(self, node):
+        """Drops a third of the node's packets in each direction."""
+        def tc(*words):
+            subprocess.run(["tc", *words], check=True)
+        tc("qdisc", "add", "dev", node.machine.cable, "clsact")
+        for direction in ("ingress", "egress"):
+            tc("filter", "add", "dev", node.machine.cable, direction, "bpf", "da", "bytecode",
+               LOSE_A_THIRD)
+        try:
+            yield
+        finally:
+            tc("qdisc", "delete", "dev", node.machine.cable, "clsact")
+
+    def fall_ill(self, ill, illness, clients, afterwards=1):
+        """Injects the fault under load and checks that no request fails. The degraded node must not
+        lead any shard until `afterwards` seconds after the fault has cleared."""
+        load = Load(clients)
+        try:
+            time.sleep(LEAVE_SECONDS)
+            led, elected = ill.metric("raft_leader"), self.elections()
+            began = time.monotonic()
+            with illness:
+                time.sleep(LEAVE_SECONDS)
+                left = time.monotonic()
+                seen = self.watch(ill, ILL_SECONDS)
+            ended = time.monotonic()
+            seen |= self.watch(ill, afterwards)
+        finally:
+            load.finish()
+        print(f"{self.id().rsplit('.', 1)[-1]}: p99 {load.p99(0, began):.0f} ms before, "
+              f"{load.p99(began, left):.0f} in the first {LEAVE_SECONDS} s, "
+              f"{load.p99(left, ended):.0f} after that; it led {led} shards, "
+              f"{self.elections() - elected} elections", flush=True)
+        self.assertEqual(load.failures(), [])
+        self.assertEqual(seen, {0}, "it leads, or does so again")
+        if "NK_ILL_SECONDS" in os.environ:
+            self.assertLessEqual(load.p99(left, ended), 3 * load.p99(0, began))
+
+    def elections(self):
+        return sum(node.metric("raft_elections_total") for node in self.nodes)
+
+    def watch(self, ill, seconds):
+        seen = set()
+        end = time.monotonic() + seconds
+        while time.monotonic() < end:
+            seen.add(leaderships(self.nodes, ill))
+            time.sleep(0.3)
+        return seen
+
+    def test_a_slow_disk(self):
+        ill = self.nodes[1]
+        self.fall_ill(ill, self.disks[ill].delayed(1000000), self.nodes)
+
+    def test_a_disk_that_hangs(self):
+        ill = self.nodes[1]
+
+        def is_reported():
+            status = subprocess.run(
+                [harness.BUILD / "services/admin/ctl/norikvctl", "status", "--addr",
+                 self.nodes[0].rpc_address], capture_output=True, text=True, check=False).stdout
+            return "disk hangs" in status and "risk    if a node fails now" in status
+
+        @contextlib.contextmanager
+        def hung_disk():
+            with self.disks[ill].delayed(HANG):
+                yield
+                harness.wait_for(is_reported, "status to report the hung disk and the risk")
+                harness.wait_for(lambda: ill.obstacle() == "disk-stalled", "the node to be unready")
+        self.fall_ill(ill, hung_disk(), self.nodes)
+
+    def test_a_network_that_loses_a_third_of_the_packets(self):
+        """Sends no load to the degraded node, because its own clients are affected by the loss."""
+        ill = self.nodes[1]
+        self.fall_ill(ill, self.lost_packets(ill), [node for node in self.nodes if node is not ill])
+
+    def test_a_paused_shardhost(self):
+        ill = self.nodes[1]
+        self.fall_ill(ill, ill.frozen("shardhost"), self.nodes, afterwards=8)
+
+
+@unittest.skipUnless(os.geteuid() == 0, "only root may mount")
+class FullDisks(unittest.TestCase):
+    """Tests a cluster in which each node has its own small disk."""
+
+    def setUp(self):
+        self.nodes = network.start_three_nodes(
+            self, *FLAGS, "--set", "disk.reserve_bytes=24MiB", "--set", "raft.segment_bytes=8MiB",
+            prepare=self.prepare)
+
+    def prepare(self, node):
+        node.data_dir.mkdir()
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=128m", "nk-test", node.data_dir],
+                       check=True)
+        self.addCleanup(subprocess.run, ["umount", "--lazy", node.data_dir], check=True)
+
+    @staticmethod
+    def fill(node):
+        """Simulates another program that fills the disk until two thirds of the reserve remain."""
+        space = os.statvfs(node.data_dir)
+        (node.data_dir / "other").write_bytes(bytes(space.f_bavail * space.f_frsize - (16 << 20)))
+
+    def call(self, method, key, node=0):
+        return self.nodes[node].http("gateway", method, f"/kv/{key}",
+                                     b"value" if method == "PUT" else None)
+
+    def test_puts_need_a_quorum_with_free_space_but_deletes_do_not(self):
+        for i in range(40):
+            self.assertEqual(self.call("PUT", f"k{i}").status, 200)
+        load = Load(self.nodes)
+        try:
+            self.fill(self.nodes[1])
+            harness.wait_for(lambda: leaderships(self.nodes, self.nodes[1]) == 0,
+                             "leaderships to leave")
+            time.sleep(2)
+        finally:
+            load.finish()
+        self.assertEqual(load.failures(), [])
+        for number in (2, 0):
+            self.fill(self.nodes[number])
+            # A leader on another node only learns of the full disk with the next heartbeat.
+            harness.wait_for(
+                lambda: all(self.call("PUT", f"k{i}").status == 507 for i in range(10)),
+                "refusals")
+            self.assertIn(b"DISK_FULL: ", self.call("PUT", "k0").body)
+            for i in range(10):
+                self.assertEqual(self.call("DELETE", f"k{i}").status, 200)
+                self.assertEqual(self.call("PUT", f"k{i}", i % 3).status, 507)
+        for number in (0, 2):
+            (self.nodes[number].data_dir / "other").unlink()
+        harness.wait_for(lambda: self.call("PUT", "k0").status == 200, "room for a put")
+
+    def put_large(self, key):
+        return self.nodes[2].http("gateway", "PUT", f"/kv/{key}", os.urandom(500000)).status
+
+    def test_deletes_free_space_on_a_disk_filled_by_replica_data(self):
+        """The smallest disk fills first, so its node stops accepting entries, including the
+        deletes. The other disks are also small, because large disks take minutes to reclaim deleted
+        data."""
+        small = self.nodes[0]
+        for node in self.nodes:
+            size = "48m" if node is small else "88m"
+            subprocess.run(["mount", "-o", f"remount,size={size}", node.data_dir], check=True)
+        keys = ["first"]
+        self.assertEqual(self.put_large(keys[0]), 200)
+
+        def is_full():
+            keys.append(f"k{len(keys)}")
+            self.put_large(keys[-1])
+            return small.obstacle() == "disk-full"
+        harness.wait_for(is_full, "the small disk to be full")
+        for key in keys[1:]:
+            harness.wait_for(lambda k=key: self.call("DELETE", k, 2).status == 200, "a delete")
+        harness.wait_for(lambda: small.metric("disk_free_bytes") > 24 << 20, "room")
+        small.wait_ready()
+        self.nodes[1].kill()
+        for key in keys[:20]:
+            self.assertEqual(len(small.value_of(key)) == 500000, key == keys[0])
+            harness.wait_for(lambda k=key: self.call("PUT", k).status == 200, "a put")
+
+    def test_a_corrupt_log_is_replaced_on_a_disk_that_is_more_than_half_full(self):
+        """The data that was set aside could be the last copy, so only the operator may free the
+        space that the new replicas need."""
+        for i in range(140):
+            harness.wait_for(lambda i=i: self.put_large(f"k{i}") == 200, "a put")
+        node = self.nodes[0]
+        node.kill()
+        max(node.data_dir.glob("raft/*.log")).unlink()
+        node.start(wait=False)
+        lost = node.data_dir / "lost"
+        harness.wait_for(lambda: lost.exists() and node.obstacle() == "disk-full",
+                         "the new replicas to fill the disk")
+        kept = sum(path.stat().st_size for path in lost.rglob("*"))
+        self.assertGreater(kept, 48 << 20)
+        shutil.rmtree(lost)
+        node.wait_ready()
+        harness.wait_for(lambda: harness.ok_to_stop(self.nodes[1]), "the repair to finish")
+        self.nodes[1].kill()
+        self.assertEqual(len(node.value_of("k139")), 500000)
+
+    def test_unused_shards_serve_gets_and_deletes_when_disks_are_full(self):
+        for node in self.nodes[1:]:
+            self.fill(node)
+        harness.wait_for(lambda: b"no room on n" in self.call("PUT", "k0").body,
+                         "the node with room to refuse")
+        for i in range(1, 20):
+            self.assertEqual(self.call("GET", f"k{i}").status, 404)
+            self.assertEqual(self.call("DELETE", f"k{i}").status, 200)
+
+
+if __name__ == "__main__":
+    network.main()

@@ -1,0 +1,164 @@
+"""Checks that the commands, flags, settings, routes, metrics, files and containers mentioned in the
+documentation exist."""
+
+import functools
+import re
+import shlex
+import subprocess
+import unittest
+
+import yaml
+
+from support import harness
+
+GUIDE = (harness.SOURCE / "deploy/README.md").read_text("utf-8")
+CTL = harness.BUILD / "services/admin/ctl/norikvctl"
+DOCUMENTS = ("README.md", "deploy/**/*.md", "deploy/prometheus/alerts.yml",
+             "common/config/README.md", "services/admin/ctl/README.md")
+OTHER_PROGRAMS = r"\b(apt-get|cmake|cpack|ctest|curl|docker|kubectl|podman|systemctl)\b"
+# The documentation mentions these flags without their command.
+COMPOSE_FLAGS = {"--volumes", "--wait"}
+
+
+def without_former_names(text):
+    """Removes the "Before" column from tables of renamed names, because those names are gone."""
+    return re.sub(r"(?m)^\| Kind \| Before \| Now \|\n(?:\|.*\n)+",
+                  lambda table: re.sub(r"(?m)^(\|[^|]*\|)[^|]*\|", r"\1", table[0]), text)
+
+
+def documents():
+    for pattern in DOCUMENTS:
+        for path in harness.SOURCE.glob(pattern):
+            yield path, without_former_names(path.read_text("utf-8"))
+
+
+def code():
+    """Yields (path, text) for each line of a code block and for each inline code span."""
+    for path, text in documents():
+        for number, part in enumerate(text.split("```")):
+            for piece in part.splitlines() if number % 2 else re.findall(r"`([^`]+)`", part):
+                yield path, piece.split(" #")[0].strip()
+
+
+def named(pattern):
+    return {name for _, piece in code() for name in re.findall(pattern, piece)}
+
+
+@functools.cache
+def output(*words):
+    return subprocess.run(words, capture_output=True, text=True, check=True).stdout
+
+
+def server_help():
+    return output(harness.program("server"), "--help")
+
+
+def manual_of(command):
+    """Returns the help text of a command, followed by the help texts that it refers to."""
+    text = output(CTL, "help", command)
+    return text + "".join(output(CTL, *words.split())
+                          for words in re.findall(r"see (?:norikvctl )?([a-z ]*--help)", text))
+
+
+class Commands(unittest.TestCase):
+    def test_each_command_of_norikvctl_and_its_options_exist(self):
+        lines = {line for _, text in documents() for line in re.findall(
+            r"(?m)(?:^|`|exec \w+ |-- )norikvctl (?!help)([a-z]+[^`\n|;#]*)", text)}
+        self.assertGreater(len(lines), 15)
+        for line in lines:
+            with self.subTest(line):
+                manual = manual_of(line.split()[0])
+                for option in re.findall(r"(?<= )--[a-z-]+", line):
+                    self.assertIn(option, manual)
+
+    def test_each_flag_exists(self):
+        commands = re.findall(r"(?m)^  (?!help|norikvctl)([a-z]+) ", output(CTL, "--help"))
+        manuals = "".join((server_help(), (harness.SOURCE / "deploy/quickstart").read_text("utf-8"),
+                           *map(manual_of, commands)))
+        known = set(re.findall(r"--[a-z-]+", manuals)) | COMPOSE_FLAGS
+        for path, piece in code():
+            # For third-party commands, check only the arguments that follow a NoriKV program.
+            if re.search(OTHER_PROGRAMS, piece):
+                piece = "".join(re.findall(r" norikv(?:ctl|-[a-z]+) .*", piece.split(" -t ")[0]))
+            self.assertLessEqual(set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", piece)), known, path)
+
+    def test_each_server_command_line_is_valid(self):
+        lines = [line for _, text in documents()
+                 for line in re.findall(r"(?m)^norikv-server (--[^#\n]*)", text)]
+        self.assertGreater(len(lines), 1)
+        for line in lines:
+            output(harness.program("server"), *shlex.split(line), "--print-config")
+
+    def test_the_settings_for_three_machines_are_valid(self):
+        file = harness.make_directory("three-machines") / "norikv.yaml"
+        file.write_text(re.search(r"(?s)```yaml\n(node_id.*?)```", GUIDE)[1], "utf-8")
+        output(harness.program("server"), "--config", file, "--print-config")
+
+
+class Names(unittest.TestCase):
+    def test_each_setting_exists(self):
+        keys = set(re.findall(r"(?m)^  ([a-z_]+(?:\.[a-z_0-9]+)*) ", server_help()))
+        sections = "|".join({key.split(".")[0] for key in keys if "." in key})
+        used = named(rf"(?<![\w./-])(?:{sections})\.[a-z_0-9]+(?![\w./-])")
+        # The guide documents these settings as removed.
+        removed = {"bus.addr", "bus.gossip_addrs"}
+        self.assertGreater(len(used), 20)
+        files = (".c", ".h", ".key", ".pem", ".secret", ".token")
+        self.assertEqual({key for key in used - keys if not key.endswith(files)}, removed)
+        variables = {"NORIKV_" + key.upper().replace(".", "_") for key in keys}
+        variables |= set(re.findall(r"NORIKV_\w+", server_help() + output(CTL, "--help")))
+        self.assertEqual(named(r"\bNORIKV_[A-Z0-9_]*[A-Z0-9]\b") - variables,
+                         # Kubernetes sets these variables.
+                         {"NORIKV_PORT", "NORIKV_SERVICE_HOST"})
+
+    def test_each_file_exists(self):
+        tops = "base|common|components|deploy|grafana|overlays|prometheus|proto|services|tests"
+        for path, piece in code():
+            for name in re.findall(rf"(?<![\w./-])(?:{tops})/[\w./*-]*\w", piece):
+                # In a kubectl command, this name refers to a Deployment rather than a file.
+                if name != "deploy/norikv-gateway":
+                    self.assertTrue([*harness.SOURCE.glob(name), *path.parent.glob(name)],
+                                    f"{path}: {name}")
+
+    def test_each_container_image_and_port_exists(self):
+        services = {}
+        for path in (harness.SOURCE / "deploy/compose").glob("*.yaml"):
+            for name, service in yaml.safe_load(path.read_text("utf-8"))["services"].items():
+                services.setdefault(name, []).extend(service.get("ports", []))
+        containers = named(r"(?:\.yaml exec |--no-deps |\bcompose_)([a-z]+\d*)")
+        self.assertLessEqual({"gateway0", "shardhost0"}, containers)
+        self.assertLessEqual(containers, set(services))
+        dockerfile = (harness.SOURCE / "deploy/docker/Dockerfile").read_text("utf-8")
+        self.assertLessEqual(named(r"docker build .*--target (\w+)"),
+                             set(re.findall(r" AS (\w+)", dockerfile)))
+        quick_start = GUIDE[GUIDE.index("## Quick start"):GUIDE.index("## Checklist")]
+        published = {port.rsplit(":", 1)[0] for each in services.values() for port in each}
+        self.assertLessEqual(set(re.findall(r"https?://(127.0.0.1:\d+)", quick_start)), published)
+
+
+class OfANode(harness.NodeTest):
+    def test_each_route_responds(self):
+        routes = {route.replace("{key}", "greeting") for route in named(
+            r"(?:^|(?:GET|HEAD|PUT|DELETE) |https?://[\w.]+:8\d+)"
+            r"(/(?!etc/|proc/|run/|tmp|usr|var/)[\w/{}]*)")}
+        self.assertLessEqual({"/", "/health/quick", "/meta/targets", "/kv/greeting"}, routes)
+        for route in routes:
+            if route.startswith("/kv/"):
+                self.assertEqual(self.node.http("gateway", "PUT", route, b"x").status, 200)
+            harness.wait_for(lambda r=route: self.node.http("gateway", "GET", r).status == 200,
+                             f"{route} to answer", 20)
+
+    def test_each_metric_is_exported(self):
+        self.assertEqual(self.node.http("gateway", "PUT", "/kv/a", b"x").status, 200)
+        used = named(r"^(?:admin|disk|gateway|gossip|kv|lsm|norikv|process|raft|shardhost|swim|wal)"
+                     r"_[a-z_]+(?=$|\{)") - {"disk_full"}
+
+        # A single node has no peer, so monitoring_test.py checks this metric on three nodes.
+        used.remove("shardhost_clock_offset_seconds")
+        self.assertGreater(len(used), 60)
+        page = self.node.http("gateway", "GET", "/metrics").body.decode()
+        self.assertLessEqual(used, set(re.findall(r"# TYPE (\w+)", page)))
+
+
+if __name__ == "__main__":
+    harness.main()

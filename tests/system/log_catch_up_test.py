@@ -1,0 +1,160 @@
+"""Tests that a node catches up from its peers' logs after missing writes to every shard.
+
+To run manually with the default settings, 1,024 shards and a three-minute outage:
+
+  NK_KILLS=0 NK_AWAY_SECONDS=180 /usr/bin/python3 tests/system/log_catch_up_test.py
+
+NK_KILLS sets how many times the node is killed at random points during its recovery."""
+
+import contextlib
+import json
+import os
+import random
+import threading
+import time
+import unittest
+
+from support import harness
+
+SECONDS = int(os.environ.get("NK_AWAY_SECONDS", "0"))
+SHARDS = 1024 if SECONDS else 16
+KILLS = int(os.environ.get("NK_KILLS", "1"))
+KEYS = 20 * SHARDS
+VALUE_BYTES = 4000 if SECONDS else 20000
+WRITERS = 8
+# This exceeds the combined size of the in-memory log and the newest segment.
+SMALL_BYTES = 32_000_000
+FLAGS = ("--total-shards", str(SHARDS))
+if not SECONDS:
+    FLAGS += ("--set", "raft.snapshot_log_bytes=1MiB", "--set", "raft.segment_bytes=4MiB",
+              "--set", "lsm.memtable_bytes=1MiB")
+
+
+class Writers:
+    """Writes values from several threads until stopped, and records the latency of each put."""
+
+    def __init__(self, nodes):
+        self.nodes = nodes
+        # The last acknowledged value of each key. The writers use disjoint keys.
+        self.values = {}
+        self.bytes = 0
+        self.may_write = threading.Event()
+        self.may_write.set()
+        self.times = []
+        self.stopping = threading.Event()
+        self.threads = [threading.Thread(target=self.write, args=(i,)) for i in range(WRITERS)]
+        for thread in self.threads:
+            thread.start()
+
+    def write(self, number):
+        keys = range(number, KEYS, WRITERS)
+        for i in range(10**9):
+            self.may_write.wait()
+            if self.stopping.is_set():
+                return
+            key = f"key{keys[i % len(keys)]}"
+            value = random.randbytes(VALUE_BYTES)
+            began = time.monotonic()
+            while not self.put(key, value, f"{number}-{i}"):
+                pass
+            self.times.append((began, time.monotonic() - began))
+            self.values[key] = value
+            self.bytes += VALUE_BYTES
+
+    def put(self, key, value, idempotency_key):
+        with contextlib.suppress(OSError):
+            return self.nodes[hash(key) % 2].http(
+                "gateway", "PUT", f"/kv/{key}", value,
+                {"Idempotency-Key": idempotency_key}).status == 200
+        return False
+
+    def p99_ms(self, since, until):
+        times = sorted(took for began, took in self.times if since <= began < until)
+        return 1000 * times[len(times) * 99 // 100] if times else 0
+
+    def stop(self):
+        self.stopping.set()
+        self.may_write.set()
+        for thread in self.threads:
+            thread.join()
+
+
+def replicas_are_equal(nodes):
+    """Returns whether all nodes have the same commit index in every shard. Followers learn the last
+    commit only with the next heartbeat, so two followers can agree and both be behind."""
+    def commit_indexes(node):
+        health = json.loads(node.http("shardhost", "GET", "/health").body)
+        return sorted((shard["id"], shard["commit_index"]) for shard in health["shards"])
+    first, *others = map(commit_indexes, nodes)
+    return all(other == first for other in others)
+
+
+class Away(unittest.TestCase):
+    def test_offline_node_catches_up_on_all_shards_from_the_log(self):
+        nodes = harness.make_cluster(self._testMethodName, 3, *FLAGS)
+        away = nodes[2]
+        for node in nodes:
+            self.addCleanup(node.kill)
+            node.start(wait=False)
+        for node in nodes:
+            node.wait_ready()
+        writers = Writers(nodes)
+        self.addCleanup(writers.stop)
+        harness.wait_for(lambda: len(writers.values) == KEYS, "all shards to be written", 600)
+        harness.wait_for(lambda: away.metric("raft_commit_index")
+                         >= nodes[0].metric("raft_commit_index") * 0.9, "the third replicas", 600)
+
+        # The log is only retained after the peers detect that the node is offline. Pause the
+        # writers until then, because they would fill and release several of the small segments.
+        if not SECONDS:
+            writers.may_write.clear()
+            harness.wait_for(lambda: replicas_are_equal(nodes), "the replicas to be equal")
+        away.kill()
+        if not SECONDS:
+            harness.wait_for(lambda: all(node.metric("shardhost_peers_missing") == 1
+                                         for node in nodes[:2]), "the others to notice")
+            writers.may_write.set()
+        gone, before = time.monotonic(), writers.bytes
+        if SECONDS:
+            time.sleep(SECONDS)
+        else:
+            harness.wait_for(lambda: writers.bytes - before >= SMALL_BYTES, "the writers", 600)
+        back = time.monotonic()
+        away.start(wait=False)
+        for _ in range(KILLS):
+            time.sleep(random.uniform(0, 3))
+            away.kill()
+            away.start(wait=False)
+        away.wait_ready()
+        ready, written = time.monotonic(), writers.bytes - before
+        writers.stop()
+        harness.wait_for(lambda: replicas_are_equal(nodes), "the last entries")
+
+        received = away.metric("shardhost_peer_received_bytes_total")
+        fed = sum(node.metric("shardhost_log_sent_bytes_total") for node in nodes[:2])
+        read = sum(node.metric("shardhost_log_read_bytes_total") for node in nodes[:2])
+        print(f"ready after {ready - back:.1f} s; {written / 1e6:.0f} MB were written since it was "
+              f"killed, it received {received / 1e6:.0f} MB, {fed / 1e6:.0f} MB of them from logs, "
+              f"of which {read / 1e6:.0f} MB were read; "
+              f"p99 of puts {writers.p99_ms(gone - 10, gone - 1):.0f} ms before, "
+              f"{writers.p99_ms(gone, back):.0f} ms while it was away and "
+              f"{writers.p99_ms(back, ready):.0f} ms while it came back")
+        # With the default settings, the missing entries may still be in memory.
+        if not SECONDS:
+            self.assertGreater(fed, 0)
+        elif not KILLS:
+            self.assertLess(ready - back, 60)
+            self.assertLessEqual(writers.p99_ms(back, ready),
+                                 2 * writers.p99_ms(gone - 10, gone - 1))
+        self.assertEqual(away.metric("shardhost_snapshot_received_bytes_total"), 0)
+        self.assertLess(received, 2 * written)
+        for other in nodes[:2]:
+            other.kill()
+        for key in random.sample(sorted(writers.values), min(KEYS, 500)):
+            harness.wait_for(lambda k=key: away.http(
+                "gateway", "GET", f"/kv/{k}?consistency=stale_ok").body == writers.values[k],
+                f"{key} to be there")
+
+
+if __name__ == "__main__":
+    harness.main()

@@ -1,0 +1,150 @@
+"""Runs the quickstart script and the commands in the README as a new user would.
+
+The commands use the default ports, so each test runs in its own network namespace."""
+
+import contextlib
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import unittest
+
+from support import harness
+
+ROOT = harness.SOURCE
+PRESET = harness.BUILD.name
+
+
+def in_own_network(*command):
+    """Wraps the command so that it runs in a new network namespace with only loopback."""
+    script = 'ip link set lo up && exec "$@"'
+    # Restore SIGINT and SIGHUP, which are ignored in background jobs and under nohup.
+    return ["env", "--default-signal=INT,HUP",
+            "unshare", *([] if os.geteuid() == 0 else ["--map-root-user"]), "--net",
+            "sh", "-c", script, "sh", *command]
+
+
+def blocks(readme, language):
+    return re.findall(rf"^```{language}\n(.*?)^```", (ROOT / readme).read_text("utf-8"),
+                      re.MULTILINE | re.DOTALL)
+
+
+def readme_commands(readme):
+    """Returns the lines of the shell blocks, except for install, build and test commands."""
+    lines = [line.strip() for block in blocks(readme, "sh") for line in block.splitlines()]
+    return [line for line in lines if not line.startswith(("apt-get", "deploy/", "tests/"))]
+
+
+class Quickstart(unittest.TestCase):
+    """Runs the quickstart script against the existing build by overriding the CMake preset."""
+
+    def setUp(self):
+        self.directory = harness.make_directory(self.id().rsplit(".", 1)[1][:20])
+        self.data = self.directory / "data"
+        self.addCleanup(self.kill_node)
+
+    def kill_node(self):
+        for pid in harness.processes_of(self.data):
+            # Child processes may already have exited with their norikv-server.
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+    def command(self, script):
+        """Returns a command that runs `script` in a new network namespace, with $quickstart set to
+        the quickstart command."""
+        return in_own_network("bash", "-c", f"quickstart='deploy/quickstart {self.data}'; {script}")
+
+    def run_script(self, script, path=""):
+        environment = {**os.environ, "NORIKV_PRESET": PRESET, "PATH": path + os.environ["PATH"]}
+        return subprocess.run(self.command(script), cwd=ROOT, env=environment, text=True,
+                              stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False,
+                              timeout=harness.PATIENCE)
+
+    def test_quickstart_is_idempotent_and_readme_commands_work(self):
+        python = self.directory / "python"
+        python.mkdir()
+        (python / "python3").write_text("#!/bin/sh\necho wrong python >&2; exit 1\n")
+        (python / "python3").chmod(0o755)
+        commands = readme_commands("README.md")
+        self.assertGreater(len(commands), 8)
+        own_node = next(line for line in commands if line.startswith("norikv-server"))
+        commands.remove(own_node)
+        pid = f"grep -o '\"pid\": *[0-9]*' {self.data}/run/server.json | tr -dc 0-9"
+        script = "\n".join(("set -ex", "$quickstart", f"pid=$({pid})", "$quickstart",
+                            f"[ \"$({pid})\" = \"$pid\" ]",
+                            *(line.replace("build/release", f"build/{PRESET}")
+                              for line in commands),
+                            "[ \"$(norikvctl get session)\" = 42 ]", "kill $pid",
+                            "while kill -0 $pid; do sleep 0.1; done"))
+        done = self.run_script(script, path=f"{python}:")
+        self.assertIn("node0 runs already", done.stdout)
+        self.assertIn("good morning", done.stdout)
+        self.assertIn("+ kill", done.stdout)
+        self.assertNotIn("wrong python", done.stdout)
+        self.assertEqual(harness.processes_of(self.data), {}, done.stdout)
+
+        words = shlex.split(own_node.replace("/var/lib/norikv", str(self.data)))
+        done = subprocess.run([harness.program("server"), *words[1:], "--print-config"],
+                              capture_output=True, check=False, timeout=harness.PATIENCE)
+        self.assertEqual(done.returncode, 0, done.stderr)
+
+    def test_rerun_restarts_only_the_killed_node(self):
+        pids = f"cat {self.data}*/run/server.json | grep -o '\"pid\": *[0-9]*' | tr -dc '0-9\\n'"
+        quickstart = f"deploy/quickstart --nodes 3 {self.data}"
+        done = self.run_script("\n".join((
+            "set -ex", quickstart, f"pids=$({pids})", f"kill -9 $({pids} | tail -n 1)", quickstart,
+            f"PATH=build/{PRESET}/bin:$PATH", "norikvctl get hello --addr 127.0.0.1:7449",
+            f"kill $({pids})")))
+        self.assertEqual(done.returncode, 0, done.stdout)
+        self.assertEqual([done.stdout.count(f"\n== starting node{node}\n") for node in range(3)],
+                         [2, 1, 1], done.stdout)
+        self.assertEqual(len(re.findall(r"(?m)^  kill( \d+){3} ", done.stdout)), 2, done.stdout)
+
+    def test_python_client_example_works(self):
+        client = self.directory / "client"
+        script = "\n".join(("set -ex", "$quickstart", *readme_commands("proto/README.md"),
+                            f"cp {self.directory}/hello.py build/client",
+                            "python3 build/client/hello.py"))
+        (self.directory / "hello.py").write_text(blocks("proto/README.md", "python")[0])
+        done = self.run_script(script.replace("build/client", str(client)), path="/usr/bin:")
+        self.assertRegex(done.stdout, r"hello.py\ngood morning\n$")
+
+    def test_failure_names_the_step_and_leaves_no_processes(self):
+        self.data.write_text("not a directory")
+        done = self.run_script("$quickstart; echo code $?")
+        self.assertRegex(done.stdout, r"quickstart: failed: starting node0")
+        self.assertNotIn("code 0", done.stdout)
+        self.assertEqual(harness.processes_of(self.data), {})
+
+    def test_interruption_leaves_no_processes(self):
+        """Sends a signal after a given line of output, or once the node creates its log file."""
+        for signal_number, point in ((signal.SIGTERM, "== installing"),
+                                     (signal.SIGINT, "== building"),
+                                     (signal.SIGHUP, "== starting"), (signal.SIGTERM, "file")):
+            with self.subTest((signal_number, point)):
+                self.interrupt(signal_number, point)
+
+    def interrupt(self, signal_number, point):
+        environment = {**os.environ, "NORIKV_PRESET": PRESET}
+        # Without an argument, the data directory defaults to ./data.
+        data = [] if point == "== installing" else [str(self.data)]
+        command = in_own_network("deploy/quickstart", *data)
+        with subprocess.Popen(command, cwd=ROOT, env=environment, text=True,
+                              stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
+            if point == "file":
+                harness.wait_for((self.data / "server.log").exists, "the node to be started")
+            else:
+                for line in process.stdout:
+                    if line.startswith(point):
+                        break
+            process.send_signal(signal_number)
+            self.assertIn("quickstart: interrupted", process.stdout.read())
+        self.assertEqual(process.returncode, 128 + signal_number)
+        self.assertEqual(harness.processes_of(self.data), {})
+        shutil.rmtree(self.data, ignore_errors=True)
+
+
+if __name__ == "__main__":
+    harness.main()

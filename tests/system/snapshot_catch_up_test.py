@@ -1,0 +1,123 @@
+"""Tests that a node catches up from snapshots after an outage that exceeds the log retention.
+Writes continue during the recovery, and the node is killed repeatedly.
+
+To run manually with the default settings, which retain 256 MiB of entries:
+
+  NK_AWAY_BYTES=1000000000 NK_KILLS=20 /usr/bin/python3 tests/system/snapshot_catch_up_test.py"""
+
+import contextlib
+import os
+import random
+import re
+import threading
+import time
+import unittest
+
+from support import harness
+
+BY_HAND = "NK_AWAY_BYTES" in os.environ
+AWAY_BYTES = int(os.environ.get("NK_AWAY_BYTES", "6000000"))
+KILLS = int(os.environ.get("NK_KILLS", "3"))
+VALUE_BYTES = 200000 if BY_HAND else 20000
+BUSY_KEYS = 50
+FLAGS = ("--total-shards", "1", "--set", "raft.retained_log_bytes=0")
+# Use small tables, and throttle the snapshot transfer so that it can be interrupted.
+if not BY_HAND:
+    FLAGS += ("--set", "raft.snapshot_log_bytes=2MiB", "--set", "lsm.memtable_bytes=1MiB",
+              "--set", "lsm.table_bytes=256KiB",
+              "--set", "raft.snapshot_rate_limit_bytes_per_s=8MiB")
+
+
+def metric(node, name):
+    text = node.http("shardhost", "GET", "/metrics").body.decode()
+    return int(re.search(rf"^{name}(?:{{[^}}]*shard_id=\"0\"[^}}]*}})? (\d+)", text,
+                         re.MULTILINE).group(1))
+
+
+class CatchingUp(unittest.TestCase):
+    def setUp(self):
+        self.nodes = harness.make_cluster(self._testMethodName, 3, *FLAGS)
+        # The last acknowledged value of each key.
+        self.values = {}
+        self.written = 0
+        self.stopping = threading.Event()
+        self.addCleanup(self.end)
+        for node in self.nodes:
+            node.start(wait=False)
+        for node in self.nodes:
+            node.wait_ready()
+
+    def end(self):
+        self.stopping.set()
+        for node in self.nodes:
+            node.kill()
+
+    def put(self, key):
+        value = random.randbytes(VALUE_BYTES)
+        headers = {"Idempotency-Key": f"{key}-{self.written}"}
+        def taken():
+            with contextlib.suppress(OSError):
+                answer = self.nodes[0].http("gateway", "PUT", f"/kv/{key}", value, headers)
+                return answer.status == 200
+            return False
+        harness.wait_for(taken, f"{key} to be written")
+        self.values.pop(key, None)
+        # Reinserting the key keeps the dictionary in write order.
+        self.values[key] = value
+        self.written += 1
+
+    def has(self, node, key):
+        path = f"/kv/{key}?consistency=stale_ok"
+        return node.http("gateway", "GET", path).body == self.values[key]
+
+    def write(self):
+        while not self.stopping.is_set():
+            self.put(f"busy{self.written % BUSY_KEYS}")
+
+    def pulls(self, node):
+        return sum("pulls a checkpoint" in line["message"] for line in node.log())
+
+    def has_caught_up(self, node):
+        with contextlib.suppress(OSError, KeyError, AttributeError, ValueError):
+            behind = metric(self.nodes[0], "raft_commit_index") - metric(node, "raft_commit_index")
+            return behind < 20
+        return False
+
+    def test_offline_node_catches_up_from_snapshots(self):
+        away = self.nodes[2]
+        away.kill()
+        for i in range(AWAY_BYTES // VALUE_BYTES):
+            self.put(f"key{i}")
+        writer = threading.Thread(target=self.write)
+        writer.start()
+        began, before = time.monotonic(), self.written
+        away.start(wait=False)
+        for _ in range(KILLS):
+            pulls = self.pulls(away)
+            harness.wait_for(lambda n=pulls: self.pulls(away) > n or self.has_caught_up(away),
+                             "a pull to begin")
+            time.sleep(random.uniform(0, 0.3))
+            away.kill()
+            away.start(wait=False)
+        harness.wait_for(lambda: self.has_caught_up(away), "the node to catch up under load")
+        seconds = time.monotonic() - began
+        print(f"{seconds:.1f} s and {KILLS} kills until it had caught up; meanwhile "
+              f"{(self.written - before) / seconds:.0f} puts/s of {VALUE_BYTES} bytes; "
+              f"{self.pulls(away)} pulls, the last ones of "
+              f"{metric(away, 'shardhost_snapshot_received_bytes_total') / 1e6:.0f} MB")
+        self.stopping.set()
+        writer.join()
+        # The shardhost may have caught up before the gateway has started.
+        away.wait_ready()
+        # The node cannot commit without its peers, so it must learn that the last write is
+        # committed before they are killed.
+        last = next(reversed(self.values))
+        harness.wait_for(lambda: self.has(away, last), "the last entry")
+        for other in self.nodes[:2]:
+            other.kill()
+        for key in self.values:
+            harness.wait_for(lambda k=key: self.has(away, k), f"{key} to be there")
+
+
+if __name__ == "__main__":
+    harness.main()

@@ -1,0 +1,119 @@
+"""Tests the status page in headless Chromium while one of three nodes is killed and restarted. By
+default, the time until the page shows the failure is printed but not asserted.
+
+  NK_PICTURES  Directory in which to save screenshots. If it is set, the page must also show the
+               failure within 2 seconds."""
+
+import os
+import shutil
+import sys
+import time
+import unittest
+
+from leader_aware_test import NodeAnywhere
+from support import harness, members
+from support.keys import Keys as Secrets
+
+try:
+    from selenium import webdriver
+    from selenium.webdriver.chrome.service import Service
+    from selenium.webdriver.common.keys import Keys
+except ImportError:
+    webdriver = None
+
+PICTURES = os.environ.get("NK_PICTURES")
+OFFLINE = ("--disable-background-networking", "--disable-component-update", "--disable-quic",
+           "--disable-sync", "--no-first-run",
+           "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
+
+
+def setUpModule():
+    if webdriver is None or not shutil.which("chromium") or not shutil.which("chromedriver"):
+        print("no browser here: deploy/install-deps browser installs one", file=sys.stderr)
+        raise unittest.SkipTest("no browser")
+
+
+class Page(members.Cluster):
+    def setUp(self):
+        self.FLAGS = ("--set", f"backup.target={harness.make_directory('page-backups')}")
+        super().setUp()
+        options = webdriver.ChromeOptions()
+        options.binary_location = shutil.which("chromium")
+        for flag in ("--headless", "--disable-gpu", "--window-size=1100,1000", *OFFLINE):
+            options.add_argument(flag)
+        if os.geteuid() == 0:
+            options.add_argument("--no-sandbox")
+        options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
+        self.browser = webdriver.Chrome(service=Service(shutil.which("chromedriver")),
+                                        options=options)
+        self.addCleanup(self.browser.quit)
+        self.browser.get(f"http://{self.nodes[0].http_address()}/")
+
+    def text(self, name):
+        return self.browser.find_element("id", name).text
+
+    def shows(self, name, words):
+        harness.wait_for(lambda: words in self.text(name), f"#{name} to contain {words}")
+
+    def picture(self, name):
+        if PICTURES:
+            self.browser.save_screenshot(f"{PICTURES}/{name}.png")
+
+    def counts_requests(self):
+        self.put("key0", "again")
+        return self.text("rate") not in ("–", "0.0")
+
+    def expect_narrow_and_dark(self):
+        color = "return getComputedStyle(document.body).backgroundColor"
+        light = self.browser.execute_script(color)
+        self.browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {
+            "features": [{"name": "prefers-color-scheme", "value": "dark"}]})
+        self.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", {
+            "width": 360, "height": 1100, "deviceScaleFactor": 1, "mobile": True})
+        self.assertNotEqual(self.browser.execute_script(color), light)
+        self.assertEqual(self.browser.execute_script("return document.body.scrollWidth"), 360)
+
+    def test_shows_node_failure_and_recovery(self):
+        self.assertLess(len(self.nodes[0].http("gateway", "GET", "/").body), 100 << 10)
+        harness.wait_for(lambda: self.text("state") == "healthy", "a healthy cluster")
+        harness.wait_for(self.counts_requests, "a rate of requests")
+        self.browser.find_element("id", "map").send_keys(Keys.ARROW_RIGHT, Keys.ARROW_RIGHT)
+        self.shows("shard", "Shard 1: healthy, led by n")
+        self.picture("before")
+
+        killed = time.monotonic()
+        self.nodes[2].kill()
+        harness.wait_for(lambda: self.text("state") != "healthy", "another state")
+        noticed = time.monotonic()
+        self.shows("problems", "n2")
+        print(f"the state changed after {noticed - killed:.1f} s, "
+              f"the node was named after {time.monotonic() - killed:.1f} s")
+        # Check the timing only in manual runs, which use an otherwise idle machine.
+        if PICTURES:
+            self.assertLess(time.monotonic() - killed, 2)
+        self.shows("problems", "n2 is down")
+        self.picture("after")
+        self.expect_narrow_and_dark()
+        self.picture("narrow")
+
+        self.nodes[2].start()
+        harness.wait_for(lambda: self.text("state") == "healthy", "a healthy cluster again")
+        self.assertEqual(self.browser.get_log("browser"), [])
+
+    def test_shows_insecure_listeners_and_accepts_a_token_as_the_password(self):
+        keys = Secrets()
+        node = NodeAnywhere(harness.make_directory("open"), *keys.secret, keep_ports=True).start()
+        self.addCleanup(node.kill)
+        token = keys.user(node, "add", "watcher")
+        self.browser.get(f"http://{node.http_address()}/")
+        self.shows("security", "Clients without credentials have full access")
+        self.picture("open")
+        keys.user(node, "remove", "anonymous")
+        self.browser.get(f"http://any:{token}@{node.http_address()}/")
+        self.shows("state", "healthy")
+        self.shows("security", "not encrypted")
+        self.assertNotIn("credentials", self.text("security"))
+
+
+if __name__ == "__main__":
+    harness.main()

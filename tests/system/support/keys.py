@@ -1,0 +1,97 @@
+"""Generates credentials with deploy/make-secrets and provides settings and clients for them."""
+
+import itertools
+import re
+import ssl
+import subprocess
+
+import grpc
+
+from support import clients, harness, members
+
+_numbers = itertools.count()
+
+
+def settings(**values):
+    """Converts keyword arguments to --set flags, replacing "__" in each name with a dot."""
+    return tuple(word for name, value in values.items()
+                 for word in ("--set", f"{name.replace('__', '.')}={value}"))
+
+
+def bearer(token):
+    return {} if token is None else {"authorization": f"Bearer {token}"}
+
+
+def refusals(node, check, role="gateway", token=None):
+    page = node.http(role, "GET", "/metrics", headers=bearer(token)).body.decode()
+    return sum(int(value)
+               for labels, value in re.findall(r"norikv_rejected_total{(.*)} (\d+)", page)
+               if f'"{check}"' in labels and f'"{role}"' in labels)
+
+
+def audit(node):
+    return [{"message": line["message"], **line["fields"]} for line in node.log()
+            if line["target"] == "audit"]
+
+
+def status_of(call, *arguments, **options):
+    """Makes the call and returns the name of its gRPC status code."""
+    try:
+        call(*arguments, **options)
+        return "OK"
+    except grpc.RpcError as error:
+        return error.code().name
+
+
+class Keys:
+    def __init__(self, directory=None, names=("127.0.0.1", "norikv")):
+        self.directory = directory or harness.make_directory(f"keys{next(_numbers)}")
+        self.names = names
+        if directory is None:
+            subprocess.run([harness.SOURCE / "deploy/make-secrets", self.directory, *names],
+                           stdout=subprocess.DEVNULL, check=True)
+        self.ca = self.directory / "ca.pem"
+        self.secret_file = self.directory / "cluster.secret"
+        self.root_file = self.directory / "admin.token"
+        self.root = self.root_file.read_text("utf-8").strip()
+        self.secret = settings(cluster__secret_file=self.secret_file)
+        self.tls = settings(tls__cert_file=self.directory / "server.pem",
+                            tls__key_file=self.directory / "server.key")
+        self.closed = (*self.secret, *self.tls,
+                       *settings(auth__required="true", auth__admin_token_file=self.root_file))
+
+    def issue(self, *words):
+        """Runs deploy/make-certs. For a client, returns the paths of its certificate and key."""
+        subprocess.run([harness.SOURCE / "deploy/make-certs", self.directory, *words], check=True)
+        return self.directory / f"{words[-1]}.pem", self.directory / f"{words[-1]}.key"
+
+    def channel(self, address, token=None, pair=()):
+        credentials = grpc.ssl_channel_credentials(
+            self.ca.read_bytes(), *(file.read_bytes() for file in reversed(pair)))
+        if token is not None:
+            credentials = grpc.composite_channel_credentials(
+                credentials, grpc.access_token_call_credentials(token))
+        return grpc.secure_channel(address, credentials, options=clients.CHANNEL_OPTIONS)
+
+    def root_channel(self, address):
+        return self.channel(address, self.root)
+
+    def context(self, pair=()):
+        context = ssl.create_default_context(cafile=self.ca)
+        if pair:
+            context.load_cert_chain(*pair)
+        return context
+
+    def ctl(self, node, *words, as_holder=True):
+        """Runs norikvctl, authenticating with the cluster secret if `as_holder` is set."""
+        return subprocess.run(
+            [members.CTL, *words, "--addr", node.rpc_address,
+             *(("--ca-file", self.ca) if node.run_file("gateway").get("tls") else ()),
+             *(("--secret-file", self.secret_file) if as_holder else ())],
+            capture_output=True, text=True, timeout=harness.PATIENCE, check=False)
+
+    def user(self, node, *words):
+        """Runs `norikvctl user`, checks that it succeeds, and returns its output."""
+        result = self.ctl(node, "user", *words)
+        assert result.returncode == 0, result
+        return result.stdout.strip()

@@ -1,0 +1,164 @@
+"""The load and the measurements that the tests and the benchmark for slow networks share."""
+
+import concurrent.futures
+import contextlib
+import itertools
+import os
+import threading
+import time
+
+from support import harness, keys, network, operated_cluster
+
+MIB = 1 << 20
+
+
+def snapshot_flags(log_mib):
+    """Returns flags with which a node needs snapshots if it has missed more than that much data."""
+    return keys.settings(raft__retained_log_bytes=0, raft__snapshot_log_bytes=f"{log_mib}MiB")
+
+
+def concurrently(function, items, threads=16):
+    with concurrent.futures.ThreadPoolExecutor(threads) as pool:
+        return list(pool.map(function, items))
+
+
+def elections(nodes):
+    """Returns the number of elections that the nodes have won, including leader transfers."""
+    return sum(node.metric("raft_elections_total") for node in nodes)
+
+
+def wait_for_stable_leaders(nodes, stable_s=10):
+    """Waits until leader balancing has finished, which is when no leader changes for a while."""
+    count, since = None, None
+
+    def stable():
+        nonlocal count, since
+        time.sleep(0.5)
+        if (current := elections(nodes)) != count:
+            count, since = current, time.monotonic()
+        return time.monotonic() - since >= stable_s
+    harness.wait_for(stable, "the leaders to be stable")
+
+
+def wait_healthy(nodes):
+    """Waits for /health, which unlike `norikvctl status` does not require the cluster's secret."""
+    for node in nodes:
+        node.wait_ready()
+        harness.wait_for(
+            lambda node=node: operated_cluster.page(node, "gateway", "/health").get("status") ==
+            "healthy", f"{node.node_id} to report a healthy cluster")
+
+
+class Requests:
+    """Sends requests on a fixed schedule and never retries them. A slow response does not delay
+    later requests, so that stalls are fully visible in the percentiles.
+
+    `send` gets the number of a request, and returns None or a description of the error."""
+
+    def __init__(self, send, interval_s):
+        self.errors = []
+        self.durations_s = []
+        self._send = send
+        self._interval_s = interval_s
+
+    def _measure(self, number, due):
+        if (error := self._send(number)) is not None:
+            self.errors.append(error)
+        self.durations_s.append(time.monotonic() - due)
+
+    def _schedule(self, stopping):
+        started = time.monotonic()
+        calls = []
+        with concurrent.futures.ThreadPoolExecutor(128) as pool:
+            for number in itertools.count():
+                due = started + number * self._interval_s
+                if stopping.wait(due - time.monotonic()):
+                    break
+                calls.append(pool.submit(self._measure, number, due))
+        for call in calls:
+            call.result()
+
+    @contextlib.contextmanager
+    def running(self):
+        stopping = threading.Event()
+        with concurrent.futures.ThreadPoolExecutor(1) as pool:
+            scheduler = pool.submit(self._schedule, stopping)
+            try:
+                yield self
+            finally:
+                stopping.set()
+            scheduler.result()
+
+    def percentile_ms(self, percent):
+        ordered = sorted(self.durations_s)
+        return 1000 * ordered[min(len(ordered) * percent // 100, len(ordered) - 1)]
+
+    def __str__(self):
+        return (f"{len(self.errors)} of {len(self.durations_s)} failed, "
+                f"p50 {self.percentile_ms(50):.0f} ms, p99 {self.percentile_ms(99):.0f} ms, "
+                f"max {self.percentile_ms(100):.0f} ms")
+
+
+def put_once(node, key, value):
+    """Sends one put over HTTP. Returns None or a description of the error."""
+    status, body = operated_cluster.request(node, "PUT", key, value,
+                                            {"Idempotency-Key": os.urandom(8).hex()})
+    return None if status == 200 else f"put through {node.node_id}: {status} {body}"
+
+
+def run_thin_link_load(nodes, put, seconds, mbit_per_s):
+    """Sends small and 1 MiB puts through the nodes in turn, and returns both Requests. The large
+    puts go to one key, so their two copies use half of the link of one leader.
+
+    `put` has the signature and the result of put_once."""
+    value = os.urandom(MIB)
+    small = Requests(lambda n: put(nodes[n % len(nodes)], f"small{n}", bytes(256)), 0.05)
+    large = Requests(lambda n: put(nodes[n % len(nodes)], "large", value),
+                     4 * MIB * 8 / (mbit_per_s * 1e6))
+    with small.running(), large.running():
+        time.sleep(seconds)
+    return small, large
+
+
+def fill(nodes, put, total_bytes, count):
+    """Writes `count` incompressible values, retrying as a client would."""
+    def write(number):
+        value = os.urandom(total_bytes // count)
+        harness.wait_for(lambda: put(nodes[number % len(nodes)], f"fill{number}", value) is None,
+                         "a put to succeed")
+    concurrently(write, range(count))
+
+
+class SnapshotUnderLoad:
+    """Three NoriKV nodes with limited bandwidth, one of which fetches snapshots under load."""
+
+    # The values are numerous enough to make etcd, which keeps 5,000 entries, send a snapshot too.
+    FILL_COUNT = 8000
+
+    def __init__(self, case, shards=1024):
+        self.cluster = operated_cluster.Cluster(case, *snapshot_flags(32), shards=shards)
+        *self.serving, self.lagging = self.cluster.bootstrap()
+
+    @staticmethod
+    def fill_bytes(seconds, mbit_per_s):
+        """Returns more data than two nodes can send in that time."""
+        return int(2 * (seconds + 10) * mbit_per_s * 1e6 / 8)
+
+    def received_bytes(self):
+        return self.lagging.metric("shardhost_snapshot_received_bytes_total")
+
+    def start_snapshots(self, seconds, mbit_per_s):
+        """Returns when a transfer has begun that will last for at least that time."""
+        self.lagging.kill()
+        fill(self.serving, put_once, self.fill_bytes(seconds, mbit_per_s), self.FILL_COUNT)
+        network.limit_bandwidth(*self.cluster.nodes, mbit_per_s=mbit_per_s)
+        wait_for_stable_leaders(self.serving)
+        self.lagging.start(wait=False)
+        wait_for_snapshot(self.lagging)
+
+
+def wait_for_snapshot(node):
+    """Waits until a node that is starting has received the first bytes of a snapshot."""
+    harness.wait_for(node.obstacle, "the shardhost to respond")
+    harness.wait_for(lambda: node.metric("shardhost_snapshot_received_bytes_total"),
+                     "a snapshot transfer to begin")

@@ -1,0 +1,272 @@
+"""Checks the troubleshooting tables in deploy/README.md. Each symptom must be reproduced, either
+here or in the test listed in ELSEWHERE, and the guide must quote the programs accurately."""
+
+import contextlib
+import json
+import os
+import pathlib
+import re
+import shutil
+import subprocess
+import unittest
+
+from support import harness
+from support.slow_disk import BROKEN, HANG, SlowDisk
+
+GUIDE = (harness.SOURCE / "deploy/README.md").read_text("utf-8")
+CTL = str(harness.BUILD / "services/admin/ctl/norikvctl")
+
+# Maps each symptom that is tested elsewhere to the test file and a string in that file.
+ELSEWHERE = {
+    "everything is slow": ("degraded_node_test.py", "test_a_slow_disk"),
+    "data.mdb: corrupt": ("metadata_test.py", ": corrupt"),
+    "DISK_FULL": ("full_disk_test.py", "DISK_FULL"),
+    "disk full: it takes no more puts": ("full_disk_test.py", "disk-full"),
+    "catching-up": ("replication_test.py", "catching-up"),
+    "cannot-replicate": ("ok_to_stop_test.py", "cannot-replicate"),
+    "loopback-only": ("addresses_test.py", "loopback-only"),
+    "joining": ("replication_test.py", "joining"),
+    "disk-full": ("../unit/shardhost/lifecycle/readiness_test.c", "disk-full"),
+    "a node does not get ready": ("replication_test.py", "(no response)"),
+    "missing: 10.0.0.3:7447 (no response)": ("replication_test.py", "(no response)"),
+    "the cluster has 16 shards, the configuration says 32":
+        ("replication_test.py", "the cluster has 16 shards"),
+    "this node was removed from the cluster":
+        ("decommission_test.py", "this node was removed from the cluster"),
+    "written by a newer version":
+        ("../unit/shardhost/lifecycle/recovery_test.c", "written by a newer version"),
+    "the shard is quarantined": ("misconfiguration_test.py", "the shard is quarantined"),
+    "the loop stood still": ("ops_test.py", "the loop stood still"),
+    "the stop waits no longer for reads, flushes and compactions":
+        ("../unit/shardhost/shardhost_test.c", "the stop waits no longer"),
+    "grpc-port": ("malformed_http2_test.py", "grpc-port"),
+    "NOT_LEADER": ("contract_test.py", "NOT_LEADER"),
+    "keys expire late": ("clocks_test.py", "shardhost_clock_offset_seconds"),
+    "QUORUM_UNAVAILABLE": ("failover_test.py", "QUORUM_UNAVAILABLE"),
+}
+
+
+def signs():
+    """Yields the entries in the first column of the troubleshooting tables."""
+    for begin, end in (("| what the log or `/readyz`", "The address of a node may"),
+                       ("## When something is wrong", None)):
+        table = GUIDE[GUIDE.index(begin):GUIDE.index(end) if end else None]
+        yield from (line.split(" | ")[0][2:] for line in table.splitlines()
+                    if line.startswith("| ") and line.split(" | ")[0] not in
+                    ("| symptom", "| sign") and not line.startswith(begin))
+
+
+class Signs(unittest.TestCase):
+    def node(self, name, *flags, **options):
+        node = harness.Node(harness.make_directory(name), "--total-shards", "4", *flags,
+                            keep_ports=True, **options)
+        node.node_id = name.rsplit("-", 1)[-1]
+        self.addCleanup(node.kill)
+        return node
+
+    def told(self, node, sign, *more):
+        """Checks that the guide contains `sign`, and waits for it in the log or in /readyz."""
+        self.assertTrue(sign in GUIDE or sign.split(":")[0] in GUIDE, sign)
+
+        def said():
+            text = node.log_path.read_text("utf-8").replace('","fields":{"reason":"', ": ")
+            with contextlib.suppress(OSError, KeyError, ValueError):
+                text += node.http("shardhost", "GET", "/readyz").body.decode()
+            return all(words in text for words in (sign, *more))
+        harness.wait_for(said, f"{node.log_path} to have: {sign}")
+
+    def test_every_symptom_has_a_test(self):
+        here = pathlib.Path(__file__).read_text("utf-8").split("class Signs", 1)[1]
+        found = list(signs())
+        self.assertGreater(len(found), 30)
+        for entry in found:
+            quoted = re.findall(r"`([^`]+)`", entry) or [entry]
+            quoted = [part.strip(" ,") for sign in quoted for part in sign.split("...")][-2:]
+            with self.subTest(entry):
+                test, words = next((ELSEWHERE[key] for key in ELSEWHERE if key in entry),
+                                   (None, None))
+                if test is None:
+                    self.assertTrue(any(sign in here for sign in quoted), "no test has it")
+                else:
+                    text = (harness.SOURCE / "tests/system" / test).read_text("utf-8")
+                    self.assertIn(words, text)
+
+    def test_a_single_node(self):
+        reserve = shutil.disk_usage(harness.BUILD).total * 3 // 4
+        node = self.node("one-n0", "--set", f"disk.reserve_bytes={reserve}")
+        disk = SlowDisk(node)
+        node.start()
+        self.told(node, "founded a new cluster", "data_dir was empty")
+        self.told(node, "disk.reserve_bytes is more than half of the disk")
+        self.assertEqual(node.http("gateway", "PUT", "/kv/key", "value").status, 200)
+        shutil.rmtree(node.data_dir / "run")
+        self.told(node, "deleted files in data_dir/run")
+        harness.wait_for(lambda: all((node.data_dir / f"run/{role}.json").exists()
+                                     for role in (*harness.ROLES, "server")), "run/ to be back")
+
+        disk.set(HANG)
+        waiting = subprocess.Popen([CTL, "put", "key", "more", "--addr", node.rpc_address,
+                                    "--timeout", "60s"], stdout=subprocess.DEVNULL)
+        self.addCleanup(waiting.kill)
+        self.told(node, "disk stalled: a call does not end")
+
+        def refused():
+            put = subprocess.run([CTL, "put", "other", "x", "--addr", node.rpc_address,
+                                  "--timeout", "1s"], capture_output=True, text=True, check=False)
+            return "OVERLOADED" in put.stderr
+        harness.wait_for(refused, "a put to be refused")
+        disk.set(0)
+        self.assertEqual(waiting.wait(harness.PATIENCE), 0)
+        disk.set(BROKEN)
+        with contextlib.suppress(OSError):
+            node.http("gateway", "PUT", "/kv/key", "lost")
+        self.told(node, "exiting after a fatal error: the raft log could not be written")
+        self.assertIn("the same node restarts again and again", GUIDE)
+        harness.wait_for(lambda: sum(line["level"] == "ERROR" and line["target"].startswith(
+            "shardhost") for line in node.log()) >= 3, "each start to fail with a reason")
+        disk.set(0)
+        node.kill()
+        with open(sorted(node.data_dir.glob("raft/*.log"))[0], "r+b") as log:
+            log.seek(600)
+            log.write(b"damage")
+        node.start(wait=False)
+        self.told(node, "the raft log cannot be opened")
+        self.assertNotEqual(node.wait_ended(), 0)
+        self.assertIn("exit 78 at the start", GUIDE)
+        node.flags = ("--set", "raft.lease_ms=1")
+        node.start(wait=False)
+        self.assertEqual(node.wait_ended(), 78)
+        self.assertIn("raft.lease_ms", node.log_tail(3))
+
+    def test_advertised_client_address(self):
+        self.assertIn("a client connects to an address that it cannot reach", GUIDE)
+        node = self.node("told-n0", "--set", "advertise_rpc_addr=db.example:7447").start()
+        self.assertIn(b'"db.example:7447"', node.http("gateway", "GET", "/meta/cluster").body)
+
+    def test_seeds(self):
+        one = self.node("seeds-n0").start()
+        other = self.node("seeds-n1").start()
+        other.stop()
+        other.flags += ("--seed-nodes", f"127.0.0.1:{one.rpc_port}")
+        other.start(wait=False)
+        self.told(other, "rejected peer: cluster ID mismatch")
+        other.kill()
+        other.node_id = "n0"
+        shutil.rmtree(other.data_dir)
+        other.start(wait=False)
+        self.told(other, "node_id is already in use by a live node")
+        other.wait_ended()
+        self.told(other.start(wait=False), "this data directory was refused")
+        alone = self.node("seeds-n2")
+        alone.flags += ("--seed-nodes", f"127.0.0.1:{alone.rpc_port}")
+        alone.start(wait=False)
+        self.told(alone, "missing: another store: the seeds name only this node")
+
+    def test_seed_name_resolves_to_several_nodes(self):
+        """The seed name resolves to several nodes, as it does in Kubernetes."""
+        hosts = harness.make_directory("hosts") / "hosts"
+        hosts.write_text("127.0.0.1 localhost\n127.0.0.1 db.example\n127.0.0.2 db.example\n")
+        nodes = [self.node(f"several-n{i}") for i in range(2)]
+        port, http = nodes[0].rpc_port, nodes[0].http_port
+        for i, node in enumerate(nodes):
+            node.wrapper = (*harness.with_own_mounts(), "sh", "-c",
+                            f'mount --bind "{hosts}" /etc/hosts && exec "$@"', "sh")
+            node.address_flags = lambda i=i: ("--rpc-addr", f"127.0.0.{i + 1}:{port}",
+                                              "--http-addr", f"127.0.0.{i + 1}:{http}")
+            node.flags += ("--seed-nodes", f"db.example:{port}")
+            node.start(wait=False)
+        self.told(nodes[0], "several nodes: set cluster.bootstrap_expect")
+
+    def test_shard_count_mismatch_and_unreachable_seed(self):
+        one, other = harness.make_cluster("shards", 2, "--total-shards", "4")
+        right, one.flags = one.flags, (*one.flags[:-1], "8")
+        for node in (one, other):
+            self.addCleanup(node.kill)
+            node.start(wait=False)
+        for node in (one, other):
+            self.told(node, "cluster.total_shards differs")
+        one.kill()
+        one.flags = right
+        one.start()
+        other.wait_ready()
+        self.assertEqual(other.http("gateway", "PUT", "/kv/key", "value").status, 200)
+        other.stop()
+        one.stop()
+        self.told(one.start(wait=False), "no seed is reachable", f"127.0.0.1:{other.rpc_port}")
+
+    def test_bootstrapping_node_dies(self):
+        """Only two of three nodes start, so one commits to joining the other's cluster."""
+        nodes = harness.make_cluster("founder", 3, "--total-shards", "4")
+        for node in nodes[:2]:
+            self.addCleanup(node.kill)
+            node.start(wait=False)
+
+        def answer(node):
+            with contextlib.suppress(OSError, KeyError, ValueError):
+                return node.http("shardhost", "GET", "/readyz").body.decode()
+            return ""
+
+        def together():
+            return all(f"{node.node_id}, " in answer(node) for node in nodes[:2])
+        harness.wait_for(together, "the two to be one tree")
+        logs = "".join(node.log_path.read_text("utf-8") for node in nodes[:2])
+        founder = nodes[int(re.search(r'"founder":"n(\d)"', logs)[1])]
+        founder.kill()
+        self.told(nodes[1] if founder is nodes[0] else nodes[0], "which is to found the cluster")
+
+    def test_three_nodes(self):
+        nodes = harness.make_cluster("three", 3, "--total-shards", "4",
+                                     "--set", "lsm.memtable_bytes=65536")
+        for node in nodes:
+            self.addCleanup(node.kill)
+            node.start(wait=False)
+        for node in nodes:
+            node.wait_ready()
+        # Write enough data to flush tables to disk.
+        for i in range(80):
+            self.assertEqual(nodes[0].http("gateway", "PUT", f"/kv/{i}", f"{i}" * 8000).status, 200)
+        ill = nodes[2]
+        logs = "".join(node.log_path.read_text("utf-8") for node in nodes)
+        self.assertIn("joined a cluster: data_dir was empty", logs)
+        with ill.frozen("gossip"):
+            self.assertIn("a node is `failed`, but its keys can be used", GUIDE)
+            harness.wait_for(
+                lambda: "is responding, but its gossip process is not" in subprocess.run(
+                    [CTL, "status", "--addr", nodes[0].rpc_address], check=False,
+                    capture_output=True, text=True).stdout, "norikvctl status to tell of gossip")
+        for damage, sign in (
+                (lambda: shutil.rmtree(ill.data_dir / "raft"),
+                 "other nodes have copies, so the data was set aside in data_dir/lost/"),
+                (lambda: os.truncate(ill.data_dir / "meta/gossip/data.mdb", 5000),
+                 "renamed corrupt metadata file")):
+            ill.kill()
+            damage()
+            ill.start(wait=False)
+            self.told(ill, sign)
+            ill.wait_ready()
+            shards = json.loads(ill.http("shardhost", "GET", "/health").body)["shards"]
+            self.assertEqual(len(shards), 4, "ready before it had its replicas again")
+        ill.kill()
+        nodes[1].kill()
+        self.assertIn("some keys cannot be read or written", GUIDE)
+
+        def shards():
+            done = subprocess.run([CTL, "shards", "--addr", nodes[0].rpc_address], check=False,
+                                  capture_output=True, text=True)
+            return done.returncode == 1 and "unavailable" in done.stdout
+        harness.wait_for(shards, "norikvctl shards to say that there is no majority")
+        nodes[0].kill()
+        for manifest in ill.data_dir.glob("lsm/shard-*/manifest*"):
+            manifest.write_bytes(b"damage" * 300)
+        ill.start(wait=False)
+        self.told(ill, "replicas-corrupt")
+        ill.kill()
+        shutil.rmtree(ill.data_dir)
+        for node in nodes:
+            node.start(wait=False)
+        self.told(ill, "replicas-lost")
+        ill.wait_ready()
+
+
+if __name__ == "__main__":
+    harness.main()

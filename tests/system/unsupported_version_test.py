@@ -1,0 +1,33 @@
+"""Checks that data from before version 0.5.0 is rejected. Each archive in tests/golden/data is the
+data directory of a node with eight shards that ran the named version."""
+
+import tarfile
+
+from support import harness
+
+GOLDEN = harness.SOURCE / "tests/golden/data"
+
+
+def read_log_files(node):
+    return {path.name: path.read_bytes() for path in node.data_dir.glob("raft/*")}
+
+
+class Upgrade(harness.unittest.TestCase):
+    def test_rejects_data_from_before_0_5(self):
+        archives = sorted(GOLDEN.glob("*.tar.xz"))
+        self.assertTrue(archives)
+        for archive in archives:
+            with self.subTest(archive.name):
+                node = harness.Node(harness.make_directory(archive.name), "--total-shards", "8")
+                with tarfile.open(archive) as files:
+                    files.extractall(node.directory)
+                before = read_log_files(node)
+                self.assertTrue(before)
+                node.start(wait=False)
+                self.assertNotEqual(node.wait_ended(), 0)
+                self.assertIn("before 0.5.0", str(node.log()))
+                self.assertEqual(read_log_files(node), before)
+
+
+if __name__ == "__main__":
+    harness.main()
