@@ -51,7 +51,7 @@ class OnMachine:
                                  f"{address_of(i)} {alias_of(i)}\n" for i in range(3)), "utf-8")
         script = (f"mount --bind {hosts} /etc/hosts && "
                   f"echo {name_of(number)} >/proc/sys/kernel/hostname && exec \"$@\"")
-        self.wrapper = (*machine.wrapper, *harness.with_own_mounts(), "--uts", "sh", "-c", script,
+        self.wrapper = (*machine.wrapper, *harness.mount_namespace(), "--uts", "sh", "-c", script,
                         "sh")
         case.addCleanup(self.kill)
         return self
@@ -91,7 +91,7 @@ class AddressTest(unittest.TestCase):
     def expect_eventually(self, read, expected):
         try:
             harness.wait_for(lambda: read() == expected, str(expected))
-        except harness.Hang:
+        except harness.WaitTimeout:
             self.assertEqual(read(), expected)
 
     def expect_write(self, node):
@@ -140,16 +140,16 @@ class ClusterView(AddressTest):
         return nodes
 
     @staticmethod
-    def watched(host, *options):
+    def watched_addresses(host, *options):
         """Returns the addresses in the first view that WatchCluster sends."""
         with clients.channel(f"{host}:{RPC_PORT}", *options) as channel:
             client = clients.StubClient(channel)
             view = next(client.method("Meta", "WatchCluster")(
-                client.request("Meta", "WatchCluster", {}), timeout=harness.PATIENCE))
+                client.request("Meta", "WatchCluster", {}), timeout=harness.TIMEOUT_S))
             return [node.addr for node in view.nodes]
 
     @staticmethod
-    def listed(node, role, path, headers=None):
+    def listed_addresses(node, role, path, headers=None):
         response = node.http(role, "GET", path, headers=headers)
         return [entry["addr"] for entry in json.loads(response.body)["nodes"]]
 
@@ -158,26 +158,30 @@ class ClusterView(AddressTest):
         nodes = self.start_cluster([alias_of(number) for number in range(3)])
         own = [f"{host}:{RPC_PORT}" for host in hosts]
         for node in nodes:
-            self.expect_eventually(lambda node=node: self.watched(node.address), own)
+            self.expect_eventually(lambda node=node: self.watched_addresses(node.address), own)
             for role in ("gateway", "gossip"):
                 for path in ("/meta/cluster", "/health"):
-                    self.expect_eventually(lambda n=node, r=role, p=path: self.listed(n, r, p), own)
+                    self.expect_eventually(lambda n=node, r=role,
+                                           p=path: self.listed_addresses(n, r, p), own)
             self.assertEqual([entry["targets"] for entry in page(node, "gateway", "/meta/targets")],
                              [[f"{host}:{HTTP_PORT}"] for host in hosts])
 
         # Simulate a load balancer, and container ports published under a different or the same port
         # number.
         for authority in (f"balancer:{RPC_PORT}", f"{hosts[0]}:17447", f"127.0.0.1:{RPC_PORT}"):
-            self.assertEqual(self.watched(hosts[0], ("grpc.default_authority", authority)),
+            self.assertEqual(self.watched_addresses(hosts[0],
+                                                    ("grpc.default_authority", authority)),
                              [authority] * 3)
-        self.assertEqual(self.listed(nodes[0], "gateway", "/meta/cluster", {"Host": "balancer"}),
+        self.assertEqual(self.listed_addresses(nodes[0], "gateway", "/meta/cluster",
+                                               {"Host": "balancer"}),
                          [f"balancer:{RPC_PORT}"] * 3)
 
         # A client that dials a host name or a seed name receives names of the same kind.
         for naming in (name_of, alias_of):
             names = [f"{naming(number)}:{RPC_PORT}" for number in range(3)]
             option = ("grpc.default_authority", names[0])
-            self.expect_eventually(lambda option=option: self.watched(hosts[0], option), names)
+            self.expect_eventually(lambda option=option: self.watched_addresses(hosts[0], option),
+                                   names)
 
     def test_direct_clients_learn_ipv6_addresses(self):
         hosts = [f"[{ipv6_address_of(number)}]" for number in range(2)]
@@ -186,7 +190,7 @@ class ClusterView(AddressTest):
             self.network.machine(number).run(
                 "ip", "address", "add", f"{ipv6_address_of(number)}/64", "dev", "eth0", "nodad")
         self.start_cluster(hosts)
-        self.expect_eventually(lambda: self.watched(hosts[0]),
+        self.expect_eventually(lambda: self.watched_addresses(hosts[0]),
                                [f"{host}:{RPC_PORT}" for host in hosts])
 
 
@@ -196,7 +200,7 @@ class LoopbackListener(AddressTest):
         process.start(wait=False)
 
         def readiness():
-            process.must_run()
+            process.assert_running()
             try:
                 return process.http(role, "GET", "/readyz").body.decode().split("\n")
             except (OSError, ValueError):

@@ -56,7 +56,8 @@ class ClonedCluster(backups.Test):
 
     def expect_warning(self, cluster):
         node = cluster.nodes[0]
-        harness.wait_for(lambda: "backup-second-writer" in admin_health(cluster), "the health")
+        harness.wait_for(lambda: "backup-second-writer" in admin_health(cluster),
+                         "the health warning")
         self.assertEqual(json.loads(admin_health(cluster))["status"], "degraded")
         self.assertIn(b"\nbackup_deletion_suspended 1", node.http("admin", "GET", "/metrics").body)
         self.assertIn("second writer detected", node.log_tail(1000))
@@ -79,15 +80,15 @@ class ClonedCluster(backups.Test):
         self.run_schedule(clone)
         self.assertEqual({path: path.read_bytes() for path in files}, files)
         self.assertEqual(own_backups(original), [common, latest])
-        of_clone = own_backups(clone)
-        self.assertGreaterEqual(len(of_clone), 2)
-        self.assertFalse({common, latest} & set(of_clone))
+        clone_backups = own_backups(clone)
+        self.assertGreaterEqual(len(clone_backups), 2)
+        self.assertFalse({common, latest} & set(clone_backups))
         self.expect_warning(clone)
         self.expect_error(clone.ctl("backup", "delete", latest), 1, "to another cluster")
-        self.expect_error(clone.ctl("backup", "delete", of_clone[0]), 1, SUSPENDED)
+        self.expect_error(clone.ctl("backup", "delete", clone_backups[0]), 1, SUSPENDED)
 
         self.run_schedule(original)
-        self.assertLessEqual({latest, *of_clone}, set(original.backups()))
+        self.assertLessEqual({latest, *clone_backups}, set(original.backups()))
         original.nodes[0].kill()
         self.expect_warning(original.start())
 
@@ -206,7 +207,7 @@ class FailedClaims(backups.Test):
         self.settings = s3.settings
         cluster = self.cluster("original", 1, 1)
         cluster.fill({b"name": b"original"})
-        made = [cluster.back_up()]
+        backup_ids = [cluster.back_up()]
         outages = {
             "all requests fail": lambda method, path: 403,
             "writes fail": lambda method, path: 403 if method == "PUT" else None,
@@ -221,9 +222,9 @@ class FailedClaims(backups.Test):
                         lambda o=operation: cluster.admin("GetOperation", id=o.id).ended_ms,
                         "the backup to fail")
             cluster.nodes[0].stop()
-            made.append(cluster.start().back_up())
-            self.assertEqual(own_backups(cluster), made, name)
-        cluster.json("backup", "delete", made[0])
+            backup_ids.append(cluster.start().back_up())
+            self.assertEqual(own_backups(cluster), backup_ids, name)
+        cluster.json("backup", "delete", backup_ids[0])
 
 
 class ClonedNodes(backups.Test):
@@ -242,8 +243,9 @@ class ClonedNodes(backups.Test):
         self.assertEqual(original.call("get", key=b"name").value, b"original")
 
         # After a move, the other admin processes look for the marker in the new directory.
-        made = [original.back_up(), clone.back_up()]
-        self.assertEqual([own_backups(original), own_backups(clone)], [made[:1], made[1:]])
+        backup_ids = [original.back_up(), clone.back_up()]
+        self.assertEqual([own_backups(original), own_backups(clone)],
+                         [backup_ids[:1], backup_ids[1:]])
 
 
 if __name__ == "__main__":

@@ -39,7 +39,7 @@ def put_p99_ms(cluster, seconds):
     return result["p99_ms"]
 
 
-def settle(cluster):
+def wait_for_flushes(cluster):
     """Waits for the memtable flushes that follow a bulk load.
 
     A minute or two after the load, shardhosts flush all memtables to reclaim log space (see
@@ -50,30 +50,30 @@ def settle(cluster):
     def flushed():
         windows.append(put_p99_ms(cluster, 10))
         return all(node.metric("wal_segment_count") <= 2 for node in cluster.nodes)
-    harness.wait_for(flushed, "the logs of the fill to be freed", patience=240)
+    harness.wait_for(flushed, "the log segments to be reclaimed", timeout_s=240)
     # Wait one more interval for the compactions that follow the flushes.
     windows.append(put_p99_ms(cluster, 10))
-    print(f"p99 of puts in each 10 s until the logs of the fill were freed: {windows} ms")
+    print(f"put p99 per 10 s interval until the log was reclaimed: {windows} ms")
 
 
 @contextlib.contextmanager
-def client_that_keeps_trying(cluster, values):
+def retrying_client(cluster, values):
     """Runs a client in the background, and checks that it is eventually served and never reads a
     missing or incorrect value."""
     keys = list(values)
-    answers = []
+    results = []
 
     def attempt():
         key = random.choice(keys)
         with contextlib.suppress(grpc.RpcError):
-            cluster.link().put(key=b"other", value=b"x")
+            cluster.client().put(key=b"other", value=b"x")
         with contextlib.suppress(grpc.RpcError):
-            found = cluster.link().get(key=key, consistency=random.choice(("", "stale_ok")))
-            answers.append(found.value == values[key])
+            found = cluster.client().get(key=key, consistency=random.choice(("", "stale_ok")))
+            results.append(found.value == values[key])
     with repeating(attempt):
         yield
-        harness.wait_for(lambda: answers, "a client to be served")
-    assert all(answers), "a client was served before the restore had ended"
+        harness.wait_for(lambda: results, "a client to be served")
+    assert all(results), "a client was served before the restore finished"
 
 
 class UnderLoad(backups.Test):
@@ -82,7 +82,7 @@ class UnderLoad(backups.Test):
         values = Values(BYTES // VALUE_BYTES, VALUE_BYTES)
         old.fill(values)
         if LONG:
-            settle(old)
+            wait_for_flushes(old)
         late = {}
 
         def write():
@@ -93,14 +93,14 @@ class UnderLoad(backups.Test):
         with repeating(write):
             before = [put_p99_ms(old, seconds) for _ in range(4 if LONG else 1)]
             acknowledged = dict(late)
-            began = time.monotonic()
+            started = time.monotonic()
             operation = old.json("backup", "create", "--no-wait")
             during = [put_p99_ms(old, seconds)]
             while old.admin("GetOperation", id=operation["id"]).ended_ms == 0:
                 during.append(put_p99_ms(old, seconds))
             first = old.json("operations", operation["id"])
-        print(f"{first['bytes'] >> 20} MiB were copied in {time.monotonic() - began:.0f} s; "
-              f"p99 of puts in each {seconds} s: {before} ms before, {during} ms meanwhile")
+        print(f"{first['bytes'] >> 20} MiB were copied in {time.monotonic() - started:.0f} s; "
+              f"put p99 per {seconds} s: {before} ms before, {during} ms during the backup")
 
         old.back_up()
         changed = Values(0, VALUE_BYTES)
@@ -109,21 +109,21 @@ class UnderLoad(backups.Test):
                 changed[key] = 1
         old.fill(changed)
         second = old.json("backup", "show", old.back_up())
-        print(f"after changes in 1 % of the shards: {second['copied_bytes']} of {second['bytes']}")
+        print(f"incremental backup copied {second['copied_bytes']} of {second['bytes']} bytes")
         self.assertLessEqual(second["copied_bytes"], 0.05 * first["bytes"])
 
         old.destroy()
         new = backups.Cluster(self, "new", 2, SHARDS, *self.settings, "backup.await_restore=true")
         seeds = ",".join(f"127.0.0.1:{node.rpc_port}" for node in old.nodes[:2])
-        for node, former in zip(new.nodes, old.nodes):
-            node.rpc_port = former.rpc_port
+        for node, old_node in zip(new.nodes, old.nodes):
+            node.rpc_port = old_node.rpc_port
             node.flags = ("--seed-nodes", seeds, *node.flags[2:])
         new.start()
-        with client_that_keeps_trying(new, values):
-            began = time.monotonic()
+        with retrying_client(new, values):
+            started = time.monotonic()
             restored = new.json("restore", first["backup_id"])
-            print(f"{restored['keys']} keys were restored in {time.monotonic() - began:.0f} s")
-        self.assertEqual(new.wrong_keys(values) + new.wrong_keys(acknowledged), [])
+            print(f"{restored['keys']} keys were restored in {time.monotonic() - started:.0f} s")
+        self.assertEqual(new.mismatched_keys(values) + new.mismatched_keys(acknowledged), [])
         if LONG:
             self.assertLessEqual(statistics.mean(during), 1.5 * statistics.mean(before))
 
@@ -132,16 +132,16 @@ class Kills(backups.Test):
     def kill_during(self, cluster, operation, seconds):
         """Kills a random process after a random delay of up to `seconds`. Returns False without
         killing anything if the operation has already finished."""
-        time.sleep(self.chance.random() * seconds)
-        role = self.chance.choice(("admin", "admin", "gateway", "shardhost", "shardhost"))
+        time.sleep(self.rng.random() * seconds)
+        role = self.rng.choice(("admin", "admin", "gateway", "shardhost", "shardhost"))
         if role == "admin" and self.admin_kills == ADMIN_KILLS_MAX:
             role = "gateway"
-        node = cluster.nodes[0] if role == "admin" else self.chance.choice(cluster.nodes)
-        hit = cluster.admin("GetOperation", id=operation["id"]).ended_ms == 0
-        if hit and node.kill_role(role):
+        node = cluster.nodes[0] if role == "admin" else self.rng.choice(cluster.nodes)
+        is_running = cluster.admin("GetOperation", id=operation["id"]).ended_ms == 0
+        if is_running and node.kill_role(role):
             self.kills += 1
             self.admin_kills += role == "admin"
-        return hit
+        return is_running
 
     def run_with_kills(self, cluster, kills, *words):
         operation = cluster.json(*words, "--no-wait")
@@ -152,32 +152,32 @@ class Kills(backups.Test):
         return cluster.json("operations", operation["id"])
 
     def test_backups_and_restores_complete_despite_kills(self):
-        self.chance = random.Random(KILLS)
+        self.rng = random.Random(KILLS)
         self.kills = 0
         old = self.cluster("old", 3, 16, "backup.rate_limit_bytes_per_s=24MiB")
         values = Values(600, VALUE_BYTES)
-        made = []
+        backup_ids = []
         while self.kills < KILLS // 2:
             for key in values:
                 values.change(key)
             old.fill(values)
-            made.append(self.run_with_kills(old, KILLS // 2, "backup", "create")["backup_id"])
-            self.assertEqual(list(old.backups()), made)
-            old.json("backup", "verify", made[-1])
-        for backup in made[:-1]:
+            backup_ids.append(self.run_with_kills(old, KILLS // 2, "backup", "create")["backup_id"])
+            self.assertEqual(list(old.backups()), backup_ids)
+            old.json("backup", "verify", backup_ids[-1])
+        for backup in backup_ids[:-1]:
             old.json("backup", "delete", backup)
-        size = old.backups()[made[-1]]["bytes"]
+        size = old.backups()[backup_ids[-1]]["bytes"]
         self.assertLessEqual(sum(path.stat().st_size for path in self.files("*/objects/*")), size)
         old.destroy()
         while self.kills < KILLS:
-            new = self.cluster(f"new{self.kills}", 3, self.chance.choice((16, 50)),
+            new = self.cluster(f"new{self.kills}", 3, self.rng.choice((16, 50)),
                                "backup.await_restore=true")
-            with client_that_keeps_trying(new, values):
-                restored = self.run_with_kills(new, KILLS, "restore", made[-1])
+            with retrying_client(new, values):
+                restored = self.run_with_kills(new, KILLS, "restore", backup_ids[-1])
             self.assertEqual(restored["keys"], len(values))
-            self.assertEqual(new.wrong_keys(values), [])
+            self.assertEqual(new.mismatched_keys(values), [])
             new.destroy()
-        print(f"{self.kills} kills, {len(made)} backups")
+        print(f"{self.kills} kills, {len(backup_ids)} backups")
 
 
 if __name__ == "__main__":

@@ -25,10 +25,11 @@ class Pacing(backups.Test):
         def is_paced():
             return admin_metric(node, "backup_pace_bytes_per_second") > 0
 
-        harness.wait_for(lambda: admin_metric(node, "backup_copied_bytes_total"), "the copying")
+        harness.wait_for(lambda: admin_metric(node, "backup_copied_bytes_total"),
+                         "copying to start")
         harness.wait_for(lambda: not is_paced(), "the cluster to be measured as idle")
         with backups.repeating(lambda: cluster.call("put", key=b"busy", value=b"x")):
-            harness.wait_for(is_paced, "the backup to notice the client")
+            harness.wait_for(is_paced, "the backup to be paced")
             copied = admin_metric(node, "backup_copied_bytes_total")
             harness.wait_for(lambda: admin_metric(node, "backup_copied_bytes_total") > copied,
                              "the backup to progress under load")
@@ -42,13 +43,13 @@ class Pacing(backups.Test):
         cluster.admin("CreateBackup")
         active, = harness.wait_for(
             lambda: [node for node in cluster.nodes
-                     if admin_metric(node, "backup_copied_bytes_total")], "the copying")
+                     if admin_metric(node, "backup_copied_bytes_total")], "copying to start")
 
         def is_paced():
             return admin_metric(active, "backup_pace_bytes_per_second") > 0
 
         with backups.repeating(lambda: cluster.call("put", key=b"busy", value=b"x")):
-            harness.wait_for(is_paced, "the backup to notice the client")
+            harness.wait_for(is_paced, "the backup to be paced")
         next(node for node in cluster.nodes if node is not active).kill()
         harness.wait_for(lambda: not is_paced(), "the pacing to end")
         copied = admin_metric(active, "backup_copied_bytes_total")
@@ -56,7 +57,7 @@ class Pacing(backups.Test):
                          "the backup to continue")
 
 
-class ThinLink(backups.Test):
+class LowBandwidth(backups.Test):
     def test_a_backup_completes_over_a_low_bandwidth_link(self):
         nodes = network.start_three_nodes(self, "--total-shards", "6", "--set", *self.settings)
         cluster = backups.Cluster(self, "client", 0, 0)

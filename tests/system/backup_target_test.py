@@ -55,7 +55,7 @@ class SwitchableTarget:
         self.point_to("working")
         mount = "mount -i -c -t fuse -o fd=9,rootmode=40000,user_id=0,group_id=0 nk-test"
         node.flags += ("--set", f"backup.target={directory}/link")
-        node.wrapper = (*harness.with_own_mounts(), "sh", "-ec",
+        node.wrapper = (*harness.mount_namespace(), "sh", "-ec",
                         f'{mount} "$0/disconnected" 9<>/dev/fuse; '
                         f'exec 9<>/dev/fuse; {mount} "$0/hung"; exec "$@"', str(directory))
 
@@ -144,7 +144,7 @@ class TransientErrors(S3Test):
             run(old, "backup", "verify", backup)
             run(new, "restore", backup)
             run(old, "backup", "delete", backup)
-        self.assertEqual(new.wrong_keys(self.values), [])
+        self.assertEqual(new.mismatched_keys(self.values), [])
         self.assertEqual([key for key in self.s3.objects if "/objects/" in key], [])
 
     def test_a_permanent_error_is_not_retried(self):
@@ -325,14 +325,14 @@ class UnsharedStorage(backups.Test):
 
     def test_a_node_joins_with_its_own_directory(self):
         cluster = self.cluster("one")
-        deleted, kept = cluster.back_up(), cluster.back_up()
+        deleted, retained = cluster.back_up(), cluster.back_up()
         cluster.json("backup", "delete", deleted)
         node = self.grow(cluster)
         (self.target / "own").mkdir()
         node.flags += ("--set", f"backup.target={self.target}/own")
         node.start()
-        self.wait_for_state(cluster, kept, "unreachable")
-        self.assertEqual(list(cluster.backups()), [kept])
+        self.wait_for_state(cluster, retained, "unreachable")
+        self.assertEqual(list(cluster.backups()), [retained])
         self.expect_error(cluster.ctl("backup", "create"), 1, "all nodes need the same")
 
 

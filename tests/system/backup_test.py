@@ -18,12 +18,12 @@ from support.backups import Values
 from support.sharding import shard_of
 from support.slow_disk import SlowDisk
 
-NO_BACKUP = "20260101-000000-00000000-1"
+MISSING_BACKUP = "20260101-000000-00000000-1"
 
 
-def flip(path, chance):
+def flip(path, rng):
     data = bytearray(path.read_bytes())
-    data[chance.randrange(len(data))] ^= 1 << chance.randrange(8)
+    data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
     path.write_bytes(data)
 
 
@@ -52,7 +52,7 @@ class Commands(backups.Test):
                          [2])
         self.assertEqual(metric(cluster.nodes[0], "backup_size_bytes"),
                          cluster.backups()[first]["bytes"])
-        self.assertLess(metric(cluster.nodes[0], "backup_age_seconds"), harness.PATIENCE)
+        self.assertLess(metric(cluster.nodes[0], "backup_age_seconds"), harness.TIMEOUT_S)
         self.assertEqual(ctl("backup", "verify", first).stdout, f"{first} is intact\n")
         self.assertEqual(cluster.json("backup", "verify")["message"],
                          "backups verified: 2, all intact")
@@ -69,8 +69,8 @@ class Commands(backups.Test):
         self.assertEqual(cluster.json("operations", 10)["state"], "done")
 
         for words in (("backup", "show"), ("backup", "verify"), ("backup", "delete"), ("restore",)):
-            self.expect_error(ctl(*words, NO_BACKUP), 1,
-                              f"no such backup: {NO_BACKUP} at {self.target}")
+            self.expect_error(ctl(*words, MISSING_BACKUP), 1,
+                              f"no such backup: {MISSING_BACKUP} at {self.target}")
             self.expect_error(ctl(*words, "../x"), 2, "invalid backup ID")
         for words, code, text in (
                 (("snapshot", 4), 2, "no such shard; the highest shard ID is 3"),
@@ -88,7 +88,7 @@ class Commands(backups.Test):
                 (("backup", "schedule", "pause", "a"), 1, "no such schedule"),
                 (("backup", "schedule", "delete", "a"), 1, "no such schedule")):
             self.expect_error(ctl(*words), code, text)
-        self.assertEqual(cluster.wrong_keys(Values(40, 1000)), [])
+        self.assertEqual(cluster.mismatched_keys(Values(40, 1000)), [])
 
         self.assertRegex(ctl("backup", "schedule", "set", "nightly", "30 2 29 2 *", "--keep-last",
                              2, "--keep-weekly", 4).stdout,
@@ -102,20 +102,20 @@ class Commands(backups.Test):
     def test_progress_bar_and_cancellation(self):
         cluster = self.cluster("one", 1, 4, "backup.rate_limit_bytes_per_s=8KiB")
         cluster.fill(Values(40, 100000))
-        ours, theirs = pty.openpty()
+        master, slave = pty.openpty()
         with subprocess.Popen([backups.members.CTL, "backup", "create", "--addr",
-                               cluster.addresses()[0]], stderr=theirs) as create:
-            seen = b""
-            while not re.search(rb"copying shards \[ *\] 0/4", seen):
-                seen += os.read(ours, 1000)
+                               cluster.addresses()[0]], stderr=slave) as create:
+            output = b""
+            while not re.search(rb"copying shards \[ *\] 0/4", output):
+                output += os.read(master, 1000)
             waiting = cluster.json("backup", "verify", "--no-wait")
             self.assertEqual(cluster.json("operations", waiting["id"], "--cancel")["state"],
                              "cancelled")
             self.assertEqual(cluster.ctl("operations", 1, "--cancel").stdout,
                          "operation canceled\n")
-            self.assertEqual(create.wait(harness.PATIENCE), 1)
-        os.close(ours)
-        os.close(theirs)
+            self.assertEqual(create.wait(harness.TIMEOUT_S), 1)
+        os.close(master)
+        os.close(slave)
         self.assertEqual(self.files(), [])
 
     def test_default_target_is_under_data_dir(self):
@@ -147,8 +147,8 @@ class Commands(backups.Test):
         cluster.fill(values)
         self.assertEqual(table_bytes("FlushShard")(), [6, 6, 6])
         sizes = table_bytes("CompactShard")
-        harness.wait_for(lambda: sizes() == [3, 3, 3], "the replaced tables to go")
-        self.assertEqual(cluster.wrong_keys(values), [])
+        harness.wait_for(lambda: sizes() == [3, 3, 3], "the replaced tables to be deleted")
+        self.assertEqual(cluster.mismatched_keys(values), [])
 
 
 class Restores(backups.Test):
@@ -163,21 +163,23 @@ class Restores(backups.Test):
         old.call("put", key=b"long", value=b"x", ttl_ms=3600000)
         old.json("backup", "schedule", "set", "nightly", "0 0 29 2 *")
         old.call("put", key=b"short", value=b"x", ttl_ms=2000)
-        began = time.monotonic()
+        started = time.monotonic()
         backup = old.back_up()
         old.destroy()
 
         new = self.cluster("new", 1, 7, "backup.await_restore=true")
-        harness.wait_for(lambda: "degraded: restoring" in new.ctl("status").stdout, "the health")
+        harness.wait_for(lambda: "degraded: restoring" in new.ctl("status").stdout,
+                         "the restoring status")
         self.expect_error(new.ctl("restore", backup, "--prefix", "key1"), 1, "takes no range")
         self.expect_error(new.ctl("get", "key1"), 2, "RESTORING: backup.await_restore is set")
         self.expect_error(new.ctl("put", "key1", "x"), 2, "RESTORING")
         self.expect_error(new.ctl("backup", "create"), 1, "with an unfinished restore")
-        harness.wait_for(lambda: time.monotonic() > began + 2, "the short ttl to be over")
+        harness.wait_for(lambda: time.monotonic() > started + 2, "the short TTL to expire")
         self.assertEqual(new.ctl("restore", backup).stdout, f"{backup} was restored; keys: 201\n")
-        self.assertEqual(new.wrong_keys({**dict.fromkeys((b"key0", b"short"), b""), b"once": b"2"}),
+        self.assertEqual(new.mismatched_keys({**dict.fromkeys((b"key0", b"short"), b""),
+                                              b"once": b"2"}),
                          [])
-        self.assertEqual(new.wrong_keys(values), [])
+        self.assertEqual(new.mismatched_keys(values), [])
         self.assertLess(int(new.call("get", key=b"long").meta["ttl_ms"]), 3600000 - 2000)
         self.assertEqual(new.call("put", key=b"once", value=b"1", idempotency_key="only once"),
                          first)
@@ -186,7 +188,7 @@ class Restores(backups.Test):
         harness.wait_for(lambda: new.ctl("status").returncode == 0, "the cluster to be healthy")
         new.nodes[0].kill()
         new.start()
-        self.assertEqual(new.wrong_keys(values), [])
+        self.assertEqual(new.mismatched_keys(values), [])
 
     def test_restore_key_range_into_live_cluster(self):
         cluster = self.cluster("one")
@@ -200,16 +202,17 @@ class Restores(backups.Test):
         self.assertEqual(cluster.json("restore", backup, "--prefix", "user/", "--to-prefix",
                                       "old/")["keys_written"], 3)
         self.assertEqual(cluster.json("restore", backup, "--start", "z", "--end", "b")["keys"], 0)
-        asked = {"idempotency_key": "once", "backup_id": backup, "range": {"prefix": b"z"}}
-        self.assertEqual(cluster.admin("Restore", **asked).id, cluster.admin("Restore", **asked).id)
+        request = {"idempotency_key": "once", "backup_id": backup, "range": {"prefix": b"z"}}
+        self.assertEqual(cluster.admin("Restore", **request).id,
+                         cluster.admin("Restore", **request).id)
         with self.assertRaisesRegex(grpc.RpcError, "with a different request"):
-            cluster.admin("Restore", **{**asked, "range": {"prefix": b"a"}})
-        self.assertEqual(cluster.wrong_keys({
+            cluster.admin("Restore", **{**request, "range": {"prefix": b"a"}})
+        self.assertEqual(cluster.mismatched_keys({
             b"a": b"", b"user/1": b"user/1", b"user/2": b"newer", b"user/3": b"", b"user0": b"",
             b"old/1": b"user/1", b"old/2": b"user/2", b"old/3": b"user/3"}), [])
 
 
-class BrokenOff(backups.Test):
+class Interruptions(backups.Test):
     def test_canceled_restore_resumes_only_from_the_same_backup(self):
         old = self.cluster("old", 1, 64)
         other = old.back_up()
@@ -229,11 +232,12 @@ class BrokenOff(backups.Test):
         self.assertIn("rejects clients until", new.json("operations", operation.id,
                                                           code=1)["warning"])
         self.expect_error(new.ctl("get", "key1"), 2, "RESTORING")
-        harness.wait_for(lambda: "degraded: restoring" in new.ctl("status").stdout, "the health")
+        harness.wait_for(lambda: "degraded: restoring" in new.ctl("status").stdout,
+                         "the restoring status")
         self.expect_error(new.ctl("restore", other), 1, "restore of another backup")
         self.expect_error(new.ctl("put", "key1", "x"), 2, "RESTORING")
         new.json("restore", backup)
-        self.assertEqual(new.wrong_keys(values), [])
+        self.assertEqual(new.mismatched_keys(values), [])
 
     def test_backup_waits_only_once_for_a_paused_node(self):
         cluster = self.cluster("three", 3, 240, "backup.rate_limit_bytes_per_s=64MiB")
@@ -241,39 +245,39 @@ class BrokenOff(backups.Test):
         operation = cluster.admin("CreateBackup")
         harness.wait_for(lambda: cluster.admin("GetOperation", id=operation.id).step ==
                          "copying shards", "the checkpoints")
-        with cluster.nodes[1].frozen("shardhost"):
+        with cluster.nodes[1].paused("shardhost"):
             self.assertEqual(cluster.json("operations", operation.id)["state"], "done")
-        said = [line["message"] for line in cluster.nodes[0].log()]
+        messages = [line["message"] for line in cluster.nodes[0].log()]
 
         # The node has 80 shards to contribute, and 16 shards are copied at a time.
-        self.assertIn(said.count("retrying shard on another replica"), range(1, 33))
+        self.assertIn(messages.count("retrying shard on another replica"), range(1, 33))
 
 
-class Damage(backups.Test):
+class Corruption(backups.Test):
     def test_corruption_of_any_backup_file_is_detected(self):
         old = self.cluster("old")
         values = Values(100, 60000)
         old.fill(values)
         backup = old.back_up()
         new = self.cluster("new")
-        chance = random.Random(1)
+        rng = random.Random(1)
         for path in self.files():
-            whole = path.read_bytes()
-            for harm in (lambda: flip(path, chance), path.unlink):
-                harm()
+            original = path.read_bytes()
+            for corrupt in (lambda: flip(path, rng), path.unlink):
+                corrupt()
                 self.assertEqual(old.ctl("backup", "verify", backup).returncode, 1, path)
                 self.assertEqual(new.ctl("restore", backup).returncode, 1, path)
-                path.write_bytes(whole)
+                path.write_bytes(original)
         self.assertEqual(old.ctl("backup", "verify").returncode, 0)
-        self.assertEqual(new.wrong_keys({b"key1": b""}), [])
+        self.assertEqual(new.mismatched_keys({b"key1": b""}), [])
 
-        flip(max(self.files("*/objects/*"), key=lambda path: path.stat().st_size), chance)
+        flip(max(self.files("*/objects/*"), key=lambda path: path.stat().st_size), rng)
         shard, = old.json("backup", "verify", code=1)["damaged_shards"]
         self.assertEqual(old.backups()[backup]["state"], "corrupt")
         self.assertIsNone(metric(old.nodes[0], "backup_age_seconds"))
         self.assertIn(f"not restored because the backup is corrupt in shard {shard}\n",
                       new.ctl("restore", backup, "--skip-corrupt").stderr)
-        self.assertEqual(new.wrong_keys(values),
+        self.assertEqual(new.mismatched_keys(values),
                          [key for key in values if shard_of(key, 4) == shard])
 
         self.assertEqual(old.json("backup", "create")["bytes"], 1 << 20)
@@ -313,7 +317,7 @@ class Damage(backups.Test):
         harness.wait_for(lambda: "the shard is whole again" in node.log_tail(100), "the repair")
         new = self.cluster("new", 1, 1)
         new.json("restore", backup)
-        self.assertEqual(new.wrong_keys(values), [])
+        self.assertEqual(new.mismatched_keys(values), [])
 
 
 class Targets(backups.Test):
@@ -322,7 +326,7 @@ class Targets(backups.Test):
                        check=True)
         self.addCleanup(subprocess.run, ["umount", "--lazy", directory], check=True)
 
-    @unittest.skipUnless(os.geteuid() == 0, "only root may mount")
+    @unittest.skipUnless(os.geteuid() == 0, "mounting a file system requires root")
     def test_backup_fails_cleanly_when_target_is_full(self):
         self.mount(self.target, "3m")
         cluster = self.cluster("one")
@@ -334,7 +338,7 @@ class Targets(backups.Test):
         self.assertEqual(self.files(), files)
         cluster.json("backup", "verify", first)
 
-    @unittest.skipUnless(os.geteuid() == 0, "only root may mount")
+    @unittest.skipUnless(os.geteuid() == 0, "mounting a file system requires root")
     def test_backup_fails_before_using_the_disk_reserve(self):
         cluster = backups.Cluster(self, "one", 1, 1, *self.settings, "disk.reserve_bytes=16MiB",
                                   "raft.segment_bytes=4MiB")
@@ -343,11 +347,12 @@ class Targets(backups.Test):
         self.mount(disk, "128m")
         cluster.start().fill(Values(10, 1000))
         (disk / "ballast").write_bytes(bytes(100 << 20))
-        harness.wait_for(lambda: cluster.nodes[0].metric("disk_free_bytes") < 32 << 20, "a look")
+        harness.wait_for(lambda: cluster.nodes[0].metric("disk_free_bytes") < 32 << 20,
+                         "the free space metric to be updated")
         self.expect_error(cluster.ctl("backup", "create"), 1, "on n0: its disk is nearly full")
         cluster.fill(Values(10, 1000))
 
-    @unittest.skipUnless(os.geteuid() == 0, "only root may mount")
+    @unittest.skipUnless(os.geteuid() == 0, "mounting a file system requires root")
     def test_target_on_data_disk_preserves_the_reserve(self):
         cluster = backups.Cluster(self, "three", 3, 1, f"backup.target={self.target}/backups",
                                   "disk.reserve_bytes=16MiB", "raft.segment_bytes=4MiB")
@@ -383,8 +388,8 @@ class Targets(backups.Test):
         self.assertEqual(self.files("*/*/*/*"), [])
 
     def test_s3(self):
-        port, _ = harness.free_ports_apart(5)
-        server = subprocess.Popen(harness.dying_with_us(
+        port, _ = harness.free_spaced_ports(5)
+        server = subprocess.Popen(harness.with_parent_death_signal(
             sys.executable, "-B", harness.SOURCE / "tests/system/support/s3_server.py", self.target,
             str(port)))
         self.addCleanup(server.wait)
@@ -411,7 +416,7 @@ class Targets(backups.Test):
         old.json("backup", "delete", first)
         new = self.cluster("new")
         new.json("restore", second["backup_id"])
-        self.assertEqual(new.wrong_keys(values), [])
+        self.assertEqual(new.mismatched_keys(values), [])
         old.json("backup", "delete", second["backup_id"])
         self.assertEqual(sorted(path.read_bytes().isdigit()
                                 for path in self.target.glob("devices/d1/objects/**/*.data")),
@@ -428,7 +433,7 @@ class Schedules(backups.Test):
         cluster = self.cluster("three", 3)
         values = Values(40, 1000)
         cluster.fill(values)
-        by_hand = cluster.back_up()
+        manual_backup = cluster.back_up()
         cluster.json("backup", "schedule", "set", "often", "@every 1s", "--keep-last", 2)
         cluster.json("backup", "schedule", "set", "check", "@every 2s", "--verify")
 
@@ -440,25 +445,26 @@ class Schedules(backups.Test):
         harness.wait_for(lambda: len(done("often", "n0")) >= 3 and done("check", "n0"), "backups")
         before = done("often", "n0")
         cluster.nodes[0].kill()
-        harness.wait_for(lambda: len(done("often", "n1")) >= 2, "backups by the next admin")
+        harness.wait_for(lambda: len(done("often", "n1")) >= 2, "backups by the new active admin")
         self.assertEqual(done("often", "n0")[:len(before)], before)
         for name in ("often", "check"):
             cluster.json("backup", "schedule", "pause", name)
         cluster.json("backup", "verify")
         self.assertNotIn("failed", [each["state"]
                                     for each in cluster.json("operations")["operations"]])
-        kept = cluster.backups()
-        self.assertEqual([each["schedule"] for each in kept.values()], ["", "often", "often"])
+        retained = cluster.backups()
+        self.assertEqual([each["schedule"] for each in retained.values()], ["", "often", "often"])
 
         files = {path: path.stat().st_mtime_ns for path in self.files()}
         twin = self.cluster("twin")
-        twin.json("restore", max(kept))
+        twin.json("restore", max(retained))
         twin.json("backup", "schedule", "set", "often", "@every 1s", "--keep-last", 1)
-        harness.wait_for(lambda: "older backups deleted" in twin.ctl("operations").stdout, "them")
-        self.expect_error(twin.ctl("backup", "delete", by_hand), 1, "to another cluster")
+        harness.wait_for(lambda: "older backups deleted" in twin.ctl("operations").stdout,
+                         "retention to run")
+        self.expect_error(twin.ctl("backup", "delete", manual_backup), 1, "to another cluster")
         self.assertEqual({path: path.stat().st_mtime_ns for path in files}, files)
 
-        for backup in kept:
+        for backup in retained:
             cluster.json("backup", "delete", backup)
         self.assertEqual([path for path in files if path.exists()], [])
 

@@ -16,7 +16,7 @@ MBIT_PER_S = int(os.environ.get("NK_MBIT", "20"))
 ROUND_TRIP_MS = int(os.environ.get("NK_ROUND_TRIP_MS", "0"))
 
 
-class ThinLinks(unittest.TestCase):
+class LowBandwidth(unittest.TestCase):
     def test_a_large_value_reaches_every_replica_over_a_slow_link(self):
         cluster = operated_cluster.Cluster(self, shards=1)
         nodes = cluster.bootstrap()
@@ -39,8 +39,9 @@ class ThinLinks(unittest.TestCase):
             lambda number: slow_cluster.put_once(fast[0], f"key{number}", bytes(50_000)), 0.025)
         with puts.running():
             harness.wait_for(lambda: slow.metric("shardhost_leader_penalty") % 1000 >= 500,
-                             "the node to notice the saturation")
-            harness.wait_for(lambda: slow.metric("raft_leader") == 0, "the leaders to leave")
+                             "the node to detect the saturation")
+            harness.wait_for(lambda: slow.metric("raft_leader") == 0,
+                             "the leaders to move to other nodes")
 
     def test_snapshots_transfer_over_a_low_bandwidth_high_latency_link(self):
         cluster = operated_cluster.Cluster(self, *slow_cluster.snapshot_flags(1), shards=16)

@@ -117,7 +117,7 @@ class Capture(unittest.TestCase):
         """Sends a first request to each candidate while the followers of the system shard are
         paused, so that the request expires before the shard's record is committed."""
         for key in key_names("abandoned/", len(ABANDONED_CANDIDATES), ABANDONED_CANDIDATES):
-            with self.nodes[1].frozen("shardhost"), self.nodes[2].frozen("shardhost"):
+            with self.nodes[1].paused("shardhost"), self.nodes[2].paused("shardhost"):
                 with contextlib.suppress(grpc.RpcError):
                     self.client.get(key=key.encode(), timeout=0.03)
                 time.sleep(0.15)
@@ -161,6 +161,6 @@ class Capture(unittest.TestCase):
 
 if __name__ == "__main__":
     if "--inside" not in sys.argv:
-        os.execvp("unshare", [*harness.with_own_mounts(), "--net", sys.executable, "-B", *sys.argv,
+        os.execvp("unshare", [*harness.mount_namespace(), "--net", sys.executable, "-B", *sys.argv,
                               "--inside"])
     network.main()

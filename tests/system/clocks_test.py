@@ -63,21 +63,21 @@ class OneWrongClock(unittest.TestCase):
         for key in names:
             responses = []
 
-            def is_answered(key=key, responses=responses):
+            def has_response(key=key, responses=responses):
                 responses.append(node.http("gateway", "GET", f"/kv/{key}"))
                 return responses[-1].status not in operated_cluster.RETRYABLE
-            harness.wait_for(is_answered, key)
+            harness.wait_for(has_response, key)
             self.assertEqual(responses[-1].status, 200, key)
             self.assertGreater(int(responses[-1].headers["Norikv-Ttl-Ms"]) / 1000,
                                earliest_expiry_s - time.monotonic() - 1, key)
 
     def expect_retries_have_no_effect(self, cluster):
         for key, value in list(cluster.acknowledged.items()):
-            def is_answered(key=key, value=value):
+            def has_response(key=key, value=value):
                 status, body = cluster.try_create(cluster.running()[0], key, value)
                 self.assertIn(status, (200, *operated_cluster.RETRYABLE), body)
                 return status == 200
-            harness.wait_for(is_answered, f"the retry for {key}")
+            harness.wait_for(has_response, f"the retry for {key}")
 
     def test_nothing_expires_early_when_all_nodes_restart(self):
         cluster = self.start_cluster((0, 0, -ERROR_S))

@@ -19,7 +19,7 @@ class Copies(members.Cluster):
         with contextlib.ExitStack() as stack:
             if node.process is not None:
                 for role in harness.ROLES:
-                    stack.enter_context(node.frozen(role))
+                    stack.enter_context(node.paused(role))
             shutil.copytree(node.data_dir, copy, ignore=shutil.ignore_patterns("run"))
         return copy
 
@@ -41,7 +41,7 @@ class Copies(members.Cluster):
         other.start()
 
     def expect_fenced(self, node):
-        harness.wait_for(lambda: node.obstacle() == "store-fenced", "the store to be fenced")
+        harness.wait_for(lambda: node.readyz_state() == "store-fenced", "the store to be fenced")
         self.assertIn(b"empty data directory", node.http("shardhost", "GET", "/readyz").body)
         self.assertEqual(node.metric("shardhost_store_fenced"), 1)
         harness.wait_for(lambda: "store fenced" in node.log_path.read_text("utf-8"), "the log line")
@@ -65,15 +65,15 @@ class Clones(Copies):
     def test_restarting_clone_does_not_displace_the_original(self):
         clone = self.make_clone()
         for _ in range(5):
-            self.assertEqual(clone.start(wait=False).wait_ended(), EXIT_CONFIGURATION)
+            self.assertEqual(clone.start(wait=False).wait_for_exit(), EXIT_CONFIGURATION)
         self.expect_original_unaffected()
 
     def test_clone_that_gossip_does_not_reject_exits_and_stays_rejected(self):
         clone = self.make_clone()
         with contextlib.ExitStack() as stack:
             for node in self.nodes:
-                stack.enter_context(node.frozen("gossip"))
-            self.assertEqual(clone.start(wait=False).wait_ended(), EXIT_CONFIGURATION)
+                stack.enter_context(node.paused("gossip"))
+            self.assertEqual(clone.start(wait=False).wait_for_exit(), EXIT_CONFIGURATION)
         self.assertIn("is a copy of a running node", clone.log_path.read_text("utf-8"))
         self.assertTrue(any("another process with the same store ID is alive"
                             in node.log_path.read_text("utf-8") for node in self.nodes[:2]))
@@ -81,7 +81,7 @@ class Clones(Copies):
                                for node in self.nodes[:2]), 0)
 
         self.assertEqual(self.victim.stop(), 0)
-        self.assertEqual(clone.start(wait=False).wait_ended(), EXIT_CONFIGURATION)
+        self.assertEqual(clone.start(wait=False).wait_for_exit(), EXIT_CONFIGURATION)
         self.victim.start()
         self.expect_original_unaffected()
 
@@ -95,7 +95,7 @@ class Rollbacks(Copies):
         self.expect_fenced(self.victim.start(wait=False))
         self.expect_values(self.victim)
         harness.wait_for(lambda: "empty data directory" in self.run_ctl("status")[1],
-                         "norikvctl status to name the remedy")
+                         "norikvctl status to report the remedy")
         self.assertEqual(self.run_ctl("status")[0], 1)
         self.assertNotIn("no working link", self.run_ctl("status")[1])
         self.assertNotEqual(self.run_ctl("ok-to-stop", self.nodes[1].node_id)[0], 0)
@@ -115,7 +115,7 @@ class Rollbacks(Copies):
             node.start(wait=False)
         for node in self.nodes:
             node.wait_ready()
-        self.expect_only_members()
+        self.expect_placement()
         self.expect_values(self.victim)
 
     def test_copy_of_a_stopped_node_is_fenced_after_its_incarnation_has_caught_up(self):
@@ -127,7 +127,8 @@ class Rollbacks(Copies):
         self.restore(self.victim, copy)
         for _ in range(3):
             self.victim.start(wait=False)
-            harness.wait_for(lambda: self.victim.obstacle() not in (None, "starting"), "a start")
+            harness.wait_for(lambda: self.victim.readyz_state() not in (None, "starting"),
+                             "the shardhost to start")
             self.assertEqual(self.victim.stop(), 0)
         for node in self.nodes:
             node.start(wait=False)
@@ -168,7 +169,7 @@ class OnlyVoter(Copies):
         # Send the following requests to the learner. The helpers use the first node.
         self.nodes = [learner, voter]
         harness.wait_for(lambda: not any(any(shard.values()) for shard in self.view().values()),
-                         "the view to name no leader")
+                         "the view to list no leaders")
         self.assertEqual(self.run_ctl("shards")[0], 1)
         self.assertEqual(self.run_ctl("ok-to-stop", voter.node_id)[0], 1)
 

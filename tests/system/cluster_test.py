@@ -1,7 +1,6 @@
 """Tests that three nodes discover each other through their seeds and converge on the same cluster
 view after failures. Each node runs standalone gossip, shardhost and gateway processes."""
 
-import contextlib
 import json
 import shutil
 import unittest
@@ -62,7 +61,7 @@ class Cluster(unittest.TestCase):
         seeds = [f"127.0.0.1:{port}" for port in self.ports]
         self.nodes = [ClusterNode(harness.make_directory(f"{self._testMethodName}-{name}"), name,
                                   seeds) for name in NAMES]
-        self.addCleanup(self.end)
+        self.addCleanup(self.kill_all)
         self.start_all(self.ports)
 
     def start_all(self, ports):
@@ -71,7 +70,7 @@ class Cluster(unittest.TestCase):
         for node in self.nodes:
             node.wait_ready()
 
-    def end(self):
+    def kill_all(self):
         for node in self.nodes:
             node.kill()
 
@@ -95,8 +94,8 @@ class Cluster(unittest.TestCase):
         """All nodes report the same members, leaders and epoch, and can read every key."""
         self.wait_for_all()
         for i, node in enumerate(self.nodes):
-            answer = node.gateway.http("gateway", "PUT", f"/kv/key{i}", b"value")
-            self.assertEqual(answer.status, 200, answer.body)
+            response = node.gateway.http("gateway", "PUT", f"/kv/key{i}", b"value")
+            self.assertEqual(response.status, 200, response.body)
         for node in self.nodes:
             for i in range(len(self.nodes)):
                 harness.wait_for(
@@ -129,18 +128,18 @@ class Cluster(unittest.TestCase):
     def test_stopping_gateway_redirects_clients(self):
         """Clients that follow the view are redirected to other nodes before the gateway exits."""
         self.wait_for_all()
-        leaving, *others = self.nodes
-        leaving.gateway.process.terminate()
-        self.wait_for_node(leaving, [node.port for node in others], ("leader", "follower"),
+        stopping, *others = self.nodes
+        stopping.gateway.process.terminate()
+        self.wait_for_node(stopping, [node.port for node in others], ("leader", "follower"),
                            self.nodes)
-        self.assertEqual(leaving.gateway.http("gateway", "GET", "/readyz").body, b"stopping\n")
-        answer = leaving.gateway.http("gateway", "PUT", "/kv/key", b"value")
-        self.assertEqual(answer.status, 200, answer.body)
+        self.assertEqual(stopping.gateway.http("gateway", "GET", "/readyz").body, b"stopping\n")
+        response = stopping.gateway.http("gateway", "PUT", "/kv/key", b"value")
+        self.assertEqual(response.status, 200, response.body)
 
     def test_all_nodes_restart_at_new_addresses(self):
         """All nodes are killed and restarted at new addresses with an updated seed list."""
         self.wait_for_all()
-        self.end()
+        self.kill_all()
         ports = [harness.free_port() for _ in NAMES]
         for node in self.nodes:
             node.seeds = [f"127.0.0.1:{port}" for port in ports]
@@ -152,37 +151,38 @@ class Cluster(unittest.TestCase):
         the other processes of its node register with the gossip processes of other nodes."""
         self.wait_for_all()
         others = (self.nodes[0], self.nodes[2])
-        with self.nodes[1].gossip.frozen("gossip"):
+        with self.nodes[1].gossip.paused("gossip"):
             for node in others:
                 harness.wait_for(lambda n=node: any("gossip peer failed" in line["message"]
                                                     for line in n.gossip.log()),
-                                 f"{node.name} to take n2 for failed")
+                                 f"{node.name} to mark n2 as failed")
             self.wait_for_all(seen_by=others)
         self.wait_for_all()
         for line in self.nodes[1].gossip.log():
-            self.assertNotIn("has failed", line["message"], "it was the one who was away")
+            self.assertNotIn("has failed", line["message"],
+                             "the paused node marked a peer as failed")
 
     def test_duplicate_node_id_is_rejected(self):
         """A node that reuses the node_id of a live node is rejected and logs the reason."""
         self.wait_for_all()
         first = self.nodes[0]
-        impostor = ClusterNode(harness.make_directory("impostor"), first.name, first.seeds)
-        self.addCleanup(impostor.kill)
-        impostor.start(harness.free_port())
-        for process in impostor.processes:
-            self.assertEqual(process.wait_ended(), 78, process.program)
-        self.assertIn("node_id is already in use", impostor.gossip.log_tail())
+        duplicate = ClusterNode(harness.make_directory("duplicate"), first.name, first.seeds)
+        self.addCleanup(duplicate.kill)
+        duplicate.start(harness.free_port())
+        for process in duplicate.processes:
+            self.assertEqual(process.wait_for_exit(), 78, process.program)
+        self.assertIn("node_id is already in use", duplicate.gossip.log_tail())
         self.wait_for_all()
         for node in self.nodes:
-            answer = node.gateway.http("gateway", "PUT", f"/kv/{node.name}", b"value")
-            self.assertEqual(answer.status, 200, answer.body)
+            response = node.gateway.http("gateway", "PUT", f"/kv/{node.name}", b"value")
+            self.assertEqual(response.status, 200, response.body)
         for process in first.processes:
-            process.must_run()
+            process.assert_running()
         self.assertFalse(any("node_id is already in use" in line["message"]
                              for line in first.gossip.log()))
 
 
-class Apart(unittest.TestCase):
+class SeparateProcesses(unittest.TestCase):
     """Gives each process its own address and data directory, as in a container deployment. Only the
     addresses of the gossip processes are configured."""
 
@@ -204,19 +204,19 @@ class Apart(unittest.TestCase):
 
     def expect_service(self, value):
         for name in NAMES:
-            answer = self.processes["gateway", name].http("gateway", "PUT", f"/kv/{name}", value)
-            self.assertEqual(answer.status, 200, answer.body)
+            response = self.processes["gateway", name].http("gateway", "PUT", f"/kv/{name}", value)
+            self.assertEqual(response.status, 200, response.body)
         for reader in NAMES:
             for name in NAMES:
-                answer = self.processes["gateway", reader].http("gateway", "GET", f"/kv/{name}")
-                self.assertEqual(answer.body, value)
+                response = self.processes["gateway", reader].http("gateway", "GET", f"/kv/{name}")
+                self.assertEqual(response.body, value)
 
     def view(self, role, name):
         """Returns the view of a process. It is empty if a new gossip process has no view yet."""
         body = self.processes[role, name].http(role, "GET", "/meta/cluster").body
         return json.loads(body or '{"nodes": [], "shards": []}')
 
-    def is_whole(self, role, name):
+    def has_full_view(self, role, name):
         view = self.view(role, name)
         return (sorted(node["id"] for node in view["nodes"]) == sorted(NAMES) and
                 all(node["role"] in ("leader", "follower") for node in view["nodes"]) and
@@ -232,11 +232,12 @@ class Apart(unittest.TestCase):
         self.expect_service(b"second")
         gossip.start()
         for role in ("gossip", "gateway"):
-            harness.wait_for(lambda r=role: self.is_whole(r, name), f"the {role} to see all nodes")
+            harness.wait_for(lambda r=role: self.has_full_view(r, name),
+                             f"the {role} to see all nodes")
         self.assertGreater(self.view("gossip", name)["epoch"], epoch)
-        founded = [line for (role, _), process in self.processes.items() if role == "shardhost"
-                   for line in process.log() if line["message"].startswith("founded")]
-        self.assertEqual(len(founded), 1)
+        bootstraps = [line for (role, _), process in self.processes.items() if role == "shardhost"
+                      for line in process.log() if line["message"].startswith("founded")]
+        self.assertEqual(len(bootstraps), 1)
 
 
 if __name__ == "__main__":

@@ -141,7 +141,7 @@ class RecordedCluster(unittest.TestCase):
         before = shardhost_files()
         node.command_path = previous_server
         node.start(wait=False)
-        self.assertEqual(node.wait_ended(), 78, node.log_tail())
+        self.assertEqual(node.wait_for_exit(), 78, node.log_tail())
         self.assertTrue(shardhost_files() == before, "the previous release modified the data")
 
         node.command_path = None

@@ -45,7 +45,7 @@ class Images(podman.Test):
             self.assertEqual(image["Labels"]["org.opencontainers.image.source"], podman.SOURCE_URL)
 
 
-class Composed(podman.Test):
+class ComposeTest(podman.Test):
     def up(self, name, services):
         """Starts the services of a compose file and waits until they are healthy."""
         file = podman.DEPLOY / f"compose/{name}.yaml"
@@ -65,7 +65,7 @@ class Composed(podman.Test):
         self.keys = Keys(copy / "secrets")
         self.wait_healthy(*self.containers)
         self.expect_confined(*self.containers)
-        self.expect_closed("127.0.0.1")
+        self.expect_secured("127.0.0.1")
 
     def http(self, port, path, *options):
         return podman.command("curl", "-sS", "--fail-with-body", "--cacert", self.keys.ca,
@@ -85,13 +85,14 @@ class Composed(podman.Test):
     def stop_all(self):
         """Stops all containers concurrently and checks that they exit cleanly. A container that
         exceeds its grace period is killed and exits with status 137."""
-        began = time.monotonic()
-        podman.at_once(lambda name: podman.run("stop", "--time", self.grace, name), self.containers)
+        started = time.monotonic()
+        podman.concurrently(lambda name: podman.run("stop", "--time", self.grace, name),
+                            self.containers)
         for each in podman.inspect(*self.containers):
             self.assertEqual(each["State"]["ExitCode"], 0, each["Name"])
-            self.assertEqual(each["RestartCount"], 0, f"{each['Name']} had ended by itself")
-        podman.report(f"podman stop: code 0 from {len(self.containers)} container(s) after "
-                      f"{time.monotonic() - began:.1f} of {self.grace} s")
+            self.assertEqual(each["RestartCount"], 0, f"{each['Name']} exited unexpectedly")
+        podman.report(f"{len(self.containers)} container(s) exited with status 0 after "
+                      f"{time.monotonic() - started:.1f} of {self.grace} s")
 
     @staticmethod
     def kill(*containers):
@@ -100,7 +101,7 @@ class Composed(podman.Test):
         podman.run("wait", *containers)
 
 
-class OneNode(Composed):
+class OneNode(ComposeTest):
     def test_node_persists_data_and_shuts_down_gracefully(self):
         self.up("one-node", ["norikv"])
         node, = self.containers
@@ -108,21 +109,21 @@ class OneNode(Composed):
         channel = self.keys.root_channel("127.0.0.1:7447")
         with contextlib.closing(clients.StubClient(channel)) as seed:
             views = seed.method("Meta", "WatchCluster")(seed.request("Meta", "WatchCluster", {}),
-                                                        timeout=harness.PATIENCE)
+                                                        timeout=harness.TIMEOUT_S)
             address = next(view.nodes[0].addr for view in views if view.nodes)
         with contextlib.closing(clients.StubClient(self.keys.root_channel(address))) as leader:
             self.assertEqual(leader.get(key=b"greeting").value, b"good morning")
             leader.put(key=b"farewell", value=b"good night")
         self.assertIn("healthy", podman.run("exec", node, "norikvctl", "status").stdout)
-        for end in (lambda: self.kill(node), self.stop_all):
-            end()
+        for stop in (lambda: self.kill(node), self.stop_all):
+            stop()
             podman.run("start", node)
             self.wait_healthy(node)
             self.assertEqual(self.http(8080, "/kv/greeting"), "good morning")
             self.assertEqual(self.http(8080, "/kv/farewell"), "good night")
 
 
-class ThreeNodes(Composed):
+class ThreeNodes(ComposeTest):
     def test_cluster_stays_available_and_loses_no_data(self):
         self.up("three-nodes", [f"{role}{node}" for node in NODES for role in harness.ROLES])
         self.acknowledged = []
@@ -136,13 +137,14 @@ class ThreeNodes(Composed):
             self.http(8080 + node, "/kv/greeting", "-X", "PUT", "--data", f"from {node}")
             self.assertEqual(self.http(8080 + (node + 1) % 3, "/kv/greeting"), f"from {node}")
         self.kill_each_in_turn()
-        self.silence_dns()
+        self.pause_dns()
         counts = self.client.counts
         self.assertGreater(counts["to_leaders"], counts["attempts"] / 2, counts)
-        self.assertCountEqual(self.client.links, self.client.seeds, "the view names other ports")
+        self.assertCountEqual(self.client.clients, self.client.seeds,
+                              "unexpected ports in the view")
         self.restart_all("stopped", self.stop_all)
         self.restart_all("killed", lambda: self.kill(*self.containers))
-        self.expect_complete()
+        self.expect_acknowledged_keys()
 
     def kill_each_in_turn(self):
         """Kills and restarts containers under load. The short run kills only one per role."""
@@ -155,13 +157,13 @@ class ThreeNodes(Composed):
                 podman.run("start", container)
                 self.wait_healthy(container)
 
-    def silence_dns(self):
+    def pause_dns(self):
         """Pauses the DNS server and kills a shardhost, so that the other processes try to reconnect
         and elect leaders while name resolution hangs."""
         pid = int(pathlib.Path("/run/containers/networks/aardvark-dns/aardvark.pid")
                   .read_text("utf-8"))
         victim = "test_shardhost0_1"
-        with podman.Load(self, f"DNS silent for {podman.FAULT_SECONDS} s") as load:
+        with podman.Load(self, f"DNS unresponsive for {podman.FAULT_SECONDS} s") as load:
             os.kill(pid, signal.SIGSTOP)
             try:
                 time.sleep(podman.FAULT_SECONDS / 2)
@@ -178,14 +180,15 @@ class ThreeNodes(Composed):
     def addresses(self):
         return {(each["Name"], address_of(each)) for each in podman.inspect(*self.containers)}
 
-    def restart_all(self, how, end):
+    def restart_all(self, description, stop):
         before = self.addresses()
-        with podman.Load(self, f"all {how} at once, started with new addresses", may_fail=True):
-            end()
+        with podman.Load(self, f"all {description} at once, started with new addresses",
+                         may_fail=True):
+            stop()
             podman.run("start", *reversed(self.containers))
             self.wait_healthy(*self.containers)
         self.assertEqual(before & self.addresses(), set())
-        with podman.Load(self, "after that"):
+        with podman.Load(self, "after the restart"):
             pass
 
 

@@ -5,7 +5,6 @@ remaining classes cover the wire format, the health and reflection services, and
 
 import collections
 import concurrent.futures
-import json
 import random
 import threading
 import time
@@ -54,28 +53,28 @@ class ContractTest(harness.NodeTest):
         return error
 
     def expect_missing(self, key, **fields):
-        answer = self.client.get(key=key, **fields)
-        self.assertEqual(answer.value, b"")
-        self.assertFalse(answer.HasField("version"))
+        response = self.client.get(key=key, **fields)
+        self.assertEqual(response.value, b"")
+        self.assertFalse(response.HasField("version"))
 
     def expect_value(self, key, value, version=None, **fields):
-        answer = self.client.get(key=key, **fields)
-        self.assertTrue(answer.HasField("version"))
-        self.assertEqual(answer.value, value)
+        response = self.client.get(key=key, **fields)
+        self.assertTrue(response.HasField("version"))
+        self.assertEqual(response.value, value)
         if version is not None:
-            self.assertEqual(pair(answer.version), version)
-        return pair(answer.version)
+            self.assertEqual(pair(response.version), version)
+        return pair(response.version)
 
     def put(self, key, value, **fields):
-        answer = self.client.put(key=key, value=value, **fields)
-        self.assertGreater(answer.version.term, 0)
-        self.assertGreater(answer.version.index, 0)
-        return pair(answer.version)
+        response = self.client.put(key=key, value=value, **fields)
+        self.assertGreater(response.version.term, 0)
+        self.assertGreater(response.version.index, 0)
+        return pair(response.version)
 
-    def restart(self, end):
-        """Stops the node with `end`, restarts it and reconnects. The old channel might not detect
+    def restart(self, stop):
+        """Stops the node with `stop`, restarts it and reconnects. The old channel might not detect
         the restart until a call fails."""
-        end()
+        stop()
         self.node.start()
         self.connect()
 
@@ -208,7 +207,8 @@ class Semantics:
     # Time to live.
 
     def wait_until_missing(self, key):
-        harness.wait_for(lambda: not self.client.get(key=key).HasField("version"), "the expiry")
+        harness.wait_for(lambda: not self.client.get(key=key).HasField("version"),
+                         "the key to expire")
 
     def test_a_key_expires_no_earlier_than_its_ttl(self):
         ttl_ms = 700
@@ -298,14 +298,14 @@ class Semantics:
 
     def test_an_idempotency_key_is_scoped_to_a_shard(self):
         """With 1,024 shards, "hello" and "hello:1793" map to shard 309, and "world" to 752."""
-        first = self.put(b"hello", b"1", idempotency_key="of a shard")
+        first = self.put(b"hello", b"1", idempotency_key="per-shard")
         for call, fields in ((self.client.put, {"value": b"1"}), (self.client.delete, {})):
             self.expect_error(Code.INVALID_ARGUMENT, "idempotency", call, key=b"hello:1793",
-                              idempotency_key="of a shard", **fields)
+                              idempotency_key="per-shard", **fields)
         self.expect_missing(b"hello:1793")
-        other = self.put(b"world", b"2", idempotency_key="of a shard")
-        self.assertEqual(self.put(b"hello", b"1", idempotency_key="of a shard"), first)
-        self.assertEqual(self.put(b"world", b"2", idempotency_key="of a shard"), other)
+        other = self.put(b"world", b"2", idempotency_key="per-shard")
+        self.assertEqual(self.put(b"hello", b"1", idempotency_key="per-shard"), first)
+        self.assertEqual(self.put(b"world", b"2", idempotency_key="per-shard"), other)
         self.expect_value(b"hello", b"1", first)
         self.expect_value(b"world", b"2", other)
 
@@ -387,17 +387,17 @@ class Semantics:
         call = self.client.method("Admin", "TransferShard")
         shard = 1000
 
-        def wanted(node_id, number=None):
+        def transfer_request(node_id, number=None):
             return self.client.request("Admin", "TransferShard", {
                 "id": shard if number is None else number,
                 "replicas": [{"node_id": node_id, "leader": True}]})
-        answer = call(wanted("node0"), timeout=30)
-        self.assertEqual((answer.id, [(each.node_id, each.leader) for each in answer.replicas]),
+        response = call(transfer_request("node0"), timeout=30)
+        self.assertEqual((response.id, [(each.node_id, each.leader) for each in response.replicas]),
                          (shard, [("node0", True)]))
         self.expect_error(Code.FAILED_PRECONDITION, "the cluster has no node", call,
-                          request=wanted("node1"))
+                          request=transfer_request("node1"))
         self.expect_error(Code.INVALID_ARGUMENT, "there is no shard 1024", call,
-                          request=wanted("node0", 1024))
+                          request=transfer_request("node0", 1024))
         self.expect_error(Code.INVALID_ARGUMENT, "exactly one", call,
                           request=self.client.request("Admin", "TransferShard", {"id": 1}))
 
@@ -411,11 +411,11 @@ class Semantics:
                           request=self.client.request("Admin", "SnapshotShard", {"id": 1024}))
 
 
-class ByStubs(Semantics, ContractTest):
+class WithStubs(Semantics, ContractTest):
     make_client = clients.StubClient
 
 
-class ByReflection(Semantics, ContractTest):
+class WithReflection(Semantics, ContractTest):
     make_client = clients.ReflectionClient
 
 
@@ -434,19 +434,19 @@ class Wire(ContractTest):
 
     def test_malformed_messages_are_rejected(self):
         bad = {
-            "a tag without a field": b"\x0a",
-            "a length beyond the end": b"\x0a\x05k",
-            "a length that wraps": b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01k",
-            "a varint without an end": b"\x0a\x01k\x18" + b"\xff" * 11,
+            "tag without a value": b"\x0a",
+            "length past the end of the message": b"\x0a\x05k",
+            "length overflow": b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01k",
+            "unterminated varint": b"\x0a\x01k\x18" + b"\xff" * 11,
             "field number 0": b"\x0a\x01k\x02\x00",
-            "an end of no group": b"\x0a\x01k\x0c",
+            "unmatched end-group tag": b"\x0a\x01k\x0c",
             "wire type 7": b"\x0a\x01k\x0f",
-            "a number for the key": b"\x08\x05",
-            "noise": bytes(range(256)),
+            "wrong wire type for the key": b"\x08\x05",
+            "garbage": bytes(range(256)),
         }
         for path in self.METHODS:
-            for what, body in bad.items():
-                with self.subTest(f"{what} to {path}"):
+            for description, body in bad.items():
+                with self.subTest(f"{description} to {path}"):
                     self.expect_error(Code.INVALID_ARGUMENT, "", self.client.raw, path=path,
                                       body=body)
 
@@ -487,7 +487,7 @@ class Wire(ContractTest):
                 self.expect_error(Code.UNIMPLEMENTED, "", self.client.raw, path=path)
 
 
-class OwnServices(ContractTest):
+class StandardServices(ContractTest):
     """Tests the health and reflection services."""
 
     SERVICES = {"norikv.v1.Kv", "norikv.v1.Meta", "norikv.v1.Admin", "grpc.health.v1.Health",
@@ -498,14 +498,14 @@ class OwnServices(ContractTest):
         super().setUp()
         self.messages = clients.stub_module("grpc.health.v1.health_pb2")
         stub = clients.stub_module("grpc.health.v1.health_pb2_grpc").HealthStub
-        self.health = stub(self.client.link)
+        self.health = stub(self.client.channel)
 
     def test_health_check_covers_the_server_and_its_services(self):
         status = self.messages.HealthCheckResponse
         for service in ("", "norikv.v1.Kv"):
-            answer = self.health.Check(self.messages.HealthCheckRequest(service=service),
-                                       timeout=30)
-            self.assertEqual(answer.status, status.SERVING, service)
+            response = self.health.Check(self.messages.HealthCheckRequest(service=service),
+                                         timeout=30)
+            self.assertEqual(response.status, status.SERVING, service)
         self.expect_error(Code.NOT_FOUND, "", self.health.Check,
                           request=self.messages.HealthCheckRequest(service="nope"), timeout=30)
 
@@ -524,39 +524,40 @@ class OwnServices(ContractTest):
         watch = self.health.Watch(self.messages.HealthCheckRequest(service=""), timeout=60)
         self.addCleanup(watch.cancel)
         self.assertEqual(next(watch).status, status.SERVING)
-        with self.node.frozen("shardhost"):
+        with self.node.paused("shardhost"):
             self.assertEqual(next(watch).status, status.NOT_SERVING)
         self.assertEqual(next(watch).status, status.SERVING)
         self.node.wait_ready()
 
     def test_reflection_lists_all_services_in_both_versions(self):
-        for make in (clients.ReflectionClient, clients.OldReflectionClient):
-            client = make(self.client.link)
+        for make in (clients.ReflectionClient, clients.V1AlphaReflectionClient):
+            client = make(self.client.channel)
             self.assertEqual(set(client.services()), self.SERVICES, make.name)
 
     def test_reflection_finds_files_and_symbols_or_returns_not_found(self):
-        for make in (clients.ReflectionClient, clients.OldReflectionClient):
-            client = make(self.client.link)
-            for question in ({"file_by_filename": "norikv/v1/kv.proto"},
-                             {"file_containing_symbol": "norikv.v1.Kv.Put"},
-                             {"file_containing_symbol": "norikv.v1.PutRequest"},
-                             {"file_containing_symbol": "norikv.v1.Kv"}):
-                answer = client.ask(**question)
-                self.assertEqual(answer.WhichOneof("message_response"), "file_descriptor_response",
-                                 question)
-            for question in ({"file_by_filename": "nope.proto"},
-                             {"file_containing_symbol": "norikv.v1.Nope"}):
-                answer = client.ask(**question)
-                self.assertEqual(answer.error_response.error_code, Code.NOT_FOUND.value[0],
-                                 question)
+        for make in (clients.ReflectionClient, clients.V1AlphaReflectionClient):
+            client = make(self.client.channel)
+            for query in ({"file_by_filename": "norikv/v1/kv.proto"},
+                          {"file_containing_symbol": "norikv.v1.Kv.Put"},
+                          {"file_containing_symbol": "norikv.v1.PutRequest"},
+                          {"file_containing_symbol": "norikv.v1.Kv"}):
+                response = client.query(**query)
+                self.assertEqual(response.WhichOneof("message_response"),
+                                 "file_descriptor_response",
+                                 query)
+            for query in ({"file_by_filename": "nope.proto"},
+                          {"file_containing_symbol": "norikv.v1.Nope"}):
+                response = client.query(**query)
+                self.assertEqual(response.error_response.error_code, Code.NOT_FOUND.value[0],
+                                 query)
 
     def test_a_call_works_over_each_version_of_reflection(self):
-        client = clients.OldReflectionClient(self.client.link)
+        client = clients.V1AlphaReflectionClient(self.client.channel)
         client.put(key=self.key(), value=b"value")
         self.expect_value(self.key(), b"value")
 
 
-class Trouble(unittest.TestCase):
+class DegradedNode(unittest.TestCase):
     """Tests the errors that only a degraded node returns."""
 
     def start(self, *flags):
@@ -582,7 +583,7 @@ class Trouble(unittest.TestCase):
     def test_unacknowledged_write_returns_commit_timeout(self):
         node, client = self.start("--set", "limits.request_timeout_ms=1000")
         client.put(key=b"a", value=b"1")
-        with node.frozen("shardhost"):
+        with node.paused("shardhost"):
             self.expect_error(Code.DEADLINE_EXCEEDED, "COMMIT_TIMEOUT", client.put, key=b"a",
                               # Without a client deadline, limits.request_timeout_ms applies.
                               value=b"2", timeout=None)
@@ -592,7 +593,7 @@ class Trouble(unittest.TestCase):
         node, client = self.start()
         for call, fields in ((client.put, {"value": b"2"}), (client.get, {}), (client.delete, {})):
             client.put(key=b"a", value=b"1")
-            with node.frozen("shardhost"):
+            with node.paused("shardhost"):
                 self.expect_error(Code.DEADLINE_EXCEEDED, "", call, key=b"a", timeout=0.2, **fields)
         client.put(key=b"a", value=b"3")
         self.assertEqual(client.get(key=b"a").value, b"3")
@@ -601,17 +602,18 @@ class Trouble(unittest.TestCase):
         node, client = self.start("--set", "limits.inflight_max=10",
                                   "--set", "limits.request_timeout_ms=60000")
         client.put(key=b"a", value=b"1")
-        with node.frozen("shardhost"):
+        with node.paused("shardhost"):
             put = client.method("Kv", "Put")
             waiting = [put.future(client.request("Kv", "Put", {"key": b"a", "value": b"2"}),
                                   timeout=60) for _ in range(20)]
-            harness.wait_for(lambda: sum(call.done() for call in waiting) >= 10, "ten refusals")
-            refused = [call for call in waiting if call.done()]
-        self.assertEqual(len(refused), 10)
-        for call in refused:
+            harness.wait_for(lambda: sum(call.done() for call in waiting) >= 10,
+                             "ten calls to be rejected")
+            rejected = [call for call in waiting if call.done()]
+        self.assertEqual(len(rejected), 10)
+        for call in rejected:
             self.assertEqual(call.code(), Code.RESOURCE_EXHAUSTED)
             self.assertTrue(call.details().startswith("OVERLOADED"), call.details())
-        for call in set(waiting) - set(refused):
+        for call in set(waiting) - set(rejected):
             self.assertEqual(call.code(), Code.OK)
 
     def test_writes_that_outpace_flushes_are_throttled(self):
@@ -640,20 +642,22 @@ class Trouble(unittest.TestCase):
         for role in roles:
             self.addCleanup(role.kill)
             role.start(wait=False)
-            harness.wait_for(lambda role=role: self.runs(role), f"{role.program} to serve")
-        harness.wait_for(lambda: self.answers(roles[1], 503, b"no-shardhost\n"), "it to say so")
+            harness.wait_for(lambda role=role: self.published_address(role),
+                             f"{role.program} to serve")
+        harness.wait_for(lambda: self.readyz_is(roles[1], 503, b"no-shardhost\n"),
+                         "the gateway to report no-shardhost")
         client = self.connect(roles[1])
         self.expect_error(Code.UNAVAILABLE, "NOT_LEADER", client.put, key=b"a", value=b"1",
                           timeout=None)
         self.expect_error(Code.UNAVAILABLE, "NOT_LEADER", client.get, key=b"a", timeout=None)
 
     @staticmethod
-    def answers(role, status, body):
-        answer = role.http(role.program, "GET", "/readyz")
-        return (answer.status, answer.body) == (status, body)
+    def readyz_is(role, status, body):
+        response = role.http(role.program, "GET", "/readyz")
+        return (response.status, response.body) == (status, body)
 
     @staticmethod
-    def runs(role):
+    def published_address(role):
         """Returns the HTTP address of the process, or None if it has not published one yet."""
         try:
             return role.http_address(role.program)

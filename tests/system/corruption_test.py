@@ -15,14 +15,14 @@ from support import harness, members
 ROUNDS = int(os.environ.get("NK_DAMAGES", "2"))
 
 
-def flip(chance, path):
+def flip(rng, path):
     size = path.stat().st_size
     with open(path, "r+b") as file:
-        at = chance.randrange(size)
-        file.seek(at)
+        offset = rng.randrange(size)
+        file.seek(offset)
         byte = file.read(1)[0]
-        file.seek(at)
-        file.write(bytes([byte ^ 1 << chance.randrange(8)]))
+        file.seek(offset)
+        file.write(bytes([byte ^ 1 << rng.randrange(8)]))
 
 
 class ThreeNodes(members.Cluster):
@@ -30,7 +30,7 @@ class ThreeNodes(members.Cluster):
 
     def setUp(self):
         super().setUp()
-        self.chance = random.Random(ROUNDS)
+        self.rng = random.Random(ROUNDS)
         # Write enough data to flush SSTables.
         for i in range(200):
             self.put(f"long{i}", f"{i}" * 2000)
@@ -38,41 +38,41 @@ class ThreeNodes(members.Cluster):
     def files(self, node, pattern):
         return sorted(path for path in node.data_dir.glob(pattern) if path.stat().st_size > 0)
 
-    def damage(self, pattern, do, another=None, killed=False):
-        """Kills a random node, applies `do` to one of its files, and checks that it recovers."""
-        node = self.chance.choice(self.nodes)
+    def corrupt_and_recover(self, pattern, corrupt, restart_second=False, kill_during_repair=False):
+        """Kills a random node, applies `corrupt` to one of its files, and checks the recovery."""
+        node = self.rng.choice(self.nodes)
         node.kill()
-        path = self.chance.choice(self.files(node, pattern))
-        do(path)
+        path = self.rng.choice(self.files(node, pattern))
+        corrupt(path)
         self.put("meanwhile", f"{path.name} of {node.node_id}")
-        if another is not None:
-            another = next(each for each in self.nodes if each is not node)
-            another.kill()
-            another.start(wait=False)
+        if restart_second:
+            second_node = next(each for each in self.nodes if each is not node)
+            second_node.kill()
+            second_node.start(wait=False)
         node.start(wait=False)
-        if killed:
-            time.sleep(self.chance.uniform(0, 2))
+        if kill_during_repair:
+            time.sleep(self.rng.uniform(0, 2))
             node.kill()
             node.start(wait=False)
         node.wait_ready()
-        if another is not None:
-            another.wait_ready()
-        self.expect_only_members()
+        if restart_second:
+            second_node.wait_ready()
+        self.expect_placement()
         self.expect_values(node)
 
     def expect_removed(self):
         """Waits for the data in lost/ to be deleted, which happens once the repair is complete."""
         harness.wait_for(lambda: not any((node.data_dir / "lost").exists() for node in self.nodes),
-                         "no damaged data to stay")
+                         "lost/ to be deleted")
 
     def flip(self, path):
-        flip(self.chance, path)
+        flip(self.rng, path)
 
     def test_recovers_from_corrupt_or_missing_table_or_manifest(self):
         for pattern in ("lsm/shard-*/*.sst", "lsm/shard-*/manifest*"):
-            for do in (self.flip, os.unlink):
-                with self.subTest(pattern=pattern, do=do.__name__):
-                    self.damage(pattern, do)
+            for corrupt in (self.flip, os.unlink):
+                with self.subTest(pattern=pattern, corrupt=corrupt.__name__):
+                    self.corrupt_and_recover(pattern, corrupt)
 
     def test_corrupt_table_is_replaced_without_client_reads(self):
         node = self.nodes[2]
@@ -82,14 +82,14 @@ class ThreeNodes(members.Cluster):
             self.flip(table)
         node.start(wait=False)
         harness.wait_for(lambda: "checking its tables" in node.log_path.read_text("utf-8"),
-                         "the damage to be found")
+                         "the corruption to be detected")
         harness.wait_for(lambda: node.metric("shardhost_snapshots_installed_total") > 0, "a repair")
         self.expect_values(node)
 
     def test_recovers_from_corrupt_or_missing_log(self):
-        for do in (self.flip, os.unlink, lambda path: shutil.rmtree(path.parent)):
-            with self.subTest(do=do.__name__):
-                self.damage("raft/*.log", do)
+        for corrupt in (self.flip, os.unlink, lambda path: shutil.rmtree(path.parent)):
+            with self.subTest(corrupt=corrupt.__name__):
+                self.corrupt_and_recover("raft/*.log", corrupt)
         self.expect_removed()
 
     def test_previous_stores_can_be_restored_after_all_logs_were_missing(self):
@@ -99,9 +99,9 @@ class ThreeNodes(members.Cluster):
             (node.data_dir / "raft").rename(node.directory / "unmounted")
             node.start(wait=False)
         for node in self.nodes:
-            harness.wait_for(lambda node=node: node.obstacle() == "joining", "a new store")
+            harness.wait_for(lambda node=node: node.readyz_state() == "joining", "a new store")
         harness.wait_for(lambda: self.run_ctl("status")[1].count("keep its previous disk") == 3,
-                         "status to say that the previous stores are needed")
+                         "status to report that the previous stores are needed")
         status, output = self.run_ctl("shards", "--json")
         self.assertEqual((status, [shard["leader"] for shard in json.loads(output)["shards"]]),
                          (1, [""] * members.SHARDS))
@@ -113,7 +113,7 @@ class ThreeNodes(members.Cluster):
                 saved.rename(node.data_dir / part)
 
         # The new store must not run the replicas of the old store.
-        self.assertEqual(self.nodes[0].start(wait=False).wait_ended(), 78)
+        self.assertEqual(self.nodes[0].start(wait=False).wait_for_exit(), 78)
         self.assertIn("belongs to another store", self.nodes[0].log_tail())
         for node in self.nodes:
             (node.data_dir / "lost/1/data.mdb").rename(node.data_dir / "meta/shardhost/data.mdb")
@@ -124,64 +124,67 @@ class ThreeNodes(members.Cluster):
             self.expect_values(node)
 
     def test_corrupt_last_entry_is_recovered_from_its_only_other_copy(self):
-        self.damage_the_last_write(lambda log: log.replace(b"very last", b"very lost"))
+        self.corrupt_last_write(lambda log: log.replace(b"very last", b"very lost"))
 
     def test_truncated_log_tail_is_recovered_from_its_only_other_copy(self):
-        self.damage_the_last_write(lambda log: log[:log.index(b"very last") // 4096 * 4096])
+        self.corrupt_last_write(lambda log: log[:log.index(b"very last") // 4096 * 4096])
 
-    def damage_the_last_write(self, change):
-        other, absent, damaged = self.nodes
-        absent.kill()
+    def corrupt_last_write(self, change):
+        other, offline, corrupted = self.nodes
+        offline.kill()
         # Write every key to ensure that all elections have finished.
         for i in range(members.KEYS):
             self.put(f"key{i}", "second")
         self.put("key0", "the very last value")
-        damaged.kill()
+        corrupted.kill()
         other.kill()
-        newest = self.files(damaged, "raft/*.log")[-1]
+        newest = self.files(corrupted, "raft/*.log")[-1]
         self.assertIn(b"very last", newest.read_bytes())
         newest.write_bytes(change(newest.read_bytes()))
-        absent.start(wait=False)
-        damaged.start(wait=False)
-        harness.wait_for(lambda: (damaged.data_dir / "lost").exists(), "the damage to be noticed")
+        offline.start(wait=False)
+        corrupted.start(wait=False)
+        harness.wait_for(lambda: (corrupted.data_dir / "lost").exists(),
+                         "the corruption to be detected")
         other.start()
-        damaged.wait_ready()
-        self.expect_values(damaged)
+        corrupted.wait_ready()
+        self.expect_values(corrupted)
 
     def test_recovers_from_corrupt_or_missing_metadata(self):
-        def cut(path):
+        def truncate(path):
             os.truncate(path, 5000)
-        for do in (cut, os.unlink):
-            with self.subTest(do=do.__name__):
-                self.damage("meta/shardhost/data.mdb", do)
+        for corrupt in (truncate, os.unlink):
+            with self.subTest(corrupt=corrupt.__name__):
+                self.corrupt_and_recover("meta/shardhost/data.mdb", corrupt)
         self.expect_removed()
 
     def test_status_reports_failure_and_repair(self):
-        def tells(*lines):
+        def wait_for_status(*lines):
             harness.wait_for(lambda: all(line in self.run_ctl("status")[1] for line in lines),
-                             f"status to say {lines}")
-        tells("risk    any one node may fail: no shard would stop")
+                             f"status to report {lines}")
+        wait_for_status("risk    any one node may fail: no shard would stop")
         node = self.nodes[2]
         node.kill()
-        tells(f"n2 is not reporting: {members.SHARDS + 1} shards continue without its replicas",
-              f"risk    if a node fails now, up to {members.SHARDS + 1} shards stop until it is")
+        wait_for_status(
+            f"n2 is not reporting: {members.SHARDS + 1} shards continue without its replicas",
+            f"risk    if a node fails now, up to {members.SHARDS + 1} shards stop until it is")
         shutil.rmtree(node.data_dir)
         node.start(wait=False)
         node.wait_ready()
-        tells("health  healthy", "risk    any one node may fail: no shard would stop")
+        wait_for_status("health  healthy", "risk    any one node may fail: no shard would stop")
 
     @staticmethod
-    def empty(path):
+    def wipe(path):
         shutil.rmtree(next(parent for parent in path.parents if parent.name == "data"))
 
     def test_recovers_from_random_corruption_while_another_node_restarts(self):
         patterns = ("lsm/shard-*/*.sst", "lsm/shard-*/manifest*", "raft/*.log", "raft/*.log",
                     "meta/*/data.mdb")
         for number in range(ROUNDS):
-            pattern = self.chance.choice(patterns)
-            do = self.chance.choice((self.flip, self.flip, os.unlink, self.empty))
-            with self.subTest(number=number, pattern=pattern, do=do.__name__):
-                self.damage(pattern, do, another=number % 2 == 0 or None, killed=True)
+            pattern = self.rng.choice(patterns)
+            corrupt = self.rng.choice((self.flip, self.flip, os.unlink, self.wipe))
+            with self.subTest(number=number, pattern=pattern, corrupt=corrupt.__name__):
+                self.corrupt_and_recover(pattern, corrupt, restart_second=number % 2 == 0,
+                                         kill_during_repair=True)
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ Writers continuously issue plain puts, puts with idempotency keys, and compare-a
 counters. Every operation writes a unique value, so the final value of a key identifies the
 operation, and its version shows when the operation was applied. The test checks these invariants:
 
-  1. The version of a key is never lower than an acknowledged version, so no write is lost.
+  1. The version of a key is never lower than an acknowledged version, so no write was lost.
   2. An acknowledged value has exactly the acknowledged version. A retry that was applied twice
      would have a later version.
   3. All responses for the same idempotency key have the same version.
@@ -44,11 +44,11 @@ COUNTERS = 3
 VICTIMS = ("gateway", "shardhost", "shardhost", "gossip", "admin", "server", "all")
 CALL_SECONDS = 10
 
-DEFINITE = ("NOT_LEADER", "QUORUM_UNAVAILABLE", "OVERLOADED", "DISK_FULL")
+DEFINITE_ERRORS = ("NOT_LEADER", "QUORUM_UNAVAILABLE", "OVERLOADED", "DISK_FULL")
 
 
 class Operation:
-    """One logical write. `version` is the acknowledged version, and `refused` is set if the write
+    """One logical write. `version` is the acknowledged version, and `rejected` is set if the write
     definitely had no effect."""
 
     def __init__(self, key, value, idempotency_key=""):
@@ -56,7 +56,7 @@ class Operation:
         self.value = value
         self.idempotency_key = idempotency_key
         self.version = None
-        self.refused = False
+        self.rejected = False
 
 
 class Load:
@@ -74,7 +74,7 @@ class Load:
         # Maps each key to a dictionary from value to Operation.
         self.by_key = collections.defaultdict(dict)
         # Maps each key to its highest acknowledged version.
-        self.floor = collections.defaultdict(lambda: (0, 0))
+        self.min_version = collections.defaultdict(lambda: (0, 0))
         self.increments = collections.Counter()
         self.violations = []
         self.threads = []
@@ -93,14 +93,14 @@ class Load:
         """Waits for the operations in progress to finish and joins the threads."""
         self.stopping.set()
         for thread in self.threads:
-            thread.join(harness.PATIENCE)
+            thread.join(harness.TIMEOUT_S)
             if thread.is_alive():
-                self.violation("a writer gets no answer")
+                self.violation("a writer did not finish")
 
     def _run(self, job, number):
-        with clients.channel(self.address, ("grpc.lb_policy_name", "round_robin")) as link:
+        with clients.channel(self.address, ("grpc.lb_policy_name", "round_robin")) as channel:
             try:
-                job(clients.StubClient(link), number, random.Random(SEED * 100 + number))
+                job(clients.StubClient(channel), number, random.Random(SEED * 100 + number))
             # Record the exception, because it would not otherwise fail the test.
             except Exception as error:
                 self.violation(f"{job.__name__} {number}: {error!r}")
@@ -112,10 +112,10 @@ class Load:
     def acknowledge(self, operation, version):
         with self.lock:
             if operation.version not in (None, version):
-                self.violations.append(f"{operation.key}: {operation.idempotency_key} answered "
-                                       f"with {operation.version} and {version}")
+                self.violations.append(f"{operation.key}: {operation.idempotency_key} returned "
+                                       f"both {operation.version} and {version}")
             operation.version = version
-            self.floor[operation.key] = max(self.floor[operation.key], version)
+            self.min_version[operation.key] = max(self.min_version[operation.key], version)
             self.acknowledged_count += 1
             now = time.monotonic()
             self.longest_gap = max(self.longest_gap, now - self.last_acknowledged)
@@ -125,9 +125,9 @@ class Load:
         """Sends the put once. Returns True if it was acknowledged, False if it definitely had no
         effect, or None if the outcome is unknown."""
         try:
-            answer = client.put(key=operation.key, value=operation.value,
-                                idempotency_key=operation.idempotency_key, timeout=CALL_SECONDS,
-                                **fields)
+            response = client.put(key=operation.key, value=operation.value,
+                                  idempotency_key=operation.idempotency_key, timeout=CALL_SECONDS,
+                                  **fields)
         except grpc.RpcError as error:
             with self.lock:
                 self.failed_count += 1
@@ -136,24 +136,24 @@ class Load:
             if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED,
                                     grpc.StatusCode.RESOURCE_EXHAUSTED):
                 self.violation(f"{operation.key}: {error.code()} {error.details()}")
-            return False if error.details().startswith(DEFINITE) else None
-        self.acknowledge(operation, (answer.version.term, answer.version.index))
+            return False if error.details().startswith(DEFINITE_ERRORS) else None
+        self.acknowledge(operation, (response.version.term, response.version.index))
         return True
 
     def record(self, operation):
         with self.lock:
             self.by_key[operation.key][operation.value] = operation
 
-    def _write(self, client, number, choice):
+    def _write(self, client, number, rng):
         """Writes to this writer's own keys. Half of the puts have an idempotency key and are
         retried until acknowledged. Some are replayed later, after the key has been overwritten."""
         old = collections.deque(maxlen=50)
         for serial in itertools.count():
             if self.stopping.is_set():
                 break
-            key = b"w%d-%d" % (number, choice.randrange(KEYS_PER_WRITER))
+            key = b"w%d-%d" % (number, rng.randrange(KEYS_PER_WRITER))
             operation = Operation(key, b"%d/%d" % (number, serial))
-            if choice.random() < 0.5:
+            if rng.random() < 0.5:
                 operation.idempotency_key = f"{number}/{serial}"
             self.record(operation)
             done = self.attempt(client, operation)
@@ -161,17 +161,17 @@ class Load:
                 while done is not True and not self.violations:
                     done = self.attempt(client, operation)
                 old.append(operation)
-                if choice.random() < 0.2:
-                    self.attempt(client, choice.choice(old))
+                if rng.random() < 0.2:
+                    self.attempt(client, rng.choice(old))
             elif done is False:
-                operation.refused = True
+                operation.rejected = True
 
-    def _count(self, client, number, choice):
+    def _count(self, client, number, rng):
         """Increments the shared counters, retrying each increment until its outcome is known."""
         for serial in itertools.count():
             if self.stopping.is_set():
                 break
-            key = b"counter-%d" % choice.randrange(COUNTERS)
+            key = b"counter-%d" % rng.randrange(COUNTERS)
             try:
                 now = client.get(key=key, consistency="linearizable", timeout=CALL_SECONDS)
             except grpc.RpcError:
@@ -190,33 +190,33 @@ class Load:
         if the outcome is unknown. Other definite errors also return None, because an earlier
         attempt may have been applied."""
         try:
-            answer = client.put(key=operation.key, value=operation.value,
-                                idempotency_key=operation.idempotency_key, timeout=CALL_SECONDS,
-                                if_match=(now.version.term, now.version.index))
+            response = client.put(key=operation.key, value=operation.value,
+                                  idempotency_key=operation.idempotency_key, timeout=CALL_SECONDS,
+                                  if_match=(now.version.term, now.version.index))
         except grpc.RpcError as error:
             if error.code() in (grpc.StatusCode.FAILED_PRECONDITION,
                                 grpc.StatusCode.ALREADY_EXISTS):
                 return False
             return None
-        self.acknowledge(operation, (answer.version.term, answer.version.index))
+        self.acknowledge(operation, (response.version.term, response.version.index))
         return True
 
-    def _read(self, client, _, choice):
+    def _read(self, client, _, rng):
         """Checks that no read returns a version older than a previous read or acknowledged
         write."""
         seen = {}
         while not self.stopping.is_set():
-            key = b"w%d-%d" % (choice.randrange(WRITERS), choice.randrange(KEYS_PER_WRITER))
+            key = b"w%d-%d" % (rng.randrange(WRITERS), rng.randrange(KEYS_PER_WRITER))
             with self.lock:
-                floor = max(self.floor[key], seen.get(key, (0, 0)))
+                min_version = max(self.min_version[key], seen.get(key, (0, 0)))
             try:
-                answer = client.get(key=key, consistency=choice.choice(("", "linearizable")),
-                                    timeout=CALL_SECONDS)
+                response = client.get(key=key, consistency=rng.choice(("", "linearizable")),
+                                      timeout=CALL_SECONDS)
             except grpc.RpcError:
                 continue
-            version = (answer.version.term, answer.version.index)
-            if version < floor:
-                self.violation(f"{key}: read {version} after {floor}")
+            version = (response.version.term, response.version.index)
+            if version < min_version:
+                self.violation(f"{key}: read {version} after {min_version}")
             seen[key] = version
 
 
@@ -239,43 +239,45 @@ class HistoryTest(unittest.TestCase):
     def verify(self, load):
         self.assertEqual(load.violations, [])
         contents = {}
-        with clients.channel(load.address) as link:
-            client = clients.StubClient(link)
-            harness.wait_for(lambda: self.answers(client), "service")
+        with clients.channel(load.address) as channel:
+            client = clients.StubClient(channel)
+            harness.wait_for(lambda: self.is_serving(client), "the cluster to serve reads")
             for key in sorted(load.by_key):
                 contents[key] = self.verify_key(client, load, key)
             for number in range(COUNTERS):
                 key = b"counter-%d" % number
-                answer = client.get(key=key, consistency="linearizable")
-                self.assertEqual(int(answer.value or b"0"), load.increments[key], key)
-                contents[key] = answer.value
+                response = client.get(key=key, consistency="linearizable")
+                self.assertEqual(int(response.value or b"0"), load.increments[key], key)
+                contents[key] = response.value
         return contents
 
     @staticmethod
-    def answers(client):
+    def is_serving(client):
         try:
             return client.get(key=b"counter-0", consistency="linearizable") is not None
         except grpc.RpcError:
             return False
 
     def verify_key(self, client, load, key):
-        answer = client.get(key=key, consistency="linearizable")
-        version = (answer.version.term, answer.version.index)
-        self.assertGreaterEqual(version, load.floor[key], f"{key}: an acknowledged write is lost")
+        response = client.get(key=key, consistency="linearizable")
+        version = (response.version.term, response.version.index)
+        self.assertGreaterEqual(version, load.min_version[key],
+                                f"{key}: an acknowledged write was lost")
         if version != (0, 0):
-            operation = load.by_key[key].get(answer.value)
-            self.assertIsNotNone(operation, f"{key} holds {answer.value}, which nobody wrote")
-            self.assertFalse(operation.refused, f"{key}: a refused write was applied")
+            operation = load.by_key[key].get(response.value)
+            self.assertIsNotNone(operation,
+                                 f"{key} holds {response.value}, which was never written")
+            self.assertFalse(operation.rejected, f"{key}: a rejected write was applied")
             if operation.version is not None:
                 self.assertEqual(version, operation.version, f"{key}: applied twice or changed")
-        return answer.value, version
+        return response.value, version
 
     @staticmethod
     def report(load, outages):
-        every = sorted(itertools.chain.from_iterable(outages.values()))
-        print(f"{len(every)} faults, {load.acknowledged_count} acknowledged writes, "
-              f"{load.failed_count} calls failed meanwhile; longest pause around one: "
-              f"median {statistics.median(every):.3f} s, longest {every[-1]:.3f} s")
+        durations = sorted(itertools.chain.from_iterable(outages.values()))
+        print(f"{len(durations)} faults, {load.acknowledged_count} acknowledged writes, "
+              f"{load.failed_count} failed calls; write stall per fault: "
+              f"median {statistics.median(durations):.3f} s, longest {durations[-1]:.3f} s")
         for victim, times in sorted(outages.items()):
             print(f"  {victim}: {len(times)} times, median {statistics.median(times):.3f} s, "
                   f"longest {max(times):.3f} s")
@@ -285,7 +287,7 @@ class Crash(HistoryTest):
     def setUp(self):
         print(f"replay: NK_SEED={SEED} NK_CRASH_KILLS={KILLS} tests/system/crash_test.py",
               flush=True)
-        self.choice = random.Random(SEED)
+        self.rng = random.Random(SEED)
         self.node = harness.Node(harness.make_directory("node"), *self.FLAGS, keep_ports=True)
         self.addCleanup(self.node.kill)
         self.node.start()
@@ -293,7 +295,7 @@ class Crash(HistoryTest):
     def kill_one(self):
         """Kills a random victim, restarts the node if its supervisor died, and returns the
         victim."""
-        victim = self.choice.choice(VICTIMS)
+        victim = self.rng.choice(VICTIMS)
         if victim == "all":
             self.node.kill()
         elif victim == "server":
@@ -315,14 +317,14 @@ class Crash(HistoryTest):
                 self.assertIsNone(self.node.process.poll(), self.node.log_tail())
                 victim = self.kill_one()
                 outages[victim].append(
-                    self.wait_acknowledged(load, self.choice.randrange(50, 400)))
+                    self.wait_acknowledged(load, self.rng.randrange(50, 400)))
         finally:
             load.finish()
         self.node.wait_ready()
         first = self.verify(load)
         self.node.kill()
         self.node.start()
-        self.assertEqual(self.verify(load), first, "another crash changed something")
+        self.assertEqual(self.verify(load), first, "the data changed after a restart")
         self.report(load, outages)
 
 

@@ -13,21 +13,21 @@ from support import harness
 
 PROGRAM = str(harness.BUILD / "services/admin/ctl/norikvctl")
 # This timeout only guards against hangs.
-PATIENT = ("--timeout", "60s")
+LONG_TIMEOUT = ("--timeout", "60s")
 
 
 def run(address, *words, stdin=b""):
     """Runs norikvctl and returns its exit status, stdout and stderr (at most one line)."""
     environment = {**os.environ, "NORIKV_ADDR": address}
     done = subprocess.run([PROGRAM, *words], input=stdin, capture_output=True, check=False,
-                          timeout=harness.PATIENCE, env=environment)
+                          timeout=harness.TIMEOUT_S, env=environment)
     assert done.stderr.count(b"\n") == (0 if done.stderr == b"" else 1), done.stderr
     return done.returncode, done.stdout, done.stderr.decode().removesuffix("\n")
 
 
 class Commands(harness.NodeTest):
     def ctl(self, *words, stdin=b""):
-        return run(self.node.rpc_address, words[0], *PATIENT, *words[1:], stdin=stdin)
+        return run(self.node.rpc_address, words[0], *LONG_TIMEOUT, *words[1:], stdin=stdin)
 
     def json(self, *words):
         code, out, error = self.ctl(words[0], "--json", *words[1:])
@@ -79,9 +79,9 @@ class Commands(harness.NodeTest):
         self.assertEqual(self.ctl("put", "--ttl", "1ms", "t", "x")[0], 0)
         harness.wait_for(lambda: self.ctl("get", "t")[0] == 1, "the key to expire")
         self.assertEqual(self.ctl("put", "--ttl=2h", "t", "x")[0], 0)
-        left = self.json("get", "t")["ttl_ms"]
-        self.assertGreater(left, 3600 * 1000)
-        self.assertLessEqual(left, 2 * 3600 * 1000)
+        remaining_ms = self.json("get", "t")["ttl_ms"]
+        self.assertGreater(remaining_ms, 3600 * 1000)
+        self.assertLessEqual(remaining_ms, 2 * 3600 * 1000)
         self.assertEqual(self.ctl("put", "t", "x")[0], 0)
         self.assertNotIn("ttl_ms", self.json("get", "t"))
 
@@ -119,8 +119,8 @@ class Commands(harness.NodeTest):
 
         def counted():
             status = self.json("status")
-            told = status["keys_estimated"] >= 20 and status["health"] == "healthy"
-            return status if told else None
+            ready = status["keys_estimated"] >= 20 and status["health"] == "healthy"
+            return status if ready else None
         status = harness.wait_for(counted, "the keys to be counted")
         node = status["nodes"][0]
         self.assertGreater(node.pop("sync_us"), 0)
@@ -168,18 +168,18 @@ class Cluster(unittest.TestCase):
         for node in cls.nodes:
             node.wait_ready()
         for i in range(20):
-            assert run(cls.nodes[i % 3].rpc_address, "put", *PATIENT, f"key{i}", "x")[0] == 0
+            assert run(cls.nodes[i % 3].rpc_address, "put", *LONG_TIMEOUT, f"key{i}", "x")[0] == 0
 
     def ctl(self, *words):
-        return run(self.nodes[0].rpc_address, *words, *PATIENT)
+        return run(self.nodes[0].rpc_address, *words, *LONG_TIMEOUT)
 
     def shard(self):
         """Waits until the shard has a leader and a replica on every node, and returns the shard."""
-        def whole():
+        def fully_replicated():
             code, out, _ = self.ctl("shards", "--json")
             shard = json.loads(out)["shards"][0]
             return shard if code == 0 and len(shard["replicas"]) == 3 else None
-        return harness.wait_for(whole, "all replicas")
+        return harness.wait_for(fully_replicated, "all replicas")
 
     def test_nodes_and_shards(self):
         shard = self.shard()
@@ -189,13 +189,13 @@ class Cluster(unittest.TestCase):
                          [(node.node_id, node.rpc_address, 1) for node in self.nodes])
         self.assertEqual(sum(each["leads"] for each in nodes), 1)
         node_columns = "NODE ADDRESS ROLE LEADS REPLICAS SYNC DEGRADED"
-        for words, heads, rows in ((("nodes",), node_columns, 3),
-                                   (("shards",), "SHARD HEALTH LEADER REPLICAS", 1),
-                                   (("shards", "--by", "node"), "NODE LEADS FOLLOWS", 3)):
+        for words, headers, rows in ((("nodes",), node_columns, 3),
+                                     (("shards",), "SHARD HEALTH LEADER REPLICAS", 1),
+                                     (("shards", "--by", "node"), "NODE LEADS FOLLOWS", 3)):
             code, out, error = self.ctl(*words)
             lines = out.decode().splitlines()
             self.assertEqual((code, lines[0].split(), len(lines) - 1, error),
-                             (0, heads.split(), rows, ""))
+                             (0, headers.split(), rows, ""))
 
     def test_transfer(self):
         """Repeats each transfer until the view agrees, because a busy machine can cause an election
@@ -211,7 +211,7 @@ class Cluster(unittest.TestCase):
                              for node in self.nodes]
         for node_id in ("n0", "n1", "n2", "n2"):
             harness.wait_for(lambda node_id=node_id: leads(node_id),
-                             f"the view to say that {node_id} leads")
+                             f"the view to show that {node_id} leads")
         code, out, error = self.ctl("transfer", "0", "n7")
         self.assertEqual((code, out), (1, b""))
         self.assertIn("the cluster has no node of that name", error)
@@ -238,9 +238,9 @@ class Failures(unittest.TestCase):
 
     def test_connection_refused(self):
         # The socket is bound but not listening, so connections are refused.
-        with socket.socket() as nothing:
-            nothing.bind(("127.0.0.1", 0))
-            address = f"127.0.0.1:{nothing.getsockname()[1]}"
+        with socket.socket() as unused:
+            unused.bind(("127.0.0.1", 0))
+            address = f"127.0.0.1:{unused.getsockname()[1]}"
             for command in (("get", "a"), ("put", "a", "b"), ("delete", "a"), ("status",)):
                 code, out, error = self.run_until_an_attempt_ends(address, *command)
                 self.assertEqual((code, out), (2, b""))
@@ -266,13 +266,13 @@ class Failures(unittest.TestCase):
         def write():
             while not stop.is_set():
                 codes.append(run(address, "put", "--if-version", "none",
-                                 f"k{len(codes)}", "x", *PATIENT))
+                                 f"k{len(codes)}", "x", *LONG_TIMEOUT))
         writer = threading.Thread(target=write)
         writer.start()
         for _ in range(5):
             done = len(codes)
             node.kill_role("gateway")
-            harness.wait_for(lambda done=done: len(codes) > done + 3, "puts to go on")
+            harness.wait_for(lambda done=done: len(codes) > done + 3, "puts to resume")
         stop.set()
         writer.join()
         self.assertEqual({code for code in codes}, {(0, b"OK\n", "")})

@@ -7,7 +7,7 @@ import shutil
 from support import harness, members
 
 
-class Leaderships(members.Cluster):
+class LeaderDraining(members.Cluster):
     def led_by(self, node_id):
         return {shard for shard, replicas in self.view().items() if replicas.get(node_id)}
 
@@ -17,66 +17,66 @@ class Leaderships(members.Cluster):
 
     def test_drained_node_leads_no_shards_until_reenabled_or_restarted(self):
         harness.wait_for(lambda: self.led_by("n1"), "n1 to lead a shard")
-        for end in (lambda: self.assertEqual(self.run_ctl("transfer", "--to", "n1"), (0, "OK\n")),
-                    lambda: (self.by_id["n1"].stop(), self.by_id["n1"].start())):
+        for undo in (lambda: self.assertEqual(self.run_ctl("transfer", "--to", "n1"), (0, "OK\n")),
+                     lambda: (self.by_id["n1"].stop(), self.by_id["n1"].start())):
             code, out = self.run_ctl("transfer", "--from", "n1")
             self.assertEqual(code, 0, out)
             self.assertRegex(out, r"\An1 transferred .* \d shards and no longer leads any\n\Z")
-            harness.wait_for(lambda: not self.led_by("n1"), "the view to know")
+            harness.wait_for(lambda: not self.led_by("n1"), "the view to be updated")
             harness.wait_for(lambda: "operator" in self.state_of("n1").get("degraded_reason", ""),
-                             "norikvctl nodes to say so")
+                             "norikvctl nodes to report the drain")
             # Leader balancing runs once per second.
             self.put("key0", "meanwhile")
             self.assertEqual(self.run_ctl("transfer", "--from", "n1", "--json")[0], 0)
             self.assertEqual(self.led_by("n1"), set())
-            end()
+            undo()
             harness.wait_for(lambda: self.led_by("n1"), "n1 to lead again")
         for node in self.nodes:
             self.expect_values(node)
 
     def test_invalid_transfers_are_rejected(self):
-        for words, code, why in ((("--from", "n7"), 1, "no node of that name"),
-                                 (("--from", "n1", "--to", "n2"), 2, "mutually exclusive"),
-                                 (("1", "--from", "n1"), 2, "expected a shard ID")):
+        for words, code, message in ((("--from", "n7"), 1, "no node of that name"),
+                                     (("--from", "n1", "--to", "n2"), 2, "mutually exclusive"),
+                                     (("1", "--from", "n1"), 2, "expected a shard ID")):
             self.assertEqual(self.run_ctl("transfer", *words)[0], code)
-            self.assertIn(why, self.run_ctl("transfer", *words)[1])
+            self.assertIn(message, self.run_ctl("transfer", *words)[1])
 
 
-class Departure(members.Cluster):
+class NodeRemoval(members.Cluster):
     COUNT = 4
 
-    def answer(self, node_id):
+    def request_removal(self, node_id):
         """Runs `norikvctl remove`, retrying while a killed node is still considered alive."""
-        def answered():
+        def try_remove():
             code, out = self.run_ctl("remove", node_id)
             return (code, out) if "is alive" not in out else None
-        return harness.wait_for(answered, f"{node_id} to be dead")
+        return harness.wait_for(try_remove, f"{node_id} to be dead")
 
     def remove(self, node_id):
-        code, out = self.answer(node_id)
+        code, out = self.request_removal(node_id)
         self.assertEqual(code, 0, out)
         self.assertIn(f"{node_id} was removed", out)
 
-    def expect_nothing_left_of(self, node_id, replicas=3):
+    def expect_fully_removed(self, node_id, replicas=3):
         """Checks that the remaining nodes are fully replicated and no longer report the node."""
         others = [node for node in self.nodes if node.node_id != node_id]
 
-        def whole():
+        def fully_replicated():
             return all(node_id not in nodes and len(nodes) == replicas
                        for nodes in self.members().values())
-        harness.wait_for(whole, "the copies to be replaced")
+        harness.wait_for(fully_replicated, "the replicas to be replaced")
         harness.wait_for(lambda: self.run_ctl("status")[0] == 0, "the cluster to be healthy")
         for words in (("status",), ("nodes",), ("shards",)):
             harness.wait_for(lambda words=words: f"{node_id} " not in self.run_ctl(*words)[1],
-                             f"{words[0]} to forget {node_id}")
+                             f"{words[0]} to stop listing {node_id}")
         for node in others:
-            def forgotten(node=node):
+            def is_absent(node=node):
                 pages = [node.http(role, "GET", path).body.decode() for role, path in (
                     ("gateway", "/meta/targets"), ("gossip", "/meta/cluster"))]
                 metrics = node.http("shardhost", "GET", "/metrics").body.decode()
                 return (not any(f'"{node_id}"' in page for page in pages) and
                         "\nshardhost_peers_missing 0\n" in metrics)
-            harness.wait_for(forgotten, f"{node.node_id} to forget {node_id}")
+            harness.wait_for(is_absent, f"{node.node_id} to stop listing {node_id}")
             self.expect_values(node)
 
     def test_dead_node_is_replaced_and_cannot_rejoin(self):
@@ -87,34 +87,34 @@ class Departure(members.Cluster):
         dead = self.by_id["n1"]
         dead.kill()
         self.remove("n1")
-        self.expect_nothing_left_of("n1")
+        self.expect_fully_removed("n1")
         dead.start(wait=False)
-        self.assertEqual(dead.wait_ended(), 78)
+        self.assertEqual(dead.wait_for_exit(), 78)
         self.assertIn("this node was removed from the cluster", dead.log_tail(40))
-        self.expect_nothing_left_of("n1")
+        self.expect_fully_removed("n1")
         shutil.rmtree(dead.data_dir)
         dead.data_dir.mkdir()
         dead.start()
-        harness.wait_for(lambda: "n1 " in self.run_ctl("nodes")[1], "the others to know it")
+        harness.wait_for(lambda: "n1 " in self.run_ctl("nodes")[1], "the node to rejoin")
 
-    def test_a_node_that_is_needed_stays(self):
+    def test_rejects_removal_that_would_lose_the_quorum(self):
         self.by_id["n1"].kill()
         self.by_id["n2"].kill()
-        code, out = self.answer("n1")
+        code, out = self.request_removal("n1")
         self.assertEqual(code, 1)
         self.assertRegex(out, r"\d shards have no majority without n1, the first is \d")
 
-    def test_an_empty_node_that_is_alive_ends(self):
+    def test_live_node_without_replicas_exits_when_removed(self):
         for shard, nodes in self.members().items():
             if "n3" in nodes:
                 other = next(node for node in self.by_id if node not in nodes)
                 self.assertEqual(self.run_ctl("move", str(shard), "n3", other), (0, "OK\n"))
         self.remove("n3")
-        self.assertEqual(self.by_id["n3"].wait_ended(), 78)
-        self.expect_nothing_left_of("n3")
+        self.assertEqual(self.by_id["n3"].wait_for_exit(), 78)
+        self.expect_fully_removed("n3")
 
 
-class FewerNodes(Departure):
+class ThreeNodes(NodeRemoval):
     """Tests removal when no spare node can take over the replicas."""
 
     COUNT = 3
@@ -122,9 +122,9 @@ class FewerNodes(Departure):
     def test_dead_node_is_replaced_and_cannot_rejoin(self):
         self.by_id["n1"].kill()
         self.remove("n1")
-        self.expect_nothing_left_of("n1", replicas=2)
+        self.expect_fully_removed("n1", replicas=2)
 
-    def test_a_node_that_is_needed_stays(self):
+    def test_rejects_removal_that_would_lose_the_quorum(self):
         """Shards that have had no leader since the last restart do not appear in the view."""
         node = self.by_id["n0"]
         for other in ("n1", "n2"):
@@ -132,20 +132,20 @@ class FewerNodes(Departure):
         node.kill()
         node.start(wait=False)
 
-        def answered():
+        def try_remove():
             # The node may not have published its address yet.
             with contextlib.suppress(FileNotFoundError):
                 code, out = self.run_ctl("remove", "n1")
                 return (code, out) if code != 2 and "is alive" not in out else None
             return None
-        code, out = harness.wait_for(answered, "an answer")
+        code, out = harness.wait_for(try_remove, "a definite response")
         self.assertEqual(code, 1, out)
         self.assertRegex(out, r"\d shards have no majority without n1")
 
-    test_an_empty_node_that_is_alive_ends = None
+    test_live_node_without_replicas_exits_when_removed = None
 
 
-class OneNodeIsLeft(Departure):
+class TwoNodes(NodeRemoval):
     """With two nodes, only one replica of each shard votes, and all voters are on the same node."""
 
     COUNT = 2
@@ -157,10 +157,10 @@ class OneNodeIsLeft(Departure):
         other = next(node for node in self.by_id if node not in leaders)
         self.by_id[other].kill()
         self.remove(other)
-        self.expect_nothing_left_of(other, replicas=1)
+        self.expect_fully_removed(other, replicas=1)
 
-    test_a_node_that_is_needed_stays = None
-    test_an_empty_node_that_is_alive_ends = None
+    test_rejects_removal_that_would_lose_the_quorum = None
+    test_live_node_without_replicas_exits_when_removed = None
 
 
 if __name__ == "__main__":

@@ -20,14 +20,14 @@ import unittest
 from support import harness, network
 from support.slow_disk import HANG, SlowDisk
 
-ILL_SECONDS = float(os.environ.get("NK_ILL_SECONDS", "8"))
+FAULT_SECONDS = float(os.environ.get("NK_ILL_SECONDS", "8"))
 # The time allowed for leaders to move off the degraded node.
-LEAVE_SECONDS = 5
+TRANSFER_SECONDS = 5
 SHARDS = 6
 FLAGS = ("--total-shards", str(SHARDS), "--set", "limits.request_timeout_ms=15000")
 
 # A classic BPF program that drops a packet (TC_ACT_SHOT) with a probability of one third.
-LOSE_A_THIRD = "4,32 0 0 4294963256,53 0 1 2863311531,6 0 0 2,6 0 0 0"
+DROP_ONE_THIRD = "4,32 0 0 4294963256,53 0 1 2863311531,6 0 0 2,6 0 0 0"
 
 
 class Load:
@@ -43,16 +43,16 @@ class Load:
             thread.start()
 
     def run(self, node, seed):
-        choice = random.Random(seed)
+        rng = random.Random(seed)
         while self.running:
-            began = time.monotonic()
+            started = time.monotonic()
             try:
-                status = node.http("gateway", "PUT", f"/kv/k{choice.randrange(100)}", b"value",
-                                   {"Idempotency-Key": f"{node.node_id}-{seed}-{began}"}).status
+                status = node.http("gateway", "PUT", f"/kv/k{rng.randrange(100)}", b"value",
+                                   {"Idempotency-Key": f"{node.node_id}-{seed}-{started}"}).status
             except OSError as error:
                 status = str(error)
-            ended = time.monotonic()
-            self.results.append((ended, ended - began, status))
+            finished = time.monotonic()
+            self.results.append((finished, finished - started, status))
 
     def finish(self):
         self.running = False
@@ -61,15 +61,15 @@ class Load:
 
     def p99(self, first, last):
         """Returns the p99 latency in milliseconds of the requests started in [first, last)."""
-        took = sorted(seconds for ended, seconds, _ in self.results
-                      if first <= ended - seconds < last)
-        return 1000 * took[int(len(took) * 0.99)]
+        latencies = sorted(seconds for finished, seconds, _ in self.results
+                           if first <= finished - seconds < last)
+        return 1000 * latencies[int(len(latencies) * 0.99)]
 
     def failures(self):
         return [status for _, _, status in self.results if status != 200]
 
 
-def leaderships(nodes, node):
+def leader_count(nodes, node):
     """Returns the number of shards that `node` leads, according to another node."""
     other = nodes[0] if node is not nodes[0] else nodes[1]
     view = json.loads(other.http("gateway", "GET", "/meta/cluster").body)
@@ -77,75 +77,75 @@ def leaderships(nodes, node):
                for shard in view["shards"] for replica in shard["replicas"])
 
 
-@unittest.skipUnless(os.geteuid() == 0, "only root may mount, and lose packets")
-class Illness(unittest.TestCase):
+@unittest.skipUnless(os.geteuid() == 0, "injecting packet loss requires root")
+class DegradedNode(unittest.TestCase):
     def setUp(self):
         self.disks = {}
         self.nodes = network.start_three_nodes(self, *FLAGS, prepare=self.prepare)
         for i in range(100):
             self.assertEqual(self.nodes[0].http("gateway", "PUT", f"/kv/k{i}", b"").status, 200)
-        harness.wait_for(lambda: all(leaderships(self.nodes, node) > 0 for node in self.nodes),
-                         "the load to be spread")
+        harness.wait_for(lambda: all(leader_count(self.nodes, node) > 0 for node in self.nodes),
+                         "every node to lead a shard")
 
     def prepare(self, node):
         self.disks[node] = SlowDisk(node)
 
     @contextlib.contextmanager
-    def lost_packets(self, node):
+    def packet_loss(self, node):
         """Drops a third of the node's packets in each direction."""
         def tc(*words):
             subprocess.run(["tc", *words], check=True)
-        tc("qdisc", "add", "dev", node.machine.cable, "clsact")
+        tc("qdisc", "add", "dev", node.machine.veth, "clsact")
         for direction in ("ingress", "egress"):
-            tc("filter", "add", "dev", node.machine.cable, direction, "bpf", "da", "bytecode",
-               LOSE_A_THIRD)
+            tc("filter", "add", "dev", node.machine.veth, direction, "bpf", "da", "bytecode",
+               DROP_ONE_THIRD)
         try:
             yield
         finally:
-            tc("qdisc", "delete", "dev", node.machine.cable, "clsact")
+            tc("qdisc", "delete", "dev", node.machine.veth, "clsact")
 
-    def fall_ill(self, ill, illness, clients, afterwards=1):
+    def run_with_fault(self, degraded, fault, clients, cooldown_s=1):
         """Injects the fault under load and checks that no request fails. The degraded node must not
-        lead any shard until `afterwards` seconds after the fault has cleared."""
+        lead any shard until `cooldown_s` seconds after the fault has cleared."""
         load = Load(clients)
         try:
-            time.sleep(LEAVE_SECONDS)
-            led, elected = ill.metric("raft_leader"), self.elections()
-            began = time.monotonic()
-            with illness:
-                time.sleep(LEAVE_SECONDS)
-                left = time.monotonic()
-                seen = self.watch(ill, ILL_SECONDS)
-            ended = time.monotonic()
-            seen |= self.watch(ill, afterwards)
+            time.sleep(TRANSFER_SECONDS)
+            led, elected = degraded.metric("raft_leader"), self.elections()
+            started = time.monotonic()
+            with fault:
+                time.sleep(TRANSFER_SECONDS)
+                transferred = time.monotonic()
+                seen = self.watch(degraded, FAULT_SECONDS)
+            finished = time.monotonic()
+            seen |= self.watch(degraded, cooldown_s)
         finally:
             load.finish()
-        print(f"{self.id().rsplit('.', 1)[-1]}: p99 {load.p99(0, began):.0f} ms before, "
-              f"{load.p99(began, left):.0f} in the first {LEAVE_SECONDS} s, "
-              f"{load.p99(left, ended):.0f} after that; it led {led} shards, "
+        print(f"{self.id().rsplit('.', 1)[-1]}: p99 {load.p99(0, started):.0f} ms before, "
+              f"{load.p99(started, transferred):.0f} in the first {TRANSFER_SECONDS} s, "
+              f"{load.p99(transferred, finished):.0f} after that; the node led {led} shards, "
               f"{self.elections() - elected} elections", flush=True)
         self.assertEqual(load.failures(), [])
-        self.assertEqual(seen, {0}, "it leads, or does so again")
+        self.assertEqual(seen, {0}, "the degraded node still leads shards")
         if "NK_ILL_SECONDS" in os.environ:
-            self.assertLessEqual(load.p99(left, ended), 3 * load.p99(0, began))
+            self.assertLessEqual(load.p99(transferred, finished), 3 * load.p99(0, started))
 
     def elections(self):
         return sum(node.metric("raft_elections_total") for node in self.nodes)
 
-    def watch(self, ill, seconds):
+    def watch(self, degraded, seconds):
         seen = set()
         end = time.monotonic() + seconds
         while time.monotonic() < end:
-            seen.add(leaderships(self.nodes, ill))
+            seen.add(leader_count(self.nodes, degraded))
             time.sleep(0.3)
         return seen
 
     def test_a_slow_disk(self):
-        ill = self.nodes[1]
-        self.fall_ill(ill, self.disks[ill].delayed(1000000), self.nodes)
+        degraded = self.nodes[1]
+        self.run_with_fault(degraded, self.disks[degraded].delayed(1000000), self.nodes)
 
     def test_a_disk_that_hangs(self):
-        ill = self.nodes[1]
+        degraded = self.nodes[1]
 
         def is_reported():
             status = subprocess.run(
@@ -155,23 +155,25 @@ class Illness(unittest.TestCase):
 
         @contextlib.contextmanager
         def hung_disk():
-            with self.disks[ill].delayed(HANG):
+            with self.disks[degraded].delayed(HANG):
                 yield
                 harness.wait_for(is_reported, "status to report the hung disk and the risk")
-                harness.wait_for(lambda: ill.obstacle() == "disk-stalled", "the node to be unready")
-        self.fall_ill(ill, hung_disk(), self.nodes)
+                harness.wait_for(lambda: degraded.readyz_state() == "disk-stalled",
+                                 "the node to be unready")
+        self.run_with_fault(degraded, hung_disk(), self.nodes)
 
     def test_a_network_that_loses_a_third_of_the_packets(self):
         """Sends no load to the degraded node, because its own clients are affected by the loss."""
-        ill = self.nodes[1]
-        self.fall_ill(ill, self.lost_packets(ill), [node for node in self.nodes if node is not ill])
+        degraded = self.nodes[1]
+        self.run_with_fault(degraded, self.packet_loss(degraded),
+                            [node for node in self.nodes if node is not degraded])
 
     def test_a_paused_shardhost(self):
-        ill = self.nodes[1]
-        self.fall_ill(ill, ill.frozen("shardhost"), self.nodes, afterwards=8)
+        degraded = self.nodes[1]
+        self.run_with_fault(degraded, degraded.paused("shardhost"), self.nodes, cooldown_s=8)
 
 
-@unittest.skipUnless(os.geteuid() == 0, "only root may mount")
+@unittest.skipUnless(os.geteuid() == 0, "mounting a file system requires root")
 class FullDisks(unittest.TestCase):
     """Tests a cluster in which each node has its own small disk."""
 
@@ -202,8 +204,8 @@ class FullDisks(unittest.TestCase):
         load = Load(self.nodes)
         try:
             self.fill(self.nodes[1])
-            harness.wait_for(lambda: leaderships(self.nodes, self.nodes[1]) == 0,
-                             "leaderships to leave")
+            harness.wait_for(lambda: leader_count(self.nodes, self.nodes[1]) == 0,
+                             "the leaders to move off the full node")
             time.sleep(2)
         finally:
             load.finish()
@@ -213,14 +215,14 @@ class FullDisks(unittest.TestCase):
             # A leader on another node only learns of the full disk with the next heartbeat.
             harness.wait_for(
                 lambda: all(self.call("PUT", f"k{i}").status == 507 for i in range(10)),
-                "refusals")
+                "puts to be rejected")
             self.assertIn(b"DISK_FULL: ", self.call("PUT", "k0").body)
             for i in range(10):
                 self.assertEqual(self.call("DELETE", f"k{i}").status, 200)
                 self.assertEqual(self.call("PUT", f"k{i}", i % 3).status, 507)
         for number in (0, 2):
             (self.nodes[number].data_dir / "other").unlink()
-        harness.wait_for(lambda: self.call("PUT", "k0").status == 200, "room for a put")
+        harness.wait_for(lambda: self.call("PUT", "k0").status == 200, "a put to succeed")
 
     def put_large(self, key):
         return self.nodes[2].http("gateway", "PUT", f"/kv/{key}", os.urandom(500000)).status
@@ -239,11 +241,12 @@ class FullDisks(unittest.TestCase):
         def is_full():
             keys.append(f"k{len(keys)}")
             self.put_large(keys[-1])
-            return small.obstacle() == "disk-full"
+            return small.readyz_state() == "disk-full"
         harness.wait_for(is_full, "the small disk to be full")
         for key in keys[1:]:
             harness.wait_for(lambda k=key: self.call("DELETE", k, 2).status == 200, "a delete")
-        harness.wait_for(lambda: small.metric("disk_free_bytes") > 24 << 20, "room")
+        harness.wait_for(lambda: small.metric("disk_free_bytes") > 24 << 20,
+                         "space to be reclaimed")
         small.wait_ready()
         self.nodes[1].kill()
         for key in keys[:20]:
@@ -260,10 +263,10 @@ class FullDisks(unittest.TestCase):
         max(node.data_dir.glob("raft/*.log")).unlink()
         node.start(wait=False)
         lost = node.data_dir / "lost"
-        harness.wait_for(lambda: lost.exists() and node.obstacle() == "disk-full",
+        harness.wait_for(lambda: lost.exists() and node.readyz_state() == "disk-full",
                          "the new replicas to fill the disk")
-        kept = sum(path.stat().st_size for path in lost.rglob("*"))
-        self.assertGreater(kept, 48 << 20)
+        lost_bytes = sum(path.stat().st_size for path in lost.rglob("*"))
+        self.assertGreater(lost_bytes, 48 << 20)
         shutil.rmtree(lost)
         node.wait_ready()
         harness.wait_for(lambda: harness.ok_to_stop(self.nodes[1]), "the repair to finish")
@@ -274,7 +277,7 @@ class FullDisks(unittest.TestCase):
         for node in self.nodes[1:]:
             self.fill(node)
         harness.wait_for(lambda: b"no room on n" in self.call("PUT", "k0").body,
-                         "the node with room to refuse")
+                         "the node with free space to reject puts")
         for i in range(1, 20):
             self.assertEqual(self.call("GET", f"k{i}").status, 404)
             self.assertEqual(self.call("DELETE", f"k{i}").status, 200)

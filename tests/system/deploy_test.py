@@ -52,7 +52,7 @@ class Files(unittest.TestCase):
         self.assertIn(f"ARG VERSION={version}\n", read("docker/Dockerfile")["docker/Dockerfile"])
         tags = [tag for text in self.kubernetes.values()
                 for tag in re.findall(r"newTag: ([\w.-]+)", text)]
-        self.assertEqual(tags, [version], "the image is named in one place")
+        self.assertEqual(tags, [version], "the image tag must be set exactly once")
 
     def test_cmake_configures_the_docker_build_context(self):
         copy = harness.make_directory("image-sources")
@@ -127,20 +127,20 @@ class Overlays(unittest.TestCase):
 
     def test_all_objects_match_their_schemas(self):
         objects = [each for name in self.names for each in manifests.build(name)]
-        self.assertEqual(manifests.schema_mistakes(objects), [])
-        print(f"{len(objects)} objects of {len(self.names)} overlays fit their schemas")
+        self.assertEqual(manifests.schema_errors(objects), [])
+        print(f"{len(objects)} objects of {len(self.names)} overlays match their schemas")
 
     def test_the_schemas_reject_a_wrong_type_and_a_misspelled_field(self):
         first, second = manifests.build("small", "StatefulSet")
         first["spec"]["replicas"] = "three"
         second["spec"]["template"]["spec"]["containers"][0]["livenessProbe"]["period"] = 1
-        wrong_type, misspelled = manifests.schema_mistakes([first, second])
+        wrong_type, misspelled = manifests.schema_errors([first, second])
         self.assertIn("replicas must be integer", wrong_type)
         self.assertIn("livenessProbe/period is unknown", misspelled)
 
     def test_the_backup_volume_is_the_target_of_the_admin_pod(self):
         objects = manifests.build_with_component("backup-volume")
-        self.assertEqual(manifests.schema_mistakes(objects), [])
+        self.assertEqual(manifests.schema_errors(objects), [])
         named = {(each["kind"], each["metadata"]["name"]): each for each in objects}
         pod = named["Deployment", "norikv-admin"]["spec"]["template"]["spec"]
         container, = pod["containers"]

@@ -36,12 +36,12 @@ def code():
     """Yields (path, text) for each line of a code block and for each inline code span."""
     for path, text in documents():
         for number, part in enumerate(text.split("```")):
-            for piece in part.splitlines() if number % 2 else re.findall(r"`([^`]+)`", part):
-                yield path, piece.split(" #")[0].strip()
+            for snippet in part.splitlines() if number % 2 else re.findall(r"`([^`]+)`", part):
+                yield path, snippet.split(" #")[0].strip()
 
 
 def named(pattern):
-    return {name for _, piece in code() for name in re.findall(pattern, piece)}
+    return {name for _, snippet in code() for name in re.findall(pattern, snippet)}
 
 
 @functools.cache
@@ -76,11 +76,12 @@ class Commands(unittest.TestCase):
         manuals = "".join((server_help(), (harness.SOURCE / "deploy/quickstart").read_text("utf-8"),
                            *map(manual_of, commands)))
         known = set(re.findall(r"--[a-z-]+", manuals)) | COMPOSE_FLAGS
-        for path, piece in code():
+        for path, snippet in code():
             # For third-party commands, check only the arguments that follow a NoriKV program.
-            if re.search(OTHER_PROGRAMS, piece):
-                piece = "".join(re.findall(r" norikv(?:ctl|-[a-z]+) .*", piece.split(" -t ")[0]))
-            self.assertLessEqual(set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", piece)), known, path)
+            if re.search(OTHER_PROGRAMS, snippet):
+                snippet = "".join(re.findall(r" norikv(?:ctl|-[a-z]+) .*",
+                                             snippet.split(" -t ")[0]))
+            self.assertLessEqual(set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", snippet)), known, path)
 
     def test_each_server_command_line_is_valid(self):
         lines = [line for _, text in documents()
@@ -113,8 +114,8 @@ class Names(unittest.TestCase):
 
     def test_each_file_exists(self):
         tops = "base|common|components|deploy|grafana|overlays|prometheus|proto|services|tests"
-        for path, piece in code():
-            for name in re.findall(rf"(?<![\w./-])(?:{tops})/[\w./*-]*\w", piece):
+        for path, snippet in code():
+            for name in re.findall(rf"(?<![\w./-])(?:{tops})/[\w./*-]*\w", snippet):
                 # In a kubectl command, this name refers to a Deployment rather than a file.
                 if name != "deploy/norikv-gateway":
                     self.assertTrue([*harness.SOURCE.glob(name), *path.parent.glob(name)],
@@ -136,7 +137,7 @@ class Names(unittest.TestCase):
         self.assertLessEqual(set(re.findall(r"https?://(127.0.0.1:\d+)", quick_start)), published)
 
 
-class OfANode(harness.NodeTest):
+class RunningNode(harness.NodeTest):
     def test_each_route_responds(self):
         routes = {route.replace("{key}", "greeting") for route in named(
             r"(?:^|(?:GET|HEAD|PUT|DELETE) |https?://[\w.]+:8\d+)"
@@ -146,7 +147,7 @@ class OfANode(harness.NodeTest):
             if route.startswith("/kv/"):
                 self.assertEqual(self.node.http("gateway", "PUT", route, b"x").status, 200)
             harness.wait_for(lambda r=route: self.node.http("gateway", "GET", r).status == 200,
-                             f"{route} to answer", 20)
+                             f"{route} to respond", 20)
 
     def test_each_metric_is_exported(self):
         self.assertEqual(self.node.http("gateway", "PUT", "/kv/a", b"x").status, 200)

@@ -29,13 +29,14 @@ class Failover(unittest.TestCase):
             node.wait_ready()
         harness.wait_for(lambda: self.put(self.nodes[0]) == 200, "the shard to be served")
         for node in self.nodes:
-            harness.wait_for(lambda node=node: self.is_whole(node), f"{node.node_id} to see all")
+            harness.wait_for(lambda node=node: self.has_full_view(node),
+                             f"{node.node_id} to see all nodes")
 
     @staticmethod
     def view(node):
         return json.loads(node.http("gateway", "GET", "/meta/cluster").body)
 
-    def is_whole(self, node):
+    def has_full_view(self, node):
         view = self.view(node)
         return (len(view["nodes"]) == 3 and len(view["shards"]) == 1 and
                 all(each["role"] in ("leader", "follower") for each in view["nodes"]) and
@@ -59,8 +60,8 @@ class Failover(unittest.TestCase):
                          {"Idempotency-Key": f"write-{self.number}"}).status
 
     def get(self, node, level, key="key"):
-        answer = node.http("gateway", "GET", f"/kv/{key}?consistency={level}")
-        return answer.status, answer.body.decode()
+        response = node.http("gateway", "GET", f"/kv/{key}?consistency={level}")
+        return response.status, response.body.decode()
 
     def expect_service(self, nodes):
         """Checks that each gateway accepts a write and that all of the gateways can read it."""
@@ -85,7 +86,7 @@ class Failover(unittest.TestCase):
 
     def test_the_leaders_shardhost_hangs(self):
         leader, _ = self.leader()
-        with leader.frozen("shardhost"):
+        with leader.paused("shardhost"):
             self.expect_service(self.nodes)
         self.expect_service(self.nodes)
 
@@ -93,26 +94,26 @@ class Failover(unittest.TestCase):
         leader, others = self.leader()
         for node in others:
             node.kill_role("gossip")
-        with others[0].frozen("admin"):
+        with others[0].paused("admin"):
             leader.kill()
             self.expect_service(others)
 
     def test_health_degrades_with_each_node_failure_and_recovers(self):
-        def becomes(code, status, reason):
-            def holds():
-                answer = self.nodes[0].http("gateway", "GET", "/health")
-                page = json.loads(answer.body)
-                return (answer.status, page["status"], page["reason"]) == (code, status, reason)
-            harness.wait_for(holds, f"the health {status}")
-        becomes(200, "healthy", "")
+        def wait_for_health(code, status, reason):
+            def matches():
+                response = self.nodes[0].http("gateway", "GET", "/health")
+                page = json.loads(response.body)
+                return (response.status, page["status"], page["reason"]) == (code, status, reason)
+            harness.wait_for(matches, f"the cluster to be {status}")
+        wait_for_health(200, "healthy", "")
         self.nodes[2].kill()
-        becomes(200, "degraded", "node-down")
+        wait_for_health(200, "degraded", "node-down")
         self.nodes[1].kill()
-        becomes(503, "unhealthy", "no-leaders")
+        wait_for_health(503, "unhealthy", "no-leaders")
         self.nodes[1].start(wait=False)
-        becomes(200, "degraded", "node-down")
+        wait_for_health(200, "degraded", "node-down")
         self.nodes[2].start(wait=False)
-        becomes(200, "healthy", "")
+        wait_for_health(200, "healthy", "")
 
     def test_without_a_quorum_stale_reads_succeed_and_writes_fail(self):
         leader, others = self.leader()
@@ -124,12 +125,12 @@ class Failover(unittest.TestCase):
         for level in ("stale_ok", "eventual"):
             self.assertEqual(self.get(others[0], level), (200, value))
 
-        def is_refused():
-            answer = others[0].http("gateway", "PUT", "/kv/key", "lost")
-            self.assertIn(answer.status, (503, 504))
+        def is_rejected():
+            response = others[0].http("gateway", "PUT", "/kv/key", "lost")
+            self.assertIn(response.status, (503, 504))
             # Other errors occur while the leader is still considered alive.
-            return b"QUORUM_UNAVAILABLE" in answer.body
-        harness.wait_for(is_refused, "the put to be refused")
+            return b"QUORUM_UNAVAILABLE" in response.body
+        harness.wait_for(is_rejected, "the put to be rejected")
 
 
 if __name__ == "__main__":

@@ -16,37 +16,37 @@ FLAGS = ("--set", "lsm.memtable_bytes=1MiB", "--set", "lsm.write_buffer_total_by
          "--set", "lsm.block_cache_bytes=1MiB", "--set", "limits.request_timeout_ms=1000")
 SHORTAGE = "no free file descriptor"
 # The minimum descriptor limit, as defined in services/program/role.c.
-LEAST = 64
+MIN_LIMIT = 64
 
 
 class Descriptors(unittest.TestCase):
     def setUp(self):
         self.node = harness.Node(harness.make_directory(self.id().rsplit(".", 1)[-1]), *FLAGS)
         self.addCleanup(self.node.kill)
-        self.link = None
+        self.connection = None
         self.next_keys = itertools.cycle(range(KEYS))
         # The last attempted value and the last acknowledged value of each key.
-        self.tried = [0] * KEYS
-        self.kept = [0] * KEYS
+        self.attempted = [0] * KEYS
+        self.acknowledged = [0] * KEYS
 
     def start(self):
         self.node.start()
         host, port = self.node.http_address().rsplit(":", 1)
-        self.link = http.client.HTTPConnection(host, int(port), timeout=harness.PATIENCE)
-        self.addCleanup(self.link.close)
+        self.connection = http.client.HTTPConnection(host, int(port), timeout=harness.TIMEOUT_S)
+        self.addCleanup(self.connection.close)
 
     def call(self, method, key, body=None, headers=None):
-        self.link.request(method, f"/kv/k{key}", body, headers or {})
-        response = self.link.getresponse()
+        self.connection.request(method, f"/kv/k{key}", body, headers or {})
+        response = self.connection.getresponse()
         return response.status, response.read()
 
     def put(self, key):
         """Writes the next value of the key and returns whether the put was acknowledged."""
-        self.tried[key] += 1
-        status, text = self.call("PUT", key, b"%d" % self.tried[key] + PADDING)
+        self.attempted[key] += 1
+        status, text = self.call("PUT", key, b"%d" % self.attempted[key] + PADDING)
         self.assertIn(status, (200, 429, 504), text)
         if status == 200:
-            self.kept[key] = self.tried[key]
+            self.acknowledged[key] = self.attempted[key]
         return status == 200
 
     def put_all(self):
@@ -63,13 +63,13 @@ class Descriptors(unittest.TestCase):
     def expect_all(self):
         for key in range(KEYS):
             number = harness.wait_for(lambda key=key: self.read(key), f"a get of k{key}")
-            self.assertGreaterEqual(number, self.kept[key], "an acknowledged put is lost")
-            self.assertLessEqual(number, self.tried[key])
+            self.assertGreaterEqual(number, self.acknowledged[key], "an acknowledged put was lost")
+            self.assertLessEqual(number, self.attempted[key])
 
     def log(self):
         return self.node.log_path.read_text("utf-8")
 
-    def use_some_and_meet_it(self):
+    def hits_descriptor_limit(self):
         """Writes and reads a few keys, and returns whether the descriptor shortage was logged. The
         batch is small because puts block for most of their timeout once flushes fail."""
         for key in itertools.islice(self.next_keys, 10):
@@ -78,7 +78,7 @@ class Descriptors(unittest.TestCase):
         return SHORTAGE in self.log()
 
     def test_minimum_limit_supports_many_shards(self):
-        self.node.wrapper = ("prlimit", f"--nofile={LEAST}:{LEAST}")
+        self.node.wrapper = ("prlimit", f"--nofile={MIN_LIMIT}:{MIN_LIMIT}")
         for _ in range(3):
             self.start()
             self.put_all()
@@ -87,19 +87,20 @@ class Descriptors(unittest.TestCase):
         self.assertNotIn(SHORTAGE, self.log())
 
     def test_lower_limit_is_rejected_with_a_clear_error(self):
-        self.node.wrapper = ("prlimit", f"--nofile={LEAST - 1}:{LEAST - 1}")
+        self.node.wrapper = ("prlimit", f"--nofile={MIN_LIMIT - 1}:{MIN_LIMIT - 1}")
         self.node.start(wait=False)
-        self.assertEqual(self.node.wait_ended(), os.EX_CONFIG)
-        self.assertIn(f"(ulimit -n) is {LEAST - 1}; it must be at least {LEAST}", self.log())
+        self.assertEqual(self.node.wait_for_exit(), os.EX_CONFIG)
+        self.assertIn(f"(ulimit -n) is {MIN_LIMIT - 1}; it must be at least {MIN_LIMIT}",
+                      self.log())
 
     def test_recovers_from_descriptor_exhaustion_without_data_loss(self):
         self.start()
         self.put_all()
         shardhost = self.node.pid("shardhost")
-        _, most = resource.prlimit(shardhost, resource.RLIMIT_NOFILE)
-        resource.prlimit(shardhost, resource.RLIMIT_NOFILE, (3, most))
-        harness.wait_for(self.use_some_and_meet_it, "work that needs a descriptor")
-        resource.prlimit(shardhost, resource.RLIMIT_NOFILE, (most, most))
+        _, hard_limit = resource.prlimit(shardhost, resource.RLIMIT_NOFILE)
+        resource.prlimit(shardhost, resource.RLIMIT_NOFILE, (3, hard_limit))
+        harness.wait_for(self.hits_descriptor_limit, "the shardhost to run out of descriptors")
+        resource.prlimit(shardhost, resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
         self.expect_all()
         self.put_all()
         self.expect_all()

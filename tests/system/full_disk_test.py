@@ -17,7 +17,7 @@ VALUE = os.urandom(100000)
 FLAGS = ("--set", "disk.reserve_bytes=16MiB", "--set", "raft.segment_bytes=8MiB")
 
 
-@unittest.skipUnless(os.geteuid() == 0, "only root may mount")
+@unittest.skipUnless(os.geteuid() == 0, "mounting a file system requires root")
 class FullDisk(unittest.TestCase):
     def start(self, size, *flags):
         directory = harness.make_directory(self.id().rsplit(".", 1)[-1])
@@ -37,7 +37,7 @@ class FullDisk(unittest.TestCase):
         count = 0
         while count < count_max:
             status = harness.wait_for(lambda: self.put_unless_overloaded(f"k{count}{query}"),
-                                      "the store to keep up", 30)
+                                      "the node to stop throttling puts", 30)
             if status != 200:
                 self.assertEqual(status, 507)
                 return count
@@ -48,8 +48,8 @@ class FullDisk(unittest.TestCase):
         status = self.call("PUT", key, VALUE)
         return None if status == 429 else status
 
-    def expect_room(self):
-        harness.wait_for(lambda: self.call("PUT", "x", VALUE) == 200, "room for a put", 60)
+    def expect_free_space(self):
+        harness.wait_for(lambda: self.call("PUT", "x", VALUE) == 200, "a put to succeed", 60)
 
     def test_deletes_free_space(self):
         self.start("96m", *FLAGS)
@@ -59,13 +59,13 @@ class FullDisk(unittest.TestCase):
             if restart:
                 self.assertEqual(self.node.stop(), 0)
                 self.node.start()
-            self.expect_room()
+            self.expect_free_space()
 
     def test_deletes_free_space_without_a_reserve(self):
         node = self.start("64m", "--set", "disk.reserve_bytes=0")
         for i in range(self.fill()):
             self.assertEqual(self.call("DELETE", f"k{i}"), 200)
-        self.expect_room()
+        self.expect_free_space()
         self.fill()
         self.assertEqual(node.stop(), 0)
 
@@ -81,7 +81,7 @@ class FullDisk(unittest.TestCase):
         """Writes the keys, retrying each put until enough space has been reclaimed."""
         for i in numbers:
             harness.wait_for(lambda i=i: self.call("PUT", f"k{i}", VALUE) == 200,
-                             f"room for k{i}", 60)
+                             f"a put of k{i} to succeed", 60)
 
     def test_puts_are_accepted_until_live_data_fills_the_disk(self):
         """The 128 MiB log segments must release their space before any put is rejected."""
@@ -92,7 +92,7 @@ class FullDisk(unittest.TestCase):
         self.start("96m", *FLAGS)
         # Write at most twice the disk size, because expiry may free space as fast as it is used.
         self.fill("?ttl_ms=3000", 2000)
-        self.expect_room()
+        self.expect_free_space()
 
     def test_overwrites_free_space(self):
         """Writes twice the disk size to ten keys."""
@@ -104,9 +104,9 @@ class FullDisk(unittest.TestCase):
         self.assertEqual(self.call("PUT", "k", b"value"), 200)
         other = node.data_dir / "other"
         for _ in range(3):
-            self.take_rest(other)
+            self.fill_remaining_space(other)
             self.assertEqual(node.stop(), 0)
-            self.take_rest(other)
+            self.fill_remaining_space(other)
             node.start()
             self.assertEqual(node.http("gateway", "GET", "/kv/k").body, b"value")
 
@@ -118,29 +118,30 @@ class FullDisk(unittest.TestCase):
             client.put(key=b"b", value=b"1")
             other = node.data_dir / "other"
             other.write_bytes(bytes(50 << 20))
-            harness.wait_for(lambda: self.status(node)[0] == 1, "the disk to count as full")
-            with self.assertRaises(grpc.RpcError) as refused:
+            harness.wait_for(lambda: self.status(node)[0] == 1, "the disk to be reported as full")
+            with self.assertRaises(grpc.RpcError) as rejected:
                 client.put(key=b"a", value=b"2")
-            self.assertEqual(refused.exception.code(), grpc.StatusCode.RESOURCE_EXHAUSTED)
-            self.assertTrue(refused.exception.details().startswith("DISK_FULL"))
+            self.assertEqual(rejected.exception.code(), grpc.StatusCode.RESOURCE_EXHAUSTED)
+            self.assertTrue(rejected.exception.details().startswith("DISK_FULL"))
             self.assertEqual(client.get(key=b"a").value, b"1")
             self.assertTrue(client.delete(key=b"b").tombstoned)
             other.unlink()
-            harness.wait_for(lambda: self.status(node)[0] == 0, "the disk to have room again")
+            harness.wait_for(lambda: self.status(node)[0] == 0, "the disk to have free space")
             client.put(key=b"a", value=b"3")
             self.assertEqual(client.get(key=b"a").value, b"3")
 
     def test_status_and_errors_report_the_full_disk(self):
         node = self.start("64m", "--set", "disk.reserve_bytes=16MiB")
         other = node.data_dir / "other"
-        self.take_rest(other)
+        self.fill_remaining_space(other)
         harness.wait_for(lambda: self.status(node) == (1, "health  degraded: disk-full"),
-                         "the status to say it")
-        answer = node.http("gateway", "PUT", "/kv/k", b"value")
-        self.assertEqual(answer.status, 507)
-        self.assertRegex(answer.body, rb"DISK_FULL: \d+ bytes are free, the reserve is 16777216")
+                         "the status to report the full disk")
+        response = node.http("gateway", "PUT", "/kv/k", b"value")
+        self.assertEqual(response.status, 507)
+        self.assertRegex(response.body, rb"DISK_FULL: \d+ bytes are free, the reserve is 16777216")
         other.unlink()
-        harness.wait_for(lambda: self.status(node) == (0, "health  healthy"), "the end of it")
+        harness.wait_for(lambda: self.status(node) == (0, "health  healthy"),
+                         "the node to be healthy")
 
     @staticmethod
     def status(node):
@@ -149,7 +150,7 @@ class FullDisk(unittest.TestCase):
         return done.returncode, done.stdout.partition("\n")[0]
 
     @staticmethod
-    def take_rest(path):
+    def fill_remaining_space(path):
         with contextlib.suppress(OSError), open(path, "ab", buffering=0) as file:
             while file.write(bytes(4096)) > 0:
                 pass

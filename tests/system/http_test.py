@@ -21,7 +21,7 @@ CONSISTENCIES = ("", "lease", "linearizable", "strong", "bounded_staleness", "st
 LONG_MS = 3600 * 1000
 
 
-class Answer:
+class Response:
     def __init__(self, status, headers, body):
         self.status = status
         # Header names are in lowercase.
@@ -55,7 +55,7 @@ def curl(url, *arguments, body=None):
         # With --head, curl also writes the headers to the output file.
         if "--head" in arguments:
             content = content.removeprefix(heads)
-        return Answer(int(status.split()[1]), headers, content)
+        return Response(int(status.split()[1]), headers, content)
 
 
 def version_of(etag):
@@ -90,26 +90,26 @@ class HttpTest(harness.NodeTest):
         return curl(self.url(key), "--request", "DELETE", *arguments)
 
     def expect_put(self, key, value, *headers, query=""):
-        answer = self.put(key, value, *headers, query=query)
-        self.assertEqual(answer.status, 200, answer.body)
-        return answer.etag
+        response = self.put(key, value, *headers, query=query)
+        self.assertEqual(response.status, 200, response.body)
+        return response.etag
 
     def expect_value(self, key, value, etag=None):
-        answer = self.get(key)
-        self.assertEqual(answer.status, 200, answer.body)
-        self.assertEqual(answer.body, value)
+        response = self.get(key)
+        self.assertEqual(response.status, 200, response.body)
+        self.assertEqual(response.body, value)
         if etag is not None:
-            self.assertEqual(answer.etag, etag)
-        return answer
+            self.assertEqual(response.etag, etag)
+        return response
 
-    def expect_error(self, answer, status, code, prefix=""):
-        self.assertEqual(answer.status, status, answer.body)
-        self.assertEqual(answer.headers["content-type"].split(";")[0], "application/json")
-        self.assertEqual(set(answer.error), {"error", "code"})
-        self.assertEqual(answer.error["code"], code)
-        self.assertTrue(answer.error["error"].startswith(prefix), answer.error)
-        self.assertNotEqual(answer.error["error"], "")
-        return answer.error["error"]
+    def expect_error(self, response, status, code, prefix=""):
+        self.assertEqual(response.status, status, response.body)
+        self.assertEqual(response.headers["content-type"].split(";")[0], "application/json")
+        self.assertEqual(set(response.error), {"error", "code"})
+        self.assertEqual(response.error["code"], code)
+        self.assertTrue(response.error["error"].startswith(prefix), response.error)
+        self.assertNotEqual(response.error["error"], "")
+        return response.error["error"]
 
 
 class Semantics(HttpTest):
@@ -120,25 +120,25 @@ class Semantics(HttpTest):
         self.assertGreater(version_of(etag), (0, 0))
         term, index = version_of(etag)
         self.assertEqual(json.loads(put.body), {"version": {"term": term, "index": index}})
-        answer = self.expect_value(self.key(), b"value", etag)
-        self.assertEqual(answer.headers["content-length"], "5")
-        self.assertEqual(answer.headers["content-type"], "application/octet-stream")
+        response = self.expect_value(self.key(), b"value", etag)
+        self.assertEqual(response.headers["content-length"], "5")
+        self.assertEqual(response.headers["content-type"], "application/octet-stream")
 
     def test_a_missing_key_is_not_found(self):
         self.expect_error(self.get(self.key()), 404, "NOT_FOUND")
 
     def test_head_is_get_without_the_body(self):
         etag = self.expect_put(self.key(), b"value")
-        answer = self.head(self.key())
-        self.assertEqual((answer.status, answer.body, answer.etag), (200, b"", etag))
-        self.assertEqual(answer.headers["content-length"], "5")
+        response = self.head(self.key())
+        self.assertEqual((response.status, response.body, response.etag), (200, b"", etag))
+        self.assertEqual(response.headers["content-length"], "5")
         self.assertEqual(self.head(self.key("missing")).status, 404)
 
     def test_an_empty_value_is_stored(self):
         for arguments in (("--data-binary", ""), ("--header", "Content-Length: 0")):
-            answer = curl(self.url(self.key()), "--request", "PUT", *arguments)
-            self.assertEqual(answer.status, 200, answer.body)
-            self.expect_value(self.key(), b"", answer.etag)
+            response = curl(self.url(self.key()), "--request", "PUT", *arguments)
+            self.assertEqual(response.status, 200, response.body)
+            self.expect_value(self.key(), b"", response.etag)
 
     def test_a_chunked_body_is_stored(self):
         value = bytes(range(256)) * 64
@@ -147,23 +147,23 @@ class Semantics(HttpTest):
 
     def test_a_delete_reports_whether_the_key_existed(self):
         written = version_of(self.expect_put(self.key(), b"value"))
-        for there in (True, False):
-            answer = self.delete(self.key())
-            self.assertEqual(answer.status, 200, answer.body)
-            body = json.loads(answer.body)
+        for existed in (True, False):
+            response = self.delete(self.key())
+            self.assertEqual(response.status, 200, response.body)
+            body = json.loads(response.body)
             self.assertEqual(set(body), {"tombstoned", "version"})
-            self.assertIs(body["tombstoned"], there)
+            self.assertIs(body["tombstoned"], existed)
             self.assertGreater((body["version"]["term"], body["version"]["index"]), written)
             self.assertEqual(self.get(self.key()).status, 404)
 
     def test_http_and_grpc_access_the_same_store(self):
-        with clients.channel(self.node.rpc_address) as link:
-            client = clients.StubClient(link)
+        with clients.channel(self.node.rpc_address) as channel:
+            client = clients.StubClient(channel)
             key = bytes(range(256)) + self.key().encode()
             etag = self.expect_put(key, b"\0\xff\r\n")
-            answer = client.get(key=key)
-            self.assertEqual(answer.value, b"\0\xff\r\n")
-            self.assertEqual((answer.version.term, answer.version.index), version_of(etag))
+            response = client.get(key=key)
+            self.assertEqual(response.value, b"\0\xff\r\n")
+            self.assertEqual((response.version.term, response.version.index), version_of(etag))
             client.delete(key=key)
             self.assertEqual(self.get(key).status, 404)
             with self.assertRaises(grpc.RpcError):
@@ -234,7 +234,7 @@ class Semantics(HttpTest):
     def test_a_ttl_expires_the_key(self):
         self.expect_put(self.key(), b"value", query="ttl_ms=100")
         self.expect_put(self.key("long"), b"value", query=f"ttl_ms={LONG_MS}")
-        harness.wait_for(lambda: self.get(self.key()).status == 404, "the expiry")
+        harness.wait_for(lambda: self.get(self.key()).status == 404, "the key to expire")
         self.expect_value(self.key("long"), b"value")
 
     def test_a_retry_gets_the_original_response_and_has_no_effect(self):
@@ -251,7 +251,7 @@ class Semantics(HttpTest):
 
     def test_an_idempotency_key_is_scoped_to_a_shard(self):
         """With 1,024 shards, "hello" and "hello:1793" map to shard 309, and "world" to 752."""
-        header = "Idempotency-Key: of a shard"
+        header = "Idempotency-Key: per-shard"
         first = self.expect_put("hello", b"1", header)
         self.expect_error(self.put("hello:1793", b"1", header), 400, "INVALID_ARGUMENT",
                           "idempotency")
@@ -265,8 +265,8 @@ class Semantics(HttpTest):
     def test_every_consistency_level_works_and_unknown_levels_are_rejected(self):
         self.expect_put(self.key(), b"value")
         for consistency in CONSISTENCIES:
-            answer = self.get(self.key(), f"consistency={consistency}")
-            self.assertEqual((answer.status, answer.body), (200, b"value"), consistency)
+            response = self.get(self.key(), f"consistency={consistency}")
+            self.assertEqual((response.status, response.body), (200, b"value"), consistency)
         self.expect_error(self.get(self.key(), "consistency=quorum"), 400, "INVALID_ARGUMENT",
                           "consistency")
 
@@ -332,8 +332,8 @@ class Keys(HttpTest):
         key = self.key().encode().ljust(KEY_MAX, b"\xe4")
         self.expect_put(key, b"value")
         self.expect_value(key, b"value")
-        for answer in (self.put(key + b"k", b"x"), self.get(key + b"k"), self.delete(key + b"k")):
-            self.assertIn(str(KEY_MAX), self.expect_error(answer, 414, "INVALID_ARGUMENT"))
+        for response in (self.put(key + b"k", b"x"), self.get(key + b"k"), self.delete(key + b"k")):
+            self.assertIn(str(KEY_MAX), self.expect_error(response, 414, "INVALID_ARGUMENT"))
         self.expect_error(self.raw("/kv/", "--request", "PUT", body=b"x"), 400, "INVALID_ARGUMENT",
                           "key")
 
@@ -355,7 +355,7 @@ class Bodies(HttpTest):
             with self.subTest(length):
                 head = (f"PUT /kv/{urllib.parse.quote(self.key(), safe='')} HTTP/1.1\r\nHost: x\r\n"
                         f"Content-Length: {length}\r\n\r\n")
-                self.assertIn(b" 413 ", self.talk(head.encode())[:16])
+                self.assertIn(b" 413 ", self.send_raw(head.encode())[:16])
 
     def test_target_and_header_sizes_are_limited(self):
         self.expect_error(self.get("k" * 4200), 414, "INVALID_ARGUMENT")
@@ -376,30 +376,30 @@ class Bodies(HttpTest):
                         "X: y\r\n folded\r\nContent-Length: 2\r\n"):
             with self.subTest(headers):
                 head = f"PUT /kv/{path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}\r\n"
-                self.assertIn(b" 400 ", self.talk(head.encode() + b"1\r\na\r\n0\r\n\r\n")[:16])
+                self.assertIn(b" 400 ", self.send_raw(head.encode() + b"1\r\na\r\n0\r\n\r\n")[:16])
         self.assertEqual(self.get(self.key()).status, 404)
 
-    def talk(self, data):
+    def send_raw(self, data):
         """Sends raw bytes on a new connection and returns the start of the response."""
         host, port = self.node.http_address().rsplit(":", 1)
-        with socket.create_connection((host, int(port)), timeout=60) as link:
-            link.sendall(data)
-            return link.recv(65536)
+        with socket.create_connection((host, int(port)), timeout=60) as connection:
+            connection.sendall(data)
+            return connection.recv(65536)
 
     def test_incomplete_requests_do_not_affect_other_clients(self):
         host, port = self.node.http_address().rsplit(":", 1)
         path = urllib.parse.quote(self.key(), safe="")
-        halves = (b"", b"G", b"GET /kv/a HTTP/1.1\r\nHo", b"\0\xff\r\n\r\n",
-                  f"PUT /kv/{path} HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\nhalf".encode())
-        links = []
-        for half in halves * 10:
-            link = socket.create_connection((host, int(port)), timeout=60)
-            self.addCleanup(link.close)
-            link.sendall(half)
-            links.append(link)
+        partials = (b"", b"G", b"GET /kv/a HTTP/1.1\r\nHo", b"\0\xff\r\n\r\n",
+                    f"PUT /kv/{path} HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\nhalf".encode())
+        connections = []
+        for partial in partials * 10:
+            connection = socket.create_connection((host, int(port)), timeout=60)
+            self.addCleanup(connection.close)
+            connection.sendall(partial)
+            connections.append(connection)
         self.assertEqual(self.get(self.key()).status, 404)
-        for link in links:
-            link.close()
+        for connection in connections:
+            connection.close()
         self.assertEqual(self.get(self.key()).status, 404)
 
     def test_many_concurrent_clients(self):
@@ -421,35 +421,35 @@ class Bodies(HttpTest):
 
 
 class Routes(HttpTest):
-    def expect_method_refused(self, method, path, allowed):
+    def expect_method_rejected(self, method, path, allowed):
         body = b"" if method in ("POST", "PUT", "PATCH") else None
-        answer = curl(f"http://{self.node.http_address()}{path}", "--request", method, body=body)
-        self.assertEqual(answer.status, 405, (method, path))
-        self.assertEqual({word.strip() for word in answer.headers["allow"].split(",")}, allowed)
-        self.assertEqual(answer.error["code"], "UNIMPLEMENTED")
+        response = curl(f"http://{self.node.http_address()}{path}", "--request", method, body=body)
+        self.assertEqual(response.status, 405, (method, path))
+        self.assertEqual({word.strip() for word in response.headers["allow"].split(",")}, allowed)
+        self.assertEqual(response.error["code"], "UNIMPLEMENTED")
 
     def test_other_methods_are_rejected(self):
         for method in ("POST", "PATCH", "OPTIONS", "NONSENSE"):
-            self.expect_method_refused(method, "/kv/a", {"GET", "HEAD", "PUT", "DELETE"})
+            self.expect_method_rejected(method, "/kv/a", {"GET", "HEAD", "PUT", "DELETE"})
         for path in ("/health", "/health/quick", "/metrics", "/readyz", "/healthz",
                      "/meta/cluster", "/meta/targets"):
-            self.expect_method_refused("DELETE", path, {"GET", "HEAD"})
+            self.expect_method_rejected("DELETE", path, {"GET", "HEAD"})
 
     def test_unknown_routes_are_not_found(self):
         for path in ("/nope", "/kvx", "/health/slow", "/meta", "/meta/nope"):
-            answer = curl(f"http://{self.node.http_address()}{path}")
-            self.assertEqual(answer.status, 404, path)
-            self.assertEqual(answer.error["code"], "UNIMPLEMENTED", path)
+            response = curl(f"http://{self.node.http_address()}{path}")
+            self.assertEqual(response.status, 404, path)
+            self.assertEqual(response.error["code"], "UNIMPLEMENTED", path)
 
     def test_the_cluster_view_is_returned_as_json(self):
         self.expect_put(self.key(), b"value")
 
-        def led():
+        def view_with_leaders():
             view = json.loads(curl(f"http://{self.node.http_address()}/meta/cluster").body)
             replicas = [replica for shard in view["shards"] for replica in shard["replicas"]]
             return view if replicas and all(one["leader"] for one in replicas) else None
 
-        view = harness.wait_for(led, "a leader of each shard in the view")
+        view = harness.wait_for(view_with_leaders, "a leader of each shard in the view")
         self.assertGreater(int(view["epoch"]), 0)
         self.assertEqual([node["id"] for node in view["nodes"]], ["node0"])
         self.assertEqual(view["nodes"][0]["addr"], self.node.rpc_address)

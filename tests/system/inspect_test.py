@@ -32,15 +32,15 @@ if REWRITE:
 
 def flip(name, *offsets):
     """Returns a function that flips a bit at each offset. Negative offsets count from the end."""
-    def damage(directory):
+    def corrupt(directory):
         data = bytearray((directory / name).read_bytes())
         for offset in offsets:
             data[offset] ^= 0x10
         (directory / name).write_bytes(data)
-    return damage
+    return corrupt
 
 
-def cut(name, size):
+def truncate(name, size):
     return lambda directory: os.truncate(directory / name, size)
 
 
@@ -87,9 +87,9 @@ CASES = {
     "sst-filter-corrupt": ("sst", "zstd", 1, [flip(OLD, 1920)]),
     "sst-properties-corrupt": ("sst", "lz4", 1, [flip(OLD, 2300)]),
     "sst-footer-corrupt": ("sst", "lz4", 1, [flip(OLD, -20)]),
-    "sst-cut": ("sst", "lz4", 1, [cut(OLD, 1800)]),
-    "sst-short": ("sst", "lz4", 1, [cut(OLD, 75)]),
-    "sst-empty": ("sst", "lz4", 1, [cut(OLD, 0)]),
+    "sst-cut": ("sst", "lz4", 1, [truncate(OLD, 1800)]),
+    "sst-short": ("sst", "lz4", 1, [truncate(OLD, 75)]),
+    "sst-empty": ("sst", "lz4", 1, [truncate(OLD, 0)]),
     "sst-zeros": ("sst", "lz4", 1, [write(OLD, bytes(10000))]),
     "sst-longer": ("sst", "lz4", 1, [append(OLD, b"x" * 100)]),
     "manifest-none": ("manifest", "none", 0, ()),
@@ -99,8 +99,8 @@ CASES = {
     "manifest-record-corrupt": ("manifest", "lz4", 1, [flip("manifest", 1500)]),
     "manifest-last-record-corrupt": ("manifest", "lz4", 1, [flip("manifest", 3000)]),
     "manifest-torn-tail": ("manifest", "lz4", 0, [append("manifest", b"\x01\x02\x03" * 5)]),
-    "manifest-cut": ("manifest", "lz4", 1, [cut("manifest", 2129)]),
-    "manifest-short": ("manifest", "lz4", 1, [cut("manifest", 1023)]),
+    "manifest-cut": ("manifest", "lz4", 1, [truncate("manifest", 2129)]),
+    "manifest-short": ("manifest", "lz4", 1, [truncate("manifest", 1023)]),
     "shard-none": ("shard", "none", 0, ()),
     "shard-lz4-check": ("shard --check", "lz4", 0, ()),
     "shard-data-corrupt": ("shard", "lz4", 0, [flip(OLD, 1450)]),
@@ -122,7 +122,7 @@ CASES = {
 }
 
 
-def picture(directory):
+def snapshot(directory):
     """Returns the contents and metadata of all files, excluding access times."""
     found = {}
     for path in sorted(directory.rglob("*")):
@@ -143,17 +143,17 @@ class Inspect(unittest.TestCase):
     def setUpClass(cls):
         cls.directory = harness.make_directory("inspect")
 
-    def prepare(self, name, database, damages):
-        """Copies a golden database into a new directory, applies `damages`, and returns the
+    def prepare(self, name, database, modifications):
+        """Copies a golden database into a new directory, applies `modifications`, and returns the
         directory. Uses the newest format version unless `database` is a path."""
-        place = self.directory / name
-        (place / "shard-7").mkdir(parents=True)
+        work_dir = self.directory / name
+        (work_dir / "shard-7").mkdir(parents=True)
         source = DATABASES / database if "/" in database else DATABASES / NEWEST / database
         for path in source.iterdir():
-            shutil.copyfile(path, place / "shard-7" / path.name)
-        for damage in damages:
-            damage(place / "shard-7")
-        return place
+            shutil.copyfile(path, work_dir / "shard-7" / path.name)
+        for corrupt in modifications:
+            corrupt(work_dir / "shard-7")
+        return work_dir
 
     @staticmethod
     def paths(subject):
@@ -161,12 +161,12 @@ class Inspect(unittest.TestCase):
                 "shard": ["shard-7"], "log": [f"shard-7/{name}" for name in SEGMENTS]}[subject]
 
     def test_output_matches_golden_files(self):
-        for name, (words, database, code, damages) in CASES.items():
+        for name, (words, database, code, modifications) in CASES.items():
             with self.subTest(name):
-                place = self.prepare(name, database, damages)
-                before = picture(place)
-                done = run("inspect", *words.split(), *self.paths(words.split()[0]), cwd=place)
-                self.assertEqual(picture(place), before)
+                work_dir = self.prepare(name, database, modifications)
+                before = snapshot(work_dir)
+                done = run("inspect", *words.split(), *self.paths(words.split()[0]), cwd=work_dir)
+                self.assertEqual(snapshot(work_dir), before)
                 self.assertEqual(done.stderr, b"")
                 self.assertEqual(done.returncode, code)
                 golden = TEXTS / f"{name}.txt"
@@ -179,31 +179,31 @@ class Inspect(unittest.TestCase):
         self.assertEqual({path.stem for path in TEXTS.iterdir()}, set(CASES))
 
     def test_read_only_directory_can_be_inspected(self):
-        place = self.prepare("read-only", "lz4", ())
-        for path in (place / "shard-7", *(place / "shard-7").iterdir()):
+        work_dir = self.prepare("read-only", "lz4", ())
+        for path in (work_dir / "shard-7", *(work_dir / "shard-7").iterdir()):
             path.chmod(0o555 if path.is_dir() else 0o444)
-        self.addCleanup((place / "shard-7").chmod, 0o755)
-        self.assertEqual(run("inspect", "shard", "--check", "shard-7", cwd=place).returncode, 0)
+        self.addCleanup((work_dir / "shard-7").chmod, 0o755)
+        self.assertEqual(run("inspect", "shard", "--check", "shard-7", cwd=work_dir).returncode, 0)
 
     def test_accepts_absolute_and_relative_paths(self):
-        place = self.prepare("paths", "lz4", ())
-        inside = place / "shard-7"
+        work_dir = self.prepare("paths", "lz4", ())
+        inside = work_dir / "shard-7"
         for words, where in ((("shard", str(inside)), "/"), (("shard", "."), inside),
-                             (("shard", "shard-7//"), place), (("manifest", "manifest"), inside),
+                             (("shard", "shard-7//"), work_dir), (("manifest", "manifest"), inside),
                              (("sst", "--", "./" + OLD), inside),
                              (("sst", str(inside / OLD)), "/")):
             with self.subTest(words):
                 self.assertEqual(run("inspect", *words, cwd=where).returncode, 0)
 
     def test_invalid_input_prints_one_line_and_exits_with_2(self):
-        place = self.prepare("nothing", "lz4", ())
-        (place / "empty").mkdir()
-        later = bytearray((DATABASES / NEWEST / "lz4" / OLD).read_bytes())
-        later[-16] = 3
-        later[-12:-8] = sst_reader.crc32c(later[-76:-12]).to_bytes(4, "little")
-        (place / "later.sst").write_bytes(later)
-        os.mkfifo(place / "fifo")
-        before = picture(place)
+        work_dir = self.prepare("nothing", "lz4", ())
+        (work_dir / "empty").mkdir()
+        newer = bytearray((DATABASES / NEWEST / "lz4" / OLD).read_bytes())
+        newer[-16] = 3
+        newer[-12:-8] = sst_reader.crc32c(newer[-76:-12]).to_bytes(4, "little")
+        (work_dir / "later.sst").write_bytes(newer)
+        os.mkfifo(work_dir / "fifo")
+        before = snapshot(work_dir)
         for words in (("sst", "gone.sst"), ("sst", "gone/gone.sst"), ("manifest", "gone"),
                       ("shard", "gone"), ("shard", "empty"), ("sst", "shard-7"), ("sst", "empty/"),
                       ("sst", ".."), ("manifest", "shard-7/.."), ("sst", "later.sst"),
@@ -215,52 +215,52 @@ class Inspect(unittest.TestCase):
                       ("log", "--full-keys", "shard-7/manifest"),
                       ("sst", "--nonsense", f"shard-7/{OLD}")):
             with self.subTest(words):
-                done = run("inspect", *words, cwd=place)
+                done = run("inspect", *words, cwd=work_dir)
                 self.assertEqual(done.returncode, 2)
                 self.assertRegex(done.stderr.decode(), r"\Anorikvctl[^\n]*: [^\n]+\n\Z")
-        self.assertEqual(picture(place), before)
+        self.assertEqual(snapshot(work_dir), before)
 
     def test_special_files_are_rejected(self):
-        place = self.prepare("special", "lz4", [move(OLD, "moved"), fifo(OLD)])
+        work_dir = self.prepare("special", "lz4", [move(OLD, "moved"), fifo(OLD)])
         for subject in ("sst", "manifest"):
             for path in (f"shard-7/{OLD}", "/dev/null", "/dev/zero"):
                 with self.subTest((subject, path)):
-                    done = run("inspect", subject, path, cwd=place)
+                    done = run("inspect", subject, path, cwd=work_dir)
                     self.assertEqual((done.returncode, done.stdout), (2, b""))
                     self.assertRegex(done.stderr.decode(), r": not a regular file\n\Z")
         for words in (("shard",), ("shard", "--check")):
-            done = run("inspect", *words, "shard-7", cwd=place)
+            done = run("inspect", *words, "shard-7", cwd=work_dir)
             self.assertEqual(done.returncode, 1)
             self.assertIn(f"CORRUPT shard-7/{OLD} at 0: cannot be read".encode(), done.stdout)
 
-    @unittest.skipIf(harness.SANITIZED, "a sanitizer takes more address space than there is")
+    @unittest.skipIf(harness.SANITIZED, "sanitizers do not work under an address space limit")
     def test_out_of_memory_is_reported(self):
-        place = self.prepare("short", "lz4", [cut(OLD, 1 << 30), copy("manifest", "whole"),
-                                              cut("manifest", 1 << 30)])
+        work_dir = self.prepare("short", "lz4", [truncate(OLD, 1 << 30), copy("manifest", "whole"),
+                                                 truncate("manifest", 1 << 30)])
 
-        def look(*words, limit):
+        def inspect_with_limit(*words, limit):
             return subprocess.run(
-                [PROGRAM, "inspect", *words], cwd=place, capture_output=True, check=False,
+                [PROGRAM, "inspect", *words], cwd=work_dir, capture_output=True, check=False,
                 timeout=60, preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_AS, (limit,) * 2))
 
         for limit in (256 << 20, (1 << 30) + (256 << 20)):
             for words in (("sst", f"shard-7/{OLD}"), ("manifest", "shard-7/manifest"),
                           ("shard", "shard-7")):
                 with self.subTest((words, limit)):
-                    done = look(*words, limit=limit)
+                    done = inspect_with_limit(*words, limit=limit)
                     self.assertEqual((done.returncode, done.stdout), (2, b""))
                     self.assertEqual(done.stderr.decode(), f"norikvctl: {words[1]}: "
                                      "not enough memory to inspect the file\n")
-        move("whole", "manifest")(place / "shard-7")
-        done = look("shard", "--check", "shard-7", limit=256 << 20)
+        move("whole", "manifest")(work_dir / "shard-7")
+        done = inspect_with_limit("shard", "--check", "shard-7", limit=256 << 20)
         self.assertEqual(done.returncode, 2)
         self.assertRegex(done.stdout, OLD.encode() + rb" .* state=unread\n")
         self.assertRegex(done.stdout, NEW.encode() + rb" .* state=ok\n")
         self.assertRegex(done.stdout, rb"\nend corruptions=0\n\Z")
         self.assertEqual(done.stderr.count(b"\n"), 1)
         # Corruption in another table is still reported.
-        flip(NEW, 100)(place / "shard-7")
-        done = look("shard", "--check", "shard-7", limit=256 << 20)
+        flip(NEW, 100)(work_dir / "shard-7")
+        done = inspect_with_limit("shard", "--check", "shard-7", limit=256 << 20)
         self.assertEqual(done.returncode, 1)
         self.assertRegex(done.stdout, OLD.encode() + rb" .* state=unread\n")
         self.assertRegex(done.stdout, NEW.encode() + rb" .* state=corrupt\n")
@@ -268,16 +268,16 @@ class Inspect(unittest.TestCase):
                          "norikvctl: shard-7: not enough memory to inspect the file\n")
 
     def test_bad_path_does_not_prevent_inspecting_other_paths(self):
-        place = self.prepare("several", "lz4", [flip(OLD, 1450)])
-        done = run("inspect", "sst", "gone.sst", *self.paths("sst"), cwd=place)
+        work_dir = self.prepare("several", "lz4", [flip(OLD, 1450)])
+        done = run("inspect", "sst", "gone.sst", *self.paths("sst"), cwd=work_dir)
         self.assertEqual(done.returncode, 2)
         self.assertEqual(done.stdout.count(b"\nend corruptions="), 2)
 
     def test_stdout_write_failure_is_reported(self):
-        place = self.prepare("full", "lz4", ())
+        work_dir = self.prepare("full", "lz4", ())
         for words in (("inspect", "shard", "shard-7"), ("--help",), ("--version",)):
             with self.subTest(words), open("/dev/full", "wb") as full:
-                done = subprocess.run([PROGRAM, *words], cwd=place, stdout=full,
+                done = subprocess.run([PROGRAM, *words], cwd=work_dir, stdout=full,
                                       stderr=subprocess.PIPE, check=False, timeout=60)
                 self.assertEqual((done.returncode, done.stderr),
                                  (2, b"norikvctl: failed to write to standard output\n"))

@@ -21,9 +21,9 @@ FILES = (*(f"bin/{name}" for name in PROGRAMS), UNIT,
 
 def run(*command, **options):
     done = subprocess.run(command, check=False, text=True, stdout=subprocess.PIPE,
-                          stderr=subprocess.STDOUT, timeout=harness.PATIENCE, **options)
+                          stderr=subprocess.STDOUT, timeout=harness.TIMEOUT_S, **options)
     if done.returncode != 0:
-        raise AssertionError(f"{command} ended with {done.returncode}:\n{done.stdout}")
+        raise AssertionError(f"{command} exited with status {done.returncode}:\n{done.stdout}")
     return done.stdout
 
 
@@ -35,7 +35,7 @@ class Installed(unittest.TestCase):
     def setUp(self):
         self.directory = harness.make_directory(self.id().rsplit(".", 1)[1][:12])
 
-    def starts(self, program, settings):
+    def expect_starts(self, program, settings):
         """Runs the unit's command line with free ports and a temporary data directory."""
         units = program.parents[1] / "lib/systemd/system"
         *make, secret, size = exec_start(units / "norikv-secret.service")
@@ -60,7 +60,7 @@ class Installed(unittest.TestCase):
         self.assertEqual(command, [str(prefix / "bin/norikv-server"), "--config", str(settings)])
         self.assertRegex((prefix / UNIT).read_text("utf-8"), r"(?m)^After=.*\btime-sync\.target\b")
         run("systemd-analyze", "verify", "--man=no", str(prefix / UNIT))
-        self.starts(prefix / "bin/norikv-server", settings)
+        self.expect_starts(prefix / "bin/norikv-server", settings)
         settings.write_text("node_id: mine\n", "utf-8")
         run("cmake", "--install", str(harness.BUILD), "--prefix", str(prefix))
         self.assertEqual(settings.read_text("utf-8"), "node_id: mine\n")
@@ -88,7 +88,7 @@ class Installed(unittest.TestCase):
             run("sh", "-n", str(root / "DEBIAN" / script))
             self.assertTrue(os.access(root / "DEBIAN" / script, os.X_OK))
             self.assertNotRegex((root / "DEBIAN" / script).read_text("utf-8"), r"systemctl start")
-        self.starts(root / "usr/bin/norikv-server", root / "etc/norikv/norikv.yaml")
+        self.expect_starts(root / "usr/bin/norikv-server", root / "etc/norikv/norikv.yaml")
 
     def test_man_page_and_completions_list_every_option(self):
         program = str(harness.BUILD / "services/admin/ctl/norikvctl")

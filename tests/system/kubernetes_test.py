@@ -14,6 +14,7 @@ import pathlib
 import re
 import shutil
 import time
+import unittest
 
 from leader_aware_test import LeaderAwareClient
 from support import harness, kubelet, manifests, podman
@@ -24,15 +25,15 @@ SERVICE_NAME = f"norikv.{kubelet.NAMESPACE}.svc"
 
 def setUpModule():
     if not manifests.has_kustomize():
-        podman.skip("no kubectl 1.27 or newer")
+        raise unittest.SkipTest("requires kubectl 1.27 or later")
     podman.set_up(["server"])
 
 
 class ClientInCluster(LeaderAwareClient):
     """A client that resolves the Service name, as a client inside the cluster would."""
 
-    def link(self, address):
-        return super().link(address.replace(SERVICE_NAME, kubelet.SERVICE_ADDRESS))
+    def client_for(self, address):
+        return super().client_for(address.replace(SERVICE_NAME, kubelet.SERVICE_ADDRESS))
 
 
 def cgroup_value(pod, *files):
@@ -66,9 +67,9 @@ class Pods(podman.Test):
 
     def test_no_request_fails_and_nothing_is_killed(self):
         self.expect_as_declared()
-        self.expect_closed(kubelet.SERVICE_ADDRESS)
+        self.expect_secured(kubelet.SERVICE_ADDRESS)
         with podman.Load(self, "rolling update of all pods"):
-            podman.at_once(self.cluster.roll, harness.ROLES)
+            podman.concurrently(self.cluster.roll, harness.ROLES)
         self.assertEqual(set(self.client.leaders.values()), {f"{SERVICE_NAME}:7447"})
         self.lose_a_volume()
         self.hang_a_disk()
@@ -77,8 +78,8 @@ class Pods(podman.Test):
             # Large values fill all buffers and caches.
             if podman.LONG:
                 self.full_load(podman.FAULT_SECONDS, value_bytes=65536)
-        self.limit_processors()
-        self.expect_complete()
+        self.limit_cpu()
+        self.expect_acknowledged_keys()
 
     def expect_as_declared(self):
         pods = self.cluster.pods_of()
@@ -108,12 +109,12 @@ class Pods(podman.Test):
     def lose_a_volume(self):
         """Wipes one pod's volume and stops another pod as soon as the first is ready. Every quorum
         then depends on the replicas that the wiped pod has received."""
-        _, following, emptied = self.cluster.pods_of("shardhost")
-        with podman.Load(self, "a volume emptied, then the next pod stopped") as load:
-            emptied.delete()
-            podman.run("volume", "rm", f"data-{emptied.name}")
+        _, next_pod, wiped = self.cluster.pods_of("shardhost")
+        with podman.Load(self, "one volume wiped, then another pod stopped") as load:
+            wiped.delete()
+            podman.run("volume", "rm", f"data-{wiped.name}")
             self.cluster.create("shardhost", 2).wait_ready()
-            following.delete()
+            next_pod.delete()
             load.wait_for_service()
             with self.template_with_slow_disk():
                 self.cluster.create("shardhost", 1).wait_ready()
@@ -139,26 +140,27 @@ class Pods(podman.Test):
 
     def hang_a_disk(self):
         """Checks that the cluster stays available while a disk hangs. A write that waits for the
-        disk may fail with OVERLOADED, which the client does not retry. degraded_node_test.py checks the
-        impact on clients."""
-        ill = self.cluster.pods_of("shardhost")[1]
-        self.assertIn("/test/delay", pathlib.Path(f"/proc/{ill.pid}/maps").read_text("utf-8"))
-        what = f"a disk hangs for {podman.FAULT_SECONDS} s"
-        with self.nothing_killed(what), podman.Load(self, what, may_fail=True) as load, \
+        disk may fail with OVERLOADED, which the client does not retry. degraded_node_test.py checks
+        the impact on clients."""
+        degraded = self.cluster.pods_of("shardhost")[1]
+        self.assertIn("/test/delay", pathlib.Path(f"/proc/{degraded.pid}/maps").read_text("utf-8"))
+        description = f"a disk hangs for {podman.FAULT_SECONDS} s"
+        with self.nothing_killed(description), podman.Load(self, description,
+                                                           may_fail=True) as load, \
                 open(self.delay, "r+b") as delay:
             os.pwrite(delay.fileno(), b"\xff" * 4, 0)
             time.sleep(podman.FAULT_SECONDS)
             load.wait_for_service()
-            self.assertEqual(ill.get(**ill.liveness["httpGet"])[0], 200)
+            self.assertEqual(degraded.get(**degraded.liveness["httpGet"])[0], 200)
             os.pwrite(delay.fileno(), bytes(4), 0)
 
-    def limit_processors(self):
+    def limit_cpu(self):
         """Restarts all pods with a CPU limit, so that log replay also runs under the limit."""
-        podman.at_once(kubelet.Pod.delete, self.cluster.pods_of())
+        podman.concurrently(kubelet.Pod.delete, self.cluster.pods_of())
         for role in harness.ROLES:
             for resources in self.template(role)["resources"].values():
                 resources["cpu"] = "250m"
-        with self.nothing_killed("start and full load with a quarter of a processor"):
+        with self.nothing_killed("start and full load with a CPU limit of 250m"):
             self.cluster.start()
             for pod in self.cluster.pods_of():
                 self.assertEqual(cgroup_value(pod, "cpu.max", "cpu/cpu.cfs_quota_us"), 25000)
@@ -179,7 +181,7 @@ class Pods(podman.Test):
         self.assertGreater(result["requests"], 0)
 
     @contextlib.contextmanager
-    def nothing_killed(self, what):
+    def nothing_killed(self, description):
         """Checks that no pod is killed by a liveness probe or the OOM killer during the `with`
         block, and that the cluster is healthy afterward."""
         first = len(self.cluster.liveness_results)
@@ -191,8 +193,8 @@ class Pods(podman.Test):
         probes = self.cluster.liveness_results[first:]
         peaks = ", ".join(f"{role} {max(map(peak_mib, self.cluster.pods_of(role)))}"
                           for role in harness.ROLES)
-        podman.report(f"{what}: nothing killed, {probes.count(False)} of {len(probes)} liveness "
-                      f"probes failed; peak MiB: {peaks}")
+        podman.report(f"{description}: nothing killed, {probes.count(False)} of {len(probes)} "
+                      f"liveness probes failed; peak MiB: {peaks}")
 
 
 if __name__ == "__main__":

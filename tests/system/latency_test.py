@@ -40,7 +40,7 @@ def disconnect_a_leader(cluster):
     node is needed for a quorum. Returns the shards that it led and the remaining nodes."""
     leaders = cluster.leaders()
     victim = max(cluster.nodes[:2], key=lambda node: list(leaders.values()).count(node.node_id))
-    victim.machine.plug(False)
+    victim.machine.set_connected(False)
     return ([shard for shard, leader in leaders.items() if leader == victim.node_id],
             [node for node in cluster.nodes if node is not victim])
 

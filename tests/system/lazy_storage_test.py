@@ -7,7 +7,7 @@ import time
 from support import backups, harness, sharding
 
 SHARDS = 1024
-KEYS = sharding.one_key_each(SHARDS)
+KEYS = sharding.one_key_per_shard(SHARDS)
 
 
 def health(node, role):
@@ -28,10 +28,10 @@ class LazyStorage(backups.Test):
         cluster = self.cluster("old", 1, SHARDS)
         node = cluster.nodes[0]
         missing = {key: b"" for key in KEYS.values()}
-        self.assertEqual(cluster.wrong_keys(missing), [])
+        self.assertEqual(cluster.mismatched_keys(missing), [])
         node.stop()
         node.start()
-        self.assertEqual(cluster.wrong_keys(missing), [])
+        self.assertEqual(cluster.mismatched_keys(missing), [])
         cluster.back_up()
         for role in ("gateway", "shardhost"):
             self.assertEqual(health(node, role)["active_shards"], 0, role)
@@ -54,9 +54,9 @@ class LazyStorage(backups.Test):
         cluster.destroy()
 
         restored = self.cluster("new", 1, SHARDS)
-        self.assertEqual(restored.wrong_keys(missing), [])
+        self.assertEqual(restored.mismatched_keys(missing), [])
         restored.json("restore", backup)
-        self.assertEqual(restored.wrong_keys(missing | values), [])
+        self.assertEqual(restored.mismatched_keys(missing | values), [])
 
     def test_a_wiped_node_is_refilled_from_snapshots_of_small_shards(self):
         # Without a retained log, restarted leaders can only send snapshots of flushed shards.
@@ -76,14 +76,14 @@ class LazyStorage(backups.Test):
         shutil.rmtree(wiped.data_dir)
         for node in cluster.nodes[:2]:
             node.start(wait=False)
-        self.assertEqual(cluster.wrong_keys(values), [])
+        self.assertEqual(cluster.mismatched_keys(values), [])
         started = time.monotonic()
         wiped.start()
         harness.wait_for(lambda: len(active_shards(wiped, "shardhost")) == SHARDS,
                          "the wiped node to receive all shards")
         print(f"refilled in {time.monotonic() - started:.1f} s")
         self.assertGreater(wiped.metric("shardhost_snapshots_installed_total"), 0)
-        self.assertEqual(cluster.wrong_keys(values), [])
+        self.assertEqual(cluster.mismatched_keys(values), [])
 
 
 if __name__ == "__main__":

@@ -31,7 +31,7 @@ ROUNDS = int(os.environ.get("NK_ROUNDS", "1"))
 CALLERS = int(os.environ.get("NK_CALLERS", "4"))
 ATTEMPTS = 5
 # Only these status codes are retried.
-REPEATED = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+RETRYABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
 class LeaderAwareClient:
@@ -41,36 +41,36 @@ class LeaderAwareClient:
         self.total_shards = total_shards
         # Maps each shard to the address of its leader.
         self.leaders = {}
-        self.links = {}
+        self.clients = {}
         self.lock = threading.Lock()
-        self.counts = {"calls": 0, "failed": 0, "attempts": 0, "to_leaders": 0, "whole_views": 0}
+        self.counts = {"calls": 0, "failed": 0, "attempts": 0, "to_leaders": 0, "full_views": 0}
         # Set once the client has seen a leader for every shard.
-        self.follows = threading.Event()
+        self.has_full_view = threading.Event()
         threading.Thread(target=self._follow, daemon=True).start()
 
-    def link(self, address):
+    def client_for(self, address):
         with self.lock:
-            if address not in self.links:
-                self.links[address] = clients.StubClient(self.channel(address))
-            return self.links[address]
+            if address not in self.clients:
+                self.clients[address] = clients.StubClient(self.channel(address))
+            return self.clients[address]
 
     def _follow(self):
         while True:
-            link = self.link(random.choice(self.seeds))
-            request = link.request("Meta", "WatchCluster", {})
+            client = self.client_for(random.choice(self.seeds))
+            request = client.request("Meta", "WatchCluster", {})
             try:
-                for view in link.method("Meta", "WatchCluster")(request):
+                for view in client.method("Meta", "WatchCluster")(request):
                     addresses = {node.id: node.addr for node in view.nodes}
                     self.leaders = {shard.id: addresses[replica.node_id] for shard in view.shards
                                     for replica in shard.replicas if replica.leader}
                     if len(addresses) == 3 and len(self.leaders) == self.total_shards:
-                        self.counts["whole_views"] += 1
-                        self.follows.set()
+                        self.counts["full_views"] += 1
+                        self.has_full_view.set()
             except grpc.RpcError:
                 time.sleep(0.05)
 
-    def put(self, key, value, tag):
-        return self.call("put", key, value=value, idempotency_key=tag)
+    def put(self, key, value, idempotency_key):
+        return self.call("put", key, value=value, idempotency_key=idempotency_key)
 
     def call(self, method, key, **fields):
         """Makes the call with retries. Returns the response, or None if the call failed."""
@@ -84,11 +84,11 @@ class LeaderAwareClient:
             self.counts["to_leaders"] += leader is not None
             try:
                 address = hint or (leader if attempt < 2 else None) or next(seeds)
-                return getattr(self.link(address), method)(key=key, timeout=5, **fields)
+                return getattr(self.client_for(address), method)(key=key, timeout=5, **fields)
             except grpc.RpcError as error:
                 hint = dict(error.trailing_metadata() or ()).get("leader-hint")
                 reason = f"{error.code().name}: {error.details()}"
-                if error.code() not in REPEATED:
+                if error.code() not in RETRYABLE_CODES:
                     break
                 time.sleep(0.1 * 2 ** attempt)
         self.counts["failed"] += 1
@@ -96,9 +96,9 @@ class LeaderAwareClient:
         return None
 
 
-def work(seeds):
+def run_client(seeds):
     """Writes from several threads until stdin is closed, and returns the call counts. Prints
-    "follows" once the client knows all leaders."""
+    "ready" once the client knows all leaders."""
     client = LeaderAwareClient(seeds)
     running = True
 
@@ -110,8 +110,8 @@ def work(seeds):
     threads = [threading.Thread(target=write, args=(i,)) for i in range(CALLERS)]
     for thread in threads:
         thread.start()
-    client.follows.wait(harness.PATIENCE)
-    print("follows", flush=True)
+    client.has_full_view.wait(harness.TIMEOUT_S)
+    print("ready", flush=True)
     sys.stdin.read()
     running = False
     for thread in threads:
@@ -119,7 +119,7 @@ def work(seeds):
     return client.counts
 
 
-class NodeAnywhere(harness.Node):
+class WildcardNode(harness.Node):
     """A node that listens on all interfaces, so it advertises the address the client dialed."""
 
     def address_flags(self):
@@ -127,9 +127,9 @@ class NodeAnywhere(harness.Node):
 
 
 class LeaderAware(unittest.TestCase):
-    def start(self, kind):
+    def start(self, node_class):
         """Starts the first node alone, and then starts the others with the first as their seed."""
-        self.nodes = harness.make_cluster(self._testMethodName, 3, kind=kind)
+        self.nodes = harness.make_cluster(self._testMethodName, 3, node_class=node_class)
         self.addCleanup(lambda: [node.kill() for node in self.nodes])
         first, *others = self.nodes
         first.flags = ("--total-shards", str(TOTAL_SHARDS))
@@ -141,7 +141,7 @@ class LeaderAware(unittest.TestCase):
             node.wait_ready()
 
     def expect_service_during_restarts(self, process):
-        self.assertEqual(process.stdout.readline(), "follows\n")
+        self.assertEqual(process.stdout.readline(), "ready\n")
         for node in self.nodes * ROUNDS:
             self.assertEqual(node.stop(), 0)
             node.start()
@@ -150,7 +150,7 @@ class LeaderAware(unittest.TestCase):
         self.assertEqual(counts["failed"], 0, counts)
         self.assertGreater(counts["calls"], 50)
         self.assertGreater(counts["to_leaders"], counts["attempts"] / 2, counts)
-        self.assertGreater(counts["whole_views"], 0, counts)
+        self.assertGreater(counts["full_views"], 0, counts)
 
     def test_restarts(self):
         self.assertEqual([shard_of(key, 1024) for key in (b"hello", b"user:123", b"")],
@@ -164,7 +164,7 @@ class LeaderAware(unittest.TestCase):
     def test_restarts_behind_a_balancer(self):
         """The client runs in a network namespace that only has a loopback interface. It passes a
         listening socket to the load balancer, which forwards connections to the nodes."""
-        self.start(NodeAnywhere)
+        self.start(WildcardNode)
         for node in self.nodes:
             warned = [line["fields"]["insecure_listener"] for line in node.log()
                       if "insecure_listener" in line["fields"]]
@@ -193,7 +193,7 @@ class LeaderAware(unittest.TestCase):
                     client.close()
                     continue
                 for pair in ((client, server), (server, client)):
-                    threading.Thread(target=self.pass_on, args=pair, daemon=True).start()
+                    threading.Thread(target=self.forward, args=pair, daemon=True).start()
 
     def connect_to_any(self):
         for node in random.sample(self.nodes, len(self.nodes)):
@@ -202,7 +202,7 @@ class LeaderAware(unittest.TestCase):
         return None
 
     @staticmethod
-    def pass_on(source, target):
+    def forward(source, target):
         with contextlib.suppress(OSError):
             while data := source.recv(65536):
                 target.sendall(data)
@@ -212,18 +212,18 @@ class LeaderAware(unittest.TestCase):
         source.close()
 
 
-def work_behind(descriptor):
+def run_client_behind_balancer(descriptor):
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     with socket.socket(fileno=descriptor) as outside, \
             socket.create_server(("127.0.0.1", 7447)) as listener:
         socket.send_fds(outside, [b"x"], [listener.fileno()])
-    return work(["127.0.0.1:7447"])
+    return run_client(["127.0.0.1:7447"])
 
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["--client"]:
-        print(json.dumps(work(sys.argv[2:])))
+        print(json.dumps(run_client(sys.argv[2:])))
     elif sys.argv[1:2] == ["--client-behind"]:
-        print(json.dumps(work_behind(int(sys.argv[2]))))
+        print(json.dumps(run_client_behind_balancer(int(sys.argv[2]))))
     else:
         harness.main()

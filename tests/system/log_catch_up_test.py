@@ -54,10 +54,10 @@ class Writers:
                 return
             key = f"key{keys[i % len(keys)]}"
             value = random.randbytes(VALUE_BYTES)
-            began = time.monotonic()
+            started = time.monotonic()
             while not self.put(key, value, f"{number}-{i}"):
                 pass
-            self.times.append((began, time.monotonic() - began))
+            self.times.append((started, time.monotonic() - started))
             self.values[key] = value
             self.bytes += VALUE_BYTES
 
@@ -69,7 +69,7 @@ class Writers:
         return False
 
     def p99_ms(self, since, until):
-        times = sorted(took for began, took in self.times if since <= began < until)
+        times = sorted(latency for started, latency in self.times if since <= started < until)
         return 1000 * times[len(times) * 99 // 100] if times else 0
 
     def stop(self):
@@ -89,10 +89,10 @@ def replicas_are_equal(nodes):
     return all(other == first for other in others)
 
 
-class Away(unittest.TestCase):
+class LogCatchUp(unittest.TestCase):
     def test_offline_node_catches_up_on_all_shards_from_the_log(self):
         nodes = harness.make_cluster(self._testMethodName, 3, *FLAGS)
-        away = nodes[2]
+        offline = nodes[2]
         for node in nodes:
             self.addCleanup(node.kill)
             node.start(wait=False)
@@ -101,7 +101,7 @@ class Away(unittest.TestCase):
         writers = Writers(nodes)
         self.addCleanup(writers.stop)
         harness.wait_for(lambda: len(writers.values) == KEYS, "all shards to be written", 600)
-        harness.wait_for(lambda: away.metric("raft_commit_index")
+        harness.wait_for(lambda: offline.metric("raft_commit_index")
                          >= nodes[0].metric("raft_commit_index") * 0.9, "the third replicas", 600)
 
         # The log is only retained after the peers detect that the node is offline. Pause the
@@ -109,51 +109,52 @@ class Away(unittest.TestCase):
         if not SECONDS:
             writers.may_write.clear()
             harness.wait_for(lambda: replicas_are_equal(nodes), "the replicas to be equal")
-        away.kill()
+        offline.kill()
         if not SECONDS:
             harness.wait_for(lambda: all(node.metric("shardhost_peers_missing") == 1
-                                         for node in nodes[:2]), "the others to notice")
+                                         for node in nodes[:2]), "the peers to detect the failure")
             writers.may_write.set()
-        gone, before = time.monotonic(), writers.bytes
+        killed_at, before = time.monotonic(), writers.bytes
         if SECONDS:
             time.sleep(SECONDS)
         else:
-            harness.wait_for(lambda: writers.bytes - before >= SMALL_BYTES, "the writers", 600)
-        back = time.monotonic()
-        away.start(wait=False)
+            harness.wait_for(lambda: writers.bytes - before >= SMALL_BYTES,
+                             "enough data to be written", 600)
+        restarted_at = time.monotonic()
+        offline.start(wait=False)
         for _ in range(KILLS):
             time.sleep(random.uniform(0, 3))
-            away.kill()
-            away.start(wait=False)
-        away.wait_ready()
+            offline.kill()
+            offline.start(wait=False)
+        offline.wait_ready()
         ready, written = time.monotonic(), writers.bytes - before
         writers.stop()
         harness.wait_for(lambda: replicas_are_equal(nodes), "the last entries")
 
-        received = away.metric("shardhost_peer_received_bytes_total")
-        fed = sum(node.metric("shardhost_log_sent_bytes_total") for node in nodes[:2])
+        received = offline.metric("shardhost_peer_received_bytes_total")
+        from_logs = sum(node.metric("shardhost_log_sent_bytes_total") for node in nodes[:2])
         read = sum(node.metric("shardhost_log_read_bytes_total") for node in nodes[:2])
-        print(f"ready after {ready - back:.1f} s; {written / 1e6:.0f} MB were written since it was "
-              f"killed, it received {received / 1e6:.0f} MB, {fed / 1e6:.0f} MB of them from logs, "
-              f"of which {read / 1e6:.0f} MB were read; "
-              f"p99 of puts {writers.p99_ms(gone - 10, gone - 1):.0f} ms before, "
-              f"{writers.p99_ms(gone, back):.0f} ms while it was away and "
-              f"{writers.p99_ms(back, ready):.0f} ms while it came back")
+        print(f"ready after {ready - restarted_at:.1f} s; {written / 1e6:.0f} MB written since the "
+              f"kill, {received / 1e6:.0f} MB received, {from_logs / 1e6:.0f} MB sent from logs, "
+              f"{read / 1e6:.0f} MB read from logs; "
+              f"put p99 {writers.p99_ms(killed_at - 10, killed_at - 1):.0f} ms before, "
+              f"{writers.p99_ms(killed_at, restarted_at):.0f} ms during the outage, "
+              f"{writers.p99_ms(restarted_at, ready):.0f} ms during catch-up")
         # With the default settings, the missing entries may still be in memory.
         if not SECONDS:
-            self.assertGreater(fed, 0)
+            self.assertGreater(from_logs, 0)
         elif not KILLS:
-            self.assertLess(ready - back, 60)
-            self.assertLessEqual(writers.p99_ms(back, ready),
-                                 2 * writers.p99_ms(gone - 10, gone - 1))
-        self.assertEqual(away.metric("shardhost_snapshot_received_bytes_total"), 0)
+            self.assertLess(ready - restarted_at, 60)
+            self.assertLessEqual(writers.p99_ms(restarted_at, ready),
+                                 2 * writers.p99_ms(killed_at - 10, killed_at - 1))
+        self.assertEqual(offline.metric("shardhost_snapshot_received_bytes_total"), 0)
         self.assertLess(received, 2 * written)
         for other in nodes[:2]:
             other.kill()
         for key in random.sample(sorted(writers.values), min(KEYS, 500)):
-            harness.wait_for(lambda k=key: away.http(
+            harness.wait_for(lambda k=key: offline.http(
                 "gateway", "GET", f"/kv/{k}?consistency=stale_ok").body == writers.values[k],
-                f"{key} to be there")
+                f"{key} to be replicated")
 
 
 if __name__ == "__main__":

@@ -31,7 +31,7 @@ WATCH = "/norikv.v1.Meta/WatchCluster"
 HEALTH_WATCH = "/grpc.health.v1.Health/Watch"
 REFLECTION = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
 # A serialized PutRequest with a key and a value.
-GOOD_PUT = b"\x0a\x07hostile\x12\x01v"
+VALID_PUT = b"\x0a\x07hostile\x12\x01v"
 
 OK, INVALID_ARGUMENT, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNIMPLEMENTED, UNAVAILABLE = (
     "0", "3", "4", "8", "12", "14")
@@ -40,7 +40,7 @@ REQUEST_MAX = 2 << 20
 # The gateway's memory limit for gRPC.
 MEMORY_MAX = 512 << 20
 # An allowance for the gateway's other memory, allocator caches and sanitizer overhead.
-MEMORY_BESIDE = 1 << 30
+MEMORY_OVERHEAD = 1 << 30
 
 
 def frame(kind, flags, stream, body=b""):
@@ -73,84 +73,86 @@ def message(body, compressed=0, length=None):
     return struct.pack(">BI", compressed, len(body) if length is None else length) + body
 
 
-def begin(stream, path, **more):
+def open_stream(stream, path, **more):
     return frame(HEADERS, END_HEADERS, stream, headers(path, **more))
 
 
 def call(stream, path, body, end=True):
-    return begin(stream, path) + frame(DATA, END_STREAM if end else 0, stream, body)
+    return open_stream(stream, path) + frame(DATA, END_STREAM if end else 0, stream, body)
 
 
-def many(count, make):
+def for_streams(count, make):
     return b"".join(make(2 * number + 1) for number in range(count))
 
 
 # Each entry holds the bytes to send on a new connection and the expected status of stream 1, or
 # None if no status is expected.
 SESSIONS = {
-    "headers alone": (begin(1, PUT), None),
-    "half a message": (call(1, PUT, message(GOOD_PUT)[:7], end=False), None),
-    "an end within the message": (call(1, PUT, message(GOOD_PUT)[:7]), INVALID_ARGUMENT),
-    "an end without a message": (frame(HEADERS, END_HEADERS | END_STREAM, 1, headers(PUT)),
-                                 INVALID_ARGUMENT),
-    "a length of 4 GiB": (call(1, PUT, message(b"x", length=2**32 - 1)), INVALID_ARGUMENT),
-    "a length above the limit": (call(1, PUT, message(b"x" * 16000, length=REQUEST_MAX + 1),
-                                      end=False), None),
-    "a compressed message": (begin(1, PUT, grpc_encoding=b"gzip")
-                             + frame(DATA, END_STREAM, 1, message(b"x" * 20, compressed=1)),
-                             UNIMPLEMENTED),
-    "headers that are too large": (begin(1, PUT, x_large=b"x" * 40000)
-                                   + frame(DATA, END_STREAM, 1, message(GOOD_PUT)),
-                                   RESOURCE_EXHAUSTED),
-    "headers without an end": (frame(HEADERS, 0, 1, headers(PUT))
-                               + frame(CONTINUATION, 0, 1, literal(b"x", b"y" * 16000)) * 50, None),
-    "a path that is no text": (begin(1, PUT).replace(b"Kv", b"\xff\x01"), UNIMPLEMENTED),
-    "a deadline that is no number": (begin(1, PUT, grpc_timeout=b"soon")
-                                     + frame(DATA, END_STREAM, 1, message(GOOD_PUT)), OK),
-    "a deadline that has passed on arrival": (begin(1, PUT, grpc_timeout=b"0n")
-                                              + frame(DATA, END_STREAM, 1, message(GOOD_PUT)),
-                                              DEADLINE_EXCEEDED),
-    "a reset at once": (call(1, PUT, message(GOOD_PUT)) + frame(RST_STREAM, 0, 1, CANCEL), None),
-    "a reset in the message": (call(1, PUT, message(GOOD_PUT)[:6], end=False)
-                               + frame(RST_STREAM, 0, 1, CANCEL), None),
-    "many resets": (many(3000, lambda stream: call(stream, PUT, message(GOOD_PUT))
-                         + frame(RST_STREAM, 0, stream, CANCEL)), None),
-    "many half messages": (many(1500, lambda stream: call(
-        stream, PUT, message(GOOD_PUT)[:6], end=False)), None),
-    "watches that nobody reads": (frame(SETTINGS, 0, 0, struct.pack(">HI", INITIAL_WINDOW_SIZE, 0))
-                                  + many(500, lambda stream: call(stream, WATCH, message(b""))),
-                                  None),
-    "health watches": (many(500, lambda stream: call(stream, HEALTH_WATCH, message(b""))), None),
-    "reflection without a question": (many(500, lambda stream: begin(stream, REFLECTION)), None),
-    "reflection with half a question": (call(1, REFLECTION, message(b"\x22\x01x")[:6]), OK),
-    "reflection about nothing": (call(1, REFLECTION, message(b""), end=False), INVALID_ARGUMENT),
-    "reflection about noise": (call(1, REFLECTION, message(b"\xff\xff"), end=False),
-                               INVALID_ARGUMENT),
-    "reflection about no text": (call(1, REFLECTION, message(b"\x22\x02\xff\xfe"), end=False),
-                                 INVALID_ARGUMENT),
-    "reflection with a long question": (call(1, REFLECTION, message(
+    "headers only": (open_stream(1, PUT), None),
+    "partial message": (call(1, PUT, message(VALID_PUT)[:7], end=False), None),
+    "END_STREAM in a message": (call(1, PUT, message(VALID_PUT)[:7]), INVALID_ARGUMENT),
+    "END_STREAM with no message": (frame(HEADERS, END_HEADERS | END_STREAM, 1, headers(PUT)),
+                                   INVALID_ARGUMENT),
+    "length of 4 GiB": (call(1, PUT, message(b"x", length=2**32 - 1)), INVALID_ARGUMENT),
+    "length above the limit": (call(1, PUT, message(b"x" * 16000, length=REQUEST_MAX + 1),
+                                    end=False), None),
+    "compressed message": (open_stream(1, PUT, grpc_encoding=b"gzip")
+                           + frame(DATA, END_STREAM, 1, message(b"x" * 20, compressed=1)),
+                           UNIMPLEMENTED),
+    "oversized headers": (open_stream(1, PUT, x_large=b"x" * 40000)
+                          + frame(DATA, END_STREAM, 1, message(VALID_PUT)),
+                          RESOURCE_EXHAUSTED),
+    "unterminated headers": (frame(HEADERS, 0, 1, headers(PUT))
+                             + frame(CONTINUATION, 0, 1, literal(b"x", b"y" * 16000)) * 50, None),
+    "binary path": (open_stream(1, PUT).replace(b"Kv", b"\xff\x01"), UNIMPLEMENTED),
+    "non-numeric deadline": (open_stream(1, PUT, grpc_timeout=b"soon")
+                             + frame(DATA, END_STREAM, 1, message(VALID_PUT)), OK),
+    "expired deadline": (open_stream(1, PUT, grpc_timeout=b"0n")
+                         + frame(DATA, END_STREAM, 1, message(VALID_PUT)),
+                         DEADLINE_EXCEEDED),
+    "immediate reset": (call(1, PUT, message(VALID_PUT)) + frame(RST_STREAM, 0, 1, CANCEL), None),
+    "reset in a message": (call(1, PUT, message(VALID_PUT)[:6], end=False)
+                           + frame(RST_STREAM, 0, 1, CANCEL), None),
+    "many resets": (for_streams(3000, lambda stream: call(stream, PUT, message(VALID_PUT))
+                                + frame(RST_STREAM, 0, stream, CANCEL)), None),
+    "many partial messages": (for_streams(1500, lambda stream: call(
+        stream, PUT, message(VALID_PUT)[:6], end=False)), None),
+    "unread watches": (frame(SETTINGS, 0, 0, struct.pack(">HI", INITIAL_WINDOW_SIZE, 0))
+                       + for_streams(500, lambda stream: call(stream, WATCH, message(b""))),
+                       None),
+    "health watches": (for_streams(500, lambda stream: call(stream, HEALTH_WATCH, message(b""))),
+                       None),
+    "idle reflection streams": (for_streams(500, lambda stream: open_stream(stream, REFLECTION)),
+                                None),
+    "partial reflection request": (call(1, REFLECTION, message(b"\x22\x01x")[:6]), OK),
+    "empty reflection request": (call(1, REFLECTION, message(b""), end=False), INVALID_ARGUMENT),
+    "malformed reflection request": (call(1, REFLECTION, message(b"\xff\xff"), end=False),
+                                     INVALID_ARGUMENT),
+    "invalid UTF-8 in reflection": (call(1, REFLECTION, message(b"\x22\x02\xff\xfe"), end=False),
+                                    INVALID_ARGUMENT),
+    "long reflection request": (call(1, REFLECTION, message(
         b"\x22\xe0\x5d" + b"a" * 12000)), OK),
-    "reflection without reading": (begin(1, REFLECTION)
-                                   + frame(DATA, 0, 1, message(b"\x3a\x01*") * 2000), None),
-    "a number that only servers use": (begin(2, PUT), None),
-    "data for nobody": (frame(DATA, 0, 77, b"x"), None),
+    "unread reflection responses": (open_stream(1, REFLECTION)
+                                    + frame(DATA, 0, 1, message(b"\x3a\x01*") * 2000), None),
+    "even stream ID": (open_stream(2, PUT), None),
+    "DATA on an idle stream": (frame(DATA, 0, 77, b"x"), None),
     "pings": (frame(PING, 0, 0, b"12345678") * 2000, None),
     "settings": (frame(SETTINGS, 0, 0) * 2000, None),
-    "a frame of 16 MiB": (b"\xff\xff\xff\0\0\0\0\0\1", None),
-    "noise": (bytes(range(256)) * 8, None),
+    "frame of 16 MiB": (b"\xff\xff\xff\0\0\0\0\0\1", None),
+    "garbage": (bytes(range(256)) * 8, None),
 }
 
 
-class Link:
+class Connection:
     """An HTTP/2 connection that has completed the SETTINGS exchange. Received frames are stored as
     (kind, flags, stream, body) tuples."""
 
     def __init__(self, address):
         host, port = address.rsplit(":", 1)
-        self.socket = socket.create_connection((host, int(port)), timeout=harness.PATIENCE)
+        self.socket = socket.create_connection((host, int(port)), timeout=harness.TIMEOUT_S)
         self.socket.setblocking(False)
         # The bytes that have not been sent yet.
-        self.waiting = PREFACE + frame(SETTINGS, 0, 0)
+        self.unsent = PREFACE + frame(SETTINGS, 0, 0)
         self.received = b""
         self.frames = []
         self.open = True
@@ -161,8 +163,8 @@ class Link:
     def pump(self):
         """Sends and receives as much as possible without blocking."""
         try:
-            if self.waiting:
-                self.waiting = self.waiting[self.socket.send(self.waiting[:1 << 20]):]
+            if self.unsent:
+                self.unsent = self.unsent[self.socket.send(self.unsent[:1 << 20]):]
         except BlockingIOError:
             pass
         except OSError:
@@ -186,29 +188,30 @@ class Link:
 
     def send(self, data):
         """Blocks until all data has been sent or the peer closes the connection."""
-        self.waiting += data
-        harness.wait_for(lambda: self.pump() or not self.waiting or not self.open, "data to leave")
+        self.unsent += data
+        harness.wait_for(lambda: self.pump() or not self.unsent or not self.open,
+                         "the data to be sent")
 
     def status(self, stream):
         """Waits for the grpc-status of a stream. Returns None if the connection closes first."""
-        def ended():
+        def poll_status():
             self.pump()
-            for kind, _, of, body in self.frames:
+            for kind, _, frame_stream, body in self.frames:
                 found = re.search(rb"grpc-status.(\d+)", body, re.DOTALL)
-                if kind == HEADERS and of == stream and found:
+                if kind == HEADERS and frame_stream == stream and found:
                     return found.group(1).decode()
             return None if self.open else "closed"
-        result = harness.wait_for(ended, f"a status of stream {stream}")
+        result = harness.wait_for(poll_status, f"a status of stream {stream}")
         return None if result == "closed" else result
 
-    def settled(self):
+    def sync(self):
         """Waits for a PING acknowledgment, which shows that the server has read all prior data."""
         self.send(frame(PING, 0, 0, b"settled?"))
         harness.wait_for(lambda: self.pump() or not self.open or any(
             kind == PING and flags & ACK and body == b"settled?"
-            for kind, flags, _, body in self.frames), "the ping to come back")
+            for kind, flags, _, body in self.frames), "the PING acknowledgment")
 
-    def told_to_go(self):
+    def received_goaway(self):
         self.pump()
         return any(kind == GOAWAY for kind, _, _, _ in self.frames)
 
@@ -218,11 +221,11 @@ class Link:
         self.socket.close()
 
 
-class Hog(Link):
+class MemoryHog(Connection):
     """Starts requests close to the maximum size and sends as much as flow control allows, but never
     completes them."""
 
-    PIECE = 16000
+    CHUNK_BYTES = 16000
 
     def __init__(self, address, streams):
         super().__init__(address)
@@ -231,48 +234,48 @@ class Hog(Link):
         self.initial_window = settings.get(INITIAL_WINDOW_SIZE, 65535)
         self.streams = range(1, 2 * streams, 2)
         self.windows = dict.fromkeys(self.streams, self.initial_window)
-        self.left = dict.fromkeys(self.streams, REQUEST_MAX - 100)
-        self.refused = set()
+        self.remaining = dict.fromkeys(self.streams, REQUEST_MAX - 100)
+        self.rejected = set()
         for stream in self.streams:
-            self.waiting += begin(stream, PUT)
+            self.unsent += open_stream(stream, PUT)
 
     def step(self):
         self.pump()
         for kind, flags, stream, body in self.frames:
-            self.take(kind, flags, stream, body)
+            self.handle_frame(kind, flags, stream, body)
         self.frames.clear()
         for stream in self.streams:
-            if len(self.waiting) > 1 << 20 or self.connection_window < self.PIECE:
+            if len(self.unsent) > 1 << 20 or self.connection_window < self.CHUNK_BYTES:
                 break
-            if (self.windows[stream] >= self.PIECE and stream not in self.refused
-                    and self.left[stream] > self.PIECE):
-                piece = b"x" * self.PIECE
-                if self.left[stream] == REQUEST_MAX - 100:
-                    piece = message(piece[5:], length=REQUEST_MAX - 100)
-                self.waiting += frame(DATA, 0, stream, piece)
-                self.connection_window -= self.PIECE
-                self.windows[stream] -= self.PIECE
-                self.left[stream] -= self.PIECE
+            if (self.windows[stream] >= self.CHUNK_BYTES and stream not in self.rejected
+                    and self.remaining[stream] > self.CHUNK_BYTES):
+                chunk = b"x" * self.CHUNK_BYTES
+                if self.remaining[stream] == REQUEST_MAX - 100:
+                    chunk = message(chunk[5:], length=REQUEST_MAX - 100)
+                self.unsent += frame(DATA, 0, stream, chunk)
+                self.connection_window -= self.CHUNK_BYTES
+                self.windows[stream] -= self.CHUNK_BYTES
+                self.remaining[stream] -= self.CHUNK_BYTES
 
-    def take(self, kind, flags, stream, body):
+    def handle_frame(self, kind, flags, stream, body):
         if kind == WINDOW_UPDATE and stream == 0:
             self.connection_window += int.from_bytes(body, "big")
         elif kind == WINDOW_UPDATE:
             self.windows[stream] += int.from_bytes(body, "big")
         elif kind == RST_STREAM:
-            self.refused.add(stream)
+            self.rejected.add(stream)
         elif kind == SETTINGS and not flags & ACK:
             for number, value in struct.iter_unpack(">HI", body):
                 if number == INITIAL_WINDOW_SIZE:
                     for each in self.windows:
                         self.windows[each] += value - self.initial_window
                     self.initial_window = value
-            self.waiting += frame(SETTINGS, ACK, 0)
+            self.unsent += frame(SETTINGS, ACK, 0)
         elif kind == PING and not flags & ACK:
-            self.waiting += frame(PING, ACK, 0, body)
+            self.unsent += frame(PING, ACK, 0, body)
 
 
-class Hostile(harness.NodeTest):
+class MisbehavingClients(harness.NodeTest):
     flags = ("--total-shards", "8")
     keep_ports = True
 
@@ -286,46 +289,46 @@ class Hostile(harness.NodeTest):
         self.assertEqual(self.client.get(key=b"a").value, b"1")
         self.assertEqual(self.node.pid("gateway"), self.gateway, "the gateway was restarted")
 
-    def link(self):
-        link = Link(self.node.rpc_address)
-        self.addCleanup(link.socket.close)
-        return link
+    def connection(self):
+        connection = Connection(self.node.rpc_address)
+        self.addCleanup(connection.socket.close)
+        return connection
 
     def test_each_session_gets_the_expected_status_and_service_continues(self):
-        for number, (what, (sent, status)) in enumerate(SESSIONS.items()):
-            with self.subTest(what):
-                link = self.link()
-                link.send(sent)
+        for number, (description, (sent, status)) in enumerate(SESSIONS.items()):
+            with self.subTest(description):
+                connection = self.connection()
+                connection.send(sent)
                 if status is None:
-                    link.settled()
+                    connection.sync()
                 else:
-                    self.assertEqual(link.status(1), status)
+                    self.assertEqual(connection.status(1), status)
                 self.expect_service()
-                link.close(reset=number % 2 == 0)
+                connection.close(reset=number % 2 == 0)
         self.expect_service()
 
     def test_incomplete_requests_use_bounded_memory(self):
         # Without a limit, these requests would use 3 GiB.
-        hogs = [Hog(self.node.rpc_address, 250) for _ in range(6)]
+        hogs = [MemoryHog(self.node.rpc_address, 250) for _ in range(6)]
         for hog in hogs:
             self.addCleanup(hog.socket.close)
         peak = 0
-        refused = 0
-        deadline = time.monotonic() + harness.PATIENCE
-        while refused < 100:
-            self.assertLess(time.monotonic(), deadline, "nobody is refused")
+        rejected = 0
+        deadline = time.monotonic() + harness.TIMEOUT_S
+        while rejected < 100:
+            self.assertLess(time.monotonic(), deadline, "too few streams were rejected")
             select.select([hog.socket for hog in hogs], [], [], 0.05)
             for hog in hogs:
                 hog.step()
-            refused = sum(len(hog.refused) for hog in hogs)
+            rejected = sum(len(hog.rejected) for hog in hogs)
             peak = max(peak, resident_bytes(self.gateway))
-            self.assertLess(peak, MEMORY_MAX + MEMORY_BESIDE)
-        harness.wait_for(self.serves, "the others to be served")
+            self.assertLess(peak, MEMORY_MAX + MEMORY_OVERHEAD)
+        harness.wait_for(self.is_serving, "other clients to be served")
         for hog in hogs:
             hog.close(reset=False)
         self.expect_service()
 
-    def serves(self):
+    def is_serving(self):
         """Returns whether a get succeeds. Under memory pressure, any stream may be reset."""
         try:
             return self.client.get(key=b"a", timeout=10).value == b"1"
@@ -334,38 +337,39 @@ class Hostile(harness.NodeTest):
 
     def test_a_call_whose_message_arrives_during_shutdown_is_retryable(self):
         """By default, gRPC would fail the call with CANCELLED, which clients do not retry."""
-        took = 1.0
+        elapsed_s = 1.0
         # Repeat if the machine was too slow, because the gateway waits for at most 250 ms.
-        while took > 0.2:
-            harness.wait_for(self.serves, "a gateway")
-            link = self.link()
-            link.send(begin(1, PUT))
-            link.settled()
+        while elapsed_s > 0.2:
+            harness.wait_for(self.is_serving, "a gateway")
+            connection = self.connection()
+            connection.send(open_stream(1, PUT))
+            connection.sync()
             stopped = time.monotonic()
             os.kill(self.node.pid("gateway"), signal.SIGTERM)
-            while time.monotonic() < stopped + 0.1 and not link.told_to_go():
+            while time.monotonic() < stopped + 0.1 and not connection.received_goaway():
                 time.sleep(0.001)
-            link.send(frame(DATA, END_STREAM, 1, message(GOOD_PUT)))
-            took = time.monotonic() - stopped
-        self.assertEqual(link.status(1), UNAVAILABLE)
+            connection.send(frame(DATA, END_STREAM, 1, message(VALID_PUT)))
+            elapsed_s = time.monotonic() - stopped
+        self.assertEqual(connection.status(1), UNAVAILABLE)
         # The next test needs a running gateway.
         self.node.wait_ready()
 
     def test_a_shutdown_does_not_wait_for_misbehaving_clients(self):
         """Shutdown completes regardless of open connections and partial requests."""
-        links = []
+        connections = []
         for sent, _ in SESSIONS.values():
-            link = self.link()
-            link.send(sent)
-            links.append(link)
+            connection = self.connection()
+            connection.send(sent)
+            connections.append(connection)
         self.assertEqual(self.node.stop(), 0)
-        for link in links:
-            harness.wait_for(lambda link=link: link.pump() or not link.open, "a hang-up")
-            link.close(reset=False)
+        for connection in connections:
+            harness.wait_for(lambda connection=connection: connection.pump() or not connection.open,
+                             "the connection to close")
+            connection.close(reset=False)
         self.node.start()
 
 
-class Shortage(unittest.TestCase):
+class DescriptorExhaustion(unittest.TestCase):
     """Tests clients that open more connections than the gateway's descriptor limit allows."""
 
     def setUp(self):
@@ -380,7 +384,7 @@ class Shortage(unittest.TestCase):
     def expect_service(self, name):
         """Checks that new connections to both ports can access a previously unused shard."""
         with clients.channel(self.node.rpc_address) as channel:
-            grpc.channel_ready_future(channel).result(harness.PATIENCE)
+            grpc.channel_ready_future(channel).result(harness.TIMEOUT_S)
             client = clients.StubClient(channel)
             client.put(key=name, value=b"1")
             self.assertEqual(client.get(key=name).value, b"1")
@@ -392,13 +396,14 @@ class Shortage(unittest.TestCase):
 
     def connect(self, address, count, sent):
         host, port = address.rsplit(":", 1)
-        links = []
+        connections = []
         for _ in range(count):
-            links.append(socket.create_connection((host, int(port)), timeout=harness.PATIENCE))
-            self.addCleanup(links[-1].close)
+            connections.append(socket.create_connection((host, int(port)),
+                                                        timeout=harness.TIMEOUT_S))
+            self.addCleanup(connections[-1].close)
             with contextlib.suppress(ConnectionError):
-                links[-1].sendall(sent)
-        return links
+                connections[-1].sendall(sent)
+        return connections
 
     def test_both_ports_respond_during_and_after_a_connection_flood(self):
         idle = PREFACE + frame(SETTINGS, 0, 0) + frame(SETTINGS, ACK, 0)
@@ -407,14 +412,14 @@ class Shortage(unittest.TestCase):
                 held = self.connect(self.node.rpc_address, 300, sent)
                 held += self.connect(self.node.http_address(), 300, b"GET /he"[:number])
                 self.expect_service(b"held%d" % number)
-                for link in held:
-                    link.close()
+                for connection in held:
+                    connection.close()
                 self.expect_service(b"free%d" % number)
 
     def test_ports_that_cannot_accept_are_not_ready_and_recover(self):
         """Lowers the descriptor limit below the number of descriptors that are already open."""
         host, port = self.node.http_address().rsplit(":", 1)
-        monitor = http.client.HTTPConnection(host, int(port), timeout=harness.PATIENCE)
+        monitor = http.client.HTTPConnection(host, int(port), timeout=harness.TIMEOUT_S)
         self.addCleanup(monitor.close)
 
         def ready():
@@ -422,11 +427,11 @@ class Shortage(unittest.TestCase):
             return monitor.getresponse().read().decode().strip()
 
         self.assertEqual(ready(), "ok")
-        _, most = resource.prlimit(self.gateway, resource.RLIMIT_NOFILE)
-        resource.prlimit(self.gateway, resource.RLIMIT_NOFILE, (3, most))
+        _, hard_limit = resource.prlimit(self.gateway, resource.RLIMIT_NOFILE)
+        resource.prlimit(self.gateway, resource.RLIMIT_NOFILE, (3, hard_limit))
         self.connect(self.node.rpc_address, 3, b"")
-        harness.wait_for(lambda: ready() == "grpc-port", "the truth about the gRPC port")
-        resource.prlimit(self.gateway, resource.RLIMIT_NOFILE, (most, most))
+        harness.wait_for(lambda: ready() == "grpc-port", "/readyz to report the gRPC port")
+        resource.prlimit(self.gateway, resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
         harness.wait_for(lambda: ready() == "ok", "the port to recover")
         self.expect_service(b"later")
 

@@ -115,7 +115,7 @@ class Replacement(unittest.TestCase):
                          "the previous store to be removed")
         cluster.wipe(node)
         (node.directory / "unmounted").rename(node.data_dir)
-        self.assertEqual(node.start(wait=False).wait_ended(), 78)
+        self.assertEqual(node.start(wait=False).wait_for_exit(), 78)
         deletions = log_fields(node, "deleting replicas that their groups no longer list")
         self.assertEqual(sum(fields["shards"] for fields in deletions), cluster.shards + 1)
         harness.wait_for(lambda: {each["id"]: each["role"] for each in
@@ -140,7 +140,7 @@ class Replacement(unittest.TestCase):
         for node in targets:
             node.kill()
         outdated.start(wait=False)
-        harness.wait_for(lambda: outdated.obstacle() == "catching-up", "the outdated replica")
+        harness.wait_for(lambda: outdated.readyz_state() == "catching-up", "the outdated replica")
 
         def rejected():
             command = subprocess.run(

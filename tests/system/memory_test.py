@@ -31,9 +31,9 @@ KEYS = 2000
 VALUE_BYTES = 512
 GROWTH_BYTES_MAX = 12 << 20
 # The number of connections that are open at the same time.
-AT_ONCE = 200
+MAX_OPEN = 200
 # The number of warm-up rounds of connections before memory usage is measured.
-FILLING_ROUNDS = 3
+WARMUP_ROUNDS = 3
 
 FLAGS = ("--total-shards", "8", "--set", "limits.idempotency_max_per_shard=100",
          "--set", "lsm.memtable_bytes=256KiB", "--set", "lsm.write_buffer_total_bytes=2MiB",
@@ -63,10 +63,10 @@ class Memory(unittest.TestCase):
         self.pids = {role: self.node.pid(role) for role in harness.ROLES}
         self.pids["server"] = self.node.process.pid
 
-    def measure(self, what):
-        return {role: what(pid) for role, pid in self.pids.items()}
+    def measure(self, measure_process):
+        return {role: measure_process(pid) for role, pid in self.pids.items()}
 
-    def expect_flat(self, before, after):
+    def expect_stable(self, before, after):
         grown = {role: after[role] - before[role] for role in before}
         print("resident MiB before, after: " + ", ".join(
             f"{role} {before[role] / 2**20:.1f} {after[role] / 2**20:.1f}" for role in before),
@@ -82,13 +82,13 @@ class Memory(unittest.TestCase):
         problems = []
 
         def work(number):
-            choice = random.Random(number)
-            with clients.channel(self.node.rpc_address) as link:
-                client = clients.StubClient(link)
+            rng = random.Random(number)
+            with clients.channel(self.node.rpc_address) as channel:
+                client = clients.StubClient(channel)
                 serial = 0
                 while not until(serial):
                     try:
-                        self.request(client, choice, f"{number}/{serial}")
+                        self.request(client, rng, f"{number}/{serial}")
                     except grpc.RpcError as error:
                         problems.append(f"{error.code()} {error.details()}")
                         return
@@ -102,13 +102,13 @@ class Memory(unittest.TestCase):
         self.assertEqual(problems, [])
 
     @staticmethod
-    def request(client, choice, unique):
-        key = b"key-%d" % choice.randrange(KEYS)
-        kind = choice.randrange(20)
+    def request(client, rng, unique):
+        key = b"key-%d" % rng.randrange(KEYS)
+        kind = rng.randrange(20)
         if kind < 8:
-            client.put(key=key, value=choice.randbytes(VALUE_BYTES))
+            client.put(key=key, value=rng.randbytes(VALUE_BYTES))
         elif kind < 10:
-            client.put(key=key, value=choice.randbytes(VALUE_BYTES), idempotency_key=unique)
+            client.put(key=key, value=rng.randbytes(VALUE_BYTES), idempotency_key=unique)
         elif kind < 11:
             client.put(key=key, value=b"short-lived", ttl_ms=100)
         elif kind < 12:
@@ -117,7 +117,7 @@ class Memory(unittest.TestCase):
             call = client.method("Kv", "Get").future(client.request("Kv", "Get", {"key": key}))
             call.cancel()
         else:
-            client.get(key=key, consistency=choice.choice(("", "linearizable", "stale_ok")))
+            client.get(key=key, consistency=rng.choice(("", "linearizable", "stale_ok")))
 
     def test_memory_is_stable_under_mixed_load(self):
         # Warm up until all buffers and caches have reached their limits.
@@ -126,7 +126,7 @@ class Memory(unittest.TestCase):
         before = self.measure(resident_bytes)
         deadline = time.monotonic() + SOAK_SECONDS
         self.load(lambda serial: serial >= REQUESTS // THREADS and time.monotonic() >= deadline)
-        self.expect_flat(before, self.measure(resident_bytes))
+        self.expect_stable(before, self.measure(resident_bytes))
 
     def test_abandoned_connections_do_not_leak(self):
         """Checks that memory usage stops growing after the warm-up rounds.
@@ -134,29 +134,29 @@ class Memory(unittest.TestCase):
         The warm-up fills the allocator's cache for each gRPC thread. It takes several rounds
         because connections are assigned to threads unpredictably. Usage has been observed to grow
         from 34 to 50 MiB between rounds and then to stay at or below 50 MiB."""
-        for _ in range(FILLING_ROUNDS):
+        for _ in range(WARMUP_ROUNDS):
             self.abandon(CONNECTIONS)
             self.wait_closed()
         before = self.measure(resident_bytes)
         self.abandon(CONNECTIONS)
         self.wait_closed()
-        self.expect_flat(before, self.measure(resident_bytes))
-        with clients.channel(self.node.rpc_address) as link:
-            client = clients.StubClient(link)
+        self.expect_stable(before, self.measure(resident_bytes))
+        with clients.channel(self.node.rpc_address) as channel:
+            client = clients.StubClient(channel)
             client.put(key=b"a", value=b"1")
             self.assertEqual(client.get(key=b"a").value, b"1")
 
     def wait_closed(self):
         """Waits until every process has closed the connections that its clients abandoned."""
-        harness.wait_for(lambda: max(self.measure(open_files).values()) < AT_ONCE // 2,
+        harness.wait_for(lambda: max(self.measure(open_files).values()) < MAX_OPEN // 2,
                          "the connections to be closed")
 
     def abandon(self, count):
-        """Opens and abandons `count` connections in various protocol states, AT_ONCE at a time.
+        """Opens and abandons `count` connections in various protocol states, MAX_OPEN at a time.
         Half of the connections are closed with a TCP reset."""
         targets = [("grpc", self.node.rpc_address)]
         targets += [("http", self.node.http_address(role)) for role in harness.ROLES]
-        openings = {
+        prefixes = {
             "http": (b"", b"GET", b"GET /health HTTP/1.1\r\nHost: x\r\n", b"\0" * 100,
                      b"PUT /kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\nhalf",
                      b"PUT /kv/a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nffff\r\n",
@@ -166,28 +166,28 @@ class Memory(unittest.TestCase):
                      b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0\0\0\x20\1\4\0\0\0\1half",
                      b"GET / HTTP/1.1\r\n\r\n"),
         }
-        choice = random.Random(count)
-        links = []
+        rng = random.Random(count)
+        connections = []
         for number in range(count):
             kind, address = targets[number % len(targets)]
             host, port = address.rsplit(":", 1)
-            link = socket.create_connection((host, int(port)), timeout=60)
-            link.sendall(choice.choice(openings[kind]))
-            links.append(link)
-            if len(links) == AT_ONCE:
-                self.let_go(links)
-        self.let_go(links)
+            connection = socket.create_connection((host, int(port)), timeout=60)
+            connection.sendall(rng.choice(prefixes[kind]))
+            connections.append(connection)
+            if len(connections) == MAX_OPEN:
+                self.close_all(connections)
+        self.close_all(connections)
 
     @staticmethod
-    def let_go(links):
-        for number, link in enumerate(links):
+    def close_all(connections):
+        for number, connection in enumerate(connections):
             if number % 2 == 0:
-                link.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
-            link.close()
-        links.clear()
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
+            connection.close()
+        connections.clear()
 
 
 if __name__ == "__main__":
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     harness.main()

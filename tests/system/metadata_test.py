@@ -27,7 +27,7 @@ class ThreeNodes(members.Cluster):
         node.start()
         for path in paths:
             path.with_name("damaged.mdb").unlink()
-        self.expect_only_members()
+        self.expect_placement()
         self.expect_values(node)
 
     def test_node_recovers_from_corrupt_metadata(self):
@@ -39,7 +39,8 @@ class ThreeNodes(members.Cluster):
         node.kill()
         node.flags = ("--total-shards", str(members.SHARDS))
         node.start()
-        harness.wait_for((node.data_dir / "replicated").exists, "the node to note its peers")
+        harness.wait_for((node.data_dir / "replicated").exists,
+                         "the node to record that it has peers")
         self.expect_repair(node, "version")
 
 
@@ -55,15 +56,15 @@ class OneNode(unittest.TestCase):
 
     def test_corrupt_shardhost_metadata_is_reported_and_preserved(self):
         path = flip(self.node, "shardhost", "node offset")
-        damaged = path.read_bytes()
-        self.assertEqual(self.node.start(wait=False).wait_ended(), 78)
+        corrupted = path.read_bytes()
+        self.assertEqual(self.node.start(wait=False).wait_for_exit(), 78)
         self.expect_one_line(path)
-        self.assertEqual(path.read_bytes(), damaged)
+        self.assertEqual(path.read_bytes(), corrupted)
 
     def test_only_copy_is_preserved_even_if_seeds_are_configured(self):
         flip(self.node, "shardhost", "node offset")
         self.node.flags = ("--seed-nodes", f"127.0.0.1:{harness.free_port()}")
-        self.assertEqual(self.node.start(wait=False).wait_ended(), 78)
+        self.assertEqual(self.node.start(wait=False).wait_for_exit(), 78)
         self.assertFalse((self.node.data_dir / "lost").exists())
 
     def test_corrupt_gossip_and_admin_metadata_is_reported_and_replaced(self):

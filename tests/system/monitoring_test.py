@@ -48,7 +48,7 @@ class Rules(unittest.TestCase):
         self.assertEqual(set(alerts), set(tested))
 
 
-class Watched(unittest.TestCase):
+class PrometheusTest(unittest.TestCase):
     def start(self, shards, interval):
         self.keys = Keys()
         self.nodes = harness.make_cluster("cluster", 3, "--total-shards", str(shards),
@@ -70,7 +70,7 @@ class Watched(unittest.TestCase):
             "[alerts.yml]", f"[{PROMETHEUS}/alerts.yml]")
         (directory / "prometheus.yml").write_text(text, encoding="utf-8")
         with open(directory / "prometheus.txt", "wb") as log:
-            process = subprocess.Popen(harness.dying_with_us(
+            process = subprocess.Popen(harness.with_parent_death_signal(
                 "prometheus", f"--config.file={directory}/prometheus.yml",
                 f"--storage.tsdb.path={directory}/data", f"--web.listen-address={self.address}"),
                 stdout=log, stderr=log)
@@ -79,16 +79,16 @@ class Watched(unittest.TestCase):
         harness.wait_for(self.all_are_up, "Prometheus to find and scrape the three nodes")
 
     def all_are_up(self):
-        data = self.ask("targets")
+        data = self.api("targets")
         return data and [target["health"] for target in data["activeTargets"]] == ["up"] * 3
 
-    def ask(self, path, **fields):
+    def api(self, path, **fields):
         """Calls the Prometheus HTTP API. Returns the data, or None if Prometheus is not ready
         yet."""
         try:
             with urllib.request.urlopen(f"http://{self.address}/api/v1/{path}?"
-                                        f"{urllib.parse.urlencode(fields)}") as answer:
-                return json.load(answer)["data"]
+                                        f"{urllib.parse.urlencode(fields)}") as response:
+                return json.load(response)["data"]
         except urllib.error.HTTPError as error:
             if error.code == 503:
                 return None
@@ -97,8 +97,8 @@ class Watched(unittest.TestCase):
             return None
 
 
-class Scraping(Watched):
-    def use(self):
+class Scraping(PrometheusTest):
+    def send_requests(self):
         """Sends puts, gets and deletes so that the request metrics have samples."""
         for number in range(20):
             node = self.nodes[number % len(self.nodes)]
@@ -107,9 +107,9 @@ class Scraping(Watched):
             node.http("gateway", "GET", f"{path}?consistency=linearizable")
             node.http("gateway", "DELETE", path)
 
-    def has_answer(self, query):
-        self.use()
-        data = self.ask("query", query=query.replace("$__rate_interval", "30s"))
+    def has_data(self, query):
+        self.send_requests()
+        data = self.api("query", query=query.replace("$__rate_interval", "30s"))
         return data and any(math.isfinite(float(row["value"][1])) for row in data["result"])
 
     @staticmethod
@@ -133,35 +133,36 @@ class Scraping(Watched):
                    for target in panel["targets"]}
         self.assertGreater(len(queries), 30)
         for query in (*sorted(queries), *PUBLIC_SERIES):
-            harness.wait_for(lambda query=query: self.has_answer(query), f"data for {query}")
-        known = {re.sub("_bucket$", "", name) for name in self.ask("label/__name__/values")}
+            harness.wait_for(lambda query=query: self.has_data(query), f"data for {query}")
+        known = {re.sub("_bucket$", "", name) for name in self.api("label/__name__/values")}
         self.assertLessEqual(self.named_metrics(), known)
-        rules = [rule for group in self.ask("rules")["groups"] for rule in group["rules"]]
+        rules = [rule for group in self.api("rules")["groups"] for rule in group["rules"]]
         self.assertEqual({rule["health"] for rule in rules}, {"ok"})
         self.nodes[2].kill()
-        harness.wait_for(self.is_missed, "an alert for the node that was killed")
+        harness.wait_for(self.has_down_alert, "an alert for the node that was killed")
 
-    def is_missed(self):
+    def has_down_alert(self):
         """Returns whether the alert for n2 is active. A pending alert counts, because the alert
         takes a minute to fire."""
         return any(alert["labels"]["alertname"] == "NorikvProcessDown" and
                    alert["annotations"]["summary"] == "n2 does not answer: the whole node"
-                   for alert in self.ask("alerts")["alerts"])
+                   for alert in self.api("alerts")["alerts"])
 
 
 @unittest.skipIf(LOAD_SECONDS == 0, "by hand: NK_LOAD_SECONDS=900")
-class FullLoad(Watched):
+class FullLoad(PrometheusTest):
     def load(self, *words):
         targets = [word for node in self.nodes for word in ("--target", node.rpc_address)]
         return json.loads(subprocess.run(
-            harness.dying_with_us(harness.BUILD / "tests/bench/bench_load", *targets, *words,
-                                  "--ca-file", self.keys.ca),
+            harness.with_parent_death_signal(harness.BUILD / "tests/bench/bench_load", *targets,
+                                             *words,
+                                             "--ca-file", self.keys.ca),
             capture_output=True, check=False).stdout)
 
     def elections(self):
         return sum(node.metric("raft_elections_total") for node in self.nodes)
 
-    def are_spread(self):
+    def leaders_are_stable(self):
         before = self.elections()
         # Leader balancing runs once per second.
         time.sleep(3)
@@ -170,11 +171,11 @@ class FullLoad(Watched):
     def test_full_load_causes_no_alerts_or_elections(self):
         self.start(1024, "5s")
         self.load("--fill")
-        harness.wait_for(self.are_spread, "the leaderships to be spread")
+        harness.wait_for(self.leaders_are_stable, "leader balancing to finish")
         before = self.elections()
         result = self.load("--put-percent", "50", "--seconds", str(LOAD_SECONDS))
         elections = self.elections() - before
-        fired = self.ask("query", query='max_over_time(ALERTS{alertstate="firing"}[1d])')["result"]
+        fired = self.api("query", query='max_over_time(ALERTS{alertstate="firing"}[1d])')["result"]
         print(f"{result}; {elections} elections, {len(fired)} alerts")
         self.assertFalse(result["errors"])
         self.assertEqual(elections, 0)

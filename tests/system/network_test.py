@@ -42,7 +42,7 @@ class SlowLinks(unittest.TestCase):
         machines = network.Network(self)
         self.client, self.server = machines.add_node(0), machines.add_node(1)
         server = self.enterContext(subprocess.Popen(
-            harness.dying_with_us(*self.server.wrapper, sys.executable, "-c", SERVER),
+            harness.with_parent_death_signal(*self.server.wrapper, sys.executable, "-c", SERVER),
             stdout=subprocess.PIPE))
         self.addCleanup(server.kill)
         server.stdout.readline()
@@ -50,7 +50,7 @@ class SlowLinks(unittest.TestCase):
     def exchange_s(self, size=0):
         return float(subprocess.check_output(
             [*self.client.wrapper, sys.executable, "-c", CLIENT, self.server.address, str(size)],
-            timeout=harness.PATIENCE))
+            timeout=harness.TIMEOUT_S))
 
     def test_a_delay_applies_to_udp_and_tcp_and_can_be_changed(self):
         for round_trip_ms in (50, 150, 0):

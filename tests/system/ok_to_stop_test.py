@@ -13,7 +13,7 @@ CTL = str(harness.BUILD / "services/admin/ctl/norikvctl")
 
 def ctl(node, *words):
     return subprocess.run([CTL, *words, "--addr", node.rpc_address], capture_output=True,
-                          text=True, check=False, timeout=2 * harness.PATIENCE)
+                          text=True, check=False, timeout=2 * harness.TIMEOUT_S)
 
 
 def health(node):
@@ -34,14 +34,14 @@ class OkToStop(unittest.TestCase):
             harness.wait_for(lambda node=node: health(node)["status"] == "healthy",
                              f"{node.node_id} to report a healthy cluster")
 
-    def expect_allowed(self, node_id, asked=0):
-        result = ctl(self.nodes[asked], "ok-to-stop", "--wait", "30s", node_id)
+    def expect_allowed(self, node_id, via=0):
+        result = ctl(self.nodes[via], "ok-to-stop", "--wait", "30s", node_id)
         self.assertEqual((result.returncode, result.stdout),
                          (0, f"ok to stop {node_id}: every shard keeps a quorum\n"), result.stderr)
 
-    def expect_rejected(self, *node_ids, asked=0):
+    def expect_rejected(self, *node_ids, via=0):
         """Returns the response after checking that it lists every shard."""
-        result = ctl(self.nodes[asked], "ok-to-stop", "--json", *node_ids)
+        result = ctl(self.nodes[via], "ok-to-stop", "--json", *node_ids)
         self.assertEqual(result.returncode, 1, result.stdout + result.stderr)
         response = json.loads(result.stdout)
         self.assertFalse(response["ok"])
@@ -68,7 +68,7 @@ class OkToStop(unittest.TestCase):
         victim.kill()
         self.assertIn("n2", self.expect_rejected("n1")["lagging_nodes"])
         self.expect_allowed("n2")
-        self.assertEqual([first.obstacle(), second.obstacle()], ["ok", "ok"])
+        self.assertEqual([first.readyz_state(), second.readyz_state()], ["ok", "ok"])
         lost = harness.wait_for(lambda: events(first, "redundancy lost"), "the loss to be logged")
         self.assertEqual(lost[-1]["nodes"], "n2")
         harness.wait_for(lambda: sum(events(node, "shard leaders changed")[-1]["leading"]
@@ -91,7 +91,7 @@ class OkToStop(unittest.TestCase):
     def test_an_idle_cluster_detects_a_path_that_drops_jumbo_frames(self):
         first, second, isolated = self.nodes
         for node in self.nodes:
-            network.ip("link", "set", node.machine.cable, "mtu", "9000")
+            network.ip("link", "set", node.machine.veth, "mtu", "9000")
             node.machine.run("ip", "link", "set", "eth0", "mtu", "9000")
         network.ip("link", "set", network.BRIDGE, "mtu", "9000")
         network.drop_large_packets(isolated, first, second, max_bytes=8000)
@@ -108,8 +108,8 @@ class OkToStop(unittest.TestCase):
         self.expect_isolated(isolated)
 
     def expect_isolated(self, isolated):
-        harness.wait_for(lambda: isolated.obstacle() == "cannot-replicate", "n2 to be unready")
-        self.assertEqual([node.obstacle() for node in self.nodes[:2]], ["ok", "ok"])
+        harness.wait_for(lambda: isolated.readyz_state() == "cannot-replicate", "n2 to be unready")
+        self.assertEqual([node.readyz_state() for node in self.nodes[:2]], ["ok", "ok"])
         status = ctl(self.nodes[0], "status")
         self.assertEqual(status.returncode, 1, status.stdout)
         self.assertNotIn("any one node may fail", status.stdout)

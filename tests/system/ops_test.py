@@ -34,11 +34,11 @@ METRICS = {
 METRICS["gateway"] += METRICS["shardhost"] + METRICS["gossip"] + ("norikv_role_up",)
 # These promtool warnings are expected, because the metric names are part of the public API.
 # promtool exits with status 3 for style warnings and with status 1 for parse errors.
-PROMTOOL_TASTE = (r"(?:kv_request_duration|raft_commit|raft_apply|read_index|wal_fsync|swim_rtt|"
-                  r"swim_gossip_latency|lsm_compaction_duration)_ms metric names should not "
-                  r"contain abbreviated units",
-                  r"(?:lsm_sstable|wal_segment)_count non-histogram and non-summary metrics should "
-                  r'not have "_count" suffix')
+PROMTOOL_WARNINGS = (r"(?:kv_request_duration|raft_commit|raft_apply|read_index|wal_fsync|swim_rtt|"
+                     r"swim_gossip_latency|lsm_compaction_duration)_ms metric names should not "
+                     r"contain abbreviated units",
+                     r"(?:lsm_sstable|wal_segment)_count non-histogram and non-summary metrics "
+                     r'should not have "_count" suffix')
 EVERY_PROCESS = ("process_cpu_seconds_total", "process_resident_memory_bytes", "process_open_fds",
                  "process_start_time_seconds", "norikv_build_info")
 
@@ -48,19 +48,19 @@ EVERY_PROCESS = ("process_cpu_seconds_total", "process_resident_memory_bytes", "
 
 def expect_nodes(node, role, key, expected):
     """Waits until the role's /meta/cluster lists a single node whose `key` is `expected`."""
-    def told():
+    def matches():
         view = json.loads(node.http(role, "GET", "/meta/cluster").body)
         return [each[key] for each in view["nodes"]] == [expected]
-    harness.wait_for(told, f"{role} to list one node with {key} {expected}")
+    harness.wait_for(matches, f"{role} to list one node with {key} {expected}")
 
 
 def expect_targets(node, role, expected):
     """Waits until the role's /meta/targets equals `expected`, a map from address to labels."""
-    def told():
+    def matches():
         entries = json.loads(node.http(role, "GET", "/meta/targets").body)
         return {target: entry["labels"]
                 for entry in entries for target in entry["targets"]} == expected
-    harness.wait_for(told, f"{role} to list the targets {expected}")
+    harness.wait_for(matches, f"{role} to list the targets {expected}")
 
 
 def roles_up(node):
@@ -74,8 +74,8 @@ class Routes(harness.NodeTest):
     @classmethod
     def setUpClass(cls):
         super().setUpClass()
-        with clients.channel(cls.node.rpc_address) as link:
-            client = clients.StubClient(link)
+        with clients.channel(cls.node.rpc_address) as channel:
+            client = clients.StubClient(channel)
             for number in range(50):
                 client.put(key=b"k%d" % number, value=b"v")
                 client.get(key=b"k%d" % number)
@@ -96,9 +96,9 @@ class Routes(harness.NodeTest):
     def test_health_quick_returns_ok(self):
         for role in harness.ROLES:
             with self.subTest(role):
-                answer = self.node.http(role, "GET", "/health/quick")
-                self.assertEqual((answer.status, answer.body.strip()), (200, b"OK"))
-                self.assertEqual(answer.headers["Content-Type"].split(";")[0], "text/plain")
+                response = self.node.http(role, "GET", "/health/quick")
+                self.assertEqual((response.status, response.body.strip()), (200, b"OK"))
+                self.assertEqual(response.headers["Content-Type"].split(";")[0], "text/plain")
 
     def healthy(self, role):
         """Returns the body of /health if the status is healthy, or None otherwise. A gateway is
@@ -109,9 +109,9 @@ class Routes(harness.NodeTest):
     def test_health_reports_the_state_as_json(self):
         for role in harness.ROLES:
             with self.subTest(role):
-                answer = self.node.http(role, "GET", "/health")
-                self.assertEqual(answer.status, 200)
-                self.assertEqual(answer.headers["Content-Type"].split(";")[0], "application/json")
+                response = self.node.http(role, "GET", "/health")
+                self.assertEqual(response.status, 200)
+                self.assertEqual(response.headers["Content-Type"].split(";")[0], "application/json")
                 health = harness.wait_for(lambda role=role: self.healthy(role), f"{role}'s health")
                 self.assertEqual(health["role"], role)
                 self.assertEqual(health["node_id"], "node0")
@@ -158,18 +158,18 @@ class Routes(harness.NodeTest):
         for role in harness.ROLES:
             with self.subTest(role):
                 for path in ("/health", "/health/quick", "/healthz", "/readyz", "/metrics"):
-                    answer = self.node.http(role, "HEAD", path)
-                    self.assertEqual((answer.status, answer.body), (200, b""), path)
+                    response = self.node.http(role, "HEAD", path)
+                    self.assertEqual((response.status, response.body), (200, b""), path)
 
     def test_other_paths_and_methods_return_json_errors(self):
         for role in harness.ROLES:
             with self.subTest(role):
-                answer = self.node.http(role, "GET", "/nope")
-                self.assertEqual(answer.status, 404)
-                self.assertEqual(set(json.loads(answer.body)), {"error", "code"})
-                answer = self.node.http(role, "POST", "/health", body=b"x")
-                self.assertEqual(answer.status, 405)
-                self.assertEqual(set(json.loads(answer.body)), {"error", "code"})
+                response = self.node.http(role, "GET", "/nope")
+                self.assertEqual(response.status, 404)
+                self.assertEqual(set(json.loads(response.body)), {"error", "code"})
+                response = self.node.http(role, "POST", "/health", body=b"x")
+                self.assertEqual(response.status, 405)
+                self.assertEqual(set(json.loads(response.body)), {"error", "code"})
 
     def test_cluster_and_targets_on_gateway_and_gossip(self):
         for role in ("gateway", "gossip"):
@@ -177,11 +177,11 @@ class Routes(harness.NodeTest):
             expect_targets(self.node, role, {self.node.http_address(): {"node_id": "node0"}})
 
     def test_the_status_page_is_self_contained(self):
-        answer = self.node.http("gateway", "GET", "/")
-        self.assertEqual((answer.status, answer.headers["Content-Type"]),
+        response = self.node.http("gateway", "GET", "/")
+        self.assertEqual((response.status, response.headers["Content-Type"]),
                          (200, "text/html; charset=utf-8"))
-        self.assertLess(len(answer.body), 100 * 1024)
-        self.assertNotRegex(answer.body, rb"(?i)https?://|@import|src=")
+        self.assertLess(len(response.body), 100 * 1024)
+        self.assertNotRegex(response.body, rb"(?i)https?://|@import|src=")
 
     def test_a_browser_shows_the_state_of_the_cluster(self):
         browser = shutil.which("chromium")
@@ -194,7 +194,7 @@ class Routes(harness.NodeTest):
              *(["--no-sandbox"] if os.geteuid() == 0 else []), f"--user-data-dir={directory}",
              "--enable-logging=stderr", "--virtual-time-budget=5000", "--dump-dom",
              f"http://{self.node.http_address()}/"],
-            capture_output=True, text=True, check=True, timeout=harness.PATIENCE)
+            capture_output=True, text=True, check=True, timeout=harness.TIMEOUT_S)
         self.assertNotIn("CONSOLE", run.stderr)
         self.assertRegex(run.stdout, r'id="state"[^>]*>healthy<')
         self.assertRegex(run.stdout, r"node0</th><td class=\"leader\">leader</td>")
@@ -203,14 +203,14 @@ class Routes(harness.NodeTest):
     # Metrics.
 
     def metrics(self, role, accept=None):
-        answer = self.node.http(role, "GET", "/metrics", headers={"Accept": accept} if accept
-                                else {})
-        self.assertEqual(answer.status, 200)
-        return answer.headers["Content-Type"], answer.body.decode()
+        response = self.node.http(role, "GET", "/metrics", headers={"Accept": accept} if accept
+                                  else {})
+        self.assertEqual(response.status, 200)
+        return response.headers["Content-Type"], response.body.decode()
 
     def test_promtool_accepts_the_metrics(self):
         promtool = shutil.which("promtool")
-        self.assertIsNotNone(promtool, "package prometheus is missing: deploy/install-deps test")
+        self.assertIsNotNone(promtool, "promtool is missing; run deploy/install-deps test")
         for role in harness.ROLES:
             with self.subTest(role):
                 content_type, text = self.metrics(role)
@@ -219,7 +219,8 @@ class Routes(harness.NodeTest):
                                        capture_output=True, check=False)
                 self.assertIn(check.returncode, (0, 3), check.stdout + check.stderr)
                 self.assertEqual([line for line in (check.stdout + check.stderr).splitlines() if not
-                                  any(re.fullmatch(taste, line) for taste in PROMTOOL_TASTE)], [])
+                                  any(re.fullmatch(warning, line)
+                                      for warning in PROMTOOL_WARNINGS)], [])
 
     def test_open_metrics_format_is_served_on_request(self):
         wanted = "application/openmetrics-text; version=1.0.0"
@@ -236,7 +237,7 @@ class Routes(harness.NodeTest):
         for line in text.splitlines()[:-1]:
             if line.startswith("# TYPE "):
                 _, _, name, kind = line.split(" ")
-                self.assertNotIn(name, families, "a family comes once")
+                self.assertNotIn(name, families, "duplicate metric family")
                 families[name] = kind
             elif not line.startswith("#"):
                 name = re.match(r"[a-zA-Z_:][a-zA-Z0-9_:]*", line).group(0)
@@ -264,7 +265,7 @@ class Routes(harness.NodeTest):
     def test_the_gateway_exports_the_metrics_of_all_processes(self):
         _, text = self.metrics("gateway")
         series = [line.rsplit(" ", 1)[0] for line in text.splitlines() if line[0] != "#"]
-        self.assertEqual(len(series), len(set(series)), "a series comes once")
+        self.assertEqual(len(series), len(set(series)), "duplicate series")
         for name in EVERY_PROCESS:
             self.assertEqual({labels["role"] for labels, _ in self.samples(text, name)},
                              set(harness.ROLES), name)
@@ -313,7 +314,7 @@ class Routes(harness.NodeTest):
 
     def test_an_event_loop_stall_is_logged(self):
         earlier = len(self.node.log())
-        with self.node.frozen("admin"):
+        with self.node.paused("admin"):
             time.sleep(0.8)
 
         # The signal can arrive in any phase of the event loop, and the stall is attributed to that
@@ -335,7 +336,7 @@ class CommandLine(unittest.TestCase):
 
     def run_program(self, name, *arguments, environment=None):
         return subprocess.run([harness.program(name), *arguments], capture_output=True, text=True,
-                              timeout=harness.PATIENCE, check=False,
+                              timeout=harness.TIMEOUT_S, check=False,
                               env={**os.environ, **(environment or {})})
 
     def test_help_lists_flags_and_settings(self):
@@ -375,15 +376,15 @@ class CommandLine(unittest.TestCase):
         return [re.sub(r"\s*# .*", "", line) for line in text.splitlines()]
 
 
-class LifeCycle(unittest.TestCase):
+class Lifecycle(unittest.TestCase):
     def node(self, *flags, **options):
         node = harness.Node(harness.make_directory(self.id().rsplit(".", 1)[-1]), *flags, **options)
         self.addCleanup(node.kill)
         return node
 
     def put_and_get(self, node):
-        with clients.channel(node.rpc_address) as link:
-            client = clients.StubClient(link)
+        with clients.channel(node.rpc_address) as channel:
+            client = clients.StubClient(channel)
             client.put(key=b"a", value=b"1")
             self.assertEqual(client.get(key=b"a").value, b"1")
 
@@ -416,21 +417,21 @@ class LifeCycle(unittest.TestCase):
         mount = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m", "tmpfs", str(data_dir)],
                                capture_output=True, check=False)
         if mount.returncode != 0:
-            raise unittest.SkipTest("no right to mount")
+            raise unittest.SkipTest("requires permission to mount a file system")
         self.addCleanup(subprocess.run, ["umount", str(data_dir)], check=True)
         node = harness.Node(directory, "--set", "disk.reserve_bytes=0")
         self.addCleanup(node.kill)
         node.start()
         self.put_and_get(node)
         # Open the shard now, because that may fail once the disk is full.
-        with clients.channel(node.rpc_address) as link:
-            clients.StubClient(link).delete(key=bytes(1024))
+        with clients.channel(node.rpc_address) as channel:
+            clients.StubClient(channel).delete(key=bytes(1024))
         fill = data_dir / "fill"
         with open(fill, "wb", buffering=0) as file, self.assertRaises(OSError):
             while True:
                 file.write(bytes(4096))
-        with clients.channel(node.rpc_address) as link:
-            client = clients.StubClient(link)
+        with clients.channel(node.rpc_address) as channel:
+            client = clients.StubClient(channel)
             with self.assertRaises(grpc.RpcError):
                 while True:
                     client.put(timeout=5, key=b"b", value=bytes(60000))
@@ -440,29 +441,29 @@ class LifeCycle(unittest.TestCase):
                     client.delete(timeout=5, key=bytes(1024))
             for request in (lambda: client.put(key=b"b", value=b"2"),
                             lambda: client.delete(key=b"a")):
-                with self.assertRaises(grpc.RpcError) as refused:
+                with self.assertRaises(grpc.RpcError) as rejected:
                     request()
-                self.assertRegex(refused.exception.details(),
+                self.assertRegex(rejected.exception.details(),
                                  r"\ADISK_FULL: \d+ bytes are free, the reserve is 8388608\Z")
             self.assertEqual(client.get(key=b"a").value, b"1")
         self.assertEqual(node.stop(), 1)
-        told = [line["fields"]["reason"] for line in node.log()
-                if line["message"] == "exiting after a fatal error"]
-        self.assertEqual(len(told), 1, told)
-        self.assertIn("the disk is full; writes that were not answered may be lost", told[0])
+        reasons = [line["fields"]["reason"] for line in node.log()
+                   if line["message"] == "exiting after a fatal error"]
+        self.assertEqual(len(reasons), 1, reasons)
+        self.assertIn("the disk is full; writes that were not answered may be lost", reasons[0])
         fill.unlink()
         node.start()
-        with clients.channel(node.rpc_address) as link:
-            self.assertEqual(clients.StubClient(link).get(key=b"a").value, b"1")
+        with clients.channel(node.rpc_address) as channel:
+            self.assertEqual(clients.StubClient(channel).get(key=b"a").value, b"1")
         self.assertEqual(node.stop(), 0)
 
-    def expect_told(self, node, host):
+    def expect_advertised(self, node, host):
         """Checks that the addresses advertised to clients and to Prometheus consist of `host` and
         the ports on which the processes listen."""
-        def told(address):
+        def advertised(address):
             return f"{host}:{address.rsplit(':', 1)[1]}"
-        expect_nodes(node, "gateway", "addr", told(node.rpc_address))
-        expect_targets(node, "gateway", {told(node.http_address()): {"node_id": "node0"}})
+        expect_nodes(node, "gateway", "addr", advertised(node.rpc_address))
+        expect_targets(node, "gateway", {advertised(node.http_address()): {"node_id": "node0"}})
 
     def test_wildcard_listener_advertises_the_requested_host(self):
         node = self.node()
@@ -470,21 +471,21 @@ class LifeCycle(unittest.TestCase):
                                       "--set", "server.http_port_step=0")
         node.start()
         self.assertTrue(node.rpc_address.startswith("0.0.0.0:"), node.rpc_address)
-        self.expect_told(node, node.http_address().rsplit(":", 1)[0])
+        self.expect_advertised(node, node.http_address().rsplit(":", 1)[0])
         self.put_and_get(node)
         self.assertEqual(node.stop(), 0)
         node.flags = ("--set", "advertise_host=node0.example")
         node.start()
-        self.expect_told(node, "node0.example")
+        self.expect_advertised(node, "node0.example")
 
     def test_hung_process_is_reported_as_down_in_the_metrics(self):
         node = self.node().start()
         all_up = dict.fromkeys(harness.ROLES, 1)
-        harness.wait_for(lambda: roles_up(node) == all_up, "all processes to be on the page")
+        harness.wait_for(lambda: roles_up(node) == all_up, "all roles to be reported as up")
         os.kill(node.pid("admin"), signal.SIGSTOP)
         self.assertEqual(roles_up(node), {**all_up, "admin": 0})
         os.kill(node.pid("admin"), signal.SIGCONT)
-        harness.wait_for(lambda: roles_up(node) == all_up, "the process to be back")
+        harness.wait_for(lambda: roles_up(node) == all_up, "the role to be up again")
         self.assertEqual(node.stop(), 0)
 
     def test_standalone_roles_export_their_own_metrics(self):
@@ -507,22 +508,23 @@ class LifeCycle(unittest.TestCase):
         self.put_and_get(node)
         node.process.send_signal(signal.SIGTERM)
         harness.wait_for(lambda: node.http("gateway", "GET", "/readyz").status == 503,
-                         "the gateway to say that it stops")
+                         "the gateway to become unready")
         self.assertEqual(node.http("gateway", "GET", "/readyz").body, b"stopping\n")
         self.put_and_get(node)
-        self.assertEqual(node.wait_ended(), 0)
+        self.assertEqual(node.wait_for_exit(), 0)
 
     def test_sends_goaway_at_the_maximum_connection_age(self):
         node = self.node("--set", "limits.connection_age_ms=500").start()
         host, port = node.rpc_address.rsplit(":", 1)
-        with socket.create_connection((host, int(port)), harness.PATIENCE) as link:
-            link.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0)))
-            frames = link.makefile("rb")
+        with socket.create_connection((host, int(port)), harness.TIMEOUT_S) as connection:
+            connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" +
+                               bytes((0, 0, 0, 4, 0, 0, 0, 0, 0)))
+            frames = connection.makefile("rb")
             kind = None
             # Read until an HTTP/2 GOAWAY frame (type 7) arrives.
             while kind != 7:
                 head = frames.read(9)
-                self.assertEqual(len(head), 9, "the connection ends without a word")
+                self.assertEqual(len(head), 9, "the connection closed without GOAWAY")
                 frames.read(int.from_bytes(head[:3], "big"))
                 kind = head[3]
 
@@ -532,13 +534,13 @@ class LifeCycle(unittest.TestCase):
         def ready(name):
             return subprocess.run([harness.program(name), "--ready", node.data_dir],
                                   capture_output=True, text=True, check=False,
-                                  timeout=harness.PATIENCE)
+                                  timeout=harness.TIMEOUT_S)
         for name in ("server", *harness.ROLES):
             self.assertEqual(ready(name).returncode, 1, name)
         node.start()
         for name in ("server", *harness.ROLES):
             self.assertEqual(ready(name).returncode, 0, name)
-        with node.frozen("admin"):
+        with node.paused("admin"):
             run = ready("server")
             self.assertEqual((run.returncode, run.stderr), (1, "the admin is not ready\n"))
             self.assertEqual(ready("gateway").returncode, 0)
@@ -550,7 +552,7 @@ class LifeCycle(unittest.TestCase):
         # Signal the server last.
         for pid in sorted(node.processes(), reverse=True):
             os.kill(pid, signal.SIGTERM)
-        self.assertEqual(node.wait_ended(), 0)
+        self.assertEqual(node.wait_for_exit(), 0)
 
     def test_two_nodes_on_one_machine_are_independent(self):
         nodes = []
@@ -560,11 +562,11 @@ class LifeCycle(unittest.TestCase):
         for node in nodes:
             node.start()
         for node in nodes:
-            with clients.channel(node.rpc_address) as link:
-                clients.StubClient(link).put(key=b"where", value=bytes(node.data_dir))
+            with clients.channel(node.rpc_address) as channel:
+                clients.StubClient(channel).put(key=b"where", value=bytes(node.data_dir))
         for node in nodes:
-            with clients.channel(node.rpc_address) as link:
-                self.assertEqual(clients.StubClient(link).get(key=b"where").value,
+            with clients.channel(node.rpc_address) as channel:
+                self.assertEqual(clients.StubClient(channel).get(key=b"where").value,
                                  bytes(node.data_dir))
             expect_nodes(node, "gossip", "addr", node.rpc_address)
 
@@ -580,9 +582,9 @@ class LifeCycle(unittest.TestCase):
 
     def test_second_signal_kills_unresponsive_children(self):
         node = self.node().start()
-        with node.frozen("shardhost"):
+        with node.paused("shardhost"):
             node.process.send_signal(signal.SIGTERM)
-            harness.wait_for(lambda: node.pid("gateway") is None, "the stop to begin")
+            harness.wait_for(lambda: node.pid("gateway") is None, "the shutdown to begin")
             self.assertEqual(node.stop(), 1)
         self.assertTrue(any(line["message"] == "killing child process" and
                             line["fields"]["role"] == "shardhost" for line in node.log()))
@@ -594,8 +596,8 @@ class LifeCycle(unittest.TestCase):
         self.put_and_get(node)
         node.kill_launcher()
         node.start()
-        with clients.channel(node.rpc_address) as link:
-            self.assertEqual(clients.StubClient(link).get(key=b"a").value, b"1")
+        with clients.channel(node.rpc_address) as channel:
+            self.assertEqual(clients.StubClient(channel).get(key=b"a").value, b"1")
 
     def test_killing_the_launcher_during_startup_leaves_no_orphans(self):
         node = self.node(keep_ports=True)
@@ -626,7 +628,7 @@ class LifeCycle(unittest.TestCase):
                 harness.wait_for(lambda: node.pid(role) not in (None, before[role]),
                                  f"a new {role}")
                 node.wait_ready()
-                harness.wait_for(lambda: self.works(node), "service")
+                harness.wait_for(lambda: self.works(node), "requests to succeed")
                 self.assertEqual({each: node.pid(each) for each in harness.ROLES},
                                  {**before, role: node.pid(role)})
 
@@ -638,18 +640,18 @@ class LifeCycle(unittest.TestCase):
         node.command_path = str(prefix / "bin/norikv-server")
         node.start()
         self.put_and_get(node)
-        homes = {os.path.dirname(os.readlink(f"/proc/{pid}/exe")) for pid in node.processes()}
-        self.assertEqual(homes, {os.path.realpath(prefix / "bin")})
+        directories = {os.path.dirname(os.readlink(f"/proc/{pid}/exe")) for pid in node.processes()}
+        self.assertEqual(directories, {os.path.realpath(prefix / "bin")})
         self.assertEqual(node.stop(), 0)
 
     def test_missing_binary_is_reported(self):
         node = self.node()
         alone = node.directory / "norikv-server"
         shutil.copy(harness.program("server"), alone)
-        run = subprocess.run(harness.dying_with_us("env", "PATH=/nowhere", str(alone),
-                                                   *node.command()[1:]),
+        run = subprocess.run(harness.with_parent_death_signal("env", "PATH=/nowhere", str(alone),
+                                                              *node.command()[1:]),
                              capture_output=True, text=True, check=False,
-                             timeout=harness.PATIENCE)
+                             timeout=harness.TIMEOUT_S)
         self.assertEqual((run.returncode, len(run.stderr.splitlines())), (1, 1), run.stderr)
         self.assertIn("norikv-gossip not found in the directory of norikv-server or in PATH",
                       run.stderr)
@@ -674,8 +676,8 @@ class LifeCycle(unittest.TestCase):
         self.assertEqual(health["total_shards"], 32)
         self.assertTrue(any(line["level"] == "INFO" for line in node.log()))
         host, port = node.http_address().rsplit(":", 1)
-        with socket.create_connection((host, int(port)), timeout=harness.PATIENCE) as idle:
-            self.assertEqual(idle.recv(1), b"", "an idle connection ends")
+        with socket.create_connection((host, int(port)), timeout=harness.TIMEOUT_S) as idle:
+            self.assertEqual(idle.recv(1), b"", "the idle connection was not closed")
 
     def test_idle_connections_do_not_exhaust_file_descriptors(self):
         """Opens more connections than the file descriptor limit allows. Each process must still be
@@ -689,13 +691,13 @@ class LifeCycle(unittest.TestCase):
         for role in harness.ROLES:
             host, port = node.http_address(role).rsplit(":", 1)
             for number in range(400):
-                link = socket.create_connection((host, int(port)), timeout=60)
-                self.addCleanup(link.close)
-                link.sendall((b"", b"G", b"GET /health HTTP/1.1\r\nHo")[number % 3])
+                connection = socket.create_connection((host, int(port)), timeout=60)
+                self.addCleanup(connection.close)
+                connection.sendall((b"", b"G", b"GET /health HTTP/1.1\r\nHo")[number % 3])
         for role in harness.ROLES:
             self.assertEqual(node.http(role, "GET", "/healthz").status, 200)
-        with clients.channel(node.rpc_address) as link:
-            client = clients.StubClient(link)
+        with clients.channel(node.rpc_address) as channel:
+            client = clients.StubClient(channel)
             # Write enough data to force the creation of new files.
             for number in range(2000):
                 client.put(key=b"k%d" % number, value=bytes(1000))

@@ -41,21 +41,22 @@ class Partition(unittest.TestCase):
         return None
 
     def leader_and_others(self):
-        harness.wait_for(lambda: all(self.put(node) == 200 for node in self.nodes), "all to serve")
+        harness.wait_for(lambda: all(self.put(node) == 200 for node in self.nodes),
+                         "all nodes to accept writes")
         leader = harness.wait_for(self.leader, "a leader")
         return leader, [node for node in self.nodes if node is not leader]
 
     def test_fails_over_when_the_leader_is_silently_disconnected(self):
         for _ in range(ROUNDS):
             leader, others = self.leader_and_others()
-            leader.machine.plug(False)
-            began = time.monotonic()
+            leader.machine.set_connected(False)
+            started = time.monotonic()
             self.assertEqual(self.put(others[0]), 200)
-            print(f"first write after {time.monotonic() - began:.3f} s", file=sys.stderr)
+            print(f"first write after {time.monotonic() - started:.3f} s", file=sys.stderr)
             written = str(self.number)
             for node in others:
                 self.assertEqual(node.http("gateway", "GET", "/kv/key").body.decode(), written)
-            leader.machine.plug(True)
+            leader.machine.set_connected(True)
             harness.wait_for(
                 lambda node=leader: node.http(
                     "gateway", "GET", "/kv/key?consistency=stale_ok").body.decode() == written,
@@ -63,11 +64,11 @@ class Partition(unittest.TestCase):
 
     @staticmethod
     def get(node, level):
-        answer = node.http("gateway", "GET", f"/kv/key?consistency={level}")
-        return answer.status, answer.body.decode()
+        response = node.http("gateway", "GET", f"/kv/key?consistency={level}")
+        return response.status, response.body.decode()
 
     @staticmethod
-    def refusal(node):
+    def rejection(node):
         """Sends a write and returns the error code and leader hint if the node rejects it. Returns
         None if the write succeeded, or if its outcome is unknown because the node has not yet
         detected the partition."""
@@ -85,15 +86,17 @@ class Partition(unittest.TestCase):
         before = str(self.number)
         network.cut(leader, *others)
         for node in others:
-            harness.wait_for(lambda node=node: self.put(node) == 200, "the majority to go on")
+            harness.wait_for(lambda node=node: self.put(node) == 200,
+                             "the majority to accept writes")
         after = str(self.number)
-        harness.wait_for(lambda: self.refusal(leader) == ("QUORUM_UNAVAILABLE", None), "a refusal")
+        harness.wait_for(lambda: self.rejection(leader) == ("QUORUM_UNAVAILABLE", None),
+                         "the minority to reject writes")
         for level in ("lease", "linearizable", "bounded_staleness"):
             self.assertEqual(self.get(leader, level)[0], 503, level)
         self.assertEqual(self.get(leader, "stale_ok"), (200, before))
         network.heal(leader, *others)
         harness.wait_for(lambda: self.get(leader, "linearizable") == (200, after),
-                         "the node to be back")
+                         "the node to rejoin")
         harness.wait_for(lambda: self.get(leader, "stale_ok") == (200, after),
                          "its replica to catch up")
 
@@ -112,33 +115,34 @@ class AllShards(unittest.TestCase):
         return {int(shard) for shard in re.findall(r'(?m)^raft_leader{shard_id="(\d+)"} 1', text)}
 
     @staticmethod
-    def put_all(client, keys, tag):
+    def put_all(client, keys, idempotency_key):
         """Writes all keys concurrently."""
         put = client.method("Kv", "Put")
-        calls = [put.future(client.request("Kv", "Put", {"key": key, "idempotency_key": tag}),
+        calls = [put.future(client.request("Kv", "Put",
+                                           {"key": key, "idempotency_key": idempotency_key}),
                             timeout=30) for key in keys]
         for call in calls:
             call.result()
 
     def test_first_write_latency_after_a_node_is_disconnected(self):
         nodes = network.start_three_nodes(self)
-        links = [clients.StubClient(clients.channel(f"{node.address}:7447")) for node in nodes]
-        keys = sharding.one_key_each(1024)
+        gateways = [clients.StubClient(clients.channel(f"{node.address}:7447")) for node in nodes]
+        keys = sharding.one_key_per_shard(1024)
         times = []
         for number in range(CUTS):
-            for link in links:
-                self.put_all(link, keys.values(), f"before {number}")
+            for gateway in gateways:
+                self.put_all(gateway, keys.values(), f"before {number}")
             # Let the cluster become idle.
             time.sleep(2)
             victim = max(nodes, key=lambda node: len(self.led(node)))
             led = [keys[shard] for shard in self.led(victim) & keys.keys()]
-            victim.machine.plug(False)
-            began = time.monotonic()
-            self.put_all(links[nodes.index(victim) - 1], led, f"after {number}")
-            times.append(time.monotonic() - began)
+            victim.machine.set_connected(False)
+            started = time.monotonic()
+            self.put_all(gateways[nodes.index(victim) - 1], led, f"after {number}")
+            times.append(time.monotonic() - started)
             print(f"{len(led)} shards written after {times[-1]:.3f} s", flush=True)
-            victim.machine.plug(True)
-        print(f"{sum(took <= 0.7 for took in times)} of {CUTS} within 700 ms")
+            victim.machine.set_connected(True)
+        print(f"{sum(duration <= 0.7 for duration in times)} of {CUTS} within 700 ms")
 
 
 if __name__ == "__main__":

@@ -60,7 +60,7 @@ class Quickstart(unittest.TestCase):
         environment = {**os.environ, "NORIKV_PRESET": PRESET, "PATH": path + os.environ["PATH"]}
         return subprocess.run(self.command(script), cwd=ROOT, env=environment, text=True,
                               stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False,
-                              timeout=harness.PATIENCE)
+                              timeout=harness.TIMEOUT_S)
 
     def test_quickstart_is_idempotent_and_readme_commands_work(self):
         python = self.directory / "python"
@@ -87,7 +87,7 @@ class Quickstart(unittest.TestCase):
 
         words = shlex.split(own_node.replace("/var/lib/norikv", str(self.data)))
         done = subprocess.run([harness.program("server"), *words[1:], "--print-config"],
-                              capture_output=True, check=False, timeout=harness.PATIENCE)
+                              capture_output=True, check=False, timeout=harness.TIMEOUT_S)
         self.assertEqual(done.returncode, 0, done.stderr)
 
     def test_rerun_restarts_only_the_killed_node(self):

@@ -23,57 +23,57 @@ ROLES = ("gateway", "shardhost", "shardhost", "gossip", "admin")
 
 class Faults(crash_test.HistoryTest):
     def setUp(self):
-        print(f"replay: NK_SEED={crash_test.SEED} NK_FAULTS={FAULTS} tests/system/random_faults_test.py",
-              flush=True)
-        self.choice = random.Random(crash_test.SEED)
+        print(f"replay: NK_SEED={crash_test.SEED} NK_FAULTS={FAULTS} "
+              "tests/system/random_faults_test.py", flush=True)
+        self.rng = random.Random(crash_test.SEED)
         self.nodes = network.start_three_nodes(self, *self.FLAGS)
 
-    def pause(self, longest):
-        time.sleep(self.choice.uniform(0.05, longest))
+    def sleep(self, longest):
+        time.sleep(self.rng.uniform(0.05, longest))
 
     def kill_process(self, node):
-        role = self.choice.choice(ROLES)
+        role = self.rng.choice(ROLES)
         harness.wait_for(lambda: node.kill_role(role), f"{role} to run")
         return role
 
-    def freeze_process(self, node):
-        role = self.choice.choice(ROLES)
+    def pause_process(self, node):
+        role = self.rng.choice(ROLES)
         harness.wait_for(lambda: node.pid(role), f"{role} to run")
-        with node.frozen(role):
-            self.pause(2)
+        with node.paused(role):
+            self.sleep(2)
         return role
 
     def kill_node(self, node):
         node.kill()
-        self.pause(2)
+        self.sleep(2)
         node.start(wait=False)
 
     def stop_node(self, node):
         self.assertEqual(node.stop(), 0, node.log_tail())
         node.start(wait=False)
 
-    def cut_off(self, node):
+    def isolate_node(self, node):
         others = [other for other in self.nodes if other is not node]
         network.cut(node, *others)
-        self.pause(2)
+        self.sleep(2)
         network.heal(node, *others)
 
     def cut_one_link(self, node):
-        other = self.choice.choice([other for other in self.nodes if other is not node])
+        other = self.rng.choice([other for other in self.nodes if other is not node])
         network.cut(node, other)
-        self.pause(2)
+        self.sleep(2)
         network.heal(node, other)
 
     def kill_two_nodes(self, node):
         """Kills two nodes, so that the cluster briefly loses its quorum."""
-        other = self.choice.choice([other for other in self.nodes if other is not node])
+        other = self.rng.choice([other for other in self.nodes if other is not node])
         other.kill()
         self.kill_node(node)
         other.start(wait=False)
 
     def test_no_fault_loses_a_write_or_applies_it_twice(self):
-        kinds = (self.kill_process, self.kill_process, self.freeze_process, self.kill_node,
-                 self.stop_node, self.cut_off, self.cut_one_link, self.kill_two_nodes)
+        kinds = (self.kill_process, self.kill_process, self.pause_process, self.kill_node,
+                 self.stop_node, self.isolate_node, self.cut_one_link, self.kill_two_nodes)
         load = crash_test.Load("ipv4:" + ",".join(f"{node.address}:7447" for node in self.nodes))
         outages = collections.defaultdict(list)
         load.start()
@@ -81,11 +81,11 @@ class Faults(crash_test.HistoryTest):
             self.wait_acknowledged(load, 300)
             for number in range(FAULTS):
                 self.assertEqual(load.violations, [], f"before fault {number + 1}")
-                kind = self.choice.choice(kinds)
+                kind = self.rng.choice(kinds)
                 load.longest_gap = 0.0
-                role = kind(self.choice.choice(self.nodes))
+                role = kind(self.rng.choice(self.nodes))
                 before = load.longest_gap
-                after = self.wait_acknowledged(load, self.choice.randrange(50, 200))
+                after = self.wait_acknowledged(load, self.rng.randrange(50, 200))
                 name = kind.__name__ + (f" {role}" if role else "")
                 outages[name].append(max(before, after))
                 for node in self.nodes:

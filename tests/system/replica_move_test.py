@@ -15,45 +15,45 @@ class FourNodes(members.Cluster):
 
     def test_moves_a_replica_to_another_node_and_back(self):
         for leads in (False, True):
-            origin, target = self.places(1, leads)
+            origin, target = self.pick_source_and_target(1, leads)
             for source, to in ((origin, target), (target, origin)):
                 self.assertEqual(self.run_ctl("move", "1", source, to), (0, "OK\n"))
-                self.expect_only_members()
+                self.expect_placement()
                 self.assertIn(to, self.members()[1])
                 self.assertNotIn(source, self.members()[1])
         for node in self.nodes:
             self.expect_values(node)
 
     def test_transfers_leadership_to_a_node_without_a_replica(self):
-        _, target = self.places(1)
+        _, target = self.pick_source_and_target(1)
         self.assertEqual(self.run_ctl("transfer", "1", target), (0, "OK\n"))
-        self.expect_only_members()
+        self.expect_placement()
         self.assertIn(target, self.members()[1])
 
     def test_rejects_invalid_moves(self):
-        origin, target = self.places(1)
+        origin, target = self.pick_source_and_target(1)
         other = next(node for node in self.members()[1] if node != origin)
-        for words, why in (((origin, other), "has a replica of the shard already"),
-                           ((target, target), "is to leave has no replica"),
-                           ((origin, "n9"), "no node of that name")):
+        for words, message in (((origin, other), "has a replica of the shard already"),
+                               ((target, target), "is to leave has no replica"),
+                               ((origin, "n9"), "no node of that name")):
             code, out = self.run_ctl("move", "1", *words)
             self.assertEqual(code, 1, out)
-            self.assertIn(why, out)
+            self.assertIn(message, out)
 
     def test_node_crash_during_a_move_loses_no_data(self):
-        chance = random.Random(MOVES)
+        rng = random.Random(MOVES)
         for number in range(MOVES):
-            shard = chance.randrange(members.SHARDS)
-            origin, target = self.places(shard, leads=chance.random() < 0.5)
+            shard = rng.randrange(members.SHARDS)
+            origin, target = self.pick_source_and_target(shard, leads=rng.random() < 0.5)
             moving = self.ctl("move", str(shard), origin, target, "--timeout", "60s")
             self.put(f"key{number % members.KEYS}", f"value{number}")
-            time.sleep(chance.random() * 0.3)
-            dead = chance.choice(self.nodes)
+            time.sleep(rng.random() * 0.3)
+            dead = rng.choice(self.nodes)
             dead.kill()
             self.put(f"key{number % members.KEYS}", f"again{number}")
             dead.start()
-            moving.communicate(timeout=harness.PATIENCE)
-            self.expect_only_members()
+            moving.communicate(timeout=harness.TIMEOUT_S)
+            self.expect_placement()
         for node in self.nodes:
             self.expect_values(node)
 

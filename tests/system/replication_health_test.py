@@ -18,7 +18,7 @@ class NetworkFaults(unittest.TestCase):
         for node in others:
             self.assertLessEqual(set(range(cluster.shards)), cluster.shards_at_risk(node))
             cluster.expect_not_healthy(via=node)
-        harness.wait_for(lambda: impaired.obstacle() == "cannot-replicate",
+        harness.wait_for(lambda: impaired.readyz_state() == "cannot-replicate",
                          "the node to become unready")
         cluster.wait_ok_to_stop(impaired)
         for node in others:

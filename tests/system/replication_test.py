@@ -14,9 +14,9 @@ KEYS = 60
 class ThreeNodes(unittest.TestCase):
     def setUp(self):
         self.nodes = harness.make_cluster(self._testMethodName, 3)
-        self.addCleanup(self.end)
+        self.addCleanup(self.kill_all)
 
-    def end(self):
+    def kill_all(self):
         for node in self.nodes:
             node.kill()
 
@@ -28,24 +28,24 @@ class ThreeNodes(unittest.TestCase):
 
     def put(self, node, key, value):
         """Writes a key, retrying until the node's gateway can reach the shard's leader."""
-        def answered():
-            answer = node.http("gateway", "PUT", f"/kv/{key}", value,
-                               {"Idempotency-Key": f"{key}-{value}"})
-            return answer.status == 200
-        harness.wait_for(answered, f"{node.node_id} to take {key}")
+        def try_put():
+            response = node.http("gateway", "PUT", f"/kv/{key}", value,
+                                 {"Idempotency-Key": f"{key}-{value}"})
+            return response.status == 200
+        harness.wait_for(try_put, f"{node.node_id} to accept {key}")
 
     def expect_values(self, node, value):
         for i in range(KEYS):
             self.assertEqual(node.value_of(f"key{i}"), value.encode(),
                              f"key{i} from {node.node_id}")
 
-    def founders(self):
+    def bootstrapped_clusters(self):
         return [line["fields"]["cluster"] for node in self.nodes for line in node.log()
                 if line["message"].startswith("founded a new cluster")]
 
     def test_tolerates_the_failure_of_any_one_node(self):
         self.start_all()
-        self.assertEqual(len(self.founders()), 1)
+        self.assertEqual(len(self.bootstrapped_clusters()), 1)
         for i in range(KEYS):
             self.put(self.nodes[i % 3], f"key{i}", "first")
         value = "first"
@@ -64,14 +64,14 @@ class ThreeNodes(unittest.TestCase):
         self.start_all()
         for i in range(KEYS):
             self.put(self.nodes[i % 3], f"key{i}", "first")
-        self.end()
+        self.kill_all()
         for node, other in zip(self.nodes, harness.make_cluster("moved", 3)):
             node.flags = other.flags
             node.rpc_port, node.http_port, node.step = other.rpc_port, other.http_port, other.step
         self.start_all()
         for node in self.nodes:
             self.expect_values(node, "first")
-        self.assertEqual(len(self.founders()), 1)
+        self.assertEqual(len(self.bootstrapped_clusters()), 1)
 
     def test_second_of_two_nodes_is_a_learner(self):
         self.nodes = harness.make_cluster("two", 2)
@@ -99,21 +99,22 @@ class ThreeNodes(unittest.TestCase):
         self.put(first, "key0", "second")
         self.assertEqual(first.stop(), 0)
         for manifest in first.data_dir.glob("lsm/shard-0/manifest*"):
-            manifest.write_bytes(b"damage" * 300)
+            manifest.write_bytes(b"broken" * 300)
         first.start()
         self.assertGreater(first.metric("shardhost_snapshots_installed_total"), 0)
-        harness.wait_for(lambda: first.metric("raft_leader") == 2, "the vote to return")
+        harness.wait_for(lambda: first.metric("raft_leader") == 2, "the node to be a voter again")
         second.kill()
         self.assertEqual(first.value_of("key0"), b"second")
 
     def test_an_empty_node_is_not_ready_while_no_shard_has_a_leader(self):
         self.start_all()
         self.put(self.nodes[0], "key", "first")
-        self.end()
+        self.kill_all()
         shutil.rmtree(self.nodes[2].data_dir)
         for node in self.nodes[1:]:
             node.start(wait=False)
-        harness.wait_for(lambda: self.nodes[2].obstacle() == "joining", "/readyz to say why")
+        harness.wait_for(lambda: self.nodes[2].readyz_state() == "joining",
+                         "/readyz to report the reason")
         self.nodes[0].start()
         self.nodes[2].wait_ready()
 
@@ -135,7 +136,7 @@ class ThreeNodes(unittest.TestCase):
             self.assertEqual(self.degraded(empty), 0)
         for node in self.nodes:
             self.expect_values(node, "first")
-        self.assertEqual(len(self.founders()), 1)
+        self.assertEqual(len(self.bootstrapped_clusters()), 1)
 
     @staticmethod
     def degraded(node):
@@ -170,7 +171,7 @@ class ThreeNodes(unittest.TestCase):
             self.expect_values(node, "first")
         for i in range(KEYS):
             self.put(others[i % 2], f"key{i}", "second")
-        self.assertEqual(len(self.founders()), 1)
+        self.assertEqual(len(self.bootstrapped_clusters()), 1)
 
     def test_joining_nodes_are_ready_only_when_the_first_node_can_fail(self):
         first, *others = self.nodes
@@ -181,7 +182,8 @@ class ThreeNodes(unittest.TestCase):
             self.put(first, f"key{i}", "first")
         for node in others:
             node.start(wait=False)
-        harness.wait_for(lambda: others[0].obstacle() == "catching-up", "/readyz to say why")
+        harness.wait_for(lambda: others[0].readyz_state() == "catching-up",
+                         "/readyz to report the reason")
         for node in others:
             node.wait_ready()
         first.kill()
@@ -189,7 +191,7 @@ class ThreeNodes(unittest.TestCase):
             self.assertEqual(others[0].value_of(f"key{i}"), b"first")
 
 
-class Strangers(unittest.TestCase):
+class SeparateClusters(unittest.TestCase):
     """Tests nodes that belong to different clusters or have not joined a cluster yet."""
 
     def node(self, name, *flags):
@@ -213,7 +215,7 @@ class Strangers(unittest.TestCase):
         for node in (one, other):
             harness.wait_for(lambda n=node: any("cluster ID mismatch" in line["message"]
                                                 for line in n.log()),
-                             f"{node.node_id} to notice the other one")
+                             f"{node.node_id} to reject the other node")
             self.assertEqual(node.http("gateway", "GET", "/kv/key").body, node.node_id.encode())
             self.assertEqual(len(json.loads(node.http("gateway", "GET", "/meta/cluster").body)
                                  ["nodes"]), 1)
@@ -223,11 +225,11 @@ class Strangers(unittest.TestCase):
         node, later = self.node("n1"), self.node("n2")
         node.flags, later.flags = self.seeds_of(node, later), self.seeds_of(later)
         node.start(wait=False)
-        def answer():
+        def readyz():
             with contextlib.suppress(OSError, KeyError, ValueError):
                 return node.http("shardhost", "GET", "/readyz").body.decode()
             return ""
-        harness.wait_for(lambda: f"missing: 127.0.0.1:{later.rpc_port} (no response)" in answer(),
+        harness.wait_for(lambda: f"missing: 127.0.0.1:{later.rpc_port} (no response)" in readyz(),
                          "/readyz to name the missing seed")
         later.start()
         node.wait_ready()
@@ -239,12 +241,13 @@ class Strangers(unittest.TestCase):
         other = self.node("n0", "--total-shards", "32", *self.seeds_of(one))
         other.start(wait=False)
         harness.wait_for(lambda: "the cluster has 16 shards, the configuration says 32"
-                         in other.log_path.read_text(encoding="utf-8"), "the refusal")
+                         in other.log_path.read_text(encoding="utf-8"),
+                         "the rejection to be logged")
         other.kill()
         self.assertEqual(one.http("gateway", "PUT", "/kv/key", "value").status, 200)
         other.flags = ("--total-shards", "16", *self.seeds_of(one))
         other.start()
-        one.must_run()
+        one.assert_running()
 
 
 if __name__ == "__main__":

@@ -14,13 +14,13 @@ import grpc
 from support import clients, harness, keys, network, sharding
 
 SHARDS = 15
-KEYS = tuple(sharding.one_key_each(SHARDS).values())
+KEYS = tuple(sharding.one_key_per_shard(SHARDS).values())
 
 # This is shorter than the 30 seconds after which leaders would leave a node with a failed link.
 DEADLINE_S = 20
 
 # Tests that count link failures use longer timers, so that a busy machine does not cause any.
-PATIENT = keys.settings(raft__election_timeout_min_ms=2000, raft__election_timeout_max_ms=2200)
+LONG_TIMERS = keys.settings(raft__election_timeout_min_ms=2000, raft__election_timeout_max_ms=2200)
 SLOW_MBIT_PER_S = 3
 
 
@@ -85,10 +85,10 @@ class RoutingTest(unittest.TestCase):
             get = client.request("Kv", "Get", {"key": key})
             self.assertEqual(client.method("Kv", "Get")(get, timeout=DEADLINE_S).value, value)
 
-        began = time.monotonic()
+        started = time.monotonic()
         with concurrent.futures.ThreadPoolExecutor(len(KEYS)) as pool:
             list(pool.map(use, KEYS))
-        print(f"{situation}: served after {time.monotonic() - began:.2f} s", file=sys.stderr)
+        print(f"{situation}: served after {time.monotonic() - started:.2f} s", file=sys.stderr)
 
 
 class PartialPartitions(RoutingTest):
@@ -118,13 +118,13 @@ class PartialPartitions(RoutingTest):
                                    lambda node: network.pass_large_packets(gateway, node)),
         }
         wait_healthy(gateway)
-        for situation, (begin, end) in faults.items():
+        for situation, (inject, heal_fault) in faults.items():
             leader = max(nodes, key=lambda node: node.metric("raft_leader"))
-            begin(leader)
+            inject(leader)
             self.expect_service(client, situation, value_bytes=3000)
             wait_relayed(gateway, 1)
             self.expect_service(client, "through the relay", value_bytes=3000)
-            end(leader)
+            heal_fault(leader)
             wait_relayed(gateway, 0)
 
         network.cut(gateway, *nodes[:4])
@@ -177,10 +177,10 @@ class SlowLinks(RoutingTest):
         self.expect_no_disturbance(gateway)
 
     def test_large_values_on_a_slow_link_do_not_cause_a_link_timeout(self):
-        lab = network.Network(self)
-        flags = ("--total-shards", "1", *PATIENT)
-        node = lab.add_node(0, *flags).start()
-        gateway = lab.add_gateway(1, *network.seed_flags([0]), *flags).start()
+        test_network = network.Network(self)
+        flags = ("--total-shards", "1", *LONG_TIMERS)
+        node = test_network.add_node(0, *flags).start()
+        gateway = test_network.add_gateway(1, *network.seed_flags([0]), *flags).start()
         wait_healthy(gateway)
         client = self.connect(gateway)
 

@@ -23,18 +23,18 @@ import unittest
 import malformed_http2_test as h2
 from leader_aware_test import LeaderAwareClient
 from support import harness
-from support.keys import Keys, audit, refusals
+from support.keys import Keys, audit, rejections
 
 FLOOD = int(os.environ.get("NK_FLOOD", "3000"))
 SHARDS = 4
 BUS_ROLES = ("shardhost", "gossip", "admin")
 # Use a different source address, because localhost is exempt from the limits.
-STRANGER = "127.0.0.9"
+UNTRUSTED_ADDRESS = "127.0.0.9"
 TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 TLS.check_hostname, TLS.verify_mode = False, ssl.CERT_NONE
 TLS.set_alpn_protocols(["h2"])
-CLEAR_GREETING = (b"\xff" + bytes(8) + b"\x7f\3\0NULL" + bytes(48)
-                  + b"\4\x1c\5READY\x0bSocket-Type\0\0\0\6DEALER")
+PLAINTEXT_GREETING = (b"\xff" + bytes(8) + b"\x7f\3\0NULL" + bytes(48)
+                      + b"\4\x1c\5READY\x0bSocket-Type\0\0\0\6DEALER")
 
 
 def port_of(address):
@@ -48,34 +48,34 @@ def bus_port(node, role):
     return port
 
 
-def connect(port, tls=False, narrow=False):
-    link = socket.socket()
-    link.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-    link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    link.settimeout(harness.PATIENCE)
+def connect(port, tls=False, small_buffer=False):
+    sock = socket.socket()
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    sock.settimeout(harness.TIMEOUT_S)
     # A small receive buffer makes the server's writes block early.
-    if narrow:
-        link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2048)
-        link.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 200)
-    link.bind((STRANGER, 0))
-    link.connect(("127.0.0.1", port))
-    return TLS.wrap_socket(link) if tls else link
+    if small_buffer:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2048)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 200)
+    sock.bind((UNTRUSTED_ADDRESS, 0))
+    sock.connect(("127.0.0.1", port))
+    return TLS.wrap_socket(sock) if tls else sock
 
 
-def is_ended(link, data=b""):
+def is_closed_by_server(sock, data=b""):
     """Sends `data` and reads until the server closes the connection."""
     with contextlib.suppress(ConnectionError, ssl.SSLError):
-        link.sendall(data)
-        while link.recv(1 << 16):
+        sock.sendall(data)
+        while sock.recv(1 << 16):
             pass
     return True
 
 
-def mutated(chance, data):
+def mutated(rng, data):
     data = bytearray(data)
-    for _ in range(chance.randrange(1, 5)):
-        at = chance.randrange(len(data) + 1)
-        data[at:at + chance.choice((0, 1, 1, 4))] = chance.randbytes(chance.choice((0, 1, 1, 4)))
+    for _ in range(rng.randrange(1, 5)):
+        at = rng.randrange(len(data) + 1)
+        data[at:at + rng.choice((0, 1, 1, 4))] = rng.randbytes(rng.choice((0, 1, 1, 4)))
     return bytes(data)
 
 
@@ -95,13 +95,13 @@ def recording(ports):
     try:
         tap = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(0x0800))
     except PermissionError as error:
-        raise unittest.SkipTest("recording needs root") from error
+        raise unittest.SkipTest("capturing packets requires root") from error
     tap.bind(("lo", 0x0800))
     tap.settimeout(0.05)
-    ended = threading.Event()
+    stopping = threading.Event()
 
     def record():
-        while not ended.is_set():
+        while not stopping.is_set():
             with contextlib.suppress(TimeoutError):
                 packet = tap.recv(1 << 17)
                 source, port = struct.unpack(">HH", packet[20:24])
@@ -114,16 +114,16 @@ def recording(ports):
     try:
         yield packets
     finally:
-        ended.set()
+        stopping.set()
         thread.join()
         tap.close()
 
 
-class Closed(unittest.TestCase):
+class SecuredClusterTest(unittest.TestCase):
     def start(self, count):
         self.keys = Keys()
         self.nodes = harness.make_cluster(self._testMethodName[5:25], count, "--total-shards",
-                                          str(SHARDS), *self.keys.closed)
+                                          str(SHARDS), *self.keys.secure_flags)
         for node in self.nodes:
             self.addCleanup(node.kill)
             node.flags = node.flags if count > 1 else node.flags[2:]
@@ -133,14 +133,14 @@ class Closed(unittest.TestCase):
         self.node = self.nodes[0]
 
     @contextlib.contextmanager
-    def served(self):
+    def client_load(self):
         """Runs a client that retries with idempotency keys, and checks that no call fails."""
         client = LeaderAwareClient([f"127.0.0.1:{node.rpc_port}" for node in self.nodes], SHARDS,
                                    self.keys.root_channel)
-        ended = threading.Event()
+        stopping = threading.Event()
 
         def write():
-            while not ended.wait(0.01):
+            while not stopping.wait(0.01):
                 client.put(b"key%d" % random.randrange(20), b"v", os.urandom(8).hex())
         threads = [threading.Thread(target=write) for _ in range(2)]
         for thread in threads:
@@ -150,13 +150,13 @@ class Closed(unittest.TestCase):
             calls = client.counts["calls"]
             harness.wait_for(lambda: client.counts["calls"] > calls + 4, "more calls")
         finally:
-            ended.set()
+            stopping.set()
             for thread in threads:
                 thread.join()
-        print(f"meanwhile {client.counts['calls']} calls, {client.counts['failed']} failed")
+        print(f"background load: {client.counts['calls']} calls, {client.counts['failed']} failed")
         self.assertEqual(client.counts["failed"], 0, client.counts)
 
-    def expect_untouched(self):
+    def expect_no_frames_processed(self):
         """Checks that no unauthenticated frame or packet has reached a role's message handlers."""
         page = self.node.http("gateway", "GET", "/metrics").body.decode()
         self.assertEqual(set(re.findall(
@@ -164,36 +164,37 @@ class Closed(unittest.TestCase):
             r"|gossip_frames_dropped|admin_frames_dropped)_total\S* (\d+)", page)), {"0"})
         self.assertIn(f"\nswim_cluster_size {len(self.nodes)}\n", page)
 
-    def expect_kept_out(self, *flags):
+    def expect_cannot_join(self, *flags):
         """Starts a node with the given flags and checks that it cannot join the cluster."""
-        before = refusals(self.node, "gossip", "gossip")
-        intruder = harness.Node(harness.make_directory("intruder"), "--total-shards", str(SHARDS),
+        before = rejections(self.node, "gossip", "gossip")
+        outsider = harness.Node(harness.make_directory("outsider"), "--total-shards", str(SHARDS),
                                 "--seed-nodes", f"127.0.0.1:{self.node.rpc_port}", *flags)
-        intruder.node_id = "intruder"
-        self.addCleanup(intruder.kill)
-        intruder.start(wait=False)
-        harness.wait_for(lambda: refusals(self.node, "gossip", "gossip") > before + 1, "refusals")
-        self.assertFalse(intruder.is_ready("shardhost"))
-        intruder.kill()
-        self.expect_untouched()
+        outsider.node_id = "outsider"
+        self.addCleanup(outsider.kill)
+        outsider.start(wait=False)
+        harness.wait_for(lambda: rejections(self.node, "gossip", "gossip") > before + 1,
+                         "the node to be rejected")
+        self.assertFalse(outsider.is_ready("shardhost"))
+        outsider.kill()
+        self.expect_no_frames_processed()
 
 
-class Inside(Closed):
+class PeerAuthentication(SecuredClusterTest):
     def test_secret_rotation_under_load(self):
         self.start(3)
-        former = Keys()
-        old, new = (keys.secret_file.read_text("utf-8") for keys in (self.keys, former))
-        former.secret_file.write_text(old, "utf-8")
-        with self.served():
+        old_keys = Keys()
+        old, new = (keys.secret_file.read_text("utf-8") for keys in (self.keys, old_keys))
+        old_keys.secret_file.write_text(old, "utf-8")
+        with self.client_load():
             for lines in (old + new, new + old, new):
                 self.keys.secret_file.write_text(lines, "utf-8")
                 for node in self.nodes:
                     self.assertEqual(node.stop(), 0)
                     node.start()
-        self.expect_kept_out(*former.secret)
-        self.expect_kept_out()
-        former.ca = self.keys.ca
-        self.assertIn("secret does not match", former.ctl(self.node, "user", "list").stderr)
+        self.expect_cannot_join(*old_keys.secret)
+        self.expect_cannot_join()
+        old_keys.ca = self.keys.ca
+        self.assertIn("secret does not match", old_keys.ctl(self.node, "user", "list").stderr)
         self.keys.user(self.node, "list")
 
     def record(self):
@@ -208,7 +209,7 @@ class Inside(Closed):
                         if parts[0][:1] == b"\xff" and b"MESSAGE" in b"".join(parts)]
             self.nodes[1].kill_role("gateway")
             harness.wait_for(lambda: connections() and sum(map(len, found(socket.IPPROTO_UDP))) > 9,
-                             "a recording")
+                             "enough captured packets")
         self.nodes[1].wait_ready()
         return [*itertools.chain(*found(socket.IPPROTO_UDP))], connections()[0]
 
@@ -216,107 +217,109 @@ class Inside(Closed):
         self.start(3)
         datagrams, connection = self.record()
         self.assertNotIn(b"n1\0", b"".join(datagrams))
-        chance = random.Random(FLOOD)
-        with self.served(), socket.socket(type=socket.SOCK_DGRAM) as udp:
+        rng = random.Random(FLOOD)
+        with self.client_load(), socket.socket(type=socket.SOCK_DGRAM) as udp:
             for datagram in datagrams:
                 udp.sendto(datagram, ("127.0.0.1", self.node.rpc_port))
-            harness.wait_for(lambda: refusals(self.node, "gossip", "gossip") >= len(datagrams) - 2,
+            harness.wait_for(lambda: rejections(self.node, "gossip",
+                                                "gossip") >= len(datagrams) - 2,
                              # A replayed hello receives a reply and is not counted as a rejection.
-                             "the recorded datagrams to be refused")
+                             "the recorded datagrams to be rejected")
             self.assertIn("replayed packet", [line["reason"] for line in audit(self.node)])
-            self.flood_gossip(chance, udp, datagrams)
+            self.flood_gossip(rng, udp, datagrams)
             for role in BUS_ROLES:
-                self.flood_bus(chance, role, connection)
+                self.flood_bus(rng, role, connection)
             token = self.keys.user(self.node, "add", "guest", "--read", "g", "--write", "g")
-            self.flood_grpc(chance, token.encode())
-            self.flood_http(chance, token.encode())
-        self.expect_untouched()
-        print(f"peak memory in MiB: {memory_mib(self.node)}; {len(self.node.log())} lines of log")
+            self.flood_grpc(rng, token.encode())
+            self.flood_http(rng, token.encode())
+        self.expect_no_frames_processed()
+        print(f"peak memory in MiB: {memory_mib(self.node)}; {len(self.node.log())} log lines")
         if not harness.SANITIZED:
             self.assertLess(max(memory_mib(self.node).values()), 256)
         self.assertEqual(self.node.stop(), 0)
 
-    def flood_gossip(self, chance, udp, datagrams):
-        before = refusals(self.node, "gossip", "gossip")
-        while (refused := refusals(self.node, "gossip", "gossip") - before) < FLOOD:
+    def flood_gossip(self, rng, udp, datagrams):
+        before = rejections(self.node, "gossip", "gossip")
+        while (rejected := rejections(self.node, "gossip", "gossip") - before) < FLOOD:
             for _ in range(1000):
-                udp.sendto(mutated(chance, chance.choice(datagrams)) if chance.random() < 0.7 else
-                           chance.randbytes(chance.randrange(1500)),
+                udp.sendto(mutated(rng, rng.choice(datagrams)) if rng.random() < 0.7 else
+                           rng.randbytes(rng.randrange(1500)),
                            ("127.0.0.1", self.node.rpc_port))
-        print(f"gossip: {refused} packets refused")
+        print(f"gossip: {rejected} packets rejected")
 
-    def flood_bus(self, chance, role, recorded):
+    def flood_bus(self, rng, role, recorded):
         """Floods the role's bus port with ten random frames per connection."""
         port = bus_port(self.node, role)
-        before = refusals(self.node, "bus", role)
-        for beginning in (recorded, CLEAR_GREETING + b"\0\1x", b"\1\0\2\0x" * 20):
-            with connect(port) as link:
-                self.assertTrue(is_ended(link, beginning))
-        harness.wait_for(lambda: refusals(self.node, "bus", role) == before + 3, "three refusals")
+        before = rejections(self.node, "bus", role)
+        for prefix in (recorded, PLAINTEXT_GREETING + b"\0\1x", b"\1\0\2\0x" * 20):
+            with connect(port) as sock:
+                self.assertTrue(is_closed_by_server(sock, prefix))
+        harness.wait_for(lambda: rejections(self.node, "bus", role) == before + 3,
+                         "three rejections")
         for _ in range(FLOOD // 10):
-            beginning = chance.choice((recorded[:64], recorded[:600], CLEAR_GREETING, b"\1\0"))
-            frames = b"".join(bytes([chance.choice((0, 1, 4)), size]) + chance.randbytes(size)
-                              for size in chance.randbytes(10))
-            with connect(port) as link, contextlib.suppress(ConnectionError):
-                link.sendall(mutated(chance, beginning + frames))
-                link.recv(1)
-        print(f"{role}: {refusals(self.node, 'bus', role) - before} connections refused")
+            prefix = rng.choice((recorded[:64], recorded[:600], PLAINTEXT_GREETING, b"\1\0"))
+            frames = b"".join(bytes([rng.choice((0, 1, 4)), size]) + rng.randbytes(size)
+                              for size in rng.randbytes(10))
+            with connect(port) as sock, contextlib.suppress(ConnectionError):
+                sock.sendall(mutated(rng, prefix + frames))
+                sock.recv(1)
+        print(f"{role}: {rejections(self.node, 'bus', role) - before} connections rejected")
 
-    def flood_grpc(self, chance, token):
+    def flood_grpc(self, rng, token):
         """Sends 99 well-framed calls on each connection, followed by one with mutated framing."""
         paths = (h2.PUT, "/norikv.v1.Kv/Get", "/norikv.v1.Kv/Delete", "/norikv.v1.Admin/AddUser",
                  "/norikv.v1.Admin/TransferShard", "/grpc.health.v1.Health/Check", "/none")
         for _ in range(FLOOD // 100):
-            tokens = (token, token, chance.randbytes(chance.randrange(99)).hex().encode())
-            calls = [h2.begin(stream, chance.choice(paths),
-                              authorization=b"Bearer " + chance.choice(tokens))
+            tokens = (token, token, rng.randbytes(rng.randrange(99)).hex().encode())
+            calls = [h2.open_stream(stream, rng.choice(paths),
+                                    authorization=b"Bearer " + rng.choice(tokens))
                      + h2.frame(h2.DATA, h2.END_STREAM, stream,
-                                h2.message(mutated(chance, b"\x0a\x02gg\x12\x01v\x22\x01i")))
+                                h2.message(mutated(rng, b"\x0a\x02gg\x12\x01v\x22\x01i")))
                      for stream in range(1, 200, 2)]
-            with connect(self.node.rpc_port, tls=True) as link, link.makefile("rb") as answers:
-                link.sendall(h2.PREFACE + h2.frame(h2.SETTINGS, 0, 0) + b"".join(calls[:-1]))
-                ended = 0
-                while ended < len(calls) - 1:
-                    head = answers.read(9)
-                    answers.read(int.from_bytes(head[:3], "big"))
-                    ended += head[3] == h2.HEADERS and head[4] & h2.END_STREAM
-                link.sendall(mutated(chance, calls[-1]))
+            with connect(self.node.rpc_port, tls=True) as sock, sock.makefile("rb") as responses:
+                sock.sendall(h2.PREFACE + h2.frame(h2.SETTINGS, 0, 0) + b"".join(calls[:-1]))
+                completed = 0
+                while completed < len(calls) - 1:
+                    head = responses.read(9)
+                    responses.read(int.from_bytes(head[:3], "big"))
+                    completed += head[3] == h2.HEADERS and head[4] & h2.END_STREAM
+                sock.sendall(mutated(rng, calls[-1]))
 
-    def flood_http(self, chance, token):
+    def flood_http(self, rng, token):
         """Sends 99 well-framed requests on each connection, followed by one with mutated
         framing."""
         def text(model):
-            return re.sub(rb"[^!-~]", b"%", mutated(chance, model))
+            return re.sub(rb"[^!-~]", b"%", mutated(rng, model))
         for _ in range(FLOOD // 100):
             requests = [b"%s /%s HTTP/1.1\r\nHost: x\r\nAuthorization: %s %s\r\n"
                         b"If-Match: %s\r\n\r\n"
-                        % (chance.choice((b"GET", b"PUT", b"DELETE", b"POST")),
-                           text(b"kv/g%41?ttl_ms=1"), chance.choice((b"Bearer", b"Basic")),
-                           chance.choice((token, text(token))), text(b'"1.2"')) for _ in range(100)]
-            with connect(port_of(self.node.http_address()), tls=True) as link, \
-                    link.makefile("rb") as answers:
-                link.sendall(b"".join(requests[:-1]))
+                        % (rng.choice((b"GET", b"PUT", b"DELETE", b"POST")),
+                           text(b"kv/g%41?ttl_ms=1"), rng.choice((b"Bearer", b"Basic")),
+                           rng.choice((token, text(token))), text(b'"1.2"')) for _ in range(100)]
+            with connect(port_of(self.node.http_address()), tls=True) as sock, \
+                    sock.makefile("rb") as responses:
+                sock.sendall(b"".join(requests[:-1]))
                 for _ in requests[:-1]:
-                    head = b"".join(iter(answers.readline, b"\r\n"))
-                    answers.read(int(re.search(rb"Content-Length: (\d+)", head)[1]))
-                link.sendall(mutated(chance, requests[-1]))
+                    head = b"".join(iter(responses.readline, b"\r\n"))
+                    responses.read(int(re.search(rb"Content-Length: (\d+)", head)[1]))
+                sock.sendall(mutated(rng, requests[-1]))
 
 
-class Greed(Closed):
+class ResourceLimits(SecuredClusterTest):
     def setUp(self):
         self.start(1)
-        _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
     def open(self, port, tls=False):
         return self.enterContext(connect(port, tls))
 
-    def expect_told(self, reason):
+    def expect_audit_event(self, reason):
         harness.wait_for(lambda: [line for line in audit(self.node) if reason in line["reason"]
-                                  and line["address"].startswith(STRANGER)], reason)
+                                  and line["address"].startswith(UNTRUSTED_ADDRESS)], reason)
 
     def test_gateway_limits_frames_that_grpc_does_not(self):
-        beginning = h2.PREFACE + h2.frame(h2.SETTINGS, 0, 0)
+        prefix = h2.PREFACE + h2.frame(h2.SETTINGS, 0, 0)
         endless = h2.frame(h2.HEADERS, 0, 1, b"\0\1x\x7f\x81\xff\xff\x7f") \
             + h2.frame(h2.CONTINUATION, 0, 1, b"a") * 100000
         resets = h2.frame(h2.RST_STREAM, 0, 1, h2.CANCEL) * 200000
@@ -325,60 +328,61 @@ class Greed(Closed):
         for self.node, tls in ((self.node, True), (plain, False)):
             for frames, reason in ((endless, "exceeds the size or frame limit"),
                                    (resets, "without request data"),
-                                   (h2.begin(0x7FFFFFFE, h2.PUT), "an even stream ID")):
-                self.assertTrue(is_ended(self.open(self.node.rpc_port, tls), beginning + frames))
-                self.expect_told(reason)
+                                   (h2.open_stream(0x7FFFFFFE, h2.PUT), "an even stream ID")):
+                self.assertTrue(is_closed_by_server(self.open(self.node.rpc_port, tls), prefix +
+                                                    frames))
+                self.expect_audit_event(reason)
 
     def test_connections_are_limited_per_host(self):
-        with self.served():
+        with self.client_load():
             for _ in range(1100):
                 self.open(self.node.rpc_port)
-            self.expect_told("connections without a call")
+            self.expect_audit_event("connections without a call")
             first = self.open(bus_port(self.node, "shardhost"))
             for _ in range(40):
                 self.open(first.getpeername()[1]).sendall(b"\xff")
-            self.expect_told("too many handshakes")
+            self.expect_audit_event("too many handshakes")
             self.node.kill_role("admin")
             # This succeeds only if the restarted admin process can connect to the shardhost.
             self.keys.user(self.node, "list")
             with socket.create_connection(self.node.http_address().split(":")) as own:
                 for _ in range(1100):
                     self.open(port_of(self.node.http_address()))
-                with TLS.wrap_socket(own) as link:
-                    link.sendall(b"GET /readyz HTTP/1.0\r\n\r\n")
-                    self.assertIn(b" 200 ", link.recv(100))
+                with TLS.wrap_socket(own) as sock:
+                    sock.sendall(b"GET /readyz HTTP/1.0\r\n\r\n")
+                    self.assertIn(b" 200 ", sock.recv(100))
 
-    def begin(self, narrow=False):
+    def connect_http2(self, small_buffer=False):
         """Returns a connection that has acknowledged the server's settings and stopped reading."""
-        link = self.enterContext(connect(self.node.rpc_port, True, narrow))
-        link.sendall(h2.PREFACE + h2.frame(h2.SETTINGS, 0, 0, struct.pack(
+        sock = self.enterContext(connect(self.node.rpc_port, True, small_buffer))
+        sock.sendall(h2.PREFACE + h2.frame(h2.SETTINGS, 0, 0, struct.pack(
             ">HI", h2.INITIAL_WINDOW_SIZE, 0)))
-        link.recv(1000)
-        link.sendall(h2.frame(h2.SETTINGS, h2.ACK, 0))
-        return link
+        sock.recv(1000)
+        sock.sendall(h2.frame(h2.SETTINGS, h2.ACK, 0))
+        return sock
 
     @staticmethod
-    def send(link, pieces):
+    def send(sock, chunks):
         """Sends each (frames, DATA length) pair once the connection's flow control window
         allows."""
         window = 65535
-        with link.makefile("rb") as answers:
-            for piece, data_bytes in pieces:
-                while window < data_bytes and (head := answers.read(9)):
-                    body = answers.read(int.from_bytes(head[:3], "big"))
+        with sock.makefile("rb") as responses:
+            for chunk, data_bytes in chunks:
+                while window < data_bytes and (head := responses.read(9)):
+                    body = responses.read(int.from_bytes(head[:3], "big"))
                     if head[3] == h2.WINDOW_UPDATE and head[5:] == bytes(4):
                         window += int.from_bytes(body, "big")
-                link.sendall(piece)
+                sock.sendall(chunk)
                 window -= data_bytes
 
-    def expect_bounded(self, connections, pieces, reason="exceed the memory limit"):
-        before = refusals(self.node, "limit")
-        with contextlib.ExitStack() as links, self.served():
-            for _ in range(connections):
+    def expect_bounded(self, connection_count, chunks, reason="exceed the memory limit"):
+        before = rejections(self.node, "limit")
+        with contextlib.ExitStack() as connections, self.client_load():
+            for _ in range(connection_count):
                 with contextlib.suppress(ConnectionError, ssl.SSLError):
-                    self.send(links.enter_context(self.begin()), pieces)
-            harness.wait_for(lambda: refusals(self.node, "limit") > before, "a refusal")
-            self.expect_told(reason)
+                    self.send(connections.enter_context(self.connect_http2()), chunks)
+            harness.wait_for(lambda: rejections(self.node, "limit") > before, "a rejection")
+            self.expect_audit_event(reason)
             with self.keys.channel(self.node.rpc_address) as channel:
                 watch = channel.unary_stream(h2.HEALTH_WATCH)(b"", timeout=60)
                 self.assertEqual(next(watch), b"\x08\1")
@@ -387,42 +391,45 @@ class Greed(Closed):
             self.assertLess(memory_mib(self.node)["gateway"], 640)
 
     def test_incomplete_calls_use_bounded_memory(self):
-        piece = h2.message(b"x" * 16000, length=1 << 20)
+        chunk = h2.message(b"x" * 16000, length=1 << 20)
         check = "/grpc.health.v1.Health/Check"
-        self.expect_bounded(12, [(h2.begin(stream, check) + h2.frame(h2.DATA, 0, stream, piece) * 4,
-                                  4 * len(piece)) for stream in range(1, 2000, 2)])
-        self.expect_bounded(60, [(h2.many(1000, lambda stream: h2.begin(stream, h2.WATCH)), 0)])
+        self.expect_bounded(12, [(h2.open_stream(stream, check) +
+                                  h2.frame(h2.DATA, 0, stream, chunk) * 4,
+                                  4 * len(chunk)) for stream in range(1, 2000, 2)])
+        headers_only = h2.for_streams(1000, lambda stream: h2.open_stream(stream, h2.WATCH))
+        self.expect_bounded(60, [(headers_only, 0)])
 
     def test_unauthenticated_streams_are_limited(self):
-        watches = h2.many(1000, lambda stream: h2.call(stream, h2.HEALTH_WATCH, h2.message(b"")))
+        watches = h2.for_streams(1000,
+                                 lambda stream: h2.call(stream, h2.HEALTH_WATCH, h2.message(b"")))
         self.expect_bounded(3, [(watches, 5000)], "health and reflection streams")
 
     def test_a_client_that_reads_nothing_and_resets_its_calls(self):
         """While the responses are blocked, gRPC runs handshakes on multiple threads."""
-        link = self.begin(narrow=True)
+        sock = self.connect_http2(small_buffer=True)
         streams = itertools.count(1, 2)
 
         def call_and_reset():
             batch = [*itertools.islice(streams, 400)]
-            link.sendall(b"".join(h2.call(stream, h2.PUT, h2.message(h2.GOOD_PUT))
+            sock.sendall(b"".join(h2.call(stream, h2.PUT, h2.message(h2.VALID_PUT))
                                   for stream in batch))
             # Send 8,000 resets per second, which is half of FRAMES_IDLE_MAX.
             time.sleep(0.05)
-            link.sendall(b"".join(h2.frame(h2.RST_STREAM, 0, each, h2.CANCEL) for each in batch))
+            sock.sendall(b"".join(h2.frame(h2.RST_STREAM, 0, each, h2.CANCEL) for each in batch))
 
-        def is_answered(_):
-            with connect(self.node.rpc_port, tls=True) as honest:
-                honest.sendall(h2.PREFACE + h2.frame(h2.SETTINGS, 0, 0)
-                               + h2.frame(h2.PING, 0, 0, b"12345678"))
-                return any(b"12345678" in data for data in iter(lambda: honest.recv(999), b""))
+        def responds_to_ping(_):
+            with connect(self.node.rpc_port, tls=True) as other:
+                other.sendall(h2.PREFACE + h2.frame(h2.SETTINGS, 0, 0)
+                              + h2.frame(h2.PING, 0, 0, b"12345678"))
+                return any(b"12345678" in data for data in iter(lambda: other.recv(999), b""))
         for _ in range(10):
             call_and_reset()
         with concurrent.futures.ThreadPoolExecutor(40) as pool:
-            self.assertTrue(all(pool.map(is_answered, range(400))))
+            self.assertTrue(all(pool.map(responds_to_ping, range(400))))
         with self.assertRaises((ConnectionError, ssl.SSLError)):
             for _ in range(150):
                 call_and_reset()
-        self.expect_told("exceed the memory limit")
+        self.expect_audit_event("exceed the memory limit")
 
     def test_partial_handshake_uses_no_cpu(self):
         def seconds():
@@ -437,11 +444,12 @@ class Greed(Closed):
     def test_limits_apply_before_settings_are_acknowledged(self):
         bomb = h2.headers(h2.PUT) + b"\x40\1x\1y" + b"\xbe" * 16000
         for make in (lambda stream: h2.frame(h2.HEADERS, h2.END_HEADERS, stream, bomb),
-                     lambda stream: h2.begin(stream, h2.WATCH)):
-            self.assertTrue(is_ended(self.open(self.node.rpc_port, tls=True), h2.PREFACE
-                                     + h2.frame(h2.SETTINGS, 0, 0) + h2.many(5000, make)))
-        self.expect_told("exceeded the limits")
-        self.assertEqual(refusals(self.node, "limit"), 2)
+                     lambda stream: h2.open_stream(stream, h2.WATCH)):
+            self.assertTrue(is_closed_by_server(self.open(self.node.rpc_port, tls=True), h2.PREFACE
+                                                + h2.frame(h2.SETTINGS, 0, 0) +
+                                                h2.for_streams(5000, make)))
+        self.expect_audit_event("exceeded the limits")
+        self.assertEqual(rejections(self.node, "limit"), 2)
 
     def test_reserved_grpc_headers_do_not_crash_the_gateway(self):
         """The first of these headers aborts gRPC 1.51 if a metadata processor is installed."""
@@ -452,13 +460,14 @@ class Greed(Closed):
                      "grpc-accept-encoding", "grpc-server-stats-bin", "endpoint-load-metrics-bin"):
             for path in (h2.PUT, h2.WATCH, "/grpc.health.v1.Health/Check"):
                 block = h2.headers(path) + h2.literal(name.encode(), b"x")
-                with self.begin() as link, contextlib.suppress(ConnectionError, ssl.SSLError):
-                    link.sendall(h2.frame(h2.HEADERS, h2.END_HEADERS, 1, block)
+                with self.connect_http2() as sock, contextlib.suppress(ConnectionError,
+                                                                       ssl.SSLError):
+                    sock.sendall(h2.frame(h2.HEADERS, h2.END_HEADERS, 1, block)
                                  + h2.frame(h2.DATA, h2.END_STREAM, 1, h2.message(b""))
                                  + h2.frame(h2.PING, 0, 0, b"12345678"))
-                    while (data := link.recv(1000)) and b"12345678" not in data:
+                    while (data := sock.recv(1000)) and b"12345678" not in data:
                         pass
-        with self.served():
+        with self.client_load():
             self.assertEqual(self.node.pid("gateway"), pid)
 
 

@@ -34,20 +34,20 @@ def metric(node, name):
                          re.MULTILINE).group(1))
 
 
-class CatchingUp(unittest.TestCase):
+class SnapshotCatchUp(unittest.TestCase):
     def setUp(self):
         self.nodes = harness.make_cluster(self._testMethodName, 3, *FLAGS)
         # The last acknowledged value of each key.
         self.values = {}
         self.written = 0
         self.stopping = threading.Event()
-        self.addCleanup(self.end)
+        self.addCleanup(self.kill_all)
         for node in self.nodes:
             node.start(wait=False)
         for node in self.nodes:
             node.wait_ready()
 
-    def end(self):
+    def kill_all(self):
         self.stopping.set()
         for node in self.nodes:
             node.kill()
@@ -55,18 +55,18 @@ class CatchingUp(unittest.TestCase):
     def put(self, key):
         value = random.randbytes(VALUE_BYTES)
         headers = {"Idempotency-Key": f"{key}-{self.written}"}
-        def taken():
+        def try_put():
             with contextlib.suppress(OSError):
-                answer = self.nodes[0].http("gateway", "PUT", f"/kv/{key}", value, headers)
-                return answer.status == 200
+                response = self.nodes[0].http("gateway", "PUT", f"/kv/{key}", value, headers)
+                return response.status == 200
             return False
-        harness.wait_for(taken, f"{key} to be written")
+        harness.wait_for(try_put, f"{key} to be written")
         self.values.pop(key, None)
         # Reinserting the key keeps the dictionary in write order.
         self.values[key] = value
         self.written += 1
 
-    def has(self, node, key):
+    def has_value(self, node, key):
         path = f"/kv/{key}?consistency=stale_ok"
         return node.http("gateway", "GET", path).body == self.values[key]
 
@@ -74,7 +74,7 @@ class CatchingUp(unittest.TestCase):
         while not self.stopping.is_set():
             self.put(f"busy{self.written % BUSY_KEYS}")
 
-    def pulls(self, node):
+    def snapshot_fetches(self, node):
         return sum("pulls a checkpoint" in line["message"] for line in node.log())
 
     def has_caught_up(self, node):
@@ -84,39 +84,40 @@ class CatchingUp(unittest.TestCase):
         return False
 
     def test_offline_node_catches_up_from_snapshots(self):
-        away = self.nodes[2]
-        away.kill()
+        offline = self.nodes[2]
+        offline.kill()
         for i in range(AWAY_BYTES // VALUE_BYTES):
             self.put(f"key{i}")
         writer = threading.Thread(target=self.write)
         writer.start()
-        began, before = time.monotonic(), self.written
-        away.start(wait=False)
+        started, before = time.monotonic(), self.written
+        offline.start(wait=False)
         for _ in range(KILLS):
-            pulls = self.pulls(away)
-            harness.wait_for(lambda n=pulls: self.pulls(away) > n or self.has_caught_up(away),
-                             "a pull to begin")
+            snapshot_fetches = self.snapshot_fetches(offline)
+            harness.wait_for(lambda n=snapshot_fetches: self.snapshot_fetches(offline) > n or
+                             self.has_caught_up(offline),
+                             "a snapshot fetch to begin")
             time.sleep(random.uniform(0, 0.3))
-            away.kill()
-            away.start(wait=False)
-        harness.wait_for(lambda: self.has_caught_up(away), "the node to catch up under load")
-        seconds = time.monotonic() - began
-        print(f"{seconds:.1f} s and {KILLS} kills until it had caught up; meanwhile "
+            offline.kill()
+            offline.start(wait=False)
+        harness.wait_for(lambda: self.has_caught_up(offline), "the node to catch up under load")
+        seconds = time.monotonic() - started
+        print(f"caught up after {seconds:.1f} s and {KILLS} kills, under "
               f"{(self.written - before) / seconds:.0f} puts/s of {VALUE_BYTES} bytes; "
-              f"{self.pulls(away)} pulls, the last ones of "
-              f"{metric(away, 'shardhost_snapshot_received_bytes_total') / 1e6:.0f} MB")
+              f"{self.snapshot_fetches(offline)} snapshot fetches; the last process received "
+              f"{metric(offline, 'shardhost_snapshot_received_bytes_total') / 1e6:.0f} MB")
         self.stopping.set()
         writer.join()
         # The shardhost may have caught up before the gateway has started.
-        away.wait_ready()
+        offline.wait_ready()
         # The node cannot commit without its peers, so it must learn that the last write is
         # committed before they are killed.
         last = next(reversed(self.values))
-        harness.wait_for(lambda: self.has(away, last), "the last entry")
+        harness.wait_for(lambda: self.has_value(offline, last), "the last entry")
         for other in self.nodes[:2]:
             other.kill()
         for key in self.values:
-            harness.wait_for(lambda k=key: self.has(away, k), f"{key} to be there")
+            harness.wait_for(lambda k=key: self.has_value(offline, k), f"{key} to be replicated")
 
 
 if __name__ == "__main__":

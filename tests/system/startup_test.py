@@ -26,7 +26,7 @@ def start_flags(data_dir):
             "--data-dir", str(data_dir))
 
 
-class NodeCase(unittest.TestCase):
+class StartupTest(unittest.TestCase):
     def setUp(self):
         self.directory = harness.make_directory(self.id().rsplit(".", 1)[-1])
 
@@ -43,20 +43,21 @@ class NodeCase(unittest.TestCase):
 
     @staticmethod
     def put_and_get(address):
-        with clients.channel(address) as link:
-            client = clients.StubClient(link)
+        with clients.channel(address) as channel:
+            client = clients.StubClient(channel)
             client.put(key=b"a", value=b"1")
             assert client.get(key=b"a").value == b"1"
 
 
-class OneProcessPerData(NodeCase):
+class DataDirectoryLock(StartupTest):
     """A second process must not be able to use a data directory, even if run/ was deleted or the
     directory is reached through a different path."""
 
-    def expect_refused(self, data_dir, *words, name="server", wrapper=()):
+    def expect_rejected(self, data_dir, *words, name="server", wrapper=()):
         run = subprocess.run(
-            harness.dying_with_us(*wrapper, harness.program(name), *start_flags(data_dir)),
-            capture_output=True, text=True, timeout=harness.PATIENCE, check=False,
+            harness.with_parent_death_signal(*wrapper, harness.program(name),
+                                             *start_flags(data_dir)),
+            capture_output=True, text=True, timeout=harness.TIMEOUT_S, check=False,
             stdin=subprocess.DEVNULL)
         self.assertEqual(run.returncode, EXIT_CONFIG, run.stderr)
         for word in ("is in use", *words):
@@ -66,21 +67,21 @@ class OneProcessPerData(NodeCase):
         node = self.node().start()
         address = node.rpc_address
         self.clear_run(node)
-        self.expect_refused(node.data_dir)
+        self.expect_rejected(node.data_dir)
         for role, directory in (("shardhost", "raft"), ("gossip", "meta/gossip"),
                                 ("admin", "meta/admin"), ("gateway", "meta/gateway")):
             with self.subTest(role):
-                self.expect_refused(node.data_dir, directory, name=role)
+                self.expect_rejected(node.data_dir, directory, name=role)
         self.put_and_get(address)
 
     def test_rejects_a_second_process_with_a_separate_run_directory(self):
         """Simulates two containers that share a volume but mount separate tmpfs file systems at
         data_dir/run."""
         node = self.node().start()
-        own_run = (*harness.with_own_mounts(), "sh", "-c",
+        own_run = (*harness.mount_namespace(), "sh", "-c",
                    f'mount -t tmpfs run "{node.data_dir}/run" && exec "$@"', "sh")
-        self.expect_refused(node.data_dir, wrapper=own_run)
-        self.expect_refused(node.data_dir, "raft", name="shardhost", wrapper=own_run)
+        self.expect_rejected(node.data_dir, wrapper=own_run)
+        self.expect_rejected(node.data_dir, "raft", name="shardhost", wrapper=own_run)
         self.put_and_get(node.rpc_address)
 
     def test_rejects_a_second_process_through_symlinks_and_bind_mounts(self):
@@ -89,18 +90,18 @@ class OneProcessPerData(NodeCase):
         other.mkdir()
         for part in ("raft", "lsm", "meta"):
             (other / part).symlink_to(node.data_dir / part)
-        self.expect_refused(other)
+        self.expect_rejected(other)
         bound = self.directory / "bound"
         (bound / "raft").mkdir(parents=True)
-        self.expect_refused(bound, "raft", name="shardhost", wrapper=(
-            *harness.with_own_mounts(), "sh", "-c",
+        self.expect_rejected(bound, "raft", name="shardhost", wrapper=(
+            *harness.mount_namespace(), "sh", "-c",
             f'mount --bind "{node.data_dir}/raft" "{bound}/raft" && exec "$@"', "sh"))
         self.put_and_get(node.rpc_address)
 
         self.put_and_get(node.rpc_address)
 
 
-class RunCleared(NodeCase):
+class RunDirectoryDeleted(StartupTest):
     """Simulates a temporary file cleaner that deletes data_dir/run while the node is running.
     Processes that start later must still be able to find the other processes."""
 
@@ -120,18 +121,18 @@ class RunCleared(NodeCase):
         files = ["server.json", *(f"{role}.json" for role in harness.ROLES),
                  "gossip.bus", "gossip.bus.out", "shardhost.bus"]
         pids = node.processes()
-        with clients.channel(node.rpc_address) as link:
-            client = clients.StubClient(link)
+        with clients.channel(node.rpc_address) as channel:
+            client = clients.StubClient(channel)
             self.clear_run(node)
             client.put(key=b"a", value=b"1")
             harness.wait_for(lambda: all((node.data_dir / "run" / name).exists() for name in files),
-                             "run/ to be whole again")
+                             "run/ to be recreated")
             assert client.get(key=b"a").value == b"1"
         self.assertEqual(node.processes(), pids)
         self.assertEqual(node.stop(), 0)
 
 
-class Inherited(NodeCase):
+class InheritedState(StartupTest):
     def test_ignored_signals_stay_ignored(self):
         """An ignored SIGHUP must stay ignored to support nohup. SIGCHLD is the exception, because
         the server needs it to detect that a child has exited."""
@@ -190,9 +191,9 @@ class Inherited(NodeCase):
                 warnings = [line["message"] for line in node.log() if "otlp" in line["message"]]
                 self.assertEqual(len(warnings), 1, warnings)
                 self.assertEqual(node.stop(), 0)
-                founded = [line for line in node.log()
-                           if line["message"].startswith("founded a new cluster")]
-                self.assertEqual(len(founded), 1)
+                bootstrap_events = [line for line in node.log()
+                                    if line["message"].startswith("founded a new cluster")]
+                self.assertEqual(len(bootstrap_events), 1)
                 node.log_path.write_text(node.log_path.read_text("utf-8").replace("otlp", "OTLP"),
                                          encoding="utf-8")
 
@@ -215,7 +216,7 @@ def children_of(process):
         return {}
 
 
-class Capabilities(NodeCase):
+class Capabilities(StartupTest):
     """The kernel clears PR_SET_PDEATHSIG when it executes a binary that has a file capability, such
     as the capability to bind ports below 1024."""
 
@@ -243,7 +244,7 @@ class Capabilities(NodeCase):
         self.assertEqual(node.stop(), 0)
 
 
-class WithoutAnHttpAddress(NodeCase):
+class WithoutAnHttpAddress(StartupTest):
     """The test helpers of client libraries start several nodes at once from configuration files
     that do not set http_addr."""
 
@@ -265,7 +266,7 @@ telemetry: {{prometheus: {{enabled: false}}, otlp: {{enabled: false}}}}
         node.command = lambda: [harness.program("server"), str(file)]
         node.wrapper = wrapper
         node.start(wait=False)
-        harness.wait_for(node.is_announced, f"{name}; {node.log_path}")
+        harness.wait_for(node.has_run_file, f"{name}; {node.log_path}")
         return node
 
     def test_several_local_nodes_run_side_by_side(self):
@@ -279,23 +280,23 @@ telemetry: {{prometheus: {{enabled: false}}, otlp: {{enabled: false}}}}
         self.assertEqual(first.stop(), 0)
 
 
-class OrderedStop(NodeCase):
+class GracefulShutdown(StartupTest):
     def test_calls_during_shutdown_fail_with_a_retryable_status(self):
         """No call may fail with CANCELLED or remain without a response."""
         node = self.node(keep_ports=True)
         codes = collections.Counter()
-        ended = threading.Event()
+        stopping = threading.Event()
 
         def call(number):
-            with clients.channel(f"127.0.0.1:{node.rpc_port}") as link:
-                client = clients.StubClient(link)
-                while not ended.is_set():
+            with clients.channel(f"127.0.0.1:{node.rpc_port}") as channel:
+                client = clients.StubClient(channel)
+                while not stopping.is_set():
                     try:
                         client.put(key=b"%d" % number, value=b"1")
                         codes[grpc.StatusCode.OK] += 1
                     except grpc.RpcError as error:
                         codes[error.code()] += 1
-                        ended.wait(0.01)
+                        stopping.wait(0.01)
 
         node.start()
         with concurrent.futures.ThreadPoolExecutor() as pool:
@@ -305,7 +306,7 @@ class OrderedStop(NodeCase):
                 harness.wait_for(lambda seen=before: codes[grpc.StatusCode.OK] > seen + 400, "puts")
                 self.assertEqual(node.stop(), 0)
                 node.start()
-            ended.set()
+            stopping.set()
             for caller in callers:
                 caller.result()
         self.assertEqual(set(codes), {grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE}, codes)
@@ -313,7 +314,7 @@ class OrderedStop(NodeCase):
 
 PROBE = """
 import socket, sys
-def answers(host, port, request, expected):
+def responds(host, port, request, expected):
     try:
         with socket.create_connection((host, port), 10) as link:
             link.sendall(request)
@@ -322,15 +323,15 @@ def answers(host, port, request, expected):
     except OSError:
         return False
 for host in sys.argv[1:]:
-    http = answers(host, 8080, b"GET /healthz HTTP/1.0\\r\\n\\r\\n", lambda got: b" 200 " in got)
-    settings = bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])  # a frame of HTTP/2, which is answered by one
-    grpc = answers(host, 7447, b"PRI * HTTP/2.0\\r\\n\\r\\nSM\\r\\n\\r\\n" + settings,
-                   lambda got: len(got) >= 9 and got[3] == 4)
+    http = responds(host, 8080, b"GET /healthz HTTP/1.0\\r\\n\\r\\n", lambda got: b" 200 " in got)
+    settings = bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])  # An empty HTTP/2 SETTINGS frame.
+    grpc = responds(host, 7447, b"PRI * HTTP/2.0\\r\\n\\r\\nSM\\r\\n\\r\\n" + settings,
+                    lambda got: len(got) >= 9 and got[3] == 4)
     print(host, "http" if http else "-", "grpc" if grpc else "-")
 """
 
 
-class Families(NodeCase):
+class AddressFamilies(StartupTest):
     """Checks that gRPC and HTTP interpret a listen address in the same way. The node runs in a
     network namespace with the addresses 10.7.7.7 and fd00::7, and the host name `both` resolves to
     both addresses."""
@@ -342,18 +343,18 @@ class Families(NodeCase):
     IPV6 = 'ip -6 addr add fd00::7/128 dev lo nodad; '
     NO_IPV6 = ('mount -t proc proc /proc; echo 1 >/proc/sys/net/ipv6/conf/all/disable_ipv6; ')
 
-    def reached(self, host, setup, *clients_hosts):
-        """Starts a node that listens on `host`. Returns one line for each of `clients_hosts` that
+    def probe(self, host, setup, *client_hosts):
+        """Starts a node that listens on `host`. Returns one line for each of `client_hosts` that
         lists the protocols reachable at that address."""
         node = self.node()
         node.address_flags = lambda: (("--rpc-addr", f"{host}:7447", "--http-addr", f"{host}:8080")
                                       if host else ())
-        node.wrapper = (*harness.with_own_mounts(), "--net", "sh", "-ec",
+        node.wrapper = (*harness.mount_namespace(), "--net", "sh", "-ec",
                         self.SETUP + setup + 'exec "$@"', str(self.directory / "etc"))
         node.start(wait=False)
-        harness.wait_for(node.is_announced, f"the node; {node.log_path}")
+        harness.wait_for(node.has_run_file, f"the node; {node.log_path}")
         run = subprocess.run(["nsenter", "--net", f"--target={node.process.pid}", sys.executable,
-                              "-c", PROBE, *clients_hosts], capture_output=True, text=True,
+                              "-c", PROBE, *client_hosts], capture_output=True, text=True,
                              check=True)
         self.assertEqual(node.stop(), 0)
         return run.stdout.splitlines()
@@ -362,19 +363,19 @@ class Families(NodeCase):
         everywhere = ("127.0.0.1", "10.7.7.7", "::1", "fd00::7")
         for host in ("", "0.0.0.0", "[::]"):
             with self.subTest(host):
-                self.assertEqual(self.reached(host, self.IPV6, *everywhere),
+                self.assertEqual(self.probe(host, self.IPV6, *everywhere),
                                  [f"{address} http grpc" for address in everywhere])
 
     def test_listens_only_on_the_given_address_or_host_name(self):
-        self.assertEqual(self.reached("[fd00::7]", self.IPV6, "fd00::7", "::1", "10.7.7.7"),
+        self.assertEqual(self.probe("[fd00::7]", self.IPV6, "fd00::7", "::1", "10.7.7.7"),
                          ["fd00::7 http grpc", "::1 - -", "10.7.7.7 - -"])
-        self.assertEqual(self.reached("both", self.IPV6, "fd00::7", "10.7.7.7", "::1", "127.0.0.1"),
+        self.assertEqual(self.probe("both", self.IPV6, "fd00::7", "10.7.7.7", "::1", "127.0.0.1"),
                          ["fd00::7 http grpc", "10.7.7.7 http grpc", "::1 - -", "127.0.0.1 - -"])
 
     def test_without_ipv6(self):
         for host in ("", "[::]", "localhost"):
             with self.subTest(host):
-                self.assertEqual(self.reached(host, self.NO_IPV6, "127.0.0.1"),
+                self.assertEqual(self.probe(host, self.NO_IPV6, "127.0.0.1"),
                                  ["127.0.0.1 http grpc"])
 
 

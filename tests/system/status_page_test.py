@@ -6,11 +6,10 @@ default, the time until the page shows the failure is printed but not asserted.
 
 import os
 import shutil
-import sys
 import time
 import unittest
 
-from leader_aware_test import NodeAnywhere
+from leader_aware_test import WildcardNode
 from support import harness, members
 from support.keys import Keys as Secrets
 
@@ -29,8 +28,7 @@ OFFLINE = ("--disable-background-networking", "--disable-component-update", "--d
 
 def setUpModule():
     if webdriver is None or not shutil.which("chromium") or not shutil.which("chromedriver"):
-        print("no browser here: deploy/install-deps browser installs one", file=sys.stderr)
-        raise unittest.SkipTest("no browser")
+        raise unittest.SkipTest("requires Chromium and Selenium; run deploy/install-deps browser")
 
 
 class Page(members.Cluster):
@@ -52,10 +50,10 @@ class Page(members.Cluster):
     def text(self, name):
         return self.browser.find_element("id", name).text
 
-    def shows(self, name, words):
+    def wait_for_text(self, name, words):
         harness.wait_for(lambda: words in self.text(name), f"#{name} to contain {words}")
 
-    def picture(self, name):
+    def screenshot(self, name):
         if PICTURES:
             self.browser.save_screenshot(f"{PICTURES}/{name}.png")
 
@@ -64,37 +62,37 @@ class Page(members.Cluster):
         return self.text("rate") not in ("–", "0.0")
 
     def expect_narrow_and_dark(self):
-        color = "return getComputedStyle(document.body).backgroundColor"
-        light = self.browser.execute_script(color)
+        color_script = "return getComputedStyle(document.body).backgroundColor"
+        light = self.browser.execute_script(color_script)
         self.browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {
             "features": [{"name": "prefers-color-scheme", "value": "dark"}]})
         self.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", {
             "width": 360, "height": 1100, "deviceScaleFactor": 1, "mobile": True})
-        self.assertNotEqual(self.browser.execute_script(color), light)
+        self.assertNotEqual(self.browser.execute_script(color_script), light)
         self.assertEqual(self.browser.execute_script("return document.body.scrollWidth"), 360)
 
     def test_shows_node_failure_and_recovery(self):
         self.assertLess(len(self.nodes[0].http("gateway", "GET", "/").body), 100 << 10)
         harness.wait_for(lambda: self.text("state") == "healthy", "a healthy cluster")
-        harness.wait_for(self.counts_requests, "a rate of requests")
+        harness.wait_for(self.counts_requests, "a request rate")
         self.browser.find_element("id", "map").send_keys(Keys.ARROW_RIGHT, Keys.ARROW_RIGHT)
-        self.shows("shard", "Shard 1: healthy, led by n")
-        self.picture("before")
+        self.wait_for_text("shard", "Shard 1: healthy, led by n")
+        self.screenshot("before")
 
         killed = time.monotonic()
         self.nodes[2].kill()
-        harness.wait_for(lambda: self.text("state") != "healthy", "another state")
+        harness.wait_for(lambda: self.text("state") != "healthy", "the state to change")
         noticed = time.monotonic()
-        self.shows("problems", "n2")
+        self.wait_for_text("problems", "n2")
         print(f"the state changed after {noticed - killed:.1f} s, "
               f"the node was named after {time.monotonic() - killed:.1f} s")
         # Check the timing only in manual runs, which use an otherwise idle machine.
         if PICTURES:
             self.assertLess(time.monotonic() - killed, 2)
-        self.shows("problems", "n2 is down")
-        self.picture("after")
+        self.wait_for_text("problems", "n2 is down")
+        self.screenshot("after")
         self.expect_narrow_and_dark()
-        self.picture("narrow")
+        self.screenshot("narrow")
 
         self.nodes[2].start()
         harness.wait_for(lambda: self.text("state") == "healthy", "a healthy cluster again")
@@ -102,16 +100,16 @@ class Page(members.Cluster):
 
     def test_shows_insecure_listeners_and_accepts_a_token_as_the_password(self):
         keys = Secrets()
-        node = NodeAnywhere(harness.make_directory("open"), *keys.secret, keep_ports=True).start()
+        node = WildcardNode(harness.make_directory("open"), *keys.secret, keep_ports=True).start()
         self.addCleanup(node.kill)
         token = keys.user(node, "add", "watcher")
         self.browser.get(f"http://{node.http_address()}/")
-        self.shows("security", "Clients without credentials have full access")
-        self.picture("open")
+        self.wait_for_text("security", "Clients without credentials have full access")
+        self.screenshot("open")
         keys.user(node, "remove", "anonymous")
         self.browser.get(f"http://any:{token}@{node.http_address()}/")
-        self.shows("state", "healthy")
-        self.shows("security", "not encrypted")
+        self.wait_for_text("state", "healthy")
+        self.wait_for_text("security", "not encrypted")
         self.assertNotIn("credentials", self.text("security"))
 
 

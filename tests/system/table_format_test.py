@@ -30,7 +30,7 @@ def quoted(data):
     return '"%s"' % "".join(chr(byte) if byte in plain else f"\\x{byte:02x}" for byte in data)
 
 
-def told(record):
+def format_record(record):
     """Formats a record from sst_reader in the output format of norikvctl."""
     key, term, index, expires, value = record
     line = f"record key={quoted(key)} version={term}.{index}"
@@ -45,7 +45,7 @@ def records_of(lines):
     return [line for line in lines if line.startswith("record ")]
 
 
-def refused(data):
+def read_error(data):
     """Returns the reader's error message for a corrupt table, or None if the table is readable."""
     with tempfile.NamedTemporaryFile(suffix=".sst") as file:
         file.write(data)
@@ -53,8 +53,8 @@ def refused(data):
         try:
             for _ in sst_reader.Table(file.name).records():
                 pass
-        except sst_reader.Damaged as damage:
-            return str(damage)
+        except sst_reader.CorruptTable as error:
+            return str(error)
         return None
 
 
@@ -63,7 +63,7 @@ class Tables(unittest.TestCase):
         """Checks that both readers return the same records, and returns the record count."""
         expected = records_of(inspect("sst", "--values", str(path)))
         table = sst_reader.Table(path)
-        self.assertEqual([told(record) for record in table.records()], expected)
+        self.assertEqual([format_record(record) for record in table.records()], expected)
         # The first property is the record count.
         properties = table.block(*table.properties)
         self.assertEqual(properties[:10], struct.pack("<BBQ", 1, 8, len(expected)))
@@ -78,14 +78,14 @@ class Tables(unittest.TestCase):
 
     def test_reader_detects_corruption_outside_the_properties_block(self):
         path = GOLDEN / "v2/lz4/0000000002.sst"
-        whole = path.read_bytes()
+        original = path.read_bytes()
         # The reader does not use the properties block, so it cannot detect corruption there.
         unread = range(*self.properties(path))
-        self.assertIsNone(refused(whole))
-        for offset in range(0, len(whole), 13):
-            data = bytearray(whole)
+        self.assertIsNone(read_error(original))
+        for offset in range(0, len(original), 13):
+            data = bytearray(original)
             data[offset] ^= 0x41
-            self.assertEqual(refused(bytes(data)) is None, offset in unread, offset)
+            self.assertEqual(read_error(bytes(data)) is None, offset in unread, offset)
 
     @staticmethod
     def properties(path):
@@ -93,20 +93,21 @@ class Tables(unittest.TestCase):
         return offset, offset + size + sst_reader.TRAILER
 
     def test_tables_that_nodes_write(self):
-        for way in ("none", "lz4", "zstd"):
-            with self.subTest(way):
-                self.check_node(way)
+        for compression in ("none", "lz4", "zstd"):
+            with self.subTest(compression):
+                self.check_node(compression)
 
-    def check_node(self, way):
+    def check_node(self, compression):
         """Writes until a compaction has run, checks the shards while the node is running, and
         compares all tables after the node has stopped."""
-        node = harness.Node(harness.make_directory(way), "--total-shards", "2",
-                            "--set", f"lsm.compression={way}", "--set", "lsm.memtable_bytes=64KiB")
+        node = harness.Node(harness.make_directory(compression), "--total-shards", "2",
+                            "--set", f"lsm.compression={compression}", "--set",
+                            "lsm.memtable_bytes=64KiB")
         node.start()
         with contextlib.ExitStack() as stack:
             stack.callback(lambda: node.process is not None and node.kill())
-            with clients.channel(node.rpc_address) as link:
-                write_until_compacted(clients.StubClient(link), node.data_dir)
+            with clients.channel(node.rpc_address) as channel:
+                write_until_compacted(clients.StubClient(channel), node.data_dir)
             for shard in self.shards(node):
                 self.assertEqual(inspect("shard", "--check", str(shard))[-1], "end corruptions=0")
             self.assertEqual(node.stop(), 0)
@@ -119,7 +120,7 @@ class Tables(unittest.TestCase):
                 records += records_of(lines)
                 blocks += [line for line in lines if line.startswith("block ")]
         self.assertGreater(len(records), 500)
-        self.assertTrue(any(f" compression={way} " in line for line in blocks))
+        self.assertTrue(any(f" compression={compression} " in line for line in blocks))
         self.assertTrue(any(" expires_ms=" in line for line in records))
 
     @staticmethod
@@ -153,7 +154,7 @@ def write_until_compacted(client, data_dir):
     while not is_compacted():
         for _ in range(100):
             key = b"key/%d/\xff\x00\"\\ \xc3\xa4" % (number * 7919 % 3000)
-            harness.wait_for(lambda key=key: put(key), "a put to be taken")
+            harness.wait_for(lambda key=key: put(key), "a put to succeed")
             if number % 9 == 0:
                 client.delete(key=key)
             number += 1

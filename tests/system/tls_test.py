@@ -18,7 +18,7 @@ import unittest
 
 import malformed_http2_test as h2
 from support import clients, harness, manifests
-from support.keys import Keys, audit, bearer, refusals, settings, status_of
+from support.keys import Keys, audit, bearer, rejections, settings, status_of
 
 CERTIFICATES = int(os.environ.get("NK_CERTIFICATES", "3"))
 TYPESCRIPT = pathlib.Path(__file__).parent / "typescript"
@@ -35,7 +35,8 @@ def http_put(keys, node, token=None, pair=()):
 
 
 def start(test, keys, name, *flags):
-    node = harness.Node(harness.make_directory(name), "--total-shards", "4", *keys.closed, *flags)
+    node = harness.Node(harness.make_directory(name), "--total-shards", "4", *keys.secure_flags,
+                        *flags)
     test.addCleanup(node.kill)
     return node.start()
 
@@ -44,31 +45,32 @@ class Certificates(unittest.TestCase):
     def setUp(self):
         self.keys = keys = Keys()
         self.node = start(self, keys, "clients", *settings(tls__client_ca_file=keys.ca))
-        self.good = keys.issue("client", "shop")
-        self.as_shop = ("--cert-file", self.good[0], "--key-file", self.good[1])
+        self.valid = keys.issue("client", "shop")
+        self.as_shop = ("--cert-file", self.valid[0], "--key-file", self.valid[1])
         keys.user(self.node, "add", "shop", "--certificate", "--read", "shop/", "--write", "shop/",
                   *self.as_shop)
-        harness.wait_for(lambda: put(keys, self.node, pair=self.good) == "OK", "the user")
+        harness.wait_for(lambda: put(keys, self.node, pair=self.valid) == "OK", "the user")
         expired = keys.directory / "expired.pem"
-        request = subprocess.check_output(["openssl", "req", "-new", "-key", self.good[1],
+        request = subprocess.check_output(["openssl", "req", "-new", "-key", self.valid[1],
                                            "-subj", "/CN=shop"])
         subprocess.run(["openssl", "x509", "-req", "-days", "-1", "-out", expired, "-CA", keys.ca,
                         "-CAkey", keys.directory / "ca.key"], input=request, capture_output=True,
                        check=True)
-        self.bad = {"is required": (), "has expired": (expired, self.good[1]),
-                    "unknown authority": Keys().issue("client", "shop"),
-                    "not valid for client": (keys.directory / "server.pem",
-                                               keys.directory / "server.key")}
+        self.invalid = {"is required": (), "has expired": (expired, self.valid[1]),
+                        "unknown authority": Keys().issue("client", "shop"),
+                        "not valid for client": (keys.directory / "server.pem",
+                                                   keys.directory / "server.key")}
 
     def expect_counted(self, attempt, outcome):
-        before = refusals(self.node, "tls")
+        before = rejections(self.node, "tls")
         self.assertEqual(attempt(), outcome)
-        harness.wait_for(lambda: refusals(self.node, "tls") > before, "the refusal to be counted")
+        harness.wait_for(lambda: rejections(self.node, "tls") > before,
+                         "the rejection to be counted")
 
     def test_python_and_norikvctl(self):
         keys, node = self.keys, self.node
-        self.assertEqual(http_put(keys, node, pair=self.good), 200)
-        for reason, pair in self.bad.items():
+        self.assertEqual(http_put(keys, node, pair=self.valid), 200)
+        for reason, pair in self.invalid.items():
             with self.subTest(reason):
                 self.expect_counted(lambda p=pair: put(keys, node, keys.root, p), "UNAVAILABLE")
                 self.expect_counted(lambda p=pair: http_put(keys, node, keys.root, p), 401)
@@ -83,12 +85,12 @@ class Certificates(unittest.TestCase):
             self.assertEqual((put(keys, node, pair=pair), http_put(keys, node, pair=pair)),
                              ("UNAUTHENTICATED", 401))
             self.assertEqual(put(keys, node, keys.root, pair), "OK")
-        self.assertEqual(put(keys, node, "wrong", self.good), "UNAUTHENTICATED")
-        status = keys.ctl(node, "status", *self.as_shop, as_holder=False)
+        self.assertEqual(put(keys, node, "wrong", self.valid), "UNAUTHENTICATED")
+        status = keys.ctl(node, "status", *self.as_shop, use_secret=False)
         self.assertEqual(status.returncode, 0, status)
         self.assertIn("no user has the certificate of nobody",
                       keys.ctl(node, "get", "a", "--cert-file", pair[0], "--key-file", pair[1],
-                               as_holder=False).stderr)
+                               use_secret=False).stderr)
         self.assertIn("does not match --cert-file",
                       keys.ctl(node, "status", *self.as_shop[:3], pair[1]).stderr)
         subprocess.run([harness.program("server"), "--ready", node.data_dir], check=True)
@@ -105,7 +107,7 @@ class Certificates(unittest.TestCase):
             "openssl ca -batch -config ca.cnf -cert ca.pem -keyfile ca.key -in brief.csr -notext "
             f"-out brief.pem -enddate {time.strftime('%y%m%d%H%M%SZ', time.gmtime(end))}",
             shell=True, cwd=directory, capture_output=True, check=True)
-        context = self.keys.context((directory / "brief.pem", self.good[1]))
+        context = self.keys.context((directory / "brief.pem", self.valid[1]))
         context.set_alpn_protocols(["h2"])
 
         def connect(session=None):
@@ -113,19 +115,19 @@ class Certificates(unittest.TestCase):
                 socket.create_connection(self.node.rpc_address.split(":")),
                 server_hostname="127.0.0.1", session=session))
 
-        def is_answered(link, frames=h2.PREFACE + h2.frame(h2.SETTINGS, 0, 0)):
+        def responds_to_ping(connection, frames=h2.PREFACE + h2.frame(h2.SETTINGS, 0, 0)):
             with contextlib.suppress(ConnectionError, ssl.SSLError):
-                link.sendall(frames + h2.frame(h2.PING, 0, 0, b"12345678"))
-                return any(b"12345678" in data for data in iter(lambda: link.recv(1000), b""))
+                connection.sendall(frames + h2.frame(h2.PING, 0, 0, b"12345678"))
+                return any(b"12345678" in data for data in iter(lambda: connection.recv(1000), b""))
             return False
         first = connect()
-        self.assertTrue(is_answered(first))
+        self.assertTrue(responds_to_ping(first))
         session = first.session
         harness.wait_for(lambda: time.time() > end + 1, "the certificate to expire")
         resumed = connect(session)
         self.assertTrue(resumed.session_reused)
-        self.expect_counted(lambda: is_answered(resumed), False)
-        self.expect_counted(lambda: is_answered(first, b""), False)
+        self.expect_counted(lambda: responds_to_ping(resumed), False)
+        self.expect_counted(lambda: responds_to_ping(first, b""), False)
 
     def test_typescript(self):
         packages = manifests.npm_packages(TYPESCRIPT)
@@ -141,9 +143,9 @@ class Certificates(unittest.TestCase):
                 ["node", "--no-warnings", directory / "client.js", harness.SOURCE / "proto",
                  node.rpc_address, self.keys.ca, *pair], env={**os.environ, "TOKEN": token},
                 text=True).strip()
-        self.assertEqual(run(self.node, self.good), "good morning")
+        self.assertEqual(run(self.node, self.valid), "good morning")
         for reason in ("is required", "has expired", "unknown authority"):
-            self.expect_counted(lambda r=reason: run(self.node, self.bad[r]), "UNAVAILABLE")
+            self.expect_counted(lambda r=reason: run(self.node, self.invalid[r]), "UNAVAILABLE")
         plain = start(self, self.keys, "tokens")
         self.assertEqual(run(plain, token=self.keys.root), "good morning")
         self.assertEqual(run(plain), "UNAUTHENTICATED")
@@ -158,7 +160,7 @@ class Server(unittest.TestCase):
         page = self.node.http("gateway", "GET", "/metrics").body.decode()
         return int(re.search(rf"(?m)^{name}\S* (\d+)", page)[1])
 
-    def shown(self):
+    def presented_certificates(self):
         """Returns the set of certificates presented on the gRPC and HTTP ports."""
         found = set()
         context = self.keys.context()
@@ -166,43 +168,44 @@ class Server(unittest.TestCase):
         for address in (self.node.rpc_address, self.node.http_address()):
             host, port = address.split(":")
             with context.wrap_socket(socket.create_connection((host, port)),
-                                     server_hostname=host) as link:
-                found.add(link.getpeercert(binary_form=True))
+                                     server_hostname=host) as connection:
+                found.add(connection.getpeercert(binary_form=True))
         return found
 
     def test_certificates_are_replaced_under_load(self):
         keys, node = self.keys, self.node
-        kept = clients.StubClient(keys.root_channel(node.rpc_address))
-        self.addCleanup(kept.close)
+        persistent_client = clients.StubClient(keys.root_channel(node.rpc_address))
+        self.addCleanup(persistent_client.close)
         outcomes = collections.Counter()
-        ended = threading.Event()
+        stopping = threading.Event()
 
         def repeat(attempt):
-            while not ended.wait(0.005):
+            while not stopping.wait(0.005):
                 try:
                     outcomes[attempt()] += 1
                 except OSError as error:
                     outcomes[repr(error)] += 1
         threads = [threading.Thread(target=repeat, args=(attempt,)) for attempt in (
             lambda: put(keys, node, keys.root), lambda: http_put(keys, node, keys.root),
-            lambda: status_of(kept.put, key=b"b", value=b"v"))]
+            lambda: status_of(persistent_client.put, key=b"b", value=b"v"))]
         for thread in threads:
             thread.start()
-        self.addCleanup(ended.set)
+        self.addCleanup(stopping.set)
         file = keys.directory / "server.pem"
         for _ in range(CERTIFICATES):
             keys.issue("server", *keys.names)
             wanted = {ssl.PEM_cert_to_DER_cert(file.read_text("utf-8"))}
-            harness.wait_for(lambda w=wanted: self.shown() == w, "the new certificate")
+            harness.wait_for(lambda w=wanted: self.presented_certificates() == w,
+                             "the new certificate")
         # A certificate reports 365 remaining days during the first second after it is issued.
         harness.wait_for(lambda: self.metric("tls_certificate_days_left") == 364,
-                         "its first second to pass")
+                         "the certificate to be one second old")
 
         # Install a certificate that does not match the private key.
         shutil.copy(Keys().directory / "server.pem", file)
-        harness.wait_for(lambda: self.metric("tls_files_unusable"), "the mistake to be told")
-        self.assertEqual(self.shown(), wanted)
-        ended.set()
+        harness.wait_for(lambda: self.metric("tls_files_unusable"), "the mismatch to be reported")
+        self.assertEqual(self.presented_certificates(), wanted)
+        stopping.set()
         for thread in threads:
             thread.join()
         print(f"{CERTIFICATES} certificates: {dict(outcomes)}")
@@ -214,10 +217,10 @@ class Server(unittest.TestCase):
             for command in (("curl", "--noproxy", "*", f"http://{address}/readyz"),
                             ("openssl", "s_client", "-connect", address, "-tls1_1", "-cipher",
                              "DEFAULT@SECLEVEL=0")):
-                before = refusals(self.node, "tls")
+                before = rejections(self.node, "tls")
                 self.assertNotEqual(subprocess.run(command, input=b"", capture_output=True,
                                                    check=False).returncode, 0, command)
-                harness.wait_for(lambda b=before: refusals(self.node, "tls") > b, "a refusal")
+                harness.wait_for(lambda b=before: rejections(self.node, "tls") > b, "a rejection")
 
 
 if __name__ == "__main__":

@@ -46,7 +46,7 @@ ELSEWHERE = {
 }
 
 
-def signs():
+def symptoms():
     """Yields the entries in the first column of the troubleshooting tables."""
     for begin, end in (("| what the log or `/readyz`", "The address of a node may"),
                        ("## When something is wrong", None)):
@@ -56,7 +56,7 @@ def signs():
                     ("| symptom", "| sign") and not line.startswith(begin))
 
 
-class Signs(unittest.TestCase):
+class Symptoms(unittest.TestCase):
     def node(self, name, *flags, **options):
         node = harness.Node(harness.make_directory(name), "--total-shards", "4", *flags,
                             keep_ports=True, **options)
@@ -64,29 +64,30 @@ class Signs(unittest.TestCase):
         self.addCleanup(node.kill)
         return node
 
-    def told(self, node, sign, *more):
-        """Checks that the guide contains `sign`, and waits for it in the log or in /readyz."""
-        self.assertTrue(sign in GUIDE or sign.split(":")[0] in GUIDE, sign)
+    def expect_reported(self, node, symptom, *more):
+        """Checks that the guide contains `symptom`, and waits for it in the log or in /readyz."""
+        self.assertTrue(symptom in GUIDE or symptom.split(":")[0] in GUIDE, symptom)
 
-        def said():
+        def is_reported():
             text = node.log_path.read_text("utf-8").replace('","fields":{"reason":"', ": ")
             with contextlib.suppress(OSError, KeyError, ValueError):
                 text += node.http("shardhost", "GET", "/readyz").body.decode()
-            return all(words in text for words in (sign, *more))
-        harness.wait_for(said, f"{node.log_path} to have: {sign}")
+            return all(words in text for words in (symptom, *more))
+        harness.wait_for(is_reported, f"{node.log_path} to have: {symptom}")
 
     def test_every_symptom_has_a_test(self):
-        here = pathlib.Path(__file__).read_text("utf-8").split("class Signs", 1)[1]
-        found = list(signs())
+        here = pathlib.Path(__file__).read_text("utf-8").split("class Symptoms", 1)[1]
+        found = list(symptoms())
         self.assertGreater(len(found), 30)
         for entry in found:
             quoted = re.findall(r"`([^`]+)`", entry) or [entry]
-            quoted = [part.strip(" ,") for sign in quoted for part in sign.split("...")][-2:]
+            quoted = [part.strip(" ,") for symptom in quoted for part in symptom.split("...")][-2:]
             with self.subTest(entry):
                 test, words = next((ELSEWHERE[key] for key in ELSEWHERE if key in entry),
                                    (None, None))
                 if test is None:
-                    self.assertTrue(any(sign in here for sign in quoted), "no test has it")
+                    self.assertTrue(any(symptom in here for symptom in quoted),
+                                    "no test covers this symptom")
                 else:
                     text = (harness.SOURCE / "tests/system" / test).read_text("utf-8")
                     self.assertIn(words, text)
@@ -96,31 +97,32 @@ class Signs(unittest.TestCase):
         node = self.node("one-n0", "--set", f"disk.reserve_bytes={reserve}")
         disk = SlowDisk(node)
         node.start()
-        self.told(node, "founded a new cluster", "data_dir was empty")
-        self.told(node, "disk.reserve_bytes is more than half of the disk")
+        self.expect_reported(node, "founded a new cluster", "data_dir was empty")
+        self.expect_reported(node, "disk.reserve_bytes is more than half of the disk")
         self.assertEqual(node.http("gateway", "PUT", "/kv/key", "value").status, 200)
         shutil.rmtree(node.data_dir / "run")
-        self.told(node, "deleted files in data_dir/run")
+        self.expect_reported(node, "deleted files in data_dir/run")
         harness.wait_for(lambda: all((node.data_dir / f"run/{role}.json").exists()
-                                     for role in (*harness.ROLES, "server")), "run/ to be back")
+                                     for role in (*harness.ROLES, "server")),
+                         "run/ to be recreated")
 
         disk.set(HANG)
         waiting = subprocess.Popen([CTL, "put", "key", "more", "--addr", node.rpc_address,
                                     "--timeout", "60s"], stdout=subprocess.DEVNULL)
         self.addCleanup(waiting.kill)
-        self.told(node, "disk stalled: a call does not end")
+        self.expect_reported(node, "disk stalled: a call does not end")
 
-        def refused():
+        def is_rejected():
             put = subprocess.run([CTL, "put", "other", "x", "--addr", node.rpc_address,
                                   "--timeout", "1s"], capture_output=True, text=True, check=False)
             return "OVERLOADED" in put.stderr
-        harness.wait_for(refused, "a put to be refused")
+        harness.wait_for(is_rejected, "a put to be rejected")
         disk.set(0)
-        self.assertEqual(waiting.wait(harness.PATIENCE), 0)
+        self.assertEqual(waiting.wait(harness.TIMEOUT_S), 0)
         disk.set(BROKEN)
         with contextlib.suppress(OSError):
             node.http("gateway", "PUT", "/kv/key", "lost")
-        self.told(node, "exiting after a fatal error: the raft log could not be written")
+        self.expect_reported(node, "exiting after a fatal error: the raft log could not be written")
         self.assertIn("the same node restarts again and again", GUIDE)
         harness.wait_for(lambda: sum(line["level"] == "ERROR" and line["target"].startswith(
             "shardhost") for line in node.log()) >= 3, "each start to fail with a reason")
@@ -128,19 +130,19 @@ class Signs(unittest.TestCase):
         node.kill()
         with open(sorted(node.data_dir.glob("raft/*.log"))[0], "r+b") as log:
             log.seek(600)
-            log.write(b"damage")
+            log.write(b"broken")
         node.start(wait=False)
-        self.told(node, "the raft log cannot be opened")
-        self.assertNotEqual(node.wait_ended(), 0)
+        self.expect_reported(node, "the raft log cannot be opened")
+        self.assertNotEqual(node.wait_for_exit(), 0)
         self.assertIn("exit 78 at the start", GUIDE)
         node.flags = ("--set", "raft.lease_ms=1")
         node.start(wait=False)
-        self.assertEqual(node.wait_ended(), 78)
+        self.assertEqual(node.wait_for_exit(), 78)
         self.assertIn("raft.lease_ms", node.log_tail(3))
 
     def test_advertised_client_address(self):
         self.assertIn("a client connects to an address that it cannot reach", GUIDE)
-        node = self.node("told-n0", "--set", "advertise_rpc_addr=db.example:7447").start()
+        node = self.node("advertise-n0", "--set", "advertise_rpc_addr=db.example:7447").start()
         self.assertIn(b'"db.example:7447"', node.http("gateway", "GET", "/meta/cluster").body)
 
     def test_seeds(self):
@@ -149,18 +151,18 @@ class Signs(unittest.TestCase):
         other.stop()
         other.flags += ("--seed-nodes", f"127.0.0.1:{one.rpc_port}")
         other.start(wait=False)
-        self.told(other, "rejected peer: cluster ID mismatch")
+        self.expect_reported(other, "rejected peer: cluster ID mismatch")
         other.kill()
         other.node_id = "n0"
         shutil.rmtree(other.data_dir)
         other.start(wait=False)
-        self.told(other, "node_id is already in use by a live node")
-        other.wait_ended()
-        self.told(other.start(wait=False), "this data directory was refused")
-        alone = self.node("seeds-n2")
-        alone.flags += ("--seed-nodes", f"127.0.0.1:{alone.rpc_port}")
-        alone.start(wait=False)
-        self.told(alone, "missing: another store: the seeds name only this node")
+        self.expect_reported(other, "node_id is already in use by a live node")
+        other.wait_for_exit()
+        self.expect_reported(other.start(wait=False), "this data directory was refused")
+        isolated = self.node("seeds-n2")
+        isolated.flags += ("--seed-nodes", f"127.0.0.1:{isolated.rpc_port}")
+        isolated.start(wait=False)
+        self.expect_reported(isolated, "missing: another store: the seeds name only this node")
 
     def test_seed_name_resolves_to_several_nodes(self):
         """The seed name resolves to several nodes, as it does in Kubernetes."""
@@ -169,30 +171,31 @@ class Signs(unittest.TestCase):
         nodes = [self.node(f"several-n{i}") for i in range(2)]
         port, http = nodes[0].rpc_port, nodes[0].http_port
         for i, node in enumerate(nodes):
-            node.wrapper = (*harness.with_own_mounts(), "sh", "-c",
+            node.wrapper = (*harness.mount_namespace(), "sh", "-c",
                             f'mount --bind "{hosts}" /etc/hosts && exec "$@"', "sh")
             node.address_flags = lambda i=i: ("--rpc-addr", f"127.0.0.{i + 1}:{port}",
                                               "--http-addr", f"127.0.0.{i + 1}:{http}")
             node.flags += ("--seed-nodes", f"db.example:{port}")
             node.start(wait=False)
-        self.told(nodes[0], "several nodes: set cluster.bootstrap_expect")
+        self.expect_reported(nodes[0], "several nodes: set cluster.bootstrap_expect")
 
     def test_shard_count_mismatch_and_unreachable_seed(self):
         one, other = harness.make_cluster("shards", 2, "--total-shards", "4")
-        right, one.flags = one.flags, (*one.flags[:-1], "8")
+        correct_flags, one.flags = one.flags, (*one.flags[:-1], "8")
         for node in (one, other):
             self.addCleanup(node.kill)
             node.start(wait=False)
         for node in (one, other):
-            self.told(node, "cluster.total_shards differs")
+            self.expect_reported(node, "cluster.total_shards differs")
         one.kill()
-        one.flags = right
+        one.flags = correct_flags
         one.start()
         other.wait_ready()
         self.assertEqual(other.http("gateway", "PUT", "/kv/key", "value").status, 200)
         other.stop()
         one.stop()
-        self.told(one.start(wait=False), "no seed is reachable", f"127.0.0.1:{other.rpc_port}")
+        self.expect_reported(one.start(wait=False), "no seed is reachable",
+                             f"127.0.0.1:{other.rpc_port}")
 
     def test_bootstrapping_node_dies(self):
         """Only two of three nodes start, so one commits to joining the other's cluster."""
@@ -201,18 +204,19 @@ class Signs(unittest.TestCase):
             self.addCleanup(node.kill)
             node.start(wait=False)
 
-        def answer(node):
+        def readiness(node):
             with contextlib.suppress(OSError, KeyError, ValueError):
                 return node.http("shardhost", "GET", "/readyz").body.decode()
             return ""
 
-        def together():
-            return all(f"{node.node_id}, " in answer(node) for node in nodes[:2])
-        harness.wait_for(together, "the two to be one tree")
+        def have_agreed():
+            return all(f"{node.node_id}, " in readiness(node) for node in nodes[:2])
+        harness.wait_for(have_agreed, "both nodes to agree on the bootstrapping node")
         logs = "".join(node.log_path.read_text("utf-8") for node in nodes[:2])
-        founder = nodes[int(re.search(r'"founder":"n(\d)"', logs)[1])]
-        founder.kill()
-        self.told(nodes[1] if founder is nodes[0] else nodes[0], "which is to found the cluster")
+        bootstrapper = nodes[int(re.search(r'"founder":"n(\d)"', logs)[1])]
+        bootstrapper.kill()
+        self.expect_reported(nodes[1] if bootstrapper is nodes[0] else nodes[0],
+                             "which is to found the cluster")
 
     def test_three_nodes(self):
         nodes = harness.make_cluster("three", 3, "--total-shards", "4",
@@ -225,28 +229,29 @@ class Signs(unittest.TestCase):
         # Write enough data to flush tables to disk.
         for i in range(80):
             self.assertEqual(nodes[0].http("gateway", "PUT", f"/kv/{i}", f"{i}" * 8000).status, 200)
-        ill = nodes[2]
+        victim = nodes[2]
         logs = "".join(node.log_path.read_text("utf-8") for node in nodes)
         self.assertIn("joined a cluster: data_dir was empty", logs)
-        with ill.frozen("gossip"):
+        with victim.paused("gossip"):
             self.assertIn("a node is `failed`, but its keys can be used", GUIDE)
             harness.wait_for(
                 lambda: "is responding, but its gossip process is not" in subprocess.run(
                     [CTL, "status", "--addr", nodes[0].rpc_address], check=False,
-                    capture_output=True, text=True).stdout, "norikvctl status to tell of gossip")
-        for damage, sign in (
-                (lambda: shutil.rmtree(ill.data_dir / "raft"),
+                    capture_output=True, text=True).stdout,
+                    "norikvctl status to report the gossip failure")
+        for corrupt, symptom in (
+                (lambda: shutil.rmtree(victim.data_dir / "raft"),
                  "other nodes have copies, so the data was set aside in data_dir/lost/"),
-                (lambda: os.truncate(ill.data_dir / "meta/gossip/data.mdb", 5000),
+                (lambda: os.truncate(victim.data_dir / "meta/gossip/data.mdb", 5000),
                  "renamed corrupt metadata file")):
-            ill.kill()
-            damage()
-            ill.start(wait=False)
-            self.told(ill, sign)
-            ill.wait_ready()
-            shards = json.loads(ill.http("shardhost", "GET", "/health").body)["shards"]
-            self.assertEqual(len(shards), 4, "ready before it had its replicas again")
-        ill.kill()
+            victim.kill()
+            corrupt()
+            victim.start(wait=False)
+            self.expect_reported(victim, symptom)
+            victim.wait_ready()
+            shards = json.loads(victim.http("shardhost", "GET", "/health").body)["shards"]
+            self.assertEqual(len(shards), 4, "the node became ready without its replicas")
+        victim.kill()
         nodes[1].kill()
         self.assertIn("some keys cannot be read or written", GUIDE)
 
@@ -254,18 +259,18 @@ class Signs(unittest.TestCase):
             done = subprocess.run([CTL, "shards", "--addr", nodes[0].rpc_address], check=False,
                                   capture_output=True, text=True)
             return done.returncode == 1 and "unavailable" in done.stdout
-        harness.wait_for(shards, "norikvctl shards to say that there is no majority")
+        harness.wait_for(shards, "norikvctl shards to report the lost quorum")
         nodes[0].kill()
-        for manifest in ill.data_dir.glob("lsm/shard-*/manifest*"):
-            manifest.write_bytes(b"damage" * 300)
-        ill.start(wait=False)
-        self.told(ill, "replicas-corrupt")
-        ill.kill()
-        shutil.rmtree(ill.data_dir)
+        for manifest in victim.data_dir.glob("lsm/shard-*/manifest*"):
+            manifest.write_bytes(b"broken" * 300)
+        victim.start(wait=False)
+        self.expect_reported(victim, "replicas-corrupt")
+        victim.kill()
+        shutil.rmtree(victim.data_dir)
         for node in nodes:
             node.start(wait=False)
-        self.told(ill, "replicas-lost")
-        ill.wait_ready()
+        self.expect_reported(victim, "replicas-lost")
+        victim.wait_ready()
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 data directory of a node with eight shards that ran the named version."""
 
 import tarfile
+import unittest
 
 from support import harness
 
@@ -12,7 +13,7 @@ def read_log_files(node):
     return {path.name: path.read_bytes() for path in node.data_dir.glob("raft/*")}
 
 
-class Upgrade(harness.unittest.TestCase):
+class UnsupportedVersion(unittest.TestCase):
     def test_rejects_data_from_before_0_5(self):
         archives = sorted(GOLDEN.glob("*.tar.xz"))
         self.assertTrue(archives)
@@ -24,7 +25,7 @@ class Upgrade(harness.unittest.TestCase):
                 before = read_log_files(node)
                 self.assertTrue(before)
                 node.start(wait=False)
-                self.assertNotEqual(node.wait_ended(), 0)
+                self.assertNotEqual(node.wait_for_exit(), 0)
                 self.assertIn("before 0.5.0", str(node.log()))
                 self.assertEqual(read_log_files(node), before)
 

@@ -19,21 +19,21 @@ import unittest
 import urllib.parse
 from base64 import b64encode
 
-from leader_aware_test import NodeAnywhere
+from leader_aware_test import WildcardNode
 from support import clients, harness
-from support.keys import Keys, audit, bearer, refusals, settings, status_of
+from support.keys import Keys, audit, bearer, rejections, settings, status_of
 
 REQUESTS = int(os.environ.get("NK_REQUESTS", "2000"))
 SHARDS = ("--total-shards", "4")
 
 
-class Test(unittest.TestCase):
+class UsersTest(unittest.TestCase):
     def setUp(self):
         self.keys = Keys()
         self.name = self._testMethodName[5:25]
 
-    def start(self, *flags, name="", kind=harness.Node):
-        node = kind(harness.make_directory(self.name + name), *SHARDS, *flags)
+    def start(self, *flags, name="", node_class=harness.Node):
+        node = node_class(harness.make_directory(self.name + name), *SHARDS, *flags)
         self.addCleanup(node.kill)
         return node.start()
 
@@ -55,7 +55,7 @@ class Test(unittest.TestCase):
         harness.wait_for(lambda: self.get(node, token, path) == status, f"{status} for {path}")
 
 
-class Rights(Test):
+class Permissions(UsersTest):
     PREFIXES = (b"", b"a", b"ab", b"a\0", b"a/", b"\xff", b"\xff\xff", b"b%2F", b"../")
     ADMIN = (("ListSchedules", {}), ("ListOperations", {}), ("TransferNode", {"node_id": "none"}),
              ("RemoveNode", {"node_id": "none"}), ("ListUsers", {}), ("RemoveUser", {"name": "x"}))
@@ -69,21 +69,21 @@ class Rights(Test):
         user = users[token]
         if operation in ("Get", "Put", "Delete"):
             prefixes = user["read" if operation == "Get" else "write"]
-            may = user["admin"] or any(key.startswith(prefix) for prefix in prefixes)
-        elif operation == "look":
-            may = token is not None or user["admin"] or user["read"] or user["write"]
+            allowed = user["admin"] or any(key.startswith(prefix) for prefix in prefixes)
+        elif operation == "view":
+            allowed = token is not None or user["admin"] or user["read"] or user["write"]
         else:
-            may = user["admin"] and not (token is None and "User" in operation)
-        return None if may else "UNAUTHENTICATED" if token is None else "PERMISSION_DENIED"
+            allowed = user["admin"] and not (token is None and "User" in operation)
+        return None if allowed else "UNAUTHENTICATED" if token is None else "PERMISSION_DENIED"
 
-    def draw_users(self, node, client, chance, number):
+    def generate_users(self, node, client, rng, number):
         """Replaces all users with randomly generated ones. Waits only for the last user, because a
         gateway that has received the last change has also received the earlier ones."""
         users = {}
         for i in range(12):
             token = None if i == 0 else f"{number:016}{i:016}"
-            users[token] = {"admin": chance.random() < 0.15, **{
-                right: chance.sample(self.PREFIXES, chance.choice((0, 1, 1, 2, 4)))
+            users[token] = {"admin": rng.random() < 0.15, **{
+                right: rng.sample(self.PREFIXES, rng.choice((0, 1, 1, 2, 4)))
                 for right in ("read", "write")}}
             if token is None:
                 self.call(client, self.keys.root, "Admin", "SetUser", name="anonymous",
@@ -97,39 +97,39 @@ class Rights(Test):
         return users
 
     @staticmethod
-    def over_http(link, token, operation, key):
-        path = "/meta/cluster" if operation == "look" else f"/kv/{urllib.parse.quote(key, '')}"
-        link.request("GET" if operation == "look" else operation.upper(), path,
-                     b"v" if operation == "Put" else None, bearer(token))
-        answer = link.getresponse()
-        answer.read()
+    def over_http(connection, token, operation, key):
+        path = "/meta/cluster" if operation == "view" else f"/kv/{urllib.parse.quote(key, '')}"
+        connection.request("GET" if operation == "view" else operation.upper(), path,
+                           b"v" if operation == "Put" else None, bearer(token))
+        response = connection.getresponse()
+        response.read()
         return {200: None, 404: None, 401: "UNAUTHENTICATED",
-                403: "PERMISSION_DENIED"}[answer.status]
+                403: "PERMISSION_DENIED"}[response.status]
 
     def test_authorization_of_random_requests_matches_the_model(self):
         node = self.start(*self.keys.secret, *settings(auth__admin_token_file=self.keys.root_file))
         client = self.client(node)
-        link = http.client.HTTPConnection(node.http_address())
-        self.addCleanup(link.close)
-        chance = random.Random(REQUESTS)
+        connection = http.client.HTTPConnection(node.http_address())
+        self.addCleanup(connection.close)
+        rng = random.Random(REQUESTS)
         seen = collections.Counter()
         rounds = max(4, REQUESTS // 10000)
         for number in range(rounds):
-            users = self.draw_users(node, client, chance, number)
+            users = self.generate_users(node, client, rng, number)
             tokens = [*users, None, "short", f"{number - 1:016}{1:016}", self.keys.root[:-1] + "g"]
             for _ in range(REQUESTS // rounds // 100):
                 calls = []
                 for _ in range(100):
-                    token = chance.choice(tokens)
-                    key = chance.choice(self.PREFIXES)[:chance.randrange(5)]
-                    key += chance.randbytes(chance.randrange(0 if key else 1, 3))
-                    operation = chance.choice(("Get", "Put", "Delete"))
-                    service, fields, way = "Kv", {"key": key}, chance.random()
-                    if way < 0.02:
-                        service, (operation, fields) = "Admin", chance.choice(self.ADMIN)
-                    elif way < 0.1:
-                        operation = "look" if way < 0.04 else operation
-                        self.assertEqual(self.over_http(link, token, operation, key),
+                    token = rng.choice(tokens)
+                    key = rng.choice(self.PREFIXES)[:rng.randrange(5)]
+                    key += rng.randbytes(rng.randrange(0 if key else 1, 3))
+                    operation = rng.choice(("Get", "Put", "Delete"))
+                    service, fields, roll = "Kv", {"key": key}, rng.random()
+                    if roll < 0.02:
+                        service, (operation, fields) = "Admin", rng.choice(self.ADMIN)
+                    elif roll < 0.1:
+                        operation = "view" if roll < 0.04 else operation
+                        self.assertEqual(self.over_http(connection, token, operation, key),
                                          self.model(users, token, operation, key))
                         seen["over HTTP"] += 1
                         continue
@@ -138,11 +138,11 @@ class Rights(Test):
                         metadata=bearer(token).items())))
                 for token, operation, key, call in calls:
                     status = call.code().name
-                    let_in = status in ("OK", "NOT_FOUND", "FAILED_PRECONDITION")
-                    self.assertEqual(None if let_in else status,
+                    authorized = status in ("OK", "NOT_FOUND", "FAILED_PRECONDITION")
+                    self.assertEqual(None if authorized else status,
                                      self.model(users, token, operation, key),
                                      (token, users.get(token), operation, key))
-                    seen["let in" if let_in else status] += 1
+                    seen["authorized" if authorized else status] += 1
         print(f"{seen.total()} requests: {dict(seen)}")
         self.assertEqual(len(seen), 4)
 
@@ -151,16 +151,17 @@ class Rights(Test):
         client = self.client(node)
         tokens = [None, *(self.keys.user(node, "add", name, "--admin") for name in ("a", "b"))]
         self.wait_for_status(node, tokens[-1], 404)
-        tag = "k" * 128
+        idempotency_key = "k" * 128
         first, again = ([self.call(client, token, "Kv", "Put", key=b"a", value=b"%d" % i,
-                                   idempotency_key=tag).version.index
+                                   idempotency_key=idempotency_key).version.index
                          for i, token in enumerate(tokens)] for _ in range(2))
         self.assertEqual(first, again)
         self.assertEqual(len(set(first)), 3)
         self.assertEqual([self.call(client, token, "Kv", "Delete", key=b"a",
                                     idempotency_key="d").tombstoned for token in tokens[1:] * 2],
                          [True, False] * 2)
-        backups = [self.call(client, token, "Admin", "CreateBackup", idempotency_key=tag).id
+        backups = [self.call(client, token, "Admin", "CreateBackup",
+                             idempotency_key=idempotency_key).id
                    for token in tokens * 2]
         self.assertEqual(backups[:3], backups[3:])
         self.assertEqual(len(set(backups)), 3)
@@ -171,14 +172,14 @@ class Rights(Test):
         self.assertIn("no cluster.secret_file", self.keys.ctl(node, "user", "add", "a").stderr)
 
 
-class Commands(Test):
+class Commands(UsersTest):
     def expect_error(self, result, code, text):
         self.assertEqual(result.returncode, code, result)
         self.assertIn(text, result.stderr)
 
     def test_securing_a_cluster_with_the_user_commands(self):
         node = self.start(*self.keys.secret)
-        self.expect_error(self.keys.ctl(node, "user", "add", "first", "--admin", as_holder=False),
+        self.expect_error(self.keys.ctl(node, "user", "add", "first", "--admin", use_secret=False),
                           2, "anonymous may not administer users")
         self.expect_error(Keys().ctl(node, "user", "list"), 2, "the cluster secret does not match")
         token = self.keys.user(node, "add", "shop", "--read", "a", "--read", "", "--write", "a\tb")
@@ -197,11 +198,11 @@ class Commands(Test):
 
         self.keys.user(node, "remove", "anonymous")
         self.wait_for_status(node, None, 401)
-        self.expect_error(self.keys.ctl(node, "status", as_holder=False), 2, "anonymous may not")
+        self.expect_error(self.keys.ctl(node, "status", use_secret=False), 2, "anonymous may not")
         self.assertEqual(self.get(node, token), 404)
         for path in ("/", "/meta/cluster", "/health", "/readyz", "/metrics"):
-            answer = node.http("gateway", "GET", path)
-            self.assertEqual(answer.status, 401 if path in ("/", "/meta/cluster") else 200, path)
+            response = node.http("gateway", "GET", path)
+            self.assertEqual(response.status, 401 if path in ("/", "/meta/cluster") else 200, path)
         self.assertIn("Basic", node.http("gateway", "GET", "/").getheader("WWW-Authenticate"))
         basic = {"Authorization": "Basic " + b64encode(f"any:{token}".encode()).decode()}
         self.assertEqual(node.http("gateway", "GET", "/", headers=basic).status, 200)
@@ -214,10 +215,10 @@ class Commands(Test):
         self.assertEqual(json.loads(self.keys.user(node, "list", "--json"))["users"][1], {
             "name": "shop", "admin": False, "read": ["b"], "write": [], "certificate": False})
 
-        before = refusals(node, "authorization")
+        before = rejections(node, "authorization")
         for _ in range(50):
             self.get(node, rotated["token"])
-        self.assertEqual(refusals(node, "authorization"), before + 50)
+        self.assertEqual(rejections(node, "authorization"), before + 50)
         self.assertEqual(node.stop(), 0)
         trail = audit(node)
         self.assertIn(("allowed", "secret", "RemoveUser anonymous"),
@@ -231,9 +232,9 @@ class Commands(Test):
         node = self.start(*self.keys.secret, *settings(auth__admin_token_file=self.keys.root_file))
         client = self.client(node)
         user = client.request("Admin", "AddUser", {"name": "b", "admin": True, "certificate": True})
-        add = client.link.unary_unary("/norikv.v1.Admin/AddUser")
-        for beginning, status in ((b"\x0a\1a\x80\0\0", "INVALID_ARGUMENT"), (b"\x0a\1a", "OK")):
-            self.assertEqual(status_of(add, beginning + user.SerializeToString(), timeout=60,
+        add = client.channel.unary_unary("/norikv.v1.Admin/AddUser")
+        for prefix, status in ((b"\x0a\1a\x80\0\0", "INVALID_ARGUMENT"), (b"\x0a\1a", "OK")):
+            self.assertEqual(status_of(add, prefix + user.SerializeToString(), timeout=60,
                                        metadata=bearer(self.keys.root).items()), status)
         self.assertEqual([line["action"] for line in audit(node)], ["AddUser b admin=1"])
         for number in range(300):
@@ -256,27 +257,28 @@ class Commands(Test):
                  "must contain the certificate's key")):
             file.write_text(text, "utf-8")
             node = harness.Node(harness.make_directory("wrong"), *flags).start(wait=False)
-            self.assertEqual(node.wait_ended(), 78)
+            self.assertEqual(node.wait_for_exit(), 78)
             self.assertIn(reason, node.log_tail(100))
             self.assertNotIn(line[1:-1], node.log_tail(100))
 
     def test_insecure_listeners_are_reported(self):
-        def doors(node):
+        def insecure_listeners(node):
             page = node.http("gateway", "GET", "/metrics").body.decode()
             return re.findall(r'norikv_insecure_listener{.*reason="(\w+)".*} 1', page)
-        self.assertEqual(doors(self.start(name="local")), [])
-        self.assertEqual(doors(self.start(name="open", kind=NodeAnywhere)),
+        self.assertEqual(insecure_listeners(self.start(name="local")), [])
+        self.assertEqual(insecure_listeners(self.start(name="open", node_class=WildcardNode)),
                          ["bus", "plaintext", "anonymous"])
-        node = self.start(*self.keys.secret, kind=NodeAnywhere)
-        self.assertEqual(doors(node), ["plaintext", "anonymous"])
+        node = self.start(*self.keys.secret, node_class=WildcardNode)
+        self.assertEqual(insecure_listeners(node), ["plaintext", "anonymous"])
         self.keys.user(node, "set", "anonymous", "--read", "public/")
-        harness.wait_for(lambda: doors(node) == ["plaintext"], "the door to close")
+        harness.wait_for(lambda: insecure_listeners(node) == ["plaintext"],
+                         "anonymous access to be restricted")
         self.assertEqual([line["insecure_listener"] for line in audit(node)
                           if "insecure_listener" in line],
                          ["plaintext", "anonymous"])
 
 
-class Leaks(Test):
+class Leaks(UsersTest):
     def test_secrets_do_not_leak_and_users_are_restored_from_a_backup(self):
         metrics = "m" * 16 + os.urandom(16).hex()
         (self.keys.directory / "metrics.token").write_text(metrics, "utf-8")
@@ -324,7 +326,7 @@ class Leaks(Test):
         self.assertEqual([self.get(new, each) for each in (None, token)], [401, 200])
 
 
-class Gateways(Test):
+class Gateways(UsersTest):
     def test_gateways_reject_removed_users_and_stale_user_lists(self):
         nodes = harness.make_cluster("three", 3, *SHARDS, *self.keys.secret,
                                      *settings(auth__users_max_age_ms=4000))
@@ -339,29 +341,29 @@ class Gateways(Test):
             self.wait_for_status(node, other, 404)
             streams.append(self.call(self.client(node), token, "Meta", "WatchCluster"))
             next(streams[-1])
-        with contextlib.ExitStack() as frozen:
+        with contextlib.ExitStack() as paused:
             for node in nodes:
-                frozen.enter_context(node.frozen("gossip"))
+                paused.enter_context(node.paused("gossip"))
             harness.wait_for(
                 lambda: b"no-gossip" in nodes[0].http("gateway", "GET", "/health").body,
-                "the gateway to miss gossip")
-            began = time.monotonic()
+                "the gateway to report no-gossip")
+            started = time.monotonic()
             self.call(self.client(nodes[0]), other, "Admin", "RemoveUser", name="a")
             for node, stream in zip(nodes, streams):
                 self.assertEqual(status_of(list, stream), "UNAUTHENTICATED")
                 self.assertEqual(self.get(node, token), 401)
-            print(f"out at three gateways after {time.monotonic() - began:.2f} s")
+            print(f"all gateways rejected the user after {time.monotonic() - started:.2f} s")
             # Check the timing only in manual runs, which use an otherwise idle machine.
             if REQUESTS >= 1000000:
-                self.assertLess(time.monotonic() - began, 2)
+                self.assertLess(time.monotonic() - started, 2)
 
         for node in nodes[1:]:
             node.kill()
         harness.wait_for(lambda: b"no-users" in nodes[0].http("gateway", "GET", "/readyz").body,
-                         "the list to be too old")
+                         "the user list to expire")
         self.assertEqual(self.get(nodes[0], other, "/meta/cluster"), 503)
         nodes[0].kill_role("gateway")
-        harness.wait_for(lambda: self.answers(nodes[0]), "a new gateway")
+        harness.wait_for(lambda: self.is_live(nodes[0]), "a new gateway")
         self.assertEqual(self.get(nodes[0], None, "/meta/cluster"), 503)
         nodes[1].start()
         self.wait_for_status(nodes[0], other, 404)
@@ -371,9 +373,9 @@ class Gateways(Test):
         token = self.keys.user(node, "add", "app", "--admin")
         self.wait_for_status(node, token, 404)
         with concurrent.futures.ThreadPoolExecutor(6) as pool:
-            with node.frozen("shardhost"):
+            with node.paused("shardhost"):
                 node.kill_role("gateway")
-                harness.wait_for(lambda: self.answers(node), "a new gateway")
+                harness.wait_for(lambda: self.is_live(node), "a new gateway")
                 client = self.client(node)
                 results = [pool.submit(request) for request in (
                     lambda: self.get(node, token),
@@ -388,7 +390,7 @@ class Gateways(Test):
             self.assertEqual([result.result() for result in results],
                              [404, 200, 401, 200, b"", True])
 
-    def answers(self, node):
+    def is_live(self, node):
         with contextlib.suppress(OSError, http.client.HTTPException):
             return self.get(node, None, "/healthz") == 200
         return False

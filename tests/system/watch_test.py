@@ -19,7 +19,7 @@ class Watch:
         self.seen = []
         self.call = client.method("Meta", "WatchCluster")(
             client.request("Meta", "WatchCluster", {"epoch": epoch}))
-        self.end = None
+        self.status = None
         self.thread = threading.Thread(target=self._read, daemon=True)
         self.thread.start()
 
@@ -28,12 +28,12 @@ class Watch:
             for view in self.call:
                 self.views.put(view)
         except grpc.RpcError as error:
-            self.end = error.code()
+            self.status = error.code()
         self.views.put(None)
 
     def next(self):
         """Returns the next view, or None if the stream has ended."""
-        view = self.views.get(timeout=harness.PATIENCE)
+        view = self.views.get(timeout=harness.TIMEOUT_S)
         if view is not None:
             self.seen.append(view)
         return view
@@ -43,7 +43,7 @@ class Watch:
         while True:
             view = self.next()
             if view is None:
-                raise AssertionError(f"the stream ended: {self.end}")
+                raise AssertionError(f"the stream ended: {self.status}")
             if condition(view):
                 return view
 
@@ -67,14 +67,14 @@ class WatchTest(harness.NodeTest):
         self.addCleanup(watch.close)
         return watch
 
-    def expect_growing(self, epochs):
+    def expect_increasing(self, epochs):
         self.assertEqual(epochs, sorted(set(epochs)))
 
     def expect_change(self, watch, before):
         """Waits for a view newer than `before`, and then until the node is the leader again."""
         watch.until(lambda view: view.epoch > before.epoch)
         self.node.wait_ready()
-        harness.wait_for(self.served, "the store to be back")
+        harness.wait_for(self.is_serving, "puts to succeed again")
         if not self.leads(watch.seen[-1]):
             watch.until(self.leads)
 
@@ -95,22 +95,23 @@ class WatchTest(harness.NodeTest):
         """The dialed address can differ from the listen address, for example when a client connects
         through a container's published port."""
         self.client.put(key=b"a", value=b"1")
-        for came_by, told in (("127.0.0.1:17447", "127.0.0.1:17447"),
-                              ("db.example:17447", "db.example:17447"),
-                              ("db.example", "db.example"), ("[::1]", "[::1]"),
-                              ("db.example:0", self.node.rpc_address),
-                              ("made up", self.node.rpc_address)):
-            with self.subTest(came_by):
+        for authority, expected in (("127.0.0.1:17447", "127.0.0.1:17447"),
+                                    ("db.example:17447", "db.example:17447"),
+                                    ("db.example", "db.example"), ("[::1]", "[::1]"),
+                                    ("db.example:0", self.node.rpc_address),
+                                    ("made up", self.node.rpc_address)):
+            with self.subTest(authority):
                 channel = clients.channel(self.node.rpc_address,
-                                          ("grpc.default_authority", came_by))
+                                          ("grpc.default_authority", authority))
                 self.addCleanup(channel.close)
                 watch = Watch(clients.StubClient(channel))
                 self.addCleanup(watch.close)
-                self.assertEqual(watch.until(self.leads).nodes[0].addr, told)
+                self.assertEqual(watch.until(self.leads).nodes[0].addr, expected)
         port = self.node.rpc_address.rsplit(":", 1)[1]
         for role in ("gateway", "gossip"):
-            answer = self.node.http(role, "GET", "/meta/cluster", headers={"Host": "db.example:80"})
-            self.assertEqual(json.loads(answer.body)["nodes"][0]["addr"], f"db.example:{port}")
+            response = self.node.http(role, "GET", "/meta/cluster",
+                                      headers={"Host": "db.example:80"})
+            self.assertEqual(json.loads(response.body)["nodes"][0]["addr"], f"db.example:{port}")
 
     def leads_all_shards(self, view):
         return len(view.shards) == 1024 and all(
@@ -125,20 +126,20 @@ class WatchTest(harness.NodeTest):
         watch = self.watch()
         before = watch.until(self.leads_all_shards)
         watch.seen.clear()
-        begin = time.monotonic()
+        started = time.monotonic()
         self.node.kill_role("shardhost")
         self.expect_change(watch, before)
         if not self.leads_all_shards(watch.seen[-1]):
             watch.until(self.leads_all_shards)
-        self.assertLess(len(watch.seen), (time.monotonic() - begin) * 10 + 10)
+        self.assertLess(len(watch.seen), (time.monotonic() - started) * 10 + 10)
 
     def test_watch_from_the_current_epoch_receives_only_changes(self):
         self.client.put(key=b"a", value=b"1")
         first = self.watch()
         current = first.next()
-        knowing = self.watch(epoch=current.epoch)
+        resumed = self.watch(epoch=current.epoch)
         self.node.kill_role("shardhost")
-        self.assertGreater(knowing.next().epoch, current.epoch)
+        self.assertGreater(resumed.next().epoch, current.epoch)
         self.node.wait_ready()
 
     def test_a_watch_with_a_future_epoch_receives_no_views(self):
@@ -154,7 +155,7 @@ class WatchTest(harness.NodeTest):
         before = watch.until(self.leads)
         self.node.kill_role("shardhost")
         self.expect_change(watch, before)
-        self.expect_growing(watch.epochs())
+        self.expect_increasing(watch.epochs())
 
     def test_epochs_increase_across_process_and_node_restarts(self):
         self.client.put(key=b"a", value=b"1")
@@ -165,13 +166,13 @@ class WatchTest(harness.NodeTest):
                      self.restart_all):
             kill()
             self.node.wait_ready()
-            harness.wait_for(self.served, "the store to be back")
+            harness.wait_for(self.is_serving, "puts to succeed again")
             watch = self.watch()
             view = watch.until(self.leads)
             # A restarted gateway must not serve a view older than the one it receives from gossip.
             self.assertGreaterEqual(watch.seen[0].epoch, last)
             last = view.epoch
-            self.expect_growing(watch.epochs())
+            self.expect_increasing(watch.epochs())
         self.node.kill_role("shardhost")
         self.expect_change(watch, view)
 
@@ -179,7 +180,7 @@ class WatchTest(harness.NodeTest):
         self.node.kill()
         self.node.start()
 
-    def served(self):
+    def is_serving(self):
         try:
             self.client.put(key=b"probe", value=b"", timeout=10)
             return True
@@ -194,7 +195,7 @@ class WatchTest(harness.NodeTest):
         self.node.wait_ready()
         self.node.kill_role("shardhost")
         self.expect_change(watch, before)
-        self.expect_growing(watch.epochs())
+        self.expect_increasing(watch.epochs())
 
     def test_remaining_watchers_receive_changes_after_others_cancel(self):
         watches = [self.watch() for _ in range(50)]
@@ -211,7 +212,7 @@ class WatchTest(harness.NodeTest):
         self.assertEqual(self.node.stop(), 0)
         while watch.next() is not None:
             pass
-        self.assertEqual(watch.end, grpc.StatusCode.UNAVAILABLE)
+        self.assertEqual(watch.status, grpc.StatusCode.UNAVAILABLE)
         self.node.start()
 
 

@@ -13,24 +13,24 @@ import grpc
 
 from support import clients, harness, members
 
-PASSING = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED,
-           grpc.StatusCode.RESOURCE_EXHAUSTED)
+TRANSIENT_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED,
+                   grpc.StatusCode.RESOURCE_EXHAUSTED)
 
 
 @contextlib.contextmanager
 def repeating(action):
     """Calls `action` repeatedly in a background thread until the `with` block exits."""
-    ended = threading.Event()
+    stopping = threading.Event()
 
     def repeat():
-        while not ended.wait(0.01):
+        while not stopping.wait(0.01):
             action()
     thread = threading.Thread(target=repeat)
     thread.start()
     try:
         yield
     finally:
-        ended.set()
+        stopping.set()
         thread.join()
 
 
@@ -42,7 +42,7 @@ class Cluster:
         if count == 1:
             # Drop --seed-nodes, because a single node has no peers to wait for.
             self.nodes[0].flags = self.nodes[0].flags[2:]
-        self.links = {}
+        self.clients_by_address = {}
         test.addCleanup(self.destroy)
 
     def start(self):
@@ -53,9 +53,9 @@ class Cluster:
         return self
 
     def destroy(self):
-        for link in self.links.values():
-            link.close()
-        self.links.clear()
+        for client in self.clients_by_address.values():
+            client.close()
+        self.clients_by_address.clear()
         for node in self.nodes:
             node.kill()
             shutil.rmtree(node.data_dir, ignore_errors=True)
@@ -63,39 +63,39 @@ class Cluster:
     def addresses(self):
         return [f"127.0.0.1:{node.rpc_port}" for node in self.nodes if node.process is not None]
 
-    def link(self):
+    def client(self):
         address = random.choice(self.addresses())
-        if address not in self.links:
-            self.links[address] = clients.StubClient(clients.channel(address))
-        return self.links[address]
+        if address not in self.clients_by_address:
+            self.clients_by_address[address] = clients.StubClient(clients.channel(address))
+        return self.clients_by_address[address]
 
     def call(self, method, **fields):
         """Calls put, get or delete, retrying on transient errors, and returns the response."""
-        def answered():
+        def try_call():
             try:
-                return [getattr(self.link(), method)(**fields)]
+                return [getattr(self.client(), method)(**fields)]
             except grpc.RpcError as error:
-                if error.code() not in PASSING:
+                if error.code() not in TRANSIENT_CODES:
                     raise
                 return None
-        return harness.wait_for(answered, f"{method} to be answered")[0]
+        return harness.wait_for(try_call, f"{method} to succeed")[0]
 
     def admin(self, method, **fields):
-        link = self.link()
-        return link.method("Admin", method)(link.request("Admin", method, fields), timeout=60)
+        client = self.client()
+        return client.method("Admin", method)(client.request("Admin", method, fields), timeout=60)
 
     def fill(self, values):
         with concurrent.futures.ThreadPoolExecutor(8) as pool:
             list(pool.map(lambda key: self.call("put", key=key, value=values[key]), values))
 
-    def wrong_keys(self, values):
+    def mismatched_keys(self, values):
         with concurrent.futures.ThreadPoolExecutor(8) as pool:
             same = pool.map(lambda key: self.call("get", key=key).value == values[key], values)
             return [key for key, is_same in zip(values, same) if not is_same]
 
     def ctl(self, *words, **options):
         return subprocess.run([members.CTL, *map(str, words), "--addr", self.addresses()[-1]],
-                              text=True, timeout=10 * harness.PATIENCE, check=False,
+                              text=True, timeout=10 * harness.TIMEOUT_S, check=False,
                               **{"capture_output": True, **options})
 
     def json(self, *words, code=0):

@@ -21,9 +21,9 @@ from support import harness
 
 # This directory is installed by Debian's grpc-proto package.
 GRPC_PROTO = "/usr/share/grpc-proto"
-PUBLIC = ("norikv/v1/kv.proto", "norikv/v1/meta.proto", "norikv/v1/admin.proto")
-SERVED = ("grpc/health/v1/health.proto", "grpc/reflection/v1/reflection.proto",
-          "grpc/reflection/v1alpha/reflection.proto")
+PUBLIC_PROTOS = ("norikv/v1/kv.proto", "norikv/v1/meta.proto", "norikv/v1/admin.proto")
+STANDARD_PROTOS = ("grpc/health/v1/health.proto", "grpc/reflection/v1/reflection.proto",
+                   "grpc/reflection/v1alpha/reflection.proto")
 
 # While calls fail fast, only the backup poller detects that a connection has been established. Its
 # default interval of five seconds would dominate the outages that tests measure.
@@ -46,23 +46,25 @@ def _make_stubs():
     """Generates the stubs if necessary and returns their directory. The directory is named after a
     hash of the sources and is renamed into place, because test programs may start concurrently."""
     proto = harness.SOURCE / "proto"
-    sources = [proto / file for file in PUBLIC]
-    sources += [pathlib.Path(GRPC_PROTO, file) for file in SERVED]
-    made_from = hashlib.sha256(b"".join(source.read_bytes() for source in sources)).hexdigest()
-    target = harness.BUILD / "tests/system" / f"stubs-{made_from[:16]}"
+    sources = [proto / file for file in PUBLIC_PROTOS]
+    sources += [pathlib.Path(GRPC_PROTO, file) for file in STANDARD_PROTOS]
+    digest = hashlib.sha256(b"".join(source.read_bytes() for source in sources)).hexdigest()
+    target = harness.BUILD / "tests/system" / f"stubs-{digest[:16]}"
     if not target.exists():
         target.parent.mkdir(parents=True, exist_ok=True)
-        fresh = tempfile.mkdtemp(prefix="stubs-", dir=target.parent)
+        staging = tempfile.mkdtemp(prefix="stubs-", dir=target.parent)
         paths = [f"--proto_path={proto}", f"--proto_path={GRPC_PROTO}"]
-        subprocess.run(["/usr/bin/protoc", *paths, f"--python_out={fresh}", *PUBLIC, *SERVED],
+        subprocess.run(["/usr/bin/protoc", *paths, f"--python_out={staging}", *PUBLIC_PROTOS,
+                        *STANDARD_PROTOS],
                        check=True)
         subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *paths,
-                        f"--grpc_python_out={fresh}", *PUBLIC, SERVED[0]], check=True)
+                        f"--grpc_python_out={staging}", *PUBLIC_PROTOS, STANDARD_PROTOS[0]],
+                       check=True)
         try:
-            os.rename(fresh, target)
+            os.rename(staging, target)
         # Another test program generated the stubs first.
         except OSError:
-            shutil.rmtree(fresh)
+            shutil.rmtree(staging)
     return target
 
 
@@ -82,11 +84,11 @@ class Client:
     Keyword arguments are request fields, and failures raise grpc.RpcError. The optional `if_match`
     argument is a (term, index) pair."""
 
-    def __init__(self, link):
-        self.link = link
+    def __init__(self, channel):
+        self.channel = channel
 
     def close(self):
-        self.link.close()
+        self.channel.close()
 
     def put(self, timeout=30, **fields):
         return self._call("Kv", "Put", fields, timeout)
@@ -101,7 +103,7 @@ class Client:
         return self.method(service, method)(self.request(service, method, fields), timeout=timeout)
 
     @staticmethod
-    def _plain(fields):
+    def _convert_version(fields):
         if "if_match" in fields:
             term, index = fields["if_match"]
             fields = {**fields, "if_match": {"term": term, "index": index}}
@@ -110,7 +112,7 @@ class Client:
     def raw(self, path, body=b"", timeout=30):
         """Calls the method at `path` with a serialized request and returns the serialized
         response."""
-        return self.link.unary_unary(path)(body, timeout=timeout)
+        return self.channel.unary_unary(path)(body, timeout=timeout)
 
 
 class StubClient(Client):
@@ -118,28 +120,28 @@ class StubClient(Client):
 
     name = "stubs"
 
-    def __init__(self, link):
-        super().__init__(link)
+    def __init__(self, channel):
+        super().__init__(channel)
         kv, meta, admin = (stub_module(f"norikv.v1.{name}_pb2") for name in ("kv", "meta", "admin"))
         self._stubs = {
-            "Kv": stub_module("norikv.v1.kv_pb2_grpc").KvStub(link),
-            "Meta": stub_module("norikv.v1.meta_pb2_grpc").MetaStub(link),
-            "Admin": stub_module("norikv.v1.admin_pb2_grpc").AdminStub(link),
+            "Kv": stub_module("norikv.v1.kv_pb2_grpc").KvStub(channel),
+            "Meta": stub_module("norikv.v1.meta_pb2_grpc").MetaStub(channel),
+            "Admin": stub_module("norikv.v1.admin_pb2_grpc").AdminStub(channel),
         }
         self._requests = {}
         for file in (kv, meta, admin):
             for service in file.DESCRIPTOR.services_by_name.values():
                 for method in service.methods:
-                    home = next(module for module in (kv, meta, admin)
-                                if hasattr(module, method.input_type.name))
-                    self._requests[service.name, method.name] = getattr(home,
+                    owner = next(module for module in (kv, meta, admin)
+                                 if hasattr(module, method.input_type.name))
+                    self._requests[service.name, method.name] = getattr(owner,
                                                                         method.input_type.name)
 
     def method(self, service, method):
         return getattr(self._stubs[service], method)
 
     def request(self, service, method, fields):
-        return self._requests[service, method](**self._plain(fields))
+        return self._requests[service, method](**self._convert_version(fields))
 
 
 class ReflectionClient(Client):
@@ -148,48 +150,48 @@ class ReflectionClient(Client):
     name = "reflection"
     version = "v1"
 
-    def __init__(self, link):
-        super().__init__(link)
+    def __init__(self, channel):
+        super().__init__(channel)
         self._pool = descriptor_pool.DescriptorPool()
         self._factory = message_factory.MessageFactory(self._pool)
         self._methods = {}
         self._files = set()
         for service in self.services():
             if service.startswith("norikv."):
-                self._learn(service)
+                self._load_service(service)
 
-    def ask(self, **question):
+    def query(self, **fields):
         """Sends one request to the reflection service and returns the response."""
         reflection = stub_module(f"grpc.reflection.{self.version}.reflection_pb2")
-        call = self.link.stream_stream(
+        call = self.channel.stream_stream(
             f"/grpc.reflection.{self.version}.ServerReflection/ServerReflectionInfo",
             reflection.ServerReflectionRequest.SerializeToString,
             reflection.ServerReflectionResponse.FromString)
-        answers = list(call(iter([reflection.ServerReflectionRequest(**question)]), timeout=30))
-        assert len(answers) == 1, answers
-        return answers[0]
+        responses = list(call(iter([reflection.ServerReflectionRequest(**fields)]), timeout=30))
+        assert len(responses) == 1, responses
+        return responses[0]
 
     def services(self):
-        answer = self.ask(list_services="*")
-        return [service.name for service in answer.list_services_response.service]
+        response = self.query(list_services="*")
+        return [service.name for service in response.list_services_response.service]
 
-    def _learn(self, service):
-        for file in self._add_files(self.ask(file_containing_symbol=service)):
+    def _load_service(self, service):
+        for file in self._add_files(self.query(file_containing_symbol=service)):
             for declared in file.service:
                 for method in declared.method:
                     self._methods[declared.name, method.name] = (
                         f"/{file.package}.{declared.name}/{method.name}", method)
 
-    def _add_files(self, answer):
+    def _add_files(self, response):
         """Adds the files in a reflection response to the pool, dependencies first, and returns
         them."""
-        assert answer.WhichOneof("message_response") == "file_descriptor_response", answer
+        assert response.WhichOneof("message_response") == "file_descriptor_response", response
         added = []
-        for data in answer.file_descriptor_response.file_descriptor_proto:
+        for data in response.file_descriptor_response.file_descriptor_proto:
             file = descriptor_pb2.FileDescriptorProto.FromString(data)
-            for needed in file.dependency:
-                if needed not in self._files:
-                    self._add_files(self.ask(file_by_filename=needed))
+            for dependency in file.dependency:
+                if dependency not in self._files:
+                    self._add_files(self.query(file_by_filename=dependency))
             if file.name not in self._files:
                 self._files.add(file.name)
                 self._pool.Add(file)
@@ -201,15 +203,15 @@ class ReflectionClient(Client):
 
     def method(self, service, method):
         path, declared = self._methods[service, method]
-        make = self.link.unary_stream if declared.server_streaming else self.link.unary_unary
+        make = self.channel.unary_stream if declared.server_streaming else self.channel.unary_unary
         return make(path, self._message(declared.input_type).SerializeToString,
                     self._message(declared.output_type).FromString)
 
     def request(self, service, method, fields):
         declared = self._methods[service, method][1]
-        return self._message(declared.input_type)(**self._plain(fields))
+        return self._message(declared.input_type)(**self._convert_version(fields))
 
 
-class OldReflectionClient(ReflectionClient):
+class V1AlphaReflectionClient(ReflectionClient):
     name = "reflection v1alpha"
     version = "v1alpha"

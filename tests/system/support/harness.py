@@ -35,64 +35,64 @@ SANITIZED = re.search(r"^NK_SANITIZE:\w+=.", (BUILD / "CMakeCache.txt").read_tex
 
 ROLES = ("gateway", "shardhost", "gossip", "admin")
 # The default timeout in seconds. It only guards against hangs.
-PATIENCE = 120
+TIMEOUT_S = 120
 
-TRUSTING = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-TRUSTING.check_hostname, TRUSTING.verify_mode = False, ssl.CERT_NONE
+UNVERIFIED_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+UNVERIFIED_TLS.check_hostname, UNVERIFIED_TLS.verify_mode = False, ssl.CERT_NONE
 
 if tsan.is_used(BUILD):
     os.environ["TSAN_OPTIONS"] = tsan.options(BUILD)
 
 
-class Hang(AssertionError):
+class WaitTimeout(AssertionError):
     """Raised when a wait for a condition times out."""
 
 
-def wait_for(condition, what, patience=PATIENCE):
-    """Polls condition() and returns its first true result. Raises Hang after `patience` seconds.
+def wait_for(condition, description, timeout_s=TIMEOUT_S):
+    """Polls condition() and returns its first true result. Raises Hang after `timeout_s` seconds.
     Slow conditions are polled less often, to leave CPU time for the servers."""
-    deadline = time.monotonic() + patience
+    deadline = time.monotonic() + timeout_s
     while True:
-        began = time.monotonic()
+        started = time.monotonic()
         result = condition()
         if result:
             return result
         if time.monotonic() > deadline:
-            raise Hang(f"waited {patience} s for {what}")
-        time.sleep(min(max(2 * (time.monotonic() - began), 0.01), 0.1))
+            raise WaitTimeout(f"timed out after {timeout_s} s waiting for {description}")
+        time.sleep(min(max(2 * (time.monotonic() - started), 0.01), 0.1))
 
 
 # Abstract Unix sockets that reserve port numbers until this program exits.
-_taken = []
+_reservations = []
 
 
-def _take(port):
+def _reserve_port(port):
     """Reserves a port. Returns False if the port is in use or is reserved by a test, whose server
     may be temporarily down."""
-    mark = socket.socket(socket.AF_UNIX)
+    reservation = socket.socket(socket.AF_UNIX)
     with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
         try:
-            mark.bind(f"\0norikv-test-port-{port}")
+            reservation.bind(f"\0norikv-test-port-{port}")
             tcp.bind(("127.0.0.1", port))
             udp.bind(("127.0.0.1", port))
         except OSError:
-            mark.close()
+            reservation.close()
             return False
-    _taken.append(mark)
+    _reservations.append(reservation)
     return True
 
 
-def free_ports_apart(count):
+def free_spaced_ports(count):
     """Reserves `count` evenly spaced ports and returns (first, step). The ports are outside the
     ephemeral range, so servers can reuse them across restarts."""
     while True:
         first, step = random.SystemRandom().randrange(20000, 32000), 100
-        if all(_take(first + i * step) for i in range(count)):
+        if all(_reserve_port(first + i * step) for i in range(count)):
             return first, step
 
 
 def free_port():
-    return free_ports_apart(1)[0]
+    return free_spaced_ports(1)[0]
 
 
 def program(role):
@@ -103,7 +103,7 @@ def program(role):
     return str(path)
 
 
-def dying_with_us(*command):
+def with_parent_death_signal(*command):
     """Wraps the command so that it is killed when the thread that started it exits.
 
     Also restores the default handling of termination signals, because a shell ignores SIGINT in
@@ -112,12 +112,12 @@ def dying_with_us(*command):
     return ["env", "--default-signal=HUP,INT,TERM", "setpriv", "--pdeathsig", "KILL", *command]
 
 
-def with_own_mounts():
+def mount_namespace():
     """Returns a command prefix that creates a mount namespace. In a chroot, "/" is not a mount
     point, so unshare cannot make it private."""
     with open("/proc/self/mountinfo", encoding="utf-8") as mounts:
-        rooted = any(line.split()[4] == "/" for line in mounts)
-    return ("unshare", "--mount", *(() if rooted else ("--propagation", "unchanged")))
+        root_is_mount = any(line.split()[4] == "/" for line in mounts)
+    return ("unshare", "--mount", *(() if root_is_mount else ("--propagation", "unchanged")))
 
 
 def processes_of(data_dir):
@@ -150,7 +150,7 @@ class Process:
         self.process = None
         # A command prefix, such as ("env", "--ignore-signal=HUP").
         self.wrapper = ()
-        _started.append(self)
+        _processes.append(self)
 
     node_id = "node0"
     # The program name without the "norikv-" prefix.
@@ -175,7 +175,7 @@ class Process:
             (self.data_dir / "run" / f"{role}.json").unlink(missing_ok=True)
         with open(self.log_path, "ab") as log:
             self.process = subprocess.Popen(
-                dying_with_us(*self.wrapper, *self.command()), stdin=subprocess.DEVNULL,
+                with_parent_death_signal(*self.wrapper, *self.command()), stdin=subprocess.DEVNULL,
                 stdout=log, stderr=log, start_new_session=True,
                 env={**os.environ, **self.environment})
         if wait:
@@ -186,25 +186,25 @@ class Process:
         """Waits until every role is ready and the program has written its run file."""
         for role in self.roles:
             wait_for(lambda role=role: self.is_ready(role), f"{role} to be ready; {self.log_path}")
-        wait_for(self.is_announced, f"norikv-{self.program} to be ready; {self.log_path}")
+        wait_for(self.has_run_file, f"norikv-{self.program} to be ready; {self.log_path}")
 
-    def must_run(self):
+    def assert_running(self):
         if self.process.poll() is not None:
-            raise AssertionError(f"norikv-{self.program} ended with {self.process.returncode}; "
-                                 f"its last lines:\n{self.log_tail()}")
+            raise AssertionError(f"norikv-{self.program} exited with status "
+                                 f"{self.process.returncode}; end of its log:\n{self.log_tail()}")
 
-    def is_announced(self):
-        self.must_run()
+    def has_run_file(self):
+        self.assert_running()
         return (self.data_dir / "run" / f"{self.program}.json").exists()
 
     def is_ready(self, role):
-        self.must_run()
+        self.assert_running()
         try:
             return self.http(role, "GET", "/readyz").status == 200
         except (OSError, http.client.HTTPException, KeyError, ValueError):
             return False
 
-    def obstacle(self):
+    def readyz_state(self):
         """Returns the first line of the shardhost's /readyz, or None if the request fails."""
         with contextlib.suppress(OSError, http.client.HTTPException, KeyError, ValueError):
             return self.http("shardhost", "GET", "/readyz").body.decode().split("\n")[0]
@@ -236,11 +236,12 @@ class Process:
         Certificates are only verified if `tls`, an SSLContext, is given."""
         file = self.run_file(role)
         host, port = file["http_addr"].rsplit(":", 1)
-        link = http.client.HTTPSConnection(host, int(port), timeout=30, context=tls or TRUSTING) \
+        connection = http.client.HTTPSConnection(host, int(port), timeout=30, context=tls or
+                                                 UNVERIFIED_TLS) \
             if file.get("tls") else http.client.HTTPConnection(host, int(port), timeout=30)
-        with contextlib.closing(link):
-            link.request(method, path, body=body, headers=headers or {})
-            response = link.getresponse()
+        with contextlib.closing(connection):
+            connection.request(method, path, body=body, headers=headers or {})
+            response = connection.getresponse()
             response.body = response.read()
             return response
 
@@ -251,12 +252,12 @@ class Process:
 
     def value_of(self, key):
         """Retries a GET of the key until it returns 200 or 404, and returns the response body."""
-        def answered():
+        def try_get():
             with contextlib.suppress(OSError):
-                answer = self.http("gateway", "GET", f"/kv/{key}")
-                return answer if answer.status in (200, 404) else None
+                response = self.http("gateway", "GET", f"/kv/{key}")
+                return response if response.status in (200, 404) else None
             return None
-        return wait_for(answered, f"{self.node_id} to answer for {key}").body
+        return wait_for(try_get, f"{self.node_id} to serve {key}").body
 
     def kill_role(self, role):
         """Sends SIGKILL to the role's process. Returns False if it is not running."""
@@ -268,7 +269,7 @@ class Process:
         return True
 
     @contextlib.contextmanager
-    def frozen(self, role):
+    def paused(self, role):
         """Pauses the role's process with SIGSTOP for the duration of the `with` block."""
         pid = self.pid(role)
         os.kill(pid, signal.SIGSTOP)
@@ -285,31 +286,31 @@ class Process:
         for pid in (self.process.pid, *self.processes()):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        self._ended(30)
+        self._wait_for_all(30)
 
     def kill_launcher(self):
         """Sends SIGKILL to the parent process only, and checks that its children also exit."""
         self.process.kill()
-        self._ended(30)
+        self._wait_for_all(30)
 
     def stop(self, signal_number=signal.SIGTERM):
         """Shuts the program down gracefully and returns its exit status."""
         self.process.send_signal(signal_number)
-        return self._ended(PATIENCE)
+        return self._wait_for_all(TIMEOUT_S)
 
-    def wait_ended(self):
+    def wait_for_exit(self):
         """Waits for the program to exit on its own and returns its exit status."""
-        return self._ended(PATIENCE)
+        return self._wait_for_all(TIMEOUT_S)
 
-    def _ended(self, patience):
+    def _wait_for_all(self, timeout_s):
         """Waits for all processes to exit and returns the exit status of the parent."""
         try:
-            code = self.process.wait(patience)
-            wait_for(lambda: not self.processes(), "all processes to end", 30)
-        except (subprocess.TimeoutExpired, Hang):
-            left = self.processes()
+            code = self.process.wait(timeout_s)
+            wait_for(lambda: not self.processes(), "all processes to exit", 30)
+        except (subprocess.TimeoutExpired, WaitTimeout):
+            survivors = self.processes()
             self.kill_leftovers()
-            raise AssertionError(f"left running: {left}; {self.log_path}") from None
+            raise AssertionError(f"still running: {survivors}; see {self.log_path}") from None
         finally:
             self.process = None
         return code
@@ -340,7 +341,7 @@ class Node(Process):
         super().__init__(directory, *flags, environment=environment)
         self.rpc_port, self.http_port, self.step = 0, 0, 0
         if keep_ports:
-            self.http_port, self.step = free_ports_apart(len(ROLES) + 1)
+            self.http_port, self.step = free_spaced_ports(len(ROLES) + 1)
             self.rpc_port = self.http_port + len(ROLES) * self.step
 
     def address_flags(self):
@@ -356,9 +357,9 @@ def ok_to_stop(node):
     return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
-def make_cluster(name, count, *flags, kind=Node):
+def make_cluster(name, count, *flags, node_class=Node):
     """Returns nodes n0, n1, ... that have each other as seeds. Does not start them."""
-    nodes = [kind(make_directory(f"{name}-{i}"), keep_ports=True) for i in range(count)]
+    nodes = [node_class(make_directory(f"{name}-{i}"), keep_ports=True) for i in range(count)]
     seeds = ",".join(f"127.0.0.1:{node.rpc_port}" for node in nodes)
     for i, node in enumerate(nodes):
         node.node_id = f"n{i}"
@@ -387,22 +388,22 @@ class Role(Process):
                 if name == f"norikv-{self.program}"}
 
 
-_started = []
-_short_names = []
+_processes = []
+_symlinks = []
 
 
 @atexit.register
-def _kill_everything():
-    for each in _started:
-        if each.process is not None:
+def _kill_all_processes():
+    for process in _processes:
+        if process.process is not None:
             with contextlib.suppress(ProcessLookupError):
-                os.killpg(each.process.pid, signal.SIGKILL)
-        each.kill_leftovers()
-    for short in _short_names:
-        short.unlink(missing_ok=True)
+                os.killpg(process.process.pid, signal.SIGKILL)
+        process.kill_leftovers()
+    for symlink in _symlinks:
+        symlink.unlink(missing_ok=True)
 
 
-def own_work():
+def work_directory():
     """Returns the working directory of this test program."""
     return WORK / f"{pathlib.Path(sys.argv[0]).stem}-{os.getpid()}"
 
@@ -410,18 +411,18 @@ def own_work():
 def make_directory(name):
     """Creates an empty directory under WORK, which is preserved if a test fails. Returns a short
     symbolic link to it, because the length of Unix socket paths is limited."""
-    directory = own_work() / name
+    directory = work_directory() / name
     # A failed run with the same PID may have left the directory behind.
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True)
     # PIDs are not unique across the namespaces that podman.py creates, so use the outer PID.
     pid = os.environ.get("NK_OUTER_PID", os.getpid())
-    short = pathlib.Path(f"/tmp/norikv-{pid}-{len(_short_names)}")
+    symlink = pathlib.Path(f"/tmp/norikv-{pid}-{len(_symlinks)}")
     # A killed run with the same PID may have left the link behind.
-    short.unlink(missing_ok=True)
-    short.symlink_to(directory)
-    _short_names.append(short)
-    return short
+    symlink.unlink(missing_ok=True)
+    symlink.symlink_to(directory)
+    _symlinks.append(symlink)
+    return symlink
 
 
 class NodeTest(unittest.TestCase):
@@ -435,14 +436,14 @@ class NodeTest(unittest.TestCase):
     def setUpClass(cls):
         cls.node = Node(make_directory(cls.__name__), *cls.flags, keep_ports=cls.keep_ports)
         cls.node.start()
-        cls.addClassCleanup(cls._end_node)
+        cls.addClassCleanup(cls._stop_node)
 
     @classmethod
-    def _end_node(cls):
+    def _stop_node(cls):
         if cls.node.process is not None:
             code = cls.node.stop()
             if code != 0:
-                raise AssertionError(f"norikv-server ended with {code}\n{cls.node.log_tail()}")
+                raise AssertionError(f"norikv-server exited with {code}\n{cls.node.log_tail()}")
 
 
 def sanitizer_reports(directory):
@@ -450,9 +451,9 @@ def sanitizer_reports(directory):
     found = []
     for path in directory.rglob("*.log"):
         for line in path.read_text(encoding="utf-8", errors="replace").splitlines():
-            if any(mark in line for mark in ("ERROR: AddressSanitizer", "ERROR: LeakSanitizer",
-                                             "WARNING: ThreadSanitizer", "runtime error:",
-                                             '"assertion failed"')):
+            if any(marker in line for marker in ("ERROR: AddressSanitizer", "ERROR: LeakSanitizer",
+                                                 "WARNING: ThreadSanitizer", "runtime error:",
+                                                 '"assertion failed"')):
                 found.append(f"{path}: {line}")
     return found
 
@@ -460,13 +461,13 @@ def sanitizer_reports(directory):
 def main():
     """Runs the tests and exits. Sanitizer reports count as failures. The working directory is
     removed only on success."""
-    outcome = unittest.main(module="__main__", exit=False, verbosity=1).result
-    directory = own_work()
+    result = unittest.main(module="__main__", exit=False, verbosity=1).result
+    directory = work_directory()
     reports = sanitizer_reports(directory) if directory.exists() else []
     for line in reports:
         print(line, file=sys.stderr)
-    if outcome.wasSuccessful() and not reports:
+    if result.wasSuccessful() and not reports:
         shutil.rmtree(directory, ignore_errors=True)
         sys.exit(0)
-    print(f"kept for you: {directory}", file=sys.stderr)
+    print(f"logs and data were preserved in {directory}", file=sys.stderr)
     sys.exit(1)

@@ -22,7 +22,7 @@ def bearer(token):
     return {} if token is None else {"authorization": f"Bearer {token}"}
 
 
-def refusals(node, check, role="gateway", token=None):
+def rejections(node, check, role="gateway", token=None):
     page = node.http(role, "GET", "/metrics", headers=bearer(token)).body.decode()
     return sum(int(value)
                for labels, value in re.findall(r"norikv_rejected_total{(.*)} (\d+)", page)
@@ -57,17 +57,18 @@ class Keys:
         self.secret = settings(cluster__secret_file=self.secret_file)
         self.tls = settings(tls__cert_file=self.directory / "server.pem",
                             tls__key_file=self.directory / "server.key")
-        self.closed = (*self.secret, *self.tls,
-                       *settings(auth__required="true", auth__admin_token_file=self.root_file))
+        self.secure_flags = (*self.secret, *self.tls,
+                             *settings(auth__required="true",
+                                       auth__admin_token_file=self.root_file))
 
     def issue(self, *words):
         """Runs deploy/make-certs. For a client, returns the paths of its certificate and key."""
         subprocess.run([harness.SOURCE / "deploy/make-certs", self.directory, *words], check=True)
         return self.directory / f"{words[-1]}.pem", self.directory / f"{words[-1]}.key"
 
-    def channel(self, address, token=None, pair=()):
+    def channel(self, address, token=None, cert_and_key=()):
         credentials = grpc.ssl_channel_credentials(
-            self.ca.read_bytes(), *(file.read_bytes() for file in reversed(pair)))
+            self.ca.read_bytes(), *(file.read_bytes() for file in reversed(cert_and_key)))
         if token is not None:
             credentials = grpc.composite_channel_credentials(
                 credentials, grpc.access_token_call_credentials(token))
@@ -76,19 +77,19 @@ class Keys:
     def root_channel(self, address):
         return self.channel(address, self.root)
 
-    def context(self, pair=()):
+    def context(self, cert_and_key=()):
         context = ssl.create_default_context(cafile=self.ca)
-        if pair:
-            context.load_cert_chain(*pair)
+        if cert_and_key:
+            context.load_cert_chain(*cert_and_key)
         return context
 
-    def ctl(self, node, *words, as_holder=True):
-        """Runs norikvctl, authenticating with the cluster secret if `as_holder` is set."""
+    def ctl(self, node, *words, use_secret=True):
+        """Runs norikvctl, authenticating with the cluster secret if `use_secret` is set."""
         return subprocess.run(
             [members.CTL, *words, "--addr", node.rpc_address,
              *(("--ca-file", self.ca) if node.run_file("gateway").get("tls") else ()),
-             *(("--secret-file", self.secret_file) if as_holder else ())],
-            capture_output=True, text=True, timeout=harness.PATIENCE, check=False)
+             *(("--secret-file", self.secret_file) if use_secret else ())],
+            capture_output=True, text=True, timeout=harness.TIMEOUT_S, check=False)
 
     def user(self, node, *words):
         """Runs `norikvctl user`, checks that it succeeds, and returns its output."""

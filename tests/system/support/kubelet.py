@@ -46,7 +46,7 @@ class Pod:
         self.ready = False
         self.terminating = threading.Event()
         self._fill_environment()
-        self._name_volumes(workload["spec"].get("volumeClaimTemplates", ()))
+        self._map_volumes(workload["spec"].get("volumeClaimTemplates", ()))
         self._play()
         self.probers = [threading.Thread(target=probe, daemon=True)
                         for probe in (self._probe_readiness, self._probe_liveness)]
@@ -64,7 +64,7 @@ class Pod:
             entry["value"] = re.sub(r"\$\((\w+)\)", lambda match: known[match[1]], entry["value"])
             known[entry["name"]] = entry["value"]
 
-    def _name_volumes(self, claim_templates):
+    def _map_volumes(self, claim_templates):
         """Maps the pod's volumes to types that podman supports. Podman 4.3 shares an emptyDir
         between all pods, so each emptyDir is replaced with a new claim."""
         volumes = self.spec.setdefault("volumes", [])
@@ -98,7 +98,7 @@ class Pod:
                        input=f"{json.dumps(self.cluster.config_map)}\n---\n{json.dumps(pod)}")
         self.pid = podman.inspect(self.container_name)[0]["State"]["Pid"]
 
-    def get(self, port, path, timeout=harness.PATIENCE, scheme="HTTP"):
+    def get(self, port, path, timeout=harness.TIMEOUT_S, scheme="HTTP"):
         return podman.http_get(self.address, self.ports[port], path, timeout, scheme == "HTTPS")
 
     def _failures(self, probe):
@@ -124,12 +124,12 @@ class Pod:
 
     def wait_ready(self):
         def ready():
-            assert pathlib.Path(f"/proc/{self.pid}").exists(), f"{self.name} has ended"
+            assert pathlib.Path(f"/proc/{self.pid}").exists(), f"{self.name} has exited"
             return self.ready
-        harness.wait_for(ready, f"{self.name} to be ready", 3 * harness.PATIENCE)
+        harness.wait_for(ready, f"{self.name} to be ready", 3 * harness.TIMEOUT_S)
         self.cluster.update_endpoints()
 
-    def end_probes(self):
+    def stop_probes(self):
         self.terminating.set()
         for thread in self.probers:
             thread.join()
@@ -137,14 +137,14 @@ class Pod:
     def delete(self):
         """Deletes the pod. It must still be running, and must exit with status 0 within its grace
         period."""
-        self.end_probes()
+        self.stop_probes()
         self.cluster.update_endpoints()
-        assert pathlib.Path(f"/proc/{self.pid}").exists(), f"{self.name} has ended"
+        assert pathlib.Path(f"/proc/{self.pid}").exists(), f"{self.name} has exited"
         podman.run("stop", "--time", str(self.spec["terminationGracePeriodSeconds"]),
                    self.container_name)
-        ended, = podman.inspect(self.container_name)
-        assert ended["State"]["ExitCode"] == 0, f"{self.name}: {ended['State']}"
-        podman.keep_logs(ended)
+        stopped, = podman.inspect(self.container_name)
+        assert stopped["State"]["ExitCode"] == 0, f"{self.name}: {stopped['State']}"
+        podman.save_logs(stopped)
         with self.cluster.podman_lock:
             podman.run("pod", "rm", "--force", self.name)
         del self.cluster.pods[self.name]
@@ -174,7 +174,7 @@ class Cluster:
                        "-j", "SERVICE")
 
     def close(self):
-        podman.at_once(Pod.end_probes, self.pods_of())
+        podman.concurrently(Pod.stop_probes, self.pods_of())
         podman.remove_all()
 
     def pods_of(self, role=None):
@@ -231,4 +231,4 @@ class Cluster:
             for old in self.pods_of(role):
                 self.create(role).wait_ready()
                 yield old
-        podman.at_once(Pod.delete, replaced())
+        podman.concurrently(Pod.delete, replaced())

@@ -18,11 +18,6 @@ OVERLAYS = harness.SOURCE / "deploy/kubernetes/overlays"
 SCHEMA = pathlib.Path(__file__).parent / "schema"
 
 
-def _skip(reason):
-    print(f"skipped: {reason}", flush=True)
-    raise unittest.SkipTest(reason)
-
-
 def has_kustomize():
     """Returns whether kubectl includes a recent kustomize. Older versions, such as the one in
     Debian 12, cannot parse the manifests."""
@@ -32,22 +27,22 @@ def has_kustomize():
 
 
 @functools.cache
-def _text_of(overlay):
+def _render(overlay):
     if not has_kustomize():
-        _skip("no kubectl 1.27 or newer")
+        raise unittest.SkipTest("requires kubectl 1.27 or later")
     return subprocess.check_output(["kubectl", "kustomize", OVERLAYS / overlay], text=True)
 
 
 def build(overlay, *kinds):
     """Returns the overlay's objects of the given kinds, or all objects if no kind is given."""
-    return [each for each in yaml.safe_load_all(_text_of(overlay))
+    return [each for each in yaml.safe_load_all(_render(overlay))
             if not kinds or each["kind"] in kinds]
 
 
 def build_with_component(component):
     """Returns the objects of the base with one component added."""
     if not has_kustomize():
-        _skip("no kubectl 1.27 or newer")
+        raise unittest.SkipTest("requires kubectl 1.27 or later")
     directory = harness.make_directory(component).resolve()
     root = pathlib.Path(os.path.relpath(OVERLAYS.parent, directory))
     (directory / "kustomization.yaml").write_text(json.dumps({
@@ -68,23 +63,23 @@ def _has_registry():
 def npm_packages(directory):
     """Installs the packages in the directory's package-lock.json under the build directory, unless
     they are already installed. Returns the path of node_modules."""
-    locked = hashlib.sha256((directory / "package-lock.json").read_bytes()).hexdigest()
-    target = harness.BUILD / "tests/system" / f"{directory.name}-{locked[:16]}"
+    digest = hashlib.sha256((directory / "package-lock.json").read_bytes()).hexdigest()
+    target = harness.BUILD / "tests/system" / f"{directory.name}-{digest[:16]}"
     if not (target / "node_modules").exists():
         target.mkdir(exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=target) as fresh:
-            shutil.copytree(directory, fresh, dirs_exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=target) as staging:
+            shutil.copytree(directory, staging, dirs_exist_ok=True)
             run = subprocess.run(["npm", "ci", "--ignore-scripts", "--no-audit", "--prefer-offline",
                                   "--fetch-retries=0", "--fetch-timeout=60000"],
-                                 cwd=fresh, capture_output=True, text=True, check=False)
+                                 cwd=staging, capture_output=True, text=True, check=False)
             if run.returncode != 0 and not _has_registry():
-                _skip(f"no npm registry for the packages of {directory}: {run.stderr}")
+                raise unittest.SkipTest(f"the npm registry is unreachable")
             assert run.returncode == 0, run.stderr
-            os.rename(f"{fresh}/node_modules", target / "node_modules")
+            os.rename(f"{staging}/node_modules", target / "node_modules")
     return target / "node_modules"
 
 
-def schema_mistakes(objects):
+def schema_errors(objects):
     return subprocess.check_output(
         ["node", SCHEMA / "check.cjs"], input=json.dumps(objects), text=True,
         env={**os.environ, "NODE_PATH": str(npm_packages(SCHEMA))}).splitlines()

@@ -23,7 +23,7 @@ class Cluster(unittest.TestCase):
         self.nodes = harness.make_cluster(self._testMethodName, self.COUNT,
                                           "--total-shards", str(SHARDS), *self.FLAGS)
         self.by_id = {node.node_id: node for node in self.nodes}
-        self.addCleanup(self.end)
+        self.addCleanup(self.kill_all)
         for node in self.nodes:
             node.start(wait=False)
         for node in self.nodes:
@@ -36,22 +36,22 @@ class Cluster(unittest.TestCase):
         harness.wait_for(lambda: list(map(len, self.members().values())) == [replicas] * SHARDS,
                          f"all shards to have {replicas} replicas")
 
-    def end(self):
+    def kill_all(self):
         for node in self.nodes:
             node.kill()
 
-    def alive(self):
+    def live_node(self):
         return next(node for node in self.nodes if node.process is not None)
 
     def put(self, key, value):
         number = next(self.numbers)
 
-        def answered():
+        def try_put():
             with contextlib.suppress(OSError):
-                return self.alive().http("gateway", "PUT", f"/kv/{key}", value,
-                                         {"Idempotency-Key": f"put {number}"}).status == 200
+                return self.live_node().http("gateway", "PUT", f"/kv/{key}", value,
+                                             {"Idempotency-Key": f"put {number}"}).status == 200
             return False
-        harness.wait_for(answered, f"a node to take {key}")
+        harness.wait_for(try_put, f"a put of {key} to succeed")
         self.values[key] = value
 
     def expect_values(self, node):
@@ -59,7 +59,7 @@ class Cluster(unittest.TestCase):
             self.assertEqual(node.value_of(key), value.encode(), f"{key} from {node.node_id}")
 
     def view(self):
-        shards = json.loads(self.alive().http("gateway", "GET", "/meta/cluster").body)["shards"]
+        shards = json.loads(self.live_node().http("gateway", "GET", "/meta/cluster").body)["shards"]
         return {shard["id"]: {replica["node_id"]: replica["leader"]
                               for replica in shard["replicas"]} for shard in shards}
 
@@ -67,19 +67,19 @@ class Cluster(unittest.TestCase):
         return {shard: set(replicas) for shard, replicas in self.view().items()}
 
     def ctl(self, *words):
-        return subprocess.Popen([CTL, *words, "--addr", self.alive().rpc_address],
+        return subprocess.Popen([CTL, *words, "--addr", self.live_node().rpc_address],
                                 stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
     def run_ctl(self, *words):
         process = self.ctl(*words)
-        out = process.communicate(timeout=harness.PATIENCE)[0]
+        out = process.communicate(timeout=harness.TIMEOUT_S)[0]
         return process.returncode, out
 
     @staticmethod
     def has_tables(node, shard):
         return (node.data_dir / "lsm" / f"shard-{shard}").exists()
 
-    def places(self, shard, leads=False):
+    def pick_source_and_target(self, shard, leads=False):
         """Returns the IDs of two nodes. The first is a follower of the shard, or its leader if
         `leads` is set. The second has no replica of the shard."""
         replicas = harness.wait_for(
@@ -88,18 +88,18 @@ class Cluster(unittest.TestCase):
         return (next(node for node, leader in replicas.items() if leader == leads),
                 next(node for node in self.by_id if node not in replicas))
 
-    def expect_only_members(self):
+    def expect_placement(self):
         """Waits until each node hosts exactly the replicas that the Raft groups assign to it and
         has no table files for any other shard."""
-        def whole():
+        def converged():
             members = self.members()
             for node in self.nodes:
                 health = json.loads(node.http("shardhost", "GET", "/health").body)
-                held = {shard["id"] for shard in health["shards"]}
-                wanted = {shard for shard, nodes in members.items() if node.node_id in nodes}
+                hosted = {shard["id"] for shard in health["shards"]}
+                assigned = {shard for shard, nodes in members.items() if node.node_id in nodes}
                 tables = {int(path.name.split("-")[1])
                           for path in (node.data_dir / "lsm").glob("shard-*")} - {SHARDS}
-                if held != wanted or not tables <= wanted:
+                if hosted != assigned or not tables <= assigned:
                     return False
             return all(len(nodes) == 3 for nodes in members.values())
-        harness.wait_for(whole, "each node to have its replicas and no other")
+        harness.wait_for(converged, "each node to host exactly its assigned replicas")

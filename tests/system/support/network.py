@@ -72,8 +72,8 @@ class DelayLine:
         self._wait_for_acknowledgment()
         if (source, destination) not in self._redirected:
             self._redirected.add((source, destination))
-            tc("qdisc", "replace", "dev", source.cable, "clsact")
-            tc("filter", "add", "dev", source.cable, "ingress", "protocol", "ip", "u32",
+            tc("qdisc", "replace", "dev", source.veth, "clsact")
+            tc("filter", "add", "dev", source.veth, "ingress", "protocol", "ip", "u32",
                "match", "ip", "dst", destination.address,
                "action", "mirred", "egress", "redirect", "dev", DELAY_DEVICE)
 
@@ -83,35 +83,36 @@ class DelayLine:
 
 
 class Machine:
-    """A network namespace that is connected to the bridge by the veth device `cable`."""
+    """A network namespace that is connected to the bridge by the veth device `veth`."""
 
     def __init__(self, number, delay_line):
         self.address = address_of(number)
         self.delay_line = delay_line
-        self.cable = f"cable{number}"
+        self.veth = f"cable{number}"
 
         # The namespace exists as long as this process does.
         # pylint: disable-next=consider-using-with
-        self._owner = subprocess.Popen(harness.dying_with_us("unshare", "--net", "sleep", "inf"))
+        self._owner = subprocess.Popen(harness.with_parent_death_signal("unshare", "--net", "sleep",
+                                                                        "inf"))
         namespace = f"/proc/{self._owner.pid}/ns/net"
         harness.wait_for(lambda: os.readlink(namespace) != os.readlink("/proc/self/ns/net"),
                          "a network namespace")
         self.wrapper = ("nsenter", f"--net={namespace}")
-        ip("link", "add", self.cable, "type", "veth", "peer", "name", "eth0", "netns",
+        ip("link", "add", self.veth, "type", "veth", "peer", "name", "eth0", "netns",
            str(self._owner.pid))
-        ip("link", "set", self.cable, "master", BRIDGE, "up")
+        ip("link", "set", self.veth, "master", BRIDGE, "up")
         self.run("ip", "-batch", "-", stdin=f"address add {self.address}/24 dev eth0\n"
                                             "link set eth0 up\nlink set lo up\n")
 
     def run(self, *command, stdin=""):
         subprocess.run([*self.wrapper, *command], input=stdin, text=True, check=True)
 
-    def plug(self, connected):
+    def set_connected(self, connected):
         """Connects the machine to the bridge, or disconnects it, also from the test."""
-        ip("link", "set", self.cable, "up" if connected else "down")
+        ip("link", "set", self.veth, "up" if connected else "down")
 
     def close(self):
-        ip("link", "delete", self.cable)
+        ip("link", "delete", self.veth)
         self._owner.kill()
         self._owner.wait()
 
@@ -253,7 +254,7 @@ def limit_bandwidth(*nodes, mbit_per_s, queue_ms=30, incoming=False):
         "tbf", "rate", f"{mbit_per_s}mbit", "burst", "32k", "latency", f"{queue_ms}ms")
     for node in nodes:
         if incoming:
-            tc("qdisc", "replace", "dev", node.machine.cable, "root", *qdisc)
+            tc("qdisc", "replace", "dev", node.machine.veth, "root", *qdisc)
         else:
             node.machine.run("tc", "qdisc", "replace", "dev", "eth0", "root", *qdisc)
 

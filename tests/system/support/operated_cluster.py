@@ -119,14 +119,14 @@ class Cluster:
         address = f"{(via or self.running()[0]).address}:{network.RPC_PORT}"
         self.last_command = subprocess.run(
             [members.CTL, *words, "--json", "--addr", address],
-            capture_output=True, text=True, timeout=harness.PATIENCE, check=False)
+            capture_output=True, text=True, timeout=harness.TIMEOUT_S, check=False)
         return self.last_command.returncode, json.loads(self.last_command.stdout or "{}")
 
     def wait_for_success(self, *words, via=None):
         try:
             harness.wait_for(lambda: self.ctl(*words, via=via)[0] == 0, f"norikvctl {words[0]}")
-        except harness.Hang as hang:
-            raise harness.Hang(f"{hang}: {self.last_command}") from None
+        except harness.WaitTimeout as timeout:
+            raise harness.WaitTimeout(f"{timeout}: {self.last_command}") from None
 
     def shards_at_risk(self, node):
         """Asks a node once whether it may stop, and returns the shards that prevent it. The system
@@ -188,8 +188,8 @@ class Cluster:
                 abs(counts[node.node_id] - share) <= max(share / 10, 1) for node in self.nodes)
         try:
             harness.wait_for(balanced, "leaders to be balanced")
-        except harness.Hang as hang:
-            raise harness.Hang(f"{hang}: {leader_counts()}") from None
+        except harness.WaitTimeout as timeout:
+            raise harness.WaitTimeout(f"{timeout}: {leader_counts()}") from None
 
     # ---- Data ----
 

@@ -63,7 +63,7 @@ runroot = "{directory}/run"
 
 def command(*words, check=True, **options):
     result = subprocess.run(words, capture_output=True, text=True, check=False,
-                            timeout=4 * harness.PATIENCE, **options)
+                            timeout=4 * harness.TIMEOUT_S, **options)
     if check and result.returncode != 0:
         raise AssertionError(f"{' '.join(map(str, words))}: {result.returncode}\n"
                              f"{result.stdout}{result.stderr}")
@@ -80,34 +80,29 @@ def inspect(*containers):
 
 def http_get(address, port, path, timeout, tls=False):
     """Returns (status, body), or (None, error message) if there is no response."""
-    link = http.client.HTTPSConnection(address, port, timeout=timeout, context=harness.TRUSTING) \
+    connection = http.client.HTTPSConnection(address, port, timeout=timeout,
+                                             context=harness.UNVERIFIED_TLS) \
         if tls else http.client.HTTPConnection(address, port, timeout=timeout)
     try:
-        with contextlib.closing(link):
-            link.request("GET", path)
-            answer = link.getresponse()
-            return answer.status, answer.read().decode()
+        with contextlib.closing(connection):
+            connection.request("GET", path)
+            response = connection.getresponse()
+            return response.status, response.read().decode()
     except (OSError, http.client.HTTPException) as error:
         return None, str(error)
 
 
-def at_once(function, items):
+def concurrently(function, items):
     """Calls the function for each item on a thread pool and returns the results."""
     with concurrent.futures.ThreadPoolExecutor(16) as pool:
         return list(pool.map(function, items))
 
 
-_began = time.monotonic()
+_start_time = time.monotonic()
 
 
 def report(text):
-    print(f"{time.monotonic() - _began:4.0f} s  {text}", flush=True)
-
-
-def skip(reason):
-    """Skips the test. CTest detects the skip by matching the printed prefix."""
-    print(f"no containers here: {reason}", file=sys.stderr)
-    raise unittest.SkipTest(reason)
+    print(f"{time.monotonic() - _start_time:4.0f} s  {text}", flush=True)
 
 
 def _deny_all_names(server):
@@ -128,9 +123,9 @@ def _make_host():
     # Podman uses hard-coded paths under /run.
     command("mount", "-t", "tmpfs", "run", "/run")
     # Remove any files left by an earlier run with the same process ID.
-    shutil.rmtree(harness.own_work(), ignore_errors=True)
+    shutil.rmtree(harness.work_directory(), ignore_errors=True)
     # Volumes are stored on a real disk.
-    volumes = harness.own_work() / "volumes"
+    volumes = harness.work_directory() / "volumes"
     volumes.mkdir(parents=True)
     command("mount", "--mkdir", "--bind", volumes, STATE / "images/volumes")
     if resolver.is_relative_to("/run"):
@@ -149,11 +144,12 @@ def set_up(targets, tools=()):
     missing = [name for name in ("podman", "runc", "catatonit", "iptables", *tools)
                if shutil.which(name) is None]
     if missing:
-        skip(f"no {', '.join(missing)}; deploy/install-deps containers installs what is missing")
+        raise unittest.SkipTest(
+            f"requires {', '.join(missing)}; run deploy/install-deps containers")
     if harness.SANITIZED:
-        skip("images have no sanitizers")
+        raise unittest.SkipTest("the container images do not support sanitizer builds")
     if "NK_OUTER_PID" not in os.environ:
-        skip("the test needs root, and the right to make namespaces")
+        raise unittest.SkipTest("requires root and permission to create namespaces")
     _make_host()
     for name, text in (("CONTAINERS_CONF", CONTAINERS_CONF),
                        ("CONTAINERS_STORAGE_CONF", STORAGE_CONF)):
@@ -168,30 +164,30 @@ def set_up(targets, tools=()):
     probe = run("run", "--rm", "--rootfs", f"{STATE}/context/files:O",
                 "/usr/bin/norikv-server", "--version", check=False)
     if probe.returncode != 0:
-        skip(f"podman cannot run containers: {probe.stderr.strip()}")
+        raise unittest.SkipTest(f"podman cannot run containers: {probe.stderr.strip()}")
     for target in targets:
         run("build", "--build-context", f"files={STATE}/context", "--target", target,
             "--build-arg", f"SOURCE={SOURCE_URL}", "--tag", f"norikv-{target}",
             "--file", DEPLOY / "docker/Dockerfile", harness.SOURCE)
 
 
-def keep_logs(*containers):
+def save_logs(*containers):
     """Copies the containers' logs to the work directory, which is preserved after a failure."""
-    harness.own_work().mkdir(parents=True, exist_ok=True)
+    harness.work_directory().mkdir(parents=True, exist_ok=True)
     for each in containers:
         log = pathlib.Path(each["HostConfig"]["LogConfig"]["Path"])
         if log.exists() and not each["IsInfra"]:
-            with open(harness.own_work() / f"{each['Name']}.log", "ab") as kept:
-                kept.write(log.read_bytes())
+            with open(harness.work_directory() / f"{each['Name']}.log", "ab") as saved:
+                saved.write(log.read_bytes())
 
 
 def remove_all():
     try:
         if containers := run("ps", "--all", "--quiet").stdout.split():
-            keep_logs(*inspect(*containers))
+            save_logs(*inspect(*containers))
     finally:
-        at_once(lambda pod: run("pod", "rm", "--force", "--time", "0", pod, check=False),
-                run("pod", "ps", "--quiet").stdout.split())
+        concurrently(lambda pod: run("pod", "rm", "--force", "--time", "0", pod, check=False),
+                     run("pod", "ps", "--quiet").stdout.split())
         run("rm", "--force", "--all", "--time", "0", check=False)
         run("volume", "rm", "--all", check=False)
 
@@ -205,13 +201,13 @@ class Load:
     PAUSE_SECONDS = 0.04
     numbers = itertools.count()
 
-    def __init__(self, test, what, may_fail=False):
-        self.test, self.what, self.may_fail = test, what, may_fail
+    def __init__(self, test, description, may_fail=False):
+        self.test, self.description, self.may_fail = test, description, may_fail
         self.client = test.client
         self.rounds = [0] * self.CALLERS
-        self.failed, self.wrong = [], []
+        self.failed, self.mismatched = [], []
         self.slowest = 0
-        self.ending = threading.Event()
+        self.stopping = threading.Event()
         self.pool = concurrent.futures.ThreadPoolExecutor(self.CALLERS)
         self.callers = []
 
@@ -221,21 +217,21 @@ class Load:
             self.wait_for_service()
             harness.wait_for(lambda: self.client.leaders, "a view with leaders")
         except BaseException:
-            self.ending.set()
+            self.stopping.set()
             raise
         return self
 
     def _call(self, caller):
-        while not self.ending.wait(self.PAUSE_SECONDS):
-            key, began, answer = b"load-%d" % next(self.numbers), time.monotonic(), None
+        while not self.stopping.wait(self.PAUSE_SECONDS):
+            key, started, response = b"load-%d" % next(self.numbers), time.monotonic(), None
             if self.client.put(key, key, key.decode()) is not None:
                 self.test.acknowledged.append(key)
-                answer = self.client.call("get", key)
-            self.slowest = max(self.slowest, time.monotonic() - began)
-            if answer is None:
+                response = self.client.call("get", key)
+            self.slowest = max(self.slowest, time.monotonic() - started)
+            if response is None:
                 self.failed.append(f"{time.strftime('%T')} {key}: {self.client.counts['reason']}")
-            elif answer.value != key:
-                self.wrong.append(key)
+            elif response.value != key:
+                self.mismatched.append(key)
             else:
                 self.rounds[caller] += 1
 
@@ -243,22 +239,22 @@ class Load:
         """Waits until each thread has written and read five more keys."""
         before = list(self.rounds)
         harness.wait_for(lambda: all(now >= then + 5 for now, then in zip(self.rounds, before)),
-                         f"service: {self.what}")
+                         f"requests to succeed ({self.description})")
 
     def __exit__(self, error, *_):
         try:
             if error is None:
                 self.wait_for_service()
         finally:
-            self.ending.set()
+            self.stopping.set()
             for caller in self.callers:
                 caller.result()
             self.pool.shutdown()
-            report(f"{self.what}: {sum(self.rounds)} keys written and read, "
+            report(f"{self.description}: {sum(self.rounds)} keys written and read, "
                    f"{len(self.failed)} failed, slowest {self.slowest:.1f} s")
             if self.failed:
-                report(f"  the first failure: {self.failed[0][:90]}")
-        self.test.assertEqual(self.wrong, [])
+                report(f"  first failure: {self.failed[0][:90]}")
+        self.test.assertEqual(self.mismatched, [])
         if not self.may_fail:
             self.test.assertEqual(self.failed, [])
 
@@ -269,22 +265,22 @@ class Test(unittest.TestCase):
     # The keys that Load has written successfully. Each key is stored with itself as the value.
     acknowledged = None
 
-    def expect_complete(self):
-        def is_there(key):
-            answer = self.client.call("get", key)
-            self.assertIsNotNone(answer, f"{key}: {self.client.counts}")
-            self.assertEqual(answer.value, key)
-        at_once(is_there, self.acknowledged)
-        report(f"all {len(self.acknowledged)} acknowledged keys are there")
+    def expect_acknowledged_keys(self):
+        def check_key(key):
+            response = self.client.call("get", key)
+            self.assertIsNotNone(response, f"{key}: {self.client.counts}")
+            self.assertEqual(response.value, key)
+        concurrently(check_key, self.acknowledged)
+        report(f"verified all {len(self.acknowledged)} acknowledged keys")
 
-    def expect_closed(self, address):
+    def expect_secured(self, address):
         """Checks that the gateway at `address` requires TLS and authentication and reports no
         insecure listeners."""
         self.assertIsNone(http_get(address, 8080, "/kv/a", 5)[0])
         self.assertEqual(http_get(address, 8080, "/kv/a", 5, tls=True)[0], 401)
-        doors = re.findall(r"(?m)^norikv_insecure_listener{.*} (\d)$",
-                           http_get(address, 8080, "/metrics", 5, tls=True)[1])
-        self.assertEqual(doors, ["0"] * 3)
+        insecure_listeners = re.findall(r"(?m)^norikv_insecure_listener{.*} (\d)$",
+                                        http_get(address, 8080, "/metrics", 5, tls=True)[1])
+        self.assertEqual(insecure_listeners, ["0"] * 3)
 
     def expect_confined(self, *containers):
         for each in inspect(*containers):

@@ -25,7 +25,6 @@ def _build_from_history():
     if _git("cat-file", "-e", f"{COMMIT}^{{commit}}", check=False).returncode != 0:
         reason = (f"the previous release is not available: fetch commit {COMMIT} (git fetch "
                   f"--unshallow), or set NK_PREVIOUS_BUILD_DIR to a build of version {VERSION}")
-        print(reason, flush=True)
         raise unittest.SkipTest(reason)
     directory = harness.SOURCE / "build/previous-release" / COMMIT
     source, build, finished = directory / "source", directory / "build", directory / "finished"

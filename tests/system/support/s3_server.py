@@ -55,44 +55,44 @@ use = egg:swift#slo
 """
 
 
-def write_ring(top, role, port):
+def write_ring(root, role, port):
     """Writes a ring with two partitions, one replica and one device."""
     ring = RingBuilder(1, 1, 0)
     ring.add_dev(dict(id=0, region=1, zone=1, ip=HOST, port=port, device="d1", weight=1))
     ring.rebalance()
-    ring.get_ring().save(f"{top}/{role}.ring.gz")
+    ring.get_ring().save(f"{root}/{role}.ring.gz")
 
 
-def run(top, role, base, user):
+def run(root, role, base, user):
     """Runs the server for one role in a forked child. Does not return."""
     # Call prctl(PR_SET_PDEATHSIG, SIGKILL) so that the child is killed when its parent exits.
     ctypes.CDLL(None).prctl(1, 9)
-    log = os.open(f"{top}/{role}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    log = os.open(f"{root}/{role}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(log, 1)
     os.dup2(log, 2)
     if role == "memcached":
         os.execlp(role, role, "-l", HOST, "-p", str(base + PORTS[role]), "-U0", "-m16", "-t1",
                   "-u", user)
-    sys.exit(wsgi.run_wsgi(f"{top}/{role}.conf", f"{role}-server", verbose=True))
+    sys.exit(wsgi.run_wsgi(f"{root}/{role}.conf", f"{role}-server", verbose=True))
 
 
 def main():
-    top, base = os.path.abspath(sys.argv[1]), int(sys.argv[2])
+    root, base = os.path.abspath(sys.argv[1]), int(sys.argv[2])
     user = pwd.getpwuid(os.getuid()).pw_name
-    os.makedirs(f"{top}/devices/d1", exist_ok=True)
-    with open(f"{top}/swift.conf", "w") as file:
+    os.makedirs(f"{root}/devices/d1", exist_ok=True)
+    with open(f"{root}/swift.conf", "w") as file:
         file.write("[swift-hash]\nswift_hash_path_suffix = test\n")
-    utils.set_swift_dir(top)
+    utils.set_swift_dir(root)
     for role, offset in PORTS.items():
         if role in ("account", "container", "object"):
-            write_ring(top, role, base + offset)
-        with open(f"{top}/{role}.conf", "w") as file:
+            write_ring(root, role, base + offset)
+        with open(f"{root}/{role}.conf", "w") as file:
             filters = "cache s3api tempauth bulk slo" if role == "proxy" else ""
-            file.write(CONFIG.format(host=HOST, port=base + offset, user=user, top=top, role=role,
+            file.write(CONFIG.format(host=HOST, port=base + offset, user=user, root=root, role=role,
                                      filters=filters, memcached=base + PORTS["memcached"]))
     for role in ("memcached", "account", "container", "object", "proxy"):
         if os.fork() == 0:
-            run(top, role, base, user)
+            run(root, role, base, user)
     # Exit as soon as any child exits, which also kills the remaining children.
     os.wait()
 

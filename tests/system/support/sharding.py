@@ -28,15 +28,15 @@ def xxhash64(data):
 
 
 def shard_of(key, total):
-    number, shard, following = xxhash64(key), 0, 0
-    while following < total:
-        shard = following
+    number, shard, next_shard = xxhash64(key), 0, 0
+    while next_shard < total:
+        shard = next_shard
         number = (number * 2862933555777941757 + 1) & MASK
-        following = int((shard + 1) * (1 << 31) / ((number >> 33) + 1))
+        next_shard = int((shard + 1) * (1 << 31) / ((number >> 33) + 1))
     return shard
 
 
-def one_key_each(total):
+def one_key_per_shard(total):
     """Returns a map from each shard to a numeric key that belongs to the shard."""
     keys = {}
     number = 0

@@ -159,6 +159,6 @@ class SnapshotUnderLoad:
 
 def wait_for_snapshot(node):
     """Waits until a node that is starting has received the first bytes of a snapshot."""
-    harness.wait_for(node.obstacle, "the shardhost to respond")
+    harness.wait_for(node.readyz_state, "the shardhost to respond")
     harness.wait_for(lambda: node.metric("shardhost_snapshot_received_bytes_total"),
                      "a snapshot transfer to begin")

@@ -1,8 +1,9 @@
-/* A slow disk for a process that is started with this library in LD_PRELOAD: each call that may
- * wait for a disk takes longer, on whichever thread.  The file that NK_SLOW_DISK names says by how
- * much, at any time: a number of microseconds, as 4 bytes in the order of this machine; the delays
- * are drawn between 0 and that.  With UINT32_MAX the disk hangs: no call ends before the number
- * changes.  With UINT32_MAX - 1 it is broken: no sync succeeds. */
+/* A preloaded library that delays every call that may block on the disk, on any thread.
+ *
+ * NK_SLOW_DISK names a file that contains the maximum delay in microseconds, as a 32-bit integer in
+ * host byte order. The file can be changed at any time. Each delay is chosen at random between 0
+ * and the maximum. UINT32_MAX blocks all calls until the value changes, and UINT32_MAX - 1 makes
+ * every sync fail with EIO. */
 
 #include <dlfcn.h>
 #include <errno.h>
@@ -17,12 +18,12 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-#define HANGS  UINT32_MAX
+#define HANG   UINT32_MAX
 #define BROKEN (UINT32_MAX - 1)
 
 static volatile const uint32_t *delay_us;
 
-__attribute__((constructor)) static void begin(void)
+__attribute__((constructor)) static void map_delay_file(void)
 {
     const char *path = getenv("NK_SLOW_DISK");
     int fd = path != NULL ? open(path, O_RDONLY | O_CLOEXEC) : -1;
@@ -39,15 +40,16 @@ static void wait_for_disk(void)
     if (delay_us == NULL || *delay_us == 0 || *delay_us == BROKEN) {
         return;
     }
-    while (*delay_us == HANGS) {
+    while (*delay_us == HANG) {
         (void)usleep(1000);
     }
     random = random * 1664525 + 1013904223;
-    uint64_t left_us = (uint64_t)*delay_us * (random >> 8) >> 24;
-    while (left_us > 0 && *delay_us != 0) { /* it may be well before that */
-        uint64_t span_us = left_us < 10000 ? left_us : 10000;
-        (void)usleep((useconds_t)span_us);
-        left_us -= span_us;
+    uint64_t remaining_us = (uint64_t)*delay_us * (random >> 8) >> 24;
+    /* Sleep in short steps, so that the call returns promptly when the delay is removed. */
+    while (remaining_us > 0 && *delay_us != 0) {
+        uint64_t step_us = remaining_us < 10000 ? remaining_us : 10000;
+        (void)usleep((useconds_t)step_us);
+        remaining_us -= step_us;
     }
 }
 
@@ -59,7 +61,7 @@ static void wait_for_file(int fd)
     }
 }
 
-/* The function that this one stands before. */
+/* Resolves the libc function that this library overrides. */
 #define NEXT(name) (__extension__(__typeof__(&(name))) dlsym(RTLD_NEXT, #name))
 
 int fsync(int fd)

@@ -35,11 +35,11 @@ def options(build):
     lines += ["race:libgrpc.so", "deadlock:libgrpc.so", "deadlock:libzmq.so"]
     # gRPC occasionally shuts down without joining one of its threads.
     lines += ["thread:libgpr.so"]
-    place = build / "tests/system/tsan.suppressions"
-    place.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.NamedTemporaryFile("w", dir=place.parent, delete=False) as file:
+    path = build / "tests/system/tsan.suppressions"
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.NamedTemporaryFile("w", dir=path.parent, delete=False) as file:
         file.write("\n".join(lines) + "\n")
     # Some tests run the binaries as a different user.
     os.chmod(file.name, 0o644)
-    os.replace(file.name, place)
-    return f"suppressions={place}:" + os.environ.get("TSAN_OPTIONS", "")
+    os.replace(file.name, path)
+    return f"suppressions={path}:" + os.environ.get("TSAN_OPTIONS", "")

@@ -1,5 +1,6 @@
-// Puts and gets a key over TLS, and prints the value or the name of the status.
-// Arguments: PROTO_DIR ADDRESS CA_FILE [CERT_FILE KEY_FILE]; a token is in the variable TOKEN.
+// Puts and gets a key over TLS, and prints the value or the name of the status code.
+// Arguments: PROTO_DIR ADDRESS CA_FILE [CERT_FILE KEY_FILE].
+// The environment variable TOKEN optionally contains a bearer token.
 import * as grpc from "@grpc/grpc-js";
 import {loadSync} from "@grpc/proto-loader";
 import {readFileSync} from "node:fs";
