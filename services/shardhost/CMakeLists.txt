@@ -21,11 +21,15 @@ nk_library(shardhost LAYER 5
       lifecycle/data_dir.c lifecycle/replay.c lifecycle/replica_id_writer.c lifecycle/store_reset.c
     catchup/log_sender.c catchup/snapshot_links.c catchup/snapshot_installer.c
       catchup/snapshot_source.c
-    replica/admission.c replica/apply.c replica/clock_anchors.c replica/leader_events.c
-      replica/log_clock.c replica/replica.c replica/table_read.c replica/work_queues.c
+    replica/admission.c replica/apply.c replica/clock_anchors.c replica/clock_command.c
+      replica/leader_events.c replica/log_clock.c replica/propose.c replica/quarantine.c
+      replica/read_index.c replica/replica.c replica/report.c replica/requests.c replica/status.c
+      replica/step.c replica/table_read.c replica/work_queues.c
     membership/clock_offsets.c membership/cluster_version.c membership/fencing.c
       membership/membership.c membership/peer_addresses.c membership/registry_file.c
-    transport/peer_link.c transport/peer_stream.c transport/peers.c transport/pending.c
+    transport/peer_link.c transport/peer_stream.c transport/peers.c transport/peers_admission.c
+      transport/peers_connect.c transport/peers_probe.c transport/peers_receive.c
+      transport/peers_send.c transport/peers_status.c transport/pending.c transport/raft_codec.c
       transport/relay.c transport/replies.c
     store/bootstrap_record.c store/condition.c store/disk.c store/disk_stall.c
       store/group_commit.c store/identity.c store/meta_value.c store/replica_ids.c

@@ -1,4 +1,4 @@
-/* Write path (see /README.md): dispatch.c -> this file -> replica.c.
+/* Write path (see /README.md): dispatch.c -> this file -> propose.c.
  *
  * A write has no effect until it is proposed, and can expire or be canceled until then. It may wait
  * for two reasons. The first is backpressure, which write.h describes. The second is that applying

@@ -36,7 +36,7 @@ struct host_hooks {
     void (*registry_changed)(struct host *host);
 };
 
-/* Sums over all replicas. Only replica.c writes them. */
+/* Sums over all replicas. Only the functions of replica.h write them. */
 struct host_totals {
     /* The number of data shards that this host leads. */
     size_t leader_count;

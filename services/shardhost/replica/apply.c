@@ -1,4 +1,6 @@
-/* Write path (see /README.md): group_commit.c -> this file -> kv/apply.c.
+/* Write path (see /README.md): group_commit.c -> this file -> replies.c.
+ *
+ * kv/apply.c executes each command and returns the result that is sent to the client.
  *
  * A waiting write completes when the entry with its exact term and index is applied. If an entry of
  * a later term is applied first, the write fails with NK_NOT_LEADER. Its entry can never be

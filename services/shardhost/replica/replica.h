@@ -2,8 +2,9 @@
 
 /* This host's replica of one shard: a Raft node and the key-value state machine to which its
  * entries are applied. Each feature keeps its part of the replica in a struct that other modules
- * may read but not write. All functions must
- * be called on the event loop thread. */
+ * may read but not write. The fields without a named owner belong to the files that implement this
+ * header, which are listed in the section titles below. All functions must be called on the event
+ * loop thread. */
 
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/kv/kv.h"
@@ -52,7 +53,7 @@ struct replica_requests {
     struct nk_list awaiting_tables;
 };
 
-/* What the last Raft step requested (replica.c). The pointers belong to Raft and are valid until
+/* What the last Raft step  requested. The pointers belong to Raft and are valid until
  * the next step. */
 struct replica_last_step {
     /* The appends that have to be sent. */
@@ -64,7 +65,7 @@ struct replica_last_step {
     const struct raft_snapshot *offered_snapshot;
 };
 
-/* The progress of the log (replica.c). */
+/* The progress of the log. */
 struct replica_log {
     /* The term and vote that were last staged for the disk. */
     raft_term term_staged;
@@ -81,7 +82,7 @@ struct replica_log {
     uint64_t proposed_at_us;
 };
 
-/* What was last reported to gossip and in the metrics (replica.c). */
+/* What was last reported to gossip and in the metrics. */
 struct replica_reported {
     /* The number of members, and how many of them had a known node ID. */
     size_t member_count;
@@ -194,7 +195,7 @@ struct replica {
     /* This is NULL until the replica is written or quarantined. */
     struct shard_metrics *metrics;
 
-    /* The status after the last Raft step, which only replica.c writes. `leader_store` is 0 if no
+    /* The status after the last Raft step. `leader_store` is 0 if no
      * leader is known. */
     enum replica_state state;
     raft_term term;
@@ -231,17 +232,25 @@ struct replica {
 #define SHARD_QUARANTINED_TEXT  "SHARD_QUARANTINED: the shard's data on its node is damaged"
 #define SHARD_RESTORING_TEXT    "RESTORING: a restore of a backup into this cluster has not ended"
 
+/* ---- Creation, tables and membership (replica.c) ---- */
+
 /* Creates a replica without engines and adds it to the host, which owns it until replica_free. */
 struct replica *replica_new(struct host *host, uint32_t shard);
-
-/* Drops the replica's requests, closes its engines, removes it from the host and frees it. No job
- * may be using the replica. */
-void replica_free(struct replica *replica);
 
 /* Opens the Raft node with the state that was recovered from the log. The state machine, if there
  * is one, must have been attached. */
 void replica_open_raft(struct replica *replica, raft_id replica_id,
                        const struct raft_restore *state);
+
+/* Drops the replica's requests, closes its engines, removes it from the host and frees it. No job
+ * may be using the replica. */
+void replica_free(struct replica *replica);
+
+/* Writes the path of a shard's LSM tree, relative to the data directory. */
+void replica_directory(uint32_t shard, char *out, size_t size);
+
+/* Gives an LSM tree to a replica that has none. The replica takes ownership of `db`. */
+void replica_attach_tables(struct replica *replica, struct lsm_db *db);
 
 /* Gives a state machine to a replica that has none. The replica takes ownership of `kv`. */
 void replica_attach_state_machine(struct replica *replica, struct kv *kv);
@@ -249,21 +258,42 @@ void replica_attach_state_machine(struct replica *replica, struct kv *kv);
 /* Closes the LSM tree and the state machine. No job may be using them. */
 void replica_close_tables(struct replica *replica);
 
-/* Queues a copy of a write that cannot be proposed yet, and adds the replica to WORK_PROPOSE. The
- * write is to be rejected if it is still waiting at the monotonic time `reject_us`. */
-void replica_defer_write(const struct request *write, uint64_t reject_us);
+/* Counts a worker that reads the tables. The replica is not deleted before the matching
+ * replica_unpin_tables. */
+void replica_pin_tables(struct replica *replica);
+void replica_unpin_tables(struct replica *replica);
 
-/* Queues a copy of the request until the current or imminent election has finished. */
-void replica_await_leader(const struct request *request);
+/* Begins a checkpoint of a running replica. It contains all applied entries if no record is waiting
+ * for a flush, and otherwise the flushed entries. The caller ends it with lsm_checkpoint_end. */
+struct lsm_checkpoint *replica_begin_checkpoint(struct replica *replica);
 
-/* Queues and returns a copy of a request for which a worker is reading the tables. */
-struct pending *replica_await_tables(const struct request *request);
+/* Returns false only if this replica is known never to have applied a command. Such a replica has
+ * no directory, no per-shard metrics and no row in /health. A replica whose tables cannot be opened
+ * counts as written, and so does a replica that was flushed before the cluster reached 0.6.0. */
+bool replica_is_written(const struct replica *replica);
 
-/* Writes the path of a shard's LSM tree, relative to the data directory. */
-void replica_directory(uint32_t shard, char *out, size_t size);
+/* Returns the error message for clients if a restore is in progress or expected, or else NULL. */
+const char *replica_restore_error(const struct replica *replica);
 
-/* Adds the replica's current term and vote to the next group commit. Repeating them is harmless. */
-void replica_stage_hard_state(const struct replica *replica);
+/* Returns whether the replica takes part in its group, which means that it is running or
+ * repairing. */
+bool replica_is_participating(const struct replica *replica);
+
+/* Returns whether the replica is running and its group has other members. */
+bool replica_has_peers(const struct replica *replica);
+
+/* Returns whether the replica forms a quorum by itself. It must take part in its group. */
+bool replica_is_sole_voter(const struct replica *replica);
+
+/* Returns whether a leader may evict the member. That requires positive evidence: the cluster
+ * registry marks its store as replaced or removed, or the store itself has reported that it no
+ * longer has the replica. A store that the registry does not list is never lost. */
+bool replica_member_is_lost(const struct replica *replica, const struct raft_member *member);
+
+/* Returns the number of replicas that the group should have if there are enough stores. */
+uint32_t replica_replication_factor(const struct replica *replica);
+
+/* ---- Proposals (propose.c) ---- */
 
 /* Proposes a write. The response is sent when the entry has been applied. Returns NK_NOT_LEADER, or
  * NK_BUSY if the shard has too many unapplied entries. A failed call has no effect. */
@@ -282,16 +312,18 @@ struct kv_stamp replica_stamp(const struct replica *replica);
  * last applied stamp. */
 uint64_t replica_time_ms(const struct replica *replica);
 
-/* Proposes a CLOCK command if an idle log needs a new stamp, either because log time would be wrong
- * after a restart or failover (log_clock_needs_stamp), or because so much data has expired that a
- * compaction would free space. Call it once per second with the monotonic and the wall clock. It
- * costs a few comparisons per table. */
-void replica_maintain_log_time(struct replica *replica, uint64_t now_us, uint64_t wall_ms);
+/* Records the commit latency of the oldest proposal, if one was waiting. */
+void replica_record_commit(struct replica *replica, uint64_t now_us);
+
+/* ---- Raft events (step.c) ---- */
 
 /* Passes one event to Raft and carries out the resulting actions. Returns the errors of raft_step.
  * Unless `out_proposed` is NULL, it receives the index of the first proposed entry. */
 enum nk_err replica_step(struct replica *replica, const struct raft_event *event,
                          raft_index *out_proposed);
+
+/* Adds the replica's current term and vote to the next group commit. Repeating them is harmless. */
+void replica_stage_hard_state(const struct replica *replica);
 
 /* Reports to Raft that the log is durable up to `persist_id`. */
 void replica_persisted(struct replica *replica, uint64_t persist_id);
@@ -308,55 +340,44 @@ NK_MUST_CHECK enum nk_err replica_configure(struct replica *replica,
  * Returns NK_NOT_LEADER, or NK_INVALID if the successor is not another voter. */
 NK_MUST_CHECK enum nk_err replica_transfer(struct replica *replica, raft_id successor);
 
+/* Starts an election without waiting for the election timeout. */
 void replica_campaign(struct replica *replica);
 
-/* Reports to gossip, if this replica leads, which members have lost their data and which are
- * receiving a copy. Bit i of `copying` stands for member i. */
-void replica_report_repair(struct replica *replica, uint32_t copying);
-
-/* Resumes the requests that are waiting for a leader, so that they are served or rejected. */
-void replica_resume_waiting(struct replica *replica);
-
-/* Returns the error message for clients if a restore is in progress or expected, or else NULL. */
-const char *replica_restore_error(const struct replica *replica);
-
-/* Returns false only if this replica is known never to have applied a command. Such a replica has
- * no directory, no per-shard metrics and no row in /health. A replica whose tables cannot be opened
- * counts as written, and so does a replica that was flushed before the cluster reached 0.6.0. */
-bool replica_is_written(const struct replica *replica);
-
-/* Begins a checkpoint of a running replica. It contains all applied entries if no record is waiting
- * for a flush, and otherwise the flushed entries. The caller ends it with lsm_checkpoint_end. */
-struct lsm_checkpoint *replica_begin_checkpoint(struct replica *replica);
-
-/* Returns whether the replica is running and its group has other members. */
-bool replica_has_peers(const struct replica *replica);
-
-/* Returns whether the replica forms a quorum by itself. It must take part in its group. */
-bool replica_is_sole_voter(const struct replica *replica);
-
-/* Returns whether the replica takes part in its group, which means that it is running or
- * repairing. */
-bool replica_is_participating(const struct replica *replica);
-
-/* Returns whether a leader may evict the member. That requires positive evidence: the cluster
- * registry marks its store as replaced or removed, or the store itself has reported that it no
- * longer has the replica. A store that the registry does not list is never lost. */
-bool replica_member_is_lost(const struct replica *replica, const struct raft_member *member);
-
-/* Returns the number of replicas that the group should have if there are enough stores. */
-uint32_t replica_replication_factor(const struct replica *replica);
-
-/* Returns the node ID of the leader, or "" if it is unknown. */
-const char *replica_leader_node(const struct replica *replica);
-
-/* Fills in the description of the shard that is reported to gossip. */
-void replica_describe(const struct replica *replica, struct nk_cluster_shard *out_info);
+/* ---- Linearizable reads (read_index.c) ---- */
 
 /* Queues a copy of the request until Raft has confirmed a read index and that index has been
  * applied. The copy then becomes resumable (work_queues.h). Returns NK_NOT_LEADER without queuing
  * it if this replica does not lead. */
 NK_MUST_CHECK enum nk_err replica_await_read_index(const struct request *get);
+
+/* ---- CLOCK commands (clock_command.c) ---- */
+
+/* Queues a copy of the request until a CLOCK command has advanced log time. All reads share one
+ * such command, which may predate this call, so a resumed read may have to wait again. On
+ * NK_NO_SPACE, NK_BUSY or NK_NOT_LEADER, nothing is queued and *out_message is the error message
+ * for the client. */
+NK_MUST_CHECK enum nk_err replica_await_clock(const struct request *get, const char **out_message);
+
+/* Proposes a CLOCK command if an idle log needs a new stamp, either because log time would be wrong
+ * after a restart or failover (log_clock_needs_stamp), or because so much data has expired that a
+ * compaction would free space. Call it once per second with the monotonic and the wall clock. It
+ * costs a few comparisons per table. */
+void replica_maintain_log_time(struct replica *replica, uint64_t now_us, uint64_t wall_ms);
+
+/* Records that the entry at `index` was applied, which may complete the CLOCK command. */
+void replica_record_applied(struct replica *replica, raft_index index);
+
+/* ---- Waiting requests (requests.c) ---- */
+
+/* Queues a copy of a write that cannot be proposed yet, and adds the replica to WORK_PROPOSE. The
+ * write is to be rejected if it is still waiting at the monotonic time `reject_us`. */
+void replica_defer_write(const struct request *write, uint64_t reject_us);
+
+/* Queues a copy of the request until the current or imminent election has finished. */
+void replica_await_leader(const struct request *request);
+
+/* Queues and returns a copy of a request for which a worker is reading the tables. */
+struct pending *replica_await_tables(const struct request *request);
 
 /* Queues a copy of the request until the entry at `index` has been applied. The copy then becomes
  * resumable (work_queues.h). */
@@ -365,32 +386,15 @@ void replica_await_applied(const struct request *get, raft_index index);
 /* Resumes a read whose read index has been applied. */
 void replica_resume_read(struct replica *replica, struct pending *get);
 
-/* Queues a copy of the request until a CLOCK command has advanced log time. All reads share one
- * such command, which may predate this call, so a resumed read may have to wait again. On
- * NK_NO_SPACE, NK_BUSY or NK_NOT_LEADER, nothing is queued and *out_message is the error message
- * for the client. */
-NK_MUST_CHECK enum nk_err replica_await_clock(const struct request *get, const char **out_message);
+/* Resumes the requests that are waiting for a leader, so that they are served or rejected. */
+void replica_resume_waiting(struct replica *replica);
 
-/* Quarantines a corrupt replica. Fails its pending requests, rejects new ones, and reports the
- * state to gossip, in the health status and in the metrics. `fault` locates the corruption and is
- * usually lsm_last_fault. */
-void replica_quarantine(struct replica *replica, enum nk_err err, const char *while_doing,
-                        const struct lsm_fault *fault);
-
-/* Fails the pending requests of a replica that is no longer a member, and stops its participation
- * in the group. The replica must not be the leader. */
-void replica_mark_removed(struct replica *replica);
-
-/* Requests a snapshot for a repairing replica. The snapshot must not be older than its tables. */
-void replica_request_repair(struct replica *replica);
+/* Returns the node ID of the leader, or "" if it is unknown. */
+const char *replica_leader_node(const struct replica *replica);
 
 /* Rejects a request to a replica that is not running, with a redirect if other replicas can serve
  * it. */
 void replica_reject_request(const struct replica *replica, struct caller caller);
-
-/* Reopens the state machine after a snapshot that ends at `index` has replaced the tables. Fails
- * like kv_open, and quarantines the replica in that case. */
-NK_MUST_CHECK enum nk_err replica_reopen(struct replica *replica, raft_index index);
 
 /* Fails the requests that are waiting for entries up to `index`, which a snapshot has replaced. */
 void replica_fail_skipped(struct replica *replica, raft_index index);
@@ -398,17 +402,30 @@ void replica_fail_skipped(struct replica *replica, raft_index index);
 /* Drops the requests whose deadline has passed. */
 void replica_expire(struct replica *replica, uint64_t now_us);
 
-/* Records the commit latency of the oldest proposal, if one was waiting. */
-void replica_record_commit(struct replica *replica, uint64_t now_us);
+/* ---- Reports to gossip (report.c) ---- */
 
-/* Records that the entry at `index` was applied, which may complete the CLOCK command. */
-void replica_record_applied(struct replica *replica, raft_index index);
+/* Reports to gossip, if this replica leads, which members have lost their data and which are
+ * receiving a copy. Bit i of `copying` stands for member i. */
+void replica_report_repair(struct replica *replica, uint32_t copying);
 
-/* Gives an LSM tree to a replica that has none. The replica takes ownership of `db`. */
-void replica_attach_tables(struct replica *replica, struct lsm_db *db);
+/* Fills in the description of the shard that is reported to gossip. */
+void replica_describe(const struct replica *replica, struct nk_cluster_shard *out_info);
 
-/* Counts a worker that reads the tables. The replica is not deleted before the matching
- * replica_unpin_tables. */
-void replica_pin_tables(struct replica *replica);
+/* ---- Quarantine and removal (quarantine.c) ---- */
 
-void replica_unpin_tables(struct replica *replica);
+/* Quarantines a corrupt replica. Fails its pending requests, rejects new ones, and reports the
+ * state to gossip, in the health status and in the metrics. `fault` locates the corruption and is
+ * usually lsm_last_fault. */
+void replica_quarantine(struct replica *replica, enum nk_err err, const char *activity,
+                        const struct lsm_fault *fault);
+
+/* Requests a snapshot for a repairing replica. The snapshot must not be older than its tables. */
+void replica_request_repair(struct replica *replica);
+
+/* Reopens the state machine after a snapshot that ends at `index` has replaced the tables. Fails
+ * like kv_open, and quarantines the replica in that case. */
+NK_MUST_CHECK enum nk_err replica_reopen(struct replica *replica, raft_index index);
+
+/* Fails the pending requests of a replica that is no longer a member, and stops its participation
+ * in the group. The replica must not be the leader. */
+void replica_mark_removed(struct replica *replica);

@@ -1,7 +1,7 @@
-/* Write path (see /README.md): replica.c -> this file -> apply.c.
+/* Write path (see /README.md): step.c -> this file -> apply.c.
  *
- * raftlog/ writes the records. The tick in shardhost.c then notifies each replica, which commits
- * and applies its entries. */
+ * raftlog/ writes the records. advance_replicas in shardhost.c then passes each durable position
+ * to replica_persisted, and applies the entries that have become committed. */
 
 #include "services/shardhost/store/group_commit.h"
 

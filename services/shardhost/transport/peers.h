@@ -3,9 +3,19 @@
 /* The transport between this shardhost and its peers on other nodes.
  *
  * The heartbeats and Raft messages queued for a peer during one event loop iteration are sent in
- * order, as a single frame. The entries of an append are encoded as Raft log records. Lost frames
+ * order, as a single frame.  Lost frames
  * are not retransmitted. Instead, liveness/ numbers the frames and reports losses. A backlog is
  * sent in fragments (peer_stream.h), and copies of the heartbeats bypass it on a second connection.
+ *
+ * The implementation is divided as follows:
+ *
+ *   peers.c            the table of peers
+ *   peers_connect.c    opening and replacing links
+ *   peers_send.c       outgoing messages and frames
+ *   peers_receive.c    incoming frames and events
+ *   peers_admission.c  admitting one process per store
+ *   peers_probe.c      link probes
+ *   peers_status.c     the state of peers and links
  *
  * Incoming events are consumed one at a time with peers_next, because handling one event may affect
  * the next. All functions must be called on the event loop thread. */

@@ -1,3 +1,6 @@
+/* Write path (see /README.md): apply.c -> this file. replies_flush sends the queued responses to
+ * the gateways at the end of the tick. */
+
 #include "services/shardhost/transport/replies.h"
 
 #include "common/base/alloc.h"

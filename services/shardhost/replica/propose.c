@@ -1,0 +1,88 @@
+/* Write path (see /README.md): write.c -> this file -> step.c.
+ *
+ * Encodes commands and proposes them to the Raft group. A proposed write waits in
+ * replica->requests.awaiting_apply until apply.c responds to it. */
+
+#include "services/shardhost/replica/replica_internal.h"
+
+#include "common/base/injected_bug.h"
+#include "services/shardhost/membership/membership.h"
+
+static enum nk_err propose_command(struct replica *replica, enum kv_op op,
+                                   const struct kv_stamp *stamp, struct nk_bytes request,
+                                   raft_index *out_index);
+
+enum nk_err replica_propose(const struct request *write, enum kv_op op,
+                            const struct kv_stamp *stamp)
+{
+    struct host *host = write->replica->host;
+    raft_index index;
+    enum nk_err err = propose_command(write->replica, op, stamp, write->bytes, &index);
+    if (err == NK_OK) {
+        /* The entry cannot have been applied yet, because it must first go through a group
+         * commit. */
+        struct request proposed = *write;
+
+        /* Raft has its own copy of the payload. */
+        proposed.bytes = nk_bytes_of(NULL, 0);
+        replica_enqueue_by_index(pending_new(&host->pending, &proposed), index);
+    }
+    return err;
+}
+
+enum nk_err replica_propose_internal(struct replica *replica, enum kv_op op,
+                                     struct nk_bytes request, raft_index *out_index)
+{
+    struct kv_stamp stamp = replica_stamp(replica);
+    return propose_command(replica, op, &stamp, request, out_index);
+}
+
+static enum nk_err propose_command(struct replica *replica, enum kv_op op,
+                                   const struct kv_stamp *stamp, struct nk_bytes request,
+                                   raft_index *out_index)
+{
+    struct host *host = replica->host;
+    nk_buf_clear(&host->scratch);
+    kv_command_encode(op, stamp, request, &host->scratch);
+    struct nk_bytes payload = nk_buf_bytes(&host->scratch);
+    struct raft_event event = {.type = RAFT_EVENT_PROPOSE};
+    event.u.propose.payloads = &payload;
+    event.u.propose.count = 1;
+    enum nk_err err = replica_step(replica, &event, out_index);
+    if (err != NK_OK) {
+        return err;
+    }
+    if (replica->log.proposed_at_us == 0) {
+        replica->log.proposed_at_us = host_now_us(host);
+    }
+    return NK_OK;
+}
+
+struct kv_stamp replica_stamp(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    uint64_t wall_ms = nk_wall_ms(&host->env->clock);
+    uint64_t log_ms = replica_time_ms(replica);
+    if (NK_BUG_INJECTED(log_time_by_wall_clock)) {
+        log_ms = nk_max_u64(wall_ms, kv_time(replica->kv).log_ms);
+    }
+    struct nk_cluster_settings settings = membership_settings(host);
+    return (struct kv_stamp){
+        .time = {log_ms, wall_ms},
+        .session_ttl_ms = settings.idempotency_ttl_ms,
+        .session_count_max = (uint32_t)settings.idempotency_max_per_shard,
+    };
+}
+
+uint64_t replica_time_ms(const struct replica *replica)
+{
+    return log_clock_now_ms(&replica->clock, host_now_us(replica->host));
+}
+
+void replica_record_commit(struct replica *replica, uint64_t now_us)
+{
+    if (replica->log.proposed_at_us != 0) {
+        nk_histogram_observe(&replica->host->metrics.commit, now_us - replica->log.proposed_at_us);
+        replica->log.proposed_at_us = 0;
+    }
+}

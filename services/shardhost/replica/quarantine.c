@@ -1,0 +1,127 @@
+/* Implements the transitions of enum replica_state. A replica stops serving when it is corrupt or
+ * has been removed from its group, and a snapshot returns a corrupt replica to service. */
+
+#include "services/shardhost/replica/replica_internal.h"
+
+#include "common/base/assert.h"
+#include "common/base/injected_bug.h"
+#include "services/shardhost/replica/apply.h"
+
+static void stop_serving(struct replica *replica);
+static void leave_group(struct replica *replica);
+static void set_quarantined_count(struct host *host, size_t count);
+
+void replica_quarantine(struct replica *replica, enum nk_err err, const char *activity,
+                        const struct lsm_fault *fault)
+{
+    struct host *host = replica->host;
+    if (replica->state != REPLICA_RUNNING) {
+        return;
+    }
+    const struct raft_configuration *members = replica_members(replica);
+    bool sole_member =
+        members == NULL || (members->count == 1 && members->members[0].id == replica->replica_id);
+    replica->state = sole_member ? REPLICA_QUARANTINED : REPLICA_REPAIRING;
+    if (err == NK_NOT_FOUND && !sole_member) {
+        nk_log_warn(&host->env->log, "shardhost.shard",
+                    "the replica has no tables, and gets them from the others",
+                    NK_LOG_NUMBER("shard", replica->shard_id), NK_LOG_TEXT("file", fault->file));
+    } else {
+        nk_log_error(&host->env->log, "shardhost.shard",
+                     "the shard is quarantined: its data cannot be trusted",
+                     NK_LOG_NUMBER("shard", replica->shard_id),
+                     NK_LOG_TEXT("error", nk_err_name(err)), NK_LOG_TEXT("while", activity),
+                     NK_LOG_TEXT("file", fault->file), NK_LOG_NUMBER("offset", fault->offset),
+                     NK_LOG_TEXT("what", fault->what != NULL ? fault->what : ""));
+    }
+    replica_set_leads(replica, false);
+    replica_report_leader(replica);
+    set_quarantined_count(host, host->totals.quarantined_count + 1);
+    replica_open_metrics(replica);
+    metrics_shard_quarantined(replica->metrics);
+    stop_serving(replica);
+    if (replica->state == REPLICA_REPAIRING) {
+        /* If this replica is the sole voter, the vote must be moved. */
+        host->hooks->repair_needed(host);
+
+        /* This also makes a leader transfer its leadership. */
+        replica_request_repair(replica);
+    } else {
+        leave_group(replica);
+    }
+}
+
+void replica_request_repair(struct replica *replica)
+{
+    struct raft_event event = {.type = RAFT_EVENT_CORRUPTED};
+    event.u.snapshot_min_index = replica->db != NULL ? lsm_durable(replica->db).index : 0;
+    (void)replica_step(replica, &event, NULL);
+}
+
+enum nk_err replica_reopen(struct replica *replica, raft_index index)
+{
+    struct host *host = replica->host;
+    struct kv_options options = {.shard = replica->shard_id, .arena = &host->commands};
+    struct kv *kv;
+    enum nk_err err = kv_open(replica->db, &options, &kv);
+    if (err != NK_OK) {
+        replica_quarantine(replica, err, "installing a checkpoint", lsm_last_fault(replica->db));
+        return err;
+    }
+    kv_close(&replica->kv);
+    replica->kv = kv;
+    if (replica->state == REPLICA_REPAIRING) {
+        replica->state = REPLICA_RUNNING;
+        if (!NK_BUG_INJECTED(repaired_stays_paused)) {
+            /* Applying is still paused if a prefetch detected the corruption. */
+            apply_unpause(replica);
+        }
+        set_quarantined_count(host, host->totals.quarantined_count - 1);
+        nk_log_info(&host->env->log, "shardhost.shard",
+                    "the shard is whole again: its data came from another replica",
+                    NK_LOG_NUMBER("shard", replica->shard_id));
+    }
+    replica_fail_skipped(replica, index);
+    return NK_OK;
+}
+
+void replica_mark_removed(struct replica *replica)
+{
+    struct host *host = replica->host;
+    NK_ASSERT(!replica->leads);
+    if (replica->state != REPLICA_RUNNING) {
+        set_quarantined_count(host, host->totals.quarantined_count - 1);
+    }
+    replica->state = REPLICA_REMOVED;
+    stop_serving(replica);
+    leave_group(replica);
+}
+
+static void stop_serving(struct replica *replica)
+{
+    replica_fail_requests(replica);
+    replica->host->hooks->stopped_serving(replica);
+    if (replica->db != NULL) {
+        lsm_pause_work(replica->db);
+    }
+    work_queue_remove(replica, WORK_APPLY);
+}
+
+static void leave_group(struct replica *replica)
+{
+    work_queues_set_timer(replica, UINT64_MAX);
+    work_queue_remove(replica, WORK_SEND);
+    work_queue_remove(replica, WORK_SEND_WITH_HEARTBEAT);
+    work_queue_remove(replica, WORK_CATCHUP);
+    work_queue_remove(replica, WORK_CONFIRM);
+
+    /* The entries stay in memory but no longer grow, so they must not count against other
+     * shards. */
+    replica_set_entry_bytes(replica, 0, 0);
+}
+
+static void set_quarantined_count(struct host *host, size_t count)
+{
+    host->totals.quarantined_count = count;
+    nk_gauge_set(&host->metrics.quarantined_shards, (int64_t)count);
+}

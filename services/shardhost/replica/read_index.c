@@ -1,0 +1,71 @@
+/* Establishes the read index of a linearizable get, as in section 6.4 of the Raft thesis. The get
+ * first waits until a quorum has confirmed that this replica still leads, and then until the read
+ * index has been applied. */
+
+#include "services/shardhost/replica/replica_internal.h"
+
+static void request_heartbeats(struct replica *replica);
+static void finish_read_index(struct replica *replica, struct pending *get, enum nk_err err);
+
+enum nk_err replica_await_read_index(const struct request *get)
+{
+    struct replica *replica = get->replica;
+    struct host *host = replica->host;
+    struct raft_read read;
+    enum nk_err err = raft_read_begin(replica->raft, &read);
+    if (err != NK_OK) {
+        return err;
+    }
+    struct pending *pending = pending_new(&host->pending, get);
+    pending->read = read;
+    pending->read_started_us = host_now_us(host);
+    pending_wait(&host->pending, &replica->requests.awaiting_read_index, pending);
+    replica_confirm_reads(replica);
+    if (!nk_list_empty(&replica->requests.awaiting_read_index)) {
+        request_heartbeats(replica);
+    }
+    return NK_OK;
+}
+
+/* Requests heartbeats to all members. A read index is confirmed when a quorum has responded to a
+ * heartbeat that was sent after the read arrived. */
+static void request_heartbeats(struct replica *replica)
+{
+    struct host *host = replica->host;
+    const struct raft_configuration *configuration = raft_current_configuration(replica->raft);
+    for (size_t i = 0; i < configuration->count; i++) {
+        peers_request_heartbeat(host->peers, configuration->members[i].store);
+    }
+    work_queue_add(replica, WORK_CONFIRM);
+}
+
+void replica_confirm_reads(struct replica *replica)
+{
+    struct pending *pending;
+    while ((pending = pending_first(&replica->requests.awaiting_read_index)) != NULL) {
+        enum nk_err err = raft_read_check(replica->raft, &pending->read);
+        if (err == NK_WOULD_BLOCK) {
+            return;
+        }
+        finish_read_index(replica, pending, err);
+    }
+}
+
+static void finish_read_index(struct replica *replica, struct pending *get, enum nk_err err)
+{
+    struct host *host = replica->host;
+    if (err != NK_OK) {
+        replica_redirect_pending(replica, get);
+        return;
+    }
+    nk_histogram_observe(&host->metrics.read_index, host_now_us(host) - get->read_started_us);
+    struct lsm_sequence applied;
+    struct nk_bytes state;
+    lsm_applied(replica->db, &applied, &state);
+    if (applied.index >= get->read.index) {
+        replica_resume_read(replica, get);
+    } else {
+        pending_resume(get);
+        replica_enqueue_by_index(get, get->read.index);
+    }
+}

@@ -1,0 +1,102 @@
+/* Reports the leader and the members of a group to gossip and to the gateways. */
+
+#include "services/shardhost/replica/replica_internal.h"
+
+#include <stdio.h>
+
+#include "services/shardhost/membership/peer_addresses.h"
+#include "services/shardhost/replica/leader_events.h"
+
+static uint32_t lost_member_mask(const struct replica *replica);
+static size_t count_named_members(const struct replica *replica);
+
+void replica_report_leader(struct replica *replica)
+{
+    replies_announce_leader(replica->host->replies, replica->shard_id,
+                            replica->leads ? replica->term : 0);
+    leader_events_record(replica->host->leader_events, replica->shard_id, replica->leads);
+    const struct raft_configuration *members = replica_members(replica);
+    struct nk_cluster_shard info;
+    replica->reported.member_count = members != NULL ? members->count : 0;
+    replica->reported.named_member_count = count_named_members(replica);
+    replica->reported.lost = members != NULL ? lost_member_mask(replica) : 0;
+    replica_describe(replica, &info);
+    replica->reported.written = info.written;
+    nk_member_report_shard(replica->host->member, &info);
+}
+
+void replica_report_repair(struct replica *replica, uint32_t copying)
+{
+    uint32_t lost = lost_member_mask(replica);
+    if (replica->leads && (lost != replica->reported.lost || copying != replica->reported.copying ||
+                           count_named_members(replica) != replica->reported.named_member_count)) {
+        replica->reported.copying = copying;
+        replica_report_leader(replica);
+    }
+}
+
+void replica_clear_copying(struct replica *replica)
+{
+    replica->reported.copying = 0;
+}
+
+void replica_describe(const struct replica *replica, struct nk_cluster_shard *out_info)
+{
+    const struct host *host = replica->host;
+    const struct raft_configuration *members = replica_members(replica);
+    uint32_t lost = members != NULL ? lost_member_mask(replica) : 0;
+    *out_info = (struct nk_cluster_shard){.shard = replica->shard_id, .term = replica->term};
+    out_info->written = replica_is_written(replica);
+    for (size_t i = 0; members != NULL && i < members->count; i++) {
+        const char *node = peer_addresses_resolve_node(host, members->members[i].store);
+
+        /* A node can have two members while a lost replica is being replaced, but is listed
+         * once. */
+        size_t at = 0;
+        while (at < out_info->replica_count && strcmp(out_info->replica_nodes[at], node) != 0) {
+            at++;
+        }
+        if (node[0] != '\0' && at < NK_CLUSTER_REPLICAS_MAX) {
+            out_info->lost |= (lost >> i & 1) << at;
+            out_info->copying |= (replica->reported.copying >> i & 1) << at;
+            (void)snprintf(out_info->replica_nodes[at], sizeof out_info->replica_nodes[0], "%s",
+                           node);
+            out_info->replica_count = nk_max_size(out_info->replica_count, at + 1);
+        }
+    }
+
+    /* The replica was quarantined at startup. List this node, so that gateways can find the
+     * shard. */
+    if (members == NULL) {
+        (void)snprintf(out_info->replica_nodes[0], sizeof out_info->replica_nodes[0], "%s",
+                       host->config->node_id);
+        out_info->replica_count = 1;
+    }
+    if (replica->leads) {
+        (void)snprintf(out_info->leader_node, sizeof out_info->leader_node, "%s",
+                       host->config->node_id);
+    }
+}
+
+/* Returns a mask in which bit i is set if member i is lost. */
+static uint32_t lost_member_mask(const struct replica *replica)
+{
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    uint32_t lost = 0;
+    for (size_t i = 0; i < members->count; i++) {
+        lost |= (uint32_t)replica_member_is_lost(replica, &members->members[i]) << i;
+    }
+    return lost;
+}
+
+/* Returns how many members have a known node ID. A new store can become a leader before it has
+ * received the registry, and its report then lacks the members that gossip does not list. */
+static size_t count_named_members(const struct replica *replica)
+{
+    const struct raft_configuration *members = replica_members(replica);
+    size_t count = 0;
+    for (size_t i = 0; members != NULL && i < members->count; i++) {
+        count += peer_addresses_resolve_node(replica->host, members->members[i].store)[0] != '\0';
+    }
+    return count;
+}

@@ -1,0 +1,184 @@
+/* Maintains the wait lists of a replica (struct replica_requests). */
+
+#include "services/shardhost/replica/replica_internal.h"
+
+#include "common/base/assert.h"
+#include "common/base/injected_bug.h"
+
+static void fail_requests(struct replica *replica, struct nk_list *list);
+
+void replica_init_requests(struct replica *replica)
+{
+    nk_list_init(&replica->requests.deferred);
+    nk_list_init(&replica->requests.awaiting_leader);
+    nk_list_init(&replica->requests.awaiting_apply);
+    nk_list_init(&replica->requests.awaiting_read_index);
+    nk_list_init(&replica->requests.awaiting_tables);
+}
+
+/* ---- Waiting ---- */
+
+void replica_defer_write(const struct request *write, uint64_t reject_us)
+{
+    struct replica *replica = write->replica;
+    struct pending_table *table = &replica->host->pending;
+    struct nk_list *deferred = &replica->requests.deferred;
+    struct pending *pending = pending_new(table, write);
+
+    /* A write that returns from prefetching has already waited, so it goes to the front. */
+    pending_wait(table, write->blocks_fetched ? deferred->next : deferred, pending);
+    pending_set_reject_time(table, pending, reject_us);
+    work_queue_add(replica, WORK_PROPOSE);
+}
+
+void replica_await_leader(const struct request *request)
+{
+    struct pending_table *table = &request->replica->host->pending;
+    pending_wait(table, &request->replica->requests.awaiting_leader, pending_new(table, request));
+}
+
+struct pending *replica_await_tables(const struct request *request)
+{
+    struct pending_table *table = &request->replica->host->pending;
+    struct pending *pending = pending_new(table, request);
+    pending_wait(table, &request->replica->requests.awaiting_tables, pending);
+    return pending;
+}
+
+void replica_await_applied(const struct request *get, raft_index index)
+{
+    replica_enqueue_by_index(pending_new(&get->replica->host->pending, get), index);
+}
+
+void replica_enqueue_by_index(struct pending *pending, raft_index index)
+{
+    struct replica *replica = pending->request.replica;
+    NK_ASSERT(index > 0);
+    pending->index = index;
+    pending->term = replica->term;
+    struct nk_list *after = replica->requests.awaiting_apply.prev;
+    while (after != &replica->requests.awaiting_apply &&
+           NK_CONTAINER_OF(after, struct pending, link)->index > index) {
+        after = after->prev;
+    }
+    pending_move(pending, after->next);
+}
+
+/* ---- Resuming ---- */
+
+void replica_resume_read(struct replica *replica, struct pending *get)
+{
+    get->request.read_index_applied = true;
+    work_queues_add_resumable(replica->host, get);
+}
+
+void replica_resume_waiting(struct replica *replica)
+{
+    while (!nk_list_empty(&replica->requests.awaiting_leader)) {
+        work_queues_add_resumable(replica->host, pending_first(&replica->requests.awaiting_leader));
+    }
+}
+
+/* ---- Rejecting ---- */
+
+const char *replica_leader_node(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    if (replica->leads) {
+        return host->config->node_id;
+    }
+    if (replica->leader_store == host->identity.store) {
+        /* The local replica is corrupt and is about to transfer leadership. */
+        return "";
+    }
+    return nk_cluster_node_of(nk_member_cluster(host->member), replica->leader_store);
+}
+
+void replica_redirect_pending(struct replica *replica, struct pending *pending)
+{
+    struct host *host = replica->host;
+    replies_not_leader(host->replies, pending->request.caller, replica_leader_node(replica));
+    pending_free(&host->pending, &pending);
+}
+
+void replica_reject_deferred_writes(struct replica *replica)
+{
+    struct pending *pending;
+    while ((pending = pending_first(&replica->requests.deferred)) != NULL) {
+        replica_redirect_pending(replica, pending);
+    }
+}
+
+void replica_reject_waiting_gets(struct replica *replica)
+{
+    if (NK_BUG_INJECTED(truncated_clock_awaited)) {
+        return;
+    }
+    replica->log.clock_index = 0;
+    NK_LIST_FOR_EACH_SAFE (struct pending, pending, &replica->requests.awaiting_apply, link) {
+        if (!request_is_write(&pending->request)) {
+            replica_redirect_pending(replica, pending);
+        }
+    }
+}
+
+void replica_reject_request(const struct replica *replica, struct caller caller)
+{
+    struct replies *replies = replica->host->replies;
+    if (replica->state == REPLICA_REPAIRING || replica->state == REPLICA_REMOVED) {
+        replies_not_leader(replies, caller, replica_leader_node(replica));
+    } else {
+        replies_add(replies, caller, NK_QUARANTINED, SHARD_QUARANTINED_TEXT, NULL);
+    }
+}
+
+void replica_fail_requests(struct replica *replica)
+{
+    fail_requests(replica, &replica->requests.deferred);
+    fail_requests(replica, &replica->requests.awaiting_leader);
+    fail_requests(replica, &replica->requests.awaiting_read_index);
+    fail_requests(replica, &replica->requests.awaiting_tables);
+    fail_requests(replica, &replica->requests.awaiting_apply);
+}
+
+/* Fails all requests in a list. A proposed write fails with an unknown outcome, because its entry
+ * may still be applied by other replicas or after a repair. All other requests had no effect. */
+static void fail_requests(struct replica *replica, struct nk_list *list)
+{
+    struct host *host = replica->host;
+    struct pending *pending;
+    while ((pending = pending_first(list)) != NULL) {
+        struct caller caller = pending->request.caller;
+        if (list == &replica->requests.awaiting_apply && request_is_write(&pending->request)) {
+            replies_add(host->replies, caller, NK_TIMEOUT,
+                        "COMMIT_TIMEOUT: the replica was quarantined or removed", NULL);
+        } else {
+            replica_reject_request(replica, caller);
+        }
+        pending_free(&host->pending, &pending);
+    }
+}
+
+void replica_fail_skipped(struct replica *replica, raft_index index)
+{
+    struct host *host = replica->host;
+    enum nk_err outcome = NK_BUG_INJECTED(skipped_write_rejected) ? NK_NOT_LEADER : NK_TIMEOUT;
+    struct pending *pending;
+    while ((pending = pending_first(&replica->requests.awaiting_apply)) != NULL &&
+           pending->index <= index) {
+        replies_add(host->replies, pending->request.caller, outcome,
+                    "COMMIT_TIMEOUT: the outcome is not known after a checkpoint", NULL);
+        pending_free(&host->pending, &pending);
+    }
+}
+
+void replica_expire(struct replica *replica, uint64_t now_us)
+{
+    struct nk_list *lists[] = {&replica->requests.deferred, &replica->requests.awaiting_leader,
+                               &replica->requests.awaiting_apply,
+                               &replica->requests.awaiting_read_index,
+                               &replica->requests.awaiting_tables};
+    for (size_t i = 0; i < NK_COUNT_OF(lists); i++) {
+        pending_expire(&replica->host->pending, lists[i], now_us);
+    }
+}

@@ -1,0 +1,111 @@
+/* Tracks the role, term and leader of a replica, and reacts when they change. */
+
+#include "services/shardhost/replica/replica_internal.h"
+
+#include "common/base/assert.h"
+#include "common/base/injected_bug.h"
+#include "services/shardhost/membership/fencing.h"
+
+static void handle_leader_change(struct replica *replica, bool leads, raft_term term);
+
+void replica_update_status(struct replica *replica)
+{
+    struct host *host = replica->host;
+    struct raft_status status;
+    raft_get_status(replica->raft, host_now_us(host) / NK_US_PER_MS, &status);
+    replica_set_entry_bytes(replica, status.unapplied_bytes, status.retained_bytes);
+    const struct raft_entry *entry;
+    work_queue_set(replica, WORK_APPLY,
+                   !replica->apply.paused && !replica->installer.installing &&
+                       raft_committed(replica->raft, 1, &entry) > 0);
+    bool leads = status.role == RAFT_ROLE_LEADER && replica->state == REPLICA_RUNNING &&
+                 !fencing_is_fenced(host);
+
+    /* A corrupt leader needs heartbeat responses to find a successor that supports it. */
+    bool awaits_successor = replica->state == REPLICA_REPAIRING;
+    work_queue_set(replica, WORK_CONFIRM,
+                   status.role == RAFT_ROLE_LEADER &&
+                       (!status.established || awaits_successor ||
+                        (!nk_list_empty(&replica->requests.awaiting_read_index) &&
+                         !NK_BUG_INJECTED(waiting_reads_forgotten))));
+    replica->transferring = status.transferring;
+    replica->leader_store = status.leader_store;
+    replica->may_lead = leads || raft_current_configuration(replica->raft)->count == 1 ||
+                        (status.role != RAFT_ROLE_FOLLOWER && status.last == 0);
+    if (replica_is_written(replica)) {
+        replica_open_metrics(replica);
+    }
+    if (replica->metrics != NULL && status.leader != 0 &&
+        status.term != replica->reported.leader_term) {
+        replica->reported.leader_term = status.term;
+        metrics_shard_elected(replica->metrics);
+    }
+    if (leads != replica->leads || status.term != replica->term) {
+        handle_leader_change(replica, leads, status.term);
+    } else if (leads && (raft_current_configuration(replica->raft)->count !=
+                             replica->reported.member_count ||
+                         replica_is_written(replica) != replica->reported.written)) {
+        replica_report_leader(replica);
+    }
+    if (replica->state == REPLICA_REPAIRING) {
+        return;
+    }
+    if (replica->metrics != NULL) {
+        metrics_shard_raft(replica->metrics, &status);
+    }
+    if (leads || !replica->may_lead) {
+        replica_resume_waiting(replica);
+    }
+}
+
+static void handle_leader_change(struct replica *replica, bool leads, raft_term term)
+{
+    struct host *host = replica->host;
+    bool was_leader = replica->leads;
+    replica_set_leads(replica, leads);
+    bool new_term = term != replica->term;
+    replica->term = term;
+    replica_clear_copying(replica);
+    replica->log.proposed_at_us = 0;
+    host->hooks->leadership_changed(replica, new_term);
+    if (leads) {
+        nk_counter_add(&host->metrics.elections, 1);
+    }
+    if (leads || was_leader) {
+        replica_report_leader(replica);
+    }
+    if (was_leader) {
+        replica_reject_waiting_gets(replica);
+        replica_reject_deferred_writes(replica);
+    }
+}
+
+void replica_set_leads(struct replica *replica, bool leads)
+{
+    struct host *host = replica->host;
+    if (replica->shard_id < host->total_shards) {
+        host->totals.leader_count = host->totals.leader_count - replica->leads + leads;
+    }
+    replica->leads = leads;
+}
+
+void replica_set_entry_bytes(struct replica *replica, size_t unapplied_bytes, size_t retained_bytes)
+{
+    struct host *host = replica->host;
+    NK_ASSERT(host->totals.entry_bytes >= replica->log.entry_bytes);
+    NK_ASSERT(host->totals.retained_bytes >= replica->log.retained_bytes);
+    host->totals.entry_bytes =
+        host->totals.entry_bytes - replica->log.entry_bytes + unapplied_bytes;
+    replica->log.entry_bytes = unapplied_bytes;
+    host->totals.retained_bytes =
+        host->totals.retained_bytes - replica->log.retained_bytes + retained_bytes;
+    replica->log.retained_bytes = retained_bytes;
+}
+
+void replica_open_metrics(struct replica *replica)
+{
+    struct host *host = replica->host;
+    if (replica->metrics == NULL) {
+        metrics_shard_open(host->context, &host->metrics, replica->shard_id, &replica->metrics);
+    }
+}

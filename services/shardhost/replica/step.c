@@ -1,0 +1,178 @@
+/* Write path (see /README.md): propose.c -> this file -> group_commit.c.
+ *
+ * Every Raft event goes through replica_step, which carries out the resulting raft_ready. A write
+ * takes part in these steps:
+ *
+ *   1. The proposal appends an entry, which is staged in the shared log. The replica is queued for
+ *      peer_messages.c, which sends the appends at the end of the tick.
+ *   2. replica_persisted reports that the group commit has made the entry durable.
+ *   3. The followers' responses arrive. Once the entry is durable on a majority, Raft commits it
+ *      and the replica is queued for apply.c.
+ *
+ * Follow-up work is always queued (work_queues.h) and never started from within a step, because the
+ * next step invalidates the raft_ready. */
+
+#include "services/shardhost/replica/replica_internal.h"
+
+#include "common/base/assert.h"
+
+static void stage_records(struct replica *replica, const struct raft_ready *ready);
+static void queue_due_appends(struct replica *replica, const struct raft_ready *ready);
+static void update_log_clock(struct replica *replica, const struct raft_event *event,
+                             const struct raft_ready *ready);
+static struct peers_time log_time_for_message(const struct replica *replica,
+                                              enum raft_message_type type);
+
+enum nk_err replica_step(struct replica *replica, const struct raft_event *event,
+                         raft_index *out_proposed)
+{
+    struct host *host = replica->host;
+    NK_ASSERT(replica_is_participating(replica));
+    struct raft_ready ready;
+    enum nk_err err = raft_step(replica->raft, event, host_now_us(host) / NK_US_PER_MS, &ready);
+    if (out_proposed != NULL) {
+        *out_proposed = ready.proposed_first;
+    }
+    update_log_clock(replica, event, &ready);
+    for (size_t i = 0; i < ready.message_count; i++) {
+        peers_send(host->peers, replica->shard_id, &ready.messages[i],
+                   log_time_for_message(replica, ready.messages[i].type));
+    }
+    if (ready.persist_id != 0) {
+        stage_records(replica, &ready);
+    }
+    uint64_t tick_ms = ready.next_tick_ms;
+    work_queues_set_timer(replica, tick_ms == UINT64_MAX ? UINT64_MAX : tick_ms * NK_US_PER_MS);
+    queue_due_appends(replica, &ready);
+    work_queue_set(replica, WORK_CATCHUP, ready.catchup_needed);
+    replica->last_step.snapshot_wanted = ready.checkpoint_wanted;
+    replica->last_step.offered_snapshot = ready.snapshot;
+    if (ready.checkpoint_wanted || ready.snapshot != NULL) {
+        work_queue_add(replica, WORK_SNAPSHOT);
+    }
+    replica_confirm_reads(replica);
+    replica_update_status(replica);
+    work_queues_request_housekeeping(host);
+    return err;
+}
+
+static void stage_records(struct replica *replica, const struct raft_ready *ready)
+{
+    struct raftlog *log = replica->host->log;
+    if (ready->term != replica->log.term_staged || ready->voted_for != replica->log.vote_staged) {
+        replica->log.term_staged = ready->term;
+        replica->log.vote_staged = ready->voted_for;
+        replica_stage_hard_state(replica);
+    }
+    for (size_t i = 0; i < ready->entry_count; i++) {
+        struct raftlog_record record = {0};
+        record.kind = RAFTLOG_ENTRY;
+        record.shard = replica->shard_id;
+        record.term = ready->entries[i].term;
+        record.index = ready->entries[i].index;
+        record.entry_kind = (uint8_t)ready->entries[i].kind;
+        record.payload = ready->entries[i].payload;
+        raftlog_stage(log, &record);
+    }
+    group_commit_add(replica->host->commit, replica->shard_id, ready->persist_id);
+}
+
+void replica_stage_hard_state(const struct replica *replica)
+{
+    struct raftlog_record state = {0};
+    state.kind = RAFTLOG_STATE;
+    state.shard = replica->shard_id;
+    state.term = replica->log.term_staged;
+    state.index = replica->log.vote_staged;
+    raftlog_stage(replica->host->log, &state);
+}
+
+static void queue_due_appends(struct replica *replica, const struct raft_ready *ready)
+{
+    bool urgent = false;
+    for (size_t i = 0; i < ready->due_count; i++) {
+        urgent |= ready->due[i].now;
+    }
+    replica->last_step.due = ready->due;
+    replica->last_step.due_count = ready->due_count;
+    work_queue_remove(replica, WORK_SEND);
+    work_queue_remove(replica, WORK_SEND_WITH_HEARTBEAT);
+    if (ready->due_count > 0) {
+        work_queue_add(replica, urgent ? WORK_SEND : WORK_SEND_WITH_HEARTBEAT);
+    }
+}
+
+/* ---- Events ---- */
+
+void replica_persisted(struct replica *replica, uint64_t persist_id)
+{
+    struct raft_event event = {.type = RAFT_EVENT_PERSISTED};
+    event.u.persist_id = persist_id;
+    if (replica_is_participating(replica)) {
+        (void)replica_step(replica, &event, NULL);
+    }
+}
+
+void replica_tick(struct replica *replica)
+{
+    struct raft_event event = {.type = RAFT_EVENT_TICK};
+    if (replica_is_participating(replica)) {
+        (void)replica_step(replica, &event, NULL);
+    }
+}
+
+enum nk_err replica_configure(struct replica *replica, const struct raft_configuration *wanted)
+{
+    struct raft_event event = {.type = RAFT_EVENT_CONFIGURE, .u.configuration = wanted};
+    return replica_is_participating(replica) ? replica_step(replica, &event, NULL) : NK_NOT_LEADER;
+}
+
+enum nk_err replica_transfer(struct replica *replica, raft_id successor)
+{
+    struct raft_event event = {.type = RAFT_EVENT_TRANSFER, .u.successor = successor};
+    return replica_is_participating(replica) ? replica_step(replica, &event, NULL) : NK_NOT_LEADER;
+}
+
+void replica_campaign(struct replica *replica)
+{
+    struct raft_event event = {.type = RAFT_EVENT_CAMPAIGN};
+    (void)replica_step(replica, &event, NULL);
+}
+
+/* ---- Log time ---- */
+
+/* Reports the changes of the log in one step to the clock, and starts the clock of a new leader. */
+static void update_log_clock(struct replica *replica, const struct raft_event *event,
+                             const struct raft_ready *ready)
+{
+    bool installed = event->type == RAFT_EVENT_SNAPSHOT_INSTALLED;
+    log_clock_append(&replica->clock, ready->entries, ready->entry_count);
+    if (!installed &&
+        (ready->entry_count == 0 || (replica->leads && ready->term == replica->term))) {
+        return;
+    }
+    uint64_t now_us = host_now_us(replica->host);
+    struct raft_status status;
+    raft_get_status(replica->raft, now_us / NK_US_PER_MS, &status);
+    if (installed && replica->kv != NULL) {
+        log_clock_set_applied(&replica->clock, kv_time(replica->kv));
+    }
+    if (installed && status.last == event->u.snapshot->index) {
+        log_clock_replace_log(&replica->clock, status.last, event->u.snapshot->term);
+    }
+    if (status.role == RAFT_ROLE_LEADER) {
+        log_clock_lead(&replica->clock, raft_current_configuration(replica->raft),
+                       replica->replica_id, nk_wall_ms(&replica->host->env->clock), now_us);
+    }
+}
+
+/* An append carries the leader's clock, and every other message carries the replica's report. */
+static struct peers_time log_time_for_message(const struct replica *replica,
+                                              enum raft_message_type type)
+{
+    uint64_t now_us = host_now_us(replica->host);
+    struct log_time synced = log_clock_synced(&replica->clock, now_us);
+    struct log_time time =
+        type == RAFT_MESSAGE_APPEND ? synced : log_clock_report(&replica->clock, now_us);
+    return (struct peers_time){time.log_ms, time.term, time.log_ms == synced.log_ms};
+}

@@ -1,0 +1,225 @@
+#pragma once
+
+/* The state of the peer transport, and the functions that are shared by the files that implement
+ * peers.h. No other file may include this header. */
+
+#include "common/base/arena.h"
+#include "common/base/limits.h"
+#include "services/shardhost/store/condition.h"
+#include "services/shardhost/transport/peer_link.h"
+#include "services/shardhost/transport/peer_stream.h"
+#include "services/shardhost/transport/peers.h"
+#include "services/shardhost/transport/raft_codec.h"
+
+/* The latest process that sent frames for a store without being admitted. */
+struct claimant {
+    /* Both are 0 if there is no such process. Version 0.5 has no run ID. */
+    uint64_t incarnation;
+    uint64_t run;
+
+    /* The link over which its latest frame arrived. */
+    nk_peer link;
+
+    /* The time of its first frame, and the number of the last heartbeat sent before that frame. */
+    uint64_t since_ms;
+    uint64_t heartbeat;
+    bool logged;
+};
+
+/* The second connection to a peer, on which copies of heartbeats bypass a backlog. */
+struct express {
+    struct peer_link link;
+
+    /* When the oldest unacknowledged copy was sent, or 0 if there is none. */
+    uint64_t waiting_since_ms;
+
+    /* The latest heartbeat in the stream, whether it was queued in this event loop iteration, and
+     * whether the reply to the previous heartbeat was still outstanding at that time. */
+    struct liveness_heartbeat heartbeat;
+    bool heartbeat_queued;
+    bool replies_late;
+};
+
+struct peer {
+    uint64_t store;
+
+    /* Empty after peers_disconnect. */
+    char address[NK_ADDRESS_BYTES_MAX + 1];
+
+    /* Set if peers_request_heartbeat has requested a heartbeat. */
+    bool heartbeat_requested;
+
+    /* Whether the peer supports flow control and express frames. It is false for release 0.5, and
+     * until the peer has sent a frame. */
+    bool adaptive;
+
+    struct peer_link link;
+    struct peer_stream *stream;
+    struct express express;
+
+    /* When the link was opened or last delivered an acknowledgment, excluding pauses of this
+     * host. */
+    uint64_t alive_ms;
+
+    /* Set if a frame must be sent in this event loop iteration, even if it has no body. */
+    bool frame_due;
+
+    /* A frame of the stream that the transport had no space for. It is sent before any other,
+     * because a value whose fragments are dropped on every attempt would never arrive. */
+    struct nk_buf blocked_frame;
+
+    /* Set if the peer has requested an acknowledgment that has not been sent. */
+    bool acknowledgment_due;
+
+    /* The address last passed to peers_connect, and the address at which an admitted process last
+     * responded to a heartbeat. `address` is one of the two. */
+    char announced_address[NK_ADDRESS_BYTES_MAX + 1];
+    char proven_address[NK_ADDRESS_BYTES_MAX + 1];
+    struct claimant claimant;
+
+    /* The state that the peer last reported. */
+    struct peers_state state;
+    bool state_known;
+
+    /* The incarnation that sent the last frame. */
+    uint64_t incarnation;
+
+    /* Active while the peer's acknowledgments are slow. */
+    struct condition slow;
+
+    /* Whether that incarnation has replied to a heartbeat. */
+    bool replied;
+
+    /* The time and the stream of the last probe that was sent to the peer. */
+    uint64_t probe_sent_us;
+    uint64_t probe_stream;
+
+    /* When the last probe started that this incarnation of the peer has completed, or 0. */
+    uint64_t probed_us;
+    struct peers_clock_reading clock_reading;
+};
+
+struct peers {
+    const struct nk_env *env;
+    const struct nk_config *config;
+    struct nk_bus *bus;
+
+    /* The ID of the local store. */
+    uint64_t store;
+    uint64_t sent_bytes;
+
+    /* The state that this host reports. */
+    struct peers_state state;
+    uint64_t penalty_changes;
+
+    /* The time of the last peers_tick. */
+    uint64_t ticked_ms;
+
+    /* The state of peers_track_saturation, which last ran at `flushed_ms`. */
+    uint64_t saturation_ms;
+    uint64_t flushed_ms;
+    bool saturated;
+    struct condition recent_saturation;
+
+    struct liveness *liveness;
+    struct lineage *lineage;
+    uint64_t unadmitted_frames;
+
+    /* Set if `heartbeat_requested` is set for any peer. */
+    bool heartbeat_requested;
+    struct peer **list;
+    size_t count;
+    size_t capacity;
+
+    /* The output of the last liveness call, and how much of it peers_next has consumed. */
+    struct liveness_ready ready;
+    size_t events_taken;
+    size_t messages_taken;
+
+    /* Set if PEERS_BEFORE_HEARTBEAT has been returned for the next liveness message. */
+    bool before_heartbeat_returned;
+
+    /* The peer whose heartbeat response has yet to be reported, or 0. */
+    uint64_t acknowledged_store;
+
+    /* The frame being processed, or NULL. It is allocated in `arena`. */
+    Norikv__Internal__V1__PeerFrame *frame;
+
+    /* The link on which that frame arrived. */
+    nk_peer frame_link;
+
+    /* The number of its messages that have been consumed. */
+    size_t frame_taken;
+    struct nk_arena arena;
+
+    struct raft_codec codec;
+
+    /* The frame that is being sent. */
+    struct nk_buf outgoing;
+};
+
+static inline uint64_t peers_now_ms(const struct peers *peers)
+{
+    return nk_mono_us(&peers->env->clock) / NK_US_PER_MS;
+}
+
+/* ---- peers.c ---- */
+
+/* Returns the peer with this store ID, or NULL. */
+struct peer *peers_find(const struct peers *peers, uint64_t store);
+
+/* Returns whether the admitted process of the peer is alive (lineage_is_alive). */
+bool peers_process_is_alive(const struct peers *peers, const struct peer *peer);
+
+/* Returns how long an established link may go without a response. */
+uint64_t peers_link_timeout_ms(const struct peers *peers, const struct peer *peer);
+
+/* Returns the time by which timeouts are extended for the peer's round-trip time. */
+uint64_t peers_allowance_ms(const struct peers *peers, const struct peer *peer);
+
+/* ---- peers_connect.c ---- */
+
+/* Moves links to their announced addresses and replaces unresponsive links. */
+void peers_check_links(struct peers *peers);
+
+/* Extends the link timeouts after this process was paused, because silence during the pause does
+ * not indicate a broken link. `now` is in milliseconds. */
+void peers_compensate_for_pause(struct peers *peers, uint64_t now);
+
+/* Records the time since the peer's last acknowledgment. Heartbeats are sent at fixed intervals, so
+ * a gap means that frames were delayed or lost. Neither a constant latency nor a backlog that keeps
+ * moving causes a gap. */
+void peers_record_acknowledgment_gap(const struct peers *peers, struct peer *peer);
+
+/* ---- peers_admission.c ---- */
+
+/* Returns whether the frame may be passed on to liveness. */
+bool peers_admit_frame(struct peers *peers, nk_peer link,
+                       const Norikv__Internal__V1__PeerFrame *frame);
+
+/* Notifies the claimant if the admitted process has responded to a heartbeat that was sent after
+ * the claimant appeared. A lost notification is repeated after the claimant's next frame. */
+void peers_reject_duplicate(struct peers *peers, struct peer *peer);
+
+/* Adds the lineage header to an outgoing frame. */
+void peers_append_lineage(struct nk_buf *frame, const struct lineage_header *header);
+
+/* ---- peers_send.c ---- */
+
+/* Queue a copy of a message in the peer's stream. */
+void peers_queue_message(struct peers *peers, struct peer *peer,
+                         Norikv__Internal__V1__PeerMessage *message);
+void peers_queue_liveness(struct peers *peers, const struct liveness_message *message);
+
+/* ---- peers_probe.c ---- */
+
+/* Sends the periodic probe to the peer if it is due. */
+void peers_probe_if_due(struct peers *peers, struct peer *peer);
+
+void peers_receive_probe(struct peers *peers, uint64_t from,
+                         const Norikv__Internal__V1__PeerProbe *probe);
+
+/* ---- peers_status.c ---- */
+
+/* Updates the result of peers_saturation. Call it after every flush. */
+void peers_track_saturation(struct peers *peers);

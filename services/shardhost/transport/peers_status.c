@@ -1,0 +1,151 @@
+/* Provides the state that peers report about themselves, and the state of the network to them. */
+
+#include "services/shardhost/transport/peers_internal.h"
+
+/* Time with saturated links adds up, and other time is subtracted SATURATION_DECAY times as fast.
+ * The host counts as saturated from when the sum reaches the limit until it is back at 0. Bursts
+ * that leave the links idle for a fifth of the time therefore never count. */
+#define SATURATION_LIMIT_MS 5000
+#define SATURATION_DECAY    4
+
+void peers_set_local_state(struct peers *peers, struct peers_state state)
+{
+    peers->state = state;
+}
+
+bool peers_state_of(const struct peers *peers, uint64_t store, struct peers_state *out_state)
+{
+    const struct peer *peer = peers_find(peers, store);
+    if (peer == NULL || !peer->state_known || !peers_is_reachable(peers, store)) {
+        return false;
+    }
+    *out_state = peer->state;
+    return true;
+}
+
+uint64_t peers_penalty_changes(const struct peers *peers)
+{
+    return peers->penalty_changes;
+}
+
+uint32_t peers_lowest_penalty(const struct peers *peers)
+{
+    uint32_t lowest = UINT32_MAX;
+    struct peers_state state;
+    for (size_t i = 0; i < peers->count; i++) {
+        if (peers_state_of(peers, peers->list[i]->store, &state) && state.penalty < lowest) {
+            lowest = state.penalty;
+        }
+    }
+    return lowest;
+}
+
+bool peers_any_disk_restricted(const struct peers *peers)
+{
+    bool restricted = false;
+    for (size_t i = 0; i < peers->count && !restricted; i++) {
+        const struct peer *peer = peers->list[i];
+        restricted = peer->state.disk_state != 0 && peers_is_reachable(peers, peer->store);
+    }
+    return restricted;
+}
+
+/* ---- Links ---- */
+
+bool peers_is_slow(const struct peers *peers, uint64_t store)
+{
+    const struct peer *peer = peers_find(peers, store);
+    return peer != NULL && condition_is_active(&peer->slow);
+}
+
+uint32_t peers_slow_count(const struct peers *peers)
+{
+    uint32_t count = 0;
+    for (size_t i = 0; i < peers->count; i++) {
+        count += condition_is_active(&peers->list[i]->slow);
+    }
+    return count;
+}
+
+size_t peers_unreachable_count(const struct peers *peers)
+{
+    size_t count = 0;
+    for (size_t i = 0; i < peers->count; i++) {
+        const struct peer *peer = peers->list[i];
+        count += peer->address[0] != '\0' && !peers_is_reachable(peers, peer->store);
+    }
+    return count;
+}
+
+size_t peers_available_window(const struct peers *peers, uint64_t store)
+{
+    const struct peer *peer = peers_find(peers, store);
+    if (peer == NULL || !peers_is_reachable(peers, store)) {
+        return 0;
+    }
+    return peer_stream_available_window(peer->stream);
+}
+
+bool peers_are_congested(const struct peers *peers)
+{
+    for (size_t i = 0; i < peers->count; i++) {
+        const struct peer *peer = peers->list[i];
+        if (peer_stream_is_congested(peer->stream) && peers_is_reachable(peers, peer->store)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+struct peers_network peers_measure_network(const struct peers *peers)
+{
+    struct peers_network network = {0};
+    for (size_t i = 0; i < peers->count; i++) {
+        const struct peer *peer = peers->list[i];
+        if (peers_is_reachable(peers, peer->store)) {
+            network.round_trip_ms = nk_max_u64(
+                network.round_trip_ms, liveness_round_trip_ms(peers->liveness, peer->store));
+            network.queued_bytes += peer_stream_queued_bytes(peer->stream);
+        }
+    }
+    return network;
+}
+
+/* ---- Saturation ---- */
+
+/* A single slow peer does not count, because a quorum can do without it. */
+static bool all_links_saturated(const struct peers *peers)
+{
+    bool any = false;
+    for (size_t i = 0; i < peers->count; i++) {
+        if (peers_is_reachable(peers, peers->list[i]->store)) {
+            if (!peer_stream_is_saturated(peers->list[i]->stream)) {
+                return false;
+            }
+            any = true;
+        }
+    }
+    return any;
+}
+
+void peers_track_saturation(struct peers *peers)
+{
+    uint64_t now = peers_now_ms(peers);
+    uint64_t elapsed_ms = nk_min_u64(now - peers->flushed_ms, peers->config->raft.heartbeat_ms);
+    peers->flushed_ms = now;
+    if (all_links_saturated(peers)) {
+        peers->saturation_ms = nk_min_u64(peers->saturation_ms + elapsed_ms, SATURATION_LIMIT_MS);
+    } else {
+        peers->saturation_ms -= nk_min_u64(peers->saturation_ms, SATURATION_DECAY * elapsed_ms);
+    }
+    peers->saturated = peers->saturation_ms == SATURATION_LIMIT_MS ||
+                       (peers->saturated && peers->saturation_ms > 0);
+    condition_observe(&peers->recent_saturation, now * NK_US_PER_MS, peers->saturated);
+}
+
+enum peers_saturation peers_saturation(const struct peers *peers)
+{
+    return peers->saturated                                 ? PEERS_SATURATED
+           : condition_is_active(&peers->recent_saturation) ? PEERS_RECENTLY_SATURATED
+                                                            : PEERS_NOT_SATURATED;
+}
