@@ -48,29 +48,32 @@
 #include "services/shardhost/role/shutdown.h"
 
 /* The delay before retrying an election that is currently not allowed. */
-#define CAMPAIGN_RETRY_US    (100 * NK_US_PER_MS)
-#define SNAPSHOTS_US         (50 * NK_US_PER_MS)
+#define CAMPAIGN_RETRY_US   (100 * NK_US_PER_MS)
+
+/* The longest time between ticks while a snapshot is in progress or a replica is being
+ * destroyed. */
+#define POLL_INTERVAL_US    (50 * NK_US_PER_MS)
 
 /* Table and memtable sizes are capped so that at least this many fit on the disk, because flushes
  * and compactions need temporary space. */
-#define TABLES_ON_DISK       64
-#define MEMTABLES_ON_DISK    16
+#define TABLES_ON_DISK      64
+#define MEMTABLES_ON_DISK   16
 
 /* Tables may use half of the file descriptors, or fewer if other uses need the rest. */
-#define TABLES_PART_OF_FILES 2
+#define TABLE_FILES_DIVISOR 2
 
 /* The descriptors reserved for the bus, the metadata, the log and reads. */
-#define FILES_OF_ROLE        40
+#define FILES_PER_ROLE      40
 
 /* The descriptors reserved for each flush or compaction. */
-#define FILES_OF_JOB         4
-#define TABLES_OPEN_MIN      8
+#define FILES_PER_JOB       4
+#define TABLES_OPEN_MIN     8
 
 struct shardhost {
     struct host host;
 
     /* The cluster generation that /health shows. */
-    uint64_t generation_shown;
+    uint64_t published_generation;
 };
 
 static_assert((int)NK_CONFIG_COMPRESSION_NONE == (int)LSM_COMPRESSION_NONE &&
@@ -105,8 +108,8 @@ static void role_deinit(void **ctx);
  * leader without any peer, so no other event would cause this. */
 static void withdraw_leaders(struct host *host)
 {
-    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        replica_tick(NK_CONTAINER_OF(at, struct replica, link));
+    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
+        replica_tick(replica);
     }
 }
 
@@ -137,8 +140,8 @@ static uint64_t run_snapshots(struct host *host)
     return UINT64_MAX;
 }
 
-/* Processes the results of the last group commit, and starts the next one with the records that
- * this stages. Returns the time at which it must be called again. */
+/* Processes the results of the last group commit, and starts the next one with the records that are
+ * staged as a result. Returns the time at which it must be called again. */
 static uint64_t advance_replicas(struct host *host)
 {
     uint64_t next_us;
@@ -161,12 +164,12 @@ static bool notify_durable_replicas(struct host *host)
 {
     uint32_t shard;
     uint64_t persist_id;
-    bool told = false;
+    bool notified = false;
     while (group_commit_take_durable(host->commit, &shard, &persist_id)) {
-        told |= replica_id_writer_persisted(host->by_id[shard], persist_id);
+        notified |= replica_id_writer_persisted(host->by_id[shard], persist_id);
     }
     replica_id_writer_run(host);
-    return told;
+    return notified;
 }
 
 /* Estimates the effect of pending flushes and compactions on free space. They write their output
@@ -184,8 +187,8 @@ static uint64_t update_health(struct host *host)
     struct shardhost *shardhost = NK_CONTAINER_OF(host, struct shardhost, host);
     struct nk_health *health = host->context->health;
     nk_health_beat(health);
-    const char *obstacle = readiness_obstacle(host);
-    nk_health_set_ready(health, obstacle[0] == '\0', obstacle);
+    const char *unready_reason = readiness_obstacle(host);
+    nk_health_set_ready(health, unready_reason[0] == '\0', unready_reason);
     if (has_failed(shardhost)) {
         nk_health_set(health, NK_UNHEALTHY, "failed");
     } else if (fencing_is_fenced(host)) {
@@ -201,8 +204,8 @@ static uint64_t update_health(struct host *host)
         nk_health_set(health, NK_HEALTHY, "");
     }
     uint64_t generation = nk_member_generation(host->member);
-    if (generation != shardhost->generation_shown) {
-        shardhost->generation_shown = generation;
+    if (generation != shardhost->published_generation) {
+        shardhost->published_generation = generation;
         nk_cluster_show_nodes(nk_member_cluster(host->member), health);
     }
     return UINT64_MAX;
@@ -252,12 +255,13 @@ static uint64_t report_to_gossip(struct host *host)
 
 static uint64_t snapshots_next_us(const struct host *host)
 {
-    return work_queue_is_empty(host, WORK_SNAPSHOT) ? UINT64_MAX : host_now_us(host) + SNAPSHOTS_US;
+    return work_queue_is_empty(host, WORK_SNAPSHOT) ? UINT64_MAX
+                                                    : host_now_us(host) + POLL_INTERVAL_US;
 }
 
 static uint64_t destroy_next_us(const struct host *host)
 {
-    return destroy_in_progress(host) ? host_now_us(host) + SNAPSHOTS_US : UINT64_MAX;
+    return destroy_in_progress(host) ? host_now_us(host) + POLL_INTERVAL_US : UINT64_MAX;
 }
 
 /* No flush or compaction starts during a shutdown. */
@@ -534,14 +538,14 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
 static size_t tables_open_max(const struct nk_env *env)
 {
     uint64_t files = env->open_files_max;
-    uint64_t others = FILES_OF_ROLE + (uint64_t)FILES_OF_JOB * env->worker.background_threads;
-    uint64_t left = files > others ? files - others : 0;
-    size_t most = (size_t)nk_min_u64(files / TABLES_PART_OF_FILES, left);
-    return files > 0 ? nk_max_size(most, TABLES_OPEN_MIN) : 0;
+    uint64_t reserved = FILES_PER_ROLE + (uint64_t)FILES_PER_JOB * env->worker.background_threads;
+    uint64_t available = files > reserved ? files - reserved : 0;
+    size_t limit = (size_t)nk_min_u64(files / TABLE_FILES_DIVISOR, available);
+    return files > 0 ? nk_max_size(limit, TABLES_OPEN_MIN) : 0;
 }
 
 /* Returns `wanted`, reduced if necessary so that `count` files of that size fit on the disk. */
-static uint64_t bound_by_disk(const struct host *host, uint64_t wanted, uint64_t count)
+static uint64_t cap_to_disk_size(const struct host *host, uint64_t wanted, uint64_t count)
 {
     uint64_t free_bytes;
     uint64_t total_bytes;
@@ -555,13 +559,13 @@ static void open_engine(struct host *host)
 {
     const struct nk_config *config = host->config;
     struct lsm_options options = {
-        .memtable_bytes = bound_by_disk(host, config->lsm.memtable_bytes, MEMTABLES_ON_DISK),
+        .memtable_bytes = cap_to_disk_size(host, config->lsm.memtable_bytes, MEMTABLES_ON_DISK),
         .write_buffer_total_bytes = config->lsm.write_buffer_total_bytes,
         .block_cache_bytes = config->lsm.block_cache_bytes,
         .filter_bits_per_key = config->lsm.filter_bits_per_key,
         .compression = (enum lsm_compression)config->lsm.compression,
         .open_files_max = tables_open_max(host->env),
-        .table_bytes = bound_by_disk(host, config->lsm.table_bytes, TABLES_ON_DISK),
+        .table_bytes = cap_to_disk_size(host, config->lsm.table_bytes, TABLES_ON_DISK),
         .fanout = config->lsm.fanout,
         .level_count = config->lsm.max_levels,
         .l0_slowdown_files = config->lsm.l0_slowdown_files,

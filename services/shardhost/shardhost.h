@@ -62,5 +62,5 @@ void shardhost_inspect_store(const void *role, struct shardhost_store *out_store
 /* Appends a human-readable description of the replica's Raft state, if the replica exists. */
 void shardhost_describe(const void *role, uint32_t shard, struct nk_text *out);
 
-/* Whether other nodes have copies of this store's data, judged without its metadata. */
+/* Returns whether other nodes have copies of this store's data. It does not read the metadata. */
 bool shardhost_is_replaceable(const struct nk_config *config, const struct nk_fs *fs);

@@ -3,7 +3,7 @@
 #include "common/base/injected_bug.h"
 
 /* The same data may take up to a quarter more space on another host. */
-#define SPARE_SHARE 4
+#define SIZE_MARGIN_DIVISOR 4
 
 /* Returns the disk state of a member for the purpose of replication. A member that is unreachable
  * or far behind counts as DISK_UNRESPONSIVE, because it will not acknowledge entries soon. */
@@ -15,9 +15,9 @@ static enum disk_state disk_state_for_entries(const struct replica *replica,
     if (member->store == host->identity.store) {
         return disk_state(&host->disk);
     }
-    bool follows = peers_state_of(host->peers, member->store, &state) &&
-                   raft_replicates_from_memory(replica->raft, member->id);
-    return follows ? (enum disk_state)state.disk_state : DISK_UNRESPONSIVE;
+    bool replicating = peers_state_of(host->peers, member->store, &state) &&
+                       raft_replicates_from_memory(replica->raft, member->id);
+    return replicating ? (enum disk_state)state.disk_state : DISK_UNRESPONSIVE;
 }
 
 /* Returns the disk state of a member for the purpose of elections. An unreachable member counts as
@@ -34,15 +34,15 @@ static enum disk_state disk_state_for_votes(const struct replica *replica,
     return (enum disk_state)state.disk_state;
 }
 
-static bool is_quorum(const struct replica *replica,
-                      enum disk_state (*room)(const struct replica *replica,
-                                              const struct raft_member *member),
-                      enum disk_state worst)
+static bool has_quorum_by(const struct replica *replica,
+                          enum disk_state (*state_of)(const struct replica *replica,
+                                                      const struct raft_member *member),
+                          enum disk_state worst)
 {
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
     bool counts[RAFT_MEMBERS_MAX];
     for (size_t i = 0; i < members->count; i++) {
-        counts[i] = room(replica, &members->members[i]) <= worst;
+        counts[i] = state_of(replica, &members->members[i]) <= worst;
     }
     return members->count > 0 && raft_has_quorum(members, counts);
 }
@@ -50,7 +50,7 @@ static bool is_quorum(const struct replica *replica,
 /* Returns whether the members whose disk state is `worst` or better form a quorum. */
 static bool has_quorum(const struct replica *replica, enum disk_state worst)
 {
-    return is_quorum(replica, disk_state_for_entries, worst);
+    return has_quorum_by(replica, disk_state_for_entries, worst);
 }
 
 bool admission_is_restricted(const struct host *host)
@@ -58,18 +58,18 @@ bool admission_is_restricted(const struct host *host)
     return disk_state(&host->disk) != DISK_AVAILABLE || peers_any_disk_restricted(host->peers);
 }
 
-/* Appends the nodes whose disk states are between `best` and `worst`. */
-static void add_nodes(const struct replica *replica, enum disk_state best, enum disk_state worst,
-                      const char *before, struct nk_text *text)
+/* Appends the nodes whose disk states are between `best` and `worst`. `separator` precedes the
+ * first node. */
+static void append_nodes(const struct replica *replica, enum disk_state best, enum disk_state worst,
+                         const char *separator, struct nk_text *text)
 {
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
     for (size_t i = 0; i < members->count; i++) {
-        enum disk_state room = disk_state_for_entries(replica, &members->members[i]);
-        if (room >= best && room <= worst) {
-            nk_text_add(text, before);
-            nk_text_add(text,
-                        peer_addresses_resolve_node(replica->host, members->members[i].store));
-            before = ", ";
+        enum disk_state state = disk_state_for_entries(replica, &members->members[i]);
+        if (state >= best && state <= worst) {
+            nk_text_printf(text, "%s%s", separator,
+                           peer_addresses_resolve_node(replica->host, members->members[i].store));
+            separator = ", ";
         }
     }
 }
@@ -79,8 +79,8 @@ static const char *describe_full_disks(const struct replica *replica)
     struct host *host = replica->host;
     struct nk_text text;
     nk_text_init(&text, host->error_message, sizeof host->error_message);
-    add_nodes(replica, DISK_FULL, DISK_EXHAUSTED, "DISK_FULL: no room on ", &text);
-    add_nodes(replica, DISK_UNRESPONSIVE, DISK_UNRESPONSIVE, "; not following: ", &text);
+    append_nodes(replica, DISK_FULL, DISK_EXHAUSTED, "DISK_FULL: no room on ", &text);
+    append_nodes(replica, DISK_UNRESPONSIVE, DISK_UNRESPONSIVE, "; not following: ", &text);
     return host->error_message;
 }
 
@@ -91,15 +91,15 @@ enum nk_err admission_check_write(const struct replica *replica, bool is_put,
     if (!admission_is_restricted(replica->host)) {
         return NK_OK;
     }
-    bool own_takes = disk_state(disk) < (is_put ? DISK_CRITICAL : DISK_EXHAUSTED);
+    bool local_accepts = disk_state(disk) < (is_put ? DISK_CRITICAL : DISK_EXHAUSTED);
     if (has_quorum(replica, is_put ? DISK_AVAILABLE : DISK_CRITICAL)) {
         *out_message = "NOT_LEADER";
 
         /* If this disk cannot accept the write, leadership is about to be transferred. */
-        return own_takes ? NK_OK : NK_NOT_LEADER;
+        return local_accepts ? NK_OK : NK_NOT_LEADER;
     }
     /* If no quorum is following at all, disk space is not the reason why writes fail to commit. */
-    if (own_takes &&
+    if (local_accepts &&
         (!has_quorum(replica, DISK_EXHAUSTED) || NK_BUG_INJECTED(full_quorum_ignored))) {
         return NK_OK;
     }
@@ -135,10 +135,10 @@ bool admission_should_replace(const struct replica *replica, uint64_t store)
     }
     struct lsm_space space = lsm_engine_space(host->engine);
     uint64_t bytes = (space.table_bytes + space.memtable_bytes) / host->replica_count;
-    return bytes + bytes / SPARE_SHARE < state.replica_capacity_bytes;
+    return bytes + bytes / SIZE_MARGIN_DIVISOR < state.replica_capacity_bytes;
 }
 
 bool admission_may_elect(const struct replica *replica)
 {
-    return is_quorum(replica, disk_state_for_votes, DISK_CRITICAL);
+    return has_quorum_by(replica, disk_state_for_votes, DISK_CRITICAL);
 }

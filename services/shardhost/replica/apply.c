@@ -20,7 +20,7 @@
 
 /* The maximum number of prefetches for one entry, which exceeds the number of records that an entry
  * reads. */
-#define FETCHES_MAX       ((uint32_t)16)
+#define PREFETCHES_MAX    ((uint32_t)16)
 
 /* The time after which applying yields to frames and timers. */
 #define TIME_SLICE_US     (5 * NK_US_PER_MS)
@@ -50,7 +50,7 @@ static enum nk_err apply_entry(struct replica *replica, const struct raft_entry 
 static void pause_applying(struct replica *replica, uint64_t retry_us);
 static void resume_applying(struct replica *replica);
 static void start_prefetch(struct replica *replica, const struct raft_entry *next, size_t count);
-static void log_members(const struct replica *replica, const struct raft_entry *entry);
+static void log_configuration_change(const struct replica *replica, const struct raft_entry *entry);
 static void complete_waiting_requests(struct replica *replica, const struct raft_entry *entry,
                                       const struct kv_result *result);
 static void respond_to_write(const struct request *request, const struct kv_result *result);
@@ -86,7 +86,7 @@ uint64_t apply_next_us(const struct host *host)
 /* Returns whether a follower must pause applying. Leaders apply backpressure before proposing, but
  * a follower can do so only here. Its leader slows down once the follower rejects further
  * entries. */
-static bool trees_are_behind(struct replica *replica)
+static bool compaction_is_behind(struct replica *replica)
 {
     const struct host *host = replica->host;
     uint64_t now_us = host_now_us(host);
@@ -97,7 +97,7 @@ static bool trees_are_behind(struct replica *replica)
 static void apply_slice(struct replica *replica)
 {
     struct host *host = replica->host;
-    if (!replica->leads && trees_are_behind(replica)) {
+    if (!replica->leads && compaction_is_behind(replica)) {
         pause_applying(replica, RETRY_READ_US);
         return;
     }
@@ -136,35 +136,36 @@ static enum nk_err apply_entry(struct replica *replica, const struct raft_entry 
         entry->kind == RAFT_ENTRY_COMMAND ? entry->payload : nk_bytes_of(NULL, 0);
     struct kv_result result = {0};
     /* If the cache is too small to retain the prefetched blocks, fall back to a blocking read. */
-    struct nk_buf *names = replica->apply.fetch_count < FETCHES_MAX ? &replica->host->value : NULL;
+    struct nk_buf *names =
+        replica->apply.fetch_count < PREFETCHES_MAX ? &replica->host->value : NULL;
     nk_buf_clear(&replica->host->value);
     enum nk_err err = kv_apply(replica->kv, version, command, names, &result);
     if (err == NK_OK) {
-        log_members(replica, entry);
+        log_configuration_change(replica, entry);
         complete_waiting_requests(replica, entry, &result);
     }
     return err;
 }
 
 /* Logs a completed configuration change. The first entry of a group is not a change. */
-static void log_members(const struct replica *replica, const struct raft_entry *entry)
+static void log_configuration_change(const struct replica *replica, const struct raft_entry *entry)
 {
-    struct raft_configuration now;
+    struct raft_configuration group;
     if (entry->kind != RAFT_ENTRY_CONFIGURATION || entry->index == 1 || !replica->leads ||
-        !raft_configuration_decode(entry->payload, &now)) {
+        !raft_configuration_decode(entry->payload, &group)) {
         return;
     }
     size_t voters = 0;
-    for (size_t i = 0; i < now.count; i++) {
-        if (now.members[i].before != now.members[i].after) {
+    for (size_t i = 0; i < group.count; i++) {
+        if (group.members[i].before != group.members[i].after) {
             /* This is a joint configuration, so the change is not complete yet. */
             return;
         }
-        voters += now.members[i].after == RAFT_VOTER;
+        voters += group.members[i].after == RAFT_VOTER;
     }
     nk_log_debug(&replica->host->env->log, "shardhost", "the replicas of a shard have changed",
                  NK_LOG_NUMBER("shard", replica->shard_id), NK_LOG_NUMBER("voters", voters),
-                 NK_LOG_NUMBER("learners", now.count - voters));
+                 NK_LOG_NUMBER("learners", group.count - voters));
 }
 
 /* ---- Prefetching and retries ---- */
@@ -186,25 +187,25 @@ static void resume_applying(struct replica *replica)
     }
 }
 
-static void fetch_run(struct nk_job *job)
+static void prefetch_run(struct nk_job *job)
 {
     struct fetch *fetch = NK_CONTAINER_OF(job, struct fetch, job);
     fetch->err = kv_reader_fetch(&fetch->reader, nk_buf_bytes(&fetch->names));
 }
 
-static void free_fetch(struct fetch *fetch)
+static void free_prefetch(struct fetch *fetch)
 {
     kv_reader_release(&fetch->reader);
     nk_buf_deinit(&fetch->names);
     nk_free(fetch);
 }
 
-static void fetch_done(struct nk_job *job)
+static void prefetch_done(struct nk_job *job)
 {
     struct fetch *fetch = NK_CONTAINER_OF(job, struct fetch, job);
     struct replica *replica = fetch->replica;
     enum nk_err err = fetch->err;
-    free_fetch(fetch);
+    free_prefetch(fetch);
     job_counter_end(&replica->host->jobs);
     replica->apply.fetching = false;
     if (err == NK_BUSY) {
@@ -228,13 +229,13 @@ static void start_prefetch(struct replica *replica, const struct raft_entry *nex
         }
     }
     struct fetch *fetch = nk_alloc_zero(1, sizeof *fetch);
-    fetch->job.run = fetch_run;
-    fetch->job.done = fetch_done;
+    fetch->job.run = prefetch_run;
+    fetch->job.done = prefetch_done;
     fetch->replica = replica;
     nk_buf_append(&fetch->names, nk_buf_bytes(&host->value));
     kv_reader_acquire(replica->kv, &fetch->reader);
     if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &fetch->job) != NK_OK) {
-        free_fetch(fetch);
+        free_prefetch(fetch);
         pause_applying(replica, RETRY_READ_US);
         return;
     }

@@ -123,8 +123,8 @@ void clock_anchors_restore(struct replica *replica)
     }
 }
 
-/* Returns the log time that the anchor of a shard should yield now. A replica that has not heard
- * from a leader yet carries its estimate over to the next start. */
+/* Returns the log time that the anchor of a shard should yield now. A replica that has had no
+ * contact with a leader yet carries its estimate over to the next start. */
 static struct log_time current_anchor(const struct host *host, uint32_t id, uint64_t now_us)
 {
     const struct replica *replica = host->by_id[id];

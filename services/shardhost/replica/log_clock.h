@@ -14,7 +14,7 @@
 #include "services/shardhost/kv/kv.h"
 #include "services/shardhost/raft/raft.h"
 
-/* How many of the terms since the last stamp a replica remembers. */
+/* The number of terms since the last stamp that a replica tracks. */
 #define LOG_CLOCK_TERMS_MAX 8
 
 /* A value of log time that derives from the clock of the leader of `term`. Both fields are 0 if

@@ -35,12 +35,12 @@ struct replica_move {
 };
 #define REPLICA_MOVE_US (10 * NK_US_PER_SEC)
 
-/* The pending requests, by what they are waiting for. */
+/* The wait lists of the pending requests. */
 struct replica_requests {
     /* Writes that have not been proposed yet. */
     struct nk_list deferred;
 
-    /* Any requests, in order of arrival. */
+    /* Requests of any type that are waiting for an election, in order of arrival. */
     struct nk_list awaiting_leader;
 
     /* Writes and reads, ordered by log index. */
@@ -53,7 +53,7 @@ struct replica_requests {
     struct nk_list awaiting_tables;
 };
 
-/* What the last Raft step  requested. The pointers belong to Raft and are valid until
+/* The requests of the last Raft step. The pointers belong to Raft and are valid until
  * the next step. */
 struct replica_last_step {
     /* The appends that have to be sent. */
@@ -82,7 +82,7 @@ struct replica_log {
     uint64_t proposed_at_us;
 };
 
-/* What was last reported to gossip and in the metrics. */
+/* The values that were last reported to gossip and in the metrics. */
 struct replica_reported {
     /* The number of members, and how many of them had a known node ID. */
     size_t member_count;
@@ -148,7 +148,7 @@ struct replica_compaction {
     /* The number of flushes and compactions in progress. */
     size_t running_count;
 
-    /* Whether the last one found the disk full. */
+    /* Whether the last flush or compaction failed for lack of space. */
     bool tree_full;
 
     /* Whether work is suspended until the next retry, for lack of space, files or memory. */
@@ -272,7 +272,8 @@ struct lsm_checkpoint *replica_begin_checkpoint(struct replica *replica);
  * counts as written, and so does a replica that was flushed before the cluster reached 0.6.0. */
 bool replica_is_written(const struct replica *replica);
 
-/* Returns the error message for clients if a restore is in progress or expected, or else NULL. */
+/* Returns the error message for clients if a restore is in progress or expected, or NULL
+ * otherwise. */
 const char *replica_restore_error(const struct replica *replica);
 
 /* Returns whether the replica takes part in its group, which means that it is running or

@@ -9,7 +9,7 @@ struct table_read {
     struct nk_job job;
     struct replica *replica;
 
-    /* NULL if the request has expired or was canceled. */
+    /* The waiting request, or NULL if it has expired or was canceled. */
     struct pending *pending;
     struct kv_reader reader;
 

@@ -13,22 +13,26 @@
 #include "services/shardhost/replica/leader_events.h"
 #include "services/shardhost/transport/relay.h"
 
-#define HOUSEKEEPING_US NK_US_PER_SEC
+#define HOUSEKEEPING_US      NK_US_PER_SEC
 
 /* How long housekeeping may be delayed so that it can share a wakeup with another event. */
-#define SLACK_US        (100 * NK_US_PER_MS)
-#define SHARDS_REST_US  (30 * NK_US_PER_SEC)
-#define CLOCK_SET_MS    ((uint64_t)500)
+#define SLACK_US             (100 * NK_US_PER_MS)
+
+/* The replicas are visited at least this often, even if the host is idle. */
+#define SCAN_INTERVAL_MAX_US (30 * NK_US_PER_SEC)
+
+/* A change of this size in the offset of the wall clock means that the clock has been set. */
+#define CLOCK_STEP_MS        ((uint64_t)500)
 
 struct housekeeping {
     uint64_t started_us;
 
     /* The times of the last run, and of the last run that visited the replicas. */
     uint64_t last_run_us;
-    uint64_t shards_us;
+    uint64_t last_scan_us;
 
-    /* The offset of the wall clock from the monotonic clock at `shards_us`. */
-    uint64_t wall_ahead_ms;
+    /* The offset of the wall clock from the monotonic clock at `last_scan_us`. */
+    uint64_t wall_offset_ms;
 
     bool removed;
 };
@@ -49,8 +53,7 @@ static void update_size_metrics(struct host *host)
     uint64_t data_bytes = 0;
     uint64_t leader_keys = 0;
     uint64_t leader_data_bytes = 0;
-    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
         /* A replica that was quarantined at startup has no state machine until it is repaired. */
         if (replica->kv != NULL && replica->metrics != NULL) {
             struct lsm_shape shape;
@@ -78,8 +81,7 @@ static void update_size_metrics(struct host *host)
 
 static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t wall_ms)
 {
-    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
         replica_expire(replica, now_us);
         if (!host->stopping) {
             replica_maintain_log_time(replica, now_us, wall_ms);
@@ -92,18 +94,18 @@ static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t 
 /* Returns whether per-shard housekeeping is due. It is skipped while the host is idle, because
  * scanning thousands of shards every second costs one percent of a core. A change of the wall clock
  * also triggers it, for replica_maintain_log_time. */
-static bool shards_due(struct host *host, uint64_t now_us, uint64_t wall_ms)
+static bool shard_scan_is_due(struct host *host, uint64_t now_us, uint64_t wall_ms)
 {
-    uint64_t ahead_ms = wall_ms - now_us / NK_US_PER_MS;
-    uint64_t set_by_ms = nk_max_u64(ahead_ms, host->housekeeping->wall_ahead_ms) -
-                         nk_min_u64(ahead_ms, host->housekeeping->wall_ahead_ms);
+    uint64_t offset_ms = wall_ms - now_us / NK_US_PER_MS;
+    uint64_t step_ms = nk_max_u64(offset_ms, host->housekeeping->wall_offset_ms) -
+                       nk_min_u64(offset_ms, host->housekeeping->wall_offset_ms);
     if (!work_queues_take_housekeeping_request(host) && host->pending.count == 0 &&
-        !host->disk.full && set_by_ms < CLOCK_SET_MS &&
-        now_us - host->housekeeping->shards_us < SHARDS_REST_US) {
+        !host->disk.full && step_ms < CLOCK_STEP_MS &&
+        now_us - host->housekeeping->last_scan_us < SCAN_INTERVAL_MAX_US) {
         return false;
     }
-    host->housekeeping->wall_ahead_ms = ahead_ms;
-    host->housekeeping->shards_us = now_us;
+    host->housekeeping->wall_offset_ms = offset_ms;
+    host->housekeeping->last_scan_us = now_us;
     return true;
 }
 
@@ -123,7 +125,7 @@ static void run_periodic_tasks(struct host *host, uint64_t now_us)
     lsm_engine_set_space_short(host->engine, host->disk.nearly_full);
     lsm_engine_set_free_bytes(host->engine, nk_max_u64(host->disk.free_bytes, 1));
     log_truncation_check(host, now_us);
-    if (shards_due(host, now_us, wall_ms)) {
+    if (shard_scan_is_due(host, now_us, wall_ms)) {
         run_shard_housekeeping(host, now_us, wall_ms);
         clock_anchors_save(host);
         destroy_probe_leaders(host);

@@ -6,10 +6,10 @@
 #include "services/shardhost/replica/clock_anchors.h"
 
 /* How long a graceful shutdown waits for the disk. */
-#define STOP_US (3 * NK_US_PER_SEC)
+#define SHUTDOWN_TIMEOUT_US (3 * NK_US_PER_SEC)
 
 /* How long a graceful shutdown keeps redirecting gateways to the new leaders. */
-#define LATE_US (100 * NK_US_PER_MS)
+#define REDIRECT_PERIOD_US  (100 * NK_US_PER_MS)
 
 struct shutdown {
     uint64_t started_us;
@@ -17,7 +17,7 @@ struct shutdown {
     /* The last time during the shutdown at which the host led a shard or had a pending request. */
     uint64_t busy_us;
 
-    /* Whether STOP_US has passed. The shutdown then waits only for the log. */
+    /* Whether SHUTDOWN_TIMEOUT_US has passed. The shutdown then waits only for the log. */
     bool timed_out;
 
     enum nk_err fault;
@@ -37,7 +37,7 @@ uint64_t shutdown_tick(struct host *host)
     if (!replication_stopped(host) || host->pending.count > 0) {
         host->shutdown->busy_us = now_us;
     }
-    if (host->shutdown->timed_out || now_us < host->shutdown->started_us + STOP_US) {
+    if (host->shutdown->timed_out || now_us < host->shutdown->started_us + SHUTDOWN_TIMEOUT_US) {
         return UINT64_MAX;
     }
     host->shutdown->timed_out = true;
@@ -66,10 +66,11 @@ bool shutdown_is_complete(const struct host *host)
     uint64_t timeout_us = (host->config->raft.election_timeout_max_ms +
                            3 * peers_measure_network(host->peers).round_trip_ms) *
                           NK_US_PER_MS;
-    uint64_t late_us = replication_has_others(host) ? LATE_US : 0;
-    bool handed_over = now_us - host->shutdown->started_us >= timeout_us ||
-                       (replication_stopped(host) && now_us - host->shutdown->busy_us >= late_us);
-    return handed_over && group_commit_idle(host->commit) &&
+    uint64_t redirect_us = replication_has_others(host) ? REDIRECT_PERIOD_US : 0;
+    bool transferred =
+        now_us - host->shutdown->started_us >= timeout_us ||
+        (replication_stopped(host) && now_us - host->shutdown->busy_us >= redirect_us);
+    return transferred && group_commit_idle(host->commit) &&
            (host->jobs.running == 0 || host->shutdown->timed_out);
 }
 
@@ -99,10 +100,10 @@ uint64_t shutdown_next_us(const struct host *host)
     if (!host->stopping) {
         return UINT64_MAX;
     }
-    if (host_now_us(host) < shutdown->busy_us + LATE_US) {
-        return shutdown->busy_us + LATE_US;
+    if (host_now_us(host) < shutdown->busy_us + REDIRECT_PERIOD_US) {
+        return shutdown->busy_us + REDIRECT_PERIOD_US;
     }
-    return shutdown->timed_out ? UINT64_MAX : shutdown->started_us + STOP_US;
+    return shutdown->timed_out ? UINT64_MAX : shutdown->started_us + SHUTDOWN_TIMEOUT_US;
 }
 
 enum nk_err shutdown_fault(const struct host *host)
@@ -113,7 +114,7 @@ enum nk_err shutdown_fault(const struct host *host)
 void shutdown_explain_fault(const struct host *host, struct nk_text *reason)
 {
     nk_text_add(reason, "the raft log could not be written within ");
-    nk_text_add_u64(reason, STOP_US / NK_US_PER_SEC);
+    nk_text_add_u64(reason, SHUTDOWN_TIMEOUT_US / NK_US_PER_SEC);
     nk_text_add(reason, " s of the stop: ");
     nk_text_add(reason, host->shutdown->fault == NK_NO_SPACE ? "the disk is full"
                         : host->shutdown->fault == NK_BUSY

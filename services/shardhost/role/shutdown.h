@@ -20,7 +20,7 @@ bool shutdown_is_complete(const struct host *host);
 /* Returns the monotonic time in microseconds at which the next tick is due, or UINT64_MAX. */
 uint64_t shutdown_next_us(const struct host *host);
 
-/* Returns the error that kept the log from being written in time, or NK_OK. */
+/* Returns the error that prevented the log from being written in time, or NK_OK. */
 enum nk_err shutdown_fault(const struct host *host);
 
 /* Adds the explanation of that error to `reason`. */

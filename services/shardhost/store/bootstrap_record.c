@@ -3,21 +3,21 @@
 #include "common/base/codec.h"
 #include "common/base/crc32c.h"
 
-#define VERSION    ((uint32_t)1)
-#define HEAD_BYTES ((size_t)5)
+#define VERSION      ((uint32_t)1)
+#define HEADER_BYTES ((size_t)5)
 
 static const char key[] = "system-shard";
 
 static enum nk_err decode_record(struct nk_bytes image, struct bootstrap_record *out_record)
 {
-    if (image.size < HEAD_BYTES + 4 || nk_get_u32(image.data + image.size - 4) !=
-                                           nk_crc32c(nk_bytes_of(image.data, image.size - 4))) {
+    if (image.size < HEADER_BYTES + 4 || nk_get_u32(image.data + image.size - 4) !=
+                                             nk_crc32c(nk_bytes_of(image.data, image.size - 4))) {
         return NK_CORRUPT;
     }
     if (nk_get_u32(image.data) > VERSION) {
         return NK_FORMAT_TOO_NEW;
     }
-    struct nk_bytes first = nk_bytes_of(image.data + HEAD_BYTES, image.size - HEAD_BYTES - 4);
+    struct nk_bytes first = nk_bytes_of(image.data + HEADER_BYTES, image.size - HEADER_BYTES - 4);
     return raft_configuration_decode(first, &out_record->first) ? NK_OK : NK_CORRUPT;
 }
 
@@ -36,9 +36,9 @@ enum nk_err bootstrap_record_write(const struct nk_meta *meta,
                                    const struct bootstrap_record *record)
 {
     struct nk_buf image = {0};
-    uint8_t *head = nk_buf_extend(&image, HEAD_BYTES);
-    nk_put_u32(head, VERSION);
-    head[4] = 0;
+    uint8_t *header = nk_buf_extend(&image, HEADER_BYTES);
+    nk_put_u32(header, VERSION);
+    header[4] = 0;
     raft_configuration_encode(&record->first, &image);
     uint32_t crc = nk_crc32c(nk_buf_bytes(&image));
     nk_put_u32(nk_buf_extend(&image, 4), crc);

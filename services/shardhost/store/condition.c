@@ -5,9 +5,9 @@
 
 #include "common/base/units.h"
 
-#define CONDITION_US NK_US_PER_SEC
-#define RECOVERY_US  (30 * NK_US_PER_SEC)
-#define LEAK         2
+#define CONDITION_US  NK_US_PER_SEC
+#define RECOVERY_US   (30 * NK_US_PER_SEC)
+#define DRAIN_DIVISOR 2
 
 void condition_observe(struct condition *condition, uint64_t now_us, bool bad)
 {
@@ -21,10 +21,10 @@ void condition_observe(struct condition *condition, uint64_t now_us, bool bad)
 void condition_observe_delay(struct condition *condition, uint64_t now_us, uint64_t took_us,
                              uint64_t slow_us)
 {
-    uint64_t leaked_us = (now_us - condition->updated_us) / LEAK;
+    uint64_t drained_us = (now_us - condition->updated_us) / DRAIN_DIVISOR;
     bool slow = took_us >= slow_us;
     condition->updated_us = now_us;
-    condition->delay_us -= nk_min_u64(condition->delay_us, leaked_us);
+    condition->delay_us -= nk_min_u64(condition->delay_us, drained_us);
     condition->delay_us = nk_min_u64(condition->delay_us + (slow ? took_us : 0), CONDITION_US);
     if (condition->delay_us == CONDITION_US || !slow) {
         condition_observe(condition, now_us, condition->delay_us == CONDITION_US);

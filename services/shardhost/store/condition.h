@@ -37,5 +37,5 @@ void condition_observe(struct condition *condition, uint64_t now_us, bool bad);
 void condition_observe_delay(struct condition *condition, uint64_t now_us, uint64_t took_us,
                              uint64_t slow_us);
 
-/* Returns whether the condition is active and a single favorable observation would end it. */
+/* Returns whether the condition is active and a single healthy observation would clear it. */
 bool condition_awaits_recovery(const struct condition *condition, uint64_t now_us);

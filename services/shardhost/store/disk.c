@@ -17,17 +17,17 @@
 #define SLOW_COMMIT_US         NK_US_PER_SEC
 
 /* The disk is DISK_CRITICAL when less than the reserve divided by this value is free. */
-#define SCARCE_SHARE           2
+#define CRITICAL_DIVISOR       2
 
 /* The approximate number of group commits in the moving average. */
-#define MEAN_OF                ((uint64_t)32)
+#define MEAN_SAMPLES           ((uint64_t)32)
 
 static void apply_space_measurement(struct disk *disk);
 static void set_reserve(struct disk *disk, uint64_t total_bytes);
 static void update_full_state(struct disk *disk);
 static bool is_nearly_full(const struct disk *disk);
-static void check_call(const struct disk *disk, const char *files, const char *call,
-                       uint64_t since_us, uint64_t now_us, uint64_t *stalled_us);
+static void check_for_stall(const struct disk *disk, const char *files, const char *call,
+                            uint64_t since_us, uint64_t now_us, uint64_t *stalled_us);
 
 void disk_open(struct disk *disk, const struct nk_service_context *context, struct metrics *metrics,
                struct job_counter *jobs)
@@ -53,21 +53,21 @@ static void measure_space_run(struct nk_job *job)
 static void measure_space_done(struct nk_job *job)
 {
     struct disk *disk = NK_CONTAINER_OF(job, struct disk, space_job);
-    disk->space_job_runs = false;
+    disk->space_job_running = false;
     job_counter_end(disk->jobs);
     apply_space_measurement(disk);
 }
 
 void disk_check_space(struct disk *disk)
 {
-    if (disk->space_job_runs) {
+    if (disk->space_job_running) {
         return;
     }
     disk->space_job = (struct nk_job){.run = measure_space_run, .done = measure_space_done};
     /* On NK_BUSY, the next call retries. */
     if (nk_worker_submit(&disk->context->env->worker, NK_LANE_READ, &disk->space_job) == NK_OK) {
         disk->unmeasured_bytes = 0;
-        disk->space_job_runs = true;
+        disk->space_job_running = true;
         job_counter_begin(disk->jobs);
     }
 }
@@ -120,8 +120,8 @@ enum disk_state disk_state(const struct disk *disk)
     if (disk->log_full) {
         return DISK_EXHAUSTED;
     }
-    bool scarce = disk->free_bytes < disk->reserve_bytes / SCARCE_SHARE;
-    return !disk->full ? DISK_AVAILABLE : scarce ? DISK_CRITICAL : DISK_FULL;
+    bool critical = disk->free_bytes < disk->reserve_bytes / CRITICAL_DIVISOR;
+    return !disk->full ? DISK_AVAILABLE : critical ? DISK_CRITICAL : DISK_FULL;
 }
 
 enum disk_state disk_reported_state(const struct disk *disk, uint64_t now_us)
@@ -132,9 +132,10 @@ enum disk_state disk_reported_state(const struct disk *disk, uint64_t now_us)
 void disk_record_commit(struct disk *disk, uint64_t now_us, uint64_t took_us)
 {
     nk_histogram_observe(&disk->metrics->sync, took_us);
-    disk->commit_mean_us = disk->commit_mean_us == 0
-                               ? took_us
-                               : ((MEAN_OF - 1) * disk->commit_mean_us + took_us) / MEAN_OF;
+    disk->commit_mean_us =
+        disk->commit_mean_us == 0
+            ? took_us
+            : ((MEAN_SAMPLES - 1) * disk->commit_mean_us + took_us) / MEAN_SAMPLES;
     uint64_t slow_us = disk->context->config->raft.lease_ms * NK_US_PER_MS / CONDITION_LEASE_SHARE;
     condition_observe_delay(&disk->slow_log, now_us, took_us, slow_us);
 }
@@ -190,7 +191,7 @@ const char *disk_full_message(struct disk *disk)
     return disk->full_message;
 }
 
-static const char *reason_of(const struct disk *disk)
+static const char *full_disk_cause(const struct disk *disk)
 {
     if (disk->below_reserve) {
         return disk->free_bytes < disk->reserve_bytes ? "disk.reserve_bytes" : "flushes to come";
@@ -207,12 +208,12 @@ static void update_full_state(struct disk *disk)
     disk->full = full;
     nk_log_warn(&disk->context->env->log, "shardhost",
                 full ? "disk full: it takes no more puts" : "disk has room again: it takes puts",
-                NK_LOG_TEXT("by", full ? reason_of(disk) : ""),
+                NK_LOG_TEXT("by", full ? full_disk_cause(disk) : ""),
                 NK_LOG_NUMBER("free_bytes", disk->free_bytes),
                 NK_LOG_NUMBER("reserve_bytes", disk->reserve_bytes));
 }
 
-void disk_report_shortage(struct disk *disk, const char *put_off)
+void disk_report_shortage(struct disk *disk, const char *operation)
 {
     const struct nk_env *env = disk->context->env;
     uint64_t now_us = nk_mono_us(&env->clock);
@@ -220,7 +221,7 @@ void disk_report_shortage(struct disk *disk, const char *put_off)
         disk->shortage_logged_us = now_us;
         nk_log_warn(
             &env->log, "shardhost", "no free file descriptor or kernel memory: work is put off",
-            NK_LOG_TEXT("work", put_off), NK_LOG_NUMBER("open_files_max", env->open_files_max));
+            NK_LOG_TEXT("work", operation), NK_LOG_NUMBER("open_files_max", env->open_files_max));
     }
 }
 
@@ -236,26 +237,27 @@ void disk_check_calls(struct disk *disk, uint64_t now_us)
 {
     const char *call;
     uint64_t since_us = disk_stall_oldest_us(disk->stall, &call);
-    check_call(disk, "tables", call, since_us, now_us, &disk->trees_stalled_us);
-    check_call(disk, "log", "group commit", disk->commit_since_us, now_us, &disk->log_stalled_us);
+    check_for_stall(disk, "tables", call, since_us, now_us, &disk->trees_stalled_us);
+    check_for_stall(disk, "log", "group commit", disk->commit_since_us, now_us,
+                    &disk->log_stalled_us);
     nk_gauge_set(&disk->metrics->disk_stalled, disk_stalled(disk));
     condition_observe(&disk->unwritable_log, now_us,
                       disk_log_is_slow(disk, now_us) || disk->log_full);
     condition_observe(&disk->fullness, now_us, disk->full);
 }
 
-static void check_call(const struct disk *disk, const char *files, const char *call,
-                       uint64_t since_us, uint64_t now_us, uint64_t *stalled_us)
+static void check_for_stall(const struct disk *disk, const char *files, const char *call,
+                            uint64_t since_us, uint64_t now_us, uint64_t *stalled_us)
 {
     const struct nk_log *log = &disk->context->env->log;
-    uint64_t was_us = *stalled_us;
+    uint64_t previous_us = *stalled_us;
     *stalled_us = since_us != 0 && now_us >= since_us + STALLED_US ? since_us : 0;
-    if (was_us == 0 && *stalled_us != 0) {
+    if (previous_us == 0 && *stalled_us != 0) {
         nk_log_error(log, "shardhost", "disk stalled: a call does not end",
                      NK_LOG_TEXT("files", files), NK_LOG_TEXT("call", call),
                      NK_LOG_NUMBER("running_ms", (now_us - since_us) / NK_US_PER_MS));
-    } else if (was_us != 0 && *stalled_us == 0) {
+    } else if (previous_us != 0 && *stalled_us == 0) {
         nk_log_warn(log, "shardhost", "disk answers again", NK_LOG_TEXT("files", files),
-                    NK_LOG_NUMBER("after_ms", (now_us - was_us) / NK_US_PER_MS));
+                    NK_LOG_NUMBER("after_ms", (now_us - previous_us) / NK_US_PER_MS));
     }
 }

@@ -42,9 +42,9 @@ struct disk {
 
     /* Measures the free space. */
     struct nk_job space_job;
-    bool space_job_runs;
+    bool space_job_running;
 
-    /* This field and the next two are the results of space_job. */
+    /* The results of space_job. */
     enum nk_err space_err;
     uint64_t space_free_bytes;
     uint64_t space_total_bytes;
@@ -153,7 +153,7 @@ const char *disk_full_message(struct disk *disk);
 
 /* Logs that an operation was postponed for lack of file descriptors or kernel memory. Logs at most
  * once every ten seconds. */
-void disk_report_shortage(struct disk *disk, const char *put_off);
+void disk_report_shortage(struct disk *disk, const char *operation);
 
 /* Measures the free space synchronously. Call it before the event loop starts. */
 void disk_measure_space(struct disk *disk);

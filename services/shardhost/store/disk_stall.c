@@ -13,7 +13,7 @@
 struct call {
     /* The start time of the call, or 0 if the slot is free. */
     _Atomic uint64_t since_us;
-    _Atomic(const char *) what;
+    _Atomic(const char *) operation;
 };
 
 struct disk_stall {
@@ -25,15 +25,15 @@ struct disk_stall {
 
 /* Starts timing a call. Returns NULL if all slots are in use, in which case the call is not
  * timed. */
-static struct call *start_call(struct disk_stall *stall, const char *what)
+static struct call *start_call(struct disk_stall *stall, const char *operation)
 {
     uint64_t now_us = nk_max_u64(nk_mono_us(stall->clock), 1);
     for (size_t i = 0; i < CALLS_MAX; i++) {
         struct call *call = &stall->calls[i];
-        uint64_t none = 0;
+        uint64_t free_slot = 0;
         if (atomic_load_explicit(&call->since_us, memory_order_relaxed) == 0 &&
-            atomic_compare_exchange_strong(&call->since_us, &none, now_us)) {
-            atomic_store_explicit(&call->what, what, memory_order_relaxed);
+            atomic_compare_exchange_strong(&call->since_us, &free_slot, now_us)) {
+            atomic_store_explicit(&call->operation, operation, memory_order_relaxed);
             return call;
         }
     }
@@ -56,11 +56,11 @@ uint64_t disk_stall_oldest_us(const struct disk_stall *stall, const char **out_c
         const struct call *call = &stall->calls[i];
         uint64_t since_us = atomic_load(&call->since_us);
         if (since_us != 0 && (oldest_us == 0 || since_us < oldest_us)) {
-            const char *what = atomic_load_explicit(&call->what, memory_order_relaxed);
+            const char *operation = atomic_load_explicit(&call->operation, memory_order_relaxed);
             oldest_us = since_us;
 
-            /* `what` can be NULL if the call has only just claimed its slot. */
-            *out_call = what != NULL ? what : "";
+            /* `operation` can be NULL if the call has only just claimed its slot. */
+            *out_call = operation != NULL ? operation : "";
         }
     }
     return oldest_us;
@@ -205,8 +205,8 @@ void disk_stall_close(struct disk_stall **stall)
     if (*stall == NULL) {
         return;
     }
-    const char *what;
-    NK_ASSERT(disk_stall_oldest_us(*stall, &what) == 0);
+    const char *operation;
+    NK_ASSERT(disk_stall_oldest_us(*stall, &operation) == 0);
     nk_free(*stall);
     *stall = NULL;
 }

@@ -50,20 +50,20 @@ struct group_commit {
     enum nk_err job_err;
     enum nk_err fault;
 
-    /* Remains set while a failed group commit waits for its retry. */
+    /* Remains set while a failed group commit blocked for its retry. */
     bool running;
 
     /* The time of the retry, or 0 while the write is in progress. */
     uint64_t retry_us;
 
     /* Set if the last attempt failed for lack of file descriptors or kernel memory. */
-    bool lacks_file;
+    bool resource_shortage;
 
     /* The size of the running group commit. */
     size_t bytes;
 
     /* The number of group commits started so far. */
-    uint64_t begun;
+    uint64_t started_count;
 };
 
 static void take_next_waiters(struct group_commit *commit, struct waiter_list *to);
@@ -98,7 +98,7 @@ void group_commit_begin(struct group_commit *commit)
     }
     commit->bytes = bytes;
     commit->running = true;
-    commit->begun++;
+    commit->started_count++;
     take_next_waiters(commit,
                       NK_BUG_INJECTED(responds_before_fsync) ? &commit->durable : &commit->current);
     submit_write(commit);
@@ -142,7 +142,7 @@ static void log_written(struct nk_job *job)
     uint64_t now_us = nk_mono_us(&commit->env->clock);
     uint64_t took_us = now_us - commit->disk->commit_since_us;
     disk_set_commit_start(commit->disk, 0);
-    commit->lacks_file = commit->job_err == NK_BUSY;
+    commit->resource_shortage = commit->job_err == NK_BUSY;
     if (commit->job_err == NK_NO_SPACE) {
         commit->retry_us = now_us + RETRY_US;
         disk_set_log_full(commit->disk, true);
@@ -178,12 +178,12 @@ bool group_commit_take_durable(struct group_commit *commit, uint32_t *out_shard,
 
 uint64_t group_commit_next(const struct group_commit *commit)
 {
-    return commit->begun + 1;
+    return commit->started_count + 1;
 }
 
 bool group_commit_written(const struct group_commit *commit, uint64_t number)
 {
-    return number < commit->begun + !commit->running;
+    return number < commit->started_count + !commit->running;
 }
 
 bool group_commit_full(const struct group_commit *commit)
@@ -199,14 +199,15 @@ enum nk_err group_commit_check_writable(const struct group_commit *commit, const
         return NK_NO_SPACE;
     }
     *out_message =
-        commit->lacks_file ? HOST_SHORTAGE_TEXT : "OVERLOADED: the disk does not keep up";
-    bool waits = commit->lacks_file || commit->disk->log_stalled_us != 0 || commit->retry_us != 0;
-    return waits ? NK_BUSY : NK_OK;
+        commit->resource_shortage ? HOST_SHORTAGE_TEXT : "OVERLOADED: the disk does not keep up";
+    bool blocked =
+        commit->resource_shortage || commit->disk->log_stalled_us != 0 || commit->retry_us != 0;
+    return blocked ? NK_BUSY : NK_OK;
 }
 
 enum nk_err group_commit_delay_cause(const struct group_commit *commit)
 {
-    return commit->disk->log_full ? NK_NO_SPACE : commit->lacks_file ? NK_BUSY : NK_TIMEOUT;
+    return commit->disk->log_full ? NK_NO_SPACE : commit->resource_shortage ? NK_BUSY : NK_TIMEOUT;
 }
 
 size_t group_commit_bytes(const struct group_commit *commit)

@@ -1,5 +1,6 @@
 #include "services/shardhost/transport/peer_link.h"
 
+#include "common/base/backoff.h"
 #include "common/base/injected_bug.h"
 #include "common/base/units.h"
 
@@ -13,7 +14,7 @@ static uint64_t next_setup_timeout_ms(const struct peer_link *link, uint64_t exp
     if (link->setup_timeout_ms == 0) {
         return NK_LINK_SETUP_TIMEOUT_MS;
     }
-    return nk_min_u64(2 * link->setup_timeout_ms, NK_LINK_SETUP_TIMEOUT_MS);
+    return nk_backoff(link->setup_timeout_ms, NK_LINK_SETUP_TIMEOUT_MS, 1);
 }
 
 void peer_link_open(struct peer_link *link, const struct nk_net *net, const char *address,

@@ -3,8 +3,8 @@
 /* One connection to another shardhost, and the decision to replace it when it stops responding.
  *
  * TCP doubles its retransmission timeout during an outage and stays silent for seconds after the
- * outage has ended, so a new connection recovers sooner than the old one (liveness rule L6). A new
- * link is given longer than an established one, because its setup takes several round trips.
+ * outage has ended, so a new connection recovers sooner than the old one. A new link has a longer
+ * timeout than an established one, because its setup takes several round trips.
  *
  * A zeroed struct is a closed link. Times are in milliseconds on the monotonic clock. All functions
  * must be called on the event loop thread. */
@@ -31,6 +31,6 @@ void peer_link_open(struct peer_link *link, const struct nk_net *net, const char
                     uint64_t store, uint64_t expected_setup_ms, uint64_t now_ms);
 void peer_link_close(struct peer_link *link, const struct nk_net *net);
 
-/* Returns whether a link that brings no responses must be kept, because its setup may still be in
+/* Returns whether an unresponsive link must stay open, because its setup may still be in
  * progress. */
 bool peer_link_in_setup(const struct peer_link *link, uint64_t now_ms);

@@ -17,8 +17,8 @@
 /* An idle stream requests an acknowledgment at this interval, to measure the round-trip time. */
 #define SAMPLE_INTERVAL_US NK_US_PER_SEC
 
-/* How long a measured delay is remembered. */
-#define DELAY_MEMORY_US    (10 * NK_US_PER_SEC)
+/* How long a measured delay remains valid. */
+#define DELAY_VALID_US     (10 * NK_US_PER_SEC)
 
 #define FLIGHTS_MAX        256
 
@@ -215,7 +215,7 @@ bool peer_stream_take(struct peer_stream *stream, struct nk_buf *frame)
     }
 
     /* A short queue ignores the window, so that votes and replies do not wait for it. Entries
-     * cannot take advantage of this, because they are queued only while there is room. */
+     * cannot take advantage of this, because they are queued only while the window has space. */
     if (stream->queue_sent == 0 && (queued <= fragment_bytes(stream) || !stream->flow_control)) {
         nk_frame_add_bytes(frame, nk_buf_bytes(&stream->queue));
         nk_buf_clear(&stream->queue);
@@ -267,7 +267,7 @@ static void measure_delay(struct peer_stream *stream, uint64_t now_us)
             nk_min_u64(now_us - stream->congested_since_us, PEER_STREAM_DELAY_US_MAX);
         if (delay_us >= peer_stream_delay_us(stream, now_us)) {
             stream->delay_us = delay_us;
-            stream->delay_expiry_us = now_us + DELAY_MEMORY_US;
+            stream->delay_expiry_us = now_us + DELAY_VALID_US;
         }
     }
     if (!peer_stream_has_backlog(stream)) {

@@ -28,7 +28,7 @@ void peer_stream_reset(struct peer_stream *stream);
  * neither, so it receives whole messages within a fixed window. The initial value is false. */
 void peer_stream_set_flow_control(struct peer_stream *stream, bool enabled);
 
-/* Forgets what was learned about the network path. Call it when the connection is replaced. */
+/* Resets the measurements of the network path. Call it when the connection is replaced. */
 void peer_stream_reconnect(struct peer_stream *stream);
 
 /* ---- Sending ---- */

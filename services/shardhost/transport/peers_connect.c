@@ -135,8 +135,8 @@ static void select_address(struct peers *peers, struct peer *peer)
 
 void peers_record_acknowledgment_gap(const struct peers *peers, struct peer *peer)
 {
-    /* A late frame of a disconnected peer must not count, because only timely frames end the
-     * condition and that peer sends no more. */
+    /* A late frame of a disconnected peer must not count, because only timely frames clear the
+     * condition, and the peer will not send any. */
     if (peer->address[0] == '\0') {
         return;
     }

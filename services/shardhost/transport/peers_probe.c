@@ -7,7 +7,7 @@
 #define PROBE_INTERVAL_US     (2 * NK_US_PER_SEC)
 #define PROBE_INTERVAL_MIN_US (20 * NK_US_PER_MS)
 
-/* How long a successful probe counts. One late probe does not make a link count as down. */
+/* How long a successful probe remains valid. A single late probe does not mark the link as down. */
 #define PROBE_VALID_US        (3 * PROBE_INTERVAL_US)
 
 static void send_probe_if_due(struct peers *peers, struct peer *peer, uint64_t interval_us);

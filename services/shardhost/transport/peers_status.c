@@ -2,8 +2,8 @@
 
 #include "services/shardhost/transport/peers_internal.h"
 
-/* Time with saturated links adds up, and other time is subtracted SATURATION_DECAY times as fast.
- * The host counts as saturated from when the sum reaches the limit until it is back at 0. Bursts
+/* A counter grows while the links are saturated, and otherwise shrinks SATURATION_DECAY times as
+ * fast. The host is saturated from when the counter reaches the limit until it returns to 0. Bursts
  * that leave the links idle for a fifth of the time therefore never count. */
 #define SATURATION_LIMIT_MS 5000
 #define SATURATION_DECAY    4
@@ -113,7 +113,7 @@ struct peers_network peers_measure_network(const struct peers *peers)
 
 /* ---- Saturation ---- */
 
-/* A single slow peer does not count, because a quorum can do without it. */
+/* A single slow peer does not count, because a quorum does not need it. */
 static bool all_links_saturated(const struct peers *peers)
 {
     bool any = false;

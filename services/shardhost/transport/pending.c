@@ -92,8 +92,7 @@ void pending_set_reject_time(struct pending_table *table, struct pending *write,
 struct pending *pending_find(struct pending_table *table, struct caller caller)
 {
     struct nk_list *bucket = bucket_of(table, caller);
-    for (struct nk_list *at = bucket->next; at != bucket; at = at->next) {
-        struct pending *pending = NK_CONTAINER_OF(at, struct pending, same_bucket);
+    NK_LIST_FOR_EACH (struct pending, pending, bucket, same_bucket) {
         const struct caller *other = &pending->request.caller;
         if (other->peer == caller.peer && other->id == caller.id) {
             return pending;
@@ -109,9 +108,7 @@ struct pending *pending_first(const struct nk_list *list)
 
 void pending_expire(struct pending_table *table, struct nk_list *list, uint64_t now_us)
 {
-    for (struct nk_list *link = list->next; link != list;) {
-        struct pending *pending = NK_CONTAINER_OF(link, struct pending, link);
-        link = link->next;
+    NK_LIST_FOR_EACH_SAFE (struct pending, pending, list, link) {
         if (pending->request.deadline_us <= now_us) {
             pending_free(table, &pending);
         }

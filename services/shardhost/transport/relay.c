@@ -5,8 +5,8 @@
 #include "common/base/list.h"
 #include "proto/frame.h"
 
-/* The transport does not report closed connections. A client greets the destination several times
- * a second until it responds, and later sends something every few seconds. */
+/* The transport does not report closed connections. A client sends several frames per second until
+ * the destination responds, and one every few seconds after that. */
 #define CONNECTING_IDLE_US  (2 * NK_US_PER_SEC)
 #define ESTABLISHED_IDLE_US (30 * NK_US_PER_SEC)
 
@@ -63,8 +63,8 @@ void relay_close(struct relay **relay)
     if (*relay == NULL) {
         return;
     }
-    while (!nk_list_empty(&(*relay)->tunnels)) {
-        close_tunnel(*relay, NK_CONTAINER_OF((*relay)->tunnels.next, struct tunnel, link));
+    NK_LIST_FOR_EACH_SAFE (struct tunnel, tunnel, &(*relay)->tunnels, link) {
+        close_tunnel(*relay, tunnel);
     }
     nk_buf_deinit(&(*relay)->frame);
     nk_free(*relay);
@@ -74,8 +74,7 @@ void relay_close(struct relay **relay)
 /* Returns the tunnel that has `peer` at either end, or NULL. */
 static struct tunnel *find_tunnel(const struct relay *relay, nk_peer peer)
 {
-    for (struct nk_list *at = relay->tunnels.next; at != &relay->tunnels; at = at->next) {
-        struct tunnel *tunnel = NK_CONTAINER_OF(at, struct tunnel, link);
+    NK_LIST_FOR_EACH (struct tunnel, tunnel, &relay->tunnels, link) {
         if (tunnel->client == peer || tunnel->destination == peer) {
             return tunnel;
         }
@@ -134,7 +133,7 @@ void relay_forward_requests(struct relay *relay, nk_peer client, const shard_req
     nk_buf_clear(&relay->frame);
     nk_frame_pack(&relay->frame, NK_FRAME_SHARD_REQUESTS, &forwarded.base);
     if (send_forwarded_frame(relay, tunnel->destination) != NK_OK && tunnel->established) {
-        /* The frame numbers restart on the next tunnel, which shows the client the loss. */
+        /* The frame numbers restart on the next tunnel, so the client detects the loss. */
         close_tunnel(relay, tunnel);
     }
 }
@@ -158,9 +157,7 @@ bool relay_forward_replies(struct relay *relay, nk_peer from, struct nk_bytes me
 
 void relay_tick(struct relay *relay)
 {
-    for (struct nk_list *at = relay->tunnels.next; at != &relay->tunnels;) {
-        struct tunnel *tunnel = NK_CONTAINER_OF(at, struct tunnel, link);
-        at = at->next;
+    NK_LIST_FOR_EACH_SAFE (struct tunnel, tunnel, &relay->tunnels, link) {
         uint64_t idle_us = tunnel->established ? ESTABLISHED_IDLE_US : CONNECTING_IDLE_US;
         if (nk_mono_us(&relay->env->clock) >= tunnel->used_us + idle_us) {
             close_tunnel(relay, tunnel);

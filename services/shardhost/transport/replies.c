@@ -55,7 +55,7 @@ struct outbox {
     size_t backlog_bytes;
 };
 
-struct led {
+struct shard_term {
     /* The term in which this process leads the shard, or 0. */
     uint64_t term;
 
@@ -72,13 +72,13 @@ struct replies {
     struct nk_map outboxes;
 
     /* When the next heartbeats are due. */
-    uint64_t beat_us;
+    uint64_t heartbeat_us;
 
     /* Indexed by shard ID, including the system shard. */
-    struct led *led;
+    struct shard_term *shard_terms;
 
-    /* Set if any element of `led` has changed. */
-    bool led_changed;
+    /* Set if any element of `shard_terms` has changed. */
+    bool terms_changed;
 
     /* Holds the responses of the current tick. */
     struct nk_arena arena;
@@ -90,7 +90,8 @@ static char *copy_text(struct nk_arena *arena, const char *text);
 static enum nk_err send_outbox(struct replies *replies, struct outbox *outbox);
 static void queue_reply(struct replies *replies, struct outbox *outbox,
                         Norikv__Internal__V1__ShardReply *reply);
-static void add_led(struct replies *replies, bool all, Norikv__Internal__V1__ShardReplies *message);
+static void add_leader_changes(struct replies *replies, bool all,
+                               Norikv__Internal__V1__ShardReplies *message);
 static void free_outbox(struct replies *replies, struct outbox *outbox);
 
 void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
@@ -209,10 +210,10 @@ bool replies_collect_fragment(struct replies *replies, nk_peer gateway,
 
 void replies_announce_leader(struct replies *replies, uint32_t shard, uint64_t term)
 {
-    struct led *led = &replies->led[shard];
-    if (led->term != term) {
-        *led = (struct led){.term = term, .changed = true};
-        replies->led_changed = true;
+    struct shard_term *shard_term = &replies->shard_terms[shard];
+    if (shard_term->term != term) {
+        *shard_term = (struct shard_term){.term = term, .changed = true};
+        replies->terms_changed = true;
     }
 }
 
@@ -233,8 +234,8 @@ static enum nk_err send_numbered(struct replies *replies, struct outbox *outbox,
         nk_frame_window_add(&outbox->window, outbox->number, payload_bytes,
                             message->fragment.len > 0, now_us);
     }
-    if (outbox->number == 1 || replies->led_changed) {
-        add_led(replies, outbox->number == 1, message);
+    if (outbox->number == 1 || replies->terms_changed) {
+        add_leader_changes(replies, outbox->number == 1, message);
     }
     nk_buf_clear(&replies->frame);
     nk_frame_pack(&replies->frame, NK_FRAME_SHARD_REPLIES, &message->base);
@@ -254,8 +255,7 @@ static void free_queued_message(struct outbox *outbox, struct queued_message *qu
 void replies_cancel(struct replies *replies, struct caller caller)
 {
     struct outbox *outbox = outbox_of(replies, caller.peer);
-    for (struct nk_list *node = outbox->backlog.next; node != &outbox->backlog; node = node->next) {
-        struct queued_message *queued = NK_CONTAINER_OF(node, struct queued_message, link);
+    NK_LIST_FOR_EACH (struct queued_message, queued, &outbox->backlog, link) {
         for (size_t i = 0; i < queued->reply_count; i++) {
             if (queued->ids[i] != caller.id) {
                 continue;
@@ -273,9 +273,7 @@ void replies_cancel(struct replies *replies, struct caller caller)
 
 static void drop_backlog(struct replies *replies, struct outbox *outbox)
 {
-    while (!nk_list_empty(&outbox->backlog)) {
-        struct queued_message *queued =
-            NK_CONTAINER_OF(outbox->backlog.next, struct queued_message, link);
+    NK_LIST_FOR_EACH_SAFE (struct queued_message, queued, &outbox->backlog, link) {
         nk_counter_add(&replies->metrics->dropped_replies, queued->reply_count);
         free_queued_message(outbox, queued);
     }
@@ -349,16 +347,17 @@ static enum nk_err send_outbox(struct replies *replies, struct outbox *outbox)
     return err;
 }
 
-static void add_led(struct replies *replies, bool all, Norikv__Internal__V1__ShardReplies *message)
+static void add_leader_changes(struct replies *replies, bool all,
+                               Norikv__Internal__V1__ShardReplies *message)
 {
     uint32_t total = replies->context->config->cluster.total_shards + 1;
     message->led_shard = nk_arena_alloc(&replies->arena, total * sizeof *message->led_shard);
     message->led_term = nk_arena_alloc(&replies->arena, total * sizeof *message->led_term);
     size_t count = 0;
     for (uint32_t i = 0; i < total; i++) {
-        if (all ? replies->led[i].term != 0 : replies->led[i].changed) {
+        if (all ? replies->shard_terms[i].term != 0 : replies->shard_terms[i].changed) {
             message->led_shard[count] = i;
-            message->led_term[count++] = replies->led[i].term;
+            message->led_term[count++] = replies->shard_terms[i].term;
         }
     }
     message->n_led_shard = count;
@@ -367,19 +366,19 @@ static void add_led(struct replies *replies, bool all, Norikv__Internal__V1__Sha
 
 uint64_t replies_flush(struct replies *replies, uint64_t now_us, uint64_t wake_us)
 {
-    bool beat = now_us >= replies->beat_us;
-    if (beat) {
-        replies->beat_us =
+    bool heartbeat_due = now_us >= replies->heartbeat_us;
+    if (heartbeat_due) {
+        replies->heartbeat_us =
             now_us + replies->context->config->raft.heartbeat_ms * (uint64_t)NK_US_PER_MS;
         if (wake_us > now_us) {
-            replies->beat_us = nk_min_u64(replies->beat_us, wake_us);
+            replies->heartbeat_us = nk_min_u64(replies->heartbeat_us, wake_us);
         }
     }
     size_t position = 0;
     struct nk_map_entry *entry;
     while ((entry = nk_map_next(&replies->outboxes, &position)) != NULL) {
         struct outbox *outbox = entry->value;
-        if ((beat || replies->led_changed || outbox->count > 0 || outbox->number == 0 ||
+        if ((heartbeat_due || replies->terms_changed || outbox->count > 0 || outbox->number == 0 ||
              outbox->acknowledgment_due) &&
             send_outbox(replies, outbox) == NK_UNAVAILABLE) {
             /* If the gateway reconnects, its frame numbers restart at 1. */
@@ -388,14 +387,14 @@ uint64_t replies_flush(struct replies *replies, uint64_t now_us, uint64_t wake_u
             send_backlog(replies, outbox);
         }
     }
-    if (replies->led_changed) {
+    if (replies->terms_changed) {
         for (uint32_t i = 0; i <= replies->context->config->cluster.total_shards; i++) {
-            replies->led[i].changed = false;
+            replies->shard_terms[i].changed = false;
         }
-        replies->led_changed = false;
+        replies->terms_changed = false;
     }
     nk_arena_reset(&replies->arena);
-    return replies->outboxes.count > 0 ? replies->beat_us : UINT64_MAX;
+    return replies->outboxes.count > 0 ? replies->heartbeat_us : UINT64_MAX;
 }
 
 void replies_open(const struct nk_service_context *context, struct metrics *metrics,
@@ -404,8 +403,8 @@ void replies_open(const struct nk_service_context *context, struct metrics *metr
     struct replies *replies = nk_alloc_zero(1, sizeof *replies);
     replies->context = context;
     replies->metrics = metrics;
-    replies->led =
-        nk_alloc_zero(context->config->cluster.total_shards + (size_t)1, sizeof *replies->led);
+    replies->shard_terms = nk_alloc_zero(context->config->cluster.total_shards + (size_t)1,
+                                         sizeof *replies->shard_terms);
     nk_map_init(&replies->outboxes);
     nk_arena_init(&replies->arena, 64 * NK_KIB, 0);
     *out_replies = replies;
@@ -424,7 +423,7 @@ void replies_close(struct replies **replies)
     nk_map_deinit(&(*replies)->outboxes);
     nk_arena_deinit(&(*replies)->arena);
     nk_buf_deinit(&(*replies)->frame);
-    nk_free((*replies)->led);
+    nk_free((*replies)->shard_terms);
     nk_free(*replies);
     *replies = NULL;
 }

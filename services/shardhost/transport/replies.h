@@ -21,8 +21,8 @@ struct caller {
 };
 
 /* Large replies to a remote gateway wait for a send window (frame_window.h), and small replies
- * overtake them. If more than this many bytes wait, they are dropped, and the gateway sees a
- * gap. */
+ * overtake them. If the backlog exceeds this size, it is dropped, and the gateway detects a gap in
+ * the frame numbers. */
 #define REPLIES_BACKLOG_BYTES_MAX ((size_t)(256 * NK_MIB))
 
 struct replies;

@@ -67,7 +67,7 @@ static bool has_table(const struct test_host *node)
     return found;
 }
 
-static void expect_all(struct test_host *node, size_t count, uint64_t nth)
+static void expect_all_keys(struct test_host *node, size_t count, uint64_t nth)
 {
     for (size_t i = 0; i < count; i++) {
         char key[24];
@@ -90,25 +90,25 @@ static bool is_quarantined(struct test_host *node)
  * the shard or continue, but every acknowledged write must survive a restart. */
 Test(shardhost_role, io_errors_lose_no_acknowledged_write)
 {
-    bool met = true;
+    bool fault_injected = true;
     uint64_t calls = 0;
-    for (uint64_t nth = 1; met; nth++) {
+    for (uint64_t nth = 1; fault_injected; nth++) {
         struct test_host node;
         test_host_open(&node);
         uint64_t before = sim_fs_operations(node.fake.fs);
         sim_fs_fail_at(node.fake.fs, nth, NK_IO);
-        size_t answered = test_host_put_many(&node, 6);
-        met = sim_fs_operations(node.fake.fs) >= before + nth;
+        size_t acknowledged = test_host_put_many(&node, 6);
+        fault_injected = sim_fs_operations(node.fake.fs) >= before + nth;
 
         /* The operations must have included a flush. */
-        cr_expect(met || has_table(&node));
+        cr_expect(fault_injected || has_table(&node));
         const char *reason;
         enum nk_err fault = test_host_fault(&node, &reason);
         /* A shard that failed to open is retried. */
-        if (answered < 6 && fault == NK_OK && !is_quarantined(&node)) {
-            answered = test_host_put_many(&node, 6);
-            cr_expect_eq(answered, 6, "operation %llu: %zu answered", (unsigned long long)nth,
-                         answered);
+        if (acknowledged < 6 && fault == NK_OK && !is_quarantined(&node)) {
+            acknowledged = test_host_put_many(&node, 6);
+            cr_expect_eq(acknowledged, 6, "operation %llu: %zu acknowledged",
+                         (unsigned long long)nth, acknowledged);
         }
         if (fault != NK_OK) {
             cr_expect_neq(reason[0], '\0');
@@ -118,7 +118,7 @@ Test(shardhost_role, io_errors_lose_no_acknowledged_write)
         cr_assert_eq(test_host_try_start(&node, &reason), NK_OK, "operation %llu: %s",
                      (unsigned long long)nth, reason);
         test_host_connect_gateway(&node);
-        expect_all(&node, answered, nth);
+        expect_all_keys(&node, acknowledged, nth);
         test_host_close(&node);
         calls = nth;
     }
@@ -131,8 +131,8 @@ Test(shardhost_role, io_errors_lose_no_acknowledged_write)
 /* Fails each disk operation of the startup in turn. */
 Test(shardhost_role, io_errors_during_startup_lose_no_data)
 {
-    bool met = true;
-    for (uint64_t nth = 1; met; nth++) {
+    bool fault_injected = true;
+    for (uint64_t nth = 1; fault_injected; nth++) {
         struct test_host node;
         test_host_open(&node);
         cr_assert_eq(test_host_put_many(&node, 4), 4);
@@ -141,7 +141,7 @@ Test(shardhost_role, io_errors_during_startup_lose_no_data)
         sim_fs_fail_at(node.fake.fs, nth, NK_IO);
         const char *reason;
         enum nk_err err = test_host_try_start(&node, &reason);
-        met = sim_fs_operations(node.fake.fs) >= before + nth;
+        fault_injected = sim_fs_operations(node.fake.fs) >= before + nth;
         if (err == NK_OK) {
             test_host_kill(&node);
         } else {
@@ -153,7 +153,7 @@ Test(shardhost_role, io_errors_during_startup_lose_no_data)
         cr_assert_eq(test_host_try_start(&node, &reason), NK_OK, "operation %llu: %s",
                      (unsigned long long)nth, reason);
         test_host_connect_gateway(&node);
-        expect_all(&node, 4, nth);
+        expect_all_keys(&node, 4, nth);
         test_host_close(&node);
     }
 }
@@ -163,17 +163,17 @@ Test(shardhost_role, shutdown_times_out_on_an_unwritable_log)
     static const struct {
         enum nk_err err;
         const char *reason;
-    } obstacles[] = {
+    } cases[] = {
         {NK_TIMEOUT, "the disk hangs"},
         {NK_NO_SPACE, "the disk is full"},
         {NK_BUSY, "there is no free file descriptor"},
     };
-    for (size_t i = 0; i < NK_COUNT_OF(obstacles); i++) {
-        enum nk_err obstacle = obstacles[i].err;
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        enum nk_err err = cases[i].err;
         struct test_host node;
         test_host_open(&node);
         cr_assert_eq(test_host_put_many(&node, 1), 1);
-        sim_fs_exhaust_descriptors(node.fake.fs, obstacle == NK_BUSY);
+        sim_fs_exhaust_descriptors(node.fake.fs, err == NK_BUSY);
 
         /* Write more than one 4 MiB log segment. */
         for (size_t mib = 0; mib < 5; mib++) {
@@ -183,23 +183,23 @@ Test(shardhost_role, shutdown_times_out_on_an_unwritable_log)
         ops->stop(node.role);
         const char *reason;
         for (size_t second = 0; second < 3; second++) {
-            cr_expect(!ops->stopped(node.role), "%s, second %zu", obstacles[i].reason, second);
+            cr_expect(!ops->stopped(node.role), "%s, second %zu", cases[i].reason, second);
             cr_expect_eq(test_host_fault(&node, &reason), NK_OK);
-            if (obstacle == NK_NO_SPACE) {
+            if (err == NK_NO_SPACE) {
                 (void)test_host_run_jobs_on_full_disk(&node);
-            } else if (obstacle == NK_BUSY) {
+            } else if (err == NK_BUSY) {
                 (void)fake_env_run_jobs(&node.fake);
             }
             fake_env_advance(&node.fake, 1000);
             test_host_tick(&node);
         }
-        cr_expect_eq(test_host_fault(&node, &reason), obstacle);
-        cr_expect_not_null(strstr(reason, obstacles[i].reason), "%s", reason);
+        cr_expect_eq(test_host_fault(&node, &reason), err);
+        cr_expect_not_null(strstr(reason, cases[i].reason), "%s", reason);
         test_host_close(&node);
     }
 }
 
-static void stop_meanwhile(struct test_host *node)
+static void stop_during_read(struct test_host *node)
 {
     node->tables.on_read = NULL;
     ops->stop(node->role);
@@ -217,10 +217,10 @@ Test(shardhost_role, shutdown_does_not_wait_for_a_stalled_read)
 {
     struct test_host node;
     test_host_open_cold(&node);
-    node.tables.on_read = stop_meanwhile;
+    node.tables.on_read = stop_during_read;
     (void)test_host_send_get(&node, "k0", "");
     test_host_settle(&node);
-    cr_expect_null(node.tables.on_read, "no call was met");
+    cr_expect_null(node.tables.on_read, "no table was read");
     const char *reason;
     cr_expect_eq(test_host_fault(&node, &reason), NK_OK, "%s", reason);
     test_host_close(&node);

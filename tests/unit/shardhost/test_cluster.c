@@ -34,13 +34,13 @@ static void address_of(size_t at, char out[24])
 void test_cluster_gossip_subset(struct test_host *node, size_t count, const char *system_leader)
 {
     nk_peer gossip = fake_env_link(&node->fake, "ipc:///data/run/gossip.bus");
-    Norikv__Internal__V1__Registered answer = NORIKV__INTERNAL__V1__REGISTERED__INIT;
-    answer.incarnation = node->fake.context.incarnation;
-    answer.lease_ms = 600000;
-    answer.publisher = 50;
-    answer.sequence = 1;
-    answer.publish_address = (char *)(uintptr_t) "fake://state";
-    fake_env_deliver(ops, node->role, gossip, NK_FRAME_REGISTERED, &answer.base);
+    Norikv__Internal__V1__Registered registered = NORIKV__INTERNAL__V1__REGISTERED__INIT;
+    registered.incarnation = node->fake.context.incarnation;
+    registered.lease_ms = 600000;
+    registered.publisher = 50;
+    registered.sequence = 1;
+    registered.publish_address = (char *)(uintptr_t) "fake://state";
+    fake_env_deliver(ops, node->role, gossip, NK_FRAME_REGISTERED, &registered.base);
     Norikv__Internal__V1__Member members[TEST_CLUSTER_HOSTS];
     Norikv__Internal__V1__Member *list[TEST_CLUSTER_HOSTS];
     char names[TEST_CLUSTER_HOSTS][8];
@@ -251,17 +251,17 @@ static void send_gossip(struct test_cluster *cluster, size_t to,
                      NK_FRAME_STATE_UPDATE, &update.base);
 }
 
-void test_cluster_gossip_about(struct test_cluster *cluster, size_t about, size_t to)
+void test_cluster_gossip_about(struct test_cluster *cluster, size_t subject, size_t to)
 {
-    const struct host *host = cluster->hosts[cluster->running[about] ? about : to].role;
+    const struct host *host = cluster->hosts[cluster->running[subject] ? subject : to].role;
     struct nk_cluster_member member = *nk_member_self(host->member);
-    if (!cluster->running[about]) {
+    if (!cluster->running[subject]) {
         member = *nk_cluster_member(nk_member_cluster(host->member),
-                                    cluster->hosts[about].fake.config.node_id, "shardhost");
+                                    cluster->hosts[subject].fake.config.node_id, "shardhost");
         member.state = NK_MEMBER_FAILED;
     }
     send_gossip(cluster, to, &member, NULL);
-    for (uint32_t id = 0; cluster->running[about] && id < host->shard_count; id++) {
+    for (uint32_t id = 0; cluster->running[subject] && id < host->shard_count; id++) {
         if (host->by_id[id] != NULL && host->by_id[id]->leads) {
             struct nk_cluster_shard shard;
             replica_describe(host->by_id[id], &shard);
@@ -273,8 +273,8 @@ void test_cluster_gossip_about(struct test_cluster *cluster, size_t about, size_
 void test_cluster_gossip(struct test_cluster *cluster)
 {
     for (size_t to = 0; to < TEST_CLUSTER_HOSTS; to++) {
-        for (size_t about = 0; cluster->running[to] && about < TEST_CLUSTER_HOSTS; about++) {
-            test_cluster_gossip_about(cluster, about, to);
+        for (size_t subject = 0; cluster->running[to] && subject < TEST_CLUSTER_HOSTS; subject++) {
+            test_cluster_gossip_about(cluster, subject, to);
         }
     }
 }
@@ -363,7 +363,7 @@ void test_cluster_run(struct test_cluster *cluster, uint64_t span_ms)
 
 /* ---- Client operations ---- */
 
-static const struct replica *shard_of(const struct test_cluster *cluster, size_t at)
+static const struct replica *replica_of(const struct test_cluster *cluster, size_t at)
 {
     const struct host *host = cluster->hosts[at].role;
     return cluster->running[at] ? host->by_id[cluster->hosts[at].shard] : NULL;
@@ -373,7 +373,7 @@ size_t test_cluster_leader(struct test_cluster *cluster, uint64_t span_ms)
 {
     for (uint64_t ms = 0; ms <= span_ms; ms++) {
         for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
-            const struct replica *replica = shard_of(cluster, at);
+            const struct replica *replica = replica_of(cluster, at);
             struct raft_status status = {0};
             if (replica != NULL) {
                 raft_get_status(replica->raft, host_now_us(replica->host) / NK_US_PER_MS, &status);

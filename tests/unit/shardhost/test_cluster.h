@@ -40,7 +40,7 @@ void test_cluster_open(struct test_cluster *cluster);
 void test_cluster_open_retaining(struct test_cluster *cluster, uint64_t retained_log_bytes);
 
 /* Starts three hosts that are bootstrapping a cluster. test_cluster_open_bootstrapped also runs
- * them until every group has formed. */
+ * them until every group has been created. */
 void test_cluster_start_bootstrap(struct test_cluster *cluster);
 void test_cluster_open_bootstrapped(struct test_cluster *cluster);
 
@@ -48,8 +48,8 @@ void test_cluster_open_bootstrapped(struct test_cluster *cluster);
  * and the groups that they lead. */
 void test_cluster_gossip(struct test_cluster *cluster);
 
-/* Makes gossip report the state of host `about` to host `to` only. */
-void test_cluster_gossip_about(struct test_cluster *cluster, size_t about, size_t to);
+/* Makes gossip report the state of host `subject` to host `to` only. */
+void test_cluster_gossip_about(struct test_cluster *cluster, size_t subject, size_t to);
 
 void test_cluster_close(struct test_cluster *cluster);
 

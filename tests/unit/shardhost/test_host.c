@@ -32,7 +32,7 @@ enum nk_err test_host_fault(struct test_host *node, const char **out_reason)
     return ops->fault(node->role, &reason);
 }
 
-static void start(struct test_host *node)
+static void start_role(struct test_host *node)
 {
     const char *reason;
     cr_assert_eq(test_host_try_start(node, &reason), NK_OK, "%s", reason);
@@ -60,7 +60,7 @@ static void bootstrap_store(struct test_host *node)
 }
 
 /* Creates the environment and the store, but does not start the role. */
-static void prepare(struct test_host *node)
+static void create_store(struct test_host *node)
 {
     *node = (struct test_host){.id_next = 1, .shard = TEST_HOST_SHARD};
     fake_env_open(&node->fake);
@@ -72,8 +72,8 @@ static void prepare(struct test_host *node)
 
 void test_host_open_without_groups(struct test_host *node)
 {
-    prepare(node);
-    start(node);
+    create_store(node);
+    start_role(node);
 }
 
 void test_host_open(struct test_host *node)
@@ -95,13 +95,14 @@ void test_host_open_leading(struct test_host *node)
 
 /* ---- Table read interception ---- */
 
-static struct test_host *watched;
+static struct test_host *intercepted_host;
 
-static void count(void)
+static void record_table_call(void)
 {
-    *(watched->fake.in_job ? &watched->tables.worker_calls : &watched->tables.loop_calls) += 1;
-    if (watched->tables.on_read != NULL) {
-        watched->tables.on_read(watched);
+    *(intercepted_host->fake.in_job ? &intercepted_host->tables.worker_calls
+                                    : &intercepted_host->tables.loop_calls) += 1;
+    if (intercepted_host->tables.on_read != NULL) {
+        intercepted_host->tables.on_read(intercepted_host);
     }
 }
 
@@ -109,20 +110,21 @@ static enum nk_err tables_open(void *ctx, const char *name, enum nk_fs_open mode
                                struct nk_file **out_file)
 {
     if (strstr(name, ".sst") != NULL) {
-        count();
+        record_table_call();
     }
-    return watched->tables.inner->open(ctx, name, mode, out_file);
+    return intercepted_host->tables.inner->open(ctx, name, mode, out_file);
 }
 
 static enum nk_err tables_pread(void *ctx, struct nk_file *file, uint64_t offset, void *out_data,
                                 size_t size, size_t *out_read)
 {
-    count();
-    if (watched->tables.failure == NK_IO) {
+    record_table_call();
+    if (intercepted_host->tables.failure == NK_IO) {
         return NK_IO;
     }
-    enum nk_err err = watched->tables.inner->pread(ctx, file, offset, out_data, size, out_read);
-    if (watched->tables.failure == NK_CORRUPT && size > 0) {
+    enum nk_err err =
+        intercepted_host->tables.inner->pread(ctx, file, offset, out_data, size, out_read);
+    if (intercepted_host->tables.failure == NK_CORRUPT && size > 0) {
         ((uint8_t *)out_data)[0] ^= 0xff;
     }
     return err;
@@ -130,14 +132,14 @@ static enum nk_err tables_pread(void *ctx, struct nk_file *file, uint64_t offset
 
 void test_host_open_tables(struct test_host *node)
 {
-    prepare(node);
-    watched = node;
+    create_store(node);
+    intercepted_host = node;
     node->tables.inner = node->fake.env.fs.ops;
     node->tables.ops = *node->tables.inner;
     node->tables.ops.open = tables_open;
     node->tables.ops.pread = tables_pread;
     node->fake.env.fs.ops = &node->tables.ops;
-    start(node);
+    start_role(node);
     test_host_settle(node);
 }
 
@@ -181,20 +183,20 @@ void test_host_restart(struct test_host *node)
     ops->deinit(&node->role);
     sim_fs_kill(node->fake.fs);
     fake_env_restart(&node->fake);
-    start(node);
+    start_role(node);
 }
 
 void test_host_register(struct test_host *node)
 {
     nk_peer link = fake_env_link(&node->fake, "ipc:///data/run/gossip.bus");
     cr_assert_not_null(link);
-    Norikv__Internal__V1__Registered answer;
-    norikv__internal__v1__registered__init(&answer);
-    answer.incarnation = node->fake.context.incarnation;
-    answer.publisher = 50;
-    answer.lease_ms = 600000;
-    answer.publish_address = (char *)(uintptr_t) "fake://gossip.pub";
-    fake_env_deliver(&shardhost_role_ops, node->role, link, NK_FRAME_REGISTERED, &answer.base);
+    Norikv__Internal__V1__Registered registered;
+    norikv__internal__v1__registered__init(&registered);
+    registered.incarnation = node->fake.context.incarnation;
+    registered.publisher = 50;
+    registered.lease_ms = 600000;
+    registered.publish_address = (char *)(uintptr_t) "fake://gossip.pub";
+    fake_env_deliver(&shardhost_role_ops, node->role, link, NK_FRAME_REGISTERED, &registered.base);
     test_host_settle(node);
 }
 
@@ -237,7 +239,7 @@ uint64_t test_host_send_message(struct test_host *node, Norikv__Internal__V1__Sh
     return id;
 }
 
-static ProtobufCBinaryData data_of(const char *text)
+static ProtobufCBinaryData binary_data_of(const char *text)
 {
     return (ProtobufCBinaryData){strlen(text), (uint8_t *)(uintptr_t)text};
 }
@@ -252,16 +254,16 @@ const char *test_host_long_value(void)
 uint64_t test_host_send_put(struct test_host *node, const char *key, const char *value)
 {
     Norikv__V1__PutRequest put = NORIKV__V1__PUT_REQUEST__INIT;
-    put.key = data_of(key);
-    put.value = data_of(value);
+    put.key = binary_data_of(key);
+    put.value = binary_data_of(value);
     return test_host_send_message(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT, &put.base);
 }
 
 uint64_t test_host_send_put_with_ttl(struct test_host *node, const char *key, uint64_t ttl_ms)
 {
     Norikv__V1__PutRequest put = NORIKV__V1__PUT_REQUEST__INIT;
-    put.key = data_of(key);
-    put.value = data_of("for a while");
+    put.key = binary_data_of(key);
+    put.value = binary_data_of("for a while");
     put.ttl_ms = ttl_ms;
     return test_host_send_message(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT, &put.base);
 }
@@ -269,7 +271,7 @@ uint64_t test_host_send_put_with_ttl(struct test_host *node, const char *key, ui
 uint64_t test_host_send_delete(struct test_host *node, const char *key)
 {
     Norikv__V1__DeleteRequest message = NORIKV__V1__DELETE_REQUEST__INIT;
-    message.key = data_of(key);
+    message.key = binary_data_of(key);
     return test_host_send_message(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE,
                                   &message.base);
 }
@@ -277,7 +279,7 @@ uint64_t test_host_send_delete(struct test_host *node, const char *key)
 uint64_t test_host_send_get(struct test_host *node, const char *key, const char *consistency)
 {
     Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
-    get.key = data_of(key);
+    get.key = binary_data_of(key);
     get.consistency = (char *)(uintptr_t)consistency;
     return test_host_send_message(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET, &get.base);
 }
@@ -328,7 +330,7 @@ const Norikv__Internal__V1__ShardReply *test_host_reply(struct test_host *node, 
 enum nk_err test_host_err(struct test_host *node, uint64_t id)
 {
     const Norikv__Internal__V1__ShardReply *reply = test_host_reply(node, id);
-    cr_assert_not_null(reply, "request %llu has no answer", (unsigned long long)id);
+    cr_assert_not_null(reply, "request %llu has no response", (unsigned long long)id);
     return (enum nk_err)reply->err;
 }
 

@@ -47,7 +47,8 @@ struct test_host {
     uint64_t id_next;
 };
 
-/* Starts a single-node cluster. test_host_open also runs it until all of its groups have formed. */
+/* Starts a single-node cluster. test_host_open also runs it until all of its groups have been
+ * created. */
 void test_host_open_without_groups(struct test_host *node);
 void test_host_open(struct test_host *node);
 

@@ -8,20 +8,20 @@
 
 TestSuite(shardhost_metrics, .timeout = 20);
 
-#define VALUE_BYTES  ((uint64_t)3999)
+#define VALUE_BYTES           ((uint64_t)3999)
 
 /* The number of level-0 tables that triggers a compaction. */
-#define FLUSHES_DUE  4
+#define L0_COMPACTION_TRIGGER 4
 
 /* The output level of that compaction. */
-#define LEVEL_BOTTOM "level=\"L6\""
-#define SERIES_MAX   96
-#define DIRECTORY    "lsm/shard-3"
-#define HITS         "lsm_block_cache_hits_total"
-#define MISSES       "lsm_block_cache_misses_total"
-#define MEMTABLE     "lsm_memtable_size_bytes{shard_id=\"3\"}"
-#define DURATION_OF(what, result)                                                                  \
-    "lsm_compaction_duration_ms_" what "{" LEVEL_BOTTOM ",result=\"" result "\"}"
+#define LEVEL_BOTTOM          "level=\"L6\""
+#define SERIES_MAX            96
+#define DIRECTORY             "lsm/shard-3"
+#define HITS                  "lsm_block_cache_hits_total"
+#define MISSES                "lsm_block_cache_misses_total"
+#define MEMTABLE              "lsm_memtable_size_bytes{shard_id=\"3\"}"
+#define DURATION_OF(suffix, result)                                                                \
+    "lsm_compaction_duration_ms_" suffix "{" LEVEL_BOTTOM ",result=\"" result "\"}"
 
 static struct test_host node;
 
@@ -41,7 +41,7 @@ static uint64_t metric(const char *series)
 }
 
 /* Advances the clock so that the once-per-second metrics are updated. */
-static void pass_a_second(void)
+static void advance_one_second(void)
 {
     fake_env_advance(&node.fake, 1000);
     test_host_settle(&node);
@@ -79,7 +79,7 @@ static void get(const char *key, uint64_t value_bytes)
 }
 
 /* Returns the number of tables in the shard's directory, and their total size in *out_bytes. */
-static size_t tables(uint64_t *out_bytes)
+static size_t count_tables(uint64_t *out_bytes)
 {
     struct nk_buf names = {0};
     size_t count = 0;
@@ -114,25 +114,25 @@ Test(shardhost_metrics, memtable_size_tracks_puts_and_flushes, .init = setup, .f
     node.fake.config.lsm.memtable_bytes = 64 * NK_KIB;
     test_host_restart(&node);
     put(0);
-    pass_a_second();
-    uint64_t of_one = metric(MEMTABLE);
-    cr_expect_geq(of_one, VALUE_BYTES);
+    advance_one_second();
+    uint64_t one_value_bytes = metric(MEMTABLE);
+    cr_expect_geq(one_value_bytes, VALUE_BYTES);
     node.shard = 5;
     put(0);
     put(1);
-    pass_a_second();
-    cr_expect_eq(metric(MEMTABLE), of_one, "these are another shard's");
+    advance_one_second();
+    cr_expect_eq(metric(MEMTABLE), one_value_bytes, "puts to another shard must not count");
     cr_expect_geq(metric("lsm_memtable_size_bytes{shard_id=\"5\"}"), 2 * VALUE_BYTES);
     node.shard = TEST_HOST_SHARD;
     for (size_t i = 1; i < 10; i++) {
         put(i);
     }
-    pass_a_second();
+    advance_one_second();
     cr_expect_geq(metric(MEMTABLE), 10 * VALUE_BYTES);
     cr_expect_leq(metric(MEMTABLE), 64 * NK_KIB);
     cr_expect_eq(metric("lsm_flushes_total"), 0);
     put_until_flushed(1);
-    pass_a_second();
+    advance_one_second();
     cr_expect_lt(metric(MEMTABLE), 2 * VALUE_BYTES);
     cr_expect_eq(sstable_count(TEST_HOST_SHARD, 0), 1);
     cr_expect_eq(sstable_count(5, 0), 0);
@@ -143,9 +143,9 @@ static void flush_and_check(uint64_t flushes)
 {
     uint64_t bytes;
     put_until_flushed(flushes);
-    pass_a_second();
+    advance_one_second();
     cr_expect_eq(metric("lsm_flushes_total"), flushes);
-    cr_expect_eq(tables(&bytes), flushes);
+    cr_expect_eq(count_tables(&bytes), flushes);
     cr_expect_eq(sstable_count(TEST_HOST_SHARD, 0), flushes);
     cr_expect_eq(metric("lsm_flushed_bytes_total"), bytes);
     cr_expect_eq(metric("lsm_compaction_debt_bytes"), 0);
@@ -156,7 +156,7 @@ static void flush_and_check(uint64_t flushes)
 static void flush_until_due(void)
 {
     uint64_t bytes;
-    for (uint64_t flushes = 1; flushes < FLUSHES_DUE; flushes++) {
+    for (uint64_t flushes = 1; flushes < L0_COMPACTION_TRIGGER; flushes++) {
         flush_and_check(flushes);
     }
     for (size_t i = 0; metric("lsm_compaction_debt_bytes") == 0; i++) {
@@ -167,7 +167,7 @@ static void flush_until_due(void)
         test_host_tick(&node);
         (void)fake_env_run_jobs(&node.fake);
     }
-    cr_expect_eq(tables(&bytes), FLUSHES_DUE);
+    cr_expect_eq(count_tables(&bytes), L0_COMPACTION_TRIGGER);
     cr_expect_eq(metric("lsm_flushed_bytes_total"), bytes);
     cr_expect_eq(metric("lsm_compaction_debt_bytes"), bytes);
     cr_expect_eq(metric("lsm_compactions_total"), 0);
@@ -185,11 +185,11 @@ static void compact(uint64_t took_ms)
 static void check_all_compacted(void)
 {
     uint64_t bytes;
-    pass_a_second();
-    cr_expect_eq(tables(&bytes), 1);
+    advance_one_second();
+    cr_expect_eq(count_tables(&bytes), 1);
     cr_expect_eq(sstable_count(TEST_HOST_SHARD, 0), 0);
     cr_expect_eq(sstable_count(TEST_HOST_SHARD, 6), 1);
-    cr_expect_eq(metric("lsm_flushes_total"), FLUSHES_DUE);
+    cr_expect_eq(metric("lsm_flushes_total"), L0_COMPACTION_TRIGGER);
     cr_expect_eq(metric("lsm_compactions_total"), 1);
     cr_expect_eq(metric("lsm_compaction_debt_bytes"), 0);
     cr_expect_eq(metric(DURATION_OF("count", "success")), 1);
@@ -201,7 +201,7 @@ Test(shardhost_metrics, counts_flushes_and_compactions, .init = setup, .fini = t
     flush_until_due();
     compact(100);
     check_all_compacted();
-    cr_expect_eq(tables(&bytes), 1);
+    cr_expect_eq(count_tables(&bytes), 1);
     cr_expect_eq(metric("lsm_compacted_bytes_total"), bytes);
     cr_expect_eq(metric(DURATION_OF("sum", "success")), 100);
     cr_expect_eq(metric(DURATION_OF("count", "error")), 0);
@@ -221,10 +221,10 @@ Test(shardhost_metrics, counts_out_of_space_compaction_as_an_error, .init = setu
     sim_fs_limit_space(node.fake.fs, UINT64_MAX);
 
     /* The compaction is retried. */
-    pass_a_second();
+    advance_one_second();
     check_all_compacted();
     cr_expect_eq(metric(DURATION_OF("count", "error")), 1);
-    (void)tables(&bytes);
+    (void)count_tables(&bytes);
     cr_expect_geq(metric("lsm_compacted_bytes_total"), bytes);
 }
 

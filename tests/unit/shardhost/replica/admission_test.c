@@ -7,7 +7,7 @@
 
 #include "tests/unit/shardhost/test_cluster.h"
 
-TestSuite(shardhost_disk_quorum, .timeout = 400);
+TestSuite(shardhost_admission, .timeout = 400);
 
 enum disk_fault {
     HEALTHY,
@@ -15,43 +15,43 @@ enum disk_fault {
     FULL,
     /* More than half of the reserve is used. */
     NEARLY_FULL,
-    HANGS,
+    STALLED,
     DISK_FAULT_COUNT,
 };
 
-static const char *const names[DISK_FAULT_COUNT] = {"well", "full", "nearly full", "hangs"};
+static const char *const names[DISK_FAULT_COUNT] = {"healthy", "full", "nearly full", "stalled"};
 
-struct situation {
+struct scenario {
     enum disk_fault disks[TEST_CLUSTER_HOSTS];
 
     /* The host whose two peers cannot reach each other, or TEST_CLUSTER_HOSTS if all links work. */
     size_t cut;
 };
 
-static void inject_faults(struct test_cluster *cluster, const struct situation *situation)
+static void inject_faults(struct test_cluster *cluster, const struct scenario *scenario)
 {
     for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
-        enum disk_fault fault = situation->disks[at];
-        cluster->disk_stalled[at] = fault == HANGS;
+        enum disk_fault fault = scenario->disks[at];
+        cluster->disk_stalled[at] = fault == STALLED;
         if (fault == FULL || fault == NEARLY_FULL) {
             test_cluster_limit_disk(cluster, at, fault == FULL ? 75 : 25);
         }
     }
-    if (situation->cut < TEST_CLUSTER_HOSTS) {
-        size_t one = (situation->cut + 1) % TEST_CLUSTER_HOSTS;
-        size_t other = (situation->cut + 2) % TEST_CLUSTER_HOSTS;
+    if (scenario->cut < TEST_CLUSTER_HOSTS) {
+        size_t one = (scenario->cut + 1) % TEST_CLUSTER_HOSTS;
+        size_t other = (scenario->cut + 2) % TEST_CLUSTER_HOSTS;
         cluster->cut[one][other] = cluster->cut[other][one] = true;
     }
 }
 
 /* Returns whether two connected hosts both have disks no worse than `worst`. */
-static bool has_quorum(const struct situation *situation, enum disk_fault worst)
+static bool has_quorum(const struct scenario *scenario, enum disk_fault worst)
 {
     for (size_t i = 0; i < TEST_CLUSTER_HOSTS; i++) {
         size_t one = (i + 1) % TEST_CLUSTER_HOSTS;
         size_t other = (i + 2) % TEST_CLUSTER_HOSTS;
-        if (i != situation->cut && situation->disks[one] <= worst &&
-            situation->disks[other] <= worst) {
+        if (i != scenario->cut && scenario->disks[one] <= worst &&
+            scenario->disks[other] <= worst) {
             return true;
         }
     }
@@ -74,59 +74,59 @@ static size_t leader_of(const struct test_cluster *cluster)
  * NK_NOT_LEADER if there is no leader, or NK_TIMEOUT if no response arrives. */
 static enum nk_err write_within_deadline(struct test_cluster *cluster, bool is_put)
 {
-    size_t asked = TEST_CLUSTER_HOSTS;
+    size_t target = TEST_CLUSTER_HOSTS;
     uint64_t id = 0;
     for (size_t ms = 0; ms < 5000; ms++) {
         size_t leader = leader_of(cluster);
-        if (leader != TEST_CLUSTER_HOSTS && leader != asked) {
+        if (leader != TEST_CLUSTER_HOSTS && leader != target) {
             struct test_host *node = &cluster->hosts[leader];
-            asked = leader;
+            target = leader;
             id = is_put ? test_host_send_put(node, "a", "1") : test_host_send_delete(node, "a");
         }
         test_cluster_run(cluster, 1);
-        if (asked != TEST_CLUSTER_HOSTS && test_host_reply(&cluster->hosts[asked], id) != NULL) {
-            enum nk_err err = test_host_err(&cluster->hosts[asked], id);
+        if (target != TEST_CLUSTER_HOSTS && test_host_reply(&cluster->hosts[target], id) != NULL) {
+            enum nk_err err = test_host_err(&cluster->hosts[target], id);
             if (err != NK_NOT_LEADER) {
                 return err;
             }
-            asked = TEST_CLUSTER_HOSTS;
+            target = TEST_CLUSTER_HOSTS;
         }
     }
-    return asked == TEST_CLUSTER_HOSTS ? NK_NOT_LEADER : NK_TIMEOUT;
+    return target == TEST_CLUSTER_HOSTS ? NK_NOT_LEADER : NK_TIMEOUT;
 }
 
-static void check_situation(const struct situation *situation)
+static void check_scenario(const struct scenario *scenario)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
-    inject_faults(&cluster, situation);
+    inject_faults(&cluster, scenario);
 
     /* A stall is detected only after a write to the disk. */
     (void)write_within_deadline(&cluster, false);
     enum nk_err put = write_within_deadline(&cluster, true);
     enum nk_err deletion = write_within_deadline(&cluster, false);
-    bool as_wanted = put != NK_TIMEOUT && put != NK_INVALID &&
-                     (deletion == NK_OK) == has_quorum(situation, NEARLY_FULL) &&
-                     deletion != NK_TIMEOUT && (put == NK_OK || !has_quorum(situation, HEALTHY));
-    cr_expect(as_wanted, "disks: %s, %s, %s; cut %zu: put %s, delete %s",
-              names[situation->disks[0]], names[situation->disks[1]], names[situation->disks[2]],
-              situation->cut, nk_err_name(put), nk_err_name(deletion));
+    bool as_expected = put != NK_TIMEOUT && put != NK_INVALID &&
+                       (deletion == NK_OK) == has_quorum(scenario, NEARLY_FULL) &&
+                       deletion != NK_TIMEOUT && (put == NK_OK || !has_quorum(scenario, HEALTHY));
+    cr_expect(as_expected, "disks: %s, %s, %s; cut %zu: put %s, delete %s",
+              names[scenario->disks[0]], names[scenario->disks[1]], names[scenario->disks[2]],
+              scenario->cut, nk_err_name(put), nk_err_name(deletion));
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_disk_quorum, writes_complete_under_all_disk_and_link_faults)
+Test(shardhost_admission, writes_complete_under_all_disk_and_link_faults)
 {
     for (size_t i = 0; i < (size_t)DISK_FAULT_COUNT * DISK_FAULT_COUNT * DISK_FAULT_COUNT; i++) {
-        struct situation situation = {
+        struct scenario scenario = {
             .disks = {i % DISK_FAULT_COUNT, i / DISK_FAULT_COUNT % DISK_FAULT_COUNT,
                       i / DISK_FAULT_COUNT / DISK_FAULT_COUNT},
         };
-        if (situation.disks[1] > situation.disks[2]) {
+        if (scenario.disks[1] > scenario.disks[2]) {
             /* Skip the case, because it is symmetric to another one. */
             continue;
         }
-        for (situation.cut = 0; situation.cut <= TEST_CLUSTER_HOSTS; situation.cut++) {
-            check_situation(&situation);
+        for (scenario.cut = 0; scenario.cut <= TEST_CLUSTER_HOSTS; scenario.cut++) {
+            check_scenario(&scenario);
         }
     }
 }

@@ -1,4 +1,4 @@
-/* The rules by which a replica obtains log time. The monotonic clock is 0 in most tests. */
+/* Tests the rules by which a replica obtains log time. The monotonic clock is 0 in most tests. */
 
 #include "services/shardhost/replica/log_clock.h"
 
@@ -165,7 +165,7 @@ Test(log_clock, a_time_from_before_the_term_of_the_last_stamp_is_not_used)
     log_clock_deinit(&clock);
 }
 
-Test(log_clock, a_truncated_stamp_is_forgotten)
+Test(log_clock, a_truncated_stamp_is_discarded)
 {
     struct log_clock clock;
     start_replica(&clock);

@@ -8,12 +8,12 @@
 
 #include "tests/unit/shardhost/test_host.h"
 
-TestSuite(shardhost_shard, .timeout = 20);
+TestSuite(shardhost_replica, .timeout = 20);
 
 #define PUT    NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT
 #define DELETE NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE
 
-Test(shardhost_shard, acknowledges_write_only_after_it_is_durable)
+Test(shardhost_replica, acknowledges_write_only_after_it_is_durable)
 {
     struct test_host node;
     test_host_open(&node);
@@ -29,7 +29,7 @@ Test(shardhost_shard, acknowledges_write_only_after_it_is_durable)
     test_host_close(&node);
 }
 
-Test(shardhost_shard, acknowledged_write_survives_restart)
+Test(shardhost_replica, acknowledged_write_survives_restart)
 {
     struct test_host node;
     test_host_open(&node);
@@ -46,7 +46,7 @@ Test(shardhost_shard, acknowledged_write_survives_restart)
 /* An invalid request must never enter the log, because it would stop the shard on every replica,
  * even after a restart. The gateway's parser is more lenient than the state machine's, and accepts
  * overlong tags, for example. */
-Test(shardhost_shard, rejects_invalid_request_without_logging_it)
+Test(shardhost_replica, rejects_invalid_request_without_logging_it)
 {
     static uint8_t long_key[NK_KEY_BYTES_MAX + 4] = {0x0a, 0x81, 0x08};
     static uint8_t long_value[NK_VALUE_BYTES_MAX + 8] = {0x0a, 0x01, 'a', 0x12, 0x81, 0x80, 0x40};
@@ -91,7 +91,8 @@ Test(shardhost_shard, rejects_invalid_request_without_logging_it)
                      nk_err_name(test_host_err(&node, bad)));
         uint64_t put = test_host_send_put(&node, "k", "v");
         test_host_settle(&node);
-        cr_expect_eq(test_host_err(&node, put), NK_OK, "case %zu: the shard is lost", i);
+        cr_expect_eq(test_host_err(&node, put), NK_OK,
+                     "case %zu: the shard no longer accepts writes", i);
     }
     test_host_restart(&node);
     uint64_t get = test_host_send_get(&node, "k", "");
@@ -112,7 +113,7 @@ static uint64_t send_put_with_ttl(struct test_host *node, const char *key, uint6
 }
 
 /* Leaves "old" in an uncached table and the expired key "short" in the memtable. */
-static void fill(struct test_host *node)
+static void write_cold_and_expired_keys(struct test_host *node)
 {
     static char value[3000];
     memset(value, 'v', sizeof value - 1);
@@ -129,27 +130,27 @@ static void fill(struct test_host *node)
     fake_env_advance(&node->fake, 1000);
 }
 
-Test(shardhost_shard, quarantine_fails_gets_and_times_out_proposed_writes)
+Test(shardhost_replica, quarantine_fails_gets_and_times_out_proposed_writes)
 {
     struct test_host node;
     test_host_open(&node);
-    fill(&node);
-    uint64_t fails = test_host_send_get(&node, "old", "");
+    write_cold_and_expired_keys(&node);
+    uint64_t failing_get = test_host_send_get(&node, "old", "");
 
     /* This get waits for a CLOCK command. */
-    uint64_t waits = test_host_send_get(&node, "short", "");
+    uint64_t waiting_get = test_host_send_get(&node, "short", "");
     uint64_t put = test_host_send_put(&node, "a", "1");
     test_host_tick(&node);
-    cr_assert_null(test_host_reply(&node, waits));
+    cr_assert_null(test_host_reply(&node, waiting_get));
     sim_fs_fail_at(node.fake.fs, 1, NK_IO);
     test_host_settle(&node);
-    cr_expect_eq(test_host_err(&node, fails), NK_QUARANTINED);
-    cr_expect_eq(test_host_err(&node, waits), NK_QUARANTINED);
+    cr_expect_eq(test_host_err(&node, failing_get), NK_QUARANTINED);
+    cr_expect_eq(test_host_err(&node, waiting_get), NK_QUARANTINED);
     cr_expect_eq(test_host_err(&node, put), NK_TIMEOUT);
     test_host_close(&node);
 }
 
-static const char *leader_reported(struct test_host *node)
+static const char *reported_leader(struct test_host *node)
 {
     const Norikv__Internal__V1__ShardReport *report =
         (const Norikv__Internal__V1__ShardReport *)fake_env_sent(&node->fake,
@@ -166,7 +167,7 @@ static const char *leader_reported(struct test_host *node)
     return NULL;
 }
 
-Test(shardhost_shard, a_new_shard_is_reported_when_it_has_a_leader_and_when_it_is_first_written)
+Test(shardhost_replica, a_new_shard_is_reported_when_it_has_a_leader_and_when_it_is_first_written)
 {
     struct test_host node;
     test_host_open(&node);
@@ -175,7 +176,7 @@ Test(shardhost_shard, a_new_shard_is_reported_when_it_has_a_leader_and_when_it_i
     (void)test_host_send_get(&node, "a", "");
     test_host_settle(&node);
     cr_expect_eq(fake_env_sent_count(&node.fake, NK_FRAME_SHARD_REPORT), before);
-    cr_expect_str_eq(leader_reported(&node), "n1");
+    cr_expect_str_eq(reported_leader(&node), "n1");
     for (size_t i = 0; i < 2; i++) {
         (void)test_host_send_put(&node, "a", "1");
         test_host_settle(&node);
@@ -184,23 +185,23 @@ Test(shardhost_shard, a_new_shard_is_reported_when_it_has_a_leader_and_when_it_i
     test_host_close(&node);
 }
 
-Test(shardhost_shard, quarantine_is_reported_in_gossip_metrics_and_health)
+Test(shardhost_replica, quarantine_is_reported_in_gossip_metrics_and_health)
 {
     struct test_host node;
     test_host_open(&node);
-    fill(&node);
+    write_cold_and_expired_keys(&node);
     test_host_register(&node);
     struct fake_env *fake = &node.fake;
     struct nk_health_row *row = nk_health_row(fake->context.health, TEST_HOST_SHARD);
-    cr_expect_str_eq(leader_reported(&node), "n1");
+    cr_expect_str_eq(reported_leader(&node), "n1");
     cr_expect_eq(fake_env_metric(fake, "raft_leader{shard_id=\"3\"}"), 1);
     cr_expect_eq(fake_env_metric(fake, "shardhost_quarantined_shards"), 0);
     cr_expect_eq(nk_health_status(fake->context.health), NK_HEALTHY);
-    uint64_t fails = test_host_send_get(&node, "old", "");
+    uint64_t failing_get = test_host_send_get(&node, "old", "");
     sim_fs_fail_at(fake->fs, 1, NK_IO);
     test_host_settle(&node);
-    cr_expect_eq(test_host_err(&node, fails), NK_QUARANTINED);
-    cr_expect_str_eq(leader_reported(&node), "");
+    cr_expect_eq(test_host_err(&node, failing_get), NK_QUARANTINED);
+    cr_expect_str_eq(reported_leader(&node), "");
     cr_expect_eq(fake_env_metric(fake, "raft_leader{shard_id=\"3\"}"), 0);
     cr_expect_eq(fake_env_metric(fake, "shardhost_quarantined_shards"), 1);
     cr_expect_eq(nk_health_status(fake->context.health), NK_DEGRADED);

@@ -26,11 +26,12 @@ Test(shardhost_replication, acknowledges_put_when_durable_on_a_majority)
     cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
     cr_expect_str_eq(test_cluster_get(&cluster, 0, "a", ""), "1");
     cluster.disk_stalled[1] = true;
-    cr_expect_eq(test_cluster_put(&cluster, 0, "b", "2"), NK_OK, "two are enough");
+    cr_expect_eq(test_cluster_put(&cluster, 0, "b", "2"), NK_OK, "two replicas form a quorum");
     cluster.disk_stalled[2] = true;
     uint64_t put = test_host_send_put(&cluster.hosts[0], "c", "3");
     test_cluster_run(&cluster, 100);
-    cr_expect_null(test_host_reply(&cluster.hosts[0], put), "only one disk has it");
+    cr_expect_null(test_host_reply(&cluster.hosts[0], put),
+                   "the entry is durable on only one replica");
     cluster.disk_stalled[2] = false;
     test_cluster_run(&cluster, 5);
     cr_expect_eq(test_host_err(&cluster.hosts[0], put), NK_OK);
@@ -47,13 +48,15 @@ Test(shardhost_replication, fails_over_and_the_old_leader_catches_up)
     size_t leader = test_cluster_leader(&cluster, 700);
     cr_expect_neq(leader, 0);
     cr_expect_str_eq(test_cluster_get(&cluster, leader, "before", ""), "1");
-    cr_expect_eq(test_cluster_put(&cluster, leader, "meanwhile", "2"), NK_OK);
+    cr_expect_eq(test_cluster_put(&cluster, leader, "during", "2"), NK_OK);
     test_cluster_start(&cluster, 0);
     test_cluster_run(&cluster, 300);
-    cr_expect_eq(test_cluster_leader(&cluster, 0), leader, "it does not depose the leader");
-    cr_expect_str_eq(test_cluster_get(&cluster, 0, "meanwhile", "stale_ok"), "2");
+    cr_expect_eq(test_cluster_leader(&cluster, 0), leader,
+                 "the restarted host must not depose the leader");
+    cr_expect_str_eq(test_cluster_get(&cluster, 0, "during", "stale_ok"), "2");
     test_cluster_kill(&cluster, 3 - leader);
-    cr_expect_eq(test_cluster_put(&cluster, leader, "after", "3"), NK_OK, "it counts again");
+    cr_expect_eq(test_cluster_put(&cluster, leader, "after", "3"), NK_OK,
+                 "the restarted replica must count toward the quorum");
     test_cluster_close(&cluster);
 }
 
@@ -65,16 +68,18 @@ Test(shardhost_replication, isolated_leader_steps_down)
     test_cluster_isolate(&cluster, 0, true);
     uint64_t lost = test_host_send_put(&cluster.hosts[0], "a", "lost");
     test_cluster_run(&cluster, 450);
-    uint64_t refused = test_host_send_put(&cluster.hosts[0], "a", "refused");
+    uint64_t rejected = test_host_send_put(&cluster.hosts[0], "a", "rejected");
     test_cluster_run(&cluster, 250);
-    cr_expect_null(test_host_reply(&cluster.hosts[0], lost), "its outcome is unknown");
-    cr_expect_eq(test_host_err(&cluster.hosts[0], refused), NK_NOT_LEADER);
+    cr_expect_null(test_host_reply(&cluster.hosts[0], lost),
+                   "the outcome of the put is not known yet");
+    cr_expect_eq(test_host_err(&cluster.hosts[0], rejected), NK_NOT_LEADER);
     size_t leader = test_cluster_leader(&cluster, 0);
     cr_assert_neq(leader, 0);
     cr_expect_eq(test_cluster_put(&cluster, leader, "a", "2"), NK_OK);
     test_cluster_isolate(&cluster, 0, false);
     test_cluster_run(&cluster, 200);
-    cr_expect_eq(test_host_err(&cluster.hosts[0], lost), NK_NOT_LEADER, "now it is known");
+    cr_expect_eq(test_host_err(&cluster.hosts[0], lost), NK_NOT_LEADER,
+                 "the entry has been overwritten");
     cr_expect_str_eq(test_cluster_get(&cluster, 0, "a", "stale_ok"), "2");
     test_cluster_close(&cluster);
 }
@@ -100,7 +105,8 @@ Test(shardhost_replication, follower_redirects_and_serves_stale_reads)
     cr_expect_str_eq(test_cluster_get(&cluster, 1, "a", "stale_ok"), "1");
     get = test_host_send_get(&cluster.hosts[1], "a", "bounded_staleness");
     test_cluster_run(&cluster, 1);
-    cr_expect_eq(test_host_err(&cluster.hosts[1], get), NK_NOT_LEADER, "it may be older");
+    cr_expect_eq(test_host_err(&cluster.hosts[1], get), NK_NOT_LEADER,
+                 "the follower may exceed the staleness bound");
     test_cluster_close(&cluster);
 }
 
@@ -124,15 +130,15 @@ Test(shardhost_replication, transfers_leadership_to_the_requested_node)
     test_cluster_open(&cluster);
     cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
     test_cluster_run(&cluster, 250);
-    uint64_t asked = send_transfer(&cluster, 0, "n2");
+    uint64_t transfer = send_transfer(&cluster, 0, "n2");
     test_cluster_run(&cluster, 50);
-    cr_expect_eq(test_host_err(&cluster.hosts[0], asked), NK_NOT_LEADER);
-    cr_expect_str_eq(test_host_reply(&cluster.hosts[0], asked)->leader_node, "n2");
+    cr_expect_eq(test_host_err(&cluster.hosts[0], transfer), NK_NOT_LEADER);
+    cr_expect_str_eq(test_host_reply(&cluster.hosts[0], transfer)->leader_node, "n2");
     cr_expect_eq(test_cluster_leader(&cluster, 0), 2);
-    asked = send_transfer(&cluster, 2, "n2");
+    transfer = send_transfer(&cluster, 2, "n2");
     uint64_t unknown = send_transfer(&cluster, 2, "n7");
     test_cluster_run(&cluster, 1);
-    cr_expect_eq(test_host_err(&cluster.hosts[2], asked), NK_OK);
+    cr_expect_eq(test_host_err(&cluster.hosts[2], transfer), NK_OK);
     cr_expect_eq(test_host_err(&cluster.hosts[2], unknown), NK_CONFLICT);
     cr_expect_eq(test_cluster_leader(&cluster, 0), 2);
     test_cluster_close(&cluster);
@@ -273,12 +279,12 @@ Test(shardhost_replication, graceful_shutdown_transfers_leadership)
     struct test_cluster cluster;
     test_cluster_open(&cluster);
     cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
-    uint64_t begun = test_host_send_put(&cluster.hosts[0], "b", "1");
+    uint64_t in_progress = test_host_send_put(&cluster.hosts[0], "b", "1");
     shardhost_role_ops.stop(cluster.hosts[0].role);
     cr_expect_not(shardhost_role_ops.stopped(cluster.hosts[0].role));
     uint64_t late = test_host_send_put(&cluster.hosts[0], "a", "late");
     test_cluster_run(&cluster, 10);
-    cr_expect_eq(test_host_err(&cluster.hosts[0], begun), NK_OK);
+    cr_expect_eq(test_host_err(&cluster.hosts[0], in_progress), NK_OK);
     cr_expect_eq(test_host_err(&cluster.hosts[0], late), NK_NOT_LEADER);
     size_t leader = test_cluster_leader(&cluster, 0);
     cr_expect_neq(leader, 0);
@@ -287,7 +293,7 @@ Test(shardhost_replication, graceful_shutdown_transfers_leadership)
     cr_expect_eq(test_cluster_put(&cluster, leader, "a", "2"), NK_OK);
     cr_expect_not(shardhost_role_ops.stopped(cluster.hosts[0].role));
     uint64_t later =
-        test_host_send_put(&cluster.hosts[0], "a", "from one that has not heard of it");
+        test_host_send_put(&cluster.hosts[0], "a", "from a gateway with a stale route");
     test_cluster_run(&cluster, 100);
     cr_expect_eq(test_host_err(&cluster.hosts[0], later), NK_NOT_LEADER);
     cr_expect(shardhost_role_ops.stopped(cluster.hosts[0].role));
@@ -326,7 +332,8 @@ Test(shardhost_replication, corrupt_leader_steps_down_and_is_repaired)
     cr_expect_eq(host->totals.quarantined_count, 1);
     uint64_t get = test_host_send_get(&cluster.hosts[0], "a", "stale_ok");
     test_cluster_run(&cluster, 1);
-    cr_expect_eq(test_host_err(&cluster.hosts[0], get), NK_NOT_LEADER, "others have it");
+    cr_expect_eq(test_host_err(&cluster.hosts[0], get), NK_NOT_LEADER,
+                 "the get must be redirected to an intact replica");
     size_t leader = test_cluster_leader(&cluster, 20);
     cr_assert_neq(leader, 0);
     cr_expect_eq(test_cluster_put(&cluster, leader, "a", "2"), NK_OK);
@@ -334,7 +341,8 @@ Test(shardhost_replication, corrupt_leader_steps_down_and_is_repaired)
     cr_expect_eq(host->totals.quarantined_count, 0);
     cr_expect_str_eq(test_cluster_get(&cluster, 0, "a", "stale_ok"), "2");
     test_cluster_kill(&cluster, 3 - leader);
-    cr_expect_eq(test_cluster_put(&cluster, leader, "a", "3"), NK_OK, "it counts");
+    cr_expect_eq(test_cluster_put(&cluster, leader, "a", "3"), NK_OK,
+                 "the repaired replica must count toward the quorum");
     test_cluster_close(&cluster);
 }
 
@@ -363,13 +371,14 @@ Test(shardhost_replication, lagging_follower_receives_a_snapshot)
     cr_expect_str_eq(test_cluster_get(&cluster, 2, key, "stale_ok"), test_host_long_value());
     cr_expect_str_eq(test_cluster_get(&cluster, 2, "last", "stale_ok"), "2");
     test_cluster_kill(&cluster, 1 - leader);
-    cr_expect_eq(test_cluster_put(&cluster, leader, "last", "3"), NK_OK, "it counts");
+    cr_expect_eq(test_cluster_put(&cluster, leader, "last", "3"), NK_OK,
+                 "the repaired replica must count toward the quorum");
     test_cluster_close(&cluster);
 }
 
 /* Stops host 2 and writes enough that it needs a snapshot. Sets `out_key` to the last key
  * written. */
-static void leave_behind(struct test_cluster *cluster, char out_key[24])
+static void make_follower_lag(struct test_cluster *cluster, char out_key[24])
 {
     test_cluster_kill(cluster, 2);
     for (size_t i = 0; i < 12; i++) {
@@ -392,7 +401,7 @@ Test(shardhost_replication, withdraws_a_released_checkpoint)
     struct test_cluster cluster;
     test_cluster_open(&cluster);
     char key[24];
-    leave_behind(&cluster, key);
+    make_follower_lag(&cluster, key);
     struct host *leader = cluster.hosts[test_cluster_leader(&cluster, 0)].role;
     struct replica *replica = leader->by_id[TEST_HOST_SHARD];
     test_cluster_start(&cluster, 2);
@@ -437,7 +446,8 @@ Test(shardhost_replication, repairs_tables_that_are_corrupt_at_startup)
     cr_expect_str_eq(test_cluster_get(&cluster, 2, key, "stale_ok"), test_host_long_value());
     size_t leader = test_cluster_leader(&cluster, 0);
     test_cluster_kill(&cluster, 1 - leader);
-    cr_expect_eq(test_cluster_put(&cluster, leader, "last", "1"), NK_OK, "it counts");
+    cr_expect_eq(test_cluster_put(&cluster, leader, "last", "1"), NK_OK,
+                 "the repaired replica must count toward the quorum");
     test_cluster_close(&cluster);
 }
 
@@ -535,7 +545,8 @@ Test(shardhost_replication, interrupted_repair_resumes_after_restart)
         test_cluster_start(&cluster, 2);
         const struct host *started = cluster.hosts[2].role;
         cr_expect_eq(started->totals.quarantined_count, 1);
-        cr_assert_not_null(started->by_id[TEST_HOST_SHARD]->raft, "it still votes");
+        cr_assert_not_null(started->by_id[TEST_HOST_SHARD]->raft,
+                           "the replica must still be able to vote");
         if (start == 0) {
             test_cluster_kill(&cluster, 2);
         }
@@ -558,7 +569,7 @@ Test(shardhost_replication, interrupted_repair_resumes_after_restart)
     cr_expect_str_eq(test_cluster_get(&cluster, 2, "k0", "stale_ok"), test_host_long_value());
     test_cluster_kill(&cluster, 1);
     cr_expect_eq(test_cluster_put(&cluster, test_cluster_leader(&cluster, 1000), "last", "2"),
-                 NK_OK, "it counts");
+                 NK_OK, "the repaired replica must count toward the quorum");
     test_cluster_close(&cluster);
 }
 
@@ -619,7 +630,7 @@ Test(shardhost_replication, up_replicates_a_single_member_group)
     test_cluster_close(&cluster);
 }
 
-static void note_any_name(void *visitor, const char *name)
+static void record_any_name(void *visitor, const char *name)
 {
     *(bool *)visitor |= name[0] != '\0';
 }
@@ -627,12 +638,12 @@ static void note_any_name(void *visitor, const char *name)
 static bool has_tables(const struct test_host *node, const char *directory)
 {
     bool any = false;
-    enum nk_err err = nk_fs_list(&node->fake.env.fs, directory, note_any_name, &any);
+    enum nk_err err = nk_fs_list(&node->fake.env.fs, directory, record_any_name, &any);
     return err == NK_OK && any;
 }
 
 /* The replica is removed while its host is down, and learns of the removal from the leader. */
-Test(shardhost_replication, a_removed_replica_is_deleted_and_the_next_one_has_a_new_id)
+Test(shardhost_replication, removed_replica_is_deleted_and_its_successor_has_a_new_id)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
@@ -668,7 +679,7 @@ Test(shardhost_replication, a_removed_replica_is_deleted_and_the_next_one_has_a_
 }
 
 /* A new leader would create its own checkpoint, and the learner would have to start over. */
-Test(shardhost_replication, a_group_with_a_learner_that_is_behind_keeps_its_leader)
+Test(shardhost_replication, group_with_a_lagging_learner_keeps_its_leader)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
@@ -679,21 +690,23 @@ Test(shardhost_replication, a_group_with_a_learner_that_is_behind_keeps_its_lead
         .count = 3,
     };
     test_cluster_kill(&cluster, 2);
-    struct replica *growing;
-    cr_assert_eq(lifecycle_create_replica(cluster.hosts[0].role, 5, 1, &first, &growing), NK_OK);
-    replica_campaign(growing);
+    struct replica *with_learner;
+    cr_assert_eq(lifecycle_create_replica(cluster.hosts[0].role, 5, 1, &first, &with_learner),
+                 NK_OK);
+    replica_campaign(with_learner);
     test_cluster_run(&cluster, 100);
     const struct host *host = cluster.hosts[0].role;
-    cr_assert(growing->leads);
+    cr_assert(with_learner->leads);
     cr_assert(host->by_id[TEST_HOST_SHARD]->leads);
     test_cluster_run(&cluster, 3000);
-    cr_expect_not(host->by_id[TEST_HOST_SHARD]->leads, "leaderships spread");
-    cr_expect(growing->leads);
+    cr_expect_not(host->by_id[TEST_HOST_SHARD]->leads,
+                  "the other leader must have been rebalanced");
+    cr_expect(with_learner->leads);
     test_cluster_close(&cluster);
 }
 
-static struct replica *begin_with_a_learner(struct test_cluster *cluster, uint32_t number,
-                                            size_t learner)
+static struct replica *create_group_with_learner(struct test_cluster *cluster, uint32_t number,
+                                                 size_t learner)
 {
     for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
         cluster->hosts[at].shard = number;
@@ -716,7 +729,7 @@ Test(shardhost_replication, empty_replica_rejects_stale_reads)
     struct test_cluster cluster;
     test_cluster_open(&cluster);
     cluster.disk_stalled[1] = true;
-    (void)begin_with_a_learner(&cluster, 5, 1);
+    (void)create_group_with_learner(&cluster, 5, 1);
     test_cluster_run(&cluster, 50);
     uint64_t get = test_host_send_get(&cluster.hosts[1], "a", "stale_ok");
     test_cluster_run(&cluster, 50);
@@ -732,7 +745,7 @@ Test(shardhost_replication, lost_learner_does_not_block_up_replication)
     struct test_cluster cluster;
     test_cluster_open(&cluster);
     test_cluster_kill(&cluster, 2);
-    struct replica *replica = begin_with_a_learner(&cluster, 5, 2);
+    struct replica *replica = create_group_with_learner(&cluster, 5, 2);
     test_cluster_gossip_subset(&cluster.hosts[0], 2, "");
     test_cluster_run(&cluster, 3000);
     const struct raft_configuration *now = raft_current_configuration(replica->raft);
@@ -741,7 +754,7 @@ Test(shardhost_replication, lost_learner_does_not_block_up_replication)
     test_cluster_close(&cluster);
 }
 
-static void keep_one_copy(struct nk_cluster_registry *registry)
+static void set_replication_factor_to_one(struct nk_cluster_registry *registry)
 {
     registry->settings.replication_factor = 1;
 }
@@ -750,11 +763,12 @@ Test(shardhost_replication, removes_surplus_learner_before_it_catches_up)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
-    test_cluster_change_registry(&cluster, keep_one_copy);
+    test_cluster_change_registry(&cluster, set_replication_factor_to_one);
     cluster.disk_stalled[2] = true;
-    const struct replica *replica = begin_with_a_learner(&cluster, 5, 2);
+    const struct replica *replica = create_group_with_learner(&cluster, 5, 2);
     test_cluster_run(&cluster, 5000);
-    cr_expect_eq(raft_current_configuration(replica->raft)->count, 2, "a new leader waits");
+    cr_expect_eq(raft_current_configuration(replica->raft)->count, 2,
+                 "a new leader must not remove members immediately");
     test_cluster_run(&cluster, 7000);
     cr_expect_eq(raft_current_configuration(replica->raft)->count, 1);
     cluster.disk_stalled[2] = false;
@@ -806,7 +820,7 @@ static void add_unapplied_bytes(struct test_cluster *cluster, size_t at, int64_t
     host->totals.entry_bytes = (size_t)((int64_t)host->totals.entry_bytes + bytes);
 }
 
-static raft_index last_of(struct test_cluster *cluster, size_t at)
+static raft_index last_index_of(struct test_cluster *cluster, size_t at)
 {
     const struct host *host = cluster->hosts[at].role;
     struct raft_status status;
@@ -821,15 +835,15 @@ Test(shardhost_replication, follower_respects_the_host_memory_limit)
     cr_expect_eq(test_cluster_put(&cluster, 0, "a", "0"), NK_OK);
     cluster.disk_stalled[2] = true;
     add_unapplied_bytes(&cluster, 2, NK_SHARDHOST_BYTES_MAX / 2);
-    raft_index before = last_of(&cluster, 2);
+    raft_index before = last_index_of(&cluster, 2);
     for (size_t i = 0; i < 50; i++) {
         cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
     }
-    cr_expect_lt(last_of(&cluster, 2), before + 10);
+    cr_expect_lt(last_index_of(&cluster, 2), before + 10);
     cluster.disk_stalled[2] = false;
     add_unapplied_bytes(&cluster, 2, -(int64_t)(NK_SHARDHOST_BYTES_MAX / 2));
     test_cluster_run(&cluster, 500);
-    cr_expect_eq(last_of(&cluster, 2), last_of(&cluster, 0));
+    cr_expect_eq(last_index_of(&cluster, 2), last_index_of(&cluster, 0));
     test_cluster_close(&cluster);
 }
 
@@ -904,7 +918,7 @@ Test(shardhost_replication, snapshot_fetch_survives_link_failures)
     struct test_cluster cluster;
     test_cluster_open(&cluster);
     char key[24];
-    leave_behind(&cluster, key);
+    make_follower_lag(&cluster, key);
     test_cluster_start(&cluster, 2);
     test_cluster_run(&cluster, 5);
     struct test_host *behind = &cluster.hosts[2];
@@ -935,11 +949,11 @@ Test(shardhost_replication, writes_peer_addresses_off_the_event_loop)
     test_cluster_start(&cluster, 0);
     test_cluster_run(&cluster, 5);
     uint64_t all = fake->calls[FAKE_ENV_META_PUT];
-    uint64_t by_loop = fake->loop_calls[FAKE_ENV_META_PUT];
+    uint64_t loop_calls = fake->loop_calls[FAKE_ENV_META_PUT];
     test_cluster_gossip_subset(&cluster.hosts[0], 2, "");
     test_cluster_run(&cluster, 5);
     cr_expect_eq(fake->calls[FAKE_ENV_META_PUT], all + 1);
-    cr_expect_eq(fake->loop_calls[FAKE_ENV_META_PUT], by_loop);
+    cr_expect_eq(fake->loop_calls[FAKE_ENV_META_PUT], loop_calls);
     test_cluster_close(&cluster);
 }
 
@@ -987,7 +1001,7 @@ Test(shardhost_replication, idle_groups_send_nothing)
     }
     cr_expect_leq(frames_in_a_second(&cluster), with_one + 2);
     const struct host *host = cluster.hosts[0].role;
-    cr_expect_eq(host->by_id[15]->term, 1, "%llu: nothing was elected anew",
+    cr_expect_eq(host->by_id[15]->term, 1, "unexpected election in term %llu",
                  (unsigned long long)host->by_id[15]->term);
     test_cluster_close(&cluster);
 }

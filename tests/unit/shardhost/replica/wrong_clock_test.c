@@ -1,4 +1,4 @@
-/* Three hosts, one of which has a wrong wall clock. Host 0 is the first leader. */
+/* Tests TTLs on three hosts, one of which has a wrong wall clock. Host 0 is the first leader. */
 
 #include <criterion/criterion.h>
 #include <stdlib.h>
@@ -41,7 +41,7 @@ static uint64_t remaining_ttl_ms(struct test_cluster *cluster, const char *key)
     return response->n_meta > 0 ? strtoull(response->meta[0]->value, NULL, 10) : 0;
 }
 
-static void fail_power(struct test_cluster *cluster, uint64_t outage_ms)
+static void cut_power(struct test_cluster *cluster, uint64_t outage_ms)
 {
     for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
         test_cluster_kill(cluster, at);
@@ -80,7 +80,7 @@ static void check_outages(struct clock_errors errors)
         put_with_ttl(&cluster, "key", 3 * HOUR_MS);
         set_clock(&cluster, wrong, errors.at_outage_ms - errors.at_write_ms);
         test_cluster_run(&cluster, SETTLE_MS);
-        fail_power(&cluster, HOUR_MS);
+        cut_power(&cluster, HOUR_MS);
         set_clock(&cluster, wrong, errors.at_restart_ms - errors.at_outage_ms);
         test_cluster_start(&cluster, (last + 1) % TEST_CLUSTER_HOSTS);
         test_cluster_start(&cluster, (last + 2) % TEST_CLUSTER_HOSTS);
@@ -120,7 +120,7 @@ Test(shardhost_wrong_clock, a_graceful_shutdown_saves_the_anchors)
         shardhost_role_ops.stop(cluster.hosts[at].role);
     }
     test_cluster_run(&cluster, 20);
-    fail_power(&cluster, HOUR_MS);
+    cut_power(&cluster, HOUR_MS);
     for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
         test_cluster_start(&cluster, at);
     }
@@ -134,7 +134,7 @@ Test(shardhost_wrong_clock, corrupt_anchors_only_delay_expiry)
     test_cluster_open(&cluster);
     put_with_ttl(&cluster, "key", 3 * HOUR_MS);
     test_cluster_run(&cluster, SETTLE_MS);
-    fail_power(&cluster, HOUR_MS);
+    cut_power(&cluster, HOUR_MS);
     for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
         const struct nk_meta *meta = &cluster.hosts[at].fake.env.meta;
         struct nk_bytes key = nk_bytes_of_string("clock_anchors.0");
@@ -176,7 +176,7 @@ Test(shardhost_wrong_clock, network_delay_is_not_an_offset)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
-    for (size_t turn = 0; turn < 150; turn++) {
+    for (size_t iteration = 0; iteration < 150; iteration++) {
         for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
             fake_env_advance(&cluster.hosts[at].fake, 39);
         }

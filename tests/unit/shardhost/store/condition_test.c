@@ -55,7 +55,7 @@ Test(shardhost_condition, clears_on_a_fast_call_after_30_seconds)
         cr_expect(condition_is_active(&condition), "second %zu", i + 1);
     }
     now_us += 100 * NK_US_PER_SEC;
-    cr_expect(condition_is_active(&condition), "no call has shown that it is over");
+    cr_expect(condition_is_active(&condition), "only a fast call may clear the condition");
     condition_observe_delay(&condition, now_us, 1, SLOW_US);
     cr_expect_not(condition_is_active(&condition));
 }

@@ -98,7 +98,7 @@ static const char *random_value(void)
 
 /* Writes large values without advancing the clock until a put is rejected. Returns the number of
  * successful puts. */
-static size_t fill(struct test_host *node)
+static size_t fill_disk(struct test_host *node)
 {
     const char *value = random_value();
     for (size_t i = 0;; i++) {
@@ -129,7 +129,7 @@ Test(shardhost_disk, a_fast_writer_fills_the_disk_up_to_the_reserve)
 {
     struct test_host node;
     open_small_disk(&node, 16 * NK_MIB);
-    size_t count = fill(&node);
+    size_t count = fill_disk(&node);
     cr_expect_geq(count, 20);
     cr_expect_leq(count, 28);
     test_host_close(&node);
@@ -139,7 +139,7 @@ Test(shardhost_disk, accepts_deletes_on_a_full_disk_without_a_reserve)
 {
     struct test_host node;
     open_small_disk(&node, 0);
-    size_t count = fill(&node);
+    size_t count = fill_disk(&node);
     for (size_t i = 0; i < count; i++) {
         uint64_t deleted = test_host_send_delete(&node, choose_key(&node, i));
         test_host_settle(&node);
@@ -149,7 +149,7 @@ Test(shardhost_disk, accepts_deletes_on_a_full_disk_without_a_reserve)
         fake_env_advance(&node.fake, 1000);
         test_host_settle(&node);
     }
-    cr_expect_geq(fill(&node), count - 2);
+    cr_expect_geq(fill_disk(&node), count - 2);
     test_host_close(&node);
 }
 
@@ -172,23 +172,23 @@ Test(shardhost_disk, rejects_puts_until_a_failed_group_commit_succeeds)
     for (size_t i = 0; i < 3; i++) {
         /* Start or retry the group commit. */
         test_host_tick(&node);
-        cr_assert_geq(test_host_run_jobs_on_full_disk(&node), 1, "try %zu", i);
+        cr_assert_geq(test_host_run_jobs_on_full_disk(&node), 1, "attempt %zu", i);
         fake_env_advance(&node.fake, 999);
         test_host_tick(&node);
-        cr_expect_eq(nk_health_status(node.fake.context.health), NK_DEGRADED, "try %zu", i);
-        uint64_t refused = test_host_send_put(&node, "b", "1");
+        cr_expect_eq(nk_health_status(node.fake.context.health), NK_DEGRADED, "attempt %zu", i);
+        uint64_t rejected = test_host_send_put(&node, "b", "1");
         test_host_tick(&node);
-        cr_expect_eq(test_host_err(&node, refused), NK_NO_SPACE, "try %zu", i);
-        cr_expect_eq(WARNINGS(&node), 1, "try %zu", i);
+        cr_expect_eq(test_host_err(&node, rejected), NK_NO_SPACE, "attempt %zu", i);
+        cr_expect_eq(WARNINGS(&node), 1, "attempt %zu", i);
         fake_env_advance(&node.fake, 1);
     }
     test_host_settle(&node);
     cr_expect_eq(nk_health_status(node.fake.context.health), NK_HEALTHY);
     cr_expect_eq(WARNINGS(&node), 2);
     cr_expect_str_eq(node.fake.log_message, "disk has room again: it takes puts");
-    uint64_t taken = test_host_send_put(&node, "b", "2");
+    uint64_t accepted = test_host_send_put(&node, "b", "2");
     test_host_settle(&node);
-    cr_expect_eq(test_host_err(&node, taken), NK_OK);
+    cr_expect_eq(test_host_err(&node, accepted), NK_OK);
     cr_expect(test_host_reply(&node, put) == NULL || test_host_err(&node, put) == NK_OK);
     test_host_close(&node);
 }
@@ -197,24 +197,25 @@ Test(shardhost_disk, rejects_puts_until_a_failed_group_commit_succeeds)
  * and puts must succeed afterward. */
 Test(shardhost_disk, logs_disk_full_and_recovery_once)
 {
-    bool met = true;
+    bool fault_injected = true;
     size_t episodes = 0;
-    for (uint64_t nth = 1; met; nth++) {
+    for (uint64_t nth = 1; fault_injected; nth++) {
         struct test_host node;
         test_host_open(&node);
         cr_assert_eq(test_host_put_many(&node, 1), 1);
         uint64_t before = sim_fs_operations(node.fake.fs);
         sim_fs_fail_at(node.fake.fs, nth, NK_NO_SPACE);
         (void)test_host_put_many(&node, 6);
-        met = sim_fs_operations(node.fake.fs) >= before + nth;
-        uint64_t begun = WARNINGS(&node);
-        cr_expect_leq(begun, 2, "operation %llu", (unsigned long long)nth);
-        episodes += begun > 0;
+        fault_injected = sim_fs_operations(node.fake.fs) >= before + nth;
+        uint64_t warnings = WARNINGS(&node);
+        cr_expect_leq(warnings, 2, "operation %llu", (unsigned long long)nth);
+        episodes += warnings > 0;
         for (size_t i = 0; i < 3; i++) {
             fake_env_advance(&node.fake, 1000);
             test_host_settle(&node);
         }
-        cr_expect_eq(WARNINGS(&node), begun > 0 ? 2 : 0, "operation %llu", (unsigned long long)nth);
+        cr_expect_eq(WARNINGS(&node), warnings > 0 ? 2 : 0, "operation %llu",
+                     (unsigned long long)nth);
         cr_expect_eq(nk_health_status(node.fake.context.health), NK_HEALTHY);
         cr_expect_eq(test_host_put_many(&node, 6), 6, "operation %llu", (unsigned long long)nth);
         test_host_close(&node);
@@ -288,8 +289,8 @@ Test(shardhost_disk, apply_waits_for_a_file_descriptor)
 /* Fails each disk operation in turn with NK_BUSY. */
 Test(shardhost_disk, recovers_from_brief_descriptor_exhaustion)
 {
-    bool met = true;
-    for (uint64_t nth = 1; met; nth++) {
+    bool fault_injected = true;
+    for (uint64_t nth = 1; fault_injected; nth++) {
         struct test_host node;
         const char *reason;
         test_host_open(&node);
@@ -297,7 +298,7 @@ Test(shardhost_disk, recovers_from_brief_descriptor_exhaustion)
         uint64_t before = sim_fs_operations(node.fake.fs);
         sim_fs_fail_at(node.fake.fs, nth, NK_BUSY);
         (void)test_host_put_many(&node, 6);
-        met = sim_fs_operations(node.fake.fs) >= before + nth;
+        fault_injected = sim_fs_operations(node.fake.fs) >= before + nth;
         for (size_t i = 0; i < 3; i++) {
             fake_env_advance(&node.fake, 1000);
             test_host_settle(&node);
@@ -377,18 +378,18 @@ Test(shardhost_disk, unwritable_log_rejects_requests_immediately)
         }
         enum nk_err err = full ? NK_NO_SPACE : NK_BUSY;
         const char *message = full ? "DISK_FULL: " : "OVERLOADED: the disk does not keep up";
-        uint64_t refused[] = {
+        uint64_t rejected[] = {
             test_host_send_put(&node, "b", "1"),
             test_host_send_delete(&node, "small"),
             test_host_send_get(&node, "expired", ""),
-            (node.shard++, test_host_send_put(&node, "in a shard that nobody has used", "1")),
+            (node.shard++, test_host_send_put(&node, "key in an unused shard", "1")),
         };
         test_host_tick(&node);
-        for (size_t j = 0; j < NK_COUNT_OF(refused); j++) {
-            cr_expect_eq(test_host_err(&node, refused[j]), err, "full %d, request %zu", full, j);
-            const char *told = test_host_reply(&node, refused[j])->message;
-            cr_expect_eq(strncmp(told, message, strlen(message)), 0, "%s", told);
-            cr_expect(!full || strstr(told, " bytes are free, the reserve is ") != NULL);
+        for (size_t j = 0; j < NK_COUNT_OF(rejected); j++) {
+            cr_expect_eq(test_host_err(&node, rejected[j]), err, "full %d, request %zu", full, j);
+            const char *actual = test_host_reply(&node, rejected[j])->message;
+            cr_expect_eq(strncmp(actual, message, strlen(message)), 0, "%s", actual);
+            cr_expect(!full || strstr(actual, " bytes are free, the reserve is ") != NULL);
         }
         node.shard = TEST_HOST_SHARD;
         uint64_t get = test_host_send_get(&node, "small", "");
@@ -405,7 +406,7 @@ Test(shardhost_disk, unwritable_log_rejects_requests_immediately)
     }
 }
 
-static void hang(struct test_host *node)
+static void stall_call(struct test_host *node)
 {
     /* Stall only once. */
     node->tables.on_read = NULL;
@@ -425,7 +426,7 @@ static void hang(struct test_host *node)
 
 static void expect_recovered(struct test_host *node)
 {
-    cr_expect_null(node->tables.on_read, "no call was met");
+    cr_expect_null(node->tables.on_read, "no table was read");
     cr_expect_eq(nk_health_status(node->fake.context.health), NK_HEALTHY);
     cr_expect_eq(fake_env_metric(&node->fake, "shardhost_disk_stalled"), 0);
     cr_expect_eq(node->fake.log_counts[NK_LOG_ERROR], 1);
@@ -439,7 +440,7 @@ Test(shardhost_disk, logs_flush_stall_and_recovery)
     test_host_open_tables(&node);
     (void)test_host_send_put(&node, "small", "1");
     test_host_settle(&node);
-    node.tables.on_read = hang;
+    node.tables.on_read = stall_call;
     (void)test_host_put_many(&node, 4);
     test_host_settle(&node);
     expect_recovered(&node);
@@ -453,14 +454,14 @@ Test(shardhost_disk, logs_read_stall_and_recovery)
     test_host_open_cold(&node);
     (void)test_host_send_put(&node, "small", "1");
     test_host_settle(&node);
-    node.tables.on_read = hang;
+    node.tables.on_read = stall_call;
     (void)test_host_send_get(&node, "k0", "");
     test_host_settle(&node);
     expect_recovered(&node);
     test_host_close(&node);
 }
 
-static void two_seconds(struct test_host *node)
+static void delay_call_by_two_seconds(struct test_host *node)
 {
     fake_env_advance(&node->fake, 2000);
     test_host_tick(node);
@@ -472,7 +473,7 @@ Test(shardhost_disk, long_job_with_short_calls_is_not_a_stall)
 {
     struct test_host node;
     test_host_open_cold(&node);
-    node.tables.on_read = two_seconds;
+    node.tables.on_read = delay_call_by_two_seconds;
 
     /* Cause flushes and compactions. */
     (void)test_host_put_many(&node, 40);

@@ -94,17 +94,17 @@ Test(shardhost_group_commit, rejects_writes_beyond_the_memory_budget)
         puts[i] = send_large_put(&node);
     }
     test_host_tick(&node);
-    size_t refused = 0;
+    size_t rejected = 0;
     for (size_t i = 0; i < NK_COUNT_OF(puts); i++) {
         if (test_host_reply(&node, puts[i]) != NULL) {
             cr_expect_eq(test_host_err(&node, puts[i]), NK_BUSY);
-            refused++;
+            rejected++;
         }
     }
     /* Each proposed entry counts twice, because the log stages a copy. */
-    size_t taken_max = (NK_DEFER_BYTES_MAX - NK_GROUP_COMMIT_BYTES_MAX) / NK_MIB;
-    cr_expect_geq(refused, NK_COUNT_OF(puts) - taken_max - 1);
-    cr_expect_leq(refused, NK_COUNT_OF(puts) - taken_max + 4);
+    size_t accepted_max = (NK_DEFER_BYTES_MAX - NK_GROUP_COMMIT_BYTES_MAX) / NK_MIB;
+    cr_expect_geq(rejected, NK_COUNT_OF(puts) - accepted_max - 1);
+    cr_expect_leq(rejected, NK_COUNT_OF(puts) - accepted_max + 4);
 
     /* The remaining budget is reserved for gets. */
     uint64_t get = test_host_send_get(&node, "first", "");

@@ -24,7 +24,7 @@ TestSuite(shardhost_peers, .timeout = 20);
 
 struct mesh;
 
-struct host_of {
+struct mesh_host {
     struct mesh *mesh;
     size_t at;
     struct nk_env env;
@@ -36,7 +36,7 @@ struct host_of {
     struct lineage *lineage;
 
     /* The number of events of each type. */
-    size_t seen[PEERS_BEFORE_HEARTBEAT + 1];
+    size_t event_counts[PEERS_BEFORE_HEARTBEAT + 1];
 
     /* The terms of the received messages, in order. */
     struct nk_text log;
@@ -47,7 +47,7 @@ struct host_of {
 
 struct frame {
     struct nk_list link;
-    struct host_of *to;
+    struct mesh_host *to;
 
     /* The receiver's handle for the link. */
     nk_peer inbound;
@@ -60,8 +60,8 @@ struct mesh {
     uint64_t now_us;
 
     /* The one-way latency, which a test may only increase. */
-    uint64_t way_ms;
-    struct host_of hosts[HOSTS];
+    uint64_t latency_ms;
+    struct mesh_host hosts[HOSTS];
     struct nk_list frames;
     bool cut[HOSTS][HOSTS];
     bool drops_large_frames[HOSTS][HOSTS];
@@ -90,7 +90,7 @@ static const char *address_of(size_t at)
 
 static enum nk_err net_open(void *ctx, const char *address)
 {
-    struct host_of *host = ctx;
+    struct mesh_host *host = ctx;
     (void)address;
     host->links_opened++;
     return NK_OK;
@@ -98,10 +98,11 @@ static enum nk_err net_open(void *ctx, const char *address)
 
 static enum nk_err net_send(void *ctx, struct sim_peer *to, struct nk_bytes bytes)
 {
-    struct host_of *host = ctx;
+    struct mesh_host *host = ctx;
     struct mesh *mesh = host->mesh;
     bool own_link = to->address[0] != '\0';
-    size_t at = own_link ? (size_t)(to->address[6] - '0') : ((const struct host_of *)to->from)->at;
+    size_t at =
+        own_link ? (size_t)(to->address[6] - '0') : ((const struct mesh_host *)to->from)->at;
     if (own_link && mesh->now_us < to->opened_us + mesh->setup_ms * NK_US_PER_MS) {
         return NK_UNAVAILABLE;
     }
@@ -114,7 +115,7 @@ static enum nk_err net_send(void *ctx, struct sim_peer *to, struct nk_bytes byte
         frame->to = &mesh->hosts[at];
         frame->inbound =
             own_link ? sim_net_inbound(&frame->to->net, host, 1, to->number) : to->from_number;
-        to->arrival_us = nk_max_u64(to->arrival_us, mesh->now_us + mesh->way_ms * NK_US_PER_MS);
+        to->arrival_us = nk_max_u64(to->arrival_us, mesh->now_us + mesh->latency_ms * NK_US_PER_MS);
         to->arrival_us +=
             mesh->bytes_per_ms > 0 ? bytes.size * NK_US_PER_MS / mesh->bytes_per_ms : 0;
         frame->due_us = to->arrival_us;
@@ -138,7 +139,7 @@ static const struct nk_clock_ops clock_ops = {mono_us, mono_us};
 
 static void start(struct mesh *mesh, size_t at, uint64_t incarnation)
 {
-    struct host_of *host = &mesh->hosts[at];
+    struct mesh_host *host = &mesh->hosts[at];
     peers_close(&host->peers);
     struct identity identity = {.store = store_of(at), .incarnation = incarnation};
     peers_open(&host->context, &identity, 0, &host->peers);
@@ -154,7 +155,7 @@ static void start(struct mesh *mesh, size_t at, uint64_t incarnation)
 }
 
 /* The bus only counts rejections here. Frames bypass it, as if they came from 0.5.0. */
-static void open_bus(struct host_of *host)
+static void open_bus(struct mesh_host *host)
 {
     char memory[128];
     struct nk_text reason;
@@ -169,7 +170,7 @@ static void mesh_open(struct mesh *mesh)
     nk_config_defaults(&mesh->config);
     nk_list_init(&mesh->frames);
     for (size_t at = 0; at < HOSTS; at++) {
-        struct host_of *host = &mesh->hosts[at];
+        struct mesh_host *host = &mesh->hosts[at];
         host->mesh = mesh;
         host->at = at;
         sim_net_init(&host->net, &net_ops, host);
@@ -193,8 +194,8 @@ static void free_frame(struct frame *frame)
 
 static void mesh_close(struct mesh *mesh)
 {
-    while (!nk_list_empty(&mesh->frames)) {
-        free_frame(NK_CONTAINER_OF(mesh->frames.next, struct frame, link));
+    NK_LIST_FOR_EACH_SAFE (struct frame, frame, &mesh->frames, link) {
+        free_frame(frame);
     }
     for (size_t at = 0; at < HOSTS; at++) {
         peers_close(&mesh->hosts[at].peers);
@@ -205,23 +206,20 @@ static void mesh_close(struct mesh *mesh)
     }
 }
 
-static void take_events(struct host_of *host)
+static void drain_events(struct mesh_host *host)
 {
     struct peers_event event;
     while (peers_next(host->peers, &event)) {
-        host->seen[event.type]++;
+        host->event_counts[event.type]++;
         if (event.type == PEERS_MESSAGE) {
-            nk_text_add_u64(&host->log, event.message->term);
-            nk_text_add(&host->log, " ");
+            nk_text_printf(&host->log, "%llu ", (unsigned long long)event.message->term);
         }
     }
 }
 
 static void deliver(struct mesh *mesh)
 {
-    for (struct nk_list *at = mesh->frames.next; at != &mesh->frames;) {
-        struct frame *frame = NK_CONTAINER_OF(at, struct frame, link);
-        at = at->next;
+    NK_LIST_FOR_EACH_SAFE (struct frame, frame, &mesh->frames, link) {
         if (frame->due_us > mesh->now_us) {
             continue;
         }
@@ -230,7 +228,7 @@ static void deliver(struct mesh *mesh)
         cr_assert_eq(nk_frame_parse(nk_buf_bytes(&frame->bytes), &type, &content), NK_OK);
         cr_assert_eq(type, NK_FRAME_PEER);
         cr_assert(peers_receive(frame->to->peers, frame->inbound, content));
-        take_events(frame->to);
+        drain_events(frame->to);
         free_frame(frame);
     }
 }
@@ -242,10 +240,10 @@ static void run(struct mesh *mesh, uint64_t span_ms)
         mesh->now_us += NK_US_PER_MS;
         deliver(mesh);
         for (size_t at = 0; at < HOSTS; at++) {
-            struct host_of *host = &mesh->hosts[at];
+            struct mesh_host *host = &mesh->hosts[at];
             host->frames_this_ms = 0;
             peers_tick(host->peers);
-            take_events(host);
+            drain_events(host);
             peers_flush(host->peers);
         }
     }
@@ -272,13 +270,13 @@ static void send_value(struct mesh *mesh, size_t from, size_t to, raft_term term
 }
 
 /* Expects that no link was replaced, no support has ended and no peer counts as slow. */
-static void expect_undisturbed(const struct mesh *mesh)
+static void expect_stable_links(const struct mesh *mesh)
 {
     for (size_t at = 0; at < HOSTS; at++) {
-        const struct host_of *host = &mesh->hosts[at];
+        const struct mesh_host *host = &mesh->hosts[at];
         cr_expect_eq(host->links_opened, LINKS);
-        cr_expect_eq(host->seen[PEERS_SUPPORT_GIVEN_ENDED], 0);
-        cr_expect_eq(host->seen[PEERS_SUPPORT_RECEIVED_ENDED], 0);
+        cr_expect_eq(host->event_counts[PEERS_SUPPORT_GIVEN_ENDED], 0);
+        cr_expect_eq(host->event_counts[PEERS_SUPPORT_RECEIVED_ENDED], 0);
         cr_expect_eq(peers_slow_count(host->peers), 0);
     }
 }
@@ -296,7 +294,7 @@ Test(shardhost_peers, connected_hosts_support_each_other)
             cr_expect(at == other ||
                       liveness_received_support(liveness, store_of(other)).epoch != 0);
         }
-        cr_expect_gt(mesh.hosts[at].seen[PEERS_HEARTBEAT_ACKNOWLEDGED], 2);
+        cr_expect_gt(mesh.hosts[at].event_counts[PEERS_HEARTBEAT_ACKNOWLEDGED], 2);
         cr_expect_eq(mesh.hosts[at].links_opened, LINKS);
     }
     mesh_close(&mesh);
@@ -357,7 +355,7 @@ Test(shardhost_peers, messages_survive_a_round_trip)
     peers_send(mesh.hosts[0].peers, 11, &reply, (struct peers_time){5, 2, true});
     peers_flush(mesh.hosts[0].peers);
     struct frame *frame = NK_CONTAINER_OF(mesh.frames.prev, struct frame, link);
-    cr_assert_eq(frame->to, &mesh.hosts[1], "all in one frame");
+    cr_assert_eq(frame->to, &mesh.hosts[1], "the messages must share one frame");
     cr_assert(peers_receive(mesh.hosts[1].peers, 1,
                             nk_bytes_of(frame->bytes.data + NK_FRAME_HEADER_BYTES,
                                         frame->bytes.size - NK_FRAME_HEADER_BYTES)));
@@ -413,8 +411,8 @@ Test(shardhost_peers, lost_frame_restarts_the_stream_on_both_sides)
     struct mesh mesh;
     mesh_open(&mesh);
     run(&mesh, 50);
-    size_t before[2] = {mesh.hosts[0].seen[PEERS_STREAM_BEGAN],
-                        mesh.hosts[1].seen[PEERS_STREAM_BEGAN]};
+    size_t before[2] = {mesh.hosts[0].event_counts[PEERS_STREAM_BEGAN],
+                        mesh.hosts[1].event_counts[PEERS_STREAM_BEGAN]};
     send_term(&mesh, 0, 1, 1);
     run(&mesh, 2);
     mesh.cut[0][1] = true;
@@ -423,11 +421,11 @@ Test(shardhost_peers, lost_frame_restarts_the_stream_on_both_sides)
     mesh.cut[0][1] = false;
     send_term(&mesh, 0, 1, 3);
     run(&mesh, 5);
-    cr_expect_eq(mesh.hosts[0].seen[PEERS_STREAM_BEGAN], before[0] + 1);
-    cr_expect_eq(mesh.hosts[1].seen[PEERS_STREAM_BEGAN], before[1] + 1);
+    cr_expect_eq(mesh.hosts[0].event_counts[PEERS_STREAM_BEGAN], before[0] + 1);
+    cr_expect_eq(mesh.hosts[1].event_counts[PEERS_STREAM_BEGAN], before[1] + 1);
     send_term(&mesh, 0, 1, 4);
     run(&mesh, 2);
-    cr_expect_str_eq(mesh.hosts[1].log_memory, "1 4 ", "what follows a gap does not count");
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "1 4 ", "the frame after a gap must be discarded");
     mesh_close(&mesh);
 }
 
@@ -466,21 +464,22 @@ Test(shardhost_peers, limits_unacknowledged_bytes)
     struct mesh mesh;
     mesh_open(&mesh);
     struct peers *peers = mesh.hosts[0].peers;
-    cr_expect_eq(peers_available_window(peers, 77), 0, "no peer");
+    cr_expect_eq(peers_available_window(peers, 77), 0, "an unknown store has no window");
 
     /* Wait until the first probes have been acknowledged. */
     run(&mesh, 500);
-    size_t whole = peers_available_window(peers, 101);
-    cr_expect_leq(whole, 2 * NK_SEND_WINDOW_BYTES_MIN);
+    size_t window = peers_available_window(peers, 101);
+    cr_expect_leq(window, 2 * NK_SEND_WINDOW_BYTES_MIN);
     send_value(&mesh, 0, 1, 1, 20 * NK_KIB);
-    cr_expect_lt(peers_available_window(peers, 101), whole - 20 * NK_KIB, "it has not left yet");
+    cr_expect_lt(peers_available_window(peers, 101), window - 20 * NK_KIB,
+                 "queued bytes must count against the window");
     uint64_t sent_bytes = peers_sent_bytes(peers);
     send_value(&mesh, 0, 1, 2, NK_MIB);
     peers_flush(peers);
-    cr_expect_lt(peers_sent_bytes(peers) - sent_bytes, whole + 20 * NK_KIB);
+    cr_expect_lt(peers_sent_bytes(peers) - sent_bytes, window + 20 * NK_KIB);
     cr_expect_eq(peers_available_window(peers, 101), 0);
-    cr_expect_gt(peers_available_window(peers, 102), whole - 4 * NK_KIB,
-                 "each peer has its own bound");
+    cr_expect_gt(peers_available_window(peers, 102), window - 4 * NK_KIB,
+                 "each peer has its own window");
     deliver(&mesh);
     cr_expect_eq(peers_available_window(peers, 101), 0);
     run(&mesh, 20);
@@ -488,7 +487,7 @@ Test(shardhost_peers, limits_unacknowledged_bytes)
     cr_expect_gt(peers_available_window(peers, 101), NK_MIB / 2, "the window has grown");
     mesh.cut[1][0] = true;
     run(&mesh, mesh.config.raft.lease_ms + 1);
-    cr_expect_eq(peers_available_window(peers, 101), 0, "it is not heard");
+    cr_expect_eq(peers_available_window(peers, 101), 0, "an unreachable peer has no window");
     mesh_close(&mesh);
 }
 
@@ -510,13 +509,13 @@ Test(shardhost_peers, heartbeats_bypass_large_values_on_a_link_that_has_become_s
     for (size_t i = 0; i < 500; i++) {
         run(&mesh, 10);
         cr_assert_gt(liveness_received_support(liveness, store_of(1)).until_ms * NK_US_PER_MS,
-                     mesh.now_us, "the lease holds");
+                     mesh.now_us, "the lease must remain valid");
     }
     cr_expect_str_eq(mesh.hosts[0].log_memory, "1 2 3 4 ");
     cr_expect_str_eq(mesh.hosts[1].log_memory, "1 2 3 4 ");
     cr_expect_lt(peers_available_window(mesh.hosts[0].peers, 101), 100 * NK_KIB,
                  "the window has shrunk");
-    expect_undisturbed(&mesh);
+    expect_stable_links(&mesh);
     mesh_close(&mesh);
 }
 
@@ -554,14 +553,14 @@ Test(shardhost_peers, the_queue_for_a_silent_peer_is_bounded_and_its_loss_is_det
     struct mesh mesh;
     mesh_open(&mesh);
     run(&mesh, 500);
-    size_t streams = mesh.hosts[1].seen[PEERS_STREAM_BEGAN];
+    size_t streams = mesh.hosts[1].event_counts[PEERS_STREAM_BEGAN];
     for (raft_term term = 1; term <= 12; term++) {
         send_value(&mesh, 0, 1, term, NK_MIB);
         cr_assert_leq(peers_measure_network(mesh.hosts[0].peers).queued_bytes,
                       NK_FRAME_BYTES_MAX + NK_MIB);
     }
     run(&mesh, 200);
-    cr_expect_eq(mesh.hosts[1].seen[PEERS_STREAM_BEGAN], streams + 1);
+    cr_expect_eq(mesh.hosts[1].event_counts[PEERS_STREAM_BEGAN], streams + 1);
     cr_expect_str_eq(mesh.hosts[1].log_memory, "");
     mesh_close(&mesh);
 }
@@ -570,12 +569,12 @@ Test(shardhost_peers, distant_hosts_connect_despite_a_long_handshake)
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    mesh.way_ms = 250;
+    mesh.latency_ms = 250;
     mesh.setup_ms = 2000;
     run(&mesh, 20000);
     cr_expect_eq(peers_measure_network(mesh.hosts[0].peers).round_trip_ms, 500);
     cr_expect(liveness_received_support(peers_liveness(mesh.hosts[0].peers), 101).active);
-    expect_undisturbed(&mesh);
+    expect_stable_links(&mesh);
     mesh_close(&mesh);
 }
 
@@ -584,9 +583,9 @@ Test(shardhost_peers, a_sudden_rise_in_latency_replaces_no_link)
     struct mesh mesh;
     mesh_open(&mesh);
     run(&mesh, 500);
-    mesh.way_ms = 255;
+    mesh.latency_ms = 255;
     run(&mesh, 5000);
-    expect_undisturbed(&mesh);
+    expect_stable_links(&mesh);
     mesh_close(&mesh);
 }
 
@@ -598,7 +597,7 @@ Test(shardhost_peers, a_link_recovers_when_the_latency_has_grown_during_an_outag
     mesh.cut[0][1] = true;
     run(&mesh, 700);
     mesh.cut[0][1] = false;
-    mesh.way_ms = 250;
+    mesh.latency_ms = 250;
     mesh.setup_ms = 2000;
     run(&mesh, 15000);
     send_term(&mesh, 0, 1, 6);
@@ -617,7 +616,8 @@ Test(shardhost_peers, reconnects_an_unresponsive_link)
     mesh.cut[0][1] = true;
     uint32_t silent_ms = mesh.config.raft.election_timeout_max_ms;
     run(&mesh, silent_ms * 3 / 2);
-    cr_expect_eq(mesh.hosts[0].links_opened, LINKS, "host 0 still hears host 1, and waits longer");
+    cr_expect_eq(mesh.hosts[0].links_opened, LINKS,
+                 "the timeout is longer while frames still arrive");
     cr_expect_eq(mesh.hosts[1].links_opened, LINKS + 2);
     run(&mesh, silent_ms);
     cr_expect_eq(mesh.hosts[0].links_opened, LINKS + 2, "both links to host 1");
@@ -635,14 +635,14 @@ Test(shardhost_peers, keeps_a_link_with_slow_responses)
     run(&mesh, 150);
     size_t streams[HOSTS];
     for (size_t at = 0; at < HOSTS; at++) {
-        streams[at] = mesh.hosts[at].seen[PEERS_STREAM_BEGAN];
+        streams[at] = mesh.hosts[at].event_counts[PEERS_STREAM_BEGAN];
     }
-    for (mesh.way_ms = 0; mesh.way_ms <= 450; mesh.way_ms += 150) {
+    for (mesh.latency_ms = 0; mesh.latency_ms <= 450; mesh.latency_ms += 150) {
         run(&mesh, 2000);
     }
     for (size_t at = 0; at < HOSTS; at++) {
         cr_expect_eq(mesh.hosts[at].links_opened, LINKS);
-        cr_expect_eq(mesh.hosts[at].seen[PEERS_STREAM_BEGAN], streams[at]);
+        cr_expect_eq(mesh.hosts[at].event_counts[PEERS_STREAM_BEGAN], streams[at]);
     }
     mesh_close(&mesh);
 }
@@ -665,16 +665,16 @@ Test(shardhost_peers, support_does_not_expire_while_frames_are_queued)
     struct mesh mesh;
     mesh_open(&mesh);
     run(&mesh, 250);
-    struct host_of *host = &mesh.hosts[0];
+    struct mesh_host *host = &mesh.hosts[0];
     mesh.now_us += mesh.config.raft.election_timeout_min_ms * NK_US_PER_MS;
     host->net.has_pending_frames = true;
     peers_tick(host->peers);
-    take_events(host);
-    cr_expect_eq(host->seen[PEERS_SUPPORT_GIVEN_ENDED], 0);
+    drain_events(host);
+    cr_expect_eq(host->event_counts[PEERS_SUPPORT_GIVEN_ENDED], 0);
     host->net.has_pending_frames = false;
     peers_tick(host->peers);
-    take_events(host);
-    cr_expect_eq(host->seen[PEERS_SUPPORT_GIVEN_ENDED], HOSTS - 1);
+    drain_events(host);
+    cr_expect_eq(host->event_counts[PEERS_SUPPORT_GIVEN_ENDED], HOSTS - 1);
     mesh_close(&mesh);
 }
 
@@ -700,12 +700,12 @@ Test(shardhost_peers, restarted_peer_loses_support_and_reconnects)
 
     /* Support is first granted with the second heartbeat. */
     run(&mesh, 150);
-    cr_expect_eq(mesh.hosts[0].seen[PEERS_SUPPORT_GIVEN_ENDED], 0);
+    cr_expect_eq(mesh.hosts[0].event_counts[PEERS_SUPPORT_GIVEN_ENDED], 0);
     start(&mesh, 1, 2);
 
     /* The new process is admitted by the time that it may vote. */
     run(&mesh, mesh.config.raft.election_timeout_min_ms);
-    cr_expect_eq(mesh.hosts[0].seen[PEERS_SUPPORT_GIVEN_ENDED], 1);
+    cr_expect_eq(mesh.hosts[0].event_counts[PEERS_SUPPORT_GIVEN_ENDED], 1);
     send_term(&mesh, 0, 1, 6);
     send_term(&mesh, 1, 0, 7);
     run(&mesh, 2);
@@ -744,7 +744,8 @@ Test(shardhost_peers, a_peer_that_moved_gets_a_new_link)
     mesh_open(&mesh);
     struct peers *peers = mesh.hosts[0].peers;
     peers_connect(peers, 101, address_of(1));
-    cr_expect_eq(mesh.hosts[0].links_opened, HOSTS - 1, "nothing has changed");
+    cr_expect_eq(mesh.hosts[0].links_opened, HOSTS - 1,
+                 "an unchanged address must not open a link");
     peers_connect(peers, 101, address_of(2));
     cr_expect_eq(mesh.hosts[0].links_opened, HOSTS);
     mesh_close(&mesh);
@@ -759,8 +760,8 @@ Test(shardhost_peers, ignores_malformed_frames)
     cr_expect_not(peers_receive(peers, 1, nk_bytes_of_string("\xff\xff")));
     struct peers_event event;
     cr_expect_not(peers_next(peers, &event));
-    cr_expect(peers_receive(peers, 1, nk_bytes_of(NULL, 0)), "an empty message is one");
-    cr_expect_not(peers_next(peers, &event), "but from nobody");
+    cr_expect(peers_receive(peers, 1, nk_bytes_of(NULL, 0)), "an empty frame is valid");
+    cr_expect_not(peers_next(peers, &event), "an empty frame has no known sender");
     mesh_close(&mesh);
 }
 
@@ -768,7 +769,7 @@ Test(shardhost_peers, a_frame_for_another_store_or_from_an_unknown_store_is_repo
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    struct host_of *host = &mesh.hosts[1];
+    struct mesh_host *host = &mesh.hosts[1];
     const struct {
         uint64_t from;
         uint64_t to;
@@ -828,14 +829,13 @@ Test(shardhost_peers, late_acknowledgment_does_not_make_a_disconnected_peer_slow
     struct mesh mesh;
     mesh_open(&mesh);
     run(&mesh, 1000);
-    mesh.way_ms = 20;
+    mesh.latency_ms = 20;
     run(&mesh, 200);
 
     /* Hold the frames to host 0 until they include an acknowledgment. */
     for (size_t ms = 0; ms < 300; ms++) {
         run(&mesh, 1);
-        for (struct nk_list *at = mesh.frames.next; at != &mesh.frames; at = at->next) {
-            struct frame *frame = NK_CONTAINER_OF(at, struct frame, link);
+        NK_LIST_FOR_EACH (struct frame, frame, &mesh.frames, link) {
             if (frame->to == &mesh.hosts[0]) {
                 frame->due_us = mesh.now_us + 3 * NK_US_PER_SEC;
             }
