@@ -1,7 +1,7 @@
 #include "services/shardhost/transport/raft_codec.h"
 
 #include "common/base/alloc.h"
-#include "services/shardhost/raftlog/format.h"
+#include "services/shardhost/raftlog/raftlog.h"
 
 void raft_codec_deinit(struct raft_codec *codec)
 {
