@@ -93,5 +93,5 @@ struct nk_http_handler {
      * not carry. Returns true if the caller is a user who may read the route. Otherwise sends an
      * error response and returns false. If this is NULL, the handler has no users, and all of its
      * routes require the token. */
-    bool (*admits)(void *ctx, struct nk_http_exchange *exchange);
+    bool (*authorize)(void *ctx, struct nk_http_exchange *exchange);
 };

@@ -46,9 +46,9 @@ bool access_check(const struct ops_http_options *options, struct exchange *excha
 {
     struct nk_http_exchange *base = &exchange->base;
     const struct nk_http_handler *handler = options->handler;
-    bool has_users = handler != NULL && handler->admits != NULL;
+    bool has_users = handler != NULL && handler->authorize != NULL;
     if (has_users && strcmp(base->path, "/settings") == 0) {
-        return check_certificate(options, exchange) && handler->admits(handler->ctx, base);
+        return check_certificate(options, exchange) && handler->authorize(handler->ctx, base);
     }
     if (has_users && strcmp(base->path, "/metrics") != 0 &&
         strcmp(base->path, "/meta/targets") != 0) {
@@ -58,7 +58,7 @@ bool access_check(const struct ops_http_options *options, struct exchange *excha
         return true;
     }
     if (has_users) {
-        return check_certificate(options, exchange) && handler->admits(handler->ctx, base);
+        return check_certificate(options, exchange) && handler->authorize(handler->ctx, base);
     }
     return deny_request(options, exchange, NK_AUDIT_AUTHENTICATION,
                         "the token in auth.metrics_token_file is required");

@@ -67,7 +67,7 @@ int main(int argc, char **argv)
         .role = &admin_role_ops,
         .has_bus = true,
         .accepts_remote_peers = true,
-        .bus_port_step = 2,
+        .bus_port_offset = 2,
         .uses_meta = true,
         .background_threads = BACKGROUND_THREADS,
         .open_env = open_target,

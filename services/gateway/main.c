@@ -82,16 +82,16 @@ static void shut_down_role(void *ctx, void *role)
 
 int main(int argc, char **argv)
 {
-    static const struct program_front_ops frontend = {frontend_open, frontend_serve, frontend_stop,
-                                                      frontend_close};
+    static const struct program_frontend_ops frontend = {frontend_open, frontend_serve,
+                                                         frontend_stop, frontend_close};
     static const struct program program = {
         .name = "norikv-gateway",
         .role = &gateway_role_ops,
         .uses_meta = true,
-        .front = &frontend,
+        .frontend = &frontend,
         .http_handler = http_handler,
         .serves_node_metrics = true,
-        .end = shut_down_role,
+        .abort_requests = shut_down_role,
     };
     return program_main(&program, argc, argv);
 }

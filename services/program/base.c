@@ -82,7 +82,7 @@ static void warn_about_telemetry(const struct program_base *base)
     }
     if (config->telemetry.prometheus.port != 0) {
         nk_log_warn(&base->log, base->role,
-                    "telemetry.prometheus.port has no effect: /metrics is served at http_addr",
+                    "telemetry.prometheus.port has no effect; /metrics is served at http_addr",
                     NK_LOG_TEXT("http_addr", config->http_addr));
     }
 }

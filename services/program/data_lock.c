@@ -19,7 +19,7 @@ static const struct {
     const char *role;
 
     /* The directories that the role writes. The empty string means data_dir itself. */
-    const char *written[DIRECTORIES_MAX];
+    const char *directories[DIRECTORIES_MAX];
 } roles[] = {
     {"server", {""}},
     {"shardhost", {"raft", "lsm", "meta/shardhost"}},
@@ -51,8 +51,8 @@ enum nk_err program_lock(struct env_posix_fs *fs, const char *role, struct progr
     (void)snprintf(name, sizeof name, "run/%s.lock", role);
     enum nk_err err = env_posix_lock(fs, name, &lock->run_file, reason);
     for (size_t i = 0; i < DIRECTORIES_MAX && err == NK_OK; i++) {
-        if (roles[row].written[i] != NULL) {
-            err = lock_directory(fs, roles[row].written[i], &lock->directories[i], reason);
+        if (roles[row].directories[i] != NULL) {
+            err = lock_directory(fs, roles[row].directories[i], &lock->directories[i], reason);
         }
     }
     if (err != NK_OK) {

@@ -139,21 +139,21 @@ uint64_t program_incarnation(const struct nk_fs *fs, const char *role, uint64_t 
 
 /* The client-facing frontend of a role, such as the gateway's gRPC server. All functions are called
  * on the main thread. */
-struct program_front_ops {
+struct program_frontend_ops {
     /* Binds the port without serving it yet. *out_address receives the bound host:port and is valid
      * until close. `tls` may be NULL. On failure, returns NK_INVALID, NK_CONFLICT or NK_IO and
      * appends a message to `reason`. */
     enum nk_err (*open)(const struct nk_service_context *context, struct nk_tls *tls,
-                        void **out_front, const char **out_address, struct nk_text *reason);
+                        void **out_frontend, const char **out_address, struct nk_text *reason);
 
     /* Starts serving. `role` must remain valid until close. */
-    void (*serve)(void *front, void *role);
+    void (*serve)(void *frontend, void *role);
 
     /* Stops accepting requests. The role completes the requests in progress. */
-    void (*stop)(void *front);
+    void (*stop)(void *frontend);
     /* Closes the remaining connections and frees the frontend. The role must have completed all
-     * requests. Does nothing if *front is NULL. */
-    void (*close)(void **front);
+     * requests. Does nothing if *frontend is NULL. */
+    void (*close)(void **frontend);
 };
 
 struct program {
@@ -169,9 +169,9 @@ struct program {
     /* Whether the role receives UDP datagrams on the port of rpc_addr. */
     bool receives_datagrams;
 
-    /* Whether other nodes connect to the role's bus. Its port is bus.port + bus_port_step. */
+    /* Whether other nodes connect to the role's bus. Its port is bus.port + bus_port_offset. */
     bool accepts_remote_peers;
-    uint16_t bus_port_step;
+    uint16_t bus_port_offset;
 
     /* Whether the role needs a metadata store in data_dir/meta/<role>. */
     bool uses_meta;
@@ -183,7 +183,7 @@ struct program {
      * and `background_threads` background threads (at least one). */
     bool scales_workers;
     unsigned background_threads;
-    const struct program_front_ops *front;
+    const struct program_frontend_ops *frontend;
 
     /* Optional hooks that add role-specific parts to the environment before the role's init, and
      * release them on exit. close_env is also called if startup fails. */
@@ -192,8 +192,8 @@ struct program {
     void (*close_env)(void);
 
     /* Returns the handler for the role's additional HTTP routes, which must be valid from init to
-     * deinit. This field and the `front` argument may be NULL. */
-    struct nk_http_handler (*http_handler)(void *front, void *role);
+     * deinit. This field and the `frontend` argument may be NULL. */
+    struct nk_http_handler (*http_handler)(void *frontend, void *role);
 
     /* Whether the handler serves /metrics for the whole node when norikv-server runs this
      * process. */
@@ -202,7 +202,7 @@ struct program {
     /* An optional hook that runs after the event loop has exited, before the HTTP server, the
      * frontend and the role are closed. It must complete all pending requests and reject later
      * ones. */
-    void (*end)(void *front, void *role);
+    void (*abort_requests)(void *frontend, void *role);
 };
 
 /* Loads the settings, opens the data directory, the ports and the role, and runs the event loop

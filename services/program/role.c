@@ -66,7 +66,7 @@ struct process {
     /* The addresses that are advertised to clients and other processes. */
     char rpc_advertised[ADDRESS_BYTES];
     char http_advertised[ADDRESS_BYTES];
-    void *front;
+    void *frontend;
     struct gate gate;
     struct ops_http *http;
 
@@ -185,11 +185,11 @@ static enum nk_err open_all(struct process *process, struct nk_text *reason)
         return err;
     }
     if (program->http_handler != NULL) {
-        process->gate.inner = program->http_handler(process->front, process->role);
+        process->gate.inner = program->http_handler(process->frontend, process->role);
         atomic_store(&process->gate.open, true);
     }
-    if (program->front != NULL) {
-        program->front->serve(process->front, process->role);
+    if (program->frontend != NULL) {
+        program->frontend->serve(process->frontend, process->role);
     }
     return write_run_file(process, reason);
 }
@@ -214,14 +214,13 @@ static enum nk_err open_workers(struct process *process, struct nk_text *reason)
     const struct nk_config *config = process->base.config;
     uint64_t file_max = env_posix_raise_file_limit();
     if (file_max < FILES_MIN) {
-        nk_text_printf(reason,
-                       "the limit of open files (ulimit -n) is %" PRIu64
-                       "; it must be at least %" PRIu64,
-                       file_max, (uint64_t)FILES_MIN);
+        nk_text_printf(
+            reason, "the open file limit (ulimit -n) is %" PRIu64 "; it must be at least %" PRIu64,
+            file_max, (uint64_t)FILES_MIN);
         return NK_INVALID;
     }
     process->http_connection_max =
-        nk_min_u64(process->program->front != NULL ? HTTP_CLIENTS_MAX : HTTP_MONITORS_MAX,
+        nk_min_u64(process->program->frontend != NULL ? HTTP_CLIENTS_MAX : HTTP_MONITORS_MAX,
                    file_max / HTTP_FD_DIVISOR);
     process->env.open_files_max = file_max - process->http_connection_max;
     process->env.log = process->base.log;
@@ -307,7 +306,7 @@ static enum nk_err open_meta(struct process *process, struct nk_text *reason)
 
 static enum nk_err open_security(struct process *process, struct nk_text *reason)
 {
-    bool has_clients = process->program->front != NULL;
+    bool has_clients = process->program->frontend != NULL;
     enum nk_err err =
         program_credentials_read(&process->credentials, has_clients, &process->context, reason);
     if (err != NK_OK || !has_clients || process->base.config->tls.cert_file[0] == '\0') {
@@ -338,7 +337,7 @@ static bool is_exposed(const char *address)
 static void report_insecure_listeners(struct process *process)
 {
     const struct nk_config *config = process->base.config;
-    bool has_clients = process->program->front != NULL;
+    bool has_clients = process->program->frontend != NULL;
     bool rpc_exposed = !process->context.loopback_only;
     if (has_clients || !config->server.supervised) {
         nk_audit_set_insecure(process->audit, NK_PROTECTION_BUS,
@@ -480,7 +479,7 @@ static enum nk_err open_bus(struct process *process, struct nk_text *reason)
         .publish_bind = process->program->publishes ? publish : NULL,
         .node_host_count = hosts.count,
         .node_port =
-            (uint16_t)(config->bus.port > 0 ? config->bus.port + process->program->bus_port_step
+            (uint16_t)(config->bus.port > 0 ? config->bus.port + process->program->bus_port_offset
                                             : 0),
         .secret = process->context.secret,
         .audit = process->audit,
@@ -543,10 +542,10 @@ static bool gate_begin(void *ctx, struct nk_http_exchange *exchange, size_t *out
            gate->inner.begin(gate->inner.ctx, exchange, out_body_max);
 }
 
-static bool gate_admits(void *ctx, struct nk_http_exchange *exchange)
+static bool gate_authorize(void *ctx, struct nk_http_exchange *exchange)
 {
     struct gate *gate = ctx;
-    return gate_is_open(gate, exchange) && gate->inner.admits(gate->inner.ctx, exchange);
+    return gate_is_open(gate, exchange) && gate->inner.authorize(gate->inner.ctx, exchange);
 }
 
 static void gate_request(void *ctx, struct nk_http_exchange *exchange)
@@ -607,11 +606,11 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
 {
     const struct nk_config *config = process->base.config;
     const struct program *program = process->program;
-    if (program->front != NULL) {
+    if (program->frontend != NULL) {
         enum nk_err err = check_address(config->rpc_addr, reason);
         if (err == NK_OK) {
-            err = program->front->open(&process->context, process->tls, &process->front,
-                                       &process->rpc_bound, reason);
+            err = program->frontend->open(&process->context, process->tls, &process->frontend,
+                                          &process->rpc_bound, reason);
         }
         if (err != NK_OK) {
             return err;
@@ -620,7 +619,7 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
             advertised_address(process, process->rpc_bound, process->rpc_advertised);
     }
     struct nk_http_handler handler = {gate_begin, gate_request, &process->gate,
-                                      program->front != NULL ? gate_admits : NULL};
+                                      program->frontend != NULL ? gate_authorize : NULL};
     struct env_posix_listener listener;
     enum nk_err err = listen_http(process, &listener, reason);
     if (err != NK_OK) {
@@ -631,7 +630,7 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
 
     /* Only gateways have users. In a secured cluster, the other roles can protect their settings
      * only with the metrics token, so they do not serve them without it. */
-    if (program->front != NULL || process->context.secret == NULL ||
+    if (program->frontend != NULL || process->context.secret == NULL ||
         process->context.metrics_token != NULL) {
         nk_settings_print_redacted(process->base.settings, &process->settings_page);
     }
@@ -688,9 +687,9 @@ static void restore_run_dir(struct process *process)
     char line[TEXT_BYTES_MAX];
     struct nk_text reason;
     nk_text_init(&reason, line, sizeof line);
-    bool bound_again = false;
+    bool rebound = false;
     bool lost = program_run_file_missing(&process->env.fs, process->base.role);
-    enum nk_err err = env_zmq_keep_bound(process->zmq, &bound_again, &reason);
+    enum nk_err err = env_zmq_keep_bound(process->zmq, &rebound, &reason);
     if (err == NK_OK && lost) {
         err = write_run_file(process, &reason);
     }
@@ -698,7 +697,7 @@ static void restore_run_dir(struct process *process)
         nk_log_error(&process->env.log, process->base.role,
                      "failed to recreate deleted files in data_dir/run",
                      NK_LOG_TEXT("reason", line), NK_LOG_TEXT("err", nk_err_name(err)));
-    } else if (err == NK_OK && (lost || bound_again)) {
+    } else if (err == NK_OK && (lost || rebound)) {
         nk_log_warn(&process->env.log, process->base.role,
                     "recreated deleted files in data_dir/run",
                     NK_LOG_TEXT("data_dir", process->base.config->data_dir));
@@ -731,7 +730,7 @@ static enum nk_err run_event_loop(struct process *process, struct nk_text *reaso
         .stop_fd = process->base.stop_fd,
         .udp_fd = process->program->receives_datagrams ? env_posix_udp_fd(process->udp) : -1,
         .stop_delay_ms =
-            process->program->front != NULL ? process->base.config->server.stop_delay_ms : 0,
+            process->program->frontend != NULL ? process->base.config->server.stop_delay_ms : 0,
         .stop_timeout_ms = STOP_TIMEOUT_MS,
         .finish_timeout_ms = FINISH_TIMEOUT_MS,
         .stopping = stopping,
@@ -758,8 +757,8 @@ static enum nk_err run_event_loop(struct process *process, struct nk_text *reaso
 static void stopping(void *ctx)
 {
     struct process *process = ctx;
-    if (process->program->front != NULL) {
-        process->program->front->stop(process->front);
+    if (process->program->frontend != NULL) {
+        process->program->frontend->stop(process->frontend);
     }
     env_posix_accept_stop(&process->http_acceptor);
     ops_http_stop(process->http);
@@ -768,14 +767,14 @@ static void stopping(void *ctx)
 static void close_all(struct process *process)
 {
     const struct program *program = process->program;
-    if (process->role != NULL && program->end != NULL) {
-        program->end(process->front, process->role);
+    if (process->role != NULL && program->abort_requests != NULL) {
+        program->abort_requests(process->frontend, process->role);
     }
     env_posix_accept_stop(&process->http_acceptor);
     ops_http_close(&process->http);
     nk_buf_deinit(&process->settings_page);
-    if (program->front != NULL) {
-        program->front->close(&process->front);
+    if (program->frontend != NULL) {
+        program->frontend->close(&process->frontend);
     }
     if (process->run_file) {
         program_run_file_remove(&process->env.fs, program->role->name);

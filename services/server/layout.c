@@ -34,7 +34,7 @@ enum nk_err server_http_address(const struct nk_config *config, enum supervise_c
     uint64_t port = any ? 0 : address.port + (uint64_t)steps[child] * config->server.http_port_step;
     if (port > UINT16_MAX) {
         nk_text_printf(reason,
-                       "server.http_port_step: the HTTP port of the %s would be %" PRIu64
+                       "server.http_port_step: the HTTP port of norikv-%s would be %" PRIu64
                        "; it must be at most 65535",
                        server_role_name(child), port);
         return NK_INVALID;
@@ -72,7 +72,7 @@ enum nk_err server_layout_check(const struct nk_config *config, struct nk_text *
         NK_ASSERT(!address.truncated);
         if (conflicts_with_rpc(config, memory)) {
             nk_text_printf(reason,
-                           "rpc_addr: \"%s\" is also the HTTP address of the %s (http_addr, "
+                           "rpc_addr: \"%s\" is also the HTTP address of norikv-%s (http_addr, "
                            "server.http_port_step); the addresses must differ",
                            config->rpc_addr, server_role_name(child));
             return NK_INVALID;

@@ -193,7 +193,7 @@ static void handle_request(void *ctx, struct nk_http_exchange *exchange)
 static bool authorize_request(void *ctx, struct nk_http_exchange *exchange)
 {
     const struct node_metrics *scraper = ctx;
-    return scraper->fallback.admits(scraper->fallback.ctx, exchange);
+    return scraper->fallback.authorize(scraper->fallback.ctx, exchange);
 }
 
 struct nk_http_handler node_metrics_handler(struct node_metrics *scraper, struct gateway *gateway,

@@ -64,39 +64,45 @@ static void expect_check(const struct nk_config *config, enum nk_err err, const 
 Test(server_layout, rejects_ports_above_65535)
 {
     struct nk_config config = config_of("0.0.0.0:65436", 100);
-    expect_check(&config, NK_INVALID,
-                 "server.http_port_step: the HTTP port of the gossip would be 65636; it must be at "
-                 "most 65535");
+    expect_check(
+        &config, NK_INVALID,
+        "server.http_port_step: the HTTP port of norikv-gossip would be 65636; it must be at "
+        "most 65535");
     config = config_of("0.0.0.0:5536", 20000);
-    expect_check(&config, NK_INVALID,
-                 "server.http_port_step: the HTTP port of the admin would be 65536; it must be at "
-                 "most 65535");
+    expect_check(
+        &config, NK_INVALID,
+        "server.http_port_step: the HTTP port of norikv-admin would be 65536; it must be at "
+        "most 65535");
 }
 
 Test(server_layout, rejects_conflict_between_grpc_and_http)
 {
     struct nk_config config = config_of("127.0.0.1:8080", 100);
     config.rpc_addr = "127.0.0.1:8280";
-    expect_check(&config, NK_INVALID,
-                 "rpc_addr: \"127.0.0.1:8280\" is also the HTTP address of the gossip (http_addr, "
-                 "server.http_port_step); the addresses must differ");
+    expect_check(
+        &config, NK_INVALID,
+        "rpc_addr: \"127.0.0.1:8280\" is also the HTTP address of norikv-gossip (http_addr, "
+        "server.http_port_step); the addresses must differ");
     config.rpc_addr = "127.0.0.1:8080";
-    expect_check(&config, NK_INVALID,
-                 "rpc_addr: \"127.0.0.1:8080\" is also the HTTP address of the gateway (http_addr, "
-                 "server.http_port_step); the addresses must differ");
+    expect_check(
+        &config, NK_INVALID,
+        "rpc_addr: \"127.0.0.1:8080\" is also the HTTP address of norikv-gateway (http_addr, "
+        "server.http_port_step); the addresses must differ");
     config.rpc_addr = "0.0.0.0:8180";
-    expect_check(&config, NK_INVALID,
-                 "rpc_addr: \"0.0.0.0:8180\" is also the HTTP address of the shardhost (http_addr, "
-                 "server.http_port_step); the addresses must differ");
+    expect_check(
+        &config, NK_INVALID,
+        "rpc_addr: \"0.0.0.0:8180\" is also the HTTP address of norikv-shardhost (http_addr, "
+        "server.http_port_step); the addresses must differ");
 
     /* The same port on a different IP address does not conflict. */
     config.rpc_addr = "127.0.0.2:8280";
     expect_check(&config, NK_OK, "");
     config = config_of("[::]:8080", 100);
     config.rpc_addr = "127.0.0.1:8380";
-    expect_check(&config, NK_INVALID,
-                 "rpc_addr: \"127.0.0.1:8380\" is also the HTTP address of the admin (http_addr, "
-                 "server.http_port_step); the addresses must differ");
+    expect_check(
+        &config, NK_INVALID,
+        "rpc_addr: \"127.0.0.1:8380\" is also the HTTP address of norikv-admin (http_addr, "
+        "server.http_port_step); the addresses must differ");
     config = config_of("127.0.0.1:0", 100);
     config.rpc_addr = "127.0.0.1:0";
     expect_check(&config, NK_OK, "");
