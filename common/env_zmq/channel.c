@@ -116,13 +116,13 @@ void channel_close(struct channel **channel)
 
 /* This does not call zmq_unbind, because that would close existing connections. The old listener
  * keeps the inode of its deleted file allocated, so the inode number cannot be reused. */
-enum nk_err channel_keep_bound(struct channel *channel, const char *address, bool *out_again,
+enum nk_err channel_keep_bound(struct channel *channel, const char *address, bool *out_rebound,
                                struct nk_text *reason)
 {
     struct stat file;
-    *out_again = false;
+    *out_rebound = false;
     if (!is_ipc(address) || (find_file(address, &file) && file.st_dev == channel->file_device &&
-                             file.st_ino == channel->file_number)) {
+                             file.st_ino == channel->file_inode)) {
         return NK_OK;
     }
     set_keys(channel, address);
@@ -130,7 +130,7 @@ enum nk_err channel_keep_bound(struct channel *channel, const char *address, boo
         return translate_error(address, errno, reason);
     }
     remember_file(channel, address);
-    *out_again = true;
+    *out_rebound = true;
     return NK_OK;
 }
 
@@ -233,7 +233,7 @@ static void remember_file(struct channel *channel, const char *address)
     struct stat file;
     if (find_file(address, &file)) {
         channel->file_device = file.st_dev;
-        channel->file_number = file.st_ino;
+        channel->file_inode = file.st_ino;
     }
 }
 
@@ -295,10 +295,10 @@ static void set_keys(const struct channel *channel, const char *address)
  * empty. */
 bool channel_open_monitor(void *context, struct channel *channel, int events)
 {
-    static _Atomic uint64_t number_last;
+    static _Atomic uint64_t last_monitor_id;
     char address[48];
     (void)snprintf(address, sizeof address, "inproc://monitor-%llu",
-                   (unsigned long long)++number_last);
+                   (unsigned long long)++last_monitor_id);
     if (zmq_socket_monitor(channel->socket, address, events) != 0) {
         return false;
     }
@@ -324,25 +324,23 @@ static bool is_bound(const struct channel *channel)
 
 static enum nk_err translate_error(const char *address, int error, struct nk_text *reason)
 {
-    nk_text_add(reason, address);
-    nk_text_add(reason, ": ");
+    nk_text_printf(reason, "%s: ", address);
     switch (error) {
     case EADDRINUSE:
-        nk_text_add(reason, "another process has this address");
+        nk_text_add(reason, "address already in use");
         return NK_CONFLICT;
     case ENODEV:
     case EADDRNOTAVAIL:
-        nk_text_add(reason, "this machine has no such address or network interface");
+        nk_text_add(reason, "no such local address or network interface");
         return NK_INVALID;
     case ENAMETOOLONG:
-        nk_text_add(reason, "the path of a local socket has at most ");
-        nk_text_add_u64(reason, sizeof((struct sockaddr_un *)NULL)->sun_path - 1);
-        nk_text_add(reason, " bytes");
+        nk_text_printf(reason, "the Unix socket path exceeds %zu bytes",
+                       sizeof((struct sockaddr_un *)NULL)->sun_path - 1);
         return NK_INVALID;
     case EINVAL:
     case EPROTONOSUPPORT:
     case ENOCOMPATPROTO:
-        nk_text_add(reason, "not an address; tcp://host:port or ipc://path is wanted");
+        nk_text_add(reason, "invalid address; expected tcp://host:port or ipc://path");
         return NK_INVALID;
     case EMFILE:
     case ENFILE:

@@ -48,7 +48,7 @@ struct channel {
 
     /* The device and inode of the socket file, if the channel is bound to an ipc:// address. */
     dev_t file_device;
-    ino_t file_number;
+    ino_t file_inode;
 
     /* Whether a request link was connected when its monitor was last read. */
     bool connected;
@@ -85,11 +85,11 @@ NK_MUST_CHECK enum nk_err channel_open(void *context, enum channel_kind kind, co
                                        struct channel **out_channel, struct nk_text *reason);
 void channel_close(struct channel **channel);
 
-/* Rebinds an ipc channel if its socket file was deleted or replaced, and sets *out_again if it did.
- * Existing connections are unaffected. `address` must come from channel_address. Returns the same
- * errors as channel_open. */
+/* Rebinds an ipc channel if its socket file was deleted or replaced, and sets *out_rebound if it
+ * did. Existing connections are unaffected. `address` must come from channel_address. Returns the
+ * same errors as channel_open. */
 NK_MUST_CHECK enum nk_err channel_keep_bound(struct channel *channel, const char *address,
-                                             bool *out_again, struct nk_text *reason);
+                                             bool *out_rebound, struct nk_text *reason);
 
 /* Binds the channel to an additional "tcp://host:port" address. Port 0 selects a free port. Returns
  * the same errors as channel_open. */

@@ -52,10 +52,10 @@ NK_MUST_CHECK enum nk_err env_zmq_open(const struct env_zmq_options *options,
  * frames. */
 void env_zmq_close(struct env_zmq **zmq);
 
-/* Rebinds every ipc address whose socket file was deleted or replaced, and sets *out_again if any
+/* Rebinds every ipc address whose socket file was deleted or replaced, and sets *out_rebound if any
  * was rebound. The directory must exist. Existing links are unaffected. Returns the same errors as
  * env_zmq_open. Must be called on the event loop thread. */
-NK_MUST_CHECK enum nk_err env_zmq_keep_bound(struct env_zmq *zmq, bool *out_again,
+NK_MUST_CHECK enum nk_err env_zmq_keep_bound(struct env_zmq *zmq, bool *out_rebound,
                                              struct nk_text *reason);
 
 /* Returns the network interface. Once nk_run has started, only the event loop thread may use it. */
@@ -98,7 +98,7 @@ struct nk_run_options {
      * accepting requests. May be NULL. */
     void (*stopping)(void *ctx);
 
-    /* Called about once a second until the role has stopped.  May be NULL. */
+    /* Called about once a second until the role has stopped. May be NULL. */
     void (*each_second)(void *ctx);
     void *ctx;
 };

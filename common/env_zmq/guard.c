@@ -108,7 +108,7 @@ static void reject_pending(struct guard *guard, size_t at, const char *reason)
 {
     nk_audit(guard->audit, &(struct nk_audit_event){.check = NK_AUDIT_BUS,
                                                     .address = guard->pending[at].address,
-                                                    .action = "connection to the bus",
+                                                    .action = "bus connection",
                                                     .reason = reason});
     remove_pending(guard, at);
 }
@@ -117,14 +117,14 @@ static void reject_pending(struct guard *guard, size_t at, const char *reason)
 static void evict_pending(struct guard *guard)
 {
     size_t chosen = 0;
-    size_t most = 0;
+    size_t max_count = 0;
     for (size_t i = 0; i < guard->count; i++) {
         size_t count = 0;
         for (size_t k = i; k < guard->count; k++) {
             count += nk_endpoint_same_host(&guard->pending[i].address, &guard->pending[k].address);
         }
-        chosen = count > most ? i : chosen;
-        most = nk_max_size(most, count);
+        chosen = count > max_count ? i : chosen;
+        max_count = nk_max_size(max_count, count);
     }
     const struct handshake *handshake = &guard->pending[chosen];
 

@@ -111,14 +111,14 @@ struct env_zmq {
 #define EVENT_GUARD   ((uint64_t)4)
 
 enum got {
-    GOT_NOTHING,
-    GOT_FRAME,
-    GOT_MALFORMED,
+    RECEIVED_NOTHING,
+    RECEIVED_FRAME,
+    RECEIVED_MALFORMED,
 };
 
 static enum nk_err open_bound(struct env_zmq *zmq, enum channel_kind kind, const char *address,
                               const char *host, struct nk_text *reason);
-static enum nk_err bind_for_nodes(struct env_zmq *zmq, const struct env_zmq_options *options,
+static enum nk_err bind_node_port(struct env_zmq *zmq, const struct env_zmq_options *options,
                                   struct nk_text *reason);
 static bool add_to_epoll(struct env_zmq *zmq, int fd, uint64_t data);
 static enum nk_err send_frame(struct env_zmq *zmq, struct peer *peer, struct nk_bytes frame);
@@ -169,7 +169,7 @@ enum nk_err env_zmq_open(const struct env_zmq_options *options, struct env_zmq *
         err = open_bound(zmq, CHANNEL_ROUTER, options->bus_bind, options->advertise_host, reason);
     }
     if (err == NK_OK && options->node_host_count > 0) {
-        err = bind_for_nodes(zmq, options, reason);
+        err = bind_node_port(zmq, options, reason);
     }
     if (err == NK_OK && options->publish_bind != NULL) {
         err = open_bound(zmq, CHANNEL_PUBLISHER, options->publish_bind, options->advertise_host,
@@ -213,7 +213,7 @@ void env_zmq_close(struct env_zmq **zmq_p)
     *zmq_p = NULL;
 }
 
-enum nk_err env_zmq_keep_bound(struct env_zmq *zmq, bool *out_again, struct nk_text *reason)
+enum nk_err env_zmq_keep_bound(struct env_zmq *zmq, bool *out_rebound, struct nk_text *reason)
 {
     bool router = false;
     bool publisher = false;
@@ -224,28 +224,31 @@ enum nk_err env_zmq_keep_bound(struct env_zmq *zmq, bool *out_again, struct nk_t
     if (err == NK_OK && zmq->publisher != NULL) {
         err = channel_keep_bound(zmq->publisher, zmq->publish_address, &publisher, reason);
     }
-    *out_again = router || publisher;
+    *out_rebound = router || publisher;
     return err;
 }
 
 void env_zmq_register(struct env_zmq *zmq, struct nk_registry *metrics)
 {
     nk_registry_counter(metrics, "norikv_bus_frames_received_total",
-                        "Frames that arrived from other processes.", &zmq->received);
+                        "Number of frames received from other processes.", &zmq->received);
     nk_registry_counter(metrics, "norikv_bus_frames_sent_total",
-                        "Frames that were handed over for other processes.", &zmq->sent);
-    nk_registry_counter(metrics, "norikv_bus_frames_unsent_total",
-                        "Frames not sent because the partner was away or its queue was full.",
-                        &zmq->unsent);
+                        "Number of frames queued for sending to other processes.", &zmq->sent);
+    nk_registry_counter(
+        metrics, "norikv_bus_frames_unsent_total",
+        "Number of frames dropped because the peer was disconnected or its queue was full.",
+        &zmq->unsent);
     nk_registry_counter(metrics, "norikv_bus_messages_malformed_total",
-                        "Messages dropped because they were not one frame.", &zmq->malformed);
-    nk_registry_gauge(metrics, "norikv_bus_links", "Links to other processes that are wanted.",
+                        "Number of messages dropped because they had the wrong number of parts.",
+                        &zmq->malformed);
+    nk_registry_gauge(metrics, "norikv_bus_links",
+                      "Number of open outgoing links, including disconnected links.",
                       &zmq->links_open);
-    nk_registry_gauge(metrics, "norikv_bus_links_connected",
-                      "Request links that are connected now.", &zmq->links_connected);
+    nk_registry_gauge(metrics, "norikv_bus_links_connected", "Number of connected request links.",
+                      &zmq->links_connected);
     struct nk_metric iterations = {
         .name = "norikv_loop_iteration_seconds",
-        .help = "Turns of the loop thread, for which everything that reaches the process waits.",
+        .help = "Duration of event loop iterations, which bounds the queueing delay of events.",
         .scale = NK_SCALE_US_AS_SECONDS,
     };
     (void)nk_registry_add_histogram(metrics, &iterations, &zmq->iterations);
@@ -337,7 +340,7 @@ static uint16_t net_bus_port(void *ctx)
     return ((const struct env_zmq *)ctx)->node_port;
 }
 
-static bool net_frames_wait(void *ctx)
+static bool net_has_pending_frames(void *ctx)
 {
     return ((const struct env_zmq *)ctx)->has_pending_frames;
 }
@@ -352,7 +355,7 @@ struct nk_net env_zmq_net(struct env_zmq *zmq)
         .bus_address = net_bus_address,
         .publish_address = net_publish_address,
         .bus_port = net_bus_port,
-        .has_pending_frames = net_frames_wait,
+        .has_pending_frames = net_has_pending_frames,
     };
     return (struct nk_net){&ops, zmq};
 }
@@ -418,9 +421,9 @@ unsigned env_zmq_wait(struct env_zmq *zmq, int timeout_ms)
     return wakes;
 }
 
-void env_zmq_record_iteration(struct env_zmq *zmq, uint64_t took_us)
+void env_zmq_record_iteration(struct env_zmq *zmq, uint64_t duration_us)
 {
-    nk_histogram_observe(&zmq->iterations, took_us);
+    nk_histogram_observe(&zmq->iterations, duration_us);
 }
 
 /* ---- Helpers ---- */
@@ -436,8 +439,7 @@ static enum nk_err open_bound(struct env_zmq *zmq, enum channel_kind kind, const
     }
     err = channel_address(*channel, host, router ? zmq->bus_address : zmq->publish_address);
     if (err != NK_OK) {
-        nk_text_add(reason, address);
-        nk_text_add(reason, ": the address is too long");
+        nk_text_printf(reason, "%s: the address is too long", address);
         return err;
     }
     if (router && !add_to_epoll(zmq, (*channel)->fd, (uint64_t)(uintptr_t)*channel)) {
@@ -447,7 +449,7 @@ static enum nk_err open_bound(struct env_zmq *zmq, enum channel_kind kind, const
     return NK_OK;
 }
 
-static enum nk_err bind_for_nodes(struct env_zmq *zmq, const struct env_zmq_options *options,
+static enum nk_err bind_node_port(struct env_zmq *zmq, const struct env_zmq_options *options,
                                   struct nk_text *reason)
 {
     enum nk_err err = NK_OK;
@@ -524,14 +526,15 @@ static size_t drain_channel(struct env_zmq *zmq, struct channel *channel,
     (void)zmq_msg_init(&routing_id);
     (void)zmq_msg_init(&frame);
     size_t count = 0;
-    enum got got = GOT_FRAME;
-    bool in_time = true;
+    enum got got = RECEIVED_FRAME;
+    bool within_budget = true;
     for (size_t i = 0;
-         i < FRAMES_PER_ITERATION && in_time && !channel->closed && got != GOT_NOTHING; i++) {
+         i < FRAMES_PER_ITERATION && within_budget && !channel->closed && got != RECEIVED_NOTHING;
+         i++) {
         got = receive_message(channel, &routing_id, &frame);
-        if (got == GOT_MALFORMED) {
+        if (got == RECEIVED_MALFORMED) {
             nk_counter_add(&zmq->malformed, 1);
-        } else if (got == GOT_FRAME) {
+        } else if (got == RECEIVED_FRAME) {
             nk_peer from = channel->peer;
             if (channel->kind == CHANNEL_ROUTER) {
                 from = find_or_add_caller(
@@ -543,13 +546,13 @@ static size_t drain_channel(struct env_zmq *zmq, struct channel *channel,
             }
             count++;
             sink(ctx, from, nk_bytes_of(zmq_msg_data(&frame), zmq_msg_size(&frame)));
-            in_time = nk_mono_us(clock) < end_us;
+            within_budget = nk_mono_us(clock) < end_us;
         }
     }
     (void)zmq_msg_close(&routing_id);
     (void)zmq_msg_close(&frame);
     nk_counter_add(&zmq->received, count);
-    if (channel->closed || got == GOT_NOTHING) {
+    if (channel->closed || got == RECEIVED_NOTHING) {
         /* A send by the sink may have marked the channel hot, but no frame is pending. */
         nk_list_remove(&channel->hot);
     } else {
@@ -564,21 +567,21 @@ static enum got receive_message(struct channel *channel, zmq_msg_t *routing_id, 
     bool whole = true;
     if (channel->kind == CHANNEL_ROUTER) {
         if (!receive_part(channel, routing_id)) {
-            return GOT_NOTHING;
+            return RECEIVED_NOTHING;
         }
         whole = zmq_msg_more(routing_id) != 0;
     }
     /* Only the first receive can fail, because the parts of a message arrive atomically. */
     if (whole && !receive_part(channel, frame)) {
         NK_ASSERT(channel->kind != CHANNEL_ROUTER);
-        return GOT_NOTHING;
+        return RECEIVED_NOTHING;
     }
     while (whole && zmq_msg_more(frame) != 0) {
         bool received = receive_part(channel, frame);
         NK_ASSERT(received);
         whole = zmq_msg_more(frame) != 0;
     }
-    return whole ? GOT_FRAME : GOT_MALFORMED;
+    return whole ? RECEIVED_FRAME : RECEIVED_MALFORMED;
 }
 
 static bool receive_part(struct channel *channel, zmq_msg_t *part)

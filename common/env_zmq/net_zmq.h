@@ -34,4 +34,4 @@ bool env_zmq_pending(const struct env_zmq *zmq);
 unsigned env_zmq_wait(struct env_zmq *zmq, int timeout_ms);
 
 /* Records the duration of an event loop iteration. */
-void env_zmq_record_iteration(struct env_zmq *zmq, uint64_t took_us);
+void env_zmq_record_iteration(struct env_zmq *zmq, uint64_t duration_us);

@@ -49,7 +49,7 @@ struct loop {
     uint64_t ticked_wakeups;
 
     /* When each_second is next due. */
-    uint64_t second_us;
+    uint64_t each_second_due_us;
 
     /* Whether the last iteration handled more than one frame or job. */
     bool loaded;
@@ -61,13 +61,13 @@ struct loop {
     uint64_t woken_us;
 
     /* The slowest iteration since the last log message. */
-    struct iteration longest;
+    struct iteration slowest;
 
     /* The earliest time of the next log message. */
     uint64_t next_log_us;
 
     /* When shutdown begins, or UINT64_MAX if no stop signal has arrived. */
-    uint64_t leave_us;
+    uint64_t shutdown_due_us;
     bool stopping;
 
     /* Valid while `stopping` is set. */
@@ -86,7 +86,8 @@ static void drain_signals(int fd);
 enum nk_err nk_run(const struct nk_run_options *options, bool *out_stuck, struct nk_text *reason)
 {
     *out_stuck = false;
-    struct loop loop = {.options = options, .ticked_wakeups = UINT64_MAX, .leave_us = UINT64_MAX};
+    struct loop loop = {
+        .options = options, .ticked_wakeups = UINT64_MAX, .shutdown_due_us = UINT64_MAX};
     struct nk_loop_source jobs = options->jobs;
     enum nk_err err = env_zmq_watch(options->zmq, jobs.fd, ENV_ZMQ_WAKE_JOBS);
     if (err == NK_OK) {
@@ -96,7 +97,7 @@ enum nk_err nk_run(const struct nk_run_options *options, bool *out_stuck, struct
         err = env_zmq_watch(options->zmq, options->udp_fd, ENV_ZMQ_WAKE_UDP);
     }
     if (err != NK_OK) {
-        nk_text_add(reason, "cannot wait for the workers and stop signals");
+        nk_text_add(reason, "failed to add a descriptor to the event loop");
         return err;
     }
     bool end = false;
@@ -142,11 +143,11 @@ static enum nk_err run_iteration(struct loop *loop, bool *out_end, struct nk_tex
         return NK_OK;
     }
     if (loop->stopping && now_us >= loop->stop_deadline_us) {
-        nk_text_add(reason, "the role had not stopped in time");
+        nk_text_add(reason, "graceful shutdown timed out");
         return NK_TIMEOUT;
     }
-    if (options->each_second != NULL && now_us >= loop->second_us) {
-        loop->second_us = now_us + NK_US_PER_SEC;
+    if (options->each_second != NULL && now_us >= loop->each_second_due_us) {
+        loop->each_second_due_us = now_us + NK_US_PER_SEC;
         options->each_second(options->ctx);
         now_us = nk_mono_us(&options->clock);
     }
@@ -165,18 +166,18 @@ static void record_iteration(struct loop *loop, const struct iteration *iteratio
 {
     const struct nk_run_options *options = loop->options;
     env_zmq_record_iteration(options->zmq, total_us(iteration));
-    if (total_us(iteration) > total_us(&loop->longest)) {
-        loop->longest = *iteration;
+    if (total_us(iteration) > total_us(&loop->slowest)) {
+        loop->slowest = *iteration;
     }
-    if (total_us(&loop->longest) < SLOW_ITERATION_US || now_us < loop->next_log_us) {
+    if (total_us(&loop->slowest) < SLOW_ITERATION_US || now_us < loop->next_log_us) {
         return;
     }
-    nk_log_warn(&options->log, options->ops->name, "the loop stood still",
-                NK_LOG_NUMBER("late_ms", loop->longest.late_us / NK_US_PER_MS),
-                NK_LOG_NUMBER("frames_ms", loop->longest.frames_us / NK_US_PER_MS),
-                NK_LOG_NUMBER("jobs_ms", loop->longest.jobs_us / NK_US_PER_MS),
-                NK_LOG_NUMBER("tick_ms", loop->longest.tick_us / NK_US_PER_MS));
-    loop->longest = (struct iteration){0};
+    nk_log_warn(&options->log, options->ops->name, "slow event loop iteration",
+                NK_LOG_NUMBER("late_ms", loop->slowest.late_us / NK_US_PER_MS),
+                NK_LOG_NUMBER("frames_ms", loop->slowest.frames_us / NK_US_PER_MS),
+                NK_LOG_NUMBER("jobs_ms", loop->slowest.jobs_us / NK_US_PER_MS),
+                NK_LOG_NUMBER("tick_ms", loop->slowest.tick_us / NK_US_PER_MS));
+    loop->slowest = (struct iteration){0};
     loop->next_log_us = now_us + LOG_INTERVAL_US;
 }
 
@@ -208,11 +209,11 @@ static void wait_for_events(struct loop *loop, uint64_t wakeups, uint64_t now_us
     }
     if ((wakes & ENV_ZMQ_WAKE_STOP) != 0) {
         drain_signals(options->stop_fd);
-        if (loop->leave_us == UINT64_MAX) {
+        if (loop->shutdown_due_us == UINT64_MAX) {
             announce_shutdown(loop, woken_us);
         }
     }
-    if (!loop->stopping && woken_us >= loop->leave_us) {
+    if (!loop->stopping && woken_us >= loop->shutdown_due_us) {
         begin_stop(loop);
     }
 }
@@ -222,7 +223,7 @@ static void wait_for_events(struct loop *loop, uint64_t wakeups, uint64_t now_us
 static int sleep_ms(const struct loop *loop, uint64_t now_us)
 {
     uint64_t until_us = nk_min_u64(loop->next_tick_us, now_us + SLEEP_US_MAX);
-    until_us = loop->stopping ? until_us : nk_min_u64(until_us, loop->leave_us);
+    until_us = loop->stopping ? until_us : nk_min_u64(until_us, loop->shutdown_due_us);
     if (until_us <= now_us) {
         return 0;
     }
@@ -242,11 +243,12 @@ static void announce_shutdown(struct loop *loop, uint64_t now_us)
             delay_us = nk_max_u64(delay_us, options->ops->leave(options->role));
         }
     }
-    loop->leave_us = now_us + delay_us;
+    loop->shutdown_due_us = now_us + delay_us;
     if (delay_us > 0) {
         loop->next_tick_us = 0;
         nk_health_leave(options->health);
-        nk_log_info(&options->log, options->ops->name, "not ready any more, and serving until then",
+        nk_log_info(&options->log, options->ops->name,
+                    "reporting not ready; serving until the shutdown delay expires",
                     NK_LOG_NUMBER("delay_ms", delay_us / NK_US_PER_MS));
     }
 }

@@ -324,8 +324,9 @@ class Routes(harness.NodeTest):
             return sum(line["fields"][phase] for phase in phases)
 
         def logged():
-            return any(line["target"] == "admin" and line["message"] == "the loop stood still" and
-                       stall_ms(line) >= 200 for line in self.node.log()[earlier:])
+            return any(line["target"] == "admin" and
+                       line["message"] == "slow event loop iteration" and stall_ms(line) >= 200
+                       for line in self.node.log()[earlier:])
         harness.wait_for(logged, "the stall to be logged")
         _, text = self.metrics("admin")
         self.assertRegex(text, r'(?m)^norikv_loop_iteration_seconds_bucket{.*le="0.512"} \d+$')

@@ -36,7 +36,7 @@ ELSEWHERE = {
     "written by a newer version":
         ("../unit/shardhost/lifecycle/recovery_test.c", "written by a newer version"),
     "the shard is quarantined": ("misconfiguration_test.py", "the shard is quarantined"),
-    "the loop stood still": ("ops_test.py", "the loop stood still"),
+    "slow event loop iteration": ("ops_test.py", "slow event loop iteration"),
     "the stop waits no longer for reads, flushes and compactions":
         ("../unit/shardhost/shardhost_test.c", "the stop waits no longer"),
     "grpc-port": ("malformed_http2_test.py", "grpc-port"),

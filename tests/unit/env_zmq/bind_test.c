@@ -157,7 +157,7 @@ Test(env_zmq_bind, rebinds_a_deleted_path_and_keeps_links)
         struct client new_subscriber = client_open(fixture.publish, NK_LINK_SUBSCRIBE);
         cr_expect_neq(request(&fixture, &new), number);
         publish_to(&fixture, &new_subscriber);
-        cr_expect_eq(request(&fixture, &old), number, "the connection was cut");
+        cr_expect_eq(request(&fixture, &old), number, "the existing connection was closed");
         publish_to(&fixture, &old_subscriber);
         env_zmq_close(&new.zmq);
         env_zmq_close(&new_subscriber.zmq);

@@ -26,7 +26,7 @@ struct fixture {
     struct nk_net net;
 
     /* NULL while the peer is offline. */
-    struct env_zmq *partner;
+    struct env_zmq *remote;
 };
 
 static void open_zmq(const char *bus_bind, struct env_zmq **out_zmq)
@@ -51,7 +51,7 @@ static void fixture_open(struct fixture *fixture)
 
 static void fixture_close(struct fixture *fixture)
 {
-    env_zmq_close(&fixture->partner);
+    env_zmq_close(&fixture->remote);
     env_zmq_close(&fixture->zmq);
     nk_registry_close(&fixture->metrics);
     (void)unlink(fixture->address + strlen("ipc://"));
@@ -122,9 +122,9 @@ Test(env_zmq_links, gauge_tracks_connects_and_disconnects)
     nk_peer peer = open_link(&fixture, NK_LINK_REQUEST);
     cr_expect_eq(connected(&fixture), 0);
     for (int i = 0; i < 5; i++) {
-        open_zmq(fixture.address, &fixture.partner);
+        open_zmq(fixture.address, &fixture.remote);
         wait_for_connected(&fixture, 1);
-        env_zmq_close(&fixture.partner);
+        env_zmq_close(&fixture.remote);
         wait_for_connected(&fixture, 0);
     }
     cr_expect_eq(value(&fixture, "norikv_bus_links"), 1);
@@ -144,9 +144,9 @@ Test(env_zmq_links, sends_do_not_skew_the_gauge)
     for (int i = 0; i < 10; i++) {
         long wanted = i % 2 == 0;
         if (wanted == 1) {
-            open_zmq(fixture.address, &fixture.partner);
+            open_zmq(fixture.address, &fixture.remote);
         } else {
-            env_zmq_close(&fixture.partner);
+            env_zmq_close(&fixture.remote);
         }
         while (connected(&fixture) != wanted) {
             (void)fixture.net.ops->send(fixture.net.ctx, peer, frame);
@@ -161,7 +161,7 @@ Test(env_zmq_links, only_request_links_are_counted_as_connected)
 {
     struct fixture fixture;
     fixture_open(&fixture);
-    open_zmq(fixture.address, &fixture.partner);
+    open_zmq(fixture.address, &fixture.remote);
     nk_peer first = open_link(&fixture, NK_LINK_REQUEST);
     (void)open_link(&fixture, NK_LINK_SUBSCRIBE);
     (void)open_link(&fixture, NK_LINK_REQUEST);
@@ -177,7 +177,7 @@ Test(env_zmq_links, closing_a_link_always_resets_the_gauge)
 {
     struct fixture fixture;
     fixture_open(&fixture);
-    open_zmq(fixture.address, &fixture.partner);
+    open_zmq(fixture.address, &fixture.remote);
     for (int i = 0; i < 100; i++) {
         nk_peer peer = open_link(&fixture, NK_LINK_REQUEST);
         for (int iterations = i % 4; iterations > 0; iterations--) {
@@ -221,8 +221,8 @@ Test(env_zmq_links, pump_respects_its_time_budget)
     enum { FRAMES = 100 };
     struct fixture fixture;
     fixture_open(&fixture);
-    open_zmq(fixture.address, &fixture.partner);
-    struct nk_net partner = env_zmq_net(fixture.partner);
+    open_zmq(fixture.address, &fixture.remote);
+    struct nk_net remote = env_zmq_net(fixture.remote);
     nk_peer peer = open_link(&fixture, NK_LINK_REQUEST);
     wait_for_connected(&fixture, 1);
     for (int i = 0; i < FRAMES; i++) {
@@ -232,14 +232,14 @@ Test(env_zmq_links, pump_respects_its_time_budget)
     }
     size_t longest = 0;
     for (size_t count = 0, taken; count < FRAMES; count += taken) {
-        (void)env_zmq_wait(fixture.partner, env_zmq_pending(fixture.partner) ? 0 : POLL_MS);
-        taken = env_zmq_pump(fixture.partner, &test_clock, take_a_millisecond, NULL);
+        (void)env_zmq_wait(fixture.remote, env_zmq_pending(fixture.remote) ? 0 : POLL_MS);
+        taken = env_zmq_pump(fixture.remote, &test_clock, take_a_millisecond, NULL);
         longest = taken > longest ? taken : longest;
-        cr_expect(taken < 5 || partner.ops->has_pending_frames(partner.ctx));
+        cr_expect(taken < 5 || remote.ops->has_pending_frames(remote.ctx));
     }
     cr_expect_leq(longest, 5);
-    (void)env_zmq_pump(fixture.partner, &test_clock, take_a_millisecond, NULL);
-    cr_expect_not(partner.ops->has_pending_frames(partner.ctx));
+    (void)env_zmq_pump(fixture.remote, &test_clock, take_a_millisecond, NULL);
+    cr_expect_not(remote.ops->has_pending_frames(remote.ctx));
     fixture_close(&fixture);
 }
 
@@ -269,7 +269,7 @@ Test(env_zmq_links, ignores_czmq_environment_and_installs_no_signal_handler)
     cr_assert_neq(signal(SIGTERM, SIG_DFL), SIG_ERR);
     struct fixture fixture;
     fixture_open(&fixture);
-    open_zmq(fixture.address, &fixture.partner);
+    open_zmq(fixture.address, &fixture.remote);
     (void)open_link(&fixture, NK_LINK_REQUEST);
     cr_expect_eq(signal(SIGTERM, SIG_DFL), SIG_DFL);
     fixture_close(&fixture);
