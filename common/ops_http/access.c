@@ -3,6 +3,7 @@
 #include "common/secret/secret.h"
 
 #include "link.h"
+#include "routes.h"
 
 static bool deny_request(const struct ops_http_options *options, struct exchange *exchange,
                          enum nk_audit_check check, const char *reason)
@@ -44,14 +45,17 @@ static bool check_certificate(const struct ops_http_options *options, struct exc
 
 bool access_check(const struct ops_http_options *options, struct exchange *exchange)
 {
+    enum route_kind kind = routes_classify(exchange);
+    if (kind == ROUTE_PROBE) {
+        return true;
+    }
     struct nk_http_exchange *base = &exchange->base;
     const struct nk_http_handler *handler = options->handler;
     bool has_users = handler != NULL && handler->authorize != NULL;
-    if (has_users && strcmp(base->path, "/settings") == 0) {
+    if (has_users && kind == ROUTE_SETTINGS) {
         return check_certificate(options, exchange) && handler->authorize(handler->ctx, base);
     }
-    if (has_users && strcmp(base->path, "/metrics") != 0 &&
-        strcmp(base->path, "/meta/targets") != 0) {
+    if (has_users && kind == ROUTE_OTHER) {
         return check_certificate(options, exchange);
     }
     if (options->metrics_token == NULL || has_metrics_token(options, base)) {

@@ -1,6 +1,6 @@
 #pragma once
 
-/* Access control for all routes except the health probes.
+/* Access control for HTTP routes. Health probes are always public.
  *
  * Monitoring routes are public unless a metrics token is configured. In that case the caller needs
  * either the token or credentials that the handler accepts. The handler controls access to all

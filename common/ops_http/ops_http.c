@@ -403,8 +403,7 @@ static struct head head_of(struct MHD_Connection *connection, const struct link 
 static void route_request(struct ops_http *http, struct exchange *exchange)
 {
     struct nk_http_exchange *base = &exchange->base;
-    if (!read_content_length(exchange) ||
-        (!routes_is_probe(exchange) && !access_check(&http->options, exchange)) ||
+    if (!read_content_length(exchange) || !access_check(&http->options, exchange) ||
         routes_serve(exchange, &http->options)) {
         return;
     }

@@ -68,10 +68,15 @@ static void render_settings(struct page *page)
 
 static const struct route {
     const char *path;
+    enum route_kind kind;
+
+    /* NULL if the role's handler serves the route. */
     void (*render)(struct page *page);
 } routes[] = {
-    {"/health/quick", render_quick}, {"/health", render_health},   {"/healthz", render_live},
-    {"/readyz", render_ready},       {"/metrics", render_metrics}, {"/settings", render_settings},
+    {"/health/quick", ROUTE_PROBE, render_quick},   {"/health", ROUTE_PROBE, render_health},
+    {"/healthz", ROUTE_PROBE, render_live},         {"/readyz", ROUTE_PROBE, render_ready},
+    {"/metrics", ROUTE_MONITORING, render_metrics}, {"/meta/targets", ROUTE_MONITORING, NULL},
+    {"/settings", ROUTE_SETTINGS, render_settings},
 };
 
 static const struct route *route_of(const struct exchange *exchange)
@@ -84,16 +89,17 @@ static const struct route *route_of(const struct exchange *exchange)
     return NULL;
 }
 
-bool routes_is_probe(const struct exchange *exchange)
+enum route_kind routes_classify(const struct exchange *exchange)
 {
     const struct route *route = route_of(exchange);
-    return route != NULL && route->render != render_metrics && route->render != render_settings;
+    return route != NULL ? route->kind : ROUTE_OTHER;
 }
 
 bool routes_serve(struct exchange *exchange, const struct ops_http_options *options)
 {
     const struct route *route = route_of(exchange);
-    if (route == NULL || (route->render == render_metrics && options->metrics == NULL) ||
+    if (route == NULL || route->render == NULL ||
+        (route->render == render_metrics && options->metrics == NULL) ||
         (route->render == render_settings && options->settings.size == 0)) {
         return false;
     }

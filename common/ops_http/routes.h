@@ -8,5 +8,17 @@
 /* Responds to the request and returns true if its path is one of these routes. */
 bool routes_serve(struct exchange *exchange, const struct ops_http_options *options);
 
-/* Returns whether the request is for a health probe. */
-bool routes_is_probe(const struct exchange *exchange);
+/* Determines the credentials that a route requires (see access.h). */
+enum route_kind {
+    /* A health probe, which is always public. */
+    ROUTE_PROBE,
+
+    /* A route for Prometheus, which accepts the metrics token. */
+    ROUTE_MONITORING,
+
+    /* The effective settings. If the handler has users, it must authorize the caller. */
+    ROUTE_SETTINGS,
+    ROUTE_OTHER,
+};
+
+enum route_kind routes_classify(const struct exchange *exchange);
