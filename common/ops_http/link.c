@@ -84,7 +84,7 @@ void link_evict_one(struct nk_list *queue)
 {
     struct link *chosen = NULL;
     NK_LIST_FOR_EACH (struct link, link, queue, queue_node) {
-        if (chosen == NULL || link->host->link_count > chosen->host->link_count) {
+        if (chosen == NULL || link->host->links.count > chosen->host->links.count) {
             chosen = link;
         }
     }

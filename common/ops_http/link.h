@@ -11,15 +11,15 @@
 
 #include <stdint.h>
 
+#include "common/base/host_table.h"
 #include "common/base/list.h"
-#include "common/base/endpoint.h"
 #include "common/tls/tls.h"
 
 struct MHD_Connection;
 
 /* The resources used by all connections from one IP address. */
 struct host {
-    size_t link_count;
+    struct nk_host links;
     size_t body_bytes;
 };
 

@@ -29,7 +29,6 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/limits.h"
-#include "common/base/map.h"
 
 #include "access.h"
 #include "exchange.h"
@@ -70,8 +69,8 @@ struct ops_http {
     /* The connections that are waiting for their clients, oldest first. */
     struct nk_list waiting;
 
-    /* Maps IP addresses to struct host. */
-    struct nk_map hosts;
+    /* The records are of type struct host. */
+    struct nk_host_table hosts;
 };
 
 static enum nk_err start_daemon(struct ops_http *http);
@@ -122,12 +121,12 @@ enum nk_err ops_http_open(const struct ops_http_options *options, struct ops_htt
     if (options->body_total_bytes_max == 0) {
         http->options.body_total_bytes_max = OPS_HTTP_BODY_TOTAL_BYTES;
     }
-    nk_map_init(&http->hosts);
+    nk_host_table_init(&http->hosts, sizeof(struct host));
     nk_list_init(&http->waiting);
     enum nk_err err = start_daemon(http);
     if (err != NK_OK) {
         nk_text_printf(reason, "%s: failed to start the HTTP server", http->address);
-        nk_map_deinit(&http->hosts);
+        nk_host_table_deinit(&http->hosts);
         nk_free(http);
         return err;
     }
@@ -180,7 +179,7 @@ void ops_http_close(struct ops_http **http_p)
     NK_ASSERT(http->exchanges.pending_count == 0);
     NK_ASSERT(http->exchanges.count == 0);
     NK_ASSERT(http->link_count == 0);
-    nk_map_deinit(&http->hosts);
+    nk_host_table_deinit(&http->hosts);
     nk_free(http);
     *http_p = NULL;
 }
@@ -226,13 +225,7 @@ static struct link *open_link(struct ops_http *http, struct MHD_Connection *conn
     struct link *link = link_new(connection, &http->waiting, fd, nk_mono_us(&http->options.clock));
     link->peer = nk_endpoint_of(
         MHD_get_connection_info(connection, MHD_CONNECTION_INFO_CLIENT_ADDRESS)->client_addr);
-    struct nk_bytes ip = nk_bytes_of(link->peer.ip, sizeof link->peer.ip);
-    link->host = nk_map_get(&http->hosts, ip);
-    if (link->host == NULL) {
-        link->host = nk_alloc_zero(1, sizeof *link->host);
-        (void)nk_map_put(&http->hosts, ip, link->host);
-    }
-    link->host->link_count++;
+    link->host = nk_host_table_acquire(&http->hosts, &link->peer);
     if (http->options.tls != NULL) {
         link->session =
             MHD_get_connection_info(connection, MHD_CONNECTION_INFO_GNUTLS_SESSION)->tls_session;
@@ -261,9 +254,7 @@ static void close_link(struct ops_http *http, struct link *link)
     }
     NK_ASSERT(http->link_count > 0);
     http->link_count--;
-    if (--link->host->link_count == 0) {
-        nk_free(nk_map_remove(&http->hosts, nk_bytes_of(link->peer.ip, sizeof link->peer.ip)));
-    }
+    nk_host_table_release(&http->hosts, &link->peer);
     link_free(&link);
 }
 

@@ -59,23 +59,12 @@ void rpc_incoming_request(struct rpc_incoming *incoming, struct rpc_endpoint *en
     NK_ASSERT(error == GRPC_CALL_OK);
 }
 
-/* Adds `change` to the number of unauthenticated streams from the caller's host, and returns the
- * new count. */
-static uintptr_t adjust_public_count(const struct rpc_incoming *incoming, int change)
-{
-    struct gateway_grpc *frontend = incoming->endpoint->frontend;
-    struct nk_bytes host = nk_bytes_of(incoming->peer.ip, sizeof incoming->peer.ip);
-    uintptr_t count = (uintptr_t)nk_map_get(&frontend->public_by_host, host) + (uintptr_t)change;
-    frontend->public_count += (size_t)change;
-    (void)(count > 0 ? nk_map_put(&frontend->public_by_host, host, (void *)count)
-                     : nk_map_remove(&frontend->public_by_host, host));
-    return count;
-}
-
 static bool can_admit_public_stream(const struct rpc_incoming *incoming)
 {
-    return incoming->endpoint->frontend->public_count < GATEWAY_GRPC_PUBLIC_STREAMS_MAX &&
-           (adjust_public_count(incoming, 0) < GATEWAY_GRPC_PUBLIC_STREAMS_MAX / 2 ||
+    const struct gateway_grpc *frontend = incoming->endpoint->frontend;
+    size_t host_count = nk_host_table_count(&frontend->public_by_host, &incoming->peer);
+    return frontend->public_count < GATEWAY_GRPC_PUBLIC_STREAMS_MAX &&
+           (host_count < GATEWAY_GRPC_PUBLIC_STREAMS_MAX / 2 ||
             nk_endpoint_is_localhost(&incoming->peer));
 }
 
@@ -102,7 +91,8 @@ bool rpc_incoming_admit(struct rpc_incoming *incoming, bool ok)
     bool admitted =
         rpc_admit(frontend, incoming->call, !method->has_payload || incoming->payload != NULL);
     if (admitted && method->public_stream) {
-        (void)adjust_public_count(incoming, 1);
+        frontend->public_count++;
+        (void)nk_host_table_acquire(&frontend->public_by_host, &incoming->peer);
     }
     return admitted;
 }
@@ -113,7 +103,8 @@ void rpc_incoming_finish(struct rpc_incoming *incoming)
     NK_ASSERT(frontend->open_count > 0);
     frontend->open_count--;
     if (incoming->endpoint->method->public_stream) {
-        (void)adjust_public_count(incoming, -1);
+        frontend->public_count--;
+        nk_host_table_release(&frontend->public_by_host, &incoming->peer);
     }
 }
 

@@ -7,6 +7,7 @@
 #include <grpc/slice.h>
 #include <pthread.h>
 
+#include "common/base/host_table.h"
 #include "common/base/limits.h"
 #include "common/base/list.h"
 #include "common/base/map.h"
@@ -88,7 +89,7 @@ struct gateway_grpc {
     size_t public_count;
 
     /* Maps an IP address to its share of `public_count`, which is stored in the pointer value. */
-    struct nk_map public_by_host;
+    struct nk_host_table public_by_host;
     struct nk_list free_calls;
     size_t free_count;
     struct nk_list health_watches;

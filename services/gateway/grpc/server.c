@@ -108,7 +108,7 @@ enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options,
     /* The server holds the first reference. */
     atomic_init(&frontend->ref_count, 1);
     nk_list_init(&frontend->free_calls);
-    nk_map_init(&frontend->public_by_host);
+    nk_host_table_init(&frontend->public_by_host, sizeof(struct nk_host));
     nk_list_init(&frontend->health_watches);
     frontend->view = grpc_empty_slice();
     frontend->queue = grpc_completion_queue_create_for_next(NULL);
@@ -184,7 +184,7 @@ void gateway_grpc_close(struct gateway_grpc **frontend_pointer)
         (void)poll_completion_queue(frontend);
     }
     rpc_unary_free_pool(frontend);
-    nk_map_deinit(&frontend->public_by_host);
+    nk_host_table_deinit(&frontend->public_by_host);
     grpc_slice_unref(frontend->view);
     grpc_server_destroy(frontend->server);
     grpc_completion_queue_destroy(frontend->queue);

@@ -9,6 +9,7 @@
 #include <sys/socket.h>
 
 #include "common/base/alloc.h"
+#include "common/base/host_table.h"
 #include "common/base/list.h"
 
 #include "services/gateway/grpc/compat/frames.h"
@@ -24,8 +25,8 @@
 #define RANDOM_OFFSET                 ((size_t)11)
 
 struct host {
+    struct nk_host base;
     struct nk_list connections;
-    size_t count;
     size_t without_calls_count;
     size_t cost_bytes;
 
@@ -62,8 +63,8 @@ static struct {
     /* Connections that no TLS session has claimed yet. */
     struct nk_map by_random;
 
-    /* Maps an IP address to its struct host. */
-    struct nk_map hosts;
+    /* The records are of type struct host. */
+    struct nk_host_table hosts;
     uint64_t last_number;
     uint64_t stream_count;
     bool closing;
@@ -82,11 +83,6 @@ static void unlock(void)
 static struct nk_bytes fd_key(const int *fd)
 {
     return nk_bytes_of(fd, sizeof *fd);
-}
-
-static struct nk_bytes host_key(const struct nk_endpoint *peer)
-{
-    return nk_bytes_of(peer->ip, sizeof peer->ip);
 }
 
 static struct nk_bytes random_key(const struct connection *connection)
@@ -135,9 +131,7 @@ static void remove_connection(struct connection *connection)
     host->without_calls_count -= connection->has_no_calls;
     host->cost_bytes -= connection->cost_bytes;
     nk_list_remove(&connection->link);
-    if (--host->count == 0) {
-        nk_free(nk_map_remove(&port.hosts, host_key(&connection->peer)));
-    }
+    nk_host_table_release(&port.hosts, &connection->peer);
     (void)nk_map_remove(&port.by_fd, fd_key(&connection->id.fd));
     if (nk_map_get(&port.by_random, random_key(connection)) == connection) {
         (void)nk_map_remove(&port.by_random, random_key(connection));
@@ -171,7 +165,7 @@ void connections_init(const struct gateway_grpc_options *options)
     port.closing = false;
     nk_map_init(&port.by_fd);
     nk_map_init(&port.by_random);
-    nk_map_init(&port.hosts);
+    nk_host_table_init(&port.hosts, sizeof(struct host));
     unlock();
 }
 
@@ -185,7 +179,7 @@ void connections_deinit(void)
     }
     nk_map_deinit(&port.by_fd);
     nk_map_deinit(&port.by_random);
-    nk_map_deinit(&port.hosts);
+    nk_host_table_deinit(&port.hosts);
     port.options = NULL;
     unlock();
 }
@@ -208,11 +202,9 @@ uint64_t connections_stream_count(void)
 static struct connection *add_connection(int fd, const struct nk_endpoint *peer)
 {
     remove_connection(nk_map_get(&port.by_fd, fd_key(&fd)));
-    struct host *host = nk_map_get(&port.hosts, host_key(peer));
-    if (host == NULL) {
-        host = nk_alloc_zero(1, sizeof *host);
+    struct host *host = nk_host_table_acquire(&port.hosts, peer);
+    if (host->base.count == 1) {
         nk_list_init(&host->connections);
-        (void)nk_map_put(&port.hosts, host_key(peer), host);
     }
     struct connection *connection = nk_alloc(sizeof *connection);
     *connection = (struct connection){
@@ -220,7 +212,6 @@ static struct connection *add_connection(int fd, const struct nk_endpoint *peer)
     frames_init(&connection->frames);
     nk_list_init(&connection->link);
     nk_list_append(&host->connections, &connection->link);
-    host->count++;
     update_host_totals(connection);
     (void)nk_map_put(&port.by_fd, fd_key(&fd), connection);
     return connection;
@@ -230,7 +221,7 @@ static const char *exceeded_limit(const struct connection *connection, size_t co
 {
     const struct host *host = connection->host;
     return nk_endpoint_is_localhost(&connection->peer) ? NULL
-           : host->count > count_max / 2 ? "the host uses more than half of all connections"
+           : host->base.count > count_max / 2 ? "the host uses more than half of all connections"
            : host->without_calls_count > CONNECTIONS_WITHOUT_CALLS_MAX
                ? "the host has too many connections without a call"
                : NULL;
