@@ -88,7 +88,7 @@ static bool parse_cluster_option(struct cluster_options *options, const char *wo
     } else if (script_parse_option(word, "retained=", &number)) {
         options->retained_bytes_max = number;
     } else if (script_parse_option(word, "catchup=", &number)) {
-        options->older_max = (uint32_t)number;
+        options->catchup_entries_max = (uint32_t)number;
     } else if (script_parse_option(word, "unapplied=", &number)) {
         options->unapplied_bytes_max = number;
     } else if (strcmp(word, "disks") == 0) {
@@ -419,7 +419,7 @@ static bool command(void *ctx, char *const *words, size_t word_count, struct nk_
         break;
     case VERB_HOLD:
     case VERB_RELEASE:
-        cluster_disk_hold(script->cluster, stores[0], verb == VERB_HOLD);
+        cluster_block_disk(script->cluster, stores[0], verb == VERB_HOLD);
         break;
     case VERB_ADVANCE:
         cluster_advance(script->cluster, span_ms);

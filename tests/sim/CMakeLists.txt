@@ -1,6 +1,6 @@
 add_subdirectory(raft)
 # Unit tests and fuzz targets also use the in-memory file system and the in-process cluster.
-add_library(sim_fs STATIC env/fs.c env/fs_data.c env/fs_names.c)
+add_library(sim_fs STATIC env/fs.c env/fs_data.c env/fs_tree.c)
 target_link_libraries(sim_fs PUBLIC nk_base nk_env)
 add_library(sim_env STATIC env/env.c env/in_process_cluster.c)
 target_link_libraries(sim_env PUBLIC nk_base nk_env nk_cluster nk_service nk_observe nk_config sim_fs)
@@ -13,7 +13,7 @@ set(sim_sources
   check/visited_set.c check/wire.c cluster/backups.c cluster/hooks.c cluster/nemesis.c
   cluster/operator/calls.c cluster/operator/faults.c cluster/operator/incidents.c
   cluster/operator/machines.c cluster/operator/operator.c cluster/operator/oracle.c
-  cluster/operator/run.c cluster/partial_partition.c cluster/profile.c cluster/replica_moves.c
+  cluster/operator/run.c cluster/partial_partition.c cluster/profile.c cluster/leader_transfers.c
   cluster/run.c cluster/slow_network.c cluster/wall_clock.c cluster/workload/bulk_keys.c
   cluster/workload/client.c cluster/workload/generator.c cluster/workload/idempotency.c
   cluster/workload/request.c cluster/workload/watcher.c cluster/workload/workload.c env/corruption.c

@@ -12,14 +12,14 @@ static const char usage[] =
     "\n"
     "  --tier N         run Raft groups (1), shardhosts (2) or clusters (3, the default)\n"
     "  --directed       run hand-written partition scenarios (tier 1)\n"
-    "  --backups        take backups and restore one into a new cluster (tiers 2 and 3)\n"
-    "  --operator       stop, wipe, replace and add nodes as ok-to-stop allows (tier 3)\n"
+    "  --backups        create backups and restore one into a new cluster (tiers 2 and 3)\n"
+    "  --operator       stop, wipe, replace and add nodes, relying on ok-to-stop (tier 3)\n"
     "  --slow-network   use high-latency or low-bandwidth links as the only fault (tier 3)\n"
-    "  --wrong-clock    set one of three clocks incorrectly (tier 3)\n"
+    "  --wrong-clock    give one of three nodes an incorrect wall clock (tier 3)\n"
     "  --seeds N        run N seeds (default 100)\n"
     "  --first N        start at seed N (default 1)\n"
     "  --seed N         run only seed N\n"
-    "  --seeds-file F   run the seed at the start of each line of file F\n"
+    "  --seeds-file F   run the seeds in file F, which has one seed at the start of each line\n"
     "  --jobs N         run N processes in parallel (default 1)\n"
     "  --twice          run each seed twice and compare the traces\n"
     "  --hashes         print the trace hash of every seed\n"
@@ -30,48 +30,54 @@ static const char usage[] =
     "  --nodes N        use N nodes, from 1 to 5 (default: random)\n"
     "  --run-ms N       inject faults for N simulated ms (default 6000, or 15000 with\n"
     "                   --operator or --wrong-clock)\n"
-    "  --settle-ms N    allow N simulated ms for recovery (default 15000)\n"
+    "  --recovery-ms N  allow N simulated ms for recovery (default 15000)\n"
     "  --trace          print every event\n"
+    "\n"
+    "Exit status: 0 on success; 1 if a seed fails or the expected failure does not occur;\n"
+    "2 on a usage error.\n"
     "\n"
     "Examples:\n"
     "  norikv-sim --tier 2 --seeds 300 --jobs 2 --keep-going\n"
     "  norikv-sim --seed 233 --trace\n";
 
-static bool number_flag(int argc, char **argv, int *at, const char *name, uint64_t *out_number)
+static bool parse_number_option(int argc, char **argv, int *index, const char *name,
+                                uint64_t *out_number)
 {
-    if (strcmp(argv[*at], name) != 0) {
+    if (strcmp(argv[*index], name) != 0) {
         return false;
     }
-    if (*at + 1 >= argc || !nk_text_parse_u64(nk_bytes_of_string(argv[*at + 1]), out_number)) {
-        (void)fprintf(stderr, "norikv-sim: %s needs a number\n", name);
+    if (*index + 1 >= argc ||
+        !nk_text_parse_u64(nk_bytes_of_string(argv[*index + 1]), out_number)) {
+        (void)fprintf(stderr, "norikv-sim: %s requires a number\n", name);
         exit(2);
     }
-    (*at)++;
+    (*index)++;
     return true;
 }
 
-static bool text_flag(int argc, char **argv, int *at, const char *name, const char **out_text)
+static bool parse_text_option(int argc, char **argv, int *index, const char *name,
+                              const char **out_text)
 {
-    if (strcmp(argv[*at], name) != 0) {
+    if (strcmp(argv[*index], name) != 0) {
         return false;
     }
-    if (*at + 1 >= argc) {
-        (void)fprintf(stderr, "norikv-sim: %s needs a value\n", name);
+    if (*index + 1 >= argc) {
+        (void)fprintf(stderr, "norikv-sim: %s requires a value\n", name);
         exit(2);
     }
-    (*at)++;
-    *out_text = argv[*at];
+    (*index)++;
+    *out_text = argv[*index];
     return true;
 }
 
-static bool switch_flag(const char *argument, const char *name, bool *out_on)
+static bool parse_boolean_option(const char *argument, const char *name, bool *out_value)
 {
     bool matches = strcmp(argument, name) == 0;
-    *out_on = *out_on || matches;
+    *out_value = *out_value || matches;
     return matches;
 }
 
-static bool inject(const char *bug)
+static bool enable_bug(const char *bug)
 {
 #ifdef NK_INJECT_BUGS
     return nk_inject_bug(bug);
@@ -84,31 +90,33 @@ static bool inject(const char *bug)
 int main(int argc, char **argv)
 {
     struct run_command command = {
-        .tier = 3, .first = 1, .count = 100, .jobs = 1, .options = {.settle_ms = 15000}};
+        .tier = 3, .first = 1, .count = 100, .jobs = 1, .options = {.recovery_ms = 15000}};
     bool help = false;
     for (int i = 1; i < argc; i++) {
-        if (number_flag(argc, argv, &i, "--seed", &command.first)) {
+        if (parse_number_option(argc, argv, &i, "--seed", &command.first)) {
             command.count = 1;
-        } else if (!number_flag(argc, argv, &i, "--seeds", &command.count) &&
-                   !number_flag(argc, argv, &i, "--first", &command.first) &&
-                   !number_flag(argc, argv, &i, "--jobs", &command.jobs) &&
-                   !number_flag(argc, argv, &i, "--tier", &command.tier) &&
-                   !number_flag(argc, argv, &i, "--run-ms", &command.options.run_ms) &&
-                   !number_flag(argc, argv, &i, "--settle-ms", &command.options.settle_ms) &&
-                   !number_flag(argc, argv, &i, "--nodes", &command.options.nodes) &&
-                   !text_flag(argc, argv, &i, "--seeds-file", &command.seeds_file) &&
-                   !text_flag(argc, argv, &i, "--expect-failure", &command.expected) &&
-                   !text_flag(argc, argv, &i, "--bug", &command.bug) &&
-                   !switch_flag(argv[i], "--backups", &command.backups) &&
-                   !switch_flag(argv[i], "--operator", &command.options.with_operator) &&
-                   !switch_flag(argv[i], "--slow-network", &command.options.slow_network) &&
-                   !switch_flag(argv[i], "--wrong-clock", &command.options.wrong_clock) &&
-                   !switch_flag(argv[i], "--directed", &command.directed) &&
-                   !switch_flag(argv[i], "--twice", &command.twice) &&
-                   !switch_flag(argv[i], "--hashes", &command.print_hashes) &&
-                   !switch_flag(argv[i], "--keep-going", &command.keep_going) &&
-                   !switch_flag(argv[i], "--trace", &command.options.trace) &&
-                   !switch_flag(argv[i], "--help", &help)) {
+        } else if (!parse_number_option(argc, argv, &i, "--seeds", &command.count) &&
+                   !parse_number_option(argc, argv, &i, "--first", &command.first) &&
+                   !parse_number_option(argc, argv, &i, "--jobs", &command.jobs) &&
+                   !parse_number_option(argc, argv, &i, "--tier", &command.tier) &&
+                   !parse_number_option(argc, argv, &i, "--run-ms", &command.options.run_ms) &&
+                   !parse_number_option(argc, argv, &i, "--recovery-ms",
+                                        &command.options.recovery_ms) &&
+                   !parse_number_option(argc, argv, &i, "--nodes", &command.options.nodes) &&
+                   !parse_text_option(argc, argv, &i, "--seeds-file", &command.seeds_file) &&
+                   !parse_text_option(argc, argv, &i, "--expect-failure", &command.expected) &&
+                   !parse_text_option(argc, argv, &i, "--bug", &command.bug) &&
+                   !parse_boolean_option(argv[i], "--backups", &command.backups) &&
+                   !parse_boolean_option(argv[i], "--operator", &command.options.with_operator) &&
+                   !parse_boolean_option(argv[i], "--slow-network",
+                                         &command.options.slow_network) &&
+                   !parse_boolean_option(argv[i], "--wrong-clock", &command.options.wrong_clock) &&
+                   !parse_boolean_option(argv[i], "--directed", &command.directed) &&
+                   !parse_boolean_option(argv[i], "--twice", &command.twice) &&
+                   !parse_boolean_option(argv[i], "--hashes", &command.print_hashes) &&
+                   !parse_boolean_option(argv[i], "--keep-going", &command.keep_going) &&
+                   !parse_boolean_option(argv[i], "--trace", &command.options.trace) &&
+                   !parse_boolean_option(argv[i], "--help", &help)) {
             (void)fprintf(stderr, "norikv-sim: unknown option %s\n%s", argv[i], usage);
             return 2;
         }
@@ -130,25 +138,33 @@ int main(int argc, char **argv)
         return 2;
     }
     if (command.backups && (command.tier == 1 || command.options.nodes != 0)) {
-        (void)fprintf(stderr, "norikv-sim: --backups requires tier 2 or 3 and excludes --nodes\n");
+        (void)fprintf(
+            stderr,
+            "norikv-sim: --backups requires tier 2 or 3 and cannot be combined with --nodes\n");
         return 2;
     }
     if (command.options.with_operator && (command.tier != 3 || command.backups)) {
-        (void)fprintf(stderr, "norikv-sim: --operator requires tier 3 and excludes --backups\n");
+        (void)fprintf(
+            stderr,
+            "norikv-sim: --operator requires tier 3 and cannot be combined with --backups\n");
         return 2;
     }
     if (command.options.slow_network &&
         (command.tier != 3 || command.backups || command.options.with_operator ||
          command.options.nodes != 0)) {
-        (void)fprintf(stderr, "norikv-sim: --slow-network requires tier 3 and excludes --backups, "
-                              "--operator and --nodes\n");
+        (void)fprintf(
+            stderr,
+            "norikv-sim: --slow-network requires tier 3 and cannot be combined with --backups, "
+            "--operator and --nodes\n");
         return 2;
     }
     if (command.options.wrong_clock &&
         (command.tier != 3 || command.backups || command.options.with_operator ||
          command.options.slow_network || command.options.nodes != 0)) {
-        (void)fprintf(stderr, "norikv-sim: --wrong-clock requires tier 3 and excludes --backups, "
-                              "--operator, --slow-network and --nodes\n");
+        (void)fprintf(
+            stderr,
+            "norikv-sim: --wrong-clock requires tier 3 and cannot be combined with --backups, "
+            "--operator, --slow-network and --nodes\n");
         return 2;
     }
     if (command.options.run_ms == 0) {
@@ -159,8 +175,11 @@ int main(int argc, char **argv)
         (void)fprintf(stderr, "norikv-sim: --nodes must be at most %d\n", SIM_INITIAL_NODES_MAX);
         return 2;
     }
-    if (command.bug != NULL && !inject(command.bug)) {
-        (void)fprintf(stderr, "norikv-sim: bug %s is unknown or not compiled in\n", command.bug);
+    if (command.bug != NULL && !enable_bug(command.bug)) {
+        (void)fprintf(stderr,
+                      "norikv-sim: cannot enable bug %s: the name is unknown or the build lacks "
+                      "NK_INJECT_BUGS\n",
+                      command.bug);
         return 2;
     }
     return command.seeds_file != NULL ? run_seeds_file(&command) : run_seeds(&command);

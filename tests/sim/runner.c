@@ -16,21 +16,21 @@
 #include "tests/sim/raft/directed.h"
 #include "tests/sim/raft/run.h"
 #include "tests/sim/cluster/operator/run.h"
-#include "tests/sim/shardhost/hosts.h"
+#include "tests/sim/shardhost/tier2.h"
 #include "tests/sim/cluster/slow_network.h"
 
-#define JOBS_MAX           64
+#define JOBS_MAX             64
 
 /* A seed that uses more CPU time than this is assumed to hang. */
-#define SEED_SECONDS       120
+#define SEED_CPU_SECONDS_MAX 120
 
 /* A batch of this many operator seeds fails unless every kind of action has occurred. */
-#define COVERAGE_SEEDS_MIN 40
+#define COVERAGE_SEEDS_MIN   40
 
 struct job {
     /* The offset of the current seed from the first one. */
     uint64_t next;
-    uint64_t ran;
+    uint64_t seeds_run;
     uint64_t events;
     uint64_t failed;
     struct scenario_counts counts;
@@ -121,7 +121,7 @@ static void handle_cpu_timeout(int signal)
 {
     (void)signal;
     (void)printf("seed %llu: [availability] did not finish within %d seconds of CPU time\n",
-                 (unsigned long long)current_seed, SEED_SECONDS);
+                 (unsigned long long)current_seed, SEED_CPU_SECONDS_MAX);
     print_replay(current_seed);
     abort();
 }
@@ -138,7 +138,7 @@ static bool run_once(uint64_t seed, const struct run_command *command,
                      struct scenario_counts *counts, uint64_t *out_hash, uint64_t *out_events)
 {
     current_seed = seed;
-    set_cpu_limit(SEED_SECONDS);
+    set_cpu_limit(SEED_CPU_SECONDS_MAX);
     struct sim_result result;
     if (command->backups) {
         backups_run_seed(command->tier == 2 ? &backups_tier_2 : &backups_tier_3, seed,
@@ -146,9 +146,9 @@ static bool run_once(uint64_t seed, const struct run_command *command,
     } else if (command->directed) {
         directed_run_seed(seed, command->options.trace, &result);
     } else if (command->tier == 1) {
-        consensus_run(seed, command->options.trace, &result);
+        tier1_run_seed(seed, command->options.trace, &result);
     } else if (command->tier == 2) {
-        hosts_run_seed(seed, &command->options, &result);
+        tier2_run_seed(seed, &command->options, &result);
     } else if (command->options.with_operator) {
         scenario_run_seed(seed, &command->options, counts, &result);
     } else if (command->options.slow_network) {
@@ -206,7 +206,7 @@ static bool should_continue(const struct run_command *command, const struct job 
 static void run_job(const struct run_command *command, struct job *job)
 {
     while (job->next < command->count && should_continue(command, job)) {
-        job->ran++;
+        job->seeds_run++;
         job->failed += !run_seed(command, command->first + job->next, job);
         job->next += command->jobs;
     }
@@ -260,11 +260,11 @@ static bool run_jobs(const struct run_command *command)
     return true;
 }
 
-/* Prints how often each action of the operator occurred. Returns false if one never did, although
- * the batch was large enough to expect it. */
-static bool report_coverage(const struct run_command *command, uint64_t ran)
+/* Prints how often each action of the operator occurred. Returns false if an action never occurred
+ * in a batch that is large enough to cover all actions. */
+static bool report_coverage(const struct run_command *command, uint64_t seeds_run)
 {
-    bool required = ran >= COVERAGE_SEEDS_MIN && command->options.nodes == 0;
+    bool required = seeds_run >= COVERAGE_SEEDS_MIN && command->options.nodes == 0;
     bool covered = true;
     for (enum scenario_action action = 0; action < ACTION_COUNT; action++) {
         uint64_t total = 0;
@@ -281,23 +281,23 @@ static bool report_coverage(const struct run_command *command, uint64_t ran)
 
 static int print_summary(const struct run_command *command)
 {
-    uint64_t ran = 0;
+    uint64_t seeds_run = 0;
     uint64_t events = 0;
     uint64_t failed = 0;
     for (uint64_t i = 0; i < command->jobs; i++) {
-        ran += current_results->jobs[i].ran;
+        seeds_run += current_results->jobs[i].seeds_run;
         events += current_results->jobs[i].events;
         failed += current_results->jobs[i].failed;
     }
     bool passed = command->expected == NULL ? failed == 0 : current_results->found > 0;
     if (command->options.with_operator && command->expected == NULL) {
-        passed = report_coverage(command, ran) && passed;
+        passed = report_coverage(command, seeds_run) && passed;
     }
-    const char *verdict = command->expected == NULL ? (passed ? "clean" : "FAILED")
-                          : passed                  ? "found"
-                                                    : "NOT FOUND";
-    (void)printf("%s: ran %llu seeds of %llu to %llu, %llu failed, %llu events\n", verdict,
-                 (unsigned long long)ran, (unsigned long long)command->first,
+    const char *verdict = command->expected == NULL ? (passed ? "PASSED" : "FAILED")
+                          : passed                  ? "DETECTED"
+                                                    : "NOT DETECTED";
+    (void)printf("%s: ran %llu seeds in the range %llu to %llu, %llu failed, %llu events\n",
+                 verdict, (unsigned long long)seeds_run, (unsigned long long)command->first,
                  (unsigned long long)(command->first + command->count - 1),
                  (unsigned long long)failed, (unsigned long long)events);
     return passed ? 0 : 1;
@@ -341,17 +341,17 @@ int run_seeds_file(const struct run_command *command)
     }
     char line[512];
     int failed = 0;
-    int ran = 0;
+    int seeds_run = 0;
     struct job job = {0};
     while (fgets(line, sizeof line, file) != NULL) {
         uint64_t seed;
         if (nk_text_parse_u64(nk_bytes_of(line, strcspn(line, " \t\n")), &seed)) {
             failed += !run_seed(command, seed, &job);
-            ran++;
+            seeds_run++;
         }
     }
     (void)fclose(file);
-    (void)printf("%s: ran %d seeds from %s\n", failed == 0 ? "clean" : "FAILED", ran,
+    (void)printf("%s: ran %d seeds from %s\n", failed == 0 ? "PASSED" : "FAILED", seeds_run,
                  command->seeds_file);
-    return failed > 0 || ran == 0;
+    return failed > 0 || seeds_run == 0;
 }

@@ -2,10 +2,10 @@
 
 /* Runs batches of seeds and reports the results. */
 
-#include "tests/sim/cluster/cluster.h"
+#include "tests/sim/cluster/tier3.h"
 
 struct run_command {
-    /* 1 runs Raft groups, 2 runs shardhosts, and 3 runs entire clusters. */
+    /* Tier 1 runs Raft groups, tier 2 runs shardhosts, and tier 3 runs entire clusters. */
     uint64_t tier;
     uint64_t first;
     uint64_t count;
@@ -17,7 +17,7 @@ struct run_command {
     bool directed;
     bool print_hashes;
 
-    /* Whether to run each seed twice and compare the traces. */
+    /* If set, each seed runs twice and the traces are compared. */
     bool twice;
 
     /* A comma-separated list of checks, one of which must fail. If this is NULL, no check may

@@ -47,7 +47,7 @@
 
 /* An operation and its search state. */
 struct item {
-    /* Includes the version and return time that rule 2 has inferred. */
+    /* A copy of the operation that includes the version and the return time inferred by rule 2. */
     struct history_op op;
 
     /* The position in the history. */
@@ -64,9 +64,9 @@ struct item {
 };
 
 struct step {
-    struct history_cell before;
-    struct history_cell base_before;
-    bool chain_before;
+    struct history_register before;
+    struct history_register base_before;
+    bool was_after_indeterminate;
 
     /* Set if rule 3 forced this step, so that there is no alternative to try. */
     bool forced;
@@ -80,25 +80,25 @@ struct search {
     size_t count;
 
     /* All completed items before this position have been placed. */
-    size_t first_open;
-    size_t completed_left;
+    size_t first_unplaced;
+    size_t completed_remaining;
 
     /* The rank of the next completed write. */
-    size_t rank_next;
+    size_t next_rank;
 
-    struct history_cell cell;
+    struct history_register state;
 
     /* Set if the last step placed an indeterminate write, which the next operation must need (rule
      * 4). */
-    bool chain;
+    bool after_indeterminate;
 
-    /* If `chain` is set, the register state before that write. */
-    struct history_cell base;
+    /* The register state before that write. It is valid only if `after_indeterminate` is set. */
+    struct history_register base;
 
     struct step *steps;
     size_t depth;
     size_t deepest;
-    size_t stuck;
+    size_t failed_op;
 
     /* The sum of the hashes of the placed completed items. */
     uint64_t placed_hash;
@@ -107,12 +107,12 @@ struct search {
     uint64_t *used;
 
     /* The subset of `used` that could still be placed if it had not been used. */
-    uint64_t *useful;
+    uint64_t *used_and_placeable;
 
     /* A bitmap that marks the first write of each family of indeterminate writes. */
     uint64_t *families;
     size_t used_words;
-    struct history_visits visits;
+    struct visited_set visited;
 };
 
 /* ---- Preparation ---- */
@@ -138,7 +138,8 @@ static struct item *indeterminate_writer_of_value(struct search *search, uint64_
 {
     for (size_t i = 0; i < search->count; i++) {
         struct item *item = &search->items[i];
-        if (!item->completed && item->op.value == value && history_no_version(item->op.version)) {
+        if (!item->completed && item->op.value == value &&
+            history_version_is_zero(item->op.version)) {
             return item;
         }
     }
@@ -146,7 +147,7 @@ static struct item *indeterminate_writer_of_value(struct search *search, uint64_
 }
 
 /* Infers the versions of indeterminate writes from the reads that observed them (rule 2). */
-static void learn_from_reads(struct search *search)
+static void infer_versions_from_reads(struct search *search)
 {
     for (size_t i = 0; i < search->count; i++) {
         const struct history_op *read = &search->items[i].op;
@@ -165,7 +166,7 @@ static void learn_from_reads(struct search *search)
     }
     for (size_t i = 0; i < search->count; i++) {
         struct item *item = &search->items[i];
-        item->completed = item->completed || !history_no_version(item->op.version);
+        item->completed = item->completed || !history_version_is_zero(item->op.version);
     }
 }
 
@@ -189,7 +190,7 @@ static int compare_strength(const struct history_op *a, const struct history_op 
     if (order == 0) {
         order = compare_u64(a->expected.term, b->expected.term);
     }
-    return order != 0 ? order : compare_u64(a->expires_first - 1, b->expires_first - 1);
+    return order != 0 ? order : compare_u64(a->earliest_expiry_ms - 1, b->earliest_expiry_ms - 1);
 }
 
 static int compare_items(const void *left, const void *right)
@@ -223,7 +224,7 @@ static bool rank_writes(struct search *search)
                 continue;
             }
             if (other->op.version.index == item->op.version.index) {
-                search->stuck = i;
+                search->failed_op = i;
                 return false;
             }
             item->rank += other->op.version.index < item->op.version.index;
@@ -237,7 +238,7 @@ static void group_equivalent_writes(struct search *search)
 {
     search->used_words = (search->count - search->completed_count) / 64 + 1;
     search->used = nk_alloc_zero(search->used_words, sizeof(uint64_t));
-    search->useful = nk_alloc_zero(search->used_words, sizeof(uint64_t));
+    search->used_and_placeable = nk_alloc_zero(search->used_words, sizeof(uint64_t));
     search->families = nk_alloc_zero(search->used_words, sizeof(uint64_t));
     for (size_t i = search->completed_count; i < search->count; i++) {
         struct item *item = &search->items[i];
@@ -247,7 +248,7 @@ static void group_equivalent_writes(struct search *search)
         if (before == NULL || !same_family(before, &item->op)) {
             size_t bit = i - search->completed_count;
             search->families[bit / 64] |= UINT64_C(1) << (bit % 64);
-        } else if (before->expires_first == item->op.expires_first) {
+        } else if (before->earliest_expiry_ms == item->op.earliest_expiry_ms) {
             item->equivalent = i - 1;
         }
     }
@@ -269,22 +270,22 @@ static bool prepare_search(struct search *search, const struct history_op *ops, 
             /* An indeterminate write may take effect at any later time. */
             item->op.version = (struct history_version){0, 0};
             item->op.returned = UINT64_MAX;
-            item->op.time_min = 0;
-            item->op.time_max = UINT64_MAX;
-            item->op.expires_last = item->op.expires_first != 0 ? UINT64_MAX : 0;
+            item->op.invoked_ms = 0;
+            item->op.returned_ms = UINT64_MAX;
+            item->op.latest_expiry_ms = item->op.earliest_expiry_ms != 0 ? UINT64_MAX : 0;
             search->count++;
         }
     }
-    learn_from_reads(search);
+    infer_versions_from_reads(search);
     qsort(search->items, search->count, sizeof *search->items, compare_items);
     while (search->completed_count < search->count &&
            search->items[search->completed_count].completed) {
         search->completed_count++;
     }
-    search->completed_left = search->completed_count;
+    search->completed_remaining = search->completed_count;
     group_equivalent_writes(search);
     search->steps = nk_alloc_zero(search->count + 1, sizeof *search->steps);
-    history_visits_init(&search->visits, search->used_words, search->families);
+    visited_set_init(&search->visited, search->used_words, search->families);
     return rank_writes(search);
 }
 
@@ -303,14 +304,14 @@ static void set_placed(struct search *search, size_t i, bool placed)
     uint64_t number = item->number;
     uint64_t hash = nk_xxh64(nk_bytes_of(&number, sizeof number), 1);
     search->placed_hash += placed ? hash : (uint64_t)0 - hash;
-    search->completed_left += placed ? (size_t)-1 : 1;
+    search->completed_remaining += placed ? (size_t)-1 : 1;
     if (item->rank != SIZE_MAX) {
-        search->rank_next = placed ? item->rank + 1 : item->rank;
+        search->next_rank = placed ? item->rank + 1 : item->rank;
     }
-    search->first_open = i < search->first_open ? i : search->first_open;
-    while (search->first_open < search->completed_count &&
-           search->items[search->first_open].placed) {
-        search->first_open++;
+    search->first_unplaced = i < search->first_unplaced ? i : search->first_unplaced;
+    while (search->first_unplaced < search->completed_count &&
+           search->items[search->first_unplaced].placed) {
+        search->first_unplaced++;
     }
 }
 
@@ -318,27 +319,27 @@ static void set_placed(struct search *search, size_t i, bool placed)
  * never be placed. */
 static bool is_obsolete(const struct search *search, const struct item *item)
 {
-    const struct history_cell *cell = &search->cell;
+    const struct history_register *state = &search->state;
     struct history_version expected = item->op.expected;
-    bool current = cell->value != 0 && history_same_version(cell->version, expected);
-    return !history_no_version(expected) && expected.index <= cell->index_last && !current;
+    bool current = state->value != 0 && history_same_version(state->version, expected);
+    return !history_version_is_zero(expected) && expected.index <= state->max_index && !current;
 }
 
 /* Records the current configuration and returns whether it is new. */
 static bool visit_configuration(struct search *search)
 {
-    memcpy(search->useful, search->used, search->used_words * sizeof(uint64_t));
+    memcpy(search->used_and_placeable, search->used, search->used_words * sizeof(uint64_t));
     for (size_t i = search->completed_count; i < search->count; i++) {
         if (is_obsolete(search, &search->items[i])) {
             size_t bit = i - search->completed_count;
-            search->useful[bit / 64] &= ~(UINT64_C(1) << (bit % 64));
+            search->used_and_placeable[bit / 64] &= ~(UINT64_C(1) << (bit % 64));
         }
     }
-    uint64_t hash = history_cell_hash(&search->cell, search->placed_hash);
-    if (search->chain) {
-        hash = history_cell_hash(&search->base, hash);
+    uint64_t hash = history_register_hash(&search->state, search->placed_hash);
+    if (search->after_indeterminate) {
+        hash = history_register_hash(&search->base, hash);
     }
-    return history_visits_add(&search->visits, hash | 1, search->useful);
+    return visited_set_add(&search->visited, hash | 1, search->used_and_placeable);
 }
 
 /* Returns the earliest return time of an unplaced operation. Operations invoked later cannot be
@@ -346,7 +347,7 @@ static bool visit_configuration(struct search *search)
 static uint64_t earliest_return(const struct search *search)
 {
     uint64_t first = UINT64_MAX;
-    for (size_t i = search->first_open;
+    for (size_t i = search->first_unplaced;
          i < search->completed_count && search->items[i].op.invoked < first; i++) {
         const struct item *item = &search->items[i];
         if (!item->placed && item->op.returned < first) {
@@ -357,13 +358,13 @@ static uint64_t earliest_return(const struct search *search)
 }
 
 /* Returns whether the register is empty or its version is known. */
-static bool has_known_version(const struct history_cell *cell)
+static bool has_known_version(const struct history_register *state)
 {
-    return cell->value == 0 || !history_no_version(cell->version);
+    return state->value == 0 || !history_version_is_zero(state->version);
 }
 
 /* Returns the index of the existing version that the operation observed, or 0. */
-static uint64_t index_seen(const struct history_op *op)
+static uint64_t observed_index(const struct history_op *op)
 {
     if (op->kind == HISTORY_GET) {
         return op->version.index;
@@ -375,16 +376,16 @@ static uint64_t index_seen(const struct history_op *op)
 /* Returns whether the operation's result can depend on the register's version. */
 static bool depends_on_version(const struct history_op *op)
 {
-    return index_seen(op) != 0 || !history_no_version(op->expected);
+    return observed_index(op) != 0 || !history_version_is_zero(op->expected);
 }
 
 /* Returns whether `item` is the only unplaced operation that observed a version below `index` (rule
  * 1). */
 static bool is_last_observer(const struct search *search, const struct item *item, uint64_t index)
 {
-    for (size_t i = search->first_open; i < search->completed_count; i++) {
+    for (size_t i = search->first_unplaced; i < search->completed_count; i++) {
         const struct item *other = &search->items[i];
-        uint64_t seen = index_seen(&other->op);
+        uint64_t seen = observed_index(&other->op);
         if (!other->placed && other != item && seen != 0 && seen < index) {
             return false;
         }
@@ -394,49 +395,51 @@ static bool is_last_observer(const struct search *search, const struct item *ite
 
 /* Returns whether the item can be placed next, and stores the resulting register state. */
 static bool can_place(const struct search *search, const struct item *item, uint64_t limit,
-                      struct history_cell *out_after)
+                      struct history_register *out_after)
 {
     if (item->placed || item->op.invoked >= limit ||
-        (item->completed && item->rank != SIZE_MAX && item->rank != search->rank_next) ||
+        (item->completed && item->rank != SIZE_MAX && item->rank != search->next_rank) ||
         (!item->completed && item->equivalent != SIZE_MAX &&
          !search->items[item->equivalent].placed) ||
-        !history_fits(&search->cell, &item->op, out_after)) {
+        !history_apply(&search->state, &item->op, out_after)) {
         return false;
     }
-    if (out_after->index_last > search->cell.index_last &&
-        !is_last_observer(search, item, out_after->index_last)) {
+    if (out_after->max_index > search->state.max_index &&
+        !is_last_observer(search, item, out_after->max_index)) {
         return false;
     }
-    struct history_cell without;
-    if (search->chain && (has_known_version(&search->base) || !depends_on_version(&item->op)) &&
-        history_fits(&search->base, &item->op, &without)) {
+    struct history_register state_without_write;
+    if (search->after_indeterminate &&
+        (has_known_version(&search->base) || !depends_on_version(&item->op)) &&
+        history_apply(&search->base, &item->op, &state_without_write)) {
         /* The operation does not need the preceding indeterminate write (rule 4). */
         return false;
     }
-    return item->completed || !history_cells_equal(&search->cell, out_after);
+    return item->completed || !history_registers_equal(&search->state, out_after);
 }
 
-/* Returns a legal operation that does not change the register (rule 3), or the number of items if
- * there is none. */
+/* Returns the index of a legal operation that does not change the register (rule 3), or the number
+ * of items if no such operation exists. */
 static size_t find_read_only(const struct search *search, uint64_t limit)
 {
-    for (size_t i = search->first_open;
+    for (size_t i = search->first_unplaced;
          i < search->completed_count && search->items[i].op.invoked < limit; i++) {
-        struct history_cell after;
+        struct history_register after;
         if (can_place(search, &search->items[i], limit, &after) &&
-            history_cells_equal(&search->cell, &after)) {
+            history_registers_equal(&search->state, &after)) {
             return i;
         }
     }
     return search->count;
 }
 
-/* Returns the first item at or after `from` that can be placed, or the number of items if there is
- * none. */
+/* Returns the index of the first item at or after `from` that can be placed, or the number of items
+ * if no item can be placed. */
 static size_t find_next_candidate(const struct search *search, uint64_t limit, size_t from,
-                                  struct history_cell *out_after)
+                                  struct history_register *out_after)
 {
-    for (size_t i = from > search->first_open ? from : search->first_open; i < search->count; i++) {
+    for (size_t i = from > search->first_unplaced ? from : search->first_unplaced;
+         i < search->count; i++) {
         if (can_place(search, &search->items[i], limit, out_after)) {
             return i;
         }
@@ -444,29 +447,29 @@ static size_t find_next_candidate(const struct search *search, uint64_t limit, s
     return search->count;
 }
 
-static void push_step(struct search *search, size_t i, const struct history_cell *after,
+static void push_step(struct search *search, size_t i, const struct history_register *after,
                       bool forced)
 {
     search->steps[search->depth++] = (struct step){
-        .before = search->cell,
+        .before = search->state,
         .base_before = search->base,
-        .chain_before = search->chain,
+        .was_after_indeterminate = search->after_indeterminate,
         .forced = forced,
         .item = i,
     };
     set_placed(search, i, true);
-    search->base = search->cell;
-    search->chain = !search->items[i].completed;
-    search->cell = *after;
+    search->base = search->state;
+    search->after_indeterminate = !search->items[i].completed;
+    search->state = *after;
 }
 
 static const struct step *pop_step(struct search *search)
 {
     const struct step *step = &search->steps[--search->depth];
     set_placed(search, step->item, false);
-    search->cell = step->before;
+    search->state = step->before;
     search->base = step->base_before;
-    search->chain = step->chain_before;
+    search->after_indeterminate = step->was_after_indeterminate;
     return step;
 }
 
@@ -476,11 +479,11 @@ static void record_dead_end(struct search *search)
         return;
     }
     search->deepest = search->depth;
-    search->stuck = search->first_open;
-    for (size_t i = search->first_open; i < search->completed_count; i++) {
+    search->failed_op = search->first_unplaced;
+    for (size_t i = search->first_unplaced; i < search->completed_count; i++) {
         if (!search->items[i].placed &&
-            search->items[i].op.returned < search->items[search->stuck].op.returned) {
-            search->stuck = i;
+            search->items[i].op.returned < search->items[search->failed_op].op.returned) {
+            search->failed_op = i;
         }
     }
 }
@@ -489,13 +492,13 @@ static enum history_verdict run_search(struct search *search)
 {
     size_t from = 0;
     for (;;) {
-        if (search->completed_left == 0) {
+        if (search->completed_remaining == 0) {
             return HISTORY_LINEARIZABLE;
         }
         uint64_t limit = earliest_return(search);
         size_t i = search->count;
         bool forced = false;
-        struct history_cell after = search->cell;
+        struct history_register after = search->state;
         if (from == 0) {
             i = find_read_only(search, limit);
             forced = i < search->count;
@@ -506,7 +509,7 @@ static enum history_verdict run_search(struct search *search)
         if (i < search->count) {
             push_step(search, i, &after, forced);
             from = 0;
-            if (search->visits.item_count >= CONFIGURATIONS_MAX) {
+            if (search->visited.item_count >= CONFIGURATIONS_MAX) {
                 return HISTORY_UNDECIDED;
             }
             if (visit_configuration(search)) {
@@ -547,33 +550,34 @@ enum history_verdict history_check(const struct history_op *ops, size_t count,
         verdict = run_search(&search);
     }
     if (out_report != NULL) {
-        out_report->stuck = search.count > 0 ? search.items[search.stuck].number : 0;
-        out_report->configurations = search.visits.item_count;
+        out_report->failed_op = search.count > 0 ? search.items[search.failed_op].number : 0;
+        out_report->configurations = search.visited.item_count;
     }
     nk_free(search.items);
     nk_free(search.steps);
     nk_free(search.used);
-    nk_free(search.useful);
+    nk_free(search.used_and_placeable);
     nk_free(search.families);
-    history_visits_deinit(&search.visits);
+    visited_set_deinit(&search.visited);
     return verdict;
 }
 
-void history_print(const struct history_op *ops, size_t count, size_t stuck)
+void history_print(const struct history_op *ops, size_t count, size_t failed_op)
 {
     static const char *const kinds[] = {"get", "put", "cas", "create", "delete"};
-    static const char *const outcomes[] = {"unknown", "done", "mismatch", "exists"};
-    for (size_t i = stuck > 12 ? stuck - 12 : 0; i < count && i < stuck + 30; i++) {
+    static const char *const outcomes[] = {"unknown", "ok", "mismatch", "exists"};
+    for (size_t i = failed_op > 12 ? failed_op - 12 : 0; i < count && i < failed_op + 30; i++) {
         const struct history_op *op = &ops[i];
         (void)printf("%s %4zu [%llu, %lld] %s %s value %llu version %llu.%llu expected %llu.%llu "
                      "found %llu.%llu tombstoned %d expires %llu..%llu time %llu..%llu\n",
-                     i == stuck ? ">>" : "  ", i, (unsigned long long)op->invoked,
+                     i == failed_op ? ">>" : "  ", i, (unsigned long long)op->invoked,
                      (long long)op->returned, kinds[op->kind], outcomes[op->outcome],
                      (unsigned long long)op->value, (unsigned long long)op->version.term,
                      (unsigned long long)op->version.index, (unsigned long long)op->expected.term,
                      (unsigned long long)op->expected.index, (unsigned long long)op->found.term,
                      (unsigned long long)op->found.index, op->tombstoned,
-                     (unsigned long long)op->expires_first, (unsigned long long)op->expires_last,
-                     (unsigned long long)op->time_min, (unsigned long long)op->time_max);
+                     (unsigned long long)op->earliest_expiry_ms,
+                     (unsigned long long)op->latest_expiry_ms, (unsigned long long)op->invoked_ms,
+                     (unsigned long long)op->returned_ms);
     }
 }

@@ -14,9 +14,9 @@
 enum history_kind {
     HISTORY_GET,
     HISTORY_PUT,
-    /* A put with if_match. */
+    /* The operation is a put with if_match. */
     HISTORY_CAS,
-    /* A put with if_match set to {0, 0}. */
+    /* The operation is a put with if_match set to {0, 0}. */
     HISTORY_CREATE,
     HISTORY_DELETE,
 };
@@ -25,7 +25,7 @@ enum history_outcome {
     /* The operation may have taken effect at any time after its invocation, or never. */
     HISTORY_UNKNOWN,
     /* The operation succeeded. */
-    HISTORY_DONE,
+    HISTORY_OK,
     /* A conditional write failed, because `found` differs from `expected`. */
     HISTORY_MISMATCH,
     /* A create failed, because the key existed with version `found`. */
@@ -41,14 +41,15 @@ struct history_op {
     enum history_kind kind;
     enum history_outcome outcome;
 
-    /* Logical timestamps. Operation a precedes operation b if a.returned < b.invoked. */
+    /* The logical timestamp of the invocation. Operation a precedes operation b if a.returned <
+     * b.invoked. */
     uint64_t invoked;
 
-    /* UINT64_MAX if the outcome is unknown. */
+    /* The logical timestamp of the response, or UINT64_MAX if the outcome is unknown. */
     uint64_t returned;
 
-    /* For a write, a unique positive number. For a get, the value read, or 0 if the key was
-     * missing. */
+    /* The value that was written or read. Each write has a unique positive value, and a get of a
+     * missing key reads 0. */
     uint64_t value;
 
     /* The version that a successful write created or a get returned. */
@@ -64,19 +65,19 @@ struct history_op {
     bool tombstoned;
 
     /* The remaining fields are in milliseconds. A value may have expired for an operation with
-     * time_max >= expires_first, and must have expired for an operation with time_min >=
-     * expires_last. The two comparisons may use different clocks.
+     * returned_ms >= earliest_expiry_ms, and must have expired for an operation with invoked_ms >=
+     * latest_expiry_ms. The two comparisons may use different clocks.
      *
-     * expires_first is 0 if the write has no TTL, and expires_last is UINT64_MAX if it is
+     * earliest_expiry_ms is 0 if the write has no TTL, and latest_expiry_ms is UINT64_MAX if it is
      * unknown. */
-    uint64_t expires_first;
-    uint64_t expires_last;
+    uint64_t earliest_expiry_ms;
+    uint64_t latest_expiry_ms;
 
-    /* When the operation returned. */
-    uint64_t time_max;
+    /* The time at which the operation returned. */
+    uint64_t returned_ms;
 
-    /* When the operation was invoked, or 0 if that is unknown. */
-    uint64_t time_min;
+    /* The time at which the operation was invoked, or 0 if the time is unknown. */
+    uint64_t invoked_ms;
 };
 
 enum history_verdict {
@@ -87,8 +88,9 @@ enum history_verdict {
 };
 
 struct history_report {
-    /* After a violation, the first operation that could not be linearized. */
-    size_t stuck;
+    /* The index of the first operation that could not be linearized. It is valid only after a
+     * violation. */
+    size_t failed_op;
 
     /* The number of configurations visited. */
     size_t configurations;
@@ -102,5 +104,5 @@ void history_sort(struct history_op *ops, size_t count);
 enum history_verdict history_check(const struct history_op *ops, size_t count,
                                    struct history_report *out_report);
 
-/* Prints the operations around `stuck` to standard output. */
-void history_print(const struct history_op *ops, size_t count, size_t stuck);
+/* Prints the operations around the index `failed_op` to standard output. */
+void history_print(const struct history_op *ops, size_t count, size_t failed_op);

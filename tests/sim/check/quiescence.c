@@ -4,13 +4,14 @@
 #include "common/observe/observe.h"
 #include "services/gateway/gateway.h"
 #include "services/gossip/gossip.h"
-#include "tests/sim/cluster/cluster.h"
+#include "tests/sim/cluster/tier3.h"
 #include "tests/sim/cluster/workload/workload.h"
 
 #include <stdlib.h>
 
-/* The limit covers the segments that log truncation normally leaves, those that a flush in progress
- * still needs, and those retained for offline followers (see profile.c). */
+/* The maximum number of log segments on an idle node. It allows for the segments that log
+ * truncation normally leaves, the segments that a running flush still needs, and the segments
+ * retained for offline followers (see cluster/profile.c). */
 #define SEGMENTS_MAX       12
 
 /* The largest size of a shard's STATE record in the Raft log, with three members. */
@@ -23,14 +24,12 @@ static bool is_healthy(struct sim_process *process, struct nk_text *reason)
         nk_text_add(reason, " is not running");
         return false;
     }
-    const char *why = "";
-    if (nk_health_ready(process->context.health, &why) &&
+    const char *cause = "";
+    if (nk_health_ready(process->context.health, &cause) &&
         nk_health_status(process->context.health) == NK_HEALTHY) {
         return true;
     }
-    nk_text_add(reason, " is not healthy: ");
-    nk_text_add(reason, why);
-    nk_text_add(reason, " ");
+    nk_text_printf(reason, " is not healthy: %s ", cause);
     struct nk_buf text = {0};
     nk_health_explanation(process->context.health, &text);
     nk_health_json(process->context.health, &text);
@@ -66,28 +65,25 @@ static bool metric_at_most(struct sim_process *process, const char *name, double
     if (value >= 0 && value <= limit) {
         return true;
     }
-    nk_text_add(reason, name);
     if (value < 0) {
-        nk_text_add(reason, " is missing or negative");
+        nk_text_printf(reason, "%s is missing or negative", name);
     } else {
-        nk_text_add(reason, " is ");
-        nk_text_add_u64(reason, (uint64_t)value);
+        nk_text_printf(reason, "%s is %" PRIu64, name, (uint64_t)value);
     }
     return false;
 }
 
 /* Returns whether `text` mentions the node ID, and frees `text`. */
-static bool mentions_node(const struct sim_node *node, struct nk_buf *text, const char *what,
+static bool mentions_node(const struct sim_node *node, struct nk_buf *text, const char *description,
                           struct nk_text *reason)
 {
     nk_buf_append_u8(text, '\0');
-    bool has = strstr((const char *)text->data, node->node_id) != NULL;
-    if (!has) {
-        nk_text_add(reason, what);
-        nk_text_add(reason, " does not contain the node ID");
+    bool found = strstr((const char *)text->data, node->node_id) != NULL;
+    if (!found) {
+        nk_text_printf(reason, "%s does not contain the node ID", description);
     }
     nk_buf_deinit(text);
-    return has;
+    return found;
 }
 
 static bool status_pages_mention_node(struct sim_node *node, struct nk_text *reason)
@@ -101,8 +97,8 @@ static bool status_pages_mention_node(struct sim_node *node, struct nk_text *rea
     if (!mentions_node(node, &text, "gossip's view", reason)) {
         return false;
     }
-    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
-        nk_health_json(node->processes[which].context.health, &text);
+    for (enum sim_role role_type = 0; role_type < SIM_ROLE_COUNT; role_type++) {
+        nk_health_json(node->processes[role_type].context.health, &text);
         if (!mentions_node(node, &text, "the health report", reason)) {
             return false;
         }
@@ -110,8 +106,9 @@ static bool status_pages_mention_node(struct sim_node *node, struct nk_text *rea
     return true;
 }
 
-/* Every shard has a STATE record, even if it was never written. The log rewrites these records only
- * when that frees twice their size, so with tiny segments they occupy additional segments. */
+/* Returns the segment limit for a configuration. Every shard has a STATE record, even if the shard
+ * was never written. With tiny segments, these records occupy additional segments, because the log
+ * rewrites them only when doing so frees twice their size. */
 static uint64_t segments_max(const struct nk_config *config)
 {
     uint64_t state_bytes = (uint64_t)config->cluster.total_shards * STATE_RECORD_BYTES;
@@ -120,9 +117,9 @@ static uint64_t segments_max(const struct nk_config *config)
 
 static bool node_is_quiescent(struct sim_node *node, struct nk_text *reason)
 {
-    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
+    for (enum sim_role role_type = 0; role_type < SIM_ROLE_COUNT; role_type++) {
         size_t size = reason->size;
-        if (!is_healthy(&node->processes[which], reason)) {
+        if (!is_healthy(&node->processes[role_type], reason)) {
             return false;
         }
         reason->size = size;
@@ -141,5 +138,5 @@ bool sim_is_quiescent(struct sim_world *world, struct nk_text *reason)
             return false;
         }
     }
-    return sim_watchers_quiet(world, reason);
+    return sim_watchers_converged(world, reason);
 }

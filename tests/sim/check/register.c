@@ -7,157 +7,159 @@
 
 #include "common/base/hash.h"
 
-/* Returns whether the register can have `version`. If its version was unknown, it is set. */
-static bool observe_version(struct history_cell *cell, struct history_version version)
+/* Returns whether the register can have `version`. A register whose version was unknown adopts
+ * `version`. */
+static bool observe_version(struct history_register *state, struct history_version version)
 {
-    if (!history_no_version(cell->version)) {
-        return history_same_version(cell->version, version);
+    if (!history_version_is_zero(state->version)) {
+        return history_same_version(state->version, version);
     }
-    if (version.index <= cell->index_last) {
+    if (version.index <= state->max_index) {
         return false;
     }
-    cell->version = version;
-    cell->index_last = version.index;
+    state->version = version;
+    state->max_index = version.index;
     return true;
 }
 
-static void clear_register(struct history_cell *cell)
+static void clear_register(struct history_register *state)
 {
-    cell->value = 0;
-    cell->version = (struct history_version){0, 0};
-    cell->expires_first = 0;
-    cell->expires_last = 0;
-    cell->expired = false;
+    state->value = 0;
+    state->version = (struct history_version){0, 0};
+    state->earliest_expiry_ms = 0;
+    state->latest_expiry_ms = 0;
+    state->expired = false;
 }
 
 /* Returns whether the key is missing or may have expired by the end of the operation. */
-static bool is_missing(struct history_cell *cell, const struct history_op *op)
+static bool is_missing(struct history_register *state, const struct history_op *op)
 {
-    if (cell->value == 0) {
+    if (state->value == 0) {
         return true;
     }
-    if (cell->expires_first == 0 || op->time_max < cell->expires_first) {
+    if (state->earliest_expiry_ms == 0 || op->returned_ms < state->earliest_expiry_ms) {
         return false;
     }
-    cell->expired = true;
+    state->expired = true;
     return true;
 }
 
-static bool is_present(const struct history_cell *cell, const struct history_op *op)
+static bool is_present(const struct history_register *state, const struct history_op *op)
 {
-    return cell->value != 0 && !cell->expired &&
-           !(cell->expires_first != 0 && op->time_min >= cell->expires_last);
+    return state->value != 0 && !state->expired &&
+           !(state->earliest_expiry_ms != 0 && op->invoked_ms >= state->latest_expiry_ms);
 }
 
-static bool raise_version(struct history_cell *cell, const struct history_op *op)
+static bool advance_version(struct history_register *state, const struct history_op *op)
 {
-    if (history_no_version(op->version)) {
+    if (history_version_is_zero(op->version)) {
         /* The version is unknown. */
         return true;
     }
-    if (op->version.index <= cell->index_last) {
+    if (op->version.index <= state->max_index) {
         return false;
     }
-    cell->index_last = op->version.index;
+    state->max_index = op->version.index;
     return true;
 }
 
-static bool write_value(struct history_cell *cell, const struct history_op *op)
+static bool write_value(struct history_register *state, const struct history_op *op)
 {
-    cell->value = op->value;
-    cell->version = op->version;
-    cell->expires_first = op->expires_first;
-    cell->expires_last = op->expires_first != 0 ? op->expires_last : 0;
-    cell->expired = false;
-    return raise_version(cell, op);
+    state->value = op->value;
+    state->version = op->version;
+    state->earliest_expiry_ms = op->earliest_expiry_ms;
+    state->latest_expiry_ms = op->earliest_expiry_ms != 0 ? op->latest_expiry_ms : 0;
+    state->expired = false;
+    return advance_version(state, op);
 }
 
-static bool apply_get(struct history_cell *cell, const struct history_op *op)
+static bool apply_get(struct history_register *state, const struct history_op *op)
 {
     if (op->value == 0) {
-        return is_missing(cell, op);
+        return is_missing(state, op);
     }
-    return is_present(cell, op) && cell->value == op->value && observe_version(cell, op->version);
+    return is_present(state, op) && state->value == op->value &&
+           observe_version(state, op->version);
 }
 
 /* Applies a conditional write that failed because of a version mismatch. */
-static bool apply_mismatch(struct history_cell *cell, const struct history_op *op)
+static bool apply_mismatch(struct history_register *state, const struct history_op *op)
 {
-    if (history_no_version(op->found)) {
-        return is_missing(cell, op);
+    if (history_version_is_zero(op->found)) {
+        return is_missing(state, op);
     }
-    return is_present(cell, op) && observe_version(cell, op->found) &&
+    return is_present(state, op) && observe_version(state, op->found) &&
            !history_same_version(op->found, op->expected);
 }
 
-static bool apply_cas(struct history_cell *cell, const struct history_op *op)
+static bool apply_cas(struct history_register *state, const struct history_op *op)
 {
     if (op->outcome == HISTORY_MISMATCH) {
-        return apply_mismatch(cell, op);
+        return apply_mismatch(state, op);
     }
-    return is_present(cell, op) && observe_version(cell, op->expected) && write_value(cell, op);
+    return is_present(state, op) && observe_version(state, op->expected) && write_value(state, op);
 }
 
-static bool apply_create(struct history_cell *cell, const struct history_op *op)
+static bool apply_create(struct history_register *state, const struct history_op *op)
 {
     if (op->outcome == HISTORY_EXISTS) {
-        return is_present(cell, op) && observe_version(cell, op->found);
+        return is_present(state, op) && observe_version(state, op->found);
     }
-    return is_missing(cell, op) && write_value(cell, op);
+    return is_missing(state, op) && write_value(state, op);
 }
 
-static bool apply_delete(struct history_cell *cell, const struct history_op *op)
+static bool apply_delete(struct history_register *state, const struct history_op *op)
 {
     if (op->outcome == HISTORY_MISMATCH) {
-        return apply_mismatch(cell, op);
+        return apply_mismatch(state, op);
     }
-    if (!history_no_version(op->expected) &&
-        !(is_present(cell, op) && observe_version(cell, op->expected))) {
+    if (!history_version_is_zero(op->expected) &&
+        !(is_present(state, op) && observe_version(state, op->expected))) {
         return false;
     }
-    if (op->outcome == HISTORY_DONE &&
-        (op->tombstoned ? !is_present(cell, op) : !is_missing(cell, op))) {
+    if (op->outcome == HISTORY_OK &&
+        (op->tombstoned ? !is_present(state, op) : !is_missing(state, op))) {
         return false;
     }
-    clear_register(cell);
-    return raise_version(cell, op);
+    clear_register(state);
+    return advance_version(state, op);
 }
 
-static bool apply_operation(struct history_cell *cell, const struct history_op *op)
+static bool apply_operation(struct history_register *state, const struct history_op *op)
 {
     switch (op->kind) {
     case HISTORY_GET:
-        return apply_get(cell, op);
+        return apply_get(state, op);
     case HISTORY_PUT:
-        return write_value(cell, op);
+        return write_value(state, op);
     case HISTORY_CAS:
-        return apply_cas(cell, op);
+        return apply_cas(state, op);
     case HISTORY_CREATE:
-        return apply_create(cell, op);
+        return apply_create(state, op);
     case HISTORY_DELETE:
-        return apply_delete(cell, op);
+        return apply_delete(state, op);
     }
     return false;
 }
 
-bool history_fits(const struct history_cell *cell, const struct history_op *op,
-                  struct history_cell *out_after)
+bool history_apply(const struct history_register *state, const struct history_op *op,
+                   struct history_register *out_after)
 {
-    *out_after = *cell;
+    *out_after = *state;
     return apply_operation(out_after, op);
 }
 
-bool history_cells_equal(const struct history_cell *a, const struct history_cell *b)
+bool history_registers_equal(const struct history_register *a, const struct history_register *b)
 {
     return a->value == b->value && history_same_version(a->version, b->version) &&
-           a->index_last == b->index_last && a->expires_first == b->expires_first &&
-           a->expires_last == b->expires_last && a->expired == b->expired;
+           a->max_index == b->max_index && a->earliest_expiry_ms == b->earliest_expiry_ms &&
+           a->latest_expiry_ms == b->latest_expiry_ms && a->expired == b->expired;
 }
 
-uint64_t history_cell_hash(const struct history_cell *cell, uint64_t seed)
+uint64_t history_register_hash(const struct history_register *state, uint64_t seed)
 {
-    uint64_t parts[7] = {cell->value,      cell->version.term,  cell->version.index,
-                         cell->index_last, cell->expires_first, cell->expires_last,
-                         cell->expired};
+    uint64_t parts[7] = {state->value,     state->version.term,       state->version.index,
+                         state->max_index, state->earliest_expiry_ms, state->latest_expiry_ms,
+                         state->expired};
     return nk_xxh64(nk_bytes_of(parts, sizeof parts), seed);
 }

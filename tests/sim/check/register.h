@@ -4,38 +4,39 @@
 
 #include "tests/sim/check/linearizable.h"
 
-struct history_cell {
-    /* 0 if the key is missing. */
+struct history_register {
+    /* The current value, or 0 if the key is missing. */
     uint64_t value;
 
-    /* {0, 0} while the version is unknown. */
+    /* The version of the value, or {0, 0} while the version is unknown. */
     struct history_version version;
 
     /* The highest version index so far, including those of deletes. */
-    uint64_t index_last;
+    uint64_t max_index;
 
-    /* 0 if the value never expires. */
-    uint64_t expires_first;
-    uint64_t expires_last;
+    /* The bounds on the expiration time, as in struct history_op. Both are 0 if the value never
+     * expires. */
+    uint64_t earliest_expiry_ms;
+    uint64_t latest_expiry_ms;
 
     /* Set once an operation has observed that the value expired. */
     bool expired;
 };
 
-/* Returns whether `op` is legal in state `cell`, and stores the next state in *out_after. After a
+/* Returns whether `op` is legal in state `state`, and stores the next state in *out_after. After a
  * write with an unknown version, the first operation that observes the version determines it. */
-bool history_fits(const struct history_cell *cell, const struct history_op *op,
-                  struct history_cell *out_after);
+bool history_apply(const struct history_register *state, const struct history_op *op,
+                   struct history_register *out_after);
 
-bool history_cells_equal(const struct history_cell *a, const struct history_cell *b);
-uint64_t history_cell_hash(const struct history_cell *cell, uint64_t seed);
+bool history_registers_equal(const struct history_register *a, const struct history_register *b);
+uint64_t history_register_hash(const struct history_register *state, uint64_t seed);
 
 static inline bool history_same_version(struct history_version a, struct history_version b)
 {
     return a.term == b.term && a.index == b.index;
 }
 
-static inline bool history_no_version(struct history_version version)
+static inline bool history_version_is_zero(struct history_version version)
 {
     return version.index == 0;
 }

@@ -3,8 +3,9 @@
 #include "common/base/units.h"
 #include "services/shardhost/shardhost.h"
 
-/* Returns NULL if the group is fully replicated. */
-static const char *group_defect(void *const *hosts, size_t count, uint32_t shard, size_t wanted)
+/* Returns why the group is not fully replicated, or NULL if it is. */
+static const char *find_replication_defect(void *const *hosts, size_t count, uint32_t shard,
+                                           size_t expected_voters)
 {
     struct shardhost_replica replicas[SHARDHOST_MEMBERS_MAX];
     const struct shardhost_replica *leader = NULL;
@@ -18,31 +19,29 @@ static const char *group_defect(void *const *hosts, size_t count, uint32_t shard
     if (leader == NULL) {
         return " has no leader";
     }
-    if (leader->voter_count < wanted || leader->voter_count != leader->store_count) {
+    if (leader->voter_count < expected_voters || leader->voter_count != leader->store_count) {
         return " has too few voters or still has a learner";
     }
-    size_t current = 0;
+    size_t caught_up = 0;
     for (size_t i = 0; i < found; i++) {
         for (size_t member = 0; member < leader->store_count; member++) {
-            current +=
+            caught_up +=
                 replicas[i].store == leader->stores[member] && replicas[i].applied == leader->last;
         }
     }
-    return current < leader->store_count ? " has a member that is missing or behind"
-           : current < found             ? " has a replica that is not a member"
-                                         : NULL;
+    return caught_up < leader->store_count ? " has a member that is missing or behind"
+           : caught_up < found             ? " has a replica that is not a member"
+                                           : NULL;
 }
 
 bool sim_groups_fully_replicated(void *const *hosts, size_t count, const struct nk_config *config,
                                  struct nk_text *reason)
 {
-    size_t wanted = nk_min_size(count, config->cluster.replication_factor);
+    size_t expected_voters = nk_min_size(count, config->cluster.replication_factor);
     for (uint32_t shard = 0; shard <= config->cluster.total_shards; shard++) {
-        const char *defect = group_defect(hosts, count, shard, wanted);
+        const char *defect = find_replication_defect(hosts, count, shard, expected_voters);
         if (defect != NULL) {
-            nk_text_add(reason, "shard ");
-            nk_text_add_u64(reason, shard);
-            nk_text_add(reason, defect);
+            nk_text_printf(reason, "shard %u%s", shard, defect);
             return false;
         }
     }

@@ -4,36 +4,36 @@
 
 #include "common/base/alloc.h"
 
-static struct history_slot *slot_of(const struct history_visits *visits, uint64_t hash)
+static struct visited_slot *find_slot(const struct visited_set *visited, uint64_t hash)
 {
-    size_t i = (size_t)hash & (visits->slot_count - 1);
-    while (visits->slots[i].hash != 0 && visits->slots[i].hash != hash) {
-        i = (i + 1) & (visits->slot_count - 1);
+    size_t i = (size_t)hash & (visited->slot_count - 1);
+    while (visited->slots[i].hash != 0 && visited->slots[i].hash != hash) {
+        i = (i + 1) & (visited->slot_count - 1);
     }
-    return &visits->slots[i];
+    return &visited->slots[i];
 }
 
-void history_visits_init(struct history_visits *visits, size_t set_words, const uint64_t *families)
+void visited_set_init(struct visited_set *visited, size_t set_words, const uint64_t *families)
 {
-    memset(visits, 0, sizeof *visits);
-    visits->item_words = 1 + set_words;
-    visits->families = families;
-    visits->slot_count = 1024;
-    visits->slots = nk_alloc_zero(visits->slot_count, sizeof *visits->slots);
+    memset(visited, 0, sizeof *visited);
+    visited->item_words = 1 + set_words;
+    visited->families = families;
+    visited->slot_count = 1024;
+    visited->slots = nk_alloc_zero(visited->slot_count, sizeof *visited->slots);
 }
 
-static void visits_grow(struct history_visits *visits)
+static void grow_slots(struct visited_set *visited)
 {
-    struct history_visits grown = *visits;
-    grown.slot_count = 4 * visits->slot_count;
+    struct visited_set grown = *visited;
+    grown.slot_count = 4 * visited->slot_count;
     grown.slots = nk_alloc_zero(grown.slot_count, sizeof *grown.slots);
-    for (size_t i = 0; i < visits->slot_count; i++) {
-        if (visits->slots[i].hash != 0) {
-            *slot_of(&grown, visits->slots[i].hash) = visits->slots[i];
+    for (size_t i = 0; i < visited->slot_count; i++) {
+        if (visited->slots[i].hash != 0) {
+            *find_slot(&grown, visited->slots[i].hash) = visited->slots[i];
         }
     }
-    nk_free(visits->slots);
-    *visits = grown;
+    nk_free(visited->slots);
+    *visited = grown;
 }
 
 /* Returns whether `set` dominates `other`. `balance` counts how many more steps of the current
@@ -62,33 +62,33 @@ static bool dominates(const uint64_t *set, const uint64_t *other, const uint64_t
     return true;
 }
 
-bool history_visits_add(struct history_visits *visits, uint64_t hash, const uint64_t *set)
+bool visited_set_add(struct visited_set *visited, uint64_t hash, const uint64_t *set)
 {
-    size_t words = visits->item_words;
-    struct history_slot *slot = slot_of(visits, hash);
-    for (size_t at = slot->first; at != 0; at = (size_t)visits->items[(at - 1) * words]) {
-        if (dominates(visits->items + (at - 1) * words + 1, set, visits->families, words - 1)) {
+    size_t words = visited->item_words;
+    struct visited_slot *slot = find_slot(visited, hash);
+    for (size_t at = slot->first; at != 0; at = (size_t)visited->items[(at - 1) * words]) {
+        if (dominates(visited->items + (at - 1) * words + 1, set, visited->families, words - 1)) {
             return false;
         }
     }
-    visits->items = nk_grow(visits->items, visits->item_count, &visits->item_capacity,
-                            words * sizeof(uint64_t));
-    uint64_t *item = visits->items + visits->item_count * words;
+    visited->items = nk_grow(visited->items, visited->item_count, &visited->item_capacity,
+                             words * sizeof(uint64_t));
+    uint64_t *item = visited->items + visited->item_count * words;
     item[0] = slot->first;
     for (size_t i = 1; i < words; i++) {
         item[i] = set[i - 1];
     }
-    visits->occupied += slot->hash == 0;
+    visited->occupied += slot->hash == 0;
     slot->hash = hash;
-    slot->first = ++visits->item_count;
-    if (2 * visits->occupied > visits->slot_count) {
-        visits_grow(visits);
+    slot->first = ++visited->item_count;
+    if (2 * visited->occupied > visited->slot_count) {
+        grow_slots(visited);
     }
     return true;
 }
 
-void history_visits_deinit(struct history_visits *visits)
+void visited_set_deinit(struct visited_set *visited)
 {
-    nk_free(visits->slots);
-    nk_free(visits->items);
+    nk_free(visited->slots);
+    nk_free(visited->items);
 }

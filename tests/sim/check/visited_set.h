@@ -13,18 +13,18 @@
 #include <stddef.h>
 #include <stdint.h>
 
-struct history_slot {
-    /* 0 marks an empty slot. */
+struct visited_slot {
+    /* The hash of the configurations in this slot, or 0 if the slot is empty. */
     uint64_t hash;
 
     /* The position in `items` of the head of the chain, plus one. */
     size_t first;
 };
 
-struct history_visits {
-    struct history_slot *slots;
+struct visited_set {
+    struct visited_slot *slots;
 
-    /* Always a power of two. */
+    /* The number of slots, which is always a power of two. */
     size_t slot_count;
     size_t occupied;
 
@@ -38,10 +38,10 @@ struct history_visits {
     size_t item_capacity;
 };
 
-/* Initializes an empty set. `families` must remain valid until history_visits_deinit. */
-void history_visits_init(struct history_visits *visits, size_t set_words, const uint64_t *families);
-void history_visits_deinit(struct history_visits *visits);
+/* Initializes an empty set. `families` must remain valid until visited_set_deinit. */
+void visited_set_init(struct visited_set *visited, size_t set_words, const uint64_t *families);
+void visited_set_deinit(struct visited_set *visited);
 
 /* Adds a configuration and returns true, unless a visited configuration dominates it. `hash` must
  * not be 0. */
-bool history_visits_add(struct history_visits *visits, uint64_t hash, const uint64_t *set);
+bool visited_set_add(struct visited_set *visited, uint64_t hash, const uint64_t *set);

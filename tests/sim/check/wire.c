@@ -10,17 +10,17 @@
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
-#include "tests/sim/cluster/cluster.h"
+#include "tests/sim/cluster/tier3.h"
 
 #define ARENA_BYTES_MAX ((size_t)(64 * NK_MIB))
 
 struct sim_wire {
-    /* For each node, maps a peer and a request ID to the number of deliveries without a reply. The
-     * number is stored as a pointer. */
+    /* Maps a peer and a request ID to the number of deliveries without a reply, separately for each
+     * node. The number is stored as a pointer. */
     struct nk_map pending[SIM_NODES_MAX];
 
-    /* For each node, the peers for which the shardhost acts as a relay. Relayed replies are checked
-     * when the destination sends them. */
+    /* The peers for which each node's shardhost acts as a relay. Relayed replies are checked when
+     * the destination sends them. */
     struct nk_map relayed[SIM_NODES_MAX];
 
     /* Maps a node and a peer to the nk_buf that holds the fragments of the peer's last batch. */
@@ -63,7 +63,7 @@ void sim_wire_close(struct sim_world *world)
     world->wire = NULL;
 }
 
-void sim_wire_forget(struct sim_process *shardhost)
+void sim_wire_reset_shardhost(struct sim_process *shardhost)
 {
     struct nk_map *pending = &shardhost->world->wire->pending[shardhost->node->number];
     nk_map_deinit(pending);
@@ -74,13 +74,13 @@ void sim_wire_forget(struct sim_process *shardhost)
 }
 
 static const ProtobufCMessage *unpack_frame(struct sim_wire *wire, struct nk_bytes frame,
-                                            enum nk_frame_type wanted,
+                                            enum nk_frame_type expected_type,
                                             const ProtobufCMessageDescriptor *descriptor)
 {
     enum nk_frame_type type;
     struct nk_bytes message;
     nk_arena_reset(&wire->arena);
-    if (nk_frame_parse(frame, &type, &message) != NK_OK || type != wanted) {
+    if (nk_frame_parse(frame, &type, &message) != NK_OK || type != expected_type) {
         return NULL;
     }
     return nk_unpack(descriptor, message, &wire->arena);
@@ -114,7 +114,7 @@ reassemble_batch(struct sim_process *to, nk_peer peer,
 
 void sim_wire_delivered(struct sim_process *to, nk_peer peer, struct nk_bytes frame)
 {
-    if (to->which != SIM_SHARDHOST) {
+    if (to->role_type != SIM_SHARDHOST) {
         return;
     }
     struct sim_wire *wire = to->world->wire;
@@ -149,7 +149,7 @@ static void check_replies(struct sim_process *from, nk_peer peer,
     struct sim_world *world = from->world;
     const struct sim_process *to = sim_net_peer(&from->net, peer)->from;
     if (to != NULL &&
-        (to->node->use == SIM_NODE_FOREIGN) != (from->node->use == SIM_NODE_FOREIGN)) {
+        (to->node->kind == SIM_NODE_FOREIGN) != (from->node->kind == SIM_NODE_FOREIGN)) {
         sim_fail(world, SIM_CHECK_ISOLATION, "%s serves %s, which belongs to another cluster",
                  from->name, to->name);
     }
@@ -184,12 +184,12 @@ static void check_report(struct sim_world *world, const Norikv__Internal__V1__Sh
         }
         uint64_t id[2] = {shard->shard, shard->term};
         uintptr_t incarnation = (uintptr_t)report->incarnation;
-        uintptr_t before = (uintptr_t)nk_map_put(&world->wire->leaders, nk_bytes_of(id, sizeof id),
-                                                 (void *)incarnation);
-        if (before != 0 && before != incarnation) {
+        uintptr_t previous = (uintptr_t)nk_map_put(&world->wire->leaders,
+                                                   nk_bytes_of(id, sizeof id), (void *)incarnation);
+        if (previous != 0 && previous != incarnation) {
             sim_fail(world, SIM_CHECK_TERM,
                      "term %llu of shard %u was led by two incarnations, %llu and %llu",
-                     (unsigned long long)shard->term, shard->shard, (unsigned long long)before,
+                     (unsigned long long)shard->term, shard->shard, (unsigned long long)previous,
                      (unsigned long long)incarnation);
         }
     }
@@ -197,7 +197,7 @@ static void check_report(struct sim_world *world, const Norikv__Internal__V1__Sh
 
 void sim_wire_sent(struct sim_process *from, nk_peer peer, struct nk_bytes frame)
 {
-    if (from->which != SIM_SHARDHOST) {
+    if (from->role_type != SIM_SHARDHOST) {
         return;
     }
     struct sim_wire *wire = from->world->wire;
@@ -209,7 +209,7 @@ void sim_wire_sent(struct sim_process *from, nk_peer peer, struct nk_bytes frame
     }
     const ProtobufCMessage *report = unpack_frame(wire, frame, NK_FRAME_SHARD_REPORT,
                                                   &norikv__internal__v1__shard_report__descriptor);
-    if (report != NULL && from->node->use != SIM_NODE_FOREIGN) {
+    if (report != NULL && from->node->kind != SIM_NODE_FOREIGN) {
         check_report(from->world, (const Norikv__Internal__V1__ShardReport *)report);
     }
 }

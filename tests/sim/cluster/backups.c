@@ -17,28 +17,29 @@
 #include "services/admin/backup/archive/archive.h"
 #include "tests/sim/env/fs.h"
 
-#define KEYS             24
-#define WRITES_MAX       400
-#define BACKUPS_MAX      8
-#define FAULTS_S_MAX     20
+#define KEYS                    24
+#define WRITES_MAX              400
+#define BACKUPS_MAX             8
+#define FAULT_PHASE_SECONDS_MAX 20
 
-/* How long the scenario may continue after the faults stop. This only detects a hang. */
-#define HANG_US          (200 * NK_US_PER_SEC)
-#define HOUR_MS          (3600 * NK_MS_PER_SEC)
+/* The maximum time for which the scenario may continue after the faults stop. This timeout only
+ * detects a hang. */
+#define HANG_TIMEOUT_US         (200 * NK_US_PER_SEC)
+#define HOUR_MS                 (3600 * NK_MS_PER_SEC)
 
 /* The time between the two clusters. */
-#define RESTORE_DELAY_MS (2 * HOUR_MS)
+#define RESTORE_DELAY_MS        (2 * HOUR_MS)
 
 /* Keys with this TTL are live in every backup and have expired by the time of the restore. */
-#define TTL_SHORT_MS     HOUR_MS
-#define TTL_LONG_MS      (10 * HOUR_MS)
-#define MISSING          (-1)
+#define TTL_SHORT_MS            HOUR_MS
+#define TTL_LONG_MS             (10 * HOUR_MS)
+#define MISSING                 (-1)
 
 typedef Norikv__V1__Operation operation;
 
 struct write {
     unsigned key;
-    bool deletes;
+    bool is_delete;
 
     /* The size of the value, which starts with the number of the write. */
     size_t size;
@@ -62,17 +63,17 @@ struct backup_scenario {
     struct nk_prng prng;
     struct sim_fs *target;
     struct archive_directory directory;
-    struct backups_setting setting;
+    struct backups_settings settings;
 
     /* The shard count of the first cluster. */
-    uint32_t first_shards;
+    uint32_t source_shard_count;
 
-    /* When the faults stop. */
+    /* The time at which the faults stop. */
     uint64_t faults_end_us;
     bool faults_stopped;
     struct sim_result result;
 
-    /* Also set when one of the tier's own checks fails. */
+    /* Set when a check of the scenario or of the tier has failed. */
     bool failed;
 
     struct write writes[WRITES_MAX];
@@ -81,7 +82,7 @@ struct backup_scenario {
     size_t backup_count;
     unsigned call_count;
 
-    /* The current call. */
+    /* The state of the request in progress. */
     struct gateway_request request;
     bool completed;
     struct nk_buf message;
@@ -89,18 +90,18 @@ struct backup_scenario {
     struct nk_arena arena;
 };
 
-void backups_configure(const struct backups_setting *setting, struct nk_config *config)
+void backups_configure(const struct backups_settings *settings, struct nk_config *config)
 {
     struct nk_config defaults;
     nk_config_defaults(&defaults);
-    config->cluster.total_shards = setting->total_shards;
+    config->cluster.total_shards = settings->total_shards;
     config->limits.idempotency_ttl_ms = defaults.limits.idempotency_ttl_ms;
     config->limits.idempotency_max_per_shard = defaults.limits.idempotency_max_per_shard;
     config->backup.target = "/target";
 
     /* The rate limit makes backups last long enough to overlap with faults. */
     config->backup.rate_limit_bytes_per_s = 8 * NK_MIB;
-    config->backup.await_restore = setting->await_restore;
+    config->backup.await_restore = settings->await_restore;
 }
 
 __attribute__((format(printf, 3, 4))) static void
@@ -130,12 +131,12 @@ static void stop_faults(struct backup_scenario *scenario)
     }
 }
 
-static void advance_time(struct backup_scenario *scenario, uint64_t span_us)
+static void advance_time(struct backup_scenario *scenario, uint64_t duration_us)
 {
-    scenario->tier->advance(scenario->world, span_us);
+    scenario->tier->advance(scenario->world, duration_us);
     scenario->failed |= scenario->world->failed;
     uint64_t now_us = scenario->world->now_us;
-    if (now_us >= scenario->faults_end_us + HANG_US) {
+    if (now_us >= scenario->faults_end_us + HANG_TIMEOUT_US) {
         fail_scenario(scenario, "availability",
                       "timed out after the faults stopped; last error: %s", scenario->request.text);
     } else if (now_us >= scenario->faults_end_us) {
@@ -143,7 +144,7 @@ static void advance_time(struct backup_scenario *scenario, uint64_t span_us)
     }
 }
 
-static void call_done(struct gateway_request *request)
+static void on_request_done(struct gateway_request *request)
 {
     struct backup_scenario *scenario = NK_CONTAINER_OF(request, struct backup_scenario, request);
     nk_buf_clear(&scenario->response);
@@ -165,7 +166,7 @@ static void *try_call(struct backup_scenario *scenario, enum gateway_op op,
     nk_buf_clear(&scenario->message);
     nk_pack(request, &scenario->message);
     scenario->request = (struct gateway_request){
-        .op = op, .message = nk_buf_bytes(&scenario->message), .done = call_done};
+        .op = op, .message = nk_buf_bytes(&scenario->message), .done = on_request_done};
     scenario->request.err = NK_UNAVAILABLE;
     struct sim_process *gateway = scenario->tier->choose_gateway(scenario->world);
     scenario->request.deadline_us = sim_mono_us(gateway->node) + 2 * NK_US_PER_SEC;
@@ -211,11 +212,11 @@ static ProtobufCBinaryData key_of(unsigned key, char out[16])
     return (ProtobufCBinaryData){(size_t)snprintf(out, 16, "key%02u", key), (uint8_t *)out};
 }
 
-static uint32_t first_shard_of(const struct backup_scenario *scenario, unsigned key)
+static uint32_t source_shard_of(const struct backup_scenario *scenario, unsigned key)
 {
-    char memory[16];
-    ProtobufCBinaryData name = key_of(key, memory);
-    return nk_shard_of_key(nk_bytes_of(name.data, name.len), scenario->first_shards);
+    char buffer[16];
+    ProtobufCBinaryData name = key_of(key, buffer);
+    return nk_shard_of_key(nk_bytes_of(name.data, name.len), scenario->source_shard_count);
 }
 
 static ProtobufCBinaryData value_of(const struct backup_scenario *scenario, size_t number,
@@ -235,13 +236,13 @@ static const Norikv__V1__Version *send_write(struct backup_scenario *scenario, s
 {
     const struct write *write = &scenario->writes[number];
     char key[16];
-    char session[24];
+    char idempotency_key[24];
     uint8_t value[2048];
-    (void)snprintf(session, sizeof session, "write %zu", number);
-    if (write->deletes) {
+    (void)snprintf(idempotency_key, sizeof idempotency_key, "write %zu", number);
+    if (write->is_delete) {
         Norikv__V1__DeleteRequest request = NORIKV__V1__DELETE_REQUEST__INIT;
         request.key = key_of(write->key, key);
-        request.idempotency_key = session;
+        request.idempotency_key = idempotency_key;
         const Norikv__V1__DeleteResponse *response = call_with_retries(
             scenario, GATEWAY_OP_DELETE, &request.base, &norikv__v1__delete_response__descriptor);
         return response != NULL ? response->version : NULL;
@@ -250,19 +251,19 @@ static const Norikv__V1__Version *send_write(struct backup_scenario *scenario, s
     request.key = key_of(write->key, key);
     request.value = value_of(scenario, number, value);
     request.ttl_ms = write->ttl_ms;
-    request.idempotency_key = session;
+    request.idempotency_key = idempotency_key;
     const Norikv__V1__PutResponse *response = call_with_retries(
         scenario, GATEWAY_OP_PUT, &request.base, &norikv__v1__put_response__descriptor);
     return response != NULL ? response->version : NULL;
 }
 
-static const struct write *write_key(struct backup_scenario *scenario, unsigned key, bool deletes)
+static const struct write *write_key(struct backup_scenario *scenario, unsigned key, bool is_delete)
 {
     static const uint64_t ttls_ms[] = {0, 0, 0, TTL_SHORT_MS, TTL_LONG_MS};
     struct write *write = &scenario->writes[scenario->write_count];
     *write = (struct write){
         .key = key,
-        .deletes = deletes,
+        .is_delete = is_delete,
         .size = (size_t)nk_prng_between(&scenario->prng, sizeof(size_t), 2000),
         .ttl_ms = ttls_ms[nk_prng_below(&scenario->prng, NK_COUNT_OF(ttls_ms))],
     };
@@ -281,8 +282,8 @@ static void write_random_key(struct backup_scenario *scenario)
 }
 
 /* Returns the number of the write that produced the value, or MISSING. */
-static long number_of(struct backup_scenario *scenario, unsigned key,
-                      const Norikv__V1__GetResponse *found)
+static long identify_write(struct backup_scenario *scenario, unsigned key,
+                           const Norikv__V1__GetResponse *found)
 {
     size_t number = SIZE_MAX;
     uint8_t value[2048];
@@ -304,9 +305,9 @@ static long read_key(struct backup_scenario *scenario, unsigned key)
     char name[16];
     Norikv__V1__GetRequest request = NORIKV__V1__GET_REQUEST__INIT;
     request.key = key_of(key, name);
-    return number_of(scenario, key,
-                     call_with_retries(scenario, GATEWAY_OP_GET, &request.base,
-                                       &norikv__v1__get_response__descriptor));
+    return identify_write(scenario, key,
+                          call_with_retries(scenario, GATEWAY_OP_GET, &request.base,
+                                            &norikv__v1__get_response__descriptor));
 }
 
 /* ---- Operations ---- */
@@ -321,21 +322,21 @@ run_operation(struct backup_scenario *scenario, enum gateway_op op, const Protob
     const ProtobufCMessageDescriptor *type = &norikv__v1__operation__descriptor;
     bool fault_free = scenario->faults_stopped && scenario->world->now_us > scenario->faults_end_us;
     const operation *current = call_with_retries(scenario, op, request, type);
-    Norikv__V1__OperationRequest which = NORIKV__V1__OPERATION_REQUEST__INIT;
-    which.id = current != NULL ? current->id : 0;
-    bool cancels = !scenario->faults_stopped && nk_prng_chance(&scenario->prng, 150000);
+    Norikv__V1__OperationRequest query = NORIKV__V1__OPERATION_REQUEST__INIT;
+    query.id = current != NULL ? current->id : 0;
+    bool should_cancel = !scenario->faults_stopped && nk_prng_chance(&scenario->prng, 150000);
     while (current != NULL && current->state < NORIKV__V1__OPERATION__STATE__DONE) {
         if (while_running != NULL) {
             while_running(scenario, ctx);
         }
         advance_time(scenario, nk_prng_below(&scenario->prng, 60 * NK_US_PER_MS));
-        bool now = cancels && nk_prng_chance(&scenario->prng, 300000);
-        current = call_with_retries(scenario,
-                                    now ? GATEWAY_OP_CANCEL_OPERATION : GATEWAY_OP_GET_OPERATION,
-                                    &which.base, type);
+        bool cancel_now = should_cancel && nk_prng_chance(&scenario->prng, 300000);
+        current = call_with_retries(
+            scenario, cancel_now ? GATEWAY_OP_CANCEL_OPERATION : GATEWAY_OP_GET_OPERATION,
+            &query.base, type);
     }
     if (current != NULL && scenario->options.trace) {
-        (void)printf("backups: %s ended: %s\n", method, current->message);
+        (void)printf("backups: %s finished: %s\n", method, current->message);
     }
     if (current != NULL && fault_free && current->state != NORIKV__V1__OPERATION__STATE__DONE) {
         fail_scenario(scenario,
@@ -345,12 +346,12 @@ run_operation(struct backup_scenario *scenario, enum gateway_op op, const Protob
     return scenario->failed ? NULL : current;
 }
 
-static bool is_done(const operation *ended)
+static bool has_succeeded(const operation *result)
 {
-    return ended != NULL && ended->state == NORIKV__V1__OPERATION__STATE__DONE;
+    return result != NULL && result->state == NORIKV__V1__OPERATION__STATE__DONE;
 }
 
-static char *new_call_key(struct backup_scenario *scenario, char out[24])
+static char *next_idempotency_key(struct backup_scenario *scenario, char out[24])
 {
     (void)snprintf(out, 24, "call %u", ++scenario->call_count);
     return out;
@@ -376,7 +377,7 @@ static void create_backup(struct backup_scenario *scenario)
 {
     char key[24];
     Norikv__V1__CreateBackupRequest request = NORIKV__V1__CREATE_BACKUP_REQUEST__INIT;
-    request.idempotency_key = new_call_key(scenario, key);
+    request.idempotency_key = next_idempotency_key(scenario, key);
     struct backup *backup = &scenario->backups[scenario->backup_count];
     backup->writes_min = scenario->write_count;
     if (!scenario->faults_stopped) {
@@ -385,10 +386,10 @@ static void create_backup(struct backup_scenario *scenario)
         /* A transient error alone must not fail a backup. */
         sim_fs_fail_at(scenario->target, nk_prng_between(&scenario->prng, 1, 40), NK_IO);
     }
-    const operation *ended =
+    const operation *result =
         run_operation(scenario, GATEWAY_OP_CREATE_BACKUP, &request.base, write_during_backup, NULL);
-    if (is_done(ended)) {
-        (void)snprintf(backup->id, sizeof backup->id, "%s", ended->backup_id);
+    if (has_succeeded(result)) {
+        (void)snprintf(backup->id, sizeof backup->id, "%s", result->backup_id);
         backup->writes_max = scenario->write_count;
         scenario->backup_count++;
     }
@@ -397,13 +398,14 @@ static void create_backup(struct backup_scenario *scenario)
 static void delete_backup(struct backup_scenario *scenario)
 {
     char key[24];
-    size_t at = (size_t)nk_prng_below(&scenario->prng, scenario->backup_count);
+    size_t index = (size_t)nk_prng_below(&scenario->prng, scenario->backup_count);
     Norikv__V1__BackupRequest request = NORIKV__V1__BACKUP_REQUEST__INIT;
-    request.idempotency_key = new_call_key(scenario, key);
-    request.backup_id = scenario->backups[at].id;
+    request.idempotency_key = next_idempotency_key(scenario, key);
+    request.backup_id = scenario->backups[index].id;
     sim_fs_fail_at(scenario->target, 0, NK_IO);
-    if (is_done(run_operation(scenario, GATEWAY_OP_DELETE_BACKUP, &request.base, NULL, NULL))) {
-        scenario->backups[at] = scenario->backups[--scenario->backup_count];
+    if (has_succeeded(
+            run_operation(scenario, GATEWAY_OP_DELETE_BACKUP, &request.base, NULL, NULL))) {
+        scenario->backups[index] = scenario->backups[--scenario->backup_count];
     }
 }
 
@@ -419,31 +421,31 @@ static void count_name(void *visitor, const char *name)
  * unreferenced objects. */
 static void check_target(struct backup_scenario *scenario)
 {
-    char memory[256];
+    char buffer[256];
     struct nk_text reason;
-    nk_text_init(&reason, memory, sizeof memory);
+    nk_text_init(&reason, buffer, sizeof buffer);
     const struct nk_target *target = &scenario->options.target;
     struct archive archive;
-    struct archive_catalog catalogue = {0};
+    struct archive_catalog catalog = {0};
     char directory[64];
     size_t objects = 0;
     enum nk_err err = archive_find(target, scenario->backups[0].id, &archive, &reason);
-    err = err == NK_OK ? archive_catalog_read(&archive, &catalogue, &reason) : err;
+    err = err == NK_OK ? archive_catalog_read(&archive, &catalog, &reason) : err;
     if (err == NK_OK) {
         (void)snprintf(directory, sizeof directory, "%s/objects", archive.cluster_id);
         err = target->ops->list(target->ctx, directory, count_name, &objects, &reason);
     }
-    if (err != NK_OK || catalogue.count != scenario->backup_count ||
-        objects != catalogue.objects.count) {
+    if (err != NK_OK || catalog.count != scenario->backup_count ||
+        objects != catalog.objects.count) {
         fail_scenario(scenario, "backup",
                       "the target has %zu backups (expected %zu) and %zu objects (expected %zu) %s",
-                      catalogue.count, scenario->backup_count, objects, catalogue.objects.count,
-                      memory);
+                      catalog.count, scenario->backup_count, objects, catalog.objects.count,
+                      buffer);
     }
-    archive_catalog_deinit(&catalogue);
+    archive_catalog_deinit(&catalog);
 }
 
-static void make_backups(struct backup_scenario *scenario)
+static void run_backup_phase(struct backup_scenario *scenario)
 {
     for (uint64_t rounds = nk_prng_between(&scenario->prng, 1, 4); rounds > 0; rounds--) {
         for (uint64_t count = nk_prng_below(&scenario->prng, 40); count > 0; count--) {
@@ -460,9 +462,9 @@ static void make_backups(struct backup_scenario *scenario)
     advance_time(scenario, 10 * NK_US_PER_SEC);
     create_backup(scenario);
     char key[24];
-    Norikv__V1__BackupRequest all = NORIKV__V1__BACKUP_REQUEST__INIT;
-    all.idempotency_key = new_call_key(scenario, key);
-    (void)run_operation(scenario, GATEWAY_OP_VERIFY_BACKUP, &all.base, NULL, NULL);
+    Norikv__V1__BackupRequest verify = NORIKV__V1__BACKUP_REQUEST__INIT;
+    verify.idempotency_key = next_idempotency_key(scenario, key);
+    (void)run_operation(scenario, GATEWAY_OP_VERIFY_BACKUP, &verify.base, NULL, NULL);
 }
 
 /* ---- The second cluster ---- */
@@ -473,7 +475,7 @@ static long state_after(const struct backup_scenario *scenario, unsigned key, si
     while (count-- > 0) {
         const struct write *write = &scenario->writes[count];
         if (write->key == key) {
-            return write->deletes || write->ttl_ms == TTL_SHORT_MS ? MISSING : (long)count;
+            return write->is_delete || write->ttl_ms == TTL_SHORT_MS ? MISSING : (long)count;
         }
     }
     return MISSING;
@@ -497,7 +499,7 @@ static void read_during_restore(struct backup_scenario *scenario, void *ctx)
         try_call(scenario, GATEWAY_OP_GET, &request.base, &norikv__v1__get_response__descriptor);
     if (response != NULL && !early->succeeded[key]) {
         early->succeeded[key] = true;
-        early->found[key] = number_of(scenario, key, response);
+        early->found[key] = identify_write(scenario, key, response);
     }
 }
 
@@ -509,9 +511,9 @@ static void run_restore(struct backup_scenario *scenario, struct backup *backup,
     request.backup_id = backup->id;
     request.range = range;
     do {
-        request.idempotency_key = new_call_key(scenario, key);
-    } while (!is_done(run_operation(scenario, GATEWAY_OP_RESTORE, &request.base,
-                                    early != NULL ? read_during_restore : NULL, early)) &&
+        request.idempotency_key = next_idempotency_key(scenario, key);
+    } while (!has_succeeded(run_operation(scenario, GATEWAY_OP_RESTORE, &request.base,
+                                          early != NULL ? read_during_restore : NULL, early)) &&
              !scenario->failed);
 }
 
@@ -521,7 +523,7 @@ static void check_restored_shard(struct backup_scenario *scenario, const struct 
     for (size_t count = backup->writes_min; count <= backup->writes_max; count++) {
         bool equal = true;
         for (unsigned key = 0; key < KEYS; key++) {
-            equal &= first_shard_of(scenario, key) != shard ||
+            equal &= source_shard_of(scenario, key) != shard ||
                      found[key] == state_after(scenario, key, count);
         }
         if (equal) {
@@ -534,7 +536,7 @@ static void check_restored_shard(struct backup_scenario *scenario, const struct 
 }
 
 /* Checks that replaying a write from before the backup returns its original version. */
-static void check_session(struct backup_scenario *scenario, size_t number)
+static void check_idempotent_replay(struct backup_scenario *scenario, size_t number)
 {
     const struct write *write = &scenario->writes[number];
     const Norikv__V1__Version *version = send_write(scenario, number);
@@ -556,7 +558,7 @@ static void check_new_version(struct backup_scenario *scenario, unsigned key, si
     }
 }
 
-static void restore_backup(struct backup_scenario *scenario)
+static void run_restore_phase(struct backup_scenario *scenario)
 {
     struct backup *backup =
         &scenario->backups[nk_prng_below(&scenario->prng, scenario->backup_count)];
@@ -569,11 +571,12 @@ static void restore_backup(struct backup_scenario *scenario)
             fail_scenario(scenario, "restore", "key %u was served before it was restored", key);
         }
     }
-    for (uint32_t shard = 0; shard < scenario->first_shards; shard++) {
+    for (uint32_t shard = 0; shard < scenario->source_shard_count; shard++) {
         check_restored_shard(scenario, backup, shard, found);
     }
     for (size_t i = 0; i < 4 && backup->writes_min > 0; i++) {
-        check_session(scenario, (size_t)nk_prng_below(&scenario->prng, backup->writes_min));
+        check_idempotent_replay(scenario,
+                                (size_t)nk_prng_below(&scenario->prng, backup->writes_min));
     }
 
     /* Delete keys 3 and 13, and overwrite key 4. The restored range contains keys 3 and 4, so only
@@ -598,13 +601,14 @@ static void restore_backup(struct backup_scenario *scenario)
 /* ---- Scenario ---- */
 
 static void run_cluster(struct backup_scenario *scenario,
-                        void (*part)(struct backup_scenario *scenario))
+                        void (*phase)(struct backup_scenario *scenario))
 {
     scenario->world = scenario->tier->open(nk_prng_next(&scenario->prng), &scenario->options);
     scenario->faults_stopped = false;
     scenario->faults_end_us =
-        scenario->world->now_us + nk_prng_between(&scenario->prng, 1, FAULTS_S_MAX) * NK_US_PER_SEC;
-    part(scenario);
+        scenario->world->now_us +
+        nk_prng_between(&scenario->prng, 1, FAULT_PHASE_SECONDS_MAX) * NK_US_PER_SEC;
+    phase(scenario);
     struct sim_result result;
     sim_world_close(&scenario->world, &result);
     result.trace_hash += scenario->result.trace_hash;
@@ -622,7 +626,7 @@ void backups_run_seed(const struct backups_tier *tier, uint64_t seed, bool trace
 {
     struct backup_scenario *scenario = nk_alloc_zero(1, sizeof *scenario);
     scenario->tier = tier;
-    scenario->options = (struct sim_options){.trace = trace, .backups = &scenario->setting};
+    scenario->options = (struct sim_options){.trace = trace, .backups = &scenario->settings};
     nk_prng_init(&scenario->prng, seed);
     nk_arena_init(&scenario->arena, 4 * NK_KIB, NK_MIB);
     scenario->target = sim_fs_new(seed);
@@ -631,21 +635,21 @@ void backups_run_seed(const struct backups_tier *tier, uint64_t seed, bool trace
     scenario->directory.display_name = "/target";
     scenario->directory.create_if_missing = true;
     scenario->options.target = archive_directory_target(&scenario->directory);
-    scenario->first_shards = (uint32_t)nk_prng_between(&scenario->prng, 1, 3);
-    scenario->setting.total_shards = scenario->first_shards;
-    run_cluster(scenario, make_backups);
+    scenario->source_shard_count = (uint32_t)nk_prng_between(&scenario->prng, 1, 3);
+    scenario->settings.total_shards = scenario->source_shard_count;
+    run_cluster(scenario, run_backup_phase);
     if (!scenario->failed) {
         sim_fs_fail_at(scenario->target, 0, NK_IO);
         sim_fs_crash(scenario->target, &scenario->prng);
         check_target(scenario);
     }
     if (!scenario->failed) {
-        scenario->setting.total_shards = (uint32_t)nk_prng_between(&scenario->prng, 1, 3);
-        scenario->setting.await_restore = true;
+        scenario->settings.total_shards = (uint32_t)nk_prng_between(&scenario->prng, 1, 3);
+        scenario->settings.await_restore = true;
 
         /* The wall clocks do not jump in this scenario, so exactly this much time has passed. */
-        scenario->options.wall_ahead_ms = RESTORE_DELAY_MS;
-        run_cluster(scenario, restore_backup);
+        scenario->options.wall_offset_ms = RESTORE_DELAY_MS;
+        run_cluster(scenario, run_restore_phase);
     }
     *out_result = scenario->result;
     sim_fs_free(&scenario->target);

@@ -9,19 +9,19 @@
 #include "tests/sim/env/world.h"
 
 /* The parameters of each of the scenario's two clusters. */
-struct backups_setting {
+struct backups_settings {
     uint32_t total_shards;
     bool await_restore;
 };
 
 /* Overrides the configuration that a tier has drawn with the scenario's settings. */
-void backups_configure(const struct backups_setting *setting, struct nk_config *config);
+void backups_configure(const struct backups_settings *settings, struct nk_config *config);
 
 /* The operations that differ between the tiers. Faults are injected from `open` until
  * `stop_faults`. */
 struct backups_tier {
     struct sim_world *(*open)(uint64_t seed, const struct sim_options *options);
-    void (*advance)(struct sim_world *world, uint64_t span_us);
+    void (*advance)(struct sim_world *world, uint64_t duration_us);
     void (*stop_faults)(struct sim_world *world);
 
     /* Returns the gateway for the next request. The process may be down. */

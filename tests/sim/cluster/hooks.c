@@ -1,7 +1,7 @@
 /* Connects the workload, the faults and the checks of tier 3 to the runtime. Every exit and every
  * logged error must be explained by an injected fault. */
 
-#include "tests/sim/cluster/cluster.h"
+#include "tests/sim/cluster/tier3.h"
 #include "tests/sim/cluster/operator/run.h"
 #include "tests/sim/cluster/slow_network.h"
 
@@ -10,9 +10,9 @@ static bool is_explained_by_fault(const struct sim_process *process, const char 
 {
     const struct sim_world *world = process->world;
     const struct sim_node *node = process->node;
-    bool owns_disk = process->which == SIM_SHARDHOST;
-    bool io_failed = owns_disk && sim_fs_io_faults(node->fs) != node->io_faults_seen;
-    bool space_failed = owns_disk && sim_fs_space_faults(node->fs) != node->space_faults_seen;
+    bool owns_disk = process->role_type == SIM_SHARDHOST;
+    bool io_failed = owns_disk && sim_fs_io_faults(node->fs) != node->io_faults_at_start;
+    bool space_failed = owns_disk && sim_fs_space_faults(node->fs) != node->space_faults_at_start;
     if (strcmp(err_name, nk_err_name(NK_IO)) == 0) {
         return io_failed || process->meta_failed;
     }
@@ -22,12 +22,12 @@ static bool is_explained_by_fault(const struct sim_process *process, const char 
     if (strcmp(err_name, nk_err_name(NK_BUSY)) == 0) {
         /* Deferred work is retried within a second. */
         return owns_disk && (sim_fs_descriptors_exhausted(node->fs) ||
-                             world->now_us <= node->files_short_us + NK_US_PER_SEC);
+                             world->now_us <= node->descriptor_fault_us + NK_US_PER_SEC);
     }
 
-    /* A log sync has stalled. */
+    /* A timeout means that a log sync has stalled. */
     if (strcmp(err_name, nk_err_name(NK_TIMEOUT)) == 0) {
-        return owns_disk && world->now_us <= node->disk_slow_latest_us + NK_US_PER_SEC;
+        return owns_disk && world->now_us <= node->last_slow_disk_end_us + NK_US_PER_SEC;
     }
     return node->corrupted && strcmp(err_name, nk_err_name(NK_CORRUPT)) == 0;
 }
@@ -39,22 +39,22 @@ static void check_logged_error(struct sim_process *process, const char *message,
     const char *err_name = strncmp(message, "disk full", 9) == 0       ? nk_err_name(NK_NO_SPACE)
                            : strncmp(message, "disk stalled", 12) == 0 ? nk_err_name(NK_TIMEOUT)
                                                                        : "";
-    const char *what = "";
+    const char *detail = "";
     for (size_t i = 0; i < field_count; i++) {
         const char *text = fields[i].text != NULL ? fields[i].text : "";
         if (strcmp(fields[i].name, "error") == 0 || strcmp(fields[i].name, "err") == 0) {
             err_name = text;
         } else if (strcmp(fields[i].name, "what") == 0 || strcmp(fields[i].name, "detail") == 0) {
-            what = text;
+            detail = text;
         }
     }
     bool quarantine = strstr(message, "is quarantined") != NULL;
     if (process->world->scenario != NULL && !quarantine && scenario_expects_errors(process)) {
         return;
     }
-    if (!process->dying && !is_explained_by_fault(process, err_name)) {
+    if (!process->terminating && !is_explained_by_fault(process, err_name)) {
         sim_fail(process->world, quarantine ? SIM_CHECK_QUARANTINE : SIM_CHECK_LOG,
-                 "%s: %s (%s, %s)", process->name, message, err_name, what);
+                 "%s: %s (%s, %s)", process->name, message, err_name, detail);
     }
 }
 
@@ -73,7 +73,7 @@ static void on_logged(struct sim_process *process, enum nk_log_level level, cons
                       const struct nk_log_field *fields, size_t field_count)
 {
     if (strstr(message, "founded a new cluster") != NULL &&
-        process->node->use != SIM_NODE_FOREIGN) {
+        process->node->kind != SIM_NODE_FOREIGN) {
         check_single_bootstrap(process);
     }
     if (level >= NK_LOG_ERROR) {
@@ -101,18 +101,18 @@ static bool accept_exit(struct sim_process *process, bool starting, enum nk_err 
 static void prepare_disk(struct sim_node *node)
 {
     struct sim_world *world = node->world;
-    node->io_faults_seen = sim_fs_io_faults(node->fs);
-    node->space_faults_seen = sim_fs_space_faults(node->fs);
-    if (!node->cut_armed && !sim_nemesis_stopped(world) &&
-        nk_prng_chance(&world->prng_faults, world->profile.cut_at_start)) {
-        sim_nemesis_cut(node, nk_prng_between(&world->prng_faults, 1, 30),
-                        nk_prng_chance(&world->prng_faults, 700000));
+    node->io_faults_at_start = sim_fs_io_faults(node->fs);
+    node->space_faults_at_start = sim_fs_space_faults(node->fs);
+    if (!node->crash_scheduled && !sim_nemesis_stopped(world) &&
+        nk_prng_chance(&world->prng_faults, world->profile.startup_crash_chance)) {
+        sim_nemesis_schedule_crash(node, nk_prng_between(&world->prng_faults, 1, 30),
+                                   nk_prng_chance(&world->prng_faults, 700000));
     }
 }
 
 static void on_starting(struct sim_process *process)
 {
-    if (process->which == SIM_SHARDHOST) {
+    if (process->role_type == SIM_SHARDHOST) {
         prepare_disk(process->node);
         sim_nemesis_shardhost_starts(process->node);
         sim_clock_restarted(process->world);
@@ -122,17 +122,17 @@ static void on_starting(struct sim_process *process)
 
 static void on_ticked(struct sim_process *process)
 {
-    if (process->world->scenario != NULL && process->which == SIM_SHARDHOST) {
+    if (process->world->scenario != NULL && process->role_type == SIM_SHARDHOST) {
         scenario_observe_shardhost(process);
     }
 }
 
 static void on_exiting(struct sim_process *process)
 {
-    if (process->which == SIM_GATEWAY) {
+    if (process->role_type == SIM_GATEWAY) {
         sim_workload_gateway_exiting(process);
-    } else if (process->which == SIM_SHARDHOST) {
-        sim_wire_forget(process);
+    } else if (process->role_type == SIM_SHARDHOST) {
+        sim_wire_reset_shardhost(process);
     }
 }
 
@@ -145,11 +145,11 @@ static void on_frame_sent(struct sim_process *from, nk_peer peer, struct nk_byte
 }
 
 /* Completes a scheduled power cut or kill after the disk has reached the chosen operation. */
-static void stop_disk(struct sim_node *node)
+static void crash_at_disk_operation(struct sim_node *node)
 {
     uint64_t restart_us = sim_nemesis_down_us(node->world);
-    node->cut_armed = false;
-    if (node->cut_is_power) {
+    node->crash_scheduled = false;
+    if (node->crash_is_power_loss) {
         sim_node_power_loss(node, restart_us);
     } else {
         sim_process_kill(&node->processes[SIM_SHARDHOST], restart_us);
@@ -160,8 +160,8 @@ static void on_event_handled(struct sim_world *world)
 {
     for (size_t i = 0; i < world->node_count; i++) {
         struct sim_node *node = &world->nodes[i];
-        if (node->cut_armed && sim_fs_power_missed(node->fs)) {
-            stop_disk(node);
+        if (node->crash_scheduled && sim_fs_power_missed(node->fs)) {
+            crash_at_disk_operation(node);
         }
     }
 }

@@ -2,7 +2,7 @@
  * shardhosts, in one direction or in both. Within RECOVERY_US, it must write to and read from every
  * shard and find a relay for each of those shardhosts. */
 
-#include "tests/sim/cluster/cluster.h"
+#include "tests/sim/cluster/tier3.h"
 
 #include <stdio.h>
 
@@ -24,7 +24,7 @@ struct routed_request {
     struct nk_buf message;
     struct sim_world *world;
 
-    /* NULL after the caller has stopped waiting. */
+    /* The caller's completion flag, or NULL after the caller has stopped waiting. */
     bool *done;
 };
 
@@ -64,7 +64,8 @@ static void run_request(struct sim_process *gateway, enum gateway_op op,
     }
 }
 
-/* The write has an idempotency key, because the gateway may send it into the partition. */
+/* Writes and reads one key of the shard. The write has an idempotency key, because the gateway may
+ * first send it over a broken link. */
 static void write_and_read(struct sim_process *gateway, uint32_t shard, uint64_t deadline_us)
 {
     char key[32];
@@ -88,9 +89,9 @@ static void drop_frames(const struct sim_process *from, const struct sim_process
     from->world->drops_all[from->number][to->number] = true;
 }
 
-/* Cuts the gateway off from all but one or two remote shardhosts. If two remain, one of them cannot
- * reach a shardhost that is cut off, so the gateway must find the other one. Returns the
- * number of shardhosts that are cut off. */
+/* Disconnects the gateway from all but one or two remote shardhosts. If two remain, one of them
+ * cannot reach one of the disconnected shardhosts, so the gateway must choose the other as its
+ * relay. Returns the number of disconnected shardhosts. */
 static size_t start_partition(struct sim_process *gateway, struct nk_prng *prng)
 {
     struct sim_world *world = gateway->world;
@@ -124,25 +125,26 @@ static size_t start_partition(struct sim_process *gateway, struct nk_prng *prng)
 void sim_partial_partition_run(struct sim_world *world)
 {
     struct sim_profile *profile = &world->profile;
-    profile->frame_lost = 0;
-    profile->frame_slow = 0;
-    profile->job_slow = 0;
-    profile->lane_full = 0;
+    profile->frame_loss_chance = 0;
+    profile->slow_frame_chance = 0;
+    profile->slow_job_chance = 0;
+    profile->job_rejection_chance = 0;
     profile->queue_frames_max = NK_PEER_QUEUE_FRAMES_MAX;
     sim_world_advance(world, DRAIN_US);
 
     struct nk_prng *prng = &world->prng_faults;
     struct sim_process *gateway = &sim_draw_node(world, prng)->processes[SIM_GATEWAY];
-    size_t cut_count = start_partition(gateway, prng);
+    size_t disconnected_count = start_partition(gateway, prng);
     uint64_t deadline_us = world->now_us + RECOVERY_US;
     for (uint32_t shard = 0; shard < world->config.cluster.total_shards && !world->failed;
          shard++) {
         write_and_read(gateway, shard, deadline_us);
     }
     while (!world->failed &&
-           sim_metric(gateway, "gateway_shardhosts_relayed") < (double)cut_count) {
+           sim_metric(gateway, "gateway_shardhosts_relayed") < (double)disconnected_count) {
         if (world->now_us >= deadline_us) {
-            sim_fail(world, SIM_CHECK_ROUTING, "%s found no relay for a shardhost", gateway->name);
+            sim_fail(world, SIM_CHECK_ROUTING,
+                     "%s did not find a relay for a disconnected shardhost", gateway->name);
         }
         sim_world_advance(world, POLL_US);
     }

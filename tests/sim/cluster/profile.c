@@ -2,7 +2,7 @@
  * probabilities, as in swarm testing, because fixed probabilities rarely make two rare events
  * coincide. Some seeds also focus on one area and make the relevant events frequent. */
 
-#include "tests/sim/cluster/cluster.h"
+#include "tests/sim/cluster/tier3.h"
 
 #include "common/base/limits.h"
 
@@ -20,28 +20,30 @@ static void draw_speeds(struct sim_world *world)
 {
     struct sim_profile *profile = &world->profile;
     struct nk_prng *prng = &world->prng;
-    profile->frame_us_max = nk_prng_between(prng, 30, nk_prng_chance(prng, 300000) ? 5000 : 400);
-    profile->frame_slow = draw_chance(prng, 300000, 50000);
-    profile->frame_slow_us = nk_prng_between(prng, 1, 400) * NK_US_PER_MS;
-    profile->frame_lost = draw_chance(prng, 600000, 30000);
-    profile->publication_lost = draw_chance(prng, 300000, 300000);
-    profile->frame_waits = (uint32_t)nk_prng_below(prng, 1000000);
-    profile->frame_waits_us = nk_prng_between(prng, 1, 3000) * NK_US_PER_MS;
+    profile->frame_delay_us_max =
+        nk_prng_between(prng, 30, nk_prng_chance(prng, 300000) ? 5000 : 400);
+    profile->slow_frame_chance = draw_chance(prng, 300000, 50000);
+    profile->slow_frame_us_max = nk_prng_between(prng, 1, 400) * NK_US_PER_MS;
+    profile->frame_loss_chance = draw_chance(prng, 600000, 30000);
+    profile->publication_loss_chance = draw_chance(prng, 300000, 300000);
+    profile->requeue_chance = (uint32_t)nk_prng_below(prng, 1000000);
+    profile->requeue_us_max = nk_prng_between(prng, 1, 3000) * NK_US_PER_MS;
     profile->queue_frames_max = nk_prng_chance(prng, 150000) ? nk_prng_between(prng, 2, 12) : 4096;
-    profile->job_us_max = nk_prng_between(prng, 20, nk_prng_chance(prng, 300000) ? 20000 : 500);
-    profile->job_slow = draw_chance(prng, 300000, 100000);
-    profile->job_slow_us = nk_prng_between(prng, 1, 300) * NK_US_PER_MS;
-    profile->lane_full = draw_chance(prng, 800000, 50000);
-    profile->cut_at_start = draw_chance(prng, 600000, 500000);
+    profile->job_delay_us_max =
+        nk_prng_between(prng, 20, nk_prng_chance(prng, 300000) ? 20000 : 500);
+    profile->slow_job_chance = draw_chance(prng, 300000, 100000);
+    profile->slow_job_us_max = nk_prng_between(prng, 1, 300) * NK_US_PER_MS;
+    profile->job_rejection_chance = draw_chance(prng, 800000, 50000);
+    profile->startup_crash_chance = draw_chance(prng, 600000, 500000);
     uint64_t focus = nk_prng_below(prng, 10);
-    profile->clocks = focus == 0;
-    profile->torn = focus == 1;
-    profile->large = focus == 2;
-    profile->flips_bit = nk_prng_chance(prng, 150000);
+    profile->focus_clocks = focus == 0;
+    profile->focus_torn_writes = focus == 1;
+    profile->focus_deep_trees = focus == 2;
+    profile->flip_bit_at_end = nk_prng_chance(prng, 150000);
 }
 
-/* Sizes are small, so that even a short run flushes memtables, compacts tables, and rolls over and
- * recycles log segments. */
+/* Draws the node configuration. Sizes are small, so that even a short run flushes memtables,
+ * compacts tables, and rolls over and recycles log segments. */
 static void draw_settings(struct sim_world *world)
 {
     struct nk_prng *prng = &world->prng;
@@ -51,20 +53,20 @@ static void draw_settings(struct sim_world *world)
     static const uint32_t shards[] = {1, 2, 3, 8, 64, 1024};
     config->cluster.total_shards = shards[nk_prng_below(prng, NK_COUNT_OF(shards))];
     config->lsm.memtable_bytes = nk_prng_between(prng, 4, 32) * NK_KIB;
-    if (world->profile.clocks) {
+    if (world->profile.focus_clocks) {
         /* A write advances the log time of its shard, so many shards are needed to leave some
          * idle. */
         config->cluster.total_shards = 1024;
-    } else if (world->profile.torn) {
+    } else if (world->profile.focus_torn_writes) {
         /* A large memtable directs most disk writes to the log. */
         config->lsm.memtable_bytes = NK_MIB;
-    } else if (world->profile.large) {
+    } else if (world->profile.focus_deep_trees) {
         config->cluster.total_shards = 1;
         config->lsm.memtable_bytes = 4 * NK_KIB;
     }
     config->lsm.write_buffer_total_bytes =
         config->lsm.memtable_bytes * nk_prng_between(prng, 1, nk_prng_chance(prng, 500000) ? 2 : 8);
-    if (world->profile.large) {
+    if (world->profile.focus_deep_trees) {
         config->lsm.table_bytes = nk_prng_between(prng, 1, 3) * NK_KIB;
         config->lsm.fanout = 2;
         config->lsm.max_levels = 7;
@@ -98,39 +100,41 @@ static void draw_cluster(struct sim_world *world, struct nk_prng *prng)
     config->limits.idempotency_ttl_ms = defaults.limits.idempotency_ttl_ms;
     config->limits.idempotency_max_per_shard = defaults.limits.idempotency_max_per_shard;
     profile->fault_free_bootstrap = nk_prng_chance(prng, 700000);
-    profile->seeds = nk_prng_chance(prng, 500000) ? world->node_count
-                                                  : nk_prng_between(prng, 1, world->node_count);
-    profile->datagram_lost = draw_chance(prng, 300000, 100000);
-    profile->names_known_us = nk_prng_chance(prng, 200000) ? nk_prng_below(prng, 3000000) : 0;
+    profile->seed_node_count = nk_prng_chance(prng, 500000)
+                                   ? world->node_count
+                                   : nk_prng_between(prng, 1, world->node_count);
+    profile->datagram_loss_chance = draw_chance(prng, 300000, 100000);
+    profile->dns_ready_us = nk_prng_chance(prng, 200000) ? nk_prng_below(prng, 3000000) : 0;
     config->raft.retained_log_bytes = nk_prng_below(prng, 3) * 2 * config->raft.segment_bytes;
 }
 
-/* The operator needs spare machines, and a network and disks that are usually good enough for
- * ok-to-stop to succeed. Its faults are drawn by operator/faults.c. */
+/* Adjusts the profile for --operator. The network and the disks must usually be reliable enough for
+ * ok-to-stop to succeed. operator/faults.c injects the faults of this scenario. */
 static void draw_for_operator(struct sim_world *world, struct nk_prng *prng)
 {
     struct sim_profile *profile = &world->profile;
     world->config.cluster.total_shards = (uint32_t)nk_prng_between(prng, 2, 6);
     world->config.cluster.replication_factor = nk_prng_chance(prng, 150000) ? 5 : 3;
-    profile->seeds = 0;
-    profile->clocks = false;
-    profile->torn = false;
-    profile->frame_slow /= 10;
-    profile->frame_lost /= 10;
-    profile->job_slow /= 10;
+    profile->seed_node_count = 0;
+    profile->focus_clocks = false;
+    profile->focus_torn_writes = false;
+    profile->slow_frame_chance /= 10;
+    profile->frame_loss_chance /= 10;
+    profile->slow_job_chance /= 10;
 }
 
-/* The slow network is the only fault, and all timeouts have their defaults. Values are stored
- * uncompressed, so that snapshots are as large as the data that was written. */
+/* Sets the profile for --slow-network. The slow network is the only fault, and all timeouts have
+ * their default values. Compression is disabled, so that snapshots are as large as the data that
+ * was written. */
 static void draw_for_slow_network(struct sim_world *world)
 {
     world->node_count = 3;
     world->profile = (struct sim_profile){
-        .frame_us_max = 200,
-        .frame_slow_us = NK_US_PER_MS,
-        .seeds = world->node_count,
+        .frame_delay_us_max = 200,
+        .slow_frame_us_max = NK_US_PER_MS,
+        .seed_node_count = world->node_count,
         .queue_frames_max = NK_PEER_QUEUE_FRAMES_MAX,
-        .job_us_max = 1000,
+        .job_delay_us_max = 1000,
     };
     nk_config_defaults(&world->config);
     world->config.cluster.total_shards = nk_prng_chance(&world->prng, 500000) ? 3 : 24;
@@ -138,17 +142,18 @@ static void draw_for_slow_network(struct sim_world *world)
     world->config.raft.segment_bytes = 4 * NK_MIB;
 }
 
-/* Every shard has three voters from the start, and two of their clocks are always correct. No key
- * or idempotency record may then expire early in simulated time (see wall_clock.c). */
+/* Adjusts the profile for --wrong-clock. Every shard has three voters from the start, and two of
+ * their clocks are always correct. Therefore, no key or idempotency record may expire early in
+ * simulated time (see wall_clock.c). */
 static void draw_for_wrong_clock(struct sim_world *world, struct nk_prng *prng)
 {
     struct sim_profile *profile = &world->profile;
     profile->wrong_clock_node = nk_prng_below(prng, world->node_count);
-    profile->seeds = world->node_count;
+    profile->seed_node_count = world->node_count;
     profile->fault_free_bootstrap = true;
-    profile->clocks = true;
-    profile->torn = false;
-    profile->cut_at_start /= 10;
+    profile->focus_clocks = true;
+    profile->focus_torn_writes = false;
+    profile->startup_crash_chance /= 10;
 }
 
 void sim_profile_draw(struct sim_world *world)
@@ -171,7 +176,7 @@ void sim_profile_draw(struct sim_world *world)
         world->node_count = 3;
     }
     draw_speeds(world);
-    world->profile.large = world->profile.large && world->node_count == 1;
+    world->profile.focus_deep_trees = world->profile.focus_deep_trees && world->node_count == 1;
     draw_settings(world);
     if (world->node_count > 1) {
         draw_cluster(world, &prng);
@@ -184,6 +189,6 @@ void sim_profile_draw(struct sim_world *world)
     }
     if (world->options.backups != NULL) {
         backups_configure(world->options.backups, &world->config);
-        world->profile.clocks = false;
+        world->profile.focus_clocks = false;
     }
 }

@@ -2,16 +2,16 @@
 
 #include "services/shardhost/shardhost.h"
 #include "tests/sim/check/replication.h"
-#include "tests/sim/cluster/cluster.h"
+#include "tests/sim/cluster/tier3.h"
 #include "tests/sim/env/corruption.h"
 
-#define CHURN_STEPS  5
+#define CHURN_STEPS        5
 
-/* The maximum time between two steps. */
-#define CHURN_US_MAX (600 * NK_US_PER_MS)
+/* The maximum time between two churn steps. */
+#define CHURN_US_MAX       (600 * NK_US_PER_MS)
 
 /* The time for the leader to notice an abandoned move and remove the learner. */
-#define MOVE_END_US  (3 * NK_US_PER_SEC)
+#define LEARNER_REMOVAL_US (3 * NK_US_PER_SEC)
 
 struct sim_world *tier3_open(uint64_t seed, const struct sim_options *options)
 {
@@ -28,24 +28,24 @@ struct sim_world *tier3_open(uint64_t seed, const struct sim_options *options)
 }
 
 /* Lets all clients finish and read every key, and then waits for the cluster to become idle. */
-static void settle(struct sim_world *world, const char *after)
+static void verify_recovery(struct sim_world *world, const char *after)
 {
-    sim_trace(world, "settle", after, 0);
-    sim_workload_settle(world);
-    uint64_t end_us = world->now_us + world->options.settle_ms * NK_US_PER_MS;
-    sim_world_run_until(world, end_us, sim_workload_settled);
+    sim_trace(world, "verify", after, 0);
+    sim_workload_begin_verification(world);
+    uint64_t end_us = world->now_us + world->options.recovery_ms * NK_US_PER_MS;
+    sim_world_run_until(world, end_us, sim_workload_is_verified);
     if (world->failed) {
         return;
     }
-    char memory[1024];
+    char buffer[1024];
     struct nk_text reason;
-    if (!sim_workload_settled(world)) {
-        nk_text_init(&reason, memory, sizeof memory);
-        bool quiet = sim_is_quiescent(world, &reason);
+    if (!sim_workload_is_verified(world)) {
+        nk_text_init(&reason, buffer, sizeof buffer);
+        bool quiescent = sim_is_quiescent(world, &reason);
         sim_fail(world, SIM_CHECK_AVAILABILITY,
                  "not every client was served within %llu ms after %s: %s",
-                 (unsigned long long)world->options.settle_ms, after,
-                 quiet ? "all processes are healthy" : memory);
+                 (unsigned long long)world->options.recovery_ms, after,
+                 quiescent ? "all processes are healthy" : buffer);
         return;
     }
     sim_world_require(world, end_us, sim_is_quiescent, SIM_CHECK_QUIESCENCE, after);
@@ -59,14 +59,14 @@ static void read_after_bit_flip(struct sim_world *world)
         sim_node_kill(&world->nodes[i], 100 * NK_US_PER_MS);
     }
     struct sim_node *node = sim_draw_node(world, &world->prng_faults);
-    struct sim_corruption damage =
+    struct sim_corruption corruption =
         sim_corrupt_bit(node->fs, world->config.cluster.total_shards, &world->prng_faults);
-    if (damage.what != NULL) {
-        sim_trace(world, damage.what, damage.file, damage.offset);
+    if (corruption.description != NULL) {
+        sim_trace(world, corruption.description, corruption.file, corruption.offset);
         node->corrupted = true;
         sim_workload_read_after_corruption(world);
-        sim_world_run_until(world, world->now_us + world->options.settle_ms * NK_US_PER_MS,
-                            sim_workload_settled);
+        sim_world_run_until(world, world->now_us + world->options.recovery_ms * NK_US_PER_MS,
+                            sim_workload_is_verified);
     }
 }
 
@@ -96,31 +96,32 @@ static uint64_t move_wait_us(const struct sim_world *world)
     return wait_us;
 }
 
-/* Slow frames outlast the other faults and may cause an election. A new leader restarts the timeout
- * of an abandoned move, so the deadline is extended once. */
+/* Waits until every group is fully replicated. The deadline may be extended once, because slow
+ * frames outlast the other faults and may cause an election, and a new leader restarts the timeout
+ * of an abandoned move. */
 static void await_full_replication(struct sim_world *world, const char *after)
 {
-    uint64_t end_us = world->now_us + world->options.settle_ms * NK_US_PER_MS;
+    uint64_t end_us = world->now_us + world->options.recovery_ms * NK_US_PER_MS;
     if (!sim_world_wait(world, end_us, is_fully_replicated) && move_wait_us(world) > 0) {
-        end_us = world->now_us + move_wait_us(world) + MOVE_END_US;
+        end_us = world->now_us + move_wait_us(world) + LEARNER_REMOVAL_US;
     }
     sim_world_require(world, end_us, is_fully_replicated, SIM_CHECK_REPAIR, after);
 }
 
-/* Runs the workload while replicas are moved and nodes are killed. */
-static void run_churn(struct sim_world *world, const char *what)
+/* Runs the workload while leaders are transferred and nodes are killed. */
+static void run_churn(struct sim_world *world, const char *after)
 {
     struct nk_prng *prng = &world->prng_faults;
     sim_workload_resume(world);
     for (size_t i = 0; i < CHURN_STEPS && !world->failed; i++) {
-        sim_move(sim_draw_node(world, prng));
+        sim_transfer_leader(sim_draw_node(world, prng));
         sim_world_advance(world, nk_prng_below(prng, CHURN_US_MAX));
         if (nk_prng_chance(prng, 400000)) {
             sim_node_kill(sim_draw_node(world, prng), sim_nemesis_down_us(world));
         }
     }
-    settle(world, what);
-    await_full_replication(world, what);
+    verify_recovery(world, after);
+    await_full_replication(world, after);
 }
 
 /* Restarts one of at least three nodes with corrupt data. The cluster must repair itself. */
@@ -131,9 +132,9 @@ static void corrupt_and_repair(struct sim_world *world)
         return;
     }
     struct sim_node *node = sim_draw_node(world, &world->prng_faults);
-    const char *corruption = sim_node_corrupt(node, sim_nemesis_down_us(world));
-    if (corruption != NULL) {
-        run_churn(world, corruption);
+    const char *description = sim_node_corrupt(node, sim_nemesis_down_us(world));
+    if (description != NULL) {
+        run_churn(world, description);
     }
 }
 
@@ -161,11 +162,11 @@ static void start_cluster(struct sim_world *world)
         sim_process_start(sim_process_at(world, i));
     }
     if (world->profile.fault_free_bootstrap) {
-        sim_world_run_until(world, world->options.settle_ms * NK_US_PER_MS, is_bootstrapped);
+        sim_world_run_until(world, world->options.recovery_ms * NK_US_PER_MS, is_bootstrapped);
         if (!world->failed && !is_bootstrapped(world)) {
             sim_fail(world, SIM_CHECK_CLUSTER,
                      "the bootstrap did not finish within %llu ms without faults",
-                     (unsigned long long)world->options.settle_ms);
+                     (unsigned long long)world->options.recovery_ms);
         }
         sim_workload_open(world);
         sim_nemesis_open(world);
@@ -178,8 +179,8 @@ void tier3_run_seed(uint64_t seed, const struct sim_options *options, struct sim
     start_cluster(world);
     sim_world_advance(world, world->options.run_ms * NK_US_PER_MS);
     sim_nemesis_stop(world);
-    settle(world, "the faults stopped");
-    if (!world->failed && world->profile.clocks) {
+    verify_recovery(world, "the faults stopped");
+    if (!world->failed && world->profile.focus_clocks) {
         /* Give the shardhosts time to log every clock jump before the final restart. */
         sim_world_advance(world, 10 * NK_US_PER_SEC);
     }
@@ -188,9 +189,9 @@ void tier3_run_seed(uint64_t seed, const struct sim_options *options, struct sim
         for (size_t i = 0; i < world->node_count; i++) {
             sim_node_power_loss(&world->nodes[i], 10 * NK_US_PER_MS);
         }
-        settle(world, "the final power loss");
+        verify_recovery(world, "the final power loss");
     }
-    if (!world->failed && world->profile.flips_bit) {
+    if (!world->failed && world->profile.flip_bit_at_end) {
         read_after_bit_flip(world);
     } else if (!world->failed && world->node_count >= 3) {
         corrupt_and_repair(world);

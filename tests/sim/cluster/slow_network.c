@@ -17,19 +17,21 @@
 #define BYTES_PER_MBIT       ((uint64_t)125000)
 
 /* This timeout only detects a hang. */
-#define HANG_US              (120 * NK_US_PER_SEC)
+#define HANG_TIMEOUT_US      (120 * NK_US_PER_SEC)
 
-/* The leaders count as settled when no term has changed for this time. */
+/* The leaders are considered stable when no term has changed for this long. */
 #define STABLE_US            (8 * NK_US_PER_SEC)
 
-/* The first load phase lasts until it has reached both numbers. */
+/* The first load phase continues until it has reached both this duration and this number of
+ * bytes. */
 #define LOAD_US              (8 * NK_US_PER_SEC)
 #define LOAD_BYTES           (2 * NK_MIB)
 
 #define SMALL_VALUE_BYTES    ((size_t)64)
 #define SMALL_INTERVAL_US    (100 * NK_US_PER_MS)
 
-/* The number of values in a burst, and the time that one of them occupies a thin link. */
+/* The number of values in a burst, and the time needed to transmit one value over a low-bandwidth
+ * link. */
 #define BURST_VALUES         8
 #define BURST_VALUE_MS       420
 
@@ -47,7 +49,7 @@ struct written_key {
     size_t value_bytes;
 };
 
-/* Where the leaders find the data that the returning node lacks. */
+/* The source from which the leaders send the data that the restarted node lacks. */
 enum catch_up_source {
     SOURCE_SNAPSHOT,
     SOURCE_LOG,
@@ -61,7 +63,8 @@ struct slow_network {
     enum catch_up_source source;
     uint32_t shard_count;
 
-    /* The node that is killed and wiped. Clients avoid it from then on. NULL before that. */
+    /* The node that is killed and wiped, or NULL before the kill. Clients send no requests to this
+     * node. */
     struct sim_node *victim;
 
     /* The node that receives all requests, or NULL if they go to random nodes. */
@@ -74,7 +77,7 @@ struct slow_network {
     bool may_saturate;
 
     /* The load consists of small puts and gets, and of large puts at a fixed rate. */
-    bool load_on;
+    bool load_enabled;
     size_t large_value_bytes;
     uint64_t large_interval_us;
     uint64_t next_large_us;
@@ -127,7 +130,8 @@ static void complete_call(struct gateway_request *response)
                  (run->world->now_us - response->submitted_us) / NK_US_PER_MS, response->text);
     } else if (!request_decode_response(request, response, &op) ||
                (request->kind == HISTORY_GET && op.value != request->value)) {
-        sim_fail(run->world, SIM_CHECK_HISTORY, "wrong response for key%" PRIu64, request->value);
+        sim_fail(run->world, SIM_CHECK_HISTORY, "unexpected response for key%" PRIu64,
+                 request->value);
     } else if (request->kind == HISTORY_PUT) {
         run->keys = nk_grow(run->keys, run->key_count, &run->key_capacity, sizeof *run->keys);
         run->keys[run->key_count++] = (struct written_key){request->value, request->value_bytes};
@@ -164,7 +168,8 @@ static void put_new_key(struct slow_network *run, size_t value_bytes, uint64_t d
 {
     struct request request = {
         .kind = HISTORY_PUT, .value = ++run->last_key_number, .value_bytes = value_bytes};
-    (void)snprintf(request.session, sizeof request.session, "put%" PRIu64, request.value);
+    (void)snprintf(request.idempotency_key, sizeof request.idempotency_key, "put%" PRIu64,
+                   request.value);
     submit_call(run, request, deadline_us);
 }
 
@@ -174,7 +179,7 @@ static void put_small_value_in_every_shard(struct slow_network *run)
         while (key_of(run, run->last_key_number + 1).shard != shard) {
             run->last_key_number++;
         }
-        put_new_key(run, SMALL_VALUE_BYTES, run->world->now_us + HANG_US);
+        put_new_key(run, SMALL_VALUE_BYTES, run->world->now_us + HANG_TIMEOUT_US);
     }
 }
 
@@ -196,9 +201,10 @@ static void send_small_request(struct slow_network *run, uint64_t deadline_us)
     submit_call(run, request, deadline_us);
 }
 
-/* A large put gets more than the default timeout on a distant network, because a sender needs
- * several round trips to open its window. Small requests get that time only if the network is also
- * thin, because the window then stays small and they wait behind the large values. */
+/* Sends the requests that are due. On a high-latency network, a large put gets an extended timeout,
+ * because a sender needs several round trips to open its window. Small requests get the extended
+ * timeout only if the bandwidth is also low, because the window then stays small and they are
+ * queued behind the large values. */
 static void generate_load(struct slow_network *run)
 {
     uint64_t now_us = run->world->now_us;
@@ -235,9 +241,10 @@ static bool is_unsaturated(const struct slow_network *run)
     return true;
 }
 
-/* Leader balancing may transfer a shard to the node that has returned, so that node's terms do not
- * count as elections. A replica only raises its term for a transfer or after a successful pre-vote,
- * and the candidate does so first. */
+/* Detects elections by comparing the terms of all replicas. Terms that first appear on the
+ * restarted node are ignored, because leader balancing may transfer a shard to that node. A replica
+ * increases its term only for a transfer or after a successful pre-vote, and the candidate is
+ * always the first replica to have the new term. */
 static void check_terms(struct slow_network *run)
 {
     struct sim_world *world = run->world;
@@ -265,7 +272,8 @@ static void check_terms(struct slow_network *run)
     }
 }
 
-/* The network loses nothing, so a chunk is sent twice only if the receiver timed out too early. */
+/* Checks that no snapshot chunk is sent twice. The network drops no frames, so a duplicate means
+ * that the receiver timed out too early. */
 void slow_network_observe_frame(struct sim_world *world, struct nk_bytes frame)
 {
     enum nk_frame_type type;
@@ -309,8 +317,8 @@ static void check_health(const struct slow_network *run)
         if (nk_health_status(gateway->context.health) != NK_HEALTHY) {
             struct nk_buf page = {0};
             nk_health_json(gateway->context.health, &page);
-            sim_fail(run->world, SIM_CHECK_HEALTH, "%s reports %.*s", gateway->name,
-                     (int)nk_min_size(page.size, 60), (const char *)page.data);
+            sim_fail(run->world, SIM_CHECK_HEALTH, "%s reports an unhealthy cluster: %.*s",
+                     gateway->name, (int)nk_min_size(page.size, 60), (const char *)page.data);
             nk_buf_deinit(&page);
         }
     }
@@ -357,7 +365,7 @@ static bool victim_has_all_shards(const struct slow_network *run)
 
 static void step_scenario(struct slow_network *run)
 {
-    if (run->load_on) {
+    if (run->load_enabled) {
         generate_load(run);
     }
     sim_world_advance(run->world, STEP_US);
@@ -375,50 +383,52 @@ static void run_for(struct slow_network *run, uint64_t duration_us)
 
 /* Runs until the condition holds. Fails `check` if that takes longer than `timeout_us`. */
 static void wait_for(struct slow_network *run, bool (*condition)(const struct slow_network *run),
-                     uint64_t timeout_us, enum sim_check check, const char *what)
+                     uint64_t timeout_us, enum sim_check check, const char *description)
 {
     struct sim_world *world = run->world;
     uint64_t start_us = world->now_us;
     while (!world->failed && !condition(run)) {
         if (world->now_us - start_us >= timeout_us) {
-            sim_fail(world, check, "waited %" PRIu64 " ms for %s", timeout_us / NK_US_PER_MS, what);
+            sim_fail(world, check, "timed out after %" PRIu64 " ms while waiting for %s",
+                     timeout_us / NK_US_PER_MS, description);
         } else {
             step_scenario(run);
         }
     }
-    sim_trace(world, "waited-ms", what, (world->now_us - start_us) / NK_US_PER_MS);
+    sim_trace(world, "waited-ms", description, (world->now_us - start_us) / NK_US_PER_MS);
 }
 
 static void stop_load(struct slow_network *run)
 {
-    run->load_on = false;
-    wait_for(run, is_idle, HANG_US, SIM_CHECK_AVAILABILITY, "the last responses");
+    run->load_enabled = false;
+    wait_for(run, is_idle, HANG_TIMEOUT_US, SIM_CHECK_AVAILABILITY, "the last responses");
     run->phase_without_elections = NULL;
 }
 
-static void bootstrap(struct slow_network *run)
+static void bootstrap_cluster(struct slow_network *run)
 {
     for (size_t i = 0; i < sim_process_count(run->world); i++) {
         sim_process_start(sim_process_at(run->world, i));
     }
-    wait_for(run, is_healthy, HANG_US / 2, SIM_CHECK_CLUSTER, "a healthy cluster");
-    wait_for(run, leaders_are_stable, HANG_US, SIM_CHECK_ELECTION, "stable leaders");
+    wait_for(run, is_healthy, HANG_TIMEOUT_US / 2, SIM_CHECK_CLUSTER, "a healthy cluster");
+    wait_for(run, leaders_are_stable, HANG_TIMEOUT_US, SIM_CHECK_ELECTION, "stable leaders");
 }
 
-static void serve_load(struct slow_network *run)
+static void run_steady_load(struct slow_network *run)
 {
     run->phase_without_elections = "under load";
     run->must_stay_healthy = true;
-    run->load_on = true;
+    run->load_enabled = true;
     run_for(run, LOAD_US);
-    wait_for(run, has_enough_data, HANG_US, SIM_CHECK_AVAILABILITY, "the writes");
+    wait_for(run, has_enough_data, HANG_TIMEOUT_US, SIM_CHECK_AVAILABILITY, "the writes");
     stop_load(run);
     run->must_stay_healthy = false;
 }
 
-/* Writes several large values at once through one gateway, and then reads them at once. They wait
- * for each other for seconds, which must not look like a failure of any kind. */
-static void serve_bursts(struct slow_network *run)
+/* Writes several large values concurrently through one gateway, and then reads them concurrently.
+ * The requests are queued for seconds, and the cluster must not mistake this delay for a
+ * failure. */
+static void run_bursts(struct slow_network *run)
 {
     struct sim_world *world = run->world;
 
@@ -435,17 +445,17 @@ static void serve_bursts(struct slow_network *run)
     run->may_saturate = true;
     run->must_stay_healthy = true;
     for (size_t i = 0; i < BURST_VALUES; i++) {
-        put_new_key(run, value_bytes, world->now_us + HANG_US);
+        put_new_key(run, value_bytes, world->now_us + HANG_TIMEOUT_US);
     }
-    wait_for(run, is_idle, HANG_US, SIM_CHECK_AVAILABILITY, "a burst of puts");
+    wait_for(run, is_idle, HANG_TIMEOUT_US, SIM_CHECK_AVAILABILITY, "a burst of puts");
     for (size_t i = 0; i < BURST_VALUES && !world->failed; i++) {
         struct request request = {.kind = HISTORY_GET,
                                   .value = run->last_key_number - i,
                                   .value_bytes = value_bytes,
                                   .consistency = "lease"};
-        submit_call(run, request, world->now_us + HANG_US);
+        submit_call(run, request, world->now_us + HANG_TIMEOUT_US);
     }
-    wait_for(run, is_idle, HANG_US, SIM_CHECK_AVAILABILITY, "a burst of gets");
+    wait_for(run, is_idle, HANG_TIMEOUT_US, SIM_CHECK_AVAILABILITY, "a burst of gets");
     if (!world->failed && count_link_failures(run) > link_failures) {
         sim_fail(world, SIM_CHECK_ROUTING, "a gateway mistook a burst for a link failure");
     }
@@ -454,16 +464,17 @@ static void serve_bursts(struct slow_network *run)
     run->may_saturate = false;
     run->entry_node = NULL;
 
-    /* Leaders return to a saturated node later. Scraping the metrics in every step would be
-     * slow. */
-    for (uint64_t end_us = world->now_us + HANG_US; !world->failed && !is_unsaturated(run);) {
+    /* Wait until the saturation penalty expires, because leaders then move back to the node. The
+     * metrics are scraped only once per second, because scraping is slow. */
+    for (uint64_t end_us = world->now_us + HANG_TIMEOUT_US;
+         !world->failed && !is_unsaturated(run);) {
         run_for(run, NK_US_PER_SEC);
         if (world->now_us >= end_us) {
             sim_fail(world, SIM_CHECK_ELECTION, "a node stayed saturated after a burst");
         }
     }
     run->term_changed_us = world->now_us;
-    wait_for(run, leaders_are_stable, HANG_US, SIM_CHECK_ELECTION, "stable leaders");
+    wait_for(run, leaders_are_stable, HANG_TIMEOUT_US, SIM_CHECK_ELECTION, "stable leaders");
 }
 
 static void drop_frames_between(struct sim_process *a, struct sim_process *b, bool drop)
@@ -472,13 +483,13 @@ static void drop_frames_between(struct sim_process *a, struct sim_process *b, bo
     a->world->drops_all[b->number][a->number] = drop;
 }
 
-/* Cuts one gateway off from the shardhost of another node, and writes to every shard through that
- * gateway. */
-static void cut_gateway_link(struct slow_network *run)
+/* Disconnects one gateway from the shardhost of another node, and writes to every shard through
+ * that gateway. */
+static void disconnect_gateway(struct slow_network *run)
 {
     struct sim_world *world = run->world;
     run->term_changed_us = world->now_us;
-    wait_for(run, leaders_are_stable, HANG_US, SIM_CHECK_ELECTION, "stable leaders");
+    wait_for(run, leaders_are_stable, HANG_TIMEOUT_US, SIM_CHECK_ELECTION, "stable leaders");
     run->entry_node = sim_draw_node(world, run->prng);
     struct sim_node *other = run->entry_node;
     while (other == run->entry_node) {
@@ -515,33 +526,35 @@ static void fail_over(struct slow_network *run)
     wait_for(run, is_idle, NK_US_PER_SEC + 10 * round_trip_us, SIM_CHECK_FAILOVER, "the failover");
 }
 
-/* Lets the leaders of the two survivors settle. Unless the victim is to catch up from entries in
- * memory, the survivors have no memory for entries during this time, so they discard them. */
-static void settle_survivors(struct slow_network *run)
+/* Waits until the leaders on the two surviving nodes are stable. Unless the seed tests catch-up
+ * from memory, the in-memory entry limit is set to 0 during this time, so that the survivors
+ * discard their entries. */
+static void stabilize_survivors(struct slow_network *run)
 {
     struct sim_world *world = run->world;
     for (size_t i = 0; i < world->node_count && run->source != SOURCE_MEMORY; i++) {
         world->nodes[i].config.raft.snapshot_log_bytes = 0;
     }
     run->term_changed_us = world->now_us;
-    wait_for(run, leaders_are_stable, HANG_US, SIM_CHECK_ELECTION, "stable leaders of two nodes");
+    wait_for(run, leaders_are_stable, HANG_TIMEOUT_US, SIM_CHECK_ELECTION,
+             "stable leaders of two nodes");
     for (size_t i = 0; i < world->node_count; i++) {
         world->nodes[i].config.raft.snapshot_log_bytes = world->config.raft.snapshot_log_bytes;
     }
 }
 
 /* Restarts the victim with an empty disk, so that it has to receive all data. */
-static void catch_up(struct slow_network *run)
+static void restart_and_catch_up(struct slow_network *run)
 {
     sim_wipe_disk(run->victim->fs, &run->victim->processes[SIM_SHARDHOST].meta);
-    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
-        sim_at(run->world, run->world->now_us, &run->victim->processes[which].restart);
+    for (enum sim_role role_type = 0; role_type < SIM_ROLE_COUNT; role_type++) {
+        sim_schedule(run->world, run->world->now_us, &run->victim->processes[role_type].restart);
     }
     run->phase_without_elections = "while a node caught up";
-    run->load_on = true;
-    wait_for(run, victim_has_all_shards, HANG_US, SIM_CHECK_REPAIR, "the node to catch up");
+    run->load_enabled = true;
+    wait_for(run, victim_has_all_shards, HANG_TIMEOUT_US, SIM_CHECK_REPAIR, "the node to catch up");
     stop_load(run);
-    wait_for(run, is_healthy, HANG_US, SIM_CHECK_REPAIR, "the cluster to recover");
+    wait_for(run, is_healthy, HANG_TIMEOUT_US, SIM_CHECK_REPAIR, "the cluster to recover");
     if (run->source == SOURCE_SNAPSHOT && run->sent_chunks.count == 0) {
         sim_fail(run->world, SIM_CHECK_SNAPSHOT, "the node caught up without a snapshot");
     }
@@ -550,16 +563,17 @@ static void catch_up(struct slow_network *run)
 /* ---- Seeds ---- */
 
 enum network_kind {
-    NETWORK_DISTANT,
-    NETWORK_THIN,
-    NETWORK_DISTANT_AND_THIN,
+    NETWORK_HIGH_LATENCY,
+    NETWORK_LOW_BANDWIDTH,
+    NETWORK_HIGH_LATENCY_LOW_BANDWIDTH,
 
-    /* A thin network whose queues hold more than an election timeout of traffic. */
-    NETWORK_BLOATED,
+    /* The bandwidth is low, and the queues hold more than an election timeout of traffic. */
+    NETWORK_BUFFERBLOAT,
     NETWORK_KIND_COUNT,
 };
 
-/* The kind depends on the seed alone, so that four consecutive seeds cover all kinds. */
+/* Draws the shape of the network. Its kind depends only on the seed, so that four consecutive seeds
+ * cover all kinds. */
 static void draw_network(struct slow_network *run)
 {
     static const uint64_t round_trips_ms[] = {50, 150, 300, 500};
@@ -568,27 +582,28 @@ static void draw_network(struct slow_network *run)
     struct links_shape *shape = &run->shape;
     uint64_t bytes_per_s =
         rates_mbit[nk_prng_below(run->prng, NK_COUNT_OF(rates_mbit))] * BYTES_PER_MBIT;
-    if (kind == NETWORK_DISTANT || kind == NETWORK_DISTANT_AND_THIN) {
+    if (kind == NETWORK_HIGH_LATENCY || kind == NETWORK_HIGH_LATENCY_LOW_BANDWIDTH) {
         shape->round_trip_us =
             round_trips_ms[nk_prng_below(run->prng, NK_COUNT_OF(round_trips_ms))] * NK_US_PER_MS;
         shape->one_distant = nk_prng_chance(run->prng, 300000);
         shape->distant_node = (size_t)nk_prng_below(run->prng, run->world->node_count);
     }
-    if (kind != NETWORK_DISTANT) {
+    if (kind != NETWORK_HIGH_LATENCY) {
         shape->bytes_per_s = bytes_per_s;
         shape->queue_us =
-            (kind == NETWORK_BLOATED ? 2000 : nk_prng_between(run->prng, 10, 50)) * NK_US_PER_MS;
+            (kind == NETWORK_BUFFERBLOAT ? 2000 : nk_prng_between(run->prng, 10, 50)) *
+            NK_US_PER_MS;
     }
 
-    /* A large value takes 420 ms to send, as 1 MiB does at 20 Mbit/s. A gateway forwards a value in
-     * a single frame, which a bloated queue would put ahead of the heartbeats, so values are
-     * smaller on such a network. The two copies that a leader sends use half of one link. */
-    uint64_t send_ms = kind == NETWORK_BLOATED ? 40 : 420;
+    /* A large value takes 420 ms to send, as 1 MiB does at 20 Mbit/s. Values are smaller under
+     * bufferbloat, because a gateway forwards a value in a single frame, which would be queued
+     * ahead of the heartbeats. The two copies that a leader sends use half of one link. */
+    uint64_t send_ms = kind == NETWORK_BUFFERBLOAT ? 40 : 420;
     run->large_value_bytes = nk_min_size(bytes_per_s * send_ms / 1000 / 8 * 8, NK_VALUE_BYTES_MAX);
     run->large_interval_us = 4 * send_ms * NK_US_PER_MS;
 }
 
-static void draw_source(struct slow_network *run)
+static void draw_catch_up_source(struct slow_network *run)
 {
     static const enum catch_up_source sources[] = {SOURCE_SNAPSHOT, SOURCE_LOG, SOURCE_SNAPSHOT,
                                                    SOURCE_MEMORY};
@@ -611,13 +626,13 @@ void slow_network_run_seed(uint64_t seed, const struct sim_options *options,
     NK_ASSERT(run.shard_count <= SHARDS_MAX);
     nk_map_init(&run.sent_chunks);
     draw_network(&run);
-    draw_source(&run);
+    draw_catch_up_source(&run);
     world->slow_network = &run;
     sim_net_set_shape(world, run.shape);
 
-    static void (*const phases[])(struct slow_network *
-                                  run) = {bootstrap, cut_gateway_link, serve_load, serve_bursts,
-                                          fail_over, settle_survivors, catch_up};
+    static void (*const phases[])(struct slow_network * run) = {
+        bootstrap_cluster, disconnect_gateway,  run_steady_load,     run_bursts,
+        fail_over,         stabilize_survivors, restart_and_catch_up};
     for (size_t i = 0; i < NK_COUNT_OF(phases) && !world->failed; i++) {
         phases[i](&run);
     }

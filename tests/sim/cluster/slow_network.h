@@ -1,10 +1,10 @@
 #pragma once
 
-/* The scenario of `norikv-sim --slow-network`: three nodes with default timeouts run on a network
- * that is distant, thin or both, but loses nothing. ../README.md describes the phases and
- * checks. */
+/* The scenario of `norikv-sim --slow-network`. Three nodes with default timeouts run on a network
+ * that has high latency, low bandwidth or both, but no packet loss. ../README.md describes the
+ * phases and checks. */
 
-#include "tests/sim/cluster/cluster.h"
+#include "tests/sim/cluster/tier3.h"
 
 void slow_network_run_seed(uint64_t seed, const struct sim_options *options,
                            struct sim_result *out_result);

@@ -13,36 +13,36 @@
  * With --wrong-clock, the fast clock is exactly the simulated time, because a majority of the wall
  * clocks is correct. */
 
-#include "tests/sim/cluster/cluster.h"
+#include "tests/sim/cluster/tier3.h"
 
 /* The slow clock starts high enough that it cannot underflow. */
-#define SLOW_START_MS (UINT64_C(1) << 50)
+#define SLOW_START_MS         (UINT64_C(1) << 50)
 
-/* In the absence of other faults, a shardhost must log a jump of NOT_LOGGED_MS or more within this
- * time. */
-#define LOGGED_US     (4 * NK_US_PER_SEC)
-#define NOT_LOGGED_MS ((int64_t)1000)
+/* In the absence of other faults, a shardhost must log a jump of JUMP_LOG_THRESHOLD_MS or more
+ * within this time. */
+#define JUMP_LOG_DELAY_US     (4 * NK_US_PER_SEC)
+#define JUMP_LOG_THRESHOLD_MS ((int64_t)1000)
 
-#define DAY_MS        (UINT64_C(24) * 3600 * 1000)
+#define DAY_MS                (UINT64_C(24) * 3600 * 1000)
 
 /* The rounding error that each restart may add. */
-#define ROUNDING_MS   2
+#define ROUNDING_MS           2
 
-uint64_t sim_fast_ms(const struct sim_world *world)
+uint64_t sim_fast_clock_ms(const struct sim_world *world)
 {
     return world->now_us / NK_US_PER_MS + world->clock.gained_ms;
 }
 
-uint64_t sim_slow_ms(const struct sim_world *world)
+uint64_t sim_slow_clock_ms(const struct sim_world *world)
 {
     return world->node_count > 1
                ? 0
                : SLOW_START_MS + world->now_us / NK_US_PER_MS - world->clock.lost_ms;
 }
 
-uint64_t sim_slow_max_ms(const struct sim_world *world)
+uint64_t sim_slow_clock_max_ms(const struct sim_world *world)
 {
-    return nk_max_u64(world->clock.slow_max_ms, sim_slow_ms(world));
+    return nk_max_u64(world->clock.slow_max_ms, sim_slow_clock_ms(world));
 }
 
 static int64_t clamp_i64(int64_t value, int64_t min, int64_t max)
@@ -54,32 +54,33 @@ static int64_t clamp_i64(int64_t value, int64_t min, int64_t max)
 static void expire_logged_jumps(struct sim_world *world)
 {
     struct sim_clock *clock = &world->clock;
-    if (world->now_us >= clock->disturbed_until_us + LOGGED_US) {
-        clock->jumps_max_ms = clamp_i64(clock->jumps_max_ms, 0, NOT_LOGGED_MS);
-        clock->jumps_min_ms = clamp_i64(clock->jumps_min_ms, -NOT_LOGGED_MS, 0);
+    if (world->now_us >= clock->faulty_until_us + JUMP_LOG_DELAY_US) {
+        clock->jumps_max_ms = clamp_i64(clock->jumps_max_ms, 0, JUMP_LOG_THRESHOLD_MS);
+        clock->jumps_min_ms = clamp_i64(clock->jumps_min_ms, -JUMP_LOG_THRESHOLD_MS, 0);
     }
 }
 
-void sim_clock_disturb(struct sim_world *world, uint64_t until_us)
+void sim_clock_record_fault(struct sim_world *world, uint64_t until_us)
 {
     expire_logged_jumps(world);
-    world->clock.disturbed_until_us = nk_max_u64(world->clock.disturbed_until_us, until_us);
+    world->clock.faulty_until_us = nk_max_u64(world->clock.faulty_until_us, until_us);
 }
 
-int64_t sim_wall_jump(struct sim_node *node, int64_t by_ms)
+int64_t sim_jump_wall_clock(struct sim_node *node, int64_t delta_ms)
 {
     struct sim_world *world = node->world;
     struct sim_clock *clock = &world->clock;
-    sim_clock_disturb(world, world->now_us);
-    by_ms = clamp_i64(by_ms, -(int64_t)sim_wall_ms(node), INT64_MAX);
-    node->wall_start_ms += by_ms;
+    sim_clock_record_fault(world, world->now_us);
+    delta_ms = clamp_i64(delta_ms, -(int64_t)sim_wall_ms(node), INT64_MAX);
+    node->wall_start_ms += delta_ms;
     /* The last timestamp may precede any of the jumps, so any suffix of the jumps may count. */
-    clock->jumps_max_ms = clamp_i64(clock->jumps_max_ms + by_ms, 0, INT64_MAX);
-    clock->jumps_min_ms = clamp_i64(clock->jumps_min_ms + by_ms, INT64_MIN, 0);
-    return by_ms;
+    clock->jumps_max_ms = clamp_i64(clock->jumps_max_ms + delta_ms, 0, INT64_MAX);
+    clock->jumps_min_ms = clamp_i64(clock->jumps_min_ms + delta_ms, INT64_MIN, 0);
+    return delta_ms;
 }
 
-/* A little more than a day exceeds the default retention of idempotency records. */
+/* Most errors are slightly larger than a day, which exceeds the default retention of idempotency
+ * records. */
 int64_t sim_draw_clock_error_ms(struct nk_prng *prng)
 {
     uint64_t error_ms = nk_prng_between(prng, 1, 10000);
@@ -89,7 +90,7 @@ int64_t sim_draw_clock_error_ms(struct nk_prng *prng)
 
 /* Returns the largest difference between two wall clocks. A timestamp from the slowest clock may be
  * compared with the fastest one. */
-static uint64_t spread_ms(const struct sim_world *world)
+static uint64_t wall_clock_spread_ms(const struct sim_world *world)
 {
     int64_t lowest = INT64_MAX;
     int64_t highest = INT64_MIN;
@@ -107,12 +108,12 @@ void sim_clock_restarted(struct sim_world *world)
     if (world->options.wrong_clock) {
         return;
     }
-    sim_clock_disturb(world, world->now_us);
+    sim_clock_record_fault(world, world->now_us);
 
     /* Log time cannot lose more than the total elapsed time. */
-    uint64_t passed_ms = sim_fast_ms(world);
-    uint64_t back_ms = nk_min_u64((uint64_t)-clock->jumps_min_ms, passed_ms);
-    clock->slow_max_ms = sim_slow_max_ms(world);
-    clock->gained_ms += (uint64_t)clock->jumps_max_ms + spread_ms(world) + ROUNDING_MS;
-    clock->lost_ms += back_ms + ROUNDING_MS;
+    uint64_t elapsed_ms = sim_fast_clock_ms(world);
+    uint64_t backward_ms = nk_min_u64((uint64_t)-clock->jumps_min_ms, elapsed_ms);
+    clock->slow_max_ms = sim_slow_clock_max_ms(world);
+    clock->gained_ms += (uint64_t)clock->jumps_max_ms + wall_clock_spread_ms(world) + ROUNDING_MS;
+    clock->lost_ms += backward_ms + ROUNDING_MS;
 }

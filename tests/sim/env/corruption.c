@@ -4,14 +4,14 @@
 
 #include "common/base/units.h"
 
-struct pick {
+struct selection {
     struct sim_fs *fs;
     struct nk_prng *prng;
 
     /* Only files with this suffix are candidates. */
     const char *suffix;
-    uint64_t seen;
-    struct sim_corruption damage;
+    uint64_t candidate_count;
+    struct sim_corruption corruption;
 };
 
 static bool ends_with(const char *name, const char *suffix)
@@ -21,28 +21,30 @@ static bool ends_with(const char *name, const char *suffix)
     return size >= suffix_size && strcmp(name + size - suffix_size, suffix) == 0;
 }
 
-/* Uses reservoir sampling, so that every candidate is equally likely. */
-static void consider_directory(struct pick *pick, const char *directory, bool with_last)
+/* Adds the matching files of a directory to the candidates. Reservoir sampling makes every
+ * candidate equally likely. The last file is skipped unless `with_last` is set. */
+static void consider_directory(struct selection *selection, const char *directory, bool with_last)
 {
-    if (!sim_fs_exists(pick->fs, directory)) {
+    if (!sim_fs_exists(selection->fs, directory)) {
         return;
     }
     struct nk_buf names = {0};
-    sim_fs_list(pick->fs, directory, &names);
+    sim_fs_list(selection->fs, directory, &names);
     nk_buf_append_u8(&names, '\0');
-    const char *before = NULL;
+    const char *previous = NULL;
     for (char *name = (char *)names.data, *end; (end = strchr(name, '\n')) != NULL;
          name = end + 1) {
         *end = '\0';
-        if (!ends_with(name, pick->suffix)) {
+        if (!ends_with(name, selection->suffix)) {
             continue;
         }
-        const char *candidate = with_last ? name : before;
-        if (candidate != NULL && nk_prng_below(pick->prng, ++pick->seen) == 0) {
-            (void)snprintf(pick->damage.file, sizeof pick->damage.file, "%s/%s", directory,
-                           candidate);
+        const char *candidate = with_last ? name : previous;
+        if (candidate != NULL &&
+            nk_prng_below(selection->prng, ++selection->candidate_count) == 0) {
+            (void)snprintf(selection->corruption.file, sizeof selection->corruption.file, "%s/%s",
+                           directory, candidate);
         }
-        before = name;
+        previous = name;
     }
     nk_buf_deinit(&names);
 }
@@ -52,33 +54,34 @@ static struct sim_corruption pick_file(struct sim_fs *fs, uint32_t shard_count,
                                        struct nk_prng *prng, bool with_newest_segment)
 {
     static const char *const suffixes[] = {".sst", ".sst", "manifest", ".log"};
-    struct pick pick = {.fs = fs, .prng = prng};
-    pick.suffix = suffixes[nk_prng_below(prng, NK_COUNT_OF(suffixes))];
-    consider_directory(&pick, "raft", with_newest_segment);
+    struct selection selection = {.fs = fs, .prng = prng};
+    selection.suffix = suffixes[nk_prng_below(prng, NK_COUNT_OF(suffixes))];
+    consider_directory(&selection, "raft", with_newest_segment);
     for (uint32_t shard = 0; shard < shard_count; shard++) {
         char directory[64];
         (void)snprintf(directory, sizeof directory, "lsm/shard-%u", shard);
-        consider_directory(&pick, directory, true);
+        consider_directory(&selection, directory, true);
     }
-    return pick.damage;
+    return selection.corruption;
 }
 
-/* If `at_end` is set, flips a bit in the last nonzero byte, which belongs to a segment's last group
- * commit. */
+/* Flips one bit in the chosen file. If `at_end` is set, the bit is in the last nonzero byte, which
+ * belongs to a segment's last group commit. */
 static void flip_bit(struct sim_fs *fs, struct nk_prng *prng, bool at_end,
-                     struct sim_corruption *damage)
+                     struct sim_corruption *corruption)
 {
     struct nk_buf contents = {0};
-    sim_fs_read(fs, damage->file, &contents);
+    sim_fs_read(fs, corruption->file, &contents);
     size_t size = contents.size;
     while (at_end && size > 0 && contents.data[size - 1] == 0) {
         size--;
     }
     nk_buf_deinit(&contents);
     if (size > 0) {
-        damage->what = "a bit flip";
-        damage->offset = at_end ? size - 1 : nk_prng_below(prng, size);
-        sim_fs_flip(fs, damage->file, damage->offset, (uint8_t)(1U << nk_prng_below(prng, 8)));
+        corruption->description = "a bit flip";
+        corruption->offset = at_end ? size - 1 : nk_prng_below(prng, size);
+        sim_fs_flip(fs, corruption->file, corruption->offset,
+                    (uint8_t)(1U << nk_prng_below(prng, 8)));
     }
 }
 
@@ -98,29 +101,29 @@ void sim_wipe_disk(struct sim_fs *fs, struct sim_meta *meta)
 
 struct sim_corruption sim_corrupt_bit(struct sim_fs *fs, uint32_t shard_count, struct nk_prng *prng)
 {
-    struct sim_corruption damage = pick_file(fs, shard_count, prng, false);
-    if (damage.file[0] != '\0') {
-        flip_bit(fs, prng, false, &damage);
+    struct sim_corruption corruption = pick_file(fs, shard_count, prng, false);
+    if (corruption.file[0] != '\0') {
+        flip_bit(fs, prng, false, &corruption);
     }
-    return damage;
+    return corruption;
 }
 
 struct sim_corruption sim_corrupt_store(struct sim_fs *fs, struct sim_meta *meta,
                                         uint32_t shard_count, struct nk_prng *prng)
 {
-    struct sim_corruption damage = pick_file(fs, shard_count, prng, true);
+    struct sim_corruption corruption = pick_file(fs, shard_count, prng, true);
     uint64_t kind = nk_prng_below(prng, 8);
     if (kind == 0) {
         sim_meta_clear(meta);
-        damage = (struct sim_corruption){.what = "the loss of the metadata"};
-    } else if (kind == 1 || damage.file[0] == '\0') {
+        corruption = (struct sim_corruption){.description = "the loss of the metadata"};
+    } else if (kind == 1 || corruption.file[0] == '\0') {
         sim_wipe_disk(fs, meta);
-        damage = (struct sim_corruption){.what = "a disk wipe"};
+        corruption = (struct sim_corruption){.description = "a disk wipe"};
     } else if (kind < 4) {
-        sim_fs_remove(fs, damage.file);
-        damage.what = "the loss of a file";
+        sim_fs_remove(fs, corruption.file);
+        corruption.description = "the loss of a file";
     } else {
-        flip_bit(fs, prng, kind < 6, &damage);
+        flip_bit(fs, prng, kind < 6, &corruption);
     }
-    return damage;
+    return corruption;
 }

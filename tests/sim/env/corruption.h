@@ -9,7 +9,7 @@
 /* Describes the injected corruption for the trace. */
 struct sim_corruption {
     /* A static string, or NULL if nothing was changed because no suitable file exists. */
-    const char *what;
+    const char *description;
     char file[128];
     uint64_t offset;
 };

@@ -19,7 +19,7 @@ static struct sim_peer *add_peer(struct sim_net *net)
 {
     net->peers = nk_grow(net->peers, net->peer_count, &net->peer_capacity, sizeof *net->peers);
     struct sim_peer *peer = &net->peers[net->peer_count++];
-    *peer = (struct sim_peer){.number = net->number_next++};
+    *peer = (struct sim_peer){.number = net->next_number++};
     return peer;
 }
 
@@ -132,14 +132,14 @@ static uint16_t net_bus_port(void *ctx)
     return ((const struct sim_net *)ctx)->bus_port;
 }
 
-static bool net_frames_wait(void *ctx)
+static bool net_has_pending_frames(void *ctx)
 {
     return ((const struct sim_net *)ctx)->has_pending_frames;
 }
 
 void sim_net_init(struct sim_net *net, const struct sim_net_ops *ops, void *ctx)
 {
-    *net = (struct sim_net){.ops = ops, .ctx = ctx, .number_next = 1};
+    *net = (struct sim_net){.ops = ops, .ctx = ctx, .next_number = 1};
 }
 
 void sim_net_deinit(struct sim_net *net)
@@ -158,7 +158,7 @@ struct nk_net sim_net_handle(struct sim_net *net)
         .bus_address = net_bus_address,
         .publish_address = net_publish_address,
         .bus_port = net_bus_port,
-        .has_pending_frames = net_frames_wait,
+        .has_pending_frames = net_has_pending_frames,
     };
     return (struct nk_net){&ops, net};
 }
@@ -227,9 +227,9 @@ static struct nk_map_entry *next_in_order(struct nk_map *entries, struct nk_byte
     struct nk_map_entry *entry;
     while ((entry = nk_map_next(entries, &position)) != NULL) {
         struct nk_bytes key = nk_bytes_of(entry->key, entry->key_size);
-        bool passed =
+        bool already_visited =
             after != NULL && nk_bytes_compare(key, nk_bytes_of(after->key, after->key_size)) <= 0;
-        if (nk_bytes_starts_with(key, prefix) && !passed &&
+        if (nk_bytes_starts_with(key, prefix) && !already_visited &&
             (best == NULL || nk_bytes_compare(key, nk_bytes_of(best->key, best->key_size)) < 0)) {
             best = entry;
         }

@@ -15,22 +15,22 @@ struct sim_peer {
     /* The process's handle for the connection. Handles are never reused. */
     nk_peer number;
 
-    /* Valid only for an outbound connection. */
+    /* The kind of link. It is valid only for an outbound connection. */
     enum nk_link_kind kind;
 
     /* The remote address, or an empty string for an inbound connection. */
     char address[256];
 
-    /* For an inbound connection, the remote process, its incarnation and its handle for the
-     * link. */
+    /* The remote process, its incarnation and its handle for the link. They are valid only for an
+     * inbound connection. */
     const void *from;
     uint64_t from_incarnation;
     nk_peer from_number;
 
-    /* When the last frame sent to this peer arrives. The owner maintains this field. */
+    /* The arrival time of the last frame sent to this peer. The owner maintains this field. */
     uint64_t arrival_us;
 
-    /* When the link was opened, or 0 if the owner has not set `clock_us`. */
+    /* The time at which the link was opened, or 0 if the owner has not set `clock_us`. */
     uint64_t opened_us;
 };
 
@@ -49,10 +49,10 @@ struct sim_net {
     void *ctx;
     char bus_address[64];
 
-    /* Empty if the process does not publish. */
+    /* The address on which the process publishes, or an empty string. */
     char publish_address[64];
 
-    /* 0 if the process does not accept connections from other nodes. */
+    /* The TCP port of the bus, or 0 if the process does not accept connections from other nodes. */
     uint16_t bus_port;
 
     /* The value that the has_pending_frames operation returns. */
@@ -60,7 +60,7 @@ struct sim_net {
     struct sim_peer *peers;
     size_t peer_count;
     size_t peer_capacity;
-    nk_peer number_next;
+    nk_peer next_number;
 
     /* The owner's simulated time, or NULL. */
     const uint64_t *clock_us;
@@ -81,8 +81,9 @@ struct sim_peer *sim_net_peer(struct sim_net *net, nk_peer number);
 nk_peer sim_net_inbound(struct sim_net *net, const void *from, uint64_t from_incarnation,
                         nk_peer from_number);
 
-/* Turns a frame that a test has packed into one from an unnamed process of the same cluster as the
- * process that owns `net`. The frame is unchanged while that process has not shown a cluster ID. */
+/* Adds an identity header to a frame that a test has packed, so that the frame appears to come from
+ * an anonymous process in the same cluster as the owner of `net`. The frame is left unchanged if
+ * the owner has not yet sent a frame with a cluster ID. */
 void sim_net_add_identity(const struct sim_net *net, struct nk_buf *frame);
 
 /* Closes the inbound connections from `from`, or all connections if `from` is NULL. */
@@ -123,5 +124,6 @@ struct nk_meta sim_meta_handle(struct sim_meta *meta);
  * configuration are set. */
 void sim_context_open(struct nk_service_context *context, const char *role);
 
-/* Does nothing if the context is already closed. */
+/* Closes the metrics registry and the health state. Does nothing if the context is already
+ * closed. */
 void sim_context_close(struct nk_service_context *context);

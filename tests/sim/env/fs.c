@@ -1,4 +1,4 @@
-/* Implements the file system interface and fault injection. fs_names.c stores the directory tree,
+/* Implements the file system interface and fault injection. fs_tree.c stores the directory tree,
  * and fs_data.c stores file contents. */
 
 #include "tests/sim/env/fs.h"
@@ -9,7 +9,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
-#include "tests/sim/env/fs_names.h"
+#include "tests/sim/env/fs_tree.h"
 
 #define PATH_BYTES_MAX 256
 
@@ -19,12 +19,12 @@ struct nk_file {
     bool writable;
 
     /* The file system's incarnation when the file was opened. The handle is invalid in later
-     * ones. */
+     * incarnations. */
     uint64_t incarnation;
 };
 
 struct sim_fs {
-    struct sim_names names;
+    struct sim_tree tree;
     struct nk_prng prng;
     uint64_t incarnation;
     size_t open_count;
@@ -36,13 +36,14 @@ struct sim_fs {
     enum nk_err fail_err;
     bool descriptors_exhausted;
 
-    /* All operations after this one fail. UINT64_MAX if no power cut is scheduled. */
-    uint64_t power_operation;
+    /* The number of the last operation before the power cut, or UINT64_MAX if no power cut is
+     * scheduled. */
+    uint64_t power_cut_operation;
 
-    /* Whether the first of those operations is in progress when the power fails. */
+    /* Set if the next operation is in progress when the power fails. */
     bool interrupts_operation;
 
-    /* Set while that interrupted operation is being executed. */
+    /* Set while the interrupted operation is being executed. */
     bool interrupted;
 
     /* The number of operations that have failed because of the power cut. */
@@ -57,14 +58,14 @@ struct sim_fs {
 enum {
     NEEDS_NOTHING = 0,
     NEEDS_SPACE = 1 << 0,
-    /* A free file descriptor. */
-    NEEDS_FILE = 1 << 1,
+    /* The operation needs a free file descriptor. */
+    NEEDS_DESCRIPTOR = 1 << 1,
 };
 
 static bool can_fail(enum nk_err err, unsigned needs)
 {
     return err == NK_NO_SPACE ? (needs & NEEDS_SPACE) != 0
-           : err == NK_BUSY   ? (needs & NEEDS_FILE) != 0
+           : err == NK_BUSY   ? (needs & NEEDS_DESCRIPTOR) != 0
                               : true;
 }
 
@@ -73,7 +74,7 @@ static enum nk_err begin_operation(struct sim_fs *fs, unsigned needs)
 {
     enum nk_err err = NK_OK;
     fs->interrupted = false;
-    if (fs->operations >= fs->power_operation) {
+    if (fs->operations >= fs->power_cut_operation) {
         err = NK_IO;
         fs->interrupted = fs->interrupts_operation;
         fs->interrupts_operation = false;
@@ -82,7 +83,7 @@ static enum nk_err begin_operation(struct sim_fs *fs, unsigned needs)
         fs->operations++;
         if (fs->operations == fs->fail_operation && can_fail(fs->fail_err, needs)) {
             err = fs->fail_err;
-        } else if (fs->descriptors_exhausted && (needs & NEEDS_FILE) != 0) {
+        } else if (fs->descriptors_exhausted && (needs & NEEDS_DESCRIPTOR) != 0) {
             err = NK_BUSY;
         }
     }
@@ -98,7 +99,7 @@ static enum nk_err begin_file_operation(struct nk_file *file, unsigned needs)
 
 static bool has_power(const struct sim_fs *fs)
 {
-    return fs->operations < fs->power_operation;
+    return fs->operations < fs->power_cut_operation;
 }
 
 /* Returns whether a failing operation may still take effect, completely or in part. */
@@ -117,9 +118,8 @@ static bool takes_effect(struct sim_fs *fs, enum nk_err fault)
 static uint64_t space_used(const struct sim_fs *fs)
 {
     uint64_t used = 0;
-    for (struct nk_list *link = fs->names.nodes.next; link != &fs->names.nodes; link = link->next) {
-        const struct sim_inode *node = sim_inode_of(link);
-        if (node->names > 0 || node->open_count > 0) {
+    NK_LIST_FOR_EACH (const struct sim_inode, node, &fs->tree.nodes, link) {
+        if (node->link_count > 0 || node->open_count > 0) {
             used += node->data.size;
         }
     }
@@ -141,17 +141,17 @@ static enum nk_err fs_open(void *ctx, const char *name, enum nk_fs_open mode,
                            struct nk_file **out_file)
 {
     struct sim_fs *fs = ctx;
-    enum nk_err fault =
-        begin_operation(fs, NEEDS_FILE | (mode == NK_FS_CREATE ? NEEDS_SPACE : NEEDS_NOTHING));
+    enum nk_err fault = begin_operation(
+        fs, NEEDS_DESCRIPTOR | (mode == NK_FS_CREATE ? NEEDS_SPACE : NEEDS_NOTHING));
     struct nk_bytes last;
-    struct sim_inode *directory = sim_names_walk(&fs->names, name, &last);
+    struct sim_inode *directory = sim_tree_find_parent(&fs->tree, name, &last);
     if (directory == NULL) {
         return fault != NK_OK ? fault : NK_NOT_FOUND;
     }
     struct sim_inode *node = nk_map_get(&directory->live, last);
     if (mode == NK_FS_CREATE && node == NULL && takes_effect(fs, fault)) {
-        node = sim_inode_new(&fs->names, false);
-        sim_names_change(&fs->names, node, NULL, last, directory, last);
+        node = sim_inode_new(&fs->tree, false);
+        sim_tree_change(&fs->tree, node, NULL, last, directory, last);
     } else if (mode == NK_FS_CREATE && fault == NK_OK) {
         return NK_CONFLICT;
     }
@@ -266,21 +266,21 @@ static enum nk_err fs_rename(void *ctx, const char *from, const char *to)
     enum nk_err fault = begin_operation(fs, NEEDS_SPACE);
     struct nk_bytes from_last;
     struct nk_bytes to_last;
-    struct sim_inode *from_directory = sim_names_walk(&fs->names, from, &from_last);
-    struct sim_inode *to_directory = sim_names_walk(&fs->names, to, &to_last);
+    struct sim_inode *from_directory = sim_tree_find_parent(&fs->tree, from, &from_last);
+    struct sim_inode *to_directory = sim_tree_find_parent(&fs->tree, to, &to_last);
     struct sim_inode *node =
         from_directory == NULL ? NULL : nk_map_get(&from_directory->live, from_last);
     if (node == NULL || to_directory == NULL) {
         return fault != NK_OK ? fault : NK_NOT_FOUND;
     }
     struct sim_inode *existing = nk_map_get(&to_directory->live, to_last);
-    bool below_itself = strncmp(from, to, strlen(from)) == 0 && to[strlen(from)] == '/';
-    if (below_itself ||
+    bool into_own_subtree = strncmp(from, to, strlen(from)) == 0 && to[strlen(from)] == '/';
+    if (into_own_subtree ||
         (existing != NULL && existing != node && (existing->directory || node->directory))) {
         return fault != NK_OK ? fault : NK_CONFLICT;
     }
     if (existing != node && takes_effect(fs, fault)) {
-        sim_names_change(&fs->names, node, from_directory, from_last, to_directory, to_last);
+        sim_tree_change(&fs->tree, node, from_directory, from_last, to_directory, to_last);
     }
     return fault;
 }
@@ -290,8 +290,8 @@ static enum nk_err fs_link(void *ctx, const char *from, const char *to)
     struct sim_fs *fs = ctx;
     enum nk_err fault = begin_operation(fs, NEEDS_SPACE);
     struct nk_bytes last;
-    struct sim_inode *node = sim_names_find(&fs->names, from);
-    struct sim_inode *directory = sim_names_walk(&fs->names, to, &last);
+    struct sim_inode *node = sim_tree_find(&fs->tree, from);
+    struct sim_inode *directory = sim_tree_find_parent(&fs->tree, to, &last);
     if (node == NULL || node->directory || directory == NULL) {
         return fault != NK_OK ? fault : NK_NOT_FOUND;
     }
@@ -299,7 +299,7 @@ static enum nk_err fs_link(void *ctx, const char *from, const char *to)
         return fault != NK_OK ? fault : NK_CONFLICT;
     }
     if (takes_effect(fs, fault)) {
-        sim_names_change(&fs->names, node, NULL, last, directory, last);
+        sim_tree_change(&fs->tree, node, NULL, last, directory, last);
     }
     return fault;
 }
@@ -309,7 +309,7 @@ static enum nk_err fs_remove(void *ctx, const char *name)
     struct sim_fs *fs = ctx;
     enum nk_err fault = begin_operation(fs, NEEDS_NOTHING);
     struct nk_bytes last;
-    struct sim_inode *directory = sim_names_walk(&fs->names, name, &last);
+    struct sim_inode *directory = sim_tree_find_parent(&fs->tree, name, &last);
     struct sim_inode *node = directory == NULL ? NULL : nk_map_get(&directory->live, last);
     if (node == NULL) {
         return fault != NK_OK ? fault : NK_NOT_FOUND;
@@ -318,7 +318,7 @@ static enum nk_err fs_remove(void *ctx, const char *name)
         return fault != NK_OK ? fault : NK_CONFLICT;
     }
     if (takes_effect(fs, fault)) {
-        sim_names_change(&fs->names, node, directory, last, NULL, last);
+        sim_tree_change(&fs->tree, node, directory, last, NULL, last);
     }
     return fault;
 }
@@ -328,7 +328,7 @@ static enum nk_err fs_mkdir(void *ctx, const char *name)
     struct sim_fs *fs = ctx;
     enum nk_err fault = begin_operation(fs, NEEDS_SPACE);
     struct nk_bytes last;
-    struct sim_inode *directory = sim_names_walk(&fs->names, name, &last);
+    struct sim_inode *directory = sim_tree_find_parent(&fs->tree, name, &last);
     if (directory == NULL) {
         return fault != NK_OK ? fault : NK_NOT_FOUND;
     }
@@ -336,7 +336,7 @@ static enum nk_err fs_mkdir(void *ctx, const char *name)
         return fault != NK_OK ? fault : NK_CONFLICT;
     }
     if (takes_effect(fs, fault)) {
-        sim_names_change(&fs->names, sim_inode_new(&fs->names, true), NULL, last, directory, last);
+        sim_tree_change(&fs->tree, sim_inode_new(&fs->tree, true), NULL, last, directory, last);
     }
     return fault;
 }
@@ -344,16 +344,16 @@ static enum nk_err fs_mkdir(void *ctx, const char *name)
 static enum nk_err fs_sync_dir(void *ctx, const char *name)
 {
     struct sim_fs *fs = ctx;
-    enum nk_err fault = begin_operation(fs, NEEDS_FILE);
-    struct sim_inode *directory = sim_names_find(&fs->names, name);
+    enum nk_err fault = begin_operation(fs, NEEDS_DESCRIPTOR);
+    struct sim_inode *directory = sim_tree_find(&fs->tree, name);
     if (directory == NULL || !directory->directory) {
         return fault != NK_OK ? fault : NK_NOT_FOUND;
     }
     if (fault == NK_OK) {
-        sim_names_sync(&fs->names, directory, SIZE_MAX);
+        sim_tree_sync(&fs->tree, directory, SIZE_MAX);
     } else if (fault != NK_BUSY && reaches_disk(fs)) {
-        sim_names_sync(&fs->names, directory,
-                       (size_t)nk_prng_below(&fs->prng, fs->names.change_count + 1));
+        sim_tree_sync(&fs->tree, directory,
+                      (size_t)nk_prng_below(&fs->prng, fs->tree.change_count + 1));
     }
     return fault;
 }
@@ -362,11 +362,11 @@ static enum nk_err fs_list(void *ctx, const char *name,
                            void (*visit)(void *visitor, const char *name), void *visitor)
 {
     struct sim_fs *fs = ctx;
-    enum nk_err fault = begin_operation(fs, NEEDS_FILE);
+    enum nk_err fault = begin_operation(fs, NEEDS_DESCRIPTOR);
     if (fault != NK_OK) {
         return fault;
     }
-    struct sim_inode *directory = sim_names_find(&fs->names, name);
+    struct sim_inode *directory = sim_tree_find(&fs->tree, name);
     if (directory == NULL || !directory->directory) {
         return NK_NOT_FOUND;
     }
@@ -415,10 +415,10 @@ static const struct nk_fs_ops sim_fs_ops = {
 struct sim_fs *sim_fs_new(uint64_t seed)
 {
     struct sim_fs *fs = nk_alloc_zero(1, sizeof *fs);
-    sim_names_init(&fs->names);
+    sim_tree_init(&fs->tree);
     nk_prng_init(&fs->prng, seed);
     fs->space_limit = UINT64_MAX;
-    fs->power_operation = UINT64_MAX;
+    fs->power_cut_operation = UINT64_MAX;
     return fs;
 }
 
@@ -428,7 +428,7 @@ void sim_fs_free(struct sim_fs **fs)
         return;
     }
     NK_ASSERT((*fs)->open_count == 0);
-    sim_names_deinit(&(*fs)->names);
+    sim_tree_deinit(&(*fs)->tree);
     nk_free(*fs);
     *fs = NULL;
 }
@@ -443,16 +443,16 @@ void sim_fs_kill(struct sim_fs *fs)
 {
     fs->incarnation++;
     fs->fail_operation = 0;
-    fs->power_operation = UINT64_MAX;
+    fs->power_cut_operation = UINT64_MAX;
     fs->power_failures = 0;
 }
 
 void sim_fs_crash(struct sim_fs *fs, struct nk_prng *prng)
 {
     sim_fs_kill(fs);
-    sim_names_crash(&fs->names, prng);
-    for (struct nk_list *link = fs->names.nodes.next; link != &fs->names.nodes; link = link->next) {
-        sim_data_crash(&sim_inode_of(link)->data, prng);
+    sim_tree_crash(&fs->tree, prng);
+    NK_LIST_FOR_EACH (struct sim_inode, node, &fs->tree.nodes, link) {
+        sim_data_crash(&node->data, prng);
     }
 }
 
@@ -468,9 +468,9 @@ void sim_fs_fail_at(struct sim_fs *fs, uint64_t operation, enum nk_err err)
     fs->fail_err = err;
 }
 
-void sim_fs_exhaust_descriptors(struct sim_fs *fs, bool refuse)
+void sim_fs_exhaust_descriptors(struct sim_fs *fs, bool exhausted)
 {
-    fs->descriptors_exhausted = refuse;
+    fs->descriptors_exhausted = exhausted;
 }
 
 bool sim_fs_descriptors_exhausted(const struct sim_fs *fs)
@@ -480,7 +480,7 @@ bool sim_fs_descriptors_exhausted(const struct sim_fs *fs)
 
 void sim_fs_cut_power_after(struct sim_fs *fs, uint64_t operations)
 {
-    fs->power_operation = fs->operations + operations;
+    fs->power_cut_operation = fs->operations + operations;
     fs->interrupts_operation = operations > 0;
     fs->power_failures = 0;
 }
@@ -517,12 +517,12 @@ void sim_fs_limit_space(struct sim_fs *fs, uint64_t bytes)
 
 bool sim_fs_exists(const struct sim_fs *fs, const char *name)
 {
-    return sim_names_find(&fs->names, name) != NULL;
+    return sim_tree_find(&fs->tree, name) != NULL;
 }
 
 void sim_fs_read(const struct sim_fs *fs, const char *name, struct nk_buf *out_contents)
 {
-    const struct sim_inode *node = sim_names_find(&fs->names, name);
+    const struct sim_inode *node = sim_tree_find(&fs->tree, name);
     NK_ASSERT(node != NULL);
     NK_ASSERT(!node->directory);
     nk_buf_clear(out_contents);
@@ -539,7 +539,7 @@ static int compare_entries(const void *a, const void *b)
 
 void sim_fs_list(const struct sim_fs *fs, const char *directory, struct nk_buf *out_names)
 {
-    const struct sim_inode *node = sim_names_find(&fs->names, directory);
+    const struct sim_inode *node = sim_tree_find(&fs->tree, directory);
     NK_ASSERT(node != NULL);
     NK_ASSERT(node->directory);
     struct nk_map_entry **entries = nk_alloc_zero(node->live.count, sizeof entries[0]);
@@ -561,9 +561,9 @@ void sim_fs_list(const struct sim_fs *fs, const char *directory, struct nk_buf *
 static void make_directory(struct sim_fs *fs, const char *path)
 {
     struct nk_bytes last;
-    struct sim_inode *parent = sim_names_walk(&fs->names, path, &last);
-    sim_names_change(&fs->names, sim_inode_new(&fs->names, true), NULL, last, parent, last);
-    sim_names_sync(&fs->names, parent, SIZE_MAX);
+    struct sim_inode *parent = sim_tree_find_parent(&fs->tree, path, &last);
+    sim_tree_change(&fs->tree, sim_inode_new(&fs->tree, true), NULL, last, parent, last);
+    sim_tree_sync(&fs->tree, parent, SIZE_MAX);
 }
 
 void sim_fs_put(struct sim_fs *fs, const char *name, struct nk_bytes contents)
@@ -571,19 +571,19 @@ void sim_fs_put(struct sim_fs *fs, const char *name, struct nk_bytes contents)
     char *path = nk_strdup(name);
     for (char *slash = strchr(path, '/'); slash != NULL; slash = strchr(slash + 1, '/')) {
         *slash = '\0';
-        if (sim_names_find(&fs->names, path) == NULL) {
+        if (sim_tree_find(&fs->tree, path) == NULL) {
             make_directory(fs, path);
         }
         *slash = '/';
     }
     nk_free(path);
     struct nk_bytes last;
-    struct sim_inode *directory = sim_names_walk(&fs->names, name, &last);
-    struct sim_inode *node = sim_inode_new(&fs->names, false);
+    struct sim_inode *directory = sim_tree_find_parent(&fs->tree, name, &last);
+    struct sim_inode *node = sim_inode_new(&fs->tree, false);
     sim_data_write(&node->data, 0, contents);
     sim_data_sync(&node->data);
-    sim_names_change(&fs->names, node, NULL, last, directory, last);
-    sim_names_sync(&fs->names, directory, SIZE_MAX);
+    sim_tree_change(&fs->tree, node, NULL, last, directory, last);
+    sim_tree_sync(&fs->tree, directory, SIZE_MAX);
 }
 
 /* Copies the entries of one directory, and appends the paths of its subdirectories to `pending`,
@@ -601,7 +601,7 @@ static void copy_directory(const struct sim_fs *fs, const char *directory, struc
         int size =
             snprintf(path, sizeof path, "%s%s%s", directory, directory[0] != '\0' ? "/" : "", name);
         NK_ASSERT(size > 0 && (size_t)size < sizeof path);
-        const struct sim_inode *node = sim_names_find(&fs->names, path);
+        const struct sim_inode *node = sim_tree_find(&fs->tree, path);
         if (node->directory) {
             make_directory(copy, path);
             nk_buf_append(pending, nk_bytes_of(path, (size_t)size + 1));
@@ -630,14 +630,14 @@ struct sim_fs *sim_fs_copy(const struct sim_fs *fs, uint64_t seed)
 void sim_fs_remove(struct sim_fs *fs, const char *name)
 {
     struct nk_bytes last;
-    struct sim_inode *directory = sim_names_walk(&fs->names, name, &last);
-    sim_names_change(&fs->names, sim_names_find(&fs->names, name), directory, last, NULL, last);
-    sim_names_sync(&fs->names, directory, SIZE_MAX);
+    struct sim_inode *directory = sim_tree_find_parent(&fs->tree, name, &last);
+    sim_tree_change(&fs->tree, sim_tree_find(&fs->tree, name), directory, last, NULL, last);
+    sim_tree_sync(&fs->tree, directory, SIZE_MAX);
 }
 
 void sim_fs_flip(struct sim_fs *fs, const char *name, uint64_t offset, uint8_t mask)
 {
-    struct sim_inode *node = sim_names_find(&fs->names, name);
+    struct sim_inode *node = sim_tree_find(&fs->tree, name);
     NK_ASSERT(node != NULL);
     sim_data_flip(&node->data, offset, mask);
 }

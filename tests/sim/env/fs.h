@@ -20,6 +20,7 @@
 
 struct sim_fs;
 
+/* Returns an empty file system. The seed determines the partial effects of failed operations. */
 struct sim_fs *sim_fs_new(uint64_t seed);
 
 /* Frees the file system and sets *fs to NULL. All files must be closed. Does nothing if *fs is
@@ -57,7 +58,7 @@ void sim_fs_fail_at(struct sim_fs *fs, uint64_t operation, enum nk_err err);
 
 /* Makes every operation that needs a file descriptor fail with NK_BUSY. This models exhaustion by
  * other processes, so it persists across sim_fs_kill and sim_fs_crash. */
-void sim_fs_exhaust_descriptors(struct sim_fs *fs, bool refuse);
+void sim_fs_exhaust_descriptors(struct sim_fs *fs, bool exhausted);
 bool sim_fs_descriptors_exhausted(const struct sim_fs *fs);
 
 /* Lets `operations` more operations succeed and fails all later ones with NK_IO, until sim_fs_crash
@@ -107,9 +108,9 @@ enum sim_fs_fault {
     /* The n-th operation fails with NK_IO. The process then restarts, with or without a power
      * loss. */
     SIM_FS_FAULT_IO,
-    /* As above, but the error is NK_NO_SPACE. */
+    /* This fault is like SIM_FS_FAULT_IO, but the error is NK_NO_SPACE. */
     SIM_FS_FAULT_NO_SPACE,
-    /* As above, but the error is NK_BUSY. */
+    /* This fault is like SIM_FS_FAULT_IO, but the error is NK_BUSY. */
     SIM_FS_FAULT_NO_FILES,
     /* The power fails before the n-th operation. */
     SIM_FS_FAULT_POWER_CUT,

@@ -26,25 +26,26 @@ static void mark_dirty(struct sim_data *data, size_t number)
 {
     NK_ASSERT(number < data->capacity / SIM_SECTOR_BYTES);
     if (data->dirty_positions[number] != 0) {
-        data->dirty[data->dirty_positions[number] - 1].stuck = false;
+        data->dirty[data->dirty_positions[number] - 1].sync_failed = false;
         return;
     }
     data->dirty =
         nk_grow(data->dirty, data->dirty_count, &data->dirty_capacity, sizeof data->dirty[0]);
     struct sim_sector *sector = &data->dirty[data->dirty_count++];
     sector->number = number;
-    sector->stuck = false;
+    sector->sync_failed = false;
     memcpy(sector->durable, data->bytes + number * SIM_SECTOR_BYTES, SIM_SECTOR_BYTES);
     data->dirty_positions[number] = (uint32_t)data->dirty_count;
 }
 
-/* Marks the dirty sectors as durable. Stuck sectors remain dirty if `keep_stuck` is set. */
-static void mark_clean(struct sim_data *data, bool keep_stuck)
+/* Marks the dirty sectors as durable. Sectors whose sync has failed remain dirty if `keep_failed`
+ * is set. */
+static void mark_clean(struct sim_data *data, bool keep_failed)
 {
     size_t remaining = 0;
     for (size_t i = 0; i < data->dirty_count; i++) {
         struct sim_sector *sector = &data->dirty[i];
-        if (keep_stuck && sector->stuck) {
+        if (keep_failed && sector->sync_failed) {
             data->dirty[remaining++] = *sector;
             data->dirty_positions[data->dirty[remaining - 1].number] = (uint32_t)remaining;
         } else {
@@ -75,7 +76,7 @@ struct sim_survivors sim_survivors_draw(size_t count, struct nk_prng *prng)
         survivors.limit = (size_t)nk_prng_between(prng, survivors.first, count);
         break;
     default:
-        survivors.each = true;
+        survivors.independent = true;
         break;
     }
     return survivors;
@@ -83,7 +84,7 @@ struct sim_survivors sim_survivors_draw(size_t count, struct nk_prng *prng)
 
 bool sim_survives(const struct sim_survivors *survivors, size_t i, struct nk_prng *prng)
 {
-    if (survivors->each) {
+    if (survivors->independent) {
         return nk_prng_chance(prng, 500000);
     }
     return (i >= survivors->first && i < survivors->limit) == survivors->inside;
@@ -157,7 +158,7 @@ void sim_data_sync_partially(struct sim_data *data, struct nk_prng *prng)
     struct sim_survivors survivors = sim_survivors_draw(data->dirty_count, prng);
     for (size_t i = 0; i < data->dirty_count; i++) {
         if (!sim_survives(&survivors, i, prng)) {
-            data->dirty[i].stuck = true;
+            data->dirty[i].sync_failed = true;
         }
     }
     mark_clean(data, true);

@@ -16,7 +16,7 @@ struct sim_sector {
     size_t number;
 
     /* Set after a sync of the sector has failed. Later syncs report success without writing it. */
-    bool stuck;
+    bool sync_failed;
 
     /* Bytes beyond the durable end of the file are zero. */
     uint8_t durable[SIM_SECTOR_BYTES];
@@ -28,12 +28,12 @@ struct sim_data {
     size_t capacity;
     size_t durable_size;
 
-    /* Ordered by the time of the first change. */
+    /* The dirty sectors, ordered by the time of their first change. */
     struct sim_sector *dirty;
     size_t dirty_count;
     size_t dirty_capacity;
 
-    /* For each sector, its position in `dirty` plus one, or 0 if the sector is clean. */
+    /* The position of each sector in `dirty` plus one, or 0 if the sector is clean. */
     uint32_t *dirty_positions;
 };
 
@@ -42,13 +42,16 @@ struct sim_data {
 struct sim_survivors {
     /* If set, each change survives independently. Otherwise, the survivors are the changes inside
      * or outside [first, limit), depending on `inside`. */
-    bool each;
+    bool independent;
     bool inside;
     size_t first;
     size_t limit;
 };
 
+/* Draws which of `count` unsynced changes survive. */
 struct sim_survivors sim_survivors_draw(size_t count, struct nk_prng *prng);
+
+/* Returns whether the change with index `i` survives. */
 bool sim_survives(const struct sim_survivors *survivors, size_t i, struct nk_prng *prng);
 
 void sim_data_init(struct sim_data *data);

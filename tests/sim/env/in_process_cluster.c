@@ -45,7 +45,7 @@ struct sim_cluster {
     /* The frames in flight, oldest first. */
     struct nk_list frames;
 
-    /* The submitted jobs. Used only if the caller has not provided a worker. */
+    /* The submitted jobs. The queue is used only if the caller has not provided a worker. */
     struct nk_mpsc jobs;
 
     /* Set when a role has requested a tick. */
@@ -108,8 +108,8 @@ static enum nk_err net_send(void *ctx, struct sim_peer *peer, struct nk_bytes fr
     bool outbound = peer->address[0] != '\0';
     struct member *to = outbound ? member_at(member->cluster, peer->address)
                                  : (struct member *)(uintptr_t)peer->from;
-    bool test = outbound ? is_test_address(peer->address) : to == NULL;
-    if (member->cluster->closing || (to == NULL && !test)) {
+    bool is_test_peer = outbound ? is_test_address(peer->address) : to == NULL;
+    if (member->cluster->closing || (to == NULL && !is_test_peer)) {
         return NK_UNAVAILABLE;
     }
     notify_sent(member, peer->number, frame);
@@ -236,9 +236,9 @@ void *sim_cluster_add(struct sim_cluster *cluster, const struct nk_role_ops *ops
     if (options->prepare != NULL) {
         options->prepare(options->ctx, &member->context);
     }
-    char memory[512];
+    char buffer[512];
     struct nk_text reason;
-    nk_text_init(&reason, memory, sizeof memory);
+    nk_text_init(&reason, buffer, sizeof buffer);
     enum nk_err err = ops->init(&member->context, &member->role, &reason);
     NK_ASSERT(err == NK_OK);
     cluster->member_count++;
@@ -310,16 +310,16 @@ void sim_cluster_inject(struct sim_cluster *cluster, const char *role, const cha
  * round. */
 static bool deliver_frames(struct sim_cluster *cluster)
 {
-    struct nk_list now;
-    nk_list_init(&now);
+    struct nk_list batch;
+    nk_list_init(&batch);
     while (!nk_list_empty(&cluster->frames)) {
         struct nk_list *node = cluster->frames.next;
         nk_list_remove(node);
-        nk_list_append(&now, node);
+        nk_list_append(&batch, node);
     }
-    bool any = !nk_list_empty(&now);
-    while (!nk_list_empty(&now)) {
-        struct frame *frame = NK_CONTAINER_OF(now.next, struct frame, list);
+    bool any = !nk_list_empty(&batch);
+    while (!nk_list_empty(&batch)) {
+        struct frame *frame = NK_CONTAINER_OF(batch.next, struct frame, list);
         struct member *to = frame->to;
         nk_list_remove(&frame->list);
         if (sim_net_peer(&to->net, frame->from) != NULL) {
@@ -359,9 +359,9 @@ void sim_cluster_stop(struct sim_cluster *cluster)
 enum nk_err sim_cluster_fault(struct sim_cluster *cluster)
 {
     for (size_t i = 0; i < cluster->member_count; i++) {
-        char memory[512];
+        char buffer[512];
         struct nk_text reason;
-        nk_text_init(&reason, memory, sizeof memory);
+        nk_text_init(&reason, buffer, sizeof buffer);
         enum nk_err err = cluster->members[i].ops->fault(cluster->members[i].role, &reason);
         if (err != NK_OK) {
             NK_ASSERT(reason.size > 0);

@@ -12,7 +12,7 @@
 #define SIM_CLUSTER_ROLES_MAX 4
 
 /* The address prefix of the peers that the test impersonates. Frames to these peers are passed only
- * to `sent`. The same applies to the gossip process if the cluster has none. */
+ * to the `sent` callback, as are frames to the gossip process if the cluster does not run one. */
 #define SIM_CLUSTER_TEST      "memory://testpeer/"
 
 struct sim_cluster;

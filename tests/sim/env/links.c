@@ -12,7 +12,7 @@
 #define HANDSHAKE_ROUND_TRIPS 4
 
 struct connection {
-    /* In `busy` or `idle` of the sender's bottleneck. */
+    /* Links the connection into the `busy` or `idle` list of the sender's bottleneck. */
     struct nk_list node;
     struct links_route route;
     struct nk_list messages;
@@ -20,13 +20,14 @@ struct connection {
 };
 
 struct bottleneck {
-    /* The connections that have messages, in the order of their turns. */
+    /* The connections that have queued messages, in round-robin order. */
     struct nk_list busy;
 
-    /* The other connections. They are kept until their last message has arrived. */
+    /* The connections without queued messages. Each is retained until its last message has
+     * arrived. */
     struct nk_list idle;
 
-    /* When the last packet in the queue will have been transmitted. */
+    /* The time at which the last packet in the queue will have been transmitted. */
     uint64_t drained_us;
 };
 
@@ -149,11 +150,11 @@ uint64_t links_send_datagram(struct links *links, size_t from_node, size_t to_no
 
 static struct connection *find_connection(struct nk_list *list, struct links_route route)
 {
-    for (struct nk_list *at = list->next; at != list; at = at->next) {
-        const struct links_route *other = &connection_at(at)->route;
+    NK_LIST_FOR_EACH (struct connection, connection, list, node) {
+        const struct links_route *other = &connection->route;
         if (other->sender == route.sender && other->number == route.number &&
             other->to_node == route.to_node) {
-            return connection_at(at);
+            return connection;
         }
     }
     return NULL;

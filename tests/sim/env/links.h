@@ -66,11 +66,11 @@ struct links *links_open(void);
 /* Drops the queued messages and sets *links to NULL. Does nothing if it is NULL. */
 void links_close(struct links **links);
 
-/* Applies to the packets that enter a bottleneck from now on. */
+/* Sets the shape for all packets that enter a bottleneck from now on. */
 void links_set_shape(struct links *links, struct links_shape shape);
 
-/* Returns whether a seed of the ordinary scenarios has a slow network among its faults. The result
- * does not depend on a random number, so all other seeds draw the same numbers as without it. */
+/* Returns whether a seed of the default scenarios includes a slow network among its faults. The
+ * function consumes no random numbers, so it does not affect the schedules of other seeds. */
 bool links_seed_is_slow(uint64_t seed);
 
 /* Returns a random shape for such a seed, whose nodes are numbered from `first` to `last`. */
@@ -89,6 +89,6 @@ void links_send(struct links *links, struct links_route route, struct links_mess
 uint64_t links_send_datagram(struct links *links, size_t from_node, size_t to_node, size_t bytes,
                              uint64_t now_us);
 
-/* Moves packets into the bottlenecks. Returns when to call it again, or UINT64_MAX if no message
- * is queued. */
+/* Moves packets into the bottlenecks. Returns the time of the next call, or UINT64_MAX if no
+ * message is queued. */
 uint64_t links_run(struct links *links, uint64_t now_us);

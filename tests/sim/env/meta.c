@@ -3,22 +3,22 @@
 
 #include "tests/sim/env/world.h"
 
-/* Each scheduled fault fails at most one call. */
+/* Decides the result of a metadata call. Each scheduled fault fails at most one call. */
 static enum nk_err inject_fault(void *ctx, enum sim_meta_call call, bool *out_applied)
 {
     struct sim_process *process = ctx;
     struct sim_meta_fault *fault = &process->meta_fault;
     (void)call;
     process->meta_calls++;
-    if (process->kill_due || process->dying) {
+    if (process->kill_pending || process->terminating) {
         *out_applied = false;
         return NK_IO;
     }
     if (fault->countdown == 0 || --fault->countdown > 0) {
         return NK_OK;
     }
-    sim_trace(process->world, "meta-fault", nk_err_name(fault->err), fault->happens);
-    *out_applied = fault->happens;
+    sim_trace(process->world, "metadata-error", nk_err_name(fault->err), fault->takes_effect);
+    *out_applied = fault->takes_effect;
     process->meta_failed = true;
     if (fault->err != NK_OK) {
         return fault->err;

@@ -21,7 +21,7 @@ struct frame {
     struct nk_list link;
 
     /* The connection's break count when the frame was sent. */
-    uint64_t breaks;
+    uint64_t disconnect_count;
     struct sim_process *from;
     uint64_t from_incarnation;
 
@@ -70,25 +70,26 @@ static void drop_or_requeue(struct frame *frame)
     struct sim_process *to = frame->to;
     struct sim_world *world = to->world;
     bool outbound = frame->from_link != 0 && frame->to_peer == 0;
-    if (world->ending || !outbound || !nk_prng_chance(&world->prng, world->profile.frame_waits)) {
+    if (world->closing || !outbound ||
+        !nk_prng_chance(&world->prng, world->profile.requeue_chance)) {
         free_frame(frame);
         return;
     }
     frame->to_incarnation = to->role == NULL ? to->incarnation + 1 : to->incarnation;
-    frame->breaks = world->breaks[frame->from->number][to->number];
-    sim_at(world,
-           world->now_us + nk_prng_between(&world->prng, 1000, world->profile.frame_waits_us),
-           &frame->event);
+    frame->disconnect_count = world->disconnect_count[frame->from->number][to->number];
+    sim_schedule(world,
+                 world->now_us + nk_prng_between(&world->prng, 1000, world->profile.requeue_us_max),
+                 &frame->event);
 }
 
 /* Returns the name of the frame's type for the trace. */
 static const char *type_name(struct nk_bytes frame)
 {
     static const char *const names[NK_FRAME_TYPE_LIMIT] = {
-        [NK_FRAME_SHARD_REQUESTS] = "requests", [NK_FRAME_SHARD_REPLIES] = "replies",
-        [NK_FRAME_REGISTER] = "register",       [NK_FRAME_REGISTERED] = "registered",
-        [NK_FRAME_HEARTBEAT] = "heartbeat",     [NK_FRAME_SHARD_REPORT] = "report",
-        [NK_FRAME_STATE_REQUEST] = "state?",    [NK_FRAME_STATE_UPDATE] = "state",
+        [NK_FRAME_SHARD_REQUESTS] = "requests",     [NK_FRAME_SHARD_REPLIES] = "replies",
+        [NK_FRAME_REGISTER] = "register",           [NK_FRAME_REGISTERED] = "registered",
+        [NK_FRAME_HEARTBEAT] = "heartbeat",         [NK_FRAME_SHARD_REPORT] = "report",
+        [NK_FRAME_STATE_REQUEST] = "state-request", [NK_FRAME_STATE_UPDATE] = "state",
     };
     enum nk_frame_type type;
     struct nk_bytes message;
@@ -124,7 +125,8 @@ static void deliver_frame(struct sim_event *event)
     struct frame *frame = NK_CONTAINER_OF(event, struct frame, event);
     struct sim_process *to = frame->to;
     struct sim_world *world = to->world;
-    if (world->ending || frame->breaks != world->breaks[frame->from->number][to->number]) {
+    if (world->closing ||
+        frame->disconnect_count != world->disconnect_count[frame->from->number][to->number]) {
         free_frame(frame);
     } else if (frame->to_incarnation != to->incarnation || to->role == NULL) {
         drop_or_requeue(frame);
@@ -137,10 +139,11 @@ static void deliver_frame(struct sim_event *event)
 
 void sim_net_resume(struct sim_process *process)
 {
-    while (process->role != NULL && !process->kill_due && !nk_list_empty(&process->inbox)) {
+    while (process->role != NULL && !process->kill_pending && !nk_list_empty(&process->inbox)) {
         struct frame *frame = NK_CONTAINER_OF(process->inbox.next, struct frame, link);
         nk_list_remove(&frame->link);
-        if (frame->breaks != process->world->breaks[frame->from->number][process->number]) {
+        if (frame->disconnect_count !=
+            process->world->disconnect_count[frame->from->number][process->number]) {
             free_frame(frame);
         } else {
             receive_frame(frame);
@@ -148,14 +151,14 @@ void sim_net_resume(struct sim_process *process)
     }
 }
 
-void sim_net_break(struct sim_process *a, struct sim_process *b, uint64_t down_us)
+void sim_net_disconnect(struct sim_process *a, struct sim_process *b, uint64_t down_us)
 {
     struct sim_world *world = a->world;
-    sim_trace(world, "break", a->name, b->number);
-    world->breaks[a->number][b->number]++;
-    world->broken_until_us[a->number][b->number] = world->now_us + down_us;
-    world->breaks[b->number][a->number] = world->breaks[a->number][b->number];
-    world->broken_until_us[b->number][a->number] = world->now_us + down_us;
+    sim_trace(world, "disconnect", a->name, b->number);
+    world->disconnect_count[a->number][b->number]++;
+    world->disconnected_until_us[a->number][b->number] = world->now_us + down_us;
+    world->disconnect_count[b->number][a->number] = world->disconnect_count[a->number][b->number];
+    world->disconnected_until_us[b->number][a->number] = world->now_us + down_us;
     /* A process that reconnects gets a new inbound connection. */
     sim_net_forget(&a->net, b);
     sim_net_forget(&b->net, a);
@@ -164,15 +167,15 @@ void sim_net_break(struct sim_process *a, struct sim_process *b, uint64_t down_u
 void sim_net_heal(struct sim_world *world)
 {
     sim_trace(world, "network-healed", "", 0);
-    memset(world->cut, 0, sizeof world->cut);
+    memset(world->partitioned, 0, sizeof world->partitioned);
 }
 
 uint64_t sim_net_delay_us(struct sim_world *world)
 {
     const struct sim_profile *profile = &world->profile;
-    uint64_t delay_us = nk_prng_between(&world->prng, 20, profile->frame_us_max);
-    if (nk_prng_chance(&world->prng, profile->frame_slow)) {
-        delay_us += nk_prng_below(&world->prng, profile->frame_slow_us);
+    uint64_t delay_us = nk_prng_between(&world->prng, 20, profile->frame_delay_us_max);
+    if (nk_prng_chance(&world->prng, profile->slow_frame_chance)) {
+        delay_us += nk_prng_below(&world->prng, profile->slow_frame_us_max);
     }
     return delay_us;
 }
@@ -184,7 +187,7 @@ static void run_links(struct sim_event *event)
     struct sim_world *world = NK_CONTAINER_OF(event, struct sim_world, links_event);
     uint64_t next_us = links_run(world->links, world->now_us);
     if (next_us != UINT64_MAX) {
-        sim_at(world, next_us, event);
+        sim_schedule(world, next_us, event);
     }
 }
 
@@ -216,7 +219,8 @@ static bool is_connected(struct links_message *message)
            (frame->to_peer == 0 || sim_net_peer(&frame->to->net, frame->to_peer) != NULL);
 }
 
-/* A frame must not overtake the frames that were sent before the links became slow. */
+/* Schedules the delivery of a frame. The frame must not overtake frames that were sent before the
+ * links became slow. */
 static void schedule_arrival(struct links_message *message, uint64_t arrival_us)
 {
     struct frame *frame = NK_CONTAINER_OF(message, struct frame, message);
@@ -225,7 +229,7 @@ static void schedule_arrival(struct links_message *message, uint64_t arrival_us)
         return;
     }
     const struct sim_peer *peer = sim_net_peer(&frame->from->net, frame->from_peer);
-    sim_at(frame->to->world, nk_max_u64(arrival_us, peer->arrival_us), &frame->event);
+    sim_schedule(frame->to->world, nk_max_u64(arrival_us, peer->arrival_us), &frame->event);
 }
 
 static void send_over_link(struct frame *frame)
@@ -243,7 +247,8 @@ static void send_over_link(struct frame *frame)
     run_links(&world->links_event);
 }
 
-/* A handshake starts when the link has been opened and the receiver is running. */
+/* Returns whether the connection is still being established. The handshake starts when the link has
+ * been opened and the receiver is running. */
 static bool is_in_handshake(const struct sim_process *from, const struct sim_peer *link,
                             const struct sim_process *to)
 {
@@ -259,7 +264,7 @@ static bool is_in_handshake(const struct sim_process *from, const struct sim_pee
 static enum nk_err check_connection(struct sim_process *from, struct sim_process *to)
 {
     struct sim_world *world = from->world;
-    if (world->now_us < world->broken_until_us[from->number][to->number] &&
+    if (world->now_us < world->disconnected_until_us[from->number][to->number] &&
         nk_prng_chance(&world->prng, 500000)) {
         return NK_UNAVAILABLE;
     }
@@ -270,12 +275,12 @@ static enum nk_err check_connection(struct sim_process *from, struct sim_process
 static bool is_lost(struct sim_process *from, struct sim_process *to, size_t size)
 {
     struct sim_world *world = from->world;
-    return world->now_us < world->broken_until_us[from->number][to->number] ||
-           world->cut[from->node->number][to->node->number] ||
+    return world->now_us < world->disconnected_until_us[from->number][to->number] ||
+           world->partitioned[from->node->number][to->node->number] ||
            world->drops_all[from->number][to->number] ||
            (size > SIM_SMALL_FRAME_BYTES &&
             world->drops_large[from->node->number][to->node->number]) ||
-           nk_prng_chance(&world->prng, world->profile.frame_lost);
+           nk_prng_chance(&world->prng, world->profile.frame_loss_chance);
 }
 
 static void send_frame(struct sim_process *from, nk_peer from_link, struct sim_process *to,
@@ -293,7 +298,7 @@ static void send_frame(struct sim_process *from, nk_peer from_link, struct sim_p
     frame->to = to;
     frame->to_incarnation = to->incarnation;
     frame->to_peer = to_peer;
-    frame->breaks = world->breaks[from->number][to->number];
+    frame->disconnect_count = world->disconnect_count[from->number][to->number];
     frame->size = bytes.size;
     if (bytes.size > 0) {
         memcpy(frame->data, bytes.data, bytes.size);
@@ -305,7 +310,7 @@ static void send_frame(struct sim_process *from, nk_peer from_link, struct sim_p
         return;
     }
     peer->arrival_us = nk_max_u64(peer->arrival_us, world->now_us + sim_net_delay_us(world));
-    sim_at(world, peer->arrival_us, &frame->event);
+    sim_schedule(world, peer->arrival_us, &frame->event);
 }
 
 /* Rejects, drops or sends one frame. */
@@ -323,10 +328,10 @@ static enum nk_err try_send(struct sim_process *from, nk_peer from_link, struct 
  * scheduled kill. */
 static bool is_killed_before_send(struct sim_process *process)
 {
-    if (process->dying || process->kill_due) {
+    if (process->terminating || process->kill_pending) {
         return true;
     }
-    if (process->sends_left > 0 && --process->sends_left == 0) {
+    if (process->sends_until_kill > 0 && --process->sends_until_kill == 0) {
         sim_process_kill_after_event(process);
         return true;
     }
@@ -379,8 +384,8 @@ static void net_publish(void *ctx, struct nk_bytes frame)
              i++) {
             struct sim_peer *peer = &to->net.peers[i];
             if (strcmp(peer->address, process->net.publish_address) == 0 &&
-                world->now_us >= world->broken_until_us[process->number][to->number] &&
-                !nk_prng_chance(&world->prng, world->profile.publication_lost)) {
+                world->now_us >= world->disconnected_until_us[process->number][to->number] &&
+                !nk_prng_chance(&world->prng, world->profile.publication_loss_chance)) {
                 send_frame(process, 0, to, peer->number, frame, peer);
             }
         }
@@ -393,11 +398,11 @@ void sim_net_attach(struct sim_process *process)
     struct sim_net *net = &process->net;
     sim_net_init(net, &ops, process);
     net->clock_us = &process->world->now_us;
-    net->bus_port = (uint16_t)(9000 + process->which);
+    net->bus_port = (uint16_t)(9000 + process->role_type);
     struct nk_text address;
     nk_text_init(&address, net->bus_address, sizeof net->bus_address);
     nk_service_bus_address(&process->node->config, process->ops->name, &address);
-    if (process->which == SIM_GOSSIP) {
+    if (process->role_type == SIM_GOSSIP) {
         (void)snprintf(net->publish_address, sizeof net->publish_address, "ipc://%s/state",
                        process->node->data_dir);
     }
@@ -411,6 +416,6 @@ void sim_net_detach(struct sim_process *process)
         nk_list_remove(&frame->link);
         drop_or_requeue(frame);
     }
-    process->sends_left = 0;
+    process->sends_until_kill = 0;
     sim_net_forget(&process->net, NULL);
 }

@@ -13,16 +13,17 @@ static void open_node(struct sim_world *world, size_t number)
     node->world = world;
     node->number = number;
     node->clock_rate_permille = 1000;
-    node->wall_start_ms = SIM_WALL_START_MS + (int64_t)world->options.wall_ahead_ms;
+    node->wall_start_ms = SIM_WALL_START_MS + (int64_t)world->options.wall_offset_ms;
     node->fs = sim_fs_new(world->disk_seed + number);
     (void)snprintf(node->node_id, sizeof node->node_id, "node%zu", number);
     (void)snprintf(node->data_dir, sizeof node->data_dir, "node%zu", number);
     node->config = world->config;
     node->config.node_id = node->node_id;
     node->config.data_dir = node->data_dir;
-    node->config.cluster.seed_nodes = (struct nk_config_list){seeds, world->profile.seeds};
-    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
-        sim_process_open(node, which);
+    node->config.cluster.seed_nodes =
+        (struct nk_config_list){seeds, world->profile.seed_node_count};
+    for (enum sim_role role_type = 0; role_type < SIM_ROLE_COUNT; role_type++) {
+        sim_process_open(node, role_type);
     }
     sim_node_set_host(node, (uint8_t)(number + 1));
 }
@@ -46,7 +47,7 @@ void sim_nodes_share_gossip(struct sim_world *world)
         process->net.bus_port = 0;
 
         /* The roles assume that a peer with an IPC address runs on the same machine. */
-        if (process->which != SIM_GOSSIP) {
+        if (process->role_type != SIM_GOSSIP) {
             (void)snprintf(process->net.bus_address, sizeof process->net.bus_address, "sim://%s",
                            process->name);
         }
@@ -58,7 +59,7 @@ uint64_t sim_mono_us(const struct sim_node *node)
     return node->world->now_us * node->clock_rate_permille / 1000;
 }
 
-uint64_t sim_time_of(const struct sim_node *node, uint64_t mono_us)
+uint64_t sim_time_of_mono(const struct sim_node *node, uint64_t mono_us)
 {
     uint64_t rate = node->clock_rate_permille;
     return mono_us / rate * 1000 + (mono_us % rate * 1000 + rate - 1) / rate;
@@ -78,20 +79,20 @@ void sim_node_set_host(struct sim_node *node, uint8_t host)
 {
     node->host = host;
     (void)snprintf(node->rpc_address, sizeof node->rpc_address, "10.0.0.%u:7447", host);
-    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
-        struct sim_process *process = &node->processes[which];
+    for (enum sim_role role_type = 0; role_type < SIM_ROLE_COUNT; role_type++) {
+        struct sim_process *process = &node->processes[role_type];
         (void)snprintf(process->tcp_address, sizeof process->tcp_address, "tcp://10.0.0.%u:%u",
                        host, process->net.bus_port);
         (void)snprintf(process->http_address, sizeof process->http_address, "10.0.0.%u:%u", host,
-                       8080 + 100 * (unsigned)which);
+                       8080 + 100 * (unsigned)role_type);
     }
 }
 
 void sim_node_close(struct sim_node *node)
 {
     sim_fs_cut_power_after(node->fs, 0);
-    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
-        sim_process_close(&node->processes[which]);
+    for (enum sim_role role_type = 0; role_type < SIM_ROLE_COUNT; role_type++) {
+        sim_process_close(&node->processes[role_type]);
     }
     sim_fs_kill(node->fs);
     sim_fs_free(&node->fs);
@@ -99,8 +100,8 @@ void sim_node_close(struct sim_node *node)
 
 void sim_node_kill(struct sim_node *node, uint64_t restart_us)
 {
-    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
-        sim_process_kill(&node->processes[which], restart_us);
+    for (enum sim_role role_type = 0; role_type < SIM_ROLE_COUNT; role_type++) {
+        sim_process_kill(&node->processes[role_type], restart_us);
     }
 }
 
@@ -109,26 +110,26 @@ void sim_node_power_loss(struct sim_node *node, uint64_t restart_us)
     struct sim_world *world = node->world;
     sim_trace(world, "power-loss", node->node_id, restart_us);
     sim_fs_cut_power_after(node->fs, 0);
-    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
-        sim_process_end(&node->processes[which]);
+    for (enum sim_role role_type = 0; role_type < SIM_ROLE_COUNT; role_type++) {
+        sim_process_terminate(&node->processes[role_type]);
     }
     sim_fs_crash(node->fs, &world->prng_faults);
-    node->cut_armed = false;
-    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
-        struct sim_process *process = &node->processes[which];
+    node->crash_scheduled = false;
+    for (enum sim_role role_type = 0; role_type < SIM_ROLE_COUNT; role_type++) {
+        struct sim_process *process = &node->processes[role_type];
         if (process->disabled) {
             continue;
         }
         for (size_t other = 0; other < sim_process_count(world); other++) {
             /* Frames in flight are lost as well. */
-            sim_net_break(process, sim_process_at(world, other), 0);
+            sim_net_disconnect(process, sim_process_at(world, other), 0);
         }
         if (nk_prng_chance(&world->prng, 500000)) {
             /* The incarnation file had not been synced. */
-            process->incarnation_last = 0;
+            process->persisted_incarnation = 0;
         }
         uint64_t extra_us = nk_prng_below(&world->prng, 50 * NK_US_PER_MS);
-        sim_at(world, world->now_us + restart_us + extra_us, &process->restart);
+        sim_schedule(world, world->now_us + restart_us + extra_us, &process->restart);
     }
 }
 
@@ -139,9 +140,9 @@ const char *sim_node_corrupt(struct sim_node *node, uint64_t restart_us)
     struct sim_corruption corruption =
         sim_corrupt_store(node->fs, &node->processes[SIM_SHARDHOST].meta,
                           world->config.cluster.total_shards + 1, &world->prng_faults);
-    if (corruption.what != NULL) {
-        sim_trace(world, corruption.what, corruption.file, corruption.offset);
+    if (corruption.description != NULL) {
+        sim_trace(world, corruption.description, corruption.file, corruption.offset);
         node->corrupted = true;
     }
-    return corruption.what;
+    return corruption.description;
 }

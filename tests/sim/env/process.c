@@ -12,10 +12,10 @@
 #include "tests/sim/env/corruption.h"
 
 /* The maximum time between an event and the following tick. */
-#define BURST_US_MAX    60
+#define TICK_DELAY_US_MAX 60
 
-/* The same timeout as in the real programs. */
-#define STOP_TIMEOUT_US (10 * NK_US_PER_SEC)
+/* The graceful shutdown timeout, which is the same as in the real programs. */
+#define STOP_TIMEOUT_US   (10 * NK_US_PER_SEC)
 
 static const struct nk_role_ops *const role_ops[SIM_ROLE_COUNT] = {
     [SIM_GOSSIP] = &gossip_role_ops,
@@ -49,7 +49,7 @@ static void log_event(void *ctx, enum nk_log_level level, const char *target, co
         }
     }
     if (process->node->corrupted && strcmp(message, "store fenced") == 0) {
-        process->node->wipe_due = true;
+        process->node->wipe_pending = true;
     } else {
         process->world->hooks->logged(process, level, message, fields, field_count);
     }
@@ -74,12 +74,12 @@ static void handle_exit(struct sim_process *process, bool starting, enum nk_err 
 
 static void check_fatal_error(struct sim_process *process)
 {
-    char memory[512];
+    char buffer[512];
     struct nk_text reason;
-    nk_text_init(&reason, memory, sizeof memory);
+    nk_text_init(&reason, buffer, sizeof buffer);
     enum nk_err err = process->ops->fault(process->role, &reason);
     if (err != NK_OK) {
-        handle_exit(process, false, err, memory);
+        handle_exit(process, false, err, buffer);
     }
 }
 
@@ -94,8 +94,9 @@ static void check_shutdown(struct sim_process *process)
         sim_trace(world, "stopped", process->name, 0);
         sim_process_kill(process, process->stop_restart_us);
     } else if (world->now_us >= process->stop_deadline_us) {
-        bool disk_full = process->which == SIM_SHARDHOST &&
-                         sim_fs_space_faults(process->node->fs) != process->node->space_faults_seen;
+        bool disk_full =
+            process->role_type == SIM_SHARDHOST &&
+            sim_fs_space_faults(process->node->fs) != process->node->space_faults_at_start;
         if (!disk_full) {
             sim_fail(world, SIM_CHECK_EXIT, "%s did not shut down in time", process->name);
         }
@@ -103,11 +104,11 @@ static void check_shutdown(struct sim_process *process)
     }
 }
 
-/* Applies the documented remedy for a fenced store. */
+/* Wipes the disk of a fenced store, as the manual instructs an operator to do. */
 static void wipe_if_fenced(struct sim_node *node)
 {
-    if (node->wipe_due) {
-        node->wipe_due = false;
+    if (node->wipe_pending) {
+        node->wipe_pending = false;
         sim_node_power_loss(node, 100 * NK_US_PER_MS);
         sim_wipe_disk(node->fs, &node->processes[SIM_SHARDHOST].meta);
     }
@@ -127,15 +128,15 @@ void sim_process_end_callback(struct sim_process *process, const char *callback)
     }
 }
 
-static void tick_fire(struct sim_event *event)
+static void on_tick_event(struct sim_event *event)
 {
     struct sim_process *process = NK_CONTAINER_OF(event, struct sim_process, tick);
     struct sim_world *world = process->world;
-    if (process->role == NULL || world->ending) {
+    if (process->role == NULL || world->closing) {
         return;
     }
     if (sim_process_paused(process)) {
-        sim_at(world, process->paused_until_us, &process->tick);
+        sim_schedule(world, process->paused_until_us, &process->tick);
         return;
     }
     sim_process_begin_callback(process);
@@ -143,7 +144,7 @@ static void tick_fire(struct sim_event *event)
     sim_process_end_callback(process, "a tick");
     sim_trace(world, "tick", process->name, next_us);
     if (next_us != UINT64_MAX) {
-        next_us = sim_time_of(process->node, next_us);
+        next_us = sim_time_of_mono(process->node, next_us);
     }
     if (process->stopping) {
         next_us = nk_min_u64(next_us, process->stop_deadline_us);
@@ -152,7 +153,7 @@ static void tick_fire(struct sim_event *event)
     if (next_us != UINT64_MAX && !nk_heap_contains(&process->tick.due)) {
         /* Wait at least a microsecond, because time could not advance if a role always requested an
          * immediate tick. */
-        sim_at(world, nk_max_u64(next_us, world->now_us + 1), &process->tick);
+        sim_schedule(world, nk_max_u64(next_us, world->now_us + 1), &process->tick);
     }
     if (world->hooks->ticked != NULL) {
         world->hooks->ticked(process);
@@ -165,27 +166,27 @@ static void tick_fire(struct sim_event *event)
 void sim_process_request_tick(struct sim_process *process)
 {
     struct sim_world *world = process->world;
-    if (process->role == NULL || process->dying) {
+    if (process->role == NULL || process->terminating) {
         return;
     }
-    uint64_t soon_us = world->now_us + nk_prng_below(&world->prng, BURST_US_MAX);
-    if (!nk_heap_contains(&process->tick.due) || process->tick.due.order > soon_us) {
-        sim_at(world, soon_us, &process->tick);
+    uint64_t due_us = world->now_us + nk_prng_below(&world->prng, TICK_DELAY_US_MAX);
+    if (!nk_heap_contains(&process->tick.due) || process->tick.due.order > due_us) {
+        sim_schedule(world, due_us, &process->tick);
     }
 }
 
-static void restart_fire(struct sim_event *event)
+static void on_restart_event(struct sim_event *event)
 {
     struct sim_process *process = NK_CONTAINER_OF(event, struct sim_process, restart);
-    if (!process->world->ending && process->role == NULL && !process->disabled) {
+    if (!process->world->closing && process->role == NULL && !process->disabled) {
         sim_process_start(process);
     }
 }
 
-static void resume_fire(struct sim_event *event)
+static void on_resume_event(struct sim_event *event)
 {
     struct sim_process *process = NK_CONTAINER_OF(event, struct sim_process, resume);
-    if (process->world->ending || sim_process_paused(process)) {
+    if (process->world->closing || sim_process_paused(process)) {
         return;
     }
     process->paused_until_us = 0;
@@ -203,22 +204,22 @@ size_t sim_process_count(const struct sim_world *world)
     return world->node_count * SIM_ROLE_COUNT;
 }
 
-void sim_process_open(struct sim_node *node, enum sim_role which)
+void sim_process_open(struct sim_node *node, enum sim_role role_type)
 {
-    struct sim_process *process = &node->processes[which];
+    struct sim_process *process = &node->processes[role_type];
     process->world = node->world;
     process->node = node;
-    process->which = which;
-    process->number = node->number * SIM_ROLE_COUNT + which;
-    process->ops = role_ops[which];
+    process->role_type = role_type;
+    process->number = node->number * SIM_ROLE_COUNT + role_type;
+    process->ops = role_ops[role_type];
     (void)snprintf(process->name, sizeof process->name, "node%zu/%s", node->number,
                    process->ops->name);
     process->tick.name = "tick";
-    process->tick.fire = tick_fire;
+    process->tick.fire = on_tick_event;
     process->restart.name = "restart";
-    process->restart.fire = restart_fire;
+    process->restart.fire = on_restart_event;
     process->resume.name = "resume";
-    process->resume.fire = resume_fire;
+    process->resume.fire = on_resume_event;
     nk_list_init(&process->inbox);
     nk_list_init(&process->jobs);
     sim_net_attach(process);
@@ -239,7 +240,7 @@ void sim_process_start(struct sim_process *process)
     }
     /* Derive the incarnation from the wall clock, as the real programs do. */
     uint64_t incarnation = sim_wall_ms(node) << 16 | (nk_prng_next(&world->prng) & 0xffff) | 1;
-    process->incarnation_last = nk_max_u64(incarnation, process->incarnation_last + 1);
+    process->persisted_incarnation = nk_max_u64(incarnation, process->persisted_incarnation + 1);
     process->env.clock = (struct nk_clock){&clock_ops, node};
     process->env.fs = sim_fs_handle(node->fs);
     process->env.target = world->options.target;
@@ -249,28 +250,28 @@ void sim_process_start(struct sim_process *process)
     process->context = (struct nk_service_context){
         .env = &process->env,
         .config = &node->config,
-        .incarnation = process->incarnation_last,
-        .rpc_address = process->which == SIM_GATEWAY ? node->rpc_address : "",
+        .incarnation = process->persisted_incarnation,
+        .rpc_address = process->role_type == SIM_GATEWAY ? node->rpc_address : "",
         .http_address = process->http_address,
     };
     sim_context_open(&process->context, process->ops->name);
-    char memory[512];
+    char buffer[512];
     struct nk_text reason;
-    nk_text_init(&reason, memory, sizeof memory);
+    nk_text_init(&reason, buffer, sizeof buffer);
     sim_trace(world, "start", process->name, process->incarnation);
     enum nk_err err = process->ops->init(&process->context, &process->role, &reason);
     if (err != NK_OK) {
         process->role = NULL;
-        handle_exit(process, true, err, memory);
+        handle_exit(process, true, err, buffer);
         return;
     }
     sim_process_request_tick(process);
 }
 
-void sim_process_end(struct sim_process *process)
+void sim_process_terminate(struct sim_process *process)
 {
     struct sim_world *world = process->world;
-    process->dying = true;
+    process->terminating = true;
     if (world->hooks->exiting != NULL) {
         world->hooks->exiting(process);
     }
@@ -285,43 +286,43 @@ void sim_process_end(struct sim_process *process)
     sim_cancel(world, &process->resume);
     process->paused_until_us = 0;
     process->stopping = false;
-    process->kill_due = false;
+    process->kill_pending = false;
     process->meta_fault = (struct sim_meta_fault){0};
-    process->dying = false;
+    process->terminating = false;
 }
 
 void sim_process_kill(struct sim_process *process, uint64_t restart_us)
 {
     struct sim_world *world = process->world;
     sim_trace(world, "kill", process->name, restart_us);
-    bool owns_disk = process->which == SIM_SHARDHOST;
+    bool owns_disk = process->role_type == SIM_SHARDHOST;
     if (owns_disk) {
         /* The process must not write anything more while it is being closed. */
         sim_fs_cut_power_after(process->node->fs, 0);
     }
-    sim_process_end(process);
+    sim_process_terminate(process);
     if (owns_disk) {
         sim_fs_kill(process->node->fs);
-        process->node->cut_armed = false;
+        process->node->crash_scheduled = false;
     }
-    sim_at(world, world->now_us + restart_us, &process->restart);
+    sim_schedule(world, world->now_us + restart_us, &process->restart);
 }
 
 void sim_process_kill_after_event(struct sim_process *process)
 {
-    process->kill_due = true;
-    process->world->kill_due = true;
+    process->kill_pending = true;
+    process->world->kill_pending = true;
 }
 
-void sim_process_kill_due(struct sim_world *world)
+void sim_run_pending_kills(struct sim_world *world)
 {
-    if (!world->kill_due) {
+    if (!world->kill_pending) {
         return;
     }
-    world->kill_due = false;
+    world->kill_pending = false;
     for (size_t i = 0; i < sim_process_count(world); i++) {
         struct sim_process *process = sim_process_at(world, i);
-        if (process->kill_due) {
+        if (process->kill_pending) {
             sim_process_kill(process, nk_prng_between(&world->prng_faults, 1, 300) * NK_US_PER_MS);
         }
     }
@@ -349,7 +350,7 @@ void sim_process_pause(struct sim_process *process, uint64_t pause_us)
     }
     sim_trace(world, "pause", process->name, pause_us);
     process->paused_until_us = nk_max_u64(process->paused_until_us, world->now_us + pause_us);
-    sim_at(world, process->paused_until_us, &process->resume);
+    sim_schedule(world, process->paused_until_us, &process->resume);
 }
 
 bool sim_process_paused(const struct sim_process *process)
@@ -359,7 +360,7 @@ bool sim_process_paused(const struct sim_process *process)
 
 void sim_process_close(struct sim_process *process)
 {
-    sim_process_end(process);
+    sim_process_terminate(process);
     sim_cancel(process->world, &process->restart);
     sim_meta_deinit(&process->meta);
     sim_net_deinit(&process->net);

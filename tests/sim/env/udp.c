@@ -8,7 +8,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
-/* The other roles use the following port numbers. */
+/* The UDP port of the gossip process. The other roles use the next port numbers. */
 #define GOSSIP_PORT 7447
 
 struct datagram {
@@ -23,17 +23,17 @@ struct datagram {
     uint8_t data[];
 };
 
-static struct nk_endpoint endpoint_at(uint8_t host, enum sim_role which)
+static struct nk_endpoint endpoint_at(uint8_t host, enum sim_role role_type)
 {
     return (struct nk_endpoint){
         .ip = {[10] = 0xff, 0xff, 10, 0, 0, host},
-        .port = (uint16_t)(GOSSIP_PORT + which),
+        .port = (uint16_t)(GOSSIP_PORT + role_type),
     };
 }
 
 static struct nk_endpoint address_of(const struct sim_process *process)
 {
-    return endpoint_at(process->node->host, process->which);
+    return endpoint_at(process->node->host, process->role_type);
 }
 
 static void deliver_datagram(struct sim_event *event)
@@ -41,8 +41,8 @@ static void deliver_datagram(struct sim_event *event)
     struct datagram *datagram = NK_CONTAINER_OF(event, struct datagram, event);
     struct sim_process *to = datagram->to;
     struct sim_world *world = to->world;
-    if (world->ending || to->role == NULL ||
-        world->cut[datagram->from->node->number][to->node->number]) {
+    if (world->closing || to->role == NULL ||
+        world->partitioned[datagram->from->node->number][to->node->number]) {
         nk_free(datagram);
         return;
     }
@@ -66,19 +66,19 @@ static void send_copy(struct sim_process *from, struct sim_process *to, struct n
         arrival_us = links_send_datagram(world->links, from->node->number, to->node->number,
                                          bytes.size, world->now_us);
     }
-    sim_at(world, arrival_us + sim_net_delay_us(world), &datagram->event);
+    sim_schedule(world, arrival_us + sim_net_delay_us(world), &datagram->event);
 }
 
 static void udp_send(void *ctx, const struct nk_endpoint *address, struct nk_bytes bytes)
 {
     struct sim_process *from = ctx;
     struct sim_world *world = from->world;
-    for (size_t i = 0; i < sim_process_count(world) && !from->dying; i++) {
+    for (size_t i = 0; i < sim_process_count(world) && !from->terminating; i++) {
         struct sim_process *to = sim_process_at(world, i);
         struct nk_endpoint endpoint = address_of(to);
         if (nk_endpoint_equal(&endpoint, address)) {
-            size_t copies = !nk_prng_chance(&world->prng, world->profile.datagram_lost);
-            copies += nk_prng_chance(&world->prng, world->profile.datagram_lost);
+            size_t copies = !nk_prng_chance(&world->prng, world->profile.datagram_loss_chance);
+            copies += nk_prng_chance(&world->prng, world->profile.datagram_loss_chance);
             while (copies-- > 0) {
                 send_copy(from, to, bytes);
             }
@@ -102,39 +102,39 @@ static bool udp_receive(void *ctx, struct nk_endpoint *out_from, uint8_t *out_da
     return true;
 }
 
-static enum nk_err udp_look_up(void *ctx, const char *const *names, size_t count)
+static enum nk_err udp_start_lookup(void *ctx, const char *const *names, size_t count)
 {
     struct sim_process *process = ctx;
     struct sim_world *world = process->world;
-    if (process->udp.looking_up) {
+    if (process->udp.lookup_pending) {
         return NK_BUSY;
     }
-    process->udp.looking_up = true;
-    process->udp.wanted_count = count;
+    process->udp.lookup_pending = true;
+    process->udp.lookup_count = count;
     for (size_t i = 0; i < count; i++) {
         /* Names have the form "node2:7447". */
         unsigned long number = strtoul(names[i] + strlen("node"), NULL, 10);
         NK_ASSERT(i < SIM_NODES_MAX && number < UINT8_MAX);
-        process->udp.wanted[i] = (uint8_t)(number + 1);
+        process->udp.lookup_hosts[i] = (uint8_t)(number + 1);
     }
-    process->udp.found_us =
-        world->now_us + nk_prng_below(&world->prng, world->profile.frame_slow_us);
+    process->udp.resolved_us =
+        world->now_us + nk_prng_below(&world->prng, world->profile.slow_frame_us_max);
     return NK_OK;
 }
 
-static bool udp_found(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
-                      size_t *out_count)
+static bool udp_poll_lookup(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
+                            size_t *out_count)
 {
     struct sim_process *process = ctx;
     const struct sim_world *world = process->world;
-    if (!process->udp.looking_up || world->now_us < process->udp.found_us) {
+    if (!process->udp.lookup_pending || world->now_us < process->udp.resolved_us) {
         return false;
     }
-    process->udp.looking_up = false;
-    bool known = world->now_us >= world->profile.names_known_us;
-    *out_count = known ? nk_min_size(process->udp.wanted_count, capacity) : 0;
+    process->udp.lookup_pending = false;
+    bool known = world->now_us >= world->profile.dns_ready_us;
+    *out_count = known ? nk_min_size(process->udp.lookup_count, capacity) : 0;
     for (size_t i = 0; i < *out_count; i++) {
-        out_endpoints[i] = endpoint_at(process->udp.wanted[i], SIM_GOSSIP);
+        out_endpoints[i] = endpoint_at(process->udp.lookup_hosts[i], SIM_GOSSIP);
     }
     return true;
 }
@@ -146,7 +146,8 @@ static uint16_t udp_port(void *ctx)
 
 void sim_udp_attach(struct sim_process *process)
 {
-    static const struct nk_udp_ops ops = {udp_send, udp_receive, udp_look_up, udp_found, udp_port};
+    static const struct nk_udp_ops ops = {udp_send, udp_receive, udp_start_lookup, udp_poll_lookup,
+                                          udp_port};
     nk_list_init(&process->udp.inbox);
     process->env.udp = (struct nk_udp){&ops, process};
 }
@@ -158,5 +159,5 @@ void sim_udp_detach(struct sim_process *process)
         nk_list_remove(&datagram->link);
         nk_free(datagram);
     }
-    process->udp.looking_up = false;
+    process->udp.lookup_pending = false;
 }

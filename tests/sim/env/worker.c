@@ -20,9 +20,7 @@ struct job {
 
 static bool is_first_log_job(const struct job *job)
 {
-    for (struct nk_list *link = job->process->jobs.next; link != &job->process->jobs;
-         link = link->next) {
-        const struct job *other = NK_CONTAINER_OF(link, struct job, link);
+    NK_LIST_FOR_EACH (const struct job, other, &job->process->jobs, link) {
         if (other->lane == NK_LANE_LOG) {
             return other == job;
         }
@@ -44,19 +42,21 @@ static void step_job(struct sim_event *event)
     struct sim_process *process = job->process;
     struct sim_world *world = process->world;
     if (job->lane == NK_LANE_LOG && !is_first_log_job(job)) {
-        sim_at(world, world->now_us + 10, event);
+        sim_schedule(world, world->now_us + 10, event);
         return;
     }
     if (!job->ran) {
         sim_trace(world, "job", process->name, job->lane);
         job->job->run(job->job);
         job->ran = true;
-        sim_at(world, world->now_us + nk_prng_between(&world->prng, 1, world->profile.job_us_max),
-               event);
+        sim_schedule(world,
+                     world->now_us +
+                         nk_prng_between(&world->prng, 1, world->profile.job_delay_us_max),
+                     event);
         return;
     }
     if (sim_process_paused(process)) {
-        sim_at(world, process->paused_until_us, event);
+        sim_schedule(world, process->paused_until_us, event);
         return;
     }
     sim_process_begin_callback(process);
@@ -69,9 +69,9 @@ static uint64_t draw_job_delay_us(const struct sim_process *process)
 {
     struct sim_world *world = process->world;
     const struct sim_profile *profile = &world->profile;
-    uint64_t delay_us = nk_prng_between(&world->prng, 5, profile->job_us_max);
-    if (nk_prng_chance(&world->prng, profile->job_slow)) {
-        delay_us += nk_prng_below(&world->prng, profile->job_slow_us);
+    uint64_t delay_us = nk_prng_between(&world->prng, 5, profile->job_delay_us_max);
+    if (nk_prng_chance(&world->prng, profile->slow_job_chance)) {
+        delay_us += nk_prng_below(&world->prng, profile->slow_job_us_max);
     }
     if (world->now_us < process->node->disk_slow_until_us) {
         delay_us +=
@@ -84,7 +84,7 @@ static enum nk_err submit_job(void *ctx, enum nk_lane lane, struct nk_job *nk_jo
 {
     struct sim_process *process = ctx;
     struct sim_world *world = process->world;
-    if (process->dying || nk_prng_chance(&world->prng, world->profile.lane_full)) {
+    if (process->terminating || nk_prng_chance(&world->prng, world->profile.job_rejection_chance)) {
         return NK_BUSY;
     }
     struct job *job = nk_alloc_zero(1, sizeof *job);
@@ -95,8 +95,8 @@ static enum nk_err submit_job(void *ctx, enum nk_lane lane, struct nk_job *nk_jo
     job->job = nk_job;
     nk_list_append(&process->jobs, &job->link);
     uint64_t fixed_us = lane == NK_LANE_LOG ? process->node->log_sync_us : 0;
-    sim_at(world, world->now_us + (fixed_us != 0 ? fixed_us : draw_job_delay_us(process)),
-           &job->event);
+    sim_schedule(world, world->now_us + (fixed_us != 0 ? fixed_us : draw_job_delay_us(process)),
+                 &job->event);
     return NK_OK;
 }
 

@@ -32,9 +32,9 @@ static const char *const check_names[SIM_CHECK_COUNT] = {
     [SIM_CHECK_AVAILABILITY] = "availability",
     [SIM_CHECK_QUIESCENCE] = "quiescence",
     [SIM_CHECK_REPAIR] = "repair",
-    [SIM_CHECK_SETTLE] = "settle",
+    [SIM_CHECK_CONVERGENCE] = "convergence",
     [SIM_CHECK_DIVERGENCE] = "divergence",
-    [SIM_CHECK_LOOP] = "loop",
+    [SIM_CHECK_EVENT_LOOP] = "event_loop",
     [SIM_CHECK_DEGRADED] = "degraded",
     [SIM_CHECK_QUORUM] = "quorum",
     [SIM_CHECK_HEALTH] = "health",
@@ -49,22 +49,22 @@ static const char *const check_names[SIM_CHECK_COUNT] = {
     [SIM_CHECK_SNAPSHOT] = "snapshot",
 };
 
-void sim_trace(struct sim_world *world, const char *what, const char *detail, uint64_t number)
+void sim_trace(struct sim_world *world, const char *label, const char *detail, uint64_t number)
 {
     uint64_t mix[3] = {world->trace_hash, world->now_us, number};
     world->trace_hash = nk_xxh64(nk_bytes_of(mix, sizeof mix), 0);
-    world->trace_hash = nk_xxh64(nk_bytes_of_string(what), world->trace_hash);
+    world->trace_hash = nk_xxh64(nk_bytes_of_string(label), world->trace_hash);
     world->trace_hash = nk_xxh64(nk_bytes_of_string(detail), world->trace_hash);
     if (world->options.trace) {
         (void)printf("%10llu.%03llu %-10s %s %llu\n", (unsigned long long)(world->now_us / 1000),
-                     (unsigned long long)(world->now_us % 1000), what, detail,
+                     (unsigned long long)(world->now_us % 1000), label, detail,
                      (unsigned long long)number);
     }
 }
 
 void sim_fail(struct sim_world *world, enum sim_check check, const char *format, ...)
 {
-    if (world->failed || world->ending) {
+    if (world->failed || world->closing) {
         return;
     }
     world->failed = true;
@@ -76,7 +76,7 @@ void sim_fail(struct sim_world *world, enum sim_check check, const char *format,
     sim_trace(world, "FAILURE", world->failure, 0);
 }
 
-void sim_at(struct sim_world *world, uint64_t due_us, struct sim_event *event)
+void sim_schedule(struct sim_world *world, uint64_t due_us, struct sim_event *event)
 {
     NK_ASSERT(event->fire != NULL);
     nk_heap_remove(&world->events, &event->due);
@@ -114,7 +114,7 @@ void sim_world_close(struct sim_world **world_p, struct sim_result *out_result)
         (void)snprintf(out_result->failure, sizeof out_result->failure, "%s", world->failure);
     }
 
-    world->ending = true;
+    world->closing = true;
     for (size_t i = 0; i < world->node_count; i++) {
         sim_node_close(&world->nodes[i]);
     }
@@ -143,7 +143,7 @@ static void run_next_event(struct sim_world *world)
     struct sim_event *event = NK_CONTAINER_OF(due, struct sim_event, due);
     world->event_count++;
     event->fire(event);
-    sim_process_kill_due(world);
+    sim_run_pending_kills(world);
     if (world->hooks->event_handled != NULL) {
         world->hooks->event_handled(world);
     }
@@ -155,7 +155,7 @@ void sim_world_run_until(struct sim_world *world, uint64_t end_us,
     while (!world->failed && nk_heap_peek(&world->events) != NULL &&
            nk_heap_peek(&world->events)->order <= end_us && !(done != NULL && done(world))) {
         if (world->event_count >= EVENTS_MAX) {
-            sim_fail(world, SIM_CHECK_AVAILABILITY, "did not finish within %llu events",
+            sim_fail(world, SIM_CHECK_AVAILABILITY, "the run did not finish within %llu events",
                      (unsigned long long)EVENTS_MAX);
             return;
         }
@@ -166,9 +166,9 @@ void sim_world_run_until(struct sim_world *world, uint64_t end_us,
     }
 }
 
-void sim_world_advance(struct sim_world *world, uint64_t span_us)
+void sim_world_advance(struct sim_world *world, uint64_t duration_us)
 {
-    sim_world_run_until(world, world->now_us + span_us, NULL);
+    sim_world_run_until(world, world->now_us + duration_us, NULL);
 }
 
 void sim_world_trace_replicas(struct sim_world *world)
@@ -177,22 +177,22 @@ void sim_world_trace_replicas(struct sim_world *world)
         const struct sim_process *host = &world->nodes[i].processes[SIM_SHARDHOST];
         for (uint32_t id = 0; host->role != NULL && id <= world->config.cluster.total_shards;
              id++) {
-            char memory[512];
+            char buffer[512];
             struct nk_text text;
-            nk_text_init(&text, memory, sizeof memory);
+            nk_text_init(&text, buffer, sizeof buffer);
             shardhost_describe(host->role, id, &text);
-            sim_trace(world, host->name, memory, id);
+            sim_trace(world, host->name, buffer, id);
         }
     }
 }
 
-static bool poll_condition(struct sim_world *world, uint64_t end_us, sim_condition *holds,
-                           char *memory, size_t size)
+static bool poll_condition(struct sim_world *world, uint64_t end_us, sim_condition *condition,
+                           char *buffer, size_t size)
 {
     for (;;) {
         struct nk_text reason;
-        nk_text_init(&reason, memory, size);
-        if (world->failed || holds(world, &reason)) {
+        nk_text_init(&reason, buffer, size);
+        if (world->failed || condition(world, &reason)) {
             return true;
         }
         if (world->now_us >= end_us) {
@@ -202,17 +202,17 @@ static bool poll_condition(struct sim_world *world, uint64_t end_us, sim_conditi
     }
 }
 
-bool sim_world_wait(struct sim_world *world, uint64_t end_us, sim_condition *holds)
+bool sim_world_wait(struct sim_world *world, uint64_t end_us, sim_condition *condition)
 {
     char reason[1024];
-    return poll_condition(world, end_us, holds, reason, sizeof reason);
+    return poll_condition(world, end_us, condition, reason, sizeof reason);
 }
 
-void sim_world_require(struct sim_world *world, uint64_t end_us, sim_condition *holds,
+void sim_world_require(struct sim_world *world, uint64_t end_us, sim_condition *condition,
                        enum sim_check check, const char *after)
 {
     char reason[1024];
-    if (!poll_condition(world, end_us, holds, reason, sizeof reason)) {
+    if (!poll_condition(world, end_us, condition, reason, sizeof reason)) {
         sim_world_trace_replicas(world);
         sim_fail(world, check, "the cluster did not recover after %s: %s", after, reason);
     }

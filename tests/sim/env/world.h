@@ -57,9 +57,9 @@ enum sim_check {
     SIM_CHECK_REPAIR,
 
     /* These checks run only in tier 2. */
-    SIM_CHECK_SETTLE,
+    SIM_CHECK_CONVERGENCE,
     SIM_CHECK_DIVERGENCE,
-    SIM_CHECK_LOOP,
+    SIM_CHECK_EVENT_LOOP,
     SIM_CHECK_DEGRADED,
 
     /* These checks run only with --operator. */
@@ -86,11 +86,11 @@ enum sim_check {
 struct sim_world;
 struct sim_node;
 struct sim_process;
-struct backups_setting;
+struct backups_settings;
 
 /* A scheduled event, which is embedded in the object that it affects. */
 struct sim_event {
-    /* Ordered by time in microseconds. */
+    /* The node in the event queue, which is ordered by time in microseconds. */
     struct nk_heap_node due;
     const char *name;
     void (*fire)(struct sim_event *event);
@@ -104,32 +104,32 @@ struct sim_meta_fault {
     /* The error to return, or NK_OK to kill the process during the call. */
     enum nk_err err;
 
-    /* Whether a failing put or remove still takes effect. */
-    bool happens;
+    /* Set if a failing put or remove still takes effect. */
+    bool takes_effect;
 };
 
-/* See udp.c. */
+/* The UDP socket and the name resolver of a process (see udp.c). */
 struct sim_udp {
-    /* Received messages that have not been processed, oldest first. */
+    /* The received datagrams that have not been read, oldest first. */
     struct nk_list inbox;
-    bool looking_up;
+    bool lookup_pending;
 
-    /* When the name lookup completes. */
-    uint64_t found_us;
+    /* The time at which the name lookup completes. */
+    uint64_t resolved_us;
 
     /* The host numbers that are being looked up. */
-    uint8_t wanted[SIM_NODES_MAX];
-    size_t wanted_count;
+    uint8_t lookup_hosts[SIM_NODES_MAX];
+    size_t lookup_count;
 };
 
 struct sim_process {
     struct sim_world *world;
     struct sim_node *node;
-    enum sim_role which;
+    enum sim_role role_type;
     size_t number;
     char tcp_address[32];
 
-    /* Nothing listens here, but gossip uses the address to tell a restart from a clone. */
+    /* Nothing listens on this address, but gossip uses it to distinguish a restart from a clone. */
     char http_address[24];
     char name[24];
     const struct nk_role_ops *ops;
@@ -137,12 +137,13 @@ struct sim_process {
     /* Set if the node does not run this role. The process is then never started. */
     bool disabled;
 
-    /* NULL while the process is down. */
+    /* The running role, or NULL while the process is down. */
     void *role;
 
-    /* Incremented at every start. */
+    /* `incarnation` counts the starts of the process. `persisted_incarnation` models the file from
+     * which the real programs derive the incarnation that the role sees. */
     uint64_t incarnation;
-    uint64_t incarnation_last;
+    uint64_t persisted_incarnation;
     uint64_t started_us;
     struct nk_env env;
     struct nk_service_context context;
@@ -153,7 +154,7 @@ struct sim_process {
     /* The event loop is paused until this time. */
     uint64_t paused_until_us;
 
-    /* Received messages that have not been processed, oldest first. */
+    /* The frames that arrived during a pause, oldest first. */
     struct nk_list inbox;
     struct sim_udp udp;
 
@@ -175,21 +176,21 @@ struct sim_process {
     /* The number of metadata calls so far. */
     uint64_t meta_calls;
 
-    /* Whether a metadata call has failed since the last start. */
+    /* Set if a metadata call has failed since the last start. */
     bool meta_failed;
 
     /* Set by sim_process_kill_after_event. */
-    bool kill_due;
+    bool kill_pending;
 
     /* The number of sends until the process is killed, or 0. */
-    uint64_t sends_left;
+    uint64_t sends_until_kill;
 
     /* Set while the process is being killed and can no longer send. */
-    bool dying;
+    bool terminating;
 };
 
 /* The purpose of a machine. Without --operator, every machine is a member. */
-enum sim_node_use {
+enum sim_node_kind {
     SIM_NODE_MEMBER,
     SIM_NODE_SPARE,
     SIM_NODE_CLONE,
@@ -202,7 +203,7 @@ enum sim_node_use {
 struct sim_node {
     struct sim_world *world;
     size_t number;
-    enum sim_node_use use;
+    enum sim_node_kind kind;
 
     /* The last byte of the IP address. The name "nodeN" resolves to host N + 1. */
     uint8_t host;
@@ -227,26 +228,26 @@ struct sim_node {
     uint64_t log_sync_us;
 
     /* The end of the latest slow-disk fault. */
-    uint64_t disk_slow_latest_us;
+    uint64_t last_slow_disk_end_us;
 
-    /* When a shortage of file descriptors last began or ended. */
-    uint64_t files_short_us;
+    /* The last time at which a shortage of file descriptors began or ended. */
+    uint64_t descriptor_fault_us;
 
-    /* Set if the disk will stop at one of its next operations. */
-    bool cut_armed;
+    /* Set if a crash is scheduled for one of the next disk operations. */
+    bool crash_scheduled;
 
-    /* Whether the node then loses power. Otherwise, only the shardhost is killed. */
-    bool cut_is_power;
+    /* Set if that crash is a power loss. Otherwise, only the shardhost is killed. */
+    bool crash_is_power_loss;
 
     /* The fault counters of the disk when the shardhost last started. */
-    uint64_t io_faults_seen;
-    uint64_t space_faults_seen;
+    uint64_t io_faults_at_start;
+    uint64_t space_faults_at_start;
 
     /* Set after injected corruption, which the node may then report. */
     bool corrupted;
 
-    /* Set when corruption has cost the store acknowledged log records, so that it was fenced. */
-    bool wipe_due;
+    /* Set when the store has been fenced because corruption destroyed acknowledged log records. */
+    bool wipe_pending;
 };
 
 struct sim_options {
@@ -256,19 +257,19 @@ struct sim_options {
     uint64_t run_ms;
 
     /* The time within which the cluster must recover after the faults. */
-    uint64_t settle_ms;
+    uint64_t recovery_ms;
 
     /* The cluster size, or 0 for a random size. */
     uint64_t nodes;
 
-    /* NULL unless the backup scenario replaces the workload. */
-    const struct backups_setting *backups;
+    /* The settings of the backup scenario, or NULL in all other scenarios. */
+    const struct backups_settings *backups;
 
     /* The backup target of all processes. */
     struct nk_target target;
 
     /* An offset for all wall clocks. */
-    uint64_t wall_ahead_ms;
+    uint64_t wall_offset_ms;
     bool with_operator;
     bool slow_network;
     bool wrong_clock;
@@ -277,63 +278,64 @@ struct sim_options {
 /* The parameters of one seed. Probabilities are in parts per million. */
 struct sim_profile {
     /* The maximum delay of a normal frame. */
-    uint64_t frame_us_max;
+    uint64_t frame_delay_us_max;
 
     /* The probability and maximum extra delay of a slow frame. */
-    uint32_t frame_slow;
-    uint64_t frame_slow_us;
-    uint32_t frame_lost;
-    uint32_t publication_lost;
+    uint32_t slow_frame_chance;
+    uint64_t slow_frame_us_max;
+    uint32_t frame_loss_chance;
+    uint32_t publication_loss_chance;
 
-    /* The probability that a datagram is lost, and that it is duplicated. */
-    uint32_t datagram_lost;
+    /* The probability that a datagram is lost, which is also the probability that it is
+     * duplicated. */
+    uint32_t datagram_loss_chance;
 
     /* The number of nodes in each seed list. */
-    uint64_t seeds;
+    uint64_t seed_node_count;
 
     /* Seed names do not resolve before this time. */
-    uint64_t names_known_us;
+    uint64_t dns_ready_us;
 
     /* The probability and maximum duration of queuing a frame for a dead process. */
-    uint32_t frame_waits;
-    uint64_t frame_waits_us;
+    uint32_t requeue_chance;
+    uint64_t requeue_us_max;
 
     /* The limit on frames in flight between two processes. */
     size_t queue_frames_max;
 
     /* The maximum normal delay before a job runs, and before it completes. */
-    uint64_t job_us_max;
-    uint32_t job_slow;
-    uint64_t job_slow_us;
+    uint64_t job_delay_us_max;
+    uint32_t slow_job_chance;
+    uint64_t slow_job_us_max;
 
     /* The probability that a worker rejects a job. */
-    uint32_t lane_full;
+    uint32_t job_rejection_chance;
 
     /* The remaining fields are used only in tier 3. */
 
     /* Focuses the seed on TTLs and clock jumps. */
-    bool clocks;
+    bool focus_clocks;
 
     /* Focuses the seed on concurrent writes and power cuts. */
-    bool torn;
+    bool focus_torn_writes;
 
     /* Focuses the seed on deep LSM trees. */
-    bool large;
+    bool focus_deep_trees;
 
     /* The probability that the disk stops while a shardhost starts. */
-    uint32_t cut_at_start;
+    uint32_t startup_crash_chance;
 
-    /* Whether a bit on a disk is flipped at the end of the run. */
-    bool flips_bit;
+    /* Set if a bit on a disk is flipped at the end of the run. */
+    bool flip_bit_at_end;
 
-    /* With --wrong-clock, the only node whose clock is ever wrong. */
+    /* The only node whose clock is ever wrong with --wrong-clock. */
     size_t wrong_clock_node;
 
-    /* Whether the bootstrap finishes before the first fault. */
+    /* Set if the bootstrap finishes before the first fault. */
     bool fault_free_bootstrap;
 };
 
-/* Bounds on log time. See wall_clock.c. */
+/* The state from which cluster/wall_clock.c computes bounds on log time. */
 struct sim_clock {
     /* The largest unlogged forward jump, which a restart may count as elapsed time. */
     int64_t jumps_max_ms;
@@ -342,7 +344,7 @@ struct sim_clock {
     int64_t jumps_min_ms;
 
     /* Faults may prevent the shardhost from logging a jump until this time. */
-    uint64_t disturbed_until_us;
+    uint64_t faulty_until_us;
 
     /* The time that restarts have added to the fast clock. */
     uint64_t gained_ms;
@@ -414,12 +416,12 @@ struct sim_world {
     /* The node that bootstrapped the cluster, or NULL. */
     const char *bootstrap_node;
 
-    /* Frames from the first node to the second are dropped. */
-    bool cut[SIM_NODES_MAX][SIM_NODES_MAX];
+    /* Set for each sender and receiver node between which frames are dropped. */
+    bool partitioned[SIM_NODES_MAX][SIM_NODES_MAX];
 
-    /* How often each connection has broken. The matrix is symmetric. */
-    uint64_t breaks[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];
-    uint64_t broken_until_us[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];
+    /* The number of times that each connection has broken. The matrix is symmetric. */
+    uint64_t disconnect_count[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];
+    uint64_t disconnected_until_us[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];
 
     /* The number of frames in flight, by sender and receiver. */
     size_t in_flight[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];
@@ -431,27 +433,28 @@ struct sim_world {
      * SIM_SMALL_FRAME_BYTES. */
     bool drops_large[SIM_NODES_MAX][SIM_NODES_MAX];
 
-    /* NULL unless the seed has a slow network. The event fires when a bottleneck has space. */
+    /* The slow links, or NULL unless the seed has a slow network. The event fires when a bottleneck
+     * has space. */
     struct links *links;
     struct sim_event links_event;
 
     /* The state of tier 2, or NULL. */
-    struct hosts *hosts;
+    struct tier2 *tier2;
 
-    /* NULL without --slow-network. */
+    /* The state of --slow-network, or NULL. */
     struct slow_network *slow_network;
 
-    /* NULL without --operator. */
+    /* The state of --operator, or NULL. */
     struct scenario *scenario;
     struct sim_workload *workload;
     struct sim_nemesis *nemesis;
     struct sim_wire *wire;
 
-    /* Set if any process has `kill_due` set. */
-    bool kill_due;
+    /* Set if any process has `kill_pending` set. */
+    bool kill_pending;
 
     /* Set during teardown, when events only release their resources. */
-    bool ending;
+    bool closing;
     bool failed;
     enum sim_check failed_check;
     char failure[1280];
@@ -476,24 +479,27 @@ void sim_world_run_until(struct sim_world *world, uint64_t end_us,
 typedef bool sim_condition(struct sim_world *world, struct nk_text *reason);
 
 /* Runs until the condition holds or a check fails. Returns false if `end_us` is reached first. */
-bool sim_world_wait(struct sim_world *world, uint64_t end_us, sim_condition *holds);
+bool sim_world_wait(struct sim_world *world, uint64_t end_us, sim_condition *condition);
 
 /* Like sim_world_wait, but fails `check` on a timeout. `after` names the preceding event for the
  * failure message. */
-void sim_world_require(struct sim_world *world, uint64_t end_us, sim_condition *holds,
+void sim_world_require(struct sim_world *world, uint64_t end_us, sim_condition *condition,
                        enum sim_check check, const char *after);
 
-/* Handles the events of the next `span_us` microseconds, or until a check fails. */
-void sim_world_advance(struct sim_world *world, uint64_t span_us);
+/* Handles the events of the next `duration_us` microseconds, or until a check fails. */
+void sim_world_advance(struct sim_world *world, uint64_t duration_us);
 
 /* Adds the Raft state of every replica to the trace. */
 void sim_world_trace_replicas(struct sim_world *world);
 
-void sim_at(struct sim_world *world, uint64_t due_us, struct sim_event *event);
+/* Schedules or reschedules an event. A time in the past is replaced with the current time. */
+void sim_schedule(struct sim_world *world, uint64_t due_us, struct sim_event *event);
+
+/* Removes an event from the queue. Does nothing if the event is not scheduled. */
 void sim_cancel(struct sim_world *world, struct sim_event *event);
 
 /* Adds an event to the trace hash, and prints it if tracing is enabled. */
-void sim_trace(struct sim_world *world, const char *what, const char *detail, uint64_t number);
+void sim_trace(struct sim_world *world, const char *label, const char *detail, uint64_t number);
 
 /* Fails the run. Only the first failure is recorded. */
 void sim_fail(struct sim_world *world, enum sim_check check, const char *format, ...)
@@ -515,7 +521,7 @@ uint64_t sim_wall_ms(const struct sim_node *node);
 uint64_t sim_mono_us(const struct sim_node *node);
 
 /* Returns the simulated time at which the node's monotonic clock reaches `mono_us`. */
-uint64_t sim_time_of(const struct sim_node *node, uint64_t mono_us);
+uint64_t sim_time_of_mono(const struct sim_node *node, uint64_t mono_us);
 
 /* Gives a node whose processes are not running the IP address 10.0.0.`host`. */
 void sim_node_set_host(struct sim_node *node, uint8_t host);
@@ -536,7 +542,7 @@ void sim_node_kill(struct sim_node *node, uint64_t restart_us);
 struct sim_process *sim_process_at(struct sim_world *world, size_t number);
 size_t sim_process_count(const struct sim_world *world);
 
-void sim_process_open(struct sim_node *node, enum sim_role which);
+void sim_process_open(struct sim_node *node, enum sim_role role_type);
 void sim_process_close(struct sim_process *process);
 void sim_process_start(struct sim_process *process);
 
@@ -551,9 +557,9 @@ void sim_process_pause(struct sim_process *process, uint64_t pause_us);
 bool sim_process_paused(const struct sim_process *process);
 
 /* Terminates the process immediately without scheduling a restart. */
-void sim_process_end(struct sim_process *process);
+void sim_process_terminate(struct sim_process *process);
 
-/* These calls surround each event loop callback, and call the corresponding hooks. */
+/* These functions are called around each event loop callback and invoke the corresponding hooks. */
 void sim_process_begin_callback(struct sim_process *process);
 void sim_process_end_callback(struct sim_process *process, const char *callback);
 
@@ -565,7 +571,7 @@ void sim_process_request_tick(struct sim_process *process);
 void sim_process_kill_after_event(struct sim_process *process);
 
 /* Performs the kills that sim_process_kill_after_event has scheduled. */
-void sim_process_kill_due(struct sim_world *world);
+void sim_run_pending_kills(struct sim_world *world);
 
 /* ---- net.c, udp.c, worker.c, meta.c ---- */
 
@@ -576,7 +582,7 @@ void sim_net_detach(struct sim_process *process);
 void sim_net_resume(struct sim_process *process);
 
 /* Breaks the connections between two processes for `down_us`. Frames in flight are lost. */
-void sim_net_break(struct sim_process *a, struct sim_process *b, uint64_t down_us);
+void sim_net_disconnect(struct sim_process *a, struct sim_process *b, uint64_t down_us);
 
 /* Ends all partitions between nodes. */
 void sim_net_heal(struct sim_world *world);

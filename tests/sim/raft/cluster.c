@@ -12,32 +12,32 @@
 #include "tests/sim/raft/disk.h"
 #include "tests/sim/raft/invariants.h"
 
-/* This limit includes destroyed replicas. */
-#define REPLICAS_MAX    ((size_t)512)
-#define DUE_MAX         ((size_t)64)
+/* The maximum number of replicas in a run, including destroyed replicas. */
+#define REPLICAS_MAX          ((size_t)512)
+#define PENDING_APPENDS_MAX   ((size_t)64)
 
 /* The maximum number of entries that a leader reads from its disk at once. */
-#define OLDER_ENTRIES   ((size_t)4)
+#define CATCHUP_BATCH_ENTRIES ((size_t)4)
 
 /* A disk counts as stalled when a sync has been pending for this long. */
-#define SYNC_STALLED_MS ((uint64_t)1000)
+#define SYNC_STALLED_MS       ((uint64_t)1000)
 
 /* The largest clock drift, in permille, that leases tolerate. A lease lasts 90% of the support
  * period. */
-#define CLOCK_DRIFT_MAX ((uint32_t)50)
+#define CLOCK_DRIFT_MAX       ((uint32_t)50)
 
 /* A deep copy of a Raft message. The invariant checker owns the entry payloads. */
 struct message {
     struct raft_message raft;
     struct raft_configuration first_configuration;
     struct raft_configuration members;
-    struct raft_snapshot checkpoint;
+    struct raft_snapshot snapshot;
     struct raft_entry entries[];
 };
 
-/* A checkpoint that a leader retains for its followers. */
+/* A snapshot that a leader retains for its followers. */
 struct retained {
-    /* 0 if no checkpoint is retained. */
+    /* The ID of the snapshot, or 0 if no snapshot is retained. */
     uint64_t id;
     struct disk_state state;
 };
@@ -48,22 +48,23 @@ struct replica {
     uint64_t store;
 
     /* Set when the log has been lost or deleted. The replica is never opened again. */
-    bool gone;
+    bool destroyed;
 
     /* Set if the replica was closed while its process kept running. */
     bool closed_in_process;
     struct disk disk;
 
-    /* NULL while the replica is closed. The fields below, except for `last`, are then invalid. */
+    /* The Raft node, or NULL while the replica is closed. The fields below, except for `last`, are
+     * then invalid. */
     struct raft_node *node;
 
-    /* Identifies this opening of the replica. */
+    /* A number that changes each time the replica is opened. */
     uint64_t process;
 
     /* The Raft node's view of its log, including unsynced entries. */
     struct disk_log log;
     struct disk_state state;
-    struct raft_pending_append due[DUE_MAX];
+    struct raft_pending_append due[PENDING_APPENDS_MAX];
     size_t due_count;
 
     /* All times are measured on the store's clock. */
@@ -75,13 +76,13 @@ struct replica {
     bool checkpoint_wanted;
     struct retained retained;
 
-    /* The checkpoint that is being fetched. Its ID is 0 if there is no fetch. */
+    /* The snapshot that is being fetched. Its ID is 0 if there is no fetch. */
     struct raft_snapshot fetching;
     uint64_t fetch_done_ms;
 
     /* The status after the previous step, which is used to detect changes. */
     struct raft_status last;
-    raft_index durable_shown;
+    raft_index traced_durable;
 };
 
 struct pending_read {
@@ -105,11 +106,11 @@ struct cluster {
     /* The next unused replica ID of each group. */
     raft_id next_ids[CLUSTER_GROUPS_MAX];
     uint64_t processes;
-    uint64_t checkpoints;
+    uint64_t last_snapshot_id;
 
-    /* When each disk finishes its queued syncs, on the store's clock. */
+    /* The time at which each disk finishes its queued syncs, on the store's clock. */
     uint64_t disk_free_ms[NETWORK_STORES_MAX];
-    bool disk_held[NETWORK_STORES_MAX];
+    bool disk_blocked[NETWORK_STORES_MAX];
     struct pending_read *reads;
     size_t read_count;
     size_t read_capacity;
@@ -142,7 +143,8 @@ static struct replica *find_replica(const struct cluster *cluster, raft_id id)
     return NULL;
 }
 
-/* Derives the group from the ID, because a member may not have a replica yet. */
+/* Returns the group of a replica ID. The group is derived from the ID, because a member may not
+ * have a replica yet. */
 static size_t group_of(raft_id id)
 {
     return id / CLUSTER_GROUP_IDS;
@@ -185,24 +187,24 @@ static void hash_number(struct cluster *cluster, uint64_t number)
     cluster->trace_hash = nk_xxh64(nk_bytes_of(&number, sizeof number), cluster->trace_hash);
 }
 
-static void trace(struct cluster *cluster, const struct replica *replica, const char *what,
-                  uint64_t number)
+static void trace_replica(struct cluster *cluster, const struct replica *replica,
+                          const char *description, uint64_t number)
 {
     if (cluster->options.network.trace != NULL) {
         char line[128];
-        (void)snprintf(line, sizeof line, "%llu %s%llu", (unsigned long long)replica->id, what,
-                       (unsigned long long)number);
+        (void)snprintf(line, sizeof line, "%llu %s%llu", (unsigned long long)replica->id,
+                       description, (unsigned long long)number);
         network_trace(cluster->network, line);
     }
 }
 
-static void trace_position(struct cluster *cluster, const struct replica *replica, const char *what,
-                           raft_term term, raft_index index)
+static void trace_position(struct cluster *cluster, const struct replica *replica,
+                           const char *description, raft_term term, raft_index index)
 {
     if (cluster->options.trace_disks && cluster->options.network.trace != NULL) {
         char line[128];
-        (void)snprintf(line, sizeof line, "%llu %s%llu.%llu", (unsigned long long)replica->id, what,
-                       (unsigned long long)term, (unsigned long long)index);
+        (void)snprintf(line, sizeof line, "%llu %s%llu.%llu", (unsigned long long)replica->id,
+                       description, (unsigned long long)term, (unsigned long long)index);
         network_trace(cluster->network, line);
     }
 }
@@ -216,8 +218,8 @@ static bool is_routine(struct replica *from, const struct raft_message *message)
     bool plain = message->type == RAFT_MESSAGE_APPEND_REPLY && message->rejected_index == 0 &&
                  !message->no_room && !message->not_found && message->snapshot_min_index == 0 &&
                  message->epoch != 0;
-    bool advanced = message->durable > from->durable_shown;
-    from->durable_shown = advanced ? message->durable : from->durable_shown;
+    bool advanced = message->durable > from->traced_durable;
+    from->traced_durable = advanced ? message->durable : from->traced_durable;
     return plain && !advanced;
 }
 
@@ -247,9 +249,9 @@ static void send_message(struct cluster *cluster, struct replica *from,
     trace_message(cluster, from, message);
     if (message->type == RAFT_MESSAGE_APPEND) {
         const struct liveness *liveness = network_liveness(cluster->network, from->store);
-        invariants_send(cluster->invariants[from->group], now_ms(cluster), message->to,
-                        message->term, liveness_stream(liveness, message->to_store),
-                        message->entries, message->entry_count);
+        invariants_record_send(cluster->invariants[from->group], now_ms(cluster), message->to,
+                               message->term, liveness_stream(liveness, message->to_store),
+                               message->entries, message->entry_count);
     }
     size_t size = sizeof(struct message) + message->entry_count * sizeof message->entries[0];
     struct message *copy = nk_alloc(size);
@@ -263,8 +265,8 @@ static void send_message(struct cluster *cluster, struct replica *from,
         copy->raft.members = &copy->members;
     }
     if (message->snapshot != NULL) {
-        copy->checkpoint = *message->snapshot;
-        copy->raft.snapshot = &copy->checkpoint;
+        copy->snapshot = *message->snapshot;
+        copy->raft.snapshot = &copy->snapshot;
     }
     for (size_t i = 0; i < message->entry_count; i++) {
         copy->entries[i] = invariants_entry(cluster->invariants[from->group],
@@ -294,8 +296,8 @@ static void start_sync(struct cluster *cluster, struct replica *replica,
     struct invariants *invariants = cluster->invariants[replica->group];
     for (size_t i = 0; i < ready->entry_count; i++) {
         const struct raft_entry *entry = &ready->entries[i];
-        invariants_append(invariants, now_ms(cluster), replica->id, entry,
-                          log_term(replica, entry->index - 1));
+        invariants_record_append(invariants, now_ms(cluster), replica->id, entry,
+                                 log_term(replica, entry->index - 1));
         disk_log_put(&replica->log, entry->index, entry->term);
     }
     if (ready->persist_id != 0) {
@@ -308,8 +310,8 @@ static void start_sync(struct cluster *cluster, struct replica *replica,
     }
 }
 
-static void update_checkpoints(struct cluster *cluster, struct replica *replica,
-                               const struct raft_ready *ready)
+static void update_snapshots(struct cluster *cluster, struct replica *replica,
+                             const struct raft_ready *ready)
 {
     replica->checkpoint_wanted = ready->checkpoint_wanted;
     uint64_t id = ready->snapshot != NULL ? ready->snapshot->id : 0;
@@ -335,13 +337,13 @@ static enum nk_err step_replica(struct cluster *cluster, struct replica *replica
     for (size_t i = 0; i < ready.message_count; i++) {
         send_message(cluster, replica, &ready.messages[i]);
     }
-    NK_ASSERT(ready.due_count <= DUE_MAX);
+    NK_ASSERT(ready.due_count <= PENDING_APPENDS_MAX);
     replica->due_count = ready.due_count;
     for (size_t i = 0; i < ready.due_count; i++) {
         replica->due[i] = ready.due[i];
     }
     replica->tick_ms = ready.next_tick_ms;
-    update_checkpoints(cluster, replica, &ready);
+    update_snapshots(cluster, replica, &ready);
     check_replica(cluster, replica);
     network_wake(cluster->network, replica->store);
     return err;
@@ -352,7 +354,7 @@ static enum nk_err step_replica(struct cluster *cluster, struct replica *replica
 static bool durable_on(const struct cluster *cluster, raft_id id, raft_index index, raft_term term)
 {
     const struct replica *replica = find_replica(cluster, id);
-    return replica != NULL && !replica->gone &&
+    return replica != NULL && !replica->destroyed &&
            (replica->disk.state.index >= index || disk_log_term(&replica->disk.log, index) == term);
 }
 
@@ -378,12 +380,13 @@ static bool durable_on_quorum(const struct cluster *cluster, const struct replic
 static void check_new_leader(struct cluster *cluster, const struct replica *replica, raft_term term)
 {
     struct invariants *invariants = cluster->invariants[replica->group];
-    invariants_lead(invariants, now_ms(cluster), replica->id, replica->process, term);
+    invariants_record_leader(invariants, now_ms(cluster), replica->id, replica->process, term);
     for (raft_index i = replica->state.index + 1; i <= invariants_commit_max(invariants); i++) {
         raft_term committed = invariants_committed_before(invariants, i, term);
         if (committed != 0 && disk_log_term(&replica->log, i) != committed) {
-            invariants_violate(invariants, now_ms(cluster), replica->id,
-                               "leader completeness: the new leader is missing committed entry", i);
+            invariants_record_violation(
+                invariants, now_ms(cluster), replica->id,
+                "leader completeness: the new leader is missing committed entry", i);
         }
     }
 }
@@ -396,8 +399,8 @@ static void check_commit_rules(struct cluster *cluster, const struct replica *le
 {
     struct invariants *invariants = cluster->invariants[leader->group];
     if (disk_log_term(&leader->log, status->commit) != status->term) {
-        invariants_violate(invariants, now_ms(cluster), leader->id,
-                           "committed an earlier term's entry at index", status->commit);
+        invariants_record_violation(invariants, now_ms(cluster), leader->id,
+                                    "committed an earlier term's entry at index", status->commit);
     }
     const struct liveness *liveness = network_liveness(cluster->network, leader->store);
     const struct raft_configuration *configuration = raft_current_configuration(leader->node);
@@ -407,8 +410,9 @@ static void check_commit_rules(struct cluster *cluster, const struct replica *le
         supports[i] = store == leader->store || liveness_received_support(liveness, store).active;
     }
     if (!leader->last.established && !raft_has_quorum(configuration, supports)) {
-        invariants_violate(invariants, now_ms(cluster), leader->id,
-                           "an unsupported leader made its first commit at index", status->commit);
+        invariants_record_violation(invariants, now_ms(cluster), leader->id,
+                                    "an unsupported leader made its first commit at index",
+                                    status->commit);
     }
 }
 
@@ -419,8 +423,8 @@ static void check_commits(struct cluster *cluster, const struct replica *replica
     raft_index known = invariants_commit_max(invariants);
     for (raft_index i = nk_max_u64(replica->last.commit, replica->state.index) + 1;
          i <= status->commit; i++) {
-        invariants_commit(invariants, now_ms(cluster), replica->id, i,
-                          disk_log_term(&replica->log, i), status->term);
+        invariants_record_commit(invariants, now_ms(cluster), replica->id, i,
+                                 disk_log_term(&replica->log, i), status->term);
     }
     if (invariants_commit_max(invariants) > known && status->role == RAFT_ROLE_LEADER) {
         check_commit_rules(cluster, replica, status);
@@ -428,8 +432,9 @@ static void check_commits(struct cluster *cluster, const struct replica *replica
     if (invariants_commit_max(invariants) > known &&
         !durable_on_quorum(cluster, replica, status->commit,
                            disk_log_term(&replica->log, status->commit))) {
-        invariants_violate(invariants, now_ms(cluster), replica->id,
-                           "durability: a quorum has not synced committed entry", status->commit);
+        invariants_record_violation(invariants, now_ms(cluster), replica->id,
+                                    "durability: a quorum has not synced committed entry",
+                                    status->commit);
     }
 }
 
@@ -453,9 +458,10 @@ static void check_leases(struct cluster *cluster, size_t group)
             struct raft_status status;
             raft_get_status(replica->node, clock_ms(cluster, replica), &status);
             if (status.lease_valid && status.commit < invariants_commit_max(invariants)) {
-                invariants_violate(invariants, now_ms(cluster), replica->id,
-                                   "stale lease: the lease holder is missing committed entry",
-                                   invariants_commit_max(invariants));
+                invariants_record_violation(
+                    invariants, now_ms(cluster), replica->id,
+                    "stale lease: the lease holder is missing committed entry",
+                    invariants_commit_max(invariants));
             }
         }
     }
@@ -473,9 +479,9 @@ static void check_freshness(struct cluster *cluster, const struct replica *repli
     uint64_t time_ms = network_time_of(cluster->network, replica->store, fresh_ms);
     raft_index committed = time_ms == 0 ? 0 : invariants_commit_at(invariants, time_ms - 1);
     if (replica->state.index < committed) {
-        invariants_violate(invariants, now_ms(cluster), replica->id,
-                           "stale follower: the state is reported as current but is missing entry",
-                           committed);
+        invariants_record_violation(
+            invariants, now_ms(cluster), replica->id,
+            "stale follower: the state is reported as current but is missing entry", committed);
     }
 }
 
@@ -491,17 +497,17 @@ static void check_replica(struct cluster *cluster, struct replica *replica)
     raft_get_status(replica->node, clock_ms(cluster, replica), &status);
     const struct raft_status *last = &replica->last;
     if (status.term < last->term) {
-        invariants_violate(cluster->invariants[replica->group], now_ms(cluster), replica->id,
-                           "the term decreased to", status.term);
+        invariants_record_violation(cluster->invariants[replica->group], now_ms(cluster),
+                                    replica->id, "the term decreased to", status.term);
     }
     if (status.role != last->role || status.term != last->term) {
-        trace(cluster, replica, names[status.role], status.term);
+        trace_replica(cluster, replica, names[status.role], status.term);
         if (status.role == RAFT_ROLE_LEADER) {
             check_new_leader(cluster, replica, status.term);
         }
     }
     if (status.commit > last->commit) {
-        trace(cluster, replica, "commits up to ", status.commit);
+        trace_replica(cluster, replica, "commits up to ", status.commit);
         check_commits(cluster, replica, &status);
     }
     replica->last = status;
@@ -509,9 +515,9 @@ static void check_replica(struct cluster *cluster, struct replica *replica)
     check_freshness(cluster, replica);
 }
 
-/* ---- Host duties ---- */
+/* ---- Host tasks ---- */
 
-static void send_due(struct cluster *cluster, struct replica *replica, uint64_t store)
+static void send_pending_append(struct cluster *cluster, struct replica *replica, uint64_t store)
 {
     struct raft_event event = {
         .type = RAFT_EVENT_SEND,
@@ -521,16 +527,16 @@ static void send_due(struct cluster *cluster, struct replica *replica, uint64_t 
 }
 
 /* Sends one append to each store for which an append is due immediately. */
-static void send_all_due(struct cluster *cluster, struct replica *replica)
+static void send_pending_appends(struct cluster *cluster, struct replica *replica)
 {
-    struct raft_pending_append due[DUE_MAX];
+    struct raft_pending_append due[PENDING_APPENDS_MAX];
     size_t count = replica->due_count;
     for (size_t i = 0; i < count; i++) {
         due[i] = replica->due[i];
     }
     for (size_t i = 0; i < count; i++) {
         if (due[i].now) {
-            send_due(cluster, replica, due[i].store);
+            send_pending_append(cluster, replica, due[i].store);
         }
     }
 }
@@ -548,8 +554,8 @@ static void apply_committed(struct cluster *cluster, struct replica *replica)
             state->term = entries[i].term;
             state->hash = nk_xxh64(entries[i].payload, state->hash + state->index);
             trace_position(cluster, replica, "applies ", state->term, state->index);
-            invariants_apply(cluster->invariants[replica->group], now_ms(cluster), replica->id,
-                             state->index, state->term, state->hash);
+            invariants_record_apply(cluster->invariants[replica->group], now_ms(cluster),
+                                    replica->id, state->index, state->term, state->hash);
         }
         replica->apply_ms =
             clock_ms(cluster, replica) + nk_prng_between(&cluster->prng, 0, options->apply_ms_max);
@@ -563,49 +569,51 @@ static void apply_committed(struct cluster *cluster, struct replica *replica)
 }
 
 /* Sends entries that are no longer in memory from the leader's disk, if the disk still has them. */
-static void send_older(struct cluster *cluster, struct replica *replica)
+static void send_catchup_entries(struct cluster *cluster, struct replica *replica)
 {
     const struct disk *disk = &replica->disk;
     size_t position = 0;
-    struct raft_lagging_follower lack;
-    while (raft_next_lagging_follower(replica->node, &position, &lack)) {
-        struct raft_entry entries[OLDER_ENTRIES];
-        struct raft_event event = {.type = RAFT_EVENT_CATCHUP, .u.catchup = {.store = lack.store}};
-        struct raft_catchup *older = &event.u.catchup;
-        bool available = (disk->skipped == 0 || lack.next > disk->skipped + 1) &&
-                         lack.next <= disk->log.last &&
-                         disk->log.last - lack.next < cluster->options.older_max;
-        size_t count = available ? (size_t)nk_prng_between(&cluster->prng, 1, OLDER_ENTRIES) : 0;
-        while (older->count < count && lack.next + older->count <= disk->log.last) {
-            raft_index index = lack.next + older->count;
-            entries[older->count++] = invariants_entry(cluster->invariants[replica->group], index,
-                                                       disk_log_term(&disk->log, index));
+    struct raft_lagging_follower follower;
+    while (raft_next_lagging_follower(replica->node, &position, &follower)) {
+        struct raft_entry entries[CATCHUP_BATCH_ENTRIES];
+        struct raft_event event = {.type = RAFT_EVENT_CATCHUP,
+                                   .u.catchup = {.store = follower.store}};
+        struct raft_catchup *catchup = &event.u.catchup;
+        bool available = (disk->skipped == 0 || follower.next > disk->skipped + 1) &&
+                         follower.next <= disk->log.last &&
+                         disk->log.last - follower.next < cluster->options.catchup_entries_max;
+        size_t count =
+            available ? (size_t)nk_prng_between(&cluster->prng, 1, CATCHUP_BATCH_ENTRIES) : 0;
+        while (catchup->count < count && follower.next + catchup->count <= disk->log.last) {
+            raft_index index = follower.next + catchup->count;
+            entries[catchup->count++] = invariants_entry(cluster->invariants[replica->group], index,
+                                                         disk_log_term(&disk->log, index));
         }
-        older->entries = entries;
-        older->previous_term = disk_log_term(&disk->log, lack.next - 1);
-        if (lack.open) {
+        catchup->entries = entries;
+        catchup->previous_term = disk_log_term(&disk->log, follower.next - 1);
+        if (follower.open) {
             (void)step_replica(cluster, replica, &event);
         }
     }
 }
 
-static void make_checkpoint(struct cluster *cluster, struct replica *replica)
+static void create_snapshot(struct cluster *cluster, struct replica *replica)
 {
     const struct disk_state *state = &replica->state;
-    replica->retained = (struct retained){.id = ++cluster->checkpoints, .state = *state};
-    struct raft_snapshot checkpoint = {
+    replica->retained = (struct retained){.id = ++cluster->last_snapshot_id, .state = *state};
+    struct raft_snapshot snapshot = {
         .id = replica->retained.id,
         .index = state->index,
         .term = state->term,
         .configuration = state->configuration,
     };
-    struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_CREATED, .u.snapshot = &checkpoint};
+    struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_CREATED, .u.snapshot = &snapshot};
     (void)step_replica(cluster, replica, &event);
 }
 
-/* Returns the replica that retains the checkpoint, or NULL if the checkpoint is unreachable. */
-static const struct replica *find_checkpoint_source(const struct cluster *cluster,
-                                                    const struct replica *to)
+/* Returns the replica that retains the snapshot, or NULL if the snapshot is unreachable. */
+static const struct replica *find_snapshot_source(const struct cluster *cluster,
+                                                  const struct replica *to)
 {
     for (size_t i = 0; i < cluster->replica_count; i++) {
         const struct replica *from = &cluster->replicas[i];
@@ -618,10 +626,10 @@ static const struct replica *find_checkpoint_source(const struct cluster *cluste
     return NULL;
 }
 
-static void install_checkpoint(struct cluster *cluster, struct replica *replica)
+static void install_snapshot(struct cluster *cluster, struct replica *replica)
 {
-    const struct replica *from = find_checkpoint_source(cluster, replica);
-    /* The log must record the checkpoint before it is installed, so earlier writes must be synced
+    const struct replica *from = find_snapshot_source(cluster, replica);
+    /* The log must record the snapshot before it is installed, so earlier writes must be synced
      * first. */
     if (from == NULL || replica->disk.syncs != NULL ||
         !raft_may_install(replica->node, replica->fetching.index)) {
@@ -629,26 +637,26 @@ static void install_checkpoint(struct cluster *cluster, struct replica *replica)
             clock_ms(cluster, replica) + 1 + cluster->options.snapshot_fetch_ms_max;
         return;
     }
-    struct raft_snapshot checkpoint = replica->fetching;
-    if (log_term(replica, checkpoint.index) != checkpoint.term) {
-        /* The log conflicts with the checkpoint, so the entries after the checkpoint are
+    struct raft_snapshot snapshot = replica->fetching;
+    if (log_term(replica, snapshot.index) != snapshot.term) {
+        /* The log conflicts with the snapshot, so the entries after the snapshot are
          * discarded. */
-        disk_log_cut(&replica->log, checkpoint.index);
+        disk_log_truncate(&replica->log, snapshot.index);
     }
     replica->state = from->retained.state;
     disk_install(&replica->disk, &replica->state);
-    trace(cluster, replica, "installs a checkpoint up to ", checkpoint.index);
-    struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_INSTALLED, .u.snapshot = &checkpoint};
+    trace_replica(cluster, replica, "installs a snapshot up to ", snapshot.index);
+    struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_INSTALLED, .u.snapshot = &snapshot};
     (void)step_replica(cluster, replica, &event);
 }
 
 static void complete_syncs(struct cluster *cluster, struct replica *replica)
 {
     uint64_t id;
-    while (!cluster->disk_held[replica->store - 1] &&
+    while (!cluster->disk_blocked[replica->store - 1] &&
            (id = disk_sync_end(&replica->disk, clock_ms(cluster, replica))) != 0) {
         const struct disk_log *log = &replica->disk.log;
-        trace_position(cluster, replica, "has on disk ", disk_log_term(log, log->last), log->last);
+        trace_position(cluster, replica, "persists ", disk_log_term(log, log->last), log->last);
         struct raft_event event = {.type = RAFT_EVENT_PERSISTED, .u.persist_id = id};
         (void)step_replica(cluster, replica, &event);
     }
@@ -660,7 +668,7 @@ static void tick_replica(struct cluster *cluster, struct replica *replica)
 {
     uint64_t clock = clock_ms(cluster, replica);
     const struct disk_sync *sync = replica->disk.syncs;
-    bool stalled = sync != NULL && clock - sync->begun_ms >= SYNC_STALLED_MS;
+    bool stalled = sync != NULL && clock - sync->started_ms >= SYNC_STALLED_MS;
     bool leads = replica->last.role == RAFT_ROLE_LEADER;
     if (clock >= replica->tick_ms && (leads || !stalled)) {
         struct raft_event event = {.type = RAFT_EVENT_TICK};
@@ -675,11 +683,11 @@ static void tick_replica(struct cluster *cluster, struct replica *replica)
 }
 
 /* Returns the replica's next deadline on the clock of its store. */
-static uint64_t next_ms(const struct cluster *cluster, const struct replica *replica)
+static uint64_t next_deadline_ms(const struct cluster *cluster, const struct replica *replica)
 {
     uint64_t next = replica->tick_ms;
     const struct raft_entry *entries;
-    if (replica->disk.syncs != NULL && !cluster->disk_held[replica->store - 1]) {
+    if (replica->disk.syncs != NULL && !cluster->disk_blocked[replica->store - 1]) {
         next = nk_min_u64(next, replica->disk.syncs->done_ms);
     }
     if (raft_committed(replica->node, 1, &entries) > 0) {
@@ -703,10 +711,10 @@ static void on_event(void *ctx, uint64_t store, const struct liveness_event *eve
         [LIVENESS_SUPPORT_RECEIVED_ENDED] = RAFT_EVENT_SUPPORT_RECEIVED,
         [LIVENESS_STREAM_BEGAN] = RAFT_EVENT_STREAM_BEGAN,
     };
-    struct raft_event for_raft = {.type = types[event->type], .u.store = event->store};
+    struct raft_event raft_event = {.type = types[event->type], .u.store = event->store};
     struct replica *replica;
     for (size_t at = 0; (replica = next_open_replica(ctx, store, &at)) != NULL;) {
-        (void)step_replica(ctx, replica, &for_raft);
+        (void)step_replica(ctx, replica, &raft_event);
     }
 }
 
@@ -733,7 +741,7 @@ static void on_before_heartbeat(void *ctx, uint64_t store, uint64_t peer)
         }
         if (due) {
             /* Followers must receive the commit index before the heartbeat. */
-            send_due(ctx, replica, peer);
+            send_pending_append(ctx, replica, peer);
         }
     }
 }
@@ -749,8 +757,8 @@ static struct replica *add_replica(struct cluster *cluster, size_t group, uint64
 }
 
 /* Creates the replica that a message is addressed to. The ID must exceed every ID that the store
- * has had in the group, because a delayed message must not recreate a replica that has lost its
- * vote. */
+ * has had in the group, because a delayed message must not recreate a replica whose vote was
+ * deleted. */
 static struct replica *create_recipient(struct cluster *cluster, uint64_t store,
                                         const struct raft_message *message)
 {
@@ -788,9 +796,9 @@ static void delete_removed(struct cluster *cluster, uint64_t store,
     }
     raft_id leader = cluster_leader(cluster, replica->group);
     if (leader != 0 && is_member(cluster_configuration(cluster, leader), replica->id)) {
-        invariants_violate(cluster->invariants[replica->group], now_ms(cluster), replica->id,
-                           "a current member was deleted after a message from replica",
-                           message->from);
+        invariants_record_violation(
+            cluster->invariants[replica->group], now_ms(cluster), replica->id,
+            "a current member was deleted after a message from replica", message->from);
     }
     delete_log(cluster, replica->id, true);
 }
@@ -802,8 +810,9 @@ static void on_receive(void *ctx, uint64_t store, uint64_t from, const void *con
     message.from_store = from;
     struct replica *replica = find_replica(cluster, message.to);
     if (message.type == RAFT_MESSAGE_APPEND_REPLY) {
-        invariants_reply(cluster->invariants[group_of(message.from)], message.from, message.epoch,
-                         message.rejected_index != 0 || message.send_append || message.no_room);
+        invariants_record_reply(
+            cluster->invariants[group_of(message.from)], message.from, message.epoch,
+            message.rejected_index != 0 || message.send_append || message.no_room);
     }
     bool request = message.type == RAFT_MESSAGE_APPEND || message.type == RAFT_MESSAGE_VOTE ||
                    message.type == RAFT_MESSAGE_PRE_VOTE;
@@ -819,7 +828,8 @@ static void on_receive(void *ctx, uint64_t store, uint64_t from, const void *con
         struct raft_event event = {.type = RAFT_EVENT_MESSAGE, .u.message = &message};
         (void)step_replica(cluster, replica, &event);
     } else if (raft_reply_for_absent_replica(
-                   &message, awaits_predecessor || (replica != NULL && !replica->gone), &reply)) {
+                   &message, awaits_predecessor || (replica != NULL && !replica->destroyed),
+                   &reply)) {
         struct message *copy = nk_alloc_zero(1, sizeof *copy);
         copy->raft = reply;
         network_send(cluster->network, store, from, copy);
@@ -836,17 +846,17 @@ static uint64_t on_iteration_end(void *ctx, uint64_t store, uint64_t clock)
     for (size_t at = 0; (replica = next_open_replica(cluster, store, &at)) != NULL;) {
         complete_syncs(cluster, replica);
         apply_committed(cluster, replica);
-        send_older(cluster, replica);
-        if (replica->checkpoint_wanted && !replica->disk.damaged) {
-            make_checkpoint(cluster, replica);
+        send_catchup_entries(cluster, replica);
+        if (replica->checkpoint_wanted && !replica->disk.corrupt) {
+            create_snapshot(cluster, replica);
         }
         if (replica->fetching.id != 0 && clock_ms(cluster, replica) >= replica->fetch_done_ms) {
-            install_checkpoint(cluster, replica);
+            install_snapshot(cluster, replica);
         }
         tick_replica(cluster, replica);
         resolve_reads(cluster, replica);
-        send_all_due(cluster, replica);
-        next = nk_min_u64(next, next_ms(cluster, replica));
+        send_pending_appends(cluster, replica);
+        next = nk_min_u64(next, next_deadline_ms(cluster, replica));
     }
     return next;
 }
@@ -856,35 +866,35 @@ static uint64_t on_iteration_end(void *ctx, uint64_t store, uint64_t clock)
 /* Completes the reads that a quorum has confirmed, and abandons the reads of a former leader. */
 static void resolve_reads(struct cluster *cluster, const struct replica *replica)
 {
-    size_t left = 0;
+    size_t remaining = 0;
     for (size_t i = 0; i < cluster->read_count; i++) {
         const struct pending_read *read = &cluster->reads[i];
         enum nk_err err =
             read->replica == replica ? raft_read_check(replica->node, &read->read) : NK_WOULD_BLOCK;
         if (err == NK_WOULD_BLOCK) {
-            cluster->reads[left++] = *read;
+            cluster->reads[remaining++] = *read;
             continue;
         }
-        trace(cluster, replica, err == NK_OK ? "confirms read " : "gives up read ", read->id);
+        trace_replica(cluster, replica, err == NK_OK ? "confirms read " : "fails read ", read->id);
         if (err == NK_OK && read->read.index < read->commit_max) {
-            invariants_violate(cluster->invariants[replica->group], now_ms(cluster), replica->id,
-                               "stale read: a confirmed read is missing committed entry",
-                               read->commit_max);
+            invariants_record_violation(
+                cluster->invariants[replica->group], now_ms(cluster), replica->id,
+                "stale read: a confirmed read is missing committed entry", read->commit_max);
         }
     }
-    cluster->read_count = left;
+    cluster->read_count = remaining;
 }
 
 /* Drops the pending reads of a replica that is closing. */
 static void drop_reads(struct cluster *cluster, const struct replica *replica)
 {
-    size_t left = 0;
+    size_t remaining = 0;
     for (size_t i = 0; i < cluster->read_count; i++) {
         if (cluster->reads[i].replica != replica) {
-            cluster->reads[left++] = cluster->reads[i];
+            cluster->reads[remaining++] = cluster->reads[i];
         }
     }
-    cluster->read_count = left;
+    cluster->read_count = remaining;
 }
 
 enum nk_err cluster_read(struct cluster *cluster, raft_id id, uint64_t read_id)
@@ -912,7 +922,7 @@ enum nk_err cluster_read(struct cluster *cluster, raft_id id, uint64_t read_id)
     return NK_OK;
 }
 
-size_t cluster_reads_open(const struct cluster *cluster)
+size_t cluster_pending_reads(const struct cluster *cluster)
 {
     return cluster->read_count;
 }
@@ -923,7 +933,7 @@ void cluster_open_replica(struct cluster *cluster, raft_id id)
 {
     struct replica *replica = find_replica(cluster, id);
     NK_ASSERT(replica->node == NULL);
-    NK_ASSERT(!replica->gone);
+    NK_ASSERT(!replica->destroyed);
     const struct cluster_options *options = &cluster->options;
     const struct liveness_options *settings = network_settings(cluster->network, replica->store);
     struct raft_options raft_options = {
@@ -938,7 +948,7 @@ void cluster_open_replica(struct cluster *cluster, raft_id id)
         .entries_per_append_max = options->entries_per_append_max,
         .unapplied_bytes_max = options->unapplied_bytes_max,
         .retained_bytes_max = options->retained_bytes_max,
-        .catchup_from_disk = options->older_max > 0,
+        .catchup_from_disk = options->catchup_entries_max > 0,
     };
     struct raft_restore restore;
     disk_restore(&replica->disk, cluster->invariants[replica->group], &restore);
@@ -952,7 +962,7 @@ void cluster_open_replica(struct cluster *cluster, raft_id id)
     raft_open(&raft_options, &restore, clock_ms(cluster, replica), &replica->node);
     replica->closed_in_process = false;
     replica->process = ++cluster->processes;
-    replica->state = replica->disk.damaged ? replica->disk.base : replica->disk.state;
+    replica->state = replica->disk.corrupt ? replica->disk.base : replica->disk.state;
     replica->log.last = 0;
     if (restore.applied > 0) {
         disk_log_put(&replica->log, restore.applied, restore.applied_term);
@@ -968,7 +978,7 @@ void cluster_open_replica(struct cluster *cluster, raft_id id)
     replica->checkpoint_wanted = false;
     replica->retained.id = 0;
     replica->fetching.id = 0;
-    replica->durable_shown = 0;
+    replica->traced_durable = 0;
     replica->last =
         (struct raft_status){.term = replica->disk.term, .commit = replica->state.index};
     network_wake(cluster->network, replica->store);
@@ -1003,13 +1013,13 @@ void cluster_lose_log(struct cluster *cluster, raft_id id)
 static void delete_log(struct cluster *cluster, raft_id id, bool permanently)
 {
     struct replica *replica = find_replica(cluster, id);
-    NK_ASSERT(!replica->gone);
+    NK_ASSERT(!replica->destroyed);
     if (replica->node != NULL) {
         resign_and_close(cluster, replica);
     }
     disk_deinit(&replica->disk);
-    replica->gone = permanently;
-    if (!replica->gone) {
+    replica->destroyed = permanently;
+    if (!replica->destroyed) {
         disk_init(&replica->disk, &cluster->first[replica->group]);
     }
 }
@@ -1017,7 +1027,7 @@ static void delete_log(struct cluster *cluster, raft_id id, bool permanently)
 void cluster_corrupt_replica(struct cluster *cluster, raft_id id)
 {
     struct replica *replica = find_open(cluster, id);
-    replica->disk.damaged = true;
+    replica->disk.corrupt = true;
     struct raft_event event = {.type = RAFT_EVENT_CORRUPTED};
     (void)step_replica(cluster, replica, &event);
 }
@@ -1085,7 +1095,7 @@ raft_id cluster_replica(const struct cluster *cluster, size_t group, uint64_t st
 {
     for (size_t i = cluster->replica_count; i > 0; i--) {
         const struct replica *replica = &cluster->replicas[i - 1];
-        if (replica->group == group && replica->store == store && !replica->gone) {
+        if (replica->group == group && replica->store == store && !replica->destroyed) {
             return replica->id;
         }
     }
@@ -1101,7 +1111,7 @@ bool cluster_is_open(const struct cluster *cluster, raft_id id)
 bool cluster_is_lost(const struct cluster *cluster, raft_id id)
 {
     const struct replica *replica = find_replica(cluster, id);
-    return replica != NULL && replica->gone;
+    return replica != NULL && replica->destroyed;
 }
 
 uint64_t cluster_store(const struct cluster *cluster, raft_id id)
@@ -1115,7 +1125,7 @@ void cluster_crash(struct cluster *cluster, uint64_t store)
 {
     for (size_t i = 0; i < cluster->replica_count; i++) {
         struct replica *replica = &cluster->replicas[i];
-        if (replica->store == store && !replica->gone) {
+        if (replica->store == store && !replica->destroyed) {
             drop_reads(cluster, replica);
             raft_close(&replica->node);
             disk_crash(&replica->disk, &cluster->prng);
@@ -1123,7 +1133,7 @@ void cluster_crash(struct cluster *cluster, uint64_t store)
         }
     }
     network_crash(cluster->network, store);
-    cluster->disk_held[store - 1] = false;
+    cluster->disk_blocked[store - 1] = false;
     cluster->disk_free_ms[store - 1] = 0;
 }
 
@@ -1132,22 +1142,22 @@ void cluster_restart(struct cluster *cluster, uint64_t store)
     network_start(cluster->network, store);
     for (size_t i = 0; i < cluster->replica_count; i++) {
         const struct replica *replica = &cluster->replicas[i];
-        if (replica->store == store && !replica->gone &&
-            !nk_prng_chance(&cluster->prng, cluster->options.late_per_million)) {
+        if (replica->store == store && !replica->destroyed &&
+            !nk_prng_chance(&cluster->prng, cluster->options.keep_closed_per_million)) {
             cluster_open_replica(cluster, replica->id);
         }
     }
 }
 
-void cluster_disks(struct cluster *cluster, uint32_t ms_min, uint32_t ms_max)
+void cluster_set_sync_times(struct cluster *cluster, uint32_t ms_min, uint32_t ms_max)
 {
     cluster->options.disk_ms_min = ms_min;
     cluster->options.disk_ms_max = ms_max;
 }
 
-void cluster_disk_hold(struct cluster *cluster, uint64_t store, bool held)
+void cluster_block_disk(struct cluster *cluster, uint64_t store, bool blocked)
 {
-    cluster->disk_held[store - 1] = held;
+    cluster->disk_blocked[store - 1] = blocked;
     if (network_liveness(cluster->network, store) != NULL) {
         network_wake(cluster->network, store);
     }
@@ -1179,10 +1189,10 @@ struct cluster *cluster_open(const struct cluster_options *options)
     struct network_host host = {
         .ctx = cluster,
         .event = on_event,
-        .answered = on_heartbeat_reply,
-        .speak = on_before_heartbeat,
+        .heartbeat_replied = on_heartbeat_reply,
+        .before_heartbeat = on_before_heartbeat,
         .receive = on_receive,
-        .turn = on_iteration_end,
+        .iteration_end = on_iteration_end,
         .release = nk_free,
         .describe = describe_message,
     };
@@ -1235,17 +1245,17 @@ size_t cluster_store_count(const struct cluster *cluster)
     return cluster->options.network.store_count;
 }
 
-void cluster_advance(struct cluster *cluster, uint64_t span_ms)
+void cluster_advance(struct cluster *cluster, uint64_t duration_ms)
 {
-    network_advance(cluster->network, span_ms);
+    network_advance(cluster->network, duration_ms);
 }
 
 void cluster_stop_faults(struct cluster *cluster)
 {
     network_stop_faults(cluster->network);
-    cluster->options.late_per_million = 0;
+    cluster->options.keep_closed_per_million = 0;
     for (uint64_t store = 1; store <= cluster->options.network.store_count; store++) {
-        cluster_disk_hold(cluster, store, false);
+        cluster_block_disk(cluster, store, false);
     }
 }
 
@@ -1269,7 +1279,7 @@ bool cluster_has_corruption(const struct cluster *cluster, size_t group)
     bool corrupt = false;
     for (size_t i = 0; i < cluster->replica_count; i++) {
         const struct replica *replica = &cluster->replicas[i];
-        corrupt = corrupt || (replica->group == group && replica->disk.damaged);
+        corrupt = corrupt || (replica->group == group && replica->disk.corrupt);
     }
     return corrupt;
 }
@@ -1288,7 +1298,8 @@ bool cluster_tolerates_loss(const struct cluster *cluster, raft_id id)
     for (size_t i = 0; i < configuration->count; i++) {
         const struct raft_member *member = &configuration->members[i];
         const struct replica *replica = find_replica(cluster, member->id);
-        stable = stable && member->before == member->after && replica != NULL && !replica->gone;
+        stable =
+            stable && member->before == member->after && replica != NULL && !replica->destroyed;
         voters += member->after == RAFT_VOTER;
     }
     return stable && voters >= 3 && !cluster_has_corruption(cluster, group);
@@ -1327,7 +1338,7 @@ bool cluster_converged(const struct cluster *cluster, size_t group)
     for (size_t i = 0; i < configuration->count; i++) {
         const struct replica *replica = find_replica(cluster, configuration->members[i].id);
         converged = converged && replica != NULL && replica->node != NULL &&
-                    replica->state.index == status.commit && !replica->disk.damaged;
+                    replica->state.index == status.commit && !replica->disk.corrupt;
     }
     return converged;
 }

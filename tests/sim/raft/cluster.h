@@ -1,7 +1,7 @@
 #pragma once
 
 /* Runs one or two Raft groups with the real raft and liveness libraries. A minimal host replaces
- * the shardhost and provides a shared disk with slow syncs, a state machine and checkpoints. The
+ * the shardhost and provides a shared disk with slow syncs, a state machine and snapshots. The
  * seed determines all behavior.
  *
  * The properties in invariants.h are checked after every step, and the first violation is recorded.
@@ -23,7 +23,7 @@ struct cluster_options {
     /* Stores 1 to voter_count are the initial voters. The other stores can be added later. */
     size_t voter_count;
 
-    /* How long the stores exchange heartbeats before the first replicas are opened. */
+    /* The time for which the stores exchange heartbeats before the first replicas are opened. */
     uint32_t store_warmup_ms;
 
     /* The range of the duration of a sync. */
@@ -33,14 +33,14 @@ struct cluster_options {
     /* The maximum delay between two batches of applied entries. */
     uint32_t apply_ms_max;
 
-    /* The maximum time to fetch a checkpoint. */
+    /* The maximum time to fetch a snapshot. */
     uint32_t snapshot_fetch_ms_max;
 
     /* The probability that the state machine is flushed after entries are applied. */
     uint32_t flush_per_million;
 
     /* The probability that cluster_restart leaves a replica closed. */
-    uint32_t late_per_million;
+    uint32_t keep_closed_per_million;
     uint32_t entries_per_append_max;
     size_t append_bytes_max;
     size_t unapplied_bytes_max;
@@ -48,16 +48,16 @@ struct cluster_options {
 
     /* The number of recent entries that a leader can read from its disk, or 0 to disable log
      * catch-up. */
-    uint32_t older_max;
+    uint32_t catchup_entries_max;
 
-    /* Whether a host deletes a replica when it learns that the replica was removed from its
+    /* If set, a host deletes a replica when it learns that the replica was removed from its
      * group. */
     bool deletes_removed;
 
-    /* Whether to trace empty appends and their replies. */
+    /* If set, empty appends and their replies are traced. */
     bool trace_routine;
 
-    /* Whether to trace completed syncs and applied entries. */
+    /* If set, completed syncs and applied entries are traced. */
     bool trace_disks;
 };
 
@@ -71,7 +71,7 @@ struct cluster *cluster_open(const struct cluster_options *options);
 void cluster_close(struct cluster **cluster);
 struct network *cluster_network(const struct cluster *cluster);
 size_t cluster_store_count(const struct cluster *cluster);
-void cluster_advance(struct cluster *cluster, uint64_t span_ms);
+void cluster_advance(struct cluster *cluster, uint64_t duration_ms);
 
 /* Stops the random network and disk faults. Partitions remain until network_heal is called. */
 void cluster_stop_faults(struct cluster *cluster);
@@ -82,10 +82,10 @@ void cluster_crash(struct cluster *cluster, uint64_t store);
 void cluster_restart(struct cluster *cluster, uint64_t store);
 
 /* Sets the range of the duration of future syncs. */
-void cluster_disks(struct cluster *cluster, uint32_t ms_min, uint32_t ms_max);
+void cluster_set_sync_times(struct cluster *cluster, uint32_t ms_min, uint32_t ms_max);
 
 /* Blocks or unblocks the store's disk. A blocked disk does not complete syncs. */
-void cluster_disk_hold(struct cluster *cluster, uint64_t store, bool held);
+void cluster_block_disk(struct cluster *cluster, uint64_t store, bool blocked);
 
 /* ---- Replicas ---- */
 
@@ -132,7 +132,7 @@ void cluster_describe(const struct cluster *cluster, raft_id id, struct nk_text 
  * previous replica has been deleted. */
 raft_id cluster_member_id(struct cluster *cluster, size_t group, uint64_t store);
 
-/* Returns whether a corrupt state machine of the group is waiting for a checkpoint. */
+/* Returns whether a corrupt state machine of the group is waiting for a snapshot. */
 bool cluster_has_corruption(const struct cluster *cluster, size_t group);
 
 /* Returns whether the group can tolerate the loss of this replica's log or state machine. That
@@ -150,7 +150,7 @@ raft_index cluster_commit_max(const struct cluster *cluster, size_t group);
 bool cluster_converged(const struct cluster *cluster, size_t group);
 
 /* Returns the number of pending reads on open replicas. */
-size_t cluster_reads_open(const struct cluster *cluster);
+size_t cluster_pending_reads(const struct cluster *cluster);
 
 /* Returns the first invariant violation, or NULL. */
 const char *cluster_violation(const struct cluster *cluster);

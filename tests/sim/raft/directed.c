@@ -7,16 +7,16 @@
 #include "common/base/units.h"
 #include "tests/sim/raft/cluster.h"
 
-#define STORES    ((uint64_t)5)
+#define STORES         ((uint64_t)5)
 
-/* This is enough time for several elections. */
-#define SETTLE_MS ((uint64_t)3000)
+/* This duration is long enough for several elections. */
+#define CONVERGENCE_MS ((uint64_t)3000)
 
 /* Makes the store campaign as often as possible, so that it usually wins the next election. */
-static void campaign_repeatedly(struct cluster *cluster, uint64_t challenger, uint64_t span_ms)
+static void campaign_repeatedly(struct cluster *cluster, uint64_t challenger, uint64_t duration_ms)
 {
     raft_id id = cluster_replica(cluster, 0, challenger);
-    for (uint64_t waited_ms = 0; waited_ms < span_ms; waited_ms += 10) {
+    for (uint64_t waited_ms = 0; waited_ms < duration_ms; waited_ms += 10) {
         struct raft_status status;
         cluster_status(cluster, id, &status);
         if (status.role == RAFT_ROLE_FOLLOWER || status.role == RAFT_ROLE_PRE_CANDIDATE) {
@@ -29,7 +29,8 @@ static void campaign_repeatedly(struct cluster *cluster, uint64_t challenger, ui
 /* Partitions the leader and one follower from the majority. The leader still receives heartbeats
  * from all but its successor, so it outlives its lease without learning of the new term. Its
  * heartbeat replies must report the lapse, or the follower violates the freshness invariant. */
-static const char *strand_follower(struct cluster *cluster, struct nk_prng *prng, uint64_t leader)
+static const char *isolate_leader_with_follower(struct cluster *cluster, struct nk_prng *prng,
+                                                uint64_t leader)
 {
     struct network *network = cluster_network(cluster);
     uint64_t follower = leader % STORES + 1;
@@ -42,7 +43,7 @@ static const char *strand_follower(struct cluster *cluster, struct nk_prng *prng
     }
     network_cut(network, challenger, leader);
     raft_index commit = cluster_commit_max(cluster, 0);
-    campaign_repeatedly(cluster, challenger, SETTLE_MS);
+    campaign_repeatedly(cluster, challenger, CONVERGENCE_MS);
     return cluster_commit_max(cluster, 0) > commit ? NULL : "the majority did not elect a leader";
 }
 
@@ -53,7 +54,7 @@ static const char *isolate_new_leader(struct cluster *cluster, struct nk_prng *p
     (void)prng;
     cluster_crash(cluster, leader);
     raft_id successor = 0;
-    for (uint64_t waited_ms = 0; successor == 0 && waited_ms < SETTLE_MS; waited_ms++) {
+    for (uint64_t waited_ms = 0; successor == 0 && waited_ms < CONVERGENCE_MS; waited_ms++) {
         cluster_advance(cluster, 1);
         successor = cluster_leader(cluster, 0);
     }
@@ -61,14 +62,14 @@ static const char *isolate_new_leader(struct cluster *cluster, struct nk_prng *p
         return "a crashed leader was not replaced";
     }
     network_isolate(cluster_network(cluster), cluster_store(cluster, successor));
-    cluster_advance(cluster, SETTLE_MS);
+    cluster_advance(cluster, CONVERGENCE_MS);
     struct raft_status status;
     cluster_status(cluster, successor, &status);
     return status.role == RAFT_ROLE_LEADER ? "an isolated new leader did not resign" : NULL;
 }
 
-/* Drops all frames to the leader. The peers still receive its heartbeats, but must stop supporting
- * it, which advances their support epoch. */
+/* Drops all frames to the leader. The peers still receive its heartbeats, but they must stop
+ * supporting it, which advances their support epoch. */
 static const char *block_inbound_frames(struct cluster *cluster, struct nk_prng *prng,
                                         uint64_t leader)
 {
@@ -79,7 +80,7 @@ static const char *block_inbound_frames(struct cluster *cluster, struct nk_prng 
     for (uint64_t store = 1; store <= STORES; store++) {
         network_cut(network, store, leader);
     }
-    cluster_advance(cluster, SETTLE_MS);
+    cluster_advance(cluster, CONVERGENCE_MS);
     return liveness_give_support(liveness, leader, network_clock_ms(network, peer)) > epoch
                ? NULL
                : "support for a node that receives nothing did not move to a new epoch";
@@ -95,12 +96,12 @@ static const char *delay_leader(struct cluster *cluster, struct nk_prng *prng, u
     uint64_t stall_ms = nk_prng_between(prng, 400, 700);
     network_cut(network, leader, challenger);
     network_cut(network, challenger, leader);
-    cluster_advance(cluster, SETTLE_MS);
+    cluster_advance(cluster, CONVERGENCE_MS);
     for (uint64_t store = 1; store <= STORES; store++) {
         network_stall(network, leader, store, stall_ms);
     }
     campaign_repeatedly(cluster, challenger, stall_ms);
-    cluster_advance(cluster, SETTLE_MS);
+    cluster_advance(cluster, CONVERGENCE_MS);
     return NULL;
 }
 
@@ -114,7 +115,7 @@ void directed_run_seed(uint64_t seed, bool trace, struct sim_result *out_result)
 {
     /* A scenario receives the leader's store and returns a description of the failure, or NULL. */
     static const char *(*const scenarios[])(struct cluster *, struct nk_prng *, uint64_t) = {
-        strand_follower, isolate_new_leader, block_inbound_frames, delay_leader};
+        isolate_leader_with_follower, isolate_new_leader, block_inbound_frames, delay_leader};
     struct nk_prng prng;
     nk_prng_init(&prng, seed);
     struct cluster_options options = cluster_default_options(STORES, seed);
@@ -123,7 +124,7 @@ void directed_run_seed(uint64_t seed, bool trace, struct sim_result *out_result)
     options.network.in_order = true;
     options.network.trace = trace ? print_trace_line : NULL;
     struct cluster *cluster = cluster_open(&options);
-    cluster_advance(cluster, SETTLE_MS + nk_prng_below(&prng, 100));
+    cluster_advance(cluster, CONVERGENCE_MS + nk_prng_below(&prng, 100));
 
     raft_id leader = cluster_leader(cluster, 0);
     const char *failure = "no leader was elected";

@@ -36,7 +36,7 @@ raft_term disk_log_term(const struct disk_log *log, raft_index index)
 
 void disk_log_put(struct disk_log *log, raft_index index, raft_term term)
 {
-    /* A gap can occur only below a checkpoint. */
+    /* A gap can occur only below a snapshot. */
     for (raft_index i = log->last + 1; i <= index; i++) {
         log->terms = nk_grow(log->terms, (size_t)i - 1, &log->capacity, sizeof *log->terms);
         log->terms[i - 1] = 0;
@@ -45,7 +45,7 @@ void disk_log_put(struct disk_log *log, raft_index index, raft_term term)
     log->last = index;
 }
 
-void disk_log_cut(struct disk_log *log, raft_index last)
+void disk_log_truncate(struct disk_log *log, raft_index last)
 {
     log->last = nk_min_u64(log->last, last);
 }
@@ -57,7 +57,7 @@ void disk_sync_begin(struct disk *disk, const struct raft_ready *ready, uint64_t
 {
     struct disk_sync *sync = nk_alloc_zero(1, sizeof *sync);
     sync->id = ready->persist_id;
-    sync->begun_ms = now_ms;
+    sync->started_ms = now_ms;
     sync->done_ms = done_ms;
     sync->term = ready->term;
     sync->voted_for = ready->voted_for;
@@ -115,7 +115,7 @@ void disk_crash(struct disk *disk, struct nk_prng *prng)
 
 void disk_flush(struct disk *disk, const struct disk_state *state)
 {
-    NK_ASSERT(!disk->damaged);
+    NK_ASSERT(!disk->corrupt);
     NK_ASSERT(state->index >= disk->state.index);
     disk->base = disk->state;
     disk->state = *state;
@@ -128,23 +128,23 @@ void disk_install(struct disk *disk, const struct disk_state *state)
     }
     disk->base = *state;
     disk->state = *state;
-    disk->damaged = false;
+    disk->corrupt = false;
 }
 
 void disk_restore(const struct disk *disk, const struct invariants *invariants,
                   struct raft_restore *out_restore)
 {
-    const struct disk_state *state = disk->damaged ? &disk->base : &disk->state;
+    const struct disk_state *state = disk->corrupt ? &disk->base : &disk->state;
     *out_restore = (struct raft_restore){
         .term = disk->term,
         .voted_for = disk->voted_for,
         .applied = state->index,
         .applied_term = state->term,
-        .corrupt = disk->damaged,
+        .corrupt = disk->corrupt,
         .configuration = state->configuration,
     };
-    /* If the log conflicts with the checkpoint's last entry, the entries after it have earlier
-     * terms, because any later leader would have had the checkpoint's entry. Such entries are not
+    /* If the log conflicts with the snapshot's last entry, the entries after it have earlier
+     * terms, because any later leader would have had the snapshot's entry. Such entries are not
      * restored. */
     if (disk->log.last <= state->index ||
         disk_log_term(&disk->log, state->index + 1) < state->term) {

@@ -10,7 +10,7 @@
 #include "tests/sim/raft/invariants.h"
 
 /* A log, stored as the term of each entry at position index - 1. The entries themselves are in the
- * invariant checker. A term at or below an installed checkpoint may be unknown, which is stored as
+ * invariant checker. A term at or below an installed snapshot may be unknown, which is stored as
  * 0. */
 struct disk_log {
     raft_term *terms;
@@ -32,7 +32,7 @@ struct disk_sync {
 
     /* The persist_id of the ready. */
     uint64_t id;
-    uint64_t begun_ms;
+    uint64_t started_ms;
     uint64_t done_ms;
     raft_term term;
     raft_id voted_for;
@@ -48,7 +48,7 @@ struct disk {
     raft_id voted_for;
     struct disk_log log;
 
-    /* The last index of a checkpoint whose last entry was not in the log. Log entries up to this
+    /* The last index of a snapshot whose last entry was not in the log. Log entries up to this
      * index are invalid. */
     raft_index skipped;
 
@@ -59,7 +59,7 @@ struct disk {
     struct disk_state state;
 
     /* Set if `state` is corrupt. */
-    bool damaged;
+    bool corrupt;
 
     /* The syncs in progress, oldest first. */
     struct disk_sync *syncs;
@@ -73,7 +73,7 @@ raft_term disk_log_term(const struct disk_log *log, raft_index index);
 
 /* Stores the term of an entry and discards all later entries. */
 void disk_log_put(struct disk_log *log, raft_index index, raft_term term);
-void disk_log_cut(struct disk_log *log, raft_index last);
+void disk_log_truncate(struct disk_log *log, raft_index last);
 
 /* Starts to persist the ready. The sync completes at `done_ms`. */
 void disk_sync_begin(struct disk *disk, const struct raft_ready *ready, uint64_t now_ms,
@@ -87,7 +87,7 @@ void disk_crash(struct disk *disk, struct nk_prng *prng);
 /* Makes `state` durable. The previously flushed state becomes the start of the log. */
 void disk_flush(struct disk *disk, const struct disk_state *state);
 
-/* Replaces the state machine with a checkpoint. Later log entries are preserved. */
+/* Replaces the state machine with a snapshot. Later log entries are preserved. */
 void disk_install(struct disk *disk, const struct disk_state *state);
 
 /* Returns the state with which a replica is opened. The caller frees out_restore->entries. */

@@ -6,7 +6,7 @@
 #include "common/base/units.h"
 
 struct version {
-    /* The payload is owned. */
+    /* The checker owns the payload of the entry. */
     struct raft_entry entry;
     raft_term previous_term;
 };
@@ -21,10 +21,10 @@ struct slot {
     raft_term committed;
 
     /* The term of the leader that committed the entry. */
-    raft_term known_in;
+    raft_term commit_term;
     bool applied;
 
-    /* The hash of the state after the entry. Valid if `applied` is set. */
+    /* The hash of the state after the entry. It is valid if `applied` is set. */
     uint64_t hash;
 };
 
@@ -34,7 +34,7 @@ struct commit {
 };
 
 struct leader {
-    /* 0 if the term has had no leader. */
+    /* The ID of the leader, or 0 if the term has had no leader. */
     raft_id id;
     uint64_t process;
 };
@@ -54,23 +54,23 @@ struct sent {
 };
 
 struct invariants {
-    /* Indexed by log index - 1. */
+    /* The slot of log index i is at position i - 1. */
     struct slot *slots;
     size_t slot_count;
     size_t slot_capacity;
     raft_index commit_max;
 
-    /* Ordered by time. */
+    /* The history of the commit index, ordered by time. */
     struct commit *commits;
     size_t commit_count;
     size_t commit_capacity;
 
-    /* Indexed by term. */
+    /* The leader of each term, indexed by term. */
     struct leader *leaders;
     size_t leader_count;
     size_t leader_capacity;
 
-    /* One element per follower. */
+    /* The array has one element per follower. */
     struct sent *sent;
     size_t sent_count;
     size_t sent_capacity;
@@ -99,21 +99,16 @@ void invariants_close(struct invariants **invariants)
     *invariants = NULL;
 }
 
-void invariants_violate(struct invariants *invariants, uint64_t now_ms, raft_id id,
-                        const char *what, uint64_t number)
+void invariants_record_violation(struct invariants *invariants, uint64_t now_ms, raft_id id,
+                                 const char *description, uint64_t number)
 {
     if (invariants->violation[0] != '\0') {
         return;
     }
     struct nk_text text;
     nk_text_init(&text, invariants->violation, sizeof invariants->violation);
-    nk_text_add_u64(&text, now_ms);
-    nk_text_add(&text, " ms, replica ");
-    nk_text_add_u64(&text, id);
-    nk_text_add(&text, ": ");
-    nk_text_add(&text, what);
-    nk_text_add(&text, " ");
-    nk_text_add_u64(&text, number);
+    nk_text_printf(&text, "%" PRIu64 " ms, replica %" PRIu64 ": %s %" PRIu64, now_ms, id,
+                   description, number);
 }
 
 const char *invariants_violation(const struct invariants *invariants)
@@ -143,8 +138,8 @@ static struct version *find_version(const struct slot *slot, raft_term term)
     return NULL;
 }
 
-void invariants_append(struct invariants *invariants, uint64_t now_ms, raft_id id,
-                       const struct raft_entry *entry, raft_term previous_term)
+void invariants_record_append(struct invariants *invariants, uint64_t now_ms, raft_id id,
+                              const struct raft_entry *entry, raft_term previous_term)
 {
     struct slot *slot = slot_at(invariants, entry->index);
     const struct version *version = find_version(slot, entry->term);
@@ -152,9 +147,9 @@ void invariants_append(struct invariants *invariants, uint64_t now_ms, raft_id i
         if (version->entry.kind != entry->kind ||
             !nk_bytes_equal(version->entry.payload, entry->payload) ||
             version->previous_term != previous_term) {
-            invariants_violate(invariants, now_ms, id,
-                               "log matching: two different entries have the same term at index",
-                               entry->index);
+            invariants_record_violation(
+                invariants, now_ms, id,
+                "log matching: two different entries have the same term at index", entry->index);
         }
         return;
     }
@@ -193,8 +188,9 @@ static struct sent *sent_to(struct invariants *invariants, raft_id to)
     return &invariants->sent[invariants->sent_count++];
 }
 
-void invariants_send(struct invariants *invariants, uint64_t now_ms, raft_id to, raft_term term,
-                     uint64_t stream, const struct raft_entry *entries, size_t count)
+void invariants_record_send(struct invariants *invariants, uint64_t now_ms, raft_id to,
+                            raft_term term, uint64_t stream, const struct raft_entry *entries,
+                            size_t count)
 {
     struct sent *sent = sent_to(invariants, to);
     if (count == 0 || term < sent->term) {
@@ -205,14 +201,14 @@ void invariants_send(struct invariants *invariants, uint64_t now_ms, raft_id to,
     }
     raft_index first = entries[0].index;
     if (first <= sent->last && first > sent->resend_limit) {
-        invariants_violate(invariants, now_ms, to,
-                           "no frame was lost, but the leader retransmitted entry", first);
+        invariants_record_violation(invariants, now_ms, to,
+                                    "no frame was lost, but the leader retransmitted entry", first);
     }
     sent->last = nk_max_u64(sent->last, entries[count - 1].index);
 }
 
-void invariants_reply(struct invariants *invariants, raft_id from, uint64_t epoch,
-                      bool requests_append)
+void invariants_record_reply(struct invariants *invariants, raft_id from, uint64_t epoch,
+                             bool requests_append)
 {
     struct sent *sent = sent_to(invariants, from);
     if (requests_append || (sent->epoch != 0 && epoch != sent->epoch)) {
@@ -223,13 +219,13 @@ void invariants_reply(struct invariants *invariants, raft_id from, uint64_t epoc
 
 /* ---- Commits ---- */
 
-void invariants_commit(struct invariants *invariants, uint64_t now_ms, raft_id id, raft_index index,
-                       raft_term term, raft_term known_in)
+void invariants_record_commit(struct invariants *invariants, uint64_t now_ms, raft_id id,
+                              raft_index index, raft_term term, raft_term commit_term)
 {
     struct slot *slot = slot_at(invariants, index);
     if (slot->committed != 0 && slot->committed != term) {
-        invariants_violate(invariants, now_ms, id, "a committed entry was replaced at index",
-                           index);
+        invariants_record_violation(invariants, now_ms, id,
+                                    "a committed entry was replaced at index", index);
     }
     slot->committed = term;
     if (index <= invariants->commit_max) {
@@ -237,7 +233,7 @@ void invariants_commit(struct invariants *invariants, uint64_t now_ms, raft_id i
     }
     NK_ASSERT(index == invariants->commit_max + 1);
     invariants->commit_max = index;
-    slot->known_in = known_in;
+    slot->commit_term = commit_term;
     invariants->commits = nk_grow(invariants->commits, invariants->commit_count,
                                   &invariants->commit_capacity, sizeof *invariants->commits);
     invariants->commits[invariants->commit_count++] = (struct commit){now_ms, index};
@@ -253,7 +249,7 @@ raft_term invariants_committed_before(const struct invariants *invariants, raft_
 {
     const struct slot *slot =
         index <= invariants->commit_max ? &invariants->slots[index - 1] : NULL;
-    return slot != NULL && slot->known_in < limit ? slot->committed : 0;
+    return slot != NULL && slot->commit_term < limit ? slot->committed : 0;
 }
 
 raft_index invariants_commit_at(const struct invariants *invariants, uint64_t time_ms)
@@ -265,17 +261,18 @@ raft_index invariants_commit_at(const struct invariants *invariants, uint64_t ti
     return count == 0 ? 0 : invariants->commits[count - 1].index;
 }
 
-void invariants_apply(struct invariants *invariants, uint64_t now_ms, raft_id id, raft_index index,
-                      raft_term term, uint64_t hash)
+void invariants_record_apply(struct invariants *invariants, uint64_t now_ms, raft_id id,
+                             raft_index index, raft_term term, uint64_t hash)
 {
     struct slot *slot = slot_at(invariants, index);
     if (slot->committed != term) {
-        invariants_violate(invariants, now_ms, id, "applied an uncommitted entry at index", index);
+        invariants_record_violation(invariants, now_ms, id, "applied an uncommitted entry at index",
+                                    index);
     }
     if (slot->applied && slot->hash != hash) {
-        invariants_violate(invariants, now_ms, id,
-                           "state machine safety: the state differs from other replicas at index",
-                           index);
+        invariants_record_violation(
+            invariants, now_ms, id,
+            "state machine safety: the state differs from other replicas at index", index);
     }
     slot->applied = true;
     slot->hash = hash;
@@ -283,8 +280,8 @@ void invariants_apply(struct invariants *invariants, uint64_t now_ms, raft_id id
 
 /* ---- Leaders ---- */
 
-void invariants_lead(struct invariants *invariants, uint64_t now_ms, raft_id id, uint64_t process,
-                     raft_term term)
+void invariants_record_leader(struct invariants *invariants, uint64_t now_ms, raft_id id,
+                              uint64_t process, raft_term term)
 {
     while (invariants->leader_count <= term) {
         invariants->leaders = nk_grow(invariants->leaders, invariants->leader_count,
@@ -293,8 +290,8 @@ void invariants_lead(struct invariants *invariants, uint64_t now_ms, raft_id id,
     }
     struct leader *leader = &invariants->leaders[term];
     if (leader->id != 0 && (leader->id != id || leader->process != process)) {
-        invariants_violate(invariants, now_ms, id, "election safety: a second leader in term",
-                           term);
+        invariants_record_violation(invariants, now_ms, id,
+                                    "election safety: a second leader in term", term);
     }
     *leader = (struct leader){id, process};
 }

@@ -26,32 +26,33 @@ struct invariants *invariants_open(void);
 void invariants_close(struct invariants **invariants);
 
 /* Records a violation. Only the first one is retained. */
-void invariants_violate(struct invariants *invariants, uint64_t now_ms, raft_id id,
-                        const char *what, uint64_t number);
+void invariants_record_violation(struct invariants *invariants, uint64_t now_ms, raft_id id,
+                                 const char *description, uint64_t number);
 
 /* Returns the first violation, or NULL. */
 const char *invariants_violation(const struct invariants *invariants);
 
 /* Records that a replica has appended an entry after an entry of `previous_term`. */
-void invariants_append(struct invariants *invariants, uint64_t now_ms, raft_id id,
-                       const struct raft_entry *entry, raft_term previous_term);
+void invariants_record_append(struct invariants *invariants, uint64_t now_ms, raft_id id,
+                              const struct raft_entry *entry, raft_term previous_term);
 
 /* Records that the leader of `term` has sent entries to a follower. A retransmission is allowed
  * only if `stream` is new, if the follower has requested it, or if the follower has lost its leader
  * in the meantime, in which case its reply carries a new epoch. */
-void invariants_send(struct invariants *invariants, uint64_t now_ms, raft_id to, raft_term term,
-                     uint64_t stream, const struct raft_entry *entries, size_t count);
-void invariants_reply(struct invariants *invariants, raft_id from, uint64_t epoch,
-                      bool requests_append);
+void invariants_record_send(struct invariants *invariants, uint64_t now_ms, raft_id to,
+                            raft_term term, uint64_t stream, const struct raft_entry *entries,
+                            size_t count);
+void invariants_record_reply(struct invariants *invariants, raft_id from, uint64_t epoch,
+                             bool requests_append);
 
 /* Returns an entry that has been appended. Its payload is valid until the checker is closed. */
 struct raft_entry invariants_entry(const struct invariants *invariants, raft_index index,
                                    raft_term term);
 
-/* Records that a replica in term `known_in` has learned that an entry is committed. A new commit
+/* Records that a replica in term `commit_term` has learned that an entry is committed. A new commit
  * must directly follow the highest recorded one. */
-void invariants_commit(struct invariants *invariants, uint64_t now_ms, raft_id id, raft_index index,
-                       raft_term term, raft_term known_in);
+void invariants_record_commit(struct invariants *invariants, uint64_t now_ms, raft_id id,
+                              raft_index index, raft_term term, raft_term commit_term);
 raft_index invariants_commit_max(const struct invariants *invariants);
 
 /* Returns the term of the entry if a leader of a term before `limit` committed it, and 0
@@ -63,10 +64,10 @@ raft_term invariants_committed_before(const struct invariants *invariants, raft_
 raft_index invariants_commit_at(const struct invariants *invariants, uint64_t time_ms);
 
 /* Records that a replica has applied an entry and reached the state `hash`. */
-void invariants_apply(struct invariants *invariants, uint64_t now_ms, raft_id id, raft_index index,
-                      raft_term term, uint64_t hash);
+void invariants_record_apply(struct invariants *invariants, uint64_t now_ms, raft_id id,
+                             raft_index index, raft_term term, uint64_t hash);
 
 /* Records the leader of a term. `process` distinguishes incarnations of a replica, because a leader
  * that restarts must not resume its term. */
-void invariants_lead(struct invariants *invariants, uint64_t now_ms, raft_id id, uint64_t process,
-                     raft_term term);
+void invariants_record_leader(struct invariants *invariants, uint64_t now_ms, raft_id id,
+                              uint64_t process, raft_term term);

@@ -96,18 +96,18 @@ static void kill_successor(const struct race *race, raft_id leader)
     uint64_t old_store = cluster_store(race->cluster, leader);
     uint64_t slow_store = nk_prng_between(race->prng, 1, race->store_count);
     cluster_crash(race->cluster, old_store);
-    cluster_disk_hold(race->cluster, slow_store, true);
+    cluster_block_disk(race->cluster, slow_store, true);
     raft_id next = 0;
     for (uint64_t waited_ms = 0; next == 0 && waited_ms < ELECTION_MS; waited_ms++) {
         cluster_advance(race->cluster, 1);
         next = cluster_leader(race->cluster, race->group);
     }
-    cluster_disk_hold(race->cluster, slow_store, false);
+    cluster_block_disk(race->cluster, slow_store, false);
     if (next != 0) {
         uint64_t store = cluster_store(race->cluster, next);
         cluster_crash(race->cluster, store);
         uint64_t voter = store;
-        for (uint64_t left = race->store_count / 2; left > 0; left--) {
+        for (uint64_t remaining = race->store_count / 2; remaining > 0; remaining--) {
             do {
                 voter = voter % race->store_count + 1;
             } while (voter == store || voter == old_store);

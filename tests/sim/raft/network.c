@@ -12,7 +12,7 @@
 #define STALL_MS_MAX    ((uint64_t)600)
 #define COPIES_MAX      ((size_t)2)
 
-/* This exceeds the number of events or messages that one liveness call can return. */
+/* This limit exceeds the number of events or messages that one liveness call can return. */
 #define READY_ITEMS_MAX (4 * NETWORK_STORES_MAX)
 
 struct item {
@@ -32,7 +32,8 @@ struct items {
 
 /* One copy of a frame in flight. */
 struct arrival {
-    /* Ordered by the arrival time in milliseconds. */
+    /* The node in the heap of frames in flight, which is ordered by arrival time in
+     * milliseconds. */
     struct nk_heap_node by_time;
     struct frame *frame;
 
@@ -55,7 +56,7 @@ struct frame {
     /* The number of copies that are in flight or in an inbox. */
     size_t copies;
     struct arrival arrivals[COPIES_MAX];
-    struct frame *next_spare;
+    struct frame *next_free;
 };
 
 /* A store's state for one peer. All fields after `frame_due` exist only for the checks. */
@@ -69,7 +70,7 @@ struct link {
     uint64_t sent;
 
     /* The value of `sent` when the last stream began on this side. */
-    uint64_t sent_begun;
+    uint64_t sent_at_stream_start;
 
     /* The sequence number of the last frame that the peer did not process. */
     uint64_t lost;
@@ -78,12 +79,12 @@ struct link {
     uint64_t processed;
     uint64_t processed_process;
 
-    /* Whether a stream has begun since that frame. */
-    bool begun;
+    /* Set if a new stream has begun since that frame. */
+    bool stream_started;
 };
 
 struct store {
-    /* NULL while the store is down. */
+    /* The liveness instance, or NULL while the store is down. */
     struct liveness *liveness;
 
     /* Identifies the process within the network. */
@@ -123,12 +124,12 @@ struct network {
     struct nk_heap in_flight;
 
     /* A free list of frames, which keep their item arrays. */
-    struct frame *spare;
+    struct frame *free_frames;
     struct store stores[NETWORK_STORES_MAX];
     bool cut[NETWORK_STORES_MAX][NETWORK_STORES_MAX];
 
     /* The earliest arrival time of a frame that is sent now. */
-    uint64_t clear_ms[NETWORK_STORES_MAX][NETWORK_STORES_MAX];
+    uint64_t next_arrival_ms[NETWORK_STORES_MAX][NETWORK_STORES_MAX];
     bool lose_next[NETWORK_STORES_MAX][NETWORK_STORES_MAX];
     uint64_t delay_ms[NETWORK_STORES_MAX][NETWORK_STORES_MAX];
     char violation[160];
@@ -168,9 +169,9 @@ uint64_t network_time_of(const struct network *network, uint64_t store, uint64_t
     if (clock_ms <= s->clock_start_ms) {
         return s->start_ms;
     }
-    uint64_t span_ms = clock_ms - s->clock_start_ms;
+    uint64_t duration_ms = clock_ms - s->clock_start_ms;
     return s->start_ms + clock_stopped_ms(network, s) +
-           (span_ms * 1000 + s->clock_permille - 1) / s->clock_permille;
+           (duration_ms * 1000 + s->clock_permille - 1) / s->clock_permille;
 }
 
 static void deliver_arrivals(struct network *network)
@@ -200,9 +201,9 @@ static uint64_t due_ms(const struct store *store)
     return nk_max_u64(store->inbox != NULL ? 0 : store->wake_ms, store->paused_until_ms);
 }
 
-void network_advance(struct network *network, uint64_t span_ms)
+void network_advance(struct network *network, uint64_t duration_ms)
 {
-    uint64_t until_ms = network->now_ms + span_ms;
+    uint64_t until_ms = network->now_ms + duration_ms;
     while (network->now_ms < until_ms) {
         deliver_arrivals(network);
         uint64_t next_ms = until_ms;
@@ -222,11 +223,13 @@ void network_advance(struct network *network, uint64_t span_ms)
 
 /* ---- Event loop ---- */
 
-static void record_violation(struct network *network, const char *what, const struct frame *frame)
+static void record_violation(struct network *network, const char *description,
+                             const struct frame *frame)
 {
     if (network->violation[0] == '\0') {
         (void)snprintf(network->violation, sizeof network->violation, "%llu ms, %zu>%zu: %s",
-                       (unsigned long long)network->now_ms, frame->from + 1, frame->to + 1, what);
+                       (unsigned long long)network->now_ms, frame->from + 1, frame->to + 1,
+                       description);
         network_trace(network, network->violation);
     }
 }
@@ -237,12 +240,12 @@ static void check_order(struct network *network, const struct frame *frame)
     bool same = frame->process == link->processed_process;
     if (same && frame->sequence <= link->processed) {
         record_violation(network, "a frame was processed twice or out of order", frame);
-    } else if (!link->begun && !(same && frame->sequence == link->processed + 1)) {
+    } else if (!link->stream_started && !(same && frame->sequence == link->processed + 1)) {
         record_violation(network, "a frame was skipped without starting a new stream", frame);
     }
     link->processed = frame->sequence;
     link->processed_process = frame->process;
-    link->begun = false;
+    link->stream_started = false;
 }
 
 static void trace_frame(struct network *network, const struct frame *frame, const char *suffix)
@@ -263,18 +266,16 @@ static void trace_frame(struct network *network, const struct frame *frame, cons
         const struct item *item = &frame->items.list[i];
         if (item->type == ITEM_HEARTBEAT) {
             nk_text_add(&text, item->u.heartbeat.receives_from_peer ? " heartbeat"
-                                                                    : " heartbeat(hears nothing)");
+                                                                    : " heartbeat(not-receiving)");
         } else if (item->type == ITEM_HEARTBEAT_REPLY) {
-            nk_text_add(&text, " heartbeat-reply epoch=");
-            nk_text_add_u64(&text, item->u.reply.epoch >> 32);
-            nk_text_add(&text, ".");
-            nk_text_add_u64(&text, (uint32_t)item->u.reply.epoch);
+            nk_text_printf(&text, " heartbeat-reply epoch=%" PRIu64 ".%" PRIu32,
+                           item->u.reply.epoch >> 32, (uint32_t)item->u.reply.epoch);
         } else {
             nk_text_add(&text, " ");
             network->host.describe(item->u.message, &text);
         }
     }
-    nk_text_add(&text, frame->items.count == 0 ? " nothing" : "");
+    nk_text_add(&text, frame->items.count == 0 ? " empty" : "");
     nk_text_add(&text, suffix);
     network_trace(network, line);
 }
@@ -304,8 +305,8 @@ static void process_event(struct network *network, size_t at, const struct liven
     };
     struct link *link = &network->stores[at].links[event->store - 1];
     if (event->type == LIVENESS_STREAM_BEGAN) {
-        link->begun = true;
-        link->sent_begun = link->sent;
+        link->stream_started = true;
+        link->sent_at_stream_start = link->sent;
     }
     if (network->options.trace != NULL) {
         char line[80];
@@ -355,7 +356,7 @@ static void queue_liveness_message(struct network *network, size_t at,
         return;
     }
     network->stores[at].links[to].frame_due = true;
-    bool stalled = nk_max_u64(network->clear_ms[at][to], network->clear_ms[to][at]) >
+    bool stalled = nk_max_u64(network->next_arrival_ms[at][to], network->next_arrival_ms[to][at]) >
                    network->now_ms + network->options.delay_ms_max;
     if (item.type == ITEM_HEARTBEAT && network->options.express && stalled) {
         struct item copy = item;
@@ -363,7 +364,7 @@ static void queue_liveness_message(struct network *network, size_t at,
         send_express(network, at, to, &copy);
     }
     if (item.type == ITEM_HEARTBEAT_REPLY || item.u.heartbeat.receives_from_peer) {
-        network->host.speak(network->host.ctx, at + 1, message->store);
+        network->host.before_heartbeat(network->host.ctx, at + 1, message->store);
     }
     append_item(&network->stores[at].links[to].outbox, &item);
 }
@@ -405,7 +406,7 @@ static void process_item(struct network *network, size_t at, size_t from, const 
     case ITEM_HEARTBEAT_REPLY:
         liveness_receive_heartbeat_reply(liveness, from + 1, &item->u.reply, now_ms, &ready);
         process_ready(network, at, &ready);
-        network->host.answered(network->host.ctx, at + 1, from + 1);
+        network->host.heartbeat_replied(network->host.ctx, at + 1, from + 1);
         break;
     case ITEM_MESSAGE:
         network->host.receive(network->host.ctx, at + 1, from + 1, item->u.message);
@@ -429,7 +430,7 @@ static void process_frame(struct network *network, struct frame *frame)
     bool processed = liveness_receive(store->liveness, &frame->header, now_ms, &ready);
     process_ready(network, frame->to, &ready);
     if (!processed) {
-        trace_frame(network, frame, " (refused)");
+        trace_frame(network, frame, " (rejected)");
         drop_copy(network, frame);
         return;
     }
@@ -458,7 +459,7 @@ static void run_iteration(struct network *network, size_t at)
         liveness_tick(store->liveness, now_ms, false, &ready);
         process_ready(network, at, &ready);
     }
-    uint64_t next_ms = network->host.turn(network->host.ctx, at + 1, now_ms);
+    uint64_t next_ms = network->host.iteration_end(network->host.ctx, at + 1, now_ms);
     next_ms = store->local.count > 0 ? now_ms : next_ms;
     next_ms = nk_min_u64(next_ms, liveness_next_tick_ms(store->liveness));
     store->wake_ms = nk_max_u64(network->now_ms + 1, network_time_of(network, at + 1, next_ms));
@@ -490,11 +491,11 @@ static void free_items(struct network *network, struct items *items)
 
 static struct frame *new_frame(struct network *network)
 {
-    struct frame *frame = network->spare;
+    struct frame *frame = network->free_frames;
     if (frame == NULL) {
         return nk_alloc_zero(1, sizeof *frame);
     }
-    network->spare = frame->next_spare;
+    network->free_frames = frame->next_free;
     return frame;
 }
 
@@ -503,8 +504,8 @@ static void free_copy(struct network *network, struct frame *frame)
     frame->copies--;
     if (frame->copies == 0) {
         release_items(network, &frame->items);
-        frame->next_spare = network->spare;
-        network->spare = frame;
+        frame->next_free = network->free_frames;
+        network->free_frames = frame;
     }
 }
 
@@ -552,7 +553,7 @@ static void send_frame(struct network *network, size_t from, size_t to)
     if (nk_prng_chance(&network->prng, options->stall_per_million)) {
         network_stall(network, from + 1, to + 1, nk_prng_below(&network->prng, STALL_MS_MAX));
     }
-    uint64_t *clear_ms = &network->clear_ms[from][to];
+    uint64_t *next_arrival_ms = &network->next_arrival_ms[from][to];
     frame->copies += nk_prng_chance(&network->prng, options->duplicate_per_million);
     for (size_t i = frame->copies; i > 0; i--) {
         struct arrival *arrival = &frame->arrivals[i - 1];
@@ -560,8 +561,8 @@ static void send_frame(struct network *network, size_t from, size_t to)
         uint64_t delay_ms =
             network->delay_ms[from][to] +
             nk_prng_between(&network->prng, options->delay_ms_min, options->delay_ms_max);
-        arrival->by_time.order = nk_max_u64(network->now_ms + delay_ms, *clear_ms);
-        *clear_ms = options->in_order ? arrival->by_time.order : *clear_ms;
+        arrival->by_time.order = nk_max_u64(network->now_ms + delay_ms, *next_arrival_ms);
+        *next_arrival_ms = options->in_order ? arrival->by_time.order : *next_arrival_ms;
         nk_heap_push(&network->in_flight, &arrival->by_time);
     }
 }
@@ -606,7 +607,7 @@ void network_start(struct network *network, uint64_t store)
     s->options.store = store;
     s->options.incarnation++;
 
-    /* This is 0 at the first start. */
+    /* The previous support period is 0 at the first start. */
     s->options.support_ms_last = s->options.support_ms;
     draw_settings(network, &s->options);
     s->process = ++network->processes;
@@ -623,7 +624,7 @@ void network_start(struct network *network, uint64_t store)
     s->inbox_tail = &s->inbox;
     liveness_open(&s->options, s->clock_start_ms, &s->liveness);
     for (uint64_t i = 1; i <= network->options.store_count; i++) {
-        s->links[i - 1] = (struct link){.begun = true, .received_ms = network->now_ms};
+        s->links[i - 1] = (struct link){.stream_started = true, .received_ms = network->now_ms};
         if (i != store) {
             liveness_add_peer(s->liveness, i);
         }
@@ -647,12 +648,12 @@ void network_crash(struct network *network, uint64_t store)
     }
 }
 
-void network_pause(struct network *network, uint64_t store, uint64_t span_ms)
+void network_pause(struct network *network, uint64_t store, uint64_t duration_ms)
 {
     struct store *s = &network->stores[store - 1];
     s->clock_stopped_ms = clock_stopped_ms(network, s);
     s->paused_from_ms = network->now_ms;
-    s->paused_until_ms = network->now_ms + span_ms;
+    s->paused_until_ms = network->now_ms + duration_ms;
 }
 
 void network_wake(struct network *network, uint64_t store)
@@ -711,9 +712,9 @@ void network_close(struct network **network)
         struct arrival *arrival = NK_CONTAINER_OF(first, struct arrival, by_time);
         free_copy(n, arrival->frame);
     }
-    while (n->spare != NULL) {
-        struct frame *frame = n->spare;
-        n->spare = frame->next_spare;
+    while (n->free_frames != NULL) {
+        struct frame *frame = n->free_frames;
+        n->free_frames = frame->next_free;
         nk_free(frame->items.list);
         nk_free(frame);
     }
@@ -770,10 +771,10 @@ void network_isolate(struct network *network, uint64_t store)
     }
 }
 
-void network_stall(struct network *network, uint64_t from, uint64_t to, uint64_t span_ms)
+void network_stall(struct network *network, uint64_t from, uint64_t to, uint64_t duration_ms)
 {
-    uint64_t *clear_ms = &network->clear_ms[from - 1][to - 1];
-    *clear_ms = nk_max_u64(*clear_ms, network->now_ms + span_ms);
+    uint64_t *next_arrival_ms = &network->next_arrival_ms[from - 1][to - 1];
+    *next_arrival_ms = nk_max_u64(*next_arrival_ms, network->now_ms + duration_ms);
 }
 
 void network_heal(struct network *network)
@@ -797,7 +798,7 @@ bool network_losses_known(const struct network *network)
     for (size_t from = 0; from < network->options.store_count; from++) {
         for (size_t to = 0; to < network->options.store_count; to++) {
             const struct link *link = &network->stores[from].links[to];
-            known = known && link->lost <= link->sent_begun;
+            known = known && link->lost <= link->sent_at_stream_start;
         }
     }
     return known;

@@ -21,11 +21,11 @@ struct network_options {
     uint32_t delay_ms_min;
     uint32_t delay_ms_max;
 
-    /* Whether links preserve order, as TCP does. Otherwise, frames with different delays are
+    /* If set, links preserve order, as TCP does. Otherwise, frames with different delays are
      * reordered. */
     bool in_order;
 
-    /* Whether copies of heartbeats bypass a stalled link. */
+    /* If set, copies of heartbeats bypass a stalled link. */
     bool express;
     uint32_t drop_per_million;
     uint32_t duplicate_per_million;
@@ -36,7 +36,7 @@ struct network_options {
     /* The maximum error of a clock's rate, or 0 for exact clocks. Leases tolerate up to 50. */
     uint32_t drift_permille;
 
-    /* Whether the liveness settings vary between stores and between restarts. */
+    /* If set, the liveness settings vary between stores and between restarts. */
     bool settings_differ;
 
     /* Receives one line for each event. May be NULL. */
@@ -56,18 +56,18 @@ struct network_host {
     void (*event)(void *ctx, uint64_t store, const struct liveness_event *event);
 
     /* Called when a heartbeat reply from `peer` has been processed. */
-    void (*answered)(void *ctx, uint64_t store, uint64_t peer);
+    void (*heartbeat_replied)(void *ctx, uint64_t store, uint64_t peer);
 
     /* Called before a heartbeat reply, or a heartbeat that can extend support, is queued for
      * `peer`. Messages that the callback sends precede it. */
-    void (*speak)(void *ctx, uint64_t store, uint64_t peer);
+    void (*before_heartbeat)(void *ctx, uint64_t store, uint64_t peer);
 
     /* Handles a message that was passed to network_send. The message is borrowed. */
     void (*receive)(void *ctx, uint64_t store, uint64_t from, const void *message);
 
     /* Called at the end of each event loop iteration, after the received frames and the liveness
      * tick. Returns the deadline for the next iteration, or UINT64_MAX to wait for a frame. */
-    uint64_t (*turn)(void *ctx, uint64_t store, uint64_t now_ms);
+    uint64_t (*iteration_end)(void *ctx, uint64_t store, uint64_t now_ms);
 
     /* Frees a message. */
     void (*release)(void *message);
@@ -84,7 +84,7 @@ struct network *network_open(const struct network_options *options,
 void network_close(struct network **network);
 
 uint64_t network_now_ms(const struct network *network);
-void network_advance(struct network *network, uint64_t span_ms);
+void network_advance(struct network *network, uint64_t duration_ms);
 void network_trace(struct network *network, const char *line);
 void network_trace_frames(struct network *network, bool on);
 
@@ -99,9 +99,9 @@ void network_cut(struct network *network, uint64_t from, uint64_t to);
 /* Cuts all links of the store in both directions. */
 void network_isolate(struct network *network, uint64_t store);
 
-/* Delays the frames that are sent on the link during the next `span_ms` until that time has
+/* Delays the frames that are sent on the link during the next `duration_ms` until that time has
  * passed. */
-void network_stall(struct network *network, uint64_t from, uint64_t to, uint64_t span_ms);
+void network_stall(struct network *network, uint64_t from, uint64_t to, uint64_t duration_ms);
 void network_heal(struct network *network);
 bool network_connected(const struct network *network, uint64_t from, uint64_t to);
 
@@ -119,12 +119,12 @@ void network_crash(struct network *network, uint64_t store);
 void network_start(struct network *network, uint64_t store);
 
 /* Suspends the store's process. Its clock keeps running. */
-void network_pause(struct network *network, uint64_t store, uint64_t span_ms);
+void network_pause(struct network *network, uint64_t store, uint64_t duration_ms);
 
 /* Schedules an immediate event loop iteration. */
 void network_wake(struct network *network, uint64_t store);
 
-/* Returns NULL if the store is down. */
+/* Returns the store's liveness instance, or NULL if the store is down. */
 struct liveness *network_liveness(const struct network *network, uint64_t store);
 const struct liveness_options *network_settings(const struct network *network, uint64_t store);
 uint64_t network_clock_ms(const struct network *network, uint64_t store);
@@ -139,8 +139,8 @@ void network_send(struct network *network, uint64_t from, uint64_t to, void *mes
 /* Requests a heartbeat to `peer` in order to confirm a linearizable read. */
 void network_request_heartbeat(struct network *network, uint64_t store, uint64_t peer);
 
-/* Returns when `store` last processed a frame from `from`, or when it started if it has not
- * processed one. */
+/* Returns the time at which `store` last processed a frame from `from`, or the time at which
+ * `store` started if it has processed no such frame. */
 uint64_t network_last_received_ms(const struct network *network, uint64_t store, uint64_t from);
 
 /* Returns whether the sender of every lost frame has since begun a new stream. This becomes true

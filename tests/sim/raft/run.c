@@ -9,20 +9,20 @@
 #include "tests/sim/raft/leader_races.h"
 #include "tests/sim/raft/single_fault.h"
 
-#define ROUNDS_MIN     15
+#define ROUNDS_MIN          15
 
 /* Most seeds use this limit, because many short runs find more bugs than a few long ones. */
-#define ROUNDS_MAX     45
-#define ROUNDS_LONG    150
+#define ROUNDS_MAX          45
+#define ROUNDS_LONG         150
 
 /* The maximum time between two actions, within a burst and otherwise. */
-#define BURST_MS       ((uint64_t)20)
-#define PAUSE_MS       ((uint64_t)400)
+#define BURST_MS            ((uint64_t)20)
+#define PAUSE_MS            ((uint64_t)400)
 
 /* This timeout only detects a hang. Convergence usually takes a second or two. */
-#define SETTLE_MS      ((uint64_t)60000)
-#define SETTLE_STEP_MS ((uint64_t)100)
-#define IDLE_MS        ((uint64_t)3000)
+#define CONVERGENCE_MS      ((uint64_t)60000)
+#define CONVERGENCE_STEP_MS ((uint64_t)100)
+#define IDLE_MS             ((uint64_t)3000)
 
 enum action {
     ACTION_PROPOSE,
@@ -31,7 +31,7 @@ enum action {
     ACTION_CRASH_LEADER,
     ACTION_RESTART,
     /* A crash followed by an immediate restart. */
-    ACTION_BOUNCE,
+    ACTION_CRASH_AND_RESTART,
     ACTION_PAUSE,
     ACTION_ISOLATE,
     ACTION_ISOLATE_LEADER,
@@ -44,8 +44,8 @@ enum action {
     ACTION_LEADER_RACE,
     ACTION_TRANSFER,
     ACTION_CONFIGURE,
-    ACTION_DISK_HOLD,
-    ACTION_DISK_RELEASE,
+    ACTION_DISK_BLOCK,
+    ACTION_DISK_UNBLOCK,
     ACTION_CLOSE,
     ACTION_OPEN,
     ACTION_CORRUPT,
@@ -96,13 +96,13 @@ static void draw_weights(struct run *run)
     weights[ACTION_HEAL] += weights[ACTION_ISOLATE] + weights[ACTION_ISOLATE_LEADER] +
                             weights[ACTION_CUT] + weights[ACTION_LEADER_RACE];
     weights[ACTION_OPEN] += 2 * (weights[ACTION_CLOSE] + weights[ACTION_RESTART]);
-    weights[ACTION_DISK_RELEASE] += 2 * weights[ACTION_DISK_HOLD];
+    weights[ACTION_DISK_UNBLOCK] += 2 * weights[ACTION_DISK_BLOCK];
     for (size_t i = 0; i < ACTION_COUNT; i++) {
         run->weight_sum += weights[i];
     }
 }
 
-static void run_open(struct run *run, uint64_t seed, bool with_trace)
+static void open_run(struct run *run, uint64_t seed, bool with_trace)
 {
     *run = (struct run){0};
     nk_prng_init(&run->prng, seed);
@@ -127,11 +127,11 @@ static void run_open(struct run *run, uint64_t seed, bool with_trace)
     options.apply_ms_max = draw_intensity(run, 30);
     options.snapshot_fetch_ms_max = draw_intensity(run, 600);
     options.flush_per_million = draw_intensity(run, 300000);
-    options.late_per_million = draw_intensity(run, 600000);
+    options.keep_closed_per_million = draw_intensity(run, 600000);
     options.entries_per_append_max = (uint32_t)nk_prng_between(&run->prng, 1, 8);
     options.unapplied_bytes_max = (size_t)nk_prng_between(&run->prng, 1, 32) * 128;
     options.retained_bytes_max = (size_t)nk_prng_below(&run->prng, 4) * 512;
-    options.older_max = draw_intensity(run, 60);
+    options.catchup_entries_max = draw_intensity(run, 60);
     options.trace_disks = true;
     options.deletes_removed = true;
     draw_weights(run);
@@ -182,11 +182,12 @@ static void propose_configuration(struct run *run, size_t group, raft_id leader)
 /* Stalls all inbound or all outbound links of a store, each for a random time. */
 static void stall_links(struct run *run, uint64_t store)
 {
-    bool outward = nk_prng_below(&run->prng, 2) == 0;
+    bool outbound = nk_prng_below(&run->prng, 2) == 0;
     for (uint64_t other = 1; other <= run->store_count; other++) {
-        uint64_t span_ms = nk_prng_below(&run->prng, 600);
+        uint64_t duration_ms = nk_prng_below(&run->prng, 600);
         if (other != store) {
-            network_stall(run->network, outward ? store : other, outward ? other : store, span_ms);
+            network_stall(run->network, outbound ? store : other, outbound ? other : store,
+                          duration_ms);
         }
     }
 }
@@ -206,7 +207,7 @@ static void act_on_store(struct run *run, enum action action, uint64_t store)
             cluster_restart(run->cluster, store);
         }
         break;
-    case ACTION_BOUNCE:
+    case ACTION_CRASH_AND_RESTART:
         if (running) {
             cluster_crash(run->cluster, store);
             cluster_restart(run->cluster, store);
@@ -229,9 +230,9 @@ static void act_on_store(struct run *run, enum action action, uint64_t store)
     case ACTION_LOSE_FRAME:
         network_lose_next(run->network, store, store % run->store_count + 1);
         break;
-    case ACTION_DISK_HOLD:
-    case ACTION_DISK_RELEASE:
-        cluster_disk_hold(run->cluster, store, action == ACTION_DISK_HOLD);
+    case ACTION_DISK_BLOCK:
+    case ACTION_DISK_UNBLOCK:
+        cluster_block_disk(run->cluster, store, action == ACTION_DISK_BLOCK);
         break;
     default:
         network_heal(run->network);
@@ -239,7 +240,8 @@ static void act_on_store(struct run *run, enum action action, uint64_t store)
     }
 }
 
-/* Sends a read to a random replica first, because a deposed leader must not serve it. */
+/* Starts a linearizable read. The read is sent to a random replica first, in order to verify that a
+ * deposed leader does not serve it. */
 static void start_read(struct run *run, size_t group, raft_id leader)
 {
     uint64_t store = nk_prng_between(&run->prng, 1, run->store_count);
@@ -326,7 +328,8 @@ static void perform_action(struct run *run)
     }
 }
 
-/* Frames have no size in this tier, so only the delay of the shape applies. */
+/* Draws new link delays. Only the delay of the shape applies, because frames have no size in this
+ * tier. */
 static void change_link_delays(struct run *run)
 {
     struct links_shape shape = links_draw_shape(&run->prng, 1, run->store_count);
@@ -361,7 +364,7 @@ static void stop_faults(struct run *run)
 }
 
 /* Replaces each member that has lost its log with a new member on the same store. */
-static void replace_lost(struct run *run, size_t group)
+static void replace_lost_members(struct run *run, size_t group)
 {
     raft_id leader = cluster_leader(run->cluster, group);
     if (leader == 0) {
@@ -401,11 +404,12 @@ static bool has_only_members(struct run *run, size_t group)
 static bool await_convergence(struct run *run)
 {
     bool all = false;
-    for (uint64_t waited_ms = 0; !all && waited_ms < SETTLE_MS; waited_ms += SETTLE_STEP_MS) {
-        cluster_advance(run->cluster, SETTLE_STEP_MS);
-        all = cluster_reads_open(run->cluster) == 0;
+    for (uint64_t waited_ms = 0; !all && waited_ms < CONVERGENCE_MS;
+         waited_ms += CONVERGENCE_STEP_MS) {
+        cluster_advance(run->cluster, CONVERGENCE_STEP_MS);
+        all = cluster_pending_reads(run->cluster) == 0;
         for (size_t group = 0; group < run->group_count; group++) {
-            replace_lost(run, group);
+            replace_lost_members(run, group);
             all = has_only_members(run, group) && all && cluster_converged(run->cluster, group);
         }
     }
@@ -439,21 +443,20 @@ static void print_replicas(const struct run *run)
     for (size_t i = 0; i < run->group_count * run->store_count; i++) {
         raft_id id = cluster_replica(run->cluster, i / run->store_count, i % run->store_count + 1);
         if (id != 0 && cluster_is_open(run->cluster, id)) {
-            char memory[512];
+            char buffer[512];
             struct nk_text text;
-            nk_text_init(&text, memory, sizeof memory);
-            nk_text_add_u64(&text, id);
-            nk_text_add(&text, ": ");
+            nk_text_init(&text, buffer, sizeof buffer);
+            nk_text_printf(&text, "%" PRIu64 ": ", id);
             cluster_describe(run->cluster, id, &text);
-            print_trace_line(NULL, network_now_ms(run->network), memory);
+            print_trace_line(NULL, network_now_ms(run->network), buffer);
         }
     }
 }
 
-void consensus_run(uint64_t seed, bool trace, struct sim_result *out_result)
+void tier1_run_seed(uint64_t seed, bool trace, struct sim_result *out_result)
 {
     struct run run;
-    run_open(&run, seed, trace);
+    open_run(&run, seed, trace);
     *out_result = (struct sim_result){0};
     uint64_t rounds = nk_prng_between(&run.prng, ROUNDS_MIN,
                                       nk_prng_below(&run.prng, 4) == 0 ? ROUNDS_LONG : ROUNDS_MAX);
@@ -468,7 +471,7 @@ void consensus_run(uint64_t seed, bool trace, struct sim_result *out_result)
         out_result->events++;
     }
     const char *failure = cluster_violation(run.cluster) == NULL ? check_recovery(&run) : NULL;
-    out_result->check = failure != NULL ? "settle" : NULL;
+    out_result->check = failure != NULL ? "convergence" : NULL;
     bool passed = failure == NULL && cluster_violation(run.cluster) == NULL;
     if (passed && nk_prng_below(&run.prng, 3) == 0) {
         failure = single_fault_run(run.cluster, &run.prng);

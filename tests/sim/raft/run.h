@@ -10,4 +10,4 @@
 
 #include "tests/sim/result.h"
 
-void consensus_run(uint64_t seed, bool trace, struct sim_result *out_result);
+void tier1_run_seed(uint64_t seed, bool trace, struct sim_result *out_result);

@@ -6,7 +6,7 @@
 
 /* The limit for the mean failover time. Support can last up to 600 ms. */
 #define FAILOVER_MS   ((uint64_t)1200)
-#define CUT_MS        ((uint64_t)3000)
+#define PARTITION_MS  ((uint64_t)3000)
 #define SLOW_DISKS_MS ((uint64_t)60000)
 #define RECOVERY_MS   ((uint64_t)2000)
 
@@ -34,11 +34,11 @@ static const char *check_failover_time(struct cluster *cluster)
 {
     uint64_t waited_ms = 0;
     uint64_t crashes = 0;
-    cluster_disks(cluster, 2, 2);
+    cluster_set_sync_times(cluster, 2, 2);
     while (crashes < CRASHES_MIN || (crashes < CRASHES_MAX && waited_ms > crashes * FAILOVER_MS)) {
         uint64_t store = leader_store(cluster);
         cluster_crash(cluster, store);
-        waited_ms += wait_for_commit(cluster, CUT_MS);
+        waited_ms += wait_for_commit(cluster, PARTITION_MS);
         cluster_restart(cluster, store);
         cluster_advance(cluster, RECOVERY_MS);
         crashes++;
@@ -48,7 +48,7 @@ static const char *check_failover_time(struct cluster *cluster)
 
 static const char *check_failover_on_slow_disks(struct cluster *cluster, struct nk_prng *prng)
 {
-    cluster_disks(cluster, 1, (uint32_t)nk_prng_between(prng, 300, 3000));
+    cluster_set_sync_times(cluster, 1, (uint32_t)nk_prng_between(prng, 300, 3000));
     cluster_crash(cluster, leader_store(cluster));
     return wait_for_commit(cluster, SLOW_DISKS_MS) < SLOW_DISKS_MS
                ? NULL
@@ -67,8 +67,9 @@ static const char *check_partitioned_leader(struct cluster *cluster, bool sends,
             network_cut(network, other, store);
         }
     }
-    return wait_for_commit(cluster, CUT_MS) < CUT_MS ? NULL
-                                                     : "a partitioned leader was not replaced";
+    return wait_for_commit(cluster, PARTITION_MS) < PARTITION_MS
+               ? NULL
+               : "a partitioned leader was not replaced";
 }
 
 /* Returns whether every member recognizes the leader. */
@@ -92,15 +93,15 @@ static const char *check_returning_follower(struct cluster *cluster, struct nk_p
     raft_id leader = cluster_leader(cluster, 0);
     cluster_status(cluster, leader, &before);
     uint64_t store = cluster_store(cluster, leader) % cluster_store_count(cluster) + 1;
-    uint64_t span_ms = nk_prng_between(prng, 1, CUT_MS);
+    uint64_t duration_ms = nk_prng_between(prng, 1, PARTITION_MS);
     if (fault == RESTART) {
         cluster_crash(cluster, store);
     } else if (fault == CUT) {
         network_isolate(cluster_network(cluster), store);
     } else {
-        network_stall(cluster_network(cluster), cluster_store(cluster, leader), store, span_ms);
+        network_stall(cluster_network(cluster), cluster_store(cluster, leader), store, duration_ms);
     }
-    cluster_advance(cluster, span_ms);
+    cluster_advance(cluster, duration_ms);
     if (fault == RESTART) {
         cluster_restart(cluster, store);
     }

@@ -8,7 +8,7 @@
 #include "common/base/assert.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
-#include "tests/sim/shardhost/hosts.h"
+#include "tests/sim/shardhost/tier2.h"
 #include "tests/sim/cluster/workload/workload.h"
 
 #define CLIENTS           6
@@ -17,13 +17,13 @@
 #define TIMEOUT_MS_MAX    1500
 
 /* Every request that is sent this long after the last fault must be served. */
-#define CALM_AFTER_US     (2 * NK_US_PER_SEC)
+#define RECOVERY_GRACE_US (2 * NK_US_PER_SEC)
 
 /* The number of logical timestamps per microsecond. */
 #define TIMESTAMPS_PER_US 8
 
-struct hosts_client {
-    struct hosts *hosts;
+struct tier2_client {
+    struct tier2 *tier2;
     size_t number;
 
     /* Starts the next attempt or operation. */
@@ -33,7 +33,7 @@ struct hosts_client {
     struct request request;
     struct history_op op;
 
-    /* Whether an attempt may have taken effect. */
+    /* Set if an attempt may have taken effect. */
     bool uncertain;
 
     /* The ID of the pending attempt, or 0. */
@@ -43,7 +43,7 @@ struct hosts_client {
     uint64_t sent_us;
 
     /* The next key to read in the verification phase. */
-    size_t read_next;
+    size_t next_read;
 };
 
 struct history {
@@ -53,40 +53,40 @@ struct history {
     size_t capacity;
 
     /* The last version that any client has seen, for use in conditional writes. */
-    struct history_version seen;
+    struct history_version last_version;
 };
 
 struct clients {
-    struct hosts *hosts;
+    struct tier2 *tier2;
     struct nk_prng prng;
 
     /* The process that runs all clients, and its link to the shardhost of each node. */
     struct sim_process *process;
-    nk_peer links[HOSTS_MAX + 1];
+    nk_peer links[TIER2_SHARDHOSTS_MAX + 1];
 
     /* The probability that a put has a TTL, in parts per million. */
     uint32_t ttl_chance;
     uint64_t ttl_ms_max;
     uint64_t value_bytes_max;
-    struct hosts_client list[CLIENTS];
+    struct tier2_client list[CLIENTS];
     struct history histories[KEYS];
 
     /* The latest logical timestamp. */
-    uint64_t order;
-    uint64_t values;
-    uint64_t attempts;
+    uint64_t last_timestamp;
+    uint64_t last_value;
+    uint64_t last_attempt;
     uint64_t staleness_us;
-    bool settling;
+    bool verifying;
 
     /* Every request that is sent after this time must be served. */
-    uint64_t calm_us;
+    uint64_t must_serve_after_us;
     struct clients_counts counts;
 };
 
-static uint64_t next_order(struct clients *clients, uint64_t now_us)
+static uint64_t next_timestamp(struct clients *clients, uint64_t now_us)
 {
-    clients->order = nk_max_u64(clients->order + 1, now_us * TIMESTAMPS_PER_US);
-    return clients->order;
+    clients->last_timestamp = nk_max_u64(clients->last_timestamp + 1, now_us * TIMESTAMPS_PER_US);
+    return clients->last_timestamp;
 }
 
 /* ---- Choosing operations ---- */
@@ -97,37 +97,37 @@ static void choose_write(struct clients *clients, struct request *request)
     static const enum history_kind kinds[] = {HISTORY_PUT, HISTORY_PUT,    HISTORY_PUT,
                                               HISTORY_CAS, HISTORY_CREATE, HISTORY_DELETE};
     request->kind = kinds[nk_prng_below(&clients->prng, NK_COUNT_OF(kinds))];
-    request->value = ++clients->values;
+    request->value = ++clients->last_value;
     if (nk_prng_chance(&clients->prng, clients->ttl_chance)) {
         request->ttl_ms = nk_prng_between(&clients->prng, 20, clients->ttl_ms_max);
     }
     request->value_bytes =
         8 * (size_t)nk_prng_between(&clients->prng, 1, clients->value_bytes_max / 8);
-    if (request->kind == HISTORY_CAS && history->seen.index == 0) {
+    if (request->kind == HISTORY_CAS && history->last_version.index == 0) {
         request->kind = HISTORY_PUT;
     }
     request->conditional = request->kind == HISTORY_CAS || request->kind == HISTORY_CREATE;
     request->expected =
-        request->kind == HISTORY_CAS ? history->seen : (struct history_version){0, 0};
+        request->kind == HISTORY_CAS ? history->last_version : (struct history_version){0, 0};
     if (nk_prng_below(&clients->prng, 2) == 0) {
-        (void)snprintf(request->session, sizeof request->session, "s%llu",
-                       (unsigned long long)clients->values);
+        (void)snprintf(request->idempotency_key, sizeof request->idempotency_key, "s%llu",
+                       (unsigned long long)clients->last_value);
     }
 }
 
-static void choose_operation(struct hosts_client *client)
+static void choose_operation(struct tier2_client *client)
 {
     static const struct {
         const char *name;
-        enum read_age age;
-    } reads[] = {{"", READ_NOW},         {"lease", READ_NOW},
-                 {"strong", READ_NOW},   {"linearizable", READ_NOW},
-                 {"stale_ok", READ_ANY}, {"bounded_staleness", READ_BOUNDED}};
-    struct clients *clients = client->hosts->clients;
+        enum read_staleness staleness;
+    } reads[] = {{"", READ_LATEST},       {"lease", READ_LATEST},
+                 {"strong", READ_LATEST}, {"linearizable", READ_LATEST},
+                 {"stale_ok", READ_ANY},  {"bounded_staleness", READ_BOUNDED}};
+    struct clients *clients = client->tier2->clients;
     struct request *request = &client->request;
     *request = (struct request){.kind = HISTORY_GET, .consistency = "linearizable"};
-    if (clients->settling) {
-        request->key = client->read_next++;
+    if (clients->verifying) {
+        request->key = client->next_read++;
         return;
     }
     request->key = (size_t)nk_prng_below(&clients->prng, KEYS);
@@ -136,36 +136,36 @@ static void choose_operation(struct hosts_client *client)
     } else {
         size_t read = (size_t)nk_prng_below(&clients->prng, NK_COUNT_OF(reads));
         request->consistency = reads[read].name;
-        request->age = reads[read].age;
+        request->staleness = reads[read].staleness;
     }
 }
 
-static void begin_operation(struct hosts_client *client)
+static void begin_operation(struct tier2_client *client)
 {
-    struct hosts *hosts = client->hosts;
-    struct clients *clients = hosts->clients;
+    struct tier2 *tier2 = client->tier2;
+    struct clients *clients = tier2->clients;
     const struct request *request = &client->request;
     client->busy = true;
     client->uncertain = false;
     client->op = (struct history_op){
         .kind = request->kind,
-        .invoked = next_order(clients, hosts->world->now_us),
+        .invoked = next_timestamp(clients, tier2->world->now_us),
         .returned = UINT64_MAX,
         .value = request->kind == HISTORY_GET ? 0 : request->value,
         .expected = request->expected,
-        .time_max = UINT64_MAX,
+        .returned_ms = UINT64_MAX,
     };
     if (request->ttl_ms != 0) {
         /* Log time follows the leaders' clocks. It may lag, but it advances at most as fast as they
          * do. */
-        client->op.expires_first =
-            hosts->world->now_us / NK_US_PER_MS + (request->ttl_ms - 1) * 1000 / HOSTS_RATE_MAX - 1;
-        client->op.expires_last = UINT64_MAX;
+        client->op.earliest_expiry_ms = tier2->world->now_us / NK_US_PER_MS +
+                                        (request->ttl_ms - 1) * 1000 / TIER2_CLOCK_RATE_MAX - 1;
+        client->op.latest_expiry_ms = UINT64_MAX;
     }
-    if (request->age == READ_ANY) {
+    if (request->staleness == READ_ANY) {
         client->op.invoked = 0;
-    } else if (request->age == READ_BOUNDED) {
-        uint64_t now_us = hosts->world->now_us;
+    } else if (request->staleness == READ_BOUNDED) {
+        uint64_t now_us = tier2->world->now_us;
         client->op.invoked = now_us > clients->staleness_us
                                  ? (now_us - clients->staleness_us) * TIMESTAMPS_PER_US
                                  : 0;
@@ -174,19 +174,19 @@ static void begin_operation(struct hosts_client *client)
 
 /* ---- Attempts ---- */
 
-static void schedule_step(struct hosts_client *client, uint64_t span_us)
+static void schedule_step(struct tier2_client *client, uint64_t duration_us)
 {
-    sim_at(client->hosts->world, client->hosts->world->now_us + span_us, &client->next);
+    sim_schedule(client->tier2->world, client->tier2->world->now_us + duration_us, &client->next);
 }
 
-static void switch_host(struct hosts_client *client)
+static void switch_host(struct tier2_client *client)
 {
-    client->host = (size_t)nk_prng_between(&client->hosts->clients->prng, 1, client->hosts->count);
+    client->host = (size_t)nk_prng_between(&client->tier2->clients->prng, 1, client->tier2->count);
 }
 
-void clients_send(struct hosts *hosts, size_t number, Norikv__Internal__V1__ShardRequest *request)
+void clients_send(struct tier2 *tier2, size_t number, Norikv__Internal__V1__ShardRequest *request)
 {
-    const struct sim_process *to = hosts_process(hosts, number);
+    const struct sim_process *to = tier2_process(tier2, number);
     Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
     batch.incarnation = to->context.incarnation;
     batch.requests = &request;
@@ -194,17 +194,17 @@ void clients_send(struct hosts *hosts, size_t number, Norikv__Internal__V1__Shar
     struct nk_buf frame = {0};
     nk_frame_pack(&frame, NK_FRAME_SHARD_REQUESTS, &batch.base);
     sim_net_add_identity(&to->net, &frame);
-    const struct nk_net *net = &hosts->clients->process->env.net;
-    enum nk_err err = net->ops->send(net->ctx, hosts->clients->links[number], nk_buf_bytes(&frame));
+    const struct nk_net *net = &tier2->clients->process->env.net;
+    enum nk_err err = net->ops->send(net->ctx, tier2->clients->links[number], nk_buf_bytes(&frame));
     NK_ASSERT(err == NK_OK);
     nk_buf_deinit(&frame);
 }
 
-static void send_attempt(struct hosts_client *client)
+static void send_attempt(struct tier2_client *client)
 {
-    struct hosts *hosts = client->hosts;
-    struct clients *clients = hosts->clients;
-    struct sim_process *process = hosts_process(hosts, client->host);
+    struct tier2 *tier2 = client->tier2;
+    struct clients *clients = tier2->clients;
+    struct sim_process *process = tier2_process(tier2, client->host);
     if (process->role == NULL) {
         switch_host(client);
         schedule_step(client, 10 * NK_US_PER_MS);
@@ -213,8 +213,8 @@ static void send_attempt(struct hosts_client *client)
     struct nk_buf bytes = {0};
     request_pack(&client->request, &clients->histories[client->request.key].key, &bytes);
     uint64_t timeout_ms =
-        clients->settling ? TIMEOUT_MS_MAX : nk_prng_between(&clients->prng, 20, TIMEOUT_MS_MAX);
-    client->attempt = ++clients->attempts << 8 | client->number;
+        clients->verifying ? TIMEOUT_MS_MAX : nk_prng_between(&clients->prng, 20, TIMEOUT_MS_MAX);
+    client->attempt = ++clients->last_attempt << 8 | client->number;
     Norikv__Internal__V1__ShardRequest message = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
     message.id = client->attempt;
     message.shard = clients->histories[client->request.key].key.shard;
@@ -224,21 +224,21 @@ static void send_attempt(struct hosts_client *client)
                      : NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT;
     message.request = (ProtobufCBinaryData){bytes.size, bytes.data};
     message.timeout_ms = (uint32_t)timeout_ms;
-    clients_send(hosts, client->host, &message);
+    clients_send(tier2, client->host, &message);
     nk_buf_deinit(&bytes);
     client->target_incarnation = process->incarnation;
-    client->sent_us = hosts->world->now_us;
-    sim_at(hosts->world, hosts->world->now_us + (timeout_ms + 100) * NK_US_PER_MS,
-           &client->timeout);
+    client->sent_us = tier2->world->now_us;
+    sim_schedule(tier2->world, tier2->world->now_us + (timeout_ms + 100) * NK_US_PER_MS,
+                 &client->timeout);
 }
 
-static void next_fire(struct sim_event *event)
+static void on_next_event(struct sim_event *event)
 {
-    struct hosts_client *client = NK_CONTAINER_OF(event, struct hosts_client, next);
-    const struct clients *clients = client->hosts->clients;
+    struct tier2_client *client = NK_CONTAINER_OF(event, struct tier2_client, next);
+    const struct clients *clients = client->tier2->clients;
 
     if (!client->busy) {
-        if (clients->settling && client->read_next == KEYS) {
+        if (clients->verifying && client->next_read == KEYS) {
             return;
         }
         choose_operation(client);
@@ -249,80 +249,79 @@ static void next_fire(struct sim_event *event)
 
 /* ---- Responses ---- */
 
-static void end_operation(struct hosts_client *client)
+static void end_operation(struct tier2_client *client)
 {
-    struct clients *clients = client->hosts->clients;
+    struct clients *clients = client->tier2->clients;
     struct history *history = &clients->histories[client->request.key];
     history->ops = nk_grow(history->ops, history->count, &history->capacity, sizeof *history->ops);
     history->ops[history->count++] = client->op;
     client->busy = false;
-    schedule_step(client, clients->settling ? 1 : nk_prng_below(&clients->prng, THINK_US_MAX));
+    schedule_step(client, clients->verifying ? 1 : nk_prng_below(&clients->prng, THINK_US_MAX));
 }
 
 /* Handles an attempt without a definite response. A read is discarded, and a write that cannot be
  * retried is recorded as indeterminate. */
-static void retry_or_abandon(struct hosts_client *client, bool had_no_effect)
+static void retry_or_abandon(struct tier2_client *client, bool had_no_effect)
 {
-    const struct clients *clients = client->hosts->clients;
+    const struct clients *clients = client->tier2->clients;
     bool write = client->request.kind != HISTORY_GET;
     client->attempt = 0;
     client->uncertain = client->uncertain || !had_no_effect;
-    sim_cancel(client->hosts->world, &client->timeout);
-    if (!write && !clients->settling) {
+    sim_cancel(client->tier2->world, &client->timeout);
+    if (!write && !clients->verifying) {
         client->busy = false;
-    } else if (write && client->uncertain && client->request.session[0] == '\0') {
+    } else if (write && client->uncertain && client->request.idempotency_key[0] == '\0') {
         client->op.outcome = HISTORY_UNKNOWN;
         end_operation(client);
         return;
     }
-    schedule_step(client, nk_prng_between(&client->hosts->clients->prng, 1, 50) * NK_US_PER_MS);
+    schedule_step(client, nk_prng_between(&client->tier2->clients->prng, 1, 50) * NK_US_PER_MS);
 }
 
-static void timeout_fire(struct sim_event *event)
+static void on_timeout_event(struct sim_event *event)
 {
-    struct hosts_client *client = NK_CONTAINER_OF(event, struct hosts_client, timeout);
-    struct hosts *hosts = client->hosts;
-    sim_trace(hosts->world, "timeout", hosts->world->nodes[client->host].node_id, client->number);
-    if (hosts->clients->settling && client->sent_us > hosts->clients->calm_us &&
-        client->target_incarnation == hosts_process(hosts, client->host)->incarnation) {
-        sim_fail(hosts->world, SIM_CHECK_AVAILABILITY,
-                 "node%zu let a request time out after the faults had stopped", client->host);
+    struct tier2_client *client = NK_CONTAINER_OF(event, struct tier2_client, timeout);
+    struct tier2 *tier2 = client->tier2;
+    sim_trace(tier2->world, "timeout", tier2->world->nodes[client->host].node_id, client->number);
+    if (tier2->clients->verifying && client->sent_us > tier2->clients->must_serve_after_us &&
+        client->target_incarnation == tier2_process(tier2, client->host)->incarnation) {
+        sim_fail(tier2->world, SIM_CHECK_AVAILABILITY,
+                 "a request to node%zu timed out after the faults had stopped", client->host);
     }
     switch_host(client);
     retry_or_abandon(client, false);
 }
 
-static void handle_success(struct hosts_client *client, const struct gateway_request *response)
+static void handle_success(struct tier2_client *client, const struct gateway_request *response)
 {
-    struct clients *clients = client->hosts->clients;
+    struct clients *clients = client->tier2->clients;
     if (!request_decode_response(&client->request, response, &client->op)) {
-        sim_fail(client->hosts->world, SIM_CHECK_RESPONSE, "malformed response: %s \"%s\"",
+        sim_fail(client->tier2->world, SIM_CHECK_RESPONSE, "malformed response: %s \"%s\"",
                  nk_err_name(response->err), response->text);
     }
     client->attempt = 0;
-    sim_cancel(client->hosts->world, &client->timeout);
-    if (client->sent_us >= clients->counts.since_us && client->op.outcome == HISTORY_DONE) {
-        clients->counts.deletes += client->request.kind == HISTORY_DELETE;
+    sim_cancel(client->tier2->world, &client->timeout);
+    if (client->sent_us >= clients->counts.since_us && client->op.outcome == HISTORY_OK) {
         clients->counts.puts +=
             client->request.kind != HISTORY_DELETE && client->request.kind != HISTORY_GET;
     }
-    client->op.returned = next_order(clients, client->hosts->world->now_us);
-    client->op.time_max = client->hosts->world->now_us / NK_US_PER_MS + 1;
-    if (client->op.outcome == HISTORY_DONE && client->request.age == READ_NOW) {
-        clients->histories[client->request.key].seen = client->op.version;
+    client->op.returned = next_timestamp(clients, client->tier2->world->now_us);
+    client->op.returned_ms = client->tier2->world->now_us / NK_US_PER_MS + 1;
+    if (client->op.outcome == HISTORY_OK && client->request.staleness == READ_LATEST) {
+        clients->histories[client->request.key].last_version = client->op.version;
     }
     end_operation(client);
 }
 
-static void handle_reply(struct hosts_client *client, const Norikv__Internal__V1__ShardReply *reply)
+static void handle_reply(struct tier2_client *client, const Norikv__Internal__V1__ShardReply *reply)
 {
-    struct hosts *hosts = client->hosts;
+    struct tier2 *tier2 = client->tier2;
     struct gateway_request response = {
         .err = (enum nk_err)reply->err,
         .response = nk_bytes_of(reply->response.data, reply->response.len),
     };
     (void)snprintf(response.text, sizeof response.text, "%s", reply->message);
-    sim_trace(hosts->world, "response", nk_err_name(response.err), client->number);
+    sim_trace(tier2->world, "response", nk_err_name(response.err), client->number);
     switch (response.err) {
     case NK_OK:
     case NK_CONFLICT:
@@ -331,15 +330,15 @@ static void handle_reply(struct hosts_client *client, const Norikv__Internal__V1
         break;
     case NK_NOT_LEADER:
         switch_host(client);
-        for (size_t i = 1; i <= hosts->count; i++) {
-            if (strcmp(hosts->world->nodes[i].node_id, reply->leader_node) == 0) {
+        for (size_t i = 1; i <= tier2->count; i++) {
+            if (strcmp(tier2->world->nodes[i].node_id, reply->leader_node) == 0) {
                 client->host = i;
             }
         }
         retry_or_abandon(client, true);
         break;
     case NK_NO_SPACE:
-        hosts->clients->counts.no_space++;
+        tier2->clients->counts.no_space++;
         switch_host(client);
         retry_or_abandon(client, true);
         break;
@@ -355,7 +354,7 @@ static void handle_reply(struct hosts_client *client, const Norikv__Internal__V1
         retry_or_abandon(client, false);
         break;
     default:
-        sim_fail(hosts->world, SIM_CHECK_RESPONSE,
+        sim_fail(tier2->world, SIM_CHECK_RESPONSE,
                  "a request failed with unexpected error %s \"%s\"", nk_err_name(response.err),
                  response.text);
         break;
@@ -364,20 +363,20 @@ static void handle_reply(struct hosts_client *client, const Norikv__Internal__V1
 
 static void receive_replies(void *role, nk_peer from, struct nk_bytes frame)
 {
-    struct hosts *hosts = ((struct clients *)role)->hosts;
+    struct tier2 *tier2 = ((struct clients *)role)->tier2;
     enum nk_frame_type type;
     struct nk_bytes message;
     if (nk_frame_parse(frame, &type, &message) != NK_OK || type != NK_FRAME_SHARD_REPLIES) {
-        sim_fail(hosts->world, SIM_CHECK_WIRE,
+        sim_fail(tier2->world, SIM_CHECK_WIRE,
                  "a client received a frame from %s that is not a reply",
-                 sim_net_peer(&hosts->clients->process->net, from)->address);
+                 sim_net_peer(&tier2->clients->process->net, from)->address);
         return;
     }
     Norikv__Internal__V1__ShardReplies *batch =
         norikv__internal__v1__shard_replies__unpack(NULL, message.size, message.data);
     NK_ASSERT(batch != NULL);
     for (size_t i = 0; i < batch->n_replies; i++) {
-        struct hosts_client *client = &hosts->clients->list[batch->replies[i]->id & 0xff];
+        struct tier2_client *client = &tier2->clients->list[batch->replies[i]->id & 0xff];
         if (client->attempt == batch->replies[i]->id) {
             handle_reply(client, batch->replies[i]);
         }
@@ -391,15 +390,15 @@ static enum nk_err init_role(const struct nk_service_context *context, void **ou
                              struct nk_text *reason)
 {
     const struct sim_process *process = NK_CONTAINER_OF(context, struct sim_process, context);
-    struct hosts *hosts = process->world->hosts;
+    struct tier2 *tier2 = process->world->tier2;
     const struct nk_net *net = &process->env.net;
     (void)reason;
-    for (size_t i = 1; i <= hosts->count; i++) {
-        enum nk_err err = net->ops->open(net->ctx, hosts_process(hosts, i)->net.bus_address,
-                                         NK_LINK_REQUEST, &hosts->clients->links[i]);
+    for (size_t i = 1; i <= tier2->count; i++) {
+        enum nk_err err = net->ops->open(net->ctx, tier2_process(tier2, i)->net.bus_address,
+                                         NK_LINK_REQUEST, &tier2->clients->links[i]);
         NK_ASSERT(err == NK_OK);
     }
-    *out_role = hosts->clients;
+    *out_role = tier2->clients;
     return NK_OK;
 }
 
@@ -422,8 +421,8 @@ static void deinit_role(void **role)
     *role = NULL;
 }
 
-/* The clients replace the gateway of node 0, so that their frames pass through the same network as
- * all other frames. */
+/* Starts the clients in place of the gateway of node 0, so that their frames pass through the same
+ * network as all other frames. */
 static void start_client_process(struct clients *clients)
 {
     static const struct nk_role_ops ops = {
@@ -434,7 +433,7 @@ static void start_client_process(struct clients *clients)
         .deinit = deinit_role,
         .fault = get_role_fault,
     };
-    struct sim_process *process = &clients->hosts->world->nodes[0].processes[SIM_GATEWAY];
+    struct sim_process *process = &clients->tier2->world->nodes[0].processes[SIM_GATEWAY];
     (void)snprintf(process->name, sizeof process->name, "%s", ops.name);
     process->ops = &ops;
     process->disabled = false;
@@ -442,12 +441,12 @@ static void start_client_process(struct clients *clients)
     sim_process_start(process);
 }
 
-void clients_open(struct hosts *hosts)
+void clients_open(struct tier2 *tier2)
 {
     struct clients *clients = nk_alloc_zero(1, sizeof *clients);
-    hosts->clients = clients;
-    clients->hosts = hosts;
-    nk_prng_init(&clients->prng, nk_prng_next(&hosts->world->prng_clients));
+    tier2->clients = clients;
+    clients->tier2 = tier2;
+    nk_prng_init(&clients->prng, nk_prng_next(&tier2->world->prng_clients));
     clients->ttl_chance = nk_prng_chance(&clients->prng, 500000) ? 800000 : 100000;
     clients->ttl_ms_max = nk_prng_chance(&clients->prng, 500000) ? 100 : 1500;
     clients->value_bytes_max = nk_prng_chance(&clients->prng, 500000) ? 4000 : 480;
@@ -455,29 +454,29 @@ void clients_open(struct hosts *hosts)
 
     /* Allow for the slowest clock and for truncation to milliseconds. */
     clients->staleness_us =
-        (hosts->world->config.limits.max_staleness_ms + 1) * NK_US_PER_SEC / HOSTS_RATE_MIN;
+        (tier2->world->config.limits.max_staleness_ms + 1) * NK_US_PER_SEC / TIER2_CLOCK_RATE_MIN;
     for (size_t i = 0; i < KEYS; i++) {
         struct key *key = &clients->histories[i].key;
-        key->shard = (uint32_t)i % HOSTS_SHARDS;
+        key->shard = (uint32_t)i % TIER2_SHARDS;
         key->name_size = (size_t)snprintf((char *)key->name, sizeof key->name, "key%zu", i);
     }
     for (size_t i = 0; i < CLIENTS; i++) {
-        struct hosts_client *client = &clients->list[i];
-        client->hosts = hosts;
+        struct tier2_client *client = &clients->list[i];
+        client->tier2 = tier2;
         client->number = i;
-        client->next.fire = next_fire;
-        client->timeout.fire = timeout_fire;
-        client->host = i % hosts->count + 1;
+        client->next.fire = on_next_event;
+        client->timeout.fire = on_timeout_event;
+        client->host = i % tier2->count + 1;
         schedule_step(client, nk_prng_below(&clients->prng, 200 * NK_US_PER_MS));
     }
 }
 
-void clients_close(struct hosts *hosts)
+void clients_close(struct tier2 *tier2)
 {
-    struct clients *clients = hosts->clients;
+    struct clients *clients = tier2->clients;
     for (size_t i = 0; i < CLIENTS; i++) {
-        sim_cancel(hosts->world, &clients->list[i].next);
-        sim_cancel(hosts->world, &clients->list[i].timeout);
+        sim_cancel(tier2->world, &clients->list[i].next);
+        sim_cancel(tier2->world, &clients->list[i].timeout);
     }
     for (size_t i = 0; i < KEYS; i++) {
         nk_free(clients->histories[i].ops);
@@ -485,47 +484,47 @@ void clients_close(struct hosts *hosts)
     nk_free(clients);
 }
 
-void clients_settle(struct hosts *hosts)
+void clients_begin_verification(struct tier2 *tier2)
 {
-    struct clients *clients = hosts->clients;
-    clients->settling = true;
-    clients->calm_us = hosts->world->now_us + CALM_AFTER_US;
+    struct clients *clients = tier2->clients;
+    clients->verifying = true;
+    clients->must_serve_after_us = tier2->world->now_us + RECOVERY_GRACE_US;
     for (size_t i = 0; i < CLIENTS; i++) {
-        struct hosts_client *client = &clients->list[i];
-        client->read_next = 0;
+        struct tier2_client *client = &clients->list[i];
+        client->next_read = 0;
         if (!client->busy) {
             schedule_step(client, 1);
         }
     }
 }
 
-void clients_resume(struct hosts *hosts)
+void clients_resume(struct tier2 *tier2)
 {
-    hosts->clients->settling = false;
+    tier2->clients->verifying = false;
     for (size_t i = 0; i < CLIENTS; i++) {
-        schedule_step(&hosts->clients->list[i], 1);
+        schedule_step(&tier2->clients->list[i], 1);
     }
 }
 
-struct clients_counts *clients_counts(struct hosts *hosts)
+struct clients_counts *clients_counts(struct tier2 *tier2)
 {
-    return &hosts->clients->counts;
+    return &tier2->clients->counts;
 }
 
-bool clients_settled(const struct sim_world *world)
+bool clients_are_verified(const struct sim_world *world)
 {
-    const struct clients *clients = world->hosts->clients;
-    bool settled = true;
+    const struct clients *clients = world->tier2->clients;
+    bool verified = true;
     for (size_t i = 0; i < CLIENTS; i++) {
-        settled = settled && clients->list[i].read_next == KEYS && !clients->list[i].busy;
+        verified = verified && clients->list[i].next_read == KEYS && !clients->list[i].busy;
     }
-    return settled;
+    return verified;
 }
 
-void clients_check(struct hosts *hosts)
+void clients_check(struct tier2 *tier2)
 {
     for (size_t i = 0; i < KEYS; i++) {
-        struct history *history = &hosts->clients->histories[i];
+        struct history *history = &tier2->clients->histories[i];
         if (history->count == 0) {
             continue;
         }
@@ -533,9 +532,9 @@ void clients_check(struct hosts *hosts)
         struct history_report report;
         enum history_verdict verdict = history_check(history->ops, history->count, &report);
         if (verdict != HISTORY_LINEARIZABLE) {
-            history_print(history->ops, history->count, report.stuck);
-            sim_fail(hosts->world, SIM_CHECK_HISTORY,
-                     "key %zu: operation %zu of %zu is not linearizable%s", i, report.stuck,
+            history_print(history->ops, history->count, report.failed_op);
+            sim_fail(tier2->world, SIM_CHECK_HISTORY,
+                     "key %zu: operation %zu of %zu is not linearizable%s", i, report.failed_op,
                      history->count, verdict == HISTORY_UNDECIDED ? " (undecided)" : "");
         }
     }

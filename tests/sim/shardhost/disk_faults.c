@@ -1,160 +1,162 @@
 /* Injects one fault into a healthy cluster and checks its effect. With many concurrent faults, a
  * leader transfer could not be attributed to a bad disk. */
 
-#include "tests/sim/shardhost/hosts.h"
+#include "tests/sim/shardhost/tier2.h"
 
 /* The time within which a degraded node must transfer all its leaders. */
-#define LEAVE_US       (6 * NK_US_PER_SEC)
+#define LEADER_TRANSFER_US  (6 * NK_US_PER_SEC)
 
 /* The time for which the leaders must then remain stable. */
-#define STEADY_US      (5 * NK_US_PER_SEC)
+#define STABLE_US           (5 * NK_US_PER_SEC)
 
 /* The time after which earlier faults no longer mark a node as degraded. */
-#define FORGET_US      (31 * NK_US_PER_SEC)
+#define CONDITION_EXPIRY_US (31 * NK_US_PER_SEC)
 
 /* The time for leaders to be rebalanced before the fault. */
-#define SPREAD_US      (4 * NK_US_PER_SEC)
+#define REBALANCE_US        (4 * NK_US_PER_SEC)
 
 /* The time within which all nodes learn which disks are full. */
-#define PROPAGATION_US (2 * NK_US_PER_SEC)
-#define PAUSE_US       (3 * NK_US_PER_SEC)
-#define REFILL_US      (200 * NK_US_PER_MS)
+#define PROPAGATION_US      (2 * NK_US_PER_SEC)
+#define PAUSE_US            (3 * NK_US_PER_SEC)
+#define REFILL_US           (200 * NK_US_PER_MS)
 
 /* The free space of a full disk, as a percentage of the reserve. */
-#define FREE_PERCENT   70
+#define FREE_PERCENT        70
 
 /* Returns a leader of a data shard, because an idle node would not notice a disk fault. */
-static struct sim_process *find_leader(struct hosts *hosts)
+static struct sim_process *find_leader(struct tier2 *tier2)
 {
-    for (size_t i = 1; i <= hosts->count; i++) {
-        if (hosts_leads(hosts_process(hosts, i), HOSTS_SHARDS)) {
-            return hosts_process(hosts, i);
+    for (size_t i = 1; i <= tier2->count; i++) {
+        if (tier2_leads_any_shard(tier2_process(tier2, i), TIER2_SHARDS)) {
+            return tier2_process(tier2, i);
         }
     }
     return NULL;
 }
 
-/* Runs while keeping the full disks equally full, regardless of compactions and log growth. */
-static void run_for(struct hosts *hosts, uint64_t span_us)
+/* Advances the time while holding the free space of the full disks constant, regardless of
+ * compactions and log growth. */
+static void run_for(struct tier2 *tier2, uint64_t duration_us)
 {
-    uint64_t end_us = hosts->world->now_us + span_us;
-    while (!hosts->world->failed && hosts->world->now_us < end_us) {
-        for (size_t i = 1; i <= hosts->count; i++) {
-            if (hosts->nodes[i].stays_full) {
-                hosts_fill_disk(&hosts->world->nodes[i], FREE_PERCENT);
+    uint64_t end_us = tier2->world->now_us + duration_us;
+    while (!tier2->world->failed && tier2->world->now_us < end_us) {
+        for (size_t i = 1; i <= tier2->count; i++) {
+            if (tier2->nodes[i].stays_full) {
+                tier2_fill_disk(&tier2->world->nodes[i], FREE_PERCENT);
             }
         }
-        sim_world_run_until(hosts->world, nk_min_u64(hosts->world->now_us + REFILL_US, end_us),
+        sim_world_run_until(tier2->world, nk_min_u64(tier2->world->now_us + REFILL_US, end_us),
                             NULL);
     }
 }
 
-static void count_from_now(struct hosts *hosts)
+static void reset_counts(struct tier2 *tier2)
 {
-    *clients_counts(hosts) = (struct clients_counts){.since_us = hosts->world->now_us};
+    *clients_counts(tier2) = (struct clients_counts){.since_us = tier2->world->now_us};
 }
 
 /* Checks that the degraded node transfers its leaders and that the cluster then remains stable. */
-static void expect_leaders_moved(struct hosts *hosts, const struct sim_process *degraded,
-                                 const char *how)
+static void expect_leaders_moved(struct tier2 *tier2, const struct sim_process *degraded,
+                                 const char *symptom)
 {
-    run_for(hosts, LEAVE_US);
-    size_t changes = hosts_leader_changes(hosts);
-    if (!hosts->world->failed && hosts_leads(degraded, HOSTS_SHARDS + 1)) {
-        sim_fail(hosts->world, SIM_CHECK_DEGRADED, "%s is still a leader although it %s",
-                 degraded->name, how);
+    run_for(tier2, LEADER_TRANSFER_US);
+    size_t changes = tier2_count_leader_changes(tier2);
+    if (!tier2->world->failed && tier2_leads_any_shard(degraded, TIER2_SHARDS + 1)) {
+        sim_fail(tier2->world, SIM_CHECK_DEGRADED, "%s is still a leader although it %s",
+                 degraded->name, symptom);
     }
-    count_from_now(hosts);
-    run_for(hosts, STEADY_US);
-    if (!hosts->world->failed && hosts_leader_changes(hosts) != changes) {
-        sim_fail(hosts->world, SIM_CHECK_DEGRADED,
-                 "leaders kept changing although only one host %s", how);
+    reset_counts(tier2);
+    run_for(tier2, STABLE_US);
+    if (!tier2->world->failed && tier2_count_leader_changes(tier2) != changes) {
+        sim_fail(tier2->world, SIM_CHECK_DEGRADED,
+                 "leaders kept changing although only one shardhost %s", symptom);
     }
-    if (!hosts->world->failed &&
-        (clients_counts(hosts)->puts == 0 || clients_counts(hosts)->no_space > 0)) {
-        sim_fail(hosts->world, SIM_CHECK_DEGRADED, "puts failed although only one host %s", how);
+    if (!tier2->world->failed &&
+        (clients_counts(tier2)->puts == 0 || clients_counts(tier2)->no_space > 0)) {
+        sim_fail(tier2->world, SIM_CHECK_DEGRADED, "puts failed although only one shardhost %s",
+                 symptom);
     }
 }
 
 /* Returns whether all hosts except the last are degraded. A compaction may briefly free enough
  * space. */
-static bool are_full(const struct hosts *hosts)
+static bool quorum_is_full(const struct tier2 *tier2)
 {
     bool full = true;
-    for (size_t i = 1; i < hosts->count; i++) {
-        full = full && nk_health_status(hosts_process(hosts, i)->context.health) == NK_DEGRADED;
+    for (size_t i = 1; i < tier2->count; i++) {
+        full = full && nk_health_status(tier2_process(tier2, i)->context.health) == NK_DEGRADED;
     }
     return full;
 }
 
 /* Fills the disks of a quorum of each group, so that puts must be rejected. */
-static void fill_quorum(struct hosts *hosts)
+static void fill_quorum(struct tier2 *tier2)
 {
-    for (size_t i = 1; i < hosts->count; i++) {
-        hosts->nodes[i].stays_full = true;
+    for (size_t i = 1; i < tier2->count; i++) {
+        tier2->nodes[i].stays_full = true;
     }
     size_t rejected = 0;
-    uint64_t full_since_us = hosts->world->now_us;
-    uint64_t end_us = hosts->world->now_us + LEAVE_US + STEADY_US;
-    while (!hosts->world->failed && hosts->world->now_us < end_us) {
-        count_from_now(hosts);
-        run_for(hosts, REFILL_US);
-        full_since_us = are_full(hosts) ? full_since_us : hosts->world->now_us;
-        rejected += clients_counts(hosts)->no_space;
-        if (clients_counts(hosts)->puts > 0 &&
-            hosts->world->now_us >= full_since_us + PROPAGATION_US) {
-            sim_fail(hosts->world, SIM_CHECK_DEGRADED,
+    uint64_t full_since_us = tier2->world->now_us;
+    uint64_t end_us = tier2->world->now_us + LEADER_TRANSFER_US + STABLE_US;
+    while (!tier2->world->failed && tier2->world->now_us < end_us) {
+        reset_counts(tier2);
+        run_for(tier2, REFILL_US);
+        full_since_us = quorum_is_full(tier2) ? full_since_us : tier2->world->now_us;
+        rejected += clients_counts(tier2)->no_space;
+        if (clients_counts(tier2)->puts > 0 &&
+            tier2->world->now_us >= full_since_us + PROPAGATION_US) {
+            sim_fail(tier2->world, SIM_CHECK_DEGRADED,
                      "puts were accepted although a quorum of disks was full");
         }
     }
-    if (!hosts->world->failed && rejected == 0) {
-        sim_fail(hosts->world, SIM_CHECK_DEGRADED,
+    if (!tier2->world->failed && rejected == 0) {
+        sim_fail(tier2->world, SIM_CHECK_DEGRADED,
                  "no write was rejected although the disks were full");
     }
 }
 
 /* Fills all disks completely and cuts the power. The history check then detects lost writes. */
-static void fill_all_disks(struct hosts *hosts)
+static void fill_all_disks(struct tier2 *tier2)
 {
-    for (size_t i = 1; i <= hosts->count; i++) {
-        hosts_fill_disk(&hosts->world->nodes[i], 0);
+    for (size_t i = 1; i <= tier2->count; i++) {
+        tier2_fill_disk(&tier2->world->nodes[i], 0);
     }
-    sim_world_advance(hosts->world, STEADY_US);
-    for (size_t i = 1; i <= hosts->count && !hosts->world->failed; i++) {
-        sim_node_power_loss(&hosts->world->nodes[i], 100 * NK_US_PER_MS);
+    sim_world_advance(tier2->world, STABLE_US);
+    for (size_t i = 1; i <= tier2->count && !tier2->world->failed; i++) {
+        sim_node_power_loss(&tier2->world->nodes[i], 100 * NK_US_PER_MS);
     }
 }
 
-void hosts_run_disk_fault(struct hosts *hosts)
+void tier2_run_disk_fault(struct tier2 *tier2)
 {
-    sim_world_advance(hosts->world, FORGET_US);
-    clients_resume(hosts);
-    sim_world_advance(hosts->world, SPREAD_US);
-    struct sim_process *degraded = find_leader(hosts);
-    if (hosts->world->failed || degraded == NULL) {
+    sim_world_advance(tier2->world, CONDITION_EXPIRY_US);
+    clients_resume(tier2);
+    sim_world_advance(tier2->world, REBALANCE_US);
+    struct sim_process *degraded = find_leader(tier2);
+    if (tier2->world->failed || degraded == NULL) {
         return;
     }
-    switch (nk_prng_below(&hosts->world->prng_faults, 5)) {
+    switch (nk_prng_below(&tier2->world->prng_faults, 5)) {
     case 0:
-        hosts->nodes[degraded->node->number].stays_full = true;
-        expect_leaders_moved(hosts, degraded, "has a full disk");
+        tier2->nodes[degraded->node->number].stays_full = true;
+        expect_leaders_moved(tier2, degraded, "has a full disk");
         break;
     case 1:
         degraded->node->log_sync_us =
-            nk_prng_between(&hosts->world->prng_faults, 400, 900) * NK_US_PER_MS;
-        expect_leaders_moved(hosts, degraded, "has a slow disk");
+            nk_prng_between(&tier2->world->prng_faults, 400, 900) * NK_US_PER_MS;
+        expect_leaders_moved(tier2, degraded, "has a slow disk");
         break;
     case 2:
-        fill_quorum(hosts);
+        fill_quorum(tier2);
         break;
     case 3:
         sim_process_pause(degraded, PAUSE_US);
-        expect_leaders_moved(hosts, degraded, "was paused");
+        expect_leaders_moved(tier2, degraded, "was paused");
         break;
     default:
-        fill_all_disks(hosts);
+        fill_all_disks(tier2);
         break;
     }
     degraded->node->log_sync_us = 0;
-    hosts_free_disk_space(hosts);
+    tier2_free_disk_space(tier2);
 }

@@ -3,10 +3,10 @@
 #include "common/base/alloc.h"
 #include "services/shardhost/shardhost.h"
 #include "tests/sim/check/replication.h"
-#include "tests/sim/shardhost/hosts.h"
+#include "tests/sim/shardhost/tier2.h"
 
 /* The leader of each term of each shard. */
-struct hosts_leaders {
+struct leader_history {
     struct leader {
         uint32_t shard;
         uint64_t term;
@@ -17,9 +17,9 @@ struct hosts_leaders {
     size_t capacity;
 };
 
-static void note_leader(struct sim_process *process, uint32_t shard, uint64_t term)
+static void record_leader(struct sim_process *process, uint32_t shard, uint64_t term)
 {
-    struct hosts_leaders *leaders = process->world->hosts->leaders;
+    struct leader_history *leaders = process->world->tier2->leaders;
     for (size_t i = leaders->count; i > 0; i--) {
         const struct leader *leader = &leaders->list[i - 1];
         if (leader->shard == shard && leader->term == term) {
@@ -39,25 +39,25 @@ static void note_leader(struct sim_process *process, uint32_t shard, uint64_t te
     sim_trace(process->world, "leader", process->name, shard);
 }
 
-void hosts_check_leaders(struct sim_process *process)
+void tier2_check_leaders(struct sim_process *process)
 {
-    if (process->world->hosts->leaders == NULL) {
-        process->world->hosts->leaders = nk_alloc_zero(1, sizeof *process->world->hosts->leaders);
+    if (process->world->tier2->leaders == NULL) {
+        process->world->tier2->leaders = nk_alloc_zero(1, sizeof *process->world->tier2->leaders);
     }
-    for (uint32_t id = 0; id <= HOSTS_SHARDS; id++) {
+    for (uint32_t id = 0; id <= TIER2_SHARDS; id++) {
         struct shardhost_replica replica;
         if (shardhost_inspect(process->role, id, &replica) && replica.leads) {
-            note_leader(process, id, replica.term);
+            record_leader(process, id, replica.term);
         }
     }
 }
 
-size_t hosts_leader_changes(const struct hosts *hosts)
+size_t tier2_count_leader_changes(const struct tier2 *tier2)
 {
-    return hosts->leaders->count;
+    return tier2->leaders->count;
 }
 
-bool hosts_leads(const struct sim_process *process, uint32_t count)
+bool tier2_leads_any_shard(const struct sim_process *process, uint32_t count)
 {
     bool leads = false;
     for (uint32_t id = 0; id < count; id++) {
@@ -67,31 +67,31 @@ bool hosts_leads(const struct sim_process *process, uint32_t count)
     return leads;
 }
 
-void hosts_leaders_free(struct hosts *hosts)
+void tier2_free_leader_history(struct tier2 *tier2)
 {
-    if (hosts->leaders != NULL) {
-        nk_free(hosts->leaders->list);
-        nk_free(hosts->leaders);
+    if (tier2->leaders != NULL) {
+        nk_free(tier2->leaders->list);
+        nk_free(tier2->leaders);
     }
 }
 
 /* ---- Convergence ---- */
 
 struct group {
-    struct shardhost_replica replicas[HOSTS_MAX];
+    struct shardhost_replica replicas[TIER2_SHARDHOSTS_MAX];
     size_t count;
 
-    /* NULL if no replica holds a lease. */
+    /* The replica that holds a lease, or NULL. */
     const struct shardhost_replica *leader;
 };
 
-static void inspect_group(const struct hosts *hosts, uint32_t id, struct group *out_group)
+static void inspect_group(const struct tier2 *tier2, uint32_t id, struct group *out_group)
 {
     *out_group = (struct group){0};
-    for (size_t i = 1; i <= hosts->count; i++) {
+    for (size_t i = 1; i <= tier2->count; i++) {
         struct shardhost_replica *replica = &out_group->replicas[out_group->count];
-        if (hosts_process(hosts, i)->role != NULL &&
-            shardhost_inspect(hosts_process(hosts, i)->role, id, replica)) {
+        if (tier2_process(tier2, i)->role != NULL &&
+            shardhost_inspect(tier2_process(tier2, i)->role, id, replica)) {
             out_group->count++;
             out_group->leader = replica->lease_valid ? replica : out_group->leader;
         }
@@ -108,12 +108,11 @@ static const struct shardhost_replica *find_replica(const struct group *group, u
     return NULL;
 }
 
-static bool group_converged(struct hosts *hosts, uint32_t id, struct nk_text *reason)
+static bool group_converged(struct tier2 *tier2, uint32_t id, struct nk_text *reason)
 {
     struct group group;
-    inspect_group(hosts, id, &group);
-    nk_text_add(reason, "shard ");
-    nk_text_add_u64(reason, id);
+    inspect_group(tier2, id, &group);
+    nk_text_printf(reason, "shard %u", id);
     if (group.leader == NULL) {
         nk_text_add(reason, " has no leader");
         return false;
@@ -125,57 +124,54 @@ static bool group_converged(struct hosts *hosts, uint32_t id, struct nk_text *re
     for (size_t i = 0; i < group.leader->store_count; i++) {
         const struct shardhost_replica *replica = find_replica(&group, group.leader->stores[i]);
         if (replica == NULL || replica->applied != group.leader->last) {
-            nk_text_add(reason, ": a replica has applied ");
-            nk_text_add_u64(reason, replica != NULL ? replica->applied : 0);
-            nk_text_add(reason, " of ");
-            nk_text_add_u64(reason, group.leader->last);
+            nk_text_printf(reason, ": a replica has applied %" PRIu64 " of %" PRIu64 " entries",
+                           replica != NULL ? replica->applied : 0, group.leader->last);
             return false;
         }
         if (replica->awaits_clock && replica->last == replica->applied) {
-            sim_fail(hosts->world, SIM_CHECK_AVAILABILITY,
+            sim_fail(tier2->world, SIM_CHECK_AVAILABILITY,
                      "shard %u: reads are waiting for a truncated entry", id);
             return false;
         }
         if (replica->applied == group.leader->applied &&
             replica->digest_first == group.leader->digest_first &&
             replica->digest != group.leader->digest) {
-            sim_fail(hosts->world, SIM_CHECK_DIVERGENCE, "two replicas of shard %u differ at %llu",
-                     id, (unsigned long long)replica->applied);
+            sim_fail(tier2->world, SIM_CHECK_DIVERGENCE,
+                     "two replicas of shard %u differ at index %llu", id,
+                     (unsigned long long)replica->applied);
             return false;
         }
     }
     return true;
 }
 
-bool hosts_converged(struct sim_world *world, struct nk_text *reason)
+bool tier2_is_converged(struct sim_world *world, struct nk_text *reason)
 {
-    struct hosts *hosts = world->hosts;
+    struct tier2 *tier2 = world->tier2;
     bool converged = true;
-    for (uint32_t id = 0; id <= HOSTS_SHARDS && converged; id++) {
+    for (uint32_t id = 0; id <= TIER2_SHARDS && converged; id++) {
         reason->size = 0;
-        converged = group_converged(hosts, id, reason);
+        converged = group_converged(tier2, id, reason);
     }
     return converged;
 }
 
-bool hosts_fully_replicated(struct sim_world *world, struct nk_text *reason)
+bool tier2_is_fully_replicated(struct sim_world *world, struct nk_text *reason)
 {
-    const struct hosts *hosts = world->hosts;
-    if (!hosts_converged(world, reason)) {
+    const struct tier2 *tier2 = world->tier2;
+    if (!tier2_is_converged(world, reason)) {
         return false;
     }
     reason->size = 0;
-    void *roles[HOSTS_MAX];
-    for (size_t i = 1; i <= hosts->count; i++) {
-        const struct sim_process *process = hosts_process(hosts, i);
+    void *roles[TIER2_SHARDHOSTS_MAX];
+    for (size_t i = 1; i <= tier2->count; i++) {
+        const struct sim_process *process = tier2_process(tier2, i);
         const char *cause = "not running";
         if (process->role == NULL || !nk_health_ready(process->context.health, &cause)) {
-            nk_text_add(reason, process->name);
-            nk_text_add(reason, " is not ready: ");
-            nk_text_add(reason, cause);
+            nk_text_printf(reason, "%s is not ready: %s", process->name, cause);
             return false;
         }
         roles[i - 1] = process->role;
     }
-    return sim_groups_fully_replicated(roles, hosts->count, &world->config, reason);
+    return sim_groups_fully_replicated(roles, tier2->count, &world->config, reason);
 }

@@ -3,7 +3,7 @@
 
 #include "common/base/alloc.h"
 #include "services/shardhost/shardhost.h"
-#include "tests/sim/shardhost/hosts.h"
+#include "tests/sim/shardhost/tier2.h"
 
 #define KILL_DELAY_US_MAX (20 * NK_US_PER_MS)
 #define BOOTSTRAP_US      (500 * NK_US_PER_MS)
@@ -15,7 +15,7 @@
 
 static void kill_after_log_message(struct sim_event *event)
 {
-    struct sim_process *process = NK_CONTAINER_OF(event, struct hosts_node, delayed_kill)->process;
+    struct sim_process *process = NK_CONTAINER_OF(event, struct tier2_node, delayed_kill)->process;
     struct nk_prng *prng = &process->world->prng_faults;
     if (process->role == NULL) {
         return;
@@ -28,14 +28,14 @@ static void kill_after_log_message(struct sim_event *event)
     }
 }
 
-/* This tier injects no I/O errors, so only stalled disks and injected corruption may cause logged
- * errors. */
+/* Fails the run unless an injected fault explains the logged error. This tier injects no I/O
+ * errors, so the only valid causes are stalled disks and injected corruption. */
 static void check_logged_error(struct sim_process *process, const char *message)
 {
     bool quarantine = strstr(message, "quarantined") != NULL;
     bool explained =
         quarantine ? process->node->corrupted : strncmp(message, "disk stalled", 12) == 0;
-    if (!process->dying && !explained) {
+    if (!process->terminating && !explained) {
         sim_fail(process->world, quarantine ? SIM_CHECK_QUARANTINE : SIM_CHECK_LOG, "%s: %s",
                  process->name, message);
     }
@@ -45,22 +45,23 @@ static void on_logged(struct sim_process *process, enum nk_log_level level, cons
                       const struct nk_log_field *fields, size_t field_count)
 {
     struct sim_world *world = process->world;
-    struct hosts *hosts = world->hosts;
+    struct tier2 *tier2 = world->tier2;
     size_t number = process->node->number;
     (void)fields;
     (void)field_count;
     if (level >= NK_LOG_INFO && number > 0 &&
-        nk_prng_chance(&world->prng_faults, hosts->kill_chance)) {
-        sim_at(world, world->now_us + nk_prng_below(&world->prng_faults, KILL_DELAY_US_MAX),
-               &hosts->nodes[number].delayed_kill);
+        nk_prng_chance(&world->prng_faults, tier2->kill_chance)) {
+        sim_schedule(world, world->now_us + nk_prng_below(&world->prng_faults, KILL_DELAY_US_MAX),
+                     &tier2->nodes[number].delayed_kill);
     }
-    hosts->joining |= strstr(message, "joined a cluster") != NULL;
+    tier2->joining |= strstr(message, "joined a cluster") != NULL;
     if (level >= NK_LOG_ERROR) {
         check_logged_error(process, message);
     }
 }
 
-/* A running process must never exit. A process with corrupt data may fail to start. */
+/* Accepts only a failure to start with corrupt data. A running process must never exit in this
+ * tier. */
 static bool accept_exit(struct sim_process *process, bool starting, enum nk_err err,
                         uint64_t *out_restart_us)
 {
@@ -75,18 +76,18 @@ static uint64_t count_disk_calls(const struct sim_process *process)
 
 static void on_callback_begins(struct sim_process *process)
 {
-    struct hosts *hosts = process->world->hosts;
-    hosts->joining = false;
-    hosts->disk_calls = count_disk_calls(process);
+    struct tier2 *tier2 = process->world->tier2;
+    tier2->joining = false;
+    tier2->disk_calls = count_disk_calls(process);
 }
 
 /* Checks that the event loop has not accessed the disk. */
 static void on_callback_ends(struct sim_process *process, const char *callback)
 {
-    const struct hosts *hosts = process->world->hosts;
-    uint64_t calls = count_disk_calls(process) - hosts->disk_calls;
-    if (calls > 0 && hosts->bootstrapped && !hosts->joining && process->which != SIM_ADMIN) {
-        sim_fail(process->world, SIM_CHECK_LOOP,
+    const struct tier2 *tier2 = process->world->tier2;
+    uint64_t calls = count_disk_calls(process) - tier2->disk_calls;
+    if (calls > 0 && tier2->bootstrapped && !tier2->joining && process->role_type != SIM_ADMIN) {
+        sim_fail(process->world, SIM_CHECK_EVENT_LOOP,
                  "%s made %llu disk calls on its event loop while handling %s", process->name,
                  (unsigned long long)calls, callback);
     }
@@ -94,22 +95,22 @@ static void on_callback_ends(struct sim_process *process, const char *callback)
 
 static void on_ticked(struct sim_process *process)
 {
-    if (process->which == SIM_SHARDHOST) {
-        hosts_check_leaders(process);
+    if (process->role_type == SIM_SHARDHOST) {
+        tier2_check_leaders(process);
     }
 }
 
 static void close_tier(struct sim_world *world)
 {
-    struct hosts *hosts = world->hosts;
+    struct tier2 *tier2 = world->tier2;
     for (size_t i = 0; i < world->node_count; i++) {
-        sim_cancel(world, &hosts->nodes[i].delayed_kill);
+        sim_cancel(world, &tier2->nodes[i].delayed_kill);
     }
-    if (hosts->clients != NULL) {
-        clients_close(hosts);
+    if (tier2->clients != NULL) {
+        clients_close(tier2);
     }
-    hosts_leaders_free(hosts);
-    nk_free(hosts);
+    tier2_free_leader_history(tier2);
+    nk_free(tier2);
 }
 
 static const struct sim_hooks hooks = {
@@ -125,21 +126,24 @@ static const struct sim_hooks hooks = {
 
 static void draw_profile(struct nk_prng *prng, struct sim_profile *profile)
 {
-    profile->frame_us_max = nk_prng_between(prng, 30, nk_prng_below(prng, 3) == 0 ? 20000 : 400);
-    profile->frame_slow = (uint32_t)nk_prng_below(prng, 3) * 5000;
-    profile->frame_slow_us = nk_prng_between(prng, 1, 400) * NK_US_PER_MS;
-    profile->frame_lost = nk_prng_below(prng, 2) == 0 ? 0 : (uint32_t)nk_prng_below(prng, 20000);
-    profile->publication_lost = profile->frame_lost;
+    profile->frame_delay_us_max =
+        nk_prng_between(prng, 30, nk_prng_below(prng, 3) == 0 ? 20000 : 400);
+    profile->slow_frame_chance = (uint32_t)nk_prng_below(prng, 3) * 5000;
+    profile->slow_frame_us_max = nk_prng_between(prng, 1, 400) * NK_US_PER_MS;
+    profile->frame_loss_chance =
+        nk_prng_below(prng, 2) == 0 ? 0 : (uint32_t)nk_prng_below(prng, 20000);
+    profile->publication_loss_chance = profile->frame_loss_chance;
     profile->queue_frames_max = SIZE_MAX;
-    profile->job_us_max = nk_prng_between(prng, 20, nk_prng_below(prng, 3) == 0 ? 20000 : 500);
-    profile->job_slow = (uint32_t)nk_prng_below(prng, 3) * 5000;
-    profile->job_slow_us = nk_prng_between(prng, 1, 300) * NK_US_PER_MS;
+    profile->job_delay_us_max =
+        nk_prng_between(prng, 20, nk_prng_below(prng, 3) == 0 ? 20000 : 500);
+    profile->slow_job_chance = (uint32_t)nk_prng_below(prng, 3) * 5000;
+    profile->slow_job_us_max = nk_prng_between(prng, 1, 300) * NK_US_PER_MS;
 }
 
 static void draw_settings(struct nk_prng *prng, struct nk_config *config)
 {
     nk_config_defaults(config);
-    config->cluster.total_shards = HOSTS_SHARDS;
+    config->cluster.total_shards = TIER2_SHARDS;
     config->lsm.memtable_bytes = nk_prng_between(prng, 4, 32) * NK_KIB;
     config->raft.segment_bytes = nk_prng_between(prng, 4, 64) * NK_KIB;
     config->disk.reserve_bytes = 0;
@@ -158,28 +162,28 @@ static void draw_settings(struct nk_prng *prng, struct nk_config *config)
 }
 
 /* Disables all but one role of the node, and draws the rate of its clock. */
-static void assign_role(struct hosts *hosts, struct sim_node *node)
+static void assign_role(struct tier2 *tier2, struct sim_node *node)
 {
     enum sim_role role = node->number == 0                  ? SIM_GOSSIP
-                         : node->number <= hosts->count     ? SIM_SHARDHOST
-                         : node->number == hosts->count + 1 ? SIM_GATEWAY
+                         : node->number <= tier2->count     ? SIM_SHARDHOST
+                         : node->number == tier2->count + 1 ? SIM_GATEWAY
                                                             : SIM_ADMIN;
-    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
-        node->processes[which].disabled = which != role;
+    for (enum sim_role role_type = 0; role_type < SIM_ROLE_COUNT; role_type++) {
+        node->processes[role_type].disabled = role_type != role;
     }
     node->clock_rate_permille =
-        nk_prng_between(&hosts->world->prng, HOSTS_RATE_MIN, HOSTS_RATE_MAX);
-    hosts->nodes[node->number] = (struct hosts_node){
+        nk_prng_between(&tier2->world->prng, TIER2_CLOCK_RATE_MIN, TIER2_CLOCK_RATE_MAX);
+    tier2->nodes[node->number] = (struct tier2_node){
         .process = &node->processes[role],
         .delayed_kill = {.name = "delayed-kill", .fire = kill_after_log_message},
     };
 }
 
 /* Lets the first shardhost bootstrap a cluster, which the other processes then join. */
-static void bootstrap_cluster(struct hosts *hosts)
+static void bootstrap_cluster(struct tier2 *tier2)
 {
-    struct sim_world *world = hosts->world;
-    struct sim_process *first = hosts_process(hosts, 1);
+    struct sim_world *world = tier2->world;
+    struct sim_process *first = tier2_process(tier2, 1);
     struct shardhost_replica system;
     sim_process_start(&world->nodes[0].processes[SIM_GOSSIP]);
     sim_process_start(first);
@@ -188,20 +192,20 @@ static void bootstrap_cluster(struct hosts *hosts)
         sim_world_advance(world, BOOTSTRAP_US);
     }
     for (size_t i = 2; i < world->node_count; i++) {
-        sim_process_start(hosts_process(hosts, i));
+        sim_process_start(tier2_process(tier2, i));
     }
     sim_world_advance(world, BOOTSTRAP_US);
-    hosts->bootstrapped = true;
+    tier2->bootstrapped = true;
 }
 
-struct hosts *hosts_open(uint64_t seed, const struct sim_options *options)
+struct tier2 *tier2_open(uint64_t seed, const struct sim_options *options)
 {
     struct sim_world *world = sim_world_open(seed, options, &hooks);
-    struct hosts *hosts = nk_alloc_zero(1, sizeof *hosts);
-    world->hosts = hosts;
-    hosts->world = world;
-    hosts->count = nk_prng_below(&world->prng, 4) == 0 ? HOSTS_MAX : 3;
-    world->node_count = 1 + hosts->count;
+    struct tier2 *tier2 = nk_alloc_zero(1, sizeof *tier2);
+    world->tier2 = tier2;
+    tier2->world = world;
+    tier2->count = nk_prng_below(&world->prng, 4) == 0 ? TIER2_SHARDHOSTS_MAX : 3;
+    world->node_count = 1 + tier2->count;
     draw_profile(&world->prng, &world->profile);
     draw_settings(&world->prng, &world->config);
     if (options->backups != NULL) {
@@ -211,8 +215,8 @@ struct hosts *hosts_open(uint64_t seed, const struct sim_options *options)
     sim_nodes_open(world);
     sim_nodes_share_gossip(world);
     for (size_t i = 0; i < world->node_count; i++) {
-        assign_role(hosts, &world->nodes[i]);
+        assign_role(tier2, &world->nodes[i]);
     }
-    bootstrap_cluster(hosts);
-    return hosts;
+    bootstrap_cluster(tier2);
+    return tier2;
 }

@@ -14,8 +14,8 @@ TestSuite(linearizable, .timeout = 60);
 static struct history_op make_op(enum history_kind kind, uint64_t invoked, uint64_t returned)
 {
     struct history_op op = {.kind = kind, .invoked = invoked, .returned = returned};
-    op.outcome = returned == UINT64_MAX ? HISTORY_UNKNOWN : HISTORY_DONE;
-    op.time_max = returned == UINT64_MAX ? UINT64_MAX : 1000;
+    op.outcome = returned == UINT64_MAX ? HISTORY_UNKNOWN : HISTORY_OK;
+    op.returned_ms = returned == UINT64_MAX ? UINT64_MAX : 1000;
     return op;
 }
 
@@ -129,17 +129,17 @@ Test(linearizable, delete_reports_whether_key_existed)
 static struct history_op expiring_put(void)
 {
     struct history_op op = put(1, 2, 7, 1);
-    op.expires_first = 500;
-    op.expires_last = 600;
+    op.earliest_expiry_ms = 500;
+    op.latest_expiry_ms = 600;
     return op;
 }
 
-static struct history_op get_at(uint64_t invoked, uint64_t value, uint64_t time_min,
-                                uint64_t time_max)
+static struct history_op get_at(uint64_t invoked, uint64_t value, uint64_t invoked_ms,
+                                uint64_t returned_ms)
 {
     struct history_op op = get(invoked, invoked + 1, value, value == 0 ? 0 : 1);
-    op.time_min = time_min;
-    op.time_max = time_max;
+    op.invoked_ms = invoked_ms;
+    op.returned_ms = returned_ms;
     return op;
 }
 
@@ -168,24 +168,24 @@ struct model_cell {
     /* The version index, or 0 if the version is unknown or the key is missing. */
     uint64_t index;
     uint64_t index_last;
-    uint64_t expires_first;
-    uint64_t expires_last;
+    uint64_t earliest_expiry_ms;
+    uint64_t latest_expiry_ms;
     bool expired;
 };
 
 static bool model_is_missing(struct model_cell *cell, const struct history_op *op)
 {
-    uint64_t time_max = op->outcome == HISTORY_UNKNOWN ? UINT64_MAX : op->time_max;
-    bool expires = cell->expires_first != 0 && cell->expires_first <= time_max;
+    uint64_t returned_ms = op->outcome == HISTORY_UNKNOWN ? UINT64_MAX : op->returned_ms;
+    bool expires = cell->earliest_expiry_ms != 0 && cell->earliest_expiry_ms <= returned_ms;
     cell->expired |= cell->value != 0 && expires;
     return cell->value == 0 || expires;
 }
 
 static bool model_is_present(const struct model_cell *cell, const struct history_op *op)
 {
-    uint64_t time_min = op->outcome == HISTORY_UNKNOWN ? 0 : op->time_min;
+    uint64_t invoked_ms = op->outcome == HISTORY_UNKNOWN ? 0 : op->invoked_ms;
     return cell->value != 0 && !cell->expired &&
-           (cell->expires_first == 0 || time_min < cell->expires_last);
+           (cell->earliest_expiry_ms == 0 || invoked_ms < cell->latest_expiry_ms);
 }
 
 static bool model_has_version(struct model_cell *cell, uint64_t index)
@@ -201,13 +201,13 @@ static bool model_has_version(struct model_cell *cell, uint64_t index)
 
 static bool model_write(struct model_cell *cell, const struct history_op *op, uint64_t value)
 {
-    bool known = op->outcome == HISTORY_DONE;
+    bool known = op->outcome == HISTORY_OK;
     bool increases = !known || op->version.index > cell->index_last;
     cell->value = value;
     cell->index = known && value != 0 ? op->version.index : 0;
     cell->index_last = known ? op->version.index : cell->index_last;
-    cell->expires_first = value != 0 ? op->expires_first : 0;
-    cell->expires_last = op->expires_last;
+    cell->earliest_expiry_ms = value != 0 ? op->earliest_expiry_ms : 0;
+    cell->latest_expiry_ms = op->latest_expiry_ms;
     cell->expired = false;
     return increases;
 }
@@ -236,7 +236,7 @@ static bool model_apply(struct model_cell *cell, const struct history_op *op)
     case HISTORY_CREATE:
         return model_is_missing(cell, op) && model_write(cell, op, op->value);
     case HISTORY_DELETE:
-        if (op->outcome == HISTORY_DONE &&
+        if (op->outcome == HISTORY_OK &&
             (op->tombstoned ? !model_is_present(cell, op) : !model_is_missing(cell, op))) {
             return false;
         }
@@ -271,10 +271,10 @@ static bool brute_force_check(const struct history_op *ops, size_t count, unsign
 static void draw_response(struct nk_prng *prng, struct history_op *op, size_t i)
 {
     op->kind = (enum history_kind)nk_prng_below(prng, 5);
-    op->outcome = nk_prng_below(prng, 3) == 0 ? HISTORY_UNKNOWN : HISTORY_DONE;
+    op->outcome = nk_prng_below(prng, 3) == 0 ? HISTORY_UNKNOWN : HISTORY_OK;
     uint64_t index = 1 + nk_prng_below(prng, SMALL_OPS);
     if (op->kind == HISTORY_GET) {
-        op->outcome = HISTORY_DONE;
+        op->outcome = HISTORY_OK;
         op->value = nk_prng_below(prng, SMALL_OPS);
         op->version.index = op->value == 0 ? 0 : index;
         return;
@@ -282,10 +282,10 @@ static void draw_response(struct nk_prng *prng, struct history_op *op, size_t i)
     op->value = op->kind == HISTORY_DELETE ? 0 : i + 1;
     op->tombstoned = nk_prng_below(prng, 2) == 0;
     if (op->kind != HISTORY_DELETE && nk_prng_below(prng, 4) == 0) {
-        op->expires_first = 1 + nk_prng_below(prng, 10);
-        op->expires_last = op->outcome == HISTORY_UNKNOWN
-                               ? UINT64_MAX
-                               : op->expires_first + nk_prng_below(prng, 3);
+        op->earliest_expiry_ms = 1 + nk_prng_below(prng, 10);
+        op->latest_expiry_ms = op->outcome == HISTORY_UNKNOWN
+                                   ? UINT64_MAX
+                                   : op->earliest_expiry_ms + nk_prng_below(prng, 3);
     }
     if (op->kind == HISTORY_CAS) {
         op->expected.index = 1 + nk_prng_below(prng, SMALL_OPS);
@@ -298,7 +298,7 @@ static void draw_response(struct nk_prng *prng, struct history_op *op, size_t i)
         op->outcome = HISTORY_EXISTS;
         op->found.index = index;
     }
-    if (op->outcome == HISTORY_DONE) {
+    if (op->outcome == HISTORY_OK) {
         op->version.index = index;
     }
 }
@@ -315,8 +315,8 @@ static size_t draw_history(struct nk_prng *prng, struct history_op *ops)
                               ? UINT64_MAX
                               : ops[i].invoked + 1 + 5 * nk_prng_below(prng, overlap);
         /* The time bounds must be consistent with the order of the operations. */
-        ops[i].time_min = nk_prng_below(prng, 2) * ops[i].invoked / 10;
-        ops[i].time_max = ops[i].returned / 10;
+        ops[i].invoked_ms = nk_prng_below(prng, 2) * ops[i].invoked / 10;
+        ops[i].returned_ms = ops[i].returned / 10;
     }
     return count;
 }
@@ -354,7 +354,7 @@ struct run {
 static void execute_write(struct run *run, struct history_op *op)
 {
     struct model_cell *cell = &run->cell;
-    op->outcome = HISTORY_DONE;
+    op->outcome = HISTORY_OK;
     bool present = model_is_present(cell, op) && !model_is_missing(cell, op);
     run->index += 1 + nk_prng_below(&run->prng, 3);
     op->version = (struct history_version){1, run->index};
@@ -374,7 +374,7 @@ static void execute_write(struct run *run, struct history_op *op)
 static void execute_get(struct run *run, struct history_op *op)
 {
     struct model_cell *cell = &run->cell;
-    op->outcome = HISTORY_DONE;
+    op->outcome = HISTORY_OK;
     op->value = model_is_missing(cell, op) ? 0 : cell->value;
     op->version = (struct history_version){op->value != 0, op->value != 0 ? cell->index : 0};
 }
@@ -396,14 +396,14 @@ static void make_run(struct run *run, uint64_t seed, bool all_completed)
         op->invoked = at - nk_prng_below(prng, width);
         op->returned = at + 1 + nk_prng_below(prng, width);
         uint64_t wall = at / 100;
-        op->time_min = op->time_max = wall;
+        op->invoked_ms = op->returned_ms = wall;
         op->value = op->kind == HISTORY_GET || op->kind == HISTORY_DELETE ? 0 : i + 1;
         if (op->kind == HISTORY_CAS) {
             uint64_t guess = nk_prng_below(prng, 2) == 0 ? run->index : run->cell.index;
             op->expected = (struct history_version){1, guess > 0 ? guess : 1};
         }
         if (op->value != 0 && nk_prng_below(prng, 5) == 0) {
-            op->expires_first = op->expires_last = wall + 1 + nk_prng_below(prng, 20);
+            op->earliest_expiry_ms = op->latest_expiry_ms = wall + 1 + nk_prng_below(prng, 20);
         }
         if (op->kind == HISTORY_GET) {
             execute_get(run, op);
@@ -414,8 +414,8 @@ static void make_run(struct run *run, uint64_t seed, bool all_completed)
             op->outcome = HISTORY_UNKNOWN;
             op->returned = UINT64_MAX;
         }
-        op->time_min = op->invoked / 100;
-        op->time_max = op->returned / 100;
+        op->invoked_ms = op->invoked / 100;
+        op->returned_ms = op->returned / 100;
     }
 
     /* Sort by invocation time. */
@@ -437,8 +437,8 @@ Test(linearizable, accepts_valid_histories)
         make_run(&run, seed, false);
         struct history_report report;
         cr_expect_eq(history_check(run.ops, run.count, &report), HISTORY_LINEARIZABLE,
-                     "seed %llu, stuck at %zu after %zu", (unsigned long long)seed, report.stuck,
-                     report.configurations);
+                     "seed %llu, failed at operation %zu after %zu configurations",
+                     (unsigned long long)seed, report.failed_op, report.configurations);
     }
 }
 
@@ -470,8 +470,8 @@ static size_t find_isolated_write(const struct run *run, size_t from)
         bool alone = returned_max < op->invoked &&
                      (i + 1 == run->count || op->returned < run->ops[i + 1].invoked);
         returned_max = op->returned > returned_max ? op->returned : returned_max;
-        if (i >= from && alone && op->outcome == HISTORY_DONE && op->value != 0 &&
-            op->kind != HISTORY_GET && op->expires_first == 0) {
+        if (i >= from && alone && op->outcome == HISTORY_OK && op->value != 0 &&
+            op->kind != HISTORY_GET && op->earliest_expiry_ms == 0) {
             return i;
         }
     }
@@ -521,11 +521,11 @@ static bool mutate(struct run *run, enum mutation mutation)
             return false;
         case MUTATION_TOMBSTONED:
             *op = (struct history_op){.kind = HISTORY_DELETE,
-                                      .outcome = HISTORY_DONE,
+                                      .outcome = HISTORY_OK,
                                       .invoked = op->invoked,
                                       .returned = op->returned,
                                       .version = {1, run->ops[write].version.index + 1},
-                                      .time_max = op->time_max};
+                                      .returned_ms = op->returned_ms};
             return true;
         case MUTATION_VERSION:
         case MUTATION_VERSION_BACK:

@@ -298,7 +298,7 @@ size_t fake_env_link_count(const struct fake_env *fake)
 
 nk_peer fake_env_inbound_peer(struct fake_env *fake)
 {
-    return sim_net_inbound(&fake->net, NULL, 0, fake->net.number_next);
+    return sim_net_inbound(&fake->net, NULL, 0, fake->net.next_number);
 }
 
 size_t fake_env_sent_count(const struct fake_env *fake, enum nk_frame_type type)

@@ -144,10 +144,10 @@ struct mesh *mesh_open(const struct network_options *options, uint32_t append_ev
     struct network_host host = {
         .ctx = mesh,
         .event = on_event,
-        .answered = ignore,
-        .speak = ignore,
+        .heartbeat_replied = ignore,
+        .before_heartbeat = ignore,
         .receive = receive,
-        .turn = turn,
+        .iteration_end = turn,
         .release = nk_free,
         .describe = describe,
     };

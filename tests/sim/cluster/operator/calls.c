@@ -29,7 +29,7 @@ static enum call_result read_stop_response(struct nk_bytes bytes)
     Norikv__V1__OkToStopResponse *response =
         norikv__v1__ok_to_stop_response__unpack(NULL, bytes.size, bytes.data);
     NK_ASSERT(response != NULL);
-    enum call_result result = response->ok ? CALL_YES : CALL_NO;
+    enum call_result result = response->ok ? CALL_SUCCEEDED : CALL_DENIED;
     norikv__v1__ok_to_stop_response__free_unpacked(response, NULL);
     return result;
 }
@@ -46,16 +46,16 @@ static void complete_call(struct gateway_request *request)
     } else if (request->op == GATEWAY_OP_OK_TO_STOP) {
         call->result = read_stop_response(request->response);
     } else {
-        call->result = CALL_YES;
+        call->result = CALL_SUCCEEDED;
     }
     sim_trace(call->gateway->world, "call-completed", request->text, call->result);
 }
 
-static struct call *submit_call(struct machine *through, enum gateway_op op,
+static struct call *submit_call(struct machine *via, enum gateway_op op,
                                 const ProtobufCMessage *message)
 {
     struct call *call = nk_alloc_zero(1, sizeof *call);
-    call->gateway = &through->node->processes[SIM_GATEWAY];
+    call->gateway = &via->node->processes[SIM_GATEWAY];
     if (call->gateway->role == NULL) {
         call->result = CALL_FAILED;
         return call;
@@ -69,22 +69,22 @@ static struct call *submit_call(struct machine *through, enum gateway_op op,
     return call;
 }
 
-struct call *call_ok_to_stop(struct machine *through, machine_set targets)
+struct call *call_ok_to_stop(struct machine *via, machine_set targets)
 {
     char *node_ids[SIM_NODES_MAX];
     Norikv__V1__OkToStopRequest request = NORIKV__V1__OK_TO_STOP_REQUEST__INIT;
     request.node_ids = node_ids;
-    for (struct machine *target; (target = machines_take(through->scenario, &targets)) != NULL;) {
+    for (struct machine *target; (target = machines_pop(via->scenario, &targets)) != NULL;) {
         node_ids[request.n_node_ids++] = target->node->node_id;
     }
-    return submit_call(through, GATEWAY_OP_OK_TO_STOP, &request.base);
+    return submit_call(via, GATEWAY_OP_OK_TO_STOP, &request.base);
 }
 
-struct call *call_remove_node(struct machine *through, const char *node_id)
+struct call *call_remove_node(struct machine *via, const char *node_id)
 {
     Norikv__V1__RemoveNodeRequest request = NORIKV__V1__REMOVE_NODE_REQUEST__INIT;
     request.node_id = (char *)(uintptr_t)node_id;
-    return submit_call(through, GATEWAY_OP_REMOVE_NODE, &request.base);
+    return submit_call(via, GATEWAY_OP_REMOVE_NODE, &request.base);
 }
 
 enum call_result call_result(const struct call *call)
@@ -103,8 +103,8 @@ void call_close(struct call **call)
     *call = NULL;
 }
 
-bool call_reports_healthy(struct machine *through)
+bool call_reports_healthy(struct machine *via)
 {
-    struct sim_process *gateway = &through->node->processes[SIM_GATEWAY];
+    struct sim_process *gateway = &via->node->processes[SIM_GATEWAY];
     return gateway->role != NULL && nk_health_status(gateway->context.health) == NK_HEALTHY;
 }

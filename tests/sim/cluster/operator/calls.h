@@ -9,19 +9,19 @@ enum call_result {
     CALL_PENDING,
 
     /* The nodes may be stopped, or the node was removed. */
-    CALL_YES,
+    CALL_SUCCEEDED,
 
     /* The nodes must not be stopped. */
-    CALL_NO,
+    CALL_DENIED,
 
     /* The request was rejected, canceled or timed out, or the gateway is not running. */
     CALL_FAILED,
 };
 
-/* Each of these functions submits a request to the gateway of `through`. The caller releases the
- * result with call_close. */
-struct call *call_ok_to_stop(struct machine *through, machine_set targets);
-struct call *call_remove_node(struct machine *through, const char *node_id);
+/* Each of these functions submits a request to the gateway of the machine `via`. The caller
+ * releases the result with call_close. */
+struct call *call_ok_to_stop(struct machine *via, machine_set targets);
+struct call *call_remove_node(struct machine *via, const char *node_id);
 
 enum call_result call_result(const struct call *call);
 
@@ -29,4 +29,4 @@ enum call_result call_result(const struct call *call);
 void call_close(struct call **call);
 
 /* Returns whether the machine's gateway is running and reports that the cluster is healthy. */
-bool call_reports_healthy(struct machine *through);
+bool call_reports_healthy(struct machine *via);

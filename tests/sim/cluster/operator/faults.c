@@ -5,18 +5,19 @@
 #define FAULT_MS_MAX  4000
 #define CRASH_MS_MAX  2000
 
-/* Some faults outlast every timeout of the product, including the validity of its reports. */
+/* Some faults last this much longer, so that they exceed every timeout in the product, including
+ * the validity period of health reports. */
 #define LONG_FAULT_MS 10000
 
 struct faults {
     struct scenario *scenario;
     bool suspended;
 
-    /* The longest time between the beginnings of two faults. */
+    /* The maximum interval between the start times of two faults. */
     uint64_t interval_ms_max;
     uint64_t next_us;
 
-    /* When the fault on the link from the first machine to the second ends. */
+    /* The time at which the fault on each link ends, indexed by sender and receiver. */
     uint64_t heal_us[SIM_NODES_MAX][SIM_NODES_MAX];
 };
 
@@ -46,23 +47,24 @@ static void break_link(struct faults *faults, size_t from, size_t to, bool only_
 {
     struct sim_world *world = faults->scenario->world;
     sim_trace(world, only_large ? "drop-large" : "partition", world->nodes[from].data_dir, to);
-    world->cut[from][to] = !only_large;
+    world->partitioned[from][to] = !only_large;
     world->drops_large[from][to] = only_large;
     faults->heal_us[from][to] = heal_us;
 }
 
-/* Breaks the links between one member and either one other machine or all of them. The latter
- * includes spares, so that the fault also applies to nodes that are added while it lasts. */
+/* Breaks the links between one member and either one other machine or all other machines. In the
+ * second case, spare machines are included, so that the fault also affects nodes that are added
+ * while it lasts. */
 static void break_links(struct faults *faults, struct machine *victim)
 {
     struct scenario *scenario = faults->scenario;
     struct nk_prng *prng = scenario->prng;
-    machine_set others = machines_used_as(scenario, SIM_NODE_MEMBER) & ~machine_bit(victim);
+    machine_set others = machines_of_kind(scenario, SIM_NODE_MEMBER) & ~machine_bit(victim);
     bool partial = others != 0 && nk_prng_chance(prng, 600000);
     if (partial) {
         others = machine_bit(machines_draw(scenario, others));
     } else {
-        others |= machines_used_as(scenario, SIM_NODE_SPARE);
+        others |= machines_of_kind(scenario, SIM_NODE_SPARE);
     }
     bool only_large = nk_prng_chance(prng, 300000);
     bool one_way = nk_prng_chance(prng, 400000);
@@ -75,7 +77,7 @@ static void break_links(struct faults *faults, struct machine *victim)
                              : one_way  ? ACTION_ONE_WAY_PARTITION
                              : partial  ? ACTION_PARTIAL_PARTITION
                                         : ACTION_PARTITION);
-    for (struct machine *other; (other = machines_take(scenario, &others)) != NULL;) {
+    for (struct machine *other; (other = machines_pop(scenario, &others)) != NULL;) {
         if (!one_way || outbound) {
             break_link(faults, victim->node->number, other->node->number, only_large, heal_us);
         }
@@ -85,7 +87,7 @@ static void break_links(struct faults *faults, struct machine *victim)
     }
 }
 
-static void crash(struct faults *faults, struct machine *victim)
+static void crash_machine(struct faults *faults, struct machine *victim)
 {
     struct scenario *scenario = faults->scenario;
     uint64_t down_us = nk_prng_between(scenario->prng, 1, CRASH_MS_MAX) * NK_US_PER_MS;
@@ -106,7 +108,7 @@ static void heal_links(struct faults *faults, uint64_t until_us)
             if (faults->heal_us[from][to] != 0 && faults->heal_us[from][to] <= until_us) {
                 sim_trace(world, "heal", world->nodes[from].data_dir, to);
                 faults->heal_us[from][to] = 0;
-                world->cut[from][to] = false;
+                world->partitioned[from][to] = false;
                 world->drops_large[from][to] = false;
             }
         }
@@ -119,11 +121,11 @@ void faults_step(struct faults *faults)
     heal_links(faults, scenario->world->now_us);
     if (!faults->suspended && scenario->world->now_us >= faults->next_us) {
         faults->next_us = draw_deadline_us(faults, faults->interval_ms_max);
-        faults_cause(faults);
+        faults_inject(faults);
     }
 }
 
-void faults_cause(struct faults *faults)
+void faults_inject(struct faults *faults)
 {
     struct scenario *scenario = faults->scenario;
     struct machine *victim = machines_draw(scenario, machines_members_in(scenario, MACHINE_ON));
@@ -131,7 +133,7 @@ void faults_cause(struct faults *faults)
         return;
     }
     if (nk_prng_chance(scenario->prng, 200000)) {
-        crash(faults, victim);
+        crash_machine(faults, victim);
     } else {
         break_links(faults, victim);
     }
@@ -153,7 +155,7 @@ void faults_resume(struct faults *faults)
 
 bool faults_in_effect(const struct faults *faults)
 {
-    machine_set members = machines_used_as(faults->scenario, SIM_NODE_MEMBER);
+    machine_set members = machines_of_kind(faults->scenario, SIM_NODE_MEMBER);
     for (size_t from = 0; from < SIM_NODES_MAX; from++) {
         for (size_t to = 0; to < SIM_NODES_MAX; to++) {
             if (faults->heal_us[from][to] != 0 && (members >> from & members >> to & 1) != 0) {

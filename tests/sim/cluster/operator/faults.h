@@ -1,7 +1,7 @@
 #pragma once
 
-/* The faults that the operator does not know about: partitions, links that drop large frames, and
- * crashes. They begin and end at random times, independently of the operator's actions. */
+/* Injects the faults that the operator is unaware of: partitions, links that drop large frames, and
+ * crashes. The faults begin and end at random times, independently of the operator's actions. */
 
 #include "tests/sim/cluster/operator/scenario.h"
 
@@ -10,14 +10,14 @@
 struct faults *faults_open(struct scenario *scenario);
 void faults_close(struct faults **faults);
 
-/* Begins and ends faults that are due. Must be called at every step. */
+/* Starts and ends the faults that are due. Must be called at every step. */
 void faults_step(struct faults *faults);
 
-/* Begins one random fault now, in addition to the scheduled ones. */
-void faults_cause(struct faults *faults);
+/* Injects one random fault immediately, in addition to the scheduled faults. */
+void faults_inject(struct faults *faults);
 
-/* Heals the network and causes no more faults until faults_resume. Processes that have crashed
- * restart as scheduled. */
+/* Heals the network and injects no further faults until faults_resume is called. Processes that
+ * have crashed restart as scheduled. */
 void faults_suspend(struct faults *faults);
 void faults_resume(struct faults *faults);
 

@@ -1,15 +1,16 @@
-/* Mistakes and accidents that give a process the identity or the address of another one.
+/* Simulates operator errors and accidents that give a process the identity or the address of
+ * another process.
  *
- * Clones and rollbacks can be detected only by peers that have seen the original. These two
- * incidents therefore start from a healthy cluster and suspend the other faults. */
+ * Clones and rollbacks can be detected only by peers that have communicated with the original.
+ * These two incidents therefore start from a healthy cluster and suspend the other faults. */
 
 #include "services/shardhost/shardhost.h"
 #include "tests/sim/cluster/operator/faults.h"
 #include "tests/sim/cluster/operator/scenario.h"
 #include "tests/sim/cluster/operator/oracle.h"
 
-/* How long the operator repeats ok-to-stop before it abandons an incident. */
-#define ASK_TIMEOUT_MS 2000
+/* The time for which the operator retries ok-to-stop before it abandons an incident. */
+#define OK_TO_STOP_TIMEOUT_MS 2000
 
 static struct machine *draw_running_member(struct scenario *scenario)
 {
@@ -20,7 +21,7 @@ static struct machine *draw_running_member(struct scenario *scenario)
  * false if the cluster is too small or a check has failed. */
 static bool prepare_healthy_cluster(struct scenario *scenario)
 {
-    if (machine_set_size(machines_used_as(scenario, SIM_NODE_MEMBER)) < SCENARIO_MEMBERS_MIN) {
+    if (machine_set_size(machines_of_kind(scenario, SIM_NODE_MEMBER)) < SCENARIO_MEMBERS_MIN) {
         return false;
     }
     faults_suspend(scenario->faults);
@@ -44,15 +45,15 @@ static uint64_t sum_log_indexes(const struct machine *machine)
 /* Lets a machine that has just started on a copied disk run for a while. Fails `check` if the
  * machine accepts or appends an entry. `copied_indexes` is sum_log_indexes at the time of the
  * copy. */
-static bool check_copy_stays_out(struct machine *machine, uint64_t copied_indexes,
-                                 enum sim_check check)
+static bool check_copy_does_not_replicate(struct machine *machine, uint64_t copied_indexes,
+                                          enum sim_check check)
 {
     struct scenario *scenario = machine->scenario;
     uint64_t end_us =
         scenario->world->now_us + nk_prng_between(scenario->prng, 1500, 2500) * NK_US_PER_MS;
     while (scenario->world->now_us < end_us && scenario_wait(scenario, SCENARIO_STEP_US)) {
         if (sum_log_indexes(machine) > copied_indexes) {
-            sim_fail(scenario->world, check, "a copy of the disk of %s takes part in replication",
+            sim_fail(scenario->world, check, "a copy of the disk of %s participated in replication",
                      machine->node->node_id);
         }
     }
@@ -74,10 +75,10 @@ static void clone_node(struct scenario *scenario)
     struct machine *clone = machine_provision(scenario, SIM_NODE_CLONE);
     memcpy(clone->node->node_id, original->node->node_id, sizeof clone->node->node_id);
     machine_overwrite_disk(clone, machine_copy_disk(original));
-    (void)scenario_pause(scenario, 0, 500);
+    (void)scenario_wait_random(scenario, 0, 500);
     scenario_count(scenario, ACTION_CLONE);
     machine_start(clone);
-    if (check_copy_stays_out(clone, copied_indexes, SIM_CHECK_CLONE)) {
+    if (check_copy_does_not_replicate(clone, copied_indexes, SIM_CHECK_CLONE)) {
         machine_retire(clone);
         (void)scenario_await_health(scenario, SIM_CHECK_CLONE, "a clone was shut down");
     }
@@ -85,16 +86,17 @@ static void clone_node(struct scenario *scenario)
 
 /* ---- Rollbacks ---- */
 
-/* Makes the store reach a state that its peers see and that the snapshot lacks: either a later
- * incarnation or a longer log. Returns false if it has not reached such a state. */
+/* Advances the store to a state that its peers observe and that the snapshot lacks, which is either
+ * a later incarnation or a longer log. Returns false if the store has not reached such a state. */
 static bool advance_past_snapshot(struct machine *machine, uint64_t copied_indexes)
 {
     struct scenario *scenario = machine->scenario;
     if (nk_prng_chance(scenario->prng, 500000)) {
-        return scenario_pause(scenario, 300, 1000) && sum_log_indexes(machine) > copied_indexes &&
-               scenario_pause(scenario, 500, 1000);
+        return scenario_wait_random(scenario, 300, 1000) &&
+               sum_log_indexes(machine) > copied_indexes &&
+               scenario_wait_random(scenario, 500, 1000);
     }
-    if (!operator_check_stop_until(scenario, machine_bit(machine), ASK_TIMEOUT_MS)) {
+    if (!operator_check_stop_until(scenario, machine_bit(machine), OK_TO_STOP_TIMEOUT_MS)) {
         return false;
     }
     operator_stop(scenario, machine_bit(machine));
@@ -103,7 +105,7 @@ static bool advance_past_snapshot(struct machine *machine, uint64_t copied_index
     }
     machine_start(machine);
     return scenario_await_health(scenario, SIM_CHECK_REPAIR, "a restart") &&
-           scenario_pause(scenario, 500, 1000);
+           scenario_wait_random(scenario, 500, 1000);
 }
 
 static void check_fenced(struct machine *machine, uint64_t store)
@@ -111,16 +113,16 @@ static void check_fenced(struct machine *machine, uint64_t store)
     struct sim_process *shardhost = &machine->node->processes[SIM_SHARDHOST];
     const char *reason;
     if (shardhost->role == NULL || nk_health_ready(shardhost->context.health, &reason)) {
-        sim_fail(shardhost->world, SIM_CHECK_ROLLBACK, "%s does not report its rolled-back disk",
-                 machine->node->node_id);
+        sim_fail(shardhost->world, SIM_CHECK_ROLLBACK,
+                 "%s did not report that its disk was rolled back", machine->node->node_id);
     } else if (machine->store != store || !sim_fs_exists(machine->node->fs, "raft")) {
         sim_fail(shardhost->world, SIM_CHECK_ROLLBACK, "%s has discarded its rolled-back data",
                  machine->node->node_id);
     }
 }
 
-/* Restores a node from an earlier snapshot. The node must stay out of its groups and keep its data
- * until the operator wipes it. */
+/* Restores a node from an earlier snapshot. The node must not participate in its groups, and it
+ * must preserve its data until the operator wipes it. */
 static void roll_back_disk(struct scenario *scenario)
 {
     if (!prepare_healthy_cluster(scenario)) {
@@ -131,7 +133,7 @@ static void roll_back_disk(struct scenario *scenario)
     uint64_t copied_indexes = sum_log_indexes(machine);
     struct disk_image *snapshot = machine_copy_disk(machine);
     if (!advance_past_snapshot(machine, copied_indexes) ||
-        !operator_check_stop_until(scenario, machine_bit(machine), ASK_TIMEOUT_MS)) {
+        !operator_check_stop_until(scenario, machine_bit(machine), OK_TO_STOP_TIMEOUT_MS)) {
         disk_image_free(&snapshot);
         return;
     }
@@ -139,9 +141,9 @@ static void roll_back_disk(struct scenario *scenario)
     machine_overwrite_disk(machine, snapshot);
     machine->rolled_back = true;
     scenario_count(scenario, ACTION_ROLLBACK);
-    (void)scenario_pause(scenario, 0, 500);
+    (void)scenario_wait_random(scenario, 0, 500);
     machine_start(machine);
-    if (check_copy_stays_out(machine, copied_indexes, SIM_CHECK_ROLLBACK)) {
+    if (check_copy_does_not_replicate(machine, copied_indexes, SIM_CHECK_ROLLBACK)) {
         check_fenced(machine, store);
         machine_power_off(machine);
         machine_overwrite_disk(machine, NULL);
@@ -160,13 +162,13 @@ static void unmount_by_accident(struct scenario *scenario)
         return;
     }
     faults_resume(scenario->faults);
-    machine_set members = machines_used_as(scenario, SIM_NODE_MEMBER);
+    machine_set members = machines_of_kind(scenario, SIM_NODE_MEMBER);
     machine_set victims = machine_bit(machines_draw(scenario, members));
     if (machine_set_size(members) >= 5) {
         victims |= machine_bit(machines_draw(scenario, members & ~victims));
     }
-    machine_set rest = victims;
-    for (struct machine *machine; (machine = machines_take(scenario, &rest)) != NULL;) {
+    machine_set remaining = victims;
+    for (struct machine *machine; (machine = machines_pop(scenario, &remaining)) != NULL;) {
         machine_power_off(machine);
         disk_image_free(&machine->unmounted);
         machine->missing_store = machine->store;
@@ -174,20 +176,21 @@ static void unmount_by_accident(struct scenario *scenario)
         machine_start(machine);
         scenario_count(scenario, ACTION_UNMOUNT_BY_ACCIDENT);
     }
-    (void)scenario_pause(scenario, 100, 5000);
-    for (struct machine *machine; (machine = machines_take(scenario, &victims)) != NULL;) {
+    (void)scenario_wait_random(scenario, 100, 5000);
+    for (struct machine *machine; (machine = machines_pop(scenario, &victims)) != NULL;) {
         machine_power_off(machine);
         machine_overwrite_disk(machine, machine->unmounted);
         machine->unmounted = NULL;
         machine->missing_store = 0;
         machine_start(machine);
-        (void)scenario_pause(scenario, 0, 500);
+        (void)scenario_wait_random(scenario, 0, 500);
     }
 }
 
 /* ---- A second cluster ---- */
 
-/* The second cluster has the same number of shards, and its node IDs also occur in ours. */
+/* Gives the second cluster the same shard count as the first cluster, and node IDs that also occur
+ * in the first cluster. */
 void incidents_start_foreign_cluster(struct scenario *scenario)
 {
     uint64_t size = nk_prng_between(scenario->prng, 1, 2);
@@ -196,18 +199,18 @@ void incidents_start_foreign_cluster(struct scenario *scenario)
         (void)snprintf(node->node_id, sizeof node->node_id, "n%u", i);
         scenario->foreign_hosts[node->host] = true;
     }
-    machine_set foreign = machines_used_as(scenario, SIM_NODE_FOREIGN);
-    for (struct machine *machine; (machine = machines_take(scenario, &foreign)) != NULL;) {
+    machine_set foreign = machines_of_kind(scenario, SIM_NODE_FOREIGN);
+    for (struct machine *machine; (machine = machines_pop(scenario, &foreign)) != NULL;) {
         machine_start(machine);
     }
 }
 
-/* Returns whether every machine that will see the other cluster has pinned its cluster ID. */
+/* Returns whether every machine of both clusters has persisted its cluster ID. */
 static bool all_have_cluster_ids(struct scenario *scenario)
 {
     machine_set used =
-        machines_used_as(scenario, SIM_NODE_MEMBER) | machines_used_as(scenario, SIM_NODE_FOREIGN);
-    for (struct machine *machine; (machine = machines_take(scenario, &used)) != NULL;) {
+        machines_of_kind(scenario, SIM_NODE_MEMBER) | machines_of_kind(scenario, SIM_NODE_FOREIGN);
+    for (struct machine *machine; (machine = machines_pop(scenario, &used)) != NULL;) {
         if (!machine->has_cluster) {
             return false;
         }
@@ -220,7 +223,7 @@ static void swap_addresses(struct scenario *scenario, struct machine *foreign)
 {
     struct machine *member = draw_running_member(scenario);
     if (member == NULL ||
-        !operator_check_stop_until(scenario, machine_bit(member), ASK_TIMEOUT_MS) ||
+        !operator_check_stop_until(scenario, machine_bit(member), OK_TO_STOP_TIMEOUT_MS) ||
         !all_have_cluster_ids(scenario)) {
         return;
     }
@@ -236,9 +239,9 @@ static void swap_addresses(struct scenario *scenario, struct machine *foreign)
         scenario->world->now_us + nk_prng_between(scenario->prng, 1, 4000) * NK_US_PER_MS;
 }
 
-void incidents_cause(struct scenario *scenario)
+void incidents_run_random(struct scenario *scenario)
 {
-    struct machine *foreign = machines_draw(scenario, machines_used_as(scenario, SIM_NODE_FOREIGN));
+    struct machine *foreign = machines_draw(scenario, machines_of_kind(scenario, SIM_NODE_FOREIGN));
     uint64_t kind = nk_prng_below(scenario->prng, 5);
     if (foreign != NULL) {
         swap_addresses(scenario, foreign);

@@ -21,8 +21,8 @@ static struct disk_image *disk_image_new(struct sim_fs *fs)
 {
     struct disk_image *disk = nk_alloc_zero(1, sizeof *disk);
     disk->fs = fs;
-    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
-        sim_meta_init(&disk->meta[which]);
+    for (enum sim_role role_type = 0; role_type < SIM_ROLE_COUNT; role_type++) {
+        sim_meta_init(&disk->meta[role_type]);
     }
     return disk;
 }
@@ -33,8 +33,8 @@ void disk_image_free(struct disk_image **disk)
         return;
     }
     sim_fs_free(&(*disk)->fs);
-    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
-        sim_meta_deinit(&(*disk)->meta[which]);
+    for (enum sim_role role_type = 0; role_type < SIM_ROLE_COUNT; role_type++) {
+        sim_meta_deinit(&(*disk)->meta[role_type]);
     }
     nk_free(*disk);
     *disk = NULL;
@@ -44,10 +44,10 @@ void disk_image_free(struct disk_image **disk)
 static struct disk_image *capture_disk(struct machine *machine, struct sim_fs *fs)
 {
     struct disk_image *disk = disk_image_new(fs);
-    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
-        struct sim_process *process = &machine->node->processes[which];
-        sim_meta_copy(&process->meta, &disk->meta[which]);
-        disk->incarnations[which] = process->incarnation_last;
+    for (enum sim_role role_type = 0; role_type < SIM_ROLE_COUNT; role_type++) {
+        struct sim_process *process = &machine->node->processes[role_type];
+        sim_meta_copy(&process->meta, &disk->meta[role_type]);
+        disk->incarnations[role_type] = process->persisted_incarnation;
     }
     disk->store = machine->store;
     disk->has_cluster = machine->has_cluster;
@@ -68,15 +68,15 @@ struct disk_image *machine_swap_disk(struct machine *machine, struct disk_image 
     if (disk == NULL) {
         disk = disk_image_new(sim_fs_new(nk_prng_next(scenario->prng)));
     }
-    if (node->use == SIM_NODE_MEMBER && machine->store != 0 && machine->store != disk->store) {
-        oracle_note_detached(scenario->oracle, machine->store);
+    if (node->kind == SIM_NODE_MEMBER && machine->store != 0 && machine->store != disk->store) {
+        oracle_record_detached(scenario->oracle, machine->store);
     }
     struct disk_image *previous = capture_disk(machine, node->fs);
     node->fs = disk->fs;
     disk->fs = NULL;
-    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
-        sim_meta_copy(&disk->meta[which], &node->processes[which].meta);
-        node->processes[which].incarnation_last = disk->incarnations[which];
+    for (enum sim_role role_type = 0; role_type < SIM_ROLE_COUNT; role_type++) {
+        sim_meta_copy(&disk->meta[role_type], &node->processes[role_type].meta);
+        node->processes[role_type].persisted_incarnation = disk->incarnations[role_type];
     }
     machine->store = disk->store;
     machine->has_cluster = disk->has_cluster;
@@ -93,11 +93,11 @@ void machine_overwrite_disk(struct machine *machine, struct disk_image *disk)
 
 /* ---- Sets ---- */
 
-machine_set machines_used_as(const struct scenario *scenario, enum sim_node_use use)
+machine_set machines_of_kind(const struct scenario *scenario, enum sim_node_kind kind)
 {
     machine_set set = 0;
     for (size_t i = 0; i < SIM_NODES_MAX; i++) {
-        set |= (machine_set)(scenario->machines[i].node->use == use) << i;
+        set |= (machine_set)(scenario->machines[i].node->kind == kind) << i;
     }
     return set;
 }
@@ -108,10 +108,10 @@ machine_set machines_members_in(const struct scenario *scenario, enum machine_st
     for (size_t i = 0; i < SIM_NODES_MAX; i++) {
         set |= (machine_set)(scenario->machines[i].state == state) << i;
     }
-    return set & machines_used_as(scenario, SIM_NODE_MEMBER);
+    return set & machines_of_kind(scenario, SIM_NODE_MEMBER);
 }
 
-struct machine *machines_take(struct scenario *scenario, machine_set *set)
+struct machine *machines_pop(struct scenario *scenario, machine_set *set)
 {
     if (*set == 0) {
         return NULL;
@@ -125,34 +125,34 @@ struct machine *machines_draw(struct scenario *scenario, machine_set set)
 {
     for (uint64_t skip = set != 0 ? nk_prng_below(scenario->prng, machine_set_size(set)) : 0;
          skip > 0; skip--) {
-        (void)machines_take(scenario, &set);
+        (void)machines_pop(scenario, &set);
     }
-    return machines_take(scenario, &set);
+    return machines_pop(scenario, &set);
 }
 
-/* ---- Life cycle ---- */
+/* ---- Lifecycle ---- */
 
 void *machine_shardhost(const struct machine *machine)
 {
     return machine->node->processes[SIM_SHARDHOST].role;
 }
 
-static void assign_fresh_address(struct machine *machine)
+static void assign_unused_address(struct machine *machine)
 {
     NK_ASSERT(machine->scenario->next_host < UINT8_MAX);
     sim_node_set_host(machine->node, machine->scenario->next_host++);
 }
 
-struct machine *machine_provision(struct scenario *scenario, enum sim_node_use use)
+struct machine *machine_provision(struct scenario *scenario, enum sim_node_kind kind)
 {
-    machine_set spares = machines_used_as(scenario, SIM_NODE_SPARE);
-    struct machine *machine = machines_take(scenario, &spares);
+    machine_set spares = machines_of_kind(scenario, SIM_NODE_SPARE);
+    struct machine *machine = machines_pop(scenario, &spares);
     NK_ASSERT(machine != NULL);
     struct sim_node *node = machine->node;
-    node->use = use;
+    node->kind = kind;
     node->config.cluster.replication_factor = scenario->world->config.cluster.replication_factor;
     (void)snprintf(node->node_id, sizeof node->node_id, "n%u", scenario->next_node_number++);
-    assign_fresh_address(machine);
+    assign_unused_address(machine);
     sim_trace(scenario->world, "provision", node->node_id, node->number);
     return machine;
 }
@@ -163,22 +163,22 @@ void machine_retire(struct machine *machine)
     machine_power_off(machine);
     machine_overwrite_disk(machine, NULL);
     disk_image_free(&machine->unmounted);
-    machine->node->use = SIM_NODE_SPARE;
+    machine->node->kind = SIM_NODE_SPARE;
     sim_node_set_host(machine->node, 0);
 }
 
-static void write_seeds(struct machine *machine)
+static void configure_seed_nodes(struct machine *machine)
 {
     struct scenario *scenario = machine->scenario;
-    bool foreign = machine->node->use == SIM_NODE_FOREIGN;
-    machine_set peers = machines_used_as(scenario, foreign ? SIM_NODE_FOREIGN : SIM_NODE_MEMBER);
+    bool foreign = machine->node->kind == SIM_NODE_FOREIGN;
+    machine_set peers = machines_of_kind(scenario, foreign ? SIM_NODE_FOREIGN : SIM_NODE_MEMBER);
     size_t count = 0;
 
-    /* The manual starts a single node without seeds. */
+    /* As in the manual, a single node starts without seed nodes. */
     if (peers == machine_bit(machine)) {
         peers = 0;
     }
-    for (struct machine *peer; (peer = machines_take(scenario, &peers)) != NULL; count++) {
+    for (struct machine *peer; (peer = machines_pop(scenario, &peers)) != NULL; count++) {
         (void)snprintf(machine->seed_names[count], sizeof machine->seed_names[count], "node%d:7447",
                        peer->node->host - 1);
         machine->seeds[count] = machine->seed_names[count];
@@ -194,23 +194,23 @@ void machine_start(struct machine *machine)
 
     /* A node without a cluster ID joins whichever cluster contacts it, so it cannot be protected
      * from a second cluster that still sends to its address. */
-    if (node->use == SIM_NODE_MEMBER && !machine->has_cluster &&
+    if (node->kind == SIM_NODE_MEMBER && !machine->has_cluster &&
         scenario->foreign_hosts[node->host]) {
-        assign_fresh_address(machine);
+        assign_unused_address(machine);
     }
-    write_seeds(machine);
+    configure_seed_nodes(machine);
     machine->state = MACHINE_ON;
     machine->start_us = 0;
     sim_trace(scenario->world, "power-on", node->node_id, node->host);
-    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
-        sim_process_start(&node->processes[which]);
+    for (enum sim_role role_type = 0; role_type < SIM_ROLE_COUNT; role_type++) {
+        sim_process_start(&node->processes[role_type]);
     }
 }
 
 static void cancel_restarts(struct machine *machine)
 {
-    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
-        sim_cancel(machine->scenario->world, &machine->node->processes[which].restart);
+    for (enum sim_role role_type = 0; role_type < SIM_ROLE_COUNT; role_type++) {
+        sim_cancel(machine->scenario->world, &machine->node->processes[role_type].restart);
     }
 }
 
@@ -262,7 +262,7 @@ void machines_open(struct scenario *scenario)
     for (size_t i = 0; i < SIM_NODES_MAX; i++) {
         struct sim_node *node = &scenario->world->nodes[i];
         scenario->machines[i] = (struct machine){.scenario = scenario, .node = node};
-        node->use = SIM_NODE_SPARE;
+        node->kind = SIM_NODE_SPARE;
         sim_node_set_host(node, 0);
     }
 }

@@ -1,14 +1,15 @@
 #pragma once
 
-/* The machines of the operator scenario. A machine is a struct sim_node together with what the
- * operator knows about it. Its node ID, address, configuration file and disk may change while it is
- * powered off. */
+/* The machines of the operator scenario. A machine consists of a struct sim_node and the operator's
+ * records about the node. The node ID, address, configuration file and disk may change while the
+ * machine is powered off. */
 
-#include "tests/sim/cluster/cluster.h"
+#include "tests/sim/cluster/tier3.h"
 
 struct scenario;
 
-/* A data directory that is not mounted: the files and the metadata of all four roles. */
+/* A data directory that is not mounted. It contains the files and the metadata of all four
+ * roles. */
 struct disk_image;
 
 /* A set of machines. Bit i stands for scenario->machines[i]. */
@@ -21,7 +22,7 @@ enum machine_state {
     /* The operator is stopping the processes one after the other. */
     MACHINE_STOPPING,
 
-    /* The machine is meant to run. After a crash, its processes restart by themselves. */
+    /* The machine is supposed to be running. Its processes restart automatically after a crash. */
     MACHINE_ON,
 
     /* A process has exited with an error that a restart does not fix. */
@@ -33,19 +34,20 @@ struct machine {
     struct sim_node *node;
     enum machine_state state;
 
-    /* When a machine that is off starts again, or 0 if no start is scheduled. */
+    /* The time at which a powered-off machine starts again, or 0 if no start is scheduled. */
     uint64_t start_us;
 
     /* The store on the mounted disk, or 0 if no shardhost has run on the disk yet. */
     uint64_t store;
 
-    /* Whether a shardhost on the mounted disk has been seen with a cluster ID. */
+    /* Set once a shardhost on the mounted disk has reported a cluster ID. */
     bool has_cluster;
 
-    /* Whether the mounted disk is an older copy of the store. */
+    /* Set if the mounted disk is an older copy of the store. */
     bool rolled_back;
 
-    /* The original disk while the node runs on an empty directory, or NULL. Owned. */
+    /* The original disk while the node runs on an empty directory, or NULL. The machine owns the
+     * image. */
     struct disk_image *unmounted;
 
     /* The store on `unmounted` if it is missing because of a fault, otherwise 0. Such a store still
@@ -75,22 +77,22 @@ static inline size_t machine_set_size(machine_set set)
     return (size_t)__builtin_popcount(set);
 }
 
-machine_set machines_used_as(const struct scenario *scenario, enum sim_node_use use);
+machine_set machines_of_kind(const struct scenario *scenario, enum sim_node_kind kind);
 
 /* Returns the members that are in the given state. */
 machine_set machines_members_in(const struct scenario *scenario, enum machine_state state);
 
 /* Removes the first machine from the set and returns it, or returns NULL if the set is empty. */
-struct machine *machines_take(struct scenario *scenario, machine_set *set);
+struct machine *machines_pop(struct scenario *scenario, machine_set *set);
 
 /* Returns a random machine of the set, or NULL if the set is empty. */
 struct machine *machines_draw(struct scenario *scenario, machine_set set);
 
-/* ---- Life cycle ---- */
+/* ---- Lifecycle ---- */
 
 /* Takes a spare machine, which must exist, and gives it a new node ID, a fresh address, an empty
  * disk and the cluster's configuration file. The machine is still off. */
-struct machine *machine_provision(struct scenario *scenario, enum sim_node_use use);
+struct machine *machine_provision(struct scenario *scenario, enum sim_node_kind kind);
 
 /* Powers the machine off, destroys its disks and makes it a spare. */
 void machine_retire(struct machine *machine);
@@ -110,7 +112,7 @@ void *machine_shardhost(const struct machine *machine);
 
 /* ---- Disks ---- */
 
-/* Returns a copy of the mounted disk, also while the machine runs. The caller owns the copy. */
+/* Returns a copy of the mounted disk. The machine may be running. The caller owns the copy. */
 struct disk_image *machine_copy_disk(struct machine *machine);
 
 /* Mounts `disk`, or an empty disk if it is NULL, on a machine that is off. Takes ownership of

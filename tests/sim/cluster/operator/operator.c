@@ -11,7 +11,7 @@
 
 static size_t member_count(const struct scenario *scenario)
 {
-    return machine_set_size(machines_used_as(scenario, SIM_NODE_MEMBER));
+    return machine_set_size(machines_of_kind(scenario, SIM_NODE_MEMBER));
 }
 
 static struct machine *draw_running_member(struct scenario *scenario)
@@ -23,36 +23,36 @@ static struct machine *draw_running_member(struct scenario *scenario)
 
 bool operator_check_stop(struct scenario *scenario, machine_set targets)
 {
-    struct machine *through = draw_running_member(scenario);
-    if (through == NULL) {
+    struct machine *via = draw_running_member(scenario);
+    if (via == NULL) {
         return false;
     }
     uint64_t cancel_us = UINT64_MAX;
     if (nk_prng_chance(scenario->prng, 100000)) {
         cancel_us = scenario->world->now_us + nk_prng_below(scenario->prng, 3 * SCENARIO_STEP_US);
     }
-    sim_trace(scenario->world, "ok-to-stop", through->node->node_id, targets);
+    sim_trace(scenario->world, "ok-to-stop", via->node->node_id, targets);
     oracle_begin_stop_request(scenario->oracle);
-    struct call *call = call_ok_to_stop(through, targets);
+    struct call *call = call_ok_to_stop(via, targets);
     while (call_result(call) == CALL_PENDING && scenario->world->now_us < cancel_us &&
            scenario_wait(scenario, SCENARIO_STEP_US)) {
     }
     enum call_result result = call_result(call);
     call_close(&call);
-    if (result == CALL_YES) {
+    if (result == CALL_SUCCEEDED) {
         oracle_check_stop_allowed(scenario->oracle, targets);
     }
-    scenario_count(scenario, result == CALL_YES       ? ACTION_STOP_ALLOWED
+    scenario_count(scenario, result == CALL_SUCCEEDED ? ACTION_STOP_ALLOWED
                              : result == CALL_PENDING ? ACTION_CANCEL
                                                       : ACTION_STOP_DENIED);
-    return result == CALL_YES && !scenario->world->failed;
+    return result == CALL_SUCCEEDED && !scenario->world->failed;
 }
 
 bool operator_check_stop_until(struct scenario *scenario, machine_set targets, uint64_t timeout_ms)
 {
     uint64_t deadline_us = scenario->world->now_us + timeout_ms * NK_US_PER_MS;
     while (!operator_check_stop(scenario, targets)) {
-        if (scenario->world->now_us >= deadline_us || !scenario_pause(scenario, 10, 200)) {
+        if (scenario->world->now_us >= deadline_us || !scenario_wait_random(scenario, 10, 200)) {
             return false;
         }
     }
@@ -68,7 +68,7 @@ void operator_stop(struct scenario *scenario, machine_set targets)
         scenario_count(scenario, ACTION_STOP_SECOND_NODE);
     }
     bool graceful = nk_prng_chance(scenario->prng, 500000);
-    for (struct machine *machine; (machine = machines_take(scenario, &targets)) != NULL;) {
+    for (struct machine *machine; (machine = machines_pop(scenario, &targets)) != NULL;) {
         if (graceful) {
             machine_stop(machine);
         } else {
@@ -110,7 +110,7 @@ static void add_node(struct scenario *scenario)
     edit_configuration(scenario, machine);
     machine_start(machine);
     if (nk_prng_chance(scenario->prng, 200000)) {
-        faults_cause(scenario->faults);
+        faults_inject(scenario->faults);
     }
     scenario_count(scenario,
                    faults_in_effect(scenario->faults) ? ACTION_ADD_DURING_FAULT : ACTION_ADD);
@@ -131,7 +131,7 @@ static void replace_node(struct scenario *scenario, struct machine *machine)
 }
 
 /* Performs a random kind of maintenance on a machine that has just been stopped. */
-static void maintain(struct scenario *scenario, struct machine *machine)
+static void perform_maintenance(struct scenario *scenario, struct machine *machine)
 {
     uint64_t kind = nk_prng_below(scenario->prng, 10);
     if (machine->unmounted != NULL) {
@@ -166,17 +166,17 @@ static machine_set choose_targets(struct scenario *scenario)
     if (first == NULL) {
         return 0;
     }
-    machine_set rest = running;
-    for (struct machine *machine; (machine = machines_take(scenario, &rest)) != NULL;) {
+    machine_set remaining = running;
+    for (struct machine *machine; (machine = machines_pop(scenario, &remaining)) != NULL;) {
         if (machine->unmounted != NULL && nk_prng_chance(scenario->prng, 600000)) {
             first = machine;
         }
     }
-    bool two = nk_prng_chance(scenario->prng, 150000);
-    return machine_bit(first) | (two ? machine_bit(machines_draw(scenario, running)) : 0);
+    bool stop_two = nk_prng_chance(scenario->prng, 150000);
+    return machine_bit(first) | (stop_two ? machine_bit(machines_draw(scenario, running)) : 0);
 }
 
-void operator_act(struct scenario *scenario)
+void operator_perform_action(struct scenario *scenario)
 {
     size_t members = member_count(scenario);
     uint32_t add_chance = members < SCENARIO_MEMBERS_MIN   ? 600000
@@ -193,22 +193,22 @@ void operator_act(struct scenario *scenario)
 
     /* The result must remain valid while the cluster continues to repair and up-replicate its
      * groups. */
-    if (nk_prng_chance(scenario->prng, 200000) && !scenario_pause(scenario, 1, 1500)) {
+    if (nk_prng_chance(scenario->prng, 200000) && !scenario_wait_random(scenario, 1, 1500)) {
         return;
     }
     operator_stop(scenario, targets);
     for (struct machine *machine;
-         !scenario->world->failed && (machine = machines_take(scenario, &targets)) != NULL;) {
-        maintain(scenario, machine);
+         !scenario->world->failed && (machine = machines_pop(scenario, &targets)) != NULL;) {
+        perform_maintenance(scenario, machine);
     }
 }
 
-/* ---- Concurrent duties ---- */
+/* ---- Background tasks ---- */
 
 static bool is_member(struct scenario *scenario, const char *node_id)
 {
-    machine_set members = machines_used_as(scenario, SIM_NODE_MEMBER);
-    for (struct machine *machine; (machine = machines_take(scenario, &members)) != NULL;) {
+    machine_set members = machines_of_kind(scenario, SIM_NODE_MEMBER);
+    for (struct machine *machine; (machine = machines_pop(scenario, &members)) != NULL;) {
         if (strcmp(machine->node->node_id, node_id) == 0) {
             return true;
         }
@@ -236,15 +236,15 @@ static void remove_retired_nodes(struct scenario *scenario)
         if (result == CALL_PENDING && !nk_prng_chance(scenario->prng, 50000)) {
             return;
         }
-        if (result == CALL_YES || result == CALL_PENDING) {
-            scenario_count(scenario, result == CALL_YES ? ACTION_REMOVE : ACTION_CANCEL);
+        if (result == CALL_SUCCEEDED || result == CALL_PENDING) {
+            scenario_count(scenario, result == CALL_SUCCEEDED ? ACTION_REMOVE : ACTION_CANCEL);
         }
         call_close(&scenario->removal);
     }
     const char *node_id = find_retired_node(scenario);
     if (node_id != NULL && nk_prng_chance(scenario->prng, 50000)) {
-        struct machine *through = draw_running_member(scenario);
-        scenario->removal = through != NULL ? call_remove_node(through, node_id) : NULL;
+        struct machine *via = draw_running_member(scenario);
+        scenario->removal = via != NULL ? call_remove_node(via, node_id) : NULL;
     }
 }
 
@@ -252,7 +252,7 @@ void operator_step(struct scenario *scenario)
 {
     remove_retired_nodes(scenario);
     machine_set rejected = machines_members_in(scenario, MACHINE_REJECTED);
-    for (struct machine *machine; (machine = machines_take(scenario, &rejected)) != NULL;) {
+    for (struct machine *machine; (machine = machines_pop(scenario, &rejected)) != NULL;) {
         machine_power_off(machine);
         machine_overwrite_disk(machine, NULL);
         machine_start(machine);

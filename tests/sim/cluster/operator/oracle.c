@@ -6,11 +6,12 @@
 #include "services/shardhost/raft/raft.h"
 #include "services/shardhost/shardhost.h"
 
-/* How long a gateway may continue to report a healthy cluster after a fault. A link probe is valid
- * for six seconds, and the gateway learns of its expiry with the next report. */
+/* The maximum time for which a gateway may continue to report a healthy cluster after a fault. A
+ * link probe is valid for six seconds, and the gateway detects the expiry when it receives the next
+ * report. */
 #define HEALTH_DELAY_US (8 * NK_US_PER_SEC)
 
-/* What is known about the Raft group of one shard. */
+/* The observed state of one shard's Raft group. */
 struct group {
     /* The highest term in which a leader was seen, or 0, and the store of that leader. */
     uint64_t term;
@@ -23,7 +24,8 @@ struct group {
     uint64_t commit;
     uint64_t commit_term;
 
-    /* When the group last had a leader and its expected number of following replicas, or 0. */
+    /* The last time at which the group had a leader and its expected number of connected replicas,
+     * or 0. */
     uint64_t healthy_us;
 };
 
@@ -51,7 +53,7 @@ struct oracle {
      * diagonal, this is the last time at which the shardhost was running. */
     uint64_t linked_us[SIM_NODES_MAX][SIM_NODES_MAX];
 
-    /* When the operator sent its latest ok-to-stop request. */
+    /* The time at which the operator sent its latest ok-to-stop request. */
     uint64_t stop_request_us;
 };
 
@@ -89,7 +91,7 @@ static bool has_store(struct nk_map *set, uint64_t store)
     return nk_map_get(set, nk_bytes_of(&store, sizeof store)) != NULL;
 }
 
-void oracle_note_detached(struct oracle *oracle, uint64_t store)
+void oracle_record_detached(struct oracle *oracle, uint64_t store)
 {
     add_store(&oracle->detached, store);
 }
@@ -104,23 +106,18 @@ bool oracle_has_cluster(const struct oracle *oracle)
     return oracle->has_cluster;
 }
 
-uint64_t oracle_commit_index(const struct oracle *oracle, uint32_t shard)
-{
-    return oracle->groups[shard].commit;
-}
-
 /* ---- Observations of one shardhost ---- */
 
 static void observe_cluster_id(struct oracle *oracle, const struct machine *machine,
                                const uint8_t cluster_id[16])
 {
-    bool foreign = machine->node->use == SIM_NODE_FOREIGN;
+    bool foreign = machine->node->kind == SIM_NODE_FOREIGN;
     if (!foreign && !oracle->has_cluster) {
         oracle->has_cluster = true;
         memcpy(oracle->cluster_id, cluster_id, sizeof oracle->cluster_id);
     }
-    bool ours = memcmp(oracle->cluster_id, cluster_id, sizeof oracle->cluster_id) == 0;
-    if (ours == foreign) {
+    bool is_first_cluster = memcmp(oracle->cluster_id, cluster_id, sizeof oracle->cluster_id) == 0;
+    if (is_first_cluster == foreign) {
         sim_fail(oracle->world, foreign ? SIM_CHECK_ISOLATION : SIM_CHECK_CLUSTER,
                  "%s has joined the wrong cluster", machine->node->node_id);
     }
@@ -166,8 +163,9 @@ static bool was_being_evicted(const struct group *group, raft_id id)
     return false;
 }
 
-/* The scenario neither moves replicas nor corrupts files, so the only valid reason to remove a
- * voter is that the registry has marked its store as replaced or removed. */
+/* Checks that every removal of a voter is justified. The scenario neither moves replicas nor
+ * corrupts files, so the only valid reason is that the registry has marked the voter's store as
+ * replaced or removed. */
 static void check_evictions(struct oracle *oracle, const struct machine *leader, uint32_t shard,
                             const struct raft_configuration *configuration)
 {
@@ -179,15 +177,16 @@ static void check_evictions(struct oracle *oracle, const struct machine *leader,
         scenario_count(oracle->scenario, ACTION_EVICTION);
         if (!has_store(&oracle->marked_lost, member->store)) {
             sim_fail(oracle->world, SIM_CHECK_EVICTION,
-                     "%s evicts the voter on store %" PRIx64 " from shard %u without evidence",
+                     "%s evicted the voter on store %" PRIx64
+                     " from shard %u, but the registry does not mark the store as lost",
                      leader->node->node_id, member->store, shard);
         }
     }
 }
 
-/* Two groups of one shard number their terms and entries independently. They therefore show up as
- * two leaders in one term, or as a leader that lacks entries that were committed before its
- * term. */
+/* Checks that the shard has only one group. Two groups would number their terms and entries
+ * independently, which would produce either two leaders in one term or a leader that lacks entries
+ * committed before its term. */
 static void observe_leader(struct oracle *oracle, const struct machine *machine, uint32_t shard,
                            const struct shardhost_replica *replica)
 {
@@ -219,8 +218,9 @@ static void observe_leader(struct oracle *oracle, const struct machine *machine,
     group->configuration = *replica->configuration;
 }
 
-/* Replicas that start from different configurations can elect different leaders. A replica that has
- * no entries must therefore have either no configuration or the one that the registry records. */
+/* Checks that a replica without entries has either no configuration or the first configuration
+ * recorded in the registry. Replicas that start from different configurations could elect different
+ * leaders. */
 static void check_first_configuration(struct oracle *oracle, const struct machine *machine,
                                       uint32_t shard,
                                       const struct raft_configuration *configuration)
@@ -236,7 +236,8 @@ static void check_first_configuration(struct oracle *oracle, const struct machin
     }
     if (!equal) {
         sim_fail(oracle->world, SIM_CHECK_GROUP,
-                 "%s starts shard %u with %zu members that differ from the recorded %u",
+                 "%s started shard %u with %zu members, which differ from the %u members in the "
+                 "registry",
                  machine->node->node_id, shard, configuration->count, first->member_count);
     }
 }
@@ -251,7 +252,7 @@ void oracle_observe(struct oracle *oracle, struct machine *machine)
     if (machine->has_cluster) {
         observe_cluster_id(oracle, machine, store.cluster_id);
     }
-    if (machine->node->use == SIM_NODE_FOREIGN) {
+    if (machine->node->kind == SIM_NODE_FOREIGN) {
         return;
     }
     if (store.registry != NULL) {
@@ -283,7 +284,7 @@ static const struct machine *find_member(const struct oracle *oracle, uint64_t s
 {
     for (size_t i = 0; i < SIM_NODES_MAX; i++) {
         const struct machine *machine = &oracle->scenario->machines[i];
-        if (machine->node->use == SIM_NODE_MEMBER && machine->store == store &&
+        if (machine->node->kind == SIM_NODE_MEMBER && machine->store == store &&
             !machine->rolled_back) {
             return machine;
         }
@@ -299,7 +300,7 @@ static const struct machine *find_running(const struct oracle *oracle, uint64_t 
 }
 
 /* Returns whether the store is available or would be without faults. */
-static bool is_left_running(const struct oracle *oracle, uint64_t store)
+static bool is_available_without_faults(const struct oracle *oracle, uint64_t store)
 {
     for (size_t i = 0; i < SIM_NODES_MAX; i++) {
         if (oracle->scenario->machines[i].missing_store == store) {
@@ -317,11 +318,13 @@ static bool can_replicate(const struct oracle *oracle, const struct machine *lea
     const struct sim_world *world = oracle->world;
     size_t from = leader->node->number;
     size_t to = follower->node->number;
-    return !world->cut[from][to] && !world->cut[to][from] && !world->drops_large[from][to];
+    return !world->partitioned[from][to] && !world->partitioned[to][from] &&
+           !world->drops_large[from][to];
 }
 
-/* Returns the number of replicas that a shard should have. The replication factor is the one with
- * which the scenario bootstrapped the cluster, not the one that the product has recorded. */
+/* Returns the number of replicas that a shard should have. The calculation uses the replication
+ * factor from the scenario's bootstrap configuration, because the value that the product has
+ * recorded is under test. */
 static size_t expected_replicas(const struct oracle *oracle, uint32_t shard)
 {
     struct nk_cluster_registry registry = oracle->registry;
@@ -331,21 +334,21 @@ static size_t expected_replicas(const struct oracle *oracle, uint32_t shard)
 
 /* ---- Quorums ---- */
 
-static void check_operator_keeps_quorum(struct oracle *oracle, uint32_t shard)
+static void check_operator_preserves_quorum(struct oracle *oracle, uint32_t shard)
 {
     const struct raft_configuration *configuration = &oracle->groups[shard].configuration;
     bool available[RAFT_MEMBERS_MAX];
     for (size_t i = 0; i < configuration->count; i++) {
-        available[i] = is_left_running(oracle, configuration->members[i].store);
+        available[i] = is_available_without_faults(oracle, configuration->members[i].store);
     }
     if (!raft_has_quorum(configuration, available)) {
         sim_fail(oracle->world, SIM_CHECK_QUORUM,
-                 "shard %u has lost its quorum, although the operator obeyed ok-to-stop", shard);
+                 "shard %u has lost its quorum, although ok-to-stop allowed every stop", shard);
     }
 }
 
 /* Records which shardhosts are running and which links between them work. */
-static void note_working_links(struct oracle *oracle)
+static void record_working_links(struct oracle *oracle)
 {
     const struct machine *machines = oracle->scenario->machines;
     for (size_t from = 0; from < SIM_NODES_MAX; from++) {
@@ -378,7 +381,8 @@ static bool is_connected_quorum(const struct oracle *oracle,
     return raft_has_quorum(configuration, chosen);
 }
 
-/* Groups are small enough to try every subset of the remaining machines. */
+/* Returns whether the group still has a connected quorum without `targets`. Groups are small enough
+ * to try every subset of the remaining machines. */
 static bool survives_stop(const struct oracle *oracle, const struct group *group,
                           machine_set targets)
 {
@@ -414,8 +418,9 @@ void oracle_check_stop_allowed(struct oracle *oracle, machine_set targets)
 
 /* ---- Health ---- */
 
-/* Returns the latest time since which the leader could replicate to the expected number of members,
- * including itself, though not necessarily to all of them at once. Returns 0 if there is none. */
+/* Returns the latest time since which the leader has been able to replicate to the expected number
+ * of members, including itself, though not necessarily to all of them at once. Returns 0 if no such
+ * time exists. */
 static uint64_t find_healthy_us(const struct oracle *oracle, uint32_t shard)
 {
     const struct group *group = &oracle->groups[shard];
@@ -454,13 +459,13 @@ void oracle_check_healthy_report(struct oracle *oracle, const struct machine *re
 
 void oracle_sample(struct oracle *oracle)
 {
-    note_working_links(oracle);
+    record_working_links(oracle);
     for (uint32_t shard = 0; shard < oracle->group_count; shard++) {
         struct group *group = &oracle->groups[shard];
         if (group->term == 0) {
             continue;
         }
-        check_operator_keeps_quorum(oracle, shard);
+        check_operator_preserves_quorum(oracle, shard);
         group->healthy_us = nk_max_u64(group->healthy_us, find_healthy_us(oracle, shard));
     }
 }
@@ -501,25 +506,22 @@ static const char *find_replication_defect(const struct oracle *oracle, uint32_t
 
 bool oracle_fully_replicated(struct oracle *oracle, struct nk_text *reason)
 {
-    machine_set members = machines_used_as(oracle->scenario, SIM_NODE_MEMBER);
+    machine_set members = machines_of_kind(oracle->scenario, SIM_NODE_MEMBER);
     if (nk_cluster_registry_count(&oracle->registry, NK_STORE_ACTIVE) > machine_set_size(members)) {
         nk_text_add(reason, "the registry lists an active store that no longer exists");
         return false;
     }
-    for (struct machine *machine; (machine = machines_take(oracle->scenario, &members)) != NULL;) {
+    for (struct machine *machine; (machine = machines_pop(oracle->scenario, &members)) != NULL;) {
         if (nk_cluster_registry_state(&oracle->registry, machine->store) != NK_STORE_ACTIVE) {
-            nk_text_add(reason, "the registry does not list the current store of ");
-            nk_text_add(reason, machine->node->node_id);
-            nk_text_add(reason, " as active");
+            nk_text_printf(reason, "the registry does not list the current store of %s as active",
+                           machine->node->node_id);
             return false;
         }
     }
     for (uint32_t shard = 0; shard < oracle->group_count; shard++) {
         const char *defect = find_replication_defect(oracle, shard);
         if (defect != NULL) {
-            nk_text_add(reason, "shard ");
-            nk_text_add_u64(reason, shard);
-            nk_text_add(reason, defect);
+            nk_text_printf(reason, "shard %u%s", shard, defect);
             return false;
         }
     }

@@ -22,7 +22,7 @@ void oracle_sample(struct oracle *oracle);
 
 /* Records that a store's disk was wiped, unmounted or retired. Only such a store may ever be marked
  * as replaced or removed. */
-void oracle_note_detached(struct oracle *oracle, uint64_t store);
+void oracle_record_detached(struct oracle *oracle, uint64_t store);
 
 /* Returns the newest registry that any member has had. It is empty before the bootstrap, and it is
  * valid until simulated time passes. */
@@ -31,10 +31,8 @@ const struct nk_cluster_registry *oracle_registry(const struct oracle *oracle);
 /* Returns whether any member has had a cluster ID. */
 bool oracle_has_cluster(const struct oracle *oracle);
 
-/* Returns the highest commit index that any replica of the shard has had. */
-uint64_t oracle_commit_index(const struct oracle *oracle, uint32_t shard);
-
-/* Must be called when the operator sends an ok-to-stop request. */
+/* Records the start time of an ok-to-stop request. Must be called when the operator sends the
+ * request. */
 void oracle_begin_stop_request(struct oracle *oracle);
 
 /* Checks a positive response to ok-to-stop. Without `targets`, the current configuration of every

@@ -35,8 +35,8 @@ static const char *const action_names[ACTION_COUNT] = {
     [ACTION_ONE_WAY_PARTITION] = "one-way partition",
     [ACTION_LARGE_FRAMES_DROPPED] = "link dropped large frames",
     [ACTION_CRASH] = "node or process crashed",
-    [ACTION_EVICTION] = "eviction of a voter checked",
-    [ACTION_HEALTHY_REPORT] = "report of a healthy cluster checked",
+    [ACTION_EVICTION] = "voter eviction verified",
+    [ACTION_HEALTHY_REPORT] = "healthy status verified",
 };
 
 const char *scenario_action_name(enum scenario_action action)
@@ -73,14 +73,14 @@ void scenario_observe_shardhost(struct sim_process *shardhost)
 bool scenario_expects_errors(const struct sim_process *process)
 {
     const struct machine *machine = machine_of(process);
-    return process->node->use == SIM_NODE_CLONE || machine->rolled_back ||
+    return process->node->kind == SIM_NODE_CLONE || machine->rolled_back ||
            has_removed_store(machine);
 }
 
 bool scenario_accept_exit(struct sim_process *process)
 {
     struct machine *machine = machine_of(process);
-    bool expected = process->node->use == SIM_NODE_CLONE || has_removed_store(machine);
+    bool expected = process->node->kind == SIM_NODE_CLONE || has_removed_store(machine);
     if (expected && machine->state == MACHINE_ON) {
         machine->state = MACHINE_REJECTED;
     }
@@ -98,10 +98,10 @@ static void check_one_health_report(struct scenario *scenario)
     }
 }
 
-bool scenario_wait(struct scenario *scenario, uint64_t span_us)
+bool scenario_wait(struct scenario *scenario, uint64_t duration_us)
 {
     struct sim_world *world = scenario->world;
-    uint64_t end_us = world->now_us + span_us;
+    uint64_t end_us = world->now_us + duration_us;
     while (!world->failed && world->now_us < end_us) {
         machines_step(scenario);
         operator_step(scenario);
@@ -114,26 +114,23 @@ bool scenario_wait(struct scenario *scenario, uint64_t span_us)
     return !world->failed;
 }
 
-bool scenario_pause(struct scenario *scenario, uint64_t min_ms, uint64_t max_ms)
+bool scenario_wait_random(struct scenario *scenario, uint64_t min_ms, uint64_t max_ms)
 {
     return scenario_wait(scenario, nk_prng_between(scenario->prng, min_ms, max_ms) * NK_US_PER_MS);
 }
 
 static bool member_is_healthy(struct machine *machine, struct nk_text *reason)
 {
-    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
-        struct sim_process *process = &machine->node->processes[which];
-        const char *why = "not running";
-        if (process->role == NULL || !nk_health_ready(process->context.health, &why)) {
-            nk_text_add(reason, process->name);
-            nk_text_add(reason, " is not ready: ");
-            nk_text_add(reason, why);
+    for (enum sim_role role_type = 0; role_type < SIM_ROLE_COUNT; role_type++) {
+        struct sim_process *process = &machine->node->processes[role_type];
+        const char *cause = "not running";
+        if (process->role == NULL || !nk_health_ready(process->context.health, &cause)) {
+            nk_text_printf(reason, "%s is not ready: %s", process->name, cause);
             return false;
         }
     }
     if (!call_reports_healthy(machine)) {
-        nk_text_add(reason, machine->node->node_id);
-        nk_text_add(reason, " does not report a healthy cluster: ");
+        nk_text_printf(reason, "%s does not report a healthy cluster: ", machine->node->node_id);
         struct nk_buf json = {0};
         nk_health_json(machine->node->processes[SIM_GATEWAY].context.health, &json);
         nk_text_add_bytes(reason, nk_buf_bytes(&json));
@@ -146,9 +143,9 @@ static bool member_is_healthy(struct machine *machine, struct nk_text *reason)
 static bool cluster_is_healthy(struct scenario *scenario, struct nk_text *reason)
 {
     bool healthy = oracle_fully_replicated(scenario->oracle, reason);
-    machine_set members = machines_used_as(scenario, SIM_NODE_MEMBER);
+    machine_set members = machines_of_kind(scenario, SIM_NODE_MEMBER);
     for (struct machine *machine;
-         healthy && (machine = machines_take(scenario, &members)) != NULL;) {
+         healthy && (machine = machines_pop(scenario, &members)) != NULL;) {
         healthy = member_is_healthy(machine, reason);
     }
     return healthy;
@@ -157,17 +154,17 @@ static bool cluster_is_healthy(struct scenario *scenario, struct nk_text *reason
 bool scenario_await_health(struct scenario *scenario, enum sim_check check, const char *after)
 {
     struct sim_world *world = scenario->world;
-    uint64_t deadline_us = world->now_us + world->options.settle_ms * NK_US_PER_MS;
+    uint64_t deadline_us = world->now_us + world->options.recovery_ms * NK_US_PER_MS;
     while (scenario_wait(scenario, SCENARIO_STEP_US)) {
-        char memory[1024];
+        char buffer[1024];
         struct nk_text reason;
-        nk_text_init(&reason, memory, sizeof memory);
+        nk_text_init(&reason, buffer, sizeof buffer);
         if (cluster_is_healthy(scenario, &reason)) {
             return true;
         }
         if (world->now_us >= deadline_us) {
-            sim_fail(world, check, "%" PRIu64 " ms after %s: %s", world->options.settle_ms, after,
-                     memory);
+            sim_fail(world, check, "the cluster was not healthy %" PRIu64 " ms after %s: %s",
+                     world->options.recovery_ms, after, buffer);
         }
     }
     return false;
@@ -178,14 +175,14 @@ bool scenario_await_health(struct scenario *scenario, enum sim_check check, cons
 static void start_members(struct scenario *scenario)
 {
     machine_set stopped = machines_members_in(scenario, MACHINE_OFF);
-    for (struct machine *machine; (machine = machines_take(scenario, &stopped)) != NULL;) {
+    for (struct machine *machine; (machine = machines_pop(scenario, &stopped)) != NULL;) {
         machine_start(machine);
     }
 }
 
 /* Starts the initial nodes. In some seeds, faults and maintenance begin before the bootstrap has
  * finished. */
-static void bootstrap(struct scenario *scenario)
+static void bootstrap_cluster(struct scenario *scenario)
 {
     static const uint64_t sizes[] = {1, 3, 3, 3, 3, 4, 5, 5};
     struct sim_world *world = scenario->world;
@@ -200,7 +197,7 @@ static void bootstrap(struct scenario *scenario)
     if (world->profile.fault_free_bootstrap) {
         (void)scenario_await_health(scenario, SIM_CHECK_CLUSTER, "the first start");
     } else {
-        faults_cause(scenario->faults);
+        faults_inject(scenario->faults);
     }
     sim_workload_open(world);
 }
@@ -216,15 +213,16 @@ static void run_maintenance(struct scenario *scenario)
     while (!world->failed && world->now_us < end_us) {
         if (world->now_us >= incident_us) {
             incident_us = UINT64_MAX;
-            incidents_cause(scenario);
+            incidents_run_random(scenario);
             faults_resume(scenario->faults);
         } else {
-            operator_act(scenario);
+            operator_perform_action(scenario);
         }
 
-        /* A script runs its next command at once, before any failure detector has reacted. */
+        /* The remaining iterations imitate a script, which runs its next command before any failure
+         * detector has reacted. */
         if (nk_prng_chance(scenario->prng, 700000)) {
-            (void)scenario_pause(scenario, 1, pause_ms_max);
+            (void)scenario_wait_random(scenario, 1, pause_ms_max);
         }
     }
 }
@@ -233,9 +231,9 @@ static void run_maintenance(struct scenario *scenario)
 static void verify_data(struct scenario *scenario)
 {
     struct sim_world *world = scenario->world;
-    uint64_t deadline_us = world->now_us + world->options.settle_ms * NK_US_PER_MS;
-    sim_workload_settle(world);
-    while (!sim_workload_settled(world) && scenario_wait(scenario, SCENARIO_STEP_US)) {
+    uint64_t deadline_us = world->now_us + world->options.recovery_ms * NK_US_PER_MS;
+    sim_workload_begin_verification(world);
+    while (!sim_workload_is_verified(world) && scenario_wait(scenario, SCENARIO_STEP_US)) {
         if (world->now_us >= deadline_us) {
             sim_fail(world, SIM_CHECK_AVAILABILITY, "a client was not served by a healthy cluster");
         }
@@ -245,17 +243,17 @@ static void verify_data(struct scenario *scenario)
     }
 }
 
-static void recover(struct scenario *scenario)
+static void recover_cluster(struct scenario *scenario)
 {
     struct sim_world *world = scenario->world;
     faults_suspend(scenario->faults);
-    world->profile.frame_lost = 0;
-    world->profile.lane_full = 0;
+    world->profile.frame_loss_chance = 0;
+    world->profile.job_rejection_chance = 0;
 
-    /* In some seeds, the cluster has to recover from nothing but the contents of its disks. */
+    /* In some seeds, the cluster must recover from the contents of its disks alone. */
     if (nk_prng_chance(scenario->prng, 250000)) {
         machine_set running = machines_members_in(scenario, MACHINE_ON);
-        for (struct machine *machine; (machine = machines_take(scenario, &running)) != NULL;) {
+        for (struct machine *machine; (machine = machines_pop(scenario, &running)) != NULL;) {
             machine_power_off(machine);
         }
     }
@@ -275,10 +273,10 @@ void scenario_run_seed(uint64_t seed, const struct sim_options *options,
     scenario.oracle = oracle_open(&scenario);
     scenario.faults = faults_open(&scenario);
 
-    bootstrap(&scenario);
+    bootstrap_cluster(&scenario);
     run_maintenance(&scenario);
     if (!world->failed) {
-        recover(&scenario);
+        recover_cluster(&scenario);
     }
     if (world->failed) {
         sim_world_trace_replicas(world);

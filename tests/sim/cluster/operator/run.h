@@ -14,9 +14,10 @@
  *
  * Everything runs on the simulator's only thread. */
 
-#include "tests/sim/cluster/cluster.h"
+#include "tests/sim/cluster/tier3.h"
 
-/* The events that are counted to show that the seeds exercise what they are meant to. */
+/* The events that are counted in order to verify that a batch of seeds covers the whole
+ * scenario. */
 enum scenario_action {
     ACTION_STOP_ALLOWED,
     ACTION_STOP_DENIED,

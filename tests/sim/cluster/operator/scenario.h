@@ -40,21 +40,21 @@ struct scenario {
 
 void scenario_count(struct scenario *scenario, enum scenario_action action);
 
-/* Lets at least `span_us` of simulated time pass. Returns false if a check has failed. */
-bool scenario_wait(struct scenario *scenario, uint64_t span_us);
+/* Lets at least `duration_us` of simulated time pass. Returns false if a check has failed. */
+bool scenario_wait(struct scenario *scenario, uint64_t duration_us);
 
 /* Waits for a random time between the two bounds. Returns false if a check has failed. */
-bool scenario_pause(struct scenario *scenario, uint64_t min_ms, uint64_t max_ms);
+bool scenario_wait_random(struct scenario *scenario, uint64_t min_ms, uint64_t max_ms);
 
 /* Waits until every shard is fully replicated and every member reports a healthy cluster. Fails
- * `check` if that takes longer than --settle-ms. No fault may be in effect. `after` names the
+ * `check` if that takes longer than --recovery-ms. No fault may be in effect. `after` names the
  * preceding event for the failure message. Returns false if any check has failed. */
 bool scenario_await_health(struct scenario *scenario, enum sim_check check, const char *after);
 
 /* ---- operator.c ---- */
 
 /* Performs one random maintenance action, or nothing if ok-to-stop denies it. */
-void operator_act(struct scenario *scenario);
+void operator_perform_action(struct scenario *scenario);
 
 /* Runs ok-to-stop once for a set of members and checks the response against the ground truth.
  * Returns true if the members may be stopped. */
@@ -77,4 +77,4 @@ void operator_step(struct scenario *scenario);
 void incidents_start_foreign_cluster(struct scenario *scenario);
 
 /* Causes one random incident and runs it to completion, if the state of the cluster permits it. */
-void incidents_cause(struct scenario *scenario);
+void incidents_run_random(struct scenario *scenario);

@@ -24,7 +24,7 @@ static struct sim_workload *workload_of(const struct client *client)
 
 static void schedule_step(struct client *client, uint64_t us)
 {
-    sim_at(client->world, client->world->now_us + us, &client->event);
+    sim_schedule(client->world, client->world->now_us + us, &client->event);
 }
 
 static bool is_write(const struct request *request)
@@ -32,35 +32,36 @@ static bool is_write(const struct request *request)
     return request->kind != HISTORY_GET;
 }
 
-static bool has_session(const struct request *request)
+static bool has_idempotency_key(const struct request *request)
 {
-    return request->session[0] != '\0';
+    return request->idempotency_key[0] != '\0';
 }
 
-void client_settle(struct client *client)
+void client_begin_verification(struct client *client)
 {
     const struct sim_workload *workload = workload_of(client);
-    client->write_left = !workload->corrupted;
-    client->read_next = client->number;
-    client->repeat_next = workload->corrupted ? SAVED_WRITES_MAX : 0;
-    client->fill_next = client->number;
-    client->node_next = client->world->node_count > 1 ? 0 : SIM_NODES_MAX;
+    client->final_write_pending = !workload->corrupted;
+    client->next_read = client->number;
+    client->next_replay = workload->corrupted ? SAVED_WRITES_MAX : 0;
+    client->next_bulk_key = client->number;
+    client->next_node = client->world->node_count > 1 ? 0 : SIM_NODES_MAX;
     if (client->attempt == NULL && !nk_heap_contains(&client->event.due)) {
         schedule_step(client, 1);
     }
 }
 
-bool client_settled(const struct client *client)
+bool client_is_verified(const struct client *client)
 {
     const struct sim_workload *workload = workload_of(client);
-    return client->task == TASK_NONE && client->repeat_next >= SAVED_WRITES_MAX &&
-           client->read_next >= workload->key_count && client->fill_next >= workload->fill_count &&
-           client->node_next >= client->world->node_count;
+    return client->task == TASK_NONE && client->next_replay >= SAVED_WRITES_MAX &&
+           client->next_read >= workload->key_count &&
+           client->next_bulk_key >= workload->bulk_key_count &&
+           client->next_node >= client->world->node_count;
 }
 
 /* ---- Attempts ---- */
 
-static void attempt_done(struct gateway_request *request);
+static void on_attempt_done(struct gateway_request *request);
 
 static void free_attempt(struct attempt *attempt)
 {
@@ -70,15 +71,15 @@ static void free_attempt(struct attempt *attempt)
 
 /* Counts the writes of other clients that have already started, but may add their idempotency
  * records after this client does. */
-static uint64_t concurrent_session_writes(const struct client *client)
+static uint64_t count_concurrent_idempotent_writes(const struct client *client)
 {
     const struct sim_workload *workload = workload_of(client);
     uint64_t count = 0;
     for (size_t i = 0; i < workload->client_count; i++) {
         const struct client *other = &workload->clients[i];
         bool writes = other->task != TASK_NONE && other->task != TASK_INVALID;
-        count += other != client && writes && has_session(&other->request) &&
-                 session_shard(other) == session_shard(client);
+        count += other != client && writes && has_idempotency_key(&other->request) &&
+                 idempotency_counters_of(other) == idempotency_counters_of(client);
     }
     return count;
 }
@@ -87,26 +88,27 @@ static void begin_task(struct client *client)
 {
     struct sim_world *world = client->world;
     struct request *request = &client->request;
-    client->uncertain = 0;
-    client->begun_before = session_shard(client)->begun - concurrent_session_writes(client);
-    client->made_before = session_shard(client)->made;
+    client->uncertain_attempts = 0;
+    client->attempted_before =
+        idempotency_counters_of(client)->attempted - count_concurrent_idempotent_writes(client);
+    client->added_before = idempotency_counters_of(client)->added;
     client->deliveries = 0;
     client->record = (struct record){
         .op = {.kind = request->kind,
-               .invoked = workload_order(world->workload),
+               .invoked = workload_next_timestamp(world->workload),
                .returned = UINT64_MAX,
                .value = request->kind == HISTORY_GET ? 0 : request->value,
                .expected = request->expected,
-               .time_min = sim_slow_ms(world),
-               .time_max = UINT64_MAX},
+               .invoked_ms = sim_slow_clock_ms(world),
+               .returned_ms = UINT64_MAX},
         .invoked_us = world->now_us,
-        .invoked_fast_ms = sim_fast_ms(world),
+        .invoked_fast_ms = sim_fast_clock_ms(world),
         .ttl_ms = request->ttl_ms,
-        .age = request->age,
+        .staleness = request->staleness,
     };
     if (request->ttl_ms != 0) {
-        client->record.op.expires_first = client->record.invoked_fast_ms + request->ttl_ms - 1;
-        client->record.op.expires_last = UINT64_MAX;
+        client->record.op.earliest_expiry_ms = client->record.invoked_fast_ms + request->ttl_ms - 1;
+        client->record.op.latest_expiry_ms = UINT64_MAX;
     }
 }
 
@@ -114,7 +116,7 @@ static uint64_t choose_deadline(struct client *client)
 {
     const struct sim_workload *workload = workload_of(client);
     uint64_t now_us = client->world->now_us;
-    if (workload->settling) {
+    if (workload->verifying) {
         return now_us + 2 * NK_US_PER_SEC;
     }
     switch (nk_prng_below(prng_of(client), 20)) {
@@ -136,7 +138,7 @@ static void send_attempt(struct client *client)
 {
     struct sim_world *world = client->world;
     struct sim_workload *workload = world->workload;
-    if (!workload->settling || client->gateway->node->use != SIM_NODE_MEMBER) {
+    if (!workload->verifying || client->gateway->node->kind != SIM_NODE_MEMBER) {
         client->gateway = workload_gateway(workload);
     }
     struct sim_process *gateway = client->gateway;
@@ -151,18 +153,19 @@ static void send_attempt(struct client *client)
     } else {
         attempt->request.op = request_operation(&client->request);
         request_pack(&client->request, workload_key(client), &attempt->message);
-        session_shard(client)->begun += has_session(&client->request);
+        idempotency_counters_of(client)->attempted += has_idempotency_key(&client->request);
     }
     attempt->request.message = nk_buf_bytes(&attempt->message);
     attempt->request.deadline_us = choose_deadline(client);
-    attempt->request.done = attempt_done;
+    attempt->request.done = on_attempt_done;
     client->attempt = attempt;
-    bool cancels = !workload->settling && nk_prng_chance(prng_of(client), workload->cancel_chance);
+    bool should_cancel =
+        !workload->verifying && nk_prng_chance(prng_of(client), workload->cancel_chance);
     uint64_t cancel_after_us = nk_prng_below(prng_of(client), 20 * NK_US_PER_MS);
     sim_trace(world, "request", gateway->name, client->number);
     gateway_submit(gateway->role, &attempt->request);
-    if (client->attempt == attempt && cancels) {
-        sim_at(world, world->now_us + cancel_after_us, &client->cancel);
+    if (client->attempt == attempt && should_cancel) {
+        sim_schedule(world, world->now_us + cancel_after_us, &client->cancel);
     }
 }
 
@@ -170,9 +173,9 @@ static void cancel_attempt(struct sim_event *event)
 {
     struct client *client = NK_CONTAINER_OF(event, struct client, cancel);
     struct sim_process *gateway = client->gateway;
-    if (!client->world->ending && client->attempt != NULL && gateway->role != NULL &&
-        !client->attempt->cancelled) {
-        client->attempt->cancelled = true;
+    if (!client->world->closing && client->attempt != NULL && gateway->role != NULL &&
+        !client->attempt->canceled) {
+        client->attempt->canceled = true;
         gateway_cancel(gateway->role, &client->attempt->request);
     }
 }
@@ -181,15 +184,15 @@ static void step_client(struct sim_event *event)
 {
     struct client *client = NK_CONTAINER_OF(event, struct client, event);
     struct sim_workload *workload = workload_of(client);
-    if (client->world->ending || client->attempt != NULL) {
+    if (client->world->closing || client->attempt != NULL) {
         return;
     }
     if (client->task == TASK_NONE) {
-        if (workload->settling) {
+        if (workload->verifying) {
             if (!choose_final_task(client)) {
                 return;
             }
-        } else if (workload->operations_left > 0) {
+        } else if (workload->operations_remaining > 0) {
             choose_task(client);
         } else {
             return;
@@ -204,21 +207,21 @@ static void step_client(struct sim_event *event)
 static void end_task(struct client *client)
 {
     client->task = TASK_NONE;
-    client->old = NULL;
-    schedule_step(client, workload_of(client)->settling
+    client->saved = NULL;
+    schedule_step(client, workload_of(client)->verifying
                               ? 1
                               : nk_prng_below(prng_of(client), workload_of(client)->think_us_max));
 }
 
 /* Adds `count` indeterminate copies of the current operation to the history. */
-static void add_unknowns(struct client *client, size_t count)
+static void add_indeterminate_records(struct client *client, size_t count)
 {
     struct record unknown = client->record;
     unknown.op.outcome = HISTORY_UNKNOWN;
     unknown.op.returned = UINT64_MAX;
-    unknown.op.time_max = UINT64_MAX;
+    unknown.op.returned_ms = UINT64_MAX;
     unknown.op.version = (struct history_version){0, 0};
-    unknown.op.expires_last = unknown.op.expires_first != 0 ? UINT64_MAX : 0;
+    unknown.op.latest_expiry_ms = unknown.op.earliest_expiry_ms != 0 ? UINT64_MAX : 0;
     workload_key(client)->unknown_count += count;
     for (size_t i = 0; i < count; i++) {
         workload_add_record(workload_of(client), client->request.key, &unknown);
@@ -227,10 +230,10 @@ static void add_unknowns(struct client *client, size_t count)
 
 void client_delivered(struct client *client, struct nk_bytes message)
 {
-    const char *session = client->request.session;
-    client->deliveries += message.size > 0 && client->task != TASK_NONE &&
-                          has_session(&client->request) &&
-                          memmem(message.data, message.size, session, strlen(session)) != NULL;
+    const char *idempotency_key = client->request.idempotency_key;
+    client->deliveries +=
+        message.size > 0 && client->task != TASK_NONE && has_idempotency_key(&client->request) &&
+        memmem(message.data, message.size, idempotency_key, strlen(idempotency_key)) != NULL;
 }
 
 /* Ends the task without a definite outcome. */
@@ -241,14 +244,15 @@ static void abandon_task(struct client *client)
         end_task(client);
         return;
     }
-    if (is_write(&client->request) && client->uncertain > 0) {
-        bool repeated = has_session(&client->request) && session_at_risk(client);
+    if (is_write(&client->request) && client->uncertain_attempts > 0) {
+        bool repeated =
+            has_idempotency_key(&client->request) && idempotency_key_may_have_expired(client);
 
         /* One more copy of the request may still be in flight. */
-        add_unknowns(client, repeated ? client->deliveries + 1 : 1);
+        add_indeterminate_records(client, repeated ? client->deliveries + 1 : 1);
     }
-    if (client->old != NULL) {
-        client->old->valid = false;
+    if (client->saved != NULL) {
+        client->saved->valid = false;
     }
     end_task(client);
 }
@@ -266,39 +270,39 @@ static void check_version(struct client *client)
     }
 }
 
-static void close_record(struct client *client)
+static void complete_record(struct client *client)
 {
     struct sim_world *world = client->world;
     struct history_op *op = &client->record.op;
-    op->returned = workload_order(world->workload);
-    op->time_max = sim_fast_ms(world);
-    if (op->expires_first != 0) {
-        op->expires_last = sim_slow_max_ms(world) + client->record.ttl_ms + 1;
+    op->returned = workload_next_timestamp(world->workload);
+    op->returned_ms = sim_fast_clock_ms(world);
+    if (op->earliest_expiry_ms != 0) {
+        op->latest_expiry_ms = sim_slow_clock_max_ms(world) + client->record.ttl_ms + 1;
     }
 }
 
 static void finish_operation(struct client *client)
 {
     struct history_op *op = &client->record.op;
-    bool at_risk = client->deliveries > 1 && session_at_risk(client);
-    close_record(client);
-    if (op->outcome == HISTORY_DONE && (op->kind != HISTORY_GET || op->value != 0)) {
-        client->seen[client->request.key] = op->version;
+    bool may_have_run_twice = client->deliveries > 1 && idempotency_key_may_have_expired(client);
+    complete_record(client);
+    if (op->outcome == HISTORY_OK && (op->kind != HISTORY_GET || op->value != 0)) {
+        client->last_versions[client->request.key] = op->version;
     }
-    if (op->outcome == HISTORY_DONE && op->kind != HISTORY_GET) {
+    if (op->outcome == HISTORY_OK && op->kind != HISTORY_GET) {
         check_version(client);
     }
     workload_add_record(workload_of(client), client->request.key, &client->record);
-    if (client->old != NULL) {
+    if (client->saved != NULL) {
         /* The idempotency key now refers to this operation. */
-        client->old->valid = false;
+        client->saved->valid = false;
     }
-    if (has_session(&client->request)) {
-        if (at_risk) {
-            add_unknowns(client, client->deliveries - 1);
+    if (has_idempotency_key(&client->request)) {
+        if (may_have_run_twice) {
+            add_indeterminate_records(client, client->deliveries - 1);
         } else {
-            session_shard(client)->made++;
-            session_save(client);
+            idempotency_counters_of(client)->added++;
+            idempotency_save_write(client);
         }
     }
     end_task(client);
@@ -311,29 +315,30 @@ static bool same_response(const struct history_op *a, const struct history_op *b
            a->found.index == b->found.index && a->tombstoned == b->tombstoned;
 }
 
-static void finish_repeat(struct client *client)
+static void finish_replay(struct client *client)
 {
-    struct finished *old = client->old;
-    const struct history_op *now = &client->record.op;
-    if (same_response(&old->op, now)) {
-        if (now->outcome == HISTORY_DONE && session_certainly_expired(client, old)) {
+    struct saved_write *saved = client->saved;
+    const struct history_op *current = &client->record.op;
+    if (same_response(&saved->op, current)) {
+        if (current->outcome == HISTORY_OK && idempotency_key_must_have_expired(client, saved)) {
             sim_fail(client->world, SIM_CHECK_IDEMPOTENCY,
                      "an idempotency key was retained beyond its limits: %s",
-                     client->request.session);
+                     client->request.idempotency_key);
         }
-        if (!session_certainly_retained(client, old)) {
+        if (!idempotency_key_must_exist(client, saved)) {
             /* The key may have expired, in which case the same rejection was recorded again. */
-            old->valid = false;
+            saved->valid = false;
         }
         end_task(client);
         return;
     }
-    if (session_certainly_retained(client, old)) {
+    if (idempotency_key_must_exist(client, saved)) {
         sim_fail(client->world, SIM_CHECK_IDEMPOTENCY,
                  "a retry received a different response: key %s, version %llu.%llu, then %llu.%llu",
-                 client->request.session, (unsigned long long)old->op.version.term,
-                 (unsigned long long)old->op.version.index, (unsigned long long)now->version.term,
-                 (unsigned long long)now->version.index);
+                 client->request.idempotency_key, (unsigned long long)saved->op.version.term,
+                 (unsigned long long)saved->op.version.index,
+                 (unsigned long long)current->version.term,
+                 (unsigned long long)current->version.index);
     }
 
     /* The key had expired, so the request was executed as a new operation. */
@@ -344,14 +349,14 @@ static void finish_repeat(struct client *client)
 static void complete_task(struct client *client)
 {
     switch (client->task) {
-    case TASK_REPEAT:
-        finish_repeat(client);
+    case TASK_REPLAY:
+        finish_replay(client);
         break;
     case TASK_REUSE_KEY:
-        if (session_certainly_retained(client, client->old)) {
+        if (idempotency_key_must_exist(client, client->saved)) {
             sim_fail(client->world, SIM_CHECK_IDEMPOTENCY,
                      "idempotency key %s was accepted for a different request",
-                     client->request.session);
+                     client->request.idempotency_key);
         }
         finish_operation(client);
         break;
@@ -397,7 +402,7 @@ static bool is_allowed_error(const struct client *client, const struct attempt *
     switch (attempt->request.err) {
     case NK_NOT_LEADER:
     case NK_UNAVAILABLE:
-    /* The only replica is offline. */
+    /* This error means that the only replica is offline. */
     case NK_NO_QUORUM:
     case NK_BUSY:
     case NK_EXPIRED:
@@ -412,7 +417,7 @@ static bool is_allowed_error(const struct client *client, const struct attempt *
     case NK_TIMEOUT:
         return is_write(request);
     case NK_CANCELLED:
-        return attempt->cancelled;
+        return attempt->canceled;
     default:
         return false;
     }
@@ -421,18 +426,20 @@ static bool is_allowed_error(const struct client *client, const struct attempt *
 /* Handles a request that was rejected as invalid. */
 static void handle_invalid(struct client *client, const struct attempt *attempt)
 {
-    bool about_session = strstr(attempt->request.text, "idempotency_key was used") != NULL;
+    bool is_key_reuse_error = strstr(attempt->request.text, "idempotency_key was used") != NULL;
     bool expected = client->task == TASK_INVALID || client->request.encoding == ENCODING_LONG_TAG ||
-                    (client->task == TASK_REUSE_KEY && about_session);
+                    (client->task == TASK_REUSE_KEY && is_key_reuse_error);
     if (!expected) {
-        sim_fail(client->world, about_session ? SIM_CHECK_IDEMPOTENCY : SIM_CHECK_RESPONSE,
+        sim_fail(client->world, is_key_reuse_error ? SIM_CHECK_IDEMPOTENCY : SIM_CHECK_RESPONSE,
                  "a valid request was rejected: %s", attempt->request.text);
     }
-    if (client->task == TASK_REUSE_KEY && session_certainly_expired(client, client->old)) {
+    if (client->task == TASK_REUSE_KEY &&
+        idempotency_key_must_have_expired(client, client->saved)) {
         sim_fail(client->world, SIM_CHECK_IDEMPOTENCY,
-                 "an idempotency key was retained beyond its limits: %s", client->request.session);
+                 "an idempotency key was retained beyond its limits: %s",
+                 client->request.idempotency_key);
     }
-    if (client->uncertain > 0) {
+    if (client->uncertain_attempts > 0) {
         abandon_task(client);
     } else {
         end_task(client);
@@ -443,10 +450,11 @@ static void handle_invalid(struct client *client, const struct attempt *attempt)
 static void retry_or_abandon(struct client *client, bool had_no_effect)
 {
     const struct sim_workload *workload = workload_of(client);
-    client->uncertain += !had_no_effect;
-    bool last_read = !is_write(&client->request) && workload->settling && !workload->corrupted;
-    bool must_retry = client->task != TASK_INVALID && (has_session(&client->request) || last_read);
-    if (must_retry && (workload->settling || !nk_prng_chance(prng_of(client), 20000))) {
+    client->uncertain_attempts += !had_no_effect;
+    bool is_final_read = !is_write(&client->request) && workload->verifying && !workload->corrupted;
+    bool must_retry =
+        client->task != TASK_INVALID && (has_idempotency_key(&client->request) || is_final_read);
+    if (must_retry && (workload->verifying || !nk_prng_chance(prng_of(client), 20000))) {
         schedule_step(client, nk_prng_between(prng_of(client), 1, 50) * NK_US_PER_MS);
     } else {
         abandon_task(client);
@@ -480,7 +488,7 @@ static void handle_response(struct client *client, const struct attempt *attempt
     retry_or_abandon(client, guarantees_no_effect(response->err));
 }
 
-static void attempt_done(struct gateway_request *request)
+static void on_attempt_done(struct gateway_request *request)
 {
     struct attempt *attempt = NK_CONTAINER_OF(request, struct attempt, request);
     struct client *client = attempt->client;
@@ -493,7 +501,7 @@ static void attempt_done(struct gateway_request *request)
     free_attempt(attempt);
 }
 
-/* The gateway still calls done() when it is closed, but the client ignores that call. */
+/* The gateway still calls done() when it is closed, so the attempt is detached from the client. */
 void client_gateway_exiting(struct client *client)
 {
     if (client->attempt == NULL) {
@@ -516,10 +524,10 @@ void client_open(struct sim_world *world, size_t number)
     client->event.fire = step_client;
     client->cancel.name = "cancel";
     client->cancel.fire = cancel_attempt;
-    client->read_next = KEYS_MAX;
-    client->repeat_next = SAVED_WRITES_MAX;
-    client->fill_next = FILLS_MAX;
-    client->node_next = SIM_NODES_MAX;
+    client->next_read = KEYS_MAX;
+    client->next_replay = SAVED_WRITES_MAX;
+    client->next_bulk_key = BULK_KEYS_MAX;
+    client->next_node = SIM_NODES_MAX;
     schedule_step(client, nk_prng_below(&world->prng_clients, 50 * NK_US_PER_MS));
 }
 

@@ -48,7 +48,7 @@ static void choose_kind(struct client *client, struct request *request)
     request->kind = kinds[i];
     request->conditional = i == 2 || i == 3 || i == 5;
     if (i == 2 || i == 5) {
-        request->expected = client->seen[request->key];
+        request->expected = client->last_versions[request->key];
 
         /* The client has not seen a version yet, so the write is unconditional. */
         if (request->expected.index == 0) {
@@ -61,7 +61,7 @@ static void choose_kind(struct client *client, struct request *request)
 static void choose_value(struct client *client, struct request *request)
 {
     struct sim_workload *workload = workload_of(client);
-    request->value = ++workload->value_next;
+    request->value = ++workload->last_value;
     request->value_bytes = (size_t)nk_prng_between(prng_of(client), 8, workload->value_bytes_max);
     if (nk_prng_chance(prng_of(client), workload->ttl_chance)) {
         request->ttl_ms = nk_prng_between(prng_of(client), 1, workload->ttl_ms_max);
@@ -73,12 +73,12 @@ static void choose_value(struct client *client, struct request *request)
 
 static void choose_consistency(struct client *client, struct request *request)
 {
-    static const char *const now[] = {"", "lease", "linearizable", "strong"};
-    request->consistency = now[nk_prng_below(prng_of(client), NK_COUNT_OF(now))];
+    static const char *const levels[] = {"", "lease", "linearizable", "strong"};
+    request->consistency = levels[nk_prng_below(prng_of(client), NK_COUNT_OF(levels))];
     if (nk_prng_chance(prng_of(client), workload_of(client)->stale_chance)) {
         static const char *const stale[] = {"stale_ok", "eventual"};
-        request->age = nk_prng_chance(prng_of(client), 500000) ? READ_BOUNDED : READ_ANY;
-        request->consistency = request->age == READ_BOUNDED
+        request->staleness = nk_prng_chance(prng_of(client), 500000) ? READ_BOUNDED : READ_ANY;
+        request->consistency = request->staleness == READ_BOUNDED
                                    ? "bounded_staleness"
                                    : stale[nk_prng_below(prng_of(client), NK_COUNT_OF(stale))];
     }
@@ -86,8 +86,9 @@ static void choose_consistency(struct client *client, struct request *request)
 
 static void assign_idempotency_key(struct client *client)
 {
-    (void)snprintf(client->request.session, sizeof client->request.session, "c%zu-%llu",
-                   client->number, (unsigned long long)++workload_of(client)->session_next);
+    (void)snprintf(client->request.idempotency_key, sizeof client->request.idempotency_key,
+                   "c%zu-%llu", client->number,
+                   (unsigned long long)++workload_of(client)->last_idempotency_key);
 }
 
 static void choose_request(struct client *client)
@@ -103,7 +104,7 @@ static void choose_request(struct client *client)
     } else if (request->kind != HISTORY_DELETE) {
         choose_value(client, request);
     }
-    if (is_write(request) && nk_prng_chance(prng_of(client), workload->session_chance)) {
+    if (is_write(request) && nk_prng_chance(prng_of(client), workload->idempotency_key_chance)) {
         assign_idempotency_key(client);
     }
     if (nk_prng_chance(prng_of(client), workload->encoding_chance)) {
@@ -111,16 +112,17 @@ static void choose_request(struct client *client)
     }
 }
 
-static struct finished *pick_completed_write(struct client *client)
+static struct saved_write *pick_completed_write(struct client *client)
 {
-    struct finished *old = &client->finished[nk_prng_below(prng_of(client), SAVED_WRITES_MAX)];
-    return old->valid ? old : NULL;
+    struct saved_write *saved =
+        &client->saved_writes[nk_prng_below(prng_of(client), SAVED_WRITES_MAX)];
+    return saved->valid ? saved : NULL;
 }
 
 /* Chooses a different write with a previously used idempotency key. */
 static void choose_key_reuse(struct client *client)
 {
-    client->request = client->old->request;
+    client->request = client->saved->request;
     client->request.kind = HISTORY_PUT;
     client->request.conditional = false;
     client->request.expected = (struct history_version){0, 0};
@@ -132,22 +134,22 @@ static void choose_key_reuse(struct client *client)
 void choose_task(struct client *client)
 {
     struct sim_workload *workload = workload_of(client);
-    workload->operations_left--;
-    if (workload->fill_count > client->number && nk_prng_chance(prng_of(client), 800000)) {
+    workload->operations_remaining--;
+    if (workload->bulk_key_count > client->number && nk_prng_chance(prng_of(client), 800000)) {
         bulk_choose(client);
         return;
     }
     client->task = TASK_OPERATION;
-    if (nk_prng_chance(prng_of(client), workload->odd_chance)) {
-        client->task = (enum task)nk_prng_between(prng_of(client), TASK_REPEAT, TASK_INVALID);
+    if (nk_prng_chance(prng_of(client), workload->unusual_task_chance)) {
+        client->task = (enum task)nk_prng_between(prng_of(client), TASK_REPLAY, TASK_INVALID);
     }
-    if (client->task == TASK_REPEAT || client->task == TASK_REUSE_KEY) {
-        client->old = pick_completed_write(client);
-        client->task = client->old != NULL ? client->task : TASK_OPERATION;
+    if (client->task == TASK_REPLAY || client->task == TASK_REUSE_KEY) {
+        client->saved = pick_completed_write(client);
+        client->task = client->saved != NULL ? client->task : TASK_OPERATION;
     }
     switch (client->task) {
-    case TASK_REPEAT:
-        client->request = client->old->request;
+    case TASK_REPLAY:
+        client->request = client->saved->request;
         break;
     case TASK_REUSE_KEY:
         choose_key_reuse(client);
@@ -178,14 +180,14 @@ static void choose_final_write(struct client *client)
 static bool choose_gateway_probe(struct client *client)
 {
     struct sim_world *world = client->world;
-    while (client->node_next < world->node_count &&
-           world->nodes[client->node_next].use != SIM_NODE_MEMBER) {
-        client->node_next++;
+    while (client->next_node < world->node_count &&
+           world->nodes[client->next_node].kind != SIM_NODE_MEMBER) {
+        client->next_node++;
     }
-    if (client->node_next >= world->node_count) {
+    if (client->next_node >= world->node_count) {
         return false;
     }
-    client->gateway = &world->nodes[client->node_next++].processes[SIM_GATEWAY];
+    client->gateway = &world->nodes[client->next_node++].processes[SIM_GATEWAY];
     client->task = TASK_OPERATION;
     client->request = (struct request){.kind = HISTORY_GET, .consistency = "linearizable"};
     client->request.key = client->number % world->workload->key_count;
@@ -196,25 +198,25 @@ bool choose_final_task(struct client *client)
 {
     struct sim_workload *workload = workload_of(client);
     client->gateway = workload_gateway(workload);
-    if (client->write_left) {
-        client->write_left = false;
+    if (client->final_write_pending) {
+        client->final_write_pending = false;
         choose_final_write(client);
         return true;
     }
-    while (client->repeat_next < SAVED_WRITES_MAX) {
-        client->old = &client->finished[client->repeat_next++];
-        if (client->old->valid) {
-            client->task = TASK_REPEAT;
-            client->request = client->old->request;
+    while (client->next_replay < SAVED_WRITES_MAX) {
+        client->saved = &client->saved_writes[client->next_replay++];
+        if (client->saved->valid) {
+            client->task = TASK_REPLAY;
+            client->request = client->saved->request;
             return true;
         }
     }
-    if (client->read_next >= workload->key_count) {
-        return bulk_choose_last(client) || choose_gateway_probe(client);
+    if (client->next_read >= workload->key_count) {
+        return bulk_choose_final_read(client) || choose_gateway_probe(client);
     }
     client->task = TASK_OPERATION;
     client->request = (struct request){.kind = HISTORY_GET, .consistency = "linearizable"};
-    client->request.key = client->read_next;
-    client->read_next += workload->client_count;
+    client->request.key = client->next_read;
+    client->next_read += workload->client_count;
     return true;
 }

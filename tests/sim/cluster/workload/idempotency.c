@@ -4,10 +4,10 @@
 
 #include "tests/sim/cluster/workload/workload.h"
 
-struct shard_sessions *session_shard(const struct client *client)
+struct idempotency_counters *idempotency_counters_of(const struct client *client)
 {
     struct sim_workload *workload = client->world->workload;
-    return &workload->sessions[workload_key(client)->shard];
+    return &workload->idempotency[workload_key(client)->shard];
 }
 
 static uint64_t retention_ms(const struct client *client)
@@ -15,50 +15,52 @@ static uint64_t retention_ms(const struct client *client)
     return client->world->config.limits.idempotency_ttl_ms;
 }
 
-static uint64_t count_max(const struct client *client)
+static uint64_t record_count_max(const struct client *client)
 {
     return client->world->config.limits.idempotency_max_per_shard;
 }
 
-bool session_at_risk(const struct client *client)
+bool idempotency_key_may_have_expired(const struct client *client)
 {
-    return session_shard(client)->begun - client->begun_before >= count_max(client) ||
-           sim_fast_ms(client->world) + 1 >= client->record.invoked_fast_ms + retention_ms(client);
+    return idempotency_counters_of(client)->attempted - client->attempted_before >=
+               record_count_max(client) ||
+           sim_fast_clock_ms(client->world) + 1 >=
+               client->record.invoked_fast_ms + retention_ms(client);
 }
 
-bool session_certainly_retained(const struct client *client, const struct finished *old)
+bool idempotency_key_must_exist(const struct client *client, const struct saved_write *saved)
 {
-    return session_shard(client)->begun - old->begun_before < count_max(client) &&
-           sim_fast_ms(client->world) + 1 < old->began_fast_ms + retention_ms(client);
+    return idempotency_counters_of(client)->attempted - saved->attempted_before <
+               record_count_max(client) &&
+           sim_fast_clock_ms(client->world) + 1 < saved->invoked_fast_ms + retention_ms(client);
 }
 
-/* The count has a margin, because concurrent operations may have added their records before the old
- * one. */
-bool session_certainly_expired(const struct client *client, const struct finished *old)
+/* The count includes a margin, because concurrent operations may have added their records before
+ * the saved write did. */
+bool idempotency_key_must_have_expired(const struct client *client, const struct saved_write *saved)
 {
-    return client->made_before - old->made_after >= count_max(client) + CLIENTS_MAX ||
-           client->record.op.time_min > old->ended_slow_ms + retention_ms(client);
+    return client->added_before - saved->added_after >= record_count_max(client) + CLIENTS_MAX ||
+           client->record.op.invoked_ms > saved->returned_slow_ms + retention_ms(client);
 }
 
-/* Saves the completed write, so that the client can reuse its idempotency key later. */
-void session_save(struct client *client)
+void idempotency_save_write(struct client *client)
 {
-    struct finished *slot = &client->finished[0];
+    struct saved_write *slot = &client->saved_writes[0];
     for (size_t i = 0; i < SAVED_WRITES_MAX; i++) {
-        if (!client->finished[i].valid) {
-            slot = &client->finished[i];
+        if (!client->saved_writes[i].valid) {
+            slot = &client->saved_writes[i];
         }
     }
     if (slot->valid) {
-        slot = &client->finished[nk_prng_below(&client->world->prng_clients, SAVED_WRITES_MAX)];
+        slot = &client->saved_writes[nk_prng_below(&client->world->prng_clients, SAVED_WRITES_MAX)];
     }
-    *slot = (struct finished){
+    *slot = (struct saved_write){
         .valid = true,
         .request = client->request,
         .op = client->record.op,
-        .begun_before = client->begun_before,
-        .made_after = session_shard(client)->made,
-        .began_fast_ms = client->record.invoked_fast_ms,
-        .ended_slow_ms = sim_slow_max_ms(client->world),
+        .attempted_before = client->attempted_before,
+        .added_after = idempotency_counters_of(client)->added,
+        .invoked_fast_ms = client->record.invoked_fast_ms,
+        .returned_slow_ms = sim_slow_clock_max_ms(client->world),
     };
 }

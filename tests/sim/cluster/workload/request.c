@@ -1,6 +1,7 @@
 /* Encodes requests and decodes responses, as a client library would. */
 
 #include "common/base/codec.h"
+#include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "proto/norikv/v1/meta.pb-c.h"
 #include "tests/sim/cluster/workload/workload.h"
@@ -22,12 +23,6 @@ enum gateway_op request_operation(const struct request *request)
 
 /* ---- Requests ---- */
 
-static void pack_message(const ProtobufCMessage *message, struct nk_buf *out)
-{
-    size_t size = protobuf_c_message_get_packed_size(message);
-    (void)protobuf_c_message_pack(message, nk_buf_extend(out, size));
-}
-
 static void pack_put(const struct request *request, ProtobufCBinaryData key,
                      Norikv__V1__Version *if_match, struct nk_buf *out)
 {
@@ -41,10 +36,10 @@ static void pack_put(const struct request *request, ProtobufCBinaryData key,
     put.value.len = value.size;
     put.ttl_ms = request->ttl_ms;
     put.if_match = if_match;
-    if (request->session[0] != '\0') {
-        put.idempotency_key = (char *)(uintptr_t)request->session;
+    if (request->idempotency_key[0] != '\0') {
+        put.idempotency_key = (char *)(uintptr_t)request->idempotency_key;
     }
-    pack_message(&put.base, out);
+    nk_pack(&put.base, out);
     nk_buf_deinit(&value);
 }
 
@@ -59,15 +54,15 @@ static void pack_canonical(const struct request *request, ProtobufCBinaryData ke
         Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
         get.key = key;
         get.consistency = (char *)(uintptr_t)request->consistency;
-        pack_message(&get.base, out);
+        nk_pack(&get.base, out);
     } else if (request->kind == HISTORY_DELETE) {
         Norikv__V1__DeleteRequest del = NORIKV__V1__DELETE_REQUEST__INIT;
         del.key = key;
         del.if_match = if_match;
-        if (request->session[0] != '\0') {
-            del.idempotency_key = (char *)(uintptr_t)request->session;
+        if (request->idempotency_key[0] != '\0') {
+            del.idempotency_key = (char *)(uintptr_t)request->idempotency_key;
         }
-        pack_message(&del.base, out);
+        nk_pack(&del.base, out);
     } else {
         pack_put(request, key, if_match, out);
     }
@@ -82,7 +77,7 @@ void request_pack(const struct request *request, const struct key *key, struct n
 {
     ProtobufCBinaryData name = {key->name_size, (uint8_t *)(uintptr_t)key->name};
     switch (request->encoding) {
-    case ENCODING_KEY_TWICE:
+    case ENCODING_REPEATED_KEY:
         append_raw(out, "\x0a\x05wrong", 7);
         break;
     case ENCODING_LONG_LENGTH:
@@ -125,7 +120,7 @@ void request_pack_invalid(struct sim_workload *workload, struct nk_prng *prng,
         break;
     case 3:
         request.kind = HISTORY_DELETE;
-        (void)snprintf(request.session, sizeof request.session, "no\xff utf8");
+        (void)snprintf(request.idempotency_key, sizeof request.idempotency_key, "no\xff utf8");
         break;
 
     /* The field length exceeds the message. */
@@ -157,7 +152,7 @@ void request_pack_move(const struct move_request *move, struct nk_buf *out)
     info.id = move->shard;
     info.replicas = replicas;
     info.n_replicas = move->from != NULL ? 2 : 1;
-    pack_message(&info.base, out);
+    nk_pack(&info.base, out);
 }
 
 /* ---- Responses ---- */
@@ -183,7 +178,7 @@ static struct history_version version_of(const Norikv__V1__Version *version)
     return out;
 }
 
-static bool read_get(struct nk_bytes bytes, struct history_op *op)
+static bool decode_get(struct nk_bytes bytes, struct history_op *op)
 {
     Norikv__V1__GetResponse *response =
         norikv__v1__get_response__unpack(NULL, bytes.size, bytes.data);
@@ -203,7 +198,7 @@ static bool read_get(struct nk_bytes bytes, struct history_op *op)
     return valid;
 }
 
-static bool read_put(struct nk_bytes bytes, struct history_op *op)
+static bool decode_put(struct nk_bytes bytes, struct history_op *op)
 {
     Norikv__V1__PutResponse *response =
         norikv__v1__put_response__unpack(NULL, bytes.size, bytes.data);
@@ -217,7 +212,7 @@ static bool read_put(struct nk_bytes bytes, struct history_op *op)
     return valid && op->version.index > 0;
 }
 
-static bool read_delete(struct nk_bytes bytes, struct history_op *op)
+static bool decode_delete(struct nk_bytes bytes, struct history_op *op)
 {
     Norikv__V1__DeleteResponse *response =
         norikv__v1__delete_response__unpack(NULL, bytes.size, bytes.data);
@@ -233,7 +228,7 @@ static bool read_delete(struct nk_bytes bytes, struct history_op *op)
 }
 
 /* Parses "version mismatch: expected TERM.INDEX, found TERM.INDEX". */
-static bool read_mismatch(const struct request *request, const char *text, struct history_op *op)
+static bool decode_mismatch(const struct request *request, const char *text, struct history_op *op)
 {
     unsigned long long numbers[4];
     if (sscanf(text, "version mismatch: expected %llu.%llu, found %llu.%llu", &numbers[0],
@@ -247,7 +242,7 @@ static bool read_mismatch(const struct request *request, const char *text, struc
 }
 
 /* Parses "key exists: version TERM.INDEX". */
-static bool read_exists(const struct request *request, const char *text, struct history_op *op)
+static bool decode_exists(const struct request *request, const char *text, struct history_op *op)
 {
     unsigned long long term;
     unsigned long long index;
@@ -263,21 +258,21 @@ bool request_decode_response(const struct request *request, const struct gateway
                              struct history_op *op)
 {
     if (response->err == NK_CONFLICT) {
-        return read_mismatch(request, response->text, op);
+        return decode_mismatch(request, response->text, op);
     }
     if (response->err == NK_EXISTS) {
-        return read_exists(request, response->text, op);
+        return decode_exists(request, response->text, op);
     }
-    op->outcome = HISTORY_DONE;
+    op->outcome = HISTORY_OK;
     switch (request->kind) {
     case HISTORY_GET:
-        return read_get(response->response, op);
+        return decode_get(response->response, op);
     case HISTORY_DELETE:
-        return read_delete(response->response, op);
+        return decode_delete(response->response, op);
     case HISTORY_PUT:
     case HISTORY_CAS:
     case HISTORY_CREATE:
-        return read_put(response->response, op);
+        return decode_put(response->response, op);
     }
     return false;
 }

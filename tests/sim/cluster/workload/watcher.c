@@ -9,9 +9,9 @@
 static void check_epoch(struct watcher *watcher, uint64_t epoch)
 {
     struct sim_world *world = watcher->world;
-    if (epoch <= watcher->epoch_seen || epoch != watcher->watch.epoch) {
+    if (epoch <= watcher->last_epoch || epoch != watcher->watch.epoch) {
         sim_fail(world, SIM_CHECK_VIEW, "a subscriber at epoch %llu received epoch %llu",
-                 (unsigned long long)watcher->epoch_seen, (unsigned long long)epoch);
+                 (unsigned long long)watcher->last_epoch, (unsigned long long)epoch);
     }
     uint64_t id[2] = {watcher->gateway->node->number, epoch};
     void *before =
@@ -39,10 +39,10 @@ static bool is_complete(const struct sim_world *world, const Norikv__V1__Cluster
     bool complete = view->n_nodes == world->node_count;
     for (size_t i = 0; complete && i < view->n_nodes; i++) {
         const Norikv__V1__ClusterNode *node = view->nodes[i];
-        bool follows = world->node_count > 1 && strcmp(node->role, "follower") == 0;
+        bool is_follower = world->node_count > 1 && strcmp(node->role, "follower") == 0;
         complete = strcmp(node->id, world->nodes[i].node_id) == 0 &&
                    strcmp(node->addr, world->nodes[i].rpc_address) == 0 &&
-                   (follows || strcmp(node->role, "leader") == 0);
+                   (is_follower || strcmp(node->role, "leader") == 0);
     }
     return complete;
 }
@@ -59,38 +59,39 @@ static void on_view_changed(struct gateway_watch *watch, struct nk_bytes bytes)
     sim_trace(world, "view", "", view->epoch);
     watcher->hash = (uintptr_t)nk_xxh64(bytes, 0) | 1;
     check_epoch(watcher, view->epoch);
-    watcher->epoch_seen = view->epoch;
+    watcher->last_epoch = view->epoch;
     watcher->complete = is_complete(world, view);
-    watcher->shards_led = 0;
+    watcher->shards_with_leader = 0;
     for (size_t i = 0; i < view->n_shards; i++) {
-        watcher->shards_led += shard_has_leader(view->shards[i]);
+        watcher->shards_with_leader += shard_has_leader(view->shards[i]);
     }
     norikv__v1__cluster_view__free_unpacked(view, NULL);
 }
 
 static void schedule_step(struct watcher *watcher, uint64_t us)
 {
-    sim_at(watcher->world, watcher->world->now_us + us, &watcher->event);
+    sim_schedule(watcher->world, watcher->world->now_us + us, &watcher->event);
 }
 
 static void on_watch_closed(struct gateway_watch *watch, enum nk_err err)
 {
     struct watcher *watcher = NK_CONTAINER_OF(watch, struct watcher, watch);
     watcher->open = false;
-    if (!watcher->world->ending) {
-        sim_trace(watcher->world, "unwatch", nk_err_name(err), 0);
+    if (!watcher->world->closing) {
+        sim_trace(watcher->world, "watch-closed", nk_err_name(err), 0);
         schedule_step(watcher, 20 * NK_US_PER_MS);
     }
 }
 
 static const uint64_t subscription_us_max = 2 * NK_US_PER_SEC;
 
-/* In the verification phase, every gateway has one subscriber. */
+/* Returns the gateway to subscribe to. In the verification phase, every gateway has one
+ * subscriber. */
 static struct sim_process *choose_gateway(const struct watcher *watcher)
 {
     struct sim_world *world = watcher->world;
     size_t number = (size_t)(watcher - world->workload->watchers);
-    return world->workload->settling
+    return world->workload->verifying
                ? &world->nodes[number % world->node_count].processes[SIM_GATEWAY]
                : workload_gateway(world->workload);
 }
@@ -105,14 +106,14 @@ static void subscribe(struct watcher *watcher)
     }
     watcher->open = true;
     watcher->gateway = gateway;
-    if (world->workload->settling && world->node_count > 1) {
+    if (world->workload->verifying && world->node_count > 1) {
         /* Start from epoch 0 in order to receive this gateway's current view. */
-        watcher->epoch_seen = 0;
+        watcher->last_epoch = 0;
     }
     watcher->watch = (struct gateway_watch){
-        .epoch = watcher->epoch_seen, .changed = on_view_changed, .closed = on_watch_closed};
+        .epoch = watcher->last_epoch, .changed = on_view_changed, .closed = on_watch_closed};
     gateway_watch_open(gateway->role, &watcher->watch);
-    if (!world->workload->settling) {
+    if (!world->workload->verifying) {
         schedule_step(watcher, nk_prng_below(&world->prng_clients, subscription_us_max));
     }
 }
@@ -121,13 +122,13 @@ static void step_watcher(struct sim_event *event)
 {
     struct watcher *watcher = NK_CONTAINER_OF(event, struct watcher, event);
     struct sim_world *world = watcher->world;
-    if (world->ending) {
+    if (world->closing) {
         return;
     }
     if (!watcher->open) {
         subscribe(watcher);
     } else if (watcher->gateway->role != NULL &&
-               (!world->workload->settling || watcher->gateway != choose_gateway(watcher))) {
+               (!world->workload->verifying || watcher->gateway != choose_gateway(watcher))) {
         gateway_watch_close(watcher->gateway->role, &watcher->watch);
     }
 }
@@ -146,7 +147,7 @@ void watcher_close(struct watcher *watcher)
     sim_cancel(watcher->world, &watcher->event);
 }
 
-bool sim_watchers_quiet(struct sim_world *world, struct nk_text *reason)
+bool sim_watchers_converged(struct sim_world *world, struct nk_text *reason)
 {
     const struct sim_workload *workload = world->workload;
     size_t used = 0;
@@ -160,12 +161,11 @@ bool sim_watchers_quiet(struct sim_world *world, struct nk_text *reason)
     }
     for (size_t i = 0; i < workload->watcher_count; i++) {
         const struct watcher *watcher = &workload->watchers[i];
-        if (!watcher->open || !watcher->complete || watcher->shards_led < used) {
-            nk_text_add(reason, "the cluster view shows ");
-            nk_text_add_u64(reason, watcher->shards_led);
-            nk_text_add(reason, " shards with a leader, ");
-            nk_text_add_u64(reason, used);
-            nk_text_add(reason, watcher->complete ? " are used" : " are used, and not all nodes");
+        if (!watcher->open || !watcher->complete || watcher->shards_with_leader < used) {
+            nk_text_printf(
+                reason, "the cluster view lists %zu shards with a leader (%zu are in use) and %s",
+                watcher->shards_with_leader, used,
+                watcher->complete ? "all nodes" : "not all nodes");
             return false;
         }
         if (world->node_count > 1 && watcher->hash != workload->watchers[0].hash) {

@@ -9,7 +9,8 @@
 
 /* ---- Setup ---- */
 
-/* Most keys are short. A few are binary and can have the maximum length. */
+/* Generates the name of a key. Most names are short, but a few are binary and can have the maximum
+ * length. */
 static void generate_key(struct key *key, size_t number, struct nk_prng *prng)
 {
     int size = snprintf((char *)key->name, sizeof key->name, "key-%zu", number);
@@ -30,7 +31,7 @@ static void draw_parameters(struct sim_workload *workload, struct nk_prng *prng)
         (size_t)nk_prng_between(prng, 1, nk_prng_chance(prng, 300000) ? KEYS_MAX : 6);
     workload->hot_count = (size_t)nk_prng_between(prng, 1, workload->key_count);
     workload->watcher_count = (size_t)nk_prng_between(prng, 1, 3);
-    workload->operations_left = nk_prng_between(prng, 100, 1500);
+    workload->operations_remaining = nk_prng_between(prng, 100, 1500);
     workload->think_us_max = nk_prng_between(prng, 1, 40) * NK_US_PER_MS;
     for (size_t i = 0; i < NK_COUNT_OF(workload->weights); i++) {
         workload->weights[i] = (uint32_t)nk_prng_below(prng, 5);
@@ -41,13 +42,13 @@ static void draw_parameters(struct sim_workload *workload, struct nk_prng *prng)
     workload->weights[0] *= nk_prng_chance(prng, 400000) ? 10 : 1;
     workload->ttl_chance = nk_prng_chance(prng, 500000) ? 600000 : 0;
     workload->ttl_ms_max = nk_prng_between(prng, 5, nk_prng_chance(prng, 500000) ? 200 : 3000);
-    workload->session_chance =
+    workload->idempotency_key_chance =
         nk_prng_chance(prng, 200000) ? 0 : (uint32_t)nk_prng_below(prng, 1000000);
     workload->stale_chance = nk_prng_chance(prng, 300000) ? 300000 : 0;
     workload->encoding_chance = nk_prng_chance(prng, 300000) ? 200000 : 0;
-    workload->odd_chance = nk_prng_chance(prng, 500000) ? 100000 : 0;
+    workload->unusual_task_chance = nk_prng_chance(prng, 500000) ? 100000 : 0;
     workload->cancel_chance = nk_prng_chance(prng, 500000) ? 50000 : 0;
-    if (workload->world->profile.clocks) {
+    if (workload->world->profile.focus_clocks) {
         workload->weights[0] = 60;
         workload->think_us_max = 100 * NK_US_PER_MS;
         workload->ttl_chance = 900000;
@@ -58,18 +59,18 @@ static void draw_parameters(struct sim_workload *workload, struct nk_prng *prng)
         workload->key_count = KEYS_MAX;
         workload->hot_count = KEYS_MAX;
         workload->ttl_ms_max = 10000;
-        workload->session_chance = 500000;
-        workload->operations_left = 3000;
+        workload->idempotency_key_chance = 500000;
+        workload->operations_remaining = 3000;
     }
-    if (workload->world->profile.large) {
-        workload->operations_left = 3000;
+    if (workload->world->profile.focus_deep_trees) {
+        workload->operations_remaining = 3000;
         workload->think_us_max = 5 * NK_US_PER_MS;
     }
     static const size_t value_bytes[] = {8, 64, 1024, 2048, 2048, 12288};
     workload->value_bytes_max = value_bytes[nk_prng_below(prng, NK_COUNT_OF(value_bytes))];
-    if (workload->world->profile.torn) {
+    if (workload->world->profile.focus_torn_writes) {
         workload->client_count = CLIENTS_MAX;
-        workload->operations_left = 4000;
+        workload->operations_remaining = 4000;
         workload->weights[0] = 1;
         workload->value_bytes_max = 4096;
         workload->think_us_max = 2 * NK_US_PER_MS;
@@ -86,7 +87,7 @@ void sim_workload_open(struct sim_world *world)
     draw_parameters(workload, prng);
     nk_map_init(&workload->views);
     nk_map_init(&workload->versions);
-    workload->sessions = nk_alloc_zero(total_shards, sizeof *workload->sessions);
+    workload->idempotency = nk_alloc_zero(total_shards, sizeof *workload->idempotency);
     for (size_t i = 0; i < workload->key_count; i++) {
         struct key *key = &workload->keys[i];
         generate_key(key, i, prng);
@@ -99,7 +100,7 @@ void sim_workload_open(struct sim_world *world)
     if (world->options.with_operator) {
         /* The clients must stay active for the whole run, and the set of gateways changes. */
         workload->client_count = nk_min_size(workload->client_count, 4);
-        workload->operations_left = UINT64_MAX;
+        workload->operations_remaining = UINT64_MAX;
         workload->think_us_max = nk_prng_between(prng, 50, 600) * NK_US_PER_MS;
         workload->watcher_count = 0;
     }
@@ -130,25 +131,25 @@ void sim_workload_close(struct sim_world *world)
     bulk_close(world);
     nk_map_deinit(&workload->views);
     nk_map_deinit(&workload->versions);
-    nk_buf_deinit(&workload->order_us);
-    nk_free(workload->sessions);
+    nk_buf_deinit(&workload->timestamps_us);
+    nk_free(workload->idempotency);
     nk_free(workload);
     world->workload = NULL;
 }
 
 /* ---- Recording ---- */
 
-uint64_t workload_order(struct sim_workload *workload)
+uint64_t workload_next_timestamp(struct sim_workload *workload)
 {
-    nk_buf_append(&workload->order_us,
+    nk_buf_append(&workload->timestamps_us,
                   nk_bytes_of(&workload->world->now_us, sizeof workload->world->now_us));
-    return workload->order_us.size / sizeof(uint64_t);
+    return workload->timestamps_us.size / sizeof(uint64_t);
 }
 
 struct key *workload_key(const struct client *client)
 {
     struct sim_workload *workload = client->world->workload;
-    return client->task == TASK_BULK ? &workload->fills[client->request.key].key
+    return client->task == TASK_BULK ? &workload->bulk_keys[client->request.key].key
                                      : &workload->keys[client->request.key];
 }
 
@@ -158,7 +159,7 @@ struct sim_process *workload_gateway(struct sim_workload *workload)
     struct sim_node *node;
     do {
         node = sim_draw_node(world, &world->prng_clients);
-    } while (node->use != SIM_NODE_MEMBER);
+    } while (node->kind != SIM_NODE_MEMBER);
     return &node->processes[SIM_GATEWAY];
 }
 
@@ -179,11 +180,11 @@ void sim_workload_shardhost_starts(struct sim_world *world)
         /* The restart may have set the slow clock back, and a pending request may be executed
          * afterward. */
         struct history_op *op = &workload->clients[i].record.op;
-        op->time_min = nk_min_u64(op->time_min, sim_slow_ms(world));
+        op->invoked_ms = nk_min_u64(op->invoked_ms, sim_slow_clock_ms(world));
     }
     for (size_t i = 0; i < world->config.cluster.total_shards; i++) {
         /* The gateway may resend every pending request. */
-        workload->sessions[i].begun += workload->client_count;
+        workload->idempotency[i].attempted += workload->client_count;
     }
 }
 
@@ -207,37 +208,37 @@ void sim_workload_gateway_exiting(struct sim_process *gateway)
 
 /* ---- Verification phase ---- */
 
-static void begin_settling(struct sim_workload *workload)
+static void begin_verification(struct sim_workload *workload)
 {
-    workload->settling = true;
+    workload->verifying = true;
     for (size_t i = 0; i < workload->client_count; i++) {
-        client_settle(&workload->clients[i]);
+        client_begin_verification(&workload->clients[i]);
     }
 }
 
-void sim_workload_settle(struct sim_world *world)
+void sim_workload_begin_verification(struct sim_world *world)
 {
-    begin_settling(world->workload);
+    begin_verification(world->workload);
 }
 
 void sim_workload_resume(struct sim_world *world)
 {
-    /* This call wakes up the clients. */
-    begin_settling(world->workload);
-    world->workload->settling = false;
+    /* The clients are idle, and starting a verification phase schedules their next steps. */
+    begin_verification(world->workload);
+    world->workload->verifying = false;
 }
 
 void sim_workload_read_after_corruption(struct sim_world *world)
 {
     world->workload->corrupted = true;
-    begin_settling(world->workload);
+    begin_verification(world->workload);
 }
 
-bool sim_workload_settled(const struct sim_world *world)
+bool sim_workload_is_verified(const struct sim_world *world)
 {
     const struct sim_workload *workload = world->workload;
     for (size_t i = 0; i < workload->client_count; i++) {
-        if (!client_settled(&workload->clients[i])) {
+        if (!client_is_verified(&workload->clients[i])) {
             return false;
         }
     }
@@ -247,11 +248,11 @@ bool sim_workload_settled(const struct sim_world *world)
 /* ---- History check ---- */
 
 /* Returns the first logical timestamp at or after the time `us`. */
-static uint64_t order_at(const struct sim_workload *workload, uint64_t us)
+static uint64_t timestamp_at(const struct sim_workload *workload, uint64_t us)
 {
-    const uint64_t *times = (const uint64_t *)(const void *)workload->order_us.data;
+    const uint64_t *times = (const uint64_t *)(const void *)workload->timestamps_us.data;
     size_t first = 0;
-    size_t limit = workload->order_us.size / sizeof(uint64_t);
+    size_t limit = workload->timestamps_us.size / sizeof(uint64_t);
     while (first < limit) {
         size_t middle = first + (limit - first) / 2;
         if (times[middle] < us) {
@@ -265,17 +266,18 @@ static uint64_t order_at(const struct sim_workload *workload, uint64_t us)
 
 /* Converts a record for the checker. The invocation of a stale read is moved back by the allowed
  * staleness. */
-static struct history_op op_of(const struct sim_workload *workload, const struct record *record)
+static struct history_op to_history_op(const struct sim_workload *workload,
+                                       const struct record *record)
 {
     struct history_op op = record->op;
     uint64_t bound_us = workload->world->config.limits.max_staleness_ms * NK_US_PER_MS;
-    if (record->age == READ_ANY) {
+    if (record->staleness == READ_ANY) {
         op.invoked = 0;
-        op.time_min = 0;
-    } else if (record->age == READ_BOUNDED) {
+        op.invoked_ms = 0;
+    } else if (record->staleness == READ_BOUNDED) {
         uint64_t from_us = record->invoked_us > bound_us ? record->invoked_us - bound_us : 0;
-        op.invoked = nk_min_u64(op.invoked, order_at(workload, from_us));
-        op.time_min = 0;
+        op.invoked = nk_min_u64(op.invoked, timestamp_at(workload, from_us));
+        op.invoked_ms = 0;
     }
     return op;
 }
@@ -285,15 +287,15 @@ static void check_history(struct sim_workload *workload, size_t number)
     const struct key *key = &workload->keys[number];
     struct history_op *ops = nk_alloc_zero(key->count + 1, sizeof *ops);
     for (size_t i = 0; i < key->count; i++) {
-        ops[i] = op_of(workload, &key->records[i]);
+        ops[i] = to_history_op(workload, &key->records[i]);
     }
     history_sort(ops, key->count);
     struct history_report report;
     enum history_verdict verdict = history_check(ops, key->count, &report);
     if (verdict == HISTORY_VIOLATION) {
-        history_print(ops, key->count, report.stuck);
+        history_print(ops, key->count, report.failed_op);
         sim_fail(workload->world, SIM_CHECK_HISTORY, "key %zu: operation %zu is not linearizable",
-                 number, report.stuck);
+                 number, report.failed_op);
     } else if (verdict == HISTORY_UNDECIDED) {
         sim_fail(workload->world, SIM_CHECK_HISTORY,
                  "key %zu: the search limit was reached for %zu operations", number, key->count);

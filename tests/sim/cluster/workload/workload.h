@@ -14,17 +14,17 @@
 #include "common/base/limits.h"
 #include "services/gateway/gateway.h"
 #include "tests/sim/check/linearizable.h"
-#include "tests/sim/cluster/cluster.h"
+#include "tests/sim/cluster/tier3.h"
 
-#define CLIENTS_MAX       12
-#define KEYS_MAX          48
-#define WATCHERS_MAX      SIM_NODES_MAX
-#define SAVED_WRITES_MAX  6
-#define SESSION_NAME_SIZE 40
+#define CLIENTS_MAX          12
+#define KEYS_MAX             48
+#define WATCHERS_MAX         SIM_NODES_MAX
+#define SAVED_WRITES_MAX     6
+#define IDEMPOTENCY_KEY_SIZE 40
 
-/* How stale the result of a read may be. */
-enum read_age {
-    READ_NOW,
+/* The staleness that a read allows. */
+enum read_staleness {
+    READ_LATEST,
     /* The bound is limits.max_staleness_ms. */
     READ_BOUNDED,
     READ_ANY,
@@ -36,7 +36,7 @@ enum encoding {
     /* Fields that a newer client might send. */
     ENCODING_UNKNOWN_FIELDS,
     /* The key field is repeated, and the last occurrence wins. */
-    ENCODING_KEY_TWICE,
+    ENCODING_REPEATED_KEY,
     /* A length is encoded with redundant bytes. */
     ENCODING_LONG_LENGTH,
     /* A tag is longer than some parsers accept, so the request may be rejected. */
@@ -55,10 +55,10 @@ struct request {
     bool conditional;
     struct history_version expected;
     const char *consistency;
-    enum read_age age;
+    enum read_staleness staleness;
 
     /* The idempotency key, or an empty string. */
-    char session[SESSION_NAME_SIZE];
+    char idempotency_key[IDEMPOTENCY_KEY_SIZE];
     enum encoding encoding;
 };
 
@@ -67,10 +67,10 @@ struct record {
     struct history_op op;
     uint64_t invoked_us;
 
-    /* The value of sim_fast_ms at the invocation. */
+    /* The value of sim_fast_clock_ms at the invocation. */
     uint64_t invoked_fast_ms;
     uint64_t ttl_ms;
-    enum read_age age;
+    enum read_staleness staleness;
 };
 
 struct key {
@@ -87,11 +87,11 @@ struct key {
     size_t unknown_count;
 };
 
-#define FILLS_MAX        700
-#define FILL_UNKNOWN_MAX 4
+#define BULK_KEYS_MAX    700
+#define BULK_UNKNOWN_MAX 4
 
 /* A key that only one client writes. */
-struct fill {
+struct bulk_key {
     struct key key;
 
     /* The last value that was acknowledged or read, or 0 if the key is missing. */
@@ -101,43 +101,43 @@ struct fill {
     uint64_t index;
 
     /* The values of the indeterminate writes. A delete is stored as 0. */
-    uint64_t unknown[FILL_UNKNOWN_MAX];
+    uint64_t unknown[BULK_UNKNOWN_MAX];
     size_t unknown_count;
 };
 
 /* Bounds on the number of records that were added to a shard's idempotency table. */
-struct shard_sessions {
+struct idempotency_counters {
     /* The number of attempts that may have added a record. */
-    uint64_t begun;
+    uint64_t attempted;
 
     /* The number of operations that certainly added a record. */
-    uint64_t made;
+    uint64_t added;
 };
 
 /* A completed write with an idempotency key. */
-struct finished {
+struct saved_write {
     bool valid;
     struct request request;
     struct history_op op;
 
-    /* The shard's `begun` counter when the write started. */
-    uint64_t begun_before;
+    /* The shard's `attempted` counter when the write started. */
+    uint64_t attempted_before;
 
-    /* The shard's `made` counter when the write completed. */
-    uint64_t made_after;
+    /* The shard's `added` counter when the write completed. */
+    uint64_t added_after;
 
-    /* The value of sim_fast_ms when the write started. */
-    uint64_t began_fast_ms;
+    /* The value of sim_fast_clock_ms when the write started. */
+    uint64_t invoked_fast_ms;
 
-    /* The value of sim_slow_max_ms when the write completed. */
-    uint64_t ended_slow_ms;
+    /* The value of sim_slow_clock_max_ms when the write completed. */
+    uint64_t returned_slow_ms;
 };
 
 enum task {
     TASK_NONE,
     TASK_OPERATION,
     /* Replays a completed write with its idempotency key. */
-    TASK_REPEAT,
+    TASK_REPLAY,
     /* Sends a different write with a used idempotency key. */
     TASK_REUSE_KEY,
     /* Sends an invalid request, which must be rejected. */
@@ -152,10 +152,10 @@ struct client;
 struct attempt {
     struct gateway_request request;
 
-    /* NULL if the client has stopped waiting. */
+    /* The client, or NULL if the client has stopped waiting. */
     struct client *client;
     struct nk_buf message;
-    bool cancelled;
+    bool canceled;
 };
 
 struct client {
@@ -168,7 +168,7 @@ struct client {
     /* Cancels the current attempt. */
     struct sim_event cancel;
 
-    /* NULL if no attempt is in progress. */
+    /* The attempt in progress, or NULL. */
     struct attempt *attempt;
 
     /* The gateway of the last attempt. In the verification phase, this is the gateway for the next
@@ -181,29 +181,31 @@ struct client {
     struct record record;
 
     /* The number of attempts that may have taken effect. */
-    size_t uncertain;
+    size_t uncertain_attempts;
 
-    /* The shard's counters when the task started. `begun_before` excludes concurrent writes. */
-    uint64_t begun_before;
-    uint64_t made_before;
+    /* The shard's counters when the task started. `attempted_before` excludes concurrent writes. */
+    uint64_t attempted_before;
+    uint64_t added_before;
 
-    /* How often the request with this idempotency key was delivered to a shardhost. */
+    /* The number of times that the request with this idempotency key was delivered to a
+     * shardhost. */
     size_t deliveries;
 
     /* The completed write whose idempotency key the current task reuses, or NULL. */
-    struct finished *old;
-    struct finished finished[SAVED_WRITES_MAX];
+    struct saved_write *saved;
+    struct saved_write saved_writes[SAVED_WRITES_MAX];
 
     /* The last version of each key that the client has seen, for use in conditional writes. */
-    struct history_version seen[KEYS_MAX];
+    struct history_version last_versions[KEYS_MAX];
 
     /* The remaining fields track the verification phase. Each cursor is finished when it reaches
-     * the number of its items. `write_left` is set until the final write has been chosen. */
-    bool write_left;
-    size_t read_next;
-    size_t repeat_next;
-    size_t fill_next;
-    size_t node_next;
+     * the number of its items. `final_write_pending` is set until the final write has been
+     * chosen. */
+    bool final_write_pending;
+    size_t next_read;
+    size_t next_replay;
+    size_t next_bulk_key;
+    size_t next_node;
 };
 
 struct watcher {
@@ -214,16 +216,16 @@ struct watcher {
     /* The gateway on which the watch is open. */
     struct sim_process *gateway;
     bool open;
-    uint64_t epoch_seen;
+    uint64_t last_epoch;
 
     /* The hash of the last view. */
     uintptr_t hash;
 
-    /* Whether the last view listed every node as healthy. */
+    /* Set if the last view listed every node as healthy. */
     bool complete;
 
     /* The number of shards with a leader in the last view. */
-    size_t shards_led;
+    size_t shards_with_leader;
 };
 
 struct sim_workload {
@@ -235,24 +237,24 @@ struct sim_workload {
 
     /* Half of the operations use only the first hot_count keys. */
     size_t hot_count;
-    struct fill *fills;
+    struct bulk_key *bulk_keys;
 
-    /* This is 0 in most seeds. */
-    size_t fill_count;
+    /* The number of bulk keys, which is 0 in most seeds. */
+    size_t bulk_key_count;
     struct watcher watchers[WATCHERS_MAX];
     size_t watcher_count;
 
     /* Maps a node and an epoch to the hash of the view. */
     struct nk_map views;
 
-    /* Indexed by shard. */
-    struct shard_sessions *sessions;
+    /* The counters of each shard's idempotency table. */
+    struct idempotency_counters *idempotency;
 
     /* The simulated time of each logical timestamp, as an array of uint64_t. */
-    struct nk_buf order_us;
-    uint64_t value_next;
-    uint64_t session_next;
-    uint64_t operations_left;
+    struct nk_buf timestamps_us;
+    uint64_t last_value;
+    uint64_t last_idempotency_key;
+    uint64_t operations_remaining;
     uint64_t think_us_max;
 
     /* The weights of get, put, compare-and-set, create, delete and conditional delete. */
@@ -260,16 +262,16 @@ struct sim_workload {
 
     /* All probabilities are in parts per million. */
     uint32_t ttl_chance;
-    uint32_t session_chance;
+    uint32_t idempotency_key_chance;
     uint32_t stale_chance;
     uint32_t encoding_chance;
 
     /* The probability of a replay, a reused idempotency key or an invalid request. */
-    uint32_t odd_chance;
+    uint32_t unusual_task_chance;
     uint32_t cancel_chance;
     uint64_t ttl_ms_max;
     size_t value_bytes_max;
-    bool settling;
+    bool verifying;
 
     /* Set after unrepairable corruption, when reads are allowed to fail. */
     bool corrupted;
@@ -281,7 +283,7 @@ struct sim_workload {
 /* ---- workload.c ---- */
 
 /* Returns the next logical timestamp. */
-uint64_t workload_order(struct sim_workload *workload);
+uint64_t workload_next_timestamp(struct sim_workload *workload);
 
 /* Returns the key of the client's current request. */
 struct key *workload_key(const struct client *client);
@@ -302,17 +304,28 @@ bool choose_final_task(struct client *client);
 
 void bulk_open(struct sim_world *world);
 void bulk_close(struct sim_world *world);
+
+/* Chooses a read or a write of one of the client's bulk keys. */
 void bulk_choose(struct client *client);
-bool bulk_choose_last(struct client *client);
+
+/* Chooses the client's next read in the verification phase. Returns false if all its bulk keys have
+ * been read. */
+bool bulk_choose_final_read(struct client *client);
+
+/* Checks and records the definite response to the client's current request. */
 void bulk_record_response(struct client *client);
+
+/* Records that the client has abandoned its current request. */
 void bulk_record_failure(struct client *client);
 
 /* ---- client.c ---- */
 
 void client_open(struct sim_world *world, size_t number);
 void client_close(struct client *client);
-void client_settle(struct client *client);
-bool client_settled(const struct client *client);
+void client_begin_verification(struct client *client);
+bool client_is_verified(const struct client *client);
+
+/* Counts a delivery to a shardhost if `message` contains the client's current idempotency key. */
 void client_delivered(struct client *client, struct nk_bytes message);
 
 /* Ends the current attempt, whose gateway is about to exit. */
@@ -349,11 +362,19 @@ bool request_decode_response(const struct request *request, const struct gateway
 
 /* Returns whether the idempotency key may have expired between the attempts of the current task, so
  * that more than one attempt may have taken effect. */
-bool session_at_risk(const struct client *client);
-bool session_certainly_retained(const struct client *client, const struct finished *old);
-bool session_certainly_expired(const struct client *client, const struct finished *old);
-struct shard_sessions *session_shard(const struct client *client);
-void session_save(struct client *client);
+bool idempotency_key_may_have_expired(const struct client *client);
+
+/* These functions return whether the idempotency key of `saved` must still be recorded, and whether
+ * it must have expired. Both return false if the client cannot determine the state. */
+bool idempotency_key_must_exist(const struct client *client, const struct saved_write *saved);
+bool idempotency_key_must_have_expired(const struct client *client,
+                                       const struct saved_write *saved);
+
+/* Returns the counters of the shard that holds the key of the client's current request. */
+struct idempotency_counters *idempotency_counters_of(const struct client *client);
+
+/* Saves the completed write, so that the client can reuse its idempotency key later. */
+void idempotency_save_write(struct client *client);
 
 /* ---- watcher.c ---- */
 
@@ -361,4 +382,4 @@ void watcher_open(struct sim_world *world, size_t number);
 void watcher_close(struct watcher *watcher);
 
 /* Returns whether all subscribers have the same view, in which every node is healthy. */
-bool sim_watchers_quiet(struct sim_world *world, struct nk_text *reason);
+bool sim_watchers_converged(struct sim_world *world, struct nk_text *reason);

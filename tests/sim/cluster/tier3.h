@@ -23,53 +23,69 @@ extern const struct sim_hooks tier3_hooks;
 /* ---- wall_clock.c ---- */
 
 /* Moves the wall clock, but not before 1970. Returns the actual change. */
-int64_t sim_wall_jump(struct sim_node *node, int64_t by_ms);
+int64_t sim_jump_wall_clock(struct sim_node *node, int64_t delta_ms);
 
 /* Returns a large error for a wall clock, which is usually a little more than a day. */
 int64_t sim_draw_clock_error_ms(struct nk_prng *prng);
 
 /* Log time advances at most as fast as the fast clock and at least as fast as the slow clock. A
- * shardhost restart may set the slow clock back. sim_slow_max_ms returns the highest reading that
- * the slow clock has had. */
-uint64_t sim_fast_ms(const struct sim_world *world);
-uint64_t sim_slow_ms(const struct sim_world *world);
-uint64_t sim_slow_max_ms(const struct sim_world *world);
+ * shardhost restart may set the slow clock back. sim_slow_clock_max_ms returns the highest reading
+ * that the slow clock has had. */
+uint64_t sim_fast_clock_ms(const struct sim_world *world);
+uint64_t sim_slow_clock_ms(const struct sim_world *world);
+uint64_t sim_slow_clock_max_ms(const struct sim_world *world);
 
 /* Updates the bounds when a shardhost starts. */
 void sim_clock_restarted(struct sim_world *world);
 
 /* Records that a fault may prevent the shardhost from writing to its log until `until_us`. */
-void sim_clock_disturb(struct sim_world *world, uint64_t until_us);
+void sim_clock_record_fault(struct sim_world *world, uint64_t until_us);
 
 /* ---- profile.c ---- */
 
+/* Draws the node count, the configuration and the fault probabilities of the seed. */
 void sim_profile_draw(struct sim_world *world);
 
 /* ---- workload.c ---- */
 
+/* Creates the clients and the subscribers, and schedules their first steps. */
 void sim_workload_open(struct sim_world *world);
 void sim_workload_close(struct sim_world *world);
+
+/* Records that a shardhost has received the encoded client request `message`. */
 void sim_workload_delivered(struct sim_world *world, struct nk_bytes message);
 
-/* Must be called before the role is closed. */
+/* Ends the attempts that are pending at a gateway. Must be called before the gateway role is
+ * closed. */
 void sim_workload_gateway_exiting(struct sim_process *gateway);
 
-/* Must be called after sim_clock_restarted. */
+/* Adjusts the clients' bounds on log time for a shardhost restart. Must be called after
+ * sim_clock_restarted. */
 void sim_workload_shardhost_starts(struct sim_world *world);
 
-/* Makes the clients finish their tasks, replay some old writes and read every key. */
-void sim_workload_settle(struct sim_world *world);
+/* Starts the verification phase, in which the clients finish their tasks, replay some earlier
+ * writes and read every key. */
+void sim_workload_begin_verification(struct sim_world *world);
 
-/* Resumes the normal workload after sim_workload_settle. */
+/* Resumes the normal workload after sim_workload_begin_verification. */
 void sim_workload_resume(struct sim_world *world);
-bool sim_workload_settled(const struct sim_world *world);
+
+/* Returns whether every client has completed the verification phase. */
+bool sim_workload_is_verified(const struct sim_world *world);
+
+/* Starts a verification phase that only reads and in which reads may fail. */
 void sim_workload_read_after_corruption(struct sim_world *world);
+
+/* Runs the `version` and `history` checks on all recorded operations. */
 void sim_workload_check(struct sim_world *world);
 
 /* ---- nemesis.c ---- */
 
+/* Selects the fault kinds of the seed and starts injecting them. */
 void sim_nemesis_open(struct sim_world *world);
 void sim_nemesis_close(struct sim_world *world);
+
+/* Sometimes injects a fault that coincides with the start of the node's shardhost. */
 void sim_nemesis_shardhost_starts(struct sim_node *node);
 
 /* Stops injecting faults and repairs the existing ones. */
@@ -80,9 +96,9 @@ uint64_t sim_nemesis_down_us(struct sim_world *world);
 
 bool sim_nemesis_stopped(const struct sim_world *world);
 
-/* Stops the disk after `operations` more operations, by cutting the power or by killing the
- * shardhost. */
-void sim_nemesis_cut(struct sim_node *node, uint64_t operations, bool power);
+/* Schedules a crash after `operations` more disk operations. If `power` is set, the node loses
+ * power. Otherwise, only the shardhost is killed. */
+void sim_nemesis_schedule_crash(struct sim_node *node, uint64_t operations, bool power);
 
 /* ---- partial_partition.c ---- */
 
@@ -90,16 +106,21 @@ void sim_nemesis_cut(struct sim_node *node, uint64_t operations, bool power);
  * least three nodes. */
 void sim_partial_partition_run(struct sim_world *world);
 
-/* ---- replica_moves.c ---- */
+/* ---- leader_transfers.c ---- */
 
-/* Requests a random leader transfer through the gateway of the node, if it is running. */
-void sim_move(struct sim_node *through);
+/* Requests a random leader transfer through the node's gateway. Does nothing if the gateway is not
+ * running. */
+void sim_transfer_leader(struct sim_node *via);
 
 /* ---- check/ ---- */
 
 void sim_wire_open(struct sim_world *world);
 void sim_wire_close(struct sim_world *world);
-void sim_wire_forget(struct sim_process *shardhost);
+
+/* Discards the pending requests of a shardhost that is exiting. */
+void sim_wire_reset_shardhost(struct sim_process *shardhost);
+
+/* Each of these functions checks one frame that a process receives or sends (see check/wire.c). */
 void sim_wire_delivered(struct sim_process *to, nk_peer peer, struct nk_bytes frame);
 void sim_wire_sent(struct sim_process *from, nk_peer peer, struct nk_bytes frame);
 

@@ -1,15 +1,15 @@
-#include "tests/sim/env/fs_names.h"
+#include "tests/sim/env/fs_tree.h"
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
 /* ---- Inodes ---- */
 
-struct sim_inode *sim_inode_new(struct sim_names *names, bool directory)
+struct sim_inode *sim_inode_new(struct sim_tree *tree, bool directory)
 {
     struct sim_inode *node = nk_alloc_zero(1, sizeof *node);
     nk_list_init(&node->link);
-    nk_list_append(&names->nodes, &node->link);
+    nk_list_append(&tree->nodes, &node->link);
     node->directory = directory;
     sim_data_init(&node->data);
     nk_map_init(&node->live);
@@ -17,7 +17,7 @@ struct sim_inode *sim_inode_new(struct sim_names *names, bool directory)
     return node;
 }
 
-static void node_free(struct sim_inode *node)
+static void free_inode(struct sim_inode *node)
 {
     nk_list_remove(&node->link);
     sim_data_deinit(&node->data);
@@ -46,7 +46,7 @@ void sim_inode_release(struct sim_inode *node)
         size_t position = 0;
         for (struct nk_map_entry *entry = nk_map_next(&victim->live, &position); entry != NULL;
              entry = nk_map_next(&victim->live, &position)) {
-            ((struct sim_inode *)entry->value)->names--;
+            ((struct sim_inode *)entry->value)->link_count--;
             drop_reference(entry->value, &unreferenced);
         }
         position = 0;
@@ -54,17 +54,17 @@ void sim_inode_release(struct sim_inode *node)
              entry = nk_map_next(&victim->durable, &position)) {
             drop_reference(entry->value, &unreferenced);
         }
-        node_free(victim);
+        free_inode(victim);
     }
 }
 
 static void live_put(struct sim_inode *directory, struct nk_bytes name, struct sim_inode *node)
 {
     node->references++;
-    node->names++;
+    node->link_count++;
     struct sim_inode *replaced = nk_map_put(&directory->live, name, node);
     if (replaced != NULL) {
-        replaced->names--;
+        replaced->link_count--;
         sim_inode_release(replaced);
     }
 }
@@ -73,36 +73,36 @@ static void live_remove(struct sim_inode *directory, struct nk_bytes name)
 {
     struct sim_inode *replaced = nk_map_remove(&directory->live, name);
     NK_ASSERT(replaced != NULL);
-    replaced->names--;
+    replaced->link_count--;
     sim_inode_release(replaced);
 }
 
-void sim_names_init(struct sim_names *names)
+void sim_tree_init(struct sim_tree *tree)
 {
-    memset(names, 0, sizeof *names);
-    nk_list_init(&names->nodes);
-    names->root = sim_inode_new(names, true);
-    names->root->references = 1;
+    memset(tree, 0, sizeof *tree);
+    nk_list_init(&tree->nodes);
+    tree->root = sim_inode_new(tree, true);
+    tree->root->references = 1;
 }
 
-void sim_names_deinit(struct sim_names *names)
+void sim_tree_deinit(struct sim_tree *tree)
 {
-    for (size_t i = 0; i < names->change_count; i++) {
-        nk_free(names->changes[i].from);
-        nk_free(names->changes[i].to);
+    for (size_t i = 0; i < tree->change_count; i++) {
+        nk_free(tree->changes[i].from);
+        nk_free(tree->changes[i].to);
     }
-    nk_free(names->changes);
-    while (!nk_list_empty(&names->nodes)) {
-        node_free(sim_inode_of(names->nodes.next));
+    nk_free(tree->changes);
+    while (!nk_list_empty(&tree->nodes)) {
+        free_inode(sim_inode_of(tree->nodes.next));
     }
 }
 
 /* ---- Paths ---- */
 
-struct sim_inode *sim_names_walk(const struct sim_names *names, const char *path,
-                                 struct nk_bytes *out_last)
+struct sim_inode *sim_tree_find_parent(const struct sim_tree *tree, const char *path,
+                                       struct nk_bytes *out_last)
 {
-    struct sim_inode *directory = names->root;
+    struct sim_inode *directory = tree->root;
     const char *part = path;
     for (;;) {
         const char *slash = strchr(part, '/');
@@ -122,13 +122,13 @@ struct sim_inode *sim_names_walk(const struct sim_names *names, const char *path
     }
 }
 
-struct sim_inode *sim_names_find(const struct sim_names *names, const char *path)
+struct sim_inode *sim_tree_find(const struct sim_tree *tree, const char *path)
 {
     if (path[0] == '\0') {
-        return names->root;
+        return tree->root;
     }
     struct nk_bytes name;
-    struct sim_inode *directory = sim_names_walk(names, path, &name);
+    struct sim_inode *directory = sim_tree_find_parent(tree, path, &name);
     return directory == NULL ? NULL : nk_map_get(&directory->live, name);
 }
 
@@ -142,13 +142,13 @@ char *sim_name_to_string(struct nk_bytes name)
     return text;
 }
 
-void sim_names_change(struct sim_names *names, struct sim_inode *node,
-                      struct sim_inode *from_directory, struct nk_bytes from,
-                      struct sim_inode *to_directory, struct nk_bytes to)
+void sim_tree_change(struct sim_tree *tree, struct sim_inode *node,
+                     struct sim_inode *from_directory, struct nk_bytes from,
+                     struct sim_inode *to_directory, struct nk_bytes to)
 {
-    names->changes = nk_grow(names->changes, names->change_count, &names->change_capacity,
-                             sizeof names->changes[0]);
-    struct sim_change *change = &names->changes[names->change_count++];
+    tree->changes =
+        nk_grow(tree->changes, tree->change_count, &tree->change_capacity, sizeof tree->changes[0]);
+    struct sim_change *change = &tree->changes[tree->change_count++];
     memset(change, 0, sizeof *change);
     change->node = node;
     node->references++;
@@ -211,40 +211,40 @@ static void mark_directories(const struct sim_change *change, bool marked)
 
 /* Marks the changes that a sync of `directory` makes durable. These include the earlier changes in
  * the other directory of a rename, because the rename must not be reordered before them. */
-static void mark_due(struct sim_names *names, struct sim_inode *directory)
+static void mark_synced_changes(struct sim_tree *tree, struct sim_inode *directory)
 {
     directory->marked = true;
-    for (size_t i = names->change_count; i-- > 0;) {
-        struct sim_change *change = &names->changes[i];
+    for (size_t i = tree->change_count; i-- > 0;) {
+        struct sim_change *change = &tree->changes[i];
         struct sim_inode *from = change->from_directory;
         struct sim_inode *to = change->to_directory;
-        change->due = (from != NULL && from->marked) || (to != NULL && to->marked);
-        if (change->due) {
+        change->covered_by_sync = (from != NULL && from->marked) || (to != NULL && to->marked);
+        if (change->covered_by_sync) {
             mark_directories(change, true);
         }
     }
-    for (size_t i = 0; i < names->change_count; i++) {
-        mark_directories(&names->changes[i], false);
+    for (size_t i = 0; i < tree->change_count; i++) {
+        mark_directories(&tree->changes[i], false);
     }
     directory->marked = false;
 }
 
-void sim_names_sync(struct sim_names *names, struct sim_inode *directory, size_t count_max)
+void sim_tree_sync(struct sim_tree *tree, struct sim_inode *directory, size_t count_max)
 {
-    mark_due(names, directory);
+    mark_synced_changes(tree, directory);
     size_t remaining = 0;
     size_t count = 0;
-    for (size_t i = 0; i < names->change_count; i++) {
-        struct sim_change *change = &names->changes[i];
-        if (change->due && count < count_max) {
+    for (size_t i = 0; i < tree->change_count; i++) {
+        struct sim_change *change = &tree->changes[i];
+        if (change->covered_by_sync && count < count_max) {
             make_durable(change);
             change_deinit(change);
             count++;
         } else {
-            names->changes[remaining++] = *change;
+            tree->changes[remaining++] = *change;
         }
     }
-    names->change_count = remaining;
+    tree->change_count = remaining;
 }
 
 /* Resets the directory's current entries to its durable entries. */
@@ -253,7 +253,7 @@ static void revert_directory(struct sim_inode *directory)
     size_t position = 0;
     for (struct nk_map_entry *entry = nk_map_next(&directory->live, &position); entry != NULL;
          entry = nk_map_next(&directory->live, &position)) {
-        ((struct sim_inode *)entry->value)->names--;
+        ((struct sim_inode *)entry->value)->link_count--;
         sim_inode_release(entry->value);
     }
     nk_map_deinit(&directory->live);
@@ -264,17 +264,17 @@ static void revert_directory(struct sim_inode *directory)
     }
 }
 
-void sim_names_crash(struct sim_names *names, struct nk_prng *prng)
+void sim_tree_crash(struct sim_tree *tree, struct nk_prng *prng)
 {
-    struct sim_survivors survivors = sim_survivors_draw(names->change_count, prng);
-    for (size_t i = 0; i < names->change_count; i++) {
+    struct sim_survivors survivors = sim_survivors_draw(tree->change_count, prng);
+    for (size_t i = 0; i < tree->change_count; i++) {
         if (sim_survives(&survivors, i, prng)) {
-            make_durable(&names->changes[i]);
+            make_durable(&tree->changes[i]);
         }
     }
-    for (size_t i = 0; i < names->change_count; i++) {
-        struct sim_inode *directories[2] = {names->changes[i].from_directory,
-                                            names->changes[i].to_directory};
+    for (size_t i = 0; i < tree->change_count; i++) {
+        struct sim_inode *directories[2] = {tree->changes[i].from_directory,
+                                            tree->changes[i].to_directory};
         for (size_t j = 0; j < NK_COUNT_OF(directories); j++) {
             if (directories[j] != NULL && !directories[j]->marked) {
                 directories[j]->marked = true;
@@ -282,9 +282,9 @@ void sim_names_crash(struct sim_names *names, struct nk_prng *prng)
             }
         }
     }
-    for (size_t i = 0; i < names->change_count; i++) {
-        mark_directories(&names->changes[i], false);
-        change_deinit(&names->changes[i]);
+    for (size_t i = 0; i < tree->change_count; i++) {
+        mark_directories(&tree->changes[i], false);
+        change_deinit(&tree->changes[i]);
     }
-    names->change_count = 0;
+    tree->change_count = 0;
 }

@@ -16,14 +16,14 @@
 #include "tests/sim/env/fs_data.h"
 
 struct sim_inode {
-    /* Links the inode into sim_names.nodes. */
+    /* Links the inode into sim_tree.nodes. */
     struct nk_list link;
 
     /* The number of directory entries, pending changes and open files that refer to the inode. */
     size_t references;
 
     /* The number of entries in `live` maps. */
-    size_t names;
+    size_t link_count;
     size_t open_count;
     bool directory;
 
@@ -48,10 +48,10 @@ struct sim_change {
     struct sim_inode *node;
 
     /* Set during a sync if the change is to become durable. */
-    bool due;
+    bool covered_by_sync;
 };
 
-struct sim_names {
+struct sim_tree {
     /* All inodes in order of creation. */
     struct nk_list nodes;
     struct sim_inode *root;
@@ -67,35 +67,35 @@ static inline struct sim_inode *sim_inode_of(struct nk_list *link)
     return NK_CONTAINER_OF(link, struct sim_inode, link);
 }
 
-void sim_names_init(struct sim_names *names);
-void sim_names_deinit(struct sim_names *names);
+void sim_tree_init(struct sim_tree *tree);
+void sim_tree_deinit(struct sim_tree *tree);
 
 /* Creates an inode without references. The caller must link it into a directory. */
-struct sim_inode *sim_inode_new(struct sim_names *names, bool directory);
+struct sim_inode *sim_inode_new(struct sim_tree *tree, bool directory);
 
 /* Drops one reference and frees the inode if it was the last one. */
 void sim_inode_release(struct sim_inode *node);
 
 /* Returns the parent directory of `path` and stores the last component in *out_last. Returns NULL
  * if a parent does not exist. The path must be well formed. */
-struct sim_inode *sim_names_walk(const struct sim_names *names, const char *path,
-                                 struct nk_bytes *out_last);
+struct sim_inode *sim_tree_find_parent(const struct sim_tree *tree, const char *path,
+                                       struct nk_bytes *out_last);
 
 /* Returns the inode at `path`, or NULL. The empty path is the root directory. */
-struct sim_inode *sim_names_find(const struct sim_names *names, const char *path);
+struct sim_inode *sim_tree_find(const struct sim_tree *tree, const char *path);
 
 /* Applies a change to the live maps and queues it for the durable maps. Either directory may be
  * NULL. */
-void sim_names_change(struct sim_names *names, struct sim_inode *node,
-                      struct sim_inode *from_directory, struct nk_bytes from,
-                      struct sim_inode *to_directory, struct nk_bytes to);
+void sim_tree_change(struct sim_tree *tree, struct sim_inode *node,
+                     struct sim_inode *from_directory, struct nk_bytes from,
+                     struct sim_inode *to_directory, struct nk_bytes to);
 
 /* Makes durable, in order, at most `count_max` of the changes that a sync of `directory` covers.
  * The others remain pending. */
-void sim_names_sync(struct sim_names *names, struct sim_inode *directory, size_t count_max);
+void sim_tree_sync(struct sim_tree *tree, struct sim_inode *directory, size_t count_max);
 
 /* Simulates a power loss. File contents are not affected. */
-void sim_names_crash(struct sim_names *names, struct nk_prng *prng);
+void sim_tree_crash(struct sim_tree *tree, struct nk_prng *prng);
 
 /* Returns a NUL-terminated copy of `name`, which the caller frees. */
 char *sim_name_to_string(struct nk_bytes name);
