@@ -1,8 +1,9 @@
-# What cmake --install and the Debian package have besides the programs.
+# Installs the supporting files of the programs, and defines the Debian package.
 include(GNUInstallDirs)
 
-# The unit names the programs and the settings by where they are installed, which --prefix may
-# change.  Debian's /usr has its settings in /etc.
+# The systemd units are generated at install time, because they contain absolute paths that
+# --prefix may change. With the prefix /usr, the configuration file is installed under /etc. An
+# existing configuration file is preserved, because the operator may have edited it.
 install(CODE "
   set(BINDIR \"\${CMAKE_INSTALL_PREFIX}/${CMAKE_INSTALL_BINDIR}\")
   set(SYSCONFDIR \"\${CMAKE_INSTALL_PREFIX}/etc\")
@@ -13,7 +14,7 @@ install(CODE "
     configure_file(\"${CMAKE_CURRENT_SOURCE_DIR}/systemd/\${unit}.service.in\"
       \"${CMAKE_CURRENT_BINARY_DIR}/\${unit}.service\" @ONLY)
   endforeach()
-  if(NOT EXISTS \"\$ENV{DESTDIR}\${SYSCONFDIR}/norikv/norikv.yaml\") # it may have been changed
+  if(NOT EXISTS \"\$ENV{DESTDIR}\${SYSCONFDIR}/norikv/norikv.yaml\")
     file(INSTALL \"${CMAKE_CURRENT_SOURCE_DIR}/config/norikv.yaml\"
       DESTINATION \"\${SYSCONFDIR}/norikv\")
   endif()
@@ -29,7 +30,7 @@ install(FILES completion/norikvctl.bash
   DESTINATION ${CMAKE_INSTALL_DATADIR}/bash-completion/completions RENAME norikvctl)
 install(FILES completion/_norikvctl DESTINATION ${CMAKE_INSTALL_DATADIR}/zsh/vendor-completions)
 
-# cpack -G DEB, after a build of the target node.
+# To create the package, build the `node` target and run `cpack -G DEB`.
 set(CMAKE_SKIP_INSTALL_ALL_DEPENDENCY ON PARENT_SCOPE)
 set(CPACK_GENERATOR DEB)
 set(CPACK_SET_DESTDIR ON)

@@ -3,16 +3,17 @@ if(NK_FUZZ)
   add_subdirectory(fuzz)
   return()
 endif()
-# Debian's own, whatever comes first in PATH: it has the packages that the tests import.
+# Use Debian's Python regardless of PATH, because it has the packages that the tests import.
 find_program(NK_PYTHON python3 PATHS /usr/bin NO_DEFAULT_PATH)
 if(NOT NK_PYTHON)
-  message(STATUS "no tests: deploy/install-deps test installs what they need")
+  message(STATUS "Tests are disabled because python3 was not found. Run: deploy/install-deps test")
   return()
 endif()
 # System tests wait for servers most of the time, so tests/run lets several of them share a core.
-# A test that computes takes all places of one.
+# A CPU-bound test occupies all slots of a core. `sim_slots` is the number of extra slots for the
+# simulator tests (see nk_sim_test).
 set(NK_SLOTS_PER_CORE 3)
-set(sim_slots 1) # see nk_sim_test
+set(sim_slots 1)
 if(NK_SANITIZE)
   set(NK_SLOTS_PER_CORE 2)
   set(sim_slots 0)
@@ -22,7 +23,8 @@ add_subdirectory(script)
 add_subdirectory(sim)
 add_subdirectory(stress)
 add_subdirectory(system)
-if(NOT NK_SANITIZE MATCHES "thread") # Criterion does not run under ThreadSanitizer
+# Criterion does not work under ThreadSanitizer.
+if(NOT NK_SANITIZE MATCHES "thread")
   add_subdirectory(unit)
 endif()
 add_subdirectory(fuzz)

@@ -1,10 +1,12 @@
-# One Criterion program per library: unit_<lib>, run as the CTest unit.<lib>.
+# Defines the Criterion program unit_NAME and registers it as the test unit.NAME.
+#
 #   nk_unit_test(lsm SOURCES lsm/block_test.c DEPS nk_lsm sim_fs)
 function(nk_unit_test name)
   cmake_parse_arguments(T "" "" "SOURCES;DEPS;SYSTEM" ${ARGN})
   nk_program(unit_${name} SOURCES ${T_SOURCES} DEPS ${T_DEPS} SYSTEM ${T_SYSTEM} criterion)
   add_test(NAME unit.${name} COMMAND unit_${name} -j1)
-  # Criterion ends with 0 after a leak, and after a filter that matched nothing.
+  # The output is checked as well, because Criterion exits with status 0 after a leak and when a
+  # filter matches no test.
   set_tests_properties(unit.${name} PROPERTIES LABELS unit TIMEOUT 300
     PROCESSORS ${NK_SLOTS_PER_CORE} FAIL_REGULAR_EXPRESSION
     "LeakSanitizer: detected memory leaks;AddressSanitizer:;runtime error:;Tested: 0 ")
