@@ -79,7 +79,7 @@ struct shardhost {
 static_assert((int)NK_CONFIG_COMPRESSION_NONE == (int)LSM_COMPRESSION_NONE &&
                   (int)NK_CONFIG_COMPRESSION_LZ4 == (int)LSM_COMPRESSION_LZ4 &&
                   (int)NK_CONFIG_COMPRESSION_ZSTD == (int)LSM_COMPRESSION_ZSTD,
-              "the setting names the engine's numbers");
+              "the compression constants of the configuration and the engine must match");
 
 static void handle_registry_change(struct host *host)
 {

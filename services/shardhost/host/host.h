@@ -63,10 +63,11 @@ struct host {
     /* The worker jobs in progress, not counting the group commit. */
     struct job_counter jobs;
 
-    /* Whether a graceful shutdown has started. */
+    /* Whether a graceful shutdown has started. Only shutdown_start sets it. */
     bool stopping;
 
-    /* Storage. `identity_value` writes the identity once the store belongs to a cluster. */
+    /* The storage services. Each one is modified only through the functions of its own header.
+     * `identity_value` writes the identity once the store belongs to a cluster. */
     struct identity identity;
     struct meta_value identity_value;
     struct replica_ids replica_ids;
@@ -75,32 +76,34 @@ struct host {
     struct raftlog *log;
     struct group_commit *commit;
 
-    /* Communication with gossip, other shardhosts and gateways. */
+    /* The services that communicate with gossip, other shardhosts and gateways. */
     struct nk_member *member;
     struct peers *peers;
     struct replies *replies;
     struct relay *relay;
     struct pending_table pending;
 
-    /* The number of data shards, and that number plus one for the system shard, which is last. */
+    /* `total_shards` is the number of data shards. `shard_count` also includes the system shard,
+     * which has the highest ID. */
     uint32_t total_shards;
     uint32_t shard_count;
 
-    /* The replicas by shard, with NULL for a shard that has none here, and in the order in which
-     * they were opened. Only replica_new and replica_free change them. */
+    /* `by_id` is indexed by shard, and contains NULL if this host has no replica of the shard.
+     * `shards` lists the replicas in the order in which they were opened. Only replica_new and
+     * replica_free modify these fields. */
     struct replica **by_id;
     struct nk_list shards;
     size_t replica_count;
 
     struct host_totals totals;
 
-    /* Scratch memory for one decoded request, the state machines, one encoded command, one value
-     * or list of block names, and one error message. The contents are valid until the next use. */
+    /* Scratch memory for one decoded request, for the state machines, for one encoded command or
+     * error message, and for one value or list of block names. The contents are valid until the
+     * next use. */
     struct nk_arena decode;
     struct nk_arena commands;
     struct nk_buf scratch;
     struct nk_buf value;
-    char error_message[128];
 
     /* The private state of the modules. */
     struct apply *apply;

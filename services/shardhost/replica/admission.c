@@ -5,6 +5,8 @@
 /* The same data may take up to a quarter more space on another host. */
 #define SIZE_MARGIN_DIVISOR 4
 
+#define MESSAGE_BYTES_MAX   ((size_t)128)
+
 /* Returns the disk state of a member for the purpose of replication. A member that is unreachable
  * or far behind counts as DISK_UNRESPONSIVE, because it will not acknowledge entries soon. */
 static enum disk_state disk_state_for_entries(const struct replica *replica,
@@ -76,12 +78,14 @@ static void append_nodes(const struct replica *replica, enum disk_state best, en
 
 static const char *describe_full_disks(const struct replica *replica)
 {
-    struct host *host = replica->host;
+    struct nk_buf *scratch = &replica->host->scratch;
+    nk_buf_clear(scratch);
+    char *message = (char *)nk_buf_extend(scratch, MESSAGE_BYTES_MAX);
     struct nk_text text;
-    nk_text_init(&text, host->error_message, sizeof host->error_message);
+    nk_text_init(&text, message, MESSAGE_BYTES_MAX);
     append_nodes(replica, DISK_FULL, DISK_EXHAUSTED, "DISK_FULL: no room on ", &text);
     append_nodes(replica, DISK_UNRESPONSIVE, DISK_UNRESPONSIVE, "; not following: ", &text);
-    return host->error_message;
+    return message;
 }
 
 enum nk_err admission_check_write(const struct replica *replica, bool is_put,

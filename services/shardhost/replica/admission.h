@@ -8,8 +8,7 @@
  *   - Puts are accepted if a quorum has DISK_AVAILABLE. Deletes are accepted unless a quorum has
  *     DISK_EXHAUSTED.
  *   - A follower with DISK_CRITICAL receives entries only if there is no quorum without it. A
- * single
- *     full disk therefore does not block puts, and retains space for votes, deletes and
+ *     single full disk therefore does not block puts, and retains space for votes, deletes and
  *     compactions.
  *   - Such a follower also misses deletes. Once the data has shrunk enough to fit on its disk, its
  *     replicas are replaced (replica_repair.c), which frees the space of their old tables.
@@ -19,8 +18,8 @@
 #include "services/shardhost/replica/replica.h"
 
 /* Returns NK_OK if the leader may accept the write now. Otherwise, returns the error for the client
- * and sets *out_message, which is valid until the next call. NK_NOT_LEADER means that a quorum has
- * disk space but this host does not, so leadership is about to be transferred. */
+ * and sets *out_message, which is valid until the next call or proposal. NK_NOT_LEADER means that a
+ * quorum has disk space but this host does not, so leadership is about to be transferred. */
 NK_MUST_CHECK enum nk_err admission_check_write(const struct replica *replica, bool is_put,
                                                 const char **out_message);
 

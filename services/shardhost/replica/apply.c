@@ -37,7 +37,7 @@ struct apply {
 };
 
 /* A job that prefetches the blocks needed by a shard's next entries. */
-struct fetch {
+struct prefetch {
     struct nk_job job;
     struct replica *replica;
     struct kv_reader reader;
@@ -189,23 +189,23 @@ static void resume_applying(struct replica *replica)
 
 static void prefetch_run(struct nk_job *job)
 {
-    struct fetch *fetch = NK_CONTAINER_OF(job, struct fetch, job);
-    fetch->err = kv_reader_fetch(&fetch->reader, nk_buf_bytes(&fetch->names));
+    struct prefetch *prefetch = NK_CONTAINER_OF(job, struct prefetch, job);
+    prefetch->err = kv_reader_fetch(&prefetch->reader, nk_buf_bytes(&prefetch->names));
 }
 
-static void free_prefetch(struct fetch *fetch)
+static void free_prefetch(struct prefetch *prefetch)
 {
-    kv_reader_release(&fetch->reader);
-    nk_buf_deinit(&fetch->names);
-    nk_free(fetch);
+    kv_reader_release(&prefetch->reader);
+    nk_buf_deinit(&prefetch->names);
+    nk_free(prefetch);
 }
 
 static void prefetch_done(struct nk_job *job)
 {
-    struct fetch *fetch = NK_CONTAINER_OF(job, struct fetch, job);
-    struct replica *replica = fetch->replica;
-    enum nk_err err = fetch->err;
-    free_prefetch(fetch);
+    struct prefetch *prefetch = NK_CONTAINER_OF(job, struct prefetch, job);
+    struct replica *replica = prefetch->replica;
+    enum nk_err err = prefetch->err;
+    free_prefetch(prefetch);
     job_counter_end(&replica->host->jobs);
     replica->apply.fetching = false;
     if (err == NK_BUSY) {
@@ -228,14 +228,14 @@ static void start_prefetch(struct replica *replica, const struct raft_entry *nex
             kv_prefetch_command(replica->kv, next[i].payload, &host->value);
         }
     }
-    struct fetch *fetch = nk_alloc_zero(1, sizeof *fetch);
-    fetch->job.run = prefetch_run;
-    fetch->job.done = prefetch_done;
-    fetch->replica = replica;
-    nk_buf_append(&fetch->names, nk_buf_bytes(&host->value));
-    kv_reader_acquire(replica->kv, &fetch->reader);
-    if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &fetch->job) != NK_OK) {
-        free_prefetch(fetch);
+    struct prefetch *prefetch = nk_alloc_zero(1, sizeof *prefetch);
+    prefetch->job.run = prefetch_run;
+    prefetch->job.done = prefetch_done;
+    prefetch->replica = replica;
+    nk_buf_append(&prefetch->names, nk_buf_bytes(&host->value));
+    kv_reader_acquire(replica->kv, &prefetch->reader);
+    if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &prefetch->job) != NK_OK) {
+        free_prefetch(prefetch);
         pause_applying(replica, RETRY_READ_US);
         return;
     }

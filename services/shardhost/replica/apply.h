@@ -18,7 +18,8 @@ uint64_t apply_next_us(const struct host *host);
 void apply_open(struct host *host);
 void apply_close(struct host *host);
 
-/* Lets a paused replica apply entries again from its next Raft step on. */
+/* Lets a paused replica apply entries again, starting with its next Raft step. The function is
+ * inline because apply.c and its caller, quarantine.c, would otherwise depend on each other. */
 static inline void apply_unpause(struct replica *replica)
 {
     replica->apply.paused = false;

@@ -1,7 +1,7 @@
 #pragma once
 
 /* Logs the leaders that this host gains and loses. A node failure moves hundreds of leaders at
- * once, so the changes are counted and logged as one summary when they have ceased. All functions
+ * once, so the changes are counted and logged as one summary when they stop. All functions
  * must be called on the event loop thread. */
 
 #include <stdbool.h>
@@ -18,7 +18,7 @@ void leader_events_open(const struct nk_env *env, uint32_t shard_count,
 /* Logs any remaining changes and releases the module. */
 void leader_events_close(struct leader_events **events);
 
-/* Records whether this host leads a shard. Repeating the present state has no effect. */
+/* Records whether this host leads a shard. Does nothing if the state has not changed. */
 void leader_events_record(struct leader_events *events, uint32_t shard, bool leads);
 
 /* Logs the summary if it is due. Call it about once a second. */

@@ -10,7 +10,8 @@
  * of a wrong clock must not remain in use until the clock of another node is wrong as well. */
 #define RECOVERY_US        (60 * NK_US_PER_SEC)
 
-/* A leader makes a stamp when this much log time would otherwise be lost or gained. */
+/* A leader makes a stamp when log time would otherwise be wrong by this much after a restart or
+ * failover. */
 #define STAMP_ERROR_MS_MAX ((uint64_t)1000)
 
 struct log_time_report {

@@ -110,7 +110,7 @@ struct log_time log_clock_report(const struct log_clock *clock, uint64_t now_us)
  * the case if the log has an entry of that term, and no stamp of a later term. */
 bool log_clock_accepts_term(const struct log_clock *clock, raft_term term);
 
-/* Returns whether a leader should add a stamp to the log although nothing is written.
+/* Returns whether a leader should add a stamp to the log even though no client is writing.
  * `expire_max_ms` is the highest expiry time of any record. A stamp is needed if a record expires
  * after the last stamp, and either the clock has caught up, or `restarts_from_stamp` is set and the
  * wall clock has been set since the last stamp. */

@@ -35,7 +35,8 @@ struct replica_move {
 };
 #define REPLICA_MOVE_US (10 * NK_US_PER_SEC)
 
-/* The wait lists of the pending requests. */
+/* The wait lists of the pending requests. Only the functions of this header add requests. A request
+ * leaves its list when it is resumed or freed (pending.h). */
 struct replica_requests {
     /* Writes that have not been proposed yet. */
     struct nk_list deferred;
@@ -53,8 +54,8 @@ struct replica_requests {
     struct nk_list awaiting_tables;
 };
 
-/* The requests of the last Raft step. The pointers belong to Raft and are valid until
- * the next step. */
+/* The follow-up work that the last Raft step requested. The pointers belong to Raft and are valid
+ * until the next step. */
 struct replica_last_step {
     /* The appends that have to be sent. */
     const struct raft_pending_append *due;

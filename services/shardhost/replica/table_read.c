@@ -30,7 +30,7 @@ enum nk_err table_read_begin(const struct request *request, struct nk_bytes name
     job_counter_begin(&host->jobs);
     replica_pin_tables(replica);
     read->pending = replica_await_tables(request);
-    read->pending->read_slot = &read->pending;
+    pending_clear_on_free(read->pending, &read->pending);
     return NK_OK;
 }
 

@@ -152,7 +152,7 @@ static enum nk_err stall_mkdir(void *ctx, const char *name)
 static enum nk_err stall_sync_dir(void *ctx, const char *directory)
 {
     struct disk_stall *stall = ctx;
-    struct call *call = start_call(stall, "sync of a directory");
+    struct call *call = start_call(stall, "sync_dir");
     return finish_call(call, nk_fs_sync_dir(stall->inner, directory));
 }
 
@@ -167,7 +167,7 @@ static enum nk_err stall_list(void *ctx, const char *directory,
 static enum nk_err stall_space(void *ctx, uint64_t *out_free, uint64_t *out_total)
 {
     struct disk_stall *stall = ctx;
-    struct call *call = start_call(stall, "free space");
+    struct call *call = start_call(stall, "statvfs");
     return finish_call(call, nk_fs_space(stall->inner, out_free, out_total));
 }
 

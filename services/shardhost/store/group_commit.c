@@ -50,7 +50,7 @@ struct group_commit {
     enum nk_err job_err;
     enum nk_err fault;
 
-    /* Remains set while a failed group commit blocked for its retry. */
+    /* Remains set while a failed group commit waits for its retry. */
     bool running;
 
     /* The time of the retry, or 0 while the write is in progress. */

@@ -3,9 +3,9 @@
 /* The transport between this shardhost and its peers on other nodes.
  *
  * The heartbeats and Raft messages queued for a peer during one event loop iteration are sent in
- * order, as a single frame.  Lost frames
- * are not retransmitted. Instead, liveness/ numbers the frames and reports losses. A backlog is
- * sent in fragments (peer_stream.h), and copies of the heartbeats bypass it on a second connection.
+ * order, as a single frame. Lost frames are not retransmitted. Instead, liveness/ numbers the
+ * frames and reports losses. A backlog is sent in fragments (peer_stream.h), and copies of the
+ * heartbeats bypass it on a second connection.
  *
  * The implementation is divided as follows:
  *

@@ -51,8 +51,8 @@ void pending_free(struct pending_table *table, struct pending **pending)
     table->bytes -= freed->request.bytes.size;
     pending_resume(freed);
     nk_heap_remove(&table->deferred, &freed->defer);
-    if (freed->read_slot != NULL) {
-        *freed->read_slot = NULL;
+    if (freed->reference != NULL) {
+        *freed->reference = NULL;
     }
     nk_free(freed);
     *pending = NULL;
@@ -81,6 +81,11 @@ void pending_move(struct pending *pending, struct nk_list *next)
 {
     nk_list_remove(&pending->link);
     nk_list_insert_before(next, &pending->link);
+}
+
+void pending_clear_on_free(struct pending *pending, struct pending **reference)
+{
+    pending->reference = reference;
 }
 
 void pending_set_reject_time(struct pending_table *table, struct pending *write, uint64_t reject_us)

@@ -36,7 +36,9 @@ static inline bool request_is_write(const struct request *request)
            request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE;
 }
 
-/* A waiting request. It is in at most one wait list at a time, through `link`. */
+/* A waiting request. It is in at most one wait list at a time, through `link`. The replica sets the
+ * fields that describe the wait condition, from `index` to `read_started_us`. Only pending.c writes
+ * the links and the other bookkeeping fields. */
 struct pending {
     /* The request's bytes point into `copy`. */
     struct request request;
@@ -57,8 +59,8 @@ struct pending {
     /* When the read index was requested. */
     uint64_t read_started_us;
 
-    /* Points to the table read's reference to this request, which pending_free clears. */
-    struct pending **read_slot;
+    /* The pointer that pending_free sets to NULL (pending_clear_on_free), or NULL. */
+    struct pending **reference;
 
     /* For a deferred write, its node in table->deferred. */
     struct nk_heap_node defer;
@@ -66,7 +68,7 @@ struct pending {
     uint8_t copy[];
 };
 
-/* Must be a power of two. */
+/* The number of buckets must be a power of two. */
 #define PENDING_BUCKETS ((size_t)8192)
 
 struct pending_table {
@@ -99,6 +101,10 @@ void pending_resume(struct pending *pending);
 /* Moves a request from its wait list, if any, to the position before `next`. This does not change
  * whether the request can be canceled. */
 void pending_move(struct pending *pending, struct nk_list *next);
+
+/* Makes pending_free set *reference to NULL, so that a job can detect that its request has expired
+ * or was canceled. */
+void pending_clear_on_free(struct pending *pending, struct pending **reference);
 
 /* Sets the monotonic time at which a deferred write is to be rejected. */
 void pending_set_reject_time(struct pending_table *table, struct pending *write,

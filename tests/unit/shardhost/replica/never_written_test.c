@@ -1,4 +1,5 @@
-/* Replicas that have never applied a command have no directory, whatever happens to their log. */
+/* Checks that a replica has no directory until it applies a command, even if its log is
+ * truncated. */
 
 #include <criterion/criterion.h>
 
@@ -48,8 +49,8 @@ static void truncate_log(struct test_host *node)
         log_truncation_request_flush(host);
         test_host_settle(node);
     }
-    struct raftlog_location place;
-    cr_assert_not(raftlog_find(host->log, TEST_HOST_SHARD, applied_index(node), &place));
+    struct raftlog_location location;
+    cr_assert_not(raftlog_find(host->log, TEST_HOST_SHARD, applied_index(node), &location));
 }
 
 static const char *get(struct test_host *node, const char *key)
@@ -137,7 +138,7 @@ Test(shardhost_never_written, the_first_write_after_a_release_survives_restarts)
     test_host_close(&node);
 }
 
-Test(shardhost_never_written, a_power_loss_during_the_first_flush_loses_nothing)
+Test(shardhost_never_written, power_loss_during_the_first_flush_loses_no_data)
 {
     bool interrupted = true;
     for (uint64_t operations = 0; interrupted; operations++) {

@@ -776,9 +776,9 @@ Test(shardhost_replication, removes_surplus_learner_before_it_catches_up)
     test_cluster_close(&cluster);
 }
 
-/* Release 0.2.0 derived replica IDs from store IDs, so most are higher than an ID based only on the
- * term. */
-Test(shardhost_replication, new_replica_id_exceeds_ids_from_earlier_releases)
+/* A store accepts only increasing replica IDs, so added replicas must get IDs above the range that
+ * release 0.5 reserves for existing members. */
+Test(shardhost_replication, new_replica_id_exceeds_the_reserved_range)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
@@ -987,7 +987,8 @@ Test(shardhost_replication, idle_groups_send_nothing)
     struct test_cluster cluster;
     test_cluster_open(&cluster);
     size_t with_one = frames_in_a_second(&cluster);
-    cr_expect_leq(with_one, 3 * 2 * 2 * 11, "ten heartbeats and replies for each pair");
+    cr_expect_leq(with_one, 3 * 2 * 2 * 11,
+                  "expected about ten heartbeats and replies for each pair of hosts");
     struct raft_configuration first = {.count = TEST_CLUSTER_HOSTS};
     for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
         first.members[at] = (struct raft_member){at + 1, 100 + at, RAFT_VOTER, RAFT_VOTER};
@@ -1131,7 +1132,7 @@ static void run_seed(uint64_t seed)
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_replication, acknowledged_puts_survive_any_faults)
+Test(shardhost_replication, acknowledged_puts_survive_random_faults)
 {
     const char *first = getenv("NK_FIRST_SEED");
     uint64_t seed = first != NULL ? strtoull(first, NULL, 10) : 1;

@@ -93,7 +93,7 @@ Test(shardhost_ttl, a_key_that_expired_while_the_clock_was_set_back_is_missing_a
     test_host_close(&node);
 }
 
-Test(shardhost_ttl, downtime_counts_by_the_wall_clock_but_never_backward)
+Test(shardhost_ttl, downtime_advances_log_time_but_never_reverses_it)
 {
     static const struct {
         int64_t step_ms;

@@ -14,7 +14,7 @@ TestSuite(shardhost_wrong_clock, .timeout = 60);
 #define HOUR_MS   ((uint64_t)3600000)
 #define DAY_MS    ((int64_t)(24 * HOUR_MS))
 
-/* Long enough for every host to save its anchors and to probe its peers. */
+/* This is long enough for every host to save its anchors and to probe its peers. */
 #define SETTLE_MS 2500
 
 static void set_clock(struct test_cluster *cluster, size_t at, int64_t by_ms)
@@ -92,19 +92,19 @@ static void check_outages(struct clock_errors errors)
     }
 }
 
-Test(shardhost_wrong_clock, an_outage_counts_with_a_constant_offset)
+Test(shardhost_wrong_clock, ttl_includes_an_outage_despite_a_constant_offset)
 {
     check_outages((struct clock_errors){-DAY_MS, -DAY_MS, -DAY_MS});
     check_outages((struct clock_errors){DAY_MS, DAY_MS, DAY_MS});
 }
 
-Test(shardhost_wrong_clock, an_outage_counts_with_a_clock_that_is_set_during_the_outage)
+Test(shardhost_wrong_clock, ttl_includes_an_outage_during_which_the_clock_is_set)
 {
     check_outages((struct clock_errors){-DAY_MS, -DAY_MS, 0});
     check_outages((struct clock_errors){0, 0, -DAY_MS});
 }
 
-Test(shardhost_wrong_clock, an_outage_counts_with_a_clock_that_is_set_while_the_host_runs)
+Test(shardhost_wrong_clock, ttl_includes_an_outage_before_which_the_clock_is_set)
 {
     check_outages((struct clock_errors){0, DAY_MS, DAY_MS});
     check_outages((struct clock_errors){DAY_MS, 0, 0});

@@ -137,7 +137,7 @@ static const struct nk_clock_ops clock_ops = {mono_us, mono_us};
 
 /* ---- Hosts ---- */
 
-static void start(struct mesh *mesh, size_t at, uint64_t incarnation)
+static void start_host(struct mesh *mesh, size_t at, uint64_t incarnation)
 {
     struct mesh_host *host = &mesh->hosts[at];
     peers_close(&host->peers);
@@ -181,7 +181,7 @@ static void mesh_open(struct mesh *mesh)
         host->context.config = &mesh->config;
         open_bus(host);
         nk_text_init(&host->log, host->log_memory, sizeof host->log_memory);
-        start(mesh, at, 1);
+        start_host(mesh, at, 1);
     }
 }
 
@@ -217,7 +217,7 @@ static void drain_events(struct mesh_host *host)
     }
 }
 
-static void deliver(struct mesh *mesh)
+static void deliver_frames(struct mesh *mesh)
 {
     NK_LIST_FOR_EACH_SAFE (struct frame, frame, &mesh->frames, link) {
         if (frame->due_us > mesh->now_us) {
@@ -234,11 +234,11 @@ static void deliver(struct mesh *mesh)
 }
 
 /* Runs one event loop iteration on every host per millisecond. */
-static void run(struct mesh *mesh, uint64_t span_ms)
+static void run_mesh(struct mesh *mesh, uint64_t span_ms)
 {
     for (uint64_t ms = 0; ms < span_ms; ms++) {
         mesh->now_us += NK_US_PER_MS;
-        deliver(mesh);
+        deliver_frames(mesh);
         for (size_t at = 0; at < HOSTS; at++) {
             struct mesh_host *host = &mesh->hosts[at];
             host->frames_this_ms = 0;
@@ -287,7 +287,7 @@ Test(shardhost_peers, connected_hosts_support_each_other)
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 250);
+    run_mesh(&mesh, 250);
     for (size_t at = 0; at < HOSTS; at++) {
         for (size_t other = 0; other < HOSTS; other++) {
             struct liveness *liveness = peers_liveness(mesh.hosts[at].peers);
@@ -315,7 +315,7 @@ Test(shardhost_peers, messages_survive_a_round_trip)
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 50);
+    run_mesh(&mesh, 50);
     struct raft_configuration members = {
         .members = {{7, 100, RAFT_VOTER, RAFT_VOTER}, {8, 101, RAFT_LEARNER, RAFT_VOTER}},
         .count = 2};
@@ -410,21 +410,21 @@ Test(shardhost_peers, lost_frame_restarts_the_stream_on_both_sides)
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 50);
+    run_mesh(&mesh, 50);
     size_t before[2] = {mesh.hosts[0].event_counts[PEERS_STREAM_BEGAN],
                         mesh.hosts[1].event_counts[PEERS_STREAM_BEGAN]};
     send_term(&mesh, 0, 1, 1);
-    run(&mesh, 2);
+    run_mesh(&mesh, 2);
     mesh.cut[0][1] = true;
     send_term(&mesh, 0, 1, 2);
-    run(&mesh, 1);
+    run_mesh(&mesh, 1);
     mesh.cut[0][1] = false;
     send_term(&mesh, 0, 1, 3);
-    run(&mesh, 5);
+    run_mesh(&mesh, 5);
     cr_expect_eq(mesh.hosts[0].event_counts[PEERS_STREAM_BEGAN], before[0] + 1);
     cr_expect_eq(mesh.hosts[1].event_counts[PEERS_STREAM_BEGAN], before[1] + 1);
     send_term(&mesh, 0, 1, 4);
-    run(&mesh, 2);
+    run_mesh(&mesh, 2);
     cr_expect_str_eq(mesh.hosts[1].log_memory, "1 4 ", "the frame after a gap must be discarded");
     mesh_close(&mesh);
 }
@@ -433,7 +433,7 @@ Test(shardhost_peers, raft_messages_precede_the_heartbeat)
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 50);
+    run_mesh(&mesh, 50);
     mesh.now_us += 100 * NK_US_PER_MS;
     struct peers *peers = mesh.hosts[0].peers;
     peers_tick(peers);
@@ -467,7 +467,7 @@ Test(shardhost_peers, limits_unacknowledged_bytes)
     cr_expect_eq(peers_available_window(peers, 77), 0, "an unknown store has no window");
 
     /* Wait until the first probes have been acknowledged. */
-    run(&mesh, 500);
+    run_mesh(&mesh, 500);
     size_t window = peers_available_window(peers, 101);
     cr_expect_leq(window, 2 * NK_SEND_WINDOW_BYTES_MIN);
     send_value(&mesh, 0, 1, 1, 20 * NK_KIB);
@@ -480,13 +480,13 @@ Test(shardhost_peers, limits_unacknowledged_bytes)
     cr_expect_eq(peers_available_window(peers, 101), 0);
     cr_expect_gt(peers_available_window(peers, 102), window - 4 * NK_KIB,
                  "each peer has its own window");
-    deliver(&mesh);
+    deliver_frames(&mesh);
     cr_expect_eq(peers_available_window(peers, 101), 0);
-    run(&mesh, 20);
+    run_mesh(&mesh, 20);
     cr_expect_str_eq(mesh.hosts[1].log_memory, "1 2 ");
     cr_expect_gt(peers_available_window(peers, 101), NK_MIB / 2, "the window has grown");
     mesh.cut[1][0] = true;
-    run(&mesh, mesh.config.raft.lease_ms + 1);
+    run_mesh(&mesh, mesh.config.raft.lease_ms + 1);
     cr_expect_eq(peers_available_window(peers, 101), 0, "an unreachable peer has no window");
     mesh_close(&mesh);
 }
@@ -495,10 +495,10 @@ Test(shardhost_peers, heartbeats_bypass_large_values_on_a_link_that_has_become_s
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 500);
+    run_mesh(&mesh, 500);
     send_value(&mesh, 0, 1, 1, NK_MIB);
     send_value(&mesh, 1, 0, 1, NK_MIB);
-    run(&mesh, 100);
+    run_mesh(&mesh, 100);
     mesh.bytes_per_ms = 500;
     for (size_t at = 0; at < 2; at++) {
         send_value(&mesh, at, 1 - at, 2, NK_MIB);
@@ -507,7 +507,7 @@ Test(shardhost_peers, heartbeats_bypass_large_values_on_a_link_that_has_become_s
     }
     struct liveness *liveness = peers_liveness(mesh.hosts[0].peers);
     for (size_t i = 0; i < 500; i++) {
-        run(&mesh, 10);
+        run_mesh(&mesh, 10);
         cr_assert_gt(liveness_received_support(liveness, store_of(1)).until_ms * NK_US_PER_MS,
                      mesh.now_us, "the lease must remain valid");
     }
@@ -523,10 +523,10 @@ Test(shardhost_peers, fragments_wait_for_a_full_transport)
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 500);
+    run_mesh(&mesh, 500);
     mesh.frames_per_ms = 1;
     send_value(&mesh, 0, 1, 1, NK_MIB);
-    run(&mesh, 500);
+    run_mesh(&mesh, 500);
     cr_expect_str_eq(mesh.hosts[1].log_memory, "1 ");
     mesh_close(&mesh);
 }
@@ -535,15 +535,15 @@ Test(shardhost_peers, a_lost_fragment_discards_the_rest_of_its_message)
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 500);
+    run_mesh(&mesh, 500);
     send_value(&mesh, 0, 1, 1, NK_MIB);
-    run(&mesh, 2);
+    run_mesh(&mesh, 2);
     mesh.cut[0][1] = true;
-    run(&mesh, 3);
+    run_mesh(&mesh, 3);
     mesh.cut[0][1] = false;
-    run(&mesh, 200);
+    run_mesh(&mesh, 200);
     send_value(&mesh, 0, 1, 2, NK_MIB);
-    run(&mesh, 200);
+    run_mesh(&mesh, 200);
     cr_expect_str_eq(mesh.hosts[1].log_memory, "2 ");
     mesh_close(&mesh);
 }
@@ -552,14 +552,14 @@ Test(shardhost_peers, the_queue_for_a_silent_peer_is_bounded_and_its_loss_is_det
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 500);
+    run_mesh(&mesh, 500);
     size_t streams = mesh.hosts[1].event_counts[PEERS_STREAM_BEGAN];
     for (raft_term term = 1; term <= 12; term++) {
         send_value(&mesh, 0, 1, term, NK_MIB);
         cr_assert_leq(peers_measure_network(mesh.hosts[0].peers).queued_bytes,
                       NK_FRAME_BYTES_MAX + NK_MIB);
     }
-    run(&mesh, 200);
+    run_mesh(&mesh, 200);
     cr_expect_eq(mesh.hosts[1].event_counts[PEERS_STREAM_BEGAN], streams + 1);
     cr_expect_str_eq(mesh.hosts[1].log_memory, "");
     mesh_close(&mesh);
@@ -571,20 +571,20 @@ Test(shardhost_peers, distant_hosts_connect_despite_a_long_handshake)
     mesh_open(&mesh);
     mesh.latency_ms = 250;
     mesh.setup_ms = 2000;
-    run(&mesh, 20000);
+    run_mesh(&mesh, 20000);
     cr_expect_eq(peers_measure_network(mesh.hosts[0].peers).round_trip_ms, 500);
     cr_expect(liveness_received_support(peers_liveness(mesh.hosts[0].peers), 101).active);
     expect_stable_links(&mesh);
     mesh_close(&mesh);
 }
 
-Test(shardhost_peers, a_sudden_rise_in_latency_replaces_no_link)
+Test(shardhost_peers, keeps_links_when_latency_rises_suddenly)
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 500);
+    run_mesh(&mesh, 500);
     mesh.latency_ms = 255;
-    run(&mesh, 5000);
+    run_mesh(&mesh, 5000);
     expect_stable_links(&mesh);
     mesh_close(&mesh);
 }
@@ -593,15 +593,15 @@ Test(shardhost_peers, a_link_recovers_when_the_latency_has_grown_during_an_outag
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 500);
+    run_mesh(&mesh, 500);
     mesh.cut[0][1] = true;
-    run(&mesh, 700);
+    run_mesh(&mesh, 700);
     mesh.cut[0][1] = false;
     mesh.latency_ms = 250;
     mesh.setup_ms = 2000;
-    run(&mesh, 15000);
+    run_mesh(&mesh, 15000);
     send_term(&mesh, 0, 1, 6);
-    run(&mesh, 300);
+    run_mesh(&mesh, 300);
     cr_expect_str_eq(mesh.hosts[1].log_memory, "6 ");
     mesh_close(&mesh);
 }
@@ -612,18 +612,18 @@ Test(shardhost_peers, reconnects_an_unresponsive_link)
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 500);
+    run_mesh(&mesh, 500);
     mesh.cut[0][1] = true;
     uint32_t silent_ms = mesh.config.raft.election_timeout_max_ms;
-    run(&mesh, silent_ms * 3 / 2);
+    run_mesh(&mesh, silent_ms * 3 / 2);
     cr_expect_eq(mesh.hosts[0].links_opened, LINKS,
                  "the timeout is longer while frames still arrive");
     cr_expect_eq(mesh.hosts[1].links_opened, LINKS + 2);
-    run(&mesh, silent_ms);
-    cr_expect_eq(mesh.hosts[0].links_opened, LINKS + 2, "both links to host 1");
+    run_mesh(&mesh, silent_ms);
+    cr_expect_eq(mesh.hosts[0].links_opened, LINKS + 2, "both links to host 1 must be replaced");
     cr_expect_eq(mesh.hosts[2].links_opened, LINKS);
     mesh.cut[0][1] = false;
-    run(&mesh, 10 * (uint64_t)silent_ms);
+    run_mesh(&mesh, 10 * (uint64_t)silent_ms);
     cr_expect_leq(mesh.hosts[0].links_opened, LINKS + 3);
     mesh_close(&mesh);
 }
@@ -632,13 +632,13 @@ Test(shardhost_peers, keeps_a_link_with_slow_responses)
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 150);
+    run_mesh(&mesh, 150);
     size_t streams[HOSTS];
     for (size_t at = 0; at < HOSTS; at++) {
         streams[at] = mesh.hosts[at].event_counts[PEERS_STREAM_BEGAN];
     }
     for (mesh.latency_ms = 0; mesh.latency_ms <= 450; mesh.latency_ms += 150) {
-        run(&mesh, 2000);
+        run_mesh(&mesh, 2000);
     }
     for (size_t at = 0; at < HOSTS; at++) {
         cr_expect_eq(mesh.hosts[at].links_opened, LINKS);
@@ -651,9 +651,9 @@ Test(shardhost_peers, keeps_links_after_a_process_pause)
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 150);
+    run_mesh(&mesh, 150);
     mesh.now_us += NK_US_PER_SEC;
-    run(&mesh, 1000);
+    run_mesh(&mesh, 1000);
     for (size_t at = 0; at < HOSTS; at++) {
         cr_expect_eq(mesh.hosts[at].links_opened, LINKS);
     }
@@ -664,7 +664,7 @@ Test(shardhost_peers, support_does_not_expire_while_frames_are_queued)
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 250);
+    run_mesh(&mesh, 250);
     struct mesh_host *host = &mesh.hosts[0];
     mesh.now_us += mesh.config.raft.election_timeout_min_ms * NK_US_PER_MS;
     host->net.has_pending_frames = true;
@@ -682,10 +682,10 @@ Test(shardhost_peers, backs_off_when_connections_fail)
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 500);
+    run_mesh(&mesh, 500);
     mesh.cut[0][1] = true;
     mesh.cut[1][0] = true;
-    run(&mesh, 10 * (uint64_t)mesh.config.raft.election_timeout_max_ms);
+    run_mesh(&mesh, 10 * (uint64_t)mesh.config.raft.election_timeout_max_ms);
 
     /* The express link is replaced once, and the other link after 1, 2, 4 and 8 timeouts. */
     cr_expect_eq(mesh.hosts[0].links_opened, LINKS + 1 + 4);
@@ -699,16 +699,16 @@ Test(shardhost_peers, restarted_peer_loses_support_and_reconnects)
     mesh_open(&mesh);
 
     /* Support is first granted with the second heartbeat. */
-    run(&mesh, 150);
+    run_mesh(&mesh, 150);
     cr_expect_eq(mesh.hosts[0].event_counts[PEERS_SUPPORT_GIVEN_ENDED], 0);
-    start(&mesh, 1, 2);
+    start_host(&mesh, 1, 2);
 
     /* The new process is admitted by the time that it may vote. */
-    run(&mesh, mesh.config.raft.election_timeout_min_ms);
+    run_mesh(&mesh, mesh.config.raft.election_timeout_min_ms);
     cr_expect_eq(mesh.hosts[0].event_counts[PEERS_SUPPORT_GIVEN_ENDED], 1);
     send_term(&mesh, 0, 1, 6);
     send_term(&mesh, 1, 0, 7);
-    run(&mesh, 2);
+    run_mesh(&mesh, 2);
     cr_expect_str_eq(mesh.hosts[1].log_memory, "6 ");
     cr_expect_str_eq(mesh.hosts[0].log_memory, "7 ");
     mesh_close(&mesh);
@@ -718,27 +718,27 @@ Test(shardhost_peers, live_peer_keeps_its_link_when_another_address_is_announced
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 150);
+    run_mesh(&mesh, 150);
     peers_connect(mesh.hosts[0].peers, store_of(1), address_of(2));
-    run(&mesh, 2000);
+    run_mesh(&mesh, 2000);
     send_term(&mesh, 0, 1, 6);
-    run(&mesh, 2);
+    run_mesh(&mesh, 2);
     cr_expect_str_eq(mesh.hosts[1].log_memory, "6 ");
     cr_expect_eq(mesh.hosts[0].links_opened, LINKS);
 
     /* The link moves while the peer is silent, and returns once the peer sends frames again. */
     mesh.cut[1][0] = true;
-    run(&mesh, 500);
+    run_mesh(&mesh, 500);
     cr_expect_gt(mesh.hosts[0].links_opened, LINKS);
     mesh.cut[1][0] = false;
-    run(&mesh, 3000);
+    run_mesh(&mesh, 3000);
     send_term(&mesh, 0, 1, 7);
-    run(&mesh, 2);
+    run_mesh(&mesh, 2);
     cr_expect_str_eq(mesh.hosts[1].log_memory, "6 7 ");
     mesh_close(&mesh);
 }
 
-Test(shardhost_peers, a_peer_that_moved_gets_a_new_link)
+Test(shardhost_peers, reconnects_when_the_peer_address_changes)
 {
     struct mesh mesh;
     mesh_open(&mesh);
@@ -755,7 +755,7 @@ Test(shardhost_peers, ignores_malformed_frames)
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 50);
+    run_mesh(&mesh, 50);
     struct peers *peers = mesh.hosts[1].peers;
     cr_expect_not(peers_receive(peers, 1, nk_bytes_of_string("\xff\xff")));
     struct peers_event event;
@@ -809,15 +809,15 @@ Test(shardhost_peers, a_link_that_drops_large_frames_in_one_direction_is_down_at
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 500);
+    run_mesh(&mesh, 500);
     cr_expect(has_working_link(&mesh, 0, 1) && has_working_link(&mesh, 1, 0));
     mesh.drops_large_frames[0][1] = true;
-    run(&mesh, 6000);
+    run_mesh(&mesh, 6000);
     cr_expect_not(has_working_link(&mesh, 0, 1));
     cr_expect_not(has_working_link(&mesh, 1, 0));
     cr_expect(has_working_link(&mesh, 0, 2));
     mesh.drops_large_frames[0][1] = false;
-    run(&mesh, 2500);
+    run_mesh(&mesh, 2500);
     cr_expect(has_working_link(&mesh, 0, 1) && has_working_link(&mesh, 1, 0));
     mesh_close(&mesh);
 }
@@ -828,13 +828,13 @@ Test(shardhost_peers, late_acknowledgment_does_not_make_a_disconnected_peer_slow
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 1000);
+    run_mesh(&mesh, 1000);
     mesh.latency_ms = 20;
-    run(&mesh, 200);
+    run_mesh(&mesh, 200);
 
     /* Hold the frames to host 0 until they include an acknowledgment. */
     for (size_t ms = 0; ms < 300; ms++) {
-        run(&mesh, 1);
+        run_mesh(&mesh, 1);
         NK_LIST_FOR_EACH (struct frame, frame, &mesh.frames, link) {
             if (frame->to == &mesh.hosts[0]) {
                 frame->due_us = mesh.now_us + 3 * NK_US_PER_SEC;
@@ -845,7 +845,7 @@ Test(shardhost_peers, late_acknowledgment_does_not_make_a_disconnected_peer_slow
         mesh.cut[0][other] = mesh.cut[other][0] = true;
         peers_disconnect(mesh.hosts[0].peers, store_of(other));
     }
-    run(&mesh, 4000);
+    run_mesh(&mesh, 4000);
     cr_expect_eq(peers_slow_count(mesh.hosts[0].peers), 0);
     mesh_close(&mesh);
 }
