@@ -232,8 +232,8 @@ static const struct config_key keys[] = {
      .default_text = "1000",
      .min = 1,
      .max = 1000000,
-     .unused = true,
-     .help = "reads of one shard that wait for their read index"},
+     .help = "Maximum number of reads per shard that wait for a quorum to confirm the leader. "
+             "Further reads fail with OVERLOADED. Reads under a valid lease do not count"},
     {.name = "raft.apply_batch_size",
      .type = CONFIG_NUMBER,
      FIELD(raft.apply_batch_size),

@@ -66,7 +66,12 @@ void get_serve(const struct request *get)
         return;
     }
     if (mode == READ_CONFIRMED || !status.lease_valid) {
-        if (replica_await_read_index(get) != NK_OK) {
+        enum nk_err err = replica_await_read_index(get);
+        if (err == NK_BUSY) {
+            reject_get(get, err,
+                       "OVERLOADED: too many pending reads of the shard; "
+                       "see raft.max_pending_read_index");
+        } else if (err != NK_OK) {
             replies_not_leader(replica->host->replies, get->caller, replica_leader_node(replica));
         }
     } else if (status.applied < status.commit) {

@@ -11,6 +11,9 @@ enum nk_err replica_await_read_index(const struct request *get)
 {
     struct replica *replica = get->replica;
     struct host *host = replica->host;
+    if (replica->requests.awaiting_read_index.count >= host->config->raft.max_pending_read_index) {
+        return NK_BUSY;
+    }
     struct raft_read read;
     enum nk_err err = raft_read_begin(replica->raft, &read);
     if (err != NK_OK) {
@@ -19,9 +22,9 @@ enum nk_err replica_await_read_index(const struct request *get)
     struct pending *pending = pending_new(&host->pending, get);
     pending->read = read;
     pending->read_started_us = host_now_us(host);
-    pending_wait(&host->pending, &replica->requests.awaiting_read_index, pending);
+    pending_queue_append(&host->pending, &replica->requests.awaiting_read_index, pending);
     replica_confirm_reads(replica);
-    if (!nk_list_empty(&replica->requests.awaiting_read_index)) {
+    if (replica->requests.awaiting_read_index.count > 0) {
         request_heartbeats(replica);
     }
     return NK_OK;
@@ -42,7 +45,7 @@ static void request_heartbeats(struct replica *replica)
 void replica_confirm_reads(struct replica *replica)
 {
     struct pending *pending;
-    while ((pending = pending_first(&replica->requests.awaiting_read_index)) != NULL) {
+    while ((pending = pending_first(&replica->requests.awaiting_read_index.list)) != NULL) {
         enum nk_err err = raft_read_check(replica->raft, &pending->read);
         if (err == NK_WOULD_BLOCK) {
             return;

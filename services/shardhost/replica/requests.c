@@ -12,7 +12,7 @@ void replica_init_requests(struct replica *replica)
     nk_list_init(&replica->requests.deferred);
     nk_list_init(&replica->requests.awaiting_leader);
     nk_list_init(&replica->requests.awaiting_apply);
-    nk_list_init(&replica->requests.awaiting_read_index);
+    pending_queue_init(&replica->requests.awaiting_read_index);
     nk_list_init(&replica->requests.awaiting_tables);
 }
 
@@ -136,7 +136,7 @@ void replica_fail_requests(struct replica *replica)
 {
     fail_requests(replica, &replica->requests.deferred);
     fail_requests(replica, &replica->requests.awaiting_leader);
-    fail_requests(replica, &replica->requests.awaiting_read_index);
+    fail_requests(replica, &replica->requests.awaiting_read_index.list);
     fail_requests(replica, &replica->requests.awaiting_tables);
     fail_requests(replica, &replica->requests.awaiting_apply);
 }
@@ -176,7 +176,7 @@ void replica_expire(struct replica *replica, uint64_t now_us)
 {
     struct nk_list *lists[] = {&replica->requests.deferred, &replica->requests.awaiting_leader,
                                &replica->requests.awaiting_apply,
-                               &replica->requests.awaiting_read_index,
+                               &replica->requests.awaiting_read_index.list,
                                &replica->requests.awaiting_tables};
     for (size_t i = 0; i < NK_COUNT_OF(lists); i++) {
         pending_expire(&replica->host->pending, lists[i], now_us);

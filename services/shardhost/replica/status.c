@@ -26,7 +26,7 @@ void replica_update_status(struct replica *replica)
     work_queue_set(replica, WORK_CONFIRM,
                    status.role == RAFT_ROLE_LEADER &&
                        (!status.established || awaits_successor ||
-                        (!nk_list_empty(&replica->requests.awaiting_read_index) &&
+                        (replica->requests.awaiting_read_index.count > 0 &&
                          !NK_BUG_INJECTED(waiting_reads_forgotten))));
     replica->transferring = status.transferring;
     replica->leader_store = status.leader_store;

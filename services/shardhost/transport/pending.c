@@ -71,15 +71,38 @@ void pending_wait(struct pending_table *table, struct nk_list *next, struct pend
     nk_list_append(bucket_of(table, pending->request.caller), &pending->same_bucket);
 }
 
-void pending_resume(struct pending *pending)
+void pending_queue_init(struct pending_queue *queue)
+{
+    nk_list_init(&queue->list);
+    queue->count = 0;
+}
+
+void pending_queue_append(struct pending_table *table, struct pending_queue *queue,
+                          struct pending *pending)
+{
+    pending_wait(table, &queue->list, pending);
+    pending->queue = queue;
+    queue->count++;
+}
+
+static void leave_wait_list(struct pending *pending)
 {
     nk_list_remove(&pending->link);
+    if (pending->queue != NULL) {
+        pending->queue->count--;
+        pending->queue = NULL;
+    }
+}
+
+void pending_resume(struct pending *pending)
+{
+    leave_wait_list(pending);
     nk_list_remove(&pending->same_bucket);
 }
 
 void pending_move(struct pending *pending, struct nk_list *next)
 {
-    nk_list_remove(&pending->link);
+    leave_wait_list(pending);
     nk_list_insert_before(next, &pending->link);
 }
 

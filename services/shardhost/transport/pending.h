@@ -36,6 +36,13 @@ static inline bool request_is_write(const struct request *request)
            request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE;
 }
 
+/* A wait list that counts its requests. Other modules may read the fields, but only pending.c
+ * writes them. */
+struct pending_queue {
+    struct nk_list list;
+    size_t count;
+};
+
 /* A waiting request. It is in at most one wait list at a time, through `link`. The replica sets the
  * fields that describe the wait condition, from `index` to `read_started_us`. Only pending.c writes
  * the links and the other bookkeeping fields. */
@@ -43,6 +50,9 @@ struct pending {
     /* The request's bytes point into `copy`. */
     struct request request;
     struct nk_list link;
+
+    /* The queue that contains the request, or NULL if the request is not in a pending_queue. */
+    struct pending_queue *queue;
 
     /* Links the request into the hash table while it can be canceled (pending_wait). */
     struct nk_list same_bucket;
@@ -97,6 +107,12 @@ void pending_free(struct pending_table *table, struct pending **pending);
  * append. pending_resume reverses both steps. */
 void pending_wait(struct pending_table *table, struct nk_list *next, struct pending *pending);
 void pending_resume(struct pending *pending);
+
+void pending_queue_init(struct pending_queue *queue);
+
+/* Appends a request to the queue and makes it cancelable, like pending_wait. */
+void pending_queue_append(struct pending_table *table, struct pending_queue *queue,
+                          struct pending *pending);
 
 /* Moves a request from its wait list, if any, to the position before `next`. This does not change
  * whether the request can be canceled. */

@@ -162,6 +162,33 @@ Test(shardhost_replication, linearizable_get_confirms_leadership)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_replication, rejects_reads_beyond_max_pending_read_index)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct test_host *leader = &cluster.hosts[0];
+    leader->fake.config.raft.max_pending_read_index = 2;
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+
+    /* Later rounds check that completed and canceled reads no longer count. */
+    for (size_t round = 0; round < 3; round++) {
+        uint64_t canceled = test_host_send_get(leader, "a", "linearizable");
+        uint64_t first = test_host_send_get(leader, "a", "linearizable");
+        uint64_t rejected = test_host_send_get(leader, "a", "linearizable");
+        uint64_t lease_read = test_host_send_get(leader, "a", "lease");
+        test_host_cancel(leader, &canceled, 1);
+        uint64_t second = test_host_send_get(leader, "a", "linearizable");
+        test_cluster_run(&cluster, 10);
+        cr_expect_eq(test_host_err(leader, rejected), NK_BUSY, "round %zu", round);
+        cr_expect_not_null(strstr(test_host_reply(leader, rejected)->message, "OVERLOADED"));
+        cr_expect_null(test_host_reply(leader, canceled));
+        cr_expect_str_eq(test_host_value(leader, first), "1");
+        cr_expect_str_eq(test_host_value(leader, second), "1");
+        cr_expect_str_eq(test_host_value(leader, lease_read), "1");
+    }
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_replication, recovers_from_lost_frames)
 {
     struct test_cluster cluster;
