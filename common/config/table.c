@@ -240,8 +240,8 @@ static const struct config_key keys[] = {
      .default_text = "100",
      .min = 1,
      .max = 100000,
-     .unused = true,
-     .help = "entries applied before the loop looks at other work"},
+     .help = "Maximum number of committed entries that a shard applies before it yields to other "
+             "shards. Large values can delay other requests and heartbeats"},
     {.name = "raft.segment_bytes",
      .type = CONFIG_BYTES,
      FIELD(raft.segment_bytes),

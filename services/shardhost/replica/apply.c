@@ -16,20 +16,22 @@
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 
-#define SLICE_ENTRIES_MAX ((size_t)64)
+/* The number of later entries whose keys a prefetch includes. It does not grow with
+ * raft.apply_batch_size, because their blocks could evict the blocks of the next entry. */
+#define LOOKAHEAD_ENTRIES_MAX ((size_t)63)
 
 /* The maximum number of prefetches for one entry, which exceeds the number of records that an entry
  * reads. */
-#define PREFETCHES_MAX    ((uint32_t)16)
+#define PREFETCHES_MAX        ((uint32_t)16)
 
-/* The time after which applying yields to frames and timers. */
-#define TIME_SLICE_US     (5 * NK_US_PER_MS)
+/* The time after which applying yields to frames and timers. It is checked between batches. */
+#define TIME_SLICE_US         (5 * NK_US_PER_MS)
 
 /* The retry delay when the read workers are busy or compaction is behind. */
-#define RETRY_READ_US     (10 * NK_US_PER_MS)
+#define RETRY_READ_US         (10 * NK_US_PER_MS)
 
 /* The retry delay when file descriptors or kernel memory are exhausted. */
-#define RETRY_SHORTAGE_US (NK_US_PER_SEC / 2)
+#define RETRY_SHORTAGE_US     (NK_US_PER_SEC / 2)
 
 struct apply {
     /* The time at which paused replicas resume, or UINT64_MAX if none is paused. */
@@ -45,7 +47,7 @@ struct prefetch {
     enum nk_err err;
 };
 
-static void apply_slice(struct replica *replica);
+static void apply_batch(struct replica *replica);
 static enum nk_err apply_entry(struct replica *replica, const struct raft_entry *entry);
 static void pause_applying(struct replica *replica, uint64_t retry_us);
 static void resume_applying(struct replica *replica);
@@ -71,7 +73,7 @@ void apply_run(struct host *host)
         work_queue_remove(replica, WORK_APPLY);
 
         /* This requeues the replica if it has more entries to apply. */
-        apply_slice(replica);
+        apply_batch(replica);
         if (host_now_us(host) >= end_us) {
             return;
         }
@@ -94,7 +96,7 @@ static bool compaction_is_behind(struct replica *replica)
            lsm_engine_write_wait_us(host->engine, 0, now_us) >= LSM_WRITE_WAIT_US_MAX;
 }
 
-static void apply_slice(struct replica *replica)
+static void apply_batch(struct replica *replica)
 {
     struct host *host = replica->host;
     if (!replica->leads && compaction_is_behind(replica)) {
@@ -102,7 +104,7 @@ static void apply_slice(struct replica *replica)
         return;
     }
     const struct raft_entry *entries;
-    size_t count = raft_committed(replica->raft, SLICE_ENTRIES_MAX, &entries);
+    size_t count = raft_committed(replica->raft, host->config->raft.apply_batch_size, &entries);
     uint64_t started_us = host_now_us(host);
     replica_record_commit(replica, started_us);
     size_t done = 0;
@@ -111,7 +113,8 @@ static void apply_slice(struct replica *replica)
         done++;
     }
     if (err == NK_WOULD_BLOCK) {
-        start_prefetch(replica, &entries[done + 1], count - done - 1);
+        start_prefetch(replica, &entries[done + 1],
+                       nk_min_size(count - done - 1, LOOKAHEAD_ENTRIES_MAX));
     } else if (err == NK_BUSY) {
         pause_applying(replica, RETRY_SHORTAGE_US);
         disk_report_shortage(&host->disk, "an apply");

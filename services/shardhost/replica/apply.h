@@ -6,9 +6,9 @@
 
 #include "services/shardhost/replica/replica.h"
 
-/* Applies the entries of the replicas in WORK_APPLY. Shards are served round-robin, so
- * that one backlog does not block the others. Returns when the list is empty or after a few
- * milliseconds. */
+/* Applies the entries of the replicas in WORK_APPLY. Shards are served round-robin in batches of up
+ * to raft.apply_batch_size entries, so that one backlog does not block the others. Returns when the
+ * queue is empty or after a few milliseconds. */
 void apply_run(struct host *host);
 
 /* Returns the monotonic time in microseconds at which apply_run must be called again, or UINT64_MAX

@@ -43,6 +43,54 @@ Test(shardhost_replica, acknowledged_write_survives_restart)
     test_host_close(&node);
 }
 
+/* Returns the number of responses that were sent before the response to request `id`. */
+static size_t response_position(struct test_host *node, uint64_t id)
+{
+    struct fake_env *fake = &node->fake;
+    size_t position = 0;
+    for (size_t i = 0; i < fake->frame_count; i++) {
+        if (fake->frames[i].type != NK_FRAME_SHARD_REPLIES) {
+            continue;
+        }
+        const Norikv__Internal__V1__ShardReplies *replies =
+            (const Norikv__Internal__V1__ShardReplies *)fake_env_message(fake, &fake->frames[i]);
+        for (size_t j = 0; j < replies->n_replies; j++, position++) {
+            if (replies->replies[j]->id == id) {
+                return position;
+            }
+        }
+    }
+    cr_assert_fail("request %llu has no response", (unsigned long long)id);
+    return 0;
+}
+
+/* Ten puts to one shard and a put to another shard are committed together. The second shard must
+ * be served after one batch of the first. */
+Test(shardhost_replica, shard_yields_after_apply_batch_size_entries)
+{
+    static const uint32_t batch_sizes[] = {1, 4, 100};
+    for (size_t i = 0; i < NK_COUNT_OF(batch_sizes); i++) {
+        struct test_host node;
+        test_host_open_leading(&node);
+        node.fake.config.raft.apply_batch_size = batch_sizes[i];
+        node.shard = TEST_HOST_SHARD;
+        uint64_t puts[10];
+        for (size_t j = 0; j < NK_COUNT_OF(puts); j++) {
+            puts[j] = test_host_send_put(&node, "a", "1");
+        }
+        node.shard++;
+        uint64_t other = test_host_send_put(&node, "a", "1");
+        test_host_settle(&node);
+        cr_expect_eq(response_position(&node, other) - response_position(&node, puts[0]),
+                     nk_min_size(batch_sizes[i], NK_COUNT_OF(puts)), "batch size %u",
+                     batch_sizes[i]);
+        for (size_t j = 0; j < NK_COUNT_OF(puts); j++) {
+            cr_expect_eq(test_host_err(&node, puts[j]), NK_OK);
+        }
+        test_host_close(&node);
+    }
+}
+
 /* An invalid request must never enter the log, because it would stop the shard on every replica,
  * even after a restart. The gateway's parser is more lenient than the state machine's, and accepts
  * overlong tags, for example. */
