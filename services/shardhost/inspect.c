@@ -2,7 +2,7 @@
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/shardhost.h"
 
-static_assert(SHARDHOST_MEMBERS_MAX == RAFT_MEMBERS_MAX, "a place for each member");
+static_assert(SHARDHOST_MEMBERS_MAX == RAFT_MEMBERS_MAX, "the member limits must match");
 
 bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *out_replica)
 {

@@ -170,7 +170,8 @@ class Restores(backups.Test):
         new = self.cluster("new", 1, 7, "backup.await_restore=true")
         harness.wait_for(lambda: "degraded: restoring" in new.ctl("status").stdout,
                          "the restoring status")
-        self.expect_error(new.ctl("restore", backup, "--prefix", "key1"), 1, "takes no range")
+        self.expect_error(new.ctl("restore", backup, "--prefix", "key1"), 1,
+                          "cannot restore a key range")
         self.expect_error(new.ctl("get", "key1"), 2, "RESTORING: backup.await_restore is set")
         self.expect_error(new.ctl("put", "key1", "x"), 2, "RESTORING")
         self.expect_error(new.ctl("backup", "create"), 1, "with an unfinished restore")

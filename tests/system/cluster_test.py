@@ -236,7 +236,7 @@ class SeparateProcesses(unittest.TestCase):
                              f"the {role} to see all nodes")
         self.assertGreater(self.view("gossip", name)["epoch"], epoch)
         bootstraps = [line for (role, _), process in self.processes.items() if role == "shardhost"
-                      for line in process.log() if line["message"].startswith("founded")]
+                      for line in process.log() if line["message"].startswith("bootstrapped")]
         self.assertEqual(len(bootstraps), 1)
 
 

@@ -81,7 +81,7 @@ class ThreeNodes(members.Cluster):
         for table in self.files(node, "lsm/shard-*/*.sst"):
             self.flip(table)
         node.start(wait=False)
-        harness.wait_for(lambda: "checking its tables" in node.log_path.read_text("utf-8"),
+        harness.wait_for(lambda: "scrubbing" in node.log_path.read_text("utf-8"),
                          "the corruption to be detected")
         harness.wait_for(lambda: node.metric("shardhost_snapshots_installed_total") > 0, "a repair")
         self.expect_values(node)

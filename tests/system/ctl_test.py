@@ -214,7 +214,7 @@ class Cluster(unittest.TestCase):
                              f"the view to show that {node_id} leads")
         code, out, error = self.ctl("transfer", "0", "n7")
         self.assertEqual((code, out), (1, b""))
-        self.assertIn("the cluster has no node of that name", error)
+        self.assertIn("the cluster has no node with that ID", error)
 
     def test_status(self):
         harness.wait_for(lambda: self.ctl("status")[0] == 0, "the cluster to be healthy")

@@ -35,7 +35,7 @@ class LeaderDraining(members.Cluster):
             self.expect_values(node)
 
     def test_invalid_transfers_are_rejected(self):
-        for words, code, message in ((("--from", "n7"), 1, "no node of that name"),
+        for words, code, message in ((("--from", "n7"), 1, "no node with that ID"),
                                      (("--from", "n1", "--to", "n2"), 2, "mutually exclusive"),
                                      (("1", "--from", "n1"), 2, "expected a shard ID")):
             self.assertEqual(self.run_ctl("transfer", *words)[0], code)
@@ -82,8 +82,8 @@ class NodeRemoval(members.Cluster):
     def test_dead_node_is_replaced_and_cannot_rejoin(self):
         code, out = self.run_ctl("remove", "n1")
         self.assertEqual(code, 1)
-        self.assertRegex(out, r"n1 is alive and has copies of \d shards: stop it first")
-        self.assertIn("no node of that name", self.run_ctl("remove", "n7")[1])
+        self.assertRegex(out, r"n1 is running and has replicas of \d shards; stop it")
+        self.assertIn("no node with that ID", self.run_ctl("remove", "n7")[1])
         dead = self.by_id["n1"]
         dead.kill()
         self.remove("n1")
@@ -102,7 +102,7 @@ class NodeRemoval(members.Cluster):
         self.by_id["n2"].kill()
         code, out = self.request_removal("n1")
         self.assertEqual(code, 1)
-        self.assertRegex(out, r"\d shards have no majority without n1, the first is \d")
+        self.assertRegex(out, r"\d shards have no majority without n1 \(first: shard \d")
 
     def test_live_node_without_replicas_exits_when_removed(self):
         for shard, nodes in self.members().items():

@@ -151,7 +151,7 @@ class DegradedNode(unittest.TestCase):
             status = subprocess.run(
                 [harness.BUILD / "services/admin/ctl/norikvctl", "status", "--addr",
                  self.nodes[0].rpc_address], capture_output=True, text=True, check=False).stdout
-            return "disk hangs" in status and "risk    if a node fails now" in status
+            return "disk stalled" in status and "risk    if a node fails now" in status
 
         @contextlib.contextmanager
         def hung_disk():

@@ -33,9 +33,9 @@ class FourNodes(members.Cluster):
     def test_rejects_invalid_moves(self):
         origin, target = self.pick_source_and_target(1)
         other = next(node for node in self.members()[1] if node != origin)
-        for words, message in (((origin, other), "has a replica of the shard already"),
-                               ((target, target), "is to leave has no replica"),
-                               ((origin, "n9"), "no node of that name")):
+        for words, message in (((origin, other), "already has a replica of the shard"),
+                               ((target, target), "source node has no replica"),
+                               ((origin, "n9"), "no node with that ID")):
             code, out = self.run_ctl("move", "1", *words)
             self.assertEqual(code, 1, out)
             self.assertIn(message, out)

@@ -41,7 +41,7 @@ class ThreeNodes(unittest.TestCase):
 
     def bootstrapped_clusters(self):
         return [line["fields"]["cluster"] for node in self.nodes for line in node.log()
-                if line["message"].startswith("founded a new cluster")]
+                if line["message"].startswith("bootstrapped a new cluster")]
 
     def test_tolerates_the_failure_of_any_one_node(self):
         self.start_all()
@@ -240,7 +240,7 @@ class SeparateClusters(unittest.TestCase):
         one = self.node("n1", "--total-shards", "16").start()
         other = self.node("n0", "--total-shards", "32", *self.seeds_of(one))
         other.start(wait=False)
-        harness.wait_for(lambda: "the cluster has 16 shards, the configuration says 32"
+        harness.wait_for(lambda: "the cluster has 16 shards, but 32 are configured"
                          in other.log_path.read_text(encoding="utf-8"),
                          "the rejection to be logged")
         other.kill()

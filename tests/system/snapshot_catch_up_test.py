@@ -75,7 +75,7 @@ class SnapshotCatchUp(unittest.TestCase):
             self.put(f"busy{self.written % BUSY_KEYS}")
 
     def snapshot_fetches(self, node):
-        return sum("pulls a checkpoint" in line["message"] for line in node.log())
+        return sum("fetching snapshot" in line["message"] for line in node.log())
 
     def has_caught_up(self, node):
         with contextlib.suppress(OSError, KeyError, AttributeError, ValueError):

@@ -192,7 +192,7 @@ class InheritedState(StartupTest):
                 self.assertEqual(len(warnings), 1, warnings)
                 self.assertEqual(node.stop(), 0)
                 bootstrap_events = [line for line in node.log()
-                                    if line["message"].startswith("founded a new cluster")]
+                                    if line["message"].startswith("bootstrapped a new cluster")]
                 self.assertEqual(len(bootstrap_events), 1)
                 node.log_path.write_text(node.log_path.read_text("utf-8").replace("otlp", "OTLP"),
                                          encoding="utf-8")

@@ -29,7 +29,7 @@ ELSEWHERE = {
     "disk-full": ("../unit/shardhost/lifecycle/readiness_test.c", "disk-full"),
     "a node does not get ready": ("replication_test.py", "(no response)"),
     "missing: 10.0.0.3:7447 (no response)": ("replication_test.py", "(no response)"),
-    "the cluster has 16 shards, the configuration says 32":
+    "the cluster has 16 shards, but 32 are configured":
         ("replication_test.py", "the cluster has 16 shards"),
     "this node was removed from the cluster":
         ("decommission_test.py", "this node was removed from the cluster"),
@@ -97,7 +97,7 @@ class Symptoms(unittest.TestCase):
         node = self.node("one-n0", "--set", f"disk.reserve_bytes={reserve}")
         disk = SlowDisk(node)
         node.start()
-        self.expect_reported(node, "founded a new cluster", "data_dir was empty")
+        self.expect_reported(node, "bootstrapped a new cluster", "data_dir was empty")
         self.expect_reported(node, "disk.reserve_bytes is more than half of the disk")
         self.assertEqual(node.http("gateway", "PUT", "/kv/key", "value").status, 200)
         shutil.rmtree(node.data_dir / "run")
@@ -162,7 +162,8 @@ class Symptoms(unittest.TestCase):
         isolated = self.node("seeds-n2")
         isolated.flags += ("--seed-nodes", f"127.0.0.1:{isolated.rpc_port}")
         isolated.start(wait=False)
-        self.expect_reported(isolated, "missing: another store: the seeds name only this node")
+        self.expect_reported(isolated,
+                             "missing: another store, because this node is its own only seed")
 
     def test_seed_name_resolves_to_several_nodes(self):
         """The seed name resolves to several nodes, as it does in Kubernetes."""
@@ -213,10 +214,10 @@ class Symptoms(unittest.TestCase):
             return all(f"{node.node_id}, " in readiness(node) for node in nodes[:2])
         harness.wait_for(have_agreed, "both nodes to agree on the bootstrapping node")
         logs = "".join(node.log_path.read_text("utf-8") for node in nodes[:2])
-        bootstrapper = nodes[int(re.search(r'"founder":"n(\d)"', logs)[1])]
+        bootstrapper = nodes[int(re.search(r'"bootstrap_node":"n(\d)"', logs)[1])]
         bootstrapper.kill()
         self.expect_reported(nodes[1] if bootstrapper is nodes[0] else nodes[0],
-                             "which is to found the cluster")
+                             "which must bootstrap the cluster")
 
     def test_three_nodes(self):
         nodes = harness.make_cluster("three", 3, "--total-shards", "4",
@@ -231,7 +232,7 @@ class Symptoms(unittest.TestCase):
             self.assertEqual(nodes[0].http("gateway", "PUT", f"/kv/{i}", f"{i}" * 8000).status, 200)
         victim = nodes[2]
         logs = "".join(node.log_path.read_text("utf-8") for node in nodes)
-        self.assertIn("joined a cluster: data_dir was empty", logs)
+        self.assertIn("joined a cluster because data_dir was empty", logs)
         with victim.paused("gossip"):
             self.assertIn("a node is `failed`, but its keys can be used", GUIDE)
             harness.wait_for(
@@ -241,7 +242,7 @@ class Symptoms(unittest.TestCase):
                     "norikvctl status to report the gossip failure")
         for corrupt, symptom in (
                 (lambda: shutil.rmtree(victim.data_dir / "raft"),
-                 "other nodes have copies, so the data was set aside in data_dir/lost/"),
+                 "other nodes have copies, so the data was moved to data_dir/lost/"),
                 (lambda: os.truncate(victim.data_dir / "meta/gossip/data.mdb", 5000),
                  "renamed corrupt metadata file")):
             victim.kill()

@@ -19,7 +19,7 @@
 #define CHECKPOINT_IDLE_US (30 * NK_US_PER_SEC)
 #define CHUNK_BYTES_MAX    ((size_t)NK_MIB)
 #define RESTORES_SINCE     "0.4.0"
-#define NEARLY_FULL_TEXT   "its disk is nearly full, and a checkpoint would keep old tables there"
+#define NEARLY_FULL_TEXT   "its disk is nearly full, and a checkpoint would pin obsolete tables"
 
 struct backup_ops {
     /* The checkpoints that are pinned for backups. */
@@ -125,10 +125,10 @@ static void find_keys_done(struct nk_job *job)
 void backup_ops_answer_read_point(const struct request *request)
 {
     struct host *host = request->replica->host;
-    const Norikv__Internal__V1__ReadPointRequest *asked =
+    const Norikv__Internal__V1__ReadPointRequest *query =
         (const Norikv__Internal__V1__ReadPointRequest *)unpack_request(
             host, &norikv__internal__v1__read_point_request__descriptor, request->bytes);
-    if (asked == NULL || !asked->find_keys || !replica_is_written(request->replica)) {
+    if (query == NULL || !query->find_keys || !replica_is_written(request->replica)) {
         reply_read_point(request, false);
     } else if (table_read_begin(request, (struct nk_bytes){0}, find_keys_run, find_keys_done) !=
                NK_OK) {
@@ -145,7 +145,7 @@ bool backup_ops_admit_restore(const struct request *request)
             host, &norikv__internal__v1__restore_command__descriptor, request->bytes);
     if (command == NULL || replica->shard_id == host->total_shards ||
         command->term_min > UINT32_MAX) {
-        replies_add(host->replies, request->caller, NK_INVALID, "no command of a restore", NULL);
+        replies_add(host->replies, request->caller, NK_INVALID, "invalid restore command", NULL);
         return false;
     }
     if (cluster_version_current(host) < nk_version_parse(RESTORES_SINCE)) {
@@ -155,7 +155,8 @@ bool backup_ops_admit_restore(const struct request *request)
     }
     if (command->operation == 0 && replica_restore_error(replica) != NULL) {
         replies_add(host->replies, request->caller, NK_RESTORING,
-                    "the cluster waits for a restore of all keys, and takes no range", NULL);
+                    "cannot restore a key range while the cluster is waiting for a full restore",
+                    NULL);
         return false;
     }
     if (replica->term < command->term_min && !NK_BUG_INJECTED(restore_keeps_term)) {
@@ -169,8 +170,7 @@ bool backup_ops_admit_restore(const struct request *request)
 
 bool backup_ops_refuse_clients(const struct host *host)
 {
-    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
         if (replica->state == REPLICA_RUNNING && replica_restore_error(replica) != NULL) {
             return true;
         }
@@ -355,7 +355,7 @@ static void read_chunk_done(struct nk_job *job)
     message.data = (ProtobufCBinaryData){piece->data.size, piece->data.data};
     message.service_us = host_now_us(replica->host) - piece->received_us;
     replies_add(replica->host->replies, piece->caller, piece->err,
-                piece->err == NK_OK ? NULL : "a table cannot be read",
+                piece->err == NK_OK ? NULL : "failed to read a table",
                 piece->err == NK_OK ? &message.base : NULL);
     if (held->dropped) {
         release_checkpoint(held);
@@ -400,9 +400,7 @@ static enum nk_err start_chunk_read(struct replica *replica, struct caller calle
 
 static void renew_or_release_checkpoints(struct host *host, uint64_t operation, bool keep)
 {
-    for (struct nk_list *at = host->backup_ops->held.next; at != &host->backup_ops->held;) {
-        struct held *held = NK_CONTAINER_OF(at, struct held, link);
-        at = at->next;
+    NK_LIST_FOR_EACH_SAFE (struct held, held, &host->backup_ops->held, link) {
         if (held->operation == operation && keep) {
             held->heard_us = host_now_us(host);
         } else if (held->operation == operation) {
@@ -413,9 +411,7 @@ static void renew_or_release_checkpoints(struct host *host, uint64_t operation, 
 
 void backup_ops_tick(struct host *host)
 {
-    for (struct nk_list *at = host->backup_ops->held.next; at != &host->backup_ops->held;) {
-        struct held *held = NK_CONTAINER_OF(at, struct held, link);
-        at = at->next;
+    NK_LIST_FOR_EACH_SAFE (struct held, held, &host->backup_ops->held, link) {
         if (lacks_space(host) || held->replica->state != REPLICA_RUNNING ||
             host_now_us(host) - held->heard_us >= CHECKPOINT_IDLE_US) {
             release_checkpoint(held);
@@ -440,9 +436,9 @@ static const char *error_message(enum nk_err err)
     case NK_NO_SPACE:
         return NEARLY_FULL_TEXT;
     case NK_NOT_FOUND:
-        return "it has no whole replica, or has dropped the checkpoint";
+        return "it has no healthy replica or has released the checkpoint";
     case NK_WOULD_BLOCK:
-        return "its tables are behind";
+        return "its tables have not been flushed up to the requested index yet";
     default:
         return nk_err_name(err);
     }

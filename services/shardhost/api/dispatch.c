@@ -158,14 +158,14 @@ static void dispatch_request(struct host *host, struct caller caller,
     }
     if (host->pending.count >= NK_SHARDHOST_REQUESTS_MAX ||
         host_bytes(host) >= NK_SHARDHOST_BYTES_MAX) {
-        replies_add(host->replies, caller, NK_BUSY, "OVERLOADED: too many requests wait", NULL);
+        replies_add(host->replies, caller, NK_BUSY, "OVERLOADED: too many pending requests", NULL);
         return;
     }
     if (request->timeout_ms == 0) {
         /* The request has already expired, and the gateway reports the timeout itself. */
         return;
     }
-    struct request taken = {
+    struct request accepted = {
         .caller = caller,
         .op = request->op,
         .received_us = host_now_us(host),
@@ -177,9 +177,9 @@ static void dispatch_request(struct host *host, struct caller caller,
     if (leader[0] == '\0') {
         initial_replicas_create(host, request->shard);
     }
-    taken.replica = host->by_id[request->shard];
-    if (taken.replica != NULL) {
-        dispatch_to_replica(&taken);
+    accepted.replica = host->by_id[request->shard];
+    if (accepted.replica != NULL) {
+        dispatch_to_replica(&accepted);
     } else {
         replies_not_leader(host->replies, caller, leader);
     }
@@ -188,9 +188,10 @@ static void dispatch_request(struct host *host, struct caller caller,
 /* Returns the shard's leader according to gossip, or "" if it is unknown or is this node. */
 static const char *gossiped_leader(const struct host *host, uint32_t id)
 {
-    const struct nk_cluster_shard *told = nk_cluster_shard(nk_member_cluster(host->member), id);
-    return told != NULL && strcmp(told->leader_node, host->config->node_id) != 0 ? told->leader_node
-                                                                                 : "";
+    const struct nk_cluster_shard *gossiped = nk_cluster_shard(nk_member_cluster(host->member), id);
+    return gossiped != NULL && strcmp(gossiped->leader_node, host->config->node_id) != 0
+               ? gossiped->leader_node
+               : "";
 }
 
 /* Returns whether the shard has other replicas that can take over when this host shuts down. */

@@ -28,9 +28,9 @@
 
 enum read_mode {
     READ_LEASE,
-    READ_CONFIRMED,
-    READ_BOUNDED,
-    READ_LOCAL,
+    READ_LINEARIZABLE,
+    READ_BOUNDED_STALENESS,
+    READ_STALE,
 };
 
 static bool is_fresh(const struct replica *replica);
@@ -52,7 +52,7 @@ void get_serve(const struct request *get)
     struct nk_bytes key;
     enum read_mode mode;
     if (!parse_get(get, &key, &mode)) {
-        reject_get(get, NK_INVALID, "not a GetRequest that a gateway sends");
+        reject_get(get, NK_INVALID, "malformed GetRequest");
         return;
     }
     struct raft_status status;
@@ -60,12 +60,12 @@ void get_serve(const struct request *get)
 
     /* A new replica has no data yet, so it cannot serve even stale reads. */
     bool is_new = status.applied == 0 && status.persisted == 0;
-    if (get->read_index_applied || (mode == READ_LOCAL && !is_new) ||
-        (mode == READ_BOUNDED && !replica->leads && is_fresh(replica))) {
+    if (get->read_index_applied || (mode == READ_STALE && !is_new) ||
+        (mode == READ_BOUNDED_STALENESS && !replica->leads && is_fresh(replica))) {
         look_up_value(get, key);
         return;
     }
-    if (mode == READ_CONFIRMED || !status.lease_valid) {
+    if (mode == READ_LINEARIZABLE || !status.lease_valid) {
         enum nk_err err = replica_await_read_index(get);
         if (err == NK_BUSY) {
             reject_get(get, err,
@@ -114,7 +114,7 @@ static bool may_be_stale(const struct request *get)
     struct nk_bytes key;
     enum read_mode mode;
     return !replica->leads && parse_get(get, &key, &mode) &&
-           (mode == READ_LOCAL || (mode == READ_BOUNDED && is_fresh(replica)));
+           (mode == READ_STALE || (mode == READ_BOUNDED_STALENESS && is_fresh(replica)));
 }
 
 /* Decodes the key and the read mode. The key is borrowed from host->decode. */
@@ -126,11 +126,11 @@ static bool parse_get(const struct request *get, struct nk_bytes *out_key, enum 
     } modes[] = {
         {"", READ_LEASE},
         {"lease", READ_LEASE},
-        {"linearizable", READ_CONFIRMED},
-        {"strong", READ_CONFIRMED},
-        {"bounded_staleness", READ_BOUNDED},
-        {"stale_ok", READ_LOCAL},
-        {"eventual", READ_LOCAL},
+        {"linearizable", READ_LINEARIZABLE},
+        {"strong", READ_LINEARIZABLE},
+        {"bounded_staleness", READ_BOUNDED_STALENESS},
+        {"stale_ok", READ_STALE},
+        {"eventual", READ_STALE},
     };
     *out_key = nk_bytes_of(NULL, 0);
     *out_mode = READ_LEASE;
@@ -157,14 +157,14 @@ static bool parse_get(const struct request *get, struct nk_bytes *out_key, enum 
 
 /* ---- Value lookup ---- */
 
-static void read_run(struct nk_job *job)
+static void read_value_run(struct nk_job *job)
 {
     struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
     read->err =
         kv_reader_get(&read->reader, nk_buf_bytes(&read->names), &read->found, &read->value);
 }
 
-static void read_done(struct nk_job *job)
+static void read_value_done(struct nk_job *job)
 {
     struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
     const struct request *get = table_read_request(read);
@@ -187,17 +187,17 @@ static void look_up_value(const struct request *get, struct nk_bytes key)
         backup_ops_answer_read_point(get);
         return;
     }
-    const char *closed = replica_restore_error(replica);
-    if (closed != NULL && !NK_BUG_INJECTED(restoring_shard_serves)) {
-        reject_get(get, NK_RESTORING, closed);
+    const char *restore_error = replica_restore_error(replica);
+    if (restore_error != NULL && !NK_BUG_INJECTED(restoring_shard_serves)) {
+        reject_get(get, NK_RESTORING, restore_error);
         return;
     }
     struct kv_value value;
     enum nk_err err = kv_get(replica->kv, key, LSM_MEMORY, &value, &host->value);
     if (err != NK_WOULD_BLOCK) {
         complete_get(get, err, &value, nk_buf_bytes(&host->value));
-    } else if (table_read_begin(get, key, read_run, read_done) != NK_OK) {
-        reject_get(get, NK_BUSY, "OVERLOADED: too many reads wait for the disk");
+    } else if (table_read_begin(get, key, read_value_run, read_value_done) != NK_OK) {
+        reject_get(get, NK_BUSY, "OVERLOADED: too many pending disk reads");
     }
 }
 

@@ -63,26 +63,22 @@ static size_t list_corrupt_only_copies(const struct host *host, struct nk_text *
     if (host->totals.quarantined_count == 0) {
         return 0;
     }
-    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
         bool only_copy = replica->state == REPLICA_QUARANTINED &&
                          !lifecycle_has_other_replicas(host, replica->shard_id);
         if (only_copy && ++count <= LISTED_MAX && out != NULL) {
-            nk_text_add(out, count > 1 ? ", " : "");
-            nk_text_add_u64(out, replica->shard_id);
+            nk_text_printf(out, "%s%" PRIu32, count > 1 ? ", " : "", replica->shard_id);
         }
     }
     if (count > LISTED_MAX && out != NULL) {
-        nk_text_add(out, " and ");
-        nk_text_add_u64(out, count - LISTED_MAX);
-        nk_text_add(out, " more");
+        nk_text_printf(out, " and %zu more", count - LISTED_MAX);
     }
     return count;
 }
 
 uint32_t health_report_conditions(const struct host *host)
 {
-    const bool holds[NK_CONDITION_COUNT] = {
+    const bool active[NK_CONDITION_COUNT] = {
         [NK_CONDITION_STOPPING] = host->stopping,
         [NK_CONDITION_DISK_STALLED] = disk_stalled(&host->disk),
         [NK_CONDITION_DISK_FULL] = host->disk.full,
@@ -96,7 +92,7 @@ uint32_t health_report_conditions(const struct host *host)
     };
     uint32_t conditions = 0;
     for (size_t i = 0; i < NK_CONDITION_COUNT; i++) {
-        conditions |= (uint32_t)holds[i] << i;
+        conditions |= (uint32_t)active[i] << i;
     }
     return conditions;
 }
@@ -235,15 +231,15 @@ static void send_positions(struct host *host, struct caller caller,
     positions.restoring = backup_ops_refuse_clients(host);
     positions.sync_us =
         (uint32_t)nk_min_u64(disk_commit_us(&host->disk, host_now_us(host)), UINT32_MAX);
-    char trouble[NK_HEALTH_DETAIL_BYTES];
-    char damaged[NK_HEALTH_DETAIL_BYTES];
+    char conditions[NK_HEALTH_DETAIL_BYTES];
+    char corrupt_shards[NK_HEALTH_DETAIL_BYTES];
     struct nk_text text;
-    nk_text_init(&text, trouble, sizeof trouble);
+    nk_text_init(&text, conditions, sizeof conditions);
     leader_balance_explain(host, &text);
-    nk_text_init(&text, damaged, sizeof damaged);
+    nk_text_init(&text, corrupt_shards, sizeof corrupt_shards);
     (void)list_corrupt_only_copies(host, &text);
-    positions.trouble = trouble;
-    positions.damaged = damaged;
+    positions.trouble = conditions;
+    positions.damaged = corrupt_shards;
     positions.report = report;
     Norikv__Internal__V1__DataSize leader_size = NORIKV__INTERNAL__V1__DATA_SIZE__INIT;
     leader_size.keys = (uint64_t)nk_gauge_get(&host->metrics.leader_keys);
@@ -262,19 +258,19 @@ void health_report_serve(struct host *host, struct caller caller, struct nk_byte
         return;
     }
     nk_arena_reset(&host->decode);
-    const Norikv__Internal__V1__ReportRequest *asked =
+    const Norikv__Internal__V1__ReportRequest *query =
         (const Norikv__Internal__V1__ReportRequest *)nk_unpack(
             &norikv__internal__v1__report_request__descriptor, request, &host->decode);
-    if (asked == NULL) {
+    if (query == NULL) {
         replies_add(host->replies, caller, NK_INVALID, "malformed report request", NULL);
         return;
     }
-    if (asked->probe_links) {
+    if (query->probe_links) {
         peers_probe_links(host->peers);
     }
     struct report_arrays arrays = {0};
     Norikv__Internal__V1__ReplicationReport report = NORIKV__INTERNAL__V1__REPLICATION_REPORT__INIT;
-    build_report(host, asked, &arrays, &report);
+    build_report(host, query, &arrays, &report);
     send_positions(host, caller, &report);
     free_arrays(&arrays);
 }

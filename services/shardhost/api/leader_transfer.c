@@ -15,40 +15,40 @@ typedef Norikv__V1__ShardReplica shard_replica;
 
 /* How long a drain may take before the response lists the shards that this host still leads. */
 #define DRAIN_TIMEOUT_US (10 * NK_US_PER_SEC)
-#define KEPT_REASONS_MAX ((size_t)8)
+#define REASONS_MAX      ((size_t)8)
 
-struct wish {
+struct transfer_target {
     /* The node that should have a replica, or "". */
     const char *to;
 
     /* Whether that node should also become the leader. */
-    bool leads;
+    bool becomes_leader;
 
     /* The node whose replica is replaced, or "" for any node. */
     const char *from;
 };
 
-static struct wish parse_transfer_target(const shard_info *wanted)
+static struct transfer_target parse_transfer_target(const shard_info *info)
 {
-    struct wish wish = {.to = "", .from = ""};
-    for (size_t i = 0; wanted != NULL && i < wanted->n_replicas; i++) {
-        const shard_replica *replica = wanted->replicas[i];
+    struct transfer_target target = {.to = "", .from = ""};
+    for (size_t i = 0; info != NULL && i < info->n_replicas; i++) {
+        const shard_replica *replica = info->replicas[i];
         if (replica->leaving) {
-            wish.from = replica->node_id;
-        } else if (!wish.leads) {
+            target.from = replica->node_id;
+        } else if (!target.becomes_leader) {
             /* Once a leader is named, the other replicas in the request are ignored. */
-            wish.to = replica->node_id;
-            wish.leads = replica->leader;
+            target.to = replica->node_id;
+            target.becomes_leader = replica->leader;
         }
     }
-    return wish;
+    return target;
 }
 
 /* ---- Responses ---- */
 
-static void reject_transfer(const struct request *request, const char *why)
+static void reject_transfer(const struct request *request, const char *message)
 {
-    replies_add(request->replica->host->replies, request->caller, NK_CONFLICT, why, NULL);
+    replies_add(request->replica->host->replies, request->caller, NK_CONFLICT, message, NULL);
 }
 
 /* Makes the gateway retry the request at `node_id`, which may be this node. */
@@ -101,7 +101,7 @@ static const char *missing_store_message(const struct host *host, const char *no
 {
     return nk_cluster_member(nk_member_cluster(host->member), node_id, "shardhost") != NULL
                ? "the node is not alive"
-               : "the cluster has no node of that name";
+               : "the cluster has no node with that ID";
 }
 
 /* Returns the group member on the node, ignoring the store `except`, or NULL. */
@@ -133,17 +133,17 @@ static const struct raft_member *find_member_on_store(const struct replica *repl
 /* Selects the replica to remove. An unreachable voter is preferred, because removing it does not
  * reduce availability. */
 static uint64_t choose_leaving(const struct replica *replica, uint64_t to,
-                               const struct placement_plan *now)
+                               const struct placement_plan *current)
 {
     const struct host *host = replica->host;
-    for (size_t i = 0; i < now->count; i++) {
-        uint64_t store = now->replicas[i].store;
-        if (now->replicas[i].voter && store != host->identity.store &&
+    for (size_t i = 0; i < current->count; i++) {
+        uint64_t store = current->replicas[i].store;
+        if (current->replicas[i].voter && store != host->identity.store &&
             !peers_is_reachable(host->peers, store)) {
             return store;
         }
     }
-    return placement_displaced(replica->shard_id, to, now->replicas, now->count);
+    return placement_displaced(replica->shard_id, to, current->replicas, current->count);
 }
 
 /* Moves a replica to the store `to`, replacing `leaving`, or any member if `leaving` is NULL. */
@@ -151,60 +151,63 @@ static void move_replica(const struct request *request, uint64_t to,
                          const struct raft_member *leaving)
 {
     struct replica *replica = request->replica;
-    struct placement_plan now;
+    struct placement_plan current;
 
     /* Do nothing while a configuration change is in progress. */
-    if (group_plan_current(replica->raft, &now)) {
+    if (group_plan_current(replica->raft, &current)) {
         replica_repair_move(
-            replica, leaving != NULL ? leaving->store : choose_leaving(replica, to, &now), to);
+            replica, leaving != NULL ? leaving->store : choose_leaving(replica, to, &current), to);
     }
     redirect_transfer(request, replica->host->config->node_id);
 }
 
-/* Transfers leadership to the voter `there` if the request calls for it. */
-static void transfer_leadership(const struct request *request, const struct wish *wish,
-                                const struct raft_member *there)
+/* Transfers leadership to the voter `target_member` if the request calls for it. */
+static void transfer_leadership(const struct request *request, const struct transfer_target *target,
+                                const struct raft_member *target_member)
 {
-    if (!wish->leads || there->store == request->replica->host->identity.store) {
+    if (!target->becomes_leader || target_member->store == request->replica->host->identity.store) {
         reply_members(request);
     } else {
         /* If the transfer fails, the gateway's next attempt repeats it. */
-        (void)!replica_transfer(request->replica, there->id);
-        redirect_transfer(request, wish->to);
+        (void)!replica_transfer(request->replica, target_member->id);
+        redirect_transfer(request, target->to);
     }
 }
 
-static void advance_transfer(const struct request *request, const struct wish *wish)
+static void advance_transfer(const struct request *request, const struct transfer_target *target)
 {
     const struct replica *replica = request->replica;
     const struct host *host = replica->host;
-    uint64_t to = live_store_of(host, wish->to);
-    const struct raft_member *there = to != 0 ? find_member_on_store(replica, to) : NULL;
-    const struct raft_member *leaving = find_member_on_node(replica, wish->from, to);
+    uint64_t to = live_store_of(host, target->to);
+    const struct raft_member *target_member = to != 0 ? find_member_on_store(replica, to) : NULL;
+    const struct raft_member *leaving = find_member_on_node(replica, target->from, to);
     size_t count = raft_current_configuration(replica->raft)->count;
     /* The new replica is part of up-replication rather than a move. */
-    bool is_copy = there != NULL && leaving == NULL && count <= replica_replication_factor(replica);
+    bool is_up_replication =
+        target_member != NULL && leaving == NULL && count <= replica_replication_factor(replica);
     if (to == 0) {
-        reject_transfer(request, missing_store_message(host, wish->to));
-    } else if (there != NULL && there->before == RAFT_VOTER && there->after == RAFT_VOTER) {
+        reject_transfer(request, missing_store_message(host, target->to));
+    } else if (target_member != NULL && target_member->before == RAFT_VOTER &&
+               target_member->after == RAFT_VOTER) {
         if (leaving != NULL) {
-            reject_transfer(request, "the node has a replica of the shard already");
+            reject_transfer(request, "the node already has a replica of the shard");
         } else {
-            transfer_leadership(request, wish, there);
+            transfer_leadership(request, target, target_member);
         }
-    } else if (is_copy && wish->leads && count == 2) {
-        reject_transfer(request, "the node has no replica of the shard that votes");
-    } else if (is_copy) {
+    } else if (is_up_replication && target->becomes_leader && count == 2) {
+        reject_transfer(request, "the node has no voting replica of the shard");
+    } else if (is_up_replication) {
         /* The learner is promoted when it has caught up. */
         redirect_transfer(request, host->config->node_id);
-    } else if (there == NULL && membership_registry(host) != NULL &&
+    } else if (target_member == NULL && membership_registry(host) != NULL &&
                membership_store_state(host, to) != NK_STORE_ACTIVE) {
         reject_transfer(request, "the node is not an active member of the cluster");
-    } else if (there == NULL && leaving == NULL && wish->from[0] != '\0') {
-        reject_transfer(request, "the node that is to leave has no replica of the shard");
-    } else if (there == NULL && leaving == NULL && count < replica_replication_factor(replica)) {
+    } else if (target_member == NULL && leaving == NULL && target->from[0] != '\0') {
+        reject_transfer(request, "the source node has no replica of the shard");
+    } else if (target_member == NULL && leaving == NULL &&
+               count < replica_replication_factor(replica)) {
         /* The repair comes first. A move would evict a healthy voter from a group that is already
-         * under-replicated. */
+ * under-replicated. */
         redirect_transfer(request, host->config->node_id);
     } else {
         move_replica(request, to, leaving);
@@ -216,15 +219,15 @@ void transfer_serve_shard(const struct request *request)
     const struct replica *replica = request->replica;
     struct nk_arena arena;
     nk_arena_init(&arena, ARENA_BYTES_MAX / 16, ARENA_BYTES_MAX);
-    struct wish wish = parse_transfer_target(
+    struct transfer_target target = parse_transfer_target(
         (const shard_info *)nk_unpack(&norikv__v1__shard_info__descriptor, request->bytes, &arena));
-    if (wish.to[0] == '\0') {
-        replies_add(replica->host->replies, request->caller, NK_INVALID, "no replica is named",
-                    NULL);
+    if (target.to[0] == '\0') {
+        replies_add(replica->host->replies, request->caller, NK_INVALID,
+                    "the request does not specify a replica", NULL);
     } else if (!replica->leads || replica->transferring) {
         redirect_transfer(request, replica_leader_node(replica));
     } else {
-        advance_transfer(request, &wish);
+        advance_transfer(request, &target);
     }
     nk_arena_deinit(&arena);
 }
@@ -232,54 +235,55 @@ void transfer_serve_shard(const struct request *request)
 /* ---- Draining a node ---- */
 
 /* The shards whose leaders could not be transferred for one particular reason. */
-struct kept {
+struct remaining_leaders {
     const char *reason;
 
     /* An array of uint32_t in ascending order. */
     struct nk_buf shards;
 };
 
-static void add_remaining_leader(struct kept *kept, size_t *count, const char *reason,
-                                 uint32_t shard)
+static void add_remaining_leader(struct remaining_leaders *remaining, size_t *count,
+                                 const char *reason, uint32_t shard)
 {
     size_t i = 0;
-    while (i < *count && strcmp(kept[i].reason, reason) != 0) {
+    while (i < *count && strcmp(remaining[i].reason, reason) != 0) {
         i++;
     }
     if (i == *count) {
-        NK_ASSERT(i < KEPT_REASONS_MAX);
-        kept[(*count)++] = (struct kept){.reason = reason};
+        NK_ASSERT(i < REASONS_MAX);
+        remaining[(*count)++] = (struct remaining_leaders){.reason = reason};
     }
-    nk_buf_append(&kept[i].shards, nk_bytes_of(&shard, sizeof shard));
+    nk_buf_append(&remaining[i].shards, nk_bytes_of(&shard, sizeof shard));
 }
 
 static void reply_drain_status(const struct host *host, struct caller caller)
 {
-    struct kept kept[KEPT_REASONS_MAX];
-    Norikv__V1__KeptShards messages[KEPT_REASONS_MAX];
-    Norikv__V1__KeptShards *pointers[KEPT_REASONS_MAX];
+    struct remaining_leaders remaining[REASONS_MAX];
+    Norikv__V1__KeptShards messages[REASONS_MAX];
+    Norikv__V1__KeptShards *pointers[REASONS_MAX];
     Norikv__V1__TransferNodeResponse response = NORIKV__V1__TRANSFER_NODE_RESPONSE__INIT;
-    size_t leads = host->totals.leader_count;
-    response.handed_over = (uint32_t)(leader_balance_drain(host).leader_count -
-                                      nk_min_size(leader_balance_drain(host).leader_count, leads));
+    size_t leader_count = host->totals.leader_count;
+    response.handed_over =
+        (uint32_t)(leader_balance_drain(host).leader_count -
+                   nk_min_size(leader_balance_drain(host).leader_count, leader_count));
     response.kept = pointers;
     for (uint32_t id = 0; leader_balance_drain(host).since_us != 0 && id < host->total_shards;
          id++) {
         if (host->by_id[id] != NULL && host->by_id[id]->leads) {
-            add_remaining_leader(kept, &response.n_kept, leader_balance_obstacle(host->by_id[id]),
-                                 id);
+            add_remaining_leader(remaining, &response.n_kept,
+                                 leader_balance_obstacle(host->by_id[id]), id);
         }
     }
     for (size_t i = 0; i < response.n_kept; i++) {
         norikv__v1__kept_shards__init(&messages[i]);
-        messages[i].reason = (char *)(uintptr_t)kept[i].reason;
-        messages[i].shards = (uint32_t *)(void *)kept[i].shards.data;
-        messages[i].n_shards = kept[i].shards.size / sizeof(uint32_t);
+        messages[i].reason = (char *)(uintptr_t)remaining[i].reason;
+        messages[i].shards = (uint32_t *)(void *)remaining[i].shards.data;
+        messages[i].n_shards = remaining[i].shards.size / sizeof(uint32_t);
         pointers[i] = &messages[i];
     }
     replies_add(host->replies, caller, NK_OK, NULL, &response.base);
     for (size_t i = 0; i < response.n_kept; i++) {
-        nk_buf_deinit(&kept[i].shards);
+        nk_buf_deinit(&remaining[i].shards);
     }
 }
 
@@ -288,9 +292,9 @@ static void drain_node(struct host *host, struct caller caller, bool may_lead)
 {
     uint64_t now_us = host_now_us(host);
     leader_balance_set_draining(host, !may_lead);
-    bool over = may_lead || host->totals.leader_count == 0 ||
-                now_us >= leader_balance_drain(host).since_us + DRAIN_TIMEOUT_US;
-    if (over) {
+    bool finished = may_lead || host->totals.leader_count == 0 ||
+                    now_us >= leader_balance_drain(host).since_us + DRAIN_TIMEOUT_US;
+    if (finished) {
         reply_drain_status(host, caller);
     } else {
         replies_not_leader(host->replies, caller, host->config->node_id);
@@ -305,7 +309,7 @@ void transfer_serve_node(struct host *host, struct caller caller, struct nk_byte
         (const Norikv__V1__TransferNodeRequest *)nk_unpack(
             &norikv__v1__transfer_node_request__descriptor, message, &arena);
     if (request == NULL) {
-        replies_add(host->replies, caller, NK_INVALID, "no node is named", NULL);
+        replies_add(host->replies, caller, NK_INVALID, "the request does not specify a node", NULL);
     } else if (live_store_of(host, request->node_id) == 0) {
         replies_add(host->replies, caller, NK_CONFLICT,
                     missing_store_message(host, request->node_id), NULL);

@@ -38,7 +38,7 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
 static void step_all_replicas(struct host *host, enum raft_event_type type, uint64_t store);
 static void step_unconfirmed_leaders(struct host *host, uint64_t store);
 static void send_commit_indexes(struct host *host, enum work_queue queue, uint64_t store);
-static void send_appends(struct replica *replica, uint64_t store, size_t room);
+static void send_appends(struct replica *replica, uint64_t store, size_t window_bytes);
 static void trim_entry_cache(struct host *host);
 
 void peer_messages_receive(struct host *host, nk_peer from, struct nk_bytes content)
@@ -198,9 +198,9 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
         struct raft_event received = {.type = RAFT_EVENT_MESSAGE, .u.message = message};
         receive_log_time_report(replica, event);
         /* Limit the unapplied entries of a follower with a slow disk to the host's request
-         * budget. */
-        bool room = host_bytes(host) < NK_SHARDHOST_BYTES_MAX / 2;
-        step_with_budget(replica, room ? REPLICA_ENTRY_BYTES_MAX : 1, SIZE_MAX, &received);
+ * budget. */
+        bool within_budget = host_bytes(host) < NK_SHARDHOST_BYTES_MAX / 2;
+        step_with_budget(replica, within_budget ? REPLICA_ENTRY_BYTES_MAX : 1, SIZE_MAX, &received);
         follow_leader_clock(replica, event);
         if (message->not_found) {
             /* A member may have to be replaced. */
@@ -221,8 +221,7 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
 static void step_all_replicas(struct host *host, enum raft_event_type type, uint64_t store)
 {
     struct raft_event event = {.type = type, .u.store = store};
-    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
         if (replica_is_participating(replica)) {
             (void)replica_step(replica, &event, NULL);
         }
@@ -253,18 +252,18 @@ static void send_commit_indexes(struct host *host, enum work_queue queue, uint64
         work_queue_add(replica, queue);
         for (size_t i = 0; i < replica->last_step.due_count; i++) {
             if (replica->last_step.due[i].store == store) {
-                bool spared = admission_withholds_entries(replica, store);
+                bool withheld = admission_withholds_entries(replica, store);
                 send_appends(replica, store,
-                             spared ? 0 : peers_available_window(replica->host->peers, store));
+                             withheld ? 0 : peers_available_window(replica->host->peers, store));
                 break;
             }
         }
     }
 }
 
-static void send_appends(struct replica *replica, uint64_t store, size_t room)
+static void send_appends(struct replica *replica, uint64_t store, size_t window_bytes)
 {
-    struct raft_event event = {.type = RAFT_EVENT_SEND, .u.send = {store, room}};
+    struct raft_event event = {.type = RAFT_EVENT_SEND, .u.send = {store, window_bytes}};
     (void)replica_step(replica, &event, NULL);
 }
 
@@ -280,18 +279,18 @@ static bool send_urgent_appends(struct replica *replica)
             stores[count++] = replica->last_step.due[i].store;
         }
     }
-    bool any = false;
+    bool any_reachable = false;
     for (size_t i = 0; i < count; i++) {
         if (admission_withholds_entries(replica, stores[i])) {
             continue;
         }
-        any |= peers_is_reachable(replica->host->peers, stores[i]);
-        size_t room = peers_available_window(replica->host->peers, stores[i]);
-        if (room > 0) {
-            send_appends(replica, stores[i], room);
+        any_reachable |= peers_is_reachable(replica->host->peers, stores[i]);
+        size_t window_bytes = peers_available_window(replica->host->peers, stores[i]);
+        if (window_bytes > 0) {
+            send_appends(replica, stores[i], window_bytes);
         }
     }
-    return any;
+    return any_reachable;
 }
 
 uint64_t replication_flush(struct host *host)
@@ -321,14 +320,13 @@ uint64_t replication_flush(struct host *host)
 /* ---- Entry cache ---- */
 
 /* Returns the total cache size of the groups whose entries_awaited equals `awaited`, if each group
- * were limited to `level` bytes. */
-static size_t cached_bytes_with_limit(const struct host *host, bool awaited, size_t level)
+ * were limited to `limit` bytes. */
+static size_t cached_bytes_with_limit(const struct host *host, bool awaited, size_t limit)
 {
     size_t sum = 0;
-    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
         if (replica_is_participating(replica) && replica->retention.entries_awaited == awaited) {
-            sum += nk_min_size(replica->log.retained_bytes, level);
+            sum += nk_min_size(replica->log.retained_bytes, limit);
         }
     }
     return sum;
@@ -337,21 +335,21 @@ static size_t cached_bytes_with_limit(const struct host *host, bool awaited, siz
 /* Returns the highest per-group limit at which those groups use at most `bytes` in total. */
 static size_t find_cache_limit(const struct host *host, bool awaited, size_t bytes)
 {
-    size_t level = 0;
+    size_t limit = 0;
     for (size_t step = SIZE_MAX / 4 + 1; step > 0; step /= 2) {
-        if (step <= bytes + 1 && cached_bytes_with_limit(host, awaited, level + step) <= bytes) {
-            level += step;
+        if (step <= bytes + 1 && cached_bytes_with_limit(host, awaited, limit + step) <= bytes) {
+            limit += step;
         }
     }
-    return level;
+    return limit;
 }
 
-static void trim_replica_cache(struct replica *replica, size_t level)
+static void trim_replica_cache(struct replica *replica, size_t limit)
 {
     bool may_step = replica->may_lead || replication_may_campaign(replica->host);
-    if (replica->log.retained_bytes > level && may_step) {
+    if (replica->log.retained_bytes > limit && may_step) {
         const struct raft_event event = {.type = RAFT_EVENT_TICK};
-        step_with_budget(replica, REPLICA_ENTRY_BYTES_MAX, level, &event);
+        step_with_budget(replica, REPLICA_ENTRY_BYTES_MAX, limit, &event);
     }
 }
 
@@ -360,24 +358,22 @@ static void trim_replica_cache(struct replica *replica, size_t level)
  * in case they become leaders. Within each class, the largest groups are trimmed. */
 static void trim_entry_cache(struct host *host)
 {
-    size_t wanted = (size_t)host->config->raft.snapshot_log_bytes;
-    if (host->totals.retained_bytes <= wanted) {
+    size_t budget_bytes = (size_t)host->config->raft.snapshot_log_bytes;
+    if (host->totals.retained_bytes <= budget_bytes) {
         return;
     }
-    wanted -= wanted / 8;
-    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+    budget_bytes -= budget_bytes / 8;
+    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
         replica->retention.entries_awaited =
             replica_is_participating(replica) && raft_has_lagging_follower(replica->raft);
     }
-    size_t awaited_level = find_cache_limit(host, true, wanted);
-    size_t awaited_bytes = cached_bytes_with_limit(host, true, awaited_level);
-    size_t other_level = find_cache_limit(host, false, wanted - awaited_bytes);
-    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+    size_t awaited_limit = find_cache_limit(host, true, budget_bytes);
+    size_t awaited_bytes = cached_bytes_with_limit(host, true, awaited_limit);
+    size_t other_limit = find_cache_limit(host, false, budget_bytes - awaited_bytes);
+    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
         if (replica_is_participating(replica)) {
             trim_replica_cache(replica,
-                               replica->retention.entries_awaited ? awaited_level : other_level);
+                               replica->retention.entries_awaited ? awaited_limit : other_limit);
         }
     }
 }
@@ -403,8 +399,7 @@ void replication_stop(struct host *host)
     /* Announce the shutdown first, so that peers do not rebalance leaders back to this host. */
     leader_balance_tick(host);
     peers_request_all_heartbeats(host->peers);
-    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
         if (replica->leads && replica_has_peers(replica)) {
             transfer_or_step_down(replica);
         }
@@ -413,8 +408,8 @@ void replication_stop(struct host *host)
 
 bool replication_has_others(const struct host *host)
 {
-    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        if (replica_has_peers(NK_CONTAINER_OF(at, struct replica, link))) {
+    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
+        if (replica_has_peers(replica)) {
             return true;
         }
     }
@@ -423,8 +418,7 @@ bool replication_has_others(const struct host *host)
 
 bool replication_stopped(const struct host *host)
 {
-    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
         if (replica_has_peers(replica) && (replica->leads || replica->leader_store == 0)) {
             return false;
         }

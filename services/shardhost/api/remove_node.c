@@ -45,8 +45,8 @@ static unsigned count_liveness_signals(const struct host *host, const char *node
 static bool has_quorum_without(const struct host *host, const struct nk_cluster_shard *shard,
                                const char *node_id)
 {
-    size_t place = replica_position(shard, node_id);
-    if (place == shard->replica_count || (shard->lost >> place & 1) != 0) {
+    size_t position = replica_position(shard, node_id);
+    if (position == shard->replica_count || (shard->lost >> position & 1) != 0) {
         return true;
     }
     if (shard->replica_count == 2) {
@@ -54,50 +54,42 @@ static bool has_quorum_without(const struct host *host, const struct nk_cluster_
     }
     size_t others = 0;
     for (size_t i = 0; i < shard->replica_count; i++) {
-        bool whole = ((shard->lost | shard->copying) >> i & 1) == 0;
-        others += i != place && whole && count_liveness_signals(host, shard->replica_nodes[i]) == 2;
+        bool complete = ((shard->lost | shard->copying) >> i & 1) == 0;
+        others +=
+            i != position && complete && count_liveness_signals(host, shard->replica_nodes[i]) == 2;
     }
     return others > shard->replica_count / 2;
 }
 
-/* Returns whether the node can be removed safely. If not, appends the reason to `why`. */
-static bool can_remove_node(const struct host *host, const char *node_id, struct nk_text *why)
+/* Returns whether the node can be removed safely. If not, appends the reason to `reason`. */
+static bool can_remove_node(const struct host *host, const char *node_id, struct nk_text *reason)
 {
     const struct nk_cluster *cluster = nk_member_cluster(host->member);
-    size_t held = 0;
-    size_t needed = 0;
+    size_t replica_count = 0;
+    size_t at_risk_count = 0;
     uint32_t first = 0;
     for (uint32_t id = 0; id < host->shard_count; id++) {
         const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, id);
-        struct nk_cluster_shard own;
+        struct nk_cluster_shard local;
         if (shard == NULL && host->by_id[id] != NULL) {
             /* Gossip has restarted, and the shard has not had a leader since. */
-            replica_describe(host->by_id[id], &own);
-            shard = &own;
+            replica_describe(host->by_id[id], &local);
+            shard = &local;
         }
         if (shard != NULL) {
-            held +=
+            replica_count +=
                 id < host->total_shards && replica_position(shard, node_id) < shard->replica_count;
             if (!has_quorum_without(host, shard, node_id)) {
-                first = needed++ == 0 ? id : first;
+                first = at_risk_count++ == 0 ? id : first;
             }
         }
     }
-    if (count_liveness_signals(host, node_id) > 0 && held > 0) {
-        nk_text_add(why, node_id);
-        nk_text_add(why, " is alive and has copies of ");
-        nk_text_add_u64(why, held);
-        nk_text_add(why, " shards: stop it first and wait until it is listed as failed, or move "
-                         "them to other nodes");
-    } else if (needed > 0) {
-        nk_text_add_u64(why, needed);
-        nk_text_add(why, " shards have no majority without ");
-        nk_text_add(why, node_id);
-        nk_text_add(why, ", the first is ");
-        nk_text_add_u64(why, first);
-        nk_text_add(why, ": start other nodes that have them, or this one");
+    if (count_liveness_signals(host, node_id) > 0 && replica_count > 0) {
+        registry_leader_explain_replicas(node_id, replica_count, reason);
+    } else if (at_risk_count > 0) {
+        registry_leader_explain_quorum(node_id, at_risk_count, first, reason);
     }
-    return why->size == 0;
+    return reason->size == 0;
 }
 
 /* Returns another node that can handle the request, or "". */
@@ -117,31 +109,31 @@ static const char *find_other_live_node(const struct host *host)
 static void remove_without_registry(struct host *host, struct caller caller, const char *node_id)
 {
     char memory[256];
-    struct nk_text why;
-    nk_text_init(&why, memory, sizeof memory);
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
     bool known = nk_cluster_member(nk_member_cluster(host->member), node_id, "shardhost") != NULL ||
                  peer_addresses_knows(host, node_id);
-    bool own = strcmp(node_id, host->config->node_id) == 0;
-    if (own && find_other_live_node(host)[0] != '\0') {
+    bool local = strcmp(node_id, host->config->node_id) == 0;
+    if (local && find_other_live_node(host)[0] != '\0') {
         replies_not_leader(host->replies, caller, find_other_live_node(host));
         return;
     }
-    if (own) {
-        nk_text_add(&why, "it is the only node of the cluster");
+    if (local) {
+        nk_text_add(&reason, "cannot remove the only node of the cluster");
     } else if (!known) {
-        nk_text_add(&why, "the cluster has no node of that name");
+        nk_text_add(&reason, "the cluster has no node with that ID");
     }
-    if (why.size > 0 || !can_remove_node(host, node_id, &why)) {
+    if (reason.size > 0 || !can_remove_node(host, node_id, &reason)) {
         replies_add(host->replies, caller, NK_CONFLICT, memory, NULL);
         return;
     }
-    nk_log_warn(&host->env->log, "shardhost", "a node is removed from the cluster",
+    nk_log_warn(&host->env->log, "shardhost", "removing node from the cluster",
                 NK_LOG_TEXT("node_id", node_id));
     peer_addresses_remove(host, node_id);
     peer_addresses_invalidate(host);
     replica_repair_wake_now(host);
-    Norikv__V1__RemoveNodeResponse done = NORIKV__V1__REMOVE_NODE_RESPONSE__INIT;
-    replies_add(host->replies, caller, NK_OK, NULL, &done.base);
+    Norikv__V1__RemoveNodeResponse response = NORIKV__V1__REMOVE_NODE_RESPONSE__INIT;
+    replies_add(host->replies, caller, NK_OK, NULL, &response.base);
 }
 
 /* ---- Removal through the registry ---- */
@@ -165,9 +157,9 @@ static void remove_through_registry(struct host *host, struct caller caller, con
     nk_text_init(&reason, memory, sizeof memory);
     enum nk_err err = registry_leader_remove_node(
         host, node_id, count_liveness_signals(host, node_id) > 0, &reason);
-    Norikv__V1__RemoveNodeResponse done = NORIKV__V1__REMOVE_NODE_RESPONSE__INIT;
+    Norikv__V1__RemoveNodeResponse response = NORIKV__V1__REMOVE_NODE_RESPONSE__INIT;
     if (err == NK_OK) {
-        replies_add(host->replies, caller, NK_OK, NULL, &done.base);
+        replies_add(host->replies, caller, NK_OK, NULL, &response.base);
     } else if (err == NK_CONFLICT) {
         replies_add(host->replies, caller, err, memory, NULL);
     } else if (system_leader_node(host)[0] == '\0' && peers_unreachable_count(host->peers) > 0) {
@@ -190,7 +182,7 @@ void remove_node_serve(struct host *host, struct caller caller, struct nk_bytes 
     const Norikv__V1__RemoveNodeRequest *request = (const Norikv__V1__RemoveNodeRequest *)nk_unpack(
         &norikv__v1__remove_node_request__descriptor, message, &arena);
     if (request == NULL) {
-        replies_add(host->replies, caller, NK_INVALID, "no node is named", NULL);
+        replies_add(host->replies, caller, NK_INVALID, "the request does not specify a node", NULL);
     } else if (membership_registry(host) == NULL && cluster_version_upgrade_in_progress(host)) {
         remove_without_registry(host, caller, request->node_id);
     } else {
@@ -206,9 +198,8 @@ bool remove_node_is_complete(const struct host *host)
         !nk_member_registered(host->member)) {
         return false;
     }
-    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        const struct nk_cluster_shard *shard =
-            nk_cluster_shard(cluster, NK_CONTAINER_OF(at, struct replica, link)->shard_id);
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
+        const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, replica->shard_id);
         if (shard == NULL || shard->leader_node[0] == '\0' ||
             replica_position(shard, host->config->node_id) < shard->replica_count) {
             return false;

@@ -19,10 +19,10 @@
 #define WRITE_AHEAD_US     (20 * NK_US_PER_MS)
 
 /* New writes are rejected once a proposal has waited this long for a quorum or a disk. */
-#define COMMIT_US          (5 * NK_US_PER_SEC)
+#define COMMIT_TIMEOUT_US  (5 * NK_US_PER_SEC)
 
-/* COMMIT_US grows by this many round trips, which a large entry needs to open the send window.
- * The round-trip time of a LAN is not counted. */
+/* COMMIT_TIMEOUT_US grows by this many round trips, which a large entry needs to open the send
+ * window. The round-trip time of a LAN is not counted. */
 #define COMMIT_ROUND_TRIPS 16
 
 struct write {
@@ -65,7 +65,7 @@ bool write_resume(struct host *host)
 {
     reject_deferred_writes(host);
     host->write->throttled_until_us = UINT64_MAX;
-    bool any = false;
+    bool resumed = false;
 
     /* The replicas up to and including `blocked` cannot accept writes now. */
     const struct replica *blocked = NULL;
@@ -84,11 +84,11 @@ bool write_resume(struct host *host)
             pending_resume(pending);
             propose_write(&pending->request);
             pending_free(&host->pending, &pending);
-            any = true;
+            resumed = true;
         }
     }
     host->write->backlogged = replica != NULL;
-    return any;
+    return resumed;
 }
 
 uint64_t write_next_us(const struct host *host)
@@ -108,7 +108,7 @@ static enum kv_op op_of(const struct request *write)
 static bool commit_is_overdue(const struct replica *replica)
 {
     uint64_t now_us = host_now_us(replica->host);
-    uint64_t lan_deadline_us = replica->log.proposed_at_us + COMMIT_US;
+    uint64_t lan_deadline_us = replica->log.proposed_at_us + COMMIT_TIMEOUT_US;
     if (replica->log.proposed_at_us == 0 || now_us < lan_deadline_us) {
         return false;
     }
@@ -145,7 +145,7 @@ static enum nk_err check_write_admission(const struct request *write, const char
         err = group_commit_check_writable(host->commit, out_message);
     }
     if (err == NK_OK && commit_is_overdue(write->replica)) {
-        *out_message = "OVERLOADED: earlier writes of the shard have waited for seconds";
+        *out_message = "OVERLOADED: earlier writes to the shard are taking too long to commit";
         err = NK_BUSY;
     }
     return err;
@@ -188,7 +188,7 @@ static enum nk_err defer_write(const struct request *write, const char **out_mes
     struct replica *replica = write->replica;
     struct host *host = replica->host;
     if (host->pending.count >= NK_DEFER_REQUESTS_MAX || host_bytes(host) >= NK_DEFER_BYTES_MAX) {
-        *out_message = "OVERLOADED: too many writes wait";
+        *out_message = "OVERLOADED: too many pending writes";
         return NK_BUSY;
     }
     replica_defer_write(write, write->deadline_us - (write->deadline_us - host_now_us(host)) / 4);
@@ -198,10 +198,7 @@ static enum nk_err defer_write(const struct request *write, const char **out_mes
 static void reject_inadmissible_writes(struct replica *replica)
 {
     struct host *host = replica->host;
-    for (struct nk_list *link = replica->requests.deferred.next;
-         link != &replica->requests.deferred;) {
-        struct pending *pending = NK_CONTAINER_OF(link, struct pending, link);
-        link = link->next;
+    NK_LIST_FOR_EACH_SAFE (struct pending, pending, &replica->requests.deferred, link) {
         const char *message;
         enum nk_err err = check_write_admission(&pending->request, &message);
         if (err != NK_OK) {
@@ -226,7 +223,7 @@ static void reject_deferred_writes(struct host *host)
            first->order <= host_now_us(host)) {
         struct pending *pending = NK_CONTAINER_OF(first, struct pending, defer);
         replies_add(host->replies, pending->request.caller, NK_BUSY,
-                    "OVERLOADED: the disk does not keep up", NULL);
+                    "OVERLOADED: the disk cannot keep up with the write rate", NULL);
         pending_free(&host->pending, &pending);
     }
 }
@@ -253,7 +250,7 @@ static void propose_write(const struct request *write)
         err = prefetch_blocks(write, nk_buf_bytes(&host->value), &message);
     } else {
         /* The state machine validates requests more strictly than the gateway does. */
-        message = "the request is no valid protobuf message of its type, or beyond a limit";
+        message = "the request is malformed or exceeds a size limit";
     }
     if (err != NK_OK) {
         replies_add(host->replies, write->caller, err, message, NULL);
@@ -293,7 +290,7 @@ static void prefetch_done(struct nk_job *job)
 static enum nk_err prefetch_blocks(const struct request *write, struct nk_bytes names,
                                    const char **out_message)
 {
-    *out_message = "OVERLOADED: too many reads wait for the disk";
+    *out_message = "OVERLOADED: too many pending disk reads";
     return table_read_begin(write, names, prefetch_run, prefetch_done);
 }
 

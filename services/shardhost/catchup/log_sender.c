@@ -1,4 +1,5 @@
-/* A feed catches up the followers on one store. It scans the log in passes, repeating these steps:
+/* A stream catches up the followers on one store. It scans the log in passes, repeating these
+ * steps:
  *
  *   1. Join: each group reports the first entry that it needs. A pass starts at the oldest one.
  *   2. Read: a worker reads the next chunk of the log and extracts the needed entries.
@@ -11,7 +12,8 @@
  * truncated, a new pass starts immediately. The other groups rejoin when that pass reaches their
  * positions.
  *
- * A feed therefore holds one chunk in memory, and advances at the speed of its slowest follower. */
+ * A stream therefore holds one chunk in memory, and advances at the speed of its slowest
+ * follower. */
 
 #include "services/shardhost/catchup/log_sender.h"
 
@@ -25,37 +27,37 @@
 #define CHUNK_BYTES      ((size_t)(4 * NK_MIB))
 
 /* The delay before the first pass, during which the groups of a returning store can join. */
-#define GATHER_US        (200 * NK_US_PER_MS)
+#define START_DELAY_US   (200 * NK_US_PER_MS)
 #define POLL_INTERVAL_US (5 * NK_US_PER_MS)
 
 /* How long a chunk is retained for groups that make no progress. */
 #define STALL_TIMEOUT_US (5 * NK_US_PER_SEC)
 
 /* After this many passes without progress, the remaining followers receive snapshots. */
-#define PASSES_MAX       2
+#define IDLE_PASSES_MAX  2
 
 struct log_sender {
-    struct nk_list feeds;
+    struct nk_list streams;
 
-    /* The time of the next search for stores that need a feed. */
+    /* The time of the next search for stores that need a stream. */
     uint64_t scan_due_us;
 };
 
 /* The position of one group in the pass, and its entries in the current chunk. */
-struct part {
+struct group_cursor {
     /* The next index that the group needs, or 0 if the group is not in the pass. */
     raft_index from;
-    bool wanted;
+    bool in_pass;
 
     /* The number of the shard's records in the chunk, including overwritten entries. */
-    size_t room;
+    size_t record_count;
 
-    /* The position of the entry `from` in feed->entries. */
+    /* The position of the entry `from` in stream->entries. */
     size_t first;
     size_t count;
 };
 
-struct feed {
+struct log_stream {
     struct nk_job job;
     struct host *host;
     struct nk_list link;
@@ -64,27 +66,27 @@ struct feed {
     uint64_t store;
 
     /* The read position. Its segment is 0 before a pass has started. */
-    struct raftlog_cursor at;
+    struct raftlog_cursor cursor;
 
     /* The offset of the current chunk in that segment. */
-    uint64_t piece_offset;
+    uint64_t chunk_offset;
 
     /* Set if the pass no longer waits for stalled groups. */
-    bool leaves_some;
+    bool skips_stalled_groups;
 
     /* The number of passes since an entry was last sent. */
-    size_t passes;
-    uint64_t look_us;
+    size_t idle_passes;
+    uint64_t poll_due_us;
 
     /* When the chunk was read or an entry was last sent. */
-    uint64_t moved_us;
+    uint64_t progress_us;
 
     /* The worker owns the following fields while `reading` is set. */
     bool reading;
     enum nk_err err;
 
     /* Indexed by shard ID. */
-    struct part *parts;
+    struct group_cursor *groups;
 
     /* The needed records of the current chunk. */
     struct nk_buf bytes;
@@ -99,40 +101,40 @@ struct feed {
 
 static void collect_record(void *visitor, const struct raftlog_record *record)
 {
-    struct feed *feed = visitor;
-    if (record->kind != RAFTLOG_ENTRY || record->shard >= feed->host->shard_count) {
+    struct log_stream *stream = visitor;
+    if (record->kind != RAFTLOG_ENTRY || record->shard >= stream->host->shard_count) {
         return;
     }
-    struct part *part = &feed->parts[record->shard];
-    if (part->wanted && record->index >= part->from) {
-        feed->shards[feed->shard_count] = record->shard;
-        feed->shard_count += part->room == 0;
-        part->room++;
-        raftlog_record_encode(record, &feed->bytes);
+    struct group_cursor *group = &stream->groups[record->shard];
+    if (group->in_pass && record->index >= group->from) {
+        stream->shards[stream->shard_count] = record->shard;
+        stream->shard_count += group->record_count == 0;
+        group->record_count++;
+        raftlog_record_encode(record, &stream->bytes);
     }
 }
 
 /* Groups the chunk's entries by shard. An entry overwrites earlier entries with the same or a
  * higher index. Entries that follow a gap are skipped. */
-static void sort_records(struct feed *feed)
+static void sort_records(struct log_stream *stream)
 {
     size_t total = 0;
-    for (size_t i = 0; i < feed->shard_count; i++) {
-        struct part *part = &feed->parts[feed->shards[i]];
-        part->first = total;
-        total += part->room;
+    for (size_t i = 0; i < stream->shard_count; i++) {
+        struct group_cursor *group = &stream->groups[stream->shards[i]];
+        group->first = total;
+        total += group->record_count;
     }
-    nk_free(feed->entries);
-    feed->entries = nk_alloc_zero(total, sizeof *feed->entries);
-    struct nk_bytes left = nk_buf_bytes(&feed->bytes);
+    nk_free(stream->entries);
+    stream->entries = nk_alloc_zero(total, sizeof *stream->entries);
+    struct nk_bytes remaining = nk_buf_bytes(&stream->bytes);
     struct raftlog_record record;
-    while (left.size > 0 && raftlog_record_decode(&left, &record) == NK_OK) {
-        struct part *part = &feed->parts[record.shard];
-        uint64_t place = record.index - part->from;
-        bool is_void = place < part->count && NK_BUG_INJECTED(overwritten_entries_sent);
-        if (place <= part->count && !is_void) {
-            part->count = (size_t)place + 1;
-            feed->entries[part->first + place] = (struct raft_entry){
+    while (remaining.size > 0 && raftlog_record_decode(&remaining, &record) == NK_OK) {
+        struct group_cursor *group = &stream->groups[record.shard];
+        uint64_t position = record.index - group->from;
+        bool is_overwrite = position < group->count && NK_BUG_INJECTED(overwritten_entries_sent);
+        if (position <= group->count && !is_overwrite) {
+            group->count = (size_t)position + 1;
+            stream->entries[group->first + position] = (struct raft_entry){
                 .index = record.index,
                 .term = record.term,
                 .kind = (enum raft_entry_kind)record.entry_kind,
@@ -142,40 +144,42 @@ static void sort_records(struct feed *feed)
     }
 }
 
-static void read_run(struct nk_job *job)
+static void read_log_run(struct nk_job *job)
 {
-    struct feed *feed = NK_CONTAINER_OF(job, struct feed, job);
-    feed->err = raftlog_read(feed->host->log, &feed->at, CHUNK_BYTES, collect_record, feed);
-    sort_records(feed);
+    struct log_stream *stream = NK_CONTAINER_OF(job, struct log_stream, job);
+    stream->err =
+        raftlog_read(stream->host->log, &stream->cursor, CHUNK_BYTES, collect_record, stream);
+    sort_records(stream);
 }
 
-static void read_done(struct nk_job *job)
+static void read_log_done(struct nk_job *job)
 {
-    struct feed *feed = NK_CONTAINER_OF(job, struct feed, job);
-    struct host *host = feed->host;
+    struct log_stream *stream = NK_CONTAINER_OF(job, struct log_stream, job);
+    struct host *host = stream->host;
     job_counter_end(&host->jobs);
-    feed->reading = false;
-    feed->moved_us = host_now_us(host);
-    feed->look_us = feed->moved_us;
-    nk_counter_add(&host->metrics.feed_read_bytes, feed->at.place.offset - feed->piece_offset);
+    stream->reading = false;
+    stream->progress_us = host_now_us(host);
+    stream->poll_due_us = stream->progress_us;
+    nk_counter_add(&host->metrics.feed_read_bytes,
+                   stream->cursor.place.offset - stream->chunk_offset);
 
     /* The segment was deleted or is temporarily unreadable, so restart the pass. */
-    if (feed->err != NK_OK) {
-        feed->shard_count = 0;
-        feed->at.place.segment = 0;
-        feed->look_us += NK_US_PER_SEC;
+    if (stream->err != NK_OK) {
+        stream->shard_count = 0;
+        stream->cursor.place.segment = 0;
+        stream->poll_due_us += NK_US_PER_SEC;
     }
 }
 
-static void start_chunk_read(struct feed *feed)
+static void start_chunk_read(struct log_stream *stream)
 {
-    struct host *host = feed->host;
-    nk_buf_clear(&feed->bytes);
-    feed->piece_offset = feed->at.place.offset;
-    feed->job = (struct nk_job){.run = read_run, .done = read_done};
-    if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &feed->job) == NK_OK) {
+    struct host *host = stream->host;
+    nk_buf_clear(&stream->bytes);
+    stream->chunk_offset = stream->cursor.place.offset;
+    stream->job = (struct nk_job){.run = read_log_run, .done = read_log_done};
+    if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &stream->job) == NK_OK) {
         job_counter_begin(&host->jobs);
-        feed->reading = true;
+        stream->reading = true;
     }
 }
 
@@ -202,76 +206,77 @@ static bool find_missing_entries(const struct replica *replica, uint64_t store,
 /* Selects the groups whose next entries are still ahead of the read position, and returns their
  * number. Sets *out_earliest to the position at which a pass for the remaining groups must
  * start. */
-static size_t join_groups_to_pass(struct feed *feed, struct raftlog_location *out_earliest)
+static size_t join_groups_to_pass(struct log_stream *stream, struct raftlog_location *out_earliest)
 {
-    struct host *host = feed->host;
+    struct host *host = stream->host;
     size_t count = 0;
     *out_earliest = (struct raftlog_location){0};
     for (uint32_t id = 0; id < host->shard_count; id++) {
-        struct part *part = &feed->parts[id];
+        struct group_cursor *group = &stream->groups[id];
 
         /* A group drops out of the pass if the previous chunk was read without it. */
-        part->from = part->wanted ? part->from : 0;
-        part->wanted = false;
+        group->from = group->in_pass ? group->from : 0;
+        group->in_pass = false;
     }
     WORK_QUEUE_FOR_EACH (replica, host, WORK_CATCHUP) {
-        struct part *part = &feed->parts[replica->shard_id];
-        struct raftlog_location place;
-        struct raft_lagging_follower lack;
-        if (!find_missing_entries(replica, feed->store, &lack)) {
+        struct group_cursor *group = &stream->groups[replica->shard_id];
+        struct raftlog_location location;
+        struct raft_lagging_follower follower;
+        if (!find_missing_entries(replica, stream->store, &follower)) {
             continue;
         }
-        if (feed->passes > PASSES_MAX ||
-            !raftlog_find(host->log, replica->shard_id, lack.next, &place)) {
-            struct raft_event none = {.type = RAFT_EVENT_CATCHUP, .u.catchup.store = feed->store};
+        if (stream->idle_passes > IDLE_PASSES_MAX ||
+            !raftlog_find(host->log, replica->shard_id, follower.next, &location)) {
+            struct raft_event no_entries = {.type = RAFT_EVENT_CATCHUP,
+                                            .u.catchup.store = stream->store};
 
             /* The follower needs a snapshot. */
-            (void)replica_step(replica, &none, NULL);
+            (void)replica_step(replica, &no_entries, NULL);
             continue;
         }
-        const struct raftlog_location *now = &feed->at.place;
-        bool ahead = place.segment > now->segment ||
-                     (place.segment == now->segment && place.offset >= now->offset);
-        bool joined = part->from != 0 && lack.next >= part->from;
-        if (now->segment != 0 && (ahead || joined)) {
-            part->from = lack.next;
-            part->wanted = true;
+        const struct raftlog_location *position = &stream->cursor.place;
+        bool ahead = location.segment > position->segment ||
+                     (location.segment == position->segment && location.offset >= position->offset);
+        bool joined = group->from != 0 && follower.next >= group->from;
+        if (position->segment != 0 && (ahead || joined)) {
+            group->from = follower.next;
+            group->in_pass = true;
             count++;
-        } else if (out_earliest->segment == 0 || place.segment < out_earliest->segment) {
-            *out_earliest = place;
+        } else if (out_earliest->segment == 0 || location.segment < out_earliest->segment) {
+            *out_earliest = location;
         }
     }
     return count;
 }
 
 /* Starts reading the next chunk. Returns false if no group needs it. */
-static bool advance_to_next_chunk(struct feed *feed)
+static bool advance_to_next_chunk(struct log_stream *stream)
 {
-    struct host *host = feed->host;
-    for (size_t i = 0; i < feed->shard_count; i++) {
-        feed->parts[feed->shards[i]].from += feed->parts[feed->shards[i]].count;
+    struct host *host = stream->host;
+    for (size_t i = 0; i < stream->shard_count; i++) {
+        stream->groups[stream->shards[i]].from += stream->groups[stream->shards[i]].count;
     }
-    feed->shard_count = 0;
+    stream->shard_count = 0;
     for (uint32_t id = 0; id < host->shard_count; id++) {
-        feed->parts[id].room = 0;
-        feed->parts[id].count = 0;
+        stream->groups[id].record_count = 0;
+        stream->groups[id].count = 0;
     }
     struct raftlog_location earliest;
-    size_t joined = join_groups_to_pass(feed, &earliest);
-    if (earliest.segment != 0 && (joined == 0 || !feed->leaves_some)) {
+    size_t joined = join_groups_to_pass(stream, &earliest);
+    if (earliest.segment != 0 && (joined == 0 || !stream->skips_stalled_groups)) {
         for (uint32_t id = 0; id < host->shard_count; id++) {
-            feed->parts[id].from = 0;
+            stream->groups[id].from = 0;
         }
-        feed->at.place = earliest;
-        feed->leaves_some = false;
-        feed->passes += joined == 0;
-        joined = join_groups_to_pass(feed, &earliest);
+        stream->cursor.place = earliest;
+        stream->skips_stalled_groups = false;
+        stream->idle_passes += joined == 0;
+        joined = join_groups_to_pass(stream, &earliest);
     }
-    if (joined > 0 && raftlog_read_begin(host->log, feed->at.place, &feed->at)) {
-        start_chunk_read(feed);
+    if (joined > 0 && raftlog_read_begin(host->log, stream->cursor.place, &stream->cursor)) {
+        start_chunk_read(stream);
     } else {
         /* No group needs the rest of the log, so the pass is complete. */
-        feed->at.place.segment = 0;
+        stream->cursor.place.segment = 0;
     }
     return joined > 0;
 }
@@ -280,45 +285,46 @@ static bool advance_to_next_chunk(struct feed *feed)
 
 /* Returns how many of the entries can be sent now, excluding entries that a later leader has
  * overwritten. */
-static size_t count_sendable_entries(const struct feed *feed, const struct replica *replica,
+static size_t count_sendable_entries(const struct log_stream *stream, const struct replica *replica,
                                      const struct raft_entry *entries, size_t count)
 {
-    const struct host *host = feed->host;
-    size_t room = peers_available_window(host->peers, feed->store);
-    size_t fitting = 0;
-    for (size_t bytes = 0; fitting < count; fitting++) {
-        bytes += entries[fitting].payload.size;
-        if (fitting > 0 && (bytes > room || fitting >= host->config->raft.max_entries_per_append)) {
+    const struct host *host = stream->host;
+    size_t window_bytes = peers_available_window(host->peers, stream->store);
+    size_t sendable = 0;
+    for (size_t bytes = 0; sendable < count; sendable++) {
+        bytes += entries[sendable].payload.size;
+        if (sendable > 0 &&
+            (bytes > window_bytes || sendable >= host->config->raft.max_entries_per_append)) {
             break;
         }
     }
-    while (fitting > 0 && !NK_BUG_INJECTED(overwritten_entries_sent) &&
-           raftlog_term(host->log, replica->shard_id, entries[fitting - 1].index) !=
-               entries[fitting - 1].term) {
-        fitting--;
+    while (sendable > 0 && !NK_BUG_INJECTED(overwritten_entries_sent) &&
+           raftlog_term(host->log, replica->shard_id, entries[sendable - 1].index) !=
+               entries[sendable - 1].term) {
+        sendable--;
     }
-    return fitting;
+    return sendable;
 }
 
-static void send_entries(struct feed *feed, struct replica *replica, struct part *part,
-                         const struct raft_lagging_follower *lack)
+static void send_entries(struct log_stream *stream, struct replica *replica,
+                         struct group_cursor *group, const struct raft_lagging_follower *follower)
 {
-    struct host *host = feed->host;
-    size_t passed = (size_t)(lack->next - part->from);
-    const struct raft_entry *entries = feed->entries + part->first + passed;
-    size_t count = count_sendable_entries(feed, replica, entries, part->count - passed);
-    uint64_t previous_term = raftlog_term(host->log, replica->shard_id, lack->next - 1);
+    struct host *host = stream->host;
+    size_t skipped = (size_t)(follower->next - group->from);
+    const struct raft_entry *entries = stream->entries + group->first + skipped;
+    size_t count = count_sendable_entries(stream, replica, entries, group->count - skipped);
+    uint64_t previous_term = raftlog_term(host->log, replica->shard_id, follower->next - 1);
 
     /* The segment with the preceding entry may have been deleted in the meantime. */
-    bool is_late = previous_term == 0 && lack->next > 1;
-    if (count == 0 || is_late) {
+    bool previous_is_missing = previous_term == 0 && follower->next > 1;
+    if (count == 0 || previous_is_missing) {
         /* The valid entries are later in the log, or will arrive in a snapshot. */
-        part->count = passed;
+        group->count = skipped;
         return;
     }
     struct raft_event event = {.type = RAFT_EVENT_CATCHUP};
     event.u.catchup = (struct raft_catchup){
-        .store = feed->store,
+        .store = stream->store,
         .previous_term =
             NK_BUG_INJECTED(catchup_wrong_previous_term) ? entries[0].term : previous_term,
         .entries = entries,
@@ -329,100 +335,99 @@ static void send_entries(struct feed *feed, struct replica *replica, struct part
         sent_bytes += entries[i].payload.size;
     }
     nk_counter_add(&host->metrics.fed_bytes, sent_bytes);
-    feed->passes = 0;
-    feed->moved_us = host_now_us(host);
+    stream->idle_passes = 0;
+    stream->progress_us = host_now_us(host);
     (void)replica_step(replica, &event, NULL);
 }
 
 /* Sends a group's entries from the current chunk. Returns whether the group is finished with the
  * chunk. */
-static bool send_chunk_to_group(struct feed *feed, uint32_t id)
+static bool send_chunk_to_group(struct log_stream *stream, uint32_t id)
 {
-    struct replica *replica = feed->host->by_id[id];
-    struct part *part = &feed->parts[id];
-    struct raft_lagging_follower lack;
+    struct replica *replica = stream->host->by_id[id];
+    struct group_cursor *group = &stream->groups[id];
+    struct raft_lagging_follower follower;
 
     /* The local replica may have been destroyed in the meantime. */
     if (replica == NULL) {
         return true;
     }
-    while (find_missing_entries(replica, feed->store, &lack) && lack.next >= part->from &&
-           lack.next < part->from + part->count) {
-        if (!lack.open) {
+    while (find_missing_entries(replica, stream->store, &follower) &&
+           follower.next >= group->from && follower.next < group->from + group->count) {
+        if (!follower.open) {
             /* Waiting for the follower's response does not count as a failed pass. */
-            feed->passes = 0;
+            stream->idle_passes = 0;
             return false;
         }
-        if (peers_available_window(feed->host->peers, feed->store) == 0) {
+        if (peers_available_window(stream->host->peers, stream->store) == 0) {
             return false;
         }
-        send_entries(feed, replica, part, &lack);
+        send_entries(stream, replica, group, &follower);
     }
-    return !find_missing_entries(replica, feed->store, &lack) || lack.next < part->from ||
-           lack.match + 1 >= part->from + part->count;
+    return !find_missing_entries(replica, stream->store, &follower) ||
+           follower.next < group->from || follower.match + 1 >= group->from + group->count;
 }
 
-/* Advances a feed. Returns false if the feed is finished. */
-static bool advance_feed(struct feed *feed)
+/* Advances a stream. Returns false if the stream is finished. */
+static bool advance_stream(struct log_stream *stream)
 {
-    struct host *host = feed->host;
+    struct host *host = stream->host;
     uint64_t now_us = host_now_us(host);
-    if (feed->reading || now_us < feed->look_us) {
+    if (stream->reading || now_us < stream->poll_due_us) {
         return true;
     }
-    if (!peers_is_reachable(host->peers, feed->store)) {
+    if (!peers_is_reachable(host->peers, stream->store)) {
         return false;
     }
-    feed->look_us = now_us + POLL_INTERVAL_US;
-    bool served = true;
-    for (size_t i = 0; i < feed->shard_count; i++) {
-        served &= send_chunk_to_group(feed, feed->shards[i]);
+    stream->poll_due_us = now_us + POLL_INTERVAL_US;
+    bool all_sent = true;
+    for (size_t i = 0; i < stream->shard_count; i++) {
+        all_sent &= send_chunk_to_group(stream, stream->shards[i]);
     }
-    if (!served && now_us < feed->moved_us + STALL_TIMEOUT_US) {
+    if (!all_sent && now_us < stream->progress_us + STALL_TIMEOUT_US) {
         return true;
     }
-    feed->leaves_some |= !served;
-    return advance_to_next_chunk(feed);
+    stream->skips_stalled_groups |= !all_sent;
+    return advance_to_next_chunk(stream);
 }
 
-/* ---- Feed management ---- */
+/* ---- Stream management ---- */
 
-static void feed_free(struct feed *feed)
+static void free_stream(struct log_stream *stream)
 {
-    nk_list_remove(&feed->link);
-    nk_buf_deinit(&feed->bytes);
-    nk_free(feed->entries);
-    nk_free(feed->parts);
-    nk_free(feed->shards);
-    nk_free(feed);
+    nk_list_remove(&stream->link);
+    nk_buf_deinit(&stream->bytes);
+    nk_free(stream->entries);
+    nk_free(stream->groups);
+    nk_free(stream->shards);
+    nk_free(stream);
 }
 
-static void start_feed(struct host *host, uint64_t store)
+static void start_stream(struct host *host, uint64_t store)
 {
-    for (struct nk_list *at = host->log_sender->feeds.next; at != &host->log_sender->feeds;
-         at = at->next) {
-        if (NK_CONTAINER_OF(at, struct feed, link)->store == store) {
+    NK_LIST_FOR_EACH (const struct log_stream, other, &host->log_sender->streams, link) {
+        if (other->store == store) {
             return;
         }
     }
-    struct feed *feed = nk_alloc_zero(1, sizeof *feed);
-    feed->host = host;
-    feed->store = store;
-    feed->parts = nk_alloc_zero(host->shard_count, sizeof *feed->parts);
-    feed->shards = nk_alloc_zero(host->shard_count + (size_t)1, sizeof *feed->shards);
-    feed->look_us = host_now_us(host) + GATHER_US;
-    nk_list_append(&host->log_sender->feeds, &feed->link);
+    struct log_stream *stream = nk_alloc_zero(1, sizeof *stream);
+    stream->host = host;
+    stream->store = store;
+    stream->groups = nk_alloc_zero(host->shard_count, sizeof *stream->groups);
+    stream->shards = nk_alloc_zero(host->shard_count + (size_t)1, sizeof *stream->shards);
+    stream->poll_due_us = host_now_us(host) + START_DELAY_US;
+    nk_list_append(&host->log_sender->streams, &stream->link);
 }
 
-static void start_needed_feeds(struct host *host)
+static void start_needed_streams(struct host *host)
 {
     WORK_QUEUE_FOR_EACH (replica, host, WORK_CATCHUP) {
         size_t position = 0;
-        struct raft_lagging_follower lack;
-        while (raft_next_lagging_follower(replica->raft, &position, &lack)) {
-            if (peers_is_reachable(host->peers, lack.store) &&
-                !admission_withholds_entries(replica, lack.store)) {
-                start_feed(host, lack.store);
+        struct raft_lagging_follower follower;
+        while (raft_next_lagging_follower(replica->raft, &position, &follower)) {
+            if (peers_is_reachable(host->peers, follower.store) &&
+                !admission_withholds_entries(replica, follower.store)) {
+                start_stream(host, follower.store);
             }
         }
     }
@@ -435,14 +440,12 @@ uint64_t log_sender_run(struct host *host)
         return UINT64_MAX;
     }
     if (!work_queue_is_empty(host, WORK_CATCHUP) && now_us >= host->log_sender->scan_due_us) {
-        host->log_sender->scan_due_us = now_us + GATHER_US / 4;
-        start_needed_feeds(host);
+        host->log_sender->scan_due_us = now_us + START_DELAY_US / 4;
+        start_needed_streams(host);
     }
-    for (struct nk_list *at = host->log_sender->feeds.next; at != &host->log_sender->feeds;) {
-        struct feed *feed = NK_CONTAINER_OF(at, struct feed, link);
-        at = at->next;
-        if (!advance_feed(feed)) {
-            feed_free(feed);
+    NK_LIST_FOR_EACH_SAFE (struct log_stream, stream, &host->log_sender->streams, link) {
+        if (!advance_stream(stream)) {
+            free_stream(stream);
         }
     }
     return UINT64_MAX;
@@ -452,18 +455,16 @@ uint64_t log_sender_next_us(const struct host *host)
 {
     uint64_t next_us =
         work_queue_is_empty(host, WORK_CATCHUP) ? UINT64_MAX : host->log_sender->scan_due_us;
-    for (const struct nk_list *at = host->log_sender->feeds.next; at != &host->log_sender->feeds;
-         at = at->next) {
-        const struct feed *feed = NK_CONTAINER_OF(at, struct feed, link);
-        next_us = feed->reading ? next_us : nk_min_u64(next_us, feed->look_us);
+    NK_LIST_FOR_EACH (const struct log_stream, stream, &host->log_sender->streams, link) {
+        next_us = stream->reading ? next_us : nk_min_u64(next_us, stream->poll_due_us);
     }
     return next_us;
 }
 
 void log_sender_close(struct host *host)
 {
-    while (!nk_list_empty(&host->log_sender->feeds)) {
-        feed_free(NK_CONTAINER_OF(host->log_sender->feeds.next, struct feed, link));
+    NK_LIST_FOR_EACH_SAFE (struct log_stream, stream, &host->log_sender->streams, link) {
+        free_stream(stream);
     }
     nk_free(host->log_sender);
     host->log_sender = NULL;
@@ -472,5 +473,5 @@ void log_sender_close(struct host *host)
 void log_sender_open(struct host *host)
 {
     host->log_sender = nk_alloc_zero(1, sizeof *host->log_sender);
-    nk_list_init(&host->log_sender->feeds);
+    nk_list_init(&host->log_sender->streams);
 }

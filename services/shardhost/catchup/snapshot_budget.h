@@ -2,7 +2,7 @@
 
 /* Limits the snapshots that a host sends, or fetches, at the same time. The limit is on bytes and
  * on the number of snapshots, so that hundreds of small shards are copied concurrently while large
- * ones take turns. A zeroed budget is unused. Event loop thread only. */
+ * ones take turns. A zeroed budget is unused. It must be used only on the event loop thread. */
 
 #include "common/base/units.h"
 
@@ -35,7 +35,7 @@ static inline uint64_t snapshot_budget_acquire(struct snapshot_budget *budget, u
     return charge;
 }
 
-/* Gives back the amount in *charge and sets it to 0. Does nothing if it is 0 already. */
+/* Releases the amount in *charge and sets it to 0. Does nothing if it is 0 already. */
 static inline void snapshot_budget_release(struct snapshot_budget *budget, uint64_t *charge)
 {
     budget->count -= *charge != 0;

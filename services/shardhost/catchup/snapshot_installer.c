@@ -1,10 +1,10 @@
-/* A snapshot transfer (struct pull) goes through these stages:
+/* A snapshot transfer (struct snapshot_fetch) goes through these stages:
  *
  *   copy     Request the next chunk over the shared link (snapshot_links.h).
- *   add      A worker appends the chunk to the local copy (lsm.h), which verifies each file.
+ *   append   A worker appends the chunk to the local copy (lsm.h), which verifies each file.
  *   log      Record the snapshot in the Raft log before the tables change (raftlog/README.md).
  *   install  The engine replaces the tables. No entries are applied in the meantime.
- *   keep     Retain the copy, because the next snapshot may share some of its files.
+ *   retain   Retain the copy, because the next snapshot may share some of its files.
  *   remove   Delete the copy after a timeout.
  *
  * Under load, the leader may have discarded the entries that follow a snapshot by the time it is
@@ -32,7 +32,7 @@
 #define DIRECTORY                  "pulled"
 #define BUDGET_BYTES               (4 * SNAPSHOT_CHARGE_BYTES_MAX)
 #define RETRY_US                   NK_US_PER_SEC
-#define KEEP_US                    (60 * NK_US_PER_SEC)
+#define RETAIN_US                  (60 * NK_US_PER_SEC)
 
 /* This is enough for the manifest of a small shard. */
 #define FIRST_MANIFEST_CHUNK_BYTES NK_KIB
@@ -43,9 +43,9 @@ struct snapshot_installer {
 };
 
 enum stage {
-    STAGE_KEEP,
+    STAGE_RETAIN,
     STAGE_COPY,
-    STAGE_ADD,
+    STAGE_APPEND,
     STAGE_LOG,
     STAGE_REPLACE,
     STAGE_INSTALL,
@@ -54,14 +54,14 @@ enum stage {
     STAGE_REMOVE,
 };
 
-struct pull {
+struct snapshot_fetch {
     struct nk_job job;
     struct replica *replica;
     enum stage stage;
 
-    /* When the transfer entered STAGE_KEEP. */
-    uint64_t kept_us;
-    struct raft_snapshot named;
+    /* When the transfer entered STAGE_RETAIN. */
+    uint64_t retained_us;
+    struct raft_snapshot snapshot;
     /* The link to the leader. It is NULL unless files are being fetched or installed. */
     struct snapshot_link *link;
 
@@ -71,7 +71,7 @@ struct pull {
     /* The sequence number in the name of the copy's directory. */
     uint64_t number;
 
-    /* The local copy of `named`. In STAGE_KEEP, it is the most recent copy. */
+    /* The local copy of `snapshot`. In STAGE_RETAIN, it is the most recent copy. */
     struct lsm_copy *copy;
     struct chunk_request request;
 
@@ -92,8 +92,8 @@ struct pull {
     uint64_t commit;
 };
 
-static void submit_stage_job(struct pull *pull, enum stage stage, void (*run)(struct nk_job *job),
-                             void (*done)(struct nk_job *job));
+static void submit_stage_job(struct snapshot_fetch *fetch, enum stage stage,
+                             void (*run)(struct nk_job *job), void (*done)(struct nk_job *job));
 
 static void directory_of(uint32_t shard, uint64_t number, char out[64])
 {
@@ -102,14 +102,14 @@ static void directory_of(uint32_t shard, uint64_t number, char out[64])
 
 /* ---- Starting and finishing a transfer ---- */
 
-static struct pull *pull_new(struct replica *replica)
+static struct snapshot_fetch *create_fetch(struct replica *replica)
 {
-    struct pull *pull = nk_alloc_zero(1, sizeof *pull);
-    pull->replica = replica;
-    pull->stage = STAGE_KEEP;
-    pull->kept_us = host_now_us(replica->host);
-    replica->installer.fetch = pull;
-    return pull;
+    struct snapshot_fetch *fetch = nk_alloc_zero(1, sizeof *fetch);
+    fetch->replica = replica;
+    fetch->stage = STAGE_RETAIN;
+    fetch->retained_us = host_now_us(replica->host);
+    replica->installer.fetch = fetch;
+    return fetch;
 }
 
 /* Returns whether the checkpoint that the leader offers can be installed without any file. */
@@ -135,143 +135,145 @@ static bool can_start_fetch(const struct replica *replica)
             snapshot_budget_admits(&host->snapshot_installer->budget, BUDGET_BYTES));
 }
 
-static void start_snapshot_fetch(struct pull *pull)
+static void start_snapshot_fetch(struct snapshot_fetch *fetch)
 {
-    struct replica *replica = pull->replica;
+    struct replica *replica = fetch->replica;
     struct host *host = replica->host;
     char directory[64];
-    pull->stage = STAGE_COPY;
-    pull->named = *replica->last_step.offered_snapshot;
-    pull->link = snapshot_link_acquire(host->snapshot_installer->links, replica->leader_store);
-    pull->charge =
-        snapshot_budget_acquire(&host->snapshot_installer->budget, pull->named.size_bytes);
-    pull->retry_us = 0;
-    pull->commit = 0;
-    directory_of(replica->shard_id, ++pull->number, directory);
-    struct lsm_copy *former = pull->copy;
-    lsm_copy_new(host->engine, directory, &former, &pull->copy);
-    nk_log_info(&host->env->log, "shardhost.pulls", "a replica is behind and pulls a checkpoint",
+    fetch->stage = STAGE_COPY;
+    fetch->snapshot = *replica->last_step.offered_snapshot;
+    fetch->link = snapshot_link_acquire(host->snapshot_installer->links, replica->leader_store);
+    fetch->charge =
+        snapshot_budget_acquire(&host->snapshot_installer->budget, fetch->snapshot.size_bytes);
+    fetch->retry_us = 0;
+    fetch->commit = 0;
+    directory_of(replica->shard_id, ++fetch->number, directory);
+    struct lsm_copy *previous = fetch->copy;
+    lsm_copy_new(host->engine, directory, &previous, &fetch->copy);
+    nk_log_info(&host->env->log, "shardhost.snapshot", "fetching snapshot for a lagging replica",
                 NK_LOG_NUMBER("shard", replica->shard_id),
-                NK_LOG_NUMBER("index", pull->named.index));
+                NK_LOG_NUMBER("index", fetch->snapshot.index));
 }
 
-static void retain_copy(struct pull *pull)
+static void retain_copy(struct snapshot_fetch *fetch)
 {
-    struct host *host = pull->replica->host;
-    snapshot_link_release(&pull->link, &pull->request);
-    snapshot_budget_release(&host->snapshot_installer->budget, &pull->charge);
-    pull->stage = STAGE_KEEP;
-    pull->kept_us = host_now_us(host);
+    struct host *host = fetch->replica->host;
+    snapshot_link_release(&fetch->link, &fetch->request);
+    snapshot_budget_release(&host->snapshot_installer->budget, &fetch->charge);
+    fetch->stage = STAGE_RETAIN;
+    fetch->retained_us = host_now_us(host);
 }
 
-static void free_pull(struct pull *pull)
+static void free_fetch(struct snapshot_fetch *fetch)
 {
-    retain_copy(pull);
-    pull->replica->installer.fetch = NULL;
-    lsm_copy_free(&pull->copy);
-    nk_buf_deinit(&pull->data);
-    nk_free(pull);
+    retain_copy(fetch);
+    fetch->replica->installer.fetch = NULL;
+    lsm_copy_free(&fetch->copy);
+    nk_buf_deinit(&fetch->data);
+    nk_free(fetch);
 }
 
-static void remove_run(struct nk_job *job)
+static void remove_copy_run(struct nk_job *job)
 {
-    const struct pull *pull = NK_CONTAINER_OF(job, struct pull, job);
+    const struct snapshot_fetch *fetch = NK_CONTAINER_OF(job, struct snapshot_fetch, job);
 
     /* Files that cannot be deleted now are deleted at the next start. */
-    lsm_copy_remove(pull->copy);
+    lsm_copy_remove(fetch->copy);
 }
 
-static void remove_done(struct nk_job *job)
+static void remove_copy_done(struct nk_job *job)
 {
-    struct pull *pull = NK_CONTAINER_OF(job, struct pull, job);
-    job_counter_end(&pull->replica->host->jobs);
-    free_pull(pull);
+    struct snapshot_fetch *fetch = NK_CONTAINER_OF(job, struct snapshot_fetch, job);
+    job_counter_end(&fetch->replica->host->jobs);
+    free_fetch(fetch);
 }
 
 /* ---- Copying ---- */
 
-static void add_run(struct nk_job *job)
+static void append_chunk_run(struct nk_job *job)
 {
-    struct pull *pull = NK_CONTAINER_OF(job, struct pull, job);
-    pull->err = NK_OK;
-    if (pull->data.size > 0) {
-        pull->err = lsm_copy_add(pull->copy, pull->size, nk_buf_bytes(&pull->data));
+    struct snapshot_fetch *fetch = NK_CONTAINER_OF(job, struct snapshot_fetch, job);
+    fetch->err = NK_OK;
+    if (fetch->data.size > 0) {
+        fetch->err = lsm_copy_add(fetch->copy, fetch->size, nk_buf_bytes(&fetch->data));
     }
-    if (pull->err == NK_OK && lsm_copy_links(pull->copy)) {
-        pull->err = lsm_copy_link(pull->copy);
+    if (fetch->err == NK_OK && lsm_copy_links(fetch->copy)) {
+        fetch->err = lsm_copy_link(fetch->copy);
     }
 }
 
-static void add_done(struct nk_job *job)
+static void append_chunk_done(struct nk_job *job)
 {
-    struct pull *pull = NK_CONTAINER_OF(job, struct pull, job);
-    struct host *host = pull->replica->host;
+    struct snapshot_fetch *fetch = NK_CONTAINER_OF(job, struct snapshot_fetch, job);
+    struct host *host = fetch->replica->host;
     job_counter_end(&host->jobs);
-    nk_buf_clear(&pull->data);
-    pull->stage = STAGE_COPY;
-    if (pull->err == NK_OK) {
-        pull->retry_us = 0;
+    nk_buf_clear(&fetch->data);
+    fetch->stage = STAGE_COPY;
+    if (fetch->err == NK_OK) {
+        fetch->retry_us = 0;
         return;
     }
     /* The disk is full, file descriptors are exhausted, or the file is corrupt. Retry later. */
-    const struct lsm_fault *fault = lsm_copy_fault(pull->copy);
-    pull->retry_us = host_now_us(host) + RETRY_US;
-    nk_log_warn(&host->env->log, "shardhost.pulls", "a piece of a checkpoint could not be taken",
-                NK_LOG_NUMBER("shard", pull->replica->shard_id),
-                NK_LOG_TEXT("error", nk_err_name(pull->err)), NK_LOG_TEXT("file", fault->file),
+    const struct lsm_fault *fault = lsm_copy_fault(fetch->copy);
+    fetch->retry_us = host_now_us(host) + RETRY_US;
+    nk_log_warn(&host->env->log, "shardhost.snapshot", "failed to store snapshot chunk",
+                NK_LOG_NUMBER("shard", fetch->replica->shard_id),
+                NK_LOG_TEXT("error", nk_err_name(fetch->err)), NK_LOG_TEXT("file", fault->file),
                 NK_LOG_TEXT("what", fault->what));
 }
 
 /* Returns an upper bound for the next chunk. The link reserves that much of its window, so the
  * bound should be tight. The size of the manifest is unknown until its first chunk arrives. */
-static uint64_t next_chunk_bytes_max(const struct pull *pull, uint64_t offset)
+static uint64_t next_chunk_bytes_max(const struct snapshot_fetch *fetch, uint64_t offset)
 {
-    uint64_t file_size = lsm_copy_file_size(pull->copy);
+    uint64_t file_size = lsm_copy_file_size(fetch->copy);
     if (file_size == 0 && offset > 0) {
-        file_size = pull->size;
+        file_size = fetch->size;
     }
     return file_size > offset ? file_size - offset : FIRST_MANIFEST_CHUNK_BYTES;
 }
 
-static void request_next_chunk(struct pull *pull)
+static void request_next_chunk(struct snapshot_fetch *fetch)
 {
     uint64_t offset;
     const char *file;
-    if (pull->request.state != CHUNK_REQUEST_IDLE ||
-        host_now_us(pull->replica->host) < pull->retry_us) {
+    if (fetch->request.state != CHUNK_REQUEST_IDLE ||
+        host_now_us(fetch->replica->host) < fetch->retry_us) {
         return;
     }
-    if (lsm_copy_links(pull->copy)) {
-        submit_stage_job(pull, STAGE_ADD, add_run, add_done);
-    } else if ((file = lsm_copy_file(pull->copy, &offset)) != NULL) {
-        pull->request = (struct chunk_request){
-            .shard = pull->replica->shard_id,
-            .checkpoint = pull->named.id,
+    if (lsm_copy_links(fetch->copy)) {
+        submit_stage_job(fetch, STAGE_APPEND, append_chunk_run, append_chunk_done);
+    } else if ((file = lsm_copy_file(fetch->copy, &offset)) != NULL) {
+        fetch->request = (struct chunk_request){
+            .shard = fetch->replica->shard_id,
+            .checkpoint = fetch->snapshot.id,
             .file = file,
             .offset = offset,
-            .max_bytes = next_chunk_bytes_max(pull, offset),
-            .came_damaged = pull->err == NK_CORRUPT,
+            .max_bytes = next_chunk_bytes_max(fetch, offset),
+            .failed_verification = fetch->err == NK_CORRUPT,
         };
-        snapshot_link_submit(pull->link, &pull->request);
+        snapshot_link_submit(fetch->link, &fetch->request);
     } else {
-        pull->stage = STAGE_LOG;
+        fetch->stage = STAGE_LOG;
     }
 }
 
-static void receive_chunk(struct pull *pull, const Norikv__Internal__V1__CheckpointPiece *piece)
+static void receive_chunk(struct snapshot_fetch *fetch,
+                          const Norikv__Internal__V1__CheckpointPiece *chunk)
 {
-    struct host *host = pull->replica->host;
-    nk_counter_add(&host->metrics.pulled_bytes, piece->data.len);
-    if (pull->link == NULL || !snapshot_link_receive(pull->link, &pull->request, piece)) {
+    struct host *host = fetch->replica->host;
+    nk_counter_add(&host->metrics.pulled_bytes, chunk->data.len);
+    if (fetch->link == NULL || !snapshot_link_receive(fetch->link, &fetch->request, chunk)) {
         return;
     }
 
-    /* Unless a worker adds the chunk, it is requested again until Raft names another checkpoint. */
-    pull->retry_us = host_now_us(host) + RETRY_US;
-    if (piece->err == NK_OK && piece->data.len > 0) {
-        pull->size = piece->size;
-        nk_buf_append(&pull->data, nk_bytes_of(piece->data.data, piece->data.len));
-        submit_stage_job(pull, STAGE_ADD, add_run, add_done);
+    /* Unless a worker adds the chunk, it is requested again until Raft requests another
+ * snapshot. */
+    fetch->retry_us = host_now_us(host) + RETRY_US;
+    if (chunk->err == NK_OK && chunk->data.len > 0) {
+        fetch->size = chunk->size;
+        nk_buf_append(&fetch->data, nk_bytes_of(chunk->data.data, chunk->data.len));
+        submit_stage_job(fetch, STAGE_APPEND, append_chunk_run, append_chunk_done);
     }
 }
 
@@ -279,96 +281,98 @@ void snapshot_installer_receive(struct host *host, struct nk_bytes content)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
-    const Norikv__Internal__V1__CheckpointPiece *piece =
+    const Norikv__Internal__V1__CheckpointPiece *chunk =
         (const Norikv__Internal__V1__CheckpointPiece *)nk_unpack(
             &norikv__internal__v1__checkpoint_piece__descriptor, content, &arena);
     const struct replica *replica =
-        piece != NULL && piece->shard < host->shard_count ? host->by_id[piece->shard] : NULL;
+        chunk != NULL && chunk->shard < host->shard_count ? host->by_id[chunk->shard] : NULL;
     if (replica != NULL && replica->installer.fetch != NULL) {
-        receive_chunk(replica->installer.fetch, piece);
+        receive_chunk(replica->installer.fetch, chunk);
     }
     nk_arena_deinit(&arena);
 }
 
 /* ---- Installing ---- */
 
-static bool still_needed(const struct pull *pull)
+static bool still_needed(const struct snapshot_fetch *fetch)
 {
-    const struct raft_snapshot *named = pull->replica->last_step.offered_snapshot;
-    return pull->replica->state != REPLICA_REMOVED && named != NULL &&
-           named->id == pull->named.id && raft_may_install(pull->replica->raft, pull->named.index);
+    const struct raft_snapshot *snapshot = fetch->replica->last_step.offered_snapshot;
+    return fetch->replica->state != REPLICA_REMOVED && snapshot != NULL &&
+           snapshot->id == fetch->snapshot.id &&
+           raft_may_install(fetch->replica->raft, fetch->snapshot.index);
 }
 
-static void log_snapshot_position(struct pull *pull)
+static void log_snapshot_position(struct snapshot_fetch *fetch)
 {
-    struct replica *replica = pull->replica;
+    struct replica *replica = fetch->replica;
     struct nk_buf configuration = {0};
-    raft_configuration_encode(&pull->named.configuration, &configuration);
+    raft_configuration_encode(&fetch->snapshot.configuration, &configuration);
     struct raftlog_record state = {
         .kind = RAFTLOG_STATE,
         .shard = replica->shard_id,
         .term = replica->log.term_staged,
         .index = replica->log.vote_staged,
-        .state.base = {pull->named.index, pull->named.term},
+        .state.base = {fetch->snapshot.index, fetch->snapshot.term},
         .state.base_configuration = nk_buf_bytes(&configuration),
     };
     raftlog_stage(replica->host->log, &state);
     nk_buf_deinit(&configuration);
-    pull->commit = group_commit_next(replica->host->commit);
+    fetch->commit = group_commit_next(replica->host->commit);
 }
 
-static void replace_run(struct nk_job *job)
+static void replace_tables_run(struct nk_job *job)
 {
-    struct pull *pull = NK_CONTAINER_OF(job, struct pull, job);
-    struct lsm_engine *engine = pull->replica->host->engine;
+    struct snapshot_fetch *fetch = NK_CONTAINER_OF(job, struct snapshot_fetch, job);
+    struct lsm_engine *engine = fetch->replica->host->engine;
     char directory[64];
-    replica_directory(pull->replica->shard_id, directory, sizeof directory);
-    pull->err = lsm_remove(engine, directory);
-    if (pull->err == NK_OK) {
-        pull->err = lsm_open(engine, directory, &pull->db, NULL);
+    replica_directory(fetch->replica->shard_id, directory, sizeof directory);
+    fetch->err = lsm_remove(engine, directory);
+    if (fetch->err == NK_OK) {
+        fetch->err = lsm_open(engine, directory, &fetch->db, NULL);
     }
 }
 
-static void replace_done(struct nk_job *job)
+static void replace_tables_done(struct nk_job *job)
 {
-    struct pull *pull = NK_CONTAINER_OF(job, struct pull, job);
-    job_counter_end(&pull->replica->host->jobs);
+    struct snapshot_fetch *fetch = NK_CONTAINER_OF(job, struct snapshot_fetch, job);
+    job_counter_end(&fetch->replica->host->jobs);
 
     /* After an error, STAGE_LOG submits the job again. */
-    pull->stage = STAGE_LOG;
-    if (pull->err == NK_OK) {
-        replica_attach_tables(pull->replica, pull->db);
+    fetch->stage = STAGE_LOG;
+    if (fetch->err == NK_OK) {
+        replica_attach_tables(fetch->replica, fetch->db);
     }
 }
 
-static void advance_install(struct pull *pull)
+static void advance_install(struct snapshot_fetch *fetch)
 {
-    struct replica *replica = pull->replica;
+    struct replica *replica = fetch->replica;
 
     /* The replica has no tree if its tables were corrupt at startup. */
     if (replica->db == NULL) {
-        submit_stage_job(pull, STAGE_REPLACE, replace_run, replace_done);
-    } else if (pull->commit == 0) {
-        log_snapshot_position(pull);
-    } else if (group_commit_written(replica->host->commit, pull->commit) &&
+        submit_stage_job(fetch, STAGE_REPLACE, replace_tables_run, replace_tables_done);
+    } else if (fetch->commit == 0) {
+        log_snapshot_position(fetch);
+    } else if (group_commit_written(replica->host->commit, fetch->commit) &&
                !replica->apply.fetching) {
         char directory[64];
-        directory_of(replica->shard_id, pull->number, directory);
+        directory_of(replica->shard_id, fetch->number, directory);
         replica->installer.installing = true;
         work_queue_remove(replica, WORK_APPLY);
 
         /* Background work is paused if the replica is corrupt. */
         lsm_resume_work(replica->db);
         lsm_ingest(replica->db, directory);
-        pull->stage = STAGE_INSTALL;
+        fetch->stage = STAGE_INSTALL;
     }
 }
 
-static void notify_installed(struct pull *pull)
+static void notify_installed(struct snapshot_fetch *fetch)
 {
-    struct replica *replica = pull->replica;
-    struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_INSTALLED, .u.snapshot = &pull->named};
-    if (!raft_may_install(replica->raft, pull->named.index)) {
+    struct replica *replica = fetch->replica;
+    struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_INSTALLED,
+                               .u.snapshot = &fetch->snapshot};
+    if (!raft_may_install(replica->raft, fetch->snapshot.index)) {
         /* The replica was elected in the meantime and must step down. */
         struct raft_event resign = {.type = RAFT_EVENT_RESIGN};
         (void)replica_step(replica, &resign, NULL);
@@ -377,27 +381,27 @@ static void notify_installed(struct pull *pull)
     nk_counter_add(&replica->host->metrics.installed_checkpoints, 1);
 }
 
-static void finish_install(struct pull *pull)
+static void finish_install(struct snapshot_fetch *fetch)
 {
-    struct replica *replica = pull->replica;
+    struct replica *replica = fetch->replica;
     struct host *host = replica->host;
     if (lsm_ingesting(replica->db)) {
         return;
     }
     replica->installer.installing = false;
-    retain_copy(pull);
+    retain_copy(fetch);
     if (replica->state == REPLICA_REMOVED) {
         return;
     }
-    if (lsm_durable(replica->db).index != pull->named.index) {
-        nk_log_warn(&host->env->log, "shardhost.pulls", "a checkpoint could not be installed",
+    if (lsm_durable(replica->db).index != fetch->snapshot.index) {
+        nk_log_warn(&host->env->log, "shardhost.snapshot", "failed to install snapshot",
                     NK_LOG_NUMBER("shard", replica->shard_id));
 
         /* Discard the copy, because its files may have caused the failure. */
-        pull->stage = STAGE_REMOVE;
+        fetch->stage = STAGE_REMOVE;
         if (replica->state == REPLICA_REPAIRING) {
             /* Renew the request, because a flush may have completed after the corruption was
-             * detected. */
+ * detected. */
             replica_request_repair(replica);
         }
 
@@ -405,28 +409,29 @@ static void finish_install(struct pull *pull)
         replica_tick(replica);
         return;
     }
-    if (replica_reopen(replica, pull->named.index) != NK_OK) {
+    if (replica_reopen(replica, fetch->snapshot.index) != NK_OK) {
         return;
     }
-    notify_installed(pull);
-    nk_log_info(&host->env->log, "shardhost.pulls", "a checkpoint was installed",
+    notify_installed(fetch);
+    nk_log_info(&host->env->log, "shardhost.snapshot", "snapshot installed",
                 NK_LOG_NUMBER("shard", replica->shard_id),
-                NK_LOG_NUMBER("index", pull->named.index));
+                NK_LOG_NUMBER("index", fetch->snapshot.index));
 }
 
 /* Starts to install a never-written checkpoint. The first record gives the log the checkpoint's
  * configuration, and the second record takes the place of the tables. If a crash leaves only the
  * first record, the checkpoint was not installed and the replica is unchanged. */
-static void start_skip(struct pull *pull)
+static void start_skip(struct snapshot_fetch *fetch)
 {
-    struct replica *replica = pull->replica;
+    struct replica *replica = fetch->replica;
     struct raftlog *log = replica->host->log;
-    pull->stage = STAGE_SKIP;
-    pull->named = *replica->last_step.offered_snapshot;
+    fetch->stage = STAGE_SKIP;
+    fetch->snapshot = *replica->last_step.offered_snapshot;
     replica->installer.installing = true;
     work_queue_remove(replica, WORK_APPLY);
-    log_snapshot_position(pull);
-    raftlog_release_never_written(log, replica->shard_id, pull->named.index, pull->named.term);
+    log_snapshot_position(fetch);
+    raftlog_release_never_written(log, replica->shard_id, fetch->snapshot.index,
+                                  fetch->snapshot.term);
     struct raftlog_record state = {
         .kind = RAFTLOG_STATE,
         .shard = replica->shard_id,
@@ -438,75 +443,75 @@ static void start_skip(struct pull *pull)
 
 /* Reports the installed snapshot to Raft once its log record is durable, because Raft then
  * acknowledges the snapshot to the leader. */
-static void finish_skip(struct pull *pull)
+static void finish_skip(struct snapshot_fetch *fetch)
 {
-    struct replica *replica = pull->replica;
-    if (!group_commit_written(replica->host->commit, pull->commit)) {
+    struct replica *replica = fetch->replica;
+    if (!group_commit_written(replica->host->commit, fetch->commit)) {
         return;
     }
     replica->installer.installing = false;
-    retain_copy(pull);
+    retain_copy(fetch);
     if (replica->state != REPLICA_RUNNING) {
         return;
     }
-    kv_skip_to(replica->kv, (struct lsm_sequence){pull->named.term, pull->named.index});
-    replica_fail_skipped(replica, pull->named.index);
-    notify_installed(pull);
+    kv_skip_to(replica->kv, (struct lsm_sequence){fetch->snapshot.term, fetch->snapshot.index});
+    replica_fail_skipped(replica, fetch->snapshot.index);
+    notify_installed(fetch);
 }
 
 /* ---- Stage transitions ---- */
 
 /* Submits a job and enters `stage`. If the workers are busy, the stage is unchanged and the step is
  * retried later. */
-static void submit_stage_job(struct pull *pull, enum stage stage, void (*run)(struct nk_job *job),
-                             void (*done)(struct nk_job *job))
+static void submit_stage_job(struct snapshot_fetch *fetch, enum stage stage,
+                             void (*run)(struct nk_job *job), void (*done)(struct nk_job *job))
 {
-    struct host *host = pull->replica->host;
-    pull->job.run = run;
-    pull->job.done = done;
-    if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &pull->job) == NK_OK) {
+    struct host *host = fetch->replica->host;
+    fetch->job.run = run;
+    fetch->job.done = done;
+    if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &fetch->job) == NK_OK) {
         job_counter_begin(&host->jobs);
-        pull->stage = stage;
+        fetch->stage = stage;
     } else {
-        pull->job.run = NULL;
-        nk_buf_clear(&pull->data);
+        fetch->job.run = NULL;
+        nk_buf_clear(&fetch->data);
     }
 }
 
-static void run_stage(struct pull *pull)
+static void run_stage(struct snapshot_fetch *fetch)
 {
-    struct replica *replica = pull->replica;
+    struct replica *replica = fetch->replica;
     const struct host *host = replica->host;
-    if ((pull->stage == STAGE_COPY || pull->stage == STAGE_LOG) && !still_needed(pull)) {
-        retain_copy(pull);
+    if ((fetch->stage == STAGE_COPY || fetch->stage == STAGE_LOG) && !still_needed(fetch)) {
+        retain_copy(fetch);
     }
-    switch (pull->stage) {
-    case STAGE_KEEP:
+    switch (fetch->stage) {
+    case STAGE_RETAIN:
         if (can_start_fetch(replica)) {
-            (can_skip(replica) ? start_skip : start_snapshot_fetch)(pull);
-        } else if (host_now_us(host) - pull->kept_us >= KEEP_US || host->disk.nearly_full ||
+            (can_skip(replica) ? start_skip : start_snapshot_fetch)(fetch);
+        } else if (host_now_us(host) - fetch->retained_us >= RETAIN_US || host->disk.nearly_full ||
                    replica->state == REPLICA_REMOVED) {
-            pull->stage = STAGE_REMOVE;
+            fetch->stage = STAGE_REMOVE;
         }
         break;
     case STAGE_COPY:
-        request_next_chunk(pull);
+        request_next_chunk(fetch);
         break;
     case STAGE_LOG:
-        advance_install(pull);
+        advance_install(fetch);
         break;
     case STAGE_INSTALL:
-        finish_install(pull);
+        finish_install(fetch);
         break;
     case STAGE_SKIP:
-        finish_skip(pull);
+        finish_skip(fetch);
         break;
     case STAGE_REMOVE:
-        if (pull->job.run != remove_run) {
-            submit_stage_job(pull, STAGE_REMOVE, remove_run, remove_done);
+        if (fetch->job.run != remove_copy_run) {
+            submit_stage_job(fetch, STAGE_REMOVE, remove_copy_run, remove_copy_done);
         }
         break;
-    case STAGE_ADD:
+    case STAGE_APPEND:
     case STAGE_REPLACE:
         break;
     }
@@ -514,60 +519,66 @@ static void run_stage(struct pull *pull)
 
 void snapshot_installer_run(struct replica *replica)
 {
-    struct pull *pull = replica->installer.fetch;
-    if (pull == NULL) {
+    struct snapshot_fetch *fetch = replica->installer.fetch;
+    if (fetch == NULL) {
         if (!can_start_fetch(replica)) {
             return;
         }
-        pull = pull_new(replica);
+        fetch = create_fetch(replica);
     }
-    enum stage before = pull->stage;
-    run_stage(pull);
+    enum stage before = fetch->stage;
+    run_stage(fetch);
     /* No event announces that these two stages can start, so they must not wait for a tick. */
-    if (pull->stage != before && (pull->stage == STAGE_COPY || pull->stage == STAGE_LOG)) {
-        run_stage(pull);
+    if (fetch->stage != before && (fetch->stage == STAGE_COPY || fetch->stage == STAGE_LOG)) {
+        run_stage(fetch);
     }
-    if (pull->stage == STAGE_KEEP && pull->copy == NULL) {
-        free_pull(pull);
+    if (fetch->stage == STAGE_RETAIN && fetch->copy == NULL) {
+        free_fetch(fetch);
     }
 }
 
 /* ---- Startup and shutdown ---- */
 
-struct found {
-    struct left {
-        uint32_t shard;
-        uint64_t number;
-    } * list;
+/* The directory of a copy that a previous process left behind. */
+struct leftover {
+    uint32_t shard;
+    uint64_t number;
+};
+
+struct leftovers {
+    struct leftover *list;
     size_t count;
     size_t capacity;
 };
 
 static void collect_copy_directory(void *visitor, const char *name)
 {
-    struct found *found = visitor;
-    struct left left;
-    char rest;
-    if (sscanf(name, "%" SCNu32 "-%" SCNu64 "%c", &left.shard, &left.number, &rest) == 2) {
-        found->list = nk_grow(found->list, found->count, &found->capacity, sizeof *found->list);
-        found->list[found->count++] = left;
+    struct leftovers *leftovers = visitor;
+    struct leftover leftover;
+    char trailing;
+    if (sscanf(name, "%" SCNu32 "-%" SCNu64 "%c", &leftover.shard, &leftover.number, &trailing) ==
+        2) {
+        leftovers->list = nk_grow(leftovers->list, leftovers->count, &leftovers->capacity,
+                                  sizeof *leftovers->list);
+        leftovers->list[leftovers->count++] = leftover;
     }
 }
 
 static int newest_first(const void *a, const void *b)
 {
-    const struct left *left = a;
-    const struct left *right = b;
-    return (left->number < right->number) - (left->number > right->number);
+    const struct leftover *leftover = a;
+    const struct leftover *other = b;
+    return (leftover->number < other->number) - (leftover->number > other->number);
 }
 
 /* Adopts a copy left by a previous process, or deletes it. Only the newest copy with a manifest is
  * needed, because it contains all files of the earlier copies (lsm/copy.c). */
-static void adopt_copy(struct host *host, const struct left *left)
+static void adopt_copy(struct host *host, const struct leftover *leftover)
 {
     char directory[64];
-    directory_of(left->shard, left->number, directory);
-    struct replica *replica = left->shard < host->shard_count ? host->by_id[left->shard] : NULL;
+    directory_of(leftover->shard, leftover->number, directory);
+    struct replica *replica =
+        leftover->shard < host->shard_count ? host->by_id[leftover->shard] : NULL;
     struct lsm_copy *copy = NULL;
     if (replica == NULL || replica->raft == NULL || replica->installer.fetch != NULL ||
         lsm_copy_open(host->engine, directory, &copy) != NK_OK) {
@@ -575,29 +586,29 @@ static void adopt_copy(struct host *host, const struct left *left)
         (void)!lsm_remove(host->engine, directory);
         return;
     }
-    struct pull *pull = pull_new(replica);
-    pull->copy = copy;
-    pull->number = left->number;
+    struct snapshot_fetch *fetch = create_fetch(replica);
+    fetch->copy = copy;
+    fetch->number = leftover->number;
     work_queue_add(replica, WORK_SNAPSHOT);
 }
 
 void snapshot_installer_recover(struct host *host)
 {
-    struct found found = {0};
-    if (nk_fs_list(&host->env->fs, DIRECTORY, collect_copy_directory, &found) == NK_OK &&
-        found.count > 0) {
-        qsort(found.list, found.count, sizeof *found.list, newest_first);
-        for (size_t i = 0; i < found.count; i++) {
-            adopt_copy(host, &found.list[i]);
+    struct leftovers leftovers = {0};
+    if (nk_fs_list(&host->env->fs, DIRECTORY, collect_copy_directory, &leftovers) == NK_OK &&
+        leftovers.count > 0) {
+        qsort(leftovers.list, leftovers.count, sizeof *leftovers.list, newest_first);
+        for (size_t i = 0; i < leftovers.count; i++) {
+            adopt_copy(host, &leftovers.list[i]);
         }
     }
-    nk_free(found.list);
+    nk_free(leftovers.list);
 }
 
 void snapshot_installer_close_replica(struct replica *replica)
 {
     if (replica->installer.fetch != NULL) {
-        free_pull(replica->installer.fetch);
+        free_fetch(replica->installer.fetch);
     }
 }
 

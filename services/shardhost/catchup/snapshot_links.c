@@ -3,6 +3,7 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
+#include "common/base/backoff.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
 #include "common/base/send_window.h"
@@ -11,7 +12,7 @@
 
 #define WINDOW_BYTES_MAX     ((size_t)(64 * NK_MIB))
 
-/* A link waits for more room in its window rather than split a file into smaller chunks. */
+/* A link waits for more space in its window rather than split a file into smaller chunks. */
 #define CHUNK_BYTES_MIN      ((size_t)(8 * NK_KIB))
 
 /* The approximate size of the frame and packet headers of a chunk. */
@@ -24,7 +25,7 @@
 #define TIMEOUT_US_MAX       (8 * NK_US_PER_SEC)
 #define TIMEOUT_ROUND_TRIPS  4
 
-/* An established connection is replaced when this many consecutive timeouts bring no response. */
+/* An established connection is replaced after this many consecutive timeouts. */
 #define TIMEOUTS_MAX         2
 
 #define SEND_RETRY_US        (50 * NK_US_PER_MS)
@@ -38,7 +39,7 @@ struct snapshot_link {
     uint64_t store;
     size_t references;
 
-    /* The connection, or 0. It is established once it has brought a response. */
+    /* The connection, or 0. It is established once a response has arrived on it. */
     nk_peer peer;
     char address[NK_ADDRESS_BYTES_MAX + 1];
     uint64_t opened_us;
@@ -57,8 +58,9 @@ struct snapshot_link {
     size_t reserved_bytes;
     uint64_t received_bytes;
 
-    /* When the oldest request was last answered or timed out. Responses arrive roughly in order, so
-     * the timeouts of the other requests start again at that time, as in RFC 6298, section 5. */
+    /* When the oldest request last received a response or timed out. Responses arrive roughly in
+     * order, so the timeouts of the other requests start again at that time, as in RFC 6298,
+     * section 5. */
     uint64_t progress_us;
     uint64_t timeout_us;
     unsigned consecutive_timeouts;
@@ -91,7 +93,7 @@ void snapshot_links_close(struct snapshot_links **links)
 
 static struct chunk_request *oldest_request(const struct nk_list *list)
 {
-    return nk_list_empty(list) ? NULL : NK_CONTAINER_OF(list->next, struct chunk_request, node);
+    return NK_LIST_FIRST(struct chunk_request, list, node);
 }
 
 static void make_idle(struct snapshot_link *link, struct chunk_request *request)
@@ -128,8 +130,7 @@ static void repeat_request(struct snapshot_link *link, struct chunk_request *req
 
 struct snapshot_link *snapshot_link_acquire(struct snapshot_links *links, uint64_t store)
 {
-    for (struct nk_list *at = links->list.next; at != &links->list; at = at->next) {
-        struct snapshot_link *link = NK_CONTAINER_OF(at, struct snapshot_link, node);
+    NK_LIST_FOR_EACH (struct snapshot_link, link, &links->list, node) {
         if (link->store == store) {
             link->references++;
             return link;
@@ -172,7 +173,7 @@ static const char *address_of(const struct host *host, uint64_t store)
     return "";
 }
 
-/* Replaces the connection and forgets what was measured on it. If connecting fails, `peer` stays 0
+/* Replaces the connection and discards its measurements. If connecting fails, `peer` stays 0
  * and the next flush tries again. */
 static void reconnect(struct snapshot_link *link, uint64_t now_us)
 {
@@ -224,7 +225,7 @@ static void expire_requests(struct snapshot_link *link, uint64_t now_us)
         nk_counter_add(&link->links->host->metrics.snapshot_chunk_timeouts, count);
         link->consecutive_timeouts++;
         link->progress_us = now_us;
-        link->timeout_us = nk_min_u64(2 * link->timeout_us, TIMEOUT_US_MAX);
+        link->timeout_us = nk_backoff(link->timeout_us, TIMEOUT_US_MAX, 1);
     }
 }
 
@@ -233,14 +234,15 @@ static void expire_requests(struct snapshot_link *link, uint64_t now_us)
 static size_t choose_chunk_bytes(const struct snapshot_link *link,
                                  const struct chunk_request *request)
 {
-    size_t wanted = (size_t)nk_min_u64(request->max_bytes,
-                                       link->links->host->config->raft.snapshot_chunk_bytes);
+    size_t max_chunk_bytes = (size_t)nk_min_u64(
+        request->max_bytes, link->links->host->config->raft.snapshot_chunk_bytes);
     if (NK_BUG_INJECTED(snapshot_window_ignored)) {
-        return wanted;
+        return max_chunk_bytes;
     }
-    size_t room = link->window.bytes - nk_min_size(link->reserved_bytes, link->window.bytes);
-    size_t bytes = nk_min_size(wanted, nk_max_size(room / link->queued_count, CHUNK_BYTES_MIN));
-    return bytes <= room ? bytes : 0;
+    size_t free_bytes = link->window.bytes - nk_min_size(link->reserved_bytes, link->window.bytes);
+    size_t bytes =
+        nk_min_size(max_chunk_bytes, nk_max_size(free_bytes / link->queued_count, CHUNK_BYTES_MIN));
+    return bytes <= free_bytes ? bytes : 0;
 }
 
 static enum nk_err send_request(struct snapshot_link *link, const struct chunk_request *request,
@@ -254,7 +256,7 @@ static enum nk_err send_request(struct snapshot_link *link, const struct chunk_r
     message.checkpoint = request->checkpoint;
     message.file = (char *)(uintptr_t)request->file;
     message.offset = request->offset;
-    message.came_damaged = request->came_damaged;
+    message.came_damaged = request->failed_verification;
     message.max_bytes = (uint32_t)chunk_bytes;
     struct nk_buf frame = {0};
     nk_frame_pack(&frame, NK_FRAME_CHECKPOINT_REQUEST, &message.base);
@@ -290,8 +292,7 @@ static void send_queued_requests(struct snapshot_link *link, uint64_t now_us)
 void snapshot_links_flush(struct snapshot_links *links)
 {
     uint64_t now_us = host_now_us(links->host);
-    for (struct nk_list *at = links->list.next; at != &links->list; at = at->next) {
-        struct snapshot_link *link = NK_CONTAINER_OF(at, struct snapshot_link, node);
+    NK_LIST_FOR_EACH (struct snapshot_link, link, &links->list, node) {
         expire_requests(link, now_us);
         if (link->queued_count == 0 || now_us < link->send_retry_us ||
             now_us + BURST_US < links->paced_until_us) {

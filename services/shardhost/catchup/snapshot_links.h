@@ -29,7 +29,7 @@ struct chunk_request {
     const char *file;
     uint64_t offset;
     uint64_t max_bytes;
-    bool came_damaged;
+    bool failed_verification;
 
     /* Only snapshot_links.c writes the remaining fields. */
     enum chunk_request_state state;

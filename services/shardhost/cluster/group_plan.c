@@ -3,7 +3,7 @@
 #include "common/base/units.h"
 
 /* A replica counts as caught up if it lags by at most this many entries. */
-#define CAUGHT_UP_WITHIN ((raft_index)100)
+#define CAUGHT_UP_LAG_MAX ((raft_index)100)
 
 static struct raft_member member_of(raft_id id, const struct placement_replica *replica)
 {
@@ -20,12 +20,12 @@ struct raft_configuration group_plan_initial(const struct placement_plan *plan, 
     return configuration;
 }
 
-bool group_plan_current(const struct raft_node *raft, struct placement_plan *out_now)
+bool group_plan_current(const struct raft_node *raft, struct placement_plan *out_plan)
 {
     const struct raft_configuration *members = raft_current_configuration(raft);
     struct raft_status status;
     raft_get_status(raft, 0, &status);
-    *out_now = (struct placement_plan){.count = members->count};
+    *out_plan = (struct placement_plan){.count = members->count};
     if (members->count > PLACEMENT_REPLICAS_MAX) {
         return false;
     }
@@ -37,10 +37,10 @@ bool group_plan_current(const struct raft_node *raft, struct placement_plan *out
         if (member->before != member->after) {
             return false;
         }
-        out_now->replicas[i] = (struct placement_replica){
+        out_plan->replicas[i] = (struct placement_replica){
             .store = member->store,
             .voter = member->after == RAFT_VOTER,
-            .caught_up = match != 0 && match + CAUGHT_UP_WITHIN >= status.last,
+            .caught_up = match != 0 && match + CAUGHT_UP_LAG_MAX >= status.last,
         };
     }
     return true;
@@ -58,11 +58,11 @@ static const struct raft_member *find_member(const struct raft_configuration *co
 }
 
 struct raft_configuration group_plan_next(const struct placement_plan *plan,
-                                          const struct raft_configuration *now, raft_id id)
+                                          const struct raft_configuration *current, raft_id id)
 {
     struct raft_configuration next = {.count = plan->count};
     for (size_t i = 0; i < plan->count; i++) {
-        const struct raft_member *member = find_member(now, plan->replicas[i].store);
+        const struct raft_member *member = find_member(current, plan->replicas[i].store);
         next.members[i] = member_of(member != NULL ? member->id : id, &plan->replicas[i]);
     }
     return next;

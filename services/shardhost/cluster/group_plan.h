@@ -10,9 +10,9 @@ struct raft_configuration group_plan_initial(const struct placement_plan *plan, 
 
 /* Converts the configuration of a group that this host leads into a plan. Returns false if a
  * configuration change is in progress, or if the group has more members than a plan can hold. */
-bool group_plan_current(const struct raft_node *raft, struct placement_plan *out_now);
+bool group_plan_current(const struct raft_node *raft, struct placement_plan *out_plan);
 
-/* Returns the configuration that results from applying `plan` to `now`. The plan may add at most
- * one replica, which receives the ID `id`. */
+/* Returns the configuration that results from applying `plan` to `current`. The plan may add at
+ * most one replica, which receives the ID `id`. */
 struct raft_configuration group_plan_next(const struct placement_plan *plan,
-                                          const struct raft_configuration *now, raft_id id);
+                                          const struct raft_configuration *current, raft_id id);

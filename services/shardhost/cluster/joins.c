@@ -3,6 +3,7 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
+#include "common/base/backoff.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/membership/peer_addresses.h"
 #include "services/shardhost/replica/replica.h"
@@ -25,8 +26,8 @@ struct joins {
     size_t count;
     size_t capacity;
 
-    /* The schedule of this store's own request. `interval_us` is 0 while it needs none. */
-    uint64_t interval_us;
+    /* The schedule of this store's own request. `attempts` is 0 while no request is needed. */
+    uint64_t attempts;
     uint64_t send_due_us;
     uint64_t warn_due_us;
 
@@ -198,8 +199,7 @@ uint64_t joins_find_unjoined_store(const struct host *host, const char *node_id)
 static size_t list_known_stores(const struct host *host, uint64_t stores[NK_STORES_MAX])
 {
     size_t count = peer_addresses_all_stores(host, stores, NK_STORES_MAX);
-    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
         const struct raft_configuration *members =
             replica_is_participating(replica) ? raft_current_configuration(replica->raft) : NULL;
         for (size_t i = 0; members != NULL && i < members->count; i++) {
@@ -275,18 +275,17 @@ uint64_t joins_tick(struct host *host)
         report_unjoined_stores(host);
     }
     if (!needs_to_join(host) || host->stopping) {
-        joins->interval_us = 0;
+        joins->attempts = 0;
         return UINT64_MAX;
     }
-    if (joins->interval_us == 0) {
-        joins->interval_us = INTERVAL_MIN_US;
+    if (joins->attempts == 0) {
         joins->send_due_us = now_us;
         joins->warn_due_us = now_us + WARN_AFTER_US;
     }
     if (now_us >= joins->send_due_us) {
         send_request(host);
-        joins->send_due_us = now_us + joins->interval_us;
-        joins->interval_us = nk_min_u64(2 * joins->interval_us, INTERVAL_MAX_US);
+        joins->send_due_us =
+            now_us + nk_backoff(INTERVAL_MIN_US, INTERVAL_MAX_US, joins->attempts++);
     }
     if (now_us >= joins->warn_due_us && !cluster_version_upgrade_in_progress(host)) {
         joins->warn_due_us = UINT64_MAX;

@@ -1,9 +1,9 @@
 #pragma once
 
-/* Join requests. A store that the registry does not list as the store of its node asks to be
- * recorded, and repeats the request until it is. The request goes to every peer, because the store
- * may not know which one leads the system shard. Each host remembers the latest request of each
- * store, and the leader acts on them (registry_leader.h).
+/* Sends and collects join requests. A store that the registry does not list as its node's store
+ * sends a join request, and repeats the request until the join is recorded. The request goes to
+ * every peer, because the store may not know which one leads the system shard. Each host remembers
+ * the latest request of each store, and the leader acts on them (registry_leader.h).
  *
  * While a cluster is being upgraded from 0.5, no store is listed yet. The requests then show which
  * stores run this release, and carry the information from which the registry is seeded.

@@ -12,13 +12,13 @@
 #define TRANSFER_INTERVAL_US (100 * NK_US_PER_MS)
 
 /* The delay before transferring leaders, during which other hosts may detect the same condition. */
-#define WAIT_US              NK_US_PER_SEC
+#define TRANSFER_DELAY_US    NK_US_PER_SEC
 
 /* The minimum interval between transfers of one shard, because a transfer blocks its writes. */
 #define RETRY_US             (5 * NK_US_PER_SEC)
 
 struct leader_balance {
-    struct condition late_loop;
+    struct condition slow_loop;
     struct leader_drain drain;
 
     /* This host's penalty, and the value of peers_penalty_changes, at the last tick. */
@@ -39,10 +39,10 @@ static void measure_loop_lag(struct host *host, uint64_t now_us)
     uint64_t slow_us = host->config->raft.lease_ms * NK_US_PER_MS / CONDITION_LEASE_SHARE;
 
     /* Skip the first sample, which includes the startup time. */
-    if (host->leader_balance->late_loop.updated_us == 0) {
-        host->leader_balance->late_loop.updated_us = now_us;
+    if (host->leader_balance->slow_loop.updated_us == 0) {
+        host->leader_balance->slow_loop.updated_us = now_us;
     } else if (due_us != UINT64_MAX) {
-        condition_observe_delay(&host->leader_balance->late_loop, now_us,
+        condition_observe_delay(&host->leader_balance->slow_loop, now_us,
                                 now_us - nk_min_u64(due_us, now_us), slow_us);
     }
 }
@@ -51,14 +51,14 @@ static void measure_loop_lag(struct host *host, uint64_t now_us)
 static uint32_t condition_penalty(const struct host *host)
 {
     bool full = condition_is_active(&host->disk.fullness) && !NK_BUG_INJECTED(full_disk_leads);
-    bool hangs =
+    bool stalled =
         condition_is_active(&host->disk.unwritable_log) && !NK_BUG_INJECTED(slow_disk_leads);
     bool slow = (condition_is_active(&host->disk.slow_log) && !NK_BUG_INJECTED(slow_disk_leads)) ||
-                condition_is_active(&host->leader_balance->late_loop);
+                condition_is_active(&host->leader_balance->slow_loop);
     bool saturated = peers_saturation(host->peers) != PEERS_NOT_SATURATED;
     return peers_slow_count(host->peers) * LEADER_BALANCE_SLOW_PEER +
            saturated * LEADER_BALANCE_SATURATED + slow * LEADER_BALANCE_SLOW +
-           full * LEADER_BALANCE_FULL + hangs * LEADER_BALANCE_HANGS;
+           full * LEADER_BALANCE_DISK_FULL + stalled * LEADER_BALANCE_STALLED;
 }
 
 /* Gets a peer's state, or returns false if the peer is unreachable. A slow link is charged to both
@@ -67,11 +67,11 @@ static uint32_t condition_penalty(const struct host *host)
 static bool effective_peer_state(const struct host *host, uint64_t store,
                                  struct peers_state *out_state)
 {
-    bool heard = peers_state_of(host->peers, store, out_state);
-    if (heard && out_state->penalty == 0 && peers_is_slow(host->peers, store)) {
+    bool reachable = peers_state_of(host->peers, store, out_state);
+    if (reachable && out_state->penalty == 0 && peers_is_slow(host->peers, store)) {
         out_state->penalty = LEADER_BALANCE_SLOW_PEER;
     }
-    return heard;
+    return reachable;
 }
 
 /* Returns the caught-up voter with the lowest penalty below this host's, or 0. Ties are broken by
@@ -80,38 +80,38 @@ static raft_id find_better_leader(const struct replica *replica)
 {
     const struct host *host = replica->host;
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
-    struct placement_plan now;
+    struct placement_plan current;
     uint32_t lowest = host->leader_balance->penalty;
-    raft_id better = 0;
-    if (!group_plan_current(replica->raft, &now) || !admission_may_elect(replica)) {
+    raft_id successor = 0;
+    if (!group_plan_current(replica->raft, &current) || !admission_may_elect(replica)) {
         return 0;
     }
-    for (size_t i = 0; i < now.count; i++) {
-        size_t at = (i + replica->shard_id) % now.count;
+    for (size_t i = 0; i < current.count; i++) {
+        size_t at = (i + replica->shard_id) % current.count;
         struct peers_state state;
-        if (now.replicas[at].voter && now.replicas[at].caught_up &&
-            effective_peer_state(host, now.replicas[at].store, &state) && state.penalty < lowest) {
+        if (current.replicas[at].voter && current.replicas[at].caught_up &&
+            effective_peer_state(host, current.replicas[at].store, &state) &&
+            state.penalty < lowest) {
             lowest = state.penalty;
-            better = members->members[at].id;
+            successor = members->members[at].id;
         }
     }
-    return better;
+    return successor;
 }
 
 static void evacuate_leaders(struct host *host, uint64_t now_us)
 {
     /* On a slow link, a transfer would time out behind the backlog and admit new writes.
-     * Repeating the request keeps the transfer open until the backlog has been sent. */
+ * Repeating the request keeps the transfer open until the backlog has been sent. */
     bool congested = peers_are_congested(host->peers);
     size_t count = 0;
-    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
         bool in_progress = replica->transferring;
         if (!replica->leads || (in_progress ? !congested : now_us < replica->balance.retry_us)) {
             continue;
         }
-        raft_id better = find_better_leader(replica);
-        if (better != 0 && replica_transfer(replica, better) == NK_OK) {
+        raft_id successor = find_better_leader(replica);
+        if (successor != 0 && replica_transfer(replica, successor) == NK_OK) {
             replica->balance.retry_us = now_us + RETRY_US;
             count += !in_progress;
         }
@@ -122,12 +122,12 @@ static void evacuate_leaders(struct host *host, uint64_t now_us)
             &host->env->log, "shardhost", "transferring leaders to other nodes",
             NK_LOG_NUMBER("shards", count),
             NK_LOG_NUMBER("disk_full", condition_is_active(&host->disk.fullness)),
-            NK_LOG_NUMBER("log_hangs", condition_is_active(&host->disk.unwritable_log)),
+            NK_LOG_NUMBER("log_stalled", condition_is_active(&host->disk.unwritable_log)),
             NK_LOG_NUMBER("log_slow", condition_is_active(&host->disk.slow_log)),
-            NK_LOG_NUMBER("loop_late", condition_is_active(&host->leader_balance->late_loop)),
+            NK_LOG_NUMBER("event_loop_slow", condition_is_active(&host->leader_balance->slow_loop)),
             NK_LOG_NUMBER("peers_slow", peers_slow_count(host->peers)),
             NK_LOG_NUMBER("network_saturated", peers_saturation(host->peers) == PEERS_SATURATED),
-            NK_LOG_NUMBER("asked_by_operator", host->leader_balance->drain.since_us != 0));
+            NK_LOG_NUMBER("drained", host->leader_balance->drain.since_us != 0));
     }
 }
 
@@ -136,7 +136,7 @@ static void evacuate_leaders(struct host *host, uint64_t now_us)
  * round trips that it needs to connect to the peer and get a reply. */
 static uint64_t transfer_delay_us(const struct host *host)
 {
-    return WAIT_US + 6 * peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
+    return TRANSFER_DELAY_US + 6 * peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
 }
 
 /* Writes one record to a log that was slow and is now idle. Only a fast sync ends the condition, so
@@ -161,9 +161,9 @@ uint64_t leader_balance_tick(struct host *host)
     uint64_t now_us = host_now_us(host);
     probe_slow_log(host, now_us);
     measure_loop_lag(host, now_us);
-    uint32_t trouble = condition_penalty(host);
+    uint32_t degradation = condition_penalty(host);
     uint32_t penalty =
-        trouble + (host->leader_balance->drain.since_us != 0 ? LEADER_BALANCE_UNWANTED : 0);
+        degradation + (host->leader_balance->drain.since_us != 0 ? LEADER_BALANCE_DRAINED : 0);
     uint64_t changes = peers_penalty_changes(host->peers);
     if (penalty != host->leader_balance->penalty ||
         changes != host->leader_balance->penalty_changes) {
@@ -173,17 +173,17 @@ uint64_t leader_balance_tick(struct host *host)
         /* Penalties determine which hosts may lead, so the leaders may need rebalancing. */
         host->hooks->repair_needed(host);
     }
-    nk_gauge_set(&host->metrics.penalty, trouble);
-    uint32_t told = penalty + !readiness_was_ready(host) * LEADER_BALANCE_BEHIND +
-                    host->stopping * LEADER_BALANCE_STOPPING;
+    nk_gauge_set(&host->metrics.penalty, degradation);
+    uint32_t reported = penalty + !readiness_was_ready(host) * LEADER_BALANCE_NOT_READY +
+                        host->stopping * LEADER_BALANCE_STOPPING;
     peers_set_local_state(host->peers,
-                          (struct peers_state){disk_reported_state(&host->disk, now_us), told,
+                          (struct peers_state){disk_reported_state(&host->disk, now_us), reported,
                                                admission_replica_capacity_bytes(host),
                                                membership_version(host),
                                                (uint32_t)host->totals.leader_count});
 
     /* Past saturation keeps leaders from returning, but does not move any. After a burst that has
-     * saturated every host, the last one to recover would otherwise give away all its leaders. */
+ * saturated every host, the last one to recover would otherwise give away all its leaders. */
     bool recovering = peers_saturation(host->peers) == PEERS_RECENTLY_SATURATED;
     if (peers_lowest_penalty(host->peers) >= penalty - recovering * LEADER_BALANCE_SATURATED) {
         host->leader_balance->worse_since_us = 0;
@@ -209,26 +209,27 @@ bool leader_balance_may_go_to(const struct host *host, uint64_t store)
 const char *leader_balance_obstacle(const struct replica *replica)
 {
     const struct host *host = replica->host;
-    struct placement_plan now;
-    if (!group_plan_current(replica->raft, &now)) {
-        return "its replicas are being changed";
+    struct placement_plan current;
+    if (!group_plan_current(replica->raft, &current)) {
+        return "a membership change is in progress";
     }
-    bool votes = false;
-    bool heard = false;
+    bool has_voter = false;
+    bool reachable = false;
     bool caught_up = false;
-    for (size_t i = 0; i < now.count; i++) {
-        const struct placement_replica *entry = &now.replicas[i];
+    for (size_t i = 0; i < current.count; i++) {
+        const struct placement_replica *entry = &current.replicas[i];
         struct peers_state state;
         bool other = entry->voter && entry->store != host->identity.store;
-        bool answers = other && peers_state_of(host->peers, entry->store, &state);
-        votes = votes || other;
-        heard = heard || answers;
-        caught_up = caught_up || (answers && entry->caught_up);
+        bool responds = other && peers_state_of(host->peers, entry->store, &state);
+        has_voter = has_voter || other;
+        reachable = reachable || responds;
+        caught_up = caught_up || (responds && entry->caught_up);
     }
-    return !votes       ? "no other node has a copy that votes"
-           : !heard     ? "no other node with a copy answers"
-           : !caught_up ? "the other copies are behind"
-                        : "the other nodes with a copy have full disks, or are to lead nothing";
+    return !has_voter   ? "no other node has a voting replica"
+           : !reachable ? "no other voting replica is reachable"
+           : !caught_up
+               ? "the other replicas have not caught up"
+               : "the other nodes with a replica have full disks, are degraded or are drained";
 }
 
 void leader_balance_explain(const struct host *host, struct nk_text *out)
@@ -237,7 +238,7 @@ void leader_balance_explain(const struct host *host, struct nk_text *out)
     uint32_t slow_links = peers_slow_count(host->peers);
     slow_links -= (uint32_t)nk_min_size(slow_links, peers_unreachable_count(host->peers));
     const struct {
-        bool holds;
+        bool active;
         const char *text;
     } reasons[] = {
         {fencing_is_fenced(host),
@@ -245,16 +246,15 @@ void leader_balance_explain(const struct host *host, struct nk_text *out)
         {host->leader_balance->drain.since_us != 0, "leaders drained by an operator"},
         {condition_is_active(&host->disk.fullness), "disk full"},
         {condition_is_active(&host->disk.unwritable_log),
-         host->disk.log_full ? "no room for the log" : "disk hangs"},
+         host->disk.log_full ? "no space for the log" : "disk stalled"},
         {condition_is_active(&host->disk.slow_log), "disk slow"},
-        {condition_is_active(&host->leader_balance->late_loop), "processor busy"},
+        {condition_is_active(&host->leader_balance->slow_loop), "CPU overloaded"},
         {peers_saturation(host->peers) != PEERS_NOT_SATURATED, "network saturated"},
         {slow_links > 0, "slow links: "},
     };
     for (size_t i = 0; i < NK_COUNT_OF(reasons); i++) {
-        if (reasons[i].holds) {
-            nk_text_add(out, out->size > 0 ? "; " : "");
-            nk_text_add(out, reasons[i].text);
+        if (reasons[i].active) {
+            nk_text_printf(out, "%s%s", out->size > 0 ? "; " : "", reasons[i].text);
         }
     }
     if (slow_links > 0) {
@@ -279,7 +279,7 @@ void leader_balance_set_draining(struct host *host, bool draining)
 
 bool leader_balance_loop_is_slow(const struct host *host)
 {
-    return condition_is_active(&host->leader_balance->late_loop);
+    return condition_is_active(&host->leader_balance->slow_loop);
 }
 
 void leader_balance_open(struct host *host)

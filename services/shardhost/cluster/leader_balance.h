@@ -31,13 +31,13 @@ enum {
     /* The log or the event loop is slow. */
     LEADER_BALANCE_SLOW = 1000,
     /* An operator has drained the host. */
-    LEADER_BALANCE_UNWANTED = 5000,
+    LEADER_BALANCE_DRAINED = 5000,
     /* The disk is full. */
-    LEADER_BALANCE_FULL = 10000,
+    LEADER_BALANCE_DISK_FULL = 10000,
     /* The host is not ready yet. */
-    LEADER_BALANCE_BEHIND = 50000,
+    LEADER_BALANCE_NOT_READY = 50000,
     /* The log is stalled. This is worse than a full disk, which still accepts deletes. */
-    LEADER_BALANCE_HANGS = 100000,
+    LEADER_BALANCE_STALLED = 100000,
     /* The host is shutting down. */
     LEADER_BALANCE_STOPPING = 1000000,
 };

@@ -88,7 +88,7 @@ static void log_blocked(struct host *host, const char *message, const char *reas
 
 /* ---- Reading the system shard ---- */
 
-static void read_run(struct nk_job *job)
+static void read_registry_run(struct nk_job *job)
 {
     struct system_read *read = NK_CONTAINER_OF(job, struct system_read, job);
     struct kv_value found;
@@ -126,7 +126,7 @@ static void free_read(struct system_read *read)
     nk_free(read);
 }
 
-static void read_done(struct nk_job *job)
+static void read_registry_done(struct nk_job *job)
 {
     struct system_read *read = NK_CONTAINER_OF(job, struct system_read, job);
     struct replica *system = read->system;
@@ -156,7 +156,7 @@ static void start_read(struct replica *system, raft_index applied)
 {
     struct host *host = system->host;
     struct system_read *read = nk_alloc_zero(1, sizeof *read);
-    read->job = (struct nk_job){.run = read_run, .done = read_done};
+    read->job = (struct nk_job){.run = read_registry_run, .done = read_registry_done};
     read->system = system;
     read->state.index = applied;
     kv_reader_acquire(system->kv, &read->reader);
@@ -250,7 +250,7 @@ static bool seems_alive(const struct host *host, const struct nk_store_record *r
            (member != NULL && member->store == record->store && member->state == NK_MEMBER_ALIVE);
 }
 
-/* A store takes over its node only while it is running and the node's present store is not. */
+/* A store takes over its node only while it is running and the node's current store is not. */
 static bool record_joins(struct host *host, struct nk_cluster_registry *registry)
 {
     size_t count;
@@ -258,11 +258,11 @@ static bool record_joins(struct host *host, struct nk_cluster_registry *registry
     bool changed = false;
     for (size_t i = 0; i < count; i++) {
         const struct join_request *request = &requests[i];
-        const struct nk_store_record *present =
+        const struct nk_store_record *current =
             nk_cluster_registry_find_node(registry, request->node_id);
         bool running = request->store == host->identity.store ||
                        peers_is_reachable(host->peers, request->store);
-        if (!running || (present != NULL && seems_alive(host, present))) {
+        if (!running || (current != NULL && seems_alive(host, current))) {
             continue;
         }
         enum nk_err err = nk_cluster_registry_join(registry, request->store, request->node_id);
@@ -385,6 +385,24 @@ void registry_leader_receive_survey(struct host *host,
 
 /* ---- Removing a node ---- */
 
+void registry_leader_explain_replicas(const char *node_id, size_t shard_count,
+                                      struct nk_text *reason)
+{
+    nk_text_printf(reason,
+                   "%s is running and has replicas of %zu shards; stop it and wait until it is "
+                   "listed as failed, or move the replicas to other nodes",
+                   node_id, shard_count);
+}
+
+void registry_leader_explain_quorum(const char *node_id, size_t shard_count, uint32_t first,
+                                    struct nk_text *reason)
+{
+    nk_text_printf(reason,
+                   "%zu shards have no majority without %s (first: shard %" PRIu32
+                   "); start that node or other nodes that have replicas of these shards",
+                   shard_count, node_id, first);
+}
+
 /* A node can be removed if every shard has a quorum without it. A node that is running must not
  * hold a replica of any data shard either, because it exits once it has been removed. */
 static enum nk_err check_removal(struct host *host, const char *node_id, bool alive,
@@ -392,31 +410,22 @@ static enum nk_err check_removal(struct host *host, const char *node_id, bool al
 {
     struct survey *survey = &host->registry_leader->removal_survey;
     uint32_t first = 0;
-    size_t needed =
+    size_t at_risk_count =
         survey_count_unconfirmed(survey, SURVEY_STORES_NOT_NEEDED, host->shard_count, &first);
-    uint32_t first_held;
-    size_t held = alive ? survey_count_unconfirmed(survey, SURVEY_STORES_UNLISTED,
-                                                   host->total_shards, &first_held)
-                        : 0;
-    if (needed == 0 && held == 0) {
+    uint32_t first_replica;
+    size_t replica_count = alive ? survey_count_unconfirmed(survey, SURVEY_STORES_UNLISTED,
+                                                            host->total_shards, &first_replica)
+                                 : 0;
+    if (at_risk_count == 0 && replica_count == 0) {
         return NK_OK;
     }
     if (!survey_timed_out(host, survey)) {
         return NK_WOULD_BLOCK;
     }
-    if (held > 0) {
-        nk_text_add(reason, node_id);
-        nk_text_add(reason, " is alive and has copies of ");
-        nk_text_add_u64(reason, held);
-        nk_text_add(reason, " shards: stop it first and wait until it is listed as failed, or move "
-                            "them to other nodes");
+    if (replica_count > 0) {
+        registry_leader_explain_replicas(node_id, replica_count, reason);
     } else {
-        nk_text_add_u64(reason, needed);
-        nk_text_add(reason, " shards have no majority without ");
-        nk_text_add(reason, node_id);
-        nk_text_add(reason, ", the first is ");
-        nk_text_add_u64(reason, first);
-        nk_text_add(reason, ": start other nodes that have them, or this one");
+        registry_leader_explain_quorum(node_id, at_risk_count, first, reason);
     }
     survey_deinit(survey);
     return NK_CONFLICT;
@@ -452,7 +461,7 @@ enum nk_err registry_leader_remove_node(struct host *host, const char *node_id, 
     if (unjoined != 0) {
         stores[count++] = unjoined;
     } else if (!known) {
-        nk_text_add(reason, "the cluster has no node of that name");
+        nk_text_add(reason, "the cluster has no node with that ID");
         return NK_CONFLICT;
     }
     if (count == 0) {
@@ -460,7 +469,7 @@ enum nk_err registry_leader_remove_node(struct host *host, const char *node_id, 
     }
     if (nk_cluster_registry_find_node(current, node_id) != NULL &&
         nk_cluster_registry_count(current, NK_STORE_ACTIVE) == 1) {
-        nk_text_add(reason, "it is the only node of the cluster");
+        nk_text_add(reason, "cannot remove the only node of the cluster");
         return NK_CONFLICT;
     }
     survey_refresh(host, &leader->removal_survey, stores, count);

@@ -55,8 +55,8 @@ static enum nk_err add_store(struct nk_cluster_registry *registry, uint64_t stor
 }
 
 /* Returns whether a store has joined this cluster or has promised to join it. */
-static bool is_founder(const struct host *host, const struct nk_cluster_registry *registry,
-                       const struct nk_cluster_member *member)
+static bool is_initial_store(const struct host *host, const struct nk_cluster_registry *registry,
+                             const struct nk_cluster_member *member)
 {
     static const uint8_t no_cluster[sizeof member->cluster_id];
     if (member->store == 0 || member->state == NK_MEMBER_FAILED) {
@@ -67,10 +67,10 @@ static bool is_founder(const struct host *host, const struct nk_cluster_registry
                : memcmp(member->cluster_id, host->identity.cluster_id, sizeof no_cluster) == 0;
 }
 
-/* The founders are the members of the system shard, which are fixed durably when the cluster is
- * founded, whether or not they are reachable now. A cluster can have more founders than the system
- * shard has replicas. Gossip supplies those, and one that it misses joins afterward. */
-static enum nk_err add_founders(const struct host *host, struct nk_cluster_registry *registry)
+/* Adds the stores that took part in the bootstrap. The members of the system shard are added even
+ * if they are unreachable, because the bootstrap has recorded them durably. Any further stores come
+ * from gossip, and a store that gossip misses joins later. */
+static enum nk_err add_initial_stores(const struct host *host, struct nk_cluster_registry *registry)
 {
     const struct raft_configuration *members =
         raft_current_configuration(host->by_id[host->total_shards]->raft);
@@ -84,7 +84,7 @@ static enum nk_err add_founders(const struct host *host, struct nk_cluster_regis
         before = registry->store_count;
         for (size_t i = 0; i < nk_cluster_member_count(cluster) && err == NK_OK; i++) {
             const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
-            if (is_founder(host, registry, member) &&
+            if (is_initial_store(host, registry, member) &&
                 nk_cluster_registry_find_node(registry, member->node_id) == NULL) {
                 err = add_store(registry, member->store, member->node_id, NK_STORE_ACTIVE);
             }
@@ -93,7 +93,7 @@ static enum nk_err add_founders(const struct host *host, struct nk_cluster_regis
     return err;
 }
 
-/* Combines what all requests say about a store. */
+/* Merges the records of a store from all join requests. */
 static struct nk_store_record merge_known_store(const struct join_request *requests, size_t count,
                                                 uint64_t store)
 {
@@ -146,9 +146,9 @@ static enum nk_err add_upgraded_stores(const struct host *host,
             struct nk_store_record known = merge_known_store(requests, count, store);
             if (known.state != NK_STORE_REMOVED && known.node_id[0] != '\0' &&
                 nk_cluster_registry_find_node(registry, known.node_id) == NULL) {
-                nk_text_add(reason, "node ");
-                nk_text_add(reason, known.node_id);
-                nk_text_add(reason, " is down or runs an older release; upgrade or remove it");
+                nk_text_printf(reason,
+                               "node %s is down or runs an older release; upgrade or remove it",
+                               known.node_id);
                 return NK_WOULD_BLOCK;
             }
             err = add_store(registry, store, known.node_id, known.state);
@@ -165,8 +165,8 @@ static uint16_t position_of(const struct nk_cluster_registry *registry, uint64_t
 }
 
 /* Copies a configuration that release 0.5 recorded. Such a configuration lists the voters first and
- * has consecutive replica IDs. It may name stores that are long gone, which no group lists and no
- * node remembers. They are recorded as replaced, so that they do not count as members. */
+ * has consecutive replica IDs. It may name former stores that no group or node lists any longer.
+ * They are recorded as replaced, so that they do not count as members. */
 static enum nk_err copy_first_configuration(struct nk_cluster_registry *registry, uint32_t shard,
                                             const struct raft_configuration *recorded)
 {
@@ -247,15 +247,12 @@ static enum nk_err fill_registry(const struct host *host, const struct legacy_re
     const struct nk_cluster_member *older =
         cluster_version_find_older(host, cluster_version_of_build());
     if (older != NULL) {
-        nk_text_add(reason, "the ");
-        nk_text_add(reason, older->role);
-        nk_text_add(reason, " process of node ");
-        nk_text_add(reason, older->node_id);
-        nk_text_add(reason, " runs an older release");
+        nk_text_printf(reason, "the %s process of node %s runs an older release", older->role,
+                       older->node_id);
         return NK_WOULD_BLOCK;
     }
-    enum nk_err err =
-        legacy->found ? add_upgraded_stores(host, registry, reason) : add_founders(host, registry);
+    enum nk_err err = legacy->found ? add_upgraded_stores(host, registry, reason)
+                                    : add_initial_stores(host, registry);
     if (err != NK_OK) {
         return err;
     }

@@ -28,14 +28,14 @@
 
 /* New replica IDs start above 2^40, which is the highest ID that release 0.2.0 assigned, because a
  * store accepts only increasing IDs. */
-#define FIRST_IDS                  ((raft_id)1 << 41)
+#define ADDED_REPLICA_ID_MIN       ((raft_id)1 << 41)
 #define IDS_PER_TERM               ((raft_id)1 << 24)
 
 /* The intervals between reviews while configurations change, while other work is pending, and
- * while there is nothing to do. Leaders are balanced at most once per BUSY_US. */
-#define STEP_US                    (50 * NK_US_PER_MS)
-#define BUSY_US                    (1 * NK_US_PER_SEC)
-#define IDLE_US                    (5 * NK_US_PER_SEC)
+ * while there is nothing to do. Leaders are balanced at most once per BUSY_INTERVAL_US. */
+#define STEP_INTERVAL_US           (50 * NK_US_PER_MS)
+#define BUSY_INTERVAL_US           (1 * NK_US_PER_SEC)
+#define IDLE_INTERVAL_US           (5 * NK_US_PER_SEC)
 
 #define LOG_INTERVAL_US            (2 * NK_US_PER_SEC)
 
@@ -70,7 +70,7 @@ struct replica_repair {
 /* The active stores that this host can reach, including itself. The arrays are parallel. */
 struct stores {
     struct placement_load loads[NK_MEMBERS_MAX];
-    bool has_room[NK_MEMBERS_MAX];
+    bool has_space[NK_MEMBERS_MAX];
 
     /* The number of replicas in the groups that have a replica on this host. */
     size_t replicas[NK_MEMBERS_MAX];
@@ -111,7 +111,7 @@ static void list_stores(const struct host *host, struct stores *out_stores)
             (i == peer_count || peers_state_of(host->peers, store, &state))) {
             out_stores->loads[out_stores->count] =
                 (struct placement_load){store, state.leader_count};
-            out_stores->has_room[out_stores->count] = has_disk_space(host, store);
+            out_stores->has_space[out_stores->count] = has_disk_space(host, store);
             out_stores->replicas[out_stores->count++] = 0;
         }
     }
@@ -137,8 +137,7 @@ static void count_replica(struct stores *stores, uint64_t store)
 
 static void count_replicas(const struct host *host, struct stores *stores)
 {
-    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
         const struct raft_configuration *members =
             replica_is_participating(replica) ? raft_current_configuration(replica->raft) : NULL;
         for (size_t i = 0; members != NULL && i < members->count; i++) {
@@ -174,13 +173,14 @@ static size_t plan_transfers(const struct host *host, struct stores *stores)
 
 /* ---- Replicas ---- */
 
-static bool has_learner_catching_up(const struct host *host, const struct placement_plan *now,
+static bool has_learner_catching_up(const struct host *host, const struct placement_plan *current,
                                     struct stores *stores)
 {
-    for (size_t i = 0; i < now->count; i++) {
-        uint64_t store = now->replicas[i].store;
-        if (!now->replicas[i].voter && !now->replicas[i].caught_up && !now->replicas[i].lost &&
-            load_of(stores, store) != NULL && has_disk_space(host, store)) {
+    for (size_t i = 0; i < current->count; i++) {
+        uint64_t store = current->replicas[i].store;
+        if (!current->replicas[i].voter && !current->replicas[i].caught_up &&
+            !current->replicas[i].lost && load_of(stores, store) != NULL &&
+            has_disk_space(host, store)) {
             return true;
         }
     }
@@ -189,11 +189,11 @@ static bool has_learner_catching_up(const struct host *host, const struct placem
 
 /* Returns whether a move may be in progress. A new leader cannot know this, so it waits for the
  * request to be repeated before it removes a surplus replica. */
-static bool awaits_move(const struct replica *replica, const struct placement_plan *now)
+static bool awaits_move(const struct replica *replica, const struct placement_plan *current)
 {
     const struct host *host = replica->host;
     return host_now_us(host) < replica->repair.move.until_us &&
-           (replica->repair.move.to != 0 || now->count > replica_replication_factor(replica));
+           (replica->repair.move.to != 0 || current->count > replica_replication_factor(replica));
 }
 
 static bool plan_includes_store(const struct placement_plan *plan, uint64_t store)
@@ -207,14 +207,14 @@ static bool plan_includes_store(const struct placement_plan *plan, uint64_t stor
 
 /* Lists the stores with the fewest replicas among those that could take one of this shard. A wiped
  * node therefore gets its share back, and a new node gets the replicas of a removed one. */
-static size_t list_targets(const struct stores *stores, const struct placement_plan *now,
+static size_t list_targets(const struct stores *stores, const struct placement_plan *current,
                            uint64_t out_targets[NK_MEMBERS_MAX])
 {
     size_t count = 0;
     size_t fewest = SIZE_MAX;
     for (size_t i = 0; i < stores->count; i++) {
-        if (stores->has_room[i] && stores->replicas[i] <= fewest &&
-            !plan_includes_store(now, stores->loads[i].store)) {
+        if (stores->has_space[i] && stores->replicas[i] <= fewest &&
+            !plan_includes_store(current, stores->loads[i].store)) {
             count = stores->replicas[i] < fewest ? 0 : count;
             fewest = stores->replicas[i];
             out_targets[count++] = stores->loads[i].store;
@@ -225,7 +225,7 @@ static size_t list_targets(const struct stores *stores, const struct placement_p
 
 /* Returns the group's next configuration change, if any. */
 static struct placement_plan plan_next(const struct replica *replica,
-                                       const struct placement_plan *now,
+                                       const struct placement_plan *current,
                                        const struct stores *stores)
 {
     const struct replica_move *move = &replica->repair.move;
@@ -233,13 +233,13 @@ static struct placement_plan plan_next(const struct replica *replica,
     uint32_t factor = replica_replication_factor(replica);
     struct placement_plan plan = {0};
     if (host_now_us(host) < move->until_us && move->to != 0) {
-        plan = placement_move(move->from, move->to, now->replicas, now->count);
+        plan = placement_move(move->from, move->to, current->replicas, current->count);
     }
-    if (plan.reason == NULL && !awaits_move(replica, now)) {
+    if (plan.reason == NULL && !awaits_move(replica, current)) {
         uint64_t targets[NK_MEMBERS_MAX];
-        size_t target_count = list_targets(stores, now, targets);
-        plan = placement_grow(replica->shard_id, factor, targets, target_count, now->replicas,
-                              now->count);
+        size_t target_count = list_targets(stores, current, targets);
+        plan = placement_grow(replica->shard_id, factor, targets, target_count, current->replicas,
+                              current->count);
     }
     return plan;
 }
@@ -249,17 +249,17 @@ static struct placement_plan plan_next(const struct replica *replica,
 static raft_id next_replica_id(const struct replica *replica)
 {
     NK_ASSERT(replica->repair.assigned_ids < IDS_PER_TERM);
-    return FIRST_IDS + replica->term * IDS_PER_TERM + replica->repair.assigned_ids;
+    return ADDED_REPLICA_ID_MIN + replica->term * IDS_PER_TERM + replica->repair.assigned_ids;
 }
 
 /* Returns a mask in which bit i is set if replica i is still catching up or waiting for promotion.
  * The second replica of a pair is a permanent learner. */
-static uint32_t copying_mask(const struct placement_plan *now)
+static uint32_t copying_mask(const struct placement_plan *current)
 {
     uint32_t bits = 0;
-    for (size_t i = 0; i < now->count; i++) {
-        const struct placement_replica *replica = &now->replicas[i];
-        bits |= (uint32_t)(!replica->voter && (!replica->caught_up || now->count > 2)) << i;
+    for (size_t i = 0; i < current->count; i++) {
+        const struct placement_replica *replica = &current->replicas[i];
+        bits |= (uint32_t)(!replica->voter && (!replica->caught_up || current->count > 2)) << i;
     }
     return bits;
 }
@@ -269,14 +269,14 @@ static uint32_t copying_mask(const struct placement_plan *now)
 static bool should_replace_on_full_disk(const struct replica *replica, uint64_t store)
 {
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
-    bool may = admission_should_replace(replica, store);
-    for (size_t i = 0; may && i < members->count; i++) {
+    bool allowed = admission_should_replace(replica, store);
+    for (size_t i = 0; allowed && i < members->count; i++) {
         const struct raft_member *other = &members->members[i];
-        may = other->store == store || other->after != RAFT_VOTER ||
-              (leader_balance_may_go_to(replica->host, other->store) &&
-               !raft_needs_snapshot(replica->raft, other->id));
+        allowed = other->store == store || other->after != RAFT_VOTER ||
+                  (leader_balance_may_go_to(replica->host, other->store) &&
+                   !raft_needs_snapshot(replica->raft, other->id));
     }
-    return may && !replica->host->stopping;
+    return allowed && !replica->host->stopping;
 }
 
 /* Counts a configuration change for the next summary. `reason` must be a static string. */
@@ -307,44 +307,45 @@ static void log_changes(struct host *host)
 }
 
 /* Proposes the group's next configuration change. Returns false if no change is needed. */
-static bool propose_next_change(struct replica *replica, const struct placement_plan *now,
+static bool propose_next_change(struct replica *replica, const struct placement_plan *current,
                                 struct stores *stores)
 {
     struct host *host = replica->host;
-    struct placement_plan plan = plan_next(replica, now, stores);
+    struct placement_plan plan = plan_next(replica, current, stores);
     if (plan.reason == NULL) {
         return false;
     }
     if (!plan_includes_store(&plan, host->identity.store) &&
         replica_transfer(replica, 0) == NK_OK) {
         /* Transfer leadership before removing this replica, so that clients do not wait for an
-         * election. */
+ * election. */
         return true;
     }
-    struct raft_configuration wanted =
+    struct raft_configuration configuration =
         group_plan_next(&plan, raft_current_configuration(replica->raft), next_replica_id(replica));
 
     /* If the proposal is rejected, the next review retries it. */
-    if (replica_configure(replica, &wanted) == NK_OK) {
+    if (replica_configure(replica, &configuration) == NK_OK) {
         replica->repair.assigned_ids++;
         record_change(host, plan.reason);
-        if (plan.count > now->count) {
+        if (plan.count > current->count) {
             count_replica(stores, plan.replicas[plan.count - 1].store);
         }
     }
     return true;
 }
 
-/* Makes the replica on the store `heir` the sole voter, in place of the local replica. */
-static void move_sole_vote(struct replica *replica, uint64_t heir, const char *reason)
+/* Makes the replica on the store `successor` the sole voter, in place of the local replica. */
+static void move_sole_vote(struct replica *replica, uint64_t successor, const char *reason)
 {
-    struct raft_configuration wanted = *raft_current_configuration(replica->raft);
-    for (size_t i = 0; i < wanted.count; i++) {
-        wanted.members[i].after = wanted.members[i].store == heir ? RAFT_VOTER : RAFT_LEARNER;
+    struct raft_configuration configuration = *raft_current_configuration(replica->raft);
+    for (size_t i = 0; i < configuration.count; i++) {
+        configuration.members[i].after =
+            configuration.members[i].store == successor ? RAFT_VOTER : RAFT_LEARNER;
     }
 
     /* If the proposal is rejected, the next review retries it. */
-    if (replica_configure(replica, &wanted) == NK_OK) {
+    if (replica_configure(replica, &configuration) == NK_OK) {
         record_change(replica->host, reason);
     }
 }
@@ -354,51 +355,51 @@ static void move_sole_vote(struct replica *replica, uint64_t heir, const char *r
  * voter, which then repairs it. Returns true while this change is pending. */
 static bool move_vote_off_corrupt_replica(struct replica *replica)
 {
-    struct placement_plan now;
-    bool settled = group_plan_current(replica->raft, &now);
-    uint64_t heir = 0;
-    for (size_t i = 0; settled && i < now.count; i++) {
-        const struct placement_replica *entry = &now.replicas[i];
+    struct placement_plan current;
+    bool settled = group_plan_current(replica->raft, &current);
+    uint64_t successor = 0;
+    for (size_t i = 0; settled && i < current.count; i++) {
+        const struct placement_replica *entry = &current.replicas[i];
         if (entry->store != replica->host->identity.store && entry->voter) {
             return false;
         }
-        heir = !entry->voter && entry->caught_up ? entry->store : heir;
+        successor = !entry->voter && entry->caught_up ? entry->store : successor;
     }
-    if (heir != 0) {
-        move_sole_vote(replica, heir, "another replica gets the vote of one with damaged tables");
+    if (successor != 0) {
+        move_sole_vote(replica, successor, "moving the sole vote away from a corrupt replica");
     }
-    return now.count > 1;
+    return current.count > 1;
 }
 
 /* Returns the store of the sole voter in a group of two, or 0 for any other group. */
-static uint64_t only_voter(const struct placement_plan *now)
+static uint64_t sole_voter(const struct placement_plan *current)
 {
-    const struct placement_replica *pair = now->replicas;
-    return now->count == 2 && pair[0].voter != pair[1].voter ? pair[pair[1].voter].store : 0;
+    const struct placement_replica *pair = current->replicas;
+    return current->count == 2 && pair[0].voter != pair[1].voter ? pair[pair[1].voter].store : 0;
 }
 
 /* Moves the vote back to the node that votes in the system shard, once its replica has been
  * repaired. A two-node cluster tolerates the failure of one node only if all votes are on the other
  * node. Returns true while this change is pending. */
-static bool restore_sole_vote(struct replica *replica, const struct placement_plan *now)
+static bool restore_sole_vote(struct replica *replica, const struct placement_plan *current)
 {
     const struct host *host = replica->host;
     const struct replica *system = host->by_id[host->total_shards];
-    struct placement_plan of_system;
-    if (only_voter(now) == 0 || system == NULL || !replica_is_participating(system) ||
-        !group_plan_current(system->raft, &of_system)) {
+    struct placement_plan system_plan;
+    if (sole_voter(current) == 0 || system == NULL || !replica_is_participating(system) ||
+        !group_plan_current(system->raft, &system_plan)) {
         return false;
     }
-    size_t other = now->replicas[0].voter;
-    const struct placement_replica *heir = &now->replicas[other];
-    if (heir->store != only_voter(&of_system)) {
+    size_t other = current->replicas[0].voter;
+    const struct placement_replica *successor = &current->replicas[other];
+    if (successor->store != sole_voter(&system_plan)) {
         return false;
     }
     raft_id id = raft_current_configuration(replica->raft)->members[other].id;
-    if (heir->caught_up && !raft_needs_snapshot(replica->raft, id) &&
-        leader_balance_may_go_to(host, heir->store)) {
-        move_sole_vote(replica, heir->store,
-                       "the vote goes to the node that has the votes of other shards");
+    if (successor->caught_up && !raft_needs_snapshot(replica->raft, id) &&
+        leader_balance_may_go_to(host, successor->store)) {
+        move_sole_vote(replica, successor->store,
+                       "moving the sole vote back to the node that votes in the system shard");
     }
     return true;
 }
@@ -406,16 +407,16 @@ static bool restore_sole_vote(struct replica *replica, const struct placement_pl
 /* ---- Leader balancing ---- */
 
 /* Transfers leadership if that evens out the load. Returns true if another store should lead. */
-static bool rebalance_leader(struct replica *replica, const struct placement_plan *now,
+static bool rebalance_leader(struct replica *replica, const struct placement_plan *current,
                              struct stores *stores)
 {
     uint64_t from = replica->host->identity.store;
-    uint64_t to =
-        placement_leader_target(from, stores->loads, stores->count, now->replicas, now->count);
+    uint64_t to = placement_leader_target(from, stores->loads, stores->count, current->replicas,
+                                          current->count);
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
 
     /* Balancing can wait. Behind a full send window, the successor would learn of the transfer only
-     * after another replica has started an election. */
+ * after another replica has started an election. */
     bool reachable = to != 0 && peers_available_window(replica->host->peers, to) > 0;
     for (size_t i = 0; reachable && i < members->count; i++) {
         /* A failed transfer is retried in a later review. */
@@ -449,11 +450,10 @@ static bool may_start_copy(const struct copies *copies)
 static struct copies count_copies(const struct host *host, struct stores *stores)
 {
     struct copies copies = {0};
-    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
-        struct placement_plan now;
-        if (replica->leads && group_plan_current(replica->raft, &now) &&
-            has_learner_catching_up(host, &now, stores)) {
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
+        struct placement_plan current;
+        if (replica->leads && group_plan_current(replica->raft, &current) &&
+            has_learner_catching_up(host, &current, stores)) {
             add_copy(&copies, replica);
         }
     }
@@ -467,59 +467,61 @@ static bool awaits_new_store(const struct host *host, const struct stores *store
 }
 
 /* Reviews the groups that this host leads. Returns whether any work is pending or in progress. */
-static bool review_groups(struct host *host, struct stores *stores, size_t hand_overs_max)
+static bool review_groups(struct host *host, struct stores *stores, size_t transfers_max)
 {
     struct copies copies = count_copies(host, stores);
-    size_t handed_over = 0;
+    size_t transfer_count = 0;
     bool waiting = awaits_new_store(host, stores);
     bool changing = waiting;
-    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
-        struct placement_plan now;
+    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
+        struct placement_plan current;
         if (replica->state == REPLICA_REPAIRING) {
             changing |= move_vote_off_corrupt_replica(replica);
         }
         if (!replica->leads || replica->state == REPLICA_QUARANTINED) {
             continue;
         }
-        bool settled = group_plan_current(replica->raft, &now);
-        replica_report_repair(replica, settled ? copying_mask(&now) : replica->reported.copying);
+        bool settled = group_plan_current(replica->raft, &current);
+        replica_report_repair(replica,
+                              settled ? copying_mask(&current) : replica->reported.copying);
         if (!settled) {
             changing = true;
             continue;
         }
-        for (size_t i = 0; i < now.count; i++) {
-            now.replicas[i].lost = (replica->reported.lost >> i & 1) != 0 ||
-                                   should_replace_on_full_disk(replica, now.replicas[i].store);
+        for (size_t i = 0; i < current.count; i++) {
+            current.replicas[i].lost =
+                (replica->reported.lost >> i & 1) != 0 ||
+                should_replace_on_full_disk(replica, current.replicas[i].store);
         }
         if (replica->reported.lost != 0) {
             /* Cancel the move, because repair takes priority. */
             replica->repair.move = (struct replica_move){0};
         }
-        if (has_learner_catching_up(host, &now, stores)) {
-            if (now.count > replica_replication_factor(replica) && !awaits_move(replica, &now)) {
+        if (has_learner_catching_up(host, &current, stores)) {
+            if (current.count > replica_replication_factor(replica) &&
+                !awaits_move(replica, &current)) {
                 /* Remove a surplus learner without waiting for it to catch up. */
-                (void)propose_next_change(replica, &now, stores);
+                (void)propose_next_change(replica, &current, stores);
             }
 
             /* Keep the leadership, because the learner would have to start over under a new
-             * leader. */
+ * leader. */
             continue;
         }
-        changing = changing || awaits_move(replica, &now);
-        changing |= restore_sole_vote(replica, &now);
-        if (!waiting && may_start_copy(&copies) && propose_next_change(replica, &now, stores)) {
+        changing = changing || awaits_move(replica, &current);
+        changing |= restore_sole_vote(replica, &current);
+        if (!waiting && may_start_copy(&copies) && propose_next_change(replica, &current, stores)) {
             add_copy(&copies, replica);
             continue;
         }
         /* Skip groups with a surplus replica, because a new leader would restart the move
-         * timeout. */
-        if (replica->shard_id < host->total_shards && handed_over < hand_overs_max &&
-            now.count <= replica_replication_factor(replica)) {
-            handed_over += rebalance_leader(replica, &now, stores);
+ * timeout. */
+        if (replica->shard_id < host->total_shards && transfer_count < transfers_max &&
+            current.count <= replica_replication_factor(replica)) {
+            transfer_count += rebalance_leader(replica, &current, stores);
         }
     }
-    return copies.count > 0 || handed_over > 0 || changing;
+    return copies.count > 0 || transfer_count > 0 || changing;
 }
 
 void replica_repair_move(struct replica *replica, uint64_t from, uint64_t to)
@@ -527,7 +529,7 @@ void replica_repair_move(struct replica *replica, uint64_t from, uint64_t to)
     struct host *host = replica->host;
     replica->repair.move = (struct replica_move){from, to, host_now_us(host) + REPLICA_MOVE_US};
     host->replica_repair->due_us =
-        nk_min_u64(host->replica_repair->due_us, host_now_us(host) + STEP_US);
+        nk_min_u64(host->replica_repair->due_us, host_now_us(host) + STEP_INTERVAL_US);
 }
 
 /* Returns whether the leader counts have been the same for three round trips. Until then, they may
@@ -556,23 +558,24 @@ void replica_repair_tick(struct host *host)
     list_stores(host, stores);
     count_replicas(host, stores);
     bool settled = leader_counts_settled(host, stores);
-    bool balances = now_us >= repair->balance_due_us;
-    if (balances) {
-        repair->balance_due_us = now_us + BUSY_US;
+    bool balance_due = now_us >= repair->balance_due_us;
+    if (balance_due) {
+        repair->balance_due_us = now_us + BUSY_INTERVAL_US;
     }
-    bool busy = review_groups(host, stores, balances && settled ? plan_transfers(host, stores) : 0);
+    bool busy =
+        review_groups(host, stores, balance_due && settled ? plan_transfers(host, stores) : 0);
     nk_free(stores);
     if (now_us >= repair->log_due_us) {
         log_changes(host);
     }
-    if ((repair->changed_us != 0 && now_us < repair->changed_us + BUSY_US) ||
+    if ((repair->changed_us != 0 && now_us < repair->changed_us + BUSY_INTERVAL_US) ||
         now_us < repair->join_wait_us) {
-        repair->due_us = now_us + STEP_US;
-    } else if (busy || !balances || !settled || repair->unlogged[0].reason != NULL ||
+        repair->due_us = now_us + STEP_INTERVAL_US;
+    } else if (busy || !balance_due || !settled || repair->unlogged[0].reason != NULL ||
                admission_is_restricted(host)) {
         repair->due_us = repair->balance_due_us;
     } else {
-        repair->due_us = now_us + IDLE_US;
+        repair->due_us = now_us + IDLE_INTERVAL_US;
     }
 }
 

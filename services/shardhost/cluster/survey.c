@@ -120,7 +120,7 @@ void survey_respond(struct host *host, uint64_t store,
     nk_buf_deinit(&findings);
 }
 
-/* ---- Asking ---- */
+/* ---- Requesting ---- */
 
 void survey_deinit(struct survey *survey)
 {
@@ -162,13 +162,13 @@ static void send_request(struct host *host, struct survey *survey, const uint64_
 void survey_refresh(struct host *host, struct survey *survey, const uint64_t *stores, size_t count)
 {
     uint64_t now_us = host_now_us(host);
-    struct nk_bytes wanted = nk_bytes_of(stores, count * sizeof *stores);
+    struct nk_bytes store_bytes = nk_bytes_of(stores, count * sizeof *stores);
     if (survey->id == 0 || now_us >= survey->started_us + ROUND_US + network_time_us(host) ||
-        !nk_bytes_equal(wanted, nk_buf_bytes(&survey->stores))) {
+        !nk_bytes_equal(store_bytes, nk_buf_bytes(&survey->stores))) {
         survey->id = nk_prng_next(&host->prng) | 1;
         survey->started_us = now_us;
         nk_buf_clear(&survey->stores);
-        nk_buf_append(&survey->stores, wanted);
+        nk_buf_append(&survey->stores, store_bytes);
         nk_buf_clear(&survey->findings);
         memset(nk_buf_extend(&survey->findings, host->shard_count), 0, host->shard_count);
     } else if (now_us < survey->requested_us + REPEAT_US) {

@@ -1,7 +1,8 @@
 #pragma once
 
-/* A survey asks the leader of every shard how its group depends on some stores. The leader of the
- * system shard uses the responses as evidence before it marks a store as removed.
+/* A survey queries the leader of every shard to determine whether its group depends on a set of
+ * stores. The leader of the system shard uses the responses as evidence before it marks a store as
+ * removed.
  *
  * Only responses to the current round count, so a shard whose leader does not respond confirms
  * nothing. All functions must be called on the event loop thread. */

@@ -40,8 +40,7 @@ static enum nk_err find_data(const struct host *host, bool *out_log, bool *out_t
         err = raftlog_exists(&host->env->fs, DATA_LOG_DIRECTORY, out_log);
     }
     if (err != NK_OK) {
-        nk_text_add(reason, "the data cannot be listed: ");
-        nk_text_add(reason, nk_err_name(err));
+        nk_text_printf(reason, "failed to list the data directory: %s", nk_err_name(err));
     }
     return err;
 }
@@ -55,16 +54,14 @@ enum nk_err data_dir_check(const struct host *host, bool is_new, struct nk_text 
         return err;
     }
     if (is_new && (log || trees)) {
-        nk_text_add(reason,
-                    "data_dir has data, but the identity that belongs to it (meta/shardhost)"
-                    " is gone; put it back, or start with an empty data_dir");
+        nk_text_add(reason, "data_dir contains data, but its identity (meta/shardhost) is missing; "
+                            "restore it, or start with an empty data_dir");
         return NK_NOT_FOUND;
     }
     if (!log && (host->identity.log_created || trees)) {
-        nk_text_add(reason,
-                    "the raft log (data_dir/" DATA_LOG_DIRECTORY
-                    ") of this data is missing or empty, "
-                    "and with it answered writes; put it back, or start with an empty data_dir");
+        nk_text_add(reason, "the raft log (data_dir/" DATA_LOG_DIRECTORY
+                            ") is missing or empty, so acknowledged writes may be lost; restore "
+                            "it, or start with an empty data_dir");
         return NK_NOT_FOUND;
     }
     return NK_OK;

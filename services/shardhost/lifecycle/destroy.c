@@ -20,13 +20,13 @@
 #define RETRY_US NK_US_PER_SEC
 
 struct destroy {
-    struct nk_list removals;
+    struct nk_list destructions;
 
     /* The number of deletions that have started since the last summary in the log. */
     size_t unlogged_count;
 };
 
-struct removal {
+struct destruction {
     struct nk_job job;
     struct replica *replica;
     struct nk_list link;
@@ -38,7 +38,7 @@ struct removal {
     uint64_t retry_us;
 
     /* Set while the job is running. */
-    bool deletes;
+    bool deleting;
 
     /* Set once the tables have been deleted. */
     bool deleted;
@@ -68,75 +68,73 @@ void destroy_begin(struct replica *replica)
 
     /* The replica will not vote again, so its ID does not have to be persisted. */
     replica_id_writer_cancel(replica);
-    struct removal *removal = nk_alloc_zero(1, sizeof *removal);
-    removal->replica = replica;
-    removal->commit = group_commit_next(host->commit);
-    nk_list_append(&host->destroy->removals, &removal->link);
+    struct destruction *destruction = nk_alloc_zero(1, sizeof *destruction);
+    destruction->replica = replica;
+    destruction->commit = group_commit_next(host->commit);
+    nk_list_append(&host->destroy->destructions, &destruction->link);
 }
 
-static bool is_used(const struct removal *removal)
+static bool is_replica_in_use(const struct destruction *destruction)
 {
-    const struct replica *replica = removal->replica;
+    const struct replica *replica = destruction->replica;
     const struct group_commit *commit = replica->host->commit;
     return replica->compaction.running_count > 0 || replica->readers.count > 0 ||
            replica->apply.fetching || replica->installer.fetch != NULL ||
            replica->source.checkpoint != NULL || replica->backup.checkpoint != NULL ||
-           (!group_commit_written(commit, removal->commit) && !group_commit_idle(commit));
+           (!group_commit_written(commit, destruction->commit) && !group_commit_idle(commit));
 }
 
-static void delete_run(struct nk_job *job)
+static void delete_tables_run(struct nk_job *job)
 {
-    struct removal *removal = NK_CONTAINER_OF(job, struct removal, job);
-    const struct host *host = removal->replica->host;
+    struct destruction *destruction = NK_CONTAINER_OF(job, struct destruction, job);
+    const struct host *host = destruction->replica->host;
     char directory[64];
-    replica_directory(removal->replica->shard_id, directory, sizeof directory);
-    removal->err = lsm_remove(host->engine, directory);
-    if (removal->err == NK_OK && removal->replica->shard_id == host->total_shards) {
+    replica_directory(destruction->replica->shard_id, directory, sizeof directory);
+    destruction->err = lsm_remove(host->engine, directory);
+    if (destruction->err == NK_OK && destruction->replica->shard_id == host->total_shards) {
         /* Otherwise, the store that bootstrapped the cluster would recreate the system shard. */
-        removal->err = bootstrap_record_remove(&host->env->meta);
-        removal->err = removal->err == NK_NOT_FOUND ? NK_OK : removal->err;
+        destruction->err = bootstrap_record_remove(&host->env->meta);
+        destruction->err = destruction->err == NK_NOT_FOUND ? NK_OK : destruction->err;
     }
 }
 
-static void delete_done(struct nk_job *job)
+static void delete_tables_done(struct nk_job *job)
 {
-    struct removal *removal = NK_CONTAINER_OF(job, struct removal, job);
-    struct host *host = removal->replica->host;
+    struct destruction *destruction = NK_CONTAINER_OF(job, struct destruction, job);
+    struct host *host = destruction->replica->host;
     job_counter_end(&host->jobs);
-    removal->deletes = false;
-    removal->deleted = removal->err == NK_OK;
-    removal->retry_us = host_now_us(host) + RETRY_US;
+    destruction->deleting = false;
+    destruction->deleted = destruction->err == NK_OK;
+    destruction->retry_us = host_now_us(host) + RETRY_US;
 }
 
-static void start_table_deletion(struct removal *removal)
+static void start_table_deletion(struct destruction *destruction)
 {
-    struct host *host = removal->replica->host;
-    replica_close_tables(removal->replica);
-    removal->job = (struct nk_job){.run = delete_run, .done = delete_done};
-    if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &removal->job) == NK_OK) {
-        removal->deletes = true;
+    struct host *host = destruction->replica->host;
+    replica_close_tables(destruction->replica);
+    destruction->job = (struct nk_job){.run = delete_tables_run, .done = delete_tables_done};
+    if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &destruction->job) == NK_OK) {
+        destruction->deleting = true;
         job_counter_begin(&host->jobs);
     }
 }
 
-static void free_removal(struct removal *removal)
+static void free_destruction(struct destruction *destruction)
 {
-    nk_list_remove(&removal->link);
-    nk_free(removal);
+    nk_list_remove(&destruction->link);
+    nk_free(destruction);
 }
 
 uint64_t destroy_tick(struct host *host)
 {
-    for (struct nk_list *at = host->destroy->removals.next; at != &host->destroy->removals;) {
-        struct removal *removal = NK_CONTAINER_OF(at, struct removal, link);
-        at = at->next;
-        if (removal->deleted) {
-            raftlog_forget(host->log, removal->replica->shard_id);
-            lifecycle_free_replica(removal->replica);
-            free_removal(removal);
-        } else if (!removal->deletes && !host->stopping && !is_used(removal) &&
-                   host_now_us(host) >= removal->retry_us) {
-            start_table_deletion(removal);
+    NK_LIST_FOR_EACH_SAFE (struct destruction, destruction, &host->destroy->destructions, link) {
+        if (destruction->deleted) {
+            raftlog_forget(host->log, destruction->replica->shard_id);
+            lifecycle_free_replica(destruction->replica);
+            free_destruction(destruction);
+        } else if (!destruction->deleting && !host->stopping && !is_replica_in_use(destruction) &&
+                   host_now_us(host) >= destruction->retry_us) {
+            start_table_deletion(destruction);
         }
     }
     return UINT64_MAX;
@@ -157,8 +155,8 @@ void destroy_close(struct host *host)
     destroy_log_summary(host);
 
     /* Unfinished destructions are repeated after the next start. */
-    while (!nk_list_empty(&host->destroy->removals)) {
-        free_removal(NK_CONTAINER_OF(host->destroy->removals.next, struct removal, link));
+    NK_LIST_FOR_EACH_SAFE (struct destruction, destruction, &host->destroy->destructions, link) {
+        free_destruction(destruction);
     }
     nk_free(host->destroy);
     host->destroy = NULL;
@@ -171,16 +169,15 @@ void destroy_close(struct host *host)
 static uint64_t gossiped_leader_store(const struct host *host, uint32_t shard)
 {
     const struct nk_cluster *cluster = nk_member_cluster(host->member);
-    const struct nk_cluster_shard *told = nk_cluster_shard(cluster, shard);
+    const struct nk_cluster_shard *gossiped = nk_cluster_shard(cluster, shard);
     const struct nk_cluster_member *leader =
-        told != NULL ? nk_cluster_member(cluster, told->leader_node, "shardhost") : NULL;
+        gossiped != NULL ? nk_cluster_member(cluster, gossiped->leader_node, "shardhost") : NULL;
     return leader != NULL && leader->store != host->identity.store ? leader->store : 0;
 }
 
 void destroy_probe_leaders(struct host *host)
 {
-    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
         if (!replica_is_participating(replica) || replica->leads || replica->leader_store != 0) {
             continue;
         }
@@ -188,16 +185,16 @@ void destroy_probe_leaders(struct host *host)
         /* Schedule another probe in a second. */
         work_queues_request_housekeeping(host);
         /* A leader responds to a pre-vote with an append. `to` stays 0 because the leader's replica
-         * ID is unknown. */
-        const struct raft_message question = {
+ * ID is unknown. */
+        const struct raft_message probe = {
             .type = RAFT_MESSAGE_PRE_VOTE,
             .from = replica->replica_id,
             .from_store = host->identity.store,
             .to_store = gossiped_leader_store(host, replica->shard_id),
             .term = replica->term + 1,
         };
-        if (question.to_store != 0) {
-            peers_send(host->peers, replica->shard_id, &question, (struct peers_time){0});
+        if (probe.to_store != 0) {
+            peers_send(host->peers, replica->shard_id, &probe, (struct peers_time){0});
         }
     }
 }
@@ -205,10 +202,10 @@ void destroy_probe_leaders(struct host *host)
 void destroy_open(struct host *host)
 {
     host->destroy = nk_alloc_zero(1, sizeof *host->destroy);
-    nk_list_init(&host->destroy->removals);
+    nk_list_init(&host->destroy->destructions);
 }
 
 bool destroy_in_progress(const struct host *host)
 {
-    return !nk_list_empty(&host->destroy->removals);
+    return !nk_list_empty(&host->destroy->destructions);
 }

@@ -10,7 +10,7 @@
 #include "services/shardhost/catchup/snapshot_installer.h"
 #include "services/shardhost/replica/clock_anchors.h"
 
-static struct replica *add_shard(struct host *host, uint32_t id)
+static struct replica *add_replica(struct host *host, uint32_t id)
 {
     struct replica *replica = replica_new(host, id);
     replica_id_writer_attach(replica);
@@ -48,7 +48,7 @@ static enum nk_err open_replica(struct host *host, uint32_t id, struct lsm_db **
     if (!kv_is_written(kv) && state->applied > 0) {
         kv_skip_to(kv, (struct lsm_sequence){state->applied_term, state->applied});
     }
-    struct replica *replica = add_shard(host, id);
+    struct replica *replica = add_replica(host, id);
     replica_attach_tables(replica, *db);
     *db = NULL;
     replica_attach_state_machine(replica, kv);
@@ -79,14 +79,14 @@ enum nk_err lifecycle_create_replica(struct host *host, uint32_t id, raft_id rep
     replica_directory(id, directory, sizeof directory);
     struct lsm_db *db;
     lsm_open_new(host->engine, directory, &db);
-    struct raft_restore nothing = {0};
+    struct raft_restore initial = {0};
     if (first != NULL) {
-        nothing.configuration = *first;
+        initial.configuration = *first;
     }
-    enum nk_err err = open_replica(host, id, &db, replica, &nothing, true);
+    enum nk_err err = open_replica(host, id, &db, replica, &initial, true);
     lsm_close(&db);
     if (err != NK_OK) {
-        nk_log_error(&host->env->log, "shardhost", "a shard could not be opened",
+        nk_log_error(&host->env->log, "shardhost", "failed to open shard",
                      NK_LOG_NUMBER("shard", id), NK_LOG_TEXT("error", nk_err_name(err)));
     }
     *out_replica = host->by_id[id];
@@ -118,7 +118,7 @@ void lifecycle_open_without_tables(struct host *host, uint32_t id, raft_id repli
                                    const struct raft_restore *restore,
                                    const struct lsm_fault *fault)
 {
-    struct replica *replica = add_shard(host, id);
+    struct replica *replica = add_replica(host, id);
     replica_open_raft(replica, replica_id, restore);
     clock_anchors_restore(replica);
     replica_quarantine(replica, fault->err, "starting", fault);
@@ -131,16 +131,16 @@ bool lifecycle_has_other_replicas(const struct host *host, uint32_t id)
     if (!raft_configuration_decode(raftlog_configuration(host->log, id, UINT64_MAX), &last)) {
         return false;
     }
-    bool others = false;
+    bool has_others = false;
     for (size_t i = 0; i < last.count; i++) {
-        others |= last.members[i].store != host->identity.store;
+        has_others |= last.members[i].store != host->identity.store;
     }
-    return others;
+    return has_others;
 }
 
 void lifecycle_open_quarantined(struct host *host, uint32_t id, const struct lsm_fault *fault)
 {
-    replica_quarantine(add_shard(host, id), fault->err, "starting", fault);
+    replica_quarantine(add_replica(host, id), fault->err, "starting", fault);
 }
 
 void lifecycle_free_replica(struct replica *replica)
@@ -153,7 +153,7 @@ void lifecycle_free_replica(struct replica *replica)
 
 void lifecycle_close(struct host *host)
 {
-    while (!nk_list_empty(&host->shards)) {
-        lifecycle_free_replica(NK_CONTAINER_OF(host->shards.next, struct replica, link));
+    NK_LIST_FOR_EACH_SAFE (struct replica, replica, &host->shards, link) {
+        lifecycle_free_replica(replica);
     }
 }

@@ -11,20 +11,20 @@
 #define READY_CHECK_INTERVAL_US   (1 * NK_US_PER_SEC)
 
 /* The smallest group size that tolerates stopping one replica. */
-#define SAFE_COUNT                ((size_t)3)
+#define SAFE_GROUP_SIZE           ((size_t)3)
 
 /* How long a new store waits for gossip to report the replicas that its node has lost. */
-#define JOIN_US                   (2 * NK_US_PER_SEC)
+#define JOIN_WAIT_US              (2 * NK_US_PER_SEC)
 
 /* How long a host may be isolated and still be ready. Gossip detects failed nodes sooner. */
-#define ISOLATED_US               (5 * NK_US_PER_SEC)
+#define ISOLATION_TIMEOUT_US      (5 * NK_US_PER_SEC)
 
 struct readiness {
     /* Whether the host has been ready at any time since it started. */
     bool was_ready;
 
     /* Whether the host has had disk space for log entries ever since it was last ready. */
-    bool keeps_up;
+    bool in_sync;
 
     /* The last time at which it lacked that space, or 0. */
     uint64_t full_ms;
@@ -33,9 +33,9 @@ struct readiness {
     uint64_t joined_us;
 
     /* The time of the next check, and the cluster generation and result of the last one. */
-    uint64_t look_due_us;
+    uint64_t check_due_us;
     uint64_t generation;
-    const char *obstacle;
+    const char *failed_check;
 
     /* Since when the host has had no link to any running host, or 0, and when to check again. */
     uint64_t isolated_us;
@@ -96,7 +96,7 @@ static bool is_caught_up(const struct replica *replica)
  * relies on the member list alone, because the leader may not have detected the loss yet. */
 static bool is_replica_missing(const struct host *host, const struct nk_cluster_shard *shard)
 {
-    bool missing = !host->readiness->keeps_up && shard->shard < host->shard_count &&
+    bool missing = !host->readiness->in_sync && shard->shard < host->shard_count &&
                    host->by_id[shard->shard] == NULL;
     if (!missing && shard->lost == 0) {
         return false;
@@ -122,7 +122,7 @@ static bool expects_new_replica(const struct host *host, const struct nk_cluster
     return shard->shard < host->shard_count && host->by_id[shard->shard] == NULL &&
            shard->leader_node[0] != '\0' &&
            shard->replica_count <
-               nk_min_size(membership_settings(host).replication_factor, SAFE_COUNT);
+               nk_min_size(membership_settings(host).replication_factor, SAFE_GROUP_SIZE);
 }
 
 /* Returns whether this empty store cannot yet know which groups list it. Only leaders report their
@@ -165,11 +165,9 @@ static void explain_unusable_replicas(const struct host *host, size_t count, uin
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
     if (count > 0) {
-        nk_text_add(&text, "shards whose replica here is damaged or lost: ");
-        nk_text_add_u64(&text, count);
-        nk_text_add(&text, ", the first is ");
-        nk_text_add_u64(&text, first);
-        nk_text_add(&text, "\n");
+        nk_text_printf(&text,
+                       "corrupt or lost replicas on this node: %zu (first: shard %" PRIu32 ")\n",
+                       count, first);
     }
     nk_health_explain(host->context->health, memory);
 }
@@ -177,35 +175,34 @@ static void explain_unusable_replicas(const struct host *host, size_t count, uin
 static const char *check_replicas(const struct host *host)
 {
     const struct nk_cluster *cluster = nk_member_cluster(host->member);
-    size_t damaged = 0;
-    size_t lacking = 0;
+    size_t corrupt = 0;
+    size_t lost = 0;
     uint32_t first = UINT32_MAX;
-    bool current = host->readiness->joined_us == 0 || host->readiness->was_ready ||
-                   host_now_us(host) >= host->readiness->joined_us + JOIN_US;
-    current = current && (host->readiness->was_ready || gossip_knows_peers(host));
-    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+    bool caught_up = host->readiness->joined_us == 0 || host->readiness->was_ready ||
+                     host_now_us(host) >= host->readiness->joined_us + JOIN_WAIT_US;
+    caught_up = caught_up && (host->readiness->was_ready || gossip_knows_peers(host));
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
         if (host->totals.quarantined_count > 0 && is_corrupt_member(replica)) {
-            damaged++;
+            corrupt++;
             first = replica->shard_id < first ? replica->shard_id : first;
         }
-        current = current && (host->readiness->keeps_up || is_caught_up(replica));
+        caught_up = caught_up && (host->readiness->in_sync || is_caught_up(replica));
     }
     for (size_t i = 0; i < nk_cluster_shard_count(cluster); i++) {
-        const struct nk_cluster_shard *replica = nk_cluster_shard_at(cluster, i);
-        if (is_replica_missing(host, replica)) {
-            lacking++;
-            first = replica->shard < first ? replica->shard : first;
+        const struct nk_cluster_shard *shard = nk_cluster_shard_at(cluster, i);
+        if (is_replica_missing(host, shard)) {
+            lost++;
+            first = shard->shard < first ? shard->shard : first;
         }
-        current = current && (host->readiness->keeps_up || !expects_new_replica(host, replica));
+        caught_up = caught_up && (host->readiness->in_sync || !expects_new_replica(host, shard));
     }
-    explain_unusable_replicas(host, damaged + lacking, first);
-    bool awaits_room = entries_are_withheld(host) || (host->disk.full && (lacking > 0 || !current));
-    return damaged > 0             ? "replicas-corrupt"
-           : awaits_room           ? "disk-full"
-           : lacking > 0           ? "replicas-lost"
+    explain_unusable_replicas(host, corrupt + lost, first);
+    bool needs_space = entries_are_withheld(host) || (host->disk.full && (lost > 0 || !caught_up));
+    return corrupt > 0             ? "replicas-corrupt"
+           : needs_space           ? "disk-full"
+           : lost > 0              ? "replicas-lost"
            : knows_no_leader(host) ? "no-leaders"
-           : current               ? ""
+           : caught_up             ? ""
                                    : "catching-up";
 }
 
@@ -214,7 +211,7 @@ static const char *check_replicas(const struct host *host)
 static bool stays_ready(const struct host *host)
 {
     const struct readiness *readiness = host->readiness;
-    return readiness->was_ready && readiness->obstacle[0] == '\0' &&
+    return readiness->was_ready && readiness->failed_check[0] == '\0' &&
            host->totals.quarantined_count == 0 &&
            readiness->generation == nk_member_generation(host->member) &&
            !entries_are_withheld(host);
@@ -222,8 +219,8 @@ static bool stays_ready(const struct host *host)
 
 static bool leads_any_shard(const struct host *host)
 {
-    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        if (NK_CONTAINER_OF(at, struct replica, link)->leads) {
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
+        if (replica->leads) {
             return true;
         }
     }
@@ -231,7 +228,7 @@ static bool leads_any_shard(const struct host *host)
 }
 
 /* Returns whether other hosts are running but this host has no working link to any of them. Gossip
- * serves only to tell this apart from the failure of the other hosts. A host that still leads a
+ * is used only to distinguish this from the failure of the other hosts. A host that still leads a
  * shard is serving, and hosts that run 0.5.0 do not respond to probes. */
 static bool is_isolated(const struct host *host)
 {
@@ -268,15 +265,16 @@ static const char *check_replication(struct host *host, uint64_t now_us)
     if (disk_stalled(&host->disk)) {
         return "disk-stalled";
     }
-    bool isolated = readiness->isolated_us != 0 && now_us - readiness->isolated_us >= ISOLATED_US;
+    bool isolated =
+        readiness->isolated_us != 0 && now_us - readiness->isolated_us >= ISOLATION_TIMEOUT_US;
     return isolated ? "cannot-replicate" : "";
 }
 
 void readiness_fall_behind(struct host *host)
 {
-    host->readiness->keeps_up = false;
-    host->readiness->obstacle = "disk-full";
-    host->readiness->look_due_us = host_now_us(host) + READY_CHECK_INTERVAL_US;
+    host->readiness->in_sync = false;
+    host->readiness->failed_check = "disk-full";
+    host->readiness->check_due_us = host_now_us(host) + READY_CHECK_INTERVAL_US;
 }
 
 const char *readiness_obstacle(struct host *host)
@@ -303,12 +301,12 @@ const char *readiness_obstacle(struct host *host)
     const char *membership_check = membership_readiness(host, &explanation);
     if (membership_check[0] != '\0') {
         nk_health_explain(host->context->health, memory);
-        readiness->keeps_up = false;
-        readiness->obstacle = membership_check;
-        readiness->look_due_us = 0;
+        readiness->in_sync = false;
+        readiness->failed_check = membership_check;
+        readiness->check_due_us = 0;
         return membership_check;
     }
-    if (now_us >= readiness->look_due_us && !stays_ready(host)) {
+    if (now_us >= readiness->check_due_us && !stays_ready(host)) {
         readiness->generation = nk_member_generation(host->member);
         if (host->readiness->joined_us != 0 && knows_no_leader(host)) {
             /* Restart the wait, because the other groups elect their leaders at about the same
@@ -318,15 +316,15 @@ const char *readiness_obstacle(struct host *host)
         if (entries_are_withheld(host)) {
             readiness->full_ms = now_us / NK_US_PER_MS;
         }
-        readiness->obstacle = check_replicas(host);
-        readiness->was_ready |= readiness->obstacle[0] == '\0';
-        readiness->keeps_up =
-            readiness->obstacle[0] == '\0' || (readiness->keeps_up && !entries_are_withheld(host));
-        readiness->look_due_us =
+        readiness->failed_check = check_replicas(host);
+        readiness->was_ready |= readiness->failed_check[0] == '\0';
+        readiness->in_sync = readiness->failed_check[0] == '\0' ||
+                             (readiness->in_sync && !entries_are_withheld(host));
+        readiness->check_due_us =
             now_us + (readiness->was_ready ? READY_CHECK_INTERVAL_US : STARTUP_CHECK_INTERVAL_US);
     }
     const char *replication_check = check_replication(host, now_us);
-    return replication_check[0] != '\0' ? replication_check : readiness->obstacle;
+    return replication_check[0] != '\0' ? replication_check : readiness->failed_check;
 }
 
 void readiness_open(struct host *host)

@@ -40,7 +40,7 @@ struct recovered {
     struct replay replay;
 
     /* Set if the current pass over the log replays this shard. */
-    bool read_again;
+    bool reread;
 };
 
 struct recovery {
@@ -48,7 +48,7 @@ struct recovery {
     struct recovered **by_id;
 
     /* Set after the first pass over the log. */
-    bool again;
+    bool rereading;
     enum nk_err err;
 
     /* The shard that caused `err`. */
@@ -65,8 +65,8 @@ static enum nk_err reread_log(struct recovery *recovery,
 static bool skip_never_written(struct recovery *recovery, uint32_t id);
 static bool discard_outdated_tables(struct recovery *recovery, uint32_t id);
 static void warn_about_truncated_log(const struct host *host);
-static void explain_log(const struct raftlog_fault *fault, struct nk_text *reason);
-static void explain_shard(const struct recovery *recovery, struct nk_text *reason);
+static void explain_log_fault(const struct raftlog_fault *fault, struct nk_text *reason);
+static void explain_shard_fault(const struct recovery *recovery, struct nk_text *reason);
 static void free_recovered(struct recovered **by_id, uint32_t total);
 static void recover_record(void *visitor, const struct raftlog_record *record);
 static struct recovered *recovered_shard(struct recovery *recovery, uint32_t id);
@@ -132,8 +132,7 @@ static enum nk_err give_store(struct host *host, struct nk_text *reason)
  * without its metadata. */
 static enum nk_err check_log_owner(const struct host *host, struct nk_text *reason)
 {
-    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
         const struct raft_configuration *members =
             replica->raft != NULL ? raft_current_configuration(replica->raft) : NULL;
         for (size_t i = 0; members != NULL && members->count > 1 && i < members->count; i++) {
@@ -158,7 +157,7 @@ enum nk_err recovery_run(struct host *host, struct nk_text *reason)
     }
     if (err == NK_OK && recovery.err != NK_OK) {
         err = recovery.err;
-        explain_shard(&recovery, reason);
+        explain_shard_fault(&recovery, reason);
     }
     for (uint32_t id = 0; err == NK_OK && id < host->shard_count; id++) {
         if (recovery.by_id[id] != NULL && recovery.by_id[id]->replay.forgotten) {
@@ -170,10 +169,10 @@ enum nk_err recovery_run(struct host *host, struct nk_text *reason)
                 recovery.err = err;
                 recovery.shard = id;
                 recovery.fault = recovery.by_id[id]->fault;
-                explain_shard(&recovery, reason);
+                explain_shard_fault(&recovery, reason);
             } else if (err != NK_OK) {
-                nk_text_add(reason, "a shard's state cannot be read: ");
-                nk_text_add(reason, nk_err_name(err));
+                nk_text_printf(reason, "failed to read the state of shard %" PRIu32 ": %s", id,
+                               nk_err_name(err));
             }
         }
     }
@@ -199,7 +198,7 @@ static enum nk_err open_log(struct recovery *recovery, struct nk_text *reason)
         err = reread_log(recovery, discard_outdated_tables, &fault);
     }
     if (err != NK_OK) {
-        explain_log(&fault, reason);
+        explain_log_fault(&fault, reason);
         return err;
     }
     metrics_add_log(host->context->metrics, raftlog_stats(host->log));
@@ -241,15 +240,15 @@ static enum nk_err reread_log(struct recovery *recovery,
     for (uint32_t id = 0; id < recovery->host->shard_count; id++) {
         struct recovered *shard = recovery->by_id[id];
         if (shard != NULL) {
-            shard->read_again = restart_replay(recovery, id);
-            any |= shard->read_again;
+            shard->reread = restart_replay(recovery, id);
+            any |= shard->reread;
         }
     }
     if (!any) {
         return NK_OK;
     }
     raftlog_close(&recovery->host->log);
-    recovery->again = true;
+    recovery->rereading = true;
     return read_log(recovery, fault);
 }
 
@@ -276,14 +275,14 @@ static bool discard_outdated_tables(struct recovery *recovery, uint32_t id)
         warn_about_inconsistency(host, id, &shard->replay, what);
 
         /* The tables may have been deleted by an interrupted destruction (destroy.c). */
-        bool gone = lsm_durable(shard->db).index == 0;
-        mark_corrupt(shard, id, gone ? NK_NOT_FOUND : NK_CORRUPT, what);
+        bool deleted = lsm_durable(shard->db).index == 0;
+        mark_corrupt(shard, id, deleted ? NK_NOT_FOUND : NK_CORRUPT, what);
     }
-    bool alone = shard->db == NULL && !lifecycle_has_other_replicas(host, id);
-    if (behind || alone) {
+    bool sole_copy = shard->db == NULL && !lifecycle_has_other_replicas(host, id);
+    if (behind || sole_copy) {
         struct lsm_sequence empty = replay_empty_position(&shard->replay);
         replay_deinit(&shard->replay);
-        if (alone) {
+        if (sole_copy) {
             /* Replay from the start, so that replay_is_complete can decide whether to rebuild the
              * tables. */
             replay_init(&shard->replay, empty);
@@ -291,42 +290,32 @@ static bool discard_outdated_tables(struct recovery *recovery, uint32_t id)
             replay_init_lost(&shard->replay);
         }
     }
-    return behind || alone;
+    return behind || sole_copy;
 }
 
 static void warn_about_truncated_log(const struct host *host)
 {
-    const struct raftlog_torn_tail *cut = raftlog_torn_tail(host->log);
-    if (cut != NULL) {
+    const struct raftlog_torn_tail *tail = raftlog_torn_tail(host->log);
+    if (tail != NULL) {
         nk_log_warn(&host->env->log, "shardhost",
-                    "the end of the raft log is not whole and was cut: torn by a crash, or damaged",
-                    NK_LOG_TEXT("file", cut->file), NK_LOG_NUMBER("offset", cut->offset),
-                    NK_LOG_NUMBER("bytes", cut->size_bytes));
+                    "truncated the torn or corrupt tail of the raft log",
+                    NK_LOG_TEXT("file", tail->file), NK_LOG_NUMBER("offset", tail->offset),
+                    NK_LOG_NUMBER("bytes", tail->size_bytes));
     }
 }
 
-static void explain_log(const struct raftlog_fault *fault, struct nk_text *reason)
+static void explain_log_fault(const struct raftlog_fault *fault, struct nk_text *reason)
 {
-    nk_text_add(reason, "the raft log cannot be opened: ");
-    nk_text_add(reason, nk_err_name(fault->err));
-    nk_text_add(reason, ", ");
-    nk_text_add(reason, fault->file);
-    nk_text_add(reason, " at offset ");
-    nk_text_add_u64(reason, fault->offset);
-    nk_text_add(reason, ": ");
-    nk_text_add(reason, fault->what != NULL ? fault->what : "");
+    nk_text_printf(reason, "the raft log cannot be opened: %s, %s at offset %" PRIu64 ": %s",
+                   nk_err_name(fault->err), fault->file, fault->offset,
+                   fault->what != NULL ? fault->what : "");
 }
 
-static void explain_shard(const struct recovery *recovery, struct nk_text *reason)
+static void explain_shard_fault(const struct recovery *recovery, struct nk_text *reason)
 {
-    nk_text_add(reason, "shard ");
-    nk_text_add_u64(reason, recovery->shard);
-    nk_text_add(reason, " cannot be opened: ");
-    nk_text_add(reason, nk_err_name(recovery->err));
-    nk_text_add(reason, ", ");
-    nk_text_add(reason, recovery->fault.file);
-    nk_text_add(reason, ": ");
-    nk_text_add(reason, recovery->fault.what != NULL ? recovery->fault.what : "");
+    nk_text_printf(reason, "shard %" PRIu32 " cannot be opened: %s, %s: %s", recovery->shard,
+                   nk_err_name(recovery->err), recovery->fault.file,
+                   recovery->fault.what != NULL ? recovery->fault.what : "");
 }
 
 static void free_recovered(struct recovered **by_id, uint32_t total)
@@ -353,11 +342,11 @@ static void recover_record(void *visitor, const struct raftlog_record *record)
     if (record->shard >= recovery->host->shard_count) {
         recovery->err = NK_CORRUPT;
         recovery->shard = record->shard;
-        recovery->fault.what = "the log names a shard that cannot be";
+        recovery->fault.what = "the log contains an invalid shard ID";
         return;
     }
     struct recovered *shard = recovered_shard(recovery, record->shard);
-    if (shard != NULL && (!recovery->again || shard->read_again)) {
+    if (shard != NULL && (!recovery->rereading || shard->reread)) {
         replay_add(&shard->replay, record);
     }
 }
@@ -443,8 +432,8 @@ static void rebuild_tables(struct host *host, uint32_t id, struct recovered *rec
     if (recovered->fault.err != NK_IO && replay_is_complete(&recovered->replay) &&
         lsm_remove(host->engine, directory) == NK_OK) {
         nk_log_warn(&host->env->log, "shardhost",
-                    "the tables of a shard are damaged or gone, and are made again from the log",
-                    NK_LOG_NUMBER("shard", id), NK_LOG_TEXT("file", recovered->fault.file),
+                    "rebuilding corrupt or missing tables from the log", NK_LOG_NUMBER("shard", id),
+                    NK_LOG_TEXT("file", recovered->fault.file),
                     NK_LOG_TEXT("what", recovered->fault.what),
                     NK_LOG_NUMBER("entries", recovered->replay.count));
         lsm_open_new(host->engine, directory, &recovered->db);
@@ -486,8 +475,8 @@ static enum nk_err start_recovered(struct host *host, uint32_t id, struct recove
             return err;
         }
         mark_corrupt(recovered, id, err,
-                     err == NK_IO ? "the state of the shard cannot be read"
-                                  : "the state of the shard makes no sense");
+                     err == NK_IO ? "failed to read the shard state"
+                                  : "the shard state is malformed");
     }
     if (replay->tables_lost && open_without_tables(host, id, recovered)) {
         return NK_OK;
@@ -560,7 +549,7 @@ static void warn_about_inconsistency(const struct host *host, uint32_t id,
                 NK_LOG_NUMBER("log_term", replay->term),
                 NK_LOG_NUMBER("log_released_index", replay->released.index),
                 NK_LOG_NUMBER("log_last_index", replay->last),
-                NK_LOG_NUMBER("whole_up_to_index", replay_whole_up_to(replay)));
+                NK_LOG_NUMBER("last_contiguous_index", replay_last_contiguous(replay)));
 }
 
 static void mark_corrupt(struct recovered *shard, uint32_t id, enum nk_err err, const char *what)

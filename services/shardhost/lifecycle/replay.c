@@ -12,11 +12,11 @@ static void add_entry(struct replay *replay, const struct raftlog_record *record
 static void truncate_entries(struct replay *replay, size_t count);
 static enum nk_err check_entries(const struct replay *replay, const char **out_what);
 static bool log_reaches_tables(const struct replay *replay);
-static bool known_kind(const struct replay *replay, const struct replay_entry *entry);
+static bool is_known_kind(const struct replay *replay, const struct replay_entry *entry);
 static struct nk_bytes payload_of(const struct replay *replay, const struct replay_entry *entry);
 
 static_assert((int)RAFT_ENTRY_CONFIGURATION == (int)RAFTLOG_CONFIGURATION_KIND,
-              "the log keeps the configuration in force");
+              "the log must recognize configuration entries");
 
 void replay_init(struct replay *replay, struct lsm_sequence applied)
 {
@@ -79,12 +79,13 @@ static void restart_after_position(struct replay *replay, struct raftlog_positio
 {
     raft_term term = term_at(replay, position.index);
     bool conflicts = position.term != 0 && term != 0 && term != position.term;
-    size_t passed = (size_t)(position.index - replay->applied.index);
-    if (conflicts || passed > replay->count) {
+    size_t skipped = (size_t)(position.index - replay->applied.index);
+    if (conflicts || skipped > replay->count) {
         truncate_entries(replay, 0);
-    } else if (passed > 0) {
-        replay->count -= passed;
-        memmove(replay->entries, replay->entries + passed, replay->count * sizeof *replay->entries);
+    } else if (skipped > 0) {
+        replay->count -= skipped;
+        memmove(replay->entries, replay->entries + skipped,
+                replay->count * sizeof *replay->entries);
     }
     replay->applied.index = position.index;
     replay->applied.term = position.term != 0 ? position.term : term;
@@ -93,30 +94,30 @@ static void restart_after_position(struct replay *replay, struct raftlog_positio
 /* Returns the term of an entry, or 0 if it is unknown. */
 static raft_term term_at(const struct replay *replay, raft_index index)
 {
-    if (index < replay->applied.index || index > replay_whole_up_to(replay)) {
+    if (index < replay->applied.index || index > replay_last_contiguous(replay)) {
         return 0;
     }
-    size_t place = (size_t)(index - replay->applied.index);
-    return place > 0 ? replay->entries[place - 1].term : replay->applied.term;
+    size_t position = (size_t)(index - replay->applied.index);
+    return position > 0 ? replay->entries[position - 1].term : replay->applied.term;
 }
 
 /* Returns whether the record continues the replayed entries. The first entry after a snapshot that
  * replaced the log does not. */
 static bool continues_log(const struct replay *replay, const struct raftlog_record *record)
 {
-    raft_index before = record->index - 1;
-    return before >= replay->applied.index && before <= replay_whole_up_to(replay) &&
-           (before != replay->base.index || term_at(replay, before) == replay->base.term);
+    raft_index previous = record->index - 1;
+    return previous >= replay->applied.index && previous <= replay_last_contiguous(replay) &&
+           (previous != replay->base.index || term_at(replay, previous) == replay->base.term);
 }
 
 static void restart_at_record(struct replay *replay, const struct raftlog_record *record)
 {
-    raft_index before = record->index - 1;
+    raft_index previous = record->index - 1;
     truncate_entries(replay, 0);
     replay->applied = (struct lsm_sequence){
         /* A later STATE supplies the term if it is not known yet. */
-        .term = before == replay->base.index ? replay->base.term : 0,
-        .index = before,
+        .term = previous == replay->base.index ? replay->base.term : 0,
+        .index = previous,
     };
 }
 
@@ -141,7 +142,7 @@ static void add_entry(struct replay *replay, const struct raftlog_record *record
         truncate_entries(replay, 0);
         return;
     }
-    raft_index next = replay_whole_up_to(replay) + 1;
+    raft_index next = replay_last_contiguous(replay) + 1;
     if (record->index > next) {
         replay->missing = next;
         return;
@@ -169,7 +170,7 @@ static void truncate_entries(struct replay *replay, size_t count)
         count > 0 ? replay->entries[count - 1].offset + replay->entries[count - 1].size : 0;
 }
 
-raft_index replay_whole_up_to(const struct replay *replay)
+raft_index replay_last_contiguous(const struct replay *replay)
 {
     return replay->applied.index + replay->count;
 }
@@ -177,9 +178,9 @@ raft_index replay_whole_up_to(const struct replay *replay)
 /* If the log has a gap, it resumes after a snapshot, which the tables must contain. */
 bool replay_tables_behind(const struct replay *replay)
 {
-    raft_index had =
+    raft_index required =
         nk_max_u64(replay->released.index, replay->missing != 0 ? replay->base.index : 0);
-    return replay->applied.term <= replay->term && replay_whole_up_to(replay) < had;
+    return replay->applied.term <= replay->term && replay_last_contiguous(replay) < required;
 }
 
 struct lsm_sequence replay_empty_position(const struct replay *replay)
@@ -201,15 +202,15 @@ bool replay_is_complete(const struct replay *replay)
 enum nk_err replay_check(const struct replay *replay, const char **out_what)
 {
     if (replay->applied.index > 0 && replay->term == 0) {
-        *out_what = "the tables have data, the log knows nothing of the shard";
+        *out_what = "the tables contain data, but the log has no record of the shard";
     } else if (replay->applied.term > replay->term) {
-        *out_what = "the log's term is behind that of the tables";
+        *out_what = "the log has a lower term than the tables";
     } else if (replay_tables_behind(replay)) {
-        *out_what = "the tables lack what the log has given up";
+        *out_what = "the tables are missing entries that were truncated from the log";
     } else if (replay->missing != 0) {
-        *out_what = "the log lacks an entry";
+        *out_what = "the log is missing an entry";
     } else if (!log_reaches_tables(replay)) {
-        *out_what = "the log ends before the tables do";
+        *out_what = "the log ends before the last entry in the tables";
     } else {
         return check_entries(replay, out_what);
     }
@@ -231,11 +232,11 @@ static enum nk_err check_entries(const struct replay *replay, const char **out_w
     for (size_t i = 0; i < replay->count; i++) {
         const struct replay_entry *entry = &replay->entries[i];
         if (entry->term < term || entry->term > replay->term) {
-            *out_what = "the terms of the log's entries are out of order";
+            *out_what = "log entry terms are out of order";
             return NK_CORRUPT;
         }
-        if (!known_kind(replay, entry)) {
-            *out_what = "a later version wrote an entry of the log";
+        if (!is_known_kind(replay, entry)) {
+            *out_what = "a log entry was written by a newer version";
             return NK_FORMAT_TOO_NEW;
         }
         term = entry->term;
@@ -243,7 +244,7 @@ static enum nk_err check_entries(const struct replay *replay, const char **out_w
     return NK_OK;
 }
 
-static bool known_kind(const struct replay *replay, const struct replay_entry *entry)
+static bool is_known_kind(const struct replay *replay, const struct replay_entry *entry)
 {
     struct raft_configuration configuration;
     return entry->kind == RAFT_ENTRY_NOOP || entry->kind == RAFT_ENTRY_COMMAND ||

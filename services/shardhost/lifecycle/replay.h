@@ -95,7 +95,7 @@ struct lsm_sequence replay_empty_position(const struct replay *replay);
 bool replay_is_complete(const struct replay *replay);
 
 /* Returns the highest index up to which the tables and the log together contain every entry. */
-raft_index replay_whole_up_to(const struct replay *replay);
+raft_index replay_last_contiguous(const struct replay *replay);
 
 /* Returns the entries that follow the tables. The caller must free the array. The payloads are
  * borrowed from `replay`. */

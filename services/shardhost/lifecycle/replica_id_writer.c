@@ -42,10 +42,8 @@ static void write_ids_run(struct nk_job *job)
  * IDs and wait for the next job. */
 static void notify_persisted_replicas(struct host *host)
 {
-    for (struct nk_list *at = host->replica_id_writer->waiting.next;
-         at != &host->replica_id_writer->waiting;) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, id_writer.link);
-        at = at->next;
+    NK_LIST_FOR_EACH_SAFE (struct replica, replica, &host->replica_id_writer->waiting,
+                           id_writer.link) {
         if (replica->replica_id <= host->replica_ids.highest[replica->shard_id]) {
             nk_list_remove(&replica->id_writer.link);
             replica_persisted(replica, replica->id_writer.persist_id);
@@ -68,14 +66,13 @@ static void write_ids_done(struct nk_job *job)
     }
     if (host->replica_id_writer->retry_us == 0) {
         nk_log_warn(&host->env->log, "shardhost",
-                    "new shards wait until the ids of their replicas can be written",
+                    "failed to persist the IDs of new replicas; retrying",
                     NK_LOG_TEXT("error", nk_err_name(host->replica_id_writer->job_err)));
     }
     host->replica_id_writer->retry_us = host_now_us(host) + NK_US_PER_SEC;
-    for (struct nk_list *at = host->replica_id_writer->waiting.next;
-         at != &host->replica_id_writer->waiting; at = at->next) {
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replica_id_writer->waiting, id_writer.link) {
         /* Resume the waiting requests, so that they are rejected with DISK_FULL. */
-        replica_resume_waiting(NK_CONTAINER_OF(at, struct replica, id_writer.link));
+        replica_resume_waiting(replica);
     }
 }
 
@@ -86,14 +83,12 @@ void replica_id_writer_run(struct host *host)
         host_now_us(host) < host->replica_id_writer->retry_us) {
         return;
     }
-    for (struct nk_list *at = host->replica_id_writer->waiting.next;
-         at != &host->replica_id_writer->waiting; at = at->next) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, id_writer.link);
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replica_id_writer->waiting, id_writer.link) {
         replica_ids_raise(&host->replica_ids, replica->shard_id, replica->replica_id);
     }
     host->replica_id_writer->job = (struct nk_job){.run = write_ids_run, .done = write_ids_done};
     /* Use the read lane, so that group commits are not blocked. On NK_BUSY, the next tick
-     * retries. */
+ * retries. */
     if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &host->replica_id_writer->job) ==
         NK_OK) {
         host->replica_id_writer->job_running = true;

@@ -9,26 +9,26 @@
 
 #include "services/shardhost/lifecycle/readiness.h"
 
-#define DIRECTORY     "lost"
-#define MARK_FILE     "replicated"
+#define DIRECTORY              "lost"
+#define MARKER_FILE            "replicated"
 
 /* The deepest directory has the form lost/1/lsm/shard-7. */
-#define DEPTH_MAX     ((size_t)4)
+#define DEPTH_MAX              ((size_t)4)
 
 /* With fewer other stores, this store may be the sole voter of a group. */
-#define OTHERS_MIN    ((size_t)2)
-#define FACTOR_MIN    ((uint32_t)3)
+#define OTHER_STORES_MIN       ((size_t)2)
+#define REPLICATION_FACTOR_MIN ((uint32_t)3)
 
 /* A placeholder that is not the ID of any store. */
-#define NOBODY        ((uint64_t)1)
-#define INCIDENT_MAX  100
-#define METADATA_FILE "data.mdb"
-#define COPY_BYTES    ((size_t)(64 * NK_KIB))
+#define PLACEHOLDER_STORE      ((uint64_t)1)
+#define INCIDENT_MAX           100
+#define METADATA_FILE          "data.mdb"
+#define COPY_BYTES             ((size_t)(64 * NK_KIB))
 
 struct store_reset {
-    /* Whether MARK_FILE exists, and whether a worker is creating or removing it. */
-    bool marked;
-    bool marking;
+    /* Whether MARKER_FILE exists, and whether a worker is creating or removing it. */
+    bool has_marker;
+    bool marker_job_running;
 
     /* Whether DIRECTORY has yet to be deleted. */
     bool lost_data_present;
@@ -36,48 +36,48 @@ struct store_reset {
 
 /* ---- Other copies ---- */
 
-static bool has_mark(const struct nk_fs *fs)
+static bool marker_exists(const struct nk_fs *fs)
 {
-    struct nk_file *mark = NULL;
-    enum nk_err err = nk_fs_open(fs, MARK_FILE, NK_FS_READ, &mark);
-    nk_fs_close(fs, &mark);
+    struct nk_file *marker = NULL;
+    enum nk_err err = nk_fs_open(fs, MARKER_FILE, NK_FS_READ, &marker);
+    nk_fs_close(fs, &marker);
     return err == NK_OK;
 }
 
 bool store_reset_is_replaceable(const struct nk_config *config, const struct nk_fs *fs)
 {
-    return config->cluster.replication_factor >= FACTOR_MIN && has_mark(fs);
+    return config->cluster.replication_factor >= REPLICATION_FACTOR_MIN && marker_exists(fs);
 }
 
-struct marking {
+struct marker_job {
     struct nk_job job;
     struct host *host;
-    bool wanted;
+    bool should_exist;
     enum nk_err err;
 };
 
-static void mark_run(struct nk_job *job)
+static void update_marker_run(struct nk_job *job)
 {
-    struct marking *marking = NK_CONTAINER_OF(job, struct marking, job);
-    const struct nk_fs *fs = &marking->host->env->fs;
-    struct nk_file *mark = NULL;
-    enum nk_err err = marking->wanted ? nk_fs_open(fs, MARK_FILE, NK_FS_CREATE, &mark)
-                                      : nk_fs_remove(fs, MARK_FILE);
-    nk_fs_close(fs, &mark);
+    struct marker_job *update = NK_CONTAINER_OF(job, struct marker_job, job);
+    const struct nk_fs *fs = &update->host->env->fs;
+    struct nk_file *marker = NULL;
+    enum nk_err err = update->should_exist ? nk_fs_open(fs, MARKER_FILE, NK_FS_CREATE, &marker)
+                                           : nk_fs_remove(fs, MARKER_FILE);
+    nk_fs_close(fs, &marker);
     bool done = err == NK_OK || err == NK_CONFLICT || err == NK_NOT_FOUND;
-    marking->err = done ? nk_fs_sync_dir(fs, "") : err;
+    update->err = done ? nk_fs_sync_dir(fs, "") : err;
 }
 
-static void mark_done(struct nk_job *job)
+static void update_marker_done(struct nk_job *job)
 {
-    struct marking *marking = NK_CONTAINER_OF(job, struct marking, job);
-    struct host *host = marking->host;
+    struct marker_job *update = NK_CONTAINER_OF(job, struct marker_job, job);
+    struct host *host = update->host;
     job_counter_end(&host->jobs);
-    host->store_reset->marking = false;
-    if (marking->err == NK_OK) {
-        host->store_reset->marked = marking->wanted;
+    host->store_reset->marker_job_running = false;
+    if (update->err == NK_OK) {
+        host->store_reset->has_marker = update->should_exist;
     }
-    nk_free(marking);
+    nk_free(update);
 }
 
 /* Returns whether the cluster keeps enough replicas on other stores. During an upgrade from 0.5
@@ -85,31 +85,33 @@ static void mark_done(struct nk_job *job)
 static bool has_other_copies(const struct host *host)
 {
     const struct nk_cluster_registry *registry = membership_registry(host);
-    uint64_t stores[OTHERS_MIN];
+    uint64_t stores[OTHER_STORES_MIN];
     size_t others =
         registry == NULL
-            ? peer_addresses_stores(host, stores, OTHERS_MIN)
+            ? peer_addresses_stores(host, stores, OTHER_STORES_MIN)
             : nk_cluster_registry_count(registry, NK_STORE_ACTIVE) -
                   (membership_store_state(host, host->identity.store) == NK_STORE_ACTIVE);
-    return others >= OTHERS_MIN && membership_settings(host).replication_factor >= FACTOR_MIN;
+    return others >= OTHER_STORES_MIN &&
+           membership_settings(host).replication_factor >= REPLICATION_FACTOR_MIN;
 }
 
 void store_reset_keep_mark(struct host *host)
 {
-    bool wanted = has_other_copies(host);
-    if (wanted == host->store_reset->marked || host->store_reset->marking || host->stopping ||
-        !identity_has_cluster(&host->identity)) {
+    bool should_exist = has_other_copies(host);
+    if (should_exist == host->store_reset->has_marker || host->store_reset->marker_job_running ||
+        host->stopping || !identity_has_cluster(&host->identity)) {
         return;
     }
-    struct marking *marking = nk_alloc_zero(1, sizeof *marking);
-    *marking = (struct marking){
-        .job = {.run = mark_run, .done = mark_done}, .host = host, .wanted = wanted};
-    host->store_reset->marking =
-        nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &marking->job) == NK_OK;
-    if (host->store_reset->marking) {
+    struct marker_job *update = nk_alloc_zero(1, sizeof *update);
+    *update = (struct marker_job){.job = {.run = update_marker_run, .done = update_marker_done},
+                                  .host = host,
+                                  .should_exist = should_exist};
+    host->store_reset->marker_job_running =
+        nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &update->job) == NK_OK;
+    if (host->store_reset->marker_job_running) {
         job_counter_begin(&host->jobs);
     } else {
-        nk_free(marking);
+        nk_free(update);
     }
 }
 
@@ -151,9 +153,10 @@ static enum nk_err copy_contents(const struct nk_fs *fs, struct nk_file *from, s
     return err == NK_OK ? nk_fs_sync(fs, to) : err;
 }
 
-/* Saves the identity and replica IDs that belong to the data. Only local evidence has led here, so
- * the operator must be able to undo the step. No metadata transaction runs during startup. */
-static enum nk_err copy_metadata(const struct nk_fs *fs, const char *place)
+/* Saves the identity and replica IDs that belong to the data. The reset is based only on local
+ * evidence, so the operator must be able to undo it. No metadata transaction runs during
+ * startup. */
+static enum nk_err copy_metadata(const struct nk_fs *fs, const char *directory)
 {
     struct nk_file *from = NULL;
     struct nk_file *to = NULL;
@@ -162,7 +165,7 @@ static enum nk_err copy_metadata(const struct nk_fs *fs, const char *place)
         return err == NK_NOT_FOUND ? NK_OK : err;
     }
     char path[80];
-    (void)snprintf(path, sizeof path, "%s/" METADATA_FILE, place);
+    (void)snprintf(path, sizeof path, "%s/" METADATA_FILE, directory);
     err = nk_fs_open(fs, path, NK_FS_CREATE, &to);
     if (err == NK_OK) {
         err = copy_contents(fs, from, to);
@@ -172,18 +175,18 @@ static enum nk_err copy_metadata(const struct nk_fs *fs, const char *place)
     return err;
 }
 
-static enum nk_err move_files(const struct nk_fs *fs, const char *place)
+static enum nk_err move_files(const struct nk_fs *fs, const char *directory)
 {
     static const char *const names[] = {"raft", "lsm", "pulled"};
     enum nk_err err = NK_OK;
     for (size_t i = 0; i < NK_COUNT_OF(names) && err == NK_OK; i++) {
         char path[80];
-        (void)snprintf(path, sizeof path, "%s/%s", place, names[i]);
+        (void)snprintf(path, sizeof path, "%s/%s", directory, names[i]);
         err = nk_fs_rename(fs, names[i], path);
         err = err == NK_NOT_FOUND ? NK_OK : err;
     }
     if (err == NK_OK) {
-        err = nk_fs_sync_dir(fs, place);
+        err = nk_fs_sync_dir(fs, directory);
     }
     return err == NK_OK ? nk_fs_sync_dir(fs, "") : err;
 }
@@ -195,7 +198,7 @@ static enum nk_err write_new_identity(struct host *host, struct nk_text *reason)
     struct identity next;
     identity_init(&next, &host->prng);
     identity_join_cluster(&next, host->identity.cluster_id);
-    identity_promise(&next, identity_has_cluster(&next) ? 0 : NOBODY);
+    identity_promise(&next, identity_has_cluster(&next) ? 0 : PLACEHOLDER_STORE);
     enum nk_err err = replica_ids_remove(host->context);
     if (err == NK_OK) {
         err = bootstrap_record_remove(&host->env->meta);
@@ -207,21 +210,22 @@ static enum nk_err write_new_identity(struct host *host, struct nk_text *reason)
 bool store_reset_set_aside(struct host *host, struct nk_text *reason)
 {
     const struct nk_fs *fs = &host->env->fs;
-    char place[64];
-    if (!store_reset_has_copies(host) || create_incident_directory(fs, place) != NK_OK ||
-        copy_metadata(fs, place) != NK_OK || move_files(fs, place) != NK_OK ||
+    char directory[64];
+    if (!store_reset_has_copies(host) || create_incident_directory(fs, directory) != NK_OK ||
+        copy_metadata(fs, directory) != NK_OK || move_files(fs, directory) != NK_OK ||
         write_new_identity(host, reason) != NK_OK) {
         return false;
     }
-    nk_text_add(reason, "; other nodes have copies, so the data was set aside in data_dir/");
-    nk_text_add(reason, place);
-    nk_text_add(reason, " and the next start is that of a new store");
+    nk_text_printf(reason,
+                   "; other nodes have copies, so the data was moved to data_dir/%s and the next "
+                   "start will create a new store",
+                   directory);
     return true;
 }
 
 /* ---- Deleting old data ---- */
 
-struct removal {
+struct cleanup_job {
     struct nk_job job;
     struct host *host;
     enum nk_err err;
@@ -234,7 +238,7 @@ static void collect_name(void *visitor, const char *name)
 
 /* Deletes the first leaf directory under lost/. Each call restarts at the top, so the deletion
  * needs no recursion and can resume after a crash. */
-static enum nk_err remove_leaf_directory(const struct nk_fs *fs, bool *out_gone)
+static enum nk_err remove_leaf_directory(const struct nk_fs *fs, bool *out_finished)
 {
     char path[256] = DIRECTORY;
     enum nk_err err = NK_CONFLICT;
@@ -251,33 +255,33 @@ static enum nk_err remove_leaf_directory(const struct nk_fs *fs, bool *out_gone)
         if (err == NK_OK) {
             path[size] = '\0';
             err = nk_fs_remove(fs, path);
-            *out_gone = depth == 0;
+            *out_finished = depth == 0;
         }
         nk_buf_deinit(&names);
     }
     return err;
 }
 
-static void remove_run(struct nk_job *job)
+static void delete_lost_data_run(struct nk_job *job)
 {
-    struct removal *removal = NK_CONTAINER_OF(job, struct removal, job);
-    bool gone = false;
-    while (!gone && removal->err == NK_OK) {
-        removal->err = remove_leaf_directory(&removal->host->env->fs, &gone);
+    struct cleanup_job *cleanup = NK_CONTAINER_OF(job, struct cleanup_job, job);
+    bool finished = false;
+    while (!finished && cleanup->err == NK_OK) {
+        cleanup->err = remove_leaf_directory(&cleanup->host->env->fs, &finished);
     }
 }
 
-static void remove_done(struct nk_job *job)
+static void delete_lost_data_done(struct nk_job *job)
 {
-    struct removal *removal = NK_CONTAINER_OF(job, struct removal, job);
-    struct host *host = removal->host;
+    struct cleanup_job *cleanup = NK_CONTAINER_OF(job, struct cleanup_job, job);
+    struct host *host = cleanup->host;
     job_counter_end(&host->jobs);
-    if (removal->err == NK_OK) {
+    if (cleanup->err == NK_OK) {
         nk_log_info(&host->env->log, "shardhost",
-                    "damaged data that was set aside is removed: all groups have other copies",
+                    "deleted the data of the reset store because all shards are fully replicated",
                     NK_LOG_TEXT("directory", DIRECTORY));
     }
-    nk_free(removal);
+    nk_free(cleanup);
 }
 
 static void ignore_name(void *visitor, const char *name)
@@ -288,7 +292,7 @@ static void ignore_name(void *visitor, const char *name)
 
 void store_reset_load(struct host *host)
 {
-    host->store_reset->marked = has_mark(&host->env->fs);
+    host->store_reset->has_marker = marker_exists(&host->env->fs);
     host->store_reset->lost_data_present =
         nk_fs_list(&host->env->fs, DIRECTORY, ignore_name, NULL) == NK_OK;
     if (host->store_reset->lost_data_present) {
@@ -336,15 +340,15 @@ void store_reset_tick(struct host *host)
         !earlier_stores_are_replaced(host)) {
         return;
     }
-    struct removal *removal = nk_alloc_zero(1, sizeof *removal);
-    removal->host = host;
-    removal->job = (struct nk_job){.run = remove_run, .done = remove_done};
-    if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &removal->job) == NK_OK) {
+    struct cleanup_job *cleanup = nk_alloc_zero(1, sizeof *cleanup);
+    cleanup->host = host;
+    cleanup->job = (struct nk_job){.run = delete_lost_data_run, .done = delete_lost_data_done};
+    if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &cleanup->job) == NK_OK) {
         job_counter_begin(&host->jobs);
         /* If the deletion fails, it is retried after the next start. */
         host->store_reset->lost_data_present = false;
     } else {
-        nk_free(removal);
+        nk_free(cleanup);
     }
 }
 

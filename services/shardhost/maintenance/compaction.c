@@ -8,7 +8,7 @@
 #define SLICES_PER_TABLE 4
 
 /* A job that performs one slice of work on a shard's tree. */
-struct work {
+struct compaction_job {
     struct nk_job job;
     struct replica *replica;
     enum nk_err err;
@@ -22,16 +22,16 @@ static void set_tree_full(struct replica *replica, bool full)
     }
 }
 
-static void work_run(struct nk_job *job);
-static void work_done(struct nk_job *job);
+static void compaction_job_run(struct nk_job *job);
+static void compaction_job_done(struct nk_job *job);
 
 uint64_t compaction_begin(struct host *host)
 {
     struct lsm_db *db;
     while (!host->stopping && (db = lsm_engine_pick(host->engine, host_now_us(host))) != NULL) {
-        struct work *work = nk_alloc_zero(1, sizeof *work);
-        work->job.run = work_run;
-        work->job.done = work_done;
+        struct compaction_job *work = nk_alloc_zero(1, sizeof *work);
+        work->job.run = compaction_job_run;
+        work->job.done = compaction_job_done;
         work->replica = lsm_user(db);
         if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &work->job) != NK_OK) {
             lsm_work_ended(db, host_now_us(host));
@@ -46,17 +46,17 @@ uint64_t compaction_begin(struct host *host)
     return UINT64_MAX;
 }
 
-static void work_run(struct nk_job *job)
+static void compaction_job_run(struct nk_job *job)
 {
-    struct work *work = NK_CONTAINER_OF(job, struct work, job);
+    struct compaction_job *work = NK_CONTAINER_OF(job, struct compaction_job, job);
     bool more;
     size_t slice_bytes = work->replica->host->config->lsm.table_bytes / SLICES_PER_TABLE;
     work->err = lsm_work(work->replica->db, slice_bytes, &more);
 }
 
-static void work_done(struct nk_job *job)
+static void compaction_job_done(struct nk_job *job)
 {
-    struct work *work = NK_CONTAINER_OF(job, struct work, job);
+    struct compaction_job *work = NK_CONTAINER_OF(job, struct compaction_job, job);
     struct replica *replica = work->replica;
     struct host *host = replica->host;
     enum nk_err err = work->err;
@@ -72,8 +72,8 @@ static void work_done(struct nk_job *job)
     }
     lsm_work_ended(replica->db, host_now_us(host));
     /* A failed snapshot ingestion does not mean that the existing tables are corrupt. */
-    bool cancelled = replica->installer.installing && !lsm_ingesting(replica->db);
-    if (err != NK_OK && !nk_err_is_shortage(err) && !cancelled) {
+    bool ingest_failed = replica->installer.installing && !lsm_ingesting(replica->db);
+    if (err != NK_OK && !nk_err_is_shortage(err) && !ingest_failed) {
         replica_quarantine(replica, err, "flushing or compacting", lsm_last_fault(replica->db));
     }
     struct lsm_sequence durable = lsm_durable(replica->db);
@@ -83,8 +83,7 @@ static void work_done(struct nk_job *job)
 
 void compaction_retry(struct host *host)
 {
-    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
         if (replica->compaction.paused &&
             (replica->state == REPLICA_RUNNING || replica->installer.installing)) {
             replica->compaction.paused = false;

@@ -6,33 +6,33 @@
 #include "services/shardhost/membership/cluster_version.h"
 #include "common/base/alloc.h"
 
-#define SEGMENTS_CALM      ((int64_t)4)
-#define RECYCLED_MAX       2
-#define CHECK_US           (60 * NK_US_PER_SEC)
+#define FLUSH_TRIGGER_SEGMENTS ((int64_t)4)
+#define RECYCLED_MAX           2
+#define CHECK_US               (60 * NK_US_PER_SEC)
 
 /* The check interval while the disk is nearly full. */
-#define CHECK_FULL_US      (5 * NK_US_PER_SEC)
+#define CHECK_FULL_US          (5 * NK_US_PER_SEC)
 
 /* An interval is quiet if it writes less than a tenth of the log's size. */
-#define QUIET_SHARE        10
+#define QUIET_SHARE            10
 
 /* The active segment is closed if it has at least CLOSE_BYTES and an eighth of the size of the
  * tables. */
-#define CLOSE_BYTES        ((uint64_t)(16 * NK_MIB))
-#define CLOSE_SHARE        8
-#define CLOSE_BYTES_FULL   ((uint64_t)NK_MIB)
+#define CLOSE_BYTES            ((uint64_t)(16 * NK_MIB))
+#define CLOSE_SHARE            8
+#define CLOSE_BYTES_FULL       ((uint64_t)NK_MIB)
 
 /* The log may use half of the free space above the reserve, or an eighth of the reserve. */
-#define LOG_SHARE          2
-#define LOG_RESERVE_SHARE  8
+#define LOG_SHARE              2
+#define LOG_RESERVE_SHARE      8
 
 /* Segments are recycled only if the disk has space for this many more. */
-#define RECYCLED_ROOM      16
-#define RETAIN_US          (60 * NK_US_PER_SEC)
-#define RETAIN_DISK_SHARE  10
+#define RECYCLE_FREE_SEGMENTS  16
+#define RETAIN_US              (60 * NK_US_PER_SEC)
+#define RETAIN_DISK_SHARE      10
 
 /* The maximum number of flushes requested per tick. */
-#define FLUSH_REQUESTS_MAX 16
+#define FLUSH_REQUESTS_MAX     16
 
 struct log_truncation {
     /* The time of the last growth check, and the bytes written to the log until then. */
@@ -135,10 +135,10 @@ static int64_t needed_segments(const struct host *host)
  * writes its table before it frees any segment. */
 static void limit_log_to_free_space(struct host *host)
 {
-    uint64_t least = nk_min_u64(host->disk.reserve_bytes / LOG_RESERVE_SHARE, CLOSE_BYTES);
-    least = nk_max_u64(least, CLOSE_BYTES_FULL);
-    if (needed_bytes(host) > nk_max_u64(bytes_above_reserve(&host->disk) / LOG_SHARE, least)) {
-        if (raftlog_newest_bytes(host->log) >= least) {
+    uint64_t min_bytes = nk_min_u64(host->disk.reserve_bytes / LOG_RESERVE_SHARE, CLOSE_BYTES);
+    min_bytes = nk_max_u64(min_bytes, CLOSE_BYTES_FULL);
+    if (needed_bytes(host) > nk_max_u64(bytes_above_reserve(&host->disk) / LOG_SHARE, min_bytes)) {
+        if (raftlog_newest_bytes(host->log) >= min_bytes) {
             raftlog_close_segment(host->log);
         }
         log_truncation_request_flush(host);
@@ -160,7 +160,7 @@ uint64_t log_truncation_flush(struct host *host)
             count++;
         }
         host->log_truncation->flushing = count > 0;
-    } else if (needed_segments(host) > SEGMENTS_CALM) {
+    } else if (needed_segments(host) > FLUSH_TRIGGER_SEGMENTS) {
         (void)flush_oldest(host, is_quarantined);
     }
     return UINT64_MAX;
@@ -169,25 +169,25 @@ uint64_t log_truncation_flush(struct host *host)
 uint64_t log_truncation_returned(const struct host *host, uint64_t memtable_bytes)
 {
     /* An active segment below CLOSE_BYTES_FULL is not closed. */
-    uint64_t kept = memtable_bytes + CLOSE_BYTES_FULL;
+    uint64_t remaining_bytes = memtable_bytes + CLOSE_BYTES_FULL;
     uint64_t log_bytes = raftlog_bytes(host->log);
-    return log_bytes - nk_min_u64(kept, log_bytes);
+    return log_bytes - nk_min_u64(remaining_bytes, log_bytes);
 }
 
 /* ---- Periodic checks ---- */
 
 /* Adjusts the number of recycled segments. It rises immediately with the load, but falls only at
  * the end of an interval or when space is low. */
-static void set_recycled(struct host *host, uint64_t written, bool minute_over)
+static void update_recycling(struct host *host, uint64_t written, bool interval_elapsed)
 {
-    struct log_truncation *space = host->log_truncation;
+    struct log_truncation *truncation = host->log_truncation;
     uint64_t segments = written / (host->config->raft.segment_bytes / 2);
-    bool short_of_room =
-        bytes_above_reserve(&host->disk) / RECYCLED_ROOM < host->config->raft.segment_bytes;
-    uint32_t wanted = short_of_room ? 0 : (uint32_t)nk_min_u64(segments, RECYCLED_MAX);
-    if (wanted > space->recycled_max || minute_over || short_of_room) {
-        space->recycled_max = wanted;
-        raftlog_set_recycled_max(host->log, wanted);
+    bool space_is_low =
+        bytes_above_reserve(&host->disk) / RECYCLE_FREE_SEGMENTS < host->config->raft.segment_bytes;
+    uint32_t count = space_is_low ? 0 : (uint32_t)nk_min_u64(segments, RECYCLED_MAX);
+    if (count > truncation->recycled_max || interval_elapsed || space_is_low) {
+        truncation->recycled_max = count;
+        raftlog_set_recycled_max(host->log, count);
     }
 }
 
@@ -211,9 +211,10 @@ static bool is_log_awaited(const struct host *host)
     if (peers_unreachable_count(host->peers) == 0) {
         return awaited;
     }
-    for (const struct nk_list *at = host->shards.next; !awaited && at != &host->shards;
-         at = at->next) {
-        awaited = has_offline_member(host, NK_CONTAINER_OF(at, struct replica, link));
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
+        if (has_offline_member(host, replica)) {
+            return true;
+        }
     }
     return awaited;
 }
@@ -223,29 +224,29 @@ void log_truncation_update_retention(struct host *host, uint64_t now_us)
     if (is_log_awaited(host)) {
         host->log_truncation->retain_us = now_us + RETAIN_US;
     }
-    uint64_t most = 0;
+    uint64_t max_bytes = 0;
     if (now_us < host->log_truncation->retain_us && !host->disk.nearly_full) {
-        most = nk_min_u64(host->config->raft.retained_log_bytes,
-                          host->disk.total_bytes / RETAIN_DISK_SHARE);
-        most = nk_min_u64(most, bytes_above_reserve(&host->disk));
+        max_bytes = nk_min_u64(host->config->raft.retained_log_bytes,
+                               host->disk.total_bytes / RETAIN_DISK_SHARE);
+        max_bytes = nk_min_u64(max_bytes, bytes_above_reserve(&host->disk));
     }
-    raftlog_set_retained_max(host->log, most);
+    raftlog_set_retained_max(host->log, max_bytes);
 }
 
 void log_truncation_check(struct host *host, uint64_t now_us)
 {
-    struct log_truncation *space = host->log_truncation;
+    struct log_truncation *truncation = host->log_truncation;
     log_truncation_update_retention(host, now_us);
     struct raftlog_stats *stats = raftlog_stats(host->log);
     bool full = host->disk.nearly_full;
-    bool over = now_us - space->checked_us >= (full ? CHECK_FULL_US : CHECK_US);
-    uint64_t written = nk_counter_get(&stats->bytes) - space->checked_bytes;
-    set_recycled(host, written, over);
-    if (!over) {
+    bool elapsed = now_us - truncation->checked_us >= (full ? CHECK_FULL_US : CHECK_US);
+    uint64_t written = nk_counter_get(&stats->bytes) - truncation->checked_bytes;
+    update_recycling(host, written, elapsed);
+    if (!elapsed) {
         return;
     }
-    space->checked_us = now_us;
-    space->checked_bytes += written;
+    truncation->checked_us = now_us;
+    truncation->checked_bytes += written;
     uint64_t newest_bytes = raftlog_newest_bytes(host->log);
     if (!full && written > needed_bytes(host) / QUIET_SHARE) {
         return;

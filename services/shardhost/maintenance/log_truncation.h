@@ -25,7 +25,8 @@
 struct host;
 
 /* Starts or stops retaining the log for members that are offline. log_truncation_check calls it.
- * Also call it when a peer falls silent, because a busy log can delete segments within a second. */
+ * Also call it when a peer becomes unreachable, because a busy log can delete segments within a
+ * second. */
 void log_truncation_update_retention(struct host *host, uint64_t now_us);
 
 /* Evaluates the flush and retention rules. Call it once per second. */

@@ -4,11 +4,11 @@
 #include "common/base/alloc.h"
 #include "services/shardhost/lifecycle/readiness.h"
 
-#define BYTES_PER_S (8 * NK_MIB)
+#define BYTES_PER_S      (8 * NK_MIB)
 
 /* The minimum pause between two tables. */
-#define PAUSE_US    (10 * NK_US_PER_MS)
-#define REST_US     (24 * 3600 * NK_US_PER_SEC)
+#define PAUSE_US         (10 * NK_US_PER_MS)
+#define PASS_INTERVAL_US (24 * 3600 * NK_US_PER_SEC)
 
 struct scrub {
     struct host *host;
@@ -25,13 +25,13 @@ struct scrub {
     enum nk_err err;
 };
 
-static void check_run(struct nk_job *job)
+static void verify_table_run(struct nk_job *job)
 {
     struct scrub *scrub = NK_CONTAINER_OF(job, struct scrub, job);
     scrub->err = lsm_checkpoint_check_next(scrub->tables, &scrub->table, &scrub->bytes);
 }
 
-static void check_done(struct nk_job *job)
+static void verify_table_done(struct nk_job *job)
 {
     struct host *host = NK_CONTAINER_OF(job, struct scrub, job)->host;
     struct scrub *scrub = host->scrub;
@@ -42,7 +42,7 @@ static void check_done(struct nk_job *job)
     nk_counter_add(&host->metrics.scrubbed_bytes, scrub->bytes);
     scrub->due_us = host_now_us(host) + PAUSE_US + scrub->bytes * NK_US_PER_SEC / BYTES_PER_S;
     if (scrub->err == NK_CORRUPT || scrub->err == NK_IO) {
-        replica_quarantine(replica, scrub->err, "checking its tables", lsm_last_fault(replica->db));
+        replica_quarantine(replica, scrub->err, "scrubbing", lsm_last_fault(replica->db));
     }
     scrub->shard += scrub->table == 0;
 }
@@ -65,12 +65,12 @@ uint64_t scrub_tick(struct host *host)
         scrub->table = 0;
     }
     if (scrub->shard == host->shard_count) {
-        *scrub = (struct scrub){.host = host, .due_us = host_now_us(host) + REST_US};
+        *scrub = (struct scrub){.host = host, .due_us = host_now_us(host) + PASS_INTERVAL_US};
         return UINT64_MAX;
     }
     struct replica *replica = host->by_id[scrub->shard];
     scrub->tables = lsm_checkpoint_begin(replica->db);
-    scrub->job = (struct nk_job){.run = check_run, .done = check_done};
+    scrub->job = (struct nk_job){.run = verify_table_run, .done = verify_table_done};
     if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &scrub->job) == NK_OK) {
         job_counter_begin(&host->jobs);
         replica_pin_tables(replica);

@@ -33,9 +33,7 @@ static const char *const explanations[] = {
 
 static enum nk_err explain_failure(enum nk_err err, const char *what, struct nk_text *reason)
 {
-    nk_text_add(reason, what);
-    nk_text_add(reason, ": ");
-    nk_text_add(reason, nk_err_name(err));
+    nk_text_printf(reason, "%s: %s", what, nk_err_name(err));
 
     /* These errors would make the caller set the data aside, although the data itself is intact. */
     return err == NK_CORRUPT || err == NK_NOT_FOUND ? NK_INVALID : err;

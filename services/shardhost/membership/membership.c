@@ -1,5 +1,7 @@
 #include "services/shardhost/membership/membership.h"
 
+#include <stdio.h>
+
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
@@ -94,9 +96,7 @@ static void announce_store_changes(const struct membership *membership,
         const struct nk_store_record *record = &next->stores[i];
         if (nk_cluster_registry_state(&membership->registry, record->store) != record->state) {
             char store[17];
-            struct nk_text text;
-            nk_text_init(&text, store, sizeof store);
-            nk_text_add_hex(&text, record->store, 16);
+            (void)snprintf(store, sizeof store, "%016" PRIx64, record->store);
             nk_log_info(&membership->host->env->log, target, messages[record->state],
                         NK_LOG_TEXT("node_id", record->node_id), NK_LOG_TEXT("store", store));
             if (record->state == NK_STORE_ACTIVE) {
@@ -139,7 +139,7 @@ void membership_adopt(struct host *host, struct nk_cluster_registry *registry)
             nk_log_info(&host->env->log, target, "cluster registry loaded",
                         NK_LOG_NUMBER("active_stores",
                                       nk_cluster_registry_count(registry, NK_STORE_ACTIVE)),
-                        NK_LOG_NUMBER("copies", registry->settings.replication_factor));
+                        NK_LOG_NUMBER("replication_factor", registry->settings.replication_factor));
         }
         install_registry(membership, registry);
         cluster_version_announce(host, &membership->registry);

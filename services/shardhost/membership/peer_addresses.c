@@ -51,10 +51,11 @@ static const char *read_text(struct nk_reader *reader)
 
 static struct nk_reader entries_of(const struct host *host)
 {
-    struct nk_bytes kept = meta_value_last(&host->peer_addresses->stored);
-    bool whole = kept.size >= 4 &&
-                 nk_get_u32(kept.data) == nk_crc32c(nk_bytes_of(kept.data + 4, kept.size - 4));
-    return nk_reader_of(whole ? nk_bytes_of(kept.data + 4, kept.size - 4) : nk_bytes_of(NULL, 0));
+    struct nk_bytes value = meta_value_last(&host->peer_addresses->stored);
+    bool intact = value.size >= 4 &&
+                  nk_get_u32(value.data) == nk_crc32c(nk_bytes_of(value.data + 4, value.size - 4));
+    return nk_reader_of(intact ? nk_bytes_of(value.data + 4, value.size - 4)
+                               : nk_bytes_of(NULL, 0));
 }
 
 static bool next_entry(struct nk_reader *entries, struct entry *out_entry)
@@ -280,7 +281,7 @@ static void update_connections(struct host *host)
 static void publish_removals(struct host *host)
 {
     struct nk_cluster_member self = *nk_member_self(host->member);
-    const struct nk_cluster_member *told = nk_member_self(host->member);
+    const struct nk_cluster_member *published = nk_member_self(host->member);
     self.removed_count = 0;
     memset(self.removed_stores, 0, sizeof self.removed_stores);
     for (size_t pass = 0; pass < 2; pass++) {
@@ -293,7 +294,7 @@ static void publish_removals(struct host *host)
             }
         }
     }
-    if (memcmp(self.removed_stores, told->removed_stores, sizeof self.removed_stores) != 0) {
+    if (memcmp(self.removed_stores, published->removed_stores, sizeof self.removed_stores) != 0) {
         nk_member_change(host->member, &self);
     }
 }
@@ -320,9 +321,9 @@ void peer_addresses_remove(struct host *host, const char *node_id)
 {
     uint64_t stores[NK_MEMBERS_MAX];
     size_t count = 0;
-    uint64_t now = store_of(host, node_id);
-    if (now != 0) {
-        stores[count++] = now;
+    uint64_t current = store_of(host, node_id);
+    if (current != 0) {
+        stores[count++] = current;
     }
     struct nk_reader entries = entries_of(host);
     struct entry entry;

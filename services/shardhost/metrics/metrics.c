@@ -23,14 +23,15 @@ struct shard_metrics {
 
 static const char *const level_names[] = {"L0", "L1", "L2", "L3", "L4", "L5", "L6"};
 
-static_assert(NK_COUNT_OF(level_names) == LSM_LEVEL_COUNT, "a name for each level");
+static_assert(NK_COUNT_OF(level_names) == LSM_LEVEL_COUNT, "every level must have a name");
 
 /* A compaction takes from about a millisecond to minutes. */
 static const uint64_t compaction_bounds_us[] = {
     1000, 4000, 16000, 64000, 256000, 1000000, 4000000, 8000000, 16000000, 64000000, 256000000,
 };
 
-static_assert(NK_COUNT_OF(compaction_bounds_us) <= NK_HISTOGRAM_BUCKETS_MAX, "they fit");
+static_assert(NK_COUNT_OF(compaction_bounds_us) <= NK_HISTOGRAM_BUCKETS_MAX,
+              "the buckets must fit in a histogram");
 
 static void add_compaction_times(struct nk_registry *registry, struct lsm_stats *lsm)
 {
@@ -39,7 +40,7 @@ static void add_compaction_times(struct nk_registry *registry, struct lsm_stats 
         struct nk_histogram *histogram = &lsm->compaction_us[i / 2][failed];
         struct nk_metric metric = {
             .name = "lsm_compaction_duration_ms",
-            .help = "From the start of a compaction to its end, by the level it goes to.",
+            .help = "Duration of compactions, by output level.",
             .labels = {{"level", level_names[i / 2]}, {"result", failed ? "error" : "success"}},
             .scale = NK_SCALE_US_AS_MS,
         };
@@ -50,31 +51,32 @@ static void add_compaction_times(struct nk_registry *registry, struct lsm_stats 
 
 void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct lsm_stats *lsm)
 {
-    nk_registry_latency(registry, "raft_commit_ms", "From a proposal to its commit.",
-                        &metrics->commit);
-    nk_registry_latency(registry, "raft_apply_ms", "Applying the entries of one commit.",
+    nk_registry_latency(registry, "raft_commit_ms",
+                        "Time from proposing an entry to committing it.", &metrics->commit);
+    nk_registry_latency(registry, "raft_apply_ms", "Time to apply a batch of committed entries.",
                         &metrics->apply);
-    nk_registry_latency(registry, "read_index_ms", "From a get to its confirmed read point.",
+    nk_registry_latency(registry, "read_index_ms", "Time to confirm the read index of a get.",
                         &metrics->read_index);
     nk_registry_latency(registry, "wal_fsync_ms",
-                        "One group commit of the raft log: write and sync.", &metrics->sync);
-    nk_registry_counter(registry, "raft_elections_total", "Elections won by this process.",
-                        &metrics->elections);
-    nk_registry_counter(registry, "shardhost_dropped_frames_total", "Frames that made no sense.",
-                        &metrics->dropped_frames);
-    nk_registry_counter(registry, "shardhost_dropped_replies_total",
-                        "Answers for gateways that were gone or did not read.",
-                        &metrics->dropped_replies);
+                        "Time to write and sync one group commit of the Raft log.", &metrics->sync);
+    nk_registry_counter(registry, "raft_elections_total",
+                        "Number of elections won by this process.", &metrics->elections);
+    nk_registry_counter(registry, "shardhost_dropped_frames_total",
+                        "Number of malformed frames that were dropped.", &metrics->dropped_frames);
+    nk_registry_counter(
+        registry, "shardhost_dropped_replies_total",
+        "Number of responses dropped because the gateway was disconnected or not reading.",
+        &metrics->dropped_replies);
     nk_registry_counter(registry, "shardhost_peer_sent_bytes_total",
                         "Bytes sent to other shardhosts.", &metrics->peer_sent_bytes);
     nk_registry_counter(registry, "shardhost_peer_received_bytes_total",
                         "Bytes received from other shardhosts.", &metrics->peer_received_bytes);
-    nk_registry_counter(registry, "shardhost_peer_losses_total",
-                        "Times that frames between this and another shardhost were lost, or that "
-                        "it began anew.",
-                        &metrics->peer_losses);
+    nk_registry_counter(
+        registry, "shardhost_peer_losses_total",
+        "Number of peer streams that were reset after frame loss or a peer restart.",
+        &metrics->peer_losses);
     nk_registry_gauge(registry, "shardhost_peers_missing",
-                      "Other nodes of the cluster that this one does not hear.",
+                      "Number of peers that are unreachable from this node.",
                       &metrics->missing_peers);
     struct nk_metric round_trip = {
         .name = "shardhost_peer_round_trip_seconds",
@@ -84,7 +86,7 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
     };
     (void)nk_registry_add_gauge(registry, &round_trip, &metrics->peer_round_trip);
     nk_registry_gauge(registry, "shardhost_peer_queued_bytes",
-                      "Bytes that wait for bandwidth on the links to other shardhosts.",
+                      "Bytes queued on the links to other shardhosts.",
                       &metrics->peer_queued_bytes);
     nk_registry_counter(
         registry, "shardhost_unadmitted_frames_total",
@@ -94,63 +96,57 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
                       "1 if the store does not participate because it was rolled back or cloned.",
                       &metrics->store_fenced);
     nk_registry_counter(registry, "shardhost_snapshot_received_bytes_total",
-                        "Bytes of snapshots that replicas here have pulled.",
-                        &metrics->pulled_bytes);
+                        "Snapshot bytes received from other shardhosts.", &metrics->pulled_bytes);
     nk_registry_counter(registry, "shardhost_snapshot_chunk_timeouts_total",
                         "Requests for snapshot chunks that timed out and were repeated.",
                         &metrics->snapshot_chunk_timeouts);
     nk_registry_counter(registry, "shardhost_snapshot_sent_bytes_total",
-                        "Bytes of snapshots that other shardhosts have pulled from this one.",
-                        &metrics->served_bytes);
+                        "Snapshot bytes sent to other shardhosts.", &metrics->served_bytes);
     nk_registry_counter(registry, "shardhost_scrubbed_bytes_total",
-                        "Bytes of tables that were read only to find damage.",
-                        &metrics->scrubbed_bytes);
+                        "Table bytes verified by the scrubber.", &metrics->scrubbed_bytes);
     nk_registry_counter(registry, "shardhost_log_sent_bytes_total",
-                        "Bytes of entries that were read from the log for replicas that had been "
-                        "away.",
+                        "Bytes of entries sent to lagging followers from the on-disk log.",
                         &metrics->fed_bytes);
     nk_registry_counter(registry, "shardhost_log_read_bytes_total",
-                        "Bytes of the log that were read to find these entries.",
+                        "Bytes of the on-disk log scanned to catch up lagging followers.",
                         &metrics->feed_read_bytes);
     nk_registry_counter(registry, "shardhost_snapshots_installed_total",
-                        "Snapshots that replicas here have installed, because they were behind or "
-                        "damaged.",
+                        "Number of snapshots installed by lagging or corrupt replicas.",
                         &metrics->installed_checkpoints);
     nk_registry_gauge(registry, "shardhost_retained_bytes",
-                      "Entries kept in memory for replicas that may lack them.",
+                      "Size of the applied entries cached in memory for lagging followers.",
                       &metrics->retained_bytes);
-    nk_registry_gauge(registry, "shardhost_pending_requests", "Requests that wait for an answer.",
-                      &metrics->pending_requests);
+    nk_registry_gauge(registry, "shardhost_pending_requests",
+                      "Number of requests awaiting a response.", &metrics->pending_requests);
     nk_registry_gauge(registry, "shardhost_quarantined_shards",
-                      "Shards that serve nothing because their data is damaged.",
+                      "Number of replicas that are quarantined because of corruption.",
                       &metrics->quarantined_shards);
     nk_registry_gauge(registry, "shardhost_pending_bytes",
-                      "Bytes of requests that wait and of entries that are not applied.",
+                      "Size of the pending requests and unapplied entries.",
                       &metrics->pending_bytes);
     nk_registry_gauge(registry, "shardhost_deferred_writes",
-                      "Writes that wait because the disk does not keep up.",
-                      &metrics->deferred_writes);
+                      "Number of writes delayed by backpressure.", &metrics->deferred_writes);
     nk_registry_gauge(registry, "shardhost_disk_stalled",
-                      "1 while a group commit or a call for a table has been running for "
-                      "seconds.",
+                      "1 if a group commit or table I/O call has been blocked for several seconds.",
                       &metrics->disk_stalled);
-    nk_registry_gauge(
-        registry, "shardhost_leader_penalty",
-        "How bad a leader this host is: 1 for each slow peer, 500 if its network is saturated, "
-        "1000 if its log or loop "
-        "is slow, 10000 if its disk is full.  Leaderships go to hosts with less.",
-        &metrics->penalty);
-    nk_registry_counter(registry, "shardhost_leader_evacuations_total",
-                        "Leaderships that were handed over because this host was in trouble.",
-                        &metrics->handed_over);
-    nk_registry_gauge(registry, "disk_free_bytes", "Free space of the file system of data_dir.",
+    nk_registry_gauge(registry, "shardhost_leader_penalty",
+                      "Leader penalty of this host: 1 per slow peer, 500 for a saturated network, "
+                      "1000 for a slow log or event loop, 10000 for a full disk and 100000 for a "
+                      "stalled log. Leaders move to hosts with lower penalties.",
+                      &metrics->penalty);
+    nk_registry_counter(
+        registry, "shardhost_leader_evacuations_total",
+        "Number of leader transfers started because this host was degraded or drained.",
+        &metrics->handed_over);
+    nk_registry_gauge(registry, "disk_free_bytes",
+                      "Free space on the file system that contains data_dir.",
                       &metrics->disk_free_bytes);
     nk_registry_gauge(registry, "kv_keys_estimated",
-                      "Keys of all shards of this process.  Overwritten and expired ones may count "
-                      "until compaction has dropped them.",
+                      "Estimated number of keys in all replicas of this process. It may include "
+                      "overwritten and expired keys until they are compacted.",
                       &metrics->keys);
     nk_registry_gauge(registry, "kv_data_bytes",
-                      "Tables and memtables of all shards of this process; not the raft log.",
+                      "Size of the tables and memtables of this process, excluding the Raft log.",
                       &metrics->data_bytes);
     nk_registry_gauge(registry, "kv_leader_keys_estimated",
                       "Estimated number of keys in the shards that this process leads.",
@@ -158,32 +154,34 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
     nk_registry_gauge(registry, "kv_leader_data_bytes",
                       "Size of the tables and memtables of the shards that this process leads.",
                       &metrics->leader_data_bytes);
-    nk_registry_counter(registry, "lsm_block_cache_hits_total",
-                        "Blocks that reads found in memory.", &lsm->cache_hits);
-    nk_registry_counter(registry, "lsm_block_cache_misses_total",
-                        "Blocks that reads fetched from the disk.", &lsm->cache_misses);
+    nk_registry_counter(registry, "lsm_block_cache_hits_total", "Number of block cache hits.",
+                        &lsm->cache_hits);
+    nk_registry_counter(registry, "lsm_block_cache_misses_total", "Number of block cache misses.",
+                        &lsm->cache_misses);
     nk_registry_gauge(registry, "lsm_block_cache_bytes", "Size of the block cache.",
                       &lsm->cache_bytes);
-    nk_registry_counter(registry, "lsm_flushes_total", "Memtables written to tables.",
+    nk_registry_counter(registry, "lsm_flushes_total", "Number of memtable flushes.",
                         &lsm->flushes);
     nk_registry_counter(registry, "lsm_flushed_bytes_total", "Bytes of tables written by flushes.",
                         &lsm->flushed_bytes);
-    nk_registry_counter(registry, "lsm_compactions_total", "Compactions installed.",
+    nk_registry_counter(registry, "lsm_compactions_total", "Number of completed compactions.",
                         &lsm->compactions);
     nk_registry_counter(registry, "lsm_compacted_bytes_total",
                         "Bytes of tables written by compactions.", &lsm->compacted_bytes);
-    nk_registry_gauge(registry, "lsm_compaction_debt_bytes",
-                      "What compaction has to write until every level has its size, about.",
-                      &lsm->compaction_debt_bytes);
+    nk_registry_gauge(
+        registry, "lsm_compaction_debt_bytes",
+        "Estimated bytes that compactions must write to bring every level within its target size.",
+        &lsm->compaction_debt_bytes);
     add_compaction_times(registry, lsm);
 }
 
 void metrics_add_log(struct nk_registry *registry, struct raftlog_stats *log)
 {
-    nk_registry_counter(registry, "wal_records_total", "Records written to the raft log.",
+    nk_registry_counter(registry, "wal_records_total", "Number of records written to the Raft log.",
                         &log->records);
-    nk_registry_counter(registry, "wal_bytes_total", "Bytes written to the raft log.", &log->bytes);
-    nk_registry_gauge(registry, "wal_segment_count", "Segments of the raft log.", &log->segments);
+    nk_registry_counter(registry, "wal_bytes_total", "Bytes written to the Raft log.", &log->bytes);
+    nk_registry_gauge(registry, "wal_segment_count", "Number of Raft log segments.",
+                      &log->segments);
 }
 
 static struct nk_metric shard_metric(const char *name, const char *help, const char *id)
@@ -202,28 +200,31 @@ void metrics_close(struct metrics *metrics)
     metrics->shard_count = 0;
 }
 
-static struct shard_metrics *add_shard(const struct nk_service_context *context, uint32_t shard)
+static struct shard_metrics *register_shard_metrics(const struct nk_service_context *context,
+                                                    uint32_t shard)
 {
     struct shard_metrics *metrics = nk_alloc_zero(1, sizeof *metrics);
     struct nk_registry *registry = context->metrics;
     struct nk_series **series = metrics->series;
     char id[16];
     (void)snprintf(id, sizeof id, "%u", shard);
-    bool of_users = shard < context->config->cluster.total_shards;
-    metrics->health = of_users ? nk_health_row(context->health, shard) : &metrics->system;
-    struct nk_metric metric = shard_metric("raft_commit_index", "Last committed entry.", id);
+    bool is_data_shard = shard < context->config->cluster.total_shards;
+    metrics->health = is_data_shard ? nk_health_row(context->health, shard) : &metrics->system;
+    struct nk_metric metric =
+        shard_metric("raft_commit_index", "Index of the last committed entry.", id);
     metric.labels[1] = (struct nk_metric_label){"node_id", context->config->node_id};
     *series++ = nk_registry_add_gauge(registry, &metric, &metrics->commit_index);
     metric = shard_metric("raft_term", "Current term.", id);
     *series++ = nk_registry_add_gauge(registry, &metric, &metrics->term);
-    metric = shard_metric("raft_leader", "1 if this replica leads.", id);
+    metric = shard_metric("raft_leader", "1 if this replica is the leader.", id);
     *series++ = nk_registry_add_gauge(registry, &metric, &metrics->leader);
-    metric = shard_metric("raft_leader_changes_total", "Leaders seen by this replica.", id);
+    metric = shard_metric("raft_leader_changes_total",
+                          "Number of leader changes seen by this replica.", id);
     *series++ = nk_registry_add_counter(registry, &metric, &metrics->leader_changes);
-    metric = shard_metric("lsm_memtable_size_bytes", "Memtables in memory.", id);
+    metric = shard_metric("lsm_memtable_size_bytes", "Size of the shard's memtables.", id);
     *series++ = nk_registry_add_gauge(registry, &metric, &metrics->memtable_bytes);
     for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
-        metric = shard_metric("lsm_sstable_count", "Tables of a level.", id);
+        metric = shard_metric("lsm_sstable_count", "Number of tables in the level.", id);
         metric.labels[1] = metric.labels[0];
         metric.labels[0] = (struct nk_metric_label){"level", level_names[i]};
         *series++ = nk_registry_add_gauge(registry, &metric, &metrics->table_count[i]);
@@ -231,10 +232,10 @@ static struct shard_metrics *add_shard(const struct nk_service_context *context,
     return metrics;
 }
 
-static void set_series_visible(struct shard_metrics *metrics, bool shown)
+static void set_series_visible(struct shard_metrics *metrics, bool visible)
 {
     for (size_t i = 0; i < SERIES_COUNT; i++) {
-        nk_series_show(metrics->series[i], shown);
+        nk_series_show(metrics->series[i], visible);
     }
 }
 
@@ -246,7 +247,7 @@ void metrics_shard_open(const struct nk_service_context *context, struct metrics
         metrics->shards = nk_alloc_zero(metrics->shard_count, sizeof(struct shard_metrics *));
     }
     if (metrics->shards[shard] == NULL) {
-        metrics->shards[shard] = add_shard(context, shard);
+        metrics->shards[shard] = register_shard_metrics(context, shard);
     } else {
         set_series_visible(metrics->shards[shard], true);
     }

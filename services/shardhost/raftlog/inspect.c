@@ -66,7 +66,7 @@ static void add_hex(struct inspector *inspector, const char *name, struct nk_byt
     if (bytes.size > 0) {
         nk_text_printf(&inspector->line, " %s=", name);
         for (size_t i = 0; i < bytes.size; i++) {
-            nk_text_add_hex(&inspector->line, bytes.data[i], 2);
+            nk_text_printf(&inspector->line, "%02x", bytes.data[i]);
         }
     }
 }

@@ -174,7 +174,7 @@ struct replica_source {
 /* The state of snapshot_installer.c. */
 struct replica_installer {
     /* The snapshot that this follower is fetching or has fetched, or NULL. */
-    struct pull *fetch;
+    struct snapshot_fetch *fetch;
 
     /* No entry is applied while this is set. */
     bool installing;

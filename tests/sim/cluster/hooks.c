@@ -72,7 +72,7 @@ static void check_single_bootstrap(struct sim_process *process)
 static void on_logged(struct sim_process *process, enum nk_log_level level, const char *message,
                       const struct nk_log_field *fields, size_t field_count)
 {
-    if (strstr(message, "founded a new cluster") != NULL &&
+    if (strstr(message, "bootstrapped a new cluster") != NULL &&
         process->node->kind != SIM_NODE_FOREIGN) {
         check_single_bootstrap(process);
     }

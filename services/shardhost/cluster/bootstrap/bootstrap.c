@@ -126,9 +126,8 @@ static enum nk_err promise_to_join(struct host *host, const struct discovery_sto
     identity_promise(&host->identity, store->id);
     enum nk_err err = identity_write(host->context, &host->identity, reason);
     if (err == NK_OK) {
-        nk_log_info(&host->env->log, target,
-                    "no cluster yet: this store joins the one that another node founds",
-                    NK_LOG_TEXT("founder", store->node_id));
+        nk_log_info(&host->env->log, target, "waiting for another node to bootstrap the cluster",
+                    NK_LOG_TEXT("bootstrap_node", store->node_id));
     }
     return err;
 }
@@ -144,9 +143,8 @@ enum nk_err bootstrap_new_cluster(const struct nk_service_context *context,
     struct bootstrap_record record = {.first = group_plan_initial(&plan, 1)};
     enum nk_err err = bootstrap_record_write(&context->env->meta, &record);
     if (err != NK_OK) {
-        nk_text_add(reason,
-                    "the replicas of the system shard (meta/shardhost) cannot be written: ");
-        nk_text_add(reason, nk_err_name(err));
+        nk_text_printf(reason, "failed to write the bootstrap record (meta/shardhost): %s",
+                       nk_err_name(err));
         return err;
     }
     identity_create_cluster(identity, prng);
@@ -162,7 +160,7 @@ static void log_cluster(const struct host *host, const char *message, const char
     /* Log data_dir, because an unexpectedly empty store usually means that a disk is not
      * mounted. */
     nk_log_info(&host->env->log, target, message, NK_LOG_TEXT("cluster", id),
-                NK_LOG_TEXT("found_through", node),
+                NK_LOG_TEXT("discovered_via", node),
                 NK_LOG_TEXT("data_dir", host->config->data_dir));
 }
 
@@ -170,9 +168,8 @@ static enum nk_err bootstrap_cluster(struct host *host, const struct view *view,
                                      struct nk_text *reason)
 {
     if (host->total_shards > NEW_CLUSTER_SHARDS_MAX) {
-        nk_text_add(reason, "cluster.total_shards: a new cluster can have at most ");
-        nk_text_add_u64(reason, NEW_CLUSTER_SHARDS_MAX);
-        nk_text_add(reason, " shards");
+        nk_text_printf(reason, "cluster.total_shards: a new cluster can have at most %d shards",
+                       NEW_CLUSTER_SHARDS_MAX);
         return NK_INVALID;
     }
     uint64_t followers[NK_MEMBERS_MAX];
@@ -181,7 +178,7 @@ static enum nk_err bootstrap_cluster(struct host *host, const struct view *view,
     enum nk_err err = bootstrap_new_cluster(host->context, &host->identity, followers, count,
                                             &host->prng, reason);
     if (err == NK_OK) {
-        log_cluster(host, "founded a new cluster: data_dir was empty", "");
+        log_cluster(host, "bootstrapped a new cluster because data_dir was empty", "");
         err = bootstrap_open_system_shard(host, reason);
     }
     return err;
@@ -193,22 +190,23 @@ static enum nk_err join_cluster(struct host *host, const struct discovery_store 
     if (cluster_version_current(host) > cluster_version_of_build()) {
         nk_text_add(reason, "the cluster runs version ");
         nk_version_add(reason, cluster_version_current(host));
-        nk_text_add(reason, ", this program is older: " NK_BUILD_VERSION);
+        nk_text_add(reason, ", which is newer than this binary: " NK_BUILD_VERSION);
         return NK_FORMAT_TOO_NEW;
     }
-    uint32_t theirs =
+    uint32_t cluster_shards =
         nk_cluster_member(nk_member_cluster(host->member), store->node_id, target)->total_shards;
-    if (theirs != host->total_shards) {
-        nk_text_add(reason, "cluster.total_shards: the cluster has ");
-        nk_text_add_u64(reason, theirs);
-        nk_text_add(reason, " shards, the configuration says ");
-        nk_text_add_u64(reason, host->total_shards);
+    if (cluster_shards != host->total_shards) {
+        nk_text_printf(reason,
+                       "cluster.total_shards: the cluster has %" PRIu32 " shards, but %" PRIu32
+                       " are configured",
+                       cluster_shards, host->total_shards);
         return NK_INVALID;
     }
     enum nk_err err = bootstrap_record_remove(&host->env->meta);
     if (err != NK_OK) {
-        nk_text_add(reason, "a founding that was given up (meta/shardhost) cannot be removed: ");
-        nk_text_add(reason, nk_err_name(err));
+        nk_text_printf(reason,
+                       "failed to delete the record of an aborted bootstrap (meta/shardhost): %s",
+                       nk_err_name(err));
         return err;
     }
     identity_join_cluster(&host->identity, store->cluster_id);
@@ -217,7 +215,7 @@ static enum nk_err join_cluster(struct host *host, const struct discovery_store 
         /* A store that took part in the bootstrap has nothing to catch up on, unless
          * store_reset_load has marked it as the replacement of a lost store. */
         readiness_record_join(host, host->identity.promised_to == 0);
-        log_cluster(host, "joined a cluster: data_dir was empty", store->node_id);
+        log_cluster(host, "joined a cluster because data_dir was empty", store->node_id);
     }
     return err;
 }
@@ -241,8 +239,7 @@ enum nk_err bootstrap_open_system_shard(struct host *host, struct nk_text *reaso
         }
     }
     if (err != NK_OK) {
-        nk_text_add(reason, "the system shard cannot be opened: ");
-        nk_text_add(reason, nk_err_name(err));
+        nk_text_printf(reason, "failed to open the system shard: %s", nk_err_name(err));
     }
     return err;
 }
@@ -318,13 +315,8 @@ static bool explain_settings(const struct host *host, struct nk_text *out)
             memcmp(member->cluster_id, no_cluster, sizeof no_cluster) == 0 &&
             nk_cluster_settings_next_difference(&nk_member_self(host->member)->settings,
                                                 &member->settings, &position, &difference)) {
-            nk_text_add(out, difference.name);
-            nk_text_add(out, " differs: ");
-            nk_text_add_u64(out, difference.ours);
-            nk_text_add(out, " here, ");
-            nk_text_add_u64(out, difference.theirs);
-            nk_text_add(out, " on ");
-            nk_text_add(out, member->node_id);
+            nk_text_printf(out, "%s differs: %" PRIu64 " here, %" PRIu64 " on %s", difference.name,
+                           difference.ours, difference.theirs, member->node_id);
             return true;
         }
     }
@@ -352,12 +344,13 @@ static void report_wait_reason(struct host *host, const struct view *view,
                                "To create a new cluster, stop all processes and empty their data "
                                "directories");
         }
-        uint64_t tell_us = bootstrap->listening_since_us + WARN_AFTER_US;
-        if (!bootstrap->wait_logged && host_now_us(host) >= tell_us) {
+        uint64_t warn_us = bootstrap->listening_since_us + WARN_AFTER_US;
+        if (!bootstrap->wait_logged && host_now_us(host) >= warn_us) {
             bootstrap->wait_logged = true;
-            nk_log_warn(&host->env->log, target, "no cluster yet", NK_LOG_TEXT("reason", memory));
+            nk_log_warn(&host->env->log, target, "waiting for a cluster",
+                        NK_LOG_TEXT("reason", memory));
         } else if (!bootstrap->wait_logged) {
-            bootstrap->due_us = nk_min_u64(bootstrap->due_us, tell_us);
+            bootstrap->due_us = nk_min_u64(bootstrap->due_us, warn_us);
         }
         nk_text_add(&text, "\n");
     }

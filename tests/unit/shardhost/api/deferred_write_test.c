@@ -90,16 +90,16 @@ Test(shardhost_deferred, slow_shard_does_not_delay_other_shards)
 
     /* Apply the writes. */
     test_host_tick(&node);
-    uint64_t behind = test_host_send_put(&node, "a", "1");
+    uint64_t slow_put = test_host_send_put(&node, "a", "1");
     node.shard = TEST_HOST_SHARD + 1;
-    uint64_t other = test_host_send_put(&node, "a", "1");
+    uint64_t other_put = test_host_send_put(&node, "a", "1");
     test_host_tick(&node);
     (void)fake_env_run_jobs(&node.fake);
     test_host_tick(&node);
-    cr_expect_null(test_host_reply(&node, behind));
-    cr_expect_eq(test_host_err(&node, other), NK_OK);
+    cr_expect_null(test_host_reply(&node, slow_put));
+    cr_expect_eq(test_host_err(&node, other_put), NK_OK);
     test_host_settle(&node);
-    cr_expect_eq(test_host_err(&node, behind), NK_OK);
+    cr_expect_eq(test_host_err(&node, slow_put), NK_OK);
     test_host_close(&node);
 }
 
@@ -128,9 +128,10 @@ Test(shardhost_deferred, rejects_deferred_write_before_its_deadline)
     /* Align the test with the once-per-second update of the metrics. */
     fake_env_advance(&node.fake, 900);
     uint64_t put = test_host_send_put(&node, "old", "1");
-    uint64_t refused_us = node.fake.now_us + 750 * NK_US_PER_MS;
+    uint64_t rejected_us = node.fake.now_us + 750 * NK_US_PER_MS;
     fake_env_advance(&node.fake, 749);
-    cr_expect_leq(ops->tick(node.role), refused_us, "nothing else may happen until then");
+    cr_expect_leq(ops->tick(node.role), rejected_us,
+                  "the tick must request a wakeup by the rejection time");
     cr_expect_null(test_host_reply(&node, put));
     cr_expect_eq(fake_env_metric(&node.fake, "shardhost_deferred_writes"), 1);
     fake_env_advance(&node.fake, 1);
@@ -142,20 +143,20 @@ Test(shardhost_deferred, rejects_deferred_write_before_its_deadline)
 
 Test(shardhost_deferred, fails_deferred_writes_that_cannot_succeed)
 {
-    enum { CANCELLED, STOPPED, NO_ROOM, QUARANTINED, COUNT };
+    enum { CANCELLED, STOPPED, NO_SPACE, QUARANTINED, COUNT };
     static const enum nk_err errors[COUNT] = {NK_OK, NK_UNAVAILABLE, NK_NO_SPACE, NK_QUARANTINED};
     for (size_t i = 0; i < COUNT; i++) {
         struct test_host node;
         open_full(&node);
         fake_env_advance(&node.fake, 900);
         uint64_t put = test_host_send_put(&node, "old", "1");
-        uint64_t removal = test_host_send_delete(&node, "large");
+        uint64_t delete_id = test_host_send_delete(&node, "large");
         test_host_tick(&node);
         if (i == CANCELLED) {
             test_host_cancel(&node, &put, 1);
         } else if (i == STOPPED) {
             ops->stop(node.role);
-        } else if (i == NO_ROOM) {
+        } else if (i == NO_SPACE) {
             fall_below_reserve(&node);
         } else {
             sim_fs_fail_at(node.fake.fs, 1, NK_IO);
@@ -168,8 +169,9 @@ Test(shardhost_deferred, fails_deferred_writes_that_cannot_succeed)
             cr_expect_eq(test_host_err(&node, put), errors[i], "case %zu", i);
         }
         test_host_settle(&node);
-        bool goes_on = i == CANCELLED || i == NO_ROOM;
-        cr_expect_eq(test_host_err(&node, removal), goes_on ? NK_OK : errors[i], "case %zu", i);
+        bool delete_succeeds = i == CANCELLED || i == NO_SPACE;
+        cr_expect_eq(test_host_err(&node, delete_id), delete_succeeds ? NK_OK : errors[i],
+                     "case %zu", i);
         test_host_restart(&node);
         expect_value(&node, "old", "0");
         test_host_close(&node);

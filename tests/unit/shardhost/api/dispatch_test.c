@@ -9,10 +9,10 @@
 
 #include "tests/unit/shardhost/test_host.h"
 
-TestSuite(shardhost_requests, .timeout = 60);
+TestSuite(shardhost_dispatch, .timeout = 60);
 
 /* A request that is canceled before it is proposed must have no effect. */
-Test(shardhost_requests, drops_canceled_requests_from_every_queue)
+Test(shardhost_dispatch, drops_canceled_requests_from_every_queue)
 {
     struct test_host node;
     test_host_open_leading(&node);
@@ -20,21 +20,21 @@ Test(shardhost_requests, drops_canceled_requests_from_every_queue)
     /* After the restart, all requests wait for an election. */
     test_host_restart(&node);
     enum { COUNT = 100 };
-    uint64_t gone[COUNT];
-    uint64_t stay[COUNT];
+    uint64_t canceled[COUNT];
+    uint64_t remaining[COUNT];
     for (uint32_t i = 0; i < COUNT; i++) {
         node.shard = i % 16;
-        gone[i] = test_host_send_put(&node, "gone", "1");
-        stay[i] = test_host_send_get(&node, "first", "");
+        canceled[i] = test_host_send_put(&node, "gone", "1");
+        remaining[i] = test_host_send_get(&node, "first", "");
     }
-    test_host_cancel(&node, gone, COUNT);
+    test_host_cancel(&node, canceled, COUNT);
 
     /* Canceling unknown requests is a no-op. */
-    test_host_cancel(&node, gone, COUNT);
+    test_host_cancel(&node, canceled, COUNT);
     test_host_settle(&node);
     for (uint32_t i = 0; i < COUNT; i++) {
-        cr_expect_null(test_host_reply(&node, gone[i]));
-        cr_expect_str_eq(test_host_value(&node, stay[i]), "1");
+        cr_expect_null(test_host_reply(&node, canceled[i]));
+        cr_expect_str_eq(test_host_value(&node, remaining[i]), "1");
     }
     /* Cancel a deferred write. */
     (void)test_host_send_put(&node, "a", "1");
@@ -61,7 +61,7 @@ Test(shardhost_requests, drops_canceled_requests_from_every_queue)
     test_host_close(&node);
 }
 
-Test(shardhost_requests, invalid_and_stale_requests_have_no_effect)
+Test(shardhost_dispatch, invalid_and_stale_requests_have_no_effect)
 {
     struct test_host node;
     test_host_open(&node);
@@ -72,11 +72,11 @@ Test(shardhost_requests, invalid_and_stale_requests_have_no_effect)
         test_host_send(&node, (Norikv__Internal__V1__ShardOp)77, nk_bytes_of(NULL, 0));
     /* A request addressed to an earlier incarnation receives no response. */
     node.incarnation--;
-    uint64_t former = test_host_send_put(&node, "k0", "stale");
+    uint64_t stale = test_host_send_put(&node, "k0", "stale");
     node.incarnation++;
     test_host_settle(&node);
     cr_expect_eq(test_host_err(&node, unknown), NK_INVALID);
-    cr_expect_null(test_host_reply(&node, former));
+    cr_expect_null(test_host_reply(&node, stale));
     uint64_t get = test_host_send_get(&node, "k0", "");
     test_host_settle(&node);
     cr_expect_str_eq(test_host_value(&node, get), test_host_long_value());
@@ -85,7 +85,7 @@ Test(shardhost_requests, invalid_and_stale_requests_have_no_effect)
 
 /* Expired requests are dropped without a response, because the gateway has already reported the
  * timeout. */
-Test(shardhost_requests, drops_expired_requests)
+Test(shardhost_dispatch, drops_expired_requests)
 {
     struct test_host node;
     test_host_open(&node);
@@ -115,7 +115,7 @@ static const Norikv__Internal__V1__ShardReplies *frame_to(struct test_host *node
     return NULL;
 }
 
-Test(shardhost_requests, sends_leaders_and_heartbeats_to_a_new_gateway)
+Test(shardhost_dispatch, sends_leaders_and_heartbeats_to_a_new_gateway)
 {
     struct test_host node;
     test_host_open(&node);
@@ -162,7 +162,7 @@ Test(shardhost_requests, sends_leaders_and_heartbeats_to_a_new_gateway)
     test_host_close(&node);
 }
 
-Test(shardhost_requests, failed_send_leaves_a_gap_in_frame_numbers)
+Test(shardhost_dispatch, failed_send_leaves_a_gap_in_frame_numbers)
 {
     struct test_host node;
     test_host_open_leading(&node);
@@ -203,7 +203,7 @@ static void send_fragment(struct test_host *node, const struct nk_buf *packed, s
                      &batch.base);
 }
 
-Test(shardhost_requests, a_fragmented_batch_is_executed_only_if_it_is_complete)
+Test(shardhost_dispatch, a_fragmented_batch_is_executed_only_if_it_is_complete)
 {
     static const struct {
         size_t parts[4];
@@ -228,11 +228,11 @@ Test(shardhost_requests, a_fragmented_batch_is_executed_only_if_it_is_complete)
         request.op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PROBE;
         request.timeout_ms = 1000;
         Norikv__Internal__V1__ShardRequest *requests[] = {&request};
-        Norikv__Internal__V1__ShardRequests whole = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
-        whole.requests = requests;
-        whole.n_requests = 1;
+        Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+        batch.requests = requests;
+        batch.n_requests = 1;
         struct nk_buf packed = {0};
-        nk_pack(&whole.base, &packed);
+        nk_pack(&batch.base, &packed);
         for (size_t j = 0; j < NK_COUNT_OF(cases[i].numbers) && cases[i].numbers[j] != 0; j++) {
             send_fragment(&node, &packed, cases[i].parts[j], cases[i].numbers[j]);
         }

@@ -4,10 +4,10 @@
 
 #include "tests/unit/shardhost/test_host.h"
 
-TestSuite(shardhost_reads, .timeout = 20);
+TestSuite(shardhost_get, .timeout = 20);
 
 /* A restarted leader has not applied its log yet, so its tables may be minutes out of date. */
-Test(shardhost_reads, serves_only_stale_reads_before_the_log_is_applied)
+Test(shardhost_get, serves_only_stale_reads_before_the_log_is_applied)
 {
     static const struct {
         const char *consistency;
@@ -41,7 +41,7 @@ Test(shardhost_reads, serves_only_stale_reads_before_the_log_is_applied)
     }
 }
 
-Test(shardhost_reads, rejects_malformed_get)
+Test(shardhost_get, rejects_malformed_get)
 {
     static const struct nk_bytes requests[] = {
         {(const uint8_t *)"\x0a\x02"
@@ -76,7 +76,7 @@ static void open_with_expiring_keys(struct test_host *node)
     test_host_settle(node);
 }
 
-Test(shardhost_reads, gets_of_expired_keys_share_one_clock_entry)
+Test(shardhost_get, gets_of_expired_keys_share_one_clock_entry)
 {
     struct test_host node;
     open_with_expiring_keys(&node);
@@ -92,15 +92,15 @@ Test(shardhost_reads, gets_of_expired_keys_share_one_clock_entry)
     }
     cr_expect_eq(fake_env_metric(&node.fake, "raft_commit_index{shard_id=\"3\",node_id=\"n1\"}"),
                  before + 1);
-    uint64_t alive = test_host_send_get(&node, "late", "");
+    uint64_t unexpired = test_host_send_get(&node, "late", "");
     test_host_settle(&node);
-    cr_expect_str_eq(test_host_value(&node, alive), "for a while");
+    cr_expect_str_eq(test_host_value(&node, unexpired), "for a while");
     test_host_close(&node);
 }
 
 /* The pending CLOCK entry is too old for a key that expires after it was proposed, so a second
  * entry is needed. */
-Test(shardhost_reads, key_expiring_after_a_clock_entry_waits_for_the_next)
+Test(shardhost_get, key_expiring_after_a_clock_entry_waits_for_the_next)
 {
     struct test_host node;
     open_with_expiring_keys(&node);

@@ -74,15 +74,15 @@ static Norikv__V1__Version version_of(struct test_host *node, uint64_t put)
     return *response->version;
 }
 
-static const struct write once = {PUT, "cold", "1", .idempotency_key = "once"};
-static const struct write removal = {DELETE, "cold", .idempotency_key = NULL};
+static const struct write idempotent_put = {PUT, "cold", "1", .idempotency_key = "once"};
+static const struct write delete_cold = {DELETE, "cold", .idempotency_key = NULL};
 
 /* Opens a shard in which the key "cold" and its idempotency record exist only on disk. */
 static void open_cold(struct test_host *node)
 {
     test_host_open_tables(node);
     node->fake.config.limits.idempotency_max_per_shard = 2;
-    uint64_t put = send_write(node, &once);
+    uint64_t put = send_write(node, &idempotent_put);
     test_host_settle(node);
     first = version_of(node, put);
     cr_assert_eq(test_host_put_many(node, 8), 8);
@@ -140,7 +140,7 @@ Test(shardhost_writes, concurrent_retry_is_applied_once)
     Norikv__V1__Version versions[2] = {version_of(&node, attempts[0]),
                                        version_of(&node, attempts[1])};
     cr_expect_eq(versions[0].index, versions[1].index);
-    uint64_t late = send_write(&node, &once);
+    uint64_t late = send_write(&node, &idempotent_put);
     test_host_settle(&node);
     cr_expect_eq(version_of(&node, late).index, first.index);
     cr_expect_eq(node.tables.loop_calls, 0);
@@ -153,7 +153,7 @@ Test(shardhost_writes, does_not_prefetch_cached_blocks)
     struct test_host node;
     open_cold(&node);
     expect_cold(&node, "1");
-    uint64_t write = send_write(&node, &removal);
+    uint64_t write = send_write(&node, &delete_cold);
 
     /* An unconditional put does not read the old value, even though it is on disk. */
     (void)test_host_send_put(&node, "k0", "2");
@@ -171,7 +171,7 @@ Test(shardhost_writes, drops_canceled_or_expired_write)
     for (size_t i = 0; i < COUNT; i++) {
         struct test_host node;
         open_cold(&node);
-        uint64_t write = send_write(&node, &removal);
+        uint64_t write = send_write(&node, &delete_cold);
         if (i == CANCELLED) {
             test_host_cancel(&node, &write, 1);
         } else {
@@ -196,8 +196,8 @@ Test(shardhost_writes, failed_prefetch_quarantines_the_shard)
         struct test_host node;
         open_cold(&node);
         node.tables.failure = failures[i / 2];
-        uint64_t write = send_write(&node, &removal);
-        uint64_t other = send_write(&node, &removal);
+        uint64_t write = send_write(&node, &delete_cold);
+        uint64_t other = send_write(&node, &delete_cold);
         if (cancelled) {
             test_host_cancel(&node, &write, 1);
         }
@@ -219,14 +219,14 @@ Test(shardhost_writes, failed_prefetch_quarantines_the_shard)
 Test(shardhost_writes, shutdown_does_not_wait_for_a_prefetch)
 {
     for (size_t i = 0; i < 2; i++) {
-        bool hangs = i == 1;
+        bool stalled = i == 1;
         struct test_host node;
         open_cold(&node);
-        uint64_t write = send_write(&node, &removal);
+        uint64_t write = send_write(&node, &delete_cold);
         test_host_tick(&node);
         ops->stop(node.role);
         cr_expect(!ops->stopped(node.role));
-        if (hangs) {
+        if (stalled) {
             /* Wait until housekeeping drops the expired request. */
             fake_env_advance(&node.fake, 3000);
             test_host_tick(&node);
@@ -234,8 +234,8 @@ Test(shardhost_writes, shutdown_does_not_wait_for_a_prefetch)
         }
         test_host_settle(&node);
         cr_expect(ops->stopped(node.role));
-        cr_expect_eq(test_host_reply(&node, write) == NULL, hangs);
-        cr_expect(hangs || test_host_err(&node, write) == NK_UNAVAILABLE);
+        cr_expect_eq(test_host_reply(&node, write) == NULL, stalled);
+        cr_expect(stalled || test_host_err(&node, write) == NK_UNAVAILABLE);
         const char *reason;
         cr_expect_eq(test_host_fault(&node, &reason), NK_OK, "%s", reason);
         test_host_restart(&node);
@@ -249,7 +249,7 @@ Test(shardhost_writes, rejects_write_when_the_worker_queue_is_full)
     struct test_host node;
     open_cold(&node);
     fake_env_fail(&node.fake, FAKE_ENV_WORKER_SUBMIT, 1, NK_BUSY);
-    uint64_t write = send_write(&node, &removal);
+    uint64_t write = send_write(&node, &delete_cold);
     test_host_settle(&node);
     cr_expect_eq(test_host_err(&node, write), NK_BUSY);
     cr_expect_eq(node.tables.loop_calls, 0);
@@ -277,10 +277,10 @@ Test(shardhost_writes, pending_and_rejected_writes_are_reported_for_backup_pacin
     open_cold(&node);
     expect_client_requests(&node, 0, 0);
     fake_env_fail(&node.fake, FAKE_ENV_WORKER_SUBMIT, 1, NK_BUSY);
-    (void)send_write(&node, &removal);
+    (void)send_write(&node, &delete_cold);
     test_host_settle(&node);
     expect_client_requests(&node, 0, 1);
-    (void)send_write(&node, &removal);
+    (void)send_write(&node, &delete_cold);
     expect_client_requests(&node, 1, 1);
     test_host_settle(&node);
     expect_client_requests(&node, 0, 1);
@@ -293,15 +293,15 @@ Test(shardhost_writes, prefetching_writes_count_against_the_memory_limit)
     struct test_host node;
     open_cold(&node);
     const struct write large = {PUT, "cold", test_host_large_value(), .has_if_match = true};
-    size_t most = NK_SHARDHOST_BYTES_MAX / (NK_VALUE_BYTES_MAX - 1) + 1;
+    size_t limit = NK_SHARDHOST_BYTES_MAX / (NK_VALUE_BYTES_MAX - 1) + 1;
     uint64_t write = 0;
-    for (size_t i = 0; i <= most; i++) {
+    for (size_t i = 0; i <= limit; i++) {
         write = send_write(&node, &large);
     }
     test_host_tick(&node);
     cr_expect_eq(test_host_err(&node, write), NK_BUSY);
     test_host_settle(&node);
-    write = send_write(&node, &removal);
+    write = send_write(&node, &delete_cold);
     test_host_settle(&node);
 
     /* The memory has been released. */
@@ -312,7 +312,7 @@ Test(shardhost_writes, prefetching_writes_count_against_the_memory_limit)
 /* The number of additional shards, which follow TEST_HOST_SHARD. */
 #define OTHERS 4
 
-static void lead_others(struct test_host *node)
+static void open_other_shards(struct test_host *node)
 {
     for (uint32_t i = 0; i < OTHERS; i++) {
         node->shard = TEST_HOST_SHARD + 1 + i;
@@ -335,8 +335,8 @@ static void fill_group_commit(struct test_host *node)
 /* Sends a delete whose prefetch completes while the group commit is full. */
 static uint64_t fetch_into_a_full_group_commit(struct test_host *node)
 {
-    lead_others(node);
-    uint64_t write = send_write(node, &removal);
+    open_other_shards(node);
+    uint64_t write = send_write(node, &delete_cold);
     fill_group_commit(node);
     cr_assert_eq(fake_env_run_jobs(&node->fake), 1);
     return write;
@@ -372,9 +372,9 @@ Test(shardhost_writes, prefetches_after_a_deferred_write_resumes)
 {
     struct test_host node;
     open_cold(&node);
-    lead_others(&node);
+    open_other_shards(&node);
     fill_group_commit(&node);
-    uint64_t write = send_write(&node, &removal);
+    uint64_t write = send_write(&node, &delete_cold);
     cr_expect(nk_list_empty(&node.fake.jobs));
     test_host_settle(&node);
     cr_expect_eq(test_host_err(&node, write), NK_OK);

@@ -30,7 +30,7 @@ static struct raft_status status_of(const struct test_cluster *cluster, size_t a
 
 /* Creates additional shards, led by the first host, that compete for the entry cache on all
  * hosts. */
-static void fill_others(struct test_cluster *cluster, size_t puts)
+static void fill_other_shards(struct test_cluster *cluster, size_t puts)
 {
     struct raft_configuration first = {.count = TEST_CLUSTER_HOSTS};
     for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
@@ -91,7 +91,7 @@ static void open_with_cold_keys(struct test_cluster *cluster, uint64_t retained_
         cluster->hosts[at].fake.config.raft.snapshot_log_bytes = LOG_BYTES;
         cluster->hosts[at].fake.config.raft.snapshot_chunk_bytes = 16 * NK_KIB;
     }
-    fill_others(cluster, 10);
+    fill_other_shards(cluster, 10);
     test_cluster_kill(cluster, 2);
     write_for(cluster, "cold", COLD_KEYS, COLD_KEYS);
 }
@@ -104,14 +104,14 @@ Test(shardhost_catchup, follower_catches_up_under_write_load)
     open_with_cold_keys(&cluster, 0);
     write_for(&cluster, "hot", HOT_KEYS, 1000);
     test_cluster_start(&cluster, 2);
-    uint64_t behind = UINT64_MAX;
-    for (size_t i = 0; i < 30 && behind > 20; i++) {
+    uint64_t lag = UINT64_MAX;
+    for (size_t i = 0; i < 30 && lag > 20; i++) {
         write_for(&cluster, "hot", HOT_KEYS, 100);
-        behind = status_of(&cluster, 0).commit - status_of(&cluster, 2).applied;
+        lag = status_of(&cluster, 0).commit - status_of(&cluster, 2).applied;
         const struct host *leader = cluster.hosts[0].role;
         cr_expect_leq(leader->totals.retained_bytes, LOG_BYTES + 10 * VALUE_BYTES);
     }
-    cr_expect_leq(behind, 20, "%llu", (unsigned long long)behind);
+    cr_expect_leq(lag, 20, "%llu", (unsigned long long)lag);
     cr_expect_str_eq(test_cluster_get(&cluster, 2, "cold0", "stale_ok"),
                      test_cluster_get(&cluster, 0, "cold0", ""));
     test_cluster_close(&cluster);
@@ -122,18 +122,18 @@ Test(shardhost_catchup, snapshot_fetch_resumes_after_a_crash)
     struct test_cluster cluster;
     open_with_cold_keys(&cluster, 0);
     test_cluster_start(&cluster, 2);
-    uint64_t pulled = 0;
+    uint64_t fetched = 0;
     size_t kills = 0;
     while (kills < 20 && status_of(&cluster, 2).applied == 0) {
         test_cluster_run(&cluster, 250);
-        pulled += pulled_bytes(&cluster);
+        fetched += pulled_bytes(&cluster);
         test_cluster_kill(&cluster, 2);
         test_cluster_start(&cluster, 2);
         kills++;
     }
     test_cluster_run(&cluster, 1000);
     cr_expect_geq(kills, 3);
-    cr_expect_leq(pulled, COLD_KEYS * VALUE_BYTES * 5 / 4);
+    cr_expect_leq(fetched, COLD_KEYS * VALUE_BYTES * 5 / 4);
     cr_expect_str_eq(test_cluster_get(&cluster, 2, "cold0", "stale_ok"),
                      test_cluster_get(&cluster, 0, "cold0", ""));
     test_cluster_close(&cluster);
@@ -172,9 +172,9 @@ Test(shardhost_catchup, sends_evicted_entries_from_the_log_once)
     write_for(&cluster, "hot", HOT_KEYS, 300);
     expect_caught_up(&cluster);
     uint64_t missed = (uint64_t)COLD_KEYS * VALUE_BYTES;
-    uint64_t meanwhile = (uint64_t)300 * VALUE_BYTES;
+    uint64_t concurrent = (uint64_t)300 * VALUE_BYTES;
     cr_expect_geq(fed_bytes(&cluster), missed - 2 * LOG_BYTES);
-    cr_expect_leq(fed_bytes(&cluster), (missed + meanwhile) * 5 / 4);
+    cr_expect_leq(fed_bytes(&cluster), (missed + concurrent) * 5 / 4);
     struct host *leader = cluster.hosts[0].role;
     uint64_t read = nk_counter_get(&leader->metrics.feed_read_bytes);
     cr_expect_leq(read, raftlog_bytes(leader->log) * 5 / 4);

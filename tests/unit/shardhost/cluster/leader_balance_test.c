@@ -16,7 +16,7 @@ static enum nk_err delete (struct test_cluster *cluster, size_t at, const char *
     return test_host_err(&cluster->hosts[at], id);
 }
 
-static uint64_t last_of(const struct test_cluster *cluster, size_t at)
+static uint64_t last_index_of(const struct test_cluster *cluster, size_t at)
 {
     const struct host *host = cluster->hosts[at].role;
     struct raft_status status;
@@ -41,7 +41,7 @@ Test(shardhost_leader_balance, full_disk_transfers_leadership_without_failing_pu
     cr_expect_neq(leader, 0);
     test_cluster_limit_disk(&cluster, 0, TEST_CLUSTER_NO_LIMIT);
     test_cluster_run(&cluster, 1500);
-    cr_expect_eq(test_cluster_leader(&cluster, 0), leader, "it stays where it is");
+    cr_expect_eq(test_cluster_leader(&cluster, 0), leader, "the leadership must not move back");
     test_cluster_close(&cluster);
 }
 
@@ -58,11 +58,12 @@ Test(shardhost_leader_balance, full_quorum_rejects_puts_and_accepts_deletes)
         size_t leader = test_cluster_leader(&cluster, 700);
         uint64_t put = test_host_send_put(&cluster.hosts[leader], "a", "2");
         test_cluster_run(&cluster, 5);
-        cr_expect_eq(test_host_err(&cluster.hosts[leader], put), NK_NO_SPACE, "%zu are full", full);
+        cr_expect_eq(test_host_err(&cluster.hosts[leader], put), NK_NO_SPACE, "%zu disks are full",
+                     full);
         const char *message = test_host_reply(&cluster.hosts[leader], put)->message;
         cr_expect_eq(strncmp(message, "DISK_FULL: ", 11), 0, "%s", message);
         cr_expect(full == 3 || strcmp(message, "DISK_FULL: no room on n1, n2") == 0, "%s", message);
-        cr_expect_eq(delete (&cluster, leader, "a"), NK_OK, "%zu are full", full);
+        cr_expect_eq(delete (&cluster, leader, "a"), NK_OK, "%zu disks are full", full);
     }
     test_cluster_limit_disk(&cluster, 0, TEST_CLUSTER_NO_LIMIT);
     test_cluster_limit_disk(&cluster, 1, TEST_CLUSTER_NO_LIMIT);
@@ -94,15 +95,16 @@ Test(shardhost_leader_balance, withholds_entries_from_a_full_follower_unless_nee
     cr_expect_eq(test_cluster_put(&cluster, 0, "a", "0"), NK_OK);
     test_cluster_limit_disk(&cluster, 2, 25);
     test_cluster_run(&cluster, 1200);
-    uint64_t before = last_of(&cluster, 2);
+    uint64_t before = last_index_of(&cluster, 2);
     for (size_t i = 0; i < 20; i++) {
         cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
     }
-    cr_expect_eq(last_of(&cluster, 2), before);
+    cr_expect_eq(last_index_of(&cluster, 2), before);
     test_cluster_kill(&cluster, 1);
     test_cluster_run(&cluster, 2000);
     cr_expect_eq(test_cluster_leader(&cluster, 700), 0);
-    cr_expect_eq(last_of(&cluster, 2), last_of(&cluster, 0), "now it is needed");
+    cr_expect_eq(last_index_of(&cluster, 2), last_index_of(&cluster, 0),
+                 "the quorum needs the full follower");
     uint64_t put = test_host_send_put(&cluster.hosts[0], "a", "2");
     test_cluster_run(&cluster, 5);
     cr_expect_eq(test_host_err(&cluster.hosts[0], put), NK_NO_SPACE);
@@ -112,7 +114,7 @@ Test(shardhost_leader_balance, withholds_entries_from_a_full_follower_unless_nee
     cr_expect_eq(test_cluster_put(&cluster, 0, "a", "3"), NK_OK);
     test_cluster_limit_disk(&cluster, 2, TEST_CLUSTER_NO_LIMIT);
     test_cluster_run(&cluster, 1500);
-    cr_expect_eq(last_of(&cluster, 2), last_of(&cluster, 0));
+    cr_expect_eq(last_index_of(&cluster, 2), last_index_of(&cluster, 0));
     cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "3");
     test_cluster_close(&cluster);
 }
@@ -144,9 +146,9 @@ Test(shardhost_leader_balance, restarted_host_gets_no_leaders_until_caught_up)
     struct test_cluster cluster;
     test_cluster_open(&cluster);
     struct host *host = cluster.hosts[0].role;
-    uint64_t away = 102;
+    uint64_t restarted = 102;
     test_cluster_run(&cluster, 500);
-    cr_expect(leader_balance_may_go_to(host, away));
+    cr_expect(leader_balance_may_go_to(host, restarted));
     test_cluster_kill(&cluster, 2);
     cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
     test_cluster_start(&cluster, 2);
@@ -154,16 +156,16 @@ Test(shardhost_leader_balance, restarted_host_gets_no_leaders_until_caught_up)
     /* The host cannot persist the entries that it has missed. */
     cluster.disk_stalled[2] = true;
     test_cluster_run(&cluster, 700);
-    cr_expect_not(leader_balance_may_go_to(host, away));
+    cr_expect_not(leader_balance_may_go_to(host, restarted));
 
     /* A host that has just started is not eligible even if this host has a penalty. */
     leader_balance_set_draining(host, true);
     leader_balance_tick(host);
-    cr_expect_not(leader_balance_may_go_to(host, away));
+    cr_expect_not(leader_balance_may_go_to(host, restarted));
     leader_balance_set_draining(host, false);
     cluster.disk_stalled[2] = false;
     test_cluster_run(&cluster, 500);
-    cr_expect(leader_balance_may_go_to(host, away));
+    cr_expect(leader_balance_may_go_to(host, restarted));
     test_cluster_close(&cluster);
 }
 
@@ -209,7 +211,7 @@ Test(shardhost_leader_balance, moves_sole_vote_off_a_corrupt_replica)
     struct test_cluster cluster;
     open_pair(&cluster);
     const struct host *host = cluster.hosts[0].role;
-    const struct lsm_fault fault = {.err = NK_CORRUPT, .file = "x", .what = "damaged"};
+    const struct lsm_fault fault = {.err = NK_CORRUPT, .file = "x", .what = "bad checksum"};
     replica_quarantine(host->by_id[5], NK_CORRUPT, "reading", &fault);
     expect_replaced(&cluster);
 }
@@ -348,7 +350,8 @@ Test(shardhost_leader_balance, drained_host_leads_no_shards)
     cr_expect_eq(test_host_err(&cluster.hosts[1], send_transfer_node(&cluster, 1, "n7", false)),
                  NK_CONFLICT);
     uint64_t early = send_transfer_node(&cluster, 0, "n0", false);
-    cr_expect_str_eq(test_host_reply(&cluster.hosts[0], early)->leader_node, "n0", "ask again");
+    cr_expect_str_eq(test_host_reply(&cluster.hosts[0], early)->leader_node, "n0",
+                     "the caller must be asked to retry");
     test_cluster_run(&cluster, 1500);
     size_t leader = test_cluster_leader(&cluster, 0);
     cr_expect_neq(leader, 0);
@@ -360,7 +363,7 @@ Test(shardhost_leader_balance, drained_host_leads_no_shards)
     const struct host *host = cluster.hosts[0].role;
     cr_expect_not(leader_balance_may_go_to(cluster.hosts[leader].role, host->identity.store));
     cr_expect_eq(fake_env_metric(&cluster.hosts[0].fake, "shardhost_leader_penalty"), 0,
-                 "nothing is wrong with it");
+                 "a drain must not raise the reported penalty");
     norikv__v1__transfer_node_response__free_unpacked(
         node_response(&cluster, 0, send_transfer_node(&cluster, 0, "n0", true)), NULL);
     test_cluster_run(&cluster, 250);
@@ -403,7 +406,7 @@ Test(shardhost_leader_balance, drain_reports_shards_that_cannot_be_transferred)
     cr_expect_not_null(strstr(response->kept[0]->reason, "full disks"), "%s",
                        response->kept[0]->reason);
     norikv__v1__transfer_node_response__free_unpacked(response, NULL);
-    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK, "it goes on");
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK, "the leader must keep serving");
     test_cluster_close(&cluster);
 }
 
@@ -422,7 +425,7 @@ Test(shardhost_leader_balance, does_not_transfer_leaders_to_a_slow_peer)
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_leaderships, slow_disk_condition_ends_on_an_idle_cluster)
+Test(shardhost_leader_balance, slow_disk_condition_ends_on_an_idle_cluster)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);

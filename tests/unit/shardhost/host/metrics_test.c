@@ -173,11 +173,11 @@ static void flush_until_due(void)
     cr_expect_eq(metric("lsm_compactions_total"), 0);
 }
 
-/* Runs the pending compaction so that it takes `took_ms`. */
-static void compact(uint64_t took_ms)
+/* Runs the pending compaction so that it takes `duration_ms`. */
+static void compact(uint64_t duration_ms)
 {
     test_host_tick(&node);
-    fake_env_advance(&node.fake, took_ms);
+    fake_env_advance(&node.fake, duration_ms);
     (void)fake_env_run_jobs(&node.fake);
     test_host_settle(&node);
 }

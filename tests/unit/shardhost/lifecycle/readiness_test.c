@@ -14,13 +14,13 @@
 
 TestSuite(shardhost_readiness, .timeout = 60);
 
-static void ignore(void *visitor, const struct raftlog_record *record)
+static void ignore_record(void *visitor, const struct raftlog_record *record)
 {
     (void)visitor;
     (void)record;
 }
 
-static void log_entry_behind_a_gap(const struct nk_fs *fs)
+static void log_entry_after_a_gap(const struct nk_fs *fs)
 {
     const struct raftlog_options options = {.segment_bytes = 4 * NK_MIB};
     const struct raftlog_record entry = {
@@ -31,7 +31,7 @@ static void log_entry_behind_a_gap(const struct nk_fs *fs)
         .entry_kind = RAFT_ENTRY_NOOP,
     };
     struct raftlog *log;
-    cr_assert_eq(raftlog_open(fs, "raft", &options, ignore, NULL, &log, NULL), NK_OK);
+    cr_assert_eq(raftlog_open(fs, "raft", &options, ignore_record, NULL, &log, NULL), NK_OK);
     raftlog_stage(log, &entry);
     cr_assert(raftlog_begin(log));
     cr_assert_eq(raftlog_write(log), NK_OK);
@@ -75,7 +75,7 @@ Test(shardhost_readiness, not_ready_with_a_corrupt_replica)
     test_cluster_change_registry(&cluster, keep_two_copies);
     test_cluster_run(&cluster, 1);
     test_cluster_kill(&cluster, 2);
-    log_entry_behind_a_gap(&cluster.hosts[2].fake.env.fs);
+    log_entry_after_a_gap(&cluster.hosts[2].fake.env.fs);
     test_cluster_start(&cluster, 2);
     test_cluster_run(&cluster, 1000);
     struct host *host = cluster.hosts[2].role;
@@ -91,10 +91,10 @@ Test(shardhost_readiness, resets_store_whose_log_has_a_gap)
     test_cluster_open(&cluster);
     test_cluster_run(&cluster, 200);
     test_cluster_kill(&cluster, 2);
-    log_entry_behind_a_gap(&cluster.hosts[2].fake.env.fs);
+    log_entry_after_a_gap(&cluster.hosts[2].fake.env.fs);
     const char *reason;
     cr_expect_eq(test_host_try_start(&cluster.hosts[2], &reason), NK_CORRUPT);
-    cr_expect_not_null(strstr(reason, "the log lacks an entry; other nodes have copies"), "%s",
+    cr_expect_not_null(strstr(reason, "the log is missing an entry; other nodes have copies"), "%s",
                        reason);
     test_cluster_start(&cluster, 2);
     test_cluster_close(&cluster);

@@ -124,7 +124,7 @@ Test(shardhost_recovery, rejects_data_without_its_log)
     remove_log(&node);
     expect_start_fails(&node, NK_INVALID, "raft log");
     char name[128];
-    cr_expect(!find_file(&node, "raft", ".", name, sizeof name), "no new log was made");
+    cr_expect(!find_file(&node, "raft", ".", name, sizeof name), "no new log may be created");
 
     /* The failed start must not change the outcome of the next one. */
     expect_start_fails(&node, NK_INVALID, "raft log");
@@ -186,7 +186,7 @@ Test(shardhost_recovery, rejects_corrupt_or_truncated_identity)
     fake_env_close(&node.fake);
 }
 
-static void seal(struct nk_buf *image)
+static void update_checksum(struct nk_buf *image)
 {
     nk_put_u32(image->data + image->size - 4, nk_crc32c(nk_bytes_of(image->data, image->size - 4)));
 }
@@ -201,7 +201,7 @@ static void set_earlier_identity(struct test_host *node, uint32_t version)
     /* These versions had no store ID. */
     memmove(image.data + 26, image.data + 54, image.size - 54);
     image.size -= 28;
-    seal(&image);
+    update_checksum(&image);
     set_identity(node, nk_buf_bytes(&image));
     nk_buf_deinit(&image);
 }
@@ -213,7 +213,7 @@ Test(shardhost_recovery, rejects_identity_from_a_newer_version)
     struct nk_buf image = {0};
     get_identity(&node, &image);
     nk_put_u32(image.data, 6);
-    seal(&image);
+    update_checksum(&image);
     set_identity(&node, nk_buf_bytes(&image));
     nk_buf_deinit(&image);
     expect_start_fails(&node, NK_FORMAT_TOO_NEW, "written by a newer version");
@@ -341,19 +341,19 @@ static void open_with_cold_data(struct test_host *node)
 }
 
 /* Corrupts the manifest of shard 3 or deletes one of its tables. Saves the file's original contents
- * in *out_whole. */
+ * in *out_contents. */
 static void corrupt_tree(struct test_host *node, const char *file, char *name, size_t size,
-                         struct nk_buf *out_whole)
+                         struct nk_buf *out_contents)
 {
     cr_assert(find_file(node, "lsm/shard-3", file, name, size));
-    sim_fs_read(node->fake.fs, name, out_whole);
+    sim_fs_read(node->fake.fs, name, out_contents);
     if (strcmp(file, "manifest") != 0) {
         cr_assert_eq(nk_fs_remove(&node->fake.env.fs, name), NK_OK);
         return;
     }
 
     /* Flip every byte, because a single byte might be unused. */
-    for (size_t at = 0; at < out_whole->size; at++) {
+    for (size_t at = 0; at < out_contents->size; at++) {
         sim_fs_flip(node->fake.fs, name, at, 1);
     }
 }
@@ -374,8 +374,8 @@ Test(shardhost_recovery, corruption_quarantines_only_the_affected_shard)
         cr_assert_eq(test_host_err(&node, put), NK_OK);
         test_host_kill(&node);
         char name[128];
-        struct nk_buf whole = {0};
-        corrupt_tree(&node, tree_files[i], name, sizeof name, &whole);
+        struct nk_buf contents = {0};
+        corrupt_tree(&node, tree_files[i], name, sizeof name, &contents);
         uint64_t errors = node.fake.log_counts[NK_LOG_ERROR];
         must_start(&node);
         cr_expect_eq(node.fake.log_counts[NK_LOG_ERROR], errors + 1);
@@ -391,8 +391,8 @@ Test(shardhost_recovery, corruption_quarantines_only_the_affected_shard)
         test_host_settle(&node);
         expect_quarantined(&node, 3);
         test_host_kill(&node);
-        sim_fs_put(node.fake.fs, name, nk_buf_bytes(&whole));
-        nk_buf_deinit(&whole);
+        sim_fs_put(node.fake.fs, name, nk_buf_bytes(&contents));
+        nk_buf_deinit(&contents);
         must_start(&node);
         node.shard = 3;
         uint64_t get = test_host_send_get(&node, "last", "");
@@ -414,9 +414,9 @@ Test(shardhost_recovery, rebuilds_corrupt_tables_from_a_complete_log)
         cr_assert_eq(test_host_err(&node, put), NK_OK);
         test_host_kill(&node);
         char name[128];
-        struct nk_buf whole = {0};
-        corrupt_tree(&node, tree_files[i], name, sizeof name, &whole);
-        nk_buf_deinit(&whole);
+        struct nk_buf contents = {0};
+        corrupt_tree(&node, tree_files[i], name, sizeof name, &contents);
+        nk_buf_deinit(&contents);
         for (size_t start = 0; start < 3; start++) {
             must_start(&node);
             node.shard = 3;
@@ -513,15 +513,15 @@ Test(shardhost_recovery, read_error_quarantines_only_the_affected_shard)
             cr_expect_null(strstr(reason, "shard-"), "%s", reason);
             continue;
         }
-        size_t told = node.fake.log_counts[NK_LOG_ERROR] - errors;
+        size_t logged = node.fake.log_counts[NK_LOG_ERROR] - errors;
         test_host_connect_gateway(&node);
         const struct host *host = node.role;
         size_t found = host->by_id[host->total_shards]->state == REPLICA_QUARANTINED;
         for (uint32_t id = 0; id < host->total_shards; id++) {
             found += (size_t)is_quarantined(&node, id);
         }
-        cr_expect_eq(found, told);
-        quarantined += told;
+        cr_expect_eq(found, logged);
+        quarantined += logged;
         test_host_kill(&node);
     }
     cr_expect_gt(quarantined, 3);
@@ -572,7 +572,7 @@ Test(shardhost_recovery, rejects_log_without_its_newest_segment)
     fake_env_close(&node.fake);
 }
 
-static void ignore(void *visitor, const struct raftlog_record *record)
+static void ignore_record(void *visitor, const struct raftlog_record *record)
 {
     (void)visitor;
     (void)record;
@@ -584,8 +584,8 @@ static void replace_log(struct test_host *node, const struct raftlog_record *rec
     remove_log(node);
     struct raftlog_options options = {.segment_bytes = 4 * NK_MIB, .recycled_max = 0};
     struct raftlog *log;
-    cr_assert_eq(raftlog_open(&node->fake.env.fs, "raft", &options, ignore, NULL, &log, NULL),
-                 NK_OK);
+    cr_assert_eq(
+        raftlog_open(&node->fake.env.fs, "raft", &options, ignore_record, NULL, &log, NULL), NK_OK);
     for (size_t i = 0; i < count; i++) {
         if (records[i].kind == RAFTLOG_FORGET) {
             raftlog_forget(log, records[i].shard);
@@ -608,7 +608,7 @@ static void replace_log(struct test_host *node, const struct raftlog_record *rec
                 nk_put_u64(ids.data + 4 + 8 * id, 0);
             }
         }
-        seal(&ids);
+        update_checksum(&ids);
         cr_assert_eq(meta->ops->put(meta->ctx, key, nk_buf_bytes(&ids)), NK_OK);
     }
     nk_buf_deinit(&ids);
@@ -677,7 +677,7 @@ Test(shardhost_recovery, rejects_entry_from_a_newer_version)
     test_host_open(&node);
     test_host_kill(&node);
     replace_log(&node, records, NK_COUNT_OF(records));
-    expect_start_fails(&node, NK_FORMAT_TOO_NEW, "a shard's state cannot be read");
+    expect_start_fails(&node, NK_FORMAT_TOO_NEW, "failed to read the state of shard 3");
     fake_env_close(&node.fake);
 }
 #undef ENTRY
@@ -775,7 +775,8 @@ Test(shardhost_recovery, new_replica_votes_only_after_its_id_is_durable)
     fake_env_advance(&node.fake, 999);
     put = test_host_send_put(&node, "a", "1");
     test_host_settle(&node);
-    cr_expect_eq(test_host_err(&node, put), NK_NO_SPACE, "it is tried again each second");
+    cr_expect_eq(test_host_err(&node, put), NK_NO_SPACE,
+                 "the write is retried only once per second");
     fake_env_advance(&node.fake, 1);
     test_host_settle(&node);
     expect_served(&node, 3);
@@ -833,7 +834,8 @@ Test(shardhost_recovery, logs_a_truncated_log_tail)
     test_host_kill(&node);
     uint64_t warnings = node.fake.log_counts[NK_LOG_WARN];
     must_start(&node);
-    cr_expect_eq(node.fake.log_counts[NK_LOG_WARN], warnings, "the log is whole");
+    cr_expect_eq(node.fake.log_counts[NK_LOG_WARN], warnings,
+                 "an intact log must not cause a warning");
     test_host_kill(&node);
     struct nk_buf log = {0};
     sim_fs_read(node.fake.fs, "raft/0000000000000001.log", &log);

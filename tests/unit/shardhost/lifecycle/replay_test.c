@@ -82,10 +82,10 @@ static void replay_log(struct replay *replay, struct lsm_sequence tables, const 
     add_log(replay, log);
 }
 
-static void expect_outcome(const struct replay_case *tried)
+static void expect_outcome(const struct replay_case *test_case)
 {
     struct replay replay;
-    replay_log(&replay, tried->tables, tried->log);
+    replay_log(&replay, test_case->tables, test_case->log);
     char found[256];
     struct nk_text text;
     nk_text_init(&text, found, sizeof found);
@@ -95,15 +95,13 @@ static void expect_outcome(const struct replay_case *tried)
     } else {
         struct raft_entry *entries = replay_entries(&replay);
         for (size_t i = 0; i < replay.count; i++) {
-            nk_text_add(&text, i > 0 ? " " : "");
-            nk_text_add_u64(&text, entries[i].index);
-            nk_text_add(&text, ".");
-            nk_text_add_u64(&text, entries[i].term);
+            nk_text_printf(&text, "%s%" PRIu64 ".%" PRIu64, i > 0 ? " " : "", entries[i].index,
+                           entries[i].term);
             cr_expect_eq(entries[i].payload.size, entries[i].index);
         }
         nk_free(entries);
     }
-    cr_expect_str_eq(found, tried->expected, "%s: %s", tried->what, found);
+    cr_expect_str_eq(found, test_case->expected, "%s: %s", test_case->what, found);
     replay_deinit(&replay);
 }
 
@@ -112,13 +110,13 @@ Test(shardhost_replay, accepts_valid_follower_logs)
     static const struct replay_case cases[] = {
         {"entries above the tables", {1, 2}, "t1 1.1 2.1 3.1 4.1", "3.1 4.1"},
         {"an overwritten tail", {1, 1}, "t1 1.1 2.1 3.1 4.1 t2 3.2", "2.1 3.2"},
-        {"void entries alone", {0, 0}, "t1 7.1 8.1 t2 1.2 2.2", "1.2 2.2"},
+        {"only overwritten entries", {0, 0}, "t1 7.1 8.1 t2 1.2 2.2", "1.2 2.2"},
         {"a snapshot ahead of the log", {3, 9}, "t1 1.1 2.1 t3b9", ""},
-        {"the same, released", {3, 9}, "t1 1.1 2.1 t3r9", ""},
-        {"entries behind it", {3, 9}, "t1 1.1 2.1 t3b9 10.3 t4b9 11.4", "10.3 11.4"},
+        {"a released position ahead of the log", {3, 9}, "t1 1.1 2.1 t3r9", ""},
+        {"entries after the snapshot", {3, 9}, "t1 1.1 2.1 t3b9 10.3 t4b9 11.4", "10.3 11.4"},
         {"a snapshot that conflicts", {3, 2}, "t1 1.1 2.1 3.1 t2 4.2 t3b2", ""},
-        {"entries behind it", {3, 2}, "t1 1.1 2.1 3.1 t2 4.2 t3b2 3.3", "3.3"},
-        {"a snapshot that does not", {1, 2}, "t1 1.1 2.1 3.1 t2 4.2 t3b2", "3.1 4.2"},
+        {"entries after the snapshot", {3, 2}, "t1 1.1 2.1 3.1 t2 4.2 t3b2 3.3", "3.3"},
+        {"a snapshot that does not conflict", {1, 2}, "t1 1.1 2.1 3.1 t2 4.2 t3b2", "3.1 4.2"},
         {"a snapshot that was not installed", {1, 1}, "t1 1.1 2.1 t3b9", "2.1"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
@@ -153,7 +151,7 @@ Test(shardhost_replay, infers_the_log_start_without_tables)
         cr_expect_eq(replay.applied.index, cases[i].begin.index, "%s", cases[i].log);
         cr_expect_eq(replay.applied.term, cases[i].begin.term, "%s", cases[i].log);
         struct raft_entry *entries = replay_entries(&replay);
-        cr_assert_eq(replay_whole_up_to(&replay), cases[i].last, "%s", cases[i].log);
+        cr_assert_eq(replay_last_contiguous(&replay), cases[i].last, "%s", cases[i].log);
         cr_expect_eq(entries[replay.count - 1].index, cases[i].last, "%s", cases[i].log);
         cr_expect_eq(entries[replay.count - 1].term, cases[i].last_term, "%s", cases[i].log);
         cr_expect_eq(entries[replay.count - 1].payload.size, cases[i].last, "%s", cases[i].log);
@@ -165,17 +163,23 @@ Test(shardhost_replay, infers_the_log_start_without_tables)
 Test(shardhost_replay, rejects_inconsistent_logs)
 {
     static const struct replay_case cases[] = {
-        {"no log", {1, 1}, "", "the tables have data, the log knows nothing of the shard"},
-        {"an old log", {3, 5}, "t2", "the log's term is behind that of the tables"},
-        {"old tables", {1, 2}, "t1r5 3.1", "the tables lack what the log has given up"},
-        {"a gap", {1, 2}, "t1 4.1", "the log lacks an entry"},
-        {"a lost end", {1, 5}, "t1 1.1 2.1", "the log ends before the tables do"},
-        {"another snapshot", {1, 5}, "t1 1.1 2.1 t1b9", "the log ends before the tables do"},
-        {"falling terms", {1, 1}, "t5 2.3 3.2", "the terms of the log's entries are out of order"},
-        {"a term without a STATE",
-         {1, 1},
-         "t5 2.6",
-         "the terms of the log's entries are out of order"},
+        {"no log", {1, 1}, "", "the tables contain data, but the log has no record of the shard"},
+        {"an old log", {3, 5}, "t2", "the log has a lower term than the tables"},
+        {"old tables",
+         {1, 2},
+         "t1r5 3.1",
+         "the tables are missing entries that were truncated from the log"},
+        {"a gap", {1, 2}, "t1 4.1", "the log is missing an entry"},
+        {"a truncated log",
+         {1, 5},
+         "t1 1.1 2.1",
+         "the log ends before the last entry in the tables"},
+        {"another snapshot",
+         {1, 5},
+         "t1 1.1 2.1 t1b9",
+         "the log ends before the last entry in the tables"},
+        {"decreasing terms", {1, 1}, "t5 2.3 3.2", "log entry terms are out of order"},
+        {"a term without a STATE", {1, 1}, "t5 2.6", "log entry terms are out of order"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         expect_outcome(&cases[i]);
@@ -195,7 +199,7 @@ Test(shardhost_replay, forget_record_clears_the_replica)
     cr_expect(replay.forgotten);
     struct raftlog_record state = {.kind = RAFTLOG_STATE};
     replay_add(&replay, &state);
-    cr_expect_not(replay.forgotten, "another replica has come");
+    cr_expect_not(replay.forgotten, "a new replica has replaced the destroyed one");
     replay_deinit(&replay);
 }
 

@@ -294,13 +294,13 @@ Test(shardhost_membership, a_node_is_removed_only_when_it_is_down_and_no_quorum_
     struct test_cluster cluster;
     test_cluster_open_bootstrapped(&cluster);
     uint64_t store = store_at(&cluster, 2);
-    cr_expect_eq(remove_node(&cluster, "n2"), NK_CONFLICT, "it is running");
-    cr_expect_eq(remove_node(&cluster, "n7"), NK_CONFLICT, "it does not exist");
+    cr_expect_eq(remove_node(&cluster, "n2"), NK_CONFLICT, "the node is running");
+    cr_expect_eq(remove_node(&cluster, "n7"), NK_CONFLICT, "the node does not exist");
     test_cluster_kill(&cluster, 1);
     test_cluster_kill(&cluster, 2);
     test_cluster_gossip(&cluster);
     test_cluster_run(&cluster, 2000);
-    cr_expect_eq(remove_node(&cluster, "n2"), NK_CONFLICT, "the quorum needs it");
+    cr_expect_eq(remove_node(&cluster, "n2"), NK_CONFLICT, "the quorum needs the node");
     test_cluster_start(&cluster, 1);
     test_cluster_gossip(&cluster);
     test_cluster_run(&cluster, 3000);
@@ -323,7 +323,7 @@ Test(shardhost_membership, a_leader_transfer_does_not_evict_a_voter_of_an_under_
     test_cluster_run(&cluster, 3000);
 
     /* The new store joins through the leader of the system shard. The other host cannot reach the
-     * new store, so its groups still have two replicas when the request arrives. */
+ * new store, so its groups still have two replicas when the request arrives. */
     size_t at = host_at(&cluster, 0)->by_id[group_count(&cluster) - 1]->leads ? 1 : 0;
     cluster.cut[at][2] = cluster.cut[2][at] = true;
     start_as_new_store(&cluster, 2);

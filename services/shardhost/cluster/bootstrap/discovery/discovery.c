@@ -204,9 +204,9 @@ struct discovery_decision discovery_decide(const struct discovery_options *optio
     uint64_t listening_us = options->listening_since_us + options->first_contact_us;
     if (member != NULL) {
         /* Another cluster may remember this node's address and be faster than the seeds. */
-        uint64_t seeds_heard_us = listening_us + DISCOVERY_LISTEN_US;
-        if (options->has_seeds && now_us < seeds_heard_us) {
-            decision.until_us = seeds_heard_us;
+        uint64_t seeds_deadline_us = listening_us + DISCOVERY_LISTEN_US;
+        if (options->has_seeds && now_us < seeds_deadline_us) {
+            decision.until_us = seeds_deadline_us;
         } else if (other == NULL) {
             decision.action = DISCOVERY_JOIN;
             decision.store = member;
@@ -218,13 +218,13 @@ struct discovery_decision discovery_decide(const struct discovery_options *optio
     }
     if (is_complete(options, stores, count)) {
         bool alone = tree_size(stores, count, stores[0].id) == 1;
-        uint64_t heard_us =
+        uint64_t listen_deadline_us =
             listening_us + (alone ? DISCOVERY_LISTEN_US : DISCOVERY_GROUP_LISTEN_US);
-        if (now_us >= heard_us) {
+        if (now_us >= listen_deadline_us) {
             decision.action = DISCOVERY_BOOTSTRAP;
             return decision;
         }
-        decision.until_us = heard_us;
+        decision.until_us = listen_deadline_us;
     }
     const struct discovery_store *lower = find_lower(stores, count);
     if (!is_single(options) && lower != NULL && may_promise(&stores[0], lower)) {
@@ -238,25 +238,22 @@ struct discovery_decision discovery_decide(const struct discovery_options *optio
 
 static void add_store(const struct discovery_store *store, uint64_t id, struct nk_text *out)
 {
-    nk_text_add(out, "store ");
-    nk_text_add_hex(out, id, 16);
+    nk_text_printf(out, "store %016" PRIx64, id);
     if (store != NULL) {
-        nk_text_add(out, " of ");
-        nk_text_add(out, store->node_id);
+        nk_text_printf(out, " of %s", store->node_id);
     }
 }
 
 static void add_cluster(const struct discovery_store *member, struct nk_text *out)
 {
-    nk_text_add(out, member->node_id);
-    nk_text_add(out, " belongs to cluster ");
+    nk_text_printf(out, "%s belongs to cluster ", member->node_id);
     discovery_add_cluster(member->cluster_id, out);
 }
 
 void discovery_add_cluster(const uint8_t cluster_id[16], struct nk_text *out)
 {
     for (size_t i = 0; i < 16; i++) {
-        nk_text_add_hex(out, cluster_id[i], 2);
+        nk_text_printf(out, "%02x", cluster_id[i]);
     }
 }
 
@@ -266,13 +263,12 @@ static void explain_seeds(const struct discovery_store *stores, size_t count, ui
     const struct discovery_store *store = find_incomplete(stores, count, root);
     if (store == NULL) {
         nk_text_add(out, tree_size(stores, count, root) > 1
-                             ? "nothing, the cluster is being founded"
-                             : "another store: the seeds name only this node");
+                             ? "none, the cluster is bootstrapping"
+                             : "another store, because this node is its own only seed");
         return;
     }
     if (!store->seeds_known) {
-        nk_text_add(out, "the gossip process of ");
-        nk_text_add(out, store->node_id);
+        nk_text_printf(out, "the gossip process of %s", store->node_id);
         return;
     }
     const char *separator = "";
@@ -294,12 +290,8 @@ static bool explain_shards(const struct discovery_store *stores, size_t count, s
 {
     for (size_t i = 1; i < count; i++) {
         if (stores[i].alive && stores[i].total_shards != stores[0].total_shards) {
-            nk_text_add(out, "cluster.total_shards differs: ");
-            nk_text_add_u64(out, stores[0].total_shards);
-            nk_text_add(out, " here, ");
-            nk_text_add_u64(out, stores[i].total_shards);
-            nk_text_add(out, " on ");
-            nk_text_add(out, stores[i].node_id);
+            nk_text_printf(out, "cluster.total_shards differs: %" PRIu32 " here, %" PRIu32 " on %s",
+                           stores[0].total_shards, stores[i].total_shards, stores[i].node_id);
             return true;
         }
     }
@@ -310,11 +302,10 @@ static bool explain_shards(const struct discovery_store *stores, size_t count, s
 static void explain_tree(const struct discovery_store *stores, size_t count, uint64_t root,
                          struct nk_text *out)
 {
-    const char *separator = "here: ";
+    const char *separator = "found: ";
     for (size_t i = 0; i < count; i++) {
         if (root_of(stores, count, stores[i].id) == root) {
-            nk_text_add(out, separator);
-            nk_text_add(out, stores[i].node_id);
+            nk_text_printf(out, "%s%s", separator, stores[i].node_id);
             separator = ", ";
         }
     }
@@ -326,7 +317,7 @@ void discovery_explain(const struct discovery_options *options,
     const struct discovery_store *other;
     const struct discovery_store *member = find_cluster(stores, count, &other);
     if (other != NULL) {
-        nk_text_add(out, "two clusters are here, and this store cannot choose: ");
+        nk_text_add(out, "found two clusters and cannot choose between them: ");
         add_cluster(member, out);
         nk_text_add(out, ", ");
         add_cluster(other, out);
@@ -339,7 +330,7 @@ void discovery_explain(const struct discovery_options *options,
     }
     member = find_offline_cluster(stores, count);
     if (member != NULL) {
-        nk_text_add(out, "waiting for a cluster whose processes do not answer: ");
+        nk_text_add(out, "waiting for a cluster whose nodes are unreachable: ");
         add_cluster(member, out);
         return;
     }
@@ -347,20 +338,20 @@ void discovery_explain(const struct discovery_options *options,
         return;
     }
     uint64_t root = root_of(stores, count, stores[0].id);
-    const struct discovery_store *founder = find_store(stores, count, root);
+    const struct discovery_store *root_store = find_store(stores, count, root);
     explain_tree(stores, count, root, out);
     nk_text_add(out, "; missing: ");
-    if (founder == NULL || !founder->alive) {
-        add_store(founder, root, out);
-        nk_text_add(out, ", which is to found the cluster; if it never comes back, start the"
-                         " others with empty data directories");
+    if (root_store == NULL || !root_store->alive) {
+        add_store(root_store, root, out);
+        nk_text_add(out, ", which must bootstrap the cluster; if it is permanently lost, restart "
+                         "the other nodes with empty data directories");
     } else if (is_single(options) ||
                (options->bootstrap_expect > 0 &&
                 tree_size(stores, count, root) >= options->bootstrap_expect)) {
-        nk_text_add(out, "nothing: listening for a cluster");
+        nk_text_add(out, "none, listening for an existing cluster");
     } else if (options->bootstrap_expect > 0) {
-        nk_text_add_u64(out, options->bootstrap_expect - tree_size(stores, count, root));
-        nk_text_add(out, " of the stores that cluster.bootstrap_expect says");
+        nk_text_printf(out, "%zu of the stores that cluster.bootstrap_expect requires",
+                       options->bootstrap_expect - tree_size(stores, count, root));
     } else {
         explain_seeds(stores, count, root, out);
     }

@@ -29,14 +29,14 @@ Test(shardhost_bootstrap, aborted_bootstrap_leaves_no_system_shard)
     cr_assert_eq(
         bootstrap_new_cluster(&node.fake.context, &identity, &identity.store, 1, &prng, &reason),
         NK_IO);
-    const char *why;
-    cr_assert_eq(test_host_try_start(&node, &why), NK_OK, "%s", why);
+    const char *error;
+    cr_assert_eq(test_host_try_start(&node, &error), NK_OK, "%s", error);
     test_host_connect_gateway(&node);
     test_host_tick(&node);
     test_cluster_gossip_subset(&node, TEST_CLUSTER_HOSTS, "n0");
     test_host_settle(&node);
     const struct host *host = node.role;
-    cr_assert(identity_has_cluster(&host->identity), "it has joined");
+    cr_assert(identity_has_cluster(&host->identity), "the store must have joined the cluster");
     test_host_restart(&node);
     host = node.role;
     cr_assert(identity_has_cluster(&host->identity));
@@ -59,8 +59,8 @@ Test(shardhost_bootstrap, republishes_promise_after_restart)
     identity_init(&identity, &prng);
     identity.promised_to = 1;
     cr_assert_eq(identity_write(&node.fake.context, &identity, &reason), NK_OK, "%s", memory);
-    const char *why;
-    cr_assert_eq(test_host_try_start(&node, &why), NK_OK, "%s", why);
+    const char *error;
+    cr_assert_eq(test_host_try_start(&node, &error), NK_OK, "%s", error);
     const struct host *host = node.role;
     cr_expect_eq(nk_member_self(host->member)->promised_to, 1);
     test_host_connect_gateway(&node);
@@ -69,7 +69,7 @@ Test(shardhost_bootstrap, republishes_promise_after_restart)
     cr_expect_eq(node.fake.log_counts[NK_LOG_WARN], 0);
     fake_env_advance(&node.fake, 10000);
     test_host_tick(&node);
-    cr_expect_str_eq(node.fake.log_message, "no cluster yet", "and why");
+    cr_expect_str_eq(node.fake.log_message, "waiting for a cluster", "a long wait must be logged");
     test_host_close(&node);
 }
 
@@ -78,8 +78,8 @@ Test(shardhost_bootstrap, an_empty_store_does_not_bootstrap_while_gossip_belongs
     for (size_t gossip_has_joined = 0; gossip_has_joined <= 1; gossip_has_joined++) {
         struct test_host node = {.id_next = 1, .shard = TEST_HOST_SHARD};
         fake_env_open(&node.fake);
-        const char *why;
-        cr_assert_eq(test_host_try_start(&node, &why), NK_OK, "%s", why);
+        const char *error;
+        cr_assert_eq(test_host_try_start(&node, &error), NK_OK, "%s", error);
         test_host_tick(&node);
         test_host_register(&node);
         struct nk_cluster_member gossip = {

@@ -111,11 +111,11 @@ Test(discovery, lowest_store_bootstraps_once_all_seeds_have_promised)
     expect_action(&seeded, stores, 3, DISCOVERY_WAIT, 0);
     stores[1].promised_to = 1;
     expect_action(&seeded, stores, 3, DISCOVERY_WAIT, 0);
-    expect_text(&seeded, stores, 3, "here: n1, n2; missing: store 0000000000000003 of n3");
+    expect_text(&seeded, stores, 3, "found: n1, n2; missing: store 0000000000000003 of n3");
     stores[2].promised_to = 2;
     expect_action(&seeded, stores, 3, DISCOVERY_BOOTSTRAP, 0);
     expect_text(&seeded, stores, 3,
-                "here: n1, n2, n3; missing: nothing, the cluster is being founded");
+                "found: n1, n2, n3; missing: none, the cluster is bootstrapping");
 }
 
 Test(discovery, promises_once_to_the_lowest_live_store)
@@ -139,14 +139,14 @@ Test(discovery, waits_for_the_seeds_of_promising_stores)
                                        store_of(2, "n2", seeds_of_2, 1)};
     stores[1].promised_to = 1;
     expect_action(&seeded, stores, 2, DISCOVERY_WAIT, 0);
-    expect_text(&seeded, stores, 2, "here: n1, n2; missing: store 0000000000000003");
+    expect_text(&seeded, stores, 2, "found: n1, n2; missing: store 0000000000000003");
     stores[1].seed_count = 0;
     stores[1].seeds_missing = "10.0.0.3:7447";
     expect_action(&seeded, stores, 2, DISCOVERY_WAIT, 0);
-    expect_text(&seeded, stores, 2, "here: n1, n2; missing: 10.0.0.3:7447");
+    expect_text(&seeded, stores, 2, "found: n1, n2; missing: 10.0.0.3:7447");
     stores[1].seeds_known = false;
     expect_action(&seeded, stores, 2, DISCOVERY_WAIT, 0);
-    expect_text(&seeded, stores, 2, "here: n1, n2; missing: the gossip process of n2");
+    expect_text(&seeded, stores, 2, "found: n1, n2; missing: the gossip process of n2");
 }
 
 Test(discovery, waits_for_another_store_if_it_is_its_own_only_seed)
@@ -155,7 +155,7 @@ Test(discovery, waits_for_another_store_if_it_is_its_own_only_seed)
     struct discovery_store stores[] = {store_of(1, "n1", seeds, 1), store_of(2, "n2", seeds, 1)};
     expect_action(&seeded, stores, 1, DISCOVERY_WAIT, 0);
     expect_text(&seeded, stores, 1,
-                "here: n1; missing: another store: the seeds name only this node");
+                "found: n1; missing: another store, because this node is its own only seed");
     stores[1].promised_to = 1;
     expect_action(&seeded, stores, 2, DISCOVERY_BOOTSTRAP, 0);
 }
@@ -169,7 +169,7 @@ Test(discovery, bootstrap_expect_replaces_the_seeds)
     stores[1].promised_to = 1;
     expect_action(&three, stores, 3, DISCOVERY_WAIT, 0);
     expect_text(&three, stores, 3,
-                "here: n1, n2; missing: 1 of the stores that cluster.bootstrap_expect says");
+                "found: n1, n2; missing: 1 of the stores that cluster.bootstrap_expect requires");
     stores[2].promised_to = 1;
     expect_action(&three, stores, 3, DISCOVERY_BOOTSTRAP, 0);
 }
@@ -189,7 +189,7 @@ Test(discovery, new_store_joins_an_existing_cluster)
     stores[2].alive = false;
     expect_action(&single, stores, 3, DISCOVERY_WAIT, 0);
     expect_text(&single, stores, 3,
-                "waiting for a cluster whose processes do not answer: n2 belongs to cluster "
+                "waiting for a cluster whose nodes are unreachable: n2 belongs to cluster "
                 "00000000000100000000000000000000");
 }
 
@@ -200,10 +200,10 @@ Test(discovery, a_new_store_does_not_choose_between_two_clusters)
     stores[1].cluster_id[0] = 0xab;
     stores[2].cluster_id[15] = 0xcd;
     expect_action(&seeded, stores, 3, DISCOVERY_WAIT, 0);
-    expect_text(&seeded, stores, 3,
-                "two clusters are here, and this store cannot choose: n2 belongs to cluster "
-                "ab000000000000000000000000000000, n3 belongs to cluster "
-                "000000000000000000000000000000cd");
+    expect_text(
+        &seeded, stores, 3,
+        "found two clusters and cannot choose between them: n2 belongs to cluster "
+        "ab000000000000000000000000000000, n3 belongs to cluster 000000000000000000000000000000cd");
 }
 
 Test(discovery, reports_a_failed_bootstrap_node)
@@ -212,9 +212,10 @@ Test(discovery, reports_a_failed_bootstrap_node)
     stores[0].promised_to = 1;
     stores[1].alive = false;
     expect_action(&seeded, stores, 2, DISCOVERY_WAIT, 0);
-    expect_text(&seeded, stores, 2,
-                "here: n2, n1; missing: store 0000000000000001 of n1, which is to found the "
-                "cluster; if it never comes back, start the others with empty data directories");
+    expect_text(
+        &seeded, stores, 2,
+        "found: n2, n1; missing: store 0000000000000001 of n1, which must bootstrap the cluster; "
+        "if it is permanently lost, restart the other nodes with empty data directories");
 }
 
 Test(discovery, ignores_cyclic_promises)

@@ -38,14 +38,14 @@ struct run {
     struct nk_prng prng;
     struct node nodes[NODES_MAX];
     size_t count;
-    size_t founded;
+    size_t cluster_count;
     uint64_t number_last;
     uint64_t now_us;
 };
 
 static const uint8_t no_cluster[16];
 
-static void begin(struct run *run, uint64_t seed)
+static void init_run(struct run *run, uint64_t seed)
 {
     memset(run, 0, sizeof *run);
     nk_prng_init(&run->prng, seed);
@@ -86,12 +86,12 @@ static void publish(struct run *run, size_t self)
     }
 }
 
-/* Copies the registration of `other` from `teller` to `self` if it is newer. */
-static void learn(struct run *run, size_t self, size_t teller, size_t other)
+/* Copies the registration of `other` from `source` to `self` if it is newer. */
+static void receive_registration(struct run *run, size_t self, size_t source, size_t other)
 {
-    const struct known *news = &run->nodes[teller].view[other];
-    if (self != other && news->number > run->nodes[self].view[other].number) {
-        run->nodes[self].view[other] = *news;
+    const struct known *registration = &run->nodes[source].view[other];
+    if (self != other && registration->number > run->nodes[self].view[other].number) {
+        run->nodes[self].view[other] = *registration;
     }
 }
 
@@ -124,7 +124,7 @@ static void decide(struct run *run, size_t self)
     case DISCOVERY_BOOTSTRAP:
         cr_assert_eq(node->promised_to, 0);
         memcpy(node->cluster_id, &node->id, sizeof node->id);
-        run->founded++;
+        run->cluster_count++;
         break;
     case DISCOVERY_JOIN:
         memcpy(node->cluster_id, decision.store->cluster_id, sizeof node->cluster_id);
@@ -142,7 +142,7 @@ static void crash(struct run *run, size_t self)
 
 /* Returns whether some node is reachable from every node through seeds, in which case only one
  * cluster may form. */
-static bool is_one(const struct run *run)
+static bool seeds_are_connected(const struct run *run)
 {
     bool reached[NODES_MAX][NODES_MAX] = {{false}};
     for (size_t i = 0; i < run->count; i++) {
@@ -169,7 +169,7 @@ static bool is_one(const struct run *run)
 }
 
 /* Returns whether two nodes can exchange gossip. A seed connects them in both directions. */
-static bool have_met(const struct run *run, size_t a, size_t b)
+static bool can_gossip(const struct run *run, size_t a, size_t b)
 {
     return run->nodes[a].seed[b] || run->nodes[b].seed[a] || run->nodes[a].view[b].number > 0;
 }
@@ -192,9 +192,9 @@ static void step(struct run *run)
         publish(run, self);
         break;
     default:
-        if (have_met(run, self, other)) {
-            learn(run, self, other, nk_prng_below(&run->prng, run->count));
-            learn(run, self, other, other);
+        if (can_gossip(run, self, other)) {
+            receive_registration(run, self, other, nk_prng_below(&run->prng, run->count));
+            receive_registration(run, self, other, other);
         }
         break;
     }
@@ -207,11 +207,11 @@ static void settle(struct run *run)
         for (size_t i = 0; i < run->count; i++) {
             publish(run, i);
             for (size_t j = 0; j < run->count; j++) {
-                for (size_t k = 0; k < run->count && have_met(run, i, j); k++) {
-                    learn(run, i, j, k);
+                for (size_t k = 0; k < run->count && can_gossip(run, i, j); k++) {
+                    receive_registration(run, i, j, k);
                 }
-                if (have_met(run, i, j)) {
-                    learn(run, i, j, j);
+                if (can_gossip(run, i, j)) {
+                    receive_registration(run, i, j, j);
                 }
             }
             decide(run, i);
@@ -224,8 +224,8 @@ Test(discovery_random, connected_seeds_form_exactly_one_cluster)
     size_t checked = 0;
     for (uint64_t seed = 1; seed <= 20000; seed++) {
         struct run run;
-        begin(&run, seed);
-        if (!is_one(&run)) {
+        init_run(&run, seed);
+        if (!seeds_are_connected(&run)) {
             continue;
         }
         checked++;
@@ -233,8 +233,8 @@ Test(discovery_random, connected_seeds_form_exactly_one_cluster)
             step(&run);
         }
         settle(&run);
-        cr_assert_eq(run.founded, 1, "seed %llu: %zu clusters", (unsigned long long)seed,
-                     run.founded);
+        cr_assert_eq(run.cluster_count, 1, "seed %llu: %zu clusters", (unsigned long long)seed,
+                     run.cluster_count);
         for (size_t i = 0; i < run.count; i++) {
             cr_assert_arr_eq(run.nodes[i].cluster_id, run.nodes[0].cluster_id, 16,
                              "seed %llu: %s has not joined", (unsigned long long)seed,
