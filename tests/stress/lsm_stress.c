@@ -18,6 +18,7 @@
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
 #include "services/shardhost/lsm/lsm.h"
+#include "tests/unit/lsm/checkpoint_copy.h"
 #include "tests/stress/temp_dir.h"
 
 #define ENTRIES       60000u
@@ -305,7 +306,7 @@ static void submit_reads(void)
 static void checkpoint_run(struct nk_job *job)
 {
     struct checkpoint *checkpoint = NK_CONTAINER_OF(job, struct checkpoint, job);
-    enum nk_err err = lsm_checkpoint_write(checkpoint->checkpoint, CHECKPOINT);
+    enum nk_err err = checkpoint_copy(stress.engine, checkpoint->checkpoint, CHECKPOINT);
     NK_ASSERT(err == NK_OK);
 }
 

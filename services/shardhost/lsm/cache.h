@@ -63,13 +63,6 @@ void lsm_cache_unreserve(struct lsm_cache *cache, size_t bytes);
 /* Removes a block from the cache. Does nothing if the block is absent or its shard is contended. */
 void lsm_cache_erase(struct lsm_cache *cache, uint64_t table, uint64_t offset);
 
-/* Adds a reference to a block that the caller already references. */
-static inline struct lsm_cached *lsm_cached_ref(struct lsm_cached *block)
-{
-    atomic_fetch_add_explicit(&block->references, 1, memory_order_relaxed);
-    return block;
-}
-
 /* Releases a reference and sets *block to NULL. Does nothing if *block is NULL. */
 void lsm_cached_release(struct lsm_cached **block);
 

@@ -3,8 +3,8 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
-#include "services/shardhost/lsm/directory.h"
 #include "services/shardhost/lsm/table_check.h"
+#include "services/shardhost/lsm/names.h"
 
 struct lsm_checkpoint {
     struct lsm_db *db;
@@ -68,7 +68,7 @@ void lsm_checkpoint_applied(const struct lsm_checkpoint *checkpoint,
     *out_state = nk_bytes_of(checkpoint->position.state, checkpoint->position.state_size);
 }
 
-/* ---- Listing and writing (any thread) ---- */
+/* ---- Listing and reading (any thread) ---- */
 
 void lsm_checkpoint_list(const struct lsm_checkpoint *checkpoint,
                          void (*visit)(void *visitor, const char *file, uint64_t size,
@@ -90,72 +90,6 @@ void lsm_checkpoint_list(const struct lsm_checkpoint *checkpoint,
         }
     }
 }
-
-static enum nk_err make_directory(const struct nk_fs *fs, const char *directory)
-{
-    char parent[NK_PATH_BYTES_MAX];
-    const char *slash = strrchr(directory, '/');
-    size_t size = slash == NULL ? 0 : (size_t)(slash - directory);
-    memcpy(parent, directory, size);
-    parent[size] = '\0';
-    enum nk_err err = size > 0 ? lsm_directory_make(fs, parent) : NK_OK;
-    if (err == NK_OK) {
-        err = nk_fs_mkdir(fs, directory);
-    }
-    return err == NK_OK ? nk_fs_sync_dir(fs, parent) : err;
-}
-
-static enum nk_err link_table(const struct lsm_checkpoint *checkpoint, const char *directory,
-                              const struct lsm_table *table)
-{
-    char from[NK_PATH_BYTES_MAX];
-    char to[NK_PATH_BYTES_MAX];
-    char name[LSM_FILE_NAME_BYTES_MAX];
-    lsm_table_name(lsm_table_meta(table)->number, name);
-    lsm_path(checkpoint->db->versions.directory, name, from);
-    lsm_path(directory, name, to);
-    return nk_fs_link(checkpoint->db->engine->io.fs, from, to);
-}
-
-static enum nk_err link_tables(const struct lsm_checkpoint *checkpoint, const char *directory)
-{
-    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
-        const struct lsm_level *level = &checkpoint->version->levels[i];
-        for (size_t t = 0; t < level->count; t++) {
-            enum nk_err err = link_table(checkpoint, directory, level->tables[t]);
-            if (err != NK_OK) {
-                return err;
-            }
-        }
-    }
-    return nk_fs_sync_dir(checkpoint->db->engine->io.fs, directory);
-}
-
-enum nk_err lsm_checkpoint_write(struct lsm_checkpoint *checkpoint, const char *directory)
-{
-    struct lsm_db *db = checkpoint->db;
-    const struct nk_fs *fs = db->engine->io.fs;
-    NK_ASSERT(strlen(directory) < LSM_DIRECTORY_BYTES_MAX);
-    enum nk_err err = make_directory(fs, directory);
-    if (err == NK_CONFLICT) {
-        return err;
-    }
-    if (err == NK_OK) {
-        err = link_tables(checkpoint, directory);
-    }
-    if (err == NK_OK) {
-        struct lsm_manifest manifest;
-        lsm_manifest_init(&manifest, fs, directory, db->versions.faults);
-        err = lsm_manifest_rewrite(&manifest, &checkpoint->position, checkpoint->number_next,
-                                   checkpoint->version);
-    } else {
-        err =
-            lsm_fault_check(db->versions.faults, err, directory, "", 0, "cannot create checkpoint");
-    }
-    return err;
-}
-
-/* ---- Reading ---- */
 
 static enum nk_err read_table(const struct lsm_checkpoint *checkpoint, const char *file,
                               uint64_t offset, size_t size_max, struct nk_buf *out_data,

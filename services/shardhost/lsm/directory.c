@@ -10,7 +10,7 @@
 #include "common/base/buf.h"
 #include "common/base/hash.h"
 
-enum nk_err lsm_directory_make(const struct nk_fs *fs, const char *directory)
+static enum nk_err make_with_ancestors(const struct nk_fs *fs, const char *directory)
 {
     char path[NK_PATH_BYTES_MAX];
     size_t parent_size = 0;
@@ -50,7 +50,7 @@ enum nk_err lsm_directory_make_cached(const struct nk_fs *fs, const char *direct
         }
     }
     atomic_store(durable_parent, 0);
-    enum nk_err err = lsm_directory_make(fs, directory);
+    enum nk_err err = make_with_ancestors(fs, directory);
     if (err == NK_OK) {
         atomic_store(durable_parent, hash);
     }

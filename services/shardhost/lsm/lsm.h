@@ -397,11 +397,11 @@ void lsm_iter_seek_end(struct lsm_iter *iter);
 
 /* ---- Checkpoints ----
  *
- * A checkpoint is a separate database in another directory of the same file system, consisting of a
- * manifest and hard links to the tables. Its cost depends on the number of tables rather than their
- * size, and it does not block other operations. Begin and end a checkpoint on the event loop
- * thread, and write it on any thread. It contains the records that were durable when it began, so
- * call lsm_request_flush first to include everything. */
+ * A checkpoint pins the current tables of a database, so that they can be read as files while
+ * compactions continue. Its manifest is generated in memory, so a checkpoint writes nothing and
+ * does not block other operations. Begin and end a checkpoint on the event loop thread, and read it
+ * on any thread. It contains the records that were durable when it began, so call lsm_request_flush
+ * first to include everything. */
 
 struct lsm_checkpoint;
 struct lsm_checkpoint *lsm_checkpoint_begin(struct lsm_db *db);
@@ -419,22 +419,15 @@ void lsm_checkpoint_end(struct lsm_checkpoint **checkpoint);
 void lsm_checkpoint_applied(const struct lsm_checkpoint *checkpoint,
                             struct lsm_sequence *out_applied, struct nk_bytes *out_state);
 
-/* Calls `visit` for each file that lsm_checkpoint_write would create, starting with the manifest.
+/* Calls `visit` for each file of the checkpoint, starting with the manifest.
  * `digest` is a checksum of a table's contents, and 0 for the manifest. */
 void lsm_checkpoint_list(const struct lsm_checkpoint *checkpoint,
                          void (*visit)(void *visitor, const char *file, uint64_t size,
                                        uint32_t digest),
                          void *visitor);
 
-/* Writes the checkpoint to a new directory and syncs it. Returns NK_CONFLICT if the directory
- * exists. After NK_NO_SPACE or NK_IO, call lsm_remove to delete the partial checkpoint. Blocks on
- * disk I/O, and may be called on any thread. */
-NK_MUST_CHECK enum nk_err lsm_checkpoint_write(struct lsm_checkpoint *checkpoint,
-                                               const char *directory);
-
-/* Reads up to `size_max` bytes at `offset` from a file of the checkpoint, without requiring the
- * checkpoint to be written, and sets *out_size to the size of the file. This is how a checkpoint is
- * sent to another host.
+/* Reads up to `size_max` bytes at `offset` from a file of the checkpoint, and sets *out_size to the
+ * size of the file. This is how a checkpoint is sent to another host.
  *
  * Returns NK_NOT_FOUND if there is no such file, or NK_BUSY or NK_IO. Blocks on disk I/O, and may
  * be called concurrently from any thread. */

@@ -37,8 +37,6 @@ struct checkpoint {
 
     struct nk_job job;
     struct lsm_checkpoint *in_progress;
-    char directory[32];
-    enum nk_err err;
     bool done;
 
     double warm_open_ms[ROUNDS];
@@ -47,7 +45,7 @@ struct checkpoint {
     /* The latency of the first get after each open. */
     double warm_get_ms[ROUNDS];
     double cold_get_ms[ROUNDS];
-    double write_ms[ROUNDS];
+    double take_ms[ROUNDS];
     size_t open_tables;
     uint64_t open_bytes;
 
@@ -152,13 +150,21 @@ static void measure_opens(struct checkpoint *checkpoint)
 
 /* ---- Checkpoints ---- */
 
-static void write_run(struct nk_job *job)
+static void ignore_file(void *visitor, const char *file, uint64_t size, uint32_t digest)
 {
-    struct checkpoint *checkpoint = NK_CONTAINER_OF(job, struct checkpoint, job);
-    checkpoint->err = lsm_checkpoint_write(checkpoint->in_progress, checkpoint->directory);
+    (void)visitor;
+    (void)file;
+    (void)size;
+    (void)digest;
 }
 
-static void write_done(struct nk_job *job)
+static void list_run(struct nk_job *job)
+{
+    struct checkpoint *checkpoint = NK_CONTAINER_OF(job, struct checkpoint, job);
+    lsm_checkpoint_list(checkpoint->in_progress, ignore_file, NULL);
+}
+
+static void list_done(struct nk_job *job)
 {
     NK_CONTAINER_OF(job, struct checkpoint, job)->done = true;
 }
@@ -189,26 +195,21 @@ static void write_steadily(struct checkpoint *checkpoint, uint64_t end_ns, struc
     }
 }
 
-static void write_checkpoint(struct checkpoint *checkpoint, size_t round)
+static void take_checkpoint(struct checkpoint *checkpoint, size_t round)
 {
     struct store *store = &checkpoint->store;
-    (void)snprintf(checkpoint->directory, sizeof checkpoint->directory, "lsm/checkpoint-%zu",
-                   round);
     checkpoint->done = false;
     write_steadily(checkpoint, process_now_ns() + BASELINE_US * 1000, &checkpoint->baseline);
     uint64_t start_ns = process_now_ns();
     checkpoint->in_progress = lsm_checkpoint_begin(store->databases[0]);
-    checkpoint->job = (struct nk_job){.run = write_run, .done = write_done};
+    checkpoint->job = (struct nk_job){.run = list_run, .done = list_done};
     enum nk_err err = nk_worker_submit(&store->env.worker, NK_LANE_BACKGROUND, &checkpoint->job);
     store_check(store, 0, err, "checkpoint");
     write_steadily(checkpoint, UINT64_MAX, &checkpoint->concurrent);
     lsm_checkpoint_end(&checkpoint->in_progress);
-    checkpoint->write_ms[round] = ms_since(start_ns);
-    store_check(store, 0, checkpoint->err, "checkpoint");
+    checkpoint->take_ms[round] = ms_since(start_ns);
     checkpoint->done = false;
     write_steadily(checkpoint, process_now_ns() + BASELINE_US * 1000, &checkpoint->baseline);
-    err = lsm_remove(store->engine, checkpoint->directory);
-    store_check(store, 0, err, "checkpoint removal");
 }
 
 /* ---- Reporting ---- */
@@ -217,10 +218,10 @@ static bool print_report(const struct checkpoint *checkpoint, const struct lsm_s
 {
     const char *name = "checkpoint";
     double pause_ms = (double)checkpoint->concurrent.max_ns / 1e6;
-    double write_ms = max_of(checkpoint->write_ms);
+    double take_ms = max_of(checkpoint->take_ms);
     double warm_ms = max_of(checkpoint->warm_open_ms);
     double cold_ms = max_of(checkpoint->cold_open_ms);
-    bool exceeded = store_exceeds_bound(name, "checkpoint time in ms", write_ms, CHECKPOINT_MS_MAX);
+    bool exceeded = store_exceeds_bound(name, "checkpoint time in ms", take_ms, CHECKPOINT_MS_MAX);
     exceeded |= store_exceeds_bound(name, "write pause in ms", pause_ms, PAUSE_MS_MAX);
     exceeded |= store_exceeds_bound(name, "warm open time in ms", warm_ms, OPEN_MS_MAX);
     exceeded |= store_exceeds_bound(name, "cold open time in ms", cold_ms, OPEN_MS_MAX);
@@ -230,7 +231,7 @@ static bool print_report(const struct checkpoint *checkpoint, const struct lsm_s
         "\"pause_max_ms\":%.3f,\"pause_p99_ms\":%.3f,\"pause_alone_max_ms\":%.3f,"
         "\"pause_alone_p99_ms\":%.3f,",
         (double)shape->table_bytes / 1e6, shape->table_count, ROUNDS,
-        median_of(checkpoint->write_ms), write_ms, (unsigned long long)checkpoint->concurrent.count,
+        median_of(checkpoint->take_ms), take_ms, (unsigned long long)checkpoint->concurrent.count,
         pause_ms, latency_us(&checkpoint->concurrent, 0.99) / 1e3,
         (double)checkpoint->baseline.max_ns / 1e6, latency_us(&checkpoint->baseline, 0.99) / 1e3);
     (void)printf("\"open_table_mb\":%.1f,\"open_tables\":%zu,\"open_warm_ms\":%.2f,"
@@ -265,7 +266,7 @@ bool bounds_checkpoint(const struct bounds_options *options)
     struct lsm_shape shape;
     lsm_get_shape(checkpoint.store.databases[0], &shape);
     for (size_t i = 0; i < ROUNDS; i++) {
-        write_checkpoint(&checkpoint, i);
+        take_checkpoint(&checkpoint, i);
     }
     bool passed = print_report(&checkpoint, &shape);
     store_deinit(&checkpoint.store);

@@ -88,10 +88,7 @@ Test(lsm_cache, referenced_block_survives_erase, .init = setup, .fini = teardown
     lsm_cache_erase(cache, 1, 1);
     cr_expect_not(is_cached(1, 1));
     cr_expect_eq(block->data[7], 1);
-    struct lsm_cached *again = lsm_cached_ref(block);
     lsm_cached_release(&block);
-    cr_expect_eq(again->data[7], 1);
-    lsm_cached_release(&again);
 }
 
 Test(lsm_cache, reserves_at_most_half_of_capacity, .init = setup, .fini = teardown)

@@ -4,6 +4,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/units.h"
+#include "tests/unit/lsm/checkpoint_copy.h"
 
 #define DIRECTORY                "lsm/shard-7"
 #define CHECKPOINT               "lsm/checkpoint"
@@ -387,7 +388,7 @@ static void take_checkpoint(struct history *history)
         /* Compactions may make the checkpoint's tables obsolete in the meantime. */
         work_a_slice(history);
     }
-    enum nk_err err = lsm_checkpoint_write(checkpoint, CHECKPOINT);
+    enum nk_err err = checkpoint_copy(history->engine, checkpoint, CHECKPOINT);
     lsm_checkpoint_end(&checkpoint);
     if (history->faulty) {
         MUST(history, err == NK_OK || err == NK_IO || err == NK_NO_SPACE);
