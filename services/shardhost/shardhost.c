@@ -292,8 +292,6 @@ struct module {
 
 /* The modules are opened, ticked and closed in this order. */
 static const struct module modules[] = {
-    /* Backups pin the tables of replicas, so this module is closed before the replicas are. */
-    {.open = backup_ops_open, .close = backup_ops_close},
 
     /* Update the state of this host before heartbeats report it and Raft timers fire. */
     {.tick = check_fencing},
@@ -348,6 +346,7 @@ static const struct module modules[] = {
     {.tick = report_to_gossip},
 
     /* These modules run only when other modules call them. */
+    {.open = backup_ops_open, .close = backup_ops_close},
     {.open = peer_addresses_open, .close = peer_addresses_close},
     {.open = store_reset_open, .close = store_reset_close},
     {.close = clock_anchors_close},

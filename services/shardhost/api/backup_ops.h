@@ -25,13 +25,7 @@ void backup_ops_record_latency(const struct request *request);
 /* Responds to SHARD_OP_CLIENT_LATENCIES. */
 void backup_ops_report_latencies(struct host *host, struct caller caller);
 
-/* Drops checkpoints that are no longer needed or that use too much disk space. Call it once per
- * second. */
-void backup_ops_tick(struct host *host);
-
 void backup_ops_open(struct host *host);
-
-/* Releases the module's state. No job may be running. */
 void backup_ops_close(struct host *host);
 
 /* Returns whether client requests must be rejected because a restore is pending or in progress. */

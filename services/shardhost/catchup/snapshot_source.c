@@ -5,107 +5,251 @@
  *   release  Raft withdraws the checkpoint, the follower goes idle, or leadership is lost.
  *
  * From the start of the flush, the leader retains the entries that follow the checkpoint. Because
- * this uses memory, a host limits its concurrent checkpoints (snapshot_budget.h).
- *
- * A replica without records in its memtables is not flushed, because the checkpoint's manifest is
- * generated in memory and can carry the latest position. This includes never-written replicas. */
+ * this uses memory, a host limits its concurrent checkpoints (snapshot_budget.h). A backup retains
+ * no entries, and the admin process polls until the flush is complete. */
 
 #include "services/shardhost/catchup/snapshot_source.h"
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/injected_bug.h"
 #include "common/cluster/bus.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/catchup/snapshot_budget.h"
 
-#define FILE_NAME_SIZE ((size_t)64)
-#define BUDGET_BYTES   (8 * SNAPSHOT_CHARGE_BYTES_MAX)
-#define BUSY_US        (5 * NK_US_PER_SEC)
-
-/* A checkpoint is released after this time without a request. */
-#define IDLE_US        (60 * NK_US_PER_SEC)
+#define FILE_NAME_SIZE         ((size_t)64)
+#define BACKUP_CHUNK_BYTES_MAX ((size_t)NK_MIB)
+#define BUDGET_BYTES           (8 * SNAPSHOT_CHARGE_BYTES_MAX)
+#define CHARGE_TIMEOUT_US      (5 * NK_US_PER_SEC)
+#define FOLLOWER_IDLE_US       (60 * NK_US_PER_SEC)
+#define BACKUP_IDLE_US         (30 * NK_US_PER_SEC)
 
 /* The longest time for which a chunk yields to log replication. It must stay well below the
  * receiver's shortest timeout. */
-#define DEFER_US_MAX   (500 * NK_US_PER_MS)
+#define DEFER_US_MAX           (500 * NK_US_PER_MS)
 
 struct snapshot_source {
+    struct nk_list checkpoints;
     struct snapshot_budget budget;
 };
 
 struct checkpoint {
+    struct nk_list link;
     struct replica *replica;
 
-    /* The index that the checkpoint must include. */
-    raft_index target;
+    /* The pinned tables and their description. `tables` is NULL until the flush has completed. */
+    struct lsm_checkpoint *tables;
+    struct raft_snapshot snapshot;
 
-    /* When the checkpoint was created or last requested. */
+    /* The time from which the idle timeout runs. */
     uint64_t active_us;
 
-    /* NULL until the flush has completed. */
-    struct lsm_checkpoint *tables;
+    /* A released checkpoint is freed when its reads in progress have finished. */
+    size_t read_count;
+    bool released;
 
-    /* The description that is sent to followers. */
-    struct raft_snapshot named;
+    /* The admin operation that owns a backup's checkpoint. */
+    uint64_t operation;
 
-    /* The amount charged to the checkpoint budget, or 0. */
+    /* A checkpoint for followers must include `min_index`. `charge` is its share of the budget,
+ * and `deferred` lists the chunk reads that have not been submitted yet, oldest first. */
+    raft_index min_index;
     uint64_t charge;
-
-    /* The number of chunk reads in progress. */
-    size_t reads;
-
-    /* Set if the checkpoint must be released when those reads finish. */
-    bool over;
-
-    /* The requested chunks (struct piece) that no worker has yet, oldest first. */
     struct nk_list deferred;
 };
 
-struct piece {
+struct chunk_read {
     struct nk_job job;
-    struct nk_list node;
+    struct nk_list link;
     struct checkpoint *checkpoint;
-    nk_peer to;
+    struct caller caller;
+    uint64_t requested_us;
+    bool deferred;
     char file[FILE_NAME_SIZE];
     uint64_t offset;
     size_t max_bytes;
-    uint64_t requested_us;
-    bool deferred;
 
-    /* The size of the whole file. */
-    uint64_t size;
+    /* `verify` requests a verification of the local file, because the reader's copy was corrupt.
+ * For followers, a read error also triggers the verification. */
+    bool verify;
+    bool verify_on_error;
+
+    /* The worker's results. */
+    uint64_t file_size;
     struct nk_buf data;
     enum nk_err err;
-
-    /* Set if the follower's previous copy of the file failed verification. */
-    bool came_damaged;
-
-    /* The result of verifying the local file. */
-    enum nk_err check_err;
+    enum nk_err verify_err;
 };
 
-static void read_deferred_chunks(struct checkpoint *checkpoint);
+static void respond_to_follower(const struct chunk_read *read);
+static void respond_to_backup(const struct chunk_read *read);
 
-/* ---- Creating checkpoints ---- */
+/* ---- Checkpoints ---- */
 
-static void release_checkpoint(struct checkpoint *checkpoint)
+static bool is_for_backup(const struct checkpoint *checkpoint)
 {
-    while (!nk_list_empty(&checkpoint->deferred)) {
-        struct piece *piece = NK_CONTAINER_OF(checkpoint->deferred.next, struct piece, node);
-        nk_list_remove(&piece->node);
-        nk_free(piece);
-    }
-    snapshot_budget_release(&checkpoint->replica->host->snapshot_source->budget,
-                            &checkpoint->charge);
-    lsm_checkpoint_end(&checkpoint->tables);
-    checkpoint->replica->source.checkpoint = NULL;
-    nk_free(checkpoint);
+    return checkpoint == checkpoint->replica->source.backup;
 }
 
-/* Records activity and charges the checkpoint to the budget. The charge lapses after BUSY_US
- * without activity, so that a follower that does not fetch its checkpoint cannot block other
- * shards. */
+static struct checkpoint *create_checkpoint(struct replica *replica)
+{
+    struct host *host = replica->host;
+    struct checkpoint *checkpoint = nk_alloc_zero(1, sizeof *checkpoint);
+    checkpoint->replica = replica;
+    checkpoint->snapshot.id = nk_prng_next(&host->prng) | 1;
+    checkpoint->active_us = host_now_us(host);
+    nk_list_init(&checkpoint->deferred);
+    nk_list_append(&host->snapshot_source->checkpoints, &checkpoint->link);
+    return checkpoint;
+}
+
+enum nk_err snapshot_source_flush(struct replica *replica, raft_index index)
+{
+    struct lsm_sequence applied;
+    struct nk_bytes state;
+    lsm_applied(replica->db, &applied, &state);
+
+    /* A never-written replica has nothing to flush, and a flush would create its directory. */
+    if (lsm_durable(replica->db).index >= index ||
+        (applied.index >= index && !replica_is_written(replica))) {
+        return NK_OK;
+    }
+    if (applied.index >= index && !lsm_flush_pending(replica->db)) {
+        lsm_request_flush(replica->db);
+    }
+    return replica->compaction.tree_full ? NK_NO_SPACE : NK_WOULD_BLOCK;
+}
+
+static void pin_tables(struct checkpoint *checkpoint)
+{
+    struct lsm_sequence applied;
+    struct nk_bytes state;
+    checkpoint->tables = replica_begin_checkpoint(checkpoint->replica);
+    lsm_checkpoint_applied(checkpoint->tables, &applied, &state);
+    checkpoint->snapshot.index = applied.index;
+    checkpoint->snapshot.term = applied.term;
+}
+
+static bool is_readable(const struct checkpoint *checkpoint, uint64_t id)
+{
+    return checkpoint != NULL && checkpoint->tables != NULL && !checkpoint->released &&
+           checkpoint->snapshot.id == id;
+}
+
+/* Frees the checkpoint now, or when its last read finishes. Does nothing if it is NULL. */
+static void release_checkpoint(struct checkpoint *checkpoint)
+{
+    if (checkpoint == NULL) {
+        return;
+    }
+    checkpoint->released = true;
+    NK_LIST_FOR_EACH_SAFE (struct chunk_read, read, &checkpoint->deferred, link) {
+        nk_list_remove(&read->link);
+        nk_free(read);
+    }
+    if (checkpoint->read_count == 0) {
+        struct replica *replica = checkpoint->replica;
+        *(is_for_backup(checkpoint) ? &replica->source.backup : &replica->source.checkpoint) = NULL;
+        snapshot_budget_release(&replica->host->snapshot_source->budget, &checkpoint->charge);
+        lsm_checkpoint_end(&checkpoint->tables);
+        nk_list_remove(&checkpoint->link);
+        nk_free(checkpoint);
+    }
+}
+
+/* Returns whether the disk is too full for backups. `nearly_full` alone would trigger too late,
+ * because it counts compacted tables as free even while a checkpoint pins them. */
+static bool lacks_space(const struct host *host)
+{
+    return host->disk.nearly_full || host->disk.free_bytes < 2 * host->disk.reserve_bytes;
+}
+
+void snapshot_source_expire(struct host *host)
+{
+    NK_LIST_FOR_EACH_SAFE (struct checkpoint, checkpoint, &host->snapshot_source->checkpoints,
+                           link) {
+        uint64_t idle_us = host_now_us(host) - checkpoint->active_us;
+        if (is_for_backup(checkpoint) ? idle_us >= BACKUP_IDLE_US || lacks_space(host) ||
+                                            checkpoint->replica->state != REPLICA_RUNNING
+                                      : idle_us >= FOLLOWER_IDLE_US && checkpoint->tables != NULL) {
+            release_checkpoint(checkpoint);
+        }
+    }
+}
+
+/* ---- Chunk reads ---- */
+
+static void read_chunk_run(struct nk_job *job)
+{
+    struct chunk_read *read = NK_CONTAINER_OF(job, struct chunk_read, job);
+    const struct lsm_checkpoint *tables = read->checkpoint->tables;
+    if (read->max_bytes > 0) {
+        read->err = lsm_checkpoint_read(tables, read->file, read->offset, read->max_bytes,
+                                        &read->data, &read->file_size);
+    }
+    if (read->verify || (read->err != NK_OK && read->verify_on_error)) {
+        read->verify_err = lsm_checkpoint_check(tables, read->file);
+    }
+}
+
+static void read_chunk_done(struct nk_job *job)
+{
+    struct chunk_read *read = NK_CONTAINER_OF(job, struct chunk_read, job);
+    struct checkpoint *checkpoint = read->checkpoint;
+    struct replica *replica = checkpoint->replica;
+    job_counter_end(&replica->host->jobs);
+    if (nk_err_is_fault(read->verify_err)) {
+        replica_quarantine(replica, read->verify_err, "sending a checkpoint",
+                           lsm_last_fault(replica->db));
+    }
+    (is_for_backup(checkpoint) ? respond_to_backup : respond_to_follower)(read);
+    nk_buf_deinit(&read->data);
+    nk_free(read);
+    checkpoint->read_count--;
+    if (checkpoint->released) {
+        release_checkpoint(checkpoint);
+    }
+}
+
+/* `file` must be shorter than FILE_NAME_SIZE. */
+static struct chunk_read *create_read(struct checkpoint *checkpoint, struct caller caller,
+                                      const char *file, uint64_t offset, size_t max_bytes,
+                                      bool verify)
+{
+    struct chunk_read *read = nk_alloc(sizeof *read);
+    *read = (struct chunk_read){
+        .job = {.run = read_chunk_run, .done = read_chunk_done},
+        .checkpoint = checkpoint,
+        .caller = caller,
+        .requested_us = host_now_us(checkpoint->replica->host),
+        .offset = offset,
+        .max_bytes = max_bytes,
+        .verify = verify,
+        .verify_on_error = !is_for_backup(checkpoint),
+    };
+    memcpy(read->file, file, strlen(file));
+    return read;
+}
+
+/* Passes the read to a worker, or frees it and returns NK_BUSY. */
+static enum nk_err submit_read(struct chunk_read *read)
+{
+    struct host *host = read->checkpoint->replica->host;
+    enum nk_err err = nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &read->job);
+    if (err != NK_OK) {
+        nk_free(read);
+        return err;
+    }
+    read->checkpoint->read_count++;
+    job_counter_begin(&host->jobs);
+    return NK_OK;
+}
+
+/* ---- Followers ---- */
+
+/* Records activity and charges the checkpoint to the budget. The charge lapses without activity,
+ * so that a follower that does not fetch its checkpoint cannot block other shards. */
 static void mark_active(struct checkpoint *checkpoint)
 {
     struct host *host = checkpoint->replica->host;
@@ -125,117 +269,89 @@ static void add_file_size(void *visitor, const char *file, uint64_t size, uint32
     *(uint64_t *)visitor += size;
 }
 
-static void start_checkpoint(struct replica *replica)
-{
-    struct host *host = replica->host;
-    struct raft_status status;
-    raft_get_status(replica->raft, host_now_us(host) / NK_US_PER_MS, &status);
-    struct checkpoint *checkpoint = nk_alloc_zero(1, sizeof *checkpoint);
-    checkpoint->replica = replica;
-    nk_list_init(&checkpoint->deferred);
-    checkpoint->target = status.applied;
-    mark_active(checkpoint);
-    checkpoint->named.id = nk_prng_next(&host->prng) | 1;
-    replica->source.checkpoint = checkpoint;
-    struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_STARTED};
-    (void)replica_step(replica, &event, NULL);
-}
-
 static void offer_when_flushed(struct checkpoint *checkpoint)
 {
     struct replica *replica = checkpoint->replica;
+    struct raft_snapshot *snapshot = &checkpoint->snapshot;
+
+    /* Empty memtables need no flush, because the checkpoint's manifest is generated in memory and
+ * can carry the latest position. */
     if (lsm_has_unflushed_records(replica->db) &&
-        lsm_durable(replica->db).index < checkpoint->target) {
-        if (!lsm_flush_pending(replica->db)) {
-            lsm_request_flush(replica->db);
-        }
+        snapshot_source_flush(replica, checkpoint->min_index) != NK_OK) {
         return;
     }
-    checkpoint->tables = replica_begin_checkpoint(replica);
-    checkpoint->named.never_written = !replica_is_written(replica);
-    lsm_checkpoint_list(checkpoint->tables, add_file_size, &checkpoint->named.size_bytes);
-    struct lsm_sequence applied;
-    struct nk_bytes state;
-    lsm_checkpoint_applied(checkpoint->tables, &applied, &state);
-    checkpoint->named.index = applied.index;
-    checkpoint->named.term = applied.term;
+    pin_tables(checkpoint);
+    snapshot->never_written = !replica_is_written(replica);
+    lsm_checkpoint_list(checkpoint->tables, add_file_size, &snapshot->size_bytes);
     bool known = raft_configuration_decode(
-        raftlog_configuration(replica->host->log, replica->shard_id, applied.index),
-        &checkpoint->named.configuration);
+        raftlog_configuration(replica->host->log, replica->shard_id, snapshot->index),
+        &snapshot->configuration);
 
     /* The log always has a configuration, starting with the group's initial one. */
     NK_ASSERT(known);
     mark_active(checkpoint);
-    struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_CREATED,
-                               .u.snapshot = &checkpoint->named};
+    struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_CREATED, .u.snapshot = snapshot};
     (void)replica_step(replica, &event, NULL);
 }
 
-/* Withdraws the checkpoint from Raft, which requests a new one if a follower still needs it. */
-static void withdraw_checkpoint(struct replica *replica)
+static void start_follower_checkpoint(struct replica *replica)
 {
-    struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_CREATED};
-    (void)replica_step(replica, &event, NULL);
+    struct raft_status status;
+    raft_get_status(replica->raft, host_now_us(replica->host) / NK_US_PER_MS, &status);
+    struct checkpoint *checkpoint = create_checkpoint(replica);
+    checkpoint->min_index = status.applied;
+    replica->source.checkpoint = checkpoint;
+    mark_active(checkpoint);
+    (void)replica_step(replica, &(struct raft_event){.type = RAFT_EVENT_SNAPSHOT_STARTED}, NULL);
+    offer_when_flushed(checkpoint);
 }
 
-static void release_if_unneeded(struct checkpoint *checkpoint, bool serves)
+/* While log entries wait for a slow link, a chunk is deferred for up to DEFER_US_MAX, because
+ * clients wait for the entries but not for the chunk. */
+static void submit_deferred_reads(struct checkpoint *checkpoint)
 {
-    struct replica *replica = checkpoint->replica;
-    const struct raft_snapshot *named = replica->last_step.offered_snapshot;
-    if (!serves || replica->last_step.snapshot_wanted || named == NULL ||
-        named->id != checkpoint->named.id) {
-        checkpoint->over = true;
-    } else if (host_now_us(replica->host) - checkpoint->active_us >= IDLE_US) {
-        /* Release the idle checkpoint, because its pinned tables use disk space. */
-        checkpoint->over = true;
-        withdraw_checkpoint(replica);
+    struct host *host = checkpoint->replica->host;
+    NK_LIST_FOR_EACH_SAFE (struct chunk_read, read, &checkpoint->deferred, link) {
+        if (host_now_us(host) - read->requested_us < DEFER_US_MAX &&
+            peers_are_congested(host->peers)) {
+            read->deferred = true;
+            return;
+        }
+        nk_list_remove(&read->link);
+
+        /* If the workers are busy, the follower repeats the request after a timeout. */
+        (void)submit_read(read);
     }
 }
 
 void snapshot_source_run(struct replica *replica)
 {
+    struct host *host = replica->host;
     struct checkpoint *checkpoint = replica->source.checkpoint;
-    bool serves = replica->state == REPLICA_RUNNING && replica->leads && !replica->host->stopping;
-    if (checkpoint == NULL) {
-        if (serves && replica->last_step.snapshot_wanted &&
-            raft_has_snapshot_waiter(replica->raft) &&
-            snapshot_budget_admits(&replica->host->snapshot_source->budget, BUDGET_BYTES)) {
-            start_checkpoint(replica);
-            offer_when_flushed(replica->source.checkpoint);
-        } else if (serves && !replica->last_step.snapshot_wanted &&
-                   replica->last_step.offered_snapshot != NULL) {
-            /* The checkpoint was released in favor of a newer one, which is no longer needed. */
-            withdraw_checkpoint(replica);
-        }
-        return;
-    }
-    if (checkpoint->tables == NULL && serves) {
-        offer_when_flushed(checkpoint);
-    } else if (checkpoint->tables == NULL) {
-        checkpoint->over = true;
-    } else if (!checkpoint->over) {
-        release_if_unneeded(checkpoint, serves);
-    }
-    if (!checkpoint->over) {
-        read_deferred_chunks(checkpoint);
-    }
-    if (checkpoint->over && checkpoint->reads == 0) {
+    const struct raft_snapshot *offered = replica->last_step.offered_snapshot;
+    bool wanted = replica->last_step.snapshot_wanted;
+    if (replica->state != REPLICA_RUNNING || !replica->leads || host->stopping) {
         release_checkpoint(checkpoint);
-    } else if (host_now_us(replica->host) - checkpoint->active_us >= BUSY_US) {
-        snapshot_budget_release(&replica->host->snapshot_source->budget, &checkpoint->charge);
-    }
-}
-
-/* ---- Serving ---- */
-
-static void read_chunk_run(struct nk_job *job)
-{
-    struct piece *piece = NK_CONTAINER_OF(job, struct piece, job);
-    const struct checkpoint *checkpoint = piece->checkpoint;
-    piece->err = lsm_checkpoint_read(checkpoint->tables, piece->file, piece->offset,
-                                     piece->max_bytes, &piece->data, &piece->size);
-    if (piece->came_damaged || piece->err != NK_OK) {
-        piece->check_err = lsm_checkpoint_check(checkpoint->tables, piece->file);
+    } else if (checkpoint == NULL) {
+        if (wanted && raft_has_snapshot_waiter(replica->raft) &&
+            snapshot_budget_admits(&host->snapshot_source->budget, BUDGET_BYTES)) {
+            start_follower_checkpoint(replica);
+        } else if (!wanted && offered != NULL) {
+            /* Withdraw the released checkpoint. Raft requests a new one if it is still needed. */
+            (void)replica_step(replica, &(struct raft_event){.type = RAFT_EVENT_SNAPSHOT_CREATED},
+                               NULL);
+        }
+    } else if (checkpoint->tables != NULL &&
+               (wanted || offered == NULL || offered->id != checkpoint->snapshot.id)) {
+        release_checkpoint(checkpoint);
+    } else {
+        if (checkpoint->tables == NULL) {
+            offer_when_flushed(checkpoint);
+        }
+        submit_deferred_reads(checkpoint);
+        if (host_now_us(host) - checkpoint->active_us >= CHARGE_TIMEOUT_US) {
+            snapshot_budget_release(&host->snapshot_source->budget, &checkpoint->charge);
+        }
     }
 }
 
@@ -249,130 +365,151 @@ static void send_chunk(struct host *host, nk_peer to,
     nk_buf_deinit(&frame);
 }
 
-static void read_chunk_done(struct nk_job *job)
+static void respond_to_follower(const struct chunk_read *read)
 {
-    struct piece *piece = NK_CONTAINER_OF(job, struct piece, job);
-    struct checkpoint *checkpoint = piece->checkpoint;
-    struct host *host = checkpoint->replica->host;
-    job_counter_end(&host->jobs);
-    checkpoint->reads--;
-    if (piece->check_err == NK_CORRUPT || piece->check_err == NK_IO) {
-        replica_quarantine(checkpoint->replica, piece->check_err, "sending a checkpoint",
-                           lsm_last_fault(checkpoint->replica->db));
-    }
+    struct host *host = read->checkpoint->replica->host;
     Norikv__Internal__V1__CheckpointPiece message = NORIKV__INTERNAL__V1__CHECKPOINT_PIECE__INIT;
-    message.shard = checkpoint->replica->shard_id;
-    message.checkpoint = checkpoint->named.id;
-    message.file = piece->file;
-    message.offset = piece->offset;
-    message.err = (uint32_t)piece->err;
-    message.size = piece->size;
-    message.deferred = piece->deferred;
-    message.read_us = host_now_us(host) - piece->requested_us;
-    if (piece->err == NK_OK) {
-        nk_counter_add(&host->metrics.served_bytes, piece->data.size);
-        message.data.data = piece->data.data;
-        message.data.len = piece->data.size;
+    message.shard = read->checkpoint->replica->shard_id;
+    message.checkpoint = read->checkpoint->snapshot.id;
+    message.file = (char *)(uintptr_t)read->file;
+    message.offset = read->offset;
+    message.err = (uint32_t)read->err;
+    message.size = read->file_size;
+    message.deferred = read->deferred;
+    message.read_us = host_now_us(host) - read->requested_us;
+    if (read->err == NK_OK) {
+        nk_counter_add(&host->metrics.served_bytes, read->data.size);
+        message.data = (ProtobufCBinaryData){read->data.size, read->data.data};
     }
-    send_chunk(host, piece->to, &message);
-    nk_buf_deinit(&piece->data);
-    nk_free(piece);
+    send_chunk(host, read->caller.peer, &message);
 }
 
-/* Passes the requested chunks to a worker. While log entries wait for a slow link, a chunk is
- * deferred for up to DEFER_US_MAX, because clients wait for the entries but not for the chunk. */
-static void read_deferred_chunks(struct checkpoint *checkpoint)
-{
-    struct host *host = checkpoint->replica->host;
-    while (!nk_list_empty(&checkpoint->deferred)) {
-        struct piece *piece = NK_CONTAINER_OF(checkpoint->deferred.next, struct piece, node);
-        if (host_now_us(host) - piece->requested_us < DEFER_US_MAX &&
-            peers_are_congested(host->peers)) {
-            piece->deferred = true;
-            return;
-        }
-        nk_list_remove(&piece->node);
-        if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &piece->job) == NK_OK) {
-            checkpoint->reads++;
-            job_counter_begin(&host->jobs);
-        } else {
-            /* The follower repeats the request after a timeout. */
-            nk_free(piece);
-        }
-    }
-}
-
-/* Returns the requested checkpoint, or NULL if it is not available. */
-static struct checkpoint *find_checkpoint(const struct host *host,
-                                          const Norikv__Internal__V1__CheckpointRequest *request)
+static void serve_follower(struct host *host, nk_peer from,
+                           const Norikv__Internal__V1__CheckpointRequest *request)
 {
     const struct replica *replica =
         request->shard < host->shard_count ? host->by_id[request->shard] : NULL;
     struct checkpoint *checkpoint = replica != NULL ? replica->source.checkpoint : NULL;
-    bool found = checkpoint != NULL && checkpoint->tables != NULL && !checkpoint->over &&
-                 checkpoint->named.id == request->checkpoint &&
-                 strlen(request->file) < FILE_NAME_SIZE;
-    return found ? checkpoint : NULL;
+    if (!is_readable(checkpoint, request->checkpoint) || strlen(request->file) >= FILE_NAME_SIZE) {
+        Norikv__Internal__V1__CheckpointPiece error = NORIKV__INTERNAL__V1__CHECKPOINT_PIECE__INIT;
+        error.shard = request->shard;
+        error.checkpoint = request->checkpoint;
+        error.file = request->file;
+        error.offset = request->offset;
+        error.err = NK_NOT_FOUND;
+        send_chunk(host, from, &error);
+        return;
+    }
+    size_t max_bytes = (size_t)nk_min_u64(request->max_bytes != 0 ? request->max_bytes : UINT32_MAX,
+                                          host->config->raft.snapshot_chunk_bytes);
+    struct chunk_read *read = create_read(checkpoint, (struct caller){.peer = from}, request->file,
+                                          request->offset, max_bytes, request->came_damaged);
+    mark_active(checkpoint);
+    nk_list_append(&checkpoint->deferred, &read->link);
+    submit_deferred_reads(checkpoint);
 }
 
 void snapshot_source_serve(struct host *host, nk_peer from, struct nk_bytes content)
 {
-    struct nk_arena arena;
-    nk_arena_init(&arena, 4 * NK_KIB, NK_FRAME_BYTES_MAX);
+    nk_arena_reset(&host->decode);
     const Norikv__Internal__V1__CheckpointRequest *request =
         (const Norikv__Internal__V1__CheckpointRequest *)nk_unpack(
-            &norikv__internal__v1__checkpoint_request__descriptor, content, &arena);
+            &norikv__internal__v1__checkpoint_request__descriptor, content, &host->decode);
     if (request == NULL) {
         nk_counter_add(&host->metrics.dropped_frames, 1);
-        nk_arena_deinit(&arena);
-        return;
-    }
-    if (request->store != host->identity.store) {
+    } else if (request->store != host->identity.store) {
         struct nk_frame_identity claimed = *nk_bus_last_identity(host->context->bus);
         claimed.receiver = nk_process_name_of("shardhost", "", request->store);
         nk_bus_reject(host->context->bus, NK_BUS_WRONG_RECEIVER, &claimed);
-        nk_arena_deinit(&arena);
-        return;
-    }
-    struct checkpoint *checkpoint = find_checkpoint(host, request);
-    if (checkpoint != NULL) {
-        struct piece *piece = nk_alloc_zero(1, sizeof *piece);
-        piece->job.run = read_chunk_run;
-        piece->job.done = read_chunk_done;
-        piece->checkpoint = checkpoint;
-        piece->to = from;
-        memcpy(piece->file, request->file, strlen(request->file));
-        piece->offset = request->offset;
-        piece->max_bytes =
-            (size_t)nk_min_u64(request->max_bytes != 0 ? request->max_bytes : UINT32_MAX,
-                               host->config->raft.snapshot_chunk_bytes);
-        piece->requested_us = host_now_us(host);
-        piece->came_damaged = request->came_damaged;
-        mark_active(checkpoint);
-        nk_list_append(&checkpoint->deferred, &piece->node);
-        read_deferred_chunks(checkpoint);
     } else {
-        Norikv__Internal__V1__CheckpointPiece gone = NORIKV__INTERNAL__V1__CHECKPOINT_PIECE__INIT;
-        gone.shard = request->shard;
-        gone.checkpoint = request->checkpoint;
-        gone.file = request->file;
-        gone.offset = request->offset;
-        gone.err = NK_NOT_FOUND;
-        send_chunk(host, from, &gone);
+        serve_follower(host, from, request);
     }
-    nk_arena_deinit(&arena);
 }
+
+/* ---- Backups ---- */
+
+enum nk_err snapshot_source_pin_backup(struct replica *replica, uint64_t operation,
+                                       raft_index index, uint64_t *out_id,
+                                       const struct lsm_checkpoint **out_tables)
+{
+    if (lacks_space(replica->host)) {
+        return NK_NO_SPACE;
+    }
+    struct checkpoint *checkpoint = replica->source.backup;
+    if (checkpoint == NULL || checkpoint->released || checkpoint->operation != operation ||
+        checkpoint->snapshot.index < index) {
+        release_checkpoint(checkpoint);
+        enum nk_err err =
+            NK_BUG_INJECTED(backup_before_flush) ? NK_OK : snapshot_source_flush(replica, index);
+        if (err != NK_OK || replica->source.backup != NULL) {
+            return err != NK_OK ? err : NK_WOULD_BLOCK;
+        }
+        checkpoint = replica->source.backup = create_checkpoint(replica);
+        checkpoint->operation = operation;
+        pin_tables(checkpoint);
+    }
+    *out_id = checkpoint->snapshot.id;
+    *out_tables = checkpoint->tables;
+    return NK_OK;
+}
+
+static void respond_to_backup(const struct chunk_read *read)
+{
+    struct host *host = read->checkpoint->replica->host;
+    enum nk_err err = read->verify ? read->verify_err : read->err;
+    Norikv__Internal__V1__Piece message = NORIKV__INTERNAL__V1__PIECE__INIT;
+    message.data = (ProtobufCBinaryData){read->data.size, read->data.data};
+    message.service_us = host_now_us(host) - read->requested_us;
+    replies_add(host->replies, read->caller, err, err == NK_OK ? NULL : "failed to read a table",
+                err == NK_OK ? &message.base : NULL);
+}
+
+enum nk_err snapshot_source_read_backup(struct replica *replica, struct caller caller,
+                                        const Norikv__Internal__V1__PieceRequest *request)
+{
+    if (request->size > BACKUP_CHUNK_BYTES_MAX || strlen(request->file) >= FILE_NAME_SIZE) {
+        return NK_INVALID;
+    }
+    if (!is_readable(replica->source.backup, request->checkpoint)) {
+        return lacks_space(replica->host) ? NK_NO_SPACE : NK_NOT_FOUND;
+    }
+    return submit_read(create_read(replica->source.backup, caller, request->file, request->offset,
+                                   request->check ? 0 : request->size, request->check));
+}
+
+void snapshot_source_renew_backup(struct host *host, uint64_t operation)
+{
+    NK_LIST_FOR_EACH (struct checkpoint, checkpoint, &host->snapshot_source->checkpoints, link) {
+        if (is_for_backup(checkpoint) && checkpoint->operation == operation) {
+            checkpoint->active_us = host_now_us(host);
+        }
+    }
+}
+
+void snapshot_source_release_backup(struct host *host, uint64_t operation,
+                                    const struct replica *replica)
+{
+    NK_LIST_FOR_EACH_SAFE (struct checkpoint, checkpoint, &host->snapshot_source->checkpoints,
+                           link) {
+        if (is_for_backup(checkpoint) && checkpoint->operation == operation &&
+            (replica == NULL || checkpoint->replica == replica)) {
+            release_checkpoint(checkpoint);
+        }
+    }
+}
+
+/* ---- Startup and shutdown ---- */
 
 void snapshot_source_close_replica(struct replica *replica)
 {
-    if (replica->source.checkpoint != NULL) {
-        release_checkpoint(replica->source.checkpoint);
-    }
+    release_checkpoint(replica->source.checkpoint);
+    release_checkpoint(replica->source.backup);
 }
 
 void snapshot_source_open(struct host *host)
 {
     host->snapshot_source = nk_alloc_zero(1, sizeof *host->snapshot_source);
+    nk_list_init(&host->snapshot_source->checkpoints);
 }
 
 void snapshot_source_close(struct host *host)

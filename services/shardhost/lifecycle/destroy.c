@@ -80,7 +80,7 @@ static bool is_replica_in_use(const struct destruction *destruction)
     const struct group_commit *commit = replica->host->commit;
     return replica->compaction.running_count > 0 || replica->readers.count > 0 ||
            replica->apply.fetching || replica->installer.fetch != NULL ||
-           replica->source.checkpoint != NULL || replica->backup.checkpoint != NULL ||
+           replica->source.checkpoint != NULL || replica->source.backup != NULL ||
            (!group_commit_written(commit, destruction->commit) && !group_commit_idle(commit));
 }
 

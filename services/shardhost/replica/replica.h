@@ -124,8 +124,6 @@ struct replica_retention {
 
 /* The state of backup_ops.c. */
 struct replica_backup {
-    /* The checkpoint that is pinned for a backup, or NULL. */
-    struct held *checkpoint;
 
     /* The last admin operation that requested a compaction. */
     uint64_t compacted_for;
@@ -167,8 +165,9 @@ struct replica_id_writer_state {
 
 /* The state of snapshot_source.c. */
 struct replica_source {
-    /* The snapshot that this leader offers, or NULL. */
+    /* The checkpoints for this leader's followers and for a backup. Either may be NULL. */
     struct checkpoint *checkpoint;
+    struct checkpoint *backup;
 };
 
 /* The state of snapshot_installer.c. */

@@ -1,8 +1,8 @@
 #include "services/shardhost/role/housekeeping.h"
 
 #include "common/base/alloc.h"
-#include "services/shardhost/api/backup_ops.h"
 #include "services/shardhost/api/remove_node.h"
+#include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/store_reset.h"
 #include "services/shardhost/maintenance/compaction.h"
@@ -113,7 +113,7 @@ static void run_periodic_tasks(struct host *host, uint64_t now_us)
 {
     uint64_t wall_ms = nk_wall_ms(&host->env->clock);
     disk_check_space(&host->disk);
-    backup_ops_tick(host);
+    snapshot_source_expire(host);
     if (!fencing_is_fenced(host)) {
         store_reset_tick(host);
     }
