@@ -9,8 +9,9 @@ from support import harness
 GOLDEN = harness.SOURCE / "tests/golden/data"
 
 
-def read_log_files(node):
-    return {path.name: path.read_bytes() for path in node.data_dir.glob("raft/*")}
+def read_data_files(node):
+    return {path: path.read_bytes() for name in ("raft", "lsm", "meta/shardhost")
+            for path in (node.data_dir / name).rglob("*") if path.is_file()}
 
 
 class UnsupportedVersion(unittest.TestCase):
@@ -22,12 +23,12 @@ class UnsupportedVersion(unittest.TestCase):
                 node = harness.Node(harness.make_directory(archive.name), "--total-shards", "8")
                 with tarfile.open(archive) as files:
                     files.extractall(node.directory)
-                before = read_log_files(node)
+                before = read_data_files(node)
                 self.assertTrue(before)
                 node.start(wait=False)
                 self.assertNotEqual(node.wait_for_exit(), 0)
                 self.assertIn("before 0.5.0", str(node.log()))
-                self.assertEqual(read_log_files(node), before)
+                self.assertEqual(read_data_files(node), before)
 
 
 if __name__ == "__main__":

@@ -7,16 +7,13 @@
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
 #include "common/base/latency.h"
-#include "common/service/version.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/membership/clock_offsets.h"
 #include "services/shardhost/replica/table_read.h"
-#include "services/shardhost/membership/cluster_version.h"
 
-#define OP(name)       NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
-#define RESTORES_SINCE "0.4.0"
+#define OP(name) NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
 
 struct backup_ops {
 
@@ -114,11 +111,7 @@ bool backup_ops_admit_restore(const struct request *request)
         replies_add(host->replies, request->caller, NK_INVALID, "invalid restore command", NULL);
         return false;
     }
-    if (cluster_version_current(host) < nk_version_parse(RESTORES_SINCE)) {
-        replies_add(host->replies, request->caller, NK_UNAVAILABLE,
-                    "not all nodes are known to run " RESTORES_SINCE " or later", NULL);
-        return false;
-    }
+
     if (command->operation == 0 && replica_restore_error(replica) != NULL) {
         replies_add(host->replies, request->caller, NK_RESTORING,
                     "cannot restore a key range while the cluster is waiting for a full restore",

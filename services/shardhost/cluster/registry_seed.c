@@ -225,7 +225,8 @@ static void place_new_shards(const struct host *host, struct nk_cluster_registry
         struct placement_plan plan;
         first->first_replica_id = 1;
         if (host->by_id[shard] != NULL) {
-            /* Releases before 0.3 ran on a single node and recorded no configurations. */
+            /* The group already exists although no configuration was recorded, so no other store
+             * may create it. */
             plan = placement_initial(shard, 1, host->identity.store, stores, count);
         } else {
             bool pair = count == 2 && factor > 1;

@@ -26,8 +26,8 @@
 /* The number of leader transfers per second. Each one delays the writes to its shard briefly. */
 #define TRANSFERS_MAX              ((size_t)256)
 
-/* New replica IDs start above 2^40, which is the highest ID that release 0.2.0 assigned, because a
- * store accepts only increasing IDs. */
+/* The IDs of added replicas start here, as they do in release 0.5. The value must never be lowered,
+ * because a store accepts only increasing IDs. */
 #define ADDED_REPLICA_ID_MIN       ((raft_id)1 << 41)
 #define IDS_PER_TERM               ((raft_id)1 << 24)
 

@@ -61,14 +61,6 @@ static enum nk_err open_replica(struct host *host, uint32_t id, struct lsm_db **
     return NK_OK;
 }
 
-static struct raft_configuration only_member(const struct host *host, raft_id replica)
-{
-    return (struct raft_configuration){
-        .members = {{replica, host->identity.store, RAFT_VOTER, RAFT_VOTER}},
-        .count = 1,
-    };
-}
-
 enum nk_err lifecycle_create_replica(struct host *host, uint32_t id, raft_id replica,
                                      const struct raft_configuration *first,
                                      struct replica **out_replica)
@@ -96,16 +88,7 @@ enum nk_err lifecycle_create_replica(struct host *host, uint32_t id, raft_id rep
 enum nk_err lifecycle_open_replica(struct host *host, uint32_t id, struct lsm_db **db,
                                    raft_id replica, const struct raft_restore *restore)
 {
-    struct raft_restore state = *restore;
-    bool is_new = replica == 0;
-
-    /* A replica without an ID was the only member, so any vote was for itself. */
-    if (is_new) {
-        replica = host->replica_ids.highest[id] + 1;
-        state.configuration = only_member(host, replica);
-        state.voted_for = state.voted_for != 0 ? replica : 0;
-    }
-    enum nk_err err = open_replica(host, id, db, replica, &state, is_new);
+    enum nk_err err = open_replica(host, id, db, replica, restore, false);
 
     /* A sole member campaigns without waiting for the election timeout. */
     if (err == NK_OK && host->by_id[id]->may_lead) {

@@ -18,8 +18,7 @@ NK_MUST_CHECK enum nk_err lifecycle_create_replica(struct host *host, uint32_t i
                                                    struct replica **out_replica);
 
 /* Opens the state machine and Raft node of a shard that was found in the log. Takes ownership of
- * `db` on success. `replica` is the replica ID recorded in the log, or 0 if the log has no ID for
- * it. */
+ * `db` on success. `replica` is the replica ID recorded in the log, which must not be 0. */
 NK_MUST_CHECK enum nk_err lifecycle_open_replica(struct host *host, uint32_t id, struct lsm_db **db,
                                                  raft_id replica,
                                                  const struct raft_restore *restore);

@@ -23,7 +23,6 @@
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
 #include "services/shardhost/lifecycle/data_dir.h"
-#include "services/shardhost/store/bootstrap_record.h"
 #include "services/shardhost/lifecycle/store_reset.h"
 #include "services/shardhost/catchup/snapshot_installer.h"
 #include "services/shardhost/lifecycle/replay.h"
@@ -56,7 +55,6 @@ struct recovery {
     struct lsm_fault fault;
 };
 
-static enum nk_err give_store(struct host *host, struct nk_text *reason);
 static enum nk_err open_log(struct recovery *recovery, struct nk_text *reason);
 static enum nk_err read_log(struct recovery *recovery, struct raftlog_fault *fault);
 static enum nk_err reread_log(struct recovery *recovery,
@@ -97,30 +95,11 @@ enum nk_err recovery_identify(struct host *host, uint32_t *out_previous_support_
     if (err == NK_OK) {
         err = data_dir_check(host, is_new, reason);
     }
-    if (err == NK_OK && identity->store == 0) {
-        err = give_store(host, reason);
-    }
+
     if (err == NK_OK) {
         *out_previous_support_ms = identity->support_ms;
         /* From this point, files may be written in a format that an earlier release cannot read. */
-        err = identity_start(host->context, identity, &host->prng, reason);
-    }
-    return err;
-}
-
-/* Data of a release before 0.3, where each node was a cluster of its own. */
-static enum nk_err give_store(struct host *host, struct nk_text *reason)
-{
-    struct identity store;
-    identity_init(&store, &host->prng);
-    host->identity.store = store.store;
-    const struct bootstrap_record record = {
-        .first = {.members = {{1, store.store, RAFT_VOTER, RAFT_VOTER}}, .count = 1},
-    };
-    enum nk_err err = bootstrap_record_write(&host->env->meta, &record);
-    if (err != NK_OK) {
-        nk_text_add(reason, "the node's identity (meta/shardhost) cannot be written: ");
-        nk_text_add(reason, nk_err_name(err));
+        err = identity_start(host->context, identity, reason);
     }
     return err;
 }
@@ -568,8 +547,9 @@ static enum nk_err open_shard(struct host *host, uint32_t id, struct recovered *
      * still have those entries, but it has configurations only from the released index onward. */
     struct nk_bytes configuration = raftlog_configuration(
         host->log, id, nk_max_u64(replay->applied.index, replay->released.index));
-    if (configuration.size > 0 &&
-        !raft_configuration_decode(configuration, &restore.configuration)) {
+    if (replay->replica == 0 ||
+        (configuration.size > 0 &&
+         !raft_configuration_decode(configuration, &restore.configuration))) {
         nk_free(entries);
         return NK_CORRUPT;
     }

@@ -189,8 +189,8 @@ struct lsm_sequence replay_empty_position(const struct replay *replay)
     return replay->never_written ? released : (struct lsm_sequence){0};
 }
 
-/* The log must contain the first entry, because logs written by 0.2.0 do not record released
- * positions. */
+/* A log without any entry is not evidence that the shard was empty, so it must contain the first
+ * entry. */
 bool replay_is_complete(const struct replay *replay)
 {
     const char *what;

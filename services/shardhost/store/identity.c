@@ -8,17 +8,14 @@
 
 #define VERSION         ((uint32_t)5)
 #define LEGACY_VERSION  ((uint32_t)4)
-#define VERSION_1_BYTES ((size_t)20)
-
-/* The header size in versions 2 and 3. */
-#define HEAD_BYTES_3    ((size_t)26)
 #define HEAD_BYTES      ((size_t)54)
+
+/* Version 1 had neither a version number nor a checksum, so only its size identifies it. */
+#define VERSION_1_BYTES ((size_t)20)
 
 /* The stored fields that are validated against the configuration. */
 struct owner {
     uint32_t total_shards;
-
-    /* Empty in version 1, which did not store the node ID. */
     char node_id[NK_NODE_ID_BYTES_MAX + 1];
 };
 
@@ -86,11 +83,9 @@ enum nk_err identity_read(const struct nk_service_context *context, struct ident
 }
 
 enum nk_err identity_start(const struct nk_service_context *context, struct identity *identity,
-                           struct nk_prng *prng, struct nk_text *reason)
+                           struct nk_text *reason)
 {
-    if (identity->store == 0) {
-        identity->store = nk_prng_next(prng) | 1;
-    }
+
     identity->incarnation++;
     identity->support_ms =
         (uint32_t)nk_max_u64(identity->support_ms, context->config->raft.election_timeout_min_ms);
@@ -152,44 +147,42 @@ static enum nk_err decode_identity(struct nk_bytes image, struct identity *out_i
     *out_identity = (struct identity){0};
     *out_owner = (struct owner){0};
     if (image.size == VERSION_1_BYTES) {
-        memcpy(out_identity->cluster_id, image.data, sizeof out_identity->cluster_id);
-        out_owner->total_shards = nk_get_u32(image.data + 16);
-        out_identity->legacy = true;
-        return NK_OK;
+        return NK_UNSUPPORTED;
     }
-    if (image.size < HEAD_BYTES_3 + 4 || nk_get_u32(image.data + image.size - 4) !=
-                                             nk_crc32c(nk_bytes_of(image.data, image.size - 4))) {
+    if (image.size < 2 * sizeof(uint32_t) ||
+        nk_get_u32(image.data + image.size - 4) !=
+            nk_crc32c(nk_bytes_of(image.data, image.size - 4))) {
         return NK_CORRUPT;
     }
     uint32_t version = nk_get_u32(image.data);
     if (version > VERSION) {
         return NK_FORMAT_TOO_NEW;
     }
-    size_t head_size = version < 4 ? HEAD_BYTES_3 : HEAD_BYTES;
-    size_t id_size = image.data[25];
-    if (version < 2 || id_size == 0 || id_size > NK_NODE_ID_BYTES_MAX ||
-        image.size != head_size + id_size + 4 ||
-        memchr(image.data + head_size, '\0', id_size) != NULL) {
+    if (version < LEGACY_VERSION) {
+        return NK_UNSUPPORTED;
+    }
+    size_t id_size = image.size > HEAD_BYTES ? image.data[25] : 0;
+    if (id_size == 0 || id_size > NK_NODE_ID_BYTES_MAX || image.size != HEAD_BYTES + id_size + 4 ||
+        memchr(image.data + HEAD_BYTES, '\0', id_size) != NULL) {
         return NK_CORRUPT;
     }
-    if (version >= 4) {
-        out_identity->store = nk_get_u64(image.data + 26);
-        out_identity->incarnation = nk_get_u64(image.data + 34);
-        out_identity->support_ms = nk_get_u32(image.data + 42);
-        out_identity->promised_to = nk_get_u64(image.data + 46);
-    }
+
+    out_identity->store = nk_get_u64(image.data + 26);
+    out_identity->incarnation = nk_get_u64(image.data + 34);
+    out_identity->support_ms = nk_get_u32(image.data + 42);
+    out_identity->promised_to = nk_get_u64(image.data + 46);
     memcpy(out_identity->cluster_id, image.data + 4, sizeof out_identity->cluster_id);
     out_identity->log_created = image.data[24] != 0;
-    out_identity->legacy = version <= LEGACY_VERSION && identity_has_cluster(out_identity);
+    out_identity->legacy = version == LEGACY_VERSION && identity_has_cluster(out_identity);
     out_owner->total_shards = nk_get_u32(image.data + 20);
-    memcpy(out_owner->node_id, image.data + head_size, id_size);
+    memcpy(out_owner->node_id, image.data + HEAD_BYTES, id_size);
     return NK_OK;
 }
 
 static enum nk_err check_owner(const struct nk_config *config, const struct owner *owner,
                                struct nk_text *reason)
 {
-    if (owner->node_id[0] != '\0' && strcmp(owner->node_id, config->node_id) != 0) {
+    if (strcmp(owner->node_id, config->node_id) != 0) {
         nk_text_add(reason, "node_id: the data belongs to node ");
         nk_text_add_escaped(reason, nk_bytes_of_string(owner->node_id));
         nk_text_add(reason, ", the configuration says ");
@@ -213,6 +206,9 @@ static enum nk_err explain_identity_error(enum nk_err err, struct nk_text *reaso
     if (err == NK_FORMAT_TOO_NEW) {
         nk_text_add(reason, "data_dir was written by a newer version of NoriKV, which its identity"
                             " (meta/shardhost) says; start that version again");
+    } else if (err == NK_UNSUPPORTED) {
+        nk_text_add(reason, "data_dir was written by a version before 0.5.0, which is not "
+                            "supported; start with an empty data_dir");
     } else if (err != NK_OK && err != NK_NOT_FOUND) {
         nk_text_add(reason, "the node's identity (meta/shardhost) cannot be read or written: ");
         nk_text_add(reason, nk_err_name(err));

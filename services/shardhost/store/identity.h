@@ -53,7 +53,7 @@ struct identity {
     /* Set once the Raft log has been created. A missing log then indicates data loss. */
     bool log_created;
 
-    /* The store joined its cluster under release 0.5 or earlier, and has no registry yet. */
+    /* The store joined its cluster under release 0.5, and has no registry yet. */
     bool legacy;
 };
 
@@ -82,8 +82,7 @@ NK_MUST_CHECK enum nk_err identity_read(const struct nk_service_context *context
 
 /* Increments the incarnation and writes the identity durably. */
 NK_MUST_CHECK enum nk_err identity_start(const struct nk_service_context *context,
-                                         struct identity *identity, struct nk_prng *prng,
-                                         struct nk_text *reason);
+                                         struct identity *identity, struct nk_text *reason);
 
 /* Lowers support_ms to the value of the current configuration. Call it once support_ms has elapsed
  * since startup. Returns true if the value changed and the identity should be written. Skipping

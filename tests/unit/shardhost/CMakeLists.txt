@@ -6,7 +6,6 @@ nk_unit_test(shardhost
     api/deferred_write_test.c api/dispatch_test.c api/get_test.c api/write_test.c
     cluster/bootstrap/bootstrap_test.c cluster/leader_balance_test.c
     lifecycle/readiness_test.c lifecycle/recovery_test.c lifecycle/replay_test.c
-      lifecycle/upgrade_test.c
     catchup/catchup_test.c catchup/snapshot_source_test.c
     replica/admission_test.c replica/log_clock_test.c replica/never_written_test.c
       replica/replica_test.c replica/replication_test.c replica/ttl_test.c

@@ -191,21 +191,6 @@ static void update_checksum(struct nk_buf *image)
     nk_put_u32(image->data + image->size - 4, nk_crc32c(nk_bytes_of(image->data, image->size - 4)));
 }
 
-/* Rewrites the identity in the format of release 0.1.0 (version 2) or 0.2.0 (version 3). */
-static void set_earlier_identity(struct test_host *node, uint32_t version)
-{
-    struct nk_buf image = {0};
-    get_identity(node, &image);
-    nk_put_u32(image.data, version);
-
-    /* These versions had no store ID. */
-    memmove(image.data + 26, image.data + 54, image.size - 54);
-    image.size -= 28;
-    update_checksum(&image);
-    set_identity(node, nk_buf_bytes(&image));
-    nk_buf_deinit(&image);
-}
-
 Test(shardhost_recovery, rejects_identity_from_a_newer_version)
 {
     struct test_host node;
@@ -230,46 +215,32 @@ static struct identity stored_identity(struct test_host *node)
     return identity;
 }
 
-/* The earlier release rejects the data afterward. */
-Test(shardhost_recovery, an_identity_of_an_earlier_version_gets_a_store_and_keeps_its_cluster)
+Test(shardhost_recovery, rejects_identity_from_before_0_5_without_modifying_it)
 {
     for (uint32_t version = 1; version <= 3; version++) {
         struct test_host node;
         open_with_data(&node);
-        cr_assert_eq(nk_fs_remove(&node.fake.env.fs, REGISTRY_FILE), NK_OK);
-        struct identity before = stored_identity(&node);
+        struct nk_buf image = {0};
+        get_identity(&node, &image);
         if (version == 1) {
-            struct nk_buf image = {0};
-            get_identity(&node, &image);
-            set_identity(&node, nk_bytes_of(image.data + 4, 20));
-            nk_buf_deinit(&image);
+            memmove(image.data, image.data + 4, 20);
+            image.size = 20;
         } else {
-            set_earlier_identity(&node, version);
+            /* Versions 2 and 3 lack the fields from the store ID to the promise. */
+            nk_put_u32(image.data, version);
+            memmove(image.data + 26, image.data + 54, image.size - 54);
+            image.size -= 28;
+            update_checksum(&image);
         }
-        cr_assert_eq(stored_identity(&node).store, 0);
-        must_start(&node);
-        expect_served(&node, TEST_HOST_SHARD);
-        test_host_kill(&node);
-        struct identity after = stored_identity(&node);
-        cr_expect_arr_eq(after.cluster_id, before.cluster_id, sizeof after.cluster_id);
-        cr_expect_neq(after.store, 0);
-        cr_expect(after.log_created);
+        set_identity(&node, nk_buf_bytes(&image));
+        nk_buf_deinit(&image);
+        uint64_t puts = node.fake.calls[FAKE_ENV_META_PUT];
+        uint64_t used_bytes = sim_fs_used(node.fake.fs);
+        expect_start_fails(&node, NK_UNSUPPORTED, "before 0.5.0");
+        cr_expect_eq(node.fake.calls[FAKE_ENV_META_PUT], puts, "version %u", version);
+        cr_expect_eq(sim_fs_used(node.fake.fs), used_bytes, "version %u", version);
         fake_env_close(&node.fake);
     }
-}
-
-/* Version 1 does not record that a log existed, but the tables prove it. */
-Test(shardhost_recovery, data_of_version_1_whose_log_is_gone_is_refused)
-{
-    struct test_host node;
-    open_with_data(&node);
-    struct nk_buf image = {0};
-    get_identity(&node, &image);
-    set_identity(&node, nk_bytes_of(image.data + 4, 20));
-    nk_buf_deinit(&image);
-    remove_log(&node);
-    expect_start_fails(&node, NK_INVALID, "raft log");
-    fake_env_close(&node.fake);
 }
 
 Test(shardhost_recovery, restart_increments_the_incarnation)
@@ -682,41 +653,17 @@ Test(shardhost_recovery, rejects_entry_from_a_newer_version)
 }
 #undef ENTRY
 
-static void take_state(void *visitor, const struct raftlog_record *record)
+/* Inventing an ID and a configuration could create a second group for the shard. */
+Test(shardhost_recovery, quarantines_replica_without_an_id)
 {
-    if (record->kind == RAFTLOG_STATE && record->shard == 3) {
-        *(struct raftlog_record *)visitor = *record;
-    }
-}
-
-/* Up to release 0.2.0, all replicas of a node shared one ID, which the log did not record. */
-Test(shardhost_recovery, replicas_of_earlier_versions_get_an_id)
-{
-    const struct raftlog_record states[] = {
-        {.kind = RAFTLOG_STATE, .shard = 3, .term = 4, .index = UINT64_C(0x123456789ABCDEF1)},
-    };
+    const struct raftlog_record state = {.kind = RAFTLOG_STATE, .shard = 3, .term = 4};
     struct test_host node;
-    test_host_open_without_groups(&node);
+    test_host_open(&node);
     test_host_kill(&node);
-    replace_log(&node, states, 1);
+    replace_log(&node, &state, 1);
     must_start(&node);
-    expect_served(&node, 3);
-    test_host_kill(&node);
-    struct raftlog_options options = {.segment_bytes = 4 * NK_MIB};
-    struct raftlog_record last = {0};
-    struct raftlog *log;
-    cr_assert_eq(raftlog_open(&node.fake.env.fs, "raft", &options, take_state, &last, &log, NULL),
-                 NK_OK);
-    cr_expect_eq(last.index, 1, "its own vote");
-    cr_expect_eq(last.state.replica, 1);
-    struct raft_configuration configuration;
-    cr_assert(raft_configuration_decode(raftlog_configuration(log, 3, 0), &configuration));
-    cr_expect_eq(configuration.count, 1);
-    cr_expect_eq(configuration.members[0].id, 1);
-    cr_expect_eq(configuration.members[0].store, stored_identity(&node).store);
-    cr_expect_eq(configuration.members[0].after, RAFT_VOTER);
-    raftlog_close(&log);
-    fake_env_close(&node.fake);
+    expect_quarantined(&node, 3);
+    test_host_close(&node);
 }
 
 /* The shard has moved to other nodes, so recreating the replica here would create a second

@@ -211,7 +211,7 @@ Test(shardhost_replay, complete_log_needs_the_first_entry_and_no_snapshot)
     } cases[] = {
         {"t1 1.1 2.1 3.1", true},
         {"t1 1.1 2.1 t2r2 2.2 3.2", true},
-        /* A log written by 0.2.0 does not record its released position. */
+        /* The log does not contain the first entry. */
         {"t1", false},
         {"t1r2 3.1", false},
         {"t1 1.1 2.1 t1r3", false},
