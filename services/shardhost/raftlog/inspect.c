@@ -1,6 +1,7 @@
 /* Prints the contents of a segment for `norikvctl inspect log`. It validates the segment in the
  * same way as recovery, but continues past corrupt data. README.md describes the output. */
 
+#include "common/base/hex.h"
 #include "services/shardhost/raftlog/format.h"
 #include "services/shardhost/raftlog/files.h"
 
@@ -65,9 +66,7 @@ static void add_hex(struct inspector *inspector, const char *name, struct nk_byt
 {
     if (bytes.size > 0) {
         nk_text_printf(&inspector->line, " %s=", name);
-        for (size_t i = 0; i < bytes.size; i++) {
-            nk_text_printf(&inspector->line, "%02x", bytes.data[i]);
-        }
+        nk_text_add_hex_bytes(&inspector->line, bytes);
     }
 }
 

@@ -21,6 +21,13 @@ static struct raftlog_segment *newest_segment(const struct raftlog_segment_index
     return segment_of(segment_index->segments.prev);
 }
 
+/* Returns whether records may still be appended to the segment. */
+static bool is_open(const struct raftlog_segment_index *segment_index,
+                    const struct raftlog_segment *segment)
+{
+    return segment == newest_segment(segment_index) && !segment_index->newest_closed;
+}
+
 static struct nk_bytes key_of(const uint32_t *id)
 {
     return nk_bytes_of(id, sizeof *id);
@@ -369,10 +376,8 @@ uint64_t raftlog_index_retained(const struct raftlog_segment_index *segment_inde
 {
     uint64_t bytes = 0;
     *out_count = 0;
-    for (const struct nk_list *link = segment_index->segments.next;
-         link != segment_index->segments.prev; link = link->next) {
-        const struct raftlog_segment *segment = segment_of(link);
-        if (!nk_list_empty(&segment->holds)) {
+    NK_LIST_FOR_EACH (const struct raftlog_segment, segment, &segment_index->segments, link) {
+        if (segment == newest_segment(segment_index) || !nk_list_empty(&segment->holds)) {
             break;
         }
         bytes += segment->length;
@@ -391,10 +396,9 @@ uint64_t raftlog_index_oldest(const struct raftlog_segment_index *segment_index)
 uint64_t raftlog_index_last_unneeded(const struct raftlog_segment_index *segment_index)
 {
     uint64_t last = 0;
-    for (const struct nk_list *link = segment_index->segments.next;
-         link != segment_index->segments.prev; link = link->next) {
-        const struct raftlog_segment *segment = segment_of(link);
-        if (!nk_list_empty(&segment->holds) || !nk_list_empty(&segment->states)) {
+    NK_LIST_FOR_EACH (const struct raftlog_segment, segment, &segment_index->segments, link) {
+        if (segment == newest_segment(segment_index) || !nk_list_empty(&segment->holds) ||
+            !nk_list_empty(&segment->states)) {
             break;
         }
         last = segment->sequence;
@@ -442,11 +446,10 @@ bool raftlog_index_worth_dropping(const struct raftlog_segment_index *segment_in
     uint64_t written = 0;
     size_t count;
     uint64_t retained = raftlog_index_retained(segment_index, &count);
-    const struct nk_list *end =
-        segment_index->newest_closed ? &segment_index->segments : segment_index->segments.prev;
-    for (const struct nk_list *link = segment_index->segments.next; link != end;
-         link = link->next) {
-        const struct raftlog_segment *segment = segment_of(link);
+    NK_LIST_FOR_EACH (const struct raftlog_segment, segment, &segment_index->segments, link) {
+        if (is_open(segment_index, segment)) {
+            break;
+        }
         if (!nk_list_empty(&segment->holds) ||
             (segment_index->retained_max > 0 && retained <= segment_index->retained_max)) {
             break;
@@ -474,10 +477,9 @@ bool raftlog_index_next_state(const struct raftlog_segment *segment,
 struct raftlog_segment *raftlog_index_outdated(const struct raftlog_segment_index *segment_index,
                                                uint64_t limit)
 {
-    for (const struct nk_list *link = segment_index->segments.next;
-         link != segment_index->segments.prev; link = link->next) {
-        struct raftlog_segment *segment = segment_of(link);
-        if (!nk_list_empty(&segment->holds) || segment->sequence >= limit) {
+    NK_LIST_FOR_EACH (struct raftlog_segment, segment, &segment_index->segments, link) {
+        if (segment == newest_segment(segment_index) || !nk_list_empty(&segment->holds) ||
+            segment->sequence >= limit) {
             return NULL;
         }
         if (!nk_list_empty(&segment->states)) {
@@ -502,11 +504,10 @@ const struct raftlog_hold *
 raftlog_index_oldest_hold(const struct raftlog_segment_index *segment_index,
                           bool (*skip)(void *ctx, uint32_t shard), void *ctx)
 {
-    const struct nk_list *end =
-        segment_index->newest_closed ? &segment_index->segments : segment_index->segments.prev;
-    for (const struct nk_list *link = segment_index->segments.next; link != end;
-         link = link->next) {
-        const struct raftlog_segment *segment = segment_of(link);
+    NK_LIST_FOR_EACH (const struct raftlog_segment, segment, &segment_index->segments, link) {
+        if (is_open(segment_index, segment)) {
+            break;
+        }
         NK_LIST_FOR_EACH (const struct raftlog_hold, hold, &segment->holds, segment_link) {
             if (skip == NULL || !skip(ctx, hold->shard->id)) {
                 return hold;

@@ -16,6 +16,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/hash.h"
+#include "common/base/hex.h"
 #include "common/service/version.h"
 #include "services/shardhost/cluster/bootstrap/discovery/discovery.h"
 #include "services/shardhost/store/bootstrap_record.h"
@@ -156,7 +157,8 @@ static void log_cluster(const struct host *host, const char *message, const char
     char id[40];
     struct nk_text text;
     nk_text_init(&text, id, sizeof id);
-    discovery_add_cluster(host->identity.cluster_id, &text);
+    nk_text_add_hex_bytes(&text,
+                          nk_bytes_of(host->identity.cluster_id, sizeof host->identity.cluster_id));
     /* Log data_dir, because an unexpectedly empty store usually means that a disk is not
      * mounted. */
     nk_log_info(&host->env->log, target, message, NK_LOG_TEXT("cluster", id),

@@ -20,20 +20,14 @@ void report_deinit(struct report *report)
 /* Appends bytes with escaping. File names are escaped too, because they may contain any byte. */
 static void add_escaped(struct report *report, struct nk_bytes bytes)
 {
-    static const char digits[] = "0123456789abcdef";
-    nk_buf_reserve(&report->line, 4 * bytes.size);
+
     for (size_t i = 0; i < bytes.size; i++) {
         uint8_t byte = bytes.data[i];
-        uint8_t *out = report->line.data + report->line.size;
+
         if (byte > ' ' && byte < 0x7f && byte != '"' && byte != '\\') {
-            *out = byte;
-            report->line.size++;
+            nk_buf_append(&report->line, nk_bytes_of(&byte, 1));
         } else {
-            out[0] = '\\';
-            out[1] = 'x';
-            out[2] = (uint8_t)digits[byte >> 4];
-            out[3] = (uint8_t)digits[byte & 15];
-            report->line.size += 4;
+            nk_buf_printf(&report->line, "\\x%02x", byte);
         }
     }
 }

@@ -6,6 +6,7 @@
  * disjoint trees, because each store is in exactly one tree. Since no seed points out of a complete
  * tree, no seed could connect the two trees. */
 
+#include "common/base/hex.h"
 #include "services/shardhost/cluster/bootstrap/discovery/discovery.h"
 
 #include <string.h>
@@ -247,14 +248,7 @@ static void add_store(const struct discovery_store *store, uint64_t id, struct n
 static void add_cluster(const struct discovery_store *member, struct nk_text *out)
 {
     nk_text_printf(out, "%s belongs to cluster ", member->node_id);
-    discovery_add_cluster(member->cluster_id, out);
-}
-
-void discovery_add_cluster(const uint8_t cluster_id[16], struct nk_text *out)
-{
-    for (size_t i = 0; i < 16; i++) {
-        nk_text_printf(out, "%02x", cluster_id[i]);
-    }
+    nk_text_add_hex_bytes(out, nk_bytes_of(member->cluster_id, sizeof member->cluster_id));
 }
 
 static void explain_seeds(const struct discovery_store *stores, size_t count, uint64_t root,

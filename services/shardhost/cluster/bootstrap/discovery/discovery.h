@@ -99,6 +99,3 @@ size_t discovery_followers(const struct discovery_store *stores, size_t count, u
 /* Appends a human-readable explanation of why the store is waiting. */
 void discovery_explain(const struct discovery_options *options,
                        const struct discovery_store *stores, size_t count, struct nk_text *out);
-
-/* Appends the cluster ID as 32 hexadecimal digits, which is the format used in logs. */
-void discovery_add_cluster(const uint8_t cluster_id[16], struct nk_text *out);
