@@ -241,7 +241,7 @@ static const char *error_message(enum nk_err err)
     case NK_NO_SPACE:
         return "its disk is nearly full, and a checkpoint would pin obsolete tables";
     case NK_NOT_FOUND:
-        return "it has no healthy replica or has released the checkpoint";
+        return "it has no healthy replica, or the checkpoint was released";
     case NK_WOULD_BLOCK:
         return "its tables have not been flushed up to the requested index yet";
     default:

@@ -12,7 +12,7 @@
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
 
-/* The number of shards that ShardPositions.damaged names. */
+/* The maximum number of corrupt shards that a report lists by ID. */
 #define LISTED_MAX        ((size_t)12)
 
 #define MEMBER_FLAG(name) ((uint32_t)NORIKV__INTERNAL__V1__MEMBER_FLAG__MEMBER_FLAG_##name)
@@ -262,7 +262,7 @@ void health_report_serve(struct host *host, struct caller caller, struct nk_byte
         (const Norikv__Internal__V1__ReportRequest *)nk_unpack(
             &norikv__internal__v1__report_request__descriptor, request, &host->decode);
     if (query == NULL) {
-        replies_add(host->replies, caller, NK_INVALID, "malformed report request", NULL);
+        replies_add(host->replies, caller, NK_INVALID, "malformed ReportRequest", NULL);
         return;
     }
     if (query->probe_links) {

@@ -2,7 +2,8 @@
 
 /* Limits the snapshots that a host sends, or fetches, at the same time. The limit is on bytes and
  * on the number of snapshots, so that hundreds of small shards are copied concurrently while large
- * ones take turns. A zeroed budget is unused. It must be used only on the event loop thread. */
+ * ones take turns. A zero-initialized budget is empty. It must be used only on the event loop
+ * thread. */
 
 #include "common/base/units.h"
 

@@ -528,7 +528,7 @@ void snapshot_installer_run(struct replica *replica)
     }
     enum stage before = fetch->stage;
     run_stage(fetch);
-    /* No event announces that these two stages can start, so they must not wait for a tick. */
+    /* Start these two stages immediately, because no event would trigger them later. */
     if (fetch->stage != before && (fetch->stage == STAGE_COPY || fetch->stage == STAGE_LOG)) {
         run_stage(fetch);
     }

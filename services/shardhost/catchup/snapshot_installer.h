@@ -14,7 +14,7 @@ void snapshot_installer_recover(struct host *host);
 void snapshot_installer_run(struct replica *replica);
 
 /* Processes a packed CheckpointPiece message. */
-void snapshot_installer_receive(struct host *host, struct nk_bytes piece);
+void snapshot_installer_receive(struct host *host, struct nk_bytes chunk);
 
 /* Releases the replica's transfer state. No job may be running. */
 void snapshot_installer_close_replica(struct replica *replica);

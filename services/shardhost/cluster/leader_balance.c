@@ -25,7 +25,7 @@ struct leader_balance {
     uint32_t penalty;
     uint64_t penalty_changes;
 
-    /* Since when another host has had a lower penalty, or 0. */
+    /* The time at which another host first had a lower penalty, or 0. */
     uint64_t worse_since_us;
 
     /* The earliest time of the next round of leader transfers. */

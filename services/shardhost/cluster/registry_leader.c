@@ -297,7 +297,7 @@ static bool retire_replaced_stores(struct host *host, struct nk_cluster_registry
            nk_cluster_registry_retire_replaced(registry) > 0;
 }
 
-/* The cluster version rises to this program's version once every store in service, and every other
+/* Raises the cluster version to this program's version once every store in service, and every other
  * running process, has announced at least that version. */
 static bool raise_cluster_version(const struct host *host, struct nk_cluster_registry *registry)
 {

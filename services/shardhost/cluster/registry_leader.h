@@ -1,9 +1,9 @@
 #pragma once
 
-/* The duties of the host that leads the system shard. It is the only writer of the cluster
- * registry, which is the value of the key "registry" in that shard. It creates the registry,
- * records joins, marks replaced stores as removed once no group lists them, and raises the cluster
- * version.
+/* Maintains the cluster registry on the host that leads the system shard. That host is the only
+ * writer of the cluster registry, which is the value of the key "registry" in that shard. It
+ * creates the registry, records joins, marks replaced stores as removed once no group lists them,
+ * and raises the cluster version.
  *
  * Every change is a conditional put on the version that was read, so a former leader cannot
  * overwrite a newer registry. A change takes effect only when it has been applied and read back.

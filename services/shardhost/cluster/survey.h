@@ -13,14 +13,15 @@
 struct host;
 
 enum survey_question {
-    /* Can the group make progress without the stores? This is confirmed if the other members follow
-     * the leader and form a quorum. */
+    /* The group can make progress without the stores, because the other members follow the leader
+     * and form a quorum. */
     SURVEY_STORES_NOT_NEEDED,
 
-    /* Does the leader confirm that the group lists none of the stores? */
+    /* None of the stores is a member of the group. */
     SURVEY_STORES_UNLISTED,
 
-    /* Does the leader also confirm that the group has its expected number of complete replicas? */
+    /* None of the stores is a member, and the group has its expected number of complete
+     * replicas. */
     SURVEY_STORES_REPLACED,
 };
 
@@ -39,9 +40,9 @@ struct survey {
 
 void survey_deinit(struct survey *survey);
 
-/* Makes sure that a recent round about exactly these stores is in progress, and starts a new round
- * otherwise. Call it repeatedly: it repeats the request within a round, so that a shard which was
- * changing its leader is not missed. The host must have a registry. */
+/* Starts a new round unless a recent round for exactly these stores is in progress. Call it
+ * periodically, because it resends the request within a round so that a shard which was changing
+ * its leader is not missed. The host must have a registry. */
 void survey_refresh(struct host *host, struct survey *survey, const uint64_t *stores, size_t count);
 
 /* Returns the number of shards below `shard_limit` for which the question is not confirmed. If

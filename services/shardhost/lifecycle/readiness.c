@@ -37,7 +37,8 @@ struct readiness {
     uint64_t generation;
     const char *failed_check;
 
-    /* Since when the host has had no link to any running host, or 0, and when to check again. */
+    /* The time at which the host lost its last link to a running host, or 0, and the time of the
+     * next link check. */
     uint64_t isolated_us;
     uint64_t links_due_us;
 };

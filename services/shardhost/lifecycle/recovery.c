@@ -117,8 +117,8 @@ static enum nk_err check_log_owner(const struct host *host, struct nk_text *reas
         for (size_t i = 0; members != NULL && members->count > 1 && i < members->count; i++) {
             if (members->members[i].id == replica->replica_id &&
                 members->members[i].store != host->identity.store) {
-                nk_text_add(reason, "data_dir/raft belongs to another store than "
-                                    "data_dir/meta/shardhost; restore both from the same copy");
+                nk_text_add(reason, "data_dir/raft and data_dir/meta/shardhost belong to different "
+                                    "stores; restore both from the same copy");
                 return NK_INVALID;
             }
         }

@@ -189,8 +189,8 @@ struct lsm_sequence replay_empty_position(const struct replay *replay)
     return replay->never_written ? released : (struct lsm_sequence){0};
 }
 
-/* A log without any entry is not evidence that the shard was empty, so it must contain the first
- * entry. */
+/* The log must contain the first entry, because a log without entries does not prove that the shard
+ * was empty. */
 bool replay_is_complete(const struct replay *replay)
 {
     const char *what;

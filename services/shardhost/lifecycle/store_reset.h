@@ -24,8 +24,9 @@ bool store_reset_set_aside(struct host *host, struct nk_text *reason);
 /* Initializes the module after a successful recovery. */
 void store_reset_load(struct host *host);
 
-/* Has a worker maintain the empty file `replicated`, which exists while other stores hold two more
- * copies. A store that has lost its identity learns from the file that it can be replaced. */
+/* Creates or removes the marker file `replicated` on a worker. The file exists while other stores
+ * hold two more copies, so that a store that has lost its identity can determine whether it may be
+ * replaced. */
 void store_reset_keep_mark(struct host *host);
 
 /* Updates the `replicated` file, and deletes the old data in the background once that is safe. Call

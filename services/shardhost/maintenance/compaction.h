@@ -11,5 +11,5 @@ uint64_t compaction_begin(struct host *host);
 /* Retries work that failed because the disk was full. Call it once per second. */
 void compaction_retry(struct host *host);
 
-/* Stops counting a replica that no longer serves as a reason for the disk to be full. */
+/* Clears the disk-full condition of a replica that has stopped serving. */
 void compaction_clear_disk_full(struct replica *replica);

@@ -81,9 +81,9 @@ static uint64_t release_never_written(struct replica *replica)
     return applied.index;
 }
 
-/* Requests a flush of the memtable that keeps the oldest closed segment, after releasing the
+/* Requests a flush of the memtable that pins the oldest closed segment, after releasing the
  * entries of the never-written replicas that come before it. Ignores shards for which `skip` is
- * true. Returns false if no other shard keeps a closed segment. */
+ * true. Returns false if no other shard pins a closed segment. */
 static bool flush_oldest(struct host *host, bool (*skip)(void *ctx, uint32_t replica))
 {
     uint32_t id;
@@ -131,8 +131,8 @@ static int64_t needed_segments(const struct host *host)
     return nk_gauge_get(&raftlog_stats(host->log)->segments) - (int64_t)retained;
 }
 
-/* Applies rule 3 of log_truncation.h. The log may use only half of the space, because a flush
- * writes its table before it frees any segment. */
+/* Flushes memtables when the log grows too large for the free space. The log may use only half of
+ * the space, because a flush writes its table before it frees any segment. */
 static void limit_log_to_free_space(struct host *host)
 {
     uint64_t min_bytes = nk_min_u64(host->disk.reserve_bytes / LOG_RESERVE_SHARE, CLOSE_BYTES);

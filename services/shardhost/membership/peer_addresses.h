@@ -27,8 +27,8 @@ void peer_addresses_connect(struct host *host);
  * stores to gossip so that it forgets their processes. */
 void peer_addresses_follow(struct host *host);
 
-/* Write store IDs to `out_stores` and return their number. The first function lists the other
- * stores that have an address, and the second lists every store. */
+/* These functions write store IDs to `out_stores` and return their number. The first function lists
+ * the other stores that have an address, and the second lists every store. */
 size_t peer_addresses_stores(const struct host *host, uint64_t *out_stores, size_t capacity);
 size_t peer_addresses_all_stores(const struct host *host, uint64_t *out_stores, size_t capacity);
 

@@ -50,7 +50,7 @@ struct raftlog {
 
     /* The oldest segment that the running group commit did not plan to drop, and the number of
      * segments from there on that it dropped because the disk was full. */
-    uint64_t first_kept;
+    uint64_t oldest_surviving;
     size_t dropped_early;
 
     /* The first unrecoverable error. All later writes fail with it. */
@@ -157,9 +157,9 @@ static void plan_drops(struct raftlog *log)
     }
     /* Rewrite the STATE records of retained segments too. Otherwise, a restart without a shard's
      * tables would treat all of its retained entries as needed and load them into memory. */
-    const struct raftlog_segment *first_kept;
-    while ((first_kept = raftlog_index_outdated(&log->segment_index, limit)) != NULL) {
-        copy_states(log, first_kept);
+    const struct raftlog_segment *outdated;
+    while ((outdated = raftlog_index_outdated(&log->segment_index, limit)) != NULL) {
+        copy_states(log, outdated);
     }
 }
 
@@ -175,7 +175,7 @@ bool raftlog_begin(struct raftlog *log)
     NK_INVARIANT(raftlog_index_check(&log->segment_index));
     raftlog_buffer_finish(log->staged, &log->end);
     log->last_unneeded = raftlog_index_last_unneeded(&log->segment_index);
-    log->first_kept = raftlog_index_oldest(&log->segment_index);
+    log->oldest_surviving = raftlog_index_oldest(&log->segment_index);
     log->dropped_early = 0;
     log->begun = log->end;
     log->running = log->staged;
@@ -208,7 +208,7 @@ static bool drop_segment_early(struct raftlog *log, enum nk_err *out_err)
     struct raftlog_buffer *buffer = log->running;
     bool planned = buffer->drops_done < buffer->drop_count;
     uint64_t oldest =
-        planned ? buffer->drops[buffer->drops_done] : log->first_kept + log->dropped_early;
+        planned ? buffer->drops[buffer->drops_done] : log->oldest_surviving + log->dropped_early;
     if (oldest > log->expendable) {
         return false;
     }

@@ -43,7 +43,7 @@ static struct model_key *find_key(struct model *model, const char *name)
             return &model->keys[i];
         }
     }
-    cr_assert(false, "no such key");
+    cr_assert(false, "unknown model key");
     return NULL;
 }
 

@@ -127,8 +127,8 @@ static void check_pair(struct mesh *mesh, uint64_t leader, uint64_t follower)
         network_clock_ms(mesh->network, follower) >= liveness_votes_from_ms(remote)) {
         record_violation(mesh, "lease", leader, follower);
     }
-    uint64_t heard_ms = network_last_received_ms(mesh->network, leader, follower);
-    if (follows != 0 && network_now_ms(mesh->network) - heard_ms > ONE_WAY_LIMIT_MS) {
+    uint64_t received_ms = network_last_received_ms(mesh->network, leader, follower);
+    if (follows != 0 && network_now_ms(mesh->network) - received_ms > ONE_WAY_LIMIT_MS) {
         record_violation(mesh, "one-way", leader, follower);
     }
 }

@@ -279,7 +279,7 @@ Test(liveness_support, support_lasts_two_round_trips_longer_than_promised)
     solo_close(&solo);
 }
 
-Test(liveness_support, an_express_reply_renews_the_lease_but_not_the_freshness)
+Test(liveness_support, express_reply_renews_the_lease_but_not_the_freshness)
 {
     struct solo solo;
     solo_open(&solo);

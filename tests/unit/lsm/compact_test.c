@@ -175,7 +175,7 @@ Test(lsm_compact, deleting_everything_empties_the_tree, .init = setup, .fini = t
         for (size_t i = 0; i < 400; i++) {
             (void)snprintf(key, sizeof key, "key-%04zu", i);
             if (round == 0) {
-                put(key, "some value that takes room");
+                put(key, "a value that occupies space");
             } else {
                 rig_delete(&rig, ++last_index, key);
             }

@@ -85,16 +85,16 @@ static void write_entry(struct rig *rig, uint64_t entry)
 
 /* ---- Block and record offsets ---- */
 
-static void note_offset(struct file *file, uint64_t offset)
+static void record_offset(struct file *file, uint64_t offset)
 {
     nk_buf_append(&file->offsets, nk_bytes_of(&offset, sizeof offset));
 }
 
 /* Records the offset of a block and, recursively, of the blocks that it indexes. `height` is 0 for
  * a data block. */
-static void note_blocks(struct file *file, struct lsm_handle handle, unsigned height)
+static void record_block_offsets(struct file *file, struct lsm_handle handle, unsigned height)
 {
-    note_offset(file, handle.offset);
+    record_offset(file, handle.offset);
     if (height == 0) {
         return;
     }
@@ -109,30 +109,30 @@ static void note_blocks(struct file *file, struct lsm_handle handle, unsigned he
     while (lsm_block_next(&at) == NK_OK) {
         struct lsm_handle lower;
         cr_assert(lsm_handle_decode(at.value, file->bytes.size - LSM_FOOTER_BYTES, &lower));
-        note_blocks(file, lower, height - 1);
+        record_block_offsets(file, lower, height - 1);
     }
     nk_buf_deinit(&raw);
 }
 
-static void note_table(struct file *file)
+static void record_table_offsets(struct file *file)
 {
     uint64_t footer_at = file->bytes.size - LSM_FOOTER_BYTES;
     struct lsm_footer footer;
     cr_assert_eq(lsm_footer_decode(file->bytes.data + footer_at, file->bytes.size, &footer), NK_OK);
-    note_blocks(file, footer.index, 2);
-    note_offset(file, footer.filter.offset);
-    note_offset(file, footer.properties.offset);
-    note_offset(file, footer_at);
+    record_block_offsets(file, footer.index, 2);
+    record_offset(file, footer.filter.offset);
+    record_offset(file, footer.properties.offset);
+    record_offset(file, footer_at);
 }
 
-static void note_manifest(struct file *file)
+static void record_manifest_offsets(struct file *file)
 {
     struct nk_bytes payload;
-    note_offset(file, 0);
+    record_offset(file, 0);
     for (uint64_t offset = LSM_RECORDS_AT;
          lsm_record_decode(nk_buf_bytes(&file->bytes), offset, &payload);
          offset += LSM_RECORD_HEAD_BYTES + payload.size) {
-        note_offset(file, offset);
+        record_offset(file, offset);
     }
 }
 
@@ -183,9 +183,9 @@ static void capture_image(unsigned keys, uint64_t entries, uint64_t entries_per_
         (void)snprintf(file->name, sizeof file->name, RIG_DIRECTORY "/%s", name);
         sim_fs_read(rig.sim, file->name, &file->bytes);
         if (strcmp(name, "manifest") == 0) {
-            note_manifest(file);
+            record_manifest_offsets(file);
         } else {
-            note_table(file);
+            record_table_offsets(file);
         }
     }
     nk_buf_deinit(&names);

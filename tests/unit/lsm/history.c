@@ -281,7 +281,7 @@ static void restart(struct history *history, enum shutdown_kind shutdown_kind)
 /* ---- Background work ---- */
 
 /* Randomly assigns a worker, runs a slice and releases a worker. */
-static void work_a_slice(struct history *history)
+static void run_work_slice(struct history *history)
 {
     struct nk_prng *prng = &history->prng;
     history->now_us += nk_prng_below(prng, 50000);
@@ -365,7 +365,7 @@ static void ingest_checkpoint(struct history *history, uint64_t index)
     }
     lsm_ingest(history->db, CHECKPOINT);
     while (lsm_ingesting(history->db)) {
-        work_a_slice(history);
+        run_work_slice(history);
     }
     history->durable = index;
     check_position(history, index);
@@ -386,7 +386,7 @@ static void take_checkpoint(struct history *history)
     MUST(history, applied.index == history->durable);
     for (size_t i = history->faulty ? 0 : nk_prng_below(&history->prng, 4); i > 0; i--) {
         /* Compactions may make the checkpoint's tables obsolete in the meantime. */
-        work_a_slice(history);
+        run_work_slice(history);
     }
     enum nk_err err = checkpoint_copy(history->engine, checkpoint, CHECKPOINT);
     lsm_checkpoint_end(&checkpoint);
@@ -438,7 +438,7 @@ void history_step(struct history *history, uint64_t choice)
     } else if (choice < 680) {
         take_or_check_snapshot(history);
     } else if (choice < 945) {
-        work_a_slice(history);
+        run_work_slice(history);
     } else if (choice < 970) {
         lsm_request_flush(history->db);
     } else if (choice < 975) {

@@ -132,7 +132,7 @@ Test(raft_election, candidate_leads_only_after_persisting_own_vote)
     receive_reply(&solo, RAFT_MESSAGE_VOTE_REPLY, 3, 1, false);
     cr_assert_eq(solo_status(&solo).role, RAFT_ROLE_CANDIDATE);
     cr_assert(request_vote(&solo, RAFT_MESSAGE_PRE_VOTE, 2, 5, 0, 0)->reject,
-              "pre-votes must be rejected until the own vote is persisted");
+              "pre-votes must be rejected until the local vote is persisted");
     solo_tick(&solo, 100 * SOLO_CAMPAIGN_MS_MAX);
     cr_assert_eq(solo.ready.message_count, 0, "the candidate must not start another campaign");
     cr_assert_eq(solo_step(&solo, &persisted), NK_OK);

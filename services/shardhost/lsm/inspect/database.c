@@ -262,9 +262,9 @@ static void write_levels(struct database *database)
 
 /* ---- Tables ---- */
 
-/* Verifies the size and footer of a table, and reports corruption to `found`. */
+/* Verifies the size and footer of a table, and reports corruption to `findings`. */
 static enum nk_err check_footer(struct database *database, const struct lsm_table_meta *meta,
-                                struct report *found)
+                                struct report *findings)
 {
     const struct nk_fs *fs = database->inspect->fs;
     struct nk_file *file = NULL;
@@ -272,7 +272,7 @@ static enum nk_err check_footer(struct database *database, const struct lsm_tabl
     uint64_t size = 0;
     size_t got = 0;
     struct lsm_footer footer = {.digest = 0};
-    enum nk_err err = nk_fs_open(fs, found->file, NK_FS_READ, &file);
+    enum nk_err err = nk_fs_open(fs, findings->file, NK_FS_READ, &file);
     if (err != NK_OK) {
         return err;
     }
@@ -287,41 +287,41 @@ static enum nk_err check_footer(struct database *database, const struct lsm_tabl
     }
     err = got == sizeof bytes ? lsm_footer_decode(bytes, size, &footer) : NK_CORRUPT;
     if (err == NK_CORRUPT) {
-        report_corruption(found, offset, "bad footer");
+        report_corruption(findings, offset, "bad footer");
     } else if (err == NK_OK && (size != meta->size_bytes || footer.digest != meta->digest)) {
-        report_corruption(found, 0, "table size or digest does not match the manifest");
+        report_corruption(findings, 0, "table size or digest does not match the manifest");
     }
     return err;
 }
 
-/* Verifies every block of a table, and reports corruption to `found`. */
-static enum nk_err check_blocks(struct database *database, struct report *found)
+/* Verifies every block of a table, and reports corruption to `findings`. */
+static enum nk_err check_blocks(struct database *database, struct report *findings)
 {
     struct nk_buf file = {0};
     enum nk_err err =
-        source_read(database->inspect->fs, found->file, INSPECT_TABLE_BYTES_MAX, &file);
+        source_read(database->inspect->fs, findings->file, INSPECT_TABLE_BYTES_MAX, &file);
     if (err == NK_OK) {
-        err = inspect_table_bytes(found, nk_buf_bytes(&file));
+        err = inspect_table_bytes(findings, nk_buf_bytes(&file));
     }
     nk_buf_deinit(&file);
     return err;
 }
 
 static enum nk_err check_table(struct database *database, const struct lsm_table_meta *meta,
-                               struct report *found)
+                               struct report *findings)
 {
-    enum nk_err err = database->inspect->check ? check_blocks(database, found) : NK_OK;
-    if (err == NK_OK && found->corruption_count == 0) {
-        err = check_footer(database, meta, found);
+    enum nk_err err = database->inspect->check ? check_blocks(database, findings) : NK_OK;
+    if (err == NK_OK && findings->corruption_count == 0) {
+        err = check_footer(database, meta, findings);
     }
     if (err == NK_NO_SPACE) {
         database->unread = true;
     } else if (err == NK_NOT_FOUND) {
-        report_corruption(found, 0, "table is missing");
+        report_corruption(findings, 0, "table is missing");
     } else if (err == NK_FORMAT_TOO_NEW) {
-        report_corruption(found, 0, "written by a newer version");
-    } else if (err != NK_OK && found->corruption_count == 0) {
-        report_corruption(found, 0, "cannot be read");
+        report_corruption(findings, 0, "written by a newer version");
+    } else if (err != NK_OK && findings->corruption_count == 0) {
+        report_corruption(findings, 0, "cannot be read");
     }
     return err;
 }
@@ -333,12 +333,12 @@ static void write_table(struct database *database, const struct lsm_manifest_sta
     char file[LSM_FILE_NAME_BYTES_MAX];
     struct nk_buf problems = {0};
     struct lsm_inspect to_problems = database->to_text;
-    struct report found;
+    struct report findings;
     lsm_table_name(meta->number, file);
     to_problems.ctx = &problems;
-    report_init(&found, &to_problems, file);
-    found.quiet = true;
-    enum nk_err err = check_table(database, meta, &found);
+    report_init(&findings, &to_problems, file);
+    findings.quiet = true;
+    enum nk_err err = check_table(database, meta, &findings);
     database->files_differ |= err == NK_NOT_FOUND;
     struct name *name = find_name(database, file);
     if (name != NULL) {
@@ -351,14 +351,14 @@ static void write_table(struct database *database, const struct lsm_manifest_sta
     report_hex(report, "digest", meta->digest);
     report_meta(report, meta, true);
     report_word(report, "state",
-                err == NK_NOT_FOUND          ? "missing"
-                : found.corruption_count > 0 ? "corrupt"
-                : err == NK_NO_SPACE         ? "unread"
-                                             : "ok");
+                err == NK_NOT_FOUND             ? "missing"
+                : findings.corruption_count > 0 ? "corrupt"
+                : err == NK_NO_SPACE            ? "unread"
+                                                : "ok");
     report_end(report);
     nk_buf_append(&database->text, nk_buf_bytes(&problems));
-    report->corruption_count += found.corruption_count;
-    report_deinit(&found);
+    report->corruption_count += findings.corruption_count;
+    report_deinit(&findings);
     nk_buf_deinit(&problems);
 }
 

@@ -43,7 +43,7 @@ struct finding {
     struct nk_buf first;
 };
 
-static void note_problem(struct finding *finding, const char *problem)
+static void record_problem(struct finding *finding, const char *problem)
 {
     if (finding->problem == NULL) {
         finding->problem = problem;
@@ -55,9 +55,9 @@ static void note_problem(struct finding *finding, const char *problem)
 static void check_block_end(struct finding *finding, enum nk_err err, uint32_t restarts)
 {
     if (err != NK_NOT_FOUND || finding->entries == 0) {
-        note_problem(finding, "bad block");
+        record_problem(finding, "bad block");
     } else if (restarts != finding->restarts) {
-        note_problem(finding, "bad restarts");
+        record_problem(finding, "bad restarts");
     }
 }
 
@@ -150,8 +150,8 @@ static void read_data(struct table_scan *scan, const struct block_location *bloc
             count_record(scan, &entry);
             problem = check_key(scan, key);
         }
-        note_problem(finding, problem);
-        note_problem(finding, check_restart(&cursor, &restarts));
+        record_problem(finding, problem);
+        record_problem(finding, check_restart(&cursor, &restarts));
         if (finding->entries++ == 0) {
             copy_bytes(&finding->first, key);
         }
@@ -166,7 +166,7 @@ static void read_data(struct table_scan *scan, const struct block_location *bloc
         copy_bytes(&scan->separator, separator_of(scan, block));
         scan->has_separator = true;
         if (nk_bytes_compare(nk_buf_bytes(&scan->key), nk_buf_bytes(&scan->separator)) > 0) {
-            note_problem(finding, "key is after the index key of its block");
+            record_problem(finding, "key is after the index key of its block");
         }
     }
 }
@@ -220,9 +220,9 @@ static void read_index(struct table_scan *scan, struct nk_bytes raw, struct find
             copy_bytes(&finding->first, lsm_block_key(&cursor));
         }
         if (!lsm_handle_decode(cursor.value, scan->limit, &child)) {
-            note_problem(finding, "bad handle");
+            record_problem(finding, "bad handle");
         }
-        note_problem(finding, check_restart(&cursor, &restarts));
+        record_problem(finding, check_restart(&cursor, &restarts));
     }
     check_block_end(finding, err, restarts);
 }

@@ -203,7 +203,7 @@ static void send_fragment(struct test_host *node, const struct nk_buf *packed, s
                      &batch.base);
 }
 
-Test(shardhost_dispatch, a_fragmented_batch_is_executed_only_if_it_is_complete)
+Test(shardhost_dispatch, fragmented_batch_is_executed_only_if_it_is_complete)
 {
     static const struct {
         size_t parts[4];

@@ -120,7 +120,7 @@ Test(shardhost_leader_balance, withholds_entries_from_a_full_follower_unless_nee
 }
 
 /* The new replica could never catch up, and would prevent other groups from adding replicas. */
-Test(shardhost_leader_balance, a_full_disk_gets_no_new_replica)
+Test(shardhost_leader_balance, full_disk_gets_no_new_replica)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);

@@ -1,4 +1,4 @@
-/* The cluster registry in a cluster of three hosts: bootstrap, joins, replacement and removal. */
+/* Tests bootstrap, joins, store replacement and node removal in a cluster of three hosts. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -126,7 +126,7 @@ Test(shardhost_membership, unreachable_initial_member_remains_a_voter)
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_membership, a_restart_needs_neither_gossip_nor_the_system_shard)
+Test(shardhost_membership, restart_needs_neither_gossip_nor_the_system_shard)
 {
     struct test_cluster cluster;
     test_cluster_open_bootstrapped(&cluster);
@@ -156,7 +156,7 @@ Test(shardhost_membership, replaces_corrupt_registry_copy_from_a_peer)
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_membership, a_voter_that_is_down_and_forgotten_by_gossip_is_not_evicted)
+Test(shardhost_membership, does_not_evict_an_offline_voter_that_gossip_has_forgotten)
 {
     struct test_cluster cluster;
     test_cluster_open_bootstrapped(&cluster);
@@ -174,7 +174,7 @@ Test(shardhost_membership, a_voter_that_is_down_and_forgotten_by_gossip_is_not_e
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_membership, a_new_store_takes_over_and_the_old_one_is_then_removed)
+Test(shardhost_membership, replaced_store_is_removed_after_the_new_store_joins)
 {
     struct test_cluster cluster;
     test_cluster_open_bootstrapped(&cluster);
@@ -228,7 +228,7 @@ Test(shardhost_membership, joins_wait_and_data_is_kept_while_the_system_shard_ha
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_membership, the_clusters_replication_factor_overrides_the_configured_one)
+Test(shardhost_membership, registry_overrides_the_configured_replication_factor)
 {
     struct test_cluster cluster;
     test_cluster_open_bootstrapped(&cluster);
@@ -289,7 +289,7 @@ Test(shardhost_membership, removes_an_unjoined_store_that_the_leader_has_never_s
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_membership, a_node_is_removed_only_when_it_is_down_and_no_quorum_needs_it)
+Test(shardhost_membership, node_is_removed_only_when_it_is_down_and_no_quorum_needs_it)
 {
     struct test_cluster cluster;
     test_cluster_open_bootstrapped(&cluster);
@@ -312,7 +312,7 @@ Test(shardhost_membership, a_node_is_removed_only_when_it_is_down_and_no_quorum_
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_membership, a_leader_transfer_does_not_evict_a_voter_of_an_under_replicated_group)
+Test(shardhost_membership, leader_transfer_does_not_evict_a_voter_of_an_under_replicated_group)
 {
     struct test_cluster cluster;
     test_cluster_open_bootstrapped(&cluster);

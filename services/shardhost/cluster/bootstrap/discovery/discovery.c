@@ -318,7 +318,7 @@ void discovery_explain(const struct discovery_options *options,
         return;
     }
     if (options->fetching_cluster) {
-        nk_text_add(out, "found an existing cluster and waiting for its list of nodes; if this "
+        nk_text_add(out, "found an existing cluster, waiting for its list of nodes; if this "
                          "persists, check that the TCP ports between the nodes are reachable");
         return;
     }

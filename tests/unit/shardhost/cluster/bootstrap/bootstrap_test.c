@@ -73,7 +73,7 @@ Test(shardhost_bootstrap, republishes_promise_after_restart)
     test_host_close(&node);
 }
 
-Test(shardhost_bootstrap, an_empty_store_does_not_bootstrap_while_gossip_belongs_to_a_cluster)
+Test(shardhost_bootstrap, empty_store_does_not_bootstrap_while_gossip_belongs_to_a_cluster)
 {
     for (size_t gossip_has_joined = 0; gossip_has_joined <= 1; gossip_has_joined++) {
         struct test_host node = {.id_next = 1, .shard = TEST_HOST_SHARD};

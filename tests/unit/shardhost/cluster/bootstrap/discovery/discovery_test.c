@@ -82,7 +82,7 @@ Test(discovery, empty_stores_that_find_each_other_first_listen_for_an_existing_c
     expect_action(&seeded, stores, 2, DISCOVERY_BOOTSTRAP, 0);
 }
 
-Test(discovery, the_cluster_at_the_seeds_takes_precedence_over_one_that_responds_first)
+Test(discovery, prefers_the_cluster_at_the_seeds)
 {
     const uint64_t seeds[] = {3};
     struct discovery_store stores[] = {store_of(1, "n1", seeds, 1), store_of(2, "n2", none, 0),
@@ -96,7 +96,7 @@ Test(discovery, the_cluster_at_the_seeds_takes_precedence_over_one_that_responds
     expect_action(&seeded, stores, 2, DISCOVERY_JOIN, 2);
 }
 
-Test(discovery, a_store_without_seeds_makes_no_promise)
+Test(discovery, store_without_seeds_makes_no_promise)
 {
     struct discovery_store stores[] = {store_of(5, "n5", none, 0), store_of(1, "n1", none, 0)};
     cr_expect_eq(discovery_decide(&single, stores, 2, 7).action, DISCOVERY_WAIT);
@@ -193,7 +193,7 @@ Test(discovery, new_store_joins_an_existing_cluster)
                 "00000000000100000000000000000000");
 }
 
-Test(discovery, a_new_store_does_not_choose_between_two_clusters)
+Test(discovery, new_store_does_not_choose_between_two_clusters)
 {
     struct discovery_store stores[] = {store_of(1, "n1", none, 0), store_of(2, "n2", none, 0),
                                        store_of(3, "n3", none, 0)};
@@ -228,7 +228,7 @@ Test(discovery, ignores_cyclic_promises)
     expect_action(&seeded, stores, 3, DISCOVERY_WAIT, 0);
 }
 
-Test(discovery, the_listening_period_includes_the_first_contact_of_a_distant_node)
+Test(discovery, listening_period_includes_the_first_contact_of_a_distant_node)
 {
     const struct discovery_options options = {.first_contact_us = 1250 * NK_US_PER_MS};
     const struct discovery_store store = store_of(1, "n1", none, 0);
@@ -239,7 +239,7 @@ Test(discovery, the_listening_period_includes_the_first_contact_of_a_distant_nod
     cr_expect_eq(discovery_decide(&options, &store, 1, end_us).action, DISCOVERY_BOOTSTRAP);
 }
 
-Test(discovery, a_store_waits_while_gossip_fetches_an_existing_cluster)
+Test(discovery, store_waits_while_gossip_fetches_an_existing_cluster)
 {
     const struct discovery_options fetching = {.has_seeds = true, .fetching_cluster = true};
     const uint64_t both[] = {1, 2};
