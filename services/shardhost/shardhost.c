@@ -292,7 +292,6 @@ struct module {
 
 /* The modules are opened, ticked and closed in this order. */
 static const struct module modules[] = {
-
     /* Update the state of this host before heartbeats report it and Raft timers fire. */
     {.tick = check_fencing},
     {.tick = check_disk},

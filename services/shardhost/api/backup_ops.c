@@ -16,7 +16,6 @@
 #define OP(name) NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
 
 struct backup_ops {
-
     /* The client latencies by which backups are paced. */
     struct nk_latencies client_latencies;
 };

@@ -76,7 +76,8 @@ static size_t list_corrupt_only_copies(const struct host *host, struct nk_text *
     return count;
 }
 
-uint32_t health_report_conditions(const struct host *host)
+/* Returns the current conditions of this host as a bit mask. */
+static uint32_t active_conditions(const struct host *host)
 {
     const bool active[NK_CONDITION_COUNT] = {
         [NK_CONDITION_STOPPING] = host->stopping,
@@ -180,7 +181,7 @@ static void build_report(const struct host *host,
     }
     out->asked_us = request->asked_us;
     out->store = host->identity.store;
-    out->conditions = health_report_conditions(host);
+    out->conditions = active_conditions(host);
     out->registry = (ProtobufCBinaryData){arrays->registry.size, arrays->registry.data};
     out->stores = as_u64(&arrays->stores, &out->n_stores);
     out->link_store = as_u64(&arrays->link_store, &out->n_link_store);

@@ -9,9 +9,6 @@
 
 struct host;
 
-/* Returns the current conditions of this host (common/service/node_condition.h). */
-uint32_t health_report_conditions(const struct host *host);
-
 /* Responds to SHARD_OP_POSITIONS. `request` is an untrusted, packed ReportRequest. If it is empty,
  * as it is from a 0.5.0 gateway, the response contains no replication report. */
 void health_report_serve(struct host *host, struct caller caller, struct nk_bytes request);

@@ -24,6 +24,7 @@
 #include "node.h"
 
 #include "common/base/assert.h"
+#include "common/base/backoff.h"
 #include "common/base/injected_bug.h"
 #include "common/base/units.h"
 
@@ -113,7 +114,7 @@ static uint64_t random_ms(struct raft_node *node, uint64_t min, uint64_t max)
 
 static void schedule_campaign_retry(struct raft_node *node)
 {
-    uint64_t wait_ms = election_round_ms(node) << node->failures;
+    uint64_t wait_ms = nk_backoff(election_round_ms(node), UINT64_MAX, node->failures);
     node->campaign_ms = node->now_ms + random_ms(node, wait_ms, 2 * wait_ms);
 }
 

@@ -16,6 +16,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/backoff.h"
 #include "common/base/injected_bug.h"
 #include "common/base/units.h"
 
@@ -38,7 +39,8 @@ void raft_become_leader(struct raft_node *node)
     raft_set_snapshot(node, NULL);
     struct raft_leader_state *leading = &node->leading;
     leading->first = raft_log_last(&node->log) + 1;
-    leading->establish_deadline_ms = node->now_ms + (leader_timeout_ms(node) << node->failures);
+    leading->establish_deadline_ms =
+        node->now_ms + nk_backoff(leader_timeout_ms(node), UINT64_MAX, node->failures);
     leading->successor = 0;
     leading->count = 0;
     if (leading->first == 1) {

@@ -1,5 +1,7 @@
 #include "services/shardhost/raftlog/files.h"
 
+#include <stdlib.h>
+
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/units.h"
@@ -45,17 +47,10 @@ void raftlog_segment_name(uint64_t sequence, const char *suffix, char out[RAFTLO
 
 enum raftlog_name raftlog_segment_name_parse(const char *name, uint64_t *out_sequence)
 {
-    uint64_t sequence = 0;
-    for (size_t i = 0; i < 16; i++) {
-        char digit = name[i];
-        if (digit >= '0' && digit <= '9') {
-            sequence = sequence << 4 | (uint64_t)(digit - '0');
-        } else if (digit >= 'a' && digit <= 'f') {
-            sequence = sequence << 4 | (uint64_t)(digit - 'a' + 10);
-        } else {
-            return RAFTLOG_NAME_FOREIGN;
-        }
+    if (strspn(name, "0123456789abcdef") != 16) {
+        return RAFTLOG_NAME_FOREIGN;
     }
+    uint64_t sequence = strtoull(name, NULL, 16);
     static const struct {
         const char *suffix;
         enum raftlog_name kind;

@@ -85,7 +85,6 @@ enum nk_err identity_read(const struct nk_service_context *context, struct ident
 enum nk_err identity_start(const struct nk_service_context *context, struct identity *identity,
                            struct nk_text *reason)
 {
-
     identity->incarnation++;
     identity->support_ms =
         (uint32_t)nk_max_u64(identity->support_ms, context->config->raft.election_timeout_min_ms);

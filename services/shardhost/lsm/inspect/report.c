@@ -20,10 +20,8 @@ void report_deinit(struct report *report)
 /* Appends bytes with escaping. File names are escaped too, because they may contain any byte. */
 static void add_escaped(struct report *report, struct nk_bytes bytes)
 {
-
     for (size_t i = 0; i < bytes.size; i++) {
         uint8_t byte = bytes.data[i];
-
         if (byte > ' ' && byte < 0x7f && byte != '"' && byte != '\\') {
             nk_buf_append(&report->line, nk_bytes_of(&byte, 1));
         } else {
@@ -78,7 +76,7 @@ void report_flag(struct report *report, const char *name)
     nk_buf_printf(&report->line, " %s", name);
 }
 
-void report_range(struct report *report, const char *name, uint64_t first, uint64_t last)
+static void report_range(struct report *report, const char *name, uint64_t first, uint64_t last)
 {
     nk_buf_printf(&report->line, " %s=%" PRIu64 "..%" PRIu64, name, first, last);
 }

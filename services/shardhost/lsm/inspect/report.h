@@ -33,7 +33,6 @@ void report_word(struct report *report, const char *name, const char *word);
 
 /* Appends a name without a value. */
 void report_flag(struct report *report, const char *name);
-void report_range(struct report *report, const char *name, uint64_t first, uint64_t last);
 void report_extent(struct report *report, const char *name, uint64_t offset, uint64_t size);
 void report_sequence(struct report *report, const char *name, struct lsm_sequence sequence);
 
