@@ -1,17 +1,17 @@
-/* The commands of swim scripts, on the network of tests/unit/swim/lan.h: 1 ms one way.  Places are
- * machines with the addresses 10.0.0.1, 10.0.0.2 and so on; their numbers begin at 1.
+/* The commands of SWIM scripts. They run on the network of tests/unit/swim/lan.h, with a one-way
+ * delay of 1 ms. Hosts are numbered from 1, and host N has the address 10.0.0.N.
  *
- *     lan seed=7 [probes]   the network; with `probes` also pings, requests for them and acks
- *     seeds N...            where processes that start from now on look for others
- *     start N [NAME]        a process at this place, named nN unless given
- *     kill N
- *     pause N, resume N     SIGSTOP and SIGCONT
- *     partition N...        these places reach each other, and no other one
- *     heal
- *     cluster N C           the data of place N belongs to cluster C from the next tick on
- *     clock-back            the next process to start has a lower incarnation than all before
- *     advance TIME          5s, 40ms
- *     show N                whom it knows
+ *   lan seed=7 [probes]  Create the network. With `probes`, also trace pings, ping-reqs and acks.
+ *   seeds N...           Set the seeds of the processes that start later.
+ *   start N [NAME]       Start a process on host N. The default node ID is nN.
+ *   kill N               Kill the process.
+ *   pause N, resume N    Suspend or resume the process.
+ *   partition N...       Separate these hosts from all others.
+ *   heal                 Undo the partition.
+ *   cluster N C          Assign host N to cluster C, starting with the next tick.
+ *   clock-back           Give the next process a lower incarnation than all earlier processes.
+ *   advance TIME         Advance the time, for example by 5s or 40ms.
+ *   show N               Print the member list of host N.
  */
 
 #include <stdio.h>
@@ -21,12 +21,14 @@
 
 #include "script.h"
 
-#define PLACES_MAX ((size_t)9)
+#define HOSTS_MAX ((size_t)9)
 
 struct swim_script {
     struct nk_buf *out;
-    struct lan *lan; /* NULL before the command */
-    size_t seeds[PLACES_MAX];
+
+    /* The network is NULL until the `lan` command. */
+    struct lan *lan;
+    size_t seeds[HOSTS_MAX];
     size_t seed_count;
 };
 
@@ -38,15 +40,15 @@ static void trace(void *ctx, uint64_t now_ms, const char *text)
     nk_buf_append_string(script->out, line);
 }
 
-static bool refuse(struct nk_text *problem, const char *what, const char *word)
+static bool report_error(struct nk_text *problem, const char *what, const char *word)
 {
     nk_text_add(problem, what);
     nk_text_add(problem, word);
     return false;
 }
 
-static bool begin(struct swim_script *script, char *const *words, size_t word_count,
-                  struct nk_text *problem)
+static bool open_network(struct swim_script *script, char *const *words, size_t word_count,
+                         struct nk_text *problem)
 {
     struct lan_options options = {
         .delay_ms_min = 1, .delay_ms_max = 1, .trace = trace, .trace_ctx = script};
@@ -55,58 +57,58 @@ static bool begin(struct swim_script *script, char *const *words, size_t word_co
             continue;
         }
         if (strcmp(words[i], "probes") != 0) {
-            return refuse(problem, "no such option: ", words[i]);
+            return report_error(problem, "unknown option: ", words[i]);
         }
         options.trace_probes = true;
     }
     if (script->lan != NULL) {
-        return refuse(problem, "one network is enough for a script", "");
+        return report_error(problem, "the network was already created", "");
     }
     script->lan = lan_open(&options);
     return true;
 }
 
-static bool parse_places(char *const *words, size_t count, size_t *out_places,
-                         struct nk_text *problem)
+static bool parse_hosts(char *const *words, size_t count, size_t *out_hosts,
+                        struct nk_text *problem)
 {
     for (size_t i = 0; i < count; i++) {
-        uint64_t place;
-        if (!nk_text_parse_u64(nk_bytes_of_string(words[i]), &place) || place < 1 ||
-            place > PLACES_MAX) {
-            return refuse(problem, "no such place: ", words[i]);
+        uint64_t host;
+        if (!nk_text_parse_u64(nk_bytes_of_string(words[i]), &host) || host < 1 ||
+            host > HOSTS_MAX) {
+            return report_error(problem, "no such host: ", words[i]);
         }
-        out_places[i] = place - 1;
+        out_hosts[i] = host - 1;
     }
     return true;
 }
 
-static void start(struct swim_script *script, size_t place, const char *name)
+static void start_process(struct swim_script *script, size_t host, const char *name)
 {
-    char own_name[8];
-    (void)snprintf(own_name, sizeof own_name, "n%zu", place + 1);
-    lan_start(script->lan, place, name != NULL ? name : own_name, script->seeds,
+    char default_name[8];
+    (void)snprintf(default_name, sizeof default_name, "n%zu", host + 1);
+    lan_start(script->lan, host, name != NULL ? name : default_name, script->seeds,
               script->seed_count);
 }
 
-static void partition(struct swim_script *script, const size_t *places, size_t count)
+static void partition(struct swim_script *script, const size_t *hosts, size_t count)
 {
-    for (size_t i = 0; i < PLACES_MAX; i++) {
+    for (size_t i = 0; i < HOSTS_MAX; i++) {
         lan_set_side(script->lan, i, 0);
     }
     for (size_t i = 0; i < count; i++) {
-        lan_set_side(script->lan, places[i], 1);
+        lan_set_side(script->lan, hosts[i], 1);
     }
 }
 
-static void show(struct swim_script *script, size_t place)
+static void print_members(struct swim_script *script, size_t host)
 {
     static const char *const states[] = {
         [SWIM_STATE_ALIVE] = "", [SWIM_STATE_SUSPECT] = "?", [SWIM_STATE_FAILED] = "!"};
-    const struct swim *swim = lan_swim(script->lan, place);
+    const struct swim *swim = lan_swim(script->lan, host);
     char memory[256];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    nk_text_add_u64(&text, place + 1);
+    nk_text_add_u64(&text, host + 1);
     nk_text_add(&text, " knows");
     for (size_t i = 0; i < swim_member_count(swim); i++) {
         const struct swim_member *member = swim_member_at(swim, i);
@@ -125,55 +127,57 @@ static void show(struct swim_script *script, size_t place)
     trace(script, lan_now_ms(script->lan), memory);
 }
 
-static bool command(void *ctx, char *const *words, size_t word_count, struct nk_text *problem)
+static bool execute_command(void *ctx, char *const *words, size_t word_count,
+                            struct nk_text *problem)
 {
     struct swim_script *script = ctx;
     const char *verb = words[0];
     if (strcmp(verb, "lan") == 0) {
-        return begin(script, words, word_count, problem);
+        return open_network(script, words, word_count, problem);
     }
     if (script->lan == NULL) {
-        return refuse(problem, "there is no network for ", verb);
+        return report_error(problem, "the lan command must precede ", verb);
     }
     if (strcmp(verb, "advance") == 0 && word_count == 2) {
         uint64_t span_ms;
         if (!script_parse_span(words[1], &span_ms)) {
-            return refuse(problem, "no span of time: ", words[1]);
+            return report_error(problem, "invalid duration: ", words[1]);
         }
         lan_advance(script->lan, span_ms);
         return true;
     }
     bool joins = strcmp(verb, "cluster") == 0 && word_count == 3;
     bool named = joins || (strcmp(verb, "start") == 0 && word_count == 3);
-    size_t places[PLACES_MAX + 1] = {0};
+    size_t hosts[HOSTS_MAX + 1] = {0};
     size_t count = word_count - 1 - named;
-    if (count > PLACES_MAX || !parse_places(words + 1, count, places, problem)) {
-        return refuse(problem, problem->size > 0 ? "" : "too many places", "");
+    if (count > HOSTS_MAX || !parse_hosts(words + 1, count, hosts, problem)) {
+        return report_error(problem, problem->size > 0 ? "" : "too many hosts", "");
     }
-    bool runs = lan_is_running(script->lan, places[0]);
+    bool running = lan_is_running(script->lan, hosts[0]);
     if (strcmp(verb, "seeds") == 0) {
-        memcpy(script->seeds, places, sizeof script->seeds);
+        memcpy(script->seeds, hosts, sizeof script->seeds);
         script->seed_count = count;
     } else if (strcmp(verb, "partition") == 0 && count > 0) {
-        partition(script, places, count);
+        partition(script, hosts, count);
     } else if (strcmp(verb, "heal") == 0 && count == 0) {
         partition(script, NULL, 0);
     } else if (strcmp(verb, "clock-back") == 0 && count == 0) {
         lan_rewind_clock(script->lan);
-    } else if (strcmp(verb, "start") == 0 && count == 1 && !runs) {
-        start(script, places[0], named ? words[2] : NULL);
-    } else if (strcmp(verb, "kill") == 0 && count == 1 && runs) {
-        lan_kill(script->lan, places[0]);
-    } else if (strcmp(verb, "pause") == 0 && count == 1 && runs) {
-        lan_pause(script->lan, places[0]);
-    } else if (strcmp(verb, "resume") == 0 && count == 1 && runs) {
-        lan_resume(script->lan, places[0]);
-    } else if (joins && runs) {
-        lan_set_cluster(script->lan, places[0], (uint64_t)words[2][0]);
-    } else if (strcmp(verb, "show") == 0 && count == 1 && runs) {
-        show(script, places[0]);
+    } else if (strcmp(verb, "start") == 0 && count == 1 && !running) {
+        start_process(script, hosts[0], named ? words[2] : NULL);
+    } else if (strcmp(verb, "kill") == 0 && count == 1 && running) {
+        lan_kill(script->lan, hosts[0]);
+    } else if (strcmp(verb, "pause") == 0 && count == 1 && running) {
+        lan_pause(script->lan, hosts[0]);
+    } else if (strcmp(verb, "resume") == 0 && count == 1 && running) {
+        lan_resume(script->lan, hosts[0]);
+    } else if (joins && running) {
+        lan_set_cluster(script->lan, hosts[0], (uint64_t)words[2][0]);
+    } else if (strcmp(verb, "show") == 0 && count == 1 && running) {
+        print_members(script, hosts[0]);
     } else {
-        return refuse(problem, "no such command, or not now: ", verb);
+        return report_error(problem,
+                            "unknown command, or not allowed in the current state: ", verb);
     }
     return true;
 }
@@ -199,6 +203,6 @@ static bool close_script(void *ctx, struct nk_text *problem)
 const struct script_language script_swim = {
     .name = "swim",
     .open = open_script,
-    .command = command,
+    .command = execute_command,
     .close = close_script,
 };
