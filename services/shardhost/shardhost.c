@@ -413,18 +413,13 @@ static enum nk_err role_fault(void *ctx, struct nk_text *reason)
     const struct host *host = &shardhost->host;
     if (group_commit_fault(host->commit) != NK_OK) {
         const struct raftlog_fault *fault = raftlog_last_fault(host->log);
-        nk_text_add(reason, "the raft log could not be written: ");
-        nk_text_add(reason, nk_err_name(fault->err));
-        nk_text_add(reason, " (");
-        nk_text_add(reason, fault->file);
-        nk_text_add(reason, ", offset ");
-        nk_text_add_u64(reason, fault->offset);
-        nk_text_add(reason, ")");
+        nk_text_printf(reason, "failed to write the Raft log: %s (%s, offset %llu)",
+                       nk_err_name(fault->err), fault->file, (unsigned long long)fault->offset);
         return group_commit_fault(host->commit);
     }
     if (replica_id_writer_fault(host) != NK_OK) {
-        nk_text_add(reason, "the id of a new replica (meta/shardhost) cannot be written: ");
-        nk_text_add(reason, nk_err_name(replica_id_writer_fault(host)));
+        nk_text_printf(reason, "failed to write the ID of a new replica (meta/shardhost): %s",
+                       nk_err_name(replica_id_writer_fault(host)));
         return replica_id_writer_fault(host);
     }
     if (shutdown_fault(host) != NK_OK) {
@@ -435,9 +430,8 @@ static enum nk_err role_fault(void *ctx, struct nk_text *reason)
         return NK_CONFLICT;
     }
     if (housekeeping_store_is_removed(host)) {
-        nk_text_add(reason,
-                    "this node was removed from the cluster: to join as a new one, start it "
-                    "with an empty data directory");
+        nk_text_add(reason, "this node was removed from the cluster; to rejoin as a new node, "
+                            "start it with an empty data directory");
         return NK_INVALID;
     }
     const char *bootstrap_reason;

@@ -315,7 +315,8 @@ class Corruption(backups.Test):
         flip(next(node.data_dir.glob("lsm/shard-0/*.sst")), random.Random(1))
         backup = cluster.back_up()
         self.assertNotEqual(cluster.json("backup", "show", backup)["shards"][0]["node_id"], source)
-        harness.wait_for(lambda: "the shard is whole again" in node.log_tail(100), "the repair")
+        harness.wait_for(lambda: "replica repaired from a snapshot" in node.log_tail(100),
+                         "the repair")
         new = self.cluster("new", 1, 1)
         new.json("restore", backup)
         self.assertEqual(new.mismatched_keys(values), [])

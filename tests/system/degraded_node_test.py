@@ -276,7 +276,7 @@ class FullDisks(unittest.TestCase):
     def test_unused_shards_serve_gets_and_deletes_when_disks_are_full(self):
         for node in self.nodes[1:]:
             self.fill(node)
-        harness.wait_for(lambda: b"no room on n" in self.call("PUT", "k0").body,
+        harness.wait_for(lambda: b"no free space on n" in self.call("PUT", "k0").body,
                          "the node with free space to reject puts")
         for i in range(1, 20):
             self.assertEqual(self.call("GET", f"k{i}").status, 404)

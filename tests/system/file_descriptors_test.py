@@ -14,7 +14,7 @@ KEYS = 400
 PADDING = b"." * 8000
 FLAGS = ("--set", "lsm.memtable_bytes=1MiB", "--set", "lsm.write_buffer_total_bytes=2MiB",
          "--set", "lsm.block_cache_bytes=1MiB", "--set", "limits.request_timeout_ms=1000")
-SHORTAGE = "no free file descriptor"
+SHORTAGE = "out of file descriptors"
 # The minimum descriptor limit, as defined in services/program/role.c.
 MIN_LIMIT = 64
 

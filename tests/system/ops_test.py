@@ -451,7 +451,7 @@ class Lifecycle(unittest.TestCase):
         reasons = [line["fields"]["reason"] for line in node.log()
                    if line["message"] == "exiting after a fatal error"]
         self.assertEqual(len(reasons), 1, reasons)
-        self.assertIn("the disk is full; writes that were not answered may be lost", reasons[0])
+        self.assertIn("the disk is full; unacknowledged writes may be lost", reasons[0])
         fill.unlink()
         node.start()
         with clients.channel(node.rpc_address) as channel:

@@ -21,7 +21,7 @@ ELSEWHERE = {
     "everything is slow": ("degraded_node_test.py", "test_a_slow_disk"),
     "data.mdb: corrupt": ("metadata_test.py", ": corrupt"),
     "DISK_FULL": ("full_disk_test.py", "DISK_FULL"),
-    "disk full: it takes no more puts": ("full_disk_test.py", "disk-full"),
+    "disk full; rejecting puts": ("full_disk_test.py", "disk-full"),
     "catching-up": ("replication_test.py", "catching-up"),
     "cannot-replicate": ("ok_to_stop_test.py", "cannot-replicate"),
     "loopback-only": ("addresses_test.py", "loopback-only"),
@@ -37,8 +37,8 @@ ELSEWHERE = {
         ("../unit/shardhost/lifecycle/recovery_test.c", "written by a newer version"),
     "the shard is quarantined": ("misconfiguration_test.py", "the shard is quarantined"),
     "slow event loop iteration": ("ops_test.py", "slow event loop iteration"),
-    "the stop waits no longer for reads, flushes and compactions":
-        ("../unit/shardhost/shardhost_test.c", "the stop waits no longer"),
+    "shutdown timed out waiting for reads, flushes and compactions":
+        ("../unit/shardhost/shardhost_test.c", "shutdown timed out waiting"),
     "grpc-port": ("malformed_http2_test.py", "grpc-port"),
     "NOT_LEADER": ("contract_test.py", "NOT_LEADER"),
     "keys expire late": ("clocks_test.py", "shardhost_clock_offset_seconds"),
@@ -110,7 +110,7 @@ class Symptoms(unittest.TestCase):
         waiting = subprocess.Popen([CTL, "put", "key", "more", "--addr", node.rpc_address,
                                     "--timeout", "60s"], stdout=subprocess.DEVNULL)
         self.addCleanup(waiting.kill)
-        self.expect_reported(node, "disk stalled: a call does not end")
+        self.expect_reported(node, "disk stalled: an I/O call has not returned")
 
         def is_rejected():
             put = subprocess.run([CTL, "put", "other", "x", "--addr", node.rpc_address,
@@ -122,7 +122,7 @@ class Symptoms(unittest.TestCase):
         disk.set(BROKEN)
         with contextlib.suppress(OSError):
             node.http("gateway", "PUT", "/kv/key", "lost")
-        self.expect_reported(node, "exiting after a fatal error: the raft log could not be written")
+        self.expect_reported(node, "exiting after a fatal error: failed to write the Raft log")
         self.assertIn("the same node restarts again and again", GUIDE)
         harness.wait_for(lambda: sum(line["level"] == "ERROR" and line["target"].startswith(
             "shardhost") for line in node.log()) >= 3, "each start to fail with a reason")

@@ -243,7 +243,7 @@ static void complete_get(const struct request *get, enum nk_err err, const struc
     }
     if (err == NK_BUSY) {
         reject_get(get, err, HOST_SHORTAGE_TEXT);
-        disk_report_shortage(&replica->host->disk, "a read");
+        disk_report_shortage(&replica->host->disk, "read");
         return;
     }
     if (err != NK_OK) {

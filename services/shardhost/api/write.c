@@ -271,7 +271,7 @@ static void prefetch_done(struct nk_job *job)
     struct replica *replica = read->replica;
     struct host *host = replica->host;
     if (read->err == NK_BUSY) {
-        disk_report_shortage(&host->disk, "a read");
+        disk_report_shortage(&host->disk, "read");
     } else if (read->err != NK_OK) {
         /* Quarantining the replica also fails the write. */
         replica_quarantine(replica, read->err, "reading", lsm_last_fault(replica->db));

@@ -65,7 +65,7 @@ static void compaction_job_done(struct nk_job *job)
     replica->compaction.running_count--;
     if (err == NK_BUSY) {
         replica->compaction.paused = true;
-        disk_report_shortage(&host->disk, "a flush or compaction");
+        disk_report_shortage(&host->disk, "flush or compaction");
     } else if (err == NK_OK || err == NK_NO_SPACE) {
         set_tree_full(replica, err == NK_NO_SPACE);
         replica->compaction.paused = replica->compaction.paused || err == NK_NO_SPACE;

@@ -83,8 +83,9 @@ static const char *describe_full_disks(const struct replica *replica)
     char *message = (char *)nk_buf_extend(scratch, MESSAGE_BYTES_MAX);
     struct nk_text text;
     nk_text_init(&text, message, MESSAGE_BYTES_MAX);
-    append_nodes(replica, DISK_FULL, DISK_EXHAUSTED, "DISK_FULL: no room on ", &text);
-    append_nodes(replica, DISK_UNRESPONSIVE, DISK_UNRESPONSIVE, "; not following: ", &text);
+    append_nodes(replica, DISK_FULL, DISK_EXHAUSTED, "DISK_FULL: no free space on ", &text);
+    append_nodes(replica, DISK_UNRESPONSIVE, DISK_UNRESPONSIVE,
+                 "; unavailable or lagging: ", &text);
     return message;
 }
 

@@ -117,7 +117,7 @@ static void apply_batch(struct replica *replica)
                        nk_min_size(count - done - 1, LOOKAHEAD_ENTRIES_MAX));
     } else if (err == NK_BUSY) {
         pause_applying(replica, RETRY_SHORTAGE_US);
-        disk_report_shortage(&host->disk, "an apply");
+        disk_report_shortage(&host->disk, "apply");
     } else if (err != NK_OK) {
         replica_quarantine(replica, err, "applying an entry", lsm_last_fault(replica->db));
         return;
@@ -166,7 +166,7 @@ static void log_configuration_change(const struct replica *replica, const struct
         }
         voters += group.members[i].after == RAFT_VOTER;
     }
-    nk_log_debug(&replica->host->env->log, "shardhost", "the replicas of a shard have changed",
+    nk_log_debug(&replica->host->env->log, "shardhost", "shard membership changed",
                  NK_LOG_NUMBER("shard", replica->shard_id), NK_LOG_NUMBER("voters", voters),
                  NK_LOG_NUMBER("learners", group.count - voters));
 }
@@ -213,7 +213,7 @@ static void prefetch_done(struct nk_job *job)
     replica->apply.fetching = false;
     if (err == NK_BUSY) {
         pause_applying(replica, RETRY_SHORTAGE_US);
-        disk_report_shortage(&replica->host->disk, "an apply");
+        disk_report_shortage(&replica->host->disk, "apply");
     } else if (err != NK_OK) {
         replica_quarantine(replica, err, "applying an entry", lsm_last_fault(replica->db));
     } else {
@@ -313,7 +313,7 @@ static void respond_to_write(const struct request *request, const struct kv_resu
         (void)snprintf(message, sizeof message, SHARD_RESTORING_TEXT);
         break;
     default:
-        NK_ASSERT(!"kv_apply gives no other outcome");
+        NK_ASSERT(!"unexpected result from kv_apply");
     }
     replies_add(replies, request->caller, result->err, message, NULL);
 }
@@ -322,9 +322,10 @@ static void respond_to_restore(const struct request *request, const struct kv_re
 {
     Norikv__Internal__V1__RestoreOutcome outcome = NORIKV__INTERNAL__V1__RESTORE_OUTCOME__INIT;
     outcome.written = result->written;
-    const char *message = result->err == NK_OK          ? NULL
-                          : result->err == NK_RESTORING ? SHARD_RESTORING_TEXT
-                                                        : "the shard belongs to another restore";
+    const char *message = result->err == NK_OK ? NULL
+                          : result->err == NK_RESTORING
+                              ? SHARD_RESTORING_TEXT
+                              : "the shard is reserved for a different restore operation";
     replies_add(request->replica->host->replies, request->caller, result->err, message,
                 &outcome.base);
 }

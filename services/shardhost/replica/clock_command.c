@@ -46,7 +46,7 @@ static enum nk_err propose_clock(struct replica *replica, const char **out_messa
         err = replica_propose_internal(replica, KV_OP_CLOCK, nk_bytes_of(NULL, 0),
                                        &replica->log.clock_index);
         *out_message =
-            err == NK_BUSY ? "OVERLOADED: too many writes wait in this shard" : "NOT_LEADER";
+            err == NK_BUSY ? "OVERLOADED: too many pending writes to the shard" : "NOT_LEADER";
     }
     return err;
 }

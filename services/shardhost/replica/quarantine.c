@@ -24,15 +24,15 @@ void replica_quarantine(struct replica *replica, enum nk_err err, const char *ac
     replica->state = sole_member ? REPLICA_QUARANTINED : REPLICA_REPAIRING;
     if (err == NK_NOT_FOUND && !sole_member) {
         nk_log_warn(&host->env->log, "shardhost.shard",
-                    "the replica has no tables, and gets them from the others",
+                    "replica has no tables; requesting a snapshot",
                     NK_LOG_NUMBER("shard", replica->shard_id), NK_LOG_TEXT("file", fault->file));
     } else {
         nk_log_error(&host->env->log, "shardhost.shard",
-                     "the shard is quarantined: its data cannot be trusted",
+                     "the shard is quarantined because its data is corrupt or unreadable",
                      NK_LOG_NUMBER("shard", replica->shard_id),
-                     NK_LOG_TEXT("error", nk_err_name(err)), NK_LOG_TEXT("while", activity),
+                     NK_LOG_TEXT("error", nk_err_name(err)), NK_LOG_TEXT("operation", activity),
                      NK_LOG_TEXT("file", fault->file), NK_LOG_NUMBER("offset", fault->offset),
-                     NK_LOG_TEXT("what", fault->what != NULL ? fault->what : ""));
+                     NK_LOG_TEXT("detail", fault->what != NULL ? fault->what : ""));
     }
     replica_set_leads(replica, false);
     replica_report_leader(replica);
@@ -65,7 +65,7 @@ enum nk_err replica_reopen(struct replica *replica, raft_index index)
     struct kv *kv;
     enum nk_err err = kv_open(replica->db, &options, &kv);
     if (err != NK_OK) {
-        replica_quarantine(replica, err, "installing a checkpoint", lsm_last_fault(replica->db));
+        replica_quarantine(replica, err, "installing a snapshot", lsm_last_fault(replica->db));
         return err;
     }
     kv_close(&replica->kv);
@@ -77,8 +77,7 @@ enum nk_err replica_reopen(struct replica *replica, raft_index index)
             apply_unpause(replica);
         }
         set_quarantined_count(host, host->totals.quarantined_count - 1);
-        nk_log_info(&host->env->log, "shardhost.shard",
-                    "the shard is whole again: its data came from another replica",
+        nk_log_info(&host->env->log, "shardhost.shard", "replica repaired from a snapshot",
                     NK_LOG_NUMBER("shard", replica->shard_id));
     }
     replica_fail_skipped(replica, index);

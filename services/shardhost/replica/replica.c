@@ -125,7 +125,7 @@ const char *replica_restore_error(const struct replica *replica)
     bool awaiting_restore = host->config->backup.await_restore && !restore.restored &&
                             replica->shard_id < host->total_shards;
     return awaiting_restore
-               ? "RESTORING: backup.await_restore is set, and no backup was restored yet"
+               ? "RESTORING: backup.await_restore is set, and no backup has been restored"
                : NULL;
 }
 

@@ -230,8 +230,8 @@ struct replica {
 /* Proposals are rejected while a replica has this many bytes of unapplied entries. */
 #define REPLICA_ENTRY_BYTES_MAX ((size_t)(16 * NK_MIB))
 
-#define SHARD_QUARANTINED_TEXT  "SHARD_QUARANTINED: the shard's data on its node is damaged"
-#define SHARD_RESTORING_TEXT    "RESTORING: a restore of a backup into this cluster has not ended"
+#define SHARD_QUARANTINED_TEXT  "SHARD_QUARANTINED: the shard's data is corrupt"
+#define SHARD_RESTORING_TEXT    "RESTORING: a backup is being restored into this cluster"
 
 /* ---- Creation, tables and membership (replica.c) ---- */
 

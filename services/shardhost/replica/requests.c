@@ -167,7 +167,7 @@ void replica_fail_skipped(struct replica *replica, raft_index index)
     while ((pending = pending_first(&replica->requests.awaiting_apply)) != NULL &&
            pending->index <= index) {
         replies_add(host->replies, pending->request.caller, outcome,
-                    "COMMIT_TIMEOUT: the outcome is not known after a checkpoint", NULL);
+                    "COMMIT_TIMEOUT: outcome unknown because a snapshot replaced the log", NULL);
         pending_free(&host->pending, &pending);
     }
 }

@@ -48,7 +48,7 @@ uint64_t shutdown_tick(struct host *host)
         uint64_t since_us = disk_stall_oldest_us(host->disk.stall, &call);
         uint64_t running_us = since_us != 0 && since_us < now_us ? now_us - since_us : 0;
         nk_log_warn(&host->env->log, "shardhost",
-                    "the stop waits no longer for reads, flushes and compactions",
+                    "shutdown timed out waiting for reads, flushes and compactions",
                     NK_LOG_NUMBER("jobs", host->jobs.running), NK_LOG_TEXT("call", call),
                     NK_LOG_NUMBER("running_ms", running_us / NK_US_PER_MS));
     }
@@ -113,12 +113,13 @@ enum nk_err shutdown_fault(const struct host *host)
 
 void shutdown_explain_fault(const struct host *host, struct nk_text *reason)
 {
-    nk_text_add(reason, "the raft log could not be written within ");
-    nk_text_add_u64(reason, SHUTDOWN_TIMEOUT_US / NK_US_PER_SEC);
-    nk_text_add(reason, " s of the stop: ");
-    nk_text_add(reason, host->shutdown->fault == NK_NO_SPACE ? "the disk is full"
-                        : host->shutdown->fault == NK_BUSY
-                            ? "there is no free file descriptor or kernel memory"
-                            : "the disk hangs");
-    nk_text_add(reason, "; writes that were not answered may be lost");
+    enum nk_err fault = host->shutdown->fault;
+    const char *cause = fault == NK_NO_SPACE ? "the disk is full"
+                        : fault == NK_BUSY
+                            ? "the process is out of file descriptors or kernel memory"
+                            : "the disk is not responding";
+    nk_text_printf(reason,
+                   "failed to write the Raft log within %u s of starting the shutdown: %s; "
+                   "unacknowledged writes may be lost",
+                   (unsigned)(SHUTDOWN_TIMEOUT_US / NK_US_PER_SEC), cause);
 }

@@ -1,5 +1,7 @@
 #include "services/shardhost/store/disk.h"
 
+#include <inttypes.h>
+
 #include "common/base/text.h"
 #include "common/base/units.h"
 
@@ -107,7 +109,7 @@ static void set_reserve(struct disk *disk, uint64_t total_bytes)
     uint64_t reserve = nk_config_reserve_bytes(disk->context->config, total_bytes);
     if (reserve != disk->reserve_bytes && reserve < wanted) {
         nk_log_warn(&disk->context->env->log, "shardhost",
-                    "disk.reserve_bytes is more than half of the disk: a quarter is kept free",
+                    "disk.reserve_bytes is more than half of the disk; reserving a quarter instead",
                     NK_LOG_NUMBER("disk_bytes", total_bytes),
                     NK_LOG_NUMBER("disk.reserve_bytes", wanted),
                     NK_LOG_NUMBER("reserve_bytes", reserve));
@@ -180,13 +182,10 @@ const char *disk_full_message(struct disk *disk)
 {
     struct nk_text text;
     nk_text_init(&text, disk->full_message, sizeof disk->full_message);
-    nk_text_add(&text, "DISK_FULL: ");
-    nk_text_add_u64(&text, disk->free_bytes);
-    nk_text_add(&text, " bytes are free, the reserve is ");
-    nk_text_add_u64(&text, disk->reserve_bytes);
+    nk_text_printf(&text, "DISK_FULL: %" PRIu64 " bytes are free, the reserve is %" PRIu64,
+                   disk->free_bytes, disk->reserve_bytes);
     if (disk->below_reserve && disk->free_bytes >= disk->reserve_bytes) {
-        nk_text_add(&text, ", flushes need ");
-        nk_text_add_u64(&text, disk->flush_bytes);
+        nk_text_printf(&text, ", flushes need %" PRIu64, disk->flush_bytes);
     }
     return disk->full_message;
 }
@@ -194,9 +193,9 @@ const char *disk_full_message(struct disk *disk)
 static const char *full_disk_cause(const struct disk *disk)
 {
     if (disk->below_reserve) {
-        return disk->free_bytes < disk->reserve_bytes ? "disk.reserve_bytes" : "flushes to come";
+        return disk->free_bytes < disk->reserve_bytes ? "disk.reserve_bytes" : "pending flushes";
     }
-    return disk->log_full ? "a group commit" : "a flush or compaction";
+    return disk->log_full ? "group commit" : "flush or compaction";
 }
 
 static void update_full_state(struct disk *disk)
@@ -207,8 +206,8 @@ static void update_full_state(struct disk *disk)
     }
     disk->full = full;
     nk_log_warn(&disk->context->env->log, "shardhost",
-                full ? "disk full: it takes no more puts" : "disk has room again: it takes puts",
-                NK_LOG_TEXT("by", full ? full_disk_cause(disk) : ""),
+                full ? "disk full; rejecting puts" : "disk space recovered; accepting puts",
+                NK_LOG_TEXT("cause", full ? full_disk_cause(disk) : ""),
                 NK_LOG_NUMBER("free_bytes", disk->free_bytes),
                 NK_LOG_NUMBER("reserve_bytes", disk->reserve_bytes));
 }
@@ -219,9 +218,10 @@ void disk_report_shortage(struct disk *disk, const char *operation)
     uint64_t now_us = nk_mono_us(&env->clock);
     if (disk->shortage_logged_us == 0 || now_us >= disk->shortage_logged_us + SHORTAGE_LOG_US) {
         disk->shortage_logged_us = now_us;
-        nk_log_warn(
-            &env->log, "shardhost", "no free file descriptor or kernel memory: work is put off",
-            NK_LOG_TEXT("work", operation), NK_LOG_NUMBER("open_files_max", env->open_files_max));
+        nk_log_warn(&env->log, "shardhost",
+                    "out of file descriptors or kernel memory; postponing work",
+                    NK_LOG_TEXT("operation", operation),
+                    NK_LOG_NUMBER("open_files_max", env->open_files_max));
     }
 }
 
@@ -253,11 +253,11 @@ static void check_for_stall(const struct disk *disk, const char *files, const ch
     uint64_t previous_us = *stalled_us;
     *stalled_us = since_us != 0 && now_us >= since_us + STALLED_US ? since_us : 0;
     if (previous_us == 0 && *stalled_us != 0) {
-        nk_log_error(log, "shardhost", "disk stalled: a call does not end",
+        nk_log_error(log, "shardhost", "disk stalled: an I/O call has not returned",
                      NK_LOG_TEXT("files", files), NK_LOG_TEXT("call", call),
                      NK_LOG_NUMBER("running_ms", (now_us - since_us) / NK_US_PER_MS));
     } else if (previous_us != 0 && *stalled_us == 0) {
-        nk_log_warn(log, "shardhost", "disk answers again", NK_LOG_TEXT("files", files),
-                    NK_LOG_NUMBER("after_ms", (now_us - previous_us) / NK_US_PER_MS));
+        nk_log_warn(log, "shardhost", "disk stall cleared", NK_LOG_TEXT("files", files),
+                    NK_LOG_NUMBER("duration_ms", (now_us - previous_us) / NK_US_PER_MS));
     }
 }

@@ -149,7 +149,7 @@ void disk_set_pending_work(struct disk *disk, uint64_t flush_bytes, uint64_t rec
  * reserve. The message is valid until the next call. */
 const char *disk_full_message(struct disk *disk);
 
-#define HOST_SHORTAGE_TEXT "OVERLOADED: the shardhost has no free file descriptor or memory"
+#define HOST_SHORTAGE_TEXT "OVERLOADED: the shardhost is out of file descriptors or memory"
 
 /* Logs that an operation was postponed for lack of file descriptors or kernel memory. Logs at most
  * once every ten seconds. */

@@ -148,7 +148,7 @@ static void log_written(struct nk_job *job)
         disk_set_log_full(commit->disk, true);
     } else if (commit->job_err == NK_BUSY) {
         commit->retry_us = now_us + RETRY_US;
-        disk_report_shortage(commit->disk, "a group commit");
+        disk_report_shortage(commit->disk, "group commit");
     } else if (commit->job_err != NK_OK) {
         commit->fault = commit->job_err;
     } else {
@@ -198,8 +198,9 @@ enum nk_err group_commit_check_writable(const struct group_commit *commit, const
         *out_message = disk_full_message(commit->disk);
         return NK_NO_SPACE;
     }
-    *out_message =
-        commit->resource_shortage ? HOST_SHORTAGE_TEXT : "OVERLOADED: the disk does not keep up";
+    *out_message = commit->resource_shortage
+                       ? HOST_SHORTAGE_TEXT
+                       : "OVERLOADED: the disk cannot keep up with the write rate";
     bool blocked =
         commit->resource_shortage || commit->disk->log_stalled_us != 0 || commit->retry_us != 0;
     return blocked ? NK_BUSY : NK_OK;

@@ -8,7 +8,7 @@
 
 #define VERSION         ((uint32_t)5)
 #define LEGACY_VERSION  ((uint32_t)4)
-#define HEAD_BYTES      ((size_t)54)
+#define HEADER_BYTES    ((size_t)54)
 
 /* Version 1 had neither a version number nor a checksum, so only its size identifies it. */
 #define VERSION_1_BYTES ((size_t)20)
@@ -59,8 +59,8 @@ void identity_clear_legacy(struct identity *identity)
 
 bool identity_has_cluster(const struct identity *identity)
 {
-    static const uint8_t none[sizeof identity->cluster_id] = {0};
-    return memcmp(identity->cluster_id, none, sizeof none) != 0;
+    static const uint8_t zero_id[sizeof identity->cluster_id] = {0};
+    return memcmp(identity->cluster_id, zero_id, sizeof zero_id) != 0;
 }
 
 enum nk_err identity_read(const struct nk_service_context *context, struct identity *out_identity,
@@ -104,7 +104,7 @@ static void encode_identity(const struct nk_config *config, const struct identit
 {
     size_t id_size = strlen(config->node_id);
     NK_ASSERT(id_size <= NK_NODE_ID_BYTES_MAX);
-    size_t size = HEAD_BYTES + id_size;
+    size_t size = HEADER_BYTES + id_size;
     uint8_t *image = nk_buf_extend(out, size + 4);
     nk_put_u32(image, identity->legacy ? LEGACY_VERSION : VERSION);
     memcpy(image + 4, identity->cluster_id, sizeof identity->cluster_id);
@@ -115,7 +115,7 @@ static void encode_identity(const struct nk_config *config, const struct identit
     nk_put_u64(image + 34, identity->incarnation);
     nk_put_u32(image + 42, identity->support_ms);
     nk_put_u64(image + 46, identity->promised_to);
-    memcpy(image + HEAD_BYTES, config->node_id, id_size);
+    memcpy(image + HEADER_BYTES, config->node_id, id_size);
     nk_put_u32(image + size, nk_crc32c(nk_bytes_of(image, size)));
 }
 
@@ -160,9 +160,10 @@ static enum nk_err decode_identity(struct nk_bytes image, struct identity *out_i
     if (version < LEGACY_VERSION) {
         return NK_UNSUPPORTED;
     }
-    size_t id_size = image.size > HEAD_BYTES ? image.data[25] : 0;
-    if (id_size == 0 || id_size > NK_NODE_ID_BYTES_MAX || image.size != HEAD_BYTES + id_size + 4 ||
-        memchr(image.data + HEAD_BYTES, '\0', id_size) != NULL) {
+    size_t id_size = image.size > HEADER_BYTES ? image.data[25] : 0;
+    if (id_size == 0 || id_size > NK_NODE_ID_BYTES_MAX ||
+        image.size != HEADER_BYTES + id_size + 4 ||
+        memchr(image.data + HEADER_BYTES, '\0', id_size) != NULL) {
         return NK_CORRUPT;
     }
 
@@ -174,7 +175,7 @@ static enum nk_err decode_identity(struct nk_bytes image, struct identity *out_i
     out_identity->log_created = image.data[24] != 0;
     out_identity->legacy = version == LEGACY_VERSION && identity_has_cluster(out_identity);
     out_owner->total_shards = nk_get_u32(image.data + 20);
-    memcpy(out_owner->node_id, image.data + HEAD_BYTES, id_size);
+    memcpy(out_owner->node_id, image.data + HEADER_BYTES, id_size);
     return NK_OK;
 }
 
@@ -184,17 +185,17 @@ static enum nk_err check_owner(const struct nk_config *config, const struct owne
     if (strcmp(owner->node_id, config->node_id) != 0) {
         nk_text_add(reason, "node_id: the data belongs to node ");
         nk_text_add_escaped(reason, nk_bytes_of_string(owner->node_id));
-        nk_text_add(reason, ", the configuration says ");
-        nk_text_add(reason, config->node_id);
-        nk_text_add(reason, "; a data_dir keeps its node_id");
+        nk_text_printf(reason,
+                       ", but the configuration specifies %s; "
+                       "the node ID of a data directory cannot be changed",
+                       config->node_id);
         return NK_INVALID;
     }
     if (owner->total_shards != config->cluster.total_shards) {
-        nk_text_add(reason, "cluster.total_shards: the data was created with ");
-        nk_text_add_u64(reason, owner->total_shards);
-        nk_text_add(reason, " shards, the configuration says ");
-        nk_text_add_u64(reason, config->cluster.total_shards);
-        nk_text_add(reason, "; it cannot be changed after creation");
+        nk_text_printf(reason,
+                       "cluster.total_shards: the data was created with %u shards, but the "
+                       "configuration specifies %u; the number of shards cannot be changed",
+                       owner->total_shards, config->cluster.total_shards);
         return NK_INVALID;
     }
     return NK_OK;
@@ -203,14 +204,14 @@ static enum nk_err check_owner(const struct nk_config *config, const struct owne
 static enum nk_err explain_identity_error(enum nk_err err, struct nk_text *reason)
 {
     if (err == NK_FORMAT_TOO_NEW) {
-        nk_text_add(reason, "data_dir was written by a newer version of NoriKV, which its identity"
-                            " (meta/shardhost) says; start that version again");
+        nk_text_add(reason, "data_dir was written by a newer version of NoriKV (meta/shardhost); "
+                            "start the node with that version or a later one");
     } else if (err == NK_UNSUPPORTED) {
         nk_text_add(reason, "data_dir was written by a version before 0.5.0, which is not "
                             "supported; start with an empty data_dir");
     } else if (err != NK_OK && err != NK_NOT_FOUND) {
-        nk_text_add(reason, "the node's identity (meta/shardhost) cannot be read or written: ");
-        nk_text_add(reason, nk_err_name(err));
+        nk_text_printf(reason, "failed to read or write the node's identity (meta/shardhost): %s",
+                       nk_err_name(err));
     }
     return err;
 }

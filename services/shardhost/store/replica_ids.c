@@ -32,8 +32,8 @@ enum nk_err replica_ids_open(const struct nk_service_context *context, struct re
     }
     nk_buf_deinit(&image);
     if (err != NK_OK) {
-        nk_text_add(reason, "the ids of the node's replicas (meta/shardhost) cannot be read: ");
-        nk_text_add(reason, nk_err_name(err));
+        nk_text_printf(reason, "failed to read the replica IDs (meta/shardhost): %s",
+                       nk_err_name(err));
         replica_ids_close(&ids);
         return err;
     }

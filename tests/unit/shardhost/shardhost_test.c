@@ -22,8 +22,8 @@ Test(shardhost_role, rejects_data_with_a_different_shard_count)
     const char *reason;
     cr_expect_eq(test_host_try_start(&node, &reason), NK_INVALID);
     cr_expect_null(node.role);
-    cr_expect_not_null(strstr(reason, "created with 16 shards, the configuration says 32"), "%s",
-                       reason);
+    cr_expect_not_null(strstr(reason, "created with 16 shards, but the configuration specifies 32"),
+                       "%s", reason);
     fake_env_close(&node.fake);
 }
 
@@ -164,9 +164,9 @@ Test(shardhost_role, shutdown_times_out_on_an_unwritable_log)
         enum nk_err err;
         const char *reason;
     } cases[] = {
-        {NK_TIMEOUT, "the disk hangs"},
+        {NK_TIMEOUT, "the disk is not responding"},
         {NK_NO_SPACE, "the disk is full"},
-        {NK_BUSY, "there is no free file descriptor"},
+        {NK_BUSY, "out of file descriptors"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         enum nk_err err = cases[i].err;
@@ -210,7 +210,7 @@ static void stop_during_read(struct test_host *node)
     }
     cr_expect(ops->stopped(node->role));
     cr_expect_str_eq(node->fake.log_message,
-                     "the stop waits no longer for reads, flushes and compactions");
+                     "shutdown timed out waiting for reads, flushes and compactions");
 }
 
 Test(shardhost_role, shutdown_does_not_wait_for_a_stalled_read)

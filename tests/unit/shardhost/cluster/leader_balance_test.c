@@ -62,7 +62,8 @@ Test(shardhost_leader_balance, full_quorum_rejects_puts_and_accepts_deletes)
                      full);
         const char *message = test_host_reply(&cluster.hosts[leader], put)->message;
         cr_expect_eq(strncmp(message, "DISK_FULL: ", 11), 0, "%s", message);
-        cr_expect(full == 3 || strcmp(message, "DISK_FULL: no room on n1, n2") == 0, "%s", message);
+        cr_expect(full == 3 || strcmp(message, "DISK_FULL: no free space on n1, n2") == 0, "%s",
+                  message);
         cr_expect_eq(delete (&cluster, leader, "a"), NK_OK, "%zu disks are full", full);
     }
     test_cluster_limit_disk(&cluster, 0, TEST_CLUSTER_NO_LIMIT);

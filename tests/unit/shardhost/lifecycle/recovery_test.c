@@ -94,8 +94,8 @@ static void expect_quarantined(struct test_host *node, uint32_t shard)
     test_host_settle(node);
     cr_expect_neq(test_host_err(node, get), NK_OK);
     cr_expect_neq(test_host_err(node, put), NK_OK);
-    cr_expect_not_null(strstr(test_host_reply(node, get)->message, "damaged"));
-    cr_expect_not_null(strstr(test_host_reply(node, put)->message, "damaged"));
+    cr_expect_not_null(strstr(test_host_reply(node, get)->message, "corrupt"));
+    cr_expect_not_null(strstr(test_host_reply(node, put)->message, "corrupt"));
 }
 
 static int is_quarantined(struct test_host *node, uint32_t shard)
@@ -106,7 +106,7 @@ static int is_quarantined(struct test_host *node, uint32_t shard)
     if (test_host_err(node, get) == NK_OK || test_host_err(node, get) == NK_NOT_FOUND) {
         return 0;
     }
-    cr_expect_not_null(strstr(test_host_reply(node, get)->message, "damaged"));
+    cr_expect_not_null(strstr(test_host_reply(node, get)->message, "corrupt"));
     return 1;
 }
 
@@ -160,7 +160,8 @@ Test(shardhost_recovery, rejects_data_of_another_node)
     struct test_host node;
     open_with_data(&node);
     node.fake.config.node_id = "n2";
-    expect_start_fails(&node, NK_INVALID, "the data belongs to node n1, the configuration says n2");
+    expect_start_fails(&node, NK_INVALID,
+                       "the data belongs to node n1, but the configuration specifies n2");
     node.fake.config.node_id = "n1";
     must_start(&node);
     test_host_close(&node);
@@ -434,7 +435,7 @@ Test(shardhost_recovery, quarantines_missing_tree_if_the_log_is_truncated)
     for (size_t start = 0; start < 2; start++) {
         must_start(&node);
         cr_expect_str_eq(node.fake.log_message,
-                         "the shard is quarantined: its data cannot be trusted");
+                         "the shard is quarantined because its data is corrupt or unreadable");
         expect_quarantined(&node, 3);
         expect_replica_reported(&node, 3);
         expect_served(&node, 5);
@@ -767,7 +768,7 @@ Test(shardhost_recovery, replica_id_write_error_is_fatal)
     test_host_settle(&node);
     const char *reason;
     cr_expect_eq(test_host_fault(&node, &reason), NK_IO);
-    cr_expect_not_null(strstr(reason, "id of a new replica"), "%s", reason);
+    cr_expect_not_null(strstr(reason, "ID of a new replica"), "%s", reason);
     test_host_close(&node);
 }
 

@@ -803,9 +803,9 @@ Test(shardhost_replication, removes_surplus_learner_before_it_catches_up)
     test_cluster_close(&cluster);
 }
 
-/* A store accepts only increasing replica IDs, so added replicas must get IDs above the range that
- * release 0.5 reserves for existing members. */
-Test(shardhost_replication, new_replica_id_exceeds_the_reserved_range)
+/* The lowest ID of an added replica must never be lowered, because a store accepts only increasing
+ * replica IDs. */
+Test(shardhost_replication, added_replica_id_exceeds_a_high_existing_id)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);

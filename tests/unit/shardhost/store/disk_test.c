@@ -185,7 +185,7 @@ Test(shardhost_disk, rejects_puts_until_a_failed_group_commit_succeeds)
     test_host_settle(&node);
     cr_expect_eq(nk_health_status(node.fake.context.health), NK_HEALTHY);
     cr_expect_eq(WARNINGS(&node), 2);
-    cr_expect_str_eq(node.fake.log_message, "disk has room again: it takes puts");
+    cr_expect_str_eq(node.fake.log_message, "disk space recovered; accepting puts");
     uint64_t accepted = test_host_send_put(&node, "b", "2");
     test_host_settle(&node);
     cr_expect_eq(test_host_err(&node, accepted), NK_OK);
@@ -238,7 +238,7 @@ Test(shardhost_disk, descriptor_exhaustion_postpones_work_without_quarantine)
     cr_expect_eq(test_host_err(&node, get), NK_BUSY);
     cr_expect_eq(WARNINGS(&node), before + 1);
     cr_expect_str_eq(node.fake.log_message,
-                     "no free file descriptor or kernel memory: work is put off");
+                     "out of file descriptors or kernel memory; postponing work");
     (void)test_host_put_many(&node, 6);
     cr_expect_eq(test_host_fault(&node, &reason), NK_OK);
     sim_fs_exhaust_descriptors(node.fake.fs, false);
@@ -377,7 +377,8 @@ Test(shardhost_disk, unwritable_log_rejects_requests_immediately)
             test_host_tick(&node);
         }
         enum nk_err err = full ? NK_NO_SPACE : NK_BUSY;
-        const char *message = full ? "DISK_FULL: " : "OVERLOADED: the disk does not keep up";
+        const char *message =
+            full ? "DISK_FULL: " : "OVERLOADED: the disk cannot keep up with the write rate";
         uint64_t rejected[] = {
             test_host_send_put(&node, "b", "1"),
             test_host_send_delete(&node, "small"),
@@ -431,7 +432,7 @@ static void expect_recovered(struct test_host *node)
     cr_expect_eq(fake_env_metric(&node->fake, "shardhost_disk_stalled"), 0);
     cr_expect_eq(node->fake.log_counts[NK_LOG_ERROR], 1);
     cr_expect_eq(WARNINGS(node), 1);
-    cr_expect_str_eq(node->fake.log_message, "disk answers again");
+    cr_expect_str_eq(node->fake.log_message, "disk stall cleared");
 }
 
 Test(shardhost_disk, logs_flush_stall_and_recovery)
