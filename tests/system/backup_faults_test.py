@@ -1,15 +1,8 @@
-"""Tests backups and restores under load and while processes are killed.
-
-Environment variables:
-
-  NK_BACKUP_BYTES   Data size for the load test (default 16 MiB). Latency is only checked in the
-                    long run, which uses 1 GiB.
-  NK_KILLS          Number of kills at random points during backups and restores (default 4; the
-                    long run uses 50)."""
+"""Tests backups and restores under load and while processes are killed. Only the long run checks
+the effect of a backup on latency."""
 
 import contextlib
 import json
-import os
 import random
 import statistics
 import subprocess
@@ -21,10 +14,9 @@ from support import backups, harness
 from support.backups import Values, repeating
 from support.sharding import shard_of
 
-BYTES = int(os.environ.get("NK_BACKUP_BYTES", 16 << 20))
-KILLS = int(os.environ.get("NK_KILLS", "4"))
-LONG = BYTES >= 1 << 30
-SHARDS = 1024 if LONG else 100
+BYTES = 1 << 30 if harness.LONG else 16 << 20
+KILLS = 50 if harness.LONG else 4
+SHARDS = 1024 if harness.LONG else 100
 VALUE_BYTES = 16384
 
 # One more crash of the admin process would fail the operation (see backup_target_test.py).
@@ -81,7 +73,7 @@ class UnderLoad(backups.Test):
         old = self.cluster("old", 3, SHARDS)
         values = Values(BYTES // VALUE_BYTES, VALUE_BYTES)
         old.fill(values)
-        if LONG:
+        if harness.LONG:
             wait_for_flushes(old)
         late = {}
 
@@ -89,9 +81,9 @@ class UnderLoad(backups.Test):
             key = b"late%d" % len(late)
             old.call("put", key=key, value=key)
             late[key] = key
-        seconds = 10 if LONG else 0.5
+        seconds = 10 if harness.LONG else 0.5
         with repeating(write):
-            before = [put_p99_ms(old, seconds) for _ in range(4 if LONG else 1)]
+            before = [put_p99_ms(old, seconds) for _ in range(4 if harness.LONG else 1)]
             acknowledged = dict(late)
             started = time.monotonic()
             operation = old.json("backup", "create", "--no-wait")
@@ -124,7 +116,7 @@ class UnderLoad(backups.Test):
             restored = new.json("restore", first["backup_id"])
             print(f"{restored['keys']} keys were restored in {time.monotonic() - started:.0f} s")
         self.assertEqual(new.mismatched_keys(values) + new.mismatched_keys(acknowledged), [])
-        if LONG:
+        if harness.LONG:
             self.assertLessEqual(statistics.mean(during), 1.5 * statistics.mean(before))
 
 

@@ -2,7 +2,6 @@
 
 These tests make no assertions about duration. Use tests/bench/backup to measure throughput."""
 
-import os
 import re
 
 from support import backups, harness, network
@@ -70,8 +69,7 @@ class LowBandwidth(backups.Test):
         network.limit_bandwidth(nodes[0], mbit_per_s=20, queue_ms=2000, incoming=True)
 
         # A busy machine can cause an election, which restarts the backup of a shard. The test
-        # therefore only checks for elections and restarts if NK_LOAD_SECONDS is set, which requires
-        # an idle machine.
+        # therefore only checks for elections and restarts in the long run.
         def disturbances():
             return (sum(node.metric("raft_elections_total") for node in nodes),
                     [line["message"] for line in nodes[0].log()].count(
@@ -79,7 +77,7 @@ class LowBandwidth(backups.Test):
 
         before = disturbances()
         backup = cluster.back_up()
-        if os.environ.get("NK_LOAD_SECONDS"):
+        if harness.LONG:
             self.assertEqual(disturbances(), before)
         cluster.json("backup", "verify", backup)
 

@@ -1,8 +1,5 @@
 """Tests backup targets that fail, hang or are not shared, and operations that crash the admin
-process.
-
-NK_OUTAGE_SECONDS sets the minimum duration of the S3 outage during a backup (default 0; the long
-run uses 120)."""
+process."""
 
 import concurrent.futures
 import contextlib
@@ -19,7 +16,8 @@ from support.backups import Values
 from support.faulty_s3 import FaultyS3
 from support.operated_cluster import metric, page
 
-OUTAGE_SECONDS = float(os.environ.get("NK_OUTAGE_SECONDS", "0"))
+# The minimum duration of the S3 outage during a backup.
+OUTAGE_SECONDS = 120 if harness.LONG else 0
 CRASHES_MAX = 5
 
 requires_fuse = unittest.skipUnless(os.geteuid() == 0 and os.path.exists("/dev/fuse"),

@@ -1,8 +1,6 @@
 """Tests that large values and snapshots do not cause elections on low-bandwidth links.
 
-Set NK_LOAD_SECONDS on an idle machine to run FullRun, which fails on any election or failed
-request. NK_MBIT sets its bandwidth (default 20), and NK_ROUND_TRIP_MS adds latency to the node that
-fetches the snapshots."""
+Only the long run fails on elections and failed requests, because a busy machine can cause both."""
 
 import os
 import time
@@ -11,9 +9,8 @@ import unittest
 from support import harness, network, operated_cluster, slow_cluster
 from support.slow_cluster import MIB
 
-LOAD_SECONDS = int(os.environ.get("NK_LOAD_SECONDS", "0"))
-MBIT_PER_S = int(os.environ.get("NK_MBIT", "20"))
-ROUND_TRIP_MS = int(os.environ.get("NK_ROUND_TRIP_MS", "0"))
+LOAD_SECONDS = 60
+MBIT_PER_S = 20
 
 
 class LowBandwidth(unittest.TestCase):
@@ -22,7 +19,7 @@ class LowBandwidth(unittest.TestCase):
         nodes = cluster.bootstrap()
         network.limit_bandwidth(*nodes, mbit_per_s=10)
 
-        # A busy machine can cause an election, so only FullRun and the simulator's --slow-network
+        # A busy machine can cause an election, so only LongRun and the simulator's --slow-network
         # mode assert that no election occurs.
         cluster.create(0, os.urandom(MIB))
         commit_index = max(node.metric("raft_commit_index") for node in nodes)
@@ -63,13 +60,11 @@ class LowBandwidth(unittest.TestCase):
         cluster.expect_acknowledged_writes()
 
 
-@unittest.skipUnless(LOAD_SECONDS, "set NK_LOAD_SECONDS")
-class FullRun(unittest.TestCase):
+@harness.long_only("bandwidth")
+class LongRun(unittest.TestCase):
     def test_large_puts_and_snapshots_cause_no_election(self):
         setup = slow_cluster.SnapshotUnderLoad(self)
         nodes = setup.cluster.nodes
-        if ROUND_TRIP_MS:
-            network.delay(setup.lagging, *setup.serving, round_trip_ms=ROUND_TRIP_MS)
         setup.start_snapshots(LOAD_SECONDS, MBIT_PER_S)
         elections, received_bytes = slow_cluster.elections(nodes), setup.received_bytes()
         started = time.monotonic()

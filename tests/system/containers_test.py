@@ -1,8 +1,6 @@
 """Tests the images and compose files in deploy/ under podman, with a single node and with three
 nodes that have one container per role. Clients connect through the published ports and follow
-WatchCluster.
-
-Set NK_LONG=1 for the long run (see podman.py)."""
+WatchCluster."""
 
 import contextlib
 import json
@@ -148,7 +146,7 @@ class ThreeNodes(ComposeTest):
 
     def kill_each_in_turn(self):
         """Kills and restarts containers under load. The short run kills only one per role."""
-        victims = self.containers if podman.LONG else [
+        victims = self.containers if harness.LONG else [
             f"test_{role}{number % 3}_1" for number, role in enumerate(harness.ROLES)]
         with podman.Load(self, f"{len(victims)} containers killed in turn") as load:
             for container in victims:

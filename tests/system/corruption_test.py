@@ -1,8 +1,8 @@
 """Tests a node that starts with corrupt or missing files. The node must not return incorrect data
 or lose writes, and must repair itself automatically.
 
-NK_DAMAGES sets the number of rounds with random corruption (default 2; the long run uses 50). In
-each round, the node is killed during its repair. Every other round also restarts a second node."""
+In each round of random corruption, the node is killed during its repair. Every other round also
+restarts a second node."""
 
 import json
 import os
@@ -12,7 +12,7 @@ import time
 
 from support import harness, members
 
-ROUNDS = int(os.environ.get("NK_DAMAGES", "2"))
+ROUNDS = 50 if harness.LONG else 2
 
 
 def flip(rng, path):

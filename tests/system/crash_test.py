@@ -13,16 +13,12 @@ operation, and its version shows when the operation was applied. The test checks
   5. A write that was rejected with a definite error has no effect.
   6. A reader never sees the version of a key decrease.
 
-Environment variables:
-
-  NK_CRASH_KILLS   Number of kills (default 8; the long run uses 200).
-  NK_SEED          Seed that selects the victims and timing (default: random, and printed).
+The seed that selects the victims and the timing is printed. Set NK_SEED to use it again.
 
 The interval between kills is measured in acknowledged writes rather than in time."""
 
 import collections
 import itertools
-import os
 import random
 import statistics
 import threading
@@ -33,8 +29,7 @@ import grpc
 
 from support import clients, harness
 
-KILLS = int(os.environ.get("NK_CRASH_KILLS", "8"))
-SEED = int(os.environ.get("NK_SEED", str(random.SystemRandom().randrange(1 << 32))))
+KILLS = 200 if harness.LONG else 8
 # The number of threads that issue plain and idempotent puts.
 WRITERS = 6
 # The number of threads that increment the shared counters.
@@ -100,7 +95,7 @@ class Load:
     def _run(self, job, number):
         with clients.channel(self.address, ("grpc.lb_policy_name", "round_robin")) as channel:
             try:
-                job(clients.StubClient(channel), number, random.Random(SEED * 100 + number))
+                job(clients.StubClient(channel), number, random.Random(harness.SEED * 100 + number))
             # Record the exception, because it would not otherwise fail the test.
             except Exception as error:
                 self.violation(f"{job.__name__} {number}: {error!r}")
@@ -285,9 +280,8 @@ class HistoryTest(unittest.TestCase):
 
 class Crash(HistoryTest):
     def setUp(self):
-        print(f"replay: NK_SEED={SEED} NK_CRASH_KILLS={KILLS} tests/system/crash_test.py",
-              flush=True)
-        self.rng = random.Random(SEED)
+        harness.print_replay_command()
+        self.rng = random.Random(harness.SEED)
         self.node = harness.Node(harness.make_directory("node"), *self.FLAGS, keep_ports=True)
         self.addCleanup(self.node.kill)
         self.node.start()

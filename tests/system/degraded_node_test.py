@@ -2,8 +2,6 @@
 process, or the loss of a third of its packets. Leaders must move off the node and stay off it
 during the fault, and clients must be affected only briefly.
 
-NK_ILL_SECONDS sets the duration of the fault (default 8; the long run uses 30).
-
 Request latencies and election counts are printed. Only the long run checks the latencies, because
 that requires an idle machine."""
 
@@ -20,7 +18,7 @@ import unittest
 from support import harness, network
 from support.slow_disk import HANG, SlowDisk
 
-FAULT_SECONDS = float(os.environ.get("NK_ILL_SECONDS", "8"))
+FAULT_SECONDS = 30 if harness.LONG else 8
 # The time allowed for leaders to move off the degraded node.
 TRANSFER_SECONDS = 5
 SHARDS = 6
@@ -126,7 +124,7 @@ class DegradedNode(unittest.TestCase):
               f"{self.elections() - elected} elections", flush=True)
         self.assertEqual(load.failures(), [])
         self.assertEqual(seen, {0}, "the degraded node still leads shards")
-        if "NK_ILL_SECONDS" in os.environ:
+        if harness.LONG:
             self.assertLessEqual(load.p99(transferred, finished), 3 * load.p99(0, started))
 
     def elections(self):

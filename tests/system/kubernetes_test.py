@@ -1,11 +1,6 @@
 """Runs the pods in deploy/kubernetes with `podman kube play`, using their declared probes and
 limits. kubelet.py emulates Kubernetes. Clients connect through the Service and retry with
-idempotency keys.
-
-Environment variables:
-
-  NK_LONG      Set to 1 for the long run (see podman.py).
-  NK_OVERLAY   The overlay to test (default: production)."""
+idempotency keys."""
 
 import contextlib
 import json
@@ -19,7 +14,6 @@ import unittest
 from leader_aware_test import LeaderAwareClient
 from support import harness, kubelet, manifests, podman
 
-OVERLAY = os.environ.get("NK_OVERLAY", "production")
 SERVICE_NAME = f"norikv.{kubelet.NAMESPACE}.svc"
 
 
@@ -48,12 +42,14 @@ def peak_mib(pod):
     return int(re.search(r"VmHWM:\s+(\d+)", status)[1]) >> 10
 
 
-class Pods(podman.Test):
+class ProductionOverlay(podman.Test):
+    OVERLAY = "production"
+
     def setUp(self):
-        self.cluster = kubelet.Cluster(OVERLAY)
+        self.cluster = kubelet.Cluster(self.OVERLAY)
         self.addCleanup(self.cluster.close)
         self.cluster.config_map["data"].update(podman.SETTINGS)
-        if not podman.LONG:
+        if not harness.LONG:
             self.cluster.config_map["data"]["NORIKV_SERVER_STOP_DELAY_MS"] = "1000"
         self.cluster.workloads["gateway"]["spec"]["replicas"] = 3
         podman.run("tag", "norikv-server", self.template("gateway")["image"])
@@ -76,7 +72,7 @@ class Pods(podman.Test):
         with self.nothing_killed("full load"):
             self.full_load(podman.FAULT_SECONDS, value_bytes=256)
             # Large values fill all buffers and caches.
-            if podman.LONG:
+            if harness.LONG:
                 self.full_load(podman.FAULT_SECONDS, value_bytes=65536)
         self.limit_cpu()
         self.expect_acknowledged_keys()
@@ -93,7 +89,7 @@ class Pods(podman.Test):
                     f"--{port.get('protocol', 'TCP').lower()}", f"sport = {port['containerPort']}")
                 self.assertNotEqual(sockets.stdout, "", f"{pod.name}: {port}")
             self.assertEqual(pod.get(**pod.liveness["httpGet"])[0], 200, pod.name)
-        for monitor in manifests.build(OVERLAY, "ServiceMonitor"):
+        for monitor in manifests.build(self.OVERLAY, "ServiceMonitor"):
             endpoint, = monitor["spec"]["endpoints"]
             for pod in pods:
                 scheme = next((rule["replacement"].upper() for rule in endpoint["relabelings"]
@@ -172,7 +168,7 @@ class Pods(podman.Test):
                    for word in ("--target", f"{pod.address}:{pod.ports['grpc']}")]
         result = json.loads(podman.command(
             harness.BUILD / "tests/bench/bench_load", *targets, "--connections", "6",
-            "--callers", "256" if podman.LONG else "32", "--put-percent", "70", "--keys", "20000",
+            "--callers", "256" if harness.LONG else "32", "--put-percent", "70", "--keys", "20000",
             "--value-bytes", str(value_bytes), "--warmup", "0", "--seconds", str(seconds),
             "--ca-file", self.cluster.keys.ca, "--token-file", self.cluster.keys.root_file,
             check=False).stdout)
@@ -195,6 +191,11 @@ class Pods(podman.Test):
                           for role in harness.ROLES)
         podman.report(f"{description}: nothing killed, {probes.count(False)} of {len(probes)} "
                       f"liveness probes failed; peak MiB: {peaks}")
+
+
+@harness.long_only("kubernetes-small")
+class SmallOverlay(ProductionOverlay):
+    OVERLAY = "small"
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Tests clusters with a secret and default timeouts at round-trip times of up to 500 ms.
 
 The default run only checks correctness, because a busy machine can cause elections and timeouts.
-Set NK_LOAD_SECONDS on an idle machine to run FullRun, which fails on any election or timeout."""
+The long run fails on any election or timeout."""
 
 import itertools
 import os
@@ -10,7 +10,7 @@ import unittest
 
 from support import harness, keys, network, operated_cluster, slow_cluster
 
-LOAD_SECONDS = int(os.environ.get("NK_LOAD_SECONDS", "0"))
+LOAD_SECONDS = 120
 CONFIRMED_LEVELS = ("lease", "linearizable")
 
 
@@ -75,8 +75,8 @@ class DistantNodes(unittest.TestCase):
         self.check_service_and_failover(start_cluster(self, 3, 300, one_distant=True))
 
 
-@unittest.skipUnless(LOAD_SECONDS, "set NK_LOAD_SECONDS")
-class FullRun(unittest.TestCase):
+@harness.long_only("latency")
+class LongRun(unittest.TestCase):
     def serve_load(self, cluster):
         """Returns the puts, the gets and the number of elections."""
         nodes = cluster.nodes

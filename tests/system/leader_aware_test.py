@@ -2,12 +2,7 @@
 the key's shard.
 
 No call may fail during a rolling restart of three nodes. The test is repeated from a network that
-can only reach the nodes through a TCP load balancer.
-
-Environment variables:
-
-  NK_ROUNDS    Number of rolling restarts (default 1; the long run uses 10).
-  NK_CALLERS   Number of concurrent calls (default 4)."""
+can only reach the nodes through a TCP load balancer."""
 
 import contextlib
 import itertools
@@ -27,8 +22,9 @@ from support import clients, harness
 from support.sharding import shard_of
 
 TOTAL_SHARDS = 16
-ROUNDS = int(os.environ.get("NK_ROUNDS", "1"))
-CALLERS = int(os.environ.get("NK_CALLERS", "4"))
+# The number of rolling restarts.
+ROUNDS = 10 if harness.LONG else 1
+CALLERS = 32 if harness.LONG else 4
 ATTEMPTS = 5
 # Only these status codes are retried.
 RETRYABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)

@@ -1,14 +1,7 @@
-"""Tests that a node catches up from its peers' logs after missing writes to every shard.
-
-To run manually with the default settings, 1,024 shards and a three-minute outage:
-
-  NK_KILLS=0 NK_AWAY_SECONDS=180 /usr/bin/python3 tests/system/log_catch_up_test.py
-
-NK_KILLS sets how many times the node is killed at random points during its recovery."""
+"""Tests that a node catches up from its peers' logs after missing writes to every shard."""
 
 import contextlib
 import json
-import os
 import random
 import threading
 import time
@@ -16,25 +9,20 @@ import unittest
 
 from support import harness
 
-SECONDS = int(os.environ.get("NK_AWAY_SECONDS", "0"))
-SHARDS = 1024 if SECONDS else 16
-KILLS = int(os.environ.get("NK_KILLS", "1"))
-KEYS = 20 * SHARDS
-VALUE_BYTES = 4000 if SECONDS else 20000
 WRITERS = 8
 # This exceeds the combined size of the in-memory log and the newest segment.
 SMALL_BYTES = 32_000_000
-FLAGS = ("--total-shards", str(SHARDS))
-if not SECONDS:
-    FLAGS += ("--set", "raft.snapshot_log_bytes=1MiB", "--set", "raft.segment_bytes=4MiB",
-              "--set", "lsm.memtable_bytes=1MiB")
+SMALL_LOG_FLAGS = ("--set", "raft.snapshot_log_bytes=1MiB", "--set", "raft.segment_bytes=4MiB",
+                   "--set", "lsm.memtable_bytes=1MiB")
 
 
 class Writers:
     """Writes values from several threads until stopped, and records the latency of each put."""
 
-    def __init__(self, nodes):
+    def __init__(self, nodes, key_count, value_bytes):
         self.nodes = nodes
+        self.key_count = key_count
+        self.value_bytes = value_bytes
         # The last acknowledged value of each key. The writers use disjoint keys.
         self.values = {}
         self.bytes = 0
@@ -47,19 +35,19 @@ class Writers:
             thread.start()
 
     def write(self, number):
-        keys = range(number, KEYS, WRITERS)
+        keys = range(number, self.key_count, WRITERS)
         for i in range(10**9):
             self.may_write.wait()
             if self.stopping.is_set():
                 return
             key = f"key{keys[i % len(keys)]}"
-            value = random.randbytes(VALUE_BYTES)
+            value = random.randbytes(self.value_bytes)
             started = time.monotonic()
             while not self.put(key, value, f"{number}-{i}"):
                 pass
             self.times.append((started, time.monotonic() - started))
             self.values[key] = value
-            self.bytes += VALUE_BYTES
+            self.bytes += self.value_bytes
 
     def put(self, key, value, idempotency_key):
         with contextlib.suppress(OSError):
@@ -91,38 +79,50 @@ def replicas_are_equal(nodes):
 
 class LogCatchUp(unittest.TestCase):
     def test_offline_node_catches_up_on_all_shards_from_the_log(self):
-        nodes = harness.make_cluster(self._testMethodName, 3, *FLAGS)
+        self.check_catch_up(shards=16, value_bytes=20000, kills=50 if harness.LONG else 1)
+
+    @harness.long_only("log-catch-up")
+    def test_node_is_ready_within_a_minute_after_a_long_outage(self):
+        self.check_catch_up(shards=1024, value_bytes=4000, kills=0, outage_s=180)
+
+    def check_catch_up(self, shards, value_bytes, kills, outage_s=0):
+        """Takes a node offline under load, restarts it, and kills it `kills` times while it
+        recovers. With `outage_s`, the nodes use the default settings. Otherwise, they use a small
+        log, and the outage lasts until SMALL_BYTES have been written."""
+        key_count = 20 * shards
+        nodes = harness.make_cluster(self._testMethodName, 3, "--total-shards", str(shards),
+                                     *(() if outage_s else SMALL_LOG_FLAGS))
         offline = nodes[2]
         for node in nodes:
             self.addCleanup(node.kill)
             node.start(wait=False)
         for node in nodes:
             node.wait_ready()
-        writers = Writers(nodes)
+        writers = Writers(nodes, key_count, value_bytes)
         self.addCleanup(writers.stop)
-        harness.wait_for(lambda: len(writers.values) == KEYS, "all shards to be written", 600)
+        harness.wait_for(lambda: len(writers.values) == key_count, "all shards to be written", 600)
         harness.wait_for(lambda: offline.metric("raft_commit_index")
                          >= nodes[0].metric("raft_commit_index") * 0.9, "the third replicas", 600)
 
         # The log is only retained after the peers detect that the node is offline. Pause the
         # writers until then, because they would fill and release several of the small segments.
-        if not SECONDS:
+        if not outage_s:
             writers.may_write.clear()
             harness.wait_for(lambda: replicas_are_equal(nodes), "the replicas to be equal")
         offline.kill()
-        if not SECONDS:
+        if not outage_s:
             harness.wait_for(lambda: all(node.metric("shardhost_peers_missing") == 1
                                          for node in nodes[:2]), "the peers to detect the failure")
             writers.may_write.set()
         killed_at, before = time.monotonic(), writers.bytes
-        if SECONDS:
-            time.sleep(SECONDS)
+        if outage_s:
+            time.sleep(outage_s)
         else:
             harness.wait_for(lambda: writers.bytes - before >= SMALL_BYTES,
                              "enough data to be written", 600)
         restarted_at = time.monotonic()
         offline.start(wait=False)
-        for _ in range(KILLS):
+        for _ in range(kills):
             time.sleep(random.uniform(0, 3))
             offline.kill()
             offline.start(wait=False)
@@ -141,9 +141,9 @@ class LogCatchUp(unittest.TestCase):
               f"{writers.p99_ms(killed_at, restarted_at):.0f} ms during the outage, "
               f"{writers.p99_ms(restarted_at, ready):.0f} ms during catch-up")
         # With the default settings, the missing entries may still be in memory.
-        if not SECONDS:
+        if not outage_s:
             self.assertGreater(from_logs, 0)
-        elif not KILLS:
+        else:
             self.assertLess(ready - restarted_at, 60)
             self.assertLessEqual(writers.p99_ms(restarted_at, ready),
                                  2 * writers.p99_ms(killed_at - 10, killed_at - 1))
@@ -151,7 +151,7 @@ class LogCatchUp(unittest.TestCase):
         self.assertLess(received, 2 * written)
         for other in nodes[:2]:
             other.kill()
-        for key in random.sample(sorted(writers.values), min(KEYS, 500)):
+        for key in random.sample(sorted(writers.values), min(key_count, 500)):
             harness.wait_for(lambda k=key: offline.http(
                 "gateway", "GET", f"/kv/{k}?consistency=stale_ok").body == writers.values[k],
                 f"{key} to be replicated")

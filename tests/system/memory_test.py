@@ -22,8 +22,10 @@ import grpc
 
 from support import clients, harness
 
-SOAK_SECONDS = float(os.environ.get("NK_SOAK_SECONDS", "0"))
-CONNECTIONS = int(os.environ.get("NK_CONNECTIONS", "1000"))
+# The minimum duration of the measured load.
+SOAK_SECONDS = 600 if harness.LONG else 0
+# The number of connections to abandon in each round.
+CONNECTIONS = 10000 if harness.LONG else 1000
 THREADS = 4
 # The number of requests in one round of load, summed over all threads.
 REQUESTS = 20000

@@ -2,13 +2,10 @@
 discover the whole cluster through one node, every alert must have a unit test, and every dashboard
 query must return data.
 
-  NK_LOAD_SECONDS  Duration of a full load on 1,024 shards, which must not cause any alert or
-                   election. Use a release build on an idle machine. The default is 0, which
-                   skips the test; a long run uses 900."""
+In the long run, a full load on 1,024 shards must not cause any alert or election."""
 
 import json
 import math
-import os
 import re
 import subprocess
 import time
@@ -22,7 +19,7 @@ from support.keys import Keys
 
 PROMETHEUS = harness.SOURCE / "deploy/prometheus"
 DASHBOARDS = sorted((harness.SOURCE / "deploy/grafana/dashboards").glob("*.json"))
-LOAD_SECONDS = int(os.environ.get("NK_LOAD_SECONDS", "0"))
+LOAD_SECONDS = 900
 
 # Dashboards and alerts written for other NoriKV server implementations depend on these series.
 PUBLIC_SERIES = (
@@ -149,7 +146,7 @@ class Scraping(PrometheusTest):
                    for alert in self.api("alerts")["alerts"])
 
 
-@unittest.skipIf(LOAD_SECONDS == 0, "by hand: NK_LOAD_SECONDS=900")
+@harness.long_only("monitoring")
 class FullLoad(PrometheusTest):
     def load(self, *words):
         targets = [word for node in self.nodes for word in ("--target", node.rpc_address)]

@@ -7,7 +7,6 @@ node in the minority must reject the requests that it cannot serve.
   NK_CUTS  Number of times to disconnect a node in a cluster with 1,024 shards and print the latency
            of the first writes to the shards that it led. The default is 0; a long run uses 50."""
 
-import os
 import re
 import sys
 import time
@@ -18,7 +17,7 @@ import grpc
 from support import clients, harness, network, sharding
 
 ROUNDS = 2
-CUTS = int(os.environ.get("NK_CUTS", "0"))
+CUTS = 50
 
 
 class Partition(unittest.TestCase):
@@ -107,7 +106,7 @@ class Partition(unittest.TestCase):
         self.assertEqual(self.get(others[0], "linearizable"), (200, str(self.number)))
 
 
-@unittest.skipIf(CUTS == 0, "by hand: NK_CUTS=50")
+@harness.long_only("partition")
 class AllShards(unittest.TestCase):
     @staticmethod
     def led(node):

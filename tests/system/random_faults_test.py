@@ -4,28 +4,23 @@ Processes are killed or paused, and nodes are silently partitioned. Most faults 
 some affect two. The workload and invariants come from crash_test.py, and requests are sent to the
 gateways round-robin.
 
-Environment variables:
-
-  NK_FAULTS   Number of faults (default 20; the long run uses 300).
-  NK_SEED     Seed that selects the faults (default: random, and printed)."""
+The seed that selects the faults is printed. Set NK_SEED to use it again."""
 
 import collections
-import os
 import random
 import time
 
 import crash_test
 from support import harness, network
 
-FAULTS = int(os.environ.get("NK_FAULTS", "20"))
+FAULTS = 300 if harness.LONG else 20
 ROLES = ("gateway", "shardhost", "shardhost", "gossip", "admin")
 
 
 class Faults(crash_test.HistoryTest):
     def setUp(self):
-        print(f"replay: NK_SEED={crash_test.SEED} NK_FAULTS={FAULTS} "
-              "tests/system/random_faults_test.py", flush=True)
-        self.rng = random.Random(crash_test.SEED)
+        harness.print_replay_command()
+        self.rng = random.Random(harness.SEED)
         self.nodes = network.start_three_nodes(self, *self.FLAGS)
 
     def sleep(self, longest):

@@ -2,13 +2,10 @@
 partitions, and waits only for `norikvctl ok-to-stop`. No acknowledged write may be lost, and the
 cluster must end healthy, with balanced leaders.
 
-    NK_STEPS    The number of operations. The default is 5, and a long run uses 30.
-    NK_SEED     Selects the operations and the partitions. The default is random, and is printed.
-
-A seed replays the same operations and partitions, but not their timing."""
+The seed is printed. Set NK_SEED to repeat the same operations and partitions, although their
+timing will differ."""
 
 import itertools
-import os
 import random
 import shutil
 import time
@@ -16,8 +13,7 @@ import unittest
 
 from support import harness, keys, network, operated_cluster
 
-STEPS = int(os.environ.get("NK_STEPS", "5"))
-SEED = int(os.environ.get("NK_SEED", str(random.SystemRandom().randrange(1 << 32))))
+STEPS = 30 if harness.LONG else 5
 SHARDS = 60
 NODES_MIN, NODES_MAX = 3, 5
 
@@ -27,9 +23,8 @@ PARTITION_TOLERANCE_S = 3
 
 class RandomOperations(unittest.TestCase):
     def setUp(self):
-        print(f"replay: NK_SEED={SEED} NK_STEPS={STEPS} tests/system/random_operations_test.py",
-              flush=True)
-        self.random = random.Random(SEED)
+        harness.print_replay_command()
+        self.random = random.Random(harness.SEED)
         self.cluster = operated_cluster.Cluster(
             self, *keys.settings(limits__request_timeout_ms=1000), shards=SHARDS)
         self.cluster.bootstrap(range(NODES_MIN))

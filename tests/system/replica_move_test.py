@@ -1,13 +1,13 @@
 """Tests moving replicas between nodes with norikvctl, including when a node crashes during a move.
 NK_MOVES sets the number of moves during which a random node is killed. A long run uses 50."""
 
-import os
 import random
 import time
 
 from support import harness, members
 
-MOVES = int(os.environ.get("NK_MOVES", "3"))
+# The number of moves during which a random node is killed.
+MOVES = 50 if harness.LONG else 3
 
 
 class FourNodes(members.Cluster):

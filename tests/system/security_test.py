@@ -1,8 +1,5 @@
 """Tests a secured cluster against peers without the cluster secret, replayed traffic, floods and
-clients that exceed resource limits. Also tests secret rotation under load.
-
-NK_FLOOD sets the number of frames, packets or requests sent to each port (default 3000; the long
-run uses 1000000)."""
+clients that exceed resource limits. Also tests secret rotation under load."""
 
 import collections
 import concurrent.futures
@@ -25,7 +22,8 @@ from leader_aware_test import LeaderAwareClient
 from support import harness
 from support.keys import Keys, audit, rejections
 
-FLOOD = int(os.environ.get("NK_FLOOD", "3000"))
+# The number of frames, packets or requests that are sent to each port.
+FLOOD = 1_000_000 if harness.LONG else 3000
 SHARDS = 4
 BUS_ROLES = ("shardhost", "gossip", "admin")
 # Use a different source address, because localhost is exempt from the limits.

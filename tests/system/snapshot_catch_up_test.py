@@ -1,12 +1,9 @@
 """Tests that a node catches up from snapshots after an outage that exceeds the log retention.
 Writes continue during the recovery, and the node is killed repeatedly.
 
-To run manually with the default settings, which retain 256 MiB of entries:
-
-  NK_AWAY_BYTES=1000000000 NK_KILLS=20 /usr/bin/python3 tests/system/snapshot_catch_up_test.py"""
+The long run uses the default settings, which retain 256 MiB of entries."""
 
 import contextlib
-import os
 import random
 import re
 import threading
@@ -15,14 +12,14 @@ import unittest
 
 from support import harness
 
-BY_HAND = "NK_AWAY_BYTES" in os.environ
-AWAY_BYTES = int(os.environ.get("NK_AWAY_BYTES", "6000000"))
-KILLS = int(os.environ.get("NK_KILLS", "3"))
-VALUE_BYTES = 200000 if BY_HAND else 20000
+# The amount of data that is written while the node is offline.
+MISSED_BYTES = 1_000_000_000 if harness.LONG else 6_000_000
+KILLS = 20 if harness.LONG else 3
+VALUE_BYTES = 200000 if harness.LONG else 20000
 BUSY_KEYS = 50
 FLAGS = ("--total-shards", "1", "--set", "raft.retained_log_bytes=0")
 # Use small tables, and throttle the snapshot transfer so that it can be interrupted.
-if not BY_HAND:
+if not harness.LONG:
     FLAGS += ("--set", "raft.snapshot_log_bytes=2MiB", "--set", "lsm.memtable_bytes=1MiB",
               "--set", "lsm.table_bytes=256KiB",
               "--set", "raft.snapshot_rate_limit_bytes_per_s=8MiB")
@@ -86,7 +83,7 @@ class SnapshotCatchUp(unittest.TestCase):
     def test_offline_node_catches_up_from_snapshots(self):
         offline = self.nodes[2]
         offline.kill()
-        for i in range(AWAY_BYTES // VALUE_BYTES):
+        for i in range(MISSED_BYTES // VALUE_BYTES):
             self.put(f"key{i}")
         writer = threading.Thread(target=self.write)
         writer.start()

@@ -1,8 +1,7 @@
-"""Tests the status page in headless Chromium while one of three nodes is killed and restarted. By
-default, the time until the page shows the failure is printed but not asserted.
+"""Tests the status page in headless Chromium while one of three nodes is killed and restarted.
 
-  NK_PICTURES  Directory in which to save screenshots. If it is set, the page must also show the
-               failure within 2 seconds."""
+The long run also requires the page to show the failure within 2 seconds, and saves screenshots in
+tests/system/screenshots in the build directory."""
 
 import os
 import shutil
@@ -20,7 +19,7 @@ try:
 except ImportError:
     webdriver = None
 
-PICTURES = os.environ.get("NK_PICTURES")
+SCREENSHOTS = harness.BUILD / "tests/system/screenshots"
 OFFLINE = ("--disable-background-networking", "--disable-component-update", "--disable-quic",
            "--disable-sync", "--no-first-run",
            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
@@ -54,8 +53,9 @@ class Page(members.Cluster):
         harness.wait_for(lambda: words in self.text(name), f"#{name} to contain {words}")
 
     def screenshot(self, name):
-        if PICTURES:
-            self.browser.save_screenshot(f"{PICTURES}/{name}.png")
+        if harness.LONG:
+            SCREENSHOTS.mkdir(exist_ok=True)
+            self.browser.save_screenshot(f"{SCREENSHOTS}/{name}.png")
 
     def counts_requests(self):
         self.put("key0", "again")
@@ -86,8 +86,7 @@ class Page(members.Cluster):
         self.wait_for_text("problems", "n2")
         print(f"the state changed after {noticed - killed:.1f} s, "
               f"the node was named after {time.monotonic() - killed:.1f} s")
-        # Check the timing only in manual runs, which use an otherwise idle machine.
-        if PICTURES:
+        if harness.LONG:
             self.assertLess(time.monotonic() - killed, 2)
         self.wait_for_text("problems", "n2 is down")
         self.screenshot("after")

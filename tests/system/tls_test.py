@@ -20,7 +20,7 @@ import malformed_http2_test as h2
 from support import clients, harness, manifests
 from support.keys import Keys, audit, bearer, rejections, settings, status_of
 
-CERTIFICATES = int(os.environ.get("NK_CERTIFICATES", "3"))
+ROTATIONS = 20 if harness.LONG else 3
 TYPESCRIPT = pathlib.Path(__file__).parent / "typescript"
 
 
@@ -192,7 +192,7 @@ class Server(unittest.TestCase):
             thread.start()
         self.addCleanup(stopping.set)
         file = keys.directory / "server.pem"
-        for _ in range(CERTIFICATES):
+        for _ in range(ROTATIONS):
             keys.issue("server", *keys.names)
             wanted = {ssl.PEM_cert_to_DER_cert(file.read_text("utf-8"))}
             harness.wait_for(lambda w=wanted: self.presented_certificates() == w,
@@ -208,7 +208,7 @@ class Server(unittest.TestCase):
         stopping.set()
         for thread in threads:
             thread.join()
-        print(f"{CERTIFICATES} certificates: {dict(outcomes)}")
+        print(f"{ROTATIONS} rotations: {dict(outcomes)}")
         self.assertEqual(set(outcomes), {"OK", 200})
         self.assertEqual(node.stop(), 0)
 

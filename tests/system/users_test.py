@@ -23,7 +23,8 @@ from leader_aware_test import WildcardNode
 from support import clients, harness
 from support.keys import Keys, audit, bearer, rejections, settings, status_of
 
-REQUESTS = int(os.environ.get("NK_REQUESTS", "2000"))
+# The number of random requests that are checked against the model.
+REQUESTS = 1_000_000 if harness.LONG else 2000
 SHARDS = ("--total-shards", "4")
 
 
@@ -353,8 +354,7 @@ class Gateways(UsersTest):
                 self.assertEqual(status_of(list, stream), "UNAUTHENTICATED")
                 self.assertEqual(self.get(node, token), 401)
             print(f"all gateways rejected the user after {time.monotonic() - started:.2f} s")
-            # Check the timing only in manual runs, which use an otherwise idle machine.
-            if REQUESTS >= 1000000:
+            if harness.LONG:
                 self.assertLess(time.monotonic() - started, 2)
 
         for node in nodes[1:]:

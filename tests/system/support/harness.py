@@ -33,9 +33,16 @@ WORK = BUILD / "tests/system/run"
 SANITIZED = re.search(r"^NK_SANITIZE:\w+=.", (BUILD / "CMakeCache.txt").read_text("utf-8"),
                       re.MULTILINE) is not None
 
+# `tests/run long` sets NK_LONG=1, which selects larger workloads. It expects an idle machine, so
+# tests may also check latencies and election counts.
+LONG = os.environ.get("NK_LONG") == "1"
+SEED = int(os.environ.get("NK_SEED", random.SystemRandom().randrange(1 << 32)))
+
 ROLES = ("gateway", "shardhost", "gossip", "admin")
 # The default timeout in seconds. It only guards against hangs.
 TIMEOUT_S = 120
+# CTest and tests/run report a test that exits with this status as skipped.
+EXIT_SKIPPED = 77
 
 UNVERIFIED_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 UNVERIFIED_TLS.check_hostname, UNVERIFIED_TLS.verify_mode = False, ssl.CERT_NONE
@@ -48,9 +55,20 @@ class WaitTimeout(AssertionError):
     """Raised when a wait for a condition times out."""
 
 
+def long_only(name):
+    """Returns a decorator that skips a test except in `tests/run long NAME`."""
+    return unittest.skipUnless(LONG, f"runs only in `tests/run long {name}`")
+
+
+def print_replay_command():
+    """Prints the command that runs this test program again with the same SEED."""
+    print(f"replay: NK_SEED={SEED} NK_LONG={int(LONG)} NK_BUILD_DIR={BUILD} {sys.executable} "
+          f"{sys.argv[0]}", flush=True)
+
+
 def wait_for(condition, description, timeout_s=TIMEOUT_S):
-    """Polls condition() and returns its first true result. Raises Hang after `timeout_s` seconds.
-    Slow conditions are polled less often, to leave CPU time for the servers."""
+    """Polls condition() and returns its first true result. Raises WaitTimeout after `timeout_s`
+    seconds. Slow conditions are polled less often, to leave CPU time for the servers."""
     deadline = time.monotonic() + timeout_s
     while True:
         started = time.monotonic()
@@ -458,16 +476,50 @@ def sanitizer_reports(directory):
     return found
 
 
+def _case_names(suite):
+    """Returns "Class.method" for each test case in a nested test suite."""
+    if isinstance(suite, unittest.TestSuite):
+        return [name for test in suite for name in _case_names(test)]
+    return [suite.id().removeprefix("__main__.")]
+
+
+class _TestProgram(unittest.TestProgram):
+    def runTests(self):
+        # Record the names first, because a suite discards each test case after running it.
+        self.case_names = _case_names(self.test)
+        super().runTests()
+
+    def report_skipped(self):
+        """Prints a line for each skipped test case, in the format that tests/runner/summary.py
+        parses. Returns True if every case was skipped."""
+        reasons = {}
+        for test, reason in self.result.skipped:
+            names = _case_names(test)
+            # A skip in setUpModule or setUpClass is recorded once, but applies to all their cases.
+            if fixture := re.fullmatch(r"setUp\w+ \(__main__\.?(\w*)\)", test.id()):
+                prefix = f"{fixture[1]}." if fixture[1] else ""
+                names = [name for name in self.case_names if name.startswith(prefix)]
+            reasons.update(dict.fromkeys(names, " ".join(reason.split())))
+        if reasons:
+            # The output of the last test may not end with a newline.
+            print()
+        for name, reason in reasons.items():
+            print(f"SKIPPED {name}: {reason}", flush=True)
+        return bool(reasons) and reasons.keys() >= set(self.case_names)
+
+
 def main():
     """Runs the tests and exits. Sanitizer reports count as failures. The working directory is
     removed only on success."""
-    result = unittest.main(module="__main__", exit=False, verbosity=1).result
+    tests = _TestProgram(module="__main__", exit=False, verbosity=1)
+    result = tests.result
+    all_skipped = tests.report_skipped()
     directory = work_directory()
     reports = sanitizer_reports(directory) if directory.exists() else []
     for line in reports:
         print(line, file=sys.stderr)
     if result.wasSuccessful() and not reports:
         shutil.rmtree(directory, ignore_errors=True)
-        sys.exit(0)
+        sys.exit(EXIT_SKIPPED if all_skipped else 0)
     print(f"logs and data were preserved in {directory}", file=sys.stderr)
     sys.exit(1)

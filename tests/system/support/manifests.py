@@ -73,7 +73,7 @@ def npm_packages(directory):
                                   "--fetch-retries=0", "--fetch-timeout=60000"],
                                  cwd=staging, capture_output=True, text=True, check=False)
             if run.returncode != 0 and not _has_registry():
-                raise unittest.SkipTest(f"the npm registry is unreachable")
+                raise unittest.SkipTest("the npm registry is unreachable")
             assert run.returncode == 0, run.stderr
             os.rename(f"{staging}/node_modules", target / "node_modules")
     return target / "node_modules"

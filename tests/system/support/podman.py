@@ -3,9 +3,7 @@ inspecting containers and generating a load that records its acknowledged writes
 
 The images are built from deploy/docker/Dockerfile with the binaries of the current build. The test
 runs in its own namespaces, which act as the container host. This isolates it from the containers of
-the user and of other tests, and releases all processes, mounts and ports when the test exits.
-
-  NK_LONG  Set to 1 to use 1,024 shards and 60-second faults instead of 16 shards and 4 seconds."""
+the user and of other tests, and releases all processes, mounts and ports when the test exits."""
 
 import atexit
 import concurrent.futures
@@ -26,11 +24,10 @@ import unittest
 
 from support import harness
 
-LONG = os.environ.get("NK_LONG") == "1"
-TOTAL_SHARDS = 1024 if LONG else 16
-FAULT_SECONDS = 60 if LONG else 4
+TOTAL_SHARDS = 1024 if harness.LONG else 16
+FAULT_SECONDS = 60 if harness.LONG else 4
 # A long run uses the default configuration.
-SETTINGS = {} if LONG else {"NORIKV_TOTAL_SHARDS": str(TOTAL_SHARDS)}
+SETTINGS = {} if harness.LONG else {"NORIKV_TOTAL_SHARDS": str(TOTAL_SHARDS)}
 DEPLOY = harness.SOURCE / "deploy"
 SOURCE_URL = "https://git.example/norikv"
 USER = 10001
@@ -196,7 +193,7 @@ class Load:
     """A context manager that writes new keys through a LeaderAwareClient on several threads and
     reads each key back. On exit, it asserts that no request failed, unless `may_fail` is set."""
 
-    CALLERS = 8 if LONG else 3
+    CALLERS = 8 if harness.LONG else 3
     # The pause limits the number of keys, because every key is read again later.
     PAUSE_SECONDS = 0.04
     numbers = itertools.count()

@@ -1,9 +1,6 @@
 /* Corrupts one byte of one file at a time. Every operation must then either return the correct
  * result or fail with NK_CORRUPT (or NK_FORMAT_TOO_NEW if the byte is a version number), reporting
- * the file and the start of the affected block or record.
- *
- * NK_FLIPS sets the number of bytes to corrupt in the large files. The CTest unit.lsm.flips uses
- * 100,000. */
+ * the file and the start of the affected block or record. */
 
 #include <criterion/criterion.h>
 #include <criterion/new/assert.h>
@@ -366,8 +363,7 @@ Test(lsm_flip, every_byte_of_small_files)
 
 Test(lsm_flip, some_bytes_of_large_files)
 {
-    const char *text = getenv("NK_FLIPS");
-    size_t flips = text != NULL ? strtoull(text, NULL, 10) : 150;
+    size_t flips = rig_is_long_run() ? 100000 : 150;
     struct nk_prng prng;
     nk_prng_init(&prng, 1);
     capture_image(KEYS_MAX, 20000, 2500, LSM_COMPRESSION_LZ4);

@@ -1,10 +1,10 @@
 /* Compares random operations with the reference model (see history.h). */
 
 #include <criterion/criterion.h>
-#include <stdlib.h>
 
 #include "common/base/alloc.h"
 #include "tests/unit/lsm/history.h"
+#include "tests/unit/lsm/rig.h"
 
 TestSuite(lsm_model, .timeout = 120);
 
@@ -19,19 +19,10 @@ static void run_seed(uint64_t seed, uint64_t steps)
     nk_free(history);
 }
 
-/* Reads a numeric environment variable. NK_MODEL_SEEDS sets the number of seeds, and NK_MODEL_FIRST
- * sets the first seed. */
-static uint64_t number_from_environment(const char *name, uint64_t fallback)
-{
-    const char *text = getenv(name);
-    return text != NULL ? strtoull(text, NULL, 10) : fallback;
-}
-
 Test(lsm_model, many_short_runs_match_model, .timeout = 86400)
 {
-    uint64_t first = number_from_environment("NK_MODEL_FIRST", 1);
-    uint64_t count = number_from_environment("NK_MODEL_SEEDS", 60);
-    for (uint64_t seed = first; seed < first + count; seed++) {
+    uint64_t seed_count = rig_is_long_run() ? 12500 : 60;
+    for (uint64_t seed = 1; seed <= seed_count; seed++) {
         run_seed(seed, 800);
     }
 }

@@ -2,6 +2,8 @@
 
 #include <criterion/criterion.h>
 #include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
 
 #include "common/base/codec.h"
 #include "common/base/units.h"
@@ -140,4 +142,10 @@ const char *rig_get(struct rig *rig, const char *key)
     }
     nk_buf_deinit(&value);
     return text;
+}
+
+bool rig_is_long_run(void)
+{
+    const char *value = getenv("NK_LONG");
+    return value != NULL && strcmp(value, "1") == 0;
 }

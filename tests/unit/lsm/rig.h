@@ -50,3 +50,6 @@ void rig_flush(struct rig *rig);
 /* Looks up a key and returns its value, "-" for a tombstone, "" if it is not found, or the name of
  * the error. The string is valid until the next call. */
 const char *rig_get(struct rig *rig, const char *key);
+
+/* Returns true under `tests/run long`, which selects larger workloads. */
+bool rig_is_long_run(void);
