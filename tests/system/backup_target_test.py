@@ -246,14 +246,14 @@ class HungTarget(S3Test):
             self.assertEqual(node.stop(), 0, node.log_tail())
         return operation
 
-    def test_an_s3_server_that_does_not_respond(self):
+    def test_unresponsive_s3_server(self):
         cluster = self.cluster("one", 1, 4, self.secret_setting)
         operation = self.check_hung_target(
             cluster, lambda: self.s3.injecting(lambda *_: faulty_s3.HANG))
         cluster.start().json("operations", operation["id"])
 
     @requires_fuse
-    def test_a_mount_that_does_not_respond(self):
+    def test_unresponsive_mount(self):
         cluster = backups.Cluster(self, "one", 1, 4, self.secret_setting)
         target = SwitchableTarget(self.target, cluster.nodes[0])
 

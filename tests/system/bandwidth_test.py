@@ -68,8 +68,8 @@ class LongRun(unittest.TestCase):
         setup.start_snapshots(LOAD_SECONDS, MBIT_PER_S)
         elections, received_bytes = slow_cluster.elections(nodes), setup.received_bytes()
         started = time.monotonic()
-        small, large = slow_cluster.run_thin_link_load(setup.serving, slow_cluster.put_once,
-                                                       LOAD_SECONDS, MBIT_PER_S)
+        small, large = slow_cluster.run_mixed_size_load(setup.serving, slow_cluster.put_once,
+                                                        LOAD_SECONDS, MBIT_PER_S)
         elections = slow_cluster.elections(nodes) - elections
         rate = (setup.received_bytes() - received_bytes) * 8e-6 / (time.monotonic() - started)
         print(f"\nsmall puts: {small}\n1 MiB puts: {large}\nelections: {elections}\n"

@@ -75,7 +75,7 @@ class Commands(harness.NodeTest):
             self.assertIn("version mismatch", error)
         self.assertEqual(self.ctl("get", "c"), (0, b"2", ""))
 
-    def test_a_ttl(self):
+    def test_a_key_with_a_ttl_expires(self):
         self.assertEqual(self.ctl("put", "--ttl", "1ms", "t", "x")[0], 0)
         harness.wait_for(lambda: self.ctl("get", "t")[0] == 1, "the key to expire")
         self.assertEqual(self.ctl("put", "--ttl=2h", "t", "x")[0], 0)
@@ -225,7 +225,7 @@ class Cluster(unittest.TestCase):
 
 class Failures(unittest.TestCase):
     @staticmethod
-    def run_until_an_attempt_ends(address, *words):
+    def run_until_an_attempt_fails(address, *words):
         """Runs norikvctl with increasing timeouts until it reports the result of a full attempt.
 
         norikvctl retries until the timeout and then reports the last error. On a busy machine, a
@@ -242,7 +242,7 @@ class Failures(unittest.TestCase):
             unused.bind(("127.0.0.1", 0))
             address = f"127.0.0.1:{unused.getsockname()[1]}"
             for command in (("get", "a"), ("put", "a", "b"), ("delete", "a"), ("status",)):
-                code, out, error = self.run_until_an_attempt_ends(address, *command)
+                code, out, error = self.run_until_an_attempt_fails(address, *command)
                 self.assertEqual((code, out), (2, b""))
                 self.assertEqual(error, f"norikvctl {command[0]}: cannot connect to {address}: "
                                         "Connection refused (use --addr to select another node)")

@@ -138,11 +138,11 @@ class DegradedNode(unittest.TestCase):
             time.sleep(0.3)
         return seen
 
-    def test_a_slow_disk(self):
+    def test_tolerates_a_slow_disk(self):
         degraded = self.nodes[1]
         self.run_with_fault(degraded, self.disks[degraded].delayed(1000000), self.nodes)
 
-    def test_a_disk_that_hangs(self):
+    def test_tolerates_a_hung_disk(self):
         degraded = self.nodes[1]
 
         def is_reported():
@@ -160,13 +160,13 @@ class DegradedNode(unittest.TestCase):
                                  "the node to be unready")
         self.run_with_fault(degraded, hung_disk(), self.nodes)
 
-    def test_a_network_that_loses_a_third_of_the_packets(self):
+    def test_tolerates_the_loss_of_a_third_of_all_packets(self):
         """Sends no load to the degraded node, because its own clients are affected by the loss."""
         degraded = self.nodes[1]
         self.run_with_fault(degraded, self.packet_loss(degraded),
                             [node for node in self.nodes if node is not degraded])
 
-    def test_a_paused_shardhost(self):
+    def test_tolerates_a_paused_shardhost(self):
         degraded = self.nodes[1]
         self.run_with_fault(degraded, degraded.paused("shardhost"), self.nodes, cooldown_s=8)
 

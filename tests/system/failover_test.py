@@ -79,12 +79,12 @@ class Failover(unittest.TestCase):
                                  self.get(node, level) == (200, str(self.number)),
                                  f"{node.node_id} to have the value, {level}")
 
-    def test_the_leaders_node_dies(self):
+    def test_fails_over_when_the_leaders_node_is_killed(self):
         leader, others = self.leader()
         leader.kill()
         self.expect_service(others)
 
-    def test_the_leaders_shardhost_hangs(self):
+    def test_fails_over_when_the_leaders_shardhost_hangs(self):
         leader, _ = self.leader()
         with leader.paused("shardhost"):
             self.expect_service(self.nodes)

@@ -190,7 +190,7 @@ class Misconfiguration(unittest.TestCase):
             with self.subTest(lost):
                 node = self.running_node()
                 self.assertEqual(node.stop(), 0)
-                saved = self.directory / "kept"
+                saved = self.directory / "saved"
                 (node.data_dir / lost).rename(saved)
                 self.expect_startup_error((EXIT_CONFIG,), *words)
                 if (node.data_dir / lost).exists():
@@ -249,7 +249,7 @@ class Misconfiguration(unittest.TestCase):
     def test_missing_tables_quarantine_the_shard(self):
         node = self.node_with_cold_data()
         lsm = node.data_dir / "lsm"
-        saved = self.directory / "kept"
+        saved = self.directory / "saved"
         shutil.copytree(lsm, saved)
         for lost in (["shard-1"], ["shard-1", "shard-2", "shard-3"], ["shard-1", "shard-1 file"]):
             with self.subTest(lost):
@@ -297,14 +297,14 @@ class Misconfiguration(unittest.TestCase):
         node = self.node_with_cold_data()
         raft = node.data_dir / "raft"
         newest = max(raft.glob("*.log"))
-        newest.rename(self.directory / "kept")
+        newest.rename(self.directory / "saved")
         run = self.run_program(*self.base_flags(), *node.flags, name="shardhost")
         if any(path.suffix in (".log", ".old") for path in raft.iterdir()):
             self.expect_one_line(run, EXIT_FAILURE, f"raft/{newest.name}", "missing")
         else:
             # The memtables had just been flushed, so the removed segment was the only one.
             self.expect_one_line(run, EXIT_CONFIG, "the raft log", "missing")
-        (self.directory / "kept").rename(newest)
+        (self.directory / "saved").rename(newest)
         node.start()
         self.assertEqual(self.count_quarantined(node), 0)
 

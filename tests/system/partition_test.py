@@ -109,7 +109,7 @@ class Partition(unittest.TestCase):
 @harness.long_only("partition")
 class AllShards(unittest.TestCase):
     @staticmethod
-    def led(node):
+    def shards_led_by(node):
         text = node.http("shardhost", "GET", "/metrics").body.decode()
         return {int(shard) for shard in re.findall(r'(?m)^raft_leader{shard_id="(\d+)"} 1', text)}
 
@@ -133,13 +133,13 @@ class AllShards(unittest.TestCase):
                 self.put_all(gateway, keys.values(), f"before {number}")
             # Let the cluster become idle.
             time.sleep(2)
-            victim = max(nodes, key=lambda node: len(self.led(node)))
-            led = [keys[shard] for shard in self.led(victim) & keys.keys()]
+            victim = max(nodes, key=lambda node: len(self.shards_led_by(node)))
+            shards_led_by = [keys[shard] for shard in self.shards_led_by(victim) & keys.keys()]
             victim.machine.set_connected(False)
             started = time.monotonic()
-            self.put_all(gateways[nodes.index(victim) - 1], led, f"after {number}")
+            self.put_all(gateways[nodes.index(victim) - 1], shards_led_by, f"after {number}")
             times.append(time.monotonic() - started)
-            print(f"{len(led)} shards written after {times[-1]:.3f} s", flush=True)
+            print(f"{len(shards_led_by)} shards written after {times[-1]:.3f} s", flush=True)
             victim.machine.set_connected(True)
         print(f"{sum(duration <= 0.7 for duration in times)} of {CUTS} within 700 ms")
 

@@ -402,7 +402,7 @@ class ResourceLimits(SecuredClusterTest):
                                  lambda stream: h2.call(stream, h2.HEALTH_WATCH, h2.message(b"")))
         self.expect_bounded(3, [(watches, 5000)], "health and reflection streams")
 
-    def test_a_client_that_reads_nothing_and_resets_its_calls(self):
+    def test_resetting_calls_without_reading_uses_bounded_memory(self):
         """While the responses are blocked, gRPC runs handshakes on multiple threads."""
         sock = self.connect_http2(small_buffer=True)
         streams = itertools.count(1, 2)

@@ -206,7 +206,7 @@ class WatchTest(harness.NodeTest):
         for watch, before in list(zip(watches, first))[1::2]:
             self.expect_change(watch, before)
 
-    def test_a_watch_ends_when_the_server_stops(self):
+    def test_a_watch_is_closed_when_the_server_stops(self):
         watch = self.watch()
         watch.next()
         self.assertEqual(self.node.stop(), 0)

@@ -1,5 +1,5 @@
-# The architecture test.  Needs a finished build: it reads archives and object files.
-foreach(check layers homes purity cycles simulator settings tree links format)
+# These checks require a completed build, because they read archives and object files.
+foreach(check layers external_apis purity cycles simulator settings tree links format)
   add_test(NAME tidy.${check} COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/tidy.py
     ${check} ${PROJECT_SOURCE_DIR} ${PROJECT_BINARY_DIR})
   set_tests_properties(tidy.${check} PROPERTIES

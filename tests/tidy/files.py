@@ -1,5 +1,5 @@
-"""Checks the source tree for dead links, sources missing from the build, untracked files, forbidden
-words, long lines and formatting errors."""
+"""Checks the source tree for broken links, sources missing from the build, untracked files,
+forbidden words, long lines and formatting errors."""
 
 import os
 import re
@@ -7,19 +7,19 @@ import shutil
 import subprocess
 
 COLUMNS_MAX = 100
-TEXT_ENDINGS = (".c", ".h", ".S", ".py", ".sh", ".proto", ".md", ".txt", ".yaml", ".yml", ".json",
-                ".cmake", ".in")
-CODE_ENDINGS = (".c", ".h", ".S", ".py", ".proto")
+TEXT_SUFFIXES = (".c", ".h", ".S", ".py", ".sh", ".proto", ".md", ".txt", ".yaml", ".yml", ".json",
+                 ".cmake", ".in")
+CODE_SUFFIXES = (".c", ".h", ".S", ".py", ".proto")
 
 # The patterns are split into pieces so that this file does not match them.
 FORBIDDEN = {
     "unfinished work": re.compile(r"\b(TO" r"DO|FIX" r"ME|X" r"XX)\b"),
-    "a path of somebody's machine": re.compile(r"/wo" r"rk/|/ho" r"me/\w|\.\./sha" r"red"),
+    "machine-specific path": re.compile(r"/wo" r"rk/|/ho" r"me/\w|\.\./sha" r"red"),
 }
 
 
 def _is_text(file):
-    return file.endswith(TEXT_ENDINGS) or "." not in os.path.basename(file)
+    return file.endswith(TEXT_SUFFIXES) or "." not in os.path.basename(file)
 
 
 def check_links(tree):
@@ -28,8 +28,8 @@ def check_links(tree):
         if file.endswith(".md"):
             text = _without_code(tree.read(file))
             for target in re.findall(r"\]\(([^)\s]+)\)", text):
-                if not re.match(r"\w+:", target) and not _link_holds(tree, file, target):
-                    problems.append(f"{file}: dead link {target}")
+                if not re.match(r"\w+:", target) and not _link_is_valid(tree, file, target):
+                    problems.append(f"{file}: broken link {target}")
     return problems
 
 
@@ -38,7 +38,7 @@ def _without_code(text):
     return re.sub(r"`[^`\n]*`", "", without_blocks)
 
 
-def _link_holds(tree, file, target):
+def _link_is_valid(tree, file, target):
     path, _, anchor = target.partition("#")
     linked = os.path.normpath(os.path.join(os.path.dirname(file), path)) if path else file
     if linked.startswith("..") or not tree.exists(linked):
@@ -56,7 +56,7 @@ def _anchors(text):
 
 
 def check_built(tree):
-    return [f"{file}: no CMakeLists.txt names it" for file in tree.files
+    return [f"{file}: not listed in any CMakeLists.txt" for file in tree.files
             if file.endswith((".c", ".S")) and file not in tree.named_sources]
 
 
@@ -64,8 +64,8 @@ def check_git(tree):
     """Reports untracked files, because a build that depends on them fails in a fresh clone."""
     if not tree.is_git():
         return []
-    unknown = tree.git_files("--others", "--exclude-standard")
-    return [f"{file}: not in git" for file in unknown]
+    untracked = tree.git_files("--others", "--exclude-standard")
+    return [f"{file}: not tracked by git" for file in untracked]
 
 
 def check_words(tree):
@@ -74,27 +74,28 @@ def check_words(tree):
         if not _is_text(file):
             continue
         for number, line in enumerate(tree.read(file).splitlines(), 1):
-            for what, pattern in FORBIDDEN.items():
+            for description, pattern in FORBIDDEN.items():
                 match = pattern.search(line)
                 if match:
-                    problems.append(f"{file}:{number}: {what}: {match.group(0)}")
+                    problems.append(f"{file}:{number}: {description}: {match.group(0)}")
     return problems
 
 
 def check_columns(tree):
     problems = []
     for file in tree.files:
-        if file.endswith(CODE_ENDINGS):
+        if file.endswith(CODE_SUFFIXES):
             for number, line in enumerate(tree.read(file).splitlines(), 1):
                 if len(line) > COLUMNS_MAX:
-                    problems.append(f"{file}:{number}: {len(line)} columns, not {COLUMNS_MAX}")
+                    problems.append(f"{file}:{number}: line has {len(line)} columns; "
+                                    f"the limit is {COLUMNS_MAX}")
     return problems
 
 
 def check_format(tree):
     program = shutil.which("clang-format")
     if program is None:
-        return ["clang-format is not installed (deploy/install-deps)"]
+        return ["clang-format is not installed; run deploy/install-deps"]
     sources = [tree.path(file) for file in tree.files if file.endswith((".c", ".h"))]
     if not sources:
         return []
@@ -108,4 +109,5 @@ def check_format(tree):
             if "[-Wclang-format-violations]" in line:
                 path, number = line.split(":")[:2]
                 problems.setdefault(os.path.relpath(path, tree.source), number)
-    return [f"{file}:{number}: not as clang-format writes it" for file, number in problems.items()]
+    return [f"{file}:{number}: not formatted; run clang-format"
+            for file, number in problems.items()]

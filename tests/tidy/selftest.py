@@ -22,9 +22,9 @@ role|4|FALSE|FALSE|services/role|engine;nk_base
 
 PROGRAMS = "role-main|services/role|main.c|role\n"
 
-HEALTHY = {
-    "README.md": "# House\n\n[the engine](services/role/engine/README.md#how-it-works)\n",
-    "CMakeLists.txt": "project(house C)\n",
+VALID_FILES = {
+    "README.md": "# Sample\n\n[the engine](services/role/engine/README.md#how-it-works)\n",
+    "CMakeLists.txt": "project(sample C)\n",
     "common/base/CMakeLists.txt": "nk_library(nk_base LAYER 0 PURE SOURCES base.c)\n",
     "common/base/base.h": "#pragma once\n\nint nk_base(void);\n",
     "common/base/base.c": """\
@@ -37,7 +37,7 @@ HEALTHY = {
         """,
     "services/role/engine/README.md": "# Engine\n\n## How it works\n",
     "services/role/engine/CMakeLists.txt":
-        "nk_library(engine LAYER 2 PURE SOURCES engine.c DEPS nk_base) # the heart\n",
+        "nk_library(engine LAYER 2 PURE SOURCES engine.c DEPS nk_base) # A comment.\n",
     "services/role/engine/engine.h": "#pragma once\n\nint engine_run(int number);\n",
     "services/role/engine/private.h": "#pragma once\n",
     "services/role/engine/engine.c": """\
@@ -89,13 +89,13 @@ ARCHIVES = {
 }
 
 
-class House:
+class SampleTree:
     """A valid source tree in a temporary directory, into which a test introduces a violation."""
 
     def __init__(self, directory):
         self.source = os.path.join(directory, "source")
         self.build = os.path.join(directory, "build")
-        for file, text in HEALTHY.items():
+        for file, text in VALID_FILES.items():
             self.write(file, text)
         self._write(os.path.join(self.build, "layers.txt"), LAYERS)
         self._write(os.path.join(self.build, "programs.txt"), PROGRAMS)
@@ -114,11 +114,11 @@ class House:
         with open(os.path.join(self.source, file), "a", encoding="utf-8") as out:
             out.write(text)
 
-    def compile(self, *spoilt):
+    def compile(self, *modified):
         """Creates object files and archives at the paths that CMake would use. Only the libraries
-        named in `spoilt` are recompiled; the others reuse the objects of the valid tree."""
+        named in `modified` are recompiled; the others reuse the objects of the valid tree."""
         for name in ARCHIVES:
-            built = self.compile_one(name) if name in spoilt else HEALTHY_OBJECTS[name]
+            built = self.compile_one(name) if name in modified else VALID_OBJECTS[name]
             directory, source = ARCHIVES[name]
             target = os.path.join(self.build, directory, "CMakeFiles", name + ".dir")
             os.makedirs(target)
@@ -137,30 +137,30 @@ class House:
         return check(Tree(self.source, self.build))
 
 
-HEALTHY_OBJECTS = {}
+VALID_OBJECTS = {}
 
 
 def setUpModule():
     directory = tempfile.TemporaryDirectory(prefix="norikv-tidy-")
     unittest.addModuleCleanup(directory.cleanup)
-    house = House(directory.name)
+    tree = SampleTree(directory.name)
     for name in ARCHIVES:
-        HEALTHY_OBJECTS[name] = house.compile_one(name)
+        VALID_OBJECTS[name] = tree.compile_one(name)
 
 
 class TidyTest(unittest.TestCase):
     def setUp(self):
         directory = tempfile.TemporaryDirectory(prefix="norikv-tidy-")
         self.addCleanup(directory.cleanup)
-        self.house = House(directory.name)
+        self.tree = SampleTree(directory.name)
 
-    def expect(self, check, *pieces):
-        """Asserts that the check reports exactly one problem containing all of `pieces`, or no
-        problems if `pieces` is empty."""
-        problems = self.house.problems(check)
-        self.assertEqual(len(problems), 1 if pieces else 0, problems)
-        for piece in pieces:
-            self.assertIn(piece, problems[0])
+    def expect(self, check, *fragments):
+        """Asserts that the check reports exactly one problem containing all of `fragments`, or no
+        problems if `fragments` is empty."""
+        problems = self.tree.problems(check)
+        self.assertEqual(len(problems), 1 if fragments else 0, problems)
+        for fragment in fragments:
+            self.assertIn(fragment, problems[0])
 
 
 class Layers(TidyTest):
@@ -168,176 +168,178 @@ class Layers(TidyTest):
         self.expect(layers.check)
 
     def test_an_upward_include_is_found(self):
-        self.house.append("services/role/engine/engine.c", '#include "services/role/role.h"\n')
+        self.tree.append("services/role/engine/engine.c", '#include "services/role/role.h"\n')
         self.expect(layers.check, "engine/engine.c", "does not declare role", "layer 2 to layer 4")
 
     def test_an_upward_include_in_a_header_is_found(self):
-        self.house.append("common/base/base.h", '  #  include "services/role/engine/engine.h"\n')
+        self.tree.append("common/base/base.h", '  #  include "services/role/engine/engine.h"\n')
         self.expect(layers.check, "common/base/base.h", "does not declare engine")
 
     def test_an_undeclared_dependency_is_found(self):
-        self.house.append("services/role/role.c", '#include "services/role/other/other.h"\n')
+        self.tree.append("services/role/role.c", '#include "services/role/other/other.h"\n')
         self.expect(layers.check, "role.c", "does not declare other")
 
     def test_a_private_header_is_found(self):
-        self.house.append("services/role/role.c", '#include "services/role/engine/private.h"\n')
+        self.tree.append("services/role/role.c", '#include "services/role/engine/private.h"\n')
         self.expect(layers.check, "private to its directory")
 
     def test_programs_are_checked(self):
-        self.house.append("services/role/main.c", '#include "services/role/engine/engine.h"\n')
+        self.tree.append("services/role/main.c", '#include "services/role/engine/engine.h"\n')
         self.expect(layers.check, "role-main does not declare engine")
 
     def test_programs_declared_in_another_directory_are_checked(self):
-        source = os.path.join(self.house.source, "services/role/main.c")
-        self.house.write("services/role/CMakeLists.txt",
-                         "nk_library(role LAYER 4 SOURCES role.c DEPS engine nk_base)\n")
+        source = os.path.join(self.tree.source, "services/role/main.c")
+        self.tree.write("services/role/CMakeLists.txt",
+                        "nk_library(role LAYER 4 SOURCES role.c DEPS engine nk_base)\n")
         for word in ("role/main.c", source):
             with self.subTest(word):
-                self.house._write(os.path.join(self.house.build, "programs.txt"),
-                                  f"role-main|services|{word}|role\n")
+                self.tree._write(os.path.join(self.tree.build, "programs.txt"),
+                                 f"role-main|services|{word}|role\n")
                 self.expect(layers.check)
-        self.house.append("services/role/main.c", '#include "services/role/engine/engine.h"\n')
+        self.tree.append("services/role/main.c", '#include "services/role/engine/engine.h"\n')
         self.expect(layers.check, "role-main does not declare engine")
 
     def test_library_source_reused_by_a_program_is_checked_as_library_code(self):
-        self.house._write(os.path.join(self.house.build, "programs.txt"),
-                          PROGRAMS + "broken|tests/sim|../../services/role/role.c|role;other\n")
-        self.house.append("services/role/role.c", '#include "services/role/other/other.h"\n')
+        self.tree._write(os.path.join(self.tree.build, "programs.txt"),
+                         PROGRAMS + "broken|tests/sim|../../services/role/role.c|role;other\n")
+        self.tree.append("services/role/role.c", '#include "services/role/other/other.h"\n')
         self.expect(layers.check, "role does not declare other")
 
     def test_nested_library_may_include_private_headers_of_its_parent(self):
-        self.house._write(os.path.join(self.house.build, "layers.txt"),
-                          LAYERS + "front|5|FALSE|FALSE|services/role/front|role\n")
-        self.house.write("services/role/status.h", "#pragma once\n")
-        self.house.write("services/role/front/front.c", '#include "services/role/status.h"\n')
+        self.tree._write(os.path.join(self.tree.build, "layers.txt"),
+                         LAYERS + "front|5|FALSE|FALSE|services/role/front|role\n")
+        self.tree.write("services/role/status.h", "#pragma once\n")
+        self.tree.write("services/role/front/front.c", '#include "services/role/status.h"\n')
         self.expect(layers.check)
-        self.house.append("services/role/engine/engine.c", '#include "services/role/status.h"\n')
+        self.tree.append("services/role/engine/engine.c", '#include "services/role/status.h"\n')
         self.expect(layers.check, "engine does not declare role")
 
     def test_generated_headers_are_accepted(self):
-        self.house.append("services/role/role.c", '#include "made/role.pb-c.h"\n')
+        self.tree.append("services/role/role.c", '#include "made/role.pb-c.h"\n')
         self.expect(layers.check, "no such file")
-        self.house._write(os.path.join(self.house.build, "services/role/made/role.pb-c.h"), "")
+        self.tree._write(os.path.join(self.tree.build, "services/role/made/role.pb-c.h"), "")
         self.expect(layers.check)
 
     def test_unqualified_include_from_another_directory_is_found(self):
-        self.house.append("services/role/role.c", '#include "engine.h"\n')
+        self.tree.append("services/role/role.c", '#include "engine.h"\n')
         self.expect(layers.check, "not in this directory")
 
     def test_a_missing_header_is_found(self):
-        self.house.append("services/role/role.c", '#include "services/role/gone.h"\n')
+        self.tree.append("services/role/role.c", '#include "services/role/gone.h"\n')
         self.expect(layers.check, "no such file")
 
     def test_production_code_may_not_include_test_headers(self):
-        self.house.write("tests/sim/fs.h", "#pragma once\n")
-        self.house.append("services/role/role.c", '#include "tests/sim/fs.h"\n')
-        self.expect(layers.check, "tests are used by tests only")
+        self.tree.write("tests/sim/fs.h", "#pragma once\n")
+        self.tree.append("services/role/role.c", '#include "tests/sim/fs.h"\n')
+        self.expect(layers.check, "only tests may include test headers")
 
     def test_unit_tests_see_private_headers_and_the_simulator_does_not(self):
         private = '#include "services/role/engine/private.h"\n'
-        self.house.write("tests/unit/engine/engine_test.c", private)
+        self.tree.write("tests/unit/engine/engine_test.c", private)
         self.expect(layers.check)
-        self.house.write("tests/sim/world.c", private)
+        self.tree.write("tests/sim/world.c", private)
         self.expect(layers.check, "tests/sim/world.c", "private to its directory")
 
 
-class Homes(TidyTest):
+class ExternalApis(TidyTest):
     def test_valid_tree_passes(self):
-        self.house.compile()
-        self.expect(symbols.check_homes)
+        self.tree.compile()
+        self.expect(symbols.check_external_apis)
 
     def test_fails_if_nothing_is_built(self):
-        self.expect(symbols.check_homes, "build first")
+        self.expect(symbols.check_external_apis, "build first")
 
     def test_external_call_outside_the_allowed_paths_is_found(self):
-        for call, family in (("zmq_ctx_new", "ZeroMQ"), ("czmq_version", "ZeroMQ"),
-                             ("grpc_init", "gRPC"), ("gpr_free", "gRPC"), ("mdb_env_open", "LMDB"),
-                             ("MHD_start_daemon", "libmicrohttpd"), ("pthread_create", "threads"),
-                             ("clock_gettime", "clocks"), ("fdatasync", "files"),
-                             ("openat", "files")):
+        for call, api in (("zmq_ctx_new", "ZeroMQ"), ("czmq_version", "ZeroMQ"),
+                          ("grpc_init", "gRPC"), ("gpr_free", "gRPC"), ("mdb_env_open", "LMDB"),
+                          ("MHD_start_daemon", "libmicrohttpd"), ("pthread_create", "threads"),
+                          ("clock_gettime", "clocks"), ("fdatasync", "files"),
+                          ("openat", "files")):
             with self.subTest(call):
                 self.setUp()
-                self.house.append("services/role/role.c",
-                                  f"void {call}(void);\nvoid hidden(void)\n{{\n    {call}();\n}}\n")
-                self.house.compile("role")
-                self.expect(symbols.check_homes, "services/role/role.c", call, family)
+                self.tree.append("services/role/role.c",
+                                 f"void {call}(void);\nvoid hidden(void)\n{{\n    {call}();\n}}\n")
+                self.tree.compile("role")
+                self.expect(symbols.check_external_apis, "services/role/role.c", call, api)
 
     def test_external_header_outside_the_allowed_paths_is_found(self):
         for header in ("zmq.h", "czmq.h", "grpc/grpc.h", "microhttpd.h", "lmdb.h", "pthread.h"):
             with self.subTest(header):
                 self.setUp()
-                self.house.append("services/role/role.h", f"#include <{header}>\n")
+                self.tree.append("services/role/role.h", f"#include <{header}>\n")
                 self.expect(symbols.check_includes, "services/role/role.h", header)
 
     def test_external_header_in_an_allowed_path_passes(self):
-        self.house.write("common/env_zmq/net_zmq.c", "#include <zmq.h>\n")
-        self.house.write("services/gateway/grpc/server.c", "#include <grpc/grpc.h>\n")
+        self.tree.write("common/env_zmq/net_zmq.c", "#include <zmq.h>\n")
+        self.tree.write("services/gateway/grpc/server.c", "#include <grpc/grpc.h>\n")
         self.expect(symbols.check_includes)
 
 
 class Purity(TidyTest):
     def test_valid_tree_passes(self):
-        self.house.compile()
+        self.tree.compile()
         self.expect(symbols.check_purity)
 
     def test_fails_if_nothing_is_built(self):
-        problems = self.house.problems(symbols.check_purity)
+        problems = self.tree.problems(symbols.check_purity)
         self.assertEqual(len(problems), 2)
         self.assertIn("is not built", problems[0])
 
-    def spoil(self, text):
-        self.house.append("services/role/engine/engine.c", text)
-        self.house.compile("engine")
+    def add_to_engine(self, text):
+        self.tree.append("services/role/engine/engine.c", text)
+        self.tree.compile("engine")
 
     def test_a_writable_global_is_found(self):
-        self.spoil("int engine_count;\n")
-        self.expect(symbols.check_purity, "engine.c.o", "engine_count is writable data")
+        self.add_to_engine("int engine_count;\n")
+        self.expect(symbols.check_purity, "engine.c.o", "writable data: engine_count")
 
     def test_an_initialized_static_is_found(self):
-        self.spoil("static int last = 4;\nint engine_last(void)\n{\n    return last++;\n}\n")
-        self.expect(symbols.check_purity, "last is writable data")
+        self.add_to_engine("static int last = 4;\n"
+                           "int engine_last(void)\n{\n    return last++;\n}\n")
+        self.expect(symbols.check_purity, "writable data: last")
 
     def test_a_thread_local_is_found(self):
-        self.spoil("_Thread_local int engine_mine;\n")
-        self.expect(symbols.check_purity, "engine_mine is writable data")
+        self.add_to_engine("_Thread_local int engine_mine;\n")
+        self.expect(symbols.check_purity, "writable data: engine_mine")
 
     def test_a_common_symbol_is_found(self):
-        self.spoil("__attribute__((common)) int engine_common;\n")
-        self.expect(symbols.check_purity, "engine_common is writable data")
+        self.add_to_engine("__attribute__((common)) int engine_common;\n")
+        self.expect(symbols.check_purity, "writable data: engine_common")
 
     def test_a_system_call_is_found(self):
-        self.spoil("long time(long *);\nlong engine_now(void)\n{\n    return time(0);\n}\n")
-        self.expect(symbols.check_purity, "needs time")
+        self.add_to_engine("long time(long *);\nlong engine_now(void)\n{\n    return time(0);\n}\n")
+        self.expect(symbols.check_purity, "references time")
 
     def test_a_call_to_a_higher_layer_is_found(self):
-        self.spoil("int role_run(void);\nint engine_up(void)\n{\n    return role_run();\n}\n")
-        self.expect(symbols.check_purity, "needs role_run")
+        self.add_to_engine("int role_run(void);\n"
+                           "int engine_up(void)\n{\n    return role_run();\n}\n")
+        self.expect(symbols.check_purity, "references role_run")
 
 
 class Cycles(unittest.TestCase):
     @staticmethod
-    def circle(*calls):
+    def cycle_members(*calls):
         """Returns the files in cycles, given `calls` as (caller, callee) pairs. Each file defines
         one function with the same name as the file."""
         names = {name for call in calls for name in call}
-        return symbols.files_in_circles(
+        return symbols.files_in_cycles(
             [symbols.Symbol(name, ".text", name) for name in names]
             + [symbols.Symbol(caller, "*UND*", called) for caller, called in calls])
 
     def test_acyclic_calls_pass(self):
-        self.assertEqual(self.circle(("a", "b"), ("a", "c"), ("b", "c")), [])
+        self.assertEqual(self.cycle_members(("a", "b"), ("a", "c"), ("b", "c")), [])
 
     def test_only_the_files_in_a_cycle_are_reported(self):
-        self.assertEqual(self.circle(("top", "a"), ("a", "b"), ("b", "c"), ("c", "a"),
-                                     ("c", "ground")), ["a", "b", "c"])
+        self.assertEqual(self.cycle_members(("top", "a"), ("a", "b"), ("b", "c"), ("c", "a"),
+                                            ("c", "leaf")), ["a", "b", "c"])
 
 
 class Simulator(TidyTest):
     def link(self, *libraries):
-        source = os.path.join(self.house.source, "services/role/role.c")
-        target = os.path.join(self.house.build, "tests/sim/norikv-sim")
+        source = os.path.join(self.tree.source, "services/role/role.c")
+        target = os.path.join(self.tree.build, "tests/sim/norikv-sim")
         os.makedirs(os.path.dirname(target))
-        subprocess.run(["gcc", "-shared", "-fPIC", "-I", self.house.source, "-Wl,--no-as-needed",
+        subprocess.run(["gcc", "-shared", "-fPIC", "-I", self.tree.source, "-Wl,--no-as-needed",
                         "-o", target, source, *libraries], check=True)
 
     def test_simulator_without_io_libraries_passes(self):
@@ -358,59 +360,59 @@ class Files(TidyTest):
                       files.check_columns):
             self.expect(check)
 
-    def test_dead_links_are_found(self):
+    def test_broken_links_are_found(self):
         for link in ("gone.md", "services/role/engine/README.md#gone", "../outside.md", "#nowhere"):
             with self.subTest(link):
                 self.setUp()
-                self.house.append("README.md", f"[dead]({link})\n")
+                self.tree.append("README.md", f"[dead]({link})\n")
                 self.expect(files.check_links, "README.md", link)
 
     def test_external_links_and_links_in_code_are_ignored(self):
-        self.house.append("README.md", "[x](https://x.example/y)\n```\n[a](b)\n```\n`[c](d)`\n")
+        self.tree.append("README.md", "[x](https://x.example/y)\n```\n[a](b)\n```\n`[c](d)`\n")
         self.expect(files.check_links)
 
-    def test_a_source_that_nothing_builds_is_found(self):
-        self.house.write("services/role/engine/forgotten.c", "")
+    def test_a_source_missing_from_the_build_is_found(self):
+        self.tree.write("services/role/engine/forgotten.c", "")
         self.expect(files.check_built, "forgotten.c")
 
     def test_a_source_in_a_comment_is_not_built(self):
-        self.house.write("services/role/engine/forgotten.c", "")
-        self.house.append("services/role/engine/CMakeLists.txt", "# forgotten.c\n")
+        self.tree.write("services/role/engine/forgotten.c", "")
+        self.tree.append("services/role/engine/CMakeLists.txt", "# forgotten.c\n")
         self.expect(files.check_built, "forgotten.c")
 
     def test_a_source_of_a_program_is_built(self):
-        self.house.write("services/role/made.c", "")
+        self.tree.write("services/role/made.c", "")
         self.expect(files.check_built, "made.c")
-        self.house._write(os.path.join(self.house.build, "programs.txt"),
-                          PROGRAMS + "role-made|services|role/made.c|role\n")
+        self.tree._write(os.path.join(self.tree.build, "programs.txt"),
+                         PROGRAMS + "role-made|services|role/made.c|role\n")
         self.expect(files.check_built)
 
     def test_an_untracked_file_is_found(self):
         for command in (["init", "-q"], ["add", "."]):
-            subprocess.run(["git", *command], cwd=self.house.source, check=True)
+            subprocess.run(["git", *command], cwd=self.tree.source, check=True)
         self.expect(files.check_git)
-        self.house.write("services/role/new.c", "")
+        self.tree.write("services/role/new.c", "")
         self.expect(files.check_git, "services/role/new.c")
 
     def test_forbidden_words_are_found(self):
         for word in ("TO" + "DO", "FIX" + "ME", "X" + "XX", "/wo" + "rk/", "../sha" + "red"):
             with self.subTest(word):
                 self.setUp()
-                self.house.append("services/role/role.c", f"/* {word} later */\n")
+                self.tree.append("services/role/role.c", f"/* {word} later */\n")
                 self.expect(files.check_words, "services/role/role.c:", word)
 
     def test_a_long_line_is_found(self):
-        self.house.append("services/role/role.c", f"/* {'x' * 94} */\n")
+        self.tree.append("services/role/role.c", f"/* {'x' * 94} */\n")
         self.expect(files.check_columns)
-        self.house.append("services/role/role.c", f"/* {'ä' * 95} */\n")
+        self.tree.append("services/role/role.c", f"/* {'ä' * 95} */\n")
         self.expect(files.check_columns, "101 columns")
 
     def test_formatting_is_checked(self):
-        self.house.write(".clang-format", "BasedOnStyle: LLVM\nIndentWidth: 4\n"
-                         "BreakBeforeBraces: Linux\nSortIncludes: false\n"
-                         "AllowShortFunctionsOnASingleLine: None\n")
+        self.tree.write(".clang-format", "BasedOnStyle: LLVM\nIndentWidth: 4\n"
+                        "BreakBeforeBraces: Linux\nSortIncludes: false\n"
+                        "AllowShortFunctionsOnASingleLine: None\n")
         self.expect(files.check_format)
-        self.house.append("services/role/role.c", "int  badly;\n")
+        self.tree.append("services/role/role.c", "int  badly;\n")
         self.expect(files.check_format, "services/role/role.c")
 
 
@@ -419,47 +421,47 @@ class Settings(TidyTest):
         static const struct config_key keys[] = {
             {.name = "role.count",
              FIELD(role.count),
-             .help = "how many"},
+             .help = "Number of items."},
             {.name = "role.later",
              FIELD(role.later),
              .unused = true,
-             .help = "some day"},
+             .help = "Reserved."},
         };
         """
     README = "| `role.count` | 1 |\n| `role.later` | 2 | not used yet |\n"
 
     def setUp(self):
         super().setUp()
-        self.house.write("common/config/table.c", self.TABLE)
-        self.house.write("common/config/README.md", self.README)
-        self.house.append("services/role/role.c", "int count = config->role.count;\n")
+        self.tree.write("common/config/table.c", self.TABLE)
+        self.tree.write("common/config/README.md", self.README)
+        self.tree.append("services/role/role.c", "int count = config->role.count;\n")
 
     def test_valid_tree_passes(self):
         self.expect(settings.check)
 
-    def test_a_key_that_nothing_reads_is_found(self):
-        self.house.write("services/role/role.c", "int count = config->role.counter;\n")
-        self.expect(settings.check, "role.count: nothing reads it")
+    def test_an_unread_key_is_found(self):
+        self.tree.write("services/role/role.c", "int count = config->role.counter;\n")
+        self.expect(settings.check, "role.count is never read")
 
     def test_reads_inside_the_config_library_do_not_count(self):
-        self.house.write("services/role/role.c", "")
-        self.house.write("common/config/check.c", "int count = config->role.count;\n")
-        self.expect(settings.check, "role.count: nothing reads it")
+        self.tree.write("services/role/role.c", "")
+        self.tree.write("common/config/check.c", "int count = config->role.count;\n")
+        self.expect(settings.check, "role.count is never read")
 
     def test_a_key_that_is_not_listed_is_found(self):
-        self.house.write("common/config/README.md", "| `role.later` | 2 | not used yet |\n")
+        self.tree.write("common/config/README.md", "| `role.later` | 2 | not used yet |\n")
         self.expect(settings.check, "role.count is not listed")
 
     def test_a_documented_key_that_does_not_exist_is_found(self):
-        self.house.append("common/config/README.md", "| `role.gone` | 3 |\n")
-        self.expect(settings.check, "role.gone is no key")
+        self.tree.append("common/config/README.md", "| `role.gone` | 3 |\n")
+        self.expect(settings.check, "role.gone is not a setting")
 
     def test_an_unused_key_must_be_documented_as_unused(self):
-        self.house.write("common/config/README.md", "| `role.count` | 1 |\n| `role.later` | 2 |\n")
+        self.tree.write("common/config/README.md", "| `role.count` | 1 |\n| `role.later` | 2 |\n")
         self.expect(settings.check, "role.later", "not used yet")
 
     def test_fails_if_no_keys_are_found(self):
-        self.house.write("common/config/table.c", "")
+        self.tree.write("common/config/table.c", "")
         self.expect(settings.check, "no keys found")
 
 

@@ -7,7 +7,7 @@ import re
 
 TABLE = "common/config/table.c"
 README = "common/config/README.md"
-UNUSED_WORDS = "not used yet"
+UNUSED_MARKER = "not used yet"
 
 ROW = re.compile(r'\{\.name = "([^"]+)",(.*?)\},\n', re.DOTALL)
 FIELD = re.compile(r"\bFIELD\(([\w.]+)\)")
@@ -36,11 +36,13 @@ def check(tree):
     for name, field, unused in keys:
         is_read = any(path == field or path.startswith(field + ".") for path in read)
         if not unused and not is_read:
-            problems.append(f"{TABLE}: {name}: nothing reads it")
+            problems.append(f"{TABLE}: {name} is never read")
         if name not in listed:
             problems.append(f"{README}: {name} is not listed")
-        elif (UNUSED_WORDS in listed[name]) != unused:
-            problems.append(f"{README}: {name}: \"{UNUSED_WORDS}\" and {TABLE} differ")
+        elif (UNUSED_MARKER in listed[name]) != unused:
+            problems.append(f"{README}: {name} must be marked \"{UNUSED_MARKER}\" if and only if "
+                            f"it is unused in {TABLE}")
     names = {name for name, _, _ in keys}
-    problems.extend(f"{README}: {name} is no key" for name in listed if name not in names)
+    problems.extend(f"{README}: {name} is not a setting"
+                    for name in listed if name not in names)
     return problems

@@ -1,5 +1,5 @@
-"""Checks that each external dependency is used only in its designated locations (`homes`), and that
-PURE libraries have no external dependencies.
+"""Checks that each external dependency is used only in its designated locations, and that PURE
+libraries have no external dependencies.
 
 Both the included headers and the undefined symbols of the object files are checked, because macros
 and hand-written prototypes can bypass a check of the headers alone."""
@@ -9,42 +9,43 @@ import re
 import subprocess
 from collections import namedtuple
 
-Family = namedtuple("Family", "name headers symbols homes")
+ExternalApi = namedtuple("Family", "name headers symbols allowed_paths")
 
-# The headers and symbols of each family may be referenced only from the paths in `homes`.
-FAMILIES = (
-    Family("ZeroMQ", r"c?zmq.*\.h",
-           r"c?zmq_.*|z(sock|msg|frame|str|poller|loop|actor|auth|cert|sys)_.*",
-           ("common/env_zmq", "tests/unit/env_zmq/secret_test.c")),
-    Family("gRPC", r"grpc/.*", r"grpc_.*|gpr_.*",
-           ("services/gateway/grpc", "services/admin/ctl/client_grpc.c", "tests")),
-    Family("libmicrohttpd", r"microhttpd.h", r"MHD_.*",
-           ("common/ops_http", "services/gateway/http")),
-    Family("libcurl", r"curl/.*", r"curl_.*",
-           ("services/gateway/node_metrics", "services/admin/backup/target",
-            "services/admin/ctl/http.c")),
-    Family("Jansson", r"jansson.h", r"json_.*",
-           ("services/program/run_dir.c", "services/admin/ctl/health_page")),
-    Family("Expat", r"expat.h", r"XML_.*", ("services/admin/backup/target",)),
-    Family("OpenSSL", r"openssl/(?!ssl|err).*", r"SHA256|EVP_.*",
-           ("services/admin/backup/archive",)),
-    Family("OpenSSL's TLS", r"openssl/(ssl|err).h", r"SSL_.*",
-           ("services/gateway/grpc",)),
-    Family("GnuTLS", r"gnutls/.*", r"gnutls_.*", ("common/tls",)),
-    Family("libsodium", r"sodium.h", r"sodium_.*|crypto_.*|randombytes_.*", ("common/secret",)),
+# The headers and symbols of each API may be referenced only from the paths in `allowed_paths`.
+EXTERNAL_APIS = (
+    ExternalApi("ZeroMQ", r"c?zmq.*\.h",
+                r"c?zmq_.*|z(sock|msg|frame|str|poller|loop|actor|auth|cert|sys)_.*",
+                ("common/env_zmq", "tests/unit/env_zmq/secret_test.c")),
+    ExternalApi("gRPC", r"grpc/.*", r"grpc_.*|gpr_.*",
+                ("services/gateway/grpc", "services/admin/ctl/client_grpc.c", "tests")),
+    ExternalApi("libmicrohttpd", r"microhttpd.h", r"MHD_.*",
+                ("common/ops_http", "services/gateway/http")),
+    ExternalApi("libcurl", r"curl/.*", r"curl_.*",
+                ("services/gateway/node_metrics", "services/admin/backup/target",
+                 "services/admin/ctl/http.c")),
+    ExternalApi("Jansson", r"jansson.h", r"json_.*",
+                ("services/program/run_dir.c", "services/admin/ctl/health_page")),
+    ExternalApi("Expat", r"expat.h", r"XML_.*", ("services/admin/backup/target",)),
+    ExternalApi("OpenSSL", r"openssl/(?!ssl|err).*", r"SHA256|EVP_.*",
+                ("services/admin/backup/archive",)),
+    ExternalApi("OpenSSL TLS", r"openssl/(ssl|err).h", r"SSL_.*",
+                ("services/gateway/grpc",)),
+    ExternalApi("GnuTLS", r"gnutls/.*", r"gnutls_.*", ("common/tls",)),
+    ExternalApi("libsodium", r"sodium.h", r"sodium_.*|crypto_.*|randombytes_.*",
+                ("common/secret",)),
     # The unit test calls LMDB directly to create the files that another version would write.
-    Family("LMDB", r"lmdb.h", r"mdb_.*", ("common/meta_lmdb", "tests/unit/meta_lmdb")),
-    Family("threads, clocks and files of the system",
-           r"pthread.h|threads.h|fcntl.h",
-           r"pthread_.*|thrd_.*|mtx_.*|cnd_.*|clock_gettime|clock_nanosleep|gettimeofday|time|"
-           r"nanosleep|usleep|sleep|open|open64|openat|openat64|creat|fopen|fopen64|fsync|"
-           r"fdatasync|rename|renameat|unlink|unlinkat|fork|vfork|execv.*|posix_spawn.*|getrandom|"
-           r"rand|srand|random|srandom",
-           # gateway/grpc runs a thread that waits for gRPC events (see services/gateway/README.md),
-           # and node_metrics runs a thread that fetches the metrics of other processes. meta_lmdb
-           # must serialize LMDB calls, because both the event loop and a worker use it.
-           ("common/env_posix", "common/meta_lmdb", "services/server",
-            "services/gateway/grpc", "services/gateway/node_metrics", "tests")),
+    ExternalApi("LMDB", r"lmdb.h", r"mdb_.*", ("common/meta_lmdb", "tests/unit/meta_lmdb")),
+    ExternalApi("the system API for threads, clocks and files",
+                r"pthread.h|threads.h|fcntl.h",
+                r"pthread_.*|thrd_.*|mtx_.*|cnd_.*|clock_gettime|clock_nanosleep|gettimeofday|time|"
+                r"nanosleep|usleep|sleep|open|open64|openat|openat64|creat|fopen|fopen64|fsync|"
+                r"fdatasync|rename|renameat|unlink|unlinkat|fork|vfork|execv.*|posix_spawn.*|"
+                r"getrandom|rand|srand|random|srandom",
+                # gateway/grpc runs a thread that waits for gRPC events, and node_metrics runs a
+                # thread that fetches the metrics of other processes. meta_lmdb must serialize LMDB
+                # calls, because both the event loop and a worker use it.
+                ("common/env_posix", "common/meta_lmdb", "services/server",
+                 "services/gateway/grpc", "services/gateway/node_metrics", "tests")),
 )
 
 PURE_SYMBOLS = {
@@ -94,8 +95,8 @@ def symbols_of(paths):
     return found
 
 
-def _is_home(file, family):
-    return any(file == home or file.startswith(home + "/") for home in family.homes)
+def _is_allowed(file, api):
+    return any(file == path or file.startswith(path + "/") for path in api.allowed_paths)
 
 
 def check_includes(tree):
@@ -104,10 +105,10 @@ def check_includes(tree):
         if not file.endswith((".c", ".h")):
             continue
         for header in SYSTEM_INCLUDE.findall(tree.read(file)):
-            for family in FAMILIES:
-                if re.fullmatch(family.headers, header) and not _is_home(file, family):
-                    problems.append(f"{file}: includes <{header}>; {family.name}: only in "
-                                    + ", ".join(family.homes))
+            for api in EXTERNAL_APIS:
+                if re.fullmatch(api.headers, header) and not _is_allowed(file, api):
+                    problems.append(f"{file}: includes <{header}>; {api.name} is allowed only in "
+                                    + ", ".join(api.allowed_paths))
     return problems
 
 
@@ -127,23 +128,23 @@ def _objects(tree):
     return objects
 
 
-def check_homes(tree):
+def check_external_apis(tree):
     problems = check_includes(tree)
     objects = _objects(tree)
     if not objects:
-        return problems + [f"no object files below {tree.build}: build first"]
+        return problems + [f"no object files in {tree.build}; build first"]
     for symbol in symbols_of(list(objects)):
         if not symbol.undefined:
             continue
         file = objects[symbol.member]
-        for family in FAMILIES:
-            if re.fullmatch(family.symbols, symbol.name) and not _is_home(file, family):
-                problems.append(f"{file}: calls {symbol.name}; {family.name}: only in "
-                                + ", ".join(family.homes))
+        for api in EXTERNAL_APIS:
+            if re.fullmatch(api.symbols, symbol.name) and not _is_allowed(file, api):
+                problems.append(f"{file}: calls {symbol.name}; {api.name} is allowed only in "
+                                + ", ".join(api.allowed_paths))
     return problems
 
 
-def _below(tree, library):
+def _all_dependencies(tree, library):
     """Returns the library's direct and transitive dependencies, except for header-only ones."""
     found = {}
     waiting = list(library.dependencies)
@@ -166,17 +167,17 @@ def check_purity(tree):
             problems.append(f"{library.name}: {archive} is not built")
             continue
         own = symbols_of([archive])
-        lower = symbols_of([tree.archive_of(below) for below in _below(tree, library)])
+        lower = symbols_of([tree.archive_of(below) for below in _all_dependencies(tree, library)])
         known = PURE_SYMBOLS | {symbol.name for symbol in own + lower if not symbol.undefined}
         for symbol in own:
             if sanitized and SANITIZER_SYMBOLS.fullmatch(symbol.name):
                 continue
             where = f"{library.name} ({symbol.member})"
             if symbol.undefined and symbol.name not in known:
-                problems.append(f"{where}: PURE, but needs {symbol.name}")
+                problems.append(f"{where}: PURE library references {symbol.name}")
             if (_is_writable(symbol) and not symbol.name.startswith(".")
                     and symbol.name != INJECTED_BUG):
-                problems.append(f"{where}: PURE, but {symbol.name} is writable data")
+                problems.append(f"{where}: PURE library has writable data: {symbol.name}")
     return problems
 
 
@@ -192,35 +193,35 @@ def _is_sanitized(tree):
 
 # The call graph between the files of a library must be acyclic. These libraries are exempt because
 # they still contain cycles.
-NOT_LAYERED = ("raft",)
+CYCLES_ALLOWED = ("raft",)
 
 
-def files_in_circles(archive_symbols):
+def files_in_cycles(archive_symbols):
     """Returns the archive members that are part of a call cycle or on a path between cycles."""
-    home = {symbol.name: symbol.member for symbol in archive_symbols if not symbol.undefined}
-    calls = {(symbol.member, home[symbol.name]) for symbol in archive_symbols
-             if symbol.undefined and symbol.name in home}
+    defined_in = {symbol.name: symbol.member for symbol in archive_symbols if not symbol.undefined}
+    calls = {(symbol.member, defined_in[symbol.name]) for symbol in archive_symbols
+             if symbol.undefined and symbol.name in defined_in}
     while True:
         callers, called = {a for a, _ in calls}, {b for _, b in calls}
-        kept = {(a, b) for a, b in calls if a in called and b in callers}
-        if kept == calls:
+        remaining = {(a, b) for a, b in calls if a in called and b in callers}
+        if remaining == calls:
             return sorted(callers)
-        calls = kept
+        calls = remaining
 
 
 def check_cycles(tree):
     problems = []
     for library in tree.libraries.values():
-        if library.interface or library.name in NOT_LAYERED:
+        if library.interface or library.name in CYCLES_ALLOWED:
             continue
         archive = tree.archive_of(library)
         if not os.path.exists(archive):
             problems.append(f"{library.name}: {archive} is not built")
             continue
-        circle = files_in_circles(symbols_of([archive]))
-        if circle:
-            problems.append(f"{library.name}: these files call each other in a circle: "
-                            + ", ".join(circle))
+        cycle_members = files_in_cycles(symbols_of([archive]))
+        if cycle_members:
+            problems.append(f"{library.name}: dependency cycle between files: "
+                            + ", ".join(cycle_members))
     return problems
 
 
@@ -231,5 +232,5 @@ def check_simulator(tree):
     listing = subprocess.run(["readelf", "-d", simulator], check=True, capture_output=True,
                              text=True).stdout
     needed = re.findall(r"\(NEEDED\).*\[(.+)\]", listing)
-    return [f"norikv-sim is linked with {library}: a part of the outside world reached the roles"
+    return [f"norikv-sim links {library}; roles must perform I/O through common/env"
             for library in needed if re.match(r"lib(grpc|gpr|c?zmq|microhttpd|lmdb|curl)", library)]

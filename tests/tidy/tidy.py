@@ -14,7 +14,7 @@ from tree import Tree
 
 CHECKS = {
     "layers": (layers.check,),
-    "homes": (symbols.check_homes,),
+    "external_apis": (symbols.check_external_apis,),
     "purity": (symbols.check_purity,),
     "cycles": (symbols.check_cycles,),
     "simulator": (symbols.check_simulator,),

@@ -27,8 +27,8 @@ class BoundsTest(unittest.TestCase):
         self.assertIn(result.returncode, (0, 1), result.stderr)
         row = json.loads(result.stdout)
         self.assertEqual(row["workload"], arguments[0])
-        self.assertEqual(row["kept"], result.returncode == 0)
-        self.assertEqual(row["kept"], "BOUND EXCEEDED" not in result.stderr)
+        self.assertEqual(row["within_bounds"], result.returncode == 0)
+        self.assertEqual(row["within_bounds"], "BOUND EXCEEDED" not in result.stderr)
         self.assertEqual(list(self.directory.iterdir()), [], "the data directory must be removed")
         return row, result
 
@@ -60,7 +60,7 @@ class BoundsTest(unittest.TestCase):
         self.assertGreaterEqual(row["table_mb"], row["open_table_mb"])
         for name in ("checkpoint_ms", "open_warm_ms", "open_cold_ms"):
             self.assertGreater(row[name], 0)
-        self.assertGreater(row["puts_beside"], 0)
+        self.assertGreater(row["concurrent_puts"], 0)
 
 
 if __name__ == "__main__":

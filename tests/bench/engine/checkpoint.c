@@ -131,7 +131,7 @@ static void open_once(struct checkpoint *checkpoint, bool cold, double *out_open
     }
     *out_get_ms = ms_since(start_ns);
     if (get.err != NK_OK) {
-        bench_fail("WRONG READ: missing key, id %llu", (unsigned long long)get.id);
+        bench_fail("INCORRECT READ: missing key, id %llu", (unsigned long long)get.id);
     }
     nk_buf_deinit(&get.value);
 }
@@ -227,7 +227,7 @@ static bool print_report(const struct checkpoint *checkpoint, const struct lsm_s
     exceeded |= store_exceeds_bound(name, "cold open time in ms", cold_ms, OPEN_MS_MAX);
     (void)printf(
         "{\"workload\":\"checkpoint\",\"table_mb\":%.1f,\"tables\":%zu,\"rounds\":%d,"
-        "\"checkpoint_ms\":%.2f,\"checkpoint_max_ms\":%.2f,\"puts_beside\":%llu,"
+        "\"checkpoint_ms\":%.2f,\"checkpoint_max_ms\":%.2f,\"concurrent_puts\":%llu,"
         "\"pause_max_ms\":%.3f,\"pause_p99_ms\":%.3f,\"pause_alone_max_ms\":%.3f,"
         "\"pause_alone_p99_ms\":%.3f,",
         (double)shape->table_bytes / 1e6, shape->table_count, ROUNDS,
@@ -236,7 +236,7 @@ static bool print_report(const struct checkpoint *checkpoint, const struct lsm_s
         (double)checkpoint->baseline.max_ns / 1e6, latency_us(&checkpoint->baseline, 0.99) / 1e3);
     (void)printf("\"open_table_mb\":%.1f,\"open_tables\":%zu,\"open_warm_ms\":%.2f,"
                  "\"open_warm_max_ms\":%.2f,\"open_cold_ms\":%.2f,\"open_cold_max_ms\":%.2f,"
-                 "\"first_get_warm_ms\":%.2f,\"first_get_cold_ms\":%.2f,\"kept\":%s}\n",
+                 "\"first_get_warm_ms\":%.2f,\"first_get_cold_ms\":%.2f,\"within_bounds\":%s}\n",
                  (double)checkpoint->open_bytes / 1e6, checkpoint->open_tables,
                  median_of(checkpoint->warm_open_ms), warm_ms, median_of(checkpoint->cold_open_ms),
                  cold_ms, median_of(checkpoint->warm_get_ms), median_of(checkpoint->cold_get_ms),

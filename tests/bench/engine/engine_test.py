@@ -52,7 +52,7 @@ class EngineTest(unittest.TestCase):
         # The columns are the name, the cache size, the three engines and the ratio.
         self.assertEqual(len(table.split()), 6, table)
 
-    def test_wrong_reads_fail_the_run(self):
+    def test_incorrect_reads_fail_the_run(self):
         other_values = ("--seed", "2")
         missing_keys = ("--keys", str(3 * KEYS))
         for engine in ENGINES:
@@ -64,7 +64,7 @@ class EngineTest(unittest.TestCase):
                     ("scan100", missing_keys, "incorrect scan result")):
                 result = bench(engine, self.directory, workload, *arguments)
                 self.assertEqual(result.returncode, 1)
-                self.assertIn(f"WRONG READ: {what}", result.stderr)
+                self.assertIn(f"INCORRECT READ: {what}", result.stderr)
 
     def test_norikv_runs_with_worker_lanes(self):
         result = bench("norikv", self.directory, "fillsync4,fillrandom,settle", "--lanes")

@@ -87,7 +87,7 @@ static void read_one(struct instances *instances, struct store_get *get)
         return;
     }
     if (get->done && get->err != NK_OK) {
-        bench_fail("WRONG READ: missing key, id %llu", (unsigned long long)get->id);
+        bench_fail("INCORRECT READ: missing key, id %llu", (unsigned long long)get->id);
     }
     uint64_t id = nk_prng_below(&instances->prng, instances->key_count);
     if (instances->written[id] != 0) {
@@ -161,7 +161,7 @@ static bool print_report(struct instances *instances, double seconds)
     (void)printf("\"write_buffer_mb\":%.1f,\"cache_mb\":%.1f,\"budget_mb\":%.1f,\"limit_mb\":%.1f,"
                  "\"peak_mb\":%.1f,\"before_mb\":%.1f,\"memtables_peak_mb\":%.1f,"
                  "\"cache_peak_mb\":%.1f,\"tables_peak\":%zu,\"flushes\":%llu,"
-                 "\"compactions\":%llu,\"l0_max\":%zu,\"kept\":%s}\n",
+                 "\"compactions\":%llu,\"l0_max\":%zu,\"within_bounds\":%s}\n",
                  (double)options->write_buffer_bytes / 1e6, (double)options->cache_bytes / 1e6,
                  (double)budget / 1e6, limit, (double)peak / 1e6,
                  (double)instances->base_bytes / 1e6, (double)instances->memtable_peak / 1e6,

@@ -195,7 +195,7 @@ static void end_get(struct store_get *get)
     if (get->err != NK_NOT_FOUND) {
         store_check(get->store, get->database, get->err, "get");
         if (!data_value_is(get->id, nk_buf_bytes(&get->value), true)) {
-            bench_fail("WRONG READ: incorrect value, id %llu", (unsigned long long)get->id);
+            bench_fail("INCORRECT READ: incorrect value, id %llu", (unsigned long long)get->id);
         }
     }
     get->done = true;

@@ -19,8 +19,8 @@
 #define L0_MAX         12
 #define READ_RATIO_MAX 4
 
-/* The warm-up and the quiet phase each last 1/QUIET_PART of the storm's duration. */
-#define QUIET_PART     20
+/* The warm-up and the quiet phase each last 1/QUIET_DIVISOR of the storm's duration. */
+#define QUIET_DIVISOR  20
 #define INTERVALS      60
 #define IDLE_US        100000
 #define NS_PER_US      UINT64_C(1000)
@@ -125,7 +125,7 @@ static bool end_get(struct storm *storm)
         return false;
     }
     if (storm->get.err != NK_OK) {
-        bench_fail("WRONG READ: missing key, id %llu", (unsigned long long)storm->get.id);
+        bench_fail("INCORRECT READ: missing key, id %llu", (unsigned long long)storm->get.id);
     }
     uint64_t now_ns = process_now_ns();
     storm->getting = false;
@@ -280,14 +280,14 @@ static bool print_report(struct storm *storm, const struct span *quiet, const st
                  (unsigned long long)storm->key_count, storm->options->seconds,
                  (unsigned long long)total->puts, (double)total->puts / storm->options->seconds,
                  (double)total->gets / storm->options->seconds,
-                 (double)quiet->gets * QUIET_PART / storm->options->seconds, stall_ms,
+                 (double)quiet->gets * QUIET_DIVISOR / storm->options->seconds, stall_ms,
                  (double)total->throttled_max_ns / 1e6, (double)total->iteration_max_ns / 1e6,
                  total->l0_max, ratio);
     print_intervals(storm);
     (void)printf(
         "\"tables_written_per_user_byte\":%.3f,\"written_per_user_byte\":%.3f,"
         "\"table_mb\":%.1f,\"table_bytes_per_live_byte\":%.3f,\"debt_mb\":%.1f,"
-        "\"peak_memory_mb\":%.1f,\"kept\":%s}\n",
+        "\"peak_memory_mb\":%.1f,\"within_bounds\":%s}\n",
         (double)(after.flushed - before.flushed + after.compacted - before.compacted) / user_bytes,
         (double)(after.written - before.written) / user_bytes, (double)shape.table_bytes / 1e6,
         (double)shape.table_bytes / live_bytes, (double)shape.debt_bytes / 1e6,
@@ -317,8 +317,8 @@ bool bounds_storm(const struct bounds_options *options)
     storm.get_wanted_ns = process_now_ns();
 
     /* Warm up the cache. */
-    run_for(&storm, options->seconds / QUIET_PART, &quiet);
-    run_for(&storm, options->seconds / QUIET_PART, &quiet);
+    run_for(&storm, options->seconds / QUIET_DIVISOR, &quiet);
+    run_for(&storm, options->seconds / QUIET_DIVISOR, &quiet);
     struct totals before = read_totals(&storm);
     run_storm(&storm, &total);
     struct totals after = read_totals(&storm);

@@ -17,7 +17,7 @@
 #define SCAN_RECORDS         100
 
 /* One in this many values or scans is verified byte by byte. */
-#define CHECK_WHOLE_OF       16
+#define FULL_CHECK_INTERVAL  16
 #define NS_PER_SEC           UINT64_C(1000000000)
 #define NS_PER_US            UINT64_C(1000)
 
@@ -30,8 +30,8 @@
 #define SETTLE_SLICES        3
 #define SETTLE_SLICE_US_MAX  ((uint64_t)500000)
 
-/* A period is idle if the process used less than this fraction (1/50) of it in CPU time. */
-#define SETTLE_CPU_OF        50
+/* A period is idle if the process used less than 1/SETTLE_CPU_DIVISOR of one core. */
+#define SETTLE_CPU_DIVISOR   50
 #define SETTLE_WRITTEN_BYTES 65536
 #define SETTLE_SECONDS_MAX   600
 
@@ -111,7 +111,8 @@ static void check_scanned(void *visitor, struct nk_bytes key, struct nk_bytes va
 
 static _Noreturn void fail_read(const struct client *client, const char *what, uint64_t id)
 {
-    bench_fail("%s: WRONG READ: %s, id %llu", client->run->ops->name, what, (unsigned long long)id);
+    bench_fail("%s: INCORRECT READ: %s, id %llu", client->run->ops->name, what,
+               (unsigned long long)id);
 }
 
 static void do_scan(struct client *client, uint64_t id)
@@ -119,7 +120,7 @@ static void do_scan(struct client *client, uint64_t id)
     const struct run *run = client->run;
     uint8_t key[DATA_KEY_BYTES];
     data_key(id, key);
-    struct scanned scanned = {.id = id, .whole = client->ops % CHECK_WHOLE_OF == 0};
+    struct scanned scanned = {.id = id, .whole = client->ops % FULL_CHECK_INTERVAL == 0};
     size_t wanted = (size_t)nk_min_u64(SCAN_RECORDS, run->key_count - id);
     size_t seen = run->ops->scan(run->engine, nk_bytes_of(key, sizeof key), SCAN_RECORDS,
                                  check_scanned, &scanned);
@@ -136,7 +137,7 @@ static void do_get(struct client *client, uint64_t id)
     if (!run->ops->get(run->engine, nk_bytes_of(key, sizeof key), &client->value)) {
         fail_read(client, "missing key", id);
     }
-    bool whole = client->ops % CHECK_WHOLE_OF == 0;
+    bool whole = client->ops % FULL_CHECK_INTERVAL == 0;
     if (!data_value_is(id, nk_buf_bytes(&client->value), whole)) {
         fail_read(client, "incorrect value", id);
     }
@@ -345,7 +346,7 @@ static void settle(const struct run *run)
         uint64_t cpu_us = process_cpu_us();
         uint64_t written = process_written_bytes();
         idle(run, slice_us);
-        bool is_idle = process_cpu_us() - cpu_us < slice_us / SETTLE_CPU_OF &&
+        bool is_idle = process_cpu_us() - cpu_us < slice_us / SETTLE_CPU_DIVISOR &&
                        process_written_bytes() - written < SETTLE_WRITTEN_BYTES;
         idle_periods = is_idle ? idle_periods + 1 : 0;
         if (process_now_ns() > limit_ns) {

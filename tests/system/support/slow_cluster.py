@@ -106,7 +106,7 @@ def put_once(node, key, value):
     return None if status == 200 else f"put through {node.node_id}: {status} {body}"
 
 
-def run_thin_link_load(nodes, put, seconds, mbit_per_s):
+def run_mixed_size_load(nodes, put, seconds, mbit_per_s):
     """Sends small and 1 MiB puts through the nodes in turn, and returns both Requests. The large
     puts go to one key, so their two copies use half of the link of one leader.
 
