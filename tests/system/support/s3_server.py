@@ -23,8 +23,8 @@ bind_ip = {host}
 bind_port = {port}
 workers = 0
 user = {user}
-swift_dir = {top}
-devices = {top}/devices
+swift_dir = {root}
+devices = {root}/devices
 mount_check = false
 fallocate_reserve = 0
 
