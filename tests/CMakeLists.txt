@@ -9,13 +9,13 @@ if(NOT NK_PYTHON)
   message(STATUS "Tests are disabled because python3 was not found. Run: deploy/install-deps test")
   return()
 endif()
-# System tests wait for servers most of the time, so tests/run lets several of them share a core.
-# A CPU-bound test occupies all slots of a core. `sim_slots` is the number of extra slots for the
-# simulator tests (see nk_sim_test).
-set(NK_SLOTS_PER_CORE 3)
+# tests/run divides each core into slots, and a test occupies as many slots as its PROCESSORS
+# property specifies. A CPU-bound test occupies a whole core, whereas a system test occupies only
+# one or two slots. The simulator tests get one additional slot (see nk_sim_test).
+set(NK_SLOTS_PER_CORE 6)
 set(sim_slots 1)
 if(NK_SANITIZE)
-  set(NK_SLOTS_PER_CORE 2)
+  set(NK_SLOTS_PER_CORE 4)
   set(sim_slots 0)
 endif()
 file(GENERATE OUTPUT ${PROJECT_BINARY_DIR}/slots.txt CONTENT "${NK_SLOTS_PER_CORE} ${sim_slots}\n")

@@ -19,6 +19,12 @@ target_compile_options(slow_disk PRIVATE -fno-sanitize=thread)
 set(threaded_subjects backup cluster contract ctl http malformed_http2 misconfiguration ops
   replication startup tls users watch)
 
+# These tests spend most of their time waiting for timeouts, and use less than a sixth of a core.
+# They occupy one slot instead of two, except in sanitizer builds, which need more CPU time and
+# memory.
+set(idle_subjects backup backup_target clone decommission membership ok_to_stop routing
+  troubleshooting)
+
 file(GLOB test_files RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS *_test.py)
 foreach(test_file ${test_files})
   string(REPLACE "_test.py" "" subject ${test_file})
@@ -27,17 +33,25 @@ foreach(test_file ${test_files})
   if(subject IN_LIST threaded_subjects)
     list(APPEND labels threads)
   endif()
+  set(slots 2)
+  if(subject IN_LIST idle_subjects AND NOT NK_SANITIZE)
+    set(slots 1)
+  endif()
   # harness.py exits with status 77 if it skipped every test case.
   set_tests_properties(system.${subject} PROPERTIES LABELS "${labels}" TIMEOUT 900 COST 100
-    SKIP_RETURN_CODE 77
+    PROCESSORS ${slots} SKIP_RETURN_CODE 77
     ENVIRONMENT "NK_SOURCE_DIR=${PROJECT_SOURCE_DIR};NK_BUILD_DIR=${PROJECT_BINARY_DIR}")
 endforeach()
 
 # CTest starts tests in descending order of cost. The longest system tests start first, and the
 # CPU-bound unit tests start last, because they can keep every core busy until the run ends.
 set_tests_properties(system.backup system.backup_target system.cluster_upgrade system.containers
-  system.corruption system.degraded_node system.full_disk system.kubernetes system.membership
-  system.memory system.ops system.replication system.security system.startup PROPERTIES COST 1000)
+  system.corruption system.degraded_node system.kubernetes system.membership system.security
+  PROPERTIES COST 1000)
+set_tests_properties(system.backup_clone system.backup_faults system.bandwidth system.clone
+  system.cluster system.decommission system.full_disk system.latency system.memory
+  system.monitoring system.ok_to_stop system.ops system.random_operations system.replication
+  system.routing system.startup system.troubleshooting system.users PROPERTIES COST 500)
 
 # This test gets a whole core, because a failover must finish within its 3-second request timeout.
 set_tests_properties(system.partition PROPERTIES PROCESSORS ${NK_SLOTS_PER_CORE})
