@@ -205,6 +205,18 @@ enum nk_err nk_config_read_command(const char *const *arguments, size_t argument
                                    struct nk_config_command *out_command,
                                    struct nk_config_error *out_error);
 
+enum nk_config_variable_kind {
+    NK_CONFIG_VARIABLE_UNRELATED,
+    NK_CONFIG_VARIABLE_SETTING,
+    /* An unknown NORIKV_* variable that resembles a setting. */
+    NK_CONFIG_VARIABLE_MISSPELLED,
+};
+
+/* Classifies a "NAME=value" entry of the environment. For a misspelled variable, appends a message
+ * that suggests the correct name. The message does not contain the value. */
+enum nk_config_variable_kind nk_config_classify_variable(const char *entry,
+                                                         struct nk_text *out_suggestion);
+
 /* The effective settings and the source of each value. */
 struct nk_settings;
 

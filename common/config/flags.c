@@ -3,9 +3,14 @@
 
 #include "settings.h"
 
+#include <stdio.h>
+
 #include "common/base/assert.h"
+#include "common/base/limits.h"
+#include "common/base/units.h"
 
 #include "address.h"
+#include "value.h"
 
 struct flag {
     /* The name, including its dashes. */
@@ -172,6 +177,21 @@ enum nk_err nk_config_read_command(const char *const *arguments, size_t argument
 static enum nk_err set_from_flag(struct nk_settings *settings, const struct flag_walk *walk,
                                  struct nk_config_error *error);
 
+/* Combines the host of rpc_addr with the default HTTP port. The HTTP port also serves keys, so it
+ * must not be exposed by default when the gRPC port is not. */
+static void default_http_to_loopback(struct nk_settings *settings)
+{
+    struct nk_config *config = &settings->values;
+    char memory[NK_ADDRESS_BYTES_MAX + 1];
+    struct nk_text address;
+    nk_text_init(&address, memory, sizeof memory);
+    int host_size = (int)(strrchr(config->rpc_addr, ':') - config->rpc_addr);
+    nk_text_printf(&address, "%.*s%s", host_size, config->rpc_addr,
+                   strrchr(config->http_addr, ':'));
+    config->http_addr = config_copy_text(&settings->arena, nk_bytes_of_string(memory));
+    config->server.any_http_port = true;
+}
+
 enum nk_err config_read_flags(struct nk_settings *settings, const struct nk_config_input *input,
                               struct nk_config_error *error)
 {
@@ -189,8 +209,10 @@ enum nk_err config_read_flags(struct nk_settings *settings, const struct nk_conf
         }
     }
     size_t key = config_key_find(nk_bytes_of_string("http_addr"));
-    settings->values.server.any_http_port = settings->origins[key].source == CONFIG_FROM_DEFAULT &&
-                                            config_is_loopback(settings->values.rpc_addr);
+    if (settings->origins[key].source == CONFIG_FROM_DEFAULT &&
+        config_is_loopback(settings->values.rpc_addr)) {
+        default_http_to_loopback(settings);
+    }
     if (err == NK_NOT_FOUND && child_http_addr.data != NULL) {
         struct config_origin origin = {CONFIG_FROM_SERVER, "", 0};
         settings->values.server.supervised = true;
@@ -227,7 +249,27 @@ static enum nk_err set_from_flag(struct nk_settings *settings, const struct flag
 
 /* ---- Environment ---- */
 
-/* Unknown variables are ignored even if they start with NORIKV_, because Kubernetes injects
+#define VARIABLE_PREFIX   "NORIKV_"
+
+/* The largest edit distance at which a variable counts as misspelled. A larger one would match
+ * unrelated variables, such as NORIKV_ADDR for NORIKV_RPC_ADDR. */
+#define TYPO_DISTANCE_MAX 2
+
+/* Returns the index of the key that a variable sets, or config_key_count() if there is no such
+ * key. */
+static size_t key_of_variable(struct nk_bytes name)
+{
+    for (size_t i = 0; i < config_key_count(); i++) {
+        char variable[CONFIG_VARIABLE_BYTES];
+        config_key_variable(config_key_at(i), variable);
+        if (name_equals(name, variable) || name_equals(name, config_key_at(i)->variable_alias)) {
+            return i;
+        }
+    }
+    return config_key_count();
+}
+
+/* Unknown variables are not errors even if they start with NORIKV_, because Kubernetes injects
  * variables such as NORIKV_SERVICE_HOST when a service is named norikv. */
 enum nk_err config_read_environment(struct nk_settings *settings,
                                     const struct nk_config_input *input,
@@ -235,21 +277,66 @@ enum nk_err config_read_environment(struct nk_settings *settings,
 {
     for (size_t i = 0; input->environment != NULL && input->environment[i] != NULL; i++) {
         struct flag variable = flag_split(input->environment[i]);
-        for (size_t key = 0; variable.value.data != NULL && key < config_key_count(); key++) {
-            char memory[CONFIG_VARIABLE_BYTES];
-            const char *name = memory;
-            config_key_variable(config_key_at(key), memory);
-            if (name_equals(variable.name, config_key_at(key)->variable_alias)) {
-                name = config_key_at(key)->variable_alias;
-            } else if (!name_equals(variable.name, name)) {
-                continue;
-            }
-            struct config_origin origin = {CONFIG_FROM_ENVIRONMENT, name, 0};
-            enum nk_err err = config_set(settings, key, &origin, variable.value, error);
-            if (err != NK_OK) {
-                return err;
-            }
+        size_t key = key_of_variable(variable.name);
+        if (variable.value.data == NULL || key == config_key_count()) {
+            continue;
+        }
+        char name[CONFIG_VARIABLE_BYTES];
+        (void)snprintf(name, sizeof name, "%.*s", (int)variable.name.size, variable.name.data);
+        struct config_origin origin = {CONFIG_FROM_ENVIRONMENT, name, 0};
+        enum nk_err err = config_set(settings, key, &origin, variable.value, error);
+        if (err != NK_OK) {
+            return err;
         }
     }
     return NK_OK;
+}
+
+/* Returns the edit distance between an unknown variable name and the closest spelling of a key's
+ * variable. The spellings include the name without its section, such as NORIKV_LEASE_MS, unless the
+ * remainder is a single word, because NORIKV_PORT is one of the variables that Kubernetes
+ * injects. */
+static size_t variable_distance(struct nk_bytes name, const struct config_key *key)
+{
+    char variable[CONFIG_VARIABLE_BYTES];
+    config_key_variable(key, variable);
+    size_t prefix_size = strlen(VARIABLE_PREFIX);
+    struct nk_bytes suffix = nk_bytes_of(name.data + prefix_size, name.size - prefix_size);
+    size_t distance = nk_edit_distance(suffix, nk_bytes_of_string(variable + prefix_size));
+    const char *dot = strrchr(key->name, '.');
+    if (dot != NULL && strchr(dot, '_') != NULL) {
+        const char *without_section = variable + prefix_size + (dot + 1 - key->name);
+        distance =
+            nk_min_size(distance, nk_edit_distance(suffix, nk_bytes_of_string(without_section)));
+    }
+    return distance;
+}
+
+enum nk_config_variable_kind nk_config_classify_variable(const char *entry,
+                                                         struct nk_text *out_suggestion)
+{
+    struct nk_bytes name = flag_split(entry).name;
+    if (!nk_bytes_starts_with(name, nk_bytes_of_string(VARIABLE_PREFIX))) {
+        return NK_CONFIG_VARIABLE_UNRELATED;
+    }
+    if (key_of_variable(name) < config_key_count()) {
+        return NK_CONFIG_VARIABLE_SETTING;
+    }
+    const struct config_key *nearest = NULL;
+    size_t nearest_distance = TYPO_DISTANCE_MAX + 1;
+    for (size_t i = 0; i < config_key_count(); i++) {
+        size_t distance = variable_distance(name, config_key_at(i));
+        if (distance < nearest_distance) {
+            nearest = config_key_at(i);
+            nearest_distance = distance;
+        }
+    }
+    if (nearest == NULL) {
+        return NK_CONFIG_VARIABLE_UNRELATED;
+    }
+    char variable[CONFIG_VARIABLE_BYTES];
+    config_key_variable(nearest, variable);
+    nk_text_add_escaped(out_suggestion, name);
+    nk_text_printf(out_suggestion, " is not a setting; did you mean %s?", variable);
+    return NK_CONFIG_VARIABLE_MISSPELLED;
 }

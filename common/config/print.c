@@ -148,11 +148,14 @@ static void append_key(struct nk_buf *out, const struct config_key *key)
 
 void nk_config_help(const char *program, struct nk_buf *out)
 {
-    nk_buf_printf(out,
-                  "usage: %s --node-id ID --data-dir DIR [flags]\n"
-                  "       %s FILE [flags]\n\n"
-                  "Without arguments, ./norikv.yaml is read if it exists.\n\nFlags:\n",
-                  program, program);
+    nk_buf_printf(
+        out,
+        "usage: %s --node-id ID --data-dir DIR [flags]\n"
+        "       %s FILE [flags]\n\n"
+        "Without arguments, ./norikv.yaml is read if it exists. If it does not, and no NORIKV_*\n"
+        "setting is defined, norikv-server starts a development node on 127.0.0.1 that stores its\n"
+        "data in ./norikv-data.\n\nFlags:\n",
+        program, program);
     append_line(out, "--config FILE", "Read settings from a YAML file");
     append_line(out, "--set KEY=VALUE", "Set any of the keys below. May be repeated");
     append_line(out, "--print-config", "Print the effective settings and their sources, and exit");

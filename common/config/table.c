@@ -38,7 +38,8 @@ static const struct config_key keys[] = {
      .default_text = "0.0.0.0:8080",
      .max = UINT16_MAX,
      .flag = "--http-addr",
-     .help = "Address on which this process serves HTTP. Port 0 selects a free port"},
+     .help = "Address on which this process serves HTTP. Port 0 selects a free port. If rpc_addr "
+             "is a loopback address, the default uses the same host"},
     {.name = "advertise_rpc_addr",
      .type = CONFIG_ADDRESS,
      FIELD(advertise_rpc_addr),

@@ -19,7 +19,12 @@ enum nk_err program_open(struct program_base *base, struct nk_text *reason)
         env_posix_exit_on_eof(STDIN_FILENO);
     }
     open_log(base);
-    warn_about_telemetry(base);
+
+    /* A supervised process skips the warnings because norikv-server has already logged them. */
+    if (!base->config->server.supervised) {
+        program_warn_about_variables(base);
+        warn_about_telemetry(base);
+    }
     err = env_posix_fs_open(base->config->data_dir, &base->fs, reason);
     if (err == NK_OK) {
         err = program_lock(base->fs, base->role, &base->lock, reason);
@@ -67,14 +72,10 @@ static void open_log(struct program_base *base)
     base->log = env_posix_log(base->writer);
 }
 
-/* Warns about settings that are accepted for compatibility but have no effect. A supervised process
- * skips the warning because norikv-server has already logged it. */
+/* Warns about settings that are accepted for compatibility but have no effect. */
 static void warn_about_telemetry(const struct program_base *base)
 {
     const struct nk_config *config = base->config;
-    if (config->server.supervised) {
-        return;
-    }
     if (config->telemetry.otlp.enabled) {
         nk_log_warn(&base->log, base->role,
                     "telemetry.otlp.enabled has no effect; scrape /metrics instead",

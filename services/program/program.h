@@ -25,8 +25,9 @@ struct program_base {
     /* Points into `settings`. */
     const struct nk_config *config;
 
-    /* The configuration file that was read, or NULL. */
-    const char *config_file;
+    /* The effective arguments, without the program name. See program_settings. */
+    const char *const *arguments;
+    size_t argument_count;
 
     /* Becomes readable when a shutdown signal arrives. */
     int stop_fd;
@@ -38,12 +39,17 @@ struct program_base {
 
 /* Loads the settings from the flags, the environment and the configuration file. The file is named
  * by --config or a positional argument. Without any arguments, ./norikv.yaml is read if it exists.
+ * Otherwise, an unconfigured norikv-server uses the arguments of a development node.
  *
  * Handles --help, --version, --print-config and --ready, and then sets *out_done. Returns
  * NK_UNAVAILABLE if --ready finds a process that is not ready, or NK_INVALID after printing an
  * error to stderr. The caller must always call program_close. */
 NK_MUST_CHECK enum nk_err program_settings(struct program_base *base, int argc, char **argv,
                                            bool *out_done);
+
+/* Warns about NORIKV_* variables that resemble a setting, in the log if it is open and otherwise on
+ * stderr. */
+void program_warn_about_variables(const struct program_base *base);
 
 /* Sets up signals and logging, and opens and locks data_dir. Must be called before any thread is
  * started. */

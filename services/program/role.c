@@ -379,15 +379,21 @@ static void audit_rejected_packet(void *audit, const struct nk_endpoint *from, c
                                              .reason = reason});
 }
 
+/* Replaces the port of a valid host:port address with 0. */
+static void with_any_port(const char *address, char out_address[static ADDRESS_BYTES])
+{
+    int host_size = (int)(strrchr(address, ':') - address);
+    (void)snprintf(out_address, ADDRESS_BYTES, "%.*s:0", host_size, address);
+}
+
 /* Opens the UDP socket. Gossip uses the same port number as gRPC, so that one seed list works for
  * both clients and nodes. Other standalone roles use an ephemeral port to locate a gossip process
  * through the seeds. */
 static enum nk_err open_udp(struct process *process, struct nk_text *reason)
 {
-    char address[NK_ADDRESS_BYTES_MAX + 2];
+    char address[ADDRESS_BYTES];
     const char *bound = process->base.config->rpc_addr;
-    const char *port = strrchr(bound, ':');
-    (void)snprintf(address, sizeof address, "%.*s:0", (int)(port - bound), bound);
+    with_any_port(bound, address);
     enum nk_err err = env_posix_udp_open(process->program->receives_datagrams ? bound : address,
                                          &process->udp, reason);
     if (err != NK_OK) {
@@ -595,7 +601,9 @@ static enum nk_err listen_http(const struct process *process,
         nk_log_warn(&process->base.log, process->base.role,
                     "default HTTP port is in use and http_addr is not set; using a free port",
                     NK_LOG_TEXT("reason", line));
-        return env_posix_listen("0.0.0.0:0", out_listener, reason);
+        char address[ADDRESS_BYTES];
+        with_any_port(config->http_addr, address);
+        return env_posix_listen(address, out_listener, reason);
     }
     nk_text_add(reason, line);
     return err;

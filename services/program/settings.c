@@ -6,29 +6,27 @@
 #include <stdlib.h>
 #include <unistd.h>
 
+#include "common/base/units.h"
+
 #define EXIT_CONFIG  78
 #define DEFAULT_FILE "norikv.yaml"
 
-static enum nk_err load_settings(struct program_base *base, const struct nk_config_input *input,
+static void choose_arguments(struct program_base *base, int argc, char **argv);
+static enum nk_err load_settings(struct program_base *base, const char *config_file,
                                  struct nk_config_error *error);
 static void print_output(const struct nk_buf *text);
 
 enum nk_err program_settings(struct program_base *base, int argc, char **argv, bool *out_done)
 {
-    extern char **environ;
     env_posix_standard_fds();
     base->stop_fd = -1;
-    struct nk_config_input input = {
-        .environment = (const char *const *)environ,
-        .arguments = (const char *const *)argv + (argc > 0 ? 1 : 0),
-        .argument_count = argc > 0 ? (size_t)argc - 1 : 0,
-    };
+    choose_arguments(base, argc, argv);
     struct nk_config_error error = {0};
     struct nk_config_command command = {0};
     struct nk_buf output;
     nk_buf_init(&output);
     enum nk_err err =
-        nk_config_read_command(input.arguments, input.argument_count, &command, &error);
+        nk_config_read_command(base->arguments, base->argument_count, &command, &error);
     if (err == NK_OK && command.help) {
         nk_config_help(base->name, &output);
     } else if (err == NK_OK && command.version) {
@@ -38,9 +36,10 @@ enum nk_err program_settings(struct program_base *base, int argc, char **argv, b
         *out_done = true;
         return program_ready(base->role, command.ready_dir) ? NK_OK : NK_UNAVAILABLE;
     } else if (err == NK_OK) {
-        bool has_default = input.argument_count == 0 && access(DEFAULT_FILE, F_OK) == 0;
-        base->config_file = has_default ? DEFAULT_FILE : command.config_file;
-        err = load_settings(base, &input, &error);
+        err = load_settings(base, command.config_file, &error);
+        if (err != NK_OK || command.print_config) {
+            program_warn_about_variables(base);
+        }
         if (err == NK_OK && command.print_config) {
             nk_settings_print(base->settings, &output);
         }
@@ -54,22 +53,86 @@ enum nk_err program_settings(struct program_base *base, int argc, char **argv, b
     return err;
 }
 
-static enum nk_err load_settings(struct program_base *base, const struct nk_config_input *input,
+/* Returns whether the environment contains a setting. A misspelled setting counts, because it shows
+ * that the user did not intend to start a development node. */
+static bool environment_has_settings(void)
+{
+    for (char **entry = environ; *entry != NULL; entry++) {
+        char memory[1];
+        struct nk_text ignored;
+        nk_text_init(&ignored, memory, sizeof memory);
+        if (nk_config_classify_variable(*entry, &ignored) != NK_CONFIG_VARIABLE_UNRELATED) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Substitutes default arguments for an empty command line. norikv-server passes the result to its
+ * children, so they need no defaults of their own. */
+static void choose_arguments(struct program_base *base, int argc, char **argv)
+{
+    static const char *const default_file[] = {DEFAULT_FILE};
+    static const char *const development_node[] = {
+        "--node-id=node0",
+        "--data-dir=norikv-data",
+        "--rpc-addr=127.0.0.1:7447",
+        "--set=log.format=text",
+    };
+    if (argc > 1) {
+        base->arguments = (const char *const *)argv + 1;
+        base->argument_count = (size_t)argc - 1;
+    } else if (access(DEFAULT_FILE, F_OK) == 0) {
+        base->arguments = default_file;
+        base->argument_count = NK_COUNT_OF(default_file);
+    } else if (strcmp(base->role, "server") == 0 && !environment_has_settings()) {
+        (void)fprintf(stderr,
+                      "%s: no settings given; starting a development node on 127.0.0.1 with its "
+                      "data in ./norikv-data\n",
+                      base->name);
+        base->arguments = development_node;
+        base->argument_count = NK_COUNT_OF(development_node);
+    }
+}
+
+void program_warn_about_variables(const struct program_base *base)
+{
+    for (char **entry = environ; *entry != NULL; entry++) {
+        char memory[NK_CONFIG_ERROR_BYTES];
+        struct nk_text suggestion;
+        nk_text_init(&suggestion, memory, sizeof memory);
+        if (nk_config_classify_variable(*entry, &suggestion) != NK_CONFIG_VARIABLE_MISSPELLED) {
+            continue;
+        }
+        if (base->writer != NULL) {
+            nk_log_warn(&base->log, base->role, "ignoring unknown environment variable",
+                        NK_LOG_TEXT("reason", memory));
+        } else {
+            (void)fprintf(stderr, "%s: warning: %s\n", base->name, memory);
+        }
+    }
+}
+
+static enum nk_err load_settings(struct program_base *base, const char *config_file,
                                  struct nk_config_error *error)
 {
-    struct nk_config_input with_file = *input;
+    struct nk_config_input input = {
+        .environment = (const char *const *)environ,
+        .arguments = base->arguments,
+        .argument_count = base->argument_count,
+    };
     struct nk_text reason;
     struct nk_buf file;
     nk_text_init(&reason, error->text, sizeof error->text);
     nk_buf_init(&file);
     enum nk_err err = NK_OK;
-    if (base->config_file != NULL) {
-        err = env_posix_read_file(base->config_file, NK_CONFIG_FILE_BYTES_MAX, &file, &reason);
-        with_file.file_name = base->config_file;
-        with_file.file_text = nk_buf_bytes(&file);
+    if (config_file != NULL) {
+        err = env_posix_read_file(config_file, NK_CONFIG_FILE_BYTES_MAX, &file, &reason);
+        input.file_name = config_file;
+        input.file_text = nk_buf_bytes(&file);
     }
     if (err == NK_OK) {
-        err = nk_settings_load(&with_file, &base->settings, error);
+        err = nk_settings_load(&input, &base->settings, error);
     }
     if (err == NK_OK) {
         base->config = nk_settings_values(base->settings);

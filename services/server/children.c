@@ -177,11 +177,8 @@ static enum nk_err prepare_child(struct children *children, enum supervise_child
 static void set_arguments(struct child *child, const struct children_options *options)
 {
     size_t count = 0;
-    child->arguments = nk_alloc_zero(options->argument_count + 5, sizeof *child->arguments);
+    child->arguments = nk_alloc_zero(options->argument_count + 4, sizeof *child->arguments);
     child->arguments[count++] = child->path;
-    if (options->default_file != NULL) {
-        child->arguments[count++] = options->default_file;
-    }
     for (size_t i = 0; i < options->argument_count; i++) {
         child->arguments[count++] = options->arguments[i];
     }

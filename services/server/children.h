@@ -15,12 +15,9 @@ struct children;
 struct children_options {
     const struct nk_config *config;
 
-    /* The server's own arguments, without the program name. */
+    /* The server's effective arguments, without the program name. */
     const char *const *arguments;
     size_t argument_count;
-
-    /* The configuration file if it was loaded by default instead of from an argument, or NULL. */
-    const char *default_file;
 
     /* The file system rooted at data_dir. */
     struct nk_fs fs;

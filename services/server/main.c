@@ -24,8 +24,7 @@ static enum nk_err await_previous_children(struct env_posix_fs *fs, struct nk_te
 static enum nk_err await_addresses(const struct nk_config *config, struct nk_text *reason);
 static enum nk_err await_http_addresses(const struct nk_config *config, struct nk_text *reason);
 static enum nk_err await_address(const char *address, struct nk_text *reason);
-static enum nk_err run_children(struct program_base *base, int argc, char **argv, int *out_code,
-                                struct nk_text *reason);
+static enum nk_err run_children(struct program_base *base, int *out_code, struct nk_text *reason);
 
 int main(int argc, char **argv)
 {
@@ -39,7 +38,7 @@ int main(int argc, char **argv)
         nk_text_init(&reason, line, sizeof line);
         err = open_all(&base, &reason);
         if (err == NK_OK) {
-            err = run_children(&base, argc, argv, &code, &reason);
+            err = run_children(&base, &code, &reason);
         }
         if (err != NK_OK) {
             program_report_error(&base, "cannot start", line, err);
@@ -64,14 +63,12 @@ static enum nk_err open_all(struct program_base *base, struct nk_text *reason)
     return err == NK_OK ? await_addresses(base->config, reason) : err;
 }
 
-static enum nk_err run_children(struct program_base *base, int argc, char **argv, int *out_code,
-                                struct nk_text *reason)
+static enum nk_err run_children(struct program_base *base, int *out_code, struct nk_text *reason)
 {
     struct children_options options = {
         .config = base->config,
-        .arguments = (const char *const *)argv + (argc > 0 ? 1 : 0),
-        .argument_count = argc > 0 ? (size_t)argc - 1 : 0,
-        .default_file = argc <= 1 ? base->config_file : NULL,
+        .arguments = base->arguments,
+        .argument_count = base->argument_count,
         .fs = env_posix_fs(base->fs),
         .log = base->log,
         .clock = env_posix_clock(),

@@ -223,6 +223,68 @@ Test(config, allows_http_port_fallback_only_on_loopback)
     }
 }
 
+Test(config, loopback_rpc_address_makes_http_default_to_loopback)
+{
+    static const struct {
+        const char *yaml;
+        const char *http_addr;
+    } cases[] = {
+        {"rpc_addr: 127.0.0.2:9000\n", "127.0.0.2:8080"},
+        {"rpc_addr: localhost:7447\n", "localhost:8080"},
+        {"rpc_addr: '[::1]:7447'\n", "[::1]:8080"},
+        {"rpc_addr: 127.0.0.1:7447\nhttp_addr: 0.0.0.0:8080\n", "0.0.0.0:8080"},
+        {"rpc_addr: 10.0.0.1:7447\n", "0.0.0.0:8080"},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct loading loading = {0};
+        loading_yaml(&loading, cases[i].yaml);
+        cr_expect_str_eq(loading.config->http_addr, cases[i].http_addr);
+        loading_end(&loading);
+    }
+}
+
+Test(config, suggests_a_setting_for_a_misspelled_variable)
+{
+    static const struct {
+        const char *entry;
+        const char *suggestion;
+    } cases[] = {
+        {"NORIKV_DATADIR=/d", "NORIKV_DATADIR is not a setting; did you mean NORIKV_DATA_DIR?"},
+        {"NORIKV_GRPC_ADDR=a:1", "did you mean NORIKV_RPC_ADDR?"},
+        {"NORIKV_SEED_NODE=a:1", "did you mean NORIKV_CLUSTER_SEED_NODES?"},
+        {"NORIKV_LEASE_MS=300", "did you mean NORIKV_RAFT_LEASE_MS?"},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        char memory[256];
+        struct nk_text text;
+        nk_text_init(&text, memory, sizeof memory);
+        cr_expect_eq(nk_config_classify_variable(cases[i].entry, &text),
+                     NK_CONFIG_VARIABLE_MISSPELLED, "%s", cases[i].entry);
+        cr_expect_not_null(strstr(memory, cases[i].suggestion), "%s", memory);
+    }
+}
+
+Test(config, does_not_warn_about_variables_of_kubernetes_or_norikvctl)
+{
+    static const char *const unrelated[] = {
+        "NORIKV_ADDR=a:1",       "NORIKV_PORT=tcp://a:1",
+        "NORIKV_SERVICE_HOST=a", "NORIKV_SERVICE_PORT=1",
+        "NORIKV_ADMIN_PORT=1",   "NORIKV_PORT_7447_TCP_ADDR=a",
+        "NORIKVCTL_KEY_FILE=f",  "NORIKV_=",
+        "DATA_DIR=/d",
+    };
+    char memory[256];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    for (size_t i = 0; i < NK_COUNT_OF(unrelated); i++) {
+        cr_expect_eq(nk_config_classify_variable(unrelated[i], &text), NK_CONFIG_VARIABLE_UNRELATED,
+                     "%s", unrelated[i]);
+    }
+    cr_expect_eq(nk_config_classify_variable("NORIKV_SEED_NODES=", &text),
+                 NK_CONFIG_VARIABLE_SETTING);
+    cr_expect_eq(text.size, 0);
+}
+
 Test(config, rejects_multiple_files)
 {
     static const char *const flags[] = {"a.yaml", "--config", "b.yaml"};

@@ -72,7 +72,6 @@ Test(program_settings, loads_named_file, .init = enter_temp_dir, .fini = leave_t
         cr_assert_eq(outcome.err, NK_OK, "case %zu", i);
         cr_expect(!outcome.done, "case %zu", i);
         cr_expect_str_eq(outcome.base.config->node_id, "from-file", "case %zu", i);
-        cr_expect_str_eq(outcome.base.config_file, "n.yaml", "case %zu", i);
         program_close(&outcome.base);
     }
 }
