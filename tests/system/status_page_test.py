@@ -4,6 +4,7 @@ The long run also requires the page to show the failure within 2 seconds, and sa
 tests/system/screenshots in the build directory."""
 
 import os
+import re
 import shutil
 import time
 import unittest
@@ -96,6 +97,19 @@ class Page(members.Cluster):
         self.nodes[2].start()
         harness.wait_for(lambda: self.text("state") == "healthy", "a healthy cluster again")
         self.assertEqual(self.browser.get_log("browser"), [])
+
+    def test_shows_the_data_size_disk_space_lag_and_last_backup(self):
+        for name, pattern in (("keys", r"\n[1-9]\d*\n"), ("bytes", r"\d [KM]?i?B\n"),
+                              ("disk", r"\d [MGT]iB\nlowest, on n\d"), ("lag", r"\n0\nentries"),
+                              ("backup", r"\nnever\n")):
+            harness.wait_for(lambda n=name, p=pattern: re.search(p, self.text(n)),
+                             f"#{name} to match {pattern}")
+        status, output = self.run_ctl("backup", "create")
+        self.assertEqual(status, 0, output)
+        self.wait_for_text("backup", " UTC")
+        self.nodes[2].kill()
+        self.put("key0", "again")
+        self.wait_for_text("lag", " on n2")
 
     def test_shows_insecure_listeners_and_accepts_a_token_as_the_password(self):
         keys = Secrets()

@@ -161,8 +161,9 @@ static void record_host(struct evidence *evidence, const char *node_id,
 static void track_progress(struct evidence_member *member, uint64_t last_index, uint64_t lag,
                            uint64_t reported_us)
 {
-    member->lag_entries = nk_min_u64(lag, last_index);
-    uint64_t match = last_index - member->lag_entries;
+    uint64_t match = last_index - nk_min_u64(lag, last_index);
+    member->match_index = match != 0 ? match : nk_min_u64(member->match_index, last_index);
+    member->lag_entries = last_index - member->match_index;
     if (match >= member->target_index) {
         member->caught_up_us = lag == 0 ? reported_us : member->target_us;
         member->target_index = last_index;

@@ -56,6 +56,10 @@ struct evidence_member {
     /* The number of the leader's entries that the member was not known to have persisted. */
     uint64_t lag_entries;
 
+    /* The last index that the member is known to have persisted. A new leader reports 0 for a
+ * member that has not responded to it, so the previous value is retained in that case. */
+    uint64_t match_index;
+
     /* The member has persisted every entry that the leader had at this time. */
     uint64_t caught_up_us;
 

@@ -385,6 +385,12 @@ Test(health_monitor, reports_free_disk_space_and_the_total_lag_of_each_node)
 
     /* Each of the four data shards and the system shard lags by 7 entries. */
     expect_health(&fixture, "\"lag_entries\":35}]", true);
+
+    /* A new leader does not know the position of a follower that is down. */
+    fixture.reports.term++;
+    fixture.reports.stores[1].lag = ++fixture.reports.last_index;
+    poll(&fixture);
+    expect_health(&fixture, "\"lag_entries\":40}]", true);
     nk_cluster_free(&cluster);
     close_monitor(&fixture);
 }
