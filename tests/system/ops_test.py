@@ -197,8 +197,8 @@ class Routes(harness.NodeTest):
             capture_output=True, text=True, check=True, timeout=harness.TIMEOUT_S)
         self.assertNotIn("CONSOLE", run.stderr)
         self.assertRegex(run.stdout, r'id="state"[^>]*>healthy<')
-        self.assertRegex(run.stdout, r"node0</th><td class=\"leader\">leader</td>")
-        self.assertRegex(run.stdout, r"<th>put</th><td class=\"number\">[\d.]+</td>")
+        self.assertRegex(run.stdout, r'node0</th><td[^>]*><span class="badge healthy">up</span>')
+        self.assertRegex(run.stdout, r'>put</th><td class="number ?">[\d.]+</td>')
 
     # Metrics.
 
