@@ -4,7 +4,7 @@
 
 #include "limits.h"
 
-/* A sender that had the bottleneck to itself has a window for all of the permitted delay. If
+/* A sender that was alone on the bottleneck has a window that uses the entire permitted delay. If
  * several such senders start a burst together, their delays add up before any of them can react.
  * After a pause, the window is therefore reduced to the size that causes only this delay. */
 #define RESTART_DELAY_US   (20 * NK_US_PER_MS)

@@ -43,7 +43,8 @@ struct nk_frame_window {
     struct nk_frame_sample samples[NK_FRAME_WINDOW_SAMPLES_MAX];
     size_t sample_count;
 
-    /* The limit that applies after a pause, and when a sample last showed the window in use. */
+    /* The limit that applies after a pause, and the last time that a sample showed the window in
+     * use. */
     size_t restart_bytes;
     uint64_t used_us;
 
@@ -54,9 +55,9 @@ struct nk_frame_window {
 /* Starts with a small window and nothing in flight. */
 void nk_frame_window_init(struct nk_frame_window *window);
 
-/* Returns true if another large frame may be sent. One is always permitted, so that small frames
- * cannot starve the large ones. While the result is false, a requested acknowledgment is
- * outstanding. */
+/* Returns true if another large frame may be sent. One large frame in flight is always permitted,
+ * so that small frames cannot starve the large ones. While the result is false, a requested
+ * acknowledgment is outstanding. */
 bool nk_frame_window_is_open(const struct nk_frame_window *window);
 
 /* Returns the size of the next fragment, which is at most NK_FRAME_WINDOW_FRAME_BYTES. */

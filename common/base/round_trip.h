@@ -3,8 +3,8 @@
 /* Estimates the round-trip time of a network path as the minimum of the recent samples.
  *
  * A minimum ignores replies that were delayed by a busy or paused process, so timeouts that are
- * derived from it stay short on a LAN. The estimate falls at once, and rises within two periods.
- * It does not change while there are no samples.
+ * derived from it stay short on a LAN. The estimate decreases immediately and increases within two
+ * periods. It does not change while there are no samples.
  *
  * A zeroed struct is valid. All times use one unit, which the caller chooses, and `now` is read
  * from a monotonic clock. The functions are pure and do not allocate. */
@@ -12,7 +12,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-/* Timeouts that must stay unchanged on a LAN do not count this part of a round trip. */
+/* Timeouts that must not grow on a LAN subtract this allowance from the round-trip time. */
 #define NK_LAN_ROUND_TRIP_US ((uint64_t)10000)
 
 struct nk_round_trip {

@@ -26,18 +26,18 @@ void nk_send_window_acknowledge(struct nk_send_window *window, size_t in_flight,
     }
     uint64_t idle_us = nk_round_trip_get(&window->idle);
     uint64_t permitted_us = idle_us + NK_SEND_WINDOW_DELAY_US;
-    uint64_t fitting = in_flight * permitted_us / nk_max_u64(round_trip_us, 1) +
-                       window->bytes_min / FAIRNESS_DIVISOR;
+    uint64_t target_bytes = in_flight * permitted_us / nk_max_u64(round_trip_us, 1) +
+                            window->bytes_min / FAIRNESS_DIVISOR;
     uint64_t bytes = window->bytes;
     window->queueing = round_trip_us > idle_us + NK_SEND_WINDOW_DELAY_US / 2;
     if (round_trip_us > permitted_us) {
         /* One sample at most halves the window, because the receiver may have been paused. */
-        bytes = nk_max_u64(fitting, bytes / 2);
+        bytes = nk_max_u64(target_bytes, bytes / 2);
     } else {
         /* While there is almost no queue, the capacity is unknown and the window doubles in each
          * round trip. It never grows beyond twice the amount that the path has carried. */
-        bytes = nk_max_u64(bytes,
-                           window->queueing ? nk_min_u64(fitting, 2 * in_flight) : 2 * in_flight);
+        bytes = nk_max_u64(bytes, window->queueing ? nk_min_u64(target_bytes, 2 * in_flight)
+                                                   : 2 * in_flight);
     }
     window->bytes = (size_t)nk_min_u64(nk_max_u64(bytes, window->bytes_min), window->bytes_max);
 }

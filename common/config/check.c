@@ -12,39 +12,39 @@ struct rule {
     const char *name;
     const char *other_name;
     bool (*holds)(const struct nk_config *config);
-    const char *what;
+    const char *message;
 };
 
-static bool election_range_is_open(const struct nk_config *config)
+static bool election_max_exceeds_min(const struct nk_config *config)
 {
     return config->raft.election_timeout_max_ms > config->raft.election_timeout_min_ms;
 }
 
 /* A lease must survive two late heartbeats. */
-static bool heartbeats_fit_into_the_lease(const struct nk_config *config)
+static bool lease_covers_three_heartbeats(const struct nk_config *config)
 {
     return (uint64_t)config->raft.heartbeat_ms * 3 <= config->raft.lease_ms;
 }
 
 /* A lease must expire before a new leader can be elected, or else two nodes could serve reads (Raft
  * thesis, section 6.4.1). The 10% margin allows for clock drift. */
-static bool lease_ends_before_elections(const struct nk_config *config)
+static bool lease_expires_before_election(const struct nk_config *config)
 {
     return (uint64_t)config->raft.lease_ms * 10 <=
            (uint64_t)config->raft.election_timeout_min_ms * 9;
 }
 
-static bool slowdown_comes_before_stop(const struct nk_config *config)
+static bool l0_stop_exceeds_slowdown(const struct nk_config *config)
 {
     return config->lsm.l0_stop_files > config->lsm.l0_slowdown_files;
 }
 
-static bool memtable_fits_the_budget(const struct nk_config *config)
+static bool memtable_fits_write_buffer(const struct nk_config *config)
 {
     return config->lsm.memtable_bytes <= config->lsm.write_buffer_total_bytes;
 }
 
-static bool key_and_value_fit_a_request(const struct nk_config *config)
+static bool key_and_value_fit_request(const struct nk_config *config)
 {
     return config->limits.max_key_bytes + config->limits.max_value_bytes <=
            config->limits.request_max_bytes;
@@ -66,7 +66,7 @@ static bool client_ca_has_tls(const struct nk_config *config)
     return config->tls.client_ca_file[0] == '\0' || config->tls.cert_file[0] != '\0';
 }
 
-static bool required_has_secret(const struct nk_config *config)
+static bool required_auth_has_secret(const struct nk_config *config)
 {
     return !config->auth.required || config->cluster.secret_file[0] != '\0';
 }
@@ -83,22 +83,22 @@ static const struct rule rules[] = {
     {"tls.cert_file", "tls.key_file", certificate_has_key,
      "TLS requires both a certificate and a key"},
     {"tls.client_ca_file", "tls.cert_file", client_ca_has_tls, "client certificates require TLS"},
-    {"auth.required", "cluster.secret_file", required_has_secret, users_need_secret},
+    {"auth.required", "cluster.secret_file", required_auth_has_secret, users_need_secret},
     {"auth.admin_token_file", "cluster.secret_file", admin_token_has_secret, users_need_secret},
     {"backup.target", "backup.s3.credentials_file", s3_has_credentials,
      "an S3 target requires credentials"},
-    {"raft.election_timeout_max_ms", "raft.election_timeout_min_ms", election_range_is_open,
+    {"raft.election_timeout_max_ms", "raft.election_timeout_min_ms", election_max_exceeds_min,
      "the maximum must be greater than the minimum"},
-    {"raft.heartbeat_ms", "raft.lease_ms", heartbeats_fit_into_the_lease,
+    {"raft.heartbeat_ms", "raft.lease_ms", lease_covers_three_heartbeats,
      "the lease must be at least three heartbeat intervals"},
-    {"raft.lease_ms", "raft.election_timeout_min_ms", lease_ends_before_elections,
+    {"raft.lease_ms", "raft.election_timeout_min_ms", lease_expires_before_election,
      "the lease must be at most 90% of the minimum election timeout, or two leaders could serve "
      "reads"},
-    {"lsm.l0_stop_files", "lsm.l0_slowdown_files", slowdown_comes_before_stop,
+    {"lsm.l0_stop_files", "lsm.l0_slowdown_files", l0_stop_exceeds_slowdown,
      "the stop threshold must be greater than the slowdown threshold"},
-    {"lsm.memtable_bytes", "lsm.write_buffer_total_bytes", memtable_fits_the_budget,
+    {"lsm.memtable_bytes", "lsm.write_buffer_total_bytes", memtable_fits_write_buffer,
      "a memtable must not exceed the total write buffer size"},
-    {"limits.max_value_bytes", "limits.request_max_bytes", key_and_value_fit_a_request,
+    {"limits.max_value_bytes", "limits.request_max_bytes", key_and_value_fit_request,
      "the largest key and value together must fit in a request"},
 };
 
@@ -106,7 +106,7 @@ static const struct rule rules[] = {
 #define SOCKET_PATH_BYTES_MAX ((size_t)107)
 #define DATA_DIR_BYTES_MAX    (SOCKET_PATH_BYTES_MAX - (sizeof "/run/gossip.bus.out" - 1))
 
-static bool sockets_fit(const struct nk_config *config)
+static bool socket_paths_fit(const struct nk_config *config)
 {
     return strlen(config->data_dir) <= DATA_DIR_BYTES_MAX;
 }
@@ -142,11 +142,11 @@ enum nk_err config_check(const struct nk_settings *settings, struct nk_config_er
             return report_conflict(settings, &rules[i], error);
         }
     }
-    if (!sockets_fit(&settings->values)) {
+    if (!socket_paths_fit(&settings->values)) {
         char memory[256];
-        struct nk_text what;
-        nk_text_init(&what, memory, sizeof memory);
-        nk_text_printf(&what,
+        struct nk_text message;
+        nk_text_init(&message, memory, sizeof memory);
+        nk_text_printf(&message,
                        "is too long for data_dir; it must have at most %" PRIu64
                        " bytes, because Unix socket paths are limited in length",
                        DATA_DIR_BYTES_MAX);
@@ -203,6 +203,6 @@ static enum nk_err report_conflict(const struct nk_settings *settings, const str
     add_key_and_value(settings, other, &line);
     nk_text_add(&line, " (");
     config_origin_text(&settings->origins[other], &line);
-    nk_text_printf(&line, "): %s", rule->what);
+    nk_text_printf(&line, "): %s", rule->message);
     return NK_INVALID;
 }

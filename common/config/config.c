@@ -67,7 +67,7 @@ const struct nk_config *nk_settings_values(const struct nk_settings *settings)
  * compact. */
 uint64_t nk_config_reserve_bytes(const struct nk_config *config, uint64_t disk_bytes)
 {
-    uint64_t wanted = config->disk.reserve_bytes;
-    uint64_t least = nk_min_u64(64 * NK_MIB, disk_bytes / 8);
-    return wanted > disk_bytes / 2 ? disk_bytes / 4 : nk_max_u64(wanted, least);
+    uint64_t configured = config->disk.reserve_bytes;
+    uint64_t minimum = nk_min_u64(64 * NK_MIB, disk_bytes / 8);
+    return configured > disk_bytes / 2 ? disk_bytes / 4 : nk_max_u64(configured, minimum);
 }

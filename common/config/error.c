@@ -32,14 +32,15 @@ void config_origin_text(const struct config_origin *origin, struct nk_text *out)
 
 void config_quote(struct nk_text *out, struct nk_bytes value)
 {
-    bool cut = value.size > QUOTED_BYTES_MAX;
+    bool truncated = value.size > QUOTED_BYTES_MAX;
     nk_text_add(out, "\"");
-    nk_text_add_escaped(out, nk_bytes_of(value.data, cut ? QUOTED_BYTES_MAX : value.size));
-    nk_text_add(out, cut ? "...\"" : "\"");
+    nk_text_add_escaped(out, nk_bytes_of(value.data, truncated ? QUOTED_BYTES_MAX : value.size));
+    nk_text_add(out, truncated ? "...\"" : "\"");
 }
 
 /* Starts a message with the location of the error. */
-static struct nk_text line_start(struct nk_config_error *error, const struct config_origin *origin)
+static struct nk_text start_error_line(struct nk_config_error *error,
+                                       const struct config_origin *origin)
 {
     struct nk_text line;
     nk_text_init(&line, error->text, sizeof error->text);
@@ -51,7 +52,7 @@ static struct nk_text line_start(struct nk_config_error *error, const struct con
 enum nk_err config_invalid_value(struct nk_config_error *error, const struct config_origin *origin,
                                  const struct config_key *key, struct nk_bytes value)
 {
-    struct nk_text line = line_start(error, origin);
+    struct nk_text line = start_error_line(error, origin);
     nk_text_printf(&line, "%s: ", key->name);
     config_quote(&line, value);
     nk_text_add(&line, " is invalid; it must be ");
@@ -62,7 +63,7 @@ enum nk_err config_invalid_value(struct nk_config_error *error, const struct con
 enum nk_err config_duplicate_key(struct nk_config_error *error, const struct config_origin *origin,
                                  const char *name, const struct config_origin *other)
 {
-    struct nk_text line = line_start(error, origin);
+    struct nk_text line = start_error_line(error, origin);
     nk_text_printf(&line, "%s is set twice; it is also set at ", name);
     config_origin_text(other, &line);
     return NK_INVALID;
@@ -71,7 +72,7 @@ enum nk_err config_duplicate_key(struct nk_config_error *error, const struct con
 enum nk_err config_error_at(struct nk_config_error *error, const struct config_origin *origin,
                             struct nk_bytes value, const char *what)
 {
-    struct nk_text line = line_start(error, origin);
+    struct nk_text line = start_error_line(error, origin);
     if (value.size > 0) {
         config_quote(&line, value);
         nk_text_add(&line, " ");
@@ -83,7 +84,7 @@ enum nk_err config_error_at(struct nk_config_error *error, const struct config_o
 enum nk_err config_unknown_key(struct nk_config_error *error, const struct config_origin *origin,
                                struct nk_bytes name, const struct nk_bytes *value)
 {
-    struct nk_text line = line_start(error, origin);
+    struct nk_text line = start_error_line(error, origin);
     config_quote(&line, name);
     if (value != NULL) {
         nk_text_add(&line, " (value ");

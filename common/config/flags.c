@@ -88,7 +88,7 @@ enum flag_kind {
     FLAG_COMMAND,
 };
 
-struct flag_walk {
+struct flag_iterator {
     const char *const *arguments;
     size_t count;
     size_t next;
@@ -100,43 +100,45 @@ struct flag_walk {
 };
 
 /* Parses the next flag and its value. Returns NK_NOT_FOUND at the end of the arguments. */
-static enum nk_err flag_next(struct flag_walk *walk, struct nk_config_error *error)
+static enum nk_err flag_next(struct flag_iterator *iterator, struct nk_config_error *error)
 {
-    if (walk->next == walk->count) {
+    if (iterator->next == iterator->count) {
         return NK_NOT_FOUND;
     }
-    const char *argument = walk->arguments[walk->next++];
+    const char *argument = iterator->arguments[iterator->next++];
     if (argument[0] != '-' && argument[0] != '\0') {
-        walk->kind = FLAG_CONFIG;
-        walk->flag = (struct flag){nk_bytes_of_string("--config"), nk_bytes_of_string(argument)};
+        iterator->kind = FLAG_CONFIG;
+        iterator->flag =
+            (struct flag){nk_bytes_of_string("--config"), nk_bytes_of_string(argument)};
         return NK_OK;
     }
-    walk->flag = flag_split(argument);
-    struct nk_bytes name = walk->flag.name;
-    walk->key = key_of_flag(name);
+    iterator->flag = flag_split(argument);
+    struct nk_bytes name = iterator->flag.name;
+    iterator->key = key_of_flag(name);
     if (name_equals(name, "--print-config") || name_equals(name, "--help") ||
         name_equals(name, "--version")) {
-        walk->kind = FLAG_COMMAND;
-        return walk->flag.value.data == NULL ? NK_OK : flag_error(error, name, "takes no value");
+        iterator->kind = FLAG_COMMAND;
+        return iterator->flag.value.data == NULL ? NK_OK
+                                                 : flag_error(error, name, "takes no value");
     }
     if (name_equals(name, "--set")) {
-        walk->kind = FLAG_SET;
+        iterator->kind = FLAG_SET;
     } else if (name_equals(name, "--config")) {
-        walk->kind = FLAG_CONFIG;
+        iterator->kind = FLAG_CONFIG;
     } else if (name_equals(name, "--as-child")) {
-        walk->kind = FLAG_CHILD;
+        iterator->kind = FLAG_CHILD;
     } else if (name_equals(name, "--ready")) {
-        walk->kind = FLAG_READY;
-    } else if (walk->key < config_key_count()) {
-        walk->kind = FLAG_KEY;
+        iterator->kind = FLAG_READY;
+    } else if (iterator->key < config_key_count()) {
+        iterator->kind = FLAG_KEY;
     } else {
         return flag_error(error, name, "unknown flag; see --help");
     }
-    if (walk->flag.value.data == NULL) {
-        if (walk->next == walk->count) {
+    if (iterator->flag.value.data == NULL) {
+        if (iterator->next == iterator->count) {
             return flag_error(error, name, "requires a value");
         }
-        walk->flag.value = nk_bytes_of_string(walk->arguments[walk->next++]);
+        iterator->flag.value = nk_bytes_of_string(iterator->arguments[iterator->next++]);
     }
     return NK_OK;
 }
@@ -145,26 +147,26 @@ enum nk_err nk_config_read_command(const char *const *arguments, size_t argument
                                    struct nk_config_command *out_command,
                                    struct nk_config_error *out_error)
 {
-    struct flag_walk walk = {.arguments = arguments, .count = argument_count};
+    struct flag_iterator iterator = {.arguments = arguments, .count = argument_count};
     struct nk_config_command command = {0};
     struct nk_config_error error = {""};
-    enum nk_err err = flag_next(&walk, &error);
+    enum nk_err err = flag_next(&iterator, &error);
     while (err == NK_OK) {
-        if (walk.kind == FLAG_CONFIG) {
+        if (iterator.kind == FLAG_CONFIG) {
             if (command.config_file != NULL) {
-                err = multiple_files_error(&error, command.config_file, walk.flag.value);
+                err = multiple_files_error(&error, command.config_file, iterator.flag.value);
                 break;
             }
             /* The value is NUL-terminated because it extends to the end of an argument. */
-            command.config_file = (const char *)walk.flag.value.data;
-        } else if (walk.kind == FLAG_READY) {
-            command.ready_dir = (const char *)walk.flag.value.data;
-        } else if (walk.kind == FLAG_COMMAND) {
-            command.print_config |= name_equals(walk.flag.name, "--print-config");
-            command.help |= name_equals(walk.flag.name, "--help");
-            command.version |= name_equals(walk.flag.name, "--version");
+            command.config_file = (const char *)iterator.flag.value.data;
+        } else if (iterator.kind == FLAG_READY) {
+            command.ready_dir = (const char *)iterator.flag.value.data;
+        } else if (iterator.kind == FLAG_COMMAND) {
+            command.print_config |= name_equals(iterator.flag.name, "--print-config");
+            command.help |= name_equals(iterator.flag.name, "--help");
+            command.version |= name_equals(iterator.flag.name, "--version");
         }
-        err = flag_next(&walk, &error);
+        err = flag_next(&iterator, &error);
     }
     if (err != NK_NOT_FOUND) {
         *out_error = error;
@@ -174,7 +176,7 @@ enum nk_err nk_config_read_command(const char *const *arguments, size_t argument
     return NK_OK;
 }
 
-static enum nk_err set_from_flag(struct nk_settings *settings, const struct flag_walk *walk,
+static enum nk_err set_from_flag(struct nk_settings *settings, const struct flag_iterator *iterator,
                                  struct nk_config_error *error);
 
 /* Combines the host of rpc_addr with the default HTTP port. The HTTP port also serves keys, so it
@@ -195,17 +197,17 @@ static void default_http_to_loopback(struct nk_settings *settings)
 enum nk_err config_read_flags(struct nk_settings *settings, const struct nk_config_input *input,
                               struct nk_config_error *error)
 {
-    struct flag_walk walk = {.arguments = input->arguments, .count = input->argument_count};
+    struct flag_iterator iterator = {.arguments = input->arguments, .count = input->argument_count};
     struct nk_bytes child_http_addr = {NULL, 0};
-    enum nk_err err = flag_next(&walk, error);
+    enum nk_err err = flag_next(&iterator, error);
     while (err == NK_OK) {
-        if (walk.kind == FLAG_KEY || walk.kind == FLAG_SET) {
-            err = set_from_flag(settings, &walk, error);
-        } else if (walk.kind == FLAG_CHILD) {
-            child_http_addr = walk.flag.value;
+        if (iterator.kind == FLAG_KEY || iterator.kind == FLAG_SET) {
+            err = set_from_flag(settings, &iterator, error);
+        } else if (iterator.kind == FLAG_CHILD) {
+            child_http_addr = iterator.flag.value;
         }
         if (err == NK_OK) {
-            err = flag_next(&walk, error);
+            err = flag_next(&iterator, error);
         }
     }
     size_t key = config_key_find(nk_bytes_of_string("http_addr"));
@@ -221,16 +223,16 @@ enum nk_err config_read_flags(struct nk_settings *settings, const struct nk_conf
     return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
-static enum nk_err set_from_flag(struct nk_settings *settings, const struct flag_walk *walk,
+static enum nk_err set_from_flag(struct nk_settings *settings, const struct flag_iterator *iterator,
                                  struct nk_config_error *error)
 {
-    if (walk->kind == FLAG_KEY) {
-        const struct config_key *row = config_key_at(walk->key);
+    if (iterator->kind == FLAG_KEY) {
+        const struct config_key *row = config_key_at(iterator->key);
         struct config_origin origin = {CONFIG_FROM_FLAG, row->flag, 0};
-        return config_set(settings, walk->key, &origin, walk->flag.value, error);
+        return config_set(settings, iterator->key, &origin, iterator->flag.value, error);
     }
     struct config_origin origin = {CONFIG_FROM_FLAG, "--set", 0};
-    struct nk_bytes text = walk->flag.value;
+    struct nk_bytes text = iterator->flag.value;
     size_t name_size = 0;
     while (name_size < text.size && text.data[name_size] != '=') {
         name_size++;

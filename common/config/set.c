@@ -10,9 +10,8 @@
 static enum nk_err set_invalid(struct nk_settings *settings, size_t key,
                                const struct config_origin *origin, struct nk_bytes value,
                                struct nk_config_error *error);
-static enum nk_err remember_origin(struct nk_settings *settings, size_t key,
-                                   const struct config_origin *origin,
-                                   struct nk_config_error *error);
+static enum nk_err record_origin(struct nk_settings *settings, size_t key,
+                                 const struct config_origin *origin, struct nk_config_error *error);
 
 enum nk_err config_set(struct nk_settings *settings, size_t key, const struct config_origin *origin,
                        struct nk_bytes text, struct nk_config_error *error)
@@ -29,7 +28,7 @@ enum nk_err config_set(struct nk_settings *settings, size_t key, const struct co
     if (!config_value_parse(row, text, &settings->arena, &settings->values)) {
         return set_invalid(settings, key, origin, text, error);
     }
-    return remember_origin(settings, key, origin, error);
+    return record_origin(settings, key, origin, error);
 }
 
 enum nk_err config_set_list(struct nk_settings *settings, size_t key,
@@ -43,7 +42,7 @@ enum nk_err config_set_list(struct nk_settings *settings, size_t key,
         }
     }
     config_list_set(row, items, item_count, &settings->arena, &settings->values);
-    return remember_origin(settings, key, origin, error);
+    return record_origin(settings, key, origin, error);
 }
 
 static enum nk_err set_invalid(struct nk_settings *settings, size_t key,
@@ -61,7 +60,7 @@ enum nk_err config_set_invalid(struct nk_settings *settings, size_t key,
                                const struct nk_config_error *rejection,
                                struct nk_config_error *error)
 {
-    enum nk_err err = remember_origin(settings, key, origin, error);
+    enum nk_err err = record_origin(settings, key, origin, error);
     if (err == NK_OK) {
         settings->rejections[key] =
             config_copy_text(&settings->arena, nk_bytes_of_string(rejection->text));
@@ -69,19 +68,18 @@ enum nk_err config_set_invalid(struct nk_settings *settings, size_t key,
     return err;
 }
 
-static enum nk_err remember_origin(struct nk_settings *settings, size_t key,
-                                   const struct config_origin *origin,
-                                   struct nk_config_error *error)
+static enum nk_err record_origin(struct nk_settings *settings, size_t key,
+                                 const struct config_origin *origin, struct nk_config_error *error)
 {
-    struct config_origin *remembered = &settings->origins[key];
-    NK_ASSERT(remembered->source <= origin->source);
-    if (remembered->source == origin->source) {
-        return config_duplicate_key(error, origin, config_key_at(key)->name, remembered);
+    struct config_origin *recorded = &settings->origins[key];
+    NK_ASSERT(recorded->source <= origin->source);
+    if (recorded->source == origin->source) {
+        return config_duplicate_key(error, origin, config_key_at(key)->name, recorded);
     }
-    *remembered = *origin;
+    *recorded = *origin;
     settings->rejections[key] = NULL;
     if (origin->source != CONFIG_FROM_DEFAULT) {
-        remembered->name = config_copy_text(&settings->arena, nk_bytes_of_string(origin->name));
+        recorded->name = config_copy_text(&settings->arena, nk_bytes_of_string(origin->name));
     }
     return NK_OK;
 }

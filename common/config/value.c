@@ -367,7 +367,7 @@ void config_value_expected(const struct config_key *key, struct nk_text *out)
         add_range(out, ", port ", key->min, key->max, "");
         break;
     case CONFIG_HOST:
-        nk_text_add(out, "a host name, an IPv4 or an IPv6 address, without a port");
+        nk_text_add(out, "a host name or an IP address, without a port");
         break;
     case CONFIG_NUMBER:
         add_range(out, "an integer ", key->min, key->max, "");

@@ -36,8 +36,8 @@ struct nk_net_ops {
      * malformed, or NK_BUSY if there are too many links. */
     enum nk_err (*open)(void *ctx, const char *address, enum nk_link_kind kind, nk_peer *out_peer);
 
-    /* Names the process that an open link is meant to reach. NULL in transports, which do not
-     * interpret frames; common/cluster/bus.h implements it. Use nk_net_connect. */
+    /* Sets the intended receiver of an open link. It is NULL in transports, because they do not
+     * interpret frames, and common/cluster/bus.h implements it. Use nk_net_connect. */
     void (*set_receiver)(void *ctx, nk_peer peer, const struct nk_process_name *receiver);
 
     /* Closes a link and drops its queued frames. Does nothing if `peer` is 0 or unknown. */

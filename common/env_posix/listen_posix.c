@@ -35,7 +35,7 @@ static int bind_one(struct env_posix_listener *listener, int type, const struct 
                     socklen_t size);
 static void set_port(struct sockaddr *candidate, uint16_t port);
 static uint16_t port_of(int fd);
-static int resolve_host(const char *host, struct addrinfo **out_places);
+static int resolve_host(const char *host, struct addrinfo **out_candidates);
 
 enum nk_err env_posix_bind(const char *address, struct env_posix_listener *out_listener,
                            struct nk_text *reason)
@@ -303,10 +303,10 @@ static int bind_one(struct env_posix_listener *listener, int type, const struct 
 
 /* ---- Addresses ---- */
 
-static int resolve_host(const char *host, struct addrinfo **out_places)
+static int resolve_host(const char *host, struct addrinfo **out_candidates)
 {
     const struct addrinfo hints = {.ai_socktype = SOCK_STREAM, .ai_flags = AI_PASSIVE};
-    return getaddrinfo(host, NULL, &hints, out_places);
+    return getaddrinfo(host, NULL, &hints, out_candidates);
 }
 
 static void set_port(struct sockaddr *candidate, uint16_t port)

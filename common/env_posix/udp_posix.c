@@ -15,7 +15,8 @@
 #include "common/base/units.h"
 #include "common/config/config.h"
 
-#define LOOKUP_MAX 256 /* addresses of all names together */
+/* The maximum number of addresses that one lookup returns for all of its names. */
+#define LOOKUP_MAX 256
 
 struct lookup;
 
@@ -67,7 +68,7 @@ static void free_lookup(struct lookup *lookup)
     nk_free(lookup);
 }
 
-static void look_up_one(struct lookup *lookup, const struct nk_config_address *address)
+static void resolve_name(struct lookup *lookup, const struct nk_config_address *address)
 {
     struct addrinfo *candidates = NULL;
     const struct addrinfo hints = {.ai_socktype = SOCK_DGRAM};
@@ -87,11 +88,11 @@ static void look_up_one(struct lookup *lookup, const struct nk_config_address *a
     freeaddrinfo(candidates);
 }
 
-static void *look_up_all(void *argument)
+static void *run_lookup(void *argument)
 {
     struct lookup *lookup = argument;
     for (size_t i = 0; i < lookup->address_count; i++) {
-        look_up_one(lookup, &lookup->addresses[i]);
+        resolve_name(lookup, &lookup->addresses[i]);
     }
     if (atomic_exchange(&lookup->state, LOOKUP_DONE) == LOOKUP_ABANDONED) {
         free_lookup(lookup);
@@ -121,7 +122,7 @@ static enum nk_err udp_look_up(void *ctx, const char *const *addresses, size_t c
         }
     }
     pthread_t thread;
-    if (pthread_create(&thread, NULL, look_up_all, lookup) != 0) {
+    if (pthread_create(&thread, NULL, run_lookup, lookup) != 0) {
         free_lookup(lookup);
         return NK_BUSY;
     }

@@ -42,8 +42,8 @@
 #define IPC_PREFIX  "ipc://"
 
 static bool is_ipc(const char *address);
-static void remember_file(struct channel *channel, const char *address);
-static bool find_file(const char *address, struct stat *out_file);
+static void record_socket_file(struct channel *channel, const char *address);
+static bool stat_socket_file(const char *address, struct stat *out_file);
 static void set_options(const struct channel *channel, const char *address);
 static bool is_bound(const struct channel *channel);
 static void set_keys(const struct channel *channel, const char *address);
@@ -88,7 +88,7 @@ enum nk_err channel_open(void *context, enum channel_kind kind, const char *addr
     }
     channel->fd = zsock_fd(channel->socket);
     if (is_bound(channel)) {
-        remember_file(channel, address);
+        record_socket_file(channel, address);
     }
     *out_channel = channel;
     return NK_OK;
@@ -116,20 +116,21 @@ void channel_close(struct channel **channel)
 
 /* This does not call zmq_unbind, because that would close existing connections. The old listener
  * keeps the inode of its deleted file allocated, so the inode number cannot be reused. */
-enum nk_err channel_keep_bound(struct channel *channel, const char *address, bool *out_rebound,
-                               struct nk_text *reason)
+enum nk_err channel_rebind_if_deleted(struct channel *channel, const char *address,
+                                      bool *out_rebound, struct nk_text *reason)
 {
     struct stat file;
     *out_rebound = false;
-    if (!is_ipc(address) || (find_file(address, &file) && file.st_dev == channel->file_device &&
-                             file.st_ino == channel->file_inode)) {
+    if (!is_ipc(address) ||
+        (stat_socket_file(address, &file) && file.st_dev == channel->file_device &&
+         file.st_ino == channel->file_inode)) {
         return NK_OK;
     }
     set_keys(channel, address);
     if (zmq_bind(channel->socket, address) != 0) {
         return translate_error(address, errno, reason);
     }
-    remember_file(channel, address);
+    record_socket_file(channel, address);
     *out_rebound = true;
     return NK_OK;
 }
@@ -228,17 +229,17 @@ static bool is_ipc(const char *address)
     return strncmp(address, IPC_PREFIX, strlen(IPC_PREFIX)) == 0;
 }
 
-static void remember_file(struct channel *channel, const char *address)
+static void record_socket_file(struct channel *channel, const char *address)
 {
     struct stat file;
-    if (find_file(address, &file)) {
+    if (stat_socket_file(address, &file)) {
         channel->file_device = file.st_dev;
         channel->file_inode = file.st_ino;
     }
 }
 
 /* Calls stat() on the socket file. Returns false if the address is not ipc:// or the call fails. */
-static bool find_file(const char *address, struct stat *out_file)
+static bool stat_socket_file(const char *address, struct stat *out_file)
 {
     return is_ipc(address) && stat(address + strlen(IPC_PREFIX), out_file) == 0;
 }

@@ -88,8 +88,8 @@ void channel_close(struct channel **channel);
 /* Rebinds an ipc channel if its socket file was deleted or replaced, and sets *out_rebound if it
  * did. Existing connections are unaffected. `address` must come from channel_address. Returns the
  * same errors as channel_open. */
-NK_MUST_CHECK enum nk_err channel_keep_bound(struct channel *channel, const char *address,
-                                             bool *out_rebound, struct nk_text *reason);
+NK_MUST_CHECK enum nk_err channel_rebind_if_deleted(struct channel *channel, const char *address,
+                                                    bool *out_rebound, struct nk_text *reason);
 
 /* Binds the channel to an additional "tcp://host:port" address. Port 0 selects a free port. Returns
  * the same errors as channel_open. */

@@ -219,10 +219,10 @@ enum nk_err env_zmq_keep_bound(struct env_zmq *zmq, bool *out_rebound, struct nk
     bool publisher = false;
     enum nk_err err = NK_OK;
     if (zmq->router != NULL) {
-        err = channel_keep_bound(zmq->router, zmq->bus_address, &router, reason);
+        err = channel_rebind_if_deleted(zmq->router, zmq->bus_address, &router, reason);
     }
     if (err == NK_OK && zmq->publisher != NULL) {
-        err = channel_keep_bound(zmq->publisher, zmq->publish_address, &publisher, reason);
+        err = channel_rebind_if_deleted(zmq->publisher, zmq->publish_address, &publisher, reason);
     }
     *out_rebound = router || publisher;
     return err;

@@ -34,14 +34,14 @@ static const struct head_rejection bad_target = {
 static const struct head_rejection bad_field = {400, "INVALID_ARGUMENT", "malformed header line"};
 static const struct head_rejection bad_host = {400, "INVALID_ARGUMENT",
                                                "exactly one Host header is required"};
-static const struct head_rejection two_lengths = {
+static const struct head_rejection conflicting_lengths = {
     400, "INVALID_ARGUMENT", "multiple Content-Length or Transfer-Encoding headers"};
-static const struct head_rejection old_chunked = {400, "INVALID_ARGUMENT",
-                                                  "HTTP/1.0 does not support Transfer-Encoding"};
+static const struct head_rejection http_1_0_chunked = {
+    400, "INVALID_ARGUMENT", "HTTP/1.0 does not support Transfer-Encoding"};
 static const struct head_rejection unknown_coding = {501, "UNIMPLEMENTED",
                                                      "only chunked Transfer-Encoding is supported"};
 
-static bool target_is_clean(struct nk_bytes target);
+static bool is_valid_target(struct nk_bytes target);
 static enum line next_line(struct nk_bytes fields, size_t *position, struct field *out_field);
 static bool is_name_byte(uint8_t byte);
 static bool is_value_byte(uint8_t byte);
@@ -60,10 +60,10 @@ const struct head_rejection *head_check(const struct head *head)
     if (head->target.size + head->fields.size > HEAD_BYTES_MAX) {
         return &head_too_long;
     }
-    if (!head->line_is_whole) {
+    if (!head->line_is_contiguous) {
         return &bad_line;
     }
-    if (!target_is_clean(head->target)) {
+    if (!is_valid_target(head->target)) {
         return &bad_target;
     }
     struct frame frame = {0};
@@ -80,7 +80,7 @@ const struct head_rejection *head_check(const struct head *head)
     return line == LINE_END ? check_framing(&frame, head->version) : &bad_field;
 }
 
-static bool target_is_clean(struct nk_bytes target)
+static bool is_valid_target(struct nk_bytes target)
 {
     for (size_t i = 0; i < target.size; i++) {
         if (target.data[i] <= 0x20 || target.data[i] == 0x7f) {
@@ -160,10 +160,10 @@ static const struct head_rejection *check_framing(const struct frame *frame, con
         return &bad_host;
     }
     if (frame->lengths + frame->codings > 1) {
-        return &two_lengths;
+        return &conflicting_lengths;
     }
     if (frame->codings > 0 && is_http_1_0) {
-        return &old_chunked;
+        return &http_1_0_chunked;
     }
     if (frame->codings > 0 && !frame->chunked) {
         return &unknown_coding;

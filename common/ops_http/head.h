@@ -13,7 +13,7 @@
 
 struct head {
     /* Whether the method, target and version are adjacent in libmicrohttpd's buffer. */
-    bool line_is_whole;
+    bool line_is_contiguous;
 
     /* The raw request target. */
     struct nk_bytes target;

@@ -383,8 +383,8 @@ static struct head head_of(struct MHD_Connection *connection, const struct link 
     const char *end = method + info->header_size;
     NK_ASSERT(fields <= end);
     return (struct head){
-        .line_is_whole = method + strlen(method) + 1 == link->target_end - target.size &&
-                         link->target_end + 1 == version,
+        .line_is_contiguous = method + strlen(method) + 1 == link->target_end - target.size &&
+                              link->target_end + 1 == version,
         .target = target,
         .version = version,
         .fields = nk_bytes_of(fields, (size_t)(end - fields)),

@@ -48,7 +48,7 @@ static bool add_best_store(struct placement_plan *plan, uint32_t shard, const ui
     return true;
 }
 
-static size_t wanted_count(uint32_t factor)
+static size_t target_count(uint32_t factor)
 {
     return nk_min_size(factor, PLACEMENT_REPLICAS_MAX);
 }
@@ -57,7 +57,7 @@ struct placement_plan placement_initial(uint32_t shard, uint32_t factor, uint64_
                                         const uint64_t *stores, size_t store_count)
 {
     struct placement_plan plan = {.replicas = {{first, true, true, false}}, .count = 1};
-    while (plan.count < wanted_count(factor) &&
+    while (plan.count < target_count(factor) &&
            add_best_store(&plan, shard, stores, store_count, true)) {
     }
     if (plan.count == 2) {
@@ -68,10 +68,10 @@ struct placement_plan placement_initial(uint32_t shard, uint32_t factor, uint64_
 }
 
 struct placement_plan placement_grow(uint32_t shard, uint32_t factor, const uint64_t *stores,
-                                     size_t store_count, const struct placement_replica *now,
-                                     size_t now_count)
+                                     size_t store_count, const struct placement_replica *current,
+                                     size_t current_count)
 {
-    NK_ASSERT(now_count <= PLACEMENT_REPLICAS_MAX);
+    NK_ASSERT(current_count <= PLACEMENT_REPLICAS_MAX);
 
     /* All replicas except lost learners, which can be dropped without affecting the quorum. */
     struct placement_plan all = {0};
@@ -82,26 +82,26 @@ struct placement_plan placement_grow(uint32_t shard, uint32_t factor, const uint
 
     /* The number of learners that have caught up. */
     size_t ready = 0;
-    for (size_t i = 0; i < now_count; i++) {
-        if (now[i].voter || !now[i].lost) {
-            all.replicas[all.count++] = now[i];
+    for (size_t i = 0; i < current_count; i++) {
+        if (current[i].voter || !current[i].lost) {
+            all.replicas[all.count++] = current[i];
         }
-        if (!now[i].lost) {
-            live.replicas[live.count++] = now[i];
-            voters += now[i].voter;
-            ready += !now[i].voter && now[i].caught_up;
+        if (!current[i].lost) {
+            live.replicas[live.count++] = current[i];
+            voters += current[i].voter;
+            ready += !current[i].voter && current[i].caught_up;
         }
     }
-    if (all.count < now_count) {
+    if (all.count < current_count) {
         all.reason = "removing a learner that is lost or out of disk space";
         return all;
     }
-    if (live.count < wanted_count(factor) && all.count < PLACEMENT_REPLICAS_MAX &&
+    if (live.count < target_count(factor) && all.count < PLACEMENT_REPLICAS_MAX &&
         add_best_store(&all, shard, stores, store_count, false)) {
         all.reason = "adding a replica to reach cluster.replication_factor";
         return all;
     }
-    if (live.count > wanted_count(factor) && voters < live.count) {
+    if (live.count > target_count(factor) && voters < live.count) {
         /* Remove the most recently added learner. */
         size_t at = live.count - 1;
         while (live.replicas[at].voter) {
@@ -127,35 +127,35 @@ struct placement_plan placement_grow(uint32_t shard, uint32_t factor, const uint
 }
 
 struct placement_plan placement_move(uint64_t from, uint64_t to,
-                                     const struct placement_replica *now, size_t now_count)
+                                     const struct placement_replica *current, size_t current_count)
 {
-    NK_ASSERT(now_count <= PLACEMENT_REPLICAS_MAX);
+    NK_ASSERT(current_count <= PLACEMENT_REPLICAS_MAX);
     struct placement_plan next = {0};
     const struct placement_replica *leaving = NULL;
     const struct placement_replica *joining = NULL;
-    for (size_t i = 0; i < now_count; i++) {
-        next.replicas[next.count++] = now[i];
-        leaving = now[i].store == from ? &now[i] : leaving;
-        joining = now[i].store == to ? &now[i] : joining;
+    for (size_t i = 0; i < current_count; i++) {
+        next.replicas[next.count++] = current[i];
+        leaving = current[i].store == from ? &current[i] : leaving;
+        joining = current[i].store == to ? &current[i] : joining;
     }
     if (joining == NULL && leaving != NULL && next.count < PLACEMENT_REPLICAS_MAX) {
         next.replicas[next.count++] = (struct placement_replica){.store = to};
         next.reason = "adding a learner for a replica move";
     } else if (joining != NULL && leaving != NULL && joining->caught_up) {
-        next.replicas[joining - now].voter |= leaving->voter;
-        next.replicas[leaving - now] = next.replicas[--next.count];
+        next.replicas[joining - current].voter |= leaving->voter;
+        next.replicas[leaving - current] = next.replicas[--next.count];
         next.reason = "replacing the moved replica with its caught-up learner";
     }
     return next;
 }
 
-uint64_t placement_displaced(uint32_t shard, uint64_t to, const struct placement_replica *now,
-                             size_t now_count)
+uint64_t placement_displaced(uint32_t shard, uint64_t to, const struct placement_replica *current,
+                             size_t current_count)
 {
     uint64_t least = 0;
-    for (size_t i = 0; i < now_count; i++) {
-        uint64_t store = now[i].store;
-        if (store != to && now[i].voter &&
+    for (size_t i = 0; i < current_count; i++) {
+        uint64_t store = current[i].store;
+        if (store != to && current[i].voter &&
             (least == 0 || rendezvous_weight(shard, store) < rendezvous_weight(shard, least))) {
             least = store;
         }

@@ -41,27 +41,27 @@ struct placement_plan {
 struct placement_plan placement_initial(uint32_t shard, uint32_t factor, uint64_t first,
                                         const uint64_t *stores, size_t store_count);
 
-/* Returns the next step toward `factor` replicas for a group whose current replicas are `now`.
- * `now_count` is at most PLACEMENT_REPLICAS_MAX. The caller must commit each step before requesting
- * the next one.
+/* Returns the next step toward `factor` replicas for a group whose current replicas are `current`.
+ * `current_count` is at most PLACEMENT_REPLICAS_MAX. The caller must commit each step before
+ * requesting the next one.
  *
  * A lost voter is removed once it has been replaced. If no store can replace it, it is removed as
  * long as the remaining voters form a quorum. Surplus learners, such as those left by an
  * interrupted move, are also removed. */
 struct placement_plan placement_grow(uint32_t shard, uint32_t factor, const uint64_t *stores,
-                                     size_t store_count, const struct placement_replica *now,
-                                     size_t now_count);
+                                     size_t store_count, const struct placement_replica *current,
+                                     size_t current_count);
 
 /* Returns the next step in moving a replica from the store `from` to the store `to`. The old
  * replica is removed in the same configuration change that promotes the new one. */
 struct placement_plan placement_move(uint64_t from, uint64_t to,
-                                     const struct placement_replica *now, size_t now_count);
+                                     const struct placement_replica *current, size_t current_count);
 
 /* Returns the store whose replica a move to `to` replaces if the request does not name a source.
  * This is the voter with the lowest rendezvous weight, so the result is stable throughout the
  * move. */
-uint64_t placement_displaced(uint32_t shard, uint64_t to, const struct placement_replica *now,
-                             size_t now_count);
+uint64_t placement_displaced(uint32_t shard, uint64_t to, const struct placement_replica *current,
+                             size_t current_count);
 
 /* The number of shards that a live store leads. */
 struct placement_load {

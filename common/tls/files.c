@@ -106,7 +106,7 @@ static enum nk_err parse_files(struct files *files, struct nk_text *reason)
     return error < 0 ? NK_INVALID : NK_OK;
 }
 
-static bool same_texts(const struct files *a, const struct files *b)
+static bool contents_equal(const struct files *a, const struct files *b)
 {
     bool same = true;
     for (size_t i = 0; i < FILE_COUNT; i++) {
@@ -134,7 +134,7 @@ static enum nk_err reload_files(struct nk_tls *tls, struct nk_text *reason)
     struct files *files = nk_alloc_zero(1, sizeof *files);
     atomic_init(&files->references, 1);
     enum nk_err err = read_texts(tls, files, reason);
-    if (err != NK_OK || (previous != NULL && same_texts(files, previous)) ||
+    if (err != NK_OK || (previous != NULL && contents_equal(files, previous)) ||
         (err = parse_files(files, reason)) != NK_OK) {
         release_files(files);
         return err;

@@ -83,7 +83,7 @@ static bool wait_for_retry(gnutls_session_t session, ssize_t result, int timeout
            poll(&wanted, 1, timeout_ms) == 1;
 }
 
-size_t nk_tls_probe(int fd, int timeout_ms, struct nk_bytes request, char *out_answer,
+size_t nk_tls_probe(int fd, int timeout_ms, struct nk_bytes request, char *out_response,
                     size_t capacity)
 {
     gnutls_certificate_credentials_t credentials;
@@ -99,7 +99,7 @@ size_t nk_tls_probe(int fd, int timeout_ms, struct nk_bytes request, char *out_a
     while (wait_for_retry(session, result = gnutls_handshake(session), timeout_ms)) {
     }
     if (result == 0 && gnutls_record_send(session, request.data, request.size) > 0) {
-        while (wait_for_retry(session, result = gnutls_record_recv(session, out_answer, capacity),
+        while (wait_for_retry(session, result = gnutls_record_recv(session, out_response, capacity),
                               timeout_ms)) {
         }
     }

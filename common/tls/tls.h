@@ -84,5 +84,5 @@ void nk_tls_send(void *session, struct nk_bytes bytes);
 /* Performs a TLS handshake on a non-blocking socket, sends `request` and returns the number of
  * response bytes received. It is meant only for probing the local node, and does not verify the
  * server's certificate. */
-size_t nk_tls_probe(int fd, int timeout_ms, struct nk_bytes request, char *out_answer,
+size_t nk_tls_probe(int fd, int timeout_ms, struct nk_bytes request, char *out_response,
                     size_t capacity);

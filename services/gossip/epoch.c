@@ -13,7 +13,7 @@
 
 static const char meta_key[] = "epoch";
 
-static uint64_t clock_of(uint64_t wall_ms)
+static uint64_t epoch_from_clock(uint64_t wall_ms)
 {
     return nk_min_u64(wall_ms, EPOCH_MAX >> (COUNTER_BITS + 1)) << COUNTER_BITS;
 }
@@ -24,7 +24,7 @@ static bool needs_ceiling(const struct gossip_epoch *epoch)
     return epoch->last + CEILING_STEP / 2 > epoch->ceiling;
 }
 
-static void store_run(struct nk_job *job)
+static void run_ceiling_write(struct nk_job *job)
 {
     struct gossip_epoch *epoch = NK_CONTAINER_OF(job, struct gossip_epoch, job);
     const struct nk_meta *meta = &epoch->env->meta;
@@ -34,7 +34,7 @@ static void store_run(struct nk_job *job)
         meta->ops->put(meta->ctx, nk_bytes_of_string(meta_key), nk_bytes_of(value, sizeof value));
 }
 
-static void store_done(struct nk_job *job)
+static void finish_ceiling_write(struct nk_job *job)
 {
     struct gossip_epoch *epoch = NK_CONTAINER_OF(job, struct gossip_epoch, job);
     epoch->job_running = false;
@@ -44,14 +44,14 @@ static void store_done(struct nk_job *job)
     }
 }
 
-static void store_ceiling(struct gossip_epoch *epoch)
+static void start_ceiling_write(struct gossip_epoch *epoch)
 {
     if (epoch->job_running || !needs_ceiling(epoch)) {
         return;
     }
     epoch->pending_ceiling = epoch->last + CEILING_STEP;
     epoch->job_started_us = nk_mono_us(&epoch->env->clock);
-    epoch->job = (struct nk_job){.run = store_run, .done = store_done};
+    epoch->job = (struct nk_job){.run = run_ceiling_write, .done = finish_ceiling_write};
     /* If the worker queue is full, the next call retries. */
     epoch->job_running =
         nk_worker_submit(&epoch->env->worker, NK_LANE_BACKGROUND, &epoch->job) == NK_OK;
@@ -69,15 +69,15 @@ enum nk_err gossip_epoch_open(struct gossip_epoch *epoch, const struct nk_env *e
             epoch->last = nk_get_u64(value.data);
         } else {
             /* The lost ceiling was at most one step ahead of the clock when it was written. */
-            epoch->last = clock_of(wall_ms) + CEILING_STEP;
+            epoch->last = epoch_from_clock(wall_ms) + CEILING_STEP;
             epoch->estimated = true;
         }
     }
     nk_buf_deinit(&value);
     if (err == NK_OK || err == NK_NOT_FOUND) {
-        epoch->pending_ceiling = nk_max_u64(epoch->last, clock_of(wall_ms)) + CEILING_STEP;
-        store_run(&epoch->job);
-        store_done(&epoch->job);
+        epoch->pending_ceiling = nk_max_u64(epoch->last, epoch_from_clock(wall_ms)) + CEILING_STEP;
+        run_ceiling_write(&epoch->job);
+        finish_ceiling_write(&epoch->job);
         err = NK_OK;
     }
     return err;
@@ -97,7 +97,7 @@ bool gossip_epoch_awaits_ceiling(struct gossip_epoch *epoch)
     if (epoch->last < epoch->ceiling || epoch->unsafe) {
         return false;
     }
-    store_ceiling(epoch);
+    start_ceiling_write(epoch);
     return epoch->job_running &&
            nk_mono_us(&epoch->env->clock) < epoch->job_started_us + NK_US_PER_SEC;
 }
@@ -105,18 +105,18 @@ bool gossip_epoch_awaits_ceiling(struct gossip_epoch *epoch)
 void gossip_epoch_retry(struct gossip_epoch *epoch)
 {
     if (epoch->unsafe) {
-        store_ceiling(epoch);
+        start_ceiling_write(epoch);
     }
 }
 
 uint64_t gossip_epoch_next(struct gossip_epoch *epoch, uint64_t wall_ms)
 {
-    epoch->last = nk_max_u64(epoch->last + 1, clock_of(wall_ms));
+    epoch->last = nk_max_u64(epoch->last + 1, epoch_from_clock(wall_ms));
     return gossip_epoch_adopt(epoch);
 }
 
 uint64_t gossip_epoch_adopt(struct gossip_epoch *epoch)
 {
-    store_ceiling(epoch);
+    start_ceiling_write(epoch);
     return epoch->last;
 }

@@ -125,7 +125,7 @@ static void record_change_time(struct gossip *gossip, uint64_t now)
 }
 
 /* Marks this process as changed, which forces a delta with a new epoch. */
-static void touch_self(struct gossip *gossip)
+static void mark_self_changed(struct gossip *gossip)
 {
     enum nk_err err = gossip_view_put_member(view_of(gossip), &gossip->processes.self);
     NK_ASSERT(err == NK_OK);
@@ -141,7 +141,7 @@ static void member_key(const struct nk_cluster_member *member, struct nk_text *k
 /* Large enough for the prefix, a node ID, a slash and a role. */
 #define MEMBER_KEY_BYTES ((size_t)128)
 
-static void save_changed(struct gossip *gossip)
+static void save_changed_registrations(struct gossip *gossip)
 {
     size_t position = 0;
     struct gossip_registration *registration;
@@ -174,7 +174,7 @@ static void log_save_failure(void *ctx, enum nk_err err)
     }
 }
 
-static void delete_saved(void *ctx, const struct nk_cluster_member *member)
+static void delete_saved_registration(void *ctx, const struct nk_cluster_member *member)
 {
     struct gossip *gossip = ctx;
     char memory[MEMBER_KEY_BYTES];
@@ -210,7 +210,7 @@ static void collect_key(void *keys, struct nk_bytes key, struct nk_bytes value)
 }
 
 /* Removes all saved registrations, because their addresses belong to another environment. */
-static enum nk_err delete_all_saved(void *ctx)
+static enum nk_err delete_saved_registrations(void *ctx)
 {
     const struct nk_meta *meta = &((struct gossip *)ctx)->env->meta;
     struct nk_buf keys = {0};
@@ -276,7 +276,7 @@ static enum nk_err load_saved_state(struct gossip *gossip, struct nk_text *reaso
                     NK_LOG_NUMBER("epoch", gossip->epoch.last));
     }
     if (err == NK_OK) {
-        nk_relocation_check(gossip->context, "seeds", delete_all_saved, gossip);
+        nk_relocation_check(gossip->context, "seeds", delete_saved_registrations, gossip);
         err = meta->ops->list(meta->ctx, nk_bytes_of_string(member_key_prefix),
                               restore_registration, gossip);
     }
@@ -325,7 +325,7 @@ static void follow_cluster(struct gossip *gossip)
         struct nk_cluster_member self = gossip->processes.self;
         memcpy(self.cluster_id, nk_bus_cluster_id(bus), sizeof self.cluster_id);
         gossip_processes_set_self(&gossip->processes, &self);
-        gossip_processes_forget_foreign(&gossip->processes, delete_saved, gossip);
+        gossip_processes_forget_foreign(&gossip->processes, delete_saved_registration, gossip);
         gossip_membership_set_cluster(gossip->membership, self.cluster_id);
         gossip_peers_refetch(gossip->peers);
     }
@@ -417,7 +417,7 @@ static void observe_epoch(struct gossip *gossip, uint64_t seen)
     if (!gossip_epoch_observe(&gossip->epoch, seen)) {
         count_dropped(gossip);
     } else if (seen > nk_cluster_epoch(gossip_view_cluster(view_of(gossip)))) {
-        touch_self(gossip);
+        mark_self_changed(gossip);
     }
 }
 
@@ -524,9 +524,9 @@ static void receive_state_request(struct gossip *gossip, nk_peer from)
     (void)nk_map_put(&gossip->snapshot_waiters, nk_map_key_u64(&from), gossip);
 }
 
-/* The bus passes the updates of every cluster until this process has joined one. Another cluster
- * may have taken over a peer's address, and the shardhost must not be offered that cluster to
- * join. */
+/* The bus accepts updates from every cluster until this process has joined a cluster. Another
+ * cluster may have taken over a peer's address, and the shardhost must not be offered that cluster
+ * to join. */
 static void receive_peer_update(struct gossip *gossip, nk_peer from, struct nk_bytes message)
 {
     struct nk_bus *bus = gossip->context->bus;
@@ -586,7 +586,7 @@ static void node_changed(void *ctx, const struct swim_member *member)
     gossip_peers_changed(gossip->peers, member, now_us(gossip));
 }
 
-static void add_missing(struct nk_text *missing, const char *address, const char *reason)
+static void add_missing_seed(struct nk_text *missing, const char *address, const char *reason)
 {
     nk_text_printf(missing, "%s%s%s", missing->size > 0 ? ", " : "", address, reason);
 }
@@ -618,11 +618,12 @@ static void publish_seed_stores(struct gossip *gossip)
                 ? gossip_registry_find(&gossip->processes.registry, seed.node_id, "shardhost")
                 : NULL;
         if (seed.node_id == NULL) {
-            add_missing(&missing, seed.address, " (no response)");
+            add_missing_seed(&missing, seed.address, " (no response)");
         } else if (shardhost == NULL || shardhost->member.store == 0) {
-            add_missing(&missing, seed.address, " (no shardhost)");
+            add_missing_seed(&missing, seed.address, " (no shardhost)");
         } else if (seed.ambiguous || self.seed_count == NK_CLUSTER_SEEDS_MAX) {
-            add_missing(&missing, seed.address, " (several nodes: set cluster.bootstrap_expect)");
+            add_missing_seed(&missing, seed.address,
+                             " (several nodes: set cluster.bootstrap_expect)");
         } else {
             add_store(&self, shardhost->member.store);
         }
@@ -695,7 +696,7 @@ static void adopt_highest_epoch(struct gossip *gossip, uint64_t now)
 {
     if (now >= gossip->catch_up_due_us &&
         gossip->epoch.last > nk_cluster_epoch(gossip_view_cluster(view_of(gossip)))) {
-        touch_self(gossip);
+        mark_self_changed(gossip);
         publish_delta(gossip, gossip_epoch_adopt(&gossip->epoch));
     }
 }
@@ -792,7 +793,7 @@ static uint64_t run_timers(struct gossip *gossip, uint64_t now)
          * processes. */
         gossip_registry_extend_restored(&gossip->processes.registry, now + TICK_INTERVAL_MAX_US);
     }
-    gossip_processes_expire(&gossip->processes, now, delete_saved, gossip);
+    gossip_processes_expire(&gossip->processes, now, delete_saved_registration, gossip);
     next_us = nk_min_u64(next_us, gossip_resolver_tick(gossip->resolver, now));
     if (gossip_resolver_take_change(gossip->resolver)) {
         /* The next tick contacts the senders that were waiting for the name. */
@@ -825,7 +826,7 @@ static uint64_t role_tick(void *role)
     } else {
         next_us = nk_min_u64(next_us, gossip->shards_due_us);
     }
-    save_changed(gossip);
+    save_changed_registrations(gossip);
     nk_bus_tick(gossip->bus);
     retry_epoch_save(gossip, now);
     render_pages(gossip, now);

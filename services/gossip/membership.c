@@ -6,28 +6,28 @@
 #include "proto/locate.h"
 
 /* The limit keeps a flood of datagrams from starving the bus. */
-#define DATAGRAMS_PER_TICK   64
+#define DATAGRAMS_PER_TICK         64
 
 /* Seed names are resolved one at a time. The short interval applies until every name has an address
  * and another node has responded. */
-#define LOOKUP_FIRST_US      NK_US_PER_SEC
-#define LOOKUP_LATER_US      (30 * NK_US_PER_SEC)
+#define LOOKUP_INITIAL_INTERVAL_US NK_US_PER_SEC
+#define LOOKUP_INTERVAL_US         (30 * NK_US_PER_SEC)
 
 /* The polling interval while a lookup is in progress. */
-#define LOOKUP_POLL_US       (5 * NK_US_PER_MS)
+#define LOOKUP_POLL_US             (5 * NK_US_PER_MS)
 
 /* A cluster member logs a warning if it has found no peer after this time. */
-#define ISOLATION_WARNING_US (5 * NK_US_PER_SEC)
+#define ISOLATION_WARNING_US       (5 * NK_US_PER_SEC)
 
 /* The maximum number of addresses per seed name. */
-#define SEED_ADDRESSES_MAX   ((size_t)16)
+#define SEED_ADDRESSES_MAX         ((size_t)16)
 
 /* A seed with an external address of this machine is reachable from loopback, so the seeds get this
  * long to respond before a loopback listener is reported. */
-#define LOOPBACK_GRACE_US    (2 * NK_US_PER_SEC)
+#define LOOPBACK_GRACE_US          (2 * NK_US_PER_SEC)
 
 /* How long a sender whose name is being resolved counts as evidence of its cluster. */
-#define UNRESOLVED_SENDER_US (5 * NK_US_PER_SEC)
+#define UNRESOLVED_SENDER_US       (5 * NK_US_PER_SEC)
 
 static const char target[] = "gossip";
 
@@ -135,13 +135,13 @@ static void log_member(const struct gossip_membership *membership, const struct 
         [SWIM_STATE_ALIVE] = "gossip peer is alive",
         [SWIM_STATE_SUSPECT] = "gossip peer is suspect",
         [SWIM_STATE_FAILED] = "gossip peer failed",
-        [SWIM_STATE_FORGOTTEN] = "gossip peer removed",
+        [SWIM_STATE_REMOVED] = "gossip peer removed",
     };
     char memory[NK_ENDPOINT_TEXT_BYTES];
     struct nk_text address;
     nk_text_init(&address, memory, sizeof memory);
     nk_endpoint_add(&address, &member->address);
-    bool is_info = member->state == SWIM_STATE_ALIVE || member->state == SWIM_STATE_FORGOTTEN;
+    bool is_info = member->state == SWIM_STATE_ALIVE || member->state == SWIM_STATE_REMOVED;
     NK_LOG_AT(&membership->context->env->log, is_info ? NK_LOG_INFO : NK_LOG_WARN, target,
               texts[member->state], NK_LOG_TEXT("node_id", member->node_id),
               NK_LOG_TEXT("address", memory), NK_LOG_NUMBER("incarnation", member->incarnation));
@@ -237,7 +237,7 @@ static void contact_resolved_senders(struct gossip_membership *membership, uint6
     }
 }
 
-static void receive_all(struct gossip_membership *membership, uint64_t now_us)
+static void receive_datagrams(struct gossip_membership *membership, uint64_t now_us)
 {
     /* The extra byte makes an oversized datagram detectable, so that it is rejected. */
     uint8_t datagram[SWIM_PACKET_BYTES_MAX + 1];
@@ -336,7 +336,7 @@ static bool set_seeds(struct gossip_membership *membership)
     return all;
 }
 
-static void look_up_seeds(struct gossip_membership *membership, uint64_t now_us)
+static void resolve_seeds(struct gossip_membership *membership, uint64_t now_us)
 {
     const struct nk_config_list *names = &membership->context->config->cluster.seed_nodes;
     const struct nk_udp *udp = membership->udp;
@@ -349,14 +349,14 @@ static void look_up_seeds(struct gossip_membership *membership, uint64_t now_us)
         if (membership->seed_next == names->count) {
             membership->seed_next = 0;
             bool found = set_seeds(membership) && count_alive(membership) > 1;
-            membership->lookup_due_us += found ? LOOKUP_LATER_US : LOOKUP_FIRST_US;
+            membership->lookup_due_us += found ? LOOKUP_INTERVAL_US : LOOKUP_INITIAL_INTERVAL_US;
         }
     }
     if (!membership->looking_up && now_us >= membership->lookup_due_us) {
         const char *const *name = &names->items[membership->seed_next];
         membership->looking_up = udp->ops->look_up(udp->ctx, name, 1) == NK_OK;
 
-        /* The lookup fails to start while the resolver is using it, and is then retried. */
+        /* This fails while the resolver has a lookup in progress, and is then retried. */
         membership->lookup_due_us = now_us + LOOKUP_POLL_US;
     }
     if (membership->looking_up) {
@@ -603,10 +603,10 @@ uint64_t gossip_membership_tick(struct gossip_membership *membership, uint64_t n
     uint64_t rtt_count = swim_counts(membership->swim)->rtt_count;
     membership->changed = changed;
     membership->ctx = ctx;
-    receive_all(membership, now_us);
+    receive_datagrams(membership, now_us);
     contact_resolved_senders(membership, now_us);
     if (membership->lookup_due_us != UINT64_MAX) {
-        look_up_seeds(membership, now_us);
+        resolve_seeds(membership, now_us);
     }
     if (now_us >= membership->swim_due_us) {
         struct swim_output output;

@@ -49,8 +49,8 @@ bool gossip_membership_loopback_only(const struct gossip_membership *membership)
 /* Returns the IP address under which other machines know this process, or zeros. */
 struct nk_endpoint gossip_membership_own_ip(const struct gossip_membership *membership);
 
-/* Writes the first DNS name among the seeds that leads only to this machine, or "". The remaining
- * bytes are set to zero. */
+/* Writes the first DNS name among the seeds that resolves only to this machine, or "". The
+ * remaining bytes are set to zero. */
 void gossip_membership_seed_host(const struct gossip_membership *membership,
                                  char out_host[NK_ADDRESS_BYTES_MAX + 1]);
 

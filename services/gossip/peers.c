@@ -137,7 +137,7 @@ void gossip_peers_changed(struct gossip_peers *peers, const struct swim_member *
         [SWIM_STATE_ALIVE] = NK_MEMBER_ALIVE,
         [SWIM_STATE_SUSPECT] = NK_MEMBER_SUSPECT,
         [SWIM_STATE_FAILED] = NK_MEMBER_FAILED,
-        [SWIM_STATE_FORGOTTEN] = NK_MEMBER_FAILED,
+        [SWIM_STATE_REMOVED] = NK_MEMBER_FAILED,
     };
     struct peer *peer = peer_of(peers, member);
     peer->state = states[member->state];
@@ -149,7 +149,7 @@ void gossip_peers_changed(struct gossip_peers *peers, const struct swim_member *
         close_link(peers, peer);
     }
     gossip_processes_owner_changed(peers->processes, peer->node_id, peer->state, now_us);
-    if (member->state == SWIM_STATE_FORGOTTEN) {
+    if (member->state == SWIM_STATE_REMOVED) {
         (void)nk_map_remove(&peers->peers, nk_bytes_of_string(peer->node_id));
         nk_free(peer);
     }

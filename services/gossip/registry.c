@@ -301,7 +301,7 @@ void gossip_registry_mark_removed(struct gossip_registry *registry, uint64_t now
     }
 }
 
-static bool is_expected_back(struct gossip_registry *registry, const char *node_id)
+static bool is_offline_cluster_node(struct gossip_registry *registry, const char *node_id)
 {
     static const uint8_t zero_id[sizeof((struct nk_cluster_member *)0)->cluster_id];
     const struct gossip_registration *shardhost =
@@ -326,7 +326,7 @@ void gossip_registry_expire(struct gossip_registry *registry, uint64_t now_us,
             continue;
         }
         bool forgotten = registration->member.state == NK_MEMBER_FAILED;
-        if (forgotten && is_expected_back(registry, registration->member.node_id)) {
+        if (forgotten && is_offline_cluster_node(registry, registration->member.node_id)) {
             registration->due_us = now_us + FORGET_AFTER_US;
             continue;
         }

@@ -48,7 +48,7 @@ struct name {
     uint64_t created_us;
     uint64_t used_us;
 
-    /* When the last lookup completed, or 0 if none has. */
+    /* The completion time of the last lookup, or 0 before the first lookup completes. */
     uint64_t resolved_us;
     bool lookup_due;
     bool warned;
@@ -135,7 +135,7 @@ static void set_host(struct name *name, const char *host)
 
 /* ---- Choosing an address ---- */
 
-/* A loopback address cannot lead to a process whose packets come from another machine. */
+/* A loopback address is unusable if the process's packets come from another machine. */
 static bool is_usable(const struct nk_endpoint *address, const struct nk_endpoint *source)
 {
     return nk_endpoint_has_ip(address) &&
@@ -150,7 +150,7 @@ static int rank_address(const struct nk_endpoint *address, const struct nk_endpo
 }
 
 /* Returns the best usable address, or NULL. Ties are decided by the sorted order of the addresses,
- * so that round-robin DNS does not move a process. */
+ * so that round-robin DNS does not change the result. */
 static const struct nk_endpoint *choose_address(const struct name *name,
                                                 const struct nk_endpoint *source)
 {
@@ -343,7 +343,8 @@ static int compare_addresses(const void *a, const void *b)
     return memcmp(a, b, sizeof(struct nk_endpoint));
 }
 
-/* A failed lookup keeps the previous addresses, so that a DNS outage moves no process. */
+/* A failed lookup keeps the previous addresses, so that a DNS outage does not change any process's
+ * address. */
 static void finish_lookup(struct gossip_resolver *resolver, uint64_t now_us)
 {
     struct nk_endpoint found[ADDRESSES_MAX];

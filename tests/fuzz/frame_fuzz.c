@@ -90,7 +90,7 @@ static bool names_equal(const struct nk_process_name *a, const struct nk_process
            strcmp(a->node_id, b->node_id) == 0;
 }
 
-/* An identity that was decoded survives being encoded again, and the message stays the same. */
+/* Checks that re-encoding a decoded identity preserves both the identity and the message. */
 static void check_identity(struct nk_bytes bytes)
 {
     struct nk_frame first;

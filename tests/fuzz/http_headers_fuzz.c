@@ -114,7 +114,7 @@ static void check_head(const char *version, struct nk_bytes lines)
         nk_buf_append_u8(&fields, cut ? 0 : byte);
     }
     const struct head head = {
-        .line_is_whole = true,
+        .line_is_contiguous = true,
         .target = nk_bytes_of_string("/"),
         .version = version,
         .fields = nk_buf_bytes(&fields),

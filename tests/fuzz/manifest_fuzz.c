@@ -38,29 +38,29 @@ static const struct lsm_options options = {
     .compression = LSM_COMPRESSION_NONE,
 };
 
-struct rig {
+struct fixture {
     struct sim_fs *sim;
     struct nk_fs fs;
     struct lsm_engine *engine;
     struct lsm_db *db;
 };
 
-static void rig_init(struct rig *rig)
+static void fixture_init(struct fixture *fixture)
 {
-    rig->sim = sim_fs_new(1);
-    rig->fs = sim_fs_handle(rig->sim);
-    rig->db = NULL;
-    lsm_engine_open(&rig->fs, &options, &rig->engine);
+    fixture->sim = sim_fs_new(1);
+    fixture->fs = sim_fs_handle(fixture->sim);
+    fixture->db = NULL;
+    lsm_engine_open(&fixture->fs, &options, &fixture->engine);
 }
 
-static void rig_deinit(struct rig *rig)
+static void fixture_deinit(struct fixture *fixture)
 {
-    lsm_close(&rig->db);
-    lsm_engine_close(&rig->engine);
-    sim_fs_free(&rig->sim);
+    lsm_close(&fixture->db);
+    lsm_engine_close(&fixture->engine);
+    sim_fs_free(&fixture->sim);
 }
 
-static void put(struct rig *rig, const char *key, uint64_t index)
+static void put(struct fixture *fixture, const char *key, uint64_t index)
 {
     uint8_t value[8];
     nk_put_u64(value, index);
@@ -69,22 +69,23 @@ static void put(struct rig *rig, const char *key, uint64_t index)
         .value = nk_bytes_of(value, sizeof value),
         .sequence = {1, index},
     };
-    lsm_write(rig->db, &record);
+    lsm_write(fixture->db, &record);
 }
 
 /* Commits `index` with a state derived from it, so that recovery can be verified. */
-static void commit(struct rig *rig, uint64_t index)
+static void commit(struct fixture *fixture, uint64_t index)
 {
     uint8_t state[8];
     nk_put_u64(state, ~index);
-    lsm_commit(rig->db, (struct lsm_sequence){1, index}, index, nk_bytes_of(state, sizeof state));
+    lsm_commit(fixture->db, (struct lsm_sequence){1, index}, index,
+               nk_bytes_of(state, sizeof state));
 }
 
-static void flush(struct rig *rig)
+static void flush(struct fixture *fixture)
 {
-    lsm_request_flush(rig->db);
+    lsm_request_flush(fixture->db);
     struct lsm_db *db = NULL;
-    while ((db = lsm_engine_pick(rig->engine, 0)) != NULL) {
+    while ((db = lsm_engine_pick(fixture->engine, 0)) != NULL) {
         bool more = true;
         while (more) {
             enum nk_err err = lsm_work(db, SIZE_MAX, &more);
@@ -94,24 +95,24 @@ static void flush(struct rig *rig)
     }
 }
 
-static uint64_t applied_index(struct rig *rig)
+static uint64_t applied_index(struct fixture *fixture)
 {
     struct lsm_sequence applied;
     struct nk_bytes state;
-    lsm_applied(rig->db, &applied, &state);
-    NK_ASSERT(lsm_durable(rig->db).index == applied.index);
+    lsm_applied(fixture->db, &applied, &state);
+    NK_ASSERT(lsm_durable(fixture->db).index == applied.index);
     return applied.index;
 }
 
 /* Returns a hash of the names and contents of all files. */
-static uint64_t digest(const struct rig *rig)
+static uint64_t digest(const struct fixture *fixture)
 {
-    if (!sim_fs_exists(rig->sim, DIRECTORY)) {
+    if (!sim_fs_exists(fixture->sim, DIRECTORY)) {
         return 0;
     }
     struct nk_buf names = {0};
     struct nk_buf contents = {0};
-    sim_fs_list(rig->sim, DIRECTORY, &names);
+    sim_fs_list(fixture->sim, DIRECTORY, &names);
     uint64_t result = nk_xxh64(nk_buf_bytes(&names), 0);
     char path[NK_PATH_BYTES_MAX] = DIRECTORY "/";
     size_t used = strlen(path);
@@ -120,7 +121,7 @@ static uint64_t digest(const struct rig *rig)
         path[used] = end ? '\0' : (char)names.data[i];
         used++;
         if (end) {
-            sim_fs_read(rig->sim, path, &contents);
+            sim_fs_read(fixture->sim, path, &contents);
             result = nk_xxh64(nk_buf_bytes(&contents), result);
             used = strlen(DIRECTORY "/");
         }
@@ -137,31 +138,31 @@ static void drop_text(void *ctx, struct nk_bytes text)
 }
 
 /* Runs the inspector and checks that it modifies no file. */
-static enum nk_err inspect(struct rig *rig, uint64_t *out_corruptions)
+static enum nk_err inspect(struct fixture *fixture, uint64_t *out_corruptions)
 {
     struct lsm_inspect inspect_options = {
-        .fs = &rig->fs, .prefix = "", .write = drop_text, .full_keys = true};
-    uint64_t before = digest(rig);
+        .fs = &fixture->fs, .prefix = "", .write = drop_text, .full_keys = true};
+    uint64_t before = digest(fixture);
     enum nk_err err = lsm_inspect_manifest(&inspect_options, MANIFEST, out_corruptions);
-    NK_ASSERT(digest(rig) == before);
+    NK_ASSERT(digest(fixture) == before);
     return err;
 }
 
 /* Opens the database. A failed open must report a fault and modify no file. */
-static bool open_database(struct rig *rig)
+static bool open_database(struct fixture *fixture)
 {
     uint64_t corruptions = 0;
-    enum nk_err inspected = inspect(rig, &corruptions);
-    uint64_t before = digest(rig);
+    enum nk_err inspected = inspect(fixture, &corruptions);
+    uint64_t before = digest(fixture);
     struct lsm_fault fault = {0};
-    enum nk_err err = lsm_open(rig->engine, DIRECTORY, &rig->db, &fault);
+    enum nk_err err = lsm_open(fixture->engine, DIRECTORY, &fixture->db, &fault);
     if (err == NK_OK) {
         return true;
     }
     NK_ASSERT(err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW);
     NK_ASSERT(fault.err == err);
     NK_ASSERT(fault.what[0] != '\0');
-    NK_ASSERT(digest(rig) == before);
+    NK_ASSERT(digest(fixture) == before);
     if (strcmp(fault.file, MANIFEST) == 0) {
         NK_ASSERT(inspected == (err == NK_CORRUPT ? NK_OK : err));
         NK_ASSERT(err != NK_CORRUPT || corruptions > 0);
@@ -170,18 +171,18 @@ static bool open_database(struct rig *rig)
 }
 
 /* Checks that a flushed write survives a reopen. */
-static void use_database(struct rig *rig)
+static void use_database(struct fixture *fixture)
 {
-    uint64_t index = applied_index(rig);
-    put(rig, "new", index + 1);
-    commit(rig, index + 1);
-    flush(rig);
-    lsm_close(&rig->db);
-    bool opened = open_database(rig);
+    uint64_t index = applied_index(fixture);
+    put(fixture, "new", index + 1);
+    commit(fixture, index + 1);
+    flush(fixture);
+    lsm_close(&fixture->db);
+    bool opened = open_database(fixture);
     NK_ASSERT(opened);
-    NK_ASSERT(applied_index(rig) == index + 1);
+    NK_ASSERT(applied_index(fixture) == index + 1);
     struct lsm_entry entry;
-    enum nk_err err = lsm_get(rig->db, nk_bytes_of_string("new"), LSM_DISK, &entry, NULL);
+    enum nk_err err = lsm_get(fixture->db, nk_bytes_of_string("new"), LSM_DISK, &entry, NULL);
     NK_ASSERT(err == NK_OK);
     NK_ASSERT(entry.sequence.index == index + 1);
 }
@@ -191,7 +192,7 @@ static void use_database(struct rig *rig)
 /* Creates a placeholder for each table in the manifest, because lsm_open checks that the files
  * exist. Returns false if the manifest is invalid or has exhausted its log indexes or file numbers,
  * which cannot happen in practice. */
-static bool make_tables(struct rig *rig, struct nk_bytes manifest)
+static bool make_tables(struct fixture *fixture, struct nk_bytes manifest)
 {
     bool writable = false;
     struct lsm_manifest_state state;
@@ -204,7 +205,7 @@ static bool make_tables(struct rig *rig, struct nk_bytes manifest)
             char path[NK_PATH_BYTES_MAX];
             lsm_table_name(state.tables[i].meta.number, name);
             lsm_path(DIRECTORY, name, path);
-            sim_fs_put(rig->sim, path, nk_bytes_of_string("placeholder"));
+            sim_fs_put(fixture->sim, path, nk_bytes_of_string("placeholder"));
         }
         writable = state.position.applied.index < UINT64_MAX &&
                    state.number_next + TABLES_MAX < LSM_TABLE_NUMBER_LIMIT;
@@ -215,21 +216,21 @@ static bool make_tables(struct rig *rig, struct nk_bytes manifest)
 
 static void fuzz_file(struct nk_bytes manifest)
 {
-    struct rig rig;
-    rig_init(&rig);
-    sim_fs_put(rig.sim, MANIFEST, manifest);
-    bool writable = make_tables(&rig, manifest);
-    if (open_database(&rig)) {
+    struct fixture fixture;
+    fixture_init(&fixture);
+    sim_fs_put(fixture.sim, MANIFEST, manifest);
+    bool writable = make_tables(&fixture, manifest);
+    if (open_database(&fixture)) {
         struct lsm_shape shape;
-        lsm_get_shape(rig.db, &shape);
+        lsm_get_shape(fixture.db, &shape);
         struct lsm_entry entry;
-        enum nk_err err = lsm_get(rig.db, nk_bytes_of_string("k"), LSM_DISK, &entry, NULL);
+        enum nk_err err = lsm_get(fixture.db, nk_bytes_of_string("k"), LSM_DISK, &entry, NULL);
         NK_ASSERT(err == NK_NOT_FOUND || (err == NK_CORRUPT && shape.table_count > 0));
         if (writable) {
-            use_database(&rig);
+            use_database(&fixture);
         }
     }
-    rig_deinit(&rig);
+    fixture_deinit(&fixture);
 }
 
 static void fuzz_checksummed_file(struct nk_bytes bytes)
@@ -264,7 +265,7 @@ static void fuzz_checksummed_file(struct nk_bytes bytes)
 static const char *const keys[KEYS] = {"a", "aa", "ab", "b", "long key with a tail", "m", "x", "y"};
 
 struct history {
-    struct rig rig;
+    struct fixture fixture;
     uint64_t index;
 
     /* For each log index, the number of the written key plus 1, or 0 if no key was written. */
@@ -278,10 +279,10 @@ struct history {
 /* Checks that the database contains exactly the writes up to `index`. */
 static void check_state(struct history *history, uint64_t index)
 {
-    struct rig *rig = &history->rig;
+    struct fixture *fixture = &history->fixture;
     struct lsm_sequence applied;
     struct nk_bytes state;
-    lsm_applied(rig->db, &applied, &state);
+    lsm_applied(fixture->db, &applied, &state);
     if (index > 0) {
         NK_ASSERT(applied.term == 1);
         NK_ASSERT(state.size == 8);
@@ -294,7 +295,8 @@ static void check_state(struct history *history, uint64_t index)
             newest--;
         }
         struct lsm_entry entry;
-        enum nk_err err = lsm_get(rig->db, nk_bytes_of_string(keys[key]), LSM_DISK, &entry, &value);
+        enum nk_err err =
+            lsm_get(fixture->db, nk_bytes_of_string(keys[key]), LSM_DISK, &entry, &value);
         NK_ASSERT(err == (newest > 0 ? NK_OK : NK_NOT_FOUND));
         if (err == NK_OK) {
             NK_ASSERT(entry.sequence.index == newest);
@@ -307,11 +309,11 @@ static void check_state(struct history *history, uint64_t index)
 
 static void run_operation(struct history *history, uint8_t operation)
 {
-    struct rig *rig = &history->rig;
+    struct fixture *fixture = &history->fixture;
     switch (operation % 8) {
     case 0:
         if (history->flush_count < FLUSHES_MAX && history->index > 0) {
-            flush(rig);
+            flush(fixture);
             history->flushed[history->flush_count++] = history->index;
         }
         break;
@@ -320,23 +322,23 @@ static void run_operation(struct history *history, uint8_t operation)
     case 1:
         history->index = history->flush_count > 0 ? history->flushed[history->flush_count - 1] : 0;
         memset(history->written + history->index + 1, 0, INDEX_MAX - (size_t)history->index);
-        lsm_close(&rig->db);
-        NK_ASSERT(open_database(rig));
-        NK_ASSERT(applied_index(rig) == history->index);
+        lsm_close(&fixture->db);
+        NK_ASSERT(open_database(fixture));
+        NK_ASSERT(applied_index(fixture) == history->index);
         break;
 
     /* Advance the applied index without writing a key. */
     case 2:
         if (history->index < INDEX_MAX) {
-            commit(rig, ++history->index);
+            commit(fixture, ++history->index);
         }
         break;
     default:
         if (history->index < INDEX_MAX) {
             uint8_t key = operation / 8 % KEYS;
             history->written[++history->index] = (uint8_t)(key + 1);
-            put(rig, keys[key], history->index);
-            commit(rig, history->index);
+            put(fixture, keys[key], history->index);
+            commit(fixture, history->index);
         }
         break;
     }
@@ -371,12 +373,12 @@ static void mutate(struct nk_buf *file, struct nk_reader *input)
     }
 }
 
-static size_t mutate_file(struct rig *rig, struct nk_reader *input)
+static size_t mutate_file(struct fixture *fixture, struct nk_reader *input)
 {
     size_t changes = 0;
     struct nk_buf before = {0};
     struct nk_buf file = {0};
-    sim_fs_read(rig->sim, MANIFEST, &before);
+    sim_fs_read(fixture->sim, MANIFEST, &before);
     nk_buf_append(&file, nk_buf_bytes(&before));
     while (nk_reader_remaining(input) >= 4 && file.size > 0) {
         mutate(&file, input);
@@ -386,7 +388,7 @@ static size_t mutate_file(struct rig *rig, struct nk_reader *input)
         changes = 0;
     }
     if (changes > 0) {
-        sim_fs_put(rig->sim, MANIFEST, nk_buf_bytes(&file));
+        sim_fs_put(fixture->sim, MANIFEST, nk_buf_bytes(&file));
     }
     nk_buf_deinit(&before);
     nk_buf_deinit(&file);
@@ -395,13 +397,13 @@ static size_t mutate_file(struct rig *rig, struct nk_reader *input)
 
 static void check_after(struct history *history, size_t changes)
 {
-    struct rig *rig = &history->rig;
+    struct fixture *fixture = &history->fixture;
     uint64_t last = history->flushed[history->flush_count - 1];
-    if (!open_database(rig)) {
+    if (!open_database(fixture)) {
         NK_ASSERT(changes > 0);
         return;
     }
-    uint64_t index = applied_index(rig);
+    uint64_t index = applied_index(fixture);
     bool known = index == 0;
     for (size_t i = 0; i < history->flush_count; i++) {
         known |= history->flushed[i] == index;
@@ -411,24 +413,24 @@ static void check_after(struct history *history, size_t changes)
         NK_ASSERT(index == last);
     }
     check_state(history, index);
-    use_database(rig);
+    use_database(fixture);
 }
 
 static void fuzz_history(struct nk_reader *input)
 {
     static struct history history;
     memset(&history, 0, sizeof history);
-    rig_init(&history.rig);
-    NK_ASSERT(lsm_open(history.rig.engine, DIRECTORY, &history.rig.db, NULL) == NK_OK);
+    fixture_init(&history.fixture);
+    NK_ASSERT(lsm_open(history.fixture.engine, DIRECTORY, &history.fixture.db, NULL) == NK_OK);
     size_t count = nk_read_u8(input);
     for (size_t i = 0; i < count && nk_reader_remaining(input) > 0; i++) {
         run_operation(&history, nk_read_u8(input));
     }
     if (history.flush_count > 0) {
-        lsm_close(&history.rig.db);
-        check_after(&history, mutate_file(&history.rig, input));
+        lsm_close(&history.fixture.db);
+        check_after(&history, mutate_file(&history.fixture, input));
     }
-    rig_deinit(&history.rig);
+    fixture_deinit(&history.fixture);
 }
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)

@@ -52,7 +52,7 @@ struct model {
     uint64_t other;
 
     /* Set if the key may hold either `value` or `other`. */
-    bool unsure;
+    bool ambiguous;
 
     /* Set if several writes have an unknown outcome, which happens only during shutdown. */
     bool unknown;
@@ -178,7 +178,8 @@ static void finish_call(struct call *call)
 
 static void check_read(struct model *model, uint64_t value)
 {
-    NK_ASSERT(model->unknown || value == model->value || (model->unsure && value == model->other));
+    NK_ASSERT(model->unknown || value == model->value ||
+              (model->ambiguous && value == model->other));
 }
 
 /* Updates the model after a write. An acknowledged write resolves any earlier uncertainty, because
@@ -188,8 +189,8 @@ static void record_write(struct model *model, enum nk_err err, uint64_t value)
     if (err == NK_OK) {
         *model = (struct model){.value = value};
     } else if (err != NK_UNAVAILABLE) {
-        model->unknown |= model->unsure;
-        model->unsure = true;
+        model->unknown |= model->ambiguous;
+        model->ambiguous = true;
         model->other = value;
     }
 }
@@ -202,7 +203,7 @@ static void run_random_call(struct caller *caller)
     enum gateway_op op =
         (enum gateway_op)nk_prng_between(&caller->prng, GATEWAY_OP_PUT, GATEWAY_OP_DELETE);
     uint64_t value = op == GATEWAY_OP_DELETE ? 0 : ++caller->value_next;
-    bool cancelled = !model->unsure && nk_prng_chance(&caller->prng, 150000);
+    bool cancelled = !model->ambiguous && nk_prng_chance(&caller->prng, 150000);
     struct call call;
     start_call(&call, op, nk_bytes_of(name, sizeof name), value);
     if (cancelled) {

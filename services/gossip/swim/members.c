@@ -76,7 +76,7 @@ struct swim_entry *swim_members_put(struct swim *swim, const struct swim_member 
 void swim_members_remove(struct swim *swim, struct swim_entry *entry)
 {
     struct swim_member removed = entry->member;
-    removed.state = SWIM_STATE_FORGOTTEN;
+    removed.state = SWIM_STATE_REMOVED;
     emit_event(swim, &removed);
     size_t after = swim_members_upper_bound(swim, removed.node_id);
     memmove(swim->entries + after - 1, swim->entries + after,

@@ -147,7 +147,8 @@ static void forward_ack(struct swim *swim, const struct swim_header *header)
     }
 }
 
-/* An ack counts even if its probe has ended, so that the timeout can follow a sudden increase. */
+/* An ack counts even if its probe has ended, so that the timeout can adapt to a sudden increase in
+ * latency. */
 static void measure_round_trip(struct swim *swim, const struct swim_header *header)
 {
     struct swim_entry *entry = swim_members_find(swim, header->sender.node_id);

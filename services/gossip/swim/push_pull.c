@@ -46,8 +46,8 @@ static void start_push_pull(struct swim *swim, const struct swim_member *to, con
     send_push_pull(swim, to, after, ++swim->last_sequence);
 }
 
-/* All exchanges with a seed have one number, so that a response counts even if it takes longer than
- * a period. */
+/* All exchanges with a seed use the same sequence number, so that a response counts even if it
+ * takes longer than a period. */
 static void contact_seed(struct swim *swim, struct swim_seed *seed)
 {
     if (seed->sequence == 0) {

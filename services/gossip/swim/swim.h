@@ -37,7 +37,7 @@ enum swim_state {
     SWIM_STATE_SUSPECT = 2,
     SWIM_STATE_FAILED = 3,
     /* The member was removed from the table. This state appears only in events. */
-    SWIM_STATE_FORGOTTEN = 4,
+    SWIM_STATE_REMOVED = 4,
 };
 
 /* A member is identified by its node ID and incarnation. Its address may change. */
@@ -180,8 +180,8 @@ void swim_contact(struct swim *swim, const struct nk_endpoint *address, uint64_t
 size_t swim_member_count(const struct swim *swim);
 const struct swim_member *swim_member_at(const struct swim *swim, size_t i);
 
-/* Returns the IP address under which other machines know this process, with port 0, or zeros if
- * none has reported one. */
+/* Returns the IP address under which other machines know this process, with port 0, or zeros if no
+ * member has reported the address. */
 struct nk_endpoint swim_own_ip(const struct swim *swim);
 
 /* Returns whether this process holds its node ID. */

@@ -2,7 +2,7 @@
 #include "internal.h"
 
 /* A sealed ping to a process that has restarted takes four round trips (common/secret/README.md).
- * The fifth is a reserve. */
+ * The fifth is a safety margin. */
 #define PROBE_ROUND_TRIPS    5
 
 /* Limits the effect of a late ack from a process that was paused. */

@@ -33,7 +33,7 @@ static size_t send_round(struct sender *sender, uint64_t bytes_per_s)
     return sent;
 }
 
-Test(base_frame_window, a_pause_reduces_the_window_only_on_a_slow_path)
+Test(base_frame_window, shrinks_after_a_pause_only_on_a_slow_path)
 {
     static const struct {
         uint64_t bytes_per_s;

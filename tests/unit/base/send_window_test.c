@@ -41,7 +41,7 @@ static struct nk_send_window open_window(const struct path *path)
     return window;
 }
 
-Test(base_send_window, reaches_its_limit_quickly_on_a_fast_path_at_any_distance)
+Test(base_send_window, reaches_the_maximum_quickly_at_any_latency)
 {
     for (uint64_t idle_us = 50; idle_us <= 500 * NK_US_PER_MS; idle_us *= 10) {
         struct path path = {.idle_us = idle_us, .bytes_per_s = NK_GIB};
@@ -62,7 +62,7 @@ Test(base_send_window, fills_a_slow_path_and_keeps_its_queue_short)
     }
 }
 
-Test(base_send_window, follows_changes_of_bandwidth_and_distance)
+Test(base_send_window, adapts_to_bandwidth_and_latency_changes)
 {
     struct path path = {.idle_us = 100, .bytes_per_s = NK_GIB};
     struct nk_send_window window = open_window(&path);
@@ -75,7 +75,7 @@ Test(base_send_window, follows_changes_of_bandwidth_and_distance)
     cr_expect_eq(window.bytes, BYTES_MAX);
 }
 
-Test(base_send_window, a_late_sender_gets_a_share_of_the_bottleneck)
+Test(base_send_window, shares_the_bottleneck_with_a_late_sender)
 {
     struct path path = {.idle_us = 1000, .bytes_per_s = 2500000};
     struct nk_send_window windows[2] = {open_window(&path), open_window(&path)};
@@ -85,7 +85,7 @@ Test(base_send_window, a_late_sender_gets_a_share_of_the_bottleneck)
     cr_expect_geq(windows[0].bytes, windows[1].bytes / 2);
 }
 
-Test(base_send_window, does_not_grow_without_being_used)
+Test(base_send_window, does_not_grow_when_underused)
 {
     struct path path = {.idle_us = 100, .bytes_per_s = NK_GIB};
     struct nk_send_window window = open_window(&path);

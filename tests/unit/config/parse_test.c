@@ -111,8 +111,8 @@ Test(config_parse, rejects_values_of_wrong_type)
         {"cluster:\n  total_shards: [1]\n", "n.yaml:4: cluster.total_shards: \"[...]\" is invalid; "
                                             "it must be an integer from 1 to 65536"},
         {"advertise_host: {a: [1, {b: c}]}\n",
-         "n.yaml:3: advertise_host: \"{...}\" is invalid; it must be a host name, an IPv4 or an "
-         "IPv6 address, without a port"},
+         "n.yaml:3: advertise_host: \"{...}\" is invalid; it must be a host name or an IP address, "
+         "without a port"},
         {"http_addr: ~\n", "n.yaml:3: http_addr: \"~\" is invalid; it must be host:port or "
                            "[ipv6]:port, port from 0 to 65535"},
         {"log: info\n", "n.yaml:3: \"log\" is a section; it must contain indented keys"},

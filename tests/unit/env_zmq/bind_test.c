@@ -201,7 +201,7 @@ Test(env_zmq_bind, rebind_fails_until_the_directory_exists)
     fixture_close(&fixture);
 }
 
-Test(env_zmq_bind, other_nodes_reach_the_same_bus_by_tcp)
+Test(env_zmq_bind, accepts_tcp_connections_on_the_same_bus)
 {
     struct fixture fixture;
     fixture_open(&fixture);

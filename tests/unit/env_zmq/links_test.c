@@ -198,7 +198,7 @@ Test(env_zmq_links, closing_a_link_always_resets_the_gauge)
 
 /* Opening a link used to fail intermittently when it reused the monitor address of a closed
  * link. */
-Test(env_zmq_links, a_link_can_always_be_opened_again)
+Test(env_zmq_links, reopening_a_link_always_succeeds)
 {
     struct fixture fixture;
     fixture_open(&fixture);
@@ -210,7 +210,7 @@ Test(env_zmq_links, a_link_can_always_be_opened_again)
     fixture_close(&fixture);
 }
 
-static void take_a_millisecond(void *ctx, nk_peer from, struct nk_bytes frame)
+static void advance_one_millisecond(void *ctx, nk_peer from, struct nk_bytes frame)
 {
     drop(ctx, from, frame);
     now_us += NK_US_PER_MS;
@@ -233,12 +233,12 @@ Test(env_zmq_links, pump_respects_its_time_budget)
     size_t longest = 0;
     for (size_t count = 0, taken; count < FRAMES; count += taken) {
         (void)env_zmq_wait(fixture.remote, env_zmq_pending(fixture.remote) ? 0 : POLL_MS);
-        taken = env_zmq_pump(fixture.remote, &test_clock, take_a_millisecond, NULL);
+        taken = env_zmq_pump(fixture.remote, &test_clock, advance_one_millisecond, NULL);
         longest = taken > longest ? taken : longest;
         cr_expect(taken < 5 || remote.ops->has_pending_frames(remote.ctx));
     }
     cr_expect_leq(longest, 5);
-    (void)env_zmq_pump(fixture.remote, &test_clock, take_a_millisecond, NULL);
+    (void)env_zmq_pump(fixture.remote, &test_clock, advance_one_millisecond, NULL);
     cr_expect_not(remote.ops->has_pending_frames(remote.ctx));
     fixture_close(&fixture);
 }

@@ -52,7 +52,7 @@ struct node {
     uint8_t cluster_id[16];
 
     /* If set, the shardhost registers with the next node. */
-    bool shardhost_elsewhere;
+    bool registers_with_next_node;
 
     /* The shardhost leads shards [0, led_shards) in `term`. */
     uint32_t led_shards;
@@ -312,7 +312,7 @@ static void advance(struct cluster *cluster, uint64_t span_ms)
         for (size_t i = 0; i < NODES; i++) {
             struct node *node = &cluster->nodes[i];
             const struct node *registrar =
-                node->shardhost_elsewhere ? &cluster->nodes[(i + 1) % NODES] : node;
+                node->registers_with_next_node ? &cluster->nodes[(i + 1) % NODES] : node;
             fake_env_advance(&node->fake, STEP_MS);
             if (node->shardhost != 0 && registrar->role != NULL && passed_ms % 1000 == 0) {
                 register_shardhost(node, registrar);
@@ -476,12 +476,12 @@ Test(gossip_nodes, process_can_register_with_another_node)
     struct cluster *cluster = open_cluster();
     advance(cluster, 3000);
     stop(&cluster->nodes[0]);
-    cluster->nodes[0].shardhost_elsewhere = true;
+    cluster->nodes[0].registers_with_next_node = true;
     advance(cluster, 10000);
     cr_expect_eq(state_in(&cluster->nodes[1], "n1"), NK_MEMBER_ALIVE);
     cr_expect_eq(state_in(&cluster->nodes[2], "n1"), NK_MEMBER_ALIVE);
     start(&cluster->nodes[0]);
-    cluster->nodes[0].shardhost_elsewhere = false;
+    cluster->nodes[0].registers_with_next_node = false;
     advance(cluster, 10000);
     for (size_t i = 0; i < NODES; i++) {
         cr_expect_eq(state_in(&cluster->nodes[i], "n1"), NK_MEMBER_ALIVE);

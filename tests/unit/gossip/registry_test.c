@@ -326,7 +326,7 @@ Test(gossip_registry, same_store_on_another_machine_waits_for_the_lease)
     gossip_registry_deinit(&registry);
 }
 
-Test(gossip_registry, a_clone_with_the_same_advertised_host_does_not_replace_the_original)
+Test(gossip_registry, rejects_a_clone_with_the_same_advertised_host)
 {
     struct gossip_registry registry;
     gossip_registry_init(&registry);

@@ -126,8 +126,8 @@ static void expect_packet(const char *source, enum gossip_resolution result, con
     (void)gossip_resolver_tick(receiver.resolver, now_us);
 }
 
-Test(gossip_resolver, an_ip_address_wins_unless_it_is_the_loopback_of_another_machine,
-     .init = open_pair, .fini = close_pair)
+Test(gossip_resolver, uses_an_advertised_ip_unless_it_is_a_remote_loopback, .init = open_pair,
+     .fini = close_pair)
 {
     sender.fake.config.advertise_host = "fd00::1";
     expect_packet("172.17.0.1", GOSSIP_RESOLVED, "fd00::1");
@@ -138,7 +138,7 @@ Test(gossip_resolver, an_ip_address_wins_unless_it_is_the_loopback_of_another_ma
     expect_packet("172.17.0.1", GOSSIP_UNRESOLVED, NULL);
 }
 
-Test(gossip_resolver, the_receiver_resolves_a_name_and_follows_its_changes, .init = open_pair,
+Test(gossip_resolver, resolves_a_name_and_tracks_address_changes, .init = open_pair,
      .fini = close_pair)
 {
     receiver.dns = (const char *const[]){"fd00::1", "127.0.1.1", "10.0.0.2", "10.0.0.1", NULL};
@@ -160,7 +160,7 @@ Test(gossip_resolver, the_receiver_resolves_a_name_and_follows_its_changes, .ini
     expect_packet("172.17.0.1", GOSSIP_RESOLVED, "10.0.0.3");
 }
 
-Test(gossip_resolver, a_hung_name_server_causes_a_fallback_to_the_source_address, .init = open_pair,
+Test(gossip_resolver, falls_back_to_the_source_address_if_dns_hangs, .init = open_pair,
      .fini = close_pair)
 {
     expect_packet("172.17.0.1", GOSSIP_RESOLVING, NULL);
@@ -171,8 +171,7 @@ Test(gossip_resolver, a_hung_name_server_causes_a_fallback_to_the_source_address
     expect_packet("172.17.0.1", GOSSIP_RESOLVED, "10.0.0.1");
 }
 
-Test(gossip_resolver, a_process_recognizes_its_advertised_address, .init = open_pair,
-     .fini = close_pair)
+Test(gossip_resolver, recognizes_its_own_advertised_address, .init = open_pair, .fini = close_pair)
 {
     sender.fake.config.advertise_host = "10.0.0.1";
     struct nk_endpoint seed = endpoint_of("10.0.0.1", PORT);

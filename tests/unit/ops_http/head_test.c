@@ -37,7 +37,7 @@ static unsigned rejection_status(const char *version, struct nk_bytes lines)
 {
     struct memory memory;
     const struct head head = {
-        .line_is_whole = true,
+        .line_is_contiguous = true,
         .target = TEXT("/"),
         .version = version,
         .fields = fields_of(lines, &memory),
@@ -138,7 +138,7 @@ Test(ops_http_head, rejects_invalid_targets)
     };
     struct memory memory;
     struct head head = {
-        .line_is_whole = true,
+        .line_is_contiguous = true,
         .version = "HTTP/1.1",
         .fields = fields_of(TEXT("Host: x\r\n\r\n"), &memory),
     };
@@ -148,7 +148,7 @@ Test(ops_http_head, rejects_invalid_targets)
         cr_expect_eq(rejection != NULL ? rejection->status : 0, cases[i].status, "case %zu", i);
     }
     head.target = TEXT("/");
-    head.line_is_whole = false;
+    head.line_is_contiguous = false;
     cr_expect_eq(head_check(&head)->status, 400);
 }
 
@@ -159,7 +159,7 @@ Test(ops_http_head, distinguishes_long_target_from_long_headers)
     struct memory memory;
     memset(target, 'a', sizeof target);
     struct head head = {
-        .line_is_whole = true,
+        .line_is_contiguous = true,
         .target = nk_bytes_of(target, HEAD_TARGET_BYTES_MAX),
         .version = "HTTP/1.1",
         .fields = fields_of(TEXT("Host: x\r\n\r\n"), &memory),

@@ -7,7 +7,7 @@
 
 #include "common/base/units.h"
 
-#include "rig.h"
+#include "fixture.h"
 
 TestSuite(ops_http, .timeout = 60);
 
@@ -16,27 +16,27 @@ TestSuite(ops_http, .timeout = 60);
         (const uint8_t *)(text), sizeof(text) - 1                                                  \
     }
 
-static struct rig rig;
+static struct fixture fixture;
 static struct reply reply;
 
-static void open_rig(void)
+static void open_fixture(void)
 {
-    rig_open(&rig, &(struct rig_limits){0});
+    fixture_open(&fixture, &(struct fixture_limits){0});
 }
 
-static void close_rig(void)
+static void close_fixture(void)
 {
-    rig_close(&rig);
+    fixture_close(&fixture);
 }
 
 static void send_request(const char *request)
 {
-    rig_request(&rig, request, &reply);
+    fixture_request(&fixture, request, &reply);
 }
 
 /* ---- Request parsing ---- */
 
-Test(ops_http, passes_request_through_unchanged, .init = open_rig, .fini = close_rig)
+Test(ops_http, passes_request_through_unchanged, .init = open_fixture, .fini = close_fixture)
 {
     send_request("PATCH /echo?a=%41&&b=+?c# HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\na\nb");
     cr_expect_eq(reply.status, 200);
@@ -48,7 +48,7 @@ Test(ops_http, passes_request_through_unchanged, .init = open_rig, .fini = close
     cr_expect_str_eq(reply.body, "PUT\n/echo\n\nabcde");
 }
 
-Test(ops_http, accepts_absolute_form_target, .init = open_rig, .fini = close_rig)
+Test(ops_http, accepts_absolute_form_target, .init = open_fixture, .fini = close_fixture)
 {
     send_request("GET http://x:80/echo?q HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_str_eq(reply.body, "GET\n/echo\nq\n");
@@ -56,7 +56,7 @@ Test(ops_http, accepts_absolute_form_target, .init = open_rig, .fini = close_rig
     cr_expect_eq(reply.status, 404, "the path / has no route");
 }
 
-Test(ops_http, trims_and_counts_headers, .init = open_rig, .fini = close_rig)
+Test(ops_http, trims_and_counts_headers, .init = open_fixture, .fini = close_fixture)
 {
     static const struct {
         const char *lines;
@@ -79,7 +79,7 @@ Test(ops_http, trims_and_counts_headers, .init = open_rig, .fini = close_rig)
 }
 
 /* Without the workaround, libmicrohttpd 0.9.75 drops such a request and never completes it. */
-Test(ops_http, accepts_many_query_arguments, .init = open_rig, .fini = close_rig)
+Test(ops_http, accepts_many_query_arguments, .init = open_fixture, .fini = close_fixture)
 {
     static char request[8192];
     static const char first[] = "GET /echo?";
@@ -92,7 +92,7 @@ Test(ops_http, accepts_many_query_arguments, .init = open_rig, .fini = close_rig
     cr_expect_eq(reply.body_size, strlen("GET\n/echo\n\n") + 4000 - (sizeof first - 1));
 }
 
-Test(ops_http, rejects_ambiguous_requests_and_closes, .init = open_rig, .fini = close_rig)
+Test(ops_http, rejects_ambiguous_requests_and_closes, .init = open_fixture, .fini = close_fixture)
 {
     static const struct {
         struct nk_bytes request;
@@ -143,20 +143,21 @@ Test(ops_http, rejects_ambiguous_requests_and_closes, .init = open_rig, .fini = 
          413},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        int fd = rig_connect(&rig);
-        rig_send_bytes(fd, cases[i].request);
-        rig_receive(fd, &reply);
+        int fd = fixture_connect(&fixture);
+        fixture_send_bytes(fd, cases[i].request);
+        fixture_receive(fd, &reply);
         cr_expect_eq(reply.status, cases[i].status, "case %zu: %u", i, reply.status);
         const char *connection = reply_header(&reply, "Connection");
         cr_expect(connection != NULL && strcmp(connection, "close") == 0, "case %zu", i);
         (void)close(fd);
     }
-    cr_expect_eq(rig.request_count, 0);
+    cr_expect_eq(fixture.request_count, 0);
 }
 
 /* The invalid request follows a valid one on its connection, while another connection is in the
  * middle of a request. */
-Test(ops_http, invalid_content_length_gets_one_response, .init = open_rig, .fini = close_rig)
+Test(ops_http, invalid_content_length_gets_one_response, .init = open_fixture,
+     .fini = close_fixture)
 {
     static const struct {
         const char *value;
@@ -168,31 +169,32 @@ Test(ops_http, invalid_content_length_gets_one_response, .init = open_rig, .fini
                  {"1, 1", 400},
                  {"", 400},
                  {"99999999999999999999999", 413}};
-    int other = rig_connect(&rig);
-    rig_send(other, "PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nh");
+    int other = fixture_connect(&fixture);
+    fixture_send(other, "PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nh");
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         char request[128];
         (void)snprintf(request, sizeof request,
                        "PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length: %s\r\n\r\n",
                        cases[i].value);
-        int fd = rig_connect(&rig);
-        rig_send(fd, "GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
-        rig_receive(fd, &reply);
+        int fd = fixture_connect(&fixture);
+        fixture_send(fd, "GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
+        fixture_receive(fd, &reply);
         cr_expect_eq(reply.status, 200);
-        rig_send(fd, request);
-        rig_receive(fd, &reply);
+        fixture_send(fd, request);
+        fixture_receive(fd, &reply);
         cr_expect_eq(reply.status, cases[i].status, "%s: %u", cases[i].value, reply.status);
         cr_expect_not_null(strstr(reply.body, "\"error\":\"Content-Length is "), "%s", reply.body);
-        cr_expect(rig_is_closed(fd), "%s", cases[i].value);
+        cr_expect(fixture_is_closed(fd), "%s", cases[i].value);
         (void)close(fd);
     }
-    rig_send(other, "i");
-    rig_receive(other, &reply);
+    fixture_send(other, "i");
+    fixture_receive(other, &reply);
     cr_expect_eq(reply.status, 200);
     (void)close(other);
 }
 
-Test(ops_http, rejects_long_targets_and_headers_with_json, .init = open_rig, .fini = close_rig)
+Test(ops_http, rejects_long_targets_and_headers_with_json, .init = open_fixture,
+     .fini = close_fixture)
 {
     static char request[12000];
     memset(request, 'a', sizeof request);
@@ -212,49 +214,50 @@ Test(ops_http, rejects_long_targets_and_headers_with_json, .init = open_rig, .fi
     cr_expect_str_eq(reply_header(&reply, "Content-Type"), "application/json");
 }
 
-Test(ops_http, rejects_headers_larger_than_library_buffer, .init = open_rig, .fini = close_rig)
+Test(ops_http, rejects_headers_larger_than_library_buffer, .init = open_fixture,
+     .fini = close_fixture)
 {
     static char request[40000];
     memset(request, 'a', sizeof request);
     memcpy(request, "GET /", 5);
-    cr_expect_eq(rig_status(&rig, nk_bytes_of(request, sizeof request)), 414);
+    cr_expect_eq(fixture_status(&fixture, nk_bytes_of(request, sizeof request)), 414);
     static const char line[] = "GET / HTTP/1.1\r\nHost: x\r\nX: ";
     memcpy(request, line, sizeof line - 1);
-    cr_expect_eq(rig_status(&rig, nk_bytes_of(request, sizeof request)), 431);
+    cr_expect_eq(fixture_status(&fixture, nk_bytes_of(request, sizeof request)), 431);
 }
 
 /* ---- Responses ---- */
 
-Test(ops_http, responds_from_another_thread, .init = open_rig, .fini = close_rig)
+Test(ops_http, responds_from_another_thread, .init = open_fixture, .fini = close_fixture)
 {
-    int fd = rig_connect(&rig);
-    for (size_t i = 0; i < RIG_THREADS_MAX; i++) {
-        rig_send(fd, "PUT /later HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nhi");
-        rig_receive(fd, &reply);
+    int fd = fixture_connect(&fixture);
+    for (size_t i = 0; i < FIXTURE_THREADS_MAX; i++) {
+        fixture_send(fd, "PUT /later HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nhi");
+        fixture_receive(fd, &reply);
         cr_assert_eq(reply.status, 200);
         cr_assert_str_eq(reply.body, "hi");
     }
     (void)close(fd);
 }
 
-Test(ops_http, pending_request_does_not_block_others, .init = open_rig, .fini = close_rig)
+Test(ops_http, pending_request_does_not_block_others, .init = open_fixture, .fini = close_fixture)
 {
-    int fd = rig_connect(&rig);
-    rig_send(fd, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");
-    struct nk_http_exchange *held = rig_take_held(&rig);
+    int fd = fixture_connect(&fixture);
+    fixture_send(fd, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");
+    struct nk_http_exchange *held = fixture_take_held(&fixture);
     send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_eq(reply.status, 200);
     held->ops->respond_error(held, 507, "RESOURCE_EXHAUSTED", "DISK_FULL", NULL, 0);
-    rig_receive(fd, &reply);
+    fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 507);
     (void)close(fd);
 }
 
-Test(ops_http, survives_client_disconnects, .init = open_rig, .fini = close_rig)
+Test(ops_http, survives_client_disconnects, .init = open_fixture, .fini = close_fixture)
 {
-    int fd = rig_connect(&rig);
-    rig_send(fd, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");
-    struct nk_http_exchange *held = rig_take_held(&rig);
+    int fd = fixture_connect(&fixture);
+    fixture_send(fd, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");
+    struct nk_http_exchange *held = fixture_take_held(&fixture);
     (void)close(fd);
 
     /* This round trip gives the server time to notice the disconnect. */
@@ -267,32 +270,32 @@ Test(ops_http, survives_client_disconnects, .init = open_rig, .fini = close_rig)
         "Content-Length: 9\r\n\r\nhalf",
         "PUT /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nff\r\nhalf"};
     for (size_t i = 0; i < NK_COUNT_OF(partial_requests); i++) {
-        fd = rig_connect(&rig);
-        rig_send(fd, partial_requests[i]);
+        fd = fixture_connect(&fixture);
+        fixture_send(fd, partial_requests[i]);
         (void)close(fd);
     }
     send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_eq(reply.status, 200);
 }
 
-Test(ops_http, no_content_response_has_no_length, .init = open_rig, .fini = close_rig)
+Test(ops_http, no_content_response_has_no_length, .init = open_fixture, .fini = close_fixture)
 {
-    int fd = rig_connect(&rig);
-    rig_send(fd, "DELETE /held HTTP/1.1\r\nHost: x\r\n\r\n");
-    struct nk_http_exchange *held = rig_take_held(&rig);
+    int fd = fixture_connect(&fixture);
+    fixture_send(fd, "DELETE /held HTTP/1.1\r\nHost: x\r\n\r\n");
+    struct nk_http_exchange *held = fixture_take_held(&fixture);
     const struct nk_http_response response = {.status = 204};
     held->ops->respond(held, &response);
-    rig_send(fd, "GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
-    rig_receive(fd, &reply);
+    fixture_send(fd, "GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
+    fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 204);
     cr_expect_null(reply_header(&reply, "Content-Length"));
     cr_expect_null(reply_header(&reply, "Content-Type"));
-    rig_receive(fd, &reply);
+    fixture_receive(fd, &reply);
     cr_expect_str_eq(reply.body, "GET\n/echo\n\n");
     (void)close(fd);
 }
 
-Test(ops_http, escapes_error_messages, .init = open_rig, .fini = close_rig)
+Test(ops_http, escapes_error_messages, .init = open_fixture, .fini = close_fixture)
 {
     send_request("GET /rejected HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_eq(reply.status, 418);
@@ -309,67 +312,69 @@ static void put_echo(int fd, const char *path, size_t size, const char *more)
     memset(body, 'b', sizeof body);
     (void)snprintf(head, sizeof head, "PUT %s HTTP/1.1\r\nHost: x\r\nContent-Length: %zu\r\n%s\r\n",
                    path, size, more);
-    rig_send(fd, head);
+    fixture_send(fd, head);
     for (size_t sent = 0; sent < size; sent += nk_min_size(size - sent, sizeof body)) {
-        rig_send_bytes(fd, nk_bytes_of(body, nk_min_size(size - sent, sizeof body)));
+        fixture_send_bytes(fd, nk_bytes_of(body, nk_min_size(size - sent, sizeof body)));
     }
 }
 
-Test(ops_http, oversized_body_does_not_close_connection, .init = open_rig, .fini = close_rig)
+Test(ops_http, oversized_body_does_not_close_connection, .init = open_fixture,
+     .fini = close_fixture)
 {
-    int fd = rig_connect(&rig);
-    put_echo(fd, "/echo", RIG_BODY_MAX, "");
-    rig_receive(fd, &reply);
+    int fd = fixture_connect(&fixture);
+    put_echo(fd, "/echo", FIXTURE_BODY_MAX, "");
+    fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 200);
-    cr_expect_eq(reply.body_size, strlen("PUT\n/echo\n\n") + RIG_BODY_MAX);
-    static const size_t sizes[] = {RIG_BODY_MAX + 1, 1 << 20, 2 << 20};
+    cr_expect_eq(reply.body_size, strlen("PUT\n/echo\n\n") + FIXTURE_BODY_MAX);
+    static const size_t sizes[] = {FIXTURE_BODY_MAX + 1, 1 << 20, 2 << 20};
     for (size_t i = 0; i < NK_COUNT_OF(sizes); i++) {
         put_echo(fd, "/echo", sizes[i], "");
-        rig_receive(fd, &reply);
+        fixture_receive(fd, &reply);
         cr_expect_eq(reply.status, 413, "case %zu", i);
         cr_expect_not_null(strstr(reply.body, " 1000 bytes"), "%s", reply.body);
         put_echo(fd, "/rejected", sizes[i], "");
-        rig_receive(fd, &reply);
+        fixture_receive(fd, &reply);
         cr_expect_eq(reply.status, 418, "case %zu", i);
     }
     put_echo(fd, "/echo", 1, "");
-    rig_receive(fd, &reply);
+    fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 200);
-    cr_expect_eq(rig.request_count, 2);
+    cr_expect_eq(fixture.request_count, 2);
     (void)close(fd);
 }
 
-Test(ops_http, rejects_huge_body_without_reading_it, .init = open_rig, .fini = close_rig)
+Test(ops_http, rejects_huge_body_without_reading_it, .init = open_fixture, .fini = close_fixture)
 {
     static const char *const lengths[] = {"2097153", "9223372036854775807", "99999999999999999999"};
     for (size_t i = 0; i < NK_COUNT_OF(lengths); i++) {
         char request[128];
         (void)snprintf(request, sizeof request,
                        "PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length: %s\r\n\r\n", lengths[i]);
-        int fd = rig_connect(&rig);
-        rig_send(fd, request);
-        rig_receive(fd, &reply);
+        int fd = fixture_connect(&fixture);
+        fixture_send(fd, request);
+        fixture_receive(fd, &reply);
         cr_expect_eq(reply.status, 413, "case %zu", i);
         (void)close(fd);
     }
 }
 
-Test(ops_http, rejects_oversized_body_before_100_continue, .init = open_rig, .fini = close_rig)
+Test(ops_http, rejects_oversized_body_before_100_continue, .init = open_fixture,
+     .fini = close_fixture)
 {
-    int fd = rig_connect(&rig);
-    rig_send(fd, "PUT /echo HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\n"
-                 "Content-Length: 1001\r\n\r\n");
-    rig_receive(fd, &reply);
+    int fd = fixture_connect(&fixture);
+    fixture_send(fd, "PUT /echo HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\n"
+                     "Content-Length: 1001\r\n\r\n");
+    fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 413);
     (void)close(fd);
-    fd = rig_connect(&rig);
-    rig_send(fd, "PUT /echo HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\n"
-                 "Content-Length: 2\r\n\r\n");
+    fd = fixture_connect(&fixture);
+    fixture_send(fd, "PUT /echo HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\n"
+                     "Content-Length: 2\r\n\r\n");
     char interim[64];
     cr_expect_eq(read(fd, interim, sizeof interim), 25);
     cr_expect_eq(memcmp(interim, "HTTP/1.1 100 Continue\r\n\r\n", 25), 0);
-    rig_send(fd, "ok");
-    rig_receive(fd, &reply);
+    fixture_send(fd, "ok");
+    fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 200);
     (void)close(fd);
 }
@@ -381,172 +386,172 @@ static void send_chunks(int fd, size_t count)
     memcpy(chunk, "1000\r\n", 6);
     memcpy(chunk + 6 + 0x1000, "\r\n", 2);
     for (size_t i = 0; i < count; i++) {
-        rig_send_bytes(fd, nk_bytes_of(chunk, sizeof chunk));
+        fixture_send_bytes(fd, nk_bytes_of(chunk, sizeof chunk));
     }
 }
 
-Test(ops_http, discards_limited_amount_of_chunked_body, .init = open_rig, .fini = close_rig)
+Test(ops_http, discards_limited_amount_of_chunked_body, .init = open_fixture, .fini = close_fixture)
 {
     static const char head[] =
         "PUT /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n";
-    int fd = rig_connect(&rig);
-    rig_send(fd, head);
+    int fd = fixture_connect(&fixture);
+    fixture_send(fd, head);
     send_chunks(fd, 100);
-    rig_send(fd, "0\r\n\r\n");
-    rig_receive(fd, &reply);
+    fixture_send(fd, "0\r\n\r\n");
+    fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 413);
-    rig_send(fd, head);
-    rig_send(fd, "1\r\na\r\n0\r\n\r\n");
-    rig_receive(fd, &reply);
+    fixture_send(fd, head);
+    fixture_send(fd, "1\r\na\r\n0\r\n\r\n");
+    fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 200);
-    rig_send(fd, head);
+    fixture_send(fd, head);
 
     /* Send 4 MiB without terminating the body. */
     send_chunks(fd, 1000);
-    cr_expect(rig_is_closed(fd));
+    cr_expect(fixture_is_closed(fd));
     (void)close(fd);
 }
 
 Test(ops_http, enforces_total_body_budget)
 {
-    rig_open(&rig, &(struct rig_limits){.body_total_bytes_max = 1500});
-    int slow = rig_connect(&rig);
-    rig_send(slow, "PUT /held HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nab");
-    struct nk_http_exchange *held = rig_take_held(&rig);
-    int fd = rig_connect(&rig);
+    fixture_open(&fixture, &(struct fixture_limits){.body_total_bytes_max = 1500});
+    int slow = fixture_connect(&fixture);
+    fixture_send(slow, "PUT /held HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nab");
+    struct nk_http_exchange *held = fixture_take_held(&fixture);
+    int fd = fixture_connect(&fixture);
     put_echo(fd, "/echo", 1000, "");
-    rig_receive(fd, &reply);
+    fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 200, "1002 of 1500 bytes");
 
-    int second = rig_connect(&rig);
-    rig_send(second, "PUT /held HTTP/1.1\r\nHost: x\r\nContent-Length: 500\r\n\r\n");
+    int second = fixture_connect(&fixture);
+    fixture_send(second, "PUT /held HTTP/1.1\r\nHost: x\r\nContent-Length: 500\r\n\r\n");
     char body[500];
     memset(body, 'b', sizeof body);
-    rig_send_bytes(second, nk_bytes_of(body, sizeof body));
-    struct nk_http_exchange *second_held = rig_take_held(&rig);
+    fixture_send_bytes(second, nk_bytes_of(body, sizeof body));
+    struct nk_http_exchange *second_held = fixture_take_held(&fixture);
     put_echo(fd, "/echo", 999, "");
-    rig_receive(fd, &reply);
+    fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 429);
     cr_expect_not_null(strstr(reply.body, "OVERLOADED"));
     put_echo(fd, "/echo", 998, "");
-    rig_receive(fd, &reply);
+    fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 200);
 
     struct nk_http_response response = {.status = 200};
     held->ops->respond(held, &response);
     second_held->ops->respond(second_held, &response);
-    rig_receive(second, &reply);
-    rig_receive(slow, &reply);
+    fixture_receive(second, &reply);
+    fixture_receive(slow, &reply);
 
     /* After another request on this connection, the previous body has certainly been freed. */
-    rig_send(second, "GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
-    rig_receive(second, &reply);
+    fixture_send(second, "GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
+    fixture_receive(second, &reply);
     put_echo(fd, "/echo", 1000, "");
-    rig_receive(fd, &reply);
+    fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 200);
     (void)close(slow);
     (void)close(second);
     (void)close(fd);
-    rig_close(&rig);
+    fixture_close(&fixture);
 }
 
 /* ---- Connections ---- */
 
 Test(ops_http, evicts_idle_clients_at_connection_limit)
 {
-    rig_open(&rig, &(struct rig_limits){.connection_max = 4});
+    fixture_open(&fixture, &(struct fixture_limits){.connection_max = 4});
     int silent[20];
     for (size_t i = 0; i < NK_COUNT_OF(silent); i++) {
-        silent[i] = rig_connect(&rig);
-        rig_send(silent[i], i % 2 == 0 ? "" : "GET /echo HTTP/1.1\r\nHo");
+        silent[i] = fixture_connect(&fixture);
+        fixture_send(silent[i], i % 2 == 0 ? "" : "GET /echo HTTP/1.1\r\nHo");
     }
     send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_eq(reply.status, 200);
-    cr_expect(rig_is_closed(silent[0]));
+    cr_expect(fixture_is_closed(silent[0]));
     for (size_t i = 0; i < NK_COUNT_OF(silent); i++) {
         (void)close(silent[i]);
     }
-    rig_close(&rig);
+    fixture_close(&fixture);
 }
 
 Test(ops_http, does_not_evict_pending_requests)
 {
-    rig_open(&rig, &(struct rig_limits){.connection_max = 4});
-    int first = rig_connect(&rig);
-    rig_send(first, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");
-    struct nk_http_exchange *held = rig_take_held(&rig);
+    fixture_open(&fixture, &(struct fixture_limits){.connection_max = 4});
+    int first = fixture_connect(&fixture);
+    fixture_send(first, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");
+    struct nk_http_exchange *held = fixture_take_held(&fixture);
     int silent[20];
     for (size_t i = 0; i < NK_COUNT_OF(silent); i++) {
-        silent[i] = rig_connect(&rig);
+        silent[i] = fixture_connect(&fixture);
     }
     send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_eq(reply.status, 200);
     struct nk_http_response response = {.status = 200};
     held->ops->respond(held, &response);
-    rig_receive(first, &reply);
+    fixture_receive(first, &reply);
     cr_expect_eq(reply.status, 200);
     (void)close(first);
     for (size_t i = 0; i < NK_COUNT_OF(silent); i++) {
         (void)close(silent[i]);
     }
-    rig_close(&rig);
+    fixture_close(&fixture);
 }
 
 /* A client that trickles bytes must not be able to hold its connection or the body budget. */
 Test(ops_http, evicts_slow_requests)
 {
-    rig_open(&rig, &(struct rig_limits){.body_total_bytes_max = 1000});
-    int slow = rig_connect(&rig);
-    rig_send(slow, "PUT /held HTTP/1.1\r\nHost: x\r\nContent-Length: 900\r\n\r\n");
-    int fd = rig_connect(&rig);
+    fixture_open(&fixture, &(struct fixture_limits){.body_total_bytes_max = 1000});
+    int slow = fixture_connect(&fixture);
+    fixture_send(slow, "PUT /held HTTP/1.1\r\nHost: x\r\nContent-Length: 900\r\n\r\n");
+    int fd = fixture_connect(&fixture);
 
     /* Repeat until the server has buffered part of the slow body. */
     do {
-        rig_send(slow, "slow");
+        fixture_send(slow, "slow");
         put_echo(fd, "/echo", 1000, "");
-        rig_receive(fd, &reply);
+        fixture_receive(fd, &reply);
     } while (reply.status != 429);
 
-    rig_advance(&rig, OPS_HTTP_IDLE_TIMEOUT_S * 1000 / 2);
+    fixture_advance(&fixture, OPS_HTTP_IDLE_TIMEOUT_S * 1000 / 2);
     put_echo(fd, "/echo", 1000, "");
-    rig_receive(fd, &reply);
+    fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 429, "the slow request has not timed out yet");
 
-    rig_advance(&rig, OPS_HTTP_IDLE_TIMEOUT_S * 1000 / 2);
+    fixture_advance(&fixture, OPS_HTTP_IDLE_TIMEOUT_S * 1000 / 2);
     send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
-    cr_expect(rig_is_closed(slow));
+    cr_expect(fixture_is_closed(slow));
     put_echo(fd, "/echo", 1000, "");
-    rig_receive(fd, &reply);
+    fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 200, "the newer connection must not be evicted");
     (void)close(fd);
     (void)close(slow);
-    cr_expect_null(rig.held);
-    rig_close(&rig);
+    cr_expect_null(fixture.held);
+    fixture_close(&fixture);
 }
 
-Test(ops_http, does_not_time_out_slow_handlers, .init = open_rig, .fini = close_rig)
+Test(ops_http, does_not_time_out_slow_handlers, .init = open_fixture, .fini = close_fixture)
 {
-    int fd = rig_connect(&rig);
-    rig_send(fd, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");
-    struct nk_http_exchange *held = rig_take_held(&rig);
-    rig_advance(&rig, 10 * OPS_HTTP_IDLE_TIMEOUT_S * 1000);
+    int fd = fixture_connect(&fixture);
+    fixture_send(fd, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");
+    struct nk_http_exchange *held = fixture_take_held(&fixture);
+    fixture_advance(&fixture, 10 * OPS_HTTP_IDLE_TIMEOUT_S * 1000);
     send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     struct nk_http_response response = {.status = 200};
     held->ops->respond(held, &response);
-    rig_receive(fd, &reply);
+    fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 200);
     (void)close(fd);
 }
 
 /* A load balancer with a 60-second idle timeout may reuse a connection after that long. */
-Test(ops_http, keeps_idle_connection_beyond_60_seconds, .init = open_rig, .fini = close_rig)
+Test(ops_http, keeps_idle_connection_beyond_60_seconds, .init = open_fixture, .fini = close_fixture)
 {
-    int fd = rig_connect(&rig);
+    int fd = fixture_connect(&fixture);
     for (int i = 0; i < 3; i++) {
-        rig_send(fd, "GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
-        rig_receive(fd, &reply);
+        fixture_send(fd, "GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
+        fixture_receive(fd, &reply);
         cr_expect_eq(reply.status, 200);
-        rig_advance(&rig, 61000);
+        fixture_advance(&fixture, 61000);
 
         /* A new request triggers the eviction of slow connections. */
         send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
@@ -556,40 +561,40 @@ Test(ops_http, keeps_idle_connection_beyond_60_seconds, .init = open_rig, .fini 
 
 Test(ops_http, closes_idle_connections)
 {
-    rig_open(&rig, &(struct rig_limits){.idle_timeout_s = 1});
+    fixture_open(&fixture, &(struct fixture_limits){.idle_timeout_s = 1});
     static const char *const partial_requests[] = {
         "", "GET /echo HTTP/1.1\r\nHo",
         "PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\nhalf", "\x16\x03\x01\x02"};
     int fds[NK_COUNT_OF(partial_requests)];
     for (size_t i = 0; i < NK_COUNT_OF(partial_requests); i++) {
-        fds[i] = rig_connect(&rig);
-        rig_send(fds[i], partial_requests[i]);
+        fds[i] = fixture_connect(&fixture);
+        fixture_send(fds[i], partial_requests[i]);
     }
     for (size_t i = 0; i < NK_COUNT_OF(partial_requests); i++) {
-        cr_expect(rig_is_closed(fds[i]), "case %zu", i);
+        cr_expect(fixture_is_closed(fds[i]), "case %zu", i);
         (void)close(fds[i]);
     }
-    cr_expect_eq(rig.request_count, 0);
-    rig_close(&rig);
+    cr_expect_eq(fixture.request_count, 0);
+    fixture_close(&fixture);
 }
 
-Test(ops_http, stop_completes_pending_requests, .init = open_rig, .fini = close_rig)
+Test(ops_http, stop_completes_pending_requests, .init = open_fixture, .fini = close_fixture)
 {
-    int fd = rig_connect(&rig);
-    rig_send(fd, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");
-    struct nk_http_exchange *held = rig_take_held(&rig);
-    ops_http_stop(rig.http);
-    ops_http_stop(rig.http);
+    int fd = fixture_connect(&fixture);
+    fixture_send(fd, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");
+    struct nk_http_exchange *held = fixture_take_held(&fixture);
+    ops_http_stop(fixture.http);
+    ops_http_stop(fixture.http);
     struct nk_http_response response = {.status = 200};
     held->ops->respond(held, &response);
-    rig_receive(fd, &reply);
+    fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 200);
     cr_expect_str_eq(reply_header(&reply, "Connection"), "close");
-    cr_expect(rig_is_closed(fd));
+    cr_expect(fixture_is_closed(fd));
     (void)close(fd);
 }
 
-Test(ops_http, closes_during_partial_requests, .init = open_rig)
+Test(ops_http, closes_during_partial_requests, .init = open_fixture)
 {
     /* libmicrohttpd drops this request despite the workaround (see README.md). */
     static char dropped[4000] = "GET /echo\0?";
@@ -604,12 +609,12 @@ Test(ops_http, closes_during_partial_requests, .init = open_rig)
     };
     int fds[NK_COUNT_OF(partial_requests)];
     for (size_t i = 0; i < NK_COUNT_OF(partial_requests); i++) {
-        fds[i] = rig_connect(&rig);
-        rig_send_bytes(fds[i], partial_requests[i]);
+        fds[i] = fixture_connect(&fixture);
+        fixture_send_bytes(fds[i], partial_requests[i]);
     }
     send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_eq(reply.status, 200);
-    rig_close(&rig);
+    fixture_close(&fixture);
     for (size_t i = 0; i < NK_COUNT_OF(partial_requests); i++) {
         (void)close(fds[i]);
     }
@@ -617,7 +622,7 @@ Test(ops_http, closes_during_partial_requests, .init = open_rig)
 
 /* ---- Connections that were accepted elsewhere ---- */
 
-Test(ops_http, serves_externally_accepted_connection, .init = open_rig, .fini = close_rig)
+Test(ops_http, serves_externally_accepted_connection, .init = open_fixture, .fini = close_fixture)
 {
     static const char request[] = "GET /healthz HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
     char memory[256];
@@ -632,7 +637,7 @@ Test(ops_http, serves_externally_accepted_connection, .init = open_rig, .fini = 
     cr_assert_eq(connect(client, (const struct sockaddr *)(const void *)&bound, size), 0);
     int served = accept4(listener.fds[0], NULL, NULL, SOCK_NONBLOCK);
     cr_assert_geq(served, 0);
-    ops_http_add(rig.http, served);
+    ops_http_add(fixture.http, served);
     cr_assert_eq(write(client, request, sizeof request - 1), (ssize_t)sizeof request - 1);
     char response[1024] = "";
     cr_assert_gt(read(client, response, sizeof response - 1), 0);

@@ -4,28 +4,28 @@
 
 #include "common/base/units.h"
 
-#include "rig.h"
+#include "fixture.h"
 
 TestSuite(ops_http_routes, .timeout = 60);
 
-static struct rig rig;
+static struct fixture fixture;
 static struct reply reply;
 
-static void open_rig(void)
+static void open_fixture(void)
 {
-    rig_open(&rig, &(struct rig_limits){0});
+    fixture_open(&fixture, &(struct fixture_limits){0});
 }
 
-static void close_rig(void)
+static void close_fixture(void)
 {
-    rig_close(&rig);
+    fixture_close(&fixture);
 }
 
 static void get(const char *path)
 {
     char request[256];
     (void)snprintf(request, sizeof request, "GET %s HTTP/1.1\r\nHost: x\r\n\r\n", path);
-    rig_request(&rig, request, &reply);
+    fixture_request(&fixture, request, &reply);
 }
 
 static void expect_page(const char *path, unsigned status, const char *type, const char *body)
@@ -36,7 +36,8 @@ static void expect_page(const char *path, unsigned status, const char *type, con
     cr_expect_str_eq(reply.body, body, "%s: %s", path, reply.body);
 }
 
-Test(ops_http_routes, health_routes_reflect_health_state, .init = open_rig, .fini = close_rig)
+Test(ops_http_routes, health_routes_reflect_health_state, .init = open_fixture,
+     .fini = close_fixture)
 {
     static const char plain[] = "text/plain; charset=utf-8";
     expect_page("/health/quick", 503, plain, "UNAVAILABLE");
@@ -44,9 +45,9 @@ Test(ops_http_routes, health_routes_reflect_health_state, .init = open_rig, .fin
     get("/health");
     cr_expect_eq(reply.status, 503);
 
-    nk_health_beat(rig.health);
-    nk_health_set(rig.health, NK_HEALTHY, "");
-    nk_health_set_ready(rig.health, true, "");
+    nk_health_beat(fixture.health);
+    nk_health_set(fixture.health, NK_HEALTHY, "");
+    nk_health_set_ready(fixture.health, true, "");
     expect_page("/health/quick", 200, plain, "OK");
     expect_page("/healthz", 200, plain, "ok\n");
     expect_page("/readyz", 200, plain, "ok\n");
@@ -56,23 +57,23 @@ Test(ops_http_routes, health_routes_reflect_health_state, .init = open_rig, .fin
     cr_expect_not_null(strstr(reply.body, "\"status\":\"healthy\""), "%s", reply.body);
     cr_expect_not_null(strstr(reply.body, "\"node_id\":\"node7\""), "%s", reply.body);
 
-    nk_health_set(rig.health, NK_DEGRADED, "no-gossip");
-    nk_health_set_ready(rig.health, false, "no-gossip");
+    nk_health_set(fixture.health, NK_DEGRADED, "no-gossip");
+    nk_health_set_ready(fixture.health, false, "no-gossip");
     expect_page("/readyz", 503, plain, "no-gossip\n");
     get("/health");
     cr_expect_eq(reply.status, 200, "degraded is not unhealthy");
 }
 
-Test(ops_http_routes, negotiates_metrics_format, .init = open_rig, .fini = close_rig)
+Test(ops_http_routes, negotiates_metrics_format, .init = open_fixture, .fini = close_fixture)
 {
     get("/metrics");
     cr_expect_eq(reply.status, 200);
     cr_expect_str_eq(reply_header(&reply, "Content-Type"),
                      "text/plain; version=0.0.4; charset=utf-8");
     cr_expect_not_null(strstr(reply.body, "norikv_build_info{"), "%s", reply.body);
-    rig_request(&rig,
-                "GET /metrics HTTP/1.1\r\nHost: x\r\nAccept: application/openmetrics-text\r\n\r\n",
-                &reply);
+    fixture_request(
+        &fixture,
+        "GET /metrics HTTP/1.1\r\nHost: x\r\nAccept: application/openmetrics-text\r\n\r\n", &reply);
     cr_expect_str_eq(reply_header(&reply, "Content-Type"),
                      "application/openmetrics-text; version=1.0.0; charset=utf-8");
     cr_expect_not_null(strstr(reply.body, "# EOF\n"), "%s", reply.body);
@@ -80,40 +81,41 @@ Test(ops_http_routes, negotiates_metrics_format, .init = open_rig, .fini = close
 
 Test(ops_http_routes, disabled_metrics_return_404)
 {
-    rig_open(&rig, &(struct rig_limits){.no_metrics = true});
+    fixture_open(&fixture, &(struct fixture_limits){.no_metrics = true});
     get("/metrics");
     cr_expect_eq(reply.status, 404);
-    rig_close(&rig);
+    fixture_close(&fixture);
 }
 
-Test(ops_http_routes, head_returns_length_without_body, .init = open_rig, .fini = close_rig)
+Test(ops_http_routes, head_returns_length_without_body, .init = open_fixture, .fini = close_fixture)
 {
-    nk_health_beat(rig.health);
-    int fd = rig_connect(&rig);
-    rig_send(fd, "HEAD /health/quick HTTP/1.1\r\nHost: x\r\n\r\n"
-                 "GET /health/quick HTTP/1.1\r\nHost: x\r\n\r\n");
-    rig_receive_head(fd, &reply);
+    nk_health_beat(fixture.health);
+    int fd = fixture_connect(&fixture);
+    fixture_send(fd, "HEAD /health/quick HTTP/1.1\r\nHost: x\r\n\r\n"
+                     "GET /health/quick HTTP/1.1\r\nHost: x\r\n\r\n");
+    fixture_receive_head(fd, &reply);
     cr_expect_eq(reply.status, 200);
     cr_expect_str_eq(reply_header(&reply, "Content-Length"), "2");
-    rig_receive(fd, &reply);
+    fixture_receive(fd, &reply);
     cr_expect_str_eq(reply.body, "OK");
     (void)close(fd);
 }
 
-Test(ops_http_routes, one_connection_serves_many_requests, .init = open_rig, .fini = close_rig)
+Test(ops_http_routes, one_connection_serves_many_requests, .init = open_fixture,
+     .fini = close_fixture)
 {
     static const char *const lines[] = {"GET /metrics",  "GET /health",   "PUT /health",
                                         "GET /nope",     "GET /rejected", "GET /echo",
                                         "HEAD /healthz", "GET /metrics"};
-    int fd = rig_connect(&rig);
+    int fd = fixture_connect(&fixture);
     for (size_t i = 0; i < NK_COUNT_OF(lines); i++) {
         char request[128];
         (void)snprintf(request, sizeof request, "%s HTTP/1.1\r\nHost: x\r\n\r\n", lines[i]);
-        rig_send(fd, request);
+        fixture_send(fd, request);
         if (lines[i][0] == 'H') {
-            rig_receive_head(fd, &reply);
+            fixture_receive_head(fd, &reply);
         } else {
-            rig_receive(fd, &reply);
+            fixture_receive(fd, &reply);
         }
         cr_expect_neq(reply.status, 0, "case %zu", i);
         cr_expect_null(reply_header(&reply, "Connection"), "case %zu", i);
@@ -121,7 +123,8 @@ Test(ops_http_routes, one_connection_serves_many_requests, .init = open_rig, .fi
     (void)close(fd);
 }
 
-Test(ops_http_routes, other_methods_return_405_with_allow, .init = open_rig, .fini = close_rig)
+Test(ops_http_routes, other_methods_return_405_with_allow, .init = open_fixture,
+     .fini = close_fixture)
 {
     static const char *const paths[] = {"/health", "/health/quick", "/healthz", "/readyz",
                                         "/metrics"};
@@ -131,7 +134,7 @@ Test(ops_http_routes, other_methods_return_405_with_allow, .init = open_rig, .fi
             char request[128];
             (void)snprintf(request, sizeof request, "%s %s HTTP/1.1\r\nHost: x\r\n\r\n", methods[j],
                            paths[i]);
-            rig_request(&rig, request, &reply);
+            fixture_request(&fixture, request, &reply);
             cr_expect_eq(reply.status, 405, "%s %s", methods[j], paths[i]);
             cr_expect_str_eq(reply_header(&reply, "Allow"), "GET, HEAD");
             cr_expect_str_eq(
@@ -141,7 +144,7 @@ Test(ops_http_routes, other_methods_return_405_with_allow, .init = open_rig, .fi
     }
 }
 
-Test(ops_http_routes, other_paths_return_404, .init = open_rig, .fini = close_rig)
+Test(ops_http_routes, other_paths_return_404, .init = open_fixture, .fini = close_fixture)
 {
     static const char *const paths[] = {"/",       "/health/",  "/healthz/", "//health", "/nope",
                                         "/Health", "/metrics2", "*",         "/%68ealth"};

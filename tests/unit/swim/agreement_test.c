@@ -164,7 +164,7 @@ Test(swim_agreement, runs_are_deterministic)
     }
 }
 
-Test(swim_agreement, a_new_process_rejects_another_cluster_at_the_former_address_of_a_member)
+Test(swim_agreement, rejects_another_cluster_at_a_former_member_address)
 {
     static const size_t seeds[] = {0};
     struct lan *lan = lan_open(&(struct lan_options){.seed = 1, .delay_ms_max = 1});

@@ -119,7 +119,7 @@ static void trace_event(struct lan *lan, size_t machine, const struct swim_membe
         [SWIM_STATE_ALIVE] = "alive",
         [SWIM_STATE_SUSPECT] = "suspect",
         [SWIM_STATE_FAILED] = "failed",
-        [SWIM_STATE_FORGOTTEN] = "forgotten",
+        [SWIM_STATE_REMOVED] = "forgotten",
     };
     char memory[200];
     struct nk_text text;

@@ -69,7 +69,7 @@ Test(swim_latency, duplicate_does_not_displace_a_distant_member)
     }
 }
 
-Test(swim_latency, a_nearby_member_is_suspected_one_period_after_its_probe)
+Test(swim_latency, suspects_a_nearby_member_after_one_period)
 {
     struct lan *lan = lan_open(&(struct lan_options){
         .seed = 1, .delay_ms_min = 1, .delay_ms_max = 1, .first_response_ms = 3000});

@@ -1,4 +1,4 @@
-#include "rig.h"
+#include "fixture.h"
 
 #include <criterion/criterion.h>
 #include <errno.h>
@@ -47,7 +47,7 @@ static void echo(struct nk_http_exchange *exchange)
 static bool handle_headers(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
 {
     (void)ctx;
-    *out_body_max = RIG_BODY_MAX;
+    *out_body_max = FIXTURE_BODY_MAX;
     if (strcmp(exchange->path, "/rejected") == 0) {
         exchange->ops->respond_error(exchange, 418, "TEAPOT", "no \"coffee\"", NULL, 0);
         return true;
@@ -66,33 +66,33 @@ static void *respond_later(void *exchange)
 
 static void handle_request(void *ctx, struct nk_http_exchange *exchange)
 {
-    struct rig *rig = ctx;
-    atomic_fetch_add(&rig->request_count, 1);
+    struct fixture *fixture = ctx;
+    atomic_fetch_add(&fixture->request_count, 1);
     if (strcmp(exchange->path, "/echo") == 0) {
         echo(exchange);
         return;
     }
-    (void)pthread_mutex_lock(&rig->lock);
+    (void)pthread_mutex_lock(&fixture->lock);
     if (strcmp(exchange->path, "/held") == 0) {
-        rig->held = exchange;
+        fixture->held = exchange;
     } else {
-        cr_assert_lt(rig->responder_count, RIG_THREADS_MAX);
-        int failed =
-            pthread_create(&rig->responders[rig->responder_count++], NULL, respond_later, exchange);
+        cr_assert_lt(fixture->responder_count, FIXTURE_THREADS_MAX);
+        int failed = pthread_create(&fixture->responders[fixture->responder_count++], NULL,
+                                    respond_later, exchange);
         cr_assert_eq(failed, 0);
     }
-    (void)pthread_mutex_unlock(&rig->lock);
+    (void)pthread_mutex_unlock(&fixture->lock);
 }
 
-struct nk_http_exchange *rig_take_held(struct rig *rig)
+struct nk_http_exchange *fixture_take_held(struct fixture *fixture)
 {
     struct nk_http_exchange *held = NULL;
     for (int waited_ms = 0; held == NULL; waited_ms++) {
         cr_assert_lt(waited_ms, HANG_TIMEOUT_MS, "no request to /held");
-        (void)pthread_mutex_lock(&rig->lock);
-        held = rig->held;
-        rig->held = NULL;
-        (void)pthread_mutex_unlock(&rig->lock);
+        (void)pthread_mutex_lock(&fixture->lock);
+        held = fixture->held;
+        fixture->held = NULL;
+        (void)pthread_mutex_unlock(&fixture->lock);
         (void)poll(NULL, 0, held == NULL ? 1 : 0);
     }
     return held;
@@ -102,9 +102,9 @@ struct nk_http_exchange *rig_take_held(struct rig *rig)
 
 static uint64_t mono_us(void *ctx)
 {
-    struct rig *rig = ctx;
+    struct fixture *fixture = ctx;
     const struct nk_clock real = env_posix_clock();
-    return nk_mono_us(&real) + atomic_load(&rig->added_us);
+    return nk_mono_us(&real) + atomic_load(&fixture->added_us);
 }
 
 static uint64_t wall_ms(void *ctx)
@@ -116,22 +116,22 @@ static uint64_t wall_ms(void *ctx)
 
 static const struct nk_clock_ops clock_ops = {mono_us, wall_ms};
 
-void rig_advance(struct rig *rig, uint64_t span_ms)
+void fixture_advance(struct fixture *fixture, uint64_t span_ms)
 {
-    atomic_fetch_add(&rig->added_us, span_ms * NK_US_PER_MS);
+    atomic_fetch_add(&fixture->added_us, span_ms * NK_US_PER_MS);
 }
 
-void rig_open(struct rig *rig, const struct rig_limits *limits)
+void fixture_open(struct fixture *fixture, const struct fixture_limits *limits)
 {
-    memset(rig, 0, sizeof *rig);
-    (void)pthread_mutex_init(&rig->lock, NULL);
-    rig->clock = (struct nk_clock){&clock_ops, rig};
+    memset(fixture, 0, sizeof *fixture);
+    (void)pthread_mutex_init(&fixture->lock, NULL);
+    fixture->clock = (struct nk_clock){&clock_ops, fixture};
     const struct env_posix_log_options log = {.fd = STDERR_FILENO, .level_min = NK_LOG_ERROR};
-    env_posix_log_open(&log, &rig->posix_log);
-    nk_registry_open(&rig->metrics);
-    nk_registry_add_build_info(rig->metrics, "1.2.3", "test");
-    nk_health_open(&rig->clock, "test", "node7", 16, &rig->health);
-    const struct nk_http_handler handler = {handle_headers, handle_request, rig, NULL};
+    env_posix_log_open(&log, &fixture->posix_log);
+    nk_registry_open(&fixture->metrics);
+    nk_registry_add_build_info(fixture->metrics, "1.2.3", "test");
+    nk_health_open(&fixture->clock, "test", "node7", 16, &fixture->health);
+    const struct nk_http_handler handler = {handle_headers, handle_request, fixture, NULL};
     char memory[256];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
@@ -140,36 +140,36 @@ void rig_open(struct rig *rig, const struct rig_limits *limits)
     const struct ops_http_options options = {
         .listen_fd = listener.fds[0],
         .address = listener.address,
-        .health = rig->health,
-        .metrics = limits->no_metrics ? NULL : rig->metrics,
+        .health = fixture->health,
+        .metrics = limits->no_metrics ? NULL : fixture->metrics,
         .handler = &handler,
-        .clock = rig->clock,
-        .log = env_posix_log(rig->posix_log),
+        .clock = fixture->clock,
+        .log = env_posix_log(fixture->posix_log),
         .connection_max = limits->connection_max,
         .idle_timeout_s = limits->idle_timeout_s,
         .body_total_bytes_max = limits->body_total_bytes_max,
     };
-    enum nk_err err = ops_http_open(&options, &rig->http, &reason);
+    enum nk_err err = ops_http_open(&options, &fixture->http, &reason);
     cr_assert_eq(err, NK_OK, "%s", memory);
 }
 
-void rig_close(struct rig *rig)
+void fixture_close(struct fixture *fixture)
 {
-    for (size_t i = 0; i < rig->responder_count; i++) {
-        (void)pthread_join(rig->responders[i], NULL);
+    for (size_t i = 0; i < fixture->responder_count; i++) {
+        (void)pthread_join(fixture->responders[i], NULL);
     }
-    ops_http_close(&rig->http);
-    nk_health_close(&rig->health);
-    nk_registry_close(&rig->metrics);
-    env_posix_log_close(&rig->posix_log);
-    (void)pthread_mutex_destroy(&rig->lock);
+    ops_http_close(&fixture->http);
+    nk_health_close(&fixture->health);
+    nk_registry_close(&fixture->metrics);
+    env_posix_log_close(&fixture->posix_log);
+    (void)pthread_mutex_destroy(&fixture->lock);
 }
 
 /* ---- Clients ---- */
 
-int rig_connect(const struct rig *rig)
+int fixture_connect(const struct fixture *fixture)
 {
-    const char *port = strrchr(ops_http_address(rig->http), ':') + 1;
+    const char *port = strrchr(ops_http_address(fixture->http), ':') + 1;
     struct sockaddr_in address = {
         .sin_family = AF_INET,
         .sin_port = htons((uint16_t)strtoul(port, NULL, 10)),
@@ -181,13 +181,13 @@ int rig_connect(const struct rig *rig)
     return fd;
 }
 
-void rig_send(int fd, const char *text)
+void fixture_send(int fd, const char *text)
 {
-    rig_send_bytes(fd, nk_bytes_of_string(text));
+    fixture_send_bytes(fd, nk_bytes_of_string(text));
 }
 
 /* Discards the remaining bytes if the server closes the connection. */
-void rig_send_bytes(int fd, struct nk_bytes bytes)
+void fixture_send_bytes(int fd, struct nk_bytes bytes)
 {
     while (bytes.size > 0) {
         ssize_t sent = send(fd, bytes.data, bytes.size, MSG_NOSIGNAL);
@@ -207,13 +207,13 @@ static size_t receive(int fd, char *out, size_t size)
     return got > 0 ? (size_t)got : 0;
 }
 
-bool rig_is_closed(int fd)
+bool fixture_is_closed(int fd)
 {
     char byte;
     return receive(fd, &byte, 1) == 0;
 }
 
-void rig_receive_head(int fd, struct reply *reply)
+void fixture_receive_head(int fd, struct reply *reply)
 {
     size_t size = 0;
     memset(reply, 0, sizeof *reply);
@@ -227,13 +227,13 @@ void rig_receive_head(int fd, struct reply *reply)
     }
     cr_assert_eq(sscanf(reply->head, "HTTP/1.1 %u", &reply->status), 1, "%s", reply->head);
     if (reply->status == 100) {
-        rig_receive_head(fd, reply);
+        fixture_receive_head(fd, reply);
     }
 }
 
-void rig_receive(int fd, struct reply *reply)
+void fixture_receive(int fd, struct reply *reply)
 {
-    rig_receive_head(fd, reply);
+    fixture_receive_head(fd, reply);
     const char *length = reply_header(reply, "Content-Length");
     size_t size = length != NULL ? strtoul(length, NULL, 10) : 0;
     cr_assert_lt(size, sizeof reply->body);
@@ -260,24 +260,24 @@ const char *reply_header(struct reply *reply, const char *name)
     return NULL;
 }
 
-void rig_request(const struct rig *rig, const char *request_text, struct reply *reply)
+void fixture_request(const struct fixture *fixture, const char *request_text, struct reply *reply)
 {
-    int fd = rig_connect(rig);
-    rig_send(fd, request_text);
+    int fd = fixture_connect(fixture);
+    fixture_send(fd, request_text);
     if (strncmp(request_text, "HEAD ", 5) == 0) {
-        rig_receive_head(fd, reply);
+        fixture_receive_head(fd, reply);
     } else {
-        rig_receive(fd, reply);
+        fixture_receive(fd, reply);
     }
     (void)close(fd);
 }
 
-unsigned rig_status(const struct rig *rig, struct nk_bytes request_bytes)
+unsigned fixture_status(const struct fixture *fixture, struct nk_bytes request_bytes)
 {
     struct reply reply;
-    int fd = rig_connect(rig);
-    rig_send_bytes(fd, request_bytes);
-    rig_receive(fd, &reply);
+    int fd = fixture_connect(fixture);
+    fixture_send_bytes(fd, request_bytes);
+    fixture_receive(fd, &reply);
     (void)close(fd);
     return reply.status;
 }
