@@ -135,17 +135,16 @@ static void check_as_identity(struct nk_bytes bytes)
 
 static enum nk_err check_frame(struct nk_bytes bytes)
 {
-    enum nk_frame_type type;
-    struct nk_bytes message;
-    enum nk_err err = nk_frame_parse(bytes, &type, &message);
+    struct nk_frame decoded;
+    enum nk_err err = nk_frame_decode(bytes, &decoded);
     if (err != NK_OK) {
         NK_ASSERT(err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW);
         return err;
     }
-    NK_ASSERT(type >= NK_FRAME_SHARD_REQUESTS);
-    NK_ASSERT(type < NK_FRAME_TYPE_LIMIT);
+    NK_ASSERT(decoded.type >= NK_FRAME_SHARD_REQUESTS);
+    NK_ASSERT(decoded.type < NK_FRAME_TYPE_LIMIT);
     check_identity(bytes);
-    check_message(types[type - 1], message);
+    check_message(types[decoded.type - 1], decoded.message);
     return NK_OK;
 }
 

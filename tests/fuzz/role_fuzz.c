@@ -183,20 +183,19 @@ static void record_dispatched(struct fixture *fixture,
 static void sent(void *ctx, const char *role, nk_peer to, struct nk_bytes frame)
 {
     struct fixture *fixture = ctx;
-    enum nk_frame_type type;
-    struct nk_bytes message;
+    struct nk_frame parsed;
     (void)to;
     NK_ASSERT(strcmp(role, fixture->ops->name) == 0);
-    enum nk_err err = nk_frame_parse(frame, &type, &message);
+    enum nk_err err = nk_frame_decode(frame, &parsed);
     NK_ASSERT(err == NK_OK);
     struct nk_arena arena;
     nk_arena_init(&arena, 4096, 0);
-    const ProtobufCMessage *decoded = nk_unpack(frame_types[type], message, &arena);
+    const ProtobufCMessage *decoded = nk_unpack(frame_types[parsed.type], parsed.message, &arena);
     NK_ASSERT(decoded != NULL);
     NK_ASSERT(decoded->n_unknown_fields == 0);
-    if (type == NK_FRAME_SHARD_REPLIES) {
+    if (parsed.type == NK_FRAME_SHARD_REPLIES) {
         check_replies(fixture, (const Norikv__Internal__V1__ShardReplies *)decoded);
-    } else if (type == NK_FRAME_SHARD_REQUESTS) {
+    } else if (parsed.type == NK_FRAME_SHARD_REQUESTS) {
         record_dispatched(fixture, (const Norikv__Internal__V1__ShardRequests *)decoded);
     }
     nk_arena_deinit(&arena);
@@ -238,10 +237,10 @@ static void inject(struct fixture *fixture, const char *peer, uint8_t type, stru
     uint32_t crc = nk_crc32c(nk_bytes_of(header, 8));
     nk_put_u32(header + 8, nk_crc32c_extend(crc, message));
     nk_buf_append(&frame, message);
-    enum nk_frame_type parsed_type;
-    if (nk_frame_parse(nk_buf_bytes(&frame), &parsed_type, &message) == NK_OK &&
-        parsed_type == NK_FRAME_SHARD_REQUESTS) {
-        record_requests(fixture, message);
+    struct nk_frame decoded;
+    if (nk_frame_decode(nk_buf_bytes(&frame), &decoded) == NK_OK &&
+        decoded.type == NK_FRAME_SHARD_REQUESTS) {
+        record_requests(fixture, decoded.message);
     }
     sim_cluster_inject(fixture->cluster, fixture->ops->name, peer, nk_buf_bytes(&frame));
     nk_buf_deinit(&frame);

@@ -77,13 +77,12 @@ static const ProtobufCMessage *unpack_frame(struct sim_wire *wire, struct nk_byt
                                             enum nk_frame_type expected_type,
                                             const ProtobufCMessageDescriptor *descriptor)
 {
-    enum nk_frame_type type;
-    struct nk_bytes message;
+    struct nk_frame decoded;
     nk_arena_reset(&wire->arena);
-    if (nk_frame_parse(frame, &type, &message) != NK_OK || type != expected_type) {
+    if (nk_frame_decode(frame, &decoded) != NK_OK || decoded.type != expected_type) {
         return NULL;
     }
-    return nk_unpack(descriptor, message, &wire->arena);
+    return nk_unpack(descriptor, decoded.message, &wire->arena);
 }
 
 /* Returns the batch that the fragment in `frame` completes, or NULL. */

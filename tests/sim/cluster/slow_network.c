@@ -276,13 +276,12 @@ static void check_terms(struct slow_network *run)
  * that the receiver timed out too early. */
 void slow_network_observe_frame(struct sim_world *world, struct nk_bytes frame)
 {
-    enum nk_frame_type type;
-    struct nk_bytes message;
-    if (nk_frame_parse(frame, &type, &message) != NK_OK || type != NK_FRAME_CHECKPOINT_CHUNK) {
+    struct nk_frame decoded;
+    if (nk_frame_decode(frame, &decoded) != NK_OK || decoded.type != NK_FRAME_CHECKPOINT_CHUNK) {
         return;
     }
-    Norikv__Internal__V1__CheckpointPiece *chunk =
-        norikv__internal__v1__checkpoint_piece__unpack(NULL, message.size, message.data);
+    Norikv__Internal__V1__CheckpointPiece *chunk = norikv__internal__v1__checkpoint_piece__unpack(
+        NULL, decoded.message.size, decoded.message.data);
     NK_ASSERT(chunk != NULL);
     uint64_t position[] = {chunk->checkpoint, nk_xxh64(nk_bytes_of_string(chunk->file), 0),
                            chunk->offset};

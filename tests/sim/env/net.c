@@ -91,10 +91,9 @@ static const char *type_name(struct nk_bytes frame)
         [NK_FRAME_HEARTBEAT] = "heartbeat",         [NK_FRAME_SHARD_REPORT] = "report",
         [NK_FRAME_STATE_REQUEST] = "state-request", [NK_FRAME_STATE_UPDATE] = "state",
     };
-    enum nk_frame_type type;
-    struct nk_bytes message;
-    bool known = nk_frame_parse(frame, &type, &message) == NK_OK && names[type] != NULL;
-    return known ? names[type] : "frame";
+    struct nk_frame decoded;
+    bool known = nk_frame_decode(frame, &decoded) == NK_OK && names[decoded.type] != NULL;
+    return known ? names[decoded.type] : "frame";
 }
 
 static void receive_frame(struct frame *frame)

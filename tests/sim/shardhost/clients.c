@@ -364,16 +364,15 @@ static void handle_reply(struct tier2_client *client, const Norikv__Internal__V1
 static void receive_replies(void *role, nk_peer from, struct nk_bytes frame)
 {
     struct tier2 *tier2 = ((struct clients *)role)->tier2;
-    enum nk_frame_type type;
-    struct nk_bytes message;
-    if (nk_frame_parse(frame, &type, &message) != NK_OK || type != NK_FRAME_SHARD_REPLIES) {
+    struct nk_frame decoded;
+    if (nk_frame_decode(frame, &decoded) != NK_OK || decoded.type != NK_FRAME_SHARD_REPLIES) {
         sim_fail(tier2->world, SIM_CHECK_WIRE,
                  "a client received a frame from %s that is not a reply",
                  sim_net_peer(&tier2->clients->process->net, from)->address);
         return;
     }
-    Norikv__Internal__V1__ShardReplies *batch =
-        norikv__internal__v1__shard_replies__unpack(NULL, message.size, message.data);
+    Norikv__Internal__V1__ShardReplies *batch = norikv__internal__v1__shard_replies__unpack(
+        NULL, decoded.message.size, decoded.message.data);
     NK_ASSERT(batch != NULL);
     for (size_t i = 0; i < batch->n_replies; i++) {
         struct tier2_client *client = &tier2->clients->list[batch->replies[i]->id & 0xff];

@@ -79,9 +79,10 @@ static void record_frame(struct fake_env *fake, nk_peer to, struct nk_bytes byte
     struct fake_env_frame *frame = &fake->frames[fake->frame_count++];
     *frame = (struct fake_env_frame){.to = to};
     nk_buf_append(&frame->bytes, bytes);
-    struct nk_bytes message;
-    enum nk_err err = nk_frame_parse(bytes, &frame->type, &message);
+    struct nk_frame decoded;
+    enum nk_err err = nk_frame_decode(bytes, &decoded);
     NK_ASSERT(err == NK_OK);
+    frame->type = decoded.type;
 }
 
 static enum nk_err net_send(void *ctx, struct sim_peer *to, struct nk_bytes frame)
@@ -326,11 +327,11 @@ const ProtobufCMessage *fake_env_message(struct fake_env *fake, const struct fak
         [NK_FRAME_CHECKPOINT_REQUEST] = &norikv__internal__v1__checkpoint_request__descriptor,
         [NK_FRAME_CHECKPOINT_CHUNK] = &norikv__internal__v1__checkpoint_piece__descriptor,
     };
-    enum nk_frame_type type;
-    struct nk_bytes bytes;
-    enum nk_err err = nk_frame_parse(nk_buf_bytes(&frame->bytes), &type, &bytes);
+    struct nk_frame decoded;
+    enum nk_err err = nk_frame_decode(nk_buf_bytes(&frame->bytes), &decoded);
     NK_ASSERT(err == NK_OK);
-    const ProtobufCMessage *message = nk_unpack(descriptors[type], bytes, &fake->unpacked);
+    const ProtobufCMessage *message =
+        nk_unpack(descriptors[decoded.type], decoded.message, &fake->unpacked);
     NK_ASSERT(message != NULL);
     return message;
 }

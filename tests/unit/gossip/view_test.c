@@ -53,15 +53,14 @@ static struct gossip_view *open_view(void)
 /* Applies a frame as a receiver would. */
 static enum nk_err apply(struct nk_cluster *cluster, struct nk_bytes frame)
 {
-    enum nk_frame_type type;
-    struct nk_bytes message;
-    cr_assert_eq(nk_frame_parse(frame, &type, &message), NK_OK);
-    cr_assert_eq(type, NK_FRAME_STATE_UPDATE);
+    struct nk_frame decoded;
+    cr_assert_eq(nk_frame_decode(frame, &decoded), NK_OK);
+    cr_assert_eq(decoded.type, NK_FRAME_STATE_UPDATE);
     struct nk_arena arena;
     nk_arena_init(&arena, 64 * NK_KIB, 0);
     const Norikv__Internal__V1__StateUpdate *update =
         (const Norikv__Internal__V1__StateUpdate *)nk_unpack(
-            &norikv__internal__v1__state_update__descriptor, message, &arena);
+            &norikv__internal__v1__state_update__descriptor, decoded.message, &arena);
     cr_assert_not_null(update);
     enum nk_err err = nk_cluster_update(cluster, update);
     nk_arena_deinit(&arena);

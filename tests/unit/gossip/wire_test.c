@@ -203,15 +203,14 @@ Test(gossip_wire, encodes_registration_responses)
         };
         struct nk_buf frame = {0};
         gossip_wire_write_registered(&registered, &frame);
-        enum nk_frame_type type;
-        struct nk_bytes bytes;
-        cr_assert_eq(nk_frame_parse(nk_buf_bytes(&frame), &type, &bytes), NK_OK);
-        cr_expect_eq(type, NK_FRAME_REGISTERED);
+        struct nk_frame decoded;
+        cr_assert_eq(nk_frame_decode(nk_buf_bytes(&frame), &decoded), NK_OK);
+        cr_expect_eq(decoded.type, NK_FRAME_REGISTERED);
         struct nk_arena arena;
         nk_arena_init(&arena, 4096, 0);
         const Norikv__Internal__V1__Registered *message =
             (const Norikv__Internal__V1__Registered *)nk_unpack(
-                &norikv__internal__v1__registered__descriptor, bytes, &arena);
+                &norikv__internal__v1__registered__descriptor, decoded.message, &arena);
         cr_assert_not_null(message);
         cr_expect_eq(message->incarnation, 9);
         cr_expect_eq(message->lease_ms, GOSSIP_LEASE_MS);

@@ -26,9 +26,8 @@ static void pack_heartbeat(struct nk_buf *out)
 
 static enum nk_err parse(struct nk_bytes frame)
 {
-    enum nk_frame_type type;
-    struct nk_bytes message;
-    return nk_frame_parse(frame, &type, &message);
+    struct nk_frame decoded;
+    return nk_frame_decode(frame, &decoded);
 }
 
 /* Recomputes the checksum after the header has been modified. */
@@ -46,15 +45,14 @@ Test(proto_frame, round_trips)
     nk_buf_append_string(&frame, "before");
     size_t start = frame.size;
     pack_heartbeat(&frame);
-    enum nk_frame_type type = 0;
-    struct nk_bytes message = {0};
+    struct nk_frame decoded;
     struct nk_bytes bytes = nk_bytes_of(frame.data + start, frame.size - start);
-    cr_assert_eq(nk_frame_parse(bytes, &type, &message), NK_OK);
-    cr_expect_eq(type, NK_FRAME_HEARTBEAT);
+    cr_assert_eq(nk_frame_decode(bytes, &decoded), NK_OK);
+    cr_expect_eq(decoded.type, NK_FRAME_HEARTBEAT);
     struct nk_arena arena;
     nk_arena_init(&arena, 512, 4096);
     const Norikv__Internal__V1__Heartbeat *heartbeat =
-        (void *)nk_unpack(&norikv__internal__v1__heartbeat__descriptor, message, &arena);
+        (void *)nk_unpack(&norikv__internal__v1__heartbeat__descriptor, decoded.message, &arena);
     cr_assert_not_null(heartbeat);
     cr_expect_str_eq(heartbeat->node_id, "node0");
     cr_expect_str_eq(heartbeat->role, "gateway");
@@ -156,12 +154,11 @@ Test(proto_frame, checks_version_and_type)
 
 Test(proto_frame, failure_leaves_outputs_unchanged)
 {
-    enum nk_frame_type type = NK_FRAME_REGISTER;
-    struct nk_bytes message = nk_bytes_of_string("kept");
-    cr_expect_eq(nk_frame_parse(nk_bytes_of_string("no frame at all"), &type, &message),
-                 NK_CORRUPT);
-    cr_expect_eq(type, NK_FRAME_REGISTER);
-    cr_expect(nk_bytes_equal(message, nk_bytes_of_string("kept")));
+    struct nk_frame decoded = {.type = NK_FRAME_REGISTER,
+                               .message = nk_bytes_of_string("unchanged")};
+    cr_expect_eq(nk_frame_decode(nk_bytes_of_string("no frame at all"), &decoded), NK_CORRUPT);
+    cr_expect_eq(decoded.type, NK_FRAME_REGISTER);
+    cr_expect(nk_bytes_equal(decoded.message, nk_bytes_of_string("unchanged")));
 }
 
 /* Packs a batch with one request whose payload has `size` bytes. */

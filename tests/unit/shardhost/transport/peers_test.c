@@ -223,11 +223,10 @@ static void deliver_frames(struct mesh *mesh)
         if (frame->due_us > mesh->now_us) {
             continue;
         }
-        enum nk_frame_type type;
-        struct nk_bytes content;
-        cr_assert_eq(nk_frame_parse(nk_buf_bytes(&frame->bytes), &type, &content), NK_OK);
-        cr_assert_eq(type, NK_FRAME_PEER);
-        cr_assert(peers_receive(frame->to->peers, frame->inbound, content));
+        struct nk_frame decoded;
+        cr_assert_eq(nk_frame_decode(nk_buf_bytes(&frame->bytes), &decoded), NK_OK);
+        cr_assert_eq(decoded.type, NK_FRAME_PEER);
+        cr_assert(peers_receive(frame->to->peers, frame->inbound, decoded.message));
         drain_events(frame->to);
         free_frame(frame);
     }
