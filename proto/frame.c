@@ -167,18 +167,6 @@ enum nk_err nk_frame_decode(struct nk_bytes frame, struct nk_frame *out_frame)
     return NK_OK;
 }
 
-enum nk_err nk_frame_parse(struct nk_bytes frame, enum nk_frame_type *out_type,
-                           struct nk_bytes *out_message)
-{
-    struct nk_frame decoded;
-    enum nk_err err = nk_frame_decode(frame, &decoded);
-    if (err == NK_OK) {
-        *out_type = decoded.type;
-        *out_message = decoded.message;
-    }
-    return err;
-}
-
 static void *arena_allocate(void *arena, size_t size)
 {
     return nk_arena_try(arena, size);

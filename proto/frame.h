@@ -83,13 +83,9 @@ void nk_frame_seal(struct nk_buf *frame, enum nk_frame_type type);
 void nk_frame_add_identity(struct nk_bytes frame, const struct nk_frame_identity *identity,
                            struct nk_buf *out);
 
-/* Validates and decodes a frame. Returns NK_FORMAT_TOO_NEW or NK_CORRUPT as described above. */
+/* Validates and decodes a frame. Returns NK_FORMAT_TOO_NEW or NK_CORRUPT as described above.
+ * Roles must use nk_bus_accept instead, which also checks the identity. */
 NK_MUST_CHECK enum nk_err nk_frame_decode(struct nk_bytes frame, struct nk_frame *out_frame);
-
-/* Like nk_frame_decode, but discards the identity. Roles must use nk_bus_accept instead.
- * *out_message is borrowed from `frame`. */
-NK_MUST_CHECK enum nk_err nk_frame_parse(struct nk_bytes frame, enum nk_frame_type *out_type,
-                                         struct nk_bytes *out_message);
 
 /* Appends the packed message to `out`. */
 void nk_pack(const ProtobufCMessage *message, struct nk_buf *out);

@@ -18,9 +18,6 @@
 
 #define NK_SHARDS_MAX                 ((uint32_t)65536)
 
-/* The ID of the system shard, which stores the cluster's metadata. */
-#define NK_SHARD_SYSTEM               ((uint32_t)0xFFFFFFFF)
-
 /* The highest replication factor. */
 #define NK_REPLICAS_MAX               ((size_t)7)
 

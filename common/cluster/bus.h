@@ -54,7 +54,7 @@ const struct nk_service_context *nk_bus_context(const struct nk_bus *bus);
 /* Parses a received frame and checks its identity. *out_message is borrowed from `frame`.
  *
  * Returns NK_CONFLICT if the identity was rejected, which has then been counted and logged.
- * Otherwise, returns the result of nk_frame_parse. */
+ * Otherwise, returns the result of nk_frame_decode. */
 NK_MUST_CHECK enum nk_err nk_bus_accept(struct nk_bus *bus, nk_peer from, struct nk_bytes frame,
                                         enum nk_frame_type *out_type, struct nk_bytes *out_message);
 

@@ -22,5 +22,4 @@ Test(base_units, limits_match_protocol_and_are_consistent)
     cr_expect_eq(NK_IDEMPOTENCY_KEY_BYTES_MAX, 128);
     cr_expect_lt(NK_KEY_BYTES_MAX + NK_VALUE_BYTES_MAX, NK_REQUEST_BYTES_MAX);
     cr_expect_lt(NK_FRAME_BYTES_SOFT + NK_REQUEST_BYTES_MAX, NK_FRAME_BYTES_MAX);
-    cr_expect_lt(NK_SHARDS_MAX, NK_SHARD_SYSTEM);
 }

@@ -190,7 +190,7 @@ Test(service_cluster_wire, rejects_a_shard_with_an_invalid_field)
         {0, "", replicas, 7, NK_OK},
         {0, "n1", NULL, 0, NK_OK},
         {NK_SHARDS_MAX, "n1", replicas, 1, NK_INVALID},
-        {NK_SHARD_SYSTEM, "n1", replicas, 1, NK_INVALID},
+        {UINT32_MAX, "n1", replicas, 1, NK_INVALID},
         {0, "n 1", replicas, 1, NK_INVALID},
         {0, "n1", replicas, 8, NK_INVALID},
         {0, "n1", wrong_replicas, 2, NK_INVALID},
