@@ -257,9 +257,9 @@ static void receive_heartbeat(struct peers *peers, uint64_t from,
     /* Only the stream carries the state, so that an older state never replaces a newer one. */
     if (!peers->frame->express) {
         peers->penalty_changes += peer->state.penalty != message->penalty;
-        peer->state = (struct peers_state){message->disk_room,
+        peer->state = (struct peers_state){message->disk_state,
                                            message->penalty,
-                                           message->fitting_bytes,
+                                           message->replica_capacity_bytes,
                                            {message->registry_recovery, message->registry_index},
                                            message->leader_count};
         peer->state_known = true;

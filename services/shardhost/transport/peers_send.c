@@ -105,9 +105,9 @@ static void send_heartbeat(struct peers *peers, struct peer *peer,
     heartbeat.number = from->number;
     heartbeat.sent_ms = from->sent_ms;
     heartbeat.receives_from_peer = from->receives_from_peer;
-    heartbeat.disk_room = peers->state.disk_state;
+    heartbeat.disk_state = peers->state.disk_state;
     heartbeat.penalty = peers->state.penalty;
-    heartbeat.fitting_bytes = peers->state.replica_capacity_bytes;
+    heartbeat.replica_capacity_bytes = peers->state.replica_capacity_bytes;
     heartbeat.registry_recovery = peers->state.registry.recovery;
     heartbeat.registry_index = peers->state.registry.index;
     heartbeat.leader_count = peers->state.leader_count;

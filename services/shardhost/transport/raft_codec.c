@@ -53,13 +53,13 @@ Norikv__Internal__V1__PeerGroupMessage *raft_codec_encode(struct raft_codec *cod
     group->index = message->index;
     group->index_term = message->index_term;
     group->commit = message->commit;
-    group->refused = message->rejected_index;
+    group->rejected_index = message->rejected_index;
     group->durable = message->durable;
     group->epoch = message->epoch;
     group->no_room = message->no_room;
-    group->gone = message->not_found;
+    group->not_found = message->not_found;
     group->send_append = message->send_append;
-    group->needs = message->snapshot_min_index;
+    group->snapshot_min_index = message->snapshot_min_index;
     group->log_ms = time.log_ms;
     group->log_ms_term = time.term;
     group->log_ms_known = time.known;
@@ -140,13 +140,13 @@ bool raft_codec_decode(struct raft_codec *codec, const Norikv__Internal__V1__Pee
         .index = from->index,
         .index_term = from->index_term,
         .commit = from->commit,
-        .rejected_index = from->refused,
+        .rejected_index = from->rejected_index,
         .durable = from->durable,
         .epoch = from->epoch,
         .no_room = from->no_room,
-        .not_found = from->gone,
+        .not_found = from->not_found,
         .send_append = from->send_append,
-        .snapshot_min_index = from->needs,
+        .snapshot_min_index = from->snapshot_min_index,
     };
     if (from->first_configuration.len > 0) {
         message->first_configuration = &codec->first_configuration;
