@@ -49,7 +49,7 @@ class NodeRemoval(members.Cluster):
         """Runs `norikvctl remove`, retrying while a killed node is still considered alive."""
         def try_remove():
             code, out = self.run_ctl("remove", node_id)
-            return (code, out) if "is alive" not in out else None
+            return (code, out) if "is running" not in out else None
         return harness.wait_for(try_remove, f"{node_id} to be dead")
 
     def remove(self, node_id):
@@ -136,7 +136,7 @@ class ThreeNodes(NodeRemoval):
             # The node may not have published its address yet.
             with contextlib.suppress(FileNotFoundError):
                 code, out = self.run_ctl("remove", "n1")
-                return (code, out) if code != 2 and "is alive" not in out else None
+                return (code, out) if code != 2 and "is running" not in out else None
             return None
         code, out = harness.wait_for(try_remove, "a definite response")
         self.assertEqual(code, 1, out)
