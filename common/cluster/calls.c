@@ -3,403 +3,243 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
-#include "common/base/map.h"
-#include "common/base/round_trip.h"
-#include "common/cluster/relay.h"
-
-/* The backoff between attempts doubles from the first value up to the second. */
-#define BACKOFF_MIN_US         (5 * NK_US_PER_MS)
-#define BACKOFF_MAX_US         (160 * NK_US_PER_MS)
 
 /* The timeout of the first attempt. It doubles after each timeout. */
 #define ATTEMPT_TIMEOUT_US     NK_US_PER_SEC
 #define ATTEMPT_TIMEOUT_US_MAX (4 * NK_US_PER_SEC)
 
-/* An idle link is closed, because shardhosts send heartbeats on it. */
-#define LINK_IDLE_US           (2 * NK_US_PER_SEC)
+/* An idle target is closed, because its link carries heartbeats. */
+#define TARGET_IDLE_US         (3 * NK_US_PER_SEC)
 
-/* The timeouts above grow by these multiples of the round-trip time. A distant link stays open
- * longer because it takes long to set up. */
+/* The timeouts above grow by these multiples of the round-trip time. A distant target stays open
+ * longer because its link takes long to set up. */
 #define ATTEMPT_ROUND_TRIPS    4
-#define LINK_IDLE_ROUND_TRIPS  20
-#define ROUND_TRIP_US_MAX      NK_US_PER_SEC
+#define IDLE_ROUND_TRIPS       24
 
-/* How long the direct connection and then each relay may take to respond before the next relay is
- * tried. The time doubles whenever every relay has failed. */
-#define RELAY_TRY_US           (500 * NK_US_PER_MS)
-#define RELAY_DOUBLINGS_MAX    4
-
-struct connection {
-    /* 0 if the connection is closed. */
-    nk_peer peer;
-
-    /* When the first frame was sent and the last one was received, or 0 if there was none. */
-    uint64_t first_sent_us;
-    uint64_t heard_us;
-};
-
-/* The connections to one process. `relayed` is open only while `direct` has not responded. */
-struct link {
-    struct connection direct;
-    struct connection relayed;
+struct target {
+    /* The node ID is empty if the target is closed. */
+    char node_id[NK_NODE_ID_BYTES_MAX + 1];
+    bool is_admin;
     uint64_t used_us;
-    struct nk_round_trip round_trip;
-
-    /* The number of relays that have been tried, and when to try the next one. */
-    uint32_t relay_attempts;
-    uint64_t relay_due_us;
 };
 
 struct nk_calls {
     const struct nk_env *env;
     const struct nk_member *member;
+    struct nk_rpc_client *rpc;
     struct nk_list calls;
+    uint64_t last_id;
 
-    /* Maps "node_id/role/bus_address" to a struct link. */
-    struct nk_map links;
-    uint64_t id_last;
+    /* The targets of `rpc`, indexed by number. */
+    struct target *targets;
+    size_t target_count;
+    size_t target_capacity;
 
     /* The generation of the cluster state at the previous tick. */
     uint64_t generation;
 };
 
-void nk_calls_open(const struct nk_env *env, const struct nk_member *member,
-                   struct nk_calls **out_calls)
-{
-    struct nk_calls *calls = nk_alloc_zero(1, sizeof *calls);
-    calls->env = env;
-    calls->member = member;
-    nk_list_init(&calls->calls);
-    nk_map_init(&calls->links);
-    *out_calls = calls;
-}
-
-static void finish_call(struct nk_call *call, enum nk_err err, const char *text,
-                        struct nk_bytes response)
-{
-    char copy[sizeof call->obstacle];
-
-    /* Copy the text, because the callback may free the call. */
-    if (text == call->obstacle) {
-        (void)snprintf(copy, sizeof copy, "%s", text);
-        text = copy;
-    }
-    nk_list_remove(&call->link);
-    call->done(call, err, text, response);
-}
-
-void nk_calls_abandon(struct nk_calls *calls)
-{
-    while (!nk_list_empty(&calls->calls)) {
-        finish_call(NK_CONTAINER_OF(calls->calls.next, struct nk_call, link), NK_CANCELLED,
-                    "the process stops", (struct nk_bytes){0});
-    }
-}
-
-static void close_connection(const struct nk_calls *calls, struct connection *connection)
-{
-    if (connection->peer != 0) {
-        calls->env->net.ops->close(calls->env->net.ctx, connection->peer);
-    }
-    *connection = (struct connection){0};
-}
-
-static void close_link(struct nk_calls *calls, const struct nk_map_entry *entry)
-{
-    struct link *link = entry->value;
-    close_connection(calls, &link->direct);
-    close_connection(calls, &link->relayed);
-    nk_free(nk_map_remove(&calls->links, nk_bytes_of(entry->key, entry->key_size)));
-}
-
-void nk_calls_close(struct nk_calls **calls)
-{
-    if (*calls == NULL) {
-        return;
-    }
-    nk_calls_abandon(*calls);
-    size_t position = 0;
-    const struct nk_map_entry *entry;
-    while ((entry = nk_map_next(&(*calls)->links, &position)) != NULL) {
-        close_link(*calls, entry);
-    }
-    nk_map_deinit(&(*calls)->links);
-    nk_free(*calls);
-    *calls = NULL;
-}
-
 static void set_last_error(struct nk_call *call, const char *error)
 {
-    (void)snprintf(call->obstacle, sizeof call->obstacle, "%s", error);
+    (void)snprintf(call->last_error, sizeof call->last_error, "%s", error);
 }
 
 void nk_call_begin(struct nk_calls *calls, struct nk_call *call)
 {
-    call->id = ++calls->id_last;
-    call->heard_us = nk_mono_us(&calls->env->clock);
-    call->due_us = call->heard_us;
+    call->attempt = (struct nk_rpc_request){
+        .id = ++calls->last_id, .shard = call->shard, .op = call->op, .message = call->request};
+    call->started_us = nk_mono_us(&calls->env->clock);
+    call->due_us = call->started_us;
     call->attempts = 0;
     call->timeouts = 0;
-    call->peer = 0;
-    set_last_error(call, "no answer");
+    set_last_error(call, "no response");
     nk_list_append(&calls->calls, &call->link);
 }
 
 void nk_call_cancel(struct nk_call *call)
 {
+    nk_rpc_detach(&call->attempt);
     nk_list_remove(&call->link);
+}
+
+/* Fails a call with its last error, which is copied because the callback may free the call. */
+static void fail_call(struct nk_call *call, enum nk_err err)
+{
+    char text[sizeof call->last_error];
+    memcpy(text, call->last_error, sizeof text);
+    nk_call_cancel(call);
+    call->done(call, err, text, (struct nk_bytes){0});
+}
+
+void nk_calls_abandon(struct nk_calls *calls)
+{
+    struct nk_call *call;
+    while ((call = NK_LIST_FIRST(struct nk_call, &calls->calls, link)) != NULL) {
+        set_last_error(call, "the process is shutting down");
+        fail_call(call, NK_CANCELLED);
+    }
 }
 
 /* ---- Target selection ---- */
 
 static const struct nk_cluster_member *find_live_member(const struct nk_cluster *cluster,
-                                                        const char *node_id, const char *role)
+                                                        const char *node_id, bool is_admin)
 {
-    const struct nk_cluster_member *member = nk_cluster_member(cluster, node_id, role);
+    const struct nk_cluster_member *member =
+        nk_cluster_member(cluster, node_id, is_admin ? "admin" : "shardhost");
     return member != NULL && member->state != NK_MEMBER_FAILED ? member : NULL;
 }
 
-/* Picks the node to try as the leader. The leader hint from the last response takes priority.
- * Without a hint, attempts alternate between the leader known to gossip and the live shardhosts in
- * rotation. */
-static const struct nk_cluster_member *find_leader(const struct nk_cluster *cluster,
-                                                   const struct nk_call *call)
+static size_t list_live_shardhosts(const struct nk_cluster *cluster,
+                                   const struct nk_cluster_member *out_hosts[NK_MEMBERS_MAX])
 {
-    const struct nk_cluster_member *found = find_live_member(cluster, call->node_id, "shardhost");
-    const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, call->shard);
-    if (found == NULL && shard != NULL && call->attempts % 2 == 0) {
-        found = find_live_member(cluster, shard->leader_node, "shardhost");
-    }
-    if (found != NULL) {
-        return found;
-    }
-    const struct nk_cluster_member *hosts[NK_MEMBERS_MAX];
     size_t count = 0;
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (member->store != 0 && member->state != NK_MEMBER_FAILED) {
-            hosts[count++] = member;
+            out_hosts[count++] = member;
         }
     }
+    return count;
+}
+
+/* Returns the process for the next attempt, or NULL. For a leader, the hint from the last response
+ * takes priority. Without a hint, attempts alternate between the leader known to gossip and the
+ * live shardhosts in rotation. */
+static const struct nk_cluster_member *find_callee(const struct nk_cluster *cluster,
+                                                   const struct nk_call *call)
+{
+    if (call->callee == NK_CALLEE_ACTIVE_ADMIN) {
+        return nk_cluster_active_admin(cluster);
+    }
+    const struct nk_cluster_member *found =
+        find_live_member(cluster, call->node_id, call->callee == NK_CALLEE_ADMIN);
+    if (found != NULL || call->callee != NK_CALLEE_LEADER) {
+        return found;
+    }
+    const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, call->shard);
+    if (shard != NULL && call->attempts % 2 == 0 &&
+        (found = find_live_member(cluster, shard->leader_node, false)) != NULL) {
+        return found;
+    }
+    const struct nk_cluster_member *hosts[NK_MEMBERS_MAX];
+    size_t count = list_live_shardhosts(cluster, hosts);
     return count > 0 ? hosts[(call->shard + call->attempts / 2) % count] : NULL;
 }
 
-static const struct nk_cluster_member *find_callee(const struct nk_calls *calls,
-                                                   const struct nk_call *call)
+/* Points a target at `member`, or closes the target if `member` is NULL. */
+static void set_target(struct nk_calls *calls, uint32_t number,
+                       const struct nk_cluster_member *member, uint64_t now_us)
+{
+    struct target *target = &calls->targets[number];
+    struct nk_rpc_endpoint endpoint = {.node_id = target->node_id, .address = ""};
+    if (member != NULL) {
+        endpoint = (struct nk_rpc_endpoint){member->node_id, member->bus_address,
+                                            strcmp(member->role, "admin") == 0, member->incarnation,
+                                            member->state};
+    }
+    nk_rpc_set_target(calls->rpc, number, &endpoint, now_us);
+    (void)snprintf(target->node_id, sizeof target->node_id, "%s",
+                   member != NULL ? member->node_id : "");
+    target->is_admin = endpoint.is_admin;
+}
+
+/* Returns the number of the target for `member`, which is opened if necessary. */
+static uint32_t use_target(struct nk_calls *calls, const struct nk_cluster_member *member,
+                           uint64_t now_us)
+{
+    uint32_t unused = (uint32_t)calls->target_count;
+    for (uint32_t i = 0; i < calls->target_count; i++) {
+        struct target *target = &calls->targets[i];
+        if (strcmp(target->node_id, member->node_id) == 0 &&
+            target->is_admin == (strcmp(member->role, "admin") == 0)) {
+            target->used_us = nk_max_u64(target->used_us, now_us);
+            return i;
+        }
+        unused = target->node_id[0] == '\0' ? i : unused;
+    }
+    if (unused == calls->target_count) {
+        calls->targets = nk_grow(calls->targets, calls->target_count++, &calls->target_capacity,
+                                 sizeof *calls->targets);
+    }
+    calls->targets[unused].used_us = now_us;
+    set_target(calls, unused, member, now_us);
+    return unused;
+}
+
+/* Applies changes of the cluster state to the targets, and closes the idle ones. */
+static void update_targets(struct nk_calls *calls, uint64_t now_us)
 {
     const struct nk_cluster *cluster = nk_member_cluster(calls->member);
-    switch (call->callee) {
-    case NK_CALLEE_LEADER:
-        return find_leader(cluster, call);
-    case NK_CALLEE_SHARDHOST:
-        return find_live_member(cluster, call->node_id, "shardhost");
-    case NK_CALLEE_ADMIN:
-        return find_live_member(cluster, call->node_id, "admin");
-    case NK_CALLEE_ACTIVE_ADMIN:
-        break;
+    bool changed = calls->generation != nk_member_generation(calls->member);
+    calls->generation = nk_member_generation(calls->member);
+    if (changed) {
+        nk_rpc_set_cluster_version(calls->rpc, nk_cluster_version(cluster));
     }
-    return nk_cluster_active_admin(cluster);
+    for (uint32_t i = 0; i < calls->target_count; i++) {
+        const struct target *target = &calls->targets[i];
+        bool idle = now_us >= target->used_us + TARGET_IDLE_US +
+                                  IDLE_ROUND_TRIPS * nk_rpc_round_trip_us(calls->rpc, i);
+        if (target->node_id[0] != '\0' && (idle || changed)) {
+            set_target(calls, i,
+                       idle ? NULL : find_live_member(cluster, target->node_id, target->is_admin),
+                       now_us);
+        }
+    }
 }
 
 /* ---- Attempts ---- */
 
-/* Returns the connection to `peer` and sets *out_link, or returns NULL. `peer` must not be 0. */
-static struct connection *find_connection(const struct nk_calls *calls, nk_peer peer,
-                                          struct link **out_link)
+static void schedule_retry(struct nk_calls *calls, struct nk_call *call, const char *leader_hint)
 {
-    size_t position = 0;
-    const struct nk_map_entry *entry;
-    while ((entry = nk_map_next(&calls->links, &position)) != NULL) {
-        struct link *link = entry->value;
-        if (link->direct.peer == peer || link->relayed.peer == peer) {
-            *out_link = link;
-            return link->direct.peer == peer ? &link->direct : &link->relayed;
-        }
+    if (call->callee == NK_CALLEE_LEADER) {
+        (void)snprintf(call->node_id, sizeof call->node_id, "%s", leader_hint);
     }
-    return NULL;
+    nk_rpc_detach(&call->attempt);
+    call->due_us = nk_mono_us(&calls->env->clock) + nk_rpc_backoff_us(call->attempts++);
 }
 
-/* The connection stays closed if it cannot be opened. */
-static void open_connection(const struct nk_calls *calls, struct connection *connection,
-                            const struct nk_cluster_member *member)
+/* Starts the timeout of the attempt, and keeps its target open until the timeout expires. */
+static void start_attempt_timer(struct nk_calls *calls, struct nk_call *call, uint64_t now_us)
 {
-    close_connection(calls, connection);
-    if (nk_net_connect(&calls->env->net, member->bus_address,
-                       nk_process_name_of(member->role, member->node_id, 0),
-                       &connection->peer) != NK_OK) {
-        connection->peer = 0;
-    }
+    uint32_t target = nk_rpc_target_of(&call->attempt);
+    call->attempt_started_us = now_us;
+    call->due_us = now_us + nk_backoff(ATTEMPT_TIMEOUT_US, ATTEMPT_TIMEOUT_US_MAX, call->timeouts) +
+                   ATTEMPT_ROUND_TRIPS * nk_rpc_round_trip_us(calls->rpc, target) +
+                   nk_rpc_stats(calls->rpc)->congestion_us;
+    call->attempt.deadline_us = call->due_us;
+    calls->targets[target].used_us = nk_max_u64(calls->targets[target].used_us, call->due_us);
 }
 
-static struct link *link_to(struct nk_calls *calls, const struct nk_cluster_member *callee,
-                            uint64_t now_us)
-{
-    /* A link is bound to its receiver, so a process that takes over an address gets a new link. */
-    char key[sizeof callee->node_id + sizeof callee->role + sizeof callee->bus_address];
-    (void)snprintf(key, sizeof key, "%s/%s/%s", callee->node_id, callee->role, callee->bus_address);
-    struct link *link = nk_map_get(&calls->links, nk_bytes_of_string(key));
-    if (link == NULL) {
-        link = nk_alloc(sizeof *link);
-        *link = (struct link){.relay_due_us = now_us + RELAY_TRY_US};
-        (void)nk_map_put(&calls->links, nk_bytes_of_string(key), link);
-    }
-    if (link->direct.peer == 0) {
-        open_connection(calls, &link->direct, callee);
-    }
-    return link;
-}
-
-/* Sends `request` to the callee, or a greeting if it is NULL. Returns false if nothing was sent. */
-static bool send_batch(const struct nk_calls *calls, struct link *link,
-                       struct connection *connection, const struct nk_cluster_member *callee,
-                       Norikv__Internal__V1__ShardRequest *request)
-{
-    if (connection->peer == 0) {
-        return false;
-    }
-    Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
-    batch.incarnation = callee->incarnation;
-    batch.requests = &request;
-    batch.n_requests = request != NULL ? 1 : 0;
-    if (connection == &link->relayed) {
-        batch.destination_node = (char *)callee->node_id;
-        batch.destination_role = (char *)callee->role;
-    }
-    struct nk_buf frame = {0};
-    nk_frame_pack(&frame, NK_FRAME_SHARD_REQUESTS, &batch.base);
-    const struct nk_net *net = &calls->env->net;
-    bool sent = net->ops->send(net->ctx, connection->peer, nk_buf_bytes(&frame)) == NK_OK;
-    nk_buf_deinit(&frame);
-    if (sent && connection->first_sent_us == 0) {
-        connection->first_sent_us = nk_mono_us(&calls->env->clock);
-    }
-    return sent;
-}
-
-static void try_next_relay(const struct nk_calls *calls, struct link *link,
-                           const struct nk_cluster_member *callee, uint64_t now_us)
-{
-    const struct nk_cluster *cluster = nk_member_cluster(calls->member);
-    const struct nk_cluster_member *relays[NK_MEMBERS_MAX];
-    size_t count = 0;
-    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
-        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
-        if (member->store != 0 && member->state != NK_MEMBER_FAILED &&
-            !nk_address_is_local(member->bus_address) &&
-            strcmp(member->node_id, callee->node_id) != 0) {
-            relays[count++] = member;
-        }
-    }
-    if (count > 0) {
-        size_t doublings = nk_min_size(link->relay_attempts / count, RELAY_DOUBLINGS_MAX);
-        link->relay_due_us = now_us + (RELAY_TRY_US << doublings);
-        open_connection(calls, &link->relayed, relays[link->relay_attempts++ % count]);
-    }
-}
-
-/* Returns the connection for the next attempt. While it is not known whether the callee can be
- * reached directly or through a relay, greets it on both connections and returns NULL. */
-static struct connection *select_connection(const struct nk_calls *calls, struct link *link,
-                                            const struct nk_cluster_member *callee, uint64_t now_us)
-{
-    if (link->direct.heard_us != 0) {
-        close_connection(calls, &link->relayed);
-        link->relay_attempts = 0;
-        return &link->direct;
-    }
-    if (link->relayed.heard_us == 0 && now_us >= link->relay_due_us &&
-        !nk_address_is_local(callee->bus_address) &&
-        nk_relay_supported(nk_member_cluster(calls->member))) {
-        try_next_relay(calls, link, callee, now_us);
-    }
-    if (link->relayed.peer == 0) {
-        return &link->direct;
-    }
-    (void)send_batch(calls, link, &link->direct, callee, NULL);
-    if (link->relayed.heard_us != 0) {
-        return &link->relayed;
-    }
-    (void)send_batch(calls, link, &link->relayed, callee, NULL);
-    return NULL;
-}
-
-/* The estimate is the minimum over the lifetime of the link, because a sample may include the
- * callee's work. */
-static void add_round_trip(struct link *link, uint64_t sent_us, uint64_t now_us)
-{
-    nk_round_trip_add(&link->round_trip, nk_min_u64(now_us - sent_us, ROUND_TRIP_US_MAX), now_us,
-                      UINT64_MAX);
-}
-
-static void schedule_retry(struct nk_call *call, uint64_t now_us)
-{
-    call->peer = 0;
-    call->due_us =
-        now_us + nk_min_u64(BACKOFF_MIN_US << nk_min_u64(call->attempts, 8), BACKOFF_MAX_US);
-    call->attempts++;
-}
-
-/* Handles an attempt that timed out. If nothing has arrived on its connection since the attempt was
- * sent, the connection may be dead and is closed. */
-static void handle_attempt_timeout(struct nk_calls *calls, struct nk_call *call)
-{
-    struct link *link;
-    struct connection *connection = find_connection(calls, call->peer, &link);
-    if (connection != NULL && connection->heard_us <= call->sent_us) {
-        close_connection(calls, connection);
-    }
-    call->timeouts++;
-    call->attempts++;
-    set_last_error(call, "no answer");
-}
-
-/* Returns false if the call could not be sent. */
-static bool send_call(struct nk_calls *calls, struct nk_call *call,
-                      const struct nk_cluster_member *callee, uint64_t now_us)
-{
-    struct link *link = link_to(calls, callee, now_us);
-    uint64_t wait_us =
-        nk_min_u64(ATTEMPT_TIMEOUT_US << nk_min_u64(call->timeouts, 8), ATTEMPT_TIMEOUT_US_MAX) +
-        ATTEMPT_ROUND_TRIPS * nk_round_trip_get(&link->round_trip);
-    link->used_us = now_us + wait_us;
-    call->incarnation = callee->incarnation;
-    Norikv__Internal__V1__ShardRequest request = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
-    request.id = call->id;
-    request.shard = call->shard;
-    request.op = call->op;
-    request.request = (ProtobufCBinaryData){call->request.size, (uint8_t *)call->request.data};
-    request.timeout_ms = (uint32_t)(wait_us / NK_US_PER_MS);
-    struct connection *connection = select_connection(calls, link, callee, now_us);
-    if (connection == NULL || !send_batch(calls, link, connection, callee, &request)) {
-        return false;
-    }
-    call->peer = connection->peer;
-    call->sent_us = now_us;
-    call->due_us = now_us + wait_us;
-    return true;
-}
-
+/* Enqueues the next attempt. While the callee's link is connecting, the call remains due. */
 static void start_attempt(struct nk_calls *calls, struct nk_call *call, uint64_t now_us)
 {
-    if (call->peer != 0) {
-        handle_attempt_timeout(calls, call);
-    }
-    const struct nk_cluster_member *callee = find_callee(calls, call);
-    if (call->callee == NK_CALLEE_LEADER) {
-        call->node_id[0] = '\0';
-    }
-    if (callee != NULL && send_call(calls, call, callee, now_us)) {
+    const struct nk_cluster *cluster = nk_member_cluster(calls->member);
+    const struct nk_cluster_member *callee = find_callee(cluster, call);
+    if (callee == NULL) {
+        set_last_error(call, call->callee >= NK_CALLEE_ADMIN ? "no admin process is available"
+                                                             : "no shardhost is available");
+        schedule_retry(calls, call, "");
         return;
     }
-    if (callee == NULL) {
-        set_last_error(call, call->callee >= NK_CALLEE_ADMIN ? "no admin process is alive"
-                                                             : "no shardhost is alive there");
+    uint32_t target = use_target(calls, callee, now_us);
+    enum nk_rpc_link_state state = nk_rpc_target_state(calls->rpc, target);
+    bool ignores_greetings =
+        calls->targets[target].is_admin && callee->version < NK_RELAY_SINCE_VERSION;
+    if (state == NK_RPC_RESPONSIVE || ignores_greetings) {
+        nk_rpc_enqueue(calls->rpc, target, &call->attempt);
+    } else if (state == NK_RPC_SILENT) {
+        /* Connect to the shardhosts, because the RPC client picks relays among its targets. */
+        const struct nk_cluster_member *hosts[NK_MEMBERS_MAX];
+        for (size_t i = list_live_shardhosts(cluster, hosts); i-- > 0;) {
+            (void)use_target(calls, hosts[i], now_us);
+        }
+        schedule_retry(calls, call, "");
     }
-    schedule_retry(call, now_us);
 }
 
-static void handle_reply(struct nk_call *call, const Norikv__Internal__V1__ShardReply *reply,
-                         uint64_t now_us)
+static void handle_call_reply(struct nk_calls *calls, struct nk_call *call,
+                              const Norikv__Internal__V1__ShardReply *reply, uint64_t now_us)
 {
     enum nk_err err = (enum nk_err)reply->err;
 
@@ -409,75 +249,65 @@ static void handle_reply(struct nk_call *call, const Norikv__Internal__V1__Shard
     bool overloaded = err == NK_BUSY && call->callee != NK_CALLEE_ACTIVE_ADMIN;
     if (err != NK_NOT_LEADER && err != NK_UNAVAILABLE && err != NK_TIMEOUT &&
         err != NK_WOULD_BLOCK && !leader_may_move && !overloaded) {
-        finish_call(call, err, reply->message,
-                    nk_bytes_of(reply->response.data, reply->response.len));
+        nk_call_cancel(call);
+        call->done(call, err, reply->message,
+                   nk_bytes_of(reply->response.data, reply->response.len));
         return;
     }
     if (err == NK_WOULD_BLOCK && call->polls) {
-        call->heard_us = now_us;
-    }
-    if (call->callee == NK_CALLEE_LEADER) {
-        (void)snprintf(call->node_id, sizeof call->node_id, "%s", reply->leader_node);
+        call->started_us = now_us;
     }
     set_last_error(call, reply->message);
-    schedule_retry(call, now_us);
+    schedule_retry(calls, call, reply->leader_node);
+}
+
+/* Accepts the reply to any attempt of a call, because all attempts are equivalent. */
+static void handle_rpc_reply(void *ctx, uint32_t target, const struct nk_rpc_link *link,
+                             const Norikv__Internal__V1__ShardReply *reply)
+{
+    (void)target;
+    struct nk_calls *calls = ctx;
+    uint64_t now_us = nk_mono_us(&calls->env->clock);
+    NK_LIST_FOR_EACH (struct nk_call, call, &calls->calls, link) {
+        if (call->attempt.id == reply->id) {
+            if (call->attempts == 0 && call->attempt.link == link) {
+                nk_rpc_limit_round_trip(call->attempt.link, now_us - call->attempt_started_us,
+                                        now_us);
+            }
+            handle_call_reply(calls, call, reply, now_us);
+            return;
+        }
+    }
+}
+
+static void handle_rpc_failure(void *ctx, struct nk_rpc_request *request,
+                               enum nk_rpc_failure failure)
+{
+    /* An overdue attempt waits for its own timeout. */
+    if (failure != NK_RPC_OVERDUE) {
+        schedule_retry(ctx, NK_CONTAINER_OF(request, struct nk_call, attempt), "");
+    }
 }
 
 bool nk_calls_receive(struct nk_calls *calls, nk_peer from, struct nk_bytes message)
 {
-    struct link *link;
-    struct connection *connection = from != 0 ? find_connection(calls, from, &link) : NULL;
-    if (connection == NULL) {
+    if (!nk_rpc_owns(calls->rpc, from)) {
         return false;
     }
-    uint64_t now_us = nk_mono_us(&calls->env->clock);
-    if (connection->heard_us == 0) {
-        add_round_trip(link, connection->first_sent_us, now_us);
-    }
-    connection->heard_us = now_us;
-    struct nk_arena arena;
-    nk_arena_init(&arena, 4 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
-    const Norikv__Internal__V1__ShardReplies *batch =
-        (const Norikv__Internal__V1__ShardReplies *)nk_unpack(
-            &norikv__internal__v1__shard_replies__descriptor, message, &arena);
-    for (size_t i = 0; batch != NULL && i < batch->n_replies; i++) {
-        for (struct nk_list *at = calls->calls.next; at != &calls->calls; at = at->next) {
-            struct nk_call *call = NK_CONTAINER_OF(at, struct nk_call, link);
-            if (call->id == batch->replies[i]->id) {
-                if (call->peer == from && call->timeouts == 0) {
-                    add_round_trip(link, call->sent_us, now_us);
-                }
-                handle_reply(call, batch->replies[i], now_us);
-                break;
-            }
-        }
-    }
-    nk_arena_deinit(&arena);
+    (void)nk_rpc_receive(calls->rpc, from, message, nk_mono_us(&calls->env->clock));
     return true;
 }
 
 /* ---- Timers ---- */
 
-static bool is_running(const struct nk_cluster *cluster, uint64_t incarnation)
-{
-    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
-        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
-        if (member->incarnation == incarnation && member->state != NK_MEMBER_FAILED) {
-            return true;
-        }
-    }
-    return false;
-}
-
 static uint64_t call_deadline_us(const struct nk_call *call)
 {
-    return call->heard_us + nk_min_u64(call->patience_us, UINT64_MAX - call->heard_us);
+    return call->started_us + nk_min_u64(call->timeout_us, UINT64_MAX - call->started_us);
 }
 
 static struct nk_call *find_expired(const struct nk_calls *calls, uint64_t now_us)
 {
-    for (struct nk_list *at = calls->calls.next; at != &calls->calls; at = at->next) {
-        struct nk_call *call = NK_CONTAINER_OF(at, struct nk_call, link);
+    NK_LIST_FOR_EACH (struct nk_call, call, &calls->calls, link) {
         if (now_us >= call_deadline_us(call)) {
             return call;
         }
@@ -487,38 +317,59 @@ static struct nk_call *find_expired(const struct nk_calls *calls, uint64_t now_u
 
 uint64_t nk_calls_tick(struct nk_calls *calls)
 {
-    if (nk_list_empty(&calls->calls) && calls->links.count == 0) {
-        return UINT64_MAX;
-    }
     uint64_t now_us = nk_mono_us(&calls->env->clock);
     uint64_t next_us = UINT64_MAX;
-    struct nk_call *call;
-    while ((call = find_expired(calls, now_us)) != NULL) {
-        finish_call(call, NK_UNAVAILABLE, call->obstacle, (struct nk_bytes){0});
+    struct nk_call *expired;
+    while ((expired = find_expired(calls, now_us)) != NULL) {
+        fail_call(expired, NK_UNAVAILABLE);
 
         /* Request another tick immediately, so that the owner can act on the failure. */
         next_us = now_us;
     }
-    bool changed = calls->generation != nk_member_generation(calls->member);
-    calls->generation = nk_member_generation(calls->member);
-    for (struct nk_list *at = calls->calls.next; at != &calls->calls; at = at->next) {
-        call = NK_CONTAINER_OF(at, struct nk_call, link);
-        if (now_us >= call->due_us ||
-            (changed && call->peer != 0 &&
-             !is_running(nk_member_cluster(calls->member), call->incarnation))) {
+    update_targets(calls, now_us);
+    NK_LIST_FOR_EACH (struct nk_call, call, &calls->calls, link) {
+        if (call->attempt.state == NK_RPC_SENT && now_us >= call->due_us) {
+            call->timeouts++;
+            set_last_error(call, "no response");
+            schedule_retry(calls, call, "");
+        } else if (call->attempt.state == NK_RPC_IDLE && now_us >= call->due_us) {
             start_attempt(calls, call, now_us);
         }
-        next_us = nk_min_u64(next_us, nk_min_u64(call->due_us, call_deadline_us(call)));
-    }
-    size_t position = 0;
-    const struct nk_map_entry *entry;
-    while ((entry = nk_map_next(&calls->links, &position)) != NULL) {
-        const struct link *link = entry->value;
-        uint64_t idle_us =
-            LINK_IDLE_US + LINK_IDLE_ROUND_TRIPS * nk_round_trip_get(&link->round_trip);
-        if (now_us >= link->used_us + idle_us) {
-            close_link(calls, entry);
+
+        /* Time spent waiting for the send window does not count toward the attempt's timeout. */
+        if (call->attempt.state == NK_RPC_QUEUED) {
+            start_attempt_timer(calls, call, now_us);
         }
     }
+    next_us = nk_min_u64(next_us, nk_rpc_check(calls->rpc, now_us));
+    nk_rpc_flush(calls->rpc, now_us);
+    NK_LIST_FOR_EACH (struct nk_call, call, &calls->calls, link) {
+        next_us = nk_min_u64(next_us, call->due_us > now_us ? call->due_us : UINT64_MAX);
+        next_us = nk_min_u64(next_us, call_deadline_us(call));
+    }
     return next_us;
+}
+
+void nk_calls_open(const struct nk_service_context *context, const struct nk_member *member,
+                   struct nk_calls **out_calls)
+{
+    static const struct nk_rpc_handler handler = {.reply = handle_rpc_reply,
+                                                  .failed = handle_rpc_failure};
+    struct nk_calls *calls = nk_alloc_zero(1, sizeof *calls);
+    calls->env = context->env;
+    calls->member = member;
+    nk_list_init(&calls->calls);
+    nk_rpc_open(calls->env, nk_rpc_timeouts_of(context->config), &handler, calls, &calls->rpc);
+    *out_calls = calls;
+}
+
+void nk_calls_close(struct nk_calls **calls)
+{
+    if (*calls != NULL) {
+        nk_calls_abandon(*calls);
+        nk_rpc_close(&(*calls)->rpc);
+        nk_free((*calls)->targets);
+        nk_free(*calls);
+        *calls = NULL;
+    }
 }

@@ -1,13 +1,11 @@
 #pragma once
 
-/* An RPC client for idempotent requests to shardhosts and admin processes (see shard.proto). A call
- * locates its target and is retried until it gets a response or times out. Requests are not
- * batched, so this client suits control traffic rather than client requests. All functions must be
- * called on the event loop thread. */
+/* Idempotent calls to shardhosts and admin processes, built on the RPC client (rpc_client.h). A
+ * call locates its callee through gossip, connects on demand, and is retried until it receives a
+ * response or times out. All functions must be called on the event loop thread. */
 
-#include "common/base/list.h"
 #include "common/cluster/member.h"
-#include "proto/norikv/internal/v1/shard.pb-c.h"
+#include "common/cluster/rpc_client.h"
 
 enum nk_callee {
     /* The leader of `shard`. */
@@ -31,7 +29,7 @@ struct nk_call {
     struct nk_bytes request;
 
     /* The overall timeout, or UINT64_MAX to retry forever. */
-    uint64_t patience_us;
+    uint64_t timeout_us;
 
     /* If set, every NK_WOULD_BLOCK response restarts the timeout. */
     bool polls;
@@ -43,29 +41,23 @@ struct nk_call {
 
     /* The remaining fields are private to calls.c. */
     struct nk_list link;
-    uint64_t id;
+    struct nk_rpc_request attempt;
 
-    /* The start of the overall timeout. */
-    uint64_t heard_us;
+    /* The start of the overall timeout and of the current attempt. */
+    uint64_t started_us;
+    uint64_t attempt_started_us;
 
     /* The time of the next attempt. */
     uint64_t due_us;
     uint32_t attempts;
     uint32_t timeouts;
-
-    /* The connection of the attempt in flight, or 0. */
-    nk_peer peer;
-
-    /* The incarnation of the process that the attempt was sent to. */
-    uint64_t incarnation;
-    uint64_t sent_us;
-    char obstacle[128];
+    char last_error[128];
 };
 
 struct nk_calls;
 
-/* Creates a client. `env` and `member` are borrowed until nk_calls_close. */
-void nk_calls_open(const struct nk_env *env, const struct nk_member *member,
+/* Creates a client. `context` and `member` are borrowed until nk_calls_close. */
+void nk_calls_open(const struct nk_service_context *context, const struct nk_member *member,
                    struct nk_calls **out_calls);
 
 /* Fails all pending calls with NK_CANCELLED and frees the client. */

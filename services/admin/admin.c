@@ -136,7 +136,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     }
     nk_bus_join(bus, admin->identity.cluster_id);
     open_member(admin);
-    nk_calls_open(admin->env, admin->member, &admin->calls);
+    nk_calls_open(admin->context, admin->member, &admin->calls);
     admin->state = system_record_new(admin, &admin_state_type);
     admin->users = user_store_new(admin);
     admin->backups = backup_manager_new(admin);

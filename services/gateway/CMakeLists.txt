@@ -2,8 +2,7 @@ nk_library(gateway LAYER 5
   SOURCES gateway.c metrics.c
     api/admin_proxy.c api/cluster_watch.c api/ok_to_stop.c
     health/cluster_health.c health/evidence.c health/health_events.c health/monitor.c
-    routing/dispatcher.c routing/inflight.c routing/links.c routing/relays.c routing/retry.c
-    routing/router.c
+    routing/dispatcher.c routing/inflight.c routing/retry.c routing/router.c
     auth/authorizer.c auth/users.c auth/wait_queue.c
     request/operations.c request/status.c request/utf8.c request/wire.c
     request/validation.c

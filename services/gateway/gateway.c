@@ -277,7 +277,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     nk_mpsc_init(&gateway->watch_opens);
     nk_mpsc_init(&gateway->watch_closes);
     open_member(gateway);
-    nk_calls_open(context->env, gateway->member, &gateway->calls);
+    nk_calls_open(&gateway->context, gateway->member, &gateway->calls);
     gateway_authorizer_open(&gateway->context, gateway->calls, &gateway->authorizer);
     struct gateway_dispatcher_options options = {
         .env = context->env,
@@ -285,10 +285,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .total_shards = config->cluster.total_shards,
         .limits = {.key_bytes_max = config->limits.max_key_bytes,
                    .value_bytes_max = config->limits.max_value_bytes},
-        .timeouts = {.heartbeat_us = config->raft.heartbeat_ms * (uint64_t)NK_US_PER_MS,
-                     .silent_us = config->raft.election_timeout_min_ms * (uint64_t)NK_US_PER_MS,
-                     .broken_us =
-                         config->raft.election_timeout_max_ms * (uint64_t)(2 * NK_US_PER_MS)},
+        .timeouts = nk_rpc_timeouts_of(config),
         .request_timeout_us = config->limits.request_timeout_ms * NK_US_PER_MS,
         .inflight_max = nk_min_size(config->limits.inflight_max, NK_GATEWAY_INFLIGHT_MAX),
         .inflight_bytes_max = NK_GATEWAY_INFLIGHT_BYTES_MAX,
@@ -397,7 +394,8 @@ static uint64_t gateway_tick(void *role)
             gateway->monitor, nk_member_cluster(gateway->member), &gateway->dispatcher.router);
         nk_gauge_set(&gateway->metrics.shardhosts, (int64_t)reachable);
     }
-    health_monitor_set_congestion(gateway->monitor, gateway->dispatcher.links.congestion_us);
+    health_monitor_set_congestion(gateway->monitor,
+                                  nk_rpc_stats(gateway->dispatcher.rpc)->congestion_us);
     health_monitor_set_port_healthy(gateway->monitor, is_grpc_port_healthy(gateway, now));
     health_monitor_publish(gateway->monitor, nk_member_registered(gateway->member), now);
     next_us = nk_min_u64(next_us, ok_to_stop_tick(gateway->ok_to_stop,
@@ -407,7 +405,7 @@ static uint64_t gateway_tick(void *role)
     }
     nk_gauge_set(&gateway->metrics.inflight_requests, (int64_t)gateway->dispatcher.inflight.count);
     nk_gauge_set(&gateway->metrics.inflight_bytes, (int64_t)gateway->dispatcher.inflight.bytes);
-    nk_gauge_set(&gateway->metrics.relayed, gateway_relays_in_use(gateway->dispatcher.relays));
+    nk_gauge_set(&gateway->metrics.relayed, nk_rpc_stats(gateway->dispatcher.rpc)->relayed_count);
     nk_gauge_set(&gateway->metrics.watches, (int64_t)cluster_watches_count(gateway->watches));
     nk_gauge_set(&gateway->metrics.waiting_for_users,
                  (int64_t)(wait_queue_count(gateway->waiting_requests) +
@@ -545,7 +543,7 @@ static uint64_t now_us(const struct gateway *gateway)
 
 static uint64_t longest_round_trip_us(const struct gateway *gateway)
 {
-    return gateway_links_longest_round_trip_us(&gateway->dispatcher.links);
+    return nk_rpc_longest_round_trip_us(gateway->dispatcher.rpc);
 }
 
 static void apply_cluster_state(struct gateway *gateway)
@@ -830,7 +828,7 @@ static void poll_reports(struct gateway *gateway, uint64_t now)
     request.registry_index = known.index;
     struct nk_buf packed = {0};
     nk_pack(&request.base, &packed);
-    gateway_links_request_positions(&gateway->dispatcher.links, nk_buf_bytes(&packed), now);
+    nk_rpc_request_positions(gateway->dispatcher.rpc, nk_buf_bytes(&packed), now);
     nk_buf_deinit(&packed);
     gateway->polled_us = now;
 }

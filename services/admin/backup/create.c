@@ -141,9 +141,9 @@ static uint32_t shard_of(const struct task *task)
 }
 
 static struct nk_call make_node_call(enum nk_callee callee, const char *node_id, uint32_t shard,
-                                     Norikv__Internal__V1__ShardOp op, uint64_t patience_us)
+                                     Norikv__Internal__V1__ShardOp op, uint64_t timeout_us)
 {
-    struct nk_call call = {.callee = callee, .shard = shard, .op = op, .patience_us = patience_us};
+    struct nk_call call = {.callee = callee, .shard = shard, .op = op, .timeout_us = timeout_us};
     (void)snprintf(call.node_id, sizeof call.node_id, "%s", node_id);
     return call;
 }

@@ -288,7 +288,7 @@ static void send_command(struct task *task, uint32_t shard, const restore_comman
         .callee = NK_CALLEE_LEADER,
         .shard = shard,
         .op = SHARD_OP(RESTORE),
-        .patience_us = reopens ? UINT64_MAX : JOB_CALL_TIMEOUT_US,
+        .timeout_us = reopens ? UINT64_MAX : JOB_CALL_TIMEOUT_US,
     };
     task_call(task, call, &command->base, next);
 }

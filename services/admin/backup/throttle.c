@@ -161,7 +161,7 @@ static void poll_shardhosts(struct throttle *throttle, bool is_baseline)
         poll->call = (struct nk_call){
             .callee = NK_CALLEE_SHARDHOST,
             .op = SHARD_OP(CLIENT_LATENCIES),
-            .patience_us = POLL_TIMEOUT_US,
+            .timeout_us = POLL_TIMEOUT_US,
             .done = poll_done,
         };
         (void)snprintf(poll->call.node_id, sizeof poll->call.node_id, "%s", member->node_id);

@@ -33,7 +33,7 @@ static void call_replicas(struct task *task)
             .callee = NK_CALLEE_SHARDHOST,
             .shard = job->record->shard,
             .op = job->operation->kind == KIND(FLUSH) ? SHARD_OP(FLUSH) : SHARD_OP(COMPACT),
-            .patience_us = REPLICA_TIMEOUT_US,
+            .timeout_us = REPLICA_TIMEOUT_US,
             .polls = true,
         };
         (void)snprintf(call.node_id, sizeof call.node_id, "%s", point->nodes[i]);

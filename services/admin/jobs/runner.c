@@ -86,7 +86,7 @@ void job_notify_shardhost(struct job *job, const char *node_id, uint32_t shard,
                           Norikv__Internal__V1__ShardOp op, const ProtobufCMessage *request)
 {
     struct nk_call call = {
-        .callee = NK_CALLEE_SHARDHOST, .shard = shard, .op = op, .patience_us = NOTIFY_TIMEOUT_US};
+        .callee = NK_CALLEE_SHARDHOST, .shard = shard, .op = op, .timeout_us = NOTIFY_TIMEOUT_US};
     (void)snprintf(call.node_id, sizeof call.node_id, "%s", node_id);
     (void)begin_call(job, call, request);
 }
@@ -104,7 +104,7 @@ void *task_response(struct task *task, const ProtobufCMessageDescriptor *type)
 static struct nk_call make_leader_call(uint32_t shard, Norikv__Internal__V1__ShardOp op)
 {
     return (struct nk_call){
-        .callee = NK_CALLEE_LEADER, .shard = shard, .op = op, .patience_us = JOB_CALL_TIMEOUT_US};
+        .callee = NK_CALLEE_LEADER, .shard = shard, .op = op, .timeout_us = JOB_CALL_TIMEOUT_US};
 }
 
 static void request_read_point(struct task *task)

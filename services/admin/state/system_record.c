@@ -177,7 +177,7 @@ static void call_system_shard(struct system_record *record, Norikv__Internal__V1
         .shard = record->admin->identity.total_shards,
         .op = op,
         .request = nk_buf_bytes(&record->request),
-        .patience_us = CALL_TIMEOUT_US,
+        .timeout_us = CALL_TIMEOUT_US,
         .done = handle_record_response,
     };
     record->call_in_progress = true;

@@ -105,9 +105,9 @@ void admin_proxy_accept(struct admin_proxy *proxy, struct gateway_request *reque
         .callee = NK_CALLEE_ACTIVE_ADMIN,
         .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_ADMIN,
         .request = nk_buf_bytes(&call->message),
-        .patience_us = request->deadline_us == UINT64_MAX
-                           ? proxy->options.timeout_us
-                           : request->deadline_us - nk_min_u64(now_us, request->deadline_us),
+        .timeout_us = request->deadline_us == UINT64_MAX
+                          ? proxy->options.timeout_us
+                          : request->deadline_us - nk_min_u64(now_us, request->deadline_us),
         .done = handle_admin_response,
     };
     request->entry = call;

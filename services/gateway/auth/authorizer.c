@@ -203,7 +203,7 @@ uint64_t gateway_authorizer_tick(struct gateway_authorizer *authorizer, uint64_t
             .shard = authorizer->context->config->cluster.total_shards,
             .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET,
             .request = nk_buf_bytes(&authorizer->request),
-            .patience_us = UINT64_MAX,
+            .timeout_us = UINT64_MAX,
             .done = handle_users_response,
         };
         authorizer->poll_in_progress = true;

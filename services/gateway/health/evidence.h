@@ -85,7 +85,7 @@ struct evidence {
     /* The longest round-trip time between the gateway and a shardhost. The owner updates it. */
     uint64_t round_trip_us;
 
-    /* The allowance for a congested link (links.h). The owner updates it. */
+    /* The allowance for a congested link (rpc_client.h). The owner updates it. */
     uint64_t congestion_us;
 
     /* A summary of the newest version that any host has reported. It has no stores until then. */

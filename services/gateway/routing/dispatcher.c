@@ -1,16 +1,16 @@
-
 #include "services/gateway/routing/dispatcher.h"
+
+#include <inttypes.h>
+#include <stdio.h>
 
 #include "common/base/assert.h"
 #include "common/base/hash.h"
 #include "common/base/limits.h"
 #include "common/base/round_trip.h"
-#include "proto/frame.h"
-#include "proto/norikv/internal/v1/shard.pb-c.h"
 #include "services/gateway/request/status.h"
 #include "services/gateway/request/utf8.h"
 
-/* Limits the memory for one decoded batch, which consists of its bytes and the decoded structs. */
+/* Limits the memory for one decoded request. */
 #define ARENA_BYTES_MAX      (2 * NK_FRAME_BYTES_MAX)
 #define ARENA_CHUNK_BYTES    ((size_t)(64 * NK_KIB))
 
@@ -29,30 +29,14 @@ static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
                                  struct gateway_request *request, struct nk_text *text);
 static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
 static void schedule_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
-static void record_leaders(struct gateway_dispatcher *dispatcher, uint32_t node,
-                           const shard_replies *frame, bool complete);
-static bool handle_replies(struct gateway_dispatcher *dispatcher, uint32_t number,
-                           const shard_replies *frame);
-static void handle_reply(struct gateway_dispatcher *dispatcher, uint32_t number,
-                         const shard_reply *reply);
 static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
                               const shard_reply *reply);
 static void retry_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
                         bool immediately);
 static void resume_waiting_requests(struct gateway_dispatcher *dispatcher, bool all);
-static void check_links(struct gateway_dispatcher *dispatcher);
-static void check_link(struct gateway_dispatcher *dispatcher, uint32_t number);
-static void redirect_from_former_leaders(struct gateway_dispatcher *dispatcher);
-static void redirect_outstanding(struct gateway_dispatcher *dispatcher, uint32_t number,
-                                 bool silent);
-static void mark_link_down(struct gateway_dispatcher *dispatcher, uint32_t number,
-                           enum gateway_link_state state);
-static void update_reachability(struct gateway_dispatcher *dispatcher, uint32_t node);
-static void retry_lost(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
-static void handle_link_loss(struct gateway_dispatcher *dispatcher, uint32_t number,
-                             enum gateway_link_state state);
-static void reroute_unsent(struct gateway_dispatcher *dispatcher, uint32_t number);
-static void handle_send_failure(void *ctx, uint32_t number, enum nk_err err);
+static void redirect_from_former_leader(void *ctx, struct nk_rpc_request *request);
+static void handle_rpc_failure(void *ctx, struct nk_rpc_request *request,
+                               enum nk_rpc_failure failure);
 static void expire_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
 static void fail_unsent(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
 static void complete_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
@@ -72,6 +56,67 @@ static const char no_quorum_text[] =
     "a majority of the replicas of the key's shard cannot be reached; nothing was proposed";
 static const char stopping_text[] = "the gateway is shutting down; nothing was proposed";
 
+static struct gateway_entry *entry_of(struct nk_rpc_request *request)
+{
+    return NK_CONTAINER_OF(request, struct gateway_entry, rpc);
+}
+
+static void handle_rpc_reply(void *ctx, uint32_t node, const struct nk_rpc_link *link,
+                             const shard_reply *reply)
+{
+    (void)node;
+    struct gateway_dispatcher *dispatcher = ctx;
+
+    /* Ignore a late reply to a request that has completed or was sent to another shardhost. Such
+     * replies are expected and do not count as invalid. */
+    struct gateway_entry *entry = gateway_inflight_find(&dispatcher->inflight, reply->id);
+    if (entry != NULL && entry->rpc.state == NK_RPC_SENT && entry->rpc.link == link) {
+        complete_or_retry(dispatcher, entry, reply);
+    }
+}
+
+static void handle_reachability(void *ctx, uint32_t node, bool reachable)
+{
+    struct gateway_dispatcher *dispatcher = ctx;
+    dispatcher->node_reconnected |= reachable && !dispatcher->router.nodes[node].reachable;
+    gateway_router_set_reachable(&dispatcher->router, node, reachable);
+}
+
+static void handle_leaders(void *ctx, uint32_t node, const shard_replies *frame, bool complete)
+{
+    struct gateway_dispatcher *dispatcher = ctx;
+    if (complete) {
+        gateway_router_clear_leaders(&dispatcher->router, node);
+    }
+    for (size_t i = 0; i < frame->n_led_shard; i++) {
+        gateway_router_set_leader(&dispatcher->router, node, frame->led_shard[i],
+                                  frame->led_term[i]);
+    }
+    dispatcher->leaders_announced = frame->n_led_shard > 0;
+    if (dispatcher->leaders_announced && dispatcher->leader_changed_us == 0) {
+        dispatcher->leader_changed_us = dispatcher->now_us;
+    }
+}
+
+static void handle_positions(void *ctx, uint32_t node, struct nk_bytes message,
+                             uint64_t round_trip_us)
+{
+    struct gateway_dispatcher *dispatcher = ctx;
+    if (round_trip_us != UINT64_MAX) {
+        gateway_router_record_round_trip(&dispatcher->router, node, round_trip_us);
+    }
+    dispatcher->options.positions(dispatcher->options.ctx, dispatcher->router.nodes[node].node_id,
+                                  message);
+}
+
+static const struct nk_rpc_handler rpc_handler = {
+    .reply = handle_rpc_reply,
+    .failed = handle_rpc_failure,
+    .reachable = handle_reachability,
+    .leaders = handle_leaders,
+    .positions = handle_positions,
+};
+
 void gateway_dispatcher_init(struct gateway_dispatcher *dispatcher,
                              const struct gateway_dispatcher_options *options)
 {
@@ -79,19 +124,16 @@ void gateway_dispatcher_init(struct gateway_dispatcher *dispatcher,
     gateway_router_init(&dispatcher->router, options->node_id, options->total_shards);
     gateway_inflight_init(&dispatcher->inflight, options->inflight_max,
                           options->inflight_bytes_max);
-    gateway_links_init(&dispatcher->links, options->env, &options->timeouts);
-    gateway_relays_open(&dispatcher->links, &dispatcher->router, &dispatcher->relays);
+    nk_rpc_open(options->env, options->timeouts, &rpc_handler, dispatcher, &dispatcher->rpc);
     nk_arena_init(&dispatcher->arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
     nk_prng_init(&dispatcher->prng, options->env->random_seed);
-    dispatcher->last_check_us = nk_mono_us(&options->env->clock);
 }
 
 void gateway_dispatcher_deinit(struct gateway_dispatcher *dispatcher)
 {
     gateway_dispatcher_stop(dispatcher);
     gateway_dispatcher_abort_all(dispatcher);
-    gateway_relays_close(&dispatcher->relays);
-    gateway_links_deinit(&dispatcher->links);
+    nk_rpc_close(&dispatcher->rpc);
     gateway_inflight_deinit(&dispatcher->inflight);
     gateway_router_deinit(&dispatcher->router);
     nk_arena_deinit(&dispatcher->arena);
@@ -115,7 +157,7 @@ void gateway_dispatcher_cancel(struct gateway_dispatcher *dispatcher,
 {
     struct gateway_entry *entry = request->entry;
     if (entry != NULL) {
-        gateway_link_cancel(&dispatcher->links, entry);
+        nk_rpc_cancel(dispatcher->rpc, &entry->rpc);
         gateway_inflight_remove(&dispatcher->inflight, entry);
     }
 }
@@ -125,16 +167,16 @@ void gateway_dispatcher_update_cluster(struct gateway_dispatcher *dispatcher,
 {
     dispatcher->now_us = now_us;
     gateway_router_update(&dispatcher->router, cluster);
+    nk_rpc_set_cluster_version(dispatcher->rpc, nk_cluster_version(cluster));
     for (uint32_t i = 0; i < dispatcher->router.node_count; i++) {
-        if (gateway_link_update_address(&dispatcher->links, i, &dispatcher->router.nodes[i],
-                                        now_us)) {
-            handle_link_loss(dispatcher, i, GATEWAY_LINK_CONNECTING);
-            handle_link_loss(dispatcher, gateway_link_relayed(i), GATEWAY_LINK_CONNECTING);
-        }
+        const struct gateway_node *node = &dispatcher->router.nodes[i];
+        struct nk_rpc_endpoint endpoint = {
+            .node_id = node->node_id,
+            .address = node->listed || node->reachable ? node->bus_address : "",
+            .state = node->state,
+        };
+        nk_rpc_set_target(dispatcher->rpc, i, &endpoint, now_us);
     }
-
-    /* Check the links on the next tick, so that new links send their greeting immediately. */
-    dispatcher->next_check_us = 0;
     resume_waiting_requests(dispatcher, true);
 }
 
@@ -142,110 +184,20 @@ bool gateway_dispatcher_receive(struct gateway_dispatcher *dispatcher, nk_peer f
                                 struct nk_bytes message, uint64_t now_us)
 {
     dispatcher->now_us = now_us;
-    nk_arena_reset(&dispatcher->arena);
-    const shard_replies *replies = (const shard_replies *)nk_unpack(
-        &norikv__internal__v1__shard_replies__descriptor, message, &dispatcher->arena);
-    if (replies == NULL || replies->n_led_shard != replies->n_led_term) {
-        return false;
-    }
-    struct gateway_links *links = &dispatcher->links;
-    uint32_t number = gateway_links_find(links, from);
-    if (number == GATEWAY_NODE_NONE) {
-        /* The frame arrived after its link was closed. */
-        return true;
-    }
-    if (replies->probe != 0) {
-        gateway_link_receive_probe(links, number, replies, now_us);
-        return true;
-    }
-    uint32_t node = gateway_link_node(number);
-    enum gateway_frame_order sequence = gateway_link_record_frame(links, number, replies, now_us);
-    bool reconnected = sequence == GATEWAY_FRAME_FIRST || !dispatcher->router.nodes[node].reachable;
-
-    /* A draining link may lag behind the direct link, and may be closed before it catches up. */
-    if (!links->links[number].draining) {
-        record_leaders(dispatcher, node, replies,
-                       sequence != GATEWAY_FRAME_GAP && replies->number == 1);
-    }
-    bool decoded = handle_replies(dispatcher, number, replies);
-    if (sequence != GATEWAY_FRAME_NEXT) {
-        handle_link_loss(dispatcher, number, GATEWAY_LINK_CONNECTING);
-    }
-    if (sequence == GATEWAY_FRAME_GAP) {
-        /* The link was reopened, so send its greeting on the next tick. */
-        dispatcher->next_check_us = 0;
-        return decoded;
-    }
-    gateway_link_confirm(links, number, now_us);
-    update_reachability(dispatcher, node);
-    reconnected = reconnected && dispatcher->router.nodes[node].reachable;
-    if (reconnected || replies->n_led_shard > 0) {
-        resume_waiting_requests(dispatcher, reconnected);
+    dispatcher->node_reconnected = false;
+    dispatcher->leaders_announced = false;
+    bool decoded = nk_rpc_receive(dispatcher->rpc, from, message, now_us);
+    if (dispatcher->node_reconnected || dispatcher->leaders_announced) {
+        resume_waiting_requests(dispatcher, dispatcher->node_reconnected);
     }
     return decoded;
-}
-
-/* Records the leader announcements in a frame. If `complete` is set, the frame lists every shard
- * that the node leads. Otherwise it lists only the changes. */
-static void record_leaders(struct gateway_dispatcher *dispatcher, uint32_t node,
-                           const shard_replies *frame, bool complete)
-{
-    if (complete) {
-        gateway_router_clear_leaders(&dispatcher->router, node);
-    }
-    for (size_t i = 0; i < frame->n_led_shard; i++) {
-        gateway_router_set_leader(&dispatcher->router, node, frame->led_shard[i],
-                                  frame->led_term[i]);
-    }
-    if (frame->n_led_shard > 0 && dispatcher->leader_changed_us == 0) {
-        dispatcher->leader_changed_us = dispatcher->now_us;
-    }
-}
-
-/* Handles the replies in a frame, or in the message that its fragment completes. Returns false if
- * that message cannot be decoded. */
-static bool handle_replies(struct gateway_dispatcher *dispatcher, uint32_t number,
-                           const shard_replies *frame)
-{
-    struct nk_buf *fragments = &dispatcher->links.links[number].fragments;
-    if (fragments->size > 0 && frame->fragment.len > 0 && !frame->more_fragments) {
-        frame = (const shard_replies *)nk_unpack(&norikv__internal__v1__shard_replies__descriptor,
-                                                 nk_buf_bytes(fragments), &dispatcher->arena);
-        nk_buf_deinit(fragments);
-    }
-    for (size_t i = 0; frame != NULL && i < frame->n_replies; i++) {
-        handle_reply(dispatcher, number, frame->replies[i]);
-    }
-    return frame != NULL;
-}
-
-static void handle_reply(struct gateway_dispatcher *dispatcher, uint32_t number,
-                         const shard_reply *reply)
-{
-    if (reply->id == GATEWAY_POSITIONS_ID) {
-        uint32_t node = gateway_link_node(number);
-        uint64_t round_trip_us;
-        if (gateway_link_record_positions(&dispatcher->links, number, dispatcher->now_us,
-                                          &round_trip_us)) {
-            gateway_router_record_round_trip(&dispatcher->router, node, round_trip_us);
-        }
-        dispatcher->options.positions(dispatcher->options.ctx,
-                                      dispatcher->router.nodes[node].node_id,
-                                      nk_bytes_of(reply->response.data, reply->response.len));
-        return;
-    }
-    /* Ignore a late reply to a request that has completed or was sent to another shardhost. Such
-     * replies are expected and do not count as invalid. */
-    struct gateway_entry *entry = gateway_inflight_find(&dispatcher->inflight, reply->id);
-    if (entry != NULL && entry->state == GATEWAY_ENTRY_SENT && entry->target == number) {
-        complete_or_retry(dispatcher, entry, reply);
-    }
 }
 
 /* Returns the timeout of a request whose client has set no deadline. */
 static uint64_t default_timeout_us(const struct gateway_dispatcher *dispatcher)
 {
-    uint64_t round_trip_us = nk_max_u64(dispatcher->round_trip_us, NK_LAN_ROUND_TRIP_US);
+    uint64_t round_trip_us =
+        nk_max_u64(nk_rpc_stats(dispatcher->rpc)->remote_round_trip_us, NK_LAN_ROUND_TRIP_US);
     return dispatcher->options.request_timeout_us +
            DEADLINE_ROUND_TRIPS * (round_trip_us - NK_LAN_ROUND_TRIP_US);
 }
@@ -255,8 +207,8 @@ static uint64_t default_timeout_us(const struct gateway_dispatcher *dispatcher)
 static bool extend_queued_probe(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
     uint64_t deadline_us = entry->accepted_us + dispatcher->options.request_timeout_us;
-    if (entry->request->op != GATEWAY_OP_PROBE || entry->state != GATEWAY_ENTRY_SENT ||
-        dispatcher->links.congestion_us == 0 || deadline_us <= dispatcher->now_us) {
+    if (entry->request->op != GATEWAY_OP_PROBE || entry->rpc.state != NK_RPC_SENT ||
+        nk_rpc_stats(dispatcher->rpc)->congestion_us == 0 || deadline_us <= dispatcher->now_us) {
         return false;
     }
     gateway_inflight_set_deadline(&dispatcher->inflight, entry, deadline_us);
@@ -266,8 +218,13 @@ static bool extend_queued_probe(struct gateway_dispatcher *dispatcher, struct ga
 uint64_t gateway_dispatcher_tick(struct gateway_dispatcher *dispatcher, uint64_t now_us)
 {
     dispatcher->now_us = now_us;
-    if (now_us >= dispatcher->next_check_us) {
-        check_links(dispatcher);
+    uint64_t next_check_us = nk_rpc_check(dispatcher->rpc, now_us);
+    nk_counter_add(&dispatcher->losses,
+                   nk_rpc_stats(dispatcher->rpc)->losses - nk_counter_get(&dispatcher->losses));
+    if (dispatcher->leader_changed_us != 0 &&
+        now_us >= dispatcher->leader_changed_us + dispatcher->options.timeouts.silent_us) {
+        dispatcher->leader_changed_us = 0;
+        nk_rpc_for_each(dispatcher->rpc, NK_RPC_SENT, redirect_from_former_leader);
     }
     struct gateway_entry *entry = NULL;
     while ((entry = gateway_inflight_expired(&dispatcher->inflight, now_us)) != NULL) {
@@ -278,9 +235,13 @@ uint64_t gateway_dispatcher_tick(struct gateway_dispatcher *dispatcher, uint64_t
     while ((entry = gateway_inflight_due(&dispatcher->inflight, now_us)) != NULL) {
         dispatch_entry(dispatcher, entry);
     }
-    gateway_links_flush(&dispatcher->links, &dispatcher->inflight, now_us, handle_send_failure,
-                        dispatcher);
-    return nk_min_u64(gateway_inflight_next_us(&dispatcher->inflight), dispatcher->next_check_us);
+    nk_rpc_flush(dispatcher->rpc, now_us);
+    return nk_min_u64(gateway_inflight_next_us(&dispatcher->inflight), next_check_us);
+}
+
+static void fail_queued(void *ctx, struct nk_rpc_request *request)
+{
+    fail_unsent(ctx, entry_of(request));
 }
 
 void gateway_dispatcher_stop(struct gateway_dispatcher *dispatcher)
@@ -290,13 +251,7 @@ void gateway_dispatcher_stop(struct gateway_dispatcher *dispatcher)
     while ((entry = gateway_inflight_due(&dispatcher->inflight, UINT64_MAX)) != NULL) {
         fail_unsent(dispatcher, entry);
     }
-    const struct nk_list *dirty = &dispatcher->links.dirty;
-    for (struct nk_list *at = dirty->next; at != dirty; at = at->next) {
-        struct nk_list *unsent = &NK_CONTAINER_OF(at, struct gateway_link, dirty)->unsent;
-        while (!nk_list_empty(unsent)) {
-            fail_unsent(dispatcher, NK_CONTAINER_OF(unsent->next, struct gateway_entry, place));
-        }
-    }
+    nk_rpc_for_each(dispatcher->rpc, NK_RPC_QUEUED, fail_queued);
 }
 
 void gateway_dispatcher_abort_all(struct gateway_dispatcher *dispatcher)
@@ -319,11 +274,8 @@ void gateway_dispatcher_fault(struct gateway_dispatcher *dispatcher, enum nk_err
                               const char *detail, struct nk_text *text)
 {
     char id[17];
-    struct nk_text id_text;
-    nk_text_init(&id_text, id, sizeof id);
-    nk_text_add_hex(&id_text, nk_prng_next(&dispatcher->prng), 16);
-    nk_text_add(text, "internal error, id ");
-    nk_text_add(text, id);
+    (void)snprintf(id, sizeof id, "%016" PRIx64, nk_prng_next(&dispatcher->prng));
+    nk_text_printf(text, "internal error, id %s", id);
     nk_log_error(&dispatcher->options.env->log, "gateway.dispatcher",
                  "request failed with an internal error", NK_LOG_TEXT("id", id),
                  NK_LOG_TEXT("err", nk_err_name(err)), NK_LOG_TEXT("detail", detail));
@@ -414,7 +366,7 @@ static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
         return err;
     }
     entry->accepted_us = dispatcher->now_us;
-    entry->shard = shard;
+    entry->rpc.shard = shard;
     entry->has_idempotency_key = checked.idempotency_key.size > 0;
     entry->any_replica = checked.any_replica;
     if (deadline_us <= dispatcher->now_us) {
@@ -430,10 +382,10 @@ static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway
     const struct gateway_router *router = &dispatcher->router;
     uint32_t target = GATEWAY_NODE_NONE;
     if (entry->any_replica && entry->attempt_count == 0) {
-        target = gateway_router_nearest(router, entry->shard);
+        target = gateway_router_nearest(router, entry->rpc.shard);
     }
     if (target == GATEWAY_NODE_NONE) {
-        target = gateway_router_pick(router, entry->shard, entry->hint, entry->attempt_count);
+        target = gateway_router_pick(router, entry->rpc.shard, entry->hint, entry->attempt_count);
     }
     if (target == GATEWAY_NODE_NONE) {
         schedule_retry(dispatcher, entry);
@@ -445,8 +397,8 @@ static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway
     if (target == entry->hint) {
         entry->hint = GATEWAY_NODE_NONE;
     }
-    gateway_link_enqueue(&dispatcher->links, &dispatcher->inflight,
-                         gateway_links_route(&dispatcher->links, target), entry);
+    gateway_inflight_unschedule(&dispatcher->inflight, entry);
+    nk_rpc_enqueue(dispatcher->rpc, target, &entry->rpc);
 }
 
 /* Returns whether to fail a request before its deadline, so that the client has time to try a
@@ -456,14 +408,13 @@ static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway
 static bool should_fail_early(const struct gateway_dispatcher *dispatcher,
                               const struct gateway_entry *entry)
 {
-    if (entry->maybe_done || dispatcher->router.routes[entry->shard].replica_count <= 1 ||
-        gateway_router_has_leader(&dispatcher->router, entry->shard) ||
-        gateway_router_has_quorum(&dispatcher->router, entry->shard)) {
+    if (entry->maybe_done || dispatcher->router.routes[entry->rpc.shard].replica_count <= 1 ||
+        gateway_router_has_leader(&dispatcher->router, entry->rpc.shard) ||
+        gateway_router_has_quorum(&dispatcher->router, entry->rpc.shard)) {
         return false;
     }
-    uint64_t timeout_us =
-        2 * dispatcher->options.timeouts.broken_us +
-        RECOVERY_ROUND_TRIPS * gateway_links_longest_round_trip_us(&dispatcher->links);
+    uint64_t timeout_us = 2 * dispatcher->options.timeouts.broken_us +
+                          RECOVERY_ROUND_TRIPS * nk_rpc_longest_round_trip_us(dispatcher->rpc);
     return dispatcher->now_us - entry->accepted_us >= timeout_us;
 }
 
@@ -473,9 +424,8 @@ static void schedule_retry(struct gateway_dispatcher *dispatcher, struct gateway
         complete_entry(dispatcher, entry, NK_NO_QUORUM, no_quorum_text);
         return;
     }
-    entry->attempt_count++;
     gateway_inflight_wait(&dispatcher->inflight, entry,
-                          dispatcher->now_us + gateway_retry_backoff_us(entry->attempt_count));
+                          dispatcher->now_us + nk_rpc_backoff_us(entry->attempt_count++));
 }
 
 static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
@@ -494,12 +444,12 @@ static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gate
     case GATEWAY_VERDICT_RETRY: {
         uint32_t hint = gateway_router_find(&dispatcher->router, reply->leader_node);
         bool immediately = entry->attempt_count == 0 && hint != GATEWAY_NODE_NONE &&
-                           hint != gateway_link_node(entry->target);
+                           hint != nk_rpc_target_of(&entry->rpc);
         if (hint != GATEWAY_NODE_NONE) {
             /* A reply without a hint does not erase the hint from an earlier reply. */
             entry->hint = hint;
         }
-        entry->last_err = err;
+        entry->rejected = true;
         entry->maybe_done = entry->maybe_done || (err == NK_TIMEOUT && is_write(entry));
         retry_entry(dispatcher, entry, immediately);
         break;
@@ -531,107 +481,17 @@ static void resume_waiting_requests(struct gateway_dispatcher *dispatcher, bool 
     nk_list_init(&waiting);
     struct gateway_entry *entry = NULL;
     while ((entry = gateway_inflight_due(&dispatcher->inflight, UINT64_MAX)) != NULL) {
-        nk_heap_remove(&dispatcher->inflight.retries, &entry->retry);
+        gateway_inflight_unschedule(&dispatcher->inflight, entry);
         nk_list_append(&waiting, &entry->place);
     }
-    while (!nk_list_empty(&waiting)) {
-        entry = NK_CONTAINER_OF(waiting.next, struct gateway_entry, place);
-        if (all || gateway_router_has_leader(&dispatcher->router, entry->shard)) {
+    while ((entry = NK_LIST_FIRST(struct gateway_entry, &waiting, place)) != NULL) {
+        nk_list_remove(&entry->place);
+        if (all || gateway_router_has_leader(&dispatcher->router, entry->rpc.shard)) {
             dispatch_entry(dispatcher, entry);
         } else {
             gateway_inflight_wait(&dispatcher->inflight, entry, entry->retry.order);
         }
     }
-}
-
-static void check_links(struct gateway_dispatcher *dispatcher)
-{
-    uint64_t now_us = dispatcher->now_us;
-    uint64_t silent_us = dispatcher->options.timeouts.silent_us;
-    if (now_us - dispatcher->last_check_us >= silent_us) {
-        gateway_links_extend_timeouts(&dispatcher->links, now_us - dispatcher->last_check_us,
-                                      now_us);
-    }
-    dispatcher->last_check_us = now_us;
-    dispatcher->next_check_us = dispatcher->links.count > 0 ? now_us + silent_us / 2 : UINT64_MAX;
-    for (uint32_t node = 0; node < dispatcher->links.count; node++) {
-        check_link(dispatcher, node);
-    }
-    for (uint32_t node = 0; node < dispatcher->links.count; node++) {
-        gateway_relays_check(dispatcher->relays, node, dispatcher->round_trip_us, now_us,
-                             &dispatcher->next_check_us);
-        check_link(dispatcher, gateway_link_relayed(node));
-    }
-    dispatcher->round_trip_us = gateway_links_remote_round_trip_us(&dispatcher->links);
-    if (dispatcher->leader_changed_us != 0 && now_us >= dispatcher->leader_changed_us + silent_us) {
-        dispatcher->leader_changed_us = 0;
-        redirect_from_former_leaders(dispatcher);
-    }
-}
-
-/* Redirects requests that are still waiting on a former leader, if they are safe to retry. A
- * deposed leader responds to a write only after it has persisted the entry, which can take a long
- * time if its disk has stalled. */
-static void redirect_from_former_leaders(struct gateway_dispatcher *dispatcher)
-{
-    for (uint32_t node = 0; node < dispatcher->links.count; node++) {
-        redirect_outstanding(dispatcher, node, false);
-        redirect_outstanding(dispatcher, gateway_link_relayed(node), false);
-    }
-}
-
-static void check_link(struct gateway_dispatcher *dispatcher, uint32_t number)
-{
-    enum gateway_silence silence = gateway_link_check(
-        &dispatcher->links, number, dispatcher->now_us, &dispatcher->next_check_us);
-    if (silence == GATEWAY_SILENCE_BROKEN) {
-        handle_link_loss(dispatcher, number, GATEWAY_LINK_SILENT);
-    } else if (silence == GATEWAY_SILENCE_LONG &&
-               dispatcher->links.links[number].state != GATEWAY_LINK_SILENT) {
-        mark_link_down(dispatcher, number, GATEWAY_LINK_SILENT);
-        redirect_outstanding(dispatcher, number, true);
-        reroute_unsent(dispatcher, number);
-    }
-}
-
-/* Resends the outstanding requests of a link to other replicas if they are safe to retry. All other
- * requests keep waiting for their reply. Unless the link is `silent`, only requests for shards that
- * now have a different leader are resent. */
-static void redirect_outstanding(struct gateway_dispatcher *dispatcher, uint32_t number,
-                                 bool silent)
-{
-    const struct nk_list *sent = &dispatcher->links.links[number].sent;
-    const struct nk_list *next = NULL;
-    for (const struct nk_list *node = sent->next; node != sent; node = next) {
-        next = node->next;
-        struct gateway_entry *entry = NK_CONTAINER_OF(node, struct gateway_entry, place);
-        struct gateway_history history = history_of(dispatcher, entry);
-        uint32_t other =
-            gateway_router_pick(&dispatcher->router, entry->shard, GATEWAY_NODE_NONE, 0);
-        bool led_elsewhere = other != gateway_link_node(number) && !entry->any_replica &&
-                             gateway_router_has_leader(&dispatcher->router, entry->shard);
-        if (gateway_verdict_lost(&history) == GATEWAY_VERDICT_RETRY && other != GATEWAY_NODE_NONE &&
-            (silent || led_elsewhere)) {
-            gateway_link_cancel(&dispatcher->links, entry);
-            retry_lost(dispatcher, entry);
-        }
-    }
-}
-
-static void mark_link_down(struct gateway_dispatcher *dispatcher, uint32_t number,
-                           enum gateway_link_state state)
-{
-    struct gateway_link *link = &dispatcher->links.links[number];
-    nk_counter_add(&dispatcher->losses, link->state == GATEWAY_LINK_RESPONSIVE ? 1 : 0);
-    link->state = state;
-    update_reachability(dispatcher, gateway_link_node(number));
-}
-
-static void update_reachability(struct gateway_dispatcher *dispatcher, uint32_t node)
-{
-    gateway_router_set_reachable(&dispatcher->router, node,
-                                 gateway_links_route(&dispatcher->links, node) !=
-                                     GATEWAY_NODE_NONE);
 }
 
 static void retry_lost(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
@@ -640,46 +500,61 @@ static void retry_lost(struct gateway_dispatcher *dispatcher, struct gateway_ent
     retry_entry(dispatcher, entry, true);
 }
 
-/* Retries or fails every request of a link on which no further replies can arrive. */
-static void handle_link_loss(struct gateway_dispatcher *dispatcher, uint32_t number,
-                             enum gateway_link_state state)
+/* Resends an outstanding request to another replica if it is safe to retry. Otherwise, the request
+ * keeps waiting for its reply. Unless the link is `silent`, the request is resent only if its shard
+ * now has a different leader. */
+static void redirect_outstanding(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
+                                 bool silent)
 {
-    mark_link_down(dispatcher, number, state);
-    const struct nk_list *sent = &dispatcher->links.links[number].sent;
-    while (!nk_list_empty(sent)) {
-        struct gateway_entry *entry = NK_CONTAINER_OF(sent->next, struct gateway_entry, place);
-        struct gateway_history history = history_of(dispatcher, entry);
+    struct gateway_history history = history_of(dispatcher, entry);
+    uint32_t other =
+        gateway_router_pick(&dispatcher->router, entry->rpc.shard, GATEWAY_NODE_NONE, 0);
+    bool led_elsewhere = other != nk_rpc_target_of(&entry->rpc) && !entry->any_replica &&
+                         gateway_router_has_leader(&dispatcher->router, entry->rpc.shard);
+    if (gateway_verdict_lost(&history) == GATEWAY_VERDICT_RETRY && other != GATEWAY_NODE_NONE &&
+        (silent || led_elsewhere)) {
+        nk_rpc_cancel(dispatcher->rpc, &entry->rpc);
+        retry_lost(dispatcher, entry);
+    }
+}
+
+/* Redirects a request that is still waiting on a former leader. A deposed leader responds to a
+ * write only after it has persisted the entry, which can take a long time if its disk has
+ * stalled. */
+static void redirect_from_former_leader(void *ctx, struct nk_rpc_request *request)
+{
+    redirect_outstanding(ctx, entry_of(request), false);
+}
+
+static void handle_rpc_failure(void *ctx, struct nk_rpc_request *request,
+                               enum nk_rpc_failure failure)
+{
+    struct gateway_dispatcher *dispatcher = ctx;
+    struct gateway_entry *entry = entry_of(request);
+    struct gateway_history history = history_of(dispatcher, entry);
+    switch (failure) {
+    case NK_RPC_OVERDUE:
+        redirect_outstanding(dispatcher, entry, true);
+        break;
+    case NK_RPC_LOST:
         if (gateway_verdict_lost(&history) == GATEWAY_VERDICT_RETRY) {
             retry_lost(dispatcher, entry);
         } else {
             complete_entry(dispatcher, entry, NK_TIMEOUT, link_lost_text);
         }
-    }
-    reroute_unsent(dispatcher, number);
-}
-
-/* Reroutes the queued requests of a link. The loop terminates because the link no longer accepts
- * requests. */
-static void reroute_unsent(struct gateway_dispatcher *dispatcher, uint32_t number)
-{
-    const struct nk_list *unsent = &dispatcher->links.links[number].unsent;
-    while (!nk_list_empty(unsent)) {
-        retry_entry(dispatcher, NK_CONTAINER_OF(unsent->next, struct gateway_entry, place), true);
-    }
-}
-
-static void handle_send_failure(void *ctx, uint32_t number, enum nk_err err)
-{
-    struct gateway_dispatcher *dispatcher = ctx;
-    struct nk_list *unsent = &dispatcher->links.links[number].unsent;
-    while (!nk_list_empty(unsent)) {
-        struct gateway_entry *entry = NK_CONTAINER_OF(unsent->next, struct gateway_entry, place);
-        if (err == NK_BUSY && !entry->maybe_done) {
+        break;
+    case NK_RPC_LINK_DOWN:
+        retry_entry(dispatcher, entry, true);
+        break;
+    case NK_RPC_QUEUE_FULL:
+    case NK_RPC_DISCONNECTED:
+        if (failure == NK_RPC_QUEUE_FULL && !entry->maybe_done) {
             complete_entry(dispatcher, entry, NK_BUSY, "the send queue to the shardhost is full");
         } else {
-            entry->last_err = err;
+            entry->rejected = true;
             schedule_retry(dispatcher, entry);
         }
+        break;
     }
 }
 
@@ -687,16 +562,16 @@ static void handle_send_failure(void *ctx, uint32_t number, enum nk_err err)
 static void expire_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
     struct gateway_history history = history_of(dispatcher, entry);
-    bool outstanding = entry->state == GATEWAY_ENTRY_SENT;
+    bool outstanding = entry->rpc.state == NK_RPC_SENT;
 
     /* After a rejection, the leader in the routing table may be out of date. */
-    bool rejected = entry->last_err != NK_OK;
     struct gateway_shard_availability outlook = {
-        .has_leader = !rejected && gateway_router_has_leader(&dispatcher->router, entry->shard),
-        .has_quorum = gateway_router_has_quorum(&dispatcher->router, entry->shard),
+        .has_leader =
+            !entry->rejected && gateway_router_has_leader(&dispatcher->router, entry->rpc.shard),
+        .has_quorum = gateway_router_has_quorum(&dispatcher->router, entry->rpc.shard),
     };
     enum nk_err err = gateway_expired_err(&history, outstanding, &outlook);
-    gateway_link_cancel(&dispatcher->links, entry);
+    nk_rpc_cancel(dispatcher->rpc, &entry->rpc);
     if (err == NK_TIMEOUT) {
         complete_entry(dispatcher, entry, err, unknown_outcome_text);
     } else if (gateway_op_is_admin(entry->request->op) && err != NK_NO_QUORUM) {
@@ -708,7 +583,7 @@ static void expire_entry(struct gateway_dispatcher *dispatcher, struct gateway_e
     } else if (err == NK_NO_QUORUM) {
         complete_entry(dispatcher, entry, err, no_quorum_text);
     } else if (dispatcher->router.upgrading &&
-               dispatcher->router.routes[entry->shard].replica_count == 0) {
+               dispatcher->router.routes[entry->rpc.shard].replica_count == 0) {
         complete_entry(
             dispatcher, entry, err,
             "the key's shard has no leader; a shard that was never used becomes available when "
@@ -766,7 +641,7 @@ static struct gateway_history history_of(const struct gateway_dispatcher *dispat
         .op = entry->request->op,
         .has_idempotency_key = entry->has_idempotency_key,
         .maybe_done = entry->maybe_done,
-        .only_replica = dispatcher->router.routes[entry->shard].replica_count <= 1,
+        .only_replica = dispatcher->router.routes[entry->rpc.shard].replica_count <= 1,
     };
 }
 
@@ -774,8 +649,8 @@ static void set_leader_hint(struct gateway_dispatcher *dispatcher, struct gatewa
 {
     const struct gateway_router *router = &dispatcher->router;
     uint32_t leader = entry->hint;
-    if (leader == GATEWAY_NODE_NONE && gateway_router_has_leader(router, entry->shard)) {
-        leader = router->routes[entry->shard].leader;
+    if (leader == GATEWAY_NODE_NONE && gateway_router_has_leader(router, entry->rpc.shard)) {
+        leader = router->routes[entry->rpc.shard].leader;
     }
     if (leader != GATEWAY_NODE_NONE) {
         static_assert(sizeof entry->request->leader_hint ==

@@ -1,23 +1,24 @@
 #pragma once
 
 /* The dispatcher validates a request, sends it to a replica of its shard, retries it when that is
- * safe, and completes it exactly once. A request moves through these states of the in-flight table:
+ * safe, and completes it exactly once. A request moves through these states:
  *
- *   accept -> WAITING <-> UNSENT -> SENT -> complete
+ *   accept -> waiting <-> queued -> sent -> complete
  *                ^           ^        |
  *                +-- retry --+--------+
  *
- * A retry skips WAITING if another node may have become the leader. All functions must be called on
- * the event loop thread unless noted otherwise. */
+ * A waiting request has a retry timer in the in-flight table. The RPC client holds the queued and
+ * the sent requests. A retry skips the wait if another node may have become the leader. All
+ * functions must be called on the event loop thread unless noted otherwise. */
 
 #include "common/base/arena.h"
 #include "common/base/prng.h"
 #include "common/observe/observe.h"
 #include "services/gateway/auth/authorizer.h"
 #include "services/gateway/request/validation.h"
-#include "services/gateway/routing/links.h"
-#include "services/gateway/routing/relays.h"
+#include "services/gateway/routing/inflight.h"
 #include "services/gateway/routing/retry.h"
+#include "services/gateway/routing/router.h"
 
 struct gateway_dispatcher_options {
     /* The environment and this node's ID are borrowed until deinit. */
@@ -25,7 +26,7 @@ struct gateway_dispatcher_options {
     const char *node_id;
     uint32_t total_shards;
     struct gateway_limits limits;
-    struct gateway_link_timeouts timeouts;
+    struct nk_rpc_timeouts timeouts;
 
     /* The timeout of requests that have no deadline. */
     uint64_t request_timeout_us;
@@ -47,14 +48,16 @@ struct gateway_dispatcher_options {
     void *ctx;
 };
 
+/* Only dispatcher.c writes the fields. The struct must not move after init. */
 struct gateway_dispatcher {
     struct gateway_dispatcher_options options;
     struct gateway_router router;
     struct gateway_inflight inflight;
-    struct gateway_links links;
-    struct gateway_relays *relays;
 
-    /* Holds the most recently decoded batch. */
+    /* The target numbers of the client are the router's node numbers. */
+    struct nk_rpc_client *rpc;
+
+    /* Holds the most recently decoded request. */
     struct nk_arena arena;
 
     /* Generates the IDs of internal errors. */
@@ -67,17 +70,14 @@ struct gateway_dispatcher {
     /* Counts the times that a responsive link timed out or lost a frame. */
     struct nk_counter losses;
 
-    /* The times of the previous and the next check of the links. */
-    uint64_t last_check_us;
-    uint64_t next_check_us;
+    /* The effects of the frame that is being received. */
+    bool node_reconnected;
+    bool leaders_announced;
 
     /* The time of the first leader change whose outstanding requests have not been redirected yet,
      * or 0 if there is no such change. */
     uint64_t leader_changed_us;
     bool stopping;
-
-    /* The result of gateway_links_remote_round_trip_us when the links were last checked. */
-    uint64_t round_trip_us;
 };
 
 void gateway_dispatcher_init(struct gateway_dispatcher *dispatcher,

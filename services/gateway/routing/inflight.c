@@ -20,7 +20,7 @@ void gateway_inflight_init(struct gateway_inflight *inflight, size_t count_max, 
     nk_list_init(&inflight->unused);
     for (size_t i = 0; i <= count_max; i++) {
         struct gateway_entry *entry = &inflight->entries[i];
-        entry->id = GENERATION_ONE | i;
+        entry->rpc.id = GENERATION_ONE | i;
         nk_list_init(&entry->place);
         nk_list_append(&inflight->unused, &entry->place);
     }
@@ -53,17 +53,19 @@ enum nk_err gateway_inflight_add(struct gateway_inflight *inflight, struct gatew
     /* Reuse the most recently freed slot, because it is likely to be in the CPU cache. */
     struct gateway_entry *entry =
         NK_CONTAINER_OF(inflight->unused.next, struct gateway_entry, place);
-    NK_ASSERT(entry->state == GATEWAY_ENTRY_FREE);
+    NK_ASSERT(entry->request == NULL);
     nk_list_remove(&entry->place);
-    entry->state = GATEWAY_ENTRY_WAITING;
     entry->request = request;
+    entry->rpc.op = gateway_operation_of(request->op)->shard_op;
+    entry->rpc.message = request->message;
     entry->hint = GATEWAY_NODE_NONE;
     entry->attempt_count = 0;
-    entry->last_err = NK_OK;
+    entry->rejected = false;
     entry->has_idempotency_key = false;
     entry->any_replica = false;
     entry->maybe_done = false;
     entry->deadline.order = deadline_us;
+    entry->rpc.deadline_us = deadline_us;
     nk_heap_push(&inflight->deadlines, &entry->deadline);
     inflight->count++;
     inflight->bytes += request->message.size;
@@ -79,12 +81,12 @@ struct gateway_entry *gateway_inflight_find(struct gateway_inflight *inflight, u
         return NULL;
     }
     struct gateway_entry *entry = &inflight->entries[slot];
-    return entry->id == id && entry->state != GATEWAY_ENTRY_FREE ? entry : NULL;
+    return entry->rpc.id == id && entry->request != NULL ? entry : NULL;
 }
 
 void gateway_inflight_remove(struct gateway_inflight *inflight, struct gateway_entry *entry)
 {
-    NK_ASSERT(entry->state != GATEWAY_ENTRY_FREE);
+    NK_ASSERT(entry->request != NULL);
     NK_ASSERT(inflight->count > 0);
     NK_ASSERT(inflight->bytes >= entry->request->message.size);
     inflight->count--;
@@ -94,14 +96,13 @@ void gateway_inflight_remove(struct gateway_inflight *inflight, struct gateway_e
     inflight->bytes -= entry->request->message.size;
     nk_heap_remove(&inflight->deadlines, &entry->deadline);
     nk_heap_remove(&inflight->retries, &entry->retry);
-    nk_list_remove(&entry->place);
+    nk_rpc_detach(&entry->rpc);
     entry->request->entry = NULL;
     entry->request = NULL;
-    entry->state = GATEWAY_ENTRY_FREE;
-    entry->id += GENERATION_ONE;
-    if (entry->id < GENERATION_ONE) {
+    entry->rpc.id += GENERATION_ONE;
+    if (entry->rpc.id < GENERATION_ONE) {
         /* Skip generation 0 after a wraparound. */
-        entry->id += GENERATION_ONE;
+        entry->rpc.id += GENERATION_ONE;
     }
     nk_list_prepend(&inflight->unused, &entry->place);
 }
@@ -109,10 +110,9 @@ void gateway_inflight_remove(struct gateway_inflight *inflight, struct gateway_e
 void gateway_inflight_wait(struct gateway_inflight *inflight, struct gateway_entry *entry,
                            uint64_t retry_us)
 {
-    NK_ASSERT(entry->state != GATEWAY_ENTRY_FREE);
-    nk_list_remove(&entry->place);
+    NK_ASSERT(entry->request != NULL);
+    nk_rpc_detach(&entry->rpc);
     nk_heap_remove(&inflight->retries, &entry->retry);
-    entry->state = GATEWAY_ENTRY_WAITING;
     entry->retry.order = retry_us;
     nk_heap_push(&inflight->retries, &entry->retry);
 }
@@ -120,21 +120,16 @@ void gateway_inflight_wait(struct gateway_inflight *inflight, struct gateway_ent
 void gateway_inflight_set_deadline(struct gateway_inflight *inflight, struct gateway_entry *entry,
                                    uint64_t deadline_us)
 {
-    NK_ASSERT(entry->state != GATEWAY_ENTRY_FREE);
+    NK_ASSERT(entry->request != NULL);
     nk_heap_remove(&inflight->deadlines, &entry->deadline);
     entry->deadline.order = deadline_us;
+    entry->rpc.deadline_us = deadline_us;
     nk_heap_push(&inflight->deadlines, &entry->deadline);
 }
 
-void gateway_inflight_move(struct gateway_inflight *inflight, struct gateway_entry *entry,
-                           enum gateway_entry_state state, struct nk_list *list)
+void gateway_inflight_unschedule(struct gateway_inflight *inflight, struct gateway_entry *entry)
 {
-    NK_ASSERT(entry->state != GATEWAY_ENTRY_FREE);
-    NK_ASSERT(state == GATEWAY_ENTRY_UNSENT || state == GATEWAY_ENTRY_SENT);
     nk_heap_remove(&inflight->retries, &entry->retry);
-    nk_list_remove(&entry->place);
-    nk_list_append(list, &entry->place);
-    entry->state = state;
 }
 
 struct gateway_entry *gateway_inflight_expired(struct gateway_inflight *inflight, uint64_t now_us)

@@ -10,39 +10,25 @@
  * All functions must be called on the event loop thread. */
 
 #include "common/base/heap.h"
-#include "common/base/list.h"
+#include "common/cluster/rpc_client.h"
 #include "services/gateway/request/request.h"
-
-enum gateway_entry_state {
-    GATEWAY_ENTRY_FREE = 0,
-    /* The request is waiting for a reachable shardhost or for its backoff to expire. */
-    GATEWAY_ENTRY_WAITING,
-    /* The request is queued on a link and will be sent by the next flush. */
-    GATEWAY_ENTRY_UNSENT,
-    /* The request has been sent and is waiting for its reply. */
-    GATEWAY_ENTRY_SENT,
-};
 
 struct gateway_entry {
     /* The node in the heap of deadlines. */
     struct nk_heap_node deadline;
 
-    /* The node in the heap of retry times. It is in the heap only in the WAITING state. */
+    /* The node in the heap of retry times. It is in the heap only while a retry is scheduled. */
     struct nk_heap_node retry;
 
-    /* Links the entry into a list of link `target` while it is UNSENT or SENT, and into `unused`
-     * while it is FREE. */
+    /* Links a free entry into `unused`. The dispatcher may use it while the entry is in use. */
     struct nk_list place;
-    enum gateway_entry_state state;
 
-    /* The request, or NULL if the entry is FREE. */
+    /* The request, or NULL if the entry is free. */
     struct gateway_request *request;
-    uint64_t id;
-    uint64_t accepted_us;
-    uint32_t shard;
 
-    /* The number of the link, which is valid in the UNSENT and SENT states. */
-    uint32_t target;
+    /* Holds the entry's ID and shard, and the state of the current attempt. */
+    struct nk_rpc_request rpc;
+    uint64_t accepted_us;
 
     /* The most recent leader hint from a shardhost, or GATEWAY_NODE_NONE. */
     uint32_t hint;
@@ -50,8 +36,8 @@ struct gateway_entry {
     /* The number of retries so far, including retries that found no reachable node. */
     uint32_t attempt_count;
 
-    /* The error of the most recent rejected attempt, or NK_OK. */
-    enum nk_err last_err;
+    /* Set if an attempt was rejected or could not be sent. */
+    bool rejected;
     bool has_idempotency_key;
 
     /* Set for a read that a follower may serve. */
@@ -81,7 +67,7 @@ void gateway_inflight_init(struct gateway_inflight *inflight, size_t count_max, 
 /* Releases the table, which must be empty. */
 void gateway_inflight_deinit(struct gateway_inflight *inflight);
 
-/* Adds a request in the WAITING state, without scheduling a retry. Returns NK_BUSY if the table is
+/* Adds a request without scheduling a retry. Returns NK_BUSY if the table is
  * full. At most one probe may be in the table at a time. */
 NK_MUST_CHECK
 enum nk_err gateway_inflight_add(struct gateway_inflight *inflight, struct gateway_request *request,
@@ -90,19 +76,18 @@ enum nk_err gateway_inflight_add(struct gateway_inflight *inflight, struct gatew
 /* Returns the entry with the given ID, or NULL if there is no such entry. */
 struct gateway_entry *gateway_inflight_find(struct gateway_inflight *inflight, uint64_t id);
 
-/* Removes an entry from its list and heaps, and frees it. Its ID becomes invalid. */
+/* Removes an entry from the heaps and the RPC client, and frees it. Its ID becomes invalid. */
 void gateway_inflight_remove(struct gateway_inflight *inflight, struct gateway_entry *entry);
 
-/* Moves an entry to the WAITING state and schedules its retry for `retry_us`. */
+/* Detaches an entry from the RPC client and schedules its retry for `retry_us`. */
 void gateway_inflight_wait(struct gateway_inflight *inflight, struct gateway_entry *entry,
                            uint64_t retry_us);
 
 void gateway_inflight_set_deadline(struct gateway_inflight *inflight, struct gateway_entry *entry,
                                    uint64_t deadline_us);
 
-/* Moves an entry to the UNSENT or SENT state and appends it to `list`. */
-void gateway_inflight_move(struct gateway_inflight *inflight, struct gateway_entry *entry,
-                           enum gateway_entry_state state, struct nk_list *list);
+/* Cancels the retry of an entry if one is scheduled. */
+void gateway_inflight_unschedule(struct gateway_inflight *inflight, struct gateway_entry *entry);
 
 /* Returns the entry with the earliest deadline if that deadline has passed, or NULL otherwise. */
 struct gateway_entry *gateway_inflight_expired(struct gateway_inflight *inflight, uint64_t now_us);

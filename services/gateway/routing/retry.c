@@ -1,12 +1,6 @@
 #include "services/gateway/routing/retry.h"
 
-#include "common/base/assert.h"
 #include "common/base/injected_bug.h"
-#include "common/base/units.h"
-
-/* The backoff doubles with each retry, because most retries wait for an election or a restart. */
-#define BACKOFF_MIN_US ((uint64_t)(5 * NK_US_PER_MS))
-#define BACKOFF_MAX_US ((uint64_t)(160 * NK_US_PER_MS))
 
 static bool is_write(enum gateway_op op)
 {
@@ -66,11 +60,4 @@ enum nk_err gateway_expired_err(const struct gateway_history *history, bool outs
         return NK_EXPIRED;
     }
     return outlook->has_quorum ? NK_NOT_LEADER : NK_NO_QUORUM;
-}
-
-uint64_t gateway_retry_backoff_us(uint32_t attempt)
-{
-    NK_ASSERT(attempt > 0);
-    uint32_t doublings = attempt - 1 < 8 ? attempt - 1 : 8;
-    return nk_min_u64(BACKOFF_MIN_US << doublings, BACKOFF_MAX_US);
 }

@@ -47,6 +47,3 @@ enum gateway_verdict gateway_verdict_lost(const struct gateway_history *history)
  * is still processing the request. */
 enum nk_err gateway_expired_err(const struct gateway_history *history, bool outstanding,
                                 const struct gateway_shard_availability *outlook);
-
-/* Returns the delay before a retry. `attempt` is 1 for the first retry. */
-uint64_t gateway_retry_backoff_us(uint32_t attempt);

@@ -6,7 +6,6 @@
 #include "common/base/hash.h"
 #include "common/base/limits.h"
 #include "common/cluster/cluster_registry.h"
-#include "common/cluster/relay.h"
 
 static void remove_unlisted_nodes(struct gateway_router *router, const struct nk_cluster *cluster);
 static void update_node(struct gateway_router *router, const struct nk_cluster *cluster,
@@ -45,7 +44,6 @@ void gateway_router_update(struct gateway_router *router, const struct nk_cluste
 {
     uint32_t version = nk_cluster_version(cluster);
     router->upgrading = version != 0 && version < NK_REGISTRY_SINCE_VERSION;
-    router->may_relay = nk_relay_supported(cluster);
     remove_unlisted_nodes(router, cluster);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);

@@ -69,9 +69,6 @@ struct gateway_router {
 
     /* The cluster is being upgraded from 0.5, so shards that were never used have no group yet. */
     bool upgrading;
-
-    /* The cluster version allows requests to be relayed. */
-    bool may_relay;
 };
 
 void gateway_router_init(struct gateway_router *router, const char *node_id, uint32_t total_shards);

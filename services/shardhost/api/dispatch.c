@@ -1,4 +1,4 @@
-/* Write path (see /README.md): services/gateway/routing/links.c -> this file -> write.c. */
+/* Write path (see /README.md): common/cluster/rpc_link.c -> this file -> write.c. */
 
 #include "services/shardhost/api/dispatch.h"
 

@@ -2,7 +2,7 @@ nk_unit_test(gateway
   SOURCES gateway_test.c metrics_test.c nodes.c
     api/cluster_watch_test.c
     health/cluster_health_test.c health/monitor_test.c health/reports.c
-    routing/dispatcher_test.c routing/inflight_test.c routing/links_test.c
+    routing/dispatcher_test.c routing/inflight_test.c
     routing/retry_test.c routing/router_test.c
     request/status_test.c request/utf8_test.c request/wire_test.c
     request/validation_test.c

@@ -8,6 +8,7 @@
 #include "common/base/hash.h"
 #include "common/base/limits.h"
 #include "common/base/prng.h"
+#include "common/cluster/rpc_link.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 #include "services/gateway/routing/dispatcher.h"
@@ -1199,8 +1200,8 @@ Test(gateway_dispatcher, a_probe_waits_longer_only_on_a_congested_link)
     for (int congested = 0; congested <= 1; congested++) {
         struct fixture fixture;
         open_single(&fixture);
-        fixture.dispatcher.links.congestion_us = congested ? NK_US_PER_SEC : 0;
-        fixture.dispatcher.links.congestion_end_us = UINT64_MAX;
+        fixture.dispatcher.rpc->stats.congestion_us = congested ? NK_US_PER_SEC : 0;
+        fixture.dispatcher.rpc->congestion_end_us = UINT64_MAX;
         struct test_request probe = {
             .request = {.op = GATEWAY_OP_PROBE,
                         .deadline_us = fixture.fake.now_us + NK_US_PER_SEC}};
@@ -1268,7 +1269,7 @@ Test(gateway_dispatcher, no_relay_is_used_before_the_upgrade_is_complete)
 static void set_round_trip(struct fixture *fixture, const char *node_id, uint64_t span_ms)
 {
     uint32_t node = gateway_router_find(&fixture->dispatcher.router, node_id);
-    struct nk_round_trip *round_trip = &fixture->dispatcher.links.links[node].round_trip;
+    struct nk_round_trip *round_trip = &fixture->dispatcher.rpc->targets[node]->direct.round_trip;
     *round_trip = (struct nk_round_trip){0};
     nk_round_trip_add(round_trip, span_ms * NK_US_PER_MS, fixture->fake.now_us, NK_US_PER_SEC);
 }
@@ -1278,11 +1279,11 @@ Test(gateway_dispatcher, a_standby_link_takes_over_only_after_a_new_probe_has_su
     for (int probe_succeeds = 0; probe_succeeds <= 1; probe_succeeds++) {
         struct fixture fixture;
         open_three(&fixture);
-        fixture.dispatcher.router.may_relay = true;
+        nk_rpc_set_cluster_version(fixture.dispatcher.rpc, NK_RELAY_SINCE_VERSION);
         set_round_trip(&fixture, "n1", 100);
-        struct gateway_links *links = &fixture.dispatcher.links;
         uint32_t node = gateway_router_find(&fixture.dispatcher.router, "n1");
-        const struct gateway_link *relayed = &links->links[gateway_link_relayed(node)];
+        struct nk_rpc_target *target = fixture.dispatcher.rpc->targets[node];
+        struct nk_rpc_link *relayed = &target->relayed;
         advance(&fixture, 200);
         advance(&fixture, 200);
         nk_peer standby = relayed->peer;
@@ -1294,13 +1295,11 @@ Test(gateway_dispatcher, a_standby_link_takes_over_only_after_a_new_probe_has_su
         response.probe = relayed->probe_sent_us;
         cr_expect_eq(silence_leader(&fixture), 0);
         response.probe = probe_succeeds ? relayed->probe_sent_us : response.probe;
-        gateway_link_receive_probe(links, gateway_link_relayed(node), &response,
-                                   fixture.fake.now_us);
-        cr_expect_eq(gateway_links_route(links, node), node);
+        nk_rpc_link_receive_probe(relayed, &response, fixture.fake.now_us);
+        cr_expect_eq(nk_rpc_route(target), &target->direct);
 
         cr_expect_eq(silence_leader(&fixture), standby);
-        cr_expect_eq(gateway_links_route(links, node),
-                     probe_succeeds ? gateway_link_relayed(node) : GATEWAY_NODE_NONE);
+        cr_expect_eq(nk_rpc_route(target), probe_succeeds ? relayed : NULL);
         close_dispatcher(&fixture);
     }
 }
@@ -1309,7 +1308,7 @@ Test(gateway_dispatcher, a_write_stays_on_its_link_when_the_route_changes)
 {
     struct fixture fixture;
     open_three(&fixture);
-    fixture.dispatcher.router.may_relay = true;
+    nk_rpc_set_cluster_version(fixture.dispatcher.rpc, NK_RELAY_SINCE_VERSION);
     struct test_request direct_write = put_request(false);
     dispatch(&fixture, &direct_write);
     uint64_t direct_id = last_batch(&fixture)->requests[0]->id;
@@ -1345,7 +1344,7 @@ Test(gateway_dispatcher, a_write_that_a_relay_loses_is_not_sent_again)
 {
     struct fixture fixture;
     open_three(&fixture);
-    fixture.dispatcher.router.may_relay = true;
+    nk_rpc_set_cluster_version(fixture.dispatcher.rpc, NK_RELAY_SINCE_VERSION);
     nk_peer relayed = silence_leader(&fixture);
     deliver_relayed(&fixture, relayed, 1, 0);
     struct test_request write = put_request(false);

@@ -58,7 +58,7 @@ Test(gateway_inflight, probe_has_a_reserved_slot)
         if (round == 1) {
             cr_assert_eq(gateway_inflight_add(&inflight, &probe, 1, &entry), NK_OK);
         }
-        cr_assert_eq(gateway_inflight_find(&inflight, entry->id), entry);
+        cr_assert_eq(gateway_inflight_find(&inflight, entry->rpc.id), entry);
         gateway_inflight_remove(&inflight, probe.entry);
         for (size_t i = 0; i < COUNT_MAX; i++) {
             gateway_inflight_remove(&inflight, puts[i].entry);
@@ -76,10 +76,10 @@ Test(gateway_inflight, does_not_reuse_ids)
     uint64_t previous_id = 0;
     for (size_t i = 0; i < 100; i++) {
         cr_assert_eq(gateway_inflight_add(&inflight, &request, 1, &entry), NK_OK);
-        cr_assert_neq(entry->id, previous_id);
+        cr_assert_neq(entry->rpc.id, previous_id);
         cr_assert_null(gateway_inflight_find(&inflight, previous_id));
-        cr_assert_eq(gateway_inflight_find(&inflight, entry->id), entry);
-        previous_id = entry->id;
+        cr_assert_eq(gateway_inflight_find(&inflight, entry->rpc.id), entry);
+        previous_id = entry->rpc.id;
         gateway_inflight_remove(&inflight, entry);
     }
     cr_assert_null(gateway_inflight_find(&inflight, UINT64_MAX));
@@ -112,15 +112,9 @@ Test(gateway_inflight, orders_deadlines_and_retries_by_time)
     /* Reschedule the entry for a later time. */
     gateway_inflight_wait(&inflight, second, 70);
     cr_expect_eq(gateway_inflight_due(&inflight, 65), first);
-    struct nk_list list;
-    nk_list_init(&list);
-    gateway_inflight_move(&inflight, first, GATEWAY_ENTRY_UNSENT, &list);
-
-    /* Queuing an entry for sending cancels its retry timer. */
+    gateway_inflight_unschedule(&inflight, first);
     cr_expect_eq(gateway_inflight_due(&inflight, UINT64_MAX), second);
-    cr_expect_eq(list.next, &first->place);
     gateway_inflight_remove(&inflight, first);
-    cr_expect(nk_list_empty(&list));
     cr_expect_eq(gateway_inflight_next_us(&inflight), 70);
     gateway_inflight_remove(&inflight, second);
     cr_expect_eq(gateway_inflight_next_us(&inflight), UINT64_MAX);

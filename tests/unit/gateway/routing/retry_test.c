@@ -2,7 +2,6 @@
  * applied must never be reported as not applied. */
 
 #include <criterion/criterion.h>
-#include <signal.h>
 
 #include "common/base/units.h"
 #include "services/gateway/routing/retry.h"
@@ -108,18 +107,4 @@ Test(gateway_retry, expired_write_with_unknown_outcome_is_a_timeout)
         cr_expect_eq(gateway_expired_err(&history, cases[i].outstanding, &outlook),
                      cases[i].err == NK_NOT_LEADER ? NK_NO_QUORUM : cases[i].err, "case %zu", i);
     }
-}
-
-Test(gateway_retry, backoff_doubles_up_to_the_limit)
-{
-    static const uint64_t pauses_ms[] = {5, 10, 20, 40, 80, 160, 160, 160};
-    for (uint32_t i = 0; i < NK_COUNT_OF(pauses_ms); i++) {
-        cr_expect_eq(gateway_retry_backoff_us(i + 1), pauses_ms[i] * NK_US_PER_MS, "attempt %u", i);
-    }
-    cr_expect_eq(gateway_retry_backoff_us(UINT32_MAX), 160 * NK_US_PER_MS);
-}
-
-Test(gateway_retry, backoff_aborts_for_attempt_zero, .signal = SIGABRT)
-{
-    (void)gateway_retry_backoff_us(0);
 }
