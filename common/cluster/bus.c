@@ -16,6 +16,7 @@
 #include "common/base/list.h"
 #include "common/base/map.h"
 #include "common/cluster/cluster_registry.h"
+#include "common/secret/secret.h"
 #include "common/service/meta_writer.h"
 #include "common/service/relocation.h"
 
@@ -27,7 +28,7 @@ static const char target[] = "bus";
 static const char state_key[] = "bus";
 
 /* The process at the other end of a connection. */
-struct partner {
+struct remote {
     struct nk_process_name name;
     /* True for a link that this process opened, and false for an incoming connection. */
     bool outgoing;
@@ -43,8 +44,8 @@ struct nk_bus {
     bool identity_required;
     struct nk_frame_identity last_accepted;
 
-    /* Maps an nk_peer to its struct partner. */
-    struct nk_map partners;
+    /* Maps an nk_peer to its struct remote. */
+    struct nk_map remotes;
     size_t incoming_count;
     struct nk_buf frame;
 
@@ -180,9 +181,9 @@ static void format_cluster(struct nk_text *text, const uint8_t *cluster_id)
     if (is_zero(cluster_id + size / 2, size / 2)) {
         size /= 2;
     }
-    for (size_t i = 0; i < size; i++) {
-        nk_text_add_hex(text, cluster_id[i], 2);
-    }
+    char hex[2 * NK_CLUSTER_ID_BYTES + 1];
+    nk_hex_encode(nk_bytes_of(cluster_id, size), hex);
+    nk_text_add(text, hex);
 }
 
 static uint64_t hash_process(const struct nk_process_name *name, uint64_t seed)
@@ -249,40 +250,40 @@ void nk_bus_reject_process(struct nk_bus *bus, const uint8_t cluster_id[NK_CLUST
     nk_bus_reject(bus, NK_BUS_WRONG_CLUSTER, &claimed);
 }
 
-/* ---- Partners ---- */
+/* ---- Remote processes ---- */
 
-static struct partner *find_partner(const struct nk_bus *bus, nk_peer peer)
+static struct remote *find_remote(const struct nk_bus *bus, nk_peer peer)
 {
-    return nk_map_get(&bus->partners, nk_map_key_u64(&peer));
+    return nk_map_get(&bus->remotes, nk_map_key_u64(&peer));
 }
 
-static struct partner *add_partner(struct nk_bus *bus, nk_peer peer, bool outgoing)
+static struct remote *add_remote(struct nk_bus *bus, nk_peer peer, bool outgoing)
 {
-    struct partner *partner = nk_alloc_zero(1, sizeof *partner);
-    partner->outgoing = outgoing;
+    struct remote *remote = nk_alloc_zero(1, sizeof *remote);
+    remote->outgoing = outgoing;
     bus->incoming_count += !outgoing;
-    nk_free(nk_map_put(&bus->partners, nk_map_key_u64(&peer), partner));
-    return partner;
+    nk_free(nk_map_put(&bus->remotes, nk_map_key_u64(&peer), remote));
+    return remote;
 }
 
-static void remove_partner(struct nk_bus *bus, nk_peer peer)
+static void remove_remote(struct nk_bus *bus, nk_peer peer)
 {
-    struct partner *partner = nk_map_remove(&bus->partners, nk_map_key_u64(&peer));
-    bus->incoming_count -= partner != NULL && !partner->outgoing;
-    nk_free(partner);
+    struct remote *remote = nk_map_remove(&bus->remotes, nk_map_key_u64(&peer));
+    bus->incoming_count -= remote != NULL && !remote->outgoing;
+    nk_free(remote);
 }
 
 /* The transport does not report closed connections, so the table is cleared when it is full. A
- * partner that is still connected is added again with its next frame. */
-static void remove_incoming_partners(struct nk_bus *bus)
+ * process that is still connected is added again with its next frame. */
+static void remove_incoming_remotes(struct nk_bus *bus)
 {
     size_t position = 0;
     const struct nk_map_entry *entry;
-    while ((entry = nk_map_next(&bus->partners, &position)) != NULL) {
-        if (!((const struct partner *)entry->value)->outgoing) {
+    while ((entry = nk_map_next(&bus->remotes, &position)) != NULL) {
+        if (!((const struct remote *)entry->value)->outgoing) {
             nk_peer peer;
             memcpy(&peer, entry->key, sizeof peer);
-            remove_partner(bus, peer);
+            remove_remote(bus, peer);
         }
     }
 }
@@ -308,8 +309,8 @@ static bool is_discovery(enum nk_frame_type type)
            type == NK_FRAME_STATE_UPDATE || type == NK_FRAME_REGISTRY_REQUEST;
 }
 
-/* Returns true if a frame with this identity must be rejected. `partner` may be NULL. */
-static bool find_mismatch(const struct nk_bus *bus, const struct partner *partner,
+/* Returns true if a frame with this identity must be rejected. `remote` may be NULL. */
+static bool find_mismatch(const struct nk_bus *bus, const struct remote *remote,
                           enum nk_frame_type type, const struct nk_frame_identity *identity,
                           enum nk_bus_rejection *out_rejection)
 {
@@ -317,8 +318,8 @@ static bool find_mismatch(const struct nk_bus *bus, const struct partner *partne
         *out_rejection = NK_BUS_WRONG_CLUSTER;
     } else if (names_conflict(&identity->receiver, &bus->self.sender)) {
         *out_rejection = NK_BUS_WRONG_RECEIVER;
-    } else if (partner != NULL && partner->outgoing &&
-               names_conflict(&identity->sender, &partner->name)) {
+    } else if (remote != NULL && remote->outgoing &&
+               names_conflict(&identity->sender, &remote->name)) {
         *out_rejection = NK_BUS_WRONG_SENDER;
     } else if (!is_discovery(type) &&
                (!nk_bus_has_cluster(bus) || is_zero(identity->cluster_id, NK_CLUSTER_ID_BYTES))) {
@@ -331,17 +332,17 @@ static bool find_mismatch(const struct nk_bus *bus, const struct partner *partne
 
 /* Records the sender, so that responses are addressed to it. A link that was opened to any process
  * of a role is bound to the first process that responds. */
-static void record_sender(struct nk_bus *bus, nk_peer from, struct partner *partner,
+static void record_sender(struct nk_bus *bus, nk_peer from, struct remote *remote,
                           const struct nk_process_name *sender)
 {
-    if (partner == NULL) {
+    if (remote == NULL) {
         if (bus->incoming_count == NK_PEERS_MAX) {
-            remove_incoming_partners(bus);
+            remove_incoming_remotes(bus);
         }
-        partner = add_partner(bus, from, false);
+        remote = add_remote(bus, from, false);
     }
-    if (!partner->outgoing || (partner->name.node_id[0] == '\0' && partner->name.store == 0)) {
-        partner->name = *sender;
+    if (!remote->outgoing || (remote->name.node_id[0] == '\0' && remote->name.store == 0)) {
+        remote->name = *sender;
     }
 }
 
@@ -353,20 +354,20 @@ enum nk_err nk_bus_accept(struct nk_bus *bus, nk_peer from, struct nk_bytes fram
     if (err != NK_OK) {
         return err;
     }
-    struct partner *partner = find_partner(bus, from);
+    struct remote *remote = find_remote(bus, from);
     enum nk_bus_rejection rejection = NK_BUS_NO_IDENTITY;
     bool rejected = parsed.has_identity
-                        ? find_mismatch(bus, partner, parsed.type, &parsed.identity, &rejection)
+                        ? find_mismatch(bus, remote, parsed.type, &parsed.identity, &rejection)
                         : bus->identity_required;
     if (rejected && !NK_BUG_INJECTED(foreign_cluster_accepted)) {
-        if (!parsed.has_identity && partner != NULL) {
-            parsed.identity.sender = partner->name;
+        if (!parsed.has_identity && remote != NULL) {
+            parsed.identity.sender = remote->name;
         }
         nk_bus_reject(bus, rejection, &parsed.identity);
         return NK_CONFLICT;
     }
     if (parsed.has_identity) {
-        record_sender(bus, from, partner, &parsed.identity.sender);
+        record_sender(bus, from, remote, &parsed.identity.sender);
     }
     bus->last_accepted = parsed.identity;
     *out_type = parsed.type;
@@ -387,29 +388,29 @@ static enum nk_err net_open(void *ctx, const char *address, enum nk_link_kind ki
     struct nk_bus *bus = ctx;
     enum nk_err err = bus->transport.ops->open(bus->transport.ctx, address, kind, out_peer);
     if (err == NK_OK) {
-        (void)add_partner(bus, *out_peer, true);
+        (void)add_remote(bus, *out_peer, true);
     }
     return err;
 }
 
 static void net_set_receiver(void *ctx, nk_peer peer, const struct nk_process_name *receiver)
 {
-    find_partner(ctx, peer)->name = *receiver;
+    find_remote(ctx, peer)->name = *receiver;
 }
 
 static void net_close(void *ctx, nk_peer peer)
 {
     struct nk_bus *bus = ctx;
-    remove_partner(bus, peer);
+    remove_remote(bus, peer);
     bus->transport.ops->close(bus->transport.ctx, peer);
 }
 
 /* Returns a copy of `frame` with an identity. The copy is valid until the next call. */
-static struct nk_bytes add_identity(struct nk_bus *bus, const struct partner *partner,
+static struct nk_bytes add_identity(struct nk_bus *bus, const struct remote *remote,
                                     struct nk_bytes frame)
 {
-    static const struct nk_process_name anyone;
-    bus->self.receiver = partner != NULL ? partner->name : anyone;
+    static const struct nk_process_name any_process;
+    bus->self.receiver = remote != NULL ? remote->name : any_process;
     nk_buf_clear(&bus->frame);
     nk_frame_add_identity(frame, &bus->self, &bus->frame);
     return nk_buf_bytes(&bus->frame);
@@ -419,7 +420,7 @@ static enum nk_err net_send(void *ctx, nk_peer peer, struct nk_bytes frame)
 {
     struct nk_bus *bus = ctx;
     return bus->transport.ops->send(bus->transport.ctx, peer,
-                                    add_identity(bus, find_partner(bus, peer), frame));
+                                    add_identity(bus, find_remote(bus, peer), frame));
 }
 
 static void net_publish(void *ctx, struct nk_bytes frame)
@@ -446,7 +447,7 @@ static uint16_t net_bus_port(void *ctx)
     return bus->transport.ops->bus_port(bus->transport.ctx);
 }
 
-static bool net_frames_wait(void *ctx)
+static bool net_has_pending_frames(void *ctx)
 {
     const struct nk_bus *bus = ctx;
     return bus->transport.ops->has_pending_frames(bus->transport.ctx);
@@ -461,7 +462,7 @@ static const struct nk_net_ops net_ops = {
     .bus_address = net_bus_address,
     .publish_address = net_publish_address,
     .bus_port = net_bus_port,
-    .has_pending_frames = net_frames_wait,
+    .has_pending_frames = net_has_pending_frames,
 };
 
 /* ---- Saved state ---- */
@@ -566,14 +567,12 @@ enum nk_err nk_bus_open(const struct nk_service_context *context, const char *ro
     bus->context.env = &bus->env;
     bus->context.bus = bus;
     bus->self.sender = nk_process_name_of(role, context->config->node_id, 0);
-    nk_map_init(&bus->partners);
+    nk_map_init(&bus->remotes);
     nk_meta_writer_init(&bus->writer, &bus->env, NK_LANE_BACKGROUND, on_state_saved, bus);
     enum nk_err err = load_state(bus);
     if (err != NK_OK) {
-        nk_text_add(reason, "failed to read the saved cluster ID from data_dir/meta/");
-        nk_text_add(reason, role);
-        nk_text_add(reason, ": ");
-        nk_text_add(reason, nk_err_name(err));
+        nk_text_printf(reason, "failed to read the saved cluster ID from data_dir/meta/%s: %s",
+                       role, nk_err_name(err));
         nk_bus_close(&bus);
         return err;
     }
@@ -581,7 +580,7 @@ enum nk_err nk_bus_open(const struct nk_service_context *context, const char *ro
     for (size_t i = 0; i < NK_BUS_REJECTION_COUNT; i++) {
         struct nk_metric metric = {
             .name = "norikv_bus_identity_rejections_total",
-            .help = "Frames and datagrams that were rejected because of their identity.",
+            .help = "Total number of frames and datagrams rejected because of their identity.",
             .labels = {{"reason", rejections[i].label}},
         };
         (void)nk_registry_add_counter(context->metrics, &metric, &bus->rejected[i]);
@@ -597,10 +596,10 @@ void nk_bus_close(struct nk_bus **bus)
     }
     size_t position = 0;
     const struct nk_map_entry *entry;
-    while ((entry = nk_map_next(&(*bus)->partners, &position)) != NULL) {
+    while ((entry = nk_map_next(&(*bus)->remotes, &position)) != NULL) {
         nk_free(entry->value);
     }
-    nk_map_deinit(&(*bus)->partners);
+    nk_map_deinit(&(*bus)->remotes);
     nk_buf_deinit(&(*bus)->frame);
     nk_buf_deinit(&(*bus)->record);
     nk_meta_writer_deinit(&(*bus)->writer);

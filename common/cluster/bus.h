@@ -53,17 +53,17 @@ const struct nk_service_context *nk_bus_context(const struct nk_bus *bus);
 
 /* Parses a received frame and checks its identity. *out_message is borrowed from `frame`.
  *
- * Returns NK_CONFLICT if the identity was rejected, which has then been counted and logged.
- * Otherwise, returns the result of nk_frame_decode. */
+ * Returns NK_CONFLICT if the identity was rejected, in which case the rejection is counted and
+ * logged. Otherwise, returns the result of nk_frame_decode. */
 NK_MUST_CHECK enum nk_err nk_bus_accept(struct nk_bus *bus, nk_peer from, struct nk_bytes frame,
                                         enum nk_frame_type *out_type, struct nk_bytes *out_message);
 
-/* Returns the identity of the frame that was accepted last. It is all zeros if the frame had no
- * identity, and it changes with the next call of nk_bus_accept. */
+/* Returns the identity of the most recently accepted frame, or all zeros if that frame had no
+ * identity. */
 const struct nk_frame_identity *nk_bus_last_identity(const struct nk_bus *bus);
 
 /* Counts a message that the role itself rejects because of its identity, and logs the first
- * occurrence. `claimed` holds whatever is known about the message, and is zero otherwise. */
+ * occurrence. `claimed` is the message's identity, with zeros for unknown fields. */
 void nk_bus_reject(struct nk_bus *bus, enum nk_bus_rejection rejection,
                    const struct nk_frame_identity *claimed);
 

@@ -285,11 +285,10 @@ const struct nk_cluster_shard *nk_cluster_shard(const struct nk_cluster *cluster
 
 uint32_t nk_cluster_total_shards(const struct nk_cluster *cluster)
 {
-    static const uint8_t none[sizeof cluster->members[0]->cluster_id] = {0};
     for (size_t i = 0; i < cluster->member_count; i++) {
         const struct nk_cluster_member *member = cluster->members[i];
         if (strcmp(member->role, "shardhost") == 0 && member->state == NK_MEMBER_ALIVE &&
-            member->total_shards > 0 && memcmp(member->cluster_id, none, sizeof none) != 0) {
+            member->total_shards > 0 && nk_cluster_member_has_joined(member)) {
             return member->total_shards;
         }
     }
@@ -298,8 +297,8 @@ uint32_t nk_cluster_total_shards(const struct nk_cluster *cluster)
 
 bool nk_cluster_member_has_joined(const struct nk_cluster_member *member)
 {
-    static const uint8_t none[sizeof member->cluster_id];
-    return memcmp(member->cluster_id, none, sizeof none) != 0;
+    static const uint8_t zeros[sizeof member->cluster_id];
+    return memcmp(member->cluster_id, zeros, sizeof zeros) != 0;
 }
 
 const uint8_t *nk_cluster_unanimous_id(const struct nk_cluster *cluster)

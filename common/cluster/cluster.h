@@ -220,9 +220,10 @@ struct nk_cluster_reader {
     enum nk_client_route route;
 };
 
-/* Writes the gRPC address of a gateway for use where the client is unknown. A gateway that listens
+/* Writes the gRPC address of a gateway for use when the client is unknown. A gateway that listens
  * on a wildcard address is reported under its IP address, because clients often cannot resolve its
- * host name. With TLS it is reported under its host name, which a certificate can confirm. */
+ * host name. With TLS, it is reported under its host name so that clients can verify its
+ * certificate. */
 void nk_cluster_rpc_address(const struct nk_cluster_member *gateway,
                             char out_address[NK_ADDRESS_BYTES_MAX + 1]);
 
@@ -230,7 +231,7 @@ void nk_cluster_rpc_address(const struct nk_cluster_member *gateway,
  * has the node's ID, role (leader, follower, suspect or failed) and gRPC address. The address is
  * that of the node's own gateway if it is available, and otherwise that of the first live gateway.
  * It is empty if there is no gateway. */
-size_t nk_cluster_nodes(const struct nk_cluster *cluster, const struct nk_cluster_reader *reader,
+size_t nk_cluster_nodes(const struct nk_cluster *cluster, const struct nk_cluster_reader *client,
                         struct nk_health_node *out_nodes, size_t capacity);
 
 /* Returns whether the node's clients can be redirected to a gateway on another node. */
@@ -240,7 +241,7 @@ bool nk_cluster_has_other_gateway(const struct nk_cluster *cluster, const char *
 void nk_cluster_show_nodes(const struct nk_cluster *cluster, struct nk_health *health);
 
 /* Appends the serialized norikv.v1.ClusterView. */
-void nk_cluster_view_pack(const struct nk_cluster *cluster, const struct nk_cluster_reader *reader,
+void nk_cluster_view_pack(const struct nk_cluster *cluster, const struct nk_cluster_reader *client,
                           struct nk_buf *out);
 
 /* The client of an HTTP request. */

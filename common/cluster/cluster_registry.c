@@ -4,7 +4,7 @@
 #include "common/placement/placement.h"
 #include "common/cluster/cluster.h"
 #include "proto/frame.h"
-#include "common/service/field.h"
+#include "common/service/copy_string.h"
 
 #define FORMAT               ((uint32_t)1)
 #define DECODE_BYTES_MAX     ((size_t)(32 * NK_MIB))
@@ -119,7 +119,7 @@ enum nk_err nk_cluster_registry_add(struct nk_cluster_registry *registry, uint64
         nk_realloc(registry->stores, (registry->store_count + 1) * sizeof *registry->stores);
     struct nk_store_record *record = &registry->stores[registry->store_count++];
     *record = (struct nk_store_record){.store = store, .state = state};
-    field_copy(record->node_id, sizeof record->node_id, node_id);
+    nk_copy_string(record->node_id, sizeof record->node_id, node_id);
     return NK_OK;
 }
 
@@ -160,7 +160,7 @@ enum nk_err nk_cluster_registry_join(struct nk_cluster_registry *registry, uint6
         struct nk_store_record *record = &registry->stores[i];
         if (record->store == store) {
             record->state = NK_STORE_ACTIVE;
-            field_copy(record->node_id, sizeof record->node_id, node_id);
+            nk_copy_string(record->node_id, sizeof record->node_id, node_id);
         } else if (nk_store_in_service(record->state) && strcmp(record->node_id, node_id) == 0) {
             record->state = NK_STORE_REPLACED;
         }
@@ -195,8 +195,8 @@ size_t nk_cluster_registry_retire_replaced(struct nk_cluster_registry *registry)
 
 /* ---- Encoding ----
  *
- * Protobuf joins the repeated fields of messages that are packed one after the other, so each
- * record is packed by itself and no array of messages has to be built. */
+ * Protobuf merges the repeated fields of concatenated messages, so each record is packed
+ * separately and no array of messages has to be built. */
 
 static void encode_store(const struct nk_store_record *record, struct nk_buf *out)
 {
@@ -266,7 +266,7 @@ static bool decode_store(const Norikv__Internal__V1__StoreRecord *message,
         return false;
     }
     struct nk_store_record *record = &registry->stores[registry->store_count - 1];
-    field_copy(record->zone, sizeof record->zone, message->zone);
+    nk_copy_string(record->zone, sizeof record->zone, message->zone);
     return true;
 }
 

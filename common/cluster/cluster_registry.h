@@ -1,6 +1,6 @@
 #pragma once
 
-/* The cluster registry: which stores belong to the cluster, the cluster-wide settings, and the
+/* The cluster registry records the stores of the cluster, the cluster-wide settings, and the
  * configuration with which each shard's Raft group starts.
  *
  * A store is the data directory of one shardhost. It has a random ID, so a node that starts with

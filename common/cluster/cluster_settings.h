@@ -3,7 +3,7 @@
 /* The settings that must be the same on every node, because they affect replicated state.
  *
  * The nodes that bootstrap a cluster must agree on them. From then on, the cluster registry holds
- * the values in force, and a node's configuration file no longer matters. The functions keep no
+ * the effective values, and a node's configuration file no longer matters. The functions keep no
  * state and may be called on any thread. */
 
 #include "common/base/text.h"

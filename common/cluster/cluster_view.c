@@ -7,7 +7,8 @@
 #include "common/config/config.h"
 #include "common/cluster/cluster.h"
 #include "proto/norikv/v1/meta.pb-c.h"
-#include "common/service/field.h"
+#include "common/service/copy_string.h"
+#include "common/service/json.h"
 
 #define ADDRESS_BYTES (NK_ADDRESS_BYTES_MAX + 1)
 
@@ -113,39 +114,39 @@ enum nk_client_route nk_cluster_client_route(const struct nk_cluster_member *sel
 /* Writes the address of a gateway on a wildcard address for a client with a direct route. */
 static void write_direct_address(const struct nk_cluster *cluster,
                                  const struct nk_cluster_member *gateway,
-                                 const struct nk_cluster_reader *reader,
+                                 const struct nk_cluster_reader *client,
                                  char out_address[ADDRESS_BYTES])
 {
     const char *address = gateway->rpc_address;
     const struct nk_cluster_member *serving =
-        nk_cluster_member(cluster, reader->node_id, "gateway");
+        nk_cluster_member(cluster, client->node_id, "gateway");
 
     /* Nodes that share a machine see each other on loopback, so they have no host_ip. */
     if (!nk_endpoint_has_ip(&gateway->host_ip) && serving != NULL &&
         has_same_host(serving->rpc_address, address)) {
-        substitute_host(address, reader->address, out_address);
-    } else if (reader->route == NK_ROUTE_DIRECT_BY_SEED_NAME && gateway->seed_host[0] != '\0') {
+        substitute_host(address, client->address, out_address);
+    } else if (client->route == NK_ROUTE_DIRECT_BY_SEED_NAME && gateway->seed_host[0] != '\0') {
         substitute_host(address, gateway->seed_host, out_address);
-    } else if (reader->route == NK_ROUTE_DIRECT_BY_HOST_NAME) {
-        field_copy(out_address, ADDRESS_BYTES, address);
+    } else if (client->route == NK_ROUTE_DIRECT_BY_HOST_NAME) {
+        nk_copy_string(out_address, ADDRESS_BYTES, address);
     } else {
         substitute_ip(address, &gateway->host_ip, out_address);
     }
 }
 
-static void write_address_for_reader(const struct nk_cluster *cluster,
+static void write_address_for_client(const struct nk_cluster *cluster,
                                      const struct nk_cluster_member *gateway,
-                                     const struct nk_cluster_reader *reader,
+                                     const struct nk_cluster_reader *client,
                                      char out_address[ADDRESS_BYTES])
 {
-    bool is_serving = strcmp(gateway->node_id, reader->node_id) == 0;
-    if (reader->address[0] == '\0' || gateway->rpc_advertised ||
+    bool is_serving = strcmp(gateway->node_id, client->node_id) == 0;
+    if (client->address[0] == '\0' || gateway->rpc_advertised ||
         !(is_serving || gateway->rpc_any_host)) {
         nk_cluster_rpc_address(gateway, out_address);
-    } else if (is_serving || reader->route == NK_ROUTE_INDIRECT) {
-        field_copy(out_address, ADDRESS_BYTES, reader->address);
+    } else if (is_serving || client->route == NK_ROUTE_INDIRECT) {
+        nk_copy_string(out_address, ADDRESS_BYTES, client->address);
     } else {
-        write_direct_address(cluster, gateway, reader, out_address);
+        write_direct_address(cluster, gateway, client, out_address);
     }
 }
 
@@ -157,8 +158,8 @@ static bool is_alive(const struct nk_cluster_member *member)
 }
 
 /* Returns a usable gateway on a node other than `node_id`, or NULL. */
-static const struct nk_cluster_member *other_gateway(const struct nk_cluster *cluster,
-                                                     const char *node_id)
+static const struct nk_cluster_member *find_other_gateway(const struct nk_cluster *cluster,
+                                                          const char *node_id)
 {
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
@@ -172,18 +173,18 @@ static const struct nk_cluster_member *other_gateway(const struct nk_cluster *cl
 
 bool nk_cluster_has_other_gateway(const struct nk_cluster *cluster, const char *node_id)
 {
-    return other_gateway(cluster, node_id) != NULL;
+    return find_other_gateway(cluster, node_id) != NULL;
 }
 
-/* Returns the gateway for clients of `node_id`, or NULL if there is none. Another gateway stands in
- * while the node's own is down or shutting down, because client libraries dial any node of the view
- * without checking whether it is up. */
+/* Returns the gateway for clients of `node_id`, or NULL if no gateway is available. Another gateway
+ * is used while the node's own gateway is down or shutting down, because client libraries dial any
+ * node in the view without checking whether it is up. */
 static const struct nk_cluster_member *client_gateway(const struct nk_cluster *cluster,
                                                       const char *node_id)
 {
     const struct nk_cluster_member *own = nk_cluster_member(cluster, node_id, "gateway");
     bool has_own = own != NULL && own->rpc_address[0] != '\0';
-    const struct nk_cluster_member *other = other_gateway(cluster, node_id);
+    const struct nk_cluster_member *other = find_other_gateway(cluster, node_id);
     return has_own && ((is_alive(own) && !own->leaving) || other == NULL) ? own : other;
 }
 
@@ -226,7 +227,7 @@ static const char *node_role(const struct nk_cluster *cluster,
     return leads_any_shard(cluster, shardhost->node_id) ? "leader" : "follower";
 }
 
-size_t nk_cluster_nodes(const struct nk_cluster *cluster, const struct nk_cluster_reader *reader,
+size_t nk_cluster_nodes(const struct nk_cluster *cluster, const struct nk_cluster_reader *client,
                         struct nk_health_node *out_nodes, size_t capacity)
 {
     size_t count = 0;
@@ -235,12 +236,12 @@ size_t nk_cluster_nodes(const struct nk_cluster *cluster, const struct nk_cluste
         if (strcmp(member->role, "shardhost") == 0) {
             struct nk_health_node *node = &out_nodes[count++];
             memset(node, 0, sizeof *node);
-            field_copy(node->id, sizeof node->id, member->node_id);
+            nk_copy_string(node->id, sizeof node->id, member->node_id);
             const struct nk_cluster_member *gateway = client_gateway(cluster, member->node_id);
             if (gateway != NULL) {
-                write_address_for_reader(cluster, gateway, reader, node->addr);
+                write_address_for_client(cluster, gateway, client, node->addr);
             }
-            field_copy(node->role, sizeof node->role, node_role(cluster, member));
+            nk_copy_string(node->role, sizeof node->role, node_role(cluster, member));
         }
     }
     return count;
@@ -248,11 +249,11 @@ size_t nk_cluster_nodes(const struct nk_cluster *cluster, const struct nk_cluste
 
 void nk_cluster_show_nodes(const struct nk_cluster *cluster, struct nk_health *health)
 {
-    static const struct nk_cluster_reader anonymous_reader = {.node_id = "", .address = ""};
+    static const struct nk_cluster_reader unknown_client = {.node_id = "", .address = ""};
     nk_health_set_cluster_version(health, nk_cluster_version(cluster));
     struct nk_health_node nodes[NK_HEALTH_NODES_MAX];
     nk_health_set_nodes(health, nodes,
-                        nk_cluster_nodes(cluster, &anonymous_reader, nodes, NK_COUNT_OF(nodes)));
+                        nk_cluster_nodes(cluster, &unknown_client, nodes, NK_COUNT_OF(nodes)));
 }
 
 /* The storage that a ClusterView message points to. */
@@ -271,13 +272,13 @@ struct view_parts {
 };
 
 static void view_parts_init(struct view_parts *parts, const struct nk_cluster *cluster,
-                            const struct nk_cluster_reader *reader)
+                            const struct nk_cluster_reader *client)
 {
     size_t node_capacity = nk_cluster_member_count(cluster);
     size_t shards = shard_count(cluster);
     size_t replica_count = shards * NK_CLUSTER_REPLICAS_MAX;
     parts->nodes = nk_alloc(node_capacity * sizeof *parts->nodes);
-    parts->node_count = nk_cluster_nodes(cluster, reader, parts->nodes, node_capacity);
+    parts->node_count = nk_cluster_nodes(cluster, client, parts->nodes, node_capacity);
     parts->node_messages = nk_alloc(node_capacity * sizeof *parts->node_messages);
     parts->node_list = nk_alloc(node_capacity * sizeof *parts->node_list);
     parts->shard_messages = nk_alloc(shards * sizeof *parts->shard_messages);
@@ -330,11 +331,11 @@ static void fill_shard(struct view_parts *parts, size_t i, const struct nk_clust
     parts->shard_list[i] = info;
 }
 
-void nk_cluster_view_pack(const struct nk_cluster *cluster, const struct nk_cluster_reader *reader,
+void nk_cluster_view_pack(const struct nk_cluster *cluster, const struct nk_cluster_reader *client,
                           struct nk_buf *out)
 {
     struct view_parts parts;
-    view_parts_init(&parts, cluster, reader);
+    view_parts_init(&parts, cluster, client);
     Norikv__V1__ClusterView view;
     norikv__v1__cluster_view__init(&view);
     view.epoch = nk_cluster_epoch(cluster);
@@ -406,14 +407,14 @@ struct template_header {
 };
 
 static void write_page_start(const struct nk_cluster *cluster,
-                             const struct nk_cluster_reader *reader, struct nk_json *json)
+                             const struct nk_cluster_reader *client, struct nk_json *json)
 {
     size_t capacity = nk_cluster_member_count(cluster);
     struct nk_health_node *nodes = nk_alloc(capacity * sizeof *nodes);
     nk_json_open(json, '{');
     nk_json_name(json, "epoch");
     nk_json_number(json, nk_cluster_epoch(cluster));
-    field_write_nodes(json, nodes, nk_cluster_nodes(cluster, reader, nodes, capacity));
+    nk_health_write_nodes(json, nodes, nk_cluster_nodes(cluster, client, nodes, capacity));
     nk_free(nodes);
 }
 
@@ -427,7 +428,7 @@ void nk_cluster_view_template(const struct nk_cluster *cluster, const char *node
         header.self = *self;
     }
 
-    /* The Host header says nothing about a gateway that runs on another machine. */
+    /* The Host header does not apply to a gateway that runs on another machine. */
     bool gateway_is_remote = self != NULL && gateway != NULL &&
                              !has_same_host(self->http_address, gateway->http_address);
     const struct any_host any =
@@ -464,7 +465,7 @@ static void read_host_header(struct nk_bytes host_header, char out_authority[ADD
         nk_text_add(&text, ":80");
     }
     if (nk_config_address_parse(out_authority, &parsed) != NK_OK) {
-        field_copy(out_authority, ADDRESS_BYTES, "localhost:80");
+        nk_copy_string(out_authority, ADDRESS_BYTES, "localhost:80");
     }
 }
 

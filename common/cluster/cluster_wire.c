@@ -5,12 +5,12 @@
 
 #include "common/config/config.h"
 
-#include "common/service/field.h"
+#include "common/service/copy_string.h"
 
 static_assert(sizeof((struct nk_cluster_member *)0)->node_id == NK_NODE_ID_BYTES_MAX + 1,
-              "room for every node id");
+              "the field must fit the longest node ID");
 static_assert(sizeof((struct nk_cluster_member *)0)->bus_address == NK_ADDRESS_BYTES_MAX + 1,
-              "room for every address");
+              "the field must fit the longest address");
 
 /* The settings are sent as an array, so that a message can borrow them. */
 #define SETTING_COUNT (sizeof(struct nk_cluster_settings) / sizeof(uint64_t))
@@ -69,7 +69,7 @@ static bool host_valid(const Norikv__Internal__V1__Member *message)
 void nk_cluster_member_configure(struct nk_cluster_member *member, const struct nk_config *config)
 {
     bool has_host = config->advertise_host[0] != '\0';
-    field_copy(member->advertise_host, sizeof member->advertise_host, config->advertise_host);
+    nk_copy_string(member->advertise_host, sizeof member->advertise_host, config->advertise_host);
     member->http_any_host = !has_host && nk_config_address_is_any(config->http_addr);
     if (strcmp(member->role, "gateway") == 0) {
         member->rpc_advertised = has_host || config->advertise_rpc_addr[0] != '\0';
@@ -108,12 +108,13 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
         return NK_INVALID;
     }
     memset(out_member, 0, sizeof *out_member);
-    field_copy(out_member->node_id, sizeof out_member->node_id, message->node_id);
-    field_copy(out_member->role, sizeof out_member->role, message->role);
+    nk_copy_string(out_member->node_id, sizeof out_member->node_id, message->node_id);
+    nk_copy_string(out_member->role, sizeof out_member->role, message->role);
     out_member->incarnation = message->incarnation;
-    field_copy(out_member->bus_address, sizeof out_member->bus_address, message->bus_address);
-    field_copy(out_member->rpc_address, sizeof out_member->rpc_address, message->rpc_address);
-    field_copy(out_member->http_address, sizeof out_member->http_address, message->http_address);
+    nk_copy_string(out_member->bus_address, sizeof out_member->bus_address, message->bus_address);
+    nk_copy_string(out_member->rpc_address, sizeof out_member->rpc_address, message->rpc_address);
+    nk_copy_string(out_member->http_address, sizeof out_member->http_address,
+                   message->http_address);
     out_member->bus_port = (uint16_t)message->bus_port;
     out_member->rpc_any_host = message->rpc_any_host;
     out_member->leaving = message->leaving;
@@ -136,10 +137,11 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
     for (size_t i = 0; i < message->n_seed_stores; i++) {
         out_member->seed_stores[i] = message->seed_stores[i];
     }
-    field_copy(out_member->seeds_missing, sizeof out_member->seeds_missing, message->seeds_missing);
-    field_copy(out_member->advertise_host, sizeof out_member->advertise_host,
-               message->advertise_host);
-    field_copy(out_member->seed_host, sizeof out_member->seed_host, message->seed_host);
+    nk_copy_string(out_member->seeds_missing, sizeof out_member->seeds_missing,
+                   message->seeds_missing);
+    nk_copy_string(out_member->advertise_host, sizeof out_member->advertise_host,
+                   message->advertise_host);
+    nk_copy_string(out_member->seed_host, sizeof out_member->seed_host, message->seed_host);
     if (message->host_ip.len > 0) {
         memcpy(out_member->host_ip.ip, message->host_ip.data, message->host_ip.len);
     }
@@ -175,10 +177,10 @@ enum nk_err nk_cluster_shard_read(const Norikv__Internal__V1__ShardState *messag
     memset(out_shard, 0, sizeof *out_shard);
     out_shard->shard = message->shard;
     out_shard->term = message->term;
-    field_copy(out_shard->leader_node, sizeof out_shard->leader_node, message->leader_node);
+    nk_copy_string(out_shard->leader_node, sizeof out_shard->leader_node, message->leader_node);
     for (size_t i = 0; i < message->n_replica_nodes; i++) {
-        field_copy(out_shard->replica_nodes[i], sizeof out_shard->replica_nodes[i],
-                   message->replica_nodes[i]);
+        nk_copy_string(out_shard->replica_nodes[i], sizeof out_shard->replica_nodes[i],
+                       message->replica_nodes[i]);
     }
     out_shard->replica_count = message->n_replica_nodes;
     out_shard->lost = message->lost;
@@ -232,8 +234,7 @@ void nk_cluster_member_write(const struct nk_cluster_member *member,
         out_message->gossip_ip.len = sizeof member->gossip_address.ip;
         out_message->gossip_port = member->gossip_address.port;
     }
-    static const uint8_t unknown[sizeof member->cluster_id] = {0};
-    if (memcmp(member->cluster_id, unknown, sizeof unknown) != 0) {
+    if (nk_cluster_member_has_joined(member)) {
         out_message->cluster_id.data = (uint8_t *)member->cluster_id;
         out_message->cluster_id.len = sizeof member->cluster_id;
     }

@@ -15,16 +15,16 @@ void nk_gossip_search_begin(struct nk_gossip_search *search,
     search->bus = context->bus;
     search->udp = &context->env->udp;
     search->seeds = &context->config->cluster.seed_nodes;
-    search->again_us = 0;
-    search->asked_us = 0;
+    search->retry_us = 0;
+    search->first_query_us = 0;
     search->number++;
 }
 
 static void send_queries(struct nk_gossip_search *search, const struct nk_endpoint *addresses,
                          size_t count, bool members_only, uint64_t now_us)
 {
-    if (count > 0 && search->asked_us == 0) {
-        search->asked_us = now_us;
+    if (count > 0 && search->first_query_us == 0) {
+        search->first_query_us = now_us;
     }
     struct nk_locate_filter filter = {.members_only = members_only};
     memcpy(filter.cluster_id, nk_bus_cluster_id(search->bus), sizeof filter.cluster_id);
@@ -63,26 +63,26 @@ bool nk_gossip_search_run(struct nk_gossip_search *search, uint64_t now_us,
         return false;
     }
     if (receive_response(search, out_bus, out_self)) {
-        search->response_us = search->asked_us != 0 ? now_us - search->asked_us : 0;
+        search->response_us = search->first_query_us != 0 ? now_us - search->first_query_us : 0;
         return true;
     }
-    if (search->looking_up && udp->ops->found(udp->ctx, addresses, ADDRESSES_MAX, &count)) {
-        search->looking_up = false;
+    if (search->resolving && udp->ops->found(udp->ctx, addresses, ADDRESSES_MAX, &count)) {
+        search->resolving = false;
         search->seeds_are_remote = count > 0;
         for (size_t i = 0; i < count; i++) {
             search->seeds_are_remote &= !nk_endpoint_is_loopback(&addresses[i]);
         }
         send_queries(search, addresses, count, false, now_us);
     }
-    if (now_us >= search->again_us) {
+    if (now_us >= search->retry_us) {
         /* A remembered address may have been reassigned, so only a cluster member may respond
          * there. These queries do not wait for the name lookup, which can take many seconds. */
         const struct nk_endpoint *remembered;
         count = nk_bus_remembered_gossip(search->bus, &remembered);
         send_queries(search, remembered, count, true, now_us);
-        search->looking_up = search->looking_up || udp->ops->look_up(udp->ctx, search->seeds->items,
-                                                                     search->seeds->count) == NK_OK;
-        search->again_us = now_us + NK_GOSSIP_SEARCH_RETRY_US;
+        search->resolving = search->resolving || udp->ops->look_up(udp->ctx, search->seeds->items,
+                                                                   search->seeds->count) == NK_OK;
+        search->retry_us = now_us + NK_GOSSIP_SEARCH_RETRY_US;
     }
     *out_next_us = now_us + POLL_US;
     return false;

@@ -1,6 +1,6 @@
 #pragma once
 
-/* Finds a gossip process for a process that has none on its own data_dir. The search queries the
+/* Finds a gossip process when no gossip process runs in the same data_dir. The search queries the
  * seeds and the addresses that the bus remembers. Must be used on the event loop thread. */
 
 #include "common/service/service.h"
@@ -11,21 +11,21 @@
 struct nk_gossip_search {
     const struct nk_bus *bus;
 
-    /* The search finds nothing if this has no ops. */
+    /* The search is disabled if `udp->ops` is NULL. */
     const struct nk_udp *udp;
     const struct nk_config_list *seeds;
 
     /* Set while the seed names are being resolved. */
-    bool looking_up;
+    bool resolving;
 
     /* Identifies the current search in queries and responses. */
     uint32_t number;
-    uint64_t again_us;
+    uint64_t retry_us;
     /* The UDP address of the gossip process that responded last. */
     struct nk_endpoint responder;
 
     /* When the first query of the current search was sent, or 0 if none has been sent. */
-    uint64_t asked_us;
+    uint64_t first_query_us;
 
     /* The time from the first query to the last response. It is at least one round trip. */
     uint64_t response_us;

@@ -12,14 +12,14 @@
 #include "common/cluster/member.h"
 
 #include "common/base/alloc.h"
+#include "common/base/backoff.h"
 #include "common/base/list.h"
 #include "common/base/map.h"
 #include "common/cluster/bus.h"
 #include "common/cluster/cluster_registry.h"
 #include "common/cluster/gossip_search.h"
+#include "common/service/copy_string.h"
 #include "common/service/version.h"
-
-#include "common/service/field.h"
 
 /* The retry interval for registrations and state requests that get no response. */
 #define RETRY_US           (100 * NK_US_PER_MS)
@@ -28,7 +28,7 @@
 #define REJECTED_RETRY_US  NK_US_PER_SEC
 
 /* How long to wait for a gossip process before searching for another. */
-#define GOSSIP_TRY_US      NK_US_PER_SEC
+#define GOSSIP_TIMEOUT_US  NK_US_PER_SEC
 
 /* The first heartbeat interval. It doubles up to one third of the lease. */
 #define FIRST_HEARTBEAT_US (25 * NK_US_PER_MS)
@@ -61,7 +61,7 @@ struct nk_member {
     struct nk_endpoint gossip;
 
     /* This process's address as seen by the remote gossip process. */
-    struct nk_endpoint own;
+    struct nk_endpoint observed_address;
     struct nk_gossip_search search;
     bool searching;
     bool loopback_logged;
@@ -84,7 +84,7 @@ struct nk_member {
     uint64_t renewed_us;
 
     /* When registration with the current gossip process began. Valid while `publisher` is 0. */
-    uint64_t tried_us;
+    uint64_t attempt_started_us;
 
     /* When the next Register or Heartbeat is due. */
     uint64_t send_due_us;
@@ -131,67 +131,67 @@ struct nk_member {
     struct nk_buf frame;
 };
 
-static uint64_t now_us(const struct nk_member *member)
+static uint64_t now_us(const struct nk_member *client)
 {
-    return nk_mono_us(&member->context->env->clock);
+    return nk_mono_us(&client->context->env->clock);
 }
 
-static void close_link(struct nk_member *member, nk_peer *link)
+static void close_link(struct nk_member *client, nk_peer *link)
 {
-    const struct nk_net *net = &member->context->env->net;
+    const struct nk_net *net = &client->context->env->net;
     net->ops->close(net->ctx, *link);
     *link = 0;
 }
 
-static bool is_shardhost(const struct nk_member *member)
+static bool is_shardhost(const struct nk_member *client)
 {
-    return strcmp(member->self.role, "shardhost") == 0;
+    return strcmp(client->self.role, "shardhost") == 0;
 }
 
 /* A shardhost takes its identity from its store. Other roles take it from the cluster's state. */
-static void set_bus_identity(const struct nk_member *member)
+static void set_bus_identity(const struct nk_member *client)
 {
-    struct nk_bus *bus = member->context->bus;
-    if (is_shardhost(member)) {
-        nk_bus_set_store(bus, member->self.store, member->self.cluster_id);
+    struct nk_bus *bus = client->context->bus;
+    if (is_shardhost(client)) {
+        nk_bus_set_store(bus, client->self.store, client->self.cluster_id);
     }
-    nk_bus_set_cluster_version(bus, member->self.cluster_version);
-    nk_bus_set_cluster_version(bus, nk_cluster_version(member->cluster));
+    nk_bus_set_cluster_version(bus, client->self.cluster_version);
+    nk_bus_set_cluster_version(bus, nk_cluster_version(client->cluster));
 }
 
 /* ---- Open and close ---- */
 
 void nk_member_open(const struct nk_service_context *context, const struct nk_cluster_member *self,
-                    struct nk_member **out_member)
+                    struct nk_member **out_client)
 {
-    struct nk_member *member = nk_alloc_zero(1, sizeof *member);
-    member->context = context;
-    member->self = *self;
-    nk_cluster_member_configure(&member->self, context->config);
-    member->self.supervised = context->config->server.supervised;
-    member->self.version = nk_version_own();
-    member->fault = NK_OK;
-    nk_cluster_new(&member->cluster);
-    set_bus_identity(member);
+    struct nk_member *client = nk_alloc_zero(1, sizeof *client);
+    client->context = context;
+    client->self = *self;
+    nk_cluster_member_configure(&client->self, context->config);
+    client->self.supervised = context->config->server.supervised;
+    client->self.version = nk_version_own();
+    client->fault = NK_OK;
+    nk_cluster_new(&client->cluster);
+    set_bus_identity(client);
     struct nk_text address;
-    nk_text_init(&address, member->local_address, sizeof member->local_address);
+    nk_text_init(&address, client->local_address, sizeof client->local_address);
     nk_service_bus_address(context->config, "gossip", &address);
-    member->tried_us = now_us(member);
-    nk_map_init(&member->reports);
-    nk_list_init(&member->unsent);
-    nk_arena_init(&member->arena, 64 * NK_KIB, UPDATE_MEMORY_MAX);
-    nk_buf_init(&member->frame);
+    client->attempt_started_us = now_us(client);
+    nk_map_init(&client->reports);
+    nk_list_init(&client->unsent);
+    nk_arena_init(&client->arena, 64 * NK_KIB, UPDATE_MEMORY_MAX);
+    nk_buf_init(&client->frame);
     nk_registry_counter(context->metrics, "norikv_member_frames_dropped_total",
-                        "Frames from gossip that made no sense.", &member->dropped);
-    *out_member = member;
+                        "Total number of invalid frames received from gossip.", &client->dropped);
+    *out_client = client;
 }
 
-void nk_member_close(struct nk_member **member)
+void nk_member_close(struct nk_member **client)
 {
-    if (member == NULL || *member == NULL) {
+    if (client == NULL || *client == NULL) {
         return;
     }
-    struct nk_member *m = *member;
+    struct nk_member *m = *client;
     close_link(m, &m->request_link);
     close_link(m, &m->subscribe_link);
     nk_cluster_free(&m->cluster);
@@ -204,162 +204,162 @@ void nk_member_close(struct nk_member **member)
     nk_arena_deinit(&m->arena);
     nk_buf_deinit(&m->frame);
     nk_free(m);
-    *member = NULL;
+    *client = NULL;
 }
 
 /* ---- Receiving ---- */
 
-static void schedule_state_request(struct nk_member *member)
+static void schedule_state_request(struct nk_member *client)
 {
-    member->state_due = true;
+    client->state_due = true;
 }
 
 /* Requests a snapshot if a published delta has not arrived, because it may have been lost. */
-static void request_state_if_behind(struct nk_member *member)
+static void request_state_if_behind(struct nk_member *client)
 {
-    if (nk_cluster_publisher(member->cluster) == member->publisher &&
-        nk_cluster_sequence(member->cluster) < member->sequence_seen) {
-        schedule_state_request(member);
+    if (nk_cluster_publisher(client->cluster) == client->publisher &&
+        nk_cluster_sequence(client->cluster) < client->sequence_seen) {
+        schedule_state_request(client);
     }
 }
 
 /* Drops the lease and schedules a new registration. */
-static void begin_registration(struct nk_member *member)
+static void begin_registration(struct nk_member *client)
 {
-    if (member->publisher != 0) {
-        member->tried_us = now_us(member);
+    if (client->publisher != 0) {
+        client->attempt_started_us = now_us(client);
     }
-    member->publisher = 0;
-    member->confirmed = false;
-    member->send_due_us = 0;
+    client->publisher = 0;
+    client->confirmed = false;
+    client->send_due_us = 0;
 }
 
-static void subscribe_to(struct nk_member *member, const char *address)
+static void subscribe_to(struct nk_member *client, const char *address)
 {
-    const struct nk_net *net = &member->context->env->net;
+    const struct nk_net *net = &client->context->env->net;
 
     /* A remote gossip process publishes only on a Unix socket, which is not reachable from here. */
-    if (member->gossip.port != 0) {
-        close_link(member, &member->subscribe_link);
+    if (client->gossip.port != 0) {
+        close_link(client, &client->subscribe_link);
         return;
     }
-    if (member->subscribe_link != 0 && strcmp(address, member->publish_address) == 0) {
+    if (client->subscribe_link != 0 && strcmp(address, client->publish_address) == 0) {
         return;
     }
-    close_link(member, &member->subscribe_link);
+    close_link(client, &client->subscribe_link);
     if (strlen(address) > NK_ADDRESS_BYTES_MAX ||
-        net->ops->open(net->ctx, address, NK_LINK_SUBSCRIBE, &member->subscribe_link) != NK_OK) {
+        net->ops->open(net->ctx, address, NK_LINK_SUBSCRIBE, &client->subscribe_link) != NK_OK) {
         /* Without a subscription, the client falls back to requesting snapshots, which is slower
          * but correct. */
-        member->subscribe_link = 0;
-        nk_counter_add(&member->dropped, 1);
+        client->subscribe_link = 0;
+        nk_counter_add(&client->dropped, 1);
         return;
     }
-    field_copy(member->publish_address, sizeof member->publish_address, address);
+    nk_copy_string(client->publish_address, sizeof client->publish_address, address);
 }
 
-static void report_everything(struct nk_member *member)
+static void queue_all_reports(struct nk_member *client)
 {
     size_t position = 0;
-    for (struct nk_map_entry *entry = nk_map_next(&member->reports, &position); entry != NULL;
-         entry = nk_map_next(&member->reports, &position)) {
+    for (struct nk_map_entry *entry = nk_map_next(&client->reports, &position); entry != NULL;
+         entry = nk_map_next(&client->reports, &position)) {
         struct shard_report *report = entry->value;
         if (!nk_list_linked(&report->unsent)) {
-            nk_list_append(&member->unsent, &report->unsent);
+            nk_list_append(&client->unsent, &report->unsent);
         }
     }
-    member->report_due = is_shardhost(member);
-    member->report_all = true;
+    client->report_due = is_shardhost(client);
+    client->report_all = true;
 }
 
-const struct nk_cluster_member *nk_member_self(const struct nk_member *member)
+const struct nk_cluster_member *nk_member_self(const struct nk_member *client)
 {
-    return &member->self;
+    return &client->self;
 }
 
-void nk_member_change(struct nk_member *member, const struct nk_cluster_member *self)
+void nk_member_change(struct nk_member *client, const struct nk_cluster_member *self)
 {
-    uint32_t revision = member->self.revision + 1;
-    member->self = *self;
-    member->self.revision = revision;
-    member->self.version = nk_version_own();
-    member->self.supervised = member->context->config->server.supervised;
-    set_bus_identity(member);
-    member->confirmed = false;
-    member->send_due_us = 0;
+    uint32_t revision = client->self.revision + 1;
+    client->self = *self;
+    client->self.revision = revision;
+    client->self.version = nk_version_own();
+    client->self.supervised = client->context->config->server.supervised;
+    set_bus_identity(client);
+    client->confirmed = false;
+    client->send_due_us = 0;
 }
 
-static void handle_acceptance(struct nk_member *member,
+static void handle_acceptance(struct nk_member *client,
                               const Norikv__Internal__V1__Registered *response)
 {
     uint32_t lease_ms = response->lease_ms;
     if (response->publisher == 0 || lease_ms < LEASE_MS_MIN || lease_ms > LEASE_MS_MAX) {
-        nk_counter_add(&member->dropped, 1);
+        nk_counter_add(&client->dropped, 1);
         return;
     }
-    member->lease_us = lease_ms * NK_US_PER_MS;
-    member->renewed_us = now_us(member);
-    member->conflict_us = 0;
-    member->accepted_once = true;
-    member->confirmed = response->revision == member->self.revision;
-    subscribe_to(member, response->publish_address);
-    if (member->publisher != response->publisher) {
-        member->publisher = response->publisher;
-        member->sequence_seen = 0;
-        member->heartbeat_us = FIRST_HEARTBEAT_US;
-        member->send_due_us = member->renewed_us + member->heartbeat_us;
-        report_everything(member);
-        schedule_state_request(member);
+    client->lease_us = lease_ms * NK_US_PER_MS;
+    client->renewed_us = now_us(client);
+    client->conflict_us = 0;
+    client->accepted_once = true;
+    client->confirmed = response->revision == client->self.revision;
+    subscribe_to(client, response->publish_address);
+    if (client->publisher != response->publisher) {
+        client->publisher = response->publisher;
+        client->sequence_seen = 0;
+        client->heartbeat_us = FIRST_HEARTBEAT_US;
+        client->send_due_us = client->renewed_us + client->heartbeat_us;
+        queue_all_reports(client);
+        schedule_state_request(client);
     } else if (response->report_missing) {
-        report_everything(member);
+        queue_all_reports(client);
     }
-    member->sequence_seen = nk_max_u64(member->sequence_seen, response->sequence);
-    request_state_if_behind(member);
+    client->sequence_seen = nk_max_u64(client->sequence_seen, response->sequence);
+    request_state_if_behind(client);
 }
 
 /* Handles a rejection caused by another process with the same node ID and role. During the first
  * registration, the other process may be a predecessor whose lease has not expired, so the client
  * waits. After a successful registration, it can only be a newer process, and the conflict is
  * fatal. */
-static void handle_conflict(struct nk_member *member,
+static void handle_conflict(struct nk_member *client,
                             const Norikv__Internal__V1__Registered *response)
 {
-    uint64_t now = now_us(member);
+    uint64_t now = now_us(client);
     uint64_t wait_us = 2 * nk_min_u64(response->lease_ms, LEASE_MS_MAX) * NK_US_PER_MS;
     /* Restart the wait after a gap in responses, because leases do not expire while gossip is
      * paused. */
-    if (member->conflict_us == 0 || now - member->last_conflict_us >= wait_us / 2) {
-        member->conflict_us = now;
+    if (client->conflict_us == 0 || now - client->last_conflict_us >= wait_us / 2) {
+        client->conflict_us = now;
     }
-    member->last_conflict_us = now;
-    if (member->accepted_once || now - member->conflict_us >= wait_us) {
-        member->fault = NK_CONFLICT;
+    client->last_conflict_us = now;
+    if (client->accepted_once || now - client->conflict_us >= wait_us) {
+        client->fault = NK_CONFLICT;
     }
 
     /* The gossip process responded, so do not search for another. */
-    member->tried_us = now;
+    client->attempt_started_us = now;
 }
 
-static void receive_registered(struct nk_member *member,
+static void receive_registered(struct nk_member *client,
                                const Norikv__Internal__V1__Registered *response)
 {
-    if (response->incarnation != member->self.incarnation) {
-        nk_counter_add(&member->dropped, 1);
+    if (response->incarnation != client->self.incarnation) {
+        nk_counter_add(&client->dropped, 1);
         return;
     }
     switch ((enum nk_err)response->err) {
     case NK_OK:
-        handle_acceptance(member, response);
+        handle_acceptance(client, response);
         break;
     case NK_NOT_FOUND:
-        begin_registration(member);
+        begin_registration(client);
         break;
     case NK_CONFLICT:
-        handle_conflict(member, response);
+        handle_conflict(client, response);
         break;
     default:
-        begin_registration(member);
-        member->send_due_us = now_us(member) + REJECTED_RETRY_US;
+        begin_registration(client);
+        client->send_due_us = now_us(client) + REJECTED_RETRY_US;
         break;
     }
 }
@@ -367,28 +367,28 @@ static void receive_registered(struct nk_member *member,
 /* Rewrites the Unix socket addresses in an update from a remote gossip process to TCP addresses.
  * Those processes are reachable at the gossip process's IP address unless they advertise
  * another. */
-static void rewrite_local_addresses(struct nk_member *member,
+static void rewrite_local_addresses(struct nk_member *client,
                                     Norikv__Internal__V1__StateUpdate *update)
 {
-    for (size_t i = 0; member->gossip.port != 0 && i < update->n_members; i++) {
+    for (size_t i = 0; client->gossip.port != 0 && i < update->n_members; i++) {
         Norikv__Internal__V1__Member *other = update->members[i];
         if (strncmp(other->bus_address, "ipc:", 4) == 0) {
             struct nk_endpoint host;
             if (!nk_config_host_ip(other->advertise_host, &host) ||
                 nk_endpoint_is_loopback(&host)) {
-                host = member->gossip;
+                host = client->gossip;
             }
-            other->bus_address = nk_arena_alloc(&member->arena, NK_NODE_BUS_ADDRESS_BYTES);
+            other->bus_address = nk_arena_alloc(&client->arena, NK_NODE_BUS_ADDRESS_BYTES);
             nk_cluster_node_bus_address(&host, (uint16_t)other->bus_port, other->bus_address);
         }
     }
 }
 
-/* A gossip process that has not joined a cluster, or that runs 0.5.0, may list the processes of
- * another cluster. They are removed from the update before it is applied. */
+/* Removes the processes of other clusters from an update before it is applied. A gossip process may
+ * list such processes if it has not joined a cluster or if it runs 0.5.0. */
 static void remove_foreign_members(struct nk_bus *bus, Norikv__Internal__V1__StateUpdate *update)
 {
-    size_t kept = 0;
+    size_t retained = 0;
     for (size_t i = 0; i < update->n_members; i++) {
         Norikv__Internal__V1__Member *other = update->members[i];
         if (other->cluster_id.len == NK_CLUSTER_ID_BYTES &&
@@ -396,117 +396,118 @@ static void remove_foreign_members(struct nk_bus *bus, Norikv__Internal__V1__Sta
             nk_bus_reject_process(bus, other->cluster_id.data,
                                   nk_process_name_of(other->role, other->node_id, other->store));
         } else {
-            update->members[kept++] = other;
+            update->members[retained++] = other;
         }
     }
-    update->n_members = kept;
+    update->n_members = retained;
 }
 
-/* Gateways and admin processes join the cluster of their gossip process. Gossip did not report its
- * cluster before 0.6.0, so the shardhosts that it lists decide in that case. */
-static void join_cluster(const struct nk_member *member)
+/* Joins a gateway or an admin process to the cluster of its gossip process. Gossip did not report
+ * its cluster before 0.6.0, in which case the ID is taken from the shardhosts. */
+static void join_cluster(const struct nk_member *client)
 {
-    const struct nk_cluster_member *gossip = nk_cluster_publishing_member(member->cluster);
+    const struct nk_cluster_member *gossip = nk_cluster_publishing_member(client->cluster);
     const uint8_t *cluster_id = gossip != NULL && gossip->version >= NK_REGISTRY_SINCE_VERSION
                                     ? gossip->cluster_id
-                                    : nk_cluster_unanimous_id(member->cluster);
+                                    : nk_cluster_unanimous_id(client->cluster);
     if (cluster_id != NULL) {
-        nk_bus_join(member->context->bus, cluster_id);
+        nk_bus_join(client->context->bus, cluster_id);
     }
 }
 
-/* Lets a standalone process find gossip again after all of its seeds have been replaced. Live
- * processes come first, because the list is bounded. */
-static void remember_gossip_addresses(const struct nk_member *member)
+/* Saves the addresses of the gossip processes, so that a standalone process can find gossip again
+ * after all of its seeds have been replaced. Live processes come first, because the list is
+ * bounded. */
+static void remember_gossip_addresses(const struct nk_member *client)
 {
-    struct nk_endpoint addresses[NK_BUS_GOSSIP_ADDRESSES_MAX] = {member->search.responder};
+    struct nk_endpoint addresses[NK_BUS_GOSSIP_ADDRESSES_MAX] = {client->search.responder};
     size_t count = 1;
     for (enum nk_member_state state = NK_MEMBER_ALIVE; state <= NK_MEMBER_FAILED; state++) {
-        for (size_t i = 0; i < nk_cluster_member_count(member->cluster); i++) {
-            const struct nk_cluster_member *other = nk_cluster_member_at(member->cluster, i);
+        for (size_t i = 0; i < nk_cluster_member_count(client->cluster); i++) {
+            const struct nk_cluster_member *other = nk_cluster_member_at(client->cluster, i);
             if (other->state == state && other->gossip_address.port != 0 &&
                 count < NK_COUNT_OF(addresses)) {
                 addresses[count++] = other->gossip_address;
             }
         }
     }
-    nk_bus_remember_gossip(member->context->bus, addresses, count);
+    nk_bus_remember_gossip(client->context->bus, addresses, count);
 }
 
-static void apply_state_to_bus(const struct nk_member *member)
+static void apply_state_to_bus(const struct nk_member *client)
 {
-    if (!is_shardhost(member)) {
-        join_cluster(member);
+    if (!is_shardhost(client)) {
+        join_cluster(client);
     }
-    set_bus_identity(member);
-    if (member->gossip.port != 0) {
-        remember_gossip_addresses(member);
+    set_bus_identity(client);
+    if (client->gossip.port != 0) {
+        remember_gossip_addresses(client);
     }
 }
 
 /* Registers again if the IP address or the seed name of this machine has changed. An unknown or
  * loopback IP address does not replace a known one. */
-static void set_host(struct nk_member *member, const struct nk_endpoint *ip, const char *seed_host)
+static void set_host(struct nk_member *client, const struct nk_endpoint *ip, const char *seed_host)
 {
-    struct nk_cluster_member self = member->self;
+    struct nk_cluster_member self = client->self;
     if (nk_endpoint_has_ip(ip) && !nk_endpoint_is_loopback(ip)) {
         self.host_ip = *ip;
     }
-    field_copy(self.seed_host, sizeof self.seed_host, seed_host);
-    if (!nk_endpoint_equal(&self.host_ip, &member->self.host_ip) ||
-        strcmp(self.seed_host, member->self.seed_host) != 0) {
-        nk_member_change(member, &self);
+    nk_copy_string(self.seed_host, sizeof self.seed_host, seed_host);
+    if (!nk_endpoint_equal(&self.host_ip, &client->self.host_ip) ||
+        strcmp(self.seed_host, client->self.seed_host) != 0) {
+        nk_member_change(client, &self);
     }
 }
 
-/* A gossip process on the same data directory runs on the same machine, so its addresses and its
- * inability to reach the seeds apply to this process too. */
-static void follow_local_gossip(struct nk_member *member)
+/* Copies the addresses and the loopback status of a gossip process that shares this data directory,
+ * because that process runs on the same machine. */
+static void adopt_local_gossip_addresses(struct nk_member *client)
 {
-    const struct nk_cluster_member *gossip = nk_cluster_publishing_member(member->cluster);
-    bool is_local = gossip != NULL && member->gossip.port == 0;
-    nk_health_set_loopback_only(member->context->health, is_local && gossip->loopback_only);
+    const struct nk_cluster_member *gossip = nk_cluster_publishing_member(client->cluster);
+    bool is_local = gossip != NULL && client->gossip.port == 0;
+    nk_health_set_loopback_only(client->context->health, is_local && gossip->loopback_only);
     if (is_local) {
-        set_host(member, &gossip->host_ip, gossip->seed_host);
+        set_host(client, &gossip->host_ip, gossip->seed_host);
     }
 }
 
-static void receive_update(struct nk_member *member,
+static void receive_update(struct nk_member *client,
                            const Norikv__Internal__V1__StateUpdate *update)
 {
-    if (update->publisher == member->publisher) {
-        member->sequence_seen = nk_max_u64(member->sequence_seen, update->sequence);
-    } else if (member->publisher != 0) {
+    if (update->publisher == client->publisher) {
+        client->sequence_seen = nk_max_u64(client->sequence_seen, update->sequence);
+    } else if (client->publisher != 0) {
         /* The gossip process has restarted. */
-        begin_registration(member);
+        begin_registration(client);
     }
-    switch (nk_cluster_update(member->cluster, update)) {
+    switch (nk_cluster_update(client->cluster, update)) {
     case NK_OK:
-        member->generation++;
-        apply_state_to_bus(member);
-        follow_local_gossip(member);
-        member->state_due = false;
-        member->state_due_us = 0;
+        client->generation++;
+        apply_state_to_bus(client);
+        adopt_local_gossip_addresses(client);
+        client->state_due = false;
+        client->state_due_us = 0;
         break;
     case NK_NOT_FOUND:
-        schedule_state_request(member);
+        schedule_state_request(client);
         break;
     case NK_CONFLICT:
-        if (update->snapshot && update->publisher != nk_cluster_publisher(member->cluster)) {
+        if (update->snapshot && update->publisher != nk_cluster_publisher(client->cluster)) {
             /* The new publisher's epoch is too low. Send the local epoch in a heartbeat, and then
              * request the snapshot again. */
-            member->send_due_us = 0;
-            schedule_state_request(member);
+            client->send_due_us = 0;
+            schedule_state_request(client);
         }
         break;
     default:
-        nk_counter_add(&member->dropped, 1);
+        nk_counter_add(&client->dropped, 1);
         break;
     }
-    request_state_if_behind(member);
+    request_state_if_behind(client);
 }
 
-bool nk_member_receive(struct nk_member *member, nk_peer from, enum nk_frame_type type,
+bool nk_member_receive(struct nk_member *client, nk_peer from, enum nk_frame_type type,
                        struct nk_bytes message)
 {
     if (type != NK_FRAME_REGISTERED && type != NK_FRAME_STATE_UPDATE) {
@@ -516,285 +517,281 @@ bool nk_member_receive(struct nk_member *member, nk_peer from, enum nk_frame_typ
         type == NK_FRAME_REGISTERED ? &norikv__internal__v1__registered__descriptor
                                     : &norikv__internal__v1__state_update__descriptor;
     ProtobufCMessage *unpacked = NULL;
-    if (from == member->request_link ||
-        (from == member->subscribe_link && type == NK_FRAME_STATE_UPDATE)) {
-        unpacked = nk_unpack(descriptor, message, &member->arena);
+    if (from == client->request_link ||
+        (from == client->subscribe_link && type == NK_FRAME_STATE_UPDATE)) {
+        unpacked = nk_unpack(descriptor, message, &client->arena);
     }
     if (unpacked == NULL) {
-        nk_counter_add(&member->dropped, 1);
+        nk_counter_add(&client->dropped, 1);
     } else if (type == NK_FRAME_REGISTERED) {
-        receive_registered(member, (const Norikv__Internal__V1__Registered *)unpacked);
+        receive_registered(client, (const Norikv__Internal__V1__Registered *)unpacked);
     } else {
         Norikv__Internal__V1__StateUpdate *update = (Norikv__Internal__V1__StateUpdate *)unpacked;
-        remove_foreign_members(member->context->bus, update);
-        rewrite_local_addresses(member, update);
-        receive_update(member, update);
+        remove_foreign_members(client->context->bus, update);
+        rewrite_local_addresses(client, update);
+        receive_update(client, update);
     }
-    nk_arena_reset(&member->arena);
+    nk_arena_reset(&client->arena);
     return true;
 }
 
 /* ---- Sending ---- */
 
-static enum nk_err send_message(struct nk_member *member, enum nk_frame_type type,
+static enum nk_err send_message(struct nk_member *client, enum nk_frame_type type,
                                 const ProtobufCMessage *message)
 {
-    const struct nk_net *net = &member->context->env->net;
-    nk_buf_clear(&member->frame);
-    nk_frame_pack(&member->frame, type, message);
-    return net->ops->send(net->ctx, member->request_link, nk_buf_bytes(&member->frame));
+    const struct nk_net *net = &client->context->env->net;
+    nk_buf_clear(&client->frame);
+    nk_frame_pack(&client->frame, type, message);
+    return net->ops->send(net->ctx, client->request_link, nk_buf_bytes(&client->frame));
 }
 
-static enum nk_err send_register(struct nk_member *member)
+static enum nk_err send_register(struct nk_member *client)
 {
     Norikv__Internal__V1__Member self;
     char address[NK_NODE_BUS_ADDRESS_BYTES];
-    nk_cluster_member_write(&member->self, &self);
-    if (member->gossip.port != 0) {
-        nk_cluster_node_bus_address(&member->own, member->self.bus_port, address);
+    nk_cluster_member_write(&client->self, &self);
+    if (client->gossip.port != 0) {
+        nk_cluster_node_bus_address(&client->observed_address, client->self.bus_port, address);
         self.bus_address = address;
     }
     Norikv__Internal__V1__Register message;
     norikv__internal__v1__register__init(&message);
     message.member = &self;
-    message.epoch_seen = nk_cluster_epoch(member->cluster);
-    return send_message(member, NK_FRAME_REGISTER, &message.base);
+    message.epoch_seen = nk_cluster_epoch(client->cluster);
+    return send_message(client, NK_FRAME_REGISTER, &message.base);
 }
 
-static enum nk_err send_heartbeat(struct nk_member *member)
+static enum nk_err send_heartbeat(struct nk_member *client)
 {
     Norikv__Internal__V1__Heartbeat message;
     norikv__internal__v1__heartbeat__init(&message);
-    message.node_id = member->self.node_id;
-    message.role = member->self.role;
-    message.incarnation = member->self.incarnation;
-    message.epoch_seen = nk_cluster_epoch(member->cluster);
-    message.publisher = member->publisher;
-    message.reports = member->report_count;
-    return send_message(member, NK_FRAME_HEARTBEAT, &message.base);
+    message.node_id = client->self.node_id;
+    message.role = client->self.role;
+    message.incarnation = client->self.incarnation;
+    message.epoch_seen = nk_cluster_epoch(client->cluster);
+    message.publisher = client->publisher;
+    message.reports = client->report_count;
+    return send_message(client, NK_FRAME_HEARTBEAT, &message.base);
 }
 
-static void switch_gossip(struct nk_member *member, const struct nk_endpoint *gossip)
+static void switch_gossip(struct nk_member *client, const struct nk_endpoint *gossip)
 {
-    if (!nk_endpoint_equal(&member->gossip, gossip)) {
-        close_link(member, &member->request_link);
-        member->gossip = *gossip;
-        member->send_due_us = 0;
+    if (!nk_endpoint_equal(&client->gossip, gossip)) {
+        close_link(client, &client->request_link);
+        client->gossip = *gossip;
+        client->send_due_us = 0;
     }
 }
 
 /* Returns the time for `count` round trips to the gossip process, but at least `minimum_us`. */
-static uint64_t round_trips_us(const struct nk_member *member, uint64_t count, uint64_t minimum_us)
+static uint64_t round_trips_us(const struct nk_member *client, uint64_t count, uint64_t minimum_us)
 {
-    uint64_t round_trip_us = member->gossip.port != 0 ? member->search.response_us : 0;
+    uint64_t round_trip_us = client->gossip.port != 0 ? client->search.response_us : 0;
     return nk_max_u64(nk_min_u64(count * round_trip_us, NK_LINK_SETUP_TIMEOUT_MS * NK_US_PER_MS),
                       minimum_us);
 }
 
 /* Reports a search that has failed because this process listens only on loopback. */
-static void report_loopback_only(struct nk_member *member)
+static void report_loopback_only(struct nk_member *client)
 {
-    if (member->searching && member->context->loopback_only && member->search.seeds_are_remote) {
-        nk_health_set_loopback_only(member->context->health, true);
-        if (!member->loopback_logged) {
-            member->loopback_logged = true;
-            nk_service_log_loopback_only(member->context, member->self.role);
+    if (client->searching && client->context->loopback_only && client->search.seeds_are_remote) {
+        nk_health_set_loopback_only(client->context->health, true);
+        if (!client->loopback_logged) {
+            client->loopback_logged = true;
+            nk_service_log_loopback_only(client->context, client->self.role);
         }
     }
 }
 
 /* Starts a search through the seeds if the lease has expired or a new gossip process has not
  * responded in time. The local gossip process is tried while the search runs. */
-static void check_gossip_timeout(struct nk_member *member, uint64_t now)
+static void check_gossip_timeout(struct nk_member *client, uint64_t now)
 {
     static const struct nk_endpoint local;
 
     /* Setting up the link and registering take up to eight round trips. */
-    uint64_t timeout_us = round_trips_us(member, 10, GOSSIP_TRY_US);
-    if (member->publisher != 0 && now - member->renewed_us >= member->lease_us) {
-        begin_registration(member);
-        member->tried_us = now - timeout_us;
+    uint64_t timeout_us = round_trips_us(client, 10, GOSSIP_TIMEOUT_US);
+    if (client->publisher != 0 && now - client->renewed_us >= client->lease_us) {
+        begin_registration(client);
+        client->attempt_started_us = now - timeout_us;
     }
-    if (member->publisher == 0 && now - member->tried_us >= timeout_us) {
-        report_loopback_only(member);
-        member->tried_us = now;
-        member->searching = true;
-        nk_gossip_search_begin(&member->search, member->context);
-        switch_gossip(member, &local);
+    if (client->publisher == 0 && now - client->attempt_started_us >= timeout_us) {
+        report_loopback_only(client);
+        client->attempt_started_us = now;
+        client->searching = true;
+        nk_gossip_search_begin(&client->search, client->context);
+        switch_gossip(client, &local);
     }
 }
 
 /* Advances the search for a gossip process, and returns when to call it again. */
-static uint64_t run_gossip_search(struct nk_member *member, uint64_t now)
+static uint64_t run_gossip_search(struct nk_member *client, uint64_t now)
 {
     struct nk_endpoint gossip;
     uint64_t next_us = UINT64_MAX;
-    member->searching = member->searching && member->publisher == 0;
-    if (member->searching &&
-        nk_gossip_search_run(&member->search, now, &gossip, &member->own, &next_us)) {
-        member->searching = false;
-        member->tried_us = now;
-        switch_gossip(member, &gossip);
-        set_host(member, &member->own, "");
+    client->searching = client->searching && client->publisher == 0;
+    if (client->searching &&
+        nk_gossip_search_run(&client->search, now, &gossip, &client->observed_address, &next_us)) {
+        client->searching = false;
+        client->attempt_started_us = now;
+        switch_gossip(client, &gossip);
+        set_host(client, &client->observed_address, "");
     }
     return next_us;
 }
 
 /* Opens the request link if necessary. Returns false if it cannot be opened. */
-static bool open_link(struct nk_member *member)
+static bool open_request_link(struct nk_member *client)
 {
-    if (member->request_link == 0) {
-        const struct nk_net *net = &member->context->env->net;
+    if (client->request_link == 0) {
+        const struct nk_net *net = &client->context->env->net;
         char found[NK_NODE_BUS_ADDRESS_BYTES];
-        nk_cluster_node_bus_address(&member->gossip, member->gossip.port, found);
-        const char *address = member->gossip.port != 0 ? found : member->local_address;
+        nk_cluster_node_bus_address(&client->gossip, client->gossip.port, found);
+        const char *address = client->gossip.port != 0 ? found : client->local_address;
         if (nk_net_connect(net, address, nk_process_name_of("gossip", "", 0),
-                           &member->request_link) != NK_OK) {
-            member->request_link = 0;
+                           &client->request_link) != NK_OK) {
+            client->request_link = 0;
         }
     }
-    return member->request_link != 0;
+    return client->request_link != 0;
 }
 
-static void renew_lease(struct nk_member *member, uint64_t now)
+static void renew_lease(struct nk_member *client, uint64_t now)
 {
-    if (now < member->send_due_us) {
+    if (now < client->send_due_us) {
         return;
     }
-    if (!member->confirmed) {
-        (void)send_register(member);
-        member->send_due_us = now + RETRY_US;
-    } else if (send_heartbeat(member) == NK_OK) {
-        member->send_due_us = now + member->heartbeat_us;
-        member->heartbeat_us = nk_min_u64(2 * member->heartbeat_us, member->lease_us / 3);
+    if (!client->confirmed) {
+        (void)send_register(client);
+        client->send_due_us = now + RETRY_US;
+    } else if (send_heartbeat(client) == NK_OK) {
+        client->send_due_us = now + client->heartbeat_us;
+        client->heartbeat_us = nk_backoff(client->heartbeat_us, client->lease_us / 3, 1);
     } else {
-        member->send_due_us = now + RETRY_US;
+        client->send_due_us = now + RETRY_US;
     }
 }
 
 /* Sends the oldest unsent shard reports in one frame. Returns false if the send fails. */
-static bool send_report(struct nk_member *member)
+static bool send_report(struct nk_member *client)
 {
     Norikv__Internal__V1__ShardState shards[SHARDS_PER_REPORT];
     Norikv__Internal__V1__ShardState *list[SHARDS_PER_REPORT];
     char *replicas[SHARDS_PER_REPORT][NK_CLUSTER_REPLICAS_MAX];
     size_t count = 0;
-    for (struct nk_list *node = member->unsent.next;
-         node != &member->unsent && count < SHARDS_PER_REPORT; node = node->next) {
-        struct shard_report *report = NK_CONTAINER_OF(node, struct shard_report, unsent);
+    NK_LIST_FOR_EACH (struct shard_report, report, &client->unsent, unsent) {
+        if (count == SHARDS_PER_REPORT) {
+            break;
+        }
         nk_cluster_shard_write(&report->shard, replicas[count], &shards[count]);
         list[count] = &shards[count];
         count++;
     }
     Norikv__Internal__V1__ShardReport message;
     norikv__internal__v1__shard_report__init(&message);
-    message.node_id = member->self.node_id;
-    message.incarnation = member->self.incarnation;
+    message.node_id = client->self.node_id;
+    message.incarnation = client->self.incarnation;
     message.shards = list;
     message.n_shards = count;
-    message.sequence = member->report_count + 1;
-    message.first_of_all = member->report_all;
-    if (send_message(member, NK_FRAME_SHARD_REPORT, &message.base) != NK_OK) {
+    message.sequence = client->report_count + 1;
+    message.first_of_all = client->report_all;
+    if (send_message(client, NK_FRAME_SHARD_REPORT, &message.base) != NK_OK) {
         return false;
     }
-    member->report_count++;
-    member->report_all = false;
+    client->report_count++;
+    client->report_all = false;
     while (count > 0) {
-        nk_list_remove(member->unsent.next);
+        nk_list_remove(client->unsent.next);
         count--;
     }
     return true;
 }
 
-static void send_reports(struct nk_member *member, uint64_t now)
+static void send_reports(struct nk_member *client, uint64_t now)
 {
-    while (now >= member->report_due_us &&
-           (member->report_due || !nk_list_empty(&member->unsent))) {
-        if (send_report(member)) {
-            member->report_due = false;
+    while (now >= client->report_due_us &&
+           (client->report_due || !nk_list_empty(&client->unsent))) {
+        if (send_report(client)) {
+            client->report_due = false;
         } else {
-            member->report_due_us = now + RETRY_US;
+            client->report_due_us = now + RETRY_US;
         }
     }
 }
 
-static void request_state(struct nk_member *member, uint64_t now)
+static void request_state(struct nk_member *client, uint64_t now)
 {
-    if (!member->state_due || now < member->state_due_us) {
+    if (!client->state_due || now < client->state_due_us) {
         return;
     }
     Norikv__Internal__V1__StateRequest message;
     norikv__internal__v1__state_request__init(&message);
-    (void)send_message(member, NK_FRAME_STATE_REQUEST, &message.base);
+    (void)send_message(client, NK_FRAME_STATE_REQUEST, &message.base);
 
     /* The request is repeated unless the response arrives first. */
-    member->state_due_us = now + round_trips_us(member, 2, RETRY_US);
+    client->state_due_us = now + round_trips_us(client, 2, RETRY_US);
 }
 
-uint64_t nk_member_tick(struct nk_member *member)
+uint64_t nk_member_tick(struct nk_member *client)
 {
-    uint64_t now = now_us(member);
-    nk_bus_tick(member->context->bus);
-    check_gossip_timeout(member, now);
-    uint64_t next_us = run_gossip_search(member, now);
-    if (!open_link(member)) {
+    uint64_t now = now_us(client);
+    nk_bus_tick(client->context->bus);
+    check_gossip_timeout(client, now);
+    uint64_t next_us = run_gossip_search(client, now);
+    if (!open_request_link(client)) {
         return nk_min_u64(next_us, now + RETRY_US);
     }
-    renew_lease(member, now);
-    next_us = nk_min_u64(next_us, member->send_due_us);
-    if (member->publisher == 0) {
+    renew_lease(client, now);
+    next_us = nk_min_u64(next_us, client->send_due_us);
+    if (client->publisher == 0) {
         return next_us;
     }
-    send_reports(member, now);
-    request_state(member, now);
-    next_us = nk_min_u64(next_us, member->renewed_us + member->lease_us);
-    if (member->report_due || !nk_list_empty(&member->unsent)) {
-        next_us = nk_min_u64(next_us, member->report_due_us);
+    send_reports(client, now);
+    request_state(client, now);
+    next_us = nk_min_u64(next_us, client->renewed_us + client->lease_us);
+    if (client->report_due || !nk_list_empty(&client->unsent)) {
+        next_us = nk_min_u64(next_us, client->report_due_us);
     }
-    if (member->state_due) {
-        next_us = nk_min_u64(next_us, member->state_due_us);
+    if (client->state_due) {
+        next_us = nk_min_u64(next_us, client->state_due_us);
     }
     return next_us;
 }
 
 /* ---- Shard reports and accessors ---- */
 
-void nk_member_report_shard(struct nk_member *member, const struct nk_cluster_shard *shard)
+void nk_member_report_shard(struct nk_member *client, const struct nk_cluster_shard *shard)
 {
     struct nk_bytes key = nk_bytes_of(&shard->shard, sizeof shard->shard);
-    struct shard_report *report = nk_map_get(&member->reports, key);
+    struct shard_report *report = nk_map_get(&client->reports, key);
     if (report == NULL) {
         report = nk_alloc_zero(1, sizeof *report);
         nk_list_init(&report->unsent);
-        (void)nk_map_put(&member->reports, key, report);
+        (void)nk_map_put(&client->reports, key, report);
     }
     report->shard = *shard;
     if (!nk_list_linked(&report->unsent)) {
-        nk_list_append(&member->unsent, &report->unsent);
+        nk_list_append(&client->unsent, &report->unsent);
     }
 }
 
-bool nk_member_registered(const struct nk_member *member)
+bool nk_member_registered(const struct nk_member *client)
 {
-    return member->accepted_once && now_us(member) - member->renewed_us < member->lease_us;
+    return client->accepted_once && now_us(client) - client->renewed_us < client->lease_us;
 }
 
-const struct nk_cluster *nk_member_cluster(const struct nk_member *member)
+const struct nk_cluster *nk_member_cluster(const struct nk_member *client)
 {
-    return member->cluster;
+    return client->cluster;
 }
 
-uint64_t nk_member_generation(const struct nk_member *member)
+uint64_t nk_member_generation(const struct nk_member *client)
 {
-    return member->generation;
+    return client->generation;
 }
 
-uint64_t nk_member_dropped(struct nk_member *member)
+enum nk_err nk_member_fault(const struct nk_member *client)
 {
-    return nk_counter_get(&member->dropped);
-}
-
-enum nk_err nk_member_fault(const struct nk_member *member)
-{
-    return member->fault;
+    return client->fault;
 }

@@ -1,18 +1,23 @@
 #pragma once
 
-/* What admin processes, which write the users, and gateways, which read them, agree on. */
+/* Constants shared by the admin processes, which write the user list, and the gateways, which read
+ * it. */
 
 #include "common/base/units.h"
 
-#define NK_ADMIN_STATE_KEY        "admin" /* in the system shard: norikv.internal.v1.AdminState */
-
-/* The key of norikv.internal.v1.UserList in the system shard. */
+/* The keys of norikv.internal.v1.AdminState and norikv.internal.v1.UserList in the system shard. */
+#define NK_ADMIN_STATE_KEY        "admin"
 #define NK_USERS_KEY              "users"
 
-/* A gateway asks so often, and has a change after so long if it reaches the system shard. */
+/* The interval at which gateways poll the user list. */
 #define NK_USERS_POLL_INTERVAL_US (NK_US_PER_SEC / 2)
+
+/* The time within which a change takes effect on every gateway that can reach the system shard. */
 #define NK_USERS_PROPAGATION_US   (2 * NK_US_PER_SEC)
 
-#define NK_USER_ANONYMOUS         "anonymous" /* has shown no credentials */
-#define NK_USER_ROOT              "root"      /* has the token of auth.admin_token_file */
-#define NK_USER_SECRET            "secret"    /* has proved that it knows the cluster's secret */
+/* The built-in users. They represent, respectively, clients without credentials, clients with the
+ * token from auth.admin_token_file, and clients that have proved knowledge of the cluster
+ * secret. */
+#define NK_USER_ANONYMOUS         "anonymous"
+#define NK_USER_ROOT              "root"
+#define NK_USER_SECRET            "secret"

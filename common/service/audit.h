@@ -67,4 +67,4 @@ enum nk_protection {
 
 /* Updates norikv_insecure_listener, and logs a warning when a listener becomes insecure. Must be
  * called on the event loop thread. */
-void nk_audit_set_insecure(struct nk_audit *audit, enum nk_protection door, bool open);
+void nk_audit_set_insecure(struct nk_audit *audit, enum nk_protection protection, bool insecure);

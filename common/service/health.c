@@ -7,16 +7,16 @@
 
 #include "common/base/alloc.h"
 #include "common/base/limits.h"
+#include "common/service/copy_string.h"
+#include "common/service/json.h"
 #include "common/service/node_condition.h"
 #include "common/service/published.h"
 #include "common/service/version.h"
 
-#include "field.h"
-
 /* The event loop is considered stalled after this long without a heartbeat. */
-#define STALL_US   (5 * NK_US_PER_SEC)
+#define STALL_US     (5 * NK_US_PER_SEC)
 
-#define NEVER_BEAT UINT64_MAX
+#define NO_HEARTBEAT UINT64_MAX
 
 struct nk_health {
     /* These fields are constant after nk_health_open. */
@@ -29,7 +29,7 @@ struct nk_health {
     /* An array of `total_shards` rows. */
     struct nk_health_row *rows;
 
-    _Atomic uint64_t beat_us;
+    _Atomic uint64_t heartbeat_us;
 
     /* An enum nk_health_status value. */
     _Atomic int status;
@@ -52,20 +52,21 @@ struct nk_health {
 static const char *const status_names[] = {"healthy", "degraded", "unhealthy"};
 static const char *const shard_names[] = {"unused", "healthy", "degraded", "unavailable"};
 
-static_assert(NK_COUNT_OF(status_names) == NK_UNHEALTHY + 1, "a name for each status");
-static_assert(NK_COUNT_OF(shard_names) == NK_SHARD_UNAVAILABLE + 1, "a name for each shard status");
+static_assert(NK_COUNT_OF(status_names) == NK_UNHEALTHY + 1, "every status needs a name");
+static_assert(NK_COUNT_OF(shard_names) == NK_SHARD_UNAVAILABLE + 1,
+              "every shard status needs a name");
 
 void nk_health_open(const struct nk_clock *clock, const char *role, const char *node_id,
                     uint32_t total_shards, struct nk_health **out_health)
 {
     struct nk_health *health = nk_alloc_zero(1, sizeof *health);
     health->clock = *clock;
-    field_copy(health->role, sizeof health->role, role);
-    field_copy(health->node_id, sizeof health->node_id, node_id);
+    nk_copy_string(health->role, sizeof health->role, role);
+    nk_copy_string(health->node_id, sizeof health->node_id, node_id);
     health->opened_us = nk_mono_us(clock);
     health->total_shards = total_shards;
     health->rows = nk_alloc_zero(total_shards, sizeof *health->rows);
-    atomic_init(&health->beat_us, NEVER_BEAT);
+    atomic_init(&health->heartbeat_us, NO_HEARTBEAT);
     atomic_init(&health->status, NK_UNHEALTHY);
     atomic_init(&health->reason, "starting");
     atomic_init(&health->ready, false);
@@ -94,7 +95,7 @@ void nk_health_close(struct nk_health **health)
 
 void nk_health_beat(struct nk_health *health)
 {
-    atomic_store_explicit(&health->beat_us, nk_mono_us(&health->clock), memory_order_relaxed);
+    atomic_store_explicit(&health->heartbeat_us, nk_mono_us(&health->clock), memory_order_relaxed);
 }
 
 void nk_health_set(struct nk_health *health, enum nk_health_status status, const char *reason)
@@ -156,16 +157,16 @@ void nk_health_set_replication(struct nk_health *health,
 
 /* Returns whether the heartbeat is overdue. A heartbeat recorded on another CPU may be later than
  * this thread's clock reading. */
-static bool stalled(struct nk_health *health, uint64_t beat_us)
+static bool is_stalled(struct nk_health *health, uint64_t heartbeat_us)
 {
     uint64_t now_us = nk_mono_us(&health->clock);
-    return now_us > beat_us && now_us - beat_us > STALL_US;
+    return now_us > heartbeat_us && now_us - heartbeat_us > STALL_US;
 }
 
 bool nk_health_quick(struct nk_health *health)
 {
-    uint64_t beat_us = atomic_load_explicit(&health->beat_us, memory_order_relaxed);
-    return beat_us != NEVER_BEAT && !stalled(health, beat_us) &&
+    uint64_t heartbeat_us = atomic_load_explicit(&health->heartbeat_us, memory_order_relaxed);
+    return heartbeat_us != NO_HEARTBEAT && !is_stalled(health, heartbeat_us) &&
            atomic_load_explicit(&health->shard0_responsive, memory_order_relaxed);
 }
 
@@ -173,8 +174,8 @@ bool nk_health_quick(struct nk_health *health)
  * supervisor monitors startup. */
 bool nk_health_live(struct nk_health *health, const char **out_reason)
 {
-    uint64_t beat_us = atomic_load_explicit(&health->beat_us, memory_order_relaxed);
-    bool live = beat_us == NEVER_BEAT || !stalled(health, beat_us);
+    uint64_t heartbeat_us = atomic_load_explicit(&health->heartbeat_us, memory_order_relaxed);
+    bool live = heartbeat_us == NO_HEARTBEAT || !is_stalled(health, heartbeat_us);
     *out_reason = live ? "" : "loop-stalled";
     return live;
 }
@@ -273,7 +274,7 @@ static void write_replication(struct nk_json *json, struct nk_health *health)
     nk_published_release(block);
 }
 
-void field_write_nodes(struct nk_json *json, const struct nk_health_node *nodes, size_t count)
+void nk_health_write_nodes(struct nk_json *json, const struct nk_health_node *nodes, size_t count)
 {
     nk_json_name(json, "nodes");
     nk_json_open(json, '[');
@@ -285,7 +286,7 @@ void field_write_nodes(struct nk_json *json, const struct nk_health_node *nodes,
         nk_json_text(json, nodes[i].addr);
         nk_json_name(json, "role");
         nk_json_text(json, nodes[i].role);
-        if (nodes[i].described) {
+        if (nodes[i].has_details) {
             nk_json_name(json, "sync_us");
             nk_json_number(json, nodes[i].sync_us);
             if (nodes[i].has_disk_free) {
@@ -293,9 +294,9 @@ void field_write_nodes(struct nk_json *json, const struct nk_health_node *nodes,
                 nk_json_number(json, nodes[i].disk_free_bytes);
             }
             nk_json_name(json, "degraded_reason");
-            nk_json_text(json, nodes[i].trouble);
+            nk_json_text(json, nodes[i].degraded_reason);
             nk_json_name(json, "corrupt_shards");
-            nk_json_text(json, nodes[i].damaged);
+            nk_json_text(json, nodes[i].corrupt_shards);
             write_conditions(json, nodes[i].conditions);
         }
         if (nodes[i].registered) {
@@ -314,10 +315,10 @@ static void write_data_size(struct nk_json *json, const struct nk_health_node *n
     uint64_t keys = 0;
     uint64_t bytes = 0;
     for (size_t i = 0; i < count; i++) {
-        if (nodes[i].described && !nodes[i].leader_size.known) {
+        if (nodes[i].has_details && !nodes[i].leader_size.known) {
             return;
         }
-        known |= nodes[i].described;
+        known |= nodes[i].has_details;
         keys += nodes[i].leader_size.keys;
         bytes += nodes[i].leader_size.bytes;
     }
@@ -431,8 +432,8 @@ void nk_health_json(struct nk_health *health, struct nk_buf *out)
     write_data_size(&json, (const struct nk_health_node *)nodes.data,
                     nodes.size / sizeof(struct nk_health_node));
     write_replication(&json, health);
-    field_write_nodes(&json, (const struct nk_health_node *)nodes.data,
-                      nodes.size / sizeof(struct nk_health_node));
+    nk_health_write_nodes(&json, (const struct nk_health_node *)nodes.data,
+                          nodes.size / sizeof(struct nk_health_node));
     write_shards(&json, health);
     nk_json_close(&json, '}');
     nk_buf_append_u8(out, '\n');

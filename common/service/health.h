@@ -44,7 +44,7 @@ struct nk_health_node {
     char role[16];
 
     /* Whether the node has reported the following details. */
-    bool described;
+    bool has_details;
 
     /* The average latency of a log sync on the node. */
     uint32_t sync_us;
@@ -54,12 +54,12 @@ struct nk_health_node {
     uint64_t disk_free_bytes;
 
     /* Why the node is degraded and should not lead shards, or an empty string. */
-    char trouble[NK_HEALTH_DETAIL_BYTES];
+    char degraded_reason[NK_HEALTH_DETAIL_BYTES];
 
     /* The shards whose only copy is on this node and is corrupt. */
-    char damaged[NK_HEALTH_DETAIL_BYTES];
+    char corrupt_shards[NK_HEALTH_DETAIL_BYTES];
 
-    /* A set of conditions (node_condition.h). Valid if `described` is set. */
+    /* A set of conditions (node_condition.h). Valid if `has_details` is set. */
     uint32_t conditions;
 
     /* The estimated size of the data shards that the node leads. A 0.5.0 node does not report
@@ -129,12 +129,13 @@ void nk_health_leave(struct nk_health *health);
  * `detail`. `text` is copied and may be empty. */
 void nk_health_explain(struct nk_health *health, const char *text);
 
-/* Records whether remote seeds are unreachable because rpc_addr is a loopback address. That is then
- * reported instead of any other reason for not being ready, because it causes those reasons. */
+/* Records whether remote seeds are unreachable because rpc_addr is a loopback address. This
+ * condition takes precedence over the other reasons for not being ready, because it is their root
+ * cause. */
 void nk_health_set_loopback_only(struct nk_health *health, bool loopback_only);
 
 /* Records whether shard 0 has responded recently. Only gateways call it. */
-void nk_health_set_shard0(struct nk_health *health, bool answers);
+void nk_health_set_shard0(struct nk_health *health, bool responsive);
 
 /* Returns the row of a shard. `shard` must be less than total_shards. */
 struct nk_health_row *nk_health_row(struct nk_health *health, uint32_t shard);
@@ -158,5 +159,9 @@ bool nk_health_ready(struct nk_health *health, const char **out_reason);
 void nk_health_explanation(struct nk_health *health, struct nk_buf *out);
 enum nk_health_status nk_health_status(struct nk_health *health);
 
-/* Appends the JSON body of /health, which deploy/README.md describes. */
+/* Writes the "nodes" array that /health and /meta/cluster share. */
+struct nk_json;
+void nk_health_write_nodes(struct nk_json *json, const struct nk_health_node *nodes, size_t count);
+
+/* Appends the JSON body of /health. */
 void nk_health_json(struct nk_health *health, struct nk_buf *out);

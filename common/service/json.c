@@ -3,7 +3,7 @@
 #include "common/base/assert.h"
 #include "common/base/text.h"
 
-static void before_value(struct nk_json *json)
+static void begin_value(struct nk_json *json)
 {
     if (json->comma) {
         nk_buf_append_u8(json->out, ',');
@@ -20,7 +20,7 @@ void nk_json_init(struct nk_json *json, struct nk_buf *out)
 void nk_json_open(struct nk_json *json, char bracket)
 {
     NK_ASSERT(bracket == '{' || bracket == '[');
-    before_value(json);
+    begin_value(json);
     nk_buf_append_u8(json->out, (uint8_t)bracket);
     json->comma = false;
 }
@@ -34,7 +34,7 @@ void nk_json_close(struct nk_json *json, char bracket)
 
 void nk_json_name(struct nk_json *json, const char *name)
 {
-    before_value(json);
+    begin_value(json);
     nk_buf_append_u8(json->out, '"');
     nk_buf_append_string(json->out, name);
     nk_buf_append_string(json->out, "\":");
@@ -43,7 +43,7 @@ void nk_json_name(struct nk_json *json, const char *name)
 
 void nk_json_number(struct nk_json *json, uint64_t number)
 {
-    before_value(json);
+    begin_value(json);
     char digits[24];
     struct nk_text text;
     nk_text_init(&text, digits, sizeof digits);
@@ -53,13 +53,13 @@ void nk_json_number(struct nk_json *json, uint64_t number)
 
 void nk_json_bool(struct nk_json *json, bool value)
 {
-    before_value(json);
+    begin_value(json);
     nk_buf_append_string(json->out, value ? "true" : "false");
 }
 
 void nk_json_text(struct nk_json *json, const char *text)
 {
-    before_value(json);
+    begin_value(json);
     nk_buf_append_u8(json->out, '"');
     for (const char *at = text; *at != '\0'; at++) {
         uint8_t byte = (uint8_t)*at;

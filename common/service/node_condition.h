@@ -36,7 +36,7 @@ static inline const char *nk_node_condition_code(enum nk_node_condition conditio
 }
 
 /* Returns whether any of the conditions prevents replication. A condition from a later release
- * counts as one that does, because its meaning is unknown. */
+ * is assumed to prevent it, because its meaning is unknown. */
 static inline bool nk_node_conditions_block(uint32_t conditions)
 {
 #define NK_CONDITION_HARMLESS(name, code, blocks) | ((blocks) ? 0 : NK_CONDITION(name))

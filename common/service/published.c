@@ -14,7 +14,7 @@ struct nk_published_block {
 
 void nk_published_init(struct nk_published *published)
 {
-    atomic_flag_clear(&published->flag);
+    atomic_flag_clear(&published->lock);
     published->block = NULL;
 }
 
@@ -32,22 +32,22 @@ void nk_published_set(struct nk_published *published, struct nk_bytes bytes)
     if (bytes.size > 0) {
         memcpy(block->data, bytes.data, bytes.size);
     }
-    nk_spin_lock(&published->flag);
+    nk_spin_lock(&published->lock);
     struct nk_published_block *previous = published->block;
     published->block = block;
-    nk_spin_unlock(&published->flag);
+    nk_spin_unlock(&published->lock);
     nk_published_release(previous);
 }
 
 struct nk_bytes nk_published_ref(struct nk_published *published,
                                  struct nk_published_block **out_block)
 {
-    nk_spin_lock(&published->flag);
+    nk_spin_lock(&published->lock);
     struct nk_published_block *block = published->block;
     if (block != NULL) {
         atomic_fetch_add_explicit(&block->ref_count, 1, memory_order_relaxed);
     }
-    nk_spin_unlock(&published->flag);
+    nk_spin_unlock(&published->lock);
     *out_block = block;
     return block != NULL ? nk_bytes_of(block->data, block->size) : nk_bytes_of(NULL, 0);
 }

@@ -13,7 +13,7 @@ struct nk_published_block;
 
 struct nk_published {
     /* Protects the pointer, but not the block. */
-    atomic_flag flag;
+    atomic_flag lock;
 
     /* NULL until the first value is published. */
     struct nk_published_block *block;

@@ -10,9 +10,9 @@
 
 #include "common/service/service.h"
 
-/* Compares the settings with those recorded under `key` in the role's metadata, and records the
- * current ones. If the data directory was relocated, it first calls `forget_addresses`, which must
- * durably discard the saved addresses. If that fails, nothing is recorded, so the next start tries
- * again. This function accesses the disk, so call it before the event loop starts. */
+/* Compares the configured addresses with the ones recorded under `key` in the role's metadata, and
+ * updates the record. If the data directory was relocated, it first calls `forget_addresses`, which
+ * must durably discard the saved addresses. If that call fails, the record is not updated, so the
+ * next start retries. This function accesses the disk, so call it before the event loop starts. */
 void nk_relocation_check(const struct nk_service_context *context, const char *key,
                          enum nk_err (*forget_addresses)(void *ctx), void *ctx);

@@ -3,11 +3,7 @@
 void nk_service_bus_address(const struct nk_config *config, const char *role,
                             struct nk_text *out_address)
 {
-    nk_text_add(out_address, "ipc://");
-    nk_text_add(out_address, config->data_dir);
-    nk_text_add(out_address, "/run/");
-    nk_text_add(out_address, role);
-    nk_text_add(out_address, ".bus");
+    nk_text_printf(out_address, "ipc://%s/run/%s.bus", config->data_dir, role);
 }
 
 void nk_service_log_loopback_only(const struct nk_service_context *context, const char *role)
@@ -24,7 +20,7 @@ uint64_t nk_service_first_contact_us(const struct nk_service_context *context)
         return 0;
     }
 
-    /* Delivery takes half a round trip, and the other half is a reserve. With a secret, a datagram
-     * for a restarted process needs two more round trips (common/secret/README.md). */
+    /* Delivery takes half a round trip, and the other half is a safety margin. With a secret, a
+     * datagram for a restarted process needs two more round trips (common/secret/README.md). */
     return (context->secret != NULL ? 3 : 1) * NK_ROUND_TRIP_ASSUMED_US;
 }

@@ -105,10 +105,10 @@ void nk_service_bus_address(const struct nk_config *config, const char *role,
 /* Logs that remote seeds are unreachable because rpc_addr is a loopback address. */
 void nk_service_log_loopback_only(const struct nk_service_context *context, const char *role);
 
-/* The round-trip time that is assumed for a process before any has been measured. It is the longest
- * one that the default settings support. */
+/* The round-trip time that is assumed until one has been measured. It is the longest round-trip
+ * time that the default settings support. */
 #define NK_ROUND_TRIP_ASSUMED_US (500 * NK_US_PER_MS)
 
-/* Returns how long the first datagram between this process and another one can take to be delivered
- * at that round-trip time. */
+/* Returns an upper bound on the time to deliver the first datagram between this process and another
+ * one, assuming NK_ROUND_TRIP_ASSUMED_US. */
 uint64_t nk_service_first_contact_us(const struct nk_service_context *context);

@@ -23,9 +23,5 @@ uint32_t nk_version_parse(const char *text)
 
 void nk_version_add(struct nk_text *out, uint32_t version)
 {
-    nk_text_add_u64(out, version >> 16);
-    nk_text_add(out, ".");
-    nk_text_add_u64(out, version >> 8 & 0xff);
-    nk_text_add(out, ".");
-    nk_text_add_u64(out, version & 0xff);
+    nk_text_printf(out, "%u.%u.%u", version >> 16, version >> 8 & 0xff, version & 0xff);
 }

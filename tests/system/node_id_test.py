@@ -22,7 +22,7 @@ class SecondNode(members.Cluster):
 
     def expect_rejected_during_a_restart(self, process):
         self.assertEqual(self.first.stop(), 0)
-        self.expect_rejected(process.start(wait=False), "this data directory was refused")
+        self.expect_rejected(process.start(wait=False), "this data directory was rejected")
         self.first.start()
         self.expect_placement()
         self.expect_values(self.first)

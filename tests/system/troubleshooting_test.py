@@ -158,7 +158,7 @@ class Symptoms(unittest.TestCase):
         other.start(wait=False)
         self.expect_reported(other, "node_id is already in use by a live node")
         other.wait_for_exit()
-        self.expect_reported(other.start(wait=False), "this data directory was refused")
+        self.expect_reported(other.start(wait=False), "this data directory was rejected")
         isolated = self.node("seeds-n2")
         isolated.flags += ("--seed-nodes", f"127.0.0.1:{isolated.rpc_port}")
         isolated.start(wait=False)

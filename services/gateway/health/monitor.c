@@ -139,7 +139,7 @@ bool health_monitor_upgrading(const struct health_monitor *monitor)
     bool has_old_version =
         monitor->cluster_version != 0 && monitor->cluster_version < NK_REGISTRY_SINCE_VERSION;
     for (size_t i = 0; i < monitor->listed_count; i++) {
-        has_old_version |= monitor->nodes[i].described &&
+        has_old_version |= monitor->nodes[i].has_details &&
                            evidence_find_host(&monitor->evidence, monitor->nodes[i].id) == NULL;
     }
     return has_old_version && !has_registry(monitor);
@@ -183,14 +183,16 @@ static void update_nodes(struct health_monitor *monitor, const struct nk_cluster
     for (size_t i = 0; i < count; i++) {
         const struct nk_health_node *previous = find_node(monitor, nodes[i].id);
         if (previous != NULL && is_node_reachable(router, nodes[i].id)) {
-            nodes[i].described = previous->described;
+            nodes[i].has_details = previous->has_details;
             nodes[i].has_disk_free = previous->has_disk_free;
             nodes[i].disk_free_bytes = previous->disk_free_bytes;
             nodes[i].sync_us = previous->sync_us;
             nodes[i].conditions = previous->conditions;
             nodes[i].leader_size = previous->leader_size;
-            memcpy(nodes[i].trouble, previous->trouble, sizeof previous->trouble);
-            memcpy(nodes[i].damaged, previous->damaged, sizeof previous->damaged);
+            memcpy(nodes[i].degraded_reason, previous->degraded_reason,
+                   sizeof previous->degraded_reason);
+            memcpy(nodes[i].corrupt_shards, previous->corrupt_shards,
+                   sizeof previous->corrupt_shards);
         }
     }
     memcpy(monitor->nodes, nodes, count * sizeof *nodes);
@@ -302,7 +304,7 @@ static void record_positions(struct health_monitor *monitor, const char *node_id
     }
     struct nk_health_node *node = find_node(monitor, node_id);
     if (node != NULL) {
-        node->described = true;
+        node->has_details = true;
         node->has_disk_free = positions->report != NULL;
         node->disk_free_bytes = positions->disk_free_bytes;
         node->sync_us = positions->sync_us;
@@ -311,10 +313,11 @@ static void record_positions(struct health_monitor *monitor, const char *node_id
         node->leader_size.known = size != NULL;
         node->leader_size.keys = size != NULL ? size->keys : 0;
         node->leader_size.bytes = size != NULL ? size->bytes : 0;
-        (void)snprintf(node->trouble, sizeof node->trouble, "%s", positions->trouble);
-        gateway_utf8_sanitize(node->trouble);
-        (void)snprintf(node->damaged, sizeof node->damaged, "%s", positions->damaged);
-        gateway_utf8_sanitize(node->damaged);
+        (void)snprintf(node->degraded_reason, sizeof node->degraded_reason, "%s",
+                       positions->trouble);
+        gateway_utf8_sanitize(node->degraded_reason);
+        (void)snprintf(node->corrupt_shards, sizeof node->corrupt_shards, "%s", positions->damaged);
+        gateway_utf8_sanitize(node->corrupt_shards);
     }
 }
 

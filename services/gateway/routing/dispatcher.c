@@ -44,8 +44,8 @@ static void complete_entry(struct gateway_dispatcher *dispatcher, struct gateway
 static void complete_request(struct gateway_dispatcher *dispatcher, struct gateway_request *request,
                              enum nk_err err, const char *message);
 static bool is_write(const struct gateway_entry *entry);
-static struct gateway_history history_of(const struct gateway_dispatcher *dispatcher,
-                                         const struct gateway_entry *entry);
+static struct gateway_retry_state retry_state_of(const struct gateway_dispatcher *dispatcher,
+                                                 const struct gateway_entry *entry);
 static void set_leader_hint(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
 
 static const char unknown_outcome_text[] =
@@ -408,7 +408,7 @@ static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway
 static bool should_fail_early(const struct gateway_dispatcher *dispatcher,
                               const struct gateway_entry *entry)
 {
-    if (entry->maybe_done || dispatcher->router.routes[entry->rpc.shard].replica_count <= 1 ||
+    if (entry->outcome_unknown || dispatcher->router.routes[entry->rpc.shard].replica_count <= 1 ||
         gateway_router_has_leader(&dispatcher->router, entry->rpc.shard) ||
         gateway_router_has_quorum(&dispatcher->router, entry->rpc.shard)) {
         return false;
@@ -432,16 +432,16 @@ static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gate
                               const shard_reply *reply)
 {
     enum nk_err err = (enum nk_err)reply->err;
-    struct gateway_history history = history_of(dispatcher, entry);
-    switch (gateway_verdict_for_response(&history, err)) {
-    case GATEWAY_VERDICT_RESPOND:
+    struct gateway_retry_state retry_state = retry_state_of(dispatcher, entry);
+    switch (gateway_decide_after_response(&retry_state, err)) {
+    case GATEWAY_DECISION_RESPOND:
         entry->request->response = nk_bytes_of(reply->response.data, reply->response.len);
         complete_entry(dispatcher, entry, err, reply->message);
         break;
-    case GATEWAY_VERDICT_UNKNOWN:
+    case GATEWAY_DECISION_UNKNOWN:
         complete_entry(dispatcher, entry, NK_TIMEOUT, unknown_outcome_text);
         break;
-    case GATEWAY_VERDICT_RETRY: {
+    case GATEWAY_DECISION_RETRY: {
         uint32_t hint = gateway_router_find(&dispatcher->router, reply->leader_node);
         bool immediately = entry->attempt_count == 0 && hint != GATEWAY_NODE_NONE &&
                            hint != nk_rpc_target_of(&entry->rpc);
@@ -450,7 +450,7 @@ static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gate
             entry->hint = hint;
         }
         entry->rejected = true;
-        entry->maybe_done = entry->maybe_done || (err == NK_TIMEOUT && is_write(entry));
+        entry->outcome_unknown = entry->outcome_unknown || (err == NK_TIMEOUT && is_write(entry));
         retry_entry(dispatcher, entry, immediately);
         break;
     }
@@ -496,7 +496,7 @@ static void resume_waiting_requests(struct gateway_dispatcher *dispatcher, bool 
 
 static void retry_lost(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
-    entry->maybe_done = is_write(entry);
+    entry->outcome_unknown = is_write(entry);
     retry_entry(dispatcher, entry, true);
 }
 
@@ -506,13 +506,13 @@ static void retry_lost(struct gateway_dispatcher *dispatcher, struct gateway_ent
 static void redirect_outstanding(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
                                  bool silent)
 {
-    struct gateway_history history = history_of(dispatcher, entry);
+    struct gateway_retry_state retry_state = retry_state_of(dispatcher, entry);
     uint32_t other =
         gateway_router_pick(&dispatcher->router, entry->rpc.shard, GATEWAY_NODE_NONE, 0);
     bool led_elsewhere = other != nk_rpc_target_of(&entry->rpc) && !entry->any_replica &&
                          gateway_router_has_leader(&dispatcher->router, entry->rpc.shard);
-    if (gateway_verdict_lost(&history) == GATEWAY_VERDICT_RETRY && other != GATEWAY_NODE_NONE &&
-        (silent || led_elsewhere)) {
+    if (gateway_decide_after_loss(&retry_state) == GATEWAY_DECISION_RETRY &&
+        other != GATEWAY_NODE_NONE && (silent || led_elsewhere)) {
         nk_rpc_cancel(dispatcher->rpc, &entry->rpc);
         retry_lost(dispatcher, entry);
     }
@@ -531,13 +531,13 @@ static void handle_rpc_failure(void *ctx, struct nk_rpc_request *request,
 {
     struct gateway_dispatcher *dispatcher = ctx;
     struct gateway_entry *entry = entry_of(request);
-    struct gateway_history history = history_of(dispatcher, entry);
+    struct gateway_retry_state retry_state = retry_state_of(dispatcher, entry);
     switch (failure) {
     case NK_RPC_OVERDUE:
         redirect_outstanding(dispatcher, entry, true);
         break;
     case NK_RPC_LOST:
-        if (gateway_verdict_lost(&history) == GATEWAY_VERDICT_RETRY) {
+        if (gateway_decide_after_loss(&retry_state) == GATEWAY_DECISION_RETRY) {
             retry_lost(dispatcher, entry);
         } else {
             complete_entry(dispatcher, entry, NK_TIMEOUT, link_lost_text);
@@ -548,7 +548,7 @@ static void handle_rpc_failure(void *ctx, struct nk_rpc_request *request,
         break;
     case NK_RPC_QUEUE_FULL:
     case NK_RPC_DISCONNECTED:
-        if (failure == NK_RPC_QUEUE_FULL && !entry->maybe_done) {
+        if (failure == NK_RPC_QUEUE_FULL && !entry->outcome_unknown) {
             complete_entry(dispatcher, entry, NK_BUSY, "the send queue to the shardhost is full");
         } else {
             entry->rejected = true;
@@ -561,16 +561,16 @@ static void handle_rpc_failure(void *ctx, struct nk_rpc_request *request,
 /* Fails a request whose deadline has passed. */
 static void expire_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
-    struct gateway_history history = history_of(dispatcher, entry);
+    struct gateway_retry_state retry_state = retry_state_of(dispatcher, entry);
     bool outstanding = entry->rpc.state == NK_RPC_SENT;
 
     /* After a rejection, the leader in the routing table may be out of date. */
-    struct gateway_shard_availability outlook = {
+    struct gateway_shard_availability availability = {
         .has_leader =
             !entry->rejected && gateway_router_has_leader(&dispatcher->router, entry->rpc.shard),
         .has_quorum = gateway_router_has_quorum(&dispatcher->router, entry->rpc.shard),
     };
-    enum nk_err err = gateway_expired_err(&history, outstanding, &outlook);
+    enum nk_err err = gateway_expired_err(&retry_state, outstanding, &availability);
     nk_rpc_cancel(dispatcher->rpc, &entry->rpc);
     if (err == NK_TIMEOUT) {
         complete_entry(dispatcher, entry, err, unknown_outcome_text);
@@ -598,7 +598,7 @@ static void expire_entry(struct gateway_dispatcher *dispatcher, struct gateway_e
 /* Fails a request whose next attempt cannot be sent because the gateway is shutting down. */
 static void fail_unsent(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
-    if (entry->maybe_done) {
+    if (entry->outcome_unknown) {
         complete_entry(dispatcher, entry, NK_TIMEOUT, link_lost_text);
     } else {
         complete_entry(dispatcher, entry, NK_UNAVAILABLE, stopping_text);
@@ -634,13 +634,13 @@ static bool is_write(const struct gateway_entry *entry)
     return gateway_operation_of(entry->request->op)->retry == GATEWAY_RETRY_NEEDS_KEY;
 }
 
-static struct gateway_history history_of(const struct gateway_dispatcher *dispatcher,
-                                         const struct gateway_entry *entry)
+static struct gateway_retry_state retry_state_of(const struct gateway_dispatcher *dispatcher,
+                                                 const struct gateway_entry *entry)
 {
-    return (struct gateway_history){
+    return (struct gateway_retry_state){
         .op = entry->request->op,
         .has_idempotency_key = entry->has_idempotency_key,
-        .maybe_done = entry->maybe_done,
+        .outcome_unknown = entry->outcome_unknown,
         .only_replica = dispatcher->router.routes[entry->rpc.shard].replica_count <= 1,
     };
 }
@@ -655,7 +655,7 @@ static void set_leader_hint(struct gateway_dispatcher *dispatcher, struct gatewa
     if (leader != GATEWAY_NODE_NONE) {
         static_assert(sizeof entry->request->leader_hint ==
                           sizeof router->nodes[leader].rpc_address,
-                      "both hold one address");
+                      "the hint must fit an RPC address");
         memcpy(entry->request->leader_hint, router->nodes[leader].rpc_address,
                sizeof entry->request->leader_hint);
     }

@@ -63,7 +63,7 @@ enum nk_err gateway_inflight_add(struct gateway_inflight *inflight, struct gatew
     entry->rejected = false;
     entry->has_idempotency_key = false;
     entry->any_replica = false;
-    entry->maybe_done = false;
+    entry->outcome_unknown = false;
     entry->deadline.order = deadline_us;
     entry->rpc.deadline_us = deadline_us;
     nk_heap_push(&inflight->deadlines, &entry->deadline);

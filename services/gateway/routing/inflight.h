@@ -44,7 +44,7 @@ struct gateway_entry {
     bool any_replica;
 
     /* Set for a write if the outcome of an earlier attempt is unknown. */
-    bool maybe_done;
+    bool outcome_unknown;
 };
 
 struct gateway_inflight {
@@ -67,8 +67,8 @@ void gateway_inflight_init(struct gateway_inflight *inflight, size_t count_max, 
 /* Releases the table, which must be empty. */
 void gateway_inflight_deinit(struct gateway_inflight *inflight);
 
-/* Adds a request without scheduling a retry. Returns NK_BUSY if the table is
- * full. At most one probe may be in the table at a time. */
+/* Adds a request without scheduling a retry. Returns NK_BUSY if the table is full. At most one
+ * probe may be in the table at a time. */
 NK_MUST_CHECK
 enum nk_err gateway_inflight_add(struct gateway_inflight *inflight, struct gateway_request *request,
                                  uint64_t deadline_us, struct gateway_entry **out_entry);

@@ -7,23 +7,24 @@ static bool is_write(enum gateway_op op)
     return gateway_operation_of(op)->retry == GATEWAY_RETRY_NEEDS_KEY;
 }
 
-enum gateway_verdict gateway_verdict_for_response(const struct gateway_history *history,
-                                                  enum nk_err err)
+enum gateway_retry_decision
+gateway_decide_after_response(const struct gateway_retry_state *retry_state, enum nk_err err)
 {
     switch (err) {
     case NK_NOT_LEADER:
     case NK_UNAVAILABLE:
         /* These errors guarantee that the attempt will never take effect. */
-        return GATEWAY_VERDICT_RETRY;
+        return GATEWAY_DECISION_RETRY;
 
     /* A deposed leader cannot determine whether its write was committed. */
     case NK_TIMEOUT:
-        return gateway_verdict_lost(history) == GATEWAY_VERDICT_RETRY ? GATEWAY_VERDICT_RETRY
-                                                                      : GATEWAY_VERDICT_RESPOND;
+        return gateway_decide_after_loss(retry_state) == GATEWAY_DECISION_RETRY
+                   ? GATEWAY_DECISION_RETRY
+                   : GATEWAY_DECISION_RESPOND;
     case NK_QUARANTINED:
-        if (!history->only_replica) {
+        if (!retry_state->only_replica) {
             /* Another replica may have an intact copy. */
-            return GATEWAY_VERDICT_RETRY;
+            return GATEWAY_DECISION_RETRY;
         }
         break;
     case NK_BUSY:
@@ -34,30 +35,30 @@ enum gateway_verdict gateway_verdict_for_response(const struct gateway_history *
     case NK_CANCELLED:
         break;
     default:
-        return GATEWAY_VERDICT_RESPOND;
+        return GATEWAY_DECISION_RESPOND;
     }
     /* This attempt had no effect, but an earlier attempt whose reply was lost may have been
      * applied. */
-    return history->maybe_done ? GATEWAY_VERDICT_UNKNOWN : GATEWAY_VERDICT_RESPOND;
+    return retry_state->outcome_unknown ? GATEWAY_DECISION_UNKNOWN : GATEWAY_DECISION_RESPOND;
 }
 
-enum gateway_verdict gateway_verdict_lost(const struct gateway_history *history)
+enum gateway_retry_decision gateway_decide_after_loss(const struct gateway_retry_state *retry_state)
 {
-    if (!is_write(history->op) || history->has_idempotency_key ||
+    if (!is_write(retry_state->op) || retry_state->has_idempotency_key ||
         NK_BUG_INJECTED(retry_not_idempotent)) {
-        return GATEWAY_VERDICT_RETRY;
+        return GATEWAY_DECISION_RETRY;
     }
-    return GATEWAY_VERDICT_UNKNOWN;
+    return GATEWAY_DECISION_UNKNOWN;
 }
 
-enum nk_err gateway_expired_err(const struct gateway_history *history, bool outstanding,
-                                const struct gateway_shard_availability *outlook)
+enum nk_err gateway_expired_err(const struct gateway_retry_state *retry_state, bool outstanding,
+                                const struct gateway_shard_availability *availability)
 {
-    if (is_write(history->op) && (outstanding || history->maybe_done)) {
+    if (is_write(retry_state->op) && (outstanding || retry_state->outcome_unknown)) {
         return NK_TIMEOUT;
     }
-    if (outstanding || outlook->has_leader) {
+    if (outstanding || availability->has_leader) {
         return NK_EXPIRED;
     }
-    return outlook->has_quorum ? NK_NOT_LEADER : NK_NO_QUORUM;
+    return availability->has_quorum ? NK_NOT_LEADER : NK_NO_QUORUM;
 }

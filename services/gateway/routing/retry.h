@@ -5,22 +5,22 @@
 
 #include "services/gateway/request/request.h"
 
-enum gateway_verdict {
+enum gateway_retry_decision {
     /* Return the shardhost's response to the client. */
-    GATEWAY_VERDICT_RESPOND,
+    GATEWAY_DECISION_RESPOND,
     /* Retry, because the attempt had no effect or the request is idempotent. */
-    GATEWAY_VERDICT_RETRY,
+    GATEWAY_DECISION_RETRY,
     /* Return NK_TIMEOUT, because the write may have been applied. */
-    GATEWAY_VERDICT_UNKNOWN,
+    GATEWAY_DECISION_UNKNOWN,
 };
 
 /* The state of a request, apart from the result of its last attempt. */
-struct gateway_history {
+struct gateway_retry_state {
     enum gateway_op op;
     bool has_idempotency_key;
 
     /* Set if the outcome of an earlier attempt of this write is unknown. */
-    bool maybe_done;
+    bool outcome_unknown;
 
     /* Set if the shard has at most one known replica. */
     bool only_replica;
@@ -36,14 +36,15 @@ struct gateway_shard_availability {
 };
 
 /* Returns the action to take after the shardhost responded with `err`. */
-enum gateway_verdict gateway_verdict_for_response(const struct gateway_history *history,
-                                                  enum nk_err err);
+enum gateway_retry_decision
+gateway_decide_after_response(const struct gateway_retry_state *retry_state, enum nk_err err);
 
 /* Returns the action to take when no response is expected, because the shardhost timed out or
  * restarted, or a frame was lost. */
-enum gateway_verdict gateway_verdict_lost(const struct gateway_history *history);
+enum gateway_retry_decision
+gateway_decide_after_loss(const struct gateway_retry_state *retry_state);
 
 /* Returns the error for a request whose deadline has passed. `outstanding` is true if a shardhost
  * is still processing the request. */
-enum nk_err gateway_expired_err(const struct gateway_history *history, bool outstanding,
-                                const struct gateway_shard_availability *outlook);
+enum nk_err gateway_expired_err(const struct gateway_retry_state *retry_state, bool outstanding,
+                                const struct gateway_shard_availability *availability);

@@ -104,10 +104,10 @@ void gateway_router_record_round_trip(struct gateway_router *router, uint32_t no
                                       uint64_t round_trip_us)
 {
     struct gateway_node *measured = &router->nodes[node];
-    uint64_t before_us = measured->round_trip_us;
+    uint64_t previous_us = measured->round_trip_us;
     if (strcmp(measured->node_id, router->node_id) != 0) {
         measured->round_trip_us =
-            before_us == 0 ? round_trip_us + 1 : (7 * before_us + round_trip_us) / 8 + 1;
+            previous_us == 0 ? round_trip_us + 1 : (7 * previous_us + round_trip_us) / 8 + 1;
     }
 }
 
@@ -261,8 +261,8 @@ static void sort_listed_nodes(struct gateway_router *router)
         }
         size_t at = router->sorted_count++;
         for (; at > 0; at--) {
-            const char *before = router->nodes[router->sorted_nodes[at - 1]].node_id;
-            if (strcmp(before, router->nodes[i].node_id) < 0) {
+            const char *previous_id = router->nodes[router->sorted_nodes[at - 1]].node_id;
+            if (strcmp(previous_id, router->nodes[i].node_id) < 0) {
                 break;
             }
             router->sorted_nodes[at] = router->sorted_nodes[at - 1];

@@ -67,7 +67,7 @@ struct gateway_router {
     /* Incremented whenever the nodes or routes change. */
     uint64_t generation;
 
-    /* The cluster is being upgraded from 0.5, so shards that were never used have no group yet. */
+    /* Set while the cluster is being upgraded from 0.5. Unused shards have no Raft group yet. */
     bool upgrading;
 };
 

@@ -117,7 +117,7 @@ static uint64_t rejected(struct fixture *fixture, const char *reason)
     return fake_env_metric(&fixture->fake, series);
 }
 
-Test(bus, a_frame_from_another_cluster_is_counted_every_time_and_logged_once)
+Test(bus, counts_every_foreign_frame_and_logs_once)
 {
     struct fixture fixture;
     set_up(&fixture, ours);
@@ -133,7 +133,7 @@ Test(bus, a_frame_from_another_cluster_is_counted_every_time_and_logged_once)
     tear_down(&fixture);
 }
 
-Test(bus, a_frame_for_another_node_role_or_store_of_the_same_cluster_is_rejected)
+Test(bus, rejects_a_frame_for_another_node_role_or_store)
 {
     struct fixture fixture;
     set_up(&fixture, ours);
@@ -151,7 +151,7 @@ Test(bus, a_frame_for_another_node_role_or_store_of_the_same_cluster_is_rejected
     tear_down(&fixture);
 }
 
-Test(bus, a_link_names_its_receiver_and_accepts_responses_only_from_it)
+Test(bus, link_accepts_responses_only_from_its_receiver)
 {
     struct fixture fixture;
     set_up(&fixture, ours);
@@ -174,7 +174,7 @@ Test(bus, a_link_names_its_receiver_and_accepts_responses_only_from_it)
     tear_down(&fixture);
 }
 
-Test(bus, a_response_is_addressed_to_the_caller_even_after_many_connections)
+Test(bus, addresses_responses_after_the_peer_table_overflows)
 {
     struct fixture fixture;
     set_up(&fixture, ours);
@@ -190,7 +190,7 @@ Test(bus, a_response_is_addressed_to_the_caller_even_after_many_connections)
     tear_down(&fixture);
 }
 
-Test(bus, a_parser_without_identities_sees_one_unknown_field)
+Test(bus, identity_is_an_unknown_field_to_older_parsers)
 {
     struct fixture fixture;
     set_up(&fixture, ours);
@@ -207,7 +207,7 @@ Test(bus, a_parser_without_identities_sees_one_unknown_field)
     tear_down(&fixture);
 }
 
-Test(bus, a_process_without_a_cluster_may_only_discover_and_then_pins_its_cluster)
+Test(bus, accepts_only_discovery_frames_before_joining)
 {
     struct fixture fixture;
     set_up(&fixture, no_cluster);
@@ -224,7 +224,7 @@ Test(bus, a_process_without_a_cluster_may_only_discover_and_then_pins_its_cluste
     tear_down(&fixture);
 }
 
-Test(bus, frames_without_an_identity_are_rejected_after_the_upgrade_and_after_a_restart)
+Test(bus, requires_an_identity_after_upgrade_and_restart)
 {
     struct fixture fixture;
     set_up(&fixture, ours);
@@ -244,7 +244,7 @@ Test(bus, frames_without_an_identity_are_rejected_after_the_upgrade_and_after_a_
     tear_down(&fixture);
 }
 
-Test(bus, a_failed_save_is_retried_and_gossip_addresses_survive_a_restart)
+Test(bus, retries_a_failed_save_of_gossip_addresses)
 {
     struct fixture fixture;
     set_up(&fixture, ours);
@@ -262,7 +262,7 @@ Test(bus, a_failed_save_is_retried_and_gossip_addresses_survive_a_restart)
     tear_down(&fixture);
 }
 
-Test(bus, a_truncated_record_is_ignored_and_a_newer_or_unreadable_one_stops_the_start)
+Test(bus, ignores_a_truncated_record_but_fails_on_a_newer_or_unreadable_one)
 {
     struct fixture fixture;
     set_up(&fixture, no_cluster);
@@ -278,7 +278,7 @@ Test(bus, a_truncated_record_is_ignored_and_a_newer_or_unreadable_one_stops_the_
     tear_down(&fixture);
 }
 
-Test(bus, the_log_volume_is_bounded_for_any_number_of_senders)
+Test(bus, limits_the_log_volume_for_many_senders)
 {
     struct fixture fixture;
     set_up(&fixture, ours);

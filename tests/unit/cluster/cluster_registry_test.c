@@ -68,7 +68,7 @@ Test(cluster_registry, a_replaced_store_can_return_until_it_is_removed)
     cr_expect_eq(nk_cluster_registry_find_node(&registry, "b")->store, 12);
 }
 
-Test(cluster_registry, a_rejected_join_changes_nothing)
+Test(cluster_registry, rejected_join_leaves_the_registry_unchanged)
 {
     cr_expect_eq(nk_cluster_registry_join(&registry, 12, "b"), NK_EXISTS);
     cr_expect_eq(nk_cluster_registry_join(&registry, 12, "a"), NK_CONFLICT);
@@ -107,7 +107,7 @@ Test(cluster_registry, the_system_shard_has_its_own_replication_factor)
     cr_expect_eq(nk_cluster_registry_expected_replicas(&registry, SHARDS), 4);
 }
 
-Test(cluster_registry, a_recovery_outranks_any_index)
+Test(cluster_registry, orders_versions_by_recovery_before_index)
 {
     struct nk_registry_version recovered = {.recovery = 2, .index = 1};
     cr_expect_gt(nk_registry_version_compare(recovered, registry.version), 0);
@@ -116,7 +116,7 @@ Test(cluster_registry, a_recovery_outranks_any_index)
     cr_expect_eq(nk_registry_version_compare(registry.version, registry.version), 0);
 }
 
-Test(cluster_registry, decoding_returns_what_was_encoded)
+Test(cluster_registry, round_trips_a_registry)
 {
     struct nk_cluster_registry read;
     strcpy(registry.stores[1].zone, "west");
@@ -150,7 +150,7 @@ Test(cluster_registry, a_first_configuration_must_name_distinct_recorded_stores)
     cr_expect_eq(round_trip(NK_REGISTRY_COMPLETE, NK_REGISTRY_COMPLETE, &read), NK_CORRUPT);
 }
 
-Test(cluster_registry, a_later_format_is_reported_as_such)
+Test(cluster_registry, rejects_a_newer_format)
 {
     static const uint8_t format_2[] = {0x08, 0x02};
     struct nk_cluster_registry read;

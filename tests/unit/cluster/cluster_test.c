@@ -9,7 +9,7 @@
 
 #include "update_builder.h"
 
-TestSuite(service_cluster, .timeout = 10);
+TestSuite(cluster_state, .timeout = 10);
 
 /* Creates a cluster with two shardhosts, a gateway and shards 2 and 5, at publisher 50, sequence 10
  * and epoch 100. */
@@ -27,7 +27,7 @@ static struct nk_cluster *sample_cluster(void)
     return cluster;
 }
 
-Test(service_cluster, starts_empty)
+Test(cluster_state, starts_empty)
 {
     struct nk_cluster *cluster;
     nk_cluster_new(&cluster);
@@ -45,7 +45,7 @@ Test(service_cluster, starts_empty)
     nk_cluster_free(NULL);
 }
 
-Test(service_cluster, members_are_sorted_by_node_and_role_and_shards_by_number)
+Test(cluster_state, members_are_sorted_by_node_and_role_and_shards_by_number)
 {
     struct nk_cluster *cluster = sample_cluster();
     static const char *const members[][2] = {
@@ -66,7 +66,7 @@ Test(service_cluster, members_are_sorted_by_node_and_role_and_shards_by_number)
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster, a_snapshot_replaces_everything)
+Test(cluster_state, snapshot_replaces_the_whole_state)
 {
     struct nk_cluster *cluster = sample_cluster();
     struct update_builder *builder = update_builder_new(50, 11, 101, true);
@@ -81,7 +81,7 @@ Test(service_cluster, a_snapshot_replaces_everything)
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster, a_delta_changes_only_what_it_names)
+Test(cluster_state, delta_leaves_other_entries_unchanged)
 {
     struct nk_cluster *cluster = sample_cluster();
     struct update_builder *builder = update_builder_new(50, 11, 101, false);
@@ -106,7 +106,7 @@ Test(service_cluster, a_delta_changes_only_what_it_names)
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster, applies_updates_in_order)
+Test(cluster_state, applies_updates_in_order)
 {
     static const struct {
         uint64_t publisher;
@@ -155,7 +155,7 @@ Test(service_cluster, applies_updates_in_order)
     }
 }
 
-Test(service_cluster, rejects_an_update_with_any_invalid_entry)
+Test(cluster_state, rejects_an_update_with_any_invalid_entry)
 {
     for (size_t i = 0; i < 4; i++) {
         struct nk_cluster *cluster = sample_cluster();
@@ -191,7 +191,7 @@ static struct nk_cluster *full_cluster(char names[][8])
 
 /* A member that is removed twice, or removed and added again, must not be counted as freeing extra
  * capacity. */
-Test(service_cluster, delta_cannot_exceed_the_member_limit)
+Test(cluster_state, delta_cannot_exceed_the_member_limit)
 {
     static const struct {
         const char *removed[2];
@@ -223,7 +223,7 @@ Test(service_cluster, delta_cannot_exceed_the_member_limit)
     }
 }
 
-Test(service_cluster, snapshot_cannot_exceed_the_member_limit)
+Test(cluster_state, snapshot_cannot_exceed_the_member_limit)
 {
     struct nk_cluster *cluster = sample_cluster();
     struct update_builder *builder = update_builder_new(50, 11, 101, true);
@@ -237,7 +237,7 @@ Test(service_cluster, snapshot_cannot_exceed_the_member_limit)
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster, put_cannot_exceed_the_member_limit)
+Test(cluster_state, put_cannot_exceed_the_member_limit)
 {
     static char names[NK_MEMBERS_MAX][8];
     struct nk_cluster *cluster = full_cluster(names);
@@ -252,7 +252,7 @@ Test(service_cluster, put_cannot_exceed_the_member_limit)
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster, total_shards_comes_from_a_live_joined_shardhost)
+Test(cluster_state, total_shards_comes_from_a_live_joined_shardhost)
 {
     static const struct {
         enum nk_member_state state;
@@ -279,7 +279,7 @@ Test(service_cluster, total_shards_comes_from_a_live_joined_shardhost)
     }
 }
 
-Test(service_cluster, finds_shards_by_number)
+Test(cluster_state, finds_shards_by_number)
 {
     static const uint32_t numbers[] = {NK_SHARDS_MAX - 1, 0, 64, 63, 65, 4096, 1};
     struct nk_cluster *cluster;
@@ -298,13 +298,13 @@ Test(service_cluster, finds_shards_by_number)
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster, aborts_if_the_epoch_decreases, .signal = SIGABRT)
+Test(cluster_state, aborts_if_the_epoch_decreases, .signal = SIGABRT)
 {
     struct nk_cluster *cluster = sample_cluster();
     nk_cluster_stamp(cluster, 50, 11, 99);
 }
 
-Test(service_cluster, aborts_on_an_out_of_range_member_index, .signal = SIGABRT)
+Test(cluster_state, aborts_on_an_out_of_range_member_index, .signal = SIGABRT)
 {
     struct nk_cluster *cluster = sample_cluster();
     (void)nk_cluster_member_at(cluster, 3);

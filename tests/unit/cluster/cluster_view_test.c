@@ -10,11 +10,11 @@
 #include "proto/frame.h"
 #include "proto/norikv/v1/meta.pb-c.h"
 
-TestSuite(service_cluster_view, .timeout = 10);
+TestSuite(cluster_view, .timeout = 10);
 
 #define SHARDS 16
 
-static const struct nk_cluster_reader anonymous_reader = {.node_id = "", .address = ""};
+static const struct nk_cluster_reader unknown_client = {.node_id = "", .address = ""};
 
 static void put(struct nk_cluster *cluster, const char *node_id, const char *role,
                 enum nk_member_state state, const char *rpc_address, const char *http_address)
@@ -73,23 +73,23 @@ static const struct {
     {"n4", "g1:7447", "failed"},
 };
 
-Test(service_cluster_view, lists_shardhosts_with_their_client_addresses)
+Test(cluster_view, lists_shardhosts_with_their_client_addresses)
 {
     struct nk_cluster *cluster = four_nodes();
     struct nk_health_node nodes[8];
-    cr_assert_eq(nk_cluster_nodes(cluster, &anonymous_reader, nodes, NK_COUNT_OF(nodes)),
+    cr_assert_eq(nk_cluster_nodes(cluster, &unknown_client, nodes, NK_COUNT_OF(nodes)),
                  NK_COUNT_OF(four_rows));
     for (size_t i = 0; i < NK_COUNT_OF(four_rows); i++) {
         cr_expect_str_eq(nodes[i].id, four_rows[i].id, "case %zu", i);
         cr_expect_str_eq(nodes[i].addr, four_rows[i].addr, "case %zu", i);
         cr_expect_str_eq(nodes[i].role, four_rows[i].role, "case %zu", i);
     }
-    cr_expect_eq(nk_cluster_nodes(cluster, &anonymous_reader, nodes, 2), 2);
-    cr_expect_eq(nk_cluster_nodes(cluster, &anonymous_reader, NULL, 0), 0);
+    cr_expect_eq(nk_cluster_nodes(cluster, &unknown_client, nodes, 2), 2);
+    cr_expect_eq(nk_cluster_nodes(cluster, &unknown_client, NULL, 0), 0);
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster_view, substitutes_a_failed_gateway)
+Test(cluster_view, substitutes_a_failed_gateway)
 {
     static const enum nk_member_state shardhosts[] = {NK_MEMBER_ALIVE, NK_MEMBER_FAILED};
     for (size_t i = 0; i < NK_COUNT_OF(shardhosts); i++) {
@@ -97,14 +97,14 @@ Test(service_cluster_view, substitutes_a_failed_gateway)
         put(cluster, "n1", "shardhost", shardhosts[i], "", "h1:81");
         put(cluster, "n1", "gateway", NK_MEMBER_FAILED, "g1:7447", "h1:80");
         struct nk_health_node node;
-        cr_assert_eq(nk_cluster_nodes(cluster, &anonymous_reader, &node, 1), 1);
+        cr_assert_eq(nk_cluster_nodes(cluster, &unknown_client, &node, 1), 1);
         cr_expect_str_eq(node.id, "n1");
         cr_expect_str_eq(node.addr, "g3:7447", "case %zu", i);
         nk_cluster_free(&cluster);
     }
 }
 
-Test(service_cluster_view, substitutes_a_leaving_gateway)
+Test(cluster_view, substitutes_a_leaving_gateway)
 {
     struct nk_cluster *cluster = four_nodes();
     static const char *const leaving[] = {"n1", "n3"};
@@ -116,7 +116,7 @@ Test(service_cluster_view, substitutes_a_leaving_gateway)
         gateway.leaving = true;
         cr_assert_eq(nk_cluster_put_member(cluster, &gateway), NK_OK);
         struct nk_health_node node;
-        cr_assert_eq(nk_cluster_nodes(cluster, &anonymous_reader, &node, 1), 1);
+        cr_assert_eq(nk_cluster_nodes(cluster, &unknown_client, &node, 1), 1);
         cr_expect_str_eq(node.addr, expected[i]);
         cr_expect(!nk_cluster_has_other_gateway(cluster, "n3"));
         cr_expect_eq(nk_cluster_has_other_gateway(cluster, "n1"), i == 0);
@@ -125,7 +125,7 @@ Test(service_cluster_view, substitutes_a_leaving_gateway)
 }
 
 /* The client reaches n1 through a published container port. */
-Test(service_cluster_view, unadvertised_nodes_use_the_dialed_address)
+Test(cluster_view, unadvertised_nodes_use_the_dialed_address)
 {
     static const struct {
         /* Whether n1 and n3 listen on wildcard addresses. */
@@ -176,7 +176,7 @@ static struct nk_endpoint ip_of(const char *text)
     return ip;
 }
 
-Test(service_cluster_view, a_route_is_direct_only_if_the_client_dialed_the_listener_itself)
+Test(cluster_view, classifies_direct_and_indirect_routes)
 {
     static const struct {
         const char *own_address;
@@ -225,7 +225,7 @@ static void put_wildcard_node(struct nk_cluster *cluster, const char *node_id,
     cr_assert_eq(nk_cluster_put_member(cluster, &gateway), NK_OK);
 }
 
-Test(service_cluster_view, direct_clients_learn_the_address_of_each_wildcard_node)
+Test(cluster_view, direct_clients_learn_the_address_of_each_wildcard_node)
 {
     static const struct {
         const char *host_header;
@@ -256,20 +256,20 @@ Test(service_cluster_view, direct_clients_learn_the_address_of_each_wildcard_nod
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster_view, an_unknown_client_gets_the_ip_address_unless_the_node_uses_tls)
+Test(cluster_view, reports_the_ip_address_unless_tls_is_enabled)
 {
     struct nk_cluster *cluster;
     nk_cluster_new(&cluster);
     put_wildcard_node(cluster, "n1", "db1:7447", "fd00::1", false);
     put_wildcard_node(cluster, "n2", "db2:7447", "10.0.0.2", true);
     struct nk_health_node nodes[2];
-    cr_assert_eq(nk_cluster_nodes(cluster, &anonymous_reader, nodes, 2), 2);
+    cr_assert_eq(nk_cluster_nodes(cluster, &unknown_client, nodes, 2), 2);
     cr_expect_str_eq(nodes[0].addr, "[fd00:0:0:0:0:0:0:1]:7447");
     cr_expect_str_eq(nodes[1].addr, "db2:7447");
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster_view, json_view_uses_the_host_header)
+Test(cluster_view, json_view_uses_the_host_header)
 {
     static const struct {
         const char *host_header;
@@ -292,27 +292,27 @@ Test(service_cluster_view, json_view_uses_the_host_header)
     }
 }
 
-Test(service_cluster_view, without_a_live_gateway_a_node_has_no_address)
+Test(cluster_view, address_is_empty_without_a_live_gateway)
 {
     struct nk_cluster *cluster;
     nk_cluster_new(&cluster);
     put(cluster, "n1", "shardhost", NK_MEMBER_ALIVE, "", "");
     put(cluster, "n2", "gateway", NK_MEMBER_FAILED, "g2:7447", "");
     struct nk_health_node node;
-    cr_assert_eq(nk_cluster_nodes(cluster, &anonymous_reader, &node, 1), 1);
+    cr_assert_eq(nk_cluster_nodes(cluster, &unknown_client, &node, 1), 1);
     cr_expect_str_eq(node.addr, "");
     cr_expect_str_eq(node.role, "follower");
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster_view, packs_nodes_and_shards)
+Test(cluster_view, packs_nodes_and_shards)
 {
     struct nk_cluster *cluster = four_nodes();
     struct nk_buf packed = {0};
 
     /* The view must be appended after existing content. */
     nk_buf_append_u8(&packed, 0xee);
-    nk_cluster_view_pack(cluster, &anonymous_reader, &packed);
+    nk_cluster_view_pack(cluster, &unknown_client, &packed);
     struct nk_arena arena;
     nk_arena_init(&arena, 4096, 0);
     const Norikv__V1__ClusterView *view = (const Norikv__V1__ClusterView *)nk_unpack(
@@ -345,7 +345,7 @@ static void expect_text(const struct nk_buf *out, const char *text)
               (const char *)out->data);
 }
 
-Test(service_cluster_view, renders_nodes_and_shards_as_json)
+Test(cluster_view, renders_nodes_and_shards_as_json)
 {
     struct nk_cluster *cluster;
     nk_cluster_new(&cluster);
@@ -365,7 +365,7 @@ Test(service_cluster_view, renders_nodes_and_shards_as_json)
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster_view, supervised_node_is_one_target)
+Test(cluster_view, supervised_node_is_one_target)
 {
     struct nk_cluster *cluster = four_nodes();
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
@@ -384,7 +384,7 @@ Test(service_cluster_view, supervised_node_is_one_target)
     nk_cluster_free(&cluster);
 }
 
-Test(service_cluster_view, targets_are_all_processes_with_an_http_address)
+Test(cluster_view, targets_are_all_processes_with_an_http_address)
 {
     struct nk_cluster *cluster = four_nodes();
     struct nk_buf out = {0};

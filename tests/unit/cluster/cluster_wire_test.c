@@ -7,11 +7,11 @@
 
 #include "update_builder.h"
 
-TestSuite(service_cluster_wire, .timeout = 10);
+TestSuite(cluster_wire, .timeout = 10);
 
 #define LONG_NAME_64 "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"
 
-Test(service_cluster_wire, a_node_id_is_1_to_64_of_the_allowed_characters)
+Test(cluster_wire, validates_node_ids)
 {
     static const struct {
         const char *node_id;
@@ -26,7 +26,7 @@ Test(service_cluster_wire, a_node_id_is_1_to_64_of_the_allowed_characters)
     }
 }
 
-Test(service_cluster_wire, validates_role_names)
+Test(cluster_wire, validates_role_names)
 {
     static const struct {
         const char *role;
@@ -64,7 +64,7 @@ static struct nk_cluster_member valid_member(void)
     return member;
 }
 
-Test(service_cluster_wire, round_trips_a_member)
+Test(cluster_wire, round_trips_a_member)
 {
     struct nk_cluster_member members[] = {valid_member(), valid_member()};
     members[1].cluster_id[0] = members[1].cluster_id[1] = members[1].cluster_id[2] = 0;
@@ -127,7 +127,7 @@ static void corrupt_member(Norikv__Internal__V1__Member *message, size_t how, ch
     }
 }
 
-Test(service_cluster_wire, rejects_a_member_with_an_invalid_field)
+Test(cluster_wire, rejects_a_member_with_an_invalid_field)
 {
     char long_text[NK_ADDRESS_BYTES_MAX + 2];
     memset(long_text, 'a', sizeof long_text);
@@ -150,7 +150,7 @@ Test(service_cluster_wire, rejects_a_member_with_an_invalid_field)
     cr_expect_eq(nk_cluster_member_read(&message, &out), NK_OK);
 }
 
-Test(service_cluster_wire, round_trips_a_shard)
+Test(cluster_wire, round_trips_a_shard)
 {
     struct nk_cluster_shard shard = {
         .shard = NK_SHARDS_MAX - 1,
@@ -168,7 +168,7 @@ Test(service_cluster_wire, round_trips_a_shard)
     cr_expect_eq(memcmp(&decoded, &shard, sizeof decoded), 0);
 }
 
-Test(service_cluster_wire, a_shard_reported_by_version_0_5_counts_as_written)
+Test(cluster_wire, a_shard_reported_by_version_0_5_counts_as_written)
 {
     Norikv__Internal__V1__ShardState message = NORIKV__INTERNAL__V1__SHARD_STATE__INIT;
     struct nk_cluster_shard shard;
@@ -176,7 +176,7 @@ Test(service_cluster_wire, a_shard_reported_by_version_0_5_counts_as_written)
     cr_expect(shard.written);
 }
 
-Test(service_cluster_wire, rejects_a_shard_with_an_invalid_field)
+Test(cluster_wire, rejects_a_shard_with_an_invalid_field)
 {
     static const char *const replicas[] = {"n1", "n2", "n3", "n4", "n5", "n6", "n7", "n8"};
     static const char *const wrong_replicas[] = {"n1", ""};

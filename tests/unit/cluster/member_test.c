@@ -1,4 +1,4 @@
-/* Tests the membership client. The test acts as the gossip process. */
+/* Tests the gossip client. The test acts as the gossip process. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -12,7 +12,7 @@
 
 #include "update_builder.h"
 
-TestSuite(service_member, .timeout = 10);
+TestSuite(gossip_client, .timeout = 10);
 
 #define GOSSIP   "ipc:///data/run/gossip.bus"
 #define LEASE_MS ((uint32_t)3000)
@@ -81,9 +81,9 @@ static bool receive_from(struct fixture *fixture, nk_peer from, enum nk_frame_ty
     struct nk_buf packed = {0};
     size_t size = protobuf_c_message_get_packed_size(message);
     (void)protobuf_c_message_pack(message, nk_buf_extend(&packed, size));
-    bool taken = nk_member_receive(fixture->member, from, type, nk_buf_bytes(&packed));
+    bool handled = nk_member_receive(fixture->member, from, type, nk_buf_bytes(&packed));
     nk_buf_deinit(&packed);
-    return taken;
+    return handled;
 }
 
 static nk_peer gossip_peer(const struct fixture *fixture, const char *address)
@@ -109,7 +109,7 @@ static void update(struct fixture *fixture, struct update_builder *builder)
 }
 
 /* Completes registration and delivers a snapshot at epoch 100, leaving nothing to send. */
-static void settle(struct fixture *fixture, uint64_t sequence)
+static void complete_registration(struct fixture *fixture, uint64_t sequence)
 {
     (void)tick(fixture);
     fixture->response.sequence = sequence;
@@ -120,7 +120,7 @@ static void settle(struct fixture *fixture, uint64_t sequence)
     fake_env_clear_sent(&fixture->fake);
 }
 
-Test(service_member, retries_registration_until_accepted)
+Test(gossip_client, retries_registration_until_accepted)
 {
     struct fixture fixture;
     set_up(&fixture, "gateway");
@@ -145,15 +145,15 @@ Test(service_member, retries_registration_until_accepted)
     tear_down(&fixture);
 }
 
-Test(service_member, subscribes_and_requests_a_snapshot)
+Test(gossip_client, subscribes_and_requests_a_snapshot)
 {
     struct fixture fixture;
     set_up(&fixture, "gateway");
     (void)tick(&fixture);
     respond(&fixture, NK_OK);
-    nk_peer listen = fake_env_link(&fixture.fake, fixture.response.publish_address);
-    cr_assert_neq(listen, 0);
-    cr_expect_eq(sim_net_peer(&fixture.fake.net, listen)->kind, NK_LINK_SUBSCRIBE);
+    nk_peer subscription = fake_env_link(&fixture.fake, fixture.response.publish_address);
+    cr_assert_neq(subscription, 0);
+    cr_expect_eq(sim_net_peer(&fixture.fake.net, subscription)->kind, NK_LINK_SUBSCRIBE);
     (void)tick(&fixture);
     cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 1);
 
@@ -174,7 +174,7 @@ Test(service_member, subscribes_and_requests_a_snapshot)
     tear_down(&fixture);
 }
 
-Test(service_member, heartbeat_interval_grows_to_a_third_of_the_lease)
+Test(gossip_client, heartbeat_interval_grows_to_a_third_of_the_lease)
 {
     static const uint64_t intervals_ms[] = {25, 25, 50, 100, 200, 400, 800, 1000, 1000};
     struct fixture fixture;
@@ -190,20 +190,20 @@ Test(service_member, heartbeat_interval_grows_to_a_third_of_the_lease)
         cr_expect_eq(sent(&fixture, NK_FRAME_HEARTBEAT), i + 1, "beat %zu", i);
         respond(&fixture, NK_OK);
     }
-    const heartbeat_message *beat =
+    const heartbeat_message *heartbeat =
         (const heartbeat_message *)fake_env_sent(&fixture.fake, NK_FRAME_HEARTBEAT);
-    cr_expect_str_eq(beat->node_id, "n1");
-    cr_expect_eq(beat->incarnation, 1000);
-    cr_expect_eq(beat->publisher, 50);
-    cr_expect_eq(beat->epoch_seen, 100);
+    cr_expect_str_eq(heartbeat->node_id, "n1");
+    cr_expect_eq(heartbeat->incarnation, 1000);
+    cr_expect_eq(heartbeat->publisher, 50);
+    cr_expect_eq(heartbeat->epoch_seen, 100);
     tear_down(&fixture);
 }
 
-Test(service_member, registers_again_when_the_lease_expires)
+Test(gossip_client, registers_again_when_the_lease_expires)
 {
     struct fixture fixture;
     set_up(&fixture, "gateway");
-    settle(&fixture, 1);
+    complete_registration(&fixture, 1);
     advance(&fixture, LEASE_MS - 1);
     cr_expect(nk_member_registered(fixture.member));
     cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 0);
@@ -242,9 +242,9 @@ static bool found(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
     cr_assert_geq(capacity, 1);
     out_endpoints[0] = seeds->from;
     *out_count = !seeds->unresolvable;
-    bool had = seeds->looked_up;
+    bool pending = seeds->looked_up;
     seeds->looked_up = false;
-    return had;
+    return pending;
 }
 
 static void send_datagram(void *ctx, const struct nk_endpoint *to, struct nk_bytes datagram)
@@ -264,15 +264,15 @@ static bool receive_datagram(void *ctx, struct nk_endpoint *out_from, uint8_t *o
 {
     struct seeds *seeds = ctx;
     cr_assert_geq(capacity, NK_LOCATE_BYTES);
-    bool had = seeds->responded;
+    bool pending = seeds->responded;
     *out_from = seeds->from;
     memcpy(out_data, seeds->response, NK_LOCATE_BYTES);
     *out_size = NK_LOCATE_BYTES;
     seeds->responded = false;
-    return had;
+    return pending;
 }
 
-static void give_seeds(struct fixture *fixture, struct seeds *seeds)
+static void configure_seeds(struct fixture *fixture, struct seeds *seeds)
 {
     static const char *const names[] = {"seed:7447"};
     static const struct nk_udp_ops ops = {
@@ -282,12 +282,12 @@ static void give_seeds(struct fixture *fixture, struct seeds *seeds)
     *seeds = (struct seeds){.responds = true, .from = {{[10] = 0xff, 0xff, 10, 0, 0, 9}, 7447}};
 }
 
-Test(service_member, queries_the_seeds_without_local_gossip)
+Test(gossip_client, queries_the_seeds_without_local_gossip)
 {
     struct fixture fixture;
     struct seeds seeds;
     set_up(&fixture, "shardhost");
-    give_seeds(&fixture, &seeds);
+    configure_seeds(&fixture, &seeds);
     advance(&fixture, 999);
     cr_expect_neq(fake_env_link(&fixture.fake, GOSSIP), 0);
     cr_expect_not(seeds.looked_up);
@@ -302,7 +302,7 @@ Test(service_member, queries_the_seeds_without_local_gossip)
 
 /* The client registers the address at which gossip sees it, and maps the Unix socket addresses in
  * updates to the gossip process's IP address. */
-Test(service_member, uses_tcp_addresses_with_remote_gossip)
+Test(gossip_client, uses_tcp_addresses_with_remote_gossip)
 {
     struct fixture fixture;
     struct seeds seeds;
@@ -310,7 +310,7 @@ Test(service_member, uses_tcp_addresses_with_remote_gossip)
     struct nk_cluster_member self = *nk_member_self(fixture.member);
     self.bus_port = 5000;
     nk_member_change(fixture.member, &self);
-    give_seeds(&fixture, &seeds);
+    configure_seeds(&fixture, &seeds);
     for (size_t i = 0; i < 5; i++) {
         advance(&fixture, i == 0 ? 1000 : 1);
     }
@@ -332,12 +332,12 @@ Test(service_member, uses_tcp_addresses_with_remote_gossip)
     tear_down(&fixture);
 }
 
-Test(service_member, a_standalone_process_finds_a_remembered_gossip_process_without_its_seeds)
+Test(gossip_client, finds_a_saved_gossip_address_without_seeds)
 {
     struct fixture fixture;
     struct seeds seeds;
     set_up(&fixture, "gateway");
-    give_seeds(&fixture, &seeds);
+    configure_seeds(&fixture, &seeds);
     for (size_t i = 0; i < 5; i++) {
         advance(&fixture, i == 0 ? 1000 : 1);
     }
@@ -359,11 +359,11 @@ Test(service_member, a_standalone_process_finds_a_remembered_gossip_process_with
     tear_down(&fixture);
 }
 
-Test(service_member, a_gateway_joins_the_cluster_of_its_gossip_process_and_ignores_other_clusters)
+Test(gossip_client, gateway_joins_the_cluster_of_its_gossip_process)
 {
     struct fixture fixture;
     set_up(&fixture, "gateway");
-    settle(&fixture, 1);
+    complete_registration(&fixture, 1);
     const struct nk_bus *bus = fixture.fake.context.bus;
     uint8_t ours[NK_CLUSTER_ID_BYTES] = {1};
     uint8_t theirs[NK_CLUSTER_ID_BYTES] = {2};
@@ -385,13 +385,13 @@ Test(service_member, a_gateway_joins_the_cluster_of_its_gossip_process_and_ignor
     tear_down(&fixture);
 }
 
-Test(service_member, fails_over_to_another_gossip_process)
+Test(gossip_client, fails_over_to_another_gossip_process)
 {
     struct fixture fixture;
     struct seeds seeds;
     set_up(&fixture, "gateway");
-    settle(&fixture, 1);
-    give_seeds(&fixture, &seeds);
+    complete_registration(&fixture, 1);
+    configure_seeds(&fixture, &seeds);
     for (size_t i = 0; i < 5; i++) {
         advance(&fixture, i == 0 ? LEASE_MS : 1);
     }
@@ -410,7 +410,7 @@ Test(service_member, fails_over_to_another_gossip_process)
     tear_down(&fixture);
 }
 
-Test(service_member, a_link_that_cannot_be_opened_is_tried_again)
+Test(gossip_client, retries_a_failed_connect)
 {
     for (uint64_t failing = 1; failing <= 3; failing++) {
         struct fixture fixture;
@@ -428,7 +428,7 @@ Test(service_member, a_link_that_cannot_be_opened_is_tried_again)
     }
 }
 
-Test(service_member, requests_snapshots_without_a_subscription)
+Test(gossip_client, requests_snapshots_without_a_subscription)
 {
     struct fixture fixture;
     set_up(&fixture, "gateway");
@@ -436,7 +436,7 @@ Test(service_member, requests_snapshots_without_a_subscription)
     fake_env_fail(&fixture.fake, FAKE_ENV_NET_OPEN, 1, NK_BUSY);
     respond(&fixture, NK_OK);
     cr_expect(nk_member_registered(fixture.member));
-    cr_expect_eq(nk_member_dropped(fixture.member), 1);
+    cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"), 1);
     update(&fixture, update_builder_new(50, 1, 100, true));
     /* The next response opens the subscription. */
     respond(&fixture, NK_OK);
@@ -445,7 +445,7 @@ Test(service_member, requests_snapshots_without_a_subscription)
 }
 
 /* Fails each of the first 12 sends in turn, and checks that the client always recovers. */
-Test(service_member, recovers_from_any_failed_send)
+Test(gossip_client, recovers_from_any_failed_send)
 {
     for (uint64_t nth = 1; nth <= 12; nth++) {
         struct fixture fixture;
@@ -480,7 +480,7 @@ Test(service_member, recovers_from_any_failed_send)
     }
 }
 
-Test(service_member, resends_state_when_gossip_loses_it)
+Test(gossip_client, resends_state_when_gossip_loses_it)
 {
     static const struct {
         enum nk_err err;
@@ -496,7 +496,7 @@ Test(service_member, resends_state_when_gossip_loses_it)
         set_up(&fixture, "shardhost");
         struct nk_cluster_shard shard = {.shard = 4, .term = 2, .leader_node = "n1"};
         nk_member_report_shard(fixture.member, &shard);
-        settle(&fixture, 1);
+        complete_registration(&fixture, 1);
         advance(&fixture, 25);
         fixture.response.publisher = cases[i].publisher;
         respond(&fixture, cases[i].err);
@@ -517,7 +517,7 @@ Test(service_member, resends_state_when_gossip_loses_it)
     }
 }
 
-Test(service_member, retries_a_rejection_after_a_second)
+Test(gossip_client, retries_a_rejection_after_a_second)
 {
     struct fixture fixture;
     set_up(&fixture, "gateway");
@@ -531,7 +531,7 @@ Test(service_member, retries_a_rejection_after_a_second)
     tear_down(&fixture);
 }
 
-Test(service_member, conflict_is_fatal_only_after_the_lease_wait)
+Test(gossip_client, conflict_is_fatal_only_after_the_lease_wait)
 {
     struct fixture fixture;
     set_up(&fixture, "gateway");
@@ -553,7 +553,7 @@ Test(service_member, conflict_is_fatal_only_after_the_lease_wait)
     tear_down(&fixture);
 }
 
-Test(service_member, recovers_from_a_transient_conflict)
+Test(gossip_client, recovers_from_a_transient_conflict)
 {
     struct fixture fixture;
     set_up(&fixture, "gateway");
@@ -566,22 +566,22 @@ Test(service_member, recovers_from_a_transient_conflict)
     tear_down(&fixture);
 }
 
-Test(service_member, conflict_after_registration_is_fatal)
+Test(gossip_client, conflict_after_registration_is_fatal)
 {
     struct fixture fixture;
     set_up(&fixture, "gateway");
-    settle(&fixture, 1);
+    complete_registration(&fixture, 1);
     advance(&fixture, 25);
     respond(&fixture, NK_CONFLICT);
     cr_expect_eq(nk_member_fault(fixture.member), NK_CONFLICT);
     tear_down(&fixture);
 }
 
-Test(service_member, requests_a_snapshot_after_a_gap)
+Test(gossip_client, requests_a_snapshot_after_a_gap)
 {
     struct fixture fixture;
     set_up(&fixture, "gateway");
-    settle(&fixture, 5);
+    complete_registration(&fixture, 5);
     update(&fixture, update_builder_new(50, 6, 101, false));
     (void)tick(&fixture);
     cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 0);
@@ -605,11 +605,11 @@ Test(service_member, requests_a_snapshot_after_a_gap)
 }
 
 /* If the most recent update is lost, only the heartbeat responses reveal the gap. */
-Test(service_member, detects_a_lost_final_update)
+Test(gossip_client, detects_a_lost_final_update)
 {
     struct fixture fixture;
     set_up(&fixture, "gateway");
-    settle(&fixture, 5);
+    complete_registration(&fixture, 5);
     fixture.response.sequence = 6;
     respond(&fixture, NK_OK);
     (void)tick(&fixture);
@@ -622,11 +622,11 @@ Test(service_member, detects_a_lost_final_update)
 }
 
 /* Updates from a new publisher are stale until it has learned the client's epoch. */
-Test(service_member, sends_its_epoch_to_a_stale_publisher)
+Test(gossip_client, sends_its_epoch_to_a_stale_publisher)
 {
     struct fixture fixture;
     set_up(&fixture, "gateway");
-    settle(&fixture, 5);
+    complete_registration(&fixture, 5);
     fixture.response.publisher = 51;
     fixture.response.sequence = 1;
     respond(&fixture, NK_OK);
@@ -635,10 +635,10 @@ Test(service_member, sends_its_epoch_to_a_stale_publisher)
     update(&fixture, update_builder_new(51, 1, 99, true));
     cr_expect_eq(nk_cluster_publisher(nk_member_cluster(fixture.member)), 50);
     (void)tick(&fixture);
-    const heartbeat_message *beat =
+    const heartbeat_message *heartbeat =
         (const heartbeat_message *)fake_env_sent(&fixture.fake, NK_FRAME_HEARTBEAT);
-    cr_assert_not_null(beat);
-    cr_expect_eq(beat->epoch_seen, 100);
+    cr_assert_not_null(heartbeat);
+    cr_expect_eq(heartbeat->epoch_seen, 100);
     advance(&fixture, 100);
     cr_expect_geq(sent(&fixture, NK_FRAME_STATE_REQUEST), 1);
     update(&fixture, update_builder_new(51, 2, 101, true));
@@ -646,26 +646,26 @@ Test(service_member, sends_its_epoch_to_a_stale_publisher)
     tear_down(&fixture);
 }
 
-Test(service_member, registers_with_a_new_publisher)
+Test(gossip_client, registers_with_a_new_publisher)
 {
     struct fixture fixture;
     set_up(&fixture, "gateway");
-    settle(&fixture, 5);
+    complete_registration(&fixture, 5);
     update(&fixture, update_builder_new(51, 1, 101, false));
     (void)tick(&fixture);
     cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 1);
     tear_down(&fixture);
 }
 
-Test(service_member, counts_and_ignores_invalid_frames)
+Test(gossip_client, counts_and_ignores_invalid_frames)
 {
     struct fixture fixture;
     set_up(&fixture, "gateway");
-    settle(&fixture, 5);
+    complete_registration(&fixture, 5);
     nk_peer gossip = gossip_peer(&fixture, GOSSIP);
-    nk_peer listen = gossip_peer(&fixture, fixture.response.publish_address);
+    nk_peer subscription = gossip_peer(&fixture, fixture.response.publish_address);
     nk_peer unknown_peer = fake_env_inbound_peer(&fixture.fake);
-    uint64_t dropped = nk_member_dropped(fixture.member);
+    uint64_t dropped = fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total");
     uint64_t generation = nk_member_generation(fixture.member);
     registered_message foreign = fixture.response;
     foreign.incarnation = 999;
@@ -680,7 +680,7 @@ Test(service_member, counts_and_ignores_invalid_frames)
         const registered_message *message;
     } cases[] = {
         {unknown_peer, &fixture.response},
-        {listen, &fixture.response},
+        {subscription, &fixture.response},
         {gossip, &foreign},
         {gossip, &short_lease},
         {gossip, &long_lease},
@@ -690,15 +690,16 @@ Test(service_member, counts_and_ignores_invalid_frames)
         cr_expect(
             receive_from(&fixture, cases[i].from, NK_FRAME_REGISTERED, &cases[i].message->base),
             "case %zu", i);
-        cr_expect_eq(nk_member_dropped(fixture.member), ++dropped, "case %zu", i);
+        cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"),
+                     ++dropped, "case %zu", i);
     }
     cr_expect(nk_member_receive(fixture.member, gossip, NK_FRAME_STATE_UPDATE,
                                 nk_bytes_of_string("\xff")));
-    cr_expect_eq(nk_member_dropped(fixture.member), ++dropped);
+    cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"), ++dropped);
     struct update_builder *builder = update_builder_new(50, 6, 101, false);
     update_builder_member(builder, "n2", "shardhost")->incarnation = 0;
     update(&fixture, builder);
-    cr_expect_eq(nk_member_dropped(fixture.member), ++dropped);
+    cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"), ++dropped);
     cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"), dropped);
     cr_expect_eq(nk_member_generation(fixture.member), generation);
     cr_expect(nk_member_registered(fixture.member));
@@ -707,11 +708,11 @@ Test(service_member, counts_and_ignores_invalid_frames)
     tear_down(&fixture);
 }
 
-Test(service_member, applies_deltas_from_the_subscription)
+Test(gossip_client, applies_deltas_from_the_subscription)
 {
     struct fixture fixture;
     set_up(&fixture, "gateway");
-    settle(&fixture, 5);
+    complete_registration(&fixture, 5);
     struct update_builder *builder = update_builder_new(50, 6, 101, false);
     (void)update_builder_member(builder, "n2", "shardhost");
     cr_expect(receive_from(&fixture, gossip_peer(&fixture, fixture.response.publish_address),
@@ -721,11 +722,11 @@ Test(service_member, applies_deltas_from_the_subscription)
     tear_down(&fixture);
 }
 
-Test(service_member, a_new_publish_address_replaces_the_former_subscription)
+Test(gossip_client, resubscribes_when_the_publish_address_changes)
 {
     struct fixture fixture;
     set_up(&fixture, "gateway");
-    settle(&fixture, 5);
+    complete_registration(&fixture, 5);
     fixture.response.publish_address = (char *)"tcp://g:9";
     respond(&fixture, NK_OK);
     cr_expect_neq(fake_env_link(&fixture.fake, "tcp://g:9"), 0);
@@ -738,7 +739,7 @@ Test(service_member, a_new_publish_address_replaces_the_former_subscription)
     tear_down(&fixture);
 }
 
-Test(service_member, a_shardhost_reports_even_if_it_has_no_shards)
+Test(gossip_client, a_shardhost_reports_even_if_it_has_no_shards)
 {
     struct fixture fixture;
     set_up(&fixture, "shardhost");
@@ -753,7 +754,7 @@ Test(service_member, a_shardhost_reports_even_if_it_has_no_shards)
     tear_down(&fixture);
 }
 
-Test(service_member, batches_reports_after_registration)
+Test(gossip_client, batches_reports_after_registration)
 {
     struct fixture fixture;
     set_up(&fixture, "shardhost");
@@ -781,11 +782,11 @@ Test(service_member, batches_reports_after_registration)
     tear_down(&fixture);
 }
 
-Test(service_member, reports_only_the_latest_shard_state)
+Test(gossip_client, reports_only_the_latest_shard_state)
 {
     struct fixture fixture;
     set_up(&fixture, "shardhost");
-    settle(&fixture, 5);
+    complete_registration(&fixture, 5);
     struct nk_cluster_shard shard = {.shard = 4, .term = 2};
     nk_member_report_shard(fixture.member, &shard);
     shard.term = 3;
@@ -801,22 +802,22 @@ Test(service_member, reports_only_the_latest_shard_state)
     tear_down(&fixture);
 }
 
-Test(service_member, close_accepts_null)
+Test(gossip_client, close_accepts_null)
 {
-    struct nk_member *nothing = NULL;
-    nk_member_close(&nothing);
+    struct nk_member *client = NULL;
+    nk_member_close(&client);
     nk_member_close(NULL);
 }
 
 /* Reports are not acknowledged individually. Gossip flags a missing report in its heartbeat
  * response. */
-Test(service_member, after_a_lost_report_everything_is_reported_again)
+Test(gossip_client, resends_all_shards_after_a_lost_report)
 {
     struct fixture fixture;
     set_up(&fixture, "shardhost");
     struct nk_cluster_shard shard = {.shard = 1, .term = 1};
     nk_member_report_shard(fixture.member, &shard);
-    settle(&fixture, 1);
+    complete_registration(&fixture, 1);
     shard.shard = 2;
     nk_member_report_shard(fixture.member, &shard);
     (void)tick(&fixture);
@@ -826,10 +827,10 @@ Test(service_member, after_a_lost_report_everything_is_reported_again)
     cr_expect_eq(report->sequence, 2);
     cr_expect(!report->first_of_all);
     advance(&fixture, 25);
-    const heartbeat_message *beat =
+    const heartbeat_message *heartbeat =
         (const heartbeat_message *)fake_env_sent(&fixture.fake, NK_FRAME_HEARTBEAT);
-    cr_assert_not_null(beat);
-    cr_expect_eq(beat->reports, 2);
+    cr_assert_not_null(heartbeat);
+    cr_expect_eq(heartbeat->reports, 2);
     fake_env_clear_sent(&fixture.fake);
     respond(&fixture, NK_OK);
     (void)tick(&fixture);

@@ -396,7 +396,7 @@ static void open_distant_link(struct fixture *fixture, uint64_t round_trip_ms)
     cr_expect_eq(receive_next_frame(fixture, 1, (struct nk_bytes){0}), NK_RPC_FRAME_FIRST);
 }
 
-Test(rpc_link, a_new_link_is_replaced_only_after_the_setup_timeout)
+Test(rpc_link, reopens_a_new_link_only_after_the_setup_timeout)
 {
     struct fixture fixture;
     open_client(&fixture);
@@ -426,7 +426,7 @@ Test(rpc_link, timeouts_grow_with_the_round_trip_time)
     }
 }
 
-Test(rpc_link, heartbeats_do_not_hide_a_batch_that_is_never_acknowledged)
+Test(rpc_link, detects_an_unacknowledged_batch_despite_heartbeats)
 {
     static const struct {
         size_t request_bytes;
@@ -470,7 +470,7 @@ Test(rpc_link, heartbeats_do_not_hide_a_batch_that_is_never_acknowledged)
     nk_free(bytes);
 }
 
-Test(rpc_link, a_large_batch_may_be_slow_while_its_fragments_are_acknowledged)
+Test(rpc_link, acknowledged_fragments_keep_a_slow_link_alive)
 {
     struct fixture fixture;
     open_distant_link(&fixture, 0);
@@ -493,7 +493,7 @@ Test(rpc_link, a_large_batch_may_be_slow_while_its_fragments_are_acknowledged)
     nk_free(bytes);
 }
 
-Test(rpc_link, large_requests_wait_for_the_send_window_and_small_ones_overtake_them)
+Test(rpc_link, small_requests_bypass_the_send_window)
 {
     struct fixture fixture;
     open_distant_link(&fixture, 0);
@@ -528,7 +528,7 @@ Test(rpc_link, large_requests_wait_for_the_send_window_and_small_ones_overtake_t
     nk_free(bytes);
 }
 
-Test(rpc_link, a_partly_sent_batch_is_not_continued_to_a_new_incarnation)
+Test(rpc_link, discards_a_partly_sent_batch_after_a_restart)
 {
     struct fixture fixture;
     open_distant_link(&fixture, 0);
@@ -564,7 +564,7 @@ Test(rpc_link, only_slow_transfers_extend_the_timeouts)
     }
 }
 
-Test(rpc_link, fragments_are_bounded_and_do_not_outlive_their_connection)
+Test(rpc_link, limits_fragments_and_discards_them_on_reconnect)
 {
     struct fixture fixture;
     open_distant_link(&fixture, 0);
@@ -583,7 +583,7 @@ Test(rpc_link, fragments_are_bounded_and_do_not_outlive_their_connection)
     nk_free(bytes);
 }
 
-Test(rpc_link, the_rest_of_a_canceled_request_is_not_sent)
+Test(rpc_link, cancel_discards_the_remaining_fragments)
 {
     struct fixture fixture;
     open_distant_link(&fixture, 0);
@@ -601,7 +601,7 @@ Test(rpc_link, the_rest_of_a_canceled_request_is_not_sent)
     nk_free(bytes);
 }
 
-Test(rpc_link, a_relayed_link_has_a_send_window_before_the_first_acknowledgment)
+Test(rpc_link, relayed_link_has_a_send_window_from_the_start)
 {
     struct fixture fixture;
     open_distant_link(&fixture, 0);

@@ -168,10 +168,10 @@ Test(service_health, json_includes_all_fields)
         {.id = "n1", .addr = "g1:7447", .role = "leader"},
         {.id = "n2",
          .role = "follower",
-         .described = true,
+         .has_details = true,
          .sync_us = 9000,
-         .trouble = "disk slow",
-         .damaged = "1, 7"},
+         .degraded_reason = "disk slow",
+         .corrupt_shards = "1, 7"},
     };
     nk_health_set_nodes(health, nodes, NK_COUNT_OF(nodes));
     nk_health_set(health, NK_DEGRADED, "no-gossip");

@@ -27,7 +27,7 @@ typedef Norikv__Internal__V1__ShardReply reply_message;
 /* A request and the number of times that it has completed. */
 struct test_request {
     struct gateway_request request;
-    size_t ended;
+    size_t completions;
 
     /* A copy of the response, taken at completion. */
     char response[16];
@@ -58,11 +58,11 @@ struct fixture {
     nk_peer batch_to;
 };
 
-static void ended(void *ctx, struct gateway_request *request)
+static void record_completion(void *ctx, struct gateway_request *request)
 {
     (void)ctx;
     struct test_request *test_request = NK_CONTAINER_OF(request, struct test_request, request);
-    test_request->ended++;
+    test_request->completions++;
     size_t size = request->response.size;
     if (request->err == NK_OK && size > 0 && size < sizeof test_request->response) {
         memcpy(test_request->response, request->response.data, size);
@@ -82,7 +82,7 @@ static void open_dispatcher(struct fixture *fixture)
         .request_timeout_us = 5 * NK_US_PER_SEC,
         .inflight_max = 8,
         .inflight_bytes_max = 4096,
-        .ended = ended,
+        .ended = record_completion,
     };
     gateway_dispatcher_init(&fixture->dispatcher, &options);
 }
@@ -93,7 +93,7 @@ static void close_dispatcher(struct fixture *fixture)
     fake_env_close(&fixture->fake);
 }
 
-static void follow(struct fixture *fixture, const struct nk_cluster *cluster)
+static void update_cluster(struct fixture *fixture, const struct nk_cluster *cluster)
 {
     gateway_dispatcher_update_cluster(&fixture->dispatcher, cluster, fixture->fake.now_us);
 }
@@ -127,7 +127,7 @@ static void heartbeat(struct fixture *fixture, const char *node_id)
 }
 
 /* Reports that the node leads either all shards, in a new term, or no shards. */
-static void lead(struct fixture *fixture, const char *node_id, bool leads)
+static void announce_leader(struct fixture *fixture, const char *node_id, bool leads)
 {
     uint32_t shards[SHARDS];
     uint64_t terms[SHARDS];
@@ -151,21 +151,21 @@ static void start_host(struct fixture *fixture, const char *node_id, uint64_t in
 }
 
 /* Announces a single node that leads every shard. */
-static void follow_single(struct fixture *fixture, uint64_t incarnation)
+static void announce_single_node(struct fixture *fixture, uint64_t incarnation)
 {
     struct nk_cluster *cluster = nodes_single(SHARDS);
     nodes_put(cluster, "n1", incarnation, NK_MEMBER_ALIVE, "g1:7447");
-    follow(fixture, cluster);
+    update_cluster(fixture, cluster);
     nk_cluster_free(&cluster);
     start_host(fixture, "n1", incarnation);
-    lead(fixture, "n1", true);
+    announce_leader(fixture, "n1", true);
 }
 
 /* Opens a dispatcher with the single node "n1" at incarnation 7. */
 static void open_single(struct fixture *fixture)
 {
     open_dispatcher(fixture);
-    follow_single(fixture, 7);
+    announce_single_node(fixture, 7);
 }
 
 /* Opens a dispatcher with three nodes that replicate every shard. n1 is the leader. */
@@ -180,14 +180,14 @@ static void open_three(struct fixture *fixture)
     for (uint32_t i = 0; i < SHARDS; i++) {
         nodes_shard(cluster, i, "", "n1,n2,n3");
     }
-    follow(fixture, cluster);
+    update_cluster(fixture, cluster);
     nk_cluster_free(&cluster);
     static const char *const nodes[] = {"n1", "n2", "n3"};
     for (size_t i = 0; i < NK_COUNT_OF(nodes); i++) {
         start_host(fixture, nodes[i], 7);
         heartbeat(fixture, nodes[i]);
     }
-    lead(fixture, "n1", true);
+    announce_leader(fixture, "n1", true);
 }
 
 static const uint8_t get_bytes[] = "\x0a\x01k";
@@ -322,12 +322,12 @@ static void reply_to_last(struct fixture *fixture, const char *node_id,
 static void expect_completion(const struct test_request *test_request, enum nk_err err,
                               const char *text)
 {
-    cr_expect_eq(test_request->ended, 1, "ended %zu times", test_request->ended);
+    cr_expect_eq(test_request->completions, 1, "completed %zu times", test_request->completions);
     cr_expect_eq(test_request->request.err, err, "%s", test_request->request.text);
     cr_expect_str_eq(test_request->request.text, text);
 }
 
-#define NOT_DONE "deadline exceeded before a response arrived; no changes were made"
+#define NOT_APPLIED "deadline exceeded before a response arrived; no changes were made"
 #define UNKNOWN                                                                                    \
     "COMMIT_TIMEOUT: "                                                                             \
     "timed out waiting for the write to commit; it may still be applied"
@@ -345,7 +345,7 @@ Test(gateway_dispatcher, routes_a_request_to_the_shard_leader)
 {
     struct fixture fixture;
     open_three(&fixture);
-    lead(&fixture, "n2", true);
+    announce_leader(&fixture, "n2", true);
     struct test_request test_request = get_request();
     dispatch(&fixture, &test_request);
     cr_assert_eq(batches(&fixture), 1);
@@ -354,7 +354,7 @@ Test(gateway_dispatcher, routes_a_request_to_the_shard_leader)
     cr_expect_eq(batch->incarnation, 7);
     cr_expect_eq(batch->requests[0]->shard, nk_shard_of_key(nk_bytes_of_string("k"), SHARDS));
     cr_expect_eq(batch->requests[0]->timeout_ms, 5000);
-    cr_expect_eq(test_request.ended, 0);
+    cr_expect_eq(test_request.completions, 0);
     reply_to_last(&fixture, "n2", &(struct canned_reply){.response = "value"});
     expect_completion(&test_request, NK_OK, "");
     cr_expect_str_eq(test_request.response, "value");
@@ -382,7 +382,7 @@ Test(gateway_dispatcher, transfer_goes_to_the_leader_and_then_the_target)
     tick(&fixture);
     cr_expect_str_eq(last_target(&fixture), "fake://n3");
     reply_to_last(&fixture, "n3", &(struct canned_reply){NK_NOT_LEADER, NULL, NULL, NULL});
-    lead(&fixture, "n3", true);
+    announce_leader(&fixture, "n3", true);
     tick(&fixture);
     cr_expect_str_eq(last_target(&fixture), "fake://n3");
     reply_to_last(&fixture, "n3", &(struct canned_reply){NK_OK, NULL, "info", NULL});
@@ -409,7 +409,7 @@ Test(gateway_dispatcher, forwards_permanent_errors_with_their_message)
         {{NK_BUSY, "OVERLOADED: too many writes", NULL, NULL}, "OVERLOADED: too many writes"},
         {{NK_NO_SPACE, "", NULL, NULL}, "DISK_FULL"},
         {{NK_INVALID, "bad \xff\n", NULL, NULL}, "bad ??"},
-        {{NK_QUARANTINED, "SHARD_QUARANTINED: damaged", NULL, NULL}, "SHARD_QUARANTINED: damaged"},
+        {{NK_QUARANTINED, "SHARD_QUARANTINED: corrupt", NULL, NULL}, "SHARD_QUARANTINED: corrupt"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct fixture fixture;
@@ -466,7 +466,7 @@ Test(gateway_dispatcher, follows_only_the_first_hint_without_backoff)
     cr_expect_eq(batches(&fixture), 2);
     advance(&fixture, 10);
     cr_expect_eq(batches(&fixture), 3);
-    cr_expect_eq(test_request.ended, 0);
+    cr_expect_eq(test_request.completions, 0);
     reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "done"});
     expect_completion(&test_request, NK_OK, "");
     close_dispatcher(&fixture);
@@ -485,7 +485,7 @@ Test(gateway_dispatcher, retries_with_backoff_until_the_deadline)
             attempts++;
             reply_to_last(&fixture, "n1", &(struct canned_reply){.err = NK_NOT_LEADER});
         }
-        cr_assert_eq(test_request.ended, 0, "after %zu ms", ms);
+        cr_assert_eq(test_request.completions, 0, "after %zu ms", ms);
         advance(&fixture, 1);
     }
     tick(&fixture);
@@ -507,7 +507,7 @@ Test(gateway_dispatcher, timeout_error_reports_whether_the_outcome_is_unknown)
         const char *text;
     } cases[] = {
         {true, true, NK_TIMEOUT, UNKNOWN},
-        {false, true, NK_EXPIRED, NOT_DONE},
+        {false, true, NK_EXPIRED, NOT_APPLIED},
         {true, false, NK_NOT_LEADER, NO_LEADER},
         {false, false, NK_NOT_LEADER, NO_LEADER},
     };
@@ -515,14 +515,14 @@ Test(gateway_dispatcher, timeout_error_reports_whether_the_outcome_is_unknown)
         struct fixture fixture;
         open_dispatcher(&fixture);
         if (cases[i].known) {
-            follow_single(&fixture, 7);
+            announce_single_node(&fixture, 7);
         }
         struct test_request test_request = cases[i].put ? put_request(true) : get_request();
         test_request.request.deadline_us = fixture.fake.now_us + 100 * NK_US_PER_MS;
         dispatch(&fixture, &test_request);
         cr_expect_eq(batches(&fixture), cases[i].known ? 1 : 0, "case %zu", i);
         advance(&fixture, 99);
-        cr_expect_eq(test_request.ended, 0, "case %zu", i);
+        cr_expect_eq(test_request.completions, 0, "case %zu", i);
         advance(&fixture, 1);
         expect_completion(&test_request, cases[i].err, cases[i].text);
 
@@ -543,7 +543,7 @@ Test(gateway_dispatcher, expired_deadline_fails_immediately)
     struct test_request test_request = put_request(false);
     test_request.request.deadline_us = fixture.fake.now_us;
     accept(&fixture, &test_request);
-    expect_completion(&test_request, NK_EXPIRED, NOT_DONE);
+    expect_completion(&test_request, NK_EXPIRED, NOT_APPLIED);
     tick(&fixture);
     cr_expect_eq(batches(&fixture), 0);
     close_dispatcher(&fixture);
@@ -554,7 +554,7 @@ Test(gateway_dispatcher, retries_only_idempotent_requests_after_a_crash)
     static const struct {
         bool put;
         bool idempotency_key;
-        bool repeated;
+        bool retried;
     } cases[] = {{false, false, true}, {true, true, true}, {true, false, false}};
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct fixture fixture;
@@ -562,12 +562,12 @@ Test(gateway_dispatcher, retries_only_idempotent_requests_after_a_crash)
         struct test_request test_request =
             cases[i].put ? put_request(cases[i].idempotency_key) : get_request();
         dispatch(&fixture, &test_request);
-        follow_single(&fixture, 8);
+        announce_single_node(&fixture, 8);
         tick(&fixture);
-        if (!cases[i].repeated) {
+        if (!cases[i].retried) {
             expect_completion(&test_request, NK_TIMEOUT, LOST);
         } else {
-            cr_expect_eq(test_request.ended, 0, "case %zu", i);
+            cr_expect_eq(test_request.completions, 0, "case %zu", i);
             cr_expect_eq(batches(&fixture), 2, "case %zu", i);
             reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "again"});
             expect_completion(&test_request, NK_OK, "");
@@ -584,7 +584,7 @@ Test(gateway_dispatcher, write_outcome_stays_unknown_after_a_lost_attempt)
         open_single(&fixture);
         struct test_request test_request = put_request(true);
         dispatch(&fixture, &test_request);
-        follow_single(&fixture, 8);
+        announce_single_node(&fixture, 8);
         tick(&fixture);
         reply_to_last(&fixture, "n1", &(struct canned_reply){.err = errs[i]});
         expect_completion(&test_request, NK_TIMEOUT, UNKNOWN);
@@ -599,12 +599,12 @@ Test(gateway_dispatcher, ignores_duplicate_and_unsolicited_replies)
     struct test_request test_request = put_request(true);
     dispatch(&fixture, &test_request);
     reply_to_last(&fixture, "n2", &(struct canned_reply){.response = "wrong"});
-    cr_expect_eq(test_request.ended, 0);
+    cr_expect_eq(test_request.completions, 0);
     reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "right"});
     expect_completion(&test_request, NK_OK, "");
     cr_expect_str_eq(test_request.response, "right");
     reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "again"});
-    cr_expect_eq(test_request.ended, 1);
+    cr_expect_eq(test_request.completions, 1);
     struct gateway_dispatcher *dispatcher = &fixture.dispatcher;
     uint64_t now_us = fixture.fake.now_us;
     cr_expect(!gateway_dispatcher_receive(dispatcher, 1, nk_bytes_of_string("\xff"), now_us));
@@ -635,7 +635,7 @@ Test(gateway_dispatcher, fails_over_only_idempotent_requests)
             heartbeat(&fixture, "n3");
             tick(&fixture);
         }
-        cr_expect_eq(test_request.ended, 0, "case %zu", i);
+        cr_expect_eq(test_request.completions, 0, "case %zu", i);
         cr_expect_eq(batches(&fixture), cases[i].moves ? 2 : 1, "case %zu", i);
         if (cases[i].moves) {
             cr_expect_str_neq(last_target(&fixture), "fake://n1", "case %zu", i);
@@ -645,7 +645,7 @@ Test(gateway_dispatcher, fails_over_only_idempotent_requests)
 
             /* There is no leader yet. */
             cr_expect_eq(batches(&fixture), 2, "case %zu", i);
-            lead(&fixture, "n3", true);
+            announce_leader(&fixture, "n3", true);
             tick(&fixture);
             cr_expect_eq(batches(&fixture), 3, "case %zu", i);
             cr_expect_str_eq(last_target(&fixture), "fake://n3", "case %zu", i);
@@ -659,7 +659,7 @@ Test(gateway_dispatcher, fails_over_only_idempotent_requests)
     }
 }
 
-/* The disk of n1 hangs, so n1 never learns the outcome of the writes that it proposed. */
+/* The disk of n1 has stalled, so n1 never learns the outcome of the writes that it proposed. */
 Test(gateway_dispatcher, retries_on_the_new_leader_if_the_old_one_hangs)
 {
     for (size_t i = 0; i < 2; i++) {
@@ -669,8 +669,8 @@ Test(gateway_dispatcher, retries_on_the_new_leader_if_the_old_one_hangs)
         advance(&fixture, 1000);
         struct test_request test_request = put_request(idempotency_key);
         dispatch(&fixture, &test_request);
-        lead(&fixture, "n1", false);
-        lead(&fixture, "n2", true);
+        announce_leader(&fixture, "n1", false);
+        announce_leader(&fixture, "n2", true);
         advance(&fixture, 100);
         cr_expect_eq(batches(&fixture), 1, "the former leader must get time to respond");
         for (size_t ms = 0; ms < 600; ms += 100) {
@@ -693,7 +693,7 @@ Test(gateway_dispatcher, non_idempotent_write_fails_with_its_connection)
     dispatch(&fixture, &test_request);
     nk_peer before = fake_env_link(&fixture.fake, "fake://n1");
     for (size_t ms = 100; ms <= 1200; ms += 100) {
-        cr_assert_eq(test_request.ended, 0, "after %zu ms", ms);
+        cr_assert_eq(test_request.completions, 0, "after %zu ms", ms);
         fake_env_advance(&fixture.fake, 100);
         heartbeat(&fixture, "n2");
         tick(&fixture);
@@ -733,7 +733,7 @@ Test(gateway_dispatcher, local_pause_does_not_time_out_links)
     struct test_request test_request = put_request(false);
     dispatch(&fixture, &test_request);
     advance_silent(&fixture, 5000 - 1);
-    cr_expect_eq(test_request.ended, 0);
+    cr_expect_eq(test_request.completions, 0);
     reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "done"});
     expect_completion(&test_request, NK_OK, "");
     close_dispatcher(&fixture);
@@ -743,7 +743,7 @@ Test(gateway_dispatcher, treats_a_frame_gap_as_a_lost_attempt)
 {
     static const struct {
         bool put;
-        bool repeated;
+        bool retried;
     } cases[] = {{false, true}, {true, false}};
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct fixture fixture;
@@ -754,14 +754,14 @@ Test(gateway_dispatcher, treats_a_frame_gap_as_a_lost_attempt)
         /* Drop the frame that would have carried the response. */
         fixture.hosts[0].number++;
         heartbeat(&fixture, "n1");
-        cr_expect_eq(test_request.ended, cases[i].repeated ? 0 : 1, "case %zu", i);
+        cr_expect_eq(test_request.completions, cases[i].retried ? 0 : 1, "case %zu", i);
 
         /* The gateway opens a new connection. */
         tick(&fixture);
         cr_expect_eq(batches(&fixture), 1, "case %zu", i);
-        lead(&fixture, "n1", true);
+        announce_leader(&fixture, "n1", true);
         tick(&fixture);
-        cr_expect_eq(batches(&fixture), cases[i].repeated ? 2 : 1, "case %zu", i);
+        cr_expect_eq(batches(&fixture), cases[i].retried ? 2 : 1, "case %zu", i);
         gateway_dispatcher_cancel(&fixture.dispatcher, &test_request.request);
         close_dispatcher(&fixture);
     }
@@ -773,7 +773,7 @@ Test(gateway_dispatcher, stale_reads_try_the_nearest_replica_first)
     for (size_t i = 0; i < NK_COUNT_OF(levels); i++) {
         struct fixture fixture;
         open_three(&fixture);
-        lead(&fixture, "n2", true);
+        announce_leader(&fixture, "n2", true);
         char message[32];
         int size = snprintf(message, sizeof message, "\x0a\x01k\x12%c%s", (char)strlen(levels[i]),
                             levels[i]);
@@ -797,7 +797,7 @@ Test(gateway_dispatcher, returns_a_hint_for_an_unreachable_leader)
 {
     struct fixture fixture;
     open_three(&fixture);
-    lead(&fixture, "n1", false);
+    announce_leader(&fixture, "n1", false);
 
     /* n3 stops sending heartbeats. */
     fixture.hosts[2].number = 0;
@@ -808,7 +808,7 @@ Test(gateway_dispatcher, returns_a_hint_for_an_unreachable_leader)
     }
     accept(&fixture, &test_request);
     size_t replied = 0;
-    while (test_request.ended == 0) {
+    while (test_request.completions == 0) {
         advance(&fixture, 10);
         if (batches(&fixture) > replied) {
             replied++;
@@ -827,7 +827,7 @@ Test(gateway_dispatcher, reports_loss_of_quorum)
 {
     struct fixture fixture;
     open_three(&fixture);
-    lead(&fixture, "n1", false);
+    announce_leader(&fixture, "n1", false);
     fixture.hosts[1].number = 0;
     fixture.hosts[2].number = 0;
     for (size_t i = 0; i < 10; i++) {
@@ -845,16 +845,17 @@ Test(gateway_dispatcher, reports_loss_of_quorum_before_the_deadline)
 {
     struct fixture fixture;
     open_three(&fixture);
-    lead(&fixture, "n1", false);
+    announce_leader(&fixture, "n1", false);
     fixture.hosts[2].number = 0;
     struct test_request test_request = get_request();
     dispatch(&fixture, &test_request);
     size_t replied = 0;
-    for (uint64_t ms = 0; ms < 4000 && test_request.ended == 0; ms += 10) {
+    for (uint64_t ms = 0; ms < 4000 && test_request.completions == 0; ms += 10) {
         if (ms == 3000) {
             fixture.hosts[1].number = 0;
         }
-        cr_expect(test_request.ended == 0 || ms > 3000, "there may be a leader soon");
+        cr_expect(test_request.completions == 0 || ms > 3000,
+                  "the request must wait while a quorum is reachable");
         if (batches(&fixture) > replied) {
             replied = batches(&fixture);
             const char *node = last_target(&fixture) + strlen("fake://");
@@ -881,8 +882,8 @@ Test(gateway_dispatcher, waits_for_a_single_shardhost_to_restart)
             dispatch(&fixture, &test_request);
         }
     }
-    cr_expect_eq(test_request.ended, 0);
-    follow_single(&fixture, 8);
+    cr_expect_eq(test_request.completions, 0);
+    announce_single_node(&fixture, 8);
     tick(&fixture);
     reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "value"});
     expect_completion(&test_request, NK_OK, "");
@@ -900,7 +901,7 @@ Test(gateway_dispatcher, rejects_requests_when_the_table_is_full)
     }
     expect_completion(&test_request[8], NK_BUSY,
                       "OVERLOADED: too many requests in flight on this gateway");
-    cr_expect_eq(test_request[7].ended, 0);
+    cr_expect_eq(test_request[7].completions, 0);
     gateway_dispatcher_abort_all(&fixture.dispatcher);
     for (size_t i = 0; i < 8; i++) {
         expect_completion(&test_request[i], NK_NOT_LEADER, NO_LEADER);
@@ -912,7 +913,7 @@ Test(gateway_dispatcher, fails_on_a_full_queue_and_retries_a_closed_link)
 {
     static const struct {
         enum nk_err err;
-        bool ends;
+        bool completes;
     } cases[] = {{NK_BUSY, true}, {NK_UNAVAILABLE, false}};
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct fixture fixture;
@@ -920,11 +921,11 @@ Test(gateway_dispatcher, fails_on_a_full_queue_and_retries_a_closed_link)
         fake_env_fail(&fixture.fake, FAKE_ENV_NET_SEND, 1, cases[i].err);
         struct test_request test_request = put_request(false);
         dispatch(&fixture, &test_request);
-        if (cases[i].ends) {
+        if (cases[i].completes) {
             expect_completion(&test_request, NK_BUSY,
                               "OVERLOADED: the send queue to the shardhost is full");
         } else {
-            cr_expect_eq(test_request.ended, 0);
+            cr_expect_eq(test_request.completions, 0);
             advance(&fixture, 5);
             cr_expect_eq(batches(&fixture), 1);
         }
@@ -940,7 +941,7 @@ Test(gateway_dispatcher, sends_as_soon_as_a_leader_is_known)
     dispatch(&fixture, &test_request);
     advance(&fixture, 4);
     cr_expect_eq(batches(&fixture), 0);
-    follow_single(&fixture, 7);
+    announce_single_node(&fixture, 7);
 
     /* The request is sent before its backoff expires. */
     tick(&fixture);
@@ -961,7 +962,7 @@ Test(gateway_dispatcher, cancel_skips_completion_and_notifies_the_shardhost)
     gateway_dispatcher_cancel(&fixture.dispatcher, &test_request.request);
     reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "late"});
     tick(&fixture);
-    cr_expect_eq(test_request.ended, 0);
+    cr_expect_eq(test_request.completions, 0);
     const batch_message *batch =
         (const batch_message *)fake_env_sent(&fixture.fake, NK_FRAME_SHARD_REQUESTS);
     cr_expect_eq(batch->n_cancelled, 1);
@@ -1006,7 +1007,7 @@ Test(gateway_dispatcher, tick_returns_the_next_deadline)
     cr_expect_eq(gateway_dispatcher_tick(&fixture.dispatcher, now_us),
                  test_request.request.deadline_us);
     gateway_dispatcher_cancel(&fixture.dispatcher, &test_request.request);
-    follow_single(&fixture, 7);
+    announce_single_node(&fixture, 7);
     cr_expect_eq(gateway_dispatcher_tick(&fixture.dispatcher, now_us), now_us + 200 * NK_US_PER_MS);
     close_dispatcher(&fixture);
 }
@@ -1020,13 +1021,13 @@ Test(gateway_dispatcher, every_request_completes_exactly_once)
         struct fixture fixture;
         open_dispatcher(&fixture);
         uint64_t incarnation = 7;
-        follow_single(&fixture, incarnation);
+        announce_single_node(&fixture, incarnation);
         struct test_request test_request[200];
         size_t count = 0;
         while (count < NK_COUNT_OF(test_request)) {
             switch (nk_prng_below(&prng, 9)) {
             case 0:
-                follow_single(&fixture, ++incarnation);
+                announce_single_node(&fixture, ++incarnation);
                 break;
             case 1:
                 fake_env_fail(&fixture.fake, FAKE_ENV_NET_SEND, nk_prng_between(&prng, 1, 3),
@@ -1069,7 +1070,7 @@ Test(gateway_dispatcher, every_request_completes_exactly_once)
         gateway_dispatcher_stop(&fixture.dispatcher);
         gateway_dispatcher_abort_all(&fixture.dispatcher);
         for (size_t i = 0; i < count; i++) {
-            cr_assert_eq(test_request[i].ended, 1, "seed %llu, request %zu",
+            cr_assert_eq(test_request[i].completions, 1, "seed %llu, request %zu",
                          (unsigned long long)seed, i);
             cr_assert_null(test_request[i].request.entry);
         }
@@ -1150,7 +1151,7 @@ Test(gateway_dispatcher, never_sends_a_non_idempotent_write_twice)
             struct host *host = &fixture->hosts[node[1] - '1'];
             switch (nk_prng_below(&prng, 12)) {
             case 0:
-                lead(fixture, node, nk_prng_below(&prng, 2) == 0);
+                announce_leader(fixture, node, nk_prng_below(&prng, 2) == 0);
                 break;
             case 1:
                 /* Simulate a lost frame half of the time. */
@@ -1188,7 +1189,7 @@ Test(gateway_dispatcher, never_sends_a_non_idempotent_write_twice)
         }
         gateway_dispatcher_abort_all(&fixture->dispatcher);
         for (size_t i = 0; i < count; i++) {
-            cr_assert_eq(test_request[i].ended, 1, "seed %llu, request %zu",
+            cr_assert_eq(test_request[i].completions, 1, "seed %llu, request %zu",
                          (unsigned long long)seed, i);
         }
         close_dispatcher(fixture);
@@ -1207,17 +1208,17 @@ Test(gateway_dispatcher, a_probe_waits_longer_only_on_a_congested_link)
                         .deadline_us = fixture.fake.now_us + NK_US_PER_SEC}};
         dispatch(&fixture, &probe);
         advance(&fixture, 4999);
-        cr_expect_eq(probe.ended, congested ? 0 : 1);
+        cr_expect_eq(probe.completions, congested ? 0 : 1);
         advance(&fixture, 1);
-        expect_completion(&probe, NK_EXPIRED, NOT_DONE);
+        expect_completion(&probe, NK_EXPIRED, NOT_APPLIED);
         close_dispatcher(&fixture);
     }
 }
 
 /* ---- Relays ---- */
 
-/* Lets 400 ms pass in which only n1 is silent. Returns the connection of the last batch that named
- * n1 as its destination and was not a probe, or 0 if there was none. */
+/* Advances the clock by 400 ms, during which only n1 is silent. Returns the connection of the last
+ * relayed batch for n1, ignoring probes, or 0 if no such batch was sent. */
 static nk_peer silence_leader(struct fixture *fixture)
 {
     for (size_t i = 0; i < 4; i++) {
@@ -1274,7 +1275,7 @@ static void set_round_trip(struct fixture *fixture, const char *node_id, uint64_
     nk_round_trip_add(round_trip, span_ms * NK_US_PER_MS, fixture->fake.now_us, NK_US_PER_SEC);
 }
 
-Test(gateway_dispatcher, a_standby_link_takes_over_only_after_a_new_probe_has_succeeded)
+Test(gateway_dispatcher, standby_link_takes_over_only_after_a_new_probe)
 {
     for (int probe_succeeds = 0; probe_succeeds <= 1; probe_succeeds++) {
         struct fixture fixture;
@@ -1324,7 +1325,7 @@ Test(gateway_dispatcher, a_write_stays_on_its_link_when_the_route_changes)
     cr_expect_eq(last_batch(&fixture)->n_requests, 1);
     uint64_t relayed_id = last_batch(&fixture)->requests[0]->id;
 
-    /* The direct link returns. It takes new requests, and the relayed link stays open for its
+    /* The direct link recovers and takes new requests. The relayed link stays open for its
      * outstanding reply. */
     reply_to_request(&fixture, "n1", direct_id, &(struct canned_reply){.err = NK_OK});
     expect_completion(&direct_write, NK_OK, "");
@@ -1340,7 +1341,7 @@ Test(gateway_dispatcher, a_write_stays_on_its_link_when_the_route_changes)
     close_dispatcher(&fixture);
 }
 
-Test(gateway_dispatcher, a_write_that_a_relay_loses_is_not_sent_again)
+Test(gateway_dispatcher, does_not_resend_a_write_lost_by_a_relay)
 {
     struct fixture fixture;
     open_three(&fixture);

@@ -179,7 +179,7 @@ Test(gateway_router, nearest_prefers_local_then_lowest_latency)
     }
 }
 
-Test(gateway_router, more_than_half_of_the_replicas_are_a_quorum)
+Test(gateway_router, quorum_requires_a_majority_of_the_replicas)
 {
     static const struct {
         const char *replicas;
@@ -279,20 +279,20 @@ Test(gateway_router, keeps_a_reachable_node_that_gossip_dropped)
     open_router(&router, cluster);
     uint32_t number = gateway_router_find(&router, "n2");
     gateway_router_set_leader(&router, number, 2, 5);
-    struct nk_cluster *nothing;
-    nk_cluster_new(&nothing);
+    struct nk_cluster *empty;
+    nk_cluster_new(&empty);
     for (size_t i = 0; i < 3; i++) {
-        gateway_router_update(&router, nothing);
+        gateway_router_update(&router, empty);
     }
     cr_expect_eq(gateway_router_pick(&router, 2, NONE, 0), number);
     set_reachable(&router, "n2", false);
     for (size_t i = 0; i < 2; i++) {
-        gateway_router_update(&router, nothing);
+        gateway_router_update(&router, empty);
     }
     cr_expect_eq(gateway_router_find(&router, "n2"), NONE);
     cr_expect_eq(router.routes[2].leader, NONE);
     gateway_router_deinit(&router);
-    nk_cluster_free(&nothing);
+    nk_cluster_free(&empty);
     nk_cluster_free(&cluster);
 }
 
