@@ -80,7 +80,7 @@ struct gateway {
 
     /* The generation of the router that was last passed to the health monitor. */
     uint64_t reported_generation;
-    struct gateway_dispatcher dispatcher;
+    struct gateway_dispatcher *dispatcher;
 
     /* The RPC client that the admin proxy and the authorizer share. */
     struct nk_calls *calls;
@@ -209,7 +209,7 @@ void gateway_cancel(struct gateway *gateway, struct gateway_request *request)
 void gateway_report_fault(struct gateway *gateway, enum nk_err err, const char *detail,
                           struct nk_text *text)
 {
-    gateway_dispatcher_fault(&gateway->dispatcher, err, detail, text);
+    gateway_dispatcher_fault(gateway->dispatcher, err, detail, text);
 }
 
 void gateway_watch_open(struct gateway *gateway, struct gateway_watch *watch)
@@ -263,7 +263,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
                                 struct nk_text *reason)
 {
     struct nk_bus *bus;
-    enum nk_err err = nk_bus_open(context, GATEWAY_ROLE, &bus, reason);
+    enum nk_err err = nk_bus_open(context, "gateway", &bus, reason);
     if (err != NK_OK) {
         *out_role = NULL;
         return err;
@@ -281,6 +281,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     gateway_authorizer_open(&gateway->context, gateway->calls, &gateway->authorizer);
     struct gateway_dispatcher_options options = {
         .env = context->env,
+        .metrics = context->metrics,
         .node_id = config->node_id,
         .total_shards = config->cluster.total_shards,
         .limits = {.key_bytes_max = config->limits.max_key_bytes,
@@ -289,24 +290,18 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .request_timeout_us = config->limits.request_timeout_ms * NK_US_PER_MS,
         .inflight_max = nk_min_size(config->limits.inflight_max, NK_GATEWAY_INFLIGHT_MAX),
         .inflight_bytes_max = NK_GATEWAY_INFLIGHT_BYTES_MAX,
-        .access = gateway->authorizer,
-        .ended = handle_request_completed,
+        .authorizer = gateway->authorizer,
+        .completed = handle_request_completed,
         .positions = handle_shard_positions,
         .ctx = gateway,
     };
-    gateway_dispatcher_init(&gateway->dispatcher, &options);
+    gateway_dispatcher_open(&options, &gateway->dispatcher);
     cluster_watches_open(NK_GATEWAY_WATCHERS_MAX, config->node_id, &gateway->watches);
     wait_queue_open(NK_GATEWAY_WAITING_MAX, NK_GATEWAY_WAITING_BYTES_MAX,
                     &gateway->waiting_requests);
     wait_queue_open(NK_GATEWAY_WAITING_MAX, 0, &gateway->waiting_watches);
     nk_published_init(&gateway->processes);
     gateway_metrics_init(&gateway->metrics, context->metrics);
-    nk_registry_counter(context->metrics, "gateway_retries_total",
-                        "Total number of request retries.", &gateway->dispatcher.retries);
-    nk_registry_counter(
-        context->metrics, "gateway_shardhosts_lost_total",
-        "Total number of shardhost links lost to a timeout, a restart or a missing frame.",
-        &gateway->dispatcher.losses);
     health_monitor_open(&gateway->context, &gateway->monitor);
     uint64_t poll_us = poll_interval_min_us(gateway);
     struct ok_to_stop_options checks = {
@@ -343,7 +338,7 @@ static void gateway_receive(void *role, nk_peer from, struct nk_bytes frame)
         nk_counter_add(&gateway->metrics.invalid_frames, err != NK_CONFLICT);
     } else if (type == NK_FRAME_SHARD_REPLIES) {
         if (!nk_calls_receive(gateway->calls, from, message) &&
-            !gateway_dispatcher_receive(&gateway->dispatcher, from, message, now_us(gateway))) {
+            !gateway_dispatcher_receive(gateway->dispatcher, from, message, now_us(gateway))) {
             nk_counter_add(&gateway->metrics.invalid_frames, 1);
         }
     } else if (!nk_member_receive(gateway->member, from, type, message)) {
@@ -382,20 +377,22 @@ static uint64_t gateway_tick(void *role)
     }
     next_us = nk_min_u64(next_us, nk_calls_tick(gateway->calls));
     if (stopping && now >= gateway->drain_deadline_us) {
-        gateway_dispatcher_abort_all(&gateway->dispatcher);
+        gateway_dispatcher_abort_all(gateway->dispatcher);
     } else if (!stopping && !gateway->probe_running && now >= gateway->probe_due_us) {
         start_probe(gateway);
     }
-    next_us = nk_min_u64(next_us, gateway_dispatcher_tick(&gateway->dispatcher, now));
-    if (gateway->dispatcher.router.generation != gateway->reported_generation) {
-        gateway->reported_generation = gateway->dispatcher.router.generation;
+    next_us = nk_min_u64(next_us, gateway_dispatcher_tick(gateway->dispatcher, now));
+    const struct gateway_router *router = gateway_dispatcher_router(gateway->dispatcher);
+    const struct nk_rpc_stats *rpc_stats =
+        nk_rpc_stats(gateway_dispatcher_rpc(gateway->dispatcher));
+    if (gateway_router_generation(router) != gateway->reported_generation) {
+        gateway->reported_generation = gateway_router_generation(router);
         gateway->routes_changed_us = now;
-        size_t reachable = health_monitor_update_routes(
-            gateway->monitor, nk_member_cluster(gateway->member), &gateway->dispatcher.router);
+        size_t reachable = health_monitor_update_routes(gateway->monitor,
+                                                        nk_member_cluster(gateway->member), router);
         nk_gauge_set(&gateway->metrics.shardhosts, (int64_t)reachable);
     }
-    health_monitor_set_congestion(gateway->monitor,
-                                  nk_rpc_stats(gateway->dispatcher.rpc)->congestion_us);
+    health_monitor_set_congestion(gateway->monitor, rpc_stats->congestion_us);
     health_monitor_set_port_healthy(gateway->monitor, is_grpc_port_healthy(gateway, now));
     health_monitor_publish(gateway->monitor, nk_member_registered(gateway->member), now);
     next_us = nk_min_u64(next_us, ok_to_stop_tick(gateway->ok_to_stop,
@@ -403,9 +400,11 @@ static uint64_t gateway_tick(void *role)
     if (!stopping) {
         next_us = nk_min_u64(next_us, poll_reports_if_due(gateway, now));
     }
-    nk_gauge_set(&gateway->metrics.inflight_requests, (int64_t)gateway->dispatcher.inflight.count);
-    nk_gauge_set(&gateway->metrics.inflight_bytes, (int64_t)gateway->dispatcher.inflight.bytes);
-    nk_gauge_set(&gateway->metrics.relayed, nk_rpc_stats(gateway->dispatcher.rpc)->relayed_count);
+    nk_gauge_set(&gateway->metrics.inflight_requests,
+                 (int64_t)gateway_dispatcher_inflight_count(gateway->dispatcher));
+    nk_gauge_set(&gateway->metrics.inflight_bytes,
+                 (int64_t)gateway_dispatcher_inflight_bytes(gateway->dispatcher));
+    nk_gauge_set(&gateway->metrics.relayed, rpc_stats->relayed_count);
     nk_gauge_set(&gateway->metrics.watches, (int64_t)cluster_watches_count(gateway->watches));
     nk_gauge_set(&gateway->metrics.waiting_for_users,
                  (int64_t)(wait_queue_count(gateway->waiting_requests) +
@@ -442,7 +441,7 @@ static void gateway_stop(void *role)
     }
     gateway->drain_deadline_us = now_us(gateway) + DRAIN_TIMEOUT_US;
     health_monitor_stop(gateway->monitor);
-    gateway_dispatcher_stop(&gateway->dispatcher);
+    gateway_dispatcher_stop(gateway->dispatcher);
     resume_waiters(gateway);
     terminate_all_watches(gateway);
 }
@@ -457,7 +456,7 @@ static bool gateway_stopped(void *role)
 void gateway_end(struct gateway *gateway)
 {
     gateway_stop(gateway);
-    gateway_dispatcher_abort_all(&gateway->dispatcher);
+    gateway_dispatcher_abort_all(gateway->dispatcher);
 
     /* Repeat, because a frontend thread may be in the middle of a submit or cancel call. */
     while (!gateway_stopped(gateway)) {
@@ -472,7 +471,7 @@ static void gateway_deinit(void **role)
 {
     struct gateway *gateway = *role;
     gateway_end(gateway);
-    gateway_dispatcher_deinit(&gateway->dispatcher);
+    gateway_dispatcher_close(&gateway->dispatcher);
     ok_to_stop_close(&gateway->ok_to_stop);
     health_monitor_close(&gateway->monitor);
     nk_calls_close(&gateway->calls);
@@ -509,7 +508,7 @@ static enum nk_err gateway_fault(void *role, struct nk_text *reason)
 }
 
 const struct nk_role_ops gateway_role_ops = {
-    .name = GATEWAY_ROLE,
+    .name = "gateway",
     .init = gateway_init,
     .receive = gateway_receive,
     .tick = gateway_tick,
@@ -528,7 +527,7 @@ static void open_member(struct gateway *gateway)
     const char *rpc_address = context->config->advertise_rpc_addr;
     struct nk_cluster_member self = {.incarnation = context->incarnation, .state = NK_MEMBER_ALIVE};
     (void)snprintf(self.node_id, sizeof self.node_id, "%s", context->config->node_id);
-    (void)snprintf(self.role, sizeof self.role, "%s", GATEWAY_ROLE);
+    (void)snprintf(self.role, sizeof self.role, "%s", "gateway");
     (void)snprintf(self.rpc_address, sizeof self.rpc_address, "%s",
                    rpc_address[0] != '\0' ? rpc_address : context->rpc_address);
     (void)snprintf(self.http_address, sizeof self.http_address, "%s", context->http_address);
@@ -543,14 +542,14 @@ static uint64_t now_us(const struct gateway *gateway)
 
 static uint64_t longest_round_trip_us(const struct gateway *gateway)
 {
-    return nk_rpc_longest_round_trip_us(gateway->dispatcher.rpc);
+    return nk_rpc_longest_round_trip_us(gateway_dispatcher_rpc(gateway->dispatcher));
 }
 
 static void apply_cluster_state(struct gateway *gateway)
 {
     const struct nk_cluster *cluster = nk_member_cluster(gateway->member);
     gateway->generation = nk_member_generation(gateway->member);
-    gateway_dispatcher_update_cluster(&gateway->dispatcher, cluster, now_us(gateway));
+    gateway_dispatcher_update_cluster(gateway->dispatcher, cluster, now_us(gateway));
     cluster_watches_publish(gateway->watches, cluster);
     publish_processes(gateway, cluster);
     health_monitor_update_bootstrap(gateway->monitor, cluster);
@@ -590,7 +589,7 @@ static void accept_request(struct gateway *gateway, struct gateway_request *requ
 {
     switch (gateway_operation_of(request->op)->handler) {
     case GATEWAY_HANDLER_DISPATCHER:
-        gateway_dispatcher_accept(&gateway->dispatcher, request, now);
+        gateway_dispatcher_accept(gateway->dispatcher, request, now);
         break;
     case GATEWAY_HANDLER_ADMIN_PROXY:
         admin_proxy_accept(gateway->admin, request, now);
@@ -609,7 +608,7 @@ static void cancel_request(struct gateway *gateway, struct gateway_request *requ
     wait_queue_remove(gateway->waiting_requests, &request->waiter);
     switch (gateway_operation_of(request->op)->handler) {
     case GATEWAY_HANDLER_DISPATCHER:
-        gateway_dispatcher_cancel(&gateway->dispatcher, request);
+        gateway_dispatcher_cancel(gateway->dispatcher, request);
         break;
     case GATEWAY_HANDLER_ADMIN_PROXY:
         admin_proxy_cancel(request);
@@ -828,7 +827,7 @@ static void poll_reports(struct gateway *gateway, uint64_t now)
     request.registry_index = known.index;
     struct nk_buf packed = {0};
     nk_pack(&request.base, &packed);
-    nk_rpc_request_positions(gateway->dispatcher.rpc, nk_buf_bytes(&packed), now);
+    gateway_dispatcher_request_positions(gateway->dispatcher, nk_buf_bytes(&packed), now);
     nk_buf_deinit(&packed);
     gateway->polled_us = now;
 }
@@ -872,7 +871,7 @@ static void start_probe(struct gateway *gateway)
         now + PROBE_INTERVAL_US + PROBE_ROUND_TRIPS * longest_round_trip_us(gateway);
     gateway->probe.done = probe_done;
     atomic_fetch_add(&gateway->submitted_count, 1);
-    gateway_dispatcher_accept(&gateway->dispatcher, &gateway->probe, now);
+    gateway_dispatcher_accept(gateway->dispatcher, &gateway->probe, now);
     if (now - gateway->polled_us >= poll_interval_min_us(gateway)) {
         poll_reports(gateway, now);
     }

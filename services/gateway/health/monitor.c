@@ -170,7 +170,7 @@ static struct nk_health_node *find_node(struct health_monitor *monitor, const ch
 static bool is_node_reachable(const struct gateway_router *router, const char *node_id)
 {
     uint32_t number = gateway_router_find(router, node_id);
-    return number != GATEWAY_NODE_NONE && router->nodes[number].reachable;
+    return number != GATEWAY_NODE_NONE && gateway_router_node(router, number)->reachable;
 }
 
 /* Replaces the list of nodes. A node keeps its description for as long as it responds. */
@@ -206,15 +206,16 @@ static void update_shard_routes(struct health_monitor *monitor, const struct nk_
 {
     for (uint32_t i = 0; i < monitor->total_shards; i++) {
         const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, i);
-        uint64_t term = nk_max_u64(router->routes[i].term, shard != NULL ? shard->term : 0);
-        uint32_t leader = router->routes[i].leader;
+        uint64_t term =
+            nk_max_u64(gateway_router_route(router, i)->term, shard != NULL ? shard->term : 0);
+        uint32_t leader = gateway_router_route(router, i)->leader;
         monitor->routes[i] = (struct shard_route){
             .ever_led = term != 0,
             .has_leader = gateway_router_has_leader(router, i),
             .written = shard != NULL && shard->written,
         };
-        bool is_leader = leader != GATEWAY_NODE_NONE &&
-                         strcmp(router->nodes[leader].node_id, router->node_id) == 0;
+        bool is_leader =
+            leader != GATEWAY_NODE_NONE && gateway_router_node(router, leader)->is_local;
         struct nk_health_row *row = nk_health_row(monitor->context->health, i);
         atomic_store_explicit(&row->raft_term, term, memory_order_relaxed);
         atomic_store_explicit(&row->is_leader, is_leader, memory_order_relaxed);
@@ -261,8 +262,8 @@ size_t health_monitor_update_routes(struct health_monitor *monitor,
     }
     monitor->reachable_count = 0;
     memset(monitor->suspected, 0, sizeof monitor->suspected);
-    for (size_t i = 0; i < router->node_count; i++) {
-        const struct gateway_node *node = &router->nodes[i];
+    for (uint32_t i = 0; i < gateway_router_node_count(router); i++) {
+        const struct gateway_node *node = gateway_router_node(router, i);
         monitor->reachable_count += node->reachable ? 1 : 0;
         const struct nk_health_node *listed =
             node->listed ? find_node(monitor, node->node_id) : NULL;

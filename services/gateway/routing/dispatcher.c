@@ -3,12 +3,18 @@
 #include <inttypes.h>
 #include <stdio.h>
 
+#include "common/base/alloc.h"
+#include "common/base/arena.h"
 #include "common/base/assert.h"
 #include "common/base/hash.h"
 #include "common/base/limits.h"
+#include "common/base/prng.h"
 #include "common/base/round_trip.h"
+#include "common/service/copy_string.h"
 #include "services/gateway/request/status.h"
 #include "services/gateway/request/utf8.h"
+#include "services/gateway/routing/inflight.h"
+#include "services/gateway/routing/retry.h"
 
 /* Limits the memory for one decoded request. */
 #define ARENA_BYTES_MAX      (2 * NK_FRAME_BYTES_MAX)
@@ -24,6 +30,35 @@
 
 typedef Norikv__Internal__V1__ShardReplies shard_replies;
 typedef Norikv__Internal__V1__ShardReply shard_reply;
+
+struct gateway_dispatcher {
+    struct gateway_dispatcher_options options;
+    struct gateway_router *router;
+    struct gateway_inflight inflight;
+
+    /* The target numbers of the client are the router's node numbers. */
+    struct nk_rpc_client *rpc;
+
+    /* Holds the most recently decoded request. */
+    struct nk_arena arena;
+
+    /* Generates the IDs of internal errors. */
+    struct nk_prng prng;
+
+    /* The time that was passed to the most recent call. */
+    uint64_t now_us;
+    struct nk_counter retries;
+    struct nk_counter losses;
+
+    /* The effects of the frame that is being received. */
+    bool node_reconnected;
+    bool leaders_announced;
+
+    /* The time of the first leader change whose outstanding requests have not been redirected yet,
+     * or 0 if there is no such change. */
+    uint64_t leader_changed_us;
+    bool stopping;
+};
 
 static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
                                  struct gateway_request *request, struct nk_text *text);
@@ -78,18 +113,19 @@ static void handle_rpc_reply(void *ctx, uint32_t node, const struct nk_rpc_link 
 static void handle_reachability(void *ctx, uint32_t node, bool reachable)
 {
     struct gateway_dispatcher *dispatcher = ctx;
-    dispatcher->node_reconnected |= reachable && !dispatcher->router.nodes[node].reachable;
-    gateway_router_set_reachable(&dispatcher->router, node, reachable);
+    dispatcher->node_reconnected |=
+        reachable && !gateway_router_node(dispatcher->router, node)->reachable;
+    gateway_router_set_reachable(dispatcher->router, node, reachable);
 }
 
 static void handle_leaders(void *ctx, uint32_t node, const shard_replies *frame, bool complete)
 {
     struct gateway_dispatcher *dispatcher = ctx;
     if (complete) {
-        gateway_router_clear_leaders(&dispatcher->router, node);
+        gateway_router_clear_leaders(dispatcher->router, node);
     }
     for (size_t i = 0; i < frame->n_led_shard; i++) {
-        gateway_router_set_leader(&dispatcher->router, node, frame->led_shard[i],
+        gateway_router_set_leader(dispatcher->router, node, frame->led_shard[i],
                                   frame->led_term[i]);
     }
     dispatcher->leaders_announced = frame->n_led_shard > 0;
@@ -103,10 +139,10 @@ static void handle_positions(void *ctx, uint32_t node, struct nk_bytes message,
 {
     struct gateway_dispatcher *dispatcher = ctx;
     if (round_trip_us != UINT64_MAX) {
-        gateway_router_record_round_trip(&dispatcher->router, node, round_trip_us);
+        gateway_router_record_round_trip(dispatcher->router, node, round_trip_us);
     }
-    dispatcher->options.positions(dispatcher->options.ctx, dispatcher->router.nodes[node].node_id,
-                                  message);
+    dispatcher->options.positions(dispatcher->options.ctx,
+                                  gateway_router_node(dispatcher->router, node)->node_id, message);
 }
 
 static const struct nk_rpc_handler rpc_handler = {
@@ -117,26 +153,65 @@ static const struct nk_rpc_handler rpc_handler = {
     .positions = handle_positions,
 };
 
-void gateway_dispatcher_init(struct gateway_dispatcher *dispatcher,
-                             const struct gateway_dispatcher_options *options)
+void gateway_dispatcher_open(const struct gateway_dispatcher_options *options,
+                             struct gateway_dispatcher **out_dispatcher)
 {
-    *dispatcher = (struct gateway_dispatcher){.options = *options};
-    gateway_router_init(&dispatcher->router, options->node_id, options->total_shards);
+    struct gateway_dispatcher *dispatcher = nk_alloc_zero(1, sizeof *dispatcher);
+    dispatcher->options = *options;
+    gateway_router_open(options->node_id, options->total_shards, &dispatcher->router);
     gateway_inflight_init(&dispatcher->inflight, options->inflight_max,
                           options->inflight_bytes_max);
     nk_rpc_open(options->env, options->timeouts, &rpc_handler, dispatcher, &dispatcher->rpc);
     nk_arena_init(&dispatcher->arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
     nk_prng_init(&dispatcher->prng, options->env->random_seed);
+    nk_registry_counter(options->metrics, "gateway_retries_total",
+                        "Total number of request retries.", &dispatcher->retries);
+    nk_registry_counter(
+        options->metrics, "gateway_shardhosts_lost_total",
+        "Total number of shardhost links lost to a timeout, a restart or a missing frame.",
+        &dispatcher->losses);
+    *out_dispatcher = dispatcher;
 }
 
-void gateway_dispatcher_deinit(struct gateway_dispatcher *dispatcher)
+void gateway_dispatcher_close(struct gateway_dispatcher **dispatcher)
 {
-    gateway_dispatcher_stop(dispatcher);
-    gateway_dispatcher_abort_all(dispatcher);
-    nk_rpc_close(&dispatcher->rpc);
-    gateway_inflight_deinit(&dispatcher->inflight);
-    gateway_router_deinit(&dispatcher->router);
-    nk_arena_deinit(&dispatcher->arena);
+    if (*dispatcher == NULL) {
+        return;
+    }
+    gateway_dispatcher_stop(*dispatcher);
+    gateway_dispatcher_abort_all(*dispatcher);
+    nk_rpc_close(&(*dispatcher)->rpc);
+    gateway_inflight_deinit(&(*dispatcher)->inflight);
+    gateway_router_close(&(*dispatcher)->router);
+    nk_arena_deinit(&(*dispatcher)->arena);
+    nk_free(*dispatcher);
+    *dispatcher = NULL;
+}
+
+const struct gateway_router *gateway_dispatcher_router(const struct gateway_dispatcher *dispatcher)
+{
+    return dispatcher->router;
+}
+
+const struct nk_rpc_client *gateway_dispatcher_rpc(const struct gateway_dispatcher *dispatcher)
+{
+    return dispatcher->rpc;
+}
+
+size_t gateway_dispatcher_inflight_count(const struct gateway_dispatcher *dispatcher)
+{
+    return dispatcher->inflight.count;
+}
+
+size_t gateway_dispatcher_inflight_bytes(const struct gateway_dispatcher *dispatcher)
+{
+    return dispatcher->inflight.bytes;
+}
+
+void gateway_dispatcher_request_positions(struct gateway_dispatcher *dispatcher,
+                                          struct nk_bytes message, uint64_t now_us)
+{
+    nk_rpc_request_positions(dispatcher->rpc, message, now_us);
 }
 
 void gateway_dispatcher_accept(struct gateway_dispatcher *dispatcher,
@@ -166,10 +241,10 @@ void gateway_dispatcher_update_cluster(struct gateway_dispatcher *dispatcher,
                                        const struct nk_cluster *cluster, uint64_t now_us)
 {
     dispatcher->now_us = now_us;
-    gateway_router_update(&dispatcher->router, cluster);
+    gateway_router_update(dispatcher->router, cluster);
     nk_rpc_set_cluster_version(dispatcher->rpc, nk_cluster_version(cluster));
-    for (uint32_t i = 0; i < dispatcher->router.node_count; i++) {
-        const struct gateway_node *node = &dispatcher->router.nodes[i];
+    for (uint32_t i = 0; i < gateway_router_node_count(dispatcher->router); i++) {
+        const struct gateway_node *node = gateway_router_node(dispatcher->router, i);
         struct nk_rpc_endpoint endpoint = {
             .node_id = node->node_id,
             .address = node->listed || node->reachable ? node->bus_address : "",
@@ -321,7 +396,7 @@ static enum nk_err validate_and_route(struct gateway_dispatcher *dispatcher,
         *out_shard = named_shard;
         break;
     case GATEWAY_ROUTE_ANY:
-        *out_shard = gateway_router_any_shard_with_leader(&dispatcher->router);
+        *out_shard = gateway_router_any_shard_with_leader(dispatcher->router);
         break;
     }
     return NK_OK;
@@ -335,18 +410,19 @@ static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
 {
     struct gateway_checked checked = {0};
     uint32_t shard = 0;
-    struct gateway_authorizer *access = dispatcher->options.access;
-    bool needs_authorization = access != NULL && request->op != GATEWAY_OP_PROBE;
+    struct gateway_authorizer *authorizer = dispatcher->options.authorizer;
+    bool needs_authorization = authorizer != NULL && request->op != GATEWAY_OP_PROBE;
     bool is_admin = gateway_op_is_admin(request->op);
     enum nk_err err = NK_OK;
     if (needs_authorization && is_admin) {
-        err = gateway_authorizer_admit_admin(access, request, text);
+        err = gateway_authorizer_admit_admin(authorizer, request, text);
     }
     if (err == NK_OK) {
         err = validate_and_route(dispatcher, request, &checked, &shard, text);
     }
     if (err == NK_OK && needs_authorization && !is_admin) {
-        err = gateway_authorizer_admit(access, request, checked.key, checked.idempotency_key, text);
+        err = gateway_authorizer_admit(authorizer, request, checked.key, checked.idempotency_key,
+                                       text);
     }
     if (err != NK_OK) {
         return err;
@@ -379,7 +455,7 @@ static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
 
 static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
-    const struct gateway_router *router = &dispatcher->router;
+    const struct gateway_router *router = dispatcher->router;
     uint32_t target = GATEWAY_NODE_NONE;
     if (entry->any_replica && entry->attempt_count == 0) {
         target = gateway_router_nearest(router, entry->rpc.shard);
@@ -408,9 +484,10 @@ static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway
 static bool should_fail_early(const struct gateway_dispatcher *dispatcher,
                               const struct gateway_entry *entry)
 {
-    if (entry->outcome_unknown || dispatcher->router.routes[entry->rpc.shard].replica_count <= 1 ||
-        gateway_router_has_leader(&dispatcher->router, entry->rpc.shard) ||
-        gateway_router_has_quorum(&dispatcher->router, entry->rpc.shard)) {
+    if (entry->outcome_unknown ||
+        gateway_router_route(dispatcher->router, entry->rpc.shard)->replica_count <= 1 ||
+        gateway_router_has_leader(dispatcher->router, entry->rpc.shard) ||
+        gateway_router_has_quorum(dispatcher->router, entry->rpc.shard)) {
         return false;
     }
     uint64_t timeout_us = 2 * dispatcher->options.timeouts.broken_us +
@@ -442,7 +519,7 @@ static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gate
         complete_entry(dispatcher, entry, NK_TIMEOUT, unknown_outcome_text);
         break;
     case GATEWAY_DECISION_RETRY: {
-        uint32_t hint = gateway_router_find(&dispatcher->router, reply->leader_node);
+        uint32_t hint = gateway_router_find(dispatcher->router, reply->leader_node);
         bool immediately = entry->attempt_count == 0 && hint != GATEWAY_NODE_NONE &&
                            hint != nk_rpc_target_of(&entry->rpc);
         if (hint != GATEWAY_NODE_NONE) {
@@ -486,7 +563,7 @@ static void resume_waiting_requests(struct gateway_dispatcher *dispatcher, bool 
     }
     while ((entry = NK_LIST_FIRST(struct gateway_entry, &waiting, place)) != NULL) {
         nk_list_remove(&entry->place);
-        if (all || gateway_router_has_leader(&dispatcher->router, entry->rpc.shard)) {
+        if (all || gateway_router_has_leader(dispatcher->router, entry->rpc.shard)) {
             dispatch_entry(dispatcher, entry);
         } else {
             gateway_inflight_wait(&dispatcher->inflight, entry, entry->retry.order);
@@ -508,9 +585,9 @@ static void redirect_outstanding(struct gateway_dispatcher *dispatcher, struct g
 {
     struct gateway_retry_state retry_state = retry_state_of(dispatcher, entry);
     uint32_t other =
-        gateway_router_pick(&dispatcher->router, entry->rpc.shard, GATEWAY_NODE_NONE, 0);
+        gateway_router_pick(dispatcher->router, entry->rpc.shard, GATEWAY_NODE_NONE, 0);
     bool led_elsewhere = other != nk_rpc_target_of(&entry->rpc) && !entry->any_replica &&
-                         gateway_router_has_leader(&dispatcher->router, entry->rpc.shard);
+                         gateway_router_has_leader(dispatcher->router, entry->rpc.shard);
     if (gateway_decide_after_loss(&retry_state) == GATEWAY_DECISION_RETRY &&
         other != GATEWAY_NODE_NONE && (silent || led_elsewhere)) {
         nk_rpc_cancel(dispatcher->rpc, &entry->rpc);
@@ -567,8 +644,8 @@ static void expire_entry(struct gateway_dispatcher *dispatcher, struct gateway_e
     /* After a rejection, the leader in the routing table may be out of date. */
     struct gateway_shard_availability availability = {
         .has_leader =
-            !entry->rejected && gateway_router_has_leader(&dispatcher->router, entry->rpc.shard),
-        .has_quorum = gateway_router_has_quorum(&dispatcher->router, entry->rpc.shard),
+            !entry->rejected && gateway_router_has_leader(dispatcher->router, entry->rpc.shard),
+        .has_quorum = gateway_router_has_quorum(dispatcher->router, entry->rpc.shard),
     };
     enum nk_err err = gateway_expired_err(&retry_state, outstanding, &availability);
     nk_rpc_cancel(dispatcher->rpc, &entry->rpc);
@@ -582,8 +659,8 @@ static void expire_entry(struct gateway_dispatcher *dispatcher, struct gateway_e
                        "deadline exceeded before a response arrived; no changes were made");
     } else if (err == NK_NO_QUORUM) {
         complete_entry(dispatcher, entry, err, no_quorum_text);
-    } else if (dispatcher->router.upgrading &&
-               dispatcher->router.routes[entry->rpc.shard].replica_count == 0) {
+    } else if (gateway_router_upgrading(dispatcher->router) &&
+               gateway_router_route(dispatcher->router, entry->rpc.shard)->replica_count == 0) {
         complete_entry(
             dispatcher, entry, err,
             "the key's shard has no leader; a shard that was never used becomes available when "
@@ -626,7 +703,7 @@ static void complete_request(struct gateway_dispatcher *dispatcher, struct gatew
     } else if (err != NK_OK) {
         gateway_dispatcher_fault(dispatcher, err, message, &text);
     }
-    dispatcher->options.ended(dispatcher->options.ctx, request);
+    dispatcher->options.completed(dispatcher->options.ctx, request);
 }
 
 static bool is_write(const struct gateway_entry *entry)
@@ -641,22 +718,20 @@ static struct gateway_retry_state retry_state_of(const struct gateway_dispatcher
         .op = entry->request->op,
         .has_idempotency_key = entry->has_idempotency_key,
         .outcome_unknown = entry->outcome_unknown,
-        .only_replica = dispatcher->router.routes[entry->rpc.shard].replica_count <= 1,
+        .only_replica =
+            gateway_router_route(dispatcher->router, entry->rpc.shard)->replica_count <= 1,
     };
 }
 
 static void set_leader_hint(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
-    const struct gateway_router *router = &dispatcher->router;
+    const struct gateway_router *router = dispatcher->router;
     uint32_t leader = entry->hint;
     if (leader == GATEWAY_NODE_NONE && gateway_router_has_leader(router, entry->rpc.shard)) {
-        leader = router->routes[entry->rpc.shard].leader;
+        leader = gateway_router_route(router, entry->rpc.shard)->leader;
     }
     if (leader != GATEWAY_NODE_NONE) {
-        static_assert(sizeof entry->request->leader_hint ==
-                          sizeof router->nodes[leader].rpc_address,
-                      "the hint must fit an RPC address");
-        memcpy(entry->request->leader_hint, router->nodes[leader].rpc_address,
-               sizeof entry->request->leader_hint);
+        nk_copy_string(entry->request->leader_hint, sizeof entry->request->leader_hint,
+                       gateway_router_node(router, leader)->rpc_address);
     }
 }

@@ -11,18 +11,17 @@
  * the sent requests. A retry skips the wait if another node may have become the leader. All
  * functions must be called on the event loop thread unless noted otherwise. */
 
-#include "common/base/arena.h"
-#include "common/base/prng.h"
+#include "common/cluster/rpc_client.h"
 #include "common/observe/observe.h"
 #include "services/gateway/auth/authorizer.h"
 #include "services/gateway/request/validation.h"
-#include "services/gateway/routing/inflight.h"
-#include "services/gateway/routing/retry.h"
 #include "services/gateway/routing/router.h"
 
 struct gateway_dispatcher_options {
-    /* The environment and this node's ID are borrowed until deinit. */
+    /* The pointers are borrowed until the dispatcher is closed. `metrics` must not be rendered
+     * after that. */
     const struct nk_env *env;
+    struct nk_registry *metrics;
     const char *node_id;
     uint32_t total_shards;
     struct gateway_limits limits;
@@ -35,12 +34,12 @@ struct gateway_dispatcher_options {
     size_t inflight_max;
     size_t inflight_bytes_max;
 
-    /* The authorizer is borrowed until deinit. If it is NULL, every request is allowed. */
-    struct gateway_authorizer *access;
+    /* If the authorizer is NULL, every request is allowed. */
+    struct gateway_authorizer *authorizer;
 
     /* Called exactly once when a request has completed and left the dispatcher. The callback must
      * not call into the dispatcher. */
-    void (*ended)(void *ctx, struct gateway_request *request);
+    void (*completed)(void *ctx, struct gateway_request *request);
 
     /* Called with a packed ShardPositions message from a node. The message has not been validated
      * and is valid only during the call. */
@@ -48,51 +47,21 @@ struct gateway_dispatcher_options {
     void *ctx;
 };
 
-/* Only dispatcher.c writes the fields. The struct must not move after init. */
-struct gateway_dispatcher {
-    struct gateway_dispatcher_options options;
-    struct gateway_router router;
-    struct gateway_inflight inflight;
+struct gateway_dispatcher;
 
-    /* The target numbers of the client are the router's node numbers. */
-    struct nk_rpc_client *rpc;
+void gateway_dispatcher_open(const struct gateway_dispatcher_options *options,
+                             struct gateway_dispatcher **out_dispatcher);
 
-    /* Holds the most recently decoded request. */
-    struct nk_arena arena;
+/* Fails all remaining requests and frees the dispatcher. */
+void gateway_dispatcher_close(struct gateway_dispatcher **dispatcher);
 
-    /* Generates the IDs of internal errors. */
-    struct nk_prng prng;
-
-    /* The time that was passed to the most recent call. */
-    uint64_t now_us;
-    struct nk_counter retries;
-
-    /* Counts the times that a responsive link timed out or lost a frame. */
-    struct nk_counter losses;
-
-    /* The effects of the frame that is being received. */
-    bool node_reconnected;
-    bool leaders_announced;
-
-    /* The time of the first leader change whose outstanding requests have not been redirected yet,
-     * or 0 if there is no such change. */
-    uint64_t leader_changed_us;
-    bool stopping;
-};
-
-void gateway_dispatcher_init(struct gateway_dispatcher *dispatcher,
-                             const struct gateway_dispatcher_options *options);
-
-/* Fails all remaining requests and releases the dispatcher. */
-void gateway_dispatcher_deinit(struct gateway_dispatcher *dispatcher);
-
-/* Takes over a request. If the request is rejected, `ended` is called before this function
- * returns. */
+/* Accepts a request, which is borrowed until it completes or is canceled. If the request is
+ * rejected, `completed` is called before this function returns. */
 void gateway_dispatcher_accept(struct gateway_dispatcher *dispatcher,
                                struct gateway_request *request, uint64_t now_us);
 
-/* Drops a canceled request and notifies its shardhost, without calling `ended`. Does nothing if the
- * request has already completed. */
+/* Drops a canceled request and notifies its shardhost, without calling `completed`. Does nothing if
+ * the request has already completed. */
 void gateway_dispatcher_cancel(struct gateway_dispatcher *dispatcher,
                                struct gateway_request *request);
 
@@ -109,6 +78,10 @@ bool gateway_dispatcher_receive(struct gateway_dispatcher *dispatcher, nk_peer f
  * the time of the next tick, or UINT64_MAX if no timer is pending. */
 uint64_t gateway_dispatcher_tick(struct gateway_dispatcher *dispatcher, uint64_t now_us);
 
+/* Requests ShardPositions from the shardhosts. `message` is a packed ReportRequest. */
+void gateway_dispatcher_request_positions(struct gateway_dispatcher *dispatcher,
+                                          struct nk_bytes message, uint64_t now_us);
+
 /* Stops sending requests. Requests that were already sent can still receive their replies. */
 void gateway_dispatcher_stop(struct gateway_dispatcher *dispatcher);
 
@@ -122,3 +95,11 @@ void gateway_dispatcher_reject_stopping(struct gateway_request *request);
  * message contains the ID but not the details. */
 void gateway_dispatcher_fault(struct gateway_dispatcher *dispatcher, enum nk_err err,
                               const char *detail, struct nk_text *text);
+
+/* Return the routing table and the RPC client, which the dispatcher owns. */
+const struct gateway_router *gateway_dispatcher_router(const struct gateway_dispatcher *dispatcher);
+const struct nk_rpc_client *gateway_dispatcher_rpc(const struct gateway_dispatcher *dispatcher);
+
+/* Return the number of requests in flight and the total size of their messages. */
+size_t gateway_dispatcher_inflight_count(const struct gateway_dispatcher *dispatcher);
+size_t gateway_dispatcher_inflight_bytes(const struct gateway_dispatcher *dispatcher);

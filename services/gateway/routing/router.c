@@ -5,7 +5,30 @@
 #include "common/base/codec.h"
 #include "common/base/hash.h"
 #include "common/base/limits.h"
+#include "common/base/map.h"
 #include "common/cluster/cluster_registry.h"
+
+struct gateway_router {
+    /* The ID of the local node. It is borrowed. */
+    const char *node_id;
+
+    /* An array of NK_MEMBERS_MAX slots, of which the first `node_count` have been used. */
+    struct gateway_node *nodes;
+    uint32_t node_count;
+
+    /* Maps a node ID to its struct gateway_node. */
+    struct nk_map nodes_by_id;
+
+    /* The numbers of the nodes that gossip lists, sorted by node ID. */
+    uint32_t *sorted_nodes;
+    size_t sorted_count;
+
+    /* The routes, indexed by shard. */
+    struct gateway_route *routes;
+    uint32_t total_shards;
+    uint64_t generation;
+    bool upgrading;
+};
 
 static void remove_unlisted_nodes(struct gateway_router *router, const struct nk_cluster *cluster);
 static void update_node(struct gateway_router *router, const struct nk_cluster *cluster,
@@ -15,9 +38,11 @@ static void sort_listed_nodes(struct gateway_router *router);
 static void update_replicas(struct gateway_router *router, const struct nk_cluster_shard *shard);
 static bool is_reachable(const struct gateway_router *router, uint32_t node);
 
-void gateway_router_init(struct gateway_router *router, const char *node_id, uint32_t total_shards)
+void gateway_router_open(const char *node_id, uint32_t total_shards,
+                         struct gateway_router **out_router)
 {
     NK_ASSERT(total_shards > 0);
+    struct gateway_router *router = nk_alloc(sizeof *router);
     *router = (struct gateway_router){
         .node_id = node_id,
         .nodes = nk_alloc_zero(NK_MEMBERS_MAX, sizeof *router->nodes),
@@ -29,15 +54,20 @@ void gateway_router_init(struct gateway_router *router, const char *node_id, uin
     for (uint32_t i = 0; i < total_shards; i++) {
         router->routes[i].leader = GATEWAY_NODE_NONE;
     }
+    *out_router = router;
 }
 
-void gateway_router_deinit(struct gateway_router *router)
+void gateway_router_close(struct gateway_router **router)
 {
-    nk_map_deinit(&router->nodes_by_id);
-    nk_free(router->nodes);
-    nk_free(router->sorted_nodes);
-    nk_free(router->routes);
-    *router = (struct gateway_router){0};
+    if (*router == NULL) {
+        return;
+    }
+    nk_map_deinit(&(*router)->nodes_by_id);
+    nk_free((*router)->nodes);
+    nk_free((*router)->sorted_nodes);
+    nk_free((*router)->routes);
+    nk_free(*router);
+    *router = NULL;
 }
 
 void gateway_router_update(struct gateway_router *router, const struct nk_cluster *cluster)
@@ -47,7 +77,7 @@ void gateway_router_update(struct gateway_router *router, const struct nk_cluste
     remove_unlisted_nodes(router, cluster);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
-        if (strcmp(member->role, GATEWAY_SHARDHOST) == 0 && member->incarnation != 0) {
+        if (strcmp(member->role, "shardhost") == 0 && member->incarnation != 0) {
             update_node(router, cluster, member);
         }
     }
@@ -105,7 +135,7 @@ void gateway_router_record_round_trip(struct gateway_router *router, uint32_t no
 {
     struct gateway_node *measured = &router->nodes[node];
     uint64_t previous_us = measured->round_trip_us;
-    if (strcmp(measured->node_id, router->node_id) != 0) {
+    if (!measured->is_local) {
         measured->round_trip_us =
             previous_us == 0 ? round_trip_us + 1 : (7 * previous_us + round_trip_us) / 8 + 1;
     }
@@ -190,6 +220,34 @@ uint32_t gateway_router_find(const struct gateway_router *router, const char *no
     return node != NULL ? (uint32_t)(node - router->nodes) : GATEWAY_NODE_NONE;
 }
 
+uint32_t gateway_router_node_count(const struct gateway_router *router)
+{
+    return router->node_count;
+}
+
+const struct gateway_node *gateway_router_node(const struct gateway_router *router, uint32_t node)
+{
+    NK_ASSERT(node < router->node_count);
+    return &router->nodes[node];
+}
+
+const struct gateway_route *gateway_router_route(const struct gateway_router *router,
+                                                 uint32_t shard)
+{
+    NK_ASSERT(shard < router->total_shards);
+    return &router->routes[shard];
+}
+
+uint64_t gateway_router_generation(const struct gateway_router *router)
+{
+    return router->generation;
+}
+
+bool gateway_router_upgrading(const struct gateway_router *router)
+{
+    return router->upgrading;
+}
+
 /* Removes the nodes that gossip no longer lists. Reachable nodes are retained, because a restarted
  * gossip process briefly reports an empty member list. A removed node keeps its slot until the next
  * update, so that the requests that refer to it can complete first. */
@@ -198,7 +256,7 @@ static void remove_unlisted_nodes(struct gateway_router *router, const struct nk
     for (uint32_t i = 0; i < router->node_count; i++) {
         struct gateway_node *node = &router->nodes[i];
         if (node->node_id[0] == '\0' || node->reachable ||
-            nk_cluster_member(cluster, node->node_id, GATEWAY_SHARDHOST) != NULL) {
+            nk_cluster_member(cluster, node->node_id, "shardhost") != NULL) {
             continue;
         }
         if (node->listed) {
@@ -223,10 +281,11 @@ static void update_node(struct gateway_router *router, const struct nk_cluster *
     struct gateway_node *node = &router->nodes[slot];
     memcpy(node->node_id, member->node_id, sizeof node->node_id);
     memcpy(node->bus_address, member->bus_address, sizeof node->bus_address);
+    node->is_local = strcmp(node->node_id, router->node_id) == 0;
     node->listed = true;
     node->state = member->state;
     const struct nk_cluster_member *gateway =
-        nk_cluster_member(cluster, member->node_id, GATEWAY_ROLE);
+        nk_cluster_member(cluster, member->node_id, "gateway");
     memset(node->rpc_address, 0, sizeof node->rpc_address);
     if (gateway != NULL) {
         nk_cluster_rpc_address(gateway, node->rpc_address);

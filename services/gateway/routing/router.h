@@ -4,19 +4,19 @@
  * and the leaders come from the shardhosts' own announcements. This module performs no I/O. All
  * functions must be called on the event loop thread. */
 
-#include "common/base/map.h"
 #include "common/cluster/cluster.h"
 
 #define GATEWAY_NODE_NONE UINT32_MAX
-#define GATEWAY_ROLE      "gateway"
-#define GATEWAY_SHARDHOST "shardhost"
 
-/* A shardhost. Its number is its index in `nodes`. The number is stable while the node is listed by
- * gossip or reachable, and for one further update. */
+/* A shardhost. Its node number is stable while the node is listed by gossip or reachable, and for
+ * one further update. */
 struct gateway_node {
     /* The ID is empty if the slot is free. */
     char node_id[65];
     char bus_address[256];
+
+    /* Set if the shardhost is on the same node as this gateway. */
+    bool is_local;
 
     /* The address of the gateway on the same node, which is used as the leader hint. It is empty if
      * unknown. */
@@ -45,34 +45,13 @@ struct gateway_route {
     uint32_t replica_count;
 };
 
-struct gateway_router {
-    /* The ID of the local node. It is borrowed. */
-    const char *node_id;
+struct gateway_router;
 
-    /* An array of NK_MEMBERS_MAX slots, of which the first `node_count` have been used. */
-    struct gateway_node *nodes;
-    size_t node_count;
-
-    /* Maps a node ID to its struct gateway_node. */
-    struct nk_map nodes_by_id;
-
-    /* The numbers of the nodes that gossip lists, sorted by node ID. */
-    uint32_t *sorted_nodes;
-    size_t sorted_count;
-
-    /* The routes, indexed by shard. */
-    struct gateway_route *routes;
-    uint32_t total_shards;
-
-    /* Incremented whenever the nodes or routes change. */
-    uint64_t generation;
-
-    /* Set while the cluster is being upgraded from 0.5. Unused shards have no Raft group yet. */
-    bool upgrading;
-};
-
-void gateway_router_init(struct gateway_router *router, const char *node_id, uint32_t total_shards);
-void gateway_router_deinit(struct gateway_router *router);
+/* Creates an empty table. `node_id` names the local node and is borrowed until the table is
+ * closed. */
+void gateway_router_open(const char *node_id, uint32_t total_shards,
+                         struct gateway_router **out_router);
+void gateway_router_close(struct gateway_router **router);
 
 /* Updates the nodes and replicas from the cluster state. The router keeps no reference to
  * `cluster`. */
@@ -116,3 +95,18 @@ bool gateway_router_has_quorum(const struct gateway_router *router, uint32_t sha
 
 /* Returns the number of the node with the given ID, or GATEWAY_NODE_NONE. */
 uint32_t gateway_router_find(const struct gateway_router *router, const char *node_id);
+
+/* Returns the upper bound of the node numbers. A lower number may refer to a free slot. */
+uint32_t gateway_router_node_count(const struct gateway_router *router);
+
+/* Return a node or a route, which the router owns. The node or shard number must be in range. */
+const struct gateway_node *gateway_router_node(const struct gateway_router *router, uint32_t node);
+const struct gateway_route *gateway_router_route(const struct gateway_router *router,
+                                                 uint32_t shard);
+
+/* Returns a counter that increases whenever the nodes or routes change. */
+uint64_t gateway_router_generation(const struct gateway_router *router);
+
+/* Returns true while the cluster is being upgraded from 0.5. During that time, shards that were
+ * never used have no Raft group. */
+bool gateway_router_upgrading(const struct gateway_router *router);

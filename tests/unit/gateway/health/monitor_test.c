@@ -16,7 +16,7 @@ TestSuite(health_monitor, .timeout = 10);
 struct fixture {
     struct fake_env fake;
     struct nk_health *health;
-    struct gateway_router router;
+    struct gateway_router *router;
     struct health_monitor *monitor;
     struct reports reports;
 };
@@ -28,7 +28,7 @@ static void open_monitor(struct fixture *fixture, size_t node_count)
     fake_env_open(&fixture->fake);
     fixture->fake.config.cluster.total_shards = SHARDS;
     fixture->health = fixture->fake.context.health;
-    gateway_router_init(&fixture->router, "n1", SHARDS);
+    gateway_router_open("n1", SHARDS, &fixture->router);
     health_monitor_open(&fixture->fake.context, &fixture->monitor);
     reports_init(&fixture->reports, node_count, 3, group, group);
 }
@@ -73,11 +73,12 @@ static struct nk_cluster *two_nodes(void)
  * reports. */
 static void update_routes(struct fixture *fixture, const struct nk_cluster *cluster)
 {
-    struct gateway_router *router = &fixture->router;
+    struct gateway_router *router = fixture->router;
     gateway_router_update(router, cluster);
-    for (uint32_t i = 0; i < router->node_count; i++) {
+    for (uint32_t i = 0; i < gateway_router_node_count(router); i++) {
         gateway_router_clear_leaders(router, i);
-        gateway_router_set_reachable(router, i, router->nodes[i].state != NK_MEMBER_FAILED);
+        gateway_router_set_reachable(router, i,
+                                     gateway_router_node(router, i)->state != NK_MEMBER_FAILED);
     }
     for (size_t i = 0; i < nk_cluster_shard_count(cluster); i++) {
         const struct nk_cluster_shard *shard = nk_cluster_shard_at(cluster, i);
@@ -86,12 +87,12 @@ static void update_routes(struct fixture *fixture, const struct nk_cluster *clus
             gateway_router_set_leader(router, leader, shard->shard, shard->term);
         }
     }
-    health_monitor_update_routes(fixture->monitor, cluster, &fixture->router);
+    health_monitor_update_routes(fixture->monitor, cluster, fixture->router);
 }
 
 static void close_monitor(struct fixture *fixture)
 {
-    gateway_router_deinit(&fixture->router);
+    gateway_router_close(&fixture->router);
     health_monitor_close(&fixture->monitor);
     reports_deinit(&fixture->reports);
     fake_env_close(&fixture->fake);
@@ -131,8 +132,8 @@ Test(health_monitor, tracks_readiness_and_health)
     expect(&fixture, NK_HEALTHY, "", "reachable");
     publish(&fixture, false);
     expect(&fixture, NK_DEGRADED, "", "not registered with gossip");
-    gateway_router_set_reachable(&fixture.router, 0, false);
-    health_monitor_update_routes(fixture.monitor, cluster, &fixture.router);
+    gateway_router_set_reachable(fixture.router, 0, false);
+    health_monitor_update_routes(fixture.monitor, cluster, fixture.router);
     publish(&fixture, true);
     expect(&fixture, NK_UNHEALTHY, "no-shardhost", "unreachable");
     update_routes(&fixture, cluster);
@@ -337,9 +338,8 @@ Test(health_monitor, shows_node_details_only_while_reachable)
     expect_health(&fixture, "\"reason\":\"shard-quarantined\"", true);
     update_routes(&fixture, cluster);
     expect_health(&fixture, expected, true);
-    gateway_router_set_reachable(&fixture.router, gateway_router_find(&fixture.router, "n1"),
-                                 false);
-    health_monitor_update_routes(fixture.monitor, cluster, &fixture.router);
+    gateway_router_set_reachable(fixture.router, gateway_router_find(fixture.router, "n1"), false);
+    health_monitor_update_routes(fixture.monitor, cluster, fixture.router);
     expect_health(&fixture, expected, false);
     nk_cluster_free(&cluster);
     close_monitor(&fixture);

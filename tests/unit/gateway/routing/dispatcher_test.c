@@ -43,7 +43,7 @@ struct host {
 
 struct fixture {
     struct fake_env fake;
-    struct gateway_dispatcher dispatcher;
+    struct gateway_dispatcher *dispatcher;
     struct host hosts[3];
     uint64_t term;
 
@@ -75,6 +75,7 @@ static void open_dispatcher(struct fixture *fixture)
     fake_env_open(&fixture->fake);
     struct gateway_dispatcher_options options = {
         .env = &fixture->fake.env,
+        .metrics = fixture->fake.context.metrics,
         .node_id = "n1",
         .timeouts = {100 * NK_US_PER_MS, 400 * NK_US_PER_MS, 1200 * NK_US_PER_MS},
         .total_shards = SHARDS,
@@ -82,20 +83,26 @@ static void open_dispatcher(struct fixture *fixture)
         .request_timeout_us = 5 * NK_US_PER_SEC,
         .inflight_max = 8,
         .inflight_bytes_max = 4096,
-        .ended = record_completion,
+        .completed = record_completion,
     };
-    gateway_dispatcher_init(&fixture->dispatcher, &options);
+    gateway_dispatcher_open(&options, &fixture->dispatcher);
 }
 
 static void close_dispatcher(struct fixture *fixture)
 {
-    gateway_dispatcher_deinit(&fixture->dispatcher);
+    gateway_dispatcher_close(&fixture->dispatcher);
     fake_env_close(&fixture->fake);
+}
+
+/* Returns the dispatcher's RPC client, so that a test can modify its state. */
+static struct nk_rpc_client *rpc_of(const struct fixture *fixture)
+{
+    return (struct nk_rpc_client *)(uintptr_t)gateway_dispatcher_rpc(fixture->dispatcher);
 }
 
 static void update_cluster(struct fixture *fixture, const struct nk_cluster *cluster)
 {
-    gateway_dispatcher_update_cluster(&fixture->dispatcher, cluster, fixture->fake.now_us);
+    gateway_dispatcher_update_cluster(fixture->dispatcher, cluster, fixture->fake.now_us);
 }
 
 /* Delivers a frame from a shardhost with the next sequence number of its connection. */
@@ -115,7 +122,7 @@ static void deliver_replies(struct fixture *fixture, const char *node_id, replie
     struct nk_buf packed = {0};
     size_t size = protobuf_c_message_get_packed_size(&message->base);
     (void)protobuf_c_message_pack(&message->base, nk_buf_extend(&packed, size));
-    cr_expect(gateway_dispatcher_receive(&fixture->dispatcher, peer, nk_buf_bytes(&packed),
+    cr_expect(gateway_dispatcher_receive(fixture->dispatcher, peer, nk_buf_bytes(&packed),
                                          fixture->fake.now_us));
     nk_buf_deinit(&packed);
 }
@@ -214,12 +221,12 @@ static struct test_request put_request(bool idempotency_key)
 
 static void accept(struct fixture *fixture, struct test_request *test_request)
 {
-    gateway_dispatcher_accept(&fixture->dispatcher, &test_request->request, fixture->fake.now_us);
+    gateway_dispatcher_accept(fixture->dispatcher, &test_request->request, fixture->fake.now_us);
 }
 
 static void tick(struct fixture *fixture)
 {
-    (void)gateway_dispatcher_tick(&fixture->dispatcher, fixture->fake.now_us);
+    (void)gateway_dispatcher_tick(fixture->dispatcher, fixture->fake.now_us);
 }
 
 /* Submits a request, which is sent if the shard has a leader. */
@@ -605,7 +612,7 @@ Test(gateway_dispatcher, ignores_duplicate_and_unsolicited_replies)
     cr_expect_str_eq(test_request.response, "right");
     reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "again"});
     cr_expect_eq(test_request.completions, 1);
-    struct gateway_dispatcher *dispatcher = &fixture.dispatcher;
+    struct gateway_dispatcher *dispatcher = fixture.dispatcher;
     uint64_t now_us = fixture.fake.now_us;
     cr_expect(!gateway_dispatcher_receive(dispatcher, 1, nk_bytes_of_string("\xff"), now_us));
     /* This message lists a led shard without a term. */
@@ -762,7 +769,7 @@ Test(gateway_dispatcher, treats_a_frame_gap_as_a_lost_attempt)
         announce_leader(&fixture, "n1", true);
         tick(&fixture);
         cr_expect_eq(batches(&fixture), cases[i].retried ? 2 : 1, "case %zu", i);
-        gateway_dispatcher_cancel(&fixture.dispatcher, &test_request.request);
+        gateway_dispatcher_cancel(fixture.dispatcher, &test_request.request);
         close_dispatcher(&fixture);
     }
 }
@@ -835,7 +842,7 @@ Test(gateway_dispatcher, reports_loss_of_quorum)
     }
     struct test_request test_request = put_request(false);
     accept(&fixture, &test_request);
-    gateway_dispatcher_abort_all(&fixture.dispatcher);
+    gateway_dispatcher_abort_all(fixture.dispatcher);
     expect_completion(&test_request, NK_NO_QUORUM, NO_QUORUM);
     close_dispatcher(&fixture);
 }
@@ -902,7 +909,7 @@ Test(gateway_dispatcher, rejects_requests_when_the_table_is_full)
     expect_completion(&test_request[8], NK_BUSY,
                       "OVERLOADED: too many requests in flight on this gateway");
     cr_expect_eq(test_request[7].completions, 0);
-    gateway_dispatcher_abort_all(&fixture.dispatcher);
+    gateway_dispatcher_abort_all(fixture.dispatcher);
     for (size_t i = 0; i < 8; i++) {
         expect_completion(&test_request[i], NK_NOT_LEADER, NO_LEADER);
     }
@@ -946,7 +953,7 @@ Test(gateway_dispatcher, sends_as_soon_as_a_leader_is_known)
     /* The request is sent before its backoff expires. */
     tick(&fixture);
     cr_expect_eq(batches(&fixture), 1);
-    gateway_dispatcher_cancel(&fixture.dispatcher, &test_request.request);
+    gateway_dispatcher_cancel(fixture.dispatcher, &test_request.request);
     close_dispatcher(&fixture);
 }
 
@@ -956,10 +963,10 @@ Test(gateway_dispatcher, cancel_skips_completion_and_notifies_the_shardhost)
     open_single(&fixture);
     struct test_request test_request = put_request(false);
     dispatch(&fixture, &test_request);
-    gateway_dispatcher_cancel(&fixture.dispatcher, &test_request.request);
+    gateway_dispatcher_cancel(fixture.dispatcher, &test_request.request);
 
     /* Canceling twice has no effect. */
-    gateway_dispatcher_cancel(&fixture.dispatcher, &test_request.request);
+    gateway_dispatcher_cancel(fixture.dispatcher, &test_request.request);
     reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "late"});
     tick(&fixture);
     cr_expect_eq(test_request.completions, 0);
@@ -979,7 +986,7 @@ Test(gateway_dispatcher, stop_fails_unsent_requests_and_drains_the_rest)
     struct test_request late = put_request(false);
     dispatch(&fixture, &sent);
     accept(&fixture, &unsent);
-    gateway_dispatcher_stop(&fixture.dispatcher);
+    gateway_dispatcher_stop(fixture.dispatcher);
     expect_completion(&unsent, NK_UNAVAILABLE, STOPPING);
     accept(&fixture, &rejected);
     expect_completion(&rejected, NK_UNAVAILABLE, STOPPING);
@@ -998,17 +1005,17 @@ Test(gateway_dispatcher, tick_returns_the_next_deadline)
     struct fixture fixture;
     open_dispatcher(&fixture);
     uint64_t now_us = fixture.fake.now_us;
-    cr_expect_eq(gateway_dispatcher_tick(&fixture.dispatcher, now_us), UINT64_MAX);
+    cr_expect_eq(gateway_dispatcher_tick(fixture.dispatcher, now_us), UINT64_MAX);
     struct test_request test_request = get_request();
     test_request.request.deadline_us = now_us + 7 * NK_US_PER_MS;
     accept(&fixture, &test_request);
-    cr_expect_eq(gateway_dispatcher_tick(&fixture.dispatcher, now_us), now_us + 5 * NK_US_PER_MS);
+    cr_expect_eq(gateway_dispatcher_tick(fixture.dispatcher, now_us), now_us + 5 * NK_US_PER_MS);
     now_us += 5 * NK_US_PER_MS;
-    cr_expect_eq(gateway_dispatcher_tick(&fixture.dispatcher, now_us),
+    cr_expect_eq(gateway_dispatcher_tick(fixture.dispatcher, now_us),
                  test_request.request.deadline_us);
-    gateway_dispatcher_cancel(&fixture.dispatcher, &test_request.request);
+    gateway_dispatcher_cancel(fixture.dispatcher, &test_request.request);
     announce_single_node(&fixture, 7);
-    cr_expect_eq(gateway_dispatcher_tick(&fixture.dispatcher, now_us), now_us + 200 * NK_US_PER_MS);
+    cr_expect_eq(gateway_dispatcher_tick(fixture.dispatcher, now_us), now_us + 200 * NK_US_PER_MS);
     close_dispatcher(&fixture);
 }
 
@@ -1067,8 +1074,8 @@ Test(gateway_dispatcher, every_request_completes_exactly_once)
                 break;
             }
         }
-        gateway_dispatcher_stop(&fixture.dispatcher);
-        gateway_dispatcher_abort_all(&fixture.dispatcher);
+        gateway_dispatcher_stop(fixture.dispatcher);
+        gateway_dispatcher_abort_all(fixture.dispatcher);
         for (size_t i = 0; i < count; i++) {
             cr_assert_eq(test_request[i].completions, 1, "seed %llu, request %zu",
                          (unsigned long long)seed, i);
@@ -1187,7 +1194,7 @@ Test(gateway_dispatcher, never_sends_a_non_idempotent_write_twice)
             tick(fixture);
             check_deliveries(&tracker, seed);
         }
-        gateway_dispatcher_abort_all(&fixture->dispatcher);
+        gateway_dispatcher_abort_all(fixture->dispatcher);
         for (size_t i = 0; i < count; i++) {
             cr_assert_eq(test_request[i].completions, 1, "seed %llu, request %zu",
                          (unsigned long long)seed, i);
@@ -1201,8 +1208,8 @@ Test(gateway_dispatcher, a_probe_waits_longer_only_on_a_congested_link)
     for (int congested = 0; congested <= 1; congested++) {
         struct fixture fixture;
         open_single(&fixture);
-        fixture.dispatcher.rpc->stats.congestion_us = congested ? NK_US_PER_SEC : 0;
-        fixture.dispatcher.rpc->congestion_end_us = UINT64_MAX;
+        rpc_of(&fixture)->stats.congestion_us = congested ? NK_US_PER_SEC : 0;
+        rpc_of(&fixture)->congestion_end_us = UINT64_MAX;
         struct test_request probe = {
             .request = {.op = GATEWAY_OP_PROBE,
                         .deadline_us = fixture.fake.now_us + NK_US_PER_SEC}};
@@ -1254,7 +1261,7 @@ static void deliver_relayed(struct fixture *fixture, nk_peer relayed, uint64_t n
     message.n_led_shard = message.n_led_term = number == 1 ? 1 : 0;
     struct nk_buf packed = {0};
     nk_pack(&message.base, &packed);
-    cr_expect(gateway_dispatcher_receive(&fixture->dispatcher, relayed, nk_buf_bytes(&packed),
+    cr_expect(gateway_dispatcher_receive(fixture->dispatcher, relayed, nk_buf_bytes(&packed),
                                          fixture->fake.now_us));
     nk_buf_deinit(&packed);
 }
@@ -1269,8 +1276,8 @@ Test(gateway_dispatcher, no_relay_is_used_before_the_upgrade_is_complete)
 
 static void set_round_trip(struct fixture *fixture, const char *node_id, uint64_t span_ms)
 {
-    uint32_t node = gateway_router_find(&fixture->dispatcher.router, node_id);
-    struct nk_round_trip *round_trip = &fixture->dispatcher.rpc->targets[node]->direct.round_trip;
+    uint32_t node = gateway_router_find(gateway_dispatcher_router(fixture->dispatcher), node_id);
+    struct nk_round_trip *round_trip = &rpc_of(fixture)->targets[node]->direct.round_trip;
     *round_trip = (struct nk_round_trip){0};
     nk_round_trip_add(round_trip, span_ms * NK_US_PER_MS, fixture->fake.now_us, NK_US_PER_SEC);
 }
@@ -1280,10 +1287,10 @@ Test(gateway_dispatcher, standby_link_takes_over_only_after_a_new_probe)
     for (int probe_succeeds = 0; probe_succeeds <= 1; probe_succeeds++) {
         struct fixture fixture;
         open_three(&fixture);
-        nk_rpc_set_cluster_version(fixture.dispatcher.rpc, NK_RELAY_SINCE_VERSION);
+        nk_rpc_set_cluster_version(rpc_of(&fixture), NK_RELAY_SINCE_VERSION);
         set_round_trip(&fixture, "n1", 100);
-        uint32_t node = gateway_router_find(&fixture.dispatcher.router, "n1");
-        struct nk_rpc_target *target = fixture.dispatcher.rpc->targets[node];
+        uint32_t node = gateway_router_find(gateway_dispatcher_router(fixture.dispatcher), "n1");
+        struct nk_rpc_target *target = rpc_of(&fixture)->targets[node];
         struct nk_rpc_link *relayed = &target->relayed;
         advance(&fixture, 200);
         advance(&fixture, 200);
@@ -1309,7 +1316,7 @@ Test(gateway_dispatcher, a_write_stays_on_its_link_when_the_route_changes)
 {
     struct fixture fixture;
     open_three(&fixture);
-    nk_rpc_set_cluster_version(fixture.dispatcher.rpc, NK_RELAY_SINCE_VERSION);
+    nk_rpc_set_cluster_version(rpc_of(&fixture), NK_RELAY_SINCE_VERSION);
     struct test_request direct_write = put_request(false);
     dispatch(&fixture, &direct_write);
     uint64_t direct_id = last_batch(&fixture)->requests[0]->id;
@@ -1345,7 +1352,7 @@ Test(gateway_dispatcher, does_not_resend_a_write_lost_by_a_relay)
 {
     struct fixture fixture;
     open_three(&fixture);
-    nk_rpc_set_cluster_version(fixture.dispatcher.rpc, NK_RELAY_SINCE_VERSION);
+    nk_rpc_set_cluster_version(rpc_of(&fixture), NK_RELAY_SINCE_VERSION);
     nk_peer relayed = silence_leader(&fixture);
     deliver_relayed(&fixture, relayed, 1, 0);
     struct test_request write = put_request(false);

@@ -30,12 +30,14 @@ static void set_reachable(struct gateway_router *router, const char *node_id, bo
 }
 
 /* Opens a router on the local node n1. */
-static void open_router(struct gateway_router *router, const struct nk_cluster *cluster)
+static struct gateway_router *open_router(const struct nk_cluster *cluster)
 {
-    gateway_router_init(router, "n1", 4);
+    struct gateway_router *router;
+    gateway_router_open("n1", 4, &router);
     gateway_router_update(router, cluster);
     set_reachable(router, "n1", true);
     set_reachable(router, "n2", true);
+    return router;
 }
 
 static void expect_node(const struct gateway_router *router, uint32_t node, const char *node_id,
@@ -45,19 +47,19 @@ static void expect_node(const struct gateway_router *router, uint32_t node, cons
         cr_expect_eq(node, NONE, "case %zu", where);
     } else {
         cr_assert_neq(node, NONE, "case %zu", where);
-        cr_expect_str_eq(router->nodes[node].node_id, node_id, "case %zu", where);
+        cr_expect_str_eq(gateway_router_node(router, node)->node_id, node_id, "case %zu", where);
     }
 }
 
 Test(gateway_router, picks_no_node_when_empty)
 {
-    struct gateway_router router;
-    gateway_router_init(&router, "n1", 4);
-    cr_expect_eq(gateway_router_pick(&router, 3, NONE, 0), NONE);
-    cr_expect_eq(gateway_router_pick(&router, 3, 0, 0), NONE);
-    cr_expect(!gateway_router_has_leader(&router, 3));
-    cr_expect_eq(gateway_router_find(&router, "n1"), NONE);
-    gateway_router_deinit(&router);
+    struct gateway_router *router;
+    gateway_router_open("n1", 4, &router);
+    cr_expect_eq(gateway_router_pick(router, 3, NONE, 0), NONE);
+    cr_expect_eq(gateway_router_pick(router, 3, 0, 0), NONE);
+    cr_expect(!gateway_router_has_leader(router, 3));
+    cr_expect_eq(gateway_router_find(router, "n1"), NONE);
+    gateway_router_close(&router);
 }
 
 Test(gateway_router, prefers_hint_then_leader_then_replicas)
@@ -90,15 +92,14 @@ Test(gateway_router, prefers_hint_then_leader_then_replicas)
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct nk_cluster *cluster = three_nodes();
         nodes_shard(cluster, 2, "", cases[i].replicas);
-        struct gateway_router router;
-        open_router(&router, cluster);
+        struct gateway_router *router = open_router(cluster);
         if (cases[i].leader != NULL) {
-            gateway_router_set_leader(&router, gateway_router_find(&router, cases[i].leader), 2, 5);
+            gateway_router_set_leader(router, gateway_router_find(router, cases[i].leader), 2, 5);
         }
-        uint32_t hint = cases[i].hint != NULL ? gateway_router_find(&router, cases[i].hint) : NONE;
-        expect_node(&router, gateway_router_pick(&router, 2, hint, cases[i].attempt),
-                    cases[i].picked, i);
-        gateway_router_deinit(&router);
+        uint32_t hint = cases[i].hint != NULL ? gateway_router_find(router, cases[i].hint) : NONE;
+        expect_node(router, gateway_router_pick(router, 2, hint, cases[i].attempt), cases[i].picked,
+                    i);
+        gateway_router_close(&router);
         nk_cluster_free(&cluster);
     }
 }
@@ -109,10 +110,9 @@ Test(gateway_router, leader_with_the_higher_term_wins)
 
     /* The router ignores the leader that gossip reports. */
     nodes_shard(cluster, 2, "n3", "n1,n2,n3");
-    struct gateway_router router;
-    open_router(&router, cluster);
-    uint32_t n1 = gateway_router_find(&router, "n1");
-    uint32_t n2 = gateway_router_find(&router, "n2");
+    struct gateway_router *router = open_router(cluster);
+    uint32_t n1 = gateway_router_find(router, "n1");
+    uint32_t n2 = gateway_router_find(router, "n2");
     static const struct {
         int node;
 
@@ -137,20 +137,20 @@ Test(gateway_router, leader_with_the_higher_term_wins)
         {1, 8, 1},
     };
     for (size_t i = 0; i < NK_COUNT_OF(steps); i++) {
-        gateway_router_set_leader(&router, steps[i].node == 1 ? n1 : n2, 2, steps[i].term);
+        gateway_router_set_leader(router, steps[i].node == 1 ? n1 : n2, 2, steps[i].term);
         uint32_t leader = steps[i].leader == 1 ? n1 : steps[i].leader == 2 ? n2 : NONE;
-        cr_expect_eq(router.routes[2].leader, leader, "step %zu", i);
-        cr_expect_eq(gateway_router_has_leader(&router, 2), leader != NONE, "step %zu", i);
+        cr_expect_eq(gateway_router_route(router, 2)->leader, leader, "step %zu", i);
+        cr_expect_eq(gateway_router_has_leader(router, 2), leader != NONE, "step %zu", i);
     }
-    gateway_router_update(&router, cluster);
-    cr_expect_eq(router.routes[2].leader, n1);
-    set_reachable(&router, "n1", false);
-    cr_expect(!gateway_router_has_leader(&router, 2));
-    set_reachable(&router, "n1", true);
-    cr_expect(gateway_router_has_leader(&router, 2));
-    gateway_router_clear_leaders(&router, n1);
-    cr_expect_eq(router.routes[2].leader, NONE);
-    gateway_router_deinit(&router);
+    gateway_router_update(router, cluster);
+    cr_expect_eq(gateway_router_route(router, 2)->leader, n1);
+    set_reachable(router, "n1", false);
+    cr_expect(!gateway_router_has_leader(router, 2));
+    set_reachable(router, "n1", true);
+    cr_expect(gateway_router_has_leader(router, 2));
+    gateway_router_clear_leaders(router, n1);
+    cr_expect_eq(gateway_router_route(router, 2)->leader, NONE);
+    gateway_router_close(&router);
     nk_cluster_free(&cluster);
 }
 
@@ -164,17 +164,16 @@ Test(gateway_router, nearest_prefers_local_then_lowest_latency)
         struct nk_cluster *cluster = three_nodes();
         nodes_put(cluster, "n4", 7, NK_MEMBER_ALIVE, NULL);
         nodes_shard(cluster, 2, "", cases[i].replicas);
-        struct gateway_router router;
-        open_router(&router, cluster);
-        set_reachable(&router, "n4", true);
-        gateway_router_record_round_trip(&router, gateway_router_find(&router, "n1"), 9000);
+        struct gateway_router *router = open_router(cluster);
+        set_reachable(router, "n4", true);
+        gateway_router_record_round_trip(router, gateway_router_find(router, "n1"), 9000);
         for (size_t k = 0; k < 9; k++) {
-            gateway_router_record_round_trip(&router, gateway_router_find(&router, "n2"), 1000);
-            gateway_router_record_round_trip(&router, gateway_router_find(&router, "n4"), 500);
+            gateway_router_record_round_trip(router, gateway_router_find(router, "n2"), 1000);
+            gateway_router_record_round_trip(router, gateway_router_find(router, "n4"), 500);
         }
-        gateway_router_record_round_trip(&router, gateway_router_find(&router, "n4"), 2000);
-        expect_node(&router, gateway_router_nearest(&router, 2), cases[i].nearest, i);
-        gateway_router_deinit(&router);
+        gateway_router_record_round_trip(router, gateway_router_find(router, "n4"), 2000);
+        expect_node(router, gateway_router_nearest(router, 2), cases[i].nearest, i);
+        gateway_router_close(&router);
         nk_cluster_free(&cluster);
     }
 }
@@ -189,20 +188,19 @@ Test(gateway_router, quorum_requires_a_majority_of_the_replicas)
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct nk_cluster *cluster = three_nodes();
         nodes_shard(cluster, 2, "", cases[i].replicas);
-        struct gateway_router router;
-        open_router(&router, cluster);
-        cr_expect_eq(gateway_router_has_quorum(&router, 2), cases[i].has_quorum, "case %zu", i);
-        gateway_router_deinit(&router);
+        struct gateway_router *router = open_router(cluster);
+        cr_expect_eq(gateway_router_has_quorum(router, 2), cases[i].has_quorum, "case %zu", i);
+        gateway_router_close(&router);
         nk_cluster_free(&cluster);
     }
 }
 
 Test(gateway_router, unused_shard_routing_is_independent_of_join_order)
 {
-    struct gateway_router first;
-    struct gateway_router second;
-    gateway_router_init(&first, "n1", 256);
-    gateway_router_init(&second, "n2", 256);
+    struct gateway_router *first;
+    struct gateway_router *second;
+    gateway_router_open("n1", 256, &first);
+    gateway_router_open("n2", 256, &second);
     struct nk_cluster *growing;
     nk_cluster_new(&growing);
     struct nk_cluster *cluster;
@@ -212,137 +210,139 @@ Test(gateway_router, unused_shard_routing_is_independent_of_join_order)
         nodes_put(growing, nodes[i], 7, NK_MEMBER_ALIVE, NULL);
 
         /* Adding the nodes one at a time gives them different indexes in this router. */
-        gateway_router_update(&first, growing);
+        gateway_router_update(first, growing);
         nodes_put(cluster, nodes[i], 7, NK_MEMBER_ALIVE, NULL);
     }
-    gateway_router_update(&second, cluster);
+    gateway_router_update(second, cluster);
     for (size_t i = 0; i < NK_COUNT_OF(nodes); i++) {
-        set_reachable(&first, nodes[i], true);
-        set_reachable(&second, nodes[i], true);
+        set_reachable(first, nodes[i], true);
+        set_reachable(second, nodes[i], true);
     }
     size_t used[NK_COUNT_OF(nodes)] = {0};
     for (uint32_t shard = 0; shard < 256; shard++) {
-        uint32_t first_choice = gateway_router_pick(&first, shard, NONE, 0);
-        uint32_t other = gateway_router_pick(&second, shard, NONE, 0);
+        uint32_t first_choice = gateway_router_pick(first, shard, NONE, 0);
+        uint32_t other = gateway_router_pick(second, shard, NONE, 0);
         cr_assert_neq(first_choice, NONE);
-        cr_expect_str_eq(first.nodes[first_choice].node_id, second.nodes[other].node_id, "shard %u",
-                         shard);
-        used[first.nodes[first_choice].node_id[1] - '1']++;
+        cr_expect_str_eq(gateway_router_node(first, first_choice)->node_id,
+                         gateway_router_node(second, other)->node_id, "shard %u", shard);
+        used[gateway_router_node(first, first_choice)->node_id[1] - '1']++;
 
         /* The next attempt goes to another node. */
-        cr_expect_neq(gateway_router_pick(&first, shard, NONE, 1), first_choice);
-        gateway_router_set_reachable(&first, first_choice, false);
+        cr_expect_neq(gateway_router_pick(first, shard, NONE, 1), first_choice);
+        gateway_router_set_reachable(first, first_choice, false);
 
         /* Another node takes over if the first choice is unreachable. */
-        cr_expect_neq(gateway_router_pick(&first, shard, NONE, 0), NONE);
-        gateway_router_set_reachable(&first, first_choice, true);
+        cr_expect_neq(gateway_router_pick(first, shard, NONE, 0), NONE);
+        gateway_router_set_reachable(first, first_choice, true);
     }
     for (size_t i = 0; i < NK_COUNT_OF(used); i++) {
         /* The shards must be spread over all nodes. */
         cr_expect_gt(used[i], 20, "node %zu", i);
     }
-    gateway_router_deinit(&first);
-    gateway_router_deinit(&second);
+    gateway_router_close(&first);
+    gateway_router_close(&second);
     nk_cluster_free(&growing);
     nk_cluster_free(&cluster);
 }
 
 Test(gateway_router, node_index_outlives_removal_by_one_update)
 {
-    struct gateway_router router;
-    gateway_router_init(&router, "n1", 4);
+    struct gateway_router *router;
+    gateway_router_open("n1", 4, &router);
     struct nk_cluster *cluster = three_nodes();
-    gateway_router_update(&router, cluster);
-    uint32_t number = gateway_router_find(&router, "n2");
+    gateway_router_update(router, cluster);
+    uint32_t number = gateway_router_find(router, "n2");
     nk_cluster_remove_member(cluster, "n1", "shardhost");
-    gateway_router_update(&router, cluster);
-    cr_expect_eq(gateway_router_find(&router, "n2"), number);
+    gateway_router_update(router, cluster);
+    cr_expect_eq(gateway_router_find(router, "n2"), number);
     nk_cluster_remove_member(cluster, "n2", "shardhost");
     nodes_put(cluster, "n0", 7, NK_MEMBER_ALIVE, NULL);
-    gateway_router_update(&router, cluster);
-    cr_expect_eq(gateway_router_find(&router, "n2"), number);
-    cr_expect(!router.nodes[number].listed);
-    cr_expect_eq(router.nodes[number].state, NK_MEMBER_FAILED);
+    gateway_router_update(router, cluster);
+    cr_expect_eq(gateway_router_find(router, "n2"), number);
+    cr_expect(!gateway_router_node(router, number)->listed);
+    cr_expect_eq(gateway_router_node(router, number)->state, NK_MEMBER_FAILED);
     nodes_put(cluster, "n8", 7, NK_MEMBER_ALIVE, NULL);
-    gateway_router_update(&router, cluster);
+    gateway_router_update(router, cluster);
 
     /* The freed index is reused. */
-    cr_expect_eq(gateway_router_find(&router, "n8"), number);
-    gateway_router_deinit(&router);
+    cr_expect_eq(gateway_router_find(router, "n8"), number);
+    gateway_router_close(&router);
     nk_cluster_free(&cluster);
 }
 
 Test(gateway_router, keeps_a_reachable_node_that_gossip_dropped)
 {
-    struct gateway_router router;
     struct nk_cluster *cluster = three_nodes();
-    open_router(&router, cluster);
-    uint32_t number = gateway_router_find(&router, "n2");
-    gateway_router_set_leader(&router, number, 2, 5);
+    struct gateway_router *router = open_router(cluster);
+    uint32_t number = gateway_router_find(router, "n2");
+    gateway_router_set_leader(router, number, 2, 5);
     struct nk_cluster *empty;
     nk_cluster_new(&empty);
     for (size_t i = 0; i < 3; i++) {
-        gateway_router_update(&router, empty);
+        gateway_router_update(router, empty);
     }
-    cr_expect_eq(gateway_router_pick(&router, 2, NONE, 0), number);
-    set_reachable(&router, "n2", false);
+    cr_expect_eq(gateway_router_pick(router, 2, NONE, 0), number);
+    set_reachable(router, "n2", false);
     for (size_t i = 0; i < 2; i++) {
-        gateway_router_update(&router, empty);
+        gateway_router_update(router, empty);
     }
-    cr_expect_eq(gateway_router_find(&router, "n2"), NONE);
-    cr_expect_eq(router.routes[2].leader, NONE);
-    gateway_router_deinit(&router);
+    cr_expect_eq(gateway_router_find(router, "n2"), NONE);
+    cr_expect_eq(gateway_router_route(router, 2)->leader, NONE);
+    gateway_router_close(&router);
     nk_cluster_free(&empty);
     nk_cluster_free(&cluster);
 }
 
 Test(gateway_router, reuses_node_indexes)
 {
-    struct gateway_router router;
-    gateway_router_init(&router, "n1", 4);
+    struct gateway_router *router;
+    gateway_router_open("n1", 4, &router);
     for (size_t i = 0; i < 3 * NK_MEMBERS_MAX; i++) {
         struct nk_cluster *cluster;
         nk_cluster_new(&cluster);
         char node_id[16];
         (void)snprintf(node_id, sizeof node_id, "n%zu", i);
         nodes_put(cluster, node_id, 7, NK_MEMBER_ALIVE, NULL);
-        gateway_router_update(&router, cluster);
-        cr_assert_neq(gateway_router_find(&router, node_id), NONE, "node %zu", i);
+        gateway_router_update(router, cluster);
+        cr_assert_neq(gateway_router_find(router, node_id), NONE, "node %zu", i);
         nk_cluster_free(&cluster);
     }
-    cr_expect_leq(router.node_count, 3);
-    gateway_router_deinit(&router);
+    cr_expect_leq(gateway_router_node_count(router), 3);
+    gateway_router_close(&router);
 }
 
 Test(gateway_router, hint_is_the_gateway_address_of_the_node)
 {
-    struct gateway_router router;
-    gateway_router_init(&router, "n1", 4);
+    struct gateway_router *router;
+    gateway_router_open("n1", 4, &router);
     struct nk_cluster *cluster = three_nodes();
-    gateway_router_update(&router, cluster);
-    cr_expect_str_eq(router.nodes[gateway_router_find(&router, "n1")].rpc_address, "g1:1");
-    cr_expect_str_eq(router.nodes[gateway_router_find(&router, "n2")].rpc_address, "");
+    gateway_router_update(router, cluster);
+    cr_expect_str_eq(gateway_router_node(router, gateway_router_find(router, "n1"))->rpc_address,
+                     "g1:1");
+    cr_expect_str_eq(gateway_router_node(router, gateway_router_find(router, "n2"))->rpc_address,
+                     "");
     nk_cluster_remove_member(cluster, "n1", "gateway");
-    gateway_router_update(&router, cluster);
-    cr_expect_str_eq(router.nodes[gateway_router_find(&router, "n1")].rpc_address, "");
-    gateway_router_deinit(&router);
+    gateway_router_update(router, cluster);
+    cr_expect_str_eq(gateway_router_node(router, gateway_router_find(router, "n1"))->rpc_address,
+                     "");
+    gateway_router_close(&router);
     nk_cluster_free(&cluster);
 }
 
 Test(gateway_router, ignores_out_of_range_shards)
 {
-    struct gateway_router router;
-    gateway_router_init(&router, "n1", 4);
+    struct gateway_router *router;
+    gateway_router_open("n1", 4, &router);
     struct nk_cluster *cluster = three_nodes();
     nodes_shard(cluster, 4, "n1", "n1");
     nodes_shard(cluster, NK_SHARDS_MAX - 1, "n1", "n1");
-    gateway_router_update(&router, cluster);
-    gateway_router_set_reachable(&router, 0, true);
+    gateway_router_update(router, cluster);
+    gateway_router_set_reachable(router, 0, true);
 
     /* Shard 4 is the system shard. */
-    gateway_router_set_leader(&router, 0, 4, 5);
-    gateway_router_set_leader(&router, 0, UINT32_MAX, 5);
-    cr_expect(!gateway_router_has_leader(&router, 3));
-    gateway_router_deinit(&router);
+    gateway_router_set_leader(router, 0, 4, 5);
+    gateway_router_set_leader(router, 0, UINT32_MAX, 5);
+    cr_expect(!gateway_router_has_leader(router, 3));
+    gateway_router_close(&router);
     nk_cluster_free(&cluster);
 }
