@@ -295,12 +295,6 @@ uint32_t nk_cluster_total_shards(const struct nk_cluster *cluster)
     return 0;
 }
 
-bool nk_cluster_member_has_joined(const struct nk_cluster_member *member)
-{
-    static const uint8_t zeros[sizeof member->cluster_id];
-    return memcmp(member->cluster_id, zeros, sizeof zeros) != 0;
-}
-
 const uint8_t *nk_cluster_unanimous_id(const struct nk_cluster *cluster)
 {
     const uint8_t *cluster_id = NULL;

@@ -66,6 +66,12 @@ static bool host_valid(const Norikv__Internal__V1__Member *message)
             message->host_ip.len == sizeof((struct nk_endpoint *)0)->ip);
 }
 
+bool nk_cluster_member_has_joined(const struct nk_cluster_member *member)
+{
+    static const uint8_t zeros[sizeof member->cluster_id];
+    return memcmp(member->cluster_id, zeros, sizeof zeros) != 0;
+}
+
 void nk_cluster_member_configure(struct nk_cluster_member *member, const struct nk_config *config)
 {
     bool has_host = config->advertise_host[0] != '\0';
