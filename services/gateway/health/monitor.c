@@ -59,6 +59,9 @@ struct health_monitor {
     /* Set once gossip has listed a shardhost that belongs to a cluster. */
     bool bootstrapped;
 
+    /* Set while gossip lists live shardhosts, but none that belongs to a cluster. */
+    bool awaiting_bootstrap;
+
     /* Set if the gRPC port has stopped sending heartbeats. */
     bool port_unresponsive;
 
@@ -234,12 +237,15 @@ void health_monitor_update_bootstrap(struct health_monitor *monitor,
         return;
     }
     monitor->bootstrapped = nk_cluster_total_shards(cluster) != 0;
+    monitor->awaiting_bootstrap = false;
     monitor->changed = true;
     char memory[2 * NK_HEALTH_DETAIL_BYTES];
     struct nk_text detail;
     nk_text_init(&detail, memory, sizeof memory);
     for (size_t i = 0; !monitor->bootstrapped && i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        monitor->awaiting_bootstrap |=
+            member->state == NK_MEMBER_ALIVE && strcmp(member->role, "shardhost") == 0;
         if (detail.size == 0 && member->state == NK_MEMBER_ALIVE &&
             member->seeds_missing[0] != '\0') {
             nk_text_printf(&detail, "%s is waiting for these seeds: %s\n", member->node_id,
@@ -543,15 +549,15 @@ static const char *not_ready_reason(const struct health_monitor *monitor)
     if (monitor->port_unresponsive) {
         return "grpc-port";
     }
-    if (monitor->reachable_count == 0) {
-        return "no-shardhost";
+    if (monitor->reachable_count > 0 && !monitor->users_unavailable) {
+        return "";
     }
 
-    /* Users are stored in the system shard, which does not exist before bootstrap. */
-    if (monitor->users_unavailable) {
-        return monitor->bootstrapped ? "no-users" : "not-bootstrapped";
+    /* Before bootstrap, the missing shardhosts and users are only symptoms. */
+    if (monitor->awaiting_bootstrap) {
+        return "not-bootstrapped";
     }
-    return "";
+    return monitor->reachable_count == 0 ? "no-shardhost" : "no-users";
 }
 
 void health_monitor_publish(struct health_monitor *monitor, bool registered, uint64_t now_us)
