@@ -79,7 +79,7 @@ class Commands(backups.Test):
                 (("backup", "create", "now"), 2, "too many arguments"),
                 (("backup", "list", "--no-wait"), 2, "unknown option"),
                 (("restore", first), 1, "the cluster is not empty"),
-                (("restore", first, "--to-prefix", "x"), 2, "needs --prefix"),
+                (("restore", first, "--to-prefix", "x"), 2, "requires --prefix"),
                 (("restore", first, "--prefix", "k", "--to-prefix", "x" * 1024), 1, "1024 bytes"),
                 (("operations", 999), 1, "no such operation"),
                 (("operations", 1, "--cancel"), 1, "already finished"),

@@ -161,16 +161,16 @@ class ThreeNodes(members.Cluster):
         def wait_for_status(*lines):
             harness.wait_for(lambda: all(line in self.run_ctl("status")[1] for line in lines),
                              f"status to report {lines}")
-        wait_for_status("risk    any one node may fail: no shard would stop")
+        wait_for_status("risk    any one node may fail without a loss of quorum")
         node = self.nodes[2]
         node.kill()
         wait_for_status(
             f"n2 is not reporting: {members.SHARDS + 1} shards continue without its replicas",
-            f"risk    if a node fails now, up to {members.SHARDS + 1} shards stop until it is")
+            f"risk    if a node fails now, up to {members.SHARDS + 1} shards become unavailable")
         shutil.rmtree(node.data_dir)
         node.start(wait=False)
         node.wait_ready()
-        wait_for_status("health  healthy", "risk    any one node may fail: no shard would stop")
+        wait_for_status("health  healthy", "risk    any one node may fail without a loss of quorum")
 
     @staticmethod
     def wipe(path):

@@ -46,7 +46,8 @@ class Commands(harness.NodeTest):
         key = base64.b64encode(bytes([0, 255, 10, 45])).decode()
         self.assertEqual(self.ctl("put", "--key-base64", key, stdin=value)[0], 0)
         self.assertEqual(self.ctl("get", "--key-base64", key), (0, value, ""))
-        self.assertEqual(base64.b64decode(self.json("get", "--key-base64", key)["value"]), value)
+        encoded = self.json("get", "--key-base64", key)["value_base64"]
+        self.assertEqual(base64.b64decode(encoded), value)
         for size in range(4):
             name = base64.b64encode(b"k" * (size + 1)).decode()
             self.assertEqual(self.ctl("put", "--key-base64", name, "x" * size)[0], 0)
@@ -62,14 +63,13 @@ class Commands(harness.NodeTest):
 
     def test_conditional_write_failures_exit_with_1(self):
         version = self.json("put", "--if-version", "none", "c", "1")["version"]
-        text = f"{version['term']}.{version['index']}"
         self.assertEqual(self.json("get", "c")["version"], version)
         code, _, error = self.ctl("put", "--if-version", "none", "c", "2")
         self.assertEqual(code, 1)
         self.assertIn("key exists", error)
-        self.assertEqual(self.ctl("put", "--if-version", text, "c", "2")[0], 0)
-        for words in (("put", "--if-version", text, "c", "3"),
-                      ("delete", "--if-version", text, "c")):
+        self.assertEqual(self.ctl("put", "--if-version", version, "c", "2")[0], 0)
+        for words in (("put", "--if-version", version, "c", "3"),
+                      ("delete", "--if-version", version, "c")):
             code, _, error = self.ctl(*words)
             self.assertEqual(code, 1)
             self.assertIn("version mismatch", error)
@@ -108,11 +108,6 @@ class Commands(harness.NodeTest):
                 self.assertEqual((code, out), (2, b""))
                 self.assertRegex(error, r"\Anorikvctl [a-z]+: .+")
 
-    def test_an_option_before_the_command(self):
-        self.assertEqual(run("", "--addr", self.node.rpc_address, "get", "a"),
-                         (2, b"", "norikvctl: options must follow the command: --addr; "
-                                  "see norikvctl --help"))
-
     def test_status(self):
         for i in range(20):
             self.assertEqual(self.ctl("put", f"status-{i}", "x")[0], 0)
@@ -127,9 +122,11 @@ class Commands(harness.NodeTest):
         # The node may be degraded if the machine is busy.
         self.assertIsInstance(node.pop("degraded_reason"), str)
         self.assertEqual(node.pop("corrupt_shards"), "")
+        self.assertGreater(node.pop("disk_free_bytes"), 0)
         self.assertLessEqual(set(node.pop("conditions")), {"disk-slow", "event-loop-slow"})
         self.assertEqual(status["nodes"],
                          [{"id": "node0", "addr": self.node.rpc_address, "role": "leader",
+                           "state": "up", "lag_entries": 0,
                            "reporting": True, "replicas_following": 1025,
                            "replicas_not_following": 0, "shards_at_risk": 1025, "links_down": 0,
                            "previous_store_needed": False}])
@@ -140,10 +137,10 @@ class Commands(harness.NodeTest):
         code, out, _ = self.ctl("status")
         self.assertEqual(code, 0)
         self.assertRegex(out.decode(), r"\Ahealth  healthy\nversion [\d.]+\n"
-                                       r"node    node0  \S+  leader  sync [\d.]+ ms(: .+)?\n"
+                                       r"node    node0  \S+  up  sync [\d.]+ ms(: .+)?\n"
                                        r"shards  \d+ in use of 1024\n"
-                                       r"risk    if a node fails now, up to (\d+) shards stop "
-                                       r"until it is back; \2 have a single copy\n"
+                                       r"risk    if a node fails now, up to (\d+) shards "
+                                       r"become unavailable; \2 have only one replica\n"
                                        r"keys    about \d+\n"
                                        r"bytes   [\d.]+ \w+\n\Z")
 
@@ -188,7 +185,7 @@ class Cluster(unittest.TestCase):
         self.assertEqual([(each["id"], each["addr"], each["replicas"]) for each in nodes],
                          [(node.node_id, node.rpc_address, 1) for node in self.nodes])
         self.assertEqual(sum(each["leads"] for each in nodes), 1)
-        node_columns = "NODE ADDRESS ROLE LEADS REPLICAS SYNC DEGRADED"
+        node_columns = "NODE ADDRESS STATE LEADERS REPLICAS SYNC DEGRADED"
         for words, headers, rows in ((("nodes",), node_columns, 3),
                                      (("shards",), "SHARD HEALTH LEADER REPLICAS", 1),
                                      (("shards", "--by", "node"), "NODE LEADS FOLLOWS", 3)):
@@ -214,7 +211,7 @@ class Cluster(unittest.TestCase):
                              f"the view to show that {node_id} leads")
         code, out, error = self.ctl("transfer", "0", "n7")
         self.assertEqual((code, out), (1, b""))
-        self.assertIn("the cluster has no node with that ID", error)
+        self.assertIn("unknown node: n7", error)
 
     def test_status(self):
         harness.wait_for(lambda: self.ctl("status")[0] == 0, "the cluster to be healthy")

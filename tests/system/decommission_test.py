@@ -35,7 +35,7 @@ class LeaderDraining(members.Cluster):
             self.expect_values(node)
 
     def test_invalid_transfers_are_rejected(self):
-        for words, code, message in ((("--from", "n7"), 1, "no node with that ID"),
+        for words, code, message in ((("--from", "n7"), 1, "unknown node: n7"),
                                      (("--from", "n1", "--to", "n2"), 2, "mutually exclusive"),
                                      (("1", "--from", "n1"), 2, "expected a shard ID")):
             self.assertEqual(self.run_ctl("transfer", *words)[0], code)
@@ -83,7 +83,7 @@ class NodeRemoval(members.Cluster):
         code, out = self.run_ctl("remove", "n1")
         self.assertEqual(code, 1)
         self.assertRegex(out, r"n1 is running and has replicas of \d shards; stop it")
-        self.assertIn("no node with that ID", self.run_ctl("remove", "n7")[1])
+        self.assertIn("unknown node: n7", self.run_ctl("remove", "n7")[1])
         dead = self.by_id["n1"]
         dead.kill()
         self.remove("n1")

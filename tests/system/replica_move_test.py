@@ -35,7 +35,7 @@ class FourNodes(members.Cluster):
         other = next(node for node in self.members()[1] if node != origin)
         for words, message in (((origin, other), "already has a replica of the shard"),
                                ((target, target), "source node has no replica"),
-                               ((origin, "n9"), "no node with that ID")):
+                               ((origin, "n9"), "unknown node: n9")):
             code, out = self.run_ctl("move", "1", *words)
             self.assertEqual(code, 1, out)
             self.assertIn(message, out)

@@ -1,10 +1,12 @@
-add_subdirectory(health_page)
+add_subdirectory(json)
 nk_program(norikvctl
   SOURCES main.c admin_call.c client_grpc.c credentials.c http.c kv.c options.c output.c
     repair.c view.c
     commands/backup.c commands/delete.c commands/get.c commands/inspect.c commands/nodes.c
     commands/ok_to_stop.c commands/operations.c commands/put.c commands/remove.c commands/restore.c
     commands/schedule.c commands/shards.c commands/status.c commands/transfer.c commands/user.c
-  DEPS ctl_health_page lsm_inspect raftlog nk_env_posix nk_secret nk_cluster nk_service nk_proto nk_config nk_env nk_base
+    commands/version.c
+  DEPS ctl_json lsm_inspect raftlog nk_env_posix nk_secret nk_cluster nk_service nk_proto nk_config
+    nk_env nk_base
   SYSTEM grpc gpr curl)
 install(TARGETS norikvctl)

@@ -5,9 +5,8 @@
 #include <stdio.h>
 #include <unistd.h>
 
-#include "common/base/units.h"
-#include "common/env_posix/env_posix.h"
 #include "common/base/backoff.h"
+#include "common/base/units.h"
 
 #define TEXT_BYTES_MAX       1024
 
@@ -24,8 +23,7 @@ bool ctl_admin_begin(struct ctl_admin *command, const char *help, const struct c
     ctl_common_init(&command->common);
     command->default_timeout_ms = TIMEOUT_MS;
     nk_arena_init(&command->arena, 64 * NK_KIB, 64 * NK_MIB);
-    (void)snprintf(command->idempotency_key, sizeof command->idempotency_key,
-                   "%016" PRIx64 "%016" PRIx64, env_posix_random_seed(), env_posix_random_seed());
+    ctl_new_idempotency_key(command->idempotency_key);
     char line[TEXT_BYTES_MAX];
     struct nk_text reason;
     nk_text_init(&reason, line, sizeof line);
@@ -49,9 +47,9 @@ enum ctl_exit ctl_admin_end(struct ctl_admin *command)
     return command->exit;
 }
 
-void ctl_admin_usage_error(struct ctl_admin *command, const char *what)
+void ctl_admin_usage_error(struct ctl_admin *command, const char *message)
 {
-    command->exit = ctl_fail(command->name, what);
+    command->exit = ctl_fail(command->name, message);
 }
 
 static void *call_admin_method(struct ctl_admin *command, struct client client, const char *name,
@@ -60,14 +58,15 @@ static void *call_admin_method(struct ctl_admin *command, struct client client, 
 {
     char path[64];
     (void)snprintf(path, sizeof path, "/norikv.v1.Admin/%s", name);
-    const struct client_method method = {.path = path, .response = type};
+    const struct client_method method = {
+        .path = path, .response = type, .at_most_once = command->at_most_once};
     char line[TEXT_BYTES_MAX];
     struct nk_text reason;
     nk_text_init(&reason, line, sizeof line);
     client.timeout_ms =
         command->common.timeout_ms != 0 ? client.timeout_ms : command->default_timeout_ms;
     ProtobufCMessage *response = NULL;
-    enum client_result result = client_call(&client, &method, request, &response, NULL, &reason);
+    enum client_result result = client_call(&client, &method, request, &response, &reason);
     if (result != CLIENT_OK) {
         (void)ctl_fail(command->name, line);
         command->exit = result == CLIENT_CONDITION ? CTL_BAD : CTL_FAILURE;
@@ -108,9 +107,9 @@ static void report_retry(const Norikv__V1__Operation *operation, bool clear_bar,
 static void print_result(struct ctl_admin *command, const Norikv__V1__Operation *operation)
 {
     bool finished = operation->state >= NORIKV__V1__OPERATION__STATE__DONE;
-    bool failed =
-        finished && operation->state != (command->cancels ? NORIKV__V1__OPERATION__STATE__CANCELLED
-                                                          : NORIKV__V1__OPERATION__STATE__DONE);
+    bool failed = finished && operation->state != (command->is_cancellation
+                                                       ? NORIKV__V1__OPERATION__STATE__CANCELLED
+                                                       : NORIKV__V1__OPERATION__STATE__DONE);
     if (command->common.json) {
         ctl_json_message(&operation->base);
     } else if (finished && !failed) {
@@ -123,7 +122,7 @@ static void print_result(struct ctl_admin *command, const Norikv__V1__Operation 
     if (failed) {
         char text[1024];
         (void)snprintf(text, sizeof text, "%s%s",
-                       command->cancels ? "the operation has already finished: " : "",
+                       command->is_cancellation ? "the operation has already finished: " : "",
                        operation->message);
         (void)ctl_fail(command->name, text);
         command->exit = CTL_BAD;

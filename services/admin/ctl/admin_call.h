@@ -15,14 +15,17 @@ struct ctl_admin {
     bool no_wait;
 
     /* Set if the expected final state of the operation is CANCELLED. */
-    bool cancels;
+    bool is_cancellation;
+
+    /* Set while the command calls a method that must not be repeated. See struct client_method. */
+    bool at_most_once;
 
     /* The timeout to use if --timeout is not given. */
     uint64_t default_timeout_ms;
     int argument_count;
 
     /* The idempotency key of this invocation. */
-    char idempotency_key[33];
+    char idempotency_key[CTL_IDEMPOTENCY_KEY_SIZE];
     struct nk_arena arena;
 
     /* The exit status, which is set when a function returns false or NULL. */
@@ -30,10 +33,8 @@ struct ctl_admin {
 };
 
 #define CTL_ADMIN_HELP                                                                             \
-    "  --addr HOST:PORT  gRPC address of a node; default: NORIKV_ADDR or " CTL_ADDRESS_DEFAULT     \
-    "\n"                                                                                           \
-    "  --timeout TIME    timeout for each request; default 30s\n"                                  \
-    "  --json            print the result as one line of JSON\n" CTL_CREDENTIALS_HELP
+    CTL_ADDRESS_HELP                                                                               \
+    "  --timeout TIME    timeout for each request; default 30s\n" CTL_JSON_HELP CTL_CREDENTIALS_HELP
 
 #define CTL_NO_WAIT_OPTION(command)                                                                \
     {                                                                                              \
@@ -51,7 +52,7 @@ bool ctl_admin_begin(struct ctl_admin *command, const char *help, const struct c
 enum ctl_exit ctl_admin_end(struct ctl_admin *command);
 
 /* Prints a usage error and sets the exit status. */
-void ctl_admin_usage_error(struct ctl_admin *command, const char *what);
+void ctl_admin_usage_error(struct ctl_admin *command, const char *message);
 
 /* Calls a method of the Admin service. The response is allocated from the command's arena. On
  * failure, prints the error and returns NULL. */

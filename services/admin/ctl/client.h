@@ -1,8 +1,9 @@
 #pragma once
 
 /* A synchronous gRPC client for the public API (proto/norikv/v1). Until the timeout expires, it
- * retries after transient failures such as a node restart, a missing leader or overload. Write
- * requests must therefore have an idempotency key. */
+ * retries after transient failures such as a node restart, a missing leader or overload, and each
+ * retry goes to the next address. A request that modifies data must therefore be idempotent, have
+ * an idempotency key, or be marked `at_most_once`. */
 
 #include <protobuf-c/protobuf-c.h>
 
@@ -11,14 +12,31 @@
 
 #include "services/admin/ctl/credentials.h"
 
-struct client {
+struct client_node {
     /* The HOST:PORT of a gateway. */
     const char *address;
+
+    /* The gateway's HTTP port, or 0 until a response has reported it. */
+    uint16_t http_port;
+};
+
+/* The nodes that a client may contact. The list is never empty. */
+struct client_nodes {
+    struct client_node *items;
+    size_t count;
+
+    /* The index of the node that the next call tries first. After a successful call, this is the
+     * node that responded. */
+    size_t current;
+};
+
+struct client {
+    struct client_nodes *nodes;
 
     /* The timeout for one call, including its retries. */
     uint64_t timeout_ms;
 
-    /* How long to retry while connections are refused. */
+    /* How long to retry while all nodes refuse connections. */
     uint64_t connect_ms;
     struct credential_files files;
 
@@ -44,13 +62,30 @@ struct client_method {
     /* Set if the method modifies data, so that a lost response leaves the outcome unknown. */
     bool writes;
 
+    /* Set if a repeated request would have a second effect or a different result. The call then
+     * fails over only as long as the request is known not to have been executed. */
+    bool at_most_once;
+
     /* Set for a streaming method. The call is canceled after the first message. */
     bool streams;
 };
 
 /* Calls the method. On CLIENT_OK, sets *out_response to the response. Otherwise, `reason` holds a
- * one-line error message. If `out_http_port` is not NULL, it receives the node's HTTP port, or 0 if
- * the server does not report one. */
+ * one-line error message. */
 enum client_result client_call(const struct client *client, const struct client_method *method,
                                const ProtobufCMessage *request, ProtobufCMessage **out_response,
-                               uint16_t *out_http_port, struct nk_text *reason);
+                               struct nk_text *reason);
+
+/* Returns the part of `remaining_ms` that one request may use. If there are several nodes, this is
+ * half of the time, so that an unresponsive node leaves time for the others. */
+uint64_t client_attempt_timeout_ms(const struct client *client, uint64_t remaining_ms);
+
+static inline struct client_node *client_current_node(const struct client *client)
+{
+    return &client->nodes->items[client->nodes->current];
+}
+
+static inline void client_select_next_node(const struct client *client)
+{
+    client->nodes->current = (client->nodes->current + 1) % client->nodes->count;
+}

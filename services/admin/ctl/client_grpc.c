@@ -15,29 +15,44 @@
 #include <poll.h>
 #include <stdlib.h>
 
+#include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/backoff.h"
 #include "common/base/units.h"
 #include "common/config/config.h"
 #include "common/env_posix/env_posix.h"
 #include "proto/frame.h"
-#include "common/base/backoff.h"
 
-#define BACKOFF_FIRST_MS ((uint64_t)20)
-#define BACKOFF_MAX_MS   ((uint64_t)500)
+#define BACKOFF_FIRST_MS   ((uint64_t)20)
+#define BACKOFF_MAX_MS     ((uint64_t)500)
+
+/* With several addresses, this is how long a node may take to complete the connection handshake.
+ * The limit doubles with each pass over the addresses, to allow for slow networks. */
+#define HANDSHAKE_FIRST_MS ((uint64_t)1000)
+
+/* An attempt gets at least this much time, unless less remains before the timeout. */
+#define ATTEMPT_MIN_MS     ((uint64_t)100)
+
+#define ERROR_BYTES_MAX    1024
 
 /* The error message with which gRPC reports that it cannot load the TLS files. */
-#define BAD_TLS_FILES    "empty address list"
+#define BAD_TLS_FILES      "empty address list"
 
-#define HTTP_PORT_KEY    "norikv-http-port"
+#define HTTP_PORT_KEY      "norikv-http-port"
 
-/* The result of one attempt. */
+/* The limits and the result of one attempt. */
 struct attempt {
+    /* The time limits for the whole attempt, and for the handshake or 0. The caller sets them. */
+    uint64_t timeout_ms;
+    uint64_t handshake_ms;
+
+    /* Set if the handshake timed out, in which case the request was not sent. */
+    bool unsent;
     grpc_status_code status;
     grpc_slice details;
 
     /* The response, or NULL. */
     grpc_byte_buffer *message;
-    uint16_t http_port;
 };
 
 enum failure {
@@ -66,8 +81,8 @@ static const struct {
 };
 
 static void run_attempt(const struct client *client, const struct credentials *credentials,
-                        const struct client_method *method, grpc_slice request, uint64_t timeout_ms,
-                        struct attempt *out_attempt);
+                        const struct client_method *method, grpc_slice request,
+                        struct attempt *attempt);
 static grpc_channel *open_channel(const char *address, const struct credentials *credentials);
 static uint16_t find_http_port(const grpc_metadata_array *metadata);
 static enum failure classify_failure(const struct attempt *attempt);
@@ -79,13 +94,114 @@ static enum client_result decode_response(const struct client *client,
                                           ProtobufCMessage **out_response, struct nk_text *reason);
 static void release_attempt(struct attempt *attempt);
 
+uint64_t client_attempt_timeout_ms(const struct client *client, uint64_t remaining_ms)
+{
+    return client->nodes->count == 1
+               ? remaining_ms
+               : nk_max_u64(remaining_ms / 2, nk_min_u64(remaining_ms, ATTEMPT_MIN_MS));
+}
+
+static bool validate_addresses(const struct client_nodes *nodes, struct nk_text *reason)
+{
+    for (size_t i = 0; i < nodes->count; i++) {
+        struct nk_config_address address;
+        if (nk_config_address_parse(nodes->items[i].address, &address) != NK_OK) {
+            nk_text_printf(reason, "invalid address \"%s\"; expected HOST:PORT",
+                           nodes->items[i].address);
+            return false;
+        }
+    }
+    return true;
+}
+
+/* The last error of one node. */
+struct node_error {
+    char memory[ERROR_BYTES_MAX];
+    struct nk_text text;
+};
+
+/* Sets `reason` to the error of the current node if that error ended the call, and otherwise to the
+ * last errors of all nodes that were tried. */
+static void report_errors(const struct client *client, const struct node_error *errors,
+                          enum failure last_failure, struct nk_text *reason)
+{
+    for (size_t i = 0; i < client->nodes->count; i++) {
+        bool relevant = last_failure >= FAILURE_TRANSIENT || i == client->nodes->current;
+        if (relevant && errors[i].text.size > 0) {
+            nk_text_printf(reason, "%s%s", reason->size > 0 ? "; " : "", errors[i].memory);
+        }
+    }
+}
+
+static enum client_result call_with_retries(const struct client *client,
+                                            const struct credentials *credentials,
+                                            const struct client_method *method, grpc_slice request,
+                                            ProtobufCMessage **out_response, struct nk_text *reason)
+{
+    size_t node_count = client->nodes->count;
+    struct node_error *errors = nk_alloc_zero(node_count, sizeof *errors);
+    for (size_t i = 0; i < node_count; i++) {
+        nk_text_init(&errors[i].text, errors[i].memory, sizeof errors[i].memory);
+    }
+    struct nk_clock clock = env_posix_clock();
+    uint64_t start_us = nk_mono_us(&clock);
+    uint64_t elapsed_ms = 0;
+    size_t consecutive_connect_failures = 0;
+
+    /* Set once any attempt may have been applied. */
+    bool outcome_unknown = false;
+    enum client_result result;
+    for (size_t attempts = 0;; attempts++) {
+        uint64_t pass = attempts / node_count;
+        uint64_t remaining_ms = client->timeout_ms - elapsed_ms;
+        uint64_t share_ms = client_attempt_timeout_ms(client, remaining_ms);
+        struct attempt attempt = {
+            .timeout_ms = method->at_most_once ? remaining_ms : share_ms,
+            .handshake_ms =
+                node_count > 1
+                    ? nk_min_u64(nk_backoff(HANDSHAKE_FIRST_MS, UINT32_MAX, pass), share_ms)
+                    : 0,
+        };
+        run_attempt(client, credentials, method, request, &attempt);
+        if (attempt.message != NULL) {
+            result = decode_response(client, method, &attempt, out_response, reason);
+            release_attempt(&attempt);
+            break;
+        }
+        enum failure failure = classify_failure(&attempt);
+        describe_failure(client, &attempt, failure, &errors[client->nodes->current].text);
+        release_attempt(&attempt);
+        outcome_unknown |= failure == FAILURE_OUTCOME_UNKNOWN;
+        consecutive_connect_failures =
+            failure == FAILURE_CONNECT ? consecutive_connect_failures + 1 : 0;
+
+        /* Pause only after every node has been tried. */
+        uint64_t pause_ms = (attempts + 1) % node_count == 0
+                                ? nk_backoff(BACKOFF_FIRST_MS, BACKOFF_MAX_MS, pass)
+                                : 0;
+        elapsed_ms = (nk_mono_us(&clock) - start_us) / NK_US_PER_MS + pause_ms;
+        if (failure < FAILURE_TRANSIENT || (outcome_unknown && method->at_most_once) ||
+            elapsed_ms >= client->timeout_ms ||
+            (consecutive_connect_failures >= node_count && elapsed_ms >= client->connect_ms)) {
+            report_errors(client, errors, failure, reason);
+            result = failure == FAILURE_CONDITION ? CLIENT_CONDITION
+                     : outcome_unknown            ? CLIENT_UNKNOWN
+                                                  : CLIENT_REJECTED;
+            break;
+        }
+        (void)poll(NULL, 0, (int)pause_ms);
+        client_select_next_node(client);
+    }
+    nk_free(errors);
+    return result;
+}
+
 enum client_result client_call(const struct client *client, const struct client_method *method,
                                const ProtobufCMessage *request, ProtobufCMessage **out_response,
-                               uint16_t *out_http_port, struct nk_text *reason)
+                               struct nk_text *reason)
 {
-    struct nk_config_address address;
-    if (nk_config_address_parse(client->address, &address) != NK_OK) {
-        nk_text_printf(reason, "%s: invalid address; expected HOST:PORT", client->address);
+    nk_text_init(reason, reason->data, reason->capacity);
+    if (!validate_addresses(client->nodes, reason)) {
         return CLIENT_REJECTED;
     }
     struct credentials credentials;
@@ -99,41 +215,12 @@ enum client_result client_call(const struct client *client, const struct client_
     grpc_init();
     grpc_slice bytes = grpc_slice_malloc(protobuf_c_message_get_packed_size(request));
     (void)protobuf_c_message_pack(request, GRPC_SLICE_START_PTR(bytes));
-
-    struct nk_clock clock = env_posix_clock();
-    uint64_t start_us = nk_mono_us(&clock);
-    uint64_t elapsed_ms = 0;
-    uint64_t retry = 0;
-
-    /* Set once any attempt may have been applied. */
-    bool outcome_unknown = false;
-    enum client_result result = CLIENT_OK;
-    for (bool again = true; again;) {
-        uint64_t backoff_ms = nk_backoff(BACKOFF_FIRST_MS, BACKOFF_MAX_MS, retry++);
-        struct attempt attempt;
-        run_attempt(client, &credentials, method, bytes, client->timeout_ms - elapsed_ms, &attempt);
-        elapsed_ms = (nk_mono_us(&clock) - start_us) / NK_US_PER_MS + backoff_ms;
-        if (attempt.message != NULL) {
-            nk_text_init(reason, reason->data, reason->capacity);
-            result = decode_response(client, method, &attempt, out_response, reason);
-            again = false;
-        } else {
-            enum failure failure = classify_failure(&attempt);
-            describe_failure(client, &attempt, failure, reason);
-            outcome_unknown = outcome_unknown || failure == FAILURE_OUTCOME_UNKNOWN;
-            result = failure == FAILURE_CONDITION ? CLIENT_CONDITION
-                     : outcome_unknown            ? CLIENT_UNKNOWN
-                                                  : CLIENT_REJECTED;
-            again = failure >= FAILURE_TRANSIENT && elapsed_ms < client->timeout_ms &&
-                    (failure != FAILURE_CONNECT || elapsed_ms < client->connect_ms);
-        }
-        if (out_http_port != NULL) {
-            *out_http_port = attempt.http_port;
-        }
-        release_attempt(&attempt);
-        if (again) {
-            (void)poll(NULL, 0, (int)backoff_ms);
-        }
+    enum client_result result =
+        call_with_retries(client, &credentials, method, bytes, out_response, reason);
+    if (result == CLIENT_UNKNOWN && method->writes) {
+        nk_text_add(reason, " (the write may still have been applied)");
+    } else if (result == CLIENT_UNKNOWN && method->at_most_once) {
+        nk_text_add(reason, " (the request may still have been executed)");
     }
     credentials_deinit(&credentials);
     grpc_slice_unref(bytes);
@@ -142,6 +229,31 @@ enum client_result client_call(const struct client *client, const struct client_
 }
 
 /* ---- One attempt ---- */
+
+static gpr_timespec deadline_after(uint64_t timeout_ms)
+{
+    return gpr_time_add(gpr_now(GPR_CLOCK_MONOTONIC),
+                        gpr_time_from_millis((int64_t)timeout_ms, GPR_TIMESPAN));
+}
+
+/* Waits until the channel has connected or has failed to connect, and returns false on timeout. A
+ * channel is ready only when the server has sent its HTTP/2 settings, so this detects a hung
+ * process whose kernel still accepts connections. */
+static bool wait_for_handshake(grpc_channel *channel, grpc_completion_queue *queue,
+                               uint64_t timeout_ms)
+{
+    gpr_timespec deadline = deadline_after(timeout_ms);
+    for (;;) {
+        grpc_connectivity_state state = grpc_channel_check_connectivity_state(channel, 1);
+        if (state != GRPC_CHANNEL_IDLE && state != GRPC_CHANNEL_CONNECTING) {
+            return true;
+        }
+        grpc_channel_watch_connectivity_state(channel, state, deadline, queue, NULL);
+        if (!grpc_completion_queue_next(queue, gpr_inf_future(GPR_CLOCK_REALTIME), NULL).success) {
+            return false;
+        }
+    }
+}
 
 static void run_batch(grpc_call *call, grpc_completion_queue *queue, const grpc_op *ops,
                       size_t count)
@@ -152,23 +264,15 @@ static void run_batch(grpc_call *call, grpc_completion_queue *queue, const grpc_
     (void)grpc_completion_queue_next(queue, gpr_inf_future(GPR_CLOCK_REALTIME), NULL);
 }
 
-static void run_attempt(const struct client *client, const struct credentials *credentials,
-                        const struct client_method *method, grpc_slice request, uint64_t timeout_ms,
-                        struct attempt *out_attempt)
+static void run_call(struct client_node *node, const struct credentials *credentials,
+                     const struct client_method *method, grpc_slice request, grpc_call *call,
+                     grpc_completion_queue *queue, struct attempt *attempt)
 {
-    grpc_completion_queue *queue = grpc_completion_queue_create_for_next(NULL);
-    grpc_channel *channel = open_channel(client->address, credentials);
-    gpr_timespec deadline = gpr_time_add(gpr_now(GPR_CLOCK_MONOTONIC),
-                                         gpr_time_from_millis((int64_t)timeout_ms, GPR_TIMESPAN));
-    grpc_call *call =
-        grpc_channel_create_call(channel, NULL, GRPC_PROPAGATE_DEFAULTS, queue,
-                                 grpc_slice_from_static_string(method->path), NULL, deadline, NULL);
     grpc_byte_buffer *message = grpc_raw_byte_buffer_create(&request, 1);
     grpc_metadata_array initial;
     grpc_metadata_array trailing;
     grpc_metadata_array_init(&initial);
     grpc_metadata_array_init(&trailing);
-    memset(out_attempt, 0, sizeof *out_attempt);
 
     grpc_op ops[5];
     memset(ops, 0, sizeof ops);
@@ -184,25 +288,45 @@ static void run_attempt(const struct client *client, const struct credentials *c
     ops[3].op = GRPC_OP_RECV_INITIAL_METADATA;
     ops[3].data.recv_initial_metadata.recv_initial_metadata = &initial;
     ops[4].op = GRPC_OP_RECV_MESSAGE;
-    ops[4].data.recv_message.recv_message = &out_attempt->message;
+    ops[4].data.recv_message.recv_message = &attempt->message;
     run_batch(call, queue, ops, NK_COUNT_OF(ops));
-    out_attempt->http_port = find_http_port(&initial);
+    uint16_t http_port = find_http_port(&initial);
+    node->http_port = http_port != 0 ? http_port : node->http_port;
 
     /* Cancel the stream after its first message. Without a message, wait for the error status. */
-    if (method->streams && out_attempt->message != NULL) {
+    if (method->streams && attempt->message != NULL) {
         (void)grpc_call_cancel(call, NULL);
     }
     memset(ops, 0, sizeof ops);
     ops[0].op = GRPC_OP_RECV_STATUS_ON_CLIENT;
     ops[0].data.recv_status_on_client.trailing_metadata = &trailing;
-    ops[0].data.recv_status_on_client.status = &out_attempt->status;
-    ops[0].data.recv_status_on_client.status_details = &out_attempt->details;
+    ops[0].data.recv_status_on_client.status = &attempt->status;
+    ops[0].data.recv_status_on_client.status_details = &attempt->details;
     run_batch(call, queue, ops, 1);
 
     grpc_byte_buffer_destroy(message);
     grpc_metadata_array_destroy(&initial);
     grpc_metadata_array_destroy(&trailing);
-    grpc_call_unref(call);
+}
+
+/* Sends the request to the current node, and stores the result in `attempt`. */
+static void run_attempt(const struct client *client, const struct credentials *credentials,
+                        const struct client_method *method, grpc_slice request,
+                        struct attempt *attempt)
+{
+    struct client_node *node = client_current_node(client);
+    gpr_timespec deadline = deadline_after(attempt->timeout_ms);
+    grpc_completion_queue *queue = grpc_completion_queue_create_for_next(NULL);
+    grpc_channel *channel = open_channel(node->address, credentials);
+    attempt->unsent =
+        attempt->handshake_ms > 0 && !wait_for_handshake(channel, queue, attempt->handshake_ms);
+    if (!attempt->unsent) {
+        grpc_call *call = grpc_channel_create_call(channel, NULL, GRPC_PROPAGATE_DEFAULTS, queue,
+                                                   grpc_slice_from_static_string(method->path),
+                                                   NULL, deadline, NULL);
+        run_call(node, credentials, method, request, call, queue, attempt);
+        grpc_call_unref(call);
+    }
     grpc_channel_destroy(channel);
     grpc_completion_queue_shutdown(queue);
     while (grpc_completion_queue_next(queue, gpr_inf_future(GPR_CLOCK_REALTIME), NULL).type !=
@@ -258,15 +382,19 @@ static void release_attempt(struct attempt *attempt)
 
 /* ---- Interpreting the result ---- */
 
-static struct nk_bytes details_of(const struct attempt *attempt)
+static struct nk_bytes status_details(const struct attempt *attempt)
 {
     return nk_bytes_of(GRPC_SLICE_START_PTR(attempt->details), GRPC_SLICE_LENGTH(attempt->details));
 }
 
 static enum failure classify_failure(const struct attempt *attempt)
 {
+    if (attempt->unsent) {
+        return FAILURE_TRANSIENT;
+    }
     for (size_t i = 0; i < NK_COUNT_OF(failure_texts); i++) {
-        if (nk_bytes_starts_with(details_of(attempt), nk_bytes_of_string(failure_texts[i].text))) {
+        if (nk_bytes_starts_with(status_details(attempt),
+                                 nk_bytes_of_string(failure_texts[i].text))) {
             return failure_texts[i].failure;
         }
     }
@@ -283,41 +411,45 @@ static enum failure classify_failure(const struct attempt *attempt)
     }
 }
 
-static bool has_text(const struct attempt *attempt, const char *text)
+static bool details_contain(const struct attempt *attempt, const char *text)
 {
-    struct nk_bytes details = details_of(attempt);
+    struct nk_bytes details = status_details(attempt);
     return memmem(details.data, details.size, text, strlen(text)) != NULL;
 }
 
-static const char *hint_of(const struct client *client, const struct attempt *attempt)
+static const char *connection_hint(const struct client *client, const struct attempt *attempt)
 {
-    if (has_text(attempt, "Ssl handshake failed")) {
+    if (details_contain(attempt, "Ssl handshake failed")) {
         return " (check that the node uses TLS and that --ca-file contains its CA certificate)";
     }
-    if (has_text(attempt, "Peer name")) {
+    if (details_contain(attempt, "Peer name")) {
         return " (--addr must be a name or an address in the node's certificate)";
     }
-    if (has_text(attempt, "Socket closed") || has_text(attempt, "reset by peer") ||
-        has_text(attempt, "Broken pipe") || has_text(attempt, "TSI_")) {
-        return client->files.ca != NULL || client->files.tls
-                   ? " (a node with tls.client_ca_file needs a valid --cert-file)"
-                   : " (a node with TLS needs --ca-file)";
+    if (details_contain(attempt, "http1.x server")) {
+        return " (this is an HTTP port; --addr requires the gRPC port)";
     }
-    return " (use --addr to select another node)";
+    if (details_contain(attempt, "Socket closed") || details_contain(attempt, "reset by peer") ||
+        details_contain(attempt, "Broken pipe") || details_contain(attempt, "TSI_")) {
+        return client->files.ca != NULL || client->files.tls
+                   ? " (a node with tls.client_ca_file requires a valid --cert-file)"
+                   : " (if the node uses TLS, specify --ca-file)";
+    }
+    return client->nodes->count == 1 ? " (use --addr to select another node)" : "";
 }
 
 /* Sets `reason` to the server's error message or to the cause of the connection failure. */
 static void describe_failure(const struct client *client, const struct attempt *attempt,
                              enum failure failure, struct nk_text *reason)
 {
-    struct nk_bytes text = details_of(attempt);
+    struct nk_bytes text = status_details(attempt);
+    const char *address = client_current_node(client)->address;
 
     /* The client's own deadline has expired. */
-    if (nk_bytes_equal(text, nk_bytes_of_string("Deadline Exceeded"))) {
+    if (attempt->unsent || nk_bytes_equal(text, nk_bytes_of_string("Deadline Exceeded"))) {
         /* The error of an earlier attempt is more informative, if there is one. */
         if (reason->size == 0) {
-            nk_text_printf(reason, "no response from %s within %" PRIu64 " ms", client->address,
-                           client->timeout_ms);
+            nk_text_printf(reason, "no response from %s within %" PRIu64 " ms", address,
+                           attempt->unsent ? attempt->handshake_ms : attempt->timeout_ms);
         }
         return;
     }
@@ -335,11 +467,13 @@ static void describe_failure(const struct client *client, const struct attempt *
                 break;
             }
         }
-        nk_text_printf(reason, "cannot connect to %s: ", client->address);
+        nk_text_printf(reason, "cannot connect to %s: ", address);
+    } else if (failure >= FAILURE_TRANSIENT && client->nodes->count > 1) {
+        nk_text_printf(reason, "%s: ", address);
     }
     nk_text_add_escaped(reason, text);
     if (failure == FAILURE_CONNECT) {
-        nk_text_add(reason, hint_of(client, attempt));
+        nk_text_add(reason, connection_hint(client, attempt));
     } else if (attempt->status == GRPC_STATUS_UNAUTHENTICATED && client->files.token == NULL &&
                client->files.secret == NULL) {
         nk_text_add(reason, " (use --token-file or --secret-file)");
@@ -363,7 +497,7 @@ static enum client_result decode_response(const struct client *client,
     }
     if (*out_response == NULL) {
         nk_text_printf(reason, "%s sent an invalid response; check that it is a NoriKV node",
-                       client->address);
+                       client_current_node(client)->address);
         return CLIENT_UNKNOWN;
     }
     return CLIENT_OK;

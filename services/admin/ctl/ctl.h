@@ -3,6 +3,8 @@
 /* The commands of norikvctl. Each receives the arguments after its name and returns the exit
  * status. */
 
+#include <stdbool.h>
+
 #define CTL_PROGRAM "norikvctl"
 
 enum ctl_exit {
@@ -14,8 +16,20 @@ enum ctl_exit {
     CTL_FAILURE = 2,
 };
 
-/* Prints "norikvctl COMMAND: WHAT" to standard error and returns CTL_FAILURE. */
-enum ctl_exit ctl_fail(const char *command, const char *what);
+/* Prints "norikvctl COMMAND: MESSAGE" to standard error and returns CTL_FAILURE. */
+enum ctl_exit ctl_fail(const char *command, const char *message);
+
+/* Returns whether `word` is one of `subcommands`, which ends with NULL. */
+bool ctl_is_subcommand(const char *word, const char *const *subcommands);
+
+/* Reports a missing or unknown subcommand, with a suggestion if possible, and returns
+ * CTL_FAILURE. */
+enum ctl_exit ctl_fail_subcommand(const char *command, const char *word,
+                                  const char *const *subcommands);
+
+/* Parses the common options that precede a command or subcommand, and advances the arguments past
+ * them. Prints an error and returns false if an option is invalid. */
+bool ctl_skip_leading_options(const char *command, int *argc, char ***argv);
 
 enum ctl_exit ctl_put(int argc, char **argv);
 enum ctl_exit ctl_get(int argc, char **argv);
@@ -37,3 +51,4 @@ enum ctl_exit ctl_operations(int argc, char **argv);
 enum ctl_exit ctl_user(int argc, char **argv);
 
 enum ctl_exit ctl_inspect(int argc, char **argv);
+enum ctl_exit ctl_print_version(int argc, char **argv);

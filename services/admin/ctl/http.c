@@ -3,6 +3,8 @@
 #include <curl/curl.h>
 #include <stdio.h>
 
+#include "common/base/units.h"
+
 static size_t append_body(char *data, size_t size, size_t count, void *out)
 {
     nk_buf_append(out, nk_bytes_of(data, size * count));
@@ -17,8 +19,8 @@ static void set_pem(CURL *transfer, CURLoption option, const struct nk_buf *text
     }
 }
 
-static bool perform_get(const struct credentials *credentials, const char *url, uint64_t timeout_ms,
-                        struct nk_buf *out)
+static unsigned perform_get(const struct credentials *credentials, const char *url,
+                            uint64_t timeout_ms, struct nk_buf *out, struct nk_text *reason)
 {
     char header[sizeof "Authorization: " + sizeof credentials->authorization];
     (void)snprintf(header, sizeof header, "Authorization: %s", credentials->authorization);
@@ -30,33 +32,45 @@ static bool perform_get(const struct credentials *credentials, const char *url, 
 
     /* Ignore proxies from the environment. */
     (void)curl_easy_setopt(transfer, CURLOPT_PROXY, "");
-    (void)curl_easy_setopt(transfer, CURLOPT_TIMEOUT_MS, (long)timeout_ms);
+
+    /* For libcurl, a timeout of 0 would mean no limit. */
+    (void)curl_easy_setopt(transfer, CURLOPT_TIMEOUT_MS, (long)nk_max_u64(timeout_ms, 1));
+    char error[CURL_ERROR_SIZE] = "";
+    (void)curl_easy_setopt(transfer, CURLOPT_ERRORBUFFER, error);
     (void)curl_easy_setopt(transfer, CURLOPT_HTTPHEADER, headers);
     (void)curl_easy_setopt(transfer, CURLOPT_WRITEFUNCTION, append_body);
     (void)curl_easy_setopt(transfer, CURLOPT_WRITEDATA, out);
     set_pem(transfer, CURLOPT_CAINFO_BLOB, &credentials->ca);
     set_pem(transfer, CURLOPT_SSLCERT_BLOB, &credentials->cert);
     set_pem(transfer, CURLOPT_SSLKEY_BLOB, &credentials->key);
-    bool done = curl_easy_perform(transfer) == CURLE_OK;
+    CURLcode code = curl_easy_perform(transfer);
+    long status = 0;
+    if (code == CURLE_OK) {
+        (void)curl_easy_getinfo(transfer, CURLINFO_RESPONSE_CODE, &status);
+    } else {
+        nk_text_add(reason, error[0] != '\0' ? error : curl_easy_strerror(code));
+    }
     curl_easy_cleanup(transfer);
     curl_slist_free_all(headers);
-    return done;
+    return (unsigned)status;
 }
 
-bool http_get(const struct client *client, const struct nk_config_address *address,
-              const char *path, struct nk_buf *out)
+unsigned http_get(const struct nk_config_address *address, const char *path,
+                  const struct credential_files *files, uint64_t timeout_ms, struct nk_buf *out,
+                  struct nk_text *reason)
 {
     char memory[1];
-
-    /* Errors need not be reported, because the preceding gRPC call has read the same files. */
     struct nk_text ignored;
     nk_text_init(&ignored, memory, sizeof memory);
+    reason = reason != NULL ? reason : &ignored;
     struct credentials credentials;
-    bool read = credentials_read(&client->files, &credentials, &ignored);
-    char url[512];
-    (void)snprintf(url, sizeof url, address->ipv6 ? "%s://[%s]:%u%s" : "%s://%s:%u%s",
-                   credentials.tls ? "https" : "http", address->host, address->port, path);
-    bool done = read && perform_get(&credentials, url, client->timeout_ms, out);
+    unsigned status = 0;
+    if (credentials_read(files, &credentials, reason)) {
+        char url[512];
+        (void)snprintf(url, sizeof url, address->ipv6 ? "%s://[%s]:%u%s" : "%s://%s:%u%s",
+                       credentials.tls ? "https" : "http", address->host, address->port, path);
+        status = perform_get(&credentials, url, timeout_ms, out, reason);
+    }
     credentials_deinit(&credentials);
-    return done;
+    return status;
 }

@@ -3,8 +3,6 @@
 #include <stdio.h>
 
 #include "common/base/units.h"
-#include "common/env_posix/env_posix.h"
-
 #include "common/secret/secret.h"
 
 /* The arena holds one response, which is at most slightly larger than a 1 MiB value. */
@@ -21,9 +19,7 @@ bool ctl_kv_begin(struct ctl_kv *command, const char *name, const char *help,
     ctl_common_init(&command->common);
     nk_buf_init(&command->key);
     nk_arena_init(&command->arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
-    (void)snprintf(command->idempotency_key, sizeof command->idempotency_key, "%016llx%016llx",
-                   (unsigned long long)env_posix_random_seed(),
-                   (unsigned long long)env_posix_random_seed());
+    ctl_new_idempotency_key(command->idempotency_key);
 
     char line[TEXT_BYTES_MAX];
     struct nk_text reason;
@@ -66,12 +62,9 @@ ProtobufCMessage *ctl_kv_call(struct ctl_kv *command, const struct client_method
     nk_text_init(&reason, line, sizeof line);
     struct client client = ctl_client(&command->common, &command->arena);
     ProtobufCMessage *response = NULL;
-    enum client_result result = client_call(&client, method, request, &response, NULL, &reason);
+    enum client_result result = client_call(&client, method, request, &response, &reason);
     if (result == CLIENT_OK) {
         return response;
-    }
-    if (result == CLIENT_UNKNOWN && method->writes) {
-        nk_text_add(&reason, " (the write may still have been applied)");
     }
     (void)ctl_fail(command->name, line);
     *out_exit = result == CLIENT_CONDITION ? CTL_BAD : CTL_FAILURE;
@@ -81,12 +74,8 @@ ProtobufCMessage *ctl_kv_call(struct ctl_kv *command, const struct client_method
 void ctl_kv_json_version(struct nk_json *json, const Norikv__V1__Version *version)
 {
     if (version != NULL) {
-        nk_json_name(json, "version");
-        nk_json_open(json, '{');
-        nk_json_name(json, "term");
-        nk_json_number(json, version->term);
-        nk_json_name(json, "index");
-        nk_json_number(json, version->index);
-        nk_json_close(json, '}');
+        char text[2 * CTL_CELL_SIZE];
+        (void)snprintf(text, sizeof text, "%" PRIu64 ".%" PRIu64, version->term, version->index);
+        ctl_json_text(json, "version", text);
     }
 }

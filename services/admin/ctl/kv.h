@@ -18,7 +18,7 @@ struct ctl_kv {
     const char *value;
 
     /* The idempotency key, which makes it safe to retry a write. */
-    char idempotency_key[33];
+    char idempotency_key[CTL_IDEMPOTENCY_KEY_SIZE];
     struct nk_arena arena;
 };
 
@@ -30,7 +30,7 @@ struct ctl_kv {
 
 #define KV_HELP                                                                                    \
     "  --key-base64      interpret KEY as base64\n" CTL_COMMON_HELP "\n"                           \
-    "Keys and values are arbitrary bytes. Put -- before any that start with a dash.\n"
+    "Keys and values are arbitrary bytes. Put -- before a key or value that starts with a dash.\n"
 
 /* Parses the command line. Returns false if the command should exit with *out_exit. The caller must
  * call ctl_kv_end in either case. */
@@ -43,5 +43,6 @@ void ctl_kv_end(struct ctl_kv *command);
 ProtobufCMessage *ctl_kv_call(struct ctl_kv *command, const struct client_method *method,
                               const ProtobufCMessage *request, enum ctl_exit *out_exit);
 
-/* Writes the JSON field "version", unless `version` is NULL. */
+/* Writes the JSON field "version" in the form that --if-version accepts, unless `version` is
+ * NULL. */
 void ctl_kv_json_version(struct nk_json *json, const Norikv__V1__Version *version);

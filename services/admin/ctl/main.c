@@ -8,63 +8,103 @@
 #include "services/admin/ctl/ctl.h"
 #include "services/admin/ctl/options.h"
 
-static const char help[] =
-    "Usage: norikvctl COMMAND [OPTION...] [ARGUMENT...]\n"
-    "\n"
-    "  put KEY [VALUE]                      write a key\n"
-    "  get KEY                              print the value of a key\n"
-    "  delete KEY                           delete a key\n"
-    "  status                               show the cluster's health\n"
-    "  nodes                                list the nodes\n"
-    "  shards                               list the shards with their leaders and replicas\n"
-    "  ok-to-stop NODE...                   check whether nodes can stop without loss of quorum\n"
-    "  transfer SHARD NODE                  make a node the leader of a shard\n"
-    "  transfer --from NODE                 move all leaders away from a node\n"
-    "  move SHARD FROM TO                   move a replica to another node\n"
-    "  remove NODE                          permanently remove a node from the cluster\n"
-    "  snapshot SHARD                       back up one shard\n"
-    "  backup create|list|show|verify|delete|schedule\n"
-    "                                       manage backups\n"
-    "  restore BACKUP                       restore a backup or a range of its keys\n"
-    "  operations [ID]                      list, wait for or cancel operations\n"
-    "  user add|set|list|rotate|remove      manage users and permissions\n"
-    "  inspect sst|manifest|shard|log PATH  print the contents of storage files\n"
+#define SUMMARY_COLUMN 39
+#define TEXT_BYTES_MAX 1024
+
+/* The command table, from which the help, the suggestions and the reference pages are derived. */
+static const struct command {
+    const char *name;
+    const char *arguments;
+    const char *summary;
+    enum ctl_exit (*run)(int argc, char **argv);
+} commands[] = {
+    {"put", "KEY [VALUE]", "write a key", ctl_put},
+    {"get", "KEY", "print the value of a key", ctl_get},
+    {"delete", "KEY", "delete a key", ctl_delete},
+    {"del", "KEY", "alias for delete", ctl_delete},
+    {"status", "", "show the cluster's health", ctl_status},
+    {"nodes", "", "list the nodes", ctl_nodes},
+    {"shards", "", "list the shards with their leaders and replicas", ctl_shards},
+    {"ok-to-stop", "NODE...", "check whether nodes can stop without loss of quorum",
+     ctl_ok_to_stop},
+    {"transfer", "SHARD NODE", "transfer the leadership of shards", ctl_transfer},
+    {"move", "SHARD FROM TO", "move a replica to another node", ctl_move},
+    {"remove", "NODE", "permanently remove a node from the cluster", ctl_remove},
+    {"snapshot", "SHARD", "back up one shard", ctl_snapshot},
+    {"backup", "create|list|show|verify|delete|resume-deletion|schedule", "manage backups",
+     ctl_backup},
+    {"restore", "BACKUP", "restore a backup or a range of its keys", ctl_restore},
+    {"operations", "[ID]", "list, wait for or cancel operations", ctl_operations},
+    {"user", "add|set|list|rotate|remove", "manage users and permissions", ctl_user},
+    {"inspect", "sst|manifest|shard|log PATH", "print the contents of storage files", ctl_inspect},
+    {"version", "", "print the version of norikvctl", ctl_print_version},
+};
+
+static const char help_after_commands[] =
     "  help COMMAND                         show the help for a command\n"
-    "  --version                            print the version\n"
     "\n"
-    "All commands except inspect connect to the node at --addr HOST:PORT, which defaults to\n"
-    "NORIKV_ADDR or " CTL_ADDRESS_DEFAULT ".\n"
+    "The following options may precede or follow the command:\n"
     "\n"
+    "  --addr LIST          comma-separated gRPC addresses of nodes, each as HOST:PORT\n"
+    "                       (NORIKV_ADDR); default " CTL_ADDRESS_DEFAULT "\n"
+    "  --timeout TIME       time limit, such as 500ms, 30s or 5m; the default depends on the\n"
+    "                       command\n"
+    "  --json               print the result as JSON\n"
     "  --ca-file FILE       use TLS with this CA certificate (NORIKVCTL_CA_FILE)\n"
     "  --tls                use TLS with the system's CA certificates\n"
     "  --cert-file FILE     authenticate with this client certificate (NORIKVCTL_CERT_FILE)\n"
     "  --key-file FILE      private key of the client certificate (NORIKVCTL_KEY_FILE)\n"
     "  --token-file FILE    authenticate with this token (NORIKVCTL_TOKEN_FILE)\n"
     "  --secret-file FILE   authenticate as an administrator with the cluster secret\n"
+    "  --help               show the help\n"
+    "\n"
+    "Any node can serve any command. If a node is unreachable, unresponsive or unavailable,\n"
+    "norikvctl tries the next address until the timeout expires. A write is never applied twice.\n"
     "\n"
     "Exit status: 0 on success; 1 if the key is missing, the version differs, data is corrupt\n"
     "or the cluster is unhealthy; 2 on any other error.\n"
     "\n"
     "Examples:\n"
     "  norikvctl put greeting hello\n"
-    "  norikvctl status --addr db1:7447\n";
+    "  norikvctl --addr db1:7447,db2:7447,db3:7447 status\n";
 
-static const struct {
-    const char *name;
-    enum ctl_exit (*run)(int argc, char **argv);
-} commands[] = {
-    {"put", ctl_put},           {"get", ctl_get},
-    {"delete", ctl_delete},     {"status", ctl_status},
-    {"nodes", ctl_nodes},       {"shards", ctl_shards},
-    {"transfer", ctl_transfer}, {"move", ctl_move},
-    {"remove", ctl_remove},     {"inspect", ctl_inspect},
-    {"snapshot", ctl_snapshot}, {"backup", ctl_backup},
-    {"restore", ctl_restore},   {"operations", ctl_operations},
-    {"user", ctl_user},         {"ok-to-stop", ctl_ok_to_stop},
-};
+static enum ctl_exit print_help(void)
+{
+    (void)fputs("Usage: norikvctl [OPTION...] COMMAND [ARGUMENT...]\n\n", stdout);
+    for (size_t i = 0; i < NK_COUNT_OF(commands); i++) {
+        int column = printf("  %s %s", commands[i].name, commands[i].arguments);
+        if (column + 2 > SUMMARY_COLUMN) {
+            (void)putchar('\n');
+            column = 0;
+        }
+        (void)printf("%*s%s\n", SUMMARY_COLUMN - column, "", commands[i].summary);
+    }
+    (void)fputs(help_after_commands, stdout);
+    return CTL_OK;
+}
+
+static enum ctl_exit run_command(const char *name, int argc, char **argv)
+{
+    struct ctl_suggestion suggestion = {.input = name};
+    for (size_t i = 0; i < NK_COUNT_OF(commands); i++) {
+        if (strcmp(name, commands[i].name) == 0) {
+            return commands[i].run(argc, argv);
+        }
+        ctl_suggestion_consider(&suggestion, commands[i].name);
+    }
+    ctl_suggestion_consider(&suggestion, "help");
+    if (suggestion.best != NULL) {
+        (void)fprintf(stderr, CTL_PROGRAM ": unknown command: %s; did you mean %s?\n", name,
+                      suggestion.best);
+    } else {
+        (void)fprintf(stderr, CTL_PROGRAM ": unknown command: %s; see " CTL_PROGRAM " --help\n",
+                      name);
+    }
+    return CTL_FAILURE;
+}
 
 /* Flushes standard output, and turns a write error into CTL_FAILURE. */
-static enum ctl_exit finish(enum ctl_exit code)
+static enum ctl_exit flush_output(enum ctl_exit code)
 {
     bool written = fflush(stdout) == 0 && ferror(stdout) == 0;
 
@@ -75,38 +115,90 @@ static enum ctl_exit finish(enum ctl_exit code)
     return written ? code : CTL_FAILURE;
 }
 
+static enum ctl_exit dispatch_command(int argc, char **argv)
+{
+    if (!ctl_skip_leading_options("", &argc, &argv)) {
+        return CTL_FAILURE;
+    }
+    struct ctl_common common;
+    ctl_common_init(&common);
+    bool wants_help = common.help;
+    while (argc > 0 && (strcmp(argv[0], "help") == 0 || strcmp(argv[0], "--help") == 0)) {
+        wants_help = true;
+        argc--;
+        argv++;
+    }
+    if (argc == 0) {
+        return wants_help ? print_help()
+                          : ctl_fail("", "missing command; see " CTL_PROGRAM " --help");
+    }
+    if (wants_help) {
+        /* Only "backup schedule" has a help text that differs from its command's. */
+        static char help_option[] = "--help";
+        bool is_schedule = argc > 1 && strcmp(argv[1], "schedule") == 0;
+        char *arguments[] = {argv[1], help_option};
+        return run_command(argv[0], is_schedule ? 2 : 1, is_schedule ? arguments : arguments + 1);
+    }
+    return run_command(strcmp(argv[0], "--version") == 0 ? "version" : argv[0], argc - 1, argv + 1);
+}
+
 int main(int argc, char **argv)
 {
-    const char *command = argc > 1 ? argv[1] : "";
-    static char help_option[] = "--help";
-    char *help_arguments[] = {help_option};
-    bool asks_help = strcmp(command, "help") == 0;
-    if (strcmp(command, "--help") == 0 || (asks_help && argc == 2)) {
-        (void)fputs(help, stdout);
-        return finish(CTL_OK);
-    }
-    if (strcmp(command, "--version") == 0) {
-        (void)puts(CTL_PROGRAM " " NK_BUILD_VERSION);
-        return finish(CTL_OK);
-    }
-    if (asks_help) {
-        command = argv[2];
-    }
-    for (size_t i = 0; i < NK_COUNT_OF(commands); i++) {
-        if (strcmp(command, commands[i].name) == 0) {
-            return finish(asks_help ? commands[i].run(1, help_arguments)
-                                    : commands[i].run(argc - 2, argv + 2));
-        }
-    }
-    const char *what = command[0] == '\0'  ? "missing command"
-                       : command[0] == '-' ? "options must follow the command: "
-                                           : "unknown command: ";
-    (void)fprintf(stderr, CTL_PROGRAM ": %s%s; see " CTL_PROGRAM " --help\n", what, command);
+    return flush_output(dispatch_command(argc > 0 ? argc - 1 : 0, argv + 1));
+}
+
+enum ctl_exit ctl_fail(const char *command, const char *message)
+{
+    (void)fprintf(stderr, CTL_PROGRAM "%s%s: %s\n", command[0] != '\0' ? " " : "", command,
+                  message);
     return CTL_FAILURE;
 }
 
-enum ctl_exit ctl_fail(const char *command, const char *what)
+bool ctl_is_subcommand(const char *word, const char *const *subcommands)
 {
-    (void)fprintf(stderr, CTL_PROGRAM " %s: %s\n", command, what);
-    return CTL_FAILURE;
+    while (*subcommands != NULL && strcmp(*subcommands, word) != 0) {
+        subcommands++;
+    }
+    return *subcommands != NULL;
+}
+
+enum ctl_exit ctl_fail_subcommand(const char *command, const char *word,
+                                  const char *const *subcommands)
+{
+    char line[TEXT_BYTES_MAX];
+    struct nk_text message;
+    nk_text_init(&message, line, sizeof line);
+    struct ctl_suggestion suggestion = {.input = word};
+    for (size_t i = 0; subcommands[i] != NULL; i++) {
+        ctl_suggestion_consider(&suggestion, subcommands[i]);
+    }
+    if (word[0] != '\0') {
+        nk_text_printf(&message, "unknown subcommand: %s; ", word);
+    }
+    if (suggestion.best != NULL) {
+        nk_text_printf(&message, "did you mean %s?", suggestion.best);
+    }
+    for (size_t i = 0; suggestion.best == NULL && subcommands[i] != NULL; i++) {
+        nk_text_printf(&message, "%s%s",
+                       i == 0                       ? "expected "
+                       : subcommands[i + 1] == NULL ? " or "
+                                                    : ", ",
+                       subcommands[i]);
+    }
+    return ctl_fail(command, line);
+}
+
+bool ctl_skip_leading_options(const char *command, int *argc, char ***argv)
+{
+    char line[TEXT_BYTES_MAX];
+    struct nk_text reason;
+    nk_text_init(&reason, line, sizeof line);
+    int count = 0;
+    if (!ctl_common_parse_leading(*argc, *argv, &count, &reason)) {
+        (void)ctl_fail(command, line);
+        return false;
+    }
+    *argc -= count;
+    *argv += count;
+    return true;
 }

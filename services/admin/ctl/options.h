@@ -24,7 +24,8 @@ enum ctl_option_type {
     /* Sets a uint64_t to a positive number of milliseconds, given as "500ms", "30s", "5m", "2h" or
      * "7d". */
     CTL_OPTION_DURATION,
-    /* Sets a struct ctl_version, given as "TERM.INDEX" or as "none" for 0.0. */
+    /* Sets a struct ctl_version, given as TERM.INDEX, as an HTTP entity tag (the same in double
+     * quotes), or as "none" for 0.0. */
     CTL_OPTION_VERSION,
 };
 
@@ -54,8 +55,9 @@ bool ctl_options_parse(const struct ctl_option *options, size_t count, int argc,
 /* ---- Options of all commands that contact a node ---- */
 
 struct ctl_common {
-    /* The value of --addr, which defaults to NORIKV_ADDR and then to CTL_ADDRESS_DEFAULT. */
-    const char *address;
+    /* The comma-separated value of --addr, which defaults to NORIKV_ADDR and then to
+     * CTL_ADDRESS_DEFAULT. */
+    const char *addresses;
 
     /* The value of --timeout, or 0 if it was not given. */
     uint64_t timeout_ms;
@@ -65,7 +67,7 @@ struct ctl_common {
 };
 
 #define CTL_COMMON_OPTIONS(common)                                                                 \
-    {"--addr", CTL_OPTION_TEXT, &(common)->address},                                               \
+    {"--addr", CTL_OPTION_TEXT, &(common)->addresses},                                             \
         {"--timeout", CTL_OPTION_DURATION, &(common)->timeout_ms},                                 \
         {"--ca-file", CTL_OPTION_TEXT, &(common)->files.ca},                                       \
         {"--cert-file", CTL_OPTION_TEXT, &(common)->files.cert},                                   \
@@ -78,13 +80,42 @@ struct ctl_common {
         "--help", CTL_OPTION_FLAG, &(common)->help                                                 \
     }
 
+#define CTL_ADDRESS_HELP                                                                           \
+    "  --addr LIST       gRPC addresses of nodes; default: NORIKV_ADDR or " CTL_ADDRESS_DEFAULT "\n"
+
+#define CTL_JSON_HELP        "  --json            print the result as one line of JSON\n"
+
+#define CTL_CREDENTIALS_HELP "\nFor TLS and authentication options, see norikvctl --help.\n"
+
 #define CTL_COMMON_HELP                                                                            \
-    "  --addr HOST:PORT  gRPC address of a node; default: NORIKV_ADDR or " CTL_ADDRESS_DEFAULT     \
-    "\n"                                                                                           \
-    "  --timeout TIME    how long to retry; default 5s, or 2s if the connection is refused\n"      \
-    "  --json            print the result as one line of JSON\n" CTL_CREDENTIALS_HELP
+    CTL_ADDRESS_HELP                                                                               \
+    "  --timeout TIME    how long to retry; default 5s, or 2s if all connections are "             \
+    "refused\n" CTL_JSON_HELP CTL_CREDENTIALS_HELP
 
-#define CTL_CREDENTIALS_HELP "For TLS and authentication options, see norikvctl --help.\n"
-
+/* Initializes the options from the environment and from the options that preceded the command. */
 void ctl_common_init(struct ctl_common *common);
+
+/* Parses the common options at the start of `argv`, which then become the defaults of
+ * ctl_common_init. Sets *out_count to the number of arguments consumed. Returns false and appends
+ * to `reason` if an option is invalid. */
+bool ctl_common_parse_leading(int argc, char **argv, int *out_count, struct nk_text *reason);
+
+/* Returns a client for the addresses of `common`. All clients of the process share one list of
+ * nodes, so that a command continues with the node that responded last. */
 struct client ctl_client(const struct ctl_common *common, struct nk_arena *arena);
+
+#define CTL_IDEMPOTENCY_KEY_SIZE ((size_t)33)
+
+/* Generates a random, NUL-terminated idempotency key. */
+void ctl_new_idempotency_key(char out_key[CTL_IDEMPOTENCY_KEY_SIZE]);
+
+/* Finds the known word that is most similar to a mistyped one. */
+struct ctl_suggestion {
+    const char *input;
+
+    /* The best candidate so far, or NULL if no candidate was similar enough. */
+    const char *best;
+    size_t distance;
+};
+
+void ctl_suggestion_consider(struct ctl_suggestion *suggestion, const char *candidate);

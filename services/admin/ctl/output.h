@@ -5,6 +5,7 @@
 #include <protobuf-c/protobuf-c.h>
 
 #include "common/service/json.h"
+#include "services/admin/ctl/json/utf8.h"
 
 /* Start and finish a JSON object, which is printed on one line of standard output. */
 void ctl_json_begin(struct nk_json *json, struct nk_buf *memory);
@@ -12,6 +13,9 @@ void ctl_json_end(struct nk_json *json);
 
 void ctl_json_text(struct nk_json *json, const char *name, const char *text);
 void ctl_json_number(struct nk_json *json, const char *name, uint64_t number);
+
+/* Writes a string value that contains `bytes` in base64. */
+void ctl_json_base64(struct nk_json *json, struct nk_bytes bytes);
 
 void ctl_json_numbers(struct nk_json *json, const char *name, const uint32_t *numbers,
                       size_t count);

@@ -1,6 +1,5 @@
 #include "services/admin/ctl/repair.h"
 
-#include <stdio.h>
 #include <string.h>
 
 #include "common/base/units.h"
@@ -46,38 +45,28 @@ static size_t count_pending_replicas(const Norikv__V1__ClusterView *view, const 
     return count;
 }
 
-static void add_line(struct nk_buf *out, const char *prefix, const char *line)
-{
-    nk_buf_append(out, nk_bytes_of_string(prefix));
-    nk_buf_append(out, nk_bytes_of_string(line));
-    nk_buf_append(out, nk_bytes_of_string("\n"));
-}
-
 void ctl_format_repairs(const Norikv__V1__ClusterView *view, const char *prefix, struct nk_buf *out)
 {
-    char line[200];
     size_t lost = 0;
     for (size_t i = 0; i < view->n_nodes; i++) {
         const char *node_id = view->nodes[i]->id;
         size_t copying = 0;
         size_t held = 0;
         for (size_t j = 0; j < view->n_shards; j++) {
-            bool gets_it = is_receiving(view->shards[j], node_id);
-            copying += gets_it;
-            held += !gets_it && has_replica(view->shards[j], node_id);
+            bool receiving = is_receiving(view->shards[j], node_id);
+            copying += receiving;
+            held += !receiving && has_replica(view->shards[j], node_id);
         }
         if (copying > 0) {
-            (void)snprintf(line, sizeof line, "%s is receiving replicas: %zu of %zu complete",
-                           node_id, held, held + copying + count_pending_replicas(view, node_id));
-            add_line(out, prefix, line);
+            nk_buf_printf(out, "%s%s is receiving replicas: %zu of %zu complete\n", prefix, node_id,
+                          held, held + copying + count_pending_replicas(view, node_id));
         }
     }
     for (size_t i = 0; i < view->n_shards; i++) {
         lost += view->shards[i]->lost > 0 && view->shards[i]->n_copying == 0;
     }
     if (lost > 0) {
-        (void)snprintf(line, sizeof line,
-                       "%zu shards are waiting for a node to replace a lost replica", lost);
-        add_line(out, prefix, line);
+        nk_buf_printf(out, "%s%zu shards are waiting for a node to replace a lost replica\n",
+                      prefix, lost);
     }
 }

@@ -5,50 +5,218 @@
 #include <unistd.h>
 
 #include "common/base/units.h"
-#include "common/config/config.h"
-#include "services/admin/ctl/health_page/health_page.h"
+#include "common/env_posix/env_posix.h"
 
 #include "services/admin/ctl/http.h"
 #include "services/admin/ctl/output.h"
 
-#define ARENA_CHUNK_BYTES ((size_t)(256 * NK_KIB))
+#define ARENA_CHUNK_BYTES    ((size_t)(256 * NK_KIB))
 
 /* The limit is sufficient for 65,536 shards with seven replicas each. */
-#define ARENA_BYTES_MAX   ((size_t)(256 * NK_MIB))
-#define TEXT_BYTES_MAX    1024
-#define WATCH_MS          1000
+#define ARENA_BYTES_MAX      ((size_t)(256 * NK_MIB))
+#define TEXT_BYTES_MAX       1024
+#define WATCH_MS             1000
 
-/* Fetches and prints the view once. */
-static enum ctl_exit fetch_and_print_view(const struct ctl_view_command *command)
+/* The timeout for fetching /health after a failed call. */
+#define DIAGNOSIS_TIMEOUT_MS ((uint64_t)1000)
+
+/* ---- Fetching ---- */
+
+static bool lists_node(const Norikv__V1__ClusterView *cluster, const char *node_id)
+{
+    for (size_t i = 0; i < cluster->n_nodes; i++) {
+        if (strcmp(cluster->nodes[i]->id, node_id) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static void add_registered_nodes(struct ctl_view *view)
+{
+    Norikv__V1__ClusterView *cluster = &view->cluster;
+    const struct ctl_health *health = &view->health;
+    Norikv__V1__ClusterNode **nodes =
+        nk_arena_alloc(&view->arena, (cluster->n_nodes + health->node_count + 1) * sizeof(void *));
+    for (size_t i = 0; i < cluster->n_nodes; i++) {
+        nodes[i] = cluster->nodes[i];
+    }
+    cluster->nodes = nodes;
+    for (size_t i = 0; i < health->node_count; i++) {
+        if (health->nodes[i].registered && !lists_node(cluster, health->nodes[i].id)) {
+            Norikv__V1__ClusterNode *node = nk_arena_alloc(&view->arena, sizeof *node);
+            norikv__v1__cluster_node__init(node);
+            node->id = (char *)health->nodes[i].id;
+            node->role = (char *)"failed";
+            nodes[cluster->n_nodes++] = node;
+        }
+    }
+}
+
+bool ctl_view_http_address(const struct client *client, struct nk_config_address *out_address)
+{
+    const struct client_node *node = client_current_node(client);
+    if (node->http_port == 0 || nk_config_address_parse(node->address, out_address) != NK_OK) {
+        return false;
+    }
+    out_address->port = node->http_port;
+    return true;
+}
+
+static void fetch_health(const struct client *client, const char *http_address, uint64_t timeout_ms,
+                         struct ctl_health *out_health)
+{
+    struct nk_config_address address;
+    struct nk_buf page = {0};
+    bool has_address = http_address != NULL
+                           ? nk_config_address_parse(http_address, &address) == NK_OK
+                           : ctl_view_http_address(client, &address);
+    if (!has_address ||
+        http_get(&address, "/health", &client->files, timeout_ms, &page, NULL) == 0) {
+        nk_buf_clear(&page);
+    }
+    ctl_health_parse(nk_buf_bytes(&page), out_health);
+    nk_buf_deinit(&page);
+}
+
+/* Returns the time that is left until the deadline, but at least 1 ms. */
+static uint64_t remaining_ms(uint64_t deadline_us)
+{
+    struct nk_clock clock = env_posix_clock();
+    return nk_max_u64((deadline_us - nk_min_u64(nk_mono_us(&clock), deadline_us)) / NK_US_PER_MS,
+                      1);
+}
+
+/* Fetches the view and the health from the first node that responds. */
+static bool fetch_from_one_node(struct client client, const char *http_address,
+                                uint64_t deadline_us, struct ctl_view *view, struct nk_text *reason)
 {
     static const struct client_method method = {
         .path = "/norikv.v1.Meta/WatchCluster",
         .response = &norikv__v1__cluster_view__descriptor,
         .streams = true,
     };
-    char line[TEXT_BYTES_MAX];
-    struct nk_text reason;
-    struct nk_arena arena;
-    nk_text_init(&reason, line, sizeof line);
-    nk_arena_init(&arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
-    const struct client client = ctl_client(&command->common, &arena);
+    *view = (struct ctl_view){.cluster = NORIKV__V1__CLUSTER_VIEW__INIT};
+    nk_arena_init(&view->arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
+    client.arena = &view->arena;
     Norikv__V1__ClusterView request = NORIKV__V1__CLUSTER_VIEW__INIT;
     ProtobufCMessage *response = NULL;
-    struct ctl_view view = {0};
-    enum client_result result =
-        client_call(&client, &method, &request.base, &response, &view.http_port, &reason);
+    if (client_call(&client, &method, &request.base, &response, reason) == CLIENT_OK) {
+        view->cluster = *(const Norikv__V1__ClusterView *)response;
+        fetch_health(&client, http_address,
+                     client_attempt_timeout_ms(&client, remaining_ms(deadline_us)), &view->health);
+        add_registered_nodes(view);
+        return true;
+    }
+
+    /* Before bootstrap, a secured gateway has no users and rejects the call, but its /health is
+     * public and explains the situation. */
+    for (size_t i = 0; i < client.nodes->count; i++, client_select_next_node(&client)) {
+        if (client_current_node(&client)->http_port != 0) {
+            fetch_health(&client, http_address, DIAGNOSIS_TIMEOUT_MS, &view->health);
+            return strcmp(view->health.reason, "not-bootstrapped") == 0;
+        }
+    }
+    return false;
+}
+
+/* Ranks health reports by how likely they are to reflect the whole cluster. */
+enum report_quality { REPORT_MISSING, REPORT_UNHEALTHY, REPORT_USABLE };
+
+static enum report_quality rate_report(const struct ctl_health *health)
+{
+    return strcmp(health->status, "unknown") == 0 ? REPORT_MISSING
+           : strcmp(health->status, "unhealthy") == 0 ||
+                   strcmp(health->reason, "not-bootstrapped") == 0
+               ? REPORT_UNHEALTHY
+               : REPORT_USABLE;
+}
+
+bool ctl_view_fetch(const struct client *client, const char *http_address,
+                    struct ctl_view *out_view, struct nk_text *reason)
+{
+    struct nk_clock clock = env_posix_clock();
+    uint64_t deadline_us =
+        nk_mono_us(&clock) + nk_min_u64(client->timeout_ms, UINT32_MAX) * NK_US_PER_MS;
+    if (!fetch_from_one_node(*client, http_address, deadline_us, out_view, reason)) {
+        return false;
+    }
+    struct client_nodes *nodes = client->nodes;
+    size_t first = nodes->current;
+    size_t best = first;
+    for (size_t i = 1;
+         i < nodes->count && http_address == NULL &&
+         rate_report(&out_view->health) != REPORT_USABLE && nk_mono_us(&clock) < deadline_us;
+         i++) {
+        size_t index = (first + i) % nodes->count;
+        struct client_nodes one_node = {.items = &nodes->items[index], .count = 1};
+        struct client single = *client;
+        single.nodes = &one_node;
+        single.timeout_ms = client_attempt_timeout_ms(client, remaining_ms(deadline_us));
+        single.connect_ms = 0;
+        struct ctl_view view;
+        if (fetch_from_one_node(single, NULL, nk_mono_us(&clock) + single.timeout_ms * NK_US_PER_MS,
+                                &view, reason) &&
+            rate_report(&view.health) > rate_report(&out_view->health)) {
+            ctl_view_deinit(out_view);
+            *out_view = view;
+            best = index;
+        } else {
+            ctl_view_deinit(&view);
+        }
+    }
+    nodes->current = best;
+    return true;
+}
+
+void ctl_view_deinit(struct ctl_view *view)
+{
+    ctl_health_deinit(&view->health);
+    nk_arena_deinit(&view->arena);
+}
+
+bool ctl_view_explain_unknown_node(const struct ctl_common *common, const char *const *node_ids,
+                                   size_t count, struct nk_text *reason)
+{
+    char memory[1];
+    struct nk_text ignored;
+    nk_text_init(&ignored, memory, sizeof memory);
+    const struct client client = ctl_client(common, NULL);
+    struct ctl_view view;
+
+    /* Without /health, the view may lack nodes that have been down for a long time. */
+    bool complete = ctl_view_fetch(&client, NULL, &view, &ignored) && view.health.node_count > 0;
+    bool unknown = false;
+    for (size_t i = 0; complete && !unknown && i < count; i++) {
+        unknown = node_ids[i] != NULL && !lists_node(&view.cluster, node_ids[i]);
+        if (unknown) {
+            nk_text_init(reason, reason->data, reason->capacity);
+            nk_text_printf(reason, "unknown node: %s; the cluster's nodes are", node_ids[i]);
+            for (size_t k = 0; k < view.cluster.n_nodes; k++) {
+                nk_text_printf(reason, "%s %s", k > 0 ? "," : "", view.cluster.nodes[k]->id);
+            }
+        }
+    }
+    ctl_view_deinit(&view);
+    return unknown;
+}
+
+/* ---- Commands ---- */
+
+static enum ctl_exit fetch_and_print_view(const struct ctl_view_command *command)
+{
+    char line[TEXT_BYTES_MAX];
+    struct nk_text reason;
+    nk_text_init(&reason, line, sizeof line);
+    const struct client client = ctl_client(&command->common, NULL);
+    struct ctl_view view;
+    bool fetched = ctl_view_fetch(&client, command->http_address, &view, &reason);
     if (command->watch && isatty(STDOUT_FILENO)) {
         /* Move the cursor to the top and clear the screen. */
         (void)fputs("\033[H\033[2J", stdout);
     }
-    enum ctl_exit code = CTL_FAILURE;
-    if (result == CLIENT_OK) {
-        view.cluster = (const Norikv__V1__ClusterView *)response;
-        code = command->print(command, &view);
-    } else {
-        (void)ctl_fail(command->name, line);
-    }
-    nk_arena_deinit(&arena);
+    enum ctl_exit code = fetched ? command->print(command, &view) : ctl_fail(command->name, line);
+    ctl_view_deinit(&view);
     return code;
 }
 
@@ -69,6 +237,12 @@ bool ctl_view_begin(struct ctl_view_command *command, const struct ctl_option *o
         *out_exit = CTL_OK;
         return false;
     }
+    struct nk_config_address address;
+    if (command->http_address != NULL &&
+        nk_config_address_parse(command->http_address, &address) != NK_OK) {
+        *out_exit = ctl_fail(command->name, "invalid address for --http; expected HOST:PORT");
+        return false;
+    }
     if (count > 0) {
         *out_exit = ctl_fail(command->name, "unexpected argument; see --help");
         return false;
@@ -86,53 +260,14 @@ enum ctl_exit ctl_view_show(const struct ctl_view_command *command)
     return code;
 }
 
-bool ctl_view_fetch_page(const struct ctl_view_command *command, const struct ctl_view *view,
-                         const char *http_address, const char *path, struct nk_buf *out)
+void ctl_view_node_json(struct nk_json *json, const struct ctl_view *view,
+                        const Norikv__V1__ClusterNode *node)
 {
-    struct nk_config_address endpoint;
-    const char *address = http_address != NULL ? http_address : command->common.address;
-    const struct client client = ctl_client(&command->common, NULL);
-    bool found = nk_config_address_parse(address, &endpoint) == NK_OK;
-    if (http_address == NULL && view->http_port != 0) {
-        endpoint.port = view->http_port;
-    }
-    found = found && http_get(&client, &endpoint, path, out);
-    nk_buf_append_u8(out, 0);
-    return found;
-}
-
-void ctl_view_health(const struct ctl_view_command *command, const struct ctl_view *view,
-                     const char *http_address, struct ctl_health *out_health)
-{
-    struct nk_buf page = {0};
-    bool fetched = ctl_view_fetch_page(command, view, http_address, "/health", &page);
-    ctl_health_parse(nk_bytes_of(page.data, fetched ? page.size - 1 : 0), out_health);
-    nk_buf_deinit(&page);
-}
-
-void ctl_view_node_json(struct nk_json *json, const struct ctl_health_node *node)
-{
-    if (node->described) {
-        ctl_json_number(json, "sync_us", node->sync_us);
-        ctl_json_text(json, "degraded_reason", node->degraded_reason);
-        ctl_json_text(json, "corrupt_shards", node->corrupt_shards);
-        nk_json_name(json, "conditions");
-        nk_json_open(json, '[');
-        for (size_t i = 0; i < node->condition_count; i++) {
-            nk_json_text(json, node->conditions[i]);
-        }
-        nk_json_close(json, ']');
-    }
-    if (node->registered) {
-        nk_json_name(json, "reporting");
-        nk_json_bool(json, node->reporting);
-        ctl_json_number(json, "replicas_following", node->replicas_following);
-        ctl_json_number(json, "replicas_not_following", node->replicas_not_following);
-        ctl_json_number(json, "shards_at_risk", node->shards_at_risk);
-        ctl_json_number(json, "links_down", node->links_down);
-        nk_json_name(json, "previous_store_needed");
-        nk_json_bool(json, node->previous_store_needed);
-    }
+    ctl_json_text(json, "id", node->id);
+    ctl_json_text(json, "addr", node->addr);
+    ctl_json_text(json, "state", ctl_view_node_state(node));
+    ctl_json_text(json, "role", node->role);
+    ctl_health_node_write(ctl_health_node(&view->health, node->id), json);
 }
 
 void ctl_view_sync(const struct ctl_health_node *state, char out[24])
@@ -160,43 +295,21 @@ size_t ctl_view_leaderless(const Norikv__V1__ClusterView *cluster)
     return count;
 }
 
-static bool lists_node(const Norikv__V1__ClusterView *cluster, const char *node_id)
+const char *ctl_view_node_state(const Norikv__V1__ClusterNode *node)
 {
-    for (size_t i = 0; i < cluster->n_nodes; i++) {
-        if (strcmp(cluster->nodes[i]->id, node_id) == 0) {
-            return true;
-        }
-    }
-    return false;
+    bool is_up = strcmp(node->role, "leader") == 0 || strcmp(node->role, "follower") == 0;
+    return is_up ? "up" : strcmp(node->role, "suspect") == 0 ? "suspect" : "down";
 }
 
-Norikv__V1__ClusterView ctl_view_with_registered_nodes(const Norikv__V1__ClusterView *cluster,
-                                                       const struct ctl_health *health,
-                                                       struct nk_arena *arena)
+static bool is_node_up(const Norikv__V1__ClusterNode *node)
 {
-    Norikv__V1__ClusterView result = *cluster;
-    result.nodes =
-        nk_arena_alloc(arena, (cluster->n_nodes + health->node_count + 1) * sizeof(void *));
-    for (size_t i = 0; i < cluster->n_nodes; i++) {
-        result.nodes[i] = cluster->nodes[i];
-    }
-    for (size_t i = 0; i < health->node_count; i++) {
-        if (health->nodes[i].registered && !lists_node(cluster, health->nodes[i].id)) {
-            Norikv__V1__ClusterNode *node = nk_arena_alloc(arena, sizeof *node);
-            norikv__v1__cluster_node__init(node);
-            node->id = (char *)health->nodes[i].id;
-            node->role = (char *)"failed";
-            result.nodes[result.n_nodes++] = node;
-        }
-    }
-    return result;
+    return strcmp(ctl_view_node_state(node), "up") == 0;
 }
 
 bool ctl_view_all_nodes_up(const Norikv__V1__ClusterView *cluster)
 {
     for (size_t i = 0; i < cluster->n_nodes; i++) {
-        const char *role = cluster->nodes[i]->role;
-        if (strcmp(role, "leader") != 0 && strcmp(role, "follower") != 0) {
+        if (!is_node_up(cluster->nodes[i])) {
             return false;
         }
     }
@@ -205,6 +318,5 @@ bool ctl_view_all_nodes_up(const Norikv__V1__ClusterView *cluster)
 
 const char *ctl_view_address(const Norikv__V1__ClusterNode *node)
 {
-    bool silent = strcmp(node->role, "suspect") == 0 || strcmp(node->role, "failed") == 0;
-    return silent ? "-" : node->addr;
+    return is_node_up(node) ? node->addr : "-";
 }

@@ -1,34 +1,59 @@
 #pragma once
 
-/* Shared code for the status, nodes and shards commands, which fetch and print the cluster view. */
+/* Fetches the cluster view and the health report, for the commands that print or check them. */
 
 #include "common/base/arena.h"
 #include "common/base/buf.h"
+#include "common/config/config.h"
 #include "common/service/json.h"
 #include "proto/norikv/v1/meta.pb-c.h"
 
 #include "services/admin/ctl/ctl.h"
+#include "services/admin/ctl/json/health_page.h"
 #include "services/admin/ctl/options.h"
 
-struct ctl_health;
-struct ctl_health_node;
-
 struct ctl_view {
-    const Norikv__V1__ClusterView *cluster;
+    /* The gateway's view, with an additional failed node for each registered node that gossip does
+     * not list. */
+    Norikv__V1__ClusterView cluster;
 
-    /* The HTTP port of the responding node, or 0 if it is unknown. */
-    uint16_t http_port;
+    /* The same gateway's /health. The status is "unknown" if it could not be fetched. */
+    struct ctl_health health;
+    struct nk_arena arena;
 };
+
+/* Fetches the view from the first node that is able to serve it. A node that reports an unhealthy
+ * cluster may merely be isolated, so its view is used only if no other node has a better one.
+ * Afterward, the selected node is the client's current node. `http_address` overrides the node's
+ * HTTP address, and may be NULL.
+ *
+ * Returns false and sets `reason` on failure. The caller must call ctl_view_deinit in either
+ * case. */
+bool ctl_view_fetch(const struct client *client, const char *http_address,
+                    struct ctl_view *out_view, struct nk_text *reason);
+void ctl_view_deinit(struct ctl_view *view);
+
+/* Returns the HTTP address of the client's current node, or false if no response has reported
+ * it. */
+bool ctl_view_http_address(const struct client *client, struct nk_config_address *out_address);
+
+/* Returns true and replaces `reason` if the cluster has no node with one of the IDs. NULL entries
+ * are ignored. The server's own message does not say which ID is wrong, or which IDs exist. */
+bool ctl_view_explain_unknown_node(const struct ctl_common *common, const char *const *node_ids,
+                                   size_t count, struct nk_text *reason);
 
 struct ctl_view_command {
     const char *name;
     const char *help;
     struct ctl_common common;
     bool watch;
+
+    /* The value of --http, or NULL. */
+    const char *http_address;
     enum ctl_exit (*print)(const struct ctl_view_command *command, const struct ctl_view *view);
 
     /* Command-specific data for `print`. */
-    const void *own;
+    const void *ctx;
 };
 
 #define CTL_VIEW_OPTIONS(command)                                                                  \
@@ -46,18 +71,12 @@ bool ctl_view_begin(struct ctl_view_command *command, const struct ctl_option *o
 /* Fetches and prints the view. With --watch, repeats every second. */
 enum ctl_exit ctl_view_show(const struct ctl_view_command *command);
 
-/* Fetches `path` from the responding node's HTTP port, or from `http_address` (HOST:PORT) if it is
- * not NULL. Appends the body and a NUL to `out`. Returns false if there is no response. */
-bool ctl_view_fetch_page(const struct ctl_view_command *command, const struct ctl_view *view,
-                         const char *http_address, const char *path, struct nk_buf *out);
+/* Writes the members of a node's JSON object. */
+void ctl_view_node_json(struct nk_json *json, const struct ctl_view *view,
+                        const Norikv__V1__ClusterNode *node);
 
-/* Fetches and parses /health. `http_address` is as for ctl_view_page. If the request fails, the
- * status is "unknown". The caller must release the result with ctl_health_deinit. */
-void ctl_view_health(const struct ctl_view_command *command, const struct ctl_view *view,
-                     const char *http_address, struct ctl_health *out_health);
-
-/* Writes the fields of a node's JSON object that come from /health. */
-void ctl_view_node_json(struct nk_json *json, const struct ctl_health_node *node);
+/* Returns "up", "suspect" or "down". */
+const char *ctl_view_node_state(const Norikv__V1__ClusterNode *node);
 
 /* Formats the node's sync latency, such as "0.4 ms", or "-" if it is unknown. */
 void ctl_view_sync(const struct ctl_health_node *state, char out[24]);
@@ -68,15 +87,13 @@ const char *ctl_view_leader(const Norikv__V1__ShardInfo *shard);
 /* Returns the number of shards that have no leader. */
 size_t ctl_view_leaderless(const Norikv__V1__ClusterView *cluster);
 
-/* Returns true if no node is suspect or failed. */
+/* Returns true if every node is up. */
 bool ctl_view_all_nodes_up(const Norikv__V1__ClusterView *cluster);
 
-/* Returns the node's address for display. Returns "-" for a suspect or failed node, because the
+/* Returns the node's address for display. Returns "-" unless the node is up, because the
  * view substitutes the address of another gateway. */
 const char *ctl_view_address(const Norikv__V1__ClusterNode *node);
 
-/* Returns the view with an additional failed node for each registered node that gossip does not
- * list. The result borrows from all three arguments. */
-Norikv__V1__ClusterView ctl_view_with_registered_nodes(const Norikv__V1__ClusterView *cluster,
-                                                       const struct ctl_health *health,
-                                                       struct nk_arena *arena);
+/* Appends the output of "status --json" for the view. Implemented in commands/status.c. */
+void ctl_status_json(const struct ctl_common *common, const struct ctl_view *view,
+                     struct nk_buf *out);

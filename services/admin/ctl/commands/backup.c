@@ -25,7 +25,7 @@ static const char help[] =
     "\n"
     "  create            back up all shards to backup.target\n"
     "  list              list the backups at the target, including those of other clusters\n"
-    "  show BACKUP       describe a backup; --shards also lists its shards\n"
+    "  show BACKUP       describe a backup\n"
     "  verify [BACKUP]   check every byte of one backup, or of all backups of this cluster\n"
     "  delete BACKUP     delete a backup and the files that no other backup needs\n"
     "  resume-deletion   allow deletion again after a second writer was detected at the target\n"
@@ -33,7 +33,9 @@ static const char help[] =
     "\n"
     "The create, verify and delete operations run in the cluster and continue if this command\n"
     "is interrupted. Use norikvctl operations to follow them.\n"
-    "\n" CTL_ADMIN_HELP CTL_NO_WAIT_HELP "\n"
+    "\n"
+    "  --shards          with show, also list the shards of the backup\n" CTL_NO_WAIT_HELP
+        CTL_ADMIN_HELP "\n"
     "Exit status: 0 on success; 1 if the operation failed or the backup is corrupt or missing;\n"
     "2 on any other error.\n"
     "\n"
@@ -46,12 +48,12 @@ static const char help[] =
 static void print_snapshot(struct ctl_admin *command, const char *backup_id)
 {
     Norikv__V1__ListOperationsRequest request = NORIKV__V1__LIST_OPERATIONS_REQUEST__INIT;
-    const Norikv__V1__ListOperationsResponse *list_backups =
+    const Norikv__V1__ListOperationsResponse *list =
         ctl_admin_call(command, "ListOperations", &request.base,
                        &norikv__v1__list_operations_response__descriptor);
-    for (size_t i = 0; list_backups != NULL && i < list_backups->n_operations; i++) {
-        if (strcmp(list_backups->operations[i]->backup_id, backup_id) == 0) {
-            ctl_admin_follow(command, list_backups->operations[i]);
+    for (size_t i = 0; list != NULL && i < list->n_operations; i++) {
+        if (strcmp(list->operations[i]->backup_id, backup_id) == 0) {
+            ctl_admin_follow(command, list->operations[i]);
             return;
         }
     }
@@ -73,20 +75,24 @@ enum ctl_exit ctl_snapshot(int argc, char **argv)
     Norikv__V1__ShardInfo request = NORIKV__V1__SHARD_INFO__INIT;
     request.id = (uint32_t)shard;
     command.default_timeout_ms = SNAPSHOT_TIMEOUT_MS;
+
+    /* The request has no idempotency key, so repeating it would create a second snapshot. */
+    command.at_most_once = true;
     const Norikv__V1__ShardInfo *info = ctl_admin_call(&command, "SnapshotShard", &request.base,
                                                        &norikv__v1__shard_info__descriptor);
+    command.at_most_once = false;
     if (info != NULL) {
         print_snapshot(&command, info->backup_id);
     }
     return ctl_admin_end(&command);
 }
 
-static const char *state_of(const Norikv__V1__Backup *backup, char out[CTL_CELL_SIZE])
+static const char *format_backup_state(const Norikv__V1__Backup *backup, char out[CTL_CELL_SIZE])
 {
     return ctl_enum(&norikv__v1__backup__state__descriptor, backup->state, out);
 }
 
-static void print_list(const Norikv__V1__ListBackupsResponse *list_backups)
+static void print_list(const Norikv__V1__ListBackupsResponse *list)
 {
     static const char *const headers[] = {"BACKUP", "STARTED (UTC)", "STATE",    "SHARDS",
                                           "SIZE",   "COPIED",        "SCHEDULE", "CLUSTER"};
@@ -95,14 +101,14 @@ static void print_list(const Norikv__V1__ListBackupsResponse *list_backups)
     for (size_t i = 0; i < NK_COUNT_OF(headers); i++) {
         ctl_table_add(&table, headers[i]);
     }
-    for (size_t i = 0; i < list_backups->n_backups; i++) {
-        const Norikv__V1__Backup *backup = list_backups->backups[i];
+    for (size_t i = 0; i < list->n_backups; i++) {
+        const Norikv__V1__Backup *backup = list->backups[i];
         bool known = backup->state != NORIKV__V1__BACKUP__STATE__UNREADABLE;
         bool has_sizes = known && backup->state != NORIKV__V1__BACKUP__STATE__UNREACHABLE;
         char cell[CTL_CELL_SIZE];
         ctl_table_add(&table, backup->id);
         ctl_table_add(&table, ctl_time(backup->began_ms, cell));
-        ctl_table_add(&table, state_of(backup, cell));
+        ctl_table_add(&table, format_backup_state(backup, cell));
         ctl_table_add(&table, !known ? "-" : backup->whole ? "all" : "one");
         ctl_table_add(&table, has_sizes ? ctl_bytes(backup->bytes, cell) : "-");
         ctl_table_add(&table, has_sizes ? ctl_bytes(backup->copied_bytes, cell) : "-");
@@ -111,8 +117,8 @@ static void print_list(const Norikv__V1__ListBackupsResponse *list_backups)
         ctl_table_add(&table, backup->own ? "this" : cell);
     }
     ctl_table_end(&table);
-    for (size_t i = 0; i < list_backups->n_backups; i++) {
-        const Norikv__V1__Backup *backup = list_backups->backups[i];
+    for (size_t i = 0; i < list->n_backups; i++) {
+        const Norikv__V1__Backup *backup = list->backups[i];
         if (backup->state == NORIKV__V1__BACKUP__STATE__UNREACHABLE) {
             (void)fprintf(stderr,
                           "warning: %s is not at the current target; it was written to %s\n",
@@ -184,7 +190,7 @@ static void print_backup(const Norikv__V1__Backup *backup)
 {
     char a[CTL_CELL_SIZE];
     char b[CTL_CELL_SIZE];
-    (void)printf("backup    %s, %s\n", backup->id, state_of(backup, a));
+    (void)printf("backup    %s, %s\n", backup->id, format_backup_state(backup, a));
     (void)printf("cluster   %s (%s)\n", backup->cluster_id,
                  backup->own ? "this cluster" : "another cluster");
     (void)printf("interval  %s to %s UTC (%" PRIu64
@@ -234,7 +240,7 @@ enum ctl_exit ctl_backup(int argc, char **argv)
 
         /* The method that starts the operation, or NULL if the command does not start one. */
         const char *method;
-    } verbs[] = {
+    } subcommands[] = {
         {"backup create", 0, 0, "CreateBackup"},
         {"backup list", 0, 0, NULL},
         {"backup show", 1, 1, NULL},
@@ -242,40 +248,48 @@ enum ctl_exit ctl_backup(int argc, char **argv)
         {"backup delete", 1, 1, "DeleteBackup"},
         {"backup resume-deletion", 0, 0, NULL},
     };
+    if (!ctl_skip_leading_options("backup", &argc, &argv)) {
+        return CTL_FAILURE;
+    }
+    struct ctl_common common;
+    ctl_common_init(&common);
     const char *word = argc > 0 ? argv[0] : "";
     if (strcmp(word, "schedule") == 0) {
         return ctl_backup_schedule(argc - 1, argv + 1);
     }
-    if (strcmp(word, "--help") == 0) {
+    if (common.help) {
         (void)fputs(help, stdout);
         return CTL_OK;
     }
-    size_t verb = 0;
-    while (verb < NK_COUNT_OF(verbs) && strcmp(strchr(verbs[verb].name, ' ') + 1, word) != 0) {
-        verb++;
+    size_t index = 0;
+    while (index < NK_COUNT_OF(subcommands) &&
+           strcmp(strchr(subcommands[index].name, ' ') + 1, word) != 0) {
+        index++;
     }
-    if (verb == NK_COUNT_OF(verbs)) {
-        return ctl_fail("backup",
-                        "expected create, list, show, verify, delete, resume-deletion or schedule");
+    if (index == NK_COUNT_OF(subcommands)) {
+        return ctl_fail_subcommand("backup", word,
+                                   (const char *const[]){"create", "list", "show", "verify",
+                                                         "delete", "resume-deletion", "schedule",
+                                                         NULL});
     }
-    struct ctl_admin command = {.name = verbs[verb].name};
+    struct ctl_admin command = {.name = subcommands[index].name};
     bool shards = false;
-    bool shows = strcmp(word, "show") == 0;
+    bool is_show = strcmp(word, "show") == 0;
     const struct ctl_option options[] = {
         CTL_COMMON_OPTIONS(&command.common),
-        shows ? (struct ctl_option){"--shards", CTL_OPTION_FLAG, &shards}
-              : (struct ctl_option)CTL_NO_WAIT_OPTION(&command),
+        is_show ? (struct ctl_option){"--shards", CTL_OPTION_FLAG, &shards}
+                : (struct ctl_option)CTL_NO_WAIT_OPTION(&command),
     };
-    size_t option_count = NK_COUNT_OF(options) - (verbs[verb].method == NULL && !shows);
+    size_t option_count = NK_COUNT_OF(options) - (subcommands[index].method == NULL && !is_show);
     if (ctl_admin_begin(&command, help, options, option_count, argc - 1, argv + 1,
-                        verbs[verb].arguments_min, verbs[verb].arguments_max)) {
+                        subcommands[index].arguments_min, subcommands[index].arguments_max)) {
         /* A BackupRequest without a backup ID has the same encoding as a CreateBackupRequest. */
         Norikv__V1__BackupRequest request = NORIKV__V1__BACKUP_REQUEST__INIT;
         request.idempotency_key = command.idempotency_key;
         request.backup_id = command.argument_count > 0 ? argv[1] : request.backup_id;
-        if (verbs[verb].method != NULL) {
-            ctl_admin_operate(&command, verbs[verb].method, &request.base);
-        } else if (shows) {
+        if (subcommands[index].method != NULL) {
+            ctl_admin_operate(&command, subcommands[index].method, &request.base);
+        } else if (is_show) {
             show_backup(&command, &request, shards);
         } else if (strcmp(word, "resume-deletion") == 0) {
             resume_deletion(&command);

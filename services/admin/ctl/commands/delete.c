@@ -9,17 +9,17 @@
 static const char help[] =
     "Usage: norikvctl delete [OPTION...] KEY\n"
     "\n"
-    "Delete a key. Print 1 if the key existed, and 0 otherwise.\n"
+    "Delete a key. Print 1 if the key existed, and 0 otherwise. The command del is an alias.\n"
     "\n"
-    "  --if-version VERSION  delete only if the key has this version (see get --json)\n" KV_HELP
-    "\n"
+    "  --if-version VERSION\n"
+    "                    delete only if the key has this version (see get --json)\n" KV_HELP "\n"
     "Exit status: 0 on success, even if the key did not exist; 1 if the version differs; 2 on\n"
     "any other error.\n"
     "\n"
     "Examples:\n"
     "  norikvctl delete --if-version 3.14 greeting\n";
 
-static enum ctl_exit remove_key(struct ctl_kv *command, const struct ctl_version *if_version)
+static enum ctl_exit delete_key(struct ctl_kv *command, const struct ctl_version *if_version)
 {
     static const struct client_method method = {
         .path = "/norikv.v1.Kv/Delete",
@@ -62,7 +62,7 @@ enum ctl_exit ctl_delete(int argc, char **argv)
     enum ctl_exit code;
     if (ctl_kv_begin(&command, "delete", help, options, NK_COUNT_OF(options), argc, argv, 0,
                      &code)) {
-        code = remove_key(&command, &if_version);
+        code = delete_key(&command, &if_version);
     }
     ctl_kv_end(&command);
     return code;

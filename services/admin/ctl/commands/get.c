@@ -4,17 +4,19 @@
 #include <unistd.h>
 
 #include "common/base/units.h"
-#include "common/secret/secret.h"
+
 #include "services/admin/ctl/kv.h"
 
 static const char help[] =
     "Usage: norikvctl get [OPTION...] KEY\n"
     "\n"
     "Print the value of a key. A newline is appended only on a terminal. With --json, print the\n"
-    "base64-encoded value, the version and, if the key expires, its remaining TTL as ttl_ms.\n"
+    "value, the version and, if the key expires, its remaining TTL as ttl_ms. A value that is\n"
+    "not valid UTF-8 is printed as value_base64 instead.\n"
     "\n"
-    "  --consistency LEVEL  lease (default), linearizable, bounded_staleness or stale_ok\n" KV_HELP
-    "\n"
+    "  --consistency LEVEL\n"
+    "                    read consistency: lease (default), linearizable, bounded_staleness or\n"
+    "                    stale_ok\n" KV_HELP "\n"
     "Exit status: 0 on success; 1 if the key does not exist; 2 on any other error.\n"
     "\n"
     "Examples:\n"
@@ -24,14 +26,16 @@ static const char help[] =
 static void print_json(const Norikv__V1__GetResponse *response)
 {
     struct nk_buf memory;
-    struct nk_buf value;
     struct nk_json json;
-    nk_buf_init(&value);
-    nk_base64_encode(nk_bytes_of(response->value.data, response->value.len), &value);
-    nk_buf_append_u8(&value, 0);
+    struct nk_bytes value = nk_bytes_of(response->value.data, response->value.len);
     ctl_json_begin(&json, &memory);
-    nk_json_name(&json, "value");
-    nk_json_text(&json, (const char *)value.data);
+    if (ctl_is_utf8(value)) {
+        nk_json_name(&json, "value");
+        ctl_json_utf8(&json, value);
+    } else {
+        nk_json_name(&json, "value_base64");
+        ctl_json_base64(&json, value);
+    }
     ctl_kv_json_version(&json, response->version);
     for (size_t i = 0; i < response->n_meta; i++) {
         uint64_t ttl_ms = 0;
@@ -42,7 +46,6 @@ static void print_json(const Norikv__V1__GetResponse *response)
         }
     }
     ctl_json_end(&json);
-    nk_buf_deinit(&value);
 }
 
 static enum ctl_exit get_key(struct ctl_kv *command, const char *consistency)

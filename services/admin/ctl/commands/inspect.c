@@ -49,10 +49,10 @@ struct inspection {
     const char *only_for[SUBJECT_COUNT];
 };
 
-static enum ctl_exit inspect_usage_error(const char *what, const char *word)
+static enum ctl_exit inspect_usage_error(const char *message, const char *word)
 {
-    (void)fprintf(stderr, CTL_PROGRAM " inspect: %s%s; see " CTL_PROGRAM " inspect --help\n", what,
-                  word);
+    (void)fprintf(stderr, CTL_PROGRAM " inspect: %s%s; see " CTL_PROGRAM " inspect --help\n",
+                  message, word);
     return CTL_FAILURE;
 }
 

@@ -1,7 +1,6 @@
 /* Implements "norikvctl nodes". */
 
 #include "common/base/units.h"
-#include "services/admin/ctl/health_page/health_page.h"
 
 #include "services/admin/ctl/output.h"
 #include "services/admin/ctl/view.h"
@@ -9,11 +8,11 @@
 static const char help[] =
     "Usage: norikvctl nodes [OPTION...]\n"
     "\n"
-    "List the nodes with their client addresses, roles, and numbers of leaders and replicas.\n"
-    "SYNC is the average latency of a log sync, which identifies slow disks. DEGRADED shows\n"
-    "why a node should not lead shards.\n"
+    "List the nodes with their client addresses and their numbers of leaders and replicas. STATE\n"
+    "is up, suspect or down. SYNC is the average latency of a log sync, which identifies slow\n"
+    "disks. DEGRADED shows why a node should not lead shards.\n"
     "\n" CTL_WATCH_HELP CTL_COMMON_HELP "\n"
-    "Exit status: 0 if all nodes are up; 1 if a node is suspect or failed; 2 on any error.\n"
+    "Exit status: 0 if all nodes are up; 1 if a node is suspect or down; 2 on any other error.\n"
     "\n"
     "Examples:\n"
     "  norikvctl nodes --watch\n";
@@ -34,8 +33,9 @@ static void count_shards(const Norikv__V1__ClusterView *cluster, const char *nod
     }
 }
 
-static void print_json(const Norikv__V1__ClusterView *cluster, const struct ctl_health *health)
+static void print_json(const struct ctl_view *view)
 {
+    const Norikv__V1__ClusterView *cluster = &view->cluster;
     struct nk_buf memory;
     struct nk_json json;
     ctl_json_begin(&json, &memory);
@@ -47,21 +47,19 @@ static void print_json(const Norikv__V1__ClusterView *cluster, const struct ctl_
         size_t replicas;
         count_shards(cluster, node->id, &leads, &replicas);
         nk_json_open(&json, '{');
-        ctl_json_text(&json, "id", node->id);
-        ctl_json_text(&json, "addr", node->addr);
-        ctl_json_text(&json, "role", node->role);
+        ctl_view_node_json(&json, view, node);
         ctl_json_number(&json, "leads", leads);
         ctl_json_number(&json, "replicas", replicas);
-        ctl_view_node_json(&json, ctl_health_node(health, node->id));
         nk_json_close(&json, '}');
     }
     nk_json_close(&json, ']');
     ctl_json_end(&json);
 }
 
-static void print_table(const Norikv__V1__ClusterView *cluster, const struct ctl_health *health)
+static void print_table(const struct ctl_view *view)
 {
-    static const char *const headers[] = {"NODE",     "ADDRESS", "ROLE",    "LEADS",
+    const Norikv__V1__ClusterView *cluster = &view->cluster;
+    static const char *const headers[] = {"NODE",     "ADDRESS", "STATE",   "LEADERS",
                                           "REPLICAS", "SYNC",    "DEGRADED"};
     struct ctl_table table;
     ctl_table_init(&table, NK_COUNT_OF(headers));
@@ -75,10 +73,10 @@ static void print_table(const Norikv__V1__ClusterView *cluster, const struct ctl
         count_shards(cluster, node->id, &leads, &replicas);
         ctl_table_add(&table, node->id);
         ctl_table_add(&table, ctl_view_address(node));
-        ctl_table_add(&table, node->role);
+        ctl_table_add(&table, ctl_view_node_state(node));
         ctl_table_add_number(&table, leads);
         ctl_table_add_number(&table, replicas);
-        const struct ctl_health_node *state = ctl_health_node(health, node->id);
+        const struct ctl_health_node *state = ctl_health_node(&view->health, node->id);
         char sync[24];
         ctl_view_sync(state, sync);
         ctl_table_add(&table, sync);
@@ -90,17 +88,8 @@ static void print_table(const Norikv__V1__ClusterView *cluster, const struct ctl
 static enum ctl_exit print_node_list(const struct ctl_view_command *command,
                                      const struct ctl_view *view)
 {
-    struct ctl_health health;
-    ctl_view_health(command, view, NULL, &health);
-    struct nk_arena arena;
-    nk_arena_init(&arena, 4 * NK_KIB, SIZE_MAX);
-    Norikv__V1__ClusterView cluster =
-        ctl_view_with_registered_nodes(view->cluster, &health, &arena);
-    (command->common.json ? print_json : print_table)(&cluster, &health);
-    bool all_running = ctl_view_all_nodes_up(&cluster);
-    nk_arena_deinit(&arena);
-    ctl_health_deinit(&health);
-    return all_running ? CTL_OK : CTL_BAD;
+    (command->common.json ? print_json : print_table)(view);
+    return view->cluster.n_nodes > 0 && ctl_view_all_nodes_up(&view->cluster) ? CTL_OK : CTL_BAD;
 }
 
 enum ctl_exit ctl_nodes(int argc, char **argv)

@@ -27,10 +27,10 @@ static const char help[] =
     "before you stop, restart, wipe or replace a node. The result describes the present state and\n"
     "reserves nothing, so do not run maintenance on other nodes at the same time.\n"
     "\n"
-    "  --wait TIME       repeat the check for up to TIME while shards are at risk\n"
-    "  --addr HOST:PORT  gRPC address of a node; default: NORIKV_ADDR or " CTL_ADDRESS_DEFAULT "\n"
-    "  --timeout TIME    time limit for each check; default 15s\n"
-    "  --json            print the result as one line of JSON\n" CTL_CREDENTIALS_HELP "\n"
+    "  --wait TIME       repeat the check for up to TIME while shards are at "
+    "risk\n" CTL_ADDRESS_HELP
+    "  --timeout TIME    time limit for each check; default 15s\n" CTL_JSON_HELP
+        CTL_CREDENTIALS_HELP "\n"
     "Exit status: 0 if the nodes may stop; 1 if shards would be at risk; 2 on any error, such as\n"
     "an unknown node or an unfinished upgrade from 0.5.0.\n"
     "\n"
@@ -150,9 +150,7 @@ static const Norikv__V1__OkToStopResponse *check_nodes(const struct client *clie
     for (;;) {
         ProtobufCMessage *message = NULL;
         nk_arena_reset(client->arena);
-        nk_text_init(reason, reason->data, reason->capacity);
-        enum client_result result =
-            client_call(client, &method, &request->base, &message, NULL, reason);
+        enum client_result result = client_call(client, &method, &request->base, &message, reason);
         const Norikv__V1__OkToStopResponse *response =
             result == CLIENT_OK ? (const Norikv__V1__OkToStopResponse *)message : NULL;
         bool retry = response != NULL ? !response->ok : result == CLIENT_CONDITION;

@@ -23,7 +23,7 @@ static const char help[] =
     "  norikvctl operations\n"
     "  norikvctl operations --cancel 12\n";
 
-static void print_list(const Norikv__V1__ListOperationsResponse *list_operations)
+static void print_list(const Norikv__V1__ListOperationsResponse *list)
 {
     static const char *const headers[] = {"ID", "KIND", "STATE", "CREATED (UTC)", "NODE", "RESULT"};
     struct ctl_table table;
@@ -31,8 +31,8 @@ static void print_list(const Norikv__V1__ListOperationsResponse *list_operations
     for (size_t i = 0; i < NK_COUNT_OF(headers); i++) {
         ctl_table_add(&table, headers[i]);
     }
-    for (size_t i = 0; i < list_operations->n_operations; i++) {
-        const Norikv__V1__Operation *operation = list_operations->operations[i];
+    for (size_t i = 0; i < list->n_operations; i++) {
+        const Norikv__V1__Operation *operation = list->operations[i];
         char cell[CTL_CELL_SIZE];
         char progress[640];
         (void)snprintf(progress, sizeof progress, "%s, %" PRIu64 " of %" PRIu64 "%s%s",
@@ -71,19 +71,19 @@ enum ctl_exit ctl_operations(int argc, char **argv)
     struct ctl_admin command = {.name = "operations"};
     const struct ctl_option options[] = {
         CTL_COMMON_OPTIONS(&command.common),
-        {"--cancel", CTL_OPTION_FLAG, &command.cancels},
+        {"--cancel", CTL_OPTION_FLAG, &command.is_cancellation},
     };
     Norikv__V1__OperationRequest request = NORIKV__V1__OPERATION_REQUEST__INIT;
     if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 0, 1)) {
         return ctl_admin_end(&command);
     }
-    if (command.argument_count == 0 && !command.cancels) {
+    if (command.argument_count == 0 && !command.is_cancellation) {
         list_operations(&command);
     } else if (command.argument_count == 0 ||
                !nk_text_parse_u64(nk_bytes_of_string(argv[0]), &request.id)) {
         ctl_admin_usage_error(&command, "expected an operation ID");
     } else {
-        ctl_admin_operate(&command, command.cancels ? "CancelOperation" : "GetOperation",
+        ctl_admin_operate(&command, command.is_cancellation ? "CancelOperation" : "GetOperation",
                           &request.base);
     }
     return ctl_admin_end(&command);

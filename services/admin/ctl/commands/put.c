@@ -13,14 +13,16 @@ static const char help[] =
     "\n"
     "Write a key. If VALUE is omitted, read the value from standard input.\n"
     "\n"
-    "  --ttl TIME            expire the key after TIME, such as 500ms, 30s, 5m, 2h or 7d\n"
-    "  --if-version VERSION  write only if the key has this version (see get --json);\n"
-    "                        use none to write only if the key does not exist\n" KV_HELP "\n"
+    "  --ttl TIME        expire the key after TIME, such as 500ms, 30s, 5m, 2h or 7d\n"
+    "  --if-version VERSION\n"
+    "                    write only if the key has this version (see get --json);\n"
+    "                    use none to write only if the key does not exist\n" KV_HELP "\n"
     "Exit status: 0 on success; 1 if the version differs; 2 on any other error.\n"
     "\n"
     "Examples:\n"
     "  norikvctl put photo < photo.jpg\n"
-    "  norikvctl put --if-version none --ttl 30s lock owner1\n";
+    "  norikvctl put --if-version none --ttl 30s lock owner1\n"
+    "  norikvctl put --if-version \"$(norikvctl get --json lock | jq -r .version)\" lock owner2\n";
 
 /* Reads standard input until EOF, or until the value exceeds the maximum size by one byte. */
 static bool read_value(struct nk_buf *value)

@@ -45,37 +45,39 @@ static enum ctl_exit request_removal(const struct ctl_common *common, char *node
     nk_arena_init(&arena, ARENA_BYTES_MAX / 16, ARENA_BYTES_MAX);
     struct client client = ctl_client(common, &arena);
     ProtobufCMessage *response = NULL;
-    enum client_result result =
-        client_call(&client, &method, &request.base, &response, NULL, &reason);
+    enum client_result result = client_call(&client, &method, &request.base, &response, &reason);
     nk_arena_deinit(&arena);
+    if (result == CLIENT_CONDITION) {
+        (void)ctl_view_explain_unknown_node(common, (const char *const[]){node_id}, 1, &reason);
+    }
     if (result != CLIENT_OK) {
         (void)ctl_fail("remove", line);
     }
     return result == CLIENT_OK ? CTL_OK : result == CLIENT_CONDITION ? CTL_BAD : CTL_FAILURE;
 }
 
-/* The traces of the removed node in a cluster view. */
+/* The progress of a removal, according to a cluster view. */
 struct removal {
     const char *node_id;
     bool still_listed;
 
     /* The number of shards that are receiving or waiting for a replacement replica. */
-    size_t copied;
+    size_t replicating;
 };
 
 static enum ctl_exit scan_view(const struct ctl_view_command *command, const struct ctl_view *view)
 {
-    struct removal *removal = (struct removal *)(uintptr_t)command->own;
-    const Norikv__V1__ClusterView *cluster = view->cluster;
+    struct removal *removal = (struct removal *)(uintptr_t)command->ctx;
+    const Norikv__V1__ClusterView *cluster = &view->cluster;
     removal->still_listed = false;
-    removal->copied = 0;
+    removal->replicating = 0;
     for (size_t i = 0; i < cluster->n_nodes; i++) {
         removal->still_listed =
             removal->still_listed || strcmp(cluster->nodes[i]->id, removal->node_id) == 0;
     }
     for (size_t i = 0; i < cluster->n_shards; i++) {
         const Norikv__V1__ShardInfo *shard = cluster->shards[i];
-        removal->copied += shard->lost > 0 || shard->n_copying > 0;
+        removal->replicating += shard->lost > 0 || shard->n_copying > 0;
         for (size_t k = 0; k < shard->n_replicas; k++) {
             removal->still_listed =
                 removal->still_listed || strcmp(shard->replicas[k]->node_id, removal->node_id) == 0;
@@ -91,12 +93,12 @@ static void print_removal(const struct ctl_common *common, const struct removal 
         struct nk_json json;
         ctl_json_begin(&json, &memory);
         ctl_json_text(&json, "removed", removal->node_id);
-        ctl_json_number(&json, "shards_copied", removal->copied);
+        ctl_json_number(&json, "shards_replicating", removal->replicating);
         ctl_json_end(&json);
-    } else if (removal->copied > 0) {
+    } else if (removal->replicating > 0) {
         (void)printf("%s was removed; %zu shards are being re-replicated (see " CTL_PROGRAM
                      " status)\n",
-                     removal->node_id, removal->copied);
+                     removal->node_id, removal->replicating);
     } else {
         (void)printf("%s was removed\n", removal->node_id);
     }
@@ -105,7 +107,7 @@ static void print_removal(const struct ctl_common *common, const struct removal 
 enum ctl_exit ctl_remove(int argc, char **argv)
 {
     struct removal removal = {.still_listed = true};
-    struct ctl_view_command command = {.name = "remove", .print = scan_view, .own = &removal};
+    struct ctl_view_command command = {.name = "remove", .print = scan_view, .ctx = &removal};
     const struct ctl_option options[] = {CTL_COMMON_OPTIONS(&command.common)};
     char line[TEXT_BYTES_MAX];
     struct nk_text reason;

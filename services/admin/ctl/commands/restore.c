@@ -19,15 +19,15 @@ static const char help[] =
     "  --start KEY       restore the keys that are greater than or equal to KEY\n"
     "  --end KEY         restore the keys that are less than KEY\n"
     "  --to-prefix TEXT  replace the --prefix of each restored key with TEXT\n"
-    "  --skip-corrupt    skip and report the shards that are corrupt in the backup\n" CTL_ADMIN_HELP
-        CTL_NO_WAIT_HELP "\n"
+    "  --skip-corrupt    skip and report the shards that are corrupt in the "
+    "backup\n" CTL_NO_WAIT_HELP CTL_ADMIN_HELP "\n"
     "Exit status: 0 on success; 1 if the restore was rejected or failed; 2 on any other error.\n"
     "\n"
     "Examples:\n"
     "  norikvctl restore 20261226-023000-1a2b3c4d-7\n"
     "  norikvctl restore --prefix app/ --to-prefix old/ 20261226-023000-1a2b3c4d-7\n";
 
-static ProtobufCBinaryData binary(const char *text)
+static ProtobufCBinaryData to_binary_data(const char *text)
 {
     return (ProtobufCBinaryData){text != NULL ? strlen(text) : 0, (uint8_t *)text};
 }
@@ -55,14 +55,14 @@ enum ctl_exit ctl_restore(int argc, char **argv)
     bool has_range = prefix != NULL || start != NULL || end != NULL;
     if (new_prefix != NULL && (!has_range || new_prefix[0] == '\0')) {
         ctl_admin_usage_error(
-            &command, "--to-prefix must not be empty, and needs --prefix, --start or --end");
+            &command, "--to-prefix must not be empty, and requires --prefix, --start or --end");
         return ctl_admin_end(&command);
     }
     Norikv__V1__RestoreRange range = NORIKV__V1__RESTORE_RANGE__INIT;
-    range.prefix = binary(prefix);
-    range.start = binary(start);
-    range.end = binary(end);
-    range.new_prefix = binary(new_prefix);
+    range.prefix = to_binary_data(prefix);
+    range.start = to_binary_data(start);
+    range.end = to_binary_data(end);
+    range.new_prefix = to_binary_data(new_prefix);
     Norikv__V1__RestoreRequest request = NORIKV__V1__RESTORE_REQUEST__INIT;
     request.idempotency_key = command.idempotency_key;
     request.backup_id = argv[0];

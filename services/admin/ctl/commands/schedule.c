@@ -17,7 +17,7 @@ static const char help[] =
     "  delete NAME       delete a schedule, but not its backups\n"
     "\n"
     "After each backup, a schedule deletes its older backups unless a --keep option retains\n"
-    "them. Without these options, it retains all. It never deletes other backups.\n"
+    "them. Without these options, it retains all of them. It never deletes other backups.\n"
     "\n"
     "  --keep-last N     retain the last N good backups\n"
     "  --keep-daily N    retain the last good backup of each of the last N days with backups\n"
@@ -29,10 +29,10 @@ static const char help[] =
     "Examples:\n"
     "  norikvctl backup schedule set nightly '30 2 * * *' --keep-daily 7\n";
 
-static void add_keep(struct nk_text *text, uint32_t count, const char *what)
+static void add_retention_rule(struct nk_text *text, uint32_t count, const char *unit)
 {
     if (count > 0) {
-        nk_text_printf(text, "%s%" PRIu64 "%s", text->size > 0 ? ", " : "", (uint64_t)count, what);
+        nk_text_printf(text, "%s%" PRIu64 "%s", text->size > 0 ? ", " : "", (uint64_t)count, unit);
     }
 }
 
@@ -48,15 +48,15 @@ static void print_schedules(Norikv__V1__Schedule *const *schedules, size_t count
         const Norikv__V1__Schedule *schedule = schedules[i];
         char cell[CTL_CELL_SIZE];
         char memory[64];
-        struct nk_text keeps;
-        nk_text_init(&keeps, memory, sizeof memory);
-        add_keep(&keeps, schedule->keep_last, " last");
-        add_keep(&keeps, schedule->keep_daily, " daily");
-        add_keep(&keeps, schedule->keep_weekly, " weekly");
+        struct nk_text retention;
+        nk_text_init(&retention, memory, sizeof memory);
+        add_retention_rule(&retention, schedule->keep_last, " last");
+        add_retention_rule(&retention, schedule->keep_daily, " daily");
+        add_retention_rule(&retention, schedule->keep_weekly, " weekly");
         ctl_table_add(&table, schedule->name);
         ctl_table_add(&table, schedule->cron);
         ctl_table_add(&table, schedule->verify ? "verify" : "backup");
-        ctl_table_add(&table, schedule->verify ? "-" : keeps.size > 0 ? memory : "all");
+        ctl_table_add(&table, schedule->verify ? "-" : retention.size > 0 ? memory : "all");
         char next[2 * CTL_CELL_SIZE];
         (void)snprintf(next, sizeof next, "%s%s", ctl_time(schedule->next_ms, cell),
                        schedule->retrying ? " (retry of a failed backup)" : "");
@@ -113,6 +113,9 @@ static void delete_schedule(struct ctl_admin *command, char *name)
 {
     Norikv__V1__ScheduleRequest request = NORIKV__V1__SCHEDULE_REQUEST__INIT;
     request.name = name;
+
+    /* A repeated request would report that the schedule does not exist. */
+    command->at_most_once = true;
     const Norikv__V1__Schedule *deleted =
         ctl_admin_call(command, "DeleteSchedule", &request.base, &norikv__v1__schedule__descriptor);
     if (deleted != NULL && command->common.json) {
@@ -137,6 +140,7 @@ enum ctl_exit ctl_backup_schedule(int argc, char **argv)
     if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 0, 3)) {
         return ctl_admin_end(&command);
     }
+    static const char *const subcommands[] = {"list", "set", "pause", "resume", "delete", NULL};
     int count = command.argument_count;
     const char *verb = count > 0 ? argv[0] : "list";
     if (strcmp(verb, "set") == 0 && count == 3) {
@@ -144,6 +148,8 @@ enum ctl_exit ctl_backup_schedule(int argc, char **argv)
         schedule.cron = argv[2];
         schedule.verify = verify;
         put_schedule(&command, &schedule);
+    } else if (!ctl_is_subcommand(verb, subcommands)) {
+        command.exit = ctl_fail_subcommand(command.name, verb, subcommands);
     } else if (strcmp(verb, "set") == 0) {
         ctl_admin_usage_error(&command, "set requires a name and a quoted cron expression");
     } else if (verify || (schedule.keep_last | schedule.keep_daily | schedule.keep_weekly) != 0) {

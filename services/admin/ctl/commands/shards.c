@@ -3,7 +3,6 @@
 #include "common/base/arena.h"
 #include "common/base/limits.h"
 #include "common/base/units.h"
-#include "services/admin/ctl/health_page/health_page.h"
 
 #include "services/admin/ctl/output.h"
 #include "services/admin/ctl/view.h"
@@ -22,13 +21,14 @@ static const char help[] =
     "Examples:\n"
     "  norikvctl shards --by node\n";
 
-enum part { LED, FOLLOWED };
+enum replica_role { ROLE_LEADER, ROLE_FOLLOWER };
 
-static bool is_part(const Norikv__V1__ShardInfo *shard, const char *node_id, enum part part)
+static bool has_role(const Norikv__V1__ShardInfo *shard, const char *node_id,
+                     enum replica_role role)
 {
     for (size_t i = 0; i < shard->n_replicas; i++) {
         const Norikv__V1__ShardReplica *replica = shard->replicas[i];
-        if (strcmp(replica->node_id, node_id) == 0 && replica->leader == (part == LED)) {
+        if (strcmp(replica->node_id, node_id) == 0 && replica->leader == (role == ROLE_LEADER)) {
             return true;
         }
     }
@@ -102,12 +102,12 @@ static void print_shards(const Norikv__V1__ClusterView *cluster, const struct ct
 /* ---- By node ---- */
 
 /* Fills `out` with the ascending uint32_t IDs of the shards that the node leads or follows. */
-static void list_part(const Norikv__V1__ClusterView *cluster, const char *node_id, enum part part,
-                      struct nk_buf *out)
+static void list_shards_with_role(const Norikv__V1__ClusterView *cluster, const char *node_id,
+                                  enum replica_role role, struct nk_buf *out)
 {
     nk_buf_clear(out);
     for (size_t i = 0; i < cluster->n_shards; i++) {
-        if (is_part(cluster->shards[i], node_id, part)) {
+        if (has_role(cluster->shards[i], node_id, role)) {
             nk_buf_append(out, nk_bytes_of(&cluster->shards[i]->id, sizeof(uint32_t)));
         }
     }
@@ -125,9 +125,9 @@ static void print_nodes_json(const Norikv__V1__ClusterView *cluster)
         const char *node_id = cluster->nodes[i]->id;
         nk_json_open(&json, '{');
         ctl_json_text(&json, "id", node_id);
-        list_part(cluster, node_id, LED, &ids);
+        list_shards_with_role(cluster, node_id, ROLE_LEADER, &ids);
         ctl_json_numbers(&json, "leads", (const uint32_t *)(void *)ids.data, ids.size / 4);
-        list_part(cluster, node_id, FOLLOWED, &ids);
+        list_shards_with_role(cluster, node_id, ROLE_FOLLOWER, &ids);
         ctl_json_numbers(&json, "follows", (const uint32_t *)(void *)ids.data, ids.size / 4);
         nk_json_close(&json, '}');
     }
@@ -147,9 +147,9 @@ static void print_nodes(const Norikv__V1__ClusterView *cluster)
     for (size_t i = 0; i < cluster->n_nodes; i++) {
         const char *node_id = cluster->nodes[i]->id;
         ctl_table_add(&table, node_id);
-        list_part(cluster, node_id, LED, &ids);
+        list_shards_with_role(cluster, node_id, ROLE_LEADER, &ids);
         ctl_table_add_ranges(&table, (const uint32_t *)(void *)ids.data, ids.size / 4);
-        list_part(cluster, node_id, FOLLOWED, &ids);
+        list_shards_with_role(cluster, node_id, ROLE_FOLLOWER, &ids);
         ctl_table_add_ranges(&table, (const uint32_t *)(void *)ids.data, ids.size / 4);
     }
     nk_buf_deinit(&ids);
@@ -182,21 +182,19 @@ static void add_missing_shards(Norikv__V1__ClusterView *cluster, uint32_t total_
 static enum ctl_exit print_shard_list(const struct ctl_view_command *command,
                                       const struct ctl_view *view)
 {
-    const char *by = *(const char *const *)command->own;
-    struct ctl_health health;
-    ctl_view_health(command, view, NULL, &health);
+    const char *by = *(const char *const *)command->ctx;
+    const struct ctl_health *health = &view->health;
     struct nk_arena arena;
     nk_arena_init(&arena, 4 * NK_KIB, SIZE_MAX);
-    Norikv__V1__ClusterView cluster = *view->cluster;
-    add_missing_shards(&cluster, health.has_replication ? health.total_shards : 0, &arena);
+    Norikv__V1__ClusterView cluster = view->cluster;
+    add_missing_shards(&cluster, health->has_replication ? health->total_shards : 0, &arena);
     if (by != NULL) {
         (command->common.json ? print_nodes_json : print_nodes)(&cluster);
     } else {
-        (command->common.json ? print_shards_json : print_shards)(&cluster, &health);
+        (command->common.json ? print_shards_json : print_shards)(&cluster, health);
     }
     size_t leaderless = ctl_view_leaderless(&cluster);
     nk_arena_deinit(&arena);
-    ctl_health_deinit(&health);
     return leaderless == 0 ? CTL_OK : CTL_BAD;
 }
 
@@ -204,7 +202,7 @@ enum ctl_exit ctl_shards(int argc, char **argv)
 {
     const char *by = NULL;
     struct ctl_view_command command = {
-        .name = "shards", .help = help, .print = print_shard_list, .own = &by};
+        .name = "shards", .help = help, .print = print_shard_list, .ctx = &by};
     const struct ctl_option options[] = {
         {"--by", CTL_OPTION_TEXT, &by},
         CTL_VIEW_OPTIONS(&command),

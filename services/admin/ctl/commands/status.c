@@ -1,20 +1,18 @@
 /* Implements "norikvctl status".
  *
  * Nodes and shards come from Meta.WatchCluster, the backup status from Admin.GetBackupStatus, and
- * everything else from /health and /metrics. The WatchCluster response includes the node's HTTP
+ * everything else from /health. The WatchCluster response includes the node's HTTP
  * port, so the user needs to specify only the gRPC address. */
 
 #include <stdio.h>
-#include <stdlib.h>
 #include <string.h>
 
 #include "common/base/units.h"
-#include "services/admin/ctl/health_page/health_page.h"
+#include "proto/norikv/v1/admin.pb-c.h"
 
 #include "services/admin/ctl/output.h"
 #include "services/admin/ctl/repair.h"
 #include "services/admin/ctl/view.h"
-#include "proto/norikv/v1/admin.pb-c.h"
 
 #define BACKUP_STATUS_TIMEOUT_MS ((uint64_t)2000)
 
@@ -22,9 +20,9 @@ static const char help[] =
     "Usage: norikvctl status [OPTION...]\n"
     "\n"
     "Show the cluster's health, its nodes and shards, repairs in progress, and the approximate\n"
-    "amount of data. The risk line applies the rule of ok-to-stop to each node in turn. Counts\n"
-    "of affected shards include the system shard. Problems with the backup target are shown as\n"
-    "warnings, and do not affect the exit status.\n"
+    "amount of data, which counts one replica of each shard. The risk line applies the rule of\n"
+    "ok-to-stop to each node in turn. Counts of affected shards include the system shard.\n"
+    "Problems with the backup target are shown as warnings, and do not affect the exit status.\n"
     "\n"
     "  --http HOST:PORT  HTTP address of the node, if a proxy or container remaps the "
     "port\n" CTL_WATCH_HELP CTL_COMMON_HELP "\n"
@@ -36,12 +34,7 @@ static const char help[] =
 
 struct status {
     const Norikv__V1__ClusterView *view;
-    struct ctl_health health;
-
-    /* Set if `keys` and `data_bytes` are valid. */
-    bool has_metrics;
-    uint64_t keys;
-    uint64_t data_bytes;
+    const struct ctl_health *health;
 
     /* NULL if the active admin process did not report the backup status. */
     const Norikv__V1__BackupStatus *backup;
@@ -49,10 +42,7 @@ struct status {
 
 static enum ctl_exit print_status(const struct ctl_view_command *command,
                                   const struct ctl_view *view);
-static void fetch_health_and_metrics(const struct ctl_view_command *command,
-                                     const struct ctl_view *view, struct status *status);
 static void print_text(const struct status *status);
-static void print_json(const struct status *status);
 
 /* Returns NULL on any error. The timeout is short, because the rest of the status must not be
  * delayed for long if no admin process is running. */
@@ -70,18 +60,32 @@ static const Norikv__V1__BackupStatus *fetch_backup_status(const struct ctl_comm
     client.timeout_ms = nk_min_u64(client.timeout_ms, BACKUP_STATUS_TIMEOUT_MS);
     Norikv__V1__GetBackupStatusRequest request = NORIKV__V1__GET_BACKUP_STATUS_REQUEST__INIT;
     ProtobufCMessage *response = NULL;
-    enum client_result result =
-        client_call(&client, &method, &request.base, &response, NULL, &ignored);
+    enum client_result result = client_call(&client, &method, &request.base, &response, &ignored);
     return result == CLIENT_OK ? (const Norikv__V1__BackupStatus *)response : NULL;
+}
+
+static bool is_bootstrapped(const struct ctl_health *health)
+{
+    return strcmp(health->reason, "not-bootstrapped") != 0;
+}
+
+/* Initializes `out_arena`, which holds part of the result. */
+static struct status collect_status(const struct ctl_common *common, const struct ctl_view *view,
+                                    struct nk_arena *out_arena)
+{
+    nk_arena_init(out_arena, 4 * NK_KIB, NK_MIB);
+    return (struct status){
+        .view = &view->cluster,
+        .health = &view->health,
+        .backup = is_bootstrapped(&view->health) ? fetch_backup_status(common, out_arena) : NULL,
+    };
 }
 
 enum ctl_exit ctl_status(int argc, char **argv)
 {
-    const char *http_address = NULL;
-    struct ctl_view_command command = {
-        .name = "status", .help = help, .print = print_status, .own = &http_address};
+    struct ctl_view_command command = {.name = "status", .help = help, .print = print_status};
     const struct ctl_option options[] = {
-        {"--http", CTL_OPTION_TEXT, &http_address},
+        {"--http", CTL_OPTION_TEXT, &command.http_address},
         CTL_VIEW_OPTIONS(&command),
     };
     enum ctl_exit code;
@@ -93,77 +97,21 @@ enum ctl_exit ctl_status(int argc, char **argv)
 static enum ctl_exit print_status(const struct ctl_view_command *command,
                                   const struct ctl_view *view)
 {
-    const struct ctl_common *common = &command->common;
-    struct status status = {0};
-    fetch_health_and_metrics(command, view, &status);
-    struct nk_arena arena;
-    nk_arena_init(&arena, 4 * NK_KIB, SIZE_MAX);
-    Norikv__V1__ClusterView cluster =
-        ctl_view_with_registered_nodes(view->cluster, &status.health, &arena);
-    status.view = &cluster;
-    status.backup = fetch_backup_status(common, &arena);
-    (common->json ? print_json : print_text)(&status);
-    bool healthy = strcmp(status.health.status, "healthy") == 0;
-    nk_arena_deinit(&arena);
-    ctl_health_deinit(&status.health);
-    return healthy ? CTL_OK : CTL_BAD;
-}
-
-/* ---- /health and /metrics ---- */
-
-/* Returns the text after the first `mark`, or NULL if there is none. */
-static const char *find_after(const char *text, char mark)
-{
-    const char *found = strchr(text, mark);
-    return found == NULL ? NULL : found + 1;
-}
-
-/* Sums all series of a metric. Returns false if the metric is absent. */
-static bool sum_metric(const char *text, const char *metric, uint64_t *out_sum)
-{
-    size_t size = strlen(metric);
-    bool found = false;
-    *out_sum = 0;
-    for (const char *line = text; line != NULL; line = find_after(line, '\n')) {
-        if (strncmp(line, metric, size) == 0 && (line[size] == ' ' || line[size] == '{')) {
-            const char *value = line + size;
-            if (*value == '{') {
-                value = find_after(value, '}');
-            }
-            *out_sum += value == NULL ? 0 : strtoull(value, NULL, 10);
-            found = true;
-        }
+    if (command->common.json) {
+        struct nk_buf json = {0};
+        ctl_status_json(&command->common, view, &json);
+        (void)fwrite(json.data, 1, json.size, stdout);
+        nk_buf_deinit(&json);
+    } else {
+        struct nk_arena arena;
+        struct status status = collect_status(&command->common, view, &arena);
+        print_text(&status);
+        nk_arena_deinit(&arena);
     }
-    return found;
-}
-
-static void fetch_health_and_metrics(const struct ctl_view_command *command,
-                                     const struct ctl_view *view, struct status *status)
-{
-    const char *address = *(const char *const *)command->own;
-    struct nk_buf page = {0};
-    ctl_view_health(command, view, address, &status->health);
-    if (ctl_view_fetch_page(command, view, address, "/metrics", &page)) {
-        const char *metrics = (const char *)page.data;
-        status->has_metrics = sum_metric(metrics, "kv_keys_estimated", &status->keys) &&
-                              sum_metric(metrics, "kv_data_bytes", &status->data_bytes);
-    }
-    nk_buf_deinit(&page);
+    return strcmp(view->health.status, "healthy") == 0 ? CTL_OK : CTL_BAD;
 }
 
 /* ---- Output ---- */
-
-static void print_bytes(uint64_t bytes)
-{
-    static const char *const units[] = {"bytes", "KiB", "MiB", "GiB", "TiB"};
-    size_t unit = 0;
-    double number = (double)bytes;
-    while (number >= 1024 && unit + 1 < NK_COUNT_OF(units)) {
-        number /= 1024;
-        unit++;
-    }
-    (void)printf(unit == 0 ? "%.0f %s" : "%.1f %s", number, units[unit]);
-}
 
 static void print_repairs(const struct status *status)
 {
@@ -173,8 +121,8 @@ static void print_repairs(const struct status *status)
         (void)fwrite(lines.data, 1, lines.size, stdout);
     }
     nk_buf_deinit(&lines);
-    for (size_t i = 0; i < status->health.node_count; i++) {
-        const struct ctl_health_node *node = &status->health.nodes[i];
+    for (size_t i = 0; i < status->health->node_count; i++) {
+        const struct ctl_health_node *node = &status->health->nodes[i];
         if (node->registered && !node->reporting && node->replicas_not_following == 0) {
             (void)printf("repair  the registered store of %s is not reporting\n", node->id);
         } else if (node->registered && !node->reporting) {
@@ -207,12 +155,12 @@ static void print_risk(const struct ctl_health *health)
     } else if (replication->unavailable > health->total_shards) {
         (void)puts("risk    every shard is unavailable");
     } else if (replication->at_risk_if_a_node_fails == 0) {
-        (void)puts("risk    any one node may fail: no shard would stop");
+        (void)puts("risk    any one node may fail without a loss of quorum");
     } else {
-        (void)printf("risk    if a node fails now, up to %u shards stop until it is back",
+        (void)printf("risk    if a node fails now, up to %u shards become unavailable",
                      replication->at_risk_if_a_node_fails);
         if (replication->single_copy > 0) {
-            (void)printf("; %u have a single copy", replication->single_copy);
+            (void)printf("; %u have only one replica", replication->single_copy);
         }
         (void)putchar('\n');
     }
@@ -221,18 +169,19 @@ static void print_risk(const struct ctl_health *health)
 /* Returns the number of shards that have been written. */
 static size_t shards_in_use(const struct status *status)
 {
-    return status->health.total_shards > 0 ? status->health.active_shards : status->view->n_shards;
+    return status->health->total_shards > 0 ? status->health->active_shards
+                                            : status->view->n_shards;
 }
 
 static size_t shards_without_leader(const struct status *status)
 {
-    return status->health.has_replication ? status->health.replication.unavailable
-                                          : ctl_view_leaderless(status->view);
+    return status->health->has_replication ? status->health->replication.unavailable
+                                           : ctl_view_leaderless(status->view);
 }
 
 static void print_shards(const struct status *status)
 {
-    const struct ctl_health *health = &status->health;
+    const struct ctl_health *health = status->health;
     const struct nk_health_replication *replication = &health->replication;
     (void)printf("shards  %zu in use", shards_in_use(status));
     if (health->total_shards > 0) {
@@ -260,14 +209,14 @@ static void print_shards(const struct status *status)
 /* Prints the corrupt shards that have no other replica from which they could be repaired. */
 static void print_corrupt_shards(const struct status *status)
 {
-    for (size_t i = 0; i < status->health.node_count; i++) {
-        if (status->health.nodes[i].corrupt_shards[0] != '\0') {
+    for (size_t i = 0; i < status->health->node_count; i++) {
+        if (status->health->nodes[i].corrupt_shards[0] != '\0') {
             (void)printf(
                 "corrupt %s has the only replica of these shards, and it is corrupt: %s\n"
                 "        Only their keys are unavailable. The node's shardhost log lists the "
                 "corrupt files.\n"
                 "        Restore a backup into a new cluster, or restore data_dir from a copy.\n",
-                status->health.nodes[i].id, status->health.nodes[i].corrupt_shards);
+                status->health->nodes[i].id, status->health->nodes[i].corrupt_shards);
         }
     }
 }
@@ -289,76 +238,101 @@ static void print_backup_warnings(const Norikv__V1__BackupStatus *backup)
     }
 }
 
+static void print_size(const struct status *status)
+{
+    const struct ctl_health *health = status->health;
+    if (!health->has_size) {
+        (void)puts(strcmp(health->status, "unknown") == 0
+                       ? "keys    unknown: cannot fetch /health from the node (see --http)"
+                       : "keys    unknown: the gateway did not report the amount of data");
+        return;
+    }
+    char cell[CTL_CELL_SIZE];
+    const char *note = shards_without_leader(status) > 0 ? " in the shards that have a leader" : "";
+    (void)printf("keys    about %" PRIu64 "%s\nbytes   %s%s\n", health->keys, note,
+                 ctl_bytes(health->data_bytes, cell), note);
+}
+
 static void print_text(const struct status *status)
 {
     const Norikv__V1__ClusterView *view = status->view;
-    (void)printf("health  %s%s%s\n", status->health.status,
-                 status->health.reason[0] != '\0' ? ": " : "", status->health.reason);
-    if (status->health.cluster_version[0] != '\0') {
-        (void)printf("version %s\n", status->health.cluster_version);
+    (void)printf("health  %s%s%s\n", status->health->status,
+                 status->health->reason[0] != '\0' ? ": " : "", status->health->reason);
+    if (!is_bootstrapped(status->health)) {
+        (void)puts(
+            "        The cluster has not bootstrapped yet, so it cannot serve requests. "
+            "Bootstrap starts\n"
+            "        when all nodes in cluster.seed_nodes, or cluster.bootstrap_expect nodes, "
+            "are running.");
+    }
+    if (status->health->detail[0] != '\0') {
+        (void)printf("        %s\n", status->health->detail);
+    }
+    if (status->health->cluster_version[0] != '\0') {
+        (void)printf("version %s\n", status->health->cluster_version);
     }
     for (size_t i = 0; i < view->n_nodes; i++) {
         const Norikv__V1__ClusterNode *node = view->nodes[i];
-        const struct ctl_health_node *state = ctl_health_node(&status->health, node->id);
+        const struct ctl_health_node *state = ctl_health_node(status->health, node->id);
         char sync[24];
         ctl_view_sync(state, sync);
         (void)printf("node    %s  %s  %s  sync %s%s%s\n", node->id, ctl_view_address(node),
-                     node->role, sync, state->degraded_reason[0] != '\0' ? ": " : "",
+                     ctl_view_node_state(node), sync, state->degraded_reason[0] != '\0' ? ": " : "",
                      state->degraded_reason);
         if (state->described && strcmp(node->role, "failed") == 0) {
             (void)puts("        Its shardhost is responding, but its gossip process is not.");
         }
     }
+    if (!is_bootstrapped(status->health)) {
+        return;
+    }
     print_shards(status);
     print_corrupt_shards(status);
     print_repairs(status);
-    print_risk(&status->health);
+    print_risk(status->health);
     print_backup_warnings(status->backup);
-    if (status->has_metrics) {
-        (void)printf("keys    about %llu\nbytes   ", (unsigned long long)status->keys);
-        print_bytes(status->data_bytes);
-        (void)putchar('\n');
-    } else {
-        (void)puts("keys    unknown: this gateway does not export shardhost metrics (see --http)");
-    }
+    print_size(status);
 }
 
-static void print_json(const struct status *status)
+void ctl_status_json(const struct ctl_common *common, const struct ctl_view *view,
+                     struct nk_buf *out)
 {
-    struct nk_buf memory;
+    struct nk_arena arena;
+    const struct status collected = collect_status(common, view, &arena);
+    const struct status *status = &collected;
     struct nk_json json;
-    ctl_json_begin(&json, &memory);
-    ctl_json_text(&json, "health", status->health.status);
-    ctl_json_text(&json, "reason", status->health.reason);
-    ctl_json_text(&json, "version", status->health.cluster_version);
+    nk_json_init(&json, out);
+    nk_json_open(&json, '{');
+    ctl_json_text(&json, "health", status->health->status);
+    ctl_json_text(&json, "reason", status->health->reason);
+    if (status->health->detail[0] != '\0') {
+        ctl_json_text(&json, "detail", status->health->detail);
+    }
+    ctl_json_text(&json, "version", status->health->cluster_version);
     nk_json_name(&json, "nodes");
     nk_json_open(&json, '[');
     for (size_t i = 0; i < status->view->n_nodes; i++) {
-        const Norikv__V1__ClusterNode *node = status->view->nodes[i];
         nk_json_open(&json, '{');
-        ctl_json_text(&json, "id", node->id);
-        ctl_json_text(&json, "addr", node->addr);
-        ctl_json_text(&json, "role", node->role);
-        ctl_view_node_json(&json, ctl_health_node(&status->health, node->id));
+        ctl_view_node_json(&json, view, status->view->nodes[i]);
         nk_json_close(&json, '}');
     }
     nk_json_close(&json, ']');
     nk_json_name(&json, "shards");
     nk_json_open(&json, '{');
-    const struct nk_health_replication *replication = &status->health.replication;
-    if (status->health.total_shards > 0) {
-        ctl_json_number(&json, "total", status->health.total_shards);
+    const struct nk_health_replication *replication = &status->health->replication;
+    if (status->health->total_shards > 0) {
+        ctl_json_number(&json, "total", status->health->total_shards);
     }
     ctl_json_number(&json, "in_use", shards_in_use(status));
     ctl_json_number(&json, "without_leader", shards_without_leader(status));
-    if (status->health.has_replication) {
-        ctl_json_number(&json, "without_all_replicas", replication->under_replicated);
+    if (status->health->has_replication) {
+        ctl_json_number(&json, "under_replicated", replication->under_replicated);
         ctl_json_number(&json, "unknown", replication->unknown);
     }
     nk_json_close(&json, '}');
-    if (status->health.has_replication) {
-        ctl_json_number(&json, "stop_if_a_node_fails", replication->at_risk_if_a_node_fails);
-        ctl_json_number(&json, "with_a_single_copy", replication->single_copy);
+    if (status->health->has_replication) {
+        ctl_json_number(&json, "at_risk_if_a_node_fails", replication->at_risk_if_a_node_fails);
+        ctl_json_number(&json, "single_copy", replication->single_copy);
     }
     if (status->backup != NULL) {
         char cell[CTL_CELL_SIZE];
@@ -371,9 +345,11 @@ static void print_json(const struct status *status)
         nk_json_bool(&json, status->backup->deletion_suspended);
         nk_json_close(&json, '}');
     }
-    if (status->has_metrics) {
-        ctl_json_number(&json, "keys_estimated", status->keys);
-        ctl_json_number(&json, "data_bytes", status->data_bytes);
+    if (status->health->has_size) {
+        ctl_json_number(&json, "keys_estimated", status->health->keys);
+        ctl_json_number(&json, "data_bytes", status->health->data_bytes);
     }
-    ctl_json_end(&json);
+    nk_json_close(&json, '}');
+    nk_buf_append_u8(out, '\n');
+    nk_arena_deinit(&arena);
 }

@@ -8,13 +8,15 @@
 #include "services/admin/ctl/ctl.h"
 #include "services/admin/ctl/options.h"
 #include "services/admin/ctl/output.h"
+#include "services/admin/ctl/view.h"
 
 #define TEXT_BYTES_MAX  1024
 #define ARENA_BYTES_MAX ((size_t)(8 * NK_MIB))
-#define MOVE_MS_DEFAULT ((uint64_t)60 * 60 * NK_MS_PER_SEC)
+#define MOVE_TIMEOUT_MS ((uint64_t)60 * 60 * NK_MS_PER_SEC)
 
-/* This must exceed the ten seconds after which the node reports an incomplete transfer. */
-#define NODE_MS_DEFAULT ((uint64_t)30 * NK_MS_PER_SEC)
+/* A node reports an incomplete transfer after ten seconds. With several addresses, an attempt gets
+ * only half of the timeout, which must still be longer than that. */
+#define NODE_TIMEOUT_MS ((uint64_t)30 * NK_MS_PER_SEC)
 
 /* The parsed command line. */
 struct command {
@@ -23,7 +25,7 @@ struct command {
     const char *usage;
 
     /* The number of positional arguments. */
-    int words;
+    int argument_count;
 
     /* The timeout if --timeout is not given, or 0 for the common default. */
     uint64_t timeout_ms;
@@ -33,7 +35,7 @@ struct command {
     /* The node that receives the replica or becomes the leader. */
     char *to;
 
-    /* The node that gives up its replica or its leaders, or NULL. */
+    /* The node from which the replica or the leaders are moved, or NULL. */
     char *from;
 };
 
@@ -50,7 +52,12 @@ static enum ctl_exit call_transfer_method(const struct command *command,
     if (command->common.timeout_ms == 0 && command->timeout_ms != 0) {
         client.timeout_ms = command->timeout_ms;
     }
-    enum client_result result = client_call(&client, method, request, out_response, NULL, &reason);
+    enum client_result result = client_call(&client, method, request, out_response, &reason);
+    if (result == CLIENT_CONDITION) {
+        const char *const node_ids[] = {command->from, command->to};
+        (void)ctl_view_explain_unknown_node(&command->common, node_ids, NK_COUNT_OF(node_ids),
+                                            &reason);
+    }
     if (result != CLIENT_OK) {
         (void)ctl_fail(command->name, line);
         return result == CLIENT_CONDITION ? CTL_BAD : CTL_FAILURE;
@@ -115,14 +122,14 @@ static void print_node_json(const char *node, const Norikv__V1__TransferNodeResp
     struct nk_json json;
     ctl_json_begin(&json, &memory);
     ctl_json_text(&json, "node", node);
-    ctl_json_number(&json, "handed_over", response->handed_over);
-    nk_json_name(&json, "kept");
+    ctl_json_number(&json, "transferred", response->handed_over);
+    nk_json_name(&json, "remaining");
     nk_json_open(&json, '[');
     for (size_t i = 0; i < response->n_kept; i++) {
-        const Norikv__V1__KeptShards *kept = response->kept[i];
+        const Norikv__V1__KeptShards *group = response->kept[i];
         nk_json_open(&json, '{');
-        ctl_json_numbers(&json, "shards", kept->shards, kept->n_shards);
-        ctl_json_text(&json, "reason", kept->reason);
+        ctl_json_numbers(&json, "shards", group->shards, group->n_shards);
+        ctl_json_text(&json, "reason", group->reason);
         nk_json_close(&json, '}');
     }
     nk_json_close(&json, ']');
@@ -132,7 +139,8 @@ static void print_node_json(const char *node, const Norikv__V1__TransferNodeResp
 static void print_node(const char *node, const Norikv__V1__TransferNodeResponse *response)
 {
     (void)printf("%s transferred the leadership of %u shards and %s\n", node, response->handed_over,
-                 response->n_kept == 0 ? "no longer leads any" : "still leads these:");
+                 response->n_kept == 0 ? "no longer leads any"
+                                       : "still leads the following shards:");
     if (response->n_kept == 0) {
         return;
     }
@@ -141,9 +149,9 @@ static void print_node(const char *node, const Norikv__V1__TransferNodeResponse 
     ctl_table_add(&table, "SHARDS");
     ctl_table_add(&table, "REASON");
     for (size_t i = 0; i < response->n_kept; i++) {
-        const Norikv__V1__KeptShards *kept = response->kept[i];
-        ctl_table_add_ranges(&table, kept->shards, kept->n_shards);
-        ctl_table_add(&table, kept->reason);
+        const Norikv__V1__KeptShards *group = response->kept[i];
+        ctl_table_add_ranges(&table, group->shards, group->n_shards);
+        ctl_table_add(&table, group->reason);
     }
     ctl_table_end(&table);
 }
@@ -162,16 +170,16 @@ static enum ctl_exit transfer_node(const struct command *command)
     nk_arena_init(&arena, ARENA_BYTES_MAX / 16, ARENA_BYTES_MAX);
     enum ctl_exit code = call_transfer_method(command, &method, &request.base, &arena, &response);
     if (code == CTL_OK) {
-        const Norikv__V1__TransferNodeResponse *done =
+        const Norikv__V1__TransferNodeResponse *result =
             (const Norikv__V1__TransferNodeResponse *)response;
         if (command->common.json) {
-            print_node_json(request.node_id, done);
+            print_node_json(request.node_id, result);
         } else if (request.may_lead) {
             (void)puts("OK");
         } else {
-            print_node(request.node_id, done);
+            print_node(request.node_id, result);
         }
-        code = done->n_kept == 0 ? CTL_OK : CTL_BAD;
+        code = result->n_kept == 0 ? CTL_OK : CTL_BAD;
     }
     nk_arena_deinit(&arena);
     return code;
@@ -197,17 +205,26 @@ static enum ctl_exit run_transfer_command(struct command *command, const struct 
         return ctl_fail(command->name, "--from and --to are mutually exclusive");
     }
     if (count == 0 && (command->from != NULL || command->to != NULL)) {
-        command->timeout_ms = NODE_MS_DEFAULT;
+        command->timeout_ms = NODE_TIMEOUT_MS;
         return transfer_node(command);
     }
     uint64_t shard = 0;
-    if (count != command->words || command->from != NULL || command->to != NULL ||
+    if (count != command->argument_count || command->from != NULL || command->to != NULL ||
         !nk_text_parse_u64(nk_bytes_of_string(argv[0]), &shard) || shard > UINT32_MAX) {
         return ctl_fail(command->name, command->usage);
     }
     command->shard = (uint32_t)shard;
     command->to = argv[count - 1];
     command->from = count == 3 ? argv[1] : NULL;
+
+    /* The server treats a move as complete if TO has a replica and FROM does not, so it would not
+     * detect a mistyped FROM. */
+    if (command->from != NULL &&
+        ctl_view_explain_unknown_node(&command->common, (const char *const[]){command->from}, 1,
+                                      &reason)) {
+        (void)ctl_fail(command->name, line);
+        return CTL_BAD;
+    }
     return transfer_shard(command);
 }
 
@@ -235,7 +252,7 @@ enum ctl_exit ctl_transfer(int argc, char **argv)
     struct command command = {.name = "transfer",
                               .help = help,
                               .usage = "expected a shard ID and a node ID, or --from NODE",
-                              .words = 2};
+                              .argument_count = 2};
     ctl_common_init(&command.common);
     const struct ctl_option options[] = {
         {"--from", CTL_OPTION_TEXT, &command.from},
@@ -263,8 +280,8 @@ enum ctl_exit ctl_move(int argc, char **argv)
     struct command command = {.name = "move",
                               .help = help,
                               .usage = "expected a shard ID and two node IDs",
-                              .words = 3,
-                              .timeout_ms = MOVE_MS_DEFAULT};
+                              .argument_count = 3,
+                              .timeout_ms = MOVE_TIMEOUT_MS};
     ctl_common_init(&command.common);
     const struct ctl_option options[] = {CTL_COMMON_OPTIONS(&command.common)};
     return run_transfer_command(&command, options, NK_COUNT_OF(options), argc, argv);

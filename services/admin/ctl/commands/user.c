@@ -21,8 +21,9 @@ static const char help[] =
     "Clients without credentials act as the user anonymous. Until you set or remove that user,\n"
     "it may do everything except manage users. Add the first administrator with --secret-file.\n"
     "\n"
-    "  --read PREFIX     allow reading keys with this prefix; \"\" matches all; repeatable\n"
-    "  --write PREFIX    allow writing and deleting keys with this prefix; repeatable\n"
+    "  --read PREFIX     allow reading keys with this prefix, where \"\" matches all keys; may be\n"
+    "                    repeated\n"
+    "  --write PREFIX    allow writing and deleting keys with this prefix; may be repeated\n"
     "  --admin           grant all permissions\n"
     "  --certificate     authenticate with a client certificate whose common name is "
     "NAME\n" CTL_ADMIN_HELP "\n"
@@ -45,7 +46,7 @@ static const struct verb {
     {"remove", "RemoveUser", false, false},
 };
 
-static const char *escaped(ProtobufCBinaryData prefix, char out[4 * NK_KEY_BYTES_MAX + 1])
+static const char *escape_prefix(ProtobufCBinaryData prefix, char out[4 * NK_KEY_BYTES_MAX + 1])
 {
     struct nk_text text;
     nk_text_init(&text, out, 4 * NK_KEY_BYTES_MAX + 1);
@@ -53,13 +54,13 @@ static const char *escaped(ProtobufCBinaryData prefix, char out[4 * NK_KEY_BYTES
     return out;
 }
 
-static void add_cell(struct ctl_table *table, bool all, const ProtobufCBinaryData *prefixes,
-                     size_t count)
+static void add_prefix_cell(struct ctl_table *table, bool all, const ProtobufCBinaryData *prefixes,
+                            size_t count)
 {
     char memory[4 * NK_KEY_BYTES_MAX + 1];
     for (size_t i = 0; i < count && !all; i++) {
         nk_buf_append_string(&table->cells, i > 0 ? " \"" : "\"");
-        nk_buf_append_string(&table->cells, escaped(prefixes[i], memory));
+        nk_buf_append_string(&table->cells, escape_prefix(prefixes[i], memory));
         nk_buf_append_string(&table->cells, "\"");
     }
     ctl_table_add(table, all ? "all" : count > 0 ? "" : "-");
@@ -80,20 +81,39 @@ static void print_table(Norikv__V1__User *const *users, size_t count)
                               : user->certificate                        ? "certificate"
                                                                          : "token");
         ctl_table_add(&table, user->admin ? "yes" : "no");
-        add_cell(&table, user->admin, user->read, user->n_read);
-        add_cell(&table, user->admin, user->write, user->n_write);
+        add_prefix_cell(&table, user->admin, user->read, user->n_read);
+        add_prefix_cell(&table, user->admin, user->write, user->n_write);
     }
     ctl_table_end(&table);
 }
 
+/* Writes the prefixes that are valid UTF-8 as `name`. Any others are written as `name`_base64. */
 static void json_prefixes(struct nk_json *json, const char *name,
                           const ProtobufCBinaryData *prefixes, size_t count)
 {
-    char memory[4 * NK_KEY_BYTES_MAX + 1];
+    size_t text_count = 0;
     nk_json_name(json, name);
     nk_json_open(json, '[');
     for (size_t i = 0; i < count; i++) {
-        nk_json_text(json, escaped(prefixes[i], memory));
+        struct nk_bytes prefix = nk_bytes_of(prefixes[i].data, prefixes[i].len);
+        if (ctl_is_utf8(prefix)) {
+            ctl_json_utf8(json, prefix);
+            text_count++;
+        }
+    }
+    nk_json_close(json, ']');
+    if (text_count == count) {
+        return;
+    }
+    char binary_name[CTL_CELL_SIZE];
+    (void)snprintf(binary_name, sizeof binary_name, "%s_base64", name);
+    nk_json_name(json, binary_name);
+    nk_json_open(json, '[');
+    for (size_t i = 0; i < count; i++) {
+        struct nk_bytes prefix = nk_bytes_of(prefixes[i].data, prefixes[i].len);
+        if (!ctl_is_utf8(prefix)) {
+            ctl_json_base64(json, prefix);
+        }
     }
     nk_json_close(json, ']');
 }
@@ -144,6 +164,9 @@ static void change_user(struct ctl_admin *command, const struct verb *verb,
         nk_token_hash(nk_bytes_of_string(token), hash);
         request.token_sha256 = (ProtobufCBinaryData){sizeof hash, hash};
     }
+
+    /* A repeated removal would report that the user does not exist. */
+    command->at_most_once = strcmp(verb->name, "remove") == 0;
     struct nk_clock clock = env_posix_clock();
     uint64_t start_us = nk_mono_us(&clock);
     Norikv__V1__User *user =
@@ -205,7 +228,10 @@ enum ctl_exit ctl_user(int argc, char **argv)
     for (size_t i = 0; i < NK_COUNT_OF(verbs) && command.argument_count == 2; i++) {
         verb = strcmp(verbs[i].name, argv[0]) == 0 ? &verbs[i] : verb;
     }
-    if (verb == NULL && (command.argument_count > 1 || strcmp(argv[0], "list") != 0)) {
+    static const char *const subcommands[] = {"list", "add", "set", "rotate", "remove", NULL};
+    if (!ctl_is_subcommand(argv[0], subcommands)) {
+        command.exit = ctl_fail_subcommand(command.name, argv[0], subcommands);
+    } else if (verb == NULL && (command.argument_count > 1 || strcmp(argv[0], "list") != 0)) {
         ctl_admin_usage_error(&command,
                               "expected list, add NAME, set NAME, rotate NAME or remove NAME");
     } else if ((admin || read.count + write.count > 0) &&

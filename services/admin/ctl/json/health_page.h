@@ -1,11 +1,11 @@
 #pragma once
 
-/* The parsed /health document of a gateway. Only this module calls Jansson. */
+/* The parsed /health document of a gateway. */
 
 #include "common/service/health.h"
+#include "common/service/json.h"
 
-#define CTL_CONDITIONS_MAX ((size_t)32)
-
+/* The fields of a node that the text output needs. */
 struct ctl_health_node {
     const char *id;
 
@@ -15,17 +15,16 @@ struct ctl_health_node {
     uint64_t sync_us;
     const char *degraded_reason;
     const char *corrupt_shards;
-    const char *conditions[CTL_CONDITIONS_MAX];
-    size_t condition_count;
 
     /* Whether the cluster registry lists the node. If not, the next fields are zero. */
     bool registered;
     bool reporting;
-    uint32_t replicas_following;
     uint32_t replicas_not_following;
-    uint32_t shards_at_risk;
     uint32_t links_down;
     bool previous_store_needed;
+
+    /* Private to health_page.c. */
+    void *object;
 };
 
 /* No string is NULL. The strings are valid until ctl_health_deinit. */
@@ -33,9 +32,20 @@ struct ctl_health {
     /* "healthy", "degraded" or "unhealthy", or "unknown" if there is no valid document. */
     const char *status;
     const char *reason;
+
+    /* An explanation of `reason` for display only, or an empty string. */
+    const char *detail;
+
+    /* The node that served the document. */
+    const char *node_id;
     const char *cluster_version;
     uint32_t total_shards;
     uint32_t active_shards;
+
+    /* The size is unknown if the gateway or any shardhost runs 0.5.0. */
+    bool has_size;
+    uint64_t keys;
+    uint64_t data_bytes;
 
     /* A 0.5.0 gateway does not report the replication state. */
     bool has_replication;
@@ -56,6 +66,10 @@ void ctl_health_deinit(struct ctl_health *health);
 
 /* Returns the entry of a node, or an entry without any information if there is none. */
 const struct ctl_health_node *ctl_health_node(const struct ctl_health *health, const char *node_id);
+
+/* Copies the members of the node's object to `json`, except for "id", "addr" and "role", which the
+ * caller takes from the cluster view. */
+void ctl_health_node_write(const struct ctl_health_node *node, struct nk_json *json);
 
 /* Returns "healthy", "degraded" or "unavailable", or "-" if the shard is not listed. */
 const char *ctl_health_shard_status(const struct ctl_health *health, uint32_t shard);

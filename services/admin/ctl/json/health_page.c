@@ -5,6 +5,8 @@
 #include "common/base/alloc.h"
 #include "common/base/limits.h"
 
+#include "utf8.h"
+
 static const char *text_field(const json_t *object, const char *name, const char *fallback)
 {
     const char *text = json_string_value(json_object_get(object, name));
@@ -27,9 +29,9 @@ static uint32_t count_field(const json_t *object, const char *name)
     return count;
 }
 
-static struct ctl_health_node parse_node(const json_t *object)
+static struct ctl_health_node parse_node(json_t *object)
 {
-    struct ctl_health_node node = {
+    return (struct ctl_health_node){
         .id = text_field(object, "id", ""),
         .described = json_is_integer(json_object_get(object, "sync_us")),
         .sync_us = count_field(object, "sync_us"),
@@ -37,20 +39,11 @@ static struct ctl_health_node parse_node(const json_t *object)
         .corrupt_shards = text_field(object, "corrupt_shards", ""),
         .registered = json_is_boolean(json_object_get(object, "reporting")),
         .reporting = json_is_true(json_object_get(object, "reporting")),
-        .replicas_following = count_field(object, "replicas_following"),
         .replicas_not_following = count_field(object, "replicas_not_following"),
-        .shards_at_risk = count_field(object, "shards_at_risk"),
         .links_down = count_field(object, "links_down"),
         .previous_store_needed = json_is_true(json_object_get(object, "previous_store_needed")),
+        .object = object,
     };
-    const json_t *conditions = json_object_get(object, "conditions");
-    for (size_t i = 0; i < nk_min_size(json_array_size(conditions), CTL_CONDITIONS_MAX); i++) {
-        const char *code = json_string_value(json_array_get(conditions, i));
-        if (code != NULL) {
-            node.conditions[node.condition_count++] = code;
-        }
-    }
-    return node;
 }
 
 /* Requires every count, because a missing count must not be mistaken for the absence of risk. */
@@ -85,6 +78,11 @@ void ctl_health_parse(struct nk_bytes page, struct ctl_health *out_health)
     struct ctl_health health = {
         .status = text_field(document, "status", "unknown"),
         .reason = text_field(document, "reason", ""),
+        .detail = text_field(document, "detail", ""),
+        .node_id = text_field(document, "node_id", ""),
+        .has_size = json_is_integer(json_object_get(document, "keys_estimated")),
+        .keys = (uint64_t)json_integer_value(json_object_get(document, "keys_estimated")),
+        .data_bytes = (uint64_t)json_integer_value(json_object_get(document, "data_bytes")),
         .cluster_version = text_field(document, "cluster_version", ""),
         .total_shards = (uint32_t)nk_min_u64(count_field(document, "total_shards"), NK_SHARDS_MAX),
         .active_shards = count_field(document, "active_shards"),
@@ -126,6 +124,23 @@ const struct ctl_health_node *ctl_health_node(const struct ctl_health *health, c
         }
     }
     return &unknown;
+}
+
+void ctl_health_node_write(const struct ctl_health_node *node, struct nk_json *json)
+{
+    for (void *at = json_object_iter(node->object); at != NULL;
+         at = json_object_iter_next(node->object, at)) {
+        const char *name = json_object_iter_key(at);
+
+        /* nk_json_name does not escape, and the name is untrusted. */
+        bool is_plain = name[strspn(name, "abcdefghijklmnopqrstuvwxyz0123456789_")] == '\0';
+        if (is_plain && strcmp(name, "id") != 0 && strcmp(name, "addr") != 0 &&
+            strcmp(name, "role") != 0) {
+            nk_json_name(json, name);
+            ctl_json_encoded(
+                json, json_dumps(json_object_iter_value(at), JSON_ENCODE_ANY | JSON_COMPACT));
+        }
+    }
 }
 
 const char *ctl_health_shard_status(const struct ctl_health *health, uint32_t shard)

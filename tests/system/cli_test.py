@@ -1,0 +1,255 @@
+"""Tests the command line of norikvctl, its failover between nodes, and its diagnostic and
+maintenance commands. ctl_test.py covers the remaining commands."""
+
+import base64
+import json
+import os
+import re
+import socket
+import subprocess
+import unittest
+
+from support import harness
+from support.keys import Keys, settings
+
+PROGRAM = str(harness.BUILD / "services/admin/ctl/norikvctl")
+# This timeout only guards against hangs.
+LONG_TIMEOUT = ("--timeout", "60s")
+SHARDS = ("--total-shards", "4")
+
+
+def ctl(addresses, *words, stdin=b"", text=True):
+    """Runs norikvctl with NORIKV_ADDR set to `addresses`. Returns its exit status, stdout and
+    stderr."""
+    result = subprocess.run([PROGRAM, *LONG_TIMEOUT, *words], input=stdin, capture_output=True,
+                            check=False, timeout=harness.TIMEOUT_S,
+                            env={**os.environ, "NORIKV_ADDR": addresses})
+    return (result.returncode, result.stdout.decode() if text else result.stdout,
+            result.stderr.decode())
+
+
+def ctl_json(addresses, *words):
+    """Returns the JSON output of a command, which may also have a negative result."""
+    code, output, error = ctl(addresses, "--json", *words)
+    assert code in (0, 1) and output, (code, error)
+    return json.loads(output)
+
+
+def addresses_of(nodes):
+    return ",".join(f"127.0.0.1:{node.rpc_port}" for node in nodes)
+
+
+def wait_until_healthy(addresses, *options):
+    harness.wait_for(lambda: ctl(addresses, "status", *options)[0] == 0, "a healthy cluster")
+
+
+class CliTest(unittest.TestCase):
+    def start_all(self, processes):
+        for process in processes:
+            self.addCleanup(process.kill)
+            process.start(wait=False)
+        for process in processes:
+            process.wait_ready()
+        return processes
+
+    def start_cluster(self, *flags):
+        return self.start_all(harness.make_cluster(self._testMethodName[5:25], 3, *SHARDS, *flags))
+
+    def start_separate_roles(self):
+        """Starts one node whose roles have their own addresses and data directories, as they do in
+        containers. Returns the gateway's address."""
+        port = harness.free_port()
+        seed = f"127.0.{harness.ROLES.index('gossip')}.10:{port}"
+        self.start_all([
+            harness.Role(harness.make_directory(f"{self._testMethodName[5:20]}-{role}"), role,
+                         "--seed-nodes", seed, *SHARDS, *settings(cluster__bootstrap_expect=1),
+                         host=f"127.0.{i}.10", rpc_port=port)
+            for i, role in enumerate(harness.ROLES)])
+        return f"127.0.{harness.ROLES.index('gateway')}.10:{port}"
+
+    def unused_address(self, listen=False):
+        """Returns an address that refuses connections or, if `listen` is set, never responds."""
+        listener = socket.socket()
+        self.addCleanup(listener.close)
+        listener.bind(("127.0.0.1", 0))
+        if listen:
+            listener.listen()
+        return f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+class CommandLine(unittest.TestCase):
+    """Tests the behavior that does not require a node."""
+
+    def test_version(self):
+        version = subprocess.check_output([harness.program("server"), "--version"], text=True)
+        version = version.split()[1]
+        for word in ("version", "--version"):
+            self.assertEqual(ctl("", word), (0, f"norikvctl {version}\n", ""))
+        self.assertEqual(ctl_json("", "version"), {"version": version})
+
+    def test_suggests_corrections_for_typos(self):
+        for words, message in (
+                (("stauts",), "norikvctl: unknown command: stauts; did you mean status?"),
+                (("node",), "norikvctl: unknown command: node; did you mean nodes?"),
+                (("oper",), "norikvctl: unknown command: oper; did you mean operations?"),
+                (("xyzzy",), "norikvctl: unknown command: xyzzy; see norikvctl --help"),
+                (("backup", "craete"),
+                 "norikvctl backup: unknown subcommand: craete; did you mean create?"),
+                (("backup", "schedule", "paus", "x"),
+                 "norikvctl backup schedule: unknown subcommand: paus; did you mean pause?"),
+                (("user", "lst"), "norikvctl user: unknown subcommand: lst; did you mean list?"),
+                (("--adr=x", "get"), "norikvctl: unknown option: --adr; did you mean --addr?"),
+                (("put", "--tttl", "1s"),
+                 "norikvctl put: unknown option: --tttl; did you mean --ttl?")):
+            with self.subTest(words):
+                self.assertEqual(ctl("", *words), (2, "", message + "\n"))
+
+    def test_help_lists_valid_options_and_ends_with_examples(self):
+        commands = re.findall(r"(?m)^  ([a-z-]+)", ctl("", "--help")[1].split("\n\n")[1])
+        self.assertIn("put", commands)
+        commands.remove("help")
+        for words in ((), ("backup", "schedule"), *((command,) for command in commands)):
+            with self.subTest(words):
+                code, text, _ = ctl("", "help", *words)
+                self.assertEqual(code, 0)
+                self.assertEqual(ctl("", *words, "--help")[1], text)
+                self.assertRegex(text, r"\n\nExamples:\n(  norikvctl .+\n)+\Z")
+                self.assertLessEqual(max(map(len, text.splitlines())), 100)
+                if words == ("backup",):
+                    # The options of this command depend on its subcommand.
+                    continue
+                for option in re.findall(r"(?m)^  (--[a-z0-9-]+)", text):
+                    self.assertNotIn("unknown option", ctl("", *words, "--help", option)[2])
+
+    def test_rejects_an_invalid_address_in_the_list(self):
+        self.assertEqual(ctl("127.0.0.1:1,db2", "get", "a"),
+                         (2, "", 'norikvctl get: invalid address "db2"; expected HOST:PORT\n'))
+
+
+class SingleNode(harness.NodeTest):
+    flags = SHARDS
+
+    def ctl(self, *words, **options):
+        return ctl(self.node.rpc_address, *words, **options)
+
+    def json(self, *words):
+        return ctl_json(self.node.rpc_address, *words)
+
+    def test_global_options_may_precede_the_command(self):
+        address = ("--addr", self.node.rpc_address)
+        self.assertEqual(ctl("invalid", *address, "put", "global", "x"), (0, "OK\n", ""))
+        self.assertEqual(ctl_json("invalid", *address, "get", "global")["value"], "x")
+        self.assertEqual(ctl("", "--addr", "invalid", "get", *address, "global"), (0, "x", ""))
+        self.assertEqual(ctl_json("invalid", "backup", *address, "list")["backups"], [])
+
+    def test_del_is_an_alias_for_delete(self):
+        self.ctl("put", "alias", "x")
+        self.assertEqual(self.ctl("del", "alias"), (0, "1\n", ""))
+        self.assertEqual(self.ctl("get", "alias")[0], 1)
+
+    def test_every_printed_version_is_accepted_as_a_condition(self):
+        def from_mismatch():
+            return re.search(r"found (\S+)", self.ctl("put", "--if-version=9.1", "v", "x")[2])[1]
+        sources = (lambda: self.json("put", "v", "x")["version"],
+                   lambda: self.json("get", "v")["version"],
+                   lambda: self.node.http("gateway", "GET", "/kv/v").headers["ETag"],
+                   from_mismatch)
+        for source in sources:
+            version = source()
+            self.assertEqual(self.ctl("put", "--if-version", version, "v", "x"), (0, "OK\n", ""))
+            self.assertEqual(self.ctl("put", "--if-version", version, "v", "x")[0], 1)
+        deleted = self.json("del", "--if-version", self.json("get", "v")["version"], "v")
+        self.assertTrue(deleted["tombstoned"])
+        self.assertRegex(deleted["version"], r"\A\d+\.\d+\Z")
+
+    def test_json_uses_text_only_for_valid_utf8(self):
+        for text in ("", "plain", "世界 🍙", 'quote " backslash \\ newline \n nul \0'):
+            self.ctl("put", "text", stdin=text.encode())
+            result = self.json("get", "text")
+            self.assertEqual((result["value"], "value_base64" in result), (text, False))
+        for value in (b"\xff", b"\xc0\x80", b"\xed\xa0\x80", "世".encode()[:-1]):
+            self.ctl("put", "binary", stdin=value)
+            result = self.json("get", "binary")
+            self.assertEqual((base64.b64decode(result["value_base64"]), "value" in result),
+                             (value, False))
+
+    def test_errors_name_the_unknown_node(self):
+        for words in (("transfer", "0", "n7"), ("transfer", "--from", "n7"),
+                      ("move", "0", "node0", "n7"), ("move", "0", "n7", "node0"), ("remove", "n7")):
+            with self.subTest(words):
+                self.assertEqual(self.ctl(*words), (1, "", f"norikvctl {words[0]}: unknown node: "
+                                                           "n7; the cluster's nodes are node0\n"))
+        self.assertIn("n7", self.ctl("ok-to-stop", "n7")[2])
+
+    def test_error_identifies_an_http_port(self):
+        self.assertIn("this is an HTTP port",
+                      ctl(self.node.http_address(), "get", "a", "--timeout", "2s")[2])
+
+
+class Failover(CliTest):
+    def test_commands_work_while_the_first_node_is_down_or_hung(self):
+        nodes = self.start_cluster()
+        addresses = addresses_of(nodes)
+        wait_until_healthy(addresses)
+        with nodes[0].paused("gateway"):
+            self.assertEqual(ctl(addresses, "put", "--if-version", "none", "a", "1"),
+                             (0, "OK\n", ""))
+        nodes[0].kill()
+        self.assertEqual(ctl(addresses, "put", "b", "2"), (0, "OK\n", ""))
+        self.assertEqual(ctl("", "get", "a", "--addr", addresses), (0, "1", ""))
+        self.assertEqual(ctl(addresses, "operations")[0], 0)
+
+        def states():
+            return [line.split()[2] for line in ctl(addresses, "nodes")[1].splitlines()]
+        harness.wait_for(lambda: states() == ["STATE", "down", "up", "up"], "n0 to be down")
+        harness.wait_for(lambda: re.findall(r"(?m)^node    (\S+)  \S+  (\w+)",
+                                            ctl(addresses, "status")[1]) ==
+                         [("n0", "down"), ("n1", "up"), ("n2", "up")], "status to show the states")
+        self.assertEqual(ctl_json(addresses, "nodes")["nodes"][0]["state"], "down")
+
+    def test_error_lists_every_address(self):
+        first, second = self.unused_address(), self.unused_address(listen=True)
+        code, _, error = ctl(f"{first},{second}", "put", "a", "b", "--timeout", "3s")
+        self.assertEqual(code, 2)
+        self.assertRegex(error, rf"\Anorikvctl put: .*{first}.*; no response from {second} .*\n\Z")
+
+
+class Status(CliTest):
+    def test_counts_each_key_once(self):
+        addresses = addresses_of(self.start_cluster())
+        self.expect_size(addresses)
+
+    def test_reports_the_size_if_roles_run_separately(self):
+        self.expect_size(self.start_separate_roles())
+
+    def expect_size(self, addresses):
+        wait_until_healthy(addresses)
+        for i in range(10):
+            self.assertEqual(ctl(addresses, "put", f"key{i}", "x" * 1000)[0], 0)
+
+        def is_counted():
+            status = ctl_json(addresses, "status")
+            return status.get("keys_estimated") == 10 and status["data_bytes"] >= 10000
+        harness.wait_for(is_counted, "the keys to be counted")
+        harness.wait_for(lambda: re.search(r"\nkeys    about 10\nbytes   [\d.]+ .iB\n",
+                                           ctl(addresses, "status")[1]), "the size to be printed")
+
+    def test_explains_a_cluster_that_has_not_bootstrapped(self):
+        for name, flags in (("insecure", ()), ("secured", Keys().secret)):
+            with self.subTest(name):
+                first, second = harness.make_cluster(name, 2, *SHARDS, *flags)
+                self.addCleanup(first.kill)
+                first.start(wait=False)
+
+                def explained(first=first, second=second):
+                    result = ctl(addresses_of([first]), "status", "--timeout", "2s")
+                    return ("not-bootstrapped" in result[1] and
+                            f"seeds: {addresses_of([second])}" in result[1] and result)
+                code, output, _ = harness.wait_for(explained, "status to name the missing seed")
+                self.assertEqual(code, 1)
+                self.assertRegex(output, r"\Ahealth  \w+: not-bootstrapped\n +The cluster has not")
+                self.assertNotIn("no-users", output)
+
+
+if __name__ == "__main__":
+    harness.main()
