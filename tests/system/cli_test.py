@@ -251,5 +251,47 @@ class Status(CliTest):
                 self.assertNotIn("no-users", output)
 
 
+class Maintenance(harness.NodeTest):
+    flags = ("--total-shards", "2")
+
+    def ctl(self, *words):
+        return ctl(self.node.rpc_address, *words)
+
+    def table_entries(self):
+        """Returns the records in the tables of the data shards, as printed by inspect."""
+        tables = [path for shard in (0, 1)
+                  for path in (self.node.data_dir / f"lsm/shard-{shard}").glob("*.sst")]
+        return self.ctl("inspect", "sst", "--entries", *tables)[1] if tables else ""
+
+    def test_flush_writes_tables_and_compact_drops_deleted_keys(self):
+        for key in ("retained", "deleted"):
+            self.assertEqual(self.ctl("put", key, "x")[0], 0)
+        self.assertNotIn("retained", self.table_entries())
+        code, output, _ = self.ctl("flush", "0", "1")
+        self.assertEqual((code, len(output.splitlines())), (0, 2))
+        self.assertIn('deleted"', self.table_entries())
+        version = re.search(r'retained".* version=(\S+)', self.table_entries())[1]
+        self.assertEqual(ctl_json(self.node.rpc_address, "get", "retained")["version"], version)
+
+        self.assertEqual(self.ctl("del", "deleted")[0], 0)
+        code, output, _ = self.ctl("compact", "--all", "--json")
+        self.assertEqual(code, 0)
+        self.assertEqual([(operation["kind"], operation["state"])
+                          for operation in map(json.loads, output.splitlines())],
+                         [("compact", "done")] * 2)
+
+        def is_compacted():
+            entries = self.table_entries()
+            return 'retained"' in entries and 'deleted"' not in entries
+        harness.wait_for(is_compacted, "the obsolete tables to be deleted")
+
+    def test_rejects_invalid_shards(self):
+        for words in (("flush",), ("flush", "x"), ("compact", "0", "--all"), ("compact", "2")):
+            with self.subTest(words):
+                code, output, error = self.ctl(*words)
+                self.assertEqual((code, output), (2, ""))
+                self.assertIn("shard", error)
+
+
 if __name__ == "__main__":
     harness.main()

@@ -6,6 +6,7 @@ nk_program(norikvctl
     commands/ok_to_stop.c commands/operations.c commands/put.c commands/remove.c commands/restore.c
     commands/schedule.c commands/shards.c commands/status.c commands/transfer.c commands/user.c
     commands/version.c
+    commands/maintenance.c
   DEPS ctl_json lsm_inspect raftlog nk_env_posix nk_secret nk_cluster nk_service nk_proto nk_config
     nk_env nk_base
   SYSTEM grpc gpr curl)

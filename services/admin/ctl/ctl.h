@@ -48,6 +48,9 @@ enum ctl_exit ctl_backup_schedule(int argc, char **argv);
 enum ctl_exit ctl_restore(int argc, char **argv);
 enum ctl_exit ctl_operations(int argc, char **argv);
 
+enum ctl_exit ctl_flush(int argc, char **argv);
+enum ctl_exit ctl_compact(int argc, char **argv);
+
 enum ctl_exit ctl_user(int argc, char **argv);
 
 enum ctl_exit ctl_inspect(int argc, char **argv);

@@ -30,6 +30,8 @@ static const struct command {
     {"transfer", "SHARD NODE", "transfer the leadership of shards", ctl_transfer},
     {"move", "SHARD FROM TO", "move a replica to another node", ctl_move},
     {"remove", "NODE", "permanently remove a node from the cluster", ctl_remove},
+    {"flush", "SHARD...", "write the memtables of shards to disk", ctl_flush},
+    {"compact", "SHARD...", "reclaim the space of deleted and expired keys", ctl_compact},
     {"snapshot", "SHARD", "back up one shard", ctl_snapshot},
     {"backup", "create|list|show|verify|delete|resume-deletion|schedule", "manage backups",
      ctl_backup},
