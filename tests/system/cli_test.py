@@ -2,15 +2,17 @@
 maintenance commands. ctl_test.py covers the remaining commands."""
 
 import base64
+import io
 import json
 import os
 import re
 import socket
 import subprocess
+import tarfile
 import unittest
 
 from support import harness
-from support.keys import Keys, settings
+from support.keys import Keys, bearer, settings
 
 PROGRAM = str(harness.BUILD / "services/admin/ctl/norikvctl")
 # This timeout only guards against hangs.
@@ -291,6 +293,65 @@ class Maintenance(harness.NodeTest):
                 code, output, error = self.ctl(*words)
                 self.assertEqual((code, output), (2, ""))
                 self.assertIn("shard", error)
+
+
+class DebugBundle(CliTest):
+    DOCUMENTS = ("health.json", "metrics.txt", "readyz.txt", "settings.yaml")
+
+    @staticmethod
+    def unpack(archive):
+        with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+            return {member.name.removeprefix("norikv-debug/"): tar.extractfile(member).read()
+                    for member in tar}
+
+    def expected_files(self, processes):
+        return {"cluster.json", "errors.txt", "status.json", "targets.json",
+                *(f"{process}/{name}" for process in processes for name in self.DOCUMENTS)}
+
+    def test_covers_all_nodes_without_secrets_or_user_data(self):
+        keys = Keys()
+        nodes = self.start_cluster(
+            *keys.secret, *keys.tls,
+            *settings(auth__admin_token_file=keys.root_file,
+                      backup__s3__endpoint="https://id:s3-password@127.0.0.1:1"))
+        address = nodes[0].rpc_address
+        options = ("--ca-file", keys.ca, "--token-file", keys.root_file)
+        wait_until_healthy(address, *options)
+        self.assertEqual(ctl(address, *options, "put", "private-key", "private-value")[0], 0)
+        token = keys.user(nodes[0], "add", "private-user", "--read", "private-prefix")
+        harness.wait_for(lambda: nodes[0].http("gateway", "GET", "/settings",
+                                               headers=bearer(token)).status == 403,
+                         "/settings to deny a user who is not an administrator")
+
+        path = keys.directory / "bundle.tar"
+        self.assertEqual(ctl(address, *options, "debug-bundle", "--output", path),
+                         (0, f"wrote {path}\n", ""))
+        archive = path.read_bytes()
+        files = self.unpack(archive)
+        self.assertEqual(set(files), self.expected_files(f"n{i}-gateway" for i in range(3)))
+        self.assertEqual(len(json.loads(files["status.json"])["nodes"]), 3)
+        self.assertIn(b'node_id: "n2"', files["n2-gateway/settings.yaml"])
+        self.assertIn(b"raft_commit_ms", files["n2-gateway/metrics.txt"])
+        for secret in ("private-", "s3-password", "PRIVATE KEY", token, keys.root,
+                       keys.secret_file.read_text("utf-8").strip()):
+            self.assertNotIn(secret.encode(), archive)
+        self.assertEqual(ctl(address, *options, "debug-bundle", "--output", path),
+                         (2, "", f"norikvctl debug-bundle: {path} already exists\n"))
+
+        nodes[2].kill()
+        code, archive, error = ctl(address, *options, "debug-bundle", "--output", "-", text=False)
+        files = self.unpack(archive)
+        self.assertEqual(code, 1)
+        self.assertIn("the bundle is incomplete", error)
+        self.assertEqual(set(files), self.expected_files(("n0-gateway", "n1-gateway")))
+        self.assertIn(b"n2: the node is unreachable", files["errors.txt"])
+
+    def test_covers_roles_that_run_separately(self):
+        address = self.start_separate_roles()
+        expected = self.expected_files(f"node0-{role}" for role in harness.ROLES)
+        harness.wait_for(lambda: set(self.unpack(ctl(address, "debug-bundle", "--output", "-",
+                                                     text=False)[1])) == expected,
+                         "the bundle to include every role")
 
 
 if __name__ == "__main__":

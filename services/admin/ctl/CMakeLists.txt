@@ -7,6 +7,7 @@ nk_program(norikvctl
     commands/schedule.c commands/shards.c commands/status.c commands/transfer.c commands/user.c
     commands/version.c
     commands/maintenance.c
+    commands/debug_bundle.c tar.c
   DEPS ctl_json lsm_inspect raftlog nk_env_posix nk_secret nk_cluster nk_service nk_proto nk_config
     nk_env nk_base
   SYSTEM grpc gpr curl)

@@ -38,6 +38,7 @@ static const struct command {
     {"restore", "BACKUP", "restore a backup or a range of its keys", ctl_restore},
     {"operations", "[ID]", "list, wait for or cancel operations", ctl_operations},
     {"user", "add|set|list|rotate|remove", "manage users and permissions", ctl_user},
+    {"debug-bundle", "", "collect diagnostics from all nodes", ctl_debug_bundle},
     {"inspect", "sst|manifest|shard|log PATH", "print the contents of storage files", ctl_inspect},
     {"version", "", "print the version of norikvctl", ctl_print_version},
 };
