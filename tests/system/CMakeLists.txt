@@ -55,3 +55,8 @@ set_tests_properties(system.backup_clone system.backup_faults system.bandwidth s
 
 # This test gets a whole core, because a failover must finish within its 3-second request timeout.
 set_tests_properties(system.partition PROPERTIES PROCESSORS ${NK_SLOTS_PER_CORE})
+
+# Checks that the reference pages, man pages and shell completions match the programs.
+add_test(NAME docs.generated COMMAND ${NK_PYTHON} -B ${PROJECT_SOURCE_DIR}/deploy/docs/generate
+  --check --build ${PROJECT_BINARY_DIR})
+set_tests_properties(docs.generated PROPERTIES LABELS docs TIMEOUT 900)

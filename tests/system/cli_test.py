@@ -123,6 +123,22 @@ class CommandLine(unittest.TestCase):
                 for option in re.findall(r"(?m)^  (--[a-z0-9-]+)", text):
                     self.assertNotIn("unknown option", ctl("", *words, "--help", option)[2])
 
+    def test_bash_completion(self):
+        script = ('source "$0"; COMP_WORDS=(norikvctl "$@"); COMP_CWORD=$#; _norikvctl; '
+                  'echo "${COMPREPLY[@]}"')
+        for line, expected in (("de", "delete del debug-bundle"),
+                               ("--addr db1 : 7447 --json fl", "flush"),
+                               ("put --t", "--timeout --tls --token-file --ttl"),
+                               ("get --consistency l", "lease linearizable"),
+                               ("backup schedule p", "pause"),
+                               ("status --ca-file norikvctl.", "norikvctl.bash"),
+                               ("inspect log norikvctl.", "norikvctl.bash")):
+            with self.subTest(line):
+                output = subprocess.check_output(
+                    ["bash", "-c", script, "./norikvctl.bash", *line.split()], text=True,
+                    cwd=harness.SOURCE / "deploy/completion")
+                self.assertEqual(output, expected + "\n")
+
     def test_rejects_an_invalid_address_in_the_list(self):
         self.assertEqual(ctl("127.0.0.1:1,db2", "get", "a"),
                          (2, "", 'norikvctl get: invalid address "db2"; expected HOST:PORT\n'))
