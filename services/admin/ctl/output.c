@@ -9,6 +9,8 @@
 #include "common/base/units.h"
 #include "common/secret/secret.h"
 
+#include "services/admin/ctl/json/json.h"
+
 void ctl_json_begin(struct nk_json *json, struct nk_buf *memory)
 {
     nk_buf_init(memory);

@@ -5,7 +5,6 @@
 #include <protobuf-c/protobuf-c.h>
 
 #include "common/service/json.h"
-#include "services/admin/ctl/json/utf8.h"
 
 /* Start and finish a JSON object, which is printed on one line of standard output. */
 void ctl_json_begin(struct nk_json *json, struct nk_buf *memory);

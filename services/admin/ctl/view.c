@@ -4,10 +4,12 @@
 #include <stdio.h>
 #include <unistd.h>
 
+#include "common/base/alloc.h"
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
 
 #include "services/admin/ctl/http.h"
+#include "services/admin/ctl/json/json.h"
 #include "services/admin/ctl/output.h"
 
 #define ARENA_CHUNK_BYTES    ((size_t)(256 * NK_KIB))
@@ -35,7 +37,7 @@ static bool lists_node(const Norikv__V1__ClusterView *cluster, const char *node_
 static void add_registered_nodes(struct ctl_view *view)
 {
     Norikv__V1__ClusterView *cluster = &view->cluster;
-    const struct ctl_health *health = &view->health;
+    const struct ctl_health *health = view->health;
     Norikv__V1__ClusterNode **nodes =
         nk_arena_alloc(&view->arena, (cluster->n_nodes + health->node_count + 1) * sizeof(void *));
     for (size_t i = 0; i < cluster->n_nodes; i++) {
@@ -97,6 +99,7 @@ static bool fetch_from_one_node(struct client client, const char *http_address,
         .streams = true,
     };
     *view = (struct ctl_view){.cluster = NORIKV__V1__CLUSTER_VIEW__INIT};
+    view->health = nk_alloc_zero(1, sizeof *view->health);
     nk_arena_init(&view->arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
     client.arena = &view->arena;
     Norikv__V1__ClusterView request = NORIKV__V1__CLUSTER_VIEW__INIT;
@@ -104,7 +107,7 @@ static bool fetch_from_one_node(struct client client, const char *http_address,
     if (client_call(&client, &method, &request.base, &response, reason) == CLIENT_OK) {
         view->cluster = *(const Norikv__V1__ClusterView *)response;
         fetch_health(&client, http_address,
-                     client_attempt_timeout_ms(&client, remaining_ms(deadline_us)), &view->health);
+                     client_attempt_timeout_ms(&client, remaining_ms(deadline_us)), view->health);
         add_registered_nodes(view);
         return true;
     }
@@ -113,8 +116,8 @@ static bool fetch_from_one_node(struct client client, const char *http_address,
      * public and explains the situation. */
     for (size_t i = 0; i < client.nodes->count; i++, client_select_next_node(&client)) {
         if (client_current_node(&client)->http_port != 0) {
-            fetch_health(&client, http_address, DIAGNOSIS_TIMEOUT_MS, &view->health);
-            return strcmp(view->health.reason, "not-bootstrapped") == 0;
+            fetch_health(&client, http_address, DIAGNOSIS_TIMEOUT_MS, view->health);
+            return strcmp(view->health->reason, "not-bootstrapped") == 0;
         }
     }
     return false;
@@ -146,7 +149,7 @@ bool ctl_view_fetch(const struct client *client, const char *http_address,
     size_t best = first;
     for (size_t i = 1;
          i < nodes->count && http_address == NULL &&
-         rate_report(&out_view->health) != REPORT_USABLE && nk_mono_us(&clock) < deadline_us;
+         rate_report(out_view->health) != REPORT_USABLE && nk_mono_us(&clock) < deadline_us;
          i++) {
         size_t index = (first + i) % nodes->count;
         struct client_nodes one_node = {.items = &nodes->items[index], .count = 1};
@@ -157,7 +160,7 @@ bool ctl_view_fetch(const struct client *client, const char *http_address,
         struct ctl_view view;
         if (fetch_from_one_node(single, NULL, nk_mono_us(&clock) + single.timeout_ms * NK_US_PER_MS,
                                 &view, reason) &&
-            rate_report(&view.health) > rate_report(&out_view->health)) {
+            rate_report(view.health) > rate_report(out_view->health)) {
             ctl_view_deinit(out_view);
             *out_view = view;
             best = index;
@@ -171,7 +174,8 @@ bool ctl_view_fetch(const struct client *client, const char *http_address,
 
 void ctl_view_deinit(struct ctl_view *view)
 {
-    ctl_health_deinit(&view->health);
+    ctl_health_deinit(view->health);
+    nk_free(view->health);
     nk_arena_deinit(&view->arena);
 }
 
@@ -185,7 +189,7 @@ bool ctl_view_explain_unknown_node(const struct ctl_common *common, const char *
     struct ctl_view view;
 
     /* Without /health, the view may lack nodes that have been down for a long time. */
-    bool complete = ctl_view_fetch(&client, NULL, &view, &ignored) && view.health.node_count > 0;
+    bool complete = ctl_view_fetch(&client, NULL, &view, &ignored) && view.health->node_count > 0;
     bool unknown = false;
     for (size_t i = 0; complete && !unknown && i < count; i++) {
         unknown = node_ids[i] != NULL && !lists_node(&view.cluster, node_ids[i]);
@@ -267,7 +271,7 @@ void ctl_view_node_json(struct nk_json *json, const struct ctl_view *view,
     ctl_json_text(json, "addr", node->addr);
     ctl_json_text(json, "state", ctl_view_node_state(node));
     ctl_json_text(json, "role", node->role);
-    ctl_health_node_write(ctl_health_node(&view->health, node->id), json);
+    ctl_health_node_write(ctl_health_node(view->health, node->id), json);
 }
 
 void ctl_view_sync(const struct ctl_health_node *state, char out[24])

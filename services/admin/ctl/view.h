@@ -9,8 +9,10 @@
 #include "proto/norikv/v1/meta.pb-c.h"
 
 #include "services/admin/ctl/ctl.h"
-#include "services/admin/ctl/json/health_page.h"
 #include "services/admin/ctl/options.h"
+
+struct ctl_health;
+struct ctl_health_node;
 
 struct ctl_view {
     /* The gateway's view, with an additional failed node for each registered node that gossip does
@@ -18,7 +20,7 @@ struct ctl_view {
     Norikv__V1__ClusterView cluster;
 
     /* The same gateway's /health. The status is "unknown" if it could not be fetched. */
-    struct ctl_health health;
+    struct ctl_health *health;
     struct nk_arena arena;
 };
 

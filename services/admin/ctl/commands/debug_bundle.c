@@ -18,7 +18,7 @@
 
 #include "services/admin/ctl/admin_call.h"
 #include "services/admin/ctl/http.h"
-#include "services/admin/ctl/json/targets_page.h"
+#include "services/admin/ctl/json/json.h"
 #include "services/admin/ctl/tar.h"
 #include "services/admin/ctl/view.h"
 
@@ -170,8 +170,8 @@ static void collect_given_node(struct bundle *bundle, struct client_node *node)
     struct nk_config_address address;
     if (!ctl_view_fetch(&client, NULL, &view, &reason)) {
         record_error(bundle, node->address, line);
-    } else if (view.health.node_id[0] != '\0' && ctl_view_http_address(&client, &address)) {
-        collect_process(bundle, view.health.node_id, "gateway", &address);
+    } else if (view.health->node_id[0] != '\0' && ctl_view_http_address(&client, &address)) {
+        collect_process(bundle, view.health->node_id, "gateway", &address);
     } else {
         record_error(bundle, node->address, "the node's HTTP port is unreachable");
     }

@@ -5,6 +5,7 @@
 
 #include "common/base/units.h"
 
+#include "services/admin/ctl/json/json.h"
 #include "services/admin/ctl/kv.h"
 
 static const char help[] =

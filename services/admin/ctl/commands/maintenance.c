@@ -9,6 +9,7 @@
 #include "common/base/units.h"
 
 #include "services/admin/ctl/admin_call.h"
+#include "services/admin/ctl/json/json.h"
 #include "services/admin/ctl/view.h"
 
 #define TEXT_BYTES_MAX 1024
@@ -64,7 +65,7 @@ static void process_all_shards(struct ctl_admin *command, const char *method)
     } else {
         /* The view may omit shards without a leader, and /health may be unreachable. */
         size_t count = view.cluster.n_shards;
-        uint32_t total_shards = view.health.total_shards;
+        uint32_t total_shards = view.health->total_shards;
         if (total_shards == 0 && count > 0) {
             total_shards = view.cluster.shards[count - 1]->id + 1;
         }

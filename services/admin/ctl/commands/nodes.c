@@ -2,6 +2,7 @@
 
 #include "common/base/units.h"
 
+#include "services/admin/ctl/json/json.h"
 #include "services/admin/ctl/output.h"
 #include "services/admin/ctl/view.h"
 
@@ -76,7 +77,7 @@ static void print_table(const struct ctl_view *view)
         ctl_table_add(&table, ctl_view_node_state(node));
         ctl_table_add_number(&table, leads);
         ctl_table_add_number(&table, replicas);
-        const struct ctl_health_node *state = ctl_health_node(&view->health, node->id);
+        const struct ctl_health_node *state = ctl_health_node(view->health, node->id);
         char sync[24];
         ctl_view_sync(state, sync);
         ctl_table_add(&table, sync);

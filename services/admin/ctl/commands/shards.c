@@ -4,6 +4,7 @@
 #include "common/base/limits.h"
 #include "common/base/units.h"
 
+#include "services/admin/ctl/json/json.h"
 #include "services/admin/ctl/output.h"
 #include "services/admin/ctl/view.h"
 
@@ -183,7 +184,7 @@ static enum ctl_exit print_shard_list(const struct ctl_view_command *command,
                                       const struct ctl_view *view)
 {
     const char *by = *(const char *const *)command->ctx;
-    const struct ctl_health *health = &view->health;
+    const struct ctl_health *health = view->health;
     struct nk_arena arena;
     nk_arena_init(&arena, 4 * NK_KIB, SIZE_MAX);
     Norikv__V1__ClusterView cluster = view->cluster;

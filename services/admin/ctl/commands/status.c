@@ -10,6 +10,7 @@
 #include "common/base/units.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 
+#include "services/admin/ctl/json/json.h"
 #include "services/admin/ctl/output.h"
 #include "services/admin/ctl/repair.h"
 #include "services/admin/ctl/view.h"
@@ -76,8 +77,8 @@ static struct status collect_status(const struct ctl_common *common, const struc
     nk_arena_init(out_arena, 4 * NK_KIB, NK_MIB);
     return (struct status){
         .view = &view->cluster,
-        .health = &view->health,
-        .backup = is_bootstrapped(&view->health) ? fetch_backup_status(common, out_arena) : NULL,
+        .health = view->health,
+        .backup = is_bootstrapped(view->health) ? fetch_backup_status(common, out_arena) : NULL,
     };
 }
 
@@ -108,7 +109,7 @@ static enum ctl_exit print_status(const struct ctl_view_command *command,
         print_text(&status);
         nk_arena_deinit(&arena);
     }
-    return strcmp(view->health.status, "healthy") == 0 ? CTL_OK : CTL_BAD;
+    return strcmp(view->health->status, "healthy") == 0 ? CTL_OK : CTL_BAD;
 }
 
 /* ---- Output ---- */

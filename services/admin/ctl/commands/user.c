@@ -8,6 +8,7 @@
 #include "common/cluster/users.h"
 
 #include "services/admin/ctl/admin_call.h"
+#include "services/admin/ctl/json/json.h"
 
 static const char help[] =
     "Usage: norikvctl user COMMAND [OPTION...]\n"

@@ -1,11 +1,9 @@
-#include "health_page.h"
+#include "json.h"
 
 #include <jansson.h>
 
 #include "common/base/alloc.h"
 #include "common/base/limits.h"
-
-#include "utf8.h"
 
 static const char *text_field(const json_t *object, const char *name, const char *fallback)
 {

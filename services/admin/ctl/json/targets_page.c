@@ -1,4 +1,4 @@
-#include "targets_page.h"
+#include "json.h"
 
 #include <jansson.h>
 

@@ -1,4 +1,4 @@
-#include "utf8.h"
+#include "json.h"
 
 #include <jansson.h>
 #include <stdlib.h>

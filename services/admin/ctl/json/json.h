@@ -1,9 +1,12 @@
 #pragma once
 
-/* The parsed /health document of a gateway. */
+/* Parses the JSON documents of a node, and encodes text as JSON. This is the only part of norikvctl
+ * that calls Jansson. */
 
 #include "common/service/health.h"
 #include "common/service/json.h"
+
+/* ---- The /health document of a gateway ---- */
 
 /* The fields of a node that the text output needs. */
 struct ctl_health_node {
@@ -73,3 +76,29 @@ void ctl_health_node_write(const struct ctl_health_node *node, struct nk_json *j
 
 /* Returns "healthy", "degraded" or "unavailable", or "-" if the shard is not listed. */
 const char *ctl_health_shard_status(const struct ctl_health *health, uint32_t shard);
+
+/* ---- The /meta/targets document, which lists the HTTP addresses of all processes ---- */
+
+struct ctl_target {
+    const char *node_id;
+
+    /* A node that runs under norikv-server is a single target with the role "gateway". */
+    const char *role;
+    const char *address;
+};
+
+/* Calls `visit` for each well-formed target in untrusted bytes. The strings are valid only during
+ * that call. */
+void ctl_targets_visit(struct nk_bytes page,
+                       void (*visit)(void *ctx, const struct ctl_target *target), void *ctx);
+
+/* ---- Text ---- */
+
+bool ctl_is_utf8(struct nk_bytes bytes);
+
+/* Writes a string value. `text` must be valid UTF-8, and may contain NUL characters. Unlike
+ * nk_json_text, this preserves every character. */
+void ctl_json_utf8(struct nk_json *json, struct nk_bytes text);
+
+/* Writes a value that is already encoded as JSON, and frees `encoded`, which Jansson allocated. */
+void ctl_json_encoded(struct nk_json *json, char *encoded);
