@@ -293,7 +293,7 @@ static uint32_t conditions_of(const Norikv__Internal__V1__ShardPositions *positi
     return (positions->disk_full ? NK_CONDITION(DISK_FULL) : 0) |
            (positions->disk_stalled ? NK_CONDITION(DISK_STALLED) : 0) |
            (positions->restoring ? NK_CONDITION(RESTORING) : 0) |
-           (positions->damaged[0] != '\0' ? NK_CONDITION(ONLY_COPY_CORRUPT) : 0);
+           (positions->corrupt_shards[0] != '\0' ? NK_CONDITION(ONLY_COPY_CORRUPT) : 0);
 }
 
 static void record_positions(struct health_monitor *monitor, const char *node_id,
@@ -321,9 +321,10 @@ static void record_positions(struct health_monitor *monitor, const char *node_id
         node->leader_size.keys = size != NULL ? size->keys : 0;
         node->leader_size.bytes = size != NULL ? size->bytes : 0;
         (void)snprintf(node->degraded_reason, sizeof node->degraded_reason, "%s",
-                       positions->trouble);
+                       positions->degraded_reason);
         gateway_utf8_sanitize(node->degraded_reason);
-        (void)snprintf(node->corrupt_shards, sizeof node->corrupt_shards, "%s", positions->damaged);
+        (void)snprintf(node->corrupt_shards, sizeof node->corrupt_shards, "%s",
+                       positions->corrupt_shards);
         gateway_utf8_sanitize(node->corrupt_shards);
     }
 }

@@ -239,8 +239,8 @@ static void send_positions(struct host *host, struct caller caller,
     leader_balance_explain(host, &text);
     nk_text_init(&text, corrupt_shards, sizeof corrupt_shards);
     (void)list_corrupt_only_copies(host, &text);
-    positions.trouble = conditions;
-    positions.damaged = corrupt_shards;
+    positions.degraded_reason = conditions;
+    positions.corrupt_shards = corrupt_shards;
     positions.report = report;
     Norikv__Internal__V1__DataSize leader_size = NORIKV__INTERNAL__V1__DATA_SIZE__INIT;
     leader_size.keys = (uint64_t)nk_gauge_get(&host->metrics.leader_keys);

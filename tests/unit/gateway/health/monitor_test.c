@@ -327,8 +327,8 @@ Test(health_monitor, shows_node_details_only_while_reachable)
     update_routes(&fixture, cluster);
     Norikv__Internal__V1__ShardPositions positions = NORIKV__INTERNAL__V1__SHARD_POSITIONS__INIT;
     positions.sync_us = 85000;
-    positions.trouble = (char *)"disk slow";
-    positions.damaged = (char *)"1, 7";
+    positions.degraded_reason = (char *)"disk slow";
+    positions.corrupt_shards = (char *)"1, 7";
     uint8_t packed[64];
     size_t size = norikv__internal__v1__shard_positions__pack(&positions, packed);
     cr_expect(health_monitor_add_report(fixture.monitor, "n1", nk_bytes_of(packed, size), 0));

@@ -50,7 +50,7 @@ static void expect_corrupt_only_copies(struct test_host *node, const char *shard
     Norikv__Internal__V1__ShardPositions *positions = norikv__internal__v1__shard_positions__unpack(
         NULL, reply->response.len, reply->response.data);
     cr_assert_not_null(positions);
-    cr_expect_str_eq(positions->damaged, shards);
+    cr_expect_str_eq(positions->corrupt_shards, shards);
     norikv__internal__v1__shard_positions__free_unpacked(positions, NULL);
 }
 
