@@ -66,7 +66,7 @@ bool nk_gossip_search_run(struct nk_gossip_search *search, uint64_t now_us,
         search->response_us = search->first_query_us != 0 ? now_us - search->first_query_us : 0;
         return true;
     }
-    if (search->resolving && udp->ops->found(udp->ctx, addresses, ADDRESSES_MAX, &count)) {
+    if (search->resolving && udp->ops->collect_lookup(udp->ctx, addresses, ADDRESSES_MAX, &count)) {
         search->resolving = false;
         search->seeds_are_remote = count > 0;
         for (size_t i = 0; i < count; i++) {
@@ -80,8 +80,9 @@ bool nk_gossip_search_run(struct nk_gossip_search *search, uint64_t now_us,
         const struct nk_endpoint *remembered;
         count = nk_bus_remembered_gossip(search->bus, &remembered);
         send_queries(search, remembered, count, true, now_us);
-        search->resolving = search->resolving || udp->ops->look_up(udp->ctx, search->seeds->items,
-                                                                   search->seeds->count) == NK_OK;
+        search->resolving =
+            search->resolving ||
+            udp->ops->start_lookup(udp->ctx, search->seeds->items, search->seeds->count) == NK_OK;
         search->retry_us = now_us + NK_GOSSIP_SEARCH_RETRY_US;
     }
     *out_next_us = now_us + POLL_US;

@@ -17,12 +17,13 @@ struct nk_udp_ops {
 
     /* Starts resolving a list of "host:port" addresses, which may take many seconds. The strings
      * are copied. Returns NK_BUSY if another lookup is in progress. */
-    enum nk_err (*look_up)(void *ctx, const char *const *addresses, size_t count);
+    enum nk_err (*start_lookup)(void *ctx, const char *const *addresses, size_t count);
 
     /* Collects up to `capacity` results of a completed lookup, omitting names that could not be
      * resolved. Returns true once per lookup, and false if the lookup is still running or none was
      * started. */
-    bool (*found)(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity, size_t *out_count);
+    bool (*collect_lookup)(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
+                           size_t *out_count);
 
     /* Returns the bound port. */
     uint16_t (*port)(void *ctx);

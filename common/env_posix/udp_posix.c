@@ -107,7 +107,7 @@ static void abandon_lookup(struct lookup *lookup)
     }
 }
 
-static enum nk_err udp_look_up(void *ctx, const char *const *addresses, size_t count)
+static enum nk_err udp_start_lookup(void *ctx, const char *const *addresses, size_t count)
 {
     struct env_posix_udp *udp = ctx;
     if (udp->lookup != NULL) {
@@ -131,8 +131,8 @@ static enum nk_err udp_look_up(void *ctx, const char *const *addresses, size_t c
     return NK_OK;
 }
 
-static bool udp_found(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
-                      size_t *out_count)
+static bool udp_collect_lookup(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
+                               size_t *out_count)
 {
     struct env_posix_udp *udp = ctx;
     if (udp->lookup == NULL || atomic_load(&udp->lookup->state) != LOOKUP_DONE) {
@@ -250,8 +250,8 @@ struct nk_udp env_posix_udp(struct env_posix_udp *udp)
     static const struct nk_udp_ops ops = {
         .send = udp_send,
         .receive = udp_receive,
-        .look_up = udp_look_up,
-        .found = udp_found,
+        .start_lookup = udp_start_lookup,
+        .collect_lookup = udp_collect_lookup,
         .port = udp_port,
     };
     return (struct nk_udp){&ops, udp};

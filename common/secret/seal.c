@@ -344,17 +344,17 @@ static bool seal_receive(void *ctx, struct nk_endpoint *out_from, uint8_t *out_d
 
 /* ---- Operations that are passed through ---- */
 
-static enum nk_err seal_look_up(void *ctx, const char *const *addresses, size_t count)
+static enum nk_err seal_start_lookup(void *ctx, const char *const *addresses, size_t count)
 {
     const struct nk_udp *udp = &((struct nk_seal *)ctx)->options.udp;
-    return udp->ops->look_up(udp->ctx, addresses, count);
+    return udp->ops->start_lookup(udp->ctx, addresses, count);
 }
 
-static bool seal_found(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
-                       size_t *out_count)
+static bool seal_collect_lookup(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
+                                size_t *out_count)
 {
     const struct nk_udp *udp = &((struct nk_seal *)ctx)->options.udp;
-    return udp->ops->found(udp->ctx, out_endpoints, capacity, out_count);
+    return udp->ops->collect_lookup(udp->ctx, out_endpoints, capacity, out_count);
 }
 
 static uint16_t seal_port(void *ctx)
@@ -368,8 +368,8 @@ struct nk_udp nk_seal_udp(struct nk_seal *seal)
     static const struct nk_udp_ops ops = {
         .send = seal_send,
         .receive = seal_receive,
-        .look_up = seal_look_up,
-        .found = seal_found,
+        .start_lookup = seal_start_lookup,
+        .collect_lookup = seal_collect_lookup,
         .port = seal_port,
     };
     return (struct nk_udp){&ops, seal};

@@ -342,7 +342,8 @@ static void resolve_seeds(struct gossip_membership *membership, uint64_t now_us)
     const struct nk_udp *udp = membership->udp;
     struct seed *seed = &membership->seeds[membership->seed_next];
     if (membership->looking_up &&
-        udp->ops->found(udp->ctx, seed->addresses, SEED_ADDRESSES_MAX, &seed->address_count)) {
+        udp->ops->collect_lookup(udp->ctx, seed->addresses, SEED_ADDRESSES_MAX,
+                                 &seed->address_count)) {
         membership->looking_up = false;
         membership->seed_next++;
         membership->lookup_due_us = now_us;
@@ -354,7 +355,7 @@ static void resolve_seeds(struct gossip_membership *membership, uint64_t now_us)
     }
     if (!membership->looking_up && now_us >= membership->lookup_due_us) {
         const char *const *name = &names->items[membership->seed_next];
-        membership->looking_up = udp->ops->look_up(udp->ctx, name, 1) == NK_OK;
+        membership->looking_up = udp->ops->start_lookup(udp->ctx, name, 1) == NK_OK;
 
         /* This fails while the resolver has a lookup in progress, and is then retried. */
         membership->lookup_due_us = now_us + LOOKUP_POLL_US;

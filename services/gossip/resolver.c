@@ -349,7 +349,7 @@ static void finish_lookup(struct gossip_resolver *resolver, uint64_t now_us)
 {
     struct nk_endpoint found[ADDRESSES_MAX];
     size_t count;
-    if (!resolver->udp->ops->found(resolver->udp->ctx, found, ADDRESSES_MAX, &count)) {
+    if (!resolver->udp->ops->collect_lookup(resolver->udp->ctx, found, ADDRESSES_MAX, &count)) {
         return;
     }
     resolver->looking_up = false;
@@ -395,7 +395,7 @@ uint64_t gossip_resolver_tick(struct gossip_resolver *resolver, uint64_t now_us)
 
         /* This fails while a seed is being looked up, and is then retried. */
         resolver->looking_up =
-            resolver->udp->ops->look_up(resolver->udp->ctx, addresses, 1) == NK_OK;
+            resolver->udp->ops->start_lookup(resolver->udp->ctx, addresses, 1) == NK_OK;
         resolver->lookup_hash = name->hash;
     }
     return resolver->looking_up || name != NULL ? now_us + POLL_US : UINT64_MAX;

@@ -14,7 +14,7 @@ static void udp_send(void *ctx, const struct nk_endpoint *to, struct nk_bytes da
     *sent_bytes += datagram.size;
 }
 
-static enum nk_err udp_look_up(void *ctx, const char *const *addresses, size_t count)
+static enum nk_err udp_start_lookup(void *ctx, const char *const *addresses, size_t count)
 {
     (void)ctx;
     NK_ASSERT(count == 1 && strcmp(addresses[0], "db:0") == 0);
@@ -30,7 +30,7 @@ static uint16_t udp_port(void *ctx)
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
     static const struct nk_udp_ops ops = {
-        .send = udp_send, .look_up = udp_look_up, .port = udp_port};
+        .send = udp_send, .start_lookup = udp_start_lookup, .port = udp_port};
     static const struct nk_endpoint source = {{[10] = 0xff, 0xff, 10, 0, 0, 1}, 7447};
     static const struct nk_config config = {.advertise_host = "db"};
     size_t sent_bytes = 0;

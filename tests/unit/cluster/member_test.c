@@ -275,8 +275,10 @@ static bool receive_datagram(void *ctx, struct nk_endpoint *out_from, uint8_t *o
 static void configure_seeds(struct fixture *fixture, struct seeds *seeds)
 {
     static const char *const names[] = {"seed:7447"};
-    static const struct nk_udp_ops ops = {
-        .send = send_datagram, .receive = receive_datagram, .look_up = look_up, .found = found};
+    static const struct nk_udp_ops ops = {.send = send_datagram,
+                                          .receive = receive_datagram,
+                                          .start_lookup = look_up,
+                                          .collect_lookup = found};
     fixture->fake.config.cluster.seed_nodes = (struct nk_config_list){names, 1};
     fixture->fake.env.udp = (struct nk_udp){&ops, seeds};
     *seeds = (struct seeds){.responds = true, .from = {{[10] = 0xff, 0xff, 10, 0, 0, 9}, 7447}};

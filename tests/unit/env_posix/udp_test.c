@@ -100,12 +100,12 @@ static size_t look_up(const struct nk_udp *udp, const char *const *addresses, si
                       struct nk_endpoint *out_found, size_t capacity)
 {
     size_t found;
-    cr_assert_eq(udp->ops->look_up(udp->ctx, addresses, count), NK_OK);
-    cr_expect_eq(udp->ops->look_up(udp->ctx, addresses, count), NK_BUSY);
-    while (!udp->ops->found(udp->ctx, out_found, capacity, &found)) {
+    cr_assert_eq(udp->ops->start_lookup(udp->ctx, addresses, count), NK_OK);
+    cr_expect_eq(udp->ops->start_lookup(udp->ctx, addresses, count), NK_BUSY);
+    while (!udp->ops->collect_lookup(udp->ctx, out_found, capacity, &found)) {
         (void)poll(NULL, 0, 1);
     }
-    cr_expect_not(udp->ops->found(udp->ctx, out_found, capacity, &found));
+    cr_expect_not(udp->ops->collect_lookup(udp->ctx, out_found, capacity, &found));
     return found;
 }
 
@@ -146,7 +146,7 @@ Test(env_posix_udp, close_does_not_wait_for_lookup)
     for (size_t i = 0; i < 20; i++) {
         struct env_posix_udp *udp = open_udp("127.0.0.1:0");
         struct nk_udp interface = env_posix_udp(udp);
-        cr_assert_eq(interface.ops->look_up(interface.ctx, addresses, 1), NK_OK);
+        cr_assert_eq(interface.ops->start_lookup(interface.ctx, addresses, 1), NK_OK);
         env_posix_udp_close(&udp);
     }
 

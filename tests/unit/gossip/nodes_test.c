@@ -120,7 +120,7 @@ static bool udp_receive(void *ctx, struct nk_endpoint *out_from, uint8_t *out_da
     return true;
 }
 
-static enum nk_err udp_look_up(void *ctx, const char *const *addresses, size_t count)
+static enum nk_err udp_start_lookup(void *ctx, const char *const *addresses, size_t count)
 {
     struct node *node = ctx;
     cr_assert_eq(count, 1);
@@ -131,8 +131,8 @@ static enum nk_err udp_look_up(void *ctx, const char *const *addresses, size_t c
 }
 
 /* Resolves the seed name to the first node. */
-static bool udp_found(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
-                      size_t *out_count)
+static bool udp_collect_lookup(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
+                               size_t *out_count)
 {
     struct node *node = ctx;
     cr_assert_geq(capacity, 1);
@@ -148,7 +148,8 @@ static uint16_t udp_port(void *ctx)
     return 7447;
 }
 
-static const struct nk_udp_ops udp_ops = {udp_send, udp_receive, udp_look_up, udp_found, udp_port};
+static const struct nk_udp_ops udp_ops = {udp_send, udp_receive, udp_start_lookup,
+                                          udp_collect_lookup, udp_port};
 
 /* ---- Frames between nodes ---- */
 

@@ -42,7 +42,7 @@ static void udp_send(void *ctx, const struct nk_endpoint *to, struct nk_bytes da
     nk_buf_append(&process->sent, datagram);
 }
 
-static enum nk_err udp_look_up(void *ctx, const char *const *addresses, size_t count)
+static enum nk_err udp_start_lookup(void *ctx, const char *const *addresses, size_t count)
 {
     (void)ctx;
     cr_assert_eq(count, 1);
@@ -50,8 +50,8 @@ static enum nk_err udp_look_up(void *ctx, const char *const *addresses, size_t c
     return NK_OK;
 }
 
-static bool udp_found(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
-                      size_t *out_count)
+static bool udp_collect_lookup(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
+                               size_t *out_count)
 {
     const struct process *process = ctx;
     size_t count = 0;
@@ -70,8 +70,10 @@ static uint16_t udp_port(void *ctx)
 
 static void open_process(struct process *process)
 {
-    static const struct nk_udp_ops ops = {
-        .send = udp_send, .look_up = udp_look_up, .found = udp_found, .port = udp_port};
+    static const struct nk_udp_ops ops = {.send = udp_send,
+                                          .start_lookup = udp_start_lookup,
+                                          .collect_lookup = udp_collect_lookup,
+                                          .port = udp_port};
     fake_env_open(&process->fake);
     process->fake.env.udp = (struct nk_udp){&ops, process};
     gossip_resolver_open(&process->fake.context, &process->resolver);
