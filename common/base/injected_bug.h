@@ -11,7 +11,7 @@
     /* The Raft log accepts a batch with an invalid checksum. */                                   \
     X(torn_tail_accepted)                                                                          \
     /* Idempotency records are not recovered after a restart. */                                   \
-    X(sessions_not_recovered)                                                                      \
+    X(idempotency_records_not_recovered)                                                           \
     /* The manifest references a table that has not been synced. */                                \
     X(manifest_before_tables)                                                                      \
     /* A replica forgets its term when it restarts. */                                             \
@@ -27,21 +27,21 @@
     /* A clock from before the last timestamp's term is used. */                                   \
     X(outdated_log_time_used)                                                                      \
     /* A batch for a previous incarnation is executed. */                                          \
-    X(stale_batch_run)                                                                             \
+    X(stale_batch_executed)                                                                        \
     /* A read that is not confirmed immediately never completes. */                                \
-    X(waiting_reads_forgotten)                                                                     \
+    X(pending_reads_never_complete)                                                                \
     /* Reads wait for a CLOCK entry that has been truncated. */                                    \
-    X(truncated_clock_awaited)                                                                     \
+    X(read_waits_for_truncated_entry)                                                              \
     /* A write that a snapshot covers is reported as not applied. */                               \
-    X(skipped_write_rejected)                                                                      \
+    X(write_in_snapshot_reported_as_failed)                                                        \
     /* A node with a full disk does not transfer its leaders. */                                   \
-    X(full_disk_leads)                                                                             \
+    X(no_leader_transfer_on_full_disk)                                                             \
     /* Puts are accepted although a quorum of disks is full. */                                    \
-    X(full_quorum_ignored)                                                                         \
+    X(put_accepted_with_full_quorum)                                                               \
     /* A node with a slow disk does not transfer its leaders. */                                   \
-    X(slow_disk_leads)                                                                             \
+    X(no_leader_transfer_on_slow_disk)                                                             \
     /* A leader evicts a member that gossip does not list. */                                      \
-    X(unknown_store_is_lost)                                                                       \
+    X(unlisted_store_evicted)                                                                      \
     /* A group starts with only the reachable members. */                                          \
     X(bootstrap_from_known_peers)                                                                  \
     /* A group is created only when a request arrives. */                                          \
@@ -55,37 +55,37 @@
     /* Snapshot chunks fill the queue of a slow link. */                                           \
     X(snapshot_window_ignored)                                                                     \
     /* The snapshot request timeout also limits the handshake. */                                  \
-    X(snapshot_setup_cut_short)                                                                    \
+    X(snapshot_handshake_timeout_too_short)                                                        \
     /* Log catch-up sends the wrong previous term. */                                              \
     X(catchup_wrong_previous_term)                                                                 \
     /* A store keeps running without its oldest log segment. */                                    \
-    X(incomplete_log_kept)                                                                         \
+    X(missing_log_segment_ignored)                                                                 \
     /* A replica does not resume applying after a repair. */                                       \
-    X(repaired_stays_paused)                                                                       \
+    X(apply_not_resumed_after_repair)                                                              \
     /* Log entries are released without a flush. */                                                \
-    X(log_released_without_flush)                                                                  \
+    X(log_truncated_before_flush)                                                                  \
     /* A backup checkpoint omits the memtables. */                                                 \
     X(backup_before_flush)                                                                         \
     /* A restored shard reuses versions. */                                                        \
-    X(restore_keeps_term)                                                                          \
+    X(restore_does_not_advance_term)                                                               \
     /* A shard serves reads before its restore has finished. */                                    \
-    X(restoring_shard_serves)                                                                      \
+    X(read_served_during_restore)                                                                  \
     /* A backup manifest omits a table that was already uploaded. */                               \
     X(file_not_in_manifest)                                                                        \
     /* A checkpoint omits a table with older writes. */                                            \
     X(checkpoint_lacks_table)                                                                      \
     /* A restore omits the idempotency records. */                                                 \
-    X(sessions_not_restored)                                                                       \
+    X(idempotency_records_not_restored)                                                            \
     /* A restore ignores the time that has passed since the backup. */                             \
     X(restore_ignores_elapsed_time)                                                                \
     /* Deleting a backup deletes objects that other backups share. */                              \
-    X(shared_object_swept)                                                                         \
+    X(shared_backup_object_deleted)                                                                \
     /* A transient error of the target fails the backup. */                                        \
     X(target_error_not_retried)                                                                    \
     /* A snapshot replaces a newer log. */                                                         \
-    X(old_checkpoint_installed)                                                                    \
+    X(stale_snapshot_installed)                                                                    \
     /* A voter counts as replicating if it appears alive. */                                       \
-    X(alive_counts_as_following)                                                                   \
+    X(live_voter_assumed_replicating)                                                              \
     /* The gateway resends a write that has no idempotency key. */                                 \
     X(retry_not_idempotent)                                                                        \
     /* The gateway tries only one relay. */                                                        \
@@ -93,21 +93,21 @@
     /* The bus accepts frames without checking their identity. */                                  \
     X(foreign_cluster_accepted)                                                                    \
     /* Frames of a closed stream are processed. */                                                 \
-    X(ended_stream_accepted)                                                                       \
+    X(closed_stream_accepted)                                                                      \
     /* Gaps in the frame numbers are ignored. */                                                   \
-    X(lost_frame_unnoticed)                                                                        \
+    X(frame_gap_ignored)                                                                           \
     /* A node that receives nothing is still supported. */                                         \
-    X(deaf_node_supported)                                                                         \
+    X(support_without_inbound_link)                                                                \
     /* The epoch does not advance when support ends. */                                            \
-    X(epoch_kept_at_end)                                                                           \
+    X(epoch_not_incremented)                                                                       \
     /* A lease is measured from the arrival of the reply. */                                       \
-    X(lease_from_reply)                                                                            \
+    X(lease_starts_at_reply)                                                                       \
     /* A leader resigns as soon as its lease expires. */                                           \
-    X(resigns_without_lease)                                                                       \
+    X(resigns_on_lease_expiry)                                                                     \
     /* Timeouts do not adapt to the round-trip time. */                                            \
     X(timeouts_ignore_round_trip)                                                                  \
     /* Followers assume that the leader holds its lease. */                                        \
-    X(lapse_not_reported)                                                                          \
+    X(lease_expiry_not_reported)                                                                   \
     /* A reply that overtook appends counts for follower reads. */                                 \
     X(express_reply_counts_as_fresh)                                                               \
     /* Heartbeats are queued behind entries. */                                                    \
@@ -115,7 +115,7 @@
     /* The send window does not adapt to the link. */                                              \
     X(fixed_send_window)                                                                           \
     /* The heartbeat timeout also limits the handshake. */                                         \
-    X(no_setup_timeout)                                                                            \
+    X(no_handshake_timeout)                                                                        \
     /* A clone displaces the live process of its store. */                                         \
     X(highest_incarnation_wins)                                                                    \
     /* A store that was rolled back keeps participating. */                                        \
@@ -123,29 +123,29 @@
     /* A lease ignores the peer's shorter support period. */                                       \
     X(lease_ignores_peer_settings)                                                                 \
     /* Epochs are reused after a restart. */                                                       \
-    X(epoch_kept_at_restart)                                                                       \
+    X(epoch_reused_after_restart)                                                                  \
     /* A restarted node votes before old leases have expired. */                                   \
-    X(votes_right_after_restart)                                                                   \
+    X(votes_immediately_after_restart)                                                             \
     /* The lease clock stops while the machine is suspended. */                                    \
     X(clock_stops_in_suspend)                                                                      \
     /* A follower of a live leader votes for another candidate. */                                 \
-    X(vote_against_leader)                                                                         \
+    X(votes_despite_live_leader)                                                                   \
     /* A vote request that a heartbeat overtook is granted. */                                     \
-    X(late_vote_request_counts)                                                                    \
+    X(stale_vote_request_granted)                                                                  \
     /* Entries are acknowledged before they are synced. */                                         \
     X(acknowledges_before_sync)                                                                    \
     /* A lease relies on support from a different epoch. */                                        \
-    X(lease_in_any_epoch)                                                                          \
+    X(lease_ignores_epoch)                                                                         \
     /* A term's first commit does not require support. */                                          \
     X(commits_without_support)                                                                     \
     /* A leader does not resign when it loses its support. */                                      \
     X(leads_without_support)                                                                       \
     /* A new leader that cannot commit never resigns. */                                           \
-    X(unsupported_leader_stays)                                                                    \
+    X(unsupported_leader_never_resigns)                                                            \
     /* A leader resigns without notifying its followers. */                                        \
-    X(resigns_silently)                                                                            \
+    X(resignation_not_announced)                                                                   \
     /* A former leader does not respond to append replies. */                                      \
-    X(former_leader_silent)                                                                        \
+    X(former_leader_ignores_replies)                                                               \
     /* A leader does not respond to pre-votes. */                                                  \
     X(pre_vote_ignored)                                                                            \
     /* A follower acknowledges entries that it had no space for. */                                \
@@ -159,27 +159,27 @@
     /* A candidate becomes leader before its own vote is durable. */                               \
     X(leads_before_own_vote)                                                                       \
     /* A reopened replica forgets its leader and may vote. */                                      \
-    X(leader_forgotten_at_reopen)                                                                  \
+    X(leader_not_restored_on_reopen)                                                               \
     /* A follower does not report lost frames. */                                                  \
-    X(loss_not_reported)                                                                           \
+    X(frame_loss_not_reported)                                                                     \
     /* A joint configuration requires only the new quorum. */                                      \
-    X(new_voters_decide_alone)                                                                     \
+    X(joint_quorum_ignores_old_voters)                                                             \
     /* A nearby voter campaigns before the transfer target. */                                     \
-    X(distant_successor_overtaken)                                                                 \
+    X(transfer_target_preempted)                                                                   \
     /* A leader does not resign after its removal. */                                              \
-    X(removed_leader_stays)                                                                        \
+    X(removed_leader_never_resigns)                                                                \
     /* A lagging follower is never offered a snapshot. */                                          \
-    X(checkpoint_not_offered)                                                                      \
+    X(snapshot_not_offered)                                                                        \
     /* A linearizable read does not wait for heartbeat replies. */                                 \
-    X(read_unconfirmed)                                                                            \
+    X(read_index_not_confirmed)                                                                    \
     /* A leader serves reads before its first commit. */                                           \
     X(read_before_first_commit)                                                                    \
     /* A replica votes for a candidate with an outdated log. */                                    \
-    X(vote_for_short_log)                                                                          \
+    X(votes_for_outdated_log)                                                                      \
     /* Entries of earlier terms are committed by counting replicas. */                             \
     X(commits_old_terms)                                                                           \
     /* Election timeouts are not randomized. */                                                    \
-    X(campaigns_coincide)                                                                          \
+    X(election_timeout_not_randomized)                                                             \
     /* Election timeouts do not back off. */                                                       \
     X(no_election_backoff)                                                                         \
     /* A replica ignores a leader outside its configuration. */                                    \
@@ -187,9 +187,9 @@
     /* Entries are retransmitted while a follower syncs. */                                        \
     X(slow_sync_mistaken_for_loss)                                                                 \
     /* A replica that lost its log returns with the same ID. */                                    \
-    X(lost_log_keeps_id)                                                                           \
+    X(replica_id_reused_after_log_loss)                                                            \
     /* A replica is deleted because of an outdated configuration. */                               \
-    X(removed_by_old_members)
+    X(replica_removed_by_stale_configuration)
 
 #define NK_BUG_MEMBER(name) NK_BUG_##name,
 enum nk_bug { NK_BUG_none, NK_BUGS(NK_BUG_MEMBER) NK_BUG_COUNT };

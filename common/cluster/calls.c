@@ -25,7 +25,7 @@ struct target {
 
 struct nk_calls {
     const struct nk_env *env;
-    const struct nk_member *member;
+    const struct nk_gossip_client *member;
     struct nk_rpc_client *rpc;
     struct nk_list calls;
     uint64_t last_id;
@@ -71,7 +71,7 @@ static void fail_call(struct nk_call *call, enum nk_err err)
     call->done(call, err, text, (struct nk_bytes){0});
 }
 
-void nk_calls_abandon(struct nk_calls *calls)
+void nk_calls_cancel_all(struct nk_calls *calls)
 {
     struct nk_call *call;
     while ((call = NK_LIST_FIRST(struct nk_call, &calls->calls, link)) != NULL) {
@@ -170,9 +170,9 @@ static uint32_t use_target(struct nk_calls *calls, const struct nk_cluster_membe
 /* Applies changes of the cluster state to the targets, and closes the idle ones. */
 static void update_targets(struct nk_calls *calls, uint64_t now_us)
 {
-    const struct nk_cluster *cluster = nk_member_cluster(calls->member);
-    bool changed = calls->generation != nk_member_generation(calls->member);
-    calls->generation = nk_member_generation(calls->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(calls->member);
+    bool changed = calls->generation != nk_gossip_client_generation(calls->member);
+    calls->generation = nk_gossip_client_generation(calls->member);
     if (changed) {
         nk_rpc_set_cluster_version(calls->rpc, nk_cluster_version(cluster));
     }
@@ -214,7 +214,7 @@ static void start_attempt_timer(struct nk_calls *calls, struct nk_call *call, ui
 /* Enqueues the next attempt. While the callee's link is connecting, the call remains due. */
 static void start_attempt(struct nk_calls *calls, struct nk_call *call, uint64_t now_us)
 {
-    const struct nk_cluster *cluster = nk_member_cluster(calls->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(calls->member);
     const struct nk_cluster_member *callee = find_callee(cluster, call);
     if (callee == NULL) {
         set_last_error(call, call->callee >= NK_CALLEE_ADMIN ? "no admin process is available"
@@ -350,7 +350,7 @@ uint64_t nk_calls_tick(struct nk_calls *calls)
     return next_us;
 }
 
-void nk_calls_open(const struct nk_service_context *context, const struct nk_member *member,
+void nk_calls_open(const struct nk_service_context *context, const struct nk_gossip_client *member,
                    struct nk_calls **out_calls)
 {
     static const struct nk_rpc_handler handler = {.reply = handle_rpc_reply,
@@ -366,7 +366,7 @@ void nk_calls_open(const struct nk_service_context *context, const struct nk_mem
 void nk_calls_close(struct nk_calls **calls)
 {
     if (*calls != NULL) {
-        nk_calls_abandon(*calls);
+        nk_calls_cancel_all(*calls);
         nk_rpc_close(&(*calls)->rpc);
         nk_free((*calls)->targets);
         nk_free(*calls);

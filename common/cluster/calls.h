@@ -4,7 +4,7 @@
  * call locates its callee through gossip, connects on demand, and is retried until it receives a
  * response or times out. All functions must be called on the event loop thread. */
 
-#include "common/cluster/member.h"
+#include "common/cluster/gossip_client.h"
 #include "common/cluster/rpc_client.h"
 
 enum nk_callee {
@@ -57,14 +57,14 @@ struct nk_call {
 struct nk_calls;
 
 /* Creates a client. `context` and `member` are borrowed until nk_calls_close. */
-void nk_calls_open(const struct nk_service_context *context, const struct nk_member *member,
+void nk_calls_open(const struct nk_service_context *context, const struct nk_gossip_client *member,
                    struct nk_calls **out_calls);
 
 /* Fails all pending calls with NK_CANCELLED and frees the client. */
 void nk_calls_close(struct nk_calls **calls);
 
 /* Fails all pending calls with NK_CANCELLED but leaves the client open. */
-void nk_calls_abandon(struct nk_calls *calls);
+void nk_calls_cancel_all(struct nk_calls *calls);
 
 /* Queues a call, which is sent by the next nk_calls_tick. */
 void nk_call_begin(struct nk_calls *calls, struct nk_call *call);

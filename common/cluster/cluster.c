@@ -164,7 +164,7 @@ static void apply_update(struct nk_cluster *cluster,
         NK_ASSERT(err == NK_OK);
         nk_cluster_put_shard(cluster, &shard);
     }
-    nk_cluster_stamp(cluster, update->publisher, update->sequence, update->epoch);
+    nk_cluster_set_position(cluster, update->publisher, update->sequence, update->epoch);
 }
 
 /* Checks the position of an update relative to the current state. See nk_cluster_update for the
@@ -410,8 +410,8 @@ void nk_cluster_put_shard(struct nk_cluster *cluster, const struct nk_cluster_sh
     *stored = *shard;
 }
 
-void nk_cluster_stamp(struct nk_cluster *cluster, uint64_t publisher, uint64_t sequence,
-                      uint64_t epoch)
+void nk_cluster_set_position(struct nk_cluster *cluster, uint64_t publisher, uint64_t sequence,
+                             uint64_t epoch)
 {
     NK_ASSERT(publisher != 0);
     NK_ASSERT(epoch >= cluster->epoch);

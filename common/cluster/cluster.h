@@ -211,7 +211,7 @@ enum nk_client_route nk_cluster_client_route(const struct nk_cluster_member *sel
 /* The client for which a view is built. Advertised addresses are reported as they are. Otherwise,
  * the serving node is reported under the address that the client dialed. Other nodes that listen on
  * a wildcard address are reported under that address too, unless the route is direct. */
-struct nk_cluster_reader {
+struct nk_cluster_view_client {
     /* The serving node, or "". */
     const char *node_id;
 
@@ -231,18 +231,19 @@ void nk_cluster_rpc_address(const struct nk_cluster_member *gateway,
  * has the node's ID, role (leader, follower, suspect or failed) and gRPC address. The address is
  * that of the node's own gateway if it is available, and otherwise that of the first live gateway.
  * It is empty if there is no gateway. */
-size_t nk_cluster_nodes(const struct nk_cluster *cluster, const struct nk_cluster_reader *client,
+size_t nk_cluster_nodes(const struct nk_cluster *cluster,
+                        const struct nk_cluster_view_client *client,
                         struct nk_health_node *out_nodes, size_t capacity);
 
 /* Returns whether the node's clients can be redirected to a gateway on another node. */
 bool nk_cluster_has_other_gateway(const struct nk_cluster *cluster, const char *node_id);
 
 /* Publishes the node list and the cluster version in `health`. */
-void nk_cluster_show_nodes(const struct nk_cluster *cluster, struct nk_health *health);
+void nk_cluster_publish_nodes(const struct nk_cluster *cluster, struct nk_health *health);
 
 /* Appends the serialized norikv.v1.ClusterView. */
-void nk_cluster_view_pack(const struct nk_cluster *cluster, const struct nk_cluster_reader *client,
-                          struct nk_buf *out);
+void nk_cluster_view_pack(const struct nk_cluster *cluster,
+                          const struct nk_cluster_view_client *client, struct nk_buf *out);
 
 /* The client of an HTTP request. */
 struct nk_http_client {
@@ -282,8 +283,8 @@ void nk_cluster_remove_member(struct nk_cluster *cluster, const char *node_id, c
 void nk_cluster_put_shard(struct nk_cluster *cluster, const struct nk_cluster_shard *shard);
 
 /* Sets the publisher, sequence number and epoch. */
-void nk_cluster_stamp(struct nk_cluster *cluster, uint64_t publisher, uint64_t sequence,
-                      uint64_t epoch);
+void nk_cluster_set_position(struct nk_cluster *cluster, uint64_t publisher, uint64_t sequence,
+                             uint64_t epoch);
 
 /* ---- Serialization (cluster_wire.c) ---- */
 

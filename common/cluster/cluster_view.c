@@ -114,7 +114,7 @@ enum nk_client_route nk_cluster_client_route(const struct nk_cluster_member *sel
 /* Writes the address of a gateway on a wildcard address for a client with a direct route. */
 static void write_direct_address(const struct nk_cluster *cluster,
                                  const struct nk_cluster_member *gateway,
-                                 const struct nk_cluster_reader *client,
+                                 const struct nk_cluster_view_client *client,
                                  char out_address[ADDRESS_BYTES])
 {
     const char *address = gateway->rpc_address;
@@ -136,7 +136,7 @@ static void write_direct_address(const struct nk_cluster *cluster,
 
 static void write_address_for_client(const struct nk_cluster *cluster,
                                      const struct nk_cluster_member *gateway,
-                                     const struct nk_cluster_reader *client,
+                                     const struct nk_cluster_view_client *client,
                                      char out_address[ADDRESS_BYTES])
 {
     bool is_serving = strcmp(gateway->node_id, client->node_id) == 0;
@@ -227,7 +227,8 @@ static const char *node_role(const struct nk_cluster *cluster,
     return leads_any_shard(cluster, shardhost->node_id) ? "leader" : "follower";
 }
 
-size_t nk_cluster_nodes(const struct nk_cluster *cluster, const struct nk_cluster_reader *client,
+size_t nk_cluster_nodes(const struct nk_cluster *cluster,
+                        const struct nk_cluster_view_client *client,
                         struct nk_health_node *out_nodes, size_t capacity)
 {
     size_t count = 0;
@@ -247,9 +248,9 @@ size_t nk_cluster_nodes(const struct nk_cluster *cluster, const struct nk_cluste
     return count;
 }
 
-void nk_cluster_show_nodes(const struct nk_cluster *cluster, struct nk_health *health)
+void nk_cluster_publish_nodes(const struct nk_cluster *cluster, struct nk_health *health)
 {
-    static const struct nk_cluster_reader unknown_client = {.node_id = "", .address = ""};
+    static const struct nk_cluster_view_client unknown_client = {.node_id = "", .address = ""};
     nk_health_set_cluster_version(health, nk_cluster_version(cluster));
     struct nk_health_node nodes[NK_HEALTH_NODES_MAX];
     nk_health_set_nodes(health, nodes,
@@ -272,7 +273,7 @@ struct view_parts {
 };
 
 static void view_parts_init(struct view_parts *parts, const struct nk_cluster *cluster,
-                            const struct nk_cluster_reader *client)
+                            const struct nk_cluster_view_client *client)
 {
     size_t node_capacity = nk_cluster_member_count(cluster);
     size_t shards = shard_count(cluster);
@@ -331,8 +332,8 @@ static void fill_shard(struct view_parts *parts, size_t i, const struct nk_clust
     parts->shard_list[i] = info;
 }
 
-void nk_cluster_view_pack(const struct nk_cluster *cluster, const struct nk_cluster_reader *client,
-                          struct nk_buf *out)
+void nk_cluster_view_pack(const struct nk_cluster *cluster,
+                          const struct nk_cluster_view_client *client, struct nk_buf *out)
 {
     struct view_parts parts;
     view_parts_init(&parts, cluster, client);
@@ -407,7 +408,7 @@ struct template_header {
 };
 
 static void write_page_start(const struct nk_cluster *cluster,
-                             const struct nk_cluster_reader *client, struct nk_json *json)
+                             const struct nk_cluster_view_client *client, struct nk_json *json)
 {
     size_t capacity = nk_cluster_member_count(cluster);
     struct nk_health_node *nodes = nk_alloc(capacity * sizeof *nodes);
@@ -439,7 +440,8 @@ void nk_cluster_view_template(const struct nk_cluster *cluster, const char *node
     for (enum nk_client_route route = 0; route < NK_ROUTE_COUNT; route++) {
         header.offsets[route] = out->size - start;
         nk_json_init(&json, out);
-        write_page_start(cluster, &(struct nk_cluster_reader){node_id, any.address, route}, &json);
+        write_page_start(cluster, &(struct nk_cluster_view_client){node_id, any.address, route},
+                         &json);
     }
     header.offsets[NK_ROUTE_COUNT] = out->size - start;
     memcpy(out->data + start, &header, sizeof header);

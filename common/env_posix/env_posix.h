@@ -53,7 +53,7 @@ void env_posix_exit_on_eof(int fd);
 
 /* Returns the number of CPUs in the affinity mask, limited to the cgroup's CPU quota rounded up.
  * The result is at least 1. */
-unsigned env_posix_core_count(void);
+unsigned env_posix_cpu_count(void);
 
 /* Raises the soft limit on open file descriptors to the hard limit, and returns the limit. */
 uint64_t env_posix_raise_file_limit(void);

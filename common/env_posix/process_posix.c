@@ -166,7 +166,7 @@ static unsigned cgroup_cpu_quota(void)
     return (unsigned)((allowed_us + period_us - 1) / period_us);
 }
 
-unsigned env_posix_core_count(void)
+unsigned env_posix_cpu_count(void)
 {
     cpu_set_t set;
     int count = sched_getaffinity(0, sizeof set, &set) == 0 ? CPU_COUNT(&set) : 0;

@@ -55,8 +55,8 @@ void env_zmq_close(struct env_zmq **zmq);
 /* Rebinds every ipc address whose socket file was deleted or replaced, and sets *out_rebound if any
  * was rebound. The directory must exist. Existing links are unaffected. Returns the same errors as
  * env_zmq_open. Must be called on the event loop thread. */
-NK_MUST_CHECK enum nk_err env_zmq_keep_bound(struct env_zmq *zmq, bool *out_rebound,
-                                             struct nk_text *reason);
+NK_MUST_CHECK enum nk_err env_zmq_rebind_deleted(struct env_zmq *zmq, bool *out_rebound,
+                                                 struct nk_text *reason);
 
 /* Returns the network interface. Once nk_run has started, only the event loop thread may use it. */
 struct nk_net env_zmq_net(struct env_zmq *zmq);

@@ -213,7 +213,7 @@ void env_zmq_close(struct env_zmq **zmq_p)
     *zmq_p = NULL;
 }
 
-enum nk_err env_zmq_keep_bound(struct env_zmq *zmq, bool *out_rebound, struct nk_text *reason)
+enum nk_err env_zmq_rebind_deleted(struct env_zmq *zmq, bool *out_rebound, struct nk_text *reason)
 {
     bool router = false;
     bool publisher = false;

@@ -128,7 +128,7 @@ static enum nk_err run_iteration(struct loop *loop, bool *out_end, struct nk_tex
                                   .frames_us = pumped_us - loop->woken_us,
                                   .jobs_us = now_us - pumped_us};
     uint64_t done_us = now_us;
-    nk_health_beat(options->health);
+    nk_health_heartbeat(options->health);
     if (event_count > 0 || wakeups != loop->ticked_wakeups || now_us >= loop->next_tick_us) {
         loop->next_tick_us = options->ops->tick(options->role);
         loop->ticked_wakeups = wakeups;

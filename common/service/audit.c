@@ -107,7 +107,7 @@ static void log_entry(const struct nk_audit *audit, const struct entry *entry)
     if (entry->port != 0) {
         nk_endpoint_add(&text, &endpoint);
     }
-    bool passed = entry->key.check == NK_AUDIT_PASSED;
+    bool passed = entry->key.check == NK_AUDIT_ALLOWED;
     const struct nk_log_field fields[] = {
         NK_LOG_TEXT("user", entry->key.user),       NK_LOG_TEXT("address", address),
         NK_LOG_TEXT("action", entry->key.action),   NK_LOG_TEXT("reason", entry->key.reason),
@@ -124,7 +124,7 @@ static bool count_entry(struct period *period, const struct entry *entry, uint64
     size_t host_rejections = 0;
     for (size_t i = 0; i < period->count; i++) {
         host_rejections +=
-            period->entries[i].key.check != NK_AUDIT_PASSED &&
+            period->entries[i].key.check != NK_AUDIT_ALLOWED &&
             memcmp(period->entries[i].key.ip, entry->key.ip, sizeof entry->key.ip) == 0;
         if (period->hashes[i] == hash &&
             memcmp(&period->entries[i].key, &entry->key, sizeof entry->key) == 0) {
@@ -132,7 +132,7 @@ static bool count_entry(struct period *period, const struct entry *entry, uint64
             return false;
         }
     }
-    bool is_rejection = entry->key.check != NK_AUDIT_PASSED;
+    bool is_rejection = entry->key.check != NK_AUDIT_ALLOWED;
     if (is_rejection && (host_rejections == HOST_REJECTIONS_MAX ||
                          period->rejections == REJECTIONS_MAX || period->count == ENTRIES_MAX)) {
         period->omitted++;
@@ -161,7 +161,7 @@ void nk_audit(struct nk_audit *audit, const struct nk_audit_event *event)
     (void)snprintf(entry.key.action, sizeof entry.key.action, "%s", event->action);
     (void)snprintf(entry.key.reason, sizeof entry.key.reason, "%s",
                    event->reason != NULL ? event->reason : "");
-    if (event->check != NK_AUDIT_PASSED) {
+    if (event->check != NK_AUDIT_ALLOWED) {
         nk_counter_add(&audit->rejected[event->check], 1);
     }
     uint64_t hash = nk_xxh64(nk_bytes_of(&entry.key, sizeof entry.key), 0);

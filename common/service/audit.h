@@ -23,7 +23,7 @@ enum nk_audit_check {
     NK_AUDIT_AUTHORIZATION,
     NK_AUDIT_LIMIT,
     /* An accepted administrative call. It is not counted as a rejection. */
-    NK_AUDIT_PASSED,
+    NK_AUDIT_ALLOWED,
 };
 
 /* An audit event. The strings are copied and may be truncated. They must not contain tokens, keys

@@ -10,7 +10,7 @@
 #include "common/service/copy_string.h"
 #include "common/service/json.h"
 #include "common/service/node_condition.h"
-#include "common/service/published.h"
+#include "common/service/shared_bytes.h"
 #include "common/service/version.h"
 
 /* The event loop is considered stalled after this long without a heartbeat. */
@@ -44,9 +44,9 @@ struct nk_health {
     _Atomic bool shard0_responsive;
 
     /* An array of struct nk_health_node. */
-    struct nk_published nodes;
-    struct nk_published explanation;
-    struct nk_published replication;
+    struct nk_shared_bytes nodes;
+    struct nk_shared_bytes explanation;
+    struct nk_shared_bytes replication;
 };
 
 static const char *const status_names[] = {"healthy", "degraded", "unhealthy"};
@@ -72,9 +72,9 @@ void nk_health_open(const struct nk_clock *clock, const char *role, const char *
     atomic_init(&health->ready, false);
     atomic_init(&health->ready_reason, "starting");
     atomic_init(&health->shard0_responsive, strcmp(role, "gateway") != 0);
-    nk_published_init(&health->nodes);
-    nk_published_init(&health->replication);
-    nk_published_init(&health->explanation);
+    nk_shared_bytes_init(&health->nodes);
+    nk_shared_bytes_init(&health->replication);
+    nk_shared_bytes_init(&health->explanation);
     *out_health = health;
 }
 
@@ -83,9 +83,9 @@ void nk_health_close(struct nk_health **health)
     if (health == NULL || *health == NULL) {
         return;
     }
-    nk_published_deinit(&(*health)->nodes);
-    nk_published_deinit(&(*health)->replication);
-    nk_published_deinit(&(*health)->explanation);
+    nk_shared_bytes_deinit(&(*health)->nodes);
+    nk_shared_bytes_deinit(&(*health)->replication);
+    nk_shared_bytes_deinit(&(*health)->explanation);
     nk_free((*health)->rows);
     nk_free(*health);
     *health = NULL;
@@ -93,7 +93,7 @@ void nk_health_close(struct nk_health **health)
 
 /* ---- Updates (event loop thread) ---- */
 
-void nk_health_beat(struct nk_health *health)
+void nk_health_heartbeat(struct nk_health *health)
 {
     atomic_store_explicit(&health->heartbeat_us, nk_mono_us(&health->clock), memory_order_relaxed);
 }
@@ -117,7 +117,7 @@ void nk_health_leave(struct nk_health *health)
 
 void nk_health_explain(struct nk_health *health, const char *text)
 {
-    nk_published_set(&health->explanation, nk_bytes_of_string(text));
+    nk_shared_bytes_set(&health->explanation, nk_bytes_of_string(text));
 }
 
 void nk_health_set_loopback_only(struct nk_health *health, bool loopback_only)
@@ -144,13 +144,13 @@ void nk_health_set_cluster_version(struct nk_health *health, uint32_t version)
 void nk_health_set_nodes(struct nk_health *health, const struct nk_health_node *nodes, size_t count)
 {
     NK_ASSERT(count <= NK_HEALTH_NODES_MAX);
-    nk_published_set(&health->nodes, nk_bytes_of(nodes, count * sizeof *nodes));
+    nk_shared_bytes_set(&health->nodes, nk_bytes_of(nodes, count * sizeof *nodes));
 }
 
 void nk_health_set_replication(struct nk_health *health,
                                const struct nk_health_replication *replication)
 {
-    nk_published_set(&health->replication, nk_bytes_of(replication, sizeof *replication));
+    nk_shared_bytes_set(&health->replication, nk_bytes_of(replication, sizeof *replication));
 }
 
 /* ---- Queries (any thread) ---- */
@@ -205,7 +205,7 @@ void nk_health_explanation(struct nk_health *health, struct nk_buf *out)
                  "reach the seeds on other machines; set rpc_addr to 0.0.0.0:PORT or to "
                  "an external address, or correct the host name in /etc/hosts\n");
     }
-    nk_published_copy(&health->explanation, out);
+    nk_shared_bytes_copy(&health->explanation, out);
 }
 
 enum nk_health_status nk_health_status(struct nk_health *health)
@@ -251,8 +251,8 @@ static void write_node_replication(struct nk_json *json, const struct nk_health_
 
 static void write_replication(struct nk_json *json, struct nk_health *health)
 {
-    struct nk_published_block *block;
-    struct nk_bytes bytes = nk_published_ref(&health->replication, &block);
+    struct nk_shared_bytes_block *block;
+    struct nk_bytes bytes = nk_shared_bytes_ref(&health->replication, &block);
     if (bytes.size > 0) {
         const struct nk_health_replication *state = (const void *)bytes.data;
         nk_json_name(json, "replication");
@@ -271,7 +271,7 @@ static void write_replication(struct nk_json *json, struct nk_health *health)
         nk_json_close(json, ']');
         nk_json_close(json, '}');
     }
-    nk_published_release(block);
+    nk_shared_bytes_release(block);
 }
 
 void nk_health_write_nodes(struct nk_json *json, const struct nk_health_node *nodes, size_t count)
@@ -393,7 +393,7 @@ static void write_version(struct nk_json *json, uint32_t version)
     char memory[16];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    nk_version_add(&text, version);
+    nk_version_format(&text, version);
     if (version != NK_VERSION_UNKNOWN) {
         nk_json_name(json, "cluster_version");
         nk_json_text(json, memory);
@@ -406,8 +406,8 @@ void nk_health_json(struct nk_health *health, struct nk_buf *out)
     if (nk_health_live(health, &reason)) {
         reason = atomic_load_explicit(&health->reason, memory_order_relaxed);
     }
-    struct nk_published_block *block;
-    struct nk_bytes nodes = nk_published_ref(&health->nodes, &block);
+    struct nk_shared_bytes_block *block;
+    struct nk_bytes nodes = nk_shared_bytes_ref(&health->nodes, &block);
     struct nk_json json;
     nk_json_init(&json, out);
     nk_json_open(&json, '{');
@@ -437,5 +437,5 @@ void nk_health_json(struct nk_health *health, struct nk_buf *out)
     write_shards(&json, health);
     nk_json_close(&json, '}');
     nk_buf_append_u8(out, '\n');
-    nk_published_release(block);
+    nk_shared_bytes_release(block);
 }

@@ -4,7 +4,7 @@
  * operation blocks on another thread's work or on I/O.
  *
  * Scalars and the fields of shard rows are individual atomics. The node list is an immutable block
- * that is replaced atomically (see published.h). */
+ * that is replaced atomically (see shared_bytes.h). */
 
 #include "common/base/buf.h"
 #include "common/env/clock.h"
@@ -114,7 +114,7 @@ void nk_health_close(struct nk_health **health);
 /* ---- Updates (event loop thread) ---- */
 
 /* Records an event loop heartbeat. Call it at least once a second. */
-void nk_health_beat(struct nk_health *health);
+void nk_health_heartbeat(struct nk_health *health);
 
 /* Sets the status. `reason` must be a static string holding a short code, such as "starting" or
  * "no-gossip", or an empty string. */

@@ -1,6 +1,6 @@
 #include "common/service/version.h"
 
-uint32_t nk_version_own(void)
+uint32_t nk_version_current(void)
 {
     return nk_version_parse(NK_BUILD_VERSION);
 }
@@ -21,7 +21,7 @@ uint32_t nk_version_parse(const char *text)
     return version;
 }
 
-void nk_version_add(struct nk_text *out, uint32_t version)
+void nk_version_format(struct nk_text *out, uint32_t version)
 {
     nk_text_printf(out, "%u.%u.%u", version >> 16, version >> 8 & 0xff, version & 0xff);
 }

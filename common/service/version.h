@@ -7,8 +7,8 @@
 #define NK_VERSION_UNKNOWN ((uint32_t)0)
 
 /* Returns the version of this program. */
-uint32_t nk_version_own(void);
+uint32_t nk_version_current(void);
 
 /* Parses a version such as "0.3.1". Returns NK_VERSION_UNKNOWN if the text is malformed. */
 uint32_t nk_version_parse(const char *text);
-void nk_version_add(struct nk_text *out, uint32_t version);
+void nk_version_format(struct nk_text *out, uint32_t version);

@@ -75,7 +75,7 @@ static void open_member(struct admin *admin)
     self.bus_port = net->ops->bus_port(net->ctx);
     self.incarnation = admin->context->incarnation;
     self.state = NK_MEMBER_ALIVE;
-    nk_member_open(admin->context, &self, &admin->member);
+    nk_gossip_client_open(admin->context, &self, &admin->member);
 }
 
 static void register_role_metrics(struct role *role)
@@ -104,7 +104,7 @@ static void role_deinit(void **ctx)
     user_store_free(&admin->users);
     system_record_free(&admin->state);
     nk_calls_close(&admin->calls);
-    nk_member_close(&admin->member);
+    nk_gossip_client_close(&admin->member);
     nk_bus_close(&role->bus);
     nk_free(role);
     *ctx = NULL;
@@ -163,7 +163,7 @@ static void role_receive(void *ctx, nk_peer from, struct nk_bytes frame)
     } else if (accepted && type == NK_FRAME_SHARD_REPLIES) {
         (void)nk_calls_receive(admin->calls, from, message);
     } else if (accepted) {
-        accepted = nk_member_receive(admin->member, from, type, message);
+        accepted = nk_gossip_client_receive(admin->member, from, type, message);
     }
     nk_counter_add(&role->dropped, !accepted);
 }
@@ -172,13 +172,13 @@ static void role_receive(void *ctx, nk_peer from, struct nk_bytes frame)
 static void update_identity(struct role *role)
 {
     struct admin *admin = &role->admin;
-    uint64_t generation = nk_member_generation(admin->member);
+    uint64_t generation = nk_gossip_client_generation(admin->member);
     if (generation == role->generation && !nk_err_is_fault(role->identity_err) &&
         role->identity_err != NK_NO_SPACE) {
         return;
     }
     role->generation = generation;
-    const struct nk_cluster *cluster = nk_member_cluster(admin->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(admin->member);
     enum nk_err previous_err = role->identity_err;
     role->identity_err =
         nk_bus_has_cluster(role->bus) ? admin_identity_learn(&admin->identity, cluster) : NK_OK;
@@ -189,7 +189,7 @@ static void update_identity(struct role *role)
                          : "failed to save the cluster ID",
                      NK_LOG_TEXT("err", nk_err_name(role->identity_err)));
     }
-    nk_cluster_show_nodes(cluster, admin->context->health);
+    nk_cluster_publish_nodes(cluster, admin->context->health);
 }
 
 static bool has_finished_suspending(const struct role *role)
@@ -206,7 +206,7 @@ static void update_active_state(struct role *role)
     struct admin *admin = &role->admin;
 
     const struct nk_cluster_member *active_admin =
-        nk_cluster_active_admin(nk_member_cluster(admin->member));
+        nk_cluster_active_admin(nk_gossip_client_cluster(admin->member));
     bool active = admin->identity.known && role->identity_err == NK_OK &&
                   !has_finished_suspending(role) && active_admin != NULL &&
                   active_admin->incarnation == admin->context->incarnation;
@@ -229,9 +229,9 @@ static void update_active_state(struct role *role)
 static void update_health(struct role *role, enum target_health target_health)
 {
     struct nk_health *health = role->admin.context->health;
-    bool registered = nk_member_registered(role->admin.member);
+    bool registered = nk_gossip_client_registered(role->admin.member);
     nk_gauge_set(&role->registered, registered);
-    nk_health_beat(health);
+    nk_health_heartbeat(health);
     if (!registered) {
         nk_health_set(health, NK_DEGRADED, "no-gossip");
     } else if (role->identity_err == NK_CONFLICT) {
@@ -259,7 +259,7 @@ static uint64_t role_tick(void *ctx)
     struct role *role = ctx;
     struct admin *admin = &role->admin;
     uint64_t now_us = admin_now_us(admin);
-    uint64_t next_us = nk_min_u64(nk_member_tick(admin->member), now_us + TICK_INTERVAL_US);
+    uint64_t next_us = nk_min_u64(nk_gossip_client_tick(admin->member), now_us + TICK_INTERVAL_US);
     update_identity(role);
     update_active_state(role);
     if (admin_state(admin) != NULL && !role->stopping && now_us >= role->next_schedule_check_us) {
@@ -269,7 +269,7 @@ static uint64_t role_tick(void *ctx)
 
     /* The first tick may end a migration for which requests are waiting. The second tick sends the
      * reads and writes that they have requested. */
-    uint32_t cluster_version = nk_cluster_version(nk_member_cluster(admin->member));
+    uint32_t cluster_version = nk_cluster_version(nk_gossip_client_cluster(admin->member));
     (void)user_store_tick(admin->users, cluster_version);
     if (!role->stopping) {
         api_tick(admin);
@@ -305,7 +305,7 @@ static bool role_stopped(void *ctx)
 
 static enum nk_err role_fault(void *ctx, struct nk_text *reason)
 {
-    enum nk_err err = nk_member_fault(((struct role *)ctx)->admin.member);
+    enum nk_err err = nk_gossip_client_fault(((struct role *)ctx)->admin.member);
     if (err != NK_OK) {
         nk_text_add(reason, "another process with this node_id and role is running");
     }

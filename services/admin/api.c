@@ -176,7 +176,7 @@ static enum nk_err snapshot_shard(struct request *request)
         return reject_request(request, NK_CONFLICT, entry->operation->message);
     }
     const struct nk_cluster_shard *known =
-        nk_cluster_shard(nk_member_cluster(request->admin->member), job_template.shard);
+        nk_cluster_shard(nk_gossip_client_cluster(request->admin->member), job_template.shard);
     Norikv__V1__ShardReplica replicas[NK_CLUSTER_REPLICAS_MAX];
     Norikv__V1__ShardReplica *list[NK_CLUSTER_REPLICAS_MAX];
     Norikv__V1__ShardInfo info = NORIKV__V1__SHARD_INFO__INIT;
@@ -462,7 +462,7 @@ static enum nk_err describe_backup(struct request *request)
 
 static enum nk_err read_marker(struct request *request)
 {
-    const Norikv__Internal__V1__TreeRequest *parameters = (void *)request->message;
+    const Norikv__Internal__V1__StorageRequest *parameters = (void *)request->message;
     struct archive archive;
     archive_init(&archive, backup_request_target(request->admin),
                  request->admin->identity.cluster_id);
@@ -521,7 +521,7 @@ static void add_location_hint(struct request *request)
     }
 }
 
-static const struct method marker_method = {"", &norikv__internal__v1__tree_request__descriptor,
+static const struct method marker_method = {"", &norikv__internal__v1__storage_request__descriptor,
                                             read_marker, true};
 
 static const struct method methods[] = {

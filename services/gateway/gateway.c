@@ -7,8 +7,8 @@
 #include "common/base/assert.h"
 #include "common/base/limits.h"
 #include "common/cluster/bus.h"
-#include "common/cluster/member.h"
-#include "common/service/published.h"
+#include "common/cluster/gossip_client.h"
+#include "common/service/shared_bytes.h"
 #include "proto/frame.h"
 #include "services/gateway/api/admin_proxy.h"
 #include "services/gateway/auth/wait_queue.h"
@@ -72,7 +72,7 @@ struct gateway {
 
     /* The remaining fields belong to the event loop thread unless noted otherwise. */
     uint64_t released_count;
-    struct nk_member *member;
+    struct nk_gossip_client *member;
 
     /* The generation of the cluster state that was last passed to the dispatcher and the
      * watches. */
@@ -103,7 +103,7 @@ struct gateway {
     struct gateway_metrics metrics;
 
     /* An array of struct process_address for this node. Any thread may read it. */
-    struct nk_published processes;
+    struct nk_shared_bytes processes;
     struct health_monitor *monitor;
     struct ok_to_stop *ok_to_stop;
 
@@ -243,8 +243,8 @@ void gateway_targets_json(struct gateway *gateway, const struct nk_http_client *
 
 bool gateway_process_address(struct gateway *gateway, const char *role, char *out_address)
 {
-    struct nk_published_block *block;
-    struct nk_bytes bytes = nk_published_ref(&gateway->processes, &block);
+    struct nk_shared_bytes_block *block;
+    struct nk_bytes bytes = nk_shared_bytes_ref(&gateway->processes, &block);
     const struct process_address *processes = (const struct process_address *)bytes.data;
     bool found = false;
     for (size_t i = 0; i < bytes.size / sizeof *processes && !found; i++) {
@@ -253,7 +253,7 @@ bool gateway_process_address(struct gateway *gateway, const char *role, char *ou
             memcpy(out_address, processes[i].address, sizeof processes[i].address);
         }
     }
-    nk_published_release(block);
+    nk_shared_bytes_release(block);
     return found;
 }
 
@@ -300,7 +300,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     wait_queue_open(NK_GATEWAY_WAITING_MAX, NK_GATEWAY_WAITING_BYTES_MAX,
                     &gateway->waiting_requests);
     wait_queue_open(NK_GATEWAY_WAITING_MAX, 0, &gateway->waiting_watches);
-    nk_published_init(&gateway->processes);
+    nk_shared_bytes_init(&gateway->processes);
     gateway_metrics_init(&gateway->metrics, context->metrics);
     health_monitor_open(&gateway->context, &gateway->monitor);
     uint64_t poll_us = poll_interval_min_us(gateway);
@@ -341,7 +341,7 @@ static void gateway_receive(void *role, nk_peer from, struct nk_bytes frame)
             !gateway_dispatcher_receive(gateway->dispatcher, from, message, now_us(gateway))) {
             nk_counter_add(&gateway->metrics.invalid_frames, 1);
         }
-    } else if (!nk_member_receive(gateway->member, from, type, message)) {
+    } else if (!nk_gossip_client_receive(gateway->member, from, type, message)) {
         nk_counter_add(&gateway->metrics.invalid_frames, 1);
     }
 }
@@ -349,9 +349,9 @@ static void gateway_receive(void *role, nk_peer from, struct nk_bytes frame)
 static uint64_t gateway_tick(void *role)
 {
     struct gateway *gateway = role;
-    nk_health_beat(gateway->context.health);
-    uint64_t next_us = nk_member_tick(gateway->member);
-    if (nk_member_generation(gateway->member) != gateway->generation) {
+    nk_health_heartbeat(gateway->context.health);
+    uint64_t next_us = nk_gossip_client_tick(gateway->member);
+    if (nk_gossip_client_generation(gateway->member) != gateway->generation) {
         apply_cluster_state(gateway);
     }
     resume_waiters(gateway);
@@ -365,7 +365,7 @@ static uint64_t gateway_tick(void *role)
         ok_to_stop_abort_all(gateway->ok_to_stop);
 
         /* Operations that these calls have started continue in the admin process. */
-        nk_calls_abandon(gateway->calls);
+        nk_calls_cancel_all(gateway->calls);
     } else {
         next_us = nk_min_u64(next_us, gateway_authorizer_tick(gateway->authorizer, now));
     }
@@ -388,13 +388,13 @@ static uint64_t gateway_tick(void *role)
     if (gateway_router_generation(router) != gateway->reported_generation) {
         gateway->reported_generation = gateway_router_generation(router);
         gateway->routes_changed_us = now;
-        size_t reachable = health_monitor_update_routes(gateway->monitor,
-                                                        nk_member_cluster(gateway->member), router);
+        size_t reachable = health_monitor_update_routes(
+            gateway->monitor, nk_gossip_client_cluster(gateway->member), router);
         nk_gauge_set(&gateway->metrics.shardhosts, (int64_t)reachable);
     }
     health_monitor_set_congestion(gateway->monitor, rpc_stats->congestion_us);
     health_monitor_set_port_healthy(gateway->monitor, is_grpc_port_healthy(gateway, now));
-    health_monitor_publish(gateway->monitor, nk_member_registered(gateway->member), now);
+    health_monitor_publish(gateway->monitor, nk_gossip_client_registered(gateway->member), now);
     next_us = nk_min_u64(next_us, ok_to_stop_tick(gateway->ok_to_stop,
                                                   health_monitor_upgrading(gateway->monitor), now));
     if (!stopping) {
@@ -423,13 +423,13 @@ static uint64_t gateway_tick(void *role)
 static uint64_t gateway_leave(void *role)
 {
     struct gateway *gateway = role;
-    if (!nk_cluster_has_other_gateway(nk_member_cluster(gateway->member),
+    if (!nk_cluster_has_other_gateway(nk_gossip_client_cluster(gateway->member),
                                       gateway->context.config->node_id)) {
         return 0;
     }
-    struct nk_cluster_member self = *nk_member_self(gateway->member);
+    struct nk_cluster_member self = *nk_gossip_client_self(gateway->member);
     self.leaving = true;
-    nk_member_change(gateway->member, &self);
+    nk_gossip_client_set_self(gateway->member, &self);
     return LEAVE_DELAY_US + LEAVE_ROUND_TRIPS * longest_round_trip_us(gateway);
 }
 
@@ -453,7 +453,7 @@ static bool gateway_stopped(void *role)
            atomic_load(&gateway->submitted_count) == gateway->released_count;
 }
 
-void gateway_end(struct gateway *gateway)
+void gateway_abort(struct gateway *gateway)
 {
     gateway_stop(gateway);
     gateway_dispatcher_abort_all(gateway->dispatcher);
@@ -462,7 +462,7 @@ void gateway_end(struct gateway *gateway)
     while (!gateway_stopped(gateway)) {
         drain_request_queues(gateway);
         drain_watch_queues(gateway);
-        nk_calls_abandon(gateway->calls);
+        nk_calls_cancel_all(gateway->calls);
         ok_to_stop_abort_all(gateway->ok_to_stop);
     }
 }
@@ -470,7 +470,7 @@ void gateway_end(struct gateway *gateway)
 static void gateway_deinit(void **role)
 {
     struct gateway *gateway = *role;
-    gateway_end(gateway);
+    gateway_abort(gateway);
     gateway_dispatcher_close(&gateway->dispatcher);
     ok_to_stop_close(&gateway->ok_to_stop);
     health_monitor_close(&gateway->monitor);
@@ -480,8 +480,8 @@ static void gateway_deinit(void **role)
     wait_queue_close(&gateway->waiting_requests);
     wait_queue_close(&gateway->waiting_watches);
     cluster_watches_close(&gateway->watches);
-    nk_published_deinit(&gateway->processes);
-    nk_member_close(&gateway->member);
+    nk_shared_bytes_deinit(&gateway->processes);
+    nk_gossip_client_close(&gateway->member);
     nk_bus_close(&gateway->context.bus);
     nk_free(gateway);
     *role = NULL;
@@ -490,13 +490,13 @@ static void gateway_deinit(void **role)
 static enum nk_err gateway_fault(void *role, struct nk_text *reason)
 {
     struct gateway *gateway = role;
-    enum nk_err err = nk_member_fault(gateway->member);
+    enum nk_err err = nk_gossip_client_fault(gateway->member);
     if (err != NK_OK) {
         nk_text_printf(reason, "another running gateway already uses node_id %s",
                        gateway->context.config->node_id);
         return err;
     }
-    uint32_t cluster_shards = nk_cluster_total_shards(nk_member_cluster(gateway->member));
+    uint32_t cluster_shards = nk_cluster_total_shards(nk_gossip_client_cluster(gateway->member));
     uint32_t configured_shards = gateway->context.config->cluster.total_shards;
     if (cluster_shards != 0 && cluster_shards != configured_shards) {
         nk_text_printf(reason,
@@ -531,8 +531,8 @@ static void open_member(struct gateway *gateway)
     (void)snprintf(self.rpc_address, sizeof self.rpc_address, "%s",
                    rpc_address[0] != '\0' ? rpc_address : context->rpc_address);
     (void)snprintf(self.http_address, sizeof self.http_address, "%s", context->http_address);
-    nk_member_open(context, &self, &gateway->member);
-    gateway->generation = nk_member_generation(gateway->member);
+    nk_gossip_client_open(context, &self, &gateway->member);
+    gateway->generation = nk_gossip_client_generation(gateway->member);
 }
 
 static uint64_t now_us(const struct gateway *gateway)
@@ -547,8 +547,8 @@ static uint64_t longest_round_trip_us(const struct gateway *gateway)
 
 static void apply_cluster_state(struct gateway *gateway)
 {
-    const struct nk_cluster *cluster = nk_member_cluster(gateway->member);
-    gateway->generation = nk_member_generation(gateway->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(gateway->member);
+    gateway->generation = nk_gossip_client_generation(gateway->member);
     gateway_dispatcher_update_cluster(gateway->dispatcher, cluster, now_us(gateway));
     cluster_watches_publish(gateway->watches, cluster);
     publish_processes(gateway, cluster);
@@ -571,7 +571,7 @@ static void publish_processes(struct gateway *gateway, const struct nk_cluster *
             nk_buf_append(&processes, nk_bytes_of(&process, sizeof process));
         }
     }
-    nk_published_set(&gateway->processes, nk_buf_bytes(&processes));
+    nk_shared_bytes_set(&gateway->processes, nk_buf_bytes(&processes));
     nk_buf_deinit(&processes);
 }
 
@@ -821,7 +821,7 @@ static void poll_reports(struct gateway *gateway, uint64_t now)
 {
     struct nk_registry_version known = health_monitor_evidence(gateway->monitor)->registry.version;
     Norikv__Internal__V1__ReportRequest request = NORIKV__INTERNAL__V1__REPORT_REQUEST__INIT;
-    request.asked_us = now;
+    request.request_sent_us = now;
     request.probe_links = ok_to_stop_pending(gateway->ok_to_stop);
     request.registry_recovery = known.recovery;
     request.registry_index = known.index;

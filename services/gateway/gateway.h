@@ -77,4 +77,4 @@ bool gateway_process_address(struct gateway *gateway, const char *role, char *ou
 /* Stops the gateway without waiting for shardhosts, and runs the final callback of every request
  * and watch. New requests are rejected, so the frontends and then the role can be closed. Must be
  * called on the event loop thread after the last tick. */
-void gateway_end(struct gateway *gateway);
+void gateway_abort(struct gateway *gateway);

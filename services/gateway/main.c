@@ -76,7 +76,7 @@ static struct nk_http_handler http_handler(void *ctx, void *role)
 
 static void shut_down_role(void *ctx, void *role)
 {
-    gateway_end(role);
+    gateway_abort(role);
     node_metrics_stop(((struct frontend *)ctx)->metrics);
 }
 

@@ -17,8 +17,8 @@
 #include "common/base/assert.h"
 #include "common/cluster/bus.h"
 #include "common/service/meta_writer.h"
-#include "common/service/published.h"
-#include "common/service/refusal.h"
+#include "common/service/shared_bytes.h"
+#include "common/service/node_id_conflict.h"
 #include "common/service/relocation.h"
 #include "common/service/version.h"
 #include "proto/frame.h"
@@ -97,8 +97,8 @@ struct gossip {
 
     bool pages_stale;
     uint64_t pages_due_us;
-    struct nk_published cluster_page;
-    struct nk_published targets_page;
+    struct nk_shared_bytes cluster_page;
+    struct nk_shared_bytes targets_page;
 
     bool stopping;
 
@@ -240,7 +240,7 @@ static void describe_self(const struct gossip *gossip, struct nk_cluster_member 
     self->bus_port = net->ops->bus_port(net->ctx);
     self->incarnation = gossip->context->incarnation;
     self->state = NK_MEMBER_ALIVE;
-    self->version = nk_version_own();
+    self->version = nk_version_current();
     self->supervised = gossip->context->config->server.supervised;
 }
 
@@ -256,8 +256,8 @@ static void role_deinit(void **role)
     gossip_processes_deinit(&gossip->processes);
     nk_meta_writer_deinit(&gossip->meta_writer);
     nk_map_deinit(&gossip->snapshot_waiters);
-    nk_published_deinit(&gossip->cluster_page);
-    nk_published_deinit(&gossip->targets_page);
+    nk_shared_bytes_deinit(&gossip->cluster_page);
+    nk_shared_bytes_deinit(&gossip->targets_page);
     nk_arena_deinit(&gossip->arena);
     nk_buf_deinit(&gossip->frame);
     nk_bus_close(&gossip->bus);
@@ -350,8 +350,8 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     describe_self(gossip, &self);
     gossip_processes_init(&gossip->processes, &self, &gossip->env->log, &gossip->metrics);
     nk_map_init(&gossip->snapshot_waiters);
-    nk_published_init(&gossip->cluster_page);
-    nk_published_init(&gossip->targets_page);
+    nk_shared_bytes_init(&gossip->cluster_page);
+    nk_shared_bytes_init(&gossip->targets_page);
     nk_arena_init(&gossip->arena, 64 * NK_KIB, MESSAGE_MEMORY_MAX);
     nk_buf_init(&gossip->frame);
     nk_meta_writer_init(&gossip->meta_writer, gossip->env, NK_LANE_BACKGROUND, log_save_failure,
@@ -360,7 +360,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     gossip_peers_open(context, &gossip->processes, &gossip->epoch, gossip->resolver,
                       &gossip->peers);
     *out_role = gossip;
-    err = nk_rejection_check(context, reason);
+    err = nk_node_id_conflict_check(context, reason);
     if (err == NK_OK) {
         err = load_saved_state(gossip, reason);
     }
@@ -375,7 +375,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
         gossip->hold_until_us = now_us(gossip) + STARTUP_HOLD_US;
     }
     gossip_metrics_init(&gossip->metrics, context->metrics);
-    nk_health_beat(context->health);
+    nk_health_heartbeat(context->health);
     nk_health_set(context->health, NK_HEALTHY, "");
     nk_health_set_ready(context->health, true, "");
     return NK_OK;
@@ -456,7 +456,7 @@ static void record_report(struct gossip_registration *reporter,
                           const struct gossip_wire_report *report)
 {
     bool next = report->sequence == reporter->reports + 1;
-    reporter->report_lost = !report->first_of_all && (reporter->report_lost || !next);
+    reporter->report_lost = !report->starts_full_report && (reporter->report_lost || !next);
     reporter->reports = report->sequence;
     reporter->reported = true;
 }
@@ -765,11 +765,11 @@ static void render_pages(struct gossip *gossip, uint64_t now)
     nk_buf_clear(&gossip->frame);
     const char *node_id = gossip->context->config->node_id;
     nk_cluster_view_template(cluster, node_id, gossip_role_ops.name, &gossip->frame);
-    nk_published_set(&gossip->cluster_page, nk_buf_bytes(&gossip->frame));
+    nk_shared_bytes_set(&gossip->cluster_page, nk_buf_bytes(&gossip->frame));
     nk_buf_clear(&gossip->frame);
     nk_cluster_targets_json(cluster, node_id, &gossip->frame);
-    nk_published_set(&gossip->targets_page, nk_buf_bytes(&gossip->frame));
-    nk_cluster_show_nodes(cluster, gossip->context->health);
+    nk_shared_bytes_set(&gossip->targets_page, nk_buf_bytes(&gossip->frame));
+    nk_cluster_publish_nodes(cluster, gossip->context->health);
     nk_gauge_set(&gossip->metrics.processes, (int64_t)nk_cluster_member_count(cluster));
     if (gossip->epoch.unsafe) {
         nk_health_set(gossip->context->health, NK_DEGRADED, "metadata-not-written");
@@ -809,7 +809,7 @@ static uint64_t role_tick(void *role)
 {
     struct gossip *gossip = role;
     uint64_t now = now_us(gossip);
-    nk_health_beat(gossip->context->health);
+    nk_health_heartbeat(gossip->context->health);
     uint64_t next_us = run_timers(gossip, now);
     publish_seed_stores(gossip);
     describe_network(gossip, now);
@@ -861,15 +861,15 @@ static enum nk_err role_fault(void *role, struct nk_text *reason)
 void gossip_cluster_json(struct gossip *gossip, const struct nk_http_client *client,
                          struct nk_buf *out)
 {
-    struct nk_published_block *block;
-    nk_cluster_view_json(nk_published_ref(&gossip->cluster_page, &block), client, out);
-    nk_published_release(block);
+    struct nk_shared_bytes_block *block;
+    nk_cluster_view_json(nk_shared_bytes_ref(&gossip->cluster_page, &block), client, out);
+    nk_shared_bytes_release(block);
 }
 
 void gossip_targets_json(struct gossip *gossip, const struct nk_http_client *client,
                          struct nk_buf *out)
 {
-    nk_published_copy(&gossip->targets_page, out);
+    nk_shared_bytes_copy(&gossip->targets_page, out);
     nk_cluster_json_set_host(out, client->host_header);
 }
 

@@ -2,7 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/cluster/bus.h"
-#include "common/service/refusal.h"
+#include "common/service/node_id_conflict.h"
 #include "proto/locate.h"
 
 /* The limit keeps a flood of datagrams from starving the bus. */
@@ -555,7 +555,7 @@ enum nk_err gossip_membership_fault(const struct gossip_membership *membership,
     if (membership->is_new) {
         nk_text_add(reason,
                     "; start this node with a different node_id and an empty data directory");
-        nk_rejection_record(membership->context);
+        nk_node_id_conflict_record(membership->context);
     } else {
         nk_text_add(reason,
                     "; run only one of the two nodes, and do not empty this data directory while "

@@ -119,7 +119,7 @@ static void log_changes(const struct gossip_processes *processes,
         char version[16];
         struct nk_text text;
         nk_text_init(&text, version, sizeof version);
-        nk_version_add(&text, after->cluster_version);
+        nk_version_format(&text, after->cluster_version);
         nk_log_info(processes->log, target, "process reported a new cluster version",
                     NK_LOG_TEXT("node_id", after->node_id), NK_LOG_TEXT("role", after->role),
                     NK_LOG_TEXT("cluster_version", version));

@@ -305,7 +305,8 @@ void gossip_view_delta(struct gossip_view *view, uint64_t epoch, struct nk_buf *
         (void)update_add_shard(&update, nk_cluster_shard(view->cluster, shard));
         (void)nk_map_remove(&view->changed_shards, nk_bytes_of(&shard, sizeof shard));
     }
-    nk_cluster_stamp(view->cluster, view->publisher, nk_cluster_sequence(view->cluster) + 1, epoch);
+    nk_cluster_set_position(view->cluster, view->publisher, nk_cluster_sequence(view->cluster) + 1,
+                            epoch);
     update_pack(&update, view, out);
     update_deinit(&update);
     clear_changed_members(view);

@@ -60,7 +60,7 @@ enum nk_err gossip_wire_read_report(struct nk_bytes message, struct nk_arena *ar
     }
     *out_report = (struct gossip_wire_report){
         unpacked->node_id,  unpacked->incarnation, shards,
-        unpacked->n_shards, unpacked->sequence,    unpacked->first_of_all != 0};
+        unpacked->n_shards, unpacked->sequence,    unpacked->starts_full_report != 0};
     return NK_OK;
 }
 

@@ -28,7 +28,7 @@ struct gossip_wire_report {
     struct nk_cluster_shard *shards;
     size_t shard_count;
     uint64_t sequence;
-    bool first_of_all;
+    bool starts_full_report;
 };
 
 /* These functions decode a message. They return NK_INVALID if it is malformed or has invalid

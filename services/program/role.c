@@ -228,7 +228,7 @@ static enum nk_err open_workers(struct process *process, struct nk_text *reason)
     process->env.detached = env_posix_detached();
     process->env.random_seed = env_posix_random_seed();
     process->env.fs = env_posix_fs(process->base.fs);
-    unsigned core_count = env_posix_core_count();
+    unsigned core_count = env_posix_cpu_count();
     uint32_t jobs = config->lsm.max_background_jobs;
     struct env_posix_worker_options workers = {
         .read_threads = 1,
@@ -697,7 +697,7 @@ static void restore_run_dir(struct process *process)
     nk_text_init(&reason, line, sizeof line);
     bool rebound = false;
     bool lost = program_run_file_missing(&process->env.fs, process->base.role);
-    enum nk_err err = env_zmq_keep_bound(process->zmq, &rebound, &reason);
+    enum nk_err err = env_zmq_rebind_deleted(process->zmq, &rebound, &reason);
     if (err == NK_OK && lost) {
         err = write_run_file(process, &reason);
     }

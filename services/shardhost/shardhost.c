@@ -11,7 +11,7 @@
 #include "common/base/assert.h"
 #include "common/base/hash.h"
 #include "common/cluster/bus.h"
-#include "common/service/refusal.h"
+#include "common/service/node_id_conflict.h"
 #include "services/shardhost/replica/apply.h"
 #include "services/shardhost/api/backup_ops.h"
 #include "services/shardhost/catchup/snapshot_source.h"
@@ -117,7 +117,7 @@ static uint64_t run_timers(struct host *host)
 {
     struct replica *replica;
     while ((replica = work_queues_pop_due_timer(host, host->tick_us)) != NULL) {
-        if (replica->may_lead || replication_may_campaign(host)) {
+        if (replica->may_lead || peer_messages_may_campaign(host)) {
             replica_tick(replica);
         } else {
             work_queues_set_timer(replica, host->tick_us + CAMPAIGN_RETRY_US);
@@ -166,7 +166,7 @@ static bool notify_durable_replicas(struct host *host)
     uint64_t persist_id;
     bool notified = false;
     while (group_commit_take_durable(host->commit, &shard, &persist_id)) {
-        notified |= replica_id_writer_persisted(host->by_id[shard], persist_id);
+        notified |= replica_id_writer_forward_persisted(host->by_id[shard], persist_id);
     }
     replica_id_writer_run(host);
     return notified;
@@ -179,15 +179,16 @@ static void estimate_space(struct host *host)
     struct lsm_space space = lsm_engine_space(host->engine);
     uint64_t obsolete_bytes = space.file_bytes - nk_min_u64(space.table_bytes, space.file_bytes);
     disk_set_pending_work(&host->disk, space.memtable_bytes,
-                          log_truncation_returned(host, space.memtable_bytes) + obsolete_bytes);
+                          log_truncation_reclaimable_bytes(host, space.memtable_bytes) +
+                              obsolete_bytes);
 }
 
 static uint64_t update_health(struct host *host)
 {
     struct shardhost *shardhost = NK_CONTAINER_OF(host, struct shardhost, host);
     struct nk_health *health = host->context->health;
-    nk_health_beat(health);
-    const char *unready_reason = readiness_obstacle(host);
+    nk_health_heartbeat(health);
+    const char *unready_reason = readiness_failed_check(host);
     nk_health_set_ready(health, unready_reason[0] == '\0', unready_reason);
     if (has_failed(shardhost)) {
         nk_health_set(health, NK_UNHEALTHY, "failed");
@@ -203,10 +204,10 @@ static uint64_t update_health(struct host *host)
     } else {
         nk_health_set(health, NK_HEALTHY, "");
     }
-    uint64_t generation = nk_member_generation(host->member);
+    uint64_t generation = nk_gossip_client_generation(host->member);
     if (generation != shardhost->published_generation) {
         shardhost->published_generation = generation;
-        nk_cluster_show_nodes(nk_member_cluster(host->member), health);
+        nk_cluster_publish_nodes(nk_gossip_client_cluster(host->member), health);
     }
     return UINT64_MAX;
 }
@@ -250,7 +251,7 @@ static uint64_t flush_replies(struct host *host)
 
 static uint64_t report_to_gossip(struct host *host)
 {
-    return nk_member_tick(host->member);
+    return nk_gossip_client_tick(host->member);
 }
 
 static uint64_t snapshots_next_us(const struct host *host)
@@ -326,7 +327,7 @@ static const struct module modules[] = {
      .tick = destroy_tick,
      .deadline = destroy_next_us,
      .close = destroy_close},
-    {.open = log_truncation_open, .tick = log_truncation_flush, .close = log_truncation_close},
+    {.open = log_truncation_open, .tick = log_truncation_tick, .close = log_truncation_close},
     {.open = log_sender_open,
      .tick = log_sender_run,
      .deadline = log_sender_next_us,
@@ -335,7 +336,7 @@ static const struct module modules[] = {
     {.open = scrub_open, .tick = scrub_tick, .close = scrub_close},
 
     /* Send the messages that this tick has produced, and publish the state. */
-    {.tick = replication_flush},
+    {.tick = peer_messages_flush},
     {.open = shutdown_open,
      .tick = shutdown_tick,
      .deadline = shutdown_next_us,
@@ -440,13 +441,13 @@ static enum nk_err role_fault(void *ctx, struct nk_text *reason)
         nk_text_add(reason, bootstrap_reason);
         return err;
     }
-    if (nk_member_fault(host->member) != NK_OK) {
+    if (nk_gossip_client_fault(host->member) != NK_OK) {
         nk_text_add(reason, "another live shardhost has this node_id");
         if (nk_list_empty(&host->shards)) {
-            nk_rejection_record(host->context);
+            nk_node_id_conflict_record(host->context);
         }
     }
-    return nk_member_fault(host->member);
+    return nk_gossip_client_fault(host->member);
 }
 
 static enum nk_err role_init(const struct nk_service_context *context, void **out_role,
@@ -481,7 +482,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     err = recovery_identify(host, &previous_support_ms, reason);
     membership_open(host);
     if (err == NK_OK) {
-        err = nk_rejection_check(context, reason);
+        err = nk_node_id_conflict_check(context, reason);
     }
     if (err == NK_OK) {
         err = replica_ids_open(context, &host->replica_ids, reason);
@@ -588,7 +589,7 @@ static void open_member(struct shardhost *shardhost)
     memcpy(self.cluster_id, host->identity.cluster_id, sizeof self.cluster_id);
     self.promised_to = host->identity.promised_to;
     self.settings = nk_cluster_settings_of(host->config);
-    nk_member_open(host->context, &self, &host->member);
+    nk_gossip_client_open(host->context, &self, &host->member);
 }
 
 static void role_deinit(void **ctx)
@@ -613,7 +614,7 @@ static void role_deinit(void **ctx)
     fencing_close(host);
     meta_value_deinit(&host->identity_value);
     relay_close(&host->relay);
-    nk_member_close(&host->member);
+    nk_gossip_client_close(&host->member);
     replies_close(&host->replies);
     replica_ids_close(&host->replica_ids);
     nk_arena_deinit(&host->decode);

@@ -33,7 +33,7 @@ static const ProtobufCMessageDescriptor *const types[] = {
     &norikv__internal__v1__registry_request__descriptor,
     &norikv__internal__v1__peer_frame__descriptor,
     &norikv__internal__v1__checkpoint_request__descriptor,
-    &norikv__internal__v1__checkpoint_piece__descriptor,
+    &norikv__internal__v1__checkpoint_chunk__descriptor,
     &norikv__v1__put_request__descriptor,
     &norikv__v1__put_response__descriptor,
     &norikv__v1__get_request__descriptor,

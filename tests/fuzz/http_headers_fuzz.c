@@ -55,8 +55,9 @@ static void check_message(const struct http_request *request, struct nk_bytes va
     char memory[256];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    struct gateway_checked checked = {0};
-    enum nk_err err = gateway_check(request->op, nk_buf_bytes(&packed), &limits, &checked, &text);
+    struct gateway_validated_request checked = {0};
+    enum nk_err err =
+        gateway_validate_key_value(request->op, nk_buf_bytes(&packed), &limits, &checked, &text);
     if (err == NK_OK) {
         NK_ASSERT(nk_bytes_equal(checked.key, nk_bytes_of(request->key, request->key_size)));
         NK_ASSERT((checked.idempotency_key.size > 0) == (request->idempotency_key[0] != '\0'));

@@ -124,9 +124,9 @@ static void fuzz_files(struct nk_reader *input, bool sealed)
     struct raftlog_record record = {
         .kind = RAFTLOG_ENTRY, .shard = 1, .term = 2, .index = 3, .payload = {NULL, 0}};
     raftlog_stage(log, &record);
-    NK_ASSERT(raftlog_begin(log));
-    NK_ASSERT(raftlog_write(log) == NK_OK);
-    raftlog_end(log);
+    NK_ASSERT(raftlog_begin_group_commit(log));
+    NK_ASSERT(raftlog_write_and_sync(log) == NK_OK);
+    raftlog_end_group_commit(log);
     raftlog_close(&log);
     hash_record(&first, &record);
 
@@ -282,13 +282,13 @@ static void stage_entry(struct history *history, uint32_t shard, uint64_t index,
 static void write_group_commit(struct history *history)
 {
     if (!history->running) {
-        history->running = raftlog_begin(history->log);
+        history->running = raftlog_begin_group_commit(history->log);
         history->entries_begun = history->entry_count;
         return;
     }
-    enum nk_err err = raftlog_write(history->log);
+    enum nk_err err = raftlog_write_and_sync(history->log);
     if (err == NK_OK) {
-        raftlog_end(history->log);
+        raftlog_end_group_commit(history->log);
         history->running = false;
         history->entries_acknowledged = history->entries_begun;
     } else if (err != NK_NO_SPACE) {

@@ -28,12 +28,12 @@ static const ProtobufCMessageDescriptor *const types[] = {
 
 /* Runs the gateway's validation. A rejection must include a valid UTF-8 error message. */
 static bool gateway_accepts(enum gateway_op op, struct nk_bytes message,
-                            struct gateway_checked *out_checked)
+                            struct gateway_validated_request *out_checked)
 {
     char memory[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    enum nk_err err = gateway_check(op, message, &limits, out_checked, &text);
+    enum nk_err err = gateway_validate_key_value(op, message, &limits, out_checked, &text);
     NK_ASSERT(err == NK_OK || err == NK_INVALID || err == NK_TOO_LARGE);
     NK_ASSERT(!text.truncated);
     NK_ASSERT((err == NK_OK) == (text.size == 0));
@@ -48,7 +48,7 @@ static bool gateway_accepts(enum gateway_op op, struct nk_bytes message,
 }
 
 static void check_write(enum gateway_op op, struct nk_bytes message, struct nk_arena *arena,
-                        const struct gateway_checked *checked)
+                        const struct gateway_validated_request *checked)
 {
     struct kv_command command = {0};
     enum kv_op kv_op = op == GATEWAY_OP_PUT ? KV_OP_PUT : KV_OP_DELETE;
@@ -60,7 +60,7 @@ static void check_write(enum gateway_op op, struct nk_bytes message, struct nk_a
 }
 
 static void check_get(struct nk_bytes message, struct nk_arena *arena,
-                      const struct gateway_checked *checked)
+                      const struct gateway_validated_request *checked)
 {
     const Norikv__V1__GetRequest *get = (const Norikv__V1__GetRequest *)nk_unpack(
         &norikv__v1__get_request__descriptor, message, arena);
@@ -70,7 +70,7 @@ static void check_get(struct nk_bytes message, struct nk_arena *arena,
 }
 
 static void check_repacked(enum gateway_op op, struct nk_bytes message,
-                           const struct gateway_checked *checked)
+                           const struct gateway_validated_request *checked)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, 4096, KV_REQUEST_ARENA_BYTES_MAX);
@@ -79,7 +79,7 @@ static void check_repacked(enum gateway_op op, struct nk_bytes message,
     struct nk_buf packed = {0};
     size_t size = protobuf_c_message_get_packed_size(decoded);
     (void)protobuf_c_message_pack(decoded, nk_buf_extend(&packed, size));
-    struct gateway_checked again = {0};
+    struct gateway_validated_request again = {0};
     bool passes = gateway_accepts(op, nk_buf_bytes(&packed), &again);
     NK_ASSERT(passes);
     NK_ASSERT(nk_bytes_equal(again.key, checked->key));
@@ -97,7 +97,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     struct nk_bytes message = nk_bytes_of(data + 1, size - 1);
     struct nk_arena arena;
     nk_arena_init(&arena, 4096, KV_REQUEST_ARENA_BYTES_MAX);
-    struct gateway_checked checked = {0};
+    struct gateway_validated_request checked = {0};
     if (!gateway_accepts(op, message, &checked)) {
         /* The shardhost must handle invalid messages safely without relying on the gateway. */
         (void)nk_unpack(types[op], message, &arena);

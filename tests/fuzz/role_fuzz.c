@@ -106,7 +106,7 @@ static const ProtobufCMessageDescriptor *const frame_types[] = {
     [NK_FRAME_REGISTRY_REQUEST] = &norikv__internal__v1__registry_request__descriptor,
     [NK_FRAME_PEER] = &norikv__internal__v1__peer_frame__descriptor,
     [NK_FRAME_CHECKPOINT_REQUEST] = &norikv__internal__v1__checkpoint_request__descriptor,
-    [NK_FRAME_CHECKPOINT_CHUNK] = &norikv__internal__v1__checkpoint_piece__descriptor,
+    [NK_FRAME_CHECKPOINT_CHUNK] = &norikv__internal__v1__checkpoint_chunk__descriptor,
 };
 
 static_assert(NK_COUNT_OF(frame_types) == NK_FRAME_TYPE_LIMIT,
@@ -545,7 +545,7 @@ static void tear_down(struct fixture *fixture)
     sim_cluster_stop(fixture->cluster);
     (void)sim_cluster_run_until_idle(fixture->cluster);
     if (fixture->ops == &gateway_role_ops) {
-        gateway_end(fixture->role);
+        gateway_abort(fixture->role);
         struct request late = {.request = {.op = GATEWAY_OP_GET, .done = request_done}};
         gateway_submit(fixture->role, &late.request);
         NK_ASSERT(late.done == 1);

@@ -400,7 +400,7 @@ static bool command(void *ctx, char *const *words, size_t word_count, struct nk_
         network_cut(script->network, stores[0], stores[1]);
         break;
     case VERB_LOSE:
-        network_lose_next(script->network, stores[0], stores[1]);
+        network_drop_next_frame(script->network, stores[0], stores[1]);
         break;
     case VERB_PARTITION:
         network_isolate(script->network, stores[0]);

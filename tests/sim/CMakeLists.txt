@@ -99,6 +99,6 @@ if(NK_INJECT_BUGS)
   nk_sim_test(finds.retry_not_idempotent.three_nodes
     --nodes 3 --bug retry_not_idempotent --seeds 1000 --expect-failure history)
   # The same bug also makes the gateways report a degraded cluster as healthy.
-  nk_sim_test(finds.alive_counts_as_following.health
-    --operator --bug alive_counts_as_following --seeds 1000 --expect-failure health)
+  nk_sim_test(finds.live_voter_assumed_replicating.health
+    --operator --bug live_voter_assumed_replicating --seeds 1000 --expect-failure health)
 endif()

@@ -367,7 +367,7 @@ static void run(const struct loop *loop)
     for (int i = 0; i < 20; i++) {
         run_iteration(loop);
     }
-    gateway_end(stress.gateway);
+    gateway_abort(stress.gateway);
     struct caller sum = {0};
     for (size_t i = 0; i < CALLERS; i++) {
         stress_join(caller_threads[i]);

@@ -10,7 +10,7 @@
 #include <stdlib.h>
 
 #include "common/base/units.h"
-#include "common/service/published.h"
+#include "common/service/shared_bytes.h"
 #include "common/service/health.h"
 #include "tests/stress/thread.h"
 
@@ -23,7 +23,7 @@
 #define WORDS_MAX    400
 
 struct stress {
-    struct nk_published published;
+    struct nk_shared_bytes published;
     struct nk_health *health;
 
     /* The writer advances this clock, so that a slow machine does not look like a stalled loop. */
@@ -56,7 +56,7 @@ static void publish_block(uint64_t round)
     for (size_t i = 0; i < count; i++) {
         words[i] = round;
     }
-    nk_published_set(&stress.published, nk_bytes_of(words, count * sizeof words[0]));
+    nk_shared_bytes_set(&stress.published, nk_bytes_of(words, count * sizeof words[0]));
 }
 
 /* Publishes a node list whose length and node IDs are derived from `round`. */
@@ -87,7 +87,7 @@ static void run_loop(void)
 {
     for (uint64_t round = 1; round <= ROUNDS; round++) {
         atomic_fetch_add_explicit(&stress.now_us, NK_US_PER_MS, memory_order_relaxed);
-        nk_health_beat(stress.health);
+        nk_health_heartbeat(stress.health);
         publish_block(round);
         publish_nodes(round);
         publish_shard(round);
@@ -159,12 +159,12 @@ static void *run_reader(void *argument)
     size_t *out_pages = argument;
     struct nk_buf page = {0};
     uint64_t seen = 0;
-    struct nk_published_block *held = NULL;
+    struct nk_shared_bytes_block *held = NULL;
     struct nk_bytes held_bytes = {NULL, 0};
     uint64_t held_round = 0;
     while (!atomic_load_explicit(&stress.stop, memory_order_relaxed)) {
-        struct nk_published_block *block = NULL;
-        struct nk_bytes bytes = nk_published_ref(&stress.published, &block);
+        struct nk_shared_bytes_block *block = NULL;
+        struct nk_bytes bytes = nk_shared_bytes_ref(&stress.published, &block);
         uint64_t round = check_block(bytes);
         NK_ASSERT(round >= seen);
         seen = round;
@@ -173,19 +173,19 @@ static void *run_reader(void *argument)
         /* Hold one reference across many updates. */
         if (*out_pages % 16 == 0) {
             NK_ASSERT(check_block(held_bytes) == held_round);
-            nk_published_release(held);
+            nk_shared_bytes_release(held);
             held = block;
             held_bytes = bytes;
             held_round = round;
         } else {
-            nk_published_release(block);
+            nk_shared_bytes_release(block);
         }
         nk_buf_clear(&page);
-        nk_published_copy(&stress.published, &page);
+        nk_shared_bytes_copy(&stress.published, &page);
         NK_ASSERT(check_block(nk_buf_bytes(&page)) >= round);
         (*out_pages)++;
     }
-    nk_published_release(held);
+    nk_shared_bytes_release(held);
     nk_buf_deinit(&page);
     return NULL;
 }
@@ -193,7 +193,7 @@ static void *run_reader(void *argument)
 int main(void)
 {
     const struct nk_clock clock = {&clock_ops, NULL};
-    nk_published_init(&stress.published);
+    nk_shared_bytes_init(&stress.published);
     nk_health_open(&clock, "gateway", "node0", TOTAL_SHARDS, &stress.health);
     pthread_t readers[READERS];
     static size_t pages[READERS];
@@ -209,7 +209,7 @@ int main(void)
     }
     NK_ASSERT(nk_health_quick(stress.health));
     nk_health_close(&stress.health);
-    nk_published_deinit(&stress.published);
+    nk_shared_bytes_deinit(&stress.published);
     (void)printf("%zu pages read during %u rounds\n", sum, ROUNDS);
     return 0;
 }

@@ -138,7 +138,7 @@ static void *run_loop(void *argument)
 {
     (void)argument;
     for (uint64_t round = 0; !atomic_load(&stress.ended); round++) {
-        nk_health_beat(stress.health);
+        nk_health_heartbeat(stress.health);
         nk_health_set(stress.health, round % 2 == 0 ? NK_HEALTHY : NK_DEGRADED, "");
         nk_health_set_ready(stress.health, true, "");
         nk_counter_add(&stress.counter, 1);
@@ -385,7 +385,7 @@ static void open_http(const struct nk_clock *clock)
     static const struct nk_log_ops log_ops = {log_event};
     static const struct nk_http_handler handler = {handler_begin, handler_request, NULL, NULL};
     nk_health_open(clock, "shardhost", "node0", 4, &stress.health);
-    nk_health_beat(stress.health);
+    nk_health_heartbeat(stress.health);
     nk_health_set(stress.health, NK_HEALTHY, "");
     nk_health_set_ready(stress.health, true, "");
     nk_registry_open(&stress.metrics);

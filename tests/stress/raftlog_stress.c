@@ -69,7 +69,7 @@ static void *run_worker(void *ctx)
         if (quit) {
             return NULL;
         }
-        NK_ASSERT(raftlog_write(stress->log) == NK_OK);
+        NK_ASSERT(raftlog_write_and_sync(stress->log) == NK_OK);
         hand_off(stress, HANDOFF_LOOP);
     }
 }
@@ -110,12 +110,12 @@ static void run_loop(struct stress *stress)
     bool running = false;
     while (commits < COMMITS || running) {
         if (running && loop_has_commit(stress)) {
-            raftlog_end(stress->log);
+            raftlog_end_group_commit(stress->log);
             memcpy(stress->acknowledged, begun, sizeof begun);
             running = false;
             commits++;
         }
-        if (!running && commits < COMMITS && raftlog_begin(stress->log)) {
+        if (!running && commits < COMMITS && raftlog_begin_group_commit(stress->log)) {
             memcpy(begun, stress->last, sizeof begun);
             running = true;
             hand_off(stress, HANDOFF_WORKER);

@@ -273,7 +273,7 @@ class Corruption(backups.Test):
         self.assertEqual(new.mismatched_keys({b"key1": b""}), [])
 
         flip(max(self.files("*/objects/*"), key=lambda path: path.stat().st_size), rng)
-        shard, = old.json("backup", "verify", code=1)["damaged_shards"]
+        shard, = old.json("backup", "verify", code=1)["corrupt_shards"]
         self.assertEqual(old.backups()[backup]["state"], "corrupt")
         self.assertIsNone(metric(old.nodes[0], "backup_age_seconds"))
         self.assertIn(f"not restored because the backup is corrupt in shard {shard}\n",

@@ -148,17 +148,17 @@ static struct nk_call make_node_call(enum nk_callee callee, const char *node_id,
     return call;
 }
 
-static Norikv__Internal__V1__TreeRequest tree_request(const struct job *job)
+static Norikv__Internal__V1__StorageRequest storage_request(const struct job *job)
 {
-    Norikv__Internal__V1__TreeRequest request = NORIKV__INTERNAL__V1__TREE_REQUEST__INIT;
+    Norikv__Internal__V1__StorageRequest request = NORIKV__INTERNAL__V1__STORAGE_REQUEST__INIT;
     request.operation = job->operation->id;
     return request;
 }
 
 static void notify_all_shardhosts(struct job *job, Norikv__Internal__V1__ShardOp op)
 {
-    const struct nk_cluster *cluster = nk_member_cluster(job->admin->member);
-    Norikv__Internal__V1__TreeRequest request = tree_request(job);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(job->admin->member);
+    Norikv__Internal__V1__StorageRequest request = storage_request(job);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (member->store != 0 && member->state != NK_MEMBER_FAILED) {
@@ -235,7 +235,7 @@ static size_t count_admins(struct job *job)
 {
     struct backup *backup = job->state;
     const struct nk_config *config = job->admin->config;
-    const struct nk_cluster *cluster = nk_member_cluster(job->admin->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(job->admin->member);
     size_t count = 0;
     backup->admins = nk_alloc_zero(nk_cluster_member_count(cluster) + 1, sizeof *backup->admins);
     for (size_t i = 0; i < nk_cluster_member_count(cluster) && config->backup.target[0] != '\0';
@@ -265,7 +265,7 @@ static void handle_marker_result(struct task *task)
 static void request_marker_check(struct task *task)
 {
     const struct backup *backup = task->job->state;
-    Norikv__Internal__V1__TreeRequest request = tree_request(task->job);
+    Norikv__Internal__V1__StorageRequest request = storage_request(task->job);
     const Norikv__Internal__V1__BackupOwnership *ownership =
         admin_state(task->job->admin)->ownership;
     if (ownership != NULL) {
@@ -369,7 +369,7 @@ static size_t count_shards(struct job *job)
 
 static void drop_checkpoint(struct task *task)
 {
-    Norikv__Internal__V1__TreeRequest request = tree_request(task->job);
+    Norikv__Internal__V1__StorageRequest request = storage_request(task->job);
     job_notify_shardhost(task->job, source_of(task)->entry->summary->node_id, shard_of(task),
                          SHARD_OP(DROP_CHECKPOINT), &request.base);
 }
@@ -426,8 +426,8 @@ static void handle_checkpoint(struct task *task)
         try_next_replica(task);
         return;
     }
-    const Norikv__Internal__V1__HeldCheckpoint *checkpoint =
-        task_response(task, &norikv__internal__v1__held_checkpoint__descriptor);
+    const Norikv__Internal__V1__PinnedCheckpoint *checkpoint =
+        task_response(task, &norikv__internal__v1__pinned_checkpoint__descriptor);
     if (checkpoint == NULL) {
         return;
     }
@@ -456,7 +456,7 @@ static void handle_checkpoint(struct task *task)
 static const char *choose_replica(const struct task *task, const archived_shard *previous)
 {
     const Norikv__Internal__V1__ReadPoint *point = ((struct copy *)task->state)->point;
-    const struct nk_cluster *cluster = nk_member_cluster(task->job->admin->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(task->job->admin->member);
     const struct backup *backup = task->job->state;
     const char *candidates[NK_CLUSTER_REPLICAS_MAX];
     size_t count = 0;
@@ -516,7 +516,7 @@ static void handle_read_point(struct task *task)
         return;
     }
     (void)snprintf(copy->node_id, sizeof copy->node_id, "%s", choose_replica(task, previous));
-    Norikv__Internal__V1__TreeRequest request = tree_request(task->job);
+    Norikv__Internal__V1__StorageRequest request = storage_request(task->job);
     request.index = point->index;
     struct nk_call call = make_node_call(NK_CALLEE_SHARDHOST, copy->node_id, shard_of(task),
                                          SHARD_OP(TAKE_CHECKPOINT), CHECKPOINT_TIMEOUT_US);
@@ -549,7 +549,8 @@ static void request_chunk(struct task *task, archived_file *file, bool check, ta
 {
     const struct source *source = source_of(task);
     const struct copy *copy = task->state;
-    Norikv__Internal__V1__PieceRequest request = NORIKV__INTERNAL__V1__PIECE_REQUEST__INIT;
+    Norikv__Internal__V1__ReadCheckpointRequest request =
+        NORIKV__INTERNAL__V1__READ_CHECKPOINT_REQUEST__INIT;
     request.checkpoint = source->checkpoint;
     request.file = file->name;
     request.offset = file->n_objects * ARCHIVE_OBJECT_BYTES + copy->data.size;
@@ -641,8 +642,10 @@ static void fetch_chunk(struct task *task);
 static void handle_chunk(struct task *task)
 {
     struct copy *copy = task->state;
-    const Norikv__Internal__V1__Piece *chunk =
-        task->err == NK_OK ? task_response(task, &norikv__internal__v1__piece__descriptor) : NULL;
+    const Norikv__Internal__V1__ReadCheckpointResponse *chunk =
+        task->err == NK_OK
+            ? task_response(task, &norikv__internal__v1__read_checkpoint_response__descriptor)
+            : NULL;
     throttle_end_download(throttle_of(task), &copy->transfer, chunk != NULL,
                           chunk != NULL ? chunk->service_us : 0);
     if (chunk == NULL || chunk->data.len != copy->transfer.bytes) {

@@ -27,7 +27,7 @@ static enum nk_err remove_expired(struct task *task, struct gc *gc)
         }
     }
     bool *expired = nk_alloc_zero(count + 1, sizeof *expired);
-    retention_choose(gc->schedule, catalog.backups, count, expired);
+    retention_select_expired(gc->schedule, catalog.backups, count, expired);
     for (size_t i = 0; i < count && err == NK_OK; i++) {
         if (expired[i]) {
             err = ownership_remove_backup(ownership, catalog.backups[i]->id, &task->reason);

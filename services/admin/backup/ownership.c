@@ -122,7 +122,7 @@ static ownership_message *writable_record(struct admin *admin)
 {
     Norikv__Internal__V1__AdminState *state = admin_state(admin);
     if (state->ownership == NULL &&
-        nk_cluster_version(nk_member_cluster(admin->member)) >= OWNERSHIP_SINCE_VERSION) {
+        nk_cluster_version(nk_gossip_client_cluster(admin->member)) >= OWNERSHIP_SINCE_VERSION) {
         state->ownership = derive_record(state);
     }
     return state->ownership;

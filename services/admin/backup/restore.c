@@ -226,7 +226,7 @@ static void report_corruption(struct job *job)
     nk_text_add(&text, job->record->restore->skip_corrupt
                            ? "some keys were not restored because the backup is corrupt in "
                            : "nothing was restored because the backup is corrupt in ");
-    job_format_shards(operation->damaged_shards, operation->n_damaged_shards, &text);
+    job_format_shards(operation->corrupt_shards, operation->n_corrupt_shards, &text);
     if (corrupt && job->record->restore->skip_corrupt) {
         message_set_text(&job->operation->warning, memory);
     } else if (corrupt) {
@@ -251,11 +251,11 @@ static void handle_empty_check(struct task *task)
     if (point == NULL) {
         return;
     }
-    job->record->resumes |= point->filled_from != 0;
-    if (point->filled_from != 0 && point->filled_from != restore->backup_hash) {
+    job->record->resumes |= point->restoring_backup != 0;
+    if (point->restoring_backup != 0 && point->restoring_backup != restore->backup_hash) {
         job_fail(job, "an unfinished restore of another backup has written keys; restore that "
                       "backup again, or restart the nodes with empty data directories");
-    } else if (point->filled_from == 0 && point->has_keys) {
+    } else if (point->restoring_backup == 0 && point->has_keys) {
         job_fail(job, "the cluster is not empty; restore into a new cluster, or restore a range "
                       "with --prefix");
     }
@@ -373,7 +373,8 @@ static enum nk_err open_export(struct task *task)
         archive_tree_open(&restore->archive, restore->manifest->shards[manifest_index(task)],
                           ARCHIVE_CACHE_FOR_ITERATING, &import->tree, &task->reason);
     if (err == NK_OK) {
-        bool with_sessions = range_of(task->job) == NULL && !NK_BUG_INJECTED(sessions_not_restored);
+        bool with_sessions =
+            range_of(task->job) == NULL && !NK_BUG_INJECTED(idempotency_records_not_restored);
         kv_export_open(archive_tree_db(import->tree), nk_buf_bytes(&restore->start),
                        nk_buf_bytes(&restore->limit), with_sessions, &import->export);
     }
@@ -492,8 +493,8 @@ static void import_shard(struct task *task)
     const Norikv__V1__Operation *operation = task->job->operation;
     struct import *import = task->state;
     uint32_t id = restore->manifest->shards[manifest_index(task)]->summary->id;
-    for (size_t i = 0; i < operation->n_damaged_shards; i++) {
-        import->at_end |= operation->damaged_shards[i] == id;
+    for (size_t i = 0; i < operation->n_corrupt_shards; i++) {
+        import->at_end |= operation->corrupt_shards[i] == id;
     }
     task->on_response = range_of(task->job) != NULL ? count_written : NULL;
     send_batch(task);

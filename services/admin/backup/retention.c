@@ -23,8 +23,8 @@ static bool rule_retains(struct rule *rule, uint64_t period)
 
 /* Only good backups count toward the limits, so a corrupt backup never displaces a good one. A
  * corrupt backup is retained for as long as a good one in its place would be. */
-void retention_choose(const Norikv__V1__Schedule *schedule, Norikv__V1__Backup *const *backups,
-                      size_t count, bool *out_expired)
+void retention_select_expired(const Norikv__V1__Schedule *schedule,
+                              Norikv__V1__Backup *const *backups, size_t count, bool *out_expired)
 {
     struct rule last = {schedule->keep_last, UINT64_MAX};
     struct rule daily = {schedule->keep_daily, UINT64_MAX};

@@ -9,5 +9,5 @@
 
 /* Sets out_expired[i] if the schedule should delete backups[i]. The backups must belong to one
  * cluster and be sorted from oldest to newest. */
-void retention_choose(const Norikv__V1__Schedule *schedule, Norikv__V1__Backup *const *backups,
-                      size_t count, bool *out_expired);
+void retention_select_expired(const Norikv__V1__Schedule *schedule,
+                              Norikv__V1__Backup *const *backups, size_t count, bool *out_expired);

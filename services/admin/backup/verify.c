@@ -119,12 +119,12 @@ bool verifier_find_corruption(const struct verifier *verifier,
 void verifier_report_shards(struct job *job, const bool *shards)
 {
     Norikv__V1__Operation *operation = job->operation;
-    operation->n_damaged_shards = 0;
-    operation->damaged_shards =
-        nk_realloc(operation->damaged_shards, NK_SHARDS_MAX * sizeof *operation->damaged_shards);
+    operation->n_corrupt_shards = 0;
+    operation->corrupt_shards =
+        nk_realloc(operation->corrupt_shards, NK_SHARDS_MAX * sizeof *operation->corrupt_shards);
     for (uint32_t shard = 0; shard < NK_SHARDS_MAX; shard++) {
         if (shards[shard]) {
-            operation->damaged_shards[operation->n_damaged_shards++] = shard;
+            operation->corrupt_shards[operation->n_corrupt_shards++] = shard;
         }
     }
 }
@@ -266,8 +266,8 @@ static void report_verification(struct task *task)
         nk_text_printf(&text, ", and %zu more (see norikvctl backup list)",
                        verify->corrupt_backup_count - 1);
     }
-    nk_text_add(&text, job->operation->n_damaged_shards > 0 ? "; corruption in " : "");
-    job_format_shards(job->operation->damaged_shards, job->operation->n_damaged_shards, &text);
+    nk_text_add(&text, job->operation->n_corrupt_shards > 0 ? "; corruption in " : "");
+    job_format_shards(job->operation->corrupt_shards, job->operation->n_corrupt_shards, &text);
     message_set_text(&job->operation->warning, task->reason.data);
     job_fail(job, "%s", memory);
 }

@@ -26,7 +26,7 @@ static void call_replicas(struct task *task)
         job_set_message(job, "shard %u has never been written", job->record->shard);
         return;
     }
-    Norikv__Internal__V1__TreeRequest request = NORIKV__INTERNAL__V1__TREE_REQUEST__INIT;
+    Norikv__Internal__V1__StorageRequest request = NORIKV__INTERNAL__V1__STORAGE_REQUEST__INIT;
     request.operation = job->operation->id;
     for (size_t i = 0; point != NULL && i < point->n_nodes; i++) {
         struct nk_call call = {

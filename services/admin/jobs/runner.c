@@ -162,7 +162,7 @@ static void handle_first_configuration(struct task *task)
  * version may be unknown or out of date, so the system shard decides whether that is the case. */
 void task_read_point(struct task *task, uint32_t shard, bool find_keys, task_function *next)
 {
-    const struct nk_cluster *cluster = nk_member_cluster(task->job->admin->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(task->job->admin->member);
     task->read_point.shard = shard;
     task->read_point.find_keys = find_keys;
     task->read_point.next = next;
@@ -422,7 +422,7 @@ static void switch_to_cleanup(struct job *job)
 
 static bool is_process_running(const struct admin *admin, uint64_t incarnation)
 {
-    const struct nk_cluster *cluster = nk_member_cluster(admin->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(admin->member);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (member->incarnation == incarnation && member->state != NK_MEMBER_FAILED) {

@@ -81,7 +81,7 @@ void admin_proxy_accept(struct admin_proxy *proxy, struct gateway_request *reque
     char memory[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    enum nk_err err = gateway_authorizer_admit_admin(proxy->options.authorizer, request, &text);
+    enum nk_err err = gateway_authorizer_check_admin(proxy->options.authorizer, request, &text);
     if (err != NK_OK) {
         complete_request(proxy, request, err, memory);
         return;

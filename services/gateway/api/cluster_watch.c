@@ -5,7 +5,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/list.h"
-#include "common/service/published.h"
+#include "common/service/shared_bytes.h"
 
 struct cluster_watches {
     /* One entry for each open watch. */
@@ -27,8 +27,8 @@ struct cluster_watches {
     struct nk_buf view;
     char view_address[256];
     enum nk_client_route view_route;
-    struct nk_published view_template;
-    struct nk_published targets_json;
+    struct nk_shared_bytes view_template;
+    struct nk_shared_bytes targets_json;
     struct nk_buf scratch;
 };
 
@@ -46,8 +46,8 @@ void cluster_watches_open(size_t count_max, const char *node_id,
     struct cluster_watches *watches = nk_alloc(sizeof *watches);
     *watches = (struct cluster_watches){.count_max = count_max, .node_id = node_id};
     nk_list_init(&watches->entries);
-    nk_published_init(&watches->view_template);
-    nk_published_init(&watches->targets_json);
+    nk_shared_bytes_init(&watches->view_template);
+    nk_shared_bytes_init(&watches->targets_json);
 
     /* Publish an empty view until the cluster state is known. */
     struct nk_cluster *empty = NULL;
@@ -60,8 +60,8 @@ void cluster_watches_open(size_t count_max, const char *node_id,
 void cluster_watches_close(struct cluster_watches **watches)
 {
     NK_ASSERT((*watches)->count == 0);
-    nk_published_deinit(&(*watches)->view_template);
-    nk_published_deinit(&(*watches)->targets_json);
+    nk_shared_bytes_deinit(&(*watches)->view_template);
+    nk_shared_bytes_deinit(&(*watches)->targets_json);
     nk_buf_deinit(&(*watches)->view);
     nk_buf_deinit(&(*watches)->scratch);
     nk_free(*watches);
@@ -125,15 +125,15 @@ void cluster_watches_publish(struct cluster_watches *watches, const struct nk_cl
 void cluster_watches_view_json(struct cluster_watches *watches, const struct nk_http_client *client,
                                struct nk_buf *out)
 {
-    struct nk_published_block *block;
-    nk_cluster_view_json(nk_published_ref(&watches->view_template, &block), client, out);
-    nk_published_release(block);
+    struct nk_shared_bytes_block *block;
+    nk_cluster_view_json(nk_shared_bytes_ref(&watches->view_template, &block), client, out);
+    nk_shared_bytes_release(block);
 }
 
 void cluster_watches_targets_json(struct cluster_watches *watches,
                                   const struct nk_http_client *client, struct nk_buf *out)
 {
-    nk_published_copy(&watches->targets_json, out);
+    nk_shared_bytes_copy(&watches->targets_json, out);
     nk_cluster_json_set_host(out, client->host_header);
 }
 
@@ -144,8 +144,8 @@ static void send_view(struct cluster_watches *watches, struct gateway_watch *wat
     if (watches->epoch <= watch->epoch) {
         return;
     }
-    struct nk_cluster_reader reader = {.node_id = watches->node_id,
-                                       .address = watch->address != NULL ? watch->address : ""};
+    struct nk_cluster_view_client reader = {
+        .node_id = watches->node_id, .address = watch->address != NULL ? watch->address : ""};
     const struct nk_cluster_member *self =
         nk_cluster_member(watches->cluster, watches->node_id, "gateway");
     if (self != NULL) {
@@ -167,8 +167,8 @@ static void publish_json(struct cluster_watches *watches, const struct nk_cluste
 {
     nk_buf_clear(&watches->scratch);
     nk_cluster_view_template(cluster, watches->node_id, "gateway", &watches->scratch);
-    nk_published_set(&watches->view_template, nk_buf_bytes(&watches->scratch));
+    nk_shared_bytes_set(&watches->view_template, nk_buf_bytes(&watches->scratch));
     nk_buf_clear(&watches->scratch);
     nk_cluster_targets_json(cluster, watches->node_id, &watches->scratch);
-    nk_published_set(&watches->targets_json, nk_buf_bytes(&watches->scratch));
+    nk_shared_bytes_set(&watches->targets_json, nk_buf_bytes(&watches->scratch));
 }

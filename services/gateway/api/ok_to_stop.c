@@ -104,7 +104,7 @@ void ok_to_stop_accept(struct ok_to_stop *checks, struct gateway_request *reques
     char denial[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, denial, sizeof denial);
-    enum nk_err err = gateway_authorizer_admit_admin(checks->options.authorizer, request, &text);
+    enum nk_err err = gateway_authorizer_check_admin(checks->options.authorizer, request, &text);
     if (err != NK_OK) {
         complete_check(checks, request, err, denial, "");
         return;

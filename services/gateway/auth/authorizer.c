@@ -5,7 +5,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/hash.h"
-#include "common/service/published.h"
+#include "common/service/shared_bytes.h"
 #include "common/cluster/users.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
@@ -30,7 +30,7 @@ struct gateway_authorizer {
     struct nk_calls *calls;
 
     /* The user table (users.h), which any thread may read. */
-    struct nk_published table;
+    struct nk_shared_bytes table;
 
     /* The time at which the table becomes stale, or 0 if it has never been loaded. */
     _Atomic uint64_t fresh_until_us;
@@ -74,7 +74,7 @@ static void publish_user_table(struct gateway_authorizer *authorizer,
     const struct nk_service_context *context = authorizer->context;
     struct nk_buf table = {0};
     gateway_users_build(users, count, context->config->auth.required, &table);
-    nk_published_set(&authorizer->table, nk_buf_bytes(&table));
+    nk_shared_bytes_set(&authorizer->table, nk_buf_bytes(&table));
     const struct gateway_caller anonymous_caller = {.token = ""};
     nk_audit_set_insecure(context->audit, NK_PROTECTION_AUTH,
                           context->exposed &&
@@ -100,7 +100,7 @@ void gateway_authorizer_open(const struct nk_service_context *context, struct nk
 {
     struct gateway_authorizer *authorizer = nk_alloc(sizeof *authorizer);
     *authorizer = (struct gateway_authorizer){.context = context, .calls = calls, .generation = 1};
-    nk_published_init(&authorizer->table);
+    nk_shared_bytes_init(&authorizer->table);
     if (context->secret == NULL) {
         publish_user_table(authorizer, NULL, 0);
         atomic_store(&authorizer->fresh_until_us, UINT64_MAX);
@@ -113,7 +113,7 @@ void gateway_authorizer_open(const struct nk_service_context *context, struct nk
 
 void gateway_authorizer_close(struct gateway_authorizer **authorizer)
 {
-    nk_published_deinit(&(*authorizer)->table);
+    nk_shared_bytes_deinit(&(*authorizer)->table);
     nk_buf_deinit(&(*authorizer)->request);
     nk_free(*authorizer);
     *authorizer = NULL;
@@ -318,10 +318,10 @@ static enum nk_err authenticate_and_authorize(struct gateway_authorizer *authori
                               : "NOT_LEADER: this gateway's user list is stale");
         return NK_UNAVAILABLE;
     }
-    struct nk_published_block *block;
-    struct nk_bytes table = nk_published_ref(&authorizer->table, &block);
+    struct nk_shared_bytes_block *block;
+    struct nk_bytes table = nk_shared_bytes_ref(&authorizer->table, &block);
     enum nk_err err = authorize_user(authorizer, check, gateway_users_find(table, caller), text);
-    nk_published_release(block);
+    nk_shared_bytes_release(block);
     return err;
 }
 
@@ -397,7 +397,7 @@ static bool describe_admin_call(const struct gateway_authorizer *authorizer,
     return err == NK_NOT_FOUND;
 }
 
-enum nk_err gateway_authorizer_admit_admin(struct gateway_authorizer *authorizer,
+enum nk_err gateway_authorizer_check_admin(struct gateway_authorizer *authorizer,
                                            struct gateway_request *request, struct nk_text *text)
 {
     char action[ACTION_SIZE];
@@ -417,7 +417,7 @@ enum nk_err gateway_authorizer_admit_admin(struct gateway_authorizer *authorizer
         bool anonymous = strcmp(check.user, NK_USER_ANONYMOUS) == 0;
         request->user = anonymous ? 0 : nk_xxh64(nk_bytes_of_string(check.user), 0);
         nk_audit(authorizer->context->audit,
-                 &(struct nk_audit_event){.check = NK_AUDIT_PASSED,
+                 &(struct nk_audit_event){.check = NK_AUDIT_ALLOWED,
                                           .user = check.user,
                                           .address = request->caller.address,
                                           .action = action});
@@ -449,9 +449,10 @@ static void replace_idempotency_key(struct gateway_request *request, const char 
     request->message = nk_buf_bytes(&request->rewritten);
 }
 
-enum nk_err gateway_authorizer_admit(struct gateway_authorizer *authorizer,
-                                     struct gateway_request *request, struct nk_bytes key,
-                                     struct nk_bytes idempotency_key, struct nk_text *text)
+enum nk_err gateway_authorizer_check_key_value(struct gateway_authorizer *authorizer,
+                                               struct gateway_request *request, struct nk_bytes key,
+                                               struct nk_bytes idempotency_key,
+                                               struct nk_text *text)
 {
     enum gateway_permission permission = gateway_operation_of(request->op)->permission;
     struct access_check check = {.caller = &request->caller,

@@ -49,15 +49,15 @@ NK_MUST_CHECK enum nk_err gateway_authorizer_check(struct gateway_authorizer *au
 
 /* Authorizes an Admin call, records it in the audit log and sets request->user. Returns the errors
  * of gateway_authorizer_check, or NK_INVALID if the message is malformed. */
-NK_MUST_CHECK enum nk_err gateway_authorizer_admit_admin(struct gateway_authorizer *authorizer,
+NK_MUST_CHECK enum nk_err gateway_authorizer_check_admin(struct gateway_authorizer *authorizer,
                                                          struct gateway_request *request,
                                                          struct nk_text *text);
 
 /* Authorizes a validated key-value request for `key`. If an authenticated user sent an idempotency
  * key, the message is rewritten with a key that is scoped to that user. Returns the errors of
  * gateway_authorizer_check. */
-NK_MUST_CHECK enum nk_err gateway_authorizer_admit(struct gateway_authorizer *authorizer,
-                                                   struct gateway_request *request,
-                                                   struct nk_bytes key,
-                                                   struct nk_bytes idempotency_key,
-                                                   struct nk_text *text);
+NK_MUST_CHECK enum nk_err gateway_authorizer_check_key_value(struct gateway_authorizer *authorizer,
+                                                             struct gateway_request *request,
+                                                             struct nk_bytes key,
+                                                             struct nk_bytes idempotency_key,
+                                                             struct nk_text *text);

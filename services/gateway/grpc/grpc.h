@@ -58,6 +58,6 @@ void gateway_grpc_serve(struct gateway_grpc *frontend, struct gateway *gateway);
 void gateway_grpc_stop(struct gateway_grpc *frontend);
 
 /* Cancels the remaining calls, waits for their completion events, frees the frontend and sets
- * *frontend to NULL. Does nothing if *frontend is NULL. Call it after gateway_end or while the
+ * *frontend to NULL. Does nothing if *frontend is NULL. Call it after gateway_abort or while the
  * gateway's event loop is still running, because every submitted request must complete. */
 void gateway_grpc_close(struct gateway_grpc **frontend);

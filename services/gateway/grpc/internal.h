@@ -210,7 +210,7 @@ struct nk_endpoint rpc_peer_address(grpc_call *call);
 void rpc_read_credentials(const struct gateway_grpc *frontend, grpc_call *call,
                           const grpc_metadata_array *metadata, struct gateway_caller *out_caller);
 
-void rpc_unary_request(struct rpc_endpoint *endpoint);
+void rpc_unary_request_call(struct rpc_endpoint *endpoint);
 
 /* Frees the pool of recycled calls. */
 void rpc_unary_free_pool(struct gateway_grpc *frontend);

@@ -259,7 +259,7 @@ static void register_methods(struct gateway_grpc *frontend)
                 .has_payload = true,
                 .prefetch_count = gateway_op_is_admin(op) ? PREFETCH_FEW : PREFETCH_MANY,
                 .op = op,
-                .request_call = rpc_unary_request,
+                .request_call = rpc_unary_request_call,
             };
             register_method(frontend, &frontend->operation_methods[op]);
         }

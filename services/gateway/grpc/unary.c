@@ -50,7 +50,7 @@ static void call_closed(struct rpc_tag *tag, bool ok);
 static void call_release_if_done(struct call *call);
 static void call_recycle(struct gateway_grpc *frontend, struct call *call);
 
-void rpc_unary_request(struct rpc_endpoint *endpoint)
+void rpc_unary_request_call(struct rpc_endpoint *endpoint)
 {
     struct gateway_grpc *frontend = endpoint->frontend;
     struct call *call = NK_LIST_FIRST(struct call, &frontend->free_calls, list);

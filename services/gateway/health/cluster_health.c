@@ -107,7 +107,7 @@ static void build_link_matrix(struct evaluation *evaluation)
 static bool are_linked(const struct evaluation *evaluation, size_t a, size_t b)
 {
     const struct evidence *evidence = evaluation->evidence;
-    if (NK_BUG_INJECTED(alive_counts_as_following)) {
+    if (NK_BUG_INJECTED(live_voter_assumed_replicating)) {
         return true;
     }
     if (evaluation->stores[a].host == NULL || evaluation->stores[b].host == NULL) {
@@ -173,7 +173,7 @@ static bool is_following(const struct evaluation *evaluation, uint32_t id,
         (member->flags & EVIDENCE_FLAG(REPLICATING)) == 0) {
         return false;
     }
-    if (NK_BUG_INJECTED(alive_counts_as_following)) {
+    if (NK_BUG_INJECTED(live_voter_assumed_replicating)) {
         return true;
     }
     const struct evidence_host *host = evaluation->stores[member->store].host;

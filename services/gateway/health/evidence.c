@@ -74,8 +74,9 @@ static uint16_t find_store_position(const struct evidence *evidence, uint64_t st
 
 static bool is_well_formed(const replication_report *report, uint32_t total_shards, uint64_t now_us)
 {
-    if (report->asked_us > now_us || report->store == 0 || report->n_stores > NK_STORES_MAX ||
-        report->n_link_store > NK_STORES_MAX || report->n_link_age_us != report->n_link_store ||
+    if (report->request_sent_us > now_us || report->store == 0 ||
+        report->n_stores > NK_STORES_MAX || report->n_link_store > NK_STORES_MAX ||
+        report->n_link_age_us != report->n_link_store ||
         report->n_link_delay_us != report->n_link_store || report->n_term != report->n_shard ||
         report->n_last_index != report->n_shard || report->n_member_count != report->n_shard ||
         report->n_member_lag != report->n_member) {
@@ -134,7 +135,7 @@ static void record_host(struct evidence *evidence, const char *node_id,
 {
     struct evidence_host host = {
         .store = report->store,
-        .reported_us = report->asked_us,
+        .reported_us = report->request_sent_us,
         .conditions = report->conditions,
         .links = nk_alloc_zero(report->n_link_store + 1, sizeof *host.links),
         .link_count = report->n_link_store,
@@ -143,11 +144,11 @@ static void record_host(struct evidence *evidence, const char *node_id,
     };
     (void)snprintf(host.node_id, sizeof host.node_id, "%s", node_id);
     for (size_t i = 0; i < host.link_count; i++) {
-        /* The report was produced after `asked_us`, so the result is a lower bound. */
-        uint64_t age_us = nk_min_u64(report->link_age_us[i], report->asked_us);
-        age_us = nk_min_u64(age_us + age_us / DRIFT_DIVISOR, report->asked_us);
-        host.links[i] = (struct evidence_link){report->link_store[i], report->asked_us - age_us,
-                                               report->link_delay_us[i]};
+        /* The report was produced after `request_sent_us`, so the result is a lower bound. */
+        uint64_t age_us = nk_min_u64(report->link_age_us[i], report->request_sent_us);
+        age_us = nk_min_u64(age_us + age_us / DRIFT_DIVISOR, report->request_sent_us);
+        host.links[i] = (struct evidence_link){
+            report->link_store[i], report->request_sent_us - age_us, report->link_delay_us[i]};
     }
     for (size_t i = 0; i < host.corrupt_count; i++) {
         host.corrupt_shards[i] = report->corrupt_shards[i];
@@ -196,10 +197,10 @@ static void record_group(struct evidence_shard *shard, const replication_report 
         /* A new leader may have discarded the uncommitted end of the previous leader's log. */
         member->target_index = nk_min_u64(member->target_index, report->last_index[group]);
         track_progress(member, report->last_index[group], report->member_lag[first + i],
-                       report->asked_us);
+                       report->request_sent_us);
     }
     shard->term = report->term[group];
-    shard->reported_us = report->asked_us;
+    shard->reported_us = report->request_sent_us;
 }
 
 bool evidence_add_report(struct evidence *evidence, const char *node_id,
@@ -224,7 +225,7 @@ bool evidence_add_report(struct evidence *evidence, const char *node_id,
         struct evidence_shard *shard = &evidence->shards[report->shard[i]];
         /* A delayed report must not replace the report of a later leader. */
         if (report->term[i] >= shard->term ||
-            report->asked_us > shard->reported_us + TERM_MEMORY_US) {
+            report->request_sent_us > shard->reported_us + TERM_MEMORY_US) {
             record_group(shard, report, i, first, positions);
             shard->leader = leader;
         }

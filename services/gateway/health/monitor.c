@@ -180,7 +180,7 @@ static bool is_node_reachable(const struct gateway_router *router, const char *n
 static void update_nodes(struct health_monitor *monitor, const struct nk_cluster *cluster,
                          const struct gateway_router *router)
 {
-    static const struct nk_cluster_reader anonymous_reader = {.node_id = "", .address = ""};
+    static const struct nk_cluster_view_client anonymous_reader = {.node_id = "", .address = ""};
     struct nk_health_node *nodes = nk_alloc(sizeof monitor->nodes);
     size_t count = nk_cluster_nodes(cluster, &anonymous_reader, nodes, NK_HEALTH_NODES_MAX);
     for (size_t i = 0; i < count; i++) {

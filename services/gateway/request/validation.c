@@ -31,9 +31,10 @@ static bool is_version(struct nk_bytes message);
 static enum nk_err check_size(const char *name, size_t size, size_t limit, struct nk_text *text);
 static bool read_consistency(struct nk_bytes name, bool *out_any_replica);
 
-enum nk_err gateway_check(enum gateway_op op, struct nk_bytes message,
-                          const struct gateway_limits *limits, struct gateway_checked *out_checked,
-                          struct nk_text *text)
+enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes message,
+                                       const struct gateway_limits *limits,
+                                       struct gateway_validated_request *out_checked,
+                                       struct nk_text *text)
 {
     struct request_fields request = {0};
     if (!read_request(op, message, &request)) {
@@ -76,9 +77,9 @@ enum nk_err gateway_check(enum gateway_op op, struct nk_bytes message,
     return NK_OK;
 }
 
-enum nk_err gateway_check_transfer(struct nk_bytes message, uint32_t total_shards,
-                                   struct nk_arena *arena, uint32_t *out_shard,
-                                   struct nk_text *text)
+enum nk_err gateway_validate_transfer(struct nk_bytes message, uint32_t total_shards,
+                                      struct nk_arena *arena, uint32_t *out_shard,
+                                      struct nk_text *text)
 {
     enum nk_err err = check_size("the request", message.size, TRANSFER_BYTES_MAX, text);
     if (err != NK_OK) {
@@ -113,7 +114,7 @@ enum nk_err gateway_check_transfer(struct nk_bytes message, uint32_t total_shard
     return NK_OK;
 }
 
-enum nk_err gateway_check_node(struct nk_bytes message, struct nk_text *text)
+enum nk_err gateway_validate_node(struct nk_bytes message, struct nk_text *text)
 {
     char node_id[NK_NODE_ID_BYTES_MAX + 1] = "";
     size_t position = 0;

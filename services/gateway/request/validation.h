@@ -12,7 +12,7 @@ struct gateway_limits {
     size_t value_bytes_max;
 };
 
-struct gateway_checked {
+struct gateway_validated_request {
     /* Both keys point into the message. The idempotency key is empty if the request has none. */
     struct nk_bytes key;
     struct nk_bytes idempotency_key;
@@ -24,19 +24,21 @@ struct gateway_checked {
 /* Validates a put, get or delete. Returns NK_INVALID if the message or a field is malformed, or
  * NK_TOO_LARGE if a field exceeds its limit. On failure, appends the reason to `text`. */
 NK_MUST_CHECK
-enum nk_err gateway_check(enum gateway_op op, struct nk_bytes message,
-                          const struct gateway_limits *limits, struct gateway_checked *out_checked,
-                          struct nk_text *text);
+enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes message,
+                                       const struct gateway_limits *limits,
+                                       struct gateway_validated_request *out_checked,
+                                       struct nk_text *text);
 
 /* Validates a TransferShard request and returns its shard. The message is decoded in `arena`.
- * Errors are reported as in gateway_check. */
+ * Errors are reported as in gateway_validate_key_value. */
 NK_MUST_CHECK
-enum nk_err gateway_check_transfer(struct nk_bytes message, uint32_t total_shards,
-                                   struct nk_arena *arena, uint32_t *out_shard,
-                                   struct nk_text *text);
+enum nk_err gateway_validate_transfer(struct nk_bytes message, uint32_t total_shards,
+                                      struct nk_arena *arena, uint32_t *out_shard,
+                                      struct nk_text *text);
 
-/* Validates a request whose first field is a node ID. Errors are reported as in gateway_check. */
-NK_MUST_CHECK enum nk_err gateway_check_node(struct nk_bytes message, struct nk_text *text);
+/* Validates a request whose first field is a node ID. Errors are reported as in
+ * gateway_validate_key_value. */
+NK_MUST_CHECK enum nk_err gateway_validate_node(struct nk_bytes message, struct nk_text *text);
 
 /* Returns whether a packed response shows that the key existed. Always returns true for a put. */
 bool gateway_response_found(enum gateway_op op, struct nk_bytes response);

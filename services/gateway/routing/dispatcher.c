@@ -359,8 +359,8 @@ void gateway_dispatcher_fault(struct gateway_dispatcher *dispatcher, enum nk_err
 /* Validates a request and selects its shard, as its row in the operation table specifies. */
 static enum nk_err validate_and_route(struct gateway_dispatcher *dispatcher,
                                       const struct gateway_request *request,
-                                      struct gateway_checked *out_checked, uint32_t *out_shard,
-                                      struct nk_text *text)
+                                      struct gateway_validated_request *out_checked,
+                                      uint32_t *out_shard, struct nk_text *text)
 {
     const struct gateway_operation *operation = gateway_operation_of(request->op);
     uint32_t total_shards = dispatcher->options.total_shards;
@@ -370,16 +370,16 @@ static enum nk_err validate_and_route(struct gateway_dispatcher *dispatcher,
     case GATEWAY_VALIDATE_NONE:
         break;
     case GATEWAY_VALIDATE_KEY_VALUE:
-        err = gateway_check(request->op, request->message, &dispatcher->options.limits, out_checked,
-                            text);
+        err = gateway_validate_key_value(request->op, request->message, &dispatcher->options.limits,
+                                         out_checked, text);
         break;
     case GATEWAY_VALIDATE_TRANSFER:
         nk_arena_reset(&dispatcher->arena);
-        err = gateway_check_transfer(request->message, total_shards, &dispatcher->arena,
-                                     &named_shard, text);
+        err = gateway_validate_transfer(request->message, total_shards, &dispatcher->arena,
+                                        &named_shard, text);
         break;
     case GATEWAY_VALIDATE_NODE:
-        err = gateway_check_node(request->message, text);
+        err = gateway_validate_node(request->message, text);
         break;
     }
     if (err != NK_OK) {
@@ -408,21 +408,21 @@ static enum nk_err validate_and_route(struct gateway_dispatcher *dispatcher,
 static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
                                  struct gateway_request *request, struct nk_text *text)
 {
-    struct gateway_checked checked = {0};
+    struct gateway_validated_request checked = {0};
     uint32_t shard = 0;
     struct gateway_authorizer *authorizer = dispatcher->options.authorizer;
     bool needs_authorization = authorizer != NULL && request->op != GATEWAY_OP_PROBE;
     bool is_admin = gateway_op_is_admin(request->op);
     enum nk_err err = NK_OK;
     if (needs_authorization && is_admin) {
-        err = gateway_authorizer_admit_admin(authorizer, request, text);
+        err = gateway_authorizer_check_admin(authorizer, request, text);
     }
     if (err == NK_OK) {
         err = validate_and_route(dispatcher, request, &checked, &shard, text);
     }
     if (err == NK_OK && needs_authorization && !is_admin) {
-        err = gateway_authorizer_admit(authorizer, request, checked.key, checked.idempotency_key,
-                                       text);
+        err = gateway_authorizer_check_key_value(authorizer, request, checked.key,
+                                                 checked.idempotency_key, text);
     }
     if (err != NK_OK) {
         return err;

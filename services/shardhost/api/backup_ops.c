@@ -54,7 +54,7 @@ static void reply_read_point(const struct request *request, bool has_keys)
     point.has_keys = has_keys;
     point.never_written = !replica_is_written(replica);
     point.closed = replica_restore_error(replica) != NULL;
-    point.filled_from = restore.phase == KV_PHASE_FILLING ? restore.backup : 0;
+    point.restoring_backup = restore.phase == KV_PHASE_FILLING ? restore.backup : 0;
     replies_add(replica->host->replies, request->caller, NK_OK, NULL, &point.base);
 }
 
@@ -84,7 +84,7 @@ static void find_keys_done(struct nk_job *job)
     table_read_end(read);
 }
 
-void backup_ops_answer_read_point(const struct request *request)
+void backup_ops_respond_read_point(const struct request *request)
 {
     struct host *host = request->replica->host;
     const Norikv__Internal__V1__ReadPointRequest *query =
@@ -117,7 +117,7 @@ bool backup_ops_admit_restore(const struct request *request)
                     NULL);
         return false;
     }
-    if (replica->term < command->term_min && !NK_BUG_INJECTED(restore_keeps_term)) {
+    if (replica->term < command->term_min && !NK_BUG_INJECTED(restore_does_not_advance_term)) {
         struct raft_event event = {.type = RAFT_EVENT_SKIP_TERMS, .u.term = command->term_min};
         (void)replica_step(replica, &event, NULL);
         replies_not_leader(host->replies, request->caller, host->config->node_id);
@@ -126,7 +126,7 @@ bool backup_ops_admit_restore(const struct request *request)
     return true;
 }
 
-bool backup_ops_refuse_clients(const struct host *host)
+bool backup_ops_must_reject_clients(const struct host *host)
 {
     NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
         if (replica->state == REPLICA_RUNNING && replica_restore_error(replica) != NULL) {
@@ -135,7 +135,7 @@ bool backup_ops_refuse_clients(const struct host *host)
     }
     /* A restore writes to every shard, so checking one shard is enough. */
     return host->config->backup.await_restore &&
-           nk_cluster_shard(nk_member_cluster(host->member), 0) == NULL;
+           nk_cluster_shard(nk_gossip_client_cluster(host->member), 0) == NULL;
 }
 
 /* ---- Client latency ---- */
@@ -162,7 +162,7 @@ void backup_ops_report_latencies(struct host *host, struct caller caller)
 /* ---- Flushes and compactions ---- */
 
 static enum nk_err ensure_compacted(struct replica *replica,
-                                    const Norikv__Internal__V1__TreeRequest *request)
+                                    const Norikv__Internal__V1__StorageRequest *request)
 {
     enum nk_err err = snapshot_source_flush(replica, request->index);
     if (err == NK_OK && replica_is_written(replica) &&
@@ -180,14 +180,14 @@ static enum nk_err ensure_compacted(struct replica *replica,
 
 struct listing {
     struct nk_arena arena;
-    Norikv__Internal__V1__HeldCheckpoint message;
+    Norikv__Internal__V1__PinnedCheckpoint message;
     size_t capacity;
 };
 
 static void list_file(void *visitor, const char *name, uint64_t size, uint32_t digest)
 {
     struct listing *listing = visitor;
-    Norikv__Internal__V1__HeldCheckpoint *message = &listing->message;
+    Norikv__Internal__V1__PinnedCheckpoint *message = &listing->message;
     Norikv__Internal__V1__ArchivedFile *file = nk_arena_alloc(&listing->arena, sizeof *file);
     norikv__internal__v1__archived_file__init(file);
     file->name = strcpy(nk_arena_alloc(&listing->arena, strlen(name) + 1), name);
@@ -199,9 +199,9 @@ static void list_file(void *visitor, const char *name, uint64_t size, uint32_t d
 
 /* Pins a checkpoint and, on NK_OK, responds with the list of its files. */
 static enum nk_err take_checkpoint(struct replica *replica, struct caller caller,
-                                   const Norikv__Internal__V1__TreeRequest *request)
+                                   const Norikv__Internal__V1__StorageRequest *request)
 {
-    struct listing listing = {.message = NORIKV__INTERNAL__V1__HELD_CHECKPOINT__INIT};
+    struct listing listing = {.message = NORIKV__INTERNAL__V1__PINNED_CHECKPOINT__INIT};
     const struct lsm_checkpoint *tables;
     enum nk_err err = snapshot_source_pin_backup(replica, request->operation, request->index,
                                                  &listing.message.id, &tables);
@@ -226,9 +226,9 @@ static enum nk_err take_checkpoint(struct replica *replica, struct caller caller
 static enum nk_err read_checkpoint(struct replica *replica, struct caller caller,
                                    struct nk_bytes bytes)
 {
-    const Norikv__Internal__V1__PieceRequest *request =
-        (const Norikv__Internal__V1__PieceRequest *)unpack_request(
-            replica->host, &norikv__internal__v1__piece_request__descriptor, bytes);
+    const Norikv__Internal__V1__ReadCheckpointRequest *request =
+        (const Norikv__Internal__V1__ReadCheckpointRequest *)unpack_request(
+            replica->host, &norikv__internal__v1__read_checkpoint_request__descriptor, bytes);
     return request != NULL ? snapshot_source_read_backup(replica, caller, request) : NK_INVALID;
 }
 
@@ -249,13 +249,13 @@ static const char *error_message(enum nk_err err)
 }
 
 /* `replica` is NULL if the shard has no running replica on this host. */
-static enum nk_err serve_tree_request(struct host *host, struct replica *replica,
-                                      struct caller caller, Norikv__Internal__V1__ShardOp op,
-                                      struct nk_bytes bytes)
+static enum nk_err serve_storage_request(struct host *host, struct replica *replica,
+                                         struct caller caller, Norikv__Internal__V1__ShardOp op,
+                                         struct nk_bytes bytes)
 {
-    const Norikv__Internal__V1__TreeRequest *request =
-        (const Norikv__Internal__V1__TreeRequest *)unpack_request(
-            host, &norikv__internal__v1__tree_request__descriptor, bytes);
+    const Norikv__Internal__V1__StorageRequest *request =
+        (const Norikv__Internal__V1__StorageRequest *)unpack_request(
+            host, &norikv__internal__v1__storage_request__descriptor, bytes);
     if (request == NULL) {
         return NK_INVALID;
     }
@@ -294,7 +294,7 @@ void backup_ops_serve(struct host *host, struct caller caller,
     if (request->op == OP(READ_CHECKPOINT)) {
         err = replica != NULL ? read_checkpoint(replica, caller, bytes) : NK_NOT_FOUND;
     } else {
-        err = serve_tree_request(host, replica, caller, request->op, bytes);
+        err = serve_storage_request(host, replica, caller, request->op, bytes);
     }
     if (err != NK_OK) {
         replies_add(host->replies, caller, err, error_message(err), NULL);

@@ -12,7 +12,7 @@ void backup_ops_serve(struct host *host, struct caller caller,
                       const Norikv__Internal__V1__ShardRequest *request);
 
 /* Responds to a SHARD_OP_READ_POINT request whose read index has been applied. */
-void backup_ops_answer_read_point(const struct request *request);
+void backup_ops_respond_read_point(const struct request *request);
 
 /* Returns whether the leader may propose a SHARD_OP_RESTORE now. If not, the response has already
  * been sent. */
@@ -29,4 +29,4 @@ void backup_ops_open(struct host *host);
 void backup_ops_close(struct host *host);
 
 /* Returns whether client requests must be rejected because a restore is pending or in progress. */
-bool backup_ops_refuse_clients(const struct host *host);
+bool backup_ops_must_reject_clients(const struct host *host);

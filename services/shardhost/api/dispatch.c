@@ -51,7 +51,7 @@ void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
         nk_counter_add(&host->metrics.dropped_frames, err != NK_CONFLICT);
         return;
     }
-    if (nk_member_receive(host->member, from, type, message)) {
+    if (nk_gossip_client_receive(host->member, from, type, message)) {
         return;
     }
     if (type == NK_FRAME_PEER) {
@@ -102,7 +102,7 @@ void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
         nk_arena_deinit(&arena);
         return;
     }
-    if (incarnation == host->context->incarnation || NK_BUG_INJECTED(stale_batch_run)) {
+    if (incarnation == host->context->incarnation || NK_BUG_INJECTED(stale_batch_executed)) {
         for (size_t i = 0; i < batch->n_cancelled; i++) {
             struct caller caller = {.peer = from, .id = batch->cancelled[i]};
             struct pending *pending = pending_find(&host->pending, caller);
@@ -188,7 +188,8 @@ static void dispatch_request(struct host *host, struct caller caller,
 /* Returns the shard's leader according to gossip, or "" if it is unknown or is this node. */
 static const char *gossiped_leader(const struct host *host, uint32_t id)
 {
-    const struct nk_cluster_shard *gossiped = nk_cluster_shard(nk_member_cluster(host->member), id);
+    const struct nk_cluster_shard *gossiped =
+        nk_cluster_shard(nk_gossip_client_cluster(host->member), id);
     return gossiped != NULL && strcmp(gossiped->leader_node, host->config->node_id) != 0
                ? gossiped->leader_node
                : "";

@@ -184,11 +184,11 @@ static void look_up_value(const struct request *get, struct nk_bytes key)
         return;
     }
     if (get->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_READ_POINT) {
-        backup_ops_answer_read_point(get);
+        backup_ops_respond_read_point(get);
         return;
     }
     const char *restore_error = replica_restore_error(replica);
-    if (restore_error != NULL && !NK_BUG_INJECTED(restoring_shard_serves)) {
+    if (restore_error != NULL && !NK_BUG_INJECTED(read_served_during_restore)) {
         reject_get(get, NK_RESTORING, restore_error);
         return;
     }

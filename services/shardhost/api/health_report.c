@@ -86,7 +86,7 @@ static uint32_t active_conditions(const struct host *host)
         [NK_CONDITION_DISK_SLOW] = condition_is_active(&host->disk.slow_log),
         [NK_CONDITION_EVENT_LOOP_SLOW] = leader_balance_loop_is_slow(host),
         [NK_CONDITION_LEADERS_DRAINED] = leader_balance_drain(host).since_us != 0,
-        [NK_CONDITION_RESTORING] = backup_ops_refuse_clients(host),
+        [NK_CONDITION_RESTORING] = backup_ops_must_reject_clients(host),
         [NK_CONDITION_REPLICAS_CORRUPT] = host->totals.quarantined_count > 0,
         [NK_CONDITION_ONLY_COPY_CORRUPT] = list_corrupt_only_copies(host, NULL) > 0,
         [NK_CONDITION_STORE_FENCED] = fencing_is_fenced(host),
@@ -115,7 +115,7 @@ static uint32_t intern_store(struct report_arrays *arrays, uint64_t store)
 
 static bool appears_alive(const struct host *host, uint64_t store)
 {
-    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
     const struct nk_cluster_member *member =
         nk_cluster_member(cluster, nk_cluster_node_of(cluster, store), "shardhost");
     return store == host->identity.store || peers_is_reachable(host->peers, store) ||
@@ -138,7 +138,7 @@ static void add_group(const struct replica *replica, uint64_t now_ms, struct rep
     append_u32(&arrays->member_count, (uint32_t)configuration->count);
     for (size_t i = 0; i < configuration->count; i++) {
         const struct raft_member *member = &configuration->members[i];
-        bool replicating = NK_BUG_INJECTED(alive_counts_as_following)
+        bool replicating = NK_BUG_INJECTED(live_voter_assumed_replicating)
                                ? appears_alive(replica->host, member->store)
                                : raft_is_replicating(replica->raft, member->id);
         uint32_t flags = (member->before == RAFT_VOTER ? MEMBER_FLAG(OLD_VOTER) : 0) |
@@ -179,7 +179,7 @@ static void build_report(const struct host *host,
         nk_cluster_registry_encode(membership_registry(host), NK_REGISTRY_SUMMARY,
                                    &arrays->registry);
     }
-    out->asked_us = request->asked_us;
+    out->request_sent_us = request->request_sent_us;
     out->store = host->identity.store;
     out->conditions = active_conditions(host);
     out->registry = (ProtobufCBinaryData){arrays->registry.size, arrays->registry.data};
@@ -229,7 +229,7 @@ static void send_positions(struct host *host, struct caller caller,
     positions.disk_full = host->disk.full;
     positions.disk_free_bytes = host->disk.free_bytes;
     positions.disk_stalled = disk_stalled(&host->disk);
-    positions.restoring = backup_ops_refuse_clients(host);
+    positions.restoring = backup_ops_must_reject_clients(host);
     positions.sync_us =
         (uint32_t)nk_min_u64(disk_commit_us(&host->disk, host_now_us(host)), UINT32_MAX);
     char conditions[NK_HEALTH_DETAIL_BYTES];

@@ -87,7 +87,7 @@ static void reply_members(const struct request *request)
 static uint64_t live_store_of(const struct host *host, const char *node_id)
 {
     const struct nk_cluster_member *member =
-        nk_cluster_member(nk_member_cluster(host->member), node_id, "shardhost");
+        nk_cluster_member(nk_gossip_client_cluster(host->member), node_id, "shardhost");
     bool alive =
         member != NULL && member->state == NK_MEMBER_ALIVE &&
         memcmp(member->cluster_id, host->identity.cluster_id, sizeof member->cluster_id) == 0;
@@ -99,7 +99,7 @@ static uint64_t live_store_of(const struct host *host, const char *node_id)
 /* Returns the error message for a node that has no live store. */
 static const char *missing_store_message(const struct host *host, const char *node_id)
 {
-    return nk_cluster_member(nk_member_cluster(host->member), node_id, "shardhost") != NULL
+    return nk_cluster_member(nk_gossip_client_cluster(host->member), node_id, "shardhost") != NULL
                ? "the node is not alive"
                : "the cluster has no node with that ID";
 }
@@ -169,7 +169,7 @@ static void transfer_leadership(const struct request *request, const struct tran
         reply_members(request);
     } else {
         /* If the transfer fails, the gateway's next attempt repeats it. */
-        (void)!replica_transfer(request->replica, target_member->id);
+        (void)!replica_transfer_leadership(request->replica, target_member->id);
         redirect_transfer(request, target->to);
     }
 }
@@ -214,7 +214,7 @@ static void advance_transfer(const struct request *request, const struct transfe
     }
 }
 
-void transfer_serve_shard(const struct request *request)
+void leader_transfer_serve_shard(const struct request *request)
 {
     const struct replica *replica = request->replica;
     struct nk_arena arena;
@@ -259,30 +259,30 @@ static void add_remaining_leader(struct remaining_leaders *remaining, size_t *co
 static void reply_drain_status(const struct host *host, struct caller caller)
 {
     struct remaining_leaders remaining[REASONS_MAX];
-    Norikv__V1__KeptShards messages[REASONS_MAX];
-    Norikv__V1__KeptShards *pointers[REASONS_MAX];
+    Norikv__V1__RemainingShards messages[REASONS_MAX];
+    Norikv__V1__RemainingShards *pointers[REASONS_MAX];
     Norikv__V1__TransferNodeResponse response = NORIKV__V1__TRANSFER_NODE_RESPONSE__INIT;
     size_t leader_count = host->totals.leader_count;
-    response.handed_over =
+    response.transferred_count =
         (uint32_t)(leader_balance_drain(host).leader_count -
                    nk_min_size(leader_balance_drain(host).leader_count, leader_count));
-    response.kept = pointers;
+    response.remaining = pointers;
     for (uint32_t id = 0; leader_balance_drain(host).since_us != 0 && id < host->total_shards;
          id++) {
         if (host->by_id[id] != NULL && host->by_id[id]->leads) {
-            add_remaining_leader(remaining, &response.n_kept,
-                                 leader_balance_obstacle(host->by_id[id]), id);
+            add_remaining_leader(remaining, &response.n_remaining,
+                                 leader_balance_blocked_reason(host->by_id[id]), id);
         }
     }
-    for (size_t i = 0; i < response.n_kept; i++) {
-        norikv__v1__kept_shards__init(&messages[i]);
+    for (size_t i = 0; i < response.n_remaining; i++) {
+        norikv__v1__remaining_shards__init(&messages[i]);
         messages[i].reason = (char *)(uintptr_t)remaining[i].reason;
         messages[i].shards = (uint32_t *)(void *)remaining[i].shards.data;
         messages[i].n_shards = remaining[i].shards.size / sizeof(uint32_t);
         pointers[i] = &messages[i];
     }
     replies_add(host->replies, caller, NK_OK, NULL, &response.base);
-    for (size_t i = 0; i < response.n_kept; i++) {
+    for (size_t i = 0; i < response.n_remaining; i++) {
         nk_buf_deinit(&remaining[i].shards);
     }
 }
@@ -301,7 +301,7 @@ static void drain_node(struct host *host, struct caller caller, bool may_lead)
     }
 }
 
-void transfer_serve_node(struct host *host, struct caller caller, struct nk_bytes message)
+void leader_transfer_serve_node(struct host *host, struct caller caller, struct nk_bytes message)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, ARENA_BYTES_MAX / 16, ARENA_BYTES_MAX);

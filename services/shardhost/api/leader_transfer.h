@@ -12,8 +12,8 @@
 
 /* Handles SHARD_OP_TRANSFER. Responds with NK_INVALID or NK_CONFLICT if the group's current
  * configuration does not allow the transfer. */
-void transfer_serve_shard(const struct request *request);
+void leader_transfer_serve_shard(const struct request *request);
 
 /* Handles SHARD_OP_TRANSFER_NODE (Admin.TransferNode), which drains the leaders from this host or
  * allows it to lead again. leader_balance.c performs the transfers. */
-void transfer_serve_node(struct host *host, struct caller caller, struct nk_bytes message);
+void leader_transfer_serve_node(struct host *host, struct caller caller, struct nk_bytes message);

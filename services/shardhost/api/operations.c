@@ -36,7 +36,7 @@ static void serve_remove_node(struct host *host, struct caller caller,
 static void serve_transfer_node(struct host *host, struct caller caller,
                                 const Norikv__Internal__V1__ShardRequest *request)
 {
-    transfer_serve_node(host, caller, body_of(request));
+    leader_transfer_serve_node(host, caller, body_of(request));
 }
 
 static void serve_restore(const struct request *request)
@@ -54,7 +54,7 @@ static const struct operation operations[] = {
     [OP(PROBE)] = {.serve_replica = get_serve},
     [OP(READ_POINT)] = {.serve_replica = get_serve},
     [OP(RESTORE)] = {.serve_replica = serve_restore},
-    [OP(TRANSFER)] = {.serve_replica = transfer_serve_shard},
+    [OP(TRANSFER)] = {.serve_replica = leader_transfer_serve_shard},
     [OP(TRANSFER_NODE)] = {.serve_host = serve_transfer_node},
     [OP(REMOVE_NODE)] = {.serve_host = serve_remove_node},
     [OP(FLUSH)] = {.serve_host = backup_ops_serve},

@@ -1,6 +1,6 @@
 /* An entry is replicated as follows:
  *
- *     leader     propose -> stage -> replication_flush sends the append ... -> commit
+ *     leader     propose -> stage -> peer_messages_flush sends the append ... -> commit
  *     follower   peer_messages_receive -> stage -> group commit -> response
  *
  * The append is sent at the end of the event loop iteration that proposed the entry, in parallel
@@ -293,7 +293,7 @@ static bool send_urgent_appends(struct replica *replica)
     return any_reachable;
 }
 
-uint64_t replication_flush(struct host *host)
+uint64_t peer_messages_flush(struct host *host)
 {
     trim_entry_cache(host);
     struct work_batch batch;
@@ -346,7 +346,7 @@ static size_t find_cache_limit(const struct host *host, bool awaited, size_t byt
 
 static void trim_replica_cache(struct replica *replica, size_t limit)
 {
-    bool may_step = replica->may_lead || replication_may_campaign(replica->host);
+    bool may_step = replica->may_lead || peer_messages_may_campaign(replica->host);
     if (replica->log.retained_bytes > limit && may_step) {
         const struct raft_event event = {.type = RAFT_EVENT_TICK};
         step_with_budget(replica, REPLICA_ENTRY_BYTES_MAX, limit, &event);
@@ -380,7 +380,7 @@ static void trim_entry_cache(struct host *host)
 
 /* ---- Leader transfer at shutdown ---- */
 
-bool replication_may_campaign(const struct host *host)
+bool peer_messages_may_campaign(const struct host *host)
 {
     return !host->stopping && !disk_log_is_slow(&host->disk, host_now_us(host));
 }
@@ -388,13 +388,13 @@ bool replication_may_campaign(const struct host *host)
 static void transfer_or_step_down(struct replica *replica)
 {
     /* Step down if no other voter can take over. */
-    if (replica_transfer(replica, 0) == NK_INVALID) {
+    if (replica_transfer_leadership(replica, 0) == NK_INVALID) {
         struct raft_event event = {.type = RAFT_EVENT_RESIGN};
         (void)replica_step(replica, &event, NULL);
     }
 }
 
-void replication_stop(struct host *host)
+void peer_messages_begin_shutdown(struct host *host)
 {
     /* Announce the shutdown first, so that peers do not rebalance leaders back to this host. */
     leader_balance_tick(host);
@@ -406,7 +406,7 @@ void replication_stop(struct host *host)
     }
 }
 
-bool replication_has_others(const struct host *host)
+bool peer_messages_has_remote_replicas(const struct host *host)
 {
     NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
         if (replica_has_peers(replica)) {
@@ -416,7 +416,7 @@ bool replication_has_others(const struct host *host)
     return false;
 }
 
-bool replication_stopped(const struct host *host)
+bool peer_messages_shutdown_complete(const struct host *host)
 {
     NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
         if (replica_has_peers(replica) && (replica->leads || replica->leader_store == 0)) {
@@ -431,8 +431,8 @@ bool replication_stopped(const struct host *host)
 uint64_t peer_messages_tick(struct host *host)
 {
     if (peer_addresses_are_stale(host)) {
-        peer_addresses_follow(host);
-        store_reset_keep_mark(host);
+        peer_addresses_update(host);
+        store_reset_update_marker(host);
         replica_repair_wake(host);
     }
     peers_tick(host->peers);

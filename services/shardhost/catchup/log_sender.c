@@ -160,7 +160,7 @@ static void read_log_done(struct nk_job *job)
     stream->reading = false;
     stream->progress_us = host_now_us(host);
     stream->poll_due_us = stream->progress_us;
-    nk_counter_add(&host->metrics.feed_read_bytes,
+    nk_counter_add(&host->metrics.catchup_read_bytes,
                    stream->cursor.place.offset - stream->chunk_offset);
 
     /* The segment was deleted or is temporarily unreadable, so restart the pass. */
@@ -334,7 +334,7 @@ static void send_entries(struct log_stream *stream, struct replica *replica,
     for (size_t i = 0; i < count; i++) {
         sent_bytes += entries[i].payload.size;
     }
-    nk_counter_add(&host->metrics.fed_bytes, sent_bytes);
+    nk_counter_add(&host->metrics.catchup_sent_bytes, sent_bytes);
     stream->idle_passes = 0;
     stream->progress_us = host_now_us(host);
     (void)replica_step(replica, &event, NULL);

@@ -259,10 +259,10 @@ static void request_next_chunk(struct snapshot_fetch *fetch)
 }
 
 static void receive_chunk(struct snapshot_fetch *fetch,
-                          const Norikv__Internal__V1__CheckpointPiece *chunk)
+                          const Norikv__Internal__V1__CheckpointChunk *chunk)
 {
     struct host *host = fetch->replica->host;
-    nk_counter_add(&host->metrics.pulled_bytes, chunk->data.len);
+    nk_counter_add(&host->metrics.snapshot_received_bytes, chunk->data.len);
     if (fetch->link == NULL || !snapshot_link_receive(fetch->link, &fetch->request, chunk)) {
         return;
     }
@@ -281,9 +281,9 @@ void snapshot_installer_receive(struct host *host, struct nk_bytes content)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
-    const Norikv__Internal__V1__CheckpointPiece *chunk =
-        (const Norikv__Internal__V1__CheckpointPiece *)nk_unpack(
-            &norikv__internal__v1__checkpoint_piece__descriptor, content, &arena);
+    const Norikv__Internal__V1__CheckpointChunk *chunk =
+        (const Norikv__Internal__V1__CheckpointChunk *)nk_unpack(
+            &norikv__internal__v1__checkpoint_chunk__descriptor, content, &arena);
     const struct replica *replica =
         chunk != NULL && chunk->shard < host->shard_count ? host->by_id[chunk->shard] : NULL;
     if (replica != NULL && replica->installer.fetch != NULL) {
@@ -455,7 +455,7 @@ static void finish_skip(struct snapshot_fetch *fetch)
         return;
     }
     kv_skip_to(replica->kv, (struct lsm_sequence){fetch->snapshot.term, fetch->snapshot.index});
-    replica_fail_skipped(replica, fetch->snapshot.index);
+    replica_fail_requests_in_snapshot(replica, fetch->snapshot.index);
     notify_installed(fetch);
 }
 

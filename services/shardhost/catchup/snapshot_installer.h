@@ -13,7 +13,7 @@ void snapshot_installer_recover(struct host *host);
  * snapshot or cleaning up. */
 void snapshot_installer_run(struct replica *replica);
 
-/* Processes a packed CheckpointPiece message. */
+/* Processes a packed CheckpointChunk message. */
 void snapshot_installer_receive(struct host *host, struct nk_bytes chunk);
 
 /* Releases the replica's transfer state. No job may be running. */

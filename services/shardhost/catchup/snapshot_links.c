@@ -163,7 +163,7 @@ void snapshot_link_release(struct snapshot_link **link_p, struct chunk_request *
 /* Returns the announced address of a store, or "" if it is unknown. */
 static const char *address_of(const struct host *host, uint64_t store)
 {
-    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (member->store == store) {
@@ -202,7 +202,7 @@ static bool needs_reconnect(const struct snapshot_link *link, uint64_t now_us)
     if (link->established) {
         return link->consecutive_timeouts >= TIMEOUTS_MAX;
     }
-    uint64_t setup_us = NK_BUG_INJECTED(snapshot_setup_cut_short)
+    uint64_t setup_us = NK_BUG_INJECTED(snapshot_handshake_timeout_too_short)
                             ? TIMEOUT_US_MIN
                             : NK_LINK_SETUP_TIMEOUT_MS * NK_US_PER_MS;
     const char *address = address_of(link->links->host, link->store);
@@ -256,7 +256,7 @@ static enum nk_err send_request(struct snapshot_link *link, const struct chunk_r
     message.checkpoint = request->checkpoint;
     message.file = (char *)(uintptr_t)request->file;
     message.offset = request->offset;
-    message.came_damaged = request->failed_verification;
+    message.previous_copy_corrupt = request->failed_verification;
     message.max_bytes = (uint32_t)chunk_bytes;
     struct nk_buf frame = {0};
     nk_frame_pack(&frame, NK_FRAME_CHECKPOINT_REQUEST, &message.base);
@@ -319,7 +319,7 @@ static void charge_rate_limit(struct snapshot_links *links, size_t bytes, uint64
 /* The bytes that arrived between a request and its response are those that were in flight. The
  * sender's disk time counts for the timeout, but not as queueing delay. */
 static void measure_response(struct snapshot_link *link, const struct chunk_request *request,
-                             const Norikv__Internal__V1__CheckpointPiece *chunk, uint64_t now_us)
+                             const Norikv__Internal__V1__CheckpointChunk *chunk, uint64_t now_us)
 {
     uint64_t response_us = now_us - request->sent_us;
     link->timeout_us = TIMEOUT_US_MIN + TIMEOUT_ROUND_TRIPS * response_us;
@@ -337,7 +337,7 @@ static void measure_response(struct snapshot_link *link, const struct chunk_requ
 }
 
 bool snapshot_link_receive(struct snapshot_link *link, struct chunk_request *request,
-                           const Norikv__Internal__V1__CheckpointPiece *chunk)
+                           const Norikv__Internal__V1__CheckpointChunk *chunk)
 {
     uint64_t now_us = host_now_us(link->links->host);
     charge_rate_limit(link->links, chunk->data.len, now_us);

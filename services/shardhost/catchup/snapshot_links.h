@@ -64,4 +64,4 @@ void snapshot_link_submit(struct snapshot_link *link, struct chunk_request *requ
 /* Accounts for a received chunk. Returns true and makes `request` idle if the chunk is the response
  * to it, which may report an error. Returns false for a duplicate or an obsolete chunk. */
 bool snapshot_link_receive(struct snapshot_link *link, struct chunk_request *request,
-                           const Norikv__Internal__V1__CheckpointPiece *chunk);
+                           const Norikv__Internal__V1__CheckpointChunk *chunk);

@@ -356,7 +356,7 @@ void snapshot_source_run(struct replica *replica)
 }
 
 static void send_chunk(struct host *host, nk_peer to,
-                       const Norikv__Internal__V1__CheckpointPiece *message)
+                       const Norikv__Internal__V1__CheckpointChunk *message)
 {
     struct nk_buf frame = {0};
     nk_frame_pack(&frame, NK_FRAME_CHECKPOINT_CHUNK, &message->base);
@@ -368,7 +368,7 @@ static void send_chunk(struct host *host, nk_peer to,
 static void respond_to_follower(const struct chunk_read *read)
 {
     struct host *host = read->checkpoint->replica->host;
-    Norikv__Internal__V1__CheckpointPiece message = NORIKV__INTERNAL__V1__CHECKPOINT_PIECE__INIT;
+    Norikv__Internal__V1__CheckpointChunk message = NORIKV__INTERNAL__V1__CHECKPOINT_CHUNK__INIT;
     message.shard = read->checkpoint->replica->shard_id;
     message.checkpoint = read->checkpoint->snapshot.id;
     message.file = (char *)(uintptr_t)read->file;
@@ -378,7 +378,7 @@ static void respond_to_follower(const struct chunk_read *read)
     message.deferred = read->deferred;
     message.read_us = host_now_us(host) - read->requested_us;
     if (read->err == NK_OK) {
-        nk_counter_add(&host->metrics.served_bytes, read->data.size);
+        nk_counter_add(&host->metrics.snapshot_sent_bytes, read->data.size);
         message.data = (ProtobufCBinaryData){read->data.size, read->data.data};
     }
     send_chunk(host, read->caller.peer, &message);
@@ -391,7 +391,7 @@ static void serve_follower(struct host *host, nk_peer from,
         request->shard < host->shard_count ? host->by_id[request->shard] : NULL;
     struct checkpoint *checkpoint = replica != NULL ? replica->source.checkpoint : NULL;
     if (!is_readable(checkpoint, request->checkpoint) || strlen(request->file) >= FILE_NAME_SIZE) {
-        Norikv__Internal__V1__CheckpointPiece error = NORIKV__INTERNAL__V1__CHECKPOINT_PIECE__INIT;
+        Norikv__Internal__V1__CheckpointChunk error = NORIKV__INTERNAL__V1__CHECKPOINT_CHUNK__INIT;
         error.shard = request->shard;
         error.checkpoint = request->checkpoint;
         error.file = request->file;
@@ -402,8 +402,9 @@ static void serve_follower(struct host *host, nk_peer from,
     }
     size_t max_bytes = (size_t)nk_min_u64(request->max_bytes != 0 ? request->max_bytes : UINT32_MAX,
                                           host->config->raft.snapshot_chunk_bytes);
-    struct chunk_read *read = create_read(checkpoint, (struct caller){.peer = from}, request->file,
-                                          request->offset, max_bytes, request->came_damaged);
+    struct chunk_read *read =
+        create_read(checkpoint, (struct caller){.peer = from}, request->file, request->offset,
+                    max_bytes, request->previous_copy_corrupt);
     mark_active(checkpoint);
     nk_list_append(&checkpoint->deferred, &read->link);
     submit_deferred_reads(checkpoint);
@@ -457,7 +458,8 @@ static void respond_to_backup(const struct chunk_read *read)
 {
     struct host *host = read->checkpoint->replica->host;
     enum nk_err err = read->verify ? read->verify_err : read->err;
-    Norikv__Internal__V1__Piece message = NORIKV__INTERNAL__V1__PIECE__INIT;
+    Norikv__Internal__V1__ReadCheckpointResponse message =
+        NORIKV__INTERNAL__V1__READ_CHECKPOINT_RESPONSE__INIT;
     message.data = (ProtobufCBinaryData){read->data.size, read->data.data};
     message.service_us = host_now_us(host) - read->requested_us;
     replies_add(host->replies, read->caller, err, err == NK_OK ? NULL : "failed to read a table",
@@ -465,7 +467,7 @@ static void respond_to_backup(const struct chunk_read *read)
 }
 
 enum nk_err snapshot_source_read_backup(struct replica *replica, struct caller caller,
-                                        const Norikv__Internal__V1__PieceRequest *request)
+                                        const Norikv__Internal__V1__ReadCheckpointRequest *request)
 {
     if (request->size > BACKUP_CHUNK_BYTES_MAX || strlen(request->file) >= FILE_NAME_SIZE) {
         return NK_INVALID;

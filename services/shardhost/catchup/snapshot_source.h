@@ -47,7 +47,7 @@ NK_MUST_CHECK enum nk_err snapshot_source_pin_backup(struct replica *replica, ui
  * the checkpoint was released, NK_NO_SPACE on a nearly full disk and NK_NOT_FOUND otherwise. */
 NK_MUST_CHECK enum nk_err
 snapshot_source_read_backup(struct replica *replica, struct caller caller,
-                            const Norikv__Internal__V1__PieceRequest *request);
+                            const Norikv__Internal__V1__ReadCheckpointRequest *request);
 
 /* Restarts the idle timeout of an operation's checkpoints. Reads do not restart it. */
 void snapshot_source_renew_backup(struct host *host, uint64_t operation);

@@ -50,10 +50,12 @@ static void measure_loop_lag(struct host *host, uint64_t now_us)
 /* Returns the part of the penalty that is caused by degraded conditions. */
 static uint32_t condition_penalty(const struct host *host)
 {
-    bool full = condition_is_active(&host->disk.fullness) && !NK_BUG_INJECTED(full_disk_leads);
-    bool stalled =
-        condition_is_active(&host->disk.unwritable_log) && !NK_BUG_INJECTED(slow_disk_leads);
-    bool slow = (condition_is_active(&host->disk.slow_log) && !NK_BUG_INJECTED(slow_disk_leads)) ||
+    bool full = condition_is_active(&host->disk.fullness) &&
+                !NK_BUG_INJECTED(no_leader_transfer_on_full_disk);
+    bool stalled = condition_is_active(&host->disk.unwritable_log) &&
+                   !NK_BUG_INJECTED(no_leader_transfer_on_slow_disk);
+    bool slow = (condition_is_active(&host->disk.slow_log) &&
+                 !NK_BUG_INJECTED(no_leader_transfer_on_slow_disk)) ||
                 condition_is_active(&host->leader_balance->slow_loop);
     bool saturated = peers_saturation(host->peers) != PEERS_NOT_SATURATED;
     return peers_slow_count(host->peers) * LEADER_BALANCE_SLOW_PEER +
@@ -111,13 +113,13 @@ static void evacuate_leaders(struct host *host, uint64_t now_us)
             continue;
         }
         raft_id successor = find_better_leader(replica);
-        if (successor != 0 && replica_transfer(replica, successor) == NK_OK) {
+        if (successor != 0 && replica_transfer_leadership(replica, successor) == NK_OK) {
             replica->balance.retry_us = now_us + RETRY_US;
             count += !in_progress;
         }
     }
     if (count > 0) {
-        nk_counter_add(&host->metrics.handed_over, count);
+        nk_counter_add(&host->metrics.leader_evacuations, count);
         nk_log_warn(
             &host->env->log, "shardhost", "transferring leaders to other nodes",
             NK_LOG_NUMBER("shards", count),
@@ -197,7 +199,7 @@ uint64_t leader_balance_tick(struct host *host)
     return UINT64_MAX;
 }
 
-bool leader_balance_may_go_to(const struct host *host, uint64_t store)
+bool leader_balance_is_eligible(const struct host *host, uint64_t store)
 {
     struct peers_state state;
     return store == host->identity.store || (peers_state_of(host->peers, store, &state) &&
@@ -206,7 +208,7 @@ bool leader_balance_may_go_to(const struct host *host, uint64_t store)
 
 /* ---- Diagnostics ---- */
 
-const char *leader_balance_obstacle(const struct replica *replica)
+const char *leader_balance_blocked_reason(const struct replica *replica)
 {
     const struct host *host = replica->host;
     struct placement_plan current;

@@ -47,14 +47,14 @@ enum {
 uint64_t leader_balance_tick(struct host *host);
 
 /* Returns a human-readable reason why the shard's leadership has not been transferred yet. */
-const char *leader_balance_obstacle(const struct replica *replica);
+const char *leader_balance_blocked_reason(const struct replica *replica);
 
 /* Appends a human-readable explanation of this host's penalty, if it has one. */
 void leader_balance_explain(const struct host *host, struct nk_text *out);
 
 /* Returns whether leaders may be transferred to the store for load balancing. Its host must be
  * reachable and must not have a higher penalty than this host. */
-bool leader_balance_may_go_to(const struct host *host, uint64_t store);
+bool leader_balance_is_eligible(const struct host *host, uint64_t store);
 
 /* An operator's request that this host lead no shard. Both fields are 0 if there is no request. */
 struct leader_drain {

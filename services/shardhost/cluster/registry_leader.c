@@ -244,7 +244,7 @@ static void seed_registry(struct replica *system, const struct raft_status *stat
 static bool seems_alive(const struct host *host, const struct nk_store_record *record)
 {
     const struct nk_cluster_member *member =
-        nk_cluster_member(nk_member_cluster(host->member), record->node_id, "shardhost");
+        nk_cluster_member(nk_gossip_client_cluster(host->member), record->node_id, "shardhost");
     return record->store == host->identity.store ||
            peers_is_reachable(host->peers, record->store) ||
            (member != NULL && member->store == record->store && member->state == NK_MEMBER_ALIVE);
@@ -308,7 +308,7 @@ static bool raise_cluster_version(const struct host *host, struct nk_cluster_reg
     for (size_t i = 0; i < registry->store_count; i++) {
         const struct nk_store_record *record = &registry->stores[i];
         const struct nk_cluster_member *member =
-            nk_cluster_member(nk_member_cluster(host->member), record->node_id, "shardhost");
+            nk_cluster_member(nk_gossip_client_cluster(host->member), record->node_id, "shardhost");
         if (nk_store_in_service(record->state) &&
             (member == NULL || member->store != record->store || member->version < version)) {
             return false;

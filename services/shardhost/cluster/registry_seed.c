@@ -79,7 +79,7 @@ static enum nk_err add_initial_stores(const struct host *host, struct nk_cluster
         uint64_t store = members->members[i].store;
         err = add_store(registry, store, peer_addresses_resolve_node(host, store), NK_STORE_ACTIVE);
     }
-    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
     for (size_t before = 0; before < registry->store_count;) {
         before = registry->store_count;
         for (size_t i = 0; i < nk_cluster_member_count(cluster) && err == NK_OK; i++) {

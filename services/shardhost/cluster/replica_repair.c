@@ -155,7 +155,7 @@ static size_t plan_transfers(const struct host *host, struct stores *stores)
     size_t total = 0;
     size_t eligible = 0;
     for (size_t i = 0; i < stores->count; i++) {
-        if (leader_balance_may_go_to(host, stores->loads[i].store)) {
+        if (leader_balance_is_eligible(host, stores->loads[i].store)) {
             total += stores->loads[i].leads;
             eligible++;
         } else {
@@ -273,7 +273,7 @@ static bool should_replace_on_full_disk(const struct replica *replica, uint64_t 
     for (size_t i = 0; allowed && i < members->count; i++) {
         const struct raft_member *other = &members->members[i];
         allowed = other->store == store || other->after != RAFT_VOTER ||
-                  (leader_balance_may_go_to(replica->host, other->store) &&
+                  (leader_balance_is_eligible(replica->host, other->store) &&
                    !raft_needs_snapshot(replica->raft, other->id));
     }
     return allowed && !replica->host->stopping;
@@ -316,7 +316,7 @@ static bool propose_next_change(struct replica *replica, const struct placement_
         return false;
     }
     if (!plan_includes_store(&plan, host->identity.store) &&
-        replica_transfer(replica, 0) == NK_OK) {
+        replica_transfer_leadership(replica, 0) == NK_OK) {
         /* Transfer leadership before removing this replica, so that clients do not wait for an
  * election. */
         return true;
@@ -397,7 +397,7 @@ static bool restore_sole_vote(struct replica *replica, const struct placement_pl
     }
     raft_id id = raft_current_configuration(replica->raft)->members[other].id;
     if (successor->caught_up && !raft_needs_snapshot(replica->raft, id) &&
-        leader_balance_may_go_to(host, successor->store)) {
+        leader_balance_is_eligible(host, successor->store)) {
         move_sole_vote(replica, successor->store,
                        "moving the sole vote back to the node that votes in the system shard");
     }
@@ -421,7 +421,7 @@ static bool rebalance_leader(struct replica *replica, const struct placement_pla
     for (size_t i = 0; reachable && i < members->count; i++) {
         /* A failed transfer is retried in a later review. */
         if (members->members[i].store == to &&
-            replica_transfer(replica, members->members[i].id) == NK_OK) {
+            replica_transfer_leadership(replica, members->members[i].id) == NK_OK) {
             load_of(stores, from)->leads--;
             load_of(stores, to)->leads++;
         }

@@ -5,7 +5,7 @@
  * to the event loop thread. */
 
 #include "common/base/prng.h"
-#include "common/cluster/member.h"
+#include "common/cluster/gossip_client.h"
 #include "services/shardhost/store/group_commit.h"
 #include "services/shardhost/store/identity.h"
 #include "services/shardhost/store/meta_value.h"
@@ -77,7 +77,7 @@ struct host {
     struct group_commit *commit;
 
     /* The services that communicate with gossip, other shardhosts and gateways. */
-    struct nk_member *member;
+    struct nk_gossip_client *member;
     struct peers *peers;
     struct replies *replies;
     struct relay *relay;

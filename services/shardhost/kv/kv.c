@@ -51,7 +51,7 @@ enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options, struct 
         kv_close(&kv);
         return err;
     }
-    if (NK_BUG_INJECTED(sessions_not_recovered)) {
+    if (NK_BUG_INJECTED(idempotency_records_not_recovered)) {
         kv->sessions_after_index = applied.index;
     }
     *out_kv = kv;

@@ -59,7 +59,7 @@ void destroy_begin(struct replica *replica)
     host->destroy->unlogged_count++;
     replica_mark_removed(replica);
     if (host->disk.full) {
-        readiness_fall_behind(host);
+        readiness_record_fell_behind(host);
     }
     if (replica->installer.installing) {
         /* Let the snapshot installation finish. */
@@ -168,7 +168,7 @@ void destroy_close(struct host *host)
  * store. */
 static uint64_t gossiped_leader_store(const struct host *host, uint32_t shard)
 {
-    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
     const struct nk_cluster_shard *gossiped = nk_cluster_shard(cluster, shard);
     const struct nk_cluster_member *leader =
         gossiped != NULL ? nk_cluster_member(cluster, gossiped->leader_node, "shardhost") : NULL;

@@ -131,7 +131,7 @@ static bool expects_new_replica(const struct host *host, const struct nk_cluster
 static bool knows_no_leader(const struct host *host)
 {
     const struct nk_cluster_shard *system =
-        nk_cluster_shard(nk_member_cluster(host->member), host->total_shards);
+        nk_cluster_shard(nk_gossip_client_cluster(host->member), host->total_shards);
     return !host->readiness->was_ready && nk_list_empty(&host->shards) &&
            (system == NULL || system->leader_node[0] == '\0');
 }
@@ -153,7 +153,7 @@ static bool gossip_knows_peers(const struct host *host)
     size_t count = peer_addresses_stores(host, stores, NK_COUNT_OF(stores));
     for (size_t i = 0; i < count; i++) {
         if (peers_is_reachable(host->peers, stores[i]) &&
-            nk_cluster_node_of(nk_member_cluster(host->member), stores[i])[0] == '\0') {
+            nk_cluster_node_of(nk_gossip_client_cluster(host->member), stores[i])[0] == '\0') {
             return false;
         }
     }
@@ -175,7 +175,7 @@ static void explain_unusable_replicas(const struct host *host, size_t count, uin
 
 static const char *check_replicas(const struct host *host)
 {
-    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
     size_t corrupt = 0;
     size_t lost = 0;
     uint32_t first = UINT32_MAX;
@@ -214,7 +214,7 @@ static bool stays_ready(const struct host *host)
     const struct readiness *readiness = host->readiness;
     return readiness->was_ready && readiness->failed_check[0] == '\0' &&
            host->totals.quarantined_count == 0 &&
-           readiness->generation == nk_member_generation(host->member) &&
+           readiness->generation == nk_gossip_client_generation(host->member) &&
            !entries_are_withheld(host);
 }
 
@@ -233,11 +233,11 @@ static bool leads_any_shard(const struct host *host)
  * shard is serving, and hosts that run 0.5.0 do not respond to probes. */
 static bool is_isolated(const struct host *host)
 {
-    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
     struct peers_link link;
     size_t position = 0;
     if (peers_next_working_link(host->peers, &position, &link) ||
-        !nk_member_registered(host->member) || membership_registry(host) == NULL) {
+        !nk_gossip_client_registered(host->member) || membership_registry(host) == NULL) {
         return false;
     }
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
@@ -271,14 +271,14 @@ static const char *check_replication(struct host *host, uint64_t now_us)
     return isolated ? "cannot-replicate" : "";
 }
 
-void readiness_fall_behind(struct host *host)
+void readiness_record_fell_behind(struct host *host)
 {
     host->readiness->in_sync = false;
     host->readiness->failed_check = "disk-full";
     host->readiness->check_due_us = host_now_us(host) + READY_CHECK_INTERVAL_US;
 }
 
-const char *readiness_obstacle(struct host *host)
+const char *readiness_failed_check(struct host *host)
 {
     struct readiness *readiness = host->readiness;
     uint64_t now_us = host_now_us(host);
@@ -289,7 +289,7 @@ const char *readiness_obstacle(struct host *host)
         nk_health_explain(host->context->health, fencing_explanation(host));
         return "store-fenced";
     }
-    if (!readiness->was_ready && !nk_member_registered(host->member)) {
+    if (!readiness->was_ready && !nk_gossip_client_registered(host->member)) {
         return "not-registered";
     }
     if (!identity_has_cluster(&host->identity)) {
@@ -308,7 +308,7 @@ const char *readiness_obstacle(struct host *host)
         return membership_check;
     }
     if (now_us >= readiness->check_due_us && !stays_ready(host)) {
-        readiness->generation = nk_member_generation(host->member);
+        readiness->generation = nk_gossip_client_generation(host->member);
         if (host->readiness->joined_us != 0 && knows_no_leader(host)) {
             /* Restart the wait, because the other groups elect their leaders at about the same
              * time. */

@@ -16,11 +16,11 @@ struct host;
  * it unready: a corrupt replica, a lost replica that its group still lists, or a lack of disk space
  * for entries. A host that cannot replicate, because its disk is stalled or because it has no
  * working link to any running host, is not ready either. */
-const char *readiness_obstacle(struct host *host);
+const char *readiness_failed_check(struct host *host);
 
 /* Reports that a replica is being destroyed while the disk is full, so its group may need to add a
  * replica here again. The host is not ready until a check shows that no group does. */
-void readiness_fall_behind(struct host *host);
+void readiness_record_fell_behind(struct host *host);
 
 void readiness_open(struct host *host);
 void readiness_close(struct host *host);

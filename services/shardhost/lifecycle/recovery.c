@@ -479,7 +479,7 @@ static bool needs_new_store(const struct host *host, uint32_t id, const struct r
     bool members_known = !has_gap && raftlog_configuration(host->log, id, UINT64_MAX).size > 0;
     return recovered->fault.err != NK_IO && store_reset_has_copies(host) &&
            (!members_known || lifecycle_has_other_replicas(host, id)) &&
-           !NK_BUG_INJECTED(incomplete_log_kept);
+           !NK_BUG_INJECTED(missing_log_segment_ignored);
 }
 
 /* Opens a replica with only its log and vote, so that another member can send it a snapshot.

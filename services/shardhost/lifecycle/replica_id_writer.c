@@ -17,7 +17,7 @@ struct replica_id_writer {
     enum nk_err job_err;
 };
 
-bool replica_id_writer_persisted(struct replica *replica, uint64_t persist_id)
+bool replica_id_writer_forward_persisted(struct replica *replica, uint64_t persist_id)
 {
     struct host *host = replica->host;
     if (replica->replica_id <= host->replica_ids.highest[replica->shard_id] &&

@@ -8,7 +8,7 @@
 
 /* Reports to Raft that the log is durable up to `persist_id`. Returns false for a new replica,
  * whose notification is delayed until replica_id_writer_run has persisted its ID. */
-bool replica_id_writer_persisted(struct replica *replica, uint64_t persist_id);
+bool replica_id_writer_forward_persisted(struct replica *replica, uint64_t persist_id);
 
 /* Starts a background write of the IDs of new replicas, unless one is in progress. When the write
  * completes, their Raft nodes receive the delayed durability notifications. */

@@ -95,7 +95,7 @@ static bool has_other_copies(const struct host *host)
            membership_settings(host).replication_factor >= REPLICATION_FACTOR_MIN;
 }
 
-void store_reset_keep_mark(struct host *host)
+void store_reset_update_marker(struct host *host)
 {
     bool should_exist = has_other_copies(host);
     if (should_exist == host->store_reset->has_marker || host->store_reset->marker_job_running ||
@@ -324,7 +324,7 @@ static bool earlier_stores_are_replaced(const struct host *host)
     }
     for (uint32_t id = 0; any_removed && id < host->shard_count; id++) {
         const struct nk_cluster_shard *shard =
-            nk_cluster_shard(nk_member_cluster(host->member), id);
+            nk_cluster_shard(nk_gossip_client_cluster(host->member), id);
         if (shard == NULL || shard->leader_node[0] == '\0' || (shard->lost | shard->copying) != 0 ||
             shard->replica_count < nk_cluster_registry_expected_replicas(registry, id)) {
             return false;
@@ -335,7 +335,7 @@ static bool earlier_stores_are_replaced(const struct host *host)
 
 void store_reset_tick(struct host *host)
 {
-    store_reset_keep_mark(host);
+    store_reset_update_marker(host);
     if (!host->store_reset->lost_data_present || host->stopping ||
         !earlier_stores_are_replaced(host)) {
         return;

@@ -27,7 +27,7 @@ void store_reset_load(struct host *host);
 /* Creates or removes the marker file `replicated` on a worker. The file exists while other stores
  * hold two more copies, so that a store that has lost its identity can determine whether it may be
  * replaced. */
-void store_reset_keep_mark(struct host *host);
+void store_reset_update_marker(struct host *host);
 
 /* Updates the `replicated` file, and deletes the old data in the background once that is safe. Call
  * it once per second. */

@@ -12,7 +12,7 @@
  * based on the settings of its previous run (P5). */
 static uint64_t votes_from_ms(const struct liveness_options *options, uint64_t now_ms)
 {
-    if (options->support_ms_last == 0 || NK_BUG_INJECTED(votes_right_after_restart)) {
+    if (options->support_ms_last == 0 || NK_BUG_INJECTED(votes_immediately_after_restart)) {
         return now_ms;
     }
     return now_ms + (options->support_ms > options->support_ms_last ? options->support_ms

@@ -124,13 +124,13 @@ static bool accept_header(struct liveness *liveness, struct liveness_peer *from,
     }
     if (header->stream < from->stream) {
         /* Drop frames from a stream that has ended, because they could undo later messages (L3). */
-        return NK_BUG_INJECTED(ended_stream_accepted);
+        return NK_BUG_INJECTED(closed_stream_accepted);
     }
     if (header->stream > from->stream) {
         /* The peer has started a new stream, so adopt it (L3). */
         begin_stream(from, header->stream);
     }
-    if (header->number > from->received + 1 && !NK_BUG_INJECTED(lost_frame_unnoticed)) {
+    if (header->number > from->received + 1 && !NK_BUG_INJECTED(frame_gap_ignored)) {
         /* A gap in the frame numbers means that a frame was lost, which ends the stream (L4). */
         begin_stream_after(liveness, from, from->stream);
         return false;

@@ -35,7 +35,8 @@ static uint64_t lease_end_ms(const struct liveness *liveness,
 
 uint64_t liveness_epoch_first(const struct liveness *liveness)
 {
-    uint64_t start = NK_BUG_INJECTED(epoch_kept_at_restart) ? 1 : liveness->options.incarnation;
+    uint64_t start =
+        NK_BUG_INJECTED(epoch_reused_after_restart) ? 1 : liveness->options.incarnation;
 
     /* Including the incarnation ensures that a restart begins a new epoch (P5). */
     return start << 32;
@@ -71,7 +72,7 @@ void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
 
     /* Ignore heartbeats from a peer that does not receive this node's frames. Otherwise, a leader
      * that can send but not receive would be supported forever (P1). */
-    if (heartbeat->receives_from_peer || NK_BUG_INJECTED(deaf_node_supported)) {
+    if (heartbeat->receives_from_peer || NK_BUG_INJECTED(support_without_inbound_link)) {
         struct liveness_peer *from = liveness_peer(liveness, store);
         extend_support(liveness, from);
         set_ignores_lapse(liveness, from, heartbeat->ignores_lapse);
@@ -105,7 +106,8 @@ void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
 static uint32_t lapse_ms(const struct liveness *liveness)
 {
     uint64_t oldest_ms = liveness->now_ms;
-    for (size_t i = 0; i < liveness->peer_count && !NK_BUG_INJECTED(lapse_not_reported); i++) {
+    for (size_t i = 0; i < liveness->peer_count && !NK_BUG_INJECTED(lease_expiry_not_reported);
+         i++) {
         const struct liveness_support *support = &liveness->peers[i].support;
         oldest_ms = support->active ? nk_min_u64(oldest_ms, support->until_ms) : oldest_ms;
     }
@@ -129,7 +131,7 @@ void liveness_support_end(struct liveness *liveness, struct liveness_peer *peer)
 
         /* Any future support belongs to a new epoch, because followers may vote in the meantime
          * (P3). */
-        peer->given_epoch += !NK_BUG_INJECTED(epoch_kept_at_end);
+        peer->given_epoch += !NK_BUG_INJECTED(epoch_not_incremented);
         liveness_report(liveness, LIVENESS_SUPPORT_GIVEN_ENDED, peer);
     }
 }
@@ -204,7 +206,7 @@ static uint64_t lease_end_ms(const struct liveness *liveness,
     if (NK_BUG_INJECTED(lease_ignores_peer_settings)) {
         support_duration_ms = UINT64_MAX;
     }
-    uint64_t from_ms = NK_BUG_INJECTED(lease_from_reply) ? liveness->now_ms : reply->sent_ms;
+    uint64_t from_ms = NK_BUG_INJECTED(lease_starts_at_reply) ? liveness->now_ms : reply->sent_ms;
     return from_ms + nk_min_u64(liveness->options.lease_ms, support_duration_ms);
 }
 
@@ -212,7 +214,8 @@ uint64_t liveness_active_until_ms(const struct liveness *liveness, const struct 
 {
     /* Followers of release 0.5 assume that every leader holds its lease when its node replies to a
      * heartbeat. */
-    bool needs_lease = liveness->peers_ignoring_lapse > 0 || NK_BUG_INJECTED(resigns_without_lease);
+    bool needs_lease =
+        liveness->peers_ignoring_lapse > 0 || NK_BUG_INJECTED(resigns_on_lease_expiry);
     return peer->given && !needs_lease ? UINT64_MAX : peer->support.until_ms;
 }
 

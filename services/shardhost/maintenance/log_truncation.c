@@ -68,7 +68,7 @@ static bool is_quarantined_or_flushing(void *ctx, uint32_t shard)
  * of the last released entry, or 0 if the replica has to be flushed instead. */
 static uint64_t release_never_written(struct replica *replica)
 {
-    bool written = NK_BUG_INJECTED(log_released_without_flush) ? lsm_durable(replica->db).index > 0
+    bool written = NK_BUG_INJECTED(log_truncated_before_flush) ? lsm_durable(replica->db).index > 0
                                                                : replica_is_written(replica);
     if (written || !cluster_version_allow_never_written(replica->host)) {
         return 0;
@@ -145,7 +145,7 @@ static void limit_log_to_free_space(struct host *host)
     }
 }
 
-uint64_t log_truncation_flush(struct host *host)
+uint64_t log_truncation_tick(struct host *host)
 {
     if (!host->log_truncation->flushing) {
         limit_log_to_free_space(host);
@@ -166,7 +166,7 @@ uint64_t log_truncation_flush(struct host *host)
     return UINT64_MAX;
 }
 
-uint64_t log_truncation_returned(const struct host *host, uint64_t memtable_bytes)
+uint64_t log_truncation_reclaimable_bytes(const struct host *host, uint64_t memtable_bytes)
 {
     /* An active segment below CLOSE_BYTES_FULL is not closed. */
     uint64_t remaining_bytes = memtable_bytes + CLOSE_BYTES_FULL;

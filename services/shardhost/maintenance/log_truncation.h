@@ -33,11 +33,11 @@ void log_truncation_update_retention(struct host *host, uint64_t now_us);
 void log_truncation_check(struct host *host, uint64_t now_us);
 
 /* Flushes the memtables that the rules select. Call it once per tick. */
-uint64_t log_truncation_flush(struct host *host);
+uint64_t log_truncation_tick(struct host *host);
 
 /* Returns the number of bytes that flushing all memtables would free. This is the size of the log
  * minus `memtable_bytes`, which would move into tables. */
-uint64_t log_truncation_returned(const struct host *host, uint64_t memtable_bytes);
+uint64_t log_truncation_reclaimable_bytes(const struct host *host, uint64_t memtable_bytes);
 
 void log_truncation_open(struct host *host);
 void log_truncation_close(struct host *host);

@@ -25,7 +25,7 @@ void peer_addresses_connect(struct host *host);
 
 /* Updates the list from gossip and the registry, connects to new peers, and reports the removed
  * stores to gossip so that it forgets their processes. */
-void peer_addresses_follow(struct host *host);
+void peer_addresses_update(struct host *host);
 
 /* These functions write store IDs to `out_stores` and return their number. The first function lists
  * the other stores that have an address, and the second lists every store. */
@@ -49,7 +49,7 @@ void peer_addresses_remove(struct host *host, const char *node_id);
 void peer_addresses_open(struct host *host);
 void peer_addresses_close(struct host *host);
 
-/* Returns whether gossip or the registry has changed since the last peer_addresses_follow. */
+/* Returns whether gossip or the registry has changed since the last peer_addresses_update. */
 bool peer_addresses_are_stale(const struct host *host);
 
 /* Marks the list as stale after a change that did not come from gossip. */

@@ -96,20 +96,21 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
                       "1 if the store does not participate because it was rolled back or cloned.",
                       &metrics->store_fenced);
     nk_registry_counter(registry, "shardhost_snapshot_received_bytes_total",
-                        "Snapshot bytes received from other shardhosts.", &metrics->pulled_bytes);
+                        "Snapshot bytes received from other shardhosts.",
+                        &metrics->snapshot_received_bytes);
     nk_registry_counter(registry, "shardhost_snapshot_chunk_timeouts_total",
                         "Requests for snapshot chunks that timed out and were repeated.",
                         &metrics->snapshot_chunk_timeouts);
     nk_registry_counter(registry, "shardhost_snapshot_sent_bytes_total",
-                        "Snapshot bytes sent to other shardhosts.", &metrics->served_bytes);
+                        "Snapshot bytes sent to other shardhosts.", &metrics->snapshot_sent_bytes);
     nk_registry_counter(registry, "shardhost_scrubbed_bytes_total",
                         "Table bytes verified by the scrubber.", &metrics->scrubbed_bytes);
     nk_registry_counter(registry, "shardhost_log_sent_bytes_total",
                         "Bytes of entries sent to lagging followers from the on-disk log.",
-                        &metrics->fed_bytes);
+                        &metrics->catchup_sent_bytes);
     nk_registry_counter(registry, "shardhost_log_read_bytes_total",
                         "Bytes of the on-disk log scanned to catch up lagging followers.",
-                        &metrics->feed_read_bytes);
+                        &metrics->catchup_read_bytes);
     nk_registry_counter(registry, "shardhost_snapshots_installed_total",
                         "Number of snapshots installed by lagging or corrupt replicas.",
                         &metrics->installed_checkpoints);
@@ -137,7 +138,7 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
     nk_registry_counter(
         registry, "shardhost_leader_evacuations_total",
         "Number of leader transfers started because this host was degraded or drained.",
-        &metrics->handed_over);
+        &metrics->leader_evacuations);
     nk_registry_gauge(registry, "disk_free_bytes",
                       "Free space on the file system that contains data_dir.",
                       &metrics->disk_free_bytes);

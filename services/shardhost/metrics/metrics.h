@@ -26,20 +26,20 @@ struct metrics {
     struct nk_gauge peer_queued_bytes;
     struct nk_counter unadmitted_frames;
     struct nk_gauge store_fenced;
-    struct nk_counter pulled_bytes;
+    struct nk_counter snapshot_received_bytes;
     struct nk_counter snapshot_chunk_timeouts;
 
     /* The bytes of local checkpoints that were sent to other hosts. */
-    struct nk_counter served_bytes;
+    struct nk_counter snapshot_sent_bytes;
     struct nk_counter scrubbed_bytes;
-    struct nk_counter fed_bytes;
-    struct nk_counter feed_read_bytes;
+    struct nk_counter catchup_sent_bytes;
+    struct nk_counter catchup_read_bytes;
     struct nk_counter installed_checkpoints;
     struct nk_gauge retained_bytes;
     struct nk_gauge disk_free_bytes;
     struct nk_gauge disk_stalled;
     struct nk_gauge penalty;
-    struct nk_counter handed_over;
+    struct nk_counter leader_evacuations;
 
     /* The estimated number of keys. */
     struct nk_gauge keys;

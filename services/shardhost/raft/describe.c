@@ -62,7 +62,7 @@ static void add_progress(const struct raft_progress *follower, struct nk_text *o
                    follower->match, follower->next);
     add_flag(out, !follower->responded, " no-response");
     add_flag(out, follower->probing, " probing");
-    add_flag(out, follower->no_room, " full");
+    add_flag(out, follower->follower_full, " full");
     add_flag(out, follower->catching_up, " catching-up");
     add_flag(out, follower->log_unavailable, " log-unavailable");
     if (follower->snapshot_min_index != 0) {
@@ -129,7 +129,7 @@ static void describe_append_reply(const struct raft_message *message, struct nk_
         add_number(out, " durable=", message->durable);
     }
     add_flag(out, message->epoch == 0, " not-following");
-    add_flag(out, message->no_room, " full");
+    add_flag(out, message->follower_full, " full");
     add_flag(out, message->not_found, " not-found");
     if (message->snapshot_min_index != 0) {
         add_number(out, " needs-snapshot=", message->snapshot_min_index);

@@ -95,7 +95,8 @@ static void schedule_campaign(struct raft_node *node, raft_id lost)
     }
     const struct raft_options *options = &node->options;
     uint64_t wait_ms = election_round_ms(node);
-    if (position != UINT64_MAX && !node->corrupt && !NK_BUG_INJECTED(campaigns_coincide)) {
+    if (position != UINT64_MAX && !node->corrupt &&
+        !NK_BUG_INJECTED(election_timeout_not_randomized)) {
         wait_ms = (position + count - options->shard % count) % count * wait_ms / count;
     }
 
@@ -109,7 +110,9 @@ static void schedule_campaign(struct raft_node *node, raft_id lost)
 /* Returns a random delay. The jitter makes split votes unlikely. */
 static uint64_t random_ms(struct raft_node *node, uint64_t min, uint64_t max)
 {
-    return NK_BUG_INJECTED(campaigns_coincide) ? max : nk_prng_between(&node->prng, min, max);
+    return NK_BUG_INJECTED(election_timeout_not_randomized)
+               ? max
+               : nk_prng_between(&node->prng, min, max);
 }
 
 static void schedule_campaign_retry(struct raft_node *node)
@@ -174,7 +177,7 @@ void raft_campaign(struct raft_node *node)
     if (!raft_hard_state_durable(node)) {
         return;
     }
-    if (sole_voter || NK_BUG_INJECTED(no_pre_vote) || NK_BUG_INJECTED(late_vote_request_counts)) {
+    if (sole_voter || NK_BUG_INJECTED(no_pre_vote) || NK_BUG_INJECTED(stale_vote_request_granted)) {
         become_candidate(node, false);
         return;
     }
@@ -334,7 +337,7 @@ void raft_receive_vote_reply(struct raft_node *node, const struct raft_message *
 static bool may_vote(const struct raft_node *node)
 {
     bool supports_leader = node->role == RAFT_ROLE_LEADER || node->following.leader.id != 0;
-    return (!supports_leader || NK_BUG_INJECTED(vote_against_leader)) &&
+    return (!supports_leader || NK_BUG_INJECTED(votes_despite_live_leader)) &&
            node->now_ms >= raft_votes_from_ms(node);
 }
 
@@ -359,7 +362,7 @@ void raft_receive_pre_vote(struct raft_node *node, const struct raft_message *me
     /* If two replicas request pre-votes at the same time, the one with the higher ID backs off to
      * avoid a split vote. */
     if (grant && node->collecting_pre_votes && message->from < node->options.id &&
-        !NK_BUG_INJECTED(campaigns_coincide)) {
+        !NK_BUG_INJECTED(election_timeout_not_randomized)) {
         node->collecting_pre_votes = false;
         schedule_campaign_retry(node);
     }
@@ -378,7 +381,7 @@ void raft_receive_vote(struct raft_node *node, const struct raft_message *messag
          * previous term has stepped down (C3). */
         raft_leader_lost(node);
     }
-    if (!may_vote(node) && !NK_BUG_INJECTED(late_vote_request_counts)) {
+    if (!may_vote(node) && !NK_BUG_INJECTED(stale_vote_request_granted)) {
         /* Ignore the request, including its term, so that it cannot disrupt the current leader
          * (G1). */
         return;
@@ -436,7 +439,7 @@ static bool is_log_up_to_date(const struct raft_node *node, const struct raft_me
     if (message->index_term != last_term) {
         return message->index_term > last_term;
     }
-    return message->index >= raft_log_last(&node->log) || NK_BUG_INJECTED(vote_for_short_log);
+    return message->index >= raft_log_last(&node->log) || NK_BUG_INJECTED(votes_for_outdated_log);
 }
 
 void raft_receive_resign(struct raft_node *node, const struct raft_message *message)
@@ -450,7 +453,7 @@ void raft_receive_resign(struct raft_node *node, const struct raft_message *mess
     if (message->successor == node->options.id && may_vote(node) &&
         raft_is_voter(&node->configuration, node->options.id)) {
         become_candidate(node, true);
-    } else if (message->successor != 0 && !NK_BUG_INJECTED(distant_successor_overtaken)) {
+    } else if (message->successor != 0 && !NK_BUG_INJECTED(transfer_target_preempted)) {
         /* Allow time for the vote request of a distant successor to arrive. If this replica
          * campaigned first, it would win, and the transfer would be retried indefinitely. */
         node->campaign_ms += raft_allowance_ms(node);

@@ -156,7 +156,7 @@ static struct raft_message *reply_to_leader(struct raft_node *node)
 static void reply_buffer_full(struct raft_node *node, const struct raft_message *append)
 {
     struct raft_message *reply = reply_to_leader(node);
-    reply->no_room = true;
+    reply->follower_full = true;
     if (NK_BUG_INJECTED(full_follower_acknowledges)) {
         reply->index = append->index + append->entry_count;
         reply->durable = reply->index;
@@ -188,7 +188,7 @@ void raft_request_append(struct raft_node *node)
 void raft_follower_stream_began(struct raft_node *node, uint64_t store)
 {
     if (node->following.leader.id != 0 && node->following.leader.store == store &&
-        !NK_BUG_INJECTED(loss_not_reported)) {
+        !NK_BUG_INJECTED(frame_loss_not_reported)) {
         /* Messages in the previous stream may have been lost, so the follower reports its position
          * to the leader (L5). */
         raft_request_append(node);

@@ -62,7 +62,8 @@ void raft_resign(struct raft_node *node, raft_id successor)
     /* Step down before notifying the followers, because the notification allows them to elect a new
      * leader (G7). */
     raft_leader_lost(node);
-    for (size_t i = 0; i < node->leading.count && !NK_BUG_INJECTED(resigns_silently); i++) {
+    for (size_t i = 0; i < node->leading.count && !NK_BUG_INJECTED(resignation_not_announced);
+         i++) {
         const struct raft_progress *follower = &node->leading.followers[i];
         if (!follower->not_found) {
             struct raft_replica to = {follower->id, follower->store};
@@ -207,7 +208,7 @@ static void advance_membership_change(struct raft_node *node)
         raft_configuration_leave_joint(&node->configuration, &next);
         append_configuration(node, &next);
     } else if (!raft_is_voter(&node->configuration, node->options.id) &&
-               !NK_BUG_INJECTED(removed_leader_stays)) {
+               !NK_BUG_INJECTED(removed_leader_never_resigns)) {
         /* A leader that is no longer a voter resigns before it announces the new commit index
          * (C2). */
         raft_resign(node, 0);
@@ -216,7 +217,7 @@ static void advance_membership_change(struct raft_node *node)
 
 /* ---- Leadership transfer (dissertation section 3.10) ---- */
 
-enum nk_err raft_transfer(struct raft_node *node, raft_id successor)
+enum nk_err raft_transfer_leadership(struct raft_node *node, raft_id successor)
 {
     if (node->role != RAFT_ROLE_LEADER) {
         return NK_NOT_LEADER;
@@ -282,7 +283,7 @@ void raft_leader_tick(struct raft_node *node)
         node->now_ms < leading->establish_deadline_ms) {
         return;
     }
-    if (!is_supported(node) && !NK_BUG_INJECTED(unsupported_leader_stays)) {
+    if (!is_supported(node) && !NK_BUG_INJECTED(unsupported_leader_never_resigns)) {
         /* A leader that is neither established nor supported by a quorum resigns after a timeout
          * (G6). */
         raft_resign(node, 0);

@@ -59,7 +59,7 @@ static struct liveness_support support_of_follower(const struct raft_node *node,
     if (follower != NULL && follower->epoch != 0) {
         struct liveness_support support =
             liveness_received_support(node->options.liveness, follower->store);
-        if (support.epoch == follower->epoch || NK_BUG_INJECTED(lease_in_any_epoch)) {
+        if (support.epoch == follower->epoch || NK_BUG_INJECTED(lease_ignores_epoch)) {
             return support;
         }
     }
@@ -120,7 +120,7 @@ enum nk_err raft_read_check(const struct raft_node *node, const struct raft_read
             id == node->options.id ? UINT64_MAX : support_of_follower(node, id).heartbeat;
     }
     uint64_t quorum = raft_quorum_value(configuration, acknowledged);
-    bool confirmed = quorum > read->heartbeat || NK_BUG_INJECTED(read_unconfirmed);
+    bool confirmed = quorum > read->heartbeat || NK_BUG_INJECTED(read_index_not_confirmed);
     return confirmed ? NK_OK : NK_WOULD_BLOCK;
 }
 

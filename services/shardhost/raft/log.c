@@ -188,7 +188,7 @@ bool raft_log_install(struct raft_log *log, raft_index index, raft_term term)
 {
     NK_ASSERT(index >= log->base);
     bool matches = index <= raft_log_last(log) && raft_log_term(log, index) == term;
-    if (!matches || NK_BUG_INJECTED(old_checkpoint_installed)) {
+    if (!matches || NK_BUG_INJECTED(stale_snapshot_installed)) {
         raft_log_deinit(log);
         raft_log_init(log, index, term);
         return false;

@@ -143,7 +143,7 @@ bool raft_has_quorum(const struct raft_configuration *configuration, const bool 
 uint64_t raft_quorum_value(const struct raft_configuration *configuration, const uint64_t *values)
 {
     uint64_t after = majority_value(configuration, true, values);
-    if (NK_BUG_INJECTED(new_voters_decide_alone)) {
+    if (NK_BUG_INJECTED(joint_quorum_ignores_old_voters)) {
         return after;
     }
     return nk_min_u64(after, majority_value(configuration, false, values));

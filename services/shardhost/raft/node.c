@@ -55,7 +55,7 @@ static void restore_log(struct raft_node *node, const struct raft_restore *resto
  * the leader outlives the replica, so the replica must not vote while that support lasts (G13). */
 static void restore_leader(struct raft_node *node, const struct raft_restore *restore)
 {
-    if (restore->leader == 0 || NK_BUG_INJECTED(leader_forgotten_at_reopen) ||
+    if (restore->leader == 0 || NK_BUG_INJECTED(leader_not_restored_on_reopen) ||
         raft_give_support(node, restore->leader_store) != restore->leader_epoch) {
         return;
     }
@@ -114,8 +114,8 @@ void raft_get_status(const struct raft_node *node, uint64_t now_ms, struct raft_
     };
 }
 
-size_t raft_committed(const struct raft_node *node, size_t count_max,
-                      const struct raft_entry **out_entries)
+size_t raft_committed_entries(const struct raft_node *node, size_t count_max,
+                              const struct raft_entry **out_entries)
 {
     const struct raft_log *log = &node->log;
     size_t count = (size_t)(raft_log_appliable(log) - log->applied);

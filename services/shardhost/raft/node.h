@@ -216,7 +216,7 @@ NK_MUST_CHECK enum nk_err raft_propose(struct raft_node *node, const struct nk_b
                                        size_t count, raft_index *out_first);
 NK_MUST_CHECK enum nk_err raft_configure(struct raft_node *node,
                                          const struct raft_configuration *wanted);
-NK_MUST_CHECK enum nk_err raft_transfer(struct raft_node *node, raft_id successor);
+NK_MUST_CHECK enum nk_err raft_transfer_leadership(struct raft_node *node, raft_id successor);
 
 /* ---- replication.c ---- */
 

@@ -21,7 +21,7 @@ void raft_progress_restart(struct raft_progress *progress, uint64_t stream)
     progress->probing = true;
     progress->probe_sent = true;
     progress->probe_last = 0;
-    progress->no_room = false;
+    progress->follower_full = false;
     progress->catching_up = false;
 
     /* The follower's store may have restarted and created the replica since. */
@@ -62,7 +62,7 @@ void raft_progress_resume(struct raft_progress *progress, raft_index index)
     progress->next = nk_max_u64(progress->match, index) + 1;
     progress->previous = 0;
     progress->probe_last = 0;
-    progress->no_room = false;
+    progress->follower_full = false;
     progress->append_requested = true;
     stop_probing(progress, index);
 }

@@ -47,7 +47,7 @@ struct raft_progress {
     bool append_requested;
 
     /* Set if the follower cannot accept entries until it requests an append (G10). */
-    bool no_room;
+    bool follower_full;
 
     /* Set if the follower needs entries that must be read from the log on disk (S1). */
     bool catching_up;
@@ -95,6 +95,6 @@ void raft_progress_require_snapshot(struct raft_progress *progress, raft_index b
 /* Returns whether entries may be sent to the follower now, from memory or from disk. */
 static inline bool raft_progress_can_send(const struct raft_progress *progress)
 {
-    return !progress->not_found && !progress->no_room && !progress->log_unavailable &&
+    return !progress->not_found && !progress->follower_full && !progress->log_unavailable &&
            !(progress->probing && progress->probe_sent);
 }

@@ -129,7 +129,7 @@ enum raft_event_type {
     /* Starts a membership change. Only a leader accepts it. */
     RAFT_EVENT_CONFIGURE,
     /* Transfers leadership to u.successor once it has the whole log. */
-    RAFT_EVENT_TRANSFER,
+    RAFT_EVENT_TRANSFER_LEADERSHIP,
     /* Makes a leader step down immediately. */
     RAFT_EVENT_RESIGN,
     /* Makes a leader whose term is below u.term resign and campaign in that term. */
@@ -277,8 +277,8 @@ enum nk_err raft_step(struct raft_node *node, const struct raft_event *event, ui
  * prefix of them, skipping entries other than RAFT_ENTRY_COMMAND, and then delivers
  * RAFT_EVENT_APPLIED. The array is valid until the next step, and each payload is valid until its
  * entry is reported as applied. */
-size_t raft_committed(const struct raft_node *node, size_t count_max,
-                      const struct raft_entry **out_entries);
+size_t raft_committed_entries(const struct raft_node *node, size_t count_max,
+                              const struct raft_entry **out_entries);
 
 /* Returns whether a fetched snapshot that ends at `index` may be installed. A delayed snapshot must
  * not roll back applied entries (S2). */

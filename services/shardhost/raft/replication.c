@@ -192,7 +192,7 @@ static const struct raft_configuration *members_for(const struct raft_node *node
     if (is_member && follower->responded) {
         return NULL;
     }
-    if (NK_BUG_INJECTED(removed_by_old_members)) {
+    if (NK_BUG_INJECTED(replica_removed_by_stale_configuration)) {
         return &node->applied_configuration;
     }
     return raft_established(node) && node->configuration_index <= node->log.commit &&
@@ -340,7 +340,7 @@ void raft_receive_append_reply(struct raft_node *node, const struct raft_message
         return;
     }
     if (node->role != RAFT_ROLE_LEADER || message->term != node->term) {
-        if (message->epoch != 0 && !NK_BUG_INJECTED(former_leader_silent)) {
+        if (message->epoch != 0 && !NK_BUG_INJECTED(former_leader_ignores_replies)) {
             /* The sender still follows this replica, so the earlier resignation may have been lost.
              * Send it again (G8). */
             struct raft_replica from = {message->from, message->from_store};
@@ -375,7 +375,7 @@ static void update_progress(struct raft_node *node, struct raft_progress *follow
             follower->next = follower->match + 1;
         }
     }
-    follower->no_room |= reply->no_room;
+    follower->follower_full |= reply->follower_full;
     if (reply->send_append) {
         raft_progress_resume(follower, reply->index);
     }
@@ -385,7 +385,8 @@ static void update_progress(struct raft_node *node, struct raft_progress *follow
             follower->snapshot_min_index == 0 && reply->snapshot_min_index != 0;
         follower->snapshot_min_index = reply->snapshot_min_index;
     }
-    if (reply->no_room && reply->index < node->log.base && follower->snapshot_min_index == 0) {
+    if (reply->follower_full && reply->index < node->log.base &&
+        follower->snapshot_min_index == 0) {
         /* The follower is fetching a snapshot that is no longer offered. An append without a
          * snapshot cancels the fetch. */
         follower->append_requested = true;
@@ -399,7 +400,7 @@ static bool should_offer_snapshot(const struct raft_node *node,
                                   const struct raft_progress *follower)
 {
     return follower->snapshot_min_index != 0 && !follower->not_found &&
-           !NK_BUG_INJECTED(checkpoint_not_offered) &&
+           !NK_BUG_INJECTED(snapshot_not_offered) &&
            raft_member_position(&node->configuration, follower->id) < node->configuration.count;
 }
 

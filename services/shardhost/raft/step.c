@@ -99,8 +99,8 @@ static enum nk_err dispatch_event(struct raft_node *node, const struct raft_even
         break;
     case RAFT_EVENT_CONFIGURE:
         return raft_configure(node, event->u.configuration);
-    case RAFT_EVENT_TRANSFER:
-        return raft_transfer(node, event->u.successor);
+    case RAFT_EVENT_TRANSFER_LEADERSHIP:
+        return raft_transfer_leadership(node, event->u.successor);
     case RAFT_EVENT_RESIGN:
         if (node->role == RAFT_ROLE_LEADER) {
             raft_resign(node, 0);

@@ -152,7 +152,7 @@ struct raft_message {
 
     /* Set in an append reply if the follower cannot accept entries until it sets `send_append`
      * (G10). */
-    bool no_room;
+    bool follower_full;
 
     /* Set in an append reply if the replica does not exist (G10). */
     bool not_found;

@@ -1,7 +1,7 @@
 #pragma once
 
 /* Creates, renames and deletes the files of the log in a crash-safe order. It is private to
- * raftlog. Once the log is open, only raftlog_write uses it, on the worker thread.
+ * raftlog. Once the log is open, only raftlog_write_and_sync uses it, on the worker thread.
  *
  *   <sequence>.log   A segment. Its header is durable before the file gets this name.
  *   <sequence>.old   A dropped segment that is waiting to be recycled.

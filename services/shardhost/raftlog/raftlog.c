@@ -1,7 +1,7 @@
 /* The public interface of the log. The event loop thread owns the staged group commit, the segment
  * index and the end of the log, and the worker thread owns the files. Ownership of the running
- * group commit passes to the worker in raftlog_begin, and back to the event loop when raftlog_write
- * returns. */
+ * group commit passes to the worker in raftlog_begin_group_commit, and back to the event loop when
+ * raftlog_write_and_sync returns. */
 
 #include "services/shardhost/raftlog/raftlog.h"
 
@@ -21,9 +21,9 @@ struct raftlog {
 
     /* The end of the log after all staged records, after the running group commit, and after the
      * last completed group commit, respectively. */
-    struct raftlog_end end;
-    struct raftlog_end begun;
-    struct raftlog_end durable;
+    struct raftlog_end_group_commit end;
+    struct raftlog_end_group_commit begun;
+    struct raftlog_end_group_commit durable;
     struct raftlog_buffer buffers[2];
     struct raftlog_buffer *staged;
 
@@ -163,7 +163,7 @@ static void plan_drops(struct raftlog *log)
     }
 }
 
-bool raftlog_begin(struct raftlog *log)
+bool raftlog_begin_group_commit(struct raftlog *log)
 {
     NK_ASSERT(log->running == NULL);
     if (log->staged->record_count == 0 && log->files.spare_count <= log->recycled_max &&
@@ -232,7 +232,7 @@ static bool free_disk_space(struct raftlog *log, enum nk_err *out_err)
             raftlog_files_free_space(&log->files, log->running->bytes.size, out_err));
 }
 
-enum nk_err raftlog_write(struct raftlog *log)
+enum nk_err raftlog_write_and_sync(struct raftlog *log)
 {
     NK_ASSERT(log->running != NULL);
     if (log->fatal_err != NK_OK) {
@@ -262,7 +262,7 @@ enum nk_err raftlog_write(struct raftlog *log)
     return err;
 }
 
-void raftlog_end(struct raftlog *log)
+void raftlog_end_group_commit(struct raftlog *log)
 {
     NK_ASSERT(log->running != NULL);
     NK_ASSERT(log->running->parts_done == log->running->part_count);

@@ -7,8 +7,8 @@
  * and begins a group commit, and a worker thread then persists all of them with one write and one
  * fsync. At most one group commit is in progress at a time.
  *
- * raftlog_write and raftlog_read run on worker threads, concurrently with the event loop. Unless
- * documented otherwise, all other functions that take a log must be called on the event loop
+ * raftlog_write_and_sync and raftlog_read run on worker threads, concurrently with the event loop.
+ * Unless documented otherwise, all other functions that take a log must be called on the event loop
  * thread. */
 
 #include "common/base/buf.h"
@@ -159,7 +159,7 @@ size_t raftlog_staged_bytes(const struct raftlog *log);
 
 /* Begins a group commit that writes all staged records and drops the segments that are no longer
  * needed. Returns false if there is nothing to do. The previous group commit must have ended. */
-bool raftlog_begin(struct raftlog *log);
+bool raftlog_begin_group_commit(struct raftlog *log);
 
 /* Writes and syncs the running group commit, creating new segments as needed. Must be called on a
  * worker thread.
@@ -168,10 +168,10 @@ bool raftlog_begin(struct raftlog *log);
  * exhausted. The group commit may then be partially written, and the caller must retry. Any other
  * error is permanent and should terminate the process, because the state of the disk is unknown
  * after a failed fsync. */
-NK_MUST_CHECK enum nk_err raftlog_write(struct raftlog *log);
+NK_MUST_CHECK enum nk_err raftlog_write_and_sync(struct raftlog *log);
 
-/* Completes the group commit after raftlog_write has succeeded. */
-void raftlog_end(struct raftlog *log);
+/* Completes the group commit after raftlog_write_and_sync has succeeded. */
+void raftlog_end_group_commit(struct raftlog *log);
 
 /* Declares that the entries of `shard` up to `index`, which has the given term, are durable in its
  * tables. The next group commit drops the oldest segments that no shard needs. It first rewrites

@@ -105,7 +105,7 @@ enum nk_err admission_check_write(const struct replica *replica, bool is_put,
     }
     /* If no quorum is following at all, disk space is not the reason why writes fail to commit. */
     if (local_accepts &&
-        (!has_quorum(replica, DISK_EXHAUSTED) || NK_BUG_INJECTED(full_quorum_ignored))) {
+        (!has_quorum(replica, DISK_EXHAUSTED) || NK_BUG_INJECTED(put_accepted_with_full_quorum))) {
         return NK_OK;
     }
     *out_message = disk->full ? disk_full_message(disk) : describe_full_disks(replica);

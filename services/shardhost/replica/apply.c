@@ -104,7 +104,8 @@ static void apply_batch(struct replica *replica)
         return;
     }
     const struct raft_entry *entries;
-    size_t count = raft_committed(replica->raft, host->config->raft.apply_batch_size, &entries);
+    size_t count =
+        raft_committed_entries(replica->raft, host->config->raft.apply_batch_size, &entries);
     uint64_t started_us = host_now_us(host);
     replica_record_commit(replica, started_us);
     size_t done = 0;

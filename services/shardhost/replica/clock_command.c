@@ -54,7 +54,7 @@ static enum nk_err propose_clock(struct replica *replica, const char **out_messa
 void replica_record_applied(struct replica *replica, raft_index index)
 {
     if (index >= replica->log.clock_index &&
-        (replica->leads || !NK_BUG_INJECTED(truncated_clock_awaited))) {
+        (replica->leads || !NK_BUG_INJECTED(read_waits_for_truncated_entry))) {
         replica->log.clock_index = 0;
     }
 }

@@ -72,7 +72,7 @@ enum nk_err replica_reopen(struct replica *replica, raft_index index)
     replica->kv = kv;
     if (replica->state == REPLICA_REPAIRING) {
         replica->state = REPLICA_RUNNING;
-        if (!NK_BUG_INJECTED(repaired_stays_paused)) {
+        if (!NK_BUG_INJECTED(apply_not_resumed_after_repair)) {
             /* Applying is still paused if a prefetch detected the corruption. */
             apply_unpause(replica);
         }
@@ -80,7 +80,7 @@ enum nk_err replica_reopen(struct replica *replica, raft_index index)
         nk_log_info(&host->env->log, "shardhost.shard", "replica repaired from a snapshot",
                     NK_LOG_NUMBER("shard", replica->shard_id));
     }
-    replica_fail_skipped(replica, index);
+    replica_fail_requests_in_snapshot(replica, index);
     return NK_OK;
 }
 

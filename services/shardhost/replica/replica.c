@@ -57,7 +57,7 @@ void replica_free(struct replica *replica)
 {
     struct host *host = replica->host;
     NK_ASSERT(replica->compaction.running_count == 0 && replica->readers.count == 0);
-    replica_expire(replica, UINT64_MAX);
+    replica_expire_requests(replica, UINT64_MAX);
     work_queues_detach(replica);
     metrics_shard_close(&replica->metrics);
     raft_close(&replica->raft);
@@ -160,9 +160,9 @@ bool replica_is_sole_voter(const struct replica *replica)
 bool replica_member_is_lost(const struct replica *replica, const struct raft_member *member)
 {
     const struct host *host = replica->host;
-    if (NK_BUG_INJECTED(unknown_store_is_lost) && member->store != host->identity.store &&
+    if (NK_BUG_INJECTED(unlisted_store_evicted) && member->store != host->identity.store &&
         !peers_is_reachable(host->peers, member->store) &&
-        nk_cluster_node_of(nk_member_cluster(host->member), member->store)[0] == '\0') {
+        nk_cluster_node_of(nk_gossip_client_cluster(host->member), member->store)[0] == '\0') {
         return true;
     }
     return raft_is_replica_missing(replica->raft, member->id) ||

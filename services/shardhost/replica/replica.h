@@ -340,7 +340,7 @@ NK_MUST_CHECK enum nk_err replica_configure(struct replica *replica,
 
 /* Transfers the leadership to `successor`, or to the replica with the longest log if it is 0.
  * Returns NK_NOT_LEADER, or NK_INVALID if the successor is not another voter. */
-NK_MUST_CHECK enum nk_err replica_transfer(struct replica *replica, raft_id successor);
+NK_MUST_CHECK enum nk_err replica_transfer_leadership(struct replica *replica, raft_id successor);
 
 /* Starts an election without waiting for the election timeout. */
 void replica_campaign(struct replica *replica);
@@ -400,10 +400,10 @@ const char *replica_leader_node(const struct replica *replica);
 void replica_reject_request(const struct replica *replica, struct caller caller);
 
 /* Fails the requests that are waiting for entries up to `index`, which a snapshot has replaced. */
-void replica_fail_skipped(struct replica *replica, raft_index index);
+void replica_fail_requests_in_snapshot(struct replica *replica, raft_index index);
 
 /* Drops the requests whose deadline has passed. */
-void replica_expire(struct replica *replica, uint64_t now_us);
+void replica_expire_requests(struct replica *replica, uint64_t now_us);
 
 /* ---- Reports to gossip (report.c) ---- */
 

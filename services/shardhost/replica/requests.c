@@ -91,7 +91,7 @@ const char *replica_leader_node(const struct replica *replica)
         /* The local replica is corrupt and is about to transfer leadership. */
         return "";
     }
-    return nk_cluster_node_of(nk_member_cluster(host->member), replica->leader_store);
+    return nk_cluster_node_of(nk_gossip_client_cluster(host->member), replica->leader_store);
 }
 
 void replica_redirect_pending(struct replica *replica, struct pending *pending)
@@ -111,7 +111,7 @@ void replica_reject_deferred_writes(struct replica *replica)
 
 void replica_reject_waiting_gets(struct replica *replica)
 {
-    if (NK_BUG_INJECTED(truncated_clock_awaited)) {
+    if (NK_BUG_INJECTED(read_waits_for_truncated_entry)) {
         return;
     }
     replica->log.clock_index = 0;
@@ -159,10 +159,11 @@ static void fail_requests(struct replica *replica, struct nk_list *list)
     }
 }
 
-void replica_fail_skipped(struct replica *replica, raft_index index)
+void replica_fail_requests_in_snapshot(struct replica *replica, raft_index index)
 {
     struct host *host = replica->host;
-    enum nk_err outcome = NK_BUG_INJECTED(skipped_write_rejected) ? NK_NOT_LEADER : NK_TIMEOUT;
+    enum nk_err outcome =
+        NK_BUG_INJECTED(write_in_snapshot_reported_as_failed) ? NK_NOT_LEADER : NK_TIMEOUT;
     struct pending *pending;
     while ((pending = pending_first(&replica->requests.awaiting_apply)) != NULL &&
            pending->index <= index) {
@@ -172,7 +173,7 @@ void replica_fail_skipped(struct replica *replica, raft_index index)
     }
 }
 
-void replica_expire(struct replica *replica, uint64_t now_us)
+void replica_expire_requests(struct replica *replica, uint64_t now_us)
 {
     struct nk_list *lists[] = {&replica->requests.deferred, &replica->requests.awaiting_leader,
                                &replica->requests.awaiting_apply,

@@ -17,7 +17,7 @@ void replica_update_status(struct replica *replica)
     const struct raft_entry *entry;
     work_queue_set(replica, WORK_APPLY,
                    !replica->apply.paused && !replica->installer.installing &&
-                       raft_committed(replica->raft, 1, &entry) > 0);
+                       raft_committed_entries(replica->raft, 1, &entry) > 0);
     bool leads = status.role == RAFT_ROLE_LEADER && replica->state == REPLICA_RUNNING &&
                  !fencing_is_fenced(host);
 
@@ -27,7 +27,7 @@ void replica_update_status(struct replica *replica)
                    status.role == RAFT_ROLE_LEADER &&
                        (!status.established || awaits_successor ||
                         (replica->requests.awaiting_read_index.count > 0 &&
-                         !NK_BUG_INJECTED(waiting_reads_forgotten))));
+                         !NK_BUG_INJECTED(pending_reads_never_complete))));
     replica->transferring = status.transferring;
     replica->leader_store = status.leader_store;
     replica->may_lead = leads || raft_current_configuration(replica->raft)->count == 1 ||

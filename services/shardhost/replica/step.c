@@ -127,9 +127,9 @@ enum nk_err replica_configure(struct replica *replica, const struct raft_configu
     return replica_is_participating(replica) ? replica_step(replica, &event, NULL) : NK_NOT_LEADER;
 }
 
-enum nk_err replica_transfer(struct replica *replica, raft_id successor)
+enum nk_err replica_transfer_leadership(struct replica *replica, raft_id successor)
 {
-    struct raft_event event = {.type = RAFT_EVENT_TRANSFER, .u.successor = successor};
+    struct raft_event event = {.type = RAFT_EVENT_TRANSFER_LEADERSHIP, .u.successor = successor};
     return replica_is_participating(replica) ? replica_step(replica, &event, NULL) : NK_NOT_LEADER;
 }
 

@@ -82,7 +82,7 @@ static void update_size_metrics(struct host *host)
 static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t wall_ms)
 {
     NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
-        replica_expire(replica, now_us);
+        replica_expire_requests(replica, now_us);
         if (!host->stopping) {
             replica_maintain_log_time(replica, now_us, wall_ms);
         }

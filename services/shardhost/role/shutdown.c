@@ -34,7 +34,7 @@ uint64_t shutdown_tick(struct host *host)
     if (!host->shutdown->timed_out) {
         clock_anchors_save(host);
     }
-    if (!replication_stopped(host) || host->pending.count > 0) {
+    if (!peer_messages_shutdown_complete(host) || host->pending.count > 0) {
         host->shutdown->busy_us = now_us;
     }
     if (host->shutdown->timed_out || now_us < host->shutdown->started_us + SHUTDOWN_TIMEOUT_US) {
@@ -66,10 +66,10 @@ bool shutdown_is_complete(const struct host *host)
     uint64_t timeout_us = (host->config->raft.election_timeout_max_ms +
                            3 * peers_measure_network(host->peers).round_trip_ms) *
                           NK_US_PER_MS;
-    uint64_t redirect_us = replication_has_others(host) ? REDIRECT_PERIOD_US : 0;
+    uint64_t redirect_us = peer_messages_has_remote_replicas(host) ? REDIRECT_PERIOD_US : 0;
     bool transferred =
         now_us - host->shutdown->started_us >= timeout_us ||
-        (replication_stopped(host) && now_us - host->shutdown->busy_us >= redirect_us);
+        (peer_messages_shutdown_complete(host) && now_us - host->shutdown->busy_us >= redirect_us);
     return transferred && group_commit_idle(host->commit) &&
            (host->jobs.running == 0 || host->shutdown->timed_out);
 }
@@ -91,7 +91,7 @@ void shutdown_start(struct host *host)
     host->shutdown->started_us = host_now_us(host);
     host->shutdown->busy_us = host->shutdown->started_us;
     fencing_stop(host);
-    replication_stop(host);
+    peer_messages_begin_shutdown(host);
 }
 
 uint64_t shutdown_next_us(const struct host *host)

@@ -91,7 +91,7 @@ void group_commit_begin(struct group_commit *commit)
         return;
     }
     size_t bytes = raftlog_staged_bytes(commit->log);
-    if (!raftlog_begin(commit->log)) {
+    if (!raftlog_begin_group_commit(commit->log)) {
         /* Nothing is staged, so the waiters' records are already durable. */
         take_next_waiters(commit, &commit->durable);
         return;
@@ -133,7 +133,7 @@ static void submit_write(struct group_commit *commit)
 static void write_log(struct nk_job *job)
 {
     struct group_commit *commit = NK_CONTAINER_OF(job, struct group_commit, job);
-    commit->job_err = raftlog_write(commit->log);
+    commit->job_err = raftlog_write_and_sync(commit->log);
 }
 
 static void log_written(struct nk_job *job)
@@ -153,7 +153,7 @@ static void log_written(struct nk_job *job)
         commit->fault = commit->job_err;
     } else {
         commit->running = false;
-        raftlog_end(commit->log);
+        raftlog_end_group_commit(commit->log);
         disk_record_commit(commit->disk, now_us, took_us);
         disk_set_log_full(commit->disk, false);
         disk_log_written(commit->disk, commit->bytes);

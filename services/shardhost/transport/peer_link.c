@@ -37,5 +37,6 @@ void peer_link_close(struct peer_link *link, const struct nk_net *net)
 bool peer_link_in_setup(const struct peer_link *link, uint64_t now_ms)
 {
     return link->number != 0 && !link->established &&
-           now_ms - link->opened_ms < link->setup_timeout_ms && !NK_BUG_INJECTED(no_setup_timeout);
+           now_ms - link->opened_ms < link->setup_timeout_ms &&
+           !NK_BUG_INJECTED(no_handshake_timeout);
 }

@@ -56,7 +56,7 @@ Norikv__Internal__V1__PeerGroupMessage *raft_codec_encode(struct raft_codec *cod
     group->rejected_index = message->rejected_index;
     group->durable = message->durable;
     group->epoch = message->epoch;
-    group->no_room = message->no_room;
+    group->follower_full = message->follower_full;
     group->not_found = message->not_found;
     group->send_append = message->send_append;
     group->snapshot_min_index = message->snapshot_min_index;
@@ -143,7 +143,7 @@ bool raft_codec_decode(struct raft_codec *codec, const Norikv__Internal__V1__Pee
         .rejected_index = from->rejected_index,
         .durable = from->durable,
         .epoch = from->epoch,
-        .no_room = from->no_room,
+        .follower_full = from->follower_full,
         .not_found = from->not_found,
         .send_append = from->send_append,
         .snapshot_min_index = from->snapshot_min_index,

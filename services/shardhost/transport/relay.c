@@ -30,14 +30,14 @@ struct tunnel {
 
 struct relay {
     const struct nk_env *env;
-    const struct nk_member *member;
+    const struct nk_gossip_client *member;
     struct nk_list tunnels;
     size_t tunnel_count;
     struct nk_buf frame;
     struct nk_counter forwarded_bytes;
 };
 
-void relay_open(const struct nk_service_context *context, const struct nk_member *member,
+void relay_open(const struct nk_service_context *context, const struct nk_gossip_client *member,
                 struct relay **out_relay)
 {
     struct relay *relay = nk_alloc_zero(1, sizeof *relay);
@@ -87,7 +87,7 @@ static struct tunnel *find_tunnel(const struct relay *relay, nk_peer peer)
 static struct tunnel *open_tunnel(struct relay *relay, nk_peer client, const shard_requests *batch)
 {
     const struct nk_cluster_member *member = nk_cluster_member(
-        nk_member_cluster(relay->member), batch->destination_node, batch->destination_role);
+        nk_gossip_client_cluster(relay->member), batch->destination_node, batch->destination_role);
 
     /* Standby links must leave tunnels for the clients that need one now. */
     size_t limit = batch->probe != 0 ? RELAY_TUNNELS_MAX / 2 : RELAY_TUNNELS_MAX;

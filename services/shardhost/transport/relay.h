@@ -7,7 +7,7 @@
  *
  * All functions must be called on the event loop thread. */
 
-#include "common/cluster/member.h"
+#include "common/cluster/gossip_client.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 
 /* Maximum number of tunnels. Frames that would need another one are dropped. */
@@ -17,7 +17,7 @@ struct relay;
 
 /* Creates a relay and registers its metrics. `context` and `member` are borrowed until
  * relay_close. */
-void relay_open(const struct nk_service_context *context, const struct nk_member *member,
+void relay_open(const struct nk_service_context *context, const struct nk_gossip_client *member,
                 struct relay **out_relay);
 
 /* Closes all tunnels, frees the relay and sets *relay to NULL. Does nothing if it is NULL. */

@@ -186,7 +186,7 @@ static enum nk_err no_sync(void *ctx, struct nk_file *file)
 static void commit_run(struct nk_job *job)
 {
     struct engine *engine = NK_CONTAINER_OF(job, struct engine, commit);
-    engine->commit_err = raftlog_write(engine->log);
+    engine->commit_err = raftlog_write_and_sync(engine->log);
 }
 
 static void commit_done(struct nk_job *job)
@@ -197,7 +197,7 @@ static void commit_done(struct nk_job *job)
 /* Writes the staged entries to the log and waits for completion. */
 static void write_log(struct engine *engine)
 {
-    bool begun = raftlog_begin(engine->log);
+    bool begun = raftlog_begin_group_commit(engine->log);
     NK_ASSERT(begun);
     if (engine->lanes && engine->sync) {
         engine->commit_done = false;
@@ -212,7 +212,7 @@ static void write_log(struct engine *engine)
         bench_fail("norikv: log write failed: %s, %s %llu: %s", nk_err_name(engine->commit_err),
                    fault->file, (unsigned long long)fault->offset, fault->what);
     }
-    raftlog_end(engine->log);
+    raftlog_end_group_commit(engine->log);
 }
 
 /* Stages a log entry that consists of a two-byte key size, the key and the value. */

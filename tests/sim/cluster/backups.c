@@ -366,7 +366,7 @@ static void write_during_backup(struct backup_scenario *scenario, void *ctx)
 static void inject_target_fault(struct backup_scenario *scenario)
 {
     uint64_t draw = nk_prng_below(&scenario->prng, 10);
-    sim_fs_limit_space(scenario->target, draw == 0 ? sim_fs_used(scenario->target) +
+    sim_fs_limit_space(scenario->target, draw == 0 ? sim_fs_used_bytes(scenario->target) +
                                                          nk_prng_below(&scenario->prng, 32 * NK_KIB)
                                                    : UINT64_MAX);
     sim_fs_fail_at(scenario->target, draw == 1 ? nk_prng_between(&scenario->prng, 1, 200) : 0,

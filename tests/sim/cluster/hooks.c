@@ -160,7 +160,7 @@ static void on_event_handled(struct sim_world *world)
 {
     for (size_t i = 0; i < world->node_count; i++) {
         struct sim_node *node = &world->nodes[i];
-        if (node->crash_scheduled && sim_fs_power_missed(node->fs)) {
+        if (node->crash_scheduled && sim_fs_power_cut_reached(node->fs)) {
             crash_at_disk_operation(node);
         }
     }

@@ -146,7 +146,7 @@ static void fill_disk(struct sim_node *node)
     struct nk_prng *prng = &world->prng_faults;
     uint64_t free_bytes =
         nk_prng_below(prng, nk_prng_chance(prng, 500000) ? 4 * NK_KIB : 96 * NK_KIB);
-    sim_fs_limit_space(node->fs, sim_fs_used(node->fs) + free_bytes);
+    sim_fs_limit_space(node->fs, sim_fs_used_bytes(node->fs) + free_bytes);
     sim_schedule(world, world->now_us + nk_prng_between(prng, 50, 4000) * NK_US_PER_MS,
                  &world->nemesis->free_space_event);
 }

@@ -280,7 +280,7 @@ void slow_network_observe_frame(struct sim_world *world, struct nk_bytes frame)
     if (nk_frame_decode(frame, &decoded) != NK_OK || decoded.type != NK_FRAME_CHECKPOINT_CHUNK) {
         return;
     }
-    Norikv__Internal__V1__CheckpointPiece *chunk = norikv__internal__v1__checkpoint_piece__unpack(
+    Norikv__Internal__V1__CheckpointChunk *chunk = norikv__internal__v1__checkpoint_chunk__unpack(
         NULL, decoded.message.size, decoded.message.data);
     NK_ASSERT(chunk != NULL);
     uint64_t position[] = {chunk->checkpoint, nk_xxh64(nk_bytes_of_string(chunk->file), 0),
@@ -292,7 +292,7 @@ void slow_network_observe_frame(struct sim_world *world, struct nk_bytes frame)
                  "the chunk at offset %" PRIu64 " of %s in shard %u was sent twice", chunk->offset,
                  chunk->file, chunk->shard);
     }
-    norikv__internal__v1__checkpoint_piece__free_unpacked(chunk, NULL);
+    norikv__internal__v1__checkpoint_chunk__free_unpacked(chunk, NULL);
 }
 
 static bool is_healthy(const struct slow_network *run)

@@ -80,8 +80,8 @@ static void flip_bit(struct sim_fs *fs, struct nk_prng *prng, bool at_end,
     if (size > 0) {
         corruption->description = "a bit flip";
         corruption->offset = at_end ? size - 1 : nk_prng_below(prng, size);
-        sim_fs_flip(fs, corruption->file, corruption->offset,
-                    (uint8_t)(1U << nk_prng_below(prng, 8)));
+        sim_fs_flip_bits(fs, corruption->file, corruption->offset,
+                         (uint8_t)(1U << nk_prng_below(prng, 8)));
     }
 }
 

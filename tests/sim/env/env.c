@@ -40,7 +40,7 @@ nk_peer sim_net_inbound(struct sim_net *net, const void *from, uint64_t from_inc
     return peer->number;
 }
 
-void sim_net_forget(struct sim_net *net, const void *from)
+void sim_net_close_connections(struct sim_net *net, const void *from)
 {
     size_t remaining = 0;
     for (size_t i = 0; i < net->peer_count; i++) {

@@ -87,7 +87,7 @@ nk_peer sim_net_inbound(struct sim_net *net, const void *from, uint64_t from_inc
 void sim_net_add_identity(const struct sim_net *net, struct nk_buf *frame);
 
 /* Closes the inbound connections from `from`, or all connections if `from` is NULL. */
-void sim_net_forget(struct sim_net *net, const void *from);
+void sim_net_close_connections(struct sim_net *net, const void *from);
 
 /* ---- In-memory metadata store (common/env/meta.h) ---- */
 

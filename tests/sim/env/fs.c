@@ -485,7 +485,7 @@ void sim_fs_cut_power_after(struct sim_fs *fs, uint64_t operations)
     fs->power_failures = 0;
 }
 
-bool sim_fs_power_missed(const struct sim_fs *fs)
+bool sim_fs_power_cut_reached(const struct sim_fs *fs)
 {
     return fs->power_failures > 0;
 }
@@ -505,7 +505,7 @@ size_t sim_fs_open_files(const struct sim_fs *fs)
     return fs->open_count;
 }
 
-uint64_t sim_fs_used(const struct sim_fs *fs)
+uint64_t sim_fs_used_bytes(const struct sim_fs *fs)
 {
     return space_used(fs);
 }
@@ -635,7 +635,7 @@ void sim_fs_remove(struct sim_fs *fs, const char *name)
     sim_tree_sync(&fs->tree, directory, SIZE_MAX);
 }
 
-void sim_fs_flip(struct sim_fs *fs, const char *name, uint64_t offset, uint8_t mask)
+void sim_fs_flip_bits(struct sim_fs *fs, const char *name, uint64_t offset, uint8_t mask)
 {
     struct sim_inode *node = sim_tree_find(&fs->tree, name);
     NK_ASSERT(node != NULL);

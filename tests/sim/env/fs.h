@@ -67,7 +67,7 @@ bool sim_fs_descriptors_exhausted(const struct sim_fs *fs);
 void sim_fs_cut_power_after(struct sim_fs *fs, uint64_t operations);
 
 /* Returns whether an operation has failed since the power was cut. */
-bool sim_fs_power_missed(const struct sim_fs *fs);
+bool sim_fs_power_cut_reached(const struct sim_fs *fs);
 
 /* Return the number of operations that have failed with NK_IO and NK_NO_SPACE, respectively. */
 uint64_t sim_fs_io_faults(const struct sim_fs *fs);
@@ -77,7 +77,7 @@ uint64_t sim_fs_space_faults(const struct sim_fs *fs);
 size_t sim_fs_open_files(const struct sim_fs *fs);
 
 /* Returns the total size of all files in bytes. */
-uint64_t sim_fs_used(const struct sim_fs *fs);
+uint64_t sim_fs_used_bytes(const struct sim_fs *fs);
 
 /* Limits the total size of all files. The default, UINT64_MAX, means no limit. */
 void sim_fs_limit_space(struct sim_fs *fs, uint64_t bytes);
@@ -100,7 +100,7 @@ void sim_fs_remove(struct sim_fs *fs, const char *name);
 
 /* Corrupts a file by XORing the byte at `offset` with `mask`. The offset must be within the
  * file. */
-void sim_fs_flip(struct sim_fs *fs, const char *name, uint64_t offset, uint8_t mask);
+void sim_fs_flip_bits(struct sim_fs *fs, const char *name, uint64_t offset, uint8_t mask);
 
 /* ---- Exhaustive fault injection ---- */
 
@@ -111,7 +111,7 @@ enum sim_fs_fault {
     /* This fault is like SIM_FS_FAULT_IO, but the error is NK_NO_SPACE. */
     SIM_FS_FAULT_NO_SPACE,
     /* This fault is like SIM_FS_FAULT_IO, but the error is NK_BUSY. */
-    SIM_FS_FAULT_NO_FILES,
+    SIM_FS_FAULT_NO_DESCRIPTORS,
     /* The power fails before the n-th operation. */
     SIM_FS_FAULT_POWER_CUT,
 };

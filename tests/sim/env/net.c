@@ -159,8 +159,8 @@ void sim_net_disconnect(struct sim_process *a, struct sim_process *b, uint64_t d
     world->disconnect_count[b->number][a->number] = world->disconnect_count[a->number][b->number];
     world->disconnected_until_us[b->number][a->number] = world->now_us + down_us;
     /* A process that reconnects gets a new inbound connection. */
-    sim_net_forget(&a->net, b);
-    sim_net_forget(&b->net, a);
+    sim_net_close_connections(&a->net, b);
+    sim_net_close_connections(&b->net, a);
 }
 
 void sim_net_heal(struct sim_world *world)
@@ -416,5 +416,5 @@ void sim_net_detach(struct sim_process *process)
         drop_or_requeue(frame);
     }
     process->sends_until_kill = 0;
-    sim_net_forget(&process->net, NULL);
+    sim_net_close_connections(&process->net, NULL);
 }

@@ -216,8 +216,8 @@ static bool is_routine(struct replica *from, const struct raft_message *message)
         return message->entry_count == 0 && message->snapshot == NULL;
     }
     bool plain = message->type == RAFT_MESSAGE_APPEND_REPLY && message->rejected_index == 0 &&
-                 !message->no_room && !message->not_found && message->snapshot_min_index == 0 &&
-                 message->epoch != 0;
+                 !message->follower_full && !message->not_found &&
+                 message->snapshot_min_index == 0 && message->epoch != 0;
     bool advanced = message->durable > from->traced_durable;
     from->traced_durable = advanced ? message->durable : from->traced_durable;
     return plain && !advanced;
@@ -547,7 +547,7 @@ static void apply_committed(struct cluster *cluster, struct replica *replica)
     const struct raft_entry *entries;
     size_t count;
     while (clock_ms(cluster, replica) >= replica->apply_ms &&
-           (count = raft_committed(replica->node, 8, &entries)) > 0) {
+           (count = raft_committed_entries(replica->node, 8, &entries)) > 0) {
         struct disk_state *state = &replica->state;
         for (size_t i = 0; i < count; i++) {
             state->index = entries[i].index;
@@ -677,7 +677,7 @@ static void tick_replica(struct cluster *cluster, struct replica *replica)
     if (leads && stalled && replica->last.commit > replica->last.persisted &&
         clock >= replica->transfer_ms) {
         replica->transfer_ms = clock + SYNC_STALLED_MS;
-        struct raft_event event = {.type = RAFT_EVENT_TRANSFER};
+        struct raft_event event = {.type = RAFT_EVENT_TRANSFER_LEADERSHIP};
         (void)step_replica(cluster, replica, &event);
     }
 }
@@ -690,7 +690,7 @@ static uint64_t next_deadline_ms(const struct cluster *cluster, const struct rep
     if (replica->disk.syncs != NULL && !cluster->disk_blocked[replica->store - 1]) {
         next = nk_min_u64(next, replica->disk.syncs->done_ms);
     }
-    if (raft_committed(replica->node, 1, &entries) > 0) {
+    if (raft_committed_entries(replica->node, 1, &entries) > 0) {
         next = nk_min_u64(next, replica->apply_ms);
     }
     if (replica->fetching.id != 0) {
@@ -812,7 +812,7 @@ static void on_receive(void *ctx, uint64_t store, uint64_t from, const void *con
     if (message.type == RAFT_MESSAGE_APPEND_REPLY) {
         invariants_record_reply(
             cluster->invariants[group_of(message.from)], message.from, message.epoch,
-            message.rejected_index != 0 || message.send_append || message.no_room);
+            message.rejected_index != 0 || message.send_append || message.follower_full);
     }
     bool request = message.type == RAFT_MESSAGE_APPEND || message.type == RAFT_MESSAGE_VOTE ||
                    message.type == RAFT_MESSAGE_PRE_VOTE;
@@ -1007,7 +1007,7 @@ void cluster_close_replica(struct cluster *cluster, raft_id id)
 
 void cluster_lose_log(struct cluster *cluster, raft_id id)
 {
-    delete_log(cluster, id, !NK_BUG_INJECTED(lost_log_keeps_id));
+    delete_log(cluster, id, !NK_BUG_INJECTED(replica_id_reused_after_log_loss));
 }
 
 static void delete_log(struct cluster *cluster, raft_id id, bool permanently)
@@ -1064,7 +1064,7 @@ enum nk_err cluster_propose(struct cluster *cluster, raft_id id, struct nk_bytes
 
 enum nk_err cluster_transfer(struct cluster *cluster, raft_id id, raft_id successor)
 {
-    struct raft_event event = {.type = RAFT_EVENT_TRANSFER, .u.successor = successor};
+    struct raft_event event = {.type = RAFT_EVENT_TRANSFER_LEADERSHIP, .u.successor = successor};
     return step_replica(cluster, find_open(cluster, id), &event);
 }
 

@@ -787,12 +787,12 @@ bool network_connected(const struct network *network, uint64_t from, uint64_t to
     return !network->cut[from - 1][to - 1];
 }
 
-void network_lose_next(struct network *network, uint64_t from, uint64_t to)
+void network_drop_next_frame(struct network *network, uint64_t from, uint64_t to)
 {
     network->lose_next[from - 1][to - 1] = true;
 }
 
-bool network_losses_known(const struct network *network)
+bool network_losses_detected(const struct network *network)
 {
     bool known = true;
     for (size_t from = 0; from < network->options.store_count; from++) {

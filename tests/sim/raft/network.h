@@ -106,7 +106,7 @@ void network_heal(struct network *network);
 bool network_connected(const struct network *network, uint64_t from, uint64_t to);
 
 /* Drops the next frame on the link. */
-void network_lose_next(struct network *network, uint64_t from, uint64_t to);
+void network_drop_next_frame(struct network *network, uint64_t from, uint64_t to);
 
 /* Adds a one-way delay to every frame that is sent from now on, until the next call for that link
  * or network_stop_faults. */
@@ -145,7 +145,7 @@ uint64_t network_last_received_ms(const struct network *network, uint64_t store,
 
 /* Returns whether the sender of every lost frame has since begun a new stream. This becomes true
  * only some time after the faults stop. */
-bool network_losses_known(const struct network *network);
+bool network_losses_detected(const struct network *network);
 
 /* Returns the first violation of the stream guarantee, or NULL. */
 const char *network_violation(const struct network *network);

@@ -228,7 +228,7 @@ static void act_on_store(struct run *run, enum action action, uint64_t store)
         stall_links(run, store);
         break;
     case ACTION_LOSE_FRAME:
-        network_lose_next(run->network, store, store % run->store_count + 1);
+        network_drop_next_frame(run->network, store, store % run->store_count + 1);
         break;
     case ACTION_DISK_BLOCK:
     case ACTION_DISK_UNBLOCK:

@@ -34,7 +34,7 @@ uint64_t tier2_draw_down_us(struct tier2 *tier2)
 void tier2_fill_disk(struct sim_node *node, uint64_t percent)
 {
     sim_trace(node->world, "disk-full", node->node_id, percent);
-    sim_fs_limit_space(node->fs, sim_fs_used(node->fs) * 800 / (800 - percent));
+    sim_fs_limit_space(node->fs, sim_fs_used_bytes(node->fs) * 800 / (800 - percent));
 }
 
 void tier2_free_disk_space(struct tier2 *tier2)

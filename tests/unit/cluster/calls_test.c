@@ -16,7 +16,7 @@ typedef Norikv__Internal__V1__ShardRequests shard_requests;
 
 struct fixture {
     struct fake_env fake;
-    struct nk_member *member;
+    struct nk_gossip_client *member;
     struct nk_calls *calls;
     struct nk_call call;
     size_t completions;
@@ -59,8 +59,8 @@ static void announce_cluster(struct fixture *fixture, uint32_t admin_version)
     struct nk_buf packed = {0};
     nk_pack(&builder->message.base, &packed);
     nk_peer gossip = fake_env_link(&fixture->fake, "ipc:///data/run/gossip.bus");
-    cr_assert(
-        nk_member_receive(fixture->member, gossip, NK_FRAME_STATE_UPDATE, nk_buf_bytes(&packed)));
+    cr_assert(nk_gossip_client_receive(fixture->member, gossip, NK_FRAME_STATE_UPDATE,
+                                       nk_buf_bytes(&packed)));
     nk_buf_deinit(&packed);
     nk_free(builder);
 }
@@ -77,8 +77,8 @@ static void start_call(struct fixture *fixture, enum nk_callee callee, uint32_t 
     cr_assert_eq(nk_bus_open(context, "gateway", &context->bus, &reason), NK_OK);
     struct nk_cluster_member self = {
         .node_id = "n1", .role = "gateway", .incarnation = 1000, .state = NK_MEMBER_ALIVE};
-    nk_member_open(context, &self, &fixture->member);
-    (void)nk_member_tick(fixture->member);
+    nk_gossip_client_open(context, &self, &fixture->member);
+    (void)nk_gossip_client_tick(fixture->member);
     announce_cluster(fixture, admin_version);
     nk_calls_open(context, fixture->member, &fixture->calls);
     nk_call_begin(fixture->calls, &fixture->call);
@@ -88,7 +88,7 @@ static void start_call(struct fixture *fixture, enum nk_callee callee, uint32_t 
 static void tear_down(struct fixture *fixture)
 {
     nk_calls_close(&fixture->calls);
-    nk_member_close(&fixture->member);
+    nk_gossip_client_close(&fixture->member);
     nk_bus_close(&fixture->fake.context.bus);
     fake_env_close(&fixture->fake);
 }

@@ -301,7 +301,7 @@ Test(cluster_state, finds_shards_by_number)
 Test(cluster_state, aborts_if_the_epoch_decreases, .signal = SIGABRT)
 {
     struct nk_cluster *cluster = sample_cluster();
-    nk_cluster_stamp(cluster, 50, 11, 99);
+    nk_cluster_set_position(cluster, 50, 11, 99);
 }
 
 Test(cluster_state, aborts_on_an_out_of_range_member_index, .signal = SIGABRT)

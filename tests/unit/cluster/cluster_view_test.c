@@ -14,7 +14,7 @@ TestSuite(cluster_view, .timeout = 10);
 
 #define SHARDS 16
 
-static const struct nk_cluster_reader unknown_client = {.node_id = "", .address = ""};
+static const struct nk_cluster_view_client unknown_client = {.node_id = "", .address = ""};
 
 static void put(struct nk_cluster *cluster, const char *node_id, const char *role,
                 enum nk_member_state state, const char *rpc_address, const char *http_address)
@@ -57,7 +57,7 @@ static struct nk_cluster *four_nodes(void)
 
     /* This is the system shard, which client views omit. */
     put_shard(cluster, SHARDS, "n2", "n1", "n2");
-    nk_cluster_stamp(cluster, 50, 1, 7);
+    nk_cluster_set_position(cluster, 50, 1, 7);
     return cluster;
 }
 
@@ -150,7 +150,7 @@ Test(cluster_view, unadvertised_nodes_use_the_dialed_address)
             cr_assert_eq(nk_cluster_put_member(cluster, &gateway), NK_OK);
         }
         struct nk_health_node nodes[4];
-        const struct nk_cluster_reader reader = {"n1", cases[i].dialed, NK_ROUTE_INDIRECT};
+        const struct nk_cluster_view_client reader = {"n1", cases[i].dialed, NK_ROUTE_INDIRECT};
         cr_assert_eq(nk_cluster_nodes(cluster, &reader, nodes, 4), 4);
         cr_expect_str_eq(nodes[0].addr, cases[i].n1, "case %zu", i);
         cr_expect_str_eq(nodes[1].addr, cases[i].n1, "case %zu: n2 has no gateway", i);
@@ -354,7 +354,7 @@ Test(cluster_view, renders_nodes_and_shards_as_json)
     expect_text(&out, "{\"epoch\":0,\"nodes\":[],\"shards\":[]}\n");
     put(cluster, "n1", "shardhost", NK_MEMBER_ALIVE, "", "");
     put_shard(cluster, 3, "n1", "n1", "n2");
-    nk_cluster_stamp(cluster, 50, 1, UINT64_MAX);
+    nk_cluster_set_position(cluster, 50, 1, UINT64_MAX);
     nk_buf_clear(&out);
     render_view(cluster, "", "", &out);
     expect_text(&out, "{\"epoch\":18446744073709551615,"

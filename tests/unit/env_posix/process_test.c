@@ -197,5 +197,5 @@ Test(env_posix_process, core_count_follows_affinity_mask)
     CPU_ZERO(&one);
     CPU_SET(sched_getcpu(), &one);
     cr_assert_eq(sched_setaffinity(0, sizeof one, &one), 0);
-    cr_expect_eq(env_posix_core_count(), 1);
+    cr_expect_eq(env_posix_cpu_count(), 1);
 }

@@ -74,7 +74,7 @@ static bool keep_bound(struct fixture *fixture)
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
     bool again = false;
-    cr_assert_eq(env_zmq_keep_bound(fixture->server, &again, &reason), NK_OK, "%s", memory);
+    cr_assert_eq(env_zmq_rebind_deleted(fixture->server, &again, &reason), NK_OK, "%s", memory);
     return again;
 }
 
@@ -193,7 +193,7 @@ Test(env_zmq_bind, rebind_fails_until_the_directory_exists)
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
     bool again = true;
-    cr_expect_neq(env_zmq_keep_bound(fixture.server, &again, &reason), NK_OK);
+    cr_expect_neq(env_zmq_rebind_deleted(fixture.server, &again, &reason), NK_OK);
     cr_expect_not(again);
     cr_expect_neq(strstr(memory, fixture.bus), NULL, "%s", memory);
     cr_assert_eq(mkdir(fixture.root, 0700), 0);

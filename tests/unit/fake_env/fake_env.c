@@ -223,7 +223,7 @@ void fake_env_restart(struct fake_env *fake)
 {
     NK_ASSERT(nk_list_empty(&fake->jobs));
     sim_context_close(&fake->context);
-    sim_net_forget(&fake->net, NULL);
+    sim_net_close_connections(&fake->net, NULL);
     fake_env_clear_sent(fake);
     fake->context.incarnation++;
     fake->env.random_seed++;
@@ -325,7 +325,7 @@ const ProtobufCMessage *fake_env_message(struct fake_env *fake, const struct fak
         [NK_FRAME_REGISTRY_REQUEST] = &norikv__internal__v1__registry_request__descriptor,
         [NK_FRAME_PEER] = &norikv__internal__v1__peer_frame__descriptor,
         [NK_FRAME_CHECKPOINT_REQUEST] = &norikv__internal__v1__checkpoint_request__descriptor,
-        [NK_FRAME_CHECKPOINT_CHUNK] = &norikv__internal__v1__checkpoint_piece__descriptor,
+        [NK_FRAME_CHECKPOINT_CHUNK] = &norikv__internal__v1__checkpoint_chunk__descriptor,
     };
     struct nk_frame decoded;
     enum nk_err err = nk_frame_decode(nk_buf_bytes(&frame->bytes), &decoded);

@@ -47,6 +47,6 @@ struct nk_cluster *nodes_single(uint32_t total_shards)
     for (uint32_t i = 0; i < total_shards; i++) {
         nodes_shard(cluster, i, "n1", "n1");
     }
-    nk_cluster_stamp(cluster, 50, 1, 100);
+    nk_cluster_set_position(cluster, 50, 1, 100);
     return cluster;
 }

@@ -658,7 +658,7 @@ Test(gossip_role, stops_immediately_and_reports_not_ready)
 
 struct report_case {
     uint64_t sequence;
-    bool first_of_all;
+    bool starts_full_report;
 
     /* The number of reports according to the following heartbeat. */
     uint64_t reports;
@@ -682,7 +682,7 @@ Test(gossip_role, flags_a_lost_report_until_a_full_report_arrives)
         report.node_id = text("n1");
         report.incarnation = 9;
         report.sequence = cases[i].sequence;
-        report.first_of_all = cases[i].first_of_all;
+        report.starts_full_report = cases[i].starts_full_report;
         fake_env_deliver(ops, gossip.role, gossip.peer, NK_FRAME_SHARD_REPORT, &report.base);
         Norikv__Internal__V1__Heartbeat beat = NORIKV__INTERNAL__V1__HEARTBEAT__INIT;
         beat.node_id = text("n1");

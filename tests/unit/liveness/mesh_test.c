@@ -110,7 +110,7 @@ static const char *settle(struct run *run)
     if (mesh_event_count(run->mesh) != events_before || !is_fully_supported(run)) {
         return "settle: an event occurred without a fault";
     }
-    return network_losses_known(run->network) ? NULL : "settle: a lost frame was not detected";
+    return network_losses_detected(run->network) ? NULL : "settle: a lost frame was not detected";
 }
 
 /* Runs one seed. Returns a description of the failure, or NULL. */
@@ -150,10 +150,10 @@ Test(liveness_mesh, detects_each_injected_bug)
         /* A substring of the expected failure. */
         const char *expected;
     } cases[] = {
-        {"ended_stream_accepted", "a frame"}, {"lost_frame_unnoticed", "a frame"},
-        {"deaf_node_supported", "one-way"},   {"epoch_kept_at_end", "lease"},
-        {"lease_from_reply", "lease"},        {"lease_ignores_peer_settings", "lease"},
-        {"epoch_kept_at_restart", "lease"},   {"votes_right_after_restart", "lease"},
+        {"closed_stream_accepted", "a frame"},       {"frame_gap_ignored", "a frame"},
+        {"support_without_inbound_link", "one-way"}, {"epoch_not_incremented", "lease"},
+        {"lease_starts_at_reply", "lease"},          {"lease_ignores_peer_settings", "lease"},
+        {"epoch_reused_after_restart", "lease"},     {"votes_immediately_after_restart", "lease"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         cr_assert(nk_inject_bug(cases[i].bug));

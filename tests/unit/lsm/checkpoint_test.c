@@ -175,12 +175,12 @@ Test(lsm_checkpoint, ingest_rejects_corrupt_checkpoint, .init = setup, .fini = t
             offset = bytes.size - 40;
             nk_buf_deinit(&bytes);
         }
-        sim_fs_flip(rig.sim, path, offset, 1);
+        sim_fs_flip_bits(rig.sim, path, offset, 1);
         lsm_ingest(rig.db, CHECKPOINT);
         cr_expect_eq(rig_work(&rig, SIZE_MAX), NK_CORRUPT, "%s", targets[i]);
         cr_expect_not(lsm_ingesting(rig.db));
         check_contents(&rig, 5);
-        sim_fs_flip(rig.sim, path, offset, 1);
+        sim_fs_flip_bits(rig.sim, path, offset, 1);
     }
     lsm_ingest(rig.db, "lsm/nowhere");
     cr_expect_eq(rig_work(&rig, SIZE_MAX), NK_CORRUPT);

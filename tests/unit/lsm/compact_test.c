@@ -363,7 +363,7 @@ Test(lsm_compact, work_after_job_failure_is_noop, .init = setup, .fini = teardow
     put("a", "value");
     lsm_request_flush(rig.db);
     cr_assert_eq(lsm_engine_pick(rig.engine, 0), rig.db);
-    sim_fs_limit_space(rig.sim, sim_fs_used(rig.sim));
+    sim_fs_limit_space(rig.sim, sim_fs_used_bytes(rig.sim));
     cr_assert_eq(lsm_work(rig.db, SIZE_MAX, &more), NK_NO_SPACE);
     cr_expect_not(more);
     cr_expect_eq(lsm_work(rig.db, SIZE_MAX, &more), NK_OK);
@@ -602,7 +602,7 @@ Test(lsm_compact, reports_corrupt_input_without_installing, .init = setup, .fini
     char path[NK_PATH_BYTES_MAX];
     lsm_table_name(2, name);
     lsm_path(RIG_DIRECTORY, name, path);
-    sim_fs_flip(rig.sim, path, 3, 0x10);
+    sim_fs_flip_bits(rig.sim, path, 3, 0x10);
     rig_must_open(&rig);
     last_index = lsm_durable(rig.db).index;
     put("n", "value");
@@ -727,7 +727,7 @@ Test(lsm_compact, replaces_lower_tables_incrementally, .fini = teardown)
         put_random(&prng, i);
     }
     rig_flush(&rig);
-    sim_fs_limit_space(rig.sim, sim_fs_used(rig.sim) + 160 * NK_KIB);
+    sim_fs_limit_space(rig.sim, sim_fs_used_bytes(rig.sim) + 160 * NK_KIB);
     uint64_t before = nk_counter_get(&lsm_engine_stats(rig.engine)->compacted_bytes);
     for (size_t flush = 0; flush < 5 * TRIGGER; flush++) {
         for (size_t i = flush; i < 1000; i += 50) {
@@ -744,7 +744,7 @@ Test(lsm_compact, replaces_lower_tables_incrementally, .fini = teardown)
  * the next call, and other work continues. */
 static void work_for_a_second(uint64_t space)
 {
-    lsm_engine_set_free_bytes(rig.engine, space - sim_fs_used(rig.sim));
+    lsm_engine_set_free_bytes(rig.engine, space - sim_fs_used_bytes(rig.sim));
     lsm_resume_work(rig.db);
     while (lsm_engine_pick(rig.engine, 0) != NULL) {
         bool more = false;
@@ -780,7 +780,7 @@ Test(lsm_compact, uses_smaller_compactions_when_space_is_low, .fini = teardown)
             lsm_work_ended(rig.db, 0);
         }
     }
-    uint64_t space = sim_fs_used(rig.sim) + 40 * NK_KIB;
+    uint64_t space = sim_fs_used_bytes(rig.sim) + 40 * NK_KIB;
     sim_fs_limit_space(rig.sim, space);
     for (size_t i = 0; i < 10; i++) {
         work_for_a_second(space);

@@ -219,7 +219,7 @@ Test(lsm_engine, reclaims_deleted_data_without_new_writes)
         }
         if (i == 999) {
             rig_flush(&rig);
-            used_before = sim_fs_used(rig.sim);
+            used_before = sim_fs_used_bytes(rig.sim);
         }
     }
     for (size_t minute = 0; minute < 6; minute++) {
@@ -227,7 +227,7 @@ Test(lsm_engine, reclaims_deleted_data_without_new_writes)
         cr_assert_eq(rig_work(&rig, SIZE_MAX), NK_OK);
     }
     cr_expect_gt(used_before, 300000);
-    cr_expect_lt(sim_fs_used(rig.sim), used_before / 10);
+    cr_expect_lt(sim_fs_used_bytes(rig.sim), used_before / 10);
     rig_deinit(&rig);
 }
 

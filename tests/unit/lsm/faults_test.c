@@ -193,12 +193,12 @@ Test(lsm_faults, resumes_after_transient_full_disk)
 
 Test(lsm_faults, recovers_from_descriptor_exhaustion_at_every_call)
 {
-    run_all(SIM_FS_FAULT_NO_FILES, false);
+    run_all(SIM_FS_FAULT_NO_DESCRIPTORS, false);
 }
 
 Test(lsm_faults, resumes_after_transient_descriptor_exhaustion)
 {
-    run_all(SIM_FS_FAULT_NO_FILES, true);
+    run_all(SIM_FS_FAULT_NO_DESCRIPTORS, true);
 }
 
 /* Running out of file descriptors must not be recorded as a fault by a flush or a read. */
@@ -322,7 +322,7 @@ Test(lsm_faults, recovered_position_survives_power_loss)
             rig_init(&rig, seed, &options);
             rig_must_open(&rig);
             failed = interrupt_flush(&rig, n, fresh);
-            sim_fs_limit_space(rig.sim, sim_fs_used(rig.sim));
+            sim_fs_limit_space(rig.sim, sim_fs_used_bytes(rig.sim));
             rig_must_open(&rig);
             sim_fs_limit_space(rig.sim, UINT64_MAX);
             uint64_t applied = applied_of(&rig);

@@ -307,7 +307,7 @@ static bool try_flip(const struct file *flipped, uint64_t offset, uint8_t mask, 
     for (size_t i = 0; i < image.file_count; i++) {
         sim_fs_put(rig.sim, image.files[i].name, nk_buf_bytes(&image.files[i].bytes));
     }
-    sim_fs_flip(rig.sim, flipped->name, offset, mask);
+    sim_fs_flip_bits(rig.sim, flipped->name, offset, mask);
     struct lsm_fault fault = {0};
     enum nk_err err = rig_open(&rig, &fault);
     if (err != NK_OK) {

@@ -183,7 +183,7 @@ Test(lsm_merge, reports_file_and_offset_of_corruption, .init = setup, .fini = te
     size_t found = 0;
     for (uint64_t offset = 0; offset < meta.size_bytes; offset += 7) {
         release_tables();
-        sim_fs_flip(fixture.rig.sim, "db/0000000001.sst", offset, 0x04);
+        sim_fs_flip_bits(fixture.rig.sim, "db/0000000001.sst", offset, 0x04);
         lsm_table_new(&fixture.rig.io, "db", &fixture.rig.faults, &meta, &fixture.tables[0][0]);
         fixture.table_count[0] = 1;
         struct lsm_merge merge;
@@ -211,7 +211,7 @@ Test(lsm_merge, reports_file_and_offset_of_corruption, .init = setup, .fini = te
             cr_assert_leq(fault->offset, offset);
             found++;
         }
-        sim_fs_flip(fixture.rig.sim, "db/0000000001.sst", offset, 0x04);
+        sim_fs_flip_bits(fixture.rig.sim, "db/0000000001.sst", offset, 0x04);
     }
     cr_expect_gt(found, meta.size_bytes / 7 / 2);
 }

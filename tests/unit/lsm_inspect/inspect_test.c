@@ -205,9 +205,9 @@ static bool flip_and_inspect(struct fixture *fixture, const char *name, uint64_t
     uint8_t mask = offset % 3 == 0 ? 0xff : (uint8_t)(1u << (offset % 8));
     *out_corruptions = 0;
     nk_buf_clear(&fixture->text);
-    sim_fs_flip(fixture->sim, name, offset, mask);
+    sim_fs_flip_bits(fixture->sim, name, offset, mask);
     enum nk_err err = inspect(&fixture->inspect, name, out_corruptions);
-    sim_fs_flip(fixture->sim, name, offset, mask);
+    sim_fs_flip_bits(fixture->sim, name, offset, mask);
     cr_assert(err == NK_OK || err == NK_FORMAT_TOO_NEW, "offset %u", (unsigned)offset);
     return err == NK_OK;
 }

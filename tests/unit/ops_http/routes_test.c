@@ -45,7 +45,7 @@ Test(ops_http_routes, health_routes_reflect_health_state, .init = open_fixture,
     get("/health");
     cr_expect_eq(reply.status, 503);
 
-    nk_health_beat(fixture.health);
+    nk_health_heartbeat(fixture.health);
     nk_health_set(fixture.health, NK_HEALTHY, "");
     nk_health_set_ready(fixture.health, true, "");
     expect_page("/health/quick", 200, plain, "OK");
@@ -89,7 +89,7 @@ Test(ops_http_routes, disabled_metrics_return_404)
 
 Test(ops_http_routes, head_returns_length_without_body, .init = open_fixture, .fini = close_fixture)
 {
-    nk_health_beat(fixture.health);
+    nk_health_heartbeat(fixture.health);
     int fd = fixture_connect(&fixture);
     fixture_send(fd, "HEAD /health/quick HTTP/1.1\r\nHost: x\r\n\r\n"
                      "GET /health/quick HTTP/1.1\r\nHost: x\r\n\r\n");

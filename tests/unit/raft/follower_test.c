@@ -151,7 +151,7 @@ Test(raft_follower, full_follower_pauses_leader_until_entries_are_applied)
     solo_persisted(&solo);
     solo_append(&solo, 2, 1, 6, 1, terms, 6, 9);
     cr_assert_eq(solo_status(&solo).last, 6);
-    cr_assert(reply_to(&solo, 2)->no_room);
+    cr_assert(reply_to(&solo, 2)->follower_full);
     cr_assert_eq(reply_to(&solo, 2)->index, 6);
     solo_apply(&solo);
     cr_assert(reply_to(&solo, 2)->send_append);
@@ -174,7 +174,7 @@ Test(raft_follower, full_follower_requests_append_after_regaining_leader)
     solo_append(&solo, 2, 1, 0, 0, terms, 6, 6);
     solo_persisted(&solo);
     solo_append(&solo, 2, 1, 6, 1, terms, 6, 9);
-    cr_assert(reply_to(&solo, 2)->no_room);
+    cr_assert(reply_to(&solo, 2)->follower_full);
     solo_store_event(&solo, RAFT_EVENT_SUPPORT_GIVEN_ENDED, 2);
     solo_apply(&solo);
     cr_assert_null(solo_sent(&solo, RAFT_MESSAGE_APPEND_REPLY, 2));

@@ -51,7 +51,7 @@ static void random_message(struct nk_prng *prng, const struct raft_status *statu
         .epoch = nk_prng_chance(prng, 900000) ? SOLO_EPOCH : random_number(prng, SOLO_EPOCH),
         .successor = nk_prng_below(prng, 3),
         .leader_resigned = nk_prng_chance(prng, 100000),
-        .no_room = nk_prng_chance(prng, 100000),
+        .follower_full = nk_prng_chance(prng, 100000),
         .not_found = nk_prng_chance(prng, 10000),
         .send_append = nk_prng_chance(prng, 100000),
         .snapshot_min_index = nk_prng_chance(prng, 10000) ? random_number(prng, near) : 0,
@@ -82,7 +82,7 @@ static void random_host_event(struct nk_prng *prng, struct solo *solo, uint64_t 
         event.u.persist_id = persist_id;
         break;
     case 1:
-        if (raft_committed(solo->node, SIZE_MAX, &entries) > 0) {
+        if (raft_committed_entries(solo->node, SIZE_MAX, &entries) > 0) {
             solo_apply(solo);
         }
         return;

@@ -13,7 +13,7 @@ static struct raft_event configure(const struct raft_configuration *wanted)
 
 static struct raft_event transfer(raft_id successor)
 {
-    return (struct raft_event){.type = RAFT_EVENT_TRANSFER, .u.successor = successor};
+    return (struct raft_event){.type = RAFT_EVENT_TRANSFER_LEADERSHIP, .u.successor = successor};
 }
 
 /* ---- Appends ---- */
@@ -110,7 +110,7 @@ Test(raft_leader, pauses_full_follower_until_it_requests_append)
                                  .index = 1,
                                  .durable = 1,
                                  .epoch = SOLO_EPOCH,
-                                 .no_room = true};
+                                 .follower_full = true};
     struct solo solo;
     solo_open(&solo, 3);
     solo_establish(&solo);
@@ -120,7 +120,7 @@ Test(raft_leader, pauses_full_follower_until_it_requests_append)
     solo_acked(&solo, 3, 4);
     cr_assert_eq(solo_append_to(&solo, 2)->entry_count, 0,
                  "the append must carry only the commit index");
-    reply.no_room = false;
+    reply.follower_full = false;
 
     /* A delayed reply to an earlier append does not resume replication. */
     solo_receive(&solo, reply);
@@ -197,7 +197,7 @@ Test(raft_leader, majority_commits_without_leaders_disk)
     solo_acked(&solo, 3, 2);
     cr_assert_eq(solo_status(&solo).commit, 2);
     const struct raft_entry *entries;
-    cr_assert_eq(raft_committed(solo.node, SIZE_MAX, &entries), 0,
+    cr_assert_eq(raft_committed_entries(solo.node, SIZE_MAX, &entries), 0,
                  "the entry is not locally persisted");
     solo_close(&solo);
 }

@@ -175,7 +175,7 @@ Test(raft_snapshots, follower_installs_offered_snapshot_and_resumes)
     solo_open_log(&solo, 3, 1, terms, 3);
     offer_snapshot(&solo, 2, 2, &snapshot, 35, 2);
     cr_assert_eq(solo.ready.snapshot->id, snapshot.id);
-    cr_assert(solo_sent(&solo, RAFT_MESSAGE_APPEND_REPLY, 2)->no_room);
+    cr_assert(solo_sent(&solo, RAFT_MESSAGE_APPEND_REPLY, 2)->follower_full);
     cr_assert(raft_may_install(solo.node, 30));
     deliver_snapshot_event(&solo, RAFT_EVENT_SNAPSHOT_INSTALLED, &snapshot);
     cr_assert_null(solo.ready.snapshot);
@@ -238,13 +238,13 @@ Test(raft_snapshots, corrupt_follower_installs_older_snapshot_and_reapplies)
     solo_event(&solo, RAFT_EVENT_CORRUPTED);
     cr_assert_eq(solo_sent(&solo, RAFT_MESSAGE_APPEND_REPLY, 2)->snapshot_min_index, 1);
     const struct raft_entry *entries;
-    cr_assert_eq(raft_committed(solo.node, SIZE_MAX, &entries), 0);
+    cr_assert_eq(raft_committed_entries(solo.node, SIZE_MAX, &entries), 0);
     cr_assert(raft_may_install(solo.node, 3));
     struct raft_snapshot snapshot = snapshot_at(3, 1);
     offer_snapshot(&solo, 2, 1, &snapshot, 5, 1);
-    cr_assert_not(solo_sent(&solo, RAFT_MESSAGE_APPEND_REPLY, 2)->no_room);
+    cr_assert_not(solo_sent(&solo, RAFT_MESSAGE_APPEND_REPLY, 2)->follower_full);
     deliver_snapshot_event(&solo, RAFT_EVENT_SNAPSHOT_INSTALLED, &snapshot);
-    cr_assert_eq(raft_committed(solo.node, SIZE_MAX, &entries), 2);
+    cr_assert_eq(raft_committed_entries(solo.node, SIZE_MAX, &entries), 2);
     cr_assert_eq(entries[0].index, 4);
     cr_assert_eq(solo_sent(&solo, RAFT_MESSAGE_APPEND_REPLY, 2)->snapshot_min_index, 0);
     solo_close(&solo);

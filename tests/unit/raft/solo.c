@@ -150,7 +150,7 @@ void solo_persisted(struct solo *solo)
 void solo_apply(struct solo *solo)
 {
     const struct raft_entry *entries;
-    size_t count = raft_committed(solo->node, SIZE_MAX, &entries);
+    size_t count = raft_committed_entries(solo->node, SIZE_MAX, &entries);
     NK_ASSERT(count > 0);
     struct raft_event event = {.type = RAFT_EVENT_APPLIED, .u.applied = entries[count - 1].index};
     step(solo, &event);

@@ -65,7 +65,7 @@ void solo_receive(struct solo *solo, struct raft_message message);
 /* Reports the write in the last ready as durable. */
 void solo_persisted(struct solo *solo);
 
-/* Applies all entries that raft_committed returns. */
+/* Applies all entries that raft_committed_entries returns. */
 void solo_apply(struct solo *solo);
 
 /* Proposes `count` payloads of `size_bytes` bytes each, filled with 'x'. */

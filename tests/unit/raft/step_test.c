@@ -11,7 +11,7 @@ TestSuite(raft_step, .timeout = 10);
 static size_t committed_count(const struct solo *solo)
 {
     const struct raft_entry *entries;
-    return raft_committed(solo->node, SIZE_MAX, &entries);
+    return raft_committed_entries(solo->node, SIZE_MAX, &entries);
 }
 
 Test(raft_step, sole_voter_follows_normal_election_and_commit_path)
@@ -63,11 +63,11 @@ Test(raft_step, batch_commits_when_persisted_and_applies_incrementally)
     cr_assert_eq(solo_step(&solo, &persisted), NK_OK);
     cr_assert_eq(solo_status(&solo).persisted, 4);
     const struct raft_entry *entries;
-    cr_assert_eq(raft_committed(solo.node, 2, &entries), 2);
+    cr_assert_eq(raft_committed_entries(solo.node, 2, &entries), 2);
     cr_assert_eq(entries[0].index, 2);
     struct raft_event applied = {.type = RAFT_EVENT_APPLIED, .u.applied = 2};
     cr_assert_eq(solo_step(&solo, &applied), NK_OK);
-    cr_assert_eq(raft_committed(solo.node, 10, &entries), 2);
+    cr_assert_eq(raft_committed_entries(solo.node, 10, &entries), 2);
     cr_assert_eq(entries[0].index, 3);
     cr_assert_eq(solo_status(&solo).unapplied_bytes, 4 * (RAFT_ENTRY_BYTES + 10));
     solo_close(&solo);
@@ -145,7 +145,7 @@ Test(raft_step, payloads_remain_valid_until_applied)
     cr_assert_eq(solo_propose(&solo, 2, 100), NK_OK);
     solo_persisted(&solo);
     const struct raft_entry *entries;
-    cr_assert_eq(raft_committed(solo.node, 10, &entries), 2);
+    cr_assert_eq(raft_committed_entries(solo.node, 10, &entries), 2);
     struct nk_bytes payload = entries[1].payload;
     for (size_t i = 0; i < 50; i++) {
         cr_assert_eq(solo_propose(&solo, 5, 50), NK_OK);
@@ -171,7 +171,7 @@ Test(raft_step, restored_node_continues_after_applied_index)
     cr_assert_eq(solo_status(&solo).commit, 100);
     solo_lead(&solo);
     const struct raft_entry *entries;
-    cr_assert_eq(raft_committed(solo.node, 10, &entries), 1);
+    cr_assert_eq(raft_committed_entries(solo.node, 10, &entries), 1);
     cr_assert_eq(entries[0].index, 101);
     cr_assert_eq(entries[0].kind, RAFT_ENTRY_NOOP);
     cr_assert_eq(entries[0].term, 5);

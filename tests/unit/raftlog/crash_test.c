@@ -147,7 +147,7 @@ Test(raftlog_crash, survives_crashes_on_full_disk_with_retained_segments)
             enum nk_err err = model_open(&model, sim);
             while (err == NK_OK) {
                 bool full = nk_prng_chance(&prng, 300000);
-                sim_fs_limit_space(sim, full ? sim_fs_used(sim) : UINT64_MAX);
+                sim_fs_limit_space(sim, full ? sim_fs_used_bytes(sim) : UINT64_MAX);
                 err = model_step(&model);
                 if (nk_err_is_shortage(err)) {
                     sim_fs_limit_space(sim, UINT64_MAX);
@@ -352,7 +352,7 @@ Test(raftlog_crash, recovers_from_failure_of_each_operation)
     for (uint64_t seed = 0; seed < 10; seed++) {
         cr_assert_gt(sim_fs_every_nth_failure(&scenario, SIM_FS_FAULT_IO, seed), 100);
         cr_assert_gt(sim_fs_every_nth_failure(&scenario, SIM_FS_FAULT_NO_SPACE, seed), 100);
-        cr_assert_gt(sim_fs_every_nth_failure(&scenario, SIM_FS_FAULT_NO_FILES, seed), 100);
+        cr_assert_gt(sim_fs_every_nth_failure(&scenario, SIM_FS_FAULT_NO_DESCRIPTORS, seed), 100);
         cr_assert_gt(sim_fs_every_nth_failure(&scenario, SIM_FS_FAULT_POWER_CUT, seed), 100);
     }
 }

@@ -83,9 +83,9 @@ static void visit(void *visitor, const struct raftlog_record *record)
 
 static void write_group_commit(struct raftlog *log)
 {
-    cr_assert(raftlog_begin(log));
-    cr_assert_eq(raftlog_write(log), NK_OK);
-    raftlog_end(log);
+    cr_assert(raftlog_begin_group_commit(log));
+    cr_assert_eq(raftlog_write_and_sync(log), NK_OK);
+    raftlog_end_group_commit(log);
 }
 
 static void stage(struct raftlog *log, enum raftlog_kind kind, uint32_t shard, uint64_t term,

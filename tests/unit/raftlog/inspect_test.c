@@ -28,12 +28,12 @@ Test(raftlog_inspect, continues_past_corrupt_batch)
         struct raftlog_record record = {
             .kind = RAFTLOG_ENTRY, .shard = 7, .term = 1, .index = index};
         raftlog_stage(log, &record);
-        cr_assert(raftlog_begin(log));
-        cr_assert_eq(raftlog_write(log), NK_OK);
-        raftlog_end(log);
+        cr_assert(raftlog_begin_group_commit(log));
+        cr_assert_eq(raftlog_write_and_sync(log), NK_OK);
+        raftlog_end_group_commit(log);
     }
     raftlog_close(&log);
-    sim_fs_flip(sim, "raft/0000000000000001.log", 1030, 1);
+    sim_fs_flip_bits(sim, "raft/0000000000000001.log", 1030, 1);
     struct nk_buf text = {0};
     const struct raftlog_inspect inspect = {
         .fs = &fs, .prefix = "data/", .write = collect_line, .ctx = &text};

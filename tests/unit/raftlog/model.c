@@ -269,7 +269,7 @@ void model_forget(struct model *model, uint32_t shard)
 bool model_begin(struct model *model)
 {
     cr_assert(!model->running);
-    model->running = raftlog_begin(model->log);
+    model->running = raftlog_begin_group_commit(model->log);
     if (model->running) {
         model->begun_count = model->pending_count;
     }
@@ -279,11 +279,11 @@ bool model_begin(struct model *model)
 enum nk_err model_write(struct model *model)
 {
     cr_assert(model->running);
-    enum nk_err err = raftlog_write(model->log);
+    enum nk_err err = raftlog_write_and_sync(model->log);
     if (err != NK_OK) {
         return err;
     }
-    raftlog_end(model->log);
+    raftlog_end_group_commit(model->log);
     model->running = false;
     for (size_t i = 0; i < model->begun_count; i++) {
         view_apply(&model->acknowledged, &model->pending[i]);

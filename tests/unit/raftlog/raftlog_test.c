@@ -101,9 +101,9 @@ static void stage_state(struct raftlog *log, uint32_t shard, uint64_t term, uint
 
 static void write_group_commit(struct raftlog *log)
 {
-    cr_assert(raftlog_begin(log));
-    cr_assert_eq(raftlog_write(log), NK_OK);
-    raftlog_end(log);
+    cr_assert(raftlog_begin_group_commit(log));
+    cr_assert_eq(raftlog_write_and_sync(log), NK_OK);
+    raftlog_end_group_commit(log);
 }
 
 static void expect_files(const struct sim_fs *sim, const char *expected)
@@ -119,7 +119,7 @@ Test(raftlog, recovers_records_in_staging_order)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
-    cr_expect_not(raftlog_begin(log), "nothing is staged");
+    cr_expect_not(raftlog_begin_group_commit(log), "nothing is staged");
     stage_state(log, 7, 1, 3);
     stage_entry(log, 7, 1, "one");
     stage_entry(log, 9, 5, "");
@@ -145,11 +145,11 @@ Test(raftlog, stages_records_during_running_commit)
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
     stage_entry(log, 1, 1, "first");
-    cr_assert(raftlog_begin(log));
+    cr_assert(raftlog_begin_group_commit(log));
     stage_entry(log, 1, 2, "second");
-    cr_assert_eq(raftlog_write(log), NK_OK);
+    cr_assert_eq(raftlog_write_and_sync(log), NK_OK);
     stage_entry(log, 1, 3, "third");
-    raftlog_end(log);
+    raftlog_end_group_commit(log);
     write_group_commit(log);
     raftlog_close(&log);
 
@@ -185,17 +185,17 @@ Test(raftlog, preallocation_keeps_file_size_constant)
     cr_assert_eq(raftlog_open(&fs, "raft", &ahead, visit, &transcript, &log, NULL), NK_OK);
     stage_entry(log, 1, 1, "1");
     write_group_commit(log);
-    uint64_t used = sim_fs_used(sim);
+    uint64_t used = sim_fs_used_bytes(sim);
 
     /* Each group commit takes one sector. */
     for (uint64_t i = 2; i <= 9; i++) {
         stage_entry(log, 1, i, "");
         write_group_commit(log);
-        cr_expect_eq(sim_fs_used(sim), used, "group commit %u", (unsigned)i);
+        cr_expect_eq(sim_fs_used_bytes(sim), used, "group commit %u", (unsigned)i);
     }
     stage_entry(log, 1, 10, "");
     write_group_commit(log);
-    cr_expect_eq(sim_fs_used(sim), used + 512 + 4096);
+    cr_expect_eq(sim_fs_used_bytes(sim), used + 512 + 4096);
     raftlog_close(&log);
 
     struct nk_prng prng;
@@ -206,7 +206,7 @@ Test(raftlog, preallocation_keeps_file_size_constant)
     cr_expect_eq(transcript.count, 10);
     stage_entry(log, 1, 11, "");
     write_group_commit(log);
-    cr_expect_eq(sim_fs_used(sim), used + 512 + 4096, "the file size must be recovered");
+    cr_expect_eq(sim_fs_used_bytes(sim), used + 512 + 4096, "the file size must be recovered");
     raftlog_close(&log);
     sim_fs_free(&sim);
 }
@@ -500,7 +500,7 @@ Test(raftlog, forgetting_unknown_shard_writes_nothing)
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
     raftlog_forget(log, 5);
-    cr_expect_not(raftlog_begin(log));
+    cr_expect_not(raftlog_begin_group_commit(log));
     raftlog_close(&log);
     sim_fs_free(&sim);
 }
@@ -514,13 +514,13 @@ Test(raftlog, retries_group_commit_after_disk_full)
     sim_fs_limit_space(sim, 5000);
     stage_bulk(log, 1, 2, 3000);
     stage_bulk(log, 1, 3, 3000);
-    cr_assert(raftlog_begin(log));
-    cr_expect_eq(raftlog_write(log), NK_NO_SPACE);
+    cr_assert(raftlog_begin_group_commit(log));
+    cr_expect_eq(raftlog_write_and_sync(log), NK_NO_SPACE);
     cr_expect_eq(raftlog_last_fault(log)->err, NK_NO_SPACE);
-    cr_expect_eq(raftlog_write(log), NK_NO_SPACE);
+    cr_expect_eq(raftlog_write_and_sync(log), NK_NO_SPACE);
     sim_fs_limit_space(sim, UINT64_MAX);
-    cr_expect_eq(raftlog_write(log), NK_OK);
-    raftlog_end(log);
+    cr_expect_eq(raftlog_write_and_sync(log), NK_OK);
+    raftlog_end_group_commit(log);
     raftlog_close(&log);
     static struct transcript transcript;
     log = must_open(sim, &transcript);
@@ -535,13 +535,13 @@ Test(raftlog, reports_no_space_for_new_segment)
     struct raftlog *log = must_open(sim, NULL);
     stage_bulk(log, 1, 1, 3000);
     write_group_commit(log);
-    sim_fs_limit_space(sim, sim_fs_used(sim));
+    sim_fs_limit_space(sim, sim_fs_used_bytes(sim));
     stage_bulk(log, 1, 2, 3000);
-    cr_assert(raftlog_begin(log));
-    cr_expect_eq(raftlog_write(log), NK_NO_SPACE);
+    cr_assert(raftlog_begin_group_commit(log));
+    cr_expect_eq(raftlog_write_and_sync(log), NK_NO_SPACE);
     sim_fs_limit_space(sim, UINT64_MAX);
-    cr_expect_eq(raftlog_write(log), NK_OK);
-    raftlog_end(log);
+    cr_expect_eq(raftlog_write_and_sync(log), NK_OK);
+    raftlog_end_group_commit(log);
     raftlog_close(&log);
     sim_fs_free(&sim);
 }
@@ -558,12 +558,12 @@ Test(raftlog, reserve_allows_writes_on_full_disk)
     /* The reserve is refilled at each start, once space is available again. */
     for (uint64_t i = 1; i <= 3; i++) {
         cr_assert_eq(raftlog_open(&fs, "raft", &with_reserve, visit, &ignored, &log, NULL), NK_OK);
-        sim_fs_limit_space(sim, sim_fs_used(sim));
+        sim_fs_limit_space(sim, sim_fs_used_bytes(sim));
         stage_bulk(log, 1, 2 * i, 20000);
         write_group_commit(log);
         stage_bulk(log, 1, 2 * i + 1, 60000);
-        cr_assert(raftlog_begin(log));
-        cr_expect_eq(raftlog_write(log), NK_NO_SPACE, "start %u", (unsigned)i);
+        cr_assert(raftlog_begin_group_commit(log));
+        cr_expect_eq(raftlog_write_and_sync(log), NK_NO_SPACE, "start %u", (unsigned)i);
         sim_fs_limit_space(sim, UINT64_MAX);
         raftlog_close(&log);
     }
@@ -581,11 +581,11 @@ Test(raftlog, skips_preallocation_on_full_disk)
     static struct transcript ignored;
     struct raftlog *log = NULL;
     cr_assert_eq(raftlog_open(&fs, "raft", &ahead, visit, &ignored, &log, NULL), NK_OK);
-    uint64_t limit = sim_fs_used(sim);
+    uint64_t limit = sim_fs_used_bytes(sim);
     sim_fs_limit_space(sim, limit);
     stage_bulk(log, 1, 1, 20000);
     write_group_commit(log);
-    cr_expect_leq(sim_fs_used(sim) + 8192, limit);
+    cr_expect_leq(sim_fs_used_bytes(sim) + 8192, limit);
     raftlog_close(&log);
     sim_fs_free(&sim);
 }
@@ -621,11 +621,11 @@ Test(raftlog, drops_released_segments_without_new_records)
         stage_bulk(log, 1, i, 3000);
         write_group_commit(log);
     }
-    cr_expect_not(raftlog_begin(log), "all segments are needed");
+    cr_expect_not(raftlog_begin_group_commit(log), "all segments are needed");
     raftlog_release(log, 1, 3, 0);
     write_group_commit(log);
     expect_files(sim, "0000000000000001.old\n0000000000000004.log\n0000000000000004.top\n");
-    cr_expect_not(raftlog_begin(log), "nothing is left to do");
+    cr_expect_not(raftlog_begin_group_commit(log), "nothing is left to do");
     raftlog_close(&log);
     static struct transcript transcript;
     log = must_open(sim, &transcript);
@@ -644,12 +644,12 @@ Test(raftlog, drops_newest_segment_once_closed)
     write_group_commit(log);
     cr_expect_gt(raftlog_newest_bytes(log), 2000);
     raftlog_release(log, 1, 1, 0);
-    cr_expect_not(raftlog_begin(log), "the newest segment is still open");
+    cr_expect_not(raftlog_begin_group_commit(log), "the newest segment is still open");
     raftlog_close_segment(log);
     write_group_commit(log);
     cr_expect_lt(raftlog_newest_bytes(log), 2000);
     expect_files(sim, "0000000000000001.old\n0000000000000002.log\n0000000000000002.top\n");
-    cr_expect_not(raftlog_begin(log), "nothing is left to do");
+    cr_expect_not(raftlog_begin_group_commit(log), "nothing is left to do");
     raftlog_close(&log);
     static struct transcript transcript;
     log = must_open(sim, &transcript);
@@ -666,7 +666,7 @@ Test(raftlog, keeps_only_segment_if_it_has_no_state)
     write_group_commit(log);
     raftlog_release(log, 1, 1, 0);
     raftlog_close_segment(log);
-    cr_expect_not(raftlog_begin(log));
+    cr_expect_not(raftlog_begin_group_commit(log));
     stage_entry(log, 1, 2, "two");
     write_group_commit(log);
     cr_expect_eq(nk_gauge_get(&raftlog_stats(log)->segments), 1);
@@ -688,7 +688,7 @@ Test(raftlog, deletes_spares_when_limit_is_lowered)
     raftlog_set_recycled_max(log, 0);
     write_group_commit(log);
     expect_files(sim, "0000000000000002.log\n0000000000000002.top\n");
-    cr_expect_not(raftlog_begin(log), "nothing is left to do");
+    cr_expect_not(raftlog_begin_group_commit(log), "nothing is left to do");
     raftlog_close(&log);
     sim_fs_free(&sim);
 }
@@ -702,7 +702,7 @@ Test(raftlog, does_not_rewrite_states_without_freeing_space)
     }
     write_group_commit(log);
     cr_expect_gt(nk_gauge_get(&raftlog_stats(log)->segments), 3);
-    cr_expect_not(raftlog_begin(log));
+    cr_expect_not(raftlog_begin_group_commit(log));
     raftlog_close(&log);
     sim_fs_free(&sim);
 }
@@ -712,15 +712,15 @@ Test(raftlog, failed_sync_is_permanent)
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
     stage_entry(log, 1, 1, "text");
-    cr_assert(raftlog_begin(log));
+    cr_assert(raftlog_begin_group_commit(log));
     sim_fs_fail_at(sim, 2, NK_IO);
-    cr_expect_eq(raftlog_write(log), NK_IO);
+    cr_expect_eq(raftlog_write_and_sync(log), NK_IO);
     const struct raftlog_fault *fault = raftlog_last_fault(log);
     cr_expect_eq(fault->err, NK_IO);
     cr_expect_str_eq(fault->file, "raft/0000000000000001.log");
     cr_expect_eq(fault->offset, 512);
     uint64_t operations = sim_fs_operations(sim);
-    cr_expect_eq(raftlog_write(log), NK_IO);
+    cr_expect_eq(raftlog_write_and_sync(log), NK_IO);
     cr_expect_eq(sim_fs_operations(sim), operations, "no I/O may be attempted");
     raftlog_close(&log);
     sim_fs_free(&sim);
@@ -734,9 +734,9 @@ Test(raftlog, recovered_records_are_durable_after_failed_sync)
         struct sim_fs *sim = sim_fs_new(seed);
         struct raftlog *log = must_open(sim, NULL);
         stage_entry(log, 1, 1, "text");
-        cr_assert(raftlog_begin(log));
+        cr_assert(raftlog_begin_group_commit(log));
         sim_fs_fail_at(sim, 2, NK_IO);
-        cr_assert_eq(raftlog_write(log), NK_IO);
+        cr_assert_eq(raftlog_write_and_sync(log), NK_IO);
         raftlog_close(&log);
         sim_fs_kill(sim);
         static struct transcript before;
@@ -948,7 +948,7 @@ Test(raftlog, bit_flip_never_yields_wrong_record)
             for (size_t j = 0; j < 3; j++) {
                 sim_fs_put(sim, names[j], nk_buf_bytes(&files[j]));
             }
-            sim_fs_flip(sim, names[i], offset, (uint8_t)(1 << offset % 8));
+            sim_fs_flip_bits(sim, names[i], offset, (uint8_t)(1 << offset % 8));
             struct raftlog_fault fault = {0};
             enum nk_err err = try_open(sim, &transcript, &fault);
             cr_assert_eq(memcmp(original.text, transcript.text, transcript.size), 0);
@@ -992,7 +992,7 @@ Test(raftlog, discards_intact_batches_after_torn_batch)
     }
     write_group_commit(log);
     raftlog_close(&log);
-    sim_fs_flip(sim, "raft/0000000000000001.log", 1024 + 5000, 1);
+    sim_fs_flip_bits(sim, "raft/0000000000000001.log", 1024 + 5000, 1);
 
     memset(&transcript, 0, sizeof transcript);
     cr_assert_eq(raftlog_open(&fs, "raft", &large, visit, &transcript, &log, NULL), NK_OK);
@@ -1035,7 +1035,7 @@ Test(raftlog, reports_location_of_torn_tail)
         cr_expect_eq(transcript.count, 2);
         raftlog_close(&log);
 
-        sim_fs_flip(sim, "raft/0000000000000001.log", 1024 + offsets[i], 1);
+        sim_fs_flip_bits(sim, "raft/0000000000000001.log", 1024 + offsets[i], 1);
         log = must_open(sim, &transcript);
         cr_expect_eq(transcript.count, 1);
         const struct raftlog_torn_tail *cut = raftlog_torn_tail(log);
@@ -1081,7 +1081,7 @@ Test(raftlog, stale_data_in_recycled_segment_is_not_torn_tail)
     nk_buf_deinit(&names);
 
     /* Corrupt the first group commit of the newest segment. */
-    sim_fs_flip(sim, name, 512 + 100, 1);
+    sim_fs_flip_bits(sim, name, 512 + 100, 1);
     static struct transcript transcript;
     struct raftlog_fault fault = {0};
     enum nk_err err = try_open(sim, &transcript, &fault);
@@ -1126,7 +1126,7 @@ Test(raftlog, rejects_corrupt_commit_before_later_commit)
     stage_entry(log, 1, 2, "two");
     write_group_commit(log);
     raftlog_close(&log);
-    sim_fs_flip(sim, "raft/0000000000000001.log", 512 + 40, 1);
+    sim_fs_flip_bits(sim, "raft/0000000000000001.log", 512 + 40, 1);
     struct nk_buf before = {0};
     sim_fs_read(sim, "raft/0000000000000001.log", &before);
     struct raftlog_fault fault = {0};
@@ -1158,10 +1158,10 @@ Test(raftlog, sync_marker_distinguishes_corruption_from_torn_write)
     raftlog_close(&log);
     for (uint64_t offset = 512; offset < 512 + 32 + 28 + 3; offset++) {
         struct raftlog_fault fault = {0};
-        sim_fs_flip(sim, "raft/0000000000000001.log", offset, 1);
+        sim_fs_flip_bits(sim, "raft/0000000000000001.log", offset, 1);
         cr_expect_eq(try_open(sim, &transcript, &fault), NK_CORRUPT);
         cr_expect_eq(fault.offset, 512);
-        sim_fs_flip(sim, "raft/0000000000000001.log", offset, 1);
+        sim_fs_flip_bits(sim, "raft/0000000000000001.log", offset, 1);
     }
     sim_fs_free(&sim);
 }
@@ -1191,7 +1191,7 @@ Test(raftlog, syncs_marker_before_dropping_segment)
         nk_prng_init(&prng, seed);
         sim_fs_crash(sim, &prng);
         raftlog_close(&log);
-        sim_fs_flip(sim, "raft/0000000000000002.log", 3072 + 40, 1);
+        sim_fs_flip_bits(sim, "raft/0000000000000002.log", 3072 + 40, 1);
         struct raftlog_fault fault = {0};
         cr_assert_eq(try_open(sim, &transcript, &fault), NK_CORRUPT, "%s", transcript.text);
         cr_assert_eq(fault.offset, 3072);
@@ -1221,7 +1221,7 @@ Test(raftlog, rejects_log_that_ends_before_sync_marker)
         cr_expect_eq(fault.offset, end);
     }
     nk_fs_close(&fs, &file);
-    sim_fs_flip(sim, "raft/0000000000000001.top", 9, 1);
+    sim_fs_flip_bits(sim, "raft/0000000000000001.top", 9, 1);
 
     /* A corrupt sync marker is ignored. */
     log = must_open(sim, &transcript);
@@ -1269,8 +1269,8 @@ Test(raftlog, concurrent_group_commit_aborts, .signal = SIGABRT)
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
     stage_entry(log, 1, 1, "");
-    (void)raftlog_begin(log);
-    (void)raftlog_begin(log);
+    (void)raftlog_begin_group_commit(log);
+    (void)raftlog_begin_group_commit(log);
 }
 
 Test(raftlog, staging_forget_record_aborts, .signal = SIGABRT)

@@ -114,9 +114,9 @@ static struct raftlog *open_log(struct sim_fs *sim, uint64_t retained_max)
 
 static void commit(struct raftlog *log)
 {
-    cr_assert(raftlog_begin(log));
-    cr_assert_eq(raftlog_write(log), NK_OK);
-    raftlog_end(log);
+    cr_assert(raftlog_begin_group_commit(log));
+    cr_assert_eq(raftlog_write_and_sync(log), NK_OK);
+    raftlog_end_group_commit(log);
 }
 
 /* Appends entries that each fill most of a segment. */
@@ -241,7 +241,7 @@ Test(raftlog_retained, full_disk_drops_retained_segments_before_using_reserve)
     size_t segments;
     cr_assert_eq((raftlog_retained(log, &segments), segments), 12);
     for (uint64_t index = 14; index <= 22; index++) {
-        sim_fs_limit_space(sim, sim_fs_used(sim));
+        sim_fs_limit_space(sim, sim_fs_used_bytes(sim));
         append(log, index, index, 1);
         uint64_t reserve_bytes;
         struct nk_file *reserve;

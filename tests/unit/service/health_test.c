@@ -64,7 +64,7 @@ Test(service_health, missed_heartbeats_override_the_status)
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         uint64_t now_us = NK_US_PER_SEC;
         struct nk_health *health = open_health(&now_us, "shardhost");
-        nk_health_beat(health);
+        nk_health_heartbeat(health);
         nk_health_set(health, NK_HEALTHY, "");
         nk_health_set_ready(health, true, "");
         now_us += cases[i].later_us;
@@ -77,7 +77,7 @@ Test(service_health, missed_heartbeats_override_the_status)
         cr_expect_eq(nk_health_quick(health), responsive, "case %zu", i);
         cr_expect_eq(nk_health_status(health), responsive ? NK_HEALTHY : NK_UNHEALTHY, "case %zu",
                      i);
-        nk_health_beat(health);
+        nk_health_heartbeat(health);
         cr_expect(nk_health_live(health, &reason), "case %zu", i);
         nk_health_close(&health);
     }
@@ -88,7 +88,7 @@ Test(service_health, future_heartbeat_is_not_a_stall)
 {
     uint64_t now_us = 100 * NK_US_PER_SEC;
     struct nk_health *health = open_health(&now_us, "shardhost");
-    nk_health_beat(health);
+    nk_health_heartbeat(health);
     now_us = 0;
     const char *reason;
     cr_expect(nk_health_live(health, &reason));
@@ -100,7 +100,7 @@ Test(service_health, gateway_quick_check_follows_shard_0)
 {
     uint64_t now_us = 0;
     struct nk_health *health = open_health(&now_us, "gateway");
-    nk_health_beat(health);
+    nk_health_heartbeat(health);
     cr_expect(!nk_health_quick(health));
     nk_health_set_shard0(health, true);
     cr_expect(nk_health_quick(health));
@@ -113,7 +113,7 @@ Test(service_health, leaving_overrides_readiness)
 {
     uint64_t now_us = 0;
     struct nk_health *health = open_health(&now_us, "gateway");
-    nk_health_beat(health);
+    nk_health_heartbeat(health);
     nk_health_leave(health);
     nk_health_set_ready(health, true, "");
     const char *reason = NULL;
@@ -126,7 +126,7 @@ Test(service_health, readiness_reports_the_failing_check)
 {
     uint64_t now_us = 0;
     struct nk_health *health = open_health(&now_us, "gateway");
-    nk_health_beat(health);
+    nk_health_heartbeat(health);
     nk_health_set_ready(health, false, "no-shardhost");
     const char *reason;
     cr_expect(!nk_health_ready(health, &reason));
@@ -150,7 +150,7 @@ Test(service_health, json_includes_all_fields)
 {
     uint64_t now_us = 7 * NK_US_PER_SEC;
     struct nk_health *health = open_health(&now_us, "gateway");
-    nk_health_beat(health);
+    nk_health_heartbeat(health);
     expect_json(health, "{\"status\":\"unhealthy\",\"reason\":\"starting\",\"role\":\"gateway\","
                         "\"node_id\":\"n1\",\"uptime_seconds\":0,\"total_shards\":4,"
                         "\"active_shards\":0,\"nodes\":[],\"shards\":[]}\n");
@@ -176,7 +176,7 @@ Test(service_health, json_includes_all_fields)
     nk_health_set_nodes(health, nodes, NK_COUNT_OF(nodes));
     nk_health_set(health, NK_DEGRADED, "no-gossip");
     now_us += 65 * NK_US_PER_SEC - 1;
-    nk_health_beat(health);
+    nk_health_heartbeat(health);
     expect_json(health,
                 "{\"status\":\"degraded\",\"reason\":\"no-gossip\",\"role\":\"gateway\","
                 "\"node_id\":\"n1\",\"uptime_seconds\":64,\"total_shards\":4,\"active_shards\":3,"
@@ -196,7 +196,7 @@ Test(service_health, json_reports_a_stalled_loop)
 {
     uint64_t now_us = 0;
     struct nk_health *health = open_health(&now_us, "shardhost");
-    nk_health_beat(health);
+    nk_health_heartbeat(health);
     nk_health_set(health, NK_HEALTHY, "");
     now_us = 10 * NK_US_PER_SEC;
     expect_json(health, "{\"status\":\"unhealthy\",\"reason\":\"loop-stalled\","

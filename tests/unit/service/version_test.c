@@ -16,6 +16,6 @@ Test(service_version, parses_and_formats_versions)
     char memory[16];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    nk_version_add(&text, 0x0100ff);
+    nk_version_format(&text, 0x0100ff);
     cr_expect_str_eq(memory, "1.0.255");
 }

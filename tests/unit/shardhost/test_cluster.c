@@ -116,7 +116,7 @@ void test_cluster_limit_disk(struct test_cluster *cluster, size_t at, uint64_t p
 {
     struct sim_fs *fs = cluster->hosts[at].fake.fs;
     bool limited = percent != TEST_CLUSTER_NO_LIMIT;
-    sim_fs_limit_space(fs, limited ? sim_fs_used(fs) * 800 / (800 - percent) : UINT64_MAX);
+    sim_fs_limit_space(fs, limited ? sim_fs_used_bytes(fs) * 800 / (800 - percent) : UINT64_MAX);
 }
 
 /* Saves a registry that lists the three hosts. Its first configurations name only a removed store,
@@ -233,7 +233,7 @@ static void send_gossip(struct test_cluster *cluster, size_t to,
     Norikv__Internal__V1__ShardState *shards[] = {&shard_message};
     char *replicas[NK_CLUSTER_REPLICAS_MAX];
     struct test_host *node = &cluster->hosts[to];
-    const struct nk_cluster *view = nk_member_cluster(((struct host *)node->role)->member);
+    const struct nk_cluster *view = nk_gossip_client_cluster(((struct host *)node->role)->member);
     Norikv__Internal__V1__StateUpdate update = NORIKV__INTERNAL__V1__STATE_UPDATE__INIT;
     update.publisher = 50;
     update.sequence = nk_cluster_sequence(view) + 1;
@@ -254,9 +254,9 @@ static void send_gossip(struct test_cluster *cluster, size_t to,
 void test_cluster_gossip_about(struct test_cluster *cluster, size_t subject, size_t to)
 {
     const struct host *host = cluster->hosts[cluster->running[subject] ? subject : to].role;
-    struct nk_cluster_member member = *nk_member_self(host->member);
+    struct nk_cluster_member member = *nk_gossip_client_self(host->member);
     if (!cluster->running[subject]) {
-        member = *nk_cluster_member(nk_member_cluster(host->member),
+        member = *nk_cluster_member(nk_gossip_client_cluster(host->member),
                                     cluster->hosts[subject].fake.config.node_id, "shardhost");
         member.state = NK_MEMBER_FAILED;
     }

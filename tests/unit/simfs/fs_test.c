@@ -329,9 +329,9 @@ Test(simfs, power_cut_fails_all_operations_until_reboot)
         struct nk_fs fs = sim_fs_handle(sim);
         sim_fs_cut_power_after(sim, 1);
         cr_expect_eq(nk_fs_mkdir(&fs, "a"), NK_OK);
-        cr_expect_not(sim_fs_power_missed(sim));
+        cr_expect_not(sim_fs_power_cut_reached(sim));
         cr_expect_eq(nk_fs_mkdir(&fs, "b"), NK_IO);
-        cr_expect(sim_fs_power_missed(sim));
+        cr_expect(sim_fs_power_cut_reached(sim));
         cr_expect_eq(nk_fs_mkdir(&fs, "c"), NK_IO);
         cr_expect_eq(nk_fs_sync_dir(&fs, ""), NK_IO);
 
@@ -339,7 +339,7 @@ Test(simfs, power_cut_fails_all_operations_until_reboot)
         interrupted_applied += sim_fs_exists(sim, "b");
         cr_expect_not(sim_fs_exists(sim, "c"));
         sim_fs_crash(sim, &prng);
-        cr_expect_not(sim_fs_power_missed(sim));
+        cr_expect_not(sim_fs_power_cut_reached(sim));
         cr_expect_eq(nk_fs_mkdir(&fs, "d"), NK_OK);
         sim_fs_free(&sim);
     }
@@ -414,7 +414,7 @@ Test(simfs, corruption_survives_crash)
     nk_prng_init(&prng, 1);
     struct sim_fs *sim = sim_fs_new(1);
     sim_fs_put(sim, "x/y/a", nk_bytes_of_string("abc"));
-    sim_fs_flip(sim, "x/y/a", 1, 0x20);
+    sim_fs_flip_bits(sim, "x/y/a", 1, 0x20);
     sim_fs_crash(sim, &prng);
     cr_expect(has_contents(sim, "x/y/a", "aBc"));
     sim_fs_free(&sim);

@@ -153,8 +153,8 @@ static void add_object(void *visitor, uint32_t shard, const struct archive_objec
     archive_object_name(object, name);
     struct nk_bytes key = nk_bytes_of_string(name);
     manifest_scan->corrupt |= nk_map_get(&catalog->corrupt, key) != NULL;
-    bool skipped =
-        NK_BUG_INJECTED(shared_object_swept) && object->operation != manifest_scan->operation;
+    bool skipped = NK_BUG_INJECTED(shared_backup_object_deleted) &&
+                   object->operation != manifest_scan->operation;
     if (nk_map_get(&catalog->objects, key) == NULL && !skipped) {
         void *copy = nk_arena_alloc(&catalog->arena, sizeof *object);
         (void)nk_map_put(&catalog->objects, key, memcpy(copy, object, sizeof *object));

@@ -122,11 +122,11 @@ static void print_node_json(const char *node, const Norikv__V1__TransferNodeResp
     struct nk_json json;
     ctl_json_begin(&json, &memory);
     ctl_json_text(&json, "node", node);
-    ctl_json_number(&json, "transferred", response->handed_over);
+    ctl_json_number(&json, "transferred", response->transferred_count);
     nk_json_name(&json, "remaining");
     nk_json_open(&json, '[');
-    for (size_t i = 0; i < response->n_kept; i++) {
-        const Norikv__V1__KeptShards *group = response->kept[i];
+    for (size_t i = 0; i < response->n_remaining; i++) {
+        const Norikv__V1__RemainingShards *group = response->remaining[i];
         nk_json_open(&json, '{');
         ctl_json_numbers(&json, "shards", group->shards, group->n_shards);
         ctl_json_text(&json, "reason", group->reason);
@@ -138,18 +138,18 @@ static void print_node_json(const char *node, const Norikv__V1__TransferNodeResp
 
 static void print_node(const char *node, const Norikv__V1__TransferNodeResponse *response)
 {
-    (void)printf("%s transferred the leadership of %u shards and %s\n", node, response->handed_over,
-                 response->n_kept == 0 ? "no longer leads any"
-                                       : "still leads the following shards:");
-    if (response->n_kept == 0) {
+    (void)printf(
+        "%s transferred the leadership of %u shards and %s\n", node, response->transferred_count,
+        response->n_remaining == 0 ? "no longer leads any" : "still leads the following shards:");
+    if (response->n_remaining == 0) {
         return;
     }
     struct ctl_table table;
     ctl_table_init(&table, 2);
     ctl_table_add(&table, "SHARDS");
     ctl_table_add(&table, "REASON");
-    for (size_t i = 0; i < response->n_kept; i++) {
-        const Norikv__V1__KeptShards *group = response->kept[i];
+    for (size_t i = 0; i < response->n_remaining; i++) {
+        const Norikv__V1__RemainingShards *group = response->remaining[i];
         ctl_table_add_ranges(&table, group->shards, group->n_shards);
         ctl_table_add(&table, group->reason);
     }
@@ -179,7 +179,7 @@ static enum ctl_exit transfer_node(const struct command *command)
         } else {
             print_node(request.node_id, result);
         }
-        code = result->n_kept == 0 ? CTL_OK : CTL_BAD;
+        code = result->n_remaining == 0 ? CTL_OK : CTL_BAD;
     }
     nk_arena_deinit(&arena);
     return code;

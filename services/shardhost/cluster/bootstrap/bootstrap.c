@@ -78,7 +78,7 @@ static uint64_t hash_settings(const struct nk_cluster_settings *settings)
 
 static void view_open(const struct host *host, struct view *out_view)
 {
-    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
     size_t count = nk_cluster_member_count(cluster);
     struct view view = {.stores = nk_alloc_zero(count + 1, sizeof *view.stores), .count = 1};
     view.stores[0] = (struct discovery_store){
@@ -86,7 +86,7 @@ static void view_open(const struct host *host, struct view *out_view)
         .node_id = host->config->node_id,
         .alive = true,
         .total_shards = host->total_shards,
-        .settings_hash = hash_settings(&nk_member_self(host->member)->settings),
+        .settings_hash = hash_settings(&nk_gossip_client_self(host->member)->settings),
         .promised_to = host->identity.promised_to,
     };
     memcpy(view.stores[0].cluster_id, host->identity.cluster_id, sizeof host->identity.cluster_id);
@@ -115,10 +115,10 @@ static void view_open(const struct host *host, struct view *out_view)
 
 static void publish_identity(struct host *host)
 {
-    struct nk_cluster_member self = *nk_member_self(host->member);
+    struct nk_cluster_member self = *nk_gossip_client_self(host->member);
     memcpy(self.cluster_id, host->identity.cluster_id, sizeof self.cluster_id);
     self.promised_to = host->identity.promised_to;
-    nk_member_change(host->member, &self);
+    nk_gossip_client_set_self(host->member, &self);
 }
 
 static enum nk_err promise_to_join(struct host *host, const struct discovery_store *store,
@@ -191,12 +191,13 @@ static enum nk_err join_cluster(struct host *host, const struct discovery_store 
 {
     if (cluster_version_current(host) > cluster_version_of_build()) {
         nk_text_add(reason, "the cluster runs version ");
-        nk_version_add(reason, cluster_version_current(host));
+        nk_version_format(reason, cluster_version_current(host));
         nk_text_add(reason, ", which is newer than this binary: " NK_BUILD_VERSION);
         return NK_FORMAT_TOO_NEW;
     }
     uint32_t cluster_shards =
-        nk_cluster_member(nk_member_cluster(host->member), store->node_id, target)->total_shards;
+        nk_cluster_member(nk_gossip_client_cluster(host->member), store->node_id, target)
+            ->total_shards;
     if (cluster_shards != host->total_shards) {
         nk_text_printf(reason,
                        "cluster.total_shards: the cluster has %" PRIu32 " shards, but %" PRIu32
@@ -254,7 +255,7 @@ enum nk_err bootstrap_open_system_shard(struct host *host, struct nk_text *reaso
 static bool gossip_has_cluster(const struct host *host)
 {
     const struct nk_cluster_member *gossip =
-        nk_cluster_publishing_member(nk_member_cluster(host->member));
+        nk_cluster_publishing_member(nk_gossip_client_cluster(host->member));
     return gossip != NULL && nk_cluster_member_has_joined(gossip);
 }
 
@@ -262,7 +263,7 @@ static bool gossip_has_cluster(const struct host *host)
  * Other nodes count too, because the cluster may not have contacted this node yet. */
 static bool gossip_is_fetching_cluster(const struct host *host)
 {
-    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (member->fetching_cluster && member->state != NK_MEMBER_FAILED) {
@@ -308,14 +309,14 @@ static void execute_decision(struct host *host, const struct view *view,
 static bool explain_settings(const struct host *host, struct nk_text *out)
 {
     static const uint8_t no_cluster[sizeof host->identity.cluster_id];
-    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         struct nk_setting_difference difference;
         size_t position = 0;
         if (member->settings.total_shards != 0 && member->state != NK_MEMBER_FAILED &&
             memcmp(member->cluster_id, no_cluster, sizeof no_cluster) == 0 &&
-            nk_cluster_settings_next_difference(&nk_member_self(host->member)->settings,
+            nk_cluster_settings_next_difference(&nk_gossip_client_self(host->member)->settings,
                                                 &member->settings, &position, &difference)) {
             nk_text_printf(out, "%s differs: %" PRIu64 " here, %" PRIu64 " on %s", difference.name,
                            difference.ours, difference.theirs, member->node_id);
@@ -362,9 +363,9 @@ static void report_wait_reason(struct host *host, const struct view *view,
 uint64_t bootstrap_tick(struct host *host)
 {
     struct bootstrap *bootstrap = host->bootstrap;
-    uint64_t generation = nk_member_generation(host->member);
+    uint64_t generation = nk_gossip_client_generation(host->member);
     if (identity_has_cluster(&host->identity) || bootstrap->fault != NK_OK ||
-        nk_cluster_publisher(nk_member_cluster(host->member)) == 0) {
+        nk_cluster_publisher(nk_gossip_client_cluster(host->member)) == 0) {
         return UINT64_MAX;
     }
     if (generation == bootstrap->generation && host_now_us(host) < bootstrap->due_us) {

@@ -48,7 +48,7 @@ Test(admin_retention, combines_rules_and_counts_only_good_backups_of_the_schedul
         }
         bool expired[16];
         char after[17] = "";
-        retention_choose(&schedule, list, count, expired);
+        retention_select_expired(&schedule, list, count, expired);
         for (size_t i = 0; i < count; i++) {
             after[i] = expired[i] ? 'x' : cases[c].before[i];
         }

@@ -46,7 +46,7 @@ Test(gateway_watch, delivers_only_newer_epochs)
         struct subscriber subscriber = subscriber_at(cases[i].known_epoch);
         cr_assert_eq(cluster_watches_add(watches, &subscriber.watch), NK_OK);
         cr_expect_eq(subscriber.received, cases[i].at_once, "case %zu", i);
-        nk_cluster_stamp(cluster, 50, 2, 101);
+        nk_cluster_set_position(cluster, 50, 2, 101);
         cluster_watches_publish(watches, cluster);
         cr_expect_eq(subscriber.received, cases[i].after, "case %zu", i);
         cr_expect_eq(subscriber.view_bytes > 0, cases[i].after > 0, "case %zu", i);

@@ -35,7 +35,7 @@ static void open_monitor(struct fixture *fixture, size_t node_count)
 
 static void publish(struct fixture *fixture, bool registered)
 {
-    nk_health_beat(fixture->health);
+    nk_health_heartbeat(fixture->health);
     health_monitor_publish(fixture->monitor, registered, fixture->fake.now_us);
 }
 

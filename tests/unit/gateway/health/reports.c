@@ -62,11 +62,11 @@ static void add_group(const struct reports *reports, uint32_t shard,
     report->member_count[report->n_member_count++] = count;
 }
 
-void reports_pack(const struct reports *reports, size_t store, uint64_t asked_us,
+void reports_pack(const struct reports *reports, size_t store, uint64_t request_sent_us,
                   struct nk_buf *out)
 {
     Norikv__Internal__V1__ReplicationReport report = NORIKV__INTERNAL__V1__REPLICATION_REPORT__INIT;
-    report.asked_us = asked_us;
+    report.request_sent_us = request_sent_us;
     report.store = FIRST_STORE + store;
     report.conditions = reports->stores[store].conditions;
     report.corrupt_shards = (uint32_t[]){0};

@@ -41,8 +41,9 @@ void reports_init(struct reports *reports, size_t store_count, uint64_t replicat
                   const char *group, const char *system_group);
 void reports_deinit(struct reports *reports);
 
-/* Appends the packed ShardPositions with which a store responds to a request from `asked_us`. */
-void reports_pack(const struct reports *reports, size_t store, uint64_t asked_us,
+/* Appends the packed ShardPositions with which a store responds to a request from
+ * `request_sent_us`. */
+void reports_pack(const struct reports *reports, size_t store, uint64_t request_sent_us,
                   struct nk_buf *out);
 
 /* Adds a report from every store that is not silent. */

@@ -269,7 +269,7 @@ Test(gateway_http, times_out_without_a_shardhost, .init = open_unjoined, .fini =
 
 Test(gateway_http, stopped_gateway_rejects_immediately, .init = open_joined, .fini = close_fixture)
 {
-    gateway_end(fixture.gateway);
+    gateway_abort(fixture.gateway);
     send_request("PUT", "/kv/k", NULL, "value");
     cr_expect_eq(test_call.response_count, 1);
     cr_expect_eq(test_call.status, 503);

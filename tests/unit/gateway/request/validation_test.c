@@ -11,7 +11,7 @@
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/request/validation.h"
 
-TestSuite(gateway_check, .timeout = 20);
+TestSuite(gateway_validate_key_value, .timeout = 20);
 
 static const struct gateway_limits limits = {.key_bytes_max = 8, .value_bytes_max = 16};
 
@@ -24,14 +24,14 @@ static const struct gateway_limits limits = {.key_bytes_max = 8, .value_bytes_ma
     "\" is not one of lease, linearizable, strong, bounded_staleness, stale_ok, eventual"
 
 static enum nk_err check(enum gateway_op op, struct nk_bytes message,
-                         struct gateway_checked *out_checked, char *text, size_t size)
+                         struct gateway_validated_request *out_checked, char *text, size_t size)
 {
     struct nk_text out;
     nk_text_init(&out, text, size);
-    return gateway_check(op, message, &limits, out_checked, &out);
+    return gateway_validate_key_value(op, message, &limits, out_checked, &out);
 }
 
-Test(gateway_check, extracts_the_key_from_a_valid_request)
+Test(gateway_validate_key_value, extracts_the_key_from_a_valid_request)
 {
     static const struct {
         enum gateway_op op;
@@ -62,7 +62,7 @@ Test(gateway_check, extracts_the_key_from_a_valid_request)
          "12345678", false},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct gateway_checked checked = {0};
+        struct gateway_validated_request checked = {0};
         char text[256];
         cr_expect_eq(check(cases[i].op, cases[i].message, &checked, text, sizeof text), NK_OK,
                      "case %zu: %s", i, text);
@@ -72,7 +72,7 @@ Test(gateway_check, extracts_the_key_from_a_valid_request)
     }
 }
 
-Test(gateway_check, explains_why_a_request_is_invalid)
+Test(gateway_validate_key_value, explains_why_a_request_is_invalid)
 {
     static const struct {
         enum gateway_op op;
@@ -113,7 +113,7 @@ Test(gateway_check, explains_why_a_request_is_invalid)
         {GATEWAY_OP_GET, BYTES("\x0a\x01k\x13\x14"), NK_INVALID, MALFORMED_TEXT},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct gateway_checked checked = {0};
+        struct gateway_validated_request checked = {0};
         char text[256];
         cr_expect_eq(check(cases[i].op, cases[i].message, &checked, text, sizeof text),
                      cases[i].err, "case %zu", i);
@@ -121,7 +121,7 @@ Test(gateway_check, explains_why_a_request_is_invalid)
     }
 }
 
-Test(gateway_check, an_idempotency_key_may_be_as_long_as_its_limit)
+Test(gateway_validate_key_value, an_idempotency_key_may_be_as_long_as_its_limit)
 {
     for (size_t over = 0; over < 2; over++) {
         struct nk_buf message = {0};
@@ -130,7 +130,7 @@ Test(gateway_check, an_idempotency_key_may_be_as_long_as_its_limit)
         nk_buf_append_u8(&message, (uint8_t)(0x80 | (size & 0x7f)));
         nk_buf_append_u8(&message, (uint8_t)(size >> 7));
         memset(nk_buf_extend(&message, size), 'i', size);
-        struct gateway_checked checked;
+        struct gateway_validated_request checked;
         char text[256];
         cr_expect_eq(check(GATEWAY_OP_PUT, nk_buf_bytes(&message), &checked, text, sizeof text),
                      over == 0 ? NK_OK : NK_TOO_LARGE);
@@ -139,7 +139,7 @@ Test(gateway_check, an_idempotency_key_may_be_as_long_as_its_limit)
     }
 }
 
-Test(gateway_check, the_number_of_fields_is_bounded)
+Test(gateway_validate_key_value, the_number_of_fields_is_bounded)
 {
     for (size_t count = 64; count <= 65; count++) {
         for (size_t inside = 0; inside < 2; inside++) {
@@ -155,7 +155,7 @@ Test(gateway_check, the_number_of_fields_is_bounded)
             for (size_t i = inside == 1 ? 0 : 1; i < count; i++) {
                 nk_buf_append(&message, nk_bytes_of("\x78\x01", 2));
             }
-            struct gateway_checked checked;
+            struct gateway_validated_request checked;
             char text[256];
             cr_expect_eq(check(GATEWAY_OP_PUT, nk_buf_bytes(&message), &checked, text, sizeof text),
                          count == 64 ? NK_OK : NK_INVALID, "%zu fields, %zu", count, inside);
@@ -164,7 +164,7 @@ Test(gateway_check, the_number_of_fields_is_bounded)
     }
 }
 
-Test(gateway_check, accepts_every_consistency_level)
+Test(gateway_validate_key_value, accepts_every_consistency_level)
 {
     static const char *const names[] = {"",         "lease",    "linearizable",     "strong",
                                         "stale_ok", "eventual", "bounded_staleness"};
@@ -173,7 +173,7 @@ Test(gateway_check, accepts_every_consistency_level)
         nk_buf_append(&message, nk_bytes_of("\x0a\x01k\x12", 4));
         nk_buf_append_u8(&message, (uint8_t)strlen(names[i]));
         nk_buf_append_string(&message, names[i]);
-        struct gateway_checked checked;
+        struct gateway_validated_request checked;
         char text[256];
         cr_expect_eq(check(GATEWAY_OP_GET, nk_buf_bytes(&message), &checked, text, sizeof text),
                      NK_OK, "case %zu", i);
@@ -184,7 +184,7 @@ Test(gateway_check, accepts_every_consistency_level)
 
 /* The gateway must route by the same key that the shardhost parses. If the two parsers disagreed, a
  * key could be written to a shard where reads never find it. */
-Test(gateway_check, agrees_with_the_protobuf_parser)
+Test(gateway_validate_key_value, agrees_with_the_protobuf_parser)
 {
     static const struct nk_bytes seeds[] = {
         BYTES("\x0a\x01k\x12\x01v\x18\x05\x22\x02id\x2a\x04\x08\x01\x10\x02"),
@@ -207,7 +207,7 @@ Test(gateway_check, agrees_with_the_protobuf_parser)
         nk_arena_init(&arena, 1024, 0);
         const Norikv__V1__PutRequest *put = (const Norikv__V1__PutRequest *)nk_unpack(
             &norikv__v1__put_request__descriptor, message, &arena);
-        struct gateway_checked checked = {0};
+        struct gateway_validated_request checked = {0};
         char text[256];
         if (check(GATEWAY_OP_PUT, message, &checked, text, sizeof text) == NK_OK && put != NULL) {
             accepted_by_both++;
@@ -224,7 +224,7 @@ Test(gateway_check, agrees_with_the_protobuf_parser)
     cr_expect_gt(accepted_by_both, 10000);
 }
 
-Test(gateway_check, detects_whether_the_key_was_found)
+Test(gateway_validate_key_value, detects_whether_the_key_was_found)
 {
     static const struct {
         enum gateway_op op;
@@ -246,7 +246,7 @@ Test(gateway_check, detects_whether_the_key_was_found)
     }
 }
 
-Test(gateway_check, validates_transfer_requests)
+Test(gateway_validate_key_value, validates_transfer_requests)
 {
     static const struct {
         struct nk_bytes message;
@@ -273,7 +273,7 @@ Test(gateway_check, validates_transfer_requests)
         nk_text_init(&text, line, sizeof line);
         nk_arena_init(&arena, 4096, 0);
         uint32_t shard = 0;
-        enum nk_err err = gateway_check_transfer(cases[i].message, 4, &arena, &shard, &text);
+        enum nk_err err = gateway_validate_transfer(cases[i].message, 4, &arena, &shard, &text);
         cr_expect_eq(err, cases[i].text[0] == '\0' ? NK_OK : NK_INVALID, "case %zu", i);
         cr_expect_str_eq(line, cases[i].text);
         cr_expect_eq(shard, err == NK_OK ? 3 : 0);

@@ -29,7 +29,7 @@ static void open_full(struct test_host *node)
 /* Makes the disk fall below its reserve without running any queued jobs. */
 static void fall_below_reserve(struct test_host *node)
 {
-    uint64_t used = sim_fs_used(node->fake.fs);
+    uint64_t used = sim_fs_used_bytes(node->fake.fs);
 
     /* The reserve must be less than half of the disk to take effect. */
     node->fake.config.disk.reserve_bytes = used - used / 16;

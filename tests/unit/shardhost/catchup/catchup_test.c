@@ -78,10 +78,10 @@ static void write_for(struct test_cluster *cluster, const char *name, size_t key
     }
 }
 
-static uint64_t pulled_bytes(struct test_cluster *cluster)
+static uint64_t snapshot_received_bytes(struct test_cluster *cluster)
 {
     struct host *host = cluster->hosts[2].role;
-    return nk_counter_get(&host->metrics.pulled_bytes);
+    return nk_counter_get(&host->metrics.snapshot_received_bytes);
 }
 
 static void open_with_cold_keys(struct test_cluster *cluster, uint64_t retained_log_bytes)
@@ -126,7 +126,7 @@ Test(shardhost_catchup, snapshot_fetch_resumes_after_a_crash)
     size_t kills = 0;
     while (kills < 20 && status_of(&cluster, 2).applied == 0) {
         test_cluster_run(&cluster, 250);
-        fetched += pulled_bytes(&cluster);
+        fetched += snapshot_received_bytes(&cluster);
         test_cluster_kill(&cluster, 2);
         test_cluster_start(&cluster, 2);
         kills++;
@@ -141,12 +141,12 @@ Test(shardhost_catchup, snapshot_fetch_resumes_after_a_crash)
 
 /* ---- Catch-up from the log ---- */
 
-static uint64_t fed_bytes(const struct test_cluster *cluster)
+static uint64_t catchup_sent_bytes(const struct test_cluster *cluster)
 {
     uint64_t bytes = 0;
     for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
         struct host *host = cluster->hosts[at].role;
-        bytes += cluster->running[at] ? nk_counter_get(&host->metrics.fed_bytes) : 0;
+        bytes += cluster->running[at] ? nk_counter_get(&host->metrics.catchup_sent_bytes) : 0;
     }
     return bytes;
 }
@@ -160,7 +160,7 @@ static void expect_caught_up(struct test_cluster *cluster)
     cr_expect_eq(status_of(cluster, 2).applied, status_of(cluster, 0).commit);
     cr_expect_str_eq(test_cluster_get(cluster, 2, "cold0", "stale_ok"),
                      test_cluster_get(cluster, 0, "cold0", "stale_ok"));
-    cr_expect_eq(pulled_bytes(cluster), 0);
+    cr_expect_eq(snapshot_received_bytes(cluster), 0);
 }
 
 Test(shardhost_catchup, sends_evicted_entries_from_the_log_once)
@@ -173,10 +173,10 @@ Test(shardhost_catchup, sends_evicted_entries_from_the_log_once)
     expect_caught_up(&cluster);
     uint64_t missed = (uint64_t)COLD_KEYS * VALUE_BYTES;
     uint64_t concurrent = (uint64_t)300 * VALUE_BYTES;
-    cr_expect_geq(fed_bytes(&cluster), missed - 2 * LOG_BYTES);
-    cr_expect_leq(fed_bytes(&cluster), (missed + concurrent) * 5 / 4);
+    cr_expect_geq(catchup_sent_bytes(&cluster), missed - 2 * LOG_BYTES);
+    cr_expect_leq(catchup_sent_bytes(&cluster), (missed + concurrent) * 5 / 4);
     struct host *leader = cluster.hosts[0].role;
-    uint64_t read = nk_counter_get(&leader->metrics.feed_read_bytes);
+    uint64_t read = nk_counter_get(&leader->metrics.catchup_read_bytes);
     cr_expect_leq(read, raftlog_bytes(leader->log) * 5 / 4);
     test_cluster_close(&cluster);
 }

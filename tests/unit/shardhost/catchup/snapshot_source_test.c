@@ -14,28 +14,29 @@
 static struct test_host node;
 static uint64_t checkpoint_id;
 
-static uint64_t send_tree_request(Norikv__Internal__V1__ShardOp op, uint64_t operation)
+static uint64_t send_storage_request(Norikv__Internal__V1__ShardOp op, uint64_t operation)
 {
-    Norikv__Internal__V1__TreeRequest request = NORIKV__INTERNAL__V1__TREE_REQUEST__INIT;
+    Norikv__Internal__V1__StorageRequest request = NORIKV__INTERNAL__V1__STORAGE_REQUEST__INIT;
     request.operation = operation;
     return test_host_send_message(&node, op, &request.base);
 }
 
 static uint64_t take_checkpoint(uint64_t operation)
 {
-    uint64_t take = send_tree_request(OP(TAKE_CHECKPOINT), operation);
+    uint64_t take = send_storage_request(OP(TAKE_CHECKPOINT), operation);
     test_host_settle(&node);
     cr_assert_eq(test_host_err(&node, take), NK_OK);
     ProtobufCBinaryData response = test_host_reply(&node, take)->response;
     const ProtobufCMessage *checkpoint =
-        nk_unpack(&norikv__internal__v1__held_checkpoint__descriptor,
+        nk_unpack(&norikv__internal__v1__pinned_checkpoint__descriptor,
                   nk_bytes_of(response.data, response.len), &node.fake.unpacked);
-    return ((const Norikv__Internal__V1__HeldCheckpoint *)checkpoint)->id;
+    return ((const Norikv__Internal__V1__PinnedCheckpoint *)checkpoint)->id;
 }
 
 static uint64_t send_read(void)
 {
-    Norikv__Internal__V1__PieceRequest request = NORIKV__INTERNAL__V1__PIECE_REQUEST__INIT;
+    Norikv__Internal__V1__ReadCheckpointRequest request =
+        NORIKV__INTERNAL__V1__READ_CHECKPOINT_REQUEST__INIT;
     request.checkpoint = checkpoint_id;
     request.file = (char *)"manifest";
     request.size = 100;
@@ -68,9 +69,9 @@ TestSuite(shardhost_snapshot_source, .init = setup, .fini = teardown, .timeout =
 Test(shardhost_snapshot_source, backup_checkpoint_expires_unless_renewed)
 {
     cr_expect_eq(read_after(20000), NK_OK);
-    (void)send_tree_request(OP(KEEP_CHECKPOINTS), OPERATION);
+    (void)send_storage_request(OP(KEEP_CHECKPOINTS), OPERATION);
     cr_expect_eq(read_after(20000), NK_OK);
-    (void)send_tree_request(OP(KEEP_CHECKPOINTS), OPERATION + 1);
+    (void)send_storage_request(OP(KEEP_CHECKPOINTS), OPERATION + 1);
     cr_expect_eq(read_after(20000), NK_NOT_FOUND);
 }
 
@@ -85,7 +86,7 @@ Test(shardhost_snapshot_source, release_waits_for_reads_in_progress)
 {
     const struct replica *replica = ((struct host *)node.role)->by_id[TEST_HOST_SHARD];
     uint64_t before = send_read();
-    (void)send_tree_request(OP(DROP_CHECKPOINT), OPERATION);
+    (void)send_storage_request(OP(DROP_CHECKPOINT), OPERATION);
     uint64_t after = send_read();
     cr_expect_not_null(replica->source.backup);
     test_host_settle(&node);

@@ -149,7 +149,7 @@ Test(shardhost_leader_balance, restarted_host_gets_no_leaders_until_caught_up)
     struct host *host = cluster.hosts[0].role;
     uint64_t restarted = 102;
     test_cluster_run(&cluster, 500);
-    cr_expect(leader_balance_may_go_to(host, restarted));
+    cr_expect(leader_balance_is_eligible(host, restarted));
     test_cluster_kill(&cluster, 2);
     cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
     test_cluster_start(&cluster, 2);
@@ -157,16 +157,16 @@ Test(shardhost_leader_balance, restarted_host_gets_no_leaders_until_caught_up)
     /* The host cannot persist the entries that it has missed. */
     cluster.disk_stalled[2] = true;
     test_cluster_run(&cluster, 700);
-    cr_expect_not(leader_balance_may_go_to(host, restarted));
+    cr_expect_not(leader_balance_is_eligible(host, restarted));
 
     /* A host that has just started is not eligible even if this host has a penalty. */
     leader_balance_set_draining(host, true);
     leader_balance_tick(host);
-    cr_expect_not(leader_balance_may_go_to(host, restarted));
+    cr_expect_not(leader_balance_is_eligible(host, restarted));
     leader_balance_set_draining(host, false);
     cluster.disk_stalled[2] = false;
     test_cluster_run(&cluster, 500);
-    cr_expect(leader_balance_may_go_to(host, restarted));
+    cr_expect(leader_balance_is_eligible(host, restarted));
     test_cluster_close(&cluster);
 }
 
@@ -253,7 +253,7 @@ Test(shardhost_leader_balance, slow_host_loses_leaders_until_it_recovers)
     struct host *slow = cluster.hosts[0].role;
     const struct host *other = cluster.hosts[leader].role;
     cr_expect_eq(nk_gauge_get(&slow->metrics.penalty), LEADER_BALANCE_SLOW);
-    cr_expect_not(leader_balance_may_go_to(other, slow->identity.store));
+    cr_expect_not(leader_balance_is_eligible(other, slow->identity.store));
     cr_expect_eq(fake_env_metric(&cluster.hosts[0].fake, "shardhost_leader_evacuations_total"), 1);
     for (size_t i = 0; i < 32; i++) {
         cr_expect_eq(test_cluster_leader(&cluster, 0), leader);
@@ -261,7 +261,7 @@ Test(shardhost_leader_balance, slow_host_loses_leaders_until_it_recovers)
         test_cluster_run(&cluster, 1000);
     }
     cr_expect_eq(nk_gauge_get(&slow->metrics.penalty), 0);
-    cr_expect(leader_balance_may_go_to(other, slow->identity.store));
+    cr_expect(leader_balance_is_eligible(other, slow->identity.store));
     test_cluster_close(&cluster);
 }
 
@@ -358,17 +358,17 @@ Test(shardhost_leader_balance, drained_host_leads_no_shards)
     cr_expect_neq(leader, 0);
     Norikv__V1__TransferNodeResponse *response =
         node_response(&cluster, 0, send_transfer_node(&cluster, 0, "n0", false));
-    cr_expect_eq(response->handed_over, 1);
-    cr_expect_eq(response->n_kept, 0);
+    cr_expect_eq(response->transferred_count, 1);
+    cr_expect_eq(response->n_remaining, 0);
     norikv__v1__transfer_node_response__free_unpacked(response, NULL);
     const struct host *host = cluster.hosts[0].role;
-    cr_expect_not(leader_balance_may_go_to(cluster.hosts[leader].role, host->identity.store));
+    cr_expect_not(leader_balance_is_eligible(cluster.hosts[leader].role, host->identity.store));
     cr_expect_eq(fake_env_metric(&cluster.hosts[0].fake, "shardhost_leader_penalty"), 0,
                  "a drain must not raise the reported penalty");
     norikv__v1__transfer_node_response__free_unpacked(
         node_response(&cluster, 0, send_transfer_node(&cluster, 0, "n0", true)), NULL);
     test_cluster_run(&cluster, 250);
-    cr_expect(leader_balance_may_go_to(cluster.hosts[leader].role, host->identity.store));
+    cr_expect(leader_balance_is_eligible(cluster.hosts[leader].role, host->identity.store));
     test_cluster_close(&cluster);
 }
 
@@ -400,12 +400,12 @@ Test(shardhost_leader_balance, drain_reports_shards_that_cannot_be_transferred)
     cr_expect_eq(test_cluster_leader(&cluster, 0), 0);
     Norikv__V1__TransferNodeResponse *response =
         node_response(&cluster, 0, send_transfer_node(&cluster, 0, "n0", false));
-    cr_expect_eq(response->handed_over, 0);
-    cr_assert_eq(response->n_kept, 1);
-    cr_expect_eq(response->kept[0]->n_shards, 1);
-    cr_expect_eq(response->kept[0]->shards[0], TEST_HOST_SHARD);
-    cr_expect_not_null(strstr(response->kept[0]->reason, "full disks"), "%s",
-                       response->kept[0]->reason);
+    cr_expect_eq(response->transferred_count, 0);
+    cr_assert_eq(response->n_remaining, 1);
+    cr_expect_eq(response->remaining[0]->n_shards, 1);
+    cr_expect_eq(response->remaining[0]->shards[0], TEST_HOST_SHARD);
+    cr_expect_not_null(strstr(response->remaining[0]->reason, "full disks"), "%s",
+                       response->remaining[0]->reason);
     norikv__v1__transfer_node_response__free_unpacked(response, NULL);
     cr_expect_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK, "the leader must keep serving");
     test_cluster_close(&cluster);

@@ -33,9 +33,9 @@ static void log_entry_after_a_gap(const struct nk_fs *fs)
     struct raftlog *log;
     cr_assert_eq(raftlog_open(fs, "raft", &options, ignore_record, NULL, &log, NULL), NK_OK);
     raftlog_stage(log, &entry);
-    cr_assert(raftlog_begin(log));
-    cr_assert_eq(raftlog_write(log), NK_OK);
-    raftlog_end(log);
+    cr_assert(raftlog_begin_group_commit(log));
+    cr_assert_eq(raftlog_write_and_sync(log), NK_OK);
+    raftlog_end_group_commit(log);
     raftlog_close(&log);
 }
 
@@ -69,7 +69,7 @@ Test(shardhost_readiness, not_ready_with_a_corrupt_replica)
     test_cluster_kill(&cluster, 2);
     test_cluster_start(&cluster, 2);
     test_cluster_run(&cluster, 1000);
-    cr_expect_str_eq(readiness_obstacle(cluster.hosts[2].role), "");
+    cr_expect_str_eq(readiness_failed_check(cluster.hosts[2].role), "");
 
     /* With a replication factor of two, the store is not reset automatically. */
     test_cluster_change_registry(&cluster, keep_two_copies);
@@ -80,7 +80,7 @@ Test(shardhost_readiness, not_ready_with_a_corrupt_replica)
     test_cluster_run(&cluster, 1000);
     struct host *host = cluster.hosts[2].role;
     cr_assert_null(host->by_id[TEST_HOST_SHARD]->raft);
-    cr_expect_str_eq(readiness_obstacle(host), "replicas-corrupt");
+    cr_expect_str_eq(readiness_failed_check(host), "replicas-corrupt");
     expect_corrupt_only_copies(&cluster.hosts[2], "");
     test_cluster_close(&cluster);
 }
@@ -160,7 +160,7 @@ Test(shardhost_readiness, not_ready_if_a_listed_replica_is_missing_at_startup)
     test_cluster_start(&cluster, 2);
     gossip_shard(&cluster.hosts[2], 2, 0);
     test_cluster_run(&cluster, 1000);
-    cr_expect_str_eq(readiness_obstacle(cluster.hosts[2].role), "replicas-lost");
+    cr_expect_str_eq(readiness_failed_check(cluster.hosts[2].role), "replicas-lost");
     test_cluster_close(&cluster);
 }
 
@@ -171,16 +171,16 @@ Test(shardhost_readiness, stays_ready_unless_its_own_replica_is_lost)
     test_cluster_open(&cluster);
     test_cluster_run(&cluster, 1000);
     struct host *host = cluster.hosts[2].role;
-    cr_expect_str_eq(readiness_obstacle(host), "");
+    cr_expect_str_eq(readiness_failed_check(host), "");
     gossip_shard(&cluster.hosts[2], 2, 0);
     test_cluster_run(&cluster, 1500);
-    cr_expect_str_eq(readiness_obstacle(host), "");
+    cr_expect_str_eq(readiness_failed_check(host), "");
     gossip_shard(&cluster.hosts[2], 3, 1 << 0);
     test_cluster_run(&cluster, 1500);
-    cr_expect_str_eq(readiness_obstacle(host), "");
+    cr_expect_str_eq(readiness_failed_check(host), "");
     gossip_shard(&cluster.hosts[2], 4, 1 << 2);
     test_cluster_run(&cluster, 1500);
-    cr_expect_str_eq(readiness_obstacle(host), "replicas-lost");
+    cr_expect_str_eq(readiness_failed_check(host), "replicas-lost");
     const char *reason;
     cr_expect_not(nk_health_ready(cluster.hosts[2].fake.context.health, &reason));
     cr_expect_str_eq(reason, "replicas-lost");
@@ -231,10 +231,10 @@ Test(shardhost_readiness, not_ready_while_entries_are_withheld)
     test_cluster_run(&cluster, 1000);
     test_cluster_limit_disk(&cluster, 2, 25);
     test_cluster_run(&cluster, 3000);
-    cr_expect_str_eq(readiness_obstacle(cluster.hosts[2].role), "disk-full");
+    cr_expect_str_eq(readiness_failed_check(cluster.hosts[2].role), "disk-full");
     test_cluster_limit_disk(&cluster, 2, TEST_CLUSTER_NO_LIMIT);
     test_cluster_run(&cluster, 3000);
-    cr_expect_str_eq(readiness_obstacle(cluster.hosts[2].role), "");
+    cr_expect_str_eq(readiness_failed_check(cluster.hosts[2].role), "");
     test_cluster_close(&cluster);
 }
 
@@ -248,9 +248,9 @@ Test(shardhost_readiness, not_ready_after_destroying_a_replica_on_a_full_disk)
     test_cluster_limit_disk(&cluster, 2, 75);
     test_cluster_run(&cluster, 1500);
     struct host *host = cluster.hosts[2].role;
-    cr_assert_str_eq(readiness_obstacle(host), "");
+    cr_assert_str_eq(readiness_failed_check(host), "");
     destroy_begin(host->by_id[TEST_HOST_SHARD]);
-    cr_expect_str_eq(readiness_obstacle(host), "disk-full");
+    cr_expect_str_eq(readiness_failed_check(host), "disk-full");
     test_cluster_close(&cluster);
 }
 
@@ -264,7 +264,7 @@ Test(shardhost_readiness, not_ready_until_a_new_replica_has_a_configuration)
     struct replica *replica;
     cr_assert_eq(lifecycle_create_replica(cluster.hosts[2].role, 5, 3, NULL, &replica), NK_OK);
     test_cluster_run(&cluster, 1000);
-    cr_expect_str_eq(readiness_obstacle(cluster.hosts[2].role), "catching-up");
+    cr_expect_str_eq(readiness_failed_check(cluster.hosts[2].role), "catching-up");
     test_cluster_close(&cluster);
 }
 
@@ -291,15 +291,15 @@ Test(shardhost_readiness, not_ready_until_promotion_completes)
     test_cluster_start(&cluster, 2);
     test_cluster_run(&cluster, 1000);
     struct host *host = cluster.hosts[2].role;
-    cr_expect_str_eq(readiness_obstacle(host), "catching-up");
+    cr_expect_str_eq(readiness_failed_check(host), "catching-up");
     cluster.disk_stalled[1] = true;
     set_third_member(&cluster, RAFT_VOTER);
     const struct raft_member *own =
         &raft_current_configuration(host->by_id[TEST_HOST_SHARD]->raft)->members[2];
     cr_assert(own->before == RAFT_LEARNER && own->after == RAFT_VOTER);
-    cr_expect_str_eq(readiness_obstacle(host), "catching-up");
+    cr_expect_str_eq(readiness_failed_check(host), "catching-up");
     cluster.disk_stalled[1] = false;
     test_cluster_run(&cluster, 500);
-    cr_expect_str_eq(readiness_obstacle(host), "");
+    cr_expect_str_eq(readiness_failed_check(host), "");
     test_cluster_close(&cluster);
 }

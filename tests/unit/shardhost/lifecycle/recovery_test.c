@@ -236,10 +236,10 @@ Test(shardhost_recovery, rejects_identity_from_before_0_5_without_modifying_it)
         set_identity(&node, nk_buf_bytes(&image));
         nk_buf_deinit(&image);
         uint64_t puts = node.fake.calls[FAKE_ENV_META_PUT];
-        uint64_t used_bytes = sim_fs_used(node.fake.fs);
+        uint64_t used_bytes = sim_fs_used_bytes(node.fake.fs);
         expect_start_fails(&node, NK_UNSUPPORTED, "before 0.5.0");
         cr_expect_eq(node.fake.calls[FAKE_ENV_META_PUT], puts, "version %u", version);
-        cr_expect_eq(sim_fs_used(node.fake.fs), used_bytes, "version %u", version);
+        cr_expect_eq(sim_fs_used_bytes(node.fake.fs), used_bytes, "version %u", version);
         fake_env_close(&node.fake);
     }
 }
@@ -326,7 +326,7 @@ static void corrupt_tree(struct test_host *node, const char *file, char *name, s
 
     /* Flip every byte, because a single byte might be unused. */
     for (size_t at = 0; at < out_contents->size; at++) {
-        sim_fs_flip(node->fake.fs, name, at, 1);
+        sim_fs_flip_bits(node->fake.fs, name, at, 1);
     }
 }
 
@@ -565,9 +565,9 @@ static void replace_log(struct test_host *node, const struct raftlog_record *rec
             raftlog_stage(log, &records[i]);
         }
     }
-    if (raftlog_begin(log)) {
-        cr_assert_eq(raftlog_write(log), NK_OK);
-        raftlog_end(log);
+    if (raftlog_begin_group_commit(log)) {
+        cr_assert_eq(raftlog_write_and_sync(log), NK_OK);
+        raftlog_end_group_commit(log);
     }
     raftlog_close(&log);
     /* Clears the replica IDs of the other shards, which the rewritten log does not contain. */
@@ -795,7 +795,7 @@ Test(shardhost_recovery, logs_a_truncated_log_tail)
 
     /* Round up to the offset at which the next group commit would start. */
     end = (end + 511) / 512 * 512;
-    sim_fs_flip(node.fake.fs, "raft/0000000000000001.log", end, 1);
+    sim_fs_flip_bits(node.fake.fs, "raft/0000000000000001.log", end, 1);
     warnings = node.fake.log_counts[NK_LOG_WARN];
     must_start(&node);
     cr_expect_eq(node.fake.log_counts[NK_LOG_WARN], warnings + 1);

@@ -61,7 +61,7 @@ Test(shardhost_fencing, fenced_store_does_not_complete_a_quorum)
     test_cluster_start(&cluster, VICTIM);
     test_cluster_run(&cluster, 1000);
     cr_assert(fencing_is_fenced(host_at(&cluster, VICTIM)));
-    cr_expect_str_eq(readiness_obstacle(host_at(&cluster, VICTIM)), "store-fenced");
+    cr_expect_str_eq(readiness_failed_check(host_at(&cluster, VICTIM)), "store-fenced");
     cr_expect_eq(test_cluster_put(&cluster, test_cluster_leader(&cluster, 2000), "key", "value"),
                  NK_OK);
 

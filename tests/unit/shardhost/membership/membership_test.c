@@ -104,7 +104,7 @@ Test(shardhost_membership, every_group_forms_at_bootstrap_without_a_request)
         cr_expect_eq(count_votes(&cluster, at, store_at(&cluster, at)), group_count(&cluster));
         cr_expect_eq(membership_store_state(host_at(&cluster, 0), store_at(&cluster, at)),
                      NK_STORE_ACTIVE);
-        cr_expect_eq(nk_member_self(host_at(&cluster, at)->member)->cluster_version,
+        cr_expect_eq(nk_gossip_client_self(host_at(&cluster, at)->member)->cluster_version,
                      cluster_version_of_build());
         leaders += host_at(&cluster, at)->totals.leader_count;
     }
@@ -145,7 +145,7 @@ Test(shardhost_membership, replaces_corrupt_registry_copy_from_a_peer)
     struct test_cluster cluster;
     test_cluster_open_bootstrapped(&cluster);
     test_cluster_kill(&cluster, 1);
-    sim_fs_flip(cluster.hosts[1].fake.fs, REGISTRY_FILE, 20, 1);
+    sim_fs_flip_bits(cluster.hosts[1].fake.fs, REGISTRY_FILE, 20, 1);
     test_cluster_start(&cluster, 1);
     cr_expect_null(membership_registry(host_at(&cluster, 1)));
     test_cluster_run(&cluster, 1500);

@@ -34,9 +34,9 @@ static uint64_t applied_index(const struct test_host *node)
 static void set_cluster_version(struct test_host *node, uint32_t version)
 {
     const struct host *host = node->role;
-    struct nk_cluster_member self = *nk_member_self(host->member);
+    struct nk_cluster_member self = *nk_gossip_client_self(host->member);
     self.cluster_version = version;
-    nk_member_change(host->member, &self);
+    nk_gossip_client_set_self(host->member, &self);
 }
 
 /* Makes the host drop every segment that it has written so far. */
@@ -153,7 +153,7 @@ Test(shardhost_never_written, power_loss_during_the_first_flush_loses_no_data)
             test_host_tick(&node);
             (void)fake_env_run_jobs(&node.fake);
         }
-        interrupted = sim_fs_power_missed(node.fake.fs);
+        interrupted = sim_fs_power_cut_reached(node.fake.fs);
         test_host_kill(&node);
         struct nk_prng prng;
         nk_prng_init(&prng, operations);
@@ -207,7 +207,7 @@ Test(shardhost_never_written, admin_requests_create_no_directory)
     };
     struct test_host node;
     open_released(&node);
-    Norikv__Internal__V1__TreeRequest request = NORIKV__INTERNAL__V1__TREE_REQUEST__INIT;
+    Norikv__Internal__V1__StorageRequest request = NORIKV__INTERNAL__V1__STORAGE_REQUEST__INIT;
     request.operation = 1;
     request.index = applied_index(&node);
     for (size_t i = 0; i < NK_COUNT_OF(ops); i++) {

@@ -316,7 +316,7 @@ Test(shardhost_replication, graceful_shutdown_transfers_leadership)
     size_t leader = test_cluster_leader(&cluster, 0);
     cr_expect_neq(leader, 0);
     const struct host *stopping = cluster.hosts[0].role;
-    cr_expect_not(leader_balance_may_go_to(cluster.hosts[leader].role, stopping->identity.store));
+    cr_expect_not(leader_balance_is_eligible(cluster.hosts[leader].role, stopping->identity.store));
     cr_expect_eq(test_cluster_put(&cluster, leader, "a", "2"), NK_OK);
     cr_expect_not(shardhost_role_ops.stopped(cluster.hosts[0].role));
     uint64_t later =
@@ -448,7 +448,7 @@ static void corrupt_file(struct test_cluster *cluster, size_t at, const char *pa
     sim_fs_read(cluster->hosts[at].fake.fs, path, &bytes);
     cr_assert_gt(bytes.size, 0);
     for (size_t i = 0; i < bytes.size; i++) {
-        sim_fs_flip(cluster->hosts[at].fake.fs, path, i, 1);
+        sim_fs_flip_bits(cluster->hosts[at].fake.fs, path, i, 1);
     }
     nk_buf_deinit(&bytes);
 }

@@ -35,7 +35,7 @@ Test(shardhost_disk, rejects_only_puts_below_the_reserve)
     struct test_host node;
     test_host_open(&node);
     cr_assert_eq(test_host_put_many(&node, 1), 1);
-    uint64_t used = sim_fs_used(node.fake.fs);
+    uint64_t used = sim_fs_used_bytes(node.fake.fs);
     node.fake.config.disk.reserve_bytes = used / 2;
     sim_fs_limit_space(node.fake.fs, used + used / 2 - 1);
     fake_env_advance(&node.fake, 1000);
@@ -70,7 +70,7 @@ static void open_small_disk(struct test_host *node, uint64_t reserve_bytes)
     node->fake.config.lsm.write_buffer_total_bytes = 16 * NK_MIB;
     node->fake.config.disk.reserve_bytes = reserve_bytes;
     test_host_restart(node);
-    sim_fs_limit_space(node->fake.fs, sim_fs_used(node->fake.fs) + 40 * NK_MIB);
+    sim_fs_limit_space(node->fake.fs, sim_fs_used_bytes(node->fake.fs) + 40 * NK_MIB);
     fake_env_advance(&node->fake, 1000);
     test_host_settle(node);
 }

@@ -347,7 +347,7 @@ Test(shardhost_peers, messages_survive_a_round_trip)
                                  .rejected_index = 1,
                                  .durable = 2,
                                  .epoch = 3,
-                                 .no_room = true,
+                                 .follower_full = true,
                                  .not_found = true,
                                  .send_append = true,
                                  .snapshot_min_index = 4};
@@ -398,7 +398,8 @@ Test(shardhost_peers, messages_survive_a_round_trip)
     cr_expect_eq(event.message->rejected_index, 1);
     cr_expect_eq(event.message->durable, 2);
     cr_expect_eq(event.message->epoch, 3);
-    cr_expect(event.message->no_room && event.message->not_found && event.message->send_append);
+    cr_expect(event.message->follower_full && event.message->not_found &&
+              event.message->send_append);
     cr_expect_eq(event.message->snapshot_min_index, 4);
     cr_expect_not(peers_next(mesh.hosts[1].peers, &event));
     free_frame(frame);

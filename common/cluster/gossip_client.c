@@ -9,7 +9,7 @@
  *
  * Shard reports are also numbered. Each heartbeat carries the number of the last report, and the
  * response indicates whether a report was lost. If so, all shards are reported again. */
-#include "common/cluster/member.h"
+#include "common/cluster/gossip_client.h"
 
 #include "common/base/alloc.h"
 #include "common/base/backoff.h"
@@ -42,11 +42,11 @@
 struct shard_report {
     struct nk_cluster_shard shard;
 
-    /* Linked into nk_member.unsent until the report has been sent. */
+    /* Linked into nk_gossip_client.unsent until the report has been sent. */
     struct nk_list unsent;
 };
 
-struct nk_member {
+struct nk_gossip_client {
     const struct nk_service_context *context;
     struct nk_cluster_member self;
     struct nk_cluster *cluster;
@@ -131,25 +131,25 @@ struct nk_member {
     struct nk_buf frame;
 };
 
-static uint64_t now_us(const struct nk_member *client)
+static uint64_t now_us(const struct nk_gossip_client *client)
 {
     return nk_mono_us(&client->context->env->clock);
 }
 
-static void close_link(struct nk_member *client, nk_peer *link)
+static void close_link(struct nk_gossip_client *client, nk_peer *link)
 {
     const struct nk_net *net = &client->context->env->net;
     net->ops->close(net->ctx, *link);
     *link = 0;
 }
 
-static bool is_shardhost(const struct nk_member *client)
+static bool is_shardhost(const struct nk_gossip_client *client)
 {
     return strcmp(client->self.role, "shardhost") == 0;
 }
 
 /* A shardhost takes its identity from its store. Other roles take it from the cluster's state. */
-static void set_bus_identity(const struct nk_member *client)
+static void set_bus_identity(const struct nk_gossip_client *client)
 {
     struct nk_bus *bus = client->context->bus;
     if (is_shardhost(client)) {
@@ -161,15 +161,16 @@ static void set_bus_identity(const struct nk_member *client)
 
 /* ---- Open and close ---- */
 
-void nk_member_open(const struct nk_service_context *context, const struct nk_cluster_member *self,
-                    struct nk_member **out_client)
+void nk_gossip_client_open(const struct nk_service_context *context,
+                           const struct nk_cluster_member *self,
+                           struct nk_gossip_client **out_client)
 {
-    struct nk_member *client = nk_alloc_zero(1, sizeof *client);
+    struct nk_gossip_client *client = nk_alloc_zero(1, sizeof *client);
     client->context = context;
     client->self = *self;
     nk_cluster_member_configure(&client->self, context->config);
     client->self.supervised = context->config->server.supervised;
-    client->self.version = nk_version_own();
+    client->self.version = nk_version_current();
     client->fault = NK_OK;
     nk_cluster_new(&client->cluster);
     set_bus_identity(client);
@@ -186,12 +187,12 @@ void nk_member_open(const struct nk_service_context *context, const struct nk_cl
     *out_client = client;
 }
 
-void nk_member_close(struct nk_member **client)
+void nk_gossip_client_close(struct nk_gossip_client **client)
 {
     if (client == NULL || *client == NULL) {
         return;
     }
-    struct nk_member *m = *client;
+    struct nk_gossip_client *m = *client;
     close_link(m, &m->request_link);
     close_link(m, &m->subscribe_link);
     nk_cluster_free(&m->cluster);
@@ -209,13 +210,13 @@ void nk_member_close(struct nk_member **client)
 
 /* ---- Receiving ---- */
 
-static void schedule_state_request(struct nk_member *client)
+static void schedule_state_request(struct nk_gossip_client *client)
 {
     client->state_due = true;
 }
 
 /* Requests a snapshot if a published delta has not arrived, because it may have been lost. */
-static void request_state_if_behind(struct nk_member *client)
+static void request_state_if_behind(struct nk_gossip_client *client)
 {
     if (nk_cluster_publisher(client->cluster) == client->publisher &&
         nk_cluster_sequence(client->cluster) < client->sequence_seen) {
@@ -224,7 +225,7 @@ static void request_state_if_behind(struct nk_member *client)
 }
 
 /* Drops the lease and schedules a new registration. */
-static void begin_registration(struct nk_member *client)
+static void begin_registration(struct nk_gossip_client *client)
 {
     if (client->publisher != 0) {
         client->attempt_started_us = now_us(client);
@@ -234,7 +235,7 @@ static void begin_registration(struct nk_member *client)
     client->send_due_us = 0;
 }
 
-static void subscribe_to(struct nk_member *client, const char *address)
+static void subscribe_to(struct nk_gossip_client *client, const char *address)
 {
     const struct nk_net *net = &client->context->env->net;
 
@@ -258,7 +259,7 @@ static void subscribe_to(struct nk_member *client, const char *address)
     nk_copy_string(client->publish_address, sizeof client->publish_address, address);
 }
 
-static void queue_all_reports(struct nk_member *client)
+static void queue_all_reports(struct nk_gossip_client *client)
 {
     size_t position = 0;
     for (struct nk_map_entry *entry = nk_map_next(&client->reports, &position); entry != NULL;
@@ -272,24 +273,25 @@ static void queue_all_reports(struct nk_member *client)
     client->report_all = true;
 }
 
-const struct nk_cluster_member *nk_member_self(const struct nk_member *client)
+const struct nk_cluster_member *nk_gossip_client_self(const struct nk_gossip_client *client)
 {
     return &client->self;
 }
 
-void nk_member_change(struct nk_member *client, const struct nk_cluster_member *self)
+void nk_gossip_client_set_self(struct nk_gossip_client *client,
+                               const struct nk_cluster_member *self)
 {
     uint32_t revision = client->self.revision + 1;
     client->self = *self;
     client->self.revision = revision;
-    client->self.version = nk_version_own();
+    client->self.version = nk_version_current();
     client->self.supervised = client->context->config->server.supervised;
     set_bus_identity(client);
     client->confirmed = false;
     client->send_due_us = 0;
 }
 
-static void handle_acceptance(struct nk_member *client,
+static void handle_acceptance(struct nk_gossip_client *client,
                               const Norikv__Internal__V1__Registered *response)
 {
     uint32_t lease_ms = response->lease_ms;
@@ -321,7 +323,7 @@ static void handle_acceptance(struct nk_member *client,
  * registration, the other process may be a predecessor whose lease has not expired, so the client
  * waits. After a successful registration, it can only be a newer process, and the conflict is
  * fatal. */
-static void handle_conflict(struct nk_member *client,
+static void handle_conflict(struct nk_gossip_client *client,
                             const Norikv__Internal__V1__Registered *response)
 {
     uint64_t now = now_us(client);
@@ -340,7 +342,7 @@ static void handle_conflict(struct nk_member *client,
     client->attempt_started_us = now;
 }
 
-static void receive_registered(struct nk_member *client,
+static void receive_registered(struct nk_gossip_client *client,
                                const Norikv__Internal__V1__Registered *response)
 {
     if (response->incarnation != client->self.incarnation) {
@@ -367,7 +369,7 @@ static void receive_registered(struct nk_member *client,
 /* Rewrites the Unix socket addresses in an update from a remote gossip process to TCP addresses.
  * Those processes are reachable at the gossip process's IP address unless they advertise
  * another. */
-static void rewrite_local_addresses(struct nk_member *client,
+static void rewrite_local_addresses(struct nk_gossip_client *client,
                                     Norikv__Internal__V1__StateUpdate *update)
 {
     for (size_t i = 0; client->gossip.port != 0 && i < update->n_members; i++) {
@@ -404,7 +406,7 @@ static void remove_foreign_members(struct nk_bus *bus, Norikv__Internal__V1__Sta
 
 /* Joins a gateway or an admin process to the cluster of its gossip process. Gossip did not report
  * its cluster before 0.6.0, in which case the ID is taken from the shardhosts. */
-static void join_cluster(const struct nk_member *client)
+static void join_cluster(const struct nk_gossip_client *client)
 {
     const struct nk_cluster_member *gossip = nk_cluster_publishing_member(client->cluster);
     const uint8_t *cluster_id = gossip != NULL && gossip->version >= NK_REGISTRY_SINCE_VERSION
@@ -418,7 +420,7 @@ static void join_cluster(const struct nk_member *client)
 /* Saves the addresses of the gossip processes, so that a standalone process can find gossip again
  * after all of its seeds have been replaced. Live processes come first, because the list is
  * bounded. */
-static void remember_gossip_addresses(const struct nk_member *client)
+static void remember_gossip_addresses(const struct nk_gossip_client *client)
 {
     struct nk_endpoint addresses[NK_BUS_GOSSIP_ADDRESSES_MAX] = {client->search.responder};
     size_t count = 1;
@@ -434,7 +436,7 @@ static void remember_gossip_addresses(const struct nk_member *client)
     nk_bus_remember_gossip(client->context->bus, addresses, count);
 }
 
-static void apply_state_to_bus(const struct nk_member *client)
+static void apply_state_to_bus(const struct nk_gossip_client *client)
 {
     if (!is_shardhost(client)) {
         join_cluster(client);
@@ -447,7 +449,8 @@ static void apply_state_to_bus(const struct nk_member *client)
 
 /* Registers again if the IP address or the seed name of this machine has changed. An unknown or
  * loopback IP address does not replace a known one. */
-static void set_host(struct nk_member *client, const struct nk_endpoint *ip, const char *seed_host)
+static void set_host(struct nk_gossip_client *client, const struct nk_endpoint *ip,
+                     const char *seed_host)
 {
     struct nk_cluster_member self = client->self;
     if (nk_endpoint_has_ip(ip) && !nk_endpoint_is_loopback(ip)) {
@@ -456,13 +459,13 @@ static void set_host(struct nk_member *client, const struct nk_endpoint *ip, con
     nk_copy_string(self.seed_host, sizeof self.seed_host, seed_host);
     if (!nk_endpoint_equal(&self.host_ip, &client->self.host_ip) ||
         strcmp(self.seed_host, client->self.seed_host) != 0) {
-        nk_member_change(client, &self);
+        nk_gossip_client_set_self(client, &self);
     }
 }
 
 /* Copies the addresses and the loopback status of a gossip process that shares this data directory,
  * because that process runs on the same machine. */
-static void adopt_local_gossip_addresses(struct nk_member *client)
+static void adopt_local_gossip_addresses(struct nk_gossip_client *client)
 {
     const struct nk_cluster_member *gossip = nk_cluster_publishing_member(client->cluster);
     bool is_local = gossip != NULL && client->gossip.port == 0;
@@ -472,7 +475,7 @@ static void adopt_local_gossip_addresses(struct nk_member *client)
     }
 }
 
-static void receive_update(struct nk_member *client,
+static void receive_update(struct nk_gossip_client *client,
                            const Norikv__Internal__V1__StateUpdate *update)
 {
     if (update->publisher == client->publisher) {
@@ -507,8 +510,8 @@ static void receive_update(struct nk_member *client,
     request_state_if_behind(client);
 }
 
-bool nk_member_receive(struct nk_member *client, nk_peer from, enum nk_frame_type type,
-                       struct nk_bytes message)
+bool nk_gossip_client_receive(struct nk_gossip_client *client, nk_peer from,
+                              enum nk_frame_type type, struct nk_bytes message)
 {
     if (type != NK_FRAME_REGISTERED && type != NK_FRAME_STATE_UPDATE) {
         return false;
@@ -537,7 +540,7 @@ bool nk_member_receive(struct nk_member *client, nk_peer from, enum nk_frame_typ
 
 /* ---- Sending ---- */
 
-static enum nk_err send_message(struct nk_member *client, enum nk_frame_type type,
+static enum nk_err send_message(struct nk_gossip_client *client, enum nk_frame_type type,
                                 const ProtobufCMessage *message)
 {
     const struct nk_net *net = &client->context->env->net;
@@ -546,7 +549,7 @@ static enum nk_err send_message(struct nk_member *client, enum nk_frame_type typ
     return net->ops->send(net->ctx, client->request_link, nk_buf_bytes(&client->frame));
 }
 
-static enum nk_err send_register(struct nk_member *client)
+static enum nk_err send_register(struct nk_gossip_client *client)
 {
     Norikv__Internal__V1__Member self;
     char address[NK_NODE_BUS_ADDRESS_BYTES];
@@ -562,7 +565,7 @@ static enum nk_err send_register(struct nk_member *client)
     return send_message(client, NK_FRAME_REGISTER, &message.base);
 }
 
-static enum nk_err send_heartbeat(struct nk_member *client)
+static enum nk_err send_heartbeat(struct nk_gossip_client *client)
 {
     Norikv__Internal__V1__Heartbeat message;
     norikv__internal__v1__heartbeat__init(&message);
@@ -575,7 +578,7 @@ static enum nk_err send_heartbeat(struct nk_member *client)
     return send_message(client, NK_FRAME_HEARTBEAT, &message.base);
 }
 
-static void switch_gossip(struct nk_member *client, const struct nk_endpoint *gossip)
+static void switch_gossip(struct nk_gossip_client *client, const struct nk_endpoint *gossip)
 {
     if (!nk_endpoint_equal(&client->gossip, gossip)) {
         close_link(client, &client->request_link);
@@ -585,7 +588,8 @@ static void switch_gossip(struct nk_member *client, const struct nk_endpoint *go
 }
 
 /* Returns the time for `count` round trips to the gossip process, but at least `minimum_us`. */
-static uint64_t round_trips_us(const struct nk_member *client, uint64_t count, uint64_t minimum_us)
+static uint64_t round_trips_us(const struct nk_gossip_client *client, uint64_t count,
+                               uint64_t minimum_us)
 {
     uint64_t round_trip_us = client->gossip.port != 0 ? client->search.response_us : 0;
     return nk_max_u64(nk_min_u64(count * round_trip_us, NK_LINK_SETUP_TIMEOUT_MS * NK_US_PER_MS),
@@ -593,7 +597,7 @@ static uint64_t round_trips_us(const struct nk_member *client, uint64_t count, u
 }
 
 /* Reports a search that has failed because this process listens only on loopback. */
-static void report_loopback_only(struct nk_member *client)
+static void report_loopback_only(struct nk_gossip_client *client)
 {
     if (client->searching && client->context->loopback_only && client->search.seeds_are_remote) {
         nk_health_set_loopback_only(client->context->health, true);
@@ -606,7 +610,7 @@ static void report_loopback_only(struct nk_member *client)
 
 /* Starts a search through the seeds if the lease has expired or a new gossip process has not
  * responded in time. The local gossip process is tried while the search runs. */
-static void check_gossip_timeout(struct nk_member *client, uint64_t now)
+static void check_gossip_timeout(struct nk_gossip_client *client, uint64_t now)
 {
     static const struct nk_endpoint local;
 
@@ -626,7 +630,7 @@ static void check_gossip_timeout(struct nk_member *client, uint64_t now)
 }
 
 /* Advances the search for a gossip process, and returns when to call it again. */
-static uint64_t run_gossip_search(struct nk_member *client, uint64_t now)
+static uint64_t run_gossip_search(struct nk_gossip_client *client, uint64_t now)
 {
     struct nk_endpoint gossip;
     uint64_t next_us = UINT64_MAX;
@@ -642,7 +646,7 @@ static uint64_t run_gossip_search(struct nk_member *client, uint64_t now)
 }
 
 /* Opens the request link if necessary. Returns false if it cannot be opened. */
-static bool open_request_link(struct nk_member *client)
+static bool open_request_link(struct nk_gossip_client *client)
 {
     if (client->request_link == 0) {
         const struct nk_net *net = &client->context->env->net;
@@ -657,7 +661,7 @@ static bool open_request_link(struct nk_member *client)
     return client->request_link != 0;
 }
 
-static void renew_lease(struct nk_member *client, uint64_t now)
+static void renew_lease(struct nk_gossip_client *client, uint64_t now)
 {
     if (now < client->send_due_us) {
         return;
@@ -674,7 +678,7 @@ static void renew_lease(struct nk_member *client, uint64_t now)
 }
 
 /* Sends the oldest unsent shard reports in one frame. Returns false if the send fails. */
-static bool send_report(struct nk_member *client)
+static bool send_report(struct nk_gossip_client *client)
 {
     Norikv__Internal__V1__ShardState shards[SHARDS_PER_REPORT];
     Norikv__Internal__V1__ShardState *list[SHARDS_PER_REPORT];
@@ -695,7 +699,7 @@ static bool send_report(struct nk_member *client)
     message.shards = list;
     message.n_shards = count;
     message.sequence = client->report_count + 1;
-    message.first_of_all = client->report_all;
+    message.starts_full_report = client->report_all;
     if (send_message(client, NK_FRAME_SHARD_REPORT, &message.base) != NK_OK) {
         return false;
     }
@@ -708,7 +712,7 @@ static bool send_report(struct nk_member *client)
     return true;
 }
 
-static void send_reports(struct nk_member *client, uint64_t now)
+static void send_reports(struct nk_gossip_client *client, uint64_t now)
 {
     while (now >= client->report_due_us &&
            (client->report_due || !nk_list_empty(&client->unsent))) {
@@ -720,7 +724,7 @@ static void send_reports(struct nk_member *client, uint64_t now)
     }
 }
 
-static void request_state(struct nk_member *client, uint64_t now)
+static void request_state(struct nk_gossip_client *client, uint64_t now)
 {
     if (!client->state_due || now < client->state_due_us) {
         return;
@@ -733,7 +737,7 @@ static void request_state(struct nk_member *client, uint64_t now)
     client->state_due_us = now + round_trips_us(client, 2, RETRY_US);
 }
 
-uint64_t nk_member_tick(struct nk_member *client)
+uint64_t nk_gossip_client_tick(struct nk_gossip_client *client)
 {
     uint64_t now = now_us(client);
     nk_bus_tick(client->context->bus);
@@ -761,7 +765,8 @@ uint64_t nk_member_tick(struct nk_member *client)
 
 /* ---- Shard reports and accessors ---- */
 
-void nk_member_report_shard(struct nk_member *client, const struct nk_cluster_shard *shard)
+void nk_gossip_client_report_shard(struct nk_gossip_client *client,
+                                   const struct nk_cluster_shard *shard)
 {
     struct nk_bytes key = nk_bytes_of(&shard->shard, sizeof shard->shard);
     struct shard_report *report = nk_map_get(&client->reports, key);
@@ -776,22 +781,22 @@ void nk_member_report_shard(struct nk_member *client, const struct nk_cluster_sh
     }
 }
 
-bool nk_member_registered(const struct nk_member *client)
+bool nk_gossip_client_registered(const struct nk_gossip_client *client)
 {
     return client->accepted_once && now_us(client) - client->renewed_us < client->lease_us;
 }
 
-const struct nk_cluster *nk_member_cluster(const struct nk_member *client)
+const struct nk_cluster *nk_gossip_client_cluster(const struct nk_gossip_client *client)
 {
     return client->cluster;
 }
 
-uint64_t nk_member_generation(const struct nk_member *client)
+uint64_t nk_gossip_client_generation(const struct nk_gossip_client *client)
 {
     return client->generation;
 }
 
-enum nk_err nk_member_fault(const struct nk_member *client)
+enum nk_err nk_gossip_client_fault(const struct nk_gossip_client *client)
 {
     return client->fault;
 }

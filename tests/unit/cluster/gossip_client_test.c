@@ -5,7 +5,7 @@
 
 #include "common/base/alloc.h"
 #include "common/cluster/bus.h"
-#include "common/cluster/member.h"
+#include "common/cluster/gossip_client.h"
 #include "common/service/version.h"
 #include "proto/locate.h"
 #include "tests/unit/fake_env/fake_env.h"
@@ -25,7 +25,7 @@ typedef Norikv__Internal__V1__ShardReport report_message;
 
 struct fixture {
     struct fake_env fake;
-    struct nk_member *member;
+    struct nk_gossip_client *member;
 
     /* The response that gossip will send. Tests may modify it. */
     registered_message response;
@@ -43,7 +43,7 @@ static void set_up(struct fixture *fixture, const char *role)
     nk_text_init(&reason, memory, sizeof memory);
     struct nk_service_context *context = &fixture->fake.context;
     cr_assert_eq(nk_bus_open(context, role, &context->bus, &reason), NK_OK);
-    nk_member_open(&fixture->fake.context, &self, &fixture->member);
+    nk_gossip_client_open(&fixture->fake.context, &self, &fixture->member);
     norikv__internal__v1__registered__init(&fixture->response);
     fixture->response.incarnation = 1000;
     fixture->response.lease_ms = LEASE_MS;
@@ -53,7 +53,7 @@ static void set_up(struct fixture *fixture, const char *role)
 
 static void tear_down(struct fixture *fixture)
 {
-    nk_member_close(&fixture->member);
+    nk_gossip_client_close(&fixture->member);
     nk_bus_close(&fixture->fake.context.bus);
     fake_env_close(&fixture->fake);
 }
@@ -61,13 +61,13 @@ static void tear_down(struct fixture *fixture)
 /* Ticks the client and returns the delay until its next tick, in milliseconds. */
 static uint64_t tick(struct fixture *fixture)
 {
-    return (nk_member_tick(fixture->member) - fixture->fake.now_us) / NK_US_PER_MS;
+    return (nk_gossip_client_tick(fixture->member) - fixture->fake.now_us) / NK_US_PER_MS;
 }
 
 static void advance(struct fixture *fixture, uint64_t span_ms)
 {
     fake_env_advance(&fixture->fake, span_ms);
-    (void)nk_member_tick(fixture->member);
+    (void)nk_gossip_client_tick(fixture->member);
 }
 
 static size_t sent(const struct fixture *fixture, enum nk_frame_type type)
@@ -81,7 +81,7 @@ static bool receive_from(struct fixture *fixture, nk_peer from, enum nk_frame_ty
     struct nk_buf packed = {0};
     size_t size = protobuf_c_message_get_packed_size(message);
     (void)protobuf_c_message_pack(message, nk_buf_extend(&packed, size));
-    bool handled = nk_member_receive(fixture->member, from, type, nk_buf_bytes(&packed));
+    bool handled = nk_gossip_client_receive(fixture->member, from, type, nk_buf_bytes(&packed));
     nk_buf_deinit(&packed);
     return handled;
 }
@@ -137,9 +137,9 @@ Test(gossip_client, retries_registration_until_accepted)
     cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 1);
     advance(&fixture, 1);
     cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 2);
-    cr_expect(!nk_member_registered(fixture.member));
+    cr_expect(!nk_gossip_client_registered(fixture.member));
     respond(&fixture, NK_OK);
-    cr_expect(nk_member_registered(fixture.member));
+    cr_expect(nk_gossip_client_registered(fixture.member));
     advance(&fixture, 1);
     cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 2);
     tear_down(&fixture);
@@ -163,12 +163,13 @@ Test(gossip_client, subscribes_and_requests_a_snapshot)
     cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 1);
     advance(&fixture, 1);
     cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 2);
-    uint64_t generation = nk_member_generation(fixture.member);
+    uint64_t generation = nk_gossip_client_generation(fixture.member);
     struct update_builder *builder = update_builder_new(50, 1, 100, true);
     (void)update_builder_member(builder, "n2", "shardhost");
     update(&fixture, builder);
-    cr_expect_gt(nk_member_generation(fixture.member), generation);
-    cr_expect_not_null(nk_cluster_member(nk_member_cluster(fixture.member), "n2", "shardhost"));
+    cr_expect_gt(nk_gossip_client_generation(fixture.member), generation);
+    cr_expect_not_null(
+        nk_cluster_member(nk_gossip_client_cluster(fixture.member), "n2", "shardhost"));
     advance(&fixture, 500);
     cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 2);
     tear_down(&fixture);
@@ -205,10 +206,10 @@ Test(gossip_client, registers_again_when_the_lease_expires)
     set_up(&fixture, "gateway");
     complete_registration(&fixture, 1);
     advance(&fixture, LEASE_MS - 1);
-    cr_expect(nk_member_registered(fixture.member));
+    cr_expect(nk_gossip_client_registered(fixture.member));
     cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 0);
     advance(&fixture, 1);
-    cr_expect(!nk_member_registered(fixture.member));
+    cr_expect(!nk_gossip_client_registered(fixture.member));
     cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 1);
     tear_down(&fixture);
 }
@@ -309,9 +310,9 @@ Test(gossip_client, uses_tcp_addresses_with_remote_gossip)
     struct fixture fixture;
     struct seeds seeds;
     set_up(&fixture, "shardhost");
-    struct nk_cluster_member self = *nk_member_self(fixture.member);
+    struct nk_cluster_member self = *nk_gossip_client_self(fixture.member);
     self.bus_port = 5000;
-    nk_member_change(fixture.member, &self);
+    nk_gossip_client_set_self(fixture.member, &self);
     configure_seeds(&fixture, &seeds);
     for (size_t i = 0; i < 5; i++) {
         advance(&fixture, i == 0 ? 1000 : 1);
@@ -329,7 +330,7 @@ Test(gossip_client, uses_tcp_addresses_with_remote_gossip)
     cr_expect(receive_from(&fixture, gossip, NK_FRAME_STATE_UPDATE, &builder->message.base));
     nk_free(builder);
     cr_expect_str_eq(
-        nk_cluster_member(nk_member_cluster(fixture.member), "n2", "shardhost")->bus_address,
+        nk_cluster_member(nk_gossip_client_cluster(fixture.member), "n2", "shardhost")->bus_address,
         "tcp://10.0.0.9:6000");
     tear_down(&fixture);
 }
@@ -376,14 +377,15 @@ Test(gossip_client, gateway_joins_the_cluster_of_its_gossip_process)
         (void)update_builder_member(builder, "n1", "gossip");
         (void)update_builder_member(builder, "other", "shardhost");
         builder->members[0].incarnation = fixture.response.publisher;
-        builder->members[0].version = nk_version_own();
+        builder->members[0].version = nk_version_current();
         builder->members[0].cluster_id = (ProtobufCBinaryData){i > 0 ? sizeof ours : 0, ours};
         builder->members[1].cluster_id = (ProtobufCBinaryData){sizeof theirs, theirs};
         update(&fixture, builder);
         cr_expect_eq(nk_bus_has_cluster(bus), i > 0);
     }
     cr_expect_arr_eq(nk_bus_cluster_id(bus), ours, sizeof ours);
-    cr_expect_null(nk_cluster_member(nk_member_cluster(fixture.member), "other", "shardhost"));
+    cr_expect_null(
+        nk_cluster_member(nk_gossip_client_cluster(fixture.member), "other", "shardhost"));
     tear_down(&fixture);
 }
 
@@ -437,7 +439,7 @@ Test(gossip_client, requests_snapshots_without_a_subscription)
     (void)tick(&fixture);
     fake_env_fail(&fixture.fake, FAKE_ENV_NET_OPEN, 1, NK_BUSY);
     respond(&fixture, NK_OK);
-    cr_expect(nk_member_registered(fixture.member));
+    cr_expect(nk_gossip_client_registered(fixture.member));
     cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"), 1);
     update(&fixture, update_builder_new(50, 1, 100, true));
     /* The next response opens the subscription. */
@@ -453,7 +455,7 @@ Test(gossip_client, recovers_from_any_failed_send)
         struct fixture fixture;
         set_up(&fixture, "shardhost");
         struct nk_cluster_shard shard = {.shard = 4, .term = 2, .leader_node = "n1"};
-        nk_member_report_shard(fixture.member, &shard);
+        nk_gossip_client_report_shard(fixture.member, &shard);
         fake_env_fail(&fixture.fake, FAKE_ENV_NET_SEND, nth,
                       nth % 2 == 0 ? NK_BUSY : NK_UNAVAILABLE);
         bool reported = false;
@@ -473,11 +475,12 @@ Test(gossip_client, recovers_from_any_failed_send)
             }
             fake_env_advance(&fixture.fake, 50);
         }
-        cr_expect(nk_member_registered(fixture.member), "frame %llu", (unsigned long long)nth);
+        cr_expect(nk_gossip_client_registered(fixture.member), "frame %llu",
+                  (unsigned long long)nth);
         cr_expect(reported, "frame %llu", (unsigned long long)nth);
-        cr_expect_eq(nk_cluster_epoch(nk_member_cluster(fixture.member)), 100, "frame %llu",
+        cr_expect_eq(nk_cluster_epoch(nk_gossip_client_cluster(fixture.member)), 100, "frame %llu",
                      (unsigned long long)nth);
-        cr_expect_eq(nk_member_fault(fixture.member), NK_OK);
+        cr_expect_eq(nk_gossip_client_fault(fixture.member), NK_OK);
         tear_down(&fixture);
     }
 }
@@ -497,7 +500,7 @@ Test(gossip_client, resends_state_when_gossip_loses_it)
         struct fixture fixture;
         set_up(&fixture, "shardhost");
         struct nk_cluster_shard shard = {.shard = 4, .term = 2, .leader_node = "n1"};
-        nk_member_report_shard(fixture.member, &shard);
+        nk_gossip_client_report_shard(fixture.member, &shard);
         complete_registration(&fixture, 1);
         advance(&fixture, 25);
         fixture.response.publisher = cases[i].publisher;
@@ -529,7 +532,7 @@ Test(gossip_client, retries_a_rejection_after_a_second)
     cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 1);
     advance(&fixture, 1);
     cr_expect_eq(sent(&fixture, NK_FRAME_REGISTER), 2);
-    cr_expect_eq(nk_member_fault(fixture.member), NK_OK);
+    cr_expect_eq(nk_gossip_client_fault(fixture.member), NK_OK);
     tear_down(&fixture);
 }
 
@@ -541,17 +544,17 @@ Test(gossip_client, conflict_is_fatal_only_after_the_lease_wait)
 
     /* The conflicting process may be this process's predecessor. */
     respond(&fixture, NK_CONFLICT);
-    cr_expect_eq(nk_member_fault(fixture.member), NK_OK);
+    cr_expect_eq(nk_gossip_client_fault(fixture.member), NK_OK);
 
     /* Gossip is paused, so the predecessor's lease does not expire. */
     advance(&fixture, 3 * LEASE_MS);
     for (size_t ms = 0; ms < 2 * LEASE_MS; ms++) {
         respond(&fixture, NK_CONFLICT);
-        cr_assert_eq(nk_member_fault(fixture.member), NK_OK);
+        cr_assert_eq(nk_gossip_client_fault(fixture.member), NK_OK);
         advance(&fixture, 1);
     }
     respond(&fixture, NK_CONFLICT);
-    cr_expect_eq(nk_member_fault(fixture.member), NK_CONFLICT);
+    cr_expect_eq(nk_gossip_client_fault(fixture.member), NK_CONFLICT);
     tear_down(&fixture);
 }
 
@@ -563,8 +566,8 @@ Test(gossip_client, recovers_from_a_transient_conflict)
     respond(&fixture, NK_CONFLICT);
     advance(&fixture, LEASE_MS);
     respond(&fixture, NK_OK);
-    cr_expect(nk_member_registered(fixture.member));
-    cr_expect_eq(nk_member_fault(fixture.member), NK_OK);
+    cr_expect(nk_gossip_client_registered(fixture.member));
+    cr_expect_eq(nk_gossip_client_fault(fixture.member), NK_OK);
     tear_down(&fixture);
 }
 
@@ -575,7 +578,7 @@ Test(gossip_client, conflict_after_registration_is_fatal)
     complete_registration(&fixture, 1);
     advance(&fixture, 25);
     respond(&fixture, NK_CONFLICT);
-    cr_expect_eq(nk_member_fault(fixture.member), NK_CONFLICT);
+    cr_expect_eq(nk_gossip_client_fault(fixture.member), NK_CONFLICT);
     tear_down(&fixture);
 }
 
@@ -592,7 +595,7 @@ Test(gossip_client, requests_a_snapshot_after_a_gap)
     update(&fixture, update_builder_new(50, 8, 103, false));
     (void)tick(&fixture);
     cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 1);
-    cr_expect_eq(nk_cluster_sequence(nk_member_cluster(fixture.member)), 6);
+    cr_expect_eq(nk_cluster_sequence(nk_gossip_client_cluster(fixture.member)), 6);
     update(&fixture, update_builder_new(50, 8, 103, true));
     advance(&fixture, 24);
     cr_expect_eq(sent(&fixture, NK_FRAME_STATE_REQUEST), 1);
@@ -635,7 +638,7 @@ Test(gossip_client, sends_its_epoch_to_a_stale_publisher)
     (void)tick(&fixture);
     fake_env_clear_sent(&fixture.fake);
     update(&fixture, update_builder_new(51, 1, 99, true));
-    cr_expect_eq(nk_cluster_publisher(nk_member_cluster(fixture.member)), 50);
+    cr_expect_eq(nk_cluster_publisher(nk_gossip_client_cluster(fixture.member)), 50);
     (void)tick(&fixture);
     const heartbeat_message *heartbeat =
         (const heartbeat_message *)fake_env_sent(&fixture.fake, NK_FRAME_HEARTBEAT);
@@ -644,7 +647,7 @@ Test(gossip_client, sends_its_epoch_to_a_stale_publisher)
     advance(&fixture, 100);
     cr_expect_geq(sent(&fixture, NK_FRAME_STATE_REQUEST), 1);
     update(&fixture, update_builder_new(51, 2, 101, true));
-    cr_expect_eq(nk_cluster_publisher(nk_member_cluster(fixture.member)), 51);
+    cr_expect_eq(nk_cluster_publisher(nk_gossip_client_cluster(fixture.member)), 51);
     tear_down(&fixture);
 }
 
@@ -668,7 +671,7 @@ Test(gossip_client, counts_and_ignores_invalid_frames)
     nk_peer subscription = gossip_peer(&fixture, fixture.response.publish_address);
     nk_peer unknown_peer = fake_env_inbound_peer(&fixture.fake);
     uint64_t dropped = fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total");
-    uint64_t generation = nk_member_generation(fixture.member);
+    uint64_t generation = nk_gossip_client_generation(fixture.member);
     registered_message foreign = fixture.response;
     foreign.incarnation = 999;
     registered_message short_lease = fixture.response;
@@ -695,18 +698,18 @@ Test(gossip_client, counts_and_ignores_invalid_frames)
         cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"),
                      ++dropped, "case %zu", i);
     }
-    cr_expect(nk_member_receive(fixture.member, gossip, NK_FRAME_STATE_UPDATE,
-                                nk_bytes_of_string("\xff")));
+    cr_expect(nk_gossip_client_receive(fixture.member, gossip, NK_FRAME_STATE_UPDATE,
+                                       nk_bytes_of_string("\xff")));
     cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"), ++dropped);
     struct update_builder *builder = update_builder_new(50, 6, 101, false);
     update_builder_member(builder, "n2", "shardhost")->incarnation = 0;
     update(&fixture, builder);
     cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"), ++dropped);
     cr_expect_eq(fake_env_metric(&fixture.fake, "norikv_member_frames_dropped_total"), dropped);
-    cr_expect_eq(nk_member_generation(fixture.member), generation);
-    cr_expect(nk_member_registered(fixture.member));
-    cr_expect(
-        !nk_member_receive(fixture.member, gossip, NK_FRAME_SHARD_REPLIES, nk_bytes_of(NULL, 0)));
+    cr_expect_eq(nk_gossip_client_generation(fixture.member), generation);
+    cr_expect(nk_gossip_client_registered(fixture.member));
+    cr_expect(!nk_gossip_client_receive(fixture.member, gossip, NK_FRAME_SHARD_REPLIES,
+                                        nk_bytes_of(NULL, 0)));
     tear_down(&fixture);
 }
 
@@ -720,7 +723,8 @@ Test(gossip_client, applies_deltas_from_the_subscription)
     cr_expect(receive_from(&fixture, gossip_peer(&fixture, fixture.response.publish_address),
                            NK_FRAME_STATE_UPDATE, &builder->message.base));
     nk_free(builder);
-    cr_expect_not_null(nk_cluster_member(nk_member_cluster(fixture.member), "n2", "shardhost"));
+    cr_expect_not_null(
+        nk_cluster_member(nk_gossip_client_cluster(fixture.member), "n2", "shardhost"));
     tear_down(&fixture);
 }
 
@@ -762,7 +766,7 @@ Test(gossip_client, batches_reports_after_registration)
     set_up(&fixture, "shardhost");
     for (uint32_t i = 0; i < 600; i++) {
         struct nk_cluster_shard shard = {.shard = i, .term = 1, .leader_node = "n1"};
-        nk_member_report_shard(fixture.member, &shard);
+        nk_gossip_client_report_shard(fixture.member, &shard);
     }
     (void)tick(&fixture);
     cr_expect_eq(sent(&fixture, NK_FRAME_SHARD_REPORT), 0);
@@ -790,9 +794,9 @@ Test(gossip_client, reports_only_the_latest_shard_state)
     set_up(&fixture, "shardhost");
     complete_registration(&fixture, 5);
     struct nk_cluster_shard shard = {.shard = 4, .term = 2};
-    nk_member_report_shard(fixture.member, &shard);
+    nk_gossip_client_report_shard(fixture.member, &shard);
     shard.term = 3;
-    nk_member_report_shard(fixture.member, &shard);
+    nk_gossip_client_report_shard(fixture.member, &shard);
     (void)tick(&fixture);
     cr_assert_eq(sent(&fixture, NK_FRAME_SHARD_REPORT), 1);
     const report_message *report =
@@ -806,9 +810,9 @@ Test(gossip_client, reports_only_the_latest_shard_state)
 
 Test(gossip_client, close_accepts_null)
 {
-    struct nk_member *client = NULL;
-    nk_member_close(&client);
-    nk_member_close(NULL);
+    struct nk_gossip_client *client = NULL;
+    nk_gossip_client_close(&client);
+    nk_gossip_client_close(NULL);
 }
 
 /* Reports are not acknowledged individually. Gossip flags a missing report in its heartbeat
@@ -818,16 +822,16 @@ Test(gossip_client, resends_all_shards_after_a_lost_report)
     struct fixture fixture;
     set_up(&fixture, "shardhost");
     struct nk_cluster_shard shard = {.shard = 1, .term = 1};
-    nk_member_report_shard(fixture.member, &shard);
+    nk_gossip_client_report_shard(fixture.member, &shard);
     complete_registration(&fixture, 1);
     shard.shard = 2;
-    nk_member_report_shard(fixture.member, &shard);
+    nk_gossip_client_report_shard(fixture.member, &shard);
     (void)tick(&fixture);
     const report_message *report =
         (const report_message *)fake_env_sent(&fixture.fake, NK_FRAME_SHARD_REPORT);
     cr_assert_not_null(report);
     cr_expect_eq(report->sequence, 2);
-    cr_expect(!report->first_of_all);
+    cr_expect(!report->starts_full_report);
     advance(&fixture, 25);
     const heartbeat_message *heartbeat =
         (const heartbeat_message *)fake_env_sent(&fixture.fake, NK_FRAME_HEARTBEAT);
@@ -844,6 +848,6 @@ Test(gossip_client, resends_all_shards_after_a_lost_report)
     cr_assert_not_null(report);
     cr_expect_eq(report->n_shards, 2);
     cr_expect_eq(report->sequence, 3);
-    cr_expect(report->first_of_all);
+    cr_expect(report->starts_full_report);
     tear_down(&fixture);
 }

@@ -9,32 +9,32 @@
 #include "common/base/buf.h"
 
 /* The data in a block is aligned to 16 bytes. */
-struct nk_published_block;
+struct nk_shared_bytes_block;
 
-struct nk_published {
+struct nk_shared_bytes {
     /* Protects the pointer, but not the block. */
     atomic_flag lock;
 
     /* NULL until the first value is published. */
-    struct nk_published_block *block;
+    struct nk_shared_bytes_block *block;
 };
 
-void nk_published_init(struct nk_published *published);
+void nk_shared_bytes_init(struct nk_shared_bytes *published);
 
 /* Releases the current value. Call it only after the last read. */
-void nk_published_deinit(struct nk_published *published);
+void nk_shared_bytes_deinit(struct nk_shared_bytes *published);
 
 /* Publishes a copy of `bytes`. Only the writer thread may call it. */
-void nk_published_set(struct nk_published *published, struct nk_bytes bytes);
+void nk_shared_bytes_set(struct nk_shared_bytes *published, struct nk_bytes bytes);
 
-/* Returns the current value, which is valid until nk_published_release(*out_block). Before the
- * first nk_published_set, the value is empty and *out_block is NULL. May be called on any
+/* Returns the current value, which is valid until nk_shared_bytes_release(*out_block). Before the
+ * first nk_shared_bytes_set, the value is empty and *out_block is NULL. May be called on any
  * thread. */
-struct nk_bytes nk_published_ref(struct nk_published *published,
-                                 struct nk_published_block **out_block);
+struct nk_bytes nk_shared_bytes_ref(struct nk_shared_bytes *published,
+                                    struct nk_shared_bytes_block **out_block);
 
 /* Releases a reference. Accepts NULL. */
-void nk_published_release(struct nk_published_block *block);
+void nk_shared_bytes_release(struct nk_shared_bytes_block *block);
 
 /* Appends the current value to `out`. May be called on any thread. */
-void nk_published_copy(struct nk_published *published, struct nk_buf *out);
+void nk_shared_bytes_copy(struct nk_shared_bytes *published, struct nk_buf *out);

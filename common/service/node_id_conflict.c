@@ -1,15 +1,16 @@
-#include "common/service/refusal.h"
+#include "common/service/node_id_conflict.h"
 
 static const char key[] = "refused";
 
-void nk_rejection_record(const struct nk_service_context *context)
+void nk_node_id_conflict_record(const struct nk_service_context *context)
 {
     const struct nk_meta *meta = &context->env->meta;
     (void)!meta->ops->put(meta->ctx, nk_bytes_of_string(key),
                           nk_bytes_of_string(context->config->node_id));
 }
 
-enum nk_err nk_rejection_check(const struct nk_service_context *context, struct nk_text *reason)
+enum nk_err nk_node_id_conflict_check(const struct nk_service_context *context,
+                                      struct nk_text *reason)
 {
     const struct nk_meta *meta = &context->env->meta;
     const char *node_id = context->config->node_id;
