@@ -11,7 +11,10 @@ enum nk_err replica_await_read_index(const struct request *get)
 {
     struct replica *replica = get->replica;
     struct host *host = replica->host;
-    if (replica->requests.awaiting_read_index.count >= host->config->raft.max_pending_read_index) {
+
+    /* Health probes and backups are exempt, so that client load cannot starve them. */
+    if (get->caller.is_client &&
+        replica->requests.awaiting_read_index.count >= host->config->raft.max_pending_read_index) {
         return NK_BUSY;
     }
     struct raft_read read;

@@ -47,8 +47,8 @@ struct replica_requests {
     /* Writes and reads, ordered by log index. */
     struct nk_list awaiting_apply;
 
-    /* Reads whose read index is not confirmed yet. raft.max_pending_read_index limits their
-     * number. */
+    /* Reads whose read index is not confirmed yet. raft.max_pending_read_index limits the
+     * number of client reads. */
     struct pending_queue awaiting_read_index;
 
     /* Requests for which a worker is reading tables. */
@@ -349,8 +349,8 @@ void replica_campaign(struct replica *replica);
 
 /* Queues a copy of the request until Raft has confirmed a read index and that index has been
  * applied. The copy then becomes resumable (work_queues.h). Returns NK_NOT_LEADER if this replica
- * does not lead, or NK_BUSY if raft.max_pending_read_index reads are already waiting for
- * confirmation. Nothing is queued in either case. */
+ * does not lead, or NK_BUSY for a client's read if raft.max_pending_read_index reads are already
+ * waiting for confirmation. Nothing is queued in either case. */
 NK_MUST_CHECK enum nk_err replica_await_read_index(const struct request *get);
 
 /* ---- CLOCK commands (clock_command.c) ---- */

@@ -189,6 +189,38 @@ Test(shardhost_replication, rejects_reads_beyond_max_pending_read_index)
     test_cluster_close(&cluster);
 }
 
+/* Without a lease, a probe needs a read index too. If it were rejected, client load on one shard
+ * would fail the health check of every gateway. */
+Test(shardhost_replication, max_pending_read_index_does_not_reject_probes_or_backups)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct test_host *leader = &cluster.hosts[0];
+    leader->fake.config.raft.max_pending_read_index = 1;
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    test_cluster_isolate(&cluster, 0, true);
+    struct shardhost_replica replica;
+    do {
+        test_cluster_run(&cluster, 1);
+        cr_assert(shardhost_inspect(leader->role, TEST_HOST_SHARD, &replica));
+    } while (replica.lease_valid);
+    cr_assert(replica.leads);
+    test_cluster_isolate(&cluster, 0, false);
+
+    uint64_t get = test_host_send_get(leader, "a", "lease");
+    uint64_t rejected = test_host_send_get(leader, "a", "lease");
+    uint64_t probe = test_host_send(leader, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PROBE,
+                                    (struct nk_bytes){0});
+    uint64_t read_point = test_host_send(
+        leader, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_READ_POINT, (struct nk_bytes){0});
+    test_cluster_run(&cluster, 100);
+    cr_expect_str_eq(test_host_value(leader, get), "1");
+    cr_expect_eq(test_host_err(leader, rejected), NK_BUSY);
+    cr_expect_eq(test_host_err(leader, probe), NK_OK);
+    cr_expect_eq(test_host_err(leader, read_point), NK_OK);
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_replication, recovers_from_lost_frames)
 {
     struct test_cluster cluster;
