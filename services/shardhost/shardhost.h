@@ -3,6 +3,7 @@
 /* The shardhost role, which hosts the replicas of a node. */
 
 #include "common/service/service.h"
+#include "services/shardhost/metrics/log_messages.h"
 
 extern const struct nk_role_ops shardhost_role_ops;
 

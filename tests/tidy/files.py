@@ -81,6 +81,14 @@ def check_words(tree):
     return problems
 
 
+def check_simulator_messages(tree):
+    """Reports simulator checks that rewording a log message would silently disable."""
+    return [f"{file}:{number}: log message compared with a literal; use a shared constant"
+            for file in tree.files if file.startswith("tests/sim/") and file.endswith(".c")
+            for number, line in enumerate(tree.read(file).splitlines(), 1)
+            if re.search(r'\bstr(str|n?cmp)\(message, "', line)]
+
+
 def check_columns(tree):
     problems = []
     for file in tree.files:

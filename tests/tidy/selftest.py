@@ -401,6 +401,12 @@ class Files(TidyTest):
                 self.tree.append("services/role/role.c", f"/* {word} later */\n")
                 self.expect(files.check_words, "services/role/role.c:", word)
 
+    def test_a_literal_log_message_in_the_simulator_is_found(self):
+        self.tree.write("tests/sim/hooks.c", "bool a = strcmp(message, LOG_JOINED) == 0;\n")
+        self.expect(files.check_simulator_messages)
+        self.tree.append("tests/sim/hooks.c", 'bool b = strstr(message, "joined") != NULL;\n')
+        self.expect(files.check_simulator_messages, "tests/sim/hooks.c:2")
+
     def test_a_long_line_is_found(self):
         self.tree.append("services/role/role.c", f"/* {'x' * 94} */\n")
         self.expect(files.check_columns)

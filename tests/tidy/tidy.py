@@ -17,7 +17,7 @@ CHECKS = {
     "external_apis": (symbols.check_external_apis,),
     "purity": (symbols.check_purity,),
     "cycles": (symbols.check_cycles,),
-    "simulator": (symbols.check_simulator,),
+    "simulator": (symbols.check_simulator, files.check_simulator_messages),
     "settings": (settings.check,),
     "links": (files.check_links,),
     "tree": (files.check_built, files.check_git, files.check_words, files.check_columns),

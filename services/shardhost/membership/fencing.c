@@ -5,6 +5,7 @@
 #include "common/base/hash.h"
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/membership/peer_addresses.h"
+#include "services/shardhost/metrics/log_messages.h"
 
 #define HISTORY_KEY           "history"
 #define RECORDS_KEY           "peer_history"
@@ -142,7 +143,7 @@ static bool report_verdict(struct host *host)
     }
     host->fencing->logged_verdict = history->verdict;
     nk_gauge_set(&host->metrics.store_fenced, 1);
-    nk_log_error(&host->env->log, "shardhost", "store fenced",
+    nk_log_error(&host->env->log, "shardhost", SHARDHOST_LOG_FENCED,
                  NK_LOG_TEXT("reason", explanations[history->verdict]),
                  NK_LOG_TEXT("reported_by", peer_addresses_node(host, history->reporter)));
     return true;

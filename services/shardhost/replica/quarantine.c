@@ -5,6 +5,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
+#include "services/shardhost/metrics/log_messages.h"
 #include "services/shardhost/replica/apply.h"
 
 static void stop_serving(struct replica *replica);
@@ -27,8 +28,7 @@ void replica_quarantine(struct replica *replica, enum nk_err err, const char *ac
                     "replica has no tables; requesting a snapshot",
                     NK_LOG_NUMBER("shard", replica->shard_id), NK_LOG_TEXT("file", fault->file));
     } else {
-        nk_log_error(&host->env->log, "shardhost.shard",
-                     "the shard is quarantined because its data is corrupt or unreadable",
+        nk_log_error(&host->env->log, "shardhost.shard", SHARDHOST_LOG_QUARANTINED,
                      NK_LOG_NUMBER("shard", replica->shard_id),
                      NK_LOG_TEXT("error", nk_err_name(err)), NK_LOG_TEXT("operation", activity),
                      NK_LOG_TEXT("file", fault->file), NK_LOG_NUMBER("offset", fault->offset),

@@ -4,6 +4,7 @@
 
 #include "common/base/text.h"
 #include "common/base/units.h"
+#include "services/shardhost/metrics/log_messages.h"
 
 /* The minimum margin above the reserve within which the disk counts as nearly full. */
 #define NEARLY_FULL_BYTES      ((uint64_t)(64 * NK_MIB))
@@ -253,8 +254,8 @@ static void check_for_stall(const struct disk *disk, const char *files, const ch
     uint64_t previous_us = *stalled_us;
     *stalled_us = since_us != 0 && now_us >= since_us + STALLED_US ? since_us : 0;
     if (previous_us == 0 && *stalled_us != 0) {
-        nk_log_error(log, "shardhost", "disk stalled: an I/O call has not returned",
-                     NK_LOG_TEXT("files", files), NK_LOG_TEXT("call", call),
+        nk_log_error(log, "shardhost", SHARDHOST_LOG_DISK_STALLED, NK_LOG_TEXT("files", files),
+                     NK_LOG_TEXT("call", call),
                      NK_LOG_NUMBER("running_ms", (now_us - since_us) / NK_US_PER_MS));
     } else if (previous_us != 0 && *stalled_us == 0) {
         nk_log_warn(log, "shardhost", "disk stall cleared", NK_LOG_TEXT("files", files),

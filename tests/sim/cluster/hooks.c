@@ -1,6 +1,7 @@
 /* Connects the workload, the faults and the checks of tier 3 to the runtime. Every exit and every
  * logged error must be explained by an injected fault. */
 
+#include "services/shardhost/shardhost.h"
 #include "tests/sim/cluster/tier3.h"
 #include "tests/sim/cluster/operator/run.h"
 #include "tests/sim/cluster/slow_network.h"
@@ -36,9 +37,8 @@ static bool is_explained_by_fault(const struct sim_process *process, const char 
 static void check_logged_error(struct sim_process *process, const char *message,
                                const struct nk_log_field *fields, size_t field_count)
 {
-    const char *err_name = strncmp(message, "disk full", 9) == 0       ? nk_err_name(NK_NO_SPACE)
-                           : strncmp(message, "disk stalled", 12) == 0 ? nk_err_name(NK_TIMEOUT)
-                                                                       : "";
+    const char *err_name =
+        strcmp(message, SHARDHOST_LOG_DISK_STALLED) == 0 ? nk_err_name(NK_TIMEOUT) : "";
     const char *detail = "";
     for (size_t i = 0; i < field_count; i++) {
         const char *text = fields[i].text != NULL ? fields[i].text : "";
@@ -48,7 +48,7 @@ static void check_logged_error(struct sim_process *process, const char *message,
             detail = text;
         }
     }
-    bool quarantine = strstr(message, "is quarantined") != NULL;
+    bool quarantine = strcmp(message, SHARDHOST_LOG_QUARANTINED) == 0;
     if (process->world->scenario != NULL && !quarantine && scenario_expects_errors(process)) {
         return;
     }
@@ -72,7 +72,7 @@ static void check_single_bootstrap(struct sim_process *process)
 static void on_logged(struct sim_process *process, enum nk_log_level level, const char *message,
                       const struct nk_log_field *fields, size_t field_count)
 {
-    if (strstr(message, "bootstrapped a new cluster") != NULL &&
+    if (strcmp(message, SHARDHOST_LOG_BOOTSTRAPPED) == 0 &&
         process->node->kind != SIM_NODE_FOREIGN) {
         check_single_bootstrap(process);
     }

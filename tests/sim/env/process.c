@@ -48,7 +48,7 @@ static void log_event(void *ctx, enum nk_log_level level, const char *target, co
                       fields[i].number);
         }
     }
-    if (process->node->corrupted && strcmp(message, "store fenced") == 0) {
+    if (process->node->corrupted && strcmp(message, SHARDHOST_LOG_FENCED) == 0) {
         process->node->wipe_pending = true;
     } else {
         process->world->hooks->logged(process, level, message, fields, field_count);

@@ -32,9 +32,9 @@ static void kill_after_log_message(struct sim_event *event)
  * errors, so the only valid causes are stalled disks and injected corruption. */
 static void check_logged_error(struct sim_process *process, const char *message)
 {
-    bool quarantine = strstr(message, "quarantined") != NULL;
+    bool quarantine = strcmp(message, SHARDHOST_LOG_QUARANTINED) == 0;
     bool explained =
-        quarantine ? process->node->corrupted : strncmp(message, "disk stalled", 12) == 0;
+        quarantine ? process->node->corrupted : strcmp(message, SHARDHOST_LOG_DISK_STALLED) == 0;
     if (!process->terminating && !explained) {
         sim_fail(process->world, quarantine ? SIM_CHECK_QUARANTINE : SIM_CHECK_LOG, "%s: %s",
                  process->name, message);
@@ -54,7 +54,7 @@ static void on_logged(struct sim_process *process, enum nk_log_level level, cons
         sim_schedule(world, world->now_us + nk_prng_below(&world->prng_faults, KILL_DELAY_US_MAX),
                      &tier2->nodes[number].delayed_kill);
     }
-    tier2->joining |= strstr(message, "joined a cluster") != NULL;
+    tier2->joining |= strcmp(message, SHARDHOST_LOG_JOINED) == 0;
     if (level >= NK_LOG_ERROR) {
         check_logged_error(process, message);
     }

@@ -19,6 +19,7 @@
 #include "common/base/hex.h"
 #include "common/service/version.h"
 #include "services/shardhost/cluster/bootstrap/discovery/discovery.h"
+#include "services/shardhost/metrics/log_messages.h"
 #include "services/shardhost/store/bootstrap_record.h"
 #include "services/shardhost/cluster/group_plan.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
@@ -180,7 +181,7 @@ static enum nk_err bootstrap_cluster(struct host *host, const struct view *view,
     enum nk_err err = bootstrap_new_cluster(host->context, &host->identity, followers, count,
                                             &host->prng, reason);
     if (err == NK_OK) {
-        log_cluster(host, "bootstrapped a new cluster because data_dir was empty", "");
+        log_cluster(host, SHARDHOST_LOG_BOOTSTRAPPED, "");
         err = bootstrap_open_system_shard(host, reason);
     }
     return err;
@@ -218,7 +219,7 @@ static enum nk_err join_cluster(struct host *host, const struct discovery_store 
         /* A store that took part in the bootstrap has nothing to catch up on, unless
          * store_reset_load has marked it as the replacement of a lost store. */
         readiness_record_join(host, host->identity.promised_to == 0);
-        log_cluster(host, "joined a cluster because data_dir was empty", store->node_id);
+        log_cluster(host, SHARDHOST_LOG_JOINED, store->node_id);
     }
     return err;
 }
