@@ -44,17 +44,22 @@ double sim_metric(struct sim_process *process, const char *name)
     nk_registry_render(process->context.metrics, NK_METRICS_TEXT, &text);
     nk_buf_append_u8(&text, '\0');
     double value = -1;
+    bool found = false;
     size_t size = strlen(name);
     for (const char *line = (const char *)text.data; line != NULL; line = strchr(line, '\n')) {
         line += *line == '\n';
         if (strncmp(line, name, size) == 0 && line[size] == ' ') {
             value = strtod(line + size, NULL);
+            found = true;
         }
         if (*line == '\0') {
             break;
         }
     }
     nk_buf_deinit(&text);
+    if (!found && process->role != NULL) {
+        sim_fail(process->world, SIM_CHECK_HEALTH, "%s has no metric %s", process->name, name);
+    }
     return value;
 }
 

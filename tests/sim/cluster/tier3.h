@@ -127,5 +127,6 @@ void sim_wire_sent(struct sim_process *from, nk_peer peer, struct nk_bytes frame
 /* Returns whether the idle cluster is in a clean state. If not, appends the cause to `reason`. */
 bool sim_is_quiescent(struct sim_world *world, struct nk_text *reason);
 
-/* Returns the value of a metric without labels, or -1 if the process does not have it. */
+/* Returns the value of a metric without labels, or -1 if it is missing. Fails the run if a running
+ * process lacks the metric, so that renaming a metric cannot disable a check. */
 double sim_metric(struct sim_process *process, const char *name);
