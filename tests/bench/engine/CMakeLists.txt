@@ -16,7 +16,12 @@ find_path(NK_ROCKSDB_INCLUDE rocksdb/c.h)
 find_library(NK_ROCKSDB rocksdb)
 find_path(NK_LEVELDB_INCLUDE leveldb/c.h)
 find_library(NK_LEVELDB leveldb)
-if(NK_SANITIZE OR NOT (NK_ROCKSDB_INCLUDE AND NK_ROCKSDB AND NK_LEVELDB_INCLUDE AND NK_LEVELDB))
+if(NK_SANITIZE)
+  return()
+elseif(NOT (NK_ROCKSDB_INCLUDE AND NK_ROCKSDB AND NK_LEVELDB_INCLUDE AND NK_LEVELDB))
+  add_test(NAME bench.engine COMMAND ${CMAKE_COMMAND} -E echo
+    "SKIPPED (all cases): requires RocksDB and LevelDB, which `deploy/install-deps bench` installs")
+  set_tests_properties(bench.engine PROPERTIES LABELS bench SKIP_REGULAR_EXPRESSION SKIPPED)
   return()
 endif()
 nk_program(bench_engine
