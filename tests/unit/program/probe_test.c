@@ -114,7 +114,8 @@ Test(program_probe, unresponsive_server_is_not_ready)
 Test(program_probe, tries_all_addresses_of_a_name)
 {
     if (!can_resolve_localhost()) {
-        /* Criterion does not report skipped tests, so print the line for tests/runner/summary.py. */
+        /* Criterion does not report skipped tests, so print the line for
+         * tests/runner/summary.py. */
         (void)fprintf(stderr, "SKIPPED %s: localhost cannot be resolved\n",
                       criterion_current_test->name);
         cr_skip_test();

@@ -1191,12 +1191,14 @@ static void run_seed(uint64_t seed)
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_replication, acknowledged_puts_survive_random_faults)
+/* To replay a failure, set NK_FIRST_SEED to the seed in its message. */
+Test(shardhost_replication, acknowledged_puts_survive_random_faults, .timeout = 600)
 {
     const char *first = getenv("NK_FIRST_SEED");
     uint64_t seed = first != NULL ? strtoull(first, NULL, 10) : 1;
-    const char *count = getenv("NK_SEEDS");
-    for (size_t i = 0; i < (count != NULL ? strtoull(count, NULL, 10) : 20); i++) {
+    const char *long_run = getenv("NK_LONG");
+    size_t seed_count = long_run != NULL && strcmp(long_run, "1") == 0 ? 500 : 20;
+    for (size_t i = 0; i < seed_count; i++) {
         run_seed(seed + i);
     }
 }
