@@ -639,7 +639,7 @@ static void delay_request(struct gateway *gateway, struct gateway_request *reque
                                : gateway_default_deadline_us(gateway);
 
     /* The wait counts toward the default timeout of a shard request. Other handlers have their own
- * timeouts. */
+     * timeouts. */
     if (gateway_operation_of(request->op)->handler == GATEWAY_HANDLER_DISPATCHER) {
         request->deadline_us = deadline_us;
     }

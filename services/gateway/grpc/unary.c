@@ -133,7 +133,7 @@ static void call_done(struct gateway_request *request)
         call->has_hint = true;
 
         /* Omit a hint that is not a legal header value, because gRPC would reject the whole
- * batch. */
+         * batch. */
         trailer = grpc_header_nonbin_value_is_legal(call->hint.value) ? &call->hint : NULL;
     }
     rpc_batch_send_status(&batch, request->err, request->err != NK_OK ? &text : NULL, trailer);

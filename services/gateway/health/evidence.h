@@ -57,7 +57,7 @@ struct evidence_member {
     uint64_t lag_entries;
 
     /* The last index that the member is known to have persisted. A new leader reports 0 for a
- * member that has not responded to it, so the previous value is retained in that case. */
+     * member that has not responded to it, so the previous value is retained in that case. */
     uint64_t match_index;
 
     /* The member has persisted every entry that the leader had at this time. */

@@ -96,7 +96,7 @@ struct gateway_watch {
     const char *address;
 
     /* The latest time until which the watch may wait for the user list, or 0 to use only the
- * configured request timeout. */
+     * configured request timeout. */
     uint64_t deadline_us;
     struct gateway_caller caller;
     void (*changed)(struct gateway_watch *watch, struct nk_bytes view);

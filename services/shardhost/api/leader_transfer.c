@@ -207,7 +207,7 @@ static void advance_transfer(const struct request *request, const struct transfe
     } else if (target_member == NULL && leaving == NULL &&
                count < replica_replication_factor(replica)) {
         /* The repair comes first. A move would evict a healthy voter from a group that is already
- * under-replicated. */
+         * under-replicated. */
         redirect_transfer(request, host->config->node_id);
     } else {
         move_replica(request, to, leaving);

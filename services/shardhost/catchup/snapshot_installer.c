@@ -268,7 +268,7 @@ static void receive_chunk(struct snapshot_fetch *fetch,
     }
 
     /* Unless a worker adds the chunk, it is requested again until Raft requests another
- * snapshot. */
+     * snapshot. */
     fetch->retry_us = host_now_us(host) + RETRY_US;
     if (chunk->err == NK_OK && chunk->data.len > 0) {
         fetch->size = chunk->size;
@@ -401,7 +401,7 @@ static void finish_install(struct snapshot_fetch *fetch)
         fetch->stage = STAGE_REMOVE;
         if (replica->state == REPLICA_REPAIRING) {
             /* Renew the request, because a flush may have completed after the corruption was
- * detected. */
+             * detected. */
             replica_request_repair(replica);
         }
 

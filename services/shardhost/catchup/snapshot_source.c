@@ -53,7 +53,7 @@ struct checkpoint {
     uint64_t operation;
 
     /* A checkpoint for followers must include `min_index`. `charge` is its share of the budget,
- * and `deferred` lists the chunk reads that have not been submitted yet, oldest first. */
+     * and `deferred` lists the chunk reads that have not been submitted yet, oldest first. */
     raft_index min_index;
     uint64_t charge;
     struct nk_list deferred;
@@ -71,7 +71,7 @@ struct chunk_read {
     size_t max_bytes;
 
     /* `verify` requests a verification of the local file, because the reader's copy was corrupt.
- * For followers, a read error also triggers the verification. */
+     * For followers, a read error also triggers the verification. */
     bool verify;
     bool verify_on_error;
 
@@ -275,7 +275,7 @@ static void offer_when_flushed(struct checkpoint *checkpoint)
     struct raft_snapshot *snapshot = &checkpoint->snapshot;
 
     /* Empty memtables need no flush, because the checkpoint's manifest is generated in memory and
- * can carry the latest position. */
+     * can carry the latest position. */
     if (lsm_has_unflushed_records(replica->db) &&
         snapshot_source_flush(replica, checkpoint->min_index) != NK_OK) {
         return;

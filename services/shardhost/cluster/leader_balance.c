@@ -104,7 +104,7 @@ static raft_id find_better_leader(const struct replica *replica)
 static void evacuate_leaders(struct host *host, uint64_t now_us)
 {
     /* On a slow link, a transfer would time out behind the backlog and admit new writes.
- * Repeating the request keeps the transfer open until the backlog has been sent. */
+     * Repeating the request keeps the transfer open until the backlog has been sent. */
     bool congested = peers_are_congested(host->peers);
     size_t count = 0;
     NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
@@ -185,7 +185,7 @@ uint64_t leader_balance_tick(struct host *host)
                                                (uint32_t)host->totals.leader_count});
 
     /* Past saturation keeps leaders from returning, but does not move any. After a burst that has
- * saturated every host, the last one to recover would otherwise give away all its leaders. */
+     * saturated every host, the last one to recover would otherwise give away all its leaders. */
     bool recovering = peers_saturation(host->peers) == PEERS_RECENTLY_SATURATED;
     if (peers_lowest_penalty(host->peers) >= penalty - recovering * LEADER_BALANCE_SATURATED) {
         host->leader_balance->worse_since_us = 0;

@@ -318,7 +318,7 @@ static bool propose_next_change(struct replica *replica, const struct placement_
     if (!plan_includes_store(&plan, host->identity.store) &&
         replica_transfer_leadership(replica, 0) == NK_OK) {
         /* Transfer leadership before removing this replica, so that clients do not wait for an
- * election. */
+         * election. */
         return true;
     }
     struct raft_configuration configuration =
@@ -416,7 +416,7 @@ static bool rebalance_leader(struct replica *replica, const struct placement_pla
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
 
     /* Balancing can wait. Behind a full send window, the successor would learn of the transfer only
- * after another replica has started an election. */
+     * after another replica has started an election. */
     bool reachable = to != 0 && peers_available_window(replica->host->peers, to) > 0;
     for (size_t i = 0; reachable && i < members->count; i++) {
         /* A failed transfer is retried in a later review. */
@@ -505,7 +505,7 @@ static bool review_groups(struct host *host, struct stores *stores, size_t trans
             }
 
             /* Keep the leadership, because the learner would have to start over under a new
- * leader. */
+             * leader. */
             continue;
         }
         changing = changing || awaits_move(replica, &current);
@@ -515,7 +515,7 @@ static bool review_groups(struct host *host, struct stores *stores, size_t trans
             continue;
         }
         /* Skip groups with a surplus replica, because a new leader would restart the move
- * timeout. */
+         * timeout. */
         if (replica->shard_id < host->total_shards && transfer_count < transfers_max &&
             current.count <= replica_replication_factor(replica)) {
             transfer_count += rebalance_leader(replica, &current, stores);

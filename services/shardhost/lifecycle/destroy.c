@@ -185,7 +185,7 @@ void destroy_probe_leaders(struct host *host)
         /* Schedule another probe in a second. */
         work_queues_request_housekeeping(host);
         /* A leader responds to a pre-vote with an append. `to` stays 0 because the leader's replica
- * ID is unknown. */
+         * ID is unknown. */
         const struct raft_message probe = {
             .type = RAFT_MESSAGE_PRE_VOTE,
             .from = replica->replica_id,

@@ -88,7 +88,7 @@ void replica_id_writer_run(struct host *host)
     }
     host->replica_id_writer->job = (struct nk_job){.run = write_ids_run, .done = write_ids_done};
     /* Use the read lane, so that group commits are not blocked. On NK_BUSY, the next tick
- * retries. */
+     * retries. */
     if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &host->replica_id_writer->job) ==
         NK_OK) {
         host->replica_id_writer->job_running = true;

@@ -55,7 +55,7 @@ struct replica {
     struct disk disk;
 
     /* The Raft node, or NULL while the replica is closed. The fields below, except for `last`, are
- * then invalid. */
+     * then invalid. */
     struct raft_node *node;
 
     /* A number that changes each time the replica is opened. */
@@ -630,7 +630,7 @@ static void install_snapshot(struct cluster *cluster, struct replica *replica)
 {
     const struct replica *from = find_snapshot_source(cluster, replica);
     /* The log must record the snapshot before it is installed, so earlier writes must be synced
- * first. */
+     * first. */
     if (from == NULL || replica->disk.syncs != NULL ||
         !raft_may_install(replica->node, replica->fetching.index)) {
         replica->fetch_done_ms =
@@ -640,7 +640,7 @@ static void install_snapshot(struct cluster *cluster, struct replica *replica)
     struct raft_snapshot snapshot = replica->fetching;
     if (log_term(replica, snapshot.index) != snapshot.term) {
         /* The log conflicts with the snapshot, so the entries after the snapshot are
- * discarded. */
+         * discarded. */
         disk_log_truncate(&replica->log, snapshot.index);
     }
     replica->state = from->retained.state;

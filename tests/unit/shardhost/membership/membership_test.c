@@ -323,7 +323,7 @@ Test(shardhost_membership, leader_transfer_does_not_evict_a_voter_of_an_under_re
     test_cluster_run(&cluster, 3000);
 
     /* The new store joins through the leader of the system shard. The other host cannot reach the
- * new store, so its groups still have two replicas when the request arrives. */
+     * new store, so its groups still have two replicas when the request arrives. */
     size_t at = host_at(&cluster, 0)->by_id[group_count(&cluster) - 1]->leads ? 1 : 0;
     cluster.cut[at][2] = cluster.cut[2][at] = true;
     start_as_new_store(&cluster, 2);
