@@ -1,6 +1,6 @@
-# Prometheus with our alerts, and Grafana with our dashboards, over one-node.yaml or three-nodes.yaml:
+# Adds Prometheus and Grafana to one-node.yaml or three-nodes.yaml:
 #   docker compose -f deploy/compose/three-nodes.yaml -f deploy/compose/monitoring.yaml up --detach
-# Prometheus: http://127.0.0.1:9090, Grafana: http://127.0.0.1:3000 (it lets everybody look).
+# Prometheus is at http://127.0.0.1:9090. Grafana is at http://127.0.0.1:3000 and requires no login.
 services:
   prometheus:
     image: docker.io/prom/prometheus:v2.53.4

@@ -1,7 +1,7 @@
-# Three nodes with one container for each role, on one machine, to try a cluster:
+# Runs a three-node cluster on one machine, with one container for each role:
 #   docker compose -f deploy/compose/three-nodes.yaml up --detach --wait
-# Clients on this machine are told 127.0.0.1 and the published ports.  For clients in containers of
-# the same network add inside.yaml:
+# The cluster advertises the ports published on 127.0.0.1. If clients run in containers on the same
+# network, add inside.yaml:
 #   docker compose -f deploy/compose/three-nodes.yaml -f deploy/compose/inside.yaml up --detach --wait
 
 name: norikv-three
@@ -10,7 +10,7 @@ x-settings: &settings
   NORIKV_SEED_NODES: gossip0:7447,gossip1:7447,gossip2:7447
 
 x-process: &process
-  env_file: ["${CLIENTS:-closed}.env"]
+  env_file: ["${CLIENTS:-secure}.env"]
   depends_on: {secrets: {condition: service_completed_successfully}}
   volumes: ["secrets:/etc/norikv/secrets:ro"]
   read_only: true
@@ -42,7 +42,8 @@ x-admin: &admin
   volumes: ["backups:/var/lib/norikv-backups", "secrets:/etc/norikv/secrets:ro"]
 
 services:
-  secrets: # makes them at the first start, and ends
+  # Creates the secret, the certificates and the token on the first start, and then exits.
+  secrets:
     image: norikv-secrets
     build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: secrets}
     command: [make-secrets, /etc/norikv/secrets, norikv, gateway0, gateway1, gateway2, localhost, 127.0.0.1]

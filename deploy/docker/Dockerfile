@@ -1,14 +1,14 @@
-# Images of NoriKV: one for each role, and `server` with norikv-server, which runs all four.
+# Builds an image for each role, and the image "server", which runs all four roles:
 #
 #   docker build -f deploy/docker/Dockerfile --target server -t norikv-server .
 #
-# Two labels say where an image comes from:
+# To record the source of an image in its labels, add:
 #
 #   --build-arg SOURCE=URL_OF_THE_REPOSITORY --build-arg REVISION="$(git rev-parse HEAD)"
 #
-# All have the same layers and differ in the program that they start.  There is no shell in them,
-# only the programs and the libraries that they are linked with.  The image `secrets` is apart: it
-# has deploy/make-secrets, for the compose files.
+# These images share their layers and differ only in the program that they start. They contain the
+# programs and their libraries, but no shell. The separate image "secrets" runs deploy/make-secrets
+# for the Compose files.
 
 FROM debian:12-slim AS build
 COPY deploy/install-deps /src/deploy/install-deps
@@ -40,7 +40,7 @@ ENV PATH=/usr/bin NORIKV_DATA_DIR=/var/lib/norikv
 USER 10001:10001
 WORKDIR /
 VOLUME /var/lib/norikv
-# gRPC of clients, and UDP between nodes; HTTP.
+# These are the ports for gRPC, gossip and HTTP.
 EXPOSE 7447/tcp 7447/udp 8080/tcp
 
 FROM node AS gateway

@@ -1,6 +1,6 @@
-# Prometheus beside a cluster that deploy/compose runs.  The cluster itself says whom to scrape: any
-# gateway or gossip process knows all.  Several are asked, so that one may be down; a name that does
-# not exist here costs a line in the log.
+# Prometheus configuration for the clusters in deploy/compose. Targets are discovered through the
+# gateways. Several gateways are listed in case one is down. A name that does not exist in the
+# current setup only causes log messages.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s
@@ -9,9 +9,11 @@ rule_files: [alerts.yml]
 
 scrape_configs:
   - job_name: norikv
-    honor_labels: true # node_id and role mean the same on both sides
+    # The labels node_id and role have the same meaning in targets and in metrics.
+    honor_labels: true
     tls_config: &tls {ca_file: /etc/norikv/secrets/ca.pem, server_name: norikv}
-    relabel_configs: # gateways and whole nodes have TLS
+    # Only gateways and complete nodes use TLS.
+    relabel_configs:
       - {source_labels: [role], regex: "|gateway", target_label: __scheme__, replacement: https}
     http_sd_configs:
       - {url: "https://norikv:8080/meta/targets", refresh_interval: 15s, tls_config: *tls}

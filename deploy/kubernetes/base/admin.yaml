@@ -1,4 +1,4 @@
-# Backups and restores.  Reads and writes go on without it.
+# The admin process runs backups and restores. Reads and writes do not depend on it.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: norikv-admin}
@@ -42,12 +42,14 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 2
-          livenessProbe: # fails only for what a restart mends, never for a slow disk
+          # The probe fails only if a restart would help. A slow disk does not fail it.
+          livenessProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
-          resources: # without a CPU limit, which would stop leaders for parts of a second
+          # There is no CPU limit, because throttling delays heartbeats.
+          resources:
             requests: {cpu: 50m, memory: 64Mi}
             limits: {memory: 1024Mi}
           securityContext:

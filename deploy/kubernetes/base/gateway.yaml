@@ -1,4 +1,4 @@
-# What clients talk to, at the Service norikv.
+# The gateways serve clients through the Service "norikv".
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: norikv-gateway}
@@ -43,7 +43,7 @@ spec:
             - {name: NORIKV_NODE_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: NORIKV_ADVERTISE_HOST, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
-            # Clients that follow the cluster's view are told the Service.
+            # Advertise the Service to clients that follow the cluster view.
             - {name: NORIKV_ADVERTISE_RPC_ADDR, value: "norikv.$(POD_NAMESPACE).svc:7447"}
             - {name: NORIKV_TLS_CERT_FILE, value: /etc/norikv/secrets/server.pem}
             - {name: NORIKV_TLS_KEY_FILE, value: /etc/norikv/secrets/server.key}
@@ -58,12 +58,14 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 2
-          livenessProbe: # fails only for what a restart mends, never for a slow disk
+          # The probe fails only if a restart would help. A slow disk does not fail it.
+          livenessProbe:
             httpGet: {path: /healthz, port: http, scheme: HTTPS}
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
-          resources: # without a CPU limit, which would stop leaders for parts of a second
+          # There is no CPU limit, because throttling delays heartbeats.
+          resources:
             requests: {cpu: 250m, memory: 128Mi}
             limits: {memory: 768Mi}
           securityContext:

@@ -1,4 +1,5 @@
-# Who is there.  It keeps nothing on a disk; a StatefulSet gives its members names that last.
+# Gossip discovers the processes and detects failures. It needs no volume, and uses a StatefulSet
+# only to get stable pod names.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: norikv-gossip}
@@ -53,12 +54,14 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 2
-          livenessProbe: # fails only for what a restart mends, never for a slow disk
+          # The probe fails only if a restart would help. A slow disk does not fail it.
+          livenessProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
-          resources: # without a CPU limit, which would stop leaders for parts of a second
+          # There is no CPU limit, because throttling delays heartbeats.
+          resources:
             requests: {cpu: 50m, memory: 64Mi}
             limits: {memory: 256Mi}
           securityContext:
@@ -76,7 +79,7 @@ spec:
             defaultMode: 0440
             items: [{key: cluster.secret, path: cluster.secret}]
 ---
-# The seed of the cluster.  Processes find each other here before they are ready.
+# This Service is the cluster's seed. It includes pods that are not ready yet.
 apiVersion: v1
 kind: Service
 metadata: {name: norikv-gossip}

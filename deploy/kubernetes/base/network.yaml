@@ -1,5 +1,4 @@
-# Only pods of NoriKV have a reason to reach the ports between processes.
-# Policies do not apply to the probes of the kubelet.
+# Only NoriKV pods may reach the internal ports. Network policies do not affect the kubelet's probes.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: norikv}
@@ -9,7 +8,7 @@ spec:
   ingress:
     - from: [{podSelector: {matchLabels: {app.kubernetes.io/name: norikv}}}]
 ---
-# Name here who may reach the gateways.
+# Lists the clients that may reach the gateways. By default, these are all pods in the namespace.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: norikv-clients}
@@ -17,5 +16,5 @@ spec:
   podSelector: {matchLabels: {app.kubernetes.io/component: gateway}}
   policyTypes: [Ingress]
   ingress:
-    - from: [{podSelector: {}}] # all pods of this namespace
+    - from: [{podSelector: {}}]
       ports: [{port: grpc}, {port: http}]

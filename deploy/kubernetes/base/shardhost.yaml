@@ -1,5 +1,5 @@
-# The data.  Take a node away only when `norikvctl shards --by node` shows no replica on it, the one
-# with the highest number first, one at a time.
+# The shardhosts store the data. Scale down by one pod at a time, and only after
+# `norikvctl shards --by node` shows no replicas on the pod with the highest ordinal.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: norikv-shardhost}
@@ -54,12 +54,14 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 2
-          livenessProbe: # fails only for what a restart mends, never for a slow disk
+          # The probe fails only if a restart would help. A slow disk does not fail it.
+          livenessProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
-          resources: # without a CPU limit, which would stop leaders for parts of a second
+          # There is no CPU limit, because throttling delays heartbeats.
+          resources:
             requests: {cpu: 500m, memory: 1Gi}
             limits: {memory: 1536Mi}
           securityContext:

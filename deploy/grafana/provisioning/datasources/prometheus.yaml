@@ -1,9 +1,11 @@
 apiVersion: 1
 datasources:
   - name: NoriKV
-    uid: norikv # the dashboards name it
+    # The dashboards refer to this UID.
+    uid: norikv
     type: prometheus
     access: proxy
     url: http://prometheus:9090
     isDefault: true
-    jsonData: {timeInterval: 5s} # as in prometheus.yml
+    # This must match the scrape interval in prometheus.yml.
+    jsonData: {timeInterval: 5s}

@@ -1,5 +1,5 @@
-# Lets Prometheus in.  The HTTP port of a gateway also serves /kv, so these pods can read and write
-# all keys.  Change the namespace if your Prometheus runs in another one.
+# Allows Prometheus to reach the HTTP ports. On a gateway, that port also serves /kv, which requires
+# a token. Change the namespace if your Prometheus runs elsewhere.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

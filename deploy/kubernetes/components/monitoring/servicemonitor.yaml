@@ -1,4 +1,4 @@
-# All processes, also those that are not ready: their metrics say why.
+# Selects all processes, including those that are not ready, because their metrics show the cause.
 apiVersion: v1
 kind: Service
 metadata:
@@ -18,11 +18,13 @@ metadata:
   labels: {app.kubernetes.io/name: norikv}
 spec:
   selector: {matchLabels: {app.kubernetes.io/name: norikv, app.kubernetes.io/component: metrics}}
-  jobLabel: app.kubernetes.io/name # job="norikv", as in the alert rules
+  # The alert rules expect job="norikv".
+  jobLabel: app.kubernetes.io/name
   endpoints:
     - port: http
       path: /metrics
-      honorLabels: true # node_id and role mean the same on both sides
+      # The labels node_id and role have the same meaning in targets and in metrics.
+      honorLabels: true
       tlsConfig: {ca: {secret: {name: norikv, key: ca.pem}}, serverName: norikv}
       relabelings:
         - sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component]

@@ -1,4 +1,4 @@
-# No two shardhosts on one machine, larger volumes, and metrics for the Prometheus operator.
+# A production cluster with one shardhost per machine, larger volumes and a ServiceMonitor.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../../base]

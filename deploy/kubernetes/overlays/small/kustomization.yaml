@@ -1,4 +1,4 @@
-# A cluster to try: small volumes and caches; all pods may be on one machine.
+# An evaluation cluster with small volumes and caches. All pods may run on one machine.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../../base]
