@@ -22,7 +22,8 @@ install(CODE "
 install(FILES ${CMAKE_CURRENT_BINARY_DIR}/norikv.service ${CMAKE_CURRENT_BINARY_DIR}/norikv-secret.service
   DESTINATION lib/systemd/system)
 install(FILES config/norikv.yaml DESTINATION ${CMAKE_INSTALL_DOCDIR}/examples)
-install(FILES README.md backups.md networks.md security.md DESTINATION ${CMAKE_INSTALL_DOCDIR})
+install(DIRECTORY docs DESTINATION ${CMAKE_INSTALL_DOCDIR} FILES_MATCHING REGEX "\\.(md|png|svg|yaml)$")
+install(FILES CHANGELOG.md DESTINATION ${CMAKE_INSTALL_DOCDIR})
 install(PROGRAMS make-certs make-secrets DESTINATION ${CMAKE_INSTALL_DATADIR}/norikv)
 install(FILES ../LICENSE DESTINATION ${CMAKE_INSTALL_DOCDIR} RENAME copyright)
 install(FILES man/norikv-server.1 man/norikvctl.1 DESTINATION ${CMAKE_INSTALL_MANDIR}/man1)

@@ -1,5 +1,5 @@
-# What an operator should know, each with the next step.  deploy/README.md has more on each.
-# Tests: promtool test rules deploy/prometheus/alerts_test.yml
+# Alert rules for NoriKV. The runbook annotation of each alert names its section in the manual.
+# To test the rules, run: promtool test rules deploy/prometheus/alerts_test.yml
 groups:
   - name: norikv
     rules:
@@ -8,10 +8,11 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node_id }} does not answer: {{ or $labels.role `the whole node` }}"
-          action: Look at its log. Stop no other node until it is back.
+          summary: "{{ $labels.node_id }} is not responding ({{ or $labels.role `all roles` }})"
+          action: "Check the log of the process. Do not stop another node until it has recovered."
+          runbook: deploy/docs/troubleshooting.md#a-process-does-not-respond
 
-      # Service discovery drops pods that are deleted or pending, so `up` does not tell of them.
+      # Service discovery drops pods that are deleted or pending, so `up` does not cover them.
       - alert: NorikvRoleMissing
         expr: >-
           absent(norikv_build_info{role="gateway"}) or absent(norikv_build_info{role="shardhost"})
@@ -19,16 +20,18 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "no {{ $labels.role }} process answers"
-          action: Start them. If they run, Prometheus does not find or reach them.
+          summary: "no {{ $labels.role }} process is responding"
+          action: "Start the processes. If they are running, check that Prometheus can discover and reach them."
+          runbook: deploy/docs/troubleshooting.md#a-process-does-not-respond
 
       - alert: NorikvShardWithoutLeader
         expr: max(cluster_shards{state="unavailable"}) > 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} shards have no leader: their keys cannot be read or written"
-          action: "`norikvctl status` names them. Start the nodes that are down."
+          summary: "{{ $value }} shards have no leader, so their keys cannot be read or written"
+          action: "Run `norikvctl status`, and start the nodes that are down."
+          runbook: deploy/docs/troubleshooting.md#shards-have-no-leader
 
       - alert: NorikvShardsUnderReplicated
         expr: max(cluster_shards{state="under_replicated"}) > 0
@@ -36,7 +39,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} shards have fewer following replicas than expected"
-          action: "`norikvctl status` names the nodes. Run `norikvctl ok-to-stop` before you stop any node."
+          action: "Run `norikvctl status` to find the affected nodes. Run `norikvctl ok-to-stop` before you stop any node."
+          runbook: deploy/docs/troubleshooting.md#shards-are-under-replicated
 
       - alert: NorikvReplicationUnknown
         expr: max(cluster_shards{state="unknown"}) > 0
@@ -45,6 +49,7 @@ groups:
         annotations:
           summary: "the replication state of {{ $value }} shards is unknown"
           action: "Finish the upgrade if one is in progress. Otherwise, see `norikvctl status`."
+          runbook: deploy/docs/troubleshooting.md#the-replication-state-is-unknown
 
       - alert: NorikvLinkDown
         expr: max(cluster_links_down) > 0
@@ -52,7 +57,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} pairs of running nodes have no working link"
-          action: "`norikvctl status` names the nodes. Check the firewall and the MTU between them."
+          action: "Run `norikvctl status` to find the affected nodes, and check the firewall and the MTU between them."
+          runbook: deploy/docs/troubleshooting.md#a-link-between-nodes-is-down
 
       - alert: NorikvGatewayRelaying
         expr: gateway_shardhosts_relayed > 0
@@ -61,6 +67,7 @@ groups:
         annotations:
           summary: "{{ $labels.node_id }} reaches {{ $value }} nodes only through other nodes"
           action: "The gateway's log names the nodes. Check the firewall and the MTU between them."
+          runbook: deploy/docs/troubleshooting.md#a-gateway-is-relaying-requests
 
       # A node is named if it disagrees with most of its peers, so correct nodes are not reported.
       - alert: NorikvClockOffset
@@ -69,37 +76,42 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the clock of {{ $labels.node_id }} differs from most other nodes by more than a second"
-          action: Check time synchronization on that node. It is safe to set the clock while the node runs.
+          action: "Check time synchronization on that node. It is safe to set the clock while the node runs."
+          runbook: deploy/docs/troubleshooting.md#a-clock-is-wrong
 
       - alert: NorikvNodeMissing
         expr: max(cluster_absent_nodes) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "nodes that do not answer the others: {{ $value }}"
-          action: "`norikvctl nodes` names them. Start them. What is gone for good, `norikvctl remove` removes."
+          summary: "{{ $value }} nodes are down"
+          action: "Run `norikvctl nodes`. Start the nodes that are down, or remove them if they will not return."
+          runbook: deploy/docs/troubleshooting.md#a-node-is-down
 
       - alert: NorikvShardCorrupt
         expr: shardhost_quarantined_shards > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} shards of {{ $labels.node_id }} are damaged"
-          action: Stop no other node. Check the disk. A cluster restores them from other replicas.
+          summary: "{{ $value }} replicas on {{ $labels.node_id }} are corrupt"
+          action: "Check the disk. Do not stop another node until the replicas have been repaired."
+          runbook: deploy/docs/troubleshooting.md#a-replica-is-corrupt
 
       - alert: NorikvStoreFenced
         expr: shardhost_store_fenced > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.node_id }} is fenced because its disk was rolled back or cloned"
-          action: If ok-to-stop allows it, restart with an empty data directory.
+          action: "If `norikvctl ok-to-stop` succeeds, restart the node with an empty data directory."
+          runbook: deploy/docs/troubleshooting.md#a-store-is-fenced
 
       - alert: NorikvDiskFull
         expr: shardhost_leader_penalty % 100000 >= 10000
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "the disk of {{ $labels.node_id }} is full: it takes no more puts"
-          action: Enlarge it, or delete keys. Puts go on as long as most nodes have room.
+          summary: "the disk of {{ $labels.node_id }} is full"
+          action: "Enlarge the disk or delete keys. Puts continue while a majority of the replicas have free space."
+          runbook: deploy/docs/troubleshooting.md#a-disk-is-full
 
       - alert: NorikvDiskFillsUp
         expr: predict_linear(disk_free_bytes[6h], 86400) < 0
@@ -107,31 +119,35 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the disk of {{ $labels.node_id }} will be full within a day"
-          action: Enlarge the disk, or add nodes.
+          action: "Enlarge the disk or delete keys."
+          runbook: deploy/docs/troubleshooting.md#a-disk-is-full
 
       - alert: NorikvDiskStalled
         expr: shardhost_disk_stalled == 1
         for: 10s
         labels: {severity: critical}
         annotations:
-          summary: "the disk of {{ $labels.node_id }} hangs"
-          action: Check the disk and the kernel's log of that machine.
+          summary: "the disk of {{ $labels.node_id }} is stalled"
+          action: "Check the disk and the kernel log."
+          runbook: deploy/docs/troubleshooting.md#a-disk-is-stalled
 
       - alert: NorikvNodeSlow
         expr: shardhost_leader_penalty >= 1000 < 10000
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "the disk or the processors of {{ $labels.node_id }} are too slow"
-          action: Other nodes lead its shards if they are better off. Find out what keeps it busy.
+          summary: "the disk or CPU of {{ $labels.node_id }} is too slow"
+          action: "Find out what is using the node's disk or CPU."
+          runbook: deploy/docs/troubleshooting.md#requests-are-slow
 
       - alert: NorikvWritesDeferred
         expr: min_over_time(shardhost_deferred_writes[1m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node_id }} slows writes down: compaction does not keep up"
-          action: Write less, use a faster disk, or add nodes.
+          summary: "{{ $labels.node_id }} is delaying writes because its disk cannot keep up"
+          action: "Reduce the write rate, or use a faster disk or more nodes."
+          runbook: deploy/docs/troubleshooting.md#requests-fail-with-overloaded
 
       - alert: NorikvRequestsFail
         expr: >-
@@ -140,17 +156,19 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of all requests fail"
-          action: The dashboard "NoriKV overview" shows with which status.
+          summary: "{{ $value | humanizePercentage }} of requests are failing"
+          action: "Check the statuses of the failed requests in the overview dashboard."
+          runbook: deploy/docs/troubleshooting.md#requests-are-failing
 
       - alert: NorikvLeadersChange
-        # It has to go on for longer than an upgrade, which hands each leadership over some times.
+        # The duration must exceed that of a rolling upgrade, which moves each leader several times.
         expr: max by (node_id) (increase(raft_leader_changes_total[5m])) > 1.5
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "shards on {{ $labels.node_id }} change their leader again and again"
-          action: Look for packet loss, a slow disk or a shortage of CPU time.
+          summary: "shards on {{ $labels.node_id }} are changing leaders frequently"
+          action: "Look for packet loss, a slow disk or a shortage of CPU time."
+          runbook: deploy/docs/troubleshooting.md#leaders-change-frequently
 
       - alert: NorikvNetworkLatencyHigh
         expr: shardhost_peer_round_trip_seconds > 0.6
@@ -158,7 +176,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the round-trip time from {{ $labels.node_id }} to another node exceeds 600 ms"
-          action: Check the network path between the nodes. See networks.md.
+          action: "Check the network path between the nodes."
+          runbook: deploy/docs/troubleshooting.md#network-latency-is-high
 
       - alert: NorikvReplicationLinkSaturated
         expr: shardhost_peer_queued_bytes > 0
@@ -166,22 +185,25 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "replication from {{ $labels.node_id }} is limited by network bandwidth"
-          action: Reduce the write rate or add bandwidth. See networks.md.
+          action: "Reduce the write rate or add bandwidth."
+          runbook: deploy/docs/troubleshooting.md#a-replication-link-is-saturated
 
       - alert: NorikvFilesRunOut
         expr: process_open_fds{job="norikv"} / process_max_fds{job="norikv"} > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.role }} of {{ $labels.node_id }} has few open files left"
-          action: Raise its limit of open files (LimitNOFILE, ulimit -n).
+          summary: "{{ $labels.role }} on {{ $labels.node_id }} is running out of file descriptors"
+          action: "Raise the limit on open files with LimitNOFILE or ulimit -n."
+          runbook: deploy/docs/troubleshooting.md#a-process-is-running-out-of-file-descriptors
 
       - alert: NorikvBackupSecondWriter
         expr: max(backup_deletion_suspended) == 1
         labels: {severity: warning}
         annotations:
-          summary: a copy of this cluster has used the same backup directory, so deletion is suspended
-          action: See "Cloned clusters" in deploy/backups.md, then run `norikvctl backup resume-deletion`.
+          summary: "a copy of this cluster has used the same backup directory, so deletion is suspended"
+          action: "Stop the clone or give it another target, and then run `norikvctl backup resume-deletion`."
+          runbook: deploy/docs/troubleshooting.md#backup-deletion-is-suspended
 
       - alert: NorikvBackupTargetDegraded
         # An operation retries for five minutes by default, so this fires before it fails.
@@ -190,39 +212,45 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the backup target of {{ $labels.node_id }} is failing or not responding"
-          action: Run `norikvctl backup list` and `norikvctl operations` to see the error, then check the mount or the S3 server.
+          action: "Run `norikvctl backup list` and `norikvctl operations` to see the error, then check the mount or the S3 server."
+          runbook: deploy/docs/troubleshooting.md#the-backup-target-is-failing
 
       - alert: NorikvBackupOld
-        # A day and some time for the backup.  A cluster that never had a good one has no age.
+        # The threshold allows for a daily backup that takes two hours. The metric is absent if the
+        # cluster has never had a good backup.
         expr: max(backup_age_seconds) > 26 * 3600
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "the last good backup is {{ $value | humanizeDuration }} old"
-          action: See `norikvctl backup schedule` and `norikvctl operations`.
+          action: "Check `norikvctl backup schedule` and `norikvctl operations`."
+          runbook: deploy/docs/troubleshooting.md#there-is-no-recent-backup
 
       - alert: NorikvBackupMissing
         expr: count(max_over_time(backup_age_seconds[3d])) unless count(backup_age_seconds)
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: there was a good backup, and now none is known
-          action: See `norikvctl backup list`; is an admin process running?
+          summary: "the cluster no longer reports a good backup"
+          action: "Check that an admin process is running, and run `norikvctl backup list`."
+          runbook: deploy/docs/troubleshooting.md#there-is-no-recent-backup
 
       - alert: NorikvBackupFails
         expr: sum by (operation) (increase(admin_operations_total{operation=~"backup|verify",result="failed"}[1h])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "a {{ $labels.operation }} has failed"
-          action: "`norikvctl operations` says why."
+          summary: "a {{ $labels.operation }} operation has failed"
+          action: "Run `norikvctl operations` to see the error."
+          runbook: deploy/docs/troubleshooting.md#a-backup-or-verification-fails
 
       - alert: NorikvInsecureListener
         expr: count by (reason) (norikv_insecure_listener == 1)
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "other machines can reach ports that are open: {{ $labels.reason }}"
-          action: See deploy/security.md.
+          summary: "other machines can reach an insecure listener ({{ $labels.reason }})"
+          action: "Set a cluster secret, enable TLS and revoke anonymous access."
+          runbook: deploy/docs/troubleshooting.md#a-listener-is-insecure
 
       - alert: NorikvPeerRejected
         expr: sum by (node_id, reason) (rate(norikv_bus_identity_rejections_total{reason=~"wrong_.*|no_identity"}[5m])) > 0
@@ -230,7 +258,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node_id }} is rejecting messages because of their identity ({{ $labels.reason }})"
-          action: Search its log for "rejected peer", and see "Rejected peers" in deploy/README.md.
+          action: "Search the node's log for `rejected peer`, and check the seeds."
+          runbook: deploy/docs/troubleshooting.md#peers-are-rejected
 
       - alert: NorikvSettingsMismatch
         expr: max by (node_id) (shardhost_mismatched_settings) > 0
@@ -238,7 +267,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the configuration of {{ $labels.node_id }} differs from the cluster-wide settings"
-          action: Its log names the settings. See "Cluster-wide settings" in deploy/README.md.
+          action: "Correct the settings that the node's log names."
+          runbook: deploy/docs/troubleshooting.md#settings-differ-from-the-cluster
 
       - alert: NorikvCertificateExpires
         expr: min by (file) (tls_certificate_days_left) < 14
@@ -246,12 +276,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "a certificate in tls.{{ $labels.file }} expires in {{ $value }} days"
-          action: Replace the file; no restart is needed.
+          action: "Replace the certificate. No restart is needed."
+          runbook: deploy/docs/troubleshooting.md#a-certificate-is-about-to-expire
 
       - alert: NorikvCertificateUnusable
         expr: max by (node_id) (tls_files_unusable) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node_id }} cannot use its TLS files, and would not start again"
-          action: Its log says why.
+          summary: "{{ $labels.node_id }} cannot load its TLS files and would fail to restart"
+          action: "Check the gateway's log for the reason, and correct the files."
+          runbook: deploy/docs/troubleshooting.md#the-tls-files-cannot-be-loaded

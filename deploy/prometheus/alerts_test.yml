@@ -1,5 +1,5 @@
-# promtool test rules deploy/prometheus/alerts_test.yml: each alert fires for the node that it is
-# about and for no other.
+# Checks that each alert fires for the affected node and for no other node.
+# Run: promtool test rules deploy/prometheus/alerts_test.yml
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 
@@ -15,8 +15,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: norikv, node_id: node0, role: admin}
             exp_annotations:
-              summary: "node0 does not answer: admin"
-              action: "Look at its log. Stop no other node until it is back."
+              summary: "node0 is not responding (admin)"
+              action: "Check the log of the process. Do not stop another node until it has recovered."
+              runbook: deploy/docs/troubleshooting.md#a-process-does-not-respond
 
   - interval: 1m
     name: NorikvShardWithoutLeader
@@ -29,8 +30,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: "1 shards have no leader: their keys cannot be read or written"
-              action: "`norikvctl status` names them. Start the nodes that are down."
+              summary: "1 shards have no leader, so their keys cannot be read or written"
+              action: "Run `norikvctl status`, and start the nodes that are down."
+              runbook: deploy/docs/troubleshooting.md#shards-have-no-leader
 
   - interval: 1m
     name: NorikvShardsUnderReplicated
@@ -46,7 +48,8 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "342 shards have fewer following replicas than expected"
-              action: "`norikvctl status` names the nodes. Run `norikvctl ok-to-stop` before you stop any node."
+              action: "Run `norikvctl status` to find the affected nodes. Run `norikvctl ok-to-stop` before you stop any node."
+              runbook: deploy/docs/troubleshooting.md#shards-are-under-replicated
 
   - interval: 1m
     name: NorikvReplicationUnknown
@@ -63,6 +66,7 @@ tests:
             exp_annotations:
               summary: "the replication state of 5 shards is unknown"
               action: "Finish the upgrade if one is in progress. Otherwise, see `norikvctl status`."
+              runbook: deploy/docs/troubleshooting.md#the-replication-state-is-unknown
 
   - interval: 1m
     name: NorikvLinkDown
@@ -78,7 +82,8 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "2 pairs of running nodes have no working link"
-              action: "`norikvctl status` names the nodes. Check the firewall and the MTU between them."
+              action: "Run `norikvctl status` to find the affected nodes, and check the firewall and the MTU between them."
+              runbook: deploy/docs/troubleshooting.md#a-link-between-nodes-is-down
 
   - interval: 1m
     name: NorikvGatewayRelaying
@@ -95,6 +100,7 @@ tests:
             exp_annotations:
               summary: "node0 reaches 2 nodes only through other nodes"
               action: "The gateway's log names the nodes. Check the firewall and the MTU between them."
+              runbook: deploy/docs/troubleshooting.md#a-gateway-is-relaying-requests
 
   - interval: 1m
     name: NorikvClockOffset
@@ -114,7 +120,8 @@ tests:
           - exp_labels: {severity: warning, node_id: node2}
             exp_annotations:
               summary: "the clock of node2 differs from most other nodes by more than a second"
-              action: Check time synchronization on that node. It is safe to set the clock while the node runs.
+              action: "Check time synchronization on that node. It is safe to set the clock while the node runs."
+              runbook: deploy/docs/troubleshooting.md#a-clock-is-wrong
 
   - interval: 1m
     name: NorikvNodeMissing
@@ -127,8 +134,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: "nodes that do not answer the others: 1"
-              action: "`norikvctl nodes` names them. Start them. What is gone for good, `norikvctl remove` removes."
+              summary: "1 nodes are down"
+              action: "Run `norikvctl nodes`. Start the nodes that are down, or remove them if they will not return."
+              runbook: deploy/docs/troubleshooting.md#a-node-is-down
 
   - interval: 1m
     name: NorikvShardCorrupt
@@ -141,8 +149,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, node_id: node0}
             exp_annotations:
-              summary: "2 shards of node0 are damaged"
-              action: "Stop no other node. Check the disk. A cluster restores them from other replicas."
+              summary: "2 replicas on node0 are corrupt"
+              action: "Check the disk. Do not stop another node until the replicas have been repaired."
+              runbook: deploy/docs/troubleshooting.md#a-replica-is-corrupt
 
   - interval: 1m
     name: NorikvStoreFenced
@@ -156,21 +165,24 @@ tests:
           - exp_labels: {severity: critical, node_id: node0}
             exp_annotations:
               summary: "node0 is fenced because its disk was rolled back or cloned"
-              action: If ok-to-stop allows it, restart with an empty data directory.
+              action: "If `norikvctl ok-to-stop` succeeds, restart the node with an empty data directory."
+              runbook: deploy/docs/troubleshooting.md#a-store-is-fenced
 
   - interval: 1m
     name: NorikvDiskFull
     input_series:
       - {series: 'shardhost_leader_penalty{node_id="node0"}', values: '10000x20'}
-      - {series: 'shardhost_leader_penalty{node_id="node1"}', values: '101000x20'} # it hangs
+      # This disk is stalled but not full.
+      - {series: 'shardhost_leader_penalty{node_id="node1"}', values: '101000x20'}
     alert_rule_test:
       - eval_time: 10m
         alertname: NorikvDiskFull
         exp_alerts:
           - exp_labels: {severity: critical, node_id: node0}
             exp_annotations:
-              summary: "the disk of node0 is full: it takes no more puts"
-              action: "Enlarge it, or delete keys. Puts go on as long as most nodes have room."
+              summary: "the disk of node0 is full"
+              action: "Enlarge the disk or delete keys. Puts continue while a majority of the replicas have free space."
+              runbook: deploy/docs/troubleshooting.md#a-disk-is-full
 
   - interval: 1m
     name: NorikvDiskFillsUp
@@ -184,7 +196,8 @@ tests:
           - exp_labels: {severity: warning, node_id: node0}
             exp_annotations:
               summary: "the disk of node0 will be full within a day"
-              action: "Enlarge the disk, or add nodes."
+              action: "Enlarge the disk or delete keys."
+              runbook: deploy/docs/troubleshooting.md#a-disk-is-full
 
   - interval: 1m
     name: NorikvDiskStalled
@@ -196,8 +209,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, node_id: node0}
             exp_annotations:
-              summary: "the disk of node0 hangs"
-              action: "Check the disk and the kernel's log of that machine."
+              summary: "the disk of node0 is stalled"
+              action: "Check the disk and the kernel log."
+              runbook: deploy/docs/troubleshooting.md#a-disk-is-stalled
 
   - interval: 1m
     name: NorikvNodeSlow
@@ -210,8 +224,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, node_id: node0}
             exp_annotations:
-              summary: "the disk or the processors of node0 are too slow"
-              action: "Other nodes lead its shards if they are better off. Find out what keeps it busy."
+              summary: "the disk or CPU of node0 is too slow"
+              action: "Find out what is using the node's disk or CPU."
+              runbook: deploy/docs/troubleshooting.md#requests-are-slow
 
   - interval: 1m
     name: NorikvWritesDeferred
@@ -224,8 +239,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, node_id: node0}
             exp_annotations:
-              summary: "node0 slows writes down: compaction does not keep up"
-              action: "Write less, use a faster disk, or add nodes."
+              summary: "node0 is delaying writes because its disk cannot keep up"
+              action: "Reduce the write rate, or use a faster disk or more nodes."
+              runbook: deploy/docs/troubleshooting.md#requests-fail-with-overloaded
 
   - interval: 1m
     name: NorikvRequestsFail
@@ -238,14 +254,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: "10% of all requests fail"
-              action: "The dashboard \"NoriKV overview\" shows with which status."
+              summary: "10% of requests are failing"
+              action: "Check the statuses of the failed requests in the overview dashboard."
+              runbook: deploy/docs/troubleshooting.md#requests-are-failing
 
   - interval: 1m
     name: NorikvLeadersChange
     input_series:
       - {series: 'raft_leader_changes_total{node_id="node0",shard_id="3"}', values: '0+1x30'}
-      - {series: 'raft_leader_changes_total{node_id="node1",shard_id="3"}', values: '0 2 4 6 8 8+0x26'} # an upgrade
+      # These leader changes stop after a few minutes, as in an upgrade.
+      - {series: 'raft_leader_changes_total{node_id="node1",shard_id="3"}', values: '0 2 4 6 8 8+0x26'}
     alert_rule_test:
       - {eval_time: 6m, alertname: NorikvLeadersChange, exp_alerts: []}
       - eval_time: 18m
@@ -253,8 +271,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, node_id: node0}
             exp_annotations:
-              summary: "shards on node0 change their leader again and again"
+              summary: "shards on node0 are changing leaders frequently"
               action: "Look for packet loss, a slow disk or a shortage of CPU time."
+              runbook: deploy/docs/troubleshooting.md#leaders-change-frequently
 
   - interval: 1m
     name: NorikvNetworkLatencyHigh
@@ -269,7 +288,8 @@ tests:
           - exp_labels: {severity: warning, node_id: node0}
             exp_annotations:
               summary: "the round-trip time from node0 to another node exceeds 600 ms"
-              action: "Check the network path between the nodes. See networks.md."
+              action: "Check the network path between the nodes."
+              runbook: deploy/docs/troubleshooting.md#network-latency-is-high
 
   - interval: 1m
     name: NorikvReplicationLinkSaturated
@@ -284,7 +304,8 @@ tests:
           - exp_labels: {severity: warning, node_id: node0}
             exp_annotations:
               summary: "replication from node0 is limited by network bandwidth"
-              action: "Reduce the write rate or add bandwidth. See networks.md."
+              action: "Reduce the write rate or add bandwidth."
+              runbook: deploy/docs/troubleshooting.md#a-replication-link-is-saturated
 
   - interval: 1m
     name: NorikvFilesRunOut
@@ -297,8 +318,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: norikv, node_id: node0, role: gateway}
             exp_annotations:
-              summary: "gateway of node0 has few open files left"
-              action: "Raise its limit of open files (LimitNOFILE, ulimit -n)."
+              summary: "gateway on node0 is running out of file descriptors"
+              action: "Raise the limit on open files with LimitNOFILE or ulimit -n."
+              runbook: deploy/docs/troubleshooting.md#a-process-is-running-out-of-file-descriptors
 
   - interval: 1m
     name: NorikvRoleMissing
@@ -311,8 +333,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, role: gateway}
             exp_annotations:
-              summary: "no gateway process answers"
-              action: "Start them. If they run, Prometheus does not find or reach them."
+              summary: "no gateway process is responding"
+              action: "Start the processes. If they are running, check that Prometheus can discover and reach them."
+              runbook: deploy/docs/troubleshooting.md#a-process-does-not-respond
 
   - interval: 1m
     name: NorikvBackupTargetDegraded
@@ -326,8 +349,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, node_id: n0}
             exp_annotations:
-              summary: the backup target of n0 is failing or not responding
+              summary: "the backup target of n0 is failing or not responding"
               action: "Run `norikvctl backup list` and `norikvctl operations` to see the error, then check the mount or the S3 server."
+              runbook: deploy/docs/troubleshooting.md#the-backup-target-is-failing
 
   - interval: 1m
     name: NorikvBackupOld
@@ -341,7 +365,8 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "the last good backup is 1d 2h 20m 0s old"
-              action: "See `norikvctl backup schedule` and `norikvctl operations`."
+              action: "Check `norikvctl backup schedule` and `norikvctl operations`."
+              runbook: deploy/docs/troubleshooting.md#there-is-no-recent-backup
 
   - interval: 1m
     name: NorikvBackupMissing
@@ -355,8 +380,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: there was a good backup, and now none is known
-              action: "See `norikvctl backup list`; is an admin process running?"
+              summary: "the cluster no longer reports a good backup"
+              action: "Check that an admin process is running, and run `norikvctl backup list`."
+              runbook: deploy/docs/troubleshooting.md#there-is-no-recent-backup
 
   - interval: 1m
     name: NorikvBackupSecondWriter
@@ -371,8 +397,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: a copy of this cluster has used the same backup directory, so deletion is suspended
-              action: See "Cloned clusters" in deploy/backups.md, then run `norikvctl backup resume-deletion`.
+              summary: "a copy of this cluster has used the same backup directory, so deletion is suspended"
+              action: "Stop the clone or give it another target, and then run `norikvctl backup resume-deletion`."
+              runbook: deploy/docs/troubleshooting.md#backup-deletion-is-suspended
 
   - interval: 1m
     name: NorikvBackupFails
@@ -385,8 +412,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, operation: verify}
             exp_annotations:
-              summary: "a verify has failed"
-              action: "`norikvctl operations` says why."
+              summary: "a verify operation has failed"
+              action: "Run `norikvctl operations` to see the error."
+              runbook: deploy/docs/troubleshooting.md#a-backup-or-verification-fails
 
   - interval: 1m
     name: NorikvInsecureListener
@@ -399,8 +427,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, reason: anonymous}
             exp_annotations:
-              summary: "other machines can reach ports that are open: anonymous"
-              action: See deploy/security.md.
+              summary: "other machines can reach an insecure listener (anonymous)"
+              action: "Set a cluster secret, enable TLS and revoke anonymous access."
+              runbook: deploy/docs/troubleshooting.md#a-listener-is-insecure
 
   - interval: 1m
     name: NorikvPeerRejected
@@ -415,7 +444,8 @@ tests:
           - exp_labels: {severity: warning, node_id: n0, reason: wrong_cluster}
             exp_annotations:
               summary: "n0 is rejecting messages because of their identity (wrong_cluster)"
-              action: Search its log for "rejected peer", and see "Rejected peers" in deploy/README.md.
+              action: "Search the node's log for `rejected peer`, and check the seeds."
+              runbook: deploy/docs/troubleshooting.md#peers-are-rejected
 
   - interval: 1m
     name: NorikvCertificateExpires
@@ -429,7 +459,8 @@ tests:
           - exp_labels: {severity: warning, file: cert_file}
             exp_annotations:
               summary: "a certificate in tls.cert_file expires in 13 days"
-              action: Replace the file; no restart is needed.
+              action: "Replace the certificate. No restart is needed."
+              runbook: deploy/docs/troubleshooting.md#a-certificate-is-about-to-expire
 
   - interval: 1m
     name: NorikvSettingsMismatch
@@ -443,7 +474,8 @@ tests:
           - exp_labels: {severity: warning, node_id: n1}
             exp_annotations:
               summary: "the configuration of n1 differs from the cluster-wide settings"
-              action: Its log names the settings. See "Cluster-wide settings" in deploy/README.md.
+              action: "Correct the settings that the node's log names."
+              runbook: deploy/docs/troubleshooting.md#settings-differ-from-the-cluster
 
   - interval: 1m
     name: NorikvCertificateUnusable
@@ -456,5 +488,6 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, node_id: n1}
             exp_annotations:
-              summary: "n1 cannot use its TLS files, and would not start again"
-              action: Its log says why.
+              summary: "n1 cannot load its TLS files and would fail to restart"
+              action: "Check the gateway's log for the reason, and correct the files."
+              runbook: deploy/docs/troubleshooting.md#the-tls-files-cannot-be-loaded

@@ -11,11 +11,12 @@ import yaml
 
 from support import harness
 
-GUIDE = (harness.SOURCE / "deploy/README.md").read_text("utf-8")
+DOCS = harness.SOURCE / "deploy/docs"
 CTL = harness.BUILD / "services/admin/ctl/norikvctl"
-DOCUMENTS = ("README.md", "deploy/**/*.md", "deploy/prometheus/alerts.yml",
+DOCUMENTS = ("README.md", ".github/*.md", "deploy/**/*.md", "deploy/prometheus/alerts.yml",
              "common/config/README.md", "services/admin/ctl/README.md")
-OTHER_PROGRAMS = r"\b(apt-get|cmake|cpack|ctest|curl|docker|kubectl|podman|systemctl)\b"
+OTHER_PROGRAMS = r"\b(apt-get|cmake|cpack|ctest|curl|docker|kubectl|norikv-sim|podman|python3|"\
+    r"systemctl)\b"
 # The documentation mentions these flags without their command.
 COMPOSE_FLAGS = {"--volumes", "--wait"}
 
@@ -33,10 +34,17 @@ def documents():
 
 
 def code():
-    """Yields (path, text) for each line of a code block and for each inline code span."""
+    """Yields (path, text) for each line of a code block, except for command output, and for each
+    inline code span."""
     for path, text in documents():
         for number, part in enumerate(text.split("```")):
-            for snippet in part.splitlines() if number % 2 else re.findall(r"`([^`]+)`", part):
+            if part.startswith("console\n"):
+                snippets = re.findall(r"(?m)^\$ (.*)", part)
+            elif number % 2:
+                snippets = part.replace("\\\n", "").splitlines()
+            else:
+                snippets = re.findall(r"`([^`]+)`", part)
+            for snippet in snippets:
                 yield path, snippet.split(" #")[0].strip()
 
 
@@ -63,7 +71,7 @@ def manual_of(command):
 class Commands(unittest.TestCase):
     def test_each_command_of_norikvctl_and_its_options_exist(self):
         lines = {line for _, text in documents() for line in re.findall(
-            r"(?m)(?:^|`|exec \w+ |-- )norikvctl (?!help)([a-z]+[^`\n|;#]*)", text)}
+            r"(?m)(?:^|`|exec \w+ |-- )norikvctl (?!help|[a-z-]+: )([a-z]+[^`\n|;#]*)", text)}
         self.assertGreater(len(lines), 15)
         for line in lines:
             with self.subTest(line):
@@ -72,7 +80,7 @@ class Commands(unittest.TestCase):
                     self.assertIn(option, manual)
 
     def test_each_flag_exists(self):
-        commands = re.findall(r"(?m)^  (?!help|norikvctl)([a-z]+) ", output(CTL, "--help"))
+        commands = re.findall(r"(?m)^  (?!help|norikvctl)([a-z][a-z-]*) ", output(CTL, "--help"))
         manuals = "".join((server_help(), (harness.SOURCE / "deploy/quickstart").read_text("utf-8"),
                            *map(manual_of, commands)))
         known = set(re.findall(r"--[a-z-]+", manuals)) | COMPOSE_FLAGS
@@ -84,16 +92,42 @@ class Commands(unittest.TestCase):
             self.assertLessEqual(set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", snippet)), known, path)
 
     def test_each_server_command_line_is_valid(self):
-        lines = [line for _, text in documents()
-                 for line in re.findall(r"(?m)^norikv-server (--[^#\n]*)", text)]
+        lines = named(r"^norikv-server (--node-id [^$[]*?)(?: 2>.*| --print-config.*)?$")
         self.assertGreater(len(lines), 1)
         for line in lines:
             output(harness.program("server"), *shlex.split(line), "--print-config")
 
-    def test_the_settings_for_three_machines_are_valid(self):
-        file = harness.make_directory("three-machines") / "norikv.yaml"
-        file.write_text(re.search(r"(?s)```yaml\n(node_id.*?)```", GUIDE)[1], "utf-8")
-        output(harness.program("server"), "--config", file, "--print-config")
+    def test_each_configuration_example_is_valid(self):
+        directory = harness.make_directory("examples")
+        examples = [block for _, text in documents()
+                    for block in re.findall(r"(?s)```yaml\n(.*?)```", text)
+                    if "scrape_configs" not in block]
+        self.assertGreater(len(examples), 4)
+        for number, example in enumerate(examples):
+            file = directory / f"{number}.yaml"
+            file.write_text(example, "utf-8")
+            output(harness.program("server"), "--config", file, "--node-id", "node0",
+                   "--data-dir", "data", "--print-config")
+
+
+class Links(unittest.TestCase):
+    """The test tidy.links checks the targets and anchors of all Markdown links."""
+
+    def test_each_alert_links_to_the_section_that_describes_it(self):
+        guide = (DOCS / "troubleshooting.md").read_text("utf-8")
+        described = {
+            alert: "deploy/docs/troubleshooting.md#" +
+            re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
+            for heading, alerts in re.findall(r"(?m)^### (.*)\n\nAlerts?: (.*)", guide)
+            for alert in re.findall(r"\w+", alerts)}
+        alerts = yaml.safe_load((DOCS.parent / "prometheus/alerts.yml").read_text("utf-8"))
+        self.assertEqual({rule["alert"]: rule["annotations"]["runbook"]
+                          for group in alerts["groups"] for rule in group["rules"]}, described)
+
+    def test_index_links_to_every_page(self):
+        index = (DOCS / "README.md").read_text("utf-8")
+        pages = {str(page.relative_to(DOCS)) for page in DOCS.glob("**/*.md")} - {"README.md"}
+        self.assertLessEqual(pages, set(re.findall(r"\]\((.*?)\)", index)))
 
 
 class Names(unittest.TestCase):
@@ -101,11 +135,9 @@ class Names(unittest.TestCase):
         keys = set(re.findall(r"(?m)^  ([a-z_]+(?:\.[a-z_0-9]+)*) ", server_help()))
         sections = "|".join({key.split(".")[0] for key in keys if "." in key})
         used = named(rf"(?<![\w./-])(?:{sections})\.[a-z_0-9]+(?![\w./-])")
-        # The guide documents these settings as removed.
-        removed = {"bus.addr", "bus.gossip_addrs"}
         self.assertGreater(len(used), 20)
-        files = (".c", ".h", ".key", ".pem", ".secret", ".token")
-        self.assertEqual({key for key in used - keys if not key.endswith(files)}, removed)
+        files = (".c", ".h", ".key", ".log", ".pem", ".secret", ".token")
+        self.assertEqual({key for key in used - keys if not key.endswith(files)}, set())
         variables = {"NORIKV_" + key.upper().replace(".", "_") for key in keys}
         variables |= set(re.findall(r"NORIKV_\w+", server_help() + output(CTL, "--help")))
         self.assertEqual(named(r"\bNORIKV_[A-Z0-9_]*[A-Z0-9]\b") - variables,
@@ -132,14 +164,14 @@ class Names(unittest.TestCase):
         dockerfile = (harness.SOURCE / "deploy/docker/Dockerfile").read_text("utf-8")
         self.assertLessEqual(named(r"docker build .*--target (\w+)"),
                              set(re.findall(r" AS (\w+)", dockerfile)))
-        quick_start = GUIDE[GUIDE.index("## Quick start"):GUIDE.index("## Checklist")]
+        guide = (DOCS / "how-to/containers.md").read_text("utf-8")
         published = {port.rsplit(":", 1)[0] for each in services.values() for port in each}
-        self.assertLessEqual(set(re.findall(r"https?://(127.0.0.1:\d+)", quick_start)), published)
+        self.assertLessEqual(set(re.findall(r"https?://(127.0.0.1:\d+)", guide)), published)
 
 
 class RunningNode(harness.NodeTest):
     def test_each_route_responds(self):
-        routes = {route.replace("{key}", "greeting") for route in named(
+        routes = {re.sub(r"^/kv/({key})?$", "/kv/greeting", route) for route in named(
             r"(?:^|(?:GET|HEAD|PUT|DELETE) |https?://[\w.]+:8\d+)"
             r"(/(?!etc/|proc/|run/|tmp|usr|var/)[\w/{}]*)")}
         self.assertLessEqual({"/", "/health/quick", "/meta/targets", "/kv/greeting"}, routes)
@@ -152,7 +184,7 @@ class RunningNode(harness.NodeTest):
     def test_each_metric_is_exported(self):
         self.assertEqual(self.node.http("gateway", "PUT", "/kv/a", b"x").status, 200)
         used = named(r"^(?:admin|disk|gateway|gossip|kv|lsm|norikv|process|raft|shardhost|swim|wal)"
-                     r"_[a-z_]+(?=$|\{)") - {"disk_full"}
+                     r"_[a-z_]+(?=$|\{)") - {"disk_full", "gateway_grpc"}
 
         # A single node has no peer, so monitoring_test.py checks this metric on three nodes.
         used.remove("shardhost_clock_offset_seconds")

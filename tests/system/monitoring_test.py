@@ -111,15 +111,13 @@ class Scraping(PrometheusTest):
 
     @staticmethod
     def named_metrics():
-        """Returns the metric names used in the alerts and in the Metrics section of the guide."""
+        """Returns the metric names used in the alerts and in the monitoring guide."""
         alerts = "".join(re.findall(r"expr: (.*?)\n +\w+: ", (PROMETHEUS / "alerts.yml").read_text(
             "utf-8"), re.DOTALL))
-        guide = (harness.SOURCE / "deploy/README.md").read_text("utf-8")
-        guide = guide[guide.index("\n## Metrics\n"):guide.index("\n## Logs\n")]
+        guide = (harness.SOURCE / "deploy/docs/how-to/monitor.md").read_text("utf-8")
         return (set(re.findall(r"\b(?:admin|backup|kv|norikv|process|raft|shardhost|swim|tls)_\w+",
                                alerts)) |
-                set(re.findall(r"`([a-z]+_[a-z_]+)[`{]", guide)) - {"disk_full", "not_found",
-                                                                   "not_leader"})
+                set(re.findall(r"`([a-z]+_[a-z_]+)[`{]", guide)) - {"not_leader"})
 
     def test_dashboard_queries_and_documented_metrics_return_data(self):
         self.start(8, "1s")
@@ -142,7 +140,7 @@ class Scraping(PrometheusTest):
         """Returns whether the alert for n2 is active. A pending alert counts, because the alert
         takes a minute to fire."""
         return any(alert["labels"]["alertname"] == "NorikvProcessDown" and
-                   alert["annotations"]["summary"] == "n2 does not answer: the whole node"
+                   alert["annotations"]["summary"] == "n2 is not responding (all roles)"
                    for alert in self.api("alerts")["alerts"])
 
 

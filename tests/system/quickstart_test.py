@@ -1,11 +1,10 @@
-"""Runs the quickstart script and the commands in the README as a new user would.
+"""Runs the quickstart script and the example in proto/README.md as a new user would.
 
 The commands use the default ports, so each test runs in its own network namespace."""
 
 import contextlib
 import os
 import re
-import shlex
 import shutil
 import signal
 import subprocess
@@ -62,33 +61,31 @@ class Quickstart(unittest.TestCase):
                               stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False,
                               timeout=harness.TIMEOUT_S)
 
-    def test_quickstart_is_idempotent_and_readme_commands_work(self):
+    def test_quickstart_is_idempotent(self):
         python = self.directory / "python"
         python.mkdir()
         (python / "python3").write_text("#!/bin/sh\necho wrong python >&2; exit 1\n")
         (python / "python3").chmod(0o755)
-        commands = readme_commands("README.md")
-        self.assertGreater(len(commands), 8)
-        own_node = next(line for line in commands if line.startswith("norikv-server"))
-        commands.remove(own_node)
         pid = f"grep -o '\"pid\": *[0-9]*' {self.data}/run/server.json | tr -dc 0-9"
         script = "\n".join(("set -ex", "$quickstart", f"pid=$({pid})", "$quickstart",
                             f"[ \"$({pid})\" = \"$pid\" ]",
-                            *(line.replace("build/release", f"build/{PRESET}")
-                              for line in commands),
-                            "[ \"$(norikvctl get session)\" = 42 ]", "kill $pid",
-                            "while kill -0 $pid; do sleep 0.1; done"))
+                            "kill $pid", "while kill -0 $pid; do sleep 0.1; done"))
         done = self.run_script(script, path=f"{python}:")
-        self.assertIn("node0 runs already", done.stdout)
-        self.assertIn("good morning", done.stdout)
+        self.assertIn("node0 is already running", done.stdout)
+        self.assertIn("hello = world", done.stdout)
         self.assertIn("+ kill", done.stdout)
         self.assertNotIn("wrong python", done.stdout)
         self.assertEqual(harness.processes_of(self.data), {}, done.stdout)
 
-        words = shlex.split(own_node.replace("/var/lib/norikv", str(self.data)))
-        done = subprocess.run([harness.program("server"), *words[1:], "--print-config"],
-                              capture_output=True, check=False, timeout=harness.TIMEOUT_S)
-        self.assertEqual(done.returncode, 0, done.stderr)
+    def test_output_of_a_step_is_shown_only_if_the_step_fails(self):
+        for status in (0, 1):
+            tools = self.directory / f"tools{status}"
+            tools.mkdir()
+            (tools / "cmake").write_text(f"#!/bin/sh\necho compiler output; exit {status}\n")
+            (tools / "cmake").chmod(0o755)
+            done = self.run_script("$quickstart", path=f"{tools}:")
+            self.assertEqual(done.returncode, status, done.stdout)
+            self.assertEqual("compiler output" in done.stdout, status != 0, done.stdout)
 
     def test_rerun_restarts_only_the_killed_node(self):
         pids = f"cat {self.data}*/run/server.json | grep -o '\"pid\": *[0-9]*' | tr -dc '0-9\\n'"

@@ -1,5 +1,5 @@
-"""Checks the troubleshooting tables in deploy/README.md. Each symptom must be reproduced, either
-here or in the test listed in ELSEWHERE, and the guide must quote the programs accurately."""
+"""Checks deploy/docs/troubleshooting.md. Each symptom must be reproduced here, in the test listed
+in ELSEWHERE, or in the tests of its alert, and the guide must quote the programs accurately."""
 
 import contextlib
 import json
@@ -13,12 +13,12 @@ import unittest
 from support import harness
 from support.slow_disk import BROKEN, HANG, SlowDisk
 
-GUIDE = (harness.SOURCE / "deploy/README.md").read_text("utf-8")
+GUIDE = (harness.SOURCE / "deploy/docs/troubleshooting.md").read_text("utf-8")
 CTL = str(harness.BUILD / "services/admin/ctl/norikvctl")
 
 # Maps each symptom that is tested elsewhere to the test file and a string in that file.
 ELSEWHERE = {
-    "everything is slow": ("degraded_node_test.py", "test_tolerates_a_slow_disk"),
+    "Requests are slow": ("degraded_node_test.py", "test_tolerates_a_slow_disk"),
     "data.mdb: corrupt": ("metadata_test.py", ": corrupt"),
     "DISK_FULL": ("full_disk_test.py", "DISK_FULL"),
     "disk full; rejecting puts": ("full_disk_test.py", "disk-full"),
@@ -27,7 +27,7 @@ ELSEWHERE = {
     "loopback-only": ("addresses_test.py", "loopback-only"),
     "joining": ("replication_test.py", "joining"),
     "disk-full": ("../unit/shardhost/lifecycle/readiness_test.c", "disk-full"),
-    "a node does not get ready": ("replication_test.py", "(no response)"),
+    "The cluster does not bootstrap": ("replication_test.py", "(no response)"),
     "missing: 10.0.0.3:7447 (no response)": ("replication_test.py", "(no response)"),
     "the cluster has 16 shards, but 32 are configured":
         ("replication_test.py", "the cluster has 16 shards"),
@@ -41,19 +41,18 @@ ELSEWHERE = {
         ("../unit/shardhost/shardhost_test.c", "shutdown timed out waiting"),
     "grpc-port": ("malformed_http2_test.py", "grpc-port"),
     "NOT_LEADER": ("contract_test.py", "NOT_LEADER"),
-    "keys expire late": ("clocks_test.py", "shardhost_clock_offset_seconds"),
+    "A clock is wrong": ("clocks_test.py", "shardhost_clock_offset_seconds"),
+    "no-users": ("users_test.py", "no-users"),
+    "Nodes have different secrets": ("security_test.py", "cluster.secret_file"),
+    "the cluster is not empty": ("backup_test.py", "the cluster is not empty"),
+    "backup.await_restore is set": ("backup_test.py", "backup.await_restore is set"),
     "QUORUM_UNAVAILABLE": ("failover_test.py", "QUORUM_UNAVAILABLE"),
 }
 
 
-def symptoms():
-    """Yields the entries in the first column of the troubleshooting tables."""
-    for begin, end in (("| what the log or `/readyz`", "The address of a node may"),
-                       ("## When something is wrong", None)):
-        table = GUIDE[GUIDE.index(begin):GUIDE.index(end) if end else None]
-        yield from (line.split(" | ")[0][2:] for line in table.splitlines()
-                    if line.startswith("| ") and line.split(" | ")[0] not in
-                    ("| symptom", "| sign") and not line.startswith(begin))
+def sections():
+    """Returns the text of each symptom's section, including its heading."""
+    return GUIDE.split("\n### ")[1:]
 
 
 class Symptoms(unittest.TestCase):
@@ -77,20 +76,21 @@ class Symptoms(unittest.TestCase):
 
     def test_every_symptom_has_a_test(self):
         here = pathlib.Path(__file__).read_text("utf-8").split("class Symptoms", 1)[1]
-        found = list(symptoms())
-        self.assertGreater(len(found), 30)
-        for entry in found:
-            quoted = re.findall(r"`([^`]+)`", entry) or [entry]
-            quoted = [part.strip(" ,") for symptom in quoted for part in symptom.split("...")][-2:]
-            with self.subTest(entry):
-                test, words = next((ELSEWHERE[key] for key in ELSEWHERE if key in entry),
-                                   (None, None))
-                if test is None:
-                    self.assertTrue(any(symptom in here for symptom in quoted),
-                                    "no test covers this symptom")
-                else:
-                    text = (harness.SOURCE / "tests/system" / test).read_text("utf-8")
-                    self.assertIn(words, text)
+        self.assertGreater(len(sections()), 30)
+        for section in sections():
+            heading = section.split("\n")[0]
+            # Single words and commands are too common to identify a symptom.
+            messages = re.findall(r"`((?!norikvctl)[^`\s]+ [^`]+)`", section)
+            with self.subTest(heading):
+                self.assertTrue("\n\nAlert" in section or heading in here
+                                or any(symptom in section for symptom in ELSEWHERE)
+                                or any(message in here for message in messages),
+                                "no test covers this symptom")
+        for symptom, (test, words) in ELSEWHERE.items():
+            with self.subTest(symptom):
+                self.assertTrue(symptom in GUIDE, "the guide does not mention this symptom")
+                source = (harness.SOURCE / "tests/system" / test).read_text("utf-8")
+                self.assertTrue(words in source, f"{test} does not contain {words}")
 
     def test_a_single_node(self):
         reserve = shutil.disk_usage(harness.BUILD).total * 3 // 4
@@ -123,7 +123,7 @@ class Symptoms(unittest.TestCase):
         with contextlib.suppress(OSError):
             node.http("gateway", "PUT", "/kv/key", "lost")
         self.expect_reported(node, "exiting after a fatal error: failed to write the Raft log")
-        self.assertIn("the same node restarts again and again", GUIDE)
+        self.assertIn("A node restarts repeatedly or cannot open its data", GUIDE)
         harness.wait_for(lambda: sum(line["level"] == "ERROR" and line["target"].startswith(
             "shardhost") for line in node.log()) >= 3, "each start to fail with a reason")
         disk.set(0)
@@ -134,14 +134,14 @@ class Symptoms(unittest.TestCase):
         node.start(wait=False)
         self.expect_reported(node, "the raft log cannot be opened")
         self.assertNotEqual(node.wait_for_exit(), 0)
-        self.assertIn("exit 78 at the start", GUIDE)
+        self.assertIn("The server exits with status 78", GUIDE)
         node.flags = ("--set", "raft.lease_ms=1")
         node.start(wait=False)
         self.assertEqual(node.wait_for_exit(), 78)
         self.assertIn("raft.lease_ms", node.log_tail(3))
 
     def test_advertised_client_address(self):
-        self.assertIn("a client connects to an address that it cannot reach", GUIDE)
+        self.assertIn("Clients dial an unreachable address", GUIDE)
         node = self.node("advertise-n0", "--set", "advertise_rpc_addr=db.example:7447").start()
         self.assertIn(b'"db.example:7447"', node.http("gateway", "GET", "/meta/cluster").body)
 
@@ -234,7 +234,7 @@ class Symptoms(unittest.TestCase):
         logs = "".join(node.log_path.read_text("utf-8") for node in nodes)
         self.assertIn("joined a cluster because data_dir was empty", logs)
         with victim.paused("gossip"):
-            self.assertIn("a node is `failed`, but its keys can be used", GUIDE)
+            self.assertIn("is responding, but its gossip process is not", GUIDE)
             harness.wait_for(
                 lambda: "is responding, but its gossip process is not" in subprocess.run(
                     [CTL, "status", "--addr", nodes[0].rpc_address], check=False,
@@ -254,7 +254,7 @@ class Symptoms(unittest.TestCase):
             self.assertEqual(len(shards), 4, "the node became ready without its replicas")
         victim.kill()
         nodes[1].kill()
-        self.assertIn("some keys cannot be read or written", GUIDE)
+        self.assertIn("Shards have no leader", GUIDE)
 
         def shards():
             done = subprocess.run([CTL, "shards", "--addr", nodes[0].rpc_address], check=False,

@@ -18,7 +18,7 @@
 
 #define SUSPENDED_TEXT                                                                             \
     "deletion is suspended because a copy of this cluster has used the same backup directory; "    \
-    "see \"Cloned clusters\" in backups.md, then run norikvctl backup resume-deletion"
+    "see \"Cloned clusters\" in the manual, then run norikvctl backup resume-deletion"
 
 typedef Norikv__Internal__V1__BackupOwnership ownership_message;
 

@@ -1,8 +1,8 @@
 #pragma once
 
 /* The shardhost's metrics. Their names and labels are a public interface, documented in
- * deploy/README.md. Each module updates its own fields, and other threads may read them until the
- * role is closed. */
+ * deploy/docs/reference/metrics.md. Each module updates its own fields, and other threads may read
+ * them until the role is closed. */
 
 #include "common/service/service.h"
 #include "services/shardhost/lsm/lsm.h"

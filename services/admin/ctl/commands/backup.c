@@ -142,7 +142,7 @@ static void list_backups(struct ctl_admin *command)
     if (found != NULL && found->deletion_suspended && !command->common.json) {
         (void)fputs(
             "warning: deletion is suspended because a copy of this cluster has used the same "
-            "backup directory.\nSee \"Cloned clusters\" in backups.md, then run " CTL_PROGRAM
+            "backup directory.\nSee \"Cloned clusters\" in the manual, then run " CTL_PROGRAM
             " backup resume-deletion.\n",
             stderr);
     }

@@ -235,7 +235,7 @@ static void print_backup_warnings(const Norikv__V1__BackupStatus *backup)
     }
     if (backup->deletion_suspended) {
         (void)puts("backup  warning: a second writer was detected, so deletion is suspended; see "
-                   "\"Cloned clusters\" in backups.md");
+                   "\"Cloned clusters\" in the manual");
     }
 }
 

@@ -1,6 +1,6 @@
-/* Performs routine maintenance as described in deploy/README.md. The operator is unaware of the
- * faults and relies only on ok-to-stop. It does not wait for a node to return before it checks the
- * next one, so the product alone limits how many nodes are down. */
+/* Performs routine maintenance as described in the manual. The operator is unaware of the faults
+ * and relies only on ok-to-stop. It does not wait for a node to return before it checks the next
+ * one, so the product alone limits how many nodes are down. */
 
 #include "tests/sim/cluster/operator/calls.h"
 #include "tests/sim/cluster/operator/faults.h"

@@ -1,0 +1,30 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    container:
+      image: debian:12
+      # The system tests create network namespaces and mount file systems.
+      options: --privileged --init
+    steps:
+      # Without Git, the checkout action downloads an archive instead of cloning the repository.
+      - name: Install Git
+        run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git
+      - uses: actions/checkout@v4
+        with:
+          # The upgrade test builds the previous release from the history.
+          fetch-depth: 0
+      - name: Build and test
+        run: |
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          .ci/run

@@ -1,0 +1,466 @@
+openapi: 3.1.0
+info:
+  title: NoriKV HTTP API
+  version: 0.7.0
+  description: >-
+    The HTTP API of a NoriKV gateway. Later releases may add fields, so clients must ignore fields
+    that they do not know.
+  license: {name: Apache-2.0, identifier: Apache-2.0}
+servers:
+  - url: http://127.0.0.1:8080
+security:
+  - {}
+  - bearer: []
+  - basic: []
+
+paths:
+  /kv/{key}:
+    parameters:
+      - name: key
+        in: path
+        required: true
+        description: The percent-encoded key, which has 1 to 1,024 bytes after decoding.
+        schema: {type: string}
+    get:
+      operationId: getKey
+      summary: Read a key
+      parameters:
+        - $ref: "#/components/parameters/Consistency"
+        - $ref: "#/components/parameters/IfNoneMatch"
+      responses:
+        "200":
+          description: The key's value.
+          headers:
+            ETag: {$ref: "#/components/headers/ETag"}
+            Norikv-Ttl-Ms: {$ref: "#/components/headers/Ttl"}
+          content:
+            application/octet-stream: {}
+        "304": {$ref: "#/components/responses/NotModified"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        default: {$ref: "#/components/responses/Error"}
+    head:
+      operationId: headKey
+      summary: Read the version and TTL of a key
+      parameters:
+        - $ref: "#/components/parameters/Consistency"
+        - $ref: "#/components/parameters/IfNoneMatch"
+      responses:
+        "200":
+          description: The key exists.
+          headers:
+            ETag: {$ref: "#/components/headers/ETag"}
+            Norikv-Ttl-Ms: {$ref: "#/components/headers/Ttl"}
+        "304": {$ref: "#/components/responses/NotModified"}
+        "404": {description: The key is missing or has expired.}
+        default: {description: The request failed.}
+    put:
+      operationId: putKey
+      summary: Write a key
+      parameters:
+        - name: ttl_ms
+          in: query
+          description: The key's lifetime in milliseconds. With 0, the key never expires.
+          schema: {type: integer, minimum: 0, default: 0}
+        - $ref: "#/components/parameters/IfMatch"
+        - name: If-None-Match
+          in: header
+          description: Requires that the key not exist. Cannot be combined with If-Match.
+          schema: {const: "*"}
+        - $ref: "#/components/parameters/IdempotencyKey"
+      requestBody:
+        description: The value, which may be empty and is limited to 1 MiB.
+        content:
+          application/octet-stream: {}
+      responses:
+        "200":
+          description: The write is durable on a majority of the replicas.
+          headers:
+            ETag: {$ref: "#/components/headers/ETag"}
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [version]
+                properties:
+                  version: {$ref: "#/components/schemas/Version"}
+        "412": {$ref: "#/components/responses/Conflict"}
+        default: {$ref: "#/components/responses/Error"}
+    delete:
+      operationId: deleteKey
+      summary: Delete a key
+      parameters:
+        - $ref: "#/components/parameters/IfMatch"
+        - $ref: "#/components/parameters/IdempotencyKey"
+      responses:
+        "200":
+          description: The key no longer exists.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [tombstoned, version]
+                properties:
+                  tombstoned: {type: boolean, description: Whether the key existed.}
+                  version: {$ref: "#/components/schemas/Version"}
+        "412": {$ref: "#/components/responses/Conflict"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /health:
+    get:
+      operationId: getHealth
+      summary: Report the health of the cluster
+      security: []
+      responses:
+        "200":
+          description: The cluster is healthy or degraded.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/Health"}
+        "503":
+          description: The gateway cannot serve requests.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/Health"}
+
+  /health/quick:
+    get:
+      operationId: getQuickHealth
+      summary: Report whether shard 0 responds
+      security: []
+      responses:
+        "200":
+          description: Shard 0 responds.
+          content:
+            text/plain:
+              schema: {const: OK}
+        "503":
+          description: Shard 0 does not respond.
+          content:
+            text/plain:
+              schema: {const: UNAVAILABLE}
+
+  /healthz:
+    get:
+      operationId: getLiveness
+      summary: Check liveness
+      security: []
+      responses:
+        "200": {$ref: "#/components/responses/CheckPassed"}
+        "503": {$ref: "#/components/responses/CheckFailed"}
+
+  /readyz:
+    get:
+      operationId: getReadiness
+      summary: Check readiness
+      security: []
+      responses:
+        "200": {$ref: "#/components/responses/CheckPassed"}
+        "503": {$ref: "#/components/responses/CheckFailed"}
+
+  /metrics:
+    get:
+      operationId: getMetrics
+      summary: Export metrics
+      responses:
+        "200":
+          description: The metrics, in the format that the Accept header selects.
+          content:
+            text/plain: {}
+            application/openmetrics-text: {}
+        default: {$ref: "#/components/responses/Error"}
+
+  /settings:
+    get:
+      operationId: getSettings
+      summary: Show the effective settings
+      description: Requires administrator permission.
+      responses:
+        "200":
+          description: The settings of the process and their sources.
+          content:
+            application/yaml: {}
+        default: {$ref: "#/components/responses/Error"}
+
+  /meta/cluster:
+    get:
+      operationId: getClusterView
+      summary: List the nodes and the replicas of each shard
+      responses:
+        "200":
+          description: The cluster view.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/ClusterView"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /meta/targets:
+    get:
+      operationId: getTargets
+      summary: List the targets for Prometheus HTTP service discovery
+      responses:
+        "200":
+          description: One entry for each supervised node and each standalone process.
+          content:
+            application/json:
+              schema:
+                type: array
+                items: {$ref: "#/components/schemas/Target"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /meta/backup:
+    get:
+      operationId: getBackupStatus
+      summary: Report the state of the backup target and the last backup
+      responses:
+        "200":
+          description: The state as seen by the active admin process.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/BackupStatus"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /:
+    get:
+      operationId: getStatusPage
+      summary: Show the status page
+      responses:
+        "200":
+          description: The status page.
+          content:
+            text/html: {}
+        default: {$ref: "#/components/responses/Error"}
+
+components:
+  securitySchemes:
+    bearer: {type: http, scheme: bearer}
+    basic:
+      type: http
+      scheme: basic
+      description: The password is the token, and the user name is ignored.
+
+  parameters:
+    Consistency:
+      name: consistency
+      in: query
+      description: The read level. `strong` and `eventual` are aliases.
+      schema:
+        enum: [lease, linearizable, strong, bounded_staleness, stale_ok, eventual]
+        default: lease
+    IfMatch:
+      name: If-Match
+      in: header
+      description: Requires that the key have this version.
+      schema: {$ref: "#/components/schemas/ETag"}
+    IfNoneMatch:
+      name: If-None-Match
+      in: header
+      description: A list of entity tags, or `*`. If one matches, the response is 304.
+      schema: {type: string}
+    IdempotencyKey:
+      name: Idempotency-Key
+      in: header
+      description: A retry with the same key returns the original response. At most 128 bytes.
+      schema: {type: string, minLength: 1, maxLength: 128}
+
+  headers:
+    ETag:
+      description: The key's version.
+      required: true
+      schema: {$ref: "#/components/schemas/ETag"}
+    Ttl:
+      description: The key's remaining lifetime in milliseconds, if it has a TTL.
+      schema: {type: string, pattern: "^[0-9]+$"}
+
+  responses:
+    NotModified:
+      description: The key's version matches If-None-Match.
+      headers:
+        ETag: {$ref: "#/components/headers/ETag"}
+        Norikv-Ttl-Ms: {$ref: "#/components/headers/Ttl"}
+    NotFound:
+      description: The key is missing or has expired.
+      content:
+        application/json:
+          schema: {$ref: "#/components/schemas/Error"}
+    Conflict:
+      description: The key has a different version, or exists although it must not.
+      content:
+        application/json:
+          schema: {$ref: "#/components/schemas/Error"}
+    Error:
+      description: >-
+        The request is invalid (400, 413, 414) or unauthorized (401, 403), the cluster is overloaded
+        (429), unavailable (503) or out of space (507), the request timed out (504), or an internal
+        error occurred (500). After 500 or 504, a write may have been applied.
+      content:
+        application/json:
+          schema: {$ref: "#/components/schemas/Error"}
+    CheckPassed:
+      description: The check passed.
+      content:
+        text/plain:
+          schema: {const: "ok\n"}
+    CheckFailed:
+      description: The first line names the failed check, and further lines may explain it.
+      content:
+        text/plain:
+          schema: {type: string, pattern: "^[a-z-]+\\n"}
+
+  schemas:
+    ETag:
+      type: string
+      pattern: '^"[0-9]+\.[0-9]+"$'
+      examples: ['"3.14"']
+    Version:
+      description: The Raft term and index of a write.
+      type: object
+      required: [term, index]
+      properties:
+        term: {type: integer}
+        index: {type: integer}
+    Error:
+      type: object
+      required: [error, code]
+      properties:
+        error:
+          type: string
+          description: A message, which may start with a stable prefix such as NOT_LEADER.
+        code:
+          description: The name of the corresponding gRPC status.
+          enum: [ALREADY_EXISTS, CANCELLED, DEADLINE_EXCEEDED, FAILED_PRECONDITION, INTERNAL,
+                 INVALID_ARGUMENT, NOT_FOUND, PERMISSION_DENIED, RESOURCE_EXHAUSTED,
+                 UNAUTHENTICATED, UNAVAILABLE, UNIMPLEMENTED]
+    Health:
+      type: object
+      required: [status, reason, role, node_id, uptime_seconds, total_shards, active_shards, nodes,
+                 shards]
+      properties:
+        status: {enum: [healthy, degraded, unhealthy]}
+        reason: {type: string, description: "A code such as node-down, or empty if healthy."}
+        detail: {type: string, description: An explanation of the reason for display.}
+        role: {enum: [gateway, shardhost, gossip, admin]}
+        node_id: {type: string}
+        uptime_seconds: {type: integer}
+        cluster_version: {type: string, description: The release that every node is known to run.}
+        total_shards: {type: integer}
+        active_shards: {type: integer, description: The number of shards that have been written.}
+        keys_estimated: {type: integer, description: The estimated number of keys.}
+        data_bytes: {type: integer, description: The size of one copy of the data.}
+        replication: {$ref: "#/components/schemas/Replication"}
+        nodes:
+          type: array
+          items: {$ref: "#/components/schemas/Node"}
+        shards:
+          description: The shards that have been written. Indexes may be up to a second old.
+          type: array
+          items: {$ref: "#/components/schemas/ShardHealth"}
+    Replication:
+      description: The number of shards in each state, including the system shard.
+      type: object
+      required: [healthy, under_replicated, unavailable, unknown, single_copy,
+                 at_risk_if_a_node_fails, first_unavailable]
+      properties:
+        healthy: {type: integer}
+        under_replicated: {type: integer}
+        unavailable: {type: integer, description: Shards without a reachable leader.}
+        unknown: {type: integer, description: Shards whose leader has not reported recently.}
+        single_copy: {type: integer, description: Shards with only one following replica.}
+        at_risk_if_a_node_fails:
+          type: integer
+          description: The most shards that the failure of one more node could make unavailable.
+        first_unavailable:
+          description: The first unavailable shards. The system shard has the ID total_shards.
+          type: array
+          items: {type: integer}
+    Node:
+      description: Only the /health route of a gateway includes the optional fields.
+      type: object
+      required: [id, addr, role]
+      properties:
+        id: {type: string}
+        addr: {type: string, description: The gRPC address for clients.}
+        role:
+          description: A node is a leader if it leads at least one shard.
+          enum: [leader, follower, suspect, failed]
+        sync_us: {type: integer, description: The average latency of a log sync in microseconds.}
+        disk_free_bytes: {type: integer}
+        degraded_reason: {type: string, description: Text for display.}
+        corrupt_shards: {type: string, description: Text for display.}
+        conditions:
+          description: Codes such as disk-full, disk-slow, disk-stalled or store-fenced.
+          type: array
+          items: {type: string}
+        reporting: {type: boolean, description: Whether the node has reported recently.}
+        replicas_following: {type: integer}
+        replicas_not_following: {type: integer}
+        shards_at_risk:
+          type: integer
+          description: The number of shards that could lose their quorum without this node.
+        links_down: {type: integer}
+        previous_store_needed:
+          type: boolean
+          description: Whether shards may still need the node's previous disk.
+        lag_entries:
+          type: integer
+          description: The total number of log entries by which the node's replicas are behind.
+    ShardHealth:
+      type: object
+      required: [id, status, is_leader, raft_term, commit_index, last_applied]
+      properties:
+        id: {type: integer}
+        status: {enum: [healthy, degraded, unavailable]}
+        is_leader: {type: boolean, description: Whether the responding node leads the shard.}
+        raft_term: {type: integer}
+        commit_index: {type: integer}
+        last_applied: {type: integer}
+    ClusterView:
+      type: object
+      required: [epoch, nodes, shards]
+      properties:
+        epoch: {type: integer, description: Increases with every change.}
+        nodes:
+          type: array
+          items: {$ref: "#/components/schemas/Node"}
+        shards:
+          type: array
+          items:
+            type: object
+            required: [id, replicas]
+            properties:
+              id: {type: integer}
+              replicas:
+                type: array
+                items:
+                  type: object
+                  required: [node_id, leader]
+                  properties:
+                    node_id: {type: string}
+                    leader: {type: boolean}
+    Target:
+      type: object
+      required: [targets, labels]
+      properties:
+        targets:
+          type: array
+          items: {type: string}
+        labels:
+          type: object
+          required: [node_id]
+          properties:
+            node_id: {type: string}
+            role: {type: string, description: Present only for a standalone process.}
+    BackupStatus:
+      type: object
+      required: [target, deletion_suspended]
+      properties:
+        target: {enum: [healthy, failing, hung, unknown]}
+        deletion_suspended:
+          type: boolean
+          description: Whether a second writer has been detected at the target.
+        last_backup:
+          description: The last good backup of all shards, if there is one.
+          type: object
+          required: [started_ms, bytes]
+          properties:
+            started_ms: {type: integer, description: Milliseconds since the Unix epoch.}
+            bytes: {type: integer}
