@@ -184,9 +184,9 @@ uint64_t placement_leader_target(uint64_t from, const struct placement_load *loa
     for (size_t i = 0; i < replica_count; i++) {
         const struct placement_load *load = load_of(replicas[i].store, loads, load_count);
         if (load != NULL && least != NULL && replicas[i].voter && replicas[i].caught_up &&
-            load->leads < least->leads) {
+            load->leader_count < least->leader_count) {
             least = load;
         }
     }
-    return own != NULL && own->leads > least->leads + 1 ? least->store : 0;
+    return own != NULL && own->leader_count > least->leader_count + 1 ? least->store : 0;
 }

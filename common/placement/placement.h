@@ -66,7 +66,7 @@ uint64_t placement_displaced(uint32_t shard, uint64_t to, const struct placement
 /* The number of shards that a live store leads. */
 struct placement_load {
     uint64_t store;
-    size_t leads;
+    size_t leader_count;
 };
 
 /* Returns the store to which the leader on `from` should transfer leadership in order to balance

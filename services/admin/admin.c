@@ -90,7 +90,7 @@ static void register_role_metrics(struct role *role)
                       &role->active);
 }
 
-static void role_deinit(void **ctx)
+static void admin_deinit(void **ctx)
 {
     struct role *role = *ctx;
     if (role == NULL) {
@@ -110,8 +110,8 @@ static void role_deinit(void **ctx)
     *ctx = NULL;
 }
 
-static enum nk_err role_init(const struct nk_service_context *context, void **out_role,
-                             struct nk_text *reason)
+static enum nk_err admin_init(const struct nk_service_context *context, void **out_role,
+                              struct nk_text *reason)
 {
     struct nk_bus *bus;
     enum nk_err err = nk_bus_open(context, admin_role_ops.name, &bus, reason);
@@ -131,7 +131,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     err = admin_identity_open(&admin->identity, &admin->env->meta);
     if (err != NK_OK) {
         nk_text_printf(reason, "failed to read the admin identity: %s", nk_err_name(err));
-        role_deinit(out_role);
+        admin_deinit(out_role);
         return err;
     }
     nk_bus_join(bus, admin->identity.cluster_id);
@@ -147,7 +147,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     return NK_OK;
 }
 
-static void role_receive(void *ctx, nk_peer from, struct nk_bytes frame)
+static void admin_receive(void *ctx, nk_peer from, struct nk_bytes frame)
 {
     struct role *role = ctx;
     struct admin *admin = &role->admin;
@@ -254,7 +254,7 @@ static void update_health(struct role *role, enum target_health target_health)
     }
 }
 
-static uint64_t role_tick(void *ctx)
+static uint64_t admin_tick(void *ctx)
 {
     struct role *role = ctx;
     struct admin *admin = &role->admin;
@@ -285,7 +285,7 @@ static uint64_t role_tick(void *ctx)
 }
 
 /* Suspends the running operation, so that the next active admin process can resume it. */
-static void role_stop(void *ctx)
+static void admin_stop(void *ctx)
 {
     struct role *role = ctx;
     role->stopping = true;
@@ -295,7 +295,7 @@ static void role_stop(void *ctx)
     target_guard_stop(backup_target_guard(&role->admin));
 }
 
-static bool role_stopped(void *ctx)
+static bool admin_stopped(void *ctx)
 {
     const struct role *role = ctx;
     return has_finished_suspending(role) && !api_uses_worker(&role->admin) &&
@@ -303,7 +303,7 @@ static bool role_stopped(void *ctx)
            !target_guard_is_probing(backup_target_guard(&role->admin));
 }
 
-static enum nk_err role_fault(void *ctx, struct nk_text *reason)
+static enum nk_err admin_fault(void *ctx, struct nk_text *reason)
 {
     enum nk_err err = nk_gossip_client_fault(((struct role *)ctx)->admin.member);
     if (err != NK_OK) {
@@ -314,11 +314,11 @@ static enum nk_err role_fault(void *ctx, struct nk_text *reason)
 
 const struct nk_role_ops admin_role_ops = {
     .name = "admin",
-    .init = role_init,
-    .receive = role_receive,
-    .tick = role_tick,
-    .stop = role_stop,
-    .stopped = role_stopped,
-    .deinit = role_deinit,
-    .fault = role_fault,
+    .init = admin_init,
+    .receive = admin_receive,
+    .tick = admin_tick,
+    .stop = admin_stop,
+    .stopped = admin_stopped,
+    .deinit = admin_deinit,
+    .fault = admin_fault,
 };

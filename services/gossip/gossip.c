@@ -244,7 +244,7 @@ static void describe_self(const struct gossip *gossip, struct nk_cluster_member 
     self->supervised = gossip->context->config->server.supervised;
 }
 
-static void role_deinit(void **role)
+static void gossip_deinit(void **role)
 {
     struct gossip *gossip = *role;
     if (gossip == NULL) {
@@ -332,8 +332,8 @@ static void follow_cluster(struct gossip *gossip)
     nk_bus_set_cluster_version(bus, nk_cluster_version(gossip_view_cluster(view_of(gossip))));
 }
 
-static enum nk_err role_init(const struct nk_service_context *context, void **out_role,
-                             struct nk_text *reason)
+static enum nk_err gossip_init(const struct nk_service_context *context, void **out_role,
+                               struct nk_text *reason)
 {
     struct nk_bus *bus;
     enum nk_err err = nk_bus_open(context, gossip_role_ops.name, &bus, reason);
@@ -365,7 +365,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
         err = load_saved_state(gossip, reason);
     }
     if (err != NK_OK) {
-        role_deinit(out_role);
+        gossip_deinit(out_role);
         return err;
     }
     gossip_membership_open(context, !has_known_cluster(gossip), gossip->resolver, &gossip->metrics,
@@ -539,7 +539,7 @@ static void receive_peer_update(struct gossip *gossip, nk_peer from, struct nk_b
     }
 }
 
-static void role_receive(void *role, nk_peer from, struct nk_bytes frame)
+static void gossip_receive(void *role, nk_peer from, struct nk_bytes frame)
 {
     struct gossip *gossip = role;
     enum nk_frame_type type;
@@ -805,7 +805,7 @@ static uint64_t run_timers(struct gossip *gossip, uint64_t now)
     return nk_min_u64(next_us, now + TICK_INTERVAL_MAX_US);
 }
 
-static uint64_t role_tick(void *role)
+static uint64_t gossip_tick(void *role)
 {
     struct gossip *gossip = role;
     uint64_t now = now_us(gossip);
@@ -839,7 +839,7 @@ static uint64_t role_tick(void *role)
 
 /* ---- Shutdown ---- */
 
-static void role_stop(void *role)
+static void gossip_stop(void *role)
 {
     struct gossip *gossip = role;
     gossip->stopping = true;
@@ -847,13 +847,13 @@ static void role_stop(void *role)
 }
 
 /* Shutdown completes immediately because each tick finishes all pending work. */
-static bool role_stopped(void *role)
+static bool gossip_stopped(void *role)
 {
     return ((struct gossip *)role)->stopping;
 }
 
 /* Only a node ID conflict is fatal. After any other error, a stale view is better than no view. */
-static enum nk_err role_fault(void *role, struct nk_text *reason)
+static enum nk_err gossip_fault(void *role, struct nk_text *reason)
 {
     return gossip_membership_fault(((struct gossip *)role)->membership, reason);
 }
@@ -875,11 +875,11 @@ void gossip_targets_json(struct gossip *gossip, const struct nk_http_client *cli
 
 const struct nk_role_ops gossip_role_ops = {
     .name = "gossip",
-    .init = role_init,
-    .receive = role_receive,
-    .tick = role_tick,
-    .stop = role_stop,
-    .stopped = role_stopped,
-    .deinit = role_deinit,
-    .fault = role_fault,
+    .init = gossip_init,
+    .receive = gossip_receive,
+    .tick = gossip_tick,
+    .stop = gossip_stop,
+    .stopped = gossip_stopped,
+    .deinit = gossip_deinit,
+    .fault = gossip_fault,
 };

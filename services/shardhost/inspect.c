@@ -8,7 +8,7 @@ bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *
 {
     /* The host is the first member of the role's struct. */
     const struct host *host = role;
-    const struct replica *replica = id < host->shard_count ? host->by_id[id] : NULL;
+    const struct replica *replica = id < host->shard_count ? host->by_shard[id] : NULL;
     if (replica == NULL || replica->state != REPLICA_RUNNING) {
         return false;
     }
@@ -17,7 +17,7 @@ bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *
     struct kv_digest digest = kv_digest(replica->kv);
     *out_replica = (struct shardhost_replica){
         .store = host->identity.store,
-        .leads = status.role == RAFT_ROLE_LEADER,
+        .is_leader = status.role == RAFT_ROLE_LEADER,
         .lease_valid = status.lease_valid,
         .term = status.term,
         .last = status.last,
@@ -34,7 +34,7 @@ bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *
         out_replica->voter_count += members->members[i].after == RAFT_VOTER;
     }
     uint64_t now_us = host_now_us(host);
-    if (replica->leads && members->count > replica_replication_factor(replica)) {
+    if (replica->is_leader && members->count > replica_replication_factor(replica)) {
         out_replica->move_wait_us = nk_max_u64(replica->repair.move.until_us, now_us) - now_us;
     }
     return true;
@@ -53,7 +53,7 @@ void shardhost_inspect_store(const void *role, struct shardhost_store *out_store
 void shardhost_describe(const void *role, uint32_t id, struct nk_text *out)
 {
     const struct host *host = role;
-    const struct replica *replica = id < host->shard_count ? host->by_id[id] : NULL;
+    const struct replica *replica = id < host->shard_count ? host->by_shard[id] : NULL;
     if (replica != NULL && replica->raft != NULL) {
         raft_describe(replica->raft, out);
     }

@@ -100,7 +100,7 @@ static bool notify_durable_replicas(struct host *host);
 static bool has_failed(const struct shardhost *shardhost);
 static void open_engine(struct host *host);
 static void open_member(struct shardhost *shardhost);
-static void role_deinit(void **ctx);
+static void shardhost_deinit(void **ctx);
 
 /* ---- The tick ---- */
 
@@ -108,7 +108,7 @@ static void role_deinit(void **ctx);
  * leader without any peer, so no other event would cause this. */
 static void withdraw_leaders(struct host *host)
 {
-    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         replica_tick(replica);
     }
 }
@@ -151,7 +151,7 @@ static uint64_t advance_replicas(struct host *host)
         next_us = registry_leader_tick(host);
         dispatch_resume(host);
         (void)write_resume(host);
-        group_commit_begin(host->commit);
+        group_commit_begin(host->group_commit);
 
         /* Starting a group commit frees capacity for deferred writes. */
     } while (notify_durable_replicas(host) || write_resume(host));
@@ -165,8 +165,8 @@ static bool notify_durable_replicas(struct host *host)
     uint32_t shard;
     uint64_t persist_id;
     bool notified = false;
-    while (group_commit_take_durable(host->commit, &shard, &persist_id)) {
-        notified |= replica_id_writer_forward_persisted(host->by_id[shard], persist_id);
+    while (group_commit_take_durable(host->group_commit, &shard, &persist_id)) {
+        notified |= replica_id_writer_forward_persisted(host->by_shard[shard], persist_id);
     }
     replica_id_writer_run(host);
     return notified;
@@ -218,7 +218,7 @@ static bool has_failed(const struct shardhost *shardhost)
     return shutdown_fault(&shardhost->host) != NK_OK ||
            bootstrap_fault(&shardhost->host, &reason) != NK_OK ||
            replica_id_writer_fault(&shardhost->host) != NK_OK ||
-           group_commit_fault(shardhost->host.commit) != NK_OK;
+           group_commit_fault(shardhost->host.group_commit) != NK_OK;
 }
 
 static uint64_t check_fencing(struct host *host)
@@ -277,7 +277,7 @@ static uint64_t compaction_next_us(const struct host *host)
  * that there is no deadline. */
 struct module {
     /* Allocates the state of the module. It runs before the data directory is read, and cannot
-     * fail. Startup steps that read the disk are in role_init, because they depend on each
+     * fail. Startup steps that read the disk are in shardhost_init, because they depend on each
      * other. */
     void (*open)(struct host *host);
 
@@ -372,7 +372,7 @@ static void close_modules(struct host *host)
     }
 }
 
-static uint64_t role_tick(void *ctx)
+static uint64_t shardhost_tick(void *ctx)
 {
     struct host *host = &((struct shardhost *)ctx)->host;
     uint64_t next_us = UINT64_MAX;
@@ -392,31 +392,31 @@ static uint64_t role_tick(void *ctx)
 
 /* ---- Role callbacks ---- */
 
-static void role_stop(void *ctx)
+static void shardhost_stop(void *ctx)
 {
     shutdown_start(&((struct shardhost *)ctx)->host);
 }
 
-static bool role_stopped(void *ctx)
+static bool shardhost_stopped(void *ctx)
 {
     return shutdown_is_complete(&((struct shardhost *)ctx)->host);
 }
 
-static void role_receive(void *ctx, nk_peer from, struct nk_bytes frame)
+static void shardhost_receive(void *ctx, nk_peer from, struct nk_bytes frame)
 {
     struct shardhost *shardhost = ctx;
     dispatch_frame(&shardhost->host, from, frame);
 }
 
-static enum nk_err role_fault(void *ctx, struct nk_text *reason)
+static enum nk_err shardhost_fault(void *ctx, struct nk_text *reason)
 {
     const struct shardhost *shardhost = ctx;
     const struct host *host = &shardhost->host;
-    if (group_commit_fault(host->commit) != NK_OK) {
+    if (group_commit_fault(host->group_commit) != NK_OK) {
         const struct raftlog_fault *fault = raftlog_last_fault(host->log);
         nk_text_printf(reason, "failed to write the Raft log: %s (%s, offset %llu)",
                        nk_err_name(fault->err), fault->file, (unsigned long long)fault->offset);
-        return group_commit_fault(host->commit);
+        return group_commit_fault(host->group_commit);
     }
     if (replica_id_writer_fault(host) != NK_OK) {
         nk_text_printf(reason, "failed to write the ID of a new replica (meta/shardhost): %s",
@@ -443,15 +443,15 @@ static enum nk_err role_fault(void *ctx, struct nk_text *reason)
     }
     if (nk_gossip_client_fault(host->member) != NK_OK) {
         nk_text_add(reason, "another live shardhost has this node_id");
-        if (nk_list_empty(&host->shards)) {
+        if (nk_list_empty(&host->replicas)) {
             nk_node_id_conflict_record(host->context);
         }
     }
     return nk_gossip_client_fault(host->member);
 }
 
-static enum nk_err role_init(const struct nk_service_context *context, void **out_role,
-                             struct nk_text *reason)
+static enum nk_err shardhost_init(const struct nk_service_context *context, void **out_role,
+                                  struct nk_text *reason)
 {
     struct nk_bus *bus;
     enum nk_err err = nk_bus_open(context, shardhost_role_ops.name, &bus, reason);
@@ -468,9 +468,9 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     host->config = context->config;
     host->total_shards = context->config->cluster.total_shards;
     host->shard_count = host->total_shards + 1;
-    host->by_id = nk_alloc_zero(host->shard_count, sizeof *host->by_id);
+    host->by_shard = nk_alloc_zero(host->shard_count, sizeof *host->by_shard);
     nk_prng_init(&host->prng, context->env->random_seed);
-    nk_list_init(&host->shards);
+    nk_list_init(&host->replicas);
     kv_arena_init(&host->commands);
     nk_arena_init(&host->decode, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
     pending_open(&host->pending);
@@ -521,7 +521,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
         store_reset_load(host);
         disk_measure_space(&host->disk);
     } else {
-        role_deinit(out_role);
+        shardhost_deinit(out_role);
     }
     return err;
 }
@@ -592,7 +592,7 @@ static void open_member(struct shardhost *shardhost)
     nk_gossip_client_open(host->context, &self, &host->member);
 }
 
-static void role_deinit(void **ctx)
+static void shardhost_deinit(void **ctx)
 {
     struct shardhost *shardhost = *ctx;
     if (shardhost == NULL) {
@@ -604,7 +604,7 @@ static void role_deinit(void **ctx)
     metrics_close(&host->metrics);
     pending_close(&host->pending);
     leader_events_close(&host->leader_events);
-    group_commit_close(&host->commit);
+    group_commit_close(&host->group_commit);
     raftlog_close(&host->log);
     if (host->engine != NULL) {
         lsm_engine_close(&host->engine);
@@ -621,7 +621,8 @@ static void role_deinit(void **ctx)
     nk_arena_deinit(&host->commands);
     nk_buf_deinit(&host->scratch);
     nk_buf_deinit(&host->value);
-    nk_free(host->by_id);
+    nk_buf_deinit(&host->prefetch_keys);
+    nk_free(host->by_shard);
     struct nk_bus *bus = host->context->bus;
     nk_bus_close(&bus);
     nk_free(shardhost);
@@ -630,13 +631,13 @@ static void role_deinit(void **ctx)
 
 const struct nk_role_ops shardhost_role_ops = {
     .name = "shardhost",
-    .init = role_init,
-    .receive = role_receive,
-    .tick = role_tick,
-    .stop = role_stop,
-    .stopped = role_stopped,
-    .deinit = role_deinit,
-    .fault = role_fault,
+    .init = shardhost_init,
+    .receive = shardhost_receive,
+    .tick = shardhost_tick,
+    .stop = shardhost_stop,
+    .stopped = shardhost_stopped,
+    .deinit = shardhost_deinit,
+    .fault = shardhost_fault,
 };
 
 bool shardhost_is_replaceable(const struct nk_config *config, const struct nk_fs *fs)

@@ -14,7 +14,7 @@ extern const struct nk_role_ops shardhost_role_ops;
 struct shardhost_replica {
     /* The store ID of this process. */
     uint64_t store;
-    bool leads;
+    bool is_leader;
     bool lease_valid;
     uint64_t term;
 

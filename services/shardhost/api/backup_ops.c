@@ -128,7 +128,7 @@ bool backup_ops_admit_restore(const struct request *request)
 
 bool backup_ops_must_reject_clients(const struct host *host)
 {
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
         if (replica->state == REPLICA_RUNNING && replica_restore_error(replica) != NULL) {
             return true;
         }
@@ -286,7 +286,7 @@ void backup_ops_serve(struct host *host, struct caller caller,
 {
     struct nk_bytes bytes = nk_bytes_of(request->request.data, request->request.len);
     struct replica *replica =
-        request->shard < host->total_shards ? host->by_id[request->shard] : NULL;
+        request->shard < host->total_shards ? host->by_shard[request->shard] : NULL;
     if (replica != NULL && (replica->state != REPLICA_RUNNING || replica->installer.installing)) {
         replica = NULL;
     }

@@ -173,11 +173,11 @@ static void dispatch_request(struct host *host, struct caller caller,
         .bytes = nk_bytes_of(request->request.data, request->request.len),
     };
     const char *leader =
-        host->by_id[request->shard] == NULL ? gossiped_leader(host, request->shard) : "";
+        host->by_shard[request->shard] == NULL ? gossiped_leader(host, request->shard) : "";
     if (leader[0] == '\0') {
         initial_replicas_create(host, request->shard);
     }
-    accepted.replica = host->by_id[request->shard];
+    accepted.replica = host->by_shard[request->shard];
     if (accepted.replica != NULL) {
         dispatch_to_replica(&accepted);
     } else {
@@ -198,7 +198,7 @@ static const char *gossiped_leader(const struct host *host, uint32_t id)
 /* Returns whether the shard has other replicas that can take over when this host shuts down. */
 static bool has_other_replicas(const struct host *host, uint32_t id)
 {
-    const struct replica *replica = id < host->shard_count ? host->by_id[id] : NULL;
+    const struct replica *replica = id < host->shard_count ? host->by_shard[id] : NULL;
     return replica != NULL && replica->state == REPLICA_RUNNING &&
            raft_current_configuration(replica->raft)->count > 1;
 }
@@ -209,9 +209,9 @@ static void dispatch_to_replica(const struct request *request)
     struct host *host = replica->host;
     if (replica->state != REPLICA_RUNNING) {
         replica_reject_request(replica, request->caller);
-    } else if (!replica->leads && replica->may_lead && !request->read_index_applied) {
+    } else if (!replica->is_leader && replica->may_lead && !request->read_index_applied) {
         await_leader(request);
-    } else if (request_is_write(request) && !replica->leads) {
+    } else if (request_is_write(request) && !replica->is_leader) {
         replies_not_leader(host->replies, request->caller, replica_leader_node(replica));
     } else {
         operation_of(request->op)->serve_replica(request);
@@ -226,7 +226,7 @@ static void await_leader(const struct request *request)
     const char *message;
 
     /* An election requires a writable log. */
-    enum nk_err err = group_commit_check_writable(host->commit, &message);
+    enum nk_err err = group_commit_check_writable(host->group_commit, &message);
     if (err == NK_OK && replica_id_writer_lacks_space(replica)) {
         err = NK_NO_SPACE;
         message = disk_full_message(&host->disk);

@@ -61,7 +61,7 @@ void get_serve(const struct request *get)
     /* A new replica has no data yet, so it cannot serve even stale reads. */
     bool is_new = status.applied == 0 && status.persisted == 0;
     if (get->read_index_applied || (mode == READ_STALE && !is_new) ||
-        (mode == READ_BOUNDED_STALENESS && !replica->leads && is_fresh(replica))) {
+        (mode == READ_BOUNDED_STALENESS && !replica->is_leader && is_fresh(replica))) {
         look_up_value(get, key);
         return;
     }
@@ -113,7 +113,7 @@ static bool may_be_stale(const struct request *get)
     const struct replica *replica = get->replica;
     struct nk_bytes key;
     enum read_mode mode;
-    return !replica->leads && parse_get(get, &key, &mode) &&
+    return !replica->is_leader && parse_get(get, &key, &mode) &&
            (mode == READ_STALE || (mode == READ_BOUNDED_STALENESS && is_fresh(replica)));
 }
 
@@ -160,8 +160,7 @@ static bool parse_get(const struct request *get, struct nk_bytes *out_key, enum 
 static void read_value_run(struct nk_job *job)
 {
     struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
-    read->err =
-        kv_reader_get(&read->reader, nk_buf_bytes(&read->names), &read->found, &read->value);
+    read->err = kv_reader_get(&read->reader, nk_buf_bytes(&read->keys), &read->found, &read->value);
 }
 
 static void read_value_done(struct nk_job *job)
@@ -270,7 +269,7 @@ static void complete_get(const struct request *get, enum nk_err err, const struc
         respond_not_found(get);
         return;
     }
-    if (!replica->leads) {
+    if (!replica->is_leader) {
         replies_not_leader(replica->host->replies, get->caller, replica_leader_node(replica));
         return;
     }

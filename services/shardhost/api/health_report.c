@@ -63,7 +63,7 @@ static size_t list_corrupt_only_copies(const struct host *host, struct nk_text *
     if (host->totals.quarantined_count == 0) {
         return 0;
     }
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
         bool only_copy = replica->state == REPLICA_QUARANTINED &&
                          !lifecycle_has_other_replicas(host, replica->shard_id);
         if (only_copy && ++count <= LISTED_MAX && out != NULL) {
@@ -158,13 +158,13 @@ static void build_report(const struct host *host,
 {
     uint64_t now_us = host_now_us(host);
     for (uint32_t id = 0; id < host->shard_count; id++) {
-        const struct replica *replica = host->by_id[id];
+        const struct replica *replica = host->by_shard[id];
         if (replica == NULL || replica->state == REPLICA_REMOVED) {
             continue;
         }
         if (replica->state != REPLICA_RUNNING) {
             append_u32(&arrays->corrupt_shards, id);
-        } else if (replica->leads) {
+        } else if (replica->is_leader) {
             add_group(replica, now_us / NK_US_PER_MS, arrays);
         }
     }

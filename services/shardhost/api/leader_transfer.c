@@ -224,7 +224,7 @@ void leader_transfer_serve_shard(const struct request *request)
     if (target.to[0] == '\0') {
         replies_add(replica->host->replies, request->caller, NK_INVALID,
                     "the request does not specify a replica", NULL);
-    } else if (!replica->leads || replica->transferring) {
+    } else if (!replica->is_leader || replica->transferring) {
         redirect_transfer(request, replica_leader_node(replica));
     } else {
         advance_transfer(request, &target);
@@ -269,9 +269,9 @@ static void reply_drain_status(const struct host *host, struct caller caller)
     response.remaining = pointers;
     for (uint32_t id = 0; leader_balance_drain(host).since_us != 0 && id < host->total_shards;
          id++) {
-        if (host->by_id[id] != NULL && host->by_id[id]->leads) {
+        if (host->by_shard[id] != NULL && host->by_shard[id]->is_leader) {
             add_remaining_leader(remaining, &response.n_remaining,
-                                 leader_balance_blocked_reason(host->by_id[id]), id);
+                                 leader_balance_blocked_reason(host->by_shard[id]), id);
         }
     }
     for (size_t i = 0; i < response.n_remaining; i++) {

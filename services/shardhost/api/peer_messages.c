@@ -119,7 +119,7 @@ static void process_peer_events(struct host *host)
 static bool should_create_replica(const struct host *host, const struct peers_event *event)
 {
     enum raft_message_type type = event->message->type;
-    return host->by_id[event->shard] == NULL &&
+    return host->by_shard[event->shard] == NULL &&
            event->message->to > host->replica_ids.highest[event->shard] &&
            event->message->to < ID_LIMIT &&
            (type == RAFT_MESSAGE_APPEND || type == RAFT_MESSAGE_VOTE ||
@@ -150,7 +150,7 @@ static void receive_log_time_report(struct replica *replica, const struct peers_
     struct log_time time = {event->time.log_ms, event->time.term};
     uint64_t now_us = host_now_us(replica->host);
     log_clock_receive_report(&replica->clock, members, event->message->from, time, now_us);
-    if (replica->leads) {
+    if (replica->is_leader) {
         log_clock_catch_up(&replica->clock, members, replica->replica_id, now_us);
     }
 }
@@ -159,7 +159,7 @@ static void receive_log_time_report(struct replica *replica, const struct peers_
 static void follow_leader_clock(struct replica *replica, const struct peers_event *event)
 {
     const struct raft_message *message = event->message;
-    if (carries_log_time(event) && message->type == RAFT_MESSAGE_APPEND && !replica->leads) {
+    if (carries_log_time(event) && message->type == RAFT_MESSAGE_APPEND && !replica->is_leader) {
         log_clock_follow(&replica->clock, (struct log_time){event->time.log_ms, message->term},
                          host_now_us(replica->host));
     }
@@ -177,10 +177,10 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
     if (event->shard >= host->shard_count) {
         return;
     }
-    struct replica *replica = host->by_id[event->shard];
+    struct replica *replica = host->by_shard[event->shard];
     struct raft_message copy = *event->message;
     const struct raft_message *message = &copy;
-    if (copy.to == 0 && replica != NULL && replica->leads) {
+    if (copy.to == 0 && replica != NULL && replica->is_leader) {
         /* Probes from destroy_probe_leaders do not know the leader's replica ID. */
         copy.to = replica->replica_id;
     }
@@ -210,7 +210,7 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
                                              &reply)) {
         peers_send(host->peers, event->shard, &reply, (struct peers_time){0});
     }
-    if (replica != NULL && !replica->leads &&
+    if (replica != NULL && !replica->is_leader &&
         raft_message_removes_replica(message, replica->replica_id, replica->term)) {
         destroy_begin(replica);
     }
@@ -221,7 +221,7 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
 static void step_all_replicas(struct host *host, enum raft_event_type type, uint64_t store)
 {
     struct raft_event event = {.type = type, .u.store = store};
-    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         if (replica_is_participating(replica)) {
             (void)replica_step(replica, &event, NULL);
         }
@@ -250,8 +250,8 @@ static void send_commit_indexes(struct host *host, enum work_queue queue, uint64
     struct replica *replica;
     while ((replica = work_batch_pop(&batch)) != NULL) {
         work_queue_add(replica, queue);
-        for (size_t i = 0; i < replica->last_step.due_count; i++) {
-            if (replica->last_step.due[i].store == store) {
+        for (size_t i = 0; i < replica->last_step.pending_append_count; i++) {
+            if (replica->last_step.pending_appends[i].store == store) {
                 bool withheld = admission_withholds_entries(replica, store);
                 send_appends(replica, store,
                              withheld ? 0 : peers_available_window(replica->host->peers, store));
@@ -274,9 +274,10 @@ static bool send_urgent_appends(struct replica *replica)
 {
     uint64_t stores[2 * RAFT_MEMBERS_MAX];
     size_t count = 0;
-    for (size_t i = 0; i < replica->last_step.due_count && count < NK_COUNT_OF(stores); i++) {
-        if (replica->last_step.due[i].now) {
-            stores[count++] = replica->last_step.due[i].store;
+    for (size_t i = 0; i < replica->last_step.pending_append_count && count < NK_COUNT_OF(stores);
+         i++) {
+        if (replica->last_step.pending_appends[i].now) {
+            stores[count++] = replica->last_step.pending_appends[i].store;
         }
     }
     bool any_reachable = false;
@@ -324,7 +325,7 @@ uint64_t peer_messages_flush(struct host *host)
 static size_t cached_bytes_with_limit(const struct host *host, bool awaited, size_t limit)
 {
     size_t sum = 0;
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
         if (replica_is_participating(replica) && replica->retention.entries_awaited == awaited) {
             sum += nk_min_size(replica->log.retained_bytes, limit);
         }
@@ -363,14 +364,14 @@ static void trim_entry_cache(struct host *host)
         return;
     }
     budget_bytes -= budget_bytes / 8;
-    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         replica->retention.entries_awaited =
             replica_is_participating(replica) && raft_has_lagging_follower(replica->raft);
     }
     size_t awaited_limit = find_cache_limit(host, true, budget_bytes);
     size_t awaited_bytes = cached_bytes_with_limit(host, true, awaited_limit);
     size_t other_limit = find_cache_limit(host, false, budget_bytes - awaited_bytes);
-    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         if (replica_is_participating(replica)) {
             trim_replica_cache(replica,
                                replica->retention.entries_awaited ? awaited_limit : other_limit);
@@ -399,8 +400,8 @@ void peer_messages_begin_shutdown(struct host *host)
     /* Announce the shutdown first, so that peers do not rebalance leaders back to this host. */
     leader_balance_tick(host);
     peers_request_all_heartbeats(host->peers);
-    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
-        if (replica->leads && replica_has_peers(replica)) {
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
+        if (replica->is_leader && replica_has_peers(replica)) {
             transfer_or_step_down(replica);
         }
     }
@@ -408,7 +409,7 @@ void peer_messages_begin_shutdown(struct host *host)
 
 bool peer_messages_has_remote_replicas(const struct host *host)
 {
-    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         if (replica_has_peers(replica)) {
             return true;
         }
@@ -418,8 +419,8 @@ bool peer_messages_has_remote_replicas(const struct host *host)
 
 bool peer_messages_shutdown_complete(const struct host *host)
 {
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
-        if (replica_has_peers(replica) && (replica->leads || replica->leader_store == 0)) {
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
+        if (replica_has_peers(replica) && (replica->is_leader || replica->leader_store == 0)) {
             return false;
         }
     }

@@ -71,9 +71,9 @@ static bool can_remove_node(const struct host *host, const char *node_id, struct
     for (uint32_t id = 0; id < host->shard_count; id++) {
         const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, id);
         struct nk_cluster_shard local;
-        if (shard == NULL && host->by_id[id] != NULL) {
+        if (shard == NULL && host->by_shard[id] != NULL) {
             /* Gossip has restarted, and the shard has not had a leader since. */
-            replica_describe(host->by_id[id], &local);
+            replica_describe(host->by_shard[id], &local);
             shard = &local;
         }
         if (shard != NULL) {
@@ -141,7 +141,7 @@ static void remove_without_registry(struct host *host, struct caller caller, con
 
 static const char *system_leader_node(const struct host *host)
 {
-    const struct replica *system = host->by_id[host->total_shards];
+    const struct replica *system = host->by_shard[host->total_shards];
     const struct nk_cluster_shard *gossiped =
         nk_cluster_shard(nk_gossip_client_cluster(host->member), host->total_shards);
     if (system != NULL && replica_is_participating(system)) {
@@ -199,7 +199,7 @@ bool remove_node_is_complete(const struct host *host)
         !nk_gossip_client_registered(host->member)) {
         return false;
     }
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
         const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, replica->shard_id);
         if (shard == NULL || shard->leader_node[0] == '\0' ||
             replica_position(shard, host->config->node_id) < shard->replica_count) {

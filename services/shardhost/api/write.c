@@ -39,7 +39,7 @@ static bool shard_accepts_write(struct replica *replica);
 static enum nk_err defer_write(const struct request *write, const char **out_message);
 static void reject_deferred_writes(struct host *host);
 static void propose_write(const struct request *write);
-static enum nk_err prefetch_blocks(const struct request *write, struct nk_bytes names,
+static enum nk_err prefetch_blocks(const struct request *write, struct nk_bytes keys,
                                    const char **out_message);
 
 void write_serve(const struct request *write)
@@ -130,7 +130,7 @@ static enum nk_err check_write_admission(const struct request *write, const char
     }
 
     /* Leadership may have been lost while the blocks were being prefetched. */
-    if (!write->replica->leads) {
+    if (!write->replica->is_leader) {
         *out_message = "NOT_LEADER";
         return NK_NOT_LEADER;
     }
@@ -142,7 +142,7 @@ static enum nk_err check_write_admission(const struct request *write, const char
     bool is_put = op_of(write) != KV_OP_DELETE && write->replica->shard_id != host->total_shards;
     enum nk_err err = admission_check_write(write->replica, is_put, out_message);
     if (err == NK_OK) {
-        err = group_commit_check_writable(host->commit, out_message);
+        err = group_commit_check_writable(host->group_commit, out_message);
     }
     if (err == NK_OK && commit_is_overdue(write->replica)) {
         *out_message = "OVERLOADED: earlier writes to the shard are taking too long to commit";
@@ -165,7 +165,7 @@ static bool lsm_accepts_write(struct host *host, uint64_t wait_us, uint64_t now_
 static bool host_accepts_write(struct host *host)
 {
     uint64_t now_us = host_now_us(host);
-    return !group_commit_full(host->commit) &&
+    return !group_commit_full(host->group_commit) &&
            lsm_accepts_write(
                host, lsm_engine_write_wait_us(host->engine, host->totals.entry_bytes, now_us),
                now_us);
@@ -213,7 +213,7 @@ static void reject_deferred_writes(struct host *host)
 {
     const char *message;
     if (host->stopping || admission_is_restricted(host) ||
-        group_commit_check_writable(host->commit, &message) != NK_OK) {
+        group_commit_check_writable(host->group_commit, &message) != NK_OK) {
         WORK_QUEUE_FOR_EACH (replica, host, WORK_PROPOSE) {
             reject_inadmissible_writes(replica);
         }
@@ -237,17 +237,17 @@ static void propose_write(const struct request *write)
     enum kv_op op = op_of(write);
     struct kv_stamp stamp = replica_stamp(replica);
     const char *message = "NOT_LEADER";
-    /* On NK_WOULD_BLOCK, host->value lists the keys whose blocks must be prefetched. */
-    enum nk_err err = write->blocks_fetched
-                          ? kv_request_check(replica->kv, op, write->bytes)
-                          : kv_prefetch(replica->kv, op, &stamp, write->bytes, &host->value);
+    /* On NK_WOULD_BLOCK, host->prefetch_keys lists the keys whose blocks must be prefetched. */
+    enum nk_err err = write->blocks_prefetched ? kv_request_check(replica->kv, op, write->bytes)
+                                               : kv_prefetch(replica->kv, op, &stamp, write->bytes,
+                                                             &host->prefetch_keys);
     if (err == NK_OK) {
         err = replica_propose(write, op, &stamp);
 
         /* The caller has already checked that the shard has capacity for the entry. */
         NK_ASSERT(err != NK_BUSY);
     } else if (err == NK_WOULD_BLOCK) {
-        err = prefetch_blocks(write, nk_buf_bytes(&host->value), &message);
+        err = prefetch_blocks(write, nk_buf_bytes(&host->prefetch_keys), &message);
     } else {
         /* The state machine validates requests more strictly than the gateway does. */
         message = "the request is malformed or exceeds a size limit";
@@ -259,13 +259,13 @@ static void propose_write(const struct request *write)
 
 /* ---- Prefetching ---- */
 
-static void prefetch_run(struct nk_job *job)
+static void write_prefetch_run(struct nk_job *job)
 {
     struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
-    read->err = kv_reader_fetch(&read->reader, nk_buf_bytes(&read->names));
+    read->err = kv_reader_fetch(&read->reader, nk_buf_bytes(&read->keys));
 }
 
-static void prefetch_done(struct nk_job *job)
+static void write_prefetch_done(struct nk_job *job)
 {
     struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
     struct replica *replica = read->replica;
@@ -281,17 +281,17 @@ static void prefetch_done(struct nk_job *job)
         replies_add(host->replies, fetched->caller, NK_BUSY, HOST_SHORTAGE_TEXT, NULL);
     } else if (fetched != NULL && fetched->deadline_us > host_now_us(host)) {
         struct request write = *fetched;
-        write.blocks_fetched = true;
+        write.blocks_prefetched = true;
         write_serve(&write);
     }
     table_read_end(read);
 }
 
-static enum nk_err prefetch_blocks(const struct request *write, struct nk_bytes names,
+static enum nk_err prefetch_blocks(const struct request *write, struct nk_bytes keys,
                                    const char **out_message)
 {
     *out_message = "OVERLOADED: too many pending disk reads";
-    return table_read_begin(write, names, prefetch_run, prefetch_done);
+    return table_read_begin(write, keys, write_prefetch_run, write_prefetch_done);
 }
 
 void write_open(struct host *host)

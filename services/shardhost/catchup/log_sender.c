@@ -344,7 +344,7 @@ static void send_entries(struct log_stream *stream, struct replica *replica,
  * chunk. */
 static bool send_chunk_to_group(struct log_stream *stream, uint32_t id)
 {
-    struct replica *replica = stream->host->by_id[id];
+    struct replica *replica = stream->host->by_shard[id];
     struct group_cursor *group = &stream->groups[id];
     struct raft_lagging_follower follower;
 

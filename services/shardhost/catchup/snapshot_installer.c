@@ -128,7 +128,7 @@ static bool can_start_fetch(const struct replica *replica)
         return false;
     }
     /* A corrupt leader must transfer leadership before it can fetch a snapshot. */
-    bool leads = replica->leads || replica->leader_store == host->identity.store;
+    bool leads = replica->is_leader || replica->leader_store == host->identity.store;
     return replica->last_step.offered_snapshot != NULL && !leads && replica->leader_store != 0 &&
            !host->stopping &&
            (can_skip(replica) ||
@@ -285,7 +285,7 @@ void snapshot_installer_receive(struct host *host, struct nk_bytes content)
         (const Norikv__Internal__V1__CheckpointChunk *)nk_unpack(
             &norikv__internal__v1__checkpoint_chunk__descriptor, content, &arena);
     const struct replica *replica =
-        chunk != NULL && chunk->shard < host->shard_count ? host->by_id[chunk->shard] : NULL;
+        chunk != NULL && chunk->shard < host->shard_count ? host->by_shard[chunk->shard] : NULL;
     if (replica != NULL && replica->installer.fetch != NULL) {
         receive_chunk(replica->installer.fetch, chunk);
     }
@@ -317,7 +317,7 @@ static void log_snapshot_position(struct snapshot_fetch *fetch)
     };
     raftlog_stage(replica->host->log, &state);
     nk_buf_deinit(&configuration);
-    fetch->commit = group_commit_next(replica->host->commit);
+    fetch->commit = group_commit_next(replica->host->group_commit);
 }
 
 static void replace_tables_run(struct nk_job *job)
@@ -353,7 +353,7 @@ static void advance_install(struct snapshot_fetch *fetch)
         submit_stage_job(fetch, STAGE_REPLACE, replace_tables_run, replace_tables_done);
     } else if (fetch->commit == 0) {
         log_snapshot_position(fetch);
-    } else if (group_commit_written(replica->host->commit, fetch->commit) &&
+    } else if (group_commit_written(replica->host->group_commit, fetch->commit) &&
                !replica->apply.fetching) {
         char directory[64];
         directory_of(replica->shard_id, fetch->number, directory);
@@ -446,7 +446,7 @@ static void start_skip(struct snapshot_fetch *fetch)
 static void finish_skip(struct snapshot_fetch *fetch)
 {
     struct replica *replica = fetch->replica;
-    if (!group_commit_written(replica->host->commit, fetch->commit)) {
+    if (!group_commit_written(replica->host->group_commit, fetch->commit)) {
         return;
     }
     replica->installer.installing = false;
@@ -578,7 +578,7 @@ static void adopt_copy(struct host *host, const struct leftover *leftover)
     char directory[64];
     directory_of(leftover->shard, leftover->number, directory);
     struct replica *replica =
-        leftover->shard < host->shard_count ? host->by_id[leftover->shard] : NULL;
+        leftover->shard < host->shard_count ? host->by_shard[leftover->shard] : NULL;
     struct lsm_copy *copy = NULL;
     if (replica == NULL || replica->raft == NULL || replica->installer.fetch != NULL ||
         lsm_copy_open(host->engine, directory, &copy) != NK_OK) {

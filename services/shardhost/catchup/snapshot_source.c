@@ -330,7 +330,7 @@ void snapshot_source_run(struct replica *replica)
     struct checkpoint *checkpoint = replica->source.checkpoint;
     const struct raft_snapshot *offered = replica->last_step.offered_snapshot;
     bool wanted = replica->last_step.snapshot_wanted;
-    if (replica->state != REPLICA_RUNNING || !replica->leads || host->stopping) {
+    if (replica->state != REPLICA_RUNNING || !replica->is_leader || host->stopping) {
         release_checkpoint(checkpoint);
     } else if (checkpoint == NULL) {
         if (wanted && raft_has_snapshot_waiter(replica->raft) &&
@@ -388,7 +388,7 @@ static void serve_follower(struct host *host, nk_peer from,
                            const Norikv__Internal__V1__CheckpointRequest *request)
 {
     const struct replica *replica =
-        request->shard < host->shard_count ? host->by_id[request->shard] : NULL;
+        request->shard < host->shard_count ? host->by_shard[request->shard] : NULL;
     struct checkpoint *checkpoint = replica != NULL ? replica->source.checkpoint : NULL;
     if (!is_readable(checkpoint, request->checkpoint) || strlen(request->file) >= FILE_NAME_SIZE) {
         Norikv__Internal__V1__CheckpointChunk error = NORIKV__INTERNAL__V1__CHECKPOINT_CHUNK__INIT;

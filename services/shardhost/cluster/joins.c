@@ -199,7 +199,7 @@ uint64_t joins_find_unjoined_store(const struct host *host, const char *node_id)
 static size_t list_known_stores(const struct host *host, uint64_t stores[NK_STORES_MAX])
 {
     size_t count = peer_addresses_all_stores(host, stores, NK_STORES_MAX);
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
         const struct raft_configuration *members =
             replica_is_participating(replica) ? raft_current_configuration(replica->raft) : NULL;
         for (size_t i = 0; members != NULL && i < members->count; i++) {

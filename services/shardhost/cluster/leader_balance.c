@@ -107,9 +107,10 @@ static void evacuate_leaders(struct host *host, uint64_t now_us)
      * Repeating the request keeps the transfer open until the backlog has been sent. */
     bool congested = peers_are_congested(host->peers);
     size_t count = 0;
-    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         bool in_progress = replica->transferring;
-        if (!replica->leads || (in_progress ? !congested : now_us < replica->balance.retry_us)) {
+        if (!replica->is_leader ||
+            (in_progress ? !congested : now_us < replica->balance.retry_us)) {
             continue;
         }
         raft_id successor = find_better_leader(replica);
@@ -146,11 +147,11 @@ static uint64_t transfer_delay_us(const struct host *host)
 static void probe_slow_log(struct host *host, uint64_t now_us)
 {
     if (!condition_awaits_recovery(&host->disk.slow_log, now_us) || host->stopping ||
-        fencing_is_fenced(host) || !group_commit_idle(host->commit)) {
+        fencing_is_fenced(host) || !group_commit_idle(host->group_commit)) {
         return;
     }
     for (uint32_t id = 0; id < host->shard_count; id++) {
-        const struct replica *replica = host->by_id[id];
+        const struct replica *replica = host->by_shard[id];
         if (replica != NULL && replica_is_participating(replica) && replica->log.term_staged != 0) {
             replica_stage_hard_state(replica);
             return;

@@ -173,8 +173,8 @@ static void start_read(struct replica *system, raft_index applied)
 /* Returns the system shard if this host is its established leader, and NULL otherwise. */
 static struct replica *led_system_shard(const struct host *host, struct raft_status *out_status)
 {
-    struct replica *system = host->by_id[host->total_shards];
-    if (system == NULL || !system->leads || host->stopping) {
+    struct replica *system = host->by_shard[host->total_shards];
+    if (system == NULL || !system->is_leader || host->stopping) {
         return NULL;
     }
     raft_get_status(system->raft, host_now_us(host) / NK_US_PER_MS, out_status);

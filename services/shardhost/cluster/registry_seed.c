@@ -73,7 +73,7 @@ static bool is_initial_store(const struct host *host, const struct nk_cluster_re
 static enum nk_err add_initial_stores(const struct host *host, struct nk_cluster_registry *registry)
 {
     const struct raft_configuration *members =
-        raft_current_configuration(host->by_id[host->total_shards]->raft);
+        raft_current_configuration(host->by_shard[host->total_shards]->raft);
     enum nk_err err = NK_OK;
     for (size_t i = 0; i < members->count && err == NK_OK; i++) {
         uint64_t store = members->members[i].store;
@@ -224,7 +224,7 @@ static void place_new_shards(const struct host *host, struct nk_cluster_registry
         }
         struct placement_plan plan;
         first->first_replica_id = 1;
-        if (host->by_id[shard] != NULL) {
+        if (host->by_shard[shard] != NULL) {
             /* The group already exists although no configuration was recorded, so no other store
              * may create it. */
             plan = placement_initial(shard, 1, host->identity.store, stores, count);

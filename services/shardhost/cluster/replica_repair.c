@@ -137,7 +137,7 @@ static void count_replica(struct stores *stores, uint64_t store)
 
 static void count_replicas(const struct host *host, struct stores *stores)
 {
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
         const struct raft_configuration *members =
             replica_is_participating(replica) ? raft_current_configuration(replica->raft) : NULL;
         for (size_t i = 0; members != NULL && i < members->count; i++) {
@@ -156,11 +156,11 @@ static size_t plan_transfers(const struct host *host, struct stores *stores)
     size_t eligible = 0;
     for (size_t i = 0; i < stores->count; i++) {
         if (leader_balance_is_eligible(host, stores->loads[i].store)) {
-            total += stores->loads[i].leads;
+            total += stores->loads[i].leader_count;
             eligible++;
         } else {
             /* An artificially high load prevents the store from being chosen. */
-            stores->loads[i].leads = SIZE_MAX / 2;
+            stores->loads[i].leader_count = SIZE_MAX / 2;
         }
     }
     const struct placement_load *own = load_of(stores, host->identity.store);
@@ -168,7 +168,7 @@ static size_t plan_transfers(const struct host *host, struct stores *stores)
         return 0;
     }
     size_t mean = total / eligible;
-    return own->leads > mean ? nk_min_size(own->leads - mean, TRANSFERS_MAX) : 1;
+    return own->leader_count > mean ? nk_min_size(own->leader_count - mean, TRANSFERS_MAX) : 1;
 }
 
 /* ---- Replicas ---- */
@@ -384,7 +384,7 @@ static uint64_t sole_voter(const struct placement_plan *current)
 static bool restore_sole_vote(struct replica *replica, const struct placement_plan *current)
 {
     const struct host *host = replica->host;
-    const struct replica *system = host->by_id[host->total_shards];
+    const struct replica *system = host->by_shard[host->total_shards];
     struct placement_plan system_plan;
     if (sole_voter(current) == 0 || system == NULL || !replica_is_participating(system) ||
         !group_plan_current(system->raft, &system_plan)) {
@@ -422,8 +422,8 @@ static bool rebalance_leader(struct replica *replica, const struct placement_pla
         /* A failed transfer is retried in a later review. */
         if (members->members[i].store == to &&
             replica_transfer_leadership(replica, members->members[i].id) == NK_OK) {
-            load_of(stores, from)->leads--;
-            load_of(stores, to)->leads++;
+            load_of(stores, from)->leader_count--;
+            load_of(stores, to)->leader_count++;
         }
     }
     return to != 0;
@@ -450,9 +450,9 @@ static bool may_start_copy(const struct copies *copies)
 static struct copies count_copies(const struct host *host, struct stores *stores)
 {
     struct copies copies = {0};
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
         struct placement_plan current;
-        if (replica->leads && group_plan_current(replica->raft, &current) &&
+        if (replica->is_leader && group_plan_current(replica->raft, &current) &&
             has_learner_catching_up(host, &current, stores)) {
             add_copy(&copies, replica);
         }
@@ -473,12 +473,12 @@ static bool review_groups(struct host *host, struct stores *stores, size_t trans
     size_t transfer_count = 0;
     bool waiting = awaits_new_store(host, stores);
     bool changing = waiting;
-    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         struct placement_plan current;
         if (replica->state == REPLICA_REPAIRING) {
             changing |= move_vote_off_corrupt_replica(replica);
         }
-        if (!replica->leads || replica->state == REPLICA_QUARANTINED) {
+        if (!replica->is_leader || replica->state == REPLICA_QUARANTINED) {
             continue;
         }
         bool settled = group_plan_current(replica->raft, &current);
@@ -539,7 +539,7 @@ static bool leader_counts_settled(struct host *host, const struct stores *stores
     struct replica_repair *repair = host->replica_repair;
     uint64_t hash = 0;
     for (size_t i = 0; i < stores->count; i++) {
-        const uint64_t count = stores->loads[i].leads;
+        const uint64_t count = stores->loads[i].leader_count;
         hash = nk_xxh64(nk_bytes_of(&count, sizeof count), hash);
     }
     if (hash != repair->leader_counts_hash) {
@@ -617,7 +617,7 @@ void replica_repair_leadership_changed(struct replica *replica, bool new_term)
     if (new_term) {
         replica->repair.assigned_ids = 0;
     }
-    if (replica->leads) {
+    if (replica->is_leader) {
         replica->repair.move =
             (struct replica_move){.until_us = host_now_us(replica->host) + REPLICA_MOVE_US};
         replica_repair_wake(replica->host);

@@ -93,8 +93,9 @@ static void examine_groups(const struct host *host,
     nk_buf_clear(out);
     uint8_t *findings = nk_buf_extend(out, host->shard_count);
     for (uint32_t id = 0; id < host->shard_count; id++) {
-        const struct replica *replica = host->by_id[id];
-        findings[id] = replica != NULL && replica->leads ? examine_as_leader(replica, request) : 0;
+        const struct replica *replica = host->by_shard[id];
+        findings[id] =
+            replica != NULL && replica->is_leader ? examine_as_leader(replica, request) : 0;
     }
 }
 

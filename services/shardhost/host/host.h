@@ -74,7 +74,7 @@ struct host {
     struct disk disk;
     struct lsm_engine *engine;
     struct raftlog *log;
-    struct group_commit *commit;
+    struct group_commit *group_commit;
 
     /* The services that communicate with gossip, other shardhosts and gateways. */
     struct nk_gossip_client *member;
@@ -88,22 +88,23 @@ struct host {
     uint32_t total_shards;
     uint32_t shard_count;
 
-    /* `by_id` is indexed by shard, and contains NULL if this host has no replica of the shard.
-     * `shards` lists the replicas in the order in which they were opened. Only replica_new and
+    /* `by_shard` is indexed by shard, and contains NULL if this host has no replica of the shard.
+     * `replicas` lists the replicas in the order in which they were opened. Only replica_new and
      * replica_free modify these fields. */
-    struct replica **by_id;
-    struct nk_list shards;
+    struct replica **by_shard;
+    struct nk_list replicas;
     size_t replica_count;
 
     struct host_totals totals;
 
     /* Scratch memory for one decoded request, for the state machines, for one encoded command or
-     * error message, and for one value or list of block names. The contents are valid until the
-     * next use. */
+     * error message, for one value, and for the keys of one prefetch. The contents are valid until
+     * the next use. */
     struct nk_arena decode;
     struct nk_arena commands;
     struct nk_buf scratch;
     struct nk_buf value;
+    struct nk_buf prefetch_keys;
 
     /* The private state of the modules. */
     struct apply *apply;
@@ -146,6 +147,6 @@ static inline uint64_t host_now_us(const struct host *host)
  * the copies of entries that are staged for the log. */
 static inline size_t host_bytes(const struct host *host)
 {
-    size_t logged = host->commit != NULL ? group_commit_bytes(host->commit) : 0;
+    size_t logged = host->group_commit != NULL ? group_commit_bytes(host->group_commit) : 0;
     return host->pending.bytes + host->totals.entry_bytes + logged;
 }

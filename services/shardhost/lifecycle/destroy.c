@@ -70,14 +70,14 @@ void destroy_begin(struct replica *replica)
     replica_id_writer_cancel(replica);
     struct destruction *destruction = nk_alloc_zero(1, sizeof *destruction);
     destruction->replica = replica;
-    destruction->commit = group_commit_next(host->commit);
+    destruction->commit = group_commit_next(host->group_commit);
     nk_list_append(&host->destroy->destructions, &destruction->link);
 }
 
 static bool is_replica_in_use(const struct destruction *destruction)
 {
     const struct replica *replica = destruction->replica;
-    const struct group_commit *commit = replica->host->commit;
+    const struct group_commit *commit = replica->host->group_commit;
     return replica->compaction.running_count > 0 || replica->readers.count > 0 ||
            replica->apply.fetching || replica->installer.fetch != NULL ||
            replica->source.checkpoint != NULL || replica->source.backup != NULL ||
@@ -177,8 +177,9 @@ static uint64_t gossiped_leader_store(const struct host *host, uint32_t shard)
 
 void destroy_probe_leaders(struct host *host)
 {
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
-        if (!replica_is_participating(replica) || replica->leads || replica->leader_store != 0) {
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
+        if (!replica_is_participating(replica) || replica->is_leader ||
+            replica->leader_store != 0) {
             continue;
         }
 

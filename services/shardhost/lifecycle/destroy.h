@@ -9,7 +9,7 @@
 
 #include "services/shardhost/replica/replica.h"
 
-/* Starts destroying the replica. It remains in host->by_id until destruction is complete. */
+/* Starts destroying the replica. It remains in host->by_shard until destruction is complete. */
 void destroy_begin(struct replica *replica);
 
 /* Advances the destruction of replicas. Call it after processing completed group commits. */

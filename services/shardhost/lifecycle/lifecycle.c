@@ -65,7 +65,7 @@ enum nk_err lifecycle_create_replica(struct host *host, uint32_t id, raft_id rep
                                      const struct raft_configuration *first,
                                      struct replica **out_replica)
 {
-    NK_ASSERT(host->by_id[id] == NULL && replica > host->replica_ids.highest[id]);
+    NK_ASSERT(host->by_shard[id] == NULL && replica > host->replica_ids.highest[id]);
     /* The directory does not exist yet, so this does not read the disk. */
     char directory[64];
     replica_directory(id, directory, sizeof directory);
@@ -81,7 +81,7 @@ enum nk_err lifecycle_create_replica(struct host *host, uint32_t id, raft_id rep
         nk_log_error(&host->env->log, "shardhost", "failed to open shard",
                      NK_LOG_NUMBER("shard", id), NK_LOG_TEXT("error", nk_err_name(err)));
     }
-    *out_replica = host->by_id[id];
+    *out_replica = host->by_shard[id];
     return err;
 }
 
@@ -91,8 +91,8 @@ enum nk_err lifecycle_open_replica(struct host *host, uint32_t id, struct lsm_db
     enum nk_err err = open_replica(host, id, db, replica, restore, false);
 
     /* A sole member campaigns without waiting for the election timeout. */
-    if (err == NK_OK && host->by_id[id]->may_lead) {
-        replica_campaign(host->by_id[id]);
+    if (err == NK_OK && host->by_shard[id]->may_lead) {
+        replica_campaign(host->by_shard[id]);
     }
     return err;
 }
@@ -136,7 +136,7 @@ void lifecycle_free_replica(struct replica *replica)
 
 void lifecycle_close(struct host *host)
 {
-    NK_LIST_FOR_EACH_SAFE (struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH_SAFE (struct replica, replica, &host->replicas, link) {
         lifecycle_free_replica(replica);
     }
 }

@@ -98,7 +98,7 @@ static bool is_caught_up(const struct replica *replica)
 static bool is_replica_missing(const struct host *host, const struct nk_cluster_shard *shard)
 {
     bool missing = !host->readiness->in_sync && shard->shard < host->shard_count &&
-                   host->by_id[shard->shard] == NULL;
+                   host->by_shard[shard->shard] == NULL;
     if (!missing && shard->lost == 0) {
         return false;
     }
@@ -120,7 +120,7 @@ static bool expects_new_replica(const struct host *host, const struct nk_cluster
     if (membership_registry(host) == NULL && shard->replica_count == 1) {
         return false;
     }
-    return shard->shard < host->shard_count && host->by_id[shard->shard] == NULL &&
+    return shard->shard < host->shard_count && host->by_shard[shard->shard] == NULL &&
            shard->leader_node[0] != '\0' &&
            shard->replica_count <
                nk_min_size(membership_settings(host).replication_factor, SAFE_GROUP_SIZE);
@@ -132,7 +132,7 @@ static bool knows_no_leader(const struct host *host)
 {
     const struct nk_cluster_shard *system =
         nk_cluster_shard(nk_gossip_client_cluster(host->member), host->total_shards);
-    return !host->readiness->was_ready && nk_list_empty(&host->shards) &&
+    return !host->readiness->was_ready && nk_list_empty(&host->replicas) &&
            (system == NULL || system->leader_node[0] == '\0');
 }
 
@@ -182,7 +182,7 @@ static const char *check_replicas(const struct host *host)
     bool caught_up = host->readiness->joined_us == 0 || host->readiness->was_ready ||
                      host_now_us(host) >= host->readiness->joined_us + JOIN_WAIT_US;
     caught_up = caught_up && (host->readiness->was_ready || gossip_knows_peers(host));
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
         if (host->totals.quarantined_count > 0 && is_corrupt_member(replica)) {
             corrupt++;
             first = replica->shard_id < first ? replica->shard_id : first;
@@ -220,8 +220,8 @@ static bool stays_ready(const struct host *host)
 
 static bool leads_any_shard(const struct host *host)
 {
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
-        if (replica->leads) {
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
+        if (replica->is_leader) {
             return true;
         }
     }

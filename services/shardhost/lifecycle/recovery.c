@@ -44,7 +44,7 @@ struct recovered {
 
 struct recovery {
     struct host *host;
-    struct recovered **by_id;
+    struct recovered **by_shard;
 
     /* Set after the first pass over the log. */
     bool rereading;
@@ -65,7 +65,7 @@ static bool discard_outdated_tables(struct recovery *recovery, uint32_t id);
 static void warn_about_truncated_log(const struct host *host);
 static void explain_log_fault(const struct raftlog_fault *fault, struct nk_text *reason);
 static void explain_shard_fault(const struct recovery *recovery, struct nk_text *reason);
-static void free_recovered(struct recovered **by_id, uint32_t total);
+static void free_recovered(struct recovered **by_shard, uint32_t total);
 static void recover_record(void *visitor, const struct raftlog_record *record);
 static struct recovered *recovered_shard(struct recovery *recovery, uint32_t id);
 static bool is_shard_corruption(enum nk_err err);
@@ -111,7 +111,7 @@ enum nk_err recovery_identify(struct host *host, uint32_t *out_previous_support_
  * without its metadata. */
 static enum nk_err check_log_owner(const struct host *host, struct nk_text *reason)
 {
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
         const struct raft_configuration *members =
             replica->raft != NULL ? raft_current_configuration(replica->raft) : NULL;
         for (size_t i = 0; members != NULL && members->count > 1 && i < members->count; i++) {
@@ -129,7 +129,7 @@ static enum nk_err check_log_owner(const struct host *host, struct nk_text *reas
 enum nk_err recovery_run(struct host *host, struct nk_text *reason)
 {
     struct recovery recovery = {.host = host};
-    recovery.by_id = nk_alloc_zero(host->shard_count, sizeof *recovery.by_id);
+    recovery.by_shard = nk_alloc_zero(host->shard_count, sizeof *recovery.by_shard);
     enum nk_err err = open_log(&recovery, reason);
     if (err == NK_OK && recovery.err == NK_OK) {
         find_orphaned_trees(&recovery);
@@ -139,15 +139,15 @@ enum nk_err recovery_run(struct host *host, struct nk_text *reason)
         explain_shard_fault(&recovery, reason);
     }
     for (uint32_t id = 0; err == NK_OK && id < host->shard_count; id++) {
-        if (recovery.by_id[id] != NULL && recovery.by_id[id]->replay.forgotten) {
+        if (recovery.by_shard[id] != NULL && recovery.by_shard[id]->replay.forgotten) {
             drop_empty(&recovery, id);
         }
-        if (recovery.by_id[id] != NULL) {
-            err = start_recovered(host, id, recovery.by_id[id]);
+        if (recovery.by_shard[id] != NULL) {
+            err = start_recovered(host, id, recovery.by_shard[id]);
             if (err == NK_CORRUPT) {
                 recovery.err = err;
                 recovery.shard = id;
-                recovery.fault = recovery.by_id[id]->fault;
+                recovery.fault = recovery.by_shard[id]->fault;
                 explain_shard_fault(&recovery, reason);
             } else if (err != NK_OK) {
                 nk_text_printf(reason, "failed to read the state of shard %" PRIu32 ": %s", id,
@@ -155,7 +155,7 @@ enum nk_err recovery_run(struct host *host, struct nk_text *reason)
             }
         }
     }
-    free_recovered(recovery.by_id, host->shard_count);
+    free_recovered(recovery.by_shard, host->shard_count);
     if (err == NK_OK) {
         err = check_log_owner(host, reason);
     }
@@ -181,7 +181,7 @@ static enum nk_err open_log(struct recovery *recovery, struct nk_text *reason)
         return err;
     }
     metrics_add_log(host->context->metrics, raftlog_stats(host->log));
-    group_commit_open(host->context, host->log, &host->disk, &host->commit);
+    group_commit_open(host->context, host->log, &host->disk, &host->group_commit);
     if (host->identity.log_created) {
         return NK_OK;
     }
@@ -217,7 +217,7 @@ static enum nk_err reread_log(struct recovery *recovery,
 {
     bool any = false;
     for (uint32_t id = 0; id < recovery->host->shard_count; id++) {
-        struct recovered *shard = recovery->by_id[id];
+        struct recovered *shard = recovery->by_shard[id];
         if (shard != NULL) {
             shard->reread = restart_replay(recovery, id);
             any |= shard->reread;
@@ -233,7 +233,7 @@ static enum nk_err reread_log(struct recovery *recovery,
 
 static bool skip_never_written(struct recovery *recovery, uint32_t id)
 {
-    struct recovered *shard = recovery->by_id[id];
+    struct recovered *shard = recovery->by_shard[id];
     struct lsm_sequence position = replay_empty_position(&shard->replay);
     if (shard->db == NULL || lsm_durable(shard->db).index > 0 || position.index == 0) {
         return false;
@@ -246,7 +246,7 @@ static bool skip_never_written(struct recovery *recovery, uint32_t id)
 static bool discard_outdated_tables(struct recovery *recovery, uint32_t id)
 {
     struct host *host = recovery->host;
-    struct recovered *shard = recovery->by_id[id];
+    struct recovered *shard = recovery->by_shard[id];
     const char *what;
     bool behind = shard->db != NULL && replay_tables_behind(&shard->replay) &&
                   replay_check(&shard->replay, &what) == NK_CORRUPT;
@@ -297,17 +297,17 @@ static void explain_shard_fault(const struct recovery *recovery, struct nk_text 
                    recovery->fault.what != NULL ? recovery->fault.what : "");
 }
 
-static void free_recovered(struct recovered **by_id, uint32_t total)
+static void free_recovered(struct recovered **by_shard, uint32_t total)
 {
     for (uint32_t id = 0; id < total; id++) {
-        struct recovered *shard = by_id[id];
+        struct recovered *shard = by_shard[id];
         if (shard != NULL) {
             lsm_close(&shard->db);
             replay_deinit(&shard->replay);
             nk_free(shard);
         }
     }
-    nk_free(by_id);
+    nk_free(by_shard);
 }
 
 /* ---- Log records ---- */
@@ -332,8 +332,8 @@ static void recover_record(void *visitor, const struct raftlog_record *record)
 
 static struct recovered *recovered_shard(struct recovery *recovery, uint32_t id)
 {
-    if (recovery->by_id[id] != NULL) {
-        return recovery->by_id[id];
+    if (recovery->by_shard[id] != NULL) {
+        return recovery->by_shard[id];
     }
     char directory[64];
     replica_directory(id, directory, sizeof directory);
@@ -357,7 +357,7 @@ static struct recovered *recovered_shard(struct recovery *recovery, uint32_t id)
         shard->fault = fault;
         replay_init_lost(&shard->replay);
     }
-    recovery->by_id[id] = shard;
+    recovery->by_shard[id] = shard;
     return shard;
 }
 
@@ -379,7 +379,7 @@ static void find_orphaned_trees(struct recovery *recovery)
     recovery->fault =
         (struct lsm_fault){.file = DATA_TREES_DIRECTORY, .what = "cannot list directory"};
     for (uint32_t id = 0; recovery->err == NK_OK && id < trees.shard_count; id++) {
-        if (!trees.seen[id] || recovery->by_id[id] != NULL) {
+        if (!trees.seen[id] || recovery->by_shard[id] != NULL) {
             continue;
         }
         if (recovered_shard(recovery, id) != NULL) {
@@ -393,12 +393,12 @@ static void find_orphaned_trees(struct recovery *recovery)
 /* Discards a recovered shard unless its tables contain data. */
 static void drop_empty(struct recovery *recovery, uint32_t id)
 {
-    struct recovered *shard = recovery->by_id[id];
+    struct recovered *shard = recovery->by_shard[id];
     if (shard->db != NULL && shard->replay.applied.index == 0) {
         lsm_close(&shard->db);
         replay_deinit(&shard->replay);
         nk_free(shard);
-        recovery->by_id[id] = NULL;
+        recovery->by_shard[id] = NULL;
     }
 }
 

@@ -83,7 +83,7 @@ static void compaction_job_done(struct nk_job *job)
 
 void compaction_retry(struct host *host)
 {
-    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         if (replica->compaction.paused &&
             (replica->state == REPLICA_RUNNING || replica->installer.installing)) {
             replica->compaction.paused = false;

@@ -55,13 +55,13 @@ struct log_truncation {
 static bool is_quarantined(void *ctx, uint32_t shard)
 {
     const struct host *host = ctx;
-    return host->by_id[shard]->state != REPLICA_RUNNING;
+    return host->by_shard[shard]->state != REPLICA_RUNNING;
 }
 
 static bool is_quarantined_or_flushing(void *ctx, uint32_t shard)
 {
     const struct host *host = ctx;
-    return is_quarantined(ctx, shard) || lsm_flush_pending(host->by_id[shard]->db);
+    return is_quarantined(ctx, shard) || lsm_flush_pending(host->by_shard[shard]->db);
 }
 
 /* Releases the applied entries of a never-written replica, which needs no flush. Returns the index
@@ -94,7 +94,7 @@ static bool flush_oldest(struct host *host, bool (*skip)(void *ctx, uint32_t rep
         if (!raftlog_oldest_holder(host->log, skip, host, &id, &index)) {
             return false;
         }
-        replica = host->by_id[id];
+        replica = host->by_shard[id];
         NK_ASSERT(replica != NULL);
         released = release_never_written(replica);
     } while (released >= index);
@@ -211,7 +211,7 @@ static bool is_log_awaited(const struct host *host)
     if (peers_unreachable_count(host->peers) == 0) {
         return awaited;
     }
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
         if (has_offline_member(host, replica)) {
             return true;
         }

@@ -35,7 +35,7 @@ static void verify_table_done(struct nk_job *job)
 {
     struct host *host = NK_CONTAINER_OF(job, struct scrub, job)->host;
     struct scrub *scrub = host->scrub;
-    struct replica *replica = host->by_id[scrub->shard];
+    struct replica *replica = host->by_shard[scrub->shard];
     job_counter_end(&host->jobs);
     replica_unpin_tables(replica);
     lsm_checkpoint_end(&scrub->tables);
@@ -60,7 +60,7 @@ uint64_t scrub_tick(struct host *host)
         host_now_us(host) < scrub->due_us) {
         return UINT64_MAX;
     }
-    while (scrub->shard < host->shard_count && !has_tables_to_check(host->by_id[scrub->shard])) {
+    while (scrub->shard < host->shard_count && !has_tables_to_check(host->by_shard[scrub->shard])) {
         scrub->shard++;
         scrub->table = 0;
     }
@@ -68,7 +68,7 @@ uint64_t scrub_tick(struct host *host)
         *scrub = (struct scrub){.host = host, .due_us = host_now_us(host) + PASS_INTERVAL_US};
         return UINT64_MAX;
     }
-    struct replica *replica = host->by_id[scrub->shard];
+    struct replica *replica = host->by_shard[scrub->shard];
     scrub->tables = lsm_checkpoint_begin(replica->db);
     scrub->job = (struct nk_job){.run = verify_table_run, .done = verify_table_done};
     if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &scrub->job) == NK_OK) {

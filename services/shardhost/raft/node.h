@@ -86,8 +86,8 @@ struct raft_leader_state {
     raft_index pending_snapshot_index;
     struct raft_progress *followers;
 
-    /* The buffer for raft_ready.due, with one element per follower. */
-    struct raft_pending_append *due;
+    /* The buffer for raft_ready.pending_appends, with one element per follower. */
+    struct raft_pending_append *pending_appends;
     size_t count;
     size_t capacity;
 };
@@ -237,8 +237,8 @@ void raft_release_entries(struct raft_node *node);
 void raft_leader_send(struct raft_node *node, uint64_t store, size_t bytes_max);
 void raft_leader_stream_began(struct raft_node *node, uint64_t store);
 
-/* Fills in leading.due and returns the number of elements. */
-size_t raft_leader_find_due(const struct raft_node *node);
+/* Fills in leading.pending_appends and returns the number of elements. */
+size_t raft_leader_collect_appends(const struct raft_node *node);
 bool raft_leader_needs_catchup(const struct raft_node *node);
 void raft_leader_send_catchup(struct raft_node *node, const struct raft_catchup *catchup);
 bool raft_leader_needs_snapshot(const struct raft_node *node);

@@ -135,7 +135,7 @@ enum raft_event_type {
     /* Makes a leader whose term is below u.term resign and campaign in that term. */
     RAFT_EVENT_SKIP_TERMS,
 
-    /* The leader's host has started a snapshot in response to ready.checkpoint_wanted. The snapshot
+    /* The leader's host has started a snapshot in response to ready.snapshot_wanted. The snapshot
      * will contain all entries applied so far. */
     RAFT_EVENT_SNAPSHOT_STARTED,
     /* The leader's snapshot is ready. If u.snapshot is NULL, the previous snapshot is no longer
@@ -230,15 +230,15 @@ struct raft_ready {
     size_t entry_count;
 
     /* All pending appends, including those from earlier steps. */
-    const struct raft_pending_append *due;
-    size_t due_count;
+    const struct raft_pending_append *pending_appends;
+    size_t pending_append_count;
 
     /* Set if a follower needs entries from the log on disk. See raft_next_lagging_follower. */
     bool catchup_needed;
 
     /* Set if a follower needs a new snapshot. The host responds with
      * RAFT_EVENT_SNAPSHOT_CREATED. */
-    bool checkpoint_wanted;
+    bool snapshot_wanted;
 
     /* On a leader, the snapshot that the host must keep available for followers. On a follower, the
      * snapshot that the host must fetch from the leader's store and report with

@@ -73,7 +73,8 @@ struct raft_progress *raft_follower_add(struct raft_node *node, struct raft_repl
         leading->capacity = nk_max_size(2 * leading->capacity, 4);
         leading->followers =
             nk_realloc(leading->followers, leading->capacity * sizeof *leading->followers);
-        leading->due = nk_realloc(leading->due, leading->capacity * sizeof *leading->due);
+        leading->pending_appends = nk_realloc(leading->pending_appends,
+                                              leading->capacity * sizeof *leading->pending_appends);
     }
     struct raft_progress *follower = &leading->followers[leading->count++];
     raft_progress_init(follower, replica.id, replica.store, raft_stream(node, replica.store),
@@ -94,7 +95,7 @@ void raft_followers_update(struct raft_node *node)
 void raft_followers_clear(struct raft_node *node)
 {
     nk_free(node->leading.followers);
-    nk_free(node->leading.due);
+    nk_free(node->leading.pending_appends);
     node->leading = (struct raft_leader_state){0};
 }
 
@@ -136,7 +137,7 @@ bool raft_is_replica_missing(const struct raft_node *node, raft_id id)
 
 /* ---- Appends ---- */
 
-size_t raft_leader_find_due(const struct raft_node *node)
+size_t raft_leader_collect_appends(const struct raft_node *node)
 {
     size_t count = 0;
     for (size_t i = 0; i < node->leading.count; i++) {
@@ -144,7 +145,8 @@ size_t raft_leader_find_due(const struct raft_node *node)
         bool now =
             !follower->not_found && (follower->append_requested || has_entries_for(node, follower));
         if (now || must_send_commit(node, follower)) {
-            node->leading.due[count++] = (struct raft_pending_append){follower->store, now};
+            node->leading.pending_appends[count++] =
+                (struct raft_pending_append){follower->store, now};
         }
     }
     return count;

@@ -158,10 +158,10 @@ static void finish_step(struct raft_node *node, struct raft_ready *out_ready)
     *out_ready = (struct raft_ready){
         .term = node->term,
         .voted_for = node->voted_for,
-        .due = node->leading.due,
-        .due_count = raft_leader_find_due(node),
+        .pending_appends = node->leading.pending_appends,
+        .pending_append_count = raft_leader_collect_appends(node),
         .catchup_needed = raft_leader_needs_catchup(node),
-        .checkpoint_wanted = raft_leader_needs_snapshot(node),
+        .snapshot_wanted = raft_leader_needs_snapshot(node),
         .snapshot = node->snapshot,
         .next_tick_ms =
             node->role == RAFT_ROLE_LEADER ? raft_leader_next_tick(node) : node->campaign_ms,

@@ -43,7 +43,7 @@ struct prefetch {
     struct nk_job job;
     struct replica *replica;
     struct kv_reader reader;
-    struct nk_buf names;
+    struct nk_buf keys;
     enum nk_err err;
 };
 
@@ -64,7 +64,7 @@ void apply_run(struct host *host)
     uint64_t end_us = now_us + TIME_SLICE_US;
     if (now_us >= host->apply->retry_us) {
         host->apply->retry_us = UINT64_MAX;
-        NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
+        NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
             resume_applying(replica);
         }
     }
@@ -99,7 +99,7 @@ static bool compaction_is_behind(struct replica *replica)
 static void apply_batch(struct replica *replica)
 {
     struct host *host = replica->host;
-    if (!replica->leads && compaction_is_behind(replica)) {
+    if (!replica->is_leader && compaction_is_behind(replica)) {
         pause_applying(replica, RETRY_READ_US);
         return;
     }
@@ -140,10 +140,10 @@ static enum nk_err apply_entry(struct replica *replica, const struct raft_entry 
         entry->kind == RAFT_ENTRY_COMMAND ? entry->payload : nk_bytes_of(NULL, 0);
     struct kv_result result = {0};
     /* If the cache is too small to retain the prefetched blocks, fall back to a blocking read. */
-    struct nk_buf *names =
-        replica->apply.fetch_count < PREFETCHES_MAX ? &replica->host->value : NULL;
-    nk_buf_clear(&replica->host->value);
-    enum nk_err err = kv_apply(replica->kv, version, command, names, &result);
+    struct nk_buf *keys =
+        replica->apply.fetch_count < PREFETCHES_MAX ? &replica->host->prefetch_keys : NULL;
+    nk_buf_clear(&replica->host->prefetch_keys);
+    enum nk_err err = kv_apply(replica->kv, version, command, keys, &result);
     if (err == NK_OK) {
         log_configuration_change(replica, entry);
         complete_waiting_requests(replica, entry, &result);
@@ -155,7 +155,7 @@ static enum nk_err apply_entry(struct replica *replica, const struct raft_entry 
 static void log_configuration_change(const struct replica *replica, const struct raft_entry *entry)
 {
     struct raft_configuration group;
-    if (entry->kind != RAFT_ENTRY_CONFIGURATION || entry->index == 1 || !replica->leads ||
+    if (entry->kind != RAFT_ENTRY_CONFIGURATION || entry->index == 1 || !replica->is_leader ||
         !raft_configuration_decode(entry->payload, &group)) {
         return;
     }
@@ -191,20 +191,20 @@ static void resume_applying(struct replica *replica)
     }
 }
 
-static void prefetch_run(struct nk_job *job)
+static void apply_prefetch_run(struct nk_job *job)
 {
     struct prefetch *prefetch = NK_CONTAINER_OF(job, struct prefetch, job);
-    prefetch->err = kv_reader_fetch(&prefetch->reader, nk_buf_bytes(&prefetch->names));
+    prefetch->err = kv_reader_fetch(&prefetch->reader, nk_buf_bytes(&prefetch->keys));
 }
 
 static void free_prefetch(struct prefetch *prefetch)
 {
     kv_reader_release(&prefetch->reader);
-    nk_buf_deinit(&prefetch->names);
+    nk_buf_deinit(&prefetch->keys);
     nk_free(prefetch);
 }
 
-static void prefetch_done(struct nk_job *job)
+static void apply_prefetch_done(struct nk_job *job)
 {
     struct prefetch *prefetch = NK_CONTAINER_OF(job, struct prefetch, job);
     struct replica *replica = prefetch->replica;
@@ -222,21 +222,21 @@ static void prefetch_done(struct nk_job *job)
     }
 }
 
-/* Prefetches the keys in host->value, which the next entry needs, and the keys of the following
- * `count` entries. A follower has had no opportunity to prefetch them earlier. */
+/* Prefetches the keys in host->prefetch_keys, which the next entry needs, and the keys of the
+ * following `count` entries. A follower has had no opportunity to prefetch them earlier. */
 static void start_prefetch(struct replica *replica, const struct raft_entry *next, size_t count)
 {
     struct host *host = replica->host;
     for (size_t i = 0; i < count; i++) {
         if (next[i].kind == RAFT_ENTRY_COMMAND) {
-            kv_prefetch_command(replica->kv, next[i].payload, &host->value);
+            kv_prefetch_command(replica->kv, next[i].payload, &host->prefetch_keys);
         }
     }
     struct prefetch *prefetch = nk_alloc_zero(1, sizeof *prefetch);
-    prefetch->job.run = prefetch_run;
-    prefetch->job.done = prefetch_done;
+    prefetch->job.run = apply_prefetch_run;
+    prefetch->job.done = apply_prefetch_done;
     prefetch->replica = replica;
-    nk_buf_append(&prefetch->names, nk_buf_bytes(&host->value));
+    nk_buf_append(&prefetch->keys, nk_buf_bytes(&host->prefetch_keys));
     kv_reader_acquire(replica->kv, &prefetch->reader);
     if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &prefetch->job) != NK_OK) {
         free_prefetch(prefetch);

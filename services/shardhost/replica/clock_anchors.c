@@ -127,7 +127,7 @@ void clock_anchors_restore(struct replica *replica)
  * contact with a leader yet carries its estimate over to the next start. */
 static struct log_time current_anchor(const struct host *host, uint32_t id, uint64_t now_us)
 {
-    const struct replica *replica = host->by_id[id];
+    const struct replica *replica = host->by_shard[id];
     if (replica == NULL || !replica_is_participating(replica) || replica_is_sole_voter(replica)) {
         return (struct log_time){0};
     }
@@ -155,7 +155,7 @@ static bool is_outdated(const struct host *host, const struct anchor_page *page,
          * new anchor only if the stored one has become invalid. */
         if (current.term != stored.term &&
             !(host->stopping && current.term != 0 &&
-              log_clock_accepts_term(&host->by_id[id]->clock, stored.term))) {
+              log_clock_accepts_term(&host->by_shard[id]->clock, stored.term))) {
             return true;
         }
     }

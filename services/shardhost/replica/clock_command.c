@@ -22,7 +22,7 @@ enum nk_err replica_await_clock(const struct request *get, const char **out_mess
 void replica_maintain_log_time(struct replica *replica, uint64_t now_us, uint64_t wall_ms)
 {
     const char *message;
-    if (replica->state == REPLICA_RUNNING && replica->leads &&
+    if (replica->state == REPLICA_RUNNING && replica->is_leader &&
         needs_clock_command(replica, now_us, wall_ms)) {
         /* If the proposal is rejected, the next call retries. */
         (void)propose_clock(replica, &message);
@@ -41,7 +41,7 @@ static enum nk_err propose_clock(struct replica *replica, const char **out_messa
 {
     /* The group commit's size limit is ignored, because a CLOCK is small and each shard has at most
      * one pending. */
-    enum nk_err err = group_commit_check_writable(replica->host->commit, out_message);
+    enum nk_err err = group_commit_check_writable(replica->host->group_commit, out_message);
     if (err == NK_OK && replica->log.clock_index == 0) {
         err = replica_propose_internal(replica, KV_OP_CLOCK, nk_bytes_of(NULL, 0),
                                        &replica->log.clock_index);
@@ -54,7 +54,7 @@ static enum nk_err propose_clock(struct replica *replica, const char **out_messa
 void replica_record_applied(struct replica *replica, raft_index index)
 {
     if (index >= replica->log.clock_index &&
-        (replica->leads || !NK_BUG_INJECTED(read_waits_for_truncated_entry))) {
+        (replica->is_leader || !NK_BUG_INJECTED(read_waits_for_truncated_entry))) {
         replica->log.clock_index = 0;
     }
 }

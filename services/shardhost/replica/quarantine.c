@@ -34,7 +34,7 @@ void replica_quarantine(struct replica *replica, enum nk_err err, const char *ac
                      NK_LOG_TEXT("file", fault->file), NK_LOG_NUMBER("offset", fault->offset),
                      NK_LOG_TEXT("detail", fault->what != NULL ? fault->what : ""));
     }
-    replica_set_leads(replica, false);
+    replica_set_leader(replica, false);
     replica_report_leader(replica);
     set_quarantined_count(host, host->totals.quarantined_count + 1);
     replica_open_metrics(replica);
@@ -87,7 +87,7 @@ enum nk_err replica_reopen(struct replica *replica, raft_index index)
 void replica_mark_removed(struct replica *replica)
 {
     struct host *host = replica->host;
-    NK_ASSERT(!replica->leads);
+    NK_ASSERT(!replica->is_leader);
     if (replica->state != REPLICA_RUNNING) {
         set_quarantined_count(host, host->totals.quarantined_count - 1);
     }

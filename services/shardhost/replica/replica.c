@@ -18,8 +18,8 @@ struct replica *replica_new(struct host *host, uint32_t shard)
     replica->shard_id = shard;
     replica_init_requests(replica);
     work_queues_attach(replica);
-    host->by_id[shard] = replica;
-    nk_list_append(&host->shards, &replica->link);
+    host->by_shard[shard] = replica;
+    nk_list_append(&host->replicas, &replica->link);
     host->replica_count++;
     return replica;
 }
@@ -64,7 +64,7 @@ void replica_free(struct replica *replica)
     log_clock_deinit(&replica->clock);
     replica_close_tables(replica);
     nk_list_remove(&replica->link);
-    host->by_id[replica->shard_id] = NULL;
+    host->by_shard[replica->shard_id] = NULL;
     host->replica_count--;
     nk_free(replica);
 }

@@ -59,8 +59,8 @@ struct replica_requests {
  * until the next step. */
 struct replica_last_step {
     /* The appends that have to be sent. */
-    const struct raft_pending_append *due;
-    size_t due_count;
+    const struct raft_pending_append *pending_appends;
+    size_t pending_append_count;
 
     /* Whether a follower needs a new snapshot, and the snapshot on offer, or NULL. */
     bool snapshot_wanted;
@@ -184,7 +184,7 @@ struct replica {
     uint32_t shard_id;
     raft_id replica_id;
 
-    /* The link into host->shards. */
+    /* The link into host->replicas. */
     struct nk_list link;
 
     /* The engines. They may be NULL if the replica was quarantined at startup. */
@@ -201,7 +201,7 @@ struct replica {
     enum replica_state state;
     raft_term term;
     uint64_t leader_store;
-    bool leads;
+    bool is_leader;
 
     /* Whether a leader transfer is in progress. Writes then wait for the next leader. */
     bool transferring;

@@ -46,8 +46,8 @@ void replica_update_status(struct replica *replica);
 void replica_set_entry_bytes(struct replica *replica, size_t unapplied_bytes,
                              size_t retained_bytes);
 
-/* Sets replica->leads and updates the host's leader count. */
-void replica_set_leads(struct replica *replica, bool leads);
+/* Sets replica->is_leader and updates the host's leader count. */
+void replica_set_leader(struct replica *replica, bool is_leader);
 
 /* Registers the per-shard metrics, unless they are already registered. */
 void replica_open_metrics(struct replica *replica);

@@ -13,8 +13,8 @@ static size_t count_named_members(const struct replica *replica);
 void replica_report_leader(struct replica *replica)
 {
     replies_announce_leader(replica->host->replies, replica->shard_id,
-                            replica->leads ? replica->term : 0);
-    leader_events_record(replica->host->leader_events, replica->shard_id, replica->leads);
+                            replica->is_leader ? replica->term : 0);
+    leader_events_record(replica->host->leader_events, replica->shard_id, replica->is_leader);
     const struct raft_configuration *members = replica_members(replica);
     struct nk_cluster_shard info;
     replica->reported.member_count = members != NULL ? members->count : 0;
@@ -28,8 +28,9 @@ void replica_report_leader(struct replica *replica)
 void replica_report_repair(struct replica *replica, uint32_t copying)
 {
     uint32_t lost = lost_member_mask(replica);
-    if (replica->leads && (lost != replica->reported.lost || copying != replica->reported.copying ||
-                           count_named_members(replica) != replica->reported.named_member_count)) {
+    if (replica->is_leader &&
+        (lost != replica->reported.lost || copying != replica->reported.copying ||
+         count_named_members(replica) != replica->reported.named_member_count)) {
         replica->reported.copying = copying;
         replica_report_leader(replica);
     }
@@ -72,7 +73,7 @@ void replica_describe(const struct replica *replica, struct nk_cluster_shard *ou
                        host->config->node_id);
         out_info->replica_count = 1;
     }
-    if (replica->leads) {
+    if (replica->is_leader) {
         (void)snprintf(out_info->leader_node, sizeof out_info->leader_node, "%s",
                        host->config->node_id);
     }

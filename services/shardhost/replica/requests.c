@@ -26,7 +26,7 @@ void replica_defer_write(const struct request *write, uint64_t reject_us)
     struct pending *pending = pending_new(table, write);
 
     /* A write that returns from prefetching has already waited, so it goes to the front. */
-    pending_wait(table, write->blocks_fetched ? deferred->next : deferred, pending);
+    pending_wait(table, write->blocks_prefetched ? deferred->next : deferred, pending);
     pending_set_reject_time(table, pending, reject_us);
     work_queue_add(replica, WORK_PROPOSE);
 }
@@ -84,7 +84,7 @@ void replica_resume_waiting(struct replica *replica)
 const char *replica_leader_node(const struct replica *replica)
 {
     const struct host *host = replica->host;
-    if (replica->leads) {
+    if (replica->is_leader) {
         return host->config->node_id;
     }
     if (replica->leader_store == host->identity.store) {

@@ -6,7 +6,7 @@
 #include "common/base/injected_bug.h"
 #include "services/shardhost/membership/fencing.h"
 
-static void handle_leader_change(struct replica *replica, bool leads, raft_term term);
+static void handle_leader_change(struct replica *replica, bool is_leader, raft_term term);
 
 void replica_update_status(struct replica *replica)
 {
@@ -18,8 +18,8 @@ void replica_update_status(struct replica *replica)
     work_queue_set(replica, WORK_APPLY,
                    !replica->apply.paused && !replica->installer.installing &&
                        raft_committed_entries(replica->raft, 1, &entry) > 0);
-    bool leads = status.role == RAFT_ROLE_LEADER && replica->state == REPLICA_RUNNING &&
-                 !fencing_is_fenced(host);
+    bool is_leader = status.role == RAFT_ROLE_LEADER && replica->state == REPLICA_RUNNING &&
+                     !fencing_is_fenced(host);
 
     /* A corrupt leader needs heartbeat responses to find a successor that supports it. */
     bool awaits_successor = replica->state == REPLICA_REPAIRING;
@@ -30,7 +30,7 @@ void replica_update_status(struct replica *replica)
                          !NK_BUG_INJECTED(pending_reads_never_complete))));
     replica->transferring = status.transferring;
     replica->leader_store = status.leader_store;
-    replica->may_lead = leads || raft_current_configuration(replica->raft)->count == 1 ||
+    replica->may_lead = is_leader || raft_current_configuration(replica->raft)->count == 1 ||
                         (status.role != RAFT_ROLE_FOLLOWER && status.last == 0);
     if (replica_is_written(replica)) {
         replica_open_metrics(replica);
@@ -40,11 +40,11 @@ void replica_update_status(struct replica *replica)
         replica->reported.leader_term = status.term;
         metrics_shard_elected(replica->metrics);
     }
-    if (leads != replica->leads || status.term != replica->term) {
-        handle_leader_change(replica, leads, status.term);
-    } else if (leads && (raft_current_configuration(replica->raft)->count !=
-                             replica->reported.member_count ||
-                         replica_is_written(replica) != replica->reported.written)) {
+    if (is_leader != replica->is_leader || status.term != replica->term) {
+        handle_leader_change(replica, is_leader, status.term);
+    } else if (is_leader && (raft_current_configuration(replica->raft)->count !=
+                                 replica->reported.member_count ||
+                             replica_is_written(replica) != replica->reported.written)) {
         replica_report_leader(replica);
     }
     if (replica->state == REPLICA_REPAIRING) {
@@ -53,25 +53,25 @@ void replica_update_status(struct replica *replica)
     if (replica->metrics != NULL) {
         metrics_shard_raft(replica->metrics, &status);
     }
-    if (leads || !replica->may_lead) {
+    if (is_leader || !replica->may_lead) {
         replica_resume_waiting(replica);
     }
 }
 
-static void handle_leader_change(struct replica *replica, bool leads, raft_term term)
+static void handle_leader_change(struct replica *replica, bool is_leader, raft_term term)
 {
     struct host *host = replica->host;
-    bool was_leader = replica->leads;
-    replica_set_leads(replica, leads);
+    bool was_leader = replica->is_leader;
+    replica_set_leader(replica, is_leader);
     bool new_term = term != replica->term;
     replica->term = term;
     replica_clear_copying(replica);
     replica->log.proposed_at_us = 0;
     host->hooks->leadership_changed(replica, new_term);
-    if (leads) {
+    if (is_leader) {
         nk_counter_add(&host->metrics.elections, 1);
     }
-    if (leads || was_leader) {
+    if (is_leader || was_leader) {
         replica_report_leader(replica);
     }
     if (was_leader) {
@@ -80,13 +80,13 @@ static void handle_leader_change(struct replica *replica, bool leads, raft_term 
     }
 }
 
-void replica_set_leads(struct replica *replica, bool leads)
+void replica_set_leader(struct replica *replica, bool is_leader)
 {
     struct host *host = replica->host;
     if (replica->shard_id < host->total_shards) {
-        host->totals.leader_count = host->totals.leader_count - replica->leads + leads;
+        host->totals.leader_count = host->totals.leader_count - replica->is_leader + is_leader;
     }
-    replica->leads = leads;
+    replica->is_leader = is_leader;
 }
 
 void replica_set_entry_bytes(struct replica *replica, size_t unapplied_bytes, size_t retained_bytes)

@@ -17,7 +17,7 @@
 #include "common/base/assert.h"
 
 static void stage_records(struct replica *replica, const struct raft_ready *ready);
-static void queue_due_appends(struct replica *replica, const struct raft_ready *ready);
+static void queue_pending_appends(struct replica *replica, const struct raft_ready *ready);
 static void update_log_clock(struct replica *replica, const struct raft_event *event,
                              const struct raft_ready *ready);
 static struct peers_time log_time_for_message(const struct replica *replica,
@@ -43,11 +43,11 @@ enum nk_err replica_step(struct replica *replica, const struct raft_event *event
     }
     uint64_t tick_ms = ready.next_tick_ms;
     work_queues_set_timer(replica, tick_ms == UINT64_MAX ? UINT64_MAX : tick_ms * NK_US_PER_MS);
-    queue_due_appends(replica, &ready);
+    queue_pending_appends(replica, &ready);
     work_queue_set(replica, WORK_CATCHUP, ready.catchup_needed);
-    replica->last_step.snapshot_wanted = ready.checkpoint_wanted;
+    replica->last_step.snapshot_wanted = ready.snapshot_wanted;
     replica->last_step.offered_snapshot = ready.snapshot;
-    if (ready.checkpoint_wanted || ready.snapshot != NULL) {
+    if (ready.snapshot_wanted || ready.snapshot != NULL) {
         work_queue_add(replica, WORK_SNAPSHOT);
     }
     replica_confirm_reads(replica);
@@ -74,7 +74,7 @@ static void stage_records(struct replica *replica, const struct raft_ready *read
         record.payload = ready->entries[i].payload;
         raftlog_stage(log, &record);
     }
-    group_commit_add(replica->host->commit, replica->shard_id, ready->persist_id);
+    group_commit_add(replica->host->group_commit, replica->shard_id, ready->persist_id);
 }
 
 void replica_stage_hard_state(const struct replica *replica)
@@ -87,17 +87,17 @@ void replica_stage_hard_state(const struct replica *replica)
     raftlog_stage(replica->host->log, &state);
 }
 
-static void queue_due_appends(struct replica *replica, const struct raft_ready *ready)
+static void queue_pending_appends(struct replica *replica, const struct raft_ready *ready)
 {
     bool urgent = false;
-    for (size_t i = 0; i < ready->due_count; i++) {
-        urgent |= ready->due[i].now;
+    for (size_t i = 0; i < ready->pending_append_count; i++) {
+        urgent |= ready->pending_appends[i].now;
     }
-    replica->last_step.due = ready->due;
-    replica->last_step.due_count = ready->due_count;
+    replica->last_step.pending_appends = ready->pending_appends;
+    replica->last_step.pending_append_count = ready->pending_append_count;
     work_queue_remove(replica, WORK_SEND);
     work_queue_remove(replica, WORK_SEND_WITH_HEARTBEAT);
-    if (ready->due_count > 0) {
+    if (ready->pending_append_count > 0) {
         work_queue_add(replica, urgent ? WORK_SEND : WORK_SEND_WITH_HEARTBEAT);
     }
 }
@@ -148,7 +148,7 @@ static void update_log_clock(struct replica *replica, const struct raft_event *e
     bool installed = event->type == RAFT_EVENT_SNAPSHOT_INSTALLED;
     log_clock_append(&replica->clock, ready->entries, ready->entry_count);
     if (!installed &&
-        (ready->entry_count == 0 || (replica->leads && ready->term == replica->term))) {
+        (ready->entry_count == 0 || (replica->is_leader && ready->term == replica->term))) {
         return;
     }
     uint64_t now_us = host_now_us(replica->host);

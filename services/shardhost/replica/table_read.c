@@ -6,12 +6,12 @@
 static void free_read(struct table_read *read)
 {
     kv_reader_release(&read->reader);
-    nk_buf_deinit(&read->names);
+    nk_buf_deinit(&read->keys);
     nk_buf_deinit(&read->value);
     nk_free(read);
 }
 
-enum nk_err table_read_begin(const struct request *request, struct nk_bytes names,
+enum nk_err table_read_begin(const struct request *request, struct nk_bytes keys,
                              void (*run)(struct nk_job *job), void (*done)(struct nk_job *job))
 {
     struct replica *replica = request->replica;
@@ -20,7 +20,7 @@ enum nk_err table_read_begin(const struct request *request, struct nk_bytes name
     read->job.run = run;
     read->job.done = done;
     read->replica = replica;
-    nk_buf_append(&read->names, names);
+    nk_buf_append(&read->keys, keys);
     kv_reader_acquire(replica->kv, &read->reader);
     enum nk_err err = nk_worker_submit(&host->env->worker, NK_LANE_READ, &read->job);
     if (err != NK_OK) {

@@ -14,7 +14,7 @@ struct table_read {
     struct kv_reader reader;
 
     /* The key of a get, or the keys that kv_prefetch returned. */
-    struct nk_buf names;
+    struct nk_buf keys;
     struct nk_buf value;
     struct kv_value found;
     enum nk_err err;
@@ -22,7 +22,7 @@ struct table_read {
 
 /* Submits the read. `run` is called on the worker. `done` is then called on the event loop thread
  * and must call table_read_end. Returns NK_BUSY, with no effect, if the workers' queue is full. */
-NK_MUST_CHECK enum nk_err table_read_begin(const struct request *request, struct nk_bytes names,
+NK_MUST_CHECK enum nk_err table_read_begin(const struct request *request, struct nk_bytes keys,
                                            void (*run)(struct nk_job *job),
                                            void (*done)(struct nk_job *job));
 

@@ -53,7 +53,7 @@ static void update_size_metrics(struct host *host)
     uint64_t data_bytes = 0;
     uint64_t leader_keys = 0;
     uint64_t leader_data_bytes = 0;
-    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         /* A replica that was quarantined at startup has no state machine until it is repaired. */
         if (replica->kv != NULL && replica->metrics != NULL) {
             struct lsm_shape shape;
@@ -81,7 +81,7 @@ static void update_size_metrics(struct host *host)
 
 static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t wall_ms)
 {
-    NK_LIST_FOR_EACH (struct replica, replica, &host->shards, link) {
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         replica_expire_requests(replica, now_us);
         if (!host->stopping) {
             replica_maintain_log_time(replica, now_us, wall_ms);

@@ -41,8 +41,8 @@ uint64_t shutdown_tick(struct host *host)
         return UINT64_MAX;
     }
     host->shutdown->timed_out = true;
-    if (!group_commit_idle(host->commit)) {
-        host->shutdown->fault = group_commit_delay_cause(host->commit);
+    if (!group_commit_idle(host->group_commit)) {
+        host->shutdown->fault = group_commit_delay_cause(host->group_commit);
     } else if (host->jobs.running > 0) {
         const char *call;
         uint64_t since_us = disk_stall_oldest_us(host->disk.stall, &call);
@@ -70,7 +70,7 @@ bool shutdown_is_complete(const struct host *host)
     bool transferred =
         now_us - host->shutdown->started_us >= timeout_us ||
         (peer_messages_shutdown_complete(host) && now_us - host->shutdown->busy_us >= redirect_us);
-    return transferred && group_commit_idle(host->commit) &&
+    return transferred && group_commit_idle(host->group_commit) &&
            (host->jobs.running == 0 || host->shutdown->timed_out);
 }
 

@@ -26,7 +26,7 @@ struct request {
     bool read_index_applied;
 
     /* Set for a write once the blocks needed to apply it have been prefetched. */
-    bool blocks_fetched;
+    bool blocks_prefetched;
 };
 
 static inline bool request_is_write(const struct request *request)

@@ -513,7 +513,7 @@ static void fail_over(struct slow_network *run)
     run->victim = &world->nodes[0];
     for (size_t i = 0; i < world->node_count; i++) {
         struct shardhost_replica replica;
-        if (inspect_replica(&world->nodes[i], chosen, &replica) && replica.leads) {
+        if (inspect_replica(&world->nodes[i], chosen, &replica) && replica.is_leader) {
             run->victim = &world->nodes[i];
         }
     }

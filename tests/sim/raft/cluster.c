@@ -64,8 +64,8 @@ struct replica {
     /* The Raft node's view of its log, including unsynced entries. */
     struct disk_log log;
     struct disk_state state;
-    struct raft_pending_append due[PENDING_APPENDS_MAX];
-    size_t due_count;
+    struct raft_pending_append pending_appends[PENDING_APPENDS_MAX];
+    size_t pending_append_count;
 
     /* All times are measured on the store's clock. */
     uint64_t tick_ms;
@@ -73,7 +73,7 @@ struct replica {
 
     /* The earliest time at which a stalled disk may trigger another leader transfer. */
     uint64_t transfer_ms;
-    bool checkpoint_wanted;
+    bool snapshot_wanted;
     struct retained retained;
 
     /* The snapshot that is being fetched. Its ID is 0 if there is no fetch. */
@@ -313,7 +313,7 @@ static void start_sync(struct cluster *cluster, struct replica *replica,
 static void update_snapshots(struct cluster *cluster, struct replica *replica,
                              const struct raft_ready *ready)
 {
-    replica->checkpoint_wanted = ready->checkpoint_wanted;
+    replica->snapshot_wanted = ready->snapshot_wanted;
     uint64_t id = ready->snapshot != NULL ? ready->snapshot->id : 0;
     if (replica->retained.id != id) {
         replica->retained.id = 0;
@@ -337,10 +337,10 @@ static enum nk_err step_replica(struct cluster *cluster, struct replica *replica
     for (size_t i = 0; i < ready.message_count; i++) {
         send_message(cluster, replica, &ready.messages[i]);
     }
-    NK_ASSERT(ready.due_count <= PENDING_APPENDS_MAX);
-    replica->due_count = ready.due_count;
-    for (size_t i = 0; i < ready.due_count; i++) {
-        replica->due[i] = ready.due[i];
+    NK_ASSERT(ready.pending_append_count <= PENDING_APPENDS_MAX);
+    replica->pending_append_count = ready.pending_append_count;
+    for (size_t i = 0; i < ready.pending_append_count; i++) {
+        replica->pending_appends[i] = ready.pending_appends[i];
     }
     replica->tick_ms = ready.next_tick_ms;
     update_snapshots(cluster, replica, &ready);
@@ -530,9 +530,9 @@ static void send_pending_append(struct cluster *cluster, struct replica *replica
 static void send_pending_appends(struct cluster *cluster, struct replica *replica)
 {
     struct raft_pending_append due[PENDING_APPENDS_MAX];
-    size_t count = replica->due_count;
+    size_t count = replica->pending_append_count;
     for (size_t i = 0; i < count; i++) {
-        due[i] = replica->due[i];
+        due[i] = replica->pending_appends[i];
     }
     for (size_t i = 0; i < count; i++) {
         if (due[i].now) {
@@ -696,8 +696,8 @@ static uint64_t next_deadline_ms(const struct cluster *cluster, const struct rep
     if (replica->fetching.id != 0) {
         next = nk_min_u64(next, replica->fetch_done_ms);
     }
-    for (size_t i = 0; i < replica->due_count; i++) {
-        next = replica->due[i].now ? 0 : next;
+    for (size_t i = 0; i < replica->pending_append_count; i++) {
+        next = replica->pending_appends[i].now ? 0 : next;
     }
     return next;
 }
@@ -736,8 +736,8 @@ static void on_before_heartbeat(void *ctx, uint64_t store, uint64_t peer)
     struct replica *replica;
     for (size_t at = 0; (replica = next_open_replica(ctx, store, &at)) != NULL;) {
         bool due = false;
-        for (size_t i = 0; i < replica->due_count; i++) {
-            due = due || replica->due[i].store == peer;
+        for (size_t i = 0; i < replica->pending_append_count; i++) {
+            due = due || replica->pending_appends[i].store == peer;
         }
         if (due) {
             /* Followers must receive the commit index before the heartbeat. */
@@ -847,7 +847,7 @@ static uint64_t on_iteration_end(void *ctx, uint64_t store, uint64_t clock)
         complete_syncs(cluster, replica);
         apply_committed(cluster, replica);
         send_catchup_entries(cluster, replica);
-        if (replica->checkpoint_wanted && !replica->disk.corrupt) {
+        if (replica->snapshot_wanted && !replica->disk.corrupt) {
             create_snapshot(cluster, replica);
         }
         if (replica->fetching.id != 0 && clock_ms(cluster, replica) >= replica->fetch_done_ms) {
@@ -974,8 +974,8 @@ void cluster_open_replica(struct cluster *cluster, raft_id id)
     replica->tick_ms = 0;
     replica->apply_ms = 0;
     replica->transfer_ms = 0;
-    replica->due_count = 0;
-    replica->checkpoint_wanted = false;
+    replica->pending_append_count = 0;
+    replica->snapshot_wanted = false;
     replica->retained.id = 0;
     replica->fetching.id = 0;
     replica->traced_durable = 0;

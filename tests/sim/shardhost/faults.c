@@ -19,7 +19,7 @@ struct sim_process *tier2_draw_victim(struct tier2 *tier2)
         struct sim_process *process = tier2_process(tier2, i);
         struct shardhost_replica replica;
         if (process->role != NULL && shardhost_inspect(process->role, shard, &replica) &&
-            replica.leads) {
+            replica.is_leader) {
             victim = process;
         }
     }

@@ -46,7 +46,7 @@ void tier2_check_leaders(struct sim_process *process)
     }
     for (uint32_t id = 0; id <= TIER2_SHARDS; id++) {
         struct shardhost_replica replica;
-        if (shardhost_inspect(process->role, id, &replica) && replica.leads) {
+        if (shardhost_inspect(process->role, id, &replica) && replica.is_leader) {
             record_leader(process, id, replica.term);
         }
     }
@@ -62,7 +62,7 @@ bool tier2_leads_any_shard(const struct sim_process *process, uint32_t count)
     bool leads = false;
     for (uint32_t id = 0; id < count; id++) {
         struct shardhost_replica replica;
-        leads |= shardhost_inspect(process->role, id, &replica) && replica.leads;
+        leads |= shardhost_inspect(process->role, id, &replica) && replica.is_leader;
     }
     return leads;
 }

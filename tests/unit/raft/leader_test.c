@@ -76,7 +76,7 @@ Test(raft_leader, sends_commit_index_once_and_then_goes_idle)
     cr_assert_eq(append->entry_count, 0);
     cr_assert_eq(append->commit, 1);
     (void)solo_append_to(&solo, 3);
-    cr_assert_eq(solo.ready.due_count, 0);
+    cr_assert_eq(solo.ready.pending_append_count, 0);
     cr_assert_eq(solo.ready.next_tick_ms, UINT64_MAX);
     solo_close(&solo);
 }

@@ -46,15 +46,15 @@ Test(raft_snapshots, leader_probes_oldest_entry_before_offering_snapshot)
     const struct raft_message *append = solo_append_to(&solo, 3);
     cr_assert_eq(append->index, 20);
     cr_assert_eq(append->entry_count, 0);
-    cr_assert_not(solo.ready.checkpoint_wanted);
+    cr_assert_not(solo.ready.snapshot_wanted);
     solo_rejected(&solo, 3, 20, 1, 1);
-    cr_assert(solo.ready.checkpoint_wanted);
+    cr_assert(solo.ready.snapshot_wanted);
     cr_assert_null(solo_append_to(&solo, 3)->snapshot, "the snapshot has not been created yet");
     cr_assert_not(solo_is_due(&solo, 3, true));
 
     struct raft_snapshot snapshot = snapshot_at(20, 2);
     deliver_snapshot_event(&solo, RAFT_EVENT_SNAPSHOT_CREATED, &snapshot);
-    cr_assert_not(solo.ready.checkpoint_wanted);
+    cr_assert_not(solo.ready.snapshot_wanted);
     cr_assert_eq(solo_append_to(&solo, 3)->snapshot->id, snapshot.id);
     cr_assert_eq(solo_propose(&solo, 2, 10), NK_OK);
     cr_assert_not(solo_is_due(&solo, 3, true));
@@ -120,9 +120,9 @@ Test(raft_snapshots, leader_requests_new_snapshot_after_deletion)
     solo_rejected(&solo, 3, 20, 1, 1);
     struct raft_snapshot snapshot = snapshot_at(20, 2);
     deliver_snapshot_event(&solo, RAFT_EVENT_SNAPSHOT_CREATED, &snapshot);
-    cr_assert_not(solo.ready.checkpoint_wanted);
+    cr_assert_not(solo.ready.snapshot_wanted);
     deliver_snapshot_event(&solo, RAFT_EVENT_SNAPSHOT_CREATED, NULL);
-    cr_assert(solo.ready.checkpoint_wanted);
+    cr_assert(solo.ready.snapshot_wanted);
     cr_assert_null(solo.ready.snapshot);
     solo_close(&solo);
 }
@@ -140,11 +140,11 @@ Test(raft_snapshots, corrupt_follower_receives_snapshot_and_entries)
                                  .epoch = SOLO_EPOCH,
                                  .snapshot_min_index = 1};
     solo_receive(&solo, reply);
-    cr_assert(solo.ready.checkpoint_wanted);
+    cr_assert(solo.ready.snapshot_wanted);
     struct raft_snapshot snapshot = snapshot_at(1, 1);
     deliver_snapshot_event(&solo, RAFT_EVENT_SNAPSHOT_CREATED, &snapshot);
     solo_receive(&solo, reply);
-    cr_assert_not(solo.ready.checkpoint_wanted);
+    cr_assert_not(solo.ready.snapshot_wanted);
     cr_assert_eq(solo_propose(&solo, 2, 10), NK_OK);
     const struct raft_message *append = solo_append_to(&solo, 3);
     cr_assert_eq(append->snapshot->id, snapshot.id);

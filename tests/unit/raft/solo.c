@@ -179,8 +179,8 @@ const struct raft_message *solo_append_to(struct solo *solo, raft_id id)
 
 bool solo_is_due(const struct solo *solo, raft_id id, bool now)
 {
-    for (size_t i = 0; i < solo->ready.due_count; i++) {
-        const struct raft_pending_append *due = &solo->ready.due[i];
+    for (size_t i = 0; i < solo->ready.pending_append_count; i++) {
+        const struct raft_pending_append *due = &solo->ready.pending_appends[i];
         if (due->store == SOLO_STORE(id)) {
             return due->now == now;
         }

@@ -39,7 +39,7 @@ Test(raft_step, sole_voter_follows_normal_election_and_commit_path)
     cr_assert_eq(solo_status(&solo).applied, 1);
     cr_assert(solo_status(&solo).lease_valid);
     cr_assert_eq(solo.ready.message_count, 0);
-    cr_assert_eq(solo.ready.due_count, 0);
+    cr_assert_eq(solo.ready.pending_append_count, 0);
     cr_assert_eq(solo.ready.next_tick_ms, UINT64_MAX, "an idle group has no timer");
     solo_close(&solo);
 }

@@ -262,9 +262,9 @@ void test_cluster_gossip_about(struct test_cluster *cluster, size_t subject, siz
     }
     send_gossip(cluster, to, &member, NULL);
     for (uint32_t id = 0; cluster->running[subject] && id < host->shard_count; id++) {
-        if (host->by_id[id] != NULL && host->by_id[id]->leads) {
+        if (host->by_shard[id] != NULL && host->by_shard[id]->is_leader) {
             struct nk_cluster_shard shard;
-            replica_describe(host->by_id[id], &shard);
+            replica_describe(host->by_shard[id], &shard);
             send_gossip(cluster, to, NULL, &shard);
         }
     }
@@ -366,7 +366,7 @@ void test_cluster_run(struct test_cluster *cluster, uint64_t span_ms)
 static const struct replica *replica_of(const struct test_cluster *cluster, size_t at)
 {
     const struct host *host = cluster->hosts[at].role;
-    return cluster->running[at] ? host->by_id[cluster->hosts[at].shard] : NULL;
+    return cluster->running[at] ? host->by_shard[cluster->hosts[at].shard] : NULL;
 }
 
 size_t test_cluster_leader(struct test_cluster *cluster, uint64_t span_ms)

@@ -232,7 +232,7 @@ enum nk_err bootstrap_open_system_shard(struct host *host, struct nk_text *reaso
         return NK_OK;
     }
     uint32_t system = host->total_shards;
-    if (err == NK_OK && host->by_id[system] == NULL && identity_has_cluster(&host->identity)) {
+    if (err == NK_OK && host->by_shard[system] == NULL && identity_has_cluster(&host->identity)) {
         struct replica *replica;
         raft_id own = record.first.members[0].id;
         err = own > host->replica_ids.highest[system]

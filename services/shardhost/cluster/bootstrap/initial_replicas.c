@@ -35,7 +35,7 @@ static struct raft_configuration configuration_of(const struct host *host, uint3
 void initial_replicas_create(struct host *host, uint32_t shard)
 {
     if (membership_registry(host) == NULL || shard >= host->total_shards ||
-        host->by_id[shard] != NULL) {
+        host->by_shard[shard] != NULL) {
         return;
     }
     struct raft_configuration first = configuration_of(host, shard);

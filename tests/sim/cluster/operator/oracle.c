@@ -267,7 +267,7 @@ void oracle_observe(struct oracle *oracle, struct machine *machine)
         if (replica.last == 0) {
             check_first_configuration(oracle, machine, shard, replica.configuration);
         }
-        if (replica.leads) {
+        if (replica.is_leader) {
             observe_leader(oracle, machine, shard, &replica);
         }
         if (replica.commit > group->commit) {

@@ -152,7 +152,7 @@ Test(shardhost_dispatch, sends_leaders_and_heartbeats_to_a_new_gateway)
     cr_expect_eq(frame->n_led_shard, 0);
 
     const struct raft_event resign = {.type = RAFT_EVENT_RESIGN};
-    cr_assert_eq(replica_step(((struct host *)node.role)->by_id[5], &resign, NULL), NK_OK);
+    cr_assert_eq(replica_step(((struct host *)node.role)->by_shard[5], &resign, NULL), NK_OK);
     test_host_tick(&node);
     frame = frame_to(&node, gateway);
     cr_expect_eq(frame->number, 3);

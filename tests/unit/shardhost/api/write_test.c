@@ -489,7 +489,7 @@ Test(shardhost_writes, commit_timeout_grows_with_the_round_trip_time)
             peer->round_trip_ms = (struct nk_round_trip){0};
             nk_round_trip_add(&peer->round_trip_ms, cases[i].round_trip_ms, 0, 1);
         }
-        host->by_id[TEST_HOST_SHARD]->log.proposed_at_us =
+        host->by_shard[TEST_HOST_SHARD]->log.proposed_at_us =
             host_now_us(host) - cases[i].waited_ms * NK_US_PER_MS;
         cr_expect_eq(test_cluster_put(&cluster, 0, "key", "value"),
                      cases[i].rejected ? NK_BUSY : NK_OK, "case %zu", i);

@@ -24,7 +24,8 @@ static struct raft_status status_of(const struct test_cluster *cluster, size_t a
 {
     const struct host *host = cluster->hosts[at].role;
     struct raft_status status;
-    raft_get_status(host->by_id[TEST_HOST_SHARD]->raft, host_now_us(host) / NK_US_PER_MS, &status);
+    raft_get_status(host->by_shard[TEST_HOST_SHARD]->raft, host_now_us(host) / NK_US_PER_MS,
+                    &status);
     return status;
 }
 

@@ -84,7 +84,7 @@ Test(shardhost_snapshot_source, only_another_backup_replaces_the_checkpoint)
 
 Test(shardhost_snapshot_source, release_waits_for_reads_in_progress)
 {
-    const struct replica *replica = ((struct host *)node.role)->by_id[TEST_HOST_SHARD];
+    const struct replica *replica = ((struct host *)node.role)->by_shard[TEST_HOST_SHARD];
     uint64_t before = send_read();
     (void)send_storage_request(OP(DROP_CHECKPOINT), OPERATION);
     uint64_t after = send_read();

@@ -20,7 +20,8 @@ static uint64_t last_index_of(const struct test_cluster *cluster, size_t at)
 {
     const struct host *host = cluster->hosts[at].role;
     struct raft_status status;
-    raft_get_status(host->by_id[TEST_HOST_SHARD]->raft, host_now_us(host) / NK_US_PER_MS, &status);
+    raft_get_status(host->by_shard[TEST_HOST_SHARD]->raft, host_now_us(host) / NK_US_PER_MS,
+                    &status);
     return status.last;
 }
 
@@ -202,7 +203,7 @@ static void expect_replaced(struct test_cluster *cluster)
     cr_expect_eq(test_cluster_put(cluster, 1, "a", "2"), NK_OK);
     test_cluster_run(cluster, 500);
     const struct host *host = cluster->hosts[0].role;
-    cr_expect_eq(host->by_id[5]->state, REPLICA_RUNNING);
+    cr_expect_eq(host->by_shard[5]->state, REPLICA_RUNNING);
     cr_expect_str_eq(test_cluster_get(cluster, 0, "a", "stale_ok"), "2");
     test_cluster_close(cluster);
 }
@@ -213,7 +214,7 @@ Test(shardhost_leader_balance, moves_sole_vote_off_a_corrupt_replica)
     open_pair(&cluster);
     const struct host *host = cluster.hosts[0].role;
     const struct lsm_fault fault = {.err = NK_CORRUPT, .file = "x", .what = "bad checksum"};
-    replica_quarantine(host->by_id[5], NK_CORRUPT, "reading", &fault);
+    replica_quarantine(host->by_shard[5], NK_CORRUPT, "reading", &fault);
     expect_replaced(&cluster);
 }
 

@@ -79,7 +79,7 @@ Test(shardhost_readiness, not_ready_with_a_corrupt_replica)
     test_cluster_start(&cluster, 2);
     test_cluster_run(&cluster, 1000);
     struct host *host = cluster.hosts[2].role;
-    cr_assert_null(host->by_id[TEST_HOST_SHARD]->raft);
+    cr_assert_null(host->by_shard[TEST_HOST_SHARD]->raft);
     cr_expect_str_eq(readiness_failed_check(host), "replicas-corrupt");
     expect_corrupt_only_copies(&cluster.hosts[2], "");
     test_cluster_close(&cluster);
@@ -249,7 +249,7 @@ Test(shardhost_readiness, not_ready_after_destroying_a_replica_on_a_full_disk)
     test_cluster_run(&cluster, 1500);
     struct host *host = cluster.hosts[2].role;
     cr_assert_str_eq(readiness_failed_check(host), "");
-    destroy_begin(host->by_id[TEST_HOST_SHARD]);
+    destroy_begin(host->by_shard[TEST_HOST_SHARD]);
     cr_expect_str_eq(readiness_failed_check(host), "disk-full");
     test_cluster_close(&cluster);
 }
@@ -270,7 +270,7 @@ Test(shardhost_readiness, not_ready_until_a_new_replica_has_a_configuration)
 
 static void set_third_member(struct test_cluster *cluster, enum raft_membership membership)
 {
-    struct replica *replica = ((struct host *)cluster->hosts[0].role)->by_id[TEST_HOST_SHARD];
+    struct replica *replica = ((struct host *)cluster->hosts[0].role)->by_shard[TEST_HOST_SHARD];
     struct raft_configuration wanted = *raft_current_configuration(replica->raft);
     wanted.members[2].before = membership;
     wanted.members[2].after = membership;
@@ -295,7 +295,7 @@ Test(shardhost_readiness, not_ready_until_promotion_completes)
     cluster.disk_stalled[1] = true;
     set_third_member(&cluster, RAFT_VOTER);
     const struct raft_member *own =
-        &raft_current_configuration(host->by_id[TEST_HOST_SHARD]->raft)->members[2];
+        &raft_current_configuration(host->by_shard[TEST_HOST_SHARD]->raft)->members[2];
     cr_assert(own->before == RAFT_LEARNER && own->after == RAFT_VOTER);
     cr_expect_str_eq(readiness_failed_check(host), "catching-up");
     cluster.disk_stalled[1] = false;

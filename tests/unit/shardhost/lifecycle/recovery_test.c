@@ -488,7 +488,7 @@ Test(shardhost_recovery, read_error_quarantines_only_the_affected_shard)
         size_t logged = node.fake.log_counts[NK_LOG_ERROR] - errors;
         test_host_connect_gateway(&node);
         const struct host *host = node.role;
-        size_t found = host->by_id[host->total_shards]->state == REPLICA_QUARANTINED;
+        size_t found = host->by_shard[host->total_shards]->state == REPLICA_QUARANTINED;
         for (uint32_t id = 0; id < host->total_shards; id++) {
             found += (size_t)is_quarantined(&node, id);
         }
@@ -682,8 +682,8 @@ Test(shardhost_recovery, does_not_recreate_a_destroyed_replica)
     replace_log(&node, records, 3);
     must_start(&node);
     const struct host *host = node.role;
-    cr_expect_null(host->by_id[3]);
-    cr_expect_not_null(host->by_id[4]);
+    cr_expect_null(host->by_shard[3]);
+    cr_expect_not_null(host->by_shard[4]);
     test_host_close(&node);
 }
 
@@ -755,7 +755,7 @@ Test(shardhost_recovery, never_reuses_a_replica_id)
     uint64_t put = test_host_send_put(&node, "a", "1");
     test_host_settle(&node);
     cr_expect_eq(test_host_err(&node, put), NK_NOT_LEADER);
-    cr_expect_null(((const struct host *)node.role)->by_id[3]);
+    cr_expect_null(((const struct host *)node.role)->by_shard[3]);
     test_host_close(&node);
 }
 

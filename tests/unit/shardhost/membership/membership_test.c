@@ -31,7 +31,8 @@ static size_t count_votes(struct test_cluster *cluster, size_t at, uint64_t stor
     size_t count = 0;
     for (uint32_t id = 0; id < host->shard_count; id++) {
         const struct raft_configuration *members =
-            host->by_id[id] != NULL ? raft_current_configuration(host->by_id[id]->raft) : NULL;
+            host->by_shard[id] != NULL ? raft_current_configuration(host->by_shard[id]->raft)
+                                       : NULL;
         for (size_t i = 0; members != NULL && i < members->count; i++) {
             count += members->members[i].store == store && members->members[i].after == RAFT_VOTER;
         }
@@ -272,7 +273,7 @@ Test(shardhost_membership, removes_an_unjoined_store_that_the_leader_has_never_s
     test_cluster_gossip(&cluster);
     test_cluster_isolate(&cluster, 2, true);
     const struct host *first = host_at(&cluster, 0);
-    size_t follower = first->by_id[first->total_shards]->leads ? 1 : 0;
+    size_t follower = first->by_shard[first->total_shards]->is_leader ? 1 : 0;
     start_without_log(&cluster, 2);
     test_cluster_gossip_about(&cluster, follower, 2);
     test_cluster_run(&cluster, 100);
@@ -282,7 +283,7 @@ Test(shardhost_membership, removes_an_unjoined_store_that_the_leader_has_never_s
     test_cluster_kill(&cluster, 2);
     test_cluster_gossip(&cluster);
     test_cluster_run(&cluster, 600);
-    cr_assert_not(host_at(&cluster, follower)->by_id[first->total_shards]->leads);
+    cr_assert_not(host_at(&cluster, follower)->by_shard[first->total_shards]->is_leader);
     cr_expect_eq(remove_node(&cluster, "n2"), NK_OK);
     test_cluster_run(&cluster, 1000);
     cr_expect_eq(membership_store_state(host_at(&cluster, follower), store), NK_STORE_REMOVED);
@@ -324,7 +325,7 @@ Test(shardhost_membership, leader_transfer_does_not_evict_a_voter_of_an_under_re
 
     /* The new store joins through the leader of the system shard. The other host cannot reach the
      * new store, so its groups still have two replicas when the request arrives. */
-    size_t at = host_at(&cluster, 0)->by_id[group_count(&cluster) - 1]->leads ? 1 : 0;
+    size_t at = host_at(&cluster, 0)->by_shard[group_count(&cluster) - 1]->is_leader ? 1 : 0;
     cluster.cut[at][2] = cluster.cut[2][at] = true;
     start_as_new_store(&cluster, 2);
     while (membership_store_state(host_at(&cluster, at), store_at(&cluster, 2)) !=
@@ -332,11 +333,11 @@ Test(shardhost_membership, leader_transfer_does_not_evict_a_voter_of_an_under_re
         test_cluster_run(&cluster, 1);
     }
     uint32_t id = 0;
-    while (!host_at(&cluster, at)->by_id[id]->leads) {
+    while (!host_at(&cluster, at)->by_shard[id]->is_leader) {
         cr_assert_lt(++id, group_count(&cluster));
     }
     struct raft_configuration before =
-        *raft_current_configuration(host_at(&cluster, at)->by_id[id]->raft);
+        *raft_current_configuration(host_at(&cluster, at)->by_shard[id]->raft);
     cr_assert_eq(before.count, 2);
 
     Norikv__V1__ShardReplica leader = NORIKV__V1__SHARD_REPLICA__INIT;
@@ -353,7 +354,7 @@ Test(shardhost_membership, leader_transfer_does_not_evict_a_voter_of_an_under_re
     test_cluster_run(&cluster, 15000);
 
     const struct raft_configuration *after =
-        raft_current_configuration(host_at(&cluster, at)->by_id[id]->raft);
+        raft_current_configuration(host_at(&cluster, at)->by_shard[id]->raft);
     cr_assert_eq(after->count, 3);
     for (size_t i = 0; i < before.count; i++) {
         cr_expect_eq(after->members[i].id, before.members[i].id);

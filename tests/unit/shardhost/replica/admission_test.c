@@ -63,7 +63,7 @@ static size_t leader_of(const struct test_cluster *cluster)
 {
     for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
         const struct host *host = cluster->hosts[at].role;
-        if (host->by_id[TEST_HOST_SHARD]->leads) {
+        if (host->by_shard[TEST_HOST_SHARD]->is_leader) {
             return at;
         }
     }

@@ -20,7 +20,7 @@ TestSuite(shardhost_never_written, .timeout = 60);
 static struct replica *replica_of(const struct test_host *node)
 {
     const struct host *host = node->role;
-    return host->by_id[TEST_HOST_SHARD];
+    return host->by_shard[TEST_HOST_SHARD];
 }
 
 static uint64_t applied_index(const struct test_host *node)

@@ -204,7 +204,7 @@ Test(shardhost_replication, max_pending_read_index_does_not_reject_probes_or_bac
         test_cluster_run(&cluster, 1);
         cr_assert(shardhost_inspect(leader->role, TEST_HOST_SHARD, &replica));
     } while (replica.lease_valid);
-    cr_assert(replica.leads);
+    cr_assert(replica.is_leader);
     test_cluster_isolate(&cluster, 0, false);
 
     uint64_t get = test_host_send_get(leader, "a", "lease");
@@ -296,7 +296,7 @@ Test(shardhost_replication, former_leader_redirects_get_of_an_expired_key)
         uint8_t packed[64];
         const struct request get = {
             .caller = {follower->gateway, follower->id_next++},
-            .replica = host->by_id[TEST_HOST_SHARD],
+            .replica = host->by_shard[TEST_HOST_SHARD],
             .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET,
             .bytes = nk_bytes_of(packed, protobuf_c_message_pack(&message.base, packed)),
             /* Simulate a replica that lost leadership after confirming the read index. */
@@ -387,7 +387,7 @@ Test(shardhost_replication, corrupt_leader_steps_down_and_is_repaired)
     cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
     const struct host *host = cluster.hosts[0].role;
     struct lsm_fault fault = {.err = NK_CORRUPT, .file = "x.sst", .what = "checksum"};
-    replica_quarantine(host->by_id[TEST_HOST_SHARD], NK_CORRUPT, "reading", &fault);
+    replica_quarantine(host->by_shard[TEST_HOST_SHARD], NK_CORRUPT, "reading", &fault);
     cr_expect_eq(host->totals.quarantined_count, 1);
     uint64_t get = test_host_send_get(&cluster.hosts[0], "a", "stale_ok");
     test_cluster_run(&cluster, 1);
@@ -462,7 +462,7 @@ Test(shardhost_replication, withdraws_a_released_checkpoint)
     char key[24];
     make_follower_lag(&cluster, key);
     struct host *leader = cluster.hosts[test_cluster_leader(&cluster, 0)].role;
-    struct replica *replica = leader->by_id[TEST_HOST_SHARD];
+    struct replica *replica = leader->by_shard[TEST_HOST_SHARD];
     test_cluster_start(&cluster, 2);
     for (size_t ms = 0; replica->last_step.offered_snapshot == NULL; ms++) {
         cr_assert_lt(ms, 2000);
@@ -520,11 +520,11 @@ Test(shardhost_replication, leader_verifies_a_table_that_arrived_corrupt)
     cr_assert_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
     const struct host *leader = cluster.hosts[0].role;
     const struct host *follower = cluster.hosts[2].role;
-    lsm_request_flush(leader->by_id[TEST_HOST_SHARD]->db);
+    lsm_request_flush(leader->by_shard[TEST_HOST_SHARD]->db);
     test_cluster_run(&cluster, 200);
     corrupt_file(&cluster, 0, "lsm/shard-3/0000000001.sst");
     struct lsm_fault fault = {.err = NK_CORRUPT, .file = "x.sst", .what = "checksum"};
-    replica_quarantine(follower->by_id[TEST_HOST_SHARD], NK_CORRUPT, "reading", &fault);
+    replica_quarantine(follower->by_shard[TEST_HOST_SHARD], NK_CORRUPT, "reading", &fault);
     test_cluster_run(&cluster, 6000);
     cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "1");
     cr_expect_str_eq(test_cluster_get(&cluster, 0, "a", "stale_ok"), "1");
@@ -541,7 +541,7 @@ Test(shardhost_replication, leadership_does_not_flap_between_corrupt_replicas)
     struct lsm_fault fault = {.err = NK_CORRUPT, .file = "x.sst", .what = "checksum"};
     struct replica *replica;
     for (size_t at = 0; at < 2; at++) {
-        replica = ((struct host *)cluster.hosts[at].role)->by_id[TEST_HOST_SHARD];
+        replica = ((struct host *)cluster.hosts[at].role)->by_shard[TEST_HOST_SHARD];
         replica_quarantine(replica, NK_CORRUPT, "reading", &fault);
     }
     test_cluster_run(&cluster, 5000);
@@ -563,7 +563,7 @@ Test(shardhost_replication, replaces_a_member_whose_replica_is_missing)
     test_cluster_run(&cluster, 10);
     test_cluster_kill(&cluster, 2);
     test_cluster_start(&cluster, 2);
-    cr_assert_null(((struct host *)cluster.hosts[2].role)->by_id[TEST_HOST_SHARD]);
+    cr_assert_null(((struct host *)cluster.hosts[2].role)->by_shard[TEST_HOST_SHARD]);
     test_cluster_run(&cluster, 5000);
     cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "1");
     test_cluster_close(&cluster);
@@ -604,14 +604,14 @@ Test(shardhost_replication, interrupted_repair_resumes_after_restart)
         test_cluster_start(&cluster, 2);
         const struct host *started = cluster.hosts[2].role;
         cr_expect_eq(started->totals.quarantined_count, 1);
-        cr_assert_not_null(started->by_id[TEST_HOST_SHARD]->raft,
+        cr_assert_not_null(started->by_shard[TEST_HOST_SHARD]->raft,
                            "the replica must still be able to vote");
         if (start == 0) {
             test_cluster_kill(&cluster, 2);
         }
     }
     const struct host *host = cluster.hosts[2].role;
-    const struct replica *replica = host->by_id[TEST_HOST_SHARD];
+    const struct replica *replica = host->by_shard[TEST_HOST_SHARD];
     cluster.disk_stalled[2] = true;
     for (size_t ms = 0; ms < 3000 && replica->db == NULL; ms++) {
         (void)fake_env_run_jobs(&cluster.hosts[2].fake);
@@ -641,7 +641,7 @@ static enum nk_err configure(struct test_cluster *cluster, enum raft_membership 
                                      at == 0 ? RAFT_VOTER : others};
         wanted.members[at] = member;
     }
-    return replica_configure(host->by_id[cluster->hosts[0].shard], &wanted);
+    return replica_configure(host->by_shard[cluster->hosts[0].shard], &wanted);
 }
 
 /* The new replicas are added as learners, receive a snapshot, and are then promoted. */
@@ -715,7 +715,7 @@ Test(shardhost_replication, removed_replica_is_deleted_and_its_successor_has_a_n
     cr_assert(has_tables(&cluster.hosts[2], "lsm/shard-3"));
     test_cluster_kill(&cluster, 2);
     struct host *leader = cluster.hosts[0].role;
-    struct replica *replica = leader->by_id[TEST_HOST_SHARD];
+    struct replica *replica = leader->by_shard[TEST_HOST_SHARD];
     struct raft_configuration wanted = *raft_current_configuration(replica->raft);
     raft_id removed = wanted.members[2].id;
     wanted.count = 2;
@@ -723,16 +723,16 @@ Test(shardhost_replication, removed_replica_is_deleted_and_its_successor_has_a_n
     test_cluster_run(&cluster, 300);
     test_cluster_start(&cluster, 2);
     const struct host *host = cluster.hosts[2].role;
-    for (size_t ms = 0; ms < 1500 && host->by_id[TEST_HOST_SHARD] != NULL; ms++) {
+    for (size_t ms = 0; ms < 1500 && host->by_shard[TEST_HOST_SHARD] != NULL; ms++) {
         test_cluster_run(&cluster, 1);
     }
-    cr_assert_null(host->by_id[TEST_HOST_SHARD]);
+    cr_assert_null(host->by_shard[TEST_HOST_SHARD]);
     cr_expect_not(has_tables(&cluster.hosts[2], "lsm/shard-3"));
 
     /* The leader adds a third replica again. */
     test_cluster_run(&cluster, 2000);
-    cr_assert_not_null(host->by_id[TEST_HOST_SHARD]);
-    cr_expect_gt(host->by_id[TEST_HOST_SHARD]->replica_id, removed);
+    cr_assert_not_null(host->by_shard[TEST_HOST_SHARD]);
+    cr_expect_gt(host->by_shard[TEST_HOST_SHARD]->replica_id, removed);
     cr_expect_str_eq(test_cluster_get(&cluster, 2, "k9", "stale_ok"), test_host_long_value());
     test_cluster_close(&cluster);
 }
@@ -755,12 +755,12 @@ Test(shardhost_replication, group_with_a_lagging_learner_keeps_its_leader)
     replica_campaign(with_learner);
     test_cluster_run(&cluster, 100);
     const struct host *host = cluster.hosts[0].role;
-    cr_assert(with_learner->leads);
-    cr_assert(host->by_id[TEST_HOST_SHARD]->leads);
+    cr_assert(with_learner->is_leader);
+    cr_assert(host->by_shard[TEST_HOST_SHARD]->is_leader);
     test_cluster_run(&cluster, 3000);
-    cr_expect_not(host->by_id[TEST_HOST_SHARD]->leads,
+    cr_expect_not(host->by_shard[TEST_HOST_SHARD]->is_leader,
                   "the other leader must have been rebalanced");
-    cr_expect(with_learner->leads);
+    cr_expect(with_learner->is_leader);
     test_cluster_close(&cluster);
 }
 
@@ -866,8 +866,8 @@ Test(shardhost_replication, added_replica_id_exceeds_a_high_existing_id)
     replica_repair_wake_now(host);
     test_cluster_run(&cluster, 3000);
     const struct host *other = cluster.hosts[2].role;
-    cr_assert_not_null(other->by_id[5]);
-    cr_expect_gt(other->by_id[5]->replica_id, earlier);
+    cr_assert_not_null(other->by_shard[5]);
+    cr_expect_gt(other->by_shard[5]->replica_id, earlier);
     cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "1");
     test_cluster_close(&cluster);
 }
@@ -883,7 +883,7 @@ static raft_index last_index_of(struct test_cluster *cluster, size_t at)
 {
     const struct host *host = cluster->hosts[at].role;
     struct raft_status status;
-    raft_get_status(host->by_id[TEST_HOST_SHARD]->raft, 0, &status);
+    raft_get_status(host->by_shard[TEST_HOST_SHARD]->raft, 0, &status);
     return status.last;
 }
 
@@ -951,7 +951,7 @@ Test(shardhost_replication, leaders_are_balanced_again_after_a_partition)
     test_cluster_open(&cluster);
     struct host *first = cluster.hosts[0].role;
     struct raft_configuration members =
-        *raft_current_configuration(first->by_id[TEST_HOST_SHARD]->raft);
+        *raft_current_configuration(first->by_shard[TEST_HOST_SHARD]->raft);
     for (uint32_t id = 4; id < 15; id++) {
         struct replica *replica;
         cr_assert_eq(lifecycle_create_replica(first, id, 1, &members, &replica), NK_OK);
@@ -1061,8 +1061,8 @@ Test(shardhost_replication, idle_groups_send_nothing)
     }
     cr_expect_leq(frames_in_a_second(&cluster), with_one + 2);
     const struct host *host = cluster.hosts[0].role;
-    cr_expect_eq(host->by_id[15]->term, 1, "unexpected election in term %llu",
-                 (unsigned long long)host->by_id[15]->term);
+    cr_expect_eq(host->by_shard[15]->term, 1, "unexpected election in term %llu",
+                 (unsigned long long)host->by_shard[15]->term);
     test_cluster_close(&cluster);
 }
 
@@ -1134,8 +1134,8 @@ static size_t choose_host(const struct test_cluster *cluster, struct nk_prng *pr
     for (size_t i = 0; i < TEST_CLUSTER_HOSTS; i++) {
         size_t at = (chosen + i) % TEST_CLUSTER_HOSTS;
         const struct host *host = cluster->hosts[at].role;
-        if (cluster->running[at] && host->by_id[TEST_HOST_SHARD] != NULL &&
-            host->by_id[TEST_HOST_SHARD]->leads) {
+        if (cluster->running[at] && host->by_shard[TEST_HOST_SHARD] != NULL &&
+            host->by_shard[TEST_HOST_SHARD]->is_leader) {
             return at;
         }
     }

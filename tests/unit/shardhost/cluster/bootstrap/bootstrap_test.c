@@ -40,7 +40,7 @@ Test(shardhost_bootstrap, aborted_bootstrap_leaves_no_system_shard)
     test_host_restart(&node);
     host = node.role;
     cr_assert(identity_has_cluster(&host->identity));
-    cr_expect_null(host->by_id[host->total_shards]);
+    cr_expect_null(host->by_shard[host->total_shards]);
     test_host_close(&node);
 }
 
