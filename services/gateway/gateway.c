@@ -1,3 +1,7 @@
+/* The gateway role, which passes requests from the frontend threads to their handlers.
+ *
+ * Write path (README.md): grpc/unary.c or http/call.c -> gateway_submit -> drain_request_queues ->
+ * routing/dispatcher.c. The result returns through handle_request_completed. */
 
 #include "services/gateway/gateway.h"
 

@@ -40,8 +40,8 @@ bool gateway_must_wait(struct gateway *gateway, const struct gateway_caller *cal
 /* Returns the current time plus limits.request_timeout_ms. Thread-safe. */
 uint64_t gateway_default_deadline_us(const struct gateway *gateway);
 
-/* Submits a request. During shutdown, `done` is called immediately on the calling thread with
- * NK_UNAVAILABLE. Thread-safe. */
+/* Queues a request for the next tick of the event loop. During shutdown, `done` is called
+ * immediately on the calling thread with NK_UNAVAILABLE. Thread-safe. */
 void gateway_submit(struct gateway *gateway, struct gateway_request *request);
 
 /* Cancels a submitted request. `done` receives NK_CANCELLED unless the request has already

@@ -158,8 +158,9 @@ static uint64_t advance_replicas(struct host *host)
     return next_us;
 }
 
-/* Notifies the replicas whose records have become durable. Returns whether any replica was
- * notified. */
+/* Notifies the replicas whose records have become durable. The notification reaches
+ * replica_persisted through the replica ID writer, which delays it for a new replica. Returns
+ * whether any replica was notified. */
 static bool notify_durable_replicas(struct host *host)
 {
     uint32_t shard;

@@ -1,7 +1,7 @@
 #pragma once
 
-/* Applies the retention policy of a schedule, which admin.proto specifies. Days and weeks are in
- * UTC, and weeks start on Monday. */
+/* Evaluates the retention policy of a schedule, which admin.proto specifies. gc.c deletes the
+ * expired backups. Days and weeks are in UTC, and weeks start on Monday. */
 
 #include <stdbool.h>
 

@@ -1,3 +1,7 @@
+/* Write path (services/gateway/README.md): gateway.c -> this file -> common/cluster/rpc_client.c.
+ * Replies return through `rpc_handler`, and leave through the `completed` callback, which is
+ * handle_request_completed in gateway.c. */
+
 #include "services/gateway/routing/dispatcher.h"
 
 #include <inttypes.h>

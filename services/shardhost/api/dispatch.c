@@ -1,4 +1,6 @@
-/* Write path (see /README.md): common/cluster/rpc_link.c -> this file -> write.c. */
+/* Write path (services/shardhost/README.md): the gateway -> this file -> write.c.
+ *
+ * The table in operations.c names the handler of each operation. */
 
 #include "services/shardhost/api/dispatch.h"
 

@@ -6,7 +6,10 @@
  * The handler never waits. While work remains, the leader performs the next step and returns
  * NK_NOT_LEADER with the node at which the gateway should retry. Each step is derived from the
  * group's configuration alone, so the request is idempotent and any leader can continue the
- * transfer. */
+ * transfer.
+ *
+ * raft/leader.c implements the leadership transfer itself, and cluster/replica_repair.c performs
+ * the membership changes that move a replica. */
 
 #include "services/shardhost/replica/replica.h"
 

@@ -1,4 +1,4 @@
-/* Write path (see /README.md): dispatch.c -> this file -> propose.c.
+/* Write path (services/shardhost/README.md): dispatch.c -> this file -> replica/propose.c.
  *
  * A write has no effect until it is proposed, and can expire or be canceled until then. It may wait
  * for two reasons. The first is backpressure, which write.h describes. The second is that applying

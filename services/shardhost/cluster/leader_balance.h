@@ -1,7 +1,8 @@
 #pragma once
 
 /* Transfers leaders away from hosts that are degraded (condition.h) or drained by an operator
- * (leader_transfer.h).
+ * (leader_transfer.h). rebalance_leader in replica_repair.c evens out the number of leaders among
+ * the healthy hosts.
  *
  * Each host computes its own penalty and reports it in its heartbeats. A leader transfers
  * leadership to a replica that is nearly caught up and whose host is reachable and has a lower

@@ -15,7 +15,8 @@
 
 struct host;
 
-/* Notifications from lower layers to the modules above them. shardhost.c connects them. */
+/* Notifications from lower layers to the modules above them. The `hooks` table in shardhost.c
+ * names the function behind each hook. */
 struct host_hooks {
     /* A replica has gained or lost the leadership, or its term has changed. */
     void (*leadership_changed)(struct replica *replica, bool new_term);

@@ -1,5 +1,8 @@
 /* Applies commands to the LSM tree.
  *
+ * replica/apply.c calls kv_apply for each committed entry, and kv_write passes the records to
+ * lsm/write.c. A session is the stored result of a command that has an idempotency key.
+ *
  * Applying a command advances log time and then checks for a session. A retry returns the stored
  * result. A new request has its precondition evaluated against the key's live version, is written,
  * and has its result stored in a session. All records of a command carry the command's version, and

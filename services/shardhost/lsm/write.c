@@ -1,5 +1,6 @@
 /* The write path. The records of each committed log entry are inserted into the active memtable,
- * which flush.c later writes to a table.
+ * which flush.c later writes to a table. The tree has no write-ahead log, because the Raft log
+ * serves that purpose.
  *
  * A full memtable is switched only at a commit, because the position of an immutable memtable must
  * cover all of its records and the records of one log entry must not be split across memtables. A

@@ -2,8 +2,10 @@
 
 /* Truncates the shared Raft log. All functions must be called on the event loop thread.
  *
- * A segment is deleted when its entries are durable in tables. A memtable that never fills up would
- * pin its segments forever, so memtables are also flushed according to three rules:
+ * A segment is deleted when its entries are durable in tables. compaction.c releases the entries
+ * after each flush (raftlog_release), and the next group commit drops the segment. A memtable that
+ * never fills up would pin its segments forever, so this module requests flushes according to three
+ * rules:
  *
  *   1. While there are more than four segments, flush the memtables that pin the oldest segment.
  *   2. After a minute with few writes, flush all memtables that pin a closed segment. The active

@@ -103,7 +103,8 @@ enum raft_message_type {
     RAFT_MESSAGE_APPEND = 5,
     RAFT_MESSAGE_APPEND_REPLY = 6,
     /* Notifies a follower that the sender is not, or is no longer, the leader of `term` (G7,
-     * G8). */
+     * G8). With a `successor`, it serves as the TimeoutNow message of a leadership transfer
+     * (dissertation section 3.10). */
     RAFT_MESSAGE_RESIGN = 7,
 };
 

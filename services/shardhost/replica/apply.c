@@ -1,4 +1,5 @@
-/* Write path (see /README.md): group_commit.c -> this file -> replies.c.
+/* Write path (services/shardhost/README.md): store/group_commit.c -> this file -> kv/apply.c
+ * and transport/replies.c.
  *
  * kv/apply.c executes each command and returns the result that is sent to the client.
  *
@@ -268,6 +269,8 @@ static void complete_waiting_requests(struct replica *replica, const struct raft
         if (pending->index == entry->index && pending->term == entry->term) {
             bool restores = pending->request.op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE;
             (restores ? respond_to_restore : respond_to_write)(&pending->request, result);
+
+            /* The hook only records the latency (backup_ops_record_latency). */
             replica->host->hooks->write_completed(&pending->request);
         } else {
             replies_not_leader(host->replies, pending->request.caller,

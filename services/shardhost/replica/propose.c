@@ -1,4 +1,4 @@
-/* Write path (see /README.md): write.c -> this file -> step.c.
+/* Write path (services/shardhost/README.md): api/write.c -> this file -> step.c.
  *
  * Encodes commands and proposes them to the Raft group. A proposed write waits in
  * replica->requests.awaiting_apply until apply.c responds to it. */

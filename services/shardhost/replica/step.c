@@ -1,4 +1,5 @@
-/* Write path (see /README.md): propose.c -> this file -> group_commit.c.
+/* Write path (services/shardhost/README.md): propose.c -> this file -> store/group_commit.c
+ * and api/peer_messages.c.
  *
  * Every Raft event goes through replica_step, which carries out the resulting raft_ready. A write
  * takes part in these steps:
@@ -7,7 +8,7 @@
  *      peer_messages.c, which sends the appends at the end of the tick.
  *   2. replica_persisted reports that the group commit has made the entry durable.
  *   3. The followers' responses arrive. Once the entry is durable on a majority, Raft commits it
- *      and the replica is queued for apply.c.
+ *      and replica_update_status queues the replica for apply.c.
  *
  * Follow-up work is always queued (work_queues.h) and never started from within a step, because the
  * next step invalidates the raft_ready. */
@@ -83,6 +84,8 @@ void replica_stage_hard_state(const struct replica *replica)
     state.kind = RAFTLOG_STATE;
     state.shard = replica->shard_id;
     state.term = replica->log.term_staged;
+
+    /* A STATE record stores the vote in its `index` field. */
     state.index = replica->log.vote_staged;
     raftlog_stage(replica->host->log, &state);
 }

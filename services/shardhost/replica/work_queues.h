@@ -9,27 +9,28 @@
 
 #include "services/shardhost/host/host.h"
 
-/* Each queue is in FIFO order and contains a replica at most once. */
+/* Each queue is in FIFO order and contains a replica at most once. The comments name the code that
+ * consumes each queue. */
 enum work_queue {
-    /* Replicas with writes that have not been proposed yet. */
+    /* Replicas with writes that have not been proposed yet (write_resume). */
     WORK_PROPOSE,
 
-    /* Leaders with appends to send in this tick. */
+    /* Leaders with appends to send in this tick (peer_messages_flush). */
     WORK_SEND,
 
-    /* Leaders with appends that can wait for the next heartbeat. */
+    /* Leaders with appends that can wait for the next heartbeat (send_commit_indexes). */
     WORK_SEND_WITH_HEARTBEAT,
 
-    /* Leaders that are waiting for heartbeat responses. */
+    /* Leaders that are waiting for heartbeat responses (step_unconfirmed_leaders). */
     WORK_CONFIRM,
 
-    /* Replicas with entries that are committed but not applied. */
+    /* Replicas with entries that are committed but not applied (apply_run). */
     WORK_APPLY,
 
-    /* Leaders whose followers need entries that are only in the log on disk. */
+    /* Leaders whose followers need entries that are only in the log on disk (log_sender_run). */
     WORK_CATCHUP,
 
-    /* Replicas that are creating, sending or fetching a snapshot. */
+    /* Replicas that are creating, sending or fetching a snapshot (run_snapshots). */
     WORK_SNAPSHOT,
 
     WORK_QUEUE_COUNT,

@@ -1,7 +1,8 @@
-/* Write path (see /README.md): step.c -> this file -> apply.c.
+/* Write path (services/shardhost/README.md): replica/step.c -> this file -> replica/apply.c.
  *
- * raftlog/ writes the records. advance_replicas in shardhost.c then passes each durable position
- * to replica_persisted, and applies the entries that have become committed. */
+ * A group commit makes records durable on this host, which does not yet commit them in Raft. This
+ * module has no completion callback. notify_durable_replicas in shardhost.c polls
+ * group_commit_take_durable, and reports each durable position to Raft. */
 
 #include "services/shardhost/store/group_commit.h"
 

@@ -1,5 +1,5 @@
-/* Write path (see /README.md): apply.c -> this file. replies_flush sends the queued responses to
- * the gateways at the end of the tick. */
+/* Write path (services/shardhost/README.md): replica/apply.c -> this file -> the gateway.
+ * replies_flush sends the queued responses at the end of the tick. */
 
 #include "services/shardhost/transport/replies.h"
 
