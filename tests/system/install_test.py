@@ -16,7 +16,8 @@ UNIT = "lib/systemd/system/norikv.service"
 FILES = (*(f"bin/{name}" for name in PROGRAMS), UNIT,
          "share/man/man1/norikvctl.1", "share/man/man1/norikv-server.1",
          "share/bash-completion/completions/norikvctl", "share/zsh/vendor-completions/_norikvctl",
-         "share/doc/norikv/examples/norikv.yaml", "share/doc/norikv/copyright")
+         "share/doc/norikv/examples/norikv.yaml", "share/doc/norikv/copyright",
+         "share/doc/norikv/docs/how-to/secure.md")
 
 
 def run(*command, **options):

@@ -43,7 +43,6 @@ ELSEWHERE = {
     "NOT_LEADER": ("contract_test.py", "NOT_LEADER"),
     "A clock is wrong": ("clocks_test.py", "shardhost_clock_offset_seconds"),
     "no-users": ("users_test.py", "no-users"),
-    "Nodes have different secrets": ("security_test.py", "cluster.secret_file"),
     "the cluster is not empty": ("backup_test.py", "the cluster is not empty"),
     "backup.await_restore is set": ("backup_test.py", "backup.await_restore is set"),
     "QUORUM_UNAVAILABLE": ("failover_test.py", "QUORUM_UNAVAILABLE"),
@@ -144,6 +143,17 @@ class Symptoms(unittest.TestCase):
         self.assertIn("Clients dial an unreachable address", GUIDE)
         node = self.node("advertise-n0", "--set", "advertise_rpc_addr=db.example:7447").start()
         self.assertIn(b'"db.example:7447"', node.http("gateway", "GET", "/meta/cluster").body)
+
+    def test_different_secrets(self):
+        nodes = harness.make_cluster("secrets", 2, "--total-shards", "4")
+        for number, node in enumerate(nodes):
+            secret = node.directory / "cluster.secret"
+            secret.touch(mode=0o600)
+            secret.write_text(f"{number}" * 64)
+            node.flags += ("--set", f"cluster.secret_file={secret}")
+            self.addCleanup(node.kill)
+            node.start(wait=False)
+        self.expect_reported(nodes[0], "a key from cluster.secret_file")
 
     def test_seeds(self):
         one = self.node("seeds-n0").start()
