@@ -12,7 +12,7 @@
 #include "services/shardhost/lsm/filter.h"
 #include "services/shardhost/lsm/manifest.h"
 #include "services/shardhost/lsm/table_builder.h"
-#include "tests/unit/lsm/table_rig.h"
+#include "tests/unit/shardhost/lsm/table_rig.h"
 
 static const char *corpus;
 

@@ -17,7 +17,7 @@
 #include "services/shardhost/lsm/table_builder.h"
 #include "services/shardhost/lsm/table_format.h"
 #include "services/shardhost/lsm/table_reader.h"
-#include "tests/unit/lsm/table_rig.h"
+#include "tests/unit/shardhost/lsm/table_rig.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

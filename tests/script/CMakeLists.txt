@@ -1,8 +1,8 @@
 # Script tests. `run_script --rewrite LANGUAGE FILE...` regenerates the expected output.
 nk_program(run_script
   SOURCES run_script.c liveness.c lsm.c raft.c swim.c
-    ${PROJECT_SOURCE_DIR}/tests/unit/liveness/mesh.c
-    ${PROJECT_SOURCE_DIR}/tests/unit/swim/lan.c
+    ${PROJECT_SOURCE_DIR}/tests/unit/shardhost/liveness/mesh.c
+    ${PROJECT_SOURCE_DIR}/tests/unit/gossip/swim/lan.c
   DEPS lsm sim_consensus swim)
 foreach(language liveness lsm raft swim)
   file(GLOB scripts CONFIGURE_DEPENDS ${language}/*.txt)

@@ -1,5 +1,5 @@
-/* The commands of SWIM scripts. They run on the network of tests/unit/swim/lan.h, with a one-way
- * delay of 1 ms. Hosts are numbered from 1, and host N has the address 10.0.0.N.
+/* The commands of SWIM scripts. They run on the network of tests/unit/gossip/swim/lan.h, with a
+ * one-way delay of 1 ms. Hosts are numbered from 1, and host N has the address 10.0.0.N.
  *
  *   lan seed=7 [probes]  Create the network. With `probes`, also trace pings, ping-reqs and acks.
  *   seeds N...           Set the seeds of the processes that start later.
@@ -17,7 +17,7 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
-#include "tests/unit/swim/lan.h"
+#include "tests/unit/gossip/swim/lan.h"
 
 #include "script.h"
 

@@ -18,7 +18,7 @@
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
 #include "services/shardhost/lsm/lsm.h"
-#include "tests/unit/lsm/checkpoint_copy.h"
+#include "tests/unit/shardhost/lsm/checkpoint_copy.h"
 #include "tests/stress/temp_dir.h"
 
 #define ENTRIES       60000u

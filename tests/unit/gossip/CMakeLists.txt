@@ -1,3 +1,5 @@
+add_subdirectory(swim)
+
 nk_unit_test(gossip
   SOURCES epoch_test.c gossip_test.c http_test.c nodes_test.c registry_test.c
           resolver_test.c view_test.c wire_test.c

@@ -1,4 +1,10 @@
 add_subdirectory(cluster/bootstrap/discovery)
+add_subdirectory(kv)
+add_subdirectory(lineage)
+add_subdirectory(liveness)
+add_subdirectory(lsm)
+add_subdirectory(raft)
+add_subdirectory(raftlog)
 
 nk_unit_test(shardhost
   SOURCES

@@ -1,4 +1,4 @@
-#include "tests/unit/lsm/table_rig.h"
+#include "tests/unit/shardhost/lsm/table_rig.h"
 
 #include "common/base/assert.h"
 

@@ -1,10 +1,10 @@
-#include "tests/unit/lsm/history.h"
+#include "tests/unit/shardhost/lsm/history.h"
 
 #include <stdio.h>
 
 #include "common/base/assert.h"
 #include "common/base/units.h"
-#include "tests/unit/lsm/checkpoint_copy.h"
+#include "tests/unit/shardhost/lsm/checkpoint_copy.h"
 
 #define DIRECTORY                "lsm/shard-7"
 #define CHECKPOINT               "lsm/checkpoint"

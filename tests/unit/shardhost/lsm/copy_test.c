@@ -5,7 +5,7 @@
 
 #include "common/base/prng.h"
 #include "services/shardhost/lsm/names.h"
-#include "tests/unit/lsm/rig.h"
+#include "tests/unit/shardhost/lsm/rig.h"
 
 TestSuite(lsm_copy, .timeout = 60);
 

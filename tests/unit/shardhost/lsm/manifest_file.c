@@ -1,4 +1,4 @@
-#include "tests/unit/lsm/manifest_file.h"
+#include "tests/unit/shardhost/lsm/manifest_file.h"
 
 #include "common/base/codec.h"
 #include "common/base/crc32c.h"

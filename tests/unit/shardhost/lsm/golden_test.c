@@ -8,7 +8,7 @@
 
 #include "common/base/crc32c.h"
 #include "services/shardhost/lsm/table_format.h"
-#include "tests/unit/lsm/rig.h"
+#include "tests/unit/shardhost/lsm/rig.h"
 
 TestSuite(lsm_golden, .timeout = 20);
 

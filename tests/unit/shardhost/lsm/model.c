@@ -1,4 +1,4 @@
-#include "tests/unit/lsm/model.h"
+#include "tests/unit/shardhost/lsm/model.h"
 
 #include <stdlib.h>
 

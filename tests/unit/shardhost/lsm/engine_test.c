@@ -7,7 +7,7 @@
 
 #include "common/base/prng.h"
 #include "common/base/units.h"
-#include "tests/unit/lsm/rig.h"
+#include "tests/unit/shardhost/lsm/rig.h"
 
 TestSuite(lsm_engine, .timeout = 300);
 

@@ -8,8 +8,8 @@
 #include "services/shardhost/lsm/manifest.h"
 #include "services/shardhost/lsm/names.h"
 #include "services/shardhost/lsm/table_format.h"
-#include "tests/unit/lsm/manifest_file.h"
-#include "tests/unit/lsm/rig.h"
+#include "tests/unit/shardhost/lsm/manifest_file.h"
+#include "tests/unit/shardhost/lsm/rig.h"
 
 TestSuite(lsm_hostile, .timeout = 20);
 

@@ -1,4 +1,4 @@
-#include "tests/unit/lsm/rig.h"
+#include "tests/unit/shardhost/lsm/rig.h"
 
 #include <criterion/criterion.h>
 #include <stdio.h>

@@ -6,7 +6,7 @@
 #include "common/base/units.h"
 #include "services/shardhost/lsm/key.h"
 #include "services/shardhost/lsm/names.h"
-#include "tests/unit/lsm/rig.h"
+#include "tests/unit/shardhost/lsm/rig.h"
 
 TestSuite(lsm_compact, .timeout = 60);
 

@@ -9,7 +9,7 @@
 
 #include "services/shardhost/lsm/lsm.h"
 #include "tests/sim/env/fs.h"
-#include "tests/unit/lsm/model.h"
+#include "tests/unit/shardhost/lsm/model.h"
 
 #define HISTORY_SNAPSHOTS_MAX 3
 #define HISTORY_WORKERS_MAX   4

@@ -4,8 +4,8 @@
 
 #include "common/base/prng.h"
 #include "common/base/units.h"
-#include "tests/unit/lsm/checkpoint_copy.h"
-#include "tests/unit/lsm/rig.h"
+#include "tests/unit/shardhost/lsm/checkpoint_copy.h"
+#include "tests/unit/shardhost/lsm/rig.h"
 
 TestSuite(lsm_checkpoint, .timeout = 120);
 

@@ -6,7 +6,7 @@
 
 #include "common/base/units.h"
 #include "services/shardhost/lsm/db.h"
-#include "tests/unit/lsm/rig.h"
+#include "tests/unit/shardhost/lsm/rig.h"
 
 TestSuite(lsm_reads, .timeout = 30);
 

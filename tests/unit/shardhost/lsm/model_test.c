@@ -3,8 +3,8 @@
 #include <criterion/criterion.h>
 
 #include "common/base/alloc.h"
-#include "tests/unit/lsm/history.h"
-#include "tests/unit/lsm/rig.h"
+#include "tests/unit/shardhost/lsm/history.h"
+#include "tests/unit/shardhost/lsm/rig.h"
 
 TestSuite(lsm_model, .timeout = 120);
 

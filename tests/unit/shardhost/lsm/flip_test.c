@@ -12,7 +12,7 @@
 #include "services/shardhost/lsm/compress.h"
 #include "services/shardhost/lsm/manifest.h"
 #include "services/shardhost/lsm/table_format.h"
-#include "tests/unit/lsm/rig.h"
+#include "tests/unit/shardhost/lsm/rig.h"
 
 TestSuite(lsm_flip, .timeout = 86400);
 

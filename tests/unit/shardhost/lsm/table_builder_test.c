@@ -7,7 +7,7 @@
 
 #include "common/base/codec.h"
 #include "services/shardhost/lsm/table_format.h"
-#include "tests/unit/lsm/table_rig.h"
+#include "tests/unit/shardhost/lsm/table_rig.h"
 
 TestSuite(lsm_table_builder, .timeout = 120);
 

@@ -7,7 +7,7 @@
 #include "services/shardhost/lsm/manifest_state.h"
 #include "services/shardhost/lsm/inspect/inspect.h"
 #include "services/shardhost/lsm/manifest.h"
-#include "tests/unit/lsm/manifest_file.h"
+#include "tests/unit/shardhost/lsm/manifest_file.h"
 
 TestSuite(lsm_inspect, .timeout = 600);
 

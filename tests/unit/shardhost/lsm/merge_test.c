@@ -9,7 +9,7 @@
 #include "common/base/units.h"
 #include "services/shardhost/lsm/names.h"
 #include "services/shardhost/lsm/table_builder.h"
-#include "tests/unit/lsm/table_rig.h"
+#include "tests/unit/shardhost/lsm/table_rig.h"
 
 TestSuite(lsm_merge, .timeout = 60);
 
