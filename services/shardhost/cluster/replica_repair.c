@@ -623,9 +623,3 @@ void replica_repair_leadership_changed(struct replica *replica, bool new_term)
         replica_repair_wake(replica->host);
     }
 }
-
-void replica_repair_schedule(struct host *host, uint64_t review_us, uint64_t balance_us)
-{
-    host->replica_repair->due_us = review_us;
-    host->replica_repair->balance_due_us = balance_us;
-}

@@ -45,7 +45,3 @@ uint64_t replica_repair_next_us(const struct host *host);
 
 /* Resets the state that belongs to a term or to a leadership, after either has changed. */
 void replica_repair_leadership_changed(struct replica *replica, bool new_term);
-
-/* Overrides the times of the next review and of the next leader balancing. Tests use it to keep the
- * module from changing a group. */
-void replica_repair_schedule(struct host *host, uint64_t review_us, uint64_t balance_us);

@@ -4,11 +4,11 @@
 #include <criterion/criterion.h>
 #include <stdio.h>
 
+#include "services/shardhost/cluster/leader_balance.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/shardhost.h"
 
 #include "tests/unit/shardhost/test_cluster.h"
-#include "services/shardhost/cluster/replica_repair.h"
 
 TestSuite(shardhost_catchup, .timeout = 60);
 
@@ -30,15 +30,15 @@ static struct raft_status status_of(const struct test_cluster *cluster, size_t a
 }
 
 /* Creates additional shards, led by the first host, that compete for the entry cache on all
- * hosts. */
+ * hosts. The other hosts are drained, so that the first host remains the leader. */
 static void fill_other_shards(struct test_cluster *cluster, size_t puts)
 {
     struct raft_configuration first = {.count = TEST_CLUSTER_HOSTS};
     for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
         first.members[at] = (struct raft_member){at + 1, 100 + at, RAFT_VOTER, RAFT_VOTER};
     }
-    struct host *host = cluster->hosts[0].role;
-    replica_repair_schedule(host, replica_repair_next_us(host), UINT64_MAX);
+    leader_balance_set_draining(cluster->hosts[1].role, true);
+    leader_balance_set_draining(cluster->hosts[2].role, true);
     for (uint32_t id = 4; id < 4 + OTHER_SHARDS; id++) {
         struct replica *replica;
         cr_assert_eq(lifecycle_create_replica(cluster->hosts[0].role, id, 1, &first, &replica),
@@ -53,6 +53,13 @@ static void fill_other_shards(struct test_cluster *cluster, size_t puts)
         }
     }
     cluster->hosts[0].shard = TEST_HOST_SHARD;
+}
+
+/* Starts the third host and drains it again, because a restart cancels a drain. */
+static void start_follower(struct test_cluster *cluster)
+{
+    test_cluster_start(cluster, 2);
+    leader_balance_set_draining(cluster->hosts[2].role, true);
 }
 
 /* Returns an incompressible value. */
@@ -104,7 +111,7 @@ Test(shardhost_catchup, follower_catches_up_under_write_load)
     struct test_cluster cluster;
     open_with_cold_keys(&cluster, 0);
     write_for(&cluster, "hot", HOT_KEYS, 1000);
-    test_cluster_start(&cluster, 2);
+    start_follower(&cluster);
     uint64_t lag = UINT64_MAX;
     for (size_t i = 0; i < 30 && lag > 20; i++) {
         write_for(&cluster, "hot", HOT_KEYS, 100);
@@ -122,14 +129,14 @@ Test(shardhost_catchup, snapshot_fetch_resumes_after_a_crash)
 {
     struct test_cluster cluster;
     open_with_cold_keys(&cluster, 0);
-    test_cluster_start(&cluster, 2);
+    start_follower(&cluster);
     uint64_t fetched = 0;
     size_t kills = 0;
     while (kills < 20 && status_of(&cluster, 2).applied == 0) {
         test_cluster_run(&cluster, 250);
         fetched += snapshot_received_bytes(&cluster);
         test_cluster_kill(&cluster, 2);
-        test_cluster_start(&cluster, 2);
+        start_follower(&cluster);
         kills++;
     }
     test_cluster_run(&cluster, 1000);
@@ -169,7 +176,7 @@ Test(shardhost_catchup, sends_evicted_entries_from_the_log_once)
     struct test_cluster cluster;
     open_with_cold_keys(&cluster, NK_GIB);
     cluster.hosts[0].fake.us_per_clock_read = 1;
-    test_cluster_start(&cluster, 2);
+    start_follower(&cluster);
     write_for(&cluster, "hot", HOT_KEYS, 300);
     expect_caught_up(&cluster);
     uint64_t missed = (uint64_t)COLD_KEYS * VALUE_BYTES;
@@ -192,7 +199,7 @@ Test(shardhost_catchup, catches_up_from_the_log_after_a_leader_restart)
         test_cluster_start(&cluster, at);
         (void)test_cluster_leader(&cluster, 3000);
     }
-    test_cluster_start(&cluster, 2);
+    start_follower(&cluster);
     expect_caught_up(&cluster);
     test_cluster_close(&cluster);
 }
@@ -201,7 +208,7 @@ Test(shardhost_catchup, catch_up_resumes_after_a_follower_disk_stall)
 {
     struct test_cluster cluster;
     open_with_cold_keys(&cluster, NK_GIB);
-    test_cluster_start(&cluster, 2);
+    start_follower(&cluster);
     test_cluster_run(&cluster, 250);
     cluster.disk_stalled[2] = true;
     test_cluster_run(&cluster, 8000);
@@ -218,7 +225,7 @@ Test(shardhost_catchup, releases_retained_log_when_all_members_return)
     struct host *host = cluster.hosts[0].role;
     size_t segments;
     cr_expect_geq(nk_gauge_get(&raftlog_stats(host->log)->segments), 1);
-    test_cluster_start(&cluster, 2);
+    start_follower(&cluster);
     test_cluster_run(&cluster, 70000);
     cr_expect_eq(raftlog_retained(host->log, &segments), 0);
     test_cluster_close(&cluster);

@@ -10,7 +10,6 @@
 #include "services/shardhost/shardhost.h"
 
 #include "tests/unit/shardhost/test_cluster.h"
-#include "services/shardhost/cluster/replica_repair.h"
 
 TestSuite(shardhost_readiness, .timeout = 60);
 
@@ -278,6 +277,11 @@ static void set_third_member(struct test_cluster *cluster, enum raft_membership 
     test_cluster_run(cluster, 500);
 }
 
+static void add_unreachable_store(struct nk_cluster_registry *registry)
+{
+    cr_assert_eq(nk_cluster_registry_join(registry, 103, "n3"), NK_OK);
+}
+
 /* Until the joint configuration ends, the group needs both old voters. */
 Test(shardhost_readiness, not_ready_until_promotion_completes)
 {
@@ -286,11 +290,16 @@ Test(shardhost_readiness, not_ready_until_promotion_completes)
     test_cluster_run(&cluster, 200);
     test_cluster_kill(&cluster, 2);
     set_third_member(&cluster, RAFT_LEARNER);
-    /* Disable automatic promotion, because the test promotes the learner itself. */
-    replica_repair_schedule(cluster.hosts[0].role, UINT64_MAX, UINT64_MAX);
     test_cluster_start(&cluster, 2);
+
+    /* The leader postpones configuration changes while it waits for a link to a new store. The
+     * learner therefore catches up without being promoted. */
+    test_cluster_change_registry(&cluster, add_unreachable_store);
     test_cluster_run(&cluster, 1000);
     struct host *host = cluster.hosts[2].role;
+    const struct raft_node *raft = host->by_shard[TEST_HOST_SHARD]->raft;
+    cr_assert_eq(raft_current_configuration(raft)->members[2].after, RAFT_LEARNER);
+    cr_assert_gt(raft_fresh_ms(raft), 0);
     cr_expect_str_eq(readiness_failed_check(host), "catching-up");
     cluster.disk_stalled[1] = true;
     set_third_member(&cluster, RAFT_VOTER);
