@@ -566,12 +566,22 @@ static void restore_users(struct task *task)
 
 static size_t count_waits(struct job *job)
 {
-    return range_of(job) == NULL && admin_state(job->admin)->n_users > 0;
+    return range_of(job) == NULL;
 }
 
+static void pause_if_users_exist(struct task *task)
+{
+    if (*user_store_list(task->job->admin->users).count > 0) {
+        task_pause(task, NK_USERS_PROPAGATION_US, task_finish);
+    }
+}
+
+/* Gives the gateways time to load the users, so that they enforce access control before the shards
+ * open. It checks the cluster's users, because the manifest is not loaded if the job resumes in
+ * this stage. */
 static void wait_for_gateways(struct task *task)
 {
-    task_pause(task, NK_USERS_PROPAGATION_US, task_finish);
+    task_load_users(task, pause_if_users_exist);
 }
 
 static void report_restore_result(struct job *job)

@@ -1,12 +1,15 @@
 /* Runs two admin processes that both consider themselves active against an in-memory system shard.
- * A seeded scheduler delays requests, loses responses and crashes the processes. */
+ * A seeded scheduler delays requests, loses responses and crashes the processes. The last
+ * tests check that a restore finds the users in either location. */
 
 #include <criterion/criterion.h>
 
 #include "common/base/prng.h"
+#include "common/cluster/users.h"
 #include "common/secret/secret.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
+#include "services/admin/backup/job_types.h"
 #include "services/admin/state/users.h"
 #include "tests/unit/fake_env/fake_env.h"
 
@@ -271,4 +274,89 @@ Test(admin_user_store, does_not_write_the_users_key_before_the_cluster_is_upgrad
     for (uint64_t seed = 1; seed <= 20; seed++) {
         cr_assert_not(run_scenario(seed, 0x000500), "seed %" PRIu64, seed);
     }
+}
+
+/* ---- Restores ---- */
+
+#define RESTORE_STAGE_OPEN 4
+
+static bool is_opening_shard(void)
+{
+    return fixture.message_count > 0 && fixture.messages[0].call->op == SHARD_OP(RESTORE);
+}
+
+/* Resumes a restore in its last stage, with `state_users` users in the admin state and `key_users`
+ * users under the users key. Returns whether it waited for the gateways before opening a shard. */
+static bool restore_waits(bool users_moved, size_t state_users, size_t key_users)
+{
+    memset(&fixture, 0, sizeof fixture);
+    fake_env_open(&fixture.fake);
+    nk_prng_init(&fixture.prng, 1);
+    Norikv__V1__User user = NORIKV__V1__USER__INIT;
+    user.name = (char *)NK_USER_ANONYMOUS;
+    Norikv__V1__User *users[] = {&user};
+    Norikv__V1__Operation operation = NORIKV__V1__OPERATION__INIT;
+    operation.id = 1;
+    Norikv__V1__RestoreRequest request = NORIKV__V1__RESTORE_REQUEST__INIT;
+    Norikv__Internal__V1__JobRecord record = NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
+    record.operation = &operation;
+    record.restore = &request;
+    record.stage = RESTORE_STAGE_OPEN;
+    Norikv__Internal__V1__JobRecord *records[] = {&record};
+    Norikv__Internal__V1__AdminState state = NORIKV__INTERNAL__V1__ADMIN_STATE__INIT;
+    state.jobs = records;
+    state.n_jobs = 1;
+    state.users = users;
+    state.n_users = state_users;
+    state.users_moved = users_moved;
+    Norikv__Internal__V1__UserList list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
+    list.users = users;
+    list.n_users = key_users;
+    nk_pack(&state.base, &fixture.values[0]);
+    nk_pack(&list.base, &fixture.values[1]);
+    fixture.versions[0] = ++fixture.last_version;
+    fixture.versions[1] = ++fixture.last_version;
+
+    struct process *process = &fixture.processes[0];
+    start_process(process, users_moved ? 0x000700 : 0x000500);
+    process->admin.config = &fixture.fake.config;
+    process->admin.identity.total_shards = 1;
+    uint64_t started_us = fixture.fake.now_us;
+    struct job *job = NULL;
+    for (size_t step = 0; step < 1000 && !is_opening_shard(); step++) {
+        while (fixture.message_count > 0) {
+            deliver_random_message(false);
+        }
+        fake_env_advance(&fixture.fake, 10);
+        if (job == NULL && admin_state(&process->admin) != NULL) {
+            job = job_start(&process->admin, &restore_job_type, &record);
+        }
+        uint64_t next_us = UINT64_MAX;
+        cr_assert(job == NULL || !job_tick(job, &next_us));
+        (void)user_store_tick(process->admin.users, process->version);
+        (void)system_record_tick(process->admin.state);
+    }
+    cr_assert(is_opening_shard());
+    bool waited = fixture.fake.now_us - started_us >= NK_USERS_PROPAGATION_US;
+    job_free(&job);
+    crash_process(process);
+    for (size_t i = 0; i < fixture.message_count; i++) {
+        nk_buf_deinit(&fixture.messages[i].request);
+    }
+    nk_buf_deinit(&fixture.values[0]);
+    nk_buf_deinit(&fixture.values[1]);
+    fake_env_close(&fixture.fake);
+    return waited;
+}
+
+Test(admin_user_store, restore_checks_the_admin_state_before_the_migration)
+{
+    cr_expect(restore_waits(false, 1, 0));
+    cr_expect_not(restore_waits(false, 0, 1));
+}
+
+Test(admin_user_store, restore_checks_the_users_key_after_the_migration)
+{
+    cr_expect(restore_waits(true, 0, 1));
+    cr_expect_not(restore_waits(true, 1, 0));
 }
