@@ -1,6 +1,7 @@
 if(NK_FUZZ)
   add_subdirectory(sim)
   add_subdirectory(fuzz)
+  add_subdirectory(runner)
   return()
 endif()
 # Use Debian's Python regardless of PATH, because it has the packages that the tests import.

@@ -1,8 +1,10 @@
-add_test(NAME runner.summary COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/summary_test.py)
-set_tests_properties(runner.summary PROPERTIES LABELS runner TIMEOUT 300 ENVIRONMENT
-  "NK_BUILD_DIR=${PROJECT_BINARY_DIR};PYTHONPATH=${PROJECT_SOURCE_DIR}/tests/system")
+if(NOT NK_FUZZ)
+  add_test(NAME runner.summary COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/summary_test.py)
+  set_tests_properties(runner.summary PROPERTIES LABELS runner TIMEOUT 300 ENVIRONMENT
+    "NK_BUILD_DIR=${PROJECT_BINARY_DIR};PYTHONPATH=${PROJECT_SOURCE_DIR}/tests/system")
+endif()
 
-if(NK_SANITIZE)
+if(NK_SANITIZE AND NOT NK_FUZZ)
   return()
 endif()
 
@@ -14,7 +16,22 @@ foreach(entry ${entries})
   list(POP_FRONT arguments name preset program)
   string(REGEX REPLACE "^[a-z]+\\." "" subject ${program})
   set(script ${PROJECT_SOURCE_DIR}/tests/system/${subject}_test.py)
-  if(program MATCHES "^unit\\." AND TARGET unit_${subject})
+  set(labels long)
+  if(program STREQUAL "fuzz")
+    if(NOT NK_FUZZ)
+      continue()
+    endif()
+    set(command ${PROJECT_SOURCE_DIR}/tests/fuzz/run_all ${PROJECT_BINARY_DIR})
+    # The fuzz preset runs only tests with this label.
+    list(APPEND labels fuzz)
+  elseif(NK_FUZZ)
+    continue()
+  elseif(program STREQUAL "sim")
+    set(command norikv-sim --jobs 2 --keep-going)
+  elseif(program STREQUAL "sim.finds")
+    set(command ${NK_PYTHON} -B ${PROJECT_SOURCE_DIR}/tests/sim/find_bugs.py
+      $<TARGET_FILE:norikv-sim>)
+  elseif(program MATCHES "^unit\\." AND TARGET unit_${subject})
     set(command unit_${subject} -j1)
   elseif(program MATCHES "^system\\." AND EXISTS ${script})
     set(command ${NK_PYTHON} -B ${script})
@@ -23,7 +40,7 @@ foreach(entry ${entries})
   endif()
   add_test(NAME long.${name} CONFIGURATIONS long COMMAND ${command} ${arguments})
   # Criterion and unittest both exit with status 0 if a filter matches no test case.
-  set_tests_properties(long.${name} PROPERTIES LABELS long TIMEOUT 21600 SKIP_RETURN_CODE 77
-    FAIL_REGULAR_EXPRESSION "Tested: 0 ;Ran 0 tests" ENVIRONMENT
+  set_tests_properties(long.${name} PROPERTIES LABELS "${labels}" TIMEOUT 21600
+    SKIP_RETURN_CODE 77 FAIL_REGULAR_EXPRESSION "Tested: 0 ;Ran 0 tests" ENVIRONMENT
     "NK_LONG=1;NK_SOURCE_DIR=${PROJECT_SOURCE_DIR};NK_BUILD_DIR=${PROJECT_BINARY_DIR}")
 endforeach()

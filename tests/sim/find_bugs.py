@@ -1,9 +1,10 @@
 """Verifies that the simulator detects every injected bug, and updates the seeds in bugs.txt.
 
-Usage: find_bugs.py NORIKV_SIM [BUG...]
+Usage: find_bugs.py NORIKV_SIM [--check] [BUG...]
 
 Each search starts at the recorded seed, so a bug whose seed is still valid takes one run. Two
-searches run in parallel. The exit status is 1 if a bug was not detected."""
+searches run in parallel. The exit status is 1 if a bug was not detected. With --check,
+bugs.txt is not modified."""
 
 import concurrent.futures
 import pathlib
@@ -29,7 +30,8 @@ def find_seed(program, line):
 def main(arguments):
     if not arguments:
         return __doc__
-    program, *wanted = arguments
+    check_only = "--check" in arguments
+    program, *wanted = (argument for argument in arguments if argument != "--check")
     lines = BUGS_FILE.read_text().splitlines()
     bugs = {line.split()[0]: i for i, line in enumerate(lines) if line[:1].isalpha()}
     if unknown := set(wanted) - set(bugs):
@@ -41,11 +43,11 @@ def main(arguments):
         for search in concurrent.futures.as_completed(searches):
             bug, seed = searches[search], search.result()
             print(f"{bug}: seed {seed}" if seed else f"{bug}: NOT DETECTED", flush=True)
-            if seed:
+            if not seed:
+                status = 1
+            elif not check_only:
                 lines[bugs[bug]] = f"{lines[bugs[bug]].rsplit(maxsplit=1)[0]} {seed}"
                 BUGS_FILE.write_text("\n".join(lines) + "\n")
-            else:
-                status = 1
     return status
 
 
