@@ -57,7 +57,7 @@ class CliTest(unittest.TestCase):
     def start_cluster(self, *flags):
         return self.start_all(harness.make_cluster(self._testMethodName[5:25], 3, *SHARDS, *flags))
 
-    def start_separate_roles(self):
+    def start_separate_roles(self, *flags):
         """Starts one node whose roles have their own addresses and data directories, as they do in
         containers. Returns the gateway's address."""
         port = harness.free_port()
@@ -65,7 +65,7 @@ class CliTest(unittest.TestCase):
         self.start_all([
             harness.Role(harness.make_directory(f"{self._testMethodName[5:20]}-{role}"), role,
                          "--seed-nodes", seed, *SHARDS, *settings(cluster__bootstrap_expect=1),
-                         host=f"127.0.{i}.10", rpc_port=port)
+                         *flags, host=f"127.0.{i}.10", rpc_port=port)
             for i, role in enumerate(harness.ROLES)])
         return f"127.0.{harness.ROLES.index('gateway')}.10:{port}"
 
@@ -368,6 +368,36 @@ class DebugBundle(CliTest):
         harness.wait_for(lambda: set(self.unpack(ctl(address, "debug-bundle", "--output", "-",
                                                      text=False)[1])) == expected,
                          "the bundle to include every role")
+
+    def test_metrics_token_grants_access_to_separate_roles(self):
+        keys = Keys()
+        token = os.urandom(24).hex()
+        token_file = keys.directory / "metrics.token"
+        token_file.write_text(token, "utf-8")
+        address = self.start_separate_roles(
+            *keys.secret, *settings(auth__admin_token_file=keys.root_file,
+                                    auth__metrics_token_file=token_file))
+        expected = self.expected_files(f"node0-{role}" for role in harness.ROLES)
+
+        def collect(*options):
+            code, archive, _ = ctl(address, "debug-bundle", "--token-file", keys.root_file,
+                                   "--output", "-", *options, text=False)
+            return code, self.unpack(archive) if archive else {}
+
+        def complete_bundle():
+            code, files = collect("--metrics-token-file", token_file)
+            return files if code == 0 and set(files) == expected else None
+        files = harness.wait_for(complete_bundle, "the bundle to include every role")
+        self.assertNotIn(token.encode(), b"".join(files.values()))
+
+        # The administrator's token is valid only for the gateway.
+        protected = {f"node0-{role}/{name}" for role in harness.ROLES if role != "gateway"
+                     for name in ("metrics.txt", "settings.yaml")}
+        for options in ((), ("--metrics-token-file", keys.root_file)):
+            with self.subTest(options):
+                code, files = collect(*options)
+                self.assertEqual((code, set(files)), (1, expected - protected))
+                self.assertEqual(files["errors.txt"].count(b"HTTP status 401"), len(protected))
 
 
 if __name__ == "__main__":

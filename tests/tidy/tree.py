@@ -105,7 +105,10 @@ class Tree:
                 program = Program(name, directory, tuple(filter(None, dependencies.split(";"))))
                 self.named_sources.update(sources)
                 for source in sources:
-                    if source not in library_sources:
+                    # A test that compiles a source of another program does not become its owner.
+                    borrowed = (source in self.program_of_source and
+                                not source.startswith(directory + "/"))
+                    if source not in library_sources and not borrowed:
                         self.program_of_source[source] = program
 
     def _read_cmake_lists(self):
