@@ -153,7 +153,7 @@ static bool print_report(struct instances *instances, double seconds)
     exceeded |= store_exceeds_bound("instances", "peak memory in MB", (double)peak / 1e6, limit);
     (void)printf("{\"workload\":\"instances\",\"databases\":%zu,\"empty_heap_bytes\":%.0f,"
                  "\"empty_resident_bytes\":%.0f,\"seconds\":%.1f,\"puts\":%llu,\"put_mb\":%.1f,"
-                 "\"refused\":%llu,",
+                 "\"throttled\":%llu,",
                  options->databases, instances->empty_heap_bytes, instances->empty_resident_bytes,
                  seconds, (unsigned long long)instances->puts,
                  (double)(instances->puts * DATA_PAIR_BYTES) / 1e6,

@@ -275,7 +275,7 @@ static bool print_report(struct storm *storm, const struct span *quiet, const st
     print_latency("get", &total->get_latency);
     (void)printf("\"keys\":%llu,\"seconds\":%.1f,\"puts\":%llu,\"puts_per_s\":%.0f,"
                  "\"gets_per_s\":%.0f,\"quiet_gets_per_s\":%.0f,\"stall_ms\":%.2f,"
-                 "\"refused_max_ms\":%.2f,\"turn_max_ms\":%.2f,\"l0_max\":%zu,"
+                 "\"throttled_max_ms\":%.2f,\"iteration_max_ms\":%.2f,\"l0_max\":%zu,"
                  "\"get_p99_to_quiet\":%.2f,",
                  (unsigned long long)storm->key_count, storm->options->seconds,
                  (unsigned long long)total->puts, (double)total->puts / storm->options->seconds,

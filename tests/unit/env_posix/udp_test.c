@@ -55,8 +55,8 @@ Test(env_posix_udp, exchanges_and_truncates_datagrams)
         cr_expect_neq(address_a.port, 0);
         at_a.ops->send(at_a.ctx, &address_b, nk_bytes_of_string("ping"));
         expect_datagram(b, "ping", &address_a);
-        at_b.ops->send(at_b.ctx, &address_a, nk_bytes_of_string("answer"));
-        expect_datagram(a, "answ", &address_b);
+        at_b.ops->send(at_b.ctx, &address_a, nk_bytes_of_string("response"));
+        expect_datagram(a, "resp", &address_b);
         env_posix_udp_close(&a);
         env_posix_udp_close(&b);
         cr_expect_null(b);
