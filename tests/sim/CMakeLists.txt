@@ -95,7 +95,7 @@ if(sim_unlisted_bugs)
   message(FATAL_ERROR "injected bugs missing from tests/sim/bugs.txt:${sim_unlisted_bugs}")
 endif()
 if(NK_INJECT_BUGS)
-  # A failover must expose this bug as well as a restart.
+  # This bug must be detected after a failover, and not only after a restart.
   nk_sim_test(finds.retry_not_idempotent.three_nodes
     --nodes 3 --bug retry_not_idempotent --seeds 1000 --expect-failure history)
   # The same bug also makes the gateways report a degraded cluster as healthy.

@@ -24,7 +24,7 @@
 /* A seed that uses more CPU time than this is assumed to hang. */
 #define SEED_CPU_SECONDS_MAX 120
 
-/* A batch of this many operator seeds fails unless every kind of action has occurred. */
+/* A batch with at least this many operator seeds fails unless every kind of action has occurred. */
 #define COVERAGE_SEEDS_MIN   40
 
 struct job {

@@ -54,8 +54,8 @@ struct item {
     size_t number;
     bool completed;
 
-    /* The position among the completed writes in version order, or SIZE_MAX for other
-     * operations. */
+    /* The rank of this operation among the completed writes in version order, or SIZE_MAX if it is
+     * not a completed write. */
     size_t rank;
 
     /* The preceding write with the same effect (rule 5), or SIZE_MAX. */
@@ -68,7 +68,7 @@ struct step {
     struct history_register base_before;
     bool was_after_indeterminate;
 
-    /* Set if rule 3 forced this step, so that there is no alternative to try. */
+    /* Set if rule 3 forced this step, in which case backtracking has no alternative to try. */
     bool forced;
     size_t item;
 };
@@ -88,8 +88,8 @@ struct search {
 
     struct history_register state;
 
-    /* Set if the last step placed an indeterminate write, which the next operation must need (rule
-     * 4). */
+    /* Set if the last step placed an indeterminate write. The next operation may then be placed
+     * only if it depends on that write (rule 4). */
     bool after_indeterminate;
 
     /* The register state before that write. It is valid only if `after_indeterminate` is set. */
@@ -106,10 +106,12 @@ struct search {
     /* A bitmap of the indeterminate writes that have been placed. */
     uint64_t *used;
 
-    /* The subset of `used` that could still be placed if it had not been used. */
+    /* The subset of `used` whose preconditions are not obsolete. Only these writes could still be
+     * placed if they were unused. */
     uint64_t *used_and_placeable;
 
-    /* A bitmap that marks the first write of each family of indeterminate writes. */
+    /* A bitmap in which the bit of the first write in each family of indeterminate writes is set
+     * (see visited_set.h). */
     uint64_t *families;
     size_t used_words;
     struct visited_set visited;
@@ -412,7 +414,7 @@ static bool can_place(const struct search *search, const struct item *item, uint
     if (search->after_indeterminate &&
         (has_known_version(&search->base) || !depends_on_version(&item->op)) &&
         history_apply(&search->base, &item->op, &state_without_write)) {
-        /* The operation does not need the preceding indeterminate write (rule 4). */
+        /* The operation would also be legal without the preceding indeterminate write (rule 4). */
         return false;
     }
     return item->completed || !history_registers_equal(&search->state, out_after);

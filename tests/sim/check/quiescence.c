@@ -111,9 +111,10 @@ static bool status_pages_mention_node(struct sim_node *node, struct nk_text *rea
     return true;
 }
 
-/* Returns the segment limit for a configuration. Every shard has a STATE record, even if the shard
- * was never written. With tiny segments, these records occupy additional segments, because the log
- * rewrites them only when doing so frees twice their size. */
+/* Returns the maximum number of log segments that an idle node may have with this configuration.
+ * Every shard has a STATE record, even if the shard was never written. If segments are very small,
+ * these records occupy additional segments, because the log rewrites the records only when doing so
+ * frees twice their size. */
 static uint64_t segments_max(const struct nk_config *config)
 {
     uint64_t state_bytes = (uint64_t)config->cluster.total_shards * STATE_RECORD_BYTES;

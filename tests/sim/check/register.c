@@ -7,8 +7,8 @@
 
 #include "common/base/hash.h"
 
-/* Returns whether the register can have `version`. A register whose version was unknown adopts
- * `version`. */
+/* Returns whether `version` is consistent with the register's version. If the register's version is
+ * unknown, it is set to `version`. */
 static bool observe_version(struct history_register *state, struct history_version version)
 {
     if (!history_version_is_zero(state->version)) {

@@ -36,8 +36,8 @@ static void grow_slots(struct visited_set *visited)
     *visited = grown;
 }
 
-/* Returns whether `set` dominates `other`. `balance` counts how many more steps of the current
- * family `other` has used. */
+/* Returns whether `set` dominates `other`. Within each family, `balance` counts the steps of
+ * `other` that have not yet been paired with a step of `set`. */
 static bool dominates(const uint64_t *set, const uint64_t *other, const uint64_t *families,
                       size_t words)
 {

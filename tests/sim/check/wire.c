@@ -19,8 +19,8 @@ struct sim_wire {
      * node. The number is stored as a pointer. */
     struct nk_map pending[SIM_NODES_MAX];
 
-    /* The peers for which each node's shardhost acts as a relay. Relayed replies are checked when
-     * the destination sends them. */
+    /* The peers whose requests each node's shardhost relays. A relayed reply is checked when the
+     * destination shardhost sends it, not when the relay forwards it. */
     struct nk_map relayed[SIM_NODES_MAX];
 
     /* Maps a node and a peer to the nk_buf that holds the fragments of the peer's last batch. */

@@ -27,7 +27,7 @@
 #define HANG_TIMEOUT_US         (200 * NK_US_PER_SEC)
 #define HOUR_MS                 (3600 * NK_MS_PER_SEC)
 
-/* The time between the two clusters. */
+/* The time between the destruction of the first cluster and the start of the second cluster. */
 #define RESTORE_DELAY_MS        (2 * HOUR_MS)
 
 /* Keys with this TTL are live in every backup and have expired by the time of the restore. */
@@ -45,7 +45,7 @@ struct write {
     size_t size;
     uint64_t ttl_ms;
 
-    /* The version that the write received. */
+    /* The version that was assigned to the write. */
     uint64_t term;
     uint64_t index;
 };
@@ -383,7 +383,7 @@ static void create_backup(struct backup_scenario *scenario)
     if (!scenario->faults_stopped) {
         inject_target_fault(scenario);
     } else {
-        /* A transient error alone must not fail a backup. */
+        /* Transient errors must not cause a backup to fail. */
         sim_fs_fail_at(scenario->target, nk_prng_between(&scenario->prng, 1, 40), NK_IO);
     }
     const operation *result =
@@ -458,7 +458,7 @@ static void run_backup_phase(struct backup_scenario *scenario)
     }
     stop_faults(scenario);
 
-    /* Give a replaced admin process time to notice that it was replaced. */
+    /* Give a superseded admin process time to detect that another process has taken over. */
     advance_time(scenario, 10 * NK_US_PER_SEC);
     create_backup(scenario);
     char key[24];
@@ -579,8 +579,8 @@ static void run_restore_phase(struct backup_scenario *scenario)
                                 (size_t)nk_prng_below(&scenario->prng, backup->writes_min));
     }
 
-    /* Delete keys 3 and 13, and overwrite key 4. The restored range contains keys 3 and 4, so only
-     * key 3 must return. */
+    /* Delete keys 3 and 13, and overwrite key 4. The restored range contains keys 3 and 4 but not
+     * key 13. The restore must therefore recreate key 3 and leave the other two keys unchanged. */
     size_t old_count = scenario->write_count;
     check_new_version(scenario, 3, old_count);
     check_new_version(scenario, 13, old_count);

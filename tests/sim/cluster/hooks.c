@@ -21,7 +21,7 @@ static bool is_explained_by_fault(const struct sim_process *process, const char 
         return space_failed || process->meta_failed;
     }
     if (strcmp(err_name, nk_err_name(NK_BUSY)) == 0) {
-        /* Deferred work is retried within a second. */
+        /* Work that was deferred for lack of file descriptors is retried within a second. */
         return owns_disk && (sim_fs_descriptors_exhausted(node->fs) ||
                              world->now_us <= node->descriptor_fault_us + NK_US_PER_SEC);
     }
@@ -97,7 +97,7 @@ static bool accept_exit(struct sim_process *process, bool starting, enum nk_err 
     return true;
 }
 
-/* Sometimes schedules a disk failure during recovery. */
+/* Sometimes schedules a crash during recovery. */
 static void prepare_disk(struct sim_node *node)
 {
     struct sim_world *world = node->world;

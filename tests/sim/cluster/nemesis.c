@@ -125,7 +125,8 @@ void sim_nemesis_schedule_crash(struct sim_node *node, uint64_t operations, bool
 {
     NK_ASSERT(operations > 0);
     if (node->crash_scheduled) {
-        /* Rescheduling the crash could postpone it forever. */
+        /* Keep the existing schedule, because repeated rescheduling could postpone the crash
+         * forever. */
         return;
     }
     sim_trace(node->world, "crash-scheduled", power ? "power-loss" : "kill", operations);
@@ -217,7 +218,8 @@ static void break_connection(struct sim_world *world)
     }
 }
 
-/* Corrects the wrong clock, or gives it a new error. The node may be running or stopped. */
+/* Corrects the faulty wall clock or sets it to a new random offset. The node may be running or
+ * stopped. */
 static void set_wrong_clock(struct sim_world *world)
 {
     struct nk_prng *prng = &world->prng_faults;
@@ -397,8 +399,9 @@ static void inject_next_fault(struct sim_event *event)
                  event);
 }
 
-/* Adds many restarts, with outages that are long enough for the wall clocks to measure, and with
- * enough time between them for the nodes to save their clock anchors. */
+/* Configures the seed to restart nodes frequently. The outages are long enough to be measurable
+ * with the wall clocks, and the intervals between outages are long enough for the nodes to persist
+ * their clock anchors. */
 static void plan_restarts(struct sim_nemesis *nemesis)
 {
     static const enum fault restarts[] = {FAULT_BLACKOUT, FAULT_BLACKOUT, FAULT_KILL_NODE,
@@ -480,8 +483,8 @@ bool sim_nemesis_stopped(const struct sim_world *world)
     return world->nemesis == NULL || world->nemesis->stopped;
 }
 
-/* Ends the disk faults. A shardhost that has seen an I/O error is restarted, because it remembers
- * the error until then. */
+/* Stops the disk faults. A shardhost that has encountered an I/O error is restarted, because the
+ * error state persists until the process exits. */
 static void repair_disk(struct sim_node *node)
 {
     sim_fs_limit_space(node->fs, UINT64_MAX);

@@ -89,9 +89,9 @@ static void drop_frames(const struct sim_process *from, const struct sim_process
     from->world->drops_all[from->number][to->number] = true;
 }
 
-/* Disconnects the gateway from all but one or two remote shardhosts. If two remain, one of them
- * cannot reach one of the disconnected shardhosts, so the gateway must choose the other as its
- * relay. Returns the number of disconnected shardhosts. */
+/* Disconnects the gateway from all but one or two remote shardhosts. If two remain connected, one
+ * of the two is also cut off from a disconnected shardhost, so that the gateway must choose the
+ * other as its relay. Returns the number of disconnected shardhosts. */
 static size_t start_partition(struct sim_process *gateway, struct nk_prng *prng)
 {
     struct sim_world *world = gateway->world;

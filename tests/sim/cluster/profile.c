@@ -54,11 +54,11 @@ static void draw_settings(struct sim_world *world)
     config->cluster.total_shards = shards[nk_prng_below(prng, NK_COUNT_OF(shards))];
     config->lsm.memtable_bytes = nk_prng_between(prng, 4, 32) * NK_KIB;
     if (world->profile.focus_clocks) {
-        /* A write advances the log time of its shard, so many shards are needed to leave some
-         * idle. */
+        /* Use many shards so that some remain idle, because every write advances the log time of
+         * its shard. */
         config->cluster.total_shards = 1024;
     } else if (world->profile.focus_torn_writes) {
-        /* A large memtable directs most disk writes to the log. */
+        /* With a large memtable, flushes are rare and most disk writes go to the log. */
         config->lsm.memtable_bytes = NK_MIB;
     } else if (world->profile.focus_deep_trees) {
         config->cluster.total_shards = 1;
@@ -87,9 +87,9 @@ static void draw_settings(struct sim_world *world)
     }
 }
 
-/* Adjusts the settings for several nodes. There are few shards, because a seed would otherwise take
- * seconds. Idempotency keys use the default retention, because clients cannot determine when they
- * expire. */
+/* Adjusts the settings for a multi-node cluster. The shard count is low, because a seed would
+ * otherwise take seconds to run. Idempotency keys use the default retention period, because clients
+ * cannot determine when a key expires. */
 static void draw_cluster(struct sim_world *world, struct nk_prng *prng)
 {
     struct nk_config *config = &world->config;

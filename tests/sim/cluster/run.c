@@ -10,7 +10,7 @@
 /* The maximum time between two churn steps. */
 #define CHURN_US_MAX       (600 * NK_US_PER_MS)
 
-/* The time for the leader to notice an abandoned move and remove the learner. */
+/* The time that a leader needs to detect an abandoned replica move and remove the learner. */
 #define LEARNER_REMOVAL_US (3 * NK_US_PER_SEC)
 
 struct sim_world *tier3_open(uint64_t seed, const struct sim_options *options)

@@ -43,13 +43,14 @@
 #define RECOVERY_US          (750 * NK_US_PER_MS)
 #define RECOVERY_ROUND_TRIPS 7
 
-/* A key that was written once and acknowledged. Its value repeats its number. */
+/* A key that was written once and acknowledged. The value consists of the key's number,
+ * repeated. */
 struct written_key {
     uint64_t number;
     size_t value_bytes;
 };
 
-/* The source from which the leaders send the data that the restarted node lacks. */
+/* The source from which the leaders send missing data to the restarted node. */
 enum catch_up_source {
     SOURCE_SNAPSHOT,
     SOURCE_LOG,
@@ -73,7 +74,8 @@ struct slow_network {
     /* If set, the run fails when a gateway reports that the cluster is not healthy. */
     bool must_stay_healthy;
 
-    /* Set while the load may saturate a node for so long that the node transfers its leaders. */
+    /* Set while the load may saturate a node's links for long enough that the node transfers the
+     * leadership of its shards. */
     bool may_saturate;
 
     /* The load consists of small puts and gets, and of large puts at a fixed rate. */
@@ -229,7 +231,7 @@ static bool inspect_replica(const struct sim_node *node, uint32_t shard,
     return role != NULL && shardhost_inspect(role, shard, out);
 }
 
-/* Returns true if no node has had saturated links within the last 30 seconds. */
+/* Returns true if no node's links have been saturated within the last 30 seconds. */
 static bool is_unsaturated(const struct slow_network *run)
 {
     for (size_t i = 0; i < run->world->node_count; i++) {
@@ -261,8 +263,9 @@ static void check_terms(struct slow_network *run)
             run->terms[shard] = replica.term;
             run->term_changed_us = world->now_us;
             if (run->may_saturate && !is_unsaturated(run)) {
-                /* The transfer is intended. Until the new leader has reached every follower through
-                 * the saturated links, the shard counts as under-replicated. */
+                /* A saturated node is expected to transfer leadership. The shard is then reported
+                 * as under-replicated until the new leader has reached every follower over the
+                 * saturated links. */
                 run->must_stay_healthy = false;
             } else if (run->phase_without_elections != NULL) {
                 sim_fail(world, SIM_CHECK_ELECTION, "shard %u had an election %s", shard,
@@ -431,8 +434,9 @@ static void run_bursts(struct slow_network *run)
 {
     struct sim_world *world = run->world;
 
-    /* At 2 Mbit/s, the smallest windows of one node add up to 350 ms, of which replication accounts
-     * for 280 ms. A queue that holds this much delays heartbeats enough to cause elections. */
+    /* Skip the burst on 2 Mbit/s links with long queues. At this rate, a node's minimum send
+     * windows add up to 350 ms of traffic, of which replication accounts for 280 ms. Queuing this
+     * much data delays heartbeats enough to cause elections. */
     if (run->shape.bytes_per_s == 2 * BYTES_PER_MBIT && run->shape.queue_us >= NK_US_PER_SEC) {
         return;
     }
@@ -463,8 +467,8 @@ static void run_bursts(struct slow_network *run)
     run->may_saturate = false;
     run->entry_node = NULL;
 
-    /* Wait until the saturation penalty expires, because leaders then move back to the node. The
-     * metrics are scraped only once per second, because scraping is slow. */
+    /* Wait until the saturation penalty expires, because leadership is then rebalanced back to the
+     * node. The metrics are scraped only once per second, because scraping is slow. */
     for (uint64_t end_us = world->now_us + HANG_TIMEOUT_US;
          !world->failed && !is_unsaturated(run);) {
         run_for(run, NK_US_PER_SEC);
@@ -571,8 +575,8 @@ enum network_kind {
     NETWORK_KIND_COUNT,
 };
 
-/* Draws the shape of the network. Its kind depends only on the seed, so that four consecutive seeds
- * cover all kinds. */
+/* Draws the delay and bandwidth of the network. The kind of network is derived directly from the
+ * seed, so that four consecutive seeds cover all kinds. */
 static void draw_network(struct slow_network *run)
 {
     static const uint64_t round_trips_ms[] = {50, 150, 300, 500};

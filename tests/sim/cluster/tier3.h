@@ -22,7 +22,8 @@ extern const struct sim_hooks tier3_hooks;
 
 /* ---- wall_clock.c ---- */
 
-/* Moves the wall clock, but not before 1970. Returns the actual change. */
+/* Makes the wall clock jump, but never to a time before 1970. Returns the size of the jump that was
+ * applied. */
 int64_t sim_jump_wall_clock(struct sim_node *node, int64_t delta_ms);
 
 /* Returns a large error for a wall clock, which is usually a little more than a day. */
@@ -35,7 +36,7 @@ uint64_t sim_fast_clock_ms(const struct sim_world *world);
 uint64_t sim_slow_clock_ms(const struct sim_world *world);
 uint64_t sim_slow_clock_max_ms(const struct sim_world *world);
 
-/* Updates the bounds when a shardhost starts. */
+/* Updates the bounds on log time when a shardhost starts. */
 void sim_clock_restarted(struct sim_world *world);
 
 /* Records that a fault may prevent the shardhost from writing to its log until `until_us`. */

@@ -50,7 +50,7 @@ static int64_t clamp_i64(int64_t value, int64_t min, int64_t max)
     return value < min ? min : value > max ? max : value;
 }
 
-/* Discards the large jumps that the shardhost must have logged by now. */
+/* Stops tracking the large clock jumps that the shardhost must have logged by now. */
 static void expire_logged_jumps(struct sim_world *world)
 {
     struct sim_clock *clock = &world->clock;
@@ -73,7 +73,8 @@ int64_t sim_jump_wall_clock(struct sim_node *node, int64_t delta_ms)
     sim_clock_record_fault(world, world->now_us);
     delta_ms = clamp_i64(delta_ms, -(int64_t)sim_wall_ms(node), INT64_MAX);
     node->wall_start_ms += delta_ms;
-    /* The last timestamp may precede any of the jumps, so any suffix of the jumps may count. */
+    /* The last logged timestamp may precede any of the jumps, so a restart may be affected by any
+     * suffix of the jump sequence. Track the largest and the smallest suffix sum. */
     clock->jumps_max_ms = clamp_i64(clock->jumps_max_ms + delta_ms, 0, INT64_MAX);
     clock->jumps_min_ms = clamp_i64(clock->jumps_min_ms + delta_ms, INT64_MIN, 0);
     return delta_ms;
@@ -110,7 +111,7 @@ void sim_clock_restarted(struct sim_world *world)
     }
     sim_clock_record_fault(world, world->now_us);
 
-    /* Log time cannot lose more than the total elapsed time. */
+    /* Log time cannot fall behind by more than the total elapsed time. */
     uint64_t elapsed_ms = sim_fast_clock_ms(world);
     uint64_t backward_ms = nk_min_u64((uint64_t)-clock->jumps_min_ms, elapsed_ms);
     clock->slow_max_ms = sim_slow_clock_max_ms(world);

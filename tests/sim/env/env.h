@@ -27,7 +27,8 @@ struct sim_peer {
     uint64_t from_incarnation;
     nk_peer from_number;
 
-    /* The arrival time of the last frame sent to this peer. The owner maintains this field. */
+    /* The arrival time of the last frame sent to this peer. The code that delivers frames maintains
+     * this field. */
     uint64_t arrival_us;
 
     /* The time at which the link was opened, or 0 if the owner has not set `clock_us`. */
@@ -82,8 +83,8 @@ nk_peer sim_net_inbound(struct sim_net *net, const void *from, uint64_t from_inc
                         nk_peer from_number);
 
 /* Adds an identity header to a frame that a test has packed, so that the frame appears to come from
- * an anonymous process in the same cluster as the owner of `net`. The frame is left unchanged if
- * the owner has not yet sent a frame with a cluster ID. */
+ * an anonymous process in the same cluster as the process that uses `net`. The frame is left
+ * unchanged if that process has not yet sent a frame with a cluster ID. */
 void sim_net_add_identity(const struct sim_net *net, struct nk_buf *frame);
 
 /* Closes the inbound connections from `from`, or all connections if `from` is NULL. */
@@ -99,8 +100,8 @@ enum sim_meta_call {
 };
 
 struct sim_meta {
-    /* Returns the result of a call, and may clear *out_applied so that the call has no effect. If
-     * this is NULL, every call succeeds. */
+    /* Returns the result of a metadata call, and may clear *out_applied so that the call has no
+     * effect. If this callback is NULL, every call succeeds. */
     enum nk_err (*fault)(void *ctx, enum sim_meta_call call, bool *out_applied);
     void *ctx;
 

@@ -108,7 +108,8 @@ static bool reaches_disk(const struct sim_fs *fs)
     return has_power(fs) || fs->interrupted;
 }
 
-/* Decides whether an operation takes effect. An operation that fails with NK_IO may do so. */
+/* Decides whether an operation takes effect. An operation may take effect even if it fails with
+ * NK_IO. */
 static bool takes_effect(struct sim_fs *fs, enum nk_err fault)
 {
     return fault == NK_OK ||

@@ -59,12 +59,12 @@ struct sim_survivors sim_survivors_draw(size_t count, struct nk_prng *prng)
 {
     struct sim_survivors survivors = {0};
     switch (nk_prng_below(prng, 7)) {
-    /* Nothing survives, because the range is empty. */
+    /* No change survives, because the survivors are the changes inside an empty range. */
     case 0:
         survivors.inside = true;
         break;
 
-    /* Everything survives, because it is outside the empty range. */
+    /* Every change survives, because the survivors are the changes outside an empty range. */
     case 1:
         break;
     case 2:

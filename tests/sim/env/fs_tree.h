@@ -27,7 +27,7 @@ struct sim_inode {
     size_t open_count;
     bool directory;
 
-    /* A temporary mark on a directory, used while scanning the pending changes. */
+    /* A temporary flag that is set on a directory while the pending changes are scanned. */
     bool marked;
 
     /* The contents of a regular file. */
@@ -90,8 +90,8 @@ void sim_tree_change(struct sim_tree *tree, struct sim_inode *node,
                      struct sim_inode *from_directory, struct nk_bytes from,
                      struct sim_inode *to_directory, struct nk_bytes to);
 
-/* Makes durable, in order, at most `count_max` of the changes that a sync of `directory` covers.
- * The others remain pending. */
+/* Makes the pending changes that a sync of `directory` covers durable, in order, and stops after
+ * `count_max` changes. The other changes remain pending. */
 void sim_tree_sync(struct sim_tree *tree, struct sim_inode *directory, size_t count_max);
 
 /* Simulates a power loss. File contents are not affected. */

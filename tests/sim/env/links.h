@@ -20,11 +20,12 @@
 /* Every seed from this number on has a slow network. */
 #define LINKS_FIRST_ALWAYS_SLOW_SEED UINT64_C(1000000000)
 
-/* A zeroed shape adds no delay and limits nothing. */
+/* The delay and bandwidth of the links. A zero-initialized shape adds no delay and imposes no
+ * bandwidth limit. */
 struct links_shape {
     uint64_t round_trip_us;
 
-    /* If set, only the links of `distant_node` have the round-trip time. */
+    /* If set, the round-trip time applies only to the links of `distant_node`. */
     bool one_distant;
     size_t distant_node;
 
@@ -60,7 +61,7 @@ struct links_route {
 
 struct links;
 
-/* Returns links with a zeroed shape. */
+/* Creates links without delay or bandwidth limits. */
 struct links *links_open(void);
 
 /* Drops the queued messages and sets *links to NULL. Does nothing if it is NULL. */
@@ -69,11 +70,12 @@ void links_close(struct links **links);
 /* Sets the shape for all packets that enter a bottleneck from now on. */
 void links_set_shape(struct links *links, struct links_shape shape);
 
-/* Returns whether a seed of the default scenarios includes a slow network among its faults. The
+/* Returns whether the default scenarios include a slow network among the faults of this seed. The
  * function consumes no random numbers, so it does not affect the schedules of other seeds. */
 bool links_seed_is_slow(uint64_t seed);
 
-/* Returns a random shape for such a seed, whose nodes are numbered from `first` to `last`. */
+/* Returns a random link shape for a seed with a slow network. The nodes are numbered from `first`
+ * to `last`. */
 struct links_shape links_draw_shape(struct nk_prng *prng, size_t first, size_t last);
 
 /* Returns the round-trip time between two nodes while the queues are empty. */
@@ -89,6 +91,6 @@ void links_send(struct links *links, struct links_route route, struct links_mess
 uint64_t links_send_datagram(struct links *links, size_t from_node, size_t to_node, size_t bytes,
                              uint64_t now_us);
 
-/* Moves packets into the bottlenecks. Returns the time of the next call, or UINT64_MAX if no
- * message is queued. */
+/* Moves packets into the bottleneck queues. Returns the time at which the function must be called
+ * again, or UINT64_MAX if no message is queued. */
 uint64_t links_run(struct links *links, uint64_t now_us);

@@ -20,7 +20,7 @@ struct frame {
     /* Links the frame into the receiver's inbox. */
     struct nk_list link;
 
-    /* The connection's break count when the frame was sent. */
+    /* The number of times that the connection had broken when the frame was sent. */
     uint64_t disconnect_count;
     struct sim_process *from;
     uint64_t from_incarnation;
@@ -343,7 +343,7 @@ static enum nk_err net_open(void *ctx, const char *address)
     return strstr(address, "://") != NULL ? NK_OK : NK_INVALID;
 }
 
-/* Returns whether the process that opened the connection still has it open. */
+/* Returns whether the process that opened the connection has not closed it yet. */
 static bool is_link_open(struct sim_process *process, const struct sim_peer *peer)
 {
     return process->incarnation == peer->from_incarnation &&

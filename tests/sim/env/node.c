@@ -125,7 +125,7 @@ void sim_node_power_loss(struct sim_node *node, uint64_t restart_us)
             sim_net_disconnect(process, sim_process_at(world, other), 0);
         }
         if (nk_prng_chance(&world->prng, 500000)) {
-            /* The incarnation file had not been synced. */
+            /* Simulate the loss of an incarnation file that had not been synced. */
             process->persisted_incarnation = 0;
         }
         uint64_t extra_us = nk_prng_below(&world->prng, 50 * NK_US_PER_MS);

@@ -149,7 +149,7 @@ static void on_tick_event(struct sim_event *event)
     if (process->stopping) {
         next_us = nk_min_u64(next_us, process->stop_deadline_us);
     }
-    /* The role may have requested an earlier tick during this one. */
+    /* The role may have requested an earlier tick while it was handling the current tick. */
     if (next_us != UINT64_MAX && !nk_heap_contains(&process->tick.due)) {
         /* Wait at least a microsecond, because time could not advance if a role always requested an
          * immediate tick. */

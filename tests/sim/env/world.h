@@ -78,7 +78,7 @@ enum sim_check {
     SIM_CHECK_COUNT,
 };
 
-/* The largest frame that passes a link with a path MTU problem. */
+/* The size of the largest frame that can cross a link with a path MTU problem. */
 #define SIM_SMALL_FRAME_BYTES ((size_t)1400)
 
 #define SIM_WALL_START_MS     INT64_C(1800000000000)
@@ -129,7 +129,8 @@ struct sim_process {
     size_t number;
     char tcp_address[32];
 
-    /* Nothing listens on this address, but gossip uses it to distinguish a restart from a clone. */
+    /* No socket listens on this address, but gossip uses the address to distinguish a restarted
+     * node from a clone. */
     char http_address[24];
     char name[24];
     const struct nk_role_ops *ops;
@@ -243,7 +244,7 @@ struct sim_node {
     uint64_t io_faults_at_start;
     uint64_t space_faults_at_start;
 
-    /* Set after injected corruption, which the node may then report. */
+    /* Set after corruption has been injected. The node is then allowed to report corruption. */
     bool corrupted;
 
     /* Set when the store has been fenced because corruption destroyed acknowledged log records. */
@@ -322,13 +323,13 @@ struct sim_profile {
     /* Focuses the seed on deep LSM trees. */
     bool focus_deep_trees;
 
-    /* The probability that the disk stops while a shardhost starts. */
+    /* The probability that a crash is scheduled when a shardhost starts. */
     uint32_t startup_crash_chance;
 
     /* Set if a bit on a disk is flipped at the end of the run. */
     bool flip_bit_at_end;
 
-    /* The only node whose clock is ever wrong with --wrong-clock. */
+    /* The only node whose wall clock is ever set incorrectly in the --wrong-clock scenario. */
     size_t wrong_clock_node;
 
     /* Set if the bootstrap finishes before the first fault. */
@@ -394,7 +395,7 @@ struct sim_world {
     struct sim_options options;
     struct sim_profile profile;
 
-    /* Drives the network, the workers and the scheduling. */
+    /* The random number generator for the network, the workers and the scheduling. */
     struct nk_prng prng;
     struct nk_prng prng_clients;
     struct nk_prng prng_faults;
@@ -416,7 +417,7 @@ struct sim_world {
     /* The node that bootstrapped the cluster, or NULL. */
     const char *bootstrap_node;
 
-    /* Set for each sender and receiver node between which frames are dropped. */
+    /* Element [i][j] is set if frames from node i to node j are dropped. */
     bool partitioned[SIM_NODES_MAX][SIM_NODES_MAX];
 
     /* The number of times that each connection has broken. The matrix is symmetric. */
@@ -426,15 +427,15 @@ struct sim_world {
     /* The number of frames in flight, by sender and receiver. */
     size_t in_flight[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];
 
-    /* Frames that the first process sends to the second are silently lost. */
+    /* Element [i][j] is set if frames from process i to process j are silently dropped. */
     bool drops_all[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];
 
-    /* Frames that the first node sends to the second are lost if they exceed
+    /* Element [i][j] is set if frames from node i to node j are dropped when they exceed
      * SIM_SMALL_FRAME_BYTES. */
     bool drops_large[SIM_NODES_MAX][SIM_NODES_MAX];
 
     /* The slow links, or NULL unless the seed has a slow network. The event fires when a bottleneck
-     * has space. */
+     * queue can accept another packet. */
     struct links *links;
     struct sim_event links_event;
 
@@ -523,7 +524,7 @@ uint64_t sim_mono_us(const struct sim_node *node);
 /* Returns the simulated time at which the node's monotonic clock reaches `mono_us`. */
 uint64_t sim_time_of_mono(const struct sim_node *node, uint64_t mono_us);
 
-/* Gives a node whose processes are not running the IP address 10.0.0.`host`. */
+/* Assigns the IP address 10.0.0.`host` to a node. The node's processes must not be running. */
 void sim_node_set_host(struct sim_node *node, uint8_t host);
 
 /* Cuts the power of the node. The disk retains all synced data and a random part of the rest. */

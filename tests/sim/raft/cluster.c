@@ -19,7 +19,7 @@
 /* The maximum number of entries that a leader reads from its disk at once. */
 #define CATCHUP_BATCH_ENTRIES ((size_t)4)
 
-/* A disk counts as stalled when a sync has been pending for this long. */
+/* A disk is considered stalled when a sync has been pending for this long. */
 #define SYNC_STALLED_MS       ((uint64_t)1000)
 
 /* The largest clock drift, in permille, that leases tolerate. A lease lasts 90% of the support
@@ -143,8 +143,8 @@ static struct replica *find_replica(const struct cluster *cluster, raft_id id)
     return NULL;
 }
 
-/* Returns the group of a replica ID. The group is derived from the ID, because a member may not
- * have a replica yet. */
+/* Returns the group that a replica ID belongs to. The group is derived from the ID, because the
+ * member's replica may not have been created yet. */
 static size_t group_of(raft_id id)
 {
     return id / CLUSTER_GROUP_IDS;
@@ -393,7 +393,7 @@ static void check_new_leader(struct cluster *cluster, const struct replica *repl
 
 /* Checks the rules for a leader that has just advanced the group's commit index. The entry must be
  * from the leader's own term (Ongaro's dissertation, section 3.6.2), and the first commit of a term
- * requires active support from a quorum. */
+ * requires that a quorum of stores currently supports the leader's store. */
 static void check_commit_rules(struct cluster *cluster, const struct replica *leader,
                                const struct raft_status *status)
 {
@@ -467,8 +467,8 @@ static void check_leases(struct cluster *cluster, size_t group)
     }
 }
 
-/* Checks that a follower has applied every entry that was committed before the time for which it
- * claims to be current. Commits within the same millisecond are exempt. */
+/* Checks the freshness that a follower reports. The follower must have applied every entry that was
+ * committed before the reported time. Entries committed within the same millisecond are exempt. */
 static void check_freshness(struct cluster *cluster, const struct replica *replica)
 {
     struct invariants *invariants = cluster->invariants[replica->group];
@@ -526,7 +526,7 @@ static void send_pending_append(struct cluster *cluster, struct replica *replica
     (void)step_replica(cluster, replica, &event);
 }
 
-/* Sends one append to each store for which an append is due immediately. */
+/* Sends one append message to each store that has an append due now. */
 static void send_pending_appends(struct cluster *cluster, struct replica *replica)
 {
     struct raft_pending_append due[PENDING_APPENDS_MAX];
@@ -756,9 +756,9 @@ static struct replica *add_replica(struct cluster *cluster, size_t group, uint64
     return replica;
 }
 
-/* Creates the replica that a message is addressed to. The ID must exceed every ID that the store
- * has had in the group, because a delayed message must not recreate a replica whose vote was
- * deleted. */
+/* Creates the replica that a message is addressed to. The ID must exceed the IDs of all earlier
+ * replicas of the group on this store, because a delayed message must not recreate a replica whose
+ * vote was deleted. */
 static struct replica *create_recipient(struct cluster *cluster, uint64_t store,
                                         const struct raft_message *message)
 {
@@ -818,7 +818,8 @@ static void on_receive(void *ctx, uint64_t store, uint64_t from, const void *con
                    message.type == RAFT_MESSAGE_PRE_VOTE;
     const struct replica *present = replica_of(cluster, message.from, store);
 
-    /* The recipient cannot be created until its predecessor on this store has been deleted. */
+    /* The recipient replica cannot be created until the group's previous replica on this store has
+     * been deleted. */
     bool awaits_predecessor = present != NULL && present->id < message.to;
     if (replica == NULL && request && present == NULL) {
         replica = create_recipient(cluster, store, &message);
@@ -953,7 +954,7 @@ void cluster_open_replica(struct cluster *cluster, raft_id id)
     struct raft_restore restore;
     disk_restore(&replica->disk, cluster->invariants[replica->group], &restore);
 
-    /* A replica that is reopened by the same process remembers its leader. */
+    /* A replica that is reopened without a process restart retains its known leader. */
     if (replica->closed_in_process) {
         restore.leader = replica->last.leader;
         restore.leader_store = replica->last.leader_store;

@@ -127,9 +127,9 @@ void cluster_describe(const struct cluster *cluster, raft_id id, struct nk_text 
 
 /* ---- Groups ---- */
 
-/* Returns the ID of the store's member in the leader's configuration, or a new ID if the store has
- * no member. The store creates the new replica when it receives a message for it, after its
- * previous replica has been deleted. */
+/* Returns the ID of the store's member in the leader's configuration, or a new ID if the
+ * configuration has no member on the store. The store creates the new replica when the first
+ * message for that replica arrives, provided that the previous replica has been deleted. */
 raft_id cluster_member_id(struct cluster *cluster, size_t group, uint64_t store);
 
 /* Returns whether a corrupt state machine of the group is waiting for a snapshot. */

@@ -27,8 +27,9 @@ static void campaign_repeatedly(struct cluster *cluster, uint64_t challenger, ui
 }
 
 /* Partitions the leader and one follower from the majority. The leader still receives heartbeats
- * from all but its successor, so it outlives its lease without learning of the new term. Its
- * heartbeat replies must report the lapse, or the follower violates the freshness invariant. */
+ * from every store except its successor, so its lease expires before it learns of the new term. The
+ * leader's heartbeat replies must report the expired lease, because the follower would otherwise
+ * violate the freshness invariant. */
 static const char *isolate_leader_with_follower(struct cluster *cluster, struct nk_prng *prng,
                                                 uint64_t leader)
 {
@@ -47,7 +48,8 @@ static const char *isolate_leader_with_follower(struct cluster *cluster, struct 
     return cluster_commit_max(cluster, 0) > commit ? NULL : "the majority did not elect a leader";
 }
 
-/* Isolates a leader as soon as it is elected. It can never commit, so it must resign. */
+/* Isolates a leader as soon as it is elected. The leader cannot commit any entry, so it must step
+ * down. */
 static const char *isolate_new_leader(struct cluster *cluster, struct nk_prng *prng,
                                       uint64_t leader)
 {
@@ -68,8 +70,8 @@ static const char *isolate_new_leader(struct cluster *cluster, struct nk_prng *p
     return status.role == RAFT_ROLE_LEADER ? "an isolated new leader did not resign" : NULL;
 }
 
-/* Drops all frames to the leader. The peers still receive its heartbeats, but they must stop
- * supporting it, which advances their support epoch. */
+/* Drops all frames to the leader. The peers still receive the leader's heartbeats, but must
+ * withdraw their support for its store, which advances their support epoch. */
 static const char *block_inbound_frames(struct cluster *cluster, struct nk_prng *prng,
                                         uint64_t leader)
 {
@@ -86,9 +88,10 @@ static const char *block_inbound_frames(struct cluster *cluster, struct nk_prng 
                : "support for a node that receives nothing did not move to a new epoch";
 }
 
-/* Delays the leader's frames until its support has expired and a successor may have been elected
- * without its knowledge. The delayed heartbeats then start support in a new epoch, which must not
- * renew the old leader's lease. The lease invariant detects a violation. */
+/* Delays the leader's frames until the peers' support for its store has expired, so that a
+ * successor may be elected without the leader's knowledge. When the delayed heartbeats arrive, the
+ * peers grant support in a new epoch. This support must not renew the old leader's lease, which the
+ * lease invariant verifies. */
 static const char *delay_leader(struct cluster *cluster, struct nk_prng *prng, uint64_t leader)
 {
     struct network *network = cluster_network(cluster);

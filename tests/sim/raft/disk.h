@@ -30,7 +30,7 @@ struct disk_state {
 struct disk_sync {
     struct disk_sync *next;
 
-    /* The persist_id of the ready. */
+    /* The persist_id of the raft_ready. */
     uint64_t id;
     uint64_t started_ms;
     uint64_t done_ms;
@@ -75,7 +75,7 @@ raft_term disk_log_term(const struct disk_log *log, raft_index index);
 void disk_log_put(struct disk_log *log, raft_index index, raft_term term);
 void disk_log_truncate(struct disk_log *log, raft_index last);
 
-/* Starts to persist the ready. The sync completes at `done_ms`. */
+/* Starts persisting a raft_ready. The sync completes at `done_ms`. */
 void disk_sync_begin(struct disk *disk, const struct raft_ready *ready, uint64_t now_ms,
                      uint64_t done_ms);
 

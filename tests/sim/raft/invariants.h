@@ -37,8 +37,8 @@ void invariants_record_append(struct invariants *invariants, uint64_t now_ms, ra
                               const struct raft_entry *entry, raft_term previous_term);
 
 /* Records that the leader of `term` has sent entries to a follower. A retransmission is allowed
- * only if `stream` is new, if the follower has requested it, or if the follower has lost its leader
- * in the meantime, in which case its reply carries a new epoch. */
+ * only if `stream` is new, if the follower has requested the retransmission, or if the follower has
+ * been leaderless in the meantime. In the last case, the follower's reply carries a new epoch. */
 void invariants_record_send(struct invariants *invariants, uint64_t now_ms, raft_id to,
                             raft_term term, uint64_t stream, const struct raft_entry *entries,
                             size_t count);
@@ -49,14 +49,13 @@ void invariants_record_reply(struct invariants *invariants, raft_id from, uint64
 struct raft_entry invariants_entry(const struct invariants *invariants, raft_index index,
                                    raft_term term);
 
-/* Records that a replica in term `commit_term` has learned that an entry is committed. A new commit
- * must directly follow the highest recorded one. */
+/* Records that a replica in term `commit_term` has learned that an entry is committed. A newly
+ * committed entry must directly follow the highest committed entry recorded so far. */
 void invariants_record_commit(struct invariants *invariants, uint64_t now_ms, raft_id id,
                               raft_index index, raft_term term, raft_term commit_term);
 raft_index invariants_commit_max(const struct invariants *invariants);
 
-/* Returns the term of the entry if a leader of a term before `limit` committed it, and 0
- * otherwise. */
+/* Returns the term of the entry if it was committed in a term before `limit`, and 0 otherwise. */
 raft_term invariants_committed_before(const struct invariants *invariants, raft_index index,
                                       raft_term limit);
 

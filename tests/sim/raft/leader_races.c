@@ -2,7 +2,7 @@
 
 #include "common/base/units.h"
 
-/* This range covers the support periods that stores can have when their settings differ. */
+/* The range of support periods that stores with different settings can use. */
 #define SUPPORT_MS_MIN ((uint64_t)300)
 #define SUPPORT_MS_MAX ((uint64_t)700)
 #define ELECTION_MS    ((uint64_t)2000)
@@ -32,7 +32,8 @@ static raft_id open_replica(const struct race *race, uint64_t store)
     return id != 0 && cluster_is_open(race->cluster, id) ? id : 0;
 }
 
-/* Makes a follower lose its leader through a stall, a restart, a reopen or a partition. */
+/* Makes a follower lose contact with the leader by stalling a link, restarting the store, reopening
+ * the replica or partitioning the network. */
 static void disturb_follower(const struct race *race, uint64_t store, uint64_t leader_store)
 {
     raft_id id = open_replica(race, store);

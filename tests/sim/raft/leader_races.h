@@ -1,8 +1,8 @@
 #pragma once
 
-/* Provokes elections in quick succession, so that the old leader may still rely on its lease, or a
- * new leader on a vote that a crash has erased. Independent random faults rarely coincide closely
- * enough to cause these races. */
+/* Provokes elections in quick succession, in order to test two races. In the first, the old leader
+ * still relies on its lease. In the second, a new leader relies on a vote that a crash has erased.
+ * Independent random faults rarely coincide closely enough to cause these races. */
 
 #include "tests/sim/raft/cluster.h"
 #include "common/base/prng.h"

@@ -69,7 +69,7 @@ struct link {
     /* The number of frames that this process has sent. */
     uint64_t sent;
 
-    /* The value of `sent` when the last stream began on this side. */
+    /* The value of `sent` when this store last started a new stream to the peer. */
     uint64_t sent_at_stream_start;
 
     /* The sequence number of the last frame that the peer did not process. */
@@ -79,7 +79,7 @@ struct link {
     uint64_t processed;
     uint64_t processed_process;
 
-    /* Set if a new stream has begun since that frame. */
+    /* Set if a new stream has started since this store last processed a frame. */
     bool stream_started;
 };
 
@@ -100,7 +100,7 @@ struct store {
     /* The network time at startup. */
     uint64_t start_ms;
 
-    /* The network time of the next iteration. */
+    /* The network time of the store's next event loop iteration. */
     uint64_t wake_ms;
     uint64_t paused_from_ms;
     uint64_t paused_until_ms;
@@ -369,8 +369,8 @@ static void queue_liveness_message(struct network *network, size_t at,
     append_item(&network->stores[at].links[to].outbox, &item);
 }
 
-/* Processes a copy of the ready, because the host's callbacks may call the liveness library
- * again. */
+/* Processes a copy of the liveness library's ready output, because the host's callbacks may call
+ * the library again. */
 static void process_ready(struct network *network, size_t at, const struct liveness_ready *ready)
 {
     struct liveness_event events[READY_ITEMS_MAX];
@@ -509,7 +509,8 @@ static void free_copy(struct network *network, struct frame *frame)
     }
 }
 
-/* Drops one copy of a frame. The frame counts as lost unless another copy was processed earlier. */
+/* Drops one copy of a frame. The frame is considered lost unless another copy was processed
+ * earlier. */
 static void drop_copy(struct network *network, struct frame *frame)
 {
     struct store *from = &network->stores[frame->from];

@@ -59,7 +59,7 @@ struct network_host {
     void (*heartbeat_replied)(void *ctx, uint64_t store, uint64_t peer);
 
     /* Called before a heartbeat reply, or a heartbeat that can extend support, is queued for
-     * `peer`. Messages that the callback sends precede it. */
+     * `peer`. Messages that the callback sends are queued ahead of the heartbeat or reply. */
     void (*before_heartbeat)(void *ctx, uint64_t store, uint64_t peer);
 
     /* Handles a message that was passed to network_send. The message is borrowed. */
@@ -90,7 +90,8 @@ void network_trace_frames(struct network *network, bool on);
 
 /* ---- Network faults ---- */
 
-/* Stops the random faults of the options. Partitions remain until network_heal is called. */
+/* Stops the random faults that the options enable. Partitions remain until network_heal is
+ * called. */
 void network_stop_faults(struct network *network);
 
 /* Drops all frames from one store to another, including the frames in flight. */
@@ -99,8 +100,8 @@ void network_cut(struct network *network, uint64_t from, uint64_t to);
 /* Cuts all links of the store in both directions. */
 void network_isolate(struct network *network, uint64_t store);
 
-/* Delays the frames that are sent on the link during the next `duration_ms` until that time has
- * passed. */
+/* Stalls the link for `duration_ms`. Frames that are sent during the stall are delayed until it
+ * ends. */
 void network_stall(struct network *network, uint64_t from, uint64_t to, uint64_t duration_ms);
 void network_heal(struct network *network);
 bool network_connected(const struct network *network, uint64_t from, uint64_t to);

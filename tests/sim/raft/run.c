@@ -15,7 +15,7 @@
 #define ROUNDS_MAX          45
 #define ROUNDS_LONG         150
 
-/* The maximum time between two actions, within a burst and otherwise. */
+/* The maximum time between two actions, inside and outside a burst, respectively. */
 #define BURST_MS            ((uint64_t)20)
 #define PAUSE_MS            ((uint64_t)400)
 
@@ -265,7 +265,8 @@ static void act_on_leader(struct run *run, enum action action, size_t group, raf
         uint64_t store = nk_prng_between(&run->prng, 1, run->store_count);
         (void)cluster_transfer(run->cluster, leader, cluster_replica(run->cluster, group, store));
     } else if (!cluster_has_corruption(run->cluster, group)) {
-        /* A change during a repair could remove the last intact state machine. */
+        /* A configuration change during a repair could remove the last replica with an intact state
+         * machine. */
         propose_configuration(run, group, leader);
     }
 }
@@ -328,7 +329,7 @@ static void perform_action(struct run *run)
     }
 }
 
-/* Draws new link delays. Only the delay of the shape applies, because frames have no size in this
+/* Draws new link delays. The bandwidth limit is ignored, because frames have no size in this
  * tier. */
 static void change_link_delays(struct run *run)
 {

@@ -4,7 +4,8 @@
 #define CRASHES_MIN   ((uint64_t)4)
 #define CRASHES_MAX   ((uint64_t)20)
 
-/* The limit for the mean failover time. Support can last up to 600 ms. */
+/* The limit on the mean failover time. Support for a failed leader's store can take up to 600 ms to
+ * expire. */
 #define FAILOVER_MS   ((uint64_t)1200)
 #define PARTITION_MS  ((uint64_t)3000)
 #define SLOW_DISKS_MS ((uint64_t)60000)
@@ -28,8 +29,9 @@ static uint64_t leader_store(const struct cluster *cluster)
     return cluster_store(cluster, cluster_leader(cluster, 0));
 }
 
-/* Checks the mean failover time, because split votes do occur, and in about one run in 25,000 they
- * occur repeatedly. A high mean counts as a failure only if it persists over many crashes. */
+/* Checks the mean failover time rather than a single failover, because split votes can delay an
+ * election. In about one run in 25,000, several split votes occur in a row. A high mean therefore
+ * fails the check only if it persists over many crashes. */
 static const char *check_failover_time(struct cluster *cluster)
 {
     uint64_t waited_ms = 0;

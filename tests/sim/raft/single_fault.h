@@ -10,6 +10,6 @@
 #include "tests/sim/raft/cluster.h"
 #include "common/base/prng.h"
 
-/* Injects some of these faults into group 0, which must have converged. Returns a description of
- * the failure, or NULL on success. */
+/* Injects a selection of the faults described above into group 0, which must have converged.
+ * Returns a description of the failure, or NULL on success. */
 const char *single_fault_run(struct cluster *cluster, struct nk_prng *prng);

@@ -16,7 +16,7 @@
 #define THINK_US_MAX      (60 * NK_US_PER_MS)
 #define TIMEOUT_MS_MAX    1500
 
-/* Every request that is sent this long after the last fault must be served. */
+/* Every request that is sent at least this long after the last fault must be served. */
 #define RECOVERY_GRACE_US (2 * NK_US_PER_SEC)
 
 /* The number of logical timestamps per microsecond. */
@@ -156,8 +156,8 @@ static void begin_operation(struct tier2_client *client)
         .returned_ms = UINT64_MAX,
     };
     if (request->ttl_ms != 0) {
-        /* Log time follows the leaders' clocks. It may lag, but it advances at most as fast as they
-         * do. */
+        /* Log time is derived from the leaders' clocks. It may lag behind these clocks, but never
+         * advances faster than they do. */
         client->op.earliest_expiry_ms = tier2->world->now_us / NK_US_PER_MS +
                                         (request->ttl_ms - 1) * 1000 / TIER2_CLOCK_RATE_MAX - 1;
         client->op.latest_expiry_ms = UINT64_MAX;

@@ -3,13 +3,14 @@
 
 #include "tests/sim/shardhost/tier2.h"
 
-/* The time within which a degraded node must transfer all its leaders. */
+/* The time within which a degraded node must transfer the leadership of all shards that it
+ * leads. */
 #define LEADER_TRANSFER_US  (6 * NK_US_PER_SEC)
 
-/* The time for which the leaders must then remain stable. */
+/* The time for which leadership must remain stable after the transfers. */
 #define STABLE_US           (5 * NK_US_PER_SEC)
 
-/* The time after which earlier faults no longer mark a node as degraded. */
+/* The time after which a node is no longer considered degraded because of earlier faults. */
 #define CONDITION_EXPIRY_US (31 * NK_US_PER_SEC)
 
 /* The time for leaders to be rebalanced before the fault. */
@@ -23,7 +24,8 @@
 /* The free space of a full disk, as a percentage of the reserve. */
 #define FREE_PERCENT        70
 
-/* Returns a leader of a data shard, because an idle node would not notice a disk fault. */
+/* Returns a shardhost that leads a data shard, because an idle node would not detect a disk
+ * fault. */
 static struct sim_process *find_leader(struct tier2 *tier2)
 {
     for (size_t i = 1; i <= tier2->count; i++) {
@@ -55,7 +57,8 @@ static void reset_counts(struct tier2 *tier2)
     *clients_counts(tier2) = (struct clients_counts){.since_us = tier2->world->now_us};
 }
 
-/* Checks that the degraded node transfers its leaders and that the cluster then remains stable. */
+/* Checks that the degraded node transfers the leadership of its shards and that the cluster then
+ * remains stable. */
 static void expect_leaders_moved(struct tier2 *tier2, const struct sim_process *degraded,
                                  const char *symptom)
 {

@@ -1,4 +1,4 @@
-/* Injects the random faults of tier 2, and moves replicas and leaders. */
+/* Injects the random faults of tier 2, and requests replica moves and leadership transfers. */
 
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 #include "services/shardhost/shardhost.h"
@@ -120,8 +120,8 @@ void tier2_stop_faults(struct tier2 *tier2)
 
 /* ---- Replica moves ---- */
 
-/* Returns the ID of a running node with or without a replica of the shard, or of a random node if
- * there is no such node. */
+/* Returns the ID of a running node that has, or does not have, a replica of the shard, as the
+ * caller requests. Returns the ID of a random node if no node qualifies. */
 static char *draw_node_id(struct tier2 *tier2, uint32_t shard, bool with_replica)
 {
     size_t first = nk_prng_below(&tier2->world->prng_faults, tier2->count);

@@ -8,7 +8,7 @@
 /* This timeout only detects a hang. */
 #define RECOVERY_TIMEOUT_US (20 * NK_US_PER_SEC)
 
-/* This timeout is long, because each new leader waits 10 s before it abandons a move. */
+/* This timeout is long, because each new leader waits 10 s before it abandons a replica move. */
 #define REPAIR_TIMEOUT_US   (60 * NK_US_PER_SEC)
 
 /* The maximum time between two moves. */

@@ -60,8 +60,8 @@ static void on_logged(struct sim_process *process, enum nk_log_level level, cons
     }
 }
 
-/* Accepts only a failure to start with corrupt data. A running process must never exit in this
- * tier. */
+/* Accepts an exit only if the process failed to start because of corrupt data. A running process
+ * must never exit in this tier. */
 static bool accept_exit(struct sim_process *process, bool starting, enum nk_err err,
                         uint64_t *out_restart_us)
 {

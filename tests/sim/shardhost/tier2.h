@@ -52,7 +52,8 @@ struct tier2 {
     /* The time of the backup scenario's next fault, or UINT64_MAX if the faults have stopped. */
     uint64_t next_fault_us;
 
-    /* The number of disk calls of the process when the current event loop callback began. */
+    /* The number of disk calls that the process had made when the current event loop callback
+     * began. */
     uint64_t disk_calls;
 
     /* Set if the process has joined a cluster in the current callback, in which case it writes its
@@ -108,7 +109,7 @@ bool tier2_is_converged(struct sim_world *world, struct nk_text *reason);
 bool tier2_is_fully_replicated(struct sim_world *world, struct nk_text *reason);
 void tier2_free_leader_history(struct tier2 *tier2);
 
-/* Returns the number of terms, in all shards, that have had a leader. */
+/* Returns the number of terms in which a leader was elected, summed over all shards. */
 size_t tier2_count_leader_changes(const struct tier2 *tier2);
 
 /* Returns whether the process leads any of the first `count` shards. The system shard has the
@@ -118,7 +119,7 @@ bool tier2_leads_any_shard(const struct sim_process *process, uint32_t count);
 /* ---- disk_faults.c ---- */
 
 /* Degrades a healthy cluster by filling disks, slowing a disk or pausing a leader. Checks that
- * leaders move away from a degraded node and that clients receive the expected responses. */
+ * leadership moves away from a degraded node and that clients receive the expected responses. */
 void tier2_run_disk_fault(struct tier2 *tier2);
 
 /* ---- clients.c ---- */

@@ -17,8 +17,8 @@ static struct machine *draw_running_member(struct scenario *scenario)
     return machines_draw(scenario, machines_members_in(scenario, MACHINE_ON));
 }
 
-/* Suspends the faults and waits for a healthy cluster that is large enough to lose a node. Returns
- * false if the cluster is too small or a check has failed. */
+/* Suspends the faults and waits until the cluster is healthy. Returns false if the cluster is too
+ * small to tolerate a node failure, or if a check has failed. */
 static bool prepare_healthy_cluster(struct scenario *scenario)
 {
     if (machine_set_size(machines_of_kind(scenario, SIM_NODE_MEMBER)) < SCENARIO_MEMBERS_MIN) {
@@ -42,9 +42,9 @@ static uint64_t sum_log_indexes(const struct machine *machine)
     return sum;
 }
 
-/* Lets a machine that has just started on a copied disk run for a while. Fails `check` if the
- * machine accepts or appends an entry. `copied_indexes` is sum_log_indexes at the time of the
- * copy. */
+/* Runs the simulation for a while after a machine has started on a copied disk. Fails `check` if
+ * the machine accepts or appends a log entry. `copied_indexes` is the result of sum_log_indexes at
+ * the time of the copy. */
 static bool check_copy_does_not_replicate(struct machine *machine, uint64_t copied_indexes,
                                           enum sim_check check)
 {
@@ -86,8 +86,9 @@ static void clone_node(struct scenario *scenario)
 
 /* ---- Rollbacks ---- */
 
-/* Advances the store to a state that its peers observe and that the snapshot lacks, which is either
- * a later incarnation or a longer log. Returns false if the store has not reached such a state. */
+/* Runs the cluster until the peers have observed a state of the store that is newer than the disk
+ * snapshot, that is, a later incarnation or a longer log. Returns false if the store has not
+ * reached such a state. */
 static bool advance_past_snapshot(struct machine *machine, uint64_t copied_indexes)
 {
     struct scenario *scenario = machine->scenario;
@@ -121,8 +122,8 @@ static void check_fenced(struct machine *machine, uint64_t store)
     }
 }
 
-/* Restores a node from an earlier snapshot. The node must not participate in its groups, and it
- * must preserve its data until the operator wipes it. */
+/* Restores a node from an earlier disk snapshot. The node must not participate in any Raft group,
+ * and must preserve its data until the operator wipes the disk. */
 static void roll_back_disk(struct scenario *scenario)
 {
     if (!prepare_healthy_cluster(scenario)) {
@@ -153,9 +154,9 @@ static void roll_back_disk(struct scenario *scenario)
 
 /* ---- Unmounted disks ---- */
 
-/* Reboots one node, or two of five or more, without their disks and without ok-to-stop. Some shards
- * may lose their quorum until the disks return. The operator stops no other node in the
- * meantime. */
+/* Reboots one node without its disk and without running ok-to-stop first. In a cluster of five or
+ * more nodes, two nodes may be rebooted. Some shards may lose their quorum until the disks are
+ * remounted. The operator stops no other node in the meantime. */
 static void unmount_by_accident(struct scenario *scenario)
 {
     if (!prepare_healthy_cluster(scenario)) {

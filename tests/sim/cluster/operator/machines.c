@@ -192,8 +192,8 @@ void machine_start(struct machine *machine)
     struct sim_node *node = machine->node;
     NK_ASSERT(machine->state == MACHINE_OFF);
 
-    /* A node without a cluster ID joins whichever cluster contacts it, so it cannot be protected
-     * from a second cluster that still sends to its address. */
+    /* A node without a cluster ID joins whichever cluster contacts it first. Give the node a new
+     * address if the second cluster may still be sending to the current address. */
     if (node->kind == SIM_NODE_MEMBER && !machine->has_cluster &&
         scenario->foreign_hosts[node->host]) {
         assign_unused_address(machine);

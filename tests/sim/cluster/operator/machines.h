@@ -50,8 +50,8 @@ struct machine {
      * image. */
     struct disk_image *unmounted;
 
-    /* The store on `unmounted` if it is missing because of a fault, otherwise 0. Such a store still
-     * counts toward the quorum that the operator has to preserve. */
+    /* The ID of the store on the `unmounted` disk if a fault caused the unmount, and 0 otherwise.
+     * Such a store still counts toward the quorum that the operator must preserve. */
     uint64_t missing_store;
 
     char seed_names[SIM_NODES_MAX][16];
@@ -90,15 +90,15 @@ struct machine *machines_draw(struct scenario *scenario, machine_set set);
 
 /* ---- Lifecycle ---- */
 
-/* Takes a spare machine, which must exist, and gives it a new node ID, a fresh address, an empty
- * disk and the cluster's configuration file. The machine is still off. */
+/* Prepares a spare machine by assigning it a new node ID, an unused address, an empty disk and the
+ * cluster's configuration file. A spare must be available. The machine remains powered off. */
 struct machine *machine_provision(struct scenario *scenario, enum sim_node_kind kind);
 
 /* Powers the machine off, destroys its disks and makes it a spare. */
 void machine_retire(struct machine *machine);
 
-/* Starts all processes of a machine that is off. Its seeds are the current addresses of the other
- * machines of its cluster. */
+/* Starts all processes of a machine that is powered off. The seed list is set to the current
+ * addresses of the other machines in the same cluster. */
 void machine_start(struct machine *machine);
 
 /* Begins a graceful shutdown, which machines_step completes. */

@@ -1,6 +1,6 @@
 /* Performs routine maintenance as described in the manual. The operator is unaware of the faults
- * and relies only on ok-to-stop. It does not wait for a node to return before it checks the next
- * one, so the product alone limits how many nodes are down. */
+ * and relies only on ok-to-stop. The operator does not wait for one node to restart before checking
+ * the next node, so only ok-to-stop limits how many nodes are down at once. */
 
 #include "tests/sim/cluster/operator/calls.h"
 #include "tests/sim/cluster/operator/faults.h"
@@ -158,7 +158,7 @@ static void perform_maintenance(struct scenario *scenario, struct machine *machi
 }
 
 /* Chooses one running member, or sometimes two. A node whose disk is not mounted is preferred, so
- * that some disks return before their stores have been removed. */
+ * that some disks are remounted before their stores are removed from the cluster. */
 static machine_set choose_targets(struct scenario *scenario)
 {
     machine_set running = machines_members_in(scenario, MACHINE_ON);
@@ -191,8 +191,8 @@ void operator_perform_action(struct scenario *scenario)
         return;
     }
 
-    /* The result must remain valid while the cluster continues to repair and up-replicate its
-     * groups. */
+    /* Sometimes wait before stopping the nodes, because the ok-to-stop result must remain valid
+     * while the cluster continues to repair and up-replicate its groups. */
     if (nk_prng_chance(scenario->prng, 200000) && !scenario_wait_random(scenario, 1, 1500)) {
         return;
     }

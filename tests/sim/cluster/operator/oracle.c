@@ -37,11 +37,12 @@ struct oracle {
     uint32_t group_count;
     struct group *groups;
 
-    /* Maps a shard and a term to the number of the machine that led it, plus one. */
+    /* Maps a shard and a term to the leader's machine number plus one. */
     struct nk_map leaders;
 
-    /* Sets of store IDs: the stores whose disks were taken away at some time, and the stores that
-     * some version of the registry has marked as replaced or removed. */
+    /* Two sets of store IDs. `detached` contains the stores whose disks were ever wiped, unmounted
+     * or retired. `marked_lost` contains the stores that any version of the registry has listed as
+     * replaced or removed. */
     struct nk_map detached;
     struct nk_map marked_lost;
 
@@ -49,8 +50,8 @@ struct oracle {
     uint8_t cluster_id[16];
     struct nk_cluster_registry registry;
 
-    /* The last time at which the first machine could replicate to the second, or 0. On the
-     * diagonal, this is the last time at which the shardhost was running. */
+    /* Element [i][j] is the last time at which machine i could replicate to machine j, or 0.
+     * Element [i][i] is the last time at which the shardhost of machine i was running. */
     uint64_t linked_us[SIM_NODES_MAX][SIM_NODES_MAX];
 
     /* The time at which the operator sent its latest ok-to-stop request. */
@@ -184,7 +185,7 @@ static void check_evictions(struct oracle *oracle, const struct machine *leader,
     }
 }
 
-/* Checks that the shard has only one group. Two groups would number their terms and entries
+/* Checks that the shard has only one Raft group. Two groups would number their terms and entries
  * independently, which would produce either two leaders in one term or a leader that lacks entries
  * committed before its term. */
 static void observe_leader(struct oracle *oracle, const struct machine *machine, uint32_t shard,
@@ -292,14 +293,14 @@ static const struct machine *find_member(const struct oracle *oracle, uint64_t s
     return NULL;
 }
 
-/* Returns the member on which a shardhost is serving the store, or NULL. */
+/* Returns the member whose running shardhost has opened the store, or NULL. */
 static const struct machine *find_running(const struct oracle *oracle, uint64_t store)
 {
     const struct machine *machine = find_member(oracle, store);
     return machine != NULL && machine_shardhost(machine) != NULL ? machine : NULL;
 }
 
-/* Returns whether the store is available or would be without faults. */
+/* Returns whether the store is available, or is unavailable only because of an injected fault. */
 static bool is_available_without_faults(const struct oracle *oracle, uint64_t store)
 {
     for (size_t i = 0; i < SIM_NODES_MAX; i++) {
@@ -362,7 +363,7 @@ static void record_working_links(struct oracle *oracle)
     }
 }
 
-/* Returns whether the voters on these machines are a quorum, and all of them have reached each
+/* Returns whether the voters on these machines form a quorum and have all been connected to each
  * other since the ok-to-stop request. */
 static bool is_connected_quorum(const struct oracle *oracle,
                                 const struct raft_configuration *configuration, machine_set set)
@@ -418,9 +419,9 @@ void oracle_check_stop_allowed(struct oracle *oracle, machine_set targets)
 
 /* ---- Health ---- */
 
-/* Returns the latest time since which the leader has been able to replicate to the expected number
- * of members, including itself, though not necessarily to all of them at once. Returns 0 if no such
- * time exists. */
+/* Returns the latest time T such that the leader has been able to replicate to the expected number
+ * of members, including itself, at or after T. The members need not have been reachable
+ * simultaneously. Returns 0 if no such time exists. */
 static uint64_t find_healthy_us(const struct oracle *oracle, uint32_t shard)
 {
     const struct group *group = &oracle->groups[shard];

@@ -24,11 +24,11 @@ void oracle_sample(struct oracle *oracle);
  * as replaced or removed. */
 void oracle_record_detached(struct oracle *oracle, uint64_t store);
 
-/* Returns the newest registry that any member has had. It is empty before the bootstrap, and it is
- * valid until simulated time passes. */
+/* Returns the newest registry observed on any member. The registry is empty before the bootstrap.
+ * The result is valid until simulated time advances. */
 const struct nk_cluster_registry *oracle_registry(const struct oracle *oracle);
 
-/* Returns whether any member has had a cluster ID. */
+/* Returns whether a cluster ID has been observed on any member. */
 bool oracle_has_cluster(const struct oracle *oracle);
 
 /* Records the start time of an ok-to-stop request. Must be called when the operator sends the
@@ -44,6 +44,7 @@ void oracle_check_stop_allowed(struct oracle *oracle, machine_set targets);
  * leader and its expected number of running replicas with working links to that leader. */
 void oracle_check_healthy_report(struct oracle *oracle, const struct machine *reporter);
 
-/* Returns whether the active stores are exactly those of the members, and every shard has exactly
- * its expected replicas, all of them running and caught up. Otherwise, appends the reason. */
+/* Returns whether the registry's active stores match the stores of the member machines, and every
+ * shard has exactly the expected replicas, all running and caught up. Otherwise, appends the
+ * reason. */
 bool oracle_fully_replicated(struct oracle *oracle, struct nk_text *reason);

@@ -65,9 +65,10 @@ void scenario_run_seed(uint64_t seed, const struct sim_options *options,
 /* Checks the replicas of a running shardhost. Must be called after each of its ticks. */
 void scenario_observe_shardhost(struct sim_process *shardhost);
 
-/* Returns whether the scenario has given the process a reason to log errors. */
+/* Returns whether errors logged by the process are expected in the current state of the
+ * scenario. */
 bool scenario_expects_errors(const struct sim_process *process);
 
-/* Returns whether the scenario has given the process a reason to exit. If so, the scenario stops
- * the rest of the node, and the caller must not restart the process. */
+/* Returns whether the exit of the process is expected in the current state of the scenario. If so,
+ * the scenario stops the node's other processes, and the caller must not restart the process. */
 bool scenario_accept_exit(struct sim_process *process);

@@ -8,7 +8,8 @@
 #include "tests/sim/cluster/operator/machines.h"
 #include "tests/sim/cluster/operator/run.h"
 
-/* The operator keeps the cluster within these sizes once it has grown to the minimum. */
+/* The minimum and maximum cluster size. The minimum applies only after the cluster has first
+ * reached it. */
 #define SCENARIO_MEMBERS_MIN 3
 #define SCENARIO_MEMBERS_MAX 6
 
@@ -18,7 +19,7 @@
 struct scenario {
     struct sim_world *world;
 
-    /* The source of all decisions of the operator and of faults.c. */
+    /* The random number generator for all decisions of the operator and of faults.c. */
     struct nk_prng *prng;
     struct scenario_counts *counts;
     struct machine machines[SIM_NODES_MAX];
@@ -28,11 +29,11 @@ struct scenario {
     /* The pending `norikvctl remove`, or NULL. */
     struct call *removal;
 
-    /* Node IDs and fresh addresses are numbered, so that neither is used twice by accident. */
+    /* Counters for generating node IDs and addresses, so that neither is reused by accident. */
     unsigned next_node_number;
     uint8_t next_host;
 
-    /* The addresses that the second cluster has had, indexed by host number. */
+    /* Set for each address that the second cluster has ever used, indexed by host number. */
     bool foreign_hosts[UINT8_MAX + 1];
 };
 

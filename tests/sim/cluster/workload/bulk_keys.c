@@ -13,7 +13,8 @@ void bulk_open(struct sim_world *world)
     struct sim_workload *workload = world->workload;
     uint32_t total_shards = world->config.cluster.total_shards;
     if (world->options.with_operator) {
-        /* These keys are rarely overwritten, so a later write does not hide a lost one. */
+        /* These keys are rarely overwritten, so that a lost write is not masked by a later
+         * write. */
         workload->bulk_key_count = (size_t)nk_prng_below(&world->prng_clients, 80);
     } else if (world->profile.focus_deep_trees) {
         workload->bulk_key_count =

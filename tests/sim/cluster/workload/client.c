@@ -69,8 +69,8 @@ static void free_attempt(struct attempt *attempt)
     nk_free(attempt);
 }
 
-/* Counts the writes of other clients that have already started, but may add their idempotency
- * records after this client does. */
+/* Counts the idempotent writes that other clients have in progress. These writes started earlier,
+ * but may add their idempotency records after this client's write does. */
 static uint64_t count_concurrent_idempotent_writes(const struct client *client)
 {
     const struct sim_workload *workload = workload_of(client);
@@ -326,7 +326,8 @@ static void finish_replay(struct client *client)
                      client->request.idempotency_key);
         }
         if (!idempotency_key_must_exist(client, saved)) {
-            /* The key may have expired, in which case the same rejection was recorded again. */
+            /* The idempotency key may have expired, in which case the request was executed again
+             * and the same rejection was recorded. */
             saved->valid = false;
         }
         end_task(client);
@@ -341,7 +342,7 @@ static void finish_replay(struct client *client)
                  (unsigned long long)current->version.index);
     }
 
-    /* The key had expired, so the request was executed as a new operation. */
+    /* The idempotency key had expired, so the request was executed as a new operation. */
     finish_operation(client);
 }
 

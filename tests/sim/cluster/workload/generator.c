@@ -4,8 +4,8 @@
 
 #include "tests/sim/cluster/workload/workload.h"
 
-/* A key with this many indeterminate writes is only read, because further indeterminate writes
- * could explain almost any result. */
+/* A key with this many indeterminate writes is no longer written, because further indeterminate
+ * writes would make almost any read result linearizable. */
 #define UNKNOWN_MAX 24
 
 static struct nk_prng *prng_of(const struct client *client)
@@ -176,7 +176,8 @@ static void choose_final_write(struct client *client)
     assign_idempotency_key(client);
 }
 
-/* Chooses a read through the next gateway, because every gateway must serve every client. */
+/* Chooses a read through the next gateway, in order to verify that every client can use every
+ * gateway. */
 static bool choose_gateway_probe(struct client *client)
 {
     struct sim_world *world = client->world;

@@ -32,8 +32,8 @@ static bool shard_has_leader(const Norikv__V1__ShardInfo *shard)
     return false;
 }
 
-/* Returns whether the view lists every node as healthy. A single node must be listed as a
- * leader. */
+/* Returns whether the view lists every node as healthy. In a single-node cluster, the node must be
+ * listed as a leader. */
 static bool is_complete(const struct sim_world *world, const Norikv__V1__ClusterView *view)
 {
     bool complete = view->n_nodes == world->node_count;

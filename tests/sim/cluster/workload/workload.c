@@ -37,7 +37,7 @@ static void draw_parameters(struct sim_workload *workload, struct nk_prng *prng)
         workload->weights[i] = (uint32_t)nk_prng_below(prng, 5);
     }
 
-    /* Every seed needs puts. */
+    /* Puts must be enabled in every seed. */
     workload->weights[1] += 2;
     workload->weights[0] *= nk_prng_chance(prng, 400000) ? 10 : 1;
     workload->ttl_chance = nk_prng_chance(prng, 500000) ? 600000 : 0;
@@ -55,7 +55,8 @@ static void draw_parameters(struct sim_workload *workload, struct nk_prng *prng)
         workload->ttl_ms_max = 3000;
     }
     if (workload->world->options.wrong_clock) {
-        /* Keys must outlive an outage, and be read again before they are overwritten. */
+        /* Keys must live longer than an outage, and must be read again before they are
+         * overwritten. */
         workload->key_count = KEYS_MAX;
         workload->hot_count = KEYS_MAX;
         workload->ttl_ms_max = 10000;
@@ -98,7 +99,8 @@ void sim_workload_open(struct sim_world *world)
         workload->watcher_count = world->node_count;
     }
     if (world->options.with_operator) {
-        /* The clients must stay active for the whole run, and the set of gateways changes. */
+        /* In the operator scenario, the clients must stay active for the whole run. There are no
+         * subscribers, because the set of gateways changes. */
         workload->client_count = nk_min_size(workload->client_count, 4);
         workload->operations_remaining = UINT64_MAX;
         workload->think_us_max = nk_prng_between(prng, 50, 600) * NK_US_PER_MS;

@@ -148,7 +148,8 @@ enum task {
 
 struct client;
 
-/* One attempt at a gateway. It outlives its task if the gateway crashes. */
+/* One attempt to execute a request through a gateway. The attempt outlives its task if the gateway
+ * crashes. */
 struct attempt {
     struct gateway_request request;
 
@@ -198,9 +199,9 @@ struct client {
     /* The last version of each key that the client has seen, for use in conditional writes. */
     struct history_version last_versions[KEYS_MAX];
 
-    /* The remaining fields track the verification phase. Each cursor is finished when it reaches
-     * the number of its items. `final_write_pending` is set until the final write has been
-     * chosen. */
+    /* The remaining fields track the verification phase. Each cursor is finished when it equals the
+     * number of items that it iterates over. `final_write_pending` is set until the final write has
+     * been chosen. */
     bool final_write_pending;
     size_t next_read;
     size_t next_replay;
@@ -328,7 +329,7 @@ bool client_is_verified(const struct client *client);
 /* Counts a delivery to a shardhost if `message` contains the client's current idempotency key. */
 void client_delivered(struct client *client, struct nk_bytes message);
 
-/* Ends the current attempt, whose gateway is about to exit. */
+/* Aborts the current attempt because the gateway is about to exit. */
 void client_gateway_exiting(struct client *client);
 
 /* ---- request.c ---- */
@@ -364,8 +365,9 @@ bool request_decode_response(const struct request *request, const struct gateway
  * that more than one attempt may have taken effect. */
 bool idempotency_key_may_have_expired(const struct client *client);
 
-/* These functions return whether the idempotency key of `saved` must still be recorded, and whether
- * it must have expired. Both return false if the client cannot determine the state. */
+/* The first function returns whether the idempotency key of `saved` is certainly still recorded,
+ * and the second returns whether the key has certainly expired. Both return false if the client
+ * cannot determine the state. */
 bool idempotency_key_must_exist(const struct client *client, const struct saved_write *saved);
 bool idempotency_key_must_have_expired(const struct client *client,
                                        const struct saved_write *saved);
