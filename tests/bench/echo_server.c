@@ -22,7 +22,8 @@ struct call {
     grpc_metadata_array metadata;
     grpc_byte_buffer *request;
 
-    /* Sending consumes a buffer, so each call has its own buffer around the shared slice. */
+    /* Sending a response consumes its buffer, so each call has its own buffer that wraps the shared
+     * slice. */
     grpc_byte_buffer *response;
     gpr_timespec deadline;
     void *method;

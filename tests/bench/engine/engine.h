@@ -52,8 +52,8 @@ struct engine_ops {
                    void (*visit)(void *visitor, struct nk_bytes key, struct nk_bytes value),
                    void *visitor);
 
-    /* These two functions are set only with one_thread. put_wait_us returns how long a writer
-     * should wait, and pause sleeps while continuing to run background work. */
+    /* These two functions are set only if `one_thread` is set. put_wait_us returns how long a
+     * writer should wait, and pause sleeps while continuing to run background work. */
     uint64_t (*put_wait_us)(struct engine *engine);
     void (*pause)(struct engine *engine, uint64_t us);
 

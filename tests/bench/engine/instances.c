@@ -13,7 +13,7 @@
 
 #define EMPTY_BYTES_MAX      (8 * NK_KIB)
 
-/* The peak may exceed the budget by a quarter. */
+/* Peak memory usage may exceed the budget by 25%. */
 #define BUDGET_SLACK_DIVISOR 4
 
 /* The number of puts per event loop iteration. */

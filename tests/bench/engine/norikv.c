@@ -88,7 +88,7 @@ struct engine {
     /* Protects the queue and its entries. */
     pthread_mutex_t lock;
 
-    /* The waiting puts. The thread of the first one acts as the event loop. */
+    /* The queue of waiting puts. The thread that submitted the first put acts as the event loop. */
     struct nk_list queue;
 
     /* The other puts in the running group commit. */

@@ -21,12 +21,12 @@
 #define NS_PER_SEC           UINT64_C(1000000000)
 #define NS_PER_US            UINT64_C(1000)
 
-/* Shorter throttling delays are ignored because a sleep cannot be that short. A shardhost ignores
- * delays of up to 20 ms. */
+/* Throttling delays below this value are ignored, because a thread cannot sleep for such a short
+ * time. A shardhost ignores delays of up to 20 ms. */
 #define PUT_WAIT_US_MIN      1000
 
-/* A store has settled after this many consecutive idle periods. The periods are long because a
- * thread that is waiting for a sync also appears idle. */
+/* A store is considered settled after this many consecutive idle periods. The periods are long
+ * because a thread that is waiting for a sync also appears idle. */
 #define SETTLE_SLICES        3
 #define SETTLE_SLICE_US_MAX  ((uint64_t)500000)
 
