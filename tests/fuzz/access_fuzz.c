@@ -100,8 +100,8 @@ static void try_users(struct nk_bytes bytes)
     nk_arena_deinit(&arena);
 }
 
-/* Feeds the bytes to the parser in chunks of `step`. The second half doubles as the server's
- * output. */
+/* Feeds the input to the parser in chunks of `step` bytes. The second half of the input is also
+ * used as the data that the server sends. */
 static void feed_frames(struct frames *frames, struct nk_bytes bytes, size_t step)
 {
     struct nk_buf copy = {0};

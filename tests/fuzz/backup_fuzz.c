@@ -1,7 +1,6 @@
-/* Parses the input as a backup manifest with a valid hash and as a cron expression.
- *
- * A manifest that decodes must survive re-encoding, and each object name must identify its
- * operation. A valid cron expression must have a next occurrence in the future. */
+/* Parses the input as a backup manifest with a valid hash and as a cron expression. A manifest that
+ * decodes must round-trip through the encoder, and each object name must identify the operation
+ * that the object belongs to. A valid cron expression must have a next occurrence in the future. */
 
 #include "common/base/assert.h"
 #include "services/admin/backup/archive/archive.h"

@@ -1,6 +1,6 @@
 /* Parses the input as a ReplicationReport and as a /health document. After any report, every shard
- * is in exactly one state, and no shard is safe without a registry. Every string of a parsed
- * document can be printed. */
+ * must be in exactly one state, and no shard may be classified as safe if the registry is unknown.
+ * Every string in a parsed document must be printable. */
 
 #include "common/base/assert.h"
 #include "proto/frame.h"

@@ -1,5 +1,5 @@
-/* Decodes the input as a cluster registry. A registry that decodes must survive re-encoding, both
- * immediately and after each state transition. */
+/* Decodes the input as a cluster registry. A registry that decodes must round-trip through the
+ * encoder, both immediately and after each state transition. */
 
 #include "common/base/assert.h"
 #include "common/cluster/cluster_registry.h"

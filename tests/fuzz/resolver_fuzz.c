@@ -1,6 +1,6 @@
-/* Passes a datagram to a resolver that advertises a name and is waiting for the same name.
- *
- * A response is never larger than the request, and no other name is ever looked up. */
+/* Passes the input as a datagram to a resolver that advertises a host name and is waiting to
+ * resolve the same name. A response must never be larger than the request, and no other name may be
+ * looked up. */
 
 #include "common/base/assert.h"
 #include "services/gossip/resolver.h"

@@ -502,7 +502,8 @@ static void configure(struct nk_config *config)
     config->disk.reserve_bytes = 0;
 }
 
-/* Saves the clock page, and bootstraps a single-node cluster so that replicas use the page. */
+/* Stores the page of clock anchors in the metadata store, and bootstraps a single-node cluster so
+ * that the replicas read the page. */
 static void prepare_store(void *ctx, const struct nk_service_context *context)
 {
     const struct fixture *fixture = ctx;

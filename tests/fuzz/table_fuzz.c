@@ -142,7 +142,8 @@ static void inspect_raw_table(struct table_rig *rig)
     }
 }
 
-/* Returns the digest in the file's footer, which the manifest must match for the table to open. */
+/* Returns the digest in the file's footer. The table opens only if the manifest contains the same
+ * digest. */
 static uint32_t digest_of(struct nk_bytes file)
 {
     struct lsm_footer footer;
@@ -315,7 +316,7 @@ static struct lsm_table *write_table(struct table_rig *rig, const struct lsm_opt
     return table;
 }
 
-/* Checks that the properties block matches the metadata for the manifest. */
+/* Checks that the properties block matches the table metadata that is recorded in the manifest. */
 static void check_properties(struct table_rig *rig, const struct lsm_table_meta *meta)
 {
     struct nk_buf file = {0};
@@ -408,8 +409,8 @@ static void check_same(const struct record *record, const struct lsm_entry *entr
     NK_ASSERT(nk_bytes_equal(value, nk_bytes_of(record->value, record->value_size)));
 }
 
-/* A key without padding that directly follows a record. It is either absent or the next record's
- * key. */
+/* An unpadded key that sorts directly after a record's key. The key is either absent from the table
+ * or equal to the next record's key. */
 struct probe {
     uint8_t key[3];
 };
