@@ -1,9 +1,9 @@
 /* One thread updates a published value and the health state while other threads read them, as the
  * event loop and the HTTP threads do.
  *
- * A reader must never see a torn value or go back to an older value, and a value that it references
- * must not change. Each health page must be complete JSON with a consistent node list. The process
- * must always be reported as live. */
+ * A reader must never see a torn value or a value older than one that it has already seen, and a
+ * value must not change while a reader holds a reference to it. Each health page must be complete
+ * JSON with a consistent node list. The process must always be reported as live. */
 
 #include <sched.h>
 #include <stdio.h>

@@ -32,7 +32,7 @@
 struct deferred {
     struct nk_mpsc_node node;
 
-    /* NULL makes the responder thread exit. */
+    /* The exchange to respond to, or NULL to make the responder thread exit. */
     struct nk_http_exchange *exchange;
 };
 
