@@ -82,7 +82,8 @@ def check_words(tree):
 
 
 def check_simulator_messages(tree):
-    """Reports simulator checks that rewording a log message would silently disable."""
+    """Reports simulator code that compares a log message with a string literal, because rewording
+    the message would silently disable the check."""
     return [f"{file}:{number}: log message compared with a literal; use a shared constant"
             for file in tree.files if file.startswith("tests/sim/") and file.endswith(".c")
             for number, line in enumerate(tree.read(file).splitlines(), 1)

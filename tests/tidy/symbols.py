@@ -33,7 +33,8 @@ EXTERNAL_APIS = (
     ExternalApi("GnuTLS", r"gnutls/.*", r"gnutls_.*", ("common/tls",)),
     ExternalApi("libsodium", r"sodium.h", r"sodium_.*|crypto_.*|randombytes_.*",
                 ("common/secret",)),
-    # The unit test calls LMDB directly to create the files that another version would write.
+    # The unit test calls LMDB directly in order to create files as a different release would write
+    # them.
     ExternalApi("LMDB", r"lmdb.h", r"mdb_.*", ("common/meta_lmdb", "tests/unit/meta_lmdb")),
     ExternalApi("the system API for threads, clocks and files",
                 r"pthread.h|threads.h|fcntl.h",
