@@ -76,7 +76,7 @@ static void pack(enum nk_frame_type type, struct nk_buf *out)
     nk_frame_pack(out, type, &batch.base);
 }
 
-/* If `identity` is NULL, the frame looks like one from 0.5.0. */
+/* If `identity` is NULL, the frame has no identity header, as in version 0.5.0. */
 static enum nk_err receive(struct fixture *fixture, nk_peer from, enum nk_frame_type type,
                            const struct nk_frame_identity *identity)
 {

@@ -133,7 +133,7 @@ Test(cluster_state, applies_updates_in_order)
         {50, 9, 99, true, NK_CONFLICT},
         {50, 11, 99, true, NK_INVALID},
         {51, 1, 101, true, NK_OK},
-        /* A new publisher must exceed the local epoch. */
+        /* An update from a new publisher must have a higher epoch than the local state. */
         {51, 1, 100, true, NK_CONFLICT},
         {49, 99, 99, true, NK_CONFLICT},
         {0, 11, 101, true, NK_INVALID},

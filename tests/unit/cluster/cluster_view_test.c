@@ -67,7 +67,7 @@ static const struct {
     const char *role;
 } four_rows[] = {
     {"n1", "g1:7447", "leader"},
-    /* n2 has no gateway, so it uses the first live one. */
+    /* n2 has no gateway, so it is listed with the address of the first live gateway. */
     {"n2", "g1:7447", "follower"},
     {"n3", "g3:7447", "suspect"},
     {"n4", "g1:7447", "failed"},
@@ -109,7 +109,7 @@ Test(cluster_view, substitutes_a_leaving_gateway)
     struct nk_cluster *cluster = four_nodes();
     static const char *const leaving[] = {"n1", "n3"};
 
-    /* When every gateway is leaving, a node falls back to its own. */
+    /* If every gateway is shutting down, a node is listed with the address of its own gateway. */
     static const char *const expected[] = {"g3:7447", "g1:7447"};
     for (size_t i = 0; i < NK_COUNT_OF(leaving); i++) {
         struct nk_cluster_member gateway = *nk_cluster_member(cluster, leaving[i], "gateway");

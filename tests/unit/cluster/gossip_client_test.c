@@ -370,7 +370,8 @@ Test(gossip_client, gateway_joins_the_cluster_of_its_gossip_process)
     const struct nk_bus *bus = fixture.fake.context.bus;
     uint8_t ours[NK_CLUSTER_ID_BYTES] = {1};
     uint8_t theirs[NK_CLUSTER_ID_BYTES] = {2};
-    /* Gossip has not joined a cluster in the first update, which lists a foreign shardhost. */
+    /* In the first update, the gossip process has not joined a cluster yet and lists a shardhost
+     * from another cluster. */
     for (uint64_t i = 0; i < 3; i++) {
         struct update_builder *builder =
             update_builder_new(fixture.response.publisher, 2 + i, 101 + i, true);
@@ -403,7 +404,8 @@ Test(gossip_client, fails_over_to_another_gossip_process)
     const register_message *message =
         (const register_message *)fake_env_sent(&fixture.fake, NK_FRAME_REGISTER);
 
-    /* The new gossip process must publish a higher epoch than this. */
+    /* The new gossip process must publish an epoch that is higher than the client's current
+     * epoch. */
     cr_expect_eq(message->epoch_seen, 100);
     seeds.responds = false;
     fake_env_advance(&fixture.fake, 1000);
@@ -626,7 +628,7 @@ Test(gossip_client, detects_a_lost_final_update)
     tear_down(&fixture);
 }
 
-/* Updates from a new publisher are stale until it has learned the client's epoch. */
+/* Updates from a new publisher are stale until the publisher has learned the client's epoch. */
 Test(gossip_client, sends_its_epoch_to_a_stale_publisher)
 {
     struct fixture fixture;

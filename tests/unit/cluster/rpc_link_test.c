@@ -319,7 +319,8 @@ Test(rpc_link, greets_a_silent_shardhost_and_then_reconnects)
     cr_expect_eq(greeting->incarnation, 0);
     cr_expect_eq(greeting->n_requests, 0);
 
-    /* A pause of this process extends the timeouts, but not beyond the current time. */
+    /* If the local process is paused, the timeouts are extended, but the last receive time never
+     * moves past the current time. */
     fixture.client->next_check_us = 0;
     fixture.client->last_check_us = fixture.fake.now_us - 5000;
     (void)nk_rpc_check(fixture.client, fixture.fake.now_us);
@@ -436,7 +437,7 @@ Test(rpc_link, detects_an_unacknowledged_batch_despite_heartbeats)
     } cases[] = {
         {1, 1, "", 900},
 
-        /* The size of the batch does not delay the detection. */
+        /* A large batch does not delay failure detection. */
         {NK_MIB, 1, "", 900},
 
         /* The acknowledgment may be queued behind replies. */

@@ -134,7 +134,7 @@ Test(env_zmq_links, gauge_tracks_connects_and_disconnects)
     fixture_close(&fixture);
 }
 
-/* A failed send also reads the monitor, which must not skew the gauge. */
+/* A failed send also reads events from the socket monitor, which must not skew the gauge. */
 Test(env_zmq_links, sends_do_not_skew_the_gauge)
 {
     struct fixture fixture;

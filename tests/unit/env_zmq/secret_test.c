@@ -78,8 +78,9 @@ static void *open_forger(void *context, char server_line, const char *address)
     return socket;
 }
 
-/* Connects a client with the given secret alongside a forger. Returns true if a frame arrives, or
- * false after 20 rejections, which is more than the client has keys. */
+/* Connects a client with the given secret while a second client with a forged key also tries to
+ * connect. Returns true if a frame arrives, or false after 20 rejections, which is enough for the
+ * client to have tried all its keys. */
 static bool can_connect(const char *client_lines, const char *server_lines)
 {
     static const struct nk_log_ops log_ops = {ignore_line};

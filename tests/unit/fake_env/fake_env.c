@@ -14,7 +14,8 @@ struct fake_env_job {
     struct nk_job *job;
 };
 
-/* The network of the role that sent a frame last. fake_env_deliver uses its cluster ID. */
+/* The network of the role that most recently sent a frame. fake_env_deliver uses this network's
+ * cluster ID. */
 static const struct sim_net *last_sender;
 
 /* Counts a call, and returns the error to inject or NK_OK. */

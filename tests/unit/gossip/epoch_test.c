@@ -127,7 +127,8 @@ Test(gossip_epoch, ignores_out_of_range_epochs)
         cr_expect(!gossip_epoch_observe(&epoch, impossible[i]), "case %zu", i);
     }
     cr_expect_eq(next_of(&fake, &epoch, WALL_MS), WALL_MS << 12);
-    /* The highest valid epoch must leave a ceiling that can be loaded again. */
+    /* The ceiling that is persisted for the highest valid epoch must be loadable after a
+     * restart. */
     cr_expect(gossip_epoch_observe(&epoch, EPOCH_MAX - CEILING_STEP - 1));
     uint64_t last = next_of(&fake, &epoch, WALL_MS);
     cr_assert_eq(gossip_epoch_open(&epoch, &fake.env, WALL_MS), NK_OK);
@@ -153,7 +154,7 @@ Test(gossip_epoch, recovers_from_a_corrupt_ceiling)
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct fake_env fake;
         fake_env_open(&fake);
-        /* Simulate a previous run, whose epochs may have reached its ceiling. */
+        /* Simulate a previous run, which may have used every epoch up to the persisted ceiling. */
         struct gossip_epoch epoch;
         cr_assert_eq(gossip_epoch_open(&epoch, &fake.env, WALL_MS), NK_OK);
         (void)next_of(&fake, &epoch, WALL_MS);

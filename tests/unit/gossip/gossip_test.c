@@ -1,4 +1,4 @@
-/* Tests the gossip role through its frames and timers. The test plays the other processes. */
+/* Tests the gossip role through its frames and timers. The test acts as the other processes. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -22,7 +22,7 @@ struct fixture {
     struct fake_env fake;
     void *role;
 
-    /* The connection of the process that the test plays. */
+    /* The connection of the process that the test simulates. */
     nk_peer peer;
 };
 
@@ -392,7 +392,8 @@ Test(gossip_role, epoch_exceeds_observed_epochs)
     }
 }
 
-/* Publishing a view without leaders would remove them from every routing table. */
+/* Publishing a view before the shard reports arrive would remove the leaders from every routing
+ * table. */
 Test(gossip_role, waits_for_shard_reports_after_a_restart)
 {
     for (size_t reconnects = 0; reconnects < 2; reconnects++) {
@@ -509,7 +510,8 @@ Test(gossip_role, fails_to_start_if_metadata_is_unreadable)
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct fake_env fake;
         fake_env_open(&fake);
-        /* The bus makes the first read. */
+        /* The first metadata read comes from the bus, so the fault is injected into the second
+         * read. */
         uint64_t nth = cases[i].call == FAKE_ENV_META_GET ? 2 : 1;
         fake_env_fail(&fake, cases[i].call, nth, cases[i].err);
         char memory[256];
@@ -587,7 +589,8 @@ Test(gossip_role, writes_metadata_off_the_event_loop)
     close_gossip(&gossip);
 }
 
-/* A stale view is worse than the risk of repeating an epoch after a restart. */
+/* Gossip keeps publishing if it cannot persist the epoch ceiling, because a stale view is worse
+ * than the risk of reusing an epoch after a restart. */
 Test(gossip_role, keeps_publishing_after_write_errors)
 {
     for (uint64_t nth = 1; nth <= 4; nth++) {
@@ -660,7 +663,7 @@ struct report_case {
     uint64_t sequence;
     bool starts_full_report;
 
-    /* The number of reports according to the following heartbeat. */
+    /* The report count that the next heartbeat carries. */
     uint64_t reports;
 
     /* The expected value of report_missing in the response. */

@@ -1,4 +1,4 @@
-/* Tests several gossip roles that exchange frames and datagrams in memory. The test plays the
+/* Tests several gossip roles that exchange frames and datagrams in memory. The test acts as the
  * shardhosts that register with them. */
 
 #include <criterion/criterion.h>
@@ -41,7 +41,7 @@ struct node {
     /* The incoming link from each other node, or 0 if it has not been used yet. */
     nk_peer incoming_links[NODES];
 
-    /* The connection of the local processes that the test plays. */
+    /* The connection of the local processes that the test simulates. */
     nk_peer client;
 
     /* The incarnation of the node's shardhost, or 0 if it has no shardhost. */
@@ -210,7 +210,8 @@ static char *text(const char *constant)
     return (char *)(uintptr_t)constant;
 }
 
-/* The nodes may belong to different clusters, so the frame takes the receiver's cluster ID. */
+/* The nodes may belong to different clusters, so the frame is sent with the receiver's cluster
+ * ID. */
 static void deliver(const struct node *node, enum nk_frame_type type,
                     const ProtobufCMessage *message)
 {

@@ -17,8 +17,8 @@ struct process {
     /* The last datagram that the process has sent. */
     struct nk_buf sent;
 
-    /* The NULL-terminated addresses that every lookup finds. No lookup completes if this is
-     * NULL. */
+    /* The NULL-terminated list of addresses that every lookup returns. If this is NULL, lookups
+     * never complete. */
     const char *const *dns;
 };
 
@@ -109,8 +109,8 @@ static void deliver(struct process *from, struct process *to)
     }
 }
 
-/* Resolves a packet of the sender that arrives from `source`, and then completes the name request
- * and the lookup that this has caused. `address` is checked only if it is not NULL. */
+/* Resolves the sender's address for a packet that arrives from `source`, and then completes the
+ * resulting name request and lookup. `address` is checked only if it is not NULL. */
 static void expect_packet(const char *source, enum gossip_resolution result, const char *address)
 {
     struct nk_endpoint advertised = gossip_resolver_advertised(sender.resolver);
@@ -152,7 +152,7 @@ Test(gossip_resolver, resolves_a_name_and_tracks_address_changes, .init = open_p
     expect_packet("10.0.0.2", GOSSIP_RESOLVED, "10.0.0.2");
     expect_packet("fd00::9", GOSSIP_RESOLVED, "fd00::1");
 
-    /* A failed lookup keeps the address. */
+    /* If a lookup fails, the previously resolved address remains in use. */
     receiver.dns = (const char *const[]){NULL};
     now_us += NK_US_PER_SEC;
     expect_packet("172.17.0.1", GOSSIP_RESOLVED, "10.0.0.1");

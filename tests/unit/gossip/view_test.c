@@ -134,7 +134,8 @@ Test(gossip_view, prefers_the_highest_term_and_then_the_leader)
         {"n1", 5, "n2", "n3", 5, "n1"},
         /* The leader steps down. */
         {"n1", 5, "", "n1", 5, ""},
-        /* A follower that knows no leader does not clear the leader. */
+        /* A report from a follower that does not know the leader does not clear the known
+         * leader. */
         {"n1", 5, "", "n2", 5, "n1"},
         /* A node that reports itself as the leader is trusted. */
         {"n1", 5, "n2", "n2", 5, "n2"},

@@ -497,7 +497,8 @@ Test(ops_http, does_not_evict_pending_requests)
     fixture_close(&fixture);
 }
 
-/* A client that trickles bytes must not be able to hold its connection or the body budget. */
+/* A client that sends its request very slowly must not be able to tie up a connection or the memory
+ * budget for request bodies. */
 Test(ops_http, evicts_slow_requests)
 {
     fixture_open(&fixture, &(struct fixture_limits){.body_total_bytes_max = 1000});

@@ -64,7 +64,8 @@ Test(program_run_file, has_expected_json_fields)
     sim_fs_free(&sim);
 }
 
-/* The old file's block is retained so that the next process can start on a full disk. */
+/* The disk block of the removed run file is retained, so that the next process can write its run
+ * file even if the disk is full. */
 Test(program_run_file, remove_retains_block_for_reuse)
 {
     struct sim_fs *sim = sim_fs_new(7);

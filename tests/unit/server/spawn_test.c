@@ -1,4 +1,4 @@
-/* Tests process spawning with shell scripts as the children. */
+/* Tests process spawning, using shell scripts as the child processes. */
 
 #include <criterion/criterion.h>
 
@@ -83,7 +83,7 @@ Test(server_spawn, child_inherits_environment_but_not_signal_state)
     cr_assert_eq(sigprocmask(SIG_BLOCK, &stops, NULL), 0);
     cr_assert_neq(signal(SIGPIPE, SIG_IGN), SIG_ERR);
 
-    /* Children must respond to SIGTERM even if the server ignores it. */
+    /* Child processes must respond to SIGTERM even if the server ignores the signal. */
     cr_assert_neq(signal(SIGTERM, SIG_IGN), SIG_ERR);
     cr_assert_eq(setenv("NORIKV_TEST_WORD", "a word", 1), 0);
     char script[512];
@@ -125,7 +125,8 @@ Test(server_spawn, reports_exec_failure)
     cr_expect_eq(errno, ECHILD);
 }
 
-/* An intermediate process plays the server, so that the test can observe both exits. */
+/* An intermediate process acts as the server, so that the test can observe the exits of both the
+ * server and its child. */
 Test(server_spawn, child_dies_when_server_is_killed)
 {
     cr_assert_eq(prctl(PR_SET_CHILD_SUBREAPER, 1), 0);

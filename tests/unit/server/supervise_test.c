@@ -28,7 +28,7 @@ static void expect_nothing_until(struct supervise *policy, uint64_t now_ms, uint
     cr_assert_eq(action.next_ms, until_ms);
 }
 
-/* Starts all four children and marks them as ready at START_MS. */
+/* Starts all four child processes and marks them as ready at START_MS. */
 static void bring_up(struct supervise *policy)
 {
     supervise_init(policy, 0, START_MS);
@@ -277,8 +277,8 @@ Test(supervise, stop_cancels_pending_restart)
 Test(supervise, failure_during_shutdown_exits_with_1)
 {
     static const struct {
-        /* The gateway exits after its SIGTERM. The shardhost exits before its turn, as happens when
-         * a service manager signals all processes at once. */
+        /* The gateway exits after it receives SIGTERM. The shardhost exits before the server
+         * signals it, as happens when a service manager signals all processes at once. */
         int gateway;
         int shardhost;
         int exit_code;
@@ -287,7 +287,7 @@ Test(supervise, failure_during_shutdown_exits_with_1)
         {0, 1, 1},
         {1, 0, 1},
         {78, 0, 1},
-        /* The signals arrived before the children had set up signal handling. */
+        /* The signals arrived before the child processes had set up signal handling. */
         {128 + SIGTERM, 128 + SIGINT, 0},
         {0, 128 + SIGHUP, 0},
         {0, 128 + SIGABRT, 1},

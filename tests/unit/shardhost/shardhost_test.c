@@ -37,7 +37,7 @@ Test(shardhost_role, identity_io_error_fails_startup)
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct test_host node;
         fake_env_open(&node.fake);
-        /* The bus makes the first read. */
+        /* The first metadata read comes from the bus. */
         uint64_t nth = cases[i].call == FAKE_ENV_META_GET ? 2 : 1;
         fake_env_fail(&node.fake, cases[i].call, nth, cases[i].err);
         const char *reason;

@@ -119,8 +119,8 @@ void test_cluster_limit_disk(struct test_cluster *cluster, size_t at, uint64_t p
     sim_fs_limit_space(fs, limited ? sim_fs_used_bytes(fs) * 800 / (800 - percent) : UINT64_MAX);
 }
 
-/* Saves a registry that lists the three hosts. Its first configurations name only a removed store,
- * so that no group exists unless a test creates it. */
+/* Saves a registry that lists the three hosts. The initial configurations in the registry contain
+ * only a removed store, so that no group exists unless a test creates it. */
 static void save_registry(struct fake_env *fake)
 {
     struct nk_cluster_registry registry = {

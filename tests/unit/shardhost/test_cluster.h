@@ -44,8 +44,8 @@ void test_cluster_open_retaining(struct test_cluster *cluster, uint64_t retained
 void test_cluster_start_bootstrap(struct test_cluster *cluster);
 void test_cluster_open_bootstrapped(struct test_cluster *cluster);
 
-/* Makes gossip report the present state to the running hosts: their stores, which hosts are down,
- * and the groups that they lead. */
+/* Makes gossip report the current cluster state to the running hosts. The state includes the
+ * stores, the hosts that are down, and the groups that each host leads. */
 void test_cluster_gossip(struct test_cluster *cluster);
 
 /* Makes gossip report the state of host `subject` to host `to` only. */
@@ -70,7 +70,7 @@ void test_cluster_limit_disk(struct test_cluster *cluster, size_t at, uint64_t p
  * system shard, or "". */
 void test_cluster_gossip_subset(struct test_host *node, size_t count, const char *system_leader);
 
-/* Gives every running host a newer registry, which `change` derives from the present one. */
+/* Gives every running host a newer registry, which `change` derives from the current registry. */
 void test_cluster_change_registry(struct test_cluster *cluster,
                                   void (*change)(struct nk_cluster_registry *registry));
 

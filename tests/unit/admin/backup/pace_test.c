@@ -7,7 +7,8 @@ TestSuite(admin_pace, .timeout = 30);
 #define STEP_US     NK_US_PER_MS
 #define CHUNK_BYTES (256 * NK_KIB)
 
-/* A cluster whose client latency rises while the backup exceeds its spare capacity. */
+/* A model of a cluster in which client latency rises while the backup rate exceeds the cluster's
+ * spare capacity. */
 struct model {
     struct pace pace;
     uint64_t now_us;
@@ -49,7 +50,7 @@ static void poll_node(struct model *model, bool is_baseline)
     }
 }
 
-/* Offers one chunk in each step. Returns the bytes per second that were admitted. */
+/* Tries to send one chunk per step. Returns the admitted rate in bytes per second. */
 static uint64_t run(struct model *model, uint64_t seconds)
 {
     uint64_t copied = 0;

@@ -31,8 +31,8 @@ static struct {
     /* The progress of the last put or get. */
     struct nk_target_progress *progress;
 
-    /* If nonzero, the next attempt transfers a byte during each of this many waits. It then
-     * finishes unless `hang_next` is set. */
+    /* If nonzero, the next attempt spans this many waits and transfers one byte during each. The
+     * attempt then finishes unless `hang_next` is set. */
     size_t slow_waits;
 } fixture;
 

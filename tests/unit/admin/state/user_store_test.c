@@ -53,7 +53,7 @@ static struct {
     bool removal_acknowledged[USER_COUNT];
 } fixture;
 
-/* The linker redirects the calls of the system records to these two functions. */
+/* The linker redirects the RPCs that read and write the system records to these two functions. */
 void __wrap_nk_call_begin(struct nk_calls *calls, struct nk_call *call);
 void __wrap_nk_call_cancel(struct nk_call *call);
 
@@ -186,7 +186,8 @@ static void expect_access_control(Norikv__V1__User *const *users, size_t count, 
     }
 }
 
-/* Checks what an old and a new gateway would read. Returns whether the users have moved. */
+/* Checks the user list as both an old and a new gateway would read it. Returns whether the users
+ * have been migrated to the users key. */
 static bool check_stored_users(void)
 {
     Norikv__Internal__V1__AdminState *state = norikv__internal__v1__admin_state__unpack(

@@ -44,7 +44,8 @@ static void poll(void)
     evaluate((struct health_query){0});
 }
 
-/* Returns the risk to shard 0 if a node stops, according to evidence from after `since_us`. */
+/* Returns the risk to shard 0 of stopping a node, based only on observations made after
+ * `since_us`. */
 static enum shard_risk risk_since(const char *node_id, uint64_t since_us)
 {
     evaluate(

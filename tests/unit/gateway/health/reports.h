@@ -14,7 +14,8 @@ struct reports_store {
     bool shard0_corrupt;
     uint64_t disk_free_bytes;
 
-    /* Whether leaders have stopped replicating to the store, and how far it is behind. */
+    /* Whether the leaders have stopped replicating to the store, and how far the store lags behind
+     * them. */
     bool detached;
     uint64_t lag;
 };
@@ -25,8 +26,9 @@ struct reports {
     bool link_down[REPORTS_STORES_MAX][REPORTS_STORES_MAX];
     uint64_t probe_age_us;
 
-    /* For each shard, including the system shard, one character per store: 'V' for a voter, 'L' for
-     * a learner, 'O' or 'N' for a voter in only the old or the new half, and '-' for no replica. */
+    /* The members of each shard, including the system shard, with one character per store. 'V' is a
+     * voter, 'L' is a learner, and '-' means no replica. 'O' and 'N' are voters in only the old or
+     * only the new half of a joint configuration. */
     const char *groups[REPORTS_SHARDS + 1];
 
     /* The store that leads each shard, or -1. */

@@ -467,7 +467,7 @@ Test(gateway_dispatcher, follows_only_the_first_hint_without_backoff)
     tick(&fixture);
     cr_assert_eq(batches(&fixture), 2);
     cr_expect_str_eq(last_target(&fixture), "fake://n2");
-    /* Two nodes that point to each other must not cause a tight redirect loop. */
+    /* Two nodes that each name the other as the leader must not cause a tight redirect loop. */
     reply_to_last(&fixture, "n2", &(struct canned_reply){.err = NK_NOT_LEADER, .leader = "n1"});
     tick(&fixture);
     cr_expect_eq(batches(&fixture), 2);
@@ -615,7 +615,7 @@ Test(gateway_dispatcher, ignores_duplicate_and_unsolicited_replies)
     struct gateway_dispatcher *dispatcher = fixture.dispatcher;
     uint64_t now_us = fixture.fake.now_us;
     cr_expect(!gateway_dispatcher_receive(dispatcher, 1, nk_bytes_of_string("\xff"), now_us));
-    /* This message lists a led shard without a term. */
+    /* This message reports leadership of a shard but omits the term. */
     cr_expect(!gateway_dispatcher_receive(dispatcher, 1, nk_bytes_of_string("\x20\x01"), now_us));
     cr_expect(gateway_dispatcher_receive(dispatcher, 999, nk_bytes_of(NULL, 0), now_us));
     close_dispatcher(&fixture);
@@ -731,7 +731,8 @@ Test(gateway_dispatcher, waits_for_the_only_shardhost)
     close_dispatcher(&fixture);
 }
 
-/* Time during which the gateway itself was paused must not count as silence from the shardhosts. */
+/* The time for which the gateway itself was paused must not count toward the shardhosts' heartbeat
+ * timeouts. */
 Test(gateway_dispatcher, local_pause_does_not_time_out_links)
 {
     struct fixture fixture;
@@ -1244,7 +1245,8 @@ static nk_peer silence_leader(struct fixture *fixture)
     return relayed;
 }
 
-/* Delivers a frame of n1 through a relay. It acknowledges request `id` unless that is 0. */
+/* Delivers a frame from n1 through a relay. The frame contains a reply to request `id`, unless `id`
+ * is 0. */
 static void deliver_relayed(struct fixture *fixture, nk_peer relayed, uint64_t number, uint64_t id)
 {
     reply_message reply = NORIKV__INTERNAL__V1__SHARD_REPLY__INIT;
@@ -1297,7 +1299,8 @@ Test(gateway_dispatcher, standby_link_takes_over_only_after_a_new_probe)
         nk_peer standby = relayed->peer;
         cr_assert_str_eq(fake_env_address(&fixture.fake, standby), "fake://n2");
 
-        /* The response belongs to a probe from before or after the direct link became late. */
+        /* The response belongs to a probe that was sent either before or after responses on the
+         * direct link became overdue. */
         replies_message response = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
         response.incarnation = 7;
         response.probe = relayed->probe_sent_us;
@@ -1332,8 +1335,8 @@ Test(gateway_dispatcher, a_write_stays_on_its_link_when_the_route_changes)
     cr_expect_eq(last_batch(&fixture)->n_requests, 1);
     uint64_t relayed_id = last_batch(&fixture)->requests[0]->id;
 
-    /* The direct link recovers and takes new requests. The relayed link stays open for its
-     * outstanding reply. */
+    /* The direct link recovers and is used for new requests. The relayed link stays open until its
+     * outstanding reply arrives. */
     reply_to_request(&fixture, "n1", direct_id, &(struct canned_reply){.err = NK_OK});
     expect_completion(&direct_write, NK_OK, "");
     struct test_request read = get_request();
@@ -1358,7 +1361,7 @@ Test(gateway_dispatcher, does_not_resend_a_write_lost_by_a_relay)
     struct test_request write = put_request(false);
     dispatch(&fixture, &write);
 
-    /* The relay has opened a new connection to n1, on which the numbers restart. */
+    /* The relay has opened a new connection to n1, so the frame numbers restart at 1. */
     deliver_relayed(&fixture, relayed, 1, 0);
     tick(&fixture);
     expect_completion(&write, NK_TIMEOUT, LOST);

@@ -13,7 +13,8 @@ Test(gateway_retry, classifies_responses_as_final_or_retryable)
     static const struct {
         enum nk_err err;
 
-        /* The expected decisions for a first attempt and for an attempt that follows a lost one. */
+        /* The expected decisions for a first attempt, and for a retry after an attempt with an
+         * unknown outcome. */
         enum gateway_retry_decision first;
         enum gateway_retry_decision after_loss;
     } cases[] = {

@@ -78,7 +78,7 @@ Test(gateway_router, prefers_hint_then_leader_then_replicas)
         {"n1", "n1,n2,n3", "n3", 0, "n1"},
         {"n3", "n1,n2,n3", NULL, 0, "n1"},
         {"n3", "n1,n2,n3", NULL, 1, "n2"},
-        /* The rotation skips n3. */
+        /* The round-robin selection skips the unreachable node n3. */
         {"n3", "n1,n2,n3", NULL, 2, "n1"},
         {NULL, "n2,n1", NULL, 0, "n2"},
         {NULL, "n2,n1", NULL, 1, "n1"},
@@ -125,10 +125,10 @@ Test(gateway_router, leader_with_the_higher_term_wins)
         /* A step-down from a node that is not the leader is ignored. */
         {1, 5, 1},
         {2, 0, 1},
-        /* A claim from a deposed leader is ignored. */
+        /* A leadership claim from a deposed leader is ignored. */
         {2, 6, 2},
         {1, 5, 2},
-        /* A leader may repeat its claim on a new connection. */
+        /* A leader may announce its leadership again on a new connection. */
         {1, 0, 2},
         {2, 7, 2},
         {2, 0, 0},

@@ -22,8 +22,8 @@ struct lan_options {
     /* Passed on as swim_options.first_response_us. */
     uint32_t first_response_ms;
 
-    /* The number of extra round trips that packets to a new destination wait for the handshake, as
-     * with sealed datagrams. */
+    /* The number of extra round trips by which a handshake delays the packets to a new destination.
+     * This models sealed datagrams. */
     uint32_t handshake_round_trips;
 
     /* An optional callback that receives one line per event. */

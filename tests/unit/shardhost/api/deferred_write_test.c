@@ -26,7 +26,7 @@ static void open_full(struct test_host *node)
     } while (test_host_reply(node, node->id_next - 1) == NULL);
 }
 
-/* Makes the disk fall below its reserve without running any queued jobs. */
+/* Reduces the free disk space to less than the reserve, without running any queued jobs. */
 static void fall_below_reserve(struct test_host *node)
 {
     uint64_t used = sim_fs_used_bytes(node->fake.fs);

@@ -98,8 +98,8 @@ Test(shardhost_get, gets_of_expired_keys_share_one_clock_entry)
     test_host_close(&node);
 }
 
-/* The pending CLOCK entry is too old for a key that expires after it was proposed, so a second
- * entry is needed. */
+/* The pending CLOCK entry was proposed before the second key expired, so its timestamp is too old
+ * to expire that key. A second CLOCK entry is needed. */
 Test(shardhost_get, key_expiring_after_a_clock_entry_waits_for_the_next)
 {
     struct test_host node;

@@ -478,7 +478,7 @@ Test(shardhost_writes, commit_timeout_grows_with_the_round_trip_time)
     } cases[] = {{0, 4999, false}, {0, 5000, true}, {510, 12999, false}, {510, 13000, true}};
     static struct test_cluster cluster;
     test_cluster_open(&cluster);
-    /* The clock must be older than the oldest proposal. */
+    /* Advance the clock far enough that the test can backdate the oldest proposal. */
     test_cluster_run(&cluster, 13000);
     struct test_host *leader = &cluster.hosts[0];
     struct host *host = leader->role;

@@ -160,7 +160,8 @@ Test(shardhost_leader_balance, restarted_host_gets_no_leaders_until_caught_up)
     test_cluster_run(&cluster, 700);
     cr_expect_not(leader_balance_is_eligible(host, restarted));
 
-    /* A host that has just started is not eligible even if this host has a penalty. */
+    /* A host that has just started is not eligible for leadership, even if the current leader's
+     * host has a leader penalty. */
     leader_balance_set_draining(host, true);
     leader_balance_tick(host);
     cr_expect_not(leader_balance_is_eligible(host, restarted));
@@ -412,8 +413,8 @@ Test(shardhost_leader_balance, drain_reports_shards_that_cannot_be_transferred)
     test_cluster_close(&cluster);
 }
 
-/* The other hosts considered the peer slow while it was down, but its new process reports no
- * penalty. */
+/* The other hosts considered the peer slow while it was down, but the restarted peer reports no
+ * leader penalty. */
 Test(shardhost_leader_balance, does_not_transfer_leaders_to_a_slow_peer)
 {
     struct test_cluster cluster;

@@ -242,8 +242,9 @@ static void start_cold(struct store *store)
     store_recover(store);
 }
 
-/* Deletes "a" in a new session, which evicts other sessions. File descriptors run out after `opens`
- * opens, and the command is then retried. Returns the number of retries. */
+/* Deletes "a" in a new session, which evicts other sessions. File descriptors are exhausted after
+ * `opens` files have been opened, and the command is then retried. Returns the number of
+ * retries. */
 static size_t delete_with(struct store *store, size_t opens, struct nk_buf *out_dump)
 {
     struct request request = {.op = KV_OP_DELETE, .key = "a", .idempotency_key = "new"};

@@ -149,7 +149,7 @@ Test(shardhost_recovery, rejects_data_without_its_identity)
     cr_assert_eq(meta->ops->remove(meta->ctx, nk_bytes_of_string("identity")), NK_OK);
     expect_start_fails(&node, NK_INVALID, "identity");
 
-    /* The tables alone must also prevent the start. */
+    /* Startup must also fail if only the tables remain. */
     remove_log(&node);
     expect_start_fails(&node, NK_INVALID, "identity");
     fake_env_close(&node.fake);
@@ -227,7 +227,8 @@ Test(shardhost_recovery, rejects_identity_from_before_0_5_without_modifying_it)
             memmove(image.data, image.data + 4, 20);
             image.size = 20;
         } else {
-            /* Versions 2 and 3 lack the fields from the store ID to the promise. */
+            /* Format versions 2 and 3 do not have the fields from the store ID through
+             * `promised_to`. */
             nk_put_u32(image.data, version);
             memmove(image.data + 26, image.data + 54, image.size - 54);
             image.size -= 28;
@@ -258,7 +259,8 @@ Test(shardhost_recovery, restart_increments_the_incarnation)
     test_host_close(&node);
 }
 
-/* A peer may still rely on support that an earlier incarnation granted with a longer timeout. */
+/* A peer may still hold a lease that is based on support from an earlier incarnation of this store,
+ * which used a longer timeout. */
 Test(shardhost_recovery, keeps_the_longer_support_duration_until_it_expires)
 {
     struct test_host node;
@@ -289,8 +291,8 @@ static void remove_tree(struct test_host *node, const char *directory)
     cr_assert_eq(nk_fs_remove(&node->fake.env.fs, directory), NK_OK);
 }
 
-/* Creates a shard that was flushed long ago, so that the log has only its term, vote and released
- * position. */
+/* Creates a shard that was flushed long ago, so that the log contains only the shard's term, vote
+ * and released position. */
 static void open_with_cold_data(struct test_host *node)
 {
     test_host_open(node);
@@ -654,7 +656,8 @@ Test(shardhost_recovery, rejects_entry_from_a_newer_version)
 }
 #undef ENTRY
 
-/* Inventing an ID and a configuration could create a second group for the shard. */
+/* The replica must be quarantined, because generating a new ID and configuration could create a
+ * second Raft group for the shard. */
 Test(shardhost_recovery, quarantines_replica_without_an_id)
 {
     const struct raftlog_record state = {.kind = RAFTLOG_STATE, .shard = 3, .term = 4};
@@ -699,7 +702,7 @@ static uint64_t highest_id(struct test_host *node, uint32_t shard)
     return highest;
 }
 
-/* Stops at the moment when the registry is known and no data shard has a replica yet. */
+/* Runs the host until the registry is known, and stops before any data shard has a replica. */
 static void open_before_shard_exists(struct test_host *node)
 {
     test_host_open_without_groups(node);
@@ -709,7 +712,8 @@ static void open_before_shard_exists(struct test_host *node)
     }
 }
 
-/* The replica cannot become the leader before its vote counts, so requests fail until then. */
+/* The replica cannot vote for itself until its ID is durable, so it cannot become the leader and
+ * requests fail until then. */
 Test(shardhost_recovery, new_replica_votes_only_after_its_id_is_durable)
 {
     struct test_host node;

@@ -63,7 +63,8 @@ Test(lineage_history, crash_loop_keeps_the_last_admitted_run)
     struct history_point recorded = restart(&history, 11, 0);
     history.admitted_incarnation = recorded.incarnation;
 
-    /* A peer admitted this run too, but the process crashed before it could record that. */
+    /* A peer also admitted this incarnation, but the process crashed before it could record the
+     * admission. */
     struct history_point unrecorded = restart(&history, 12, 0);
     for (uint64_t i = 0; i < 10 * HISTORY_RUNS_MAX; i++) {
         struct history_point latest = restart(&history, 100 + i, 0);

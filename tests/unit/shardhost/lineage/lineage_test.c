@@ -1,4 +1,5 @@
-/* A peer, the original process of a store, and a second process that is a successor or a clone. */
+/* Tests store admission with three processes: a peer, the store's original process, and a second
+ * process that is either a successor or a clone of the original. */
 
 #include <criterion/criterion.h>
 

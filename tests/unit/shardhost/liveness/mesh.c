@@ -17,8 +17,8 @@ struct message {
 
 /* One store's state with respect to another store. */
 struct pair {
-    /* Identifies the current uninterrupted period in which the local replica follows the remote
-     * leader, or is 0 if it does not follow. */
+    /* The ID of the current uninterrupted period during which the local replica has followed the
+     * remote leader, or 0 if the replica is not following that leader. */
     uint64_t follows;
 
     /* The epoch and the period in the remote follower's last reply to the local leader. */

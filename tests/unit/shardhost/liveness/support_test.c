@@ -117,7 +117,8 @@ Test(liveness_support, pending_frames_postpone_end_of_support)
     solo_heartbeat(&solo, 2, true);
     cr_assert_eq(epoch_given(&solo), EPOCH(1, 0), "the epoch must not change");
 
-    /* A permanent backlog of frames from other peers does not extend the support forever. */
+    /* A permanent backlog of frames from other peers must not postpone the expiry of support
+     * forever. */
     solo.now_ms += 2 * SOLO_SUPPORT_MS;
     liveness_tick(solo.liveness, solo.now_ms, true, &solo.ready);
     cr_assert(solo_has_event(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
@@ -252,7 +253,8 @@ Test(liveness_support, checks_leases_before_replying_to_release_0_5)
     cr_assert(solo_has_event(&solo, LIVENESS_SUPPORT_RECEIVED_ENDED));
     cr_assert_eq(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT_REPLY)->u.reply.lapse_ms, 0);
 
-    /* Once that peer has left the cluster, a late reply is enough again. */
+    /* Once the peer has been removed from the cluster, even a delayed heartbeat reply is enough to
+     * make its support active. */
     liveness_retire_peer(solo.liveness, SOLO_PEER);
     solo_tick(&solo, 0);
     solo_reply(&solo, 2, solo.now_ms - SOLO_LEASE_MS, EPOCH(1, 0));

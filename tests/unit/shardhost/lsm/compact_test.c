@@ -713,7 +713,8 @@ static void put_random(struct nk_prng *prng, size_t i)
     put(key, value);
 }
 
-/* Each compaction rewrites a 500 KB level with free space for only a third of it. */
+/* Each compaction rewrites a 500 KB level, although the disk has free space for only a third of the
+ * level. */
 Test(lsm_compact, replaces_lower_tables_incrementally, .fini = teardown)
 {
     struct lsm_options options = rig_options();

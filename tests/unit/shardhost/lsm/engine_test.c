@@ -141,7 +141,8 @@ static size_t memory_of_all(void)
     return bytes;
 }
 
-/* Checks that the victim has the largest memtable among the databases that can be flushed. */
+/* Checks that the database chosen for a flush has the largest memtable among the databases that can
+ * be flushed. */
 static void check_victim(const struct lsm_db *victim)
 {
     size_t smaller = 0;

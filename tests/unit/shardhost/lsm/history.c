@@ -264,7 +264,7 @@ enum shutdown_kind {
 static void restart(struct history *history, enum shutdown_kind shutdown_kind)
 {
     if (shutdown_kind != SHUTDOWN_CLEAN) {
-        /* Prevent anything that closing does from reaching the disk. */
+        /* Prevent any writes made while the database is closed from reaching the disk. */
         sim_fs_cut_power_after(history->sim, 0);
     }
     close_all(history);

@@ -222,7 +222,8 @@ Test(lsm_hostile, rejects_tables_without_manifest)
     rig_deinit(&rig);
 }
 
-/* Removing a table moves another table into its array slot, and the index must follow that move. */
+/* Removing a table moves another table into the vacated array slot, and the index must be updated
+ * accordingly. */
 Test(lsm_hostile, adds_and_removes_tables_in_any_order)
 {
     struct nk_prng prng;

@@ -36,7 +36,8 @@ Test(lsm_throttle, half_pressure_allows_drain_rate)
     cr_expect_leq(written, 2010000);
 }
 
-/* Pending writes count like completed ones, so that a burst is not admitted all at once. */
+/* Pending writes are charged in the same way as completed writes, so that a burst is not admitted
+ * all at once. */
 Test(lsm_throttle, pending_bytes_count_as_written)
 {
     struct lsm_throttle throttle = {.rate = 1000000, .active = true, .leaked_us = 1000};

@@ -1,5 +1,6 @@
-/* Restoring an earlier value of the history has the same effect on admission as restoring a copy of
- * the whole data directory. */
+/* Tests the fencing of stores that have been rolled back. The tests restore an earlier value of the
+ * store's persisted history, which has the same effect on admission as restoring a copy of the
+ * whole data directory. */
 
 #include <criterion/criterion.h>
 
@@ -55,7 +56,7 @@ Test(shardhost_fencing, fenced_store_does_not_complete_a_quorum)
     test_cluster_open(&cluster);
     roll_back_victim(&cluster);
 
-    /* The peers must detect the rollback from what they have persisted. */
+    /* The peers must detect the rollback from their persisted state. */
     restart(&cluster, 0);
     restart(&cluster, 1);
     test_cluster_start(&cluster, VICTIM);

@@ -59,8 +59,8 @@ static void delete_log(struct test_cluster *cluster, size_t at)
     nk_buf_deinit(&names);
 }
 
-/* Restarts a killed host without its log, so that it sets its data aside and becomes a new
- * store. */
+/* Restarts a killed host without its log, so that the host moves its data to lost/ and rejoins as a
+ * new store. */
 static void start_without_log(struct test_cluster *cluster, size_t at)
 {
     const char *reason;
@@ -76,7 +76,7 @@ static void start_as_new_store(struct test_cluster *cluster, size_t at)
     test_cluster_gossip(cluster);
 }
 
-/* Repeats the request at the node that the response names, as a gateway does. */
+/* Resends the request to the node that the response redirects to, as a gateway does. */
 static enum nk_err remove_node(struct test_cluster *cluster, const char *node_id)
 {
     Norikv__V1__RemoveNodeRequest request = NORIKV__V1__REMOVE_NODE_REQUEST__INIT;

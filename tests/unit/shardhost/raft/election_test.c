@@ -303,7 +303,8 @@ Test(raft_election, follower_with_leader_does_not_vote)
     solo_open(&solo, 3);
     solo_append(&solo, 2, 1, 0, 0, NULL, 0, 0);
 
-    /* Elapsed time alone does not free a follower. Only the end of its store's support does. */
+    /* A follower rejects vote requests, no matter how much time has passed, until its store
+     * withdraws support for the leader's store. */
     solo.now_ms += 3600 * NK_MS_PER_SEC;
     const struct raft_message *reply = request_vote(&solo, RAFT_MESSAGE_PRE_VOTE, 3, 7, 0, 0);
     cr_assert(reply->reject);

@@ -163,8 +163,8 @@ Test(raft_follower, full_follower_pauses_leader_until_entries_are_applied)
     solo_close(&solo);
 }
 
-/* The leader stays paused until the follower requests an append, even if the follower freed its
- * memory while it had no leader. */
+/* The leader does not resume replication until the follower requests an append. The follower must
+ * therefore send the request even if its memory was freed while it had no leader. */
 Test(raft_follower, full_follower_requests_append_after_regaining_leader)
 {
     static const raft_term terms[] = {1, 1, 1, 1, 1, 1};

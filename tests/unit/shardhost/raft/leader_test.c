@@ -320,7 +320,8 @@ Test(raft_leader, non_leader_responds_to_follower_with_resignation)
     solo_receive(&solo, reply);
     cr_assert_eq(solo_sent(&solo, RAFT_MESSAGE_RESIGN, 3)->term, 4);
 
-    /* A reply with epoch 0 only reports the sender's term, so it needs no resignation. */
+    /* A reply with epoch 0 only reports the sender's term, so no RESIGN message is sent in
+     * response. */
     reply.epoch = 0;
     solo_receive(&solo, reply);
     cr_assert_eq(solo.ready.message_count, 0);

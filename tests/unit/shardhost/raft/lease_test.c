@@ -117,8 +117,8 @@ Test(raft_lease, follower_is_fresh_as_of_last_acknowledged_heartbeat)
     solo_apply(&solo);
     cr_assert_eq(raft_fresh_ms(solo.node), replied_ms);
 
-    /* The follower retains the freshness that it has reached while its applied index lags
-     * behind. */
+    /* While the follower's applied index lags behind the commit index, the follower continues to
+     * report its previous freshness timestamp. */
     solo.now_ms += 50;
     solo_supported_by(&solo, 2);
     solo_append(&solo, 2, 1, 2, 1, terms, 1, 2);

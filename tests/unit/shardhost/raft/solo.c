@@ -205,8 +205,8 @@ void solo_supported_by(struct solo *solo, raft_id id)
     record_heartbeats(solo, &ready);
     liveness_request_heartbeat(solo->liveness, SOLO_STORE(id), solo->now_ms, &ready);
     record_heartbeats(solo, &ready);
-    /* Replying to the heartbeat in flight may release a queued heartbeat, so reply to that one
-     * too. */
+    /* Replying to the heartbeat in flight may cause a queued heartbeat to be sent, which needs a
+     * reply as well. */
     for (uint64_t sent = 0; solo->heartbeats[id].number > sent;) {
         sent = solo->heartbeats[id].number;
         struct liveness_heartbeat_reply reply = {

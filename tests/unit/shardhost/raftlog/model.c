@@ -143,8 +143,8 @@ static void check_released(const struct model *model, const struct model_view *r
     }
 }
 
-/* Checks that the log knows every configuration from the released index on, even if the entry was
- * dropped. */
+/* Checks that the log retains every configuration from the released index onward, even if the
+ * configuration's entry was dropped. */
 static void check_configurations(struct model *model, const struct model_view *recovered)
 {
     for (uint32_t id = 0; id < MODEL_SHARDS; id++) {

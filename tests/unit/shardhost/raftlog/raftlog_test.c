@@ -1115,7 +1115,8 @@ Test(raftlog, exists_does_not_create_log)
     sim_fs_free(&sim);
 }
 
-/* The second group commit proves that the corrupt first one had been synced. */
+/* The existence of the second group commit proves that the corrupt first group commit had been
+ * synced. */
 Test(raftlog, rejects_corrupt_commit_before_later_commit)
 {
     static struct transcript transcript;

@@ -242,8 +242,8 @@ Test(raftlog_segment_index, state_preserves_configuration_at_released_index, .in
     expect_configuration(1, 4, "second");
 }
 
-/* The installation may or may not complete, so entries that arrive in the meantime must not clear
- * the base. */
+/* The snapshot installation may or may not complete, so entries that arrive in the meantime must
+ * not clear the snapshot position (`base`). */
 Test(raftlog_segment_index, base_is_repeated_until_released, .init = setup, .fini = teardown)
 {
     struct raftlog_state first = {.replica = 8, .configuration = nk_bytes_of_string("first")};

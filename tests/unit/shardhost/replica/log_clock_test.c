@@ -22,7 +22,7 @@ static struct raft_configuration voters(size_t count)
     return members;
 }
 
-/* Starts a replica whose log ends with a stamp at index 10 in term 4. */
+/* Starts a replica whose log ends with a timestamped entry at index 10 in term 4. */
 static void start_replica(struct log_clock *clock)
 {
     log_clock_init(clock, (struct kv_time){STAMP_MS, WALL_MS},
@@ -116,7 +116,7 @@ Test(log_clock, a_sole_voter_needs_a_stamp_when_its_wall_clock_is_set)
 
 Test(log_clock, a_new_leader_uses_the_highest_time_that_a_majority_has_reached)
 {
-    /* A time of 0 is a voter that has not reported. */
+    /* A time of 0 stands for a voter that has not reported its log time. */
     static const struct {
         size_t count;
         uint64_t times_ms[5];
@@ -206,7 +206,8 @@ Test(log_clock, an_estimate_is_dropped_a_minute_after_the_first_contact_with_a_l
     cr_expect_eq(log_clock_report(&clock, 60 * NK_US_PER_SEC).log_ms, 65000);
 }
 
-/* Nodes of version 0.5 compute their times from the same stamp, and report them without a term. */
+/* Nodes that run version 0.5 compute their log times from the same logged timestamp, and report
+ * them without a term. */
 Test(log_clock, reports_without_a_term_do_not_override_a_running_clock)
 {
     struct log_clock clock;

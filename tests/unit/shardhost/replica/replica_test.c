@@ -64,8 +64,8 @@ static size_t response_position(struct test_host *node, uint64_t id)
     return 0;
 }
 
-/* Ten puts to one shard and a put to another shard are committed together. The second shard must
- * be served after one batch of the first. */
+/* Ten puts to one shard and a put to another shard are committed together. The second shard's put
+ * must be applied after only one batch of the first shard's puts. */
 Test(shardhost_replica, shard_yields_after_apply_batch_size_entries)
 {
     static const uint32_t batch_sizes[] = {1, 4, 100};
@@ -160,7 +160,7 @@ static uint64_t send_put_with_ttl(struct test_host *node, const char *key, uint6
     return test_host_send(node, PUT, nk_bytes_of(packed, size));
 }
 
-/* Leaves "old" in an uncached table and the expired key "short" in the memtable. */
+/* Stores the key "old" in an uncached table and the expired key "short" in the memtable. */
 static void write_cold_and_expired_keys(struct test_host *node)
 {
     static char value[3000];

@@ -96,7 +96,8 @@ Test(shardhost_replication, follower_redirects_and_serves_stale_reads)
     cr_expect_str_eq(test_host_reply(&cluster.hosts[1], put)->leader_node, "n0");
     cr_expect_eq(test_host_err(&cluster.hosts[1], get), NK_NOT_LEADER);
 
-    /* After two heartbeats, the follower knows the commit index and how fresh it is. */
+    /* After two heartbeats, the follower knows the leader's commit index and the time at which that
+     * index was current. */
     test_cluster_run(&cluster, 210);
     cr_expect_str_eq(test_cluster_get(&cluster, 1, "a", "stale_ok"), "1");
     cr_expect_str_eq(test_cluster_get(&cluster, 1, "a", "bounded_staleness"), "1");
@@ -170,7 +171,8 @@ Test(shardhost_replication, rejects_reads_beyond_max_pending_read_index)
     leader->fake.config.raft.max_pending_read_index = 2;
     cr_assert_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
 
-    /* Later rounds check that completed and canceled reads no longer count. */
+    /* The later rounds check that completed and canceled reads no longer count toward the limit on
+     * pending reads. */
     for (size_t round = 0; round < 3; round++) {
         uint64_t canceled = test_host_send_get(leader, "a", "linearizable");
         uint64_t first = test_host_send_get(leader, "a", "linearizable");
@@ -189,8 +191,8 @@ Test(shardhost_replication, rejects_reads_beyond_max_pending_read_index)
     test_cluster_close(&cluster);
 }
 
-/* Without a lease, a probe needs a read index too. If it were rejected, client load on one shard
- * would fail the health check of every gateway. */
+/* If the leader has no lease, a health probe also needs a read index. The probe must not be
+ * rejected, because client load on one shard would then fail the health check of every gateway. */
 Test(shardhost_replication, max_pending_read_index_does_not_reject_probes_or_backups)
 {
     struct test_cluster cluster;
@@ -332,7 +334,8 @@ Test(shardhost_replication, log_time_continues_across_failover)
     test_cluster_close(&cluster);
 }
 
-/* A transfer costs clients two messages and a sync instead of an election timeout. */
+/* A leadership transfer delays clients by only two messages and a sync, rather than by an election
+ * timeout. */
 Test(shardhost_replication, graceful_shutdown_transfers_leadership)
 {
     struct test_cluster cluster;
@@ -835,8 +838,8 @@ Test(shardhost_replication, removes_surplus_learner_before_it_catches_up)
     test_cluster_close(&cluster);
 }
 
-/* The lowest ID of an added replica must never be lowered, because a store accepts only increasing
- * replica IDs. */
+/* The ID of an added replica must exceed every existing ID, even a very high one, because a store
+ * accepts only increasing replica IDs. */
 Test(shardhost_replication, added_replica_id_exceeds_a_high_existing_id)
 {
     struct test_cluster cluster;
@@ -862,7 +865,7 @@ Test(shardhost_replication, added_replica_id_exceeds_a_high_existing_id)
     cr_assert_eq(replica_configure(replica, &wanted), NK_OK);
     test_cluster_run(&cluster, 300);
 
-    /* Trigger a review, as a gossip update would. */
+    /* Trigger a repair check, as a gossip update would. */
     replica_repair_wake_now(host);
     test_cluster_run(&cluster, 3000);
     const struct host *other = cluster.hosts[2].role;
@@ -1001,7 +1004,8 @@ Test(shardhost_replication, writes_peer_addresses_off_the_event_loop)
     const struct nk_meta *meta = &fake->env.meta;
     cluster.gossip_is_down = true;
 
-    /* Isolate the host, because frames from peers would cause writes of their history. */
+    /* Isolate the host, because frames from peers would make it write their histories to the
+     * metadata store. */
     test_cluster_isolate(&cluster, 0, true);
     test_cluster_kill(&cluster, 0);
     cr_assert_eq(meta->ops->remove(meta->ctx, nk_bytes_of_string("stores")), NK_OK);

@@ -77,8 +77,9 @@ Test(shardhost_ttl, logs_a_clock_change_before_restart)
     }
 }
 
-/* The key has already expired when the shard detects the clock change. Without a new stamp, the
- * next start would resume from the time of the put and revive the key. */
+/* The key has already expired when the shard detects the clock change. Unless a new timestamp is
+ * logged, log time would resume from the time of the put after a restart, and the key would
+ * reappear. */
 Test(shardhost_ttl, a_key_that_expired_while_the_clock_was_set_back_is_missing_after_a_restart)
 {
     struct test_host node;

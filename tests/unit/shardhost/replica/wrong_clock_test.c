@@ -14,7 +14,7 @@ TestSuite(shardhost_wrong_clock, .timeout = 60);
 #define HOUR_MS   ((uint64_t)3600000)
 #define DAY_MS    ((int64_t)(24 * HOUR_MS))
 
-/* This is long enough for every host to save its anchors and to probe its peers. */
+/* This is long enough for every host to persist its clock anchors and to probe its peers. */
 #define SETTLE_MS 2500
 
 static void set_clock(struct test_cluster *cluster, size_t at, int64_t by_ms)
@@ -59,15 +59,17 @@ static void expect_accurate_ttl(struct test_cluster *cluster, uint64_t put_us)
     cr_expect_leq(remaining_ms + elapsed_ms, 3 * HOUR_MS + 2000);
 }
 
-/* The errors of one clock when the key is written, when the power fails, and after the outage. */
+/* The error of one wall clock at three points: when the key is written, when the power fails, and
+ * after the outage. */
 struct clock_errors {
     int64_t at_write_ms;
     int64_t at_outage_ms;
     int64_t at_restart_ms;
 };
 
-/* Runs an outage of an hour with the wrong clock on the leader and on a follower. Two hosts elect
- * a leader before the third starts, and each host is the last to start once. */
+/* Simulates a one-hour outage, once with the wrong clock on the leader and once on a follower.
+ * After the outage, two hosts elect a leader before the third host starts. The test is repeated
+ * with each host starting last. */
 static void check_outages(struct clock_errors errors)
 {
     for (size_t run = 0; run < 2 * TEST_CLUSTER_HOSTS; run++) {
@@ -141,7 +143,8 @@ Test(shardhost_wrong_clock, corrupt_anchors_only_delay_expiry)
         struct nk_buf page = {0};
         cr_assert_eq(meta->ops->get(meta->ctx, key, &page), NK_OK);
 
-        /* Host 0 has a truncated page, and the others have a wall clock that is years too low. */
+        /* Truncate the clock anchor page of host 0. On the other hosts, change the page so that its
+         * wall clock time is years too early. */
         page.size -= at == 0;
         page.data[9] = 0;
         cr_assert_eq(meta->ops->put(meta->ctx, key, nk_buf_bytes(&page)), NK_OK);

@@ -32,7 +32,8 @@ Test(shardhost_condition, activates_when_slow_calls_take_most_of_the_time)
         {1000, 1000, 1, true},
         {900, 900, 1, false},
         {500, 500, 4, true},
-        /* Calls below the threshold never count, even if the disk is always busy. */
+        /* Calls that are faster than the threshold never activate the condition, even if the disk
+         * is always busy. */
         {100, 100, 25, true},
         {80, 80, 1000, false},
         {300, 1000, 100, false},

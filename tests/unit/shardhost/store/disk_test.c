@@ -193,8 +193,8 @@ Test(shardhost_disk, rejects_puts_until_a_failed_group_commit_succeeds)
     test_host_close(&node);
 }
 
-/* Fails each disk operation in turn with NK_NO_SPACE. Each episode must log its start and its end,
- * and puts must succeed afterward. */
+/* Fails each disk operation in turn with NK_NO_SPACE. The start and the end of each disk-full
+ * condition must be logged, and puts must succeed afterward. */
 Test(shardhost_disk, logs_disk_full_and_recovery_once)
 {
     bool fault_injected = true;

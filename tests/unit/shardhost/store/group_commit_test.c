@@ -41,7 +41,7 @@ Test(shardhost_group_commit, stalled_disk_buffers_at_most_two_group_commits)
         /* This advances the clock by a second, so all requests expire. */
         bytes[i] = pending_bytes(&node);
     }
-    /* Each proposed entry counts twice, because the log stages a copy. */
+    /* Each proposed entry is counted twice in the memory usage, because the log stages a copy. */
     cr_expect_leq(bytes[0], 2 * (NK_GROUP_COMMIT_BYTES_MAX + 2 * NK_MIB));
     cr_expect_geq(bytes[0], 2 * NK_GROUP_COMMIT_BYTES_MAX);
     cr_expect_eq(bytes[3], bytes[0]);
@@ -101,7 +101,7 @@ Test(shardhost_group_commit, rejects_writes_beyond_the_memory_budget)
             rejected++;
         }
     }
-    /* Each proposed entry counts twice, because the log stages a copy. */
+    /* Each proposed entry is counted twice in the memory usage, because the log stages a copy. */
     size_t accepted_max = (NK_DEFER_BYTES_MAX - NK_GROUP_COMMIT_BYTES_MAX) / NK_MIB;
     cr_expect_geq(rejected, NK_COUNT_OF(puts) - accepted_max - 1);
     cr_expect_leq(rejected, NK_COUNT_OF(puts) - accepted_max + 4);

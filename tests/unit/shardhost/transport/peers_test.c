@@ -17,7 +17,7 @@ TestSuite(shardhost_peers, .timeout = 20);
 
 #define HOSTS             3
 
-/* Each host opens a link for the stream and an express link to each of the others. */
+/* Each host opens two links to every other host, one for the stream and one for express frames. */
 #define LINKS             (2 * (HOSTS - 1))
 
 #define JUMBO_FRAME_BYTES 9216
@@ -268,7 +268,7 @@ static void send_value(struct mesh *mesh, size_t from, size_t to, raft_term term
     nk_free(value);
 }
 
-/* Expects that no link was replaced, no support has ended and no peer counts as slow. */
+/* Expects that no link was replaced, no support was withdrawn and no peer is considered slow. */
 static void expect_stable_links(const struct mesh *mesh)
 {
     for (size_t at = 0; at < HOSTS; at++) {
@@ -703,7 +703,7 @@ Test(shardhost_peers, restarted_peer_loses_support_and_reconnects)
     cr_expect_eq(mesh.hosts[0].event_counts[PEERS_SUPPORT_GIVEN_ENDED], 0);
     start_host(&mesh, 1, 2);
 
-    /* The new process is admitted by the time that it may vote. */
+    /* The restarted process must be admitted by the time that it is allowed to vote. */
     run_mesh(&mesh, mesh.config.raft.election_timeout_min_ms);
     cr_expect_eq(mesh.hosts[0].event_counts[PEERS_SUPPORT_GIVEN_ENDED], 1);
     send_term(&mesh, 0, 1, 6);
@@ -726,7 +726,8 @@ Test(shardhost_peers, live_peer_keeps_its_link_when_another_address_is_announced
     cr_expect_str_eq(mesh.hosts[1].log_memory, "6 ");
     cr_expect_eq(mesh.hosts[0].links_opened, LINKS);
 
-    /* The link moves while the peer is silent, and returns once the peer sends frames again. */
+    /* The link switches to the announced address while the peer is silent, and switches back once
+     * the peer sends frames again. */
     mesh.cut[1][0] = true;
     run_mesh(&mesh, 500);
     cr_expect_gt(mesh.hosts[0].links_opened, LINKS);
@@ -822,8 +823,9 @@ Test(shardhost_peers, a_link_that_drops_large_frames_in_one_direction_is_down_at
     mesh_close(&mesh);
 }
 
-/* The kernel of a node that was killed and removed still delivers its frames when a partition ends.
- * No timely frame follows, so the peer would otherwise count as slow forever. */
+/* When a partition heals, the kernel of a node that was killed and removed still delivers the
+ * node's buffered frames. These frames arrive late and no further frames follow, which must not
+ * cause the peer to be considered slow forever. */
 Test(shardhost_peers, late_acknowledgment_does_not_make_a_disconnected_peer_slow)
 {
     struct mesh mesh;

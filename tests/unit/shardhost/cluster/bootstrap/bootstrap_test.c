@@ -44,7 +44,8 @@ Test(shardhost_bootstrap, aborted_bootstrap_leaves_no_system_shard)
     test_host_close(&node);
 }
 
-/* The bootstrapping store waits for all promises, so a lost promise would block it forever. */
+/* The bootstrapping store waits until every other store has promised to join its cluster. A store
+ * must therefore republish its promise after a restart, or the bootstrap would block forever. */
 Test(shardhost_bootstrap, republishes_promise_after_restart)
 {
     struct test_host node = {.id_next = 1, .shard = TEST_HOST_SHARD};

@@ -53,7 +53,7 @@ Test(discovery, mismatched_shard_counts_prevent_bootstrap)
     expect_action(&seeded, stores, 2, DISCOVERY_WAIT, 0);
     expect_text(&seeded, stores, 2, "cluster.total_shards differs: 1024 here, 8 on n1");
 
-    /* The promise was made before the setting was changed. */
+    /* The store promised to join the other store's cluster before the setting was changed. */
     stores[0].promised_to = 1;
     struct discovery_store at_root[] = {stores[1], stores[0]};
     expect_action(&seeded, at_root, 2, DISCOVERY_WAIT, 0);
@@ -70,7 +70,8 @@ Test(discovery, store_without_seeds_bootstraps_after_one_second)
     expect_action(&single, stores, 1, DISCOVERY_BOOTSTRAP, 0);
 }
 
-/* All seeds of a running cluster may have been wiped together. */
+/* All seed nodes of a running cluster may have been wiped at once, so empty stores must wait for an
+ * existing cluster to contact them before they bootstrap a new one. */
 Test(discovery, empty_stores_that_find_each_other_first_listen_for_an_existing_cluster)
 {
     const uint64_t seeds[] = {1, 2};
@@ -249,7 +250,8 @@ Test(discovery, store_waits_while_gossip_fetches_an_existing_cluster)
     expect_action(&seeded, stores, 2, DISCOVERY_BOOTSTRAP, 0);
     expect_action(&fetching, stores, 2, DISCOVERY_WAIT, 0);
 
-    /* The cluster that is being fetched may be the one at the seeds. */
+    /* The store waits, because the cluster whose registry it is fetching may be the cluster that
+     * the seed nodes belong to. */
     stores[2].cluster_id[0] = 1;
     expect_action(&seeded, stores, 3, DISCOVERY_JOIN, 3);
     expect_action(&fetching, stores, 3, DISCOVERY_WAIT, 0);

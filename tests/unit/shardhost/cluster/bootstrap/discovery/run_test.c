@@ -30,7 +30,8 @@ struct node {
     bool has_seeds;
     uint64_t started_us;
 
-    /* The node's own element holds its last published registration. */
+    /* This node's copy of each node's registration. The element for the node itself holds the
+     * registration that it last published. */
     struct known view[NODES_MAX];
 };
 
