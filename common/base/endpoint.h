@@ -31,8 +31,8 @@ bool nk_endpoint_has_ip(const struct nk_endpoint *endpoint);
 /* Returns whether the address is in 127.0.0.0/8 or is ::1. */
 bool nk_endpoint_is_loopback(const struct nk_endpoint *endpoint);
 
-/* Returns whether the address is exactly 127.0.0.1 or ::1. A local proxy forwards the requests of
- * many clients from these addresses. */
+/* Returns whether the address is exactly 127.0.0.1 or ::1. Connections from these addresses may
+ * come from a local proxy, so they can represent many different clients. */
 bool nk_endpoint_is_localhost(const struct nk_endpoint *endpoint);
 
 static inline bool nk_endpoint_same_host(const struct nk_endpoint *a, const struct nk_endpoint *b)

@@ -4,19 +4,22 @@
 
 #include "limits.h"
 
-/* A sender that was alone on the bottleneck has a window that uses the entire permitted delay. If
- * several such senders start a burst together, their delays add up before any of them can react.
- * After a pause, the window is therefore reduced to the size that causes only this delay. */
+/* When a sender has the bottleneck link to itself, its window grows until it causes the full target
+ * queueing delay. If several such senders start a burst at the same time, their delays add up
+ * before any sender can react. After an idle period of PAUSE_US, the window is therefore reduced to
+ * a size that causes a queueing delay of only RESTART_DELAY_US. */
 #define RESTART_DELAY_US   (20 * NK_US_PER_MS)
 #define PAUSE_US           (100 * NK_US_PER_MS)
 
-/* The minimum is below that of a replication stream, because these connections share a bottleneck
- * with those streams, and all minimums together must not delay heartbeats on a 2 Mbit/s link. The
- * initial size is about that of TCP (RFC 6928). */
+/* The minimum window is smaller than the minimum for a replication stream. These connections share
+ * a bottleneck link with the replication streams, and the sum of all minimum windows must be small
+ * enough not to delay heartbeats on a 2 Mbit/s link. The initial size is close to TCP's initial
+ * window (RFC 6928). */
 #define BYTES_MIN          ((size_t)(8 * NK_KIB))
 #define INITIAL_BYTES      ((size_t)(16 * NK_KIB))
 
-/* Small frames are timed at this interval, to measure the idle path. */
+/* On a connection with little traffic, the round-trip time is sampled at this interval to measure
+ * the latency of the unloaded network path. */
 #define SAMPLE_INTERVAL_US NK_US_PER_SEC
 
 void nk_frame_window_init(struct nk_frame_window *window)

@@ -4,18 +4,22 @@
  * cumulatively.
  *
  * The sender requests an immediate acknowledgment about four times per window, or once per second
- * on a connection with little traffic, and only those frames are timed. Times
- * are in microseconds on a monotonic clock. The functions are pure and do not allocate. */
+ * on a connection with little traffic. A frame that carries such a request is called a sample, and
+ * the round-trip time is measured only for samples.
+ *
+ * Times are in microseconds on a monotonic clock. The functions are pure and do not allocate. */
 
 #include "send_window.h"
 
 #define NK_FRAME_WINDOW_SAMPLES_MAX 16
 
-/* A message above this size must be sent in fragments, because the receiver sees a frame only when
- * all of it has arrived, and a large frame on a slow link would look like a failure. */
+/* Messages larger than this must be split into fragments. The receiver sees a frame only after all
+ * of its bytes have arrived, so a large frame on a slow link would be indistinguishable from a
+ * failed connection. */
 #define NK_FRAME_WINDOW_FRAME_BYTES ((size_t)(64 * NK_KIB))
 
-/* A request or reply up to this size is counted, but does not wait for the window. */
+/* Requests and replies up to this size count toward the bytes in flight, but are sent immediately
+ * even if the window is full. */
 #define NK_FRAME_WINDOW_SMALL_BYTES ((size_t)(4 * NK_KIB))
 
 /* A frame that requested an acknowledgment. */
@@ -23,7 +27,8 @@ struct nk_frame_sample {
     uint64_t number;
     uint64_t sent_us;
 
-    /* The bytes sent since the previous sample, and all bytes in flight. Both include the frame. */
+    /* `bytes` is the number of bytes sent since the previous sample, and `in_flight` is the total
+     * number of unacknowledged bytes when this frame was sent. Both include this frame. */
     size_t bytes;
     size_t in_flight;
 };
@@ -35,16 +40,17 @@ struct nk_frame_window {
     /* The bytes in flight that were sent after the newest sample. */
     size_t unsampled;
 
-    /* The number of the newest unacknowledged frame that had to wait for the window, or 0. */
+    /* The number of the most recent large frame, or 0 if all large frames have been
+     * acknowledged. */
     uint64_t large_number;
 
-    /* The number of the newest frame that was counted. */
+    /* The number of the most recent frame that was added to `in_flight`. */
     uint64_t last_number;
     struct nk_frame_sample samples[NK_FRAME_WINDOW_SAMPLES_MAX];
     size_t sample_count;
 
-    /* The limit that applies after a pause, and the last time that a sample showed the window in
-     * use. */
+    /* `restart_bytes` is the maximum window size after an idle period. `used_us` is the last time
+     * that a sample was acknowledged with at least the minimum window size in flight. */
     size_t restart_bytes;
     uint64_t used_us;
 
@@ -52,25 +58,26 @@ struct nk_frame_window {
     uint64_t sampled_us;
 };
 
-/* Starts with a small window and nothing in flight. */
+/* Initializes the window to its initial size, with no bytes in flight. */
 void nk_frame_window_init(struct nk_frame_window *window);
 
-/* Returns true if another large frame may be sent. One large frame in flight is always permitted,
- * so that small frames cannot starve the large ones. While the result is false, a requested
- * acknowledgment is outstanding. */
+/* Returns true if another large frame may be sent. At least one large frame is always allowed in
+ * flight, so that small frames cannot starve large frames. If the result is false, the sender has
+ * already requested an acknowledgment, so the window will eventually reopen. */
 bool nk_frame_window_is_open(const struct nk_frame_window *window);
 
 /* Returns the size of the next fragment, which is at most NK_FRAME_WINDOW_FRAME_BYTES. */
 size_t nk_frame_window_fragment_bytes(const struct nk_frame_window *window);
 
-/* Returns true if the next frame, whose payload has this size, must request an acknowledgment. */
+/* Returns true if the next frame must request an acknowledgment. `bytes` is the frame's payload
+ * size. */
 bool nk_frame_window_needs_acknowledgment(const struct nk_frame_window *window, size_t bytes,
                                           uint64_t now_us);
 
-/* Counts a frame that was sent. `large` is set for the kind of frame that waits for the window. A
- * frame without payload is ignored. */
+/* Records a sent frame. `large` must be true if the frame is subject to the window limit. Frames
+ * with an empty payload are ignored. */
 void nk_frame_window_add(struct nk_frame_window *window, uint64_t number, size_t bytes, bool large,
                          uint64_t now_us);
 
-/* Releases the frames up to `number`, and adjusts the window. */
+/* Marks all frames up to and including `number` as acknowledged, and adjusts the window size. */
 void nk_frame_window_acknowledge(struct nk_frame_window *window, uint64_t number, uint64_t now_us);

@@ -1,7 +1,8 @@
 #pragma once
 
-/* Hexadecimal formatting for the libraries that cannot depend on common/secret because they are
- * pure or not in a higher layer. It does not run in constant time, so never use it for secrets. */
+/* Hexadecimal formatting for libraries that cannot depend on common/secret, either because they are
+ * pure or because the layering rules forbid it. This code does not run in constant time, so never
+ * use it for secrets. */
 
 #include "common/base/text.h"
 

@@ -1,7 +1,7 @@
 #pragma once
 
-/* Counts connections or streams by the IP address of the client, so that a server can limit the
- * share of each host. A host has a record only while its count is positive. Not thread-safe. */
+/* Counts connections or streams per client IP address, so that a server can enforce per-host
+ * limits. A host's record exists only while its count is positive. Not thread-safe. */
 
 #include "common/base/endpoint.h"
 #include "common/base/map.h"
@@ -23,8 +23,9 @@ void nk_host_table_init(struct nk_host_table *table, size_t record_bytes);
 /* Frees the table and any remaining records. */
 void nk_host_table_deinit(struct nk_host_table *table);
 
-/* Increments the count of the peer's host and returns its record, which is valid until the count
- * returns to zero. The caller's fields of a new record are zeroed. */
+/* Increments the count for the peer's host and returns the host's record, which is valid until the
+ * count drops to zero. A new record is zero-initialized, including any fields that the caller
+ * added. */
 void *nk_host_table_acquire(struct nk_host_table *table, const struct nk_endpoint *peer);
 
 /* Decrements the count of the peer's host, which must be positive, and frees the record at zero. */

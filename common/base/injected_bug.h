@@ -24,7 +24,7 @@
     X(wall_clocks_subtracted)                                                                      \
     /* A single wall clock is trusted to measure an outage. */                                     \
     X(one_wall_clock_trusted)                                                                      \
-    /* A clock from before the last timestamp's term is used. */                                   \
+    /* The log clock of an earlier leader is still used. */                                        \
     X(outdated_log_time_used)                                                                      \
     /* A batch for a previous incarnation is executed. */                                          \
     X(stale_batch_executed)                                                                        \
@@ -32,15 +32,15 @@
     X(pending_reads_never_complete)                                                                \
     /* Reads wait for a CLOCK entry that has been truncated. */                                    \
     X(read_waits_for_truncated_entry)                                                              \
-    /* A write that a snapshot covers is reported as not applied. */                               \
+    /* A write included in a snapshot is reported as not applied. */                               \
     X(write_in_snapshot_reported_as_failed)                                                        \
-    /* A node with a full disk does not transfer its leaders. */                                   \
+    /* A node with a full disk does not transfer leadership. */                                    \
     X(no_leader_transfer_on_full_disk)                                                             \
-    /* Puts are accepted although a quorum of disks is full. */                                    \
+    /* Puts are accepted even if a quorum of replicas has full disks. */                           \
     X(put_accepted_with_full_quorum)                                                               \
-    /* A node with a slow disk does not transfer its leaders. */                                   \
+    /* A node with a slow disk does not transfer leadership. */                                    \
     X(no_leader_transfer_on_slow_disk)                                                             \
-    /* A leader evicts a member that gossip does not list. */                                      \
+    /* A leader evicts a member that is missing from the gossip state. */                          \
     X(unlisted_store_evicted)                                                                      \
     /* A group starts with only the reachable members. */                                          \
     X(bootstrap_from_known_peers)                                                                  \
@@ -84,7 +84,7 @@
     X(target_error_not_retried)                                                                    \
     /* A snapshot replaces a newer log. */                                                         \
     X(stale_snapshot_installed)                                                                    \
-    /* A voter counts as replicating if it appears alive. */                                       \
+    /* A voter that appears alive is assumed to be replicating. */                                 \
     X(live_voter_assumed_replicating)                                                              \
     /* The gateway resends a write that has no idempotency key. */                                 \
     X(retry_not_idempotent)                                                                        \
@@ -96,7 +96,7 @@
     X(closed_stream_accepted)                                                                      \
     /* Gaps in the frame numbers are ignored. */                                                   \
     X(frame_gap_ignored)                                                                           \
-    /* A node that receives nothing is still supported. */                                         \
+    /* Peers keep supporting a node that cannot receive messages. */                               \
     X(support_without_inbound_link)                                                                \
     /* The epoch does not advance when support ends. */                                            \
     X(epoch_not_incremented)                                                                       \
@@ -108,7 +108,7 @@
     X(timeouts_ignore_round_trip)                                                                  \
     /* Followers assume that the leader holds its lease. */                                        \
     X(lease_expiry_not_reported)                                                                   \
-    /* A reply that overtook appends counts for follower reads. */                                 \
+    /* A reply that overtakes appends is used to allow follower reads. */                          \
     X(express_reply_counts_as_fresh)                                                               \
     /* Heartbeats are queued behind entries. */                                                    \
     X(no_express_heartbeats)                                                                       \
@@ -116,7 +116,7 @@
     X(fixed_send_window)                                                                           \
     /* The heartbeat timeout also limits the handshake. */                                         \
     X(no_handshake_timeout)                                                                        \
-    /* A clone displaces the live process of its store. */                                         \
+    /* A clone of a store displaces the running original. */                                       \
     X(highest_incarnation_wins)                                                                    \
     /* A store that was rolled back keeps participating. */                                        \
     X(rollback_undetected)                                                                         \
@@ -130,7 +130,7 @@
     X(clock_stops_in_suspend)                                                                      \
     /* A follower of a live leader votes for another candidate. */                                 \
     X(votes_despite_live_leader)                                                                   \
-    /* A vote request that a heartbeat overtook is granted. */                                     \
+    /* A stale vote request is granted after a newer heartbeat. */                                 \
     X(stale_vote_request_granted)                                                                  \
     /* Entries are acknowledged before they are synced. */                                         \
     X(acknowledges_before_sync)                                                                    \
@@ -148,7 +148,7 @@
     X(former_leader_ignores_replies)                                                               \
     /* A leader does not respond to pre-votes. */                                                  \
     X(pre_vote_ignored)                                                                            \
-    /* A follower acknowledges entries that it had no space for. */                                \
+    /* A follower with a full disk acknowledges entries it dropped. */                             \
     X(full_follower_acknowledges)                                                                  \
     /* A follower does not report that it has space again. */                                      \
     X(free_space_not_reported)                                                                     \
@@ -186,7 +186,7 @@
     X(unknown_leader_ignored)                                                                      \
     /* Entries are retransmitted while a follower syncs. */                                        \
     X(slow_sync_mistaken_for_loss)                                                                 \
-    /* A replica that lost its log returns with the same ID. */                                    \
+    /* A replica that lost its log rejoins with the same ID. */                                    \
     X(replica_id_reused_after_log_loss)                                                            \
     /* A replica is deleted because of an outdated configuration. */                               \
     X(replica_removed_by_stale_configuration)

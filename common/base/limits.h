@@ -35,8 +35,9 @@
 #define NK_GATEWAY_INFLIGHT_BYTES_MAX ((size_t)(256 * NK_MIB))
 #define NK_GATEWAY_WATCHERS_MAX       ((size_t)4096)
 
-/* The requests that may wait for a starting gateway to load the user list. The same count applies
- * separately to watches. The limits are low because the clients are not authenticated yet. */
+/* The maximum number of requests that can be queued while a gateway loads the user list at startup.
+ * The same limit applies separately to watches. These limits are low because the clients have not
+ * been authenticated yet. */
 #define NK_GATEWAY_WAITING_MAX        ((size_t)1024)
 #define NK_GATEWAY_WAITING_BYTES_MAX  ((size_t)(32 * NK_MIB))
 
@@ -48,8 +49,8 @@
 
 /* The size of a group commit. Writes that do not fit are deferred. */
 #define NK_GROUP_COMMIT_BYTES_MAX     ((size_t)(32 * NK_MIB))
-/* No more writes are deferred beyond these limits, which reserves the remaining capacity of the
- * shardhost and the gateways for reads. */
+/* The maximum number and total size of deferred writes. These limits reserve the remaining capacity
+ * of the shardhost and the gateways for reads. */
 #define NK_DEFER_REQUESTS_MAX         (NK_GATEWAY_INFLIGHT_MAX / 2)
 #define NK_DEFER_BYTES_MAX            (NK_SHARDHOST_BYTES_MAX / 2)
 

@@ -12,7 +12,8 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-/* Timeouts that must not grow on a LAN subtract this allowance from the round-trip time. */
+/* The longest round-trip time expected on a LAN. Timeouts that must stay constant on a LAN subtract
+ * this value from the measured round-trip time. */
 #define NK_LAN_ROUND_TRIP_US ((uint64_t)10000)
 
 struct nk_round_trip {

@@ -2,8 +2,8 @@
 
 #define IDLE_PERIOD_US   (5 * NK_US_PER_SEC)
 
-/* Each sender adds this fraction of the smallest window to its share, so that senders with a common
- * bottleneck converge to equal windows. */
+/* Each sender adds the minimum window size divided by this value to its target window, so that
+ * senders that share a bottleneck converge to equal window sizes. */
 #define FAIRNESS_DIVISOR 8
 
 void nk_send_window_init(struct nk_send_window *window, size_t bytes_max)
@@ -18,8 +18,9 @@ void nk_send_window_init(struct nk_send_window *window, size_t bytes_max)
 void nk_send_window_acknowledge(struct nk_send_window *window, size_t in_flight,
                                 uint64_t round_trip_us, uint64_t now_us)
 {
-    /* A sample taken under load may only lower the estimate. Otherwise the sender would mistake its
-     * own queue for distance and add to it. */
+    /* A sample taken under load may only lower the idle round-trip estimate. Otherwise, the sender
+     * would mistake the queueing delay that it causes for propagation delay, and would keep growing
+     * the window. */
     if (in_flight <= window->bytes_min || !window->idle.measured ||
         round_trip_us < nk_round_trip_get(&window->idle)) {
         nk_round_trip_add(&window->idle, round_trip_us, now_us, IDLE_PERIOD_US);
@@ -34,8 +35,9 @@ void nk_send_window_acknowledge(struct nk_send_window *window, size_t in_flight,
         /* One sample at most halves the window, because the receiver may have been paused. */
         bytes = nk_max_u64(target_bytes, bytes / 2);
     } else {
-        /* While there is almost no queue, the capacity is unknown and the window doubles in each
-         * round trip. It never grows beyond twice the amount that the path has carried. */
+        /* While the queueing delay is low, the path's capacity is unknown, so the window doubles
+         * every round trip. The window never grows beyond twice the number of bytes that were
+         * actually in flight. */
         bytes = nk_max_u64(bytes, window->queueing ? nk_min_u64(target_bytes, 2 * in_flight)
                                                    : 2 * in_flight);
     }

@@ -25,18 +25,21 @@ struct nk_send_window {
     size_t bytes_min;
     size_t bytes_max;
 
-    /* Whether the latest sample showed a queue of at least half the permitted delay. */
+    /* True if the latest sample showed a queueing delay of more than half of
+     * NK_SEND_WINDOW_DELAY_US. */
     bool queueing;
 
-    /* The round-trip time of the path when this sender does not load it. */
+    /* The round-trip time of the network path while this sender is idle. */
     struct nk_round_trip idle;
 };
 
-/* Starts with the smallest window. `bytes_max` is raised to that size if it is smaller. */
+/* Initializes the window to its minimum size. If `bytes_max` is below the minimum, the minimum is
+ * used instead. */
 void nk_send_window_init(struct nk_send_window *window, size_t bytes_max);
 
-/* Adjusts the window to an acknowledgment that the receiver sent without delay. `in_flight` is the
- * number of unacknowledged bytes just after the acknowledged message was sent, including that
- * message. Report small exchanges too, because they measure the idle path. */
+/* Adjusts the window size based on an acknowledgment, which the receiver must have sent
+ * immediately. `in_flight` is the number of unacknowledged bytes just after the acknowledged
+ * message was sent, including that message. The caller should also report acknowledgments of small
+ * messages, because they are used to measure the idle round-trip time. */
 void nk_send_window_acknowledge(struct nk_send_window *window, size_t in_flight,
                                 uint64_t round_trip_us, uint64_t now_us);
