@@ -1,4 +1,5 @@
-/* The saved state is the key "bus" of the role's metadata. Integers are little-endian.
+/* The bus state is stored under the key "bus" in the role's metadata store. Integers are
+ * little-endian.
  *
  *    0  u8   format version: 1
  *    1  16   cluster ID
@@ -62,11 +63,12 @@ struct nk_bus {
     /* Hashes of the rejections that have been logged. */
     uint64_t logged[NK_BUS_LOGGED_MAX];
     size_t logged_count;
-    /* When a full `logged` table is cleared. */
+    /* The time at which `logged` is cleared and logging resumes, if the table is full. */
     uint64_t log_resume_us;
 };
 
-/* The last three rejections occur briefly whenever a process starts or joins. */
+/* The last three rejection reasons are logged at info level, because they occur briefly whenever a
+ * process starts or joins a cluster. */
 static const struct {
     const char *label;
     enum nk_log_level level;
@@ -330,8 +332,8 @@ static bool find_mismatch(const struct nk_bus *bus, const struct remote *remote,
     return true;
 }
 
-/* Records the sender, so that responses are addressed to it. A link that was opened to any process
- * of a role is bound to the first process that responds. */
+/* Records the sender's name, so that responses can be addressed to that process. If an outgoing
+ * link was opened with only a role name, the link is bound to the first process that responds. */
 static void record_sender(struct nk_bus *bus, nk_peer from, struct remote *remote,
                           const struct nk_process_name *sender)
 {
@@ -516,7 +518,8 @@ static enum nk_err decode_state(struct nk_bus *bus, struct nk_bytes record)
     size_t count = nk_reader_remaining(&reader) / sizeof(struct nk_endpoint);
     if (reader.failed || version != STATE_VERSION || count > NK_BUS_GOSSIP_ADDRESSES_MAX ||
         nk_reader_remaining(&reader) % sizeof(struct nk_endpoint) != 0) {
-        /* The process can learn everything in the record again, so it need not exit. */
+        /* Everything in the record can be rediscovered from the cluster, so corruption is not
+         * fatal. */
         nk_log_warn(&bus->env.log, target, "ignoring a corrupt saved cluster ID",
                     NK_LOG_NUMBER("bytes", record.size));
         return NK_OK;

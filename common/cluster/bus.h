@@ -1,10 +1,12 @@
 #pragma once
 
-/* Binds every frame of a process to a cluster, a sender and an intended receiver.
+/* Tags every outgoing frame with the cluster ID, the sender and the intended receiver, and
+ * validates these fields on incoming frames. Together, the fields are called the frame's identity.
  *
- * A role opens its bus first and then uses nk_bus_context in place of the context that it was
- * given. The network of that context adds an identity to every outgoing frame. The role passes
- * every incoming frame to nk_bus_accept. proto/README.md describes the rules and their reasons.
+ * A role opens its bus first and then uses nk_bus_context instead of the context that it was given.
+ * The network interface in the new context adds the identity to every outgoing frame. The role
+ * passes every incoming frame to nk_bus_accept. See proto/README.md for the rules and their
+ * rationale.
  *
  * All functions must be called on the event loop thread. */
 
@@ -22,11 +24,12 @@ enum nk_bus_rejection {
     NK_BUS_WRONG_CLUSTER,
     /* The frame is addressed to another process. */
     NK_BUS_WRONG_RECEIVER,
-    /* The frame arrived on a link that was opened to another process. */
+    /* The sender is not the process that the link was opened to. */
     NK_BUS_WRONG_SENDER,
     /* The frame has no identity, and the cluster version requires one. */
     NK_BUS_NO_IDENTITY,
-    /* The frame is not part of discovery, and one side has not joined a cluster yet. */
+    /* The sender or the receiver has not joined a cluster yet, and the frame is not a discovery
+     * message. */
     NK_BUS_NOT_JOINED,
     /* The sending store belongs to this cluster, but its address is not known yet. */
     NK_BUS_UNKNOWN_STORE,
@@ -37,11 +40,13 @@ enum nk_bus_rejection {
 
 struct nk_bus;
 
-/* Opens the bus of a process and loads the cluster ID that an earlier start saved. Reads from the
- * disk, so it must be called during startup. `context` is copied, and everything that it points to
- * is borrowed until nk_bus_close. The metrics of `context` must not be rendered after that call.
+/* Opens the bus and loads the cluster ID saved by a previous run. This function reads from disk, so
+ * it must be called during startup. `context` is copied, and everything that it points to is
+ * borrowed until nk_bus_close. The metrics registry in `context` must not be rendered after
+ * nk_bus_close.
  *
- * Returns the error of the metadata store, or NK_FORMAT_TOO_NEW, with one line in `reason`. */
+ * On failure, returns the metadata store's error or NK_FORMAT_TOO_NEW, and writes a one-line
+ * message to `reason`. */
 NK_MUST_CHECK enum nk_err nk_bus_open(const struct nk_service_context *context, const char *role,
                                       struct nk_bus **out_bus, struct nk_text *reason);
 
@@ -67,7 +72,8 @@ const struct nk_frame_identity *nk_bus_last_identity(const struct nk_bus *bus);
 void nk_bus_reject(struct nk_bus *bus, enum nk_bus_rejection rejection,
                    const struct nk_frame_identity *claimed);
 
-/* Reports a process of the cluster `cluster_id` as NK_BUS_WRONG_CLUSTER. */
+/* Counts and logs an NK_BUS_WRONG_CLUSTER rejection for the process `name`, which belongs to the
+ * cluster `cluster_id`. */
 void nk_bus_reject_process(struct nk_bus *bus, const uint8_t cluster_id[NK_CLUSTER_ID_BYTES],
                            struct nk_process_name name);
 
@@ -75,19 +81,21 @@ void nk_bus_reject_process(struct nk_bus *bus, const uint8_t cluster_id[NK_CLUST
 const uint8_t *nk_bus_cluster_id(const struct nk_bus *bus);
 bool nk_bus_has_cluster(const struct nk_bus *bus);
 
-/* Returns true if `cluster_id` and the ID of this process are both known and differ. */
+/* Returns true if `cluster_id` differs from this process's cluster ID. Returns false if either ID
+ * is unknown. */
 bool nk_bus_is_foreign(const struct nk_bus *bus, const uint8_t cluster_id[NK_CLUSTER_ID_BYTES]);
 
-/* Pins the cluster ID. Does nothing if the process already has one. */
+/* Sets this process's cluster ID. Does nothing if the ID is already set. */
 void nk_bus_join(struct nk_bus *bus, const uint8_t cluster_id[NK_CLUSTER_ID_BYTES]);
 
-/* Sets the identity of a shardhost. It replaces a saved cluster ID, because the store is the
- * authority on the cluster that its data belongs to. */
+/* Sets the store ID and cluster ID of a shardhost. This overrides any saved cluster ID, because the
+ * cluster ID recorded in the store is authoritative. */
 void nk_bus_set_store(struct nk_bus *bus, uint64_t store,
                       const uint8_t cluster_id[NK_CLUSTER_ID_BYTES]);
 
-/* Reports the cluster version. Once a process that has joined sees 0.6.0 or later, it rejects
- * frames without an identity and starts saving its state. A lower version does not undo this. */
+/* Updates the cluster version. Once the process has joined a cluster and the version is 0.6.0 or
+ * later, the bus rejects frames without an identity and starts persisting its state. A later call
+ * with a lower version does not revert this. */
 void nk_bus_set_cluster_version(struct nk_bus *bus, uint32_t version);
 
 /* Replaces the remembered UDP addresses of gossip processes with a copy of `addresses`. `count`

@@ -8,11 +8,12 @@
 #define ATTEMPT_TIMEOUT_US     NK_US_PER_SEC
 #define ATTEMPT_TIMEOUT_US_MAX (4 * NK_US_PER_SEC)
 
-/* An idle target is closed, because its link carries heartbeats. */
+/* Targets are closed after this much idle time, because an open link generates heartbeat
+ * traffic. */
 #define TARGET_IDLE_US         (3 * NK_US_PER_SEC)
 
-/* The timeouts above grow by these multiples of the round-trip time. A distant target stays open
- * longer because its link takes long to set up. */
+/* The timeouts above are extended by these multiples of the round-trip time. A high-latency target
+ * stays open longer because reconnecting to it is slow. */
 #define ATTEMPT_ROUND_TRIPS    4
 #define IDLE_ROUND_TRIPS       24
 
@@ -103,9 +104,9 @@ static size_t list_live_shardhosts(const struct nk_cluster *cluster,
     return count;
 }
 
-/* Returns the process for the next attempt, or NULL. For a leader, the hint from the last response
- * takes priority. Without a hint, attempts alternate between the leader known to gossip and the
- * live shardhosts in rotation. */
+/* Returns the process to send the next attempt to, or NULL if none is available. For calls to a
+ * shard leader, the leader hint in the last response takes priority. Without a hint, attempts
+ * alternate between the leader reported by gossip and the live shardhosts in round-robin order. */
 static const struct nk_cluster_member *find_callee(const struct nk_cluster *cluster,
                                                    const struct nk_call *call)
 {
@@ -211,7 +212,8 @@ static void start_attempt_timer(struct nk_calls *calls, struct nk_call *call, ui
     calls->targets[target].used_us = nk_max_u64(calls->targets[target].used_us, call->due_us);
 }
 
-/* Enqueues the next attempt. While the callee's link is connecting, the call remains due. */
+/* Enqueues the next attempt. If the link to the callee is still connecting, nothing is enqueued and
+ * the next tick tries again. */
 static void start_attempt(struct nk_calls *calls, struct nk_call *call, uint64_t now_us)
 {
     const struct nk_cluster *cluster = nk_gossip_client_cluster(calls->member);
@@ -283,7 +285,8 @@ static void handle_rpc_reply(void *ctx, uint32_t target, const struct nk_rpc_lin
 static void handle_rpc_failure(void *ctx, struct nk_rpc_request *request,
                                enum nk_rpc_failure failure)
 {
-    /* An overdue attempt waits for its own timeout. */
+    /* An overdue attempt is not retried until its own timeout expires, because the reply may still
+     * arrive. */
     if (failure != NK_RPC_OVERDUE) {
         schedule_retry(ctx, NK_CONTAINER_OF(request, struct nk_call, attempt), "");
     }

@@ -49,7 +49,8 @@ struct nk_cluster_member {
     /* The store ID of a shardhost, or 0 if unknown. */
     uint64_t store;
 
-    /* The cluster of a shardhost or gossip process, or zeros if it has not joined one. */
+    /* The cluster ID of a shardhost or gossip process, or all zeros if the process has not joined a
+     * cluster. */
     uint8_t cluster_id[16];
 
     /* Set if norikv-server runs the process. The node's gateway then serves its metrics. */
@@ -64,7 +65,8 @@ struct nk_cluster_member {
     /* The cluster version known to a shardhost, or 0 if unknown. */
     uint32_t cluster_version;
 
-    /* The removed stores that a shardhost reports. Stores that gossip still lists come first. */
+    /* The IDs of removed stores, as reported by a shardhost. Stores that still appear in the gossip
+     * state are listed first. */
     uint64_t removed_stores[NK_CLUSTER_REMOVED_MAX];
     size_t removed_count;
 
@@ -74,11 +76,12 @@ struct nk_cluster_member {
     /* The process's advertise_host setting, or "". */
     char advertise_host[256];
 
-    /* The IP address under which other nodes see the process's machine, or zeros if it is unknown.
-     * The port is always 0. */
+    /* The IP address of the process's machine as seen by other nodes, or all zeros if it is
+     * unknown. The port is always 0. */
     struct nk_endpoint host_ip;
 
-    /* The DNS name under which the node's own cluster.seed_nodes lists the machine, or "". */
+    /* The DNS name of this machine in the node's own cluster.seed_nodes setting, or "" if the
+     * machine is not listed there. */
     char seed_host[256];
 
     /* Set if `rpc_address` comes from advertise_rpc_addr or advertise_host. */
@@ -93,22 +96,25 @@ struct nk_cluster_member {
     /* Set by a gossip process that cannot reach its seeds because it listens only on loopback. */
     bool loopback_only;
 
-    /* Set by a gossip process that has received a packet from a member of a cluster, but does not
-     * know any process of that cluster yet. */
+    /* Set by a gossip process that has received a packet from a member of an existing cluster, but
+     * has not yet received any of that cluster's member records. */
     bool fetching_cluster;
 
-    /* The next four fields are used for bootstrap (see services/shardhost/cluster/bootstrap).
-     * `promised_to` is set by shardhosts, and is 0 if no promise has been made. */
+    /* The next four fields are used for bootstrap (see services/shardhost/cluster/bootstrap). Only
+     * shardhosts set `promised_to`. It is the ID of the store whose new cluster this shardhost has
+     * committed to joining, or 0 if there is no such store. */
     uint64_t promised_to;
 
-    /* The stores that a gossip process has found at its seeds. */
+    /* The IDs of the stores that a gossip process has discovered on its seed nodes. */
     uint64_t seed_stores[NK_CLUSTER_SEEDS_MAX];
     size_t seed_count;
 
-    /* A human-readable list of the seeds at which a gossip process has found no store. */
+    /* A human-readable list of the seed nodes on which a gossip process has not discovered a
+     * store. */
     char seeds_missing[128];
 
-    /* The values in a shardhost's configuration, or zero for other roles and older releases. */
+    /* The cluster settings from a shardhost's local configuration. They are zero for other roles
+     * and for older releases. */
     struct nk_cluster_settings settings;
 };
 
@@ -128,8 +134,9 @@ struct nk_cluster_shard {
     /* Bit i is set if replica i is currently receiving a copy of the shard. */
     uint32_t copying;
 
-    /* Set when the leader reports that the shard has applied a command. Only written shards count
-     * as active. Every shard that a 0.5.0 leader reports counts as written. */
+    /* Set when the leader reports that the shard has applied at least one command. A shard is
+     * considered active only if this flag is set. The flag is always set in reports from a version
+     * 0.5.0 leader. */
     bool written;
 };
 
@@ -159,11 +166,12 @@ const struct nk_cluster_member *nk_cluster_member_at(const struct nk_cluster *cl
 const struct nk_cluster_member *nk_cluster_member(const struct nk_cluster *cluster,
                                                   const char *node_id, const char *role);
 
-/* Returns the ID of the node that has `store`, or an empty string if it is unknown. */
+/* Returns the ID of the node that hosts `store`, or an empty string if the store is unknown. */
 const char *nk_cluster_node_of(const struct nk_cluster *cluster, uint64_t store);
 
-/* Returns the active admin process, which serves admin calls and runs operations, or NULL if there
- * is none. It is the admin process with the lowest node ID that has not failed. */
+/* Returns the active admin process, which handles admin calls and runs operations, or NULL if there
+ * is none. Among the admin processes that have not failed, the one with the lowest node ID is
+ * active. */
 const struct nk_cluster_member *nk_cluster_active_admin(const struct nk_cluster *cluster);
 
 size_t nk_cluster_shard_count(const struct nk_cluster *cluster);
@@ -208,9 +216,10 @@ enum nk_client_route nk_cluster_client_route(const struct nk_cluster_member *sel
                                              const char *own_address, const char *authority,
                                              const struct nk_endpoint *peer);
 
-/* The client for which a view is built. Advertised addresses are reported as they are. Otherwise,
- * the serving node is reported under the address that the client dialed. Other nodes that listen on
- * a wildcard address are reported under that address too, unless the route is direct. */
+/* Describes the client that a view is built for. Explicitly advertised addresses are always
+ * reported unchanged. If the serving node has no advertised address, the view lists it with the
+ * address that the client dialed. If the client's route is indirect, the dialed address is also
+ * used for all other nodes that listen on a wildcard address. */
 struct nk_cluster_view_client {
     /* The serving node, or "". */
     const char *node_id;
@@ -220,10 +229,9 @@ struct nk_cluster_view_client {
     enum nk_client_route route;
 };
 
-/* Writes the gRPC address of a gateway for use when the client is unknown. A gateway that listens
- * on a wildcard address is reported under its IP address, because clients often cannot resolve its
- * host name. With TLS, it is reported under its host name so that clients can verify its
- * certificate. */
+/* Writes a gateway's gRPC address for an unknown client. If the gateway listens on a wildcard
+ * address, its IP address is used, because clients often cannot resolve its host name. If TLS is
+ * enabled, the host name is used instead, so that clients can verify the gateway's certificate. */
 void nk_cluster_rpc_address(const struct nk_cluster_member *gateway,
                             char out_address[NK_ADDRESS_BYTES_MAX + 1]);
 

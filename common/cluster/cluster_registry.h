@@ -1,16 +1,17 @@
 #pragma once
 
-/* The cluster registry records the stores of the cluster, the cluster-wide settings, and the
- * configuration with which each shard's Raft group starts.
+/* The cluster registry records the stores in the cluster, the cluster-wide settings, and the
+ * initial configuration of each shard's Raft group.
  *
- * A store is the data directory of one shardhost. It has a random ID, so a node that starts with
- * an empty disk is a new store under the old node ID. The system shard holds the authoritative
- * registry, and every shardhost keeps a copy of a committed version. A copy may be out of date, so
- * a store that it does not list is unknown, never lost.
+ * A store is the data directory of one shardhost. Store IDs are random, so a node that restarts
+ * with an empty disk has a new store ID but the same node ID. The system shard stores the
+ * authoritative registry, and every shardhost keeps a copy of a committed version. Because a copy
+ * may be out of date, a store that is missing from the copy must be treated as unknown rather than
+ * lost.
  *
- * This module is the data structure and its state transitions. It performs no I/O, and a registry
- * may be used on any one thread at a time. services/shardhost/membership/membership.h replicates
- * it. */
+ * This module implements the data structure and its state transitions. It performs no I/O and is
+ * not thread-safe, but may be used from any thread. Replication is implemented in
+ * services/shardhost/membership/membership.h. */
 
 #include "common/base/buf.h"
 #include "common/base/err.h"
@@ -26,14 +27,15 @@ enum nk_store_state {
     /* The registry has no record of the store. */
     NK_STORE_UNKNOWN = 0,
 
-    /* The store holds replicas and may receive new ones. */
+    /* The store hosts replicas, and new replicas may be placed on it. */
     NK_STORE_ACTIVE = 1,
 
-    /* The store holds replicas but receives no new ones. */
+    /* The store still hosts replicas, but no new replicas are placed on it. */
     NK_STORE_DECOMMISSIONING = 2,
 
-    /* The node now runs another store, so leaders replace this store's replicas. The disk may only
-     * have been unmounted, so the store still votes in every group that lists it. */
+    /* The node has restarted with a different store, so shard leaders replace this store's
+     * replicas. The original disk may only have been unmounted, so this store can still vote in
+     * every Raft group whose configuration includes it. */
     NK_STORE_REPLACED = 3,
 
     /* The store has left the cluster permanently. */
@@ -78,12 +80,13 @@ struct nk_cluster_registry {
     uint32_t cluster_version;
     struct nk_cluster_settings settings;
 
-    /* Records are never deleted or reordered. At most one store of a node is in service, which
-     * means active or decommissioning. */
+    /* Records are never deleted or reordered. Each node has at most one store that is in service
+     * (active or decommissioning). */
     struct nk_store_record *stores;
     size_t store_count;
 
-    /* settings.total_shards entries that never change, or NULL in a summary. */
+    /* An immutable array of settings.total_shards entries, or NULL if the registry was decoded with
+     * NK_REGISTRY_SUMMARY. */
     struct nk_first_configuration *first_configurations;
 };
 
@@ -99,7 +102,8 @@ int nk_registry_version_compare(struct nk_registry_version a, struct nk_registry
 
 /* ---- Queries ---- */
 
-/* Returns whether a store in this state is the current store of its node. */
+/* Returns true if `state` is active or decommissioning, which means that the store is its node's
+ * current store. */
 static inline bool nk_store_in_service(enum nk_store_state state)
 {
     return state == NK_STORE_ACTIVE || state == NK_STORE_DECOMMISSIONING;
@@ -127,12 +131,12 @@ enum nk_store_state nk_cluster_registry_state(const struct nk_cluster_registry *
 size_t nk_cluster_registry_count(const struct nk_cluster_registry *registry,
                                  enum nk_store_state state);
 
-/* Returns the number of replicas to which a shard grows if there are enough stores. */
+/* Returns the shard's target number of replicas, assuming that enough stores are available. */
 size_t nk_cluster_registry_replication_factor(const struct nk_cluster_registry *registry,
                                               uint32_t shard);
 
-/* Returns the number of replicas that a shard should have: the smaller of its replication factor
- * and the number of active stores. The system shard has the number settings.total_shards. */
+/* Returns the number of replicas that a shard should have, which is the smaller of its replication
+ * factor and the number of active stores. The system shard's ID is settings.total_shards. */
 size_t nk_cluster_registry_expected_replicas(const struct nk_cluster_registry *registry,
                                              uint32_t shard);
 
@@ -145,23 +149,24 @@ NK_MUST_CHECK enum nk_err nk_cluster_registry_add(struct nk_cluster_registry *re
                                                   uint64_t store, const char *node_id,
                                                   enum nk_store_state state);
 
-/* Makes `store` the active store of its node, and marks the node's previous store as replaced. The
- * store is either new or was itself replaced, as when a node gets its original disk back.
+/* Makes `store` the node's active store, and marks the node's previous store as replaced. `store`
+ * may be new, or it may have been replaced earlier, for example if the node's original disk has
+ * been reattached.
  *
  * Returns NK_EXISTS if the store is already in service, NK_CONFLICT if it was removed or belongs to
- * another node, or an error of nk_cluster_registry_add. The registry is then unchanged. */
+ * another node, or any error from nk_cluster_registry_add. On error, the registry is unchanged. */
 NK_MUST_CHECK enum nk_err nk_cluster_registry_join(struct nk_cluster_registry *registry,
                                                    uint64_t store, const char *node_id);
 
-/* Writes the name under which a store is recorded while its node ID is unknown. The record gets the
- * real node ID when the store joins. */
+/* Writes the placeholder node ID that is used for a store whose node is unknown. The placeholder is
+ * replaced with the real node ID when the store joins. */
 void nk_store_placeholder_name(uint64_t store, char out_name[NK_NODE_ID_BYTES_MAX + 1]);
 
 /* Marks every store of a node as removed. Returns the number of records that changed. */
 size_t nk_cluster_registry_remove_node(struct nk_cluster_registry *registry, const char *node_id);
 
-/* Marks every replaced store as removed. The caller must know that no group lists any of them.
- * Returns the number of records that changed. */
+/* Marks every replaced store as removed. The caller must ensure that none of these stores is still
+ * a member of a Raft group. Returns the number of records that changed. */
 size_t nk_cluster_registry_retire_replaced(struct nk_cluster_registry *registry);
 
 /* ---- Encoding ---- */

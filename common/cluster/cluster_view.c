@@ -65,7 +65,7 @@ void nk_cluster_rpc_address(const struct nk_cluster_member *gateway,
     write_own_address(gateway, gateway->rpc_address, gateway->rpc_any_host, out_address);
 }
 
-/* Returns whether `name` is `host_name` or a name that adds a domain to it. */
+/* Returns whether `name` equals `host_name`, optionally followed by a domain suffix. */
 static bool is_name_of_host(const char *name, const char *host_name)
 {
     size_t length = strlen(host_name);
@@ -87,8 +87,8 @@ enum nk_client_route nk_cluster_client_route(const struct nk_cluster_member *sel
     struct nk_endpoint dialed_ip = {.port = 0};
     bool is_ip = nk_config_host_ip(dialed.host, &dialed_ip);
 
-    /* A client that uses a published port also dials loopback, but its connection arrives from the
-     * container's network. */
+    /* A client that connects through a published container port also dials a loopback address, but
+     * its source address is on the container network. */
     if (is_ip ? nk_endpoint_is_loopback(&dialed_ip) : strcasecmp(dialed.host, "localhost") == 0) {
         return nk_endpoint_is_loopback(peer) ? NK_ROUTE_DIRECT_BY_IP : NK_ROUTE_INDIRECT;
     }
@@ -104,14 +104,15 @@ enum nk_client_route nk_cluster_client_route(const struct nk_cluster_member *sel
         return NK_ROUTE_DIRECT_BY_SEED_NAME;
     }
 
-    /* Only a client that used the plain host name has shown that it can resolve such names. */
+    /* Assume that the client can resolve unqualified host names only if it dialed one. */
     if (strcasecmp(dialed.host, own.host) == 0) {
         return NK_ROUTE_DIRECT_BY_HOST_NAME;
     }
     return is_name_of_host(dialed.host, own.host) ? NK_ROUTE_DIRECT_BY_IP : NK_ROUTE_INDIRECT;
 }
 
-/* Writes the address of a gateway on a wildcard address for a client with a direct route. */
+/* Writes the address at which a client with a direct route can reach a gateway that listens on a
+ * wildcard address. */
 static void write_direct_address(const struct nk_cluster *cluster,
                                  const struct nk_cluster_member *gateway,
                                  const struct nk_cluster_view_client *client,
@@ -121,7 +122,7 @@ static void write_direct_address(const struct nk_cluster *cluster,
     const struct nk_cluster_member *serving =
         nk_cluster_member(cluster, client->node_id, "gateway");
 
-    /* Nodes that share a machine see each other on loopback, so they have no host_ip. */
+    /* Nodes on the same machine communicate over loopback, so their host_ip is not set. */
     if (!nk_endpoint_has_ip(&gateway->host_ip) && serving != NULL &&
         has_same_host(serving->rpc_address, address)) {
         substitute_host(address, client->address, out_address);
@@ -398,12 +399,13 @@ static struct any_host any_host(const char *address)
     return any;
 }
 
-/* A template consists of this header, the start of the page up to the end of "nodes" for each
- * route, and the rest of the page. The host that the client dialed is written as '*'. */
+/* A template consists of this header, one response prefix for each route, and a common suffix. Each
+ * prefix ends with the "nodes" array. The character '*' is a placeholder for the host that the
+ * client dialed. */
 struct template_header {
     struct nk_cluster_member self;
 
-    /* The start of the page for route i lies between offsets[i] and offsets[i + 1]. */
+    /* The response prefix for route i lies between offsets[i] and offsets[i + 1]. */
     size_t offsets[NK_ROUTE_COUNT + 1];
 };
 
@@ -456,7 +458,8 @@ void nk_cluster_view_template(const struct nk_cluster *cluster, const char *node
     nk_buf_append_u8(out, '\n');
 }
 
-/* Converts a Host header to host:port. The header may omit the port, and HTTP/1.0 has none. */
+/* Converts a Host header to host:port. The header may omit the port, and HTTP/1.0 requests may omit
+ * the header entirely. */
 static void read_host_header(struct nk_bytes host_header, char out_authority[ADDRESS_BYTES])
 {
     struct nk_text text;

@@ -148,7 +148,8 @@ static bool is_shardhost(const struct nk_gossip_client *client)
     return strcmp(client->self.role, "shardhost") == 0;
 }
 
-/* A shardhost takes its identity from its store. Other roles take it from the cluster's state. */
+/* Passes the process's identity and the cluster version to the bus. A shardhost reads its cluster
+ * ID from its store, while other roles learn the ID from the cluster state. */
 static void set_bus_identity(const struct nk_gossip_client *client)
 {
     struct nk_bus *bus = client->context->bus;
@@ -319,10 +320,10 @@ static void handle_acceptance(struct nk_gossip_client *client,
     request_state_if_behind(client);
 }
 
-/* Handles a rejection caused by another process with the same node ID and role. During the first
- * registration, the other process may be a predecessor whose lease has not expired, so the client
- * waits. After a successful registration, it can only be a newer process, and the conflict is
- * fatal. */
+/* Handles a registration that was rejected because another process has the same node ID and role.
+ * During the first registration, the other process may be a previous incarnation whose lease has
+ * not expired yet, so the client waits. If this process has registered successfully before, the
+ * other process must be newer, and the conflict is fatal. */
 static void handle_conflict(struct nk_gossip_client *client,
                             const Norikv__Internal__V1__Registered *response)
 {
@@ -404,8 +405,9 @@ static void remove_foreign_members(struct nk_bus *bus, Norikv__Internal__V1__Sta
     update->n_members = retained;
 }
 
-/* Joins a gateway or an admin process to the cluster of its gossip process. Gossip did not report
- * its cluster before 0.6.0, in which case the ID is taken from the shardhosts. */
+/* Sets the cluster ID of a gateway or admin process to the cluster ID of its gossip process. Gossip
+ * processes older than 0.6.0 do not report a cluster ID, so in that case the ID is taken from the
+ * shardhosts. */
 static void join_cluster(const struct nk_gossip_client *client)
 {
     const struct nk_cluster_member *gossip = nk_cluster_publishing_member(client->cluster);

@@ -75,8 +75,9 @@ bool nk_gossip_search_run(struct nk_gossip_search *search, uint64_t now_us,
         send_queries(search, addresses, count, false, now_us);
     }
     if (now_us >= search->retry_us) {
-        /* A remembered address may have been reassigned, so only a cluster member may respond
-         * there. These queries do not wait for the name lookup, which can take many seconds. */
+        /* A remembered address may have been reassigned to another machine, so these queries
+         * request a response only from members of this cluster. They are sent without waiting for
+         * the name lookup, which can take many seconds. */
         const struct nk_endpoint *remembered;
         count = nk_bus_remembered_gossip(search->bus, &remembered);
         send_queries(search, remembered, count, true, now_us);

@@ -1,13 +1,14 @@
 #pragma once
 
-/* The client side of the shard RPC protocol (shard.proto). It connects to its targets, sends
- * requests in batches, detects lost frames and silent connections, and relays around partial
- * partitions. It never retries a request, because only the owner knows whether a retry is safe.
- * The gateway's dispatcher and calls.h implement the two retry policies.
+/* The client side of the shard RPC protocol (shard.proto). The client connects to its targets,
+ * sends requests in batches, detects lost frames and unresponsive connections, and uses relays to
+ * work around partial network partitions. It never retries a request, because only its owner (the
+ * calling component) knows whether a retry is safe. The gateway's dispatcher and calls.h each
+ * implement their own retry policy.
  *
- * A target is a shardhost or an admin process. The owner identifies targets by small numbers of its
- * own choice. All times are on the nk_mono_us clock, and all functions must be called on the event
- * loop thread. */
+ * A target is a shardhost or an admin process. The owner assigns a small integer to each target.
+ * All times are on the nk_mono_us clock, and all functions must be called on the event loop
+ * thread. */
 
 #include "common/base/backoff.h"
 #include "common/base/list.h"
@@ -15,15 +16,16 @@
 #include "common/env/env.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 
-/* The first version that supports relaying and in which admin processes respond to greetings. An
- * older shardhost would ignore the destination of a relayed batch and execute the batch itself. */
+/* The first version that supports relaying and in which admin processes respond to greetings (empty
+ * batches). An older shardhost would ignore the destination of a relayed batch and execute the
+ * batch itself. */
 #define NK_RELAY_SINCE_VERSION ((uint32_t)0x000700)
 
 struct nk_rpc_client;
 struct nk_rpc_link;
 
 enum nk_rpc_request_state {
-    /* The client does not hold the request. */
+    /* The request is neither queued nor in flight. */
     NK_RPC_IDLE = 0,
     /* The request is waiting for the next flush or for the send window. */
     NK_RPC_QUEUED,
@@ -40,7 +42,8 @@ struct nk_rpc_request {
     Norikv__Internal__V1__ShardOp op;
     struct nk_bytes message;
 
-    /* The target receives the time that remains. The client does not enforce the deadline. */
+    /* The remaining time until this deadline is sent to the target. The client itself does not
+     * enforce the deadline. */
     uint64_t deadline_us;
 
     /* The client writes the remaining fields, which must be zero initially. */
@@ -50,12 +53,12 @@ struct nk_rpc_request {
 };
 
 enum nk_rpc_failure {
-    /* The link is silent. The request remains in the SENT state, because a reply may still
-     * arrive. After every other failure, the request is idle. */
+    /* The link has stopped responding. The request remains in the SENT state, because a reply may
+     * still arrive. All other failures return the request to the IDLE state. */
     NK_RPC_OVERDUE,
-    /* The request may have been executed, but its reply cannot arrive. */
+    /* The request may have been executed, but no reply will be received. */
     NK_RPC_LOST,
-    /* The request was not sent, because its link was reset or became silent. */
+    /* The request was not sent, because its link was reset or stopped responding. */
     NK_RPC_LINK_DOWN,
     /* The request was not sent, because the transport's send queue is full. */
     NK_RPC_QUEUE_FULL,
@@ -71,11 +74,12 @@ struct nk_rpc_handler {
     void (*reply)(void *ctx, uint32_t target, const struct nk_rpc_link *link,
                   const Norikv__Internal__V1__ShardReply *reply);
 
-    /* Reports the failure of a request, and must not detach any other request. */
+    /* Reports that a request has failed. The callback must not detach any other request. */
     void (*failed)(void *ctx, struct nk_rpc_request *request, enum nk_rpc_failure failure);
 
-    /* Reports whether a target has a responsive link. It is called before the requests of a failed
-     * link are reported, and may repeat the current value. */
+    /* Reports whether a target has a responsive link. When a link fails, this callback runs before
+     * `failed` is called for the link's requests. It may be called even if the reachability has not
+     * changed. */
     void (*reachable)(void *ctx, uint32_t target, bool reachable);
 
     /* Delivers a frame's leader announcements before its replies. If `complete` is set, the frame
@@ -93,7 +97,8 @@ struct nk_rpc_timeouts {
     /* The interval at which shardhosts send heartbeats. */
     uint64_t heartbeat_us;
 
-    /* After this long without a frame, a link is silent and takes no new requests. */
+    /* If no frame arrives for this long, the link enters the SILENT state and accepts no new
+     * requests. */
     uint64_t silent_us;
 
     /* After this long without a frame, the connection is closed and reopened. */
@@ -129,20 +134,20 @@ struct nk_rpc_stats {
     /* The number of targets that are reachable only through a relay. */
     uint32_t relayed_count;
 
-    /* The longest round-trip time of the responsive links that cross a network, as of the last
+    /* The longest round-trip time among the responsive links to remote machines, as of the last
      * check, or 0 if there is no such link. */
     uint64_t remote_round_trip_us;
 
-    /* Nonzero while large messages take long to transfer. It is added to the timeouts of every
-     * link, because the links may share the bottleneck. */
+    /* Extra time that is added to the timeouts while large messages are transferring slowly, and
+     * otherwise 0. It applies to every link, because the links may share a bottleneck. */
     uint64_t congestion_us;
 };
 
 /* Derives the timeouts from the Raft timers. */
 struct nk_rpc_timeouts nk_rpc_timeouts_of(const struct nk_config *config);
 
-/* Returns the delay before retry number `retry`, counting from 0. It grows because most retries
- * wait for an election or a restart. */
+/* Returns the delay before retry number `retry`, counting from 0. The delay grows exponentially,
+ * because most retries cannot succeed until an election or a restart has completed. */
 static inline uint64_t nk_rpc_backoff_us(uint32_t retry)
 {
     return nk_backoff(5 * NK_US_PER_MS, 160 * NK_US_PER_MS, retry);
@@ -164,8 +169,8 @@ void nk_rpc_set_cluster_version(struct nk_rpc_client *client, uint32_t version);
 void nk_rpc_set_target(struct nk_rpc_client *client, uint32_t target,
                        const struct nk_rpc_endpoint *endpoint, uint64_t now_us);
 
-/* Returns NK_RPC_RESPONSIVE if the direct or the relayed link takes requests, and otherwise the
- * state of the direct link. */
+/* Returns NK_RPC_RESPONSIVE if either the direct link or the relayed link accepts requests.
+ * Otherwise, returns the state of the direct link. */
 enum nk_rpc_link_state nk_rpc_target_state(const struct nk_rpc_client *client, uint32_t target);
 
 /* Queues a request for the next flush, after detaching it if necessary. The target must be
@@ -181,7 +186,8 @@ void nk_rpc_cancel(struct nk_rpc_client *client, struct nk_rpc_request *request)
 /* Returns the target of a request that has been enqueued at least once. */
 uint32_t nk_rpc_target_of(const struct nk_rpc_request *request);
 
-/* Calls `visit` for each request in `state`. It may detach that request but no other. */
+/* Calls `visit` for each request in `state`. The callback may detach the request that it is passed,
+ * but no other request. */
 void nk_rpc_for_each(struct nk_rpc_client *client, enum nk_rpc_request_state state,
                      void (*visit)(void *ctx, struct nk_rpc_request *request));
 
@@ -210,8 +216,8 @@ void nk_rpc_flush(struct nk_rpc_client *client, uint64_t now_us);
 uint64_t nk_rpc_round_trip_us(const struct nk_rpc_client *client, uint32_t target);
 uint64_t nk_rpc_longest_round_trip_us(const struct nk_rpc_client *client);
 
-/* Lowers the round-trip time of a link to `sample_us` if it is longer. An owner that does not
- * request positions uses it to correct the first estimate. */
+/* Lowers the link's round-trip estimate to `sample_us` if the current estimate is higher. Callers
+ * that do not use nk_rpc_request_positions call this function to correct the initial estimate. */
 void nk_rpc_limit_round_trip(struct nk_rpc_link *link, uint64_t sample_us, uint64_t now_us);
 
 const struct nk_rpc_stats *nk_rpc_stats(const struct nk_rpc_client *client);

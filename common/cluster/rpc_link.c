@@ -12,25 +12,28 @@
 #define POSITIONS_RETRY_US     ((uint64_t)(500 * NK_US_PER_MS))
 #define GREET_INTERVAL_US_MIN  ((uint64_t)(2 * NK_US_PER_MS))
 
-/* Heartbeats arrive at fixed intervals however long they travel, but a fragment in TCP slow start
- * or a retransmission holds them up for two round trips. */
+/* The link timeouts are extended by these multiples of the round-trip time. Network latency does
+ * not affect the interval between heartbeats, but a fragment sent during TCP slow start or a
+ * retransmission can delay a heartbeat by two round trips. */
 #define SILENT_ROUND_TRIPS     3
 #define BROKEN_ROUND_TRIPS     5
 
-/* There is about one sample per second. The upper bound limits the effect of a first sample that
- * includes the startup of the shardhost. */
+/* The round-trip time is sampled about once per second. Samples are capped, because the first
+ * sample may include the shardhost's startup time. */
 #define ROUND_TRIP_PERIOD_US   ((uint64_t)(2 * NK_US_PER_SEC))
 #define ROUND_TRIP_US_MAX      ((uint64_t)NK_US_PER_SEC)
 
-/* An acknowledgment is overdue only after a frame has had time to pass a queue in the network. */
+/* The time that a frame may spend in network queues before its acknowledgment is considered
+ * overdue. */
 #define QUEUE_DELAY_US         ((uint64_t)(500 * NK_US_PER_MS))
 
-/* Connections that share a full queue lose packets, and one of them may stall for several
- * retransmission timeouts while the others use the bandwidth. */
+/* The maximum timeout extension during congestion. Connections that share a full network queue lose
+ * packets, and one connection may stall for several retransmission timeouts while the others use
+ * the bandwidth. */
 #define CONGESTION_US_MAX      ((uint64_t)(1500 * NK_US_PER_MS))
 #define CONGESTION_MEMORY_US   ((uint64_t)(3 * NK_US_PER_SEC))
 
-/* This exceeds the size of a jumbo frame. */
+/* The size of the padding, which is chosen to be larger than a jumbo frame. */
 #define PADDING_BYTES          ((size_t)(10 * NK_KIB))
 
 typedef Norikv__Internal__V1__ShardRequest shard_request;
@@ -106,9 +109,10 @@ void nk_rpc_limit_round_trip(struct nk_rpc_link *link, uint64_t sample_us, uint6
     }
 }
 
-/* Updates the congestion allowance with the duration of the large transfers that are in progress on
- * a link. A batch counts only when `acknowledged` advances, because a path that delivers nothing is
- * not congested. An acknowledgment may wait for a heartbeat, so shorter durations are ignored. */
+/* Updates stats.congestion_us based on how long the link's large transfers have been in progress.
+ * An outgoing batch is measured only when `acknowledged` advances, because a path that delivers
+ * nothing has failed rather than being congested. An acknowledgment may be delayed until the next
+ * heartbeat, so one heartbeat interval is subtracted from the duration. */
 static void measure_congestion(struct nk_rpc_client *client, const struct nk_rpc_link *link,
                                uint64_t acknowledged, uint64_t now_us)
 {
@@ -149,8 +153,8 @@ enum nk_rpc_frame_order nk_rpc_link_record_frame(struct nk_rpc_client *client,
         link->first_fragment_us = now_us;
     }
 
-    /* Replies count as progress, because the acknowledgment may be queued behind them. An
-     * acknowledgment of an older batch that arrived late does not. */
+    /* Treat replies as progress, because the acknowledgment may be queued behind them. A delayed
+     * acknowledgment of an older batch is not progress. */
     bool acknowledges = !next || frame->acknowledged > link->acknowledged_batch;
     if (acknowledges || frame->n_replies > 0 || frame->fragment.len > 0) {
         link->progress_us = now_us;
@@ -166,8 +170,9 @@ enum nk_rpc_frame_order nk_rpc_link_record_frame(struct nk_rpc_client *client,
         mark_dirty(client, link);
     }
 
-    /* The relayed link reports the same leader changes, possibly later. Only the complete list in
-     * the first frame of a new connection can safely take over from it. */
+    /* The relayed link reports the same leader changes as the direct link, but possibly later.
+     * Switching back to the direct link is safe only with a complete list of leaders, so reconnect
+     * to receive that list in the first frame. */
     if (frame->n_led_shard > 0 && is_direct(link) && link->target->relayed.peer != 0 &&
         now_us >= silent_at_us(client, link)) {
         reconnect(client, link, now_us);
@@ -176,8 +181,8 @@ enum nk_rpc_frame_order nk_rpc_link_record_frame(struct nk_rpc_client *client,
     return next ? NK_RPC_FRAME_NEXT : NK_RPC_FRAME_FIRST;
 }
 
-/* Returns the time from which the silence of a link counts. Heartbeats prove only that one
- * direction works, so they do not count while an acknowledgment is overdue. */
+/* Returns the time from which the link's timeouts are measured. Heartbeats show only that the
+ * inbound direction works, so they do not reset the timeouts while an acknowledgment is overdue. */
 static uint64_t alive_us(const struct nk_rpc_link *link)
 {
     if (!awaits_acknowledgment(link)) {
@@ -209,7 +214,8 @@ static uint64_t broken_at_us(const struct nk_rpc_client *client, const struct nk
         return UINT64_MAX;
     }
 
-    /* An admin process does not fragment its replies, so a large reply looks like silence. */
+    /* An admin process does not fragment its replies, so no frame arrives while a large reply is in
+     * transit. Use a longer timeout in that case, and while the link is connecting. */
     if (link->incarnation == 0 || link->target->is_admin) {
         return link->received_us + NK_LINK_SETUP_TIMEOUT_MS * NK_US_PER_MS;
     }
@@ -279,9 +285,9 @@ void nk_rpc_link_receive_probe(struct nk_rpc_link *link,
     }
 }
 
-/* Lets the standby link take the requests of a silent direct link without waiting for a greeting.
- * This requires a successful probe from after the direct link became late, because writes that are
- * sent to a dead shardhost would have an unknown outcome. */
+/* Fails over from an unresponsive direct link to the standby link, without waiting for a response
+ * to a greeting. Failover requires a successful probe that was sent after the direct link became
+ * late. Otherwise, writes could be sent to a dead shardhost, and their outcome would be unknown. */
 static void activate_standby(struct nk_rpc_client *client, struct nk_rpc_target *target,
                              uint64_t now_us)
 {
@@ -303,8 +309,9 @@ enum nk_rpc_silence nk_rpc_link_check(struct nk_rpc_client *client, struct nk_rp
         return NK_RPC_SILENCE_NONE;
     }
 
-    /* A standby link sends no greeting while the direct link is in use, so that leader changes
-     * arrive on one link at a time. Its timeouts start when it is needed. */
+    /* A standby link sends no greetings while the direct link is in use, so that leader changes
+     * arrive on only one link at a time. The standby link's timeouts do not start until the direct
+     * link fails. */
     if (!is_direct(link) && link->incarnation == 0 && nk_rpc_route(target) == &target->direct) {
         link->received_us = now_us;
         return NK_RPC_SILENCE_NONE;
@@ -361,7 +368,7 @@ static void reconnect(struct nk_rpc_client *client, struct nk_rpc_link *link, ui
     nk_buf_deinit(&link->fragments);
     reset_window(link);
 
-    /* The target of a relay may have been closed or reused since the relay was chosen. */
+    /* The relay's target entry may have been closed or reused since the relay was chosen. */
     const struct nk_rpc_target *hop = link->next_hop != NULL ? link->next_hop->target : NULL;
     if (hop == NULL || hop->address[0] == '\0' || (hop->is_admin && !is_direct(link))) {
         return;
@@ -376,7 +383,8 @@ static void reconnect(struct nk_rpc_client *client, struct nk_rpc_link *link, ui
     }
 }
 
-/* Discards a partly sent batch too, because it must not reach another incarnation. */
+/* Resets the send window. Any partially sent batch is discarded, because its remaining fragments
+ * must not be delivered to another incarnation of the target. */
 static void reset_window(struct nk_rpc_link *link)
 {
     nk_frame_window_init(&link->window);
@@ -393,8 +401,9 @@ static void send_greeting(struct nk_rpc_client *client, struct nk_rpc_link *link
     shard_requests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
     link->greeted_us = now_us;
 
-    /* A path that drops only large packets must not take the requests back from a relay, and must
-     * not be chosen to reach a relay. One padded frame blocks such a connection. */
+    /* Pad the greeting to detect a path that drops only large packets. Traffic must not switch back
+     * from a relay to such a path, and such a path must not be used to reach a relay. A single
+     * padded frame stalls the connection, so the link never becomes responsive. */
     if (is_direct(link) ? nk_rpc_route(link->target) == &link->target->relayed
                         : link->sent_batch == 0) {
         batch.padding = (ProtobufCBinaryData){sizeof padding, (uint8_t *)padding};
@@ -445,8 +454,9 @@ void nk_rpc_cancel(struct nk_rpc_client *client, struct nk_rpc_request *request)
     bool sent = request->state == NK_RPC_SENT;
     nk_rpc_detach(request);
 
-    /* A cancellation would overtake the remaining fragments and find no request, so they are not
-     * sent. The shardhost discards the incomplete request. */
+    /* If the request is only partially sent, a cancellation would arrive before the remaining
+     * fragments and have no effect. Drop the remaining fragments instead. The shardhost then
+     * discards the incomplete request. */
     if (sent && link->outgoing.size > 0 && link->outgoing_id == request->id) {
         finish_outgoing(link);
     } else if (sent && link->canceled.size < BATCH_REQUESTS_MAX * sizeof request->id) {
@@ -505,8 +515,10 @@ void nk_rpc_request_positions(struct nk_rpc_client *client, struct nk_bytes mess
     }
 }
 
-/* Release 0.5.0 neither acknowledges batches nor reassembles fragments. It is never relayed,
- * so a relayed link has a window even before the first acknowledgment. */
+/* Returns true if the link uses a send window. A version 0.5.0 shardhost neither acknowledges
+ * batches nor reassembles fragments, so a direct link enables the window only after the first
+ * acknowledgment. Relaying is never used with version 0.5.0, so a relayed link enables the window
+ * immediately. */
 static bool has_send_window(const struct nk_rpc_link *link)
 {
     return (link->acknowledged_batch != 0 || !is_direct(link)) && !link->target->is_admin &&
@@ -580,8 +592,8 @@ static enum nk_err send_fragment(struct nk_rpc_client *client, struct nk_rpc_lin
     return NK_OK;
 }
 
-/* Sends the first fragment of `whole`, and keeps the rest in `outgoing`. After an error, nothing
- * was sent or kept. */
+/* Sends the first fragment of `whole`, and stores the rest in `outgoing`. On error, nothing has
+ * been sent and `outgoing` is empty. */
 static enum nk_err start_fragments(struct nk_rpc_client *client, struct nk_rpc_link *link,
                                    const shard_requests *whole, uint64_t now_us)
 {

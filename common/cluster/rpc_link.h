@@ -1,15 +1,17 @@
 #pragma once
 
 /* The internal state of the RPC client, which only the rpc_*.c files and their tests may use. A
- * link is one connection to a target, with the requests that are queued or outstanding on it.
+ * link is one connection to a target, together with the requests that are queued or in flight on
+ * that connection.
  *
- * A link sends greetings until the shardhost responds. The shardhost then numbers its frames and
- * sends at least one every raft.heartbeat_ms. The client can thus detect every loss, as a gap in
- * the numbers, as a restart of the numbers (a new connection or process), or as a timeout. An admin
- * process neither numbers its frames nor sends heartbeats, so its link keeps sending greetings.
+ * A new link sends greetings (empty batches) until the shardhost responds. The shardhost then
+ * numbers its frames and sends at least one every raft.heartbeat_ms. Any frame loss is therefore
+ * detected, either as a gap in the sequence, as a restart of the sequence (a new connection or
+ * process), or as a timeout. An admin process neither numbers its frames nor sends heartbeats, so a
+ * link to an admin process sends greetings continuously.
  *
- * On a link to a remote shardhost, large requests wait for a send window so that they do not fill
- * the queues of a slow network. Small requests overtake them. */
+ * On a link to a remote shardhost, large requests are limited by a send window so that they do not
+ * fill the queues of a slow network. Small requests bypass the window. */
 
 #include "common/base/arena.h"
 #include "common/base/frame_window.h"
@@ -58,8 +60,9 @@ struct nk_rpc_link {
      * its outstanding replies. */
     bool draining;
 
-    /* For a standby link: when the last probe was sent, when the newest successful probe was sent,
-     * when its response arrived, and the incarnation that responded. */
+    /* Probe state of a standby link. The fields are, in order, the send time of the last probe, the
+     * send time of the last successful probe, the arrival time of the response, and the incarnation
+     * that responded. */
     uint64_t probe_sent_us;
     uint64_t verified_us;
     uint64_t probe_received_us;
@@ -71,11 +74,12 @@ struct nk_rpc_link {
     uint64_t acknowledged_batch;
     uint64_t positions_batch;
 
-    /* When the unacknowledged batches last made progress. */
+    /* The last time that the link made progress while batches were unacknowledged. */
     uint64_t progress_us;
 
-    /* One fragmented batch at a time is timed to detect congestion. These are the number of its
-     * last fragment (UINT64_MAX until that is sent) and the time when the first one was sent. */
+    /* To detect congestion, the link measures the transfer time of one fragmented batch at a time.
+     * `timed_batch` is the frame number of the batch's last fragment, or UINT64_MAX until that
+     * fragment is sent. `timed_since_us` is the send time of the first fragment. */
     uint64_t timed_batch;
     uint64_t timed_since_us;
 
@@ -103,8 +107,8 @@ struct nk_rpc_link {
 
 /* The state of the search for a relay to one target. */
 struct nk_rpc_relay_search {
-    /* The relay of the last attempt, as an offset from the target's number. Counting from the
-     * target spreads the tunnels over the relays. */
+    /* The relay used in the last attempt, as an offset from the target's number. Because the search
+     * starts at the target's number, different targets tend to use different relays. */
     uint32_t offset;
     uint32_t relay;
     uint32_t doublings;
@@ -160,15 +164,15 @@ struct nk_rpc_client {
     struct nk_arena arena;
 };
 
-/* Returns true if the link's connection is a Unix socket. Its process shares this machine's
- * network, so it is neither useful as a relay nor in need of one. */
+/* Returns true if the link uses a Unix socket. The peer then runs on this machine, so it never
+ * needs a relay and is not useful as a relay for other targets. */
 static inline bool nk_rpc_link_is_local(const struct nk_rpc_link *link)
 {
     return link->next_hop == &link->target->direct &&
            strncmp(link->target->address, "ipc:", 4) == 0;
 }
 
-/* Returns the link that takes new requests, or NULL if neither link is responsive. */
+/* Returns the link to use for new requests, or NULL if neither link is responsive. */
 struct nk_rpc_link *nk_rpc_route(struct nk_rpc_target *target);
 
 /* Resets a link and connects it to the target of `next_hop`, or leaves it closed if `next_hop` is
@@ -176,16 +180,18 @@ struct nk_rpc_link *nk_rpc_route(struct nk_rpc_target *target);
 void nk_rpc_link_reset(struct nk_rpc_client *client, struct nk_rpc_link *link,
                        const struct nk_rpc_link *next_hop, uint64_t now_us);
 
-/* Returns true if the relayed link is open but has carried only probes. */
+/* Returns true if the relayed link is open but has been used only for probes. */
 bool nk_rpc_link_is_standby(const struct nk_rpc_link *link);
 
-/* Sends a probe on a standby link. A padded probe also tests large packets. */
+/* Sends a probe on a standby link. If `padded` is set, the probe also verifies that the path can
+ * deliver large packets. */
 void nk_rpc_link_probe(struct nk_rpc_client *client, struct nk_rpc_link *link, bool padded,
                        uint64_t now_us);
 void nk_rpc_link_receive_probe(struct nk_rpc_link *link,
                                const Norikv__Internal__V1__ShardReplies *frame, uint64_t now_us);
 
-/* Returns the time at which a link would count as silent if its round-trip time were zero. */
+/* Returns the time at which the link would time out, excluding the extension for its round-trip
+ * time. After this time, the link is considered late. */
 uint64_t nk_rpc_link_late_at_us(const struct nk_rpc_client *client, const struct nk_rpc_link *link);
 
 enum nk_rpc_frame_order {

@@ -2,18 +2,20 @@
  * in turn until one of them reaches the target. The relayed link is closed when the direct link
  * responds again and no request is waiting on the relayed link.
  *
- * On a distant network, setting up a relayed link would take seconds. Each shardhost therefore has
- * a standby link, which is connected in advance and carries only occasional probes. */
+ * On a high-latency network, setting up a relayed link would take seconds. The client therefore
+ * keeps a standby link to each shardhost, which is connected in advance and used only for
+ * occasional probes. */
 
 #include "common/base/injected_bug.h"
 #include "common/cluster/rpc_link.h"
 
-/* An attempt sets up two connections, one after the other. */
+/* The number of round trips allowed for a relay attempt, which establishes two connections in
+ * sequence. */
 #define ATTEMPT_ROUND_TRIPS 16
 
-/* The timeout of an attempt doubles whenever every relay has failed, up to this factor. Doubling
- * limits the cost of a dead node, and allows for a distant node whose round-trip time has never
- * been measured. */
+/* The attempt timeout doubles each time all relays have failed, up to this factor. The backoff
+ * limits the cost of retrying a dead node, and gives enough time to reach a high-latency node whose
+ * round-trip time has never been measured. */
 #define BACKOFF_FACTOR_MAX  16
 
 /* A standby link is probed at this interval, which keeps its tunnel open. It is replaced if a probe
@@ -81,9 +83,10 @@ static uint64_t attempt_deadline_us(const struct nk_rpc_client *client,
            PROBE_ROUND_TRIPS * nk_round_trip_get(&relayed->round_trip);
 }
 
-/* Sends the probe of a standby link if it is due. Probes are frequent until the first response,
- * because the relay drops them while it connects. When the direct link becomes late, one padded
- * probe checks whether the standby link can take over. */
+/* Sends a probe on the standby link if one is due. Probes are sent frequently until the first
+ * response arrives, because the relay drops probes while it is connecting to the target. When the
+ * direct link becomes late, one padded probe is sent to check whether the client can fail over to
+ * the standby link. */
 static void probe_standby(struct nk_rpc_client *client, struct nk_rpc_target *target,
                           uint64_t now_us)
 {
@@ -120,8 +123,9 @@ void nk_rpc_relay_check(struct nk_rpc_client *client, struct nk_rpc_target *targ
         return;
     }
 
-    /* On a distant network, a late link has several more round trips until it counts as silent. The
-     * standby link is probed during that time. Admin processes do not respond to probes. */
+    /* On a high-latency network, several round trips pass between the time that a link becomes late
+     * and the time that it times out. The standby link is probed during this interval. Admin
+     * processes do not respond to probes. */
     uint64_t late_at_us = nk_rpc_link_late_at_us(client, direct);
     bool direct_in_use = direct->state == NK_RPC_RESPONSIVE;
     bool on_time = direct_in_use && now_us < late_at_us;

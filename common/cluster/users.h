@@ -12,7 +12,8 @@
 /* The interval at which gateways poll the user list. */
 #define NK_USERS_POLL_INTERVAL_US (NK_US_PER_SEC / 2)
 
-/* The time within which a change takes effect on every gateway that can reach the system shard. */
+/* The maximum time for a change to the user list to take effect on every gateway that can reach the
+ * system shard. */
 #define NK_USERS_PROPAGATION_US   (2 * NK_US_PER_SEC)
 
 /* The built-in users. They represent, respectively, clients without credentials, clients with the
