@@ -20,7 +20,7 @@ static bool election_max_exceeds_min(const struct nk_config *config)
     return config->raft.election_timeout_max_ms > config->raft.election_timeout_min_ms;
 }
 
-/* A lease must survive two late heartbeats. */
+/* A lease must remain valid even if two consecutive heartbeats are late. */
 static bool lease_covers_three_heartbeats(const struct nk_config *config)
 {
     return (uint64_t)config->raft.heartbeat_ms * 3 <= config->raft.lease_ms;
@@ -102,7 +102,8 @@ static const struct rule rules[] = {
      "the largest key and value together must fit in a request"},
 };
 
-/* The size of sun_path without its NUL. The longest socket path is that of gossip's publisher. */
+/* The maximum length of a Unix socket path, which is the size of sun_path minus the terminating
+ * NUL. The longest path that NoriKV creates is the gossip publisher socket. */
 #define SOCKET_PATH_BYTES_MAX ((size_t)107)
 #define DATA_DIR_BYTES_MAX    (SOCKET_PATH_BYTES_MAX - (sizeof "/run/gossip.bus.out" - 1))
 

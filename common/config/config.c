@@ -62,9 +62,9 @@ const struct nk_config *nk_settings_values(const struct nk_settings *settings)
     return &settings->values;
 }
 
-/* A reserve of more than half the disk is reduced, because a new node on a small disk would reject
- * its first puts. There is also a minimum, because a full store needs space to log deletes and to
- * compact. */
+/* If the configured reserve exceeds half of the disk, it is reduced, because a new node on a small
+ * disk would otherwise reject even its first puts. A minimum reserve is also enforced, because a
+ * full store still needs space to log deletes and run compactions. */
 uint64_t nk_config_reserve_bytes(const struct nk_config *config, uint64_t disk_bytes)
 {
     uint64_t configured = config->disk.reserve_bytes;

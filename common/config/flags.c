@@ -179,8 +179,9 @@ enum nk_err nk_config_read_command(const char *const *arguments, size_t argument
 static enum nk_err set_from_flag(struct nk_settings *settings, const struct flag_iterator *iterator,
                                  struct nk_config_error *error);
 
-/* Combines the host of rpc_addr with the default HTTP port. The HTTP port also serves keys, so it
- * must not be exposed by default when the gRPC port is not. */
+/* Defaults http_addr to the host of rpc_addr and the default HTTP port. The HTTP API also provides
+ * access to key-value data, so by default it must not be reachable from the network when the gRPC
+ * port is loopback-only. */
 static void default_http_to_loopback(struct nk_settings *settings)
 {
     struct nk_config *config = &settings->values;
@@ -253,8 +254,8 @@ static enum nk_err set_from_flag(struct nk_settings *settings, const struct flag
 
 #define VARIABLE_PREFIX   "NORIKV_"
 
-/* The largest edit distance at which a variable counts as misspelled. A larger one would match
- * unrelated variables, such as NORIKV_ADDR for NORIKV_RPC_ADDR. */
+/* The maximum edit distance at which an unknown variable is reported as a misspelling. A larger
+ * distance would match unrelated variables, such as NORIKV_ADDR for NORIKV_RPC_ADDR. */
 #define TYPO_DISTANCE_MAX 2
 
 /* Returns the index of the key that a variable sets, or config_key_count() if there is no such
@@ -294,10 +295,10 @@ enum nk_err config_read_environment(struct nk_settings *settings,
     return NK_OK;
 }
 
-/* Returns the edit distance between an unknown variable name and the closest spelling of a key's
- * variable. The spellings include the name without its section, such as NORIKV_LEASE_MS, unless the
- * remainder is a single word, because NORIKV_PORT is one of the variables that Kubernetes
- * injects. */
+/* Returns the edit distance between an unknown variable name and the environment variable for
+ * `key`. The variable name without its section prefix, such as NORIKV_LEASE_MS, is also compared,
+ * and the smaller distance is returned. This short form is skipped if it is a single word, because
+ * Kubernetes injects variables such as NORIKV_PORT. */
 static size_t variable_distance(struct nk_bytes name, const struct config_key *key)
 {
     char variable[CONFIG_VARIABLE_BYTES];

@@ -52,8 +52,8 @@ static const char *open_sections(struct nk_buf *out, const char *previous, const
     return part;
 }
 
-/* Replaces the value that starts at offset `start` if it contains the delimiter of a URL's user
- * information or query. */
+/* Redacts the value that starts at offset `start` if it contains '@' or '?', because it may be a
+ * URL with credentials in its user information or query string. */
 static void redact_value(struct nk_buf *out, size_t start)
 {
     for (size_t i = start; i < out->size; i++) {

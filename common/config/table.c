@@ -581,7 +581,7 @@ const struct config_key *config_key_nearest(struct nk_bytes name)
     }
     const struct config_key *nearest = NULL;
 
-    /* A name that is further away than this is probably not a typo. */
+    /* A name with a larger edit distance than this is probably not a typo. */
     size_t nearest_distance = 1 + name.size / 3;
     for (size_t i = 0; i < NK_COUNT_OF(keys); i++) {
         size_t distance = nk_edit_distance(name, nk_bytes_of_string(keys[i].name));
