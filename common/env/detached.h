@@ -1,13 +1,14 @@
 #pragma once
 
-/* Detached calls, for system calls that may never return, such as those on a hard NFS mount whose
- * server is down. Each call runs on its own thread, so the caller can stop waiting for it. The
- * implementation is common/env_posix/detached_posix.c.
+/* Runs system calls that may never return, such as calls on a hard NFS mount whose server is down.
+ * Each detached call runs on its own thread, so that the caller can time out. The implementation is
+ * in common/env_posix/detached_posix.c.
  *
- * An environment in which no call blocks, such as the simulator, leaves `ops` NULL. A call then
- * runs to completion when it is started, and a pause takes no time.
+ * Environments in which calls never block, such as the simulator, leave `ops` NULL. In that case,
+ * nk_detached_start runs the call synchronously and nk_detached_pause returns immediately.
  *
- * All functions may be called on any thread. The event loop must not wait or pause. */
+ * All functions are thread-safe. The event loop thread must not call nk_detached_wait or
+ * nk_detached_pause. */
 
 #include <stdatomic.h>
 #include <stddef.h>
@@ -15,12 +16,14 @@
 
 #include "common/base/err.h"
 
-/* The caller owns the call. It must keep the call, and all memory that `run` uses, in place until
- * the call has finished. A process that shuts down before then exits without freeing its state. */
+/* The caller owns this struct. The struct and all memory that `run` uses must remain valid until
+ * the call has finished. If the process shuts down while a call is still running, it must exit
+ * without freeing that memory. */
 struct nk_detached_call {
     void (*run)(struct nk_detached_call *call);
 
-    /* Zero at the start. The implementation sets it after `run` has returned. */
+    /* Must initially be zero. The implementation sets it to a nonzero value after `run` has
+     * returned. */
     _Atomic uint32_t finished;
 };
 

@@ -21,14 +21,16 @@ struct nk_env {
     struct nk_fs fs;
     struct nk_net net;
 
-    /* Available to gossip and to processes that search for it. Otherwise `ops` is NULL. */
+    /* Available only in the gossip process and in processes that search for a remote gossip
+     * process. Otherwise, `ops` is NULL. */
     struct nk_udp udp;
     struct nk_worker worker;
     struct nk_detached detached;
     struct nk_log log;
     struct nk_meta meta;
 
-    /* Available to admin if backup.target is set. Otherwise `ops` is NULL. */
+    /* Available only in the admin process, and only if backup.target is set. Otherwise, `ops` is
+     * NULL. */
     struct nk_target target;
 
     /* In production, the seed differs on every start. */

@@ -25,7 +25,8 @@ struct nk_http_response {
     const struct nk_http_field *fields;
     size_t field_count;
 
-    /* Set the body for HEAD requests and 304 responses too. Only its length is sent. */
+    /* The response body. It must also be set for HEAD requests and 304 responses, for which only
+     * its length is sent. */
     struct nk_bytes body;
 };
 
@@ -84,14 +85,15 @@ struct nk_http_handler {
     bool (*begin)(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max);
 
     /* Called when the whole request has arrived. The handler must respond exactly once, and may do
-     * so later from any thread. An exchange without a response holds its connection forever. */
+     * so later from any thread. If the handler never responds, the connection stays open
+     * indefinitely. */
     void (*request)(void *ctx, struct nk_http_exchange *exchange);
 
     void *ctx;
 
-    /* Called for /settings, and for a monitoring route if it requires a token that the request does
-     * not carry. Returns true if the caller is a user who may read the route. Otherwise sends an
-     * error response and returns false. If this is NULL, the handler has no users, and all of its
-     * routes require the token. */
+    /* Authorizes a request for /settings, or a request for a token-protected monitoring route that
+     * does not include the token. Returns true if the client is a user with permission to read the
+     * route. Otherwise, sends an error response and returns false. If this callback is NULL, the
+     * handler does not support user authentication, and all of its routes require the token. */
     bool (*authorize)(void *ctx, struct nk_http_exchange *exchange);
 };

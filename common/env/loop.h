@@ -1,8 +1,8 @@
 #pragma once
 
-/* The event loop's side of struct nk_worker, through which it receives completed jobs and wakeups
- * from other threads. common/env_posix/worker_posix.c implements it, and common/env_zmq/run_zmq.c
- * calls it, always on the event loop thread:
+/* The interface through which the event loop receives completed jobs and wakeups from struct
+ * nk_worker. It is implemented by common/env_posix/worker_posix.c. common/env_zmq/run_zmq.c calls
+ * it on the event loop thread as follows:
  *
  *   seen = wakeups();
  *   run_done(); tick();
@@ -11,8 +11,9 @@
  *       awake(readable);
  *   }
  *
- * A wakeup after the first line changes the count, so either sleep() returns false or `fd` becomes
- * readable. No wakeup is lost, and a wakeup costs a system call only while the loop is asleep. */
+ * Any wakeup after the call to wakeups() changes the count, so either sleep() returns false or `fd`
+ * becomes readable. Wakeups are therefore never lost, and they require a system call only while the
+ * loop is asleep. */
 
 #include <stdbool.h>
 #include <stddef.h>

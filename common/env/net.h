@@ -15,12 +15,12 @@
 /* Identifies a peer. 0 is not a valid ID. */
 typedef uint64_t nk_peer;
 
-/* How long a caller waits for the first response on a new link before it replaces the link.
+/* How long a caller waits for the first response on a new link before it reconnects.
  *
- * TCP, the CURVE handshake and the first exchange take up to eight round trips, and the round-trip
- * time is not known yet, so the shorter timeout of an established link must not apply. The long
- * wait does not delay recovery from an outage, because the transport itself tries to connect at
- * least once a second. */
+ * The TCP handshake, the CURVE handshake and the first exchange take up to eight round trips, and
+ * the round-trip time is not known yet, so the shorter timeout for established links cannot be
+ * used. The long timeout does not delay recovery from an outage, because the transport retries the
+ * connection at least once a second. */
 #define NK_LINK_SETUP_TIMEOUT_MS ((uint64_t)10000)
 
 enum nk_link_kind {
@@ -36,8 +36,9 @@ struct nk_net_ops {
      * malformed, or NK_BUSY if there are too many links. */
     enum nk_err (*open)(void *ctx, const char *address, enum nk_link_kind kind, nk_peer *out_peer);
 
-    /* Sets the intended receiver of an open link. It is NULL in transports, because they do not
-     * interpret frames, and common/cluster/bus.h implements it. Use nk_net_connect. */
+    /* Sets the intended receiver of an open link. Only the bus (common/cluster/bus.h) implements
+     * this operation. Transports leave it NULL because they do not interpret frames. Call
+     * nk_net_connect instead of using it directly. */
     void (*set_receiver)(void *ctx, nk_peer peer, const struct nk_process_name *receiver);
 
     /* Closes a link and drops its queued frames. Does nothing if `peer` is 0 or unknown. */
@@ -70,8 +71,8 @@ struct nk_net {
     void *ctx;
 };
 
-/* Opens a request link to the process `receiver` at `address`. Any other process at that address
- * rejects the frames of the link. Returns the errors of `open`. */
+/* Opens a request link to the process `receiver` at `address`. If a different process is listening
+ * at that address, it rejects all frames sent on the link. Returns the same errors as `open`. */
 static inline enum nk_err nk_net_connect(const struct nk_net *net, const char *address,
                                          struct nk_process_name receiver, nk_peer *out_peer)
 {

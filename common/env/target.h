@@ -30,7 +30,8 @@ static inline void nk_target_progress_set(struct nk_target_progress *progress, s
     }
 }
 
-/* A caller that does not monitor a put or a get passes NULL as `progress`. */
+/* The `progress` argument of put and get may be NULL if the caller does not need to monitor the
+ * transfer. */
 struct nk_target_ops {
     /* Atomically and durably creates or replaces an object. An interrupted put may leave a
      * temporary object whose name starts with `name` followed by ".part". */
@@ -53,8 +54,8 @@ struct nk_target_ops {
                         void (*visit)(void *visitor, const char *name), void *visitor,
                         struct nk_text *reason);
 
-    /* Makes current and future calls that wait for a server fail promptly. It is called during
-     * shutdown, and may be NULL. */
+    /* Interrupts all calls that are waiting for the server, and makes later calls fail promptly. It
+     * is called during shutdown, and may be NULL. */
     void (*interrupt)(void *ctx);
 };
 
