@@ -1,9 +1,9 @@
 #pragma once
 
-/* Implements the interfaces of common/env on Linux. Other libraries use threads, clocks and files
- * only through this one.
+/* Implements the interfaces of common/env on Linux. All other libraries must access threads, clocks
+ * and files through this library.
  *
- * A function that takes a `reason` argument appends a one-line error message to it on failure. */
+ * On failure, functions that take a `reason` argument append a one-line error message to it. */
 
 #include <netinet/in.h>
 
@@ -47,8 +47,8 @@ void env_posix_standard_fds(void);
  * or stop the process. */
 NK_MUST_CHECK enum nk_err env_posix_stop_fd(int *out_fd);
 
-/* Starts a thread that kills this process when the write end of the pipe `fd` is closed. This
- * happens at the latest when the process that holds the write end exits. */
+/* Starts a thread that kills this process when the write end of the pipe `fd` is closed, for
+ * example because the process at the other end has exited. */
 void env_posix_exit_on_eof(int fd);
 
 /* Returns the number of CPUs in the affinity mask, limited to the cgroup's CPU quota rounded up.
@@ -161,10 +161,10 @@ void env_posix_unbind(struct env_posix_listener *listener);
 
 struct env_posix_acceptor;
 
-/* Takes ownership of all sockets of `listener` except the first, which the server library polls
- * itself. Starts a thread that accepts connections on them and passes each descriptor to `take`,
- * which then owns it. If there is only one socket, sets *out_acceptor to NULL and starts no
- * thread. */
+/* Starts a thread that accepts connections on all sockets of `listener` except the first, which the
+ * server library polls itself. The acceptor takes ownership of these sockets. Each accepted
+ * descriptor is passed to `take`, which becomes responsible for closing it. If there is only one
+ * socket, no thread is started and *out_acceptor is set to NULL. */
 void env_posix_accept_start(const struct env_posix_listener *listener,
                             void (*take)(void *ctx, int fd), void *ctx,
                             struct env_posix_acceptor **out_acceptor);
@@ -236,8 +236,9 @@ struct env_posix_log_options {
 };
 
 /* Opens a log that writes each event as one line of at most 4096 bytes, truncating long strings. If
- * the reader stalls, one call blocks for up to ENV_POSIX_LOG_WAIT_MS and later events are dropped.
- * The next line that is written reports their number in the field "dropped". */
+ * the process reading the log stalls, the first write blocks for up to ENV_POSIX_LOG_WAIT_MS, and
+ * subsequent events are dropped. The next line that is written reports the number of dropped events
+ * in the "dropped" field. */
 void env_posix_log_open(const struct env_posix_log_options *options,
                         struct env_posix_log **out_log);
 void env_posix_log_close(struct env_posix_log **log);

@@ -152,7 +152,8 @@ static uint64_t read_holder(int fd)
 }
 
 /* Records this process's PID in the lock file. Errors are ignored because the PID is used only in
- * messages. The file is truncated after the write so that it retains its block on a full disk. */
+ * messages. The file is truncated after the write rather than before, so that its disk block stays
+ * allocated and the write succeeds even on a full disk. */
 static void write_holder(int fd)
 {
     char text[PROCESS_TEXT_BYTES];

@@ -48,9 +48,9 @@ static const uint8_t ipv4_prefix[12] = {[10] = 0xff, [11] = 0xff};
  * abandoned. */
 enum lookup_state {
     LOOKUP_RUNNING,
-    /* The event loop frees the lookup. */
+    /* The lookup has finished, and the event loop is responsible for freeing it. */
     LOOKUP_DONE,
-    /* The lookup thread frees the lookup. */
+    /* The lookup was abandoned, and the lookup thread is responsible for freeing it. */
     LOOKUP_ABANDONED,
 };
 
