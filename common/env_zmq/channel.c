@@ -178,8 +178,8 @@ bool channel_event(struct channel *channel, uint16_t *out_event, uint32_t *out_v
     return true;
 }
 
-/* Keys are tried in rotation, because the server uses the first line of its secret, which may be
- * any line of the local secret. */
+/* The client tries its keys in round-robin order. The server uses the key from the first line of
+ * its secret file, and that key may be on any line of the client's secret file. */
 void channel_retry(struct channel *channel)
 {
     channel->failed = false;

@@ -63,13 +63,14 @@ struct channel {
     /* The number of failed handshakes. */
     size_t failures;
 
-    /* Set when the owner must call channel_retry. */
+    /* Set after a failed handshake, to indicate that the owner must call channel_retry. */
     bool failed;
 
     /* The peer number of a link, or 0. */
     nk_peer peer;
 
-    /* The remaining fields belong to net_zmq.c. `hot` is linked while frames may be pending. */
+    /* The remaining fields are private to net_zmq.c. `hot` links the channel into the list of
+     * channels that may have pending frames. */
     struct nk_list hot;
 
     /* Set while the channel is queued for deferred release. */
@@ -107,9 +108,9 @@ zmsg_t *channel_receive_control(void *socket);
 /* Reads the next monitor event without blocking. Returns false if there is none. */
 bool channel_event(struct channel *channel, uint16_t *out_event, uint32_t *out_value);
 
-/* Updates `connected` from a request link's monitor, and tries the next key after a failed
- * handshake. Once every key has failed, it sets `failed` instead, so that the owner can back
- * off. */
+/* Reads a request link's monitor events and updates `connected`. After a failed handshake,
+ * reconnects with the next key. If all keys have been tried, sets `failed` instead, so that the
+ * owner can back off before retrying. */
 void channel_read_monitor(struct channel *channel);
 
 /* Reconnects with the next key. This is necessary because ZeroMQ does not reconnect after some

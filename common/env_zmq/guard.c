@@ -1,7 +1,7 @@
-/* ZeroMQ accepts any number of connections and buffers up to NK_FRAME_BYTES_MAX for each before
- * authenticating it. Its monitor reports the descriptor on accept and disconnect, but not on a
- * successful handshake. A connection therefore counts as unauthenticated until its first frame
- * arrives. */
+/* ZeroMQ accepts any number of connections, and buffers up to NK_FRAME_BYTES_MAX for each
+ * connection before authenticating it. The socket monitor reports the file descriptor on accept and
+ * on disconnect, but not on a successful handshake. A connection is therefore treated as
+ * unauthenticated until its first frame arrives. */
 
 #include "guard.h"
 
@@ -113,7 +113,7 @@ static void reject_pending(struct guard *guard, size_t at, const char *reason)
     remove_pending(guard, at);
 }
 
-/* Closes the oldest pending connection of the host that has the most. */
+/* Closes the oldest pending connection from the host with the most pending connections. */
 static void evict_pending(struct guard *guard)
 {
     size_t chosen = 0;

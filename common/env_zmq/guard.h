@@ -1,8 +1,8 @@
 #pragma once
 
-/* Protects the TCP port of a bus that has a secret. It authenticates client keys (ZAP, ZeroMQ RFC
- * 27), writes failed connections to the audit log, and limits the number of unauthenticated
- * connections. All functions must be called on the event loop thread. */
+/* Protects the bus's TCP port when a cluster secret is configured. The guard authenticates client
+ * keys (ZAP, ZeroMQ RFC 27), records failed connections in the audit log, and limits the number of
+ * unauthenticated connections. All functions must be called on the event loop thread. */
 
 #include "common/service/audit.h"
 

@@ -36,12 +36,13 @@
 /* The delay before reconnecting after a failed handshake. */
 #define RETRY_US             (100 * NK_US_PER_MS)
 
-/* The remote end of an outgoing link, or a caller, which is a process connected to the router. */
+/* A remote process. It is either the other end of an outgoing link or a caller (a process that has
+ * connected to the ROUTER socket). */
 struct peer {
     nk_peer number;
     struct channel *channel;
 
-    /* A caller's link in env_zmq.callers. */
+    /* For a caller, the node in the env_zmq.callers LRU list. */
     struct nk_list age;
 
     /* Between 1 and 255 for a caller, and 0 for an outgoing link. */
@@ -58,7 +59,8 @@ struct env_zmq {
     struct channel *publisher;
     struct channel_keys keys;
 
-    /* NULL unless there is both a secret and a port for other nodes. */
+    /* Non-NULL only if a cluster secret is configured and the bus accepts TCP connections from
+     * other nodes. */
     struct guard *guard;
     char bus_address[NK_ADDRESS_BYTES_MAX + 1];
     char publish_address[NK_ADDRESS_BYTES_MAX + 1];
@@ -69,10 +71,11 @@ struct env_zmq {
     /* The channels that may have pending frames. */
     struct nk_list hot;
 
-    /* Whether the last pump stopped before draining every socket. */
+    /* True if the last call to env_zmq_pump returned before draining every socket. */
     bool has_pending_frames;
 
-    /* Closed links whose release is deferred, because the pump may still be using them. */
+    /* Links that have been closed but not yet freed, because env_zmq_pump may still be using
+     * them. */
     struct nk_list closed_links;
     bool links_failed;
     uint64_t retry_us;
@@ -101,13 +104,13 @@ struct env_zmq {
 
 /* The data of an epoll event is a channel pointer, or is tagged with one of these low bits. */
 
-/* The monitor of the channel in the remaining bits. */
+/* The event is for a channel's monitor. The remaining bits hold the channel pointer. */
 #define EVENT_MONITOR ((uint64_t)1)
 
 /* A watched descriptor. The upper bits hold its enum env_zmq_wake value. */
 #define EVENT_WATCHED ((uint64_t)2)
 
-/* The guard. No other bits are set. */
+/* The event is for the guard. No other bits are set. */
 #define EVENT_GUARD   ((uint64_t)4)
 
 enum got {
@@ -636,8 +639,8 @@ static struct peer *new_peer(struct env_zmq *zmq, struct channel *channel,
     return peer;
 }
 
-/* Removes a peer. A link's socket is closed after the current pump, which may be reading from
- * it. */
+/* Removes a peer. For an outgoing link, closing the socket is deferred, because env_zmq_pump may
+ * currently be reading from it. */
 static void remove_peer(struct env_zmq *zmq, struct peer *peer)
 {
     struct channel *channel = peer->channel;

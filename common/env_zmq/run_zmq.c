@@ -21,7 +21,8 @@
 
 #include "common/base/units.h"
 
-/* The maximum sleep time. It must be under a second, which is the heartbeat interval. */
+/* The maximum sleep time. It must be less than one second, so that the loop reports a heartbeat to
+ * the health check at least once a second. */
 #define SLEEP_US_MAX      (500 * NK_US_PER_MS)
 
 /* Iterations that take at least SLOW_ITERATION_US are logged, at most once per LOG_INTERVAL_US. */
@@ -230,8 +231,9 @@ static int sleep_ms(const struct loop *loop, uint64_t now_us)
     return (int)((until_us - now_us + NK_US_PER_MS - 1) / NK_US_PER_MS);
 }
 
-/* Marks the process as not ready and schedules the shutdown. The process serves during the delay,
- * because clients and load balancers keep sending requests until they notice. */
+/* Marks the process as not ready and schedules the shutdown. The process continues to handle
+ * requests during the delay, because clients and load balancers keep sending requests until they
+ * detect the readiness change. */
 static void announce_shutdown(struct loop *loop, uint64_t now_us)
 {
     const struct nk_run_options *options = loop->options;
