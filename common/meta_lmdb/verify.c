@@ -89,10 +89,11 @@ static enum nk_err verify_snapshot(struct meta_snapshot *snapshot, struct meta_v
     return valid ? NK_OK : NK_CORRUPT;
 }
 
-/* Detects a corrupt transaction ID in the newest header. For example, one flipped bit turns headers
- * 6 and 7 into 6 and 5, and state 6 is valid by itself. However, the checksum record under header
- * "5" still names transaction 7. An interrupted transaction 7 cannot cause this, because LMDB never
- * overwrites the pages of the last two states. */
+/* Detects a corrupt transaction ID in the newest header. For example, a single bit flip can change
+ * the headers' transaction IDs from 6 and 7 to 6 and 5. Snapshot 6 then appears to be the newest
+ * and passes verification, but the checksum record under the corrupt header still contains
+ * transaction ID 7. An interrupted commit of transaction 7 cannot produce this state, because LMDB
+ * never overwrites the pages of the two most recent snapshots. */
 static bool hides_later_state(struct meta_snapshot *older, uint64_t newer_transaction)
 {
     struct unnamed unnamed = {0};
