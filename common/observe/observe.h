@@ -5,14 +5,14 @@
  * involve the registry, so it costs one atomic operation.
  *
  * A family is a metric name with its help text, type and scale. A series is one combination of
- * label values within a family. Neither can be removed, but a series can be hidden.
+ * label values within a family. Families and series cannot be removed, but a series can be hidden.
  *
  * Only one thread at a time may add series. Any number of threads may concurrently render the
  * registry, update metrics, and show or hide series. No locks are used.
  *
  * Names, help text and labels are copied. Counters, gauges and histograms must remain valid until
- * nk_registry_close. An owner with a shorter lifetime must hide its series and retain their
- * memory. */
+ * nk_registry_close. A component that shuts down earlier must hide its series and must not free
+ * their memory. */
 
 #include "common/base/buf.h"
 #include "common/env/meter.h"

@@ -39,7 +39,8 @@ struct family {
     /* Only the registering thread accesses `last` and `known`. */
     struct nk_series *last;
 
-    /* The label sets of all series, which an invariant uses to detect duplicates. */
+    /* The label sets of all series in the family. Used by an NK_INVARIANT check to detect duplicate
+     * series. */
     struct nk_map known;
 };
 
