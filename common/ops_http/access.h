@@ -2,13 +2,13 @@
 
 /* Access control for HTTP routes. Health probes are always public.
  *
- * Monitoring routes are public unless a metrics token is configured. In that case the caller needs
- * either the token or credentials that the handler accepts. The handler controls access to all
- * other routes.
+ * Monitoring routes are public unless a metrics token is configured. In that case, the client must
+ * present either the token or credentials that the role's request handler accepts. The request
+ * handler controls access to all other routes.
  *
- * If tls.client_ca_file is set, the client must present a valid certificate before the handler is
- * consulted. The TLS handshake requests a certificate but does not require one, because probes and
- * scrapers usually have no certificate. */
+ * If tls.client_ca_file is set, the client must present a valid certificate before the request is
+ * passed to the handler. The TLS handshake requests a certificate but does not require one, because
+ * probes and scrapers usually have no certificate. */
 
 #include "exchange.h"
 #include "ops_http.h"

@@ -1,11 +1,11 @@
 #pragma once
 
-/* Tracks client connections and evicts slow ones.
+/* Tracks client connections and evicts slow clients.
  *
- * Unless a handler is processing its request, a connection is waiting for the client. Waiting
- * connections are queued, oldest first. They are closed if they wait too long or if the server
- * needs a slot for a new client. A client that trickles bytes therefore cannot pin memory or lock
- * out other clients.
+ * A connection is considered to be waiting for the client whenever no handler is processing its
+ * request. Waiting connections are queued, oldest first, and are closed if they wait too long or if
+ * the server needs a slot for a new client. A client that sends data very slowly therefore cannot
+ * tie up memory or lock out other clients.
  *
  * All functions run on the HTTP thread. */
 
@@ -26,8 +26,8 @@ struct host {
 struct link {
     struct MHD_Connection *connection;
 
-    /* The node in the queue of waiting connections. It is unlinked while the handler has the
-     * request. */
+    /* The node in the queue of waiting connections. It is unlinked while the handler is processing
+     * a request. */
     struct nk_list queue_node;
 
     /* The time at which the connection started waiting for the client. */
@@ -64,8 +64,8 @@ void link_mark_busy(struct link *link);
  * `title` and `message` must not need escaping. */
 void link_reject(struct link *link, unsigned status, const char *title, const char *message);
 
-/* Closes the oldest waiting connection of the host with the most connections. To libmicrohttpd, it
- * appears that the client has disconnected. */
+/* Closes the oldest waiting connection from the host with the most connections. libmicrohttpd sees
+ * this as a client disconnect. */
 void link_evict_one(struct nk_list *queue);
 
 /* Closes all connections that have been waiting since before `since_us`. */

@@ -56,7 +56,7 @@ struct ops_http {
     int listen_fd;
     char address[ADDRESS_BYTES];
 
-    /* The options with defaults applied. Their `handler` points to the copy below. */
+    /* The options with defaults applied. `options.handler` points to the `handler` field below. */
     struct ops_http_options options;
     struct nk_http_handler handler;
 
@@ -69,7 +69,7 @@ struct ops_http {
     /* The connections that are waiting for their clients, oldest first. */
     struct nk_list waiting;
 
-    /* The records are of type struct host. */
+    /* The per-host resource usage. Each record is a struct host. */
     struct nk_host_table hosts;
 };
 
@@ -323,8 +323,8 @@ static struct exchange *begin_exchange(struct ops_http *http, struct MHD_Connect
 }
 
 /* Frees an exchange. libmicrohttpd calls this for every request, even if the client has
- * disconnected. It is never called while the handler has the request, because the connection is
- * then suspended. */
+ * disconnected. It is never called while the handler is processing the request, because the
+ * connection is suspended during that time. */
 static void end_exchange(void *ctx, struct MHD_Connection *connection, void **exchange_p,
                          enum MHD_RequestTerminationCode code)
 {
@@ -513,9 +513,10 @@ static size_t skip_unescape(void *ctx, struct MHD_Connection *connection, char *
     return strlen(text);
 }
 
-/* Sends the response for an invalid Content-Length. libmicrohttpd rejects such a request without
- * calling handle_request(), and version 0.9.75 sends the headers of its error response twice. It
- * logs the error first, and at that point the request is the only one that has complete headers but
+/* Sends the error response for an invalid Content-Length. libmicrohttpd rejects such a request
+ * without calling handle_request(), and version 0.9.75 sends the headers of its error response
+ * twice. The library logs the error before it responds, so this function is called from the log
+ * callback. At that point, the offending request is the only request that has complete headers but
  * no exchange. */
 static void reject_content_length(struct ops_http *http, bool too_large)
 {

@@ -35,8 +35,8 @@ struct ops_http_options {
     /* The registry to serve at /metrics, or NULL to disable that route. */
     struct nk_registry *metrics;
 
-    /* The YAML document to serve at /settings, or no bytes to disable that route. It must remain
-     * valid until the server is closed. */
+    /* The YAML document to serve at /settings. If it is empty, the route is disabled. It must
+     * remain valid until the server is closed. */
     struct nk_bytes settings;
 
     /* The handler for additional routes, or NULL. The struct is copied. */

@@ -16,7 +16,8 @@ enum route_kind {
     /* A route for Prometheus, which accepts the metrics token. */
     ROUTE_MONITORING,
 
-    /* The effective settings. If the handler has users, it must authorize the caller. */
+    /* The route that returns the effective settings. If the handler supports user authentication,
+     * it must authorize the request. */
     ROUTE_SETTINGS,
     ROUTE_OTHER,
 };
