@@ -1,11 +1,12 @@
 #pragma once
 
-/* Decides which stores hold the replicas of a shard. The functions are pure, so every node computes
+/* Decides which stores host the replicas of a shard. The functions are pure, so every node computes
  * the same plan from the same input.
  *
- * A group changes in small steps that keep it available. A new replica joins as a learner, and all
- * learners that have caught up are promoted together. A group of two has one voter and one learner,
- * because with two voters the failure of either would block writes. */
+ * Raft group membership is changed in small steps so that the group remains available. A new
+ * replica joins as a learner, and all learners that have caught up are promoted together. A
+ * two-replica group has one voter and one learner, because with two voters the failure of either
+ * replica would block writes. */
 
 #include "common/base/bytes.h"
 
@@ -20,7 +21,7 @@ struct placement_replica {
     /* True for a voter, and false for a learner. */
     bool voter;
 
-    /* Whether the replica has almost the entire log. */
+    /* Whether the replica's log has nearly caught up with the leader's log. */
     bool caught_up;
 
     /* Whether the replica is permanently gone, for example because its data was lost. */
@@ -35,19 +36,19 @@ struct placement_plan {
     const char *reason;
 };
 
-/* Returns the replicas with which a group starts. The first replica is on the store `first` and
- * always votes. `stores` lists the eligible stores in any order, including `first`. `factor` is the
- * replication factor. */
+/* Returns the initial replicas of a Raft group. The first replica is placed on the store `first`
+ * and is always a voter. `stores` lists the eligible stores in any order, including `first`.
+ * `factor` is the replication factor. */
 struct placement_plan placement_initial(uint32_t shard, uint32_t factor, uint64_t first,
                                         const uint64_t *stores, size_t store_count);
 
-/* Returns the next step toward `factor` replicas for a group whose current replicas are `current`.
- * `current_count` is at most PLACEMENT_REPLICAS_MAX. The caller must commit each step before
- * requesting the next one.
+/* Returns the next membership change needed to bring a group from its `current` replicas to
+ * `factor` replicas. `current_count` is at most PLACEMENT_REPLICAS_MAX. The caller must commit each
+ * change before requesting the next one.
  *
- * A lost voter is removed once it has been replaced. If no store can replace it, it is removed as
- * long as the remaining voters form a quorum. Surplus learners, such as those left by an
- * interrupted move, are also removed. */
+ * A lost voter is removed after a replacement has been added. If no store is available for a
+ * replacement, the lost voter is still removed, provided that the remaining voters form a quorum.
+ * Surplus learners, such as those left behind by an interrupted move, are also removed. */
 struct placement_plan placement_grow(uint32_t shard, uint32_t factor, const uint64_t *stores,
                                      size_t store_count, const struct placement_replica *current,
                                      size_t current_count);
@@ -57,9 +58,9 @@ struct placement_plan placement_grow(uint32_t shard, uint32_t factor, const uint
 struct placement_plan placement_move(uint64_t from, uint64_t to,
                                      const struct placement_replica *current, size_t current_count);
 
-/* Returns the store whose replica a move to `to` replaces if the request does not name a source.
- * This is the voter with the lowest rendezvous weight, so the result is stable throughout the
- * move. */
+/* Chooses the source store for a replica move to `to` when the request does not specify a source.
+ * Returns the store of the voter with the lowest rendezvous weight, so the result does not change
+ * during the move. */
 uint64_t placement_displaced(uint32_t shard, uint64_t to, const struct placement_replica *current,
                              size_t current_count);
 
