@@ -149,7 +149,7 @@ static void send_packet(struct nk_seal *seal, const struct nk_endpoint *to, stru
     udp->ops->send(udp->ctx, to, nk_bytes_of(bytes, NONCE_BYTES + size + TAG_BYTES));
 }
 
-/* Sends a hello, which is padded to the size of the welcome that it triggers. */
+/* Sends a hello packet, padded to the same size as the welcome packet that is sent in response. */
 static void send_hello(struct nk_seal *seal, struct destination *destination)
 {
     static const uint8_t padding[8];
@@ -273,8 +273,9 @@ static bool check_replay_window(struct nk_seal *seal, const struct packet *packe
     return true;
 }
 
-/* Processes a welcome. An attacker can make any process send a welcome by replaying a packet to it,
- * so only the response to an outstanding hello can set the receiver's incarnation. */
+/* Processes a welcome packet. An attacker can make any process send a welcome by replaying a packet
+ * to that process, so the receiver's incarnation is updated only if the welcome responds to an
+ * outstanding hello. */
 static void handle_welcome(struct nk_seal *seal, const struct packet *packet)
 {
     if (packet->destination >= seal->destinations.count || packet->payload.size != 8) {

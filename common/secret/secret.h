@@ -2,7 +2,7 @@
 
 /* The cluster secret, the keys derived from it, and user tokens. This is the only library that
  * calls libsodium. Error messages never contain any part of a secret or a token. All functions are
- * thread-safe except those that operate on a seal. */
+ * thread-safe except those that operate on a struct nk_seal. */
 
 #include "common/base/buf.h"
 #include "common/base/err.h"
@@ -14,8 +14,8 @@
 #define NK_SECRET_BYTES     ((size_t)32)
 #define NK_SECRET_LINES_MAX ((size_t)4)
 
-/* The keys in a secret file, one per line. A process sends with the first key and accepts all of
- * them, which allows keys to be rotated. */
+/* The keys in a secret file, one per line. A process encrypts with the first key and accepts
+ * messages encrypted with any of the keys, which allows keys to be rotated. */
 struct nk_secret {
     size_t count;
     uint8_t lines[NK_SECRET_LINES_MAX][NK_SECRET_BYTES];
