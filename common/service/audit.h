@@ -56,8 +56,8 @@ void nk_audit(struct nk_audit *audit, const struct nk_audit_event *event);
 /* Starts a new period if the current one has elapsed. Must not be called concurrently. */
 void nk_audit_tick(struct nk_audit *audit, uint64_t now_us);
 
-/* The protections that an externally reachable port can lack. These are the values of the `reason`
- * label of norikv_insecure_listener. */
+/* The security features that may be disabled on an externally reachable port. These correspond to
+ * the values of the `reason` label of norikv_insecure_listener. */
 enum nk_protection {
     NK_PROTECTION_BUS,
     NK_PROTECTION_TLS,

@@ -170,8 +170,8 @@ bool nk_health_quick(struct nk_health *health)
            atomic_load_explicit(&health->shard0_responsive, memory_order_relaxed);
 }
 
-/* A process is live before its first heartbeat, because recovery can take a long time. The
- * supervisor monitors startup. */
+/* A process is reported as live before its first heartbeat, because recovery at startup can take a
+ * long time. The supervisor is responsible for monitoring startup. */
 bool nk_health_live(struct nk_health *health, const char **out_reason)
 {
     uint64_t heartbeat_us = atomic_load_explicit(&health->heartbeat_us, memory_order_relaxed);
@@ -307,8 +307,8 @@ void nk_health_write_nodes(struct nk_json *json, const struct nk_health_node *no
     nk_json_close(json, ']');
 }
 
-/* Writes the estimated size of the cluster's data, unless a responding node does not report its
- * part. Shards without a leader are not counted. */
+/* Writes the estimated size of the cluster's data. Nothing is written if any responding node omits
+ * its size estimate. Shards without a leader are not counted. */
 static void write_data_size(struct nk_json *json, const struct nk_health_node *nodes, size_t count)
 {
     bool known = false;

@@ -49,29 +49,31 @@ struct nk_health_node {
     /* The average latency of a log sync on the node. */
     uint32_t sync_us;
 
-    /* The free space of the data directory's file system. A 0.5.0 node does not report it. */
+    /* The free space on the data directory's file system. Nodes running version 0.5.0 do not report
+     * it. */
     bool has_disk_free;
     uint64_t disk_free_bytes;
 
     /* Why the node is degraded and should not lead shards, or an empty string. */
     char degraded_reason[NK_HEALTH_DETAIL_BYTES];
 
-    /* The shards whose only copy is on this node and is corrupt. */
+    /* A human-readable list of the shards whose only replica is on this node and is corrupt. */
     char corrupt_shards[NK_HEALTH_DETAIL_BYTES];
 
     /* A set of conditions (node_condition.h). Valid if `has_details` is set. */
     uint32_t conditions;
 
-    /* The estimated size of the data shards that the node leads. A 0.5.0 node does not report
-     * it. */
+    /* The estimated total size of the data shards that the node leads. Nodes running version 0.5.0
+     * do not report it. */
     struct {
         bool known;
         uint64_t keys;
         uint64_t bytes;
     } leader_size;
 
-    /* Whether the cluster registry lists the node. The remaining fields are valid only if it does.
-     * They have the meanings of struct store_health in services/gateway/health/cluster_health.h. */
+    /* Whether the node is listed in the cluster registry. The remaining fields are valid only if
+     * this is true. They are documented in struct store_health in
+     * services/gateway/health/cluster_health.h. */
     bool registered;
     bool reporting;
     uint32_t replicas_following;
@@ -80,13 +82,14 @@ struct nk_health_node {
     uint32_t links_down;
     uint64_t lag_entries;
 
-    /* Whether the node has a new store while shards may still depend on its previous one. */
+    /* True if the node's store has been replaced, but some shards may still depend on the previous
+     * store. */
     bool previous_store_needed;
 };
 
 #define NK_HEALTH_LISTED_SHARDS_MAX ((size_t)16)
 
-/* The replication state of the cluster. Every count of shards includes the system shard. */
+/* The replication state of the cluster. All shard counts include the system shard. */
 struct nk_health_replication {
     /* Each shard is in exactly one of these states. */
     uint32_t healthy;
@@ -97,7 +100,7 @@ struct nk_health_replication {
     uint32_t single_copy;
     uint32_t at_risk_if_a_node_fails;
 
-    /* The first unavailable shards. The system shard has the number total_shards. */
+    /* The IDs of the first unavailable shards. The system shard's ID is total_shards. */
     uint32_t first_unavailable[NK_HEALTH_LISTED_SHARDS_MAX];
 };
 
@@ -143,7 +146,8 @@ void nk_health_set_cluster_version(struct nk_health *health, uint32_t version);
 void nk_health_set_nodes(struct nk_health *health, const struct nk_health_node *nodes,
                          size_t count);
 
-/* Publishes a copy as the `replication` object of /health. Only gateways have one. */
+/* Publishes a copy of `replication`, which /health reports in its "replication" object. Only
+ * gateways call this function. */
 void nk_health_set_replication(struct nk_health *health,
                                const struct nk_health_replication *replication);
 

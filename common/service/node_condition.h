@@ -35,8 +35,8 @@ static inline const char *nk_node_condition_code(enum nk_node_condition conditio
     return codes[condition];
 }
 
-/* Returns whether any of the conditions prevents replication. A condition from a later release
- * is assumed to prevent it, because its meaning is unknown. */
+/* Returns whether any of the conditions prevents replication. Unknown conditions, which a newer
+ * release may report, are conservatively assumed to prevent replication. */
 static inline bool nk_node_conditions_block(uint32_t conditions)
 {
 #define NK_CONDITION_HARMLESS(name, code, blocks) | ((blocks) ? 0 : NK_CONDITION(name))

@@ -1,11 +1,11 @@
 #pragma once
 
-/* Persists the rejection of a new data directory whose node ID belongs to a live node.
+/* Records that a new data directory was rejected because its node ID belongs to a live node.
  *
- * Service managers restart a rejected process repeatedly. Without this record, an attempt that
- * coincides with a restart of the live node would look like a disk replacement and take over that
- * node's replicas. The record is stored in the role's metadata under the key "refused", and its
- * value is the node ID. */
+ * Service managers restart a rejected process repeatedly. Without this record, a restart that
+ * coincides with a restart of the live node would be mistaken for a disk replacement, and the new
+ * process would take over the live node's replicas. The record is stored in the role's metadata
+ * under the key "refused", and its value is the node ID. */
 
 #include "common/service/service.h"
 

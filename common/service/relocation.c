@@ -1,5 +1,5 @@
-/* The record is a list of little-endian 64-bit hashes: one of rpc_addr, or 0 if that is a wildcard
- * address, followed by one for each seed. */
+/* The record is a list of little-endian 64-bit hashes. The first is the hash of rpc_addr, or 0 if
+ * rpc_addr is a wildcard address. It is followed by the hash of each seed address. */
 
 #include "common/service/relocation.h"
 

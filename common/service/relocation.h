@@ -2,11 +2,11 @@
 
 /* Detects that a data directory was moved or copied to another environment.
  *
- * Processes save the addresses of their peers, so that they find the cluster even if the seeds are
- * obsolete. A copy of a cluster must not use those addresses, because they lead to the original.
- * A data directory counts as relocated if none of its previous seeds is configured any longer,
- * unless the process still listens on the same specific address. It then finds its peers through
- * the new seeds alone. */
+ * Processes save the addresses of their peers, so that they can find the cluster even if the seeds
+ * are obsolete. A copy of a cluster must not use the saved addresses, because they point to the
+ * original cluster. A data directory is considered relocated if all of its seeds have changed,
+ * unless the process still listens on the same non-wildcard address. After a relocation, the
+ * process discovers its peers only through the new seeds. */
 
 #include "common/service/service.h"
 

@@ -24,7 +24,7 @@ struct nk_service_context {
     /* The role registers its metrics here during init. */
     struct nk_registry *metrics;
 
-    /* The role keeps its health state up to date. */
+    /* The role is responsible for keeping this health state up to date. */
     struct nk_health *health;
 
     /* A nonzero ID that changes each time the process starts. */
@@ -78,8 +78,9 @@ struct nk_role_ops {
      * nk_mono_us clock, or UINT64_MAX if there is none. */
     uint64_t (*tick)(void *role);
 
-    /* Announces an upcoming shutdown to other processes while the role continues to serve. Returns
-     * the time in microseconds that they need to react. May be NULL. */
+    /* Announces an upcoming shutdown to other processes while the role continues to handle
+     * requests. Returns the time in microseconds that the other processes need to react. May be
+     * NULL. */
     uint64_t (*leave)(void *role);
 
     /* Starts a graceful shutdown. The role rejects new work and completes work in progress. */

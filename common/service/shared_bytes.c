@@ -6,8 +6,8 @@
 #include "common/base/spin.h"
 
 struct nk_shared_bytes_block {
-    /* Each reader holds a reference, and so does the nk_shared_bytes while this block is
-     * current. */
+    /* One reference for each reader, plus one while this block is the current value of the
+     * nk_shared_bytes. */
     _Atomic size_t ref_count;
     size_t size;
     alignas(16) uint8_t data[];
