@@ -14,8 +14,8 @@ static int on_handshake_finished(gnutls_session_t session, unsigned type, unsign
     return 0;
 }
 
-/* `established` is stored in the session cache pointer, because libmicrohttpd uses the session's
- * user pointer. */
+/* The `established` pointer is stored with gnutls_db_set_ptr, because libmicrohttpd already uses
+ * the session's user pointer. */
 void nk_tls_serve(const struct nk_tls_files *files, void *session, bool *established)
 {
     gnutls_db_set_ptr(session, established);
