@@ -7,8 +7,9 @@
 
 #define FRAME_MAGIC      0x4B4E
 
-/* The protobuf tag of field 2047 with wire type 2, read as a little-endian u16. The identity comes
- * first because a client controls the last bytes of some messages and could imitate a trailer. */
+/* The protobuf tag of field 2047 with wire type 2, read as a little-endian u16. The identity is
+ * placed at the start of the message rather than at the end, because clients control the last bytes
+ * of some messages and could forge a trailing identity. */
 #define IDENTITY_TAG     0x7FFA
 
 #define NAME_FIXED_BYTES ((size_t)10)

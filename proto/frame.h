@@ -78,8 +78,9 @@ void nk_frame_add(struct nk_buf *frame, const ProtobufCMessage *part);
 void nk_frame_add_bytes(struct nk_buf *frame, struct nk_bytes packed_part);
 void nk_frame_seal(struct nk_buf *frame, enum nk_frame_type type);
 
-/* Appends a copy of `frame` that carries `identity` to `out`. `frame` must be sealed, must not have
- * an identity, and must leave NK_FRAME_IDENTITY_BYTES_MAX of NK_FRAME_BYTES_MAX unused. */
+/* Appends a copy of `frame` to `out`, with `identity` added. `frame` must have been completed with
+ * a header and must not already have an identity. Its size must not exceed NK_FRAME_BYTES_MAX -
+ * NK_FRAME_IDENTITY_BYTES_MAX. */
 void nk_frame_add_identity(struct nk_bytes frame, const struct nk_frame_identity *identity,
                            struct nk_buf *out);
 

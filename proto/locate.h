@@ -23,9 +23,10 @@
 
 /* Selects the gossip processes that may respond. Releases before 0.6.0 ignore it. */
 struct nk_locate_filter {
-    /* Processes of other clusters do not respond. All zeros matches every cluster. */
+    /* Only processes in this cluster, or in no cluster, respond. An ID of all zeros matches every
+     * cluster. */
     uint8_t cluster_id[NK_CLUSTER_ID_BYTES];
-    /* Processes that have not joined a cluster do not respond either. */
+    /* If true, processes that have not joined a cluster do not respond. */
     bool members_only;
 };
 
