@@ -148,7 +148,7 @@
     X(former_leader_ignores_replies)                                                               \
     /* A leader does not respond to pre-votes. */                                                  \
     X(pre_vote_ignored)                                                                            \
-    /* A follower with a full disk acknowledges entries it dropped. */                             \
+    /* A follower acknowledges entries that it had no space to store. */                           \
     X(full_follower_acknowledges)                                                                  \
     /* A follower does not report that it has space again. */                                      \
     X(free_space_not_reported)                                                                     \
