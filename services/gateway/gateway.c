@@ -31,9 +31,9 @@
  * whose final callback has run. Shutdown is complete when the two are equal. A frontend increments
  * `submitted_count` before it checks `stopping`, so shutdown cannot miss a request. */
 
-/* A probe may be delayed by up to this long, so that it coincides with a shardhost's heartbeat and
- * causes no extra wakeup. Probes are scheduled half of this time early to keep their average
- * interval at one second. */
+/* A probe may be delayed by up to this long, so that it coincides with a shardhost heartbeat and
+ * causes no extra wakeup. To keep the average interval at one second, each probe is scheduled early
+ * by half of this value. */
 #define PROBE_SLACK_US            ((uint64_t)(100 * NK_US_PER_MS))
 #define PROBE_INTERVAL_US         ((uint64_t)NK_US_PER_SEC)
 #define HEARTBEAT_INTERVAL_US     ((uint64_t)(NK_US_PER_SEC / 2))
@@ -46,14 +46,16 @@
 /* The time allowed for an updated cluster view to reach all clients before shutdown. */
 #define LEAVE_DELAY_US            ((uint64_t)(300 * NK_US_PER_MS))
 
-/* A probe and its ReadIndex take two round trips, and a redirect takes another one. The cluster
- * view passes through gossip and then to the client. */
+/* The number of round trips allowed for a probe and for propagating the cluster view. A probe and
+ * its ReadIndex request take two round trips, and a redirect takes a third. A new cluster view
+ * travels first through gossip and then from the gateway to the client. */
 #define PROBE_ROUND_TRIPS         4
 #define LEAVE_ROUND_TRIPS         2
 
-/* Shardhosts are normally polled for their reports with each probe. While the cluster is not
- * healthy and has changed within SETTLE_US, they are polled more often, so that /health shows the
- * recovery promptly. A pending ok-to-stop check polls at the shortest interval. */
+/* The gateway normally polls the shardhosts for reports whenever it sends a probe. If the cluster
+ * is unhealthy and has changed within the last SETTLE_US, the gateway polls more often, so that
+ * /health shows the recovery promptly. The shortest interval is used while an ok-to-stop check is
+ * pending. */
 #define POLL_MIN_US               ((uint64_t)(40 * NK_US_PER_MS))
 #define POLL_US_PER_SHARD         ((uint64_t)10)
 #define SETTLE_POLLS              4
@@ -103,7 +105,8 @@ struct gateway {
     /* Any thread may read the published JSON documents. */
     struct cluster_watches *watches;
 
-    /* The registry points into this struct, so it must not be rendered after deinit. */
+    /* The metrics registry points into this struct, so the registry must not be rendered after
+     * deinit. */
     struct gateway_metrics metrics;
 
     /* An array of struct process_address for this node. Any thread may read it. */
@@ -420,10 +423,10 @@ static uint64_t gateway_tick(void *role)
     return next_us;
 }
 
-/* Announces the shutdown in the cluster view, and returns how long to keep serving. Leader-aware
- * clients connect to the gateway on the leader's node. The announcement moves them to another
- * gateway before this one closes, because their connections would otherwise fail until the leaders
- * have moved. */
+/* Announces the shutdown in the cluster view, and returns how long to keep serving requests.
+ * Leader-aware clients connect to the gateway on the shard leader's node. The announcement
+ * redirects those clients to another gateway before this gateway exits. Otherwise, their
+ * connections would fail until leadership had moved to other nodes. */
 static uint64_t gateway_leave(void *role)
 {
     struct gateway *gateway = role;
@@ -642,8 +645,8 @@ static void delay_request(struct gateway *gateway, struct gateway_request *reque
                                ? request->deadline_us
                                : gateway_default_deadline_us(gateway);
 
-    /* The wait counts toward the default timeout of a shard request. Other handlers have their own
-     * timeouts. */
+    /* Time spent in the queue counts toward the default timeout of a shard request. Other handlers
+     * have their own timeouts. */
     if (gateway_operation_of(request->op)->handler == GATEWAY_HANDLER_DISPATCHER) {
         request->deadline_us = deadline_us;
     }
@@ -667,9 +670,9 @@ static void delay_watch(struct gateway *gateway, struct gateway_watch *watch)
     }
 }
 
-/* Accepts all waiting requests and watches once the user list has been loaded or shutdown has
- * begun. Until then, only expired waiters are accepted. Without the list, authorization rejects
- * them with NK_UNAVAILABLE. */
+/* Dequeues and processes all waiting requests and watches once the user list has been loaded or
+ * shutdown has begun. Before that, only waiters whose deadline has passed are dequeued. If the user
+ * list is still missing, authorization fails with NK_UNAVAILABLE. */
 static void resume_waiters(struct gateway *gateway)
 {
     bool loading =
@@ -685,8 +688,9 @@ static void resume_waiters(struct gateway *gateway)
     }
 }
 
-/* Drains the request queues. The cancellation queue is detached first, so every request in it has
- * either been accepted already or is in the submit queue that is detached next. */
+/* Drains the request queues. The cancellation queue is detached before the submit queue. This
+ * guarantees that every canceled request has either been accepted already or is in the detached
+ * submit queue. */
 static void drain_request_queues(struct gateway *gateway)
 {
     struct nk_mpsc_node *cancels = nk_mpsc_take_all(&gateway->cancels);
@@ -814,8 +818,8 @@ static void reauthorize_watches(struct gateway *gateway)
 
 /* ---- Replication reports ---- */
 
-/* Returns the shortest polling interval. It grows with the number of shards, because reports become
- * more expensive. */
+/* Returns the shortest polling interval. The interval grows with the number of shards, because
+ * reports are more expensive to produce for more shards. */
 static uint64_t poll_interval_min_us(const struct gateway *gateway)
 {
     return POLL_MIN_US + POLL_US_PER_SHARD * gateway->context.config->cluster.total_shards;
@@ -836,14 +840,15 @@ static void poll_reports(struct gateway *gateway, uint64_t now)
     gateway->polled_us = now;
 }
 
-/* Returns the time of the next poll that does not accompany a probe. */
+/* Polls the shardhosts for reports if a poll is due, independently of the probes. Returns the time
+ * of the next such poll. */
 static uint64_t poll_reports_if_due(struct gateway *gateway, uint64_t now)
 {
     uint64_t interval_us = poll_interval_min_us(gateway);
     if (!ok_to_stop_pending(gateway->ok_to_stop)) {
         if (now - gateway->routes_changed_us >= SETTLE_US ||
             nk_health_status(gateway->context.health) == NK_HEALTHY) {
-            /* The evidence must stay fresh while a slow probe is running. */
+            /* Poll even if a probe is slow to complete, so that the reports do not become stale. */
             interval_us = nk_max_u64(interval_us, PROBE_INTERVAL_US + 2 * PROBE_SLACK_US);
         } else {
             interval_us *= SETTLE_POLLS;

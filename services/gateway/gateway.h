@@ -13,8 +13,9 @@ struct gateway;
 /* Returns the configuration, which is valid until deinit. Thread-safe. */
 const struct nk_config *gateway_config(const struct gateway *gateway);
 
-/* Records that the gRPC port is accepting connections. Once called, it must be called at least once
- * a second, or the "grpc-port" readiness check fails after a few seconds. Thread-safe. */
+/* Records that the gRPC port is accepting connections. After the first call, the frontend must call
+ * this function at least once a second. Otherwise, the "grpc-port" readiness check fails after a
+ * few seconds. Thread-safe. */
 void gateway_record_port_heartbeat(struct gateway *gateway);
 
 /* Returns the advertised HTTP host:port, or "" if there is no HTTP server. The string is valid
@@ -32,9 +33,9 @@ NK_MUST_CHECK enum nk_err gateway_authorize(struct gateway *gateway,
                                             enum gateway_permission permission, struct nk_bytes key,
                                             struct nk_text *text);
 
-/* Returns whether a request from this caller would wait, because the gateway is still loading the
- * user list. gateway_authorize does not wait, so a frontend must then submit the request instead.
- * Thread-safe. */
+/* Returns whether a request from this caller would be queued because the gateway is still loading
+ * the user list. In that case, the frontend must submit the request instead of calling
+ * gateway_authorize, which does not wait for the list. Thread-safe. */
 bool gateway_must_wait(struct gateway *gateway, const struct gateway_caller *caller);
 
 /* Returns the current time plus limits.request_timeout_ms. Thread-safe. */

@@ -23,8 +23,8 @@ static enum nk_err frontend_open(const struct nk_service_context *context, struc
     const struct gateway_grpc_options options = {
         .address = config->rpc_addr,
         .request_bytes_max = config->limits.request_max_bytes,
-        /* The role enforces its own limits. This limit also bounds calls that never reach the
-         * role. */
+        /* The gateway role enforces its own in-flight limits. The frontend's limit also covers
+         * calls that never reach the role. */
         .inflight_max =
             NK_GATEWAY_INFLIGHT_MAX + NK_GATEWAY_WATCHERS_MAX + GATEWAY_GRPC_PUBLIC_STREAMS_MAX,
         .connection_age_ms = config->limits.connection_age_ms,

@@ -30,7 +30,8 @@ enum gateway_outcome {
 struct gateway_metrics {
     struct nk_counter requests[GATEWAY_OP_END][GATEWAY_OUTCOME_COUNT];
 
-    /* The latencies of successful requests, by whether the key existed. All puts count as found. */
+    /* The latencies of successful requests, split by whether the key existed. All puts are recorded
+     * as found. */
     struct nk_histogram found[GATEWAY_OP_END];
     struct nk_histogram not_found[GATEWAY_OP_END];
     struct nk_histogram failed[GATEWAY_OP_END];

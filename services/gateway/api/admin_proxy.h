@@ -16,7 +16,7 @@ struct admin_proxy_options {
     /* The timeout of requests that have no deadline. */
     uint64_t timeout_us;
 
-    /* Seeds the tokens by which the admin process detects repeated calls. */
+    /* The seed for the tokens that the admin process uses to detect duplicate calls. */
     uint64_t random_seed;
 
     /* Called exactly once with the response to each request that is not canceled. */
@@ -29,8 +29,8 @@ void admin_proxy_open(const struct admin_proxy_options *options, struct admin_pr
 /* Frees the proxy and sets *proxy to NULL. No call may be in progress. */
 void admin_proxy_close(struct admin_proxy **proxy);
 
-/* Forwards a request. It fails immediately if it is unauthorized or too large, or with NK_BUSY if
- * too many calls are in progress. */
+/* Forwards a request to the admin process. The request fails immediately if it is unauthorized or
+ * too large. It fails with NK_BUSY if too many calls are in progress. */
 void admin_proxy_accept(struct admin_proxy *proxy, struct gateway_request *request,
                         uint64_t now_us);
 

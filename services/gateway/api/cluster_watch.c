@@ -22,7 +22,7 @@ struct cluster_watches {
     /* The cluster state at `epoch`, or NULL before the first view. It is borrowed. */
     const struct nk_cluster *cluster;
 
-    /* The view that was packed last. It is reused for subscribers with the same address and
+    /* The most recently serialized view. It is reused for subscribers with the same address and
      * route. */
     struct nk_buf view;
     char view_address[256];
@@ -137,8 +137,8 @@ void cluster_watches_targets_json(struct cluster_watches *watches,
     nk_cluster_json_set_host(out, client->host_header);
 }
 
-/* Sends the current view. A subscriber that received a later epoch from another gateway gets no
- * update until this gateway has passed that epoch. */
+/* Sends the current view. If the subscriber has already received a later epoch from another
+ * gateway, no update is sent until this gateway's epoch exceeds the subscriber's. */
 static void send_view(struct cluster_watches *watches, struct gateway_watch *watch)
 {
     if (watches->epoch <= watch->epoch) {

@@ -32,8 +32,9 @@ void cluster_watches_remove(struct cluster_watches *watches, struct gateway_watc
 struct gateway_watch *cluster_watches_next(const struct cluster_watches *watches,
                                            const struct gateway_watch *watch);
 
-/* Rebuilds the view and sends it to every watch with an older epoch. The cluster is borrowed, so
- * this function must be called after each change to it and before the next cluster_watches_add. */
+/* Rebuilds the view and sends it to every watch with an older epoch. `cluster` is borrowed, so the
+ * caller must call this function after every change to the cluster state, before the next call to
+ * cluster_watches_add. */
 void cluster_watches_publish(struct cluster_watches *watches, const struct nk_cluster *cluster);
 
 /* These functions append the JSON body of /meta/cluster and /meta/targets, respectively, to `out`.

@@ -11,8 +11,9 @@
 #define CHECKS_MAX        ((size_t)16)
 #define REQUEST_BYTES_MAX ((size_t)(16 * NK_KIB))
 
-/* A check waits for a report that is already in flight, for a request that starts the link probes,
- * for the probes, and for two reports that show the progress of the followers. */
+/* The number of round trips allowed for a check. The check waits for a report that is already in
+ * flight, for the request that starts the link probes, for the probes themselves, and for two more
+ * reports that show the progress of the followers. */
 #define CHECK_ROUND_TRIPS 8
 
 #define REASON(name)      NORIKV__V1__SHARDS_AT_RISK__REASON__##name
@@ -152,8 +153,8 @@ static const char *find_unknown_node(const struct evidence *evidence,
     return NULL;
 }
 
-/* Returns the nodes that are absent or have replicas that are not following, without duplicates.
- * The caller frees the array; the strings belong to the registry. */
+/* Returns the IDs of the nodes that have not reported recently or that host lagging replicas,
+ * without duplicates. The caller must free the array. The strings are owned by the registry. */
 static char **list_lagging_nodes(const struct evidence *evidence,
                                  const struct cluster_health *health, size_t *out_count)
 {
@@ -206,7 +207,9 @@ static void pack_response(const struct evidence *evidence, const struct cluster_
     }
     response.ok = health->at_risk == 0;
     response.at_risk = listed;
-    /* A check succeeds as early as it can, so the slower nodes need not have reported yet. */
+    /* List the lagging nodes only on failure. A check succeeds as soon as enough nodes have
+     * reported, so a successful check could list healthy nodes that are merely slower to
+     * respond. */
     if (!response.ok) {
         response.lagging_nodes = list_lagging_nodes(evidence, health, &response.n_lagging_nodes);
     }

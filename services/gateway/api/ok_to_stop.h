@@ -1,11 +1,14 @@
 #pragma once
 
-/* Serves GATEWAY_OP_OK_TO_STOP (Admin.OkToStop).
+/* Implements GATEWAY_OP_OK_TO_STOP (Admin.OkToStop), which checks whether nodes can be stopped
+ * safely.
  *
- * A check counts only evidence from after its request arrived. While any check is pending, the
- * gateway polls the shardhosts rapidly and asks them to probe their links. A check succeeds as soon
- * as the evidence proves that every shard keeps its quorum, and it fails if the evidence does not
- * prove that within a time limit. All functions must be called on the event loop thread. */
+ * A check uses only shardhost reports that were produced after the request arrived. While any check
+ * is pending, the gateway polls the shardhosts frequently and requests that they probe their
+ * network links. A check succeeds as soon as the reports show that every shard would keep its
+ * quorum, and fails if they do not show this before the timeout.
+ *
+ * All functions must be called on the event loop thread. */
 
 #include "services/gateway/auth/authorizer.h"
 #include "services/gateway/health/evidence.h"
@@ -13,11 +16,12 @@
 struct ok_to_stop;
 
 struct ok_to_stop_options {
-    /* Both are borrowed until ok_to_stop_close. */
+    /* These pointers are borrowed until ok_to_stop_close. */
     struct gateway_authorizer *authorizer;
     const struct evidence *evidence;
 
-    /* How long a check waits for evidence before it responds that the nodes must not stop. */
+    /* How long a check waits for shardhost reports before it responds that it is unsafe to stop the
+     * nodes. */
     uint64_t timeout_us;
 
     /* The minimum time between two evaluations of one check. */
@@ -45,6 +49,7 @@ void ok_to_stop_abort_all(struct ok_to_stop *checks);
 
 bool ok_to_stop_pending(const struct ok_to_stop *checks);
 
-/* Evaluates the checks that are due. `upgrading` is true if any shardhost runs a release that sends
- * no reports. Returns the time of the next evaluation, or UINT64_MAX. */
+/* Evaluates the checks that are due. `upgrading` is true if any shardhost runs an older release
+ * that does not send replication reports. Returns the time of the next evaluation, or UINT64_MAX if
+ * no check is pending. */
 uint64_t ok_to_stop_tick(struct ok_to_stop *checks, bool upgrading, uint64_t now_us);

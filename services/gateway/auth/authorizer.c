@@ -38,7 +38,7 @@ struct gateway_authorizer {
     /* Incremented whenever an authorization decision may have changed. */
     uint64_t generation;
 
-    /* Whether the table was current at the last tick. */
+    /* Whether the user table was up to date at the last tick. */
     bool current;
 
     /* The version of the record from which the table was built. */
@@ -83,8 +83,8 @@ static void publish_user_table(struct gateway_authorizer *authorizer,
     authorizer->generation++;
 }
 
-/* Selects the key to poll. The admin state holds the users until it records that they have moved to
- * their own key. */
+/* Selects the key from which the user list is polled. The list is stored in the admin state until
+ * it has been migrated to a separate key, which the admin state then records. */
 static void select_users_source(struct gateway_authorizer *authorizer, bool users_moved)
 {
     const char *key = users_moved ? NK_USERS_KEY : NK_ADMIN_STATE_KEY;
@@ -365,9 +365,9 @@ static void append_user_permissions(struct nk_bytes message, struct nk_text *tex
 }
 
 /* Formats a call for the audit log, such as "AddUser alice admin=1" or "FlushShard 3", and
- * determines the permission that it requires. The last occurrence of a field wins. Returns false if
- * the message is malformed, because the admin process might then decode a different subject than
- * the one logged. */
+ * determines the permission that the call requires. If a field is repeated, its last value is used.
+ * Returns false if the message is malformed, because the admin process might then act on a
+ * different user or shard than the audit log records. */
 static bool describe_admin_call(const struct gateway_authorizer *authorizer,
                                 const struct gateway_request *request,
                                 enum gateway_permission *out_permission, struct nk_text *text)
@@ -412,7 +412,7 @@ enum nk_err gateway_authorizer_check_admin(struct gateway_authorizer *authorizer
         return NK_INVALID;
     }
 
-    /* Like other views of the cluster, a status query is not audited. */
+    /* Status queries are not audited, like other requests that only view the cluster. */
     if (err == NK_OK && check.permission != GATEWAY_PERMISSION_VIEW) {
         bool anonymous = strcmp(check.user, NK_USER_ANONYMOUS) == 0;
         request->user = anonymous ? 0 : nk_xxh64(nk_bytes_of_string(check.user), 0);
@@ -425,9 +425,10 @@ enum nk_err gateway_authorizer_check_admin(struct gateway_authorizer *authorizer
     return err;
 }
 
-/* Overrides the idempotency key by appending the field again, because the last occurrence wins. The
- * new key is the byte 0xFF followed by a hash of the user name and the original key. A client
- * cannot forge such a key, because 0xFF is not valid UTF-8. */
+/* Scopes the idempotency key to the user. The field is appended to the message a second time,
+ * because protobuf parsers use the last occurrence of a field. The new key is the byte 0xFF
+ * followed by a hash of the user name and the original key. A client cannot forge such a key,
+ * because 0xFF is not valid UTF-8. */
 static void replace_idempotency_key(struct gateway_request *request, const char *user,
                                     struct nk_bytes key)
 {

@@ -32,8 +32,8 @@ bool gateway_authorizer_is_current(const struct gateway_authorizer *authorizer);
 /* Returns whether the user list has never been loaded. Thread-safe. */
 bool gateway_authorizer_is_loading(const struct gateway_authorizer *authorizer);
 
-/* Returns whether authorizing the caller requires the user list. The credentials of the built-in
- * users do not. Thread-safe. */
+/* Returns whether the user list is needed to authorize the caller. The list is not needed for the
+ * built-in users. Thread-safe. */
 bool gateway_authorizer_needs_users(const struct gateway_authorizer *authorizer,
                                     const struct gateway_caller *caller);
 

@@ -14,7 +14,8 @@ struct table {
     struct gateway_user users[];
 };
 
-/* Hashes a certificate name. The input contains a space, so it cannot equal a token. */
+/* Hashes a certificate name. The hashed string contains a space, so it cannot collide with a
+ * token. */
 static void hash_certificate(const char *name, uint8_t out_credential[NK_TOKEN_HASH_BYTES])
 {
     char text[NK_USER_NAME_BYTES_MAX + sizeof "certificate "];

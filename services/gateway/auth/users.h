@@ -19,9 +19,9 @@ struct gateway_user {
     uint32_t grants_bytes;
 };
 
-/* Writes the table to `out`, which must be empty. Invalid users are skipped. If credentials are
- * `required`, the anonymous user has no permissions. Otherwise it is an administrator unless
- * `users` defines it. */
+/* Writes the table to `out`, which must be empty. Invalid users are skipped. If `required` is set,
+ * the anonymous user has no permissions. Otherwise, the anonymous user is an administrator unless
+ * `users` contains an entry for that user. */
 void gateway_users_build(Norikv__V1__User *const *users, size_t count, bool required,
                          struct nk_buf *out);
 

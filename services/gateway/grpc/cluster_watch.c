@@ -48,9 +48,9 @@ void rpc_cluster_watch_start(struct gateway_grpc *frontend, grpc_call *grpc_call
     rpc_receive_message(grpc_call, &call->payload, &call->received_tag);
 }
 
-/* Copies the :authority header, or writes an empty string if it is not a valid address. The port
- * may be missing. In that case the client library used its default port, and it will do the same
- * for an address in the view. */
+/* Copies the :authority header, or writes an empty string if the header is not a valid address. The
+ * port may be missing if the client library used its default port. The library then also uses that
+ * port for any address in the view that lacks a port. */
 static void read_authority(struct nk_bytes authority, char out_address[NK_ADDRESS_BYTES_MAX + 1])
 {
     char with_port[NK_ADDRESS_BYTES_MAX + 1];

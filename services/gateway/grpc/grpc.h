@@ -13,8 +13,8 @@
 
 struct gateway_grpc;
 
-/* Health watches and reflection streams are limited to a share of `inflight_max`, because they
- * require no credentials. */
+/* Health watches and reflection streams require no credentials, so they may use only a fraction of
+ * `inflight_max`. */
 #define GATEWAY_GRPC_PUBLIC_STREAMS_MAX ((size_t)2048)
 
 struct gateway_grpc_options {

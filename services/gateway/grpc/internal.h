@@ -88,7 +88,8 @@ struct gateway_grpc {
     /* The number of open streams that require no credentials. They are included in `open_count`. */
     size_t public_count;
 
-    /* Maps an IP address to its share of `public_count`, which is stored in the pointer value. */
+    /* Maps each client IP address to its number of open unauthenticated streams. The count is
+     * stored in the pointer value. */
     struct nk_host_table public_by_host;
     struct nk_list free_calls;
     size_t free_count;

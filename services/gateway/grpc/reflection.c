@@ -168,7 +168,8 @@ static void status_sent(struct rpc_tag *tag, bool ok)
 
 static void reflection_closed(struct rpc_tag *tag, bool ok)
 {
-    /* This operation always succeeds. The pending receive or send fails and finishes the stream. */
+    /* The close operation always succeeds. The stream is finished when its pending receive or send
+     * fails. */
     (void)ok;
     release_if_done(NK_CONTAINER_OF(tag, struct reflection_stream, closed_tag));
 }

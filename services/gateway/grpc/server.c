@@ -57,8 +57,8 @@
  * immediately, but gRPC reports nothing if the client dies in between. */
 #define PARTIAL_CALL_TIMEOUT_MS 250
 
-/* The number of calls requested in advance per method, which is the largest burst that is accepted
- * without delay. */
+/* The number of calls to request from gRPC in advance for each method. A burst of up to this many
+ * calls is accepted without delay. */
 #define PREFETCH_MANY           64
 #define PREFETCH_FEW            4
 
@@ -156,8 +156,8 @@ void gateway_grpc_stop(struct gateway_grpc *frontend)
     if (atomic_exchange(&frontend->stopping, true)) {
         return;
     }
-    /* Hide new streams first, because after shutdown gRPC fails new calls with CANCELLED, which
-     * clients do not retry. */
+    /* Block new streams before shutting down, because gRPC would then fail new calls with
+     * CANCELLED, which clients do not retry. */
     connections_hide_new_streams();
     for (int ms = 0; ms < PARTIAL_CALL_TIMEOUT_MS &&
                      atomic_load(&frontend->arrived_count) < connections_stream_count();

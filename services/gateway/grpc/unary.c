@@ -132,8 +132,8 @@ static void call_done(struct gateway_request *request)
         call->hint.value = grpc_slice_from_copied_string(request->leader_hint);
         call->has_hint = true;
 
-        /* Omit a hint that is not a legal header value, because gRPC would reject the whole
-         * batch. */
+        /* Omit the leader hint if it is not a legal header value, because gRPC would reject the
+         * whole batch. */
         trailer = grpc_header_nonbin_value_is_legal(call->hint.value) ? &call->hint : NULL;
     }
     rpc_batch_send_status(&batch, request->err, request->err != NK_OK ? &text : NULL, trailer);

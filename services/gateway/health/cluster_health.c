@@ -4,8 +4,9 @@
 #include "common/base/injected_bug.h"
 #include "common/service/node_condition.h"
 
-/* The search for a quorum is exponential in the group's size. No group that the placement rules
- * produce exceeds this limit, and a group that does is considered at risk. */
+/* The search for a quorum takes time exponential in the group size, so the size is limited. The
+ * placement rules never produce a larger group. If a group does exceed the limit, it is reported as
+ * at risk. */
 #define SEARCH_MEMBERS_MAX (NK_REPLICAS_MAX + 1)
 
 /* A set of members of one group. Bit i stands for member i. */
@@ -15,7 +16,7 @@ struct store_view {
     /* The store's report, or NULL if there is no recent report. */
     const struct evidence_host *host;
 
-    /* The position of the first record with the same node ID. */
+    /* The index of the first registry record that has the same node ID as this store. */
     uint16_t node;
     bool stopping;
 };
@@ -25,15 +26,15 @@ struct evaluation {
     const struct health_query *query;
     struct cluster_health *health;
 
-    /* Evidence counts if its time is later than this. */
+    /* Reports with a timestamp at or before this time are ignored. */
     uint64_t cutoff_us;
     struct store_view *stores;
 
     /* A square matrix over evidence->hosts. Element (i, j) is set if host i has probed host j. */
     bool *probed;
 
-    /* For each node position, the number of shards that are safe now but would be at risk if that
-     * node also stopped. */
+    /* For each node, the number of shards that are currently safe but would be at risk if that node
+     * also stopped. */
     uint32_t *added_risk;
 };
 
@@ -46,7 +47,8 @@ struct group {
     member_set lost;
     member_set following;
 
-    /* The members to which each following member has a working link, including itself. */
+    /* For each member that is following the leader, the set of members to which it has a working
+     * link. The set includes the member itself. */
     member_set linked[EVIDENCE_MEMBERS_MAX];
 };
 
@@ -86,8 +88,8 @@ static void build_store_views(struct evaluation *evaluation)
     }
 }
 
-/* Builds the matrix of working links. A host lists only links that it considers working, so their
- * age matters only for `since_us`. */
+/* Builds the matrix of working links. A host reports only the links that it considers to be
+ * working, so the age of a link probe is checked only if the query sets `since_us`. */
 static void build_link_matrix(struct evaluation *evaluation)
 {
     const struct evidence *evidence = evaluation->evidence;
@@ -148,8 +150,9 @@ static bool has_recent_leader(const struct evaluation *evaluation,
     return leader != NULL && leader->reported_us <= shard->reported_us + transfer_us;
 }
 
-/* Returns the time as of which a follower of the shard must be caught up. A slow link moves this
- * time back, but never to before the start of an ok-to-stop check. */
+/* Returns the progress cutoff for a follower. To be considered caught up, the follower must have
+ * persisted all entries that the leader had at this time. The cutoff is earlier for a slow link,
+ * but never precedes the start of an ok-to-stop check. */
 static uint64_t progress_cutoff_us(const struct evaluation *evaluation, uint32_t id,
                                    uint64_t follower)
 {
@@ -210,8 +213,8 @@ static void build_group(const struct evaluation *evaluation, uint32_t id, struct
     }
 }
 
-/* A group with up to two replicas has one voter, so its learner counts as a replica. In a larger
- * group, a learner is a replica that is still being added. */
+/* A group with at most two replicas has only one voter, so its learner is counted as a full
+ * replica. In a larger group, a learner is still being added and is not counted. */
 static bool is_fully_replicated(const struct group *group)
 {
     member_set replicas = group->new_voters | (group->expected_replicas <= 2 ? group->learners : 0);
@@ -226,8 +229,8 @@ static bool is_majority(member_set members, member_set voters)
     return 2 * set_size(members & voters) > set_size(voters);
 }
 
-/* Returns whether the members are a majority in both halves of the configuration, and also among
- * the voters of a future configuration. */
+/* Returns whether `members` form a majority of the old voters, the new voters and
+ * `future_voters`. */
 static bool is_quorum(const struct group *group, member_set members, member_set future_voters)
 {
     return is_majority(members, group->old_voters) && is_majority(members, group->new_voters) &&
@@ -244,7 +247,8 @@ static bool is_fully_linked(const struct group *group, member_set members)
     return true;
 }
 
-/* Returns whether some subset of `remaining` is a quorum whose members are all linked. */
+/* Returns whether some subset of `remaining` forms a quorum in which every pair of members has a
+ * working link. */
 static bool has_linked_quorum(const struct group *group, member_set remaining,
                               member_set future_voters)
 {
@@ -256,9 +260,10 @@ static bool has_linked_quorum(const struct group *group, member_set remaining,
     return false;
 }
 
-/* Checks the changes that a leader makes without further input (common/placement): it evicts lost
- * voters, promotes any subset of the learners unless the result would be two voters, and completes
- * a move by exchanging any voter for a surplus learner. */
+/* Returns whether `remaining` keeps a quorum after each membership change that the leader may start
+ * automatically (see common/placement). The leader may remove voters that have lost their data,
+ * promote any subset of the learners unless the result would be two voters, or complete a replica
+ * move by replacing any voter with a surplus learner. */
 static bool survives_membership_changes(const struct group *group, member_set remaining)
 {
     member_set voters = group->new_voters & ~group->lost;
@@ -335,9 +340,9 @@ static bool has_live_replica(const struct evaluation *evaluation,
     return false;
 }
 
-/* A group below its replication factor may grow onto a stopping node before that node stops, even
- * if the node has not joined the cluster yet. Each such replica would enlarge the quorum, so it is
- * added to the group as a learner that is not following. */
+/* If a group is below its replication factor, it may add a replica on a node that is about to stop,
+ * even if that node has not joined the cluster yet. Each such replica would increase the quorum
+ * size, so this function models it as a learner that is not following the leader. */
 static void add_possible_learners(const struct evaluation *evaluation, uint32_t id,
                                   struct group *group)
 {

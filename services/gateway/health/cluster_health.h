@@ -14,20 +14,20 @@
 
 #include "services/gateway/health/evidence.h"
 
-/* Evidence that is older than this is stale. While the gateway's links are congested, the limit
- * grows by twice the congestion allowance, because a follower's progress takes two reports. */
+/* Reports older than this are stale. While the gateway's links are congested, the limit is extended
+ * by twice `congestion_us`, because two reports are needed to observe a follower's progress. */
 #define HEALTH_STALE_US                    (5 * NK_US_PER_SEC)
 
-/* On a distant network, the limit also grows by this many round trips. */
+/* On a high-latency network, the staleness limit is also extended by this many round trips. */
 #define HEALTH_STALE_ROUND_TRIPS           4
 
-/* A follower may lag by twice the delay that its leader's host has measured on its links, counted
- * up to this value. */
+/* A follower may lag by twice the link delay that the leader's host has measured. The measured
+ * delay is capped at this value. */
 #define HEALTH_LINK_DELAY_US_MAX           (5 * NK_US_PER_SEC)
 
-/* How long a leader's report remains valid after its host has stopped listing the shard. This
- * covers a leader transfer, during which neither host lists it. The transfer and the new leader's
- * report add several round trips. */
+/* How long a leader's report remains valid after its host has stopped reporting the shard. During a
+ * leadership transfer, neither the old nor the new leader reports the shard. The period is extended
+ * by several round trips to allow for the transfer and the new leader's first report. */
 #define HEALTH_LEADER_TRANSFER_US          (1500 * NK_US_PER_MS)
 #define HEALTH_LEADER_TRANSFER_ROUND_TRIPS 4
 
@@ -45,7 +45,7 @@ enum shard_risk {
     /* No leader has reported recently. */
     SHARD_RISK_NO_LEADER,
 
-    /* The remaining voters that are following do not form a quorum. */
+    /* The remaining voters that are following the leader do not form a quorum. */
     SHARD_RISK_NO_QUORUM,
 
     /* The remaining voters form a quorum, but no quorum has working links between all of its
@@ -60,10 +60,11 @@ enum shard_risk {
 struct health_query {
     uint64_t now_us;
 
-    /* If nonzero, only reports, probes and replication progress from after this time count. */
+    /* If nonzero, reports, probes and replication progress from before this time are ignored. */
     uint64_t since_us;
 
-    /* The nodes that are about to stop. Every store of such a node stops, even a replaced one. */
+    /* The nodes that are about to stop. All stores of these nodes are assumed to stop, including
+     * stores that have been replaced. */
     const char *const *stopping;
     size_t stopping_count;
 };
@@ -79,19 +80,21 @@ struct store_health {
     /* Whether the store has a recent report. */
     bool reporting;
 
-    /* The number of the store's replicas that are following and not following, respectively. Only
-     * shards that have a leader are counted. */
+    /* The number of replicas on this store that are and are not following their leader,
+     * respectively. Shards without a leader are not counted. */
     uint32_t following;
     uint32_t not_following;
 
-    /* The total number of entries by which the store's replicas are behind their leaders. It is
-     * only informational, because health measures lag in time. */
+    /* The total number of entries by which the store's replicas lag behind their leaders. This
+     * value is only informational, because health checks measure lag in time rather than in
+     * entries. */
     uint64_t lag_entries;
 
     /* The number of shards that would be at risk if the store's node stopped as well. */
     uint32_t shards_at_risk;
 
-    /* The number of reporting stores in service to which this store has no working link. */
+    /* The number of other stores to which this store has no working link. Only stores that are in
+     * service and have reported recently are counted. */
     uint32_t links_down;
 };
 
@@ -108,14 +111,14 @@ struct cluster_health {
     uint32_t under_replicated;
     uint32_t unreported;
 
-    /* The number of shards with only one replica that is following. */
+    /* The number of shards that have only one up-to-date replica. */
     uint32_t single_copy;
 
-    /* The number of shards whose risk is not SHARD_RISK_NONE. The nodes in the query may stop if
-     * and only if it is 0. */
+    /* The number of shards whose risk is not SHARD_RISK_NONE. The nodes in the query can be stopped
+     * safely if and only if this number is 0. */
     uint32_t at_risk;
 
-    /* The highest number of shards that would be at risk if any one further node stopped. */
+    /* The maximum number of shards that would be at risk if one more node stopped. */
     uint32_t at_risk_if_a_node_fails;
 
     /* The number of stores in service that have no recent report. */
@@ -123,8 +126,9 @@ struct cluster_health {
     bool links_down;
 };
 
-/* Evaluates the evidence. The caller must release the result with cluster_health_deinit. Without a
- * registry, every shard is unreported and at risk. */
+/* Computes the cluster's health from the stored reports. The caller must release the result with
+ * cluster_health_deinit. If no registry has been received, every shard is considered unreported and
+ * at risk. */
 void cluster_health_evaluate(const struct evidence *evidence, const struct health_query *query,
                              struct cluster_health *out_health);
 

@@ -8,8 +8,8 @@
  * that clock runs slower than the gateway's. */
 #define DRIFT_DIVISOR  8
 
-/* How long a term outranks lower terms without being reported again. The limit prevents one false
- * report from hiding a shard permanently. */
+/* How long reports with a lower term are ignored after a higher term was last reported. The limit
+ * prevents a single incorrect report from permanently masking a shard's real leader. */
 #define TERM_MEMORY_US (10 * NK_US_PER_SEC)
 
 #define ROLE_FLAGS     (~(uint32_t)EVIDENCE_FLAG(REPLICATING) % EVIDENCE_FLAG(LIMIT))
@@ -117,7 +117,8 @@ static bool update_registry(struct evidence *evidence, struct nk_bytes bytes)
         nk_cluster_registry_deinit(&registry);
         return valid;
     }
-    /* Shards refer to stores by position, which only a recovery of the system shard can change. */
+    /* Shard records refer to stores by their index in the registry. These indexes change only after
+     * a recovery of the system shard, in which case the records must be discarded. */
     bool extends = registry.store_count >= old->store_count;
     for (size_t i = 0; extends && i < old->store_count; i++) {
         extends = registry.stores[i].store == old->stores[i].store;
@@ -144,7 +145,8 @@ static void record_host(struct evidence *evidence, const char *node_id,
     };
     (void)snprintf(host.node_id, sizeof host.node_id, "%s", node_id);
     for (size_t i = 0; i < host.link_count; i++) {
-        /* The report was produced after `request_sent_us`, so the result is a lower bound. */
+        /* The report was produced after `request_sent_us`, so subtracting the age from that time
+         * gives a lower bound on the time of the probe. */
         uint64_t age_us = nk_min_u64(report->link_age_us[i], report->request_sent_us);
         age_us = nk_min_u64(age_us + age_us / DRIFT_DIVISOR, report->request_sent_us);
         host.links[i] = (struct evidence_link){
@@ -172,8 +174,8 @@ static void track_progress(struct evidence_member *member, uint64_t last_index, 
     }
 }
 
-/* Stores group number `group` of the report, whose members start at `first`. `positions` maps the
- * report's table of stores to the registry. */
+/* Stores the Raft group at index `group` of the report. Its members start at index `first`.
+ * `positions` maps the report's store indexes to registry indexes. */
 static void record_group(struct evidence_shard *shard, const replication_report *report,
                          size_t group, size_t first, const uint16_t *positions)
 {
@@ -184,7 +186,8 @@ static void record_group(struct evidence_shard *shard, const replication_report 
         unchanged = shard->members[i].store == positions[members[i] / EVIDENCE_FLAG(LIMIT)] &&
                     ((shard->members[i].flags ^ members[i]) & ROLE_FLAGS) == 0;
     }
-    /* Earlier progress does not prove that a member has the entry with the new configuration. */
+    /* Reset the members' progress after a configuration change, because earlier progress does not
+     * show that a member has persisted the new configuration entry. */
     if (!unchanged) {
         nk_free(shard->members);
         shard->members = nk_alloc_zero(count, sizeof *shard->members);
@@ -194,7 +197,8 @@ static void record_group(struct evidence_shard *shard, const replication_report 
         struct evidence_member *member = &shard->members[i];
         member->store = positions[members[i] / EVIDENCE_FLAG(LIMIT)];
         member->flags = (uint8_t)(members[i] % EVIDENCE_FLAG(LIMIT));
-        /* A new leader may have discarded the uncommitted end of the previous leader's log. */
+        /* A new leader may have discarded uncommitted entries at the end of the previous leader's
+         * log. */
         member->target_index = nk_min_u64(member->target_index, report->last_index[group]);
         track_progress(member, report->last_index[group], report->member_lag[first + i],
                        report->request_sent_us);

@@ -1,20 +1,20 @@
 #pragma once
 
-/* The evidence from which a gateway computes the cluster's health: the newest registry, the last
- * report of each shardhost, and the last report of each shard's leader.
+/* Stores the inputs from which a gateway computes the cluster's health: the newest registry, the
+ * last report from each shardhost, and the last report from each shard's leader. This module
+ * validates and stores the reports, and cluster_health.h interprets them. It performs no I/O.
  *
- * This module validates and stores reports; cluster_health.h interprets them. It performs no I/O.
- * Every time is a lower bound on the gateway's monotonic clock, in microseconds, so evidence is
- * never older than its timestamp. A time of 0 means that there is no evidence. Callers may read
- * the structs, but only these functions modify them. */
+ * Timestamps are in microseconds on the gateway's monotonic clock. Each timestamp is a lower bound,
+ * so the information is never older than its timestamp indicates. A timestamp of 0 means that
+ * nothing has been reported. Callers may read the structs but must not modify them. */
 
 #include "common/cluster/cluster_registry.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 
-/* The largest number of members of a group, including both halves of a joint configuration. */
+/* The maximum number of members in a Raft group, including both halves of a joint configuration. */
 #define EVIDENCE_MEMBERS_MAX   ((size_t)16)
 
-/* The position of a store that the registry does not list. */
+/* The index used for a store that is not in the registry. */
 #define EVIDENCE_UNKNOWN_STORE UINT16_MAX
 
 #define EVIDENCE_FLAG(name)    ((uint8_t)NORIKV__INTERNAL__V1__MEMBER_FLAG__MEMBER_FLAG_##name)
@@ -25,7 +25,7 @@ struct evidence_link {
     /* When the last successful probe of the link started. */
     uint64_t probed_us;
 
-    /* How long the link has recently delayed the entries that the host sends. */
+    /* The recently measured delay of log entries that the host sends over this link. */
     uint64_t delay_us;
 };
 
@@ -63,8 +63,9 @@ struct evidence_member {
     /* The member has persisted every entry that the leader had at this time. */
     uint64_t caught_up_us;
 
-    /* A member under load is never exactly caught up. When it reaches `target_index`, which was the
-     * end of the leader's log at `target_us`, that time becomes `caught_up_us`. */
+    /* Under load, a member is always slightly behind the leader, so its progress is measured
+     * against a target. `target_index` is the leader's last log index at time `target_us`. When the
+     * member reaches that index, `caught_up_us` is set to `target_us`. */
     uint64_t target_index;
     uint64_t target_us;
 };
@@ -82,13 +83,16 @@ struct evidence_shard {
 struct evidence {
     uint32_t total_shards;
 
-    /* The longest round-trip time between the gateway and a shardhost. The owner updates it. */
+    /* The longest round-trip time between the gateway and a shardhost. The caller keeps this field
+     * up to date. */
     uint64_t round_trip_us;
 
-    /* The allowance for a congested link (rpc_client.h). The owner updates it. */
+    /* The extra time added to timeouts while links are congested (see rpc_client.h). The caller
+     * keeps this field up to date. */
     uint64_t congestion_us;
 
-    /* A summary of the newest version that any host has reported. It has no stores until then. */
+    /* A summary of the newest registry that any host has reported. It is empty until the first
+     * registry is received. */
     struct nk_cluster_registry registry;
     struct evidence_host *hosts;
     size_t host_count;
@@ -107,9 +111,10 @@ NK_MUST_CHECK bool evidence_add_report(struct evidence *evidence, const char *no
                                        const Norikv__Internal__V1__ReplicationReport *report,
                                        uint64_t now_us);
 
-/* Discards the report of a node, if any, because its shardhost no longer responds. */
+/* Discards a node's report, if any. Called when the node's shardhost stops responding. */
 void evidence_forget_host(struct evidence *evidence, const char *node_id);
 
-/* Returns the last report of a node, or NULL. It is valid until the evidence changes. */
+/* Returns the last report from a node, or NULL. The pointer is valid until `evidence` is
+ * modified. */
 const struct evidence_host *evidence_find_host(const struct evidence *evidence,
                                                const char *node_id);

@@ -111,7 +111,7 @@ void health_events_observe(struct health_events *events,
         end_episode(events, &events->unavailable, "all shards available", available, now_us);
     }
 
-    /* The failure of a further node is a new event. */
+    /* Log a new event if an additional node fails. */
     bool persisted =
         has_persisted(events, &events->under_replicated, replication->under_replicated > 0, now_us);
     bool is_new = !events->under_replicated.logged ||

@@ -1,8 +1,10 @@
 #pragma once
 
-/* Logs changes in the cluster's redundancy and availability, with one summary line for each event
- * however many shards it affects. A state is logged once it has lasted for a second, so a normal
- * election produces no line. All functions must be called on the event loop thread. */
+/* Logs changes in the cluster's redundancy and availability. Each event produces one summary line,
+ * regardless of how many shards it affects. A state is logged only after it has lasted for one
+ * second, so normal elections are not logged.
+ *
+ * All functions must be called on the event loop thread. */
 
 #include "common/env/log.h"
 #include "common/service/health.h"

@@ -10,11 +10,12 @@
 #include "services/gateway/health/health_events.h"
 #include "services/gateway/request/utf8.h"
 
-/* Evidence becomes stale without any event, so it is evaluated at least this often. */
+/* Reports become stale over time without triggering an event, so health is reevaluated at least
+ * this often. */
 #define EVALUATION_INTERVAL_MAX_US (2 * NK_US_PER_SEC)
 
-/* The minimum interval between evaluations is one millisecond per this many shards, which bounds
- * their share of the event loop's time. */
+/* The minimum interval between evaluations is the number of shards divided by this value, in
+ * milliseconds. This bounds the fraction of event loop time that evaluations use. */
 #define SHARDS_PER_MS              128
 
 /* The state of a shard according to the routing table and gossip. */
@@ -44,7 +45,7 @@ struct health_monitor {
     /* total_shards + 1 entries. The last entry is the system shard. */
     struct shard_route *routes;
 
-    /* The nodes that gossip lists, followed by the registered nodes that it does not list. */
+    /* The nodes known to gossip, followed by the registered nodes that are unknown to gossip. */
     struct nk_health_node nodes[NK_HEALTH_NODES_MAX];
     size_t listed_count;
     size_t node_count;
@@ -59,7 +60,7 @@ struct health_monitor {
     /* Set once gossip has listed a shardhost that belongs to a cluster. */
     bool bootstrapped;
 
-    /* Set while gossip lists live shardhosts, but none that belongs to a cluster. */
+    /* Set while gossip reports live shardhosts but none of them has joined a cluster. */
     bool awaiting_bootstrap;
 
     /* Set if the gRPC port has stopped sending heartbeats. */
@@ -70,7 +71,7 @@ struct health_monitor {
     bool registered;
     bool stopping;
 
-    /* Set if the evidence or the routes have changed since `evaluated_us`. */
+    /* Set if the reports or the routes have changed since `evaluated_us`. */
     bool changed;
     uint64_t evaluated_us;
 
@@ -176,7 +177,8 @@ static bool is_node_reachable(const struct gateway_router *router, const char *n
     return number != GATEWAY_NODE_NONE && gateway_router_node(router, number)->reachable;
 }
 
-/* Replaces the list of nodes. A node keeps its description for as long as it responds. */
+/* Replaces the list of nodes. The details that a node has reported, such as its free disk space,
+ * are preserved as long as the node is reachable. */
 static void update_nodes(struct health_monitor *monitor, const struct nk_cluster *cluster,
                          const struct gateway_router *router)
 {
@@ -369,9 +371,10 @@ void health_monitor_stop(struct health_monitor *monitor)
 
 /* ---- Results ---- */
 
-/* Updates the rows of /health and counts the shards by state. A shard without a report is
- * unavailable if the gateway cannot route to a leader either; otherwise its state is unknown. A
- * 0.5.0 cluster has no groups for unused shards, so those shards are unknown as well. */
+/* Updates the per-shard entries of /health and counts the shards by state. If a shard has no report
+ * and the gateway has no route to its leader, the shard is unavailable. If it has a route but no
+ * report, its state is unknown. A 0.5.0 cluster has no Raft groups for unused shards, so the state
+ * of those shards is also unknown. */
 static struct nk_health_replication publish_shards(struct health_monitor *monitor,
                                                    const struct cluster_health *health)
 {
@@ -407,7 +410,8 @@ static struct nk_health_replication publish_shards(struct health_monitor *monito
     return summary;
 }
 
-/* Returns whether the node has a replaced store, or runs a store whose join is not committed. */
+/* Returns whether the registry lists a replaced store for this node, or the node is running a store
+ * that has not been added to the registry yet. */
 static bool needs_previous_store(const struct evidence *evidence,
                                  const struct nk_store_record *current)
 {
@@ -471,7 +475,7 @@ static bool is_leaderless(const struct health_monitor *monitor)
     return bootstrapped;
 }
 
-/* Selects the status and its reason. Causes come before their consequences. */
+/* Selects the health status and its reason. Root causes take precedence over their symptoms. */
 static void select_status(struct health_monitor *monitor, const struct cluster_health *health,
                           const struct nk_health_replication *summary)
 {
@@ -554,7 +558,8 @@ static const char *not_ready_reason(const struct health_monitor *monitor)
         return "";
     }
 
-    /* Before bootstrap, the missing shardhosts and users are only symptoms. */
+    /* Before bootstrap, shardhosts and the user list are expected to be missing, so report the
+     * pending bootstrap instead. */
     if (monitor->awaiting_bootstrap) {
         return "not-bootstrapped";
     }

@@ -30,20 +30,22 @@ size_t health_monitor_update_routes(struct health_monitor *monitor,
 bool health_monitor_add_report(struct health_monitor *monitor, const char *node_id,
                                struct nk_bytes message, uint64_t now_us);
 
-/* Returns the stored evidence. The pointer is valid until health_monitor_close. */
+/* Returns the stored reports. The pointer is valid until health_monitor_close. */
 const struct evidence *health_monitor_evidence(const struct health_monitor *monitor);
 
 /* Returns whether the cluster has no registry because an upgrade from 0.5.0 is in progress. */
 bool health_monitor_upgrading(const struct health_monitor *monitor);
 
-/* Records the longest round-trip time to a shardhost, by which some time limits are extended. */
+/* Records the longest round-trip time to a shardhost. Some timeouts are extended in proportion to
+ * this value. */
 void health_monitor_set_round_trip(struct health_monitor *monitor, uint64_t round_trip_us);
 
-/* Records the allowance for congested links, by which reports remain valid for longer. */
+/* Records the extra time to allow for congested links. Reports remain valid for longer while this
+ * value is nonzero. */
 void health_monitor_set_congestion(struct health_monitor *monitor, uint64_t congestion_us);
 
-/* Records whether the cluster has bootstrapped. Until it has, /health and /readyz name the seeds
- * that are missing. */
+/* Records whether the cluster has bootstrapped. Before bootstrap, /health and /readyz list the
+ * missing seed nodes. */
 void health_monitor_update_bootstrap(struct health_monitor *monitor,
                                      const struct nk_cluster *cluster);
 
@@ -52,6 +54,7 @@ void health_monitor_set_port_healthy(struct health_monitor *monitor, bool health
 void health_monitor_set_users_current(struct health_monitor *monitor, bool current);
 void health_monitor_stop(struct health_monitor *monitor);
 
-/* Evaluates the evidence if it has changed or aged, and publishes the result. `registered` is true
- * if the gateway is registered with gossip. Must be called on every tick. */
+/* Reevaluates the cluster's health if the reports have changed or the last evaluation is too old,
+ * and publishes the result. `registered` is true if the gateway is registered with gossip. Must be
+ * called on every tick. */
 void health_monitor_publish(struct health_monitor *monitor, bool registered, uint64_t now_us);

@@ -1,5 +1,6 @@
-/* A call owns its request message, and owns the exchange until it responds. Client disconnects are
- * not detected, so a request runs until it completes or the configured request timeout expires. */
+/* A call owns its request message. It also owns the HTTP exchange until the response is sent.
+ * Client disconnects are not detected, so a request runs until it completes or the configured
+ * request timeout expires. */
 
 #include "services/gateway/http/call.h"
 

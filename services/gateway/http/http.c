@@ -49,8 +49,8 @@ static bool route_request(void *ctx, struct nk_http_exchange *exchange, size_t *
 }
 
 /* Validates the request line and headers, so that an invalid request is rejected before its body is
- * read. The result is discarded and serve_request parses the request again, which is cheaper
- * than managing its lifetime across a client disconnect. */
+ * read. The parsed request is discarded, and serve_request parses it again. This is cheaper than
+ * keeping the parsed request and releasing it if the client disconnects. */
 static bool begin_kv_request(struct gateway *gateway, struct nk_http_exchange *exchange,
                              size_t *out_body_max)
 {

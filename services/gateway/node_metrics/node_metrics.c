@@ -55,7 +55,7 @@ struct scrape {
     struct nk_http_exchange *exchange;
     enum nk_metrics_format format;
 
-    /* Element 0 holds the gateway's own metrics and has no transfer. */
+    /* Element 0 holds the gateway's own metrics, which need no HTTP request. */
     struct role_scrape role_scrapes[ROLE_COUNT];
 
     /* The number of transfers in progress. */

@@ -25,9 +25,9 @@ enum gateway_retry_class {
     /* Repeating the request has no additional effect. */
     GATEWAY_RETRY_IDEMPOTENT,
 
-    /* The request may be repeated only with a key or token that lets the receiver detect the
-     * duplicate. Clients supply the idempotency key of a write, and the admin proxy adds a token to
-     * every call. */
+    /* The request may be repeated only if it has a key or token that lets the receiver detect
+     * duplicates. For a write, the client supplies an idempotency key. For an Admin call, the admin
+     * proxy adds a token. */
     GATEWAY_RETRY_NEEDS_KEY,
 };
 
@@ -64,7 +64,8 @@ enum gateway_routing {
     /* The request goes to the shard that owns its key. */
     GATEWAY_ROUTE_KEY,
 
-    /* The request goes to the shard that it names, or to shard 0 if it has no message. */
+    /* The request is sent to the shard specified in its message, or to shard 0 if it has no
+     * message. */
     GATEWAY_ROUTE_SHARD,
 
     /* Any shardhost can serve the request, so it goes to the first shard that has a leader. */

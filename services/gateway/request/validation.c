@@ -56,7 +56,7 @@ enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes messa
     if (err != NK_OK) {
         return err;
     }
-    /* Reject NUL bytes, because two different keys would be equal when stored as C strings. */
+    /* Reject NUL bytes, because two different keys could otherwise compare equal as C strings. */
     if (!gateway_utf8_valid(request.idempotency_key) ||
         (request.idempotency_key.size > 0 &&
          memchr(request.idempotency_key.data, 0, request.idempotency_key.size) != NULL)) {

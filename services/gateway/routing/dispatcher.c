@@ -27,9 +27,10 @@
 /* An election or a new connection completes within this many round trips. */
 #define RECOVERY_ROUND_TRIPS 10
 
-/* The default deadline grows by this many round trips. On idle connections, TCP slow start takes
- * about eight round trips to deliver the largest value to the leader, and as many to the followers.
- * The part of a round trip that can occur on a LAN does not count. */
+/* The default deadline is extended by this many round trips. On an idle connection, TCP slow start
+ * takes about eight round trips to deliver the largest value to the leader, and another eight to
+ * deliver it to the followers. Only the round-trip time in excess of NK_LAN_ROUND_TRIP_US is
+ * counted. */
 #define DEADLINE_ROUND_TRIPS 16
 
 typedef Norikv__Internal__V1__ShardReplies shard_replies;
@@ -40,7 +41,7 @@ struct gateway_dispatcher {
     struct gateway_router *router;
     struct gateway_inflight inflight;
 
-    /* The target numbers of the client are the router's node numbers. */
+    /* The RPC client identifies its targets by the router's node numbers. */
     struct nk_rpc_client *rpc;
 
     /* Holds the most recently decoded request. */
@@ -54,12 +55,12 @@ struct gateway_dispatcher {
     struct nk_counter retries;
     struct nk_counter losses;
 
-    /* The effects of the frame that is being received. */
+    /* These flags record the changes caused by the frame that is currently being processed. */
     bool node_reconnected;
     bool leaders_announced;
 
-    /* The time of the first leader change whose outstanding requests have not been redirected yet,
-     * or 0 if there is no such change. */
+    /* The time of the earliest leader change for which outstanding requests have not been
+     * redirected yet, or 0 if there is no such change. */
     uint64_t leader_changed_us;
     bool stopping;
 };
@@ -281,8 +282,9 @@ static uint64_t default_timeout_us(const struct gateway_dispatcher *dispatcher)
            DEADLINE_ROUND_TRIPS * (round_trip_us - NK_LAN_ROUND_TRIP_US);
 }
 
-/* Gives a probe as much time as a client request if it may be waiting behind large messages,
- * because its shard is then slow rather than unavailable. Returns true if the deadline moved. */
+/* Extends a probe's deadline to the client request timeout if the probe may be queued behind large
+ * messages, because the shard is then slow rather than unavailable. Returns true if the deadline
+ * was extended. */
 static bool extend_queued_probe(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
     uint64_t deadline_us = entry->accepted_us + dispatcher->options.request_timeout_us;
@@ -472,8 +474,8 @@ static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway
         return;
     }
 
-    /* Keep a hint that names an unreachable node, because the client may be able to reach that
-     * node. */
+    /* Clear the hint only if it is being used. A hint for a node that this gateway cannot reach is
+     * retained, because the client may be able to reach that node. */
     if (target == entry->hint) {
         entry->hint = GATEWAY_NODE_NONE;
     }
@@ -482,9 +484,9 @@ static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway
 }
 
 /* Returns whether to fail a request before its deadline, so that the client has time to try a
- * gateway on the other side of a network partition. The timeout allows for an election or a process
- * restart. A shard with a single replica never fails early, because no other gateway could do
- * better. */
+ * gateway on the other side of a network partition. The request first waits long enough for an
+ * election or a process restart. Requests to a single-replica shard never fail early, because no
+ * other gateway could serve them either. */
 static bool should_fail_early(const struct gateway_dispatcher *dispatcher,
                               const struct gateway_entry *entry)
 {
@@ -581,9 +583,9 @@ static void retry_lost(struct gateway_dispatcher *dispatcher, struct gateway_ent
     retry_entry(dispatcher, entry, true);
 }
 
-/* Resends an outstanding request to another replica if it is safe to retry. Otherwise, the request
- * keeps waiting for its reply. Unless the link is `silent`, the request is resent only if its shard
- * now has a different leader. */
+/* Resends an outstanding request to another replica if retrying is safe. Otherwise, the request
+ * keeps waiting for its reply. `silent` means that the link has stopped responding. If `silent` is
+ * not set, the request is resent only if its shard has a new leader. */
 static void redirect_outstanding(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
                                  bool silent)
 {

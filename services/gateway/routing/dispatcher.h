@@ -18,8 +18,8 @@
 #include "services/gateway/routing/router.h"
 
 struct gateway_dispatcher_options {
-    /* The pointers are borrowed until the dispatcher is closed. `metrics` must not be rendered
-     * after that. */
+    /* These pointers are borrowed until the dispatcher is closed. `metrics` must not be rendered
+     * after the dispatcher is closed. */
     const struct nk_env *env;
     struct nk_registry *metrics;
     const char *node_id;
@@ -96,10 +96,11 @@ void gateway_dispatcher_reject_stopping(struct gateway_request *request);
 void gateway_dispatcher_fault(struct gateway_dispatcher *dispatcher, enum nk_err err,
                               const char *detail, struct nk_text *text);
 
-/* Return the routing table and the RPC client, which the dispatcher owns. */
+/* These functions return the routing table and the RPC client, both of which the dispatcher
+ * owns. */
 const struct gateway_router *gateway_dispatcher_router(const struct gateway_dispatcher *dispatcher);
 const struct nk_rpc_client *gateway_dispatcher_rpc(const struct gateway_dispatcher *dispatcher);
 
-/* Return the number of requests in flight and the total size of their messages. */
+/* These functions return the number of requests in flight and the total size of their messages. */
 size_t gateway_dispatcher_inflight_count(const struct gateway_dispatcher *dispatcher);
 size_t gateway_dispatcher_inflight_bytes(const struct gateway_dispatcher *dispatcher);

@@ -20,7 +20,8 @@ struct gateway_entry {
     /* The node in the heap of retry times. It is in the heap only while a retry is scheduled. */
     struct nk_heap_node retry;
 
-    /* Links a free entry into `unused`. The dispatcher may use it while the entry is in use. */
+    /* Links a free entry into `unused`. While the entry is in use, the dispatcher may use this link
+     * for its own lists. */
     struct nk_list place;
 
     /* The request, or NULL if the entry is free. */

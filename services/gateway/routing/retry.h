@@ -14,7 +14,7 @@ enum gateway_retry_decision {
     GATEWAY_DECISION_UNKNOWN,
 };
 
-/* The state of a request, apart from the result of its last attempt. */
+/* The retry state of a request, excluding the result of its last attempt. */
 struct gateway_retry_state {
     enum gateway_op op;
     bool has_idempotency_key;

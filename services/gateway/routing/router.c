@@ -330,8 +330,8 @@ static void sort_listed_nodes(struct gateway_router *router)
     }
 }
 
-/* Records the replicas of a shard. A replica on an unlisted node, or one that has lost its data, is
- * still a member of the group and counts toward the size of the quorum. */
+/* Records the replicas of a shard. A replica remains a member of the Raft group and counts toward
+ * the quorum size even if gossip does not list its node or the replica has lost its data. */
 static void update_replicas(struct gateway_router *router, const struct nk_cluster_shard *shard)
 {
     struct gateway_route *route = &router->routes[shard->shard];

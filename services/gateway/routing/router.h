@@ -8,8 +8,8 @@
 
 #define GATEWAY_NODE_NONE UINT32_MAX
 
-/* A shardhost. Its node number is stable while the node is listed by gossip or reachable, and for
- * one further update. */
+/* A shardhost. Its node number does not change while the node is listed by gossip or is reachable,
+ * and remains valid for one more update after that. */
 struct gateway_node {
     /* The ID is empty if the slot is free. */
     char node_id[65];
@@ -96,10 +96,12 @@ bool gateway_router_has_quorum(const struct gateway_router *router, uint32_t sha
 /* Returns the number of the node with the given ID, or GATEWAY_NODE_NONE. */
 uint32_t gateway_router_find(const struct gateway_router *router, const char *node_id);
 
-/* Returns the upper bound of the node numbers. A lower number may refer to a free slot. */
+/* Returns an exclusive upper bound on the node numbers. Numbers below the bound may refer to free
+ * slots. */
 uint32_t gateway_router_node_count(const struct gateway_router *router);
 
-/* Return a node or a route, which the router owns. The node or shard number must be in range. */
+/* These functions return a node or a route, which the router owns. The node or shard number must be
+ * in range. */
 const struct gateway_node *gateway_router_node(const struct gateway_router *router, uint32_t node);
 const struct gateway_route *gateway_router_route(const struct gateway_router *router,
                                                  uint32_t shard);

@@ -172,8 +172,8 @@ bool listener_is_healthy(void)
     if (next >= 0) {
         (void)close(next);
     }
-    /* Under load, clients may take every freed descriptor before this check sees it. The port is
-     * still healthy if it has accepted a connection since the previous check. */
+    /* Under load, new connections may consume every freed descriptor before this check runs. The
+     * port is still considered healthy if it has accepted a connection since the previous check. */
     unsigned served = atomic_load(&served_count);
     bool made_progress = served != previous_served_count;
     previous_served_count = served;
@@ -253,7 +253,8 @@ static void close_idlest_connection(int first, int limit)
 }
 
 /* Returns the time since the client last sent data, or 0 if `fd` is not an established gRPC
- * connection. An idle client that has not sent the HTTP/2 preface ranks above all other clients. */
+ * connection. If an idle client has not sent the HTTP/2 preface, the result is inflated so that its
+ * connection is closed first. */
 static uint64_t idle_time_ms(int fd)
 {
     struct tcp_info info = {0};

@@ -1,5 +1,6 @@
-/* gRPC does not report when it closes a connection. A host's closed connections are therefore swept
- * before a limit is enforced. Other stale entries are removed when their descriptors are reused. */
+/* gRPC does not report when it closes a connection. Before a limit is enforced against a host, the
+ * table is therefore swept for that host's closed connections. Other stale entries are removed when
+ * their descriptors are reused. */
 
 #include "services/gateway/grpc/compat/connections.h"
 
@@ -16,7 +17,8 @@
 
 #define CONNECTIONS_WITHOUT_CALLS_MAX ((size_t)1024)
 
-/* The stream memory limit of one host. It exceeds the gateway's limit on in-flight bytes. */
+/* The maximum stream memory per client host. The value is higher than the gateway's limit on
+ * in-flight bytes. */
 #define COST_BYTES_MAX                ((size_t)(320 * NK_MIB))
 #define SWEEP_US                      (100 * NK_US_PER_MS)
 
@@ -60,7 +62,8 @@ static struct {
     const struct gateway_grpc_options *options;
     struct nk_map by_fd;
 
-    /* Connections that no TLS session has claimed yet. */
+    /* The connections that have not been matched to a TLS session yet, indexed by ClientHello
+     * random. */
     struct nk_map by_random;
 
     /* The records are of type struct host. */
@@ -140,8 +143,8 @@ static void remove_connection(struct connection *connection)
     nk_free(connection);
 }
 
-/* Removes the closed connections of the host that `open_connection` belongs to, and releases the
- * cost of reset streams on connections whose send queue is empty. */
+/* Removes all closed connections from the same host as `open_connection`. For connections with an
+ * empty send queue, also stops counting the memory of streams that have been reset. */
 static void sweep_host_connections(const struct connection *open_connection)
 {
     NK_LIST_FOR_EACH_SAFE (struct connection, connection, &open_connection->host->connections,
@@ -274,8 +277,9 @@ static void reject_connection(struct connection *connection, enum nk_audit_check
     (void)shutdown(connection->id.fd, SHUT_RDWR);
 }
 
-/* Collects the start of the ClientHello and indexes the connection by its random. The random must
- * be within the first record, because OpenSSL would otherwise parse a different value. */
+/* Buffers the start of the ClientHello and indexes the connection by the ClientHello's random
+ * field. The field must be within the first TLS record, because OpenSSL would otherwise parse a
+ * different value. */
 static void parse_client_hello(struct connection *connection, struct nk_bytes bytes)
 {
     const uint8_t *hello = connection->hello;

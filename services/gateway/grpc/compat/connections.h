@@ -17,7 +17,7 @@
 void connections_init(const struct gateway_grpc_options *options);
 void connections_deinit(void);
 
-/* Hides all subsequent streams from gRPC. */
+/* Prevents gRPC from seeing any stream that is opened after this call. Used during shutdown. */
 void connections_hide_new_streams(void);
 
 /* Returns the number of streams that have been passed to gRPC. */
@@ -48,8 +48,8 @@ bool connections_received_tls(struct connection_id id, struct nk_bytes bytes);
 
 #define CONNECTIONS_RANDOM_BYTES ((size_t)32)
 
-/* Returns the connection whose ClientHello contained `random`. A connection can be claimed only
- * once. */
+/* Returns the connection whose ClientHello contained `random`. Each connection is returned at most
+ * once, so it cannot be matched to two TLS sessions. */
 struct connection_id connections_claim(const uint8_t random[CONNECTIONS_RANDOM_BYTES]);
 
 /* Processes HTTP/2 bytes from the client. Returns false if the connection must be closed. */

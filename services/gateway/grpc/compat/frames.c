@@ -7,9 +7,9 @@
 #define END_STREAM    1
 #define ACK           1
 
-/* A single header byte can reference an entry of the HPACK table, for which gRPC allocates
- * FIELD_BYTES. Once the client has acknowledged the metadata limit, at most FIELDS_MAX fields are
- * allowed. */
+/* A single header byte can reference an HPACK table entry, and gRPC allocates FIELD_BYTES for each
+ * such reference. Once the client has acknowledged the metadata limit, at most FIELDS_MAX fields
+ * are allowed. */
 #define FIELD_BYTES   ((size_t)160)
 #define FIELDS_MAX    ((size_t)512)
 

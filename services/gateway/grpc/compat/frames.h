@@ -15,8 +15,8 @@
 #include "common/base/map.h"
 #include "common/base/units.h"
 
-/* A larger header block closes the connection. Below this size, gRPC rejects oversized metadata
- * with a status code. */
+/* The connection is closed if a header block exceeds this size. For smaller blocks, gRPC itself
+ * rejects oversized metadata with a status code. */
 #define FRAMES_BLOCK_BYTES_MAX  ((size_t)(64 * NK_KIB))
 #define FRAMES_BLOCK_FRAMES_MAX ((size_t)16)
 
@@ -47,9 +47,9 @@ struct frames {
     /* The total number of streams opened. */
     uint64_t stream_count;
 
-    /* Set by the owner during shutdown. New streams are then hidden from gRPC by rewriting their
-     * frames to an unknown type. gRPC's GOAWAY frame indicates to the client that they were not
-     * processed (RFC 9113, section 6.8). */
+    /* Set by the caller during shutdown. The frames of new streams are then rewritten to an unknown
+     * type, so that gRPC ignores them. The GOAWAY frame that gRPC sends informs the client that
+     * these streams were not processed (RFC 9113, section 6.8). */
     bool closing;
 
     /* The remaining fields are private to frames.c. */
@@ -84,6 +84,6 @@ void frames_received(struct frames *frames, uint8_t *data, size_t size, uint64_t
  * assumed to be able to acknowledge the server's SETTINGS. */
 void frames_sent(struct frames *frames, struct nk_bytes bytes);
 
-/* Releases the cost of streams that the client has reset. Call it when no write is in progress,
- * because gRPC retains those streams until then. */
+/* Subtracts the streams that the client has reset from the memory estimate. Call this function only
+ * when no write is in progress, because gRPC retains reset streams until the write completes. */
 void frames_drained(struct frames *frames);

@@ -144,8 +144,8 @@ int SSL_do_handshake(SSL *ssl)
     if (server && id.number == 0 && memcmp(random, no_random, sizeof random) != 0) {
         id = connections_claim(random);
 
-        /* If the claim failed, store a sentinel so that the session cannot claim a later
-         * connection. */
+        /* If no connection matched, store a sentinel so that the session cannot be matched to a
+         * later connection. */
         id.number = id.number != 0 ? id.number : UINT64_MAX;
         set_id(ssl, id);
     }
