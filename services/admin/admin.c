@@ -33,8 +33,8 @@ struct role {
     struct admin admin;
     struct nk_bus *bus;
 
-    /* The result of the last attempt to update the identity, and the generation of the cluster
-     * state that it used. */
+    /* The result of the last attempt to update the identity, and the cluster state generation at
+     * the time of that attempt. */
     enum nk_err identity_err;
     uint64_t generation;
 
@@ -198,9 +198,9 @@ static bool has_finished_suspending(const struct role *role)
                               admin_now_us(&role->admin) >= role->suspend_deadline_us);
 }
 
-/* Determines whether this process is the active admin. Another process may have been active briefly
- * without this process noticing, so the admin state is refreshed after every change of the cluster
- * state. */
+/* Determines whether this process is the active admin process. The admin state is refreshed after
+ * every change to the cluster state, because another process may have been active briefly and
+ * modified the admin state in the meantime. */
 static void update_active_state(struct role *role)
 {
     struct admin *admin = &role->admin;
@@ -267,8 +267,8 @@ static uint64_t admin_tick(void *ctx)
         schedules_enqueue_due(admin);
     }
 
-    /* The first tick may end a migration for which requests are waiting. The second tick sends the
-     * reads and writes that they have requested. */
+    /* The user store is ticked twice. The first tick may complete a migration that API requests are
+     * waiting for. The second tick sends the reads and writes that those requests then issue. */
     uint32_t cluster_version = nk_cluster_version(nk_gossip_client_cluster(admin->member));
     (void)user_store_tick(admin->users, cluster_version);
     if (!role->stopping) {

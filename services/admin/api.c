@@ -448,7 +448,7 @@ static enum nk_err describe_backup(struct request *request)
         for (backup.n_shards = 0; backup.n_shards < manifest->n_shards; backup.n_shards++) {
             backup.shards[backup.n_shards] = manifest->shards[backup.n_shards]->summary;
         }
-        /* The snapshot of a single shard names its shard even if the shard was never written. */
+        /* For a single-shard snapshot, list the shard even if it has never been written. */
         Norikv__V1__BackupShard empty = NORIKV__V1__BACKUP_SHARD__INIT;
         if (!backup.whole && manifest->n_empty_shards == 1) {
             empty.id = manifest->empty_shards[0];
@@ -472,9 +472,9 @@ static enum nk_err read_marker(struct request *request)
     return archive_marker_find(&archive, parameters->operation, &request->text);
 }
 
-/* Completes a response of ListBackups or DescribeBackup with the fields that come from the admin
- * state, which a worker cannot read. Without the admin state, no backup is reported as the
- * cluster's own. */
+/* Fills in the fields of a ListBackups or DescribeBackup response that come from the admin state,
+ * which worker threads cannot read. If the admin state is not loaded, no backup is reported as
+ * belonging to this cluster. */
 static void add_ownership(struct request *request)
 {
     const struct admin *admin = request->admin;
@@ -508,7 +508,8 @@ static void add_ownership(struct request *request)
     message_free(response);
 }
 
-/* Adds the recorded location to the error for a backup that is not at this process's target. */
+/* If a backup was not found at this process's target, adds the backup's recorded location to the
+ * error message. */
 static void add_location_hint(struct request *request)
 {
     if (request->method->run == describe_backup && request->err == NK_NOT_FOUND &&
@@ -574,7 +575,8 @@ static void send_reply(const struct admin *admin, nk_peer peer, uint64_t id, enu
     Norikv__Internal__V1__ShardReply message = NORIKV__INTERNAL__V1__SHARD_REPLY__INIT;
     message.id = id;
 
-    /* A fault originates in the backup target, so it is not reported as an internal error. */
+    /* I/O and data errors originate in the backup target, so they are not reported as
+     * internal errors. */
     message.err = nk_err_is_fault(err) ? NK_CONFLICT : err;
     message.message = (char *)text;
     message.response = (ProtobufCBinaryData){response.size, (uint8_t *)response.data};
@@ -606,8 +608,8 @@ static void run_on_worker(struct nk_job *worker_job)
     run_method(NK_CONTAINER_OF(worker_job, struct request, worker_job));
 }
 
-/* Fails a request because the target has timed out. A marker check is inconclusive in that case,
- * so its sender is asked to retry. */
+/* Fails a request because the target has timed out. A timeout does not show whether a marker file
+ * exists, so a marker check fails with a retryable error. */
 static void fail_after_target_timeout(struct request *request)
 {
     request->err = request->method == &marker_method ? NK_UNAVAILABLE : NK_IO;
@@ -675,8 +677,9 @@ static void refresh_record(struct request *request, struct system_record *record
     request->state = CHECKING;
 }
 
-/* Runs the method once its record is current, and completes the request once the record is saved. A
- * request always refreshes the admin state first, because that determines where the users are. */
+/* Runs the method once the cached system record is up to date, and completes the request once the
+ * record has been saved. Every request refreshes the admin state first, because the admin state
+ * determines which record holds the user list. */
 static void advance_state_request(struct request *request)
 {
     struct admin *admin = request->admin;
@@ -696,7 +699,8 @@ static void advance_state_request(struct request *request)
         }
         run_method(request);
 
-        /* The response may reflect unsaved changes of other requests, so it waits for them too. */
+        /* The response may reflect unsaved changes made by other requests, so wait until those
+         * changes have been saved as well. */
         request->ticket = system_record_last_ticket(record);
         request->epoch = system_record_epoch(record);
         request->state = SAVING;
@@ -706,10 +710,11 @@ static void advance_state_request(struct request *request)
     }
 }
 
-/* A process that has just become active waits for the admin state before it lists backups, so that
- * it can report the cluster's own and unreachable backups. The wait is limited, because a target
- * must remain listable while the system shard is unavailable. Without a target, only the admin
- * state knows the backups on other nodes, so the wait is unlimited. */
+/* Returns whether requests that read the target must wait for the admin state to load. A newly
+ * active process needs the admin state to report which backups belong to the cluster and which are
+ * unreachable. The wait is limited, because backups must remain listable while the system shard is
+ * unavailable. If backup.target is not set, the wait is unlimited, because only the admin state
+ * records the backups on other nodes. */
 static bool awaits_admin_state(const struct admin *admin)
 {
     return admin->active && admin_state(admin) == NULL &&
@@ -732,8 +737,9 @@ void api_tick(struct admin *admin)
             advance_state_request(request);
         }
         if (request->state == COMPLETE && request->method->run == list_backups && !admin->active) {
-            /* The list would lack the admin state's entries. The gateway retries at the new
-             * admin. */
+            /* This process is no longer active, so the list would lack the backups recorded in the
+             * admin state. Drop the request. The gateway resends it to the new active admin
+             * process. */
             free_request(request);
         } else if (request->state == COMPLETE) {
             add_ownership(request);
@@ -844,8 +850,8 @@ bool api_receive(struct admin *admin, nk_peer from, struct nk_bytes message)
         (const Norikv__Internal__V1__ShardRequests *)nk_unpack(
             &norikv__internal__v1__shard_requests__descriptor, message, &arena);
 
-    /* An admin process sends no heartbeats. This frame shows the caller that the link works, even
-     * if the request takes long. */
+    /* The admin process does not send heartbeats. Send an empty frame so that the caller knows the
+     * link is working even if the request takes a long time. */
     if (batch != NULL) {
         send_replies(admin, from, NULL);
     }

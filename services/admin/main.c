@@ -24,8 +24,9 @@ static void run_disk_check(struct nk_detached_call *call)
     check->same_disk = env_posix_same_disk(check->config->backup.target, check->config->data_dir);
 }
 
-/* Returns whether the target is a directory on the file system of data_dir. A hung mount must not
- * prevent startup. It is also not the data disk, which this process has just read. */
+/* Returns whether the target is a directory on the same file system as data_dir. A hung mount must
+ * not prevent startup. Such a mount is assumed to be a different file system, because this process
+ * has just read data_dir successfully. */
 static bool is_on_data_disk(const struct nk_config *config, const struct nk_env *env)
 {
     static struct disk_check check = {.call.run = run_disk_check};

@@ -40,13 +40,14 @@
 /* The maximum number of attempts to copy one shard, across all of its replicas. */
 #define ATTEMPTS_MAX          12
 
-/* How long a replica may take to flush before the next replica is asked. */
+/* How long to wait for a replica to flush before trying the next replica. */
 #define CHECKPOINT_TIMEOUT_US (15 * NK_US_PER_SEC)
 
 #define RESPONSE_TIMEOUT_US   (5 * NK_US_PER_SEC)
 #define RENEW_INTERVAL_S      5
 
-/* For pacing, a checkpoint counts as this many bytes, because its flush needs up to six syncs. */
+/* The cost of a checkpoint for rate limiting, in bytes. A checkpoint has a cost because its flush
+ * needs up to six syncs. */
 #define CHECKPOINT_COST_BYTES (128 * NK_KIB)
 
 typedef Norikv__Internal__V1__ArchivedFile archived_file;
@@ -179,8 +180,8 @@ static const char *current_backup_id(const struct task *task, char out[ARCHIVE_N
 
 static void claim_for_copying(struct task *task);
 
-/* If the cluster has moved to a new directory since the backup was requested, the backup gets a new
- * ID and claims that directory. */
+/* If the cluster has switched to a new backup directory since the backup was requested, assigns the
+ * backup a new ID and claims the new directory. */
 static void claimed_for_copying(struct task *task)
 {
     char id[ARCHIVE_NAME_SIZE];
@@ -195,8 +196,8 @@ static void claim_for_copying(struct task *task)
     ownership_claim(task, false, claimed_for_copying);
 }
 
-/* Fails the backup and returns false if its objects are in a directory that the cluster has left.
- */
+/* Fails the backup and returns false if the cluster has switched to a new backup directory since
+ * the backup's objects were written. */
 static bool require_same_directory(struct task *task)
 {
     char id[ARCHIVE_NAME_SIZE];
@@ -451,8 +452,9 @@ static void handle_checkpoint(struct task *task)
 }
 
 /* Chooses the replica to copy from. The replica that the previous backup used is preferred, because
- * only its tables can be reused. Each failure advances to the next replica. An unresponsive node is
- * tried last for all shards, because a timeout for every shard would add up to hours. */
+ * only its tables can be reused. After each failure, the next replica is chosen. Once a node has
+ * been unresponsive, it is tried last for all shards, because waiting for a timeout on every shard
+ * would take hours. */
 static const char *choose_replica(const struct task *task, const archived_shard *previous)
 {
     const Norikv__Internal__V1__ReadPoint *point = ((struct copy *)task->state)->point;
@@ -570,8 +572,8 @@ static size_t object_size(const archived_file *file)
                               ARCHIVE_OBJECT_BYTES);
 }
 
-/* Checks that a target on the same disk as data_dir leaves twice the reserved space free.
- * Checkpoints apply the same limit. */
+/* If the target is on the same disk as data_dir, checks that the free space is at least twice the
+ * reserved space. Checkpoints apply the same limit. */
 static enum nk_err check_space(const struct admin *admin, struct nk_text *reason)
 {
     uint64_t free_bytes;
@@ -719,7 +721,8 @@ static void start_read_back(struct task *task)
     }
 }
 
-/* Reading back does not involve a shardhost, so it counts for less than copying. */
+/* Reading a table back does not involve a shardhost, so the throttle charges only a quarter of the
+ * table's size. */
 static void begin_read_back(struct task *task)
 {
     const struct copy *copy = task->state;
@@ -898,8 +901,8 @@ static void stage_manifest(struct task *task)
     task_load_users(task, write_staged_manifest);
 }
 
-/* Checks that no object of the staged manifest was deleted during the backup. A copy of this
- * cluster can do that by deleting an older backup whose objects this backup reuses. */
+/* Checks that no object in the staged manifest was deleted during the backup. This can happen if a
+ * clone of this cluster deletes an older backup whose objects this backup reuses. */
 static enum nk_err check_staged_objects(struct task *task)
 {
     const struct backup *backup = task->job->state;

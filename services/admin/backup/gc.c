@@ -13,8 +13,9 @@ static bool is_owned(const struct task *task, const Norikv__V1__Backup *backup)
     return ownership_includes(ownership, ownership_archive(ownership)->cluster_id, backup->id);
 }
 
-/* Only owned backups count for retention. That also excludes the backups of later operations, in
- * case this process was replaced long ago. */
+/* Applies the retention policy. Only backups that this cluster owns are considered. If this admin
+ * process was superseded long ago, the same check also excludes backups created by later
+ * operations. */
 static enum nk_err remove_expired(struct task *task, struct gc *gc)
 {
     struct ownership *ownership = task->job->admin->ownership;
@@ -39,8 +40,8 @@ static enum nk_err remove_expired(struct task *task, struct gc *gc)
     return err;
 }
 
-/* Deletes the selected backups. Nothing is deleted while deletion is suspended. The check before
- * the sweep reports the suspension. */
+/* Deletes the selected backups, unless deletion is suspended. A suspension is not reported here,
+ * because the check that precedes the sweep reports it. */
 static enum nk_err remove_backups(struct task *task, struct gc *gc)
 {
     struct ownership *ownership = task->job->admin->ownership;
@@ -78,8 +79,8 @@ void gc_run(struct task *task, struct gc *gc)
         }
     }
 
-    /* This inspection follows the removal of the manifests. Another writer that claims the
-     * directory after it cannot see those manifests, so it does not reuse their objects. */
+    /* Check for another writer after removing the manifests. A writer that claims the directory
+     * after this check cannot see the removed manifests, so it does not reuse their objects. */
     if (err == NK_OK) {
         err = gc->sweep ? ownership_check_deletion(ownership, &task->reason)
                         : ownership_inspect(ownership, &task->reason);
@@ -126,7 +127,7 @@ static void locate_backup_run(struct task *task)
     }
 }
 
-/* Deleting a backup that is stored elsewhere only removes it from the list. */
+/* If the backup is stored on another node, removes it from the list without deleting its files. */
 static void finish_search(struct task *task)
 {
     struct job *job = task->job;

@@ -13,8 +13,8 @@ struct gc {
     Norikv__V1__Schedule *schedule;
     bool sweep;
 
-    /* The operation that created `backup_to_delete` if that backup was published, and otherwise
-     * 0. */
+    /* The ID of the operation that created `backup_to_delete`, or 0 if that backup was not
+     * published. */
     uint64_t published_through;
 
     /* The remaining fields are results. */

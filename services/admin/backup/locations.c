@@ -18,7 +18,7 @@ static void format_own_location(const struct admin *admin, char out[LOCATION_SIZ
                    is_default ? "/backups" : "");
 }
 
-/* Failed nodes count as well, because they may return and take over. */
+/* Failed nodes are included, because they may recover and take over as the active admin. */
 static bool has_other_nodes(const struct admin *admin)
 {
     const struct nk_cluster *cluster = nk_gossip_client_cluster(admin->member);
@@ -104,8 +104,9 @@ const char *locations_find_foreign(const struct admin *admin, const char *backup
     return strcmp(location, own_location) != 0 ? location : NULL;
 }
 
-/* A location is visible if it is this process's own, or if the target has one of its backups. A
- * backup that is missing from a visible location has been deleted, and is not listed. */
+/* A location is considered visible if it is this process's own location, or if the target contains
+ * at least one backup recorded for that location. A backup that is missing from a visible location
+ * has been deleted, so it is not listed. */
 void locations_append_unreachable(const struct admin *admin, Norikv__V1__ListBackupsResponse *list)
 {
     const Norikv__Internal__V1__AdminState *state = admin_state(admin);

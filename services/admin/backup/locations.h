@@ -1,13 +1,14 @@
 #pragma once
 
-/* Keeps completed backups listable when admin processes do not share their storage.
+/* Records where each backup is stored, so that completed backups can be listed even if the admin
+ * processes do not share storage.
  *
- * A location is a directory as one node sees it. Nothing proves that a node that is offline, or
- * that joins later, sees the same files under the same path. The admin state therefore records the
- * location of every backup that is written to a directory, and an admin process that cannot see
- * such a backup lists it as unreachable. Backups in S3 are not recorded.
+ * A location is a directory path on a particular node. There is no guarantee that a node that is
+ * offline or joins later sees the same files at that path. The admin state therefore records the
+ * location of every backup that is written to a directory. An admin process that cannot access such
+ * a backup lists it as unreachable. Backups in S3 are not recorded.
  *
- * All functions run on the event loop thread and require the loaded admin state. */
+ * All functions run on the event loop thread and require the admin state to be loaded. */
 
 #include "services/admin/state/admin_state.h"
 
@@ -27,6 +28,6 @@ void locations_remove(struct admin *admin, const char *backup_id);
  * NULL. The string is valid until the admin state changes. */
 const char *locations_find_foreign(const struct admin *admin, const char *backup_id);
 
-/* Appends the recorded backups that this process cannot see to `list`, which holds the backups at
- * its target and must have been allocated with malloc. */
+/* Appends the recorded backups that this process cannot access to `list`. On entry, `list` must
+ * contain the backups at this process's target and must have been allocated with malloc. */
 void locations_append_unreachable(const struct admin *admin, Norikv__V1__ListBackupsResponse *list);

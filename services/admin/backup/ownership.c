@@ -6,14 +6,18 @@
 #include "services/admin/backup/locations.h"
 #include "services/admin/backup/manager.h"
 
-/* An admin process of an earlier release does not maintain the ownership record. Until the cluster
- * has this version, the record is derived from the admin state's operations and is not saved. */
+/* Admin processes from earlier releases do not maintain the ownership record. Until the cluster
+ * reaches this version, the record is derived from the operations in the admin state and is not
+ * saved. */
 #define OWNERSHIP_SINCE_VERSION 0x000700
 
-/* A replaced admin process may write an old token late, so recent tokens count as the cluster's. */
+/* The number of recent tokens that are recognized as this cluster's own. Past tokens must be
+ * recognized because a delayed write from a former active admin process may still reach the
+ * target. */
 #define TOKENS_MAX              ((size_t)64)
 
-/* Older backups are covered by `unnamed_through`, which bounds the size of the admin state. */
+/* The maximum number of backup IDs in the ownership record, which bounds the size of the admin
+ * state. Older backups are identified by an operation number of at most `unnamed_through`. */
 #define NAMED_BACKUPS_MAX       ((size_t)1024)
 
 #define SUSPENDED_TEXT                                                                             \
@@ -25,7 +29,7 @@ typedef Norikv__Internal__V1__BackupOwnership ownership_message;
 enum finding {
     FINDING_SOLE_WRITER,
 
-    /* Another cluster has moved out of the directory and left a notice. */
+    /* Another cluster has stopped using the directory and has written a notice file to it. */
     FINDING_NOTICE,
 
     /* Another cluster has claimed the directory or published a backup in it. */
@@ -37,16 +41,17 @@ struct ownership {
     ownership_message *record;
     bool deletion_suspended;
 
-    /* False without backup.target. Each node then has a directory of its own, which no clone shares
-     * and whose tokens could be arbitrarily old. */
+    /* False if backup.target is not set. Each node then has its own backup directory, which is not
+     * shared with any clone and may contain arbitrarily old tokens. */
     bool uses_tokens;
 
-    /* False while a copy of this cluster could be running the last backup that the admin state
-     * records. A completed claim displaces such a copy, which then cannot publish the backup. */
+    /* Whether the objects of unpublished backups may be deleted. This is false as long as a clone
+     * of this cluster could still be running the last backup in the admin state. Once this process
+     * has claimed the directory, a clone can no longer publish that backup. */
     bool may_sweep_unpublished;
 
-    /* Set once this process has completed a claim. It is not persisted, because a copy of the disks
-     * must not inherit it. */
+    /* Set once this process has claimed the directory. The flag is not persisted, because a clone
+     * created from a copy of the disks must not inherit it. */
     bool has_claimed_directory;
 
     /* Written by jobs. `removed` holds backup IDs, each followed by a NUL. */
@@ -95,8 +100,8 @@ static void add_backup(ownership_message *record, const char *id)
     }
 }
 
-/* Builds the first record from the operations that the admin state still holds. A backup that is
- * older than all of them is assumed to be the cluster's. */
+/* Builds the initial ownership record from the operations that remain in the admin state. A backup
+ * that predates all of these operations is assumed to belong to this cluster. */
 static ownership_message *derive_record(const Norikv__Internal__V1__AdminState *state)
 {
     ownership_message empty = NORIKV__INTERNAL__V1__BACKUP_OWNERSHIP__INIT;
@@ -218,7 +223,8 @@ static bool is_own_token(const ownership_message *record, uint64_t token)
     return found;
 }
 
-/* Sets the finding if the file holds a token that this cluster did not generate. */
+/* Sets `finding` to FINDING_DISPLACED if the file holds a token that this cluster did not
+ * generate. */
 static enum nk_err check_token(struct ownership *ownership, enum archive_token_file file,
                                struct nk_text *reason)
 {
@@ -232,8 +238,8 @@ static enum nk_err check_token(struct ownership *ownership, enum archive_token_f
     return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
-/* A listing may still show a backup that this cluster has deleted, so only a manifest that can be
- * read by name is evidence of another writer. */
+/* Checks for backups that another cluster has published. A listing may still show a backup that
+ * this cluster has deleted, so each unknown manifest is confirmed by looking it up by name. */
 static enum nk_err check_manifests(struct ownership *ownership, struct nk_text *reason)
 {
     const struct archive *archive = &ownership->archive;
@@ -296,8 +302,8 @@ enum nk_err ownership_remove_backup(struct ownership *ownership, const char *id,
 
 /* ---- Recording a finding ---- */
 
-/* Returns a number that a copy of the cluster does not generate. The clock distinguishes two
- * processes that were resumed from one memory snapshot. */
+/* Returns a token that differs from the tokens generated by any clone of this cluster. The current
+ * time is mixed in to distinguish two processes that were resumed from the same memory snapshot. */
 static uint64_t generate_token(const struct admin *admin, uint64_t salt)
 {
     uint8_t input[24];
@@ -347,8 +353,9 @@ static void write_notice_run(struct task *task)
                                   &task->reason);
 }
 
-/* Runs only after the admin state was saved. An admin process that has been replaced also finds
- * unknown tokens, those of its successor, but it cannot save the admin state. */
+/* Reports that another cluster is writing to the directory. This function runs only after the admin
+ * state has been saved, which prevents a false report from a former active admin process. Such a
+ * process does not recognize its successor's tokens, but it can no longer save the admin state. */
 static void report_second_writer(struct task *task)
 {
     struct admin *admin = task->job->admin;
@@ -402,9 +409,10 @@ void ownership_record(struct task *task, task_function *next)
 
 /* ---- Claiming the directory ---- */
 
-/* Of several clusters that start from the same tokens, at most one passes both checks, although the
- * target has no conditional put. This is the splitter from Lamport, "A Fast Mutual Exclusion
- * Algorithm" (1987). */
+/* Writes this cluster's token to each of the two token files, and checks the other file after each
+ * write. If several clusters start with the same tokens, at most one of them passes both checks,
+ * even though the target has no conditional put. This is the splitter from Lamport, "A Fast Mutual
+ * Exclusion Algorithm" (1987). */
 static void claim_run(struct task *task)
 {
     static const struct {
@@ -455,15 +463,16 @@ static void token_saved(struct task *task)
 {
     struct ownership *ownership = task->job->admin->ownership;
 
-    /* A notice that the inspection found is recorded when the claim ends. */
+    /* Preserve the inspection result across the refresh, so that a notice from another cluster is
+     * recorded when the claim finishes. */
     enum finding finding = ownership->finding;
     ownership_refresh(ownership, task->job->admin);
     ownership->finding = finding;
     task_run_on_worker(task, claim_run, finish_claim);
 }
 
-/* The token reaches the admin state before it reaches the target, so that the next admin process
- * recognizes it. */
+/* Saves a new token in the admin state before it is written to the target, so that the next active
+ * admin process recognizes the token. */
 static void save_new_token(struct task *task)
 {
     struct job *job = task->job;
@@ -495,8 +504,9 @@ static void inspect_run(struct task *task)
     task->err = ownership_inspect(task->job->admin->ownership, &task->reason);
 }
 
-/* The inspection comes first, so that a cluster that was displaced long ago does not disturb the
- * owner, and so that no token is generated while the target is unreadable. */
+/* The directory is inspected before any token is written. This prevents a cluster that lost the
+ * directory long ago from overwriting the current owner's token, and avoids generating tokens while
+ * the target is unreadable. */
 void ownership_claim(struct task *task, bool publish, task_function *next)
 {
     struct ownership *ownership = task->job->admin->ownership;

@@ -51,8 +51,8 @@ NK_MUST_CHECK enum nk_err ownership_read_catalog(const struct ownership *ownersh
  * May block. The caller must later pass the result to the admin state with ownership_record. */
 NK_MUST_CHECK enum nk_err ownership_inspect(struct ownership *ownership, struct nk_text *reason);
 
-/* Returns NK_OK if a new inspection shows that deleting is safe, NK_CONFLICT if deletion is
- * suspended, or an error of the target. May block. */
+/* Inspects the directory again to check that backups can be deleted safely. Returns NK_CONFLICT if
+ * deletion is suspended, or the target's error if the inspection fails. May block. */
 NK_MUST_CHECK enum nk_err ownership_check_deletion(struct ownership *ownership,
                                                    struct nk_text *reason);
 
@@ -60,15 +60,15 @@ NK_MUST_CHECK enum nk_err ownership_check_deletion(struct ownership *ownership,
 NK_MUST_CHECK enum nk_err ownership_remove_backup(struct ownership *ownership, const char *id,
                                                   struct nk_text *reason);
 
-/* Returns the highest operation number whose objects a sweep may remove. `published_through` is the
- * last operation that is known to have published an owned backup, or 0. */
+/* Returns the highest operation number whose objects may be garbage collected. `published_through`
+ * is the last operation that is known to have published one of this cluster's backups, or 0. */
 uint64_t ownership_sweep_limit(const struct ownership *ownership, uint64_t published_through);
 
 /* ---- Functions for single-task steps, which use admin->ownership ---- */
 
-/* Claims the directory for the running backup, and moves to a new directory if the claim is lost.
- * With `publish`, also records the backup as owned. If the target fails, the operation fails and
- * `next` is not called. */
+/* Claims the directory for the running backup, or switches to a new directory if another cluster
+ * has claimed it. If `publish` is set, also records that the backup belongs to this cluster. If the
+ * target returns an error, the operation fails and `next` is not called. */
 void ownership_claim(struct task *task, bool publish, task_function *next);
 
 /* Writes the removed backups and the result of the last inspection to the admin state, then

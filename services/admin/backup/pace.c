@@ -12,26 +12,27 @@
 /* A node is stalled if it has pending requests but completes no request for this long. */
 #define STALLED_AFTER_US     NK_US_PER_SEC
 
-/* Work that starts late because of timer granularity may catch up by this much. */
+/* Work that starts late because of timer granularity may make up for at most this much lost
+ * time. */
 #define CATCH_UP_US          (2 * NK_US_PER_MS)
 
-/* The weight of a new baseline sample. It preserves precision for the decay in integer
- * arithmetic. */
+/* The weight of a new baseline sample. Scaling the samples preserves precision when the baseline is
+ * decayed with integer arithmetic. */
 #define BASELINE_WEIGHT      256
 
 /* The baseline does not decay below this many samples, so that it is usable under a light load. */
 #define BASELINE_SAMPLES_MIN 300
 
 /* A request is slow if its latency exceeds this percentage of the baseline's 99th percentile. The
- * goal is 150%. The limit is lower because the histogram rounds up twice, and because some effects
- * of the backup reach into the baseline. */
+ * goal is to stay within 150%. The threshold is lower because latencies are rounded up to histogram
+ * buckets twice, and because the backup still has some effect on the baseline intervals. */
 #define SLOW_PERCENT         110
 
-/* One request in this many may be slow, which is what the 99th percentile means. */
+/* By the definition of the 99th percentile, one in this many requests may be slow. */
 #define REQUESTS_PER_SLOW    100
 
-/* The debt is limited to the requests of this many cycles, because a burst of slow requests may
- * have had another cause. */
+/* The debt is capped at the number of requests in this many cycles, because a burst of slow
+ * requests may have been caused by something other than the backup. */
 #define DEBT_CYCLES_MAX      12
 
 void pace_init(struct pace *pace)
@@ -50,9 +51,10 @@ static uint64_t count_slow_requests(const struct pace *pace)
     return p99_us > 0 ? nk_latencies_count_above(&pace->loaded, p99_us * SLOW_PERCENT / 100) : 0;
 }
 
-/* The percentile of a single cycle is too noisy to control the rate. Instead, slow requests beyond
- * the permitted share become a debt, and the rate does not grow until fast requests have repaid it.
- * The share of slow requests over the whole backup therefore stays near the permitted share. */
+/* The 99th percentile of a single cycle is too noisy to control the rate. Instead, slow requests in
+ * excess of the permitted fraction are accumulated in `debt`, which fast requests reduce. The rate
+ * is not increased until `debt` is zero. This keeps the fraction of slow requests over the whole
+ * backup close to the permitted fraction. */
 static void adjust_rate(struct pace *pace, uint64_t now_us)
 {
     uint64_t count = nk_latencies_count(&pace->loaded);
@@ -64,7 +66,8 @@ static void adjust_rate(struct pace *pace, uint64_t now_us)
         pace->rate = nk_max_u64(pace->rate, PACE_RATE_MIN);
     } else if (pace->debt == 0 && now_us < pace->measured_until_us &&
                pace->cycle_bytes >= pace->rate / 2) {
-        /* A rate that was not used has not been tested, so it does not grow. */
+        /* Increase the rate only if the backup used at least half of it. Otherwise, the
+         * measurements do not show that the current rate is safe. */
         pace->rate += pace->rate / 4;
     }
     pace->overloaded = false;
@@ -85,7 +88,7 @@ bool pace_end_interval(struct pace *pace, uint64_t now_us, bool drained, bool *o
     *out_is_baseline = pace->position < FIRST_COPYING;
     pace->interval_end_us = now_us + PACE_INTERVAL_US;
     if (pace_is_idle(pace, now_us)) {
-        /* When clients appear, the next step is to measure their baseline. */
+        /* Position the cycle so that a baseline is measured first when clients become active. */
         pace->position = DRAINING - 1;
         return true;
     }
@@ -99,8 +102,8 @@ bool pace_end_interval(struct pace *pace, uint64_t now_us, bool drained, bool *o
     return true;
 }
 
-/* Overload also counts in a baseline interval, because a disk that the backup has saturated does
- * not recover within the pause. */
+/* Overload is recorded even during a baseline interval, because a disk that the backup has
+ * saturated does not recover during such a short pause. */
 static void record_overload(struct pace *pace, uint64_t now_us)
 {
     pace->overloaded = true;

@@ -33,14 +33,16 @@ struct pace_report {
 
 /* The controller's state for one node. The caller owns it and initializes it to zero. */
 struct pace_node {
-    /* When a report last yielded a measurement, or 0 if there has been no measurement. */
+    /* The time of the last report that yielded a measurement, or 0 if there has been no
+     * measurement. */
     uint64_t measured_us;
 
     /* The remaining fields are private. */
     bool has_report;
     struct pace_report report;
 
-    /* The time of the last report that did not show the node to be waiting without progress. */
+    /* The last time at which the node reported that it had completed requests or had no pending
+     * requests. */
     uint64_t progress_us;
 };
 
@@ -57,7 +59,8 @@ struct pace {
     uint64_t next_admission_us;
     uint64_t cycle_bytes;
 
-    /* The times at which the reports become stale and at which clients stop counting as active. */
+    /* The time at which the reports become stale, and the time after which clients are considered
+     * idle. */
     uint64_t measured_until_us;
     uint64_t active_until_us;
 
@@ -74,12 +77,12 @@ struct pace {
     struct nk_latencies loaded;
 };
 
-/* Starts with a baseline interval, at the first call of pace_end_interval. */
+/* Initializes the controller. The first call to pace_end_interval starts a baseline interval. */
 void pace_init(struct pace *pace);
 
 /* Returns true if an interval has just ended. The caller must then request a report from every live
- * node, and pass each to pace_add_report together with *out_is_baseline. `drained`
- * states that no admitted work is still in progress. */
+ * node, and pass each report to pace_add_report together with *out_is_baseline. Set `drained` if
+ * all admitted work has finished. */
 bool pace_end_interval(struct pace *pace, uint64_t now_us, bool drained, bool *out_is_baseline);
 
 /* Adds the difference between `report` and the node's previous report. The first report of a node,

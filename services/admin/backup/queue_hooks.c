@@ -23,8 +23,9 @@ static void prepare_target(struct admin *admin)
     ownership_refresh(admin->ownership, admin);
 }
 
-/* Shows whether the operation is waiting for the target, and returns true if it is. An operation
- * that was canceled or taken over stops waiting within seconds. */
+/* Updates the operation's status to show whether it is waiting for the target, and returns true if
+ * it is waiting. An operation that has been canceled or taken over by another admin process stops
+ * waiting within seconds. */
 static bool track_target(struct admin *admin, struct job *job)
 {
     if (!job_is_attached(job) || (*admin_state_find_job(admin, job->operation->id))->cancelled) {

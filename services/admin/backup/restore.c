@@ -532,8 +532,9 @@ static size_t count_user_restores(struct job *job)
     return range_of(job) == NULL && restore->manifest->n_users > 0;
 }
 
-/* Adds the users of the backup exactly once. In the admin state, they are saved together with the
- * next stage. Under their own key, they are saved together with the ID of this operation. */
+/* Adds the users from the backup exactly once. If the user list is stored in the admin state, it is
+ * saved atomically with the transition to the next stage. If the list has its own key, it is saved
+ * together with the ID of this operation, so that a repeated attempt can be detected. */
 static void add_restored_users(struct task *task)
 {
     struct job *job = task->job;
@@ -553,7 +554,8 @@ static void add_restored_users(struct task *task)
             "the backup contains users, but access control requires cluster.secret_file");
     }
     if (list != NULL) {
-        /* A conflict discards the changes, so this function runs again to check the outcome. */
+        /* A write conflict discards the changes, so this function runs again after the save to
+         * check whether it succeeded. */
         list->restored_through = job->operation->id;
         task_await_record(task, record, system_record_save(record), add_restored_users);
     }

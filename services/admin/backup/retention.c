@@ -21,8 +21,8 @@ static bool rule_retains(struct rule *rule, uint64_t period)
     return true;
 }
 
-/* Only good backups count toward the limits, so a corrupt backup never displaces a good one. A
- * corrupt backup is retained for as long as a good one in its place would be. */
+/* Only intact backups count toward the limits, so a corrupt backup never causes an intact one to be
+ * deleted. A corrupt backup expires at the same time as it would if it were intact. */
 void retention_select_expired(const Norikv__V1__Schedule *schedule,
                               Norikv__V1__Backup *const *backups, size_t count, bool *out_expired)
 {

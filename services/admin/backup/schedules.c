@@ -127,7 +127,8 @@ static void enqueue_if_due(struct admin *admin, Norikv__V1__Schedule *schedule, 
     }
     uint64_t next_ms = cron_next_ms(&cron, wall_ms);
 
-    /* The saved time is too late, because it was computed with a clock that was far ahead. */
+    /* Correct a saved run time that is too far in the future because it was computed while the
+     * clock was far ahead. */
     if (next_ms + 3600 * NK_MS_PER_SEC < schedule->next_ms) {
         schedule->next_ms = next_ms;
         schedule->retrying = false;

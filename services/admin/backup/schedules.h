@@ -17,6 +17,7 @@ void schedules_remove(struct admin *admin, const Norikv__V1__Schedule *schedule)
 /* Adds an operation to the job queue for each schedule that is due. */
 void schedules_enqueue_due(struct admin *admin);
 
-/* Moves the next run of a schedule forward after its backup has failed. The retry is an ordinary
- * run, so it survives a failover, and the regular times resume after it. */
+/* Reschedules the next run to an earlier time after a scheduled backup has failed. The retry is
+ * stored as an ordinary run, so it survives a failover. The regular schedule resumes after the
+ * retry. */
 void schedules_retry_backup(struct admin *admin, const char *name);

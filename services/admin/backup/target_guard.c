@@ -27,8 +27,8 @@
 #define PROBE_INTERVAL_US        (30 * NK_US_PER_SEC)
 #define PROBE_RETRY_INTERVAL_US  (2 * NK_US_PER_SEC)
 
-/* Each abandoned attempt holds a thread. Probes stop at a lower limit than other calls, so that
- * they cannot use up the threads during a long outage. */
+/* Each abandoned attempt occupies a thread. Health probes have a lower limit than other calls, so
+ * that probes cannot exhaust the threads during a long outage. */
 #define ABANDONED_MAX            ((size_t)128)
 #define ABANDONED_MAX_FOR_PROBES ((size_t)32)
 
@@ -69,12 +69,13 @@ struct call {
     struct nk_bytes data;
     size_t size_max;
 
-    /* The most bytes that any attempt has transferred. Only a higher number counts as progress,
-     * so that a call whose attempts keep failing at the same point still times out. */
+    /* The maximum number of bytes that any attempt has transferred. Only exceeding this number
+     * counts as progress, so that a call still times out if its attempts keep failing at the same
+     * point. */
     size_t bytes_max;
 
-    /* The total length of the pauses since `progress_us`. It measures the timeout where pauses take
-     * no time, as in the simulator. */
+    /* The total backoff time since `progress_us`. This value enforces the timeout in environments
+     * where sleeping does not advance the clock, such as the simulator. */
     uint64_t paused_us;
 
     /* Only the calling thread writes the remaining fields, and it holds the guard's lock to do so.
@@ -305,7 +306,8 @@ static struct attempt *make_attempt(struct call *call)
         uint64_t silent_us = guard_now_us(guard) - advanced_us;
         bool expired = has_expired(call);
 
-        /* If the call expires during a retry, the previous error is the better explanation. */
+        /* If the call expires during a retry, keep the previous attempt's error, because it is more
+         * informative than a timeout. */
         if (silent_us >= UNHEALTHY_AFTER_US || (expired && call->last_error[0] == '\0')) {
             record_hang(call);
         }
@@ -535,7 +537,8 @@ static void finish_probe(struct nk_job *job)
     guard->last_probe_us = guard_now_us(guard);
 }
 
-/* Probes become less frequent as attempts are abandoned, because each one may hold a thread. */
+/* The probe interval grows with the number of abandoned attempts, because each abandoned attempt
+ * may occupy a thread. */
 static void start_probe_if_due(struct target_guard *guard, size_t abandoned_count)
 {
     uint64_t interval_us = guard->health == TARGET_HEALTHY

@@ -56,7 +56,8 @@ struct nk_target target_guard_target(struct target_guard *guard, enum target_cal
 void target_guard_reset(struct target_guard *guard, enum target_caller caller);
 
 /* Shortens the caller's timeout to five seconds until the next reset, including for calls that are
- * in progress. The guard does the same when one of the caller's calls times out. */
+ * in progress. The timeout is also shortened automatically when one of the caller's calls times
+ * out. */
 void target_guard_expedite(struct target_guard *guard, enum target_caller caller);
 
 /* Returns whether one of the caller's calls has timed out since the last reset. */

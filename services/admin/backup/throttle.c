@@ -7,25 +7,26 @@
 #include "services/admin/backup/pace.h"
 #include "services/admin/backup/manager.h"
 
-/* A response that takes longer no longer describes the interval for which it was requested. */
+/* A response that arrives later than this is too old to describe the interval for which it was
+ * requested. */
 #define POLL_TIMEOUT_US     (900 * NK_US_PER_MS)
 
 #define WINDOW_RETRY_US     (5 * NK_US_PER_MS)
 #define WINDOW_BYTES_MAX    ((size_t)(16 * NK_MIB))
 
-/* A small file costs syncs and round trips regardless of its size. */
+/* The minimum cost of a file, because even a small file requires syncs and round trips. */
 #define COST_BYTES_MIN      (32 * NK_KIB)
 
-/* An object cannot be split, and an object store needs many parallel requests to reach its
- * throughput. The window for the target therefore permits this multiple of the usual delay. */
+/* The window for the target tolerates this multiple of the normal delay, because objects cannot be
+ * split and an object store needs many parallel requests to reach its full throughput. */
 #define TARGET_DELAY_FACTOR 4
 
 struct link_window {
     struct nk_send_window window;
     size_t in_flight;
 
-    /* Set when the last transfer failed. The window then does not hold back the other tasks, so
-     * that their timeouts on an unresponsive node overlap instead of adding up. */
+    /* Set if the last transfer failed. The window is then not enforced, so that all tasks time out
+     * on an unresponsive node concurrently instead of one after another. */
     bool failing;
 };
 
@@ -128,7 +129,7 @@ static void add_report(const struct poll *poll, const Norikv__Internal__V1__Clie
     pace_set_oldest_measurement(&throttle->pace, oldest_us);
 }
 
-/* A shardhost of version 0.5.0 rejects the poll, so the cluster never counts as idle. */
+/* A 0.5.0 shardhost rejects the poll, so a cluster that contains one is never considered idle. */
 static void poll_done(struct nk_call *call, enum nk_err err, const char *text,
                       struct nk_bytes response)
 {

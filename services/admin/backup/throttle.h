@@ -13,7 +13,8 @@
 
 struct throttle;
 
-/* The bytes that one request or job has reserved. The task keeps it until the transfer ends. */
+/* The bytes reserved for one request or job. The task holds this reservation until the transfer
+ * finishes. */
 struct transfer {
     struct link_window *link;
     size_t bytes;
@@ -47,6 +48,6 @@ void throttle_end_download(struct throttle *throttle, struct transfer *transfer,
 bool throttle_begin_target_job(struct throttle *throttle, struct task *task, size_t bytes,
                                struct transfer *out_transfer, task_function *retry);
 
-/* Ends a job. Set `is_sample` if the job has successfully transferred exactly the reserved bytes,
- * so that its duration measures the link. */
+/* Releases a job's reservation. Set `is_sample` if the job successfully transferred exactly the
+ * reserved number of bytes, in which case its duration is used as a measurement of the link. */
 void throttle_end_target_job(struct throttle *throttle, struct transfer *transfer, bool is_sample);

@@ -213,7 +213,8 @@ static void collect_objects(struct task *task)
     task_run_on_worker(task, collect_objects_run, task_finish);
 }
 
-/* Updates the corruption marks, from which the next backup learns which objects to rewrite. */
+/* Updates the corruption marks, which the next backup uses to determine which objects to
+ * rewrite. */
 static enum nk_err update_corruption_marks(struct task *task)
 {
     const struct verify *verify = task->job->state;

@@ -62,8 +62,8 @@ struct client_method {
     /* Set if the method modifies data, so that a lost response leaves the outcome unknown. */
     bool writes;
 
-    /* Set if a repeated request would have a second effect or a different result. The call then
-     * fails over only as long as the request is known not to have been executed. */
+    /* Set if repeating the request could apply it twice or return a different result. Such a call
+     * is retried on another node only if the request is known not to have been executed. */
     bool at_most_once;
 
     /* Set for a streaming method. The call is canceled after the first message. */
@@ -76,8 +76,9 @@ enum client_result client_call(const struct client *client, const struct client_
                                const ProtobufCMessage *request, ProtobufCMessage **out_response,
                                struct nk_text *reason);
 
-/* Returns the part of `remaining_ms` that one request may use. If there are several nodes, this is
- * half of the time, so that an unresponsive node leaves time for the others. */
+/* Returns the part of `remaining_ms` that one attempt may use. If there are several nodes, an
+ * attempt may use half of the remaining time, so that there is time to try another node if the
+ * first is unresponsive. */
 uint64_t client_attempt_timeout_ms(const struct client *client, uint64_t remaining_ms);
 
 static inline struct client_node *client_current_node(const struct client *client)

@@ -42,7 +42,8 @@
 
 /* The limits and the result of one attempt. */
 struct attempt {
-    /* The time limits for the whole attempt, and for the handshake or 0. The caller sets them. */
+    /* The timeout for the whole attempt, and the handshake timeout (0 if there is no separate
+     * limit). The caller sets both fields. */
     uint64_t timeout_ms;
     uint64_t handshake_ms;
 
@@ -120,8 +121,8 @@ struct node_error {
     struct nk_text text;
 };
 
-/* Sets `reason` to the error of the current node if that error ended the call, and otherwise to the
- * last errors of all nodes that were tried. */
+/* If the current node's error terminated the call, sets `reason` to that error. Otherwise, sets
+ * `reason` to the last error from each node that was tried. */
 static void report_errors(const struct client *client, const struct node_error *errors,
                           enum failure last_failure, struct nk_text *reason)
 {

@@ -136,7 +136,7 @@ static enum ctl_exit dispatch_command(int argc, char **argv)
                           : ctl_fail("", "missing command; see " CTL_PROGRAM " --help");
     }
     if (wants_help) {
-        /* Only "backup schedule" has a help text that differs from its command's. */
+        /* "backup schedule" is the only subcommand that has its own help text. */
         static char help_option[] = "--help";
         bool is_schedule = argc > 1 && strcmp(argv[1], "schedule") == 0;
         char *arguments[] = {argv[1], help_option};

@@ -25,8 +25,8 @@ static bool has_replica(const Norikv__V1__ShardInfo *shard, const char *node_id)
 }
 
 /* Estimates how many more replicas the node will receive. Only a few shards are up-replicated at a
- * time, so a shard counts as pending if it has fewer replicas than every shard that the node
- * already holds. */
+ * time, so the view does not show the shards that are waiting. A shard is assumed to be waiting if
+ * it has fewer replicas than every shard that already has a replica on the node. */
 static size_t count_pending_replicas(const Norikv__V1__ClusterView *view, const char *node_id)
 {
     size_t fewest = SIZE_MAX;

@@ -15,8 +15,8 @@ struct ctl_health;
 struct ctl_health_node;
 
 struct ctl_view {
-    /* The gateway's view, with an additional failed node for each registered node that gossip does
-     * not list. */
+    /* The gateway's cluster view. Registered nodes that are unknown to gossip are added to it as
+     * failed nodes. */
     Norikv__V1__ClusterView cluster;
 
     /* The same gateway's /health. The status is "unknown" if it could not be fetched. */
@@ -39,8 +39,9 @@ void ctl_view_deinit(struct ctl_view *view);
  * it. */
 bool ctl_view_http_address(const struct client *client, struct nk_config_address *out_address);
 
-/* Returns true and replaces `reason` if the cluster has no node with one of the IDs. NULL entries
- * are ignored. The server's own message does not say which ID is wrong, or which IDs exist. */
+/* Checks whether any of the node IDs is unknown to the cluster. If so, replaces `reason` with an
+ * explanation and returns true. NULL entries are ignored. The server's error message is replaced
+ * because it does not say which ID is wrong or which IDs exist. */
 bool ctl_view_explain_unknown_node(const struct ctl_common *common, const char *const *node_ids,
                                    size_t count, struct nk_text *reason);
 
@@ -92,8 +93,8 @@ size_t ctl_view_leaderless(const Norikv__V1__ClusterView *cluster);
 /* Returns true if every node is up. */
 bool ctl_view_all_nodes_up(const Norikv__V1__ClusterView *cluster);
 
-/* Returns the node's address for display. Returns "-" unless the node is up, because the
- * view substitutes the address of another gateway. */
+/* Returns the node's address for display, or "-" if the node is not up. For such a node, the view
+ * contains the address of another gateway. */
 const char *ctl_view_address(const Norikv__V1__ClusterNode *node);
 
 /* Appends the output of "status --json" for the view. Implemented in commands/status.c. */

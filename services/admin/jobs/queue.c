@@ -20,7 +20,8 @@ struct job_queue {
     /* The running operation at the head of the queue, or NULL. */
     struct job *job;
 
-    /* A flush or compaction that has overtaken `job` while the target is down, or NULL. */
+    /* A flush or compaction that runs ahead of `job` while `job` is waiting for the backup target,
+     * or NULL. */
     struct job *overtaking_job;
 
     /* No operation starts before this time. */
@@ -173,7 +174,8 @@ static void finish_job(struct admin *admin, struct job *job)
     admin->queue->hooks->finished(admin, job);
 }
 
-/* Returns NULL for an operation of a later release, whose admin process will resume it. */
+/* Returns NULL if the operation was created by a newer release. An admin process of that release
+ * will resume the operation. */
 static const struct job_type *find_job_type(const struct admin *admin,
                                             const Norikv__V1__Operation *operation)
 {

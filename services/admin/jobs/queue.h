@@ -12,7 +12,7 @@
 
 /* Callbacks through which a higher layer takes part in the life cycle of every operation. */
 struct job_queue_hooks {
-    /* Completes a new operation before it is saved. */
+    /* Fills in the remaining fields of a new operation before it is saved. */
     void (*added)(struct admin *admin, Norikv__V1__Operation *operation);
 
     /* Called before the operation at the head of the queue starts or resumes. */
@@ -58,8 +58,8 @@ void job_queue_cancel(struct admin *admin, Norikv__Internal__V1__JobRecord *entr
 uint64_t job_queue_tick(struct admin *admin);
 
 /* Prepares for a graceful shutdown. Halts the running operations, records in the admin state that
- * they did not crash, and starts no others. Returns the ticket of that change, or 0 if no operation
- * was running. */
+ * they were suspended rather than interrupted by a crash, and prevents new operations from
+ * starting. Returns the ticket for that write, or 0 if no operation was running. */
 uint64_t job_queue_suspend(struct admin *admin);
 
 /* Returns whether a worker thread is still running on behalf of an operation. */

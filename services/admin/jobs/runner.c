@@ -16,8 +16,9 @@
 #define MIGRATION_POLL_US   (50 * NK_US_PER_MS)
 #define LISTED_MAX          ((size_t)12)
 
-/* An operation fails after this many crashes without progress. Its cleanup is skipped after further
- * crashes, because the cleanup may be their cause. */
+/* An operation fails after the admin process has crashed this many times without making progress.
+ * If the process continues to crash, the cleanup is skipped too, because the cleanup may be causing
+ * the crashes. */
 #define CRASHES_MAX         5U
 #define CLEANUP_CRASHES_MAX 2U
 
@@ -129,9 +130,9 @@ static bool key_was_found(const struct task *task)
     return task->err == NK_OK && task->response.size > 0;
 }
 
-/* A group's first configuration is committed before any of its replicas exists, either as a key of
- * its own or in the cluster registry. If the system shard has neither, the shard has no group and
- * has never been written. */
+/* The initial configuration of a Raft group is committed to the system shard before any replica is
+ * created, either under a separate key or in the cluster registry. If the configuration is in
+ * neither place, the shard has no group and has never been written. */
 static void handle_registry(struct task *task)
 {
     if (key_was_found(task)) {
@@ -158,8 +159,9 @@ static void handle_first_configuration(struct task *task)
     }
 }
 
-/* Before version 0.6.0, a shard may have no group, and a request would create one. The gossiped
- * version may be unknown or out of date, so the system shard decides whether that is the case. */
+/* Before version 0.6.0, a shard may have no Raft group, and sending it a request would create one.
+ * The cluster version from gossip may be unknown or out of date, so the system shard is read to
+ * determine whether the group exists. */
 void task_read_point(struct task *task, uint32_t shard, bool find_keys, task_function *next)
 {
     const struct nk_cluster *cluster = nk_gossip_client_cluster(task->job->admin->member);
@@ -320,7 +322,8 @@ void job_save(struct job *job)
     *slot = message_copy(&job->record->base);
     (*slot)->cancelled = cancelled;
 
-    /* The retry state belongs to this process, and must not outlive it in the admin state. */
+    /* The retry state applies only to this process, so it must not be persisted in the admin
+     * state. */
     message_set_text(&(*slot)->operation->retry_reason, "");
     job->ticket = system_record_save(job->admin->state);
 }
@@ -432,11 +435,11 @@ static bool is_process_running(const struct admin *admin, uint64_t incarnation)
     return false;
 }
 
-/* Counts a crash if the previous runner disappeared without suspending the operation, and fails the
- * operation after too many crashes. The count is saved before the first step runs.
+/* Counts a crash if the previous admin process exited without suspending the operation, and fails
+ * the operation after too many crashes. The count is saved before the first step runs.
  *
- * The cleanup does not run once the final stage has begun. It would delete a published backup,
- * possibly after retention has deleted the older ones. */
+ * The cleanup is skipped once the final stage has begun, because it would delete a published
+ * backup, possibly after the retention policy has already deleted the older backups. */
 static void break_crash_loop(struct job *job)
 {
     Norikv__Internal__V1__JobRecord *entry = job->record;

@@ -68,8 +68,8 @@ struct job_type {
     /* Set if the operation never accesses the backup target. */
     bool ignores_target;
 
-    /* Set if the final stage and the cleanup return the cluster to service. They are then resumed
-     * after any number of crashes. */
+    /* Set if the final stage and the cleanup are required to make the cluster available again. Both
+     * are then resumed regardless of the number of crashes. */
     bool must_finish;
 };
 
@@ -225,6 +225,6 @@ void task_pause(struct task *task, uint64_t pause_us, task_function *next);
 /* Continues with `next` once backup.rate_limit_bytes_per_s allows another `bytes` bytes. */
 void task_pace(struct task *task, uint64_t bytes, task_function *next);
 
-/* Obtains a ReadPoint of the shard in task->response. Only its `never_written` field shows that the
- * shard is empty; every error is a failure. */
+/* Fetches the shard's ReadPoint into task->response. The shard may be treated as empty only if
+ * `never_written` is set. An error must never be interpreted as an empty shard. */
 void task_read_point(struct task *task, uint32_t shard, bool find_keys, task_function *next);

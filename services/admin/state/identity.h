@@ -20,8 +20,8 @@ struct admin_identity {
 NK_MUST_CHECK enum nk_err admin_identity_open(struct admin_identity *identity,
                                               const struct nk_meta *meta);
 
-/* Compares the identity with the live shardhosts, and adopts and persists theirs if it is not known
- * yet. Returns NK_CONFLICT if a shardhost belongs to another cluster. After a write error, the
- * identity remains unknown. */
+/* Compares the stored identity with the identity that the live shardhosts report. If no identity is
+ * stored yet, adopts and persists the reported one. Returns NK_CONFLICT if a shardhost belongs to
+ * another cluster. After a write error, the identity remains unknown. */
 NK_MUST_CHECK enum nk_err admin_identity_learn(struct admin_identity *identity,
                                                const struct nk_cluster *cluster);

@@ -116,8 +116,8 @@ static void complete_sent_ticket(struct system_record *record, const Norikv__V1_
     nk_buf_clear(&record->pending_write);
 }
 
-/* Adopts the stored value unless the cached value is based on it. Returns false if the stored value
- * is invalid. */
+/* Replaces the cached value with the stored value, unless the cached value is based on the same
+ * version. Returns false if the stored value is invalid. */
 static bool apply_get_response(struct system_record *record, const Norikv__V1__GetResponse *found)
 {
     struct nk_bytes stored = nk_bytes_of(found->value.data, found->value.len);

@@ -15,8 +15,8 @@ struct system_record_type {
     const char *key;
     const ProtobufCMessageDescriptor *descriptor;
 
-    /* Makes the value differ from that of every other write, so that a write whose response was
-     * lost can be recognized by reading the key. `writer` identifies this process. */
+    /* Adds a unique stamp to the value before each write. If the response to a write is lost, the
+     * outcome can then be determined by reading the key. `writer` identifies this process. */
     void (*stamp)(void *value, uint64_t writer);
 
     /* Returns whether a decoded value is usable. May be NULL. */

@@ -5,7 +5,7 @@
 
 #define USERS_KEY_SINCE_VERSION ((uint32_t)0x000700)
 
-/* The step of the migration whose ticket is pending. */
+/* The migration step that is waiting for its read or write to complete. */
 enum migration_step {
     MIGRATION_IDLE,
     MIGRATION_READING_KEY,
@@ -133,7 +133,8 @@ static void advance_migration(struct user_store *store, uint32_t cluster_version
         commit_migration(store, state);
     } else if (!state->users_moved && cluster_version >= USERS_KEY_SINCE_VERSION &&
                admin->context->secret != NULL) {
-        /* Without a secret, gateways do not read the users, so there is no reason to move them. */
+        /* Without a cluster secret, gateways do not read the user list, so there is no need to
+         * migrate it. */
         store->ticket = system_record_refresh(store->record);
         store->step = MIGRATION_READING_KEY;
     } else {

@@ -86,14 +86,15 @@ NK_MUST_CHECK enum nk_err archive_object_get(const struct archive *archive,
 NK_MUST_CHECK enum nk_err archive_object_mark(const struct archive *archive, const char *name,
                                               bool corrupt, struct nk_text *reason);
 
-/* Write and look up a marker file, with which admin processes check that they share a target. The
- * lookup returns NK_NOT_FOUND if the marker does not exist. */
+/* These functions write and look up a marker file, which admin processes use to check that they
+ * share the same target. The lookup returns NK_NOT_FOUND if the marker does not exist. */
 NK_MUST_CHECK enum nk_err archive_marker_put(const struct archive *archive, uint64_t operation,
                                              struct nk_text *reason);
 NK_MUST_CHECK enum nk_err archive_marker_find(const struct archive *archive, uint64_t operation,
                                               struct nk_text *reason);
 
-/* Files that hold one random token each. They show which cluster writes to the directory. */
+/* Each of these files holds one random token. The tokens identify the cluster that is writing to
+ * the directory. */
 enum archive_token_file {
     ARCHIVE_TOKEN_CANDIDATE,
     ARCHIVE_TOKEN_WRITER,
@@ -104,8 +105,8 @@ NK_MUST_CHECK enum nk_err archive_token_put(const struct archive *archive,
                                             enum archive_token_file file, uint64_t token,
                                             struct nk_text *reason);
 
-/* Returns NK_NOT_FOUND, without a reason, if the file does not exist. If the file does not contain
- * a token, the result is UINT64_MAX. */
+/* Reads a token file. Returns NK_NOT_FOUND, without appending to `reason`, if the file does not
+ * exist. If the file does not contain a valid token, the token is reported as UINT64_MAX. */
 NK_MUST_CHECK enum nk_err archive_token_get(const struct archive *archive,
                                             enum archive_token_file file, uint64_t *out_token,
                                             struct nk_text *reason);
@@ -137,7 +138,8 @@ NK_MUST_CHECK enum nk_err archive_manifest_get(const struct archive *archive, co
                                                Norikv__Internal__V1__Manifest **out_manifest,
                                                struct nk_text *reason);
 
-/* Checks by name whether the manifest exists, because a listing may be out of date. */
+/* Checks whether the manifest exists. The manifest is looked up by name, because a directory
+ * listing may be out of date. */
 NK_MUST_CHECK enum nk_err archive_manifest_exists(const struct archive *archive, const char *id,
                                                   bool *out_exists, struct nk_text *reason);
 
@@ -162,7 +164,7 @@ NK_MUST_CHECK enum nk_err archive_list(const struct nk_target *target,
                                        struct archive **out_archives, size_t *out_count,
                                        struct nk_text *reason);
 
-/* Appends the ID of each backup that the target lists in the directory, followed by a NUL. */
+/* Lists the backups in the directory, and appends each backup ID as a NUL-terminated string. */
 NK_MUST_CHECK enum nk_err archive_list_backups(const struct archive *archive,
                                                struct nk_buf *out_ids, struct nk_text *reason);
 
@@ -185,13 +187,13 @@ struct archive_catalog {
     /* The set of object names that are marked as corrupt. */
     struct nk_map corrupt;
 
-    /* Objects of operations up to this number may be referenced by a manifest that could not be
-     * read. */
+    /* Objects written by operations up to this number may be referenced by a manifest that could
+     * not be read. */
     uint64_t unknown_through;
 };
 
-/* Reads all manifests of the directory. The caller must call archive_catalog_deinit even after an
- * error. That function also accepts a zero-initialized catalog. */
+/* Reads all manifests in the directory. The caller must call archive_catalog_deinit even after an
+ * error. archive_catalog_deinit also accepts a zero-initialized catalog. */
 NK_MUST_CHECK enum nk_err archive_catalog_read(const struct archive *archive,
                                                struct archive_catalog *out_catalog,
                                                struct nk_text *reason);
@@ -241,8 +243,8 @@ NK_MUST_CHECK enum nk_err archive_sweep(const struct archive *archive,
 
 struct archive_tree;
 
-/* The number of objects that a tree keeps in memory. Iterating needs one for each table that is
- * merged, whereas archive_tree_check reads one table at a time. */
+/* The number of objects that a tree caches in memory. An iterator needs one cached object for each
+ * table that it merges, whereas archive_tree_check reads one table at a time. */
 #define ARCHIVE_CACHE_FOR_ITERATING ((size_t)32)
 #define ARCHIVE_CACHE_FOR_CHECKING  ((size_t)3)
 

@@ -187,8 +187,8 @@ static enum nk_err read_backup(const struct archive *archive, char *id,
                                               : NORIKV__V1__BACKUP__STATE__GOOD;
         add_backup(catalog, &summary);
     } else if (err == NK_NOT_FOUND) {
-        /* The backup was deleted concurrently, and a backup that is not listed yet may reuse its
-         * objects. */
+        /* The backup was deleted concurrently. A newer backup that is not listed yet may reuse its
+         * objects, so treat every object as potentially referenced. */
         catalog->unknown_through = UINT64_MAX;
     } else if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW) {
         catalog->unknown_through = nk_max_u64(catalog->unknown_through, manifest_scan.operation);

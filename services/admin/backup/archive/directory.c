@@ -16,7 +16,8 @@
 /* Files are read and written in chunks of this size, so that a slow transfer reports progress. */
 #define CHUNK_BYTES ((size_t)(128 * NK_KIB))
 
-/* A sync reports no progress, so a large file is synced whenever this much has been written. */
+/* A large file is synced each time this many bytes have been written, because no progress can be
+ * reported during one long sync. */
 #define SYNC_BYTES  ((size_t)NK_MIB)
 
 static void path_of(const struct archive_directory *directory, const char *name,
@@ -62,8 +63,8 @@ static void ignore_name(void *visitor, const char *name)
     (void)name;
 }
 
-/* Returns whether `err` means that an object does not exist, as opposed to the entire target, for
- * example because its volume is not mounted. */
+/* Returns whether `err` means that a single object is missing. Returns false if the entire target
+ * is missing, for example because its volume is not mounted. */
 static bool is_missing_object(const struct archive_directory *directory, enum nk_err err)
 {
     return err == NK_NOT_FOUND &&
@@ -99,7 +100,7 @@ static enum nk_err make_parents(const struct archive_directory *directory, const
 }
 
 /* Creates a file and its parent directories. Most files have the same parent as the previous file,
- * so remembering that parent saves two of four syncs. */
+ * so caching the last parent reduces the number of syncs per file from four to two. */
 static enum nk_err create_file(struct archive_directory *directory, const char *path,
                                struct nk_file **out_file)
 {

@@ -101,7 +101,8 @@ enum nk_err archive_object_mark(const struct archive *archive, const char *name,
                    : target->ops->remove(target->ctx, path, reason);
 }
 
-/* The marker is stored among the objects, so that the operation's sweep removes it. */
+/* The marker is stored alongside the objects, so that the garbage collection at the end of the
+ * operation removes it. */
 static const char *marker_path(const struct archive *archive, uint64_t operation,
                                char out[ARCHIVE_PATH_SIZE])
 {

@@ -30,8 +30,9 @@
 #define PAGE_BYTES_MAX      ((size_t)(4 * NK_MIB))
 #define NAME_CHARACTERS     "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-/"
 
-/* The caller retries a failed listing from its first page. A listing of many pages might then never
- * complete on a server with occasional errors, so later pages are first retried here. */
+/* The caller restarts a failed listing from the first page, so a long listing might never complete
+ * on a server with occasional errors. Pages after the first are therefore attempted up to this many
+ * times before the listing fails. */
 #define PAGE_ATTEMPTS_MAX   5
 #define PAGE_BACKOFF_MIN_MS 100
 #define PAGE_BACKOFF_MAX_MS 800

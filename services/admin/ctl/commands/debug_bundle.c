@@ -57,7 +57,7 @@ static const struct {
     const char *path;
     const char *file;
 
-    /* A probe describes the process even if it responds with status 503. */
+    /* Set for health endpoints, whose response is useful even if the status is 503. */
     bool is_probe;
 } documents[] = {
     {"/health", "health.json", true},
@@ -90,8 +90,8 @@ static void record_error(struct bundle *bundle, const char *subject, const char 
     bundle->error_count++;
 }
 
-/* Builds the directory of a process. The names come from the network, so any character that is
- * unusual in a file name is replaced. */
+/* Builds the name of a process's directory in the bundle. The node ID and role are received from
+ * the network, so characters that are unusual in a file name are replaced. */
 static void format_directory(const char *node_id, const char *role,
                              char out[TAR_DIRECTORY_BYTES_MAX + 1])
 {
@@ -156,7 +156,7 @@ static void collect_process(struct bundle *bundle, const char *node_id, const ch
     }
 }
 
-/* Adds the gateway at one of the addresses of --addr. */
+/* Collects the documents from the gateway at one of the addresses given in --addr. */
 static void collect_given_node(struct bundle *bundle, struct client_node *node)
 {
     char line[TEXT_BYTES_MAX];
@@ -223,7 +223,8 @@ static void collect_cluster(struct bundle *bundle, const struct ctl_common *comm
     ctl_targets_visit(nk_buf_bytes(&body), collect_target, bundle);
     nk_buf_deinit(&body);
 
-    /* A node that has been down for a long time is no longer a target. */
+    /* Report the nodes from which nothing was collected. A node that has been down for a long time
+     * is not listed in /meta/targets. */
     for (size_t i = 0; i < view->cluster.n_nodes; i++) {
         const char *node_id = view->cluster.nodes[i]->id;
         if (!is_collected(bundle, node_id, "gateway") &&

@@ -135,8 +135,9 @@ static void print_json(const Norikv__V1__OkToStopResponse *response)
     ctl_json_end(&json);
 }
 
-/* Repeats the check for up to `wait_ms` while the result is negative or the cluster cannot produce
- * one yet. Returns the last response, or NULL with the error in `reason`. */
+/* Repeats the check for up to `wait_ms`, until the cluster reports that the nodes can be stopped.
+ * The check is also repeated if the cluster cannot evaluate it yet. Returns the last response, or
+ * NULL with the error in `reason`. */
 static const Norikv__V1__OkToStopResponse *check_nodes(const struct client *client,
                                                        const Norikv__V1__OkToStopRequest *request,
                                                        uint64_t wait_ms, struct nk_text *reason)

@@ -14,8 +14,8 @@
 #define ARENA_BYTES_MAX ((size_t)(8 * NK_MIB))
 #define MOVE_TIMEOUT_MS ((uint64_t)60 * 60 * NK_MS_PER_SEC)
 
-/* A node reports an incomplete transfer after ten seconds. With several addresses, an attempt gets
- * only half of the timeout, which must still be longer than that. */
+/* The server reports an incomplete transfer after ten seconds. With several addresses, each attempt
+ * gets only half of this timeout, so half of the timeout must exceed ten seconds. */
 #define NODE_TIMEOUT_MS ((uint64_t)30 * NK_MS_PER_SEC)
 
 /* The parsed command line. */
@@ -35,7 +35,7 @@ struct command {
     /* The node that receives the replica or becomes the leader. */
     char *to;
 
-    /* The node from which the replica or the leaders are moved, or NULL. */
+    /* The node from which the replica or shard leadership is moved, or NULL. */
     char *from;
 };
 
@@ -114,7 +114,7 @@ static enum ctl_exit transfer_shard(const struct command *command)
     return code;
 }
 
-/* ---- Transferring all leaders of a node ---- */
+/* ---- Transferring leadership of all shards away from a node ---- */
 
 static void print_node_json(const char *node, const Norikv__V1__TransferNodeResponse *response)
 {

@@ -192,8 +192,8 @@ static void change_user(struct ctl_admin *command, const struct verb *verb,
     } else {
         (void)printf("%s no longer has any access\n", user->name);
     }
-    /* The next command of a script may depend on the change, so wait until the gateways have polled
-     * the users. On a slow network, their request takes about as long as this call did. */
+    /* The next command in a script may depend on this change, so wait until the gateways have
+     * reloaded the user list. On a slow network, a reload takes about as long as this call did. */
     (void)fflush(stdout);
     uint64_t wait_us =
         3 * NK_USERS_POLL_INTERVAL_US / 2 + nk_min_u64(call_us, NK_USERS_PROPAGATION_US);

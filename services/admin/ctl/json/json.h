@@ -12,8 +12,9 @@
 struct ctl_health_node {
     const char *id;
 
-    /* Whether the gateway has a description from the node's shardhost. If not, the next fields are
-     * zero or empty. `degraded_reason` and `corrupt_shards` are text for display only. */
+    /* Whether the gateway has received details from the node's shardhost. If not, the following
+     * fields are zero or empty. `degraded_reason` and `corrupt_shards` are intended for display
+     * only. */
     bool described;
     uint64_t sync_us;
     const char *degraded_reason;
