@@ -1,4 +1,5 @@
-# Each file SUBJECT_test.py is the test system.SUBJECT. The tests require the server programs.
+# Each file SUBJECT_test.py is registered as the test system.SUBJECT. The tests require the server
+# programs.
 if(NOT TARGET norikv-server)
   return()
 endif()

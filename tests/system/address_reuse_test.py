@@ -47,7 +47,8 @@ class AddressReuse(unittest.TestCase):
         ours.expect_not_healthy()
         self.assertEqual(ours.shards_at_risk(survivors[1]), set(range(ours.shards + 1)))
 
-        # Each pair of identities is logged once, although our nodes keep sending.
+        # The rejection is logged only once for each pair of identities, even though our nodes keep
+        # sending messages.
         rejections = log_fields(foreign, "rejected peer: cluster ID mismatch")
         self.assertTrue(rejections)
         for fields in rejections:

@@ -176,7 +176,8 @@ class ClusterView(AddressTest):
                                                {"Host": "balancer"}),
                          [f"balancer:{RPC_PORT}"] * 3)
 
-        # A client that dials a host name or a seed name receives names of the same kind.
+        # If a client connects using a host name or a seed name, the view lists the other nodes by
+        # the same kind of name.
         for naming in (name_of, alias_of):
             names = [f"{naming(number)}:{RPC_PORT}" for number in range(3)]
             option = ("grpc.default_authority", names[0])

@@ -166,7 +166,8 @@ class ClonedCluster(backups.Test):
         node.flags = flags
         unpublished = self.files(pattern)
 
-        # The clone's copy of the operation fails without claiming the directory.
+        # Make the target unavailable, so that the clone's copy of the operation fails without
+        # claiming the backup directory.
         unmounted = self.target.rename(f"{self.target}-unmounted")
         clone = self.clone(original).start()
         clone.json("operations", operation.id, code=1)
@@ -242,7 +243,8 @@ class ClonedNodes(backups.Test):
         clone.start().fill({b"name": b"clone"})
         self.assertEqual(original.call("get", key=b"name").value, b"original")
 
-        # After a move, the other admin processes look for the marker in the new directory.
+        # After a cluster switches to a new backup directory, its other admin processes must look
+        # for the marker file in the new directory.
         backup_ids = [original.back_up(), clone.back_up()]
         self.assertEqual([own_backups(original), own_backups(clone)],
                          [backup_ids[:1], backup_ids[1:]])

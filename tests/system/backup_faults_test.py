@@ -19,7 +19,8 @@ KILLS = 50 if harness.LONG else 4
 SHARDS = 1024 if harness.LONG else 100
 VALUE_BYTES = 16384
 
-# One more crash of the admin process would fail the operation (see backup_target_test.py).
+# The operation would fail if the admin process crashed more often than this (see
+# backup_target_test.py).
 ADMIN_KILLS_MAX = 4
 
 

@@ -250,7 +250,7 @@ class Interruptions(backups.Test):
             self.assertEqual(cluster.json("operations", operation.id)["state"], "done")
         messages = [line["message"] for line in cluster.nodes[0].log()]
 
-        # The node has 80 shards to contribute, and 16 shards are copied at a time.
+        # The node is the source for 80 shards, and 16 shards are copied at a time.
         self.assertIn(messages.count("retrying shard on another replica"), range(1, 33))
 
 
@@ -365,8 +365,8 @@ class Targets(backups.Test):
         cluster.json("operations", cluster.admin("FlushShard", id=0).id)
 
         def leave_40_mib():
-            """Grows the ballast file, because the Raft log only releases its space some time after
-            the flush."""
+            """Grows the ballast file to leave 40 MiB free. This must be repeated, because the Raft
+            log releases its space some time after the flush."""
             with open(self.target / "ballast", "ab") as ballast:
                 page = cluster.nodes[0].http("admin", "GET", "/metrics").body.decode()
                 free = shutil.disk_usage(self.target).free

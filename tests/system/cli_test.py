@@ -31,7 +31,7 @@ def ctl(addresses, *words, stdin=b"", text=True):
 
 
 def ctl_json(addresses, *words):
-    """Returns the JSON output of a command, which may also have a negative result."""
+    """Returns the JSON output of a command. A negative result (exit status 1) is also accepted."""
     code, output, error = ctl(addresses, "--json", *words)
     assert code in (0, 1) and output, (code, error)
     return json.loads(output)

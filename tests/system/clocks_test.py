@@ -32,7 +32,8 @@ class OneWrongClock(unittest.TestCase):
         self.network = network.Network(self)
 
     def start_cluster(self, shifts_s, *flags, numbers=range(3)):
-        """Starts a cluster in which every node leads shards and has measured the others' clocks."""
+        """Starts a cluster and waits until every node leads some shards and has measured the clock
+        offsets of its peers."""
         cluster = operated_cluster.Cluster(self, *flags, shards=6, on_network=self.network)
         nodes = [cluster.add_node(number, seeds=numbers) for number in numbers]
         shift_clocks(nodes, shifts_s)

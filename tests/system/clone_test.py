@@ -100,8 +100,8 @@ class Rollbacks(Copies):
         self.assertNotIn("no working link", self.run_ctl("status")[1])
         self.assertNotEqual(self.run_ctl("ok-to-stop", self.nodes[1].node_id)[0], 0)
 
-        # The store stays fenced and keeps its files even if no peer is running to report the
-        # rollback.
+        # The store must remain fenced and keep its files even if no peer is running to report that
+        # its data was rolled back.
         for node in self.nodes:
             self.assertEqual(node.stop(), 0)
         self.expect_fenced(self.victim.start(wait=False))
@@ -166,7 +166,7 @@ class OnlyVoter(Copies):
         self.assertEqual(voter.stop(), 0)
         self.restore(voter, copy)
         self.expect_fenced(voter.start(wait=False))
-        # Send the following requests to the learner. The helpers use the first node.
+        # Put the learner first, because the helper methods send their requests to the first node.
         self.nodes = [learner, voter]
         harness.wait_for(lambda: not any(any(shard.values()) for shard in self.view().values()),
                          "the view to list no leaders")

@@ -82,8 +82,9 @@ class RecordedCluster(unittest.TestCase):
             version = json.loads(body)["version"]
             self.assertEqual([version["term"], version["index"]], original["version"])
 
-        # Version 0.5.0 recorded nothing that distinguishes the one-hour outage from a wrong clock.
-        # The outage therefore does not count, and the key with a TTL of ten minutes still exists.
+        # Data from version 0.5.0 has no information that distinguishes a one-hour outage from an
+        # incorrect clock. The outage therefore does not count toward TTLs, and the key with a
+        # ten-minute TTL still exists.
         self.expect_keys(node, self.manifest["keys"], elapsed_ms=1)
 
         key = next(key for key in self.manifest["keys"] if key.startswith("app/"))
@@ -174,8 +175,8 @@ class RollingUpgrade(unittest.TestCase):
                 self.cluster.create(shard, via=[node])
 
     def restart(self, node, server=None):
-        """Restarts a node with the given program, or with the current release. Version 0.5.0
-        produces no reports for ok-to-stop, so the operator waits for readiness instead."""
+        """Restarts a node with the given program, or with the current release. Waits for readiness
+        instead of running ok-to-stop, which version 0.5.0 does not support."""
         self.assertEqual(node.stop(), 0, node.log_tail())
         node.command_path = server
         node.start()

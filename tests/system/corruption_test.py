@@ -112,7 +112,7 @@ class ThreeNodes(members.Cluster):
                 shutil.rmtree(node.data_dir / part)
                 saved.rename(node.data_dir / part)
 
-        # The new store must not run the replicas of the old store.
+        # The new store must not start the replicas that belonged to the old store.
         self.assertEqual(self.nodes[0].start(wait=False).wait_for_exit(), 78)
         self.assertIn("belong to different stores", self.nodes[0].log_tail())
         for node in self.nodes:

@@ -195,8 +195,8 @@ class Cluster(unittest.TestCase):
                              (0, headers.split(), rows, ""))
 
     def test_transfer(self):
-        """Repeats each transfer until the view agrees, because a busy machine can cause an election
-        at any time."""
+        """Repeats each transfer until the view shows the requested leader, because a busy machine
+        can cause an election at any time."""
         self.shard()
 
         def leads(node_id):

@@ -1,4 +1,5 @@
-"""Tests draining the leaders from a node and permanently removing a node from the cluster."""
+"""Tests transferring leadership away from a node and permanently removing a node from the
+cluster."""
 
 import contextlib
 import json

@@ -1,6 +1,6 @@
 """Tests three nodes under load while one node is degraded by a full, slow or hung disk, a paused
-process, or the loss of a third of its packets. Leaders must move off the node and stay off it
-during the fault, and clients must be affected only briefly.
+process, or the loss of a third of its packets. The node must give up leadership of its shards for
+the duration of the fault, and clients must be affected only briefly.
 
 Request latencies and election counts are printed. Only the long run checks the latencies, because
 that requires an idle machine."""
@@ -19,7 +19,7 @@ from support import harness, network
 from support.slow_disk import HANG, SlowDisk
 
 FAULT_SECONDS = 30 if harness.LONG else 8
-# The time allowed for leaders to move off the degraded node.
+# The time allowed for the degraded node to transfer leadership of all its shards.
 TRANSFER_SECONDS = 5
 SHARDS = 6
 FLAGS = ("--total-shards", str(SHARDS), "--set", "limits.request_timeout_ms=15000")
@@ -161,7 +161,8 @@ class DegradedNode(unittest.TestCase):
         self.run_with_fault(degraded, hung_disk(), self.nodes)
 
     def test_tolerates_the_loss_of_a_third_of_all_packets(self):
-        """Sends no load to the degraded node, because its own clients are affected by the loss."""
+        """Sends no requests to the degraded node, because the packet loss would also affect its
+        clients."""
         degraded = self.nodes[1]
         self.run_with_fault(degraded, self.packet_loss(degraded),
                             [node for node in self.nodes if node is not degraded])
@@ -252,8 +253,8 @@ class FullDisks(unittest.TestCase):
             harness.wait_for(lambda k=key: self.call("PUT", k).status == 200, "a put")
 
     def test_a_corrupt_log_is_replaced_on_a_disk_that_is_more_than_half_full(self):
-        """The data that was set aside could be the last copy, so only the operator may free the
-        space that the new replicas need."""
+        """The data that was moved to lost/ could be the last copy, so the node must not delete it
+        to make space for the new replicas. Only the operator may delete it."""
         for i in range(140):
             harness.wait_for(lambda i=i: self.put_large(f"k{i}") == 200, "a put")
         node = self.nodes[0]

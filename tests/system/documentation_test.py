@@ -22,7 +22,8 @@ COMPOSE_FLAGS = {"--volumes", "--wait"}
 
 
 def without_former_names(text):
-    """Removes the "Before" column from tables of renamed names, because those names are gone."""
+    """Removes the "Before" column from tables that list renames, because the old names no longer
+    exist."""
     return re.sub(r"(?m)^\| Kind \| Before \| Now \|\n(?:\|.*\n)+",
                   lambda table: re.sub(r"(?m)^(\|[^|]*\|)[^|]*\|", r"\1", table[0]), text)
 

@@ -64,7 +64,8 @@ class DistantNodes(unittest.TestCase):
     def test_three_distant_nodes_bootstrap_serve_and_fail_over(self):
         cluster = start_cluster(self, 3, 500)
 
-        # The value crosses a distant link twice, because the gateway is not on the leader's node.
+        # The value crosses a high-latency link twice, because the gateway is not on the leader's
+        # node.
         leader = cluster.leaders().get(0)
         gateway = next(node for node in cluster.nodes if node.node_id != leader)
         key = cluster.create(0, os.urandom(slow_cluster.MIB), via=[gateway])
@@ -96,7 +97,8 @@ class LongRun(unittest.TestCase):
         return puts, gets, slow_cluster.elections(nodes) - before
 
     def measure_failover_s(self, cluster):
-        """Returns the time until a sample of the lost leader's shards has accepted writes."""
+        """Disconnects a node, and returns the time until a sample of the shards that it led accept
+        writes again."""
         sample_keys = {shard: cluster.new_key(shard) for shard in range(0, cluster.shards, 32)}
         shards, survivors = disconnect_a_leader(cluster)
         started = time.monotonic()

@@ -116,7 +116,8 @@ def run_client(seeds):
 
 
 class WildcardNode(harness.Node):
-    """A node that listens on all interfaces, so it advertises the address the client dialed."""
+    """A node that listens on all interfaces, and therefore advertises the address that the client
+    connected to."""
 
     def address_flags(self):
         return ("--rpc-addr", f"0.0.0.0:{self.rpc_port}", *super().address_flags()[2:])

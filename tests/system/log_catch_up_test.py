@@ -104,8 +104,9 @@ class LogCatchUp(unittest.TestCase):
         harness.wait_for(lambda: offline.metric("raft_commit_index")
                          >= nodes[0].metric("raft_commit_index") * 0.9, "the third replicas", 600)
 
-        # The log is only retained after the peers detect that the node is offline. Pause the
-        # writers until then, because they would fill and release several of the small segments.
+        # The peers start retaining their logs only after they detect that the node is offline.
+        # Pause the writers until then, because several of the small segments would otherwise be
+        # filled and deleted.
         if not outage_s:
             writers.may_write.clear()
             harness.wait_for(lambda: replicas_are_equal(nodes), "the replicas to be equal")

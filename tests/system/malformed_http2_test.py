@@ -338,7 +338,7 @@ class MisbehavingClients(harness.NodeTest):
     def test_a_call_whose_message_arrives_during_shutdown_is_retryable(self):
         """By default, gRPC would fail the call with CANCELLED, which clients do not retry."""
         elapsed_s = 1.0
-        # Repeat if the machine was too slow, because the gateway waits for at most 250 ms.
+        # The gateway waits at most 250 ms, so repeat the attempt if the machine was too slow.
         while elapsed_s > 0.2:
             harness.wait_for(self.is_serving, "a gateway")
             connection = self.connection()

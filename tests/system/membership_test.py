@@ -1,5 +1,7 @@
-"""Membership comes from the cluster registry, not from what one node has seen or is configured
-with. Nodes join, lose their disks and are replaced, also while links are down."""
+"""Tests that membership is determined by the cluster registry rather than by a single node's
+observations or configuration.
+
+The tests add nodes, wipe their disks and replace them, including during network partitions."""
 
 import contextlib
 import shutil
@@ -26,8 +28,8 @@ class PartialConnectivity(unittest.TestCase):
         network.cut(joining, *unreachable)
         joining.start(wait=False)
 
-        # These are the first writes to their shards. The new node can only reach the leaders on
-        # one node, and must not serve the other shards by itself.
+        # These are the first writes to each shard. The new node can reach only the shards led by
+        # one peer, and must not accept writes to the other shards on its own.
         def first_writes():
             for shard in range(cluster.shards):
                 cluster.try_create(joining, cluster.new_key(shard), b"acknowledged")
@@ -35,7 +37,8 @@ class PartialConnectivity(unittest.TestCase):
         harness.wait_for(first_writes, "a write through the new node")
         cluster.wait_replicas_on(*self.nodes)
 
-        # The system shard may already count on the new node's vote, but no data shard does.
+        # The system shard may already need the new node's vote for a quorum, but the data shards
+        # must not.
         harness.wait_for(lambda: cluster.shards_at_risk(reachable) <= {cluster.shards},
                          "every data shard to have a quorum without the reachable node")
         network.heal(joining, *unreachable)
@@ -55,14 +58,16 @@ class PartialConnectivity(unittest.TestCase):
         network.cut(replaced, unreachable)
         replaced.start(wait=False)
 
-        # The new store leads every shard for a while, without ever reaching one of the voters.
+        # The replacement node temporarily leads each shard while one of the voters is unreachable
+        # from it.
         for shard in range(cluster.shards):
             for leader in (middle, replaced):
                 cluster.wait_for_success("transfer", str(shard), leader.node_id, via=middle)
             cluster.create(shard, via=[middle])
         cluster.wait_replicas_on(*self.nodes)
 
-        # Without the middle node, the two others would not form a quorum.
+        # The other two nodes cannot reach each other, so they have no quorum without the middle
+        # node.
         self.assertEqual(cluster.shards_at_risk(middle), set(range(cluster.shards + 1)))
         cluster.expect_not_healthy(via=middle)
 
@@ -195,7 +200,8 @@ class Replacement(unittest.TestCase):
             node.data_dir.rename(node.directory / "unmounted")
             node.start(wait=False)
 
-        # The other shards are repaired, and accept writes that the original disks do not have.
+        # The other shards are repaired, and then accept writes that are missing from the original
+        # disks.
         with_quorum = replicas.keys() - without_quorum
         for node in unmounted:
             harness.wait_for(lambda node=node: page(node, "shardhost", "/health").get("shards"),
@@ -218,7 +224,8 @@ class Replacement(unittest.TestCase):
         cluster.write_every_shard()
         cluster.expect_acknowledged_writes()
 
-        # The returned stores are full members again, so the cluster can do without another node.
+        # The stores on the original disks are full members again, so the cluster can tolerate the
+        # loss of another node.
         cluster.wipe(others[0])
         cluster.write_every_shard()
         cluster.expect_acknowledged_writes()
@@ -260,7 +267,7 @@ class ClusterWideSettings(unittest.TestCase):
         self.assertEqual([node.metric("shardhost_mismatched_settings") for node in cluster.nodes],
                          [0, 1, 0])
 
-        # The node also repairs the shards that it leads to three replicas.
+        # Despite its configuration, the node restores the shards that it leads to three replicas.
         cluster.wait_healthy()
         cluster.wait_leaders_balanced()
         cluster.wipe(last)

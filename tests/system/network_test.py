@@ -1,7 +1,7 @@
-"""The delays and bandwidth limits of network.py take effect.
+"""Tests that the delays and bandwidth limits in network.py take effect.
 
-The tests for slow networks would pass trivially if they did not. Only lower bounds on time are
-asserted, because a busy machine cannot violate them."""
+The tests for slow networks would otherwise pass trivially. Only lower bounds on elapsed time are
+asserted, because they hold even on a busy machine."""
 
 import subprocess
 import sys
@@ -23,7 +23,8 @@ while True:
         connection.sendall(b"%d" % len(connection.makefile("rb").read()))
 """
 
-# Sends a stream of the given size, or a datagram for size 0, and prints the seconds it took.
+# Sends a TCP stream of the given size, or a datagram if the size is 0, and prints the elapsed time
+# in seconds.
 CLIENT = """
 import socket, sys, time
 size, started = int(sys.argv[2]), time.monotonic()

@@ -41,7 +41,7 @@ class SecondNode(members.Cluster):
             for node in self.nodes:
                 stack.enter_context(node.paused("gossip"))
             self.second.start(wait=False)
-            # The node claims the ID if its seeds do not respond within one second.
+            # The node assumes that its ID is unused if its seeds do not respond within one second.
             time.sleep(2.5)
         self.expect_rejected(self.second, "node_id is already in use by a live node")
         self.expect_rejected_during_a_restart(self.second)

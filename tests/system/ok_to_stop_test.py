@@ -1,4 +1,5 @@
-"""Health, readiness, log events and `norikvctl ok-to-stop` during node and network failures."""
+"""Tests health, readiness, log events and `norikvctl ok-to-stop` during node and network
+failures."""
 
 import json
 import subprocess
@@ -96,7 +97,8 @@ class OkToStop(unittest.TestCase):
         network.ip("link", "set", network.BRIDGE, "mtu", "9000")
         network.drop_large_packets(isolated, first, second, max_bytes=8000)
 
-        # Connections negotiate their segment size when they open.
+        # Restart the node, because TCP negotiates the segment size only when a connection is
+        # opened.
         isolated.stop()
         isolated.start(wait=False)
         self.expect_isolated(isolated)

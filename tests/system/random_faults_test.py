@@ -94,8 +94,9 @@ class Faults(crash_test.HistoryTest):
             node.start(wait=False)
         for key, content in self.verify(load).items():
             if content != first[key]:
-                # TCP may deliver a request seconds after its link was healed. Only a write whose
-                # outcome the client never learned can therefore replace a value at this point.
+                # TCP may deliver a delayed request several seconds after a link has healed. A value
+                # may therefore still change at this point, but only because of a write whose
+                # outcome the client never learned.
                 value, version = content
                 self.assertIsNone(load.by_key[key][value].version, f"a restart changed {key}")
                 self.assertGreater(version, first[key][1], f"a restart reverted {key}")

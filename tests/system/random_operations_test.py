@@ -1,9 +1,9 @@
-"""An operator replaces, adds and restarts nodes at random, under load and during partial
-partitions, and waits only for `norikvctl ok-to-stop`. No acknowledged write may be lost, and the
-cluster must end healthy, with balanced leaders.
+"""Simulates an operator who replaces, adds and restarts nodes at random, under load and during
+partial partitions. The operator waits only for `norikvctl ok-to-stop`. No acknowledged write may be
+lost, and the cluster must be healthy and have balanced leaders at the end.
 
-The seed is printed. Set NK_SEED to repeat the same operations and partitions, although their
-timing will differ."""
+The seed is printed. Set NK_SEED to repeat the same operations and partitions, although their timing
+will differ."""
 
 import itertools
 import random
@@ -36,7 +36,7 @@ class RandomOperations(unittest.TestCase):
             network.heal(*self.cut_links.pop())
 
     def change_partition(self):
-        """Cuts up to two links in place of those that are down."""
+        """Heals the current partition and cuts up to two randomly chosen links."""
         self.heal()
         links = list(itertools.combinations(self.cluster.nodes, 2))
         for link in self.random.sample(links, self.random.choice((0, 1, 1, 2))):
@@ -48,8 +48,8 @@ class RandomOperations(unittest.TestCase):
         self.cut_links.append((node, other))
 
     def run_until_accepted(self, *words):
-        """Repeats a command through any running node. The partition ends only if the cluster keeps
-        rejecting the command."""
+        """Retries a command through random running nodes until it succeeds. The partition is healed
+        only if the cluster keeps rejecting the command."""
         deadline = time.monotonic() + PARTITION_TOLERANCE_S
 
         def accepted():
@@ -110,8 +110,8 @@ class RandomOperations(unittest.TestCase):
             self.heal()
             cluster.wait_healthy()
 
-            # Replicas are not moved to a node merely because it was added, and a node cannot lead
-            # without them. An even share is therefore only possible with three nodes.
+            # Adding a node does not move replicas to it, and a node can lead only the shards that
+            # it replicates. Leadership can therefore be balanced evenly only with three nodes.
             while len(cluster.nodes) > NODES_MIN:
                 self.remove_node(self.random.choice(cluster.nodes))
         cluster.wait_healthy()

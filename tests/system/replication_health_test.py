@@ -1,4 +1,5 @@
-"""Health, readiness, leader placement and log events follow the actual state of replication."""
+"""Tests that health, readiness, leader placement and log events reflect the actual state of
+replication."""
 
 import os
 import unittest
@@ -14,7 +15,8 @@ class NetworkFaults(unittest.TestCase):
         network.drop_large_packets(impaired, *others)
         cluster.write_every_shard(os.urandom(3000), via=others)
 
-        # The impaired node lacks these writes, so neither of the others may be stopped.
+        # The impaired node does not have these writes, so it is unsafe to stop either of the other
+        # nodes.
         for node in others:
             self.assertLessEqual(set(range(cluster.shards)), cluster.shards_at_risk(node))
             cluster.expect_not_healthy(via=node)
@@ -37,7 +39,7 @@ class NetworkFaults(unittest.TestCase):
         middle, *ends = cluster.bootstrap()
         cluster.wait_leaders_balanced()
 
-        # Each end is isolated in turn, and the link between the ends stays down throughout.
+        # Isolate each of the two outer nodes in turn. The link between them stays down throughout.
         network.cut(*ends)
         for node in ends:
             network.cut(node, middle)
@@ -87,7 +89,8 @@ class LogEvents(unittest.TestCase):
             self.assertEqual([event["shards"] for event in events(node, "redundancy restored")],
                              [all_shards])
 
-            # About 100 shards changed their leader twice, and none of them has a line of its own.
+            # About 100 shards changed leaders twice, but these changes must not be logged per
+            # shard.
             lines = read_log(node)[lines_before[node]:]
             self.assertEqual([line for line in lines if "shard" in line["fields"]], [])
             self.assertLess(len(lines), 50, lines)

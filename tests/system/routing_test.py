@@ -1,6 +1,6 @@
-"""Gateways behind partial partitions and slow links.
+"""Tests request routing by gateways during partial partitions and over slow links.
 
-The tests print how long the clients had to wait. They do not assert these times."""
+The tests print how long the clients had to wait, but make no assertions about these times."""
 
 import concurrent.futures
 import os
@@ -16,10 +16,12 @@ from support import clients, harness, keys, network, sharding
 SHARDS = 15
 KEYS = tuple(sharding.one_key_per_shard(SHARDS).values())
 
-# This is shorter than the 30 seconds after which leaders would leave a node with a failed link.
+# The deadline is shorter than the 30 seconds after which a node with a failed link would transfer
+# leadership of its shards.
 DEADLINE_S = 20
 
-# Tests that count link failures use longer timers, so that a busy machine does not cause any.
+# Tests that count link failures use longer timeouts, so that a busy machine does not cause spurious
+# failures.
 LONG_TIMERS = keys.settings(raft__election_timeout_min_ms=2000, raft__election_timeout_max_ms=2200)
 SLOW_MBIT_PER_S = 3
 
@@ -63,8 +65,8 @@ class RoutingTest(unittest.TestCase):
         return client
 
     def write_once(self, client, key, value):
-        """Writes without an idempotency key. The condition would reject a second application, so
-        a version mismatch after a definite response shows that the write was applied twice."""
+        """Sends a conditional put without an idempotency key. If the gateway sent the put twice,
+        the second attempt would fail with a version mismatch, which fails the test."""
         put = client.method("Kv", "Put")
         fields = {"key": key, "value": value,
                   "if_match": self.versions.get(key, (0, 0))}
@@ -77,8 +79,8 @@ class RoutingTest(unittest.TestCase):
         self.versions[key] = (version.term, version.index)
 
     def expect_service(self, client, situation, value_bytes=8):
-        """Writes and reads every shard at once. Only a write that was sent into a new partition
-        without an idempotency key may fail, and only once."""
+        """Writes and reads every shard concurrently. A write may fail only if it had no idempotency
+        key and was sent just as a partition began. Its retry must succeed."""
         def use(key):
             value = os.urandom(value_bytes)
             self.write_once(client, key, value)
@@ -143,8 +145,8 @@ class PartialPartitions(RoutingTest):
         nodes = self.start_nodes(3, *secret.secret)
         gateway = self.network.add_gateway(3, *self.flags)
 
-        # At least once, the gateway must read the users from a leader that it cannot reach. The
-        # active admin process is on the first node.
+        # In at least one iteration, the gateway must read the user list from a leader that it
+        # cannot reach directly. The active admin process is on the first node.
         for reachable in nodes[1:]:
             others = [node for node in nodes if node is not reachable]
             network.cut(gateway, *others)
@@ -184,7 +186,8 @@ class SlowLinks(RoutingTest):
         wait_healthy(gateway)
         client = self.connect(gateway)
 
-        # One value takes longer than the timeout after which a link counts as silent.
+        # Transferring one value takes longer than the timeout after which a link is considered
+        # unresponsive.
         network.limit_bandwidth(node, mbit_per_s=SLOW_MBIT_PER_S)
         network.limit_bandwidth(node, mbit_per_s=SLOW_MBIT_PER_S, incoming=True)
         value = os.urandom(1 << 20)

@@ -403,7 +403,8 @@ class ResourceLimits(SecuredClusterTest):
         self.expect_bounded(3, [(watches, 5000)], "health and reflection streams")
 
     def test_resetting_calls_without_reading_uses_bounded_memory(self):
-        """While the responses are blocked, gRPC runs handshakes on multiple threads."""
+        """While the responses are blocked, the test also opens many connections concurrently, so
+        that gRPC runs TLS handshakes on multiple threads."""
         sock = self.connect_http2(small_buffer=True)
         streams = itertools.count(1, 2)
 
@@ -411,7 +412,7 @@ class ResourceLimits(SecuredClusterTest):
             batch = [*itertools.islice(streams, 400)]
             sock.sendall(b"".join(h2.call(stream, h2.PUT, h2.message(h2.VALID_PUT))
                                   for stream in batch))
-            # Send 8,000 resets per second, which is half of FRAMES_IDLE_MAX.
+            # Send 8,000 resets per second, which is about half of FRAMES_NON_REQUEST_MAX.
             time.sleep(0.05)
             sock.sendall(b"".join(h2.frame(h2.RST_STREAM, 0, each, h2.CANCEL) for each in batch))
 

@@ -209,7 +209,8 @@ class Symptoms(unittest.TestCase):
                              f"127.0.0.1:{other.rpc_port}")
 
     def test_bootstrapping_node_dies(self):
-        """Only two of three nodes start, so one commits to joining the other's cluster."""
+        """Starts only two of the three nodes, so that one of them commits to joining the cluster
+        that the other is bootstrapping."""
         nodes = harness.make_cluster("founder", 3, "--total-shards", "4")
         for node in nodes[:2]:
             self.addCleanup(node.kill)

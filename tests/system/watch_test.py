@@ -122,7 +122,8 @@ class WatchTest(harness.NodeTest):
         self.assertEqual([shard.id for shard in view.shards], list(range(1024)))
 
     def test_the_elections_of_all_shards_are_coalesced_into_few_views(self):
-        """Views are at least 100 ms apart, except for those that report a process's state."""
+        """Views are sent at least 100 ms apart, except for views that report a change in a
+        process's state."""
         watch = self.watch()
         before = watch.until(self.leads_all_shards)
         watch.seen.clear()

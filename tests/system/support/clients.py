@@ -25,8 +25,9 @@ PUBLIC_PROTOS = ("norikv/v1/kv.proto", "norikv/v1/meta.proto", "norikv/v1/admin.
 STANDARD_PROTOS = ("grpc/health/v1/health.proto", "grpc/reflection/v1/reflection.proto",
                    "grpc/reflection/v1alpha/reflection.proto")
 
-# While calls fail fast, only the backup poller detects that a connection has been established. Its
-# default interval of five seconds would dominate the outages that tests measure.
+# While calls are failing fast, only gRPC's backup poller detects that a connection has been
+# established. The poller's default interval of five seconds would dominate the outages that the
+# tests measure.
 os.environ.setdefault("GRPC_CLIENT_CHANNEL_BACKUP_POLL_INTERVAL_MS", "50")
 
 # Reconnect quickly to a restarted server, and disable retries so that tests observe every failure.

@@ -18,7 +18,7 @@ import struct
 import sys
 import time
 
-# From linux/if_tun.h.
+# These constants are defined in linux/if_tun.h.
 TUNSETIFF = 0x400454CA
 TUNSETOFFLOAD = 0x400454D0
 IFF_TAP, IFF_NO_PI, IFF_VNET_HDR = 0x0002, 0x1000, 0x4000

@@ -85,8 +85,8 @@ _reservations = []
 
 
 def _reserve_port(port):
-    """Reserves a port. Returns False if the port is in use or is reserved by a test, whose server
-    may be temporarily down."""
+    """Reserves a port. Returns False if the port is in use or has been reserved by a test. A
+    reserved port may appear free while that test's server is down."""
     reservation = socket.socket(socket.AF_UNIX)
     with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
         try:

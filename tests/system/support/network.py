@@ -1,10 +1,12 @@
-"""Nodes in network namespaces of their own, with network faults between them.
+"""Runs nodes in separate network namespaces and injects network faults between them.
 
 A test program that uses this module calls main() instead of harness.main(). The program then runs
-in a new network namespace, in which a bridge connects it to one further namespace per machine. No
-packet leaves these namespaces. Faults affect only the traffic between machines, so the test can
-always reach every node, except after Machine.plug(False). A bandwidth limit also applies to the
-traffic between the machine and the test."""
+in a new network namespace, where a bridge connects it to one additional namespace per machine. No
+packets leave these namespaces.
+
+Faults affect only the traffic between machines, so the test can always reach every node, except
+after Machine.plug(False). A bandwidth limit also applies to the traffic between the machine and the
+test."""
 
 import itertools
 import os
@@ -56,7 +58,8 @@ class DelayLine:
         self._wait_for_acknowledgment()
         ip("link", "set", DELAY_DEVICE, "master", BRIDGE, "txqueuelen", "20000", "up")
 
-        # The frames carry the MAC addresses of the machines, which must stay on their own ports.
+        # Disable MAC learning. Delayed frames keep their source MAC addresses, so the bridge would
+        # otherwise associate the machines with this port.
         ip("link", "set", DELAY_DEVICE, "type", "bridge_slave", "learning", "off", "flood", "off")
 
     def _wait_for_acknowledgment(self):
@@ -108,7 +111,8 @@ class Machine:
         subprocess.run([*self.wrapper, *command], input=stdin, text=True, check=True)
 
     def set_connected(self, connected):
-        """Connects the machine to the bridge, or disconnects it, also from the test."""
+        """Connects the machine to the bridge or disconnects it. A disconnected machine is also
+        unreachable from the test."""
         ip("link", "set", self.veth, "up" if connected else "down")
 
     def close(self):
@@ -175,14 +179,15 @@ class Network:
         return self._machines[number]
 
     def add_node(self, number, *flags):
-        """Returns the new node "n<number>" on that machine. The node is not started."""
+        """Creates the node "n<number>" on the machine with that number, but does not start it."""
         node = Node(self.machine(number), f"n{number}",
                     harness.make_directory(f"{self._name}-n{number}"), *flags)
         self._nodes.append(node)
         return node
 
     def add_gateway(self, number, *flags):
-        """Returns the new standalone gateway "g<number>" on that machine. It is not started."""
+        """Creates the standalone gateway "g<number>" on the machine with that number, but does not
+        start it."""
         gateway = Gateway(self.machine(number), f"g{number}",
                           harness.make_directory(f"{self._name}-g{number}"), *flags)
         self._nodes.append(gateway)
@@ -241,7 +246,7 @@ def delay(node, *others, round_trip_ms):
 
 
 def delay_all(nodes, round_trip_ms):
-    """Sets the round-trip time between every two of the nodes' machines."""
+    """Sets the round-trip time between each pair of the nodes' machines."""
     for node, other in itertools.combinations(nodes, 2):
         delay(node, other, round_trip_ms=round_trip_ms)
 
@@ -260,8 +265,8 @@ def limit_bandwidth(*nodes, mbit_per_s, queue_ms=30, incoming=False):
 
 
 def start_three_nodes(case, *flags, prepare=lambda node: None):
-    """Returns the ready nodes of a new cluster on a new Network. `prepare` is called with each node
-    before the node starts."""
+    """Starts a cluster on a new Network, and returns its nodes once they are ready. `prepare` is
+    called with each node before the node starts."""
     network = Network(case)
     nodes = [network.add_node(number, *seed_flags(range(3)), *flags) for number in range(3)]
     for node in nodes:
@@ -273,7 +278,8 @@ def start_three_nodes(case, *flags, prepare=lambda node: None):
 
 
 def enter_private_namespace():
-    """Executes this program again in a new network namespace, and returns there."""
+    """Re-executes this program in a new network namespace. Returns only in the re-executed
+    program."""
     if "--inside" not in sys.argv:
         os.execvp("unshare", ["unshare", *([] if os.geteuid() == 0 else ["--map-root-user"]),
                               "--net", sys.executable, "-B", *sys.argv, "--inside"])

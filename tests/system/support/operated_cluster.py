@@ -46,7 +46,7 @@ def metric(node, name, **labels):
 
 
 def read_log(node):
-    """Returns the parsed lines of a running node's log, without a line that is being written."""
+    """Returns the parsed lines of a running node's log, ignoring a partially written last line."""
     return [json.loads(line) for line in node.log_path.read_text("utf-8").split("\n")[:-1]]
 
 
@@ -56,7 +56,8 @@ def log_fields(node, message, skip_lines=0):
 
 
 class Cluster:
-    """Nodes that share flags, and the values that the cluster has acknowledged."""
+    """A set of nodes that share the same flags. Also records the writes that the cluster has
+    acknowledged."""
 
     def __init__(self, case, *flags, shards=8, on_network=None):
         self.case = case
@@ -96,13 +97,13 @@ class Cluster:
         return [node for node in self.nodes if node.process is not None]
 
     def stop(self, *nodes):
-        """Shuts the nodes down gracefully as soon as that is safe."""
+        """Shuts the nodes down gracefully as soon as ok-to-stop allows it."""
         self.wait_ok_to_stop(*nodes)
         for node in nodes:
             self.case.assertEqual(node.stop(), 0, node.log_tail())
 
     def wipe(self, node):
-        """Kills the node and deletes its data as soon as that is safe."""
+        """Kills the node and deletes its data as soon as ok-to-stop allows it."""
         self.wait_ok_to_stop(node)
         node.kill()
         shutil.rmtree(node.data_dir)
@@ -129,8 +130,8 @@ class Cluster:
             raise harness.WaitTimeout(f"{timeout}: {self.last_command}") from None
 
     def shards_at_risk(self, node):
-        """Asks a node once whether it may stop, and returns the shards that prevent it. The system
-        shard has the number `self.shards`."""
+        """Runs ok-to-stop once for the node, and returns the shards that would be at risk if it
+        stopped. The system shard is represented by the number `self.shards`."""
         status, result = self.ctl("ok-to-stop", node.node_id, via=node)
         self.case.assertIn(status, (0, 1), self.last_command)
         shards = set()
@@ -226,15 +227,17 @@ class Cluster:
             self.create(shard, value, via)
 
     def expect_acknowledged_writes(self, via=None):
-        """Reads every acknowledged key, through the given nodes or the running ones in turn."""
+        """Reads every acknowledged key, sending the requests round-robin to the given nodes or, by
+        default, to all running nodes."""
         for (key, value), node in zip(list(self.acknowledged.items()),
                                       itertools.cycle(via or self.running())):
             self.case.assertEqual(node.value_of(key), value, f"{key} through {node.node_id}")
 
     @contextlib.contextmanager
     def load(self, shards=None, writers=3, interval_s=0.03):
-        """Creates keys in the given shards, or in all, until the block ends. The test fails if a
-        write is rejected with an error that is not retryable, or is never acknowledged."""
+        """Creates keys in the given shards, or in all shards by default, until the `with` block
+        exits. The test fails if a write is rejected with a non-retryable error or is never
+        acknowledged."""
         stopping = threading.Event()
         failures = []
         durations_s = []

@@ -1,7 +1,8 @@
-"""The programs of the previous release, for tests of upgrades and downgrades.
+"""Provides the binaries of the previous release for upgrade and downgrade tests.
 
-NK_PREVIOUS_BUILD_DIR names a build directory of that release. Without it, the release is built
-from the git history into build/previous-release, which takes about a minute the first time."""
+NK_PREVIOUS_BUILD_DIR names a build directory of that release. If the variable is not set, the
+release is built from the git history into build/previous-release, which takes about a minute the
+first time."""
 
 import fcntl
 import functools

@@ -1,4 +1,4 @@
-"""The load and the measurements that the tests and the benchmark for slow networks share."""
+"""Load generators and measurements shared by the slow-network tests and benchmark."""
 
 import concurrent.futures
 import contextlib
@@ -13,7 +13,8 @@ MIB = 1 << 20
 
 
 def snapshot_flags(log_mib):
-    """Returns flags with which a node needs snapshots if it has missed more than that much data."""
+    """Returns flags that force a node to catch up from snapshots if it has missed more than
+    `log_mib` MiB of log entries."""
     return keys.settings(raft__retained_log_bytes=0, raft__snapshot_log_bytes=f"{log_mib}MiB")
 
 
@@ -28,7 +29,8 @@ def elections(nodes):
 
 
 def wait_for_stable_leaders(nodes, stable_s=10):
-    """Waits until leader balancing has finished, which is when no leader changes for a while."""
+    """Waits for leader balancing to finish, which is detected by a period without leader
+    changes."""
     count, since = None, None
 
     def stable():
@@ -107,10 +109,12 @@ def put_once(node, key, value):
 
 
 def run_mixed_size_load(nodes, put, seconds, mbit_per_s):
-    """Sends small and 1 MiB puts through the nodes in turn, and returns both Requests. The large
-    puts go to one key, so their two copies use half of the link of one leader.
+    """Sends small puts and 1 MiB puts to the nodes round-robin, and returns the two Requests
+    objects.
 
-    `put` has the signature and the result of put_once."""
+    All large puts write the same key, and are paced so that replicating them to two followers uses
+    half of the leader's bandwidth. `put` must have the same signature and return value as
+    put_once."""
     value = os.urandom(MIB)
     small = Requests(lambda n: put(nodes[n % len(nodes)], f"small{n}", bytes(256)), 0.05)
     large = Requests(lambda n: put(nodes[n % len(nodes)], "large", value),
@@ -132,7 +136,7 @@ def fill(nodes, put, total_bytes, count):
 class SnapshotUnderLoad:
     """Three NoriKV nodes with limited bandwidth, one of which fetches snapshots under load."""
 
-    # The values are numerous enough to make etcd, which keeps 5,000 entries, send a snapshot too.
+    # This many values also force etcd, which retains 5,000 log entries, to send a snapshot.
     FILL_COUNT = 8000
 
     def __init__(self, case, shards=1024):
@@ -141,14 +145,15 @@ class SnapshotUnderLoad:
 
     @staticmethod
     def fill_bytes(seconds, mbit_per_s):
-        """Returns more data than two nodes can send in that time."""
+        """Returns a number of bytes that two nodes need more than `seconds` to send."""
         return int(2 * (seconds + 10) * mbit_per_s * 1e6 / 8)
 
     def received_bytes(self):
         return self.lagging.metric("shardhost_snapshot_received_bytes_total")
 
     def start_snapshots(self, seconds, mbit_per_s):
-        """Returns when a transfer has begun that will last for at least that time."""
+        """Starts a snapshot transfer that will last at least `seconds`, and returns once it has
+        begun."""
         self.lagging.kill()
         fill(self.serving, put_once, self.fill_bytes(seconds, mbit_per_s), self.FILL_COUNT)
         network.limit_bandwidth(*self.cluster.nodes, mbit_per_s=mbit_per_s)
