@@ -7,9 +7,10 @@
 #include "common/base/injected_bug.h"
 #include "common/base/units.h"
 
-/* Returns the time from which replicas may vote. A restarted node does not know which leaders it
- * supported, so it waits until all leases that could depend on it have expired. Those leases are
- * based on the settings of its previous run (P5). */
+/* Returns the earliest time at which replicas may vote. A restarted node does not know which
+ * leaders it supported before the restart, so it waits until all leases that could depend on its
+ * support have expired. The wait takes the settings of the previous run into account, because the
+ * leases were granted with those settings. */
 static uint64_t votes_from_ms(const struct liveness_options *options, uint64_t now_ms)
 {
     if (options->support_ms_last == 0 || NK_BUG_INJECTED(votes_immediately_after_restart)) {
@@ -69,7 +70,7 @@ void liveness_tick(struct liveness *liveness, uint64_t now_ms, bool frames_pendi
     liveness_begin(liveness, now_ms);
 
     /* Unprocessed frames may include a heartbeat that extends the support, so postpone the expiry
-     * while there is a backlog (P3). */
+     * while there is a backlog. */
     uint64_t grace_ms = frames_pending ? liveness->options.support_ms : 0;
     for (size_t i = 0; i < liveness->peer_count; i++) {
         if (now_ms >= liveness->peers[i].given_until_ms + grace_ms) {
@@ -106,7 +107,8 @@ uint64_t liveness_votes_from_ms(const struct liveness *liveness)
     return liveness->votes_from_ms;
 }
 
-/* Appends one direction of support. The epoch is formatted as "incarnation.counter". */
+/* Appends the state of the support that is given to or received from a peer. The epoch is formatted
+ * as "incarnation.counter". */
 static void describe_support(struct nk_text *out, const char *name, bool active, uint64_t epoch,
                              uint64_t until_ms)
 {

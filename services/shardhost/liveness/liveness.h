@@ -3,14 +3,14 @@
 /* Store liveness: detects lost frames between nodes, and tracks which nodes support each other and
  * for how long.
  *
- * A node that supports a peer promises that none of its replicas that follow a leader on that peer
- * will help to elect another leader. One heartbeat per pair of nodes thus serves all the Raft
+ * A node that supports a peer guarantees that none of its replicas that follow a leader on that
+ * peer will help to elect another leader. One heartbeat per pair of nodes thus serves all the Raft
  * groups that they share, and an idle group sends no messages. The design follows CockroachDB's
- * store liveness and leader leases. Labels such as "P2" refer to the rules in PROTOCOL.md.
+ * store liveness and leader leases. The protocol is specified in PROTOCOL.md.
  *
  * The library performs no I/O and uses no clocks, threads or global variables. The caller, referred
  * to as the host, passes in `now_ms`, which must never decrease and must keep advancing while the
- * machine is suspended (P6). An instance may be used by one thread at a time. */
+ * machine is suspended. An instance may be used by one thread at a time. */
 
 #include "common/base/err.h"
 #include "common/base/text.h"
@@ -20,7 +20,7 @@ struct liveness_options {
     uint64_t store;
 
     /* A positive number that the host increments and persists at every start, before it calls
-     * liveness_open (L1). */
+     * liveness_open. */
     uint64_t incarnation;
     uint32_t heartbeat_ms;
 
@@ -42,7 +42,7 @@ struct liveness_header {
     uint64_t to;
     uint64_t from_incarnation;
 
-    /* This is 0 if the sender does not know the receiver's incarnation yet. */
+    /* The receiver's incarnation, or 0 if the sender does not know it yet. */
     uint64_t to_incarnation;
     uint64_t stream;
 
@@ -58,13 +58,15 @@ struct liveness_heartbeat {
     /* A sequence number that is shared by the heartbeats to all peers. */
     uint64_t number;
 
-    /* The time on the sender's clock, which the receiver only echoes. */
+    /* The send time according to the sender's clock. The receiver echoes this value without
+     * interpreting it. */
     uint64_t sent_ms;
 
-    /* False if the sender has not recently received a frame from the receiver (P1). */
+    /* False if the sender has not recently received a frame from the receiver. */
     bool receives_from_peer;
 
-    /* Set on a copy that bypassed the stream (L7). */
+    /* Set if this heartbeat is a duplicate that was sent over a second connection in order to
+     * bypass a backlog on the main connection. */
     bool express;
 
     /* Set if the sender runs release 0.5, which ignores `lapse_ms` in replies. */
@@ -82,11 +84,14 @@ struct liveness_heartbeat_reply {
     /* How long the support lasts, measured from the arrival of the heartbeat. */
     uint32_t support_duration_ms;
 
-    /* Every established leader on the sender was certainly still the leader this long before the
-     * reply was produced. It is 0 if all of them held their leases (R3). */
+    /* The time since the oldest leader lease on the sending node expired, or 0 if no lease has
+     * expired. Every established leader on that node is guaranteed to have still been the leader
+     * `lapse_ms` before this reply was created. Followers use the value to bound the staleness of
+     * their reads. */
     uint32_t lapse_ms;
 
-    /* Set on the reply to an express heartbeat. It also bypasses the stream. */
+    /* Set if this is the reply to an express heartbeat. Like the heartbeat, the reply is sent over
+     * the second connection. */
     bool express;
 };
 
@@ -98,15 +103,17 @@ struct liveness_support {
     /* The number of the latest acknowledged heartbeat. */
     uint64_t heartbeat;
 
-    /* Leases may rely on the support until this time (P4). */
+    /* The time at which leases that are based on this support expire. */
     uint64_t until_ms;
 
-    /* Whether the support still counts toward a leader's quorum. It does until `until_ms`, and
-     * after that for as long as the peer's heartbeats keep arriving (P9). */
+    /* Whether local leaders may count the peer toward the quorum that they need to remain leaders.
+     * This is true until `until_ms`, and remains true afterward as long as heartbeats from the peer
+     * keep arriving. */
     bool active;
 
-    /* The latest heartbeat that was acknowledged within the stream, and the time at which it was
-     * sent minus the reply's `lapse_ms` (R3). */
+    /* `ordered_heartbeat` is the number of the latest heartbeat whose reply arrived in order with
+     * the Raft messages, which excludes express replies. `fresh_ms` is the send time of that
+     * heartbeat minus the reply's `lapse_ms`. Both are used for follower reads. */
     uint64_t ordered_heartbeat;
     uint64_t fresh_ms;
 };
@@ -114,14 +121,14 @@ struct liveness_support {
 /* An event concerning a peer. The host delivers it to every group that has a replica on that
  * peer. */
 enum liveness_event_type {
-    /* This node no longer supports the peer (P3). Local replicas that followed a leader on the peer
-     * lose their leader. */
+    /* This node no longer supports the peer. Local replicas that followed a leader on the peer must
+     * forget that leader and may start an election. */
     LIVENESS_SUPPORT_GIVEN_ENDED,
     /* The peer's support for this node ended or changed its epoch. Local leaders must check that a
-     * quorum still supports them (G5). */
+     * quorum still supports them. */
     LIVENESS_SUPPORT_RECEIVED_ENDED,
-    /* Frames were lost, or the peer restarted (L5). Local followers of leaders on the peer discard
-     * the last commit index and request an append. Local leaders treat all appends in flight to the
+    /* Frames were lost, or the peer restarted. Local followers of leaders on the peer discard the
+     * last commit index and request an append. Local leaders treat all appends in flight to the
      * peer as lost. */
     LIVENESS_STREAM_BEGAN,
 };
@@ -152,10 +159,10 @@ struct liveness_message {
  *   1. Handle the events in order, before it processes anything else, including the rest of the
  *      current frame.
  *   2. Send the messages. Before a heartbeat or a reply is sent to a peer, local leaders must send
- *      any new commit index to their followers on that peer (G11). All messages to a peer,
+ *      any new commit index to their followers on that peer. All messages to a peer,
  *      including Raft messages, must be sent in the order in which they were produced.
  *
- * The pointers are valid until the next call that returns a ready. */
+ * The pointers are valid until the next call that returns a liveness_ready. */
 struct liveness_ready {
     const struct liveness_event *events;
     size_t event_count;
@@ -177,15 +184,16 @@ void liveness_close(struct liveness **liveness);
  * assert that `store` is a peer. */
 void liveness_add_peer(struct liveness *liveness, uint64_t store);
 
-/* Reports that the peer has left the cluster. If it ran release 0.5, it no longer forces the
- * leaders here to hold a lease (P9), unless it sends another heartbeat. */
+/* Records that the peer has left the cluster. While any peer runs release 0.5, local leaders must
+ * resign as soon as their leases expire. A retired peer no longer imposes this restriction, unless
+ * it sends another heartbeat. */
 void liveness_retire_peer(struct liveness *liveness, uint64_t store);
 
 /* ---- Frames ---- */
 
 /* Builds the header of the next frame to the peer. This consumes a frame number even if the
- * transport drops the frame (L4). Returns false if the peer's incarnation is unknown. The frame
- * must then be sent without its body, and a new stream begins when the peer responds. */
+ * transport drops the frame. Returns false if the peer's incarnation is unknown. The frame must
+ * then be sent without its body, and a new stream begins when the peer responds. */
 bool liveness_send(struct liveness *liveness, uint64_t store, struct liveness_header *out_header);
 
 /* Processes the untrusted header of a received frame. Returns true if the host should process the
@@ -193,12 +201,14 @@ bool liveness_send(struct liveness *liveness, uint64_t store, struct liveness_he
 bool liveness_receive(struct liveness *liveness, const struct liveness_header *header,
                       uint64_t now_ms, struct liveness_ready *out_ready);
 
-/* Returns the header of an express frame, which has no number and carries only copies of heartbeats
- * and the replies to them (L7). */
+/* Returns the header for an express frame. Express frames carry duplicates of heartbeats, and the
+ * replies to them, over a second connection in order to bypass a backlog. They have no frame
+ * number. */
 struct liveness_header liveness_express_header(const struct liveness *liveness, uint64_t store);
 
-/* Returns whether the body of an express frame may be processed. The frame is accepted only between
- * the incarnations that the stream has established, and it never begins a stream. */
+/* Returns whether the body of an express frame may be processed. The frame is accepted only if the
+ * incarnations in its header match the current incarnations of both nodes. An express frame never
+ * starts a new stream. */
 bool liveness_receive_express(struct liveness *liveness, const struct liveness_header *header,
                               uint64_t now_ms);
 
@@ -207,13 +217,13 @@ bool liveness_receive_express(struct liveness *liveness, const struct liveness_h
 uint64_t liveness_stream(const struct liveness *liveness, uint64_t store);
 
 /* Processes a heartbeat from a frame whose header was accepted. `now_ms` must have been read after
- * the frame was received (P2). */
+ * the frame was received. */
 void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
                                 const struct liveness_heartbeat *heartbeat, uint64_t now_ms,
                                 struct liveness_ready *out_ready);
 
 /* Processes a heartbeat reply from a frame whose header was accepted. The host must then notify the
- * leaders that are waiting for support (G4) or for the confirmation of a read (R2). */
+ * leaders that are waiting for support or for the confirmation of a read. */
 void liveness_receive_heartbeat_reply(struct liveness *liveness, uint64_t store,
                                       const struct liveness_heartbeat_reply *reply, uint64_t now_ms,
                                       struct liveness_ready *out_ready);
@@ -223,7 +233,7 @@ void liveness_receive_heartbeat_reply(struct liveness *liveness, uint64_t store,
 /* Expires support and sends the heartbeats that are due. The host calls this at or after
  * liveness_next_tick_ms, once it has processed all received frames. If it cannot process them all
  * first, it sets `frames_pending`. Support for peers is then extended by up to support_ms, because
- * a heartbeat may be among the pending frames (P3). */
+ * a heartbeat may be among the pending frames. */
 void liveness_tick(struct liveness *liveness, uint64_t now_ms, bool frames_pending,
                    struct liveness_ready *out_ready);
 uint64_t liveness_next_tick_ms(const struct liveness *liveness);
@@ -231,35 +241,36 @@ uint64_t liveness_next_tick_ms(const struct liveness *liveness);
 /* ---- Queries for Raft groups ---- */
 
 /* Returns the epoch of this node's support for the peer. Starts the support if necessary, but does
- * not extend existing support (G2). A follower calls this when it accepts an append. Epochs are
- * nonzero and increase, even across restarts. */
+ * not extend existing support. A follower calls this when it accepts an append. Epochs are nonzero
+ * and increase, even across restarts. */
 uint64_t liveness_give_support(struct liveness *liveness, uint64_t store, uint64_t now_ms);
 
 /* Returns the peer's support for this node, or a zeroed struct if `store` is not a peer.
  *
  * A local leader may rely on its follower on the peer until `until_ms`, provided that `epoch`
- * equals the epoch in that follower's append replies (G3). A local follower of a leader on the peer
- * is up to date as of `fresh_ms` once it has applied the leader's last commit index (R3). */
+ * equals the epoch in that follower's append replies. A local follower of a leader on the peer is
+ * up to date as of `fresh_ms` once it has applied the leader's last commit index. */
 struct liveness_support liveness_received_support(const struct liveness *liveness, uint64_t store);
 
 /* Returns the smallest recent round-trip time of a heartbeat to the peer. Returns 0 before the
  * first reply, and for a store that is not a peer. */
 uint64_t liveness_round_trip_ms(const struct liveness *liveness, uint64_t store);
 
-/* Returns the time that is added to every timeout which depends on the peer: two round trips, which
- * is what TCP needs to deliver a lost packet. It is 0 on a LAN (P10). */
+/* Returns the extra time that is added to all timeouts for the peer to account for network latency.
+ * It is twice the round-trip time, because TCP needs that long to retransmit a lost packet. The
+ * result is 0 on a LAN. */
 uint64_t liveness_allowance_ms(const struct liveness *liveness, uint64_t store);
 
-/* Returns the time before which local replicas must not vote, grant pre-votes, campaign or accept a
- * leadership transfer (P5). */
+/* Returns the end of the waiting period after a restart. Until then, local replicas must not vote,
+ * grant pre-votes, campaign or accept a leadership transfer. */
 uint64_t liveness_votes_from_ms(const struct liveness *liveness);
 
 /* Returns the number of the latest heartbeat. A read that arrives now is confirmed by replies to
- * later heartbeats (R2). */
+ * later heartbeats. */
 uint64_t liveness_last_heartbeat(const struct liveness *liveness);
 
-/* Requests a heartbeat to confirm a linearizable read (R2). It is sent immediately, or as soon as
- * the heartbeat in flight is acknowledged. */
+/* Requests a heartbeat to confirm a linearizable read. It is sent immediately, or as soon as the
+ * heartbeat in flight is acknowledged. */
 void liveness_request_heartbeat(struct liveness *liveness, uint64_t store, uint64_t now_ms,
                                 struct liveness_ready *out_ready);
 
@@ -269,7 +280,8 @@ void liveness_request_heartbeat(struct liveness *liveness, uint64_t store, uint6
  * which the peer was added. Returns 0 if `store` is not a peer. */
 uint64_t liveness_last_received_ms(const struct liveness *liveness, uint64_t store);
 
-/* Returns whether a frame came from the peer within `lease_ms` plus its allowance (P1). */
+/* Returns whether a frame was received from the peer within the last `lease_ms` plus
+ * liveness_allowance_ms(). */
 bool liveness_is_receiving(const struct liveness *liveness, uint64_t store, uint64_t now_ms);
 
 /* Appends a one-line description of the peer's state, for traces and script tests. */

@@ -41,8 +41,8 @@ struct liveness_peer {
     /* Copied from the peer's latest heartbeat. */
     bool ignores_lapse;
 
-    /* The number of the last heartbeat sent to the peer. It is in flight if it exceeds
-     * support.heartbeat. */
+    /* The number of the last heartbeat sent to the peer. That heartbeat is still unacknowledged if
+     * this number is greater than support.heartbeat. */
     uint64_t heartbeat;
 
     /* Set if a read is waiting for another heartbeat to be sent after the one in flight. */
@@ -73,7 +73,8 @@ struct liveness {
 
 /* ---- ready.c ---- */
 
-/* Starts a public call by advancing the clock and discarding the previous ready. */
+/* Advances the clock and discards the output of the previous call. Public functions that return a
+ * liveness_ready call this first. */
 void liveness_begin(struct liveness *liveness, uint64_t now_ms);
 void liveness_end(const struct liveness *liveness, struct liveness_ready *out_ready);
 
@@ -92,11 +93,12 @@ struct liveness_message *liveness_queue(struct liveness *liveness, enum liveness
 
 uint64_t liveness_epoch_first(const struct liveness *liveness);
 
-/* Ends this node's support for the peer, if any, and advances the epoch (P3). */
+/* Ends this node's support for the peer, if any, and advances the epoch. */
 void liveness_support_end(struct liveness *liveness, struct liveness_peer *peer);
 
-/* Returns when the peer's support for this node becomes inactive unless a frame arrives, or
- * UINT64_MAX if that depends on this node's support for the peer. */
+/* Returns the time at which the peer's support for this node becomes inactive if no further frame
+ * arrives. Returns UINT64_MAX if the support stays active for as long as this node keeps receiving
+ * the peer's heartbeats. */
 uint64_t liveness_active_until_ms(const struct liveness *liveness,
                                   const struct liveness_peer *peer);
 

@@ -27,7 +27,7 @@ bool liveness_send(struct liveness *liveness, uint64_t store, struct liveness_he
     struct liveness_peer *to = liveness_peer(liveness, store);
     bool known = to->incarnation != 0;
 
-    /* Frames are not numbered until the peer's incarnation is known (L2). */
+    /* Frames are not numbered until the peer's incarnation is known. */
     to->sent += known;
     *out_header = liveness_express_header(liveness, store);
     out_header->number = to->sent;
@@ -103,35 +103,36 @@ static bool accept_header(struct liveness *liveness, struct liveness_peer *from,
 {
     bool for_us = header->to_incarnation == liveness->options.incarnation;
     if (header->from_incarnation < from->incarnation) {
-        /* Drop frames from a previous incarnation of the peer (L1). */
+        /* Drop frames from a previous incarnation of the peer. */
         return false;
     }
     from->last_received_ms = liveness->now_ms;
     if (header->from_incarnation > from->incarnation) {
-        /* The peer has restarted, so the leaders that this node supported no longer exist (P3). */
+        /* The peer has restarted, so the leaders that this node supported no longer exist. */
         liveness_support_end(liveness, from);
         from->incarnation = header->from_incarnation;
 
-        /* A new incarnation needs a stream with a higher number than either side has used (L2). */
+        /* The peer has a new incarnation, so the stream number must be higher than any number that
+         * either node has used before. */
         if (!for_us || header->stream <= from->stream) {
             begin_stream_after(liveness, from, nk_max_u64(header->stream, from->stream));
             return false;
         }
     }
     if (!for_us) {
-        /* Drop frames addressed to a previous incarnation of this node (L2). */
+        /* Drop frames addressed to a previous incarnation of this node. */
         return false;
     }
     if (header->stream < from->stream) {
-        /* Drop frames from a stream that has ended, because they could undo later messages (L3). */
+        /* Drop frames from a stream that has ended, because they could undo later messages. */
         return NK_BUG_INJECTED(closed_stream_accepted);
     }
     if (header->stream > from->stream) {
-        /* The peer has started a new stream, so adopt it (L3). */
+        /* The peer has started a new stream, so adopt it. */
         begin_stream(from, header->stream);
     }
     if (header->number > from->received + 1 && !NK_BUG_INJECTED(frame_gap_ignored)) {
-        /* A gap in the frame numbers means that a frame was lost, which ends the stream (L4). */
+        /* A gap in the frame numbers means that a frame was lost, which ends the stream. */
         begin_stream_after(liveness, from, from->stream);
         return false;
     }

@@ -20,10 +20,12 @@
 #include "common/base/injected_bug.h"
 #include "common/base/units.h"
 
-/* The round-trip estimate rises within two periods. */
+/* The sampling period of the round-trip time estimate. The estimate reflects an increase in latency
+ * within two periods. */
 #define ROUND_TRIP_PERIOD_MS 1000
 
-/* Bounds the time for which a failed peer keeps its support. */
+/* The maximum time that is added to timeouts for network latency. The limit ensures that a failed
+ * peer is detected within a bounded time. */
 #define ALLOWANCE_MAX_MS     4000
 
 static uint32_t lapse_ms(const struct liveness *liveness);
@@ -38,7 +40,7 @@ uint64_t liveness_epoch_first(const struct liveness *liveness)
     uint64_t start =
         NK_BUG_INJECTED(epoch_reused_after_restart) ? 1 : liveness->options.incarnation;
 
-    /* Including the incarnation ensures that a restart begins a new epoch (P5). */
+    /* Including the incarnation ensures that a restart begins a new epoch. */
     return start << 32;
 }
 
@@ -71,14 +73,15 @@ void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
     liveness_begin(liveness, now_ms);
 
     /* Ignore heartbeats from a peer that does not receive this node's frames. Otherwise, a leader
-     * that can send but not receive would be supported forever (P1). */
+     * that can send but not receive would be supported forever. */
     if (heartbeat->receives_from_peer || NK_BUG_INJECTED(support_without_inbound_link)) {
         struct liveness_peer *from = liveness_peer(liveness, store);
         extend_support(liveness, from);
         set_ignores_lapse(liveness, from, heartbeat->ignores_lapse);
 
-        /* Leaders that have lost their support must resign before the reply is sent, because
-         * follower reads rely on the reply (G5). */
+        /* Local leaders that are no longer supported by a quorum must resign before the reply is
+         * sent, because followers treat the reply as proof that their leader has not been
+         * replaced. */
         liveness_check_received_support(liveness);
         liveness_queue(liveness, LIVENESS_MESSAGE_HEARTBEAT_REPLY, from)->u.reply =
             (struct liveness_heartbeat_reply){
@@ -92,17 +95,18 @@ void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
         uint64_t due_ms = liveness->heartbeats_due_ms;
         if (due_ms > now_ms && due_ms - now_ms <= liveness->options.heartbeat_ms / 2) {
             /* Send this node's heartbeats early, so that the nodes synchronize and an idle node
-             * wakes up once for all peers (P8). An overdue deadline is left unchanged, because it
-             * reveals event loop lag. */
+             * wakes up only once for all peers. A deadline that has already passed is left
+             * unchanged, because it is used to measure event loop lag. */
             liveness->heartbeats_due_ms = now_ms;
         }
     }
     liveness_end(liveness, out_ready);
 }
 
-/* Returns how long ago the oldest lease among the peers with active support expired. Every
- * established leader has a quorum of such peers (G5), so no other leader was elected before that.
- * The result is rounded up by a ninth, because the peer subtracts it on a clock of another rate. */
+/* Returns the time since the oldest lease expired, considering only the peers whose support is
+ * active. Every established leader on this node is supported by a quorum of those peers, so no
+ * other leader can have been elected before that lease expired. The result is increased by one
+ * ninth, because the peer subtracts it from its own clock, which may run at a different rate. */
 static uint32_t lapse_ms(const struct liveness *liveness)
 {
     uint64_t oldest_ms = liveness->now_ms;
@@ -114,9 +118,12 @@ static uint32_t lapse_ms(const struct liveness *liveness)
     return (uint32_t)nk_min_u64(((liveness->now_ms - oldest_ms) * 10 + 8) / 9, UINT32_MAX);
 }
 
-/* Extends this node's support for the peer (P2). Support remains in effect until a tick ends it,
- * even if its deadline has passed (P3). The allowance is not promised to the peer, so a restarted
- * node only has to wait for support_ms (P5). */
+/* Extends this node's support for the peer. The support does not end automatically at the deadline,
+ * but only when liveness_tick finds that the deadline has passed.
+ *
+ * The deadline includes extra time for network latency. Heartbeat replies do not report this extra
+ * time, so no lease depends on it, and a restarted node only has to wait for support_ms before it
+ * votes. */
 static void extend_support(struct liveness *liveness, struct liveness_peer *peer)
 {
     peer->given = true;
@@ -129,8 +136,8 @@ void liveness_support_end(struct liveness *liveness, struct liveness_peer *peer)
     if (peer->given) {
         peer->given = false;
 
-        /* Any future support belongs to a new epoch, because followers may vote in the meantime
-         * (P3). */
+        /* Advance the epoch, because local followers may vote for another leader before this node
+         * supports the peer again. */
         peer->given_epoch += !NK_BUG_INJECTED(epoch_not_incremented);
         liveness_report(liveness, LIVENESS_SUPPORT_GIVEN_ENDED, peer);
     }
@@ -141,7 +148,7 @@ void liveness_support_end(struct liveness *liveness, struct liveness_peer *peer)
 void liveness_heartbeat_send(struct liveness *liveness, struct liveness_peer *peer)
 {
     if (peer->incarnation == 0) {
-        /* Until the peer's incarnation is known, frames have no body (L2). */
+        /* Until the peer's incarnation is known, frames have no body. */
         (void)liveness_queue(liveness, LIVENESS_MESSAGE_EMPTY, peer);
         return;
     }
@@ -187,7 +194,7 @@ void liveness_receive_heartbeat_reply(struct liveness *liveness, uint64_t store,
     }
 
     /* An express reply cannot be used for follower reads, because it may have overtaken the appends
-     * that carry the commit index (R3). */
+     * that carry the commit index. */
     bool ordered = !reply->express || NK_BUG_INJECTED(express_reply_counts_as_fresh);
     if (plausible && ordered && reply->number > support->ordered_heartbeat) {
         support->ordered_heartbeat = reply->number;
@@ -196,9 +203,9 @@ void liveness_receive_heartbeat_reply(struct liveness *liveness, uint64_t store,
     liveness_end(liveness, out_ready);
 }
 
-/* Returns when the lease from a reply expires, measured from the time the heartbeat was sent. The
- * lease is limited to 90% of the duration that the peer promised, because the peer may have
- * different settings during a configuration change (P4). */
+/* Returns the expiration time of the lease that a heartbeat reply grants. The lease starts when the
+ * heartbeat was sent. It is limited to 90% of the support duration in the reply, because the peer
+ * may have different settings during a configuration change. */
 static uint64_t lease_end_ms(const struct liveness *liveness,
                              const struct liveness_heartbeat_reply *reply)
 {
@@ -212,8 +219,9 @@ static uint64_t lease_end_ms(const struct liveness *liveness,
 
 uint64_t liveness_active_until_ms(const struct liveness *liveness, const struct liveness_peer *peer)
 {
-    /* Followers of release 0.5 assume that every leader holds its lease when its node replies to a
-     * heartbeat. */
+    /* Followers that run release 0.5 treat every heartbeat reply as proof that their leader holds a
+     * lease. If any peer runs that release, support must therefore become inactive as soon as the
+     * lease expires. */
     bool needs_lease =
         liveness->peers_ignoring_lapse > 0 || NK_BUG_INJECTED(resigns_on_lease_expiry);
     return peer->given && !needs_lease ? UINT64_MAX : peer->support.until_ms;
