@@ -78,9 +78,9 @@ static uint64_t election_round_ms(const struct raft_node *node)
            raft_allowance_ms(node);
 }
 
-/* Schedules the next campaign according to this replica's position among the voters, excluding the
- * lost leader and starting at voter number shard mod n. A leader that has resigned, a non-voter and
- * a corrupt replica wait for a full round. */
+/* Schedules the next campaign. Voters campaign one after another, starting with the voter at
+ * position (shard mod n) and skipping the previous leader, `lost`. A leader that has resigned, a
+ * non-voter and a corrupt replica wait for a full election round. */
 static void schedule_campaign(struct raft_node *node, raft_id lost)
 {
     const struct raft_configuration *configuration = &node->configuration;
@@ -100,8 +100,8 @@ static void schedule_campaign(struct raft_node *node, raft_id lost)
         wait_ms = (position + count - options->shard % count) % count * wait_ms / count;
     }
 
-    /* After a restart, a replica must not campaign until the leases that its store may have
-     * supported have expired, unless it is the only voter (P5). */
+    /* After a restart, a replica must not campaign until all leases that may depend on this store
+     * have expired. A sole voter does not have to wait. */
     uint64_t from_ms = is_always_sole_voter(node) ? 0 : raft_votes_from_ms(node);
     node->campaign_ms = nk_max_u64(node->now_ms, from_ms) + wait_ms +
                         random_ms(node, options->heartbeat_ms / 8, options->heartbeat_ms / 4);
@@ -149,8 +149,8 @@ void raft_election_stream_began(struct raft_node *node, uint64_t store)
         return;
     }
 
-    /* The earlier campaigns probably failed because the voter was unreachable, so reset the
-     * backoff. */
+    /* The earlier campaigns probably failed because the voter on `store` was unreachable, so reset
+     * the backoff. */
     raft_campaign_succeeded(node);
     if (node->campaign_ms != UINT64_MAX) {
         schedule_campaign_retry(node);
@@ -162,18 +162,19 @@ void raft_election_stream_began(struct raft_node *node, uint64_t store)
 void raft_campaign(struct raft_node *node)
 {
     if (node->role == RAFT_ROLE_LEADER || node->following.leader.id != 0) {
-        /* A replica that has a leader never campaigns (G1). */
+        /* A replica that has a leader never campaigns. */
         return;
     }
     bool sole_voter = is_always_sole_voter(node);
     if (node->now_ms < raft_votes_from_ms(node) && !sole_voter) {
-        /* A lease that this store supported before it restarted may still be valid (P5). */
+        /* The store has just restarted, and a leader may still hold a lease that depends on the
+         * store's earlier support. */
         schedule_campaign(node, 0);
         return;
     }
     record_campaign(node);
     schedule_campaign_retry(node);
-    /* A replica must not campaign in a new term until its previous vote is persisted (G12). */
+    /* A replica must not campaign in a new term until its previous vote is persisted. */
     if (!raft_hard_state_durable(node)) {
         return;
     }
@@ -185,12 +186,12 @@ void raft_campaign(struct raft_node *node)
     if (!raft_is_voter(&node->configuration, node->options.id) &&
         node->configuration_index <= node->log.commit) {
         /* A learner, or a replica whose removal is committed, cannot become leader. It sends
-         * pre-votes only so that the leader responds with an append (C2, G9). */
+         * pre-votes only so that the leader responds with an append. */
         return;
     }
 
     /* A candidate remains a candidate while it repeats the pre-vote, so that late votes for its
-     * current term still count (G12). */
+     * current term still count. */
     if (node->role != RAFT_ROLE_CANDIDATE) {
         node->role = RAFT_ROLE_PRE_CANDIDATE;
     }
@@ -199,8 +200,9 @@ void raft_campaign(struct raft_node *node)
     count_pre_votes(node);
 }
 
-/* Behaves as if a message from term - 1 had arrived. The followers receive the resignation before
- * the vote request, so they are free to vote. */
+/* The leader steps down as if it had received a message from `term` - 1, and then campaigns in
+ * `term`. The followers receive its resignation before its vote request, so they do not reject the
+ * request on account of having a leader. */
 void raft_skip_terms(struct raft_node *node, raft_term term)
 {
     if (node->role != RAFT_ROLE_LEADER || term <= node->term || term >= RAFT_NUMBER_LIMIT) {
@@ -252,7 +254,7 @@ static void request_votes(struct raft_node *node, enum raft_message_type type, b
 static void become_candidate(struct raft_node *node, bool leader_resigned)
 {
     if (node->term + 1 >= RAFT_NUMBER_LIMIT) {
-        /* Only a malicious peer can exhaust the terms. */
+        /* The term can reach the limit only if a malicious peer has sent a forged term. */
         return;
     }
     node->term++;
@@ -276,7 +278,7 @@ static void count_pre_votes(struct raft_node *node)
 static void count_votes(struct raft_node *node)
 {
     /* A candidate must not become leader until its own vote is persisted, because it could
-     * otherwise vote again in the same term after a crash (G12). */
+     * otherwise vote again in the same term after a crash. */
     bool own_vote_counts = raft_hard_state_durable(node) || NK_BUG_INJECTED(leads_before_own_vote);
     if (node->role == RAFT_ROLE_CANDIDATE && own_vote_counts && is_quorum(node, node->votes)) {
         raft_become_leader(node);
@@ -332,8 +334,8 @@ void raft_receive_vote_reply(struct raft_node *node, const struct raft_message *
 
 /* ---- Voters ---- */
 
-/* Returns whether this replica may vote. It must not vote while it has a leader (G1) or shortly
- * after a restart (P5), because a leader's lease may depend on it. */
+/* Returns whether this replica may vote. A replica must not vote while it has a leader or shortly
+ * after a restart, because a leader may hold a lease that relies on this replica not voting. */
 static bool may_vote(const struct raft_node *node)
 {
     bool supports_leader = node->role == RAFT_ROLE_LEADER || node->following.leader.id != 0;
@@ -347,14 +349,13 @@ void raft_receive_pre_vote(struct raft_node *node, const struct raft_message *me
     if (node->role == RAFT_ROLE_LEADER) {
         struct raft_progress *follower = raft_follower_add(node, from);
         if (follower != NULL && !NK_BUG_INJECTED(pre_vote_ignored)) {
-            /* The sender has no leader, so the leader announces itself with an append (G9). */
+            /* The sender has no leader, so the leader announces itself with an append. */
             follower->append_requested = true;
         }
         return;
     }
 
-    /* A candidate that is still persisting its own vote does not support a competing campaign
-     * (G12). */
+    /* A candidate that is still persisting its own vote rejects pre-votes from other replicas. */
     bool waits_for_own_vote = node->role == RAFT_ROLE_CANDIDATE && !raft_hard_state_durable(node);
     bool grant = may_vote(node) && !waits_for_own_vote && message->term > node->term &&
                  is_log_up_to_date(node, message);
@@ -378,12 +379,11 @@ void raft_receive_vote(struct raft_node *node, const struct raft_message *messag
     if (message->leader_resigned && message->term == node->term + 1 &&
         node->following.leader.id != 0) {
         /* During a leadership transfer, the successor's vote request proves that the leader of the
-         * previous term has stepped down (C3). */
+         * previous term has stepped down. */
         raft_leader_lost(node);
     }
     if (!may_vote(node) && !NK_BUG_INJECTED(stale_vote_request_granted)) {
-        /* Ignore the request, including its term, so that it cannot disrupt the current leader
-         * (G1). */
+        /* Ignore the request, including its term, so that it cannot disrupt the current leader. */
         return;
     }
     if (message->term > node->term) {
@@ -448,14 +448,16 @@ void raft_receive_resign(struct raft_node *node, const struct raft_message *mess
         return;
     }
     raft_leader_lost(node);
-    /* The designated successor campaigns immediately, without a pre-vote (C3). A successor that has
-     * lost its snapshot may not know yet that it is a voter. */
+    /* The target of a leadership transfer campaigns immediately, without a pre-vote. If the target
+     * has lost its snapshot, it may not know yet that it is a voter, and then it does not
+     * campaign. */
     if (message->successor == node->options.id && may_vote(node) &&
         raft_is_voter(&node->configuration, node->options.id)) {
         become_candidate(node, true);
     } else if (message->successor != 0 && !NK_BUG_INJECTED(transfer_target_preempted)) {
-        /* Allow time for the vote request of a distant successor to arrive. If this replica
-         * campaigned first, it would win, and the transfer would be retried indefinitely. */
+        /* Delay this replica's campaign so that the vote request of a distant transfer target has
+         * time to arrive. Otherwise, this replica would win the election, and the transfer would be
+         * retried indefinitely. */
         node->campaign_ms += raft_allowance_ms(node);
     }
 }

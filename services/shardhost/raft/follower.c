@@ -1,7 +1,7 @@
 /* The follower's side of log replication (dissertation section 3.5).
  *
- * A follower accepts the sender of any append from the current or a later term as its leader (G2).
- * If its log contains the entry that precedes the append, it truncates any conflicting entries and
+ * A follower accepts the sender of any append from the current or a later term as its leader. If
+ * its log contains the entry that precedes the append, it truncates any conflicting entries and
  * appends the new ones. Otherwise, it rejects the append and returns the index and term of the last
  * entry that could match. Both sides search their logs with this hint, so each round trip skips at
  * least one term.
@@ -54,13 +54,13 @@ void raft_receive_append(struct raft_node *node, const struct raft_message *mess
     update_snapshot_fetch(node, message);
     bool fetch_canceled = was_fetching && node->snapshot == NULL;
     if ((leader_is_new || fetch_canceled) && node->paused_term == node->term) {
-        /* The leader stopped sending entries when this replica reported that it was full, so ask
-         * the leader to resume (G10). */
+        /* The leader stopped sending entries when this replica reported that it could not accept
+         * more. Request that the leader resume replication. */
         raft_request_append(node);
     } else if (previous_entry_matches(node, message)) {
         accept_entries(node, message);
     } else if (node->snapshot != NULL) {
-        /* Pause replication until the snapshot is installed (S1). */
+        /* Pause replication until the snapshot is installed. */
         reply_buffer_full(node, message);
     } else {
         reject_append(node, message);
@@ -87,7 +87,7 @@ static void follow_sender(struct raft_node *node, const struct raft_message *app
     following->epoch = raft_give_support(node, append->from_store);
 
     /* Record the leader's commit index even if the entries cannot be accepted, because follower
-     * reads depend on it (G10). */
+     * reads depend on it. */
     following->leader_commit = append->commit;
     following->stream = raft_stream(node, append->from_store);
 }
@@ -140,8 +140,8 @@ static struct raft_message *reply_to_leader(struct raft_node *node)
     const struct raft_follower_state *following = &node->following;
     struct raft_message *reply = raft_send(node, RAFT_MESSAGE_APPEND_REPLY, following->leader);
 
-    /* Use the epoch at the time the append was received, even if the reply was delayed by an fsync
-     * (G2). */
+    /* Report the support epoch that was current when the append was received, even if an fsync has
+     * delayed the reply. */
     reply->epoch = following->epoch;
     reply->index = following->matched;
     reply->durable = NK_BUG_INJECTED(acknowledges_before_sync)
@@ -152,7 +152,7 @@ static struct raft_message *reply_to_leader(struct raft_node *node)
 }
 
 /* Reports that this replica cannot accept entries. The leader pauses replication until the replica
- * requests an append (G10). */
+ * requests an append. */
 static void reply_buffer_full(struct raft_node *node, const struct raft_message *append)
 {
     struct raft_message *reply = reply_to_leader(node);
@@ -190,7 +190,7 @@ void raft_follower_stream_began(struct raft_node *node, uint64_t store)
     if (node->following.leader.id != 0 && node->following.leader.store == store &&
         !NK_BUG_INJECTED(frame_loss_not_reported)) {
         /* Messages in the previous stream may have been lost, so the follower reports its position
-         * to the leader (L5). */
+         * to the leader. */
         raft_request_append(node);
     }
 }
@@ -207,7 +207,7 @@ void raft_follower_applied(struct raft_node *node)
     if (node->following.full && has_capacity(node) && !NK_BUG_INJECTED(free_space_not_reported)) {
         node->following.full = false;
 
-        /* Enough memory has been freed, so ask the leader to resume replication (G10). */
+        /* Enough memory has been freed, so ask the leader to resume replication. */
         raft_request_append(node);
     }
 }
@@ -275,9 +275,9 @@ static size_t count_existing_entries(const struct raft_node *node,
 
 /* ---- Snapshots ---- */
 
-/* Starts or cancels a snapshot fetch according to the latest append. The follower fetches the
- * offered snapshot unless the append matches its log after all. An append without a snapshot
- * cancels the fetch (S1). */
+/* Starts or cancels a snapshot fetch according to the latest append. If the append offers a
+ * snapshot, the follower fetches it unless the append turns out to match the local log. An append
+ * without a snapshot cancels the fetch. */
 static void update_snapshot_fetch(struct raft_node *node, const struct raft_message *append)
 {
     const struct raft_snapshot *offered = append->snapshot;
@@ -297,7 +297,7 @@ bool raft_may_install(const struct raft_node *node, raft_index index)
     }
 
     /* A delayed snapshot must not roll back applied entries, unless it replaces a corrupt state
-     * machine (S2). */
+     * machine. */
     return node->corrupt ? index >= min_snapshot_index(node) : index > node->log.applied;
 }
 

@@ -5,12 +5,12 @@
  * all earlier entries (dissertation section 3.6.2). The leader replicates entries in parallel with
  * its own disk write, and counts toward the quorum like any other voter (section 10.2.1).
  *
- * The first commit of a term also requires the support of a quorum (G4). After that commit, the
- * leader is "established". An established leader may continue without a lease, but it resigns when
- * it loses the support of a quorum, because follower reads rely on its commit index (G5).
+ * The first commit of a term also requires the support of a quorum. After that commit, the leader
+ * is "established". An established leader may continue without a lease, but it resigns when it
+ * loses the support of a quorum, because follower reads rely on its commit index.
  *
- * A leader that steps down notifies its followers so that they can start an election immediately
- * (G7). */
+ * A leader that steps down notifies its followers so that they can start an election
+ * immediately. */
 
 #include "node.h"
 
@@ -60,7 +60,7 @@ void raft_resign(struct raft_node *node, raft_id successor)
     raft_set_snapshot(node, NULL);
 
     /* Step down before notifying the followers, because the notification allows them to elect a new
-     * leader (G7). */
+     * leader. */
     raft_leader_lost(node);
     for (size_t i = 0; i < node->leading.count && !NK_BUG_INJECTED(resignation_not_announced);
          i++) {
@@ -91,8 +91,8 @@ enum nk_err raft_propose(struct raft_node *node, const struct nk_bytes *payloads
     for (size_t i = 0; i < count; i++) {
         bytes += payloads[i].size;
     }
-    /* A batch that exceeds the budget by itself is admitted when no entries are pending, because it
-     * could otherwise never be proposed. */
+    /* Accept a batch that is larger than the entire memory budget if there are no unapplied
+     * entries. Otherwise, such a batch could never be proposed. */
     size_t unapplied = node->log.unapplied_bytes;
     bool full = unapplied > 0 && unapplied + bytes > node->options.unapplied_bytes_max;
     if (full || node->leading.successor != 0) {
@@ -121,7 +121,7 @@ static void append_configuration(struct raft_node *node,
 void raft_leader_advance(struct raft_node *node)
 {
     if (raft_established(node) && !is_supported(node) && !NK_BUG_INJECTED(leads_without_support)) {
-        /* An established leader resigns as soon as it loses the support of a quorum (G5). */
+        /* An established leader resigns as soon as it loses the support of a quorum. */
         raft_resign(node, 0);
         return;
     }
@@ -133,7 +133,7 @@ void raft_leader_advance(struct raft_node *node)
         maybe_complete_transfer(node);
     } else if (node->corrupt && best_successor(node) != 0) {
         /* A leader with a corrupt state machine transfers leadership so that it can receive a
-         * snapshot (P7). */
+         * snapshot. */
         start_transfer(node, best_successor(node));
     }
 }
@@ -164,8 +164,9 @@ static void maybe_commit(struct raft_node *node)
     }
     if (!raft_established(node)) {
         if (!is_supported(node) && !NK_BUG_INJECTED(commits_without_support)) {
-            /* The first commit of a term requires the support of a quorum, because the leader would
-             * otherwise have to resign immediately (G4). */
+            /* The first commit of a term requires the support of a quorum. This commit makes the
+             * leader established, and an established leader without that support would have to
+             * resign immediately. */
             return;
         }
         raft_campaign_succeeded(node);
@@ -186,7 +187,7 @@ enum nk_err raft_configure(struct raft_node *node, const struct raft_configurati
         return NK_INVALID;
     }
     /* Only one change may be in progress at a time, and a quorum of the new configuration must
-     * already support this leader (C1). */
+     * already support this leader. */
     if (!raft_established(node) || node->configuration_index > node->log.commit ||
         raft_configuration_joint(&node->configuration) || node->leading.successor != 0 ||
         !raft_has_support(node, &next)) {
@@ -203,14 +204,13 @@ static void advance_membership_change(struct raft_node *node)
         return;
     }
     if (raft_configuration_joint(&node->configuration)) {
-        /* Leave the joint configuration, even if a previous leader proposed it (C1). */
+        /* Leave the joint configuration, even if a previous leader proposed it. */
         struct raft_configuration next;
         raft_configuration_leave_joint(&node->configuration, &next);
         append_configuration(node, &next);
     } else if (!raft_is_voter(&node->configuration, node->options.id) &&
                !NK_BUG_INJECTED(removed_leader_never_resigns)) {
-        /* A leader that is no longer a voter resigns before it announces the new commit index
-         * (C2). */
+        /* A leader that is no longer a voter resigns before it announces the new commit index. */
         raft_resign(node, 0);
     }
 }
@@ -261,7 +261,7 @@ static void start_transfer(struct raft_node *node, raft_id successor)
 }
 
 /* Resigns in favor of the successor once it has persisted the whole log. The log does not grow in
- * the meantime, because proposals are rejected during a transfer (C3). */
+ * the meantime, because proposals are rejected during a transfer. */
 static void maybe_complete_transfer(struct raft_node *node)
 {
     if (raft_match(node, node->leading.successor) == raft_log_last(&node->log)) {
@@ -284,8 +284,8 @@ void raft_leader_tick(struct raft_node *node)
         return;
     }
     if (!is_supported(node) && !NK_BUG_INJECTED(unsupported_leader_never_resigns)) {
-        /* A leader that is neither established nor supported by a quorum resigns after a timeout
-         * (G6). */
+        /* Resign, because the leader has neither committed an entry of its term nor gained the
+         * support of a quorum within the timeout. */
         raft_resign(node, 0);
         return;
     }

@@ -4,10 +4,10 @@
  * Each append reply carries the epoch in which the follower's store supports the leader's store,
  * and the leader records that epoch. As long as the heartbeat replies from the store carry the same
  * epoch, the follower has not helped to elect another leader. The leader holds a lease while this
- * is true of a quorum (G3).
+ * is true of a quorum.
  *
  * A linearizable read is confirmed when a quorum has replied, in the recorded epochs, to a
- * heartbeat that was sent after the read arrived (R2). A new leader does not know which entries are
+ * heartbeat that was sent after the read arrived. A new leader does not know which entries are
  * committed until it commits an entry of its own term, so the read index is at least the index of
  * that entry. */
 
@@ -51,8 +51,9 @@ uint64_t raft_allowance_ms(const struct raft_node *node)
 
 /* ---- Leaders ---- */
 
-/* Returns the support of the follower's store, or a zeroed struct if the epoch differs from the one
- * that the leader recorded. */
+/* Returns the support that the follower's store gives to this store. Returns a zeroed struct if the
+ * support epoch differs from the epoch in the follower's append replies, because the follower may
+ * have voted for another leader since then. */
 static struct liveness_support support_of_follower(const struct raft_node *node, raft_id id)
 {
     const struct raft_progress *follower = raft_follower(node, id);
@@ -126,7 +127,7 @@ enum nk_err raft_read_check(const struct raft_node *node, const struct raft_read
 
 /* ---- Followers ---- */
 
-/* Returns whether the leader's commit index can be used for follower reads (R3). It must have been
+/* Returns whether the leader's commit index can be used for follower reads. It must have been
  * received in the current stream, and it must refer to an entry of the current term, because a new
  * leader may not know yet which entries are committed. */
 static bool is_leader_commit_current(const struct raft_node *node)
@@ -145,12 +146,13 @@ static struct liveness_support support_of_leader(const struct raft_node *node)
     return liveness_received_support(node->options.liveness, node->following.leader.store);
 }
 
-/* Returns a time at which no entry after following.leader_commit was committed, or 0 if no such
- * time is known.
+/* Returns a time at which following.leader_commit was still the latest commit index of the group,
+ * or 0 if no such time is known.
  *
- * A heartbeat reply covers only the leaders that were established when it was sent. A leader
- * without a lease can become established after it has already been replaced, so an earlier reply
- * must not be combined with its commit index. */
+ * The time is derived from a heartbeat reply, which is only valid for leaders that were already
+ * established when the reply was sent. A leader without a lease can become established after
+ * another leader has replaced it. Replies that arrived before the leader was known to be
+ * established are therefore ignored. */
 static uint64_t leader_commit_fresh_ms(const struct raft_node *node)
 {
     const struct raft_follower_state *following = &node->following;

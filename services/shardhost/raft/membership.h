@@ -26,12 +26,12 @@ bool raft_is_voter(const struct raft_configuration *configuration, raft_id id);
 bool raft_is_sole_voter(const struct raft_configuration *configuration, raft_id id);
 
 /* Returns the highest value that a majority of the voters has reached. A joint configuration
- * requires a majority in both halves (C1). */
+ * requires a majority in both halves. */
 uint64_t raft_quorum_value(const struct raft_configuration *configuration, const uint64_t *values);
 
-/* Computes the configuration that follows `current` on the way to the `after` half of `wanted`. The
- * result is a joint configuration if the voters change. Returns false if it would be invalid or
- * have too many members. */
+/* Computes the next configuration in the transition from `current` to the `after` half of `wanted`.
+ * The result is a joint configuration if the set of voters changes. Returns false if the result
+ * would be invalid or have too many members. */
 NK_MUST_CHECK bool raft_configuration_change(const struct raft_configuration *current,
                                              const struct raft_configuration *wanted,
                                              struct raft_configuration *out_next);

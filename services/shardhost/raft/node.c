@@ -51,8 +51,9 @@ static void restore_log(struct raft_node *node, const struct raft_restore *resto
     raft_configuration_update(node, restore->applied + 1);
 }
 
-/* Restores the leader of a replica that is reopened by the same process. The store's support for
- * the leader outlives the replica, so the replica must not vote while that support lasts (G13). */
+/* Restores the leader of a replica that the same process has closed and reopened. The store
+ * continues to support the leader's store while the replica is closed, so the leader's lease may
+ * still depend on this replica. The replica therefore must not vote until that support ends. */
 static void restore_leader(struct raft_node *node, const struct raft_restore *restore)
 {
     if (restore->leader == 0 || NK_BUG_INJECTED(leader_not_restored_on_reopen) ||
@@ -184,19 +185,20 @@ bool raft_reply_for_absent_replica(const struct raft_message *message, bool exis
         .term = message->term,
     };
     if (message->type == RAFT_MESSAGE_APPEND_REPLY && message->epoch != 0) {
-        /* The sender still follows the absent replica. A resignation frees it to elect a new leader
-         * (G8). */
+        /* The sender still considers the absent replica its leader. Respond with a resignation so
+         * that the sender can elect a new leader. */
         out_reply->type = RAFT_MESSAGE_RESIGN;
         return true;
     }
     if (message->type == RAFT_MESSAGE_APPEND && !exists) {
-        /* The leader stops sending to a replica that does not exist (G10). */
+        /* The leader stops sending to a replica that does not exist. */
         out_reply->type = RAFT_MESSAGE_APPEND_REPLY;
         out_reply->not_found = true;
         return true;
     }
 
-    /* A replica that is only closed temporarily contacts its leader when it reopens (G13). */
+    /* No response is needed for a replica that is closed temporarily, because the replica contacts
+     * its leader when it is reopened. */
     return false;
 }
 

@@ -10,8 +10,8 @@
  *   follower.c      the follower's side of log replication
  *   lease.c         leases and reads
  *
- * A step only updates the state and queues messages, and step.c then builds the ready. Labels such
- * as "G2" refer to the rules in ../liveness/PROTOCOL.md. */
+ * A step only updates the state and queues messages, and step.c then builds the raft_ready. The
+ * protocol is specified in ../liveness/PROTOCOL.md. */
 
 #include "common/base/prng.h"
 
@@ -35,33 +35,35 @@ struct raft_replica {
 struct raft_follower_state {
     struct raft_replica leader;
 
-    /* The epoch of this store's support for the leader's store when the last append arrived
-     * (G2). */
+    /* The epoch of this store's support for the leader's store when the last append arrived. */
     uint64_t epoch;
 
     /* The local log is known to match the leader's log up to this index. */
     raft_index matched;
 
-    /* The last commit index received from the leader, and the stream in which it arrived. The index
-     * is valid for follower reads only while that stream lasts (L5). */
+    /* The last commit index received from the leader, and the number of the stream in which it
+     * arrived. Follower reads must not use the index after a new stream has begun, because a
+     * message with a newer commit index may have been lost. */
     raft_index leader_commit;
     uint64_t stream;
 
-    /* Set if entries were rejected because the memory budget was exhausted (G10). */
+    /* Set if entries were rejected because the memory budget was exhausted. */
     bool full;
 
-    /* Set if the replica was reopened and must request an append in its next step (G13). */
+    /* Set if the replica was reopened and must request an append in its next step. */
     bool must_request_append;
 
-    /* Set once the leader has sent a commit index of its own term. Only the replies to heartbeats
-     * after `established_heartbeat` prove that this replica is up to date (R3). */
+    /* `established` is set once the leader has sent a commit index that refers to an entry of its
+     * own term. `established_heartbeat` is the latest acknowledged heartbeat at that time. Follower
+     * reads may rely only on the replies to later heartbeats. */
     bool established;
     uint64_t established_heartbeat;
 };
 
-/* Tracks the staleness of a follower whose applied index constantly lags the commit index (R3).
- * Once `index` is applied, the state is at least as recent as `sample_ms`, which then becomes
- * `reached_ms`. `index` is 0 if no sample is pending. */
+/* Bounds the staleness of a follower whose applied index constantly lags behind the commit index.
+ * `index` is a sample of the leader's commit index, taken at `sample_ms`, or 0 if no sample is
+ * pending. Once `index` has been applied, the state machine is known to be up to date as of
+ * `sample_ms`, which is then copied to `reached_ms`. */
 struct raft_freshness {
     raft_index index;
     uint64_t sample_ms;
@@ -73,12 +75,12 @@ struct raft_leader_state {
     /* The index of the first entry of this leader's term. */
     raft_index first;
 
-    /* The time at which a leader that is not established resigns unless a quorum supports it
-     * (G6). */
+    /* The time at which a new leader resigns, unless it has committed an entry of its term or is
+     * supported by a quorum. */
     uint64_t establish_deadline_ms;
 
     /* The target of the leadership transfer in progress, or 0, and the time at which the transfer
-     * is aborted (C3). */
+     * is aborted. */
     raft_id successor;
     uint64_t transfer_deadline_ms;
 
@@ -125,8 +127,8 @@ struct raft_node {
     enum raft_role role;
     struct raft_follower_state following;
 
-    /* The term whose leader has paused replication until this replica requests an append (G10), or
-     * 0. */
+    /* The term in which the leader paused replication to this replica, or 0 if replication is not
+     * paused. The leader resumes when this replica requests an append. */
     raft_term paused_term;
     struct raft_leader_state leading;
     struct raft_freshness fresh;
@@ -200,8 +202,8 @@ void raft_receive_resign(struct raft_node *node, const struct raft_message *mess
 /* Becomes the leader. The replica must have won the election and persisted its own vote. */
 void raft_become_leader(struct raft_node *node);
 
-/* Steps down and notifies all followers (G7). `successor` is the target of a leadership transfer,
- * or 0. */
+/* Steps down and notifies all followers. `successor` is the target of a leadership transfer, or
+ * 0. */
 void raft_resign(struct raft_node *node, raft_id successor);
 
 /* Returns whether this replica is a leader that has committed an entry of its term. */
@@ -224,8 +226,7 @@ NK_MUST_CHECK enum nk_err raft_transfer_leadership(struct raft_node *node, raft_
 struct raft_progress *raft_follower(const struct raft_node *node, raft_id id);
 
 /* Returns the progress of a replica, and starts tracking it if necessary. The leader tracks the
- * members and any other replica that sends it a pre-vote (G9). Returns NULL if the table is
- * full. */
+ * members and any other replica that sends it a pre-vote. Returns NULL if the table is full. */
 struct raft_progress *raft_follower_add(struct raft_node *node, struct raft_replica replica);
 
 /* Starts tracking any members that were added to the configuration. */
@@ -258,12 +259,12 @@ void raft_install_snapshot(struct raft_node *node, const struct raft_snapshot *s
 
 /* ---- lease.c ---- */
 
-/* Returns the epoch of this store's support for `store`, starting the support if necessary (G2). */
+/* Returns the epoch of this store's support for `store`, starting the support if necessary. */
 uint64_t raft_give_support(const struct raft_node *node, uint64_t store);
 uint64_t raft_stream(const struct raft_node *node, uint64_t store);
 
-/* Returns the time before which replicas must not vote, because the store does not know which
- * leaders it supported before it restarted (P5). */
+/* Returns the earliest time at which replicas may vote after a restart. They must wait because the
+ * store does not know which leaders it supported before the restart. */
 uint64_t raft_votes_from_ms(const struct raft_node *node);
 
 /* Returns whether the follower's store currently supports this leader. */
@@ -272,13 +273,15 @@ bool raft_supported_by(const struct raft_node *node, raft_id id);
 /* Returns whether a quorum of `configuration` supports this leader, with or without a lease. */
 bool raft_has_support(const struct raft_node *node, const struct raft_configuration *configuration);
 
-/* Returns the time until which no other leader can be elected (G3). */
+/* Returns the time until which no other leader can be elected. */
 uint64_t raft_lease_until_ms(const struct raft_node *node);
 
-/* Returns the time that is added to the group's timeouts for its most distant voter (P10). */
+/* Returns the extra time that is added to the group's timeouts to account for the network latency
+ * to the most distant voter. */
 uint64_t raft_allowance_ms(const struct raft_node *node);
 
-/* Must be called before and after a follower processes an append, respectively. */
+/* The follower calls raft_freshness_sample before it processes an append, and
+ * raft_freshness_appended afterward. */
 void raft_freshness_sample(struct raft_node *node);
 void raft_freshness_appended(struct raft_node *node);
 void raft_freshness_applied(struct raft_node *node);

@@ -35,6 +35,7 @@ uint64_t raft_persists_issue(struct raft_persists *persists, raft_index last);
  * cover, or 0 if they were already complete. */
 raft_index raft_persists_report(struct raft_persists *persists, uint64_t id);
 
-/* Excludes the entries at and after `first` from all pending writes, so that those writes are not
- * mistaken to cover the entries that replace them. */
+/* Excludes the entries at and after `first` from all pending writes after the log has been
+ * truncated. Otherwise, the completion of those writes would wrongly mark the replacement entries
+ * as durable. */
 void raft_persists_truncate(struct raft_persists *persists, raft_index first);

@@ -24,7 +24,7 @@ void raft_progress_restart(struct raft_progress *progress, uint64_t stream)
     progress->follower_full = false;
     progress->catching_up = false;
 
-    /* The follower's store may have restarted and created the replica since. */
+    /* The follower's store may have restarted and created the replica in the meantime. */
     progress->not_found = false;
 }
 

@@ -15,7 +15,8 @@ struct raft_progress {
     raft_id id;
     uint64_t store;
 
-    /* The stream to which all other fields refer, except for `match` and `epoch`. */
+    /* The number of the current stream to the follower's store. All other fields except `match` and
+     * `epoch` are valid only for this stream. */
     uint64_t stream;
 
     /* The follower has persisted the log up to `match`, and `next` is the next entry to send. 0 <=
@@ -29,7 +30,7 @@ struct raft_progress {
     /* The last commit index that was sent to the follower. */
     raft_index sent_commit;
 
-    /* The highest support epoch in the follower's replies during this term (G3). */
+    /* The highest support epoch in the follower's replies during this term. */
     uint64_t epoch;
 
     /* Set once the follower has replied to an append. */
@@ -46,13 +47,14 @@ struct raft_progress {
     /* Set if an append must be sent even if it is empty. */
     bool append_requested;
 
-    /* Set if the follower cannot accept entries until it requests an append (G10). */
+    /* Set if the follower has reported that it cannot accept more entries. Replication is paused
+     * until the follower requests an append. */
     bool follower_full;
 
-    /* Set if the follower needs entries that must be read from the log on disk (S1). */
+    /* Set if the follower needs entries that must be read from the log on disk. */
     bool catching_up;
 
-    /* Set if the entries that the follower needs are neither in memory nor on disk (S1). */
+    /* Set if the entries that the follower needs are neither in memory nor on disk. */
     bool log_unavailable;
 
     /* If nonzero, the follower needs a snapshot that ends at or after this index. Either
@@ -60,7 +62,8 @@ struct raft_progress {
      * accepts entries. */
     raft_index snapshot_min_index;
 
-    /* Set if the replica does not exist. Nothing more is sent to it in this stream (G10). */
+    /* Set if the follower's store has reported that the replica does not exist. The leader sends no
+     * more messages to the replica until a new stream begins. */
     bool not_found;
 };
 
@@ -70,7 +73,7 @@ void raft_progress_init(struct raft_progress *progress, raft_id id, uint64_t sto
                         raft_index next);
 
 /* Resets the progress for a new stream, treating all appends in flight as lost. Replication pauses
- * until the follower replies or requests an append (L5). */
+ * until the follower replies or requests an append. */
 void raft_progress_restart(struct raft_progress *progress, uint64_t stream);
 
 /* Records that an append with `count` entries following index `previous` was sent. */
@@ -89,7 +92,8 @@ void raft_progress_resume(struct raft_progress *progress, raft_index index);
 void raft_progress_rejected(struct raft_progress *progress, raft_index rejected_index,
                             raft_index hint, raft_index base, bool can_catch_up);
 
-/* Records that the entries that the follower needs are not on disk either. */
+/* Records that the follower needs a snapshot, because its missing entries are neither in memory nor
+ * on disk. */
 void raft_progress_require_snapshot(struct raft_progress *progress, raft_index base);
 
 /* Returns whether entries may be sent to the follower now, from memory or from disk. */

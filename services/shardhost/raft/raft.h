@@ -10,8 +10,8 @@
  * The library performs no I/O and uses no clocks, threads or global variables, so the same events
  * and seed always produce the same output. A node may be used by one thread at a time.
  *
- * "Dissertation" refers to Ongaro, "Consensus: Bridging Theory and Practice", 2014. Labels such as
- * "G2" refer to the rules in ../liveness/PROTOCOL.md. */
+ * "Dissertation" refers to Ongaro, "Consensus: Bridging Theory and Practice", 2014. The protocol is
+ * specified in ../liveness/PROTOCOL.md. */
 
 #include "common/base/buf.h"
 #include "common/base/err.h"
@@ -74,9 +74,9 @@ struct raft_restore {
     const struct raft_entry *entries;
     size_t entry_count;
 
-    /* If this process closed the replica earlier, the values that raft_get_status returned at that
-     * time. The replica keeps its leader if support for the leader's store has not ended since
-     * (G13). */
+    /* If this process has closed the replica earlier, these fields hold the values that
+     * raft_get_status returned at that time. The reopened replica continues to follow the same
+     * leader, provided that this store has supported the leader's store without interruption. */
     raft_id leader;
     uint64_t leader_store;
     uint64_t leader_epoch;
@@ -116,12 +116,12 @@ enum raft_event_type {
     /* Supplies entries that the host has read from disk for a lagging follower. */
     RAFT_EVENT_CATCHUP,
 
-    /* A new stream to u.store has begun, so earlier messages may have been lost (L5). */
+    /* A new stream to u.store has begun, so earlier messages may have been lost. */
     RAFT_EVENT_STREAM_BEGAN,
-    /* This store no longer supports u.store (P3). */
+    /* This store no longer supports u.store. */
     RAFT_EVENT_SUPPORT_GIVEN_ENDED,
-    /* u.store replied to a heartbeat, or its support ended (G4, G5). An established leader needs
-     * this event only in the second case. */
+    /* The store u.store has replied to a heartbeat or has stopped supporting this store. An
+     * established leader needs this event only in the second case. */
     RAFT_EVENT_SUPPORT_RECEIVED,
 
     /* Starts an election now, if the protocol allows it. */
@@ -190,7 +190,8 @@ struct raft_event {
         const struct raft_configuration *configuration;
         raft_term term;
 
-        /* If this is 0, the leader chooses the most up-to-date voter. */
+        /* The target of the leadership transfer, or 0 to let the leader choose the most up-to-date
+         * voter. */
         raft_id successor;
         const struct raft_snapshot *snapshot;
     } u;
@@ -204,7 +205,7 @@ struct raft_pending_append {
 
     /* If set, the append must be sent in the current event loop iteration. Otherwise, it must be
      * sent before the next heartbeat reply to the store, or the next heartbeat with
-     * `receives_from_peer` set (G11). */
+     * `receives_from_peer` set. */
     bool now;
 };
 
@@ -265,7 +266,7 @@ struct raft_ready {
  *   - NK_INVALID if a configuration has no voters or too many, or the successor is not a voter.
  *
  * While an fsync of its log has been pending for more than one second, the host must not deliver
- * ticks to followers, so that they do not campaign (P7). */
+ * ticks to followers, so that they do not campaign. */
 NK_MUST_CHECK
 enum nk_err raft_step(struct raft_node *node, const struct raft_event *event, uint64_t now_ms,
                       struct raft_ready *out_ready);
@@ -281,7 +282,7 @@ size_t raft_committed_entries(const struct raft_node *node, size_t count_max,
                               const struct raft_entry **out_entries);
 
 /* Returns whether a fetched snapshot that ends at `index` may be installed. A delayed snapshot must
- * not roll back applied entries (S2). */
+ * not roll back applied entries. */
 bool raft_may_install(const struct raft_node *node, raft_index index);
 
 /* Returns the configuration as of the applied index, for use in snapshots and raft_restore. */
@@ -290,11 +291,12 @@ const struct raft_configuration *raft_applied_configuration(const struct raft_no
 /* ---- Reads ---- */
 
 /* A linearizable read (ReadIndex, dissertation section 6.4). It may be served once the replica has
- * confirmed that it was still the leader after the read arrived (R2). */
+ * confirmed that it was still the leader after the read arrived. */
 struct raft_read {
     raft_term term;
 
-    /* A quorum must reply to a heartbeat with a higher number than this. */
+    /* The number of the latest heartbeat when the read arrived. The read is confirmed once a quorum
+     * has replied to a later heartbeat. */
     uint64_t heartbeat;
 
     /* The read must wait until this index is applied. */
@@ -311,8 +313,8 @@ NK_MUST_CHECK enum nk_err raft_read_begin(const struct raft_node *node, struct r
 NK_MUST_CHECK enum nk_err raft_read_check(const struct raft_node *node,
                                           const struct raft_read *read);
 
-/* Returns a time such that this follower has applied all entries committed before it (R3), or 0 if
- * no such time is known. */
+/* Returns the time as of which this follower is known to be up to date, meaning that it has applied
+ * all entries that were committed before that time. Returns 0 if no such time is known. */
 uint64_t raft_fresh_ms(const struct raft_node *node);
 
 /* ---- Inspection ---- */
@@ -332,7 +334,7 @@ struct raft_status {
     raft_id leader;
     uint64_t leader_store;
 
-    /* On a follower, the epoch of this store's support for the leader's store (G2). */
+    /* On a follower, the epoch of this store's support for the leader's store. */
     uint64_t leader_epoch;
     raft_index last;
 
@@ -345,14 +347,14 @@ struct raft_status {
     bool established;
 
     /* Set on an established leader that holds a lease. It may serve reads locally once `commit` is
-     * applied (R1). */
+     * applied. */
     bool lease_valid;
-    /* The leader holds its lease, or held it within the last two round trips. On a slow network,
-     * this is the best evidence of leadership that is available without waiting. Reads must not
-     * rely on it. */
+    /* Set if the leader holds a lease, or held one within the last two round-trip times. On a slow
+     * network, this is the best indication of leadership that is available without waiting for a
+     * heartbeat. It is not sufficient for serving reads. */
     bool confirmed;
 
-    /* Set on a leader that rejects proposals because it is transferring leadership (C3). */
+    /* Set on a leader that rejects proposals because it is transferring leadership. */
     bool transferring;
 
     /* The memory used by the entries after `applied` and up to `applied`, respectively, including
@@ -403,12 +405,11 @@ bool raft_replicates_from_memory(const struct raft_node *node, raft_id id);
  * for the leader itself. */
 bool raft_is_replicating(const struct raft_node *node, raft_id id);
 
-/* Returns whether the given follower needs a snapshot, because it is too far behind or corrupt
- * (S1). */
+/* Returns whether the given follower needs a snapshot, because it is too far behind or corrupt. */
 bool raft_needs_snapshot(const struct raft_node *node, raft_id id);
 
-/* Returns whether the follower's store has reported to this leader that the replica does not exist
- * (G10). */
+/* Returns whether the follower's store has reported to this leader that the replica does not
+ * exist. */
 bool raft_is_replica_missing(const struct raft_node *node, raft_id id);
 
 /* Returns the configuration in effect, which is the latest one in the log. */
@@ -417,14 +418,14 @@ const struct raft_configuration *raft_current_configuration(const struct raft_no
 /* ---- Message routing ---- */
 
 /* Builds the reply to a message for a replica that is not open on this store. `exists` is true if
- * the replica will be opened later. Returns false if no reply should be sent (G8, G10). */
+ * the replica will be opened later. Returns false if no reply should be sent. */
 bool raft_reply_for_absent_replica(const struct raft_message *message, bool exists,
                                    struct raft_message *out_reply);
 
 /* Returns whether the message proves that replica `id`, whose current term is `term`, has been
- * removed from the group. The host then destroys the replica, which can never rejoin because IDs
- * are not reused. The message may be addressed to a newer replica on the same store, which cannot
- * be created until then. Returns false if `id` is 0. */
+ * removed from the group. The host then destroys the replica, which can never rejoin because
+ * replica IDs are not reused. The message may be addressed to a newer replica on the same store,
+ * which cannot be created until the old replica has been destroyed. Returns false if `id` is 0. */
 bool raft_message_removes_replica(const struct raft_message *message, raft_id id, raft_term term);
 
 /* Append a one-line description for traces, script tests and diagnostics. */

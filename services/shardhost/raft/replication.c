@@ -1,12 +1,12 @@
 /* The leader's side of log replication (dissertation section 3.5).
  *
  * There are no retransmission timers. The link to each store is ordered, and any loss starts a new
- * stream, after which the follower reports where to resume (L5). The leader therefore sends an
- * append only if it has new entries, the follower has not received the current commit index (G11),
- * or the follower has requested one.
+ * stream, after which the follower reports where to resume. The leader therefore sends an append
+ * only if it has new entries, the follower has not received the current commit index, or the
+ * follower has requested one.
  *
  * A follower that needs entries that are no longer in memory catches up from the log on disk or,
- * failing that, from a snapshot (S1). */
+ * failing that, from a snapshot. */
 
 #include "node.h"
 
@@ -161,7 +161,7 @@ static bool has_entries_for(const struct raft_node *node, const struct raft_prog
 }
 
 /* Returns whether the follower must receive an append before the next heartbeat, because it does
- * not have the current commit index or has not replied in this stream and term (G11). */
+ * not have the current commit index or has not replied in this stream and term. */
 static bool must_send_commit(const struct raft_node *node, const struct raft_progress *follower)
 {
     return !follower->not_found && !NK_BUG_INJECTED(commit_index_not_sent) &&
@@ -184,8 +184,9 @@ void raft_leader_send(struct raft_node *node, uint64_t store, size_t bytes_max)
 }
 
 /* Returns the configuration to attach to an append so that a removed replica learns of its removal,
- * or NULL. Members that have not replied also receive it, because their store may still hold a
- * removed predecessor. Only an established leader can be sure that its configuration is current. */
+ * or NULL if no configuration is needed. The configuration is also sent to members that have not
+ * replied yet, because their store may still contain an older, removed replica of this group. Only
+ * an established leader sends it, because a new leader's configuration may be outdated. */
 static const struct raft_configuration *members_for(const struct raft_node *node,
                                                     const struct raft_progress *follower)
 {
@@ -344,7 +345,7 @@ void raft_receive_append_reply(struct raft_node *node, const struct raft_message
     if (node->role != RAFT_ROLE_LEADER || message->term != node->term) {
         if (message->epoch != 0 && !NK_BUG_INJECTED(former_leader_ignores_replies)) {
             /* The sender still follows this replica, so the earlier resignation may have been lost.
-             * Send it again (G8). */
+             * Send it again. */
             struct raft_replica from = {message->from, message->from_store};
             raft_send(node, RAFT_MESSAGE_RESIGN, from)->term = message->term;
         }
@@ -397,7 +398,8 @@ static void update_progress(struct raft_node *node, struct raft_progress *follow
 
 /* ---- Snapshots ---- */
 
-/* Returns whether the follower should be offered a snapshot. Removed replicas never are. */
+/* Returns whether the leader should offer the follower a snapshot. Replicas that have been removed
+ * from the group are never offered a snapshot. */
 static bool should_offer_snapshot(const struct raft_node *node,
                                   const struct raft_progress *follower)
 {
@@ -452,8 +454,8 @@ static void release_unused_snapshot(struct raft_node *node)
 
 /* ---- Releasing entries ---- */
 
-/* Returns the index up to which the follower does not need entries from memory, because it has them
- * or will receive them in a snapshot. */
+/* Returns the highest index that the leader need not keep in memory for this follower. The follower
+ * either has the entries up to that index already or will receive them in a snapshot. */
 static raft_index last_unneeded_index(const struct raft_node *node,
                                       const struct raft_progress *follower)
 {
@@ -467,7 +469,7 @@ static raft_index last_unneeded_index(const struct raft_node *node,
 }
 
 /* A leader releases the entries that all followers have. As far as the budget allows, it retains
- * the entries after a snapshot for the followers that are installing it (S3). */
+ * the entries after a snapshot for the followers that are installing it. */
 void raft_release_entries(struct raft_node *node)
 {
     const struct raft_log *log = &node->log;

@@ -37,7 +37,8 @@ enum nk_err raft_step(struct raft_node *node, const struct raft_event *event, ui
     return err;
 }
 
-/* Prepares for a step. The previous ready is no longer in use, so its memory can be freed. */
+/* Prepares for a step. The host has finished using the previous raft_ready, so its memory can be
+ * freed. */
 static void begin_step(struct raft_node *node, uint64_t now_ms)
 {
     NK_ASSERT(now_ms >= node->now_ms);
@@ -52,7 +53,7 @@ static void begin_step(struct raft_node *node, uint64_t now_ms)
     if (node->following.must_request_append) {
         node->following.must_request_append = false;
 
-        /* A reopened follower may have missed appends while it was closed (G13). */
+        /* A reopened follower may have missed appends while it was closed. */
         raft_request_append(node);
     }
 }
@@ -151,7 +152,7 @@ struct raft_message *raft_send(struct raft_node *node, enum raft_message_type ty
     return message;
 }
 
-/* ---- Building the ready ---- */
+/* ---- Building the raft_ready ---- */
 
 static void finish_step(struct raft_node *node, struct raft_ready *out_ready)
 {
@@ -250,7 +251,8 @@ static void handle_stream_began(struct raft_node *node, uint64_t store)
 static void handle_support_ended(struct raft_node *node, uint64_t store)
 {
     if (node->following.leader.id != 0 && node->following.leader.store == store) {
-        /* A follower loses its leader when its store stops supporting the leader's store (P3). */
+        /* This store no longer supports the leader's store, so the follower forgets its leader and
+         * schedules a campaign. */
         raft_leader_lost(node);
     }
 }

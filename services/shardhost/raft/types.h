@@ -88,8 +88,9 @@ struct raft_snapshot {
     raft_term term;
     struct raft_configuration configuration;
 
-    /* Raft passes these fields from the leader's host to the follower's without interpreting them:
-     * the size of the files (0 if unknown), and whether no entry up to `index` is a command. */
+    /* `size_bytes` is the total size of the snapshot files, or 0 if it is unknown. `never_written`
+     * is set if the log contains no command up to `index`. Raft passes both fields from the
+     * leader's host to the follower's host without interpreting them. */
     uint64_t size_bytes;
     bool never_written;
 };
@@ -102,9 +103,9 @@ enum raft_message_type {
     RAFT_MESSAGE_VOTE_REPLY = 4,
     RAFT_MESSAGE_APPEND = 5,
     RAFT_MESSAGE_APPEND_REPLY = 6,
-    /* Notifies a follower that the sender is not, or is no longer, the leader of `term` (G7,
-     * G8). With a `successor`, it serves as the TimeoutNow message of a leadership transfer
-     * (dissertation section 3.10). */
+    /* Notifies a follower that the sender is not, or is no longer, the leader of `term`. With a
+     * `successor`, it serves as the TimeoutNow message of a leadership transfer (dissertation
+     * section 3.10). */
     RAFT_MESSAGE_RESIGN = 7,
 };
 
@@ -123,11 +124,11 @@ struct raft_message {
     /* Set in a vote or pre-vote reply if the vote was denied. */
     bool reject;
 
-    /* Set in a vote request if the leader of the previous term transferred leadership to the sender
-     * (C3). */
+    /* Set in a vote request if the leader of the previous term transferred leadership to the
+     * sender. */
     bool leader_resigned;
 
-    /* In a resignation, the replica that should campaign immediately, or 0 (C3). */
+    /* In a resignation, the replica that should campaign immediately, or 0. */
     raft_id successor;
 
     /* In a vote request, the candidate's last entry. In an append, the entry that precedes the new
@@ -147,15 +148,15 @@ struct raft_message {
      * index. */
     raft_index durable;
 
-    /* In an append reply, the epoch of the follower's support for the leader's store (G2), or 0 if
-     * the sender does not follow the recipient. */
+    /* In an append reply, the epoch of the follower's support for the leader's store, or 0 if the
+     * sender does not follow the recipient. */
     uint64_t epoch;
 
-    /* Set in an append reply if the follower cannot accept entries until it sets `send_append`
-     * (G10). */
+    /* Set in an append reply if the follower cannot accept more entries. The leader pauses
+     * replication until it receives a reply with `send_append` set. */
     bool follower_full;
 
-    /* Set in an append reply if the replica does not exist (G10). */
+    /* Set in an append reply if the replica does not exist. */
     bool not_found;
 
     /* Set in an append reply to request an append, which the leader sends even if it has no new
@@ -163,7 +164,7 @@ struct raft_message {
     bool send_append;
 
     /* Nonzero in an append reply if the follower's state machine is corrupt and requires a snapshot
-     * that ends at or after this index (S1). */
+     * that ends at or after this index. */
     raft_index snapshot_min_index;
 
     /* The initial configuration of the group, which the receiving host may need to create its
@@ -174,7 +175,7 @@ struct raft_message {
      * from the group, and otherwise NULL. See raft_message_removes_replica. */
     const struct raft_configuration *members;
 
-    /* In an append, the snapshot that the follower must fetch (S1), or NULL. */
+    /* In an append, the snapshot that the follower must fetch, or NULL. */
     const struct raft_snapshot *snapshot;
 
     /* In an append, the entries starting at index + 1. */
