@@ -224,8 +224,8 @@ enum nk_err raftlog_files_roll(struct raftlog_files *files,
         /* Return the file to the spares for the next attempt. */
         raftlog_files_add_spare(files, spare.name);
     } else if (nk_err_is_shortage(err)) {
-        /* Remove the new file instead of keeping it as a spare, because raftlog_files_free_space
-         * would delete it without freeing any space. */
+        /* Remove the new file instead of keeping it as a spare. Otherwise, raftlog_files_free_space
+         * would choose this file for deletion, which would not free any space. */
         nk_fs_close(&files->fs, &file);
         enum nk_err removed = remove_file(files, spare.name);
         return removed == NK_OK ? err : removed;
@@ -340,10 +340,10 @@ bool raftlog_files_free_space(struct raftlog_files *files, uint64_t bytes, enum 
 
 /* ---- Appending ---- */
 
-/* Preallocates space after `end` by writing zeros. Syncing a file that has grown also commits the
- * file system's journal, which we measured to be about 50% slower on ext4. If the disk is full, the
- * preallocation is undone, and it is skipped until the reserve has been refilled, so that it does
- * not consume the last free space. */
+/* Preallocates space after `end` by writing zeros. This speeds up later syncs, because syncing a
+ * file that has grown also commits the file system's journal, which we measured to be about 50%
+ * slower on ext4. If the disk is full, the preallocation is undone. Preallocation is then skipped
+ * until the reserve file has been refilled, so that it does not consume the last free space. */
 static enum nk_err preallocate(struct raftlog_files *files, uint64_t end)
 {
     uint64_t remaining =
@@ -435,9 +435,9 @@ enum nk_err raftlog_files_append(struct raftlog_files *files, uint64_t offset,
     return raftlog_files_write_sync_marker(files, offset + bytes.size);
 }
 
-/* Syncs the marker file before a segment is dropped. The last group commit may hold the only copy
- * of the segment's STATE records, so later corruption of that group commit must not be mistaken for
- * a torn write. */
+/* Syncs the marker file before a segment is dropped. Afterward, the last group commit may hold the
+ * only copy of the segment's STATE records. If that group commit is later corrupted, recovery needs
+ * the marker to distinguish the corruption from a torn write. */
 static enum nk_err sync_marker_file(struct raftlog_files *files)
 {
     enum nk_err err =
@@ -479,6 +479,7 @@ enum nk_err raftlog_files_drop(struct raftlog_files *files, uint64_t sequence)
         raftlog_files_fill_reserve(files);
     }
 
-    /* After NK_BUSY, the directory is synced before it is next modified. */
+    /* NK_BUSY can be ignored, because the directory sync is retried before the next change to the
+     * directory. */
     return err == NK_BUSY ? NK_OK : err;
 }

@@ -89,13 +89,14 @@ NK_MUST_CHECK enum nk_err raftlog_files_trim_spares(struct raftlog_files *files)
  * modified again. */
 NK_MUST_CHECK enum nk_err raftlog_files_sync_directory(struct raftlog_files *files);
 
-/* Creates the next segment and makes it the newest. After NK_NO_SPACE or NK_BUSY, the caller
- * retries unless `sequence` shows that the segment was created. */
+/* Creates the next segment and makes it the newest segment. After NK_NO_SPACE or NK_BUSY, the
+ * caller must retry, unless files->sequence shows that the segment was created despite the
+ * error. */
 NK_MUST_CHECK enum nk_err raftlog_files_roll(struct raftlog_files *files,
                                              const struct raftlog_segment_header *header);
 
-/* Durably renames the marker file after the newest segment. The caller may retry after NK_NO_SPACE
- * or NK_BUSY. */
+/* Renames the marker file so that its name contains the sequence number of the newest segment, and
+ * syncs the rename. The caller may retry after NK_NO_SPACE or NK_BUSY. */
 NK_MUST_CHECK enum nk_err raftlog_files_update_marker(struct raftlog_files *files);
 
 /* Writes `bytes` to the newest segment, syncs it and updates the marker file. */

@@ -44,12 +44,13 @@ struct raftlog {
      * ---- */
     struct raftlog_files files;
 
-    /* If the disk is full, segments up to this one may be dropped before the group commit is
-     * written. */
+    /* The sequence number of the last segment that may be dropped early, before the running group
+     * commit is written, if the disk is full. */
     uint64_t expendable;
 
-    /* The oldest segment that the running group commit did not plan to drop, and the number of
-     * segments from there on that it dropped because the disk was full. */
+    /* `oldest_surviving` is the oldest segment that the running group commit was not scheduled to
+     * drop. `dropped_early` is the number of additional segments, starting with that segment, that
+     * were dropped because the disk was full. */
     uint64_t oldest_surviving;
     size_t dropped_early;
 
@@ -141,9 +142,10 @@ static void copy_states(struct raftlog *log, const struct raftlog_segment *segme
 }
 
 /* Schedules unneeded segments to be dropped, oldest first, once this group commit is durable. They
- * cannot be dropped earlier, because the group commit may contain the records that overwrite their
- * entries and the copies of their STATE records. A segment that is started by those copies is not
- * dropped in the same group commit, because the copying might otherwise never terminate. */
+ * cannot be dropped earlier, because the group commit may contain copies of their STATE records and
+ * the records that overwrite their entries. If copying the STATE records starts a new segment, that
+ * segment is not dropped in the same group commit, because the loop might otherwise never
+ * terminate. */
 static void plan_drops(struct raftlog *log)
 {
     uint64_t limit = log->end.sequence + log->segment_index.newest_closed;
@@ -200,9 +202,9 @@ static enum nk_err write_part(struct raftlog *log, size_t i)
     return raftlog_files_append(files, part->offset, raftlog_buffer_seal(log->running, i));
 }
 
-/* Drops the oldest segment before the running group commit is durable, provided that earlier group
- * commits have already made it unnecessary. Returns false if there is no such segment, or on
- * failure, in which case *out_err is set. */
+/* Drops the oldest segment without waiting for the running group commit, provided that earlier
+ * group commits have already made the segment obsolete. Returns false if no segment can be dropped.
+ * Also returns false on failure, and then sets *out_err. */
 static bool drop_segment_early(struct raftlog *log, enum nk_err *out_err)
 {
     struct raftlog_buffer *buffer = log->running;

@@ -67,15 +67,17 @@ struct raftlog_state {
     /* The replica ID. The caller sets it only in the first STATE record of a replica. */
     uint64_t replica;
 
-    /* The last released entry. The log may no longer contain the entries up to it, so the tables
-     * must. This field is filled in by the log. */
+    /* The last entry that was passed to raftlog_release. The log may have deleted the entries up to
+     * this position, so the shard's LSM tables must contain their effects. This field is filled in
+     * by the log. */
     struct raftlog_position released;
 
     /* The configuration in effect at `released`. The caller sets it together with `replica`. */
     struct nk_bytes configuration;
 
-    /* The last entry of a snapshot. The caller must persist it before the snapshot replaces the
-     * tables, because it explains to recovery why the tables are ahead of the log. */
+    /* The last entry of a snapshot. The caller must persist this position before the snapshot
+     * replaces the shard's LSM tables, so that recovery can recognize that the tables are
+     * legitimately ahead of the log. */
     struct raftlog_position base;
     struct nk_bytes base_configuration;
 
@@ -142,9 +144,10 @@ enum nk_err raftlog_open(const struct nk_fs *fs, const char *directory,
                          void (*visit)(void *visitor, const struct raftlog_record *record),
                          void *visitor, struct raftlog **out_log, struct raftlog_fault *out_fault);
 
-/* Returns the tail that raftlog_open truncated, or NULL. A crash during a write leaves such a tail,
- * but so does corruption of the last group commit if its sync marker is missing. In a recycled
- * segment, a batch with a corrupt header is discarded without being reported here. */
+/* Returns the tail that raftlog_open truncated, or NULL if nothing was truncated. The usual cause
+ * is a crash during a write. Corruption of the last group commit has the same effect if the sync
+ * marker is missing. In a recycled segment, a batch with a corrupt header is discarded without
+ * being reported here. */
 const struct raftlog_torn_tail *raftlog_torn_tail(const struct raftlog *log);
 
 /* Closes the log, discarding any staged records, and sets *log to NULL. Does nothing if it already
@@ -196,8 +199,8 @@ struct nk_bytes raftlog_configuration(const struct raftlog *log, uint32_t shard,
  * its full size from the start. */
 void raftlog_set_recycled_max(struct raftlog *log, uint32_t recycled_max);
 
-/* Makes the next record start a new segment. The current segment can then be dropped once its
- * entries are released, even if no more records are written. */
+/* Closes the current segment, so that the next record starts a new one. The closed segment can be
+ * dropped once its entries have been released, even if no more records are written. */
 void raftlog_close_segment(struct raftlog *log);
 
 /* Returns the length of the newest segment, excluding the batch that is being staged. */
@@ -244,8 +247,9 @@ struct raftlog_location {
 bool raftlog_find(const struct raftlog *log, uint32_t shard, uint64_t index,
                   struct raftlog_location *out_place);
 
-/* Returns the term of an entry in the log, or of the entry that precedes the first one, or 0 if it
- * is unknown. A record with the same index and a different term has been overwritten. */
+/* Returns the term of the shard's entry at `index`, or 0 if the term is unknown. `index` may also
+ * refer to the entry that precedes the first entry in the log. If a record on disk has this index
+ * but a different term, that record has been overwritten. */
 uint64_t raftlog_term(const struct raftlog *log, uint32_t shard, uint64_t index);
 
 /* A cursor over the durable part of one segment. raftlog_read advances `place` toward `end`. */

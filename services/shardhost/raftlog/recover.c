@@ -291,9 +291,9 @@ static bool all_zero(struct nk_bytes bytes)
     return true;
 }
 
-/* Adds the sector at `offset` to the torn tail if it is the remnant of an interrupted write. In a
- * recycled segment, only a batch header is evidence of that. In a new segment, any nonzero byte
- * is. */
+/* Adds the sector at `offset` to the torn tail if it is left over from an interrupted write. In a
+ * new segment, any nonzero byte indicates such a write. A recycled segment also contains stale
+ * data, so only a batch header indicates one. */
 static enum nk_err measure_torn_tail(struct recovery *recovery, uint64_t sequence, uint64_t end,
                                      uint64_t offset)
 {
@@ -320,9 +320,10 @@ static enum nk_err measure_torn_tail(struct recovery *recovery, uint64_t sequenc
     return NK_OK;
 }
 
-/* Scans the newest segment after its first invalid batch, which is at `end`. Returns NK_CORRUPT if
- * it finds a batch of a later group commit, because that proves that `end` had been synced. Sets
- * *out_leftover if it finds valid batches of the torn group commit itself. */
+/* Scans the remainder of the newest segment after the first invalid batch, which is at `end`.
+ * Returns NK_CORRUPT if it finds a batch of a later group commit. Such a batch proves that the
+ * invalid batch had been synced and therefore is not a torn write. Sets *out_leftover if it finds
+ * valid batches that belong to the torn group commit itself. */
 static enum nk_err check_tail(struct recovery *recovery, uint64_t sequence, uint64_t end,
                               bool *out_leftover)
 {

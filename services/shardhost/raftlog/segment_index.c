@@ -61,8 +61,8 @@ static void hold_free(struct raftlog_hold *hold)
     nk_free(hold);
 }
 
-/* Frees a hold whose entries have been released. The segment cannot be dropped until a new STATE
- * record contains the released index. */
+/* Frees a raftlog_hold after its entries have been released. The segment still cannot be dropped
+ * until the shard's released index has been written in a new STATE record. */
 static void hold_release(struct raftlog_hold *hold)
 {
     struct raftlog_shard *shard = hold->shard;
@@ -233,8 +233,9 @@ static struct nk_bytes configuration_bytes(const struct raftlog_shard *shard, ui
     return found != NULL ? nk_bytes_of(found->bytes, found->size) : nk_bytes_of(NULL, 0);
 }
 
-/* Records a STATE record. Its configurations replace those up to the released index and that of the
- * previous base. The old configurations are freed last, because the record may point into them. */
+/* Updates the shard's state from a STATE record. The record's configurations replace the stored
+ * configurations up to the released index, and the configuration of the previous snapshot. The old
+ * configurations are freed last, because the record may point into them. */
 static void track_state(struct raftlog_shard *shard, const struct raftlog_record *record)
 {
     const struct raftlog_state *state = &record->state;

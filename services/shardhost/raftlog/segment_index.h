@@ -130,21 +130,24 @@ struct nk_bytes raftlog_index_configuration(const struct raftlog_segment_index *
 /* Returns whether the log contains any live record of the shard. */
 bool raftlog_index_has_shard(const struct raftlog_segment_index *segment_index, uint32_t shard);
 
-/* Returns the oldest segment if it is closed, has no holds and is not retained for followers, and
- * otherwise NULL. If it is the only segment, it is returned only if it has a STATE record to
- * rewrite, because that record will start the next segment. */
+/* Returns the oldest segment if it can be dropped, or NULL otherwise. A segment can be dropped if
+ * it is closed, contains no unreleased entries and is not retained for followers. The only segment
+ * of the log can be dropped only if it has a STATE record to rewrite, because writing that record
+ * creates the next segment. */
 struct raftlog_segment *raftlog_index_droppable(const struct raftlog_segment_index *segment_index);
 
-/* Returns the total size of the oldest segments that have no holds, and stores their number in
- * *out_count. Only lagging followers can need these segments. */
+/* Returns the total size of the segments at the start of the log that contain no unreleased
+ * entries, and stores their number in *out_count. These segments are kept only for lagging
+ * followers. */
 uint64_t raftlog_index_retained(const struct raftlog_segment_index *segment_index,
                                 size_t *out_count);
 
 /* Returns the sequence number of the oldest segment, or 0 if there are no segments. */
 uint64_t raftlog_index_oldest(const struct raftlog_segment_index *segment_index);
 
-/* Returns the last of the oldest segments that can be dropped without writing anything first, or 0
- * if there is no such segment. A segment never becomes needed again. */
+/* Returns the sequence number up to which all segments can be dropped without writing any records
+ * first, or 0 if the oldest segment is still needed. The result stays valid, because an unneeded
+ * segment never becomes needed again. */
 uint64_t raftlog_index_last_unneeded(const struct raftlog_segment_index *segment_index);
 
 /* Returns the length of a closed segment, or 0 if it was dropped or is still open. */
@@ -155,13 +158,14 @@ uint64_t raftlog_index_length(const struct raftlog_segment_index *segment_index,
 const struct raftlog_spans *raftlog_index_spans(const struct raftlog_segment_index *segment_index,
                                                 uint32_t shard);
 
-/* Returns whether dropping segments justifies a group commit of its own, which is the case if it
- * frees at least twice as many bytes as the rewritten STATE records take. */
+/* Returns whether it is worthwhile to run a group commit only to drop segments. This is the case if
+ * dropping them frees at least twice as many bytes as are needed to rewrite their STATE records. */
 bool raftlog_index_worth_dropping(const struct raftlog_segment_index *segment_index,
                                   uint64_t segment_bytes);
 
-/* Returns the next STATE record that must be rewritten before `segment` is dropped, or false if
- * there are no more. The record is valid until the next call to raftlog_index_add_record. */
+/* Stores in *out_record the next STATE record that must be rewritten before `segment` is dropped.
+ * Returns false if there are no more records. The record is valid until the next call to
+ * raftlog_index_add_record. */
 bool raftlog_index_next_state(const struct raftlog_segment *segment,
                               struct raftlog_record *out_record);
 
@@ -173,8 +177,9 @@ struct raftlog_segment *raftlog_index_outdated(const struct raftlog_segment_inde
 /* Removes the oldest segment, which must have no holds and no STATE records to rewrite. */
 void raftlog_index_drop(struct raftlog_segment_index *segment_index);
 
-/* Returns a hold on the oldest closed segment that has one, or NULL. Ignores the shards for which
- * `skip` returns true. `skip` may be NULL. */
+/* Finds the oldest closed segment that contains unreleased entries, and returns the raftlog_hold of
+ * a shard that has such entries in it. Returns NULL if there is no such segment. Ignores the shards
+ * for which `skip` returns true. `skip` may be NULL. */
 const struct raftlog_hold *
 raftlog_index_oldest_hold(const struct raftlog_segment_index *segment_index,
                           bool (*skip)(void *ctx, uint32_t shard), void *ctx);

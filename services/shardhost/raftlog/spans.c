@@ -52,7 +52,8 @@ void raftlog_spans_add(struct raftlog_spans *spans, uint64_t segment, struct raf
 void raftlog_spans_rebase(struct raftlog_spans *spans, struct raftlog_position base)
 {
     if (base.index < spans->before.index) {
-        /* A later STATE record repeats a base that was already processed. */
+        /* This snapshot position has already been processed. Later STATE records merely repeat
+         * it. */
         return;
     }
     const struct raftlog_span *span = raftlog_spans_find(spans, base.index);
