@@ -36,7 +36,7 @@
 #define USES_MAX        3
 #define LATCH_TRIES     64
 
-/* The small queue gets 1/SMALL_SHARE of the capacity. */
+/* The small queue is limited to 1/SMALL_SHARE of the capacity. */
 #define SMALL_SHARE     10
 
 struct cache_shard {

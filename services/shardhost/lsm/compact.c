@@ -41,7 +41,7 @@
 /* An output table overlaps at most this many times table_bytes in the next level. */
 #define GRANDPARENT_TABLES_MAX 10
 
-/* A step is installed after this many times table_bytes have been written. */
+/* Output is installed incrementally each time STEP_TABLES * table_bytes bytes have been written. */
 #define STEP_TABLES            2
 
 /* ---- Creation and destruction ---- */
@@ -94,7 +94,8 @@ static uint8_t *copy_key(uint8_t *to, struct nk_bytes *key)
     return to + key->size;
 }
 
-/* Copies the keys of the pick, because they point into tables that a step may replace. */
+/* Copies the keys in compaction->pick, because they point into tables that an incremental install
+ * may replace. */
 static void copy_pick_keys(struct lsm_compaction *compaction)
 {
     struct lsm_pick *pick = &compaction->pick;
@@ -371,8 +372,9 @@ static bool can_install_step(struct lsm_subcompaction *sub, struct nk_bytes key)
            nk_bytes_compare(lower_meta(sub)->smallest, nk_buf_bytes(&sub->last_key)) > 0;
 }
 
-/* Installs a step. The caller must hold the install token. After a failure, the manifest on disk
- * may list either the new or the old tables, so merging stops and the same install is retried. */
+/* Installs the output that has been written so far. The caller must hold the install token. After a
+ * failure, the manifest on disk may list either the new or the old tables, so merging stops and the
+ * same install is retried. */
 static enum nk_err install_step(struct lsm_subcompaction *sub)
 {
     struct lsm_compaction *compaction = sub->compaction;
@@ -399,8 +401,8 @@ static enum nk_err install_step(struct lsm_subcompaction *sub)
     return NK_OK;
 }
 
-/* Starts a step. If another job holds the install token, the step is skipped and merging continues
- * to the end of the next lower table. */
+/* Starts an incremental install. If another job holds the install token, the install is skipped and
+ * merging continues to the end of the next lower-level table. */
 static enum nk_err begin_step(struct lsm_subcompaction *sub)
 {
     struct lsm_version_set *versions = sub->compaction->versions;
@@ -459,7 +461,7 @@ static enum nk_err merge_slice(struct lsm_subcompaction *sub, size_t budget_byte
 
 /* ---- Final install ---- */
 
-/* Reduces the list of inputs to the tables that no step has replaced. */
+/* Removes the tables that incremental installs have already replaced from the list of inputs. */
 static void list_removed(struct lsm_compaction *compaction)
 {
     size_t count = 0;
@@ -526,7 +528,7 @@ static enum nk_err end_merge(struct lsm_subcompaction *sub, enum nk_err err)
     return err;
 }
 
-/* Updates the engine's counter, on which the rate limit is based. */
+/* Adds the newly written bytes to the engine's counter, which the rate limiter uses. */
 static void report_written(struct lsm_subcompaction *sub)
 {
     uint64_t written = written_bytes(sub);

@@ -27,8 +27,8 @@ struct lsm_subcompaction {
     /* Whether this subcompaction is counted in engine->subcompactions_open. */
     bool counted;
 
-    /* Set when all subcompactions have been merged and this one performs the final install. It can
-     * no longer be canceled. */
+    /* Set if this subcompaction was the last to finish merging and must install the output of the
+     * whole compaction. The subcompaction can no longer be canceled at that point. */
     bool installs;
 
     /* The key range is [start, limit). An empty key means that the range is unbounded on that
@@ -63,9 +63,9 @@ struct lsm_subcompaction {
     /* The number of written bytes that have been added to the engine's counter. */
     uint64_t reported_bytes;
 
-    /* The lower-level inputs of this subcompaction, as indexes into those of the pick. Tables
-     * before lower_first have been replaced, and tables in [lower_first, lower_at) are fully
-     * merged. */
+    /* The lower-level input tables of this subcompaction, as indexes into the compaction's
+     * lower-level inputs. Tables before lower_first have already been replaced by output tables,
+     * and tables in [lower_first, lower_at) have been fully merged. */
     size_t lower_first;
     size_t lower_at;
     size_t lower_limit;
@@ -73,14 +73,15 @@ struct lsm_subcompaction {
     /* The portion of finished_bytes that incremental steps have installed. */
     uint64_t installed_bytes;
 
-    /* Set if the install of a step failed. It must be retried until it succeeds. */
+    /* Set if an incremental install failed. The install must be retried until it succeeds. */
     bool step_begun;
 
-    /* Set if a step interrupted the merge before the current record was processed. */
+    /* Set if the merge was interrupted for an incremental install before the current record was
+     * processed. */
     bool after_step;
 
-    /* The version that a step produced. The subcompaction resumes after the event loop has passed
-     * it to lsm_install_finish. */
+    /* The version that an incremental install produced. The subcompaction resumes after the event
+     * loop has passed this version to lsm_install_finish. */
     struct lsm_version *result;
 };
 
@@ -90,10 +91,11 @@ struct lsm_compaction {
     struct lsm_version_set *versions;
     const struct lsm_options *options;
 
-    /* The version at the start of the compaction, without the tables that steps have replaced. */
+    /* The version in which the compaction started, minus the tables that incremental installs have
+     * replaced. */
     struct lsm_version *version;
 
-    /* The keys of the pick point into `keys`. */
+    /* The description of the compaction. Its keys point into `keys`. */
     struct lsm_pick pick;
     uint8_t *keys;
 
@@ -137,8 +139,8 @@ void lsm_compaction_free(struct lsm_compaction **compaction, bool discard);
 /* Marks the input tables obsolete after the final install. */
 void lsm_compaction_discard_inputs(struct lsm_compaction *compaction);
 
-/* Marks the lower-level tables that a step replaced as obsolete. Must be called before sub->result
- * becomes the current version. */
+/* Marks the lower-level tables that an incremental install has replaced as obsolete. Must be called
+ * before sub->result becomes the current version. */
 void lsm_subcompaction_discard_step(struct lsm_subcompaction *sub);
 
 /* ---- Worker threads ---- */

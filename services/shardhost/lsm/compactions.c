@@ -9,14 +9,14 @@
 
 #define L0_TRIGGER           4
 
-/* The upper tables of a compaction may use 1/FREE_SHARE of the free disk space. */
+/* The upper-level inputs of a compaction are limited to 1/FREE_SHARE of the free disk space. */
 #define FREE_SHARE           4
 
 /* Each subcompaction requires this many times table_bytes of free disk space. */
 #define SUBCOMPACTION_TABLES 16
 
-/* The minimum advance in log time that lsm_reclaim_time_ms requests, normally and when disk space
- * is low. */
+/* The minimum interval between the current log time and the result of lsm_reclaim_time_ms. The
+ * shorter interval applies when disk space is low. */
 #define TIME_STEP_MS         ((uint64_t)60 * 1000)
 #define TIME_STEP_SHORT_MS   ((uint64_t)5 * 1000)
 
@@ -272,7 +272,8 @@ static void finish_compaction(struct lsm_db *db, struct lsm_compaction *compacti
     lsm_db_update_score(db);
 }
 
-/* Stops counting a subcompaction as open. Called once it has released its buffers. */
+/* Removes a subcompaction from the engine's count of open subcompactions. Called after the
+ * subcompaction has released its buffers. */
 static void uncount_subcompaction(struct lsm_db *db, struct lsm_subcompaction *sub)
 {
     if (sub->counted) {
@@ -291,7 +292,7 @@ void lsm_db_subcompaction_returned(struct lsm_db *db, struct lsm_job *job, bool 
         lsm_db_finish_install(db, NULL, &sub->result);
         lsm_db_update_score(db);
 
-        /* The subcompaction continues after the step. */
+        /* This was an incremental install, so the subcompaction continues. */
         return;
     }
     if (done || sub->installs) {

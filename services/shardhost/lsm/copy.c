@@ -14,7 +14,7 @@
 #include "services/shardhost/lsm/directory.h"
 #include "services/shardhost/lsm/table_check.h"
 
-/* One call to lsm_copy_link verifies at most about LINK_BYTES and searches for at most LINK_COUNT
+/* One call to lsm_copy_link verifies at most about LINK_BYTES bytes and looks up at most LINK_COUNT
  * tables. */
 #define LINK_BYTES ((uint64_t)(64 * NK_MIB))
 #define LINK_COUNT ((size_t)1000)

@@ -145,7 +145,7 @@ struct lsm_db {
     /* The score of the next compaction, or 0 if no compaction is needed. */
     uint64_t due_score;
 
-    /* See lsm_debt_of. */
+    /* The estimated number of bytes that pending compactions must write. See lsm_debt_of. */
     uint64_t debt_bytes;
 
     /* This database's contribution to engine->table_bytes. */
@@ -240,5 +240,6 @@ void lsm_db_finish_install(struct lsm_db *db, const struct lsm_position *positio
 /* Moves newly opened databases to engine->databases. */
 void lsm_engine_adopt_opened(struct lsm_engine *engine);
 
-/* Returns `budget_bytes`, reduced to the slice size that the rate limit allows. Thread-safe. */
+/* Limits `budget_bytes` to the number of bytes that the rate limit allows a job to write at a time,
+ * and returns the result. Thread-safe. */
 size_t lsm_rate_slice(const struct lsm_engine *engine, size_t budget_bytes);

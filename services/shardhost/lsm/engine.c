@@ -357,10 +357,10 @@ static struct lsm_db *pick_compaction(struct lsm_engine *engine)
     }
 }
 
-/* Returns whether flushes have used up their share of the workers. Flushes take priority for only
- * half of the workers, or for every other job if there is a single worker. With many databases,
- * some flush is always pending, so compactions would otherwise starve until level 0 stalled
- * writes. */
+/* Returns whether flushes already occupy their share of the workers. Flushes have priority on only
+ * half of the workers or, if there is a single worker, for every other job. Without this limit,
+ * compactions would starve until level 0 stalled writes, because an engine with many databases
+ * always has a pending flush. */
 static bool flushes_at_quota(const struct lsm_engine *engine)
 {
     size_t maximum = engine->options.max_background_jobs / 2;

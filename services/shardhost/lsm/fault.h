@@ -11,7 +11,7 @@ struct lsm_fault_box {
     /* The copy that was last returned to the event loop thread. */
     struct lsm_fault seen;
 
-    /* A record that is newer than `seen`, or NULL. It is owned by this struct. */
+    /* An error record that is newer than `seen`, or NULL. This struct owns the record. */
     _Atomic(struct lsm_fault *) posted;
 };
 

@@ -51,9 +51,9 @@ struct lsm_job *lsm_job_collect(struct lsm_job *jobs, bool *out_done)
             return &jobs[i];
         }
     }
-    /* Take the least urgent job, so that a ready flush remains for the next worker. If another
-     * worker claims the job at the same moment, that worker's previous job is ready instead, so
-     * repeat the search. */
+    /* Select the least urgent job, so that a ready flush remains available for the next worker. The
+     * search is repeated if another worker claims the selected job concurrently, because that
+     * worker's previous job is then ready instead. */
     for (;;) {
         for (size_t i = LSM_JOB_COUNT; i-- > 0;) {
             if (try_transition(&jobs[i], LSM_JOB_READY, LSM_JOB_WAITING)) {

@@ -66,13 +66,15 @@ void lsm_job_clear(struct lsm_job *job);
 /* Returns an idle subcompaction slot, or NULL if all slots are in use. */
 struct lsm_job *lsm_job_idle_subcompaction(struct lsm_job *jobs);
 
-/* Collects a job for a worker that has returned, and changes it to waiting. Prefers a done job, and
- * otherwise takes a ready job that has not been claimed. One of the two always exists. */
+/* Selects a job on behalf of a worker that has returned, and changes its state to waiting. A job in
+ * the done state is preferred. Otherwise, the function selects a ready job that no worker has
+ * claimed. At least one such job always exists. */
 struct lsm_job *lsm_job_collect(struct lsm_job *jobs, bool *out_done);
 
-/* Claims the most urgent ready job for the calling worker. Returns NULL if the worker's previous
- * job is done or, rarely, if a job became ready just after this call checked it. Such a job is
- * claimed by the next call or collected when the worker returns. */
+/* Claims the most urgent ready job for the calling worker. Returns NULL if no job is ready, which
+ * happens when the worker's previous job is done. In rare cases, NULL is also returned because a
+ * job became ready just after it was checked. That job is then claimed by the next call, or
+ * collected when the worker returns. */
 struct lsm_job *lsm_job_claim(struct lsm_job *jobs);
 
 /* Changes a running job to done if `done` is set, and to ready otherwise. */

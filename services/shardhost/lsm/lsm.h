@@ -99,8 +99,9 @@ struct lsm_fault {
 };
 
 struct lsm_stats {
-    /* The number of blocks that gets and iterators found in memory or read from disk. A get that
-     * returns NK_WOULD_BLOCK is not counted, because its retry with LSM_DISK is. */
+    /* The number of blocks that lookups and iterators found in memory or had to read from disk. A
+     * lookup that returns NK_WOULD_BLOCK is not counted, because it will be counted when it is
+     * retried with LSM_DISK. */
     struct nk_counter cache_hits;
     struct nk_counter cache_misses;
     struct nk_gauge memtable_bytes;
@@ -214,9 +215,9 @@ uint64_t lsm_applied_time_ms(const struct lsm_db *db);
  * log up to this position. */
 struct lsm_sequence lsm_durable(const struct lsm_db *db);
 
-/* Returns the earliest log time at which compaction could reclaim a worthwhile amount of additional
- * expired data, or UINT64_MAX if there is no such time. The result is at least several seconds
- * after lsm_applied_time_ms.
+/* Returns the earliest log time at which enough additional data will have expired to justify a
+ * compaction, or UINT64_MAX if there is no such time. The result is at least several seconds after
+ * lsm_applied_time_ms.
  *
  * Records do not expire unless log time advances. An idle caller should therefore compare the
  * result with its clock about once a second and, when the time is reached, append a log entry that
@@ -289,9 +290,9 @@ void lsm_work_ended(struct lsm_db *db, uint64_t now_us);
  * instead of minutes, at the cost of higher write amplification. */
 void lsm_engine_set_space_short(struct lsm_engine *engine, bool is_short);
 
-/* Sets the amount of free disk space, or 0 if it is unknown. The engine sizes new compactions to
- * fit, because a compaction that runs out of space leaves records in two levels and even less space
- * for the next attempt. */
+/* Sets the amount of free disk space, or 0 if it is unknown. The engine limits the size of new
+ * compactions accordingly. A compaction that runs out of space would leave duplicate records in two
+ * levels, and thus even less space for the next attempt. */
 void lsm_engine_set_free_bytes(struct lsm_engine *engine, uint64_t free_bytes);
 
 /* The disk usage of all databases. Once all memtables have been flushed and the running compactions
@@ -409,8 +410,9 @@ struct lsm_checkpoint *lsm_checkpoint_begin(struct lsm_db *db);
 /* Returns whether any record is only in a memtable. */
 bool lsm_has_unflushed_records(const struct lsm_db *db);
 
-/* Begins a checkpoint of a database without unflushed records (asserted). The checkpoint has the
- * position and state of the last commit, which need not be durable, so no flush is required. */
+/* Begins a checkpoint at the position and state of the last commit. The database must not have
+ * unflushed records, which is checked with an assertion. The commit itself need not be durable, so
+ * no flush is required. */
 struct lsm_checkpoint *lsm_checkpoint_begin_latest(struct lsm_db *db);
 
 void lsm_checkpoint_end(struct lsm_checkpoint **checkpoint);
@@ -454,9 +456,10 @@ NK_MUST_CHECK enum nk_err lsm_checkpoint_check_next(const struct lsm_checkpoint 
  * copy, even of a different checkpoint, contains an identical table, that table is hard-linked
  * instead of transferred.
  *
- * The caller asks lsm_copy_file which bytes are needed and passes them to lsm_copy_add. Whenever
- * lsm_copy_links returns true, it calls lsm_copy_link instead. lsm_copy_add and lsm_copy_link block
- * on disk I/O and may be called on any thread, one call at a time for each copy. */
+ * The caller calls lsm_copy_file to determine which bytes are needed, and passes those bytes to
+ * lsm_copy_add. Whenever lsm_copy_links returns true, it calls lsm_copy_link instead. lsm_copy_add
+ * and lsm_copy_link block on disk I/O and may be called on any thread, one call at a time for each
+ * copy. */
 
 struct lsm_copy;
 
@@ -485,7 +488,8 @@ void lsm_copy_remove(struct lsm_copy *copy);
  * if lsm_copy_link must be called first. */
 const char *lsm_copy_file(struct lsm_copy *copy, uint64_t *out_offset);
 
-/* Returns the size of the table that lsm_copy_file has just named, or 0 for the manifest. */
+/* Returns the size of the table whose name lsm_copy_file has just returned, or 0 if that file is
+ * the manifest. */
 uint64_t lsm_copy_file_size(const struct lsm_copy *copy);
 
 /* Appends `data` to the file that lsm_copy_file returned, whose total size is `size`. Returns
@@ -493,7 +497,7 @@ uint64_t lsm_copy_file_size(const struct lsm_copy *copy);
  * has the details. After NK_NO_SPACE, NK_BUSY or NK_IO, nothing has been appended. */
 NK_MUST_CHECK enum nk_err lsm_copy_add(struct lsm_copy *copy, uint64_t size, struct nk_bytes data);
 
-/* Returns whether lsm_copy_link must be called. This is the case from when the manifest is complete
+/* Returns whether lsm_copy_link must be called. This is true after the manifest has been received,
  * until all reusable tables have been linked. */
 bool lsm_copy_links(const struct lsm_copy *copy);
 

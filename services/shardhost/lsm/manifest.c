@@ -277,8 +277,9 @@ enum nk_err lsm_manifest_rewrite(struct lsm_manifest *manifest, const struct lsm
     return err;
 }
 
-/* Records the committed length in the older slot. Only the next open reads the slot, so a write
- * error is not reported and merely forces the next install to write a new file. */
+/* Writes the committed length to the older of the two header slots. A write error is not reported,
+ * because the slot is not read until the database is reopened. Instead, the error forces the next
+ * install to write a new manifest file. */
 static void commit_length(struct lsm_manifest *manifest, struct nk_file *file)
 {
     manifest->slot_sequence++;

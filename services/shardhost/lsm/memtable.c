@@ -342,8 +342,9 @@ static uint8_t *add_chunk(struct lsm_memtable *memtable, size_t usable_bytes, bo
     memtable->bytes += size;
     uint8_t *start = (uint8_t *)(chunk + 1);
     if (full) {
-        /* Store the larger array in the new chunk itself. A reader that still uses the old array
-         * cannot have seen a link into this chunk. */
+        /* Store the enlarged array in the new chunk itself. Readers may safely keep using the old
+         * array, because a reader that has seen a link into the new chunk also sees the new
+         * array. */
         uint8_t **grown = (uint8_t **)(void *)start;
         memcpy(grown, chunks, memtable->chunk_count * sizeof *chunks);
         memtable->chunk_capacity *= 2;
@@ -389,8 +390,9 @@ static struct lsm_memtable_node *allocate_node(struct lsm_memtable *memtable, si
 
 /* ---- Insertion ---- */
 
-/* Chooses the height of a new node with a branching factor of 2, where LevelDB uses 4. More levels
- * with fewer steps each are faster here, because most steps read only a link and no key. */
+/* Chooses the height of a new node. The branching factor is 2, whereas LevelDB uses 4. More levels
+ * with fewer steps per level are faster in this skip list, because most steps read only a link and
+ * do not load a key. */
 static size_t random_height(struct lsm_memtable *memtable)
 {
     /* This is the xorshift32 generator (Marsaglia, 2003). */
@@ -605,7 +607,8 @@ static const struct lsm_memtable_node *node_before(const struct lsm_memtable *me
     return link == head_link(memtable, 0) ? NULL : (const void *)(link + 1);
 }
 
-/* Returns the last node, or NULL. Readers call this function, so it cannot use `tails`. */
+/* Returns the last node, or NULL if the memtable is empty. This function cannot use `tails`,
+ * because it is called by readers and only the writer may access that field. */
 static const struct lsm_memtable_node *last_node(const struct lsm_memtable *memtable)
 {
     const struct lsm_memtable_node *node = NULL;

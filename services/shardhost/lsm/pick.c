@@ -53,7 +53,7 @@ struct picker {
     struct lsm_targets targets;
     uint64_t level_bytes[LSM_LEVEL_COUNT];
 
-    /* Set if level 0 is due but conflicts with a running compaction. */
+    /* Set if level 0 needs compaction but overlaps a running compaction. */
     bool l0_blocked;
 };
 
@@ -160,8 +160,8 @@ static bool is_entirely_dead(const struct picker *picker, const struct lsm_table
 
 /* ---- Completing a pick ---- */
 
-/* Returns whether upper-level inputs of this size are allowed. They occupy disk space until the
- * compaction finishes. */
+/* Returns whether upper-level inputs of this total size are within the limit. The limit exists
+ * because these inputs occupy disk space until the compaction finishes. */
 static bool fits_upper_limit(const struct picker *picker, uint64_t bytes)
 {
     return picker->input->upper_max == 0 || bytes <= picker->input->upper_max;
@@ -250,8 +250,9 @@ static void complete_pick(const struct picker *picker, struct lsm_pick *pick)
 
 /* ---- Level 0 ---- */
 
-/* Computes the key range of the cluster that contains table `seed`. Returns false if the cluster
- * also contains an older table, because the cluster was then already found from that table. */
+/* Computes the key range of the cluster of overlapping level-0 tables that contains table `seed`.
+ * Returns false if the cluster also contains an older table, because the cluster has then already
+ * been visited with that table as the seed. */
 static bool find_cluster(const struct lsm_pick_level *level, size_t seed, struct range *out_range)
 {
     struct range range = range_of(level->tables[seed]);
@@ -335,12 +336,14 @@ static void trim_l0_pick(const struct picker *picker, struct lsm_pick *pick)
         memmove(pick->upper, pick->upper + first, pick->upper_count * sizeof pick->upper[0]);
         bool is_free = add_lower_inputs(picker, range, pick);
 
-        /* The range is a subset of one that had no conflict. */
+        /* The reduced key range cannot conflict with a running compaction, because the original
+         * range did not. */
         NK_ASSERT(is_free);
     }
 }
 
-/* Picks the largest cluster that has no conflict, preferring the oldest in a tie. */
+/* Picks the largest group of overlapping level-0 tables that does not conflict with a running
+ * compaction. Ties are resolved in favor of the oldest group. */
 static bool pick_l0(const struct picker *picker, struct lsm_pick *out_pick)
 {
     bool found = false;
@@ -459,7 +462,7 @@ static bool pick_level(const struct picker *picker, uint32_t number, struct lsm_
 
 /* ---- Reclaiming space ---- */
 
-/* The total size of some tables and the number of their records, excluding tombstones. */
+/* The total size of a set of tables, and the number of records in them, excluding tombstones. */
 struct amount {
     uint64_t bytes;
     uint64_t records;
@@ -485,8 +488,8 @@ static struct amount amount_below(const struct picker *picker, uint32_t level, s
     return below;
 }
 
-/* Estimates how many of a table's own bytes a compaction would drop. These are its expired records
- * and, if no deeper table overlaps it, its tombstones. */
+/* Estimates how many bytes a compaction would drop from this table itself. The estimate includes
+ * the expired records and, if no deeper table overlaps this table, the tombstones. */
 static uint64_t own_dead_bytes(const struct picker *picker, const struct lsm_table_meta *table,
                                bool below)
 {
@@ -499,11 +502,10 @@ static uint64_t own_dead_bytes(const struct picker *picker, const struct lsm_tab
     return table->tombstone_count == table->record_count && !below ? table->size_bytes : dead;
 }
 
-/* Returns whether compacting the pick would write at most cost_max bytes for each byte that it
- * reclaims, counting all levels down to the last one that contains its keys.
- *
- * Tombstones are written only for live keys, so each one frees about one average record in the
- * deeper levels or in the older tables of the same pick. */
+/* Returns whether the compaction would write at most cost_max bytes for each byte that it reclaims.
+ * The cost includes all levels down to the deepest level that overlaps the key range. Tombstones
+ * are written only for live keys, so each tombstone is assumed to free one record of average size,
+ * either in a deeper level or in an older input table. */
 static bool frees_enough(const struct picker *picker, const struct lsm_pick *pick,
                          struct range range)
 {
@@ -533,8 +535,8 @@ static bool frees_enough(const struct picker *picker, const struct lsm_pick *pic
     return freed > picker->input->freed_min && all_bytes - freed <= freed * picker->input->cost_max;
 }
 
-/* Completes a pick that reclaims space. The tables are dropped without being read if they have no
- * live records and no deeper table overlaps them. */
+/* Completes the description of a compaction whose purpose is to reclaim space. If the input tables
+ * have no live records and no deeper table overlaps them, they are deleted without being read. */
 static void complete_dead(const struct picker *picker, struct lsm_pick *pick, struct range range)
 {
     complete_pick(picker, pick);

@@ -37,7 +37,7 @@ struct lsm_pick_input {
     const struct lsm_pick_span *running;
     size_t running_count;
 
-    /* See lsm_targets_of. */
+    /* The typical input size of a level-0 compaction. See lsm_targets_of. */
     uint64_t batch_bytes;
 
     /* Records that expire at or before this log time are treated as deleted. */
@@ -112,7 +112,7 @@ struct lsm_pick {
 void lsm_pick_next(const struct lsm_pick_settings *settings, const struct lsm_pick_input *input,
                    struct lsm_pick *out_pick);
 
-/* Returns whether some compaction would reclaim enough space to justify its cost. */
+/* Returns whether any compaction would reclaim enough space to justify its cost. */
 bool lsm_pick_frees_space(const struct lsm_pick_settings *settings,
                           const struct lsm_pick_input *input);
 

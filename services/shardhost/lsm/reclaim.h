@@ -5,8 +5,8 @@
 
 #include "services/shardhost/lsm/table.h"
 
-/* The maximum number of bytes that a compaction may write for each byte that it reclaims, normally
- * and when disk space is low. */
+/* The maximum number of bytes that a compaction may write for each byte that it reclaims. The
+ * higher limit applies when disk space is low. */
 #define LSM_RECLAIM_COST_MAX       3
 #define LSM_RECLAIM_COST_MAX_SHORT 30
 

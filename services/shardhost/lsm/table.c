@@ -16,8 +16,8 @@ struct lsm_table {
     struct lsm_fault_box *faults;
     uint64_t cache_id;
 
-    /* The queue that receives the table on its last release, or NULL if the file must be
-     * retained. */
+    /* The queue to which the table is added when its last reference is released, or NULL if the
+     * file must not be deleted. */
     struct lsm_obsolete *obsolete;
     struct nk_mpsc_node obsolete_node;
     struct lsm_open_file *file;

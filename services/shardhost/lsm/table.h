@@ -152,7 +152,7 @@ NK_MUST_CHECK enum nk_err lsm_table_block(struct lsm_table *table, struct lsm_ha
                                           enum lsm_cache_class class, struct lsm_lookup *lookup,
                                           struct lsm_cached **out_block);
 
-/* The blocks that a table pins in memory if the cache has capacity for them. */
+/* The blocks that a table pins in memory if the block cache has enough capacity. */
 enum lsm_pinned_block {
     LSM_PINNED_FILTER,
     LSM_PINNED_TOP,

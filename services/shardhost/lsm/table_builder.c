@@ -365,7 +365,8 @@ void lsm_table_builder_close(struct lsm_table_builder **builder)
         return;
     }
 
-    /* A finished table accounts for its own size. */
+    /* Subtract the builder's bytes from the gauge. If the file was finished, the table object
+     * accounts for its size from now on. */
     nk_gauge_add(&b->io->stats->file_bytes, -(int64_t)b->written);
     nk_fs_close(b->io->fs, &b->file);
     nk_buf_deinit(&b->output);

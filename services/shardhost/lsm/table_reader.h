@@ -34,8 +34,8 @@ struct lsm_table_cursor {
     /* If NULL, data blocks are read through the block cache. */
     struct lsm_readahead *ahead;
 
-    /* The lookup that this cursor serves. If NULL, each block is added to the statistics as it is
-     * read. */
+    /* The lookup in which cache hits and misses are counted. If NULL, each block is added directly
+     * to the engine's statistics when it is read. */
     struct lsm_lookup *lookup;
 
     /* Whether at_top has been initialized. */

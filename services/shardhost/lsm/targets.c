@@ -14,8 +14,8 @@
 
 #include "common/base/assert.h"
 
-/* A batch is assumed to be at least 1/BATCH_SHARE_MIN of table_bytes, so that tiny flushes do not
- * create levels of tiny tables. */
+/* The input size of a level-0 compaction is assumed to be at least 1/BATCH_SHARE_MIN of
+ * table_bytes, so that very small flushes do not create levels of very small tables. */
 #define BATCH_SHARE_MIN 16
 
 void lsm_targets_of(const struct lsm_pick_settings *settings,
@@ -67,8 +67,8 @@ uint64_t lsm_debt_of(const struct lsm_pick_settings *settings, const struct lsm_
     for (uint32_t i = targets->base; i < targets->bottom; i++) {
         uint64_t bytes = level_bytes[i] + arriving;
         arriving = bytes > targets->bytes[i] ? bytes - targets->bytes[i] : 0;
-        /* Data that moves down is merged with an amount proportional to the size ratio of the two
-         * levels. */
+        /* Each byte that moves down is merged with existing data in the next level, in proportion
+         * to the size ratio of the two levels. */
         uint64_t size_ratio = level_bytes[i + 1] / nk_max_u64(bytes, 1);
         debt += arriving * (1 + nk_min_u64(size_ratio, 2 * (uint64_t)settings->fanout));
     }

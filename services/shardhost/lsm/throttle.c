@@ -31,9 +31,10 @@
 /* Unless writes are stopped, the allowed rate is at least one memtable every 128 seconds. */
 #define RATE_MIN_SHARE    128
 
-/* Writes are throttled while memtables use between 14/16 and 16/16 of the budget. A memtable that
- * is being flushed counts only with its unwritten portion, but its memory is not freed until the
- * flush completes, so peak usage can be one memtable higher. */
+/* Writes are throttled while memtables use between 14/16 and 16/16 of the memory budget. For a
+ * memtable that is being flushed, only the part that has not been written yet is counted. Its
+ * memory is not freed until the flush completes, however, so peak usage can exceed the budget by
+ * one memtable. */
 #define MEMORY_FROM       14
 #define MEMORY_TO         16
 

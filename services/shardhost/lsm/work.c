@@ -8,8 +8,8 @@
 /* The maximum number of obsolete tables that one slice deletes. */
 #define PURGED_MAX 8
 
-/* The number of cached files to close after NK_BUSY, which is as many descriptors as a job
- * needs. */
+/* The number of cached files to close after NK_BUSY. This equals the number of file descriptors
+ * that a job needs. */
 #define CLOSED_MAX 4
 
 /* ---- Any thread ---- */

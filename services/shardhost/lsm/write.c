@@ -32,7 +32,7 @@ bool lsm_db_has_uncommitted(const struct lsm_db *db)
     return db->index_written > db->position.applied.index;
 }
 
-/* The position that will be durable once all immutable memtables are. */
+/* Returns the log index that will be durable once all immutable memtables have been flushed. */
 static uint64_t immutable_index(const struct lsm_db *db)
 {
     return db->immutable_count > 0 ? db->immutable[db->immutable_count - 1].position.applied.index

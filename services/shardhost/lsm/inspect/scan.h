@@ -61,7 +61,7 @@ struct table_scan {
     /* The last key that was read. */
     struct nk_buf key;
 
-    /* The index key of the last data block that had one. */
+    /* The most recent index key of a data block. Blocks without an index key leave it unchanged. */
     struct nk_buf separator;
     bool has_separator;
     struct nk_buf smallest;
