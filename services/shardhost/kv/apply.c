@@ -68,8 +68,8 @@ enum nk_err kv_apply(struct kv *kv, struct lsm_sequence version, struct nk_bytes
     return NK_OK;
 }
 
-/* The digest starts at the first command, so that it is the same on replicas that applied the
- * preceding entries and on replicas that skipped them. */
+/* The digest starts at the first command. This makes it identical on all replicas, regardless of
+ * whether they applied or skipped the entries before that command. */
 void kv_skip_to(struct kv *kv, struct lsm_sequence position)
 {
     NK_ASSERT(!kv->written);

@@ -44,7 +44,8 @@ enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options, struct 
         err = state_decode(kv, applied.index, image);
     }
     if (err == NK_OK && kv->time.log_ms < lsm_applied_time_ms(db)) {
-        /* Compaction may have dropped records that are still live at the image's log time. */
+        /* The log time in the state image is behind the log time of the LSM tree, so compaction may
+         * have dropped records that the state machine still considers live. */
         err = NK_CORRUPT;
     }
     if (err != NK_OK) {
@@ -230,7 +231,8 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
 {
     NK_ASSERT(kv->queue.first <= kv->queue.next);
     uint8_t image[STATE_BYTES];
-    /* Version 3 omits the restore fields, and is written until a restore changes them. */
+    /* Version 3 of the state image has no restore fields. It is written until a restore operation
+     * sets those fields. */
     bool has_restore = kv->restore.operation != 0;
     image[0] = has_restore ? STATE_VERSION : 3;
     nk_put_u32(image + 1, kv->shard);

@@ -55,8 +55,8 @@ struct kv_stamp {
 void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_bytes request,
                        struct nk_buf *out);
 
-/* Advances *last to the stamp of the command in `payload`, unless the stamp is earlier. Does
- * nothing if the payload is not a command. */
+/* Advances *last to the timestamp of the command in `payload`, unless that timestamp is earlier
+ * than *last. Does nothing if the payload is not a command. */
 void kv_time_follow(struct kv_time *last, struct nk_bytes payload);
 
 /* Initializes an arena for decoding requests. All state machines on a thread share one arena, which
@@ -79,12 +79,14 @@ NK_MUST_CHECK enum nk_err kv_open(struct lsm_db *db, const struct kv_options *op
                                   struct kv **out_kv);
 void kv_close(struct kv **kv);
 
-/* Returns whether the state machine has applied a command or was opened on a tree with a stored
- * position. No-op entries do not count. Once true, the result never changes. */
+/* Returns whether the state machine has applied a command or was opened on an LSM tree with a
+ * stored log position. No-op entries are not considered commands. Once the function has returned
+ * true, it always returns true. */
 bool kv_is_written(const struct kv *kv);
 
-/* Advances a state machine that is not written (asserted) to `position`. The caller guarantees that
- * no entry up to `position` is a command. Changes only memory. */
+/* Advances the state machine to `position` without applying any entries or accessing the disk.
+ * kv_is_written must be false, which is checked with an assertion, and the caller must ensure that
+ * no entry up to `position` is a command. */
 void kv_skip_to(struct kv *kv, struct lsm_sequence position);
 
 /* Validates a request. This check must pass before the request is proposed, because a command that
@@ -146,7 +148,8 @@ enum nk_err kv_apply(struct kv *kv, struct lsm_sequence version, struct nk_bytes
  * fetch can serve several commands. */
 void kv_prefetch_command(struct kv *kv, struct nk_bytes payload, struct nk_buf *out_keys);
 
-/* Returns the highest stamp that has been applied, or {0,0} before the first command. */
+/* Returns the highest timestamp of all applied commands, or {0,0} if no command has been
+ * applied. */
 struct kv_time kv_time(const struct kv *kv);
 
 /* Returns the highest expire_at_ms of all records ever written, or 0 if no record had an expiry
@@ -204,9 +207,9 @@ NK_MUST_CHECK enum nk_err kv_reader_has_keys(const struct kv_reader *reader, boo
 enum kv_phase {
     /* The shard serves clients. */
     KV_PHASE_OPEN = 0,
-    /* The shard is closed for a restore. */
+    /* The shard rejects client requests because a restore is in progress. */
     KV_PHASE_CLOSED = 1,
-    /* The shard is closed and has imported records. */
+    /* The shard rejects client requests, and the restore has already imported records into it. */
     KV_PHASE_FILLING = 2,
 };
 
@@ -237,8 +240,8 @@ struct kv_exported {
     uint64_t ttl_ms;
     bool session;
 
-    /* For a session, the hash of its command's key, which determines the shard (see
-     * nk_jump_hash). */
+    /* For a session, the hash of the key that the session's command modified. The hash determines
+     * the shard to which the session belongs (see nk_jump_hash). */
     uint64_t key_hash;
 };
 

@@ -74,7 +74,7 @@ static void check_command(struct kv *kv, const struct kv_command *command, struc
         kv_key_make(&key, KV_SPACE_SESSION, command->idempotency_key);
         if (check_record(kv, &key, &entry, out_keys) == NK_OK &&
             kv_entry_is_live(&entry, command->stamp.time.log_ms)) {
-            /* A retry reads only its session. */
+            /* The request is a retry, so applying it reads only the stored session. */
             return;
         }
         check_queue(kv, &command->stamp, out_keys);
@@ -123,9 +123,10 @@ static bool check_queue_entry(struct kv *kv, uint64_t position, struct nk_buf *o
     return err == NK_OK || err == NK_NOT_FOUND;
 }
 
-/* Checks the sessions that this command and the commands proposed before it may evict. Queue
- * entries are adjacent in the tables, so probing every QUEUE_STEP-th entry shows whether each block
- * is cached. Only the first or last block of a table can have fewer entries and be missed. */
+/* Checks whether the sessions that this command and earlier proposals may evict are in memory.
+ * Queue entries are adjacent in the tables, so it is sufficient to probe every QUEUE_STEP-th entry
+ * to find out whether each block is cached. The probes can miss only the first or last block of a
+ * table, which may contain fewer entries. */
 static void check_queue(struct kv *kv, const struct kv_stamp *stamp, struct nk_buf *out_keys)
 {
     struct kv_queue *queue = &kv->queue;

@@ -91,8 +91,9 @@ static enum nk_err import_records(struct kv *kv, struct lsm_sequence version,
         return err;
     }
 
-    /* This is 0 except in commands from an admin process of version 0.5, which every replica must
-     * still apply in the same way. */
+    /* The elapsed time is nonzero only for commands that an admin process of version 0.5 proposed.
+     * It must still be taken into account, so that all replicas apply those commands
+     * identically. */
     uint64_t elapsed_ms = wall_ms - nk_min_u64(command->wall_ms, wall_ms);
     for (size_t i = 0; i < command->n_records; i++) {
         const restored_record *record = command->records[i];

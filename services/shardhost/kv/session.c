@@ -8,8 +8,8 @@
  * evicted at a time, so that lowering the limit does not cause a long pause.
  *
  * Evicting a live session deletes both records. Evicting an expired session deletes only its queue
- * entry, because the result already counts as missing and the idempotency key may belong to a new
- * session by now. */
+ * entry, because the expired result is already treated as missing and the idempotency key may
+ * belong to a new session by now. */
 
 #include "session.h"
 

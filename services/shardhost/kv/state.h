@@ -26,7 +26,8 @@ struct kv_queue {
     /* A cached copy of the entry at `first`. It is not persisted. */
     struct kv_queue_entry head;
 
-    /* prefetch.c has found the entries before this position in memory. It is not persisted. */
+    /* The position up to which prefetch.c has verified that the queue entries are in memory. It is
+     * not persisted. */
     uint64_t checked;
 };
 
@@ -37,7 +38,7 @@ struct kv {
     /* See kv_is_written. */
     bool written;
 
-    /* The highest stamp that has been applied. */
+    /* The highest timestamp of all applied commands. */
     struct kv_time time;
 
     /* See kv_expire_max_ms. */
