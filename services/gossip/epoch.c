@@ -68,7 +68,8 @@ enum nk_err gossip_epoch_open(struct gossip_epoch *epoch, const struct nk_env *e
         if (value.size == 8 && nk_get_u64(value.data) <= EPOCH_MAX) {
             epoch->last = nk_get_u64(value.data);
         } else {
-            /* The lost ceiling was at most one step ahead of the clock when it was written. */
+            /* The stored ceiling is corrupt. When it was written, it was at most CEILING_STEP ahead
+             * of the clock, so start that far ahead. */
             epoch->last = epoch_from_clock(wall_ms) + CEILING_STEP;
             epoch->estimated = true;
         }

@@ -26,7 +26,7 @@ struct gossip_epoch {
     /* Set if the stored ceiling was corrupt and the epoch was derived from the clock instead. */
     bool estimated;
 
-    /* Set if the last attempt to persist a ceiling failed. */
+    /* Set if the last attempt to persist the epoch ceiling failed. */
     bool unsafe;
 
     /* The job that persists `pending_ceiling`. */
@@ -46,20 +46,23 @@ struct gossip_epoch {
 NK_MUST_CHECK enum nk_err gossip_epoch_open(struct gossip_epoch *epoch, const struct nk_env *env,
                                             uint64_t wall_ms);
 
-/* Records an epoch seen by another process, so that the next epoch exceeds it. Returns false and
- * ignores the value if it is out of range. */
+/* Records an epoch that another process has reported, so that the next local epoch is higher.
+ * Returns false and ignores the value if it is out of range. */
 bool gossip_epoch_observe(struct gossip_epoch *epoch, uint64_t seen);
 
-/* Returns whether changes should be delayed because an observed epoch exceeds the ceiling and a new
- * ceiling is being persisted. The delay is at most one second. */
+/* Returns whether publishing should be delayed. This is the case if an epoch reported by another
+ * process exceeds the persisted ceiling, and the write of a higher ceiling is still in progress.
+ * The delay is at most one second. */
 bool gossip_epoch_awaits_ceiling(struct gossip_epoch *epoch);
 
-/* Returns the next epoch and starts persisting a new ceiling if necessary. If the write fails,
- * `unsafe` is set and the next call retries. Epochs are still issued, because having no view is
- * worse than the risk of repeating an epoch after a restart with the clock set back. */
+/* Returns the next epoch, and starts persisting a higher ceiling if necessary. If the write fails,
+ * `unsafe` is set and the next call retries it. Epochs continue to be issued in the meantime. This
+ * risks repeating an epoch if the process restarts and the clock has moved backward, but that is
+ * preferable to publishing no cluster view at all. */
 uint64_t gossip_epoch_next(struct gossip_epoch *epoch, uint64_t wall_ms);
 
-/* Returns the highest observed epoch so that this process can publish it too. */
+/* Returns the highest epoch that has been issued or observed, without incrementing it, so that this
+ * process can publish the same epoch as its peers. */
 uint64_t gossip_epoch_adopt(struct gossip_epoch *epoch);
 
 /* Retries a failed write of the ceiling without issuing an epoch. */

@@ -30,7 +30,8 @@
 #include "processes.h"
 #include "wire.h"
 
-/* Must be longer than the heartbeat interval. */
+/* The maximum time for which publishing is delayed after startup. It must be longer than the
+ * heartbeat interval. */
 #define STARTUP_HOLD_US      (1200 * NK_US_PER_MS)
 
 /* The interval between attempts to persist the epoch ceiling after a failure. */
@@ -48,7 +49,8 @@
 /* If a tick is this late, the process is assumed to have been paused. */
 #define PAUSE_US             (500 * NK_US_PER_MS)
 
-/* The time after the last change at which this process adopts the highest epoch of its peers. */
+/* Once the view has been unchanged for this long, this process adopts the highest epoch that its
+ * peers have published. */
 #define CATCH_UP_US          NK_US_PER_SEC
 
 /* The memory limit for decoding one frame. */
@@ -80,7 +82,8 @@ struct gossip {
     /* When the next attempt to persist the epoch ceiling is due. */
     uint64_t epoch_retry_due_us;
 
-    /* Nothing is published before this time. It is 0 once the startup hold is over. */
+    /* The end of the startup delay, during which no updates are published, or 0 if the delay is
+     * over. */
     uint64_t hold_until_us;
 
     /* The time of the oldest unpublished change, or 0 if there is no such change. */
@@ -89,7 +92,8 @@ struct gossip {
     /* Shard changes are batched until this time. */
     uint64_t shards_due_us;
 
-    /* Until this time, the published epoch may lag behind the epochs of other nodes. */
+    /* The time at which this process adopts the highest epoch of its peers. Until then, its
+     * published epoch may be lower than theirs. */
     uint64_t catch_up_due_us;
 
     /* The set of peers that are waiting for a snapshot. */
@@ -164,7 +168,8 @@ static void save_changed_registrations(struct gossip *gossip)
     (void)nk_meta_writer_flush(&gossip->meta_writer);
 }
 
-/* A failed write is not retried, because a restarted process can recover the registrations. */
+/* Logs a failure to save the registrations. The write is not retried, because gossip can rebuild
+ * the registrations after a restart. */
 static void log_save_failure(void *ctx, enum nk_err err)
 {
     const struct gossip *gossip = ctx;
@@ -299,9 +304,10 @@ static bool has_known_cluster(const struct gossip *gossip)
     return false;
 }
 
-/* Returns the ID of the cluster to join, or NULL if it is not known yet. Gossip joins the cluster
- * of the shardhost on its node. If there is no such shardhost, as with one container for each role,
- * it joins the cluster that all known shardhosts belong to. */
+/* Returns the ID of the cluster to join, or NULL if it is not known yet. Gossip joins the same
+ * cluster as the shardhost on its own node. If the node has no shardhost, for example because each
+ * role runs in a separate container, gossip joins the cluster to which all known shardhosts
+ * belong. */
 static const uint8_t *cluster_to_join(const struct gossip *gossip)
 {
     const struct nk_config *config = gossip->context->config;
@@ -313,7 +319,8 @@ static const uint8_t *cluster_to_join(const struct gossip *gossip)
     return config->server.supervised ? NULL : nk_cluster_unanimous_id(cluster);
 }
 
-/* Joins a cluster once, and passes the cluster version to the bus. */
+/* Joins a cluster if this process has not joined one yet, and passes the cluster version to the
+ * bus. */
 static void follow_cluster(struct gossip *gossip)
 {
     struct nk_bus *bus = gossip->bus;
@@ -409,9 +416,9 @@ static void send_registered(struct gossip *gossip, nk_peer to, uint64_t incarnat
     (void)net->ops->send(net->ctx, to, nk_buf_bytes(&gossip->frame));
 }
 
-/* Handles an epoch that a process has received from another publisher. If it is higher than the
- * local epoch, the process would discard local updates as stale, so this forces a delta with a
- * higher epoch. */
+/* Handles an epoch that a registered process has received from another gossip process. If that
+ * epoch is higher than the local epoch, the registered process would discard local updates as
+ * stale. In that case, this function forces a delta with a higher epoch to be published. */
 static void observe_epoch(struct gossip *gossip, uint64_t seen)
 {
     if (!gossip_epoch_observe(&gossip->epoch, seen)) {
@@ -461,7 +468,8 @@ static void record_report(struct gossip_registration *reporter,
     reporter->reported = true;
 }
 
-/* Updates the bus address of a process that is registered here if its advertised name has moved. */
+/* Updates the bus address of a locally registered process if its advertised host name now resolves
+ * to a different IP address. */
 static void refresh_bus_address(struct gossip *gossip, const struct gossip_registration *process)
 {
     struct nk_cluster_member member = process->member;
@@ -505,7 +513,8 @@ static void receive_report(struct gossip *gossip, struct nk_bytes message)
         gossip_registry_find(&gossip->processes.registry, report.node_id, "shardhost");
     if (reporter == NULL || !reporter->seen_since_start || reporter->owner[0] != '\0' ||
         reporter->member.incarnation != report.incarnation) {
-        /* The shardhost sends a full report after it has registered. */
+        /* The report can be dropped, because the shardhost sends a full report after it has
+         * registered. */
         count_dropped(gossip);
         return;
     }
@@ -524,9 +533,10 @@ static void receive_state_request(struct gossip *gossip, nk_peer from)
     (void)nk_map_put(&gossip->snapshot_waiters, nk_map_key_u64(&from), gossip);
 }
 
-/* The bus accepts updates from every cluster until this process has joined a cluster. Another
- * cluster may have taken over a peer's address, and the shardhost must not be offered that cluster
- * to join. */
+/* Handles a state update from another gossip process. Until this process has joined a cluster, the
+ * bus accepts updates from any cluster, so the sender's cluster is checked here. A node of another
+ * cluster may have taken over a peer's address, and the local shardhost could otherwise join the
+ * wrong cluster. */
 static void receive_peer_update(struct gossip *gossip, nk_peer from, struct nk_bytes message)
 {
     struct nk_bus *bus = gossip->context->bus;
@@ -601,7 +611,7 @@ static void add_store(struct nk_cluster_member *self, uint64_t store)
     self->seed_stores[self->seed_count++] = store;
 }
 
-/* Publishes the IDs of the stores that run at this node's seeds. New stores need the list to
+/* Publishes the store IDs of the nodes in this node's seed list. New stores need these IDs to
  * bootstrap a cluster. */
 static void publish_seed_stores(struct gossip *gossip)
 {
@@ -690,8 +700,9 @@ static void publish_changes(struct gossip *gossip, uint64_t now)
     }
 }
 
-/* Adopts the highest known epoch once the view is stable. Each node publishes a change under its
- * own epoch, and this step makes all nodes report the same epoch for the same view. */
+/* Adopts the highest known epoch once the view has stopped changing. Each node assigns its own
+ * epoch when it publishes a change, so without this step, nodes would report different epochs for
+ * the same view. */
 static void adopt_highest_epoch(struct gossip *gossip, uint64_t now)
 {
     if (now >= gossip->catch_up_due_us &&
@@ -789,14 +800,16 @@ static uint64_t run_timers(struct gossip *gossip, uint64_t now)
     gossip_membership_probe_known(gossip->membership, gossip_view_cluster(view_of(gossip)), now);
     uint64_t next_us = gossip_membership_tick(gossip->membership, now, node_changed, gossip);
     if (gossip_peers_connecting(gossip->peers, now)) {
-        /* Connecting to a distant peer can take longer than the lease of its remembered
-         * processes. */
+        /* Connecting to a distant peer can take longer than a lease period. Extend the leases of
+         * the registrations that were restored from disk, so that they do not expire in the
+         * meantime. */
         gossip_registry_extend_restored(&gossip->processes.registry, now + TICK_INTERVAL_MAX_US);
     }
     gossip_processes_expire(&gossip->processes, now, delete_saved_registration, gossip);
     next_us = nk_min_u64(next_us, gossip_resolver_tick(gossip->resolver, now));
     if (gossip_resolver_take_change(gossip->resolver)) {
-        /* The next tick contacts the senders that were waiting for the name. */
+        /* Schedule the next tick immediately, so that it contacts the peers whose host names have
+         * just been resolved. */
         next_us = now;
         gossip_peers_refetch(gossip->peers);
     }
@@ -852,7 +865,8 @@ static bool gossip_stopped(void *role)
     return ((struct gossip *)role)->stopping;
 }
 
-/* Only a node ID conflict is fatal. After any other error, a stale view is better than no view. */
+/* Only a node ID conflict is fatal. After any other error, the process keeps running, because a
+ * stale cluster view is more useful than no view. */
 static enum nk_err gossip_fault(void *role, struct nk_text *reason)
 {
     return gossip_membership_fault(((struct gossip *)role)->membership, reason);

@@ -5,11 +5,12 @@
 #include "common/service/node_id_conflict.h"
 #include "proto/locate.h"
 
-/* The limit keeps a flood of datagrams from starving the bus. */
+/* The maximum number of datagrams to process per tick, so that a flood of datagrams cannot starve
+ * the bus. */
 #define DATAGRAMS_PER_TICK         64
 
-/* Seed names are resolved one at a time. The short interval applies until every name has an address
- * and another node has responded. */
+/* The intervals between DNS lookups of the seeds, which are resolved one at a time. The shorter
+ * interval applies until every seed has been resolved and another node has responded. */
 #define LOOKUP_INITIAL_INTERVAL_US NK_US_PER_SEC
 #define LOOKUP_INTERVAL_US         (30 * NK_US_PER_SEC)
 
@@ -22,11 +23,13 @@
 /* The maximum number of addresses per seed name. */
 #define SEED_ADDRESSES_MAX         ((size_t)16)
 
-/* A seed with an external address of this machine is reachable from loopback, so the seeds get this
- * long to respond before a loopback listener is reported. */
+/* How long to wait for the seeds to respond before reporting that this process listens only on
+ * loopback. The delay avoids a false report if a seed is an external address of this machine, which
+ * is reachable from loopback. */
 #define LOOPBACK_GRACE_US          (2 * NK_US_PER_SEC)
 
-/* How long a sender whose name is being resolved counts as evidence of its cluster. */
+/* How long the cluster ID of a sender is remembered while the sender's host name is being resolved.
+ * See gossip_membership_sees_unknown_cluster. */
 #define UNRESOLVED_SENDER_US       (5 * NK_US_PER_SEC)
 
 static const char target[] = "gossip";
@@ -55,7 +58,7 @@ struct gossip_membership {
     size_t seed_next;
     bool is_new;
 
-    /* Set once this process has held its node ID as a member of a cluster. */
+    /* Set once this process has successfully claimed its node ID as a member of a cluster. */
     bool was_member;
     bool conflict_logged;
 
@@ -64,11 +67,13 @@ struct gossip_membership {
 
     /* The first 64 bits of the cluster ID. */
     uint64_t cluster;
-    /* When known peers are probed next, and the number of the last probe. */
+    /* The time at which the known peers are probed next, and the sequence number of the last
+     * probe. */
     uint64_t known_due_us;
     uint32_t known_probe;
 
-    /* The cluster of the last sender whose name was being resolved, and when that expires. */
+    /* The cluster ID of the most recent sender whose host name had not been resolved yet, and the
+     * time at which this information expires. */
     uint64_t unresolved_cluster;
     uint64_t unresolved_until_us;
 
@@ -79,10 +84,11 @@ struct gossip_membership {
 };
 
 /* Returns the initial SWIM incarnation of a process that has seeds. If the seeds respond late, the
- * process claims its node ID without a conflict check, and the higher incarnation wins. The process
- * that started later must lose, because it may be a clone or have a mistyped node ID. The result is
- * therefore lower than all clock-based incarnations and decreases with the start time. SWIM raises
- * it if the current holder of the node ID does not respond. */
+ * process claims its node ID without checking for a conflict, and any conflict is later resolved in
+ * favor of the higher incarnation. The process that started later must lose such a conflict,
+ * because it may be a clone or have a mistyped node ID. The result is therefore lower than all
+ * clock-based incarnations, and decreases with the start time. SWIM increases the incarnation if
+ * the process that currently uses the node ID does not respond. */
 static uint64_t initial_incarnation(uint64_t incarnation)
 {
     return ((UINT64_MAX - incarnation) >> 8) + 1;
@@ -182,7 +188,7 @@ static bool handle_locate_request(const struct gossip_membership *membership,
     }
     bool foreign = nk_bus_is_foreign(bus, filter.cluster_id);
     if (foreign || (filter.members_only && !nk_bus_has_cluster(bus))) {
-        /* The datagram does not name its sender, so the address stands in for the node ID. */
+        /* The datagram contains no node ID, so identify the sender by its address instead. */
         struct nk_frame_identity claimed = {.cluster_id = {0}};
         struct nk_text address;
         nk_text_init(&address, claimed.sender.node_id, sizeof claimed.sender.node_id);
@@ -208,7 +214,8 @@ static void report_foreign_packet(const struct gossip_membership *membership)
                           nk_process_name_of("gossip", foreign->node_id, 0));
 }
 
-/* Passes a packet to SWIM, which records the sender under its advertised address if it has one. */
+/* Passes a packet to SWIM. If the sender advertises an address, SWIM records that address instead
+ * of the packet's source address. */
 static void receive_swim_packet(struct gossip_membership *membership,
                                 const struct nk_endpoint *from, struct nk_bytes packet,
                                 uint64_t now_us, struct swim_output *out_output)
@@ -226,7 +233,8 @@ static void receive_swim_packet(struct gossip_membership *membership,
     swim_receive(membership->swim, from, resolving ? NULL : &address, packet, now_us, out_output);
 }
 
-/* Contacts the senders whose names have just been resolved, so that they become members at once. */
+/* Contacts the senders whose host names have just been resolved, so that they are added to the
+ * member table immediately. */
 static void contact_resolved_senders(struct gossip_membership *membership, uint64_t now_us)
 {
     struct nk_endpoint source;
@@ -281,9 +289,10 @@ static bool is_swim_member(const struct gossip_membership *membership, const cha
     return false;
 }
 
-/* A SWIM packet would introduce this cluster to whichever process has the address now, and a new
- * node that is meant for another cluster could then join the wrong cluster. The probe reveals no
- * members, and only a process of this cluster responds to it. */
+/* The probe is deliberately not a SWIM packet. The peer's address may have been reassigned to a new
+ * node that is meant for another cluster, and a SWIM packet could cause that node to join this
+ * cluster instead. The probe contains no membership information, and only processes of this cluster
+ * respond to it. */
 void gossip_membership_probe_known(struct gossip_membership *membership,
                                    const struct nk_cluster *known, uint64_t now_us)
 {
@@ -357,7 +366,8 @@ static void resolve_seeds(struct gossip_membership *membership, uint64_t now_us)
         const char *const *name = &names->items[membership->seed_next];
         membership->looking_up = udp->ops->start_lookup(udp->ctx, name, 1) == NK_OK;
 
-        /* This fails while the resolver has a lookup in progress, and is then retried. */
+        /* The lookup cannot start while the resolver has another lookup in progress, so retry
+         * shortly. */
         membership->lookup_due_us = now_us + LOOKUP_POLL_US;
     }
     if (membership->looking_up) {
@@ -422,8 +432,9 @@ struct nk_endpoint gossip_membership_own_ip(const struct gossip_membership *memb
     return swim_own_ip(membership->swim);
 }
 
-/* Returns whether this process has responded at a seed, and the seed resolves to this machine
- * rather than to a load balancer in front of it. */
+/* Returns whether seed `i` refers to this process. This process must have received the request that
+ * was sent to the seed, and the seed must resolve to this machine rather than to a load balancer in
+ * front of it. */
 static bool is_own_seed(const struct gossip_membership *membership, size_t i)
 {
     const struct seed *seed = &membership->seeds[i];
@@ -564,8 +575,9 @@ enum nk_err gossip_membership_fault(const struct gossip_membership *membership,
     return NK_CONFLICT;
 }
 
-/* Logs an error if an established member has lost its node ID. The process keeps running, because
- * it may hold data and the operator may stop the other node instead. */
+/* Logs an error if another process has taken over the node ID of this cluster member. This process
+ * keeps running, because its node may have data and the operator may decide to stop the other node
+ * instead. */
 static void log_conflict(struct gossip_membership *membership)
 {
     const struct swim_member *holder = swim_conflict(membership->swim);

@@ -13,14 +13,14 @@
 
 struct gossip_membership;
 
-/* Creates the membership. If `context->env` has no UDP socket, the process never discovers peers.
- * `is_new` is true if the data directory has no record of a cluster. */
+/* Creates the membership state. If `context->env` has no UDP socket, the process never discovers
+ * peers. `is_new` must be true if the data directory does not belong to a cluster yet. */
 void gossip_membership_open(const struct nk_service_context *context, bool is_new,
                             struct gossip_resolver *resolver, struct gossip_metrics *metrics,
                             struct gossip_membership **out_membership);
 void gossip_membership_close(struct gossip_membership **membership);
 
-/* Returns whether this process may learn about the processes of a cluster. See
+/* Returns whether this process accepts membership information from the given cluster. See
  * swim_accepts_cluster. */
 bool gossip_membership_accepts_cluster(const struct gossip_membership *membership,
                                        const uint8_t cluster_id[16]);
@@ -42,24 +42,27 @@ struct gossip_seed {
 };
 struct gossip_seed gossip_membership_seed(const struct gossip_membership *membership, size_t i);
 
-/* Returns whether no other node is alive and a seed on another machine cannot respond, because this
- * process listens only on loopback. */
+/* Returns whether this node is isolated because it listens only on the loopback interface. This is
+ * the case if no other node is alive and a seed on another machine has not responded. */
 bool gossip_membership_loopback_only(const struct gossip_membership *membership);
 
-/* Returns the IP address under which other machines know this process, or zeros. */
+/* Returns the IP address of this process as seen by other machines, or all zeros if it is
+ * unknown. */
 struct nk_endpoint gossip_membership_own_ip(const struct gossip_membership *membership);
 
-/* Writes the first DNS name among the seeds that resolves only to this machine, or "". The
- * remaining bytes are set to zero. */
+/* Writes the first seed host name that resolves only to this machine to `out_host`, or an empty
+ * string if there is no such name. The rest of the buffer is filled with zeros. */
 void gossip_membership_seed_host(const struct gossip_membership *membership,
                                  char out_host[NK_ADDRESS_BYTES_MAX + 1]);
 
-/* Returns whether a running gossip process belongs to a cluster of which `known` has no process. */
+/* Returns whether a live gossip process has been discovered whose cluster has no members in
+ * `known`. Always returns false after this process has joined a cluster. */
 bool gossip_membership_sees_unknown_cluster(const struct gossip_membership *membership,
                                             const struct nk_cluster *known, uint64_t now_us);
 
-/* Once a second, probes the gossip processes in `known` that SWIM does not list, and contacts
- * those that respond as members of this cluster. Known peers thus serve as additional seeds. */
+/* Probes the gossip processes that are in `known` but not in the SWIM member table, at most once
+ * per second. If a process responds and belongs to this cluster, SWIM contacts it. Previously known
+ * peers thus act as additional seeds. */
 void gossip_membership_probe_known(struct gossip_membership *membership,
                                    const struct nk_cluster *known, uint64_t now_us);
 

@@ -29,8 +29,9 @@ struct peer {
     uint64_t request_due_us;
     uint64_t link_opened_us;
 
-    /* Set if a live process of the peer was ignored because another owner still claimed its
-     * identity. The peer sends only changes, so a new snapshot must be requested. */
+    /* Set if a live process that this peer reported was ignored, because a process with the same
+     * node ID and role was still registered with another gossip process. The peer sends only
+     * changes and will not repeat the record, so a new snapshot must be requested. */
     bool has_conflict;
 };
 
@@ -258,7 +259,8 @@ static void import_member(struct gossip_peers *peers, struct peer *peer,
         nk_cluster_node_bus_address(&peer->address, member.bus_port, member.bus_address);
     }
 
-    /* If the name is still being resolved, the member is fetched again afterward. */
+    /* If the host name has not been resolved yet, the member is fetched again when the lookup
+     * completes. */
     (void)gossip_resolver_member(peers->resolver, &member, now_us);
     if (member.state < peer->state) {
         member.state = peer->state;
@@ -277,8 +279,9 @@ static void apply_update(struct gossip_peers *peers, struct peer *peer,
     if (update->snapshot || update->n_removed > 0) {
         gossip_processes_orphan_missing(peers->processes, peer->node_id, peer->cluster, now_us);
     }
-    /* This process may still join a different cluster than the peer's. The highest term of a shard
-     * wins, so the peer's shards could then never be removed from the view. */
+    /* Ignore the peer's shards until this process has joined a cluster, because it may end up
+     * joining a different cluster than the peer. The view keeps the report with the highest term
+     * for each shard, so shards from the wrong cluster could never be removed. */
     if (memcmp(nk_bus_last_identity(peers->bus)->cluster_id, nk_bus_cluster_id(peers->bus),
                NK_CLUSTER_ID_BYTES) != 0 &&
         !nk_bus_has_cluster(peers->bus)) {

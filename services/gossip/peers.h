@@ -26,11 +26,12 @@ void gossip_peers_close(struct gossip_peers **peers);
 void gossip_peers_changed(struct gossip_peers *peers, const struct swim_member *member,
                           uint64_t now_us);
 
-/* Requests the full state from every peer again. Call it after joining a cluster, because a process
- * without a cluster ignores the shards that the members of a cluster report. */
+/* Requests a new snapshot from every peer. This must be called after joining a cluster, because the
+ * shard reports of cluster members are ignored until this process has joined. */
 void gossip_peers_refetch(struct gossip_peers *peers);
 
-/* Returns whether the first update from a live peer is still expected over a new link. */
+/* Returns whether this process has recently opened a link to a live peer and is still waiting for
+ * that peer's first update. */
 bool gossip_peers_connecting(const struct gossip_peers *peers, uint64_t now_us);
 
 /* Returns true, and reports the rejection, if `member` belongs to another cluster. */

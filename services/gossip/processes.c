@@ -89,7 +89,8 @@ static void mark_failed(struct gossip_processes *processes,
     }
 }
 
-/* Logs each change that matters to an operator. `before` and `after` are the same incarnation. */
+/* Logs the differences between two records of the same process incarnation that are relevant to
+ * operators. */
 static void log_changes(const struct gossip_processes *processes,
                         const struct nk_cluster_member *before,
                         const struct nk_cluster_member *after)
@@ -253,7 +254,8 @@ bool gossip_processes_learn(struct gossip_processes *processes, const char *owne
 {
     if (strcmp(member->node_id, processes->self.node_id) == 0 &&
         strcmp(member->role, processes->self.role) == 0) {
-        /* The record has the identity of this process. SWIM resolves such conflicts. */
+        /* The record has the same node ID and role as this process. Ignore it, because SWIM
+         * resolves such conflicts. */
         return true;
     }
     enum gossip_registered change;
@@ -314,7 +316,8 @@ void gossip_processes_owner_changed(struct gossip_processes *processes, const ch
             member.state = state;
             (void)gossip_processes_learn(processes, owner, &member, now_us);
             if (state != NK_MEMBER_FAILED) {
-                /* Keep the deadline, because the owner may already have dropped the process. */
+                /* Preserve the lease deadline, because the remote gossip process may already have
+                 * dropped this registration. */
                 registration->due_us = due_us;
             }
         }

@@ -50,8 +50,8 @@ void gossip_processes_expire(struct gossip_processes *processes, uint64_t now_us
                              void (*forget)(void *ctx, const struct nk_cluster_member *member),
                              void *ctx);
 
-/* Removes the processes of other clusters, which were learned before this process joined its own.
- * `forget` is called for each of them. */
+/* Removes the processes that belong to other clusters. Such processes may have been discovered
+ * before this process joined a cluster. Calls `forget` for each removed process. */
 void gossip_processes_forget_foreign(struct gossip_processes *processes,
                                      void (*forget)(void *ctx,
                                                     const struct nk_cluster_member *member),
@@ -66,11 +66,13 @@ bool gossip_processes_learn(struct gossip_processes *processes, const char *owne
 void gossip_processes_learn_shard(struct gossip_processes *processes, const char *owner,
                                   const struct nk_cluster_shard *shard);
 
-/* Starts a final lease for each process of `owner` that is missing from `cluster`, the owner's
- * current set of registrations. */
+/* Handles the processes that are no longer registered with the gossip process on node `owner`.
+ * `cluster` contains the current registrations of that node. Each missing process is given one more
+ * lease period to register elsewhere. */
 void gossip_processes_orphan_missing(struct gossip_processes *processes, const char *owner,
                                      const struct nk_cluster *cluster, uint64_t now_us);
 
-/* Applies the SWIM state of `owner` to all processes that are registered with it. */
+/* Applies the SWIM state of the gossip process on node `owner` to all processes that are registered
+ * with that gossip process. */
 void gossip_processes_owner_changed(struct gossip_processes *processes, const char *owner,
                                     enum nk_member_state state, uint64_t now_us);

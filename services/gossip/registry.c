@@ -112,8 +112,10 @@ static size_t host_length(const char *bus_address)
     return colon != NULL ? (size_t)(colon - bus_address) : 0;
 }
 
-/* The lock on a data directory excludes only processes on the same machine. A shardhost with the
- * same store on another machine may be a clone, so it must wait until the lease has expired. */
+/* Returns whether a new shardhost may be running on a copy of the known shardhost's data directory.
+ * The data directory lock excludes only processes on the same machine, so a shardhost with the same
+ * store ID on another machine may be a clone. Such a shardhost cannot register until the existing
+ * lease has expired. */
 static bool may_be_clone(const struct nk_cluster_member *known,
                          const struct nk_cluster_member *member)
 {
@@ -130,9 +132,10 @@ static bool may_be_clone(const struct nk_cluster_member *known,
             memcmp(known->bus_address, member->bus_address, length) != 0);
 }
 
-/* A gateway or admin process has no store. Its predecessor is known to have exited if both have the
- * same HTTP address or if norikv-server started the new process. Otherwise, the new process may
- * belong to a different node. */
+/* Returns whether a new process runs on the same node as the known process. Gateway and admin
+ * processes have no store ID to compare. For them, the known process must have exited if both
+ * processes have the same HTTP address or if norikv-server started the new process. Otherwise, the
+ * new process may belong to a different node. */
 static bool is_same_node(const struct nk_cluster_member *known,
                          const struct nk_cluster_member *member)
 {
@@ -180,8 +183,9 @@ enum nk_err gossip_registry_register(struct gossip_registry *registry,
     return NK_OK;
 }
 
-/* Returns whether the record from `owner` may replace the registration. A live process moves to a
- * new owner only if that owner does not report it as failed. */
+/* Returns whether the record from the gossip process on node `owner` may replace the existing
+ * registration. The registration of a live process is not moved to another gossip process that
+ * reports it as failed. */
 static bool may_move(const struct gossip_registration *registration, const char *owner,
                      const struct nk_cluster_member *member)
 {
@@ -213,7 +217,8 @@ enum nk_err gossip_registry_learn(struct gossip_registry *registry, const char *
     memcpy(registration->owner, owner, strlen(owner) + 1);
     registration->seen_since_start = true;
 
-    /* The owner sends the shards together with the registration. */
+    /* No separate shard report is expected, because the remote gossip process sends the shards
+     * together with the registration. */
     registration->reported = true;
     bool failed = member->state == NK_MEMBER_FAILED;
     if (!failed) {

@@ -23,7 +23,8 @@
 struct gossip_registration {
     struct nk_cluster_member member;
 
-    /* The node ID of the owner, or "" if the process is registered locally. */
+    /* The node ID of the gossip process with which this process is registered, or "" if it is
+     * registered locally. */
     char owner[NK_NODE_ID_BYTES_MAX + 1];
 
     /* When the lease of a live process expires, or when a failed process is dropped. */
@@ -92,11 +93,12 @@ NK_MUST_CHECK enum nk_err gossip_registry_learn(struct gossip_registry *registry
                                                 uint64_t now_us,
                                                 enum gossip_registered *out_change);
 
-/* Gives a process that its owner no longer lists one lease period to register elsewhere. */
+/* Gives a process one lease period to register elsewhere. Called when the remote gossip process
+ * with which it was registered no longer lists it. */
 void gossip_registry_orphan(struct gossip_registration *registration, uint64_t now_us);
 
-/* Restores a registration from a previous run. The process counts as alive for one lease period.
- * Returns NK_BUSY if the registry is full. */
+/* Restores a registration from a previous run. The process is considered alive for one lease
+ * period. Returns NK_BUSY if the registry is full. */
 NK_MUST_CHECK enum nk_err gossip_registry_restore(struct gossip_registry *registry,
                                                   const struct nk_cluster_member *member,
                                                   uint64_t now_us);
@@ -121,8 +123,8 @@ void gossip_registry_expire(struct gossip_registry *registry, uint64_t now_us,
                                             bool forgotten),
                             void *ctx);
 
-/* Extends all deadlines after this process was paused, because heartbeats may be waiting in the
- * socket. */
+/* Extends all deadlines by `span_us` after this process was paused, because unprocessed heartbeats
+ * may be queued in the socket. */
 void gossip_registry_extend(struct gossip_registry *registry, uint64_t span_us);
 
 /* Extends the leases of the processes restored from a previous run to at least `until_us`.

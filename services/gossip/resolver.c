@@ -18,12 +18,13 @@
 #define ADDRESSES_MAX           ((size_t)8)
 #define POLL_US                 (5 * NK_US_PER_MS)
 
-/* After this time, a process whose name is still being resolved is reached at its source address,
- * so that a hung name server cannot partition the cluster. */
+/* If the first lookup of a host name takes longer than this, the process is contacted at its source
+ * address instead, so that an unresponsive name server cannot partition the cluster. */
 #define FIRST_LOOKUP_TIMEOUT_US (3 * NK_US_PER_SEC)
 
-/* A name is looked up again when it is used and the result is older than this. The shorter time
- * applies if the result lacks the source address, because the process may have moved. */
+/* The maximum age of a cached lookup result. An older result is refreshed the next time it is used.
+ * The shorter limit applies if the result does not include the sender's source address, because the
+ * process may have moved. */
 #define REFRESH_US              (30 * NK_US_PER_SEC)
 #define REFRESH_MISMATCH_US     NK_US_PER_SEC
 
@@ -38,7 +39,8 @@ static const uint8_t tag_prefix[8] = {0xff};
 struct name {
     uint64_t hash;
 
-    /* Empty until the process that sent the tag has responded. */
+    /* The host name. It is empty until the process that advertised the name's hash has responded
+     * with the full name. */
     char host[NAME_BYTES];
 
     /* The result of the last lookup that found any address. */
@@ -53,7 +55,8 @@ struct name {
     bool lookup_due;
     bool warned;
 
-    /* The source address of the last sender that got GOSSIP_RESOLVING. Port 0 means none. */
+    /* The source address of the last sender for which GOSSIP_RESOLVING was returned. The port is 0
+     * if there is no such sender. */
     struct nk_endpoint waiting;
 };
 
@@ -368,7 +371,8 @@ static void finish_lookup(struct gossip_resolver *resolver, uint64_t now_us)
     }
 }
 
-/* Returns the name with the oldest result among those that are due, or NULL. */
+/* Returns the name with the oldest cached result among the names that need a lookup, or NULL if no
+ * lookup is needed. */
 static const struct name *next_due_name(const struct gossip_resolver *resolver)
 {
     const struct name *oldest = NULL;
@@ -393,7 +397,8 @@ uint64_t gossip_resolver_tick(struct gossip_resolver *resolver, uint64_t now_us)
         bool ipv6 = strchr(name->host, ':') != NULL;
         (void)snprintf(address, sizeof address, ipv6 ? "[%s]:0" : "%s:0", name->host);
 
-        /* This fails while a seed is being looked up, and is then retried. */
+        /* The lookup cannot start while a seed is being resolved. In that case, it is retried
+         * later. */
         resolver->looking_up =
             resolver->udp->ops->start_lookup(resolver->udp->ctx, addresses, 1) == NK_OK;
         resolver->lookup_hash = name->hash;

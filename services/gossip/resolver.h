@@ -32,7 +32,8 @@ enum gossip_resolution {
     /* The first lookup of the name is in progress. The source address must not be used yet. */
     GOSSIP_RESOLVING,
 
-    /* No host is advertised, or it has no usable address. The source address applies. */
+    /* The process advertises no host, or the host has no usable address. The caller should use the
+     * source address. */
     GOSSIP_UNRESOLVED,
 };
 
@@ -68,9 +69,10 @@ bool gossip_resolver_receive(struct gossip_resolver *resolver, const struct nk_e
 /* Starts and completes lookups. Returns the time at which it must be called again. */
 uint64_t gossip_resolver_tick(struct gossip_resolver *resolver, uint64_t now_us);
 
-/* Returns true once for each name whose first lookup has completed while a sender was waiting for
- * it. *out_source is the source address of that sender. */
+/* Returns the next sender that was waiting for the first lookup of its host name and whose lookup
+ * has now completed. Stores the sender's source address in *out_source, or returns false if there
+ * is no such sender. Each host name is reported only once. */
 bool gossip_resolver_next_waiting(struct gossip_resolver *resolver, struct nk_endpoint *out_source);
 
-/* Returns true once after the addresses of any name have changed. */
+/* Returns whether the addresses of any host name have changed since the previous call. */
 bool gossip_resolver_take_change(struct gossip_resolver *resolver);

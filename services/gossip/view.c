@@ -111,7 +111,7 @@ static void put_shard(struct gossip_view *view, const struct nk_cluster_shard *s
     (void)nk_map_put(&view->changed_shards, nk_bytes_of(&shard->shard, sizeof shard->shard), view);
 }
 
-/* A suspect counts as alive, because it may still be a leader. */
+/* A suspected shardhost is treated as alive, because it may still be leading shards. */
 static bool shardhost_alive(const struct gossip_view *view, const char *node_id)
 {
     const struct nk_cluster_member *member = nk_cluster_member(view->cluster, node_id, "shardhost");

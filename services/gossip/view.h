@@ -23,9 +23,10 @@ NK_MUST_CHECK enum nk_err gossip_view_put_member(struct gossip_view *view,
                                                  const struct nk_cluster_member *member);
 void gossip_view_remove_member(struct gossip_view *view, const char *node_id, const char *role);
 
-/* Applies a shard report from the shardhost on `node_id`. The highest term wins, and within a term
- * the leader's report takes precedence. A leader that is not a live shardhost is ignored. Pass ""
- * as `node_id` for an unknown reporter that is not the leader. */
+/* Applies a shard report from the shardhost on `node_id`. The report with the highest term takes
+ * precedence, and within a term, the leader's own report does. If the reported leader is not a live
+ * shardhost, the leader field is ignored. Pass "" as `node_id` if the reporter is unknown but is
+ * not the leader. */
 void gossip_view_report(struct gossip_view *view, const char *node_id,
                         const struct nk_cluster_shard *shard);
 
@@ -36,8 +37,8 @@ void gossip_view_node_failed(struct gossip_view *view, const char *node_id);
  * on the node, because the node may have restarted with different data. */
 void gossip_view_node_restarted(struct gossip_view *view, const char *node_id);
 
-/* These functions return whether anything, any member or any shard has changed since the last
- * delta. */
+/* These functions return whether there have been any changes, any member changes or any shard
+ * changes, respectively, since the last delta. */
 bool gossip_view_changed(const struct gossip_view *view);
 bool gossip_view_member_changed(const struct gossip_view *view);
 bool gossip_view_shard_changed(const struct gossip_view *view);

@@ -49,7 +49,7 @@ struct gossip_wire_registered {
     uint64_t sequence;
     enum nk_err err;
 
-    /* The revision of the registration that gossip holds. */
+    /* The revision of the sender's registration that gossip has stored. */
     uint32_t revision;
     bool report_missing;
 };

@@ -1,9 +1,9 @@
-/* Keeps members of other clusters out of the table, even if the seed list spans two clusters. Their
- * packets are dropped, and reports about them are ignored.
+/* Keeps members of other clusters out of the member table, even if the seed list spans two
+ * clusters. Packets from such members are dropped, and reports about them are ignored.
  *
- * A process that has no cluster yet accepts the first cluster that it learns of, and every cluster
- * that responds at one of its seeds. It rejects any other cluster, because it may have reached that
- * cluster through the former address of a member and must not join it. */
+ * A process that has not joined a cluster yet accepts the first cluster that it discovers, as well
+ * as the cluster of any seed that has responded. It rejects all other clusters, because it may have
+ * reached them only through an address that used to belong to a member, and must not join them. */
 #include "internal.h"
 
 bool swim_accepts_cluster(const struct swim *swim, uint64_t cluster)
@@ -63,7 +63,8 @@ void swim_cluster_join(struct swim *swim)
         struct swim_member self = swim->self->member;
         self.cluster = swim->cluster;
 
-        /* The increment makes this record override the copies that other members hold. */
+        /* Increment the refutation count, so that this record supersedes the copies on other
+         * members. */
         self.refutations++;
         (void)swim_members_put(swim, &self);
     }

@@ -1,13 +1,13 @@
-/* Detects and resolves node ID conflicts.
- *
- * A node ID belongs to the highest incarnation. To keep a misconfigured process from displacing a
- * live member, a new process first learns the current holder of its node ID from a seed and probes
- * it. The process claims the ID if the probe times out. It also claims the ID if it receives its
- * own probe, because it then has the address of its predecessor. */
+/* Detects and resolves node ID conflicts. If two processes use the same node ID, the process with
+ * the higher incarnation wins. To keep a misconfigured process from displacing a live member, a new
+ * process first finds out from a seed which member currently uses its node ID, and probes that
+ * member. The new process claims the ID if the probe times out. It also claims the ID if it
+ * receives its own probe, because that means that it has taken over the address of the previous
+ * process. */
 #include "internal.h"
 
-/* Members can know a machine under different addresses. To keep the address stable, it is replaced
- * only after no member has reported it for this long. */
+/* Different members may see this machine at different IP addresses. To keep the recorded address
+ * stable, it is replaced only after no member has reported it for this long. */
 #define OWN_IP_EXPIRY_US (30 * NK_US_PER_SEC)
 
 struct swim_entry *swim_identity_holder(const struct swim *swim)
@@ -24,8 +24,8 @@ void swim_identity_try_claim(struct swim *swim)
     }
 }
 
-/* A holder with the maximum incarnation can only be forged. It cannot be superseded, so the claim
- * waits until the entry expires. */
+/* If the existing entry for the node ID has the maximum incarnation, it must have been forged. No
+ * incarnation can supersede it, so the node ID is not claimed until the entry expires. */
 void swim_identity_claim(struct swim *swim)
 {
     const struct swim_entry *holder = swim_members_find(swim, swim->node_id);
@@ -64,8 +64,8 @@ void swim_identity_handle_report(struct swim *swim, const struct swim_member *re
 {
     const struct swim_member *self = swim->self != NULL ? &swim->self->member : NULL;
     if (self != NULL && report->incarnation < self->incarnation) {
-        /* The report is about a predecessor or about a process that is going to lose the
-         * conflict. */
+        /* Ignore reports with a lower incarnation. They describe either a previous run of this
+         * process or a conflicting process that will have to give up the node ID. */
         return;
     }
     if (self != NULL && report->incarnation == self->incarnation) {
@@ -77,14 +77,15 @@ void swim_identity_handle_report(struct swim *swim, const struct swim_member *re
         swim->self = NULL;
         swim->probe.target = NULL;
 
-        /* Start a new period immediately to probe the new holder. */
+        /* Start a new protocol period immediately to probe the process that now uses this node
+         * ID. */
         swim->period_due_us = swim->now_us;
     }
     swim_members_merge(swim, report, direct);
 }
 
-/* Handles a packet that this process sent to itself. That happens if a seed or the recorded holder
- * of the node ID has this process's address. */
+/* Handles a packet that this process sent to itself. This happens if the address of a seed, or of
+ * the member that previously used this node ID, is now the address of this process. */
 void swim_identity_handle_own_packet(struct swim *swim, const struct swim_header *header)
 {
     const struct swim_probe *probe = &swim->probe;

@@ -34,7 +34,8 @@ struct swim_entry {
      * address. */
     struct nk_round_trip round_trip;
 
-    /* The first ping of the last probe. The number is 0 once its ack has arrived. */
+    /* The sequence number and send time of the first ping of the latest probe, which are used to
+     * measure the round-trip time. The sequence number is reset to 0 when the ack arrives. */
     uint32_t timed_ping;
     uint64_t timed_ping_us;
 };
@@ -44,8 +45,8 @@ struct swim_probe {
     /* The member being probed, or NULL if no ack is outstanding. */
     struct swim_entry *target;
 
-    /* The first ping has this number. Repeated and indirect pings have the next one, so that their
-     * acks do not distort the round-trip time. */
+    /* The sequence number of the first ping. Retransmitted and indirect pings use sequence + 1, so
+     * that their acks do not distort the round-trip time estimate. */
     uint32_t sequence;
     uint64_t sent_us;
 
@@ -106,7 +107,7 @@ struct swim {
     uint64_t incarnation;
     uint64_t cluster;
 
-    /* The first cluster that any packet named, or 0. */
+    /* The first cluster ID that was received in any packet, or 0. */
     uint64_t first_cluster;
 
     /* The cluster that takes effect at the next tick. */
@@ -130,13 +131,14 @@ struct swim {
     /* The broadcast queue. Entries with the fewest transmissions come first. */
     struct nk_list broadcasts;
 
-    /* The entry of this process, or NULL while it does not hold its node ID. */
+    /* The member table entry of this process, or NULL while the process has not claimed its node
+     * ID. */
     struct swim_entry *self;
 
     /* The node ID is not claimed before this time unless a seed responds. */
     uint64_t claim_after_us;
 
-    /* Set if another process that holds this node ID has acknowledged a probe. */
+    /* Set if another process that uses the same node ID has acknowledged a probe. */
     bool holder_acked;
 
     uint64_t period_due_us;
@@ -185,13 +187,14 @@ size_t swim_members_pick(struct swim *swim,
 
 /* ---- identity.c ---- */
 
-/* Claims the node ID if the seeds have had time to respond and no live member holds it. */
+/* Claims the node ID if the seeds have had time to respond and no live member uses the ID. */
 void swim_identity_try_claim(struct swim *swim);
 
 /* Takes over the node ID from a failed member or from a previous incarnation of this process. */
 void swim_identity_claim(struct swim *swim);
 
-/* Returns the other live member that holds this process's node ID, or NULL. */
+/* Returns the other live member that uses this process's node ID, or NULL if there is no such
+ * member. */
 struct swim_entry *swim_identity_holder(const struct swim *swim);
 
 /* Handles a report about a member with this process's node ID. */
@@ -255,15 +258,16 @@ void swim_push_pull_receive(struct swim *swim, const struct swim_header *header,
 void swim_push_pull_receive_response(struct swim *swim, const struct swim_header *header,
                                      const char *last);
 
-/* Records which node responded at a seed. If the seed is this process's own address, the request
- * itself arrives in place of a response. */
+/* Records the node ID of the process that responded to a request sent to a seed. If the seed is
+ * this process's own address, the process receives its own request instead of a response. */
 void swim_push_pull_record_seed(struct swim *swim, const struct swim_header *header);
 
 /* ---- send.c ---- */
 
-/* Starts a packet to `to`, of which only the address, node ID and incarnation are used. If the
- * table lists the receiver as suspect, as failed or with another incarnation, that record is added
- * first so that the receiver can refute it. Lifeguard calls this the buddy system. */
+/* Starts building a packet for `to`. Only the address, node ID and incarnation of `to` are used. If
+ * the member table lists the receiver as suspect or failed, or with a different incarnation, that
+ * record is added to the packet first so that the receiver can refute it. The Lifeguard paper calls
+ * this the buddy system. */
 void swim_start_packet(struct swim *swim, enum swim_packet_type type, uint32_t sequence,
                        const char *node_id, const struct swim_member *to, size_t size_max,
                        struct swim_writer *out_writer);

@@ -25,14 +25,14 @@
 #include "swim.h"
 
 enum swim_packet_type {
-    /* The node ID names the member that must acknowledge the ping. */
+    /* The node ID in the header identifies the member that must acknowledge the ping. */
     SWIM_PING = 1,
-    /* The node ID names the member to probe. */
+    /* The node ID in the header identifies the member to probe. */
     SWIM_PING_REQUEST = 2,
-    /* The node ID names the member that was probed. */
+    /* The node ID in the header identifies the member that was probed. */
     SWIM_ACK = 3,
-    /* Pushes the members that sort after the node ID and requests the same range from the
-     * receiver. */
+    /* Sends the members that sort after the node ID in the header, and requests the same range from
+     * the receiver. */
     SWIM_SYNC = 4,
     SWIM_SYNC_RESPONSE = 5,
 };

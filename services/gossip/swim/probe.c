@@ -81,8 +81,9 @@ void swim_probe_indirect(struct swim *swim)
     }
 }
 
-/* Ends the probe if it has timed out. A probe can span several periods, because a member may be
- * distant and because a period ends early when, for example, the seeds become known. */
+/* Ends the current probe if it has timed out. A probe can span several protocol periods, either
+ * because the member is distant or because a period ends early, for example when the seeds are
+ * first resolved. */
 void swim_probe_expire(struct swim *swim)
 {
     struct swim_entry *target = swim->probe.target;
@@ -147,8 +148,8 @@ static void forward_ack(struct swim *swim, const struct swim_header *header)
     }
 }
 
-/* An ack counts even if its probe has ended, so that the timeout can adapt to a sudden increase in
- * latency. */
+/* Updates the round-trip time estimate from an ack. Acks that arrive after their probe has timed
+ * out are used too, so that the timeout can adapt to a sudden increase in latency. */
 static void measure_round_trip(struct swim *swim, const struct swim_header *header)
 {
     struct swim_entry *entry = swim_members_find(swim, header->sender.node_id);

@@ -46,8 +46,8 @@ static void start_push_pull(struct swim *swim, const struct swim_member *to, con
     send_push_pull(swim, to, after, ++swim->last_sequence);
 }
 
-/* All exchanges with a seed use the same sequence number, so that a response counts even if it
- * takes longer than a period. */
+/* Starts an exchange with a seed. All exchanges with the same seed use the same sequence number, so
+ * that a response is accepted even if it takes longer than a protocol period. */
 static void contact_seed(struct swim *swim, struct swim_seed *seed)
 {
     if (seed->sequence == 0) {
@@ -91,8 +91,8 @@ static bool is_self(const struct swim *swim, const struct swim_seed *seed)
     return strcmp(seed->node_id, swim->node_id) == 0;
 }
 
-/* Contacts every seed if no live member is known. Otherwise, contacts one seed whose address has no
- * live member. */
+/* Contacts every seed if no live member is known. Otherwise, contacts a single seed, chosen among
+ * the seeds whose address does not belong to a live member. */
 static void contact_seeds(struct swim *swim, bool alone)
 {
     size_t first = swim->seed_count > 0 ? nk_prng_below(&swim->prng, swim->seed_count) : 0;
@@ -107,8 +107,9 @@ static void contact_seeds(struct swim *swim, bool alone)
     }
 }
 
-/* Starts this period's exchanges with the seeds, a failed member and a live member. The live member
- * comes last, because only the last exchange continues beyond one packet. */
+/* Starts the push-pull exchanges of this protocol period with the seeds, one failed member and one
+ * live member. The live member is contacted last, because only the most recently started exchange
+ * can continue beyond its first packet. */
 void swim_push_pull_start(struct swim *swim)
 {
     struct swim_entry *failed;
@@ -151,7 +152,8 @@ void swim_push_pull_receive_response(struct swim *swim, const struct swim_header
 {
     struct swim_push_pull *sync = &swim->sync;
     if (swim_identity_holder(swim) != NULL && swim->probe.target == NULL && !swim->holder_acked) {
-        /* Start a new period immediately to probe the holder of the node ID. */
+        /* Start a new protocol period immediately to probe the member that uses this process's node
+         * ID. */
         swim->period_due_us = swim->now_us;
     }
     if (sync->sequence == 0 || header->sequence != sync->sequence) {

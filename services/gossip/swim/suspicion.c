@@ -16,8 +16,9 @@ void swim_suspicion_start(struct swim *swim, struct swim_entry *entry)
     }
 }
 
-/* Refutes a report about the current incarnation of this process. A refutation count above the
- * local count must be forged, but it still has to be superseded. */
+/* Refutes a report about the current incarnation of this process. A report whose refutation count
+ * is higher than the local count must have been forged. The local count is raised above it anyway,
+ * because other members would otherwise ignore the refutation. */
 void swim_suspicion_refute(struct swim *swim, const struct swim_member *report)
 {
     struct swim_member self = swim->self->member;

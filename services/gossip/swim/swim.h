@@ -13,8 +13,8 @@
 #include "common/base/limits.h"
 #include "common/base/units.h"
 
-/* A packet of this size can be sealed and still fit the minimum IPv6 MTU of 1280 bytes (RFC 8200,
- * section 5), of which the IP and UDP headers take 48. */
+/* The maximum packet size. After encryption, a packet of this size still fits in the minimum IPv6
+ * MTU of 1280 bytes (RFC 8200, section 5), which includes 48 bytes of IP and UDP headers. */
 #define SWIM_PACKET_BYTES_MAX ((size_t)1152)
 
 /* The protocol period. Each period starts one probe and one push-pull exchange. */
@@ -44,8 +44,8 @@ enum swim_state {
 struct swim_member {
     char node_id[NK_NODE_ID_BYTES_MAX + 1];
 
-    /* Distinguishes successive processes with the same node ID. The highest incarnation holds the
-     * ID. */
+    /* Distinguishes successive processes with the same node ID. In a conflict, the process with the
+     * highest incarnation keeps the ID. */
     uint64_t incarnation;
 
     /* The number of refutations in this incarnation. The paper calls this the incarnation
@@ -68,8 +68,8 @@ struct swim_options {
     /* The string is copied. */
     const char *node_id;
 
-    /* Must not be 0. It is raised above the predecessor's incarnation when the node ID is
-     * claimed. */
+    /* The initial incarnation, which must not be 0. When the process claims its node ID, the
+     * incarnation is raised above that of any previous process with the same ID. */
     uint64_t incarnation;
 
     /* The seed of the random number generator that selects probe targets. */
@@ -78,15 +78,16 @@ struct swim_options {
     /* The bus port that is announced to other members. */
     uint16_t bus_port;
 
-    /* Set if swim_set_seeds will be called. The process then checks with the seeds before it claims
-     * its node ID. */
+    /* Set if swim_set_seeds will be called. The process then queries the seeds for a node ID
+     * conflict before it claims its node ID. */
     bool has_seeds;
 
-    /* Sent in every packet for swim_read_sender. SWIM does not interpret it. */
+    /* The advertised address, which is included in every packet. Receivers obtain it with
+     * swim_read_sender. SWIM itself does not interpret it. */
     struct nk_endpoint advertised;
 
-    /* The time that a seed, or a member whose round-trip time is unknown, is given to respond. It
-     * is raised to SWIM_PERIOD_US if it is lower. */
+    /* The response timeout for seeds and for members whose round-trip time is unknown. Values below
+     * SWIM_PERIOD_US are raised to SWIM_PERIOD_US. */
     uint64_t first_response_us;
 };
 
@@ -144,9 +145,9 @@ void swim_set_seeds(struct swim *swim, const struct nk_endpoint *seeds, size_t c
  * then removed, and their packets are dropped. */
 void swim_set_cluster(struct swim *swim, uint64_t cluster);
 
-/* Returns whether members of the cluster are accepted, where 0 stands for no cluster. Before
- * swim_set_cluster, the accepted clusters are the first cluster that a packet names and the
- * clusters of the seeds. */
+/* Returns whether members of the given cluster are accepted. A `cluster` of 0 denotes processes
+ * that have not joined a cluster. Until swim_set_cluster is called, the accepted clusters are the
+ * first cluster seen in any packet and the clusters of the seeds. */
 bool swim_accepts_cluster(const struct swim *swim, uint64_t cluster);
 
 /* Returns the last sender that belonged to another cluster, or NULL. */
@@ -156,17 +157,17 @@ const struct swim_member *swim_foreign(const struct swim *swim);
  * there. */
 const char *swim_seed_node(const struct swim *swim, const struct nk_endpoint *seed);
 
-/* Runs one step for the timers. In all steps, `now_us` must be monotonic and must keep advancing
- * while the machine is suspended. */
+/* Processes expired timers. Here and in all other step functions, `now_us` must be monotonic and
+ * must keep advancing while the machine is suspended. */
 void swim_tick(struct swim *swim, uint64_t now_us, struct swim_output *out_output);
 
 /* Reads the sender of a packet without processing the packet. The address is the sender's
  * `advertised` option. Returns false if the packet is malformed. */
 bool swim_read_sender(struct nk_bytes packet, struct swim_member *out_sender);
 
-/* Runs one step for a datagram, which may have any content. The sender is recorded under `address`,
- * and the response goes to `from`. If `address` is NULL, a known sender keeps its address, and an
- * unknown sender does not become a member. */
+/* Processes an untrusted datagram. `address` is stored as the sender's address in the member table,
+ * and any response is sent to `from`. If `address` is NULL, a known sender keeps its current
+ * address, and an unknown sender is not added to the table. */
 void swim_receive(struct swim *swim, const struct nk_endpoint *from,
                   const struct nk_endpoint *address, struct nk_bytes packet, uint64_t now_us,
                   struct swim_output *out_output);
@@ -180,15 +181,15 @@ void swim_contact(struct swim *swim, const struct nk_endpoint *address, uint64_t
 size_t swim_member_count(const struct swim *swim);
 const struct swim_member *swim_member_at(const struct swim *swim, size_t i);
 
-/* Returns the IP address under which other machines know this process, with port 0, or zeros if no
- * member has reported the address. */
+/* Returns the IP address of this process as seen by other machines, with the port set to 0. Returns
+ * all zeros if no member has reported the address. */
 struct nk_endpoint swim_own_ip(const struct swim *swim);
 
-/* Returns whether this process holds its node ID. */
+/* Returns whether this process has claimed its node ID and has not lost it in a conflict. */
 bool swim_holds_node_id(const struct swim *swim);
 
-/* Returns the live process that holds this process's node ID, or NULL if there is no conflict. This
- * process is not a member while the conflict lasts. */
+/* Returns the other live process that uses this process's node ID, or NULL if there is no conflict.
+ * This process is not a member of the group while the conflict lasts. */
 const struct swim_member *swim_conflict(const struct swim *swim);
 
 const struct swim_counts *swim_counts(const struct swim *swim);

@@ -1,11 +1,12 @@
 /* Derives the timeouts for a member from its round-trip time. README.md has examples. */
 #include "internal.h"
 
-/* A sealed ping to a process that has restarted takes four round trips (common/secret/README.md).
- * The fifth is a safety margin. */
+/* The probe timeout in round trips. An encrypted ping to a process that has restarted takes four
+ * round trips (see common/secret/README.md), and one more is added as a safety margin. */
 #define PROBE_ROUND_TRIPS    5
 
-/* Limits the effect of a late ack from a process that was paused. */
+/* The upper bound of the probe timeout. It limits the effect of a late ack from a process that was
+ * paused. */
 #define PROBE_TIMEOUT_MAX_US (5 * NK_US_PER_SEC)
 
 uint64_t swim_ack_timeout_us(const struct swim_entry *entry)
