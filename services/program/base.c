@@ -20,7 +20,8 @@ enum nk_err program_open(struct program_base *base, struct nk_text *reason)
     }
     open_log(base);
 
-    /* A supervised process skips the warnings because norikv-server has already logged them. */
+    /* A child process of norikv-server skips the warnings, because the server has already logged
+     * them. */
     if (!base->config->server.supervised) {
         program_warn_about_variables(base);
         warn_about_telemetry(base);

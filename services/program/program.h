@@ -47,8 +47,8 @@ struct program_base {
 NK_MUST_CHECK enum nk_err program_settings(struct program_base *base, int argc, char **argv,
                                            bool *out_done);
 
-/* Warns about NORIKV_* variables that resemble a setting, in the log if it is open and otherwise on
- * stderr. */
+/* Warns about NORIKV_* environment variables that resemble the name of a setting. The warnings go
+ * to the log if it is open, and to stderr otherwise. */
 void program_warn_about_variables(const struct program_base *base);
 
 /* Sets up signals and logging, and opens and locks data_dir. Must be called before any thread is
@@ -146,9 +146,9 @@ uint64_t program_incarnation(const struct nk_fs *fs, const char *role, uint64_t 
 /* The client-facing frontend of a role, such as the gateway's gRPC server. All functions are called
  * on the main thread. */
 struct program_frontend_ops {
-    /* Binds the port without serving it yet. *out_address receives the bound host:port and is valid
-     * until close. `tls` may be NULL. On failure, returns NK_INVALID, NK_CONFLICT or NK_IO and
-     * appends a message to `reason`. */
+    /* Binds the port, but does not accept requests yet. *out_address receives the bound host:port
+     * and is valid until close is called. `tls` may be NULL. On failure, returns NK_INVALID,
+     * NK_CONFLICT or NK_IO and appends a message to `reason`. */
     enum nk_err (*open)(const struct nk_service_context *context, struct nk_tls *tls,
                         void **out_frontend, const char **out_address, struct nk_text *reason);
 
@@ -166,7 +166,7 @@ struct program {
     const char *name;
     const struct nk_role_ops *role;
 
-    /* Whether the role accepts request links. */
+    /* Whether the role accepts requests from other processes on the message bus. */
     bool has_bus;
 
     /* Whether the role accepts subscribers on a second address. */

@@ -17,7 +17,7 @@
 #define TEXT_BYTES_MAX    1024
 #define ADDRESS_BYTES     (NK_ADDRESS_BYTES_MAX + 1)
 
-/* This exceeds the role's own drain timeout. */
+/* The shutdown timeout. It is longer than the role's own timeout for draining requests. */
 #define STOP_TIMEOUT_MS   10000
 #define FINISH_TIMEOUT_MS 1000
 #define WORKER_READ_MAX   4
@@ -103,8 +103,9 @@ static enum nk_err run_event_loop(struct process *process, struct nk_text *reaso
 static void each_second(void *ctx);
 static void stopping(void *ctx);
 
-/* A detached call that hangs still refers to the role and its environment, so neither can be
- * closed. The role has already stopped, and the exit status is therefore unaffected. */
+/* Exits the process immediately if a call on a detached thread is still hung. Such a call still
+ * references the role and its environment, so they cannot be closed safely. The exit status is
+ * unaffected, because the role has already stopped. */
 static void exit_if_calls_hang(const struct process *process, enum nk_err err)
 {
     size_t count = env_posix_detached_drain(FINISH_TIMEOUT_MS);
@@ -246,8 +247,8 @@ static enum nk_err open_workers(struct process *process, struct nk_text *reason)
     return err;
 }
 
-/* Renames a corrupt metadata file if the cluster can rebuild its contents or replace the store.
- * Returns whether the file was renamed. */
+/* Moves a corrupt metadata file aside, provided that the cluster can rebuild its contents or
+ * replace this store. Returns whether the file was renamed. */
 static bool quarantine_meta(const struct process *process, const char *reason)
 {
     char file[64];
@@ -332,8 +333,8 @@ static bool is_exposed(const char *address)
            !env_posix_hosts_are_loopback(&hosts);
 }
 
-/* Reports the listeners that are exposed without security. Under norikv-server, only the gateway
- * reports them, so that each warning appears once per node. */
+/* Warns about listeners that are exposed without security. Under norikv-server, only the gateway
+ * logs these warnings, so that each warning appears once per node. */
 static void report_insecure_listeners(struct process *process)
 {
     const struct nk_config *config = process->base.config;
@@ -350,8 +351,8 @@ static void report_insecure_listeners(struct process *process)
     }
 }
 
-/* Binds all addresses. An address that is in use is not a configuration error, because it may be
- * free after a restart. */
+/* Binds all addresses. An address that is already in use is not reported as a configuration error,
+ * because it may have become available by the time the process is restarted. */
 static enum nk_err open_addresses(struct process *process, struct nk_text *reason)
 {
     env_posix_host_name(process->host_name);
@@ -636,8 +637,9 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
     bool has_own_page = config->telemetry.prometheus.enabled &&
                         !(program->serves_node_metrics && config->server.supervised);
 
-    /* Only gateways have users. In a secured cluster, the other roles can protect their settings
-     * only with the metrics token, so they do not serve them without it. */
+    /* Only the gateway authenticates users. In a secured cluster, the other roles can protect
+     * /settings only with the metrics token, so they disable that route if no token is
+     * configured. */
     if (program->frontend != NULL || process->context.secret == NULL ||
         process->context.metrics_token != NULL) {
         nk_settings_print_redacted(process->base.settings, &process->settings_page);

@@ -129,9 +129,9 @@ void program_run_file_remove(const struct nk_fs *fs, const char *role)
 
 /* ---- Incarnations ---- */
 
-/* The wall clock in the upper bits orders incarnations if the file is lost, and the file orders
- * them if the clock steps backward. If both fail, the random bits still make a collision
- * unlikely. */
+/* The upper bits of an incarnation hold the wall-clock time, which keeps incarnations increasing if
+ * the file is lost. Conversely, the value in the file keeps them increasing if the clock steps
+ * backward. If both happen at once, the random lower bits still make a collision unlikely. */
 uint64_t program_incarnation(const struct nk_fs *fs, const char *role, uint64_t wall_ms,
                              uint64_t random)
 {

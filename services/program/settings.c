@@ -53,8 +53,8 @@ enum nk_err program_settings(struct program_base *base, int argc, char **argv, b
     return err;
 }
 
-/* Returns whether the environment contains a setting. A misspelled setting counts, because it shows
- * that the user did not intend to start a development node. */
+/* Returns whether any setting is specified in the environment. Misspelled settings are included,
+ * because they show that the user did not intend to start a development node. */
 static bool environment_has_settings(void)
 {
     for (char **entry = environ; *entry != NULL; entry++) {
@@ -68,8 +68,8 @@ static bool environment_has_settings(void)
     return false;
 }
 
-/* Substitutes default arguments for an empty command line. norikv-server passes the result to its
- * children, so they need no defaults of their own. */
+/* Substitutes default arguments if the command line is empty. norikv-server passes the resulting
+ * arguments to its child processes, so the child processes need no defaults of their own. */
 static void choose_arguments(struct program_base *base, int argc, char **argv)
 {
     static const char *const default_file[] = {DEFAULT_FILE};
