@@ -173,7 +173,8 @@ static enum nk_err prepare_child(struct children *children, enum supervise_child
     return NK_OK;
 }
 
-/* Builds the child's arguments, which are the server's own followed by the child's HTTP address. */
+/* Builds the command line of a child process, which consists of the server's arguments followed by
+ * the child's HTTP address. */
 static void set_arguments(struct child *child, const struct children_options *options)
 {
     size_t count = 0;
@@ -391,8 +392,8 @@ static bool read_run_file(struct children *children, const struct child *child,
            out_file->pid == (uint64_t)child->pid;
 }
 
-/* Writes run/server.json when all children are ready for the first time. The file does not track
- * later changes in readiness. */
+/* Writes run/server.json the first time that all child processes are ready. The file is not updated
+ * if their readiness changes later. */
 static void announce_ready(struct children *children)
 {
     const struct children_options *options = &children->options;
@@ -420,8 +421,9 @@ static enum nk_err write_server_file(struct children *children)
     return program_run_file_write(&options->fs, target, options->config->node_id, &file, "");
 }
 
-/* Recreates run/server.json if it has been deleted. The children log the deletion and restore their
- * own files. After a failure, the next check retries. */
+/* Recreates run/server.json if it has been deleted. Nothing is logged here, because the child
+ * processes log the deletion when they restore their own run files. If the file cannot be written,
+ * the next periodic check tries again. */
 static void restore_server_file(struct children *children)
 {
     children->file_check_due_ms = now_ms(children) + FILE_CHECK_MS;

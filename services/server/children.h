@@ -33,9 +33,9 @@ struct children_options {
 NK_MUST_CHECK enum nk_err children_open(const struct children_options *options,
                                         struct children **out_children, struct nk_text *reason);
 
-/* Supervises the children until a shutdown completes or a child fails permanently. Writes
- * data_dir/run/server.json once all children are ready. Returns the server's exit status after all
- * children have exited. */
+/* Supervises the child processes until a shutdown completes or one of them fails permanently.
+ * Writes data_dir/run/server.json once all child processes are ready. Returns the server's exit
+ * status after all of them have exited. */
 int children_run(struct children *children);
 
 void children_close(struct children **children);

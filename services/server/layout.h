@@ -16,9 +16,10 @@ const char *server_role_name(enum supervise_child child);
 NK_MUST_CHECK enum nk_err server_layout_check(const struct nk_config *config,
                                               struct nk_text *reason);
 
-/* Appends the HTTP address of a role. The gateway uses http_addr, and the shardhost, gossip and
- * admin add one, two and three times server.http_port_step to its port. If the port or the step is
- * 0, they use any free port. Returns NK_INVALID if the port would exceed 65535. */
+/* Appends the HTTP address of a role. The gateway listens on http_addr. The shardhost, gossip and
+ * admin roles listen on the port of http_addr plus one, two and three times server.http_port_step,
+ * respectively. If that port or the step is 0, these roles use any free port. Returns NK_INVALID if
+ * the resulting port would exceed 65535. */
 NK_MUST_CHECK enum nk_err server_http_address(const struct nk_config *config,
                                               enum supervise_child child,
                                               struct nk_text *out_address, struct nk_text *reason);

@@ -1,6 +1,7 @@
 /* norikv-server runs a complete node. It starts the gateway, shardhost, gossip and admin with its
  * own flags, configuration file and environment, restarts them when they exit, and shuts them down
- * in order. The children log directly to the server's stderr, and are killed if the server dies.
+ * in order. The child processes log directly to the server's stderr, and are killed if the server
+ * dies.
  *
  * The exit status is 0 after a graceful shutdown, 78 for a configuration error in the server or a
  * child, and 1 for any other failure. */
@@ -84,8 +85,9 @@ static enum nk_err run_children(struct program_base *base, int *out_code, struct
     return err;
 }
 
-/* Waits for the children of a previous server to release their locks. They die with their server,
- * but may take a moment to exit, for example if a disk write is in progress. */
+/* Waits for the child processes of a previous server to release their locks. They are killed when
+ * their server exits, but may take a moment to terminate, for example if a disk write is in
+ * progress. */
 static enum nk_err await_previous_children(struct env_posix_fs *fs, struct nk_text *reason)
 {
     struct nk_clock clock = env_posix_clock();
@@ -110,8 +112,9 @@ static enum nk_err await_previous_children(struct env_posix_fs *fs, struct nk_te
     return NK_OK;
 }
 
-/* Checks that the ports are free. A child would detect a conflict too, but the server would give up
- * only after five attempts. */
+/* Checks that the ports are free before any child process is started. A child process would also
+ * detect a port conflict, but the server would report the failure only after starting it five
+ * times. */
 static enum nk_err await_addresses(const struct nk_config *config, struct nk_text *reason)
 {
     enum nk_err err = await_address(config->rpc_addr, reason);

@@ -94,8 +94,8 @@ static void begin_stop(struct supervise *supervise, int exit_code, uint64_t now_
     }
 }
 
-/* Returns whether a child exited cleanly. Death by a shutdown signal counts as clean, because the
- * signal may arrive before the child has set up its signal handling. */
+/* Returns whether a child process exited cleanly. Termination by a shutdown signal is considered
+ * clean, because the signal may arrive before the process has set up its signal handling. */
 static bool is_clean_exit(int exit_code)
 {
     return exit_code == 0 || exit_code == SUPERVISE_SIGNALED + SIGTERM ||
@@ -119,7 +119,8 @@ enum supervise_verdict supervise_exited(struct supervise *supervise, enum superv
     if (supervise->stopping) {
         process->state = SUPERVISE_EXITED;
         if (!is_clean_exit(exit_code)) {
-            /* The child has logged the cause, which may include lost writes. */
+            /* Report the unclean shutdown in the server's exit status, because writes may have been
+             * lost. The child process has already logged the cause. */
             mark_failed(supervise);
         }
         return SUPERVISE_EXPECTED;
@@ -168,7 +169,8 @@ static struct supervise_action next_kill(struct supervise *supervise)
     return action_of(SUPERVISE_NOTHING, SUPERVISE_GOSSIP);
 }
 
-/* Signals the next child in shutdown order once its predecessors have exited or timed out. */
+/* Signals the next child process in shutdown order once the earlier ones have exited or timed
+ * out. */
 static struct supervise_action next_stop(struct supervise *supervise, uint64_t now_ms)
 {
     struct supervise_action nothing = action_of(SUPERVISE_NOTHING, SUPERVISE_GOSSIP);

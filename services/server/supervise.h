@@ -8,16 +8,16 @@
  * resets after 30 s of uptime. The server gives up if a child exits with status 78, or if it exits
  * SUPERVISE_ATTEMPTS times in a row without ever becoming ready.
  *
- * A shutdown stops the gateway, shardhost, admin and gossip in that order. Each is signaled when
- * its predecessors have exited or after a timeout. Children that remain after 10 s plus the
- * gateway's stop delay are killed. If any child fails to exit cleanly, the server's exit status is
- * 1. */
+ * A shutdown stops the gateway, shardhost, admin and gossip in that order. Each process is signaled
+ * once the earlier ones have exited, or after a timeout. Child processes that are still running
+ * after 10 s plus the gateway's stop delay are killed. If any child fails to exit cleanly, the
+ * server's exit status is 1. */
 
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
-/* The children in startup order. */
+/* The child processes in startup order. */
 enum supervise_child {
     SUPERVISE_GOSSIP,
     SUPERVISE_SHARDHOST,
@@ -91,8 +91,8 @@ struct supervise {
     /* During a shutdown, the time at which the remaining children are killed. */
     uint64_t stop_ms;
 
-    /* During a shutdown, the time at which the next child is signaled regardless of its
-     * predecessors. */
+    /* During a shutdown, the time at which the next child process is signaled even if the
+     * previously signaled processes have not exited yet. */
     uint64_t stop_step_ms;
 };
 
@@ -125,7 +125,7 @@ void supervise_serving(struct supervise *supervise, enum supervise_child child);
 void supervise_ready(struct supervise *supervise, enum supervise_child child);
 
 enum supervise_verdict {
-    /* The server is shutting down. */
+    /* The exit was expected, because the server is shutting down. */
     SUPERVISE_EXPECTED,
     /* The child will be restarted at children[child].due_ms. */
     SUPERVISE_RESTART,
