@@ -16,7 +16,7 @@
 #define OP(name) NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
 
 struct backup_ops {
-    /* The client latencies by which backups are paced. */
+    /* The latencies of client requests, which are used to throttle backups. */
     struct nk_latencies client_latencies;
 };
 
@@ -133,7 +133,8 @@ bool backup_ops_must_reject_clients(const struct host *host)
             return true;
         }
     }
-    /* A restore writes to every shard, so checking one shard is enough. */
+    /* A restore writes to every shard, so it is enough to check whether gossip has reported shard
+     * 0. */
     return host->config->backup.await_restore &&
            nk_cluster_shard(nk_gossip_client_cluster(host->member), 0) == NULL;
 }

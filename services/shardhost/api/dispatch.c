@@ -1,6 +1,7 @@
-/* Write path (services/shardhost/README.md): the gateway -> this file -> write.c.
+/* A write arrives here from the gateway and is passed on to write.c. See
+ * services/shardhost/README.md for the complete write path.
  *
- * The table in operations.c names the handler of each operation. */
+ * The table in operations.c maps each operation to its handler. */
 
 #include "services/shardhost/api/dispatch.h"
 
@@ -123,7 +124,8 @@ void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
     nk_arena_deinit(&arena);
 }
 
-/* Redirects the gateway if another node leads the shard. */
+/* Rejects a request because this store is fenced. If another node leads the shard, the response
+ * redirects the gateway to that node. */
 static void reject_fenced(struct host *host, struct caller caller, uint32_t shard)
 {
     const char *leader = gossiped_leader(host, shard);

@@ -1,19 +1,19 @@
 /* A get first establishes a read index and then looks up the value.
  *
- * The read index follows section 6.4 of the Raft thesis. A "linearizable" read always has it
- * confirmed by a quorum. A "lease" read uses the commit index while the leader's lease is valid,
- * and falls back to a linearizable read otherwise. Any replica serves "stale_ok" from its applied
- * state. A follower serves "bounded_staleness" if its state is known to be no older than
+ * The read index follows section 6.4 of the Raft thesis. A "linearizable" read always has its read
+ * index confirmed by a quorum. A "lease" read uses the commit index while the leader's lease is
+ * valid, and falls back to a linearizable read otherwise. Any replica serves "stale_ok" from its
+ * applied state. A follower serves "bounded_staleness" if its state is known to be no older than
  * limits.max_staleness_ms, and a leader treats that mode as "lease".
  *
  * Memtables, filters and cached blocks are searched on the event loop thread. Blocks that are only
  * on disk are read by a worker.
  *
- * Expiry is based on log time (kv.h), and the state machine's time is that of the last applied
- * stamp. If a value has expired since then, the get waits for a CLOCK command to advance the state
- * machine and repeats the lookup. This ensures that no later read sees the value, even on another
- * leader. A replica that has lost leadership cannot propose the command and redirects the get. Only
- * reads that may be stale use a follower's clock. */
+ * Expiry is based on log time (kv.h), and the state machine's time is the timestamp of the last
+ * applied command. If a value has expired since then, the get waits for a CLOCK command to advance
+ * the state machine's time and repeats the lookup. This ensures that no later read sees the value,
+ * even on another leader. A replica that has lost leadership cannot propose the command and
+ * redirects the get. A follower's clock is used only for reads that are allowed to be stale. */
 
 #include "services/shardhost/api/get.h"
 
@@ -82,8 +82,9 @@ void get_serve(const struct request *get)
 }
 
 /* Returns the log time against which expiry is checked. A follower uses the time of its applied
- * state, so that a key whose TTL was renewed in time never appears to be missing. An unapplied
- * entry may be such a renewal, and its stamp is later than the last applied stamp. */
+ * state rather than the current time, because an entry that it has not applied yet may have
+ * extended the key's TTL. Such an entry has a later timestamp than the last applied entry, so a key
+ * whose TTL was extended before it expired never appears to be missing. */
 static uint64_t expiry_check_time_ms(const struct replica *replica, bool stale)
 {
     uint64_t now_ms = host_now_us(replica->host) / NK_US_PER_MS;

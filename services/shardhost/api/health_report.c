@@ -55,8 +55,8 @@ static uint64_t *as_u64(const struct nk_buf *array, size_t *out_count)
     return (uint64_t *)(void *)array->data;
 }
 
-/* Counts the shards whose only copy is on this host and corrupt. If `out` is not NULL, also lists
- * them, as in "1, 7 and 3 more". */
+/* Counts the shards whose local replica is corrupt and that have no other replica. If `out` is not
+ * NULL, also appends their IDs to `out`, as in "1, 7 and 3 more". */
 static size_t list_corrupt_only_copies(const struct host *host, struct nk_text *out)
 {
     size_t count = 0;
@@ -122,8 +122,9 @@ static bool appears_alive(const struct host *host, uint64_t store)
            (member != NULL && member->state == NK_MEMBER_ALIVE);
 }
 
-/* Adds a shard if its replica here is the leader. Only a leader that a quorum has just
- * confirmed reports, because a deposed leader may have an outdated configuration. */
+/* Adds the Raft group of a local leader to the report. The group is skipped unless a quorum has
+ * recently confirmed the leadership, because a deposed leader may have an outdated
+ * configuration. */
 static void add_group(const struct replica *replica, uint64_t now_ms, struct report_arrays *arrays)
 {
     struct raft_status status;

@@ -182,7 +182,8 @@ static void advance_transfer(const struct request *request, const struct transfe
     const struct raft_member *target_member = to != 0 ? find_member_on_store(replica, to) : NULL;
     const struct raft_member *leaving = find_member_on_node(replica, target->from, to);
     size_t count = raft_current_configuration(replica->raft)->count;
-    /* The new replica is part of up-replication rather than a move. */
+    /* Determine whether the target replica was added to reach the replication factor rather than to
+     * replace another replica. */
     bool is_up_replication =
         target_member != NULL && leaving == NULL && count <= replica_replication_factor(replica);
     if (to == 0) {
@@ -206,8 +207,8 @@ static void advance_transfer(const struct request *request, const struct transfe
         reject_transfer(request, "the source node has no replica of the shard");
     } else if (target_member == NULL && leaving == NULL &&
                count < replica_replication_factor(replica)) {
-        /* The repair comes first. A move would evict a healthy voter from a group that is already
-         * under-replicated. */
+        /* Wait until the group has been repaired. A move would evict a healthy voter from a group
+         * that is already under-replicated. */
         redirect_transfer(request, host->config->node_id);
     } else {
         move_replica(request, to, leaving);
@@ -234,7 +235,7 @@ void leader_transfer_serve_shard(const struct request *request)
 
 /* ---- Draining a node ---- */
 
-/* The shards whose leaders could not be transferred for one particular reason. */
+/* The shards whose leadership could not be transferred for the same reason. */
 struct remaining_leaders {
     const char *reason;
 

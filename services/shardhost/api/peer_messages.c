@@ -30,7 +30,7 @@
 /* Higher replica IDs are rejected, so that the ID space cannot be exhausted. */
 #define ID_LIMIT     ((raft_id)1 << 60)
 
-/* No valid clock reaches this log time. */
+/* An upper bound on valid log times. No correct clock reaches this value. */
 #define LOG_MS_LIMIT ((uint64_t)1 << 60)
 
 static void process_peer_events(struct host *host);
@@ -72,7 +72,7 @@ static void receive_membership_message(struct host *host, uint64_t store,
         registry_leader_receive_survey(host, message->survey_response);
         break;
     default:
-        /* A later release sent the message. */
+        /* Ignore unknown message types, which a newer release may send. */
         break;
     }
     nk_counter_add(&host->metrics.dropped_frames, !valid);
@@ -140,7 +140,8 @@ static bool carries_log_time(const struct peers_event *event)
     return event->time.log_ms != 0 && event->time.log_ms < LOG_MS_LIMIT;
 }
 
-/* Runs before the step, because the message may be the vote that makes this replica the leader. */
+/* Records the log time that a peer has reported. Must be called before the message is passed to
+ * Raft, because the message may be the vote that makes this replica the leader. */
 static void receive_log_time_report(struct replica *replica, const struct peers_event *event)
 {
     if (!carries_log_time(event) || event->message->type == RAFT_MESSAGE_APPEND) {
@@ -155,7 +156,8 @@ static void receive_log_time_report(struct replica *replica, const struct peers_
     }
 }
 
-/* Runs after the step, because the leader's clock is valid only for a log that has its entries. */
+/* Synchronizes the log clock with the leader's. Must be called after the message has been passed to
+ * Raft, because the leader's time is valid only for a log that contains the leader's entries. */
 static void follow_leader_clock(struct replica *replica, const struct peers_event *event)
 {
     const struct raft_message *message = event->message;
@@ -165,8 +167,9 @@ static void follow_leader_clock(struct replica *replica, const struct peers_even
     }
 }
 
-/* Returns whether the message is addressed to the successor of this replica, which can be created
- * only after this replica has been destroyed. The leader will resend the message. */
+/* Returns whether the message is addressed to a newer replica of the same shard on this store. The
+ * newer replica can be created only after the existing replica has been destroyed. The leader will
+ * resend the message. */
 static bool is_for_successor(const struct replica *replica, const struct raft_message *message)
 {
     return replica != NULL && replica->replica_id != 0 && replica->replica_id < message->to;
@@ -181,7 +184,8 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
     struct raft_message copy = *event->message;
     const struct raft_message *message = &copy;
     if (copy.to == 0 && replica != NULL && replica->is_leader) {
-        /* Probes from destroy_probe_leaders do not know the leader's replica ID. */
+        /* destroy_probe_leaders leaves the recipient at 0, because it does not know the leader's
+         * replica ID. */
         copy.to = replica->replica_id;
     }
     if (should_create_replica(host, event) &&
@@ -190,7 +194,8 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
         /* The sender retries on the next stream or election. */
         return;
     }
-    /* A replica that failed to open has no known ID, but may be intact after a restart. */
+    /* A replica that failed to open has no known ID. Treat it as existing, because it may open
+     * successfully after a restart. */
     bool exists =
         replica != NULL && (replica->replica_id == message->to || replica->replica_id == 0);
     struct raft_message reply;
@@ -267,9 +272,9 @@ static void send_appends(struct replica *replica, uint64_t store, size_t window_
     (void)replica_step(replica, &event, NULL);
 }
 
-/* Sends the urgent appends of a replica. Entries for a peer with a full send window or disk are
- * held back, and its other messages are sent with the next heartbeat. Returns false if no peer with
- * an urgent append can receive it. */
+/* Sends the urgent appends of a replica. If a peer's send window or disk is full, no entries are
+ * sent to that peer, and other messages for the peer are delayed until the next heartbeat. Returns
+ * false if none of the peers with an urgent append can receive entries. */
 static bool send_urgent_appends(struct replica *replica)
 {
     uint64_t stores[2 * RAFT_MEMBERS_MAX];
@@ -333,7 +338,8 @@ static size_t cached_bytes_with_limit(const struct host *host, bool awaited, siz
     return sum;
 }
 
-/* Returns the highest per-group limit at which those groups use at most `bytes` in total. */
+/* Returns the highest per-group limit at which the caches of the groups selected by `awaited` use
+ * at most `bytes` in total. */
 static size_t find_cache_limit(const struct host *host, bool awaited, size_t bytes)
 {
     size_t limit = 0;
@@ -354,9 +360,10 @@ static void trim_replica_cache(struct replica *replica, size_t limit)
     }
 }
 
-/* Evicts an eighth of the entry cache when it exceeds raft.snapshot_log_bytes. Entries that no
- * replica is waiting for are evicted first. These are cached for offline replicas, or by followers
- * in case they become leaders. Within each class, the largest groups are trimmed. */
+/* Evicts an eighth of the entry cache when the cache exceeds raft.snapshot_log_bytes. Entries that
+ * no replica is waiting for are evicted first. Leaders cache such entries for offline replicas, and
+ * followers cache them in case they are elected. Within each of the two categories, the groups with
+ * the largest caches are trimmed first. */
 static void trim_entry_cache(struct host *host)
 {
     size_t budget_bytes = (size_t)host->config->raft.snapshot_log_bytes;
@@ -397,7 +404,7 @@ static void transfer_or_step_down(struct replica *replica)
 
 void peer_messages_begin_shutdown(struct host *host)
 {
-    /* Announce the shutdown first, so that peers do not rebalance leaders back to this host. */
+    /* Announce the shutdown first, so that peers do not transfer leadership back to this host. */
     leader_balance_tick(host);
     peers_request_all_heartbeats(host->peers);
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {

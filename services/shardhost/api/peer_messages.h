@@ -9,17 +9,17 @@
 /* Processes a frame from another shardhost. */
 void peer_messages_receive(struct host *host, nk_peer from, struct nk_bytes content);
 
-/* Connects to newly discovered shardhosts, expires support and sends the heartbeats that are due.
- * Call it after processing the received frames. */
+/* Connects to newly discovered shardhosts, expires store liveness support and sends the heartbeats
+ * that are due. Must be called after the received frames have been processed. */
 uint64_t peer_messages_tick(struct host *host);
 uint64_t peer_messages_next_tick_us(const struct host *host);
 
-/* Returns whether followers receive ticks and can therefore start elections. They do not during
- * shutdown, or while a log sync has been in progress for a second or more. */
+/* Returns whether followers receive ticks and can therefore start elections. Ticks are suspended
+ * during shutdown, and while a log sync has been in progress for a second or more. */
 bool peer_messages_may_campaign(const struct host *host);
 
-/* Starts transferring all leaders for a graceful shutdown, so that clients do not have to wait for
- * elections. This phase is complete when every group has another leader, or after
+/* Starts transferring the leadership of all shards for a graceful shutdown, so that clients do not
+ * have to wait for elections. This phase is complete when every group has another leader, or after
  * election_timeout_max_ms. */
 void peer_messages_begin_shutdown(struct host *host);
 bool peer_messages_shutdown_complete(const struct host *host);

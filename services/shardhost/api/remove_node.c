@@ -20,10 +20,11 @@ static size_t replica_position(const struct nk_cluster_shard *shard, const char 
     return i;
 }
 
-/* Returns how many of two failure detectors, gossip and this host's link, consider the node alive.
- * Neither is sufficient alone, because gossip takes seconds to detect a failure and this host may
- * be partitioned from the node. A node counts as dead at 0 and as available at 2. If two nodes fail
- * together, both are below 2 by the time either reaches 0. */
+/* Returns how many of two failure detectors, gossip and this host's peer link, consider the node
+ * alive. Neither is sufficient alone, because gossip takes seconds to detect a failure and this
+ * host may be partitioned from the node. Callers treat the node as dead if the result is 0, and as
+ * available if it is 2. If two nodes fail together, neither is still considered available by the
+ * time the other is considered dead. */
 static unsigned count_liveness_signals(const struct host *host, const char *node_id)
 {
     const struct nk_cluster_member *member =
@@ -38,7 +39,8 @@ static unsigned count_liveness_signals(const struct host *host, const char *node
 /* ---- Removal during an upgrade from 0.5 ----
  *
  * There is no registry yet, and hosts that run 0.5 do not respond to surveys, so the checks rely on
- * gossip. A dead node must be removable at this stage, because it blocks the end of the upgrade. */
+ * gossip. It must be possible to remove a dead node at this stage, because the upgrade cannot
+ * complete while that node is a member. */
 
 /* Returns whether the shard has a quorum without the node. In a group of two, the other replica can
  * be the leader only if it is the sole voter. */
@@ -150,7 +152,9 @@ static const char *system_leader_node(const struct host *host)
     return gossiped != NULL ? gossiped->leader_node : "";
 }
 
-/* The gateway repeats the request at the named node until the removal is committed or rejected. */
+/* Removes a node by updating the cluster registry. While the removal is in progress, the response
+ * redirects the gateway to the leader of the system shard, and the gateway retries until the
+ * removal is committed or rejected. */
 static void remove_through_registry(struct host *host, struct caller caller, const char *node_id)
 {
     char memory[256];
@@ -164,7 +168,8 @@ static void remove_through_registry(struct host *host, struct caller caller, con
     } else if (err == NK_CONFLICT) {
         replies_add(host->replies, caller, err, memory, NULL);
     } else if (system_leader_node(host)[0] == '\0' && peers_unreachable_count(host->peers) > 0) {
-        /* The request is rejected in any case. Gossip only selects the more specific reason. */
+        /* The request is rejected in any case. The gossip state is used only to choose a more
+         * specific error message. */
         nk_text_init(&reason, memory, sizeof memory);
         if (can_remove_node(host, node_id, &reason)) {
             nk_text_add(&reason, "the system shard has no leader, so the removal cannot be "

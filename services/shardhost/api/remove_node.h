@@ -12,5 +12,6 @@
 void remove_node_serve(struct host *host, struct caller caller, struct nk_bytes message);
 
 /* Returns whether this store was removed and the process should exit. A removed store keeps running
- * and voting until each of its groups has a leader and no longer lists it. */
+ * and voting until each of its Raft groups has a leader and has dropped the store from the
+ * configuration. */
 bool remove_node_is_complete(const struct host *host);

@@ -1,4 +1,5 @@
-/* Write path (services/shardhost/README.md): dispatch.c -> this file -> replica/propose.c.
+/* A write arrives here from dispatch.c and is passed on to replica/propose.c. See
+ * services/shardhost/README.md for the complete write path.
  *
  * A write has no effect until it is proposed, and can expire or be canceled until then. It may wait
  * for two reasons. The first is backpressure, which write.h describes. The second is that applying
@@ -21,8 +22,9 @@
 /* New writes are rejected once a proposal has waited this long for a quorum or a disk. */
 #define COMMIT_TIMEOUT_US  (5 * NK_US_PER_SEC)
 
-/* COMMIT_TIMEOUT_US grows by this many round trips, which a large entry needs to open the send
- * window. The round-trip time of a LAN is not counted. */
+/* COMMIT_TIMEOUT_US is extended by this many round trips, because the send window needs that long
+ * to grow to the size of a large entry. Only the round-trip time in excess of a LAN's is
+ * counted. */
 #define COMMIT_ROUND_TRIPS 16
 
 struct write {
@@ -138,7 +140,8 @@ static enum nk_err check_write_admission(const struct request *write, const char
     if (*out_message != NULL && op_of(write) != KV_OP_RESTORE) {
         return NK_RESTORING;
     }
-    /* Writes to the system shard are admitted like deletes, because a repair may depend on them. */
+    /* Writes to the system shard are accepted even when the disk is full, as deletes are, because a
+     * repair may depend on them. */
     bool is_put = op_of(write) != KV_OP_DELETE && write->replica->shard_id != host->total_shards;
     enum nk_err err = admission_check_write(write->replica, is_put, out_message);
     if (err == NK_OK) {
