@@ -26,7 +26,8 @@
 /* The amount of log that is read at a time. */
 #define CHUNK_BYTES      ((size_t)(4 * NK_MIB))
 
-/* The delay before the first pass, during which the groups of a returning store can join. */
+/* The delay before the first pass. When a store reconnects, the delay allows all of its lagging
+ * groups to be included in the same pass. */
 #define START_DELAY_US   (200 * NK_US_PER_MS)
 #define POLL_INTERVAL_US (5 * NK_US_PER_MS)
 
@@ -214,7 +215,8 @@ static size_t join_groups_to_pass(struct log_stream *stream, struct raftlog_loca
     for (uint32_t id = 0; id < host->shard_count; id++) {
         struct group_cursor *group = &stream->groups[id];
 
-        /* A group drops out of the pass if the previous chunk was read without it. */
+        /* A group is removed from the pass if its entries were not extracted from the previous
+         * chunk. */
         group->from = group->in_pass ? group->from : 0;
         group->in_pass = false;
     }

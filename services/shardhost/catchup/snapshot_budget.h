@@ -1,16 +1,15 @@
 #pragma once
 
-/* Limits the snapshots that a host sends, or fetches, at the same time. The limit is on bytes and
- * on the number of snapshots, so that hundreds of small shards are copied concurrently while large
- * ones take turns. A zero-initialized budget is empty. It must be used only on the event loop
- * thread. */
+/* Limits the number and the total size of the snapshots that a host sends or fetches concurrently.
+ * Hundreds of small shards can therefore be copied at once, but only a few large shards. A
+ * zero-initialized budget is empty. A budget must be used only on the event loop thread. */
 
 #include "common/base/units.h"
 
 #define SNAPSHOT_COUNT_MAX        ((size_t)256)
 
-/* A snapshot is charged its size up to this amount, so that one large snapshot never uses up the
- * whole budget. */
+/* The maximum number of bytes that one snapshot is charged to the budget, so that a large snapshot
+ * never uses up the whole budget. */
 #define SNAPSHOT_CHARGE_BYTES_MAX ((uint64_t)(16 * NK_MIB))
 
 struct snapshot_budget {
@@ -25,8 +24,8 @@ static inline bool snapshot_budget_admits(const struct snapshot_budget *budget, 
     return budget->count < SNAPSHOT_COUNT_MAX && budget->bytes < bytes_max;
 }
 
-/* Charges a snapshot and returns the amount, which is never 0. A `size_bytes` of 0 means that the
- * size is unknown, and counts as large. */
+/* Charges a snapshot to the budget and returns the number of bytes charged, which is never 0. A
+ * `size_bytes` of 0 means that the size is unknown, in which case the maximum is charged. */
 static inline uint64_t snapshot_budget_acquire(struct snapshot_budget *budget, uint64_t size_bytes)
 {
     uint64_t charge = size_bytes == 0 ? SNAPSHOT_CHARGE_BYTES_MAX

@@ -34,7 +34,8 @@
 #define RETRY_US                   NK_US_PER_SEC
 #define RETAIN_US                  (60 * NK_US_PER_SEC)
 
-/* This is enough for the manifest of a small shard. */
+/* The size of the first chunk requested from a manifest. It is large enough for the entire manifest
+ * of a small shard. */
 #define FIRST_MANIFEST_CHUNK_BYTES NK_KIB
 
 struct snapshot_installer {
@@ -49,7 +50,8 @@ enum stage {
     STAGE_LOG,
     STAGE_REPLACE,
     STAGE_INSTALL,
-    /* The position of a never-written checkpoint is being written to the log. */
+    /* The log position of an empty checkpoint, taken from a shard that has never been written to,
+     * is being recorded in the log. */
     STAGE_SKIP,
     STAGE_REMOVE,
 };
@@ -267,8 +269,8 @@ static void receive_chunk(struct snapshot_fetch *fetch,
         return;
     }
 
-    /* Unless a worker adds the chunk, it is requested again until Raft requests another
-     * snapshot. */
+    /* Unless a worker appends the chunk successfully, request the chunk again after a delay. The
+     * retries continue until Raft requests a different snapshot. */
     fetch->retry_us = host_now_us(host) + RETRY_US;
     if (chunk->err == NK_OK && chunk->data.len > 0) {
         fetch->size = chunk->size;
@@ -400,7 +402,7 @@ static void finish_install(struct snapshot_fetch *fetch)
         /* Discard the copy, because its files may have caused the failure. */
         fetch->stage = STAGE_REMOVE;
         if (replica->state == REPLICA_REPAIRING) {
-            /* Renew the request, because a flush may have completed after the corruption was
+            /* Request the repair again, because a flush may have completed after the corruption was
              * detected. */
             replica_request_repair(replica);
         }
@@ -418,9 +420,11 @@ static void finish_install(struct snapshot_fetch *fetch)
                 NK_LOG_NUMBER("index", fetch->snapshot.index));
 }
 
-/* Starts to install a never-written checkpoint. The first record gives the log the checkpoint's
- * configuration, and the second record takes the place of the tables. If a crash leaves only the
- * first record, the checkpoint was not installed and the replica is unchanged. */
+/* Starts installing the checkpoint of a shard that has never been written to. Such a checkpoint has
+ * no files, so it is installed by writing two log records. The first record stores the checkpoint's
+ * configuration, and the second stores the applied position that the tables would normally contain.
+ * If only the first record survives a crash, the checkpoint is not installed and the replica is
+ * unchanged. */
 static void start_skip(struct snapshot_fetch *fetch)
 {
     struct replica *replica = fetch->replica;

@@ -12,7 +12,8 @@
 
 #define WINDOW_BYTES_MAX     ((size_t)(64 * NK_MIB))
 
-/* A link waits for more space in its window rather than split a file into smaller chunks. */
+/* The minimum chunk size. If less than this is free in the window, the link waits instead of
+ * requesting a smaller chunk. */
 #define CHUNK_BYTES_MIN      ((size_t)(8 * NK_KIB))
 
 /* The approximate size of the frame and packet headers of a chunk. */
@@ -53,7 +54,8 @@ struct snapshot_link {
     struct nk_list sent;
     size_t queued_count;
 
-    /* `reserved_bytes` is the sum over `sent`. `received_bytes` only grows. */
+    /* `reserved_bytes` is the window space reserved by the requests in `sent`. `received_bytes` is
+     * the cumulative number of bytes received. */
     struct nk_send_window window;
     size_t reserved_bytes;
     uint64_t received_bytes;
@@ -70,7 +72,8 @@ struct snapshot_links {
     struct host *host;
     struct nk_list list;
 
-    /* The time by which the rate limit allows all bytes that were received so far. */
+    /* The time at which the bytes received so far would have finished arriving at the configured
+     * rate limit. */
     uint64_t paced_until_us;
 };
 
@@ -196,7 +199,8 @@ static void reconnect(struct snapshot_link *link, uint64_t now_us)
     }
 }
 
-/* Returns whether the connection is missing or presumably dead, or the store has moved. */
+/* Returns whether the connection is missing or presumed dead, or the store's address has
+ * changed. */
 static bool needs_reconnect(const struct snapshot_link *link, uint64_t now_us)
 {
     if (link->established) {
@@ -316,8 +320,9 @@ static void charge_rate_limit(struct snapshot_links *links, size_t bytes, uint64
     }
 }
 
-/* The bytes that arrived between a request and its response are those that were in flight. The
- * sender's disk time counts for the timeout, but not as queueing delay. */
+/* Updates the timeout and the window from a response. The number of bytes in flight is measured as
+ * the bytes that arrived between the request and the response. The time that the sender spent
+ * reading from disk is included in the timeout, but is not treated as queueing delay. */
 static void measure_response(struct snapshot_link *link, const struct chunk_request *request,
                              const Norikv__Internal__V1__CheckpointChunk *chunk, uint64_t now_us)
 {
@@ -329,8 +334,9 @@ static void measure_response(struct snapshot_link *link, const struct chunk_requ
                                (size_t)(link->received_bytes - request->link_bytes_at_send),
                                response_us - nk_min_u64(chunk->read_us, response_us), now_us);
 
-    /* Deferred chunks leave the sender one by one, so they do not show that the path can carry a
-     * whole window. A window that grew on them would arrive in one burst when the deferrals end. */
+    /* Do not grow the window for a deferred chunk. The sender transmits deferred chunks one at a
+     * time, so they do not show that the network can carry a full window. If the window grew
+     * anyway, a full window of data would arrive in one burst when the sender stopped deferring. */
     if (chunk->deferred) {
         link->window.bytes = nk_min_size(link->window.bytes, window_bytes);
     }

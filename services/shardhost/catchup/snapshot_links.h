@@ -23,7 +23,7 @@ enum chunk_request_state {
 /* A request for the next chunk of a file. A zeroed request is idle. */
 struct chunk_request {
     /* The caller sets these fields while the request is idle. `file` is borrowed until the request
-     * is idle again. The chunk has at most `max_bytes`, which must not be 0. */
+     * is idle again. `max_bytes` is the maximum size of the chunk and must not be 0. */
     uint32_t shard;
     uint64_t checkpoint;
     const char *file;
@@ -50,7 +50,8 @@ void snapshot_links_close(struct snapshot_links **links);
  * handles timeouts. Must be called in every tick, after the requests of that tick were queued. */
 void snapshot_links_flush(struct snapshot_links *links);
 
-/* Returns a reference to the link to a store. The link connects when it has a request. */
+/* Returns a reference to the link to a store. The connection is opened when the first request is
+ * sent. */
 struct snapshot_link *snapshot_link_acquire(struct snapshot_links *links, uint64_t store);
 
 /* Cancels `request` if it is not idle, releases the reference and sets *link to NULL. The last
@@ -61,7 +62,8 @@ void snapshot_link_release(struct snapshot_link **link, struct chunk_request *re
  * repeated until a response arrives or the caller cancels it. */
 void snapshot_link_submit(struct snapshot_link *link, struct chunk_request *request);
 
-/* Accounts for a received chunk. Returns true and makes `request` idle if the chunk is the response
- * to it, which may report an error. Returns false for a duplicate or an obsolete chunk. */
+/* Accounts for a received chunk. If the chunk is the response to `request`, including an error
+ * response, marks the request as idle and returns true. Returns false for a duplicate or obsolete
+ * chunk. */
 bool snapshot_link_receive(struct snapshot_link *link, struct chunk_request *request,
                            const Norikv__Internal__V1__CheckpointChunk *chunk);

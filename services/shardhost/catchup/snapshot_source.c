@@ -25,8 +25,8 @@
 #define FOLLOWER_IDLE_US       (60 * NK_US_PER_SEC)
 #define BACKUP_IDLE_US         (30 * NK_US_PER_SEC)
 
-/* The longest time for which a chunk yields to log replication. It must stay well below the
- * receiver's shortest timeout. */
+/* The maximum time for which a chunk is delayed to give priority to log replication. It must be
+ * well below the receiver's shortest timeout. */
 #define DEFER_US_MAX           (500 * NK_US_PER_MS)
 
 struct snapshot_source {
@@ -110,7 +110,8 @@ enum nk_err snapshot_source_flush(struct replica *replica, raft_index index)
     struct nk_bytes state;
     lsm_applied(replica->db, &applied, &state);
 
-    /* A never-written replica has nothing to flush, and a flush would create its directory. */
+    /* A replica that has never been written to has nothing to flush, and a flush would create its
+     * table directory unnecessarily. */
     if (lsm_durable(replica->db).index >= index ||
         (applied.index >= index && !replica_is_written(replica))) {
         return NK_OK;
@@ -248,8 +249,9 @@ static enum nk_err submit_read(struct chunk_read *read)
 
 /* ---- Followers ---- */
 
-/* Records activity and charges the checkpoint to the budget. The charge lapses without activity,
- * so that a follower that does not fetch its checkpoint cannot block other shards. */
+/* Records activity on the checkpoint and charges it to the snapshot budget. The charge is released
+ * after a period of inactivity, so that a follower that does not fetch its checkpoint cannot block
+ * the snapshots of other shards. */
 static void mark_active(struct checkpoint *checkpoint)
 {
     struct host *host = checkpoint->replica->host;
@@ -306,8 +308,9 @@ static void start_follower_checkpoint(struct replica *replica)
     offer_when_flushed(checkpoint);
 }
 
-/* While log entries wait for a slow link, a chunk is deferred for up to DEFER_US_MAX, because
- * clients wait for the entries but not for the chunk. */
+/* Submits the queued chunk reads. While log entries are queued behind a slow link, each read is
+ * deferred for up to DEFER_US_MAX, because client requests wait for log entries but not for
+ * snapshot chunks. */
 static void submit_deferred_reads(struct checkpoint *checkpoint)
 {
     struct host *host = checkpoint->replica->host;

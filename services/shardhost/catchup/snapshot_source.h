@@ -21,7 +21,8 @@ void snapshot_source_close_replica(struct replica *replica);
 void snapshot_source_expire(struct host *host);
 
 /* Returns NK_OK if a new checkpoint would contain all entries up to `index`. Otherwise, requests a
- * flush and returns NK_WOULD_BLOCK, or NK_NO_SPACE if the last flush found the disk full. */
+ * flush and returns NK_WOULD_BLOCK, or NK_NO_SPACE if the last flush failed because the disk was
+ * full. */
 NK_MUST_CHECK enum nk_err snapshot_source_flush(struct replica *replica, raft_index index);
 
 /* ---- Followers ---- */
