@@ -2,7 +2,7 @@
 
 #include "common/base/units.h"
 
-/* A replica counts as caught up if it lags by at most this many entries. */
+/* A replica is considered caught up if it lags by at most this many entries. */
 #define CAUGHT_UP_LAG_MAX ((raft_index)100)
 
 static struct raft_member member_of(raft_id id, const struct placement_replica *replica)

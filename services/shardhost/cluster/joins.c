@@ -31,7 +31,8 @@ struct joins {
     uint64_t send_due_us;
     uint64_t warn_due_us;
 
-    /* The stores that peers have recently reported, and the time of this host's next reports. */
+    /* The unjoined stores that peers have recently reported, and the time at which this host next
+     * sends its own reports. */
     struct unjoined_store *unjoined;
     size_t unjoined_count;
     size_t unjoined_capacity;

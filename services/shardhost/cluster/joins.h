@@ -1,12 +1,13 @@
 #pragma once
 
-/* Sends and collects join requests. A store that the registry does not list as its node's store
- * sends a join request, and repeats the request until the join is recorded. The request goes to
- * every peer, because the store may not know which one leads the system shard. Each host remembers
- * the latest request of each store, and the leader acts on them (registry_leader.h).
+/* Sends and collects join requests. A store sends a join request if the registry does not list it
+ * as the current store of its node, and repeats the request until the join is recorded. The request
+ * is sent to every peer, because the store may not know which peer leads the system shard. Each
+ * host retains the latest request from each store, and the leader processes the requests
+ * (registry_leader.h).
  *
  * While a cluster is being upgraded from 0.5, no store is listed yet. The requests then show which
- * stores run this release, and carry the information from which the registry is seeded.
+ * stores run this release, and carry the information from which the registry is initialized.
  *
  * All functions must be called on the event loop thread. */
 
@@ -48,7 +49,8 @@ const struct join_request *joins_pending(const struct host *host, size_t *out_co
 bool joins_receive_unjoined_store(struct host *host,
                                   const Norikv__Internal__V1__StoreRecord *message);
 
-/* Returns the store of a node that obtained the cluster ID but is not in the registry, or 0 if
- * neither gossip nor a recent report names one. Gossip lists such a node as failed until that store
- * is marked as removed. The host must have a registry. */
+/* Returns the ID of a store on the given node that obtained the cluster ID but was never added to
+ * the registry. Returns 0 if neither gossip nor a recent peer report lists such a store. Gossip
+ * reports the node as failed until the store is marked as removed. The host must have a
+ * registry. */
 uint64_t joins_find_unjoined_store(const struct host *host, const char *node_id);

@@ -11,10 +11,12 @@
 
 #define TRANSFER_INTERVAL_US (100 * NK_US_PER_MS)
 
-/* The delay before transferring leaders, during which other hosts may detect the same condition. */
+/* The delay before leadership is transferred. It gives other hosts time to detect whether they are
+ * affected by the same condition. */
 #define TRANSFER_DELAY_US    NK_US_PER_SEC
 
-/* The minimum interval between transfers of one shard, because a transfer blocks its writes. */
+/* The minimum interval between leadership transfers of one shard, because a transfer blocks writes
+ * to the shard. */
 #define RETRY_US             (5 * NK_US_PER_SEC)
 
 struct leader_balance {
@@ -63,9 +65,9 @@ static uint32_t condition_penalty(const struct host *host)
            full * LEADER_BALANCE_DISK_FULL + stalled * LEADER_BALANCE_STALLED;
 }
 
-/* Gets a peer's state, or returns false if the peer is unreachable. A slow link is charged to both
- * ends, even if the peer has not detected it. Otherwise, a host could transfer leaders to the very
- * peer that it considers slow. */
+/* Gets a peer's state, or returns false if the peer is unreachable. A slow link adds to the penalty
+ * of both hosts, even if the peer has not detected the slowness. Otherwise, this host could
+ * transfer leadership to the peer that it considers slow. */
 static bool effective_peer_state(const struct host *host, uint64_t store,
                                  struct peers_state *out_state)
 {
@@ -103,8 +105,9 @@ static raft_id find_better_leader(const struct replica *replica)
 
 static void evacuate_leaders(struct host *host, uint64_t now_us)
 {
-    /* On a slow link, a transfer would time out behind the backlog and admit new writes.
-     * Repeating the request keeps the transfer open until the backlog has been sent. */
+    /* On a slow link, a leadership transfer would time out while queued behind the backlog, and the
+     * leader would then accept new writes again. Repeating the request extends the transfer until
+     * the backlog has been sent. */
     bool congested = peers_are_congested(host->peers);
     size_t count = 0;
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
@@ -134,16 +137,18 @@ static void evacuate_leaders(struct host *host, uint64_t now_us)
     }
 }
 
-/* Returns how long this host must have had a higher penalty than another one before it transfers
- * its leaders. A distant host notices a peer's recovery later than the others do, by up to the six
- * round trips that it needs to connect to the peer and get a reply. */
+/* Returns how long this host's penalty must exceed another host's before leadership is transferred.
+ * The delay grows with the round-trip time, because a distant host detects a peer's recovery later
+ * than other hosts do. It needs up to six round trips to connect to the peer and receive a
+ * reply. */
 static uint64_t transfer_delay_us(const struct host *host)
 {
     return TRANSFER_DELAY_US + 6 * peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
 }
 
-/* Writes one record to a log that was slow and is now idle. Only a fast sync ends the condition, so
- * a node of an idle cluster would otherwise never get its leaders back. */
+/* Writes one record to a log that was slow and is now idle, to measure whether the log has
+ * recovered. Only a fast sync clears the slow-log condition, so in an idle cluster the node would
+ * otherwise never become eligible for leadership again. */
 static void probe_slow_log(struct host *host, uint64_t now_us)
 {
     if (!condition_awaits_recovery(&host->disk.slow_log, now_us) || host->stopping ||
@@ -185,8 +190,9 @@ uint64_t leader_balance_tick(struct host *host)
                                                membership_version(host),
                                                (uint32_t)host->totals.leader_count});
 
-    /* Past saturation keeps leaders from returning, but does not move any. After a burst that has
-     * saturated every host, the last one to recover would otherwise give away all its leaders. */
+    /* The penalty for recent saturation prevents transfers to this host, but does not cause
+     * transfers away from it. Otherwise, after a burst that saturated every host, the last host to
+     * recover would give up the leadership of all its shards. */
     bool recovering = peers_saturation(host->peers) == PEERS_RECENTLY_SATURATED;
     if (peers_lowest_penalty(host->peers) >= penalty - recovering * LEADER_BALANCE_SATURATED) {
         host->leader_balance->worse_since_us = 0;

@@ -1,17 +1,18 @@
 #pragma once
 
-/* Transfers leaders away from hosts that are degraded (condition.h) or drained by an operator
- * (leader_transfer.h). rebalance_leader in replica_repair.c evens out the number of leaders among
- * the healthy hosts.
+/* Transfers shard leadership away from hosts that are degraded (condition.h) or drained by an
+ * operator (leader_transfer.h). rebalance_leader in replica_repair.c evens out the number of
+ * leaders among the healthy hosts.
  *
- * Each host computes its own penalty and reports it in its heartbeats. A leader transfers
- * leadership to a replica that is nearly caught up and whose host is reachable and has a lower
- * penalty. If there is no such replica, it remains the leader. To prevent flapping, a condition
- * stays active for some time after its last symptom.
+ * Each host computes a penalty, which is higher the less suitable the host is as a leader, and
+ * reports the penalty in its heartbeats. A leader transfers leadership to a replica that is nearly
+ * caught up and whose host is reachable and has a lower penalty. If there is no such replica,
+ * leadership does not move. To prevent flapping, a condition stays active for some time after its
+ * last symptom.
  *
- * A host that was offline receives no leaders until it is ready, because its log is busy and a new
- * leader there would have to catch up before serving requests. All functions must be called on the
- * event loop thread. */
+ * Leadership is not transferred to a host that was offline until that host is ready, because its
+ * log is busy and a new leader there would have to catch up before serving requests. All functions
+ * must be called on the event loop thread. */
 
 #include <stdbool.h>
 #include <stddef.h>
@@ -27,7 +28,7 @@ struct replica;
 enum {
     /* Added once per slow peer, so that the host with the worst links has the highest penalty. */
     LEADER_BALANCE_SLOW_PEER = 1,
-    /* The network cannot carry the traffic of this host's leaders. */
+    /* The network is saturated by the traffic of the shards that this host leads. */
     LEADER_BALANCE_SATURATED = 500,
     /* The log or the event loop is slow. */
     LEADER_BALANCE_SLOW = 1000,
@@ -53,11 +54,12 @@ const char *leader_balance_blocked_reason(const struct replica *replica);
 /* Appends a human-readable explanation of this host's penalty, if it has one. */
 void leader_balance_explain(const struct host *host, struct nk_text *out);
 
-/* Returns whether leaders may be transferred to the store for load balancing. Its host must be
+/* Returns whether leadership may be transferred to the store for load balancing. The store must be
  * reachable and must not have a higher penalty than this host. */
 bool leader_balance_is_eligible(const struct host *host, uint64_t store);
 
-/* An operator's request that this host lead no shard. Both fields are 0 if there is no request. */
+/* An operator's request to move the leadership of all shards away from this host. Both fields are 0
+ * if there is no such request. */
 struct leader_drain {
     uint64_t since_us;
 

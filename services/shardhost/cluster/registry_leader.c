@@ -41,7 +41,8 @@ struct registry_leader {
     struct system_state state;
     bool reading;
 
-    /* The entry with the latest change. No other change is proposed until it has been read back. */
+    /* The term and index of the most recently proposed change. No other change is proposed until
+     * this change has been applied and read back. */
     raft_term proposed_term;
     raft_index proposed_index;
 
@@ -52,7 +53,8 @@ struct registry_leader {
     struct survey replaced_survey;
     struct survey removal_survey;
 
-    /* The last logged reason why no progress is possible, which is not logged again. */
+    /* The most recently logged reason why the registry cannot be updated. It is used to suppress
+     * duplicate log messages. */
     char logged_reason[192];
 };
 
@@ -191,8 +193,8 @@ static bool state_is_current(const struct registry_leader *leader, const struct 
 
 /* ---- Changing the registry ---- */
 
-/* Proposes `registry` and releases it. If the proposal is rejected or lost, a later review finds
- * the same change again. */
+/* Proposes `registry` and frees it. If the proposal is rejected or lost, the next periodic check
+ * detects that the change is still needed and proposes it again. */
 static void propose_registry(struct replica *system, struct nk_cluster_registry *registry)
 {
     struct host *host = system->host;
@@ -240,7 +242,8 @@ static void seed_registry(struct replica *system, const struct raft_status *stat
     }
 }
 
-/* Returns whether there is any sign that the store is running. This only delays a decision. */
+/* Returns whether the store appears to be running. A false positive is harmless, because it only
+ * delays the replacement of the store. */
 static bool seems_alive(const struct host *host, const struct nk_store_record *record)
 {
     const struct nk_cluster_member *member =
@@ -250,7 +253,8 @@ static bool seems_alive(const struct host *host, const struct nk_store_record *r
            (member != NULL && member->store == record->store && member->state == NK_MEMBER_ALIVE);
 }
 
-/* A store takes over its node only while it is running and the node's current store is not. */
+/* Adds the stores with pending join requests to the registry. A new store replaces a node's current
+ * store only if the new store is running and the current store is not. */
 static bool record_joins(struct host *host, struct nk_cluster_registry *registry)
 {
     size_t count;
@@ -274,8 +278,8 @@ static bool record_joins(struct host *host, struct nk_cluster_registry *registry
     return changed;
 }
 
-/* Replaced stores are removed when every shard's leader has confirmed that its group is fully
- * replicated without them. */
+/* Marks replaced stores as removed once the leader of every shard has confirmed that the shard is
+ * fully replicated without those stores. */
 static bool retire_replaced_stores(struct host *host, struct nk_cluster_registry *registry)
 {
     struct survey *survey = &host->registry_leader->replaced_survey;
@@ -340,8 +344,8 @@ static void review_registry(struct replica *system)
     nk_cluster_registry_deinit(&registry);
 }
 
-/* Returns whether the host's copy is exactly the value in the system shard. It can be newer if
- * this host is no longer the leader but has not noticed yet. */
+/* Returns whether the host's copy of the registry has the version that was read from the system
+ * shard. The copy can be newer if this host has lost leadership but has not detected that yet. */
 static bool copy_matches_state(const struct host *host)
 {
     return membership_version(host).index == host->registry_leader->state.key_version.index;
@@ -403,8 +407,8 @@ void registry_leader_explain_quorum(const char *node_id, size_t shard_count, uin
                    shard_count, node_id, first);
 }
 
-/* A node can be removed if every shard has a quorum without it. A node that is running must not
- * hold a replica of any data shard either, because it exits once it has been removed. */
+/* Checks whether a node can be removed. Every shard must have a quorum without the node. A running
+ * node must also have no replicas of data shards, because it exits once it has been removed. */
 static enum nk_err check_removal(struct host *host, const char *node_id, bool alive,
                                  struct nk_text *reason)
 {

@@ -2,8 +2,8 @@
 
 /* Maintains the cluster registry on the host that leads the system shard. That host is the only
  * writer of the cluster registry, which is the value of the key "registry" in that shard. It
- * creates the registry, records joins, marks replaced stores as removed once no group lists them,
- * and raises the cluster version.
+ * creates the registry, records joins, marks replaced stores as removed once they are no longer
+ * members of any Raft group, and raises the cluster version.
  *
  * Every change is a conditional put on the version that was read, so a former leader cannot
  * overwrite a newer registry. A change takes effect only when it has been applied and read back.
@@ -24,7 +24,8 @@ uint64_t registry_leader_tick(struct host *host);
 void registry_leader_receive_survey(struct host *host,
                                     const Norikv__Internal__V1__SurveyResponse *response);
 
-/* Takes the next step in removing a node. `alive` is whether the node seems to be running.
+/* Performs the next step of a node removal. `alive` indicates whether the node appears to be
+ * running.
  *
  * Returns NK_OK once the removal is committed, NK_WOULD_BLOCK if the caller must call again later,
  * NK_NOT_LEADER if this host does not lead the system shard, or NK_CONFLICT if the node cannot be

@@ -37,8 +37,9 @@ enum nk_err registry_seed_read_legacy(const struct kv_reader *reader, uint32_t t
 
 /* ---- Stores ---- */
 
-/* Adds a record unless the store has one. A store whose node is unknown gets a placeholder name,
- * under which an operator can remove it. A node that already has a store in service keeps it. */
+/* Adds a record for the store unless one exists. If the store's node is unknown, a placeholder node
+ * name is recorded, so that an operator can remove the store. If the node already has a store in
+ * service, an active store is recorded as replaced instead. */
 static enum nk_err add_store(struct nk_cluster_registry *registry, uint64_t store,
                              const char *node_id, enum nk_store_state state)
 {
@@ -54,7 +55,7 @@ static enum nk_err add_store(struct nk_cluster_registry *registry, uint64_t stor
     return err == NK_EXISTS ? NK_OK : err;
 }
 
-/* Returns whether a store has joined this cluster or has promised to join it. */
+/* Returns whether a store has joined this cluster or committed to joining it during bootstrap. */
 static bool is_initial_store(const struct host *host, const struct nk_cluster_registry *registry,
                              const struct nk_cluster_member *member)
 {
@@ -68,8 +69,9 @@ static bool is_initial_store(const struct host *host, const struct nk_cluster_re
 }
 
 /* Adds the stores that took part in the bootstrap. The members of the system shard are added even
- * if they are unreachable, because the bootstrap has recorded them durably. Any further stores come
- * from gossip, and a store that gossip misses joins later. */
+ * if they are unreachable, because the bootstrap has recorded them durably. The remaining stores
+ * are taken from gossip. A store that gossip does not report yet joins later with a join
+ * request. */
 static enum nk_err add_initial_stores(const struct host *host, struct nk_cluster_registry *registry)
 {
     const struct raft_configuration *members =
@@ -112,9 +114,10 @@ static struct nk_store_record merge_known_store(const struct join_request *reque
     return merged;
 }
 
-/* Adds the stores of an upgraded cluster. Every store that any other store knows must have sent a
- * join request, which proves that it runs this release, unless an operator has removed it or its
- * node now runs another store. Returns NK_WOULD_BLOCK if a store is missing. */
+/* Adds the stores of an upgraded cluster. Every store that is known to another store must have sent
+ * a join request, which proves that it runs this release. Stores that an operator has removed, and
+ * stores whose node now runs a different store, are exempt. Returns NK_WOULD_BLOCK if a required
+ * join request is missing. */
 static enum nk_err add_upgraded_stores(const struct host *host,
                                        struct nk_cluster_registry *registry, struct nk_text *reason)
 {
@@ -165,8 +168,9 @@ static uint16_t position_of(const struct nk_cluster_registry *registry, uint64_t
 }
 
 /* Copies a configuration that release 0.5 recorded. Such a configuration lists the voters first and
- * has consecutive replica IDs. It may name former stores that no group or node lists any longer.
- * They are recorded as replaced, so that they do not count as members. */
+ * has consecutive replica IDs. It may include former stores that are no longer known to any group
+ * or node. These stores are recorded as replaced, so that they are not treated as cluster
+ * members. */
 static enum nk_err copy_first_configuration(struct nk_cluster_registry *registry, uint32_t shard,
                                             const struct raft_configuration *recorded)
 {
@@ -204,9 +208,10 @@ static enum nk_err copy_first_configurations(struct nk_cluster_registry *registr
     return err;
 }
 
-/* Places the shards that have no first configuration yet. The first member campaigns first, so it
- * rotates through the stores. In a cluster of two stores only one replica votes, and it must be on
- * the same store for all shards, so that the other store can fail. */
+/* Assigns replicas to the shards that have no initial configuration yet. The first member of a
+ * group is the first to campaign, so that position is assigned to the stores round-robin. In a
+ * cluster of two stores, each shard has only one voter. All voters are then placed on the same
+ * store, so that the cluster tolerates the failure of the other store. */
 static void place_new_shards(const struct host *host, struct nk_cluster_registry *registry)
 {
     uint64_t stores[NK_STORES_MAX];

@@ -17,13 +17,14 @@
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/membership/cluster_version.h"
 
-/* Limits on the groups of this host whose new replicas are catching up. COPIES_MIN groups may do so
- * regardless of their size. */
+/* Limits on the number and total size of the shards that this host copies to new replicas
+ * concurrently. Up to COPIES_MIN shards may be copied regardless of their size. */
 #define COPIES_MIN                 ((size_t)8)
 #define COPIES_MAX                 ((size_t)1024)
 #define COPY_BYTES_MAX             ((uint64_t)(64 * NK_MIB))
 
-/* The number of leader transfers per second. Each one delays the writes to its shard briefly. */
+/* The maximum number of leadership transfers per second. Each transfer briefly delays the writes to
+ * its shard. */
 #define TRANSFERS_MAX              ((size_t)256)
 
 /* The IDs of added replicas start here, as they do in release 0.5. The value must never be lowered,
@@ -72,26 +73,29 @@ struct stores {
     struct placement_load loads[NK_MEMBERS_MAX];
     bool has_space[NK_MEMBERS_MAX];
 
-    /* The number of replicas in the groups that have a replica on this host. */
+    /* For each store, the number of replicas that it has in the groups that also have a replica on
+     * this host. */
     size_t replicas[NK_MEMBERS_MAX];
     size_t count;
 };
 
-/* The copies that are in progress, or were started, in one review. */
+/* The number and total size of the shard copies that are in progress, including the copies started
+ * by the current check. */
 struct copies {
     size_t count;
     uint64_t bytes;
 };
 
-/* Returns whether the store's disk can hold a new replica. A replica on a full disk would never
- * catch up, because leaders withhold entries from it. */
+/* Returns whether the store has disk space for a new replica. A replica on a full disk would never
+ * catch up, because leaders send it no entries. */
 static bool has_disk_space(const struct host *host, uint64_t store)
 {
     struct peers_state state;
     return !peers_state_of(host->peers, store, &state) || state.disk_state == DISK_AVAILABLE;
 }
 
-/* During an upgrade from 0.5 there is no registry, and every store that was not removed counts. */
+/* Returns whether the store is an active member of the cluster. During an upgrade from 0.5, there
+ * is no registry yet, and every store that has not been removed is considered active. */
 static bool is_active(const struct host *host, uint64_t store)
 {
     return membership_registry(host) != NULL
@@ -146,10 +150,11 @@ static void count_replicas(const struct host *host, struct stores *stores)
     }
 }
 
-/* Excludes the stores that must not receive leaders, and returns how many leaders this host may
- * transfer now. That is its surplus over the mean, so that several hosts together do not overload
- * the same store. It may always transfer one, because a store below the mean may have to pass
- * leaders on to a store that shares no shard with the busiest one. */
+/* Excludes the stores that are not eligible for leadership, and returns the number of leadership
+ * transfers that this host may start now. The limit is the number of shards that the host leads in
+ * excess of the mean, so that several hosts together do not overload the same store. One transfer
+ * is always allowed, because an underloaded store may share no shard with the busiest store. Load
+ * can then reach it only through an intermediate store, which may itself be below the mean. */
 static size_t plan_transfers(const struct host *host, struct stores *stores)
 {
     size_t total = 0;
@@ -187,8 +192,9 @@ static bool has_learner_catching_up(const struct host *host, const struct placem
     return false;
 }
 
-/* Returns whether a move may be in progress. A new leader cannot know this, so it waits for the
- * request to be repeated before it removes a surplus replica. */
+/* Returns whether a replica move may be in progress. A new leader cannot know whether its
+ * predecessor had started a move, so it waits for the move request to be repeated before it removes
+ * a surplus replica. */
 static bool awaits_move(const struct replica *replica, const struct placement_plan *current)
 {
     const struct host *host = replica->host;
@@ -205,8 +211,9 @@ static bool plan_includes_store(const struct placement_plan *plan, uint64_t stor
     return i < plan->count;
 }
 
-/* Lists the stores with the fewest replicas among those that could take one of this shard. A wiped
- * node therefore gets its share back, and a new node gets the replicas of a removed one. */
+/* Lists the stores that have the fewest replicas among the stores that could accept a replica of
+ * this shard. As a result, a node whose data was wiped regains its share of the replicas, and a new
+ * node receives the replicas of a removed node. */
 static size_t list_targets(const struct stores *stores, const struct placement_plan *current,
                            uint64_t out_targets[NK_MEMBERS_MAX])
 {
@@ -253,7 +260,7 @@ static raft_id next_replica_id(const struct replica *replica)
 }
 
 /* Returns a mask in which bit i is set if replica i is still catching up or waiting for promotion.
- * The second replica of a pair is a permanent learner. */
+ * In a group of two, the second replica is a permanent learner and does not wait for promotion. */
 static uint32_t copying_mask(const struct placement_plan *current)
 {
     uint32_t bits = 0;
@@ -350,9 +357,10 @@ static void move_sole_vote(struct replica *replica, uint64_t successor, const ch
     }
 }
 
-/* Handles a sole voter whose tables are corrupt. No other replica can become the leader and send it
- * a snapshot, but it can still replicate its log. It therefore makes a caught-up learner the sole
- * voter, which then repairs it. Returns true while this change is pending. */
+/* Handles a group whose only voter has corrupt tables. No other replica can become the leader and
+ * send the voter a snapshot, but the voter can still replicate its log. It therefore makes a
+ * caught-up learner the only voter. The new voter then repairs the corrupt replica with a snapshot.
+ * Returns true while this change is pending. */
 static bool move_vote_off_corrupt_replica(struct replica *replica)
 {
     struct placement_plan current;
@@ -378,9 +386,9 @@ static uint64_t sole_voter(const struct placement_plan *current)
     return current->count == 2 && pair[0].voter != pair[1].voter ? pair[pair[1].voter].store : 0;
 }
 
-/* Moves the vote back to the node that votes in the system shard, once its replica has been
- * repaired. A two-node cluster tolerates the failure of one node only if all votes are on the other
- * node. Returns true while this change is pending. */
+/* In a two-node cluster, makes the replica on the system shard's voting node the shard's only voter
+ * again, once that replica has been repaired. The cluster tolerates the failure of one node only if
+ * all voters are on the other node. Returns true while this change is pending. */
 static bool restore_sole_vote(struct replica *replica, const struct placement_plan *current)
 {
     const struct host *host = replica->host;
@@ -415,8 +423,9 @@ static bool rebalance_leader(struct replica *replica, const struct placement_pla
                                           current->count);
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
 
-    /* Balancing can wait. Behind a full send window, the successor would learn of the transfer only
-     * after another replica has started an election. */
+    /* Postpone the transfer if the send window to the target is full, because balancing is not
+     * urgent. The target would otherwise receive the transfer message only after another replica
+     * had started an election. */
     bool reachable = to != 0 && peers_available_window(replica->host->peers, to) > 0;
     for (size_t i = 0; reachable && i < members->count; i++) {
         /* A failed transfer is retried in a later review. */

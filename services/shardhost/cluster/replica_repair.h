@@ -21,20 +21,22 @@ struct replica;
 /* Reviews the groups and sets due_us. Call it when due_us has passed. */
 void replica_repair_tick(struct host *host);
 
-/* Requests that the shard, which this host leads, get a replica on the store `to` in place of the
- * one on `from`. The request expires after REPLICA_MOVE_US unless it is repeated, and an incomplete
- * copy is then removed. A move therefore needs no durable record and ends when its caller stops. */
+/* Requests that a replica of the shard be moved from the store `from` to the store `to`. This host
+ * must lead the shard. The request expires after REPLICA_MOVE_US unless it is repeated, and an
+ * incomplete new replica is then removed. A move therefore does not have to be persisted, and is
+ * abandoned when the caller stops repeating the request. */
 void replica_repair_move(struct replica *replica, uint64_t from, uint64_t to);
 
-/* Reports that the registry has a new active store. Replicas are not placed until this host has a
- * link to the store or REPLICA_REPAIR_JOIN_WAIT_US has passed, so that the store receives its
- * share. */
+/* Reports that the registry has a new active store. Replica placement is paused until this host has
+ * a link to the store or REPLICA_REPAIR_JOIN_WAIT_US has passed, so that the new store receives its
+ * share of the replicas. */
 void replica_repair_await_store(struct host *host);
 
-/* Schedules a review within a second, because something may have changed. */
+/* Schedules a check of all groups within a second. Called after an event that may require a
+ * repair. */
 void replica_repair_wake(struct host *host);
 
-/* Schedules a review for the next event loop iteration. */
+/* Schedules a check of all groups for the next event loop iteration. */
 void replica_repair_wake_now(struct host *host);
 
 void replica_repair_open(struct host *host);
@@ -43,5 +45,5 @@ void replica_repair_close(struct host *host);
 /* Returns the monotonic time in microseconds of the next review, or UINT64_MAX during shutdown. */
 uint64_t replica_repair_next_us(const struct host *host);
 
-/* Resets the state that belongs to a term or to a leadership, after either has changed. */
+/* Resets the replica's repair state after a change of term or leadership. */
 void replica_repair_leadership_changed(struct replica *replica, bool new_term);

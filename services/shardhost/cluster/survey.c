@@ -66,7 +66,7 @@ static uint8_t examine_as_leader(const struct replica *replica,
         bool voter = member->before == RAFT_VOTER && member->after == RAFT_VOTER;
         remains[i] = reachable && current && !is_surveyed(request, member->store);
 
-        /* The second replica of a pair is a learner permanently. */
+        /* In a group of two, the second replica is a permanent learner. */
         complete += !lost && (voter || (members->count == 2 && current &&
                                         raft_match(replica->raft, member->id) >= status.commit));
     }
@@ -75,7 +75,7 @@ static uint8_t examine_as_leader(const struct replica *replica,
         findings |= QUORUM_WITHOUT_STORES;
     }
 
-    /* The newest configuration may be uncommitted, so the applied one must agree. */
+    /* The newest configuration may be uncommitted, so check the applied configuration as well. */
     if (!lists_any(members, request) &&
         !lists_any(raft_applied_configuration(replica->raft), request)) {
         findings |= UNLISTED;
@@ -102,7 +102,8 @@ static void examine_groups(const struct host *host,
 void survey_respond(struct host *host, uint64_t store,
                     const Norikv__Internal__V1__SurveyRequest *request)
 {
-    /* With an older registry, this host could still place replicas on the stores in question. */
+    /* Do not respond if this host's registry is older than the requester's, because the host could
+     * still place replicas on the surveyed stores. */
     struct nk_registry_version required = {request->registry_recovery, request->registry_index};
     if (membership_registry(host) == NULL || request->n_stores > NK_STORES_MAX ||
         nk_registry_version_compare(membership_version(host), required) < 0) {

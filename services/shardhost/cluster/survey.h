@@ -1,11 +1,11 @@
 #pragma once
 
-/* A survey queries the leader of every shard to determine whether its group depends on a set of
- * stores. The leader of the system shard uses the responses as evidence before it marks a store as
- * removed.
+/* A survey queries the leader of every shard to determine whether the shard's Raft group depends on
+ * a set of stores. The leader of the system shard runs a survey to verify that a store can safely
+ * be marked as removed.
  *
- * Only responses to the current round count, so a shard whose leader does not respond confirms
- * nothing. All functions must be called on the event loop thread. */
+ * Responses to earlier rounds are ignored, so a shard whose leader does not respond to the current
+ * round is treated as unconfirmed. All functions must be called on the event loop thread. */
 
 #include "common/base/buf.h"
 #include "proto/norikv/internal/v1/membership.pb-c.h"
@@ -34,19 +34,19 @@ struct survey {
     /* The IDs of the stores in question, as uint64_t. */
     struct nk_buf stores;
 
-    /* The combined responses: one byte of findings for each shard. */
+    /* The combined responses, with one byte of `enum finding` flags for each shard. */
     struct nk_buf findings;
 };
 
 void survey_deinit(struct survey *survey);
 
-/* Starts a new round unless a recent round for exactly these stores is in progress. Call it
- * periodically, because it resends the request within a round so that a shard which was changing
- * its leader is not missed. The host must have a registry. */
+/* Starts a new round unless a recent round for exactly these stores is in progress. Must be called
+ * periodically, because the request is resent within a round to reach shards that were changing
+ * leaders. The host must have a registry. */
 void survey_refresh(struct host *host, struct survey *survey, const uint64_t *stores, size_t count);
 
-/* Returns the number of shards below `shard_limit` for which the question is not confirmed. If
- * there is such a shard, *out_first is set to the first one. */
+/* Returns the number of shards below `shard_limit` whose leaders have not confirmed the condition
+ * `question`. If there is such a shard, *out_first is set to the lowest such shard ID. */
 size_t survey_count_unconfirmed(const struct survey *survey, enum survey_question question,
                                 uint32_t shard_limit, uint32_t *out_first);
 

@@ -48,8 +48,8 @@ static const char target[] = "shardhost";
 
 #define WARN_AFTER_US          (10 * NK_US_PER_SEC)
 
-/* Every shard has a Raft group from bootstrap. With many more groups than this, their simultaneous
- * elections can delay heartbeats so much that no election completes. */
+/* The Raft groups of all shards are created at bootstrap. With many more groups than this, their
+ * simultaneous elections can delay heartbeats so much that no election completes. */
 #define NEW_CLUSTER_SHARDS_MAX 8192
 
 /* ---- Input from gossip ---- */
@@ -250,9 +250,9 @@ enum nk_err bootstrap_open_system_shard(struct host *host, struct nk_text *reaso
 
 /* ---- Periodic evaluation ---- */
 
-/* Returns true if the gossip process of this shardhost has already joined a cluster. An empty store
- * must not bootstrap another cluster then, because gossip would reject the store permanently, and
- * the disk may only be unmounted. */
+/* Returns true if the gossip process of this shardhost has already joined a cluster. In that case,
+ * an empty store must not bootstrap another cluster, because gossip would reject the store
+ * permanently. The store may be empty only because its disk is not mounted. */
 static bool gossip_has_cluster(const struct host *host)
 {
     const struct nk_cluster_member *gossip =
@@ -260,8 +260,9 @@ static bool gossip_has_cluster(const struct host *host)
     return gossip != NULL && nk_cluster_member_has_joined(gossip);
 }
 
-/* Returns whether any live gossip process is still fetching the stores of an existing cluster.
- * Other nodes count too, because the cluster may not have contacted this node yet. */
+/* Returns whether any live gossip process is still fetching the store list of an existing cluster.
+ * The gossip processes of other nodes are checked too, because the cluster may not have contacted
+ * this node yet. */
 static bool gossip_is_fetching_cluster(const struct host *host)
 {
     const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
@@ -305,8 +306,8 @@ static void execute_decision(struct host *host, const struct view *view,
     }
 }
 
-/* Explains that a store which is waiting for the same bootstrap has other cluster-wide settings.
- * Returns false if there is no such store. */
+/* Describes a mismatch between the cluster-wide settings of this store and another store that is
+ * waiting to bootstrap. Returns false if there is no mismatch. */
 static bool explain_settings(const struct host *host, struct nk_text *out)
 {
     static const uint8_t no_cluster[sizeof host->identity.cluster_id];

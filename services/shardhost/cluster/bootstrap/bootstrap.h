@@ -1,9 +1,9 @@
 #pragma once
 
 /* Bootstraps a new cluster, or joins an existing one, when the store does not belong to a cluster
- * yet. discovery/ makes the decisions. This module supplies the cluster state, persists each
- * decision and publishes it through gossip. The store serves no shards until it has a cluster. All
- * functions must be called on the event loop thread. */
+ * yet. The decision logic is in discovery/. This module supplies the cluster state, persists each
+ * decision and publishes it through gossip. The store serves no shards until it belongs to a
+ * cluster. All functions must be called on the event loop thread. */
 
 #include "common/service/service.h"
 #include "services/shardhost/store/identity.h"
@@ -28,6 +28,6 @@ NK_MUST_CHECK enum nk_err bootstrap_new_cluster(const struct nk_service_context 
 void bootstrap_open(struct host *host);
 void bootstrap_close(struct host *host);
 
-/* Returns the error that has made the bootstrap fail, or NK_OK. After an error, the process must
- * exit, and *out_reason explains why. */
+/* Returns the error that caused the bootstrap to fail, or NK_OK. After an error, the process must
+ * exit, and *out_reason describes the error. */
 enum nk_err bootstrap_fault(const struct host *host, const char **out_reason);

@@ -31,7 +31,8 @@ static struct raft_configuration configuration_of(const struct host *host, uint3
     return configuration;
 }
 
-/* A learner is not created here, because the first message from its leader creates it. */
+/* Learners are not created here, because a learner is created when the first message from the
+ * leader arrives. */
 void initial_replicas_create(struct host *host, uint32_t shard)
 {
     if (membership_registry(host) == NULL || shard >= host->total_shards ||

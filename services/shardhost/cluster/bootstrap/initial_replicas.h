@@ -1,12 +1,13 @@
 #pragma once
 
-/* Creates this store's replicas from the first configurations in the cluster registry, so that all
- * Raft groups form at bootstrap, without waiting for a client.
+/* Creates this store's replicas from the initial Raft configurations in the cluster registry, so
+ * that all Raft groups form at bootstrap, without waiting for a client request.
  *
- * A replica is created only if this store has never had it (replica_ids.h). This is safe even if
- * the group has changed its members since: a group can commit only after a majority of its first
- * configuration has durably created replicas, so the members that create theirs late are a
- * minority. They are deleted once a leader reports that they are no longer members.
+ * A replica is created only if it has never existed on this store (replica_ids.h). This is safe
+ * even if the group's membership has changed in the meantime. A group can commit only after a
+ * majority of its initial members have durably created their replicas, so the replicas that are
+ * created later are a minority. They are deleted once a leader reports that they are no longer
+ * members.
  *
  * All functions must be called on the event loop thread. */
 
@@ -18,8 +19,9 @@ struct host;
  * it must be called again. */
 uint64_t initial_replicas_tick(struct host *host);
 
-/* Creates this store's replica of one shard ahead of its batch, if the replica does not exist and
- * the first configuration calls for it. */
+/* Creates this store's replica of one shard immediately, without waiting for its batch. Does
+ * nothing if the replica exists or the shard's initial configuration does not include this
+ * store. */
 void initial_replicas_create(struct host *host, uint32_t shard);
 
 void initial_replicas_open(struct host *host);

@@ -1,6 +1,8 @@
-/* A store promises at most once to join the cluster of a lower store, ordered by node_id. The
- * promises therefore form trees, each rooted at its lowest store. A root bootstraps a cluster when
- * its tree contains the stores at all seeds of all its members.
+/* Stores are ordered by node_id. Each store may make one promise, which is a durable commitment to
+ * join the cluster of a store that precedes it in this order (a lower store). The promises
+ * therefore form trees, each rooted at its lowest store. A root bootstraps a cluster when its tree
+ * is complete, which means that every seed of every store in the tree refers to a store in the same
+ * tree.
  *
  * Stores that are connected through their seeds cannot bootstrap two clusters. Two roots would have
  * disjoint trees, because each store is in exactly one tree. Since no seed points out of a complete
@@ -129,8 +131,8 @@ static const struct discovery_store *find_cluster(const struct discovery_store *
     return first;
 }
 
-/* Returns a live store of the cluster at the seeds of stores[0], or NULL if the seeds lead to no
- * cluster or to several. */
+/* Returns a live store that is at one of the seed addresses of stores[0] and belongs to a cluster.
+ * Returns NULL if there is no such store, or if the seeds belong to different clusters. */
 static const struct discovery_store *find_cluster_at_seeds(const struct discovery_store *stores,
                                                            size_t count)
 {
@@ -160,13 +162,14 @@ static const struct discovery_store *find_offline_cluster(const struct discovery
     return NULL;
 }
 
-/* Returns whether the node is configured to bootstrap alone. Such a node makes no promises. */
+/* Returns whether the node is configured to bootstrap a cluster by itself. Such a node never
+ * commits to joining another store's cluster. */
 static bool is_single(const struct discovery_options *options)
 {
     return !options->has_seeds && options->bootstrap_expect == 0;
 }
 
-/* Returns the lowest live store below stores[0], or NULL. */
+/* Returns the first live store in the store order, or NULL if no live store precedes stores[0]. */
 static const struct discovery_store *find_lower(const struct discovery_store *stores, size_t count)
 {
     const struct discovery_store *lowest = &stores[0];
@@ -204,7 +207,8 @@ struct discovery_decision discovery_decide(const struct discovery_options *optio
     }
     uint64_t listening_us = options->listening_since_us + options->first_contact_us;
     if (member != NULL) {
-        /* Another cluster may remember this node's address and be faster than the seeds. */
+        /* Give the seeds time to respond. An unrelated cluster may still have this node's address
+         * and may contact the node before the seeds do. */
         uint64_t seeds_deadline_us = listening_us + DISCOVERY_LISTEN_US;
         if (options->has_seeds && now_us < seeds_deadline_us) {
             decision.until_us = seeds_deadline_us;

@@ -10,9 +10,10 @@
 #include "common/base/text.h"
 #include "common/base/units.h"
 
-/* How long a store listens for an existing cluster before it bootstraps one, alone or with other
- * empty stores. Members contact their seeds once per second. The second limit is higher, because
- * replacing all seeds of a large cluster is a legitimate operation. */
+/* How long a store listens for an existing cluster before it bootstraps a new one. The first
+ * timeout applies to a single store, and the second to a group of empty stores. Members of an
+ * existing cluster contact their seeds once per second. The second timeout is longer, because an
+ * operator may legitimately replace all seed nodes of a large cluster. */
 #define DISCOVERY_LISTEN_US       (1 * NK_US_PER_SEC)
 #define DISCOVERY_GROUP_LISTEN_US (2 * NK_US_PER_SEC)
 
@@ -32,8 +33,8 @@ struct discovery_store {
     /* All zero if the store does not belong to a cluster yet. */
     uint8_t cluster_id[16];
 
-    /* The store whose cluster this store has promised to join, or 0. That store always has a lower
-     * ID. */
+    /* The ID of the store whose cluster this store has committed to join, or 0. That store always
+     * precedes this store in the ordering of stores (see discovery.c). */
     uint64_t promised_to;
 
     /* Whether the node's gossip process has reported the next three fields. */
@@ -55,18 +56,20 @@ struct discovery_options {
     uint32_t bootstrap_expect;
     uint64_t listening_since_us;
 
-    /* The time that the first packet of a distant node can take. It extends the listening
-     * period. */
+    /* The maximum time that the first packet from a distant node can take to arrive. It is added to
+     * the listening period. */
     uint64_t first_contact_us;
 
-    /* Set while gossip has been contacted by a cluster whose stores it does not know yet. */
+    /* Set if an existing cluster has contacted a gossip process, but that process has not received
+     * the cluster's store list yet. */
     bool fetching_cluster;
 };
 
 enum discovery_action {
     /* Wait until the input changes or `until_us` is reached. */
     DISCOVERY_WAIT,
-    /* Promise to join the cluster of `store` and never to bootstrap a cluster. */
+    /* Commit to joining the cluster that `store` will belong to, and to never bootstrapping a
+     * cluster. */
     DISCOVERY_PROMISE,
     /* Bootstrap a new cluster. */
     DISCOVERY_BOOTSTRAP,
@@ -84,9 +87,10 @@ struct discovery_decision {
     uint64_t until_us;
 };
 
-/* Returns the next action of stores[0], which must be the persisted state of the local store and
- * must not belong to a cluster. The other elements come from gossip. Arbitrary values are tolerated
- * there, but incorrect values can result in two clusters. */
+/* Returns the next action for the local store. stores[0] must be the persisted state of the local
+ * store, which must not belong to a cluster yet. The other elements come from gossip. They may
+ * contain arbitrary values without causing a crash, but incorrect values can cause two clusters to
+ * be bootstrapped. */
 struct discovery_decision discovery_decide(const struct discovery_options *options,
                                            const struct discovery_store *stores, size_t count,
                                            uint64_t now_us);
