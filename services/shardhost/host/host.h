@@ -21,7 +21,8 @@ struct host_hooks {
     /* A replica has gained or lost the leadership, or its term has changed. */
     void (*leadership_changed)(struct replica *replica, bool new_term);
 
-    /* The groups need a review, because a replica is corrupt or a penalty has changed. */
+    /* The groups must be checked for repairs or leadership transfers, because a replica is corrupt
+     * or a host's penalty has changed. */
     void (*repair_needed)(struct host *host);
 
     /* A replica was quarantined or removed. */
@@ -37,7 +38,7 @@ struct host_hooks {
     void (*registry_changed)(struct host *host);
 };
 
-/* Sums over all replicas. Only the functions of replica.h write them. */
+/* Totals over all replicas. Only the functions in replica.h modify these fields. */
 struct host_totals {
     /* The number of data shards that this host leads. */
     size_t leader_count;
@@ -98,9 +99,9 @@ struct host {
 
     struct host_totals totals;
 
-    /* Scratch memory for one decoded request, for the state machines, for one encoded command or
-     * error message, for one value, and for the keys of one prefetch. The contents are valid until
-     * the next use. */
+    /* Scratch memory for, in order: a decoded request, the state machines, an encoded command or
+     * error message, a value, and the keys of a prefetch. The contents of each buffer are valid
+     * until its next use. */
     struct nk_arena decode;
     struct nk_arena commands;
     struct nk_buf scratch;
