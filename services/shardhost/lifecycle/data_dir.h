@@ -1,8 +1,8 @@
 #pragma once
 
 /* Checks that the data directory is complete. The identity is written before the log is created,
- * and the log is created before any table. If one of them is missing while a later one exists, it
- * was lost, possibly along with acknowledged writes. */
+ * and the log is created before any table. If the log exists without the identity, or tables exist
+ * without the log, the missing part has been lost, possibly along with acknowledged writes. */
 
 #include "services/shardhost/host/host.h"
 

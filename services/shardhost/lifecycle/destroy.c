@@ -4,9 +4,10 @@
  *   2. Delete its tables on a worker.
  *   3. Invalidate its records in the log, and free the replica.
  *
- * The tables are deleted first, because recovery treats tables that are unknown to the log as
- * evidence of a lost log. A crash between the last two steps leaves a replica without tables. That
- * replica requests a snapshot, learns that it is not a member, and is destroyed again. */
+ * The tables are deleted first, because recovery assumes that the log has been lost if it finds
+ * tables of a shard that has no log records. A crash between the last two steps leaves a replica
+ * without tables. That replica requests a snapshot, learns that it is not a member, and is
+ * destroyed again. */
 
 #include "services/shardhost/lifecycle/destroy.h"
 
@@ -92,7 +93,8 @@ static void delete_tables_run(struct nk_job *job)
     replica_directory(destruction->replica->shard_id, directory, sizeof directory);
     destruction->err = lsm_remove(host->engine, directory);
     if (destruction->err == NK_OK && destruction->replica->shard_id == host->total_shards) {
-        /* Otherwise, the store that bootstrapped the cluster would recreate the system shard. */
+        /* Delete the bootstrap record too, because the store that bootstrapped the cluster would
+         * otherwise recreate the system shard. */
         destruction->err = bootstrap_record_remove(&host->env->meta);
         destruction->err = destruction->err == NK_NOT_FOUND ? NK_OK : destruction->err;
     }

@@ -3,9 +3,9 @@
 /* Destroys replicas that have been removed from their groups, and frees their log and table space.
  *
  * A host destroys a replica only after an established leader has sent a committed configuration
- * that omits the replica (raft_message_removes_replica). Older evidence is not sufficient, because
- * the replica may have become a member since then and may hold the last copy of the data. All
- * functions must be called on the event loop thread. */
+ * that omits the replica (raft_message_removes_replica). An older configuration is not sufficient,
+ * because the replica may have become a member since then and may have the last copy of the data.
+ * All functions must be called on the event loop thread. */
 
 #include "services/shardhost/replica/replica.h"
 

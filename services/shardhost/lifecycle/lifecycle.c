@@ -35,7 +35,8 @@ static void stage_initial_state(const struct replica *replica, const struct raft
     nk_buf_deinit(&configuration);
 }
 
-/* `is_new` is set if the log has no record of the replica yet. */
+/* Opens a replica's state machine and Raft node. `is_new` must be set if the log has no record of
+ * the replica yet. */
 static enum nk_err open_replica(struct host *host, uint32_t id, struct lsm_db **db,
                                 raft_id replica_id, const struct raft_restore *state, bool is_new)
 {

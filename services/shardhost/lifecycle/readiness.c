@@ -13,7 +13,8 @@
 /* The smallest group size that tolerates stopping one replica. */
 #define SAFE_GROUP_SIZE           ((size_t)3)
 
-/* How long a new store waits for gossip to report the replicas that its node has lost. */
+/* How long a new store waits for gossip to report which groups still expect a replica on this
+ * node. */
 #define JOIN_WAIT_US              (2 * NK_US_PER_SEC)
 
 /* How long a host may be isolated and still be ready. Gossip detects failed nodes sooner. */
@@ -26,7 +27,7 @@ struct readiness {
     /* Whether the host has had disk space for log entries ever since it was last ready. */
     bool in_sync;
 
-    /* The last time at which it lacked that space, or 0. */
+    /* The last time at which the host had no disk space for log entries, or 0. */
     uint64_t full_ms;
 
     /* The time at which this store joined an existing cluster as a new store, or 0. */
@@ -57,9 +58,9 @@ static bool is_corrupt_member(const struct replica *replica)
             logged.count > 1);
 }
 
-/* Returns whether the replica has been fully promoted. The second replica of a pair is a permanent
- * learner. In a larger group, a new replica adds fault tolerance only after it has become a voter
- * and the joint configuration has ended. */
+/* Returns whether the replica has been fully promoted. In a group of two, the second replica is a
+ * permanent learner and needs no promotion. In a larger group, a new replica adds fault tolerance
+ * only after it has become a voter and the joint configuration has ended. */
 static bool is_fully_promoted(const struct replica *replica)
 {
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
@@ -73,8 +74,8 @@ static bool is_fully_promoted(const struct replica *replica)
     return false;
 }
 
-/* Returns whether the replica has caught up. A follower has a freshness time only after it has
- * applied the commit index that its leader sent. */
+/* Returns whether the replica has caught up. For a follower, raft_fresh_ms is nonzero only after
+ * the follower has applied the entries up to a commit index received from the leader. */
 static bool is_caught_up(const struct replica *replica)
 {
     struct raft_status status;
@@ -83,7 +84,8 @@ static bool is_caught_up(const struct replica *replica)
         return replica->state != REPLICA_REMOVED;
     }
     if (!replica_has_peers(replica)) {
-        /* A new replica may know no members yet, or only the first one. */
+        /* A new replica may not have received the group's configuration yet, or may know only the
+         * first member. */
         return is_fully_promoted(replica);
     }
     raft_get_status(replica->raft, host_now_us(replica->host) / NK_US_PER_MS, &status);
@@ -92,9 +94,9 @@ static bool is_caught_up(const struct replica *replica)
            is_fully_promoted(replica);
 }
 
-/* Returns whether a group lists a replica on this node that does not exist. Normally, this requires
- * the leader to report the replica as lost. A host that has just started or has fallen behind
- * relies on the member list alone, because the leader may not have detected the loss yet. */
+/* Returns whether a group has a member on this node whose replica does not exist. Normally, this
+ * requires the leader to report the replica as lost. A host that has just started or has fallen
+ * behind checks only the member list, because the leader may not have detected the loss yet. */
 static bool is_replica_missing(const struct host *host, const struct nk_cluster_shard *shard)
 {
     bool missing = !host->readiness->in_sync && shard->shard < host->shard_count &&
@@ -126,8 +128,8 @@ static bool expects_new_replica(const struct host *host, const struct nk_cluster
                nk_min_size(membership_settings(host).replication_factor, SAFE_GROUP_SIZE);
 }
 
-/* Returns whether this empty store cannot yet know which groups list it. Only leaders report their
- * members, and not even the system shard has a leader. */
+/* Returns whether the store is empty and the system shard has no known leader. Only leaders publish
+ * their group's members, so the store cannot yet determine which groups it belongs to. */
 static bool knows_no_leader(const struct host *host)
 {
     const struct nk_cluster_shard *system =
@@ -136,8 +138,8 @@ static bool knows_no_leader(const struct host *host)
            (system == NULL || system->leader_node[0] == '\0');
 }
 
-/* Returns whether leaders withhold entries from this host, because its disk has used half of the
- * reserve (admission.h). */
+/* Returns whether leaders have stopped sending entries to this host because half of its reserved
+ * disk space has been used (admission.h). */
 static bool entries_are_withheld(const struct host *host)
 {
     uint64_t others[2];
@@ -146,7 +148,7 @@ static bool entries_are_withheld(const struct host *host)
 }
 
 /* Returns whether gossip lists every reachable peer. A gossip process that has just started may not
- * know their shards yet. */
+ * know about the peers and their shards yet. */
 static bool gossip_knows_peers(const struct host *host)
 {
     uint64_t stores[NK_MEMBERS_MAX];
@@ -229,8 +231,9 @@ static bool leads_any_shard(const struct host *host)
 }
 
 /* Returns whether other hosts are running but this host has no working link to any of them. Gossip
- * is used only to distinguish this from the failure of the other hosts. A host that still leads a
- * shard is serving, and hosts that run 0.5.0 do not respond to probes. */
+ * is used only to distinguish isolation from the failure of the other hosts. A host that still
+ * leads a shard is not considered isolated, because it is serving requests. The check is skipped
+ * until there is a registry, because hosts that run 0.5.0 do not respond to probes. */
 static bool is_isolated(const struct host *host)
 {
     const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);

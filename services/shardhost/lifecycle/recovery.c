@@ -1,21 +1,23 @@
 /* Recovery reads the identity, replays the Raft log and opens the shards.
  *
  * The log is read from its beginning. It always contains the term and vote of every replica, so it
- * also serves as the list of shards. The first record of a shard opens its LSM tree, which reports
- * the last entry in its tables. Later entries are collected (replay.c) and passed to Raft, which
- * commits them again.
+ * also serves as the list of shards. When the first record of a shard is read, the shard's LSM tree
+ * is opened to find the last entry in its tables. Later entries are collected (replay.c) and passed
+ * to Raft, which commits them again.
  *
- * The log also records up to which index it has released each shard's entries. Tables that end
- * before that index are outdated or lost, for example after a crash during a snapshot installation.
- * The log is then read again for those shards, as if they had no tables.
+ * The log also records the index up to which each shard's entries have been released for
+ * truncation. Tables that end before that index are outdated or lost, for example after a crash
+ * during a snapshot installation. The log is then read again for those shards, as if they had no
+ * tables.
  *
- * A replica has released entries without having tables only if its last STATE says that none of
- * those entries was a command. That STATE may follow the entries that are still needed, so the log
- * is read again for such never-written replicas, starting at their released positions.
+ * A replica can have released entries but no tables if it has never been written to. Its last STATE
+ * record then indicates that none of the released entries was a command. That record may come after
+ * the entries that are still needed, so the log is read again for such replicas, starting at their
+ * released positions.
  *
- * A corrupt shard is quarantined, and the log retains its records. If it has no other replica and
- * the log still has all its entries, its tables are rebuilt instead. A corrupt log makes startup
- * fail. */
+ * A corrupt shard is quarantined, and the log retains its records. If the shard has no other
+ * replica and the log still has all its entries, its tables are rebuilt instead. A corrupt log
+ * makes startup fail. */
 
 #include "services/shardhost/lifecycle/recovery.h"
 
@@ -106,9 +108,9 @@ enum nk_err recovery_identify(struct host *host, uint32_t *out_previous_support_
 
 /* ---- The log ---- */
 
-/* Rejects a log in which a replica of a replicated group belongs to another store, because peers
- * would address the replica under that store. This happens if data that was set aside is put back
- * without its metadata. */
+/* Rejects a log in which a replica of a replicated group belongs to a different store ID, because
+ * peers would send the replica's messages to that store. This happens if an operator restores data
+ * from lost/ without restoring its metadata. */
 static enum nk_err check_log_owner(const struct host *host, struct nk_text *reason)
 {
     NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
@@ -467,9 +469,9 @@ static enum nk_err start_recovered(struct host *host, uint32_t id, struct recove
     return NK_OK;
 }
 
-/* Returns whether the store must be replaced because the log has lost records of a replica, for
- * example with its oldest segment. This counts as log corruption unless the replica is known to be
- * the only member. */
+/* Returns whether the store must be replaced because some of a replica's log records are missing,
+ * for example because the oldest segment was lost. Missing records are treated as log corruption
+ * unless the replica is known to be the only member of its group. */
 static bool needs_new_store(const struct host *host, uint32_t id, const struct recovered *recovered)
 {
     const struct replay *replay = &recovered->replay;

@@ -70,10 +70,11 @@ void replay_add(struct replay *replay, const struct raftlog_record *record)
 
 /* ---- Replay without tables ----
  *
- * The start of the log must be inferred from the log itself. Raft treats all earlier entries as
- * committed, so the start must be a released position or a snapshot. An entry that does not
- * continue the preceding entries follows such a position, but the STATE that records the position
- * may come later. */
+ * Without tables, the position at which the replay starts must be inferred from the log itself.
+ * Raft treats all earlier entries as committed, so the starting position must be a released
+ * position or a snapshot. An entry that is not contiguous with the preceding entries directly
+ * follows such a position, but the STATE record that contains the position may appear later in the
+ * log. */
 
 static void restart_after_position(struct replay *replay, struct raftlog_position position)
 {
@@ -101,8 +102,8 @@ static raft_term term_at(const struct replay *replay, raft_index index)
     return position > 0 ? replay->entries[position - 1].term : replay->applied.term;
 }
 
-/* Returns whether the record continues the replayed entries. The first entry after a snapshot that
- * replaced the log does not. */
+/* Returns whether the record is contiguous with the replayed entries. The result is false for the
+ * first entry after a snapshot that replaced the log. */
 static bool continues_log(const struct replay *replay, const struct raftlog_record *record)
 {
     raft_index previous = record->index - 1;
@@ -175,7 +176,8 @@ raft_index replay_last_contiguous(const struct replay *replay)
     return replay->applied.index + replay->count;
 }
 
-/* If the log has a gap, it resumes after a snapshot, which the tables must contain. */
+/* A gap in the log means that the log continues after a snapshot, so the tables must contain that
+ * snapshot. */
 bool replay_tables_behind(const struct replay *replay)
 {
     raft_index required =
@@ -189,8 +191,8 @@ struct lsm_sequence replay_empty_position(const struct replay *replay)
     return replay->never_written ? released : (struct lsm_sequence){0};
 }
 
-/* The log must contain the first entry, because a log without entries does not prove that the shard
- * was empty. */
+/* The log must contain the shard's first entry, because a log without entries does not prove that
+ * the shard was empty. */
 bool replay_is_complete(const struct replay *replay)
 {
     const char *what;

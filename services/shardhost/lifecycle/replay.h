@@ -50,8 +50,8 @@ struct replay {
     bool never_written;
     struct raftlog_position base;
 
-    /* Set if this or an earlier record shows that a snapshot replaced entries which are still in
-     * the log. */
+    /* Set if any STATE record has shown that a snapshot superseded entries that are still in the
+     * log. */
     bool had_base;
 
     /* The highest index in the log, or 0. */
@@ -86,8 +86,9 @@ NK_MUST_CHECK enum nk_err replay_check(const struct replay *replay, const char *
  * tables are missing or outdated. */
 bool replay_tables_behind(const struct replay *replay);
 
-/* Returns the position at which a replica without tables may start with an empty state machine:
- * the released position if the last STATE says that the replica was never written, or else zero. */
+/* Returns the log position at which a replica without tables may start with an empty state machine.
+ * This is the released position if the last STATE record shows that the replica has never been
+ * written to, and zero otherwise. */
 struct lsm_sequence replay_empty_position(const struct replay *replay);
 
 /* Returns whether the log contains every command of the shard, so that the tables can be rebuilt

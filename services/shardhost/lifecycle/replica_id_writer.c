@@ -8,7 +8,7 @@ struct replica_id_writer {
     /* The new replicas whose IDs are not durable yet. */
     struct nk_list waiting;
 
-    /* The time of the next attempt if the last one found the disk full, or 0. */
+    /* The time of the next attempt if the last write failed because the disk was full, or 0. */
     uint64_t retry_us;
 
     enum nk_err fault;

@@ -1,8 +1,8 @@
 #pragma once
 
-/* Persists the IDs of new replicas (store/replica_ids.h). Raft learns that the log of a new replica
- * is durable only after its ID is durable too, so the replica cannot vote or acknowledge earlier.
- * All functions must be called on the event loop thread. */
+/* Persists the IDs of new replicas (store/replica_ids.h). Raft is not notified that a new replica's
+ * log is durable until the replica's ID is durable too, so the replica cannot vote or acknowledge
+ * entries before then. All functions must be called on the event loop thread. */
 
 #include "services/shardhost/replica/replica.h"
 
@@ -25,7 +25,7 @@ void replica_id_writer_close(struct host *host);
  * must exit. */
 enum nk_err replica_id_writer_fault(const struct host *host);
 
-/* Initializes the part of a new replica that belongs to this module. */
+/* Initializes this module's fields in a new replica. */
 void replica_id_writer_attach(struct replica *replica);
 
 /* Stops waiting for the ID of a replica that is being deleted. */

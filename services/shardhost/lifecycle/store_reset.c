@@ -80,8 +80,8 @@ static void update_marker_done(struct nk_job *job)
     nk_free(update);
 }
 
-/* Returns whether the cluster keeps enough replicas on other stores. During an upgrade from 0.5
- * there is no registry, and the peer list takes its place. */
+/* Returns whether the cluster keeps enough replicas on other stores. During an upgrade from 0.5,
+ * there is no registry, so the peer list is used instead. */
 static bool has_other_copies(const struct host *host)
 {
     const struct nk_cluster_registry *registry = membership_registry(host);
@@ -153,9 +153,9 @@ static enum nk_err copy_contents(const struct nk_fs *fs, struct nk_file *from, s
     return err == NK_OK ? nk_fs_sync(fs, to) : err;
 }
 
-/* Saves the identity and replica IDs that belong to the data. The reset is based only on local
- * evidence, so the operator must be able to undo it. No metadata transaction runs during
- * startup. */
+/* Copies the store's identity and replica IDs next to the moved data. The decision to reset the
+ * store is based only on local information, so the operator must be able to undo the reset. The
+ * file can be copied directly, because no metadata transaction runs during startup. */
 static enum nk_err copy_metadata(const struct nk_fs *fs, const char *directory)
 {
     struct nk_file *from = NULL;
@@ -191,8 +191,8 @@ static enum nk_err move_files(const struct nk_fs *fs, const char *directory)
     return err == NK_OK ? nk_fs_sync_dir(fs, "") : err;
 }
 
-/* Writes the identity of the new store. If the cluster ID is unknown, the store gets a placeholder
- * promise, which prevents it from bootstrapping a new cluster. */
+/* Writes the identity of the new store. If the cluster ID is unknown, promised_to is set to a
+ * placeholder, which prevents the store from bootstrapping a new cluster. */
 static enum nk_err write_new_identity(struct host *host, struct nk_text *reason)
 {
     struct identity next;
@@ -303,9 +303,9 @@ void store_reset_load(struct host *host)
 
 /* Returns whether every shard is fully replicated without the node's earlier stores.
  *
- * The registry provides the evidence, because it marks a replaced store as removed only after all
- * leaders have confirmed this. An operator can remove a store earlier, so gossip must not show an
- * incomplete group either. */
+ * The check is based on the registry, which marks a replaced store as removed only after all
+ * leaders have confirmed that their shards are fully replicated. Because an operator can remove a
+ * store before then, the function also verifies that gossip reports no under-replicated group. */
 static bool earlier_stores_are_replaced(const struct host *host)
 {
     const struct nk_cluster_registry *registry = membership_registry(host);

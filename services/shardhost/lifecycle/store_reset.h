@@ -25,8 +25,8 @@ bool store_reset_set_aside(struct host *host, struct nk_text *reason);
 void store_reset_load(struct host *host);
 
 /* Creates or removes the marker file `replicated` on a worker. The file exists while other stores
- * hold two more copies, so that a store that has lost its identity can determine whether it may be
- * replaced. */
+ * have at least two more copies of the data. A store whose identity has been lost checks for the
+ * file to determine whether it can safely be replaced. */
 void store_reset_update_marker(struct host *host);
 
 /* Updates the `replicated` file, and deletes the old data in the background once that is safe. Call
