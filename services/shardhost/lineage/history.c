@@ -6,9 +6,10 @@
 #include "common/base/units.h"
 #include "services/shardhost/lineage/envelope.h"
 
-/* The oldest run is discarded only after a peer has admitted a later one. Otherwise, a copy that
- * restarts in a loop would push the evidence against it out of the range that can be checked. Such
- * a loop discards runs from the middle instead, which no peer is known to have admitted. */
+/* Discards one run from a full history. The oldest run is discarded only after a peer has admitted
+ * a later run. Otherwise, a stale copy of the store that restarts repeatedly would discard the runs
+ * that are needed to detect that it is stale. In that case, a run that no peer is known to have
+ * admitted is discarded from the middle of the history instead. */
 static void discard_run(struct history *history)
 {
     size_t index = HISTORY_RUNS_MAX / 2;

@@ -1,9 +1,10 @@
 #pragma once
 
-/* The history of a store: the runs that produced its data directory, and how far each of them wrote
- * the Raft log. A run is one start of a shardhost process. README.md explains the design.
+/* The history of a store lists the runs that produced its data directory, and the Raft log position
+ * that each run reached. A run is one execution of a shardhost process. README.md explains the
+ * design.
  *
- * This module performs no I/O. A history may be used on any one thread at a time. */
+ * This module performs no I/O. A history may be used by only one thread at a time. */
 
 #include "common/base/buf.h"
 #include "common/base/err.h"
@@ -21,14 +22,16 @@ struct history_point {
     uint64_t position;
 };
 
-/* The values are stored on disk. A verdict only ever changes to a higher value. */
+/* The result of checking a store's history against its peers' records. The values are stored on
+ * disk. A verdict can only change to a higher value. */
 enum history_verdict {
     HISTORY_INTACT = 0,
 
     /* A peer has seen a state of the store that this data directory has never reached. */
     HISTORY_ROLLED_BACK = 1,
 
-    /* A peer has seen another process serve the store while this process was running. */
+    /* A peer has seen another process running with the same store ID while this process was
+     * running. */
     HISTORY_DUPLICATE = 2,
 };
 
@@ -36,7 +39,8 @@ struct history_run {
     uint64_t incarnation;
     uint64_t run;
 
-    /* The position at which the next run found the log, or the current position of the last run. */
+    /* The end of the Raft log when the next run started. For the last run, this is the current log
+     * position. */
     uint64_t end_position;
 };
 
@@ -51,7 +55,7 @@ struct history {
     uint64_t admitted_incarnation;
     enum history_verdict verdict;
 
-    /* The store of the peer that supplied the evidence for the verdict, or 0. */
+    /* The store ID of the peer whose report led to the verdict, or 0. */
     uint64_t reporter;
 
     /* The oldest run comes first. */
@@ -59,8 +63,9 @@ struct history {
     size_t run_count;
 };
 
-/* Appends a run that found the log at `position`, and discards another run if the history is full.
- * The caller must persist the history before the run writes to the log or sends a frame. */
+/* Appends a run that starts with the Raft log at `position`, and discards an older run if the
+ * history is full. The caller must persist the history before the run writes to the log or sends a
+ * frame. */
 void history_start_run(struct history *history, uint64_t incarnation, uint64_t run,
                        uint64_t position);
 

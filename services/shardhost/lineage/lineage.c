@@ -4,11 +4,11 @@
 #include "common/base/injected_bug.h"
 #include "services/shardhost/lineage/envelope.h"
 
-/* Two processes that both wait for admission respond to each other's responses, so immediate
- * responses are limited to one per interval. */
+/* Immediate responses are limited to one per interval, because two processes that are both waiting
+ * for admission would otherwise respond to each other in a tight loop. */
 #define RESPONSE_INTERVAL_MS 10
 
-/* What this process knows about another store. */
+/* The state that this process tracks for another store. */
 struct record {
     uint64_t store;
 
@@ -22,10 +22,11 @@ struct record {
     /* Set if that incarnation runs version 0.5. `seen` then belongs to an earlier incarnation. */
     bool legacy;
 
-    /* The admitted process counts as alive before this time. */
+    /* The admitted process is considered alive until this time. */
     uint64_t alive_until_ms;
 
-    /* The request for admission that frames to the store carry. Both are 0 if none is needed. */
+    /* The admission request to include in frames sent to the store. Both fields are 0 if no request
+     * is needed. */
     uint64_t echo_run;
     uint64_t echo_ms;
     uint64_t next_response_ms;
@@ -124,9 +125,10 @@ void lineage_receive_duplicate(struct lineage *lineage, uint64_t reporter, uint6
     }
 }
 
-/* Checks what the sender has seen of this store, and prepares a request for admission if the sender
- * has not admitted this process. The sender itself need not be admitted, because even an outdated
- * copy of it has only recorded states that this store really reached. */
+/* Checks the state of this store that the sender has recorded against the local history, and
+ * prepares an admission request if the sender has not admitted this process. The check is valid
+ * even if the sender is not admitted, because an outdated copy of the sender's store can only have
+ * recorded states that this store really reached. */
 static void check_own_history(struct lineage *lineage, struct record *record,
                               const struct lineage_header *header)
 {
@@ -150,8 +152,9 @@ static void check_own_history(struct lineage *lineage, struct record *record,
 
 /* ---- Other stores ---- */
 
-/* Version 0.5 cannot prove its history, so a higher incarnation is admitted as it was in that
- * version, unless it would displace a live process of a later version. */
+/* Handles a frame from a process that runs version 0.5, which sends no history. As in version 0.5,
+ * a process with a higher incarnation is admitted, unless it would displace a live process that
+ * runs a later version. */
 static struct lineage_decision receive_legacy(struct lineage *lineage, struct record *record,
                                               uint64_t incarnation, uint64_t now_ms)
 {
@@ -167,9 +170,10 @@ static struct lineage_decision receive_legacy(struct lineage *lineage, struct re
     return (struct lineage_decision){.outcome = LINEAGE_ACCEPTED, .newly_admitted = !is_admitted};
 }
 
-/* A new process must echo a frame that this process sent after the predecessor had become silent.
- * The echo proves that the new process is running now, that it receives the frames for its store,
- * and that it has checked the predecessor's final state against its own history. */
+/* Returns whether a new process may be admitted for a store. The new process must echo a frame that
+ * this process sent after the store's previous process had timed out. The echo proves that the new
+ * process is running now, that it receives the frames sent to its store, and that it has checked
+ * the previous process's final state against its own history. */
 static bool may_admit(const struct lineage *lineage, const struct record *record,
                       const struct lineage_header *header, uint64_t now_ms)
 {

@@ -1,14 +1,15 @@
 #pragma once
 
-/* Decides which process may act for a store. The decision precedes liveness/, which therefore sees
- * at most one process of each store at a time, each of them a successor of the previous one.
+/* Decides which process is admitted as the owner of a store. Frames are checked here before they
+ * reach liveness/, so liveness/ sees at most one process per store at a time, and each process is a
+ * successor of the previous one.
  *
- * Every frame between shardhosts carries a lineage_header. It contains the state that the sender
- * has reached, and the latest state of the receiver's store that the sender has seen. The receiver
- * checks the latter against its own history. README.md describes the protocol.
+ * Every frame between shardhosts carries a lineage_header. The header contains the sender's current
+ * state, and the latest state of the receiver's store that the sender has seen. The receiver checks
+ * that state against its own history. README.md describes the protocol.
  *
  * This module performs no I/O and reads no clock. All times are milliseconds on the caller's
- * monotonic clock. A lineage may be used on any one thread at a time. */
+ * monotonic clock. A lineage may be used by only one thread at a time. */
 
 #include "services/shardhost/lineage/history.h"
 
@@ -23,8 +24,9 @@ struct lineage_header {
     struct history_point seen;
     uint64_t sent_ms;
 
-    /* A request for admission. It repeats sender.run and sent_ms of the receiver's latest frame,
-     * and confirms that the history of the sender contains the state `seen` of that frame. */
+    /* A request for admission. These fields echo sender.run and sent_ms from the latest frame that
+     * the sender received from the receiver. By setting them, the sender confirms that its history
+     * contains the state `seen` in that frame. */
     uint64_t echo_run;
     uint64_t echo_ms;
 
@@ -33,7 +35,8 @@ struct lineage_header {
 };
 
 enum lineage_outcome {
-    /* The caller passes the frame on to liveness/. It drops the frame in all other cases. */
+    /* The caller must pass the frame on to liveness/. For all other outcomes, the caller must drop
+     * the frame. */
     LINEAGE_ACCEPTED,
 
     /* The sender is admitted, but it has not admitted this process yet. */
@@ -55,7 +58,7 @@ struct lineage_decision {
     bool respond;
 };
 
-/* What has changed since the caller last persisted the state. */
+/* The changes since the caller last persisted the state. */
 struct lineage_changes {
     bool history;
 
@@ -71,9 +74,10 @@ struct lineage_changes {
 
 struct lineage;
 
-/* Creates the lineage of the last run of `history`, which is copied. `records` is an earlier result
- * of lineage_save_records, and is ignored if it is empty or corrupt. An admitted process counts as
- * alive for `silence_ms` after each of its frames. The caller must call lineage_close. */
+/* Creates the lineage for the last run of `history`, which is copied. `records` is an earlier
+ * result of lineage_save_records, and is ignored if it is empty or corrupt. An admitted process is
+ * considered alive for `silence_ms` after each frame received from it. The caller must call
+ * lineage_close. */
 void lineage_open(const struct history *history, struct nk_bytes records, uint32_t silence_ms,
                   struct lineage **out_lineage);
 void lineage_close(struct lineage **lineage);
@@ -93,8 +97,8 @@ struct lineage_header lineage_send(struct lineage *lineage, uint64_t store, uint
 struct lineage_decision lineage_receive(struct lineage *lineage, uint64_t store,
                                         const struct lineage_header *header, uint64_t now_ms);
 
-/* Processes the report of the peer `reporter` that the process `run` is a duplicate. The report is
- * ignored if it names another process. */
+/* Processes a report from the peer `reporter` that the process `run` is a duplicate. The report is
+ * ignored unless `run` identifies this process. */
 void lineage_receive_duplicate(struct lineage *lineage, uint64_t reporter, uint64_t run);
 
 /* Returns whether a store has an admitted process that is alive and has a run ID. */
@@ -102,6 +106,7 @@ bool lineage_is_alive(const struct lineage *lineage, uint64_t store, uint64_t no
 
 struct lineage_changes lineage_unsaved(const struct lineage *lineage, uint64_t now_ms);
 
-/* Append the value to persist, and reset the corresponding changes. */
+/* These functions append the value that must be persisted to `out`, and clear the corresponding
+ * flags in lineage_changes. */
 void lineage_save_history(struct lineage *lineage, struct nk_buf *out);
 void lineage_save_records(struct lineage *lineage, struct nk_buf *out);
