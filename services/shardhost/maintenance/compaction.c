@@ -90,7 +90,7 @@ void compaction_retry(struct host *host)
             lsm_resume_work(replica->db);
         } else if (replica->compaction.tree_full && replica->compaction.running_count == 0 &&
                    !lsm_flush_pending(replica->db)) {
-            /* The disk no longer counts as full, because the work that was resumed a second ago had
+            /* Clear the disk-full condition, because the work that was resumed a second ago had
              * nothing left to write. */
             set_tree_full(replica, false);
         }

@@ -13,16 +13,18 @@
 /* The check interval while the disk is nearly full. */
 #define CHECK_FULL_US          (5 * NK_US_PER_SEC)
 
-/* An interval is quiet if it writes less than a tenth of the log's size. */
+/* The log is considered idle if less than a tenth of its size was written during a check
+ * interval. */
 #define QUIET_SHARE            10
 
-/* The active segment is closed if it has at least CLOSE_BYTES and an eighth of the size of the
- * tables. */
+/* The active segment is closed early if its size is at least CLOSE_BYTES and at least an eighth of
+ * the total table size. */
 #define CLOSE_BYTES            ((uint64_t)(16 * NK_MIB))
 #define CLOSE_SHARE            8
 #define CLOSE_BYTES_FULL       ((uint64_t)NK_MIB)
 
-/* The log may use half of the free space above the reserve, or an eighth of the reserve. */
+/* The log may use half of the free space above the reserve or an eighth of the reserve, whichever
+ * is larger. */
 #define LOG_SHARE              2
 #define LOG_RESERVE_SHARE      8
 
@@ -45,7 +47,7 @@ struct log_truncation {
     /* Until this time, segments are retained for members that are offline. */
     uint64_t retain_us;
 
-    /* Whether memtables are being flushed until none of them needs a closed segment. */
+    /* Whether memtables are being flushed until no memtable pins a closed segment. */
     bool flushing;
 };
 
@@ -64,8 +66,9 @@ static bool is_quarantined_or_flushing(void *ctx, uint32_t shard)
     return is_quarantined(ctx, shard) || lsm_flush_pending(host->by_shard[shard]->db);
 }
 
-/* Releases the applied entries of a never-written replica, which needs no flush. Returns the index
- * of the last released entry, or 0 if the replica has to be flushed instead. */
+/* Releases the applied entries of a replica that has never been written to, and therefore needs no
+ * flush. Returns the index of the last released entry, or 0 if the replica has to be flushed
+ * instead. */
 static uint64_t release_never_written(struct replica *replica)
 {
     bool written = NK_BUG_INJECTED(log_truncated_before_flush) ? lsm_durable(replica->db).index > 0
@@ -81,9 +84,10 @@ static uint64_t release_never_written(struct replica *replica)
     return applied.index;
 }
 
-/* Requests a flush of the memtable that pins the oldest closed segment, after releasing the
- * entries of the never-written replicas that come before it. Ignores shards for which `skip` is
- * true. Returns false if no other shard pins a closed segment. */
+/* Requests a flush of the memtable that pins the oldest closed segment. If the segment is pinned by
+ * a replica that has never been written to, that replica's entries are released without a flush and
+ * the search continues. Ignores shards for which `skip` is true. Returns false if no other shard
+ * pins a closed segment. */
 static bool flush_oldest(struct host *host, bool (*skip)(void *ctx, uint32_t replica))
 {
     uint32_t id;
@@ -176,8 +180,8 @@ uint64_t log_truncation_reclaimable_bytes(const struct host *host, uint64_t memt
 
 /* ---- Periodic checks ---- */
 
-/* Adjusts the number of recycled segments. It rises immediately with the load, but falls only at
- * the end of an interval or when space is low. */
+/* Adjusts the maximum number of recycled segments. The limit rises immediately with the load, but
+ * falls only at the end of an interval or when space is low. */
 static void update_recycling(struct host *host, uint64_t written, bool interval_elapsed)
 {
     struct log_truncation *truncation = host->log_truncation;

@@ -26,9 +26,9 @@
 
 struct host;
 
-/* Starts or stops retaining the log for members that are offline. log_truncation_check calls it.
- * Also call it when a peer becomes unreachable, because a busy log can delete segments within a
- * second. */
+/* Starts or stops retaining log segments for offline members. This is called by
+ * log_truncation_check, and must also be called when a peer becomes unreachable, because under
+ * heavy load segments can be deleted before the next check. */
 void log_truncation_update_retention(struct host *host, uint64_t now_us);
 
 /* Evaluates the flush and retention rules. Call it once per second. */
@@ -44,5 +44,5 @@ uint64_t log_truncation_reclaimable_bytes(const struct host *host, uint64_t memt
 void log_truncation_open(struct host *host);
 void log_truncation_close(struct host *host);
 
-/* Starts flushing memtables until none of them needs a closed segment. */
+/* Starts flushing memtables until no memtable pins a closed segment. */
 void log_truncation_request_flush(struct host *host);
