@@ -16,7 +16,8 @@
 /* Readings are capped so that an offset in microseconds fits in a gauge. */
 #define WALL_MS_MAX         ((uint64_t)1 << 52)
 
-/* The metric of one node ID. The registry refers to the gauge, so it is never moved or removed. */
+/* The clock offset metric for one node. The metrics registry points to the gauge, so this struct is
+ * never moved or removed. */
 struct peer_offset {
     struct peer_offset *next;
     char node_id[NK_NODE_ID_BYTES_MAX + 1];
@@ -24,12 +25,12 @@ struct peer_offset {
     struct nk_series *series;
     bool measured;
 
-    /* When the warning is repeated, or 0 if the offset is below the threshold. */
+    /* The time at which the warning is next logged, or 0 if the offset is below the threshold. */
     uint64_t next_warning_us;
 };
 
-/* A reading of this node's wall clock between two readings of its monotonic clock, so that a pause
- * of the process does not appear as an offset. */
+/* A wall clock reading, bracketed by two monotonic clock readings so that a process pause is not
+ * mistaken for a clock offset. */
 struct own_reading {
     uint64_t before_us;
     uint64_t wall_ms;
@@ -65,8 +66,9 @@ static struct own_reading read_own_clock(const struct host *host)
     return own;
 }
 
-/* Computes the wall time of a peer at the moment of `own`, choosing the possible value that is
- * closest to this node's clock. Returns false if the peer has no recent reading. */
+/* Estimates a peer's wall time at the moment when `own` was read. From the range of possible
+ * values, the one closest to this node's clock is chosen. Returns false if the peer has no recent
+ * reading. */
 static bool peer_wall_ms(const struct host *host, uint64_t store, struct own_reading own,
                          uint64_t *out_wall_ms)
 {

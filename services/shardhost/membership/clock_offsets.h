@@ -16,9 +16,10 @@ void clock_offsets_close(struct host *host);
 /* Updates the metric of each peer, and logs a warning about large offsets. Call once a second. */
 void clock_offsets_tick(struct host *host);
 
-/* The median of the wall clocks of this node and the peers that it reaches, in milliseconds since
- * 1970. If the number of clocks is even, the two fields hold the two middle values. With at least
- * two clocks, one wrong clock can make neither `low_ms` too high nor `high_ms` too low. */
+/* The median of the wall clocks of this node and its reachable peers, in milliseconds since the
+ * Unix epoch. If the number of clocks is even, the two fields contain the two middle values. With
+ * at least two clocks, a single incorrect clock cannot make `low_ms` too high or `high_ms` too
+ * low. */
 struct median_wall_time {
     uint64_t low_ms;
     uint64_t high_ms;

@@ -19,8 +19,9 @@ uint32_t cluster_version_of_build(void);
 /* Returns the cluster version as far as this host knows it, or 0 if it is unknown. */
 uint32_t cluster_version_current(const struct host *host);
 
-/* Returns whether the log may record that a replica has never been written. Until then, such a
- * replica has to be flushed like any other, so that the node can still be downgraded to 0.5.0. */
+/* Returns whether the cluster version allows the log to record that a replica has never been
+ * written to. If not, such a replica has to be flushed like any other replica, so that the node can
+ * still be downgraded to 0.5.0. */
 bool cluster_version_allow_never_written(const struct host *host);
 
 /* Returns whether the cluster was created by release 0.5 and has no registry yet. */

@@ -10,7 +10,8 @@
 #define HISTORY_KEY           "history"
 #define RECORDS_KEY           "peer_history"
 
-/* Log positions change with every write, so those of live peers are persisted at this interval. */
+/* The log positions of live peers change with every write, so they are persisted only at this
+ * interval. */
 #define POSITIONS_INTERVAL_US (10 * NK_US_PER_SEC)
 
 struct fencing {
@@ -36,7 +37,8 @@ static enum nk_err explain_failure(enum nk_err err, const char *what, struct nk_
 {
     nk_text_printf(reason, "%s: %s", what, nk_err_name(err));
 
-    /* These errors would make the caller set the data aside, although the data itself is intact. */
+    /* Map these errors to NK_INVALID. Otherwise, the caller would move the data to lost/ even
+     * though the data is intact. */
     return err == NK_CORRUPT || err == NK_NOT_FOUND ? NK_INVALID : err;
 }
 
@@ -134,7 +136,7 @@ static enum history_verdict current_verdict(const struct host *host)
     return lineage_history(host->fencing->lineage)->verdict;
 }
 
-/* Returns whether the verdict is new. */
+/* Logs the verdict if it has changed, and returns whether it has. */
 static bool report_verdict(struct host *host)
 {
     const struct history *history = lineage_history(host->fencing->lineage);

@@ -1,10 +1,10 @@
 #pragma once
 
-/* Stops a shardhost whose data directory is a clone or was rolled back. lineage/ makes the
- * decisions, and this module persists and reports them.
+/* Fences a shardhost whose data directory is a clone or was rolled back. lineage/ detects these
+ * conditions, and this module persists and reports them.
  *
- * A fenced store does not vote, acknowledge or serve, and it keeps its data. It stays fenced across
- * restarts. All functions must be called on the event loop thread. */
+ * A fenced store does not vote, acknowledge entries or serve requests, but its data is preserved.
+ * It stays fenced across restarts. All functions must be called on the event loop thread. */
 
 #include "common/base/text.h"
 #include "services/shardhost/lineage/lineage.h"
@@ -24,15 +24,15 @@ void fencing_close(struct host *host);
 /* Returns the lineage, which is valid until fencing_close. */
 struct lineage *fencing_lineage(const struct host *host);
 
-/* Publishes the durable log position, reports a new verdict, and starts the writes that are due.
- * Must be called in each event loop iteration before replicas learn what has become durable.
- * Returns true if the store has just been fenced. */
+/* Publishes the durable log position, logs any new verdict, and starts the metadata writes that are
+ * due. Must be called in each event loop iteration, before replicas are notified of completed log
+ * writes. Returns true if the store has just been fenced. */
 bool fencing_tick(struct host *host);
 
 /* Starts persisting the latest log positions of the peers, at the start of a graceful shutdown. */
 void fencing_stop(struct host *host);
 
-/* Returns whether the store is fenced, for either reason. */
+/* Returns whether the store is fenced because it was rolled back or is a duplicate. */
 bool fencing_is_fenced(const struct host *host);
 
 /* Returns a constant text that states why the store is fenced and what the operator should do, or

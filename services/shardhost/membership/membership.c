@@ -203,7 +203,8 @@ static void start_save(struct membership *membership)
     membership->save_due_us = UINT64_MAX;
 }
 
-/* Heartbeats wake the event loop, so this needs no timer. */
+/* Sends the registry to the peers that have an older version. No retry timer is needed, because
+ * heartbeats wake the event loop regularly. */
 static void send_to_outdated_peers(struct membership *membership, uint64_t now_us)
 {
     struct peers *peers = membership->host->peers;

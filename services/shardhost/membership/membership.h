@@ -21,28 +21,30 @@ void membership_open(struct host *host);
 /* No job may be running. Does nothing if the module was not opened. */
 void membership_close(struct host *host);
 
-/* Saves the copy and sends it to outdated peers. Returns the monotonic time in microseconds at
- * which it must be called again. */
+/* Saves the local copy of the registry and sends it to peers that have an older version. Returns
+ * the monotonic time in microseconds at which the function must be called again. */
 uint64_t membership_tick(struct host *host);
 
-/* Makes a committed registry this host's copy, unless the present copy is at least as new. Takes
- * ownership of the registry's arrays in either case. */
+/* Replaces this host's copy of the registry with a committed version, unless the current copy is at
+ * least as new. Takes ownership of the registry's arrays in either case. */
 void membership_adopt(struct host *host, struct nk_cluster_registry *registry);
 
 /* Decodes and adopts a registry that a peer has sent. Returns false if it is malformed. */
 bool membership_receive(struct host *host, struct nk_bytes encoded);
 
-/* Returns the copy, or NULL if the host has none. The pointer is valid until the next
- * membership_adopt or membership_receive. */
+/* Returns this host's copy of the registry, or NULL if there is no copy. The pointer is valid until
+ * the next membership_adopt or membership_receive. */
 const struct nk_cluster_registry *membership_registry(const struct host *host);
 
-/* Returns the version of the copy, which is zero if the host has none. */
+/* Returns the version of this host's copy of the registry, or zero if there is no copy. */
 struct nk_registry_version membership_version(const struct host *host);
 
-/* Returns the state of a store according to the copy, or NK_STORE_UNKNOWN. */
+/* Returns the state of a store according to this host's copy of the registry, or
+ * NK_STORE_UNKNOWN. */
 enum nk_store_state membership_store_state(const struct host *host, uint64_t store);
 
-/* Returns the settings in force: those of the registry, or the configured ones if there is none. */
+/* Returns the effective cluster settings. They are taken from the registry, or from the local
+ * configuration if there is no registry. */
 struct nk_cluster_settings membership_settings(const struct host *host);
 
 /* Returns the name of the readiness check that fails because this store is not a member of the

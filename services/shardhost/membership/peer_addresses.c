@@ -10,7 +10,8 @@
 /* This is enough for hundreds of peers. Any further peers are known only through gossip. */
 #define VALUE_BYTES_MAX     ((size_t)(60 * NK_KIB))
 
-/* The limit leaves space for the stores in service. */
+/* The number of removed stores is limited, so that the list always has space for the stores in
+ * service. */
 #define REMOVED_ENTRIES_MAX ((size_t)256)
 #define REMOVED             "-"
 #define UNKNOWN             "?"
@@ -100,7 +101,8 @@ static void add_entry(struct nk_buf *value, uint64_t store, const char *node, co
 
 /* ---- Peers ---- */
 
-/* Keeps the stores in the list, but replaces their addresses until gossip supplies new ones. */
+/* Replaces the saved addresses with a placeholder until gossip supplies new ones. The stores remain
+ * in the list. */
 static enum nk_err forget_addresses(void *ctx)
 {
     struct host *host = ctx;
@@ -247,8 +249,9 @@ static void encode_list(const struct host *host, const uint64_t *removed, size_t
     nk_put_u32(value->data, nk_crc32c(nk_bytes_of(value->data + 4, value->size - 4)));
 }
 
-/* Returns whether the host needs a link to a store that gossip lists. A removed store gets one
- * while it runs, because it must learn of its removal and votes in the groups that list it. */
+/* Returns whether the host needs a link to a store that gossip lists. A removed store needs a link
+ * for as long as it is running, because it must be notified of its removal and still votes in the
+ * groups that it belongs to. */
 static bool needs_link(const struct host *host, const struct nk_cluster_member *member)
 {
     return is_peer(host, member) &&

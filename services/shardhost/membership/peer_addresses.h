@@ -1,17 +1,17 @@
 #pragma once
 
-/* The peer list: the node and the last known address of each store of this cluster. It is saved in
- * meta/shardhost, so that a restarted host reaches its peers without gossip.
+/* The peer list contains the node ID and the last known address of each store in this cluster. It
+ * is saved in meta/shardhost, so that a restarted host can reach its peers without gossip.
  *
- * The list comes from gossip, so it is never evidence that a store is lost. The one exception is
- * the upgrade from 0.5: until the cluster registry exists, the list also records the stores that an
- * operator has removed, and hosts exchange those records through gossip.
+ * The list is built from gossip, so it must not be used to conclude that a store is lost. The one
+ * exception is the upgrade from 0.5. Until the cluster registry exists, the list also records the
+ * stores that an operator has removed, and hosts exchange those records through gossip.
  *
  * The value is little-endian. It starts with a CRC-32C of the remaining bytes (4 bytes). For each
- * store, it then has the store ID (8 bytes), the node ID and the address. Each text ends with a NUL
- * and is preceded by its length including the NUL (1 byte). The address is empty if the node now
- * runs another store, "-" if the store was removed, and "?" if it was discarded because the data
- * directory was relocated (common/service/relocation.h).
+ * store, it then has the store ID (8 bytes), the node ID and the address. Each string ends with a
+ * NUL and is preceded by its length including the NUL (1 byte). The address is empty if the node
+ * now runs another store, "-" if the store was removed, and "?" if the address was discarded
+ * because the data directory was relocated (common/service/relocation.h).
  *
  * All functions must be called on the event loop thread. */
 
@@ -39,8 +39,8 @@ const char *peer_addresses_node(const struct host *host, uint64_t store);
 /* Returns whether any store in the list belongs to the node. */
 bool peer_addresses_knows(const struct host *host, const char *node_id);
 
-/* Returns whether a store, which may be this one, was removed from the cluster. The registry
- * decides this if the host has one. */
+/* Returns whether a store, which may be the local store, was removed from the cluster. The registry
+ * is authoritative if the host has one. */
 bool peer_addresses_is_removed(const struct host *host, uint64_t store);
 
 /* Records that an operator has removed a node while the cluster has no registry. */
