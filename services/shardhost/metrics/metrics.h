@@ -66,9 +66,10 @@ void metrics_add_log(struct nk_registry *registry, struct raftlog_stats *log);
 /* Frees the metrics. The registry must not be rendered afterward. */
 void metrics_close(struct metrics *metrics);
 
-/* Registers the metrics of one shard and its row in /health, which are exported while the host has
- * a written replica. Their memory is retained until metrics_close, because the registry points to
- * it. Closing NULL is a no-op. */
+/* Registers a shard's metrics and its row in /health. They are exported while the host has a
+ * replica of the shard that has been written to. Their memory is retained until metrics_close,
+ * because the metrics registry points to it. metrics_shard_close does nothing if *metrics is
+ * NULL. */
 void metrics_shard_open(const struct nk_service_context *context, struct metrics *metrics,
                         uint32_t shard, struct shard_metrics **out_metrics);
 void metrics_shard_close(struct shard_metrics **metrics);
