@@ -8,7 +8,7 @@
 #define MESSAGE_BYTES_MAX   ((size_t)128)
 
 /* Returns the disk state of a member for the purpose of replication. A member that is unreachable
- * or far behind counts as DISK_UNRESPONSIVE, because it will not acknowledge entries soon. */
+ * or far behind is treated as DISK_UNRESPONSIVE, because it will not acknowledge entries soon. */
 static enum disk_state disk_state_for_entries(const struct replica *replica,
                                               const struct raft_member *member)
 {
@@ -22,8 +22,8 @@ static enum disk_state disk_state_for_entries(const struct replica *replica,
     return replicating ? (enum disk_state)state.disk_state : DISK_UNRESPONSIVE;
 }
 
-/* Returns the disk state of a member for the purpose of elections. An unreachable member counts as
- * healthy, because another candidate may be able to reach it. */
+/* Returns the disk state of a member for the purpose of elections. An unreachable member is treated
+ * as healthy, because another candidate may be able to reach it. */
 static enum disk_state disk_state_for_votes(const struct replica *replica,
                                             const struct raft_member *member)
 {
@@ -103,7 +103,8 @@ enum nk_err admission_check_write(const struct replica *replica, bool is_put,
         /* If this disk cannot accept the write, leadership is about to be transferred. */
         return local_accepts ? NK_OK : NK_NOT_LEADER;
     }
-    /* If no quorum is following at all, disk space is not the reason why writes fail to commit. */
+    /* If the responsive members do not form a quorum regardless of disk space, do not report the
+     * disks as full, because that is not why writes fail to commit. */
     if (local_accepts &&
         (!has_quorum(replica, DISK_EXHAUSTED) || NK_BUG_INJECTED(put_accepted_with_full_quorum))) {
         return NK_OK;

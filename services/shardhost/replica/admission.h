@@ -30,14 +30,15 @@ bool admission_is_restricted(const struct host *host);
  * sent with a later heartbeat, once that disk has space or the quorum needs the replica. */
 bool admission_withholds_entries(const struct replica *replica, uint64_t store);
 
-/* Returns the average table size per replica at which this host's disk, which is DISK_CRITICAL or
- * worse, would have enough space again. Returns 0 if the disk has space, or if it would be full
- * even without tables. */
+/* Returns the maximum average table size per replica that would fit on this host's disk without
+ * using the reserve. Returns 0 unless the disk state is DISK_CRITICAL or worse, and also if the
+ * disk would be full even without any tables. */
 uint64_t admission_replica_capacity_bytes(const struct host *host);
 
-/* Returns whether the leader should replace the replica on `store`, because entries are being
- * withheld from it and the local replicas are small enough to fit there. Average sizes are
- * comparable because keys are distributed by hash. */
+/* Returns whether the leader should replace the replica on `store`. That is the case if the store
+ * receives no entries because its disk is full, and this host's replicas are on average small
+ * enough to fit on that disk. Average replica sizes are comparable between hosts, because keys are
+ * distributed by hash. */
 bool admission_should_replace(const struct replica *replica, uint64_t store);
 
 /* Returns whether another replica could win an election. That is impossible if a quorum reports

@@ -1,7 +1,6 @@
-/* Write path (services/shardhost/README.md): store/group_commit.c -> this file -> kv/apply.c
- * and transport/replies.c.
- *
- * kv/apply.c executes each command and returns the result that is sent to the client.
+/* A committed write arrives here from store/group_commit.c and is passed on to kv/apply.c, which
+ * executes the command. transport/replies.c then sends the result to the client. See
+ * services/shardhost/README.md for the complete write path.
  *
  * A waiting write completes when the entry with its exact term and index is applied. If an entry of
  * a later term is applied first, the write fails with NK_NOT_LEADER. Its entry can never be
@@ -17,15 +16,17 @@
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 
-/* The number of later entries whose keys a prefetch includes. It does not grow with
- * raft.apply_batch_size, because their blocks could evict the blocks of the next entry. */
+/* The maximum number of subsequent entries whose keys are included in a prefetch. The limit is
+ * independent of raft.apply_batch_size, because prefetching more blocks could evict the blocks that
+ * the next entry needs. */
 #define LOOKAHEAD_ENTRIES_MAX ((size_t)63)
 
-/* The maximum number of prefetches for one entry, which exceeds the number of records that an entry
- * reads. */
+/* The maximum number of prefetches for one entry. It is higher than the number of records that any
+ * entry reads. */
 #define PREFETCHES_MAX        ((uint32_t)16)
 
-/* The time after which applying yields to frames and timers. It is checked between batches. */
+/* The time after which apply_run returns, so that the event loop can process frames and timers. It
+ * is checked between batches. */
 #define TIME_SLICE_US         (5 * NK_US_PER_MS)
 
 /* The retry delay when the read workers are busy or compaction is behind. */
@@ -86,9 +87,9 @@ uint64_t apply_next_us(const struct host *host)
     return work_queue_is_empty(host, WORK_APPLY) ? host->apply->retry_us : 0;
 }
 
-/* Returns whether a follower must pause applying. Leaders apply backpressure before proposing, but
- * a follower can do so only here. Its leader slows down once the follower rejects further
- * entries. */
+/* Returns whether a follower must stop applying entries until compaction has caught up. A leader
+ * applies backpressure before proposing, but a follower can apply backpressure only here. The
+ * leader slows down once the follower rejects further entries. */
 static bool compaction_is_behind(struct replica *replica)
 {
     const struct host *host = replica->host;

@@ -90,7 +90,7 @@ void clock_anchors_close(struct host *host)
     host->clock_anchors = NULL;
 }
 
-/* Returns the log time that the anchor of a shard yields when the wall clock shows `wall_ms`. */
+/* Returns the log time that a shard's anchor predicts for the wall clock time `wall_ms`. */
 static struct log_time extrapolate_anchor(const struct anchor_page *page, uint32_t shard,
                                           uint64_t wall_ms)
 {
@@ -112,8 +112,9 @@ void clock_anchors_restore(struct replica *replica)
     uint64_t now_us = host_now_us(host);
     struct log_time estimate = extrapolate_anchor(page, replica->shard_id, wall_ms);
 
-    /* A sole voter has no anchor, because it makes the stamps with its own wall clock. Any other
-     * replica without an anchor has no estimate, because another node may have made the stamp. */
+    /* A sole voter has no anchor. It timestamps entries with its own wall clock, so the last
+     * timestamp in its log can be used instead. Any other replica without an anchor gets no
+     * estimate, because the last timestamp may have come from another node's clock. */
     if ((estimate.term == 0 && replica_is_sole_voter(replica)) ||
         NK_BUG_INJECTED(wall_clocks_subtracted)) {
         log_clock_estimate_from_stamp(&replica->clock, wall_ms, now_us);
@@ -123,8 +124,9 @@ void clock_anchors_restore(struct replica *replica)
     }
 }
 
-/* Returns the log time that the anchor of a shard should yield now. A replica that has had no
- * contact with a leader yet carries its estimate over to the next start. */
+/* Returns the log time that should currently be saved in a shard's anchor. If the replica has had
+ * no contact with a leader since startup, its startup estimate is returned, so that the estimate
+ * survives another restart. */
 static struct log_time current_anchor(const struct host *host, uint32_t id, uint64_t now_us)
 {
     const struct replica *replica = host->by_shard[id];
@@ -151,8 +153,9 @@ static bool is_outdated(const struct host *host, const struct anchor_page *page,
             return true;
         }
 
-        /* The leader transfers of a graceful shutdown change many terms. The shutdown waits for a
-         * new anchor only if the stored one has become invalid. */
+        /* The leadership transfers during a graceful shutdown change the terms of many shards. To
+         * avoid delaying the shutdown, a new anchor is then written only if the stored anchor has
+         * become invalid. */
         if (current.term != stored.term &&
             !(host->stopping && current.term != 0 &&
               log_clock_accepts_term(&host->by_shard[id]->clock, stored.term))) {
@@ -180,7 +183,8 @@ static void encode_page(const struct host *host, struct anchor_page *page, uint6
 
 void clock_anchors_save(struct host *host)
 {
-    /* The wall clock is read last, so that a pause between the two calls lowers the estimates. */
+    /* Read the wall clock last, so that a pause between the two calls can only lower the estimated
+     * log time. */
     uint64_t now_us = host_now_us(host);
     uint64_t wall_ms = nk_wall_ms(&host->env->clock);
     for (size_t i = 0; i < host->clock_anchors->page_count; i++) {
@@ -189,7 +193,8 @@ void clock_anchors_save(struct host *host)
             encode_page(host, page, wall_ms, now_us);
         }
 
-        /* This does nothing if the image has been written, and retries if no worker was free. */
+        /* meta_value_put does nothing if the page has already been written. Calling it every time
+         * retries a write that could not start because no worker was free. */
         if (page->image.size > 0) {
             meta_value_put(&page->stored, nk_buf_bytes(&page->image));
         }

@@ -1,8 +1,9 @@
 #pragma once
 
-/* Persists, for each replica, a log time together with the reading of this node's wall clock at the
- * same moment. Such a pair is an anchor. After a restart, the anchor yields an estimate of log time
- * from two readings of the same clock, so a constant offset of that clock has no effect.
+/* Persists a clock anchor for each replica. An anchor is a log time paired with a reading of this
+ * node's wall clock at the same moment. After a restart, log time is estimated by adding the wall
+ * clock time that has elapsed since the anchor. Both readings come from the same clock, so a
+ * constant error in that clock has no effect.
  *
  * Anchors are stored in meta/shardhost under keys that version 0.5 ignores. A missing or corrupt
  * anchor can only delay expiry, so read and write errors are ignored. All functions run on the
@@ -16,7 +17,8 @@ void clock_anchors_open(struct host *host);
 /* Frees the anchors, if they were opened. No write may be in progress. */
 void clock_anchors_close(struct host *host);
 
-/* Sets the estimate in the clock of a replica that has just been opened. */
+/* Estimates the log time of a newly opened replica from its anchor, and stores the estimate in the
+ * replica's log clock. */
 void clock_anchors_restore(struct replica *replica);
 
 /* Starts a background write if an anchor no longer matches the clock of its replica. That happens

@@ -1,8 +1,8 @@
 #pragma once
 
-/* Logs the leaders that this host gains and loses. A node failure moves hundreds of leaders at
- * once, so the changes are counted and logged as one summary when they stop. All functions
- * must be called on the event loop thread. */
+/* Logs the changes in the set of shards that this host leads. A node failure causes hundreds of
+ * leadership changes at once, so the changes are counted and logged as one summary when they stop.
+ * All functions must be called on the event loop thread. */
 
 #include <stdbool.h>
 

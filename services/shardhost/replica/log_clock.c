@@ -5,20 +5,22 @@
 #include "common/base/injected_bug.h"
 #include "common/base/units.h"
 
-/* How long a replica keeps its estimate after it has first led or followed, so that a voter that
- * starts late can still confirm the length of an outage. The period is limited because the estimate
- * of a wrong clock must not remain in use until the clock of another node is wrong as well. */
+/* How long a replica keeps its estimated log time after it first becomes a leader or synchronizes
+ * with one. During this period, a voter that starts late can still confirm how long an outage
+ * lasted. The period is limited because an estimate from an incorrect clock could otherwise form a
+ * majority much later, when another node's clock is also incorrect. */
 #define RECOVERY_US        (60 * NK_US_PER_SEC)
 
-/* A leader makes a stamp when log time would otherwise be wrong by this much after a restart or
- * failover. */
+/* A leader appends a timestamp to the log when log time would otherwise be wrong by this much after
+ * a restart or failover. */
 #define STAMP_ERROR_MS_MAX ((uint64_t)1000)
 
 struct log_time_report {
     raft_id from;
     struct running_log_time time;
 
-    /* Set if the member reported no term. The term in `time` is then that of this replica's log. */
+    /* Set if the member reported no term. The term in `time` is then the last term in this
+     * replica's log. */
     bool unverified;
 };
 
@@ -38,7 +40,8 @@ static void discard_reports(struct log_clock *clock)
 
 void log_clock_init(struct log_clock *clock, struct kv_time applied, const struct raft_restore *log)
 {
-    /* A time of 0 means that the shard was never written, which is unknown if its data is lost. */
+    /* A time of 0 means that the shard has never been written to. That cannot be assumed if the
+     * tables were lost, so use a nonzero time for a corrupt replica. */
     applied.log_ms = nk_max_u64(applied.log_ms, log->corrupt);
     *clock = (struct log_clock){.applied = applied, .recovery_end_us = UINT64_MAX};
     log_clock_replace_log(clock, log->applied, log->applied_term);
@@ -85,8 +88,9 @@ void log_clock_set_applied(struct log_clock *clock, struct kv_time applied)
     }
 }
 
-/* The leader of a later term may have lost time, for example during an outage. The clock of an
- * earlier leader is then ahead of that leader's stamps, and would expire its writes early. */
+/* The log time of a later leader may be behind an earlier leader's, for example if the duration of
+ * an outage was not counted. The earlier leader's clock is then ahead of the later leader's
+ * timestamps, and using it would expire the later leader's writes too early. */
 bool log_clock_accepts_term(const struct log_clock *clock, raft_term term)
 {
     bool found = NK_BUG_INJECTED(outdated_log_time_used);
@@ -167,8 +171,9 @@ void log_clock_receive_report(struct log_clock *clock, const struct raft_configu
         return;
     }
 
-    /* Only version 0.5 reports no term. Several such members can compute the same wrong time from
-     * one stamp, so they must not override a running clock during a rolling upgrade. */
+    /* Only version 0.5 reports no term. Several such members can compute the same incorrect time
+     * from one timestamp, so their reports must not override a valid clock during a rolling
+     * upgrade. */
     bool unverified = time.term == 0;
     if (unverified && log_clock_synced(clock, now_us).term != 0) {
         return;
@@ -184,8 +189,8 @@ void log_clock_receive_report(struct log_clock *clock, const struct raft_configu
     }
 }
 
-/* Returns the highest log time that a majority of the voters has reached, or 0. As long as the
- * wrong clocks are a minority, at least one correct clock has reached that time. */
+/* Returns the highest log time that a majority of the voters has reached, or 0. As long as only a
+ * minority of the clocks is incorrect, at least one correct clock has reached that time. */
 static uint64_t majority_time_ms(const struct log_clock *clock,
                                  const struct raft_configuration *members, raft_id self,
                                  uint64_t now_us)
@@ -229,8 +234,8 @@ void log_clock_lead(struct log_clock *clock, const struct raft_configuration *me
     uint64_t log_ms = nk_max_u64(log_clock_synced(clock, now_us).log_ms,
                                  majority_time_ms(clock, members, self, now_us));
 
-    /* A shard without a stamp can start at any time. It starts at the wall clock because replicas
-     * of version 0.5 assume that. */
+    /* If the shard has no timestamp yet, its log time can start at any value. Start at the wall
+     * clock time, because replicas that run version 0.5 expect that. */
     if (log_ms == 0 && clock->last.log_ms == 0) {
         log_ms = wall_ms;
     }
@@ -243,8 +248,9 @@ void log_clock_lead(struct log_clock *clock, const struct raft_configuration *me
     }
 }
 
-/* The leader's time also replaces a higher one, because monotonic clocks run at slightly different
- * rates. A follower that kept the higher time would be minutes ahead after some months. */
+/* The follower adopts the leader's time even if its own time is higher, because monotonic clocks
+ * run at slightly different rates. A follower that kept the higher time would be minutes ahead
+ * after a few months. */
 void log_clock_follow(struct log_clock *clock, struct log_time time, uint64_t now_us)
 {
     if (time.term == clock->terms[0]) {
@@ -267,8 +273,8 @@ void log_clock_catch_up(struct log_clock *clock, const struct raft_configuration
     }
 }
 
-/* Records that have expired since the last stamp also count, because they would be live again if a
- * later leader continued from that stamp. */
+/* A timestamp is also needed for records that have expired since the last timestamp, because they
+ * would become visible again if a later leader resumed log time from that timestamp. */
 bool log_clock_needs_stamp(const struct log_clock *clock, uint64_t expire_max_ms,
                            bool restarts_from_stamp, uint64_t wall_ms, uint64_t now_us)
 {

@@ -1,7 +1,6 @@
-/* Write path (services/shardhost/README.md): api/write.c -> this file -> step.c.
- *
- * Encodes commands and proposes them to the Raft group. A proposed write waits in
- * replica->requests.awaiting_apply until apply.c responds to it. */
+/* Encodes commands and proposes them to the Raft group. A write arrives here from api/write.c and
+ * is passed on to step.c. It then waits in replica->requests.awaiting_apply until apply.c responds
+ * to it. See services/shardhost/README.md for the complete write path. */
 
 #include "services/shardhost/replica/replica_internal.h"
 

@@ -41,10 +41,11 @@ void replica_quarantine(struct replica *replica, enum nk_err err, const char *ac
     metrics_shard_quarantined(replica->metrics);
     stop_serving(replica);
     if (replica->state == REPLICA_REPAIRING) {
-        /* If this replica is the sole voter, the vote must be moved. */
+        /* If this replica is the only voter, another replica must be made the voter before the
+         * repair can start. */
         host->hooks->repair_needed(host);
 
-        /* This also makes a leader transfer its leadership. */
+        /* If this replica is the leader, requesting a repair also starts a leadership transfer. */
         replica_request_repair(replica);
     } else {
         leave_group(replica);
@@ -114,8 +115,8 @@ static void leave_group(struct replica *replica)
     work_queue_remove(replica, WORK_CATCHUP);
     work_queue_remove(replica, WORK_CONFIRM);
 
-    /* The entries stay in memory but no longer grow, so they must not count against other
-     * shards. */
+    /* The entries stay in memory, but no more are added. Remove them from the host's totals, so
+     * that they do not reduce the memory budget of other shards. */
     replica_set_entry_bytes(replica, 0, 0);
 }
 

@@ -181,7 +181,8 @@ uint32_t replica_replication_factor(const struct replica *replica)
         return factor;
     }
 
-    /* Without a registry, the configured value is only a guess, so it must not shrink the group. */
+    /* Without a registry, the locally configured replication factor may differ from the cluster's,
+     * so do not let it shrink the group. */
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
     uint32_t voters = 0;
     for (size_t i = 0; i < members->count; i++) {

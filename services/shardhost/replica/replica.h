@@ -1,10 +1,10 @@
 #pragma once
 
-/* This host's replica of one shard: a Raft node and the key-value state machine to which its
- * entries are applied. Each feature keeps its part of the replica in a struct that other modules
- * may read but not write. The fields without a named owner belong to the files that implement this
- * header, which are listed in the section titles below. All functions must be called on the event
- * loop thread. */
+/* This host's replica of one shard, which consists of a Raft node and the key-value state machine
+ * to which its entries are applied. Each module keeps its per-replica state in a struct that other
+ * modules may read but not write. The remaining fields are written only by the files that implement
+ * this header, which are listed in the section titles below. All functions must be called on the
+ * event loop thread. */
 
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/kv/kv.h"
@@ -15,14 +15,14 @@
 enum replica_state {
     REPLICA_RUNNING,
 
-    /* The tables or the log are corrupt, and the replica takes no part in its group. */
+    /* The tables or the log are corrupt, and the replica does not participate in its Raft group. */
     REPLICA_QUARANTINED,
 
     /* The tables are corrupt, but the group has other replicas. The replica votes and accepts
      * entries while it waits for a snapshot. */
     REPLICA_REPAIRING,
 
-    /* The group no longer lists the replica, and it is being deleted. */
+    /* The replica has been removed from its group and is being deleted. */
     REPLICA_REMOVED,
 };
 
@@ -35,8 +35,8 @@ struct replica_move {
 };
 #define REPLICA_MOVE_US (10 * NK_US_PER_SEC)
 
-/* The wait lists of the pending requests. Only the functions of this header add requests. A request
- * leaves its list when it is resumed or freed (pending.h). */
+/* The wait lists of the pending requests. Only the functions in this header add requests. A request
+ * is removed from its list when it is resumed or freed (pending.h). */
 struct replica_requests {
     /* Writes that have not been proposed yet. */
     struct nk_list deferred;
@@ -62,7 +62,8 @@ struct replica_last_step {
     const struct raft_pending_append *pending_appends;
     size_t pending_append_count;
 
-    /* Whether a follower needs a new snapshot, and the snapshot on offer, or NULL. */
+    /* Whether a follower needs a new snapshot, and the snapshot that the leader is currently
+     * offering, or NULL. */
     bool snapshot_wanted;
     const struct raft_snapshot *offered_snapshot;
 };
@@ -90,7 +91,8 @@ struct replica_reported {
     size_t member_count;
     size_t named_member_count;
 
-    /* Bit i is set if member i had lost its data, or was receiving a copy. */
+    /* Bit i of `lost` is set if member i had lost its data. Bit i of `copying` is set if member i
+     * was receiving a copy of the data. */
     uint32_t lost;
     uint32_t copying;
 
@@ -151,7 +153,8 @@ struct replica_compaction {
     /* Whether the last flush or compaction failed for lack of space. */
     bool tree_full;
 
-    /* Whether work is suspended until the next retry, for lack of space, files or memory. */
+    /* Whether flushes and compactions are suspended until the next retry, because disk space, file
+     * descriptors or memory were exhausted. */
     bool paused;
 };
 
@@ -187,13 +190,14 @@ struct replica {
     /* The link into host->replicas. */
     struct nk_list link;
 
-    /* The engines. They may be NULL if the replica was quarantined at startup. */
+    /* The LSM tree, state machine and Raft node. They may be NULL if the replica was quarantined at
+     * startup. */
     struct lsm_db *db;
     struct kv *kv;
     struct raft_node *raft;
     struct log_clock clock;
 
-    /* This is NULL until the replica is written or quarantined. */
+    /* NULL until the replica is first written to or is quarantined. */
     struct shard_metrics *metrics;
 
     /* The status after the last Raft step. `leader_store` is 0 if no
@@ -206,8 +210,8 @@ struct replica {
     /* Whether a leader transfer is in progress. Writes then wait for the next leader. */
     bool transferring;
 
-    /* Whether the replica leads, is the only member, or is the first candidate of a new group.
-     * Requests then wait here instead of being redirected. */
+    /* Whether the replica is the leader, the only member, or the first candidate of a new group. If
+     * so, requests wait at this replica instead of being redirected. */
     bool may_lead;
 
     struct work_links work;
@@ -235,7 +239,8 @@ struct replica {
 
 /* ---- Creation, tables and membership (replica.c) ---- */
 
-/* Creates a replica without engines and adds it to the host, which owns it until replica_free. */
+/* Creates a replica without an LSM tree, state machine or Raft node, and adds it to the host. The
+ * host owns the replica until replica_free. */
 struct replica *replica_new(struct host *host, uint32_t shard);
 
 /* Opens the Raft node with the state that was recovered from the log. The state machine, if there
@@ -243,53 +248,57 @@ struct replica *replica_new(struct host *host, uint32_t shard);
 void replica_open_raft(struct replica *replica, raft_id replica_id,
                        const struct raft_restore *state);
 
-/* Drops the replica's requests, closes its engines, removes it from the host and frees it. No job
- * may be using the replica. */
+/* Drops the replica's requests, closes its LSM tree, state machine and Raft node, removes it from
+ * the host and frees it. No job may be using the replica. */
 void replica_free(struct replica *replica);
 
 /* Writes the path of a shard's LSM tree, relative to the data directory. */
 void replica_directory(uint32_t shard, char *out, size_t size);
 
-/* Gives an LSM tree to a replica that has none. The replica takes ownership of `db`. */
+/* Attaches an LSM tree to a replica that does not have one. The replica takes ownership of `db`. */
 void replica_attach_tables(struct replica *replica, struct lsm_db *db);
 
-/* Gives a state machine to a replica that has none. The replica takes ownership of `kv`. */
+/* Attaches a state machine to a replica that does not have one. The replica takes ownership of
+ * `kv`. */
 void replica_attach_state_machine(struct replica *replica, struct kv *kv);
 
 /* Closes the LSM tree and the state machine. No job may be using them. */
 void replica_close_tables(struct replica *replica);
 
-/* Counts a worker that reads the tables. The replica is not deleted before the matching
- * replica_unpin_tables. */
+/* Records that a worker is reading the replica's tables. The replica is not deleted until the
+ * matching call of replica_unpin_tables. */
 void replica_pin_tables(struct replica *replica);
 void replica_unpin_tables(struct replica *replica);
 
-/* Begins a checkpoint of a running replica. It contains all applied entries if no record is waiting
- * for a flush, and otherwise the flushed entries. The caller ends it with lsm_checkpoint_end. */
+/* Begins a checkpoint of a running replica. If the memtables are empty, the checkpoint contains all
+ * applied entries. Otherwise, it contains only the flushed entries. The caller must release the
+ * checkpoint with lsm_checkpoint_end. */
 struct lsm_checkpoint *replica_begin_checkpoint(struct replica *replica);
 
 /* Returns false only if this replica is known never to have applied a command. Such a replica has
- * no directory, no per-shard metrics and no row in /health. A replica whose tables cannot be opened
- * counts as written, and so does a replica that was flushed before the cluster reached 0.6.0. */
+ * no directory, no per-shard metrics and no row in /health. Returns true if the replica's tables
+ * cannot be opened, or if the replica was flushed before the cluster version reached 0.6.0. */
 bool replica_is_written(const struct replica *replica);
 
 /* Returns the error message for clients if a restore is in progress or expected, or NULL
  * otherwise. */
 const char *replica_restore_error(const struct replica *replica);
 
-/* Returns whether the replica takes part in its group, which means that it is running or
+/* Returns whether the replica participates in its Raft group, which means that it is running or
  * repairing. */
 bool replica_is_participating(const struct replica *replica);
 
 /* Returns whether the replica is running and its group has other members. */
 bool replica_has_peers(const struct replica *replica);
 
-/* Returns whether the replica forms a quorum by itself. It must take part in its group. */
+/* Returns whether the replica forms a quorum by itself. The replica must be running or
+ * repairing. */
 bool replica_is_sole_voter(const struct replica *replica);
 
-/* Returns whether a leader may evict the member. That requires positive evidence: the cluster
- * registry marks its store as replaced or removed, or the store itself has reported that it no
- * longer has the replica. A store that the registry does not list is never lost. */
+/* Returns whether a member has permanently lost its data, so that the leader may evict it. That is
+ * the case only if the cluster registry marks the member's store as replaced or removed, or the
+ * store itself has reported that it no longer has the replica. A store is never considered lost
+ * merely because the registry does not list it. */
 bool replica_member_is_lost(const struct replica *replica, const struct raft_member *member);
 
 /* Returns the number of replicas that the group should have if there are enough stores. */
@@ -306,12 +315,12 @@ NK_MUST_CHECK enum nk_err replica_propose(const struct request *write, enum kv_o
 NK_MUST_CHECK enum nk_err replica_propose_internal(struct replica *replica, enum kv_op op,
                                                    struct nk_bytes request, raft_index *out_index);
 
-/* Returns the stamp for a command that is proposed now, which consists of the log time and the
- * limits on idempotency keys. */
+/* Returns the header (struct kv_stamp) for a command that is proposed now. It consists of the
+ * current log time and the limits on idempotency keys. */
 struct kv_stamp replica_stamp(const struct replica *replica);
 
-/* Returns the current log time. The time of the state machine lags behind it, because that is the
- * last applied stamp. */
+/* Returns the current log time. The state machine's time lags behind the result, because it is the
+ * timestamp of the last applied command. */
 uint64_t replica_time_ms(const struct replica *replica);
 
 /* Records the commit latency of the oldest proposal, if one was waiting. */
@@ -324,7 +333,8 @@ void replica_record_commit(struct replica *replica, uint64_t now_us);
 enum nk_err replica_step(struct replica *replica, const struct raft_event *event,
                          raft_index *out_proposed);
 
-/* Adds the replica's current term and vote to the next group commit. Repeating them is harmless. */
+/* Adds the replica's current term and vote to the next group commit. It is safe to call this when
+ * they have not changed. */
 void replica_stage_hard_state(const struct replica *replica);
 
 /* Reports to Raft that the log is durable up to `persist_id`. */
@@ -338,7 +348,7 @@ void replica_tick(struct replica *replica);
 NK_MUST_CHECK enum nk_err replica_configure(struct replica *replica,
                                             const struct raft_configuration *wanted);
 
-/* Transfers the leadership to `successor`, or to the replica with the longest log if it is 0.
+/* Transfers leadership to `successor`, or to the replica with the longest log if `successor` is 0.
  * Returns NK_NOT_LEADER, or NK_INVALID if the successor is not another voter. */
 NK_MUST_CHECK enum nk_err replica_transfer_leadership(struct replica *replica, raft_id successor);
 
@@ -361,10 +371,10 @@ NK_MUST_CHECK enum nk_err replica_await_read_index(const struct request *get);
  * for the client. */
 NK_MUST_CHECK enum nk_err replica_await_clock(const struct request *get, const char **out_message);
 
-/* Proposes a CLOCK command if an idle log needs a new stamp, either because log time would be wrong
- * after a restart or failover (log_clock_needs_stamp), or because so much data has expired that a
- * compaction would free space. Call it once per second with the monotonic and the wall clock. It
- * costs a few comparisons per table. */
+/* Proposes a CLOCK command if an idle shard needs a new timestamp, either because log time would be
+ * wrong after a restart or failover (log_clock_needs_stamp), or because so much data has expired
+ * that a compaction would free space. Must be called once per second with the current monotonic and
+ * wall clock times. The check costs a few comparisons per table. */
 void replica_maintain_log_time(struct replica *replica, uint64_t now_us, uint64_t wall_ms);
 
 /* Records that the entry at `index` was applied, which may complete the CLOCK command. */
@@ -407,8 +417,8 @@ void replica_expire_requests(struct replica *replica, uint64_t now_us);
 
 /* ---- Reports to gossip (report.c) ---- */
 
-/* Reports to gossip, if this replica leads, which members have lost their data and which are
- * receiving a copy. Bit i of `copying` stands for member i. */
+/* If this replica is the leader, reports to gossip which members have lost their data and which
+ * members are receiving a copy. Bit i of `copying` corresponds to member i. */
 void replica_report_repair(struct replica *replica, uint32_t copying);
 
 /* Fills in the description of the shard that is reported to gossip. */

@@ -91,7 +91,8 @@ static uint32_t lost_member_mask(const struct replica *replica)
 }
 
 /* Returns how many members have a known node ID. A new store can become a leader before it has
- * received the registry, and its report then lacks the members that gossip does not list. */
+ * received the registry, and its report to gossip then omits the members whose nodes are
+ * unknown. */
 static size_t count_named_members(const struct replica *replica)
 {
     const struct raft_configuration *members = replica_members(replica);

@@ -21,7 +21,8 @@ void replica_update_status(struct replica *replica)
     bool is_leader = status.role == RAFT_ROLE_LEADER && replica->state == REPLICA_RUNNING &&
                      !fencing_is_fenced(host);
 
-    /* A corrupt leader needs heartbeat responses to find a successor that supports it. */
+    /* A corrupt leader needs heartbeat responses to find a live follower to which it can transfer
+     * leadership. */
     bool awaits_successor = replica->state == REPLICA_REPAIRING;
     work_queue_set(replica, WORK_CONFIRM,
                    status.role == RAFT_ROLE_LEADER &&

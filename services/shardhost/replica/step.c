@@ -1,8 +1,6 @@
-/* Write path (services/shardhost/README.md): propose.c -> this file -> store/group_commit.c
- * and api/peer_messages.c.
- *
- * Every Raft event goes through replica_step, which carries out the resulting raft_ready. A write
- * takes part in these steps:
+/* Every Raft event goes through replica_step, which processes the resulting raft_ready. A write
+ * arrives here from propose.c and is passed on to store/group_commit.c and api/peer_messages.c (see
+ * services/shardhost/README.md for the complete write path). It goes through these steps:
  *
  *   1. The proposal appends an entry, which is staged in the shared log. The replica is queued for
  *      peer_messages.c, which sends the appends at the end of the tick.
@@ -144,7 +142,8 @@ void replica_campaign(struct replica *replica)
 
 /* ---- Log time ---- */
 
-/* Reports the changes of the log in one step to the clock, and starts the clock of a new leader. */
+/* Passes the log changes of one Raft step to the log clock, and starts the clock if the replica has
+ * become the leader. */
 static void update_log_clock(struct replica *replica, const struct raft_event *event,
                              const struct raft_ready *ready)
 {
@@ -169,7 +168,8 @@ static void update_log_clock(struct replica *replica, const struct raft_event *e
     }
 }
 
-/* An append carries the leader's clock, and every other message carries the replica's report. */
+/* Returns the log time to include in an outgoing message. An append carries the leader's log time,
+ * and every other message carries the result of log_clock_report. */
 static struct peers_time log_time_for_message(const struct replica *replica,
                                               enum raft_message_type type)
 {

@@ -2,10 +2,10 @@
 
 /* Tracks which replicas have work to do later in the tick.
  *
- * A Raft step cannot start follow-up work itself, because another step would invalidate its
- * raft_ready. It adds the replica to a queue instead, and the module that does the work consumes
- * that queue. A tick therefore does not visit idle replicas. All functions must be called on the
- * event loop thread. */
+ * A Raft step cannot start follow-up work directly, because that work could cause another step,
+ * which would invalidate the first step's raft_ready. The replica is added to a queue instead, and
+ * the module that does the work consumes that queue. A tick therefore does not visit idle replicas.
+ * All functions must be called on the event loop thread. */
 
 #include "services/shardhost/host/host.h"
 
@@ -36,7 +36,7 @@ enum work_queue {
     WORK_QUEUE_COUNT,
 };
 
-/* The part of a replica that belongs to this module. */
+/* The per-replica state of this module. */
 struct work_links {
     struct nk_heap_node timer;
     struct nk_list nodes[WORK_QUEUE_COUNT];
@@ -79,8 +79,8 @@ struct replica *work_queue_next(const struct host *host, enum work_queue queue,
          item != NULL && (item##_next = work_queue_next(host, queue, item), true);                 \
          item = item##_next)
 
-/* The replicas that were in a queue at one moment. Use a batch to step each of them exactly once,
- * because a Raft step may append its replica to the queue again. */
+/* A list of replicas that were taken from a queue. Use a batch to step each queued replica exactly
+ * once, because a Raft step may append its replica to the queue again. */
 struct work_batch {
     enum work_queue queue;
     struct nk_list replicas;
@@ -105,7 +105,8 @@ uint64_t work_queues_next_timer_us(const struct host *host);
 
 /* ---- Resumable requests ---- */
 
-/* Moves a request from its wait list to the requests that dispatch_resume serves. */
+/* Moves a request from its wait list to the list of resumable requests, which dispatch_resume
+ * processes. */
 void work_queues_add_resumable(struct host *host, struct pending *pending);
 
 /* Returns the oldest resumable request without removing it, or NULL. */
