@@ -21,7 +21,8 @@
 /* The replicas are visited at least this often, even if the host is idle. */
 #define SCAN_INTERVAL_MAX_US (30 * NK_US_PER_SEC)
 
-/* A change of this size in the offset of the wall clock means that the clock has been set. */
+/* If the offset between the wall clock and the monotonic clock changes by this much, the wall clock
+ * is assumed to have been stepped. */
 #define CLOCK_STEP_MS        ((uint64_t)500)
 
 struct housekeeping {
@@ -37,8 +38,9 @@ struct housekeeping {
     bool removed;
 };
 
-/* Persists a lower support duration. A store without a cluster is skipped, because it supports no
- * peers and bootstrap.c writes its identity. */
+/* Persists a reduced identity.support_ms if the configured value has been lowered. A store that
+ * does not belong to a cluster is skipped, because it has granted no liveness support to any peer,
+ * and because bootstrap.c is responsible for writing its identity. */
 static void shorten_support(struct host *host)
 {
     if (identity_has_cluster(&host->identity) &&
@@ -92,8 +94,8 @@ static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t 
 }
 
 /* Returns whether per-shard housekeeping is due. It is skipped while the host is idle, because
- * scanning thousands of shards every second costs one percent of a core. A change of the wall clock
- * also triggers it, for replica_maintain_log_time. */
+ * scanning thousands of shards every second costs one percent of a core. A step of the wall clock
+ * also triggers a scan, because replica_maintain_log_time must react to it. */
 static bool shard_scan_is_due(struct host *host, uint64_t now_us, uint64_t wall_ms)
 {
     uint64_t offset_ms = wall_ms - now_us / NK_US_PER_MS;

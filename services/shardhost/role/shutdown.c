@@ -23,8 +23,8 @@ struct shutdown {
     enum nk_err fault;
 };
 
-/* Enforces the shutdown timeout. An unwritten log is a fatal error, whereas unfinished reads and
- * flushes can be abandoned without losing data. */
+/* Enforces the shutdown timeout. Log records that have not been written by then are a fatal error,
+ * whereas unfinished reads and flushes can be abandoned without losing data. */
 uint64_t shutdown_tick(struct host *host)
 {
     uint64_t now_us = host->tick_us;
@@ -55,14 +55,15 @@ uint64_t shutdown_tick(struct host *host)
     return UINT64_MAX;
 }
 
-/* Returns whether the graceful shutdown is complete. The host keeps responding briefly after its
- * leaders have been transferred, because gateways send it requests until they learn the new
- * leaders. Without a response, the outcome of those writes would be unknown. */
+/* Returns whether the graceful shutdown is complete. The host keeps responding briefly after it has
+ * transferred leadership, because gateways continue to send it requests until they learn of the new
+ * leaders. Without a response, the outcome of such a write would be unknown. */
 bool shutdown_is_complete(const struct host *host)
 {
     uint64_t now_us = host_now_us(host);
 
-    /* A transfer takes one round trip to complete the log and two to elect the successor. */
+    /* A leadership transfer takes one round trip to bring the successor's log up to date, and two
+     * more to elect the successor. */
     uint64_t timeout_us = (host->config->raft.election_timeout_max_ms +
                            3 * peers_measure_network(host->peers).round_trip_ms) *
                           NK_US_PER_MS;

@@ -1,7 +1,7 @@
 #pragma once
 
-/* Shuts the host down gracefully: transfers its leaders and waits a limited time for the disk.
- * All functions must be called on the event loop thread. */
+/* Shuts the host down gracefully by transferring the leadership of its shards and waiting a limited
+ * time for disk I/O to complete. All functions must be called on the event loop thread. */
 
 #include "services/shardhost/host/host.h"
 
@@ -10,8 +10,8 @@ void shutdown_close(struct host *host);
 
 void shutdown_start(struct host *host);
 
-/* Tracks the progress of a shutdown. Returns UINT64_MAX, because shutdown_next_us has the
- * deadline. */
+/* Tracks the progress of a shutdown. Always returns UINT64_MAX. Use shutdown_next_us to get the
+ * next deadline. */
 uint64_t shutdown_tick(struct host *host);
 
 /* Returns whether the process may exit. */
@@ -23,5 +23,5 @@ uint64_t shutdown_next_us(const struct host *host);
 /* Returns the error that prevented the log from being written in time, or NK_OK. */
 enum nk_err shutdown_fault(const struct host *host);
 
-/* Adds the explanation of that error to `reason`. */
+/* Appends a description of the error returned by shutdown_fault to `reason`. */
 void shutdown_explain_fault(const struct host *host, struct nk_text *reason);
