@@ -1,5 +1,6 @@
 /* Delays are accumulated in a leaky bucket. The duration of each slow call is added, and the bucket
- * drains at half the rate of real time. Reaching CONDITION_US counts as a symptom. */
+ * drains at half the rate of real time. A symptom is recorded when the bucket reaches
+ * CONDITION_US. */
 
 #include "services/shardhost/store/condition.h"
 

@@ -1,7 +1,7 @@
 #pragma once
 
-/* Tracks an intermittent condition that makes a host a poor leader, such as a slow or full disk, a
- * delayed event loop or a slow link.
+/* Tracks an intermittent condition that makes a host unsuitable as a leader, such as a slow or full
+ * disk, a delayed event loop or a slow link.
  *
  * A condition becomes active at its first symptom. It is cleared by a healthy observation made at
  * least RECOVERY_US after the last symptom. This prevents leader flapping, and ensures that a slow

@@ -6,13 +6,14 @@
 #include "common/base/units.h"
 #include "services/shardhost/metrics/log_messages.h"
 
-/* The minimum margin above the reserve within which the disk counts as nearly full. */
+/* The disk is considered nearly full if the free space exceeds the reserve by less than this amount
+ * or a quarter of the reserve, whichever is larger. */
 #define NEARLY_FULL_BYTES      ((uint64_t)(64 * NK_MIB))
 
 /* Free space is measured again after the log has grown by this much. */
 #define MEASURE_INTERVAL_BYTES ((uint64_t)(4 * NK_MIB))
 
-/* A call that takes this long counts as a stall. */
+/* An I/O call that takes this long is considered stalled. */
 #define STALLED_US             (5 * NK_US_PER_SEC)
 #define SHORTAGE_LOG_US        (10 * NK_US_PER_SEC)
 

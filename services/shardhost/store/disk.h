@@ -16,10 +16,11 @@
 enum disk_state {
     /* The disk accepts all writes. */
     DISK_AVAILABLE = 0,
-    /* The disk is full. It still accepts deletes, and puts that the rest of the group has
-     * admitted. */
+    /* The disk is full. The host still accepts deletes, as well as puts that the leader has
+     * accepted because a quorum has space. */
     DISK_FULL = 1,
-    /* Half of the reserve is used. The disk accepts only entries for which the quorum needs it. */
+    /* Half of the reserved space is used. The host receives entries only if there is no quorum
+     * without it. */
     DISK_CRITICAL = 2,
     /* The last group commit failed for lack of space. */
     DISK_EXHAUSTED = 3,
@@ -65,10 +66,11 @@ struct disk {
     uint64_t flush_bytes;
     uint64_t reclaimable_bytes;
 
-    /* Set if puts are rejected for any of the following three reasons. */
+    /* Set if puts are rejected because of `below_reserve`, `log_full` or `trees_full`. */
     bool full;
 
-    /* Set if free space will drop below the reserve, or if flushes need all of it. */
+    /* Set if free space will drop below the reserve, or if pending flushes need nearly all of the
+     * free space. */
     bool below_reserve;
 
     /* Set if the last group commit failed for lack of space. */

@@ -1,4 +1,5 @@
-/* Write path (services/shardhost/README.md): replica/step.c -> this file -> replica/apply.c.
+/* A write arrives here from replica/step.c and is later applied by replica/apply.c. See
+ * services/shardhost/README.md for the complete write path.
  *
  * A group commit makes records durable on this host, which does not yet commit them in Raft. This
  * module has no completion callback. notify_durable_replicas in shardhost.c polls

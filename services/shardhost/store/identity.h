@@ -43,17 +43,18 @@ struct identity {
     /* Incremented at every start, beginning at 1, so that peers can detect restarts. */
     uint64_t incarnation;
 
-    /* How long peers may rely on support granted by previous incarnations. This is the largest
-     * raft.election_timeout_min_ms that those incarnations used. */
+    /* How long peers may rely on the store liveness support granted by previous incarnations. This
+     * is the largest raft.election_timeout_min_ms that those incarnations used. */
     uint32_t support_ms;
 
-    /* The store whose cluster this store has promised to join (discovery/), or 0. */
+    /* The ID of the store whose cluster this store committed to join during bootstrap (discovery/),
+     * or 0. */
     uint64_t promised_to;
 
     /* Set once the Raft log has been created. A missing log then indicates data loss. */
     bool log_created;
 
-    /* The store joined its cluster under release 0.5, and has no registry yet. */
+    /* Set if the store joined its cluster under release 0.5 and has no cluster registry yet. */
     bool legacy;
 };
 
@@ -66,8 +67,8 @@ void identity_create_cluster(struct identity *identity, struct nk_prng *prng);
 /* Makes the store a member of an existing cluster. Does not persist the identity. */
 void identity_join_cluster(struct identity *identity, const uint8_t cluster_id[16]);
 
-/* Set `promised_to`, set `log_created` and clear `legacy`, respectively. They do not persist the
- * identity. */
+/* These functions set `promised_to`, set `log_created` and clear `legacy`, respectively. They do
+ * not persist the identity. */
 void identity_promise(struct identity *identity, uint64_t store);
 void identity_mark_log_created(struct identity *identity);
 void identity_clear_legacy(struct identity *identity);

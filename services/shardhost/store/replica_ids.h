@@ -2,11 +2,11 @@
 
 /* Records the highest replica ID that each shard has ever had in this data directory.
  *
- * A new replica must have a higher ID, so that neither a delayed message nor a lost Raft log can
- * recreate a replica that has forgotten its vote. The IDs are therefore stored outside the log, in
- * meta/shardhost. An ID is persisted after the replica's first log record and before its first vote
- * or acknowledgment is sent. A stored ID that is absent from the log thus proves that the log has
- * lost data.
+ * A new replica must have a higher ID, so that neither a delayed message nor the loss of the Raft
+ * log can cause a replica to be recreated without its earlier vote. The IDs are therefore stored
+ * outside the log, in meta/shardhost. An ID is persisted after the replica's first log record and
+ * before its first vote or acknowledgment is sent. A stored ID that is absent from the log thus
+ * proves that the log has lost data.
  *
  * Each value "replica-ids/<number>" covers 1,024 shards, except that the last may cover fewer. The
  * encoding is little-endian:
