@@ -1,10 +1,11 @@
 #pragma once
 
-/* One connection to another shardhost, and the decision to replace it when it stops responding.
+/* Manages one connection to another shardhost, and determines when an unresponsive connection may
+ * be replaced.
  *
- * TCP doubles its retransmission timeout during an outage and stays silent for seconds after the
- * outage has ended, so a new connection recovers sooner than the old one. A new link has a longer
- * timeout than an established one, because its setup takes several round trips.
+ * TCP doubles its retransmission timeout during an outage and may not retransmit for seconds after
+ * the outage has ended, so a new connection recovers sooner than the old one. A new link has a
+ * longer timeout than an established one, because its setup takes several round trips.
  *
  * A zeroed struct is a closed link. Times are in milliseconds on the monotonic clock. All functions
  * must be called on the event loop thread. */
@@ -24,9 +25,9 @@ struct peer_link {
 };
 
 /* Closes the link if it is open, and connects to the shardhost of `store` at `address`. A failure
- * is handled like a peer that does not respond. `expected_setup_ms` is how long the setup should
- * take according to the measured round-trip time. It applies only after the link has worked
- * before. */
+ * to connect is handled like an unresponsive peer. `expected_setup_ms` is how long the setup should
+ * take according to the measured round-trip time. That value is used only if the previous
+ * connection was established. */
 void peer_link_open(struct peer_link *link, const struct nk_net *net, const char *address,
                     uint64_t store, uint64_t expected_setup_ms, uint64_t now_ms);
 void peer_link_close(struct peer_link *link, const struct nk_net *net);

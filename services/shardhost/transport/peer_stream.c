@@ -11,7 +11,7 @@
 #define FRAGMENT_BYTES_MIN ((size_t)(16 * NK_KIB))
 #define FRAGMENT_BYTES_MAX ((size_t)(64 * NK_KIB))
 
-/* A frame of this size is larger than a jumbo frame. */
+/* A frame of this size is larger than an Ethernet jumbo frame, so it spans several packets. */
 #define LARGE_FRAME_BYTES  ((size_t)(10 * NK_KIB))
 
 /* An idle stream requests an acknowledgment at this interval, to measure the round-trip time. */
@@ -25,7 +25,8 @@
 /* The protobuf key of PeerFrame.messages: field 8, length-delimited. */
 #define MESSAGE_KEY        (8 << 3 | 2)
 
-/* An unacknowledged frame. If there are too many, the newest entry stands for several frames. */
+/* An unacknowledged frame. If more than FLIGHTS_MAX frames are in flight, the newest frames are
+ * merged into one entry. */
 struct flight {
     uint64_t number;
     size_t bytes;
@@ -42,7 +43,8 @@ struct peer_stream {
     bool carries_data;
     struct nk_send_window window;
 
-    /* The first `queue_sent` bytes have been sent. That count is 0 unless a message is split. */
+    /* The outgoing messages. The first `queue_sent` bytes have already been sent. `queue_sent` is 0
+     * unless the queue is being sent in fragments. */
     struct nk_buf queue;
     size_t queue_sent;
 
@@ -195,7 +197,7 @@ static void take_fragment(struct peer_stream *stream, struct nk_buf *frame)
     nk_frame_add(frame, &part.base);
     stream->queue_sent += part.fragment.len;
 
-    /* Sent messages are removed only when that frees at least as many bytes as it moves. */
+    /* Compact the queue only when that frees at least as many bytes as it has to move. */
     if (stream->queue_sent >= peer_stream_queued_bytes(stream)) {
         bool valid;
         size_t whole =
@@ -214,8 +216,9 @@ bool peer_stream_take(struct peer_stream *stream, struct nk_buf *frame)
         return false;
     }
 
-    /* A short queue ignores the window, so that votes and replies do not wait for it. Entries
-     * cannot take advantage of this, because they are queued only while the window has space. */
+    /* A short queue is sent regardless of the window, so that votes and replies are not delayed.
+     * Log entries cannot bypass flow control this way, because they are queued only while the
+     * window has space. */
     if (stream->queue_sent == 0 && (queued <= fragment_bytes(stream) || !stream->flow_control)) {
         nk_frame_add_bytes(frame, nk_buf_bytes(&stream->queue));
         nk_buf_clear(&stream->queue);
@@ -259,7 +262,8 @@ uint64_t peer_stream_delay_us(const struct peer_stream *stream, uint64_t now_us)
     return now_us < stream->delay_expiry_us ? stream->delay_us : 0;
 }
 
-/* Updates the delay. It runs only when data is acknowledged, so that a dead link adds no delay. */
+/* Updates the measured queueing delay. This is called only when data is acknowledged, so that a
+ * dead link is not reported as a delayed one. */
 static void measure_delay(struct peer_stream *stream, uint64_t now_us)
 {
     if (stream->congested_since_us != 0) {

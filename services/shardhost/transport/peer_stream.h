@@ -45,24 +45,25 @@ void peer_stream_discard_queue(struct peer_stream *stream);
 /* Returns how many bytes of the send window are neither in flight nor queued. */
 size_t peer_stream_available_window(const struct peer_stream *stream);
 
-/* Returns whether the window is full although it is below its maximum, which means that the network
- * path limits the stream. */
+/* Returns whether the send window is full and smaller than its maximum size, which means that the
+ * network is the bottleneck. */
 bool peer_stream_is_congested(const struct peer_stream *stream);
 
-/* Returns whether the window is full and the path has a queue, so that the bandwidth of the path
- * limits the stream. */
+/* Returns whether the send window is full and queueing delay has been observed, which means that
+ * the stream is limited by network bandwidth. */
 bool peer_stream_is_saturated(const struct peer_stream *stream);
 
-/* Returns how long the stream has recently had a backlog behind a full window while the peer was
- * acknowledging data. The result is 0 on a fast link and at most PEER_STREAM_DELAY_US_MAX. */
+/* peer_stream_delay_us returns the longest recent period during which messages were queued behind a
+ * full send window while the peer was still acknowledging data. The result is 0 on a fast link and
+ * at most PEER_STREAM_DELAY_US_MAX. */
 #define PEER_STREAM_DELAY_US_MAX ((uint64_t)5000000)
 uint64_t peer_stream_delay_us(const struct peer_stream *stream, uint64_t now_us);
 
 /* Returns whether so much data is queued or in flight that a new message might be delayed. */
 bool peer_stream_has_backlog(const struct peer_stream *stream);
 
-/* Returns whether the peer has acknowledged a frame of several packets on the current connection.
- * Until then, the path may be one that drops large packets. */
+/* Returns whether the peer has acknowledged a multi-packet frame on the current connection. Until
+ * then, it is unknown whether the network path drops large packets. */
 bool peer_stream_carries_data(const struct peer_stream *stream);
 
 /* Adds the body of the next frame to `frame` with nk_frame_add. Returns false, and adds nothing, if

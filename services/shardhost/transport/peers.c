@@ -1,4 +1,4 @@
-/* Owns the table of peers. */
+/* Maintains the table of peers. */
 
 #include "services/shardhost/transport/peers_internal.h"
 

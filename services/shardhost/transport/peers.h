@@ -30,8 +30,8 @@
 struct peers;
 
 /* Creates the transport for the current `identity`. `support_ms_last` is how long peers may rely on
- * support granted by previous incarnations, or 0 on the first start. The context is borrowed until
- * peers_close. */
+ * the store liveness support granted by previous incarnations, or 0 on the first start. The context
+ * is borrowed until peers_close. */
 void peers_open(const struct nk_service_context *context, const struct identity *identity,
                 uint32_t support_ms_last, struct peers **out_peers);
 void peers_close(struct peers **peers);
@@ -43,15 +43,15 @@ void peers_set_lineage(struct peers *peers, struct lineage *lineage);
 /* Returns the liveness tracker that the local replicas share. It is valid until peers_close. */
 struct liveness *peers_liveness(const struct peers *peers);
 
-/* Adds `store` as a peer at `bus_address`, or reconnects if its address has changed. While the
- * admitted process of the store still responds at the previous address, the link stays there,
- * because the new address may belong to a clone. */
+/* Adds `store` as a peer at `bus_address`, or reconnects if its address has changed. As long as the
+ * store's admitted process still responds at the previous address, the link is not moved, because
+ * the new address may belong to a clone of the store. */
 void peers_connect(struct peers *peers, uint64_t store, const char *bus_address);
 
 /* Closes the link to a peer. It is not reopened until peers_connect is called again. */
 void peers_disconnect(struct peers *peers, uint64_t store);
 
-/* Enumerate the store IDs of the peers, including those that are disconnected. */
+/* These functions enumerate the store IDs of the peers, including disconnected peers. */
 size_t peers_count(const struct peers *peers);
 uint64_t peers_store_at(const struct peers *peers, size_t position);
 
@@ -116,11 +116,12 @@ struct peers_link {
 bool peers_next_working_link(const struct peers *peers, size_t *position,
                              struct peers_link *out_link);
 
-/* Probes every link now, unless it was probed a moment ago. */
+/* Probes every link immediately, except for links that were probed within the last
+ * PROBE_INTERVAL_MIN_US. */
 void peers_probe_links(struct peers *peers);
 
-/* A reading of a peer's wall clock, in milliseconds since 1970. The peer took it between `sent_us`
- * and `received_us` on the monotonic clock of this host. */
+/* A reading of a peer's wall clock, in milliseconds since the Unix epoch. The peer read its clock
+ * between `sent_us` and `received_us`, which are times on this host's monotonic clock. */
 struct peers_clock_reading {
     uint64_t wall_ms;
     uint64_t sent_us;
@@ -176,9 +177,10 @@ struct peers_event {
  * drain the events with peers_next. */
 bool peers_receive(struct peers *peers, nk_peer link, struct nk_bytes content);
 
-/* Expires support, schedules the heartbeats that are due and reconnects unresponsive links. Call it
- * after processing the received frames. It checks with the network layer whether more frames are
- * waiting. The caller must then drain the events with peers_next. */
+/* Expires store liveness support, schedules the heartbeats that are due and reconnects unresponsive
+ * links. Must be called after the received frames have been processed. The function queries the
+ * network layer for frames that are still waiting. The caller must then drain the events with
+ * peers_next. */
 void peers_tick(struct peers *peers);
 
 /* Returns the time (nk_mono_us) at which peers_tick is next due, or UINT64_MAX. */
@@ -195,8 +197,8 @@ bool peers_next(struct peers *peers, struct peers_event *out_event);
 void peers_send(struct peers *peers, uint32_t shard, const struct raft_message *message,
                 struct peers_time time);
 
-/* Queue a copy of the message for one peer, or for every reachable peer. Delivery is not
- * guaranteed. */
+/* These functions queue a copy of the message for one peer, or for every reachable peer. Delivery
+ * is not guaranteed. */
 void peers_send_membership(struct peers *peers, uint64_t store,
                            const Norikv__Internal__V1__MembershipMessage *message);
 void peers_broadcast_membership(struct peers *peers,
@@ -223,7 +225,7 @@ size_t peers_available_window(const struct peers *peers, uint64_t store);
 /* Returns whether messages to any reachable peer are waiting for a slow network path. */
 bool peers_are_congested(const struct peers *peers);
 
-/* Whether this host sends more than its network can carry. */
+/* Whether this host's outgoing traffic exceeds the capacity of its network. */
 enum peers_saturation {
     PEERS_NOT_SATURATED,
 
@@ -248,10 +250,10 @@ uint64_t peers_take_unadmitted_frames(struct peers *peers);
 
 /* The state of the network between this host and its reachable peers. */
 struct peers_network {
-    /* The round-trip time to the most distant peer, without temporary delays. */
+    /* The round-trip time to the most distant peer, excluding transient delays. */
     uint64_t round_trip_ms;
 
-    /* The bytes that wait for space in a send window. */
+    /* The number of bytes that are waiting for space in a send window. */
     size_t queued_bytes;
 };
 

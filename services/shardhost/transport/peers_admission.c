@@ -9,7 +9,7 @@
 #include "common/cluster/bus.h"
 #include "proto/frame.h"
 
-/* A process that is still not admitted after this time is logged. */
+/* A warning is logged if a peer process has still not been admitted after this time. */
 #define ADMISSION_WARNING_MS 5000
 
 static void track_claimant(struct peers *peers, struct peer *peer, nk_peer link,
@@ -22,8 +22,8 @@ bool peers_admit_frame(struct peers *peers, nk_peer link,
 {
     struct peer *peer = peers_find(peers, frame->from);
     if (peer == NULL || frame->to != peers->store) {
-        /* The bus cannot check the receiver of a frame from 0.5.0, and it does not know which
-         * stores are peers. */
+        /* The bus cannot perform this check, because it cannot read the receiver of a frame from
+         * 0.5.0 and has no list of peer stores. */
         struct nk_frame_identity claimed = *nk_bus_last_identity(peers->bus);
         claimed.sender = nk_process_name_of("shardhost", claimed.sender.node_id, frame->from);
         claimed.receiver = nk_process_name_of("shardhost", "", frame->to);
@@ -47,7 +47,8 @@ bool peers_admit_frame(struct peers *peers, nk_peer link,
         track_claimant(peers, peer, link, &header);
     }
 
-    /* Waiting for admission is not a sign of a slow or broken link. */
+    /* Restart the link timeout, because the time spent waiting for admission does not indicate a
+     * slow or broken link. */
     if (decision.newly_admitted ||
         (decision.outcome == LINEAGE_ACCEPTED && peer->incarnation == 0)) {
         peer->alive_ms = peers_now_ms(peers);
@@ -55,8 +56,10 @@ bool peers_admit_frame(struct peers *peers, nk_peer link,
     return decision.outcome == LINEAGE_ACCEPTED;
 }
 
-/* Sends the admitted process a heartbeat when a new claimant appears. A response proves that both
- * processes are running at the same time, which a delayed frame of a predecessor cannot do. */
+/* Records a frame from a process that is not admitted. When such a process first appears, a
+ * heartbeat is sent to the store's admitted process. A response proves that both processes are
+ * running at the same time, and rules out that the frame was a delayed frame from an earlier
+ * process. */
 static void track_claimant(struct peers *peers, struct peer *peer, nk_peer link,
                            const struct lineage_header *header)
 {

@@ -1,11 +1,13 @@
-/* Opens the links to peers, and replaces a link when it stops responding or its peer moves. */
+/* Opens the links to peers, and replaces a link when it stops responding or the peer's address
+ * changes. */
 
 #include "services/shardhost/transport/peers_internal.h"
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
-/* The process counts as paused if it has not ticked for this many heartbeat intervals. */
+/* The process is considered to have been paused if it has not ticked for this many heartbeat
+ * intervals. */
 #define PAUSE_HEARTBEATS 3
 
 static void use_announced_address(struct peers *peers, struct peer *peer);
@@ -43,7 +45,8 @@ void peers_disconnect(struct peers *peers, uint64_t store)
     }
 }
 
-/* Moves the link to the announced address, unless the admitted process is alive. */
+/* Reconnects to the peer's announced address, unless the peer's admitted process is still alive at
+ * the current address. */
 static void use_announced_address(struct peers *peers, struct peer *peer)
 {
     if (strcmp(peer->address, peer->announced_address) != 0 &&
@@ -103,8 +106,9 @@ static void replace_unresponsive_links(struct peers *peers, struct peer *peer)
 {
     uint64_t now = peers_now_ms(peers);
 
-    /* While the peer's frames keep arriving, the latency may have just risen, and a new link would
-     * take much longer than the late acknowledgment. */
+    /* Double the timeout while the peer's frames keep arriving. The latency may simply have
+     * increased, and setting up a new link would take much longer than waiting for the late
+     * acknowledgment. */
     uint64_t timeout_ms =
         peers_link_timeout_ms(peers, peer) * (peers_is_reachable(peers, peer->store) ? 2 : 1);
     if (now - peer->alive_ms >= timeout_ms) {
@@ -135,8 +139,8 @@ static void select_address(struct peers *peers, struct peer *peer)
 
 void peers_record_acknowledgment_gap(const struct peers *peers, struct peer *peer)
 {
-    /* A late frame of a disconnected peer must not count, because only timely frames clear the
-     * condition, and the peer will not send any. */
+    /* Ignore late frames from a disconnected peer. Only timely frames clear the slow condition, and
+     * a disconnected peer sends no more frames, so the condition would never be cleared. */
     if (peer->address[0] == '\0') {
         return;
     }

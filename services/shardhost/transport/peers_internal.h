@@ -26,11 +26,13 @@ struct claimant {
     bool logged;
 };
 
-/* The second connection to a peer, on which copies of heartbeats bypass a backlog. */
+/* A second connection to a peer. Copies of heartbeats are sent over it, so that they are not
+ * delayed by a backlog on the main connection. */
 struct express {
     struct peer_link link;
 
-    /* When the oldest unacknowledged copy was sent, or 0 if there is none. */
+    /* When the oldest unacknowledged heartbeat was sent on this connection, or 0 if no heartbeat is
+     * unacknowledged. */
     uint64_t waiting_since_ms;
 
     /* The latest heartbeat in the stream, whether it was queued in this event loop iteration, and
@@ -64,8 +66,9 @@ struct peer {
     /* Set if a frame must be sent in this event loop iteration, even if it has no body. */
     bool frame_due;
 
-    /* A frame of the stream that the transport had no space for. It is sent before any other,
-     * because a value whose fragments are dropped on every attempt would never arrive. */
+    /* A frame that could not be sent because the transport's buffer was full. It is retried before
+     * any other frame rather than dropped, because a large value would never arrive if one of its
+     * fragments were dropped on every attempt. */
     struct nk_buf blocked_frame;
 
     /* Set if the peer has requested an acknowledgment that has not been sent. */
@@ -87,14 +90,14 @@ struct peer {
     /* Active while the peer's acknowledgments are slow. */
     struct condition slow;
 
-    /* Whether that incarnation has replied to a heartbeat. */
+    /* Whether the peer's current incarnation has replied to a heartbeat. */
     bool replied;
 
     /* The time and the stream of the last probe that was sent to the peer. */
     uint64_t probe_sent_us;
     uint64_t probe_stream;
 
-    /* When the last probe started that this incarnation of the peer has completed, or 0. */
+    /* The start time of the last probe that the peer's current incarnation has completed, or 0. */
     uint64_t probed_us;
     struct peers_clock_reading clock_reading;
 };
@@ -148,7 +151,7 @@ struct peers {
     /* The link on which that frame arrived. */
     nk_peer frame_link;
 
-    /* The number of its messages that have been consumed. */
+    /* The number of messages in `frame` that have been consumed. */
     size_t frame_taken;
     struct nk_arena arena;
 
@@ -174,7 +177,8 @@ bool peers_process_is_alive(const struct peers *peers, const struct peer *peer);
 /* Returns how long an established link may go without a response. */
 uint64_t peers_link_timeout_ms(const struct peers *peers, const struct peer *peer);
 
-/* Returns the time by which timeouts are extended for the peer's round-trip time. */
+/* Returns the amount by which timeouts for this peer are extended to account for its round-trip
+ * time. */
 uint64_t peers_allowance_ms(const struct peers *peers, const struct peer *peer);
 
 /* ---- peers_connect.c ---- */
@@ -187,8 +191,8 @@ void peers_check_links(struct peers *peers);
 void peers_compensate_for_pause(struct peers *peers, uint64_t now);
 
 /* Records the time since the peer's last acknowledgment. Heartbeats are sent at fixed intervals, so
- * a gap means that frames were delayed or lost. Neither a constant latency nor a backlog that keeps
- * moving causes a gap. */
+ * a long gap means that frames were delayed or lost. A high but constant latency does not cause a
+ * gap, and neither does a backlog that is being drained steadily. */
 void peers_record_acknowledgment_gap(const struct peers *peers, struct peer *peer);
 
 /* ---- peers_admission.c ---- */
@@ -197,8 +201,9 @@ void peers_record_acknowledgment_gap(const struct peers *peers, struct peer *pee
 bool peers_admit_frame(struct peers *peers, nk_peer link,
                        const Norikv__Internal__V1__PeerFrame *frame);
 
-/* Notifies the claimant if the admitted process has responded to a heartbeat that was sent after
- * the claimant appeared. A lost notification is repeated after the claimant's next frame. */
+/* Notifies an unadmitted process (struct claimant) that it is a duplicate, if the store's admitted
+ * process has responded to a heartbeat that was sent after the unadmitted process appeared. If the
+ * notification is lost, it is repeated after the duplicate's next frame. */
 void peers_reject_duplicate(struct peers *peers, struct peer *peer);
 
 /* Adds the lineage header to an outgoing frame. */
@@ -206,7 +211,7 @@ void peers_append_lineage(struct nk_buf *frame, const struct lineage_header *hea
 
 /* ---- peers_send.c ---- */
 
-/* Queue a copy of a message in the peer's stream. */
+/* These functions queue a copy of a message in the peer's stream. */
 void peers_queue_message(struct peers *peers, struct peer *peer,
                          Norikv__Internal__V1__PeerMessage *message);
 void peers_queue_liveness(struct peers *peers, const struct liveness_message *message);

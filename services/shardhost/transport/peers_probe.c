@@ -25,7 +25,8 @@ void peers_probe_if_due(struct peers *peers, struct peer *peer)
     send_probe_if_due(peers, peer, PROBE_INTERVAL_US);
 }
 
-/* Sends a probe if the last one is older than `interval_us`, or was lost with its stream. */
+/* Sends a probe if the last probe is older than `interval_us`, or was lost when the stream was
+ * reset. */
 static void send_probe_if_due(struct peers *peers, struct peer *peer, uint64_t interval_us)
 {
     uint64_t now_us = nk_mono_us(&peers->env->clock);

@@ -254,7 +254,8 @@ static void receive_heartbeat(struct peers *peers, uint64_t from,
 {
     struct peer *peer = peers_find(peers, from);
 
-    /* Only the stream carries the state, so that an older state never replaces a newer one. */
+    /* Ignore the host state in express heartbeats. They can overtake the ordered stream, so an
+     * older state could otherwise replace a newer one. */
     if (!peers->frame->express) {
         peers->penalty_changes += peer->state.penalty != message->penalty;
         peer->state = (struct peers_state){message->disk_state,
@@ -298,7 +299,8 @@ static void receive_heartbeat_reply(struct peers *peers, uint64_t from,
         return;
     }
     if (!peer->replied) {
-        /* The earlier gaps were caused by the peer's downtime and by the setup of the links. */
+        /* Clear the slow condition at the first reply, because any earlier delays were caused by
+         * the peer's downtime and by connection setup. */
         peer->replied = true;
         peer->slow = (struct condition){0};
     }

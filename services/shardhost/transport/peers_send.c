@@ -5,7 +5,7 @@
 #include "common/base/injected_bug.h"
 #include "proto/frame.h"
 
-/* A queue that reaches this size is discarded, and its messages count as lost. */
+/* A queue that reaches this size is discarded, and its messages are treated as lost. */
 #define QUEUE_BYTES_MAX NK_FRAME_BYTES_MAX
 
 static void send_heartbeat(struct peers *peers, struct peer *peer,
@@ -83,7 +83,8 @@ void peers_queue_liveness(struct peers *peers, const struct liveness_message *me
     case LIVENESS_MESSAGE_HEARTBEAT:
         send_heartbeat(peers, peer, &message->u.heartbeat, false);
 
-        /* If the window is full, an empty frame still reveals a loss to the peer. */
+        /* Send a frame even if the window is full, because the number of an empty frame still lets
+         * the peer detect a loss. */
         peer->frame_due = true;
         express->replies_late =
             liveness_received_support(peers->liveness, peer->store).ordered_heartbeat <
@@ -180,10 +181,12 @@ static void flush_stream(struct peers *peers, struct peer *peer)
     }
 }
 
-/* Sends a copy of a new heartbeat, or an acknowledgment, if the stream might delay it.
+/* Sends a copy of a new heartbeat, or an acknowledgment, over the express link if the ordered
+ * stream might delay it.
  *
- * Nothing bypasses a link that has not been shown to carry data. Otherwise, the leaders on this
- * host would keep their followers while no entry can reach them. */
+ * The express link is not used until the main link has been shown to carry large frames. Otherwise,
+ * heartbeats would prevent followers from electing a new leader even though the leaders on this
+ * host cannot replicate entries to them. */
 static void flush_express(struct peers *peers, struct peer *peer)
 {
     struct express *express = &peer->express;
@@ -234,7 +237,8 @@ static void seal_frame(struct peers *peers, struct peer *peer, const struct live
     part->received = header->received;
     part->adaptive = true;
 
-    /* A fenced store sends only its lineage. Version 0.5 ignores a frame without an incarnation. */
+    /* A fenced store sends only its lineage header. The incarnation is cleared so that version 0.5,
+     * which does not read that header, ignores the frame. */
     struct lineage_header lineage = lineage_send(peers->lineage, peer->store, peers_now_ms(peers));
     if (lineage.fenced) {
         nk_buf_clear(frame);
@@ -246,8 +250,8 @@ static void seal_frame(struct peers *peers, struct peer *peer, const struct live
     nk_frame_seal(frame, NK_FRAME_PEER);
 }
 
-/* Sends a frame and empties its buffer. Returns false, and keeps the frame, if the transport is
- * full. Any other failure counts as a loss. */
+/* Sends a frame and empties its buffer. Returns false, and keeps the frame, if the transport's
+ * buffer is full. After any other failure, the frame is treated as lost. */
 static bool transmit(struct peers *peers, nk_peer link, struct nk_buf *frame)
 {
     const struct nk_net *net = &peers->env->net;

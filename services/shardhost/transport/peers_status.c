@@ -1,10 +1,12 @@
-/* Provides the state that peers report about themselves, and the state of the network to them. */
+/* Provides access to the state that peers report about themselves, and to the state of the links to
+ * them. */
 
 #include "services/shardhost/transport/peers_internal.h"
 
-/* A counter grows while the links are saturated, and otherwise shrinks SATURATION_DECAY times as
- * fast. The host is saturated from when the counter reaches the limit until it returns to 0. Bursts
- * that leave the links idle for a fifth of the time therefore never count. */
+/* Saturation is tracked with a counter that grows while the links are saturated, and otherwise
+ * shrinks SATURATION_DECAY times as fast. The host is considered saturated from when the counter
+ * reaches the limit until it returns to 0. Bursty traffic that leaves the links idle for a fifth of
+ * the time is therefore never reported as saturation. */
 #define SATURATION_LIMIT_MS 5000
 #define SATURATION_DECAY    4
 
@@ -113,7 +115,8 @@ struct peers_network peers_measure_network(const struct peers *peers)
 
 /* ---- Saturation ---- */
 
-/* A single slow peer does not count, because a quorum does not need it. */
+/* Returns whether the links to all reachable peers are saturated. A single slow peer is not
+ * sufficient, because a quorum can be formed without that peer. */
 static bool all_links_saturated(const struct peers *peers)
 {
     bool any = false;

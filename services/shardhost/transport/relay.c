@@ -5,8 +5,9 @@
 #include "common/base/list.h"
 #include "proto/frame.h"
 
-/* The transport does not report closed connections. A client sends several frames per second until
- * the destination responds, and one every few seconds after that. */
+/* Tunnels are closed after an idle timeout, because the transport does not report closed
+ * connections. A client sends several frames per second until the destination responds, and one
+ * every few seconds after that. */
 #define CONNECTING_IDLE_US  (2 * NK_US_PER_SEC)
 #define ESTABLISHED_IDLE_US (30 * NK_US_PER_SEC)
 
@@ -89,7 +90,8 @@ static struct tunnel *open_tunnel(struct relay *relay, nk_peer client, const sha
     const struct nk_cluster_member *member = nk_cluster_member(
         nk_gossip_client_cluster(relay->member), batch->destination_node, batch->destination_role);
 
-    /* Standby links must leave tunnels for the clients that need one now. */
+    /* Standby links may use only half of the tunnels, so that the other half remains available to
+     * clients that need a relay now. */
     size_t limit = batch->probe != 0 ? RELAY_TUNNELS_MAX / 2 : RELAY_TUNNELS_MAX;
     nk_peer destination;
     if (member == NULL || relay->tunnel_count >= limit ||
@@ -121,7 +123,7 @@ void relay_forward_requests(struct relay *relay, nk_peer client, const shard_req
         tunnel = open_tunnel(relay, client, batch);
     }
 
-    /* Removing the destination limits every path to one relay. */
+    /* Clear the destination, so that a batch passes through at most one relay. */
     shard_requests forwarded = *batch;
     forwarded.destination_node = (char *)protobuf_c_empty_string;
     forwarded.destination_role = (char *)protobuf_c_empty_string;

@@ -1,5 +1,5 @@
-/* Write path (services/shardhost/README.md): replica/apply.c -> this file -> the gateway.
- * replies_flush sends the queued responses at the end of the tick. */
+/* This is the last step of the write path (services/shardhost/README.md). replica/apply.c queues
+ * the responses here, and replies_flush sends them to the gateways at the end of the tick. */
 
 #include "services/shardhost/transport/replies.h"
 
@@ -114,8 +114,8 @@ void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
     size_t bytes = REPLY_OVERHEAD_BYTES + reply->response.len + strlen(reply->message);
     size_t bytes_max = outbox->has_send_window ? NK_FRAME_WINDOW_FRAME_BYTES : NK_FRAME_BYTES_SOFT;
 
-    /* Health reports must not wait behind values, so they are queued only if they need
-     * fragments. */
+    /* Health reports must not be delayed behind large values, so replies to internal requests are
+     * added to the backlog only if they have to be fragmented. */
     size_t small_bytes = caller.is_client ? NK_FRAME_WINDOW_SMALL_BYTES : bytes_max;
     if (outbox->has_send_window && reply->response.len > small_bytes) {
         queue_reply(replies, outbox, reply);

@@ -20,9 +20,9 @@ struct caller {
     bool is_client;
 };
 
-/* Large replies to a remote gateway wait for a send window (frame_window.h), and small replies
- * overtake them. If the backlog exceeds this size, it is dropped, and the gateway detects a gap in
- * the frame numbers. */
+/* Large replies to a remote gateway are queued until the send window has space (frame_window.h),
+ * while small replies bypass the queue. If the queue exceeds this size, it is dropped, and the
+ * gateway detects a gap in the frame numbers. */
 #define REPLIES_BACKLOG_BYTES_MAX ((size_t)(256 * NK_MIB))
 
 struct replies;
@@ -35,8 +35,8 @@ void replies_close(struct replies **replies);
 void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
                  const char *message, const ProtobufCMessage *response);
 
-/* Discards the reply to a canceled request if it still waits for the send window, so that it does
- * not delay the replies behind it. */
+/* Discards the reply to a canceled request if the reply is still waiting for the send window, so
+ * that it does not delay later replies. */
 void replies_cancel(struct replies *replies, struct caller caller);
 
 /* Returns how many client requests have received NK_BUSY since the process started. */
