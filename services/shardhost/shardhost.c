@@ -59,7 +59,8 @@
 #define TABLES_ON_DISK      64
 #define MEMTABLES_ON_DISK   16
 
-/* Tables may use half of the file descriptors, or fewer if other uses need the rest. */
+/* Open tables may use up to half of the file descriptors. The limit is lower if the remaining
+ * descriptors would not cover the reservations below. */
 #define TABLE_FILES_DIVISOR 2
 
 /* The descriptors reserved for the bus, the metadata, the log and reads. */
@@ -104,8 +105,9 @@ static void shardhost_deinit(void **ctx);
 
 /* ---- The tick ---- */
 
-/* Makes every replica of a fenced store report that it does not lead. A sole voter remains the Raft
- * leader without any peer, so no other event would cause this. */
+/* Ticks every replica of a fenced store, so that each replica reports that it is no longer the
+ * leader. A sole voter remains the Raft leader without contact with any peer, so no other event
+ * would trigger that report. */
 static void withdraw_leaders(struct host *host)
 {
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
@@ -173,8 +175,9 @@ static bool notify_durable_replicas(struct host *host)
     return notified;
 }
 
-/* Estimates the effect of pending flushes and compactions on free space. They write their output
- * before the log segments and tables that it replaces are deleted. */
+/* Estimates the effect of pending flushes and compactions on free space. They temporarily need
+ * extra space, because their output is written before the log segments and tables that it replaces
+ * are deleted. */
 static void estimate_space(struct host *host)
 {
     struct lsm_space space = lsm_engine_space(host->engine);
@@ -285,7 +288,8 @@ struct module {
     /* Does the work that is due, and returns the deadline for the next tick. */
     uint64_t (*tick)(struct host *host);
 
-    /* Returns a deadline that other modules can move. It is called after all ticks. */
+    /* Returns the module's next deadline. It is called after all modules have been ticked, so it
+     * must be used for deadlines that another module's tick can change. */
     uint64_t (*deadline)(const struct host *host);
 
     /* Releases the state. No job is running, and the shared services are still open. */

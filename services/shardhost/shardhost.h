@@ -25,7 +25,8 @@ struct shardhost_replica {
     /* Whether gets of expired keys are waiting for a CLOCK command. */
     bool awaits_clock;
 
-    /* How much longer the leader keeps an incomplete move alive without a new request. */
+    /* The time remaining until the leader abandons an incomplete replica move, unless the move
+     * request is repeated. */
     uint64_t move_wait_us;
 
     /* Two replicas with the same `applied` and `digest_first` must have the same `digest`. */
