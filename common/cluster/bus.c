@@ -78,13 +78,12 @@ static const struct {
     [NK_BUS_WRONG_RECEIVER] = {"wrong_receiver", NK_LOG_WARN,
                                "rejected peer: frame is addressed to another process"},
     [NK_BUS_WRONG_SENDER] = {"wrong_sender", NK_LOG_WARN,
-                             "rejected peer: another process responded at this address"},
+                             "rejected peer: unexpected process at this address"},
     [NK_BUS_NO_IDENTITY] = {"no_identity", NK_LOG_WARN,
                             "rejected peer: frame has no identity; upgrade the sender"},
     [NK_BUS_NOT_JOINED] = {"not_joined", NK_LOG_INFO,
                            "dropped frame: sender or receiver has not joined a cluster yet"},
-    [NK_BUS_UNKNOWN_STORE] = {"unknown_store", NK_LOG_INFO,
-                              "dropped frame: sending store is not known yet"},
+    [NK_BUS_UNKNOWN_STORE] = {"unknown_store", NK_LOG_INFO, "dropped frame from an unknown store"},
     [NK_BUS_STALE_INCARNATION] = {"stale_incarnation", NK_LOG_INFO,
                                   "dropped frame: addressed to an earlier incarnation"},
 };
@@ -215,7 +214,7 @@ static bool should_log(struct nk_bus *bus, enum nk_bus_rejection rejection,
     bus->logged[bus->logged_count++] = hash;
     if (bus->logged_count == NK_BUS_LOGGED_MAX) {
         bus->log_resume_us = now_us + LOG_WINDOW_US;
-        nk_log_warn(&bus->env.log, target, "too many rejected peers; pausing these log messages",
+        nk_log_warn(&bus->env.log, target, "too many rejected peers; suppressing further messages",
                     NK_LOG_NUMBER("pause_s", LOG_WINDOW_US / NK_US_PER_SEC));
     }
     return true;

@@ -441,8 +441,7 @@ static const struct config_key keys[] = {
      .default_text = "",
      .min = 1,
      .max = NK_PATH_BYTES_MAX / 2,
-     .help =
-         "File containing the token of the administrator root. If empty, that user does not exist"},
+     .help = "File containing the token for the root user. If empty, that user does not exist"},
     {.name = "auth.metrics_token_file",
      .type = CONFIG_PATH,
      FIELD(auth.metrics_token_file),
@@ -481,8 +480,8 @@ static const struct config_key keys[] = {
      FIELD(backup.rate_limit_bytes_per_s),
      .default_text = "0",
      .max = BYTES_MAX,
-     .help = "Maximum rate at which backups and verifications access the target. With 0, only "
-             "client latency limits them"},
+     .help = "Maximum rate at which backups and verifications access the target. If 0, they are "
+             "throttled only when client latency rises"},
     {.name = "backup.await_restore",
      .type = CONFIG_BOOL,
      FIELD(backup.await_restore),
@@ -535,10 +534,12 @@ static const struct config_key keys[] = {
 };
 
 static_assert(NK_COUNT_OF(keys) <= CONFIG_KEYS_MAX, "increase CONFIG_KEYS_MAX");
-static_assert(NK_CONFIG_LOG_ERROR == NK_COUNT_OF(level_choices) - 2, "choices must match the enum");
-static_assert(NK_CONFIG_LOG_TEXT == NK_COUNT_OF(format_choices) - 2, "choices must match the enum");
+static_assert(NK_CONFIG_LOG_ERROR == NK_COUNT_OF(level_choices) - 2,
+              "each enum value needs a name");
+static_assert(NK_CONFIG_LOG_TEXT == NK_COUNT_OF(format_choices) - 2,
+              "each enum value needs a name");
 static_assert(NK_CONFIG_COMPRESSION_ZSTD == NK_COUNT_OF(compression_choices) - 2,
-              "choices must match the enum");
+              "each enum value needs a name");
 
 size_t config_key_count(void)
 {

@@ -357,7 +357,7 @@ void config_value_expected(const struct config_key *key, struct nk_text *out)
         add_range(out, "", key->min, key->max, " characters of A-Z, a-z, 0-9, dot, _ and -");
         break;
     case CONFIG_PATH:
-        add_range(out, "a path of ", key->min, key->max,
+        add_range(out, "a path, ", key->min, key->max,
                   " bytes of UTF-8 without control characters");
         break;
     case CONFIG_ADDRESS:

@@ -185,7 +185,7 @@ static void end_period(struct nk_audit *audit)
         }
     }
     if (finished->omitted > 0) {
-        nk_log_warn(&audit->log, target, "too many rejections; omitted audit events",
+        nk_log_warn(&audit->log, target, "audit rate limit exceeded; dropped events",
                     NK_LOG_NUMBER("count", finished->omitted));
     }
     finished->count = 0;

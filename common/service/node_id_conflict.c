@@ -27,10 +27,11 @@ enum nk_err nk_node_id_conflict_check(const struct nk_service_context *context,
     if (!rejected) {
         return NK_OK;
     }
-    nk_text_printf(reason,
-                   "this data directory was rejected because a live node had the node_id %s; "
-                   "start with an empty data directory, and change node_id unless that node "
-                   "has been permanently lost",
-                   node_id);
+    nk_text_printf(
+        reason,
+        "this data directory was rejected because a live node already used the node_id %s; "
+        "start with an empty data directory, and change node_id unless that node "
+        "has been permanently lost",
+        node_id);
     return NK_CONFLICT;
 }

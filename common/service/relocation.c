@@ -59,7 +59,7 @@ void nk_relocation_check(const struct nk_service_context *context, const char *k
         err = meta->ops->put(meta->ctx, nk_bytes_of_string(key), nk_buf_bytes(&current));
     }
     if (err != NK_OK) {
-        nk_log_warn(&context->env->log, "relocation", "failed to record the seeds",
+        nk_log_warn(&context->env->log, "relocation", "failed to save the seed list",
                     NK_LOG_TEXT("err", nk_err_name(err)));
     }
     nk_buf_deinit(&previous);

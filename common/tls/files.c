@@ -207,7 +207,7 @@ void nk_tls_refresh(struct nk_tls *tls)
     tls->failures = reload_files(tls, &reason) == NK_OK ? 0 : tls->failures + 1;
     if (tls->failures == FAILURE_THRESHOLD) {
         nk_log_error(&tls->options.log, "tls",
-                     "failed to reload the TLS files; using the previous ones",
+                     "failed to reload TLS files; keeping the current certificate",
                      NK_LOG_TEXT("reason", line));
     } else if (tls->files->plain.number != number) {
         nk_log_info(&tls->options.log, "tls", "reloaded the TLS files",

@@ -107,10 +107,10 @@ static enum nk_err find_or_add_job(struct request *request, Norikv__V1__Operatio
                 same = record->jobs[i]->restore != NULL &&
                        message_equal(&record->jobs[i]->restore->base, &job_template->restore->base);
             }
-            return same
-                       ? NK_OK
-                       : reject_request(request, NK_INVALID,
-                                        "idempotency_key was used before with a different request");
+            return same ? NK_OK
+                        : reject_request(
+                              request, NK_INVALID,
+                              "idempotency_key was already used with a different request");
         }
     }
     if (kind == KIND(BACKUP) &&
@@ -819,7 +819,7 @@ static enum nk_err accept_request(struct admin *admin, nk_peer from,
     struct nk_bytes bytes = nk_bytes_of(request->request.data, request->request.len);
     if (!admin->identity.known || (request->op == SHARD_OP(ADMIN) && !admin->active)) {
         *out_text = admin->identity.known
-                        ? "this admin process is not the active one; a failover may be in progress"
+                        ? "this admin process is not active; a failover may be in progress"
                         : "the admin process has not joined a cluster yet";
         return NK_UNAVAILABLE;
     }

@@ -507,7 +507,7 @@ static enum nk_err gateway_fault(void *role, struct nk_text *reason)
     uint32_t configured_shards = gateway->context.config->cluster.total_shards;
     if (cluster_shards != 0 && cluster_shards != configured_shards) {
         nk_text_printf(reason,
-                       "cluster.total_shards: the cluster has %u shards, the configuration says %u",
+                       "cluster.total_shards: the cluster has %u shards, but %u are configured",
                        cluster_shards, configured_shards);
         return NK_CONFLICT;
     }

@@ -112,8 +112,8 @@ static void exit_if_calls_hang(const struct process *process, enum nk_err err)
     if (count == 0) {
         return;
     }
-    nk_log_warn(&process->env.log, process->base.role, "exiting without waiting for hung calls",
-                NK_LOG_NUMBER("calls", count));
+    nk_log_warn(&process->env.log, process->base.role,
+                "exiting with blocking calls still in progress", NK_LOG_NUMBER("calls", count));
     if (process->run_file) {
         program_run_file_remove(&process->env.fs, process->base.role);
     }

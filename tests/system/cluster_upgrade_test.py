@@ -243,7 +243,7 @@ class RollingUpgrade(unittest.TestCase):
             for node in cluster.nodes:
                 for name, code in expected.items():
                     self.assertIn(status(node, name), (code, 503, 504), name)
-            return any("users moved to their own key" in node.log_tail(1000)
+            return any("migrated the user list to a separate key" in node.log_tail(1000)
                        for node in cluster.nodes)
 
         replace_user("anonymous", "permanent")

@@ -121,7 +121,7 @@ class Replacement(unittest.TestCase):
         cluster.wipe(node)
         (node.directory / "unmounted").rename(node.data_dir)
         self.assertEqual(node.start(wait=False).wait_for_exit(), 78)
-        deletions = log_fields(node, "deleting replicas that their groups no longer list")
+        deletions = log_fields(node, "deleting replicas that were removed from their groups")
         self.assertEqual(sum(fields["shards"] for fields in deletions), cluster.shards + 1)
         harness.wait_for(lambda: {each["id"]: each["role"] for each in
                                   cluster.ctl("nodes")[1]["nodes"]}.get(node.node_id) == "failed",

@@ -273,8 +273,8 @@ telemetry: {{prometheus: {{enabled: false}}, otlp: {{enabled: false}}}}
         first = self.start("first", 7001, "unshare", "--net", "sh", "-c",
                            'ip link set lo up; exec "$@"', "sh")
         second = self.start("second", 7002, "nsenter", "--net", f"--target={first.process.pid}")
-        self.assertEqual(first.http_address(), "0.0.0.0:8080")
-        self.assertNotEqual(second.http_address(), "0.0.0.0:8080")
+        self.assertEqual(first.http_address(), "127.0.0.1:8080")
+        self.assertNotEqual(second.http_address(), "127.0.0.1:8080")
         self.assertIn("http_addr is not set", second.log_path.read_text("utf-8"))
         self.assertEqual(second.stop(), 0)
         self.assertEqual(first.stop(), 0)

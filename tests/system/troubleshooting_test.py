@@ -173,7 +173,7 @@ class Symptoms(unittest.TestCase):
         isolated.flags += ("--seed-nodes", f"127.0.0.1:{isolated.rpc_port}")
         isolated.start(wait=False)
         self.expect_reported(isolated,
-                             "missing: another store, because this node is its own only seed")
+                             "missing: another store, because this node is the only seed")
 
     def test_seed_name_resolves_to_several_nodes(self):
         """The seed name resolves to several nodes, as it does in Kubernetes."""

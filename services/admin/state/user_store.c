@@ -139,7 +139,7 @@ static void advance_migration(struct user_store *store, uint32_t cluster_version
         store->step = MIGRATION_READING_KEY;
     } else {
         if (store->step == MIGRATION_COMMITTING && state->users_moved) {
-            nk_log_info(&admin->env->log, "admin.users", "users moved to their own key",
+            nk_log_info(&admin->env->log, "admin.users", "migrated the user list to a separate key",
                         NK_LOG_TEXT("key", NK_USERS_KEY));
         }
         store->step = MIGRATION_IDLE;

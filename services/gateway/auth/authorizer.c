@@ -305,9 +305,10 @@ static enum nk_err authenticate_and_authorize(struct gateway_authorizer *authori
         }
         if (err != NK_NOT_FOUND) {
             return deny_access(authorizer, check, NK_UNAUTHENTICATED,
-                               err == NK_EXPIRED ? "the secret proof has expired; check that the "
-                                                   "clocks differ by less than 5 minutes"
-                                                 : "the cluster secret does not match",
+                               err == NK_EXPIRED
+                                   ? "the cluster secret token has expired; check that the "
+                                     "clocks differ by less than 5 minutes"
+                                   : "the cluster secret does not match",
                                text);
         }
     }

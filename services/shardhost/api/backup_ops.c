@@ -239,11 +239,11 @@ static const char *error_message(enum nk_err err)
 {
     switch (err) {
     case NK_NO_SPACE:
-        return "its disk is nearly full, and a checkpoint would pin obsolete tables";
+        return "the node's disk is nearly full, and a checkpoint would pin obsolete tables";
     case NK_NOT_FOUND:
-        return "it has no healthy replica, or the checkpoint was released";
+        return "the node has no healthy replica, or the checkpoint was released";
     case NK_WOULD_BLOCK:
-        return "its tables have not been flushed up to the requested index yet";
+        return "the replica has not been flushed up to the requested index yet";
     default:
         return nk_err_name(err);
     }

@@ -125,7 +125,7 @@ static void evacuate_leaders(struct host *host, uint64_t now_us)
     if (count > 0) {
         nk_counter_add(&host->metrics.leader_evacuations, count);
         nk_log_warn(
-            &host->env->log, "shardhost", "transferring leaders to other nodes",
+            &host->env->log, "shardhost", "transferring leadership to other nodes",
             NK_LOG_NUMBER("shards", count),
             NK_LOG_NUMBER("disk_full", condition_is_active(&host->disk.fullness)),
             NK_LOG_NUMBER("log_stalled", condition_is_active(&host->disk.unwritable_log)),

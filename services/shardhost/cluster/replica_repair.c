@@ -374,7 +374,7 @@ static bool move_vote_off_corrupt_replica(struct replica *replica)
         successor = !entry->voter && entry->caught_up ? entry->store : successor;
     }
     if (successor != 0) {
-        move_sole_vote(replica, successor, "moving the sole vote away from a corrupt replica");
+        move_sole_vote(replica, successor, "replacing a corrupt sole voter");
     }
     return current.count > 1;
 }
@@ -407,7 +407,7 @@ static bool restore_sole_vote(struct replica *replica, const struct placement_pl
     if (successor->caught_up && !raft_needs_snapshot(replica->raft, id) &&
         leader_balance_is_eligible(host, successor->store)) {
         move_sole_vote(replica, successor->store,
-                       "moving the sole vote back to the node that votes in the system shard");
+                       "making the voter of the system shard the sole voter again");
     }
     return true;
 }

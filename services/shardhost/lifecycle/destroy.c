@@ -146,7 +146,7 @@ void destroy_log_summary(struct host *host)
 {
     if (host->destroy->unlogged_count > 0) {
         nk_log_info(&host->env->log, "shardhost",
-                    "deleting replicas that their groups no longer list",
+                    "deleting replicas that were removed from their groups",
                     NK_LOG_NUMBER("shards", host->destroy->unlogged_count));
         host->destroy->unlogged_count = 0;
     }

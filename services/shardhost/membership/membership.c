@@ -89,7 +89,7 @@ static void announce_store_changes(const struct membership *membership,
     static const char *const messages[] = {
         [NK_STORE_ACTIVE] = "store joined the cluster",
         [NK_STORE_DECOMMISSIONING] = "store is being decommissioned",
-        [NK_STORE_REPLACED] = "store was replaced by another store of its node",
+        [NK_STORE_REPLACED] = "store was replaced by a newer store on the same node",
         [NK_STORE_REMOVED] = "store was removed from the cluster",
     };
     for (size_t i = 0; i < next->store_count; i++) {

@@ -312,7 +312,7 @@ static void respond_to_write(const struct request *request, const struct kv_resu
         break;
     case NK_INVALID:
         (void)snprintf(message, sizeof message,
-                       "idempotency_key was used before with a different request");
+                       "idempotency_key was already used with a different request");
         break;
     case NK_RESTORING:
         (void)snprintf(message, sizeof message, SHARD_RESTORING_TEXT);

@@ -226,7 +226,7 @@ static const char *exceeded_limit(const struct connection *connection, size_t co
     return nk_endpoint_is_localhost(&connection->peer) ? NULL
            : host->base.count > count_max / 2 ? "the host uses more than half of all connections"
            : host->without_calls_count > CONNECTIONS_WITHOUT_CALLS_MAX
-               ? "the host has too many connections without a call"
+               ? "this host has too many connections without a call"
                : NULL;
 }
 

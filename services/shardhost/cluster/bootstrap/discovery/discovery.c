@@ -262,7 +262,7 @@ static void explain_seeds(const struct discovery_store *stores, size_t count, ui
     if (store == NULL) {
         nk_text_add(out, tree_size(stores, count, root) > 1
                              ? "none, the cluster is bootstrapping"
-                             : "another store, because this node is its own only seed");
+                             : "another store, because this node is the only seed");
         return;
     }
     if (!store->seeds_known) {
