@@ -27,7 +27,7 @@ def check_links(tree):
     for file in tree.files:
         if file.endswith(".md"):
             text = _without_code(tree.read(file))
-            for target in re.findall(r"\]\(([^)\s]+)\)", text):
+            for target in re.findall(r'(?:\]\(|\bsrc(?:set)?=")([^)"\s]+)[)"]', text):
                 if not re.match(r"\w+:", target) and not _link_is_valid(tree, file, target):
                     problems.append(f"{file}: broken link {target}")
     return problems
