@@ -2,6 +2,7 @@
 maintenance commands. ctl_test.py covers the remaining commands."""
 
 import base64
+import concurrent.futures
 import io
 import json
 import os
@@ -10,6 +11,8 @@ import socket
 import subprocess
 import tarfile
 import unittest
+
+import grpc
 
 from support import harness
 from support.keys import Keys, bearer, settings
@@ -224,6 +227,39 @@ class Failover(CliTest):
                                             ctl(addresses, "status")[1]) ==
                          [("n0", "down"), ("n1", "up"), ("n2", "up")], "status to show the states")
         self.assertEqual(ctl_json(addresses, "nodes")["nodes"][0]["state"], "down")
+
+    def start_failing_gateway(self, code):
+        """Starts a gRPC server that fails the first call with `code` and denies all further calls.
+        Returns a list that contains its address twice, and the list of received requests."""
+        requests = []
+
+        def fail(request, context):
+            requests.append(request)
+            context.abort(code if len(requests) == 1 else grpc.StatusCode.PERMISSION_DENIED, "no")
+
+        class Handler(grpc.GenericRpcHandler):
+            def service(self, handler_call_details):
+                return grpc.unary_unary_rpc_method_handler(fail)
+        server = grpc.server(concurrent.futures.ThreadPoolExecutor(1), handlers=[Handler()])
+        address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+        server.start()
+        self.addCleanup(server.stop, None)
+        return f"{address},{address}", requests
+
+    def test_unknown_outcome_is_reported_and_only_idempotent_requests_are_resent(self):
+        for code, put_attempts in ((grpc.StatusCode.UNAVAILABLE, 2), (grpc.StatusCode.CANCELLED, 2),
+                                   (grpc.StatusCode.INTERNAL, 1)):
+            with self.subTest(code):
+                addresses, requests = self.start_failing_gateway(code)
+                self.assertIn("the write may still have been applied",
+                              ctl(addresses, "put", "a", "b")[2])
+                # Identical requests have the same idempotency key.
+                self.assertEqual(requests, requests[:1] * put_attempts)
+
+                addresses, requests = self.start_failing_gateway(code)
+                self.assertIn("the request may still have been executed",
+                              ctl(addresses, "user", "remove", "app")[2])
+                self.assertEqual(len(requests), 1)
 
     def test_error_lists_every_address(self):
         first, second = self.unused_address(), self.unused_address(listen=True)

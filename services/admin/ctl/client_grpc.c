@@ -61,6 +61,8 @@ enum failure {
     FAILURE_CONDITION,
     /* Nothing was written, and a retry would fail in the same way. */
     FAILURE_PERMANENT,
+    /* The server failed unexpectedly. A write may have been applied, and it is not retried. */
+    FAILURE_INTERNAL,
     /* Nothing was written, and a retry may succeed. */
     FAILURE_TRANSIENT,
     /* The connection failed. Nothing was written, and a retry may succeed. */
@@ -172,7 +174,7 @@ static enum client_result call_with_retries(const struct client *client,
         enum failure failure = classify_failure(&attempt);
         describe_failure(client, &attempt, failure, &errors[client->nodes->current].text);
         release_attempt(&attempt);
-        outcome_unknown |= failure == FAILURE_OUTCOME_UNKNOWN;
+        outcome_unknown |= failure == FAILURE_OUTCOME_UNKNOWN || failure == FAILURE_INTERNAL;
         consecutive_connect_failures =
             failure == FAILURE_CONNECT ? consecutive_connect_failures + 1 : 0;
 
@@ -406,7 +408,11 @@ static enum failure classify_failure(const struct attempt *attempt)
         return FAILURE_CONDITION;
     case GRPC_STATUS_UNAVAILABLE:
     case GRPC_STATUS_DEADLINE_EXCEEDED:
+    case GRPC_STATUS_CANCELLED:
         return FAILURE_OUTCOME_UNKNOWN;
+    case GRPC_STATUS_INTERNAL:
+    case GRPC_STATUS_UNKNOWN:
+        return FAILURE_INTERNAL;
     default:
         return FAILURE_PERMANENT;
     }
