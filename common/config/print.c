@@ -52,16 +52,27 @@ static const char *open_sections(struct nk_buf *out, const char *previous, const
     return part;
 }
 
-/* Redacts the value that starts at offset `start` if it contains '@' or '?', because it may be a
- * URL with credentials in its user information or query string. */
+/* Returns whether a quoted value is an HTTP URL with a path other than "/". */
+static bool has_url_path(struct nk_bytes value)
+{
+    size_t slash_count = 0;
+
+    /* The loop omits the closing quote and a trailing slash. */
+    for (size_t i = 0; i + 2 < value.size; i++) {
+        slash_count += value.data[i] == '/';
+    }
+    return nk_bytes_starts_with(value, nk_bytes_of_string("\"http")) && slash_count > 2;
+}
+
+/* Redacts the value that starts at offset `start` if it may be a URL with a token in its user
+ * information, path or query. */
 static void redact_value(struct nk_buf *out, size_t start)
 {
-    for (size_t i = start; i < out->size; i++) {
-        if (out->data[i] == '@' || out->data[i] == '?') {
-            out->size = start;
-            nk_buf_append_string(out, "\"<redacted>\"");
-            return;
-        }
+    struct nk_bytes value = nk_bytes_of(out->data + start, out->size - start);
+    if (memchr(value.data, '@', value.size) != NULL ||
+        memchr(value.data, '?', value.size) != NULL || has_url_path(value)) {
+        out->size = start;
+        nk_buf_append_string(out, "\"<redacted>\"");
     }
 }
 

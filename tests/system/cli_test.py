@@ -362,10 +362,15 @@ class DebugBundle(CliTest):
 
     def test_covers_all_nodes_without_secrets_or_user_data(self):
         keys = Keys()
+        s3_file = keys.directory / "s3"
+        s3_file.write_text("private-access-key\nprivate-secret-key\n", "utf-8")
+        s3_file.chmod(0o600)
         nodes = self.start_cluster(
             *keys.secret, *keys.tls,
             *settings(auth__admin_token_file=keys.root_file,
-                      backup__s3__endpoint="https://id:s3-password@127.0.0.1:1"))
+                      backup__target="s3://bucket/prefix", backup__s3__credentials_file=s3_file,
+                      backup__s3__endpoint="https://id:s3-password@127.0.0.1:1",
+                      telemetry__otlp__endpoint="https://127.0.0.1/v1/private-path-token"))
         address = nodes[0].rpc_address
         options = ("--ca-file", keys.ca, "--token-file", keys.root_file)
         wait_until_healthy(address, *options)
