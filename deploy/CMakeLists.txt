@@ -23,6 +23,13 @@ install(FILES ${CMAKE_CURRENT_BINARY_DIR}/norikv.service ${CMAKE_CURRENT_BINARY_
   DESTINATION lib/systemd/system)
 install(FILES config/norikv.yaml DESTINATION ${CMAKE_INSTALL_DOCDIR}/examples)
 install(DIRECTORY docs DESTINATION ${CMAKE_INSTALL_DOCDIR} FILES_MATCHING REGEX "\\.(md|png|svg|yaml)$")
+install(CODE "
+  set(DOCS \"\$ENV{DESTDIR}\${CMAKE_INSTALL_PREFIX}/${CMAKE_INSTALL_DOCDIR}/docs\")
+  include(\"${CMAKE_CURRENT_SOURCE_DIR}/install-docs.cmake\")
+")
+install(FILES prometheus/alerts.yml prometheus/prometheus.yml
+  DESTINATION ${CMAKE_INSTALL_DOCDIR}/prometheus)
+install(DIRECTORY grafana/dashboards DESTINATION ${CMAKE_INSTALL_DOCDIR}/grafana)
 install(FILES CHANGELOG.md DESTINATION ${CMAKE_INSTALL_DOCDIR})
 install(PROGRAMS make-certs make-secrets DESTINATION ${CMAKE_INSTALL_DATADIR}/norikv)
 install(FILES ../LICENSE DESTINATION ${CMAKE_INSTALL_DOCDIR} RENAME copyright)

@@ -56,6 +56,10 @@ class Installed(unittest.TestCase):
         run("cmake", "--install", str(harness.BUILD), "--prefix", str(prefix))
         for file in FILES:
             self.assertTrue((prefix / file).is_file(), file)
+        links = [page.parent / target for page in (prefix / "share/doc/norikv").rglob("*.md")
+                 for target in re.findall(r"\]\(([^)#:]+)[)#]", page.read_text("utf-8"))]
+        self.assertGreater(len(links), 100)
+        self.assertEqual([link for link in links if not link.exists()], [])
         settings = prefix / "etc/norikv/norikv.yaml"
         command = exec_start(prefix / UNIT)
         self.assertEqual(command, [str(prefix / "bin/norikv-server"), "--config", str(settings)])
