@@ -7,6 +7,7 @@ import io
 import json
 import os
 import re
+import shutil
 import socket
 import subprocess
 import tarfile
@@ -303,6 +304,30 @@ class Status(CliTest):
                 self.assertEqual(code, 1)
                 self.assertRegex(output, r"\Ahealth  \w+: not-bootstrapped\n +The cluster has not")
                 self.assertNotIn("no-users", output)
+
+
+class Credentials(unittest.TestCase):
+    def test_ca_file_replaces_the_system_cas_for_http(self):
+        keys, other = Keys(), Keys()
+        node = harness.Node(harness.make_directory("system-cas"), *SHARDS, *keys.secure_flags)
+        impostor = harness.Node(harness.make_directory("impostor"), *SHARDS, *other.secure_flags)
+        for process in (node, impostor):
+            self.addCleanup(process.kill)
+            process.start()
+        system_cas = harness.make_directory("certs")
+        shutil.copy(other.ca, system_cas)
+        subprocess.run(["openssl", "rehash", system_cas], check=True)
+
+        def health_from(process):
+            output = subprocess.run(
+                [*harness.mount_namespace(), "sh", "-ec",
+                 'mount --bind "$0" /etc/ssl/certs; exec "$@"', system_cas, PROGRAM, *LONG_TIMEOUT,
+                 "status", "--json", "--addr", node.rpc_address, "--http", process.http_address(),
+                 "--ca-file", keys.ca, "--token-file", keys.root_file],
+                stdout=subprocess.PIPE, check=False, timeout=harness.TIMEOUT_S).stdout
+            return json.loads(output)["health"]
+        self.assertNotEqual(health_from(node), "unknown")
+        self.assertEqual(health_from(impostor), "unknown")
 
 
 class Maintenance(harness.NodeTest):

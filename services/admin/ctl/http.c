@@ -41,6 +41,11 @@ static unsigned perform_get(const struct credentials *credentials, const char *u
     (void)curl_easy_setopt(transfer, CURLOPT_WRITEFUNCTION, append_body);
     (void)curl_easy_setopt(transfer, CURLOPT_WRITEDATA, out);
     set_pem(transfer, CURLOPT_CAINFO_BLOB, &credentials->ca);
+
+    /* By default, libcurl also trusts the CAs in the system's certificate directory. */
+    if (credentials->ca.size > 0) {
+        (void)curl_easy_setopt(transfer, CURLOPT_CAPATH, (char *)NULL);
+    }
     set_pem(transfer, CURLOPT_SSLCERT_BLOB, &credentials->cert);
     set_pem(transfer, CURLOPT_SSLKEY_BLOB, &credentials->key);
     CURLcode code = curl_easy_perform(transfer);
