@@ -60,7 +60,8 @@ static const struct config_key keys[] = {
      .min = 1,
      .max = NK_PATH_BYTES_MAX / 2,
      .flag = "--data-dir",
-     .help = "Data directory, which is created if it is missing"},
+     .help = "Data directory, which is created if it is missing. The path may have up to 88 bytes, "
+             "because the directory contains Unix sockets"},
 
     {.name = "bus.port",
      .type = CONFIG_NUMBER,
@@ -94,7 +95,7 @@ static const struct config_key keys[] = {
      .max = NK_SHARDS_MAX,
      .flag = "--total-shards",
      .variable_alias = "NORIKV_TOTAL_SHARDS",
-     .help = "Number of shards. Cannot be changed after bootstrap"},
+     .help = "Number of shards, at most 8192 in a new cluster. Cannot be changed after bootstrap"},
     {.name = "cluster.replication_factor",
      .type = CONFIG_NUMBER,
      FIELD(cluster.replication_factor),
