@@ -111,8 +111,9 @@ def parse_steps(page, text):
 
 
 def without_versions(text):
-    """Masks key versions, which depend on the number of elections, and release numbers."""
-    return re.sub(r'\d+(\.\d+)+|"(term|index)":\d+', "VERSION", text)
+    """Masks key versions, which depend on the number of elections, and release numbers. IP
+    addresses are not masked."""
+    return re.sub(r'(?<![\d.])\d+(\.\d+){1,2}(?!\.?\d)|"(term|index)":\d+', "VERSION", text)
 
 
 class Shell:
