@@ -28,10 +28,15 @@ def without_former_names(text):
                   lambda table: re.sub(r"(?m)^(\|[^|]*\|)[^|]*\|", r"\1", table[0]), text)
 
 
+def without_etcdctl_column(text):
+    return re.sub(r"(?m)^\| etcdctl \| norikvctl \|\n(?:\|.*\n)+",
+                  lambda table: re.sub(r"(?m)^\|[^|]*", "", table[0]), text)
+
+
 def documents():
     for pattern in DOCUMENTS:
         for path in harness.SOURCE.glob(pattern):
-            yield path, without_former_names(path.read_text("utf-8"))
+            yield path, without_etcdctl_column(without_former_names(path.read_text("utf-8")))
 
 
 def code():
