@@ -1,8 +1,7 @@
 #pragma once
 
-/* Hexadecimal formatting for libraries that cannot depend on common/secret, either because they are
- * pure or because the layering rules forbid it. This code does not run in constant time, so never
- * use it for secrets. */
+/* Hexadecimal formatting for libraries in layers that cannot depend on the libsodium wrappers in
+ * common/secret. This code does not run in constant time, so never use it for secrets. */
 
 #include "common/base/text.h"
 

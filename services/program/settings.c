@@ -11,6 +11,7 @@
 #define EXIT_CONFIG  78
 #define DEFAULT_FILE "norikv.yaml"
 
+static const char *find_setting_variable(void);
 static void choose_arguments(struct program_base *base, int argc, char **argv);
 static enum nk_err load_settings(struct program_base *base, const char *config_file,
                                  struct nk_config_error *error);
@@ -46,6 +47,11 @@ enum nk_err program_settings(struct program_base *base, int argc, char **argv, b
     }
     if (err != NK_OK) {
         (void)fprintf(stderr, "%s: %s\n", base->name, error.text);
+        const char *variable = find_setting_variable();
+        if (base->argument_count == 0 && strcmp(base->role, "server") == 0 && variable != NULL) {
+            (void)fprintf(stderr, "%s: not starting a development node because %.*s is set\n",
+                          base->name, (int)strcspn(variable, "="), variable);
+        }
     }
     *out_done = output.size > 0;
     print_output(&output);
@@ -53,19 +59,19 @@ enum nk_err program_settings(struct program_base *base, int argc, char **argv, b
     return err;
 }
 
-/* Returns whether any setting is specified in the environment. Misspelled settings are included,
- * because they show that the user did not intend to start a development node. */
-static bool environment_has_settings(void)
+/* Returns the first "NAME=value" entry of the environment that is a setting, or NULL. A misspelled
+ * setting counts, because it shows that the user did not intend to start a development node. */
+static const char *find_setting_variable(void)
 {
     for (char **entry = environ; *entry != NULL; entry++) {
         char memory[1];
         struct nk_text ignored;
         nk_text_init(&ignored, memory, sizeof memory);
         if (nk_config_classify_variable(*entry, &ignored) != NK_CONFIG_VARIABLE_UNRELATED) {
-            return true;
+            return *entry;
         }
     }
-    return false;
+    return NULL;
 }
 
 /* Substitutes default arguments if the command line is empty. norikv-server passes the resulting
@@ -85,7 +91,7 @@ static void choose_arguments(struct program_base *base, int argc, char **argv)
     } else if (access(DEFAULT_FILE, F_OK) == 0) {
         base->arguments = default_file;
         base->argument_count = NK_COUNT_OF(default_file);
-    } else if (strcmp(base->role, "server") == 0 && !environment_has_settings()) {
+    } else if (strcmp(base->role, "server") == 0 && find_setting_variable() == NULL) {
         (void)fprintf(stderr,
                       "%s: no settings given; starting a development node on 127.0.0.1 with its "
                       "data in ./norikv-data\n",

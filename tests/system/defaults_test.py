@@ -56,6 +56,8 @@ class Defaults(unittest.TestCase):
                 self.assertIn("node_id is required", run.stderr)
                 self.assertEqual("did you mean NORIKV_NODE_ID?" in run.stderr,
                                  "NORIKV_NODEID" in environment)
+                for name in environment:
+                    self.assertIn(f"because {name} is set", run.stderr)
                 self.assertEqual(list(self.directory.iterdir()), [])
 
     def test_http_falls_back_to_another_loopback_port(self):

@@ -28,6 +28,9 @@ struct client_nodes {
     /* The index of the node that the next call tries first. After a successful call, this is the
      * node that responded. */
     size_t current;
+
+    /* Set if the list is only a part of the addresses that the user specified. */
+    bool is_subset;
 };
 
 struct client {

@@ -441,7 +441,9 @@ static const char *connection_hint(const struct client *client, const struct att
                    ? " (a node with tls.client_ca_file requires a valid --cert-file)"
                    : " (if the node uses TLS, specify --ca-file)";
     }
-    return client->nodes->count == 1 ? " (use --addr to select another node)" : "";
+    return client->nodes->count == 1 && !client->nodes->is_subset
+               ? " (use --addr to select another node)"
+               : "";
 }
 
 /* Sets `reason` to the server's error message or to the cause of the connection failure. */

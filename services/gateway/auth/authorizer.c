@@ -259,7 +259,9 @@ static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
                                   struct nk_text *text)
 {
     if (user == NULL) {
-        return deny_access(authorizer, check, NK_UNAUTHENTICATED, "unknown token", text);
+        enum nk_err err = deny_access(authorizer, check, NK_UNAUTHENTICATED, "unknown token", text);
+        nk_text_add(text, "; use a token that was issued by this cluster and has not been rotated");
+        return err;
     }
     memcpy(check->user, user->name, sizeof check->user);
     if (gateway_user_has_permission(user, check->permission, check->key)) {

@@ -93,8 +93,8 @@ static const char unknown_outcome_text[] =
 static const char link_lost_text[] =
     "lost the connection to the shardhost; the write may have been applied";
 static const char no_quorum_text[] =
-    "a majority of the replicas of the key's shard cannot be reached; nothing was proposed";
-static const char stopping_text[] = "the gateway is shutting down; nothing was proposed";
+    "a majority of the replicas of the key's shard cannot be reached; the request was not executed";
+static const char stopping_text[] = "the gateway is shutting down; the request was not executed";
 
 static struct gateway_entry *entry_of(struct nk_rpc_request *request)
 {
@@ -670,11 +670,11 @@ static void expire_entry(struct gateway_dispatcher *dispatcher, struct gateway_e
         complete_entry(
             dispatcher, entry, err,
             "the key's shard has no leader; a shard that was never used becomes available when "
-            "every process has been upgraded; nothing was proposed");
+            "every process has been upgraded; the request was not executed");
     } else {
         set_leader_hint(dispatcher, entry);
         complete_entry(dispatcher, entry, err,
-                       "timed out waiting for a shard leader; nothing was proposed");
+                       "timed out waiting for a shard leader; the request was not executed");
     }
 }
 

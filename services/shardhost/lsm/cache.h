@@ -30,7 +30,7 @@ struct lsm_cached {
 enum lsm_cache_class {
     /* For data blocks, which stay cached only if they are accessed again. */
     LSM_CACHE_LOW_PRIORITY,
-    /* For index and filter blocks, which every read of the table needs. */
+    /* Used for index and filter blocks, because every read of a table accesses them. */
     LSM_CACHE_HIGH_PRIORITY,
 };
 

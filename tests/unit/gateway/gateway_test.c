@@ -423,10 +423,9 @@ Test(gateway_role, shard_count_mismatch_is_fatal)
         nk_text_init(&reason, memory, sizeof memory);
         cr_expect_eq(ops->fault(fixture.role, &reason), cases[i].err, "case %zu", i);
         cr_expect_str_eq(
-            memory,
-            cases[i].err == NK_OK
-                ? ""
-                : "cluster.total_shards: the cluster has 32 shards, the configuration says 16");
+            memory, cases[i].err == NK_OK
+                        ? ""
+                        : "cluster.total_shards: the cluster has 32 shards, but 16 are configured");
         close_gateway(&fixture);
     }
 }

@@ -162,7 +162,7 @@ static void collect_given_node(struct bundle *bundle, struct client_node *node)
     char line[TEXT_BYTES_MAX];
     struct nk_text reason;
     nk_text_init(&reason, line, sizeof line);
-    struct client_nodes one_node = {.items = node, .count = 1};
+    struct client_nodes one_node = {.items = node, .count = 1, .is_subset = true};
     struct client client = bundle->client;
     client.nodes = &one_node;
     client.connect_ms = 0;

@@ -341,12 +341,11 @@ static void expect_completion(const struct test_request *test_request, enum nk_e
 #define LOST                                                                                       \
     "COMMIT_TIMEOUT: "                                                                             \
     "lost the connection to the shardhost; the write may have been applied"
-#define NO_LEADER "NOT_LEADER: timed out waiting for a shard leader; nothing was proposed"
+#define NO_LEADER "NOT_LEADER: timed out waiting for a shard leader; the request was not executed"
 #define NO_QUORUM                                                                                  \
     "QUORUM_UNAVAILABLE: a majority of the replicas of the key's shard cannot be reached; "        \
-    "nothing "                                                                                     \
-    "was proposed"
-#define STOPPING "NOT_LEADER: the gateway is shutting down; nothing was proposed"
+    "the request was not executed"
+#define STOPPING "NOT_LEADER: the gateway is shutting down; the request was not executed"
 
 Test(gateway_dispatcher, routes_a_request_to_the_shard_leader)
 {
