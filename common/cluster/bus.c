@@ -582,7 +582,8 @@ enum nk_err nk_bus_open(const struct nk_service_context *context, const char *ro
     for (size_t i = 0; i < NK_BUS_REJECTION_COUNT; i++) {
         struct nk_metric metric = {
             .name = "norikv_bus_identity_rejections_total",
-            .help = "Total number of frames and datagrams rejected because of their identity.",
+            .help = "Total number of frames and datagrams rejected because they did not identify "
+                    "the expected cluster, sender or receiver.",
             .labels = {{"reason", rejections[i].label}},
         };
         (void)nk_registry_add_counter(context->metrics, &metric, &bus->rejected[i]);

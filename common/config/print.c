@@ -163,23 +163,25 @@ void nk_config_help(const char *program, struct nk_buf *out)
         out,
         "usage: %s --node-id ID --data-dir DIR [flags]\n"
         "       %s FILE [flags]\n\n"
-        "Without arguments, ./norikv.yaml is read if it exists. If it does not, and no NORIKV_*\n"
-        "setting is defined, norikv-server starts a development node on 127.0.0.1 that stores its\n"
-        "data in ./norikv-data.\n\nFlags:\n",
+        "When started without arguments, the server reads ./norikv.yaml. If that file does not\n"
+        "exist and no setting is given in a NORIKV_* environment variable, norikv-server starts a\n"
+        "development node that listens on 127.0.0.1 and stores its data in "
+        "./norikv-data.\n\nFlags:\n",
         program, program);
     append_line(out, "--config FILE", "Read settings from a YAML file");
-    append_line(out, "--set KEY=VALUE", "Set any of the keys below. May be repeated");
+    append_line(out, "--set KEY=VALUE", "Set the configuration key KEY to VALUE. May be repeated");
     append_line(out, "--print-config", "Print the effective settings and their sources, and exit");
     append_line(out, "--ready DIR",
                 "Exit with status 0 if the process that uses data directory DIR is ready");
     append_line(out, "--help", "Print this help and exit");
     append_line(out, "--version", "Print the version and exit");
-    append_line(out, "--as-child HTTP_ADDR",
-                "Serve HTTP on HTTP_ADDR and exit when stdin is closed. Used by norikv-server");
+    append_line(
+        out, "--as-child HTTP_ADDR",
+        "Serve HTTP on HTTP_ADDR and exit when stdin is closed. Used internally by norikv-server");
     nk_buf_append_string(
-        out, "\nFlags override environment variables, which override the file. The variable for a "
-             "key is\n"
-             "NORIKV_ followed by the key in uppercase, with underscores for dots.\n\nKeys:\n");
+        out, "\nFlags override environment variables, which in turn override the configuration\n"
+             "file. To form the name of an environment variable, convert the key to uppercase,\n"
+             "replace its dots with underscores, and add the prefix NORIKV_.\n\nKeys:\n");
     for (size_t i = 0; i < config_key_count(); i++) {
         append_key(out, config_key_at(i));
     }

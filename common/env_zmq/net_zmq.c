@@ -245,13 +245,16 @@ void env_zmq_register(struct env_zmq *zmq, struct nk_registry *metrics)
                         "Number of messages dropped because they had the wrong number of parts.",
                         &zmq->malformed);
     nk_registry_gauge(metrics, "norikv_bus_links",
-                      "Number of open outgoing links, including disconnected links.",
+                      "Number of outgoing connections to other processes, including those that are "
+                      "currently disconnected.",
                       &zmq->links_open);
-    nk_registry_gauge(metrics, "norikv_bus_links_connected", "Number of connected request links.",
+    nk_registry_gauge(metrics, "norikv_bus_links_connected",
+                      "Number of outgoing request connections that are currently established.",
                       &zmq->links_connected);
     struct nk_metric iterations = {
         .name = "norikv_loop_iteration_seconds",
-        .help = "Duration of event loop iterations, which bounds the queueing delay of events.",
+        .help = "Duration of event loop iterations in seconds. Long iterations delay the "
+                "processing of other events.",
         .scale = NK_SCALE_US_AS_SECONDS,
     };
     (void)nk_registry_add_histogram(metrics, &iterations, &zmq->iterations);

@@ -80,7 +80,8 @@ void nk_audit_open(const struct nk_log *log, struct nk_registry *metrics,
     for (size_t i = 0; i < NK_COUNT_OF(checks); i++) {
         struct nk_metric metric = {
             .name = "norikv_rejected_total",
-            .help = "Total number of rejected connections, packets and requests, by check.",
+            .help = "Total number of rejected connections, packets and requests, labeled by the "
+                    "check that failed.",
             .labels = {{"check", checks[i]}},
         };
         (void)nk_registry_add_counter(metrics, &metric, &audit->rejected[i]);
@@ -88,7 +89,9 @@ void nk_audit_open(const struct nk_log *log, struct nk_registry *metrics,
     for (size_t i = 0; i < NK_PROTECTION_COUNT; i++) {
         struct nk_metric metric = {
             .name = "norikv_insecure_listener",
-            .help = "1 if a port is reachable from other machines without this protection.",
+            .help = "Whether a port is exposed to other machines without peer authentication, TLS "
+                    "or access control (1 if so, 0 otherwise). The reason label identifies the "
+                    "missing protection.",
             .labels = {{"reason", protections[i].name}},
         };
         audit->insecure_series[i] = nk_registry_add_gauge(metrics, &metric, &audit->insecure[i]);

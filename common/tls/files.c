@@ -160,7 +160,8 @@ static void register_expiry_gauge(struct nk_tls *tls, size_t file)
 {
     struct nk_metric metric = {
         .name = "tls_certificate_days_left",
-        .help = "Number of full days until the earliest certificate in the file expires.",
+        .help = "Number of full days until a certificate in the file expires. If the file contains "
+                "several certificates, the earliest expiration date is used.",
         .labels = {{"file", settings[file] + strlen("tls.")}},
     };
     (void)nk_registry_add_gauge(tls->options.metrics, &metric, &tls->days_left[file]);
@@ -183,7 +184,8 @@ enum nk_err nk_tls_open(const struct nk_tls_options *options, struct nk_tls **ou
         register_expiry_gauge(tls, FILE_CLIENT_CA);
     }
     nk_registry_gauge(options->metrics, "tls_files_unusable",
-                      "1 if the TLS files failed to reload and the previous ones are in use.",
+                      "Whether the TLS files failed to reload (1 if so, 0 otherwise). After a "
+                      "failure, the previously loaded certificates remain in use.",
                       &tls->unusable);
     *out_tls = tls;
     return NK_OK;

@@ -81,13 +81,17 @@ static void open_member(struct admin *admin)
 static void register_role_metrics(struct role *role)
 {
     struct nk_registry *registry = role->admin.context->metrics;
-    nk_registry_gauge(registry, "admin_registered",
-                      "1 if this process is registered with a gossip process.", &role->registered);
+    nk_registry_gauge(
+        registry, "admin_registered",
+        "Whether this process is registered with a gossip process (1 if it is, 0 otherwise).",
+        &role->registered);
     nk_registry_counter(registry, "admin_frames_dropped_total",
                         "Total number of corrupt, malformed or unexpected frames received.",
                         &role->dropped);
-    nk_registry_gauge(registry, "admin_active", "1 if this is the active admin process.",
-                      &role->active);
+    nk_registry_gauge(
+        registry, "admin_active",
+        "Whether this process is the cluster's active admin process (1 if it is, 0 otherwise).",
+        &role->active);
 }
 
 static void admin_deinit(void **ctx)

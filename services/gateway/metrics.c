@@ -46,23 +46,28 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
     }
     struct nk_metric epoch = {
         .name = "cluster_view_epoch",
-        .help = "Epoch of this process's cluster view.",
+        .help = "Epoch of the cluster view known to this process. The epoch increases whenever the "
+                "view changes.",
         .labels = {{"role", "gateway"}},
     };
     (void)nk_registry_add_gauge(registry, &epoch, &metrics->epoch);
-    nk_registry_gauge(registry, "gateway_inflight_requests", "Number of requests in flight.",
+    nk_registry_gauge(registry, "gateway_inflight_requests",
+                      "Number of requests that the gateway is currently processing.",
                       &metrics->inflight_requests);
     nk_registry_gauge(registry, "gateway_inflight_bytes",
                       "Total size of the requests in flight, in bytes.", &metrics->inflight_bytes);
-    nk_registry_gauge(registry, "gateway_watches", "Number of open watches of the cluster view.",
-                      &metrics->watches);
+    nk_registry_gauge(
+        registry, "gateway_watches",
+        "Number of open client streams that are watching the cluster view for changes.",
+        &metrics->watches);
     nk_registry_gauge(registry, "gateway_requests_waiting_for_users",
                       "Number of requests and watches that are waiting for the user list to load.",
                       &metrics->waiting_for_users);
-    nk_registry_gauge(registry, "gateway_shardhosts", "Number of reachable shardhosts.",
-                      &metrics->shardhosts);
+    nk_registry_gauge(registry, "gateway_shardhosts",
+                      "Number of shardhosts that this gateway can reach.", &metrics->shardhosts);
     nk_registry_gauge(registry, "gateway_shardhosts_relayed",
-                      "Number of shardhosts reachable only through another shardhost.",
+                      "Number of shardhosts that this gateway can reach only by relaying through "
+                      "another shardhost.",
                       &metrics->relayed);
     nk_registry_counter(registry, "gateway_invalid_frames_total",
                         "Total number of received frames that were dropped as invalid.",

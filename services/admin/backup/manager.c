@@ -51,18 +51,23 @@ static void register_backup_metrics(struct backup_manager *manager)
 {
     struct nk_registry *registry = manager->admin->context->metrics;
     nk_registry_counter(registry, "backup_copied_bytes_total",
-                        "Total bytes that backups have written to the target.",
+                        "Total number of bytes written to the backup location by backups.",
                         &manager->copied_bytes);
     nk_registry_gauge(registry, "backup_deletion_suspended",
-                      "1 if deletion is suspended because the target has a second writer.",
+                      "Whether the deletion of backups is suspended because another cluster "
+                      "appears to be writing to the same backup directory (1 if so, 0 otherwise).",
                       &manager->deletion_suspended);
     nk_registry_gauge(registry, "backup_pace_bytes_per_second",
-                      "Current rate limit of the running backup, or 0 if it is unlimited.",
+                      "Current rate limit of the running backup in bytes per second, or 0 if the "
+                      "rate is unlimited.",
                       &manager->pace_bytes_per_s);
     struct nk_metric age = {.name = "backup_age_seconds",
-                            .help = "Time since the start of the last good backup of all shards."};
+                            .help = "Number of seconds since the most recent good backup started. "
+                                    "Only backups that include all shards are considered."};
     struct nk_metric size = {.name = "backup_size_bytes",
-                             .help = "Total file size of the last good backup of all shards."};
+                             .help =
+                                 "Total size in bytes of the files in the most recent good backup. "
+                                 "Only backups that include all shards are considered."};
     manager->age_series = nk_registry_add_gauge(registry, &age, &manager->age_seconds);
     manager->size_series = nk_registry_add_gauge(registry, &size, &manager->size_bytes);
     nk_series_show(manager->age_series, false);

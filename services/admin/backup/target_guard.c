@@ -601,14 +601,17 @@ struct target_guard *target_guard_open(const struct nk_service_context *context,
     nk_list_init(&guard->abandoned);
     nk_prng_init(&guard->jitter, context->env->random_seed);
     guard->probe = (struct nk_job){.run = run_probe, .done = finish_probe};
-    nk_registry_gauge(context->metrics, "backup_target_degraded",
-                      "1 while the backup target returns errors or does not respond.",
-                      &guard->degraded_metric);
-    nk_registry_gauge(context->metrics, "backup_target_abandoned_calls",
-                      "Number of timed-out calls to the backup target that are still running.",
-                      &guard->abandoned_metric);
+    nk_registry_gauge(
+        context->metrics, "backup_target_degraded",
+        "Whether the backup location is returning errors or not responding (1 if so, 0 otherwise).",
+        &guard->degraded_metric);
+    nk_registry_gauge(
+        context->metrics, "backup_target_abandoned_calls",
+        "Number of requests to the backup location that have timed out but are still running.",
+        &guard->abandoned_metric);
     nk_registry_counter(context->metrics, "backup_target_retries_total",
-                        "Total number of retries after transient errors of the backup target.",
+                        "Total number of requests to the backup location that were retried after a "
+                        "transient error.",
                         &guard->retries_metric);
     return guard;
 }

@@ -30,7 +30,8 @@ struct ctl_kv {
 
 #define KV_HELP                                                                                    \
     "  --key-base64      interpret KEY as base64\n" CTL_COMMON_HELP "\n"                           \
-    "Keys and values are arbitrary bytes. Put -- before a key or value that starts with a dash.\n"
+    "Keys and values may contain arbitrary bytes. If a key or value starts with a dash, precede\n" \
+    "it with -- so that it is not interpreted as an option.\n"
 
 /* Parses the command line. Returns false if the command should exit with *out_exit. The caller must
  * call ctl_kv_end in either case. */

@@ -107,11 +107,12 @@ void health_monitor_open(const struct nk_service_context *context,
     add_shard_gauge(context->metrics, "under_replicated", &metrics->under_replicated);
     add_shard_gauge(context->metrics, "unavailable", &metrics->unavailable);
     add_shard_gauge(context->metrics, "unknown", &metrics->unknown);
-    nk_registry_gauge(context->metrics, "cluster_shards_at_risk",
-                      "Maximum number of shards that would lack a quorum if one node failed.",
-                      &metrics->at_risk);
+    nk_registry_gauge(
+        context->metrics, "cluster_shards_at_risk",
+        "Largest number of shards that would be left without a quorum if any single node failed.",
+        &metrics->at_risk);
     nk_registry_gauge(context->metrics, "cluster_absent_nodes",
-                      "Number of registered nodes without a recent report.",
+                      "Number of cluster members that have not reported their status recently.",
                       &metrics->absent_nodes);
     nk_registry_gauge(context->metrics, "cluster_links_down",
                       "Number of pairs of running nodes that cannot exchange large packets.",

@@ -81,7 +81,8 @@ void node_metrics_open(struct nk_registry *metrics, const char *token,
     for (size_t i = 0; i < ROLE_COUNT; i++) {
         struct nk_metric metric = {
             .name = "norikv_role_up",
-            .help = "1 if this process of the node responded to the last scrape.",
+            .help = "Whether the process with the given role responded to the most recent scrape "
+                    "(1 if it did, 0 otherwise).",
             .labels = {{"role", roles[i]}},
         };
         (void)nk_registry_add_gauge(metrics, &metric, &scraper->up[i]);

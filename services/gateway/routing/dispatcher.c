@@ -171,10 +171,10 @@ void gateway_dispatcher_open(const struct gateway_dispatcher_options *options,
     nk_prng_init(&dispatcher->prng, options->env->random_seed);
     nk_registry_counter(options->metrics, "gateway_retries_total",
                         "Total number of request retries.", &dispatcher->retries);
-    nk_registry_counter(
-        options->metrics, "gateway_shardhosts_lost_total",
-        "Total number of shardhost links lost to a timeout, a restart or a missing frame.",
-        &dispatcher->losses);
+    nk_registry_counter(options->metrics, "gateway_shardhosts_lost_total",
+                        "Total number of times that the connection to a shardhost was lost because "
+                        "of a timeout, a restart or a missing frame.",
+                        &dispatcher->losses);
     *out_dispatcher = dispatcher;
 }
 

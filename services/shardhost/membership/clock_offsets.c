@@ -97,8 +97,8 @@ static struct peer_offset *find_or_add_peer(struct host *host, const char *node_
     (void)snprintf(peer->node_id, sizeof peer->node_id, "%s", node_id);
     struct nk_metric metric = {
         .name = "shardhost_clock_offset_seconds",
-        .help =
-            "Wall clock of the peer minus the wall clock of this node, excluding network delay.",
+        .help = "Clock offset between the peer and this node in seconds, corrected for network "
+                "delay. A positive value means that the peer's clock is ahead.",
         .labels = {{"peer", peer->node_id}},
         .scale = NK_SCALE_US_AS_SECONDS,
     };

@@ -298,10 +298,12 @@ void membership_open(struct host *host)
     membership->save_due_us = UINT64_MAX;
     host->membership = membership;
     nk_registry_gauge(host->context->metrics, "shardhost_registry_index",
-                      "Version of this host's copy of the cluster registry, or 0 if it has none.",
+                      "Version of the cluster metadata (the cluster registry) known to this node, "
+                      "or 0 if the node does not have a copy.",
                       &membership->index_gauge);
     nk_registry_gauge(host->context->metrics, "shardhost_mismatched_settings",
-                      "Number of configured settings that differ from the cluster's values.",
+                      "Number of settings whose configured value on this node differs from the "
+                      "cluster-wide value.",
                       &membership->mismatch_gauge);
     load_saved_registry(membership);
 }

@@ -40,7 +40,7 @@ static void add_compaction_times(struct nk_registry *registry, struct lsm_stats 
         struct nk_histogram *histogram = &lsm->compaction_us[i / 2][failed];
         struct nk_metric metric = {
             .name = "lsm_compaction_duration_ms",
-            .help = "Duration of compactions, by output level.",
+            .help = "Duration of compactions in milliseconds, by output level.",
             .labels = {{"level", level_names[i / 2]}, {"result", failed ? "error" : "success"}},
             .scale = NK_SCALE_US_AS_MS,
         };
@@ -51,128 +51,153 @@ static void add_compaction_times(struct nk_registry *registry, struct lsm_stats 
 
 void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct lsm_stats *lsm)
 {
-    nk_registry_latency(registry, "raft_commit_ms",
-                        "Time from proposing an entry to committing it.", &metrics->commit);
-    nk_registry_latency(registry, "raft_apply_ms", "Time to apply a batch of committed entries.",
+    nk_registry_latency(
+        registry, "raft_commit_ms",
+        "Time from when a log entry is proposed until it is committed, in milliseconds.",
+        &metrics->commit);
+    nk_registry_latency(registry, "raft_apply_ms",
+                        "Time taken to apply a batch of committed log entries, in milliseconds.",
                         &metrics->apply);
-    nk_registry_latency(registry, "read_index_ms", "Time to confirm the read index of a get.",
+    nk_registry_latency(registry, "read_index_ms",
+                        "Time taken to confirm the read index for a get request, in milliseconds.",
                         &metrics->read_index);
     nk_registry_latency(registry, "wal_fsync_ms",
-                        "Time to write and sync one group commit of the Raft log.", &metrics->sync);
+                        "Time taken to write and sync a batch of Raft log records (a group "
+                        "commit), in milliseconds.",
+                        &metrics->sync);
     nk_registry_counter(registry, "raft_elections_total",
-                        "Number of elections won by this process.", &metrics->elections);
+                        "Number of elections won by replicas hosted by this process.",
+                        &metrics->elections);
     nk_registry_counter(registry, "shardhost_dropped_frames_total",
                         "Number of malformed frames that were dropped.", &metrics->dropped_frames);
-    nk_registry_counter(
-        registry, "shardhost_dropped_replies_total",
-        "Number of responses dropped because the gateway was disconnected or not reading.",
-        &metrics->dropped_replies);
+    nk_registry_counter(registry, "shardhost_dropped_replies_total",
+                        "Number of responses dropped because the gateway was disconnected or was "
+                        "not reading from its connection.",
+                        &metrics->dropped_replies);
     nk_registry_counter(registry, "shardhost_peer_sent_bytes_total",
-                        "Bytes sent to other shardhosts.", &metrics->peer_sent_bytes);
+                        "Total number of bytes sent to other shardhosts.",
+                        &metrics->peer_sent_bytes);
     nk_registry_counter(registry, "shardhost_peer_received_bytes_total",
-                        "Bytes received from other shardhosts.", &metrics->peer_received_bytes);
-    nk_registry_counter(
-        registry, "shardhost_peer_losses_total",
-        "Number of peer streams that were reset after frame loss or a peer restart.",
-        &metrics->peer_losses);
+                        "Total number of bytes received from other shardhosts.",
+                        &metrics->peer_received_bytes);
+    nk_registry_counter(registry, "shardhost_peer_losses_total",
+                        "Number of times that the stream to a peer was reset because a frame was "
+                        "lost or the peer restarted.",
+                        &metrics->peer_losses);
     nk_registry_gauge(registry, "shardhost_peers_missing",
                       "Number of peers that are unreachable from this node.",
                       &metrics->missing_peers);
     struct nk_metric round_trip = {
         .name = "shardhost_peer_round_trip_seconds",
-        .help =
-            "Round-trip time to the most distant reachable shardhost, without temporary delays.",
+        .help = "Highest round-trip time to any reachable shardhost, in seconds. Temporary latency "
+                "spikes are excluded.",
         .scale = NK_SCALE_US_AS_SECONDS,
     };
     (void)nk_registry_add_gauge(registry, &round_trip, &metrics->peer_round_trip);
     nk_registry_gauge(registry, "shardhost_peer_queued_bytes",
-                      "Bytes queued on the links to other shardhosts.",
+                      "Number of bytes queued for sending to other shardhosts.",
                       &metrics->peer_queued_bytes);
     nk_registry_counter(
         registry, "shardhost_unadmitted_frames_total",
-        "Frames dropped because their sender was not the admitted process of its store.",
+        "Number of frames dropped because the sender was not the process that is recognized as the "
+        "owner of its data directory, for example because it runs on a cloned disk.",
         &metrics->unadmitted_frames);
     nk_registry_gauge(registry, "shardhost_store_fenced",
-                      "1 if the store does not participate because it was rolled back or cloned.",
+                      "Whether this node is excluded from replication because its data directory "
+                      "was cloned or restored from an older copy (1 if so, 0 otherwise).",
                       &metrics->store_fenced);
     nk_registry_counter(registry, "shardhost_snapshot_received_bytes_total",
-                        "Snapshot bytes received from other shardhosts.",
+                        "Total number of snapshot bytes received from other shardhosts.",
                         &metrics->snapshot_received_bytes);
     nk_registry_counter(registry, "shardhost_snapshot_chunk_timeouts_total",
-                        "Requests for snapshot chunks that timed out and were repeated.",
+                        "Number of snapshot chunk requests that timed out and were retried.",
                         &metrics->snapshot_chunk_timeouts);
     nk_registry_counter(registry, "shardhost_snapshot_sent_bytes_total",
-                        "Snapshot bytes sent to other shardhosts.", &metrics->snapshot_sent_bytes);
-    nk_registry_counter(registry, "shardhost_scrubbed_bytes_total",
-                        "Table bytes verified by the scrubber.", &metrics->scrubbed_bytes);
-    nk_registry_counter(registry, "shardhost_log_sent_bytes_total",
-                        "Bytes of entries sent to lagging followers from the on-disk log.",
-                        &metrics->catchup_sent_bytes);
-    nk_registry_counter(registry, "shardhost_log_read_bytes_total",
-                        "Bytes of the on-disk log scanned to catch up lagging followers.",
-                        &metrics->catchup_read_bytes);
+                        "Total number of snapshot bytes sent to other shardhosts.",
+                        &metrics->snapshot_sent_bytes);
+    nk_registry_counter(
+        registry, "shardhost_scrubbed_bytes_total",
+        "Total number of bytes in table files verified by the background checksum scan.",
+        &metrics->scrubbed_bytes);
+    nk_registry_counter(
+        registry, "shardhost_log_sent_bytes_total",
+        "Total size in bytes of the entries sent to lagging followers from the on-disk Raft log.",
+        &metrics->catchup_sent_bytes);
+    nk_registry_counter(
+        registry, "shardhost_log_read_bytes_total",
+        "Total number of bytes read from the on-disk Raft log to catch up lagging followers.",
+        &metrics->catchup_read_bytes);
     nk_registry_counter(registry, "shardhost_snapshots_installed_total",
                         "Number of snapshots installed by lagging or corrupt replicas.",
                         &metrics->installed_checkpoints);
     nk_registry_gauge(registry, "shardhost_retained_bytes",
-                      "Size of the applied entries cached in memory for lagging followers.",
+                      "Total size in bytes of the applied log entries that are cached in memory "
+                      "for lagging followers.",
                       &metrics->retained_bytes);
     nk_registry_gauge(registry, "shardhost_pending_requests",
                       "Number of requests awaiting a response.", &metrics->pending_requests);
     nk_registry_gauge(registry, "shardhost_quarantined_shards",
                       "Number of replicas that are quarantined because of corruption.",
                       &metrics->quarantined_shards);
-    nk_registry_gauge(registry, "shardhost_pending_bytes",
-                      "Size of the pending requests and unapplied entries.",
-                      &metrics->pending_bytes);
+    nk_registry_gauge(
+        registry, "shardhost_pending_bytes",
+        "Total size in bytes of pending requests and log entries that have not yet been applied.",
+        &metrics->pending_bytes);
     nk_registry_gauge(registry, "shardhost_deferred_writes",
                       "Number of writes delayed by backpressure.", &metrics->deferred_writes);
     nk_registry_gauge(registry, "shardhost_disk_stalled",
-                      "1 if a group commit or table I/O call has been blocked for several seconds.",
+                      "Whether a Raft log write or a table I/O operation has been blocked for "
+                      "several seconds (1 if so, 0 otherwise).",
                       &metrics->disk_stalled);
-    nk_registry_gauge(registry, "shardhost_leader_penalty",
-                      "Leader penalty of this host: 1 per slow peer, 500 for a saturated network, "
-                      "1000 for a slow log or event loop, 10000 for a full disk and 100000 for a "
-                      "stalled log. Leaders move to hosts with lower penalties.",
-                      &metrics->penalty);
-    nk_registry_counter(
-        registry, "shardhost_leader_evacuations_total",
-        "Number of leader transfers started because this host was degraded or drained.",
-        &metrics->leader_evacuations);
+    nk_registry_gauge(
+        registry, "shardhost_leader_penalty",
+        "Score that indicates how unsuitable this node is as a leader. Leadership moves to nodes "
+        "with lower scores. Each slow peer adds 1, a saturated network adds 500, a slow Raft log "
+        "or event loop adds 1000, a full disk adds 10000, and a stalled Raft log adds 100000.",
+        &metrics->penalty);
+    nk_registry_counter(registry, "shardhost_leader_evacuations_total",
+                        "Number of leadership transfers started because this node was degraded or "
+                        "was being drained of leaders.",
+                        &metrics->leader_evacuations);
     nk_registry_gauge(registry, "disk_free_bytes",
-                      "Free space on the file system that contains data_dir.",
+                      "Free space in bytes on the file system that contains data_dir.",
                       &metrics->disk_free_bytes);
-    nk_registry_gauge(registry, "kv_keys_estimated",
-                      "Estimated number of keys in all replicas of this process. It may include "
-                      "overwritten and expired keys until they are compacted.",
-                      &metrics->keys);
+    nk_registry_gauge(
+        registry, "kv_keys_estimated",
+        "Estimated number of keys in the replicas hosted by this process. The estimate may include "
+        "overwritten and expired keys that compaction has not yet removed.",
+        &metrics->keys);
     nk_registry_gauge(registry, "kv_data_bytes",
-                      "Size of the tables and memtables of this process, excluding the Raft log.",
+                      "Total size in bytes of the tables and memtables stored by this process. The "
+                      "Raft log is not included.",
                       &metrics->data_bytes);
     nk_registry_gauge(registry, "kv_leader_keys_estimated",
                       "Estimated number of keys in the shards that this process leads.",
                       &metrics->leader_keys);
-    nk_registry_gauge(registry, "kv_leader_data_bytes",
-                      "Size of the tables and memtables of the shards that this process leads.",
-                      &metrics->leader_data_bytes);
+    nk_registry_gauge(
+        registry, "kv_leader_data_bytes",
+        "Total size in bytes of the tables and memtables in the shards that this process leads.",
+        &metrics->leader_data_bytes);
     nk_registry_counter(registry, "lsm_block_cache_hits_total", "Number of block cache hits.",
                         &lsm->cache_hits);
     nk_registry_counter(registry, "lsm_block_cache_misses_total", "Number of block cache misses.",
                         &lsm->cache_misses);
-    nk_registry_gauge(registry, "lsm_block_cache_bytes", "Size of the block cache.",
-                      &lsm->cache_bytes);
+    nk_registry_gauge(registry, "lsm_block_cache_bytes",
+                      "Current size of the block cache in bytes.", &lsm->cache_bytes);
     nk_registry_counter(registry, "lsm_flushes_total", "Number of memtable flushes.",
                         &lsm->flushes);
-    nk_registry_counter(registry, "lsm_flushed_bytes_total", "Bytes of tables written by flushes.",
+    nk_registry_counter(registry, "lsm_flushed_bytes_total",
+                        "Total number of bytes written to table files by memtable flushes.",
                         &lsm->flushed_bytes);
     nk_registry_counter(registry, "lsm_compactions_total", "Number of completed compactions.",
                         &lsm->compactions);
     nk_registry_counter(registry, "lsm_compacted_bytes_total",
-                        "Bytes of tables written by compactions.", &lsm->compacted_bytes);
-    nk_registry_gauge(
-        registry, "lsm_compaction_debt_bytes",
-        "Estimated bytes that compactions must write to bring every level within its target size.",
-        &lsm->compaction_debt_bytes);
+                        "Total number of bytes written to table files by compactions.",
+                        &lsm->compacted_bytes);
+    nk_registry_gauge(registry, "lsm_compaction_debt_bytes",
+                      "Estimated number of bytes that compactions must write to bring every level "
+                      "within its target size.",
+                      &lsm->compaction_debt_bytes);
     add_compaction_times(registry, lsm);
 }
 
@@ -180,7 +205,8 @@ void metrics_add_log(struct nk_registry *registry, struct raftlog_stats *log)
 {
     nk_registry_counter(registry, "wal_records_total", "Number of records written to the Raft log.",
                         &log->records);
-    nk_registry_counter(registry, "wal_bytes_total", "Bytes written to the Raft log.", &log->bytes);
+    nk_registry_counter(registry, "wal_bytes_total",
+                        "Total number of bytes written to the Raft log.", &log->bytes);
     nk_registry_gauge(registry, "wal_segment_count", "Number of Raft log segments.",
                       &log->segments);
 }
@@ -212,20 +238,24 @@ static struct shard_metrics *register_shard_metrics(const struct nk_service_cont
     bool is_data_shard = shard < context->config->cluster.total_shards;
     metrics->health = is_data_shard ? nk_health_row(context->health, shard) : &metrics->system;
     struct nk_metric metric =
-        shard_metric("raft_commit_index", "Index of the last committed entry.", id);
+        shard_metric("raft_commit_index", "Index of the last committed Raft log entry.", id);
     metric.labels[1] = (struct nk_metric_label){"node_id", context->config->node_id};
     *series++ = nk_registry_add_gauge(registry, &metric, &metrics->commit_index);
-    metric = shard_metric("raft_term", "Current term.", id);
+    metric = shard_metric("raft_term", "Current Raft term of this replica.", id);
     *series++ = nk_registry_add_gauge(registry, &metric, &metrics->term);
-    metric = shard_metric("raft_leader", "1 if this replica is the leader.", id);
+    metric = shard_metric(
+        "raft_leader", "Whether this replica is the leader of its shard (1 if it is, 0 otherwise).",
+        id);
     *series++ = nk_registry_add_gauge(registry, &metric, &metrics->leader);
     metric = shard_metric("raft_leader_changes_total",
                           "Number of leader changes seen by this replica.", id);
     *series++ = nk_registry_add_counter(registry, &metric, &metrics->leader_changes);
-    metric = shard_metric("lsm_memtable_size_bytes", "Size of the shard's memtables.", id);
+    metric = shard_metric("lsm_memtable_size_bytes",
+                          "Total size of the shard's memtables in bytes.", id);
     *series++ = nk_registry_add_gauge(registry, &metric, &metrics->memtable_bytes);
     for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
-        metric = shard_metric("lsm_sstable_count", "Number of tables in the level.", id);
+        metric = shard_metric("lsm_sstable_count",
+                              "Number of table files in each level of the shard's LSM tree.", id);
         metric.labels[1] = metric.labels[0];
         metric.labels[0] = (struct nk_metric_label){"level", level_names[i]};
         *series++ = nk_registry_add_gauge(registry, &metric, &metrics->table_count[i]);

@@ -46,7 +46,8 @@ void relay_open(const struct nk_service_context *context, const struct nk_gossip
     relay->member = member;
     nk_list_init(&relay->tunnels);
     nk_registry_counter(context->metrics, "shardhost_relayed_bytes_total",
-                        "Bytes forwarded between processes that cannot reach each other.",
+                        "Total number of bytes forwarded on behalf of processes that cannot reach "
+                        "each other directly.",
                         &relay->forwarded_bytes);
     *out_relay = relay;
 }

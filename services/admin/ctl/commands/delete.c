@@ -9,12 +9,13 @@
 static const char help[] =
     "Usage: norikvctl delete [OPTION...] KEY\n"
     "\n"
-    "Delete a key. Print 1 if the key existed, and 0 otherwise. The command del is an alias.\n"
+    "Delete a key. The command prints 1 if the key existed, and 0 if it did not. It can be\n"
+    "abbreviated to del.\n"
     "\n"
     "  --if-version VERSION\n"
     "                    delete only if the key has this version (see get --json)\n" KV_HELP "\n"
-    "Exit status: 0 on success, even if the key did not exist; 1 if the version differs; 2 on\n"
-    "any other error.\n"
+    "Exit status: 0 on success, even if the key did not exist; 1 if the key's version does not\n"
+    "match --if-version; 2 on any other error.\n"
     "\n"
     "Examples:\n"
     "  norikvctl delete --if-version 3.14 greeting\n";

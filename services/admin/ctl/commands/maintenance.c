@@ -16,17 +16,19 @@
 
 #define MAINTENANCE_OPTIONS_HELP                                                                   \
     "  --all             process every shard\n" CTL_ADMIN_HELP "\n"                                \
-    "Shards are processed one at a time, and one line is printed for each. The command stops at\n" \
-    "the first failure, for example if a replica is down.\n"                                       \
+    "The command processes the shards one at a time and prints a line for each shard. It\n"        \
+    "stops at the first failure, for example if a replica is down.\n"                              \
     "\n"                                                                                           \
     "Exit status: 0 on success; 1 if an operation failed; 2 on any other error.\n"
 
 static const char flush_help[] =
     "Usage: norikvctl flush [OPTION...] SHARD... | --all\n"
     "\n"
-    "Write the memtables of all replicas of the shards to tables on disk, and wait until that is\n"
-    "done. A flush frees memory and shortens the next restart. It is not needed for durability,\n"
-    "because every acknowledged write is already in the Raft log.\n"
+    "Flush the given shards and wait for the flush to complete. Each replica writes its\n"
+    "memtables (in-memory write buffers) to table files on disk.\n"
+    "\n"
+    "Flushing frees memory and speeds up the next restart. It is not required for durability,\n"
+    "because every acknowledged write is already stored in the Raft log.\n"
     "\n" MAINTENANCE_OPTIONS_HELP "\n"
     "Examples:\n"
     "  norikvctl flush 7 8\n"
@@ -35,11 +37,12 @@ static const char flush_help[] =
 static const char compact_help[] =
     "Usage: norikvctl compact [OPTION...] SHARD... | --all\n"
     "\n"
-    "Flush all replicas of the shards, compact them into the last level, and wait until that is\n"
-    "done. This reclaims the space of deleted, overwritten and expired keys, but rewrites all "
-    "data\n"
-    "of the shards. Compaction also runs automatically, so this command is mainly useful after\n"
-    "deleting many keys.\n"
+    "Compact the given shards and wait for the compaction to complete. Each replica flushes its\n"
+    "memtables and then merges all of its tables into the last level of the LSM tree.\n"
+    "\n"
+    "Compaction reclaims the disk space used by deleted, overwritten and expired keys, but it\n"
+    "rewrites all data in the shard. Because compaction also runs automatically in the\n"
+    "background, this command is mainly useful after you have deleted many keys.\n"
     "\n" MAINTENANCE_OPTIONS_HELP "\n"
     "Examples:\n"
     "  norikvctl compact 7\n"

@@ -23,16 +23,18 @@
 static const char help[] =
     "Usage: " CTL_PROGRAM " ok-to-stop [OPTION...] NODE...\n"
     "\n"
-    "Check whether every shard keeps a quorum if the given nodes stop together. Run this command\n"
-    "before you stop, restart, wipe or replace a node. The result describes the present state and\n"
-    "reserves nothing, so do not run maintenance on other nodes at the same time.\n"
+    "Check whether every shard would still have a quorum if the given nodes were stopped at the\n"
+    "same time. Run this command before you stop, restart, wipe or replace a node.\n"
+    "\n"
+    "The result reflects only the current state of the cluster. The command does not take a\n"
+    "lock, so do not perform maintenance on other nodes at the same time.\n"
     "\n"
     "  --wait TIME       repeat the check for up to TIME while shards are at "
     "risk\n" CTL_ADDRESS_HELP
     "  --timeout TIME    time limit for each check; default 15s\n" CTL_JSON_HELP
         CTL_CREDENTIALS_HELP "\n"
-    "Exit status: 0 if the nodes may stop; 1 if shards would be at risk; 2 on any error, such as\n"
-    "an unknown node or an unfinished upgrade from 0.5.0.\n"
+    "Exit status: 0 if the nodes can be stopped safely; 1 if stopping them would put shards at\n"
+    "risk; 2 on any error, such as an unknown node or an unfinished upgrade from 0.5.0.\n"
     "\n"
     "Examples:\n"
     "  " CTL_PROGRAM " ok-to-stop n2 n3\n"

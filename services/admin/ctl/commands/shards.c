@@ -11,9 +11,11 @@
 static const char help[] =
     "Usage: norikvctl shards [OPTION...]\n"
     "\n"
-    "List every shard with its leader and the nodes that hold its replicas. A shard is degraded\n"
-    "if a replica is missing or is not following the leader. The health of a shard that has a\n"
-    "leader but was never written is shown as \"-\"; use the status command for such shards.\n"
+    "List every shard with its leader and the nodes that host its replicas. A shard is reported\n"
+    "as degraded if one of its replicas is missing, unreachable or lagging behind the leader.\n"
+    "\n"
+    "If a shard has a leader but has never received a write, its health is shown as \"-\". Use\n"
+    "the status command to check the health of such shards.\n"
     "\n"
     "  --by node         list the shards that each node leads and follows\n" CTL_WATCH_HELP
         CTL_COMMON_HELP "\n"

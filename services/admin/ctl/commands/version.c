@@ -9,8 +9,8 @@
 static const char help[] =
     "Usage: norikvctl version [--json]\n"
     "\n"
-    "Print the version of norikvctl, without contacting a node. The option --version does the\n"
-    "same. To see the version of the cluster, use the status command.\n"
+    "Print the version of norikvctl without contacting a node. This command is equivalent to\n"
+    "the --version option. To see the version of the cluster, use the status command.\n"
     "\n" CTL_JSON_HELP "\n"
     "Examples:\n"
     "  norikvctl version\n";
