@@ -56,7 +56,7 @@ struct nk_http_exchange {
 struct nk_http_exchange_ops {
     /* Returns the trimmed value of the first header called `name`, ignoring case, and stores the
      * number of such headers in *out_count. The value is valid until the response is sent, and its
-     * `data` is NULL if the header is absent. Must be called from begin() or request(). */
+     * `data` is NULL if the header is absent. Must be called from a handler callback. */
     struct nk_bytes (*header)(struct nk_http_exchange *exchange, const char *name,
                               size_t *out_count);
 
@@ -72,6 +72,10 @@ struct nk_http_exchange_ops {
     /* Appends the values of all headers called `name`, separated by commas, as RFC 9110 specifies
      * for a list-valued header. Must be called from begin() or request(). */
     void (*join_headers)(struct nk_http_exchange *exchange, const char *name, struct nk_buf *out);
+
+    /* Ends the wait that the handler's wait() callback began. The server then authorizes and routes
+     * the request again, and the handler must not use the exchange. May be called on any thread. */
+    void (*retry)(struct nk_http_exchange *exchange);
 };
 
 /* The callbacks run on the HTTP thread and must not block. */
@@ -94,6 +98,12 @@ struct nk_http_handler {
     /* Authorizes a request for /settings, or a request for a token-protected monitoring route that
      * does not include the token. Returns true if the client is a user with permission to read the
      * route. Otherwise, sends an error response and returns false. If this callback is NULL, the
-     * handler does not support user authentication, and all of its routes require the token. */
+     * handler does not support user authentication, and all of its routes require the token.
+     *
+     * If the users are still being loaded, the callback may return false without responding. */
     bool (*authorize)(void *ctx, struct nk_http_exchange *exchange);
+
+    /* Called instead of request() if authorize() returned false without responding. The handler
+     * must either respond or call retry(), exactly once, and may do so later from any thread. */
+    void (*wait)(void *ctx, struct nk_http_exchange *exchange);
 };

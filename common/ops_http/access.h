@@ -13,6 +13,7 @@
 #include "exchange.h"
 #include "ops_http.h"
 
-/* Returns whether the request may proceed, and sends an error response if it may not. Must be
+/* Returns whether the request may proceed, and sends an error response if it may not. Returns
+ * false without a response if the request must wait until the handler has loaded its users. Must be
  * called on the HTTP thread. */
 bool access_check(const struct ops_http_options *options, struct exchange *exchange);

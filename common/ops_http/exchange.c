@@ -9,6 +9,7 @@
 
 static void set_response(struct exchange *exchange, unsigned status, const char *content_type,
                          struct MHD_Response *response);
+static void return_to_server(struct exchange *exchange);
 static void add_field(struct MHD_Response *response, const char *name, const char *value);
 static const char *path_of(const char *target);
 
@@ -104,11 +105,19 @@ static void respond_error(struct nk_http_exchange *base, unsigned status, const 
     nk_buf_deinit(&body);
 }
 
+static void retry_request(struct nk_http_exchange *base)
+{
+    struct exchange *exchange = (struct exchange *)base;
+    NK_ASSERT(exchange->must_wait);
+    NK_ASSERT(exchange->stage == EXCHANGE_SERVED);
+    return_to_server(exchange);
+}
+
 struct exchange *exchange_new(struct exchanges *all, struct MHD_Connection *connection,
                               char *target)
 {
     static const struct nk_http_exchange_ops ops = {get_header, respond, respond_error,
-                                                    join_headers};
+                                                    join_headers, retry_request};
     struct exchange *exchange = nk_alloc_zero(1, sizeof *exchange);
     exchange->all = all;
     exchange->connection = connection;
@@ -186,8 +195,6 @@ bool exchange_has_response(const struct exchange *exchange)
 static void set_response(struct exchange *exchange, unsigned status, const char *content_type,
                          struct MHD_Response *response)
 {
-    struct MHD_Connection *connection = exchange->connection;
-    struct exchanges *all = exchange->all;
     if (content_type != NULL) {
         add_field(response, MHD_HTTP_HEADER_CONTENT_TYPE, content_type);
     }
@@ -196,7 +203,7 @@ static void set_response(struct exchange *exchange, unsigned status, const char 
     if (status == MHD_HTTP_UNAUTHORIZED) {
         add_field(response, MHD_HTTP_HEADER_WWW_AUTHENTICATE, "Basic realm=\"NoriKV\"");
     }
-    if (atomic_load_explicit(&all->stopping, memory_order_relaxed)) {
+    if (atomic_load_explicit(&exchange->all->stopping, memory_order_relaxed)) {
         add_field(response, MHD_HTTP_HEADER_CONNECTION, "close");
     }
 
@@ -204,6 +211,14 @@ static void set_response(struct exchange *exchange, unsigned status, const char 
     NK_ASSERT(exchange->response == NULL);
     exchange->response = response;
     exchange->status = status;
+    return_to_server(exchange);
+}
+
+/* Passes the exchange back to the HTTP thread, which may free it immediately. */
+static void return_to_server(struct exchange *exchange)
+{
+    struct MHD_Connection *connection = exchange->connection;
+    struct exchanges *all = exchange->all;
     bool is_pending = exchange->stage == EXCHANGE_SERVED;
     int before =
         atomic_exchange_explicit(&exchange->response_state, RESPONSE_READY, memory_order_acq_rel);

@@ -63,6 +63,9 @@ struct exchange {
     /* Set by exchange_reject. */
     bool is_rejected;
 
+    /* Set if the handler cannot authorize the request yet, so wait() replaces request(). */
+    bool must_wait;
+
     /* The Content-Length, or UINT64_MAX for a chunked body. */
     uint64_t content_length;
     size_t body_max;
@@ -70,7 +73,7 @@ struct exchange {
     uint64_t discarded_bytes;
     _Atomic int response_state;
 
-    /* Set before response_state becomes RESPONSE_READY. */
+    /* Set before response_state becomes RESPONSE_READY. The response is NULL after retry(). */
     struct MHD_Response *response;
     unsigned status;
 

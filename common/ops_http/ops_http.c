@@ -94,6 +94,7 @@ static bool should_defer_response(const struct exchange *exchange);
 static bool consume_body(struct ops_http *http, struct exchange *exchange, struct nk_bytes chunk);
 static bool body_fits(struct ops_http *http, struct exchange *exchange, uint64_t more);
 static enum MHD_Result dispatch_request(struct ops_http *http, struct exchange *exchange);
+static enum MHD_Result continue_exchange(struct ops_http *http, struct exchange *exchange);
 static enum MHD_Result queue_response(struct ops_http *http, struct exchange *exchange);
 static size_t skip_unescape(void *http, struct MHD_Connection *connection, char *text);
 static void reject_content_length(struct ops_http *http, bool too_large);
@@ -367,7 +368,7 @@ static enum MHD_Result handle_request(void *ctx, struct MHD_Connection *connecti
         return proceed ? MHD_YES : MHD_NO;
     }
     if (exchange_has_response(exchange)) {
-        return queue_response(http, exchange);
+        return continue_exchange(http, exchange);
     }
     return exchange->stage == EXCHANGE_BODY ? dispatch_request(http, exchange) : MHD_YES;
 }
@@ -394,8 +395,11 @@ static struct head head_of(struct MHD_Connection *connection, const struct link 
 static void route_request(struct ops_http *http, struct exchange *exchange)
 {
     struct nk_http_exchange *base = &exchange->base;
-    if (!read_content_length(exchange) || !access_check(&http->options, exchange) ||
-        routes_serve(exchange, &http->options)) {
+    if (!read_content_length(exchange) || !access_check(&http->options, exchange)) {
+        exchange->must_wait = !exchange_has_response(exchange);
+        return;
+    }
+    if (routes_serve(exchange, &http->options)) {
         return;
     }
     if (http->options.handler == NULL ||
@@ -484,9 +488,13 @@ static enum MHD_Result dispatch_request(struct ops_http *http, struct exchange *
     exchange->base.body = nk_buf_bytes(&exchange->body);
     link_mark_busy(exchange->link);
     atomic_fetch_add_explicit(&http->exchanges.pending_count, 1, memory_order_relaxed);
-    http->handler.request(http->handler.ctx, &exchange->base);
+    if (exchange->must_wait) {
+        http->handler.wait(http->handler.ctx, &exchange->base);
+    } else {
+        http->handler.request(http->handler.ctx, &exchange->base);
+    }
     if (exchange_has_response(exchange)) {
-        return queue_response(http, exchange);
+        return continue_exchange(http, exchange);
     }
     MHD_suspend_connection(exchange->connection);
     int expected = RESPONSE_NONE;
@@ -496,6 +504,19 @@ static enum MHD_Result dispatch_request(struct ops_http *http, struct exchange *
         MHD_resume_connection(exchange->connection);
     }
     return MHD_YES;
+}
+
+/* Sends the handler's response, or routes the request again if the handler called retry(). */
+static enum MHD_Result continue_exchange(struct ops_http *http, struct exchange *exchange)
+{
+    if (exchange->response == NULL) {
+        exchange->stage = EXCHANGE_BODY;
+        exchange->must_wait = false;
+        atomic_store(&exchange->response_state, RESPONSE_NONE);
+        route_request(http, exchange);
+    }
+    return exchange_has_response(exchange) ? queue_response(http, exchange)
+                                           : dispatch_request(http, exchange);
 }
 
 static enum MHD_Result queue_response(struct ops_http *http, struct exchange *exchange)

@@ -555,6 +555,12 @@ static bool gate_authorize(void *ctx, struct nk_http_exchange *exchange)
     return gate_is_open(gate, exchange) && gate->inner.authorize(gate->inner.ctx, exchange);
 }
 
+static void gate_wait(void *ctx, struct nk_http_exchange *exchange)
+{
+    struct gate *gate = ctx;
+    gate->inner.wait(gate->inner.ctx, exchange);
+}
+
 static void gate_request(void *ctx, struct nk_http_exchange *exchange)
 {
     struct gate *gate = ctx;
@@ -628,7 +634,7 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
             advertised_address(process, process->rpc_bound, process->rpc_advertised);
     }
     struct nk_http_handler handler = {gate_begin, gate_request, &process->gate,
-                                      program->frontend != NULL ? gate_authorize : NULL};
+                                      program->frontend != NULL ? gate_authorize : NULL, gate_wait};
     struct env_posix_listener listener;
     enum nk_err err = listen_http(process, &listener, reason);
     if (err != NK_OK) {

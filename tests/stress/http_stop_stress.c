@@ -383,7 +383,8 @@ static void log_event(void *ctx, enum nk_log_level level, const char *target, co
 static void open_http(const struct nk_clock *clock)
 {
     static const struct nk_log_ops log_ops = {log_event};
-    static const struct nk_http_handler handler = {handler_begin, handler_request, NULL, NULL};
+    static const struct nk_http_handler handler = {.begin = handler_begin,
+                                                   .request = handler_request};
     nk_health_open(clock, "shardhost", "node0", 4, &stress.health);
     nk_health_heartbeat(stress.health);
     nk_health_set(stress.health, NK_HEALTHY, "");

@@ -161,7 +161,8 @@ static void open_all(struct stress *stress)
     const struct env_posix_log_options log = {.fd = STDERR_FILENO, .level_min = NK_LOG_ERROR};
     env_posix_log_open(&log, &stress->posix_log);
     nk_health_open(&stress->clock, "stress", "n", 1, &stress->health);
-    const struct nk_http_handler handler = {handle_headers, handle_body, stress, NULL};
+    const struct nk_http_handler handler = {
+        .begin = handle_headers, .request = handle_body, .ctx = stress};
     char memory[256];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);

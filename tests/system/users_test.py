@@ -390,6 +390,34 @@ class Gateways(UsersTest):
             self.assertEqual([result.result() for result in results],
                              [404, 200, 401, 200, b"", True])
 
+    def test_settings_and_monitoring_routes_wait_while_the_gateway_loads_users(self):
+        metrics = "m" * 32
+        (self.keys.directory / "metrics.token").write_text(metrics, "utf-8")
+        node = self.start(*self.keys.secret, *settings(
+            limits__request_timeout_ms=60000,
+            auth__metrics_token_file=self.keys.directory / "metrics.token"))
+        admin = self.keys.user(node, "add", "operator", "--admin")
+        reader = self.keys.user(node, "add", "app", "--read", "a")
+        self.wait_for_status(node, reader, 404)
+        cases = ((admin, "/settings", 200), (reader, "/settings", 403),
+                 (reader, "/metrics", 200), (reader, "/meta/targets", 200),
+                 ("x" * 32, "/settings", 401), ("x" * 32, "/metrics", 401))
+        waiting = f"gateway_requests_waiting_for_users {len(cases)}\n".encode()
+        with concurrent.futures.ThreadPoolExecutor(len(cases)) as pool:
+            with node.paused("shardhost"):
+                node.kill_role("gateway")
+                harness.wait_for(lambda: self.is_live(node), "a new gateway")
+                results = [pool.submit(self.get, node, token, path) for token, path, _ in cases]
+                harness.wait_for(
+                    lambda: any(result.done() for result in results) or waiting in node.http(
+                        "gateway", "GET", "/metrics", headers=bearer(metrics)).body,
+                    "all requests to be queued")
+                for path in ("/readyz", "/health", "/healthz", "/health/quick"):
+                    self.assertIn(self.get(node, reader, path), (200, 503))
+                self.assertEqual([result.result() for result in results if result.done()], [])
+            self.assertEqual([result.result() for result in results],
+                             [status for _, _, status in cases])
+
     def is_live(self, node):
         with contextlib.suppress(OSError, http.client.HTTPException):
             return self.get(node, None, "/healthz") == 200

@@ -19,18 +19,22 @@ static bool authorize_before_body(struct gateway *gateway, struct nk_http_exchan
                                   const struct http_request *request);
 static void reject_method(struct nk_http_exchange *exchange, const char *allowed);
 
-static bool authorize_view(void *gateway, struct nk_http_exchange *exchange)
-{
-    return http_call_authorize(gateway, exchange, GATEWAY_PERMISSION_VIEW, (struct nk_bytes){0});
-}
-
-/* Authorizes a route that the HTTP server itself serves. */
+/* Authorizes a route that the HTTP server itself serves. Returns false without responding if the
+ * request must wait for the user list. */
 static bool authorize_server_route(void *gateway, struct nk_http_exchange *exchange)
 {
-    return strcmp(exchange->path, "/settings") == 0
-               ? http_call_authorize(gateway, exchange, GATEWAY_PERMISSION_ADMIN,
-                                     (struct nk_bytes){0})
-               : authorize_view(gateway, exchange);
+    struct gateway_caller caller;
+    http_call_read_caller(exchange, &caller);
+    enum gateway_permission permission = strcmp(exchange->path, "/settings") == 0
+                                             ? GATEWAY_PERMISSION_ADMIN
+                                             : GATEWAY_PERMISSION_VIEW;
+    return !gateway_must_wait(gateway, &caller) &&
+           http_call_authorize(gateway, exchange, permission, (struct nk_bytes){0});
+}
+
+static void wait_for_users(void *gateway, struct nk_http_exchange *exchange)
+{
+    http_page_wait_for_users(gateway, exchange);
 }
 
 static bool route_request(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
@@ -147,5 +151,6 @@ static void reject_method(struct nk_http_exchange *exchange, const char *allowed
 
 struct nk_http_handler gateway_http_handler(struct gateway *gateway)
 {
-    return (struct nk_http_handler){route_request, serve_request, gateway, authorize_server_route};
+    return (struct nk_http_handler){route_request, serve_request, gateway, authorize_server_route,
+                                    wait_for_users};
 }

@@ -177,3 +177,15 @@ void http_page_serve(struct gateway *gateway, struct nk_http_exchange *exchange,
         gateway_submit(gateway, request);
     }
 }
+
+static void retry_exchange(struct page_call *call)
+{
+    call->exchange->ops->retry(call->exchange);
+}
+
+void http_page_wait_for_users(struct gateway *gateway, struct nk_http_exchange *exchange)
+{
+    static const struct http_page retry = {.op = GATEWAY_OP_AUTHORIZE_VIEW,
+                                           .respond = retry_exchange};
+    http_page_serve(gateway, exchange, &retry);
+}

@@ -197,12 +197,19 @@ static bool authorize_request(void *ctx, struct nk_http_exchange *exchange)
     return scraper->fallback.authorize(scraper->fallback.ctx, exchange);
 }
 
+static void wait_for_users(void *ctx, struct nk_http_exchange *exchange)
+{
+    const struct node_metrics *scraper = ctx;
+    scraper->fallback.wait(scraper->fallback.ctx, exchange);
+}
+
 struct nk_http_handler node_metrics_handler(struct node_metrics *scraper, struct gateway *gateway,
                                             struct nk_http_handler fallback)
 {
     scraper->gateway = gateway;
     scraper->fallback = fallback;
-    return (struct nk_http_handler){begin_request, handle_request, scraper, authorize_request};
+    return (struct nk_http_handler){begin_request, handle_request, scraper, authorize_request,
+                                    wait_for_users};
 }
 
 /* ---- Scrape thread ---- */

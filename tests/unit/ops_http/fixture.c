@@ -131,7 +131,8 @@ void fixture_open(struct fixture *fixture, const struct fixture_limits *limits)
     nk_registry_open(&fixture->metrics);
     nk_registry_add_build_info(fixture->metrics, "1.2.3", "test");
     nk_health_open(&fixture->clock, "test", "node7", 16, &fixture->health);
-    const struct nk_http_handler handler = {handle_headers, handle_request, fixture, NULL};
+    const struct nk_http_handler handler = {
+        .begin = handle_headers, .request = handle_request, .ctx = fixture};
     char memory[256];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
