@@ -165,8 +165,9 @@ class ThreeNodes(members.Cluster):
         node = self.nodes[2]
         node.kill()
         wait_for_status(
-            f"n2 is not reporting: {members.SHARDS + 1} shards continue without its replicas",
-            f"risk    if a node fails now, up to {members.SHARDS + 1} shards become unavailable")
+            f"in use of {members.SHARDS}, all under-replicated",
+            "n2 is not reporting: all shards continue without its replicas",
+            "risk    if a node fails now, all shards may become unavailable")
         shutil.rmtree(node.data_dir)
         node.start(wait=False)
         node.wait_ready()

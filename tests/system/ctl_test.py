@@ -139,8 +139,8 @@ class Commands(harness.NodeTest):
         self.assertRegex(out.decode(), r"\Ahealth  healthy\nversion [\d.]+\n"
                                        r"node    node0  \S+  up  sync [\d.]+ ms(: .+)?\n"
                                        r"shards  \d+ in use of 1024\n"
-                                       r"risk    if a node fails now, up to (\d+) shards "
-                                       r"become unavailable; \2 have only one replica\n"
+                                       r"risk    if a node fails now, all shards may "
+                                       r"become unavailable; all have only one replica\n"
                                        r"keys    about \d+\n"
                                        r"bytes   [\d.]+ \w+\n\Z")
 

@@ -119,6 +119,21 @@ static enum ctl_exit print_status(const struct ctl_view_command *command,
 
 /* ---- Output ---- */
 
+/* Returns whether a count covers all data shards and the system shard. Such a count is printed as
+ * "all", because the number would exceed the total on the "shards" line. */
+static bool covers_all_shards(const struct ctl_health *health, size_t count)
+{
+    return health->total_shards > 0 && count > health->total_shards;
+}
+
+/* Returns a number of shards as text, which is either "all" or stored in `cell`. */
+static const char *format_shard_count(const struct ctl_health *health, size_t count,
+                                      char cell[static CTL_CELL_SIZE])
+{
+    (void)snprintf(cell, CTL_CELL_SIZE, "%zu", count);
+    return covers_all_shards(health, count) ? "all" : cell;
+}
+
 static void print_repairs(const struct status *status)
 {
     struct nk_buf lines = {0};
@@ -132,8 +147,10 @@ static void print_repairs(const struct status *status)
         if (node->registered && !node->reporting && node->replicas_not_following == 0) {
             (void)printf("repair  the registered store of %s is not reporting\n", node->id);
         } else if (node->registered && !node->reporting) {
-            (void)printf("repair  %s is not reporting: %u shards continue without its replicas\n",
-                         node->id, node->replicas_not_following);
+            char cell[CTL_CELL_SIZE];
+            (void)printf("repair  %s is not reporting: %s shards continue without its replicas\n",
+                         node->id,
+                         format_shard_count(status->health, node->replicas_not_following, cell));
         } else if (node->replicas_not_following > 0) {
             (void)printf("repair  %s has %u replicas that are not following their leaders\n",
                          node->id, node->replicas_not_following);
@@ -155,6 +172,8 @@ static void print_risk(const struct ctl_health *health)
     const struct nk_health_replication *replication = &health->replication;
     if (!health->has_replication) {
         (void)puts("risk    unknown: the gateway did not report the replication state");
+    } else if (covers_all_shards(health, replication->unknown)) {
+        (void)puts("risk    unknown: no replication report for any shard");
     } else if (replication->unknown > 0) {
         (void)printf("risk    unknown: no replication report for %u shards\n",
                      replication->unknown);
@@ -163,10 +182,16 @@ static void print_risk(const struct ctl_health *health)
     } else if (replication->at_risk_if_a_node_fails == 0) {
         (void)puts("risk    any one node may fail without a loss of quorum");
     } else {
-        (void)printf("risk    if a node fails now, up to %u shards become unavailable",
-                     replication->at_risk_if_a_node_fails);
+        if (covers_all_shards(health, replication->at_risk_if_a_node_fails)) {
+            (void)fputs("risk    if a node fails now, all shards may become unavailable", stdout);
+        } else {
+            (void)printf("risk    if a node fails now, up to %u shards become unavailable",
+                         replication->at_risk_if_a_node_fails);
+        }
         if (replication->single_copy > 0) {
-            (void)printf("; %u have only one replica", replication->single_copy);
+            char cell[CTL_CELL_SIZE];
+            (void)printf("; %s have only one replica",
+                         format_shard_count(health, replication->single_copy, cell));
         }
         (void)putchar('\n');
     }
@@ -189,12 +214,14 @@ static void print_shards(const struct status *status)
 {
     const struct ctl_health *health = status->health;
     const struct nk_health_replication *replication = &health->replication;
+    char cell[CTL_CELL_SIZE];
     (void)printf("shards  %zu in use", shards_in_use(status));
     if (health->total_shards > 0) {
         (void)printf(" of %u", health->total_shards);
     }
     if (shards_without_leader(status) > 0) {
-        (void)printf(", %zu without a leader", shards_without_leader(status));
+        (void)printf(", %s without a leader",
+                     format_shard_count(health, shards_without_leader(status), cell));
     }
     size_t listed = nk_min_size(replication->unavailable, NK_HEALTH_LISTED_SHARDS_MAX);
     for (size_t i = 0; i < listed; i++) {
@@ -207,7 +234,8 @@ static void print_shards(const struct status *status)
     }
     (void)fputs(listed == 0 ? "" : listed < replication->unavailable ? ", ...)" : ")", stdout);
     if (replication->under_replicated > 0) {
-        (void)printf(", %u under-replicated", replication->under_replicated);
+        (void)printf(", %s under-replicated",
+                     format_shard_count(health, replication->under_replicated, cell));
     }
     (void)putchar('\n');
 }
