@@ -152,7 +152,7 @@ static const struct config_key keys[] = {
      .help = "This setting is accepted for compatibility but has no effect. To collect metrics, "
              "scrape /metrics"},
     {.name = "telemetry.otlp.endpoint",
-     .type = CONFIG_PATH,
+     .type = CONFIG_URL,
      FIELD(telemetry.otlp.endpoint),
      .default_text = "",
      .max = NK_PATH_BYTES_MAX / 2,
@@ -481,7 +481,7 @@ static const struct config_key keys[] = {
              "least 64 MiB or one eighth of the disk is reserved, whichever is smaller"},
 
     {.name = "backup.target",
-     .type = CONFIG_PATH,
+     .type = CONFIG_PATH_OR_URL,
      FIELD(backup.target),
      .default_text = "",
      .min = 1,
@@ -510,7 +510,7 @@ static const struct config_key keys[] = {
      .help = "How long to wait for a request to the backup location to succeed, including retries. "
              "The timeout applies to each request, not to the whole operation"},
     {.name = "backup.s3.endpoint",
-     .type = CONFIG_PATH,
+     .type = CONFIG_URL,
      FIELD(backup.s3.endpoint),
      .default_text = "",
      .min = 1,

@@ -8,8 +8,11 @@
 enum config_type {
     /* A string of `min` to `max` characters from [A-Za-z0-9._-]. */
     CONFIG_NODE_ID,
-    /* A string of `min` to `max` bytes without control characters. */
+    /* Strings of `min` to `max` bytes without control characters. These types differ only in how
+     * the help and error messages describe them. */
     CONFIG_PATH,
+    CONFIG_URL,
+    CONFIG_PATH_OR_URL,
     /* A host:port address whose port is between `min` and `max`. */
     CONFIG_ADDRESS,
     /* A host name or IP address, without brackets or a port. */

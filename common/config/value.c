@@ -83,8 +83,8 @@ void config_value_default(const struct config_key *key, struct nk_config *config
 
 static bool type_is_text(enum config_type type)
 {
-    return type == CONFIG_NODE_ID || type == CONFIG_PATH || type == CONFIG_ADDRESS ||
-           type == CONFIG_HOST;
+    return type == CONFIG_NODE_ID || type == CONFIG_PATH || type == CONFIG_URL ||
+           type == CONFIG_PATH_OR_URL || type == CONFIG_ADDRESS || type == CONFIG_HOST;
 }
 
 static bool parse_number(const struct config_key *key, struct nk_bytes text,
@@ -250,6 +250,8 @@ static bool text_valid(const struct config_key *key, struct nk_bytes text)
     case CONFIG_NODE_ID:
         return text.size >= key->min && text.size <= key->max && node_id_valid(text);
     case CONFIG_PATH:
+    case CONFIG_URL:
+    case CONFIG_PATH_OR_URL:
         return text.size >= key->min && text.size <= key->max && is_printable(text);
     case CONFIG_HOST:
         return config_host_valid(text);
@@ -352,13 +354,19 @@ static void add_list_of(const struct config_key *key, struct nk_text *out)
 
 void config_value_expected(const struct config_key *key, struct nk_text *out)
 {
+    static const char printable_bytes[] = " bytes of UTF-8 without control characters";
     switch (key->type) {
     case CONFIG_NODE_ID:
         add_range(out, "", key->min, key->max, " characters of A-Z, a-z, 0-9, dot, _ and -");
         break;
     case CONFIG_PATH:
-        add_range(out, "a path, ", key->min, key->max,
-                  " bytes of UTF-8 without control characters");
+        add_range(out, "a path, ", key->min, key->max, printable_bytes);
+        break;
+    case CONFIG_URL:
+        add_range(out, "a URL, ", key->min, key->max, printable_bytes);
+        break;
+    case CONFIG_PATH_OR_URL:
+        add_range(out, "a path or a URL, ", key->min, key->max, printable_bytes);
         break;
     case CONFIG_ADDRESS:
     case CONFIG_ADDRESS_LIST:

@@ -231,3 +231,22 @@ Test(config_parse, unterminated_list_is_a_syntax_error)
         expect_rejected(cases[i].yaml, cases[i].line);
     }
 }
+
+Test(config_parse, url_settings_are_described_as_urls)
+{
+    static const struct invalid_case cases[] = {
+        {"backup: {target: \"a\\x01\"}\n", "n.yaml:3: backup.target: \"a\\x01\" is invalid; it "
+                                           "must be a path or a URL, from 1 to 512 "
+                                           "bytes of UTF-8 without control characters"},
+        {"backup: {s3: {endpoint: \"a\\x01\"}}\n",
+         "n.yaml:3: backup.s3.endpoint: \"a\\x01\" is invalid; it must be a URL, from 1 to 255 "
+         "bytes of UTF-8 without control characters"},
+        {"telemetry: {otlp: {endpoint: \"a\\x01\"}}\n",
+         "n.yaml:3: telemetry.otlp.endpoint: \"a\\x01\" is invalid; it must be a URL, from 0 to "
+         "512 "
+         "bytes of UTF-8 without control characters"},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        expect_rejected(cases[i].yaml, cases[i].line);
+    }
+}
