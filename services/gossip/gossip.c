@@ -286,7 +286,8 @@ static enum nk_err load_saved_state(struct gossip *gossip, struct nk_text *reaso
                               restore_registration, gossip);
     }
     if (err != NK_OK) {
-        nk_text_printf(reason, "failed to read the saved gossip state: %s", nk_err_name(err));
+        nk_text_printf(reason, "failed to read the saved state of the gossip process: %s",
+                       nk_err_name(err));
     }
     return err;
 }

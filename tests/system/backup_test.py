@@ -351,7 +351,8 @@ class Targets(backups.Test):
         (disk / "ballast").write_bytes(bytes(100 << 20))
         harness.wait_for(lambda: cluster.nodes[0].metric("disk_free_bytes") < 32 << 20,
                          "the free space metric to be updated")
-        self.expect_error(cluster.ctl("backup", "create"), 1, "on n0: its disk is nearly full")
+        self.expect_error(cluster.ctl("backup", "create"), 1,
+                          "on n0: the node's disk is nearly full")
         cluster.fill(Values(10, 1000))
 
     @unittest.skipUnless(os.geteuid() == 0, "mounting a file system requires root")

@@ -212,6 +212,15 @@ class Server(unittest.TestCase):
         self.assertEqual(set(outcomes), {"OK", 200})
         self.assertEqual(node.stop(), 0)
 
+    def test_plaintext_clients_report_the_documented_errors(self):
+        curl = subprocess.run(("curl", "--noproxy", "*", f"http://{self.node.http_address()}/"),
+                              capture_output=True, text=True, check=False)
+        self.assertRegex(curl.stderr, "Empty reply from server|Connection reset by peer")
+        ctl = subprocess.run((harness.BUILD / "bin/norikvctl", "get", "a", "--timeout", "2s",
+                              "--addr", self.node.rpc_address),
+                             capture_output=True, text=True, check=False)
+        self.assertIn("if the node uses TLS, specify --ca-file", ctl.stderr)
+
     def test_rejects_plaintext_and_old_tls_versions(self):
         for address in (self.node.rpc_address, self.node.http_address()):
             for command in (("curl", "--noproxy", "*", f"http://{address}/readyz"),

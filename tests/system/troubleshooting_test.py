@@ -42,6 +42,8 @@ ELSEWHERE = {
     "grpc-port": ("malformed_http2_test.py", "grpc-port"),
     "NOT_LEADER": ("contract_test.py", "NOT_LEADER"),
     "A clock is wrong": ("clocks_test.py", "shardhost_clock_offset_seconds"),
+    "Empty reply from server": ("tls_test.py", "Empty reply from server"),
+    "Requests fail with unknown token": ("users_test.py", "unknown token"),
     "no-users": ("users_test.py", "no-users"),
     "the cluster is not empty": ("backup_test.py", "the cluster is not empty"),
     "backup.await_restore is set": ("backup_test.py", "backup.await_restore is set"),

@@ -210,6 +210,9 @@ class Commands(UsersTest):
 
         rotated = json.loads(self.keys.user(node, "rotate", "shop", "--json"))
         self.wait_for_status(node, token, 401)
+        response = node.http("gateway", "GET", "/kv/a",
+                             headers={"Authorization": f"Bearer {token}"})
+        self.assertIn(b"unknown token", response.body)
         self.assertEqual(self.get(node, rotated["token"]), 404)
         self.keys.user(node, "set", "shop", "--read", "b")
         self.wait_for_status(node, rotated["token"], 403)

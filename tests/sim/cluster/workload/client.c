@@ -427,7 +427,8 @@ static bool is_allowed_error(const struct client *client, const struct attempt *
 /* Handles a request that was rejected as invalid. */
 static void handle_invalid(struct client *client, const struct attempt *attempt)
 {
-    bool is_key_reuse_error = strstr(attempt->request.text, "idempotency_key was used") != NULL;
+    bool is_key_reuse_error =
+        strstr(attempt->request.text, "idempotency_key was already used") != NULL;
     bool expected = client->task == TASK_INVALID || client->request.encoding == ENCODING_LONG_TAG ||
                     (client->task == TASK_REUSE_KEY && is_key_reuse_error);
     if (!expected) {
