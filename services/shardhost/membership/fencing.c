@@ -24,12 +24,11 @@ struct fencing {
 
 static const char *const explanations[] = {
     [HISTORY_INTACT] = "",
-    [HISTORY_ROLLED_BACK] =
-        "the data directory lacks changes that a peer has seen; restore the latest data directory "
-        "or, if "
-        "norikvctl ok-to-stop allows it, restart the node with an empty data directory",
-    [HISTORY_DUPLICATE] = "the data directory is a copy of a running node; delete the copy, or "
-                          "start it with an empty data directory and another node_id",
+    [HISTORY_ROLLED_BACK] = ("the data directory lacks changes that a peer has seen; restore the "
+                             "latest data directory or, if norikvctl ok-to-stop allows it, restart "
+                             "the node with an empty data directory"),
+    [HISTORY_DUPLICATE] = ("the data directory is a copy of a running node; delete the copy, or "
+                           "start it with an empty data directory and another node_id"),
 };
 
 /* ---- Startup ---- */

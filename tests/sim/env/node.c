@@ -15,8 +15,8 @@ static void open_node(struct sim_world *world, size_t number)
     node->clock_rate_permille = 1000;
     node->wall_start_ms = SIM_WALL_START_MS + (int64_t)world->options.wall_offset_ms;
     node->fs = sim_fs_new(world->disk_seed + number);
-    (void)snprintf(node->node_id, sizeof node->node_id, "node%zu", number);
-    (void)snprintf(node->data_dir, sizeof node->data_dir, "node%zu", number);
+    (void)snprintf(node->node_id, sizeof node->node_id, "node%u", (uint8_t)number);
+    (void)snprintf(node->data_dir, sizeof node->data_dir, "node%u", (uint8_t)number);
     node->config = world->config;
     node->config.node_id = node->node_id;
     node->config.data_dir = node->data_dir;
