@@ -171,7 +171,7 @@ class Cluster(unittest.TestCase):
         duplicate.start(harness.free_port())
         for process in duplicate.processes:
             self.assertEqual(process.wait_for_exit(), 78, process.program)
-        self.assertIn("node_id is already in use", duplicate.gossip.log_tail())
+        self.assertIn("node_id is already in use", duplicate.gossip.log_path.read_text("utf-8"))
         self.wait_for_all()
         for node in self.nodes:
             response = node.gateway.http("gateway", "PUT", f"/kv/{node.name}", b"value")

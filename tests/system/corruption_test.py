@@ -114,7 +114,7 @@ class ThreeNodes(members.Cluster):
 
         # The new store must not start the replicas that belonged to the old store.
         self.assertEqual(self.nodes[0].start(wait=False).wait_for_exit(), 78)
-        self.assertIn("belong to different stores", self.nodes[0].log_tail())
+        self.assertIn("belong to different stores", self.nodes[0].log_path.read_text("utf-8"))
         for node in self.nodes:
             (node.data_dir / "lost/1/data.mdb").rename(node.data_dir / "meta/shardhost/data.mdb")
             shutil.rmtree(node.data_dir / "lost")
