@@ -132,10 +132,11 @@ class Shell:
         environment = {"PATH": f"{build}:{build}/bin:/usr/bin:/usr/sbin:/bin:/sbin",
                        "PWD": str(self.directory),
                        **{key: value for key, value in os.environ.items() if "SAN_OPTIONS" in key}}
+        # The PID namespace needs its own /proc, which LeakSanitizer and deploy/quickstart read.
         self.process = subprocess.Popen(
             harness.with_parent_death_signal(
-                "unshare", *([] if os.geteuid() == 0 else ["--map-root-user"]), "--net", "--pid",
-                "--kill-child", "bash"),
+                *harness.mount_namespace(), *([] if os.geteuid() == 0 else ["--map-root-user"]),
+                "--net", "--pid", "--mount-proc", "--kill-child", "bash"),
             cwd=self.directory, env=environment, text=True, stdin=subprocess.PIPE,
             stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
         self.count = 0
