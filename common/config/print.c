@@ -52,28 +52,29 @@ static const char *open_sections(struct nk_buf *out, const char *previous, const
     return part;
 }
 
-/* Returns whether a quoted value is an HTTP URL with a path other than "/". */
-static bool has_url_path(struct nk_bytes value)
+/* Returns whether a URL, with or without a scheme, has a path other than "/". */
+static bool has_url_path(const char *url)
 {
-    size_t slash_count = 0;
-
-    /* The loop omits the closing quote and a trailing slash. */
-    for (size_t i = 0; i + 2 < value.size; i++) {
-        slash_count += value.data[i] == '/';
-    }
-    return nk_bytes_starts_with(value, nk_bytes_of_string("\"http")) && slash_count > 2;
+    const char *scheme_end = strstr(url, "://");
+    const char *slash = strchr(scheme_end != NULL ? scheme_end + strlen("://") : url, '/');
+    return slash != NULL && slash[1] != '\0';
 }
 
-/* Redacts the value that starts at offset `start` if it may be a URL with a token in its user
- * information, path or query. */
-static void redact_value(struct nk_buf *out, size_t start)
+/* Returns whether the value of `key` is a URL that may have a token in its user information, query
+ * or path. The path of an s3:// URL is not secret, because it is only a prefix of object names. */
+static bool may_contain_credentials(const struct config_key *key, const struct nk_config *config)
 {
-    struct nk_bytes value = nk_bytes_of(out->data + start, out->size - start);
-    if (memchr(value.data, '@', value.size) != NULL ||
-        memchr(value.data, '?', value.size) != NULL || has_url_path(value)) {
-        out->size = start;
-        nk_buf_append_string(out, "\"<redacted>\"");
+    if (key->type != CONFIG_URL && key->type != CONFIG_PATH_OR_URL) {
+        return false;
     }
+    const char *value;
+    memcpy(&value, (const char *)config + key->offset, sizeof value);
+    if (key->type == CONFIG_PATH_OR_URL && strstr(value, "://") == NULL) {
+        return false;
+    }
+    return strpbrk(value, "@?") != NULL ||
+           (!nk_bytes_starts_with(nk_bytes_of_string(value), nk_bytes_of_string("s3://")) &&
+            has_url_path(value));
 }
 
 static void print_settings(const struct nk_settings *settings, bool redact, struct nk_buf *out)
@@ -89,10 +90,10 @@ static void print_settings(const struct nk_settings *settings, bool redact, stru
         append_indent(out, depth);
         nk_buf_append_string(out, part);
         nk_buf_append_string(out, ": ");
-        size_t value_start = out->size;
-        config_value_format(key, &settings->values, out);
-        if (redact) {
-            redact_value(out, value_start);
+        if (redact && may_contain_credentials(key, &settings->values)) {
+            nk_buf_append_string(out, "\"<redacted>\"");
+        } else {
+            config_value_format(key, &settings->values, out);
         }
         pad_to(out, line_start, COMMENT_COLUMN);
         char memory[NK_CONFIG_ERROR_BYTES];

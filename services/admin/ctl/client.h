@@ -29,7 +29,7 @@ struct client_nodes {
      * node that responded. */
     size_t current;
 
-    /* Set if the list is only a part of the addresses that the user specified. */
+    /* Set if the list contains only some of the addresses that the user specified. */
     bool is_subset;
 };
 

@@ -434,3 +434,31 @@ Test(config, read_command_rejects_invalid_arguments)
     cr_assert_eq(nk_config_read_command(cut, 2, &command, &error), NK_INVALID);
     cr_expect_str_eq(error.text, "flag --config: requires a value");
 }
+
+Test(config, redacts_urls_that_may_contain_credentials)
+{
+    static const struct {
+        const char *yaml;
+        bool redacted;
+    } cases[] = {
+        {"telemetry.otlp.endpoint: https://user:marker@host\n", true},
+        {"telemetry.otlp.endpoint: https://host?token=marker\n", true},
+        {"telemetry.otlp.endpoint: https://host/marker\n", true},
+        {"telemetry.otlp.endpoint: HTTPS://host/marker\n", true},
+        {"telemetry.otlp.endpoint: host:4317/marker\n", true},
+        {"telemetry.otlp.endpoint: https://marker:4317/\n", false},
+        {"backup.target: /mnt/marker\n", false},
+        {"cluster.secret_file: /run/user@0/marker\n", false},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct loading loading = {0};
+        loading_yaml(&loading, cases[i].yaml);
+        struct nk_buf out = {0};
+        nk_settings_print_redacted(loading.settings, &out);
+        nk_buf_append_u8(&out, 0);
+        cr_expect_eq(strstr((const char *)out.data, "marker") == NULL, cases[i].redacted, "%s",
+                     cases[i].yaml);
+        nk_buf_deinit(&out);
+        loading_end(&loading);
+    }
+}
