@@ -162,7 +162,7 @@ class ThreeNodes(ComposeTest):
                   .read_text("utf-8"))
         victim = "test_shardhost0_1"
         with podman.Load(self, f"DNS unresponsive for {podman.FAULT_SECONDS} s") as load:
-            os.kill(pid, signal.SIGSTOP)
+            harness.pause(pid)
             try:
                 time.sleep(podman.FAULT_SECONDS / 2)
                 self.kill(victim)

@@ -483,9 +483,8 @@ class Lifecycle(unittest.TestCase):
         node = self.node().start()
         all_up = dict.fromkeys(harness.ROLES, 1)
         harness.wait_for(lambda: roles_up(node) == all_up, "all roles to be reported as up")
-        os.kill(node.pid("admin"), signal.SIGSTOP)
-        self.assertEqual(roles_up(node), {**all_up, "admin": 0})
-        os.kill(node.pid("admin"), signal.SIGCONT)
+        with node.paused("admin"):
+            self.assertEqual(roles_up(node), {**all_up, "admin": 0})
         harness.wait_for(lambda: roles_up(node) == all_up, "the role to be up again")
         self.assertEqual(node.stop(), 0)
 

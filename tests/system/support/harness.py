@@ -138,6 +138,22 @@ def mount_namespace():
     return ("unshare", "--mount", *(() if root_is_mount else ("--propagation", "unchanged")))
 
 
+def pause(pid):
+    """Sends SIGSTOP to a process and waits until none of its threads is running.
+
+    The kernel delivers the signal to one thread, which stops the others when it is next scheduled.
+    On a busy machine, the other threads can therefore serve requests after kill() has returned."""
+    def is_stopped(thread):
+        try:
+            return (thread / "stat").read_text("utf-8").rpartition(")")[2].split()[0] in "TZX"
+        except (FileNotFoundError, ProcessLookupError):
+            return True
+
+    os.kill(pid, signal.SIGSTOP)
+    wait_for(lambda: all(map(is_stopped, pathlib.Path(f"/proc/{pid}/task").glob("*"))),
+             f"process {pid} to stop")
+
+
 def processes_of(data_dir):
     """Returns a map from PID to name for the processes that use `data_dir`, excluding zombies."""
     found = {}
@@ -290,7 +306,7 @@ class Process:
     def paused(self, role):
         """Pauses the role's process with SIGSTOP for the duration of the `with` block."""
         pid = self.pid(role)
-        os.kill(pid, signal.SIGSTOP)
+        pause(pid)
         try:
             yield
         finally:
