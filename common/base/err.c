@@ -43,6 +43,12 @@ const char *nk_err_name(enum nk_err err)
         return "quarantined";
     case NK_RESTORING:
         return "restoring";
+    case NK_OUT_OF_RANGE:
+        return "out_of_range";
+    case NK_RESPONSE_FULL:
+        return "response_full";
+    case NK_INTERRUPTED:
+        return "interrupted";
     case NK_IO:
         return "io";
     case NK_CORRUPT:

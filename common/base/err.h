@@ -47,6 +47,12 @@ enum nk_err {
     NK_QUARANTINED = 18,
     /* The shard is being restored from a backup. The request had no effect. */
     NK_RESTORING = 19,
+    /* The history that a watch needs is no longer available. */
+    NK_OUT_OF_RANGE = 20,
+    /* The result does not fit into the response. The request had no effect. */
+    NK_RESPONSE_FULL = 21,
+    /* A stream cannot continue on this server. The client may resume it. */
+    NK_INTERRUPTED = 22,
     NK_IO = 100,
     NK_CORRUPT = 101,
     NK_FORMAT_TOO_NEW = 102,

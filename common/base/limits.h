@@ -14,6 +14,13 @@
 #define NK_ADDRESS_BYTES_MAX          ((size_t)255)
 #define NK_PATH_BYTES_MAX             ((size_t)1024)
 
+/* The largest response, which is the largest message that gRPC clients accept by default. */
+#define NK_RESPONSE_BYTES_MAX         ((size_t)(4 * NK_MIB))
+
+/* The number of operations in a Batch and in a Txn. */
+#define NK_BATCH_OPS_MAX              ((size_t)1000)
+#define NK_TXN_OPS_MAX                ((size_t)128)
+
 #define NK_USER_NAME_BYTES_MAX        NK_NODE_ID_BYTES_MAX
 
 #define NK_SHARDS_MAX                 ((uint32_t)65536)
