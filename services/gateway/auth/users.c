@@ -124,6 +124,9 @@ bool gateway_user_has_permission(const struct gateway_user *user,
     case GATEWAY_PERMISSION_READ:
     case GATEWAY_PERMISSION_WRITE:
         return user->admin || has_grant(user, permission, key);
+    case GATEWAY_PERMISSION_READ_WRITE:
+        return user->admin || (has_grant(user, GATEWAY_PERMISSION_READ, key) &&
+                               has_grant(user, GATEWAY_PERMISSION_WRITE, key));
     case GATEWAY_PERMISSION_ADMIN:
         return user->admin;
     case GATEWAY_PERMISSION_MANAGE_USERS:

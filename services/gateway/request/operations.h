@@ -14,6 +14,9 @@ enum gateway_permission {
     GATEWAY_PERMISSION_VIEW,
     GATEWAY_PERMISSION_READ,
     GATEWAY_PERMISSION_WRITE,
+
+    /* Requires both read and write permission for the key. */
+    GATEWAY_PERMISSION_READ_WRITE,
     GATEWAY_PERMISSION_ADMIN,
 
     /* Requires an administrator other than the anonymous user. */
@@ -76,6 +79,7 @@ enum gateway_routing {
 struct gateway_request_fields {
     uint8_t key;
     uint8_t value;
+    uint8_t delta;
     uint8_t ttl_ms;
     uint8_t idempotency_key;
     uint8_t if_match;
@@ -130,6 +134,13 @@ struct gateway_operation {
         .fields = {.key = 1, .idempotency_key = 2, .if_match = 3}, \
         .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(DELETE), .metric_label = "delete", \
         .found_field = 1) \
+    ROW(INCREMENT, READ_WRITE, NEEDS_KEY, DISPATCHER, \
+        .validation = GATEWAY_VALIDATE_KEY_VALUE, \
+        .fields = {.key = 1, .delta = 2, .ttl_ms = 3, .idempotency_key = 4}, \
+        .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(INCREMENT)) \
+    \
+    /* A check occurs only inside a Txn, and is never submitted as a request. */ \
+    ROW(CHECK, READ, IDEMPOTENT, DISPATCHER, .fields = {.key = 1, .if_match = 2}) \
     \
     /* Only the gateway itself submits the probe of shard 0, so the probe skips authorization. */ \
     ROW(PROBE, VIEW, IDEMPOTENT, DISPATCHER, \

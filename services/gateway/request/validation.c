@@ -17,11 +17,6 @@ struct request_fields {
     struct nk_bytes consistency;
 };
 
-/* The number of fields is limited because the shardhost allocates memory for each unknown field. A
- * newer client sends only a few. */
-#define FIELDS_MAX         64
-#define FIELDS_MAX_TEXT    "64"
-
 /* A ShardInfo with NK_CLUSTER_REPLICAS_MAX replicas is smaller than 1 KiB. */
 #define TRANSFER_BYTES_MAX ((size_t)(4 * NK_KIB))
 
@@ -38,7 +33,7 @@ enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes messa
 {
     struct request_fields request = {0};
     if (!read_request(op, message, &request)) {
-        nk_text_add(text, "the request is malformed or has more than " FIELDS_MAX_TEXT " fields");
+        nk_text_add(text, GATEWAY_MALFORMED_TEXT);
         return NK_INVALID;
     }
     if (request.key.size == 0) {
@@ -174,9 +169,10 @@ static bool read_request(enum gateway_op op, struct nk_bytes message,
         } else if (field.number == numbers->if_match) {
             valid = valid && is_version(field.bytes);
         } else {
-            valid = field.number != numbers->ttl_ms || field.type == WIRE_VARINT;
+            bool is_number = field.number == numbers->ttl_ms || field.number == numbers->delta;
+            valid = !is_number || field.type == WIRE_VARINT;
         }
-        if (!valid || ++count > FIELDS_MAX) {
+        if (!valid || ++count > GATEWAY_FIELDS_MAX) {
             return false;
         }
     }
@@ -191,7 +187,7 @@ static bool is_version(struct nk_bytes message)
     struct wire_field field;
     enum nk_err err;
     while ((err = wire_next(message, &position, &field)) == NK_OK) {
-        if (++count > FIELDS_MAX || (field.number <= 2 && field.type != WIRE_VARINT)) {
+        if (++count > GATEWAY_FIELDS_MAX || (field.number <= 2 && field.type != WIRE_VARINT)) {
             return false;
         }
     }

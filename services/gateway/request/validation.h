@@ -7,6 +7,11 @@
 #include "common/base/text.h"
 #include "services/gateway/request/request.h"
 
+/* The number of fields in a message is limited because the shardhost allocates memory for each
+ * unknown field. A newer client sends only a few. */
+#define GATEWAY_FIELDS_MAX     64
+#define GATEWAY_MALFORMED_TEXT "the request is malformed or has more than 64 fields"
+
 struct gateway_limits {
     size_t key_bytes_max;
     size_t value_bytes_max;
@@ -21,7 +26,7 @@ struct gateway_validated_request {
     bool any_replica;
 };
 
-/* Validates a put, get or delete. Returns NK_INVALID if the message or a field is malformed, or
+/* Validates a put, get, delete, increment or check. Returns NK_INVALID if the message or a field is malformed, or
  * NK_TOO_LARGE if a field exceeds its limit. On failure, appends the reason to `text`. */
 NK_MUST_CHECK
 enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes message,
