@@ -60,6 +60,9 @@ struct access_check {
     enum gateway_permission permission;
     struct nk_bytes key;
 
+    /* If set, the caller must be allowed to read this range, and `key` is ignored. */
+    const struct nk_key_range *range;
+
     /* The action to record in the audit log. */
     const char *action;
 
@@ -265,7 +268,8 @@ static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
         return err;
     }
     memcpy(check->user, user->name, sizeof check->user);
-    if (gateway_user_has_permission(user, check->permission, check->key)) {
+    if (check->range != NULL ? gateway_user_may_read_range(user, *check->range)
+                             : gateway_user_has_permission(user, check->permission, check->key)) {
         return NK_OK;
     }
     if (check->permission == GATEWAY_PERMISSION_MANAGE_USERS &&
@@ -277,7 +281,8 @@ static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
     char reason[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text message;
     nk_text_init(&message, reason, sizeof reason);
-    nk_text_printf(&message, "%s may not %s", user->name, actions[check->permission]);
+    nk_text_printf(&message, "%s may not %s", user->name,
+                   check->range != NULL ? check->action : actions[check->permission]);
     if (user->anonymous && check->caller->certificate_name[0] != '\0') {
         nk_text_add(&message, ", and no user has the certificate of ");
         nk_text_add_escaped(&message, nk_bytes_of_string(check->caller->certificate_name));
@@ -336,6 +341,17 @@ enum nk_err gateway_authorizer_check(struct gateway_authorizer *authorizer,
 {
     struct access_check check = {
         .caller = caller, .permission = permission, .key = key, .action = actions[permission]};
+    return authenticate_and_authorize(authorizer, &check, text);
+}
+
+enum nk_err gateway_authorizer_check_range(struct gateway_authorizer *authorizer,
+                                           const struct gateway_caller *caller,
+                                           struct nk_key_range range, struct nk_text *text)
+{
+    struct access_check check = {.caller = caller,
+                                 .permission = GATEWAY_PERMISSION_READ,
+                                 .range = &range,
+                                 .action = "read this entire range"};
     return authenticate_and_authorize(authorizer, &check, text);
 }
 

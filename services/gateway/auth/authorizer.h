@@ -10,6 +10,7 @@
  *
  * Functions must be called on the event loop thread unless they are marked as thread-safe. */
 
+#include "common/base/key_range.h"
 #include "common/cluster/calls.h"
 
 #include "services/gateway/request/request.h"
@@ -46,6 +47,13 @@ NK_MUST_CHECK enum nk_err gateway_authorizer_check(struct gateway_authorizer *au
                                                    const struct gateway_caller *caller,
                                                    enum gateway_permission permission,
                                                    struct nk_bytes key, struct nk_text *text);
+
+/* Checks that the caller may read every key in `range`, whether or not the key exists. Returns the
+ * errors of gateway_authorizer_check. Thread-safe. */
+NK_MUST_CHECK enum nk_err gateway_authorizer_check_range(struct gateway_authorizer *authorizer,
+                                                         const struct gateway_caller *caller,
+                                                         struct nk_key_range range,
+                                                         struct nk_text *text);
 
 /* Authorizes an Admin call, records it in the audit log and sets request->user. Returns the errors
  * of gateway_authorizer_check, or NK_INVALID if the message is malformed. */

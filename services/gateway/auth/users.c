@@ -101,13 +101,15 @@ const struct gateway_user *gateway_users_find(struct nk_bytes bytes,
     return user == NULL && caller->token[0] == '\0' ? &table->users[0] : user;
 }
 
-static bool has_grant(const struct gateway_user *user, enum gateway_permission permission,
-                      struct nk_bytes key)
+/* Finds a grant that includes `key`. The returned prefix points into the table. */
+static bool find_grant(const struct gateway_user *user, enum gateway_permission permission,
+                       struct nk_bytes key, struct nk_bytes *out_prefix)
 {
     const uint8_t *grants = (const uint8_t *)user + user->grants_offset;
     for (size_t at = 0; at < user->grants_bytes;) {
         struct nk_bytes prefix = nk_bytes_of(grants + at + 3, nk_get_u16(grants + at + 1));
         if (grants[at] == permission && nk_bytes_starts_with(key, prefix)) {
+            *out_prefix = prefix;
             return true;
         }
         at += 3 + prefix.size;
@@ -118,19 +120,38 @@ static bool has_grant(const struct gateway_user *user, enum gateway_permission p
 bool gateway_user_has_permission(const struct gateway_user *user,
                                  enum gateway_permission permission, struct nk_bytes key)
 {
+    struct nk_bytes prefix;
     switch (permission) {
     case GATEWAY_PERMISSION_VIEW:
         return !user->anonymous || user->admin || user->grants_bytes > 0;
     case GATEWAY_PERMISSION_READ:
     case GATEWAY_PERMISSION_WRITE:
-        return user->admin || has_grant(user, permission, key);
+        return user->admin || find_grant(user, permission, key, &prefix);
     case GATEWAY_PERMISSION_READ_WRITE:
-        return user->admin || (has_grant(user, GATEWAY_PERMISSION_READ, key) &&
-                               has_grant(user, GATEWAY_PERMISSION_WRITE, key));
+        return user->admin || (find_grant(user, GATEWAY_PERMISSION_READ, key, &prefix) &&
+                               find_grant(user, GATEWAY_PERMISSION_WRITE, key, &prefix));
     case GATEWAY_PERMISSION_ADMIN:
         return user->admin;
     case GATEWAY_PERMISSION_MANAGE_USERS:
         return user->admin && !user->anonymous;
+    }
+    return false;
+}
+
+/* Each iteration removes the keys of one grant from the start of the range. The start only
+ * increases, so no grant is used twice. */
+bool gateway_user_may_read_range(const struct gateway_user *user, struct nk_key_range range)
+{
+    if (user->admin || nk_key_range_is_empty(range)) {
+        return gateway_user_has_permission(user, GATEWAY_PERMISSION_VIEW, range.start);
+    }
+    struct nk_key_bound storage;
+    struct nk_bytes prefix;
+    while (find_grant(user, GATEWAY_PERMISSION_READ, range.start, &prefix)) {
+        range.start = nk_key_range_of_prefix(prefix, &storage).end;
+        if (range.start.size == 0 || nk_key_range_is_empty(range)) {
+            return true;
+        }
     }
     return false;
 }

@@ -3,6 +3,7 @@
 /* Stores the users and their permissions in a flat, immutable table that any thread can read. This
  * module performs no I/O. */
 
+#include "common/base/key_range.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/gateway/request/request.h"
 
@@ -30,7 +31,10 @@ void gateway_users_build(Norikv__V1__User *const *users, size_t count, bool requ
 const struct gateway_user *gateway_users_find(struct nk_bytes table,
                                               const struct gateway_caller *caller);
 
-/* Returns whether the user has a permission. Every authorization decision in the gateway uses this
- * function. `key` applies only to reads and writes. */
+/* Returns whether the user has a permission. `key` applies only to reads and writes. */
 bool gateway_user_has_permission(const struct gateway_user *user,
                                  enum gateway_permission permission, struct nk_bytes key);
+
+/* Returns whether the user may read every possible key in `range`. Several adjacent grants may
+ * cover the range together. An empty range requires only the permission to view the cluster. */
+bool gateway_user_may_read_range(const struct gateway_user *user, struct nk_key_range range);

@@ -7,6 +7,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#include "common/service/version.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 
 enum gateway_permission {
@@ -97,6 +98,9 @@ struct gateway_operation {
 
     /* The HTTP method under /kv/, or NULL if the operation is available only through gRPC. */
     const char *http_method;
+
+    /* The cluster version that the operation requires, or 0 if every cluster supports it. */
+    uint32_t since_version;
 
     enum gateway_validation validation;
     struct gateway_request_fields fields;

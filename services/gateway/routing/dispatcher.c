@@ -430,6 +430,10 @@ static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
         err = gateway_authorizer_check_key_value(authorizer, request, checked.key,
                                                  checked.idempotency_key, text);
     }
+    if (err == NK_OK) {
+        err = gateway_router_check_version(dispatcher->router,
+                                           gateway_operation_of(request->op)->since_version, text);
+    }
     if (err != NK_OK) {
         return err;
     }

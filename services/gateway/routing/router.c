@@ -7,6 +7,7 @@
 #include "common/base/limits.h"
 #include "common/base/map.h"
 #include "common/cluster/cluster_registry.h"
+#include "common/service/version.h"
 
 struct gateway_router {
     /* The ID of the local node. It is borrowed. */
@@ -28,6 +29,9 @@ struct gateway_router {
     uint32_t total_shards;
     uint64_t generation;
     bool upgrading;
+
+    /* The newest release whose features may be used, or UINT32_MAX if no shardhost is known. */
+    uint32_t usable_version;
 };
 
 static void remove_unlisted_nodes(struct gateway_router *router, const struct nk_cluster *cluster);
@@ -49,6 +53,7 @@ void gateway_router_open(const char *node_id, uint32_t total_shards,
         .sorted_nodes = nk_alloc_zero(NK_MEMBERS_MAX, sizeof *router->sorted_nodes),
         .routes = nk_alloc_zero(total_shards, sizeof *router->routes),
         .total_shards = total_shards,
+        .usable_version = UINT32_MAX,
     };
     nk_map_init(&router->nodes_by_id);
     for (uint32_t i = 0; i < total_shards; i++) {
@@ -70,10 +75,29 @@ void gateway_router_close(struct gateway_router **router)
     *router = NULL;
 }
 
+/* Returns the cluster version. Until a shardhost has announced it, returns the release of the
+ * oldest shardhost, because neither a bootstrapping cluster nor release 0.5 announces a version. */
+static uint32_t usable_version_of(const struct nk_cluster *cluster)
+{
+    uint32_t version = nk_cluster_version(cluster);
+    if (version != NK_VERSION_UNKNOWN) {
+        return version;
+    }
+    version = UINT32_MAX;
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (strcmp(member->role, "shardhost") == 0 && member->version < version) {
+            version = member->version;
+        }
+    }
+    return version;
+}
+
 void gateway_router_update(struct gateway_router *router, const struct nk_cluster *cluster)
 {
     uint32_t version = nk_cluster_version(cluster);
     router->upgrading = version != 0 && version < NK_REGISTRY_SINCE_VERSION;
+    router->usable_version = usable_version_of(cluster);
     remove_unlisted_nodes(router, cluster);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
@@ -246,6 +270,18 @@ uint64_t gateway_router_generation(const struct gateway_router *router)
 bool gateway_router_upgrading(const struct gateway_router *router)
 {
     return router->upgrading;
+}
+
+enum nk_err gateway_router_check_version(const struct gateway_router *router,
+                                         uint32_t since_version, struct nk_text *text)
+{
+    if (router->usable_version >= since_version) {
+        return NK_OK;
+    }
+    nk_text_add(text, "this operation requires cluster version ");
+    nk_version_format(text, since_version);
+    nk_text_add(text, "; it becomes available when every node has been upgraded");
+    return NK_CONFLICT;
 }
 
 /* Removes the nodes that gossip no longer lists. Reachable nodes are retained, because a restarted

@@ -4,6 +4,7 @@
  * and the leaders come from the shardhosts' own announcements. This module performs no I/O. All
  * functions must be called on the event loop thread. */
 
+#include "common/base/text.h"
 #include "common/cluster/cluster.h"
 
 #define GATEWAY_NODE_NONE UINT32_MAX
@@ -112,3 +113,10 @@ uint64_t gateway_router_generation(const struct gateway_router *router);
 /* Returns true while the cluster is being upgraded from 0.5. During that time, shards that were
  * never used have no Raft group. */
 bool gateway_router_upgrading(const struct gateway_router *router);
+
+/* Checks that the cluster supports a feature that was added in `since_version`. Returns NK_CONFLICT
+ * and appends an explanation to `text` if the cluster version is older. The check succeeds while
+ * the gateway knows of no shardhost, so shardhosts must check their own writes as well. */
+NK_MUST_CHECK enum nk_err gateway_router_check_version(const struct gateway_router *router,
+                                                       uint32_t since_version,
+                                                       struct nk_text *text);
