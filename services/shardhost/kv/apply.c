@@ -19,6 +19,7 @@
 #include "common/base/codec.h"
 #include "common/base/hash.h"
 
+#include "change.h"
 #include "command.h"
 #include "expire.h"
 #include "restore.h"
@@ -138,20 +139,12 @@ static enum nk_err execute_write(struct kv *kv, struct lsm_sequence version,
             return NK_OK;
         }
     }
-    if (is_delete && !is_live) {
-        return NK_OK;
+    if (!is_delete) {
+        kv_put_key(kv, version, command->key, command->value, command->ttl_ms);
+    } else if (is_live) {
+        kv_delete_key(kv, version, command->key);
+        result->tombstoned = true;
     }
-    struct lsm_record record = {
-        .key = kv_key_bytes(&key),
-        .value = command->value,
-        .sequence = version,
-        .tombstone = is_delete,
-    };
-    if (command->ttl_ms > 0) {
-        record.expire_at_ms = kv_expire_at(kv->time.log_ms, command->ttl_ms);
-    }
-    kv_write(kv, &record);
-    result->tombstoned = is_delete;
     return NK_OK;
 }
 

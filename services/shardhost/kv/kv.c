@@ -32,6 +32,7 @@ enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options, struct 
     struct kv *kv = nk_alloc_zero(1, sizeof *kv);
     kv->db = db;
     kv->shard = options->shard;
+    kv->observer = options->observer;
     kv->digest.first = 1;
     kv->arena = options->arena;
     nk_buf_init(&kv->scratch);

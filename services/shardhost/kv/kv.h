@@ -63,8 +63,41 @@ void kv_time_follow(struct kv_time *last, struct nk_bytes payload);
  * keeps it in the CPU cache and reduces the memory used per shard. */
 void kv_arena_init(struct nk_arena *arena);
 
+enum kv_change_type {
+    KV_CHANGE_PUT,
+    KV_CHANGE_DELETE,
+    /* The key's TTL has run out. The key is not live, but it may already have been absent. */
+    KV_CHANGE_EXPIRE,
+    /* A full restore has modified the shard, so earlier changes no longer describe its contents.
+     * The change has no key. */
+    KV_CHANGE_RESET,
+};
+
+/* A change of a user key. A failed condition, a retry and the deletion of a missing key change
+ * nothing. All replicas report the same changes in the same order. */
+struct kv_change {
+    enum kv_change_type type;
+
+    /* The term and index of the log entry that made the change. */
+    struct lsm_sequence version;
+    struct nk_bytes key;
+
+    /* For KV_CHANGE_PUT, the value and its remaining lifetime at the time of the change. A `ttl_ms`
+     * of 0 means that the key never expires. */
+    struct nk_bytes value;
+    uint64_t ttl_ms;
+};
+
+/* Receives the changes during kv_apply, once the entry can no longer fail. `changed` borrows the
+ * change and must not call the state machine. It may be NULL. */
+struct kv_observer {
+    void (*changed)(void *ctx, const struct kv_change *change);
+    void *ctx;
+};
+
 struct kv_options {
     uint32_t shard;
+    struct kv_observer observer;
 
     /* An arena that was initialized with kv_arena_init. It must outlive the state machine. */
     struct nk_arena *arena;

@@ -13,6 +13,7 @@
 #include "common/base/alloc.h"
 #include "common/base/units.h"
 
+#include "change.h"
 #include "expire.h"
 #include "session.h"
 
@@ -59,17 +60,12 @@ static enum nk_err find_missing(struct kv *kv, const restore_command *command, b
 static void write_record(struct kv *kv, struct lsm_sequence version, const restored_record *record,
                          uint64_t ttl_ms)
 {
-    uint64_t expire_at_ms = ttl_ms > 0 ? kv_expire_at(kv->time.log_ms, ttl_ms) : 0;
     if (record->session) {
-        kv_session_add(kv, version, bytes_of(record->key), bytes_of(record->value), expire_at_ms);
-        return;
+        kv_session_add(kv, version, bytes_of(record->key), bytes_of(record->value),
+                       kv_expire_at(kv->time.log_ms, ttl_ms));
+    } else {
+        kv_put_key(kv, version, bytes_of(record->key), bytes_of(record->value), ttl_ms);
     }
-    struct kv_key key;
-    kv_restore_key(&key, record);
-    kv_write(kv, &(struct lsm_record){.key = kv_key_bytes(&key),
-                                      .value = bytes_of(record->value),
-                                      .sequence = version,
-                                      .expire_at_ms = expire_at_ms});
 }
 
 static enum nk_err import_records(struct kv *kv, struct lsm_sequence version,
@@ -139,10 +135,24 @@ static bool change_phase(struct kv_restore *restore, const restore_command *comm
 enum nk_err kv_restore_execute(struct kv *kv, struct lsm_sequence version,
                                const struct kv_command *command, struct kv_result *result)
 {
-    if (command->restore->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__IMPORT) {
-        return import_records(kv, version, command->restore, command->stamp.time.wall_ms, result);
+    const restore_command *restore = command->restore;
+    bool was_open = kv->restore.phase == KV_PHASE_OPEN;
+    if (restore->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__IMPORT) {
+        enum nk_err err = import_records(kv, version, restore, command->stamp.time.wall_ms, result);
+        if (err != NK_OK) {
+            return err;
+        }
+    } else {
+        result->err = change_phase(&kv->restore, restore) ? NK_OK : NK_CONFLICT;
     }
-    result->err = change_phase(&kv->restore, command->restore) ? NK_OK : NK_CONFLICT;
+
+    /* Closing a shard and abandoning the restore leave the keys as they were, so a restore that is
+     * rejected because the cluster is not empty does not interrupt watches. */
+    bool modifies = restore->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__IMPORT ||
+                    restore->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__OPEN;
+    if (!was_open && modifies && result->err == NK_OK) {
+        kv_report_change(kv, &(struct kv_change){.type = KV_CHANGE_RESET, .version = version});
+    }
     return NK_OK;
 }
 

@@ -34,6 +34,7 @@ struct kv_queue {
 struct kv {
     struct lsm_db *db;
     uint32_t shard;
+    struct kv_observer observer;
 
     /* See kv_is_written. */
     bool written;
@@ -91,8 +92,15 @@ NK_MUST_CHECK enum nk_err kv_read(struct kv *kv, const struct kv_key *key,
 /* Appends a key to a list that can be passed to kv_reader_fetch. */
 void kv_key_list_add(struct nk_buf *keys, const struct kv_key *key);
 
-/* Writes a record and updates the highest expiry time. */
+/* Writes a record and updates the highest expiry time. User keys are written through change.h. */
 void kv_write(struct kv *kv, const struct lsm_record *record);
+
+static inline void kv_report_change(const struct kv *kv, const struct kv_change *change)
+{
+    if (kv->observer.changed != NULL) {
+        kv->observer.changed(kv->observer.ctx, change);
+    }
+}
 
 /* Commits all records up to `version` to the tree, together with the current state image. */
 void kv_commit(struct kv *kv, struct lsm_sequence version);
