@@ -42,6 +42,17 @@
 #define NK_GATEWAY_INFLIGHT_BYTES_MAX ((size_t)(256 * NK_MIB))
 #define NK_GATEWAY_WATCHERS_MAX       ((size_t)4096)
 
+/* The number of key watches on a gateway, and the total size of the responses and cursors that the
+ * gateway holds for their clients. */
+#define NK_KEY_WATCHES_MAX            ((size_t)65536)
+#define NK_KEY_WATCH_BYTES_MAX        ((size_t)(256 * NK_MIB))
+
+/* The limits of the watch protocol (watch.proto): the number of ranges in a poll, the size at which
+ * a response is closed, and the size of the events of one log entry. */
+#define NK_WATCH_RANGES_MAX           ((size_t)64)
+#define NK_WATCH_POLL_BYTES_SOFT      ((size_t)(1 * NK_MIB))
+#define NK_WATCH_ENTRY_BYTES_MAX      ((size_t)(3 * NK_MIB))
+
 /* The maximum number of requests that can be queued while a gateway loads the user list at startup.
  * The same limit applies separately to watches. These limits are low because the clients have not
  * been authenticated yet. */

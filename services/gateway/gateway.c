@@ -236,6 +236,12 @@ void gateway_watch_close(struct gateway *gateway, struct gateway_watch *watch)
     }
 }
 
+void gateway_watch_consumed(struct gateway *gateway, struct gateway_watch *watch, size_t size)
+{
+    (void)gateway;
+    atomic_fetch_sub(&watch->backlog_bytes, (int64_t)size);
+}
+
 void gateway_view_json(struct gateway *gateway, const struct nk_http_client *client,
                        struct nk_buf *out)
 {

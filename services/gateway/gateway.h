@@ -55,10 +55,30 @@ void gateway_cancel(struct gateway *gateway, struct gateway_request *request);
 void gateway_report_fault(struct gateway *gateway, enum nk_err err, const char *detail,
                           struct nk_text *text);
 
-/* Opens a watch. `closed` receives NK_BUSY if too many watches are open, NK_UNAVAILABLE at
- * shutdown, or an error from gateway_authorize if the caller lacks or loses the view permission.
- * During shutdown, `closed` is called immediately on the calling thread. Thread-safe. */
+/* Opens a watch. During shutdown, `closed` is called immediately on the calling thread.
+ * Thread-safe.
+ *
+ * `closed` receives NK_BUSY if too many watches are open, or an error from gateway_authorize if the
+ * caller lacks or loses the permission. At shutdown, a cluster watch receives NK_UNAVAILABLE.
+ *
+ * A key watch can also receive these errors:
+ *
+ * - NK_INVALID or NK_TOO_LARGE if the request or its resume token is malformed. A request must not
+ *   have both a resume token and `send_initial_state`.
+ * - NK_CONFLICT if the cluster has not been upgraded to a version that supports watches.
+ * - NK_INTERRUPTED at shutdown, or if a watched shard is unavailable. The client can resume with
+ *   its last token.
+ * - NK_OUT_OF_RANGE if events have been lost. The client must start again without a token. */
 void gateway_watch_open(struct gateway *gateway, struct gateway_watch *watch);
+
+/* Reports that the frontend has sent and freed responses of a key watch. `size` is the total size
+ * that they had when they were passed to `changed`. While a watch has about 1 MiB of unconsumed
+ * responses, the gateway delivers no more, and it later reads the missed events from the
+ * shardhosts. The frontend therefore needs no limit on its queue.
+ *
+ * Thread-safe. The call may run concurrently with `closed` or after it, as long as the watch and
+ * the gateway are still valid, and then has no effect. */
+void gateway_watch_consumed(struct gateway *gateway, struct gateway_watch *watch, size_t size);
 
 /* Closes an open watch, after which `closed` receives NK_CANCELLED. The threading rules of
  * gateway_cancel apply. */

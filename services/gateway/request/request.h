@@ -85,26 +85,51 @@ enum gateway_progress {
     GATEWAY_PROGRESS_COMPLETED = 2,
 };
 
-/* A subscription to the cluster view. `changed` is called on the event loop thread after every
- * change, and immediately if the current epoch is greater than `epoch`. The packed
- * norikv.v1.ClusterView is valid during the call. Epochs strictly increase. */
+enum gateway_watch_kind {
+    /* Meta.WatchCluster. `changed` receives a packed norikv.v1.ClusterView after every change, and
+     * immediately if the current epoch is greater than `epoch`. Epochs strictly increase. */
+    GATEWAY_WATCH_CLUSTER = 0,
+
+    /* Kv.Watch. `changed` receives packed norikv.v1.WatchResponse messages of at most
+     * NK_RESPONSE_BYTES_MAX. The frontend must send all of them in order, and report each one to
+     * gateway_watch_consumed. The response with `synced` has the first resume token. */
+    GATEWAY_WATCH_KEYS,
+};
+
+/* A subscription to the cluster view or to a range of keys. The frontend owns it and must not move
+ * it between gateway_watch_open and `closed`. */
 struct gateway_watch {
-    /* The last epoch that the subscriber has seen, or 0. The gateway updates it. */
+    enum gateway_watch_kind kind;
+
+    /* For a key watch, the packed norikv.v1.WatchRequest, which need not have been validated. It is
+     * borrowed until `closed`. */
+    struct nk_bytes message;
+
+    /* For a cluster watch, the last epoch that the subscriber has seen, or 0. The gateway updates
+     * it. */
     uint64_t epoch;
 
-    /* The host[:port] that the client dialed, or NULL if unknown. It is borrowed. */
+    /* For a cluster watch, the host[:port] that the client dialed, or NULL if unknown. It is
+     * borrowed. */
     const char *address;
 
     /* The latest time until which the watch may wait for the user list, or 0 to use only the
      * configured request timeout. */
     uint64_t deadline_us;
     struct gateway_caller caller;
-    void (*changed)(struct gateway_watch *watch, struct nk_bytes view);
 
-    /* The final callback. It may free the watch, subject to the rules of gateway_watch_close. */
+    /* Delivers a response, which is valid during the call. It runs on the event loop thread and must
+     * not block. It may call gateway_watch_consumed and gateway_watch_close. */
+    void (*changed)(struct gateway_watch *watch, struct nk_bytes response);
+
+    /* The final callback. It may free the watch, subject to the rules of gateway_watch_close and
+     * gateway_watch_consumed. The frontend should discard the responses that it has not sent yet,
+     * because they no longer count toward the gateway's memory limit. */
     void (*closed)(struct gateway_watch *watch, enum nk_err err);
 
-    /* The reason why access was denied, or empty. It is valid during `closed`. */
+    /* The reason why the gateway closed the watch, which is valid during `closed`. For a key watch,
+     * it is a complete status message unless the error is NK_CANCELLED. For a cluster watch, it is
+     * empty unless access was denied. */
     char text[GATEWAY_TEXT_BYTES_MAX];
 
     /* The remaining fields are private to the gateway. The subscriber must zero them. */
@@ -113,4 +138,7 @@ struct gateway_watch {
     struct gateway_waiter waiter;
     _Atomic int progress;
     void *entry;
+
+    /* The total size of the responses of a key watch that have not been consumed. */
+    _Atomic int64_t backlog_bytes;
 };
