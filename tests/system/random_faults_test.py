@@ -7,68 +7,23 @@ gateways round-robin.
 The seed that selects the faults is printed. Set NK_SEED to use it again."""
 
 import collections
-import random
-import time
 
 import crash_test
-from support import harness, network
+from support import faults, harness, network
 
 FAULTS = 300 if harness.LONG else 20
-ROLES = ("gateway", "shardhost", "shardhost", "gossip", "admin")
 
 
 class Faults(crash_test.HistoryTest):
     def setUp(self):
-        harness.print_replay_command()
-        self.rng = random.Random(harness.SEED)
         self.nodes = network.start_three_nodes(self, *self.FLAGS)
-
-    def sleep(self, longest):
-        time.sleep(self.rng.uniform(0.05, longest))
-
-    def kill_process(self, node):
-        role = self.rng.choice(ROLES)
-        harness.wait_for(lambda: node.kill_role(role), f"{role} to run")
-        return role
-
-    def pause_process(self, node):
-        role = self.rng.choice(ROLES)
-        harness.wait_for(lambda: node.pid(role), f"{role} to run")
-        with node.paused(role):
-            self.sleep(2)
-        return role
-
-    def kill_node(self, node):
-        node.kill()
-        self.sleep(2)
-        node.start(wait=False)
-
-    def stop_node(self, node):
-        self.assertEqual(node.stop(), 0, node.log_tail())
-        node.start(wait=False)
-
-    def isolate_node(self, node):
-        others = [other for other in self.nodes if other is not node]
-        network.cut(node, *others)
-        self.sleep(2)
-        network.heal(node, *others)
-
-    def cut_one_link(self, node):
-        other = self.rng.choice([other for other in self.nodes if other is not node])
-        network.cut(node, other)
-        self.sleep(2)
-        network.heal(node, other)
-
-    def kill_two_nodes(self, node):
-        """Kills two nodes, so that the cluster briefly loses its quorum."""
-        other = self.rng.choice([other for other in self.nodes if other is not node])
-        other.kill()
-        self.kill_node(node)
-        other.start(wait=False)
+        self.faults = faults.NodeFaults(self, self.nodes)
+        self.rng = self.faults.rng
 
     def test_no_fault_loses_a_write_or_applies_it_twice(self):
-        kinds = (self.kill_process, self.kill_process, self.pause_process, self.kill_node,
-                 self.stop_node, self.isolate_node, self.cut_one_link, self.kill_two_nodes)
+        kinds = (self.faults.kill_process, self.faults.kill_process, self.faults.pause_process,
+                 self.faults.kill_node, self.faults.stop_node, self.faults.isolate_node,
+                 self.faults.cut_one_link, self.faults.kill_two_nodes)
         load = crash_test.Load("ipv4:" + ",".join(f"{node.address}:7447" for node in self.nodes))
         outages = collections.defaultdict(list)
         load.start()
