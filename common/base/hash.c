@@ -25,7 +25,41 @@ uint32_t nk_jump_hash(uint64_t key, uint32_t bucket_count)
     return (uint32_t)bucket;
 }
 
-uint32_t nk_shard_of_key(struct nk_bytes key, uint32_t total_shards)
+struct nk_bytes nk_routing_key(struct nk_bytes key, bool hash_tags)
 {
-    return nk_jump_hash(nk_xxh64(key, 0), total_shards);
+    const uint8_t *open = hash_tags && key.size > 0 ? memchr(key.data, '{', key.size) : NULL;
+    if (open == NULL) {
+        return key;
+    }
+    const uint8_t *tag = open + 1;
+    const uint8_t *close = memchr(tag, '}', key.size - (size_t)(tag - key.data));
+    return close != NULL && close > tag ? nk_bytes_of(tag, (size_t)(close - tag)) : key;
+}
+
+bool nk_routing_key_of_range(struct nk_key_range range, bool hash_tags,
+                             struct nk_bytes *out_routing_key)
+{
+    if (range.end.size == 0 || range.start.size > NK_KEY_BYTES_MAX) {
+        return false;
+    }
+    /* Build the largest range that starts with `range.start` and has only one routing key. */
+    struct nk_bytes routing_key = nk_routing_key(range.start, hash_tags);
+    struct nk_key_bound storage;
+    struct nk_key_range largest;
+    if (routing_key.size < range.start.size) {
+        size_t through_tag = (size_t)(routing_key.data - range.start.data) + routing_key.size + 1;
+        largest = nk_key_range_of_prefix(nk_bytes_of(range.start.data, through_tag), &storage);
+    } else {
+        largest = nk_key_range_of_key(range.start, &storage);
+    }
+    if (nk_bytes_compare(range.end, largest.end) > 0) {
+        return false;
+    }
+    *out_routing_key = routing_key;
+    return true;
+}
+
+uint32_t nk_shard_of_key(struct nk_bytes routing_key, uint32_t total_shards)
+{
+    return nk_jump_hash(nk_xxh64(routing_key, 0), total_shards);
 }

@@ -65,6 +65,9 @@ struct nk_cluster_member {
     /* The cluster version known to a shardhost, or 0 if unknown. */
     uint32_t cluster_version;
 
+    /* The cluster's value of cluster.hash_tags. It is valid if `cluster_version` is not 0. */
+    bool hash_tags;
+
     /* The IDs of removed stores, as reported by a shardhost. Stores that still appear in the gossip
      * state are listed first. */
     uint64_t removed_stores[NK_CLUSTER_REMOVED_MAX];
@@ -196,6 +199,10 @@ bool nk_cluster_member_has_joined(const struct nk_cluster_member *member);
 /* Returns the cluster version, which is the oldest release that any shardhost runs, or 0 if it is
  * unknown. */
 uint32_t nk_cluster_version(const struct nk_cluster *cluster);
+
+/* Returns whether the cluster uses hash tags. Shardhosts announce the value together with the
+ * cluster version, so the result is valid only if nk_cluster_version does not return 0. */
+bool nk_cluster_hash_tags(const struct nk_cluster *cluster);
 
 /* ---- External views (cluster_view.c) ---- */
 

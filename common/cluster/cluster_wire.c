@@ -131,9 +131,12 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
     out_member->revision = message->revision;
     out_member->version = message->version;
     out_member->cluster_version = message->cluster_version;
+    out_member->hash_tags = message->hash_tags;
     out_member->promised_to = message->promised_to;
-    if (message->n_settings >= SETTING_COUNT) {
-        memcpy(&out_member->settings, message->settings, sizeof out_member->settings);
+    if (message->n_settings > 0) {
+        /* An older release sends fewer settings, and the others remain 0. */
+        memcpy(&out_member->settings, message->settings,
+               nk_min_size(message->n_settings, SETTING_COUNT) * sizeof(uint64_t));
     }
     out_member->removed_count = message->n_removed_stores;
     for (size_t i = 0; i < message->n_removed_stores; i++) {
@@ -216,6 +219,7 @@ void nk_cluster_member_write(const struct nk_cluster_member *member,
     out_message->revision = member->revision;
     out_message->version = member->version;
     out_message->cluster_version = member->cluster_version;
+    out_message->hash_tags = member->hash_tags;
     out_message->promised_to = member->promised_to;
     out_message->settings = (uint64_t *)&member->settings;
     out_message->n_settings = member->settings.total_shards != 0 ? SETTING_COUNT : 0;

@@ -10,7 +10,6 @@
 #include "common/base/alloc.h"
 #include "common/base/arena.h"
 #include "common/base/assert.h"
-#include "common/base/hash.h"
 #include "common/base/limits.h"
 #include "common/base/prng.h"
 #include "common/base/round_trip.h"
@@ -396,7 +395,7 @@ static enum nk_err validate_and_route(struct gateway_dispatcher *dispatcher,
         NK_ASSERT(!"a dispatched operation must specify its routing");
         break;
     case GATEWAY_ROUTE_KEY:
-        *out_shard = nk_shard_of_key(out_checked->key, total_shards);
+        /* The shard is selected by dispatch_entry, because the request may have to wait for it. */
         break;
     case GATEWAY_ROUTE_SHARD:
         *out_shard = named_shard;
@@ -453,6 +452,9 @@ static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
     }
     entry->accepted_us = dispatcher->now_us;
     entry->rpc.shard = shard;
+    if (gateway_operation_of(request->op)->routing == GATEWAY_ROUTE_KEY) {
+        entry->unrouted_key = checked.key;
+    }
     entry->has_idempotency_key = checked.idempotency_key.size > 0;
     entry->any_replica = checked.any_replica;
     if (deadline_us <= dispatcher->now_us) {
@@ -466,6 +468,12 @@ static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
 static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
     const struct gateway_router *router = dispatcher->router;
+    if (entry->unrouted_key.size > 0 &&
+        !gateway_router_shard_of_key(router, entry->unrouted_key, &entry->rpc.shard)) {
+        schedule_retry(dispatcher, entry);
+        return;
+    }
+    entry->unrouted_key.size = 0;
     uint32_t target = GATEWAY_NODE_NONE;
     if (entry->any_replica && entry->attempt_count == 0) {
         target = gateway_router_nearest(router, entry->rpc.shard);

@@ -32,6 +32,11 @@ struct gateway_router {
 
     /* The newest release whose features may be used, or UINT32_MAX if no shardhost is known. */
     uint32_t usable_version;
+
+    /* The cluster's value of cluster.hash_tags. It is retained when a restarted gossip process
+     * briefly reports an empty member list. */
+    bool hash_tags_known;
+    bool hash_tags;
 };
 
 static void remove_unlisted_nodes(struct gateway_router *router, const struct nk_cluster *cluster);
@@ -98,6 +103,13 @@ void gateway_router_update(struct gateway_router *router, const struct nk_cluste
     uint32_t version = nk_cluster_version(cluster);
     router->upgrading = version != 0 && version < NK_REGISTRY_SINCE_VERSION;
     router->usable_version = usable_version_of(cluster);
+    if (version != 0) {
+        router->hash_tags_known = true;
+        router->hash_tags = nk_cluster_hash_tags(cluster);
+    } else if (router->usable_version < NK_DATA_API_SINCE_VERSION) {
+        /* An older shardhost announces nothing, but its cluster cannot use hash tags. */
+        router->hash_tags_known = true;
+    }
     remove_unlisted_nodes(router, cluster);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
@@ -163,6 +175,29 @@ void gateway_router_record_round_trip(struct gateway_router *router, uint32_t no
         measured->round_trip_us =
             previous_us == 0 ? round_trip_us + 1 : (7 * previous_us + round_trip_us) / 8 + 1;
     }
+}
+
+bool gateway_router_hash_tags(const struct gateway_router *router)
+{
+    return router->hash_tags || !router->hash_tags_known;
+}
+
+bool gateway_router_shard_of_key(const struct gateway_router *router, struct nk_bytes key,
+                                 uint32_t *out_shard)
+{
+    if (!router->hash_tags_known && nk_routing_key(key, true).size != key.size) {
+        return false;
+    }
+    *out_shard = nk_shard_of_key(nk_routing_key(key, router->hash_tags), router->total_shards);
+    return true;
+}
+
+bool gateway_router_shard_of_range(const struct gateway_router *router, struct nk_key_range range,
+                                   uint32_t *out_shard)
+{
+    struct nk_bytes routing_key;
+    return nk_routing_key_of_range(range, router->hash_tags, &routing_key) &&
+           gateway_router_shard_of_key(router, range.start, out_shard);
 }
 
 uint32_t gateway_router_pick(const struct gateway_router *router, uint32_t shard, uint32_t hint,

@@ -4,6 +4,7 @@
  * and the leaders come from the shardhosts' own announcements. This module performs no I/O. All
  * functions must be called on the event loop thread. */
 
+#include "common/base/key_range.h"
 #include "common/base/text.h"
 #include "common/cluster/cluster.h"
 
@@ -72,6 +73,21 @@ void gateway_router_clear_leaders(struct gateway_router *router, uint32_t node);
 /* Adds a sample to the round-trip time estimate of a node. */
 void gateway_router_record_round_trip(struct gateway_router *router, uint32_t node,
                                       uint64_t round_trip_us);
+
+/* Returns false if the cluster is known not to use hash tags. The router learns the value together
+ * with the cluster version. Use the result for validation only, and route with the next two
+ * functions. */
+bool gateway_router_hash_tags(const struct gateway_router *router);
+
+/* Finds the shard that owns a key. Returns false if the key has a hash tag and the router does not
+ * know yet whether the cluster uses hash tags. */
+NK_MUST_CHECK bool gateway_router_shard_of_key(const struct gateway_router *router,
+                                               struct nk_bytes key, uint32_t *out_shard);
+
+/* Finds the only shard that can hold keys of `range`. Returns false if the keys may be in several
+ * shards, or if the shard depends on a value of cluster.hash_tags that is not known yet. */
+NK_MUST_CHECK bool gateway_router_shard_of_range(const struct gateway_router *router,
+                                                 struct nk_key_range range, uint32_t *out_shard);
 
 /* Returns the node for attempt number `attempt` (starting at 0) of a request, or GATEWAY_NODE_NONE
  * if no candidate is reachable. The order of preference is `hint`, the known leader, and then the

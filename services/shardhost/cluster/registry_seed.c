@@ -282,6 +282,10 @@ bool registry_seed_build(const struct host *host, const struct legacy_records *l
         .cluster_version = cluster_version_of_build(),
         .settings = nk_cluster_settings_of(host->config),
     };
+    if (legacy->found || cluster_version_upgrade_in_progress(host)) {
+        /* Release 0.5 placed keys that contain braces by the hash of the whole key. */
+        registry.settings.hash_tags = 0;
+    }
     memcpy(registry.cluster_id, host->identity.cluster_id, sizeof registry.cluster_id);
     enum nk_err err = fill_registry(host, legacy, &registry, reason);
     if (err == NK_OK) {

@@ -50,6 +50,7 @@ void cluster_version_announce(struct host *host, const struct nk_cluster_registr
     if (nk_gossip_client_self(host->member)->cluster_version < version) {
         struct nk_cluster_member self = *nk_gossip_client_self(host->member);
         self.cluster_version = version;
+        self.hash_tags = registry != NULL && registry->settings.hash_tags != 0;
         nk_gossip_client_set_self(host->member, &self);
     }
 }

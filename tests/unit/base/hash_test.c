@@ -78,3 +78,49 @@ Test(base_hash, aborts_on_zero_buckets, .signal = SIGABRT)
 {
     (void)nk_jump_hash(1, 0);
 }
+
+Test(base_hash, routing_key_is_the_first_tag)
+{
+    static const char *const cases[][2] = {
+        {"cart/{42}/items", "42"}, {"{a}", "a"}, {"{a}{b}", "a"}, {"x{{a}}", "{a"}, {"}{a}", "a"},
+        {"plain", "plain"},        {"{", "{"},   {"a{b", "a{b"},  {"a}b{", "a}b{"}, {"{}", "{}"},
+        {"{}{a}", "{}{a}"},        {"", ""},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct nk_bytes key = nk_bytes_of_string(cases[i][0]);
+        cr_expect(nk_bytes_equal(nk_routing_key(key, true), nk_bytes_of_string(cases[i][1])), "%s",
+                  cases[i][0]);
+        cr_expect(nk_bytes_equal(nk_routing_key(key, false), key), "%s", cases[i][0]);
+    }
+}
+
+Test(base_hash, range_within_a_tagged_prefix_has_one_routing_key)
+{
+    /* The columns are the start, the end, and the routing key or NULL. */
+    static const char *const cases[][3] = {
+        {"c/{42}", "c/{42~", "42"},  {"c/{42}/a", "c/{42}/b", "42"}, {"c/{42}/a", "c/{42~", "42"},
+        {"c/{42}", "c/{42~a", NULL}, {"c/{42}", "c/{43}", NULL},     {"c/{42}", "", NULL},
+        {"c/{42", "c/{43", NULL},    {"c/{}", "c/{~", NULL},         {"", "a", NULL},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct nk_key_range range = {nk_bytes_of_string(cases[i][0]),
+                                     nk_bytes_of_string(cases[i][1])};
+        struct nk_bytes found;
+        cr_expect_not(nk_routing_key_of_range(range, false, &found), "case %zu", i);
+        cr_assert_eq(nk_routing_key_of_range(range, true, &found), cases[i][2] != NULL, "case %zu",
+                     i);
+        cr_expect(cases[i][2] == NULL || nk_bytes_equal(found, nk_bytes_of_string(cases[i][2])));
+    }
+}
+
+Test(base_hash, range_of_one_key_has_its_routing_key)
+{
+    struct nk_bytes key = nk_bytes_of_string("c/{42}/a");
+    struct nk_key_bound storage;
+    struct nk_key_range range = nk_key_range_of_key(key, &storage);
+    struct nk_bytes found;
+    cr_assert(nk_routing_key_of_range(range, false, &found));
+    cr_expect(nk_bytes_equal(found, key));
+    cr_assert(nk_routing_key_of_range(range, true, &found));
+    cr_expect(nk_bytes_equal(found, nk_bytes_of_string("42")));
+}
