@@ -123,6 +123,11 @@ void nk_base64_encode(struct nk_bytes bytes, struct nk_buf *out);
 /* Appends the decoded bytes. Returns false and appends nothing if `text` is not padded base64. */
 bool nk_base64_decode(const char *text, struct nk_buf *out);
 
+/* These functions use the URL-safe alphabet (RFC 4648, section 5) without padding, and are
+ * otherwise the same as the two above. */
+void nk_base64url_encode(struct nk_bytes bytes, struct nk_buf *out);
+bool nk_base64url_decode(struct nk_bytes text, struct nk_buf *out);
+
 /* Writes 2 * bytes.size lowercase hexadecimal digits and a NUL to `out`. */
 void nk_hex_encode(struct nk_bytes bytes, char *out);
 

@@ -51,6 +51,11 @@ void nk_json_number(struct nk_json *json, uint64_t number)
     nk_buf_append_string(json->out, digits);
 }
 
+void nk_json_signed(struct nk_json *json, int64_t number)
+{
+    nk_buf_printf(nk_json_raw(json), "%" PRId64, number);
+}
+
 void nk_json_bool(struct nk_json *json, bool value)
 {
     begin_value(json);
@@ -73,4 +78,45 @@ void nk_json_text(struct nk_json *json, const char *text)
         }
     }
     nk_buf_append_u8(json->out, '"');
+}
+
+static void append_escape(struct nk_buf *out, uint8_t byte)
+{
+    static const char letters[] = {
+        ['\b'] = 'b', ['\t'] = 't', ['\n'] = 'n',  ['\f'] = 'f',
+        ['\r'] = 'r', ['"'] = '"',  ['\\'] = '\\',
+    };
+    static const char digits[] = "0123456789abcdef";
+    if (letters[byte] != 0) {
+        const char escape[] = {'\\', letters[byte]};
+        nk_buf_append(out, nk_bytes_of(escape, sizeof escape));
+    } else {
+        const char escape[] = {'\\', 'u', '0', '0', digits[byte >> 4], digits[byte & 15]};
+        nk_buf_append(out, nk_bytes_of(escape, sizeof escape));
+    }
+}
+
+void nk_json_string(struct nk_json *json, struct nk_bytes text)
+{
+    begin_value(json);
+    nk_buf_append_u8(json->out, '"');
+    size_t copied = 0;
+    for (size_t i = 0; i < text.size; i++) {
+        uint8_t byte = text.data[i];
+        if (byte < 0x20 || byte == '"' || byte == '\\') {
+            nk_buf_append(json->out, nk_bytes_of(text.data + copied, i - copied));
+            append_escape(json->out, byte);
+            copied = i + 1;
+        }
+    }
+    if (copied < text.size) {
+        nk_buf_append(json->out, nk_bytes_of(text.data + copied, text.size - copied));
+    }
+    nk_buf_append_u8(json->out, '"');
+}
+
+struct nk_buf *nk_json_raw(struct nk_json *json)
+{
+    begin_value(json);
+    return json->out;
 }

@@ -25,8 +25,16 @@ void nk_json_close(struct nk_json *json, char bracket);
 /* Writes a member name. The name is not escaped, so it must be trusted. */
 void nk_json_name(struct nk_json *json, const char *name);
 void nk_json_number(struct nk_json *json, uint64_t number);
+void nk_json_signed(struct nk_json *json, int64_t number);
 void nk_json_bool(struct nk_json *json, bool value);
 
 /* Writes an escaped string. Bytes outside printable ASCII are replaced with U+FFFD, so the output
  * is always valid JSON. */
 void nk_json_text(struct nk_json *json, const char *text);
+
+/* Writes an escaped string that preserves every character, including NUL. `text` must be valid
+ * UTF-8. */
+void nk_json_string(struct nk_json *json, struct nk_bytes text);
+
+/* Starts a value and returns the buffer, to which the caller must append the encoded value. */
+struct nk_buf *nk_json_raw(struct nk_json *json);

@@ -7,10 +7,10 @@
 
 #include "common/base/assert.h"
 #include "common/base/limits.h"
+#include "common/base/utf8.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/request/validation.h"
-#include "services/gateway/request/utf8.h"
 #include "services/shardhost/kv/command.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
@@ -37,7 +37,7 @@ static bool gateway_accepts(enum gateway_op op, struct nk_bytes message,
     NK_ASSERT(err == NK_OK || err == NK_INVALID || err == NK_TOO_LARGE);
     NK_ASSERT(!text.truncated);
     NK_ASSERT((err == NK_OK) == (text.size == 0));
-    NK_ASSERT(gateway_utf8_valid(nk_bytes_of_string(memory)));
+    NK_ASSERT(nk_utf8_valid(nk_bytes_of_string(memory)));
     if (err == NK_OK) {
         NK_ASSERT(out_checked->key.size >= 1);
         NK_ASSERT(out_checked->key.size <= NK_KEY_BYTES_MAX);

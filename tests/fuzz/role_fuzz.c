@@ -15,6 +15,7 @@
 #include "common/base/crc32c.h"
 #include "common/base/limits.h"
 #include "common/base/map.h"
+#include "common/base/utf8.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
@@ -23,7 +24,6 @@
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "proto/norikv/v1/meta.pb-c.h"
 #include "services/gateway/gateway.h"
-#include "services/gateway/request/utf8.h"
 #include "services/gossip/gossip.h"
 #include "services/shardhost/cluster/bootstrap/bootstrap.h"
 #include "services/shardhost/shardhost.h"
@@ -350,7 +350,7 @@ static void request_done(struct gateway_request *gateway_request)
     struct request *request = NK_CONTAINER_OF(gateway_request, struct request, request);
     request->done++;
     NK_ASSERT(request->done == 1);
-    NK_ASSERT(gateway_utf8_valid(nk_bytes_of_string(gateway_request->text)));
+    NK_ASSERT(nk_utf8_valid(nk_bytes_of_string(gateway_request->text)));
     NK_ASSERT((gateway_request->err == NK_OK) == (gateway_request->text[0] == '\0'));
     if (gateway_request->err == NK_CANCELLED) {
         NK_ASSERT(request->cancelled);

@@ -24,7 +24,7 @@ EXTERNAL_APIS = (
                 ("services/gateway/node_metrics", "services/admin/backup/target",
                  "services/admin/ctl/http.c")),
     ExternalApi("Jansson", r"jansson.h", r"json_.*",
-                ("services/program/run_dir.c", "services/admin/ctl/json")),
+                ("common/data_json", "services/program/run_dir.c", "services/admin/ctl/json")),
     ExternalApi("Expat", r"expat.h", r"XML_.*", ("services/admin/backup/target",)),
     ExternalApi("OpenSSL", r"openssl/(?!ssl|err).*", r"SHA256|EVP_.*",
                 ("services/admin/backup/archive",)),

@@ -8,7 +8,7 @@ nk_program(norikvctl
     commands/version.c
     commands/maintenance.c
     commands/debug_bundle.c tar.c
-  DEPS ctl_json lsm_inspect raftlog nk_env_posix nk_secret nk_cluster nk_service nk_proto nk_config
-    nk_env nk_base
+  DEPS ctl_json lsm_inspect raftlog nk_env_posix nk_data_json nk_secret nk_cluster nk_service
+    nk_proto nk_config nk_env nk_base
   SYSTEM grpc gpr curl)
 install(TARGETS norikvctl)

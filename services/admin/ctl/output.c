@@ -7,9 +7,7 @@
 #include "common/base/alloc.h"
 #include "common/base/text.h"
 #include "common/base/units.h"
-#include "common/secret/secret.h"
-
-#include "services/admin/ctl/json/json.h"
+#include "common/base/utf8.h"
 
 void ctl_json_begin(struct nk_json *json, struct nk_buf *memory)
 {
@@ -29,8 +27,8 @@ void ctl_json_end(struct nk_json *json)
 /* Writes a string value. Only invalid UTF-8 is subject to the substitutions of nk_json_text. */
 static void write_string(struct nk_json *json, const char *text)
 {
-    if (ctl_is_utf8(nk_bytes_of_string(text))) {
-        ctl_json_utf8(json, nk_bytes_of_string(text));
+    if (nk_utf8_valid(nk_bytes_of_string(text))) {
+        nk_json_string(json, nk_bytes_of_string(text));
     } else {
         nk_json_text(json, text);
     }
@@ -40,15 +38,6 @@ void ctl_json_text(struct nk_json *json, const char *name, const char *text)
 {
     nk_json_name(json, name);
     write_string(json, text);
-}
-
-void ctl_json_base64(struct nk_json *json, struct nk_bytes bytes)
-{
-    struct nk_buf encoded = {0};
-    nk_base64_encode(bytes, &encoded);
-    nk_buf_append_u8(&encoded, 0);
-    nk_json_text(json, (const char *)encoded.data);
-    nk_buf_deinit(&encoded);
 }
 
 void ctl_json_number(struct nk_json *json, const char *name, uint64_t number)

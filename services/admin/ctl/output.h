@@ -13,9 +13,6 @@ void ctl_json_end(struct nk_json *json);
 void ctl_json_text(struct nk_json *json, const char *name, const char *text);
 void ctl_json_number(struct nk_json *json, const char *name, uint64_t number);
 
-/* Writes a string value that contains `bytes` in base64. */
-void ctl_json_base64(struct nk_json *json, struct nk_bytes bytes);
-
 void ctl_json_numbers(struct nk_json *json, const char *name, const uint32_t *numbers,
                       size_t count);
 

@@ -3,8 +3,8 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/prng.h"
+#include "common/base/utf8.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
-#include "services/gateway/request/utf8.h"
 
 #define CALLS_MAX         ((size_t)64)
 #define REQUEST_BYTES_MAX ((size_t)(16 * NK_KIB))
@@ -43,7 +43,7 @@ static void complete_request(struct admin_proxy *proxy, struct gateway_request *
     struct nk_text text;
     nk_text_init(&text, request->text, sizeof request->text);
     nk_text_add(&text, message);
-    gateway_utf8_sanitize(request->text);
+    nk_utf8_sanitize(request->text);
     request->err = err;
     proxy->options.completed(proxy->options.ctx, request);
 }

@@ -8,12 +8,12 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/units.h"
+#include "common/base/utf8.h"
 #include "services/gateway/grpc/batch.h"
 #include "grpc/reflection/v1/reflection.pb-c.h"
 #include "proto/frame.h"
 #include "services/gateway/grpc/descriptors.h"
 #include "services/gateway/request/status.h"
-#include "services/gateway/request/utf8.h"
 
 /* Bounds the memory that a malicious request can use. A valid request holds only a few names. */
 #define REQUEST_BYTES_MAX ((size_t)(16 * NK_KIB))
@@ -224,7 +224,7 @@ static grpc_byte_buffer *handle_request(grpc_byte_buffer *payload)
 static bool build_response(const reflection_request *request, struct reply *reply)
 {
     grpc__reflection__v1__server_reflection_response__init(&reply->response);
-    if (!gateway_utf8_valid(nk_bytes_of_string(request->host))) {
+    if (!nk_utf8_valid(nk_bytes_of_string(request->host))) {
         return false;
     }
 
@@ -234,7 +234,7 @@ static bool build_response(const reflection_request *request, struct reply *repl
         text = request->file_containing_extension->containing_type;
     }
     if (request->message_request_case == REQUEST_CASE(_NOT_SET) ||
-        !gateway_utf8_valid(nk_bytes_of_string(text))) {
+        !nk_utf8_valid(nk_bytes_of_string(text))) {
         return false;
     }
     switch (request->message_request_case) {

@@ -9,7 +9,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/units.h"
-#include "services/gateway/request/utf8.h"
+#include "common/base/utf8.h"
 
 #define TEXT_BYTES_MAX 160
 
@@ -76,6 +76,6 @@ static void reject_unknown_method(struct gateway_grpc *frontend, grpc_call *call
     bool admin = nk_bytes_starts_with(method, nk_bytes_of_string("/norikv.v1.Admin/"));
     nk_text_add(&text, admin ? "this version does not support " : "unknown method ");
     nk_text_add_bytes(&text, method);
-    gateway_utf8_sanitize(memory);
+    nk_utf8_sanitize(memory);
     rpc_reply(frontend, call, NULL, NK_UNSUPPORTED, memory);
 }

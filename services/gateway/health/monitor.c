@@ -3,12 +3,12 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
+#include "common/base/utf8.h"
 #include "common/observe/observe.h"
 #include "common/service/node_condition.h"
 #include "proto/frame.h"
 #include "services/gateway/health/cluster_health.h"
 #include "services/gateway/health/health_events.h"
-#include "services/gateway/request/utf8.h"
 
 /* Reports become stale over time without triggering an event, so health is reevaluated at least
  * this often. */
@@ -325,10 +325,10 @@ static void record_positions(struct health_monitor *monitor, const char *node_id
         node->leader_size.bytes = size != NULL ? size->bytes : 0;
         (void)snprintf(node->degraded_reason, sizeof node->degraded_reason, "%s",
                        positions->degraded_reason);
-        gateway_utf8_sanitize(node->degraded_reason);
+        nk_utf8_sanitize(node->degraded_reason);
         (void)snprintf(node->corrupt_shards, sizeof node->corrupt_shards, "%s",
                        positions->corrupt_shards);
-        gateway_utf8_sanitize(node->corrupt_shards);
+        nk_utf8_sanitize(node->corrupt_shards);
     }
 }
 

@@ -1,10 +1,10 @@
 #include "services/gateway/request/validation.h"
 
 #include "common/base/limits.h"
+#include "common/base/utf8.h"
 #include "common/cluster/cluster.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/meta.pb-c.h"
-#include "services/gateway/request/utf8.h"
 #include "services/gateway/request/wire.h"
 
 /* The request fields that the gateway inspects (proto/norikv/v1/kv.proto). As in every protobuf
@@ -52,7 +52,7 @@ enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes messa
         return err;
     }
     /* Reject NUL bytes, because two different keys could otherwise compare equal as C strings. */
-    if (!gateway_utf8_valid(request.idempotency_key) ||
+    if (!nk_utf8_valid(request.idempotency_key) ||
         (request.idempotency_key.size > 0 &&
          memchr(request.idempotency_key.data, 0, request.idempotency_key.size) != NULL)) {
         nk_text_add(text, "idempotency_key must be UTF-8 without NUL");

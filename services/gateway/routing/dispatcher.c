@@ -13,9 +13,9 @@
 #include "common/base/limits.h"
 #include "common/base/prng.h"
 #include "common/base/round_trip.h"
+#include "common/base/utf8.h"
 #include "common/service/copy_string.h"
 #include "services/gateway/request/status.h"
-#include "services/gateway/request/utf8.h"
 #include "services/gateway/routing/inflight.h"
 #include "services/gateway/routing/retry.h"
 
@@ -717,7 +717,7 @@ static void complete_request(struct gateway_dispatcher *dispatcher, struct gatew
     request->err = err;
     if (err != NK_OK && status->grpc != GATEWAY_GRPC_INTERNAL) {
         gateway_status_text(status, message, &text);
-        gateway_utf8_sanitize(request->text);
+        nk_utf8_sanitize(request->text);
     } else if (err != NK_OK) {
         gateway_dispatcher_fault(dispatcher, err, message, &text);
     }

@@ -4,8 +4,8 @@
 #include <unistd.h>
 
 #include "common/base/units.h"
+#include "common/data_json/data_json.h"
 
-#include "services/admin/ctl/json/json.h"
 #include "services/admin/ctl/kv.h"
 
 static const char help[] =
@@ -33,13 +33,7 @@ static void print_json(const Norikv__V1__GetResponse *response)
     struct nk_json json;
     struct nk_bytes value = nk_bytes_of(response->value.data, response->value.len);
     ctl_json_begin(&json, &memory);
-    if (ctl_is_utf8(value)) {
-        nk_json_name(&json, "value");
-        ctl_json_utf8(&json, value);
-    } else {
-        nk_json_name(&json, "value_base64");
-        ctl_json_base64(&json, value);
-    }
+    nk_data_json_write_bytes(&json, "value", value);
     ctl_kv_json_version(&json, response->version);
     for (size_t i = 0; i < response->n_meta; i++) {
         uint64_t ttl_ms = 0;

@@ -4,11 +4,12 @@
 #include <stdio.h>
 
 #include "common/base/limits.h"
+#include "common/base/utf8.h"
 #include "common/env_posix/env_posix.h"
 #include "common/cluster/users.h"
+#include "common/data_json/data_json.h"
 
 #include "services/admin/ctl/admin_call.h"
-#include "services/admin/ctl/json/json.h"
 
 static const char help[] =
     "Usage: norikvctl user COMMAND [OPTION...]\n"
@@ -100,8 +101,8 @@ static void json_prefixes(struct nk_json *json, const char *name,
     nk_json_open(json, '[');
     for (size_t i = 0; i < count; i++) {
         struct nk_bytes prefix = nk_bytes_of(prefixes[i].data, prefixes[i].len);
-        if (ctl_is_utf8(prefix)) {
-            ctl_json_utf8(json, prefix);
+        if (nk_utf8_valid(prefix)) {
+            nk_json_string(json, prefix);
             text_count++;
         }
     }
@@ -115,8 +116,8 @@ static void json_prefixes(struct nk_json *json, const char *name,
     nk_json_open(json, '[');
     for (size_t i = 0; i < count; i++) {
         struct nk_bytes prefix = nk_bytes_of(prefixes[i].data, prefixes[i].len);
-        if (!ctl_is_utf8(prefix)) {
-            ctl_json_base64(json, prefix);
+        if (!nk_utf8_valid(prefix)) {
+            nk_data_json_write_base64(json, prefix);
         }
     }
     nk_json_close(json, ']');

@@ -1,6 +1,7 @@
 #include "json.h"
 
 #include <jansson.h>
+#include <stdlib.h>
 
 #include "common/base/alloc.h"
 #include "common/base/limits.h"
@@ -135,8 +136,9 @@ void ctl_health_node_write(const struct ctl_health_node *node, struct nk_json *j
         if (is_plain && strcmp(name, "id") != 0 && strcmp(name, "addr") != 0 &&
             strcmp(name, "role") != 0) {
             nk_json_name(json, name);
-            ctl_json_encoded(
-                json, json_dumps(json_object_iter_value(at), JSON_ENCODE_ANY | JSON_COMPACT));
+            char *encoded = json_dumps(json_object_iter_value(at), JSON_ENCODE_ANY | JSON_COMPACT);
+            nk_buf_append_string(nk_json_raw(json), encoded);
+            free(encoded);
         }
     }
 }

@@ -92,14 +92,3 @@ struct ctl_target {
  * that call. */
 void ctl_targets_visit(struct nk_bytes page,
                        void (*visit)(void *ctx, const struct ctl_target *target), void *ctx);
-
-/* ---- Text ---- */
-
-bool ctl_is_utf8(struct nk_bytes bytes);
-
-/* Writes a string value. `text` must be valid UTF-8, and may contain NUL characters. Unlike
- * nk_json_text, this preserves every character. */
-void ctl_json_utf8(struct nk_json *json, struct nk_bytes text);
-
-/* Writes a value that is already encoded as JSON, and frees `encoded`, which Jansson allocated. */
-void ctl_json_encoded(struct nk_json *json, char *encoded);

@@ -1,9 +1,9 @@
 #include <criterion/criterion.h>
 
 #include "common/base/units.h"
-#include "services/gateway/request/utf8.h"
+#include "common/base/utf8.h"
 
-TestSuite(gateway_utf8, .timeout = 10);
+TestSuite(utf8, .timeout = 10);
 
 /* Encodes a code point as in RFC 3629, section 3, but without rejecting surrogates or out-of-range
  * values. */
@@ -23,19 +23,19 @@ static size_t encode(uint32_t c, uint8_t *out)
     return size;
 }
 
-Test(gateway_utf8, accepts_exactly_the_unicode_scalar_values)
+Test(utf8, accepts_exactly_the_unicode_scalar_values)
 {
     for (uint32_t c = 0; c <= 0x13FFFF; c++) {
         uint8_t bytes[4];
         size_t size = encode(c, bytes);
         bool valid = c <= 0x10FFFF && !(c >= 0xD800 && c <= 0xDFFF);
         struct nk_bytes text = nk_bytes_of(bytes, size);
-        cr_assert_not(size > 1 && gateway_utf8_valid(nk_bytes_of(bytes, size - 1)), "U+%X", c);
-        cr_assert_eq(gateway_utf8_valid(text), valid, "U+%X", c);
+        cr_assert_not(size > 1 && nk_utf8_valid(nk_bytes_of(bytes, size - 1)), "U+%X", c);
+        cr_assert_eq(nk_utf8_valid(text), valid, "U+%X", c);
     }
 }
 
-Test(gateway_utf8, rejects_malformed_sequences)
+Test(utf8, rejects_malformed_sequences)
 {
     static const struct {
         const char *bytes;
@@ -66,12 +66,12 @@ Test(gateway_utf8, rejects_malformed_sequences)
         {"ok\xC3\xB6\xE2\x82", 6, false},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        cr_expect_eq(gateway_utf8_valid(nk_bytes_of(cases[i].bytes, cases[i].size)), cases[i].valid,
+        cr_expect_eq(nk_utf8_valid(nk_bytes_of(cases[i].bytes, cases[i].size)), cases[i].valid,
                      "case %zu", i);
     }
 }
 
-Test(gateway_utf8, sanitize_replaces_only_invalid_bytes)
+Test(utf8, sanitize_replaces_only_invalid_bytes)
 {
     static const struct {
         const char *text;
@@ -87,8 +87,8 @@ Test(gateway_utf8, sanitize_replaces_only_invalid_bytes)
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         char text[64];
         memcpy(text, cases[i].text, strlen(cases[i].text) + 1);
-        gateway_utf8_sanitize(text);
+        nk_utf8_sanitize(text);
         cr_expect_str_eq(text, cases[i].clean, "case %zu", i);
-        cr_expect(gateway_utf8_valid(nk_bytes_of_string(text)), "case %zu", i);
+        cr_expect(nk_utf8_valid(nk_bytes_of_string(text)), "case %zu", i);
     }
 }

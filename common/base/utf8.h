@@ -5,8 +5,8 @@
 
 #include "common/base/bytes.h"
 
-bool gateway_utf8_valid(struct nk_bytes bytes);
+bool nk_utf8_valid(struct nk_bytes bytes);
 
 /* Prepares a NUL-terminated string for use in a status message by replacing control characters and
  * invalid bytes with '?'. This includes a partial character left by truncation. */
-void gateway_utf8_sanitize(char *text);
+void nk_utf8_sanitize(char *text);

@@ -1,4 +1,4 @@
-#include "services/gateway/request/utf8.h"
+#include "common/base/utf8.h"
 
 #include "common/base/assert.h"
 
@@ -28,10 +28,10 @@ static size_t character_size(struct nk_bytes bytes)
     return size;
 }
 
-bool gateway_utf8_valid(struct nk_bytes bytes)
+bool nk_utf8_valid(struct nk_bytes bytes)
 {
     while (bytes.size > 0) {
-        size_t size = character_size(bytes);
+        size_t size = bytes.data[0] < 0x80 ? 1 : character_size(bytes);
         if (size == 0) {
             return false;
         }
@@ -40,7 +40,7 @@ bool gateway_utf8_valid(struct nk_bytes bytes)
     return true;
 }
 
-void gateway_utf8_sanitize(char *text)
+void nk_utf8_sanitize(char *text)
 {
     size_t remaining = strlen(text);
     while (remaining > 0) {
