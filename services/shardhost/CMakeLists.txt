@@ -11,7 +11,7 @@ nk_library(shardhost LAYER 5
   SOURCES
     inspect.c shardhost.c
     role/housekeeping.c role/shutdown.c
-    api/backup_ops.c api/dispatch.c api/get.c api/health_report.c api/peer_messages.c
+    api/backup_ops.c api/dispatch.c api/get.c api/read.c api/health_report.c api/peer_messages.c
       api/operations.c api/remove_node.c api/leader_transfer.c api/write.c
     cluster/bootstrap/bootstrap.c cluster/bootstrap/initial_replicas.c cluster/group_plan.c
       cluster/joins.c cluster/leader_balance.c cluster/registry_leader.c cluster/registry_seed.c
