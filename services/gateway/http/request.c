@@ -5,21 +5,14 @@
 #include "services/gateway/http/percent.h"
 #include "services/gateway/http/query.h"
 
-/* The maximum number of bytes of invalid input quoted in an error message. */
-#define QUOTED_BYTES_MAX ((size_t)32)
+#define QUERY_ARENA_CHUNK_BYTES ((size_t)256)
 
 static enum nk_err read_key(struct nk_bytes text, size_t key_bytes_max,
                             struct http_request *request, struct nk_text *reason);
 static enum nk_err read_query(struct nk_bytes query, struct http_request *request,
                               struct nk_text *reason);
-static enum nk_err read_parameter(const struct http_parameter *parameter, const char *name,
-                                  struct http_request *request, struct nk_text *reason);
 static enum nk_err read_conditions(const struct http_parts *parts, struct http_request *request,
                                    struct nk_text *reason);
-static enum nk_err read_idempotency_key(const struct http_header *header,
-                                        struct http_request *request, struct nk_text *reason);
-static enum nk_err reject_input(struct nk_text *reason, const char *before, struct nk_bytes input,
-                                const char *after);
 
 enum nk_err http_request_read(const struct http_parts *parts, size_t key_bytes_max,
                               struct http_request *out_request, struct nk_text *reason)
@@ -36,8 +29,12 @@ enum nk_err http_request_read(const struct http_parts *parts, size_t key_bytes_m
     if (err == NK_OK && fields->if_match != 0) {
         err = read_conditions(parts, out_request, reason);
     }
+    if (err == NK_OK && parts->op == GATEWAY_OP_INCREMENT) {
+        err = http_request_reject_conditions(parts, reason);
+    }
     if (err == NK_OK && fields->idempotency_key != 0) {
-        err = read_idempotency_key(&parts->idempotency_key, out_request, reason);
+        err = http_request_read_idempotency_key(&parts->idempotency_key,
+                                                out_request->idempotency_key, reason);
     }
     return err;
 }
@@ -59,51 +56,39 @@ static enum nk_err read_key(struct nk_bytes text, size_t key_bytes_max,
     return NK_OK;
 }
 
-/* Parses the query string. Each method accepts at most one parameter. */
+/* Parses the query string, whose parameters correspond to the fields of the operation. */
 static enum nk_err read_query(struct nk_bytes query, struct http_request *request,
                               struct nk_text *reason)
 {
     const struct gateway_request_fields *fields = &gateway_operation_of(request->op)->fields;
-    const char *name = fields->ttl_ms != 0        ? "ttl_ms"
-                       : fields->consistency != 0 ? "consistency"
-                                                  : NULL;
-    bool found = false;
-    struct http_parameter parameter;
-    while (http_query_next(&query, &parameter)) {
-        if (name == NULL || !nk_bytes_equal(parameter.name, nk_bytes_of_string(name))) {
-            return reject_input(reason, "query parameter \"", parameter.name,
-                                "\" is unknown for this method");
-        }
-        if (found) {
-            return reject_input(reason, "query parameter \"", parameter.name, "\" is repeated");
-        }
-        found = true;
-        enum nk_err err = read_parameter(&parameter, name, request, reason);
-        if (err != NK_OK) {
-            return err;
-        }
+    char *consistency = NULL;
+    struct http_query_field parameters[3];
+    size_t count = 0;
+    if (fields->delta != 0) {
+        parameters[count++] = (struct http_query_field){
+            .name = "increment", .type = HTTP_QUERY_SIGNED, .value = &request->delta};
     }
-    return NK_OK;
-}
-
-static enum nk_err read_parameter(const struct http_parameter *parameter, const char *name,
-                                  struct http_request *request, struct nk_text *reason)
-{
-    uint8_t value[HTTP_CONSISTENCY_BYTES];
-    size_t size;
-    bool valid = http_percent_decode(parameter->value, value, sizeof value, &size) &&
-                 size < sizeof value && memchr(value, 0, size) == NULL;
-    if (valid && request->op == GATEWAY_OP_GET) {
-        memcpy(request->consistency, value, size);
-        return NK_OK;
+    if (fields->ttl_ms != 0) {
+        parameters[count++] = (struct http_query_field){
+            .name = "ttl_ms", .type = HTTP_QUERY_MILLISECONDS, .value = &request->ttl_ms};
     }
-    if (valid && nk_text_parse_u64(nk_bytes_of(value, size), &request->ttl_ms)) {
-        return NK_OK;
+    if (fields->consistency != 0) {
+        parameters[count++] = (struct http_query_field){
+            .name = "consistency", .type = HTTP_QUERY_WORD, .value = &consistency};
     }
-    nk_text_add(reason, name);
-    return reject_input(reason, " \"", parameter->value,
-                        request->op == GATEWAY_OP_GET ? "\" is unknown"
-                                                      : "\" is not a number of milliseconds");
+    struct nk_arena arena;
+    nk_arena_init(&arena, QUERY_ARENA_CHUNK_BYTES, 0);
+    bool valid = http_query_read(query, parameters, count, &arena, reason);
+    if (valid && consistency != NULL) {
+        memcpy(request->consistency, consistency, strlen(consistency));
+    }
+    nk_arena_deinit(&arena);
+    if (valid && fields->delta != 0 && !parameters[0].is_present) {
+        nk_text_add(reason,
+                    "POST requires the query parameter increment=N; use PUT to write a value");
+        valid = false;
+    }
+    return valid ? NK_OK : NK_INVALID;
 }
 
 static enum nk_err read_conditions(const struct http_parts *parts, struct http_request *request,
@@ -132,19 +117,19 @@ static enum nk_err read_conditions(const struct http_parts *parts, struct http_r
      * must not exist", which is not what If-Match means. */
     if (match->count > 1 || !http_etag_read(match->value, version) ||
         (version->term == 0 && version->index == 0)) {
-        return reject_input(reason,
-                            "If-Match must be a single entity tag from an ETag header; got ",
-                            match->value, "");
+        http_quote_input(reason, "If-Match must be a single entity tag from an ETag header; got ",
+                         match->value, "");
+        return NK_INVALID;
     }
     request->is_conditional = true;
     return NK_OK;
 }
 
-/* Parses the Idempotency-Key header. An empty key is rejected, because it would silently disable
- * the deduplication that the client requested. */
-static enum nk_err read_idempotency_key(const struct http_header *header,
-                                        struct http_request *request, struct nk_text *reason)
+enum nk_err http_request_read_idempotency_key(const struct http_header *header,
+                                              char out_key[NK_IDEMPOTENCY_KEY_BYTES_MAX + 1],
+                                              struct nk_text *reason)
 {
+    out_key[0] = '\0';
     if (header->count == 0) {
         return NK_OK;
     }
@@ -157,15 +142,17 @@ static enum nk_err read_idempotency_key(const struct http_header *header,
                        size, (size_t)NK_IDEMPOTENCY_KEY_BYTES_MAX);
         return NK_INVALID;
     }
-    memcpy(request->idempotency_key, header->value.data, size);
+    memcpy(out_key, header->value.data, size);
+    out_key[size] = '\0';
     return NK_OK;
 }
 
-static enum nk_err reject_input(struct nk_text *reason, const char *before, struct nk_bytes input,
-                                const char *after)
+enum nk_err http_request_reject_conditions(const struct http_parts *parts, struct nk_text *reason)
 {
-    nk_text_add(reason, before);
-    nk_text_add_escaped(reason, nk_bytes_of(input.data, nk_min_size(input.size, QUOTED_BYTES_MAX)));
-    nk_text_add(reason, after);
+    if (parts->if_match.count == 0 && parts->if_none_match.count == 0) {
+        return NK_OK;
+    }
+    nk_text_add(reason, "POST does not support If-Match or If-None-Match; put the condition into "
+                        "an operation of POST /txn");
     return NK_INVALID;
 }

@@ -7,6 +7,7 @@
 #include "services/gateway/gateway.h"
 
 #include "services/gateway/http/etag.h"
+#include "services/gateway/http/query.h"
 
 struct http_header {
     /* The value of the first header with this name. */
@@ -28,13 +29,12 @@ struct http_parts {
     struct http_header idempotency_key;
 };
 
-#define HTTP_CONSISTENCY_BYTES ((size_t)32)
-
 struct http_request {
     enum gateway_op op;
     uint8_t key[NK_KEY_BYTES_MAX];
     size_t key_size;
     uint64_t ttl_ms;
+    int64_t delta;
     bool is_conditional;
 
     /* Version {0, 0} requires that the key not exist. */
@@ -42,7 +42,7 @@ struct http_request {
 
     /* Both strings are empty if absent. The consistency level is validated later. */
     char idempotency_key[NK_IDEMPOTENCY_KEY_BYTES_MAX + 1];
-    char consistency[HTTP_CONSISTENCY_BYTES];
+    char consistency[HTTP_QUERY_WORD_BYTES];
 };
 
 /* Parses a request. Returns NK_INVALID if it is malformed, or NK_TOO_LARGE if the key exceeds
@@ -51,3 +51,16 @@ struct http_request {
 NK_MUST_CHECK
 enum nk_err http_request_read(const struct http_parts *parts, size_t key_bytes_max,
                               struct http_request *out_request, struct nk_text *reason);
+
+/* Copies the Idempotency-Key header, or an empty string if there is no such header. Returns
+ * NK_INVALID and appends to `reason` if the header is malformed. An empty header is rejected,
+ * because it would silently disable the deduplication that the client requested. */
+NK_MUST_CHECK
+enum nk_err http_request_read_idempotency_key(const struct http_header *header,
+                                              char out_key[NK_IDEMPOTENCY_KEY_BYTES_MAX + 1],
+                                              struct nk_text *reason);
+
+/* Returns NK_INVALID and appends to `reason` if the request has a conditional header. A POST must
+ * not ignore such a header, because the client expects it to prevent the write. */
+NK_MUST_CHECK
+enum nk_err http_request_reject_conditions(const struct http_parts *parts, struct nk_text *reason);
