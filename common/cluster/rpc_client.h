@@ -42,6 +42,9 @@ struct nk_rpc_request {
     Norikv__Internal__V1__ShardOp op;
     struct nk_bytes message;
 
+    /* The size of the largest response that the target may send, or 0 for no limit. */
+    uint32_t response_bytes_max;
+
     /* The remaining time until this deadline is sent to the target. The client itself does not
      * enforce the deadline. */
     uint64_t deadline_us;

@@ -718,6 +718,7 @@ static size_t collect_batch(struct nk_rpc_client *client, const struct nk_rpc_li
         request.id = queued->id;
         request.shard = queued->shard;
         request.op = queued->op;
+        request.response_bytes_max = queued->response_bytes_max;
         request.request =
             (ProtobufCBinaryData){queued->message.size, (uint8_t *)queued->message.data};
         uint64_t remaining_us = queued->deadline_us > now_us ? queued->deadline_us - now_us : 0;

@@ -262,11 +262,6 @@ static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
                                   struct access_check *check, const struct gateway_user *user,
                                   struct nk_text *text)
 {
-    if (user == NULL) {
-        enum nk_err err = deny_access(authorizer, check, NK_UNAUTHENTICATED, "unknown token", text);
-        nk_text_add(text, "; use a token that was issued by this cluster and has not been rotated");
-        return err;
-    }
     memcpy(check->user, user->name, sizeof check->user);
     if (check->range != NULL ? gateway_user_may_read_range(user, *check->range)
                              : gateway_user_has_permission(user, check->permission, check->key)) {
@@ -293,8 +288,10 @@ static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
                        text);
 }
 
-static enum nk_err authenticate_and_authorize(struct gateway_authorizer *authorizer,
-                                              struct access_check *check, struct nk_text *text)
+/* Identifies the caller. On success, the identity must be released. */
+static enum nk_err authenticate(struct gateway_authorizer *authorizer,
+                                const struct access_check *check,
+                                struct gateway_identity *out_identity, struct nk_text *text)
 {
     static const struct gateway_user root = {.name = NK_USER_ROOT, .admin = true};
     static const struct gateway_user secret_user = {.name = NK_USER_SECRET, .admin = true};
@@ -304,12 +301,15 @@ static enum nk_err authenticate_and_authorize(struct gateway_authorizer *authori
         context->secret != NULL ? check->caller : &anonymous_caller;
     if (caller->token[0] != '\0') {
         if (is_root_token(context, caller->token)) {
-            return authorize_user(authorizer, check, &root, text);
+            *out_identity = (struct gateway_identity){.caller = check->caller, .user = &root};
+            return NK_OK;
         }
         enum nk_err err =
             nk_proof_check(context->secret, nk_wall_ms(&context->env->clock), caller->token);
         if (err == NK_OK) {
-            return authorize_user(authorizer, check, &secret_user, text);
+            *out_identity =
+                (struct gateway_identity){.caller = check->caller, .user = &secret_user};
+            return NK_OK;
         }
         if (err != NK_NOT_FOUND) {
             return deny_access(authorizer, check, NK_UNAUTHENTICATED,
@@ -329,9 +329,42 @@ static enum nk_err authenticate_and_authorize(struct gateway_authorizer *authori
     }
     struct nk_shared_bytes_block *block;
     struct nk_bytes table = nk_shared_bytes_ref(&authorizer->table, &block);
-    enum nk_err err = authorize_user(authorizer, check, gateway_users_find(table, caller), text);
-    nk_shared_bytes_release(block);
+    const struct gateway_user *user = gateway_users_find(table, caller);
+    if (user == NULL) {
+        nk_shared_bytes_release(block);
+        enum nk_err err = deny_access(authorizer, check, NK_UNAUTHENTICATED, "unknown token", text);
+        nk_text_add(text, "; use a token that was issued by this cluster and has not been rotated");
+        return err;
+    }
+    *out_identity =
+        (struct gateway_identity){.caller = check->caller, .user = user, .table = block};
+    return NK_OK;
+}
+
+void gateway_identity_release(struct gateway_identity *identity)
+{
+    nk_shared_bytes_release(identity->table);
+    *identity = (struct gateway_identity){0};
+}
+
+static enum nk_err authenticate_and_authorize(struct gateway_authorizer *authorizer,
+                                              struct access_check *check, struct nk_text *text)
+{
+    struct gateway_identity identity = {0};
+    enum nk_err err = authenticate(authorizer, check, &identity, text);
+    if (err == NK_OK) {
+        err = authorize_user(authorizer, check, identity.user, text);
+        gateway_identity_release(&identity);
+    }
     return err;
+}
+
+enum nk_err gateway_authorizer_identify(struct gateway_authorizer *authorizer,
+                                        const struct gateway_caller *caller,
+                                        struct gateway_identity *out_identity, struct nk_text *text)
+{
+    struct access_check check = {.caller = caller, .action = "access keys"};
+    return authenticate(authorizer, &check, out_identity, text);
 }
 
 enum nk_err gateway_authorizer_check(struct gateway_authorizer *authorizer,
@@ -482,6 +515,25 @@ enum nk_err gateway_authorizer_check_key_value(struct gateway_authorizer *author
                                  .action = actions[permission]};
     enum nk_err err = authenticate_and_authorize(authorizer, &check, text);
     if (err == NK_OK && idempotency_key.size > 0 && strcmp(check.user, NK_USER_ANONYMOUS) != 0) {
+        replace_idempotency_key(request, check.user, idempotency_key);
+    }
+    return err;
+}
+
+enum nk_err gateway_authorizer_check_key_value_as(struct gateway_authorizer *authorizer,
+                                                  const struct gateway_identity *identity,
+                                                  struct gateway_request *request,
+                                                  struct nk_bytes key,
+                                                  struct nk_bytes idempotency_key,
+                                                  struct nk_text *text)
+{
+    enum gateway_permission permission = gateway_operation_of(request->op)->permission;
+    struct access_check check = {.caller = identity->caller,
+                                 .permission = permission,
+                                 .key = key,
+                                 .action = actions[permission]};
+    enum nk_err err = authorize_user(authorizer, &check, identity->user, text);
+    if (err == NK_OK && idempotency_key.size > 0 && !identity->user->anonymous) {
         replace_idempotency_key(request, check.user, idempotency_key);
     }
     return err;

@@ -17,6 +17,14 @@
 
 struct gateway_authorizer;
 
+/* An authenticated caller. It refers to the user list as of the time of authentication, so it must
+ * be released in the same event loop iteration. The fields are private. */
+struct gateway_identity {
+    const struct gateway_caller *caller;
+    const struct gateway_user *user;
+    struct nk_shared_bytes_block *table;
+};
+
 /* Creates an authorizer, which borrows `context` and `calls`. */
 void gateway_authorizer_open(const struct nk_service_context *context, struct nk_calls *calls,
                              struct gateway_authorizer **out_authorizer);
@@ -69,3 +77,19 @@ NK_MUST_CHECK enum nk_err gateway_authorizer_check_key_value(struct gateway_auth
                                                              struct nk_bytes key,
                                                              struct nk_bytes idempotency_key,
                                                              struct nk_text *text);
+
+/* Authenticates a caller once, for a call that needs many checks. The identity borrows `caller`.
+ * Returns NK_UNAUTHENTICATED if the credentials are invalid, or NK_UNAVAILABLE if the user list is
+ * stale. */
+NK_MUST_CHECK enum nk_err gateway_authorizer_identify(struct gateway_authorizer *authorizer,
+                                                      const struct gateway_caller *caller,
+                                                      struct gateway_identity *out_identity,
+                                                      struct nk_text *text);
+void gateway_identity_release(struct gateway_identity *identity);
+
+/* Works like gateway_authorizer_check_key_value, but ignores request->caller. */
+NK_MUST_CHECK enum nk_err
+gateway_authorizer_check_key_value_as(struct gateway_authorizer *authorizer,
+                                      const struct gateway_identity *identity,
+                                      struct gateway_request *request, struct nk_bytes key,
+                                      struct nk_bytes idempotency_key, struct nk_text *text);

@@ -66,6 +66,9 @@ struct gateway_dispatcher {
 
 static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
                                  struct gateway_request *request, struct nk_text *text);
+static enum nk_err add_entry(struct gateway_dispatcher *dispatcher, struct gateway_request *request,
+                             struct nk_text *text, struct gateway_entry **out_entry);
+static void start_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
 static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
 static void schedule_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
 static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
@@ -80,8 +83,9 @@ static void expire_entry(struct gateway_dispatcher *dispatcher, struct gateway_e
 static void fail_unsent(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
 static void complete_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
                            enum nk_err err, const char *message);
-static void complete_request(struct gateway_dispatcher *dispatcher, struct gateway_request *request,
-                             enum nk_err err, const char *message);
+static void set_result(struct gateway_dispatcher *dispatcher, struct gateway_request *request,
+                       enum nk_err err, const char *message);
+static bool is_for_one_node(const struct gateway_entry *entry);
 static bool is_write(const struct gateway_entry *entry);
 static struct gateway_retry_state retry_state_of(const struct gateway_dispatcher *dispatcher,
                                                  const struct gateway_entry *entry);
@@ -93,6 +97,7 @@ static const char link_lost_text[] =
     "lost the connection to the shardhost; the write may have been applied";
 static const char no_quorum_text[] =
     "a majority of the replicas of the key's shard cannot be reached; the request was not executed";
+static const char unreachable_text[] = "the shardhost cannot be reached";
 static const char stopping_text[] = "the gateway is shutting down; the request was not executed";
 
 static struct gateway_entry *entry_of(struct nk_rpc_request *request)
@@ -227,8 +232,35 @@ void gateway_dispatcher_accept(struct gateway_dispatcher *dispatcher,
     nk_text_init(&text, memory, sizeof memory);
     enum nk_err err = admit_request(dispatcher, request, &text);
     if (err != NK_OK) {
-        complete_request(dispatcher, request, err, memory);
+        set_result(dispatcher, request, err, memory);
+        dispatcher->options.completed(dispatcher->options.ctx, request);
     }
+}
+
+void gateway_dispatcher_submit(struct gateway_dispatcher *dispatcher,
+                               struct gateway_internal_request *internal, uint64_t now_us)
+{
+    dispatcher->now_us = now_us;
+    char memory[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    struct gateway_entry *entry = NULL;
+    enum nk_err err = add_entry(dispatcher, &internal->request, &text, &entry);
+    if (err != NK_OK) {
+        set_result(dispatcher, &internal->request, err, memory);
+        internal->request.done(&internal->request);
+        return;
+    }
+    entry->internal = internal;
+    entry->rpc.shard = internal->shard;
+    entry->rpc.response_bytes_max = internal->response_bytes_max;
+    if (internal->destination == GATEWAY_TO_KEY) {
+        entry->unrouted_key = internal->key;
+    }
+    entry->has_idempotency_key = internal->has_idempotency_key;
+    entry->any_replica = internal->any_replica;
+    NK_ASSERT(!is_write(entry) || (!is_for_one_node(entry) && internal->response_bytes_max == 0));
+    start_entry(dispatcher, entry);
 }
 
 void gateway_dispatcher_cancel(struct gateway_dispatcher *dispatcher,
@@ -429,10 +461,29 @@ static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
         err = gateway_authorizer_check_key_value(authorizer, request, checked.key,
                                                  checked.idempotency_key, text);
     }
+    struct gateway_entry *entry = NULL;
     if (err == NK_OK) {
-        err = gateway_router_check_version(dispatcher->router,
-                                           gateway_operation_of(request->op)->since_version, text);
+        err = add_entry(dispatcher, request, text, &entry);
     }
+    if (err != NK_OK) {
+        return err;
+    }
+    entry->rpc.shard = shard;
+    if (gateway_operation_of(request->op)->routing == GATEWAY_ROUTE_KEY) {
+        entry->unrouted_key = checked.key;
+    }
+    entry->has_idempotency_key = checked.idempotency_key.size > 0;
+    entry->any_replica = checked.any_replica;
+    start_entry(dispatcher, entry);
+    return NK_OK;
+}
+
+/* Adds a request to the in-flight table. On failure, appends the reason to `text`. */
+static enum nk_err add_entry(struct gateway_dispatcher *dispatcher, struct gateway_request *request,
+                             struct nk_text *text, struct gateway_entry **out_entry)
+{
+    enum nk_err err = gateway_router_check_version(
+        dispatcher->router, gateway_operation_of(request->op)->since_version, text);
     if (err != NK_OK) {
         return err;
     }
@@ -444,25 +495,26 @@ static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
     if (deadline_us == UINT64_MAX) {
         deadline_us = dispatcher->now_us + default_timeout_us(dispatcher);
     }
-    struct gateway_entry *entry = NULL;
-    err = gateway_inflight_add(&dispatcher->inflight, request, deadline_us, &entry);
+    err = gateway_inflight_add(&dispatcher->inflight, request, deadline_us, out_entry);
     if (err != NK_OK) {
         nk_text_add(text, "too many requests in flight on this gateway");
         return err;
     }
-    entry->accepted_us = dispatcher->now_us;
-    entry->rpc.shard = shard;
-    if (gateway_operation_of(request->op)->routing == GATEWAY_ROUTE_KEY) {
-        entry->unrouted_key = checked.key;
-    }
-    entry->has_idempotency_key = checked.idempotency_key.size > 0;
-    entry->any_replica = checked.any_replica;
-    if (deadline_us <= dispatcher->now_us) {
-        expire_entry(dispatcher, entry);
-    } else {
-        dispatch_entry(dispatcher, entry);
-    }
+    (*out_entry)->accepted_us = dispatcher->now_us;
     return NK_OK;
+}
+
+static void start_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
+{
+    if (entry->rpc.deadline_us <= dispatcher->now_us) {
+        expire_entry(dispatcher, entry);
+    } else if (!is_for_one_node(entry)) {
+        dispatch_entry(dispatcher, entry);
+    } else if (gateway_router_node(dispatcher->router, entry->internal->node)->reachable) {
+        nk_rpc_enqueue(dispatcher->rpc, entry->internal->node, &entry->rpc);
+    } else {
+        complete_entry(dispatcher, entry, NK_UNAVAILABLE, unreachable_text);
+    }
 }
 
 static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
@@ -523,12 +575,36 @@ static void schedule_retry(struct gateway_dispatcher *dispatcher, struct gateway
                           dispatcher->now_us + nk_rpc_backoff_us(entry->attempt_count++));
 }
 
+/* Repeats a read whose response was withheld, if the owner allows a response of that size. Returns
+ * false if the request was not repeated. */
+static bool fetch_withheld_response(struct gateway_dispatcher *dispatcher,
+                                    struct gateway_entry *entry, const shard_reply *reply)
+{
+    struct gateway_internal_request *internal = entry->internal;
+    if (internal == NULL || internal->allow_response == NULL ||
+        reply->withheld_bytes <= entry->rpc.response_bytes_max ||
+        !internal->allow_response(internal, reply->withheld_bytes)) {
+        return false;
+    }
+    entry->rpc.response_bytes_max = reply->withheld_bytes;
+    if (dispatcher->stopping) {
+        fail_unsent(dispatcher, entry);
+    } else {
+        start_entry(dispatcher, entry);
+    }
+    return true;
+}
+
 static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
                               const shard_reply *reply)
 {
     enum nk_err err = (enum nk_err)reply->err;
+    if (err == NK_RESPONSE_FULL && fetch_withheld_response(dispatcher, entry, reply)) {
+        return;
+    }
     struct gateway_retry_state retry_state = retry_state_of(dispatcher, entry);
-    switch (gateway_decide_after_response(&retry_state, err)) {
+    switch (is_for_one_node(entry) ? GATEWAY_DECISION_RESPOND
+                                   : gateway_decide_after_response(&retry_state, err)) {
     case GATEWAY_DECISION_RESPOND:
         entry->request->response = nk_bytes_of(reply->response.data, reply->response.len);
         complete_entry(dispatcher, entry, err, reply->message);
@@ -618,7 +694,9 @@ static void redirect_outstanding(struct gateway_dispatcher *dispatcher, struct g
  * stalled. */
 static void redirect_from_former_leader(void *ctx, struct nk_rpc_request *request)
 {
-    redirect_outstanding(ctx, entry_of(request), false);
+    if (!is_for_one_node(entry_of(request))) {
+        redirect_outstanding(ctx, entry_of(request), false);
+    }
 }
 
 static void handle_rpc_failure(void *ctx, struct nk_rpc_request *request,
@@ -626,6 +704,11 @@ static void handle_rpc_failure(void *ctx, struct nk_rpc_request *request,
 {
     struct gateway_dispatcher *dispatcher = ctx;
     struct gateway_entry *entry = entry_of(request);
+    if (is_for_one_node(entry)) {
+        nk_rpc_cancel(dispatcher->rpc, &entry->rpc);
+        complete_entry(dispatcher, entry, NK_UNAVAILABLE, unreachable_text);
+        return;
+    }
     struct gateway_retry_state retry_state = retry_state_of(dispatcher, entry);
     switch (failure) {
     case NK_RPC_OVERDUE:
@@ -704,12 +787,18 @@ static void complete_entry(struct gateway_dispatcher *dispatcher, struct gateway
                            enum nk_err err, const char *message)
 {
     struct gateway_request *request = entry->request;
+    bool is_internal = entry->internal != NULL;
     gateway_inflight_remove(&dispatcher->inflight, entry);
-    complete_request(dispatcher, request, err, message);
+    set_result(dispatcher, request, err, message);
+    if (is_internal) {
+        request->done(request);
+    } else {
+        dispatcher->options.completed(dispatcher->options.ctx, request);
+    }
 }
 
-static void complete_request(struct gateway_dispatcher *dispatcher, struct gateway_request *request,
-                             enum nk_err err, const char *message)
+static void set_result(struct gateway_dispatcher *dispatcher, struct gateway_request *request,
+                       enum nk_err err, const char *message)
 {
     struct nk_text text;
     nk_text_init(&text, request->text, sizeof request->text);
@@ -721,7 +810,11 @@ static void complete_request(struct gateway_dispatcher *dispatcher, struct gatew
     } else if (err != NK_OK) {
         gateway_dispatcher_fault(dispatcher, err, message, &text);
     }
-    dispatcher->options.completed(dispatcher->options.ctx, request);
+}
+
+static bool is_for_one_node(const struct gateway_entry *entry)
+{
+    return entry->internal != NULL && entry->internal->destination == GATEWAY_TO_NODE;
 }
 
 static bool is_write(const struct gateway_entry *entry)

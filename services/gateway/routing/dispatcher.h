@@ -47,6 +47,44 @@ struct gateway_dispatcher_options {
     void *ctx;
 };
 
+/* How the dispatcher selects the shardhost of an internal request. */
+enum gateway_destination {
+    /* The request goes to the shard that owns `key`, and is retried like a client's request. */
+    GATEWAY_TO_KEY,
+
+    /* The request goes to `shard`, and is retried like a client's request. */
+    GATEWAY_TO_SHARD,
+
+    /* The request is sent once to `node`. It fails with NK_UNAVAILABLE if the node is unreachable or
+     * if the link fails or stops responding. The operation must be idempotent. */
+    GATEWAY_TO_NODE,
+};
+
+/* A request that a module of the gateway submits as one part of a client's call. That module is
+ * responsible for validation and authorization. */
+struct gateway_internal_request {
+    /* The owner sets `op`, `message`, `deadline_us` and `done`, and zeroes the private fields. The
+     * dispatcher calls `done` instead of its `completed` callback, under the same rules. */
+    struct gateway_request request;
+    enum gateway_destination destination;
+    struct nk_bytes key;
+    uint32_t shard;
+    uint32_t node;
+    bool has_idempotency_key;
+
+    /* Set for a read that a follower may serve. */
+    bool any_replica;
+
+    /* The size of the largest response that the shardhost may send, or 0 for no limit. Only a read
+     * may have a limit. */
+    uint32_t response_bytes_max;
+
+    /* Called if the shardhost has withheld a response of `bytes` because of that limit. If the
+     * callback returns true, the request is repeated with `bytes` as its limit. If it returns false
+     * or is NULL, the request fails with NK_RESPONSE_FULL. It must not call into the dispatcher. */
+    bool (*allow_response)(struct gateway_internal_request *internal, uint32_t bytes);
+};
+
 struct gateway_dispatcher;
 
 void gateway_dispatcher_open(const struct gateway_dispatcher_options *options,
@@ -60,7 +98,12 @@ void gateway_dispatcher_close(struct gateway_dispatcher **dispatcher);
 void gateway_dispatcher_accept(struct gateway_dispatcher *dispatcher,
                                struct gateway_request *request, uint64_t now_us);
 
-/* Drops a canceled request and notifies its shardhost, without calling `completed`. Does nothing if
+/* Accepts an internal request, which is borrowed until it completes or is canceled. It counts toward
+ * the in-flight limits, and its `done` callback may run before this function returns. */
+void gateway_dispatcher_submit(struct gateway_dispatcher *dispatcher,
+                               struct gateway_internal_request *internal, uint64_t now_us);
+
+/* Drops a canceled request and notifies its shardhost, without completing it. Does nothing if
  * the request has already completed. */
 void gateway_dispatcher_cancel(struct gateway_dispatcher *dispatcher,
                                struct gateway_request *request);

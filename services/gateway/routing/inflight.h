@@ -27,6 +27,9 @@ struct gateway_entry {
     /* The request, or NULL if the entry is free. */
     struct gateway_request *request;
 
+    /* The struct that contains `request`, or NULL unless the request is internal (dispatcher.h). */
+    struct gateway_internal_request *internal;
+
     /* Holds the entry's ID and shard, and the state of the current attempt. */
     struct nk_rpc_request rpc;
     uint64_t accepted_us;

@@ -116,7 +116,8 @@ void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
             const Norikv__Internal__V1__ShardRequest *request = batch->requests[i];
             bool is_client =
                 operation_of(request->op)->from_client && request->shard < host->total_shards;
-            dispatch_request(host, (struct caller){from, request->id, is_client}, request);
+            struct caller caller = {from, request->id, is_client, request->response_bytes_max};
+            dispatch_request(host, caller, request);
         }
     } else if (batch->n_requests > 0) {
         nk_bus_reject(bus, NK_BUS_STALE_INCARNATION, nk_bus_last_identity(bus));

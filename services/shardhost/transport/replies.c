@@ -106,8 +106,12 @@ void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
     if (message != NULL) {
         reply->message = copy_text(&replies->arena, message);
     }
-    if (response != NULL) {
-        reply->response.len = protobuf_c_message_get_packed_size(response);
+    size_t response_bytes = response != NULL ? protobuf_c_message_get_packed_size(response) : 0;
+    if (caller.response_bytes_max != 0 && response_bytes > caller.response_bytes_max) {
+        reply->err = NK_RESPONSE_FULL;
+        reply->withheld_bytes = (uint32_t)response_bytes;
+    } else if (response != NULL) {
+        reply->response.len = response_bytes;
         reply->response.data = nk_arena_alloc(&replies->arena, reply->response.len);
         (void)protobuf_c_message_pack(response, reply->response.data);
     }

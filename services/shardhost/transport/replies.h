@@ -18,6 +18,9 @@ struct caller {
 
     /* Set if the request is a client's put, get or delete. */
     bool is_client;
+
+    /* The size of the largest response that the gateway accepts, or 0 for no limit. */
+    uint32_t response_bytes_max;
 };
 
 /* Large replies to a remote gateway are queued until the send window has space (frame_window.h),
@@ -31,7 +34,8 @@ void replies_open(const struct nk_service_context *context, struct metrics *metr
                   struct replies **out_replies);
 void replies_close(struct replies **replies);
 
-/* Queues a response. `response` is packed immediately and `message` is copied. Both may be NULL. */
+/* Queues a response. `response` is packed immediately and `message` is copied. Both may be NULL. A
+ * response that exceeds the caller's limit is replaced with NK_RESPONSE_FULL. */
 void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
                  const char *message, const ProtobufCMessage *response);
 
