@@ -7,6 +7,9 @@
 #include "common/base/units.h"
 #include "common/service/json.h"
 
+#include "link.h"
+#include "stream.h"
+
 static void set_response(struct exchange *exchange, unsigned status, const char *content_type,
                          struct MHD_Response *response);
 static void return_to_server(struct exchange *exchange);
@@ -66,19 +69,45 @@ static void join_headers(struct nk_http_exchange *base, const char *name, struct
     (void)MHD_get_connection_values(exchange->connection, MHD_HEADER_KIND, match_header, &search);
 }
 
-static void respond(struct nk_http_exchange *base, const struct nk_http_response *reply)
+/* Sends `response` with the status and the headers of `reply`. */
+static void send_reply(struct exchange *exchange, const struct nk_http_response *reply,
+                       struct MHD_Response *response)
 {
-    struct exchange *exchange = (struct exchange *)base;
     NK_ASSERT(reply->status >= 200);
     NK_ASSERT(reply->status <= 599);
-    /* The cast is safe because MHD_RESPMEM_MUST_COPY only reads the buffer. */
-    struct MHD_Response *response = MHD_create_response_from_buffer(
-        reply->body.size, (void *)(uintptr_t)reply->body.data, MHD_RESPMEM_MUST_COPY);
-    NK_ASSERT(response != NULL);
     for (size_t i = 0; i < reply->field_count; i++) {
         add_field(response, reply->fields[i].name, reply->fields[i].value);
     }
     set_response(exchange, reply->status, reply->content_type, response);
+}
+
+static void respond(struct nk_http_exchange *base, const struct nk_http_response *reply)
+{
+    /* The cast is safe because MHD_RESPMEM_MUST_COPY only reads the buffer. */
+    struct MHD_Response *response = MHD_create_response_from_buffer(
+        reply->body.size, (void *)(uintptr_t)reply->body.data, MHD_RESPMEM_MUST_COPY);
+    NK_ASSERT(response != NULL);
+    send_reply((struct exchange *)base, reply, response);
+}
+
+static bool respond_stream(struct nk_http_exchange *base, const struct nk_http_response *reply,
+                           const struct nk_http_stream_observer *observer,
+                           struct nk_http_stream **out_stream)
+{
+    struct exchange *exchange = (struct exchange *)base;
+    struct exchanges *all = exchange->all;
+    NK_ASSERT(exchange->stage == EXCHANGE_SERVED);
+    if (atomic_fetch_add(&all->stream_count, 1) >= all->stream_max) {
+        atomic_fetch_sub(&all->stream_count, 1);
+        exchange_respond_error(exchange, MHD_HTTP_TOO_MANY_REQUESTS, "RESOURCE_EXHAUSTED",
+                               "OVERLOADED: too many HTTP streams are open");
+        return false;
+    }
+    exchange->is_streamed = true;
+    send_reply(exchange, reply,
+               stream_create_response(exchange->connection, exchange->link->fd, reply->body,
+                                      observer, &all->stream_count, out_stream));
+    return true;
 }
 
 static void respond_error(struct nk_http_exchange *base, unsigned status, const char *code,
@@ -116,8 +145,8 @@ static void retry_request(struct nk_http_exchange *base)
 struct exchange *exchange_new(struct exchanges *all, struct MHD_Connection *connection,
                               char *target)
 {
-    static const struct nk_http_exchange_ops ops = {get_header, respond, respond_error,
-                                                    join_headers, retry_request};
+    static const struct nk_http_exchange_ops ops = {get_header,   respond,       respond_error,
+                                                    join_headers, retry_request, respond_stream};
     struct exchange *exchange = nk_alloc_zero(1, sizeof *exchange);
     exchange->all = all;
     exchange->connection = connection;

@@ -50,6 +50,10 @@ struct exchanges {
 
     /* The number of exchanges that are waiting for the handler to respond. */
     _Atomic size_t pending_count;
+
+    /* The number of open streamed responses, and its constant limit. */
+    _Atomic size_t stream_count;
+    size_t stream_max;
 };
 
 struct exchange {
@@ -76,6 +80,7 @@ struct exchange {
     /* Set before response_state becomes RESPONSE_READY. The response is NULL after retry(). */
     struct MHD_Response *response;
     unsigned status;
+    bool is_streamed;
 
     /* The raw path and query, with the '?' replaced by a NUL. */
     char *target;

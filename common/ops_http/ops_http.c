@@ -122,6 +122,9 @@ enum nk_err ops_http_open(const struct ops_http_options *options, struct ops_htt
     if (options->body_total_bytes_max == 0) {
         http->options.body_total_bytes_max = OPS_HTTP_BODY_TOTAL_BYTES;
     }
+
+    /* Streams are never evicted, so they must leave connections for probes and other requests. */
+    http->exchanges.stream_max = http->options.connection_max / 2;
     nk_host_table_init(&http->hosts, sizeof(struct host));
     nk_list_init(&http->waiting);
     enum nk_err err = start_daemon(http);
@@ -521,7 +524,11 @@ static enum MHD_Result continue_exchange(struct ops_http *http, struct exchange 
 
 static enum MHD_Result queue_response(struct ops_http *http, struct exchange *exchange)
 {
-    link_mark_waiting(exchange->link, &http->waiting, nk_mono_us(&http->options.clock));
+    /* A stream has no limit on its total time. libmicrohttpd's idle timeout closes the connection
+     * if the client stops reading. */
+    if (!exchange->is_streamed) {
+        link_mark_waiting(exchange->link, &http->waiting, nk_mono_us(&http->options.clock));
+    }
     return MHD_queue_response(exchange->connection, exchange->status, exchange->response);
 }
 

@@ -159,7 +159,11 @@ static void exchange_respond_error(struct nk_http_exchange *exchange, unsigned s
 }
 
 static const struct nk_http_exchange_ops exchange_ops = {
-    exchange_header, exchange_respond, exchange_respond_error, exchange_join_headers, NULL};
+    .header = exchange_header,
+    .respond = exchange_respond,
+    .respond_error = exchange_respond_error,
+    .join_headers = exchange_join_headers,
+};
 
 void fixture_send(struct fixture *fixture, struct test_call *test_call, const char *method,
                   const char *target, const char *const *headers, const char *body)

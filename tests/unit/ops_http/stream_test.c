@@ -1,0 +1,156 @@
+#include <criterion/criterion.h>
+#include <poll.h>
+#include <sys/socket.h>
+#include <unistd.h>
+
+#include "common/base/alloc.h"
+
+#include "fixture.h"
+
+/* This timeout only detects hangs. */
+#define HANG_TIMEOUT_MS 20000
+
+/* A streamed response and its client. */
+struct subject {
+    int fd;
+    struct nk_http_stream *stream;
+    _Atomic unsigned drained_count;
+    _Atomic unsigned closed_count;
+};
+
+static struct fixture fixture;
+
+static void count_drained(void *subject)
+{
+    ((struct subject *)subject)->drained_count++;
+}
+
+static void count_closed(void *subject)
+{
+    ((struct subject *)subject)->closed_count++;
+}
+
+static void await_count(_Atomic unsigned *count, unsigned expected)
+{
+    for (int waited_ms = 0; *count < expected; waited_ms++) {
+        cr_assert_lt(waited_ms, HANG_TIMEOUT_MS, "the callback was not called");
+        (void)poll(NULL, 0, 1);
+    }
+    cr_assert_eq(*count, expected);
+}
+
+/* Sends a request, responds to it with a stream, and returns the status that the client saw. */
+static unsigned start_stream(struct subject *subject, struct nk_bytes first_chunk)
+{
+    *subject = (struct subject){.fd = fixture_connect(&fixture)};
+    fixture_send(subject->fd, "GET /held HTTP/1.1\r\nHost: a\r\n\r\n");
+    struct nk_http_exchange *exchange = fixture_take_held(&fixture);
+    const struct nk_http_response response = {.status = 200, .body = first_chunk};
+    const struct nk_http_stream_observer observer = {count_drained, count_closed, subject};
+    bool started = exchange->ops->respond_stream(exchange, &response, &observer, &subject->stream);
+    struct reply reply;
+    fixture_receive_head(subject->fd, &reply);
+    cr_assert_eq(started, reply.status == 200);
+    return reply.status;
+}
+
+static void expect_bytes(int fd, const char *expected)
+{
+    char received[64] = "";
+    cr_assert_eq(recv(fd, received, strlen(expected), MSG_WAITALL), (ssize_t)strlen(expected));
+    cr_assert_str_eq(received, expected);
+}
+
+static void end_stream(struct subject *subject, const char *last_chunk)
+{
+    subject->stream->end(subject->stream, nk_bytes_of_string(last_chunk));
+}
+
+static void close_fixture(void)
+{
+    fixture_close(&fixture);
+}
+
+TestSuite(stream, .fini = close_fixture);
+
+Test(stream, chunks_arrive_in_order_and_the_connection_is_reusable)
+{
+    fixture_open(&fixture, &(struct fixture_limits){0});
+    struct subject subject;
+    cr_assert_eq(start_stream(&subject, nk_bytes_of_string("one")), 200);
+    expect_bytes(subject.fd, "3\r\none\r\n");
+    await_count(&subject.drained_count, 1);
+    subject.stream->write(subject.stream, nk_bytes_of_string("two"));
+    end_stream(&subject, "last");
+    expect_bytes(subject.fd, "3\r\ntwo\r\n4\r\nlast\r\n0\r\n\r\n");
+    await_count(&subject.closed_count, 1);
+
+    struct reply reply;
+    fixture_send(subject.fd, "GET /echo HTTP/1.1\r\nHost: a\r\n\r\n");
+    fixture_receive(subject.fd, &reply);
+    cr_assert_eq(reply.status, 200);
+    (void)close(subject.fd);
+}
+
+Test(stream, one_chunk_detects_a_disconnect)
+{
+    fixture_open(&fixture, &(struct fixture_limits){0});
+    struct subject subject;
+    cr_assert_eq(start_stream(&subject, nk_bytes_of_string("one")), 200);
+    expect_bytes(subject.fd, "3\r\none\r\n");
+    await_count(&subject.drained_count, 1);
+    (void)close(subject.fd);
+    subject.stream->write(subject.stream, nk_bytes_of_string("two"));
+    await_count(&subject.closed_count, 1);
+    end_stream(&subject, "discarded");
+}
+
+Test(stream, streams_use_at_most_half_of_the_connections)
+{
+    fixture_open(&fixture, &(struct fixture_limits){.connection_max = 5});
+    struct subject subjects[4];
+    cr_assert_eq(start_stream(&subjects[0], nk_bytes_of_string("a")), 200);
+    cr_assert_eq(start_stream(&subjects[1], nk_bytes_of_string("b")), 200);
+    cr_assert_eq(start_stream(&subjects[2], nk_bytes_of_string("c")), 429);
+    end_stream(&subjects[0], "");
+    await_count(&subjects[0].closed_count, 1);
+    cr_assert_eq(start_stream(&subjects[3], nk_bytes_of_string("d")), 200);
+    end_stream(&subjects[1], "");
+    end_stream(&subjects[3], "");
+    ops_http_close(&fixture.http);
+    for (size_t i = 0; i < NK_COUNT_OF(subjects); i++) {
+        (void)close(subjects[i].fd);
+    }
+}
+
+Test(stream, an_idle_stream_outlives_the_request_timeout)
+{
+    fixture_open(&fixture, &(struct fixture_limits){0});
+    struct subject subject;
+    cr_assert_eq(start_stream(&subject, nk_bytes_of_string("one")), 200);
+    expect_bytes(subject.fd, "3\r\none\r\n");
+    fixture_advance(&fixture, 2 * OPS_HTTP_IDLE_TIMEOUT_S * NK_MS_PER_SEC);
+
+    /* Each request evicts the connections that have exceeded the timeout. */
+    cr_assert_eq(
+        fixture_status(&fixture, nk_bytes_of_string("GET /echo HTTP/1.1\r\nHost: a\r\n\r\n")), 200);
+    end_stream(&subject, "last");
+    expect_bytes(subject.fd, "4\r\nlast\r\n");
+    await_count(&subject.closed_count, 1);
+    (void)close(subject.fd);
+}
+
+Test(stream, a_client_that_does_not_read_cannot_block_shutdown)
+{
+    fixture_open(&fixture, &(struct fixture_limits){0});
+    size_t size = 64 * NK_MIB;
+    uint8_t *chunk = nk_alloc_zero(size, 1);
+    struct subject subject;
+    cr_assert_eq(start_stream(&subject, nk_bytes_of(chunk, size)), 200);
+    nk_free(chunk);
+    end_stream(&subject, "last");
+    ops_http_close(&fixture.http);
+    cr_assert_eq(subject.drained_count, 0);
+    cr_assert_eq(subject.closed_count, 1);
+    (void)close(subject.fd);
+}
