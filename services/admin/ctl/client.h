@@ -51,8 +51,10 @@ enum client_result {
     CLIENT_OK,
     /* A precondition failed, such as a version mismatch or a missing backup. */
     CLIENT_CONDITION,
-    /* The request was rejected or could not be sent. Nothing was written. */
+    /* The request was rejected. Nothing was written, and a retry would fail in the same way. */
     CLIENT_REJECTED,
+    /* No node could serve the request in time. Nothing was written. */
+    CLIENT_UNAVAILABLE,
     /* No response was received, so a write may or may not have been applied. */
     CLIENT_UNKNOWN,
 };
@@ -93,3 +95,38 @@ static inline void client_select_next_node(const struct client *client)
 {
     client->nodes->current = (client->nodes->current + 1) % client->nodes->count;
 }
+
+/* ---- Server streams ---- */
+
+/* A server-streaming call to one node. It has no deadline and is never retried. */
+struct client_stream;
+
+enum client_stream_result {
+    CLIENT_STREAM_MESSAGE,
+    /* No message arrived in time. The stream is still open. */
+    CLIENT_STREAM_IDLE,
+
+    /* The remaining results mean that the stream has ended. The connection could not be made. */
+    CLIENT_STREAM_UNREACHABLE,
+    /* A new stream may succeed. */
+    CLIENT_STREAM_INTERRUPTED,
+    /* The server no longer has the data at the position of the stream. */
+    CLIENT_STREAM_OUT_OF_RANGE,
+    /* A new stream would fail in the same way. */
+    CLIENT_STREAM_REJECTED,
+};
+
+/* Starts a call to the current node. Returns NULL and sets `reason` if an address is invalid or the
+ * credentials cannot be read. `method` is borrowed until the stream is closed. */
+struct client_stream *client_stream_open(const struct client *client,
+                                         const struct client_method *method,
+                                         const ProtobufCMessage *request, struct nk_text *reason);
+
+/* Waits up to `timeout_ms` for the next message, and allocates it from the client's arena. If the
+ * stream has ended, sets `reason`, and the caller must close the stream. */
+enum client_stream_result client_stream_receive(struct client_stream *stream, uint64_t timeout_ms,
+                                                ProtobufCMessage **out_response,
+                                                struct nk_text *reason);
+
+/* Cancels the call, frees the stream and sets *stream to NULL. Does nothing if *stream is NULL. */
+void client_stream_close(struct client_stream **stream);
