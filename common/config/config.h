@@ -139,6 +139,9 @@ struct nk_config {
         uint32_t inflight_max;
     } limits;
     struct {
+        uint64_t history_bytes;
+    } watch;
+    struct {
         uint64_t reserve_bytes;
     } disk;
     struct {

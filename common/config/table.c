@@ -479,6 +479,15 @@ static const struct config_key keys[] = {
      .help = "How long a gateway continues to use its cached user list when it cannot refresh the "
              "list. After this time, the gateway rejects requests from those users"},
 
+    {.name = "watch.history_bytes",
+     .type = CONFIG_BYTES,
+     FIELD(watch.history_bytes),
+     .default_text = "64MiB",
+     .min = 4 * NK_KIB,
+     .max = 1024 * NK_MIB,
+     .help = "Memory for the recent events of all shards in the process. A watch fails with "
+             "OUT_OF_RANGE if it needs an event that no replica still has"},
+
     {.name = "disk.reserve_bytes",
      .type = CONFIG_BYTES,
      FIELD(disk.reserve_bytes),

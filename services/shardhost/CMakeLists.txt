@@ -12,7 +12,8 @@ nk_library(shardhost LAYER 5
     inspect.c shardhost.c
     role/housekeeping.c role/shutdown.c
     api/backup_ops.c api/dispatch.c api/get.c api/read.c api/health_report.c api/peer_messages.c
-      api/operations.c api/remove_node.c api/leader_transfer.c api/write.c
+      api/operations.c api/remove_node.c api/leader_transfer.c api/watch_poll.c
+      api/write.c
     cluster/bootstrap/bootstrap.c cluster/bootstrap/initial_replicas.c cluster/group_plan.c
       cluster/joins.c cluster/leader_balance.c cluster/registry_leader.c cluster/registry_seed.c
       cluster/replica_repair.c cluster/survey.c
@@ -21,7 +22,8 @@ nk_library(shardhost LAYER 5
       lifecycle/data_dir.c lifecycle/replay.c lifecycle/replica_id_writer.c lifecycle/store_reset.c
     catchup/log_sender.c catchup/snapshot_links.c catchup/snapshot_installer.c
       catchup/snapshot_source.c
-    replica/admission.c replica/apply.c replica/clock_anchors.c replica/clock_command.c
+    replica/admission.c replica/apply.c replica/change_history.c replica/clock_anchors.c
+      replica/clock_command.c
       replica/leader_events.c replica/log_clock.c replica/propose.c replica/quarantine.c
       replica/read_index.c replica/replica.c replica/report.c replica/requests.c replica/status.c
       replica/step.c replica/table_read.c replica/work_queues.c

@@ -38,7 +38,9 @@
 #include "services/shardhost/catchup/snapshot_links.h"
 #include "services/shardhost/maintenance/compaction.h"
 #include "services/shardhost/membership/cluster_version.h"
+#include "services/shardhost/api/watch_poll.h"
 #include "services/shardhost/api/write.h"
+#include "services/shardhost/replica/change_history.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
 #include "services/shardhost/cluster/bootstrap/bootstrap.h"
 #include "services/shardhost/cluster/bootstrap/initial_replicas.h"
@@ -93,6 +95,7 @@ static const struct host_hooks hooks = {
     .repair_needed = replica_repair_wake,
     .stopped_serving = compaction_clear_disk_full,
     .write_completed = backup_ops_record_latency,
+    .change_recorded = watch_poll_observe,
     .store_activated = replica_repair_await_store,
     .registry_changed = handle_registry_change,
 };
@@ -346,6 +349,7 @@ static const struct module modules[] = {
      .tick = shutdown_tick,
      .deadline = shutdown_next_us,
      .close = shutdown_close},
+    {.open = watch_poll_open, .tick = watch_poll_tick, .close = watch_poll_close},
     {.tick = flush_replies},
     {.open = readiness_open, .tick = update_health, .close = readiness_close},
     {.tick = report_to_gossip},
@@ -476,6 +480,8 @@ static enum nk_err shardhost_init(const struct nk_service_context *context, void
     host->by_shard = nk_alloc_zero(host->shard_count, sizeof *host->by_shard);
     nk_prng_init(&host->prng, context->env->random_seed);
     nk_list_init(&host->replicas);
+    host->change_history =
+        change_history_new(host->total_shards, context->config->watch.history_bytes);
     kv_arena_init(&host->commands);
     nk_arena_init(&host->decode, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
     pending_open(&host->pending);
@@ -627,6 +633,7 @@ static void shardhost_deinit(void **ctx)
     nk_buf_deinit(&host->scratch);
     nk_buf_deinit(&host->value);
     nk_buf_deinit(&host->prefetch_keys);
+    change_history_free(&host->change_history);
     nk_free(host->by_shard);
     struct nk_bus *bus = host->context->bus;
     nk_bus_close(&bus);

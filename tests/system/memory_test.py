@@ -40,7 +40,7 @@ WARMUP_ROUNDS = 3
 FLAGS = ("--total-shards", "8", "--set", "limits.idempotency_max_per_shard=100",
          "--set", "lsm.memtable_bytes=256KiB", "--set", "lsm.write_buffer_total_bytes=2MiB",
          "--set", "lsm.block_cache_bytes=4MiB", "--set", "raft.segment_bytes=4MiB",
-         "--log-level", "warn")
+         "--set", "watch.history_bytes=1MiB", "--log-level", "warn")
 # AddressSanitizer holds freed memory in a quarantine. Keep the quarantine small so that it fills up
 # during the first round.
 ENVIRONMENT = {"ASAN_OPTIONS": "quarantine_size_mb=1:thread_local_quarantine_size_kb=64:"

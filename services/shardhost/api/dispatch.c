@@ -19,6 +19,7 @@
 #include "services/shardhost/api/peer_messages.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
 #include "services/shardhost/api/operations.h"
+#include "services/shardhost/api/watch_poll.h"
 
 static void dispatch_request(struct host *host, struct caller caller,
                              const Norikv__Internal__V1__ShardRequest *request);
@@ -110,6 +111,7 @@ void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
             struct caller caller = {.peer = from, .id = batch->cancelled[i]};
             struct pending *pending = pending_find(&host->pending, caller);
             pending_free(&host->pending, &pending);
+            watch_poll_cancel(host, caller);
             replies_cancel(host->replies, caller);
         }
         for (size_t i = 0; i < batch->n_requests; i++) {

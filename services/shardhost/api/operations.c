@@ -5,6 +5,7 @@
 #include "services/shardhost/api/health_report.h"
 #include "services/shardhost/api/remove_node.h"
 #include "services/shardhost/api/leader_transfer.h"
+#include "services/shardhost/api/watch_poll.h"
 #include "services/shardhost/api/write.h"
 
 #define OP(name) NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
@@ -64,6 +65,7 @@ static const struct operation operations[] = {
     [OP(DROP_CHECKPOINT)] = {.serve_host = backup_ops_serve},
     [OP(KEEP_CHECKPOINTS)] = {.serve_host = backup_ops_serve},
     [OP(DROP_CHECKPOINTS)] = {.serve_host = backup_ops_serve},
+    [OP(WATCH_POLL)] = {.serve_host = watch_poll_serve, .always_served = true},
     [OP(POSITIONS)] = {.serve_host = serve_positions, .always_served = true},
     [OP(CLIENT_LATENCIES)] = {.serve_host = serve_latencies, .always_served = true},
 };

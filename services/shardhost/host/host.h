@@ -14,6 +14,7 @@
 #include "services/shardhost/transport/pending.h"
 
 struct host;
+struct kv_change;
 
 /* Notifications from lower layers to the modules above them. The `hooks` table in shardhost.c
  * names the function behind each hook. */
@@ -30,6 +31,9 @@ struct host_hooks {
 
     /* A write was applied, and its response was queued. */
     void (*write_completed)(const struct request *write);
+
+    /* A change of a data shard was recorded in the change history. */
+    void (*change_recorded)(const struct replica *replica, const struct kv_change *change);
 
     /* The cluster registry lists a new active store. */
     void (*store_activated)(struct host *host);
@@ -99,6 +103,9 @@ struct host {
 
     struct host_totals totals;
 
+    /* The recent changes of the data shards. Only replica.c records changes. */
+    struct change_history *change_history;
+
     /* Scratch memory for, in order: a decoded request, the state machines, an encoded command or
      * error message, a value, and the keys of a prefetch. The contents of each buffer are valid
      * until its next use. */
@@ -134,6 +141,7 @@ struct host {
     struct snapshot_installer *snapshot_installer;
     struct snapshot_source *snapshot_source;
     struct store_reset *store_reset;
+    struct watch_poll *watch_poll;
     struct work_queues *work_queues;
     struct write *write;
 };

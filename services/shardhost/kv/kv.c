@@ -32,7 +32,6 @@ enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options, struct 
     struct kv *kv = nk_alloc_zero(1, sizeof *kv);
     kv->db = db;
     kv->shard = options->shard;
-    kv->observer = options->observer;
     kv->digest.first = 1;
     kv->arena = options->arena;
     nk_buf_init(&kv->scratch);
@@ -68,6 +67,11 @@ void kv_close(struct kv **kv)
     nk_buf_deinit(&(*kv)->scratch);
     nk_free(*kv);
     *kv = NULL;
+}
+
+void kv_set_observer(struct kv *kv, struct kv_observer observer)
+{
+    kv->observer = observer;
 }
 
 enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes request)

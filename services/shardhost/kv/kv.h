@@ -68,8 +68,8 @@ enum kv_change_type {
     KV_CHANGE_DELETE,
     /* The key's TTL has run out. The key is not live, but it may already have been absent. */
     KV_CHANGE_EXPIRE,
-    /* A full restore has modified the shard, so earlier changes no longer describe its contents.
-     * The change has no key. */
+    /* Earlier changes no longer describe the contents of the shard. Every step of a full restore
+     * reports this change, which has no key. */
     KV_CHANGE_RESET,
 };
 
@@ -89,7 +89,7 @@ struct kv_change {
 };
 
 /* Receives the changes during kv_apply, once the entry can no longer fail. `changed` borrows the
- * change and must not call the state machine. It may be NULL. */
+ * change and must not call the state machine. */
 struct kv_observer {
     void (*changed)(void *ctx, const struct kv_change *change);
     void *ctx;
@@ -97,7 +97,6 @@ struct kv_observer {
 
 struct kv_options {
     uint32_t shard;
-    struct kv_observer observer;
 
     /* An arena that was initialized with kv_arena_init. It must outlive the state machine. */
     struct nk_arena *arena;
@@ -111,6 +110,9 @@ struct kv;
 NK_MUST_CHECK enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options,
                                   struct kv **out_kv);
 void kv_close(struct kv **kv);
+
+/* Reports all later changes to `observer`. */
+void kv_set_observer(struct kv *kv, struct kv_observer observer);
 
 /* Returns whether the state machine has applied a command or was opened on an LSM tree with a
  * stored log position. No-op entries are not considered commands. Once the function has returned

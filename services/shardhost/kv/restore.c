@@ -145,12 +145,8 @@ enum nk_err kv_restore_execute(struct kv *kv, struct lsm_sequence version,
     } else {
         result->err = change_phase(&kv->restore, restore) ? NK_OK : NK_CONFLICT;
     }
-
-    /* Closing a shard and abandoning the restore leave the keys as they were, so a restore that is
-     * rejected because the cluster is not empty does not interrupt watches. */
-    bool modifies = restore->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__IMPORT ||
-                    restore->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__OPEN;
-    if (!was_open && modifies && result->err == NK_OK) {
+    bool is_full_restore = !was_open || kv->restore.phase != KV_PHASE_OPEN;
+    if (is_full_restore && result->err == NK_OK) {
         kv_report_change(kv, &(struct kv_change){.type = KV_CHANGE_RESET, .version = version});
     }
     return NK_OK;

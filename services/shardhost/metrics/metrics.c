@@ -49,8 +49,28 @@ static void add_compaction_times(struct nk_registry *registry, struct lsm_stats 
     }
 }
 
+static void add_watch_metrics(struct metrics *metrics, struct nk_registry *registry)
+{
+    nk_registry_gauge(registry, "shardhost_watch_polls",
+                      "Number of requests from gateways that are waiting for watch events.",
+                      &metrics->watch_polls);
+    nk_registry_gauge(registry, "shardhost_watch_history_bytes",
+                      "Size in bytes of the events in the watch history. The limit is "
+                      "watch.history_bytes.",
+                      &metrics->watch_history_bytes);
+    nk_registry_gauge(registry, "shardhost_watch_history_age_seconds",
+                      "Age of the oldest event in the watch history, in seconds. Once the history "
+                      "is full, a watch that is interrupted for longer may be unable to resume.",
+                      &metrics->watch_history_age);
+    nk_registry_counter(registry, "shardhost_watch_history_misses_total",
+                        "Number of times that a gateway requested events of a shard that were no "
+                        "longer in the watch history.",
+                        &metrics->watch_history_misses);
+}
+
 void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct lsm_stats *lsm)
 {
+    add_watch_metrics(metrics, registry);
     nk_registry_latency(
         registry, "raft_commit_ms",
         "Time from when a log entry is proposed until it is committed, in milliseconds.",

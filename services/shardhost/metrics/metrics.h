@@ -52,6 +52,10 @@ struct metrics {
     struct nk_gauge pending_bytes;
     struct nk_gauge deferred_writes;
     struct nk_gauge quarantined_shards;
+    struct nk_gauge watch_polls;
+    struct nk_gauge watch_history_bytes;
+    struct nk_gauge watch_history_age;
+    struct nk_counter watch_history_misses;
     struct nk_histogram commit;
     struct nk_histogram apply;
     struct nk_histogram read_index;

@@ -109,6 +109,7 @@ void raft_get_status(const struct raft_node *node, uint64_t now_ms, struct raft_
         .lease_valid = lease_valid,
         .confirmed = lease_valid ||
                      (lease_until_ms != 0 && now_ms - lease_until_ms < raft_allowance_ms(node)),
+        .lease_age_ms = lease_valid ? 0 : now_ms - lease_until_ms,
         .transferring = leads && node->leading.successor != 0,
         .unapplied_bytes = node->log.unapplied_bytes,
         .retained_bytes = node->log.retained_bytes,

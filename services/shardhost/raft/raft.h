@@ -354,6 +354,9 @@ struct raft_status {
      * heartbeat. It is not sufficient for serving reads. */
     bool confirmed;
 
+    /* If `confirmed` is set, the time since the lease expired, or 0 if the lease is valid. */
+    uint64_t lease_age_ms;
+
     /* Set on a leader that rejects proposals because it is transferring leadership. */
     bool transferring;
 

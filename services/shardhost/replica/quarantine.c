@@ -69,8 +69,7 @@ enum nk_err replica_reopen(struct replica *replica, raft_index index)
         replica_quarantine(replica, err, "installing a snapshot", lsm_last_fault(replica->db));
         return err;
     }
-    kv_close(&replica->kv);
-    replica->kv = kv;
+    replica_attach_state_machine(replica, kv);
     if (replica->state == REPLICA_REPAIRING) {
         replica->state = REPLICA_RUNNING;
         if (!NK_BUG_INJECTED(apply_not_resumed_after_repair)) {

@@ -10,6 +10,7 @@
 #include "common/placement/placement.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/membership/peer_addresses.h"
+#include "services/shardhost/replica/change_history.h"
 
 struct replica *replica_new(struct host *host, uint32_t shard)
 {
@@ -82,9 +83,31 @@ void replica_attach_tables(struct replica *replica, struct lsm_db *db)
     lsm_set_user(db, replica);
 }
 
+static void record_change(void *ctx, const struct kv_change *change)
+{
+    const struct replica *replica = ctx;
+    struct host *host = replica->host;
+    change_history_record(host->change_history, replica->shard_id, change, host->tick_us);
+    host->hooks->change_recorded(replica, change);
+}
+
 void replica_attach_state_machine(struct replica *replica, struct kv *kv)
 {
+    kv_close(&replica->kv);
     replica->kv = kv;
+    if (replica->shard_id == replica->host->total_shards) {
+        /* The keys of the system shard cannot be watched. */
+        return;
+    }
+    kv_set_observer(kv, (struct kv_observer){.changed = record_change, .ctx = replica});
+
+    /* A shard that has never been written to has had no changes, so its history is complete. */
+    struct kv_change reset = {.type = KV_CHANGE_RESET};
+    if (kv_is_written(kv)) {
+        struct nk_bytes state;
+        lsm_applied(replica->db, &reset.version, &state);
+    }
+    record_change(replica, &reset);
 }
 
 void replica_close_tables(struct replica *replica)

@@ -258,8 +258,8 @@ void replica_directory(uint32_t shard, char *out, size_t size);
 /* Attaches an LSM tree to a replica that does not have one. The replica takes ownership of `db`. */
 void replica_attach_tables(struct replica *replica, struct lsm_db *db);
 
-/* Attaches a state machine to a replica that does not have one. The replica takes ownership of
- * `kv`. */
+/* Replaces the replica's state machine, if it has one, and takes ownership of `kv`. The shard's
+ * change history restarts at the position of the tables, which must have been attached. */
 void replica_attach_state_machine(struct replica *replica, struct kv *kv);
 
 /* Closes the LSM tree and the state machine. No job may be using them. */

@@ -9,6 +9,7 @@
 #include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/membership/clock_offsets.h"
 #include "services/shardhost/membership/fencing.h"
+#include "services/shardhost/replica/change_history.h"
 #include "services/shardhost/replica/clock_anchors.h"
 #include "services/shardhost/replica/leader_events.h"
 #include "services/shardhost/transport/relay.h"
@@ -140,6 +141,9 @@ static void run_periodic_tasks(struct host *host, uint64_t now_us)
     nk_gauge_set(&host->metrics.pending_bytes, (int64_t)host_bytes(host));
     nk_gauge_set(&host->metrics.deferred_writes, (int64_t)host->pending.deferred.count);
     nk_gauge_set(&host->metrics.retained_bytes, (int64_t)host->totals.retained_bytes);
+    struct change_history_usage history = change_history_usage(host->change_history, now_us);
+    nk_gauge_set(&host->metrics.watch_history_bytes, (int64_t)history.bytes);
+    nk_gauge_set(&host->metrics.watch_history_age, (int64_t)history.age_s);
 }
 
 void housekeeping_open(struct host *host)

@@ -8,14 +8,15 @@ add_subdirectory(raftlog)
 
 nk_unit_test(shardhost
   SOURCES
-    test_host.c shardhost_test.c test_cluster.c
+    test_host.c shardhost_test.c test_cluster.c test_watch.c
     api/deferred_write_test.c api/dispatch_test.c api/get_test.c api/write_test.c
+      api/watch_poll_test.c
     cluster/bootstrap/bootstrap_test.c cluster/leader_balance_test.c
     lifecycle/readiness_test.c lifecycle/recovery_test.c lifecycle/replay_test.c
     catchup/catchup_test.c catchup/snapshot_source_test.c
     replica/admission_test.c replica/log_clock_test.c replica/never_written_test.c
       replica/replica_test.c replica/replication_test.c replica/ttl_test.c
-      replica/wrong_clock_test.c
+      replica/wrong_clock_test.c replica/change_history_test.c
     membership/cluster_version_test.c membership/fencing_test.c membership/membership_test.c
     transport/peers_test.c transport/replies_test.c
     store/condition_test.c store/disk_test.c store/group_commit_test.c
