@@ -25,10 +25,11 @@ Test(shardhost_replies, queued_reply_to_a_canceled_request_is_not_sent)
     Norikv__V1__GetResponse response = NORIKV__V1__GET_RESPONSE__INIT;
     response.value = (ProtobufCBinaryData){sizeof value, value};
     for (uint64_t id = 1; id <= 3; id++) {
-        replies_add(replies, (struct caller){gateway, id, true}, NK_OK, NULL, &response.base);
+        replies_add(replies, (struct caller){.peer = gateway, .id = id, .is_client = true}, NK_OK,
+                    NULL, &response.base);
     }
     fake_env_clear_sent(&node.fake);
-    replies_cancel(replies, (struct caller){gateway, 2, true});
+    replies_cancel(replies, (struct caller){.peer = gateway, .id = 2, .is_client = true});
     batch.acknowledged = UINT64_MAX;
     for (size_t round = 0; round < 5; round++) {
         (void)replies_flush(replies, node.fake.now_us, UINT64_MAX);
