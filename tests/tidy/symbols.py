@@ -17,7 +17,7 @@ EXTERNAL_APIS = (
                 r"c?zmq_.*|z(sock|msg|frame|str|poller|loop|actor|auth|cert|sys)_.*",
                 ("common/env_zmq", "tests/unit/env_zmq/secret_test.c")),
     ExternalApi("gRPC", r"grpc/.*", r"grpc_.*|gpr_.*",
-                ("services/gateway/grpc", "services/admin/ctl/client_grpc.c", "tests")),
+                ("services/gateway/grpc", "services/admin/ctl/grpc", "tests")),
     ExternalApi("libmicrohttpd", r"microhttpd.h", r"MHD_.*",
                 ("common/ops_http", "services/gateway/http")),
     ExternalApi("libcurl", r"curl/.*", r"curl_.*",

@@ -12,6 +12,10 @@
 
 #include "services/admin/ctl/credentials.h"
 
+/* The pauses between passes over the addresses grow from the first value to the second. */
+#define CLIENT_BACKOFF_FIRST_MS ((uint64_t)20)
+#define CLIENT_BACKOFF_MAX_MS   ((uint64_t)500)
+
 struct client_node {
     /* The HOST:PORT of a gateway. */
     const char *address;
@@ -95,6 +99,34 @@ static inline void client_select_next_node(const struct client *client)
 {
     client->nodes->current = (client->nodes->current + 1) % client->nodes->count;
 }
+
+/* Classifies the status of one operation of a batch. */
+enum client_result client_result_of_status(int code, const char *message);
+
+/* ---- Pipelines ---- */
+
+/* Sends several calls of one method over a persistent connection, so that the server works on later
+ * calls while the command processes earlier responses. Each call is attempted once, at the client's
+ * current node. The caller retries with client_call. */
+struct client_pipeline;
+
+#define CLIENT_PIPELINE_DEPTH ((size_t)4)
+
+/* `method` is borrowed until the pipeline is closed. */
+struct client_pipeline *client_pipeline_open(const struct client *client,
+                                             const struct client_method *method);
+
+/* Starts a call. Fewer than CLIENT_PIPELINE_DEPTH calls must be outstanding. */
+void client_pipeline_send(struct client_pipeline *pipeline, const ProtobufCMessage *request);
+
+/* Waits for the oldest outstanding call. The results are those of client_call. After a transient
+ * failure, the next node becomes the current node. */
+enum client_result client_pipeline_receive(struct client_pipeline *pipeline,
+                                           ProtobufCMessage **out_response, struct nk_text *reason);
+
+/* Cancels the outstanding calls, frees the pipeline and sets *pipeline to NULL. Does nothing if
+ * *pipeline is NULL. */
+void client_pipeline_close(struct client_pipeline **pipeline);
 
 /* ---- Server streams ---- */
 

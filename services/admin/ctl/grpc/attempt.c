@@ -1,0 +1,354 @@
+#include "services/admin/ctl/grpc/attempt.h"
+
+#include <grpc/byte_buffer_reader.h>
+#include <grpc/grpc_security.h>
+#include <stdlib.h>
+
+#include "common/base/assert.h"
+#include "common/base/units.h"
+#include "common/config/config.h"
+#include "proto/frame.h"
+
+/* The error message with which gRPC reports that it cannot load the TLS files. */
+#define BAD_TLS_FILES "empty address list"
+
+#define HTTP_PORT_KEY "norikv-http-port"
+
+/* Message prefixes that distinguish failures with the same status code. The uppercase prefixes are
+ * part of the public protocol. The others come from gRPC, which has no codes for them. */
+static const struct {
+    const char *text;
+    enum failure failure;
+} failure_texts[] = {
+    {"NOT_LEADER", FAILURE_TRANSIENT},      {"QUORUM_UNAVAILABLE", FAILURE_TRANSIENT},
+    {"OVERLOADED", FAILURE_TRANSIENT},      {"SHARD_QUARANTINED", FAILURE_PERMANENT},
+    {"RESTORING", FAILURE_PERMANENT},       {BAD_TLS_FILES, FAILURE_PERMANENT},
+    {"failed to connect", FAILURE_CONNECT}, {"DNS resolution failed", FAILURE_CONNECT},
+};
+
+/* ---- Making the call ---- */
+
+void attempt_init_grpc(void)
+{
+    /* Suppress gRPC's own logging, because norikvctl reports errors itself. */
+    (void)setenv("GRPC_VERBOSITY", "NONE", 0);
+    grpc_init();
+}
+
+bool attempt_validate_addresses(const struct client_nodes *nodes, struct nk_text *reason)
+{
+    for (size_t i = 0; i < nodes->count; i++) {
+        struct nk_config_address address;
+        if (nk_config_address_parse(nodes->items[i].address, &address) != NK_OK) {
+            nk_text_printf(reason, "invalid address \"%s\"; expected HOST:PORT",
+                           nodes->items[i].address);
+            return false;
+        }
+    }
+    return true;
+}
+
+gpr_timespec attempt_deadline_after(uint64_t timeout_ms)
+{
+    return gpr_time_add(gpr_now(GPR_CLOCK_MONOTONIC),
+                        gpr_time_from_millis((int64_t)timeout_ms, GPR_TIMESPAN));
+}
+
+/* Waits until the channel has connected or has failed to connect, and returns false on timeout. A
+ * channel is ready only when the server has sent its HTTP/2 settings, so this detects a hung
+ * process whose kernel still accepts connections. */
+static bool wait_for_handshake(grpc_channel *channel, grpc_completion_queue *queue,
+                               uint64_t timeout_ms)
+{
+    gpr_timespec deadline = attempt_deadline_after(timeout_ms);
+    for (;;) {
+        grpc_connectivity_state state = grpc_channel_check_connectivity_state(channel, 1);
+        if (state != GRPC_CHANNEL_IDLE && state != GRPC_CHANNEL_CONNECTING) {
+            return true;
+        }
+        grpc_channel_watch_connectivity_state(channel, state, deadline, queue, NULL);
+        if (!grpc_completion_queue_next(queue, gpr_inf_future(GPR_CLOCK_REALTIME), NULL).success) {
+            return false;
+        }
+    }
+}
+
+grpc_channel *attempt_open_channel(const char *address, const struct credentials *credentials)
+{
+    /* Ignore HTTP proxies from the environment, which are intended for web traffic. */
+    static char http_proxy[] = GRPC_ARG_ENABLE_HTTP_PROXY;
+    static char local_pool[] = GRPC_ARG_USE_LOCAL_SUBCHANNEL_POOL;
+    grpc_arg args[] = {
+        {.type = GRPC_ARG_INTEGER, .key = http_proxy, .value.integer = 0},
+        {.type = GRPC_ARG_INTEGER, .key = local_pool, .value.integer = 1},
+    };
+    grpc_channel_args all = {.num_args = NK_COUNT_OF(args), .args = args};
+    grpc_ssl_pem_key_cert_pair pair = {(const char *)credentials->key.data,
+                                       (const char *)credentials->cert.data};
+    grpc_channel_credentials *security =
+        credentials->tls
+            ? grpc_ssl_credentials_create((const char *)credentials->ca.data,
+                                          pair.private_key != NULL ? &pair : NULL, NULL, NULL)
+            : grpc_insecure_credentials_create();
+    grpc_channel *channel = grpc_channel_create(address, security, &all);
+    grpc_channel_credentials_release(security);
+    return channel;
+}
+
+static uint16_t find_http_port(const grpc_metadata_array *metadata)
+{
+    for (size_t i = 0; i < metadata->count; i++) {
+        const grpc_slice *value = &metadata->metadata[i].value;
+        uint64_t port = 0;
+        if (grpc_slice_str_cmp(metadata->metadata[i].key, HTTP_PORT_KEY) == 0 &&
+            nk_text_parse_u64(nk_bytes_of(GRPC_SLICE_START_PTR(*value), GRPC_SLICE_LENGTH(*value)),
+                              &port) &&
+            port <= UINT16_MAX) {
+            return (uint16_t)port;
+        }
+    }
+    return 0;
+}
+
+grpc_slice attempt_pack(const ProtobufCMessage *message)
+{
+    grpc_slice bytes = grpc_slice_malloc(protobuf_c_message_get_packed_size(message));
+    (void)protobuf_c_message_pack(message, GRPC_SLICE_START_PTR(bytes));
+    return bytes;
+}
+
+static void start_batch(const struct attempt *attempt, const grpc_op *ops, size_t count)
+{
+    grpc_call_error error = grpc_call_start_batch(attempt->call, ops, count, NULL, NULL);
+    NK_ASSERT(error == GRPC_CALL_OK);
+}
+
+/* The wait is bounded by the call's deadline. Errors are reported through the call's status. */
+static grpc_completion_type wait_for_event(const struct attempt *attempt)
+{
+    return grpc_completion_queue_next(attempt->queue, gpr_inf_future(GPR_CLOCK_REALTIME), NULL)
+        .type;
+}
+
+void attempt_start(struct attempt *attempt, grpc_channel *channel,
+                   const struct credentials *credentials, const struct client_method *method,
+                   grpc_slice request)
+{
+    gpr_timespec deadline = attempt_deadline_after(attempt->timeout_ms);
+    attempt->queue = grpc_completion_queue_create_for_next(NULL);
+    attempt->unsent = attempt->handshake_ms > 0 &&
+                      !wait_for_handshake(channel, attempt->queue, attempt->handshake_ms);
+    if (attempt->unsent) {
+        return;
+    }
+    attempt->call =
+        grpc_channel_create_call(channel, NULL, GRPC_PROPAGATE_DEFAULTS, attempt->queue,
+                                 grpc_slice_from_static_string(method->path), NULL, deadline, NULL);
+    attempt->request = grpc_raw_byte_buffer_create(&request, 1);
+    attempt->authorization.key = grpc_slice_from_static_string("authorization");
+    attempt->authorization.value = grpc_slice_from_static_string(credentials->authorization);
+    const grpc_op ops[] = {
+        {.op = GRPC_OP_SEND_INITIAL_METADATA,
+         .data.send_initial_metadata = {.count = credentials->authorization[0] != '\0',
+                                        .metadata = &attempt->authorization}},
+        {.op = GRPC_OP_SEND_MESSAGE, .data.send_message.send_message = attempt->request},
+        {.op = GRPC_OP_SEND_CLOSE_FROM_CLIENT},
+        {.op = GRPC_OP_RECV_INITIAL_METADATA,
+         .data.recv_initial_metadata.recv_initial_metadata = &attempt->initial_metadata},
+        {.op = GRPC_OP_RECV_MESSAGE, .data.recv_message.recv_message = &attempt->message},
+    };
+    start_batch(attempt, ops, NK_COUNT_OF(ops));
+}
+
+static void finish_call(struct attempt *attempt, const struct client_method *method,
+                        struct client_node *node)
+{
+    (void)wait_for_event(attempt);
+    uint16_t http_port = find_http_port(&attempt->initial_metadata);
+    node->http_port = http_port != 0 ? http_port : node->http_port;
+
+    /* Cancel the stream after its first message. Without a message, wait for the error status. */
+    if (method->streams && attempt->message != NULL) {
+        (void)grpc_call_cancel(attempt->call, NULL);
+    }
+    grpc_metadata_array trailing;
+    grpc_metadata_array_init(&trailing);
+    const grpc_op op = {.op = GRPC_OP_RECV_STATUS_ON_CLIENT,
+                        .data.recv_status_on_client = {.trailing_metadata = &trailing,
+                                                       .status = &attempt->status,
+                                                       .status_details = &attempt->details}};
+    start_batch(attempt, &op, 1);
+    (void)wait_for_event(attempt);
+
+    grpc_byte_buffer_destroy(attempt->request);
+    grpc_metadata_array_destroy(&attempt->initial_metadata);
+    grpc_metadata_array_destroy(&trailing);
+    grpc_call_unref(attempt->call);
+}
+
+void attempt_finish(struct attempt *attempt, const struct client_method *method,
+                    struct client_node *node)
+{
+    if (!attempt->unsent) {
+        finish_call(attempt, method, node);
+    }
+    grpc_completion_queue_shutdown(attempt->queue);
+    while (wait_for_event(attempt) != GRPC_QUEUE_SHUTDOWN) {
+    }
+    grpc_completion_queue_destroy(attempt->queue);
+}
+
+void attempt_release(struct attempt *attempt)
+{
+    if (attempt->message != NULL) {
+        grpc_byte_buffer_destroy(attempt->message);
+    }
+    grpc_slice_unref(attempt->details);
+}
+
+/* ---- Interpreting the result ---- */
+
+static struct nk_bytes status_details(const struct attempt *attempt)
+{
+    return nk_bytes_of(GRPC_SLICE_START_PTR(attempt->details), GRPC_SLICE_LENGTH(attempt->details));
+}
+
+static enum failure classify_status(grpc_status_code status, struct nk_bytes details)
+{
+    for (size_t i = 0; i < NK_COUNT_OF(failure_texts); i++) {
+        if (nk_bytes_starts_with(details, nk_bytes_of_string(failure_texts[i].text))) {
+            return failure_texts[i].failure;
+        }
+    }
+    switch (status) {
+    case GRPC_STATUS_FAILED_PRECONDITION:
+    case GRPC_STATUS_ALREADY_EXISTS:
+    case GRPC_STATUS_NOT_FOUND:
+        return FAILURE_CONDITION;
+    case GRPC_STATUS_UNAVAILABLE:
+    case GRPC_STATUS_DEADLINE_EXCEEDED:
+    case GRPC_STATUS_CANCELLED:
+        return FAILURE_OUTCOME_UNKNOWN;
+    case GRPC_STATUS_INTERNAL:
+    case GRPC_STATUS_UNKNOWN:
+        return FAILURE_INTERNAL;
+    default:
+        return FAILURE_PERMANENT;
+    }
+}
+
+enum failure attempt_classify(const struct attempt *attempt)
+{
+    return attempt->unsent ? FAILURE_TRANSIENT
+                           : classify_status(attempt->status, status_details(attempt));
+}
+
+enum client_result attempt_result_of(enum failure failure)
+{
+    static const enum client_result results[] = {
+        [FAILURE_CONDITION] = CLIENT_CONDITION, [FAILURE_PERMANENT] = CLIENT_REJECTED,
+        [FAILURE_INTERNAL] = CLIENT_UNKNOWN,    [FAILURE_TRANSIENT] = CLIENT_UNAVAILABLE,
+        [FAILURE_CONNECT] = CLIENT_UNAVAILABLE, [FAILURE_OUTCOME_UNKNOWN] = CLIENT_UNKNOWN,
+    };
+    return results[failure];
+}
+
+enum client_result client_result_of_status(int code, const char *message)
+{
+    if (code == GRPC_STATUS_OK) {
+        return CLIENT_OK;
+    }
+    return attempt_result_of(classify_status((grpc_status_code)code, nk_bytes_of_string(message)));
+}
+
+static bool details_contain(const struct attempt *attempt, const char *text)
+{
+    struct nk_bytes details = status_details(attempt);
+    return memmem(details.data, details.size, text, strlen(text)) != NULL;
+}
+
+static const char *connection_hint(const struct client *client, const struct attempt *attempt)
+{
+    if (details_contain(attempt, "Ssl handshake failed")) {
+        return " (check that the node uses TLS and that --ca-file contains its CA certificate)";
+    }
+    if (details_contain(attempt, "Peer name")) {
+        return " (--addr must be a name or an address in the node's certificate)";
+    }
+    if (details_contain(attempt, "http1.x server")) {
+        return " (this is an HTTP port; --addr requires the gRPC port)";
+    }
+    if (details_contain(attempt, "Socket closed") || details_contain(attempt, "reset by peer") ||
+        details_contain(attempt, "Broken pipe") || details_contain(attempt, "TSI_")) {
+        return client->files.ca != NULL || client->files.tls
+                   ? " (a node with tls.client_ca_file requires a valid --cert-file)"
+                   : " (if the node uses TLS, specify --ca-file)";
+    }
+    return client->nodes->count == 1 && !client->nodes->is_subset
+               ? " (use --addr to select another node)"
+               : "";
+}
+
+void attempt_describe(const struct client *client, const struct attempt *attempt,
+                      enum failure failure, struct nk_text *reason)
+{
+    struct nk_bytes text = status_details(attempt);
+    const char *address = client_current_node(client)->address;
+
+    /* The client's own deadline has expired. */
+    if (attempt->unsent || nk_bytes_equal(text, nk_bytes_of_string("Deadline Exceeded"))) {
+        /* The error of an earlier attempt is more informative, if there is one. */
+        if (reason->size == 0) {
+            nk_text_printf(reason, "no response from %s within %" PRIu64 " ms", address,
+                           attempt->unsent ? attempt->handshake_ms : attempt->timeout_ms);
+        }
+        return;
+    }
+    nk_text_init(reason, reason->data, reason->capacity);
+    if (nk_bytes_starts_with(text, nk_bytes_of_string(BAD_TLS_FILES))) {
+        nk_text_add(reason,
+                    "--ca-file contains no certificate, or --key-file does not match --cert-file");
+        return;
+    }
+    if (failure == FAILURE_CONNECT) {
+        /* Extract the cause from "failed to connect to all addresses; last error: ...: CAUSE". */
+        for (size_t i = text.size; i > 1; i--) {
+            if (text.data[i - 2] == ':' && text.data[i - 1] == ' ') {
+                text = nk_bytes_of(text.data + i, text.size - i);
+                break;
+            }
+        }
+        nk_text_printf(reason, "cannot connect to %s: ", address);
+    } else if (failure >= FAILURE_TRANSIENT && client->nodes->count > 1) {
+        nk_text_printf(reason, "%s: ", address);
+    }
+    nk_text_add_escaped(reason, text);
+    if (failure == FAILURE_CONNECT) {
+        nk_text_add(reason, connection_hint(client, attempt));
+    } else if (attempt->status == GRPC_STATUS_UNAUTHENTICATED && client->files.token == NULL &&
+               client->files.secret == NULL) {
+        nk_text_add(reason, " (use --token-file or --secret-file)");
+    }
+}
+
+enum client_result attempt_decode(const struct client *client, const struct client_method *method,
+                                  const struct attempt *attempt, ProtobufCMessage **out_response,
+                                  struct nk_text *reason)
+{
+    *out_response = NULL;
+    grpc_byte_buffer_reader reader;
+    if (attempt->message != NULL && grpc_byte_buffer_reader_init(&reader, attempt->message) != 0) {
+        grpc_slice bytes = grpc_byte_buffer_reader_readall(&reader);
+        *out_response = nk_unpack(
+            method->response, nk_bytes_of(GRPC_SLICE_START_PTR(bytes), GRPC_SLICE_LENGTH(bytes)),
+            client->arena);
+        grpc_slice_unref(bytes);
+        grpc_byte_buffer_reader_destroy(&reader);
+    }
+    if (*out_response == NULL) {
+        nk_text_printf(reason, "%s sent an invalid response; check that it is a NoriKV node",
+                       client_current_node(client)->address);
+        return CLIENT_UNKNOWN;
+    }
+    return CLIENT_OK;
+}
