@@ -42,6 +42,9 @@
 #define NK_GATEWAY_INFLIGHT_BYTES_MAX ((size_t)(256 * NK_MIB))
 #define NK_GATEWAY_WATCHERS_MAX       ((size_t)4096)
 
+/* The memory that a gateway uses for the requests, state and results of incomplete Batch calls. */
+#define NK_GATEWAY_BATCH_BYTES_MAX    ((size_t)(256 * NK_MIB))
+
 /* The number of key watches on a gateway, and the total size of the responses and cursors that the
  * gateway holds for their clients. */
 #define NK_KEY_WATCHES_MAX            ((size_t)65536)

@@ -1,6 +1,6 @@
 nk_library(gateway LAYER 5
   SOURCES gateway.c metrics.c
-    api/admin_proxy.c api/cluster_watch.c api/ok_to_stop.c
+    api/admin_proxy.c api/batch.c api/cluster_watch.c api/ok_to_stop.c
     health/cluster_health.c health/evidence.c health/health_events.c health/monitor.c
     routing/dispatcher.c routing/inflight.c routing/retry.c routing/router.c
     auth/authorizer.c auth/users.c auth/wait_queue.c

@@ -15,6 +15,7 @@
 #include "common/service/shared_bytes.h"
 #include "proto/frame.h"
 #include "services/gateway/api/admin_proxy.h"
+#include "services/gateway/api/batch.h"
 #include "services/gateway/auth/wait_queue.h"
 #include "services/gateway/health/monitor.h"
 #include "services/gateway/metrics.h"
@@ -87,6 +88,7 @@ struct gateway {
     /* The generation of the router that was last passed to the health monitor. */
     uint64_t reported_generation;
     struct gateway_dispatcher *dispatcher;
+    struct gateway_batches *batches;
 
     /* The RPC client that the admin proxy and the authorizer share. */
     struct nk_calls *calls;
@@ -140,6 +142,7 @@ static void resume_waiters(struct gateway *gateway);
 static void drain_request_queues(struct gateway *gateway);
 static void drain_watch_queues(struct gateway *gateway);
 static void handle_request_completed(void *ctx, struct gateway_request *request);
+static void count_batch_operation(void *ctx, enum gateway_op op, enum nk_err err);
 static void handle_shard_positions(void *ctx, const char *node_id, struct nk_bytes message);
 static void release_request(struct gateway *gateway, struct gateway_request *request);
 static void terminate_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err);
@@ -309,6 +312,17 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .ctx = gateway,
     };
     gateway_dispatcher_open(&options, &gateway->dispatcher);
+    struct gateway_batches_options batch_options = {
+        .dispatcher = gateway->dispatcher,
+        .authorizer = gateway->authorizer,
+        .limits = options.limits,
+        .bytes_max = NK_GATEWAY_BATCH_BYTES_MAX,
+        .random_seed = context->env->random_seed,
+        .operation_completed = count_batch_operation,
+        .completed = handle_request_completed,
+        .ctx = gateway,
+    };
+    gateway_batches_open(&batch_options, &gateway->batches);
     cluster_watches_open(NK_GATEWAY_WATCHERS_MAX, config->node_id, &gateway->watches);
     wait_queue_open(NK_GATEWAY_WAITING_MAX, NK_GATEWAY_WAITING_BYTES_MAX,
                     &gateway->waiting_requests);
@@ -417,6 +431,7 @@ static uint64_t gateway_tick(void *role)
                  (int64_t)gateway_dispatcher_inflight_count(gateway->dispatcher));
     nk_gauge_set(&gateway->metrics.inflight_bytes,
                  (int64_t)gateway_dispatcher_inflight_bytes(gateway->dispatcher));
+    nk_gauge_set(&gateway->metrics.batch_bytes, (int64_t)gateway_batches_bytes(gateway->batches));
     nk_gauge_set(&gateway->metrics.relayed, rpc_stats->relayed_count);
     nk_gauge_set(&gateway->metrics.watches, (int64_t)cluster_watches_count(gateway->watches));
     nk_gauge_set(&gateway->metrics.waiting_for_users,
@@ -485,6 +500,7 @@ static void gateway_deinit(void **role)
     struct gateway *gateway = *role;
     gateway_abort(gateway);
     gateway_dispatcher_close(&gateway->dispatcher);
+    gateway_batches_close(&gateway->batches);
     ok_to_stop_close(&gateway->ok_to_stop);
     health_monitor_close(&gateway->monitor);
     nk_calls_close(&gateway->calls);
@@ -604,6 +620,9 @@ static void accept_request(struct gateway *gateway, struct gateway_request *requ
     case GATEWAY_HANDLER_DISPATCHER:
         gateway_dispatcher_accept(gateway->dispatcher, request, now);
         break;
+    case GATEWAY_HANDLER_BATCH:
+        gateway_batches_accept(gateway->batches, request, now);
+        break;
     case GATEWAY_HANDLER_ADMIN_PROXY:
         admin_proxy_accept(gateway->admin, request, now);
         break;
@@ -622,6 +641,9 @@ static void cancel_request(struct gateway *gateway, struct gateway_request *requ
     switch (gateway_operation_of(request->op)->handler) {
     case GATEWAY_HANDLER_DISPATCHER:
         gateway_dispatcher_cancel(gateway->dispatcher, request);
+        break;
+    case GATEWAY_HANDLER_BATCH:
+        gateway_batches_cancel(gateway->batches, request);
         break;
     case GATEWAY_HANDLER_ADMIN_PROXY:
         admin_proxy_cancel(request);
@@ -653,7 +675,8 @@ static void delay_request(struct gateway *gateway, struct gateway_request *reque
 
     /* Time spent in the queue counts toward the default timeout of a shard request. Other handlers
      * have their own timeouts. */
-    if (gateway_operation_of(request->op)->handler == GATEWAY_HANDLER_DISPATCHER) {
+    enum gateway_handler handler = gateway_operation_of(request->op)->handler;
+    if (handler == GATEWAY_HANDLER_DISPATCHER || handler == GATEWAY_HANDLER_BATCH) {
         request->deadline_us = deadline_us;
     }
     if (wait_queue_add(gateway->waiting_requests, &request->waiter, request->message.size,
@@ -748,6 +771,12 @@ static void handle_request_completed(void *ctx, struct gateway_request *request)
     if (transition_from_live(&request->progress, GATEWAY_PROGRESS_COMPLETED)) {
         release_request(ctx, request);
     }
+}
+
+static void count_batch_operation(void *ctx, enum gateway_op op, enum nk_err err)
+{
+    struct gateway *gateway = ctx;
+    gateway_metrics_count_status(&gateway->metrics, op, err);
 }
 
 static void handle_shard_positions(void *ctx, const char *node_id, struct nk_bytes message)

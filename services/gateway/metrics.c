@@ -24,7 +24,8 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
         for (size_t outcome = 0; outcome < GATEWAY_OUTCOME_COUNT; outcome++) {
             struct nk_metric metric = {
                 .name = "kv_requests_total",
-                .help = "Total number of completed requests, by operation and status.",
+                .help = "Total number of completed requests, by operation and status. A batch is "
+                        "counted once, and each of its operations is also counted.",
                 .labels = {{"operation", operation->metric_label}, {"status", outcomes[outcome]}},
             };
             nk_registry_add_counter(registry, &metric, &metrics->requests[op][outcome]);
@@ -56,6 +57,8 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
                       &metrics->inflight_requests);
     nk_registry_gauge(registry, "gateway_inflight_bytes",
                       "Total size of the requests in flight, in bytes.", &metrics->inflight_bytes);
+    nk_registry_gauge(registry, "gateway_batch_bytes",
+                      "Memory used by the batches in progress, in bytes.", &metrics->batch_bytes);
     nk_registry_gauge(
         registry, "gateway_watches",
         "Number of open client streams that are watching the cluster view for changes.",
@@ -79,7 +82,7 @@ void gateway_metrics_count(struct gateway_metrics *metrics, const struct gateway
 {
     enum gateway_op op = request->op;
     NK_ASSERT(gateway_operation_of(op)->metric_label != NULL);
-    nk_counter_add(&metrics->requests[op][outcome_of(request->err)], 1);
+    gateway_metrics_count_status(metrics, op, request->err);
     struct nk_histogram *histogram = &metrics->failed[op];
     if (request->err == NK_OK) {
         histogram = gateway_response_found(request->op, request->response)
@@ -89,6 +92,12 @@ void gateway_metrics_count(struct gateway_metrics *metrics, const struct gateway
     nk_histogram_observe(histogram, duration_us);
 }
 
+void gateway_metrics_count_status(struct gateway_metrics *metrics, enum gateway_op op,
+                                  enum nk_err err)
+{
+    nk_counter_add(&metrics->requests[op][outcome_of(err)], 1);
+}
+
 static enum gateway_outcome outcome_of(enum nk_err err)
 {
     switch (err) {
@@ -96,6 +105,7 @@ static enum gateway_outcome outcome_of(enum nk_err err)
         return GATEWAY_OUTCOME_SUCCESS;
     case NK_INVALID:
     case NK_TOO_LARGE:
+    case NK_RESPONSE_FULL:
         return GATEWAY_OUTCOME_INVALID;
     case NK_CONFLICT:
     case NK_EXISTS:

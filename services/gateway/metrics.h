@@ -38,6 +38,7 @@ struct gateway_metrics {
     struct nk_gauge epoch;
     struct nk_gauge inflight_requests;
     struct nk_gauge inflight_bytes;
+    struct nk_gauge batch_bytes;
     struct nk_gauge watches;
     struct nk_gauge waiting_for_users;
     struct nk_gauge relayed;
@@ -53,3 +54,7 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
  * since the request was submitted. */
 void gateway_metrics_count(struct gateway_metrics *metrics, const struct gateway_request *request,
                            uint64_t duration_us);
+
+/* Records the status of a request but not its latency, as for an operation of a batch. */
+void gateway_metrics_count_status(struct gateway_metrics *metrics, enum gateway_op op,
+                                  enum nk_err err);

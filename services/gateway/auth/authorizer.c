@@ -66,6 +66,9 @@ struct access_check {
     /* The action to record in the audit log. */
     const char *action;
 
+    /* The action to name in a denial, or NULL to describe the permission. */
+    const char *denied_action;
+
     /* Set to the name of the authenticated user. It stays empty if authentication fails. */
     char user[NK_USER_NAME_BYTES_MAX + 1];
 };
@@ -277,7 +280,8 @@ static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
     struct nk_text message;
     nk_text_init(&message, reason, sizeof reason);
     nk_text_printf(&message, "%s may not %s", user->name,
-                   check->range != NULL ? check->action : actions[check->permission]);
+                   check->denied_action != NULL ? check->denied_action
+                                                : actions[check->permission]);
     if (user->anonymous && check->caller->certificate_name[0] != '\0') {
         nk_text_add(&message, ", and no user has the certificate of ");
         nk_text_add_escaped(&message, nk_bytes_of_string(check->caller->certificate_name));
@@ -363,8 +367,20 @@ enum nk_err gateway_authorizer_identify(struct gateway_authorizer *authorizer,
                                         const struct gateway_caller *caller,
                                         struct gateway_identity *out_identity, struct nk_text *text)
 {
-    struct access_check check = {.caller = caller, .action = "access keys"};
-    return authenticate(authorizer, &check, out_identity, text);
+    struct access_check check = {
+        .caller = caller, .permission = GATEWAY_PERMISSION_VIEW, .action = "access keys"};
+    check.denied_action = check.action;
+    struct gateway_identity identity = {0};
+    enum nk_err err = authenticate(authorizer, &check, &identity, text);
+    if (err == NK_OK) {
+        err = authorize_user(authorizer, &check, identity.user, text);
+    }
+    if (err == NK_OK) {
+        *out_identity = identity;
+    } else {
+        gateway_identity_release(&identity);
+    }
+    return err;
 }
 
 enum nk_err gateway_authorizer_check(struct gateway_authorizer *authorizer,
@@ -385,6 +401,7 @@ enum nk_err gateway_authorizer_check_range(struct gateway_authorizer *authorizer
                                  .permission = GATEWAY_PERMISSION_READ,
                                  .range = &range,
                                  .action = "read this entire range"};
+    check.denied_action = check.action;
     return authenticate_and_authorize(authorizer, &check, text);
 }
 

@@ -41,6 +41,9 @@ enum gateway_handler {
     /* routing/dispatcher.h sends the request to one shard. */
     GATEWAY_HANDLER_DISPATCHER,
 
+    /* api/batch.h submits each operation of the request to the dispatcher. */
+    GATEWAY_HANDLER_BATCH,
+
     /* api/admin_proxy.h forwards the request to the active admin process. */
     GATEWAY_HANDLER_ADMIN_PROXY,
 
@@ -142,6 +145,10 @@ struct gateway_operation {
         .validation = GATEWAY_VALIDATE_KEY_VALUE, \
         .fields = {.key = 1, .delta = 2, .ttl_ms = 3, .idempotency_key = 4}, \
         .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(INCREMENT)) \
+    \
+    /* Each operation of a batch has the permission and the retry class of its own row. */ \
+    ROW(BATCH, VIEW, NEEDS_KEY, BATCH, GATEWAY_METHOD(Kv, Batch), \
+        .since_version = NK_DATA_API_SINCE_VERSION, .metric_label = "batch") \
     \
     /* A check occurs only inside a Txn, and is never submitted as a request. */ \
     ROW(CHECK, READ, IDEMPOTENT, DISPATCHER, .fields = {.key = 1, .if_match = 2}) \
