@@ -55,7 +55,7 @@ static void check_write(enum gateway_op op, struct nk_bytes message, struct nk_a
     bool decodes = kv_request_decode(kv_op, message, arena, &command);
     NK_ASSERT(decodes);
     NK_ASSERT(kv_request_within_limits(&command));
-    NK_ASSERT(nk_bytes_equal(command.key, checked->key));
+    NK_ASSERT(nk_bytes_equal(command.ops[0].key, checked->key));
     NK_ASSERT((command.idempotency_key.size > 0) == (checked->idempotency_key.size > 0));
 }
 

@@ -4,7 +4,7 @@
  * lsm/write.c. A session is the stored result of a command that has an idempotency key.
  *
  * Applying a command advances log time and then checks for a session. A retry returns the stored
- * result. A new request has its precondition evaluated against the key's live version, is written,
+ * result. A new request is evaluated and written (key_ops.c),
  * and has its result stored in a session. All records of a command carry the command's version, and
  * become visible and durable with a single lsm_commit.
  *
@@ -19,21 +19,17 @@
 #include "common/base/codec.h"
 #include "common/base/hash.h"
 
-#include "change.h"
 #include "command.h"
 #include "expire.h"
+#include "key_ops.h"
 #include "restore.h"
 #include "session.h"
 #include "state.h"
 
+#define DIGEST_WORDS_MAX ((size_t)11)
+
 static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
                                 const struct kv_command *command, struct kv_result *result);
-static enum nk_err execute_write(struct kv *kv, struct lsm_sequence version,
-                                 const struct kv_command *command, struct kv_result *result);
-static enum nk_err live_version(struct kv *kv, const struct kv_key *key, bool *out_is_live,
-                                struct lsm_sequence *out_version);
-static bool precondition_holds(const struct kv_command *command, bool is_live,
-                               struct lsm_sequence current, struct kv_result *result);
 static void update_digest(struct kv *kv, struct lsm_sequence version, struct nk_bytes payload,
                           const struct kv_result *result);
 
@@ -99,7 +95,7 @@ static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
         return NK_OK;
     }
     if (!kv_session_wanted(command)) {
-        return execute_write(kv, version, command, result);
+        return kv_key_ops_execute(kv, version, command, result);
     }
     enum nk_err err = kv_session_find(kv, command, result);
     if (err == NK_INVALID) {
@@ -114,7 +110,7 @@ static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
     struct kv_eviction eviction;
     err = kv_session_plan_eviction(kv, command, &eviction);
     if (err == NK_OK) {
-        err = execute_write(kv, version, command, result);
+        err = kv_key_ops_execute(kv, version, command, result);
     }
     if (err == NK_OK) {
         kv_session_store(kv, version, command, result, &eviction);
@@ -122,70 +118,14 @@ static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
     return err;
 }
 
-static enum nk_err execute_write(struct kv *kv, struct lsm_sequence version,
-                                 const struct kv_command *command, struct kv_result *result)
+static uint64_t hash_words(const uint64_t *words, size_t count, uint64_t seed)
 {
-    struct kv_key key;
-    kv_key_make(&key, KV_SPACE_USER, command->key);
-    bool is_delete = command->op == KV_OP_DELETE;
-    bool is_live = false;
-    if (kv_depends_on_record(command)) {
-        struct lsm_sequence current;
-        enum nk_err err = live_version(kv, &key, &is_live, &current);
-        if (err != NK_OK) {
-            return err;
-        }
-        if (!precondition_holds(command, is_live, current, result)) {
-            return NK_OK;
-        }
+    uint8_t bytes[DIGEST_WORDS_MAX * 8];
+    NK_ASSERT(count <= DIGEST_WORDS_MAX);
+    for (size_t i = 0; i < count; i++) {
+        nk_put_u64(bytes + 8 * i, words[i]);
     }
-    if (!is_delete) {
-        kv_put_key(kv, version, command->key, command->value, command->ttl_ms);
-    } else if (is_live) {
-        kv_delete_key(kv, version, command->key);
-        result->tombstoned = true;
-    }
-    return NK_OK;
-}
-
-/* Looks up the live version of a key. *out_version is {0,0} if the key is missing, deleted or
- * expired. */
-static enum nk_err live_version(struct kv *kv, const struct kv_key *key, bool *out_is_live,
-                                struct lsm_sequence *out_version)
-{
-    struct lsm_sequence none = {0, 0};
-    struct lsm_entry entry;
-    enum nk_err err = kv_read(kv, key, &entry, NULL);
-    if (err != NK_OK && err != NK_NOT_FOUND) {
-        return err;
-    }
-    *out_is_live = err == NK_OK && kv_entry_is_live(&entry, kv->time.log_ms);
-    *out_version = *out_is_live ? entry.sequence : none;
-    return NK_OK;
-}
-
-/* Returns whether the command's precondition holds. If it does not, stores the reason in
- * *result. */
-static bool precondition_holds(const struct kv_command *command, bool is_live,
-                               struct lsm_sequence current, struct kv_result *result)
-{
-    struct lsm_sequence expected = command->if_match;
-    if (!command->has_if_match) {
-        return true;
-    }
-    if (expected.term == 0 && expected.index == 0) {
-        if (is_live) {
-            struct kv_result rejected = {.err = NK_EXISTS, .found = current};
-            *result = rejected;
-        }
-        return !is_live;
-    }
-    bool matches = is_live && current.term == expected.term && current.index == expected.index;
-    if (!matches) {
-        struct kv_result rejected = {.err = NK_CONFLICT, .found = current, .expected = expected};
-        *result = rejected;
-    }
-    return matches;
+    return nk_xxh64(nk_bytes_of(bytes, 8 * count), seed);
 }
 
 /* Adds a log entry and its result to the digest (FORMAT.md, "State image"). */
@@ -205,9 +145,12 @@ static void update_digest(struct kv *kv, struct lsm_sequence version, struct nk_
         result->expected.index,
         (result->tombstoned ? 1 : 0) | (result->replayed ? 2 : 0),
     };
-    uint8_t bytes[sizeof words];
-    for (size_t i = 0; i < NK_COUNT_OF(words); i++) {
-        nk_put_u64(bytes + 8 * i, words[i]);
+    uint64_t seed = hash_words(words, NK_COUNT_OF(words), 0);
+    for (size_t i = 0; i < result->op_count; i++) {
+        const struct kv_op_result *op = &result->ops[i];
+        const uint64_t op_words[] = {op->status,     op->found.term,        op->found.index,
+                                     op->tombstoned, (uint64_t)op->counter, op->ttl_ms};
+        seed = hash_words(op_words, NK_COUNT_OF(op_words), seed);
     }
-    kv->digest.hash = nk_xxh64(payload, nk_xxh64(nk_bytes_of(bytes, sizeof bytes), 0));
+    kv->digest.hash = nk_xxh64(payload, seed);
 }

@@ -18,6 +18,9 @@
 #define COMMAND_VERSION      2
 #define COMMAND_HEADER_BYTES ((size_t)30)
 
+/* This bit of the operation byte holds kv_stamp.hash_tags. */
+#define COMMAND_HASH_TAGS    0x80
+
 void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_bytes request,
                        struct nk_buf *out)
 {
@@ -27,7 +30,7 @@ void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_by
     nk_buf_reserve(out, COMMAND_HEADER_BYTES + request.size);
     uint8_t *header = nk_buf_extend(out, COMMAND_HEADER_BYTES);
     header[0] = COMMAND_VERSION;
-    header[1] = (uint8_t)op;
+    header[1] = (uint8_t)(op | (stamp->hash_tags ? COMMAND_HASH_TAGS : 0));
     nk_put_u64(header + 2, stamp->time.log_ms);
     nk_put_u64(header + 10, stamp->time.wall_ms);
     nk_put_u64(header + 18, stamp->session_ttl_ms);
@@ -71,8 +74,10 @@ static enum nk_err decode_header(struct nk_bytes payload, struct kv_command *out
     if (version > COMMAND_VERSION) {
         return NK_FORMAT_TOO_NEW;
     }
-    out_command->op = (enum kv_op)nk_read_u8(&reader);
+    uint8_t op = nk_read_u8(&reader);
+    out_command->op = (enum kv_op)(op & ~COMMAND_HASH_TAGS);
     struct kv_stamp *stamp = &out_command->stamp;
+    stamp->hash_tags = (op & COMMAND_HASH_TAGS) != 0;
     stamp->time.log_ms = nk_read_u64(&reader);
     stamp->time.wall_ms = nk_read_u64(&reader);
     stamp->session_ttl_ms = nk_read_u64(&reader);
@@ -86,18 +91,119 @@ static struct nk_bytes bytes_of(ProtobufCBinaryData data)
     return nk_bytes_of(data.data, data.len);
 }
 
-static void set_if_match(const Norikv__V1__Version *if_match, struct kv_command *command)
+static struct kv_key_op conditional_op(enum kv_key_op_type type, ProtobufCBinaryData key,
+                                       const Norikv__V1__Version *if_match)
 {
-    command->has_if_match = if_match != NULL;
+    struct kv_key_op op = {.type = type, .key = bytes_of(key), .has_if_match = if_match != NULL};
     if (if_match != NULL) {
-        command->if_match.term = if_match->term;
-        command->if_match.index = if_match->index;
+        op.if_match = (struct lsm_sequence){if_match->term, if_match->index};
+    }
+    return op;
+}
+
+static struct kv_key_op put_op(const Norikv__V1__PutRequest *put)
+{
+    struct kv_key_op op = conditional_op(KV_KEY_PUT, put->key, put->if_match);
+    op.value = bytes_of(put->value);
+    op.ttl_ms = put->ttl_ms;
+    return op;
+}
+
+static struct kv_key_op delete_op(const Norikv__V1__DeleteRequest *delete_request)
+{
+    return conditional_op(KV_KEY_DELETE, delete_request->key, delete_request->if_match);
+}
+
+static struct kv_key_op increment_op(const Norikv__V1__IncrementRequest *increment)
+{
+    return (struct kv_key_op){.type = KV_KEY_INCREMENT,
+                              .key = bytes_of(increment->key),
+                              .delta = increment->delta,
+                              .ttl_ms = increment->ttl_ms};
+}
+
+/* Converts an operation of a transaction. A get or an unknown operation yields an empty key, which
+ * kv_request_within_limits rejects. */
+static struct kv_key_op txn_op(const Norikv__V1__Op *op)
+{
+    switch (op->op_case) {
+    case NORIKV__V1__OP__OP_PUT:
+        return put_op(op->put);
+    case NORIKV__V1__OP__OP_DELETE:
+        return delete_op(op->delete_);
+    case NORIKV__V1__OP__OP_INCREMENT:
+        return increment_op(op->increment);
+    case NORIKV__V1__OP__OP_CHECK:
+        return conditional_op(KV_KEY_CHECK, op->check->key, op->check->if_match);
+    default:
+        return (struct kv_key_op){.type = KV_KEY_CHECK};
     }
 }
 
-static bool decode_put(struct nk_bytes request, struct nk_arena *arena, struct kv_command *command);
+/* Allocates `count` operations and their results. Returns false if the arena is exhausted. */
+static bool allocate_ops(struct kv_command *command, size_t count, const char *idempotency_key,
+                         struct nk_arena *arena)
+{
+    command->idempotency_key = nk_bytes_of_string(idempotency_key);
+    command->op_count = count;
+    command->ops = nk_arena_try(arena, count * sizeof *command->ops);
+    command->results = nk_arena_try(arena, count * sizeof *command->results);
+    return command->ops != NULL && command->results != NULL;
+}
+
+static void set_op(struct kv_command *command, size_t i, struct kv_key_op op)
+{
+    command->ops[i] = op;
+    command->results[i] = (struct kv_op_result){.type = op.type, .expected = op.if_match};
+}
+
+static bool set_only_op(struct kv_command *command, struct kv_key_op op,
+                        const char *idempotency_key, struct nk_arena *arena)
+{
+    if (!allocate_ops(command, 1, idempotency_key, arena)) {
+        return false;
+    }
+    set_op(command, 0, op);
+    return true;
+}
+
+static bool decode_put(struct nk_bytes request, struct nk_arena *arena, struct kv_command *command)
+{
+    const Norikv__V1__PutRequest *put = (const Norikv__V1__PutRequest *)nk_unpack(
+        &norikv__v1__put_request__descriptor, request, arena);
+    return put != NULL && set_only_op(command, put_op(put), put->idempotency_key, arena);
+}
+
 static bool decode_delete(struct nk_bytes request, struct nk_arena *arena,
-                          struct kv_command *command);
+                          struct kv_command *command)
+{
+    const Norikv__V1__DeleteRequest *delete_request = (const Norikv__V1__DeleteRequest *)nk_unpack(
+        &norikv__v1__delete_request__descriptor, request, arena);
+    return delete_request != NULL &&
+           set_only_op(command, delete_op(delete_request), delete_request->idempotency_key, arena);
+}
+
+static bool decode_increment(struct nk_bytes request, struct nk_arena *arena,
+                             struct kv_command *command)
+{
+    const Norikv__V1__IncrementRequest *increment = (const Norikv__V1__IncrementRequest *)nk_unpack(
+        &norikv__v1__increment_request__descriptor, request, arena);
+    return increment != NULL &&
+           set_only_op(command, increment_op(increment), increment->idempotency_key, arena);
+}
+
+static bool decode_txn(struct nk_bytes request, struct nk_arena *arena, struct kv_command *command)
+{
+    const Norikv__V1__TxnRequest *txn = (const Norikv__V1__TxnRequest *)nk_unpack(
+        &norikv__v1__txn_request__descriptor, request, arena);
+    if (txn == NULL || !allocate_ops(command, txn->n_ops, txn->idempotency_key, arena)) {
+        return false;
+    }
+    for (size_t i = 0; i < txn->n_ops; i++) {
+        set_op(command, i, txn_op(txn->ops[i]));
+    }
+    return true;
+}
 
 bool kv_request_decode(enum kv_op op, struct nk_bytes request, struct nk_arena *arena,
                        struct kv_command *command)
@@ -107,6 +213,10 @@ bool kv_request_decode(enum kv_op op, struct nk_bytes request, struct nk_arena *
         return decode_put(request, arena, command);
     case KV_OP_DELETE:
         return decode_delete(request, arena, command);
+    case KV_OP_INCREMENT:
+        return decode_increment(request, arena, command);
+    case KV_OP_TXN:
+        return decode_txn(request, arena, command);
     case KV_OP_CLOCK:
         return request.size == 0;
     case KV_OP_RESTORE:
@@ -115,35 +225,6 @@ bool kv_request_decode(enum kv_op op, struct nk_bytes request, struct nk_arena *
         return command->restore != NULL;
     }
     return false;
-}
-
-static bool decode_put(struct nk_bytes request, struct nk_arena *arena, struct kv_command *command)
-{
-    const Norikv__V1__PutRequest *put = (const Norikv__V1__PutRequest *)nk_unpack(
-        &norikv__v1__put_request__descriptor, request, arena);
-    if (put == NULL) {
-        return false;
-    }
-    command->key = bytes_of(put->key);
-    command->value = bytes_of(put->value);
-    command->idempotency_key = nk_bytes_of_string(put->idempotency_key);
-    command->ttl_ms = put->ttl_ms;
-    set_if_match(put->if_match, command);
-    return true;
-}
-
-static bool decode_delete(struct nk_bytes request, struct nk_arena *arena,
-                          struct kv_command *command)
-{
-    const Norikv__V1__DeleteRequest *delete_request = (const Norikv__V1__DeleteRequest *)nk_unpack(
-        &norikv__v1__delete_request__descriptor, request, arena);
-    if (delete_request == NULL) {
-        return false;
-    }
-    command->key = bytes_of(delete_request->key);
-    command->idempotency_key = nk_bytes_of_string(delete_request->idempotency_key);
-    set_if_match(delete_request->if_match, command);
-    return true;
 }
 
 static bool restore_within_limits(const Norikv__Internal__V1__RestoreCommand *command)
@@ -162,12 +243,28 @@ static bool restore_within_limits(const Norikv__Internal__V1__RestoreCommand *co
     return within;
 }
 
+/* Returns whether operation number `i` writes a key that an earlier operation writes too. */
+static bool writes_key_again(const struct kv_key_op *ops, size_t i)
+{
+    for (size_t j = 0; j < i && ops[i].type != KV_KEY_CHECK; j++) {
+        if (ops[j].type != KV_KEY_CHECK && nk_bytes_equal(ops[j].key, ops[i].key)) {
+            return true;
+        }
+    }
+    return false;
+}
+
 bool kv_request_within_limits(const struct kv_command *command)
 {
     if (command->restore != NULL) {
         return restore_within_limits(command->restore);
     }
-    return command->key.size >= 1 && command->key.size <= NK_KEY_BYTES_MAX &&
-           command->value.size <= NK_VALUE_BYTES_MAX &&
-           command->idempotency_key.size <= NK_IDEMPOTENCY_KEY_BYTES_MAX;
+    bool within = command->op_count >= 1 && command->op_count <= NK_TXN_OPS_MAX &&
+                  command->idempotency_key.size <= NK_IDEMPOTENCY_KEY_BYTES_MAX;
+    for (size_t i = 0; i < command->op_count && within; i++) {
+        const struct kv_key_op *op = &command->ops[i];
+        within = op->key.size >= 1 && op->key.size <= NK_KEY_BYTES_MAX &&
+                 op->value.size <= NK_VALUE_BYTES_MAX && !writes_key_again(command->ops, i);
+    }
+    return within;
 }

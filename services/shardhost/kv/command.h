@@ -7,17 +7,12 @@
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/shardhost/kv/kv.h"
 
-struct kv_command {
-    enum kv_op op;
-    struct kv_stamp stamp;
-
-    /* The fields of the client's request, which point into the arena. They are empty for
-     * KV_OP_CLOCK. */
+/* An operation on one key. Fields that do not apply to the operation are zero. */
+struct kv_key_op {
+    enum kv_key_op_type type;
     struct nk_bytes key;
     struct nk_bytes value;
-
-    /* Empty if the request has no idempotency key. */
-    struct nk_bytes idempotency_key;
+    int64_t delta;
 
     /* Zero if the key never expires. */
     uint64_t ttl_ms;
@@ -25,6 +20,22 @@ struct kv_command {
 
     /* The expected version. {0,0} means that the key must not exist. */
     struct lsm_sequence if_match;
+};
+
+/* A decoded command. All pointers point into the arena. */
+struct kv_command {
+    enum kv_op op;
+    struct kv_stamp stamp;
+
+    /* The operations of a transaction, or the only operation of a put, delete or increment.
+     * `results` provides the memory for their results, so that applying a decoded command cannot
+     * exceed the limit of the arena. */
+    struct kv_key_op *ops;
+    struct kv_op_result *results;
+    size_t op_count;
+
+    /* Empty if the request has no idempotency key. */
+    struct nk_bytes idempotency_key;
 
     /* NULL unless the operation is KV_OP_RESTORE. */
     const Norikv__Internal__V1__RestoreCommand *restore;
@@ -47,11 +58,18 @@ NK_MUST_CHECK enum nk_err kv_command_decode(struct nk_bytes payload, struct nk_a
 bool kv_request_decode(enum kv_op op, struct nk_bytes request, struct nk_arena *arena,
                        struct kv_command *command);
 
-/* Returns whether the result of the command depends on the key's current record. */
-static inline bool kv_depends_on_record(const struct kv_command *command)
+/* Returns whether the result of an operation depends on the key's current record. */
+static inline bool kv_depends_on_record(const struct kv_key_op *op)
 {
-    return command->op == KV_OP_DELETE || command->has_if_match;
+    return op->type != KV_KEY_PUT || op->has_if_match;
 }
 
-/* Returns whether the request is within the size limits of common/base/limits.h. */
+/* Returns whether the command's result includes the results of its operations (kv_result.ops). */
+static inline bool kv_has_op_results(const struct kv_command *command)
+{
+    return command->op == KV_OP_INCREMENT || command->op == KV_OP_TXN;
+}
+
+/* Returns whether the request is within the size limits of common/base/limits.h and writes no key
+ * twice. */
 bool kv_request_within_limits(const struct kv_command *command);

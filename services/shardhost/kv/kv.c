@@ -76,7 +76,7 @@ void kv_set_observer(struct kv *kv, struct kv_observer observer)
 
 enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes request)
 {
-    struct kv_command command = {0};
+    struct kv_command command = {.op = op};
     nk_arena_reset(kv->arena);
     if (!kv_request_decode(op, request, kv->arena, &command)) {
         return NK_INVALID;

@@ -30,6 +30,10 @@ enum kv_op {
     KV_OP_CLOCK = 3,
     /* The request is a norikv.internal.v1.RestoreCommand. */
     KV_OP_RESTORE = 4,
+    /* The request is a norikv.v1.IncrementRequest. */
+    KV_OP_INCREMENT = 5,
+    /* The request is a norikv.v1.TxnRequest that contains no gets. */
+    KV_OP_TXN = 6,
 };
 
 /* A log time, paired with the leader's wall clock at the same instant. */
@@ -48,6 +52,9 @@ struct kv_stamp {
     /* The lifetime of a session, and the maximum number of sessions per shard. */
     uint64_t session_ttl_ms;
     uint32_t session_count_max;
+
+    /* The value of cluster.hash_tags, which determines the routing key that a session records. */
+    bool hash_tags;
 };
 
 /* Appends a command to `out`, consisting of a header (FORMAT.md) and the unmodified client
@@ -126,11 +133,11 @@ void kv_skip_to(struct kv *kv, struct lsm_sequence position);
 
 /* Validates a request. This check must pass before the request is proposed, because a command that
  * cannot be decoded stops the shard on every replica. Returns NK_INVALID if the request is
- * malformed or exceeds the limits in common/base/limits.h. */
+ * malformed or exceeds the limits in common/base/limits.h, or if a transaction writes a key twice. */
 NK_MUST_CHECK enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes request);
 
 /* Validates a request like kv_request_check, and checks whether the records that kv_apply will read
- * are in memory. These are the records of its key, its session and the sessions that it will evict.
+ * are in memory. These are the records of its keys, its session and the sessions that it will evict.
  *
  * Returns NK_WOULD_BLOCK if some records are not in memory, and replaces the contents of *out_keys
  * with their keys. The caller should then run kv_reader_fetch on a worker before proposing the
@@ -138,6 +145,49 @@ NK_MUST_CHECK enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct 
  * apply. */
 NK_MUST_CHECK enum nk_err kv_prefetch(struct kv *kv, enum kv_op op, const struct kv_stamp *stamp,
                                       struct nk_bytes request, struct nk_buf *out_keys);
+
+/* The operations on a single key. The values are stored in sessions. */
+enum kv_key_op_type {
+    KV_KEY_PUT = 1,
+    KV_KEY_DELETE = 2,
+    KV_KEY_INCREMENT = 3,
+    KV_KEY_CHECK = 4,
+};
+
+/* Whether an operation allows its command to succeed. The values are stored in sessions. */
+enum kv_op_status {
+    KV_STATUS_OK = 0,
+    /* The key does not have the expected version. */
+    KV_STATUS_MISMATCH = 1,
+    /* The key exists, but was expected not to. */
+    KV_STATUS_EXISTS = 2,
+    /* A check without an expected version did not find the key. */
+    KV_STATUS_MISSING = 3,
+    /* The value to increment is not a signed 64-bit decimal integer. */
+    KV_STATUS_NOT_INTEGER = 4,
+    /* The sum does not fit in a signed 64-bit integer. */
+    KV_STATUS_OVERFLOW = 5,
+};
+
+/* The result of an increment, or of one operation of a transaction. */
+struct kv_op_result {
+    enum kv_key_op_type type;
+    enum kv_op_status status;
+
+    /* The operation's if_match, or {0,0}. */
+    struct lsm_sequence expected;
+
+    /* If the command failed, the key's current version, or {0,0} if the key does not exist. */
+    struct lsm_sequence found;
+
+    /* If the command succeeded, whether a delete removed a live key. */
+    bool tombstoned;
+
+    /* If the command succeeded, the value of a counter after an increment, and the counter's
+     * remaining lifetime, which is 0 if it never expires. */
+    int64_t counter;
+    uint64_t ttl_ms;
+};
 
 struct kv_result {
     /* NK_OK, NK_CONFLICT or NK_EXISTS for a command that was evaluated. NK_INVALID if the
@@ -148,11 +198,11 @@ struct kv_result {
     /* For NK_OK, the version of the write. A retry gets the version of the first attempt. */
     struct lsm_sequence version;
 
-    /* For NK_CONFLICT and NK_EXISTS, the key's current version, or {0,0} if the key does not
-     * exist. */
+    /* For a put or delete with NK_CONFLICT or NK_EXISTS, the key's current version, or {0,0} if the
+     * key does not exist. */
     struct lsm_sequence found;
 
-    /* For NK_CONFLICT, the version that the command expected. */
+    /* For a put or delete with NK_CONFLICT, the version that the command expected. */
     struct lsm_sequence expected;
 
     /* Whether a delete removed a live key. */
@@ -163,6 +213,12 @@ struct kv_result {
 
     /* For a restore, the number of keys that were imported. */
     uint32_t written;
+
+    /* For an increment or a transaction that was evaluated, the result of each operation. `err` is
+     * NK_CONFLICT if any operation failed. The array is valid until the next call to a state
+     * machine that uses the same arena. */
+    const struct kv_op_result *ops;
+    size_t op_count;
 };
 
 /* Applies the committed log entry at `version` and commits it to the tree. No-op entries must be
@@ -201,6 +257,11 @@ struct kv_digest kv_digest(const struct kv *kv);
 
 /* Returns the number of records in the tree that belong to sessions rather than to user keys. */
 uint64_t kv_session_record_count(const struct kv *kv);
+
+/* Returns the log time at which the oldest session expires, if the shard has at least `count_max`
+ * sessions and therefore evicts sessions early. Otherwise, returns 0. The result is also 0 from
+ * kv_open until the next session is created. */
+uint64_t kv_oldest_session_expiry_ms(const struct kv *kv, uint64_t count_max);
 
 struct kv_value {
     struct lsm_sequence version;
@@ -275,7 +336,7 @@ struct kv_exported {
     uint64_t ttl_ms;
     bool session;
 
-    /* For a session, the hash of the key that the session's command modified. The hash determines
+    /* For a session, the hash of the routing key of the session's command. The hash determines
      * the shard to which the session belongs (see nk_jump_hash). */
     uint64_t key_hash;
 };

@@ -79,9 +79,11 @@ static void check_command(struct kv *kv, const struct kv_command *command, struc
         }
         check_queue(kv, &command->stamp, out_keys);
     }
-    if (kv_depends_on_record(command)) {
-        kv_key_make(&key, KV_SPACE_USER, command->key);
-        (void)check_record(kv, &key, &entry, out_keys);
+    for (size_t i = 0; i < command->op_count; i++) {
+        if (kv_depends_on_record(&command->ops[i])) {
+            kv_key_make(&key, KV_SPACE_USER, command->ops[i].key);
+            (void)check_record(kv, &key, &entry, out_keys);
+        }
     }
 }
 

@@ -15,6 +15,7 @@
 
 #include "change.h"
 #include "expire.h"
+#include "outcome.h"
 #include "session.h"
 
 typedef Norikv__Internal__V1__RestoreCommand restore_command;
@@ -94,8 +95,7 @@ static enum nk_err import_records(struct kv *kv, struct lsm_sequence version,
     for (size_t i = 0; i < command->n_records; i++) {
         const restored_record *record = command->records[i];
         uint64_t key_hash;
-        bool valid =
-            !record->session || kv_session_check_outcome(bytes_of(record->value), &key_hash);
+        bool valid = !record->session || kv_outcome_check(bytes_of(record->value), &key_hash);
         if (missing[i] && valid && (record->ttl_ms == 0 || record->ttl_ms > elapsed_ms)) {
             write_record(kv, version, record, record->ttl_ms > 0 ? record->ttl_ms - elapsed_ms : 0);
             result->written += !record->session;
@@ -257,8 +257,7 @@ static enum nk_err next_session(struct kv_export *export, uint64_t time_ms, stru
     enum nk_err err =
         lsm_snapshot_get(export->snapshot, kv_key_bytes(&key), LSM_DISK, &entry, &export->outcome);
     out->value = nk_buf_bytes(&export->outcome);
-    if (err == NK_NOT_FOUND ||
-        (err == NK_OK && !kv_session_check_outcome(out->value, &out->key_hash))) {
+    if (err == NK_NOT_FOUND || (err == NK_OK && !kv_outcome_check(out->value, &out->key_hash))) {
         return NK_CORRUPT;
     }
     return err;

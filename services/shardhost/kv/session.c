@@ -15,14 +15,10 @@
 
 #include "common/base/assert.h"
 #include "common/base/codec.h"
-#include "common/base/hash.h"
 
 #include "expire.h"
+#include "outcome.h"
 
-#define SESSION_VERSION       2
-#define SESSION_BYTES         ((size_t)76)
-#define SESSION_TOMBSTONED    0x01
-#define FINGERPRINT_BYTES     ((size_t)16)
 #define QUEUE_ENTRY_VERSION   1
 #define QUEUE_ENTRY_KEY_START ((size_t)9)
 
@@ -31,11 +27,6 @@ static void evict_sessions(struct kv *kv, struct lsm_sequence version,
                            const struct kv_eviction *eviction);
 static void write_queue_entry(struct kv *kv, struct lsm_sequence version,
                               struct nk_bytes idempotency_key, uint64_t expire_at_ms);
-static void outcome_encode(const struct kv_command *command, const struct kv_result *result,
-                           uint8_t out[static SESSION_BYTES]);
-static enum nk_err outcome_decode(struct nk_bytes record, struct kv_result *out_result);
-static void compute_fingerprint(const struct kv_command *command,
-                                uint8_t out[static FINGERPRINT_BYTES]);
 
 bool kv_session_wanted(const struct kv_command *command)
 {
@@ -56,18 +47,7 @@ enum nk_err kv_session_find(struct kv *kv, const struct kv_command *command,
         entry.sequence.index <= kv->sessions_after_index) {
         return NK_NOT_FOUND;
     }
-    struct kv_result result;
-    err = outcome_decode(nk_buf_bytes(&kv->scratch), &result);
-    if (err != NK_OK) {
-        return err;
-    }
-    uint8_t fingerprint[FINGERPRINT_BYTES];
-    compute_fingerprint(command, fingerprint);
-    if (memcmp(fingerprint, kv->scratch.data + 4, sizeof fingerprint) != 0) {
-        return NK_INVALID;
-    }
-    *out_result = result;
-    return NK_OK;
+    return kv_outcome_decode(nk_buf_bytes(&kv->scratch), command, out_result);
 }
 
 void kv_session_store(struct kv *kv, struct lsm_sequence version, const struct kv_command *command,
@@ -76,9 +56,9 @@ void kv_session_store(struct kv *kv, struct lsm_sequence version, const struct k
     NK_ASSERT(command->stamp.session_count_max > 0);
     NK_ASSERT(!result->replayed);
     evict_sessions(kv, version, eviction);
-    uint8_t outcome[SESSION_BYTES];
-    outcome_encode(command, result, outcome);
-    kv_session_add(kv, version, command->idempotency_key, nk_bytes_of(outcome, sizeof outcome),
+    nk_buf_clear(&kv->scratch);
+    kv_outcome_encode(command, result, &kv->scratch);
+    kv_session_add(kv, version, command->idempotency_key, nk_buf_bytes(&kv->scratch),
                    kv_expire_at(kv->time.log_ms, command->stamp.session_ttl_ms));
 }
 
@@ -209,78 +189,9 @@ static void evict_sessions(struct kv *kv, struct lsm_sequence version,
     queue->head = eviction->entries[eviction->count];
 }
 
-/* ---- Result encoding ---- */
-
-static void put_version(uint8_t *out, struct lsm_sequence version)
+uint64_t kv_oldest_session_expiry_ms(const struct kv *kv, uint64_t count_max)
 {
-    nk_put_u64(out, version.term);
-    nk_put_u64(out + 8, version.index);
-}
-
-static struct lsm_sequence get_version(const uint8_t *in)
-{
-    struct lsm_sequence version = {nk_get_u64(in), nk_get_u64(in + 8)};
-    return version;
-}
-
-static void outcome_encode(const struct kv_command *command, const struct kv_result *result,
-                           uint8_t out[static SESSION_BYTES])
-{
-    out[0] = SESSION_VERSION;
-    out[1] = result->tombstoned ? SESSION_TOMBSTONED : 0;
-    nk_put_u16(out + 2, (uint16_t)result->err);
-    compute_fingerprint(command, out + 4);
-    put_version(out + 20, result->version);
-    put_version(out + 36, result->found);
-    put_version(out + 52, result->expected);
-    nk_put_u64(out + 68, nk_xxh64(command->key, 0));
-}
-
-static enum nk_err outcome_decode(struct nk_bytes record, struct kv_result *out_result)
-{
-    if (record.size > 0 && record.data[0] > SESSION_VERSION) {
-        return NK_FORMAT_TOO_NEW;
-    }
-    bool complete = record.size == SESSION_BYTES && record.data[0] == SESSION_VERSION;
-    if (!complete || (record.data[1] & ~SESSION_TOMBSTONED) != 0) {
-        return NK_CORRUPT;
-    }
-    enum nk_err err = (enum nk_err)nk_get_u16(record.data + 2);
-    if (err != NK_OK && err != NK_CONFLICT && err != NK_EXISTS) {
-        return NK_CORRUPT;
-    }
-    struct kv_result result = {.err = err, .replayed = true};
-    result.tombstoned = (record.data[1] & SESSION_TOMBSTONED) != 0;
-    result.version = get_version(record.data + 20);
-    result.found = get_version(record.data + 36);
-    result.expected = get_version(record.data + 52);
-    *out_result = result;
-    return NK_OK;
-}
-
-bool kv_session_check_outcome(struct nk_bytes record, uint64_t *out_key_hash)
-{
-    struct kv_result result;
-    *out_key_hash = record.size == SESSION_BYTES ? nk_get_u64(record.data + 68) : 0;
-    return outcome_decode(record, &result) == NK_OK;
-}
-
-/* Computes the fingerprint of a request. It hashes the decoded fields rather than the bytes,
- * because a client may encode the same request with a different field order. */
-static void compute_fingerprint(const struct kv_command *command,
-                                uint8_t out[static FINGERPRINT_BYTES])
-{
-    for (uint64_t seed = 0; seed < FINGERPRINT_BYTES / 8; seed++) {
-        uint8_t fields[58];
-        fields[0] = (uint8_t)command->op;
-        fields[1] = command->has_if_match;
-        nk_put_u64(fields + 2, command->if_match.term);
-        nk_put_u64(fields + 10, command->if_match.index);
-        nk_put_u64(fields + 18, command->ttl_ms);
-        nk_put_u64(fields + 26, command->key.size);
-        nk_put_u64(fields + 34, nk_xxh64(command->key, seed));
-        nk_put_u64(fields + 42, command->value.size);
-        nk_put_u64(fields + 50, nk_xxh64(command->value, seed));
-        nk_put_u64(out + 8 * seed, nk_xxh64(nk_bytes_of(fields, sizeof fields), seed));
-    }
+    const struct kv_queue *queue = &kv->queue;
+    bool is_full = queue->next - queue->first >= count_max;
+    return is_full && queue->head.known ? queue->head.expire_at_ms : 0;
 }

@@ -44,10 +44,6 @@ void kv_session_queue_key(struct kv_key *key, uint64_t position);
 NK_MUST_CHECK enum nk_err kv_session_decode_queue(struct nk_bytes record,
                                                   struct kv_queue_entry *out_entry);
 
-/* Validates a session's result record and extracts the hash of its key. Returns false if the record
- * is malformed. */
-bool kv_session_check_outcome(struct nk_bytes record, uint64_t *out_key_hash);
-
 /* Writes the records of a new session without evicting any others. Does not access the disk. */
 void kv_session_add(struct kv *kv, struct lsm_sequence version, struct nk_bytes idempotency_key,
                     struct nk_bytes outcome, uint64_t expire_at_ms);

@@ -55,7 +55,7 @@ struct kv {
     /* The shared arena that holds the decoded request during apply. */
     struct nk_arena *arena;
 
-    /* A buffer for the session record that is being read. */
+    /* A buffer for the record that is being read or encoded. */
     struct nk_buf scratch;
 
     /* During kv_apply, receives the keys of the records that are not in memory. */

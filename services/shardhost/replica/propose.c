@@ -70,6 +70,7 @@ struct kv_stamp replica_stamp(const struct replica *replica)
         .time = {log_ms, wall_ms},
         .session_ttl_ms = settings.idempotency_ttl_ms,
         .session_count_max = (uint32_t)settings.idempotency_max_per_shard,
+        .hash_tags = membership_hash_tags(host),
     };
 }
 

@@ -33,7 +33,8 @@ static const uint8_t golden_1[] = {
 
 Test(kv_command, encoding_matches_format)
 {
-    static const struct kv_stamp stamp = {{1000, 2000}, 500, 100};
+    static const struct kv_stamp stamp = {
+        .time = {1000, 2000}, .session_ttl_ms = 500, .session_count_max = 100};
     static const uint8_t request[] = {0x0a, 1, 'a', 0x12, 1, '1'};
     struct nk_buf out = {0};
     kv_command_encode(KV_OP_PUT, &stamp, nk_bytes_of(request, sizeof request), &out);
@@ -43,7 +44,8 @@ Test(kv_command, encoding_matches_format)
 
 Test(kv_command, encoding_appends)
 {
-    static const struct kv_stamp stamp = {{1, 2}, 3, 4};
+    static const struct kv_stamp stamp = {
+        .time = {1, 2}, .session_ttl_ms = 3, .session_count_max = 4};
     struct nk_buf out = {0};
     nk_buf_append_u8(&out, 'x');
     kv_command_encode(KV_OP_CLOCK, &stamp, nk_bytes_of(NULL, 0), &out);
@@ -133,7 +135,8 @@ Test(kv_command, unknown_fields_use_bounded_memory)
 
 Test(kv_command, aborts_on_clock_command_with_request, .signal = SIGABRT)
 {
-    static const struct kv_stamp stamp = {{1, 2}, 3, 4};
+    static const struct kv_stamp stamp = {
+        .time = {1, 2}, .session_ttl_ms = 3, .session_count_max = 4};
     struct nk_buf out = {0};
     kv_command_encode(KV_OP_CLOCK, &stamp, nk_bytes_of_string("x"), &out);
 }

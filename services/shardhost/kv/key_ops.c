@@ -1,0 +1,201 @@
+/* A put, a delete and an increment are executed as transactions of one operation. Execution has two
+ * phases. The first phase reads the keys and decides the result of every operation without writing
+ * anything, so it can be repeated after a record has been fetched from disk. The second phase
+ * writes the keys and cannot fail. */
+
+#include "key_ops.h"
+
+#include <inttypes.h>
+#include <stdio.h>
+
+#include "common/base/text.h"
+
+#include "change.h"
+#include "expire.h"
+
+/* The length of "-9223372036854775808". */
+#define COUNTER_BYTES_MAX ((size_t)20)
+
+/* Parses an optional minus sign and decimal digits. Returns false for any other text, and for a
+ * number outside the range of int64_t. */
+static bool parse_counter(struct nk_bytes text, int64_t *out_counter)
+{
+    if (text.size == 0 || text.size > COUNTER_BYTES_MAX) {
+        return false;
+    }
+    size_t sign_bytes = text.data[0] == '-' ? 1 : 0;
+    uint64_t magnitude;
+    if (!nk_text_parse_u64(nk_bytes_of(text.data + sign_bytes, text.size - sign_bytes),
+                           &magnitude)) {
+        return false;
+    }
+    return sign_bytes > 0 ? !__builtin_sub_overflow(0, magnitude, out_counter)
+                          : !__builtin_add_overflow(0, magnitude, out_counter);
+}
+
+/* A key is live exactly if it has a version, because log indexes start at 1. */
+static bool was_live(const struct kv_op_result *result)
+{
+    return result->found.index != 0;
+}
+
+static enum kv_op_status check_precondition(const struct kv_key_op *op,
+                                            const struct kv_op_result *result)
+{
+    if (!op->has_if_match) {
+        return op->type == KV_KEY_CHECK && !was_live(result) ? KV_STATUS_MISSING : KV_STATUS_OK;
+    }
+    if (op->if_match.term == result->found.term && op->if_match.index == result->found.index) {
+        return KV_STATUS_OK;
+    }
+    bool must_not_exist = op->if_match.term == 0 && op->if_match.index == 0;
+    return must_not_exist ? KV_STATUS_EXISTS : KV_STATUS_MISMATCH;
+}
+
+/* Computes the value and the lifetime of a counter after an increment. If the key is live, `entry`
+ * and `value` describe its record. */
+static enum kv_op_status add_to_counter(const struct kv *kv, const struct kv_key_op *op,
+                                        const struct lsm_entry *entry, struct nk_bytes value,
+                                        struct kv_op_result *result)
+{
+    if (!was_live(result)) {
+        result->counter = op->delta;
+        result->ttl_ms = op->ttl_ms;
+        return KV_STATUS_OK;
+    }
+    int64_t counter;
+    if (!parse_counter(value, &counter)) {
+        return KV_STATUS_NOT_INTEGER;
+    }
+    if (__builtin_add_overflow(counter, op->delta, &result->counter)) {
+        return KV_STATUS_OVERFLOW;
+    }
+    result->ttl_ms = entry->expire_at_ms != 0 ? entry->expire_at_ms - kv->time.log_ms : 0;
+    return KV_STATUS_OK;
+}
+
+/* Reads the key of an operation and decides the operation's result. */
+static enum nk_err evaluate_op(struct kv *kv, const struct kv_key_op *op,
+                               struct kv_op_result *result)
+{
+    struct kv_key key;
+    struct lsm_entry entry = {0};
+    bool is_increment = op->type == KV_KEY_INCREMENT;
+    kv_key_make(&key, KV_SPACE_USER, op->key);
+    enum nk_err err = kv_read(kv, &key, &entry, is_increment ? &kv->scratch : NULL);
+    if (err != NK_OK && err != NK_NOT_FOUND) {
+        return err;
+    }
+    if (err == NK_OK && kv_entry_is_live(&entry, kv->time.log_ms)) {
+        result->found = entry.sequence;
+    }
+    result->status = is_increment
+                         ? add_to_counter(kv, op, &entry, nk_buf_bytes(&kv->scratch), result)
+                         : check_precondition(op, result);
+    return NK_OK;
+}
+
+/* Evaluates the operations for which kv_depends_on_record returns `dependent`. Continues after
+ * NK_WOULD_BLOCK so that a single fetch can load all required blocks. */
+static enum nk_err evaluate_ops(struct kv *kv, const struct kv_command *command, bool dependent)
+{
+    enum nk_err outcome = NK_OK;
+    for (size_t i = 0; i < command->op_count; i++) {
+        if (kv_depends_on_record(&command->ops[i]) != dependent) {
+            continue;
+        }
+        enum nk_err err = evaluate_op(kv, &command->ops[i], &command->results[i]);
+        if (err == NK_WOULD_BLOCK) {
+            outcome = err;
+        } else if (err != NK_OK) {
+            return err;
+        }
+    }
+    return outcome;
+}
+
+static void write_counter(struct kv *kv, struct lsm_sequence version, struct nk_bytes key,
+                          const struct kv_op_result *result)
+{
+    char digits[COUNTER_BYTES_MAX + 1];
+    (void)snprintf(digits, sizeof digits, "%" PRId64, result->counter);
+    if (was_live(result)) {
+        uint64_t expire_at_ms = result->ttl_ms != 0 ? kv->time.log_ms + result->ttl_ms : 0;
+        kv_update_key(kv, version, key, nk_bytes_of_string(digits), expire_at_ms);
+    } else {
+        kv_put_key(kv, version, key, nk_bytes_of_string(digits), result->ttl_ms);
+    }
+}
+
+static void write_op(struct kv *kv, struct lsm_sequence version, const struct kv_key_op *op,
+                     struct kv_op_result *result)
+{
+    switch (op->type) {
+    case KV_KEY_PUT:
+        kv_put_key(kv, version, op->key, op->value, op->ttl_ms);
+        break;
+    case KV_KEY_DELETE:
+        result->tombstoned = was_live(result);
+        if (result->tombstoned) {
+            kv_delete_key(kv, version, op->key);
+        }
+        break;
+    case KV_KEY_INCREMENT:
+        write_counter(kv, version, op->key, result);
+        break;
+    case KV_KEY_CHECK:
+        break;
+    }
+
+    /* A stored outcome omits the previous version of a key, and a retry must get the same
+     * result. */
+    result->found = (struct lsm_sequence){0, 0};
+}
+
+/* Reports a failed command. A put or a delete uses the fields of *result itself. */
+static void report_failure(const struct kv_command *command, struct kv_result *result)
+{
+    *result = (struct kv_result){.err = NK_CONFLICT};
+    for (size_t i = 0; i < command->op_count; i++) {
+        command->results[i].counter = 0;
+        command->results[i].ttl_ms = 0;
+    }
+    if (!kv_has_op_results(command)) {
+        const struct kv_op_result *only = &command->results[0];
+        result->err = only->status == KV_STATUS_EXISTS ? NK_EXISTS : NK_CONFLICT;
+        result->found = only->found;
+        result->expected = only->expected;
+    }
+}
+
+enum nk_err kv_key_ops_execute(struct kv *kv, struct lsm_sequence version,
+                               const struct kv_command *command, struct kv_result *result)
+{
+    enum nk_err err = evaluate_ops(kv, command, true);
+    if (err != NK_OK) {
+        return err;
+    }
+    bool failed = false;
+    for (size_t i = 0; i < command->op_count; i++) {
+        failed |= command->results[i].status != KV_STATUS_OK;
+    }
+    if (failed) {
+        /* The keys of unconditional puts are read only now, to report their versions. */
+        err = evaluate_ops(kv, command, false);
+        if (err != NK_OK) {
+            return err;
+        }
+        report_failure(command, result);
+    } else {
+        for (size_t i = 0; i < command->op_count; i++) {
+            write_op(kv, version, &command->ops[i], &command->results[i]);
+        }
+    }
+    if (kv_has_op_results(command)) {
+        result->ops = command->results;
+        result->op_count = command->op_count;
+    } else {
+        result->tombstoned = command->results[0].tombstoned;
+    }
+    return NK_OK;
+}
