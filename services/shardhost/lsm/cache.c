@@ -3,8 +3,8 @@
  * A new data block enters the small queue, which has a tenth of the capacity. If the block reaches
  * the end of that queue without being accessed again, it is evicted and its key is recorded in the
  * ghost table. A block that was accessed again, or that is reinserted while its ghost entry exists,
- * enters the main queue, where each access defers its eviction by one pass. A scan therefore passes
- * through the small queue without displacing the main queue.
+ * enters the main queue, where each access defers its eviction by one pass. The accesses of iterators are not
+ * recorded, so a scan passes through the small queue without displacing the main queue.
  *
  * Each shard is protected by a latch, an atomic flag that is held for a few dozen instructions. A
  * thread spins on the latch a bounded number of times and then bypasses the cache, so it never
@@ -240,7 +240,8 @@ uint64_t lsm_cache_new_id(struct lsm_cache *cache)
     return atomic_fetch_add_explicit(&cache->id_next, 1, memory_order_relaxed);
 }
 
-struct lsm_cached *lsm_cache_find(struct lsm_cache *cache, uint64_t table, uint64_t offset)
+static struct lsm_cached *find_block(struct lsm_cache *cache, uint64_t table, uint64_t offset,
+                                     bool record_access)
 {
     uint64_t hash = hash_block_key(table, offset);
     struct cache_shard *shard = shard_of(cache, hash);
@@ -249,13 +250,23 @@ struct lsm_cached *lsm_cache_find(struct lsm_cache *cache, uint64_t table, uint6
         block = *find_slot(shard, hash, table, offset);
         if (block != NULL) {
             atomic_fetch_add_explicit(&block->references, 1, memory_order_relaxed);
-            if (block->uses < USES_MAX) {
+            if (record_access && block->uses < USES_MAX) {
                 block->uses++;
             }
         }
         unlatch(shard);
     }
     return block;
+}
+
+struct lsm_cached *lsm_cache_find(struct lsm_cache *cache, uint64_t table, uint64_t offset)
+{
+    return find_block(cache, table, offset, true);
+}
+
+struct lsm_cached *lsm_cache_peek(struct lsm_cache *cache, uint64_t table, uint64_t offset)
+{
+    return find_block(cache, table, offset, false);
 }
 
 void lsm_cache_insert(struct lsm_cache *cache, uint64_t table, uint64_t offset,
@@ -276,7 +287,9 @@ void lsm_cache_insert(struct lsm_cache *cache, uint64_t table, uint64_t offset,
         (*block)->offset = offset;
         (*block)->bucket_next = *bucket_of(shard, hash);
         *bucket_of(shard, hash) = *block;
-        enqueue(shard, *block, class == LSM_CACHE_HIGH_PRIORITY || has_ghost(shard, hash));
+        enqueue(shard, *block,
+                class == LSM_CACHE_HIGH_PRIORITY ||
+                    (class == LSM_CACHE_LOW_PRIORITY && has_ghost(shard, hash)));
         (*block)->uses = class == LSM_CACHE_HIGH_PRIORITY ? 1 : 0;
         shard->count++;
         atomic_fetch_add_explicit(&(*block)->references, 1, memory_order_relaxed);

@@ -32,6 +32,9 @@ enum lsm_cache_class {
     LSM_CACHE_LOW_PRIORITY,
     /* Used for index and filter blocks, because every read of a table accesses them. */
     LSM_CACHE_HIGH_PRIORITY,
+    /* For data blocks that an iterator reads. The pages of a scan read the same block several times
+     * in quick succession, which must not make the block look popular. */
+    LSM_CACHE_TRANSIENT,
 };
 
 struct lsm_cache;
@@ -46,6 +49,9 @@ uint64_t lsm_cache_new_id(struct lsm_cache *cache);
 
 /* Returns a reference to the block of `table` at `offset`, or NULL if it is not cached. */
 struct lsm_cached *lsm_cache_find(struct lsm_cache *cache, uint64_t table, uint64_t offset);
+
+/* Looks up a block like lsm_cache_find, but does not record the access. */
+struct lsm_cached *lsm_cache_peek(struct lsm_cache *cache, uint64_t table, uint64_t offset);
 
 /* Allocates an uncached block with uninitialized data. The caller owns the only reference. */
 struct lsm_cached *lsm_cached_new(size_t size);

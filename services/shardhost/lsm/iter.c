@@ -127,6 +127,19 @@ void lsm_iter_seek_end(struct lsm_iter *iter)
     iter->position = POSITION_END;
 }
 
+size_t lsm_iter_memory_bytes(const struct lsm_iter *iter)
+{
+    size_t bytes = sizeof *iter + iter->merge.source_max * sizeof *iter->merge.sources +
+                   iter->start.capacity + iter->limit.capacity + iter->gap.capacity;
+    for (size_t i = 0; i < iter->merge.source_count; i++) {
+        const struct lsm_table_cursor *cursor = iter->merge.sources[i].cursor;
+        if (cursor != NULL) {
+            bytes += sizeof *cursor + (cursor->data != NULL ? cursor->data->size : 0);
+        }
+    }
+    return bytes;
+}
+
 /* ---- Stepping ---- */
 
 /* Copies the most recently returned key, because moving its source would invalidate it. */

@@ -396,6 +396,9 @@ void lsm_iter_seek(struct lsm_iter *iter, struct nk_bytes key);
 /* Positions the iterator after the last key. */
 void lsm_iter_seek_end(struct lsm_iter *iter);
 
+/* Returns an estimate of the memory that the iterator holds, including its current data blocks. */
+size_t lsm_iter_memory_bytes(const struct lsm_iter *iter);
+
 /* ---- Checkpoints ----
  *
  * A checkpoint pins the current tables of a database, so that they can be read as files while

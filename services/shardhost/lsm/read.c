@@ -101,10 +101,11 @@ void lsm_snapshot_release(struct lsm_snapshot **snapshot)
     NK_ASSERT((*snapshot)->db->snapshot_count > 0);
     struct lsm_db *db = (*snapshot)->db;
     db->snapshot_count--;
+    if ((*snapshot)->superversion != db->superversion) {
+        /* The snapshot may hold the last reference to an obsolete table. */
+        lsm_db_changed(db);
+    }
     lsm_superversion_release(&(*snapshot)->superversion);
-
-    /* The snapshot may have held the last reference to an obsolete table. */
-    lsm_db_changed(db);
     nk_free(*snapshot);
     *snapshot = NULL;
 }

@@ -331,7 +331,9 @@ enum nk_err lsm_table_block(struct lsm_table *table, struct lsm_handle handle,
                             struct lsm_cached **out_block)
 {
     struct lsm_cache *cache = table->io->cache;
-    struct lsm_cached *block = lsm_cache_find(cache, table->cache_id, handle.offset);
+    struct lsm_cached *block = class == LSM_CACHE_TRANSIENT
+                                   ? lsm_cache_peek(cache, table->cache_id, handle.offset)
+                                   : lsm_cache_find(cache, table->cache_id, handle.offset);
     if (block != NULL) {
         lookup->hits++;
         *out_block = block;

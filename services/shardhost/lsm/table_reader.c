@@ -242,8 +242,10 @@ static enum nk_err read_ahead(struct lsm_table_cursor *cursor, struct lsm_handle
 static enum nk_err load_data_block(struct lsm_table_cursor *cursor)
 {
     if (cursor->ahead == NULL) {
-        return load_block(cursor, cursor->at_index.value, LSM_CACHE_LOW_PRIORITY, &cursor->data,
-                          &cursor->at_data);
+        /* Only point lookups have a `lookup`. */
+        enum lsm_cache_class class =
+            cursor->lookup != NULL ? LSM_CACHE_LOW_PRIORITY : LSM_CACHE_TRANSIENT;
+        return load_block(cursor, cursor->at_index.value, class, &cursor->data, &cursor->at_data);
     }
     struct lsm_handle handle;
     const uint8_t *stored = NULL;
