@@ -18,6 +18,8 @@ enum nk_lane {
     NK_LANE_READ,
     /* Flushes, compactions and cleanup. */
     NK_LANE_BACKGROUND,
+    /* Long scans. They have the priority of background work, but do not wait behind it. */
+    NK_LANE_SCAN,
     NK_LANE_COUNT,
 };
 

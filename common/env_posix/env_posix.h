@@ -204,10 +204,10 @@ int env_posix_udp_fd(const struct env_posix_udp *udp);
 struct env_posix_worker;
 
 struct env_posix_worker_options {
-    /* Both thread counts must be positive. */
+    /* Both thread counts must be positive. The scan lane has as many threads as the read lane. */
     unsigned read_threads;
 
-    /* Background threads run with a nice value that is 10 higher than that of the process. */
+    /* Background and scan threads run with a nice value that is 10 higher than that of the process. */
     unsigned background_threads;
 };
 

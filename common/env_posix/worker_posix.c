@@ -73,7 +73,11 @@ struct env_posix_worker {
 };
 
 static const char *const lane_names[NK_LANE_COUNT] = {
-    [NK_LANE_LOG] = "log", [NK_LANE_READ] = "read", [NK_LANE_BACKGROUND] = "background"};
+    [NK_LANE_LOG] = "log",
+    [NK_LANE_READ] = "read",
+    [NK_LANE_BACKGROUND] = "background",
+    [NK_LANE_SCAN] = "scan",
+};
 
 static enum nk_err lane_start(struct lane *lane, const char *name, unsigned thread_count,
                               struct nk_text *reason);
@@ -101,6 +105,7 @@ enum nk_err env_posix_worker_open(const struct env_posix_worker_options *options
         [NK_LANE_LOG] = 1,
         [NK_LANE_READ] = options->read_threads,
         [NK_LANE_BACKGROUND] = options->background_threads,
+        [NK_LANE_SCAN] = options->read_threads,
     };
     for (size_t i = 0; i < NK_LANE_COUNT; i++) {
         lane_init(&worker->lanes[i], worker, thread_counts[i]);
@@ -320,7 +325,7 @@ struct thread_sched_attr {
 };
 
 /* Sets the scheduling parameters of the calling thread. Clients wait for reads and log writes, so
- * those lanes get short time slices. Background work can run for a long time, so it gets a low
+ * those lanes get short time slices. Background work and scans can run for a long time, so they get a low
  * priority and long slices. Since Linux 6.12, the waking thread with the shorter slice runs first,
  * and older kernels ignore the slice. If the call fails, the thread retains the defaults. */
 static void set_thread_scheduling(enum nk_lane lane)
@@ -334,7 +339,7 @@ static void set_thread_scheduling(enum nk_lane lane)
         return;
     }
     attr.slice_ns = SLICE_SHORT_NS;
-    if (lane == NK_LANE_BACKGROUND) {
+    if (lane == NK_LANE_BACKGROUND || lane == NK_LANE_SCAN) {
         attr.nice += BACKGROUND_NICE;
         attr.nice = attr.nice < NICE_MAX ? attr.nice : NICE_MAX;
         attr.slice_ns = SLICE_LONG_NS;

@@ -107,7 +107,7 @@ Test(env_posix_worker, runs_job_on_worker_and_done_on_loop)
     env_posix_worker_close(&fixture.posix);
 }
 
-Test(env_posix_worker, background_lane_has_lower_priority)
+Test(env_posix_worker, background_and_scan_lanes_have_lower_priority)
 {
     struct fixture fixture;
     fixture_open(&fixture);
@@ -116,7 +116,8 @@ Test(env_posix_worker, background_lane_has_lower_priority)
         struct task task = task_of(-1, NULL);
         cr_assert_eq(nk_worker_submit(&fixture.worker, lane, &task.job), NK_OK);
         fixture_wait(&fixture, 1);
-        int expected = lane != NK_LANE_BACKGROUND ? own : own < 9 ? own + 10 : 19;
+        bool is_urgent = lane == NK_LANE_LOG || lane == NK_LANE_READ;
+        int expected = is_urgent ? own : own < 9 ? own + 10 : 19;
         cr_expect_eq(task.ran_nice, expected, "lane %d: %d", (int)lane, task.ran_nice);
     }
     env_posix_worker_close(&fixture.posix);
