@@ -3,7 +3,7 @@ find_program(PROTOC_C protoc-c REQUIRED)
 set(proto_files
   norikv/v1/kv.proto norikv/v1/meta.proto norikv/v1/admin.proto
   norikv/internal/v1/shard.proto norikv/internal/v1/gossip.proto norikv/internal/v1/peer.proto
-  norikv/internal/v1/backup.proto norikv/internal/v1/registry.proto
+  norikv/internal/v1/backup.proto norikv/internal/v1/registry.proto norikv/internal/v1/scan.proto
   norikv/internal/v1/membership.proto norikv/internal/v1/watch.proto)
 set(generated)
 foreach(file ${proto_files})

@@ -21,6 +21,16 @@
 #define NK_BATCH_OPS_MAX              ((size_t)1000)
 #define NK_TXN_OPS_MAX                ((size_t)128)
 
+/* The default and the maximum number of items in a page of a Scan. A page also ends with the item
+ * at which it reaches NK_SCAN_PAGE_BYTES. */
+#define NK_SCAN_ITEMS_DEFAULT         ((size_t)1000)
+#define NK_SCAN_ITEMS_MAX             ((size_t)10000)
+#define NK_SCAN_PAGE_BYTES            ((size_t)(1 * NK_MIB))
+
+/* The number of scans in progress on a gateway, and the memory for their unmerged responses. */
+#define NK_GATEWAY_SCANS_MAX          ((size_t)1024)
+#define NK_GATEWAY_SCAN_BYTES_MAX     ((size_t)(128 * NK_MIB))
+
 #define NK_USER_NAME_BYTES_MAX        NK_NODE_ID_BYTES_MAX
 
 #define NK_SHARDS_MAX                 ((uint32_t)65536)

@@ -1,10 +1,11 @@
 nk_library(gateway LAYER 5
   SOURCES gateway.c metrics.c
     api/admin_proxy.c api/batch.c api/cluster_watch.c api/ok_to_stop.c
+    api/scan_merge.c api/scans.c
     health/cluster_health.c health/evidence.c health/health_events.c health/monitor.c
     routing/dispatcher.c routing/inflight.c routing/retry.c routing/router.c
     auth/authorizer.c auth/users.c auth/wait_queue.c
-    request/range.c request/token.c
+    request/range.c request/scan_query.c request/token.c
     request/operations.c request/status.c request/wire.c
     request/op_list.c request/validation.c
   DEPS nk_secret nk_cluster nk_service nk_proto nk_config nk_observe nk_env nk_base)

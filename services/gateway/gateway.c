@@ -16,6 +16,7 @@
 #include "proto/frame.h"
 #include "services/gateway/api/admin_proxy.h"
 #include "services/gateway/api/batch.h"
+#include "services/gateway/api/scans.h"
 #include "services/gateway/auth/wait_queue.h"
 #include "services/gateway/health/monitor.h"
 #include "services/gateway/metrics.h"
@@ -88,6 +89,7 @@ struct gateway {
     /* The generation of the router that was last passed to the health monitor. */
     uint64_t reported_generation;
     struct gateway_dispatcher *dispatcher;
+    struct gateway_scans *scans;
     struct gateway_batches *batches;
 
     /* The RPC client that the admin proxy and the authorizer share. */
@@ -312,6 +314,14 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .ctx = gateway,
     };
     gateway_dispatcher_open(&options, &gateway->dispatcher);
+    struct gateway_scans_options scans = {
+        .dispatcher = gateway->dispatcher,
+        .authorizer = gateway->authorizer,
+        .total_shards = config->cluster.total_shards,
+        .completed = handle_request_completed,
+        .ctx = gateway,
+    };
+    gateway_scans_open(&scans, &gateway->scans);
     struct gateway_batches_options batch_options = {
         .dispatcher = gateway->dispatcher,
         .authorizer = gateway->authorizer,
@@ -408,7 +418,9 @@ static uint64_t gateway_tick(void *role)
     } else if (!stopping && !gateway->probe_running && now >= gateway->probe_due_us) {
         start_probe(gateway);
     }
+    gateway_scans_tick(gateway->scans, now);
     next_us = nk_min_u64(next_us, gateway_dispatcher_tick(gateway->dispatcher, now));
+    next_us = nk_min_u64(next_us, gateway_scans_next_us(gateway->scans));
     const struct gateway_router *router = gateway_dispatcher_router(gateway->dispatcher);
     const struct nk_rpc_stats *rpc_stats =
         nk_rpc_stats(gateway_dispatcher_rpc(gateway->dispatcher));
@@ -490,6 +502,7 @@ void gateway_abort(struct gateway *gateway)
     while (!gateway_stopped(gateway)) {
         drain_request_queues(gateway);
         drain_watch_queues(gateway);
+        gateway_scans_tick(gateway->scans, now_us(gateway));
         nk_calls_cancel_all(gateway->calls);
         ok_to_stop_abort_all(gateway->ok_to_stop);
     }
@@ -499,6 +512,7 @@ static void gateway_deinit(void **role)
 {
     struct gateway *gateway = *role;
     gateway_abort(gateway);
+    gateway_scans_close(&gateway->scans);
     gateway_dispatcher_close(&gateway->dispatcher);
     gateway_batches_close(&gateway->batches);
     ok_to_stop_close(&gateway->ok_to_stop);
@@ -629,6 +643,9 @@ static void accept_request(struct gateway *gateway, struct gateway_request *requ
     case GATEWAY_HANDLER_OK_TO_STOP:
         ok_to_stop_accept(gateway->ok_to_stop, request, now);
         break;
+    case GATEWAY_HANDLER_SCAN:
+        gateway_scans_accept(gateway->scans, request, now);
+        break;
     case GATEWAY_HANDLER_AUTHORIZER:
         complete_with_authorization(gateway, request);
         break;
@@ -650,6 +667,9 @@ static void cancel_request(struct gateway *gateway, struct gateway_request *requ
         break;
     case GATEWAY_HANDLER_OK_TO_STOP:
         ok_to_stop_cancel(gateway->ok_to_stop, request);
+        break;
+    case GATEWAY_HANDLER_SCAN:
+        gateway_scans_cancel(request);
         break;
     case GATEWAY_HANDLER_AUTHORIZER:
         break;
@@ -676,7 +696,8 @@ static void delay_request(struct gateway *gateway, struct gateway_request *reque
     /* Time spent in the queue counts toward the default timeout of a shard request. Other handlers
      * have their own timeouts. */
     enum gateway_handler handler = gateway_operation_of(request->op)->handler;
-    if (handler == GATEWAY_HANDLER_DISPATCHER || handler == GATEWAY_HANDLER_BATCH) {
+    if (handler == GATEWAY_HANDLER_DISPATCHER || handler == GATEWAY_HANDLER_BATCH ||
+        handler == GATEWAY_HANDLER_SCAN) {
         request->deadline_us = deadline_us;
     }
     if (wait_queue_add(gateway->waiting_requests, &request->waiter, request->message.size,

@@ -39,6 +39,7 @@
 #include "services/shardhost/maintenance/compaction.h"
 #include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/api/watch_poll.h"
+#include "services/shardhost/api/scan.h"
 #include "services/shardhost/api/write.h"
 #include "services/shardhost/replica/change_history.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
@@ -155,6 +156,7 @@ static uint64_t advance_replicas(struct host *host)
         apply_run(host);
         next_us = registry_leader_tick(host);
         dispatch_resume(host);
+        scan_resume(host);
         (void)write_resume(host);
         group_commit_begin(host->group_commit);
 
@@ -326,6 +328,7 @@ static const struct module modules[] = {
     {.open = replica_id_writer_open, .close = replica_id_writer_close},
     {.open = apply_open, .deadline = apply_next_us, .close = apply_close},
     {.open = registry_leader_open, .close = registry_leader_close},
+    {.open = scan_open, .deadline = scan_next_us, .close = scan_close},
     {.open = write_open, .deadline = write_next_us, .close = write_close},
     {.tick = advance_replicas},
 

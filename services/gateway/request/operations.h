@@ -50,6 +50,9 @@ enum gateway_handler {
     /* api/ok_to_stop.h computes the response in the gateway. */
     GATEWAY_HANDLER_OK_TO_STOP,
 
+    /* api/scans.h reads several shards and merges their keys. */
+    GATEWAY_HANDLER_SCAN,
+
     /* auth/authorizer.h checks the permission, and the response is empty. */
     GATEWAY_HANDLER_AUTHORIZER,
 };
@@ -152,6 +155,11 @@ struct gateway_operation {
     \
     /* A check occurs only inside a Txn, and is never submitted as a request. */ \
     ROW(CHECK, READ, IDEMPOTENT, DISPATCHER, .fields = {.key = 1, .if_match = 2}) \
+    \
+    /* A scan reads the shards of each shardhost with one internal SCAN_SHARDS request. */ \
+    ROW(SCAN, READ, IDEMPOTENT, SCAN, GATEWAY_METHOD(Kv, Scan), \
+        .since_version = NK_DATA_API_SINCE_VERSION, .metric_label = "scan", .found_field = 1) \
+    ROW(SCAN_SHARDS, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(SCAN)) \
     \
     /* Only the gateway itself submits the probe of shard 0, so the probe skips authorization. */ \
     ROW(PROBE, VIEW, IDEMPOTENT, DISPATCHER, \

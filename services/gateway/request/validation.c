@@ -24,7 +24,6 @@ static bool read_request(enum gateway_op op, struct nk_bytes message,
                          struct request_fields *out_request);
 static bool is_version(struct nk_bytes message);
 static enum nk_err check_size(const char *name, size_t size, size_t limit, struct nk_text *text);
-static bool read_consistency(struct nk_bytes name, bool *out_any_replica);
 
 enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes message,
                                        const struct gateway_limits *limits,
@@ -58,18 +57,9 @@ enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes messa
         nk_text_add(text, "idempotency_key must be UTF-8 without NUL");
         return NK_INVALID;
     }
-    if (!read_consistency(request.consistency, &out_checked->any_replica)) {
-        nk_text_add(text, "consistency \"");
-        nk_text_add_escaped(
-            text, nk_bytes_of(request.consistency.data, nk_min_size(request.consistency.size, 32)));
-        nk_text_add(text,
-                    "\" is not one of lease, linearizable, strong, bounded_staleness, stale_ok, "
-                    "eventual");
-        return NK_INVALID;
-    }
     out_checked->key = request.key;
     out_checked->idempotency_key = request.idempotency_key;
-    return NK_OK;
+    return gateway_validate_consistency(request.consistency, &out_checked->any_replica, text);
 }
 
 enum nk_err gateway_validate_transfer(struct nk_bytes message, uint32_t total_shards,
@@ -203,8 +193,8 @@ static enum nk_err check_size(const char *name, size_t size, size_t limit, struc
     return NK_TOO_LARGE;
 }
 
-/* Parses a consistency level. Returns false if the name is unknown. */
-static bool read_consistency(struct nk_bytes name, bool *out_any_replica)
+enum nk_err gateway_validate_consistency(struct nk_bytes name, bool *out_any_replica,
+                                         struct nk_text *text)
 {
     static const struct {
         const char *name;
@@ -215,8 +205,12 @@ static bool read_consistency(struct nk_bytes name, bool *out_any_replica)
     for (size_t i = 0; i < NK_COUNT_OF(levels); i++) {
         if (nk_bytes_equal(name, nk_bytes_of_string(levels[i].name))) {
             *out_any_replica = levels[i].any_replica;
-            return true;
+            return NK_OK;
         }
     }
-    return false;
+    nk_text_add(text, "consistency \"");
+    nk_text_add_escaped(text, nk_bytes_of(name.data, nk_min_size(name.size, 32)));
+    nk_text_add(text, "\" is not one of lease, linearizable, strong, bounded_staleness, stale_ok, "
+                      "eventual");
+    return NK_INVALID;
 }

@@ -34,6 +34,11 @@ enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes messa
                                        struct gateway_validated_request *out_checked,
                                        struct nk_text *text);
 
+/* Validates the name of a consistency level, and determines whether a follower may serve the read.
+ * Errors are reported as in gateway_validate_key_value. */
+NK_MUST_CHECK enum nk_err gateway_validate_consistency(struct nk_bytes name, bool *out_any_replica,
+                                                       struct nk_text *text);
+
 /* Validates a TransferShard request and returns its shard. The message is decoded in `arena`.
  * Errors are reported as in gateway_validate_key_value. */
 NK_MUST_CHECK

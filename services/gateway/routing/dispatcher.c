@@ -304,8 +304,7 @@ bool gateway_dispatcher_receive(struct gateway_dispatcher *dispatcher, nk_peer f
     return decoded;
 }
 
-/* Returns the timeout of a request whose client has set no deadline. */
-static uint64_t default_timeout_us(const struct gateway_dispatcher *dispatcher)
+uint64_t gateway_dispatcher_default_timeout_us(const struct gateway_dispatcher *dispatcher)
 {
     uint64_t round_trip_us =
         nk_max_u64(nk_rpc_stats(dispatcher->rpc)->remote_round_trip_us, NK_LAN_ROUND_TRIP_US);
@@ -493,7 +492,7 @@ static enum nk_err add_entry(struct gateway_dispatcher *dispatcher, struct gatew
     }
     uint64_t deadline_us = request->deadline_us;
     if (deadline_us == UINT64_MAX) {
-        deadline_us = dispatcher->now_us + default_timeout_us(dispatcher);
+        deadline_us = dispatcher->now_us + gateway_dispatcher_default_timeout_us(dispatcher);
     }
     err = gateway_inflight_add(&dispatcher->inflight, request, deadline_us, out_entry);
     if (err != NK_OK) {

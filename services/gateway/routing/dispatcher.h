@@ -108,6 +108,9 @@ void gateway_dispatcher_submit(struct gateway_dispatcher *dispatcher,
 void gateway_dispatcher_cancel(struct gateway_dispatcher *dispatcher,
                                struct gateway_request *request);
 
+/* Returns the timeout of a request whose client has set no deadline. */
+uint64_t gateway_dispatcher_default_timeout_us(const struct gateway_dispatcher *dispatcher);
+
 /* Updates the routes and links after a change of the cluster state. */
 void gateway_dispatcher_update_cluster(struct gateway_dispatcher *dispatcher,
                                        const struct nk_cluster *cluster, uint64_t now_us);

@@ -10,6 +10,7 @@
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/shardhost/api/backup_ops.h"
 #include "services/shardhost/api/read.h"
+#include "services/shardhost/api/scan.h"
 #include "services/shardhost/replica/table_read.h"
 
 static bool parse_get(const struct request *get, struct nk_bytes *out_key,
@@ -20,6 +21,9 @@ static void complete_get(const struct request *get, enum nk_err err, const struc
 
 void get_serve(const struct request *get)
 {
+    if (get->caller.is_client) {
+        scan_record_get(get->replica->host);
+    }
     struct nk_bytes key;
     enum read_mode mode;
     if (!parse_get(get, &key, &mode)) {

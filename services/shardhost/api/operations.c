@@ -4,6 +4,7 @@
 #include "services/shardhost/api/get.h"
 #include "services/shardhost/api/health_report.h"
 #include "services/shardhost/api/remove_node.h"
+#include "services/shardhost/api/scan.h"
 #include "services/shardhost/api/leader_transfer.h"
 #include "services/shardhost/api/watch_poll.h"
 #include "services/shardhost/api/write.h"
@@ -52,6 +53,7 @@ static const struct operation operations[] = {
     [OP(PUT)] = {.serve_replica = write_serve, .from_client = true},
     [OP(GET)] = {.serve_replica = get_serve, .from_client = true},
     [OP(DELETE)] = {.serve_replica = write_serve, .from_client = true},
+    [OP(SCAN)] = {.serve_replica = scan_serve, .from_client = true},
     [OP(PROBE)] = {.serve_replica = get_serve},
     [OP(READ_POINT)] = {.serve_replica = get_serve},
     [OP(RESTORE)] = {.serve_replica = serve_restore},

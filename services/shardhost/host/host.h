@@ -136,6 +136,7 @@ struct host {
     struct registry_leader *registry_leader;
     struct replica_id_writer *replica_id_writer;
     struct replica_repair *replica_repair;
+    struct scans *scans;
     struct scrub *scrub;
     struct shutdown *shutdown;
     struct snapshot_installer *snapshot_installer;

@@ -88,6 +88,12 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
     nk_registry_counter(registry, "raft_elections_total",
                         "Number of elections won by replicas hosted by this process.",
                         &metrics->elections);
+    nk_registry_gauge(registry, "shardhost_scans",
+                      "Number of scan requests that are waiting or being read.", &metrics->scans);
+    nk_registry_counter(registry, "shardhost_scanned_records_total",
+                        "Total number of records that scans have examined, including deleted and "
+                        "expired keys.",
+                        &metrics->scanned_records);
     nk_registry_counter(registry, "shardhost_dropped_frames_total",
                         "Number of malformed frames that were dropped.", &metrics->dropped_frames);
     nk_registry_counter(registry, "shardhost_dropped_replies_total",

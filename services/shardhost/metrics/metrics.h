@@ -51,6 +51,8 @@ struct metrics {
     struct nk_gauge pending_requests;
     struct nk_gauge pending_bytes;
     struct nk_gauge deferred_writes;
+    struct nk_gauge scans;
+    struct nk_counter scanned_records;
     struct nk_gauge quarantined_shards;
     struct nk_gauge watch_polls;
     struct nk_gauge watch_history_bytes;

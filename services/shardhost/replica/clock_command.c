@@ -6,13 +6,12 @@
 #include "common/base/injected_bug.h"
 
 static bool needs_clock_command(const struct replica *replica, uint64_t now_us, uint64_t wall_ms);
-static enum nk_err propose_clock(struct replica *replica, const char **out_message);
 
 enum nk_err replica_await_clock(const struct request *get, const char **out_message)
 {
     struct replica *replica = get->replica;
     struct host *host = replica->host;
-    enum nk_err err = propose_clock(replica, out_message);
+    enum nk_err err = replica_propose_clock(replica, out_message);
     if (err == NK_OK) {
         replica_enqueue_by_index(pending_new(&host->pending, get), replica->log.clock_index);
     }
@@ -25,7 +24,7 @@ void replica_maintain_log_time(struct replica *replica, uint64_t now_us, uint64_
     if (replica->state == REPLICA_RUNNING && replica->is_leader &&
         needs_clock_command(replica, now_us, wall_ms)) {
         /* If the proposal is rejected, the next call retries. */
-        (void)propose_clock(replica, &message);
+        (void)!replica_propose_clock(replica, &message);
     }
 }
 
@@ -36,8 +35,7 @@ static bool needs_clock_command(const struct replica *replica, uint64_t now_us, 
            lsm_reclaim_time_ms(replica->db) <= log_clock_now_ms(&replica->clock, now_us);
 }
 
-/* Proposes a CLOCK command, unless one is already in progress. */
-static enum nk_err propose_clock(struct replica *replica, const char **out_message)
+enum nk_err replica_propose_clock(struct replica *replica, const char **out_message)
 {
     /* The group commit's size limit is ignored, because a CLOCK is small and each shard has at most
      * one pending. */

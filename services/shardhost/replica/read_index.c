@@ -29,8 +29,18 @@ enum nk_err replica_await_read_index(const struct request *get)
     replica_confirm_reads(replica);
     if (replica->requests.awaiting_read_index.count > 0) {
         request_heartbeats(replica);
+        work_queue_add(replica, WORK_CONFIRM);
     }
     return NK_OK;
+}
+
+enum nk_err replica_begin_read_index(struct replica *replica, struct raft_read *out_read)
+{
+    enum nk_err err = raft_read_begin(replica->raft, out_read);
+    if (err == NK_OK) {
+        request_heartbeats(replica);
+    }
+    return err;
 }
 
 /* Requests heartbeats to all members. A read index is confirmed when a quorum has responded to a
@@ -42,7 +52,6 @@ static void request_heartbeats(struct replica *replica)
     for (size_t i = 0; i < configuration->count; i++) {
         peers_request_heartbeat(host->peers, configuration->members[i].store);
     }
-    work_queue_add(replica, WORK_CONFIRM);
 }
 
 void replica_confirm_reads(struct replica *replica)

@@ -363,7 +363,15 @@ void replica_campaign(struct replica *replica);
  * waiting for confirmation. Nothing is queued in either case. */
 NK_MUST_CHECK enum nk_err replica_await_read_index(const struct request *get);
 
+/* Starts to confirm a read index without queuing a request. The caller polls raft_read_check.
+ * Returns NK_NOT_LEADER if this replica does not lead. */
+NK_MUST_CHECK enum nk_err replica_begin_read_index(struct replica *replica,
+                                                   struct raft_read *out_read);
+
 /* ---- CLOCK commands (clock_command.c) ---- */
+
+/* Proposes a CLOCK command, unless one is already in progress. Fails like replica_await_clock. */
+NK_MUST_CHECK enum nk_err replica_propose_clock(struct replica *replica, const char **out_message);
 
 /* Queues a copy of the request until a CLOCK command has advanced log time. All reads share one
  * such command, which may predate this call, so a resumed read may have to wait again. On

@@ -1,0 +1,360 @@
+/* A scan waits until its shards are ready (scan_shards.h), and then merges their snapshots on a
+ * worker (kv/scan.h), one slice at a time. It returns to waiting if the merge must be repeated.
+ *
+ * The first page of a scan is often the only one, and a client is waiting for it, so it runs in the
+ * read lane. Later pages belong to a long scan, which must not slow down gets. They run in the scan
+ * lane, which has a lower priority. In addition, the host pauses between those pages while it is
+ * serving gets, because each page also occupies the event loops and the network. */
+
+#include "services/shardhost/api/scan.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "proto/frame.h"
+#include "proto/norikv/internal/v1/scan.pb-c.h"
+#include "services/shardhost/api/scan_shards.h"
+
+/* The number of accepted scans, and the total number of shards that they may list. */
+#define SCANS_MAX          ((size_t)4096)
+#define SCAN_SHARDS_MAX    ((size_t)1 << 20)
+
+/* The number of scans that hold snapshots, and the memory for the iterators of each one. */
+#define RUNNING_MAX        ((size_t)16)
+#define ITERATOR_BYTES_MAX ((size_t)(16 * NK_MIB))
+
+/* The work of a slice and of a page, in the units of kv/scan.h. A slice takes about a millisecond
+ * if its blocks are cached. */
+#define SLICE_WORK         ((size_t)4096)
+#define PAGE_WORK          ((size_t)32768)
+
+/* If a get arrives while a page of a long scan is being read, the next such page is delayed by this
+ * multiple of the time that the page took. No page is delayed for longer than PAUSE_US_MAX. */
+#define PAUSE_FACTOR       8
+#define PAUSE_US_MAX       (100 * NK_US_PER_MS)
+
+typedef Norikv__Internal__V1__ShardScanRequest scan_request;
+
+struct scan {
+    struct host *host;
+
+    /* The link in scans->waiting. It is unlinked while the scan is running. */
+    struct nk_list link;
+
+    /* The request, or NULL if it has expired or was canceled. */
+    struct pending *pending;
+    bool continued;
+
+    /* The range of the options points into `bounds`. */
+    struct kv_scan_options options;
+    struct nk_buf bounds;
+    struct scan_shards *shards;
+    size_t shard_count;
+
+    /* The remaining fields are valid while the scan is running. The worker uses only `merge` and
+     * `err`. */
+    struct nk_job job;
+    enum nk_lane lane;
+    struct kv_scan *merge;
+    enum nk_err err;
+
+    /* The time and the value of scans->get_count at the start of the merge. */
+    uint64_t started_us;
+    uint64_t started_get_count;
+};
+
+struct scans {
+    /* The scans that are not running, in order of arrival. */
+    struct nk_list waiting;
+
+    /* The `pending` of every scan, through which a gateway can cancel it. */
+    struct nk_list requests;
+
+    /* The number of scans, and the sum of their shard counts. */
+    size_t count;
+    size_t shard_count;
+    size_t running_count;
+
+    /* Set while a slice is in the read lane. Scans use at most one thread of that lane. */
+    bool read_lane_in_use;
+
+    /* The number of gets since the process started. */
+    uint64_t get_count;
+
+    /* The time before which no page of a long scan starts, unless it has waited PAUSE_US_MAX. */
+    uint64_t paused_until_us;
+
+    /* The earliest deadline or end of a pause among the waiting scans. */
+    uint64_t next_us;
+};
+
+static void submit_slice(struct scan *scan);
+
+static void free_scan(struct scan *scan)
+{
+    struct host *host = scan->host;
+    struct scans *scans = host->scans;
+    scans->count--;
+    scans->shard_count -= scan->shard_count;
+    nk_gauge_set(&host->metrics.scans, (int64_t)scans->count);
+    nk_list_remove(&scan->link);
+    pending_free(&host->pending, &scan->pending);
+    kv_scan_close(&scan->merge);
+    scan_shards_close(&scan->shards);
+    nk_buf_deinit(&scan->bounds);
+    nk_free(scan);
+}
+
+/* Returns whether nobody is waiting for the response any longer. */
+static bool is_abandoned(const struct scan *scan, uint64_t now_us)
+{
+    return scan->pending == NULL || scan->pending->request.deadline_us <= now_us;
+}
+
+/* ---- Running ---- */
+
+static void respond_with_page(const struct scan *scan)
+{
+    struct host *host = scan->host;
+    struct kv_scan_page page = kv_scan_page(scan->merge);
+    Norikv__Internal__V1__ShardScanResponse response =
+        NORIKV__INTERNAL__V1__SHARD_SCAN_RESPONSE__INIT;
+    response.shards = nk_alloc(scan->shard_count * sizeof *response.shards);
+    response.n_shards = scan_shards_included(scan->shards, response.shards);
+    response.items = (ProtobufCBinaryData){page.items.size, (uint8_t *)page.items.data};
+    response.last_key = (ProtobufCBinaryData){page.last_key.size, (uint8_t *)page.last_key.data};
+    replies_add(host->replies, scan->pending->request.caller, NK_OK, NULL, &response.base);
+    nk_free(response.shards);
+    nk_counter_add(&host->metrics.scanned_records, page.record_count);
+}
+
+static void extend_pause(const struct scan *scan, uint64_t now_us)
+{
+    struct scans *scans = scan->host->scans;
+    if (scan->continued && scans->get_count != scan->started_get_count) {
+        uint64_t until_us =
+            nk_max_u64(scans->paused_until_us, now_us) + PAUSE_FACTOR * (now_us - scan->started_us);
+        scans->paused_until_us = nk_min_u64(until_us, now_us + PAUSE_US_MAX);
+    }
+}
+
+/* Ends the merge, whose result is scan->err. NK_WOULD_BLOCK means that the merge is unfinished. */
+static void finish_merge(struct scan *scan)
+{
+    struct host *host = scan->host;
+    uint64_t now_us = host_now_us(host);
+    host->scans->running_count--;
+    extend_pause(scan, now_us);
+    bool valid = scan_shards_release(scan->shards, scan->err);
+    if (is_abandoned(scan, now_us) ||
+        scan_shards_reject_if_failed(scan->shards, scan->pending->request.caller)) {
+        free_scan(scan);
+    } else if (valid) {
+        respond_with_page(scan);
+        free_scan(scan);
+    } else if (scan->err == NK_WOULD_BLOCK) {
+        replies_add(
+            host->replies, scan->pending->request.caller, host->stopping ? NK_UNAVAILABLE : NK_BUSY,
+            host->stopping ? HOST_STOPPING_TEXT : "OVERLOADED: too many pending disk reads", NULL);
+        free_scan(scan);
+    } else {
+        kv_scan_close(&scan->merge);
+        nk_list_prepend(&host->scans->waiting, &scan->link);
+    }
+}
+
+static void run_slice(struct nk_job *job)
+{
+    struct scan *scan = NK_CONTAINER_OF(job, struct scan, job);
+    scan->err = kv_scan_run(scan->merge, SLICE_WORK);
+}
+
+static void handle_slice_done(struct nk_job *job)
+{
+    struct scan *scan = NK_CONTAINER_OF(job, struct scan, job);
+    struct host *host = scan->host;
+    job_counter_end(&host->jobs);
+    if (scan->lane == NK_LANE_READ) {
+        host->scans->read_lane_in_use = false;
+    }
+    if (scan->err == NK_WOULD_BLOCK && !is_abandoned(scan, host_now_us(host))) {
+        submit_slice(scan);
+    } else {
+        finish_merge(scan);
+    }
+}
+
+static void submit_slice(struct scan *scan)
+{
+    struct host *host = scan->host;
+    struct scans *scans = host->scans;
+    scan->lane = scan->continued || scans->read_lane_in_use ? NK_LANE_SCAN : NK_LANE_READ;
+    if (nk_worker_submit(&host->env->worker, scan->lane, &scan->job) != NK_OK) {
+        finish_merge(scan);
+        return;
+    }
+    job_counter_begin(&host->jobs);
+    scans->read_lane_in_use |= scan->lane == NK_LANE_READ;
+}
+
+static void start_merge(struct scan *scan, uint64_t now_us)
+{
+    struct scans *scans = scan->host->scans;
+    nk_list_remove(&scan->link);
+    scans->running_count++;
+    scan->started_us = now_us;
+    scan->started_get_count = scans->get_count;
+    size_t source_count;
+    struct kv_scan_source *sources = scan_shards_acquire(scan->shards, &source_count);
+    kv_scan_open(&scan->options, sources, source_count, &scan->merge);
+
+    /* This call does no work, but it completes a merge that has no sources. */
+    scan->err = kv_scan_run(scan->merge, 0);
+    if (scan->err == NK_WOULD_BLOCK) {
+        submit_slice(scan);
+    } else {
+        finish_merge(scan);
+    }
+}
+
+/* ---- Waiting ---- */
+
+/* Starts or ends a waiting scan if possible. Returns the time at which the scan needs another call
+ * even if no event occurs. */
+static uint64_t resume_scan(struct scan *scan, uint64_t now_us)
+{
+    struct scans *scans = scan->host->scans;
+    if (is_abandoned(scan, now_us)) {
+        free_scan(scan);
+        return UINT64_MAX;
+    }
+    const struct request *request = &scan->pending->request;
+    bool ready = scan_shards_poll(scan->shards);
+    if (scan_shards_reject_if_failed(scan->shards, request->caller)) {
+        free_scan(scan);
+        return UINT64_MAX;
+    }
+    if (!ready || scans->running_count == RUNNING_MAX) {
+        return request->deadline_us;
+    }
+    uint64_t start_us = nk_min_u64(scans->paused_until_us, request->received_us + PAUSE_US_MAX);
+    if (scan->continued && now_us < start_us) {
+        return start_us;
+    }
+    start_merge(scan, now_us);
+    return UINT64_MAX;
+}
+
+void scan_resume(struct host *host)
+{
+    struct scans *scans = host->scans;
+    scans->next_us = UINT64_MAX;
+    if (nk_list_empty(&scans->waiting)) {
+        return;
+    }
+    uint64_t now_us = host_now_us(host);
+    NK_LIST_FOR_EACH_SAFE (struct scan, scan, &scans->waiting, link) {
+        scans->next_us = nk_min_u64(scans->next_us, resume_scan(scan, now_us));
+    }
+}
+
+uint64_t scan_next_us(const struct host *host)
+{
+    return host->scans->next_us;
+}
+
+void scan_record_get(struct host *host)
+{
+    host->scans->get_count++;
+}
+
+/* ---- Accepting ---- */
+
+static bool is_valid_request(const scan_request *message, const struct replica *first)
+{
+    if (message->n_shards == 0 || message->shards[0] != first->shard_id ||
+        message->shards[message->n_shards - 1] >= first->host->total_shards) {
+        return false;
+    }
+    for (size_t i = 1; i < message->n_shards; i++) {
+        if (message->shards[i] <= message->shards[i - 1]) {
+            return false;
+        }
+    }
+    return message->start.len <= NK_KEY_BYTES_MAX + 1 && message->end.len <= NK_KEY_BYTES_MAX + 1;
+}
+
+static void set_options(struct scan *scan, const scan_request *message)
+{
+    nk_buf_reserve(&scan->bounds, message->start.len + message->end.len + 1);
+    nk_buf_append(&scan->bounds, nk_bytes_of(message->start.data, message->start.len));
+    nk_buf_append(&scan->bounds, nk_bytes_of(message->end.data, message->end.len));
+    scan->options = (struct kv_scan_options){
+        .range = {nk_bytes_of(scan->bounds.data, message->start.len),
+                  nk_bytes_of(scan->bounds.data + message->start.len, message->end.len)},
+        .reverse = message->reverse,
+        .keys_only = message->keys_only,
+        .items_max = nk_min_size(message->items_max, NK_SCAN_ITEMS_MAX),
+        .bytes_max = nk_min_size(message->bytes_max, NK_SCAN_PAGE_BYTES),
+        .work_max = PAGE_WORK,
+        .iterator_bytes_max = ITERATOR_BYTES_MAX,
+    };
+}
+
+void scan_serve(const struct request *request)
+{
+    struct host *host = request->replica->host;
+    struct scans *scans = host->scans;
+    nk_arena_reset(&host->decode);
+    const scan_request *message = (const scan_request *)nk_unpack(
+        &norikv__internal__v1__shard_scan_request__descriptor, request->bytes, &host->decode);
+    enum read_mode mode;
+    if (message == NULL || !is_valid_request(message, request->replica) ||
+        !read_mode_parse(message->consistency, &mode)) {
+        read_reject(request, NK_INVALID, "malformed ShardScanRequest");
+        return;
+    }
+    if (scans->count == SCANS_MAX || scans->shard_count + message->n_shards > SCAN_SHARDS_MAX) {
+        read_reject(request, NK_BUSY, "OVERLOADED: too many pending scans");
+        return;
+    }
+    struct scan *scan = nk_alloc_zero(1, sizeof *scan);
+    scan->host = host;
+    scan->job = (struct nk_job){.run = run_slice, .done = handle_slice_done};
+    scan->continued = message->continued;
+    scan->shard_count = message->n_shards;
+    set_options(scan, message);
+    scan_shards_open(host, message->shards, message->n_shards, mode, request->received_us,
+                     &scan->shards);
+
+    /* The scan may outlive the replica, and does not need the packed request again. */
+    struct request copy = *request;
+    copy.replica = NULL;
+    copy.bytes = (struct nk_bytes){0};
+    scan->pending = pending_new(&host->pending, &copy);
+    pending_wait(&host->pending, &scans->requests, scan->pending);
+    pending_clear_on_free(scan->pending, &scan->pending);
+
+    nk_list_init(&scan->link);
+    nk_list_append(&scans->waiting, &scan->link);
+    scans->count++;
+    scans->shard_count += scan->shard_count;
+    nk_gauge_set(&host->metrics.scans, (int64_t)scans->count);
+}
+
+void scan_open(struct host *host)
+{
+    host->scans = nk_alloc_zero(1, sizeof *host->scans);
+    host->scans->next_us = UINT64_MAX;
+    nk_list_init(&host->scans->waiting);
+    nk_list_init(&host->scans->requests);
+}
+
+void scan_close(struct host *host)
+{
+    NK_LIST_FOR_EACH_SAFE (struct scan, scan, &host->scans->waiting, link) {
+        free_scan(scan);
+    }
+    NK_ASSERT(host->scans->count == 0);
+    nk_free(host->scans);
+    host->scans = NULL;
+}

@@ -1,0 +1,304 @@
+#include "services/shardhost/api/scan_shards.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/injected_bug.h"
+
+/* A shard moves from top to bottom, and may skip states. SHARD_EXPIRING returns to SHARD_READY. */
+enum shard_state {
+    /* A quorum has yet to confirm the read index. */
+    SHARD_CONFIRMING,
+    /* The replica has yet to apply the read index. */
+    SHARD_APPLYING,
+    SHARD_READY,
+    /* A CLOCK command has yet to replicate the expiration of a key. */
+    SHARD_EXPIRING,
+    SHARD_EXCLUDED,
+};
+
+struct shard {
+    uint32_t id;
+    enum shard_state state;
+
+    /* The snapshot must include read.index. The other fields are used only by SHARD_CONFIRMING. */
+    struct raft_read read;
+
+    /* The shard's snapshot, or NULL. The replica is pinned while this is set. */
+    struct kv_scan_source *source;
+
+    /* Set if the snapshot's expired keys may be omitted without a CLOCK command. */
+    bool stale;
+};
+
+struct scan_shards {
+    struct host *host;
+    enum read_mode mode;
+    uint64_t received_us;
+
+    /* The reason why the first shard was excluded, or NK_OK. */
+    enum nk_err err;
+    const char *message;
+
+    /* The shards before this position are ready or excluded. */
+    size_t polled_count;
+
+    /* The snapshots, or NULL while the set holds none. */
+    struct kv_scan_source *sources;
+    size_t count;
+    struct shard shards[];
+};
+
+/* `message` must remain valid until the request has been rejected. */
+static void exclude_shard(struct scan_shards *set, struct shard *shard, enum nk_err err,
+                          const char *message)
+{
+    shard->state = SHARD_EXCLUDED;
+    if (shard == &set->shards[0]) {
+        set->err = err;
+        set->message = message;
+    }
+}
+
+/* Returns the replica of an included shard. Excludes the shard and returns NULL if the replica is
+ * missing or is not running. */
+static struct replica *running_replica(struct scan_shards *set, struct shard *shard)
+{
+    if (shard->state == SHARD_EXCLUDED) {
+        return NULL;
+    }
+    struct replica *replica = set->host->by_shard[shard->id];
+    if (replica == NULL || replica->state != REPLICA_RUNNING) {
+        exclude_shard(set, shard, NK_NOT_LEADER, NULL);
+        return NULL;
+    }
+    return replica;
+}
+
+static raft_index applied_index(const struct replica *replica)
+{
+    struct lsm_sequence applied;
+    struct nk_bytes state;
+    lsm_applied(replica->db, &applied, &state);
+    return applied.index;
+}
+
+/* ---- Waiting ---- */
+
+static void begin_shard(struct scan_shards *set, struct shard *shard)
+{
+    struct replica *replica = running_replica(set, shard);
+    if (replica == NULL) {
+        return;
+    }
+    enum nk_err err = NK_OK;
+    switch (read_wait_of(replica, set->mode)) {
+    case READ_WAIT_NONE:
+        shard->state = SHARD_READY;
+        shard->read.index = applied_index(replica);
+        break;
+    case READ_WAIT_APPLY:
+        shard->state = SHARD_APPLYING;
+        err = raft_read_begin(replica->raft, &shard->read);
+        break;
+    case READ_WAIT_READ_INDEX:
+        shard->state = SHARD_CONFIRMING;
+        err = replica_begin_read_index(replica, &shard->read);
+        break;
+    }
+    if (err != NK_OK) {
+        exclude_shard(set, shard, err, NULL);
+    }
+}
+
+/* Returns whether the state machine's time has reached the time at which the request arrived. Until
+ * then, ensures that a CLOCK command is in progress. */
+static bool poll_clock(struct scan_shards *set, struct shard *shard, struct replica *replica)
+{
+    struct read_clock clock = read_clock_of_snapshot(replica, set->mode, set->received_us);
+    if (clock.now_ms <= kv_time(replica->kv).log_ms) {
+        return true;
+    }
+    const char *message;
+    enum nk_err err = replica_propose_clock(replica, &message);
+    if (err != NK_OK) {
+        exclude_shard(set, shard, err, message);
+    }
+    return false;
+}
+
+/* Advances a shard as far as possible. Returns false if the shard still has to wait. */
+static bool poll_shard(struct scan_shards *set, struct shard *shard)
+{
+    struct replica *replica = shard->state != SHARD_READY ? running_replica(set, shard) : NULL;
+    if (replica == NULL) {
+        return true;
+    }
+
+    /* The next leader may truncate the entry that the shard is waiting for. */
+    enum nk_err err = replica->is_leader ? NK_OK : NK_NOT_LEADER;
+    if (err == NK_OK && shard->state == SHARD_CONFIRMING) {
+        err = raft_read_check(replica->raft, &shard->read);
+        shard->state = err == NK_OK ? SHARD_APPLYING : SHARD_CONFIRMING;
+    }
+    if (err == NK_NOT_LEADER) {
+        exclude_shard(set, shard, err, NULL);
+    }
+    if ((shard->state == SHARD_APPLYING && applied_index(replica) >= shard->read.index) ||
+        (shard->state == SHARD_EXPIRING && poll_clock(set, shard, replica))) {
+        shard->state = SHARD_READY;
+    }
+    return shard->state == SHARD_READY || shard->state == SHARD_EXCLUDED;
+}
+
+/* All shards wait concurrently, so it is sufficient to poll the first one that is still waiting. */
+bool scan_shards_poll(struct scan_shards *set)
+{
+    while (set->polled_count < set->count && poll_shard(set, &set->shards[set->polled_count])) {
+        set->polled_count++;
+    }
+    return set->polled_count == set->count;
+}
+
+/* ---- Snapshots ---- */
+
+/* Returns the replica of a shard if it can be read now. Otherwise, excludes the shard. */
+static struct replica *readable_replica(struct scan_shards *set, struct shard *shard)
+{
+    struct replica *replica = running_replica(set, shard);
+    if (replica == NULL) {
+        return NULL;
+    }
+    const char *restore_error = replica_restore_error(replica);
+    if (applied_index(replica) < shard->read.index) {
+        /* The replica was repaired or recreated after the shard had become ready. */
+        exclude_shard(set, shard, NK_NOT_LEADER, NULL);
+    } else if (restore_error != NULL && !NK_BUG_INJECTED(read_served_during_restore)) {
+        exclude_shard(set, shard, NK_RESTORING, restore_error);
+    }
+    return shard->state != SHARD_EXCLUDED ? replica : NULL;
+}
+
+struct kv_scan_source *scan_shards_acquire(struct scan_shards *set, size_t *out_count)
+{
+    NK_ASSERT(set->polled_count == set->count && set->sources == NULL);
+    set->sources = nk_alloc_zero(set->count, sizeof *set->sources);
+    size_t count = 0;
+    for (size_t i = 0; i < set->count; i++) {
+        struct shard *shard = &set->shards[i];
+        struct replica *replica = readable_replica(set, shard);
+        if (replica == NULL || !kv_is_written(replica->kv)) {
+            continue;
+        }
+        shard->source = &set->sources[count++];
+        kv_reader_acquire(replica->kv, &shard->source->reader);
+        replica_pin_tables(replica);
+        struct read_clock clock = {.now_ms = shard->source->reader.time_ms};
+
+        /* Most shards have no key that could expire, and do not need to read the log clock. */
+        if (kv_expire_max_ms(replica->kv) > clock.now_ms) {
+            clock = read_clock_of_snapshot(replica, set->mode, set->received_us);
+        }
+        shard->source->now_ms = clock.now_ms;
+        shard->stale = clock.stale;
+    }
+    *out_count = count;
+    return set->sources;
+}
+
+static void handle_read_error(struct scan_shards *set, struct shard *shard, enum nk_err err)
+{
+    struct replica *replica = set->host->by_shard[shard->id];
+    if (err == NK_BUSY) {
+        /* A shortage affects all shards, so fail the whole request. */
+        disk_report_shortage(&set->host->disk, "read");
+        exclude_shard(set, &set->shards[0], err, HOST_SHORTAGE_TEXT);
+    } else {
+        replica_quarantine(replica, err, "scanning", lsm_last_fault(replica->db));
+        exclude_shard(set, shard, NK_NOT_LEADER, NULL);
+    }
+}
+
+bool scan_shards_release(struct scan_shards *set, enum nk_err err)
+{
+    bool valid = err == NK_OK;
+    for (size_t i = 0; i < set->count; i++) {
+        struct shard *shard = &set->shards[i];
+        if (shard->source == NULL) {
+            continue;
+        }
+        if (shard->source->failed) {
+            handle_read_error(set, shard, err);
+        } else if (err == NK_OK && shard->source->omitted_live_key && !shard->stale) {
+            /* The key cannot simply be omitted after the CLOCK command, because a write that
+             * precedes the command in the log may extend its TTL. */
+            valid = false;
+            shard->state = SHARD_EXPIRING;
+            (void)poll_shard(set, shard);
+        }
+        kv_reader_release(&shard->source->reader);
+        replica_unpin_tables(set->host->by_shard[shard->id]);
+        shard->source = NULL;
+    }
+    nk_free(set->sources);
+    set->sources = NULL;
+    set->polled_count = 0;
+    return valid;
+}
+
+/* ---- Results ---- */
+
+size_t scan_shards_included(const struct scan_shards *set, uint32_t *out_ids)
+{
+    size_t count = 0;
+    for (size_t i = 0; i < set->count; i++) {
+        if (set->shards[i].state != SHARD_EXCLUDED) {
+            out_ids[count++] = set->shards[i].id;
+        }
+    }
+    return count;
+}
+
+bool scan_shards_reject_if_failed(const struct scan_shards *set, struct caller caller)
+{
+    if (set->err == NK_OK) {
+        return false;
+    }
+    const struct replica *replica = set->host->by_shard[set->shards[0].id];
+    if (set->err != NK_NOT_LEADER) {
+        replies_add(set->host->replies, caller, set->err, set->message, NULL);
+    } else if (replica != NULL && replica->state != REPLICA_RUNNING) {
+        replica_reject_request(replica, caller);
+    } else {
+        replies_not_leader(set->host->replies, caller,
+                           replica != NULL ? replica_leader_node(replica) : "");
+    }
+    return true;
+}
+
+/* ---- Open and close ---- */
+
+void scan_shards_open(struct host *host, const uint32_t *ids, size_t count, enum read_mode mode,
+                      uint64_t received_us, struct scan_shards **out_set)
+{
+    NK_ASSERT(count > 0);
+    struct scan_shards *set = nk_alloc_zero(1, sizeof *set + count * sizeof *set->shards);
+    set->host = host;
+    set->mode = mode;
+    set->received_us = received_us;
+    set->count = count;
+    for (size_t i = 0; i < count && set->err == NK_OK; i++) {
+        set->shards[i].id = ids[i];
+        begin_shard(set, &set->shards[i]);
+    }
+    if (set->err != NK_OK) {
+        set->count = 1;
+    }
+    *out_set = set;
+}
+
+void scan_shards_close(struct scan_shards **set)
+{
+    NK_ASSERT((*set)->sources == NULL);
+    nk_free(*set);
+    *set = NULL;
+}
