@@ -100,6 +100,9 @@ class Client:
     def delete(self, timeout=30, **fields):
         return self._call("Kv", "Delete", fields, timeout)
 
+    def scan(self, timeout=30, **fields):
+        return self._call("Kv", "Scan", fields, timeout)
+
     def _call(self, service, method, fields, timeout):
         return self.method(service, method)(self.request(service, method, fields), timeout=timeout)
 
