@@ -13,8 +13,7 @@ nk_library(shardhost LAYER 5
     role/housekeeping.c role/shutdown.c
     api/backup_ops.c api/dispatch.c api/get.c api/read.c api/health_report.c api/peer_messages.c
       api/operations.c api/remove_node.c api/leader_transfer.c api/watch_poll.c
-      api/write.c
-      api/scan.c api/scan_shards.c
+      api/scan.c api/scan_shards.c api/txn_read.c api/write.c
     cluster/bootstrap/bootstrap.c cluster/bootstrap/initial_replicas.c cluster/group_plan.c
       cluster/joins.c cluster/leader_balance.c cluster/registry_leader.c cluster/registry_seed.c
       cluster/replica_repair.c cluster/survey.c
@@ -27,7 +26,7 @@ nk_library(shardhost LAYER 5
       replica/clock_command.c
       replica/leader_events.c replica/log_clock.c replica/propose.c replica/quarantine.c
       replica/read_index.c replica/replica.c replica/report.c replica/requests.c replica/status.c
-      replica/step.c replica/table_read.c replica/work_queues.c
+      replica/step.c replica/table_read.c replica/work_queues.c replica/write_response.c
     membership/clock_offsets.c membership/cluster_version.c membership/fencing.c
       membership/membership.c membership/peer_addresses.c membership/registry_file.c
     transport/peer_link.c transport/peer_stream.c transport/peers.c transport/peers_admission.c

@@ -555,3 +555,31 @@ enum nk_err gateway_authorizer_check_key_value_as(struct gateway_authorizer *aut
     }
     return err;
 }
+
+enum nk_err gateway_authorizer_check_txn(struct gateway_authorizer *authorizer,
+                                         struct gateway_request *request,
+                                         const struct gateway_txn *txn,
+                                         struct nk_bytes idempotency_key, struct nk_text *text)
+{
+    struct gateway_identity identity = {0};
+    enum nk_err err = gateway_authorizer_identify(authorizer, &request->caller, &identity, text);
+    if (err != NK_OK) {
+        return err;
+    }
+    for (size_t i = 0; i < txn->count && err == NK_OK; i++) {
+        enum gateway_permission permission = gateway_operation_of(txn->ops[i].op)->permission;
+        struct access_check check = {.caller = &request->caller,
+                                     .permission = permission,
+                                     .key = txn->ops[i].key,
+                                     .action = actions[permission]};
+        err = authorize_user(authorizer, &check, identity.user, text);
+        if (err != NK_OK) {
+            nk_text_printf(text, " (ops[%zu])", i);
+        }
+    }
+    if (err == NK_OK && idempotency_key.size > 0 && !identity.user->anonymous) {
+        replace_idempotency_key(request, identity.user->name, idempotency_key);
+    }
+    gateway_identity_release(&identity);
+    return err;
+}

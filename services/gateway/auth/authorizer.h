@@ -14,6 +14,7 @@
 #include "common/cluster/calls.h"
 
 #include "services/gateway/request/request.h"
+#include "services/gateway/request/txn.h"
 
 struct gateway_authorizer;
 
@@ -77,6 +78,14 @@ NK_MUST_CHECK enum nk_err gateway_authorizer_check_key_value(struct gateway_auth
                                                              struct nk_bytes key,
                                                              struct nk_bytes idempotency_key,
                                                              struct nk_text *text);
+
+/* Authorizes every operation of a validated transaction against one version of the user list. The
+ * idempotency key and the errors are handled as in gateway_authorizer_check_key_value. */
+NK_MUST_CHECK enum nk_err gateway_authorizer_check_txn(struct gateway_authorizer *authorizer,
+                                                       struct gateway_request *request,
+                                                       const struct gateway_txn *txn,
+                                                       struct nk_bytes idempotency_key,
+                                                       struct nk_text *text);
 
 /* Authenticates a caller once, for a call that needs many checks. The identity borrows `caller`.
  * Returns NK_UNAUTHENTICATED if the credentials are invalid or the caller is anonymous and has no permissions, or NK_UNAVAILABLE if the user list is

@@ -62,6 +62,7 @@ enum gateway_validation {
     /* The request has no message, or its handler is responsible for validating it. */
     GATEWAY_VALIDATE_NONE,
     GATEWAY_VALIDATE_KEY_VALUE,
+    GATEWAY_VALIDATE_TXN,
     GATEWAY_VALIDATE_TRANSFER,
     GATEWAY_VALIDATE_NODE,
 };
@@ -144,10 +145,18 @@ struct gateway_operation {
         .fields = {.key = 1, .idempotency_key = 2, .if_match = 3}, \
         .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(DELETE), .metric_label = "delete", \
         .found_field = 1) \
-    ROW(INCREMENT, READ_WRITE, NEEDS_KEY, DISPATCHER, \
-        .validation = GATEWAY_VALIDATE_KEY_VALUE, \
+    ROW(INCREMENT, READ_WRITE, NEEDS_KEY, DISPATCHER, GATEWAY_METHOD(Kv, Increment), \
+        .since_version = NK_DATA_API_SINCE_VERSION, .validation = GATEWAY_VALIDATE_KEY_VALUE, \
         .fields = {.key = 1, .delta = 2, .ttl_ms = 3, .idempotency_key = 4}, \
-        .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(INCREMENT)) \
+        .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(INCREMENT), .metric_label = "increment") \
+    \
+    /* Each operation of a Txn is authorized by its own row. The dispatcher serves a Txn that */ \
+    /* consists of gets as a TXN_READ, which clients cannot submit directly. */ \
+    ROW(TXN, READ_WRITE, NEEDS_KEY, DISPATCHER, GATEWAY_METHOD(Kv, Txn), \
+        .since_version = NK_DATA_API_SINCE_VERSION, .validation = GATEWAY_VALIDATE_TXN, \
+        .fields = {.idempotency_key = 2}, .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(TXN), \
+        .metric_label = "txn") \
+    ROW(TXN_READ, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(TXN_READ)) \
     \
     /* Each operation of a batch has the permission and the retry class of its own row. */ \
     ROW(BATCH, VIEW, NEEDS_KEY, BATCH, GATEWAY_METHOD(Kv, Batch), \

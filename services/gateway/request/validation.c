@@ -44,22 +44,28 @@ enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes messa
         err = check_size("value", request.value.size, limits->value_bytes_max, text);
     }
     if (err == NK_OK) {
-        err = check_size("idempotency_key", request.idempotency_key.size,
-                         NK_IDEMPOTENCY_KEY_BYTES_MAX, text);
+        err = gateway_validate_idempotency_key(request.idempotency_key, text);
     }
     if (err != NK_OK) {
         return err;
     }
-    /* Reject NUL bytes, because two different keys could otherwise compare equal as C strings. */
-    if (!nk_utf8_valid(request.idempotency_key) ||
-        (request.idempotency_key.size > 0 &&
-         memchr(request.idempotency_key.data, 0, request.idempotency_key.size) != NULL)) {
-        nk_text_add(text, "idempotency_key must be UTF-8 without NUL");
-        return NK_INVALID;
-    }
     out_checked->key = request.key;
     out_checked->idempotency_key = request.idempotency_key;
     return gateway_validate_consistency(request.consistency, &out_checked->any_replica, text);
+}
+
+enum nk_err gateway_validate_idempotency_key(struct nk_bytes key, struct nk_text *text)
+{
+    enum nk_err err = check_size("idempotency_key", key.size, NK_IDEMPOTENCY_KEY_BYTES_MAX, text);
+    if (err != NK_OK) {
+        return err;
+    }
+    /* Reject NUL bytes, because two different keys could otherwise compare equal as C strings. */
+    if (!nk_utf8_valid(key) || (key.size > 0 && memchr(key.data, 0, key.size) != NULL)) {
+        nk_text_add(text, "idempotency_key must be UTF-8 without NUL");
+        return NK_INVALID;
+    }
+    return NK_OK;
 }
 
 enum nk_err gateway_validate_transfer(struct nk_bytes message, uint32_t total_shards,

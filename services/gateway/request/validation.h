@@ -26,8 +26,9 @@ struct gateway_validated_request {
     bool any_replica;
 };
 
-/* Validates a put, get, delete, increment or check. Returns NK_INVALID if the message or a field is malformed, or
- * NK_TOO_LARGE if a field exceeds its limit. On failure, appends the reason to `text`. */
+/* Validates a put, get, delete, increment or check. Returns NK_INVALID if the message or a field is
+ * malformed, or NK_TOO_LARGE if a field exceeds its limit. On failure, appends the reason to
+ * `text`. */
 NK_MUST_CHECK
 enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes message,
                                        const struct gateway_limits *limits,
@@ -38,6 +39,11 @@ enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes messa
  * Errors are reported as in gateway_validate_key_value. */
 NK_MUST_CHECK enum nk_err gateway_validate_consistency(struct nk_bytes name, bool *out_any_replica,
                                                        struct nk_text *text);
+
+/* Validates an idempotency key, which may be empty. Errors are reported as in
+ * gateway_validate_key_value. */
+NK_MUST_CHECK enum nk_err gateway_validate_idempotency_key(struct nk_bytes key,
+                                                           struct nk_text *text);
 
 /* Validates a TransferShard request and returns its shard. The message is decoded in `arena`.
  * Errors are reported as in gateway_validate_key_value. */

@@ -46,6 +46,9 @@ struct gateway_dispatcher {
     /* Holds the most recently decoded request. */
     struct nk_arena arena;
 
+    /* The operations of the most recently validated transaction. */
+    struct gateway_txn txn;
+
     /* Generates the IDs of internal errors. */
     struct nk_prng prng;
 
@@ -409,6 +412,11 @@ static enum nk_err validate_and_route(struct gateway_dispatcher *dispatcher,
         err = gateway_validate_key_value(request->op, request->message, &dispatcher->options.limits,
                                          out_checked, text);
         break;
+    case GATEWAY_VALIDATE_TXN:
+        err = gateway_validate_txn(request->message, &dispatcher->options.limits,
+                                   gateway_router_hash_tags(dispatcher->router), out_checked,
+                                   &dispatcher->txn, text);
+        break;
     case GATEWAY_VALIDATE_TRANSFER:
         nk_arena_reset(&dispatcher->arena);
         err = gateway_validate_transfer(request->message, total_shards, &dispatcher->arena,
@@ -456,7 +464,11 @@ static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
     if (err == NK_OK) {
         err = validate_and_route(dispatcher, request, &checked, &shard, text);
     }
-    if (err == NK_OK && needs_authorization && !is_admin) {
+    bool is_txn = request->op == GATEWAY_OP_TXN;
+    if (err == NK_OK && needs_authorization && is_txn) {
+        err = gateway_authorizer_check_txn(authorizer, request, &dispatcher->txn,
+                                           checked.idempotency_key, text);
+    } else if (err == NK_OK && needs_authorization && !is_admin) {
         err = gateway_authorizer_check_key_value(authorizer, request, checked.key,
                                                  checked.idempotency_key, text);
     }
@@ -466,6 +478,9 @@ static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
     }
     if (err != NK_OK) {
         return err;
+    }
+    if (is_txn && gateway_txn_is_read_only(&dispatcher->txn)) {
+        gateway_entry_set_op(entry, GATEWAY_OP_TXN_READ);
     }
     entry->rpc.shard = shard;
     if (gateway_operation_of(request->op)->routing == GATEWAY_ROUTE_KEY) {
@@ -818,14 +833,14 @@ static bool is_for_one_node(const struct gateway_entry *entry)
 
 static bool is_write(const struct gateway_entry *entry)
 {
-    return gateway_operation_of(entry->request->op)->retry == GATEWAY_RETRY_NEEDS_KEY;
+    return gateway_operation_of(entry->op)->retry == GATEWAY_RETRY_NEEDS_KEY;
 }
 
 static struct gateway_retry_state retry_state_of(const struct gateway_dispatcher *dispatcher,
                                                  const struct gateway_entry *entry)
 {
     return (struct gateway_retry_state){
-        .op = entry->request->op,
+        .op = entry->op,
         .has_idempotency_key = entry->has_idempotency_key,
         .outcome_unknown = entry->outcome_unknown,
         .only_replica =

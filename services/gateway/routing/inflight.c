@@ -56,7 +56,7 @@ enum nk_err gateway_inflight_add(struct gateway_inflight *inflight, struct gatew
     NK_ASSERT(entry->request == NULL);
     nk_list_remove(&entry->place);
     entry->request = request;
-    entry->rpc.op = gateway_operation_of(request->op)->shard_op;
+    gateway_entry_set_op(entry, request->op);
     entry->rpc.message = request->message;
     entry->rpc.response_bytes_max = 0;
     entry->internal = NULL;

@@ -27,6 +27,10 @@ struct gateway_entry {
     /* The request, or NULL if the entry is free. */
     struct gateway_request *request;
 
+    /* The operation that is sent to the shardhost, which determines whether it may be resent. It
+     * differs from the operation of the request only for a read-only transaction. */
+    enum gateway_op op;
+
     /* The struct that contains `request`, or NULL unless the request is internal (dispatcher.h). */
     struct gateway_internal_request *internal;
 
@@ -53,6 +57,12 @@ struct gateway_entry {
     /* Set for a write if the outcome of an earlier attempt is unknown. */
     bool outcome_unknown;
 };
+
+static inline void gateway_entry_set_op(struct gateway_entry *entry, enum gateway_op op)
+{
+    entry->op = op;
+    entry->rpc.op = gateway_operation_of(op)->shard_op;
+}
 
 struct gateway_inflight {
     /* The array has capacity + 1 entries, because one entry is reserved for the probe. */

@@ -96,28 +96,37 @@ static void look_up_value(const struct request *get, struct nk_bytes key)
     }
 }
 
-/* `ttl_ms` is the remaining lifetime of the value, or 0 if the value does not expire. */
+void get_response_init(struct get_response *response, const struct lsm_sequence *version,
+                       struct nk_bytes value, uint64_t ttl_ms)
+{
+    response->message = (Norikv__V1__GetResponse)NORIKV__V1__GET_RESPONSE__INIT;
+    if (version == NULL) {
+        return;
+    }
+    response->version = (Norikv__V1__Version)NORIKV__V1__VERSION__INIT;
+    response->version.term = version->term;
+    response->version.index = version->index;
+    response->message.version = &response->version;
+    response->message.value.data = (uint8_t *)(uintptr_t)value.data;
+    response->message.value.len = value.size;
+    if (ttl_ms != 0) {
+        (void)snprintf(response->ttl_text, sizeof response->ttl_text, "%llu",
+                       (unsigned long long)ttl_ms);
+        norikv__v1__get_response__meta_entry__init(&response->ttl_entry);
+        response->ttl_entry.key = (char *)(uintptr_t) "ttl_ms";
+        response->ttl_entry.value = response->ttl_text;
+        response->meta = &response->ttl_entry;
+        response->message.meta = &response->meta;
+        response->message.n_meta = 1;
+    }
+}
+
 static void respond_with_value(const struct request *get, const struct kv_value *value,
                                struct nk_bytes bytes, uint64_t ttl_ms)
 {
-    Norikv__V1__Version version = NORIKV__V1__VERSION__INIT;
-    version.term = value->version.term;
-    version.index = value->version.index;
-    Norikv__V1__GetResponse response = NORIKV__V1__GET_RESPONSE__INIT;
-    response.version = &version;
-    response.value.data = (uint8_t *)(uintptr_t)bytes.data;
-    response.value.len = bytes.size;
-    char ttl_text[24];
-    Norikv__V1__GetResponse__MetaEntry entry = NORIKV__V1__GET_RESPONSE__META_ENTRY__INIT;
-    Norikv__V1__GetResponse__MetaEntry *meta = &entry;
-    if (ttl_ms != 0) {
-        (void)snprintf(ttl_text, sizeof ttl_text, "%llu", (unsigned long long)ttl_ms);
-        entry.key = (char *)(uintptr_t) "ttl_ms";
-        entry.value = ttl_text;
-        response.meta = &meta;
-        response.n_meta = 1;
-    }
-    replies_add(get->replica->host->replies, get->caller, NK_OK, NULL, &response.base);
+    struct get_response response;
+    get_response_init(&response, &value->version, bytes, ttl_ms);
+    replies_add(get->replica->host->replies, get->caller, NK_OK, NULL, &response.message.base);
 }
 
 static void respond_not_found(const struct request *get)

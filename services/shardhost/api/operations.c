@@ -7,6 +7,7 @@
 #include "services/shardhost/api/scan.h"
 #include "services/shardhost/api/leader_transfer.h"
 #include "services/shardhost/api/watch_poll.h"
+#include "services/shardhost/api/txn_read.h"
 #include "services/shardhost/api/write.h"
 
 #define OP(name) NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
@@ -53,6 +54,9 @@ static const struct operation operations[] = {
     [OP(PUT)] = {.serve_replica = write_serve, .from_client = true},
     [OP(GET)] = {.serve_replica = get_serve, .from_client = true},
     [OP(DELETE)] = {.serve_replica = write_serve, .from_client = true},
+    [OP(INCREMENT)] = {.serve_replica = write_serve, .from_client = true},
+    [OP(TXN)] = {.serve_replica = write_serve, .from_client = true},
+    [OP(TXN_READ)] = {.serve_replica = txn_read_serve, .from_client = true},
     [OP(SCAN)] = {.serve_replica = scan_serve, .from_client = true},
     [OP(PROBE)] = {.serve_replica = get_serve},
     [OP(READ_POINT)] = {.serve_replica = get_serve},

@@ -11,6 +11,8 @@
 
 #include "common/base/limits.h"
 #include "common/base/round_trip.h"
+#include "common/service/version.h"
+#include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/replica/admission.h"
 #include "services/shardhost/replica/table_read.h"
 #include "common/base/alloc.h"
@@ -101,9 +103,19 @@ uint64_t write_next_us(const struct host *host)
 
 static enum kv_op op_of(const struct request *write)
 {
-    return write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT      ? KV_OP_PUT
-           : write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE ? KV_OP_DELETE
-                                                                          : KV_OP_RESTORE;
+    switch (write->op) {
+    case NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT:
+        return KV_OP_PUT;
+    case NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE:
+        return KV_OP_DELETE;
+    case NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_INCREMENT:
+        return KV_OP_INCREMENT;
+    case NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN:
+        return KV_OP_TXN;
+    default:
+        NK_ASSERT(write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE);
+        return KV_OP_RESTORE;
+    }
 }
 
 /* Returns whether the oldest uncommitted proposal of the shard has waited too long. */
@@ -135,6 +147,14 @@ static enum nk_err check_write_admission(const struct request *write, const char
     if (!write->replica->is_leader) {
         *out_message = "NOT_LEADER";
         return NK_NOT_LEADER;
+    }
+
+    /* An older replica could not apply these commands. The gateway checks the version too, so this
+     * host normally lags behind only briefly, and the gateway should retry. */
+    if ((op_of(write) == KV_OP_INCREMENT || op_of(write) == KV_OP_TXN) &&
+        cluster_version_current(host) < NK_DATA_API_SINCE_VERSION) {
+        *out_message = "the cluster version does not support increments and transactions yet";
+        return NK_UNAVAILABLE;
     }
     *out_message = replica_restore_error(write->replica);
     if (*out_message != NULL && op_of(write) != KV_OP_RESTORE) {

@@ -1,6 +1,6 @@
 #pragma once
 
-/* Handles puts and deletes up to the point where they are proposed.
+/* Handles puts, deletes, increments and transactions up to the point where they are proposed.
  *
  * To apply backpressure, a write is deferred while any of the following is true:
  *
@@ -14,8 +14,8 @@
  *
  * A deferred write has had no effect yet. It is rejected with NK_BUSY when only a quarter of its
  * timeout remains, because committing also takes time. It is rejected immediately if the host shuts
- * down, the replica is quarantined or loses leadership, or the log is not writable. A put is also
- * rejected if the disk is full.
+ * down, the replica is quarantined or loses leadership, or the log is not writable. Every write
+ * except a delete is also rejected if the disk is full.
  *
  * Once the host has NK_DEFER_REQUESTS_MAX waiting requests or NK_DEFER_BYTES_MAX waiting bytes,
  * writes are rejected with NK_BUSY instead of being deferred. */

@@ -204,6 +204,15 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
         registry, "kv_leader_data_bytes",
         "Total size in bytes of the tables and memtables in the shards that this process leads.",
         &metrics->leader_data_bytes);
+    struct nk_metric window = {
+        .name = "kv_idempotency_window_seconds",
+        .help = "Shortest time for which a replica on this process detects retried writes, in "
+                "seconds. This is the age of the oldest retained outcome in a shard that has "
+                "reached limits.idempotency_max_per_shard, and limits.idempotency_ttl_ms "
+                "otherwise.",
+        .scale = NK_SCALE_US_AS_SECONDS,
+    };
+    (void)nk_registry_add_gauge(registry, &window, &metrics->idempotency_window);
     nk_registry_counter(registry, "lsm_block_cache_hits_total", "Number of block cache hits.",
                         &lsm->cache_hits);
     nk_registry_counter(registry, "lsm_block_cache_misses_total", "Number of block cache misses.",

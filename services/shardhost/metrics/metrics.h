@@ -46,6 +46,7 @@ struct metrics {
     struct nk_gauge data_bytes;
 
     /* The part of `keys` and `data_bytes` that belongs to the data shards that this host leads. */
+    struct nk_gauge idempotency_window;
     struct nk_gauge leader_keys;
     struct nk_gauge leader_data_bytes;
     struct nk_gauge pending_requests;

@@ -1,5 +1,5 @@
 /* A committed write arrives here from store/group_commit.c and is passed on to kv/apply.c, which
- * executes the command. transport/replies.c then sends the result to the client. See
+ * executes the command. write_response.c then sends the result to the client. See
  * services/shardhost/README.md for the complete write path.
  *
  * A waiting write completes when the entry with its exact term and index is applied. If an entry of
@@ -8,13 +8,10 @@
 
 #include "services/shardhost/replica/apply.h"
 
-#include <stdio.h>
-
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
-#include "proto/norikv/internal/v1/backup.pb-c.h"
-#include "proto/norikv/v1/kv.pb-c.h"
+#include "services/shardhost/replica/write_response.h"
 
 /* The maximum number of subsequent entries whose keys are included in a prefetch. The limit is
  * independent of raft.apply_batch_size, because prefetching more blocks could evict the blocks that
@@ -57,8 +54,6 @@ static void start_prefetch(struct replica *replica, const struct raft_entry *nex
 static void log_configuration_change(const struct replica *replica, const struct raft_entry *entry);
 static void complete_waiting_requests(struct replica *replica, const struct raft_entry *entry,
                                       const struct kv_result *result);
-static void respond_to_write(const struct request *request, const struct kv_result *result);
-static void respond_to_restore(const struct request *request, const struct kv_result *result);
 
 void apply_run(struct host *host)
 {
@@ -268,8 +263,7 @@ static void complete_waiting_requests(struct replica *replica, const struct raft
             continue;
         }
         if (pending->index == entry->index && pending->term == entry->term) {
-            bool restores = pending->request.op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE;
-            (restores ? respond_to_restore : respond_to_write)(&pending->request, result);
+            write_response_send(&pending->request, result);
 
             /* The hook only records the latency (backup_ops_record_latency). */
             replica->host->hooks->write_completed(&pending->request);
@@ -279,60 +273,6 @@ static void complete_waiting_requests(struct replica *replica, const struct raft
         }
         pending_free(&host->pending, &pending);
     }
-}
-
-static void respond_to_write(const struct request *request, const struct kv_result *result)
-{
-    struct replies *replies = request->replica->host->replies;
-    Norikv__V1__Version version = NORIKV__V1__VERSION__INIT;
-    Norikv__V1__PutResponse put = NORIKV__V1__PUT_RESPONSE__INIT;
-    Norikv__V1__DeleteResponse delete = NORIKV__V1__DELETE_RESPONSE__INIT;
-    char message[160];
-    switch (result->err) {
-    case NK_OK:
-        version.term = result->version.term;
-        version.index = result->version.index;
-        put.version = &version;
-        delete.version = &version;
-        delete.tombstoned = result->tombstoned;
-        replies_add(replies, request->caller, NK_OK, NULL,
-                    request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT ? &put.base
-                                                                                : &delete.base);
-        return;
-    case NK_CONFLICT:
-        (void)snprintf(
-            message, sizeof message, "version mismatch: expected %llu.%llu, found %llu.%llu",
-            (unsigned long long)result->expected.term, (unsigned long long)result->expected.index,
-            (unsigned long long)result->found.term, (unsigned long long)result->found.index);
-        break;
-    case NK_EXISTS:
-        (void)snprintf(message, sizeof message, "key exists: version %llu.%llu",
-                       (unsigned long long)result->found.term,
-                       (unsigned long long)result->found.index);
-        break;
-    case NK_INVALID:
-        (void)snprintf(message, sizeof message,
-                       "idempotency_key was already used with a different request");
-        break;
-    case NK_RESTORING:
-        (void)snprintf(message, sizeof message, SHARD_RESTORING_TEXT);
-        break;
-    default:
-        NK_ASSERT(!"unexpected result from kv_apply");
-    }
-    replies_add(replies, request->caller, result->err, message, NULL);
-}
-
-static void respond_to_restore(const struct request *request, const struct kv_result *result)
-{
-    Norikv__Internal__V1__RestoreOutcome outcome = NORIKV__INTERNAL__V1__RESTORE_OUTCOME__INIT;
-    outcome.written = result->written;
-    const char *message = result->err == NK_OK ? NULL
-                          : result->err == NK_RESTORING
-                              ? SHARD_RESTORING_TEXT
-                              : "the shard is reserved for a different restore operation";
-    replies_add(request->replica->host->replies, request->caller, result->err, message,
-                &outcome.base);
 }
 
 void apply_open(struct host *host)

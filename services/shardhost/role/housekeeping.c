@@ -9,6 +9,7 @@
 #include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/membership/clock_offsets.h"
 #include "services/shardhost/membership/fencing.h"
+#include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/change_history.h"
 #include "services/shardhost/replica/clock_anchors.h"
 #include "services/shardhost/replica/leader_events.h"
@@ -82,6 +83,25 @@ static void update_size_metrics(struct host *host)
     nk_gauge_set(&host->metrics.leader_data_bytes, (int64_t)leader_data_bytes);
 }
 
+/* Exports the shortest time for which a shard retains the outcomes of writes. */
+static void update_idempotency_window(struct host *host)
+{
+    struct nk_cluster_settings settings = membership_settings(host);
+    uint64_t window_ms = settings.idempotency_ttl_ms;
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
+        if (replica->state != REPLICA_RUNNING) {
+            continue;
+        }
+        uint64_t expiry_ms =
+            kv_oldest_session_expiry_ms(replica->kv, settings.idempotency_max_per_shard);
+        uint64_t remaining_ms = expiry_ms - nk_min_u64(replica_time_ms(replica), expiry_ms);
+        uint64_t age_ms =
+            settings.idempotency_ttl_ms - nk_min_u64(remaining_ms, settings.idempotency_ttl_ms);
+        window_ms = nk_min_u64(window_ms, age_ms);
+    }
+    nk_gauge_set(&host->metrics.idempotency_window, (int64_t)(window_ms * NK_US_PER_MS));
+}
+
 static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t wall_ms)
 {
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
@@ -92,6 +112,7 @@ static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t 
     }
     compaction_retry(host);
     update_size_metrics(host);
+    update_idempotency_window(host);
 }
 
 /* Returns whether per-shard housekeeping is due. It is skipped while the host is idle, because

@@ -1,0 +1,199 @@
+#include "services/shardhost/replica/write_response.h"
+
+#include <inttypes.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/text.h"
+#include "proto/norikv/internal/v1/backup.pb-c.h"
+#include "proto/norikv/v1/kv.pb-c.h"
+
+/* The gRPC status codes of the failed operations of a transaction. */
+#define GRPC_ALREADY_EXISTS      6
+#define GRPC_FAILED_PRECONDITION 9
+
+#define MESSAGE_SIZE             ((size_t)128)
+
+/* The response to one operation on a key. */
+union op_response {
+    ProtobufCMessage base;
+    Norikv__V1__PutResponse put;
+    Norikv__V1__DeleteResponse delete;
+    Norikv__V1__IncrementResponse increment;
+    Norikv__V1__CheckResponse check;
+};
+
+/* An OpResult and the storage for the fields that it points to. */
+struct txn_result {
+    Norikv__V1__OpResult result;
+    union op_response response;
+    Norikv__V1__Version current_version;
+    char message[MESSAGE_SIZE];
+};
+
+static void send_reply(const struct request *write, enum nk_err err, const char *message,
+                       const ProtobufCMessage *response)
+{
+    replies_add(write->replica->host->replies, write->caller, err, message, response);
+}
+
+static Norikv__V1__Version version_message(struct lsm_sequence sequence)
+{
+    Norikv__V1__Version version = NORIKV__V1__VERSION__INIT;
+    version.term = sequence.term;
+    version.index = sequence.index;
+    return version;
+}
+
+static void describe_failure(const struct kv_op_result *op, char out_message[static MESSAGE_SIZE])
+{
+    struct nk_text text;
+    nk_text_init(&text, out_message, MESSAGE_SIZE);
+    switch (op->status) {
+    case KV_STATUS_OK:
+        break;
+    case KV_STATUS_MISMATCH:
+        nk_text_printf(
+            &text, "version mismatch: expected %" PRIu64 ".%" PRIu64 ", found %" PRIu64 ".%" PRIu64,
+            op->expected.term, op->expected.index, op->found.term, op->found.index);
+        break;
+    case KV_STATUS_EXISTS:
+        nk_text_printf(&text, "key exists: version %" PRIu64 ".%" PRIu64, op->found.term,
+                       op->found.index);
+        break;
+    case KV_STATUS_MISSING:
+        nk_text_add(&text, "the key does not exist");
+        break;
+    case KV_STATUS_NOT_INTEGER:
+        nk_text_add(&text, "the value is not a signed 64-bit decimal integer");
+        break;
+    case KV_STATUS_OVERFLOW:
+        nk_text_add(&text, "the increment would overflow a signed 64-bit integer");
+        break;
+    }
+}
+
+/* Builds the response to an operation that took effect, and makes it the result of *out_result. */
+static void describe_success(const struct kv_op_result *op, Norikv__V1__Version *version,
+                             union op_response *out_response, Norikv__V1__OpResult *out_result)
+{
+    switch (op->type) {
+    case KV_KEY_PUT:
+        norikv__v1__put_response__init(&out_response->put);
+        out_response->put.version = version;
+        out_result->result_case = NORIKV__V1__OP_RESULT__RESULT_PUT;
+        out_result->put = &out_response->put;
+        break;
+    case KV_KEY_DELETE:
+        norikv__v1__delete_response__init(&out_response->delete);
+        out_response->delete.version = version;
+        out_response->delete.tombstoned = op->tombstoned;
+        out_result->result_case = NORIKV__V1__OP_RESULT__RESULT_DELETE;
+        out_result->delete_ = &out_response->delete;
+        break;
+    case KV_KEY_INCREMENT:
+        norikv__v1__increment_response__init(&out_response->increment);
+        out_response->increment.version = version;
+        out_response->increment.value = op->counter;
+        out_response->increment.ttl_ms = op->ttl_ms;
+        out_result->result_case = NORIKV__V1__OP_RESULT__RESULT_INCREMENT;
+        out_result->increment = &out_response->increment;
+        break;
+    case KV_KEY_CHECK:
+        norikv__v1__check_response__init(&out_response->check);
+        out_result->result_case = NORIKV__V1__OP_RESULT__RESULT_CHECK;
+        out_result->check = &out_response->check;
+        break;
+    }
+}
+
+/* Returns the result of a put, a delete or an increment as the result of its only operation. */
+static struct kv_op_result only_op_of(const struct request *write, const struct kv_result *result)
+{
+    if (result->op_count > 0) {
+        return result->ops[0];
+    }
+    bool is_put = write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT;
+    return (struct kv_op_result){
+        .type = is_put ? KV_KEY_PUT : KV_KEY_DELETE,
+        .status = result->err == NK_OK       ? KV_STATUS_OK
+                  : result->err == NK_EXISTS ? KV_STATUS_EXISTS
+                                             : KV_STATUS_MISMATCH,
+        .expected = result->expected,
+        .found = result->found,
+        .tombstoned = result->tombstoned,
+    };
+}
+
+static void respond_to_single_op(const struct request *write, const struct kv_result *result)
+{
+    struct kv_op_result op = only_op_of(write, result);
+    struct txn_result only;
+    if (result->err == NK_OK) {
+        Norikv__V1__Version version = version_message(result->version);
+        describe_success(&op, &version, &only.response, &only.result);
+        send_reply(write, NK_OK, NULL, &only.response.base);
+    } else {
+        describe_failure(&op, only.message);
+        send_reply(write, result->err, only.message, NULL);
+    }
+}
+
+/* A transaction that did not succeed is not an error, because its response has the details. */
+static void respond_to_txn(const struct request *write, const struct kv_result *result)
+{
+    struct txn_result *storage = nk_alloc_zero(result->op_count, sizeof *storage);
+    Norikv__V1__OpResult *results[NK_TXN_OPS_MAX];
+    Norikv__V1__Version version = version_message(result->version);
+    Norikv__V1__TxnResponse response = NORIKV__V1__TXN_RESPONSE__INIT;
+    response.succeeded = result->err == NK_OK;
+    response.version = response.succeeded ? &version : NULL;
+    response.results = results;
+    response.n_results = result->op_count;
+    for (size_t i = 0; i < result->op_count; i++) {
+        const struct kv_op_result *op = &result->ops[i];
+        results[i] = &storage[i].result;
+        norikv__v1__op_result__init(results[i]);
+        if (response.succeeded) {
+            describe_success(op, &version, &storage[i].response, results[i]);
+            continue;
+        }
+        storage[i].current_version = version_message(op->found);
+        results[i]->current_version = &storage[i].current_version;
+        if (op->status != KV_STATUS_OK) {
+            describe_failure(op, storage[i].message);
+            results[i]->message = storage[i].message;
+            results[i]->code =
+                op->status == KV_STATUS_EXISTS ? GRPC_ALREADY_EXISTS : GRPC_FAILED_PRECONDITION;
+        }
+    }
+    send_reply(write, NK_OK, NULL, &response.base);
+    nk_free(storage);
+}
+
+static void respond_to_restore(const struct request *write, const struct kv_result *result)
+{
+    Norikv__Internal__V1__RestoreOutcome outcome = NORIKV__INTERNAL__V1__RESTORE_OUTCOME__INIT;
+    outcome.written = result->written;
+    const char *message = result->err == NK_OK ? NULL
+                          : result->err == NK_RESTORING
+                              ? SHARD_RESTORING_TEXT
+                              : "the shard is reserved for a different restore operation";
+    send_reply(write, result->err, message, &outcome.base);
+}
+
+void write_response_send(const struct request *write, const struct kv_result *result)
+{
+    if (write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE) {
+        respond_to_restore(write, result);
+    } else if (result->err == NK_INVALID) {
+        send_reply(write, NK_INVALID, "idempotency_key was already used with a different request",
+                   NULL);
+    } else if (result->err == NK_RESTORING) {
+        send_reply(write, NK_RESTORING, SHARD_RESTORING_TEXT, NULL);
+    } else {
+        NK_ASSERT(result->err == NK_OK || result->err == NK_CONFLICT || result->err == NK_EXISTS);
+        bool is_txn = write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN;
+        (is_txn ? respond_to_txn : respond_to_single_op)(write, result);
+    }
+}
