@@ -103,6 +103,12 @@ class Client:
     def scan(self, timeout=30, **fields):
         return self._call("Kv", "Scan", fields, timeout)
 
+    def increment(self, timeout=30, **fields):
+        return self._call("Kv", "Increment", fields, timeout)
+
+    def txn(self, timeout=30, **fields):
+        return self._call("Kv", "Txn", fields, timeout)
+
     def _call(self, service, method, fields, timeout):
         return self.method(service, method)(self.request(service, method, fields), timeout=timeout)
 
