@@ -92,7 +92,9 @@ void sim_workload_open(struct sim_world *world)
     for (size_t i = 0; i < workload->key_count; i++) {
         struct key *key = &workload->keys[i];
         generate_key(key, i, prng);
-        key->shard = nk_shard_of_key(nk_bytes_of(key->name, key->name_size), total_shards);
+        struct nk_bytes name = nk_bytes_of(key->name, key->name_size);
+        key->shard =
+            nk_shard_of_key(nk_routing_key(name, world->config.cluster.hash_tags), total_shards);
     }
     if (world->node_count > 1) {
         /* The verification phase needs one subscriber per gateway. */
