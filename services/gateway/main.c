@@ -25,8 +25,8 @@ static enum nk_err frontend_open(const struct nk_service_context *context, struc
         .request_bytes_max = config->limits.request_max_bytes,
         /* The gateway role enforces its own in-flight limits. The frontend's limit also covers
          * calls that never reach the role. */
-        .inflight_max =
-            NK_GATEWAY_INFLIGHT_MAX + NK_GATEWAY_WATCHERS_MAX + GATEWAY_GRPC_PUBLIC_STREAMS_MAX,
+        .inflight_max = NK_GATEWAY_INFLIGHT_MAX + NK_GATEWAY_WATCHERS_MAX +
+                        GATEWAY_GRPC_PUBLIC_STREAMS_MAX + GATEWAY_GRPC_WATCH_CALLS_MAX,
         .connection_age_ms = config->limits.connection_age_ms,
         .clock = context->env->clock,
         .log = context->env->log,

@@ -17,6 +17,9 @@ struct gateway_grpc;
  * `inflight_max`. */
 #define GATEWAY_GRPC_PUBLIC_STREAMS_MAX ((size_t)2048)
 
+/* The number of Watch and MultiWatch calls, which also count toward `inflight_max`. */
+#define GATEWAY_GRPC_WATCH_CALLS_MAX    ((size_t)16384)
+
 struct gateway_grpc_options {
     /* The listen address, as "host:port" or "[ipv6]:port". Port 0 selects a free port. */
     const char *address;

@@ -41,7 +41,7 @@ struct rpc_method {
     void (*request_call)(struct rpc_endpoint *endpoint);
 };
 
-#define RPC_METHODS_MAX ((size_t)GATEWAY_OP_END + 4)
+#define RPC_METHODS_MAX ((size_t)GATEWAY_OP_END + 6)
 
 struct rpc_endpoint {
     const struct rpc_method *method;
@@ -82,11 +82,17 @@ struct gateway_grpc {
     /* The number of references to `queue`. See server.c. */
     _Atomic size_t ref_count;
 
+    /* The total size of the unsent responses of key watches that have ended. See watch_call.c. */
+    _Atomic size_t orphaned_bytes;
+
     /* The following fields belong to the completion queue thread. */
     size_t open_count;
 
     /* The number of open streams that require no credentials. They are included in `open_count`. */
     size_t public_count;
+
+    /* The number of Watch and MultiWatch calls. They are included in `open_count`. */
+    size_t watch_call_count;
 
     /* Maps each client IP address to its number of open unauthenticated streams. The count is
      * stored in the pointer value. */
@@ -220,6 +226,8 @@ void rpc_unary_free_pool(struct gateway_grpc *frontend);
 void rpc_cluster_watch_start(struct gateway_grpc *frontend, grpc_call *call,
                              struct nk_bytes authority, const struct gateway_caller *caller,
                              uint64_t deadline_us);
+void rpc_watch_request(struct rpc_endpoint *endpoint);
+void rpc_multi_watch_request(struct rpc_endpoint *endpoint);
 void rpc_health_check_request(struct rpc_endpoint *endpoint);
 void rpc_health_watch_request(struct rpc_endpoint *endpoint);
 

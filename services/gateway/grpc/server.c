@@ -62,8 +62,16 @@
 #define PREFETCH_MANY           64
 #define PREFETCH_FEW            4
 
-/* The standard gRPC services. The methods of NoriKV come from the operation table. */
+/* The key watches and the standard gRPC services. The unary methods of NoriKV come from the
+ * operation table. */
 static const struct rpc_method methods[] = {
+    {.name = "/norikv.v1.Kv/Watch",
+     .has_payload = true,
+     .prefetch_count = PREFETCH_MANY,
+     .request_call = rpc_watch_request},
+    {.name = "/norikv.v1.Kv/MultiWatch",
+     .prefetch_count = PREFETCH_FEW,
+     .request_call = rpc_multi_watch_request},
     {.name = "/grpc.health.v1.Health/Check",
      .has_payload = true,
      .prefetch_count = PREFETCH_FEW,

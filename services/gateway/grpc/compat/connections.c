@@ -48,6 +48,9 @@ struct connection {
     size_t hello_size;
     struct frames frames;
 
+    /* The sum of the values passed to connections_credit. */
+    int64_t credit_bytes;
+
     /* `has_no_calls` and `cost_bytes` are this connection's current contribution to the host's
      * totals. */
     bool has_no_calls;
@@ -118,6 +121,7 @@ static void update_host_totals(struct connection *connection)
     const struct frames *frames = &connection->frames;
     bool has_no_calls = frames->violation == NULL && frames->stream_count == 0;
     size_t cost_bytes = frames->violation == NULL ? frames->cost_bytes : 0;
+    cost_bytes -= nk_min_size(cost_bytes, (size_t)connection->credit_bytes);
     connection->host->without_calls_count += (size_t)has_no_calls - connection->has_no_calls;
     connection->host->cost_bytes += cost_bytes - connection->cost_bytes;
     connection->has_no_calls = has_no_calls;
@@ -263,6 +267,32 @@ struct connection_id connections_find(int fd, bool *out_plaintext)
     *out_plaintext = connection != NULL && port.options->tls == NULL;
     unlock();
     return id;
+}
+
+struct connection_id connections_find_peer(const struct nk_endpoint *peer)
+{
+    struct connection_id id = {0};
+    lock();
+    const struct host *host = nk_host_table_acquire(&port.hosts, peer);
+    if (host->base.count > 1) {
+        NK_LIST_FOR_EACH (struct connection, connection, &host->connections, link) {
+            id = connection->peer.port == peer->port ? connection->id : id;
+        }
+    }
+    nk_host_table_release(&port.hosts, peer);
+    unlock();
+    return id;
+}
+
+void connections_credit(struct connection_id id, int64_t bytes)
+{
+    lock();
+    struct connection *connection = find_connection(id);
+    if (connection != NULL) {
+        connection->credit_bytes += bytes;
+        update_host_totals(connection);
+    }
+    unlock();
 }
 
 /* ---- Traffic inspection ---- */

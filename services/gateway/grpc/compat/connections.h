@@ -31,13 +31,24 @@ bool connections_add(int fd, size_t count_max);
  * without it. */
 void hooks_init(void);
 
-/* ---- Functions for hooks.c, which ignore descriptors that are not gRPC connections ---- */
-
 /* Identifies a connection even after its descriptor has been reused. A zeroed ID is invalid. */
 struct connection_id {
     int fd;
     uint64_t number;
 };
+
+/* Returns the ID of the most recent connection from `peer`, or a zeroed ID if there is none. */
+struct connection_id connections_find_peer(const struct nk_endpoint *peer);
+
+/* The size of the flag and the length that precede each gRPC message. */
+#define CONNECTIONS_MESSAGE_PREFIX_BYTES ((size_t)5)
+
+/* Subtracts `bytes` from the estimated memory of a connection. The estimate includes all data that
+ * an open stream has ever received, so a long-lived stream must report the messages that it has
+ * freed, and must revoke the total with a negative value when it receives no more. */
+void connections_credit(struct connection_id id, int64_t bytes);
+
+/* ---- Functions for hooks.c, which ignore descriptors that are not gRPC connections ---- */
 
 /* Returns the ID of the connection on `fd`, or a zeroed ID if it is not a gRPC connection. Sets
  * *out_plaintext if the socket carries plaintext HTTP/2 rather than TLS. */

@@ -1,0 +1,447 @@
+/* The event loop thread queues responses and the completion queue thread handles gRPC's events.
+ * Either of them starts the next send, so a mutex protects the call. The mutex is recursive because
+ * gateway_watch_open may run the `closed` callback immediately. */
+
+#include "services/gateway/grpc/watch_call.h"
+
+#include <grpc/byte_buffer.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/codec.h"
+#include "common/base/units.h"
+#include "proto/norikv/v1/kv.pb-c.h"
+#include "services/gateway/grpc/batch.h"
+#include "services/gateway/request/status.h"
+#include "services/gateway/request/wire.h"
+
+/* A response is orphaned if its watch has ended, so that it no longer counts toward the gateway's
+ * memory limit. Once the orphaned responses of all calls exceed the first limit, each call that
+ * exceeds the second limit is canceled. */
+#define ORPHANED_BYTES_MAX      ((size_t)(64 * NK_MIB))
+#define CALL_ORPHANED_BYTES_MAX ((size_t)(16 * NK_KIB))
+
+/* The field numbers of norikv.v1.MultiWatchResponse. */
+#define FIELD_WATCH_ID          1
+#define FIELD_RESPONSE          2
+
+struct response {
+    struct nk_list link;
+    grpc_slice message;
+
+    /* The watch, or NULL if the response is orphaned. */
+    struct key_watch *watch;
+
+    /* The size that is charged to the watch's backlog or to the orphaned bytes. */
+    size_t size;
+};
+
+struct key_watch {
+    struct gateway_watch base;
+    struct watch_call *call;
+    uint64_t id;
+
+    /* The links in watch_call.watches and, while `responses` is not empty, in watch_call.ready. */
+    struct nk_list link;
+    struct nk_list ready_link;
+    struct nk_list responses;
+    bool is_canceled;
+
+    /* The bytes of base.message. */
+    uint8_t request[];
+};
+
+enum call_state {
+    CALL_OPEN,
+    /* The status will be sent as soon as no response is in flight. */
+    CALL_FINISHING,
+    CALL_FINISHED,
+};
+
+struct watch_call {
+    struct gateway_grpc *frontend;
+    grpc_call *call;
+    bool is_multiplexed;
+    struct rpc_tag closed_tag;
+    struct rpc_tag sent_tag;
+    int canceled;
+
+    /* The deadline of the call on the gateway's clock. */
+    uint64_t deadline_us;
+
+    /* Randomizes the keys of `by_id`, so that a client cannot choose IDs that collide. */
+    uint64_t id_salt;
+
+    /* Protects the remaining fields and the watches. */
+    pthread_mutex_t lock;
+
+    /* The call is freed when the owner has released it, gRPC has reported that it is closed, no
+     * batch is in flight and `watches` is empty. */
+    bool is_released;
+    bool is_closed;
+    bool is_sending;
+    struct nk_list watches;
+
+    /* The watches of a multiplexed call. */
+    struct nk_map by_id;
+
+    /* The watches that have queued responses, in the order of their turns. */
+    struct nk_list ready;
+
+    /* The final responses of ended watches, which are sent first. */
+    struct nk_list endings;
+    size_t orphaned_bytes;
+
+    /* The response in flight and its buffer, or NULL. */
+    struct response *current;
+    grpc_byte_buffer *buffer;
+    bool metadata_sent;
+    enum call_state state;
+    enum nk_err status_err;
+    grpc_slice status_text;
+};
+
+static void lock_call(struct watch_call *call)
+{
+    (void)pthread_mutex_lock(&call->lock);
+}
+
+/* ---- Responses ---- */
+
+static struct response *new_response(size_t message_size)
+{
+    struct response *response = nk_alloc_zero(1, sizeof *response);
+    nk_list_init(&response->link);
+    response->message = grpc_slice_malloc(message_size);
+    return response;
+}
+
+/* Copies a packed WatchResponse, and wraps it in a MultiWatchResponse if necessary. */
+static struct response *new_watch_response(struct key_watch *watch, struct nk_bytes packed)
+{
+    uint8_t header[2 * (1 + NK_VARINT_BYTES_MAX)];
+    size_t header_size = 0;
+    if (watch->call->is_multiplexed) {
+        header[header_size++] = FIELD_WATCH_ID << 3 | WIRE_VARINT;
+        header_size += nk_put_varint(header + header_size, watch->id);
+        header[header_size++] = FIELD_RESPONSE << 3 | WIRE_BYTES;
+        header_size += nk_put_varint(header + header_size, packed.size);
+    }
+    struct response *response = new_response(header_size + packed.size);
+    uint8_t *out = GRPC_SLICE_START_PTR(response->message);
+    memcpy(out, header, header_size);
+    if (packed.size > 0) {
+        memcpy(out + header_size, packed.data, packed.size);
+    }
+    response->watch = watch;
+    response->size = packed.size;
+    return response;
+}
+
+static struct response *new_ending(uint64_t id, enum nk_err err, const char *text)
+{
+    Norikv__V1__WatchEnd end = NORIKV__V1__WATCH_END__INIT;
+    end.code = gateway_status_of(err)->grpc;
+
+    /* The cast is safe, because protobuf-c does not modify a message when packing it. */
+    end.message = (char *)(uintptr_t)text;
+    Norikv__V1__MultiWatchResponse message = NORIKV__V1__MULTI_WATCH_RESPONSE__INIT;
+    message.watch_id = id;
+    message.update_case = NORIKV__V1__MULTI_WATCH_RESPONSE__UPDATE_END;
+    message.end = &end;
+    struct response *response = new_response(protobuf_c_message_get_packed_size(&message.base));
+    response->size = sizeof *response + protobuf_c_message_pack(
+                                            &message.base, GRPC_SLICE_START_PTR(response->message));
+    return response;
+}
+
+static void orphan_response(struct watch_call *call, struct response *response)
+{
+    response->watch = NULL;
+    call->orphaned_bytes += response->size;
+    atomic_fetch_add(&call->frontend->orphaned_bytes, response->size);
+}
+
+static void free_response(struct watch_call *call, struct response *response)
+{
+    if (response->watch != NULL) {
+        gateway_watch_consumed(call->frontend->gateway, &response->watch->base, response->size);
+    } else {
+        call->orphaned_bytes -= response->size;
+        atomic_fetch_sub(&call->frontend->orphaned_bytes, response->size);
+    }
+    nk_list_remove(&response->link);
+    grpc_slice_unref(response->message);
+    nk_free(response);
+}
+
+static void free_responses(struct watch_call *call, struct nk_list *responses)
+{
+    NK_LIST_FOR_EACH_SAFE (struct response, response, responses, link) {
+        free_response(call, response);
+    }
+}
+
+/* Dequeues the next response to send, or returns NULL. */
+static struct response *take_next_response(struct watch_call *call)
+{
+    struct response *response = NK_LIST_FIRST(struct response, &call->endings, link);
+    struct key_watch *watch = NK_LIST_FIRST(struct key_watch, &call->ready, ready_link);
+    if (response != NULL) {
+        nk_list_remove(&response->link);
+    } else if (watch != NULL) {
+        response = NK_LIST_FIRST(struct response, &watch->responses, link);
+        nk_list_remove(&response->link);
+        nk_list_remove(&watch->ready_link);
+        if (!nk_list_empty(&watch->responses)) {
+            nk_list_append(&call->ready, &watch->ready_link);
+        }
+    }
+    return response;
+}
+
+/* ---- Sending ---- */
+
+static void cancel_watch(struct key_watch *watch)
+{
+    if (!watch->is_canceled) {
+        watch->is_canceled = true;
+        gateway_watch_close(watch->call->frontend->gateway, &watch->base);
+    }
+}
+
+static void finish_call(struct watch_call *call, enum nk_err err, const char *text)
+{
+    if (call->state != CALL_OPEN) {
+        return;
+    }
+    call->state = CALL_FINISHING;
+    call->status_err = err;
+    call->status_text = grpc_slice_from_copied_string(text);
+    free_responses(call, &call->endings);
+    NK_LIST_FOR_EACH (struct key_watch, watch, &call->watches, link) {
+        cancel_watch(watch);
+    }
+}
+
+/* Starts sending the next response or the status, unless a batch is in flight. */
+static void send_next(struct watch_call *call)
+{
+    if (call->is_sending || call->state == CALL_FINISHED) {
+        return;
+    }
+    if (call->is_released && nk_list_empty(&call->watches) && nk_list_empty(&call->endings)) {
+        finish_call(call, NK_OK, "");
+    }
+    call->current = call->state == CALL_OPEN ? take_next_response(call) : NULL;
+
+    /* Some clients of a bidirectional call send nothing until they have received the metadata. */
+    bool needs_metadata = call->is_multiplexed && !call->metadata_sent;
+    if (call->state == CALL_OPEN && call->current == NULL && !needs_metadata) {
+        return;
+    }
+    struct rpc_batch batch = {0};
+    if (!call->metadata_sent) {
+        rpc_batch_send_metadata(&batch, NULL);
+        call->metadata_sent = true;
+    }
+    if (call->current != NULL) {
+        call->buffer = grpc_raw_byte_buffer_create(&call->current->message, 1);
+        rpc_batch_send_message(&batch, call->buffer);
+    } else if (call->state == CALL_FINISHING) {
+        rpc_batch_send_status(&batch, call->status_err, &call->status_text, NULL);
+        call->state = CALL_FINISHED;
+    }
+    call->is_sending = true;
+    rpc_batch_start(&batch, call->call, &call->sent_tag);
+}
+
+/* Sends whatever is due, unlocks the call, and frees it if nothing refers to it any longer. */
+static void flush_and_unlock(struct watch_call *call)
+{
+    send_next(call);
+    bool is_unused =
+        call->is_released && call->is_closed && !call->is_sending && nk_list_empty(&call->watches);
+    (void)pthread_mutex_unlock(&call->lock);
+    if (!is_unused) {
+        return;
+    }
+    struct gateway_grpc *frontend = call->frontend;
+    NK_ASSERT(call->orphaned_bytes == 0);
+    (void)pthread_mutex_destroy(&call->lock);
+    nk_map_deinit(&call->by_id);
+    grpc_slice_unref(call->status_text);
+    grpc_call_unref(call->call);
+    nk_free(call);
+    rpc_queue_unref(frontend);
+}
+
+static void batch_sent(struct rpc_tag *tag, bool ok)
+{
+    struct watch_call *call = NK_CONTAINER_OF(tag, struct watch_call, sent_tag);
+    lock_call(call);
+    call->is_sending = false;
+    if (call->current != NULL) {
+        grpc_byte_buffer_destroy(call->buffer);
+        free_response(call, call->current);
+        call->current = NULL;
+    }
+    if (!ok) {
+        finish_call(call, NK_CANCELLED, "the client canceled the call");
+    }
+    flush_and_unlock(call);
+}
+
+static void call_closed(struct rpc_tag *tag, bool ok)
+{
+    /* This operation always succeeds. */
+    (void)ok;
+    struct watch_call *call = NK_CONTAINER_OF(tag, struct watch_call, closed_tag);
+    call->frontend->open_count--;
+    call->frontend->watch_call_count--;
+    lock_call(call);
+    call->is_closed = true;
+    finish_call(call, NK_CANCELLED, "the client canceled the call");
+    flush_and_unlock(call);
+}
+
+/* ---- Callbacks of the watches (event loop thread) ---- */
+
+static void watch_changed(struct gateway_watch *base, struct nk_bytes packed)
+{
+    struct key_watch *watch = NK_CONTAINER_OF(base, struct key_watch, base);
+    struct watch_call *call = watch->call;
+    struct response *response = new_watch_response(watch, packed);
+    lock_call(call);
+    nk_list_append(&watch->responses, &response->link);
+    if (!nk_list_linked(&watch->ready_link)) {
+        nk_list_append(&call->ready, &watch->ready_link);
+    }
+    flush_and_unlock(call);
+}
+
+/* Cancels the call if its client has left too many orphaned responses unread. Only cancellation
+ * makes gRPC release a response that it has partly sent. */
+static void limit_orphaned_bytes(struct watch_call *call)
+{
+    static const char text[] = "OVERLOADED: the client is not reading the stream";
+    if (call->orphaned_bytes > CALL_ORPHANED_BYTES_MAX &&
+        atomic_load(&call->frontend->orphaned_bytes) > ORPHANED_BYTES_MAX) {
+        finish_call(call, NK_BUSY, text);
+        (void)grpc_call_cancel_with_status(call->call, GRPC_STATUS_RESOURCE_EXHAUSTED, text, NULL);
+    }
+}
+
+static void watch_closed(struct gateway_watch *base, enum nk_err err)
+{
+    struct key_watch *watch = NK_CONTAINER_OF(base, struct key_watch, base);
+    struct watch_call *call = watch->call;
+    const char *text = err == NK_CANCELLED ? "the client canceled the watch" : base->text;
+    lock_call(call);
+    nk_list_remove(&watch->link);
+    nk_list_remove(&watch->ready_link);
+    uint64_t key = watch->id ^ call->id_salt;
+    (void)nk_map_remove(&call->by_id, nk_map_key_u64(&key));
+    free_responses(call, &watch->responses);
+    if (call->current != NULL && call->current->watch == watch) {
+        orphan_response(call, call->current);
+    }
+
+    /* At shutdown, one status replaces the endings of all watches of a multiplexed call. */
+    if (!call->is_multiplexed ||
+        (err == NK_INTERRUPTED && atomic_load(&call->frontend->stopping))) {
+        finish_call(call, err, text);
+    } else if (call->state == CALL_OPEN) {
+        struct response *ending = new_ending(watch->id, err, text);
+        orphan_response(call, ending);
+        nk_list_append(&call->endings, &ending->link);
+    }
+    limit_orphaned_bytes(call);
+    nk_free(watch);
+    flush_and_unlock(call);
+}
+
+/* ---- The owner's interface ---- */
+
+struct watch_call *watch_call_start(const struct rpc_incoming *incoming, bool is_multiplexed)
+{
+    struct gateway_grpc *frontend = incoming->endpoint->frontend;
+    struct watch_call *call = nk_alloc(sizeof *call);
+    *call = (struct watch_call){
+        .frontend = frontend,
+        .call = incoming->call,
+        .is_multiplexed = is_multiplexed,
+        .closed_tag.event = call_closed,
+        .sent_tag.event = batch_sent,
+        .deadline_us = rpc_deadline_us(frontend, incoming->deadline),
+        .id_salt = nk_mono_us(&frontend->options.clock) ^ (uintptr_t)call,
+        .lock = PTHREAD_RECURSIVE_MUTEX_INITIALIZER_NP,
+        .status_text = grpc_empty_slice(),
+    };
+    nk_list_init(&call->watches);
+    nk_list_init(&call->ready);
+    nk_list_init(&call->endings);
+    nk_map_init(&call->by_id);
+    frontend->watch_call_count++;
+    rpc_receive_close(call->call, &call->canceled, &call->closed_tag);
+    lock_call(call);
+    flush_and_unlock(call);
+    return call;
+}
+
+void watch_call_add(struct watch_call *call, uint64_t id, const struct gateway_caller *caller,
+                    struct nk_bytes request)
+{
+    uint64_t key = id ^ call->id_salt;
+    lock_call(call);
+    if (nk_map_get(&call->by_id, nk_map_key_u64(&key)) != NULL) {
+        finish_call(call, NK_INVALID, "watch_id is already in use on this stream");
+    }
+    if (call->state == CALL_OPEN) {
+        struct key_watch *watch = nk_alloc_zero(1, sizeof *watch + request.size);
+        if (request.size > 0) {
+            memcpy(watch->request, request.data, request.size);
+        }
+        watch->base.kind = GATEWAY_WATCH_KEYS;
+        watch->base.message = nk_bytes_of(watch->request, request.size);
+        watch->base.deadline_us = call->deadline_us;
+        watch->base.caller = *caller;
+        watch->base.changed = watch_changed;
+        watch->base.closed = watch_closed;
+        watch->call = call;
+        watch->id = id;
+        nk_list_init(&watch->ready_link);
+        nk_list_init(&watch->responses);
+        nk_list_append(&call->watches, &watch->link);
+        if (call->is_multiplexed) {
+            (void)nk_map_put(&call->by_id, nk_map_key_u64(&key), watch);
+        }
+        gateway_watch_open(call->frontend->gateway, &watch->base);
+    }
+    flush_and_unlock(call);
+}
+
+void watch_call_cancel(struct watch_call *call, uint64_t id)
+{
+    uint64_t key = id ^ call->id_salt;
+    lock_call(call);
+    struct key_watch *watch = nk_map_get(&call->by_id, nk_map_key_u64(&key));
+    if (watch != NULL) {
+        cancel_watch(watch);
+    }
+    flush_and_unlock(call);
+}
+
+void watch_call_fail(struct watch_call *call, enum nk_err err, const char *text)
+{
+    lock_call(call);
+    finish_call(call, err, text);
+    flush_and_unlock(call);
+}
+
+void watch_call_release(struct watch_call *call)
+{
+    lock_call(call);
+    call->is_released = true;
+    flush_and_unlock(call);
+}

@@ -1,0 +1,32 @@
+#pragma once
+
+/* The sending side of a Kv.Watch or Kv.MultiWatch call. It owns the call's key watches, queues
+ * their responses, and sends one response at a time, taking turns among the watches.
+ *
+ * A response counts toward its watch's backlog until gRPC has written it, so the gateway stops
+ * delivering to a client that does not read. All functions must be called on the completion queue
+ * thread. */
+
+#include "services/gateway/grpc/internal.h"
+
+struct watch_call;
+
+/* Takes ownership of an admitted call, but not of its metadata and payload. The caller holds a
+ * reference until watch_call_release. A multiplexed call sends MultiWatchResponse messages. Any
+ * other call has one watch, whose error becomes the status of the call. */
+struct watch_call *watch_call_start(const struct rpc_incoming *incoming, bool is_multiplexed);
+
+/* Opens a watch with a copy of the packed WatchRequest. Fails the call if `id` is in use. */
+void watch_call_add(struct watch_call *call, uint64_t id, const struct gateway_caller *caller,
+                    struct nk_bytes request);
+
+/* Cancels a watch of a multiplexed call. An unknown ID is ignored, because the watch may have ended
+ * while the request was in transit. */
+void watch_call_cancel(struct watch_call *call, uint64_t id);
+
+/* Cancels all watches and finishes the call with a copy of `text`, unless it has already
+ * finished. */
+void watch_call_fail(struct watch_call *call, enum nk_err err, const char *text);
+
+/* Drops the caller's reference. The call continues until its last watch has ended. */
+void watch_call_release(struct watch_call *call);
