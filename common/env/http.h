@@ -30,29 +30,30 @@ struct nk_http_response {
     struct nk_bytes body;
 };
 
-/* The body of a response that the handler produces incrementally. The stream buffers one chunk at a
- * time. Its functions may be called on any thread, but not concurrently. */
-struct nk_http_stream {
-    /* Sends a copy of `chunk`, which must not be empty. The previous chunk must have been drained.
-     * The chunk is discarded if the stream has closed. */
-    void (*write)(struct nk_http_stream *stream, struct nk_bytes chunk);
-
-    /* Completes the body with a copy of `last_chunk`, which may be empty. The previous chunk need
-     * not have been drained. The handler must call this function exactly once, even if the stream
-     * has closed, and must not use the stream afterward. */
-    void (*end)(struct nk_http_stream *stream, struct nk_bytes last_chunk);
-};
-
-/* The callbacks of a stream. They run on the HTTP thread and must not block. */
-struct nk_http_stream_observer {
-    /* Called when the server has consumed a chunk, so that the handler may write the next one. */
-    void (*drained)(void *ctx);
+/* Produces the body of a streamed response. The callbacks run on the HTTP thread and must not
+ * block. */
+struct nk_http_stream_source {
+    /* Appends the next chunk to `out`, or nothing if no data is available, in which case the server
+     * waits for wake(). Returns false if the body is complete after this chunk. The server asks for
+     * a chunk only when it has sent the previous one. */
+    bool (*read)(void *ctx, struct nk_buf *out);
 
     /* The final callback. It is called when the body is complete, the client has disconnected or
-     * the server is closed. A disconnect is detected only when a chunk is sent, so the handler must
-     * write periodically. */
+     * the server is closed. A disconnect is detected only after wake(), so the handler must produce
+     * data periodically. */
     void (*closed)(void *ctx);
     void *ctx;
+};
+
+/* The handler's reference to a streamed response. It remains valid after the stream has closed. Its
+ * functions may be called on any thread. */
+struct nk_http_stream {
+    /* Makes the server call read() again. */
+    void (*wake)(struct nk_http_stream *stream);
+
+    /* Wakes the stream for the last time and drops the reference. From then on, read() must either
+     * append data or return false. The handler must call this function exactly once. */
+    void (*release)(struct nk_http_stream *stream);
 };
 
 /* A request and its response. The exchange is valid until the handler responds. The path and the
@@ -102,14 +103,13 @@ struct nk_http_exchange_ops {
      * the request again, and the handler must not use the exchange. May be called on any thread. */
     void (*retry)(struct nk_http_exchange *exchange);
 
-    /* Starts a streamed response whose first chunk is `response->body`, and sets *out_stream before
-     * any callback runs. If too many streams are open, sends an error response instead and returns
-     * false. In both cases, the handler must not use the exchange afterward. May be called on any
-     * thread, but not from begin(). */
-    bool (*respond_stream)(struct nk_http_exchange *exchange,
-                           const struct nk_http_response *response,
-                           const struct nk_http_stream_observer *observer,
-                           struct nk_http_stream **out_stream);
+    /* Sends the status and the headers of `response`, and then reads the body from `source`. If too
+     * many streams are open, sends an error response instead and returns NULL. In both cases, the
+     * handler must not use the exchange afterward. May be called on any thread, but not from
+     * begin(). */
+    struct nk_http_stream *(*respond_stream)(struct nk_http_exchange *exchange,
+                                             const struct nk_http_response *response,
+                                             const struct nk_http_stream_source *source);
 };
 
 /* The callbacks run on the HTTP thread and must not block. */

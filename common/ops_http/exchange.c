@@ -90,9 +90,9 @@ static void respond(struct nk_http_exchange *base, const struct nk_http_response
     send_reply((struct exchange *)base, reply, response);
 }
 
-static bool respond_stream(struct nk_http_exchange *base, const struct nk_http_response *reply,
-                           const struct nk_http_stream_observer *observer,
-                           struct nk_http_stream **out_stream)
+static struct nk_http_stream *respond_stream(struct nk_http_exchange *base,
+                                             const struct nk_http_response *reply,
+                                             const struct nk_http_stream_source *source)
 {
     struct exchange *exchange = (struct exchange *)base;
     struct exchanges *all = exchange->all;
@@ -101,13 +101,14 @@ static bool respond_stream(struct nk_http_exchange *base, const struct nk_http_r
         atomic_fetch_sub(&all->stream_count, 1);
         exchange_respond_error(exchange, MHD_HTTP_TOO_MANY_REQUESTS, "RESOURCE_EXHAUSTED",
                                "OVERLOADED: too many HTTP streams are open");
-        return false;
+        return NULL;
     }
     exchange->is_streamed = true;
+    struct nk_http_stream *stream = NULL;
     send_reply(exchange, reply,
-               stream_create_response(exchange->connection, exchange->link->fd, reply->body,
-                                      observer, &all->stream_count, out_stream));
-    return true;
+               stream_create_response(exchange->connection, exchange->link->fd, source,
+                                      &all->stream_count, &stream));
+    return stream;
 }
 
 static void respond_error(struct nk_http_exchange *base, unsigned status, const char *code,

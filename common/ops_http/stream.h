@@ -3,7 +3,7 @@
 /* The body of a streamed response (struct nk_http_stream in common/env/http.h).
  *
  * The connection is suspended whenever the handler has supplied no data, so an idle stream costs no
- * CPU time. The handler holds one reference until it ends the stream, and libmicrohttpd holds
+ * CPU time. The handler holds one reference until it releases the stream, and libmicrohttpd holds
  * another until it destroys the response. */
 
 #include <microhttpd.h>
@@ -11,11 +11,10 @@
 
 #include "common/env/http.h"
 
-/* Returns a response whose body starts with a copy of `first_chunk`, and sets *out_stream to the
- * handler's reference. `fd` is the connection's socket. *open_count is decremented when the
- * response is destroyed. May be called on any thread. */
+/* Returns a response that reads its body from `source`, and sets *out_stream to the handler's
+ * reference. `fd` is the connection's socket. *open_count is decremented when the response is
+ * destroyed. May be called on any thread. */
 struct MHD_Response *stream_create_response(struct MHD_Connection *connection, int fd,
-                                            struct nk_bytes first_chunk,
-                                            const struct nk_http_stream_observer *observer,
+                                            const struct nk_http_stream_source *source,
                                             _Atomic size_t *open_count,
                                             struct nk_http_stream **out_stream);

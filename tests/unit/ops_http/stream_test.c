@@ -14,15 +14,32 @@
 struct subject {
     int fd;
     struct nk_http_stream *stream;
-    _Atomic unsigned drained_count;
+
+    /* The chunk that the next read returns, or NULL. */
+    _Atomic(const char *) chunk;
+    _Atomic bool is_complete;
+    _Atomic unsigned chunk_count;
     _Atomic unsigned closed_count;
 };
 
 static struct fixture fixture;
 
-static void count_drained(void *subject)
+static bool read_chunk(void *ctx, struct nk_buf *out)
 {
-    ((struct subject *)subject)->drained_count++;
+    struct subject *subject = ctx;
+    bool is_complete = subject->is_complete;
+    const char *chunk = atomic_exchange(&subject->chunk, NULL);
+    if (chunk != NULL) {
+        nk_buf_append_string(out, chunk);
+        subject->chunk_count++;
+    }
+    return !is_complete;
+}
+
+static void write_chunk(struct subject *subject, const char *chunk)
+{
+    subject->chunk = chunk;
+    subject->stream->wake(subject->stream);
 }
 
 static void count_closed(void *subject)
@@ -40,17 +57,17 @@ static void await_count(_Atomic unsigned *count, unsigned expected)
 }
 
 /* Sends a request, responds to it with a stream, and returns the status that the client saw. */
-static unsigned start_stream(struct subject *subject, struct nk_bytes first_chunk)
+static unsigned start_stream(struct subject *subject, const char *first_chunk)
 {
-    *subject = (struct subject){.fd = fixture_connect(&fixture)};
+    *subject = (struct subject){.fd = fixture_connect(&fixture), .chunk = first_chunk};
     fixture_send(subject->fd, "GET /held HTTP/1.1\r\nHost: a\r\n\r\n");
     struct nk_http_exchange *exchange = fixture_take_held(&fixture);
-    const struct nk_http_response response = {.status = 200, .body = first_chunk};
-    const struct nk_http_stream_observer observer = {count_drained, count_closed, subject};
-    bool started = exchange->ops->respond_stream(exchange, &response, &observer, &subject->stream);
+    const struct nk_http_response response = {.status = 200};
+    const struct nk_http_stream_source source = {read_chunk, count_closed, subject};
+    subject->stream = exchange->ops->respond_stream(exchange, &response, &source);
     struct reply reply;
     fixture_receive_head(subject->fd, &reply);
-    cr_assert_eq(started, reply.status == 200);
+    cr_assert_eq(subject->stream != NULL, reply.status == 200);
     return reply.status;
 }
 
@@ -63,7 +80,9 @@ static void expect_bytes(int fd, const char *expected)
 
 static void end_stream(struct subject *subject, const char *last_chunk)
 {
-    subject->stream->end(subject->stream, nk_bytes_of_string(last_chunk));
+    subject->chunk = last_chunk;
+    subject->is_complete = true;
+    subject->stream->release(subject->stream);
 }
 
 static void close_fixture(void)
@@ -77,12 +96,13 @@ Test(stream, chunks_arrive_in_order_and_the_connection_is_reusable)
 {
     fixture_open(&fixture, &(struct fixture_limits){0});
     struct subject subject;
-    cr_assert_eq(start_stream(&subject, nk_bytes_of_string("one")), 200);
+    cr_assert_eq(start_stream(&subject, "one"), 200);
     expect_bytes(subject.fd, "3\r\none\r\n");
-    await_count(&subject.drained_count, 1);
-    subject.stream->write(subject.stream, nk_bytes_of_string("two"));
+    await_count(&subject.chunk_count, 1);
+    write_chunk(&subject, "two");
+    expect_bytes(subject.fd, "3\r\ntwo\r\n");
     end_stream(&subject, "last");
-    expect_bytes(subject.fd, "3\r\ntwo\r\n4\r\nlast\r\n0\r\n\r\n");
+    expect_bytes(subject.fd, "4\r\nlast\r\n0\r\n\r\n");
     await_count(&subject.closed_count, 1);
 
     struct reply reply;
@@ -96,11 +116,11 @@ Test(stream, one_chunk_detects_a_disconnect)
 {
     fixture_open(&fixture, &(struct fixture_limits){0});
     struct subject subject;
-    cr_assert_eq(start_stream(&subject, nk_bytes_of_string("one")), 200);
+    cr_assert_eq(start_stream(&subject, "one"), 200);
     expect_bytes(subject.fd, "3\r\none\r\n");
-    await_count(&subject.drained_count, 1);
+    await_count(&subject.chunk_count, 1);
     (void)close(subject.fd);
-    subject.stream->write(subject.stream, nk_bytes_of_string("two"));
+    write_chunk(&subject, "two");
     await_count(&subject.closed_count, 1);
     end_stream(&subject, "discarded");
 }
@@ -109,12 +129,12 @@ Test(stream, streams_use_at_most_half_of_the_connections)
 {
     fixture_open(&fixture, &(struct fixture_limits){.connection_max = 5});
     struct subject subjects[4];
-    cr_assert_eq(start_stream(&subjects[0], nk_bytes_of_string("a")), 200);
-    cr_assert_eq(start_stream(&subjects[1], nk_bytes_of_string("b")), 200);
-    cr_assert_eq(start_stream(&subjects[2], nk_bytes_of_string("c")), 429);
+    cr_assert_eq(start_stream(&subjects[0], "a"), 200);
+    cr_assert_eq(start_stream(&subjects[1], "b"), 200);
+    cr_assert_eq(start_stream(&subjects[2], "c"), 429);
     end_stream(&subjects[0], "");
     await_count(&subjects[0].closed_count, 1);
-    cr_assert_eq(start_stream(&subjects[3], nk_bytes_of_string("d")), 200);
+    cr_assert_eq(start_stream(&subjects[3], "d"), 200);
     end_stream(&subjects[1], "");
     end_stream(&subjects[3], "");
     ops_http_close(&fixture.http);
@@ -127,7 +147,7 @@ Test(stream, an_idle_stream_outlives_the_request_timeout)
 {
     fixture_open(&fixture, &(struct fixture_limits){0});
     struct subject subject;
-    cr_assert_eq(start_stream(&subject, nk_bytes_of_string("one")), 200);
+    cr_assert_eq(start_stream(&subject, "one"), 200);
     expect_bytes(subject.fd, "3\r\none\r\n");
     fixture_advance(&fixture, 2 * OPS_HTTP_IDLE_TIMEOUT_S * NK_MS_PER_SEC);
 
@@ -144,13 +164,14 @@ Test(stream, a_client_that_does_not_read_cannot_block_shutdown)
 {
     fixture_open(&fixture, &(struct fixture_limits){0});
     size_t size = 64 * NK_MIB;
-    uint8_t *chunk = nk_alloc_zero(size, 1);
+    char *chunk = memset(nk_alloc_zero(size + 1, 1), 'x', size);
     struct subject subject;
-    cr_assert_eq(start_stream(&subject, nk_bytes_of(chunk, size)), 200);
+    cr_assert_eq(start_stream(&subject, chunk), 200);
+    await_count(&subject.chunk_count, 1);
     nk_free(chunk);
     end_stream(&subject, "last");
     ops_http_close(&fixture.http);
-    cr_assert_eq(subject.drained_count, 0);
+    cr_assert_eq(subject.chunk_count, 1);
     cr_assert_eq(subject.closed_count, 1);
     (void)close(subject.fd);
 }
