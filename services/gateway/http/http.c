@@ -5,6 +5,7 @@
 
 #include "services/gateway/http/call.h"
 #include "services/gateway/http/pages.h"
+#include "services/gateway/http/watch.h"
 
 #define KV_PREFIX        "/kv/"
 #define REASON_BYTES_MAX 256
@@ -43,6 +44,12 @@ static bool route_request(void *ctx, struct nk_http_exchange *exchange, size_t *
     if (http_page_find(exchange->path) != NULL) {
         if (strcmp(exchange->method, "GET") != 0 && strcmp(exchange->method, "HEAD") != 0) {
             reject_method(exchange, "GET, HEAD");
+        }
+        return true;
+    }
+    if (strcmp(exchange->path, HTTP_WATCH_PATH) == 0) {
+        if (strcmp(exchange->method, "GET") != 0) {
+            reject_method(exchange, "GET");
         }
         return true;
     }
@@ -90,6 +97,10 @@ static void serve_request(void *ctx, struct nk_http_exchange *exchange)
     const struct http_page *page = http_page_find(exchange->path);
     if (page != NULL) {
         http_page_serve(gateway, exchange, page);
+        return;
+    }
+    if (strcmp(exchange->path, HTTP_WATCH_PATH) == 0) {
+        http_watch_serve(gateway, exchange);
         return;
     }
     struct http_request request;

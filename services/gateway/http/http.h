@@ -12,6 +12,8 @@
  *   HEAD   /kv/{key}   same as GET, without the body
  *   DELETE /kv/{key}   If-Match, Idempotency-Key
  *                      200, {"tombstoned":true,"version":{…}}; false if the key did not exist
+ *   GET    /watch      ?key= or ?prefix=&start=&end=; Last-Event-ID
+ *                      200, server-sent events
  *   GET    /meta/cluster, /meta/targets, /meta/backup   JSON
  *   GET    /           the status page
  *
