@@ -44,9 +44,11 @@ EXTERNAL_APIS = (
                 r"getrandom|rand|srand|random|srandom",
                 # gateway/grpc runs a thread that waits for gRPC events, and node_metrics runs a
                 # thread that fetches the metrics of other processes. meta_lmdb must serialize LMDB
-                # calls, because both the event loop and a worker use it.
+                # calls, because both the event loop and a worker use it. ctl/guard.c runs the
+                # command of "norikvctl lock".
                 ("common/env_posix", "common/meta_lmdb", "services/server",
-                 "services/gateway/grpc", "services/gateway/node_metrics", "tests")),
+                 "services/gateway/grpc", "services/gateway/node_metrics",
+                 "services/admin/ctl/guard.c", "tests")),
 )
 
 PURE_SYMBOLS = {

@@ -8,6 +8,7 @@ nk_program(norikvctl
     commands/schedule.c commands/shards.c commands/status.c commands/transfer.c commands/user.c
     commands/version.c
     commands/maintenance.c
+    commands/lock.c commands/watch.c guard.c watcher.c
     commands/debug_bundle.c tar.c
   DEPS ctl_json lsm_inspect raftlog nk_env_posix nk_data_json nk_secret nk_cluster nk_service
     nk_proto nk_config nk_env nk_base

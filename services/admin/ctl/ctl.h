@@ -34,6 +34,8 @@ bool ctl_skip_leading_options(const char *command, int *argc, char ***argv);
 enum ctl_exit ctl_put(int argc, char **argv);
 enum ctl_exit ctl_get(int argc, char **argv);
 enum ctl_exit ctl_delete(int argc, char **argv);
+enum ctl_exit ctl_watch(int argc, char **argv);
+enum ctl_exit ctl_lock(int argc, char **argv);
 enum ctl_exit ctl_status(int argc, char **argv);
 enum ctl_exit ctl_nodes(int argc, char **argv);
 enum ctl_exit ctl_shards(int argc, char **argv);

@@ -22,6 +22,8 @@ static const struct command {
     {"get", "KEY", "print the value of a key", ctl_get},
     {"delete", "KEY", "delete a key", ctl_delete},
     {"del", "KEY", "alias for delete", ctl_delete},
+    {"watch", "KEY", "print the changes of a key or a prefix", ctl_watch},
+    {"lock", "NAME -- COMMAND", "run a command while holding a lock", ctl_lock},
     {"status", "", "show the cluster's health", ctl_status},
     {"nodes", "", "list the nodes", ctl_nodes},
     {"shards", "", "list the shards with their leaders and replicas", ctl_shards},
