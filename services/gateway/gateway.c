@@ -23,6 +23,7 @@
 #include "services/gateway/routing/dispatcher.h"
 #include "services/gateway/api/ok_to_stop.h"
 #include "services/gateway/api/cluster_watch.h"
+#include "services/gateway/watch/key_watches.h"
 
 /* The frontends pass requests and watches to the event loop thread through four lock-free queues.
  * Completion and cancellation can race, and the first thread to change `progress` from LIVE wins. A
@@ -107,7 +108,10 @@ struct gateway {
     struct wait_queue *waiting_watches;
 
     /* Any thread may read the published JSON documents. */
-    struct cluster_watches *watches;
+    struct cluster_watches *cluster_watches;
+
+    /* Any thread may report consumed responses. */
+    struct key_watches *key_watches;
 
     /* The metrics registry points into this struct, so the registry must not be rendered after
      * deinit. */
@@ -136,6 +140,7 @@ struct process_address {
 };
 
 static void open_member(struct gateway *gateway);
+static void open_key_watches(struct gateway *gateway);
 static void publish_processes(struct gateway *gateway, const struct nk_cluster *cluster);
 static uint64_t now_us(const struct gateway *gateway);
 static uint64_t longest_round_trip_us(const struct gateway *gateway);
@@ -150,7 +155,7 @@ static void release_request(struct gateway *gateway, struct gateway_request *req
 static void terminate_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err);
 static void release_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err);
 static void terminate_all_watches(struct gateway *gateway);
-static enum nk_err authorize_watch(struct gateway *gateway, struct gateway_watch *watch);
+static enum nk_err authorize_cluster_watch(struct gateway *gateway, struct gateway_watch *watch);
 static void reauthorize_watches(struct gateway *gateway);
 static bool is_grpc_port_healthy(struct gateway *gateway, uint64_t now);
 static uint64_t poll_interval_min_us(const struct gateway *gateway);
@@ -231,7 +236,8 @@ void gateway_watch_open(struct gateway *gateway, struct gateway_watch *watch)
         return;
     }
     atomic_store(&watch->progress, GATEWAY_PROGRESS_COMPLETED);
-    watch->closed(watch, NK_UNAVAILABLE);
+    watch->closed(watch, watch->kind == GATEWAY_WATCH_KEYS ? key_watches_reject_stopping(watch)
+                                                           : NK_UNAVAILABLE);
 }
 
 void gateway_watch_close(struct gateway *gateway, struct gateway_watch *watch)
@@ -243,20 +249,19 @@ void gateway_watch_close(struct gateway *gateway, struct gateway_watch *watch)
 
 void gateway_watch_consumed(struct gateway *gateway, struct gateway_watch *watch, size_t size)
 {
-    (void)gateway;
-    atomic_fetch_sub(&watch->backlog_bytes, (int64_t)size);
+    wake_loop_if_first(gateway, key_watches_consumed(gateway->key_watches, watch, size));
 }
 
 void gateway_view_json(struct gateway *gateway, const struct nk_http_client *client,
                        struct nk_buf *out)
 {
-    cluster_watches_view_json(gateway->watches, client, out);
+    cluster_watches_view_json(gateway->cluster_watches, client, out);
 }
 
 void gateway_targets_json(struct gateway *gateway, const struct nk_http_client *client,
                           struct nk_buf *out)
 {
-    cluster_watches_targets_json(gateway->watches, client, out);
+    cluster_watches_targets_json(gateway->cluster_watches, client, out);
 }
 
 bool gateway_process_address(struct gateway *gateway, const char *role, char *out_address)
@@ -333,10 +338,12 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .ctx = gateway,
     };
     gateway_batches_open(&batch_options, &gateway->batches);
-    cluster_watches_open(NK_GATEWAY_WATCHERS_MAX, config->node_id, &gateway->watches);
+    cluster_watches_open(NK_GATEWAY_WATCHERS_MAX, config->node_id, &gateway->cluster_watches);
+    open_key_watches(gateway);
     wait_queue_open(NK_GATEWAY_WAITING_MAX, NK_GATEWAY_WAITING_BYTES_MAX,
                     &gateway->waiting_requests);
-    wait_queue_open(NK_GATEWAY_WAITING_MAX, 0, &gateway->waiting_watches);
+    wait_queue_open(NK_GATEWAY_WAITING_MAX, NK_GATEWAY_WAITING_BYTES_MAX,
+                    &gateway->waiting_watches);
     nk_shared_bytes_init(&gateway->processes);
     gateway_metrics_init(&gateway->metrics, context->metrics);
     health_monitor_open(&gateway->context, &gateway->monitor);
@@ -419,8 +426,10 @@ static uint64_t gateway_tick(void *role)
         start_probe(gateway);
     }
     gateway_scans_tick(gateway->scans, now);
+    key_watches_tick(gateway->key_watches, now);
     next_us = nk_min_u64(next_us, gateway_dispatcher_tick(gateway->dispatcher, now));
     next_us = nk_min_u64(next_us, gateway_scans_next_us(gateway->scans));
+    next_us = nk_min_u64(next_us, key_watches_next_us(gateway->key_watches));
     const struct gateway_router *router = gateway_dispatcher_router(gateway->dispatcher);
     const struct nk_rpc_stats *rpc_stats =
         nk_rpc_stats(gateway_dispatcher_rpc(gateway->dispatcher));
@@ -445,7 +454,8 @@ static uint64_t gateway_tick(void *role)
                  (int64_t)gateway_dispatcher_inflight_bytes(gateway->dispatcher));
     nk_gauge_set(&gateway->metrics.batch_bytes, (int64_t)gateway_batches_bytes(gateway->batches));
     nk_gauge_set(&gateway->metrics.relayed, rpc_stats->relayed_count);
-    nk_gauge_set(&gateway->metrics.watches, (int64_t)cluster_watches_count(gateway->watches));
+    nk_gauge_set(&gateway->metrics.watches,
+                 (int64_t)cluster_watches_count(gateway->cluster_watches));
     nk_gauge_set(&gateway->metrics.waiting_for_users,
                  (int64_t)(wait_queue_count(gateway->waiting_requests) +
                            wait_queue_count(gateway->waiting_watches)));
@@ -513,6 +523,7 @@ static void gateway_deinit(void **role)
     struct gateway *gateway = *role;
     gateway_abort(gateway);
     gateway_scans_close(&gateway->scans);
+    key_watches_close(&gateway->key_watches);
     gateway_dispatcher_close(&gateway->dispatcher);
     gateway_batches_close(&gateway->batches);
     ok_to_stop_close(&gateway->ok_to_stop);
@@ -522,7 +533,7 @@ static void gateway_deinit(void **role)
     gateway_authorizer_close(&gateway->authorizer);
     wait_queue_close(&gateway->waiting_requests);
     wait_queue_close(&gateway->waiting_watches);
-    cluster_watches_close(&gateway->watches);
+    cluster_watches_close(&gateway->cluster_watches);
     nk_shared_bytes_deinit(&gateway->processes);
     nk_gossip_client_close(&gateway->member);
     nk_bus_close(&gateway->context.bus);
@@ -578,6 +589,41 @@ static void open_member(struct gateway *gateway)
     gateway->generation = nk_gossip_client_generation(gateway->member);
 }
 
+static void submit_watch_scan(void *ctx, struct gateway_request *request)
+{
+    gateway_submit(ctx, request);
+}
+
+static void cancel_watch_scan(void *ctx, struct gateway_request *request)
+{
+    gateway_cancel(ctx, request);
+}
+
+static void handle_watch_failed(void *ctx, struct gateway_watch *watch, enum nk_err err)
+{
+    terminate_watch(ctx, watch, err);
+}
+
+static void open_key_watches(struct gateway *gateway)
+{
+    const struct nk_service_context *context = &gateway->context;
+    struct key_watches_options options = {
+        .dispatcher = gateway->dispatcher,
+        .authorizer = gateway->authorizer,
+        .metrics = context->metrics,
+        .cluster_id = nk_bus_cluster_id(context->bus),
+        .total_shards = context->config->cluster.total_shards,
+        .key_bytes_max = context->config->limits.max_key_bytes,
+        .count_max = NK_KEY_WATCHES_MAX,
+        .random_seed = context->env->random_seed,
+        .submit = submit_watch_scan,
+        .cancel = cancel_watch_scan,
+        .failed = handle_watch_failed,
+        .ctx = gateway,
+    };
+    key_watches_open(&options, &gateway->key_watches);
+}
+
 static uint64_t now_us(const struct gateway *gateway)
 {
     return nk_mono_us(&gateway->context.env->clock);
@@ -593,7 +639,7 @@ static void apply_cluster_state(struct gateway *gateway)
     const struct nk_cluster *cluster = nk_gossip_client_cluster(gateway->member);
     gateway->generation = nk_gossip_client_generation(gateway->member);
     gateway_dispatcher_update_cluster(gateway->dispatcher, cluster, now_us(gateway));
-    cluster_watches_publish(gateway->watches, cluster);
+    cluster_watches_publish(gateway->cluster_watches, cluster);
     publish_processes(gateway, cluster);
     health_monitor_update_bootstrap(gateway->monitor, cluster);
     nk_gauge_set(&gateway->metrics.epoch, (int64_t)nk_cluster_epoch(cluster));
@@ -676,11 +722,29 @@ static void cancel_request(struct gateway *gateway, struct gateway_request *requ
     }
 }
 
+static enum nk_err add_watch(struct gateway *gateway, struct gateway_watch *watch)
+{
+    bool stopping = atomic_load(&gateway->stopping);
+    if (watch->kind == GATEWAY_WATCH_KEYS) {
+        return stopping ? key_watches_reject_stopping(watch)
+                        : key_watches_add(gateway->key_watches, watch, now_us(gateway));
+    }
+    enum nk_err err = stopping ? NK_UNAVAILABLE : authorize_cluster_watch(gateway, watch);
+    return err == NK_OK ? cluster_watches_add(gateway->cluster_watches, watch) : err;
+}
+
+static void remove_watch(struct gateway *gateway, struct gateway_watch *watch)
+{
+    if (watch->kind == GATEWAY_WATCH_KEYS) {
+        key_watches_remove(gateway->key_watches, watch);
+    } else {
+        cluster_watches_remove(gateway->cluster_watches, watch);
+    }
+}
+
 static void accept_watch(struct gateway *gateway, struct gateway_watch *watch)
 {
-    enum nk_err err =
-        atomic_load(&gateway->stopping) ? NK_UNAVAILABLE : authorize_watch(gateway, watch);
-    err = err == NK_OK ? cluster_watches_add(gateway->watches, watch) : err;
+    enum nk_err err = add_watch(gateway, watch);
     if (err != NK_OK) {
         terminate_watch(gateway, watch, err);
     }
@@ -715,7 +779,10 @@ static void delay_watch(struct gateway *gateway, struct gateway_watch *watch)
 {
     uint64_t deadline_us = nk_min_u64(watch->deadline_us != 0 ? watch->deadline_us : UINT64_MAX,
                                       gateway_default_deadline_us(gateway));
-    if (wait_queue_add(gateway->waiting_watches, &watch->waiter, 0, deadline_us) != NK_OK) {
+    if (wait_queue_add(gateway->waiting_watches, &watch->waiter, watch->message.size,
+                       deadline_us) != NK_OK) {
+        (void)snprintf(watch->text, sizeof watch->text,
+                       "OVERLOADED: too many watches are waiting for the user list");
         terminate_watch(gateway, watch, NK_BUSY);
     }
 }
@@ -831,27 +898,28 @@ static void terminate_watch(struct gateway *gateway, struct gateway_watch *watch
     if (transition_from_live(&watch->progress, GATEWAY_PROGRESS_COMPLETED)) {
         release_watch(gateway, watch, err);
     } else {
-        cluster_watches_remove(gateway->watches, watch);
+        remove_watch(gateway, watch);
     }
 }
 
 static void release_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err)
 {
     wait_queue_remove(gateway->waiting_watches, &watch->waiter);
-    cluster_watches_remove(gateway->watches, watch);
+    remove_watch(gateway, watch);
     gateway->released_count++;
     watch->closed(watch, err);
 }
 
 static void terminate_all_watches(struct gateway *gateway)
 {
+    key_watches_stop(gateway->key_watches);
     struct gateway_watch *watch = NULL;
-    while ((watch = cluster_watches_next(gateway->watches, NULL)) != NULL) {
+    while ((watch = cluster_watches_next(gateway->cluster_watches, NULL)) != NULL) {
         terminate_watch(gateway, watch, NK_UNAVAILABLE);
     }
 }
 
-static enum nk_err authorize_watch(struct gateway *gateway, struct gateway_watch *watch)
+static enum nk_err authorize_cluster_watch(struct gateway *gateway, struct gateway_watch *watch)
 {
     struct nk_text text;
     nk_text_init(&text, watch->text, sizeof watch->text);
@@ -861,11 +929,12 @@ static enum nk_err authorize_watch(struct gateway *gateway, struct gateway_watch
 
 static void reauthorize_watches(struct gateway *gateway)
 {
-    struct gateway_watch *next = cluster_watches_next(gateway->watches, NULL);
+    key_watches_reauthorize(gateway->key_watches);
+    struct gateway_watch *next = cluster_watches_next(gateway->cluster_watches, NULL);
     while (next != NULL) {
         struct gateway_watch *watch = next;
-        next = cluster_watches_next(gateway->watches, watch);
-        enum nk_err err = authorize_watch(gateway, watch);
+        next = cluster_watches_next(gateway->cluster_watches, watch);
+        enum nk_err err = authorize_cluster_watch(gateway, watch);
         if (err != NK_OK) {
             terminate_watch(gateway, watch, err);
         }

@@ -72,7 +72,7 @@ void gateway_report_fault(struct gateway *gateway, enum nk_err err, const char *
 void gateway_watch_open(struct gateway *gateway, struct gateway_watch *watch);
 
 /* Reports that the frontend has sent and freed responses of a key watch. `size` is the total size
- * that they had when they were passed to `changed`. While a watch has about 1 MiB of unconsumed
+ * that they had when they were passed to `changed`. While a watch has `window_bytes` of unconsumed
  * responses, the gateway delivers no more, and it later reads the missed events from the
  * shardhosts. The frontend therefore needs no limit on its queue.
  *

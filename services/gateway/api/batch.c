@@ -121,14 +121,6 @@ static void free_batch(struct batch *batch)
 
 /* ---- Results ---- */
 
-/* Writes a field's tag and a varint, which is either its value or its length. Returns the number of
- * bytes written. */
-static size_t put_field(uint8_t *out, uint32_t number, enum wire_type type, uint64_t varint)
-{
-    out[0] = (uint8_t)(number << 3 | type);
-    return 1 + nk_put_varint(out + 1, varint);
-}
-
 /* Returns the member of OpResult.result that holds the response to an operation. */
 static uint32_t response_field_of(enum gateway_op op)
 {
@@ -151,14 +143,15 @@ static void store_result(struct batch_op *op, enum nk_err err, struct nk_bytes p
     size_t inner_size = 0;
     if (err != NK_OK) {
         inner_size =
-            put_field(inner, CODE_FIELD, WIRE_VARINT, (uint64_t)gateway_status_of(err)->grpc);
+            wire_put_header(inner, CODE_FIELD, WIRE_VARINT, (uint64_t)gateway_status_of(err)->grpc);
         batch->failed_count++;
     }
     inner_size +=
-        put_field(inner + inner_size, err != NK_OK ? MESSAGE_FIELD : response_field_of(kind),
-                  WIRE_BYTES, payload.size);
+        wire_put_header(inner + inner_size, err != NK_OK ? MESSAGE_FIELD : response_field_of(kind),
+                        WIRE_BYTES, payload.size);
     uint8_t outer[1 + NK_VARINT_BYTES_MAX];
-    size_t outer_size = put_field(outer, RESULTS_FIELD, WIRE_BYTES, inner_size + payload.size);
+    size_t outer_size =
+        wire_put_header(outer, RESULTS_FIELD, WIRE_BYTES, inner_size + payload.size);
 
     op->result_offset = batch->results.size;
     nk_buf_append(&batch->results, nk_bytes_of(outer, outer_size));
@@ -193,7 +186,8 @@ static void respond(struct batch *batch)
                       nk_bytes_of(batch->results.data + op->result_offset, op->result_bytes));
     }
     if (batch->failed_count > 0) {
-        size_t size = put_field(trailer, FAILED_COUNT_FIELD, WIRE_VARINT, batch->failed_count);
+        size_t size =
+            wire_put_header(trailer, FAILED_COUNT_FIELD, WIRE_VARINT, batch->failed_count);
         nk_buf_append(&response, nk_bytes_of(trailer, size));
     }
     const struct gateway_batches_options *options = &batch->batches->options;

@@ -170,6 +170,10 @@ struct gateway_operation {
         .since_version = NK_DATA_API_SINCE_VERSION, .metric_label = "scan", .found_field = 1) \
     ROW(SCAN_SHARDS, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(SCAN)) \
     \
+    /* Key watches (watch/feed.h) submit polls as internal requests. */ \
+    ROW(WATCH_POLL, READ, IDEMPOTENT, DISPATCHER, .since_version = NK_DATA_API_SINCE_VERSION, \
+        GATEWAY_SHARD_OP(WATCH_POLL)) \
+    \
     /* Only the gateway itself submits the probe of shard 0, so the probe skips authorization. */ \
     ROW(PROBE, VIEW, IDEMPOTENT, DISPATCHER, \
         .routing = GATEWAY_ROUTE_SHARD, GATEWAY_SHARD_OP(PROBE)) \

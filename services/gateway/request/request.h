@@ -105,6 +105,10 @@ struct gateway_watch {
      * borrowed until `closed`. */
     struct nk_bytes message;
 
+    /* For a key watch, the size of the unconsumed responses at which delivery pauses, or 0 for the
+     * default of 1 MiB. */
+    uint32_t window_bytes;
+
     /* For a cluster watch, the last epoch that the subscriber has seen, or 0. The gateway updates
      * it. */
     uint64_t epoch;
@@ -128,8 +132,8 @@ struct gateway_watch {
     void (*closed)(struct gateway_watch *watch, enum nk_err err);
 
     /* The reason why the gateway closed the watch, which is valid during `closed`. For a key watch,
-     * it is a complete status message unless the error is NK_CANCELLED. For a cluster watch, it is
-     * empty unless access was denied. */
+     * it is a complete status message unless the error is NK_CANCELLED. For a cluster watch, it may
+     * be empty. */
     char text[GATEWAY_TEXT_BYTES_MAX];
 
     /* The remaining fields are private to the gateway. The subscriber must zero them. */

@@ -25,6 +25,15 @@ static bool read_request(enum gateway_op op, struct nk_bytes message,
 static bool is_version(struct nk_bytes message);
 static enum nk_err check_size(const char *name, size_t size, size_t limit, struct nk_text *text);
 
+enum nk_err gateway_validate_key(struct nk_bytes key, size_t key_bytes_max, struct nk_text *text)
+{
+    if (key.size == 0) {
+        nk_text_printf(text, "key is empty; it must have 1 to %zu bytes", key_bytes_max);
+        return NK_INVALID;
+    }
+    return check_size("key", key.size, key_bytes_max, text);
+}
+
 enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes message,
                                        const struct gateway_limits *limits,
                                        struct gateway_validated_request *out_checked,
@@ -35,11 +44,7 @@ enum nk_err gateway_validate_key_value(enum gateway_op op, struct nk_bytes messa
         nk_text_add(text, GATEWAY_MALFORMED_TEXT);
         return NK_INVALID;
     }
-    if (request.key.size == 0) {
-        nk_text_printf(text, "key is empty; it must have 1 to %zu bytes", limits->key_bytes_max);
-        return NK_INVALID;
-    }
-    enum nk_err err = check_size("key", request.key.size, limits->key_bytes_max, text);
+    enum nk_err err = gateway_validate_key(request.key, limits->key_bytes_max, text);
     if (err == NK_OK) {
         err = check_size("value", request.value.size, limits->value_bytes_max, text);
     }

@@ -45,6 +45,10 @@ NK_MUST_CHECK enum nk_err gateway_validate_consistency(struct nk_bytes name, boo
 NK_MUST_CHECK enum nk_err gateway_validate_idempotency_key(struct nk_bytes key,
                                                            struct nk_text *text);
 
+/* Validates the size of a key. Errors are reported as in gateway_validate_key_value. */
+NK_MUST_CHECK enum nk_err gateway_validate_key(struct nk_bytes key, size_t key_bytes_max,
+                                               struct nk_text *text);
+
 /* Validates a TransferShard request and returns its shard. The message is decoded in `arena`.
  * Errors are reported as in gateway_validate_key_value. */
 NK_MUST_CHECK

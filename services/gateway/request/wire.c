@@ -1,7 +1,6 @@
 #include "services/gateway/request/wire.h"
 
 #include "common/base/assert.h"
-#include "common/base/codec.h"
 #include "common/base/units.h"
 
 #define WIRE_FIELD_NUMBER_MAX ((uint64_t)(1 << 29) - 1)
@@ -87,4 +86,17 @@ static bool skip_bytes(struct nk_bytes message, size_t *position, uint64_t size,
     *out_start = *position;
     *position += (size_t)size;
     return true;
+}
+
+size_t wire_put_header(uint8_t *out, uint32_t number, enum wire_type type, uint64_t varint)
+{
+    NK_ASSERT(number < 16);
+    out[0] = (uint8_t)(number << 3 | type);
+    return 1 + nk_put_varint(out + 1, varint);
+}
+
+void wire_add_header(struct nk_buf *out, uint32_t number, enum wire_type type, uint64_t varint)
+{
+    uint8_t header[WIRE_HEADER_BYTES_MAX];
+    nk_buf_append(out, nk_bytes_of(header, wire_put_header(header, number, type, varint)));
 }

@@ -7,7 +7,8 @@
  * Groups are rejected. Padded varints are accepted because some encoders produce them. Tags and
  * lengths may have up to 5 bytes, and values up to 10. */
 
-#include "common/base/bytes.h"
+#include "common/base/buf.h"
+#include "common/base/codec.h"
 #include "common/base/err.h"
 
 enum wire_type {
@@ -33,3 +34,14 @@ struct wire_field {
  * the end of the message, or NK_INVALID if the message is malformed. */
 NK_MUST_CHECK
 enum nk_err wire_next(struct nk_bytes message, size_t *position, struct wire_field *out_field);
+
+/* ---- Encoding ---- */
+
+#define WIRE_HEADER_BYTES_MAX (1 + NK_VARINT_BYTES_MAX)
+
+/* Writes the tag of a field whose number is below 16, and a varint that is either the field's value
+ * or its length. Returns the number of bytes written. */
+size_t wire_put_header(uint8_t *out, uint32_t number, enum wire_type type, uint64_t varint);
+
+/* Appends the same bytes to `out`. */
+void wire_add_header(struct nk_buf *out, uint32_t number, enum wire_type type, uint64_t varint);

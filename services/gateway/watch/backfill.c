@@ -1,0 +1,310 @@
+#include "services/gateway/watch/backfill.h"
+
+#include "common/base/alloc.h"
+#include "proto/frame.h"
+#include "proto/norikv/v1/kv.pb-c.h"
+#include "services/gateway/request/wire.h"
+
+#define JOBS_MAX          ((size_t)32)
+
+/* How often queued subscriptions check whether the gateway's budget has space again. */
+#define BUDGET_RECHECK_US ((uint64_t)(20 * NK_US_PER_MS))
+
+/* The field numbers of norikv.v1.ScanResponse. */
+enum scan_response_field { SCAN_ITEMS = 1, SCAN_NEXT_PAGE_TOKEN };
+
+/* A job either scans one page, or reads entries with its own feed until the subscription has caught
+ * up or its window is full. */
+struct backfill_job {
+    /* NULL if the job was stopped while its scan was in progress. The job then frees itself when the
+     * scan completes. */
+    struct subscription *subscription;
+
+    /* NULL for a scan. */
+    struct feed *feed;
+    struct range_cover cover;
+
+    /* Set once an entry has been rejected. The rest of the poll response must then be ignored. */
+    bool window_full;
+
+    struct gateway_request scan;
+    struct nk_buf scan_message;
+    bool scan_in_progress;
+};
+
+static void free_job(struct backfill_job *job)
+{
+    feed_close(&job->feed);
+    range_cover_clear(&job->cover);
+    nk_buf_deinit(&job->scan_message);
+    nk_free(job);
+}
+
+/* ---- The initial state ---- */
+
+/* Sends the items of a page as PUT events. The page is sent even if it exceeds the window, because
+ * its size is bounded and the page token cannot express a position within it. */
+static void deliver_page(struct subscription *subscription, struct nk_bytes page)
+{
+    nk_buf_deinit(&subscription->page_token);
+    size_t position = 0;
+    struct wire_field field;
+    while (wire_next(page, &position, &field) == NK_OK) {
+        if (field.number == SCAN_ITEMS) {
+            subscription_begin_entry(subscription);
+            subscription_add_event(subscription, &(struct watch_event){.key_value = field.bytes});
+        } else if (field.number == SCAN_NEXT_PAGE_TOKEN) {
+            nk_buf_append(&subscription->page_token, field.bytes);
+        }
+    }
+
+    /* The pages were read at different times after the subscription's position. Once the stream has
+     * replayed all entries up to this barrier, every key has its latest value. */
+    if (subscription->page_token.size == 0) {
+        subscription->state = SUBSCRIPTION_SYNCING;
+        subscription_await_barrier(subscription);
+    }
+}
+
+static void fail_scan(struct subscription *subscription, const struct gateway_request *scan)
+{
+    if (scan->err == NK_BUSY || scan->err == NK_DENIED || scan->err == NK_UNAUTHENTICATED) {
+        subscription_fail(subscription, scan->err, scan->text);
+        return;
+    }
+    char message[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, message, sizeof message);
+    nk_text_printf(&text, "failed to read the initial state: %s", scan->text);
+    subscription_fail(subscription, NK_INTERRUPTED, message);
+}
+
+static void scan_done(struct gateway_request *scan)
+{
+    struct backfill_job *job = NK_CONTAINER_OF(scan, struct backfill_job, scan);
+    if (job->subscription == NULL) {
+        free_job(job);
+        return;
+    }
+
+    /* Keep the page until the next tick, whose time is certain to be after the scan. */
+    job->scan_in_progress = false;
+    nk_buf_clear(&job->scan_message);
+    if (scan->err == NK_OK) {
+        nk_buf_append(&job->scan_message, scan->response);
+    }
+    job->subscription->context->feeds.tick_due = true;
+}
+
+static void start_scan(struct backfill *backfill, struct backfill_job *job)
+{
+    const struct subscription *subscription = job->subscription;
+    Norikv__V1__KeyRange range = NORIKV__V1__KEY_RANGE__INIT;
+    range.start = watch_binary_data_of(subscription->request.range.start);
+    range.end = watch_binary_data_of(subscription->request.range.end);
+    Norikv__V1__ScanRequest request = NORIKV__V1__SCAN_REQUEST__INIT;
+    request.range = &range;
+    request.page_token = watch_binary_data_of(nk_buf_bytes(&subscription->page_token));
+    request.keys_only = subscription->request.keys_only;
+    nk_pack(&request.base, &job->scan_message);
+    job->scan = (struct gateway_request){
+        .op = GATEWAY_OP_SCAN,
+        .caller = subscription->watch->caller,
+        .message = nk_buf_bytes(&job->scan_message),
+        .deadline_us = backfill->context->feeds.now_us + FEED_STALL_US,
+        .done = scan_done,
+    };
+    job->scan_in_progress = true;
+    backfill->options->submit(backfill->options->ctx, &job->scan);
+}
+
+/* Delivers the result of a scan. Returns false if the scan is still in progress. */
+static bool run_scan(struct backfill_job *job)
+{
+    if (job->scan_in_progress) {
+        return false;
+    }
+    if (job->scan.err == NK_OK) {
+        deliver_page(job->subscription, nk_buf_bytes(&job->scan_message));
+    } else {
+        fail_scan(job->subscription, &job->scan);
+    }
+    return true;
+}
+
+/* ---- Detached shards ---- */
+
+static bool accepts_entries(const struct backfill_job *job)
+{
+    return !job->window_full && job->subscription->state != SUBSCRIPTION_FAILED;
+}
+
+/* Delivers an entry unless the live feed has yet to reach it. In that case, the shard is attached
+ * after this response, and the live feed delivers the entry. */
+static void deliver_entry(void *ctx, uint32_t shard, uint64_t index, struct nk_bytes events)
+{
+    struct backfill_job *job = ctx;
+    struct subscription *subscription = job->subscription;
+    if (!accepts_entries(job) || index > feed_cursor(subscription->context->live, shard)) {
+        return;
+    }
+    if (subscription_is_full(subscription)) {
+        job->window_full = true;
+        return;
+    }
+    subscription_begin_entry(subscription);
+    size_t position = 0;
+    struct watch_event event;
+    while (watch_event_next(events, &position, &event) == NK_OK) {
+        if (nk_key_range_contains(subscription->request.range, event.key)) {
+            subscription_add_event(subscription, &event);
+        }
+    }
+    subscription_set_cursor(subscription, shard, index);
+}
+
+static void advance_shard(void *ctx, uint32_t shard, uint64_t cursor)
+{
+    struct backfill_job *job = ctx;
+    if (!accepts_entries(job)) {
+        return;
+    }
+    if (cursor >= feed_cursor(job->subscription->context->live, shard)) {
+        feed_remove_shard(job->feed, shard);
+        cursor = FEED_CURSOR_NONE;
+    }
+    subscription_set_cursor(job->subscription, shard, cursor);
+}
+
+static void fail_shard(void *ctx, uint32_t shard, enum nk_err err)
+{
+    struct backfill_job *job = ctx;
+    subscription_fail_shard(job->subscription, shard, err);
+}
+
+static void start_feed(struct backfill *backfill, struct backfill_job *job)
+{
+    const struct subscription *subscription = job->subscription;
+    range_cover_add(&job->cover, subscription->request.range);
+    struct feed_options options = {
+        .context = &backfill->context->feeds,
+        .cover = &job->cover,
+        .entry = deliver_entry,
+        .advanced = advance_shard,
+        .failed = fail_shard,
+        .ctx = job,
+    };
+    feed_open(&options, &job->feed);
+    for (uint32_t i = 0; i < subscription->shards.count; i++) {
+        uint32_t shard = subscription->shards.first + i;
+        uint64_t cursor = subscription_cursor(subscription, shard);
+        if (cursor != FEED_CURSOR_NONE) {
+            feed_add_shard(job->feed, shard, cursor);
+        }
+    }
+    (void)feed_tick(job->feed);
+}
+
+/* Runs the job's feed. Returns true if the job is finished. Shards that were detached after the job
+ * had started are left to the next job. */
+static bool run_feed(struct backfill_job *job)
+{
+    (void)feed_tick(job->feed);
+    return job->window_full || feed_shard_count(job->feed) == 0;
+}
+
+/* ---- Scheduling ---- */
+
+void backfill_init(struct backfill *backfill, struct subscription_context *context,
+                   const struct key_watches_options *options)
+{
+    *backfill = (struct backfill){.context = context, .options = options};
+    nk_list_init(&backfill->paused);
+    nk_list_init(&backfill->ready);
+    nk_list_init(&backfill->running);
+}
+
+static bool is_client_ready(const struct subscription *subscription)
+{
+    return subscription_backlog_bytes(subscription) < watch_resume_bytes(subscription->watch);
+}
+
+void backfill_schedule(struct backfill *backfill, struct subscription *subscription)
+{
+    if ((subscription->state == SUBSCRIPTION_SCANNING || subscription->detached_count > 0) &&
+        !nk_list_linked(&subscription->backfill_link)) {
+        nk_list_append(is_client_ready(subscription) ? &backfill->ready : &backfill->paused,
+                       &subscription->backfill_link);
+    }
+}
+
+void backfill_remove(struct backfill *backfill, struct subscription *subscription)
+{
+    nk_list_remove(&subscription->backfill_link);
+    struct backfill_job *job = subscription->job;
+    if (job == NULL) {
+        return;
+    }
+    subscription->job = NULL;
+    backfill->running_count--;
+    if (job->scan_in_progress) {
+        job->subscription = NULL;
+        backfill->options->cancel(backfill->options->ctx, &job->scan);
+    } else {
+        free_job(job);
+    }
+}
+
+void backfill_run_jobs(struct backfill *backfill)
+{
+    NK_LIST_FOR_EACH_SAFE (struct subscription, subscription, &backfill->running, backfill_link) {
+        struct backfill_job *job = subscription->job;
+        if (subscription->state == SUBSCRIPTION_FAILED ||
+            (job->feed != NULL ? run_feed(job) : run_scan(job))) {
+            backfill_remove(backfill, subscription);
+            subscription_mark_changed(subscription);
+        }
+    }
+}
+
+void backfill_start_jobs(struct backfill *backfill)
+{
+    if (atomic_exchange(&backfill->backlog_consumed, false)) {
+        NK_LIST_FOR_EACH_SAFE (struct subscription, paused, &backfill->paused, backfill_link) {
+            if (is_client_ready(paused)) {
+                nk_list_remove(&paused->backfill_link);
+                nk_list_append(&backfill->ready, &paused->backfill_link);
+            }
+        }
+    }
+    NK_LIST_FOR_EACH_SAFE (struct subscription, subscription, &backfill->ready, backfill_link) {
+        if (backfill->running_count == JOBS_MAX ||
+            atomic_load(&backfill->context->response_bytes) >= RESPONSES_BYTES_MAX) {
+            break;
+        }
+        nk_list_remove(&subscription->backfill_link);
+        nk_list_append(&backfill->running, &subscription->backfill_link);
+        backfill->running_count++;
+        subscription->job = nk_alloc_zero(1, sizeof *subscription->job);
+        subscription->job->subscription = subscription;
+        if (subscription->state == SUBSCRIPTION_SCANNING) {
+            start_scan(backfill, subscription->job);
+        } else {
+            start_feed(backfill, subscription->job);
+        }
+    }
+}
+
+uint64_t backfill_next_us(const struct backfill *backfill)
+{
+    uint64_t next_us = UINT64_MAX;
+    if (!nk_list_empty(&backfill->ready) && backfill->running_count < JOBS_MAX) {
+        next_us = backfill->context->feeds.now_us + BUDGET_RECHECK_US;
+    }
+    NK_LIST_FOR_EACH (struct subscription, subscription, &backfill->running, backfill_link) {
+        if (subscription->job->feed != NULL) {
+            next_us = nk_min_u64(next_us, feed_next_us(subscription->job->feed));
+        }
+    }
+    return next_us;
+}

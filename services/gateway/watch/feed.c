@@ -1,0 +1,593 @@
+#include "services/gateway/watch/feed.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/cluster/rpc_client.h"
+#include "proto/frame.h"
+#include "services/gateway/watch/messages.h"
+
+#define SHARD_STATE(name) NORIKV__INTERNAL__V1__WATCH_SHARD_STATE__WATCH_SHARD_STATE_##name
+
+/* How long a shardhost may hold a poll. This is the interval at which idle shards are confirmed. */
+#define POLL_WAIT_MS      1000
+
+/* The first retries have no delay, because a leader often reports that it is behind just before it
+ * applies an entry, and because another replica can usually respond at once. */
+#define IMMEDIATE_RETRIES 2
+
+/* In feed_shard.without_history, this bit represents the leader. The lower bits represent the
+ * positions in the shard's list of replicas, which may not include a new leader yet. */
+#define LEADER_BIT        ((uint64_t)1 << 63)
+static_assert(NK_CLUSTER_REPLICAS_MAX < 63, "each replica needs a bit below LEADER_BIT");
+
+/* Barriers and polls are numbered with *stamps*. A stamp is the monotonic time in microseconds,
+ * increased if necessary so that a barrier's stamp is above those of all earlier polls and not
+ * above those of later polls. If a confirmed leader responds to a poll, its commit index includes
+ * every entry that was committed before the poll was sent, so a cursor that reaches this index has
+ * passed all barriers up to the poll's stamp. */
+
+struct feed_shard {
+    /* Links the shard into `poll->shards`, or into the feed's `unassigned` list if `poll` is NULL.
+     * The shard is in neither list unless it is `active`. */
+    struct nk_list link;
+    struct poll *poll;
+    bool active;
+
+    /* Set if the last poll found the shard current, so that the next poll may wait. */
+    bool current;
+    uint64_t cursor;
+    uint64_t progress_us;
+
+    /* The number of polls since the last progress, and the earliest time for the next poll. */
+    uint32_t attempt_count;
+    uint64_t retry_us;
+
+    /* The replicas that have reported that their history does not reach back to the cursor. */
+    uint64_t without_history;
+
+    /* The shard has passed all barriers up to `passed_stamp`. If `target_stamp` is not 0, the shard
+     * passes that stamp when its cursor reaches `target_index`. */
+    uint64_t passed_stamp;
+    uint64_t target_stamp;
+    uint64_t target_index;
+
+    /* The results from the response that is being processed. */
+    Norikv__Internal__V1__WatchShardState state;
+    uint64_t commit_index;
+    bool advanced;
+};
+
+enum poll_state { POLL_IDLE, POLL_SENT, POLL_COMPLETED };
+
+/* The poll at one shardhost. An idle poll has shards only while the feed is assigning them. */
+struct poll {
+    struct feed *feed;
+    uint32_t node;
+    enum poll_state state;
+    struct nk_list shards;
+    uint64_t stamp;
+
+    /* Whether the shardhost may hold the poll. Only such a poll is canceled to make way for a new
+     * one, and its successor does not wait, so frequent changes cannot starve the feed. */
+    bool waits;
+    struct gateway_internal_request internal;
+
+    /* The request message while the poll is sent, and then the response. */
+    struct nk_buf message;
+};
+
+struct feed {
+    struct feed_options options;
+    struct feed_context *context;
+    uint64_t recovery;
+    uint64_t router_generation;
+
+    /* Indexed by shard number. */
+    struct feed_shard *shards;
+    uint32_t active_count;
+    struct nk_list unassigned;
+
+    /* Indexed by node number. The elements are allocated on first use. */
+    struct poll **polls;
+    size_t poll_count;
+
+    /* The stamps of the latest poll and the latest barrier. */
+    uint64_t poll_stamp;
+    uint64_t barrier_stamp;
+
+    /* The time at which the polls and the unassigned shards must be examined, and the earliest time
+     * at which a shard can have stalled. */
+    uint64_t due_us;
+    uint64_t stall_check_us;
+};
+
+static uint32_t number_of(const struct feed *feed, const struct feed_shard *shard)
+{
+    return (uint32_t)(shard - feed->shards);
+}
+
+/* Moves a shard to the end of `poll`, or of the unassigned shards if `poll` is NULL. */
+static void assign_shard(struct feed *feed, struct feed_shard *shard, struct poll *poll)
+{
+    nk_list_remove(&shard->link);
+    nk_list_append(poll != NULL ? &poll->shards : &feed->unassigned, &shard->link);
+    shard->poll = poll;
+}
+
+/* Returns a poll to the idle state without a result. */
+static void abandon_poll(struct feed *feed, struct poll *poll)
+{
+    if (poll->state == POLL_SENT) {
+        gateway_dispatcher_cancel(feed->context->dispatcher, &poll->internal.request);
+    }
+    poll->state = POLL_IDLE;
+    NK_LIST_FOR_EACH_SAFE (struct feed_shard, shard, &poll->shards, link) {
+        shard->current = false;
+        assign_shard(feed, shard, NULL);
+    }
+}
+
+void feed_open(const struct feed_options *options, struct feed **out_feed)
+{
+    struct feed *feed = nk_alloc(sizeof *feed);
+    *feed = (struct feed){
+        .options = *options,
+        .context = options->context,
+        .recovery = options->context->recovery,
+        .shards = nk_alloc_zero(options->context->total_shards, sizeof *feed->shards),
+        .due_us = UINT64_MAX,
+        .stall_check_us = UINT64_MAX,
+    };
+    nk_list_init(&feed->unassigned);
+    *out_feed = feed;
+}
+
+void feed_close(struct feed **feed)
+{
+    if (*feed == NULL) {
+        return;
+    }
+    for (size_t node = 0; node < (*feed)->poll_count; node++) {
+        abandon_poll(*feed, (*feed)->polls[node]);
+        nk_buf_deinit(&(*feed)->polls[node]->message);
+        nk_free((*feed)->polls[node]);
+    }
+    nk_free((*feed)->polls);
+    nk_free((*feed)->shards);
+    nk_free(*feed);
+    *feed = NULL;
+}
+
+void feed_add_shard(struct feed *feed, uint32_t shard, uint64_t cursor)
+{
+    struct feed_shard *added = &feed->shards[shard];
+    if (added->active) {
+        return;
+    }
+    uint64_t now_us = feed->context->now_us;
+    *added = (struct feed_shard){.active = true, .cursor = cursor, .progress_us = now_us};
+    nk_list_append(&feed->unassigned, &added->link);
+    feed->active_count++;
+    feed->due_us = 0;
+    feed->stall_check_us = nk_min_u64(feed->stall_check_us, now_us + FEED_STALL_US);
+}
+
+void feed_remove_shard(struct feed *feed, uint32_t shard)
+{
+    struct feed_shard *removed = &feed->shards[shard];
+    if (removed->active) {
+        nk_list_remove(&removed->link);
+        *removed = (struct feed_shard){0};
+        feed->active_count--;
+    }
+}
+
+uint32_t feed_shard_count(const struct feed *feed)
+{
+    return feed->active_count;
+}
+
+static void restart_shard(struct feed *feed, uint32_t shard)
+{
+    feed_remove_shard(feed, shard);
+    feed_add_shard(feed, shard, FEED_CURSOR_NONE);
+}
+
+static void fail_shard(struct feed *feed, struct feed_shard *shard, enum nk_err err)
+{
+    restart_shard(feed, number_of(feed, shard));
+    feed->options.failed(feed->options.ctx, number_of(feed, shard), err);
+}
+
+void feed_restart(struct feed *feed)
+{
+    feed->recovery = feed->context->recovery;
+    for (uint32_t shard = 0; shard < feed->context->total_shards; shard++) {
+        if (feed->shards[shard].active) {
+            restart_shard(feed, shard);
+        }
+    }
+}
+
+uint64_t feed_cursor(const struct feed *feed, uint32_t shard)
+{
+    return feed->shards[shard].active ? feed->shards[shard].cursor : FEED_CURSOR_NONE;
+}
+
+uint64_t feed_start_barrier(struct feed *feed)
+{
+    NK_ASSERT(feed->options.live);
+    feed->barrier_stamp = nk_max_u64(feed->context->now_us, feed->poll_stamp + 1);
+    feed->due_us = 0;
+    return feed->barrier_stamp;
+}
+
+uint64_t feed_last_barrier(const struct feed *feed, uint32_t shard)
+{
+    return feed->shards[shard].passed_stamp;
+}
+
+/* ---- Responses ---- */
+
+static void poll_done(struct gateway_request *request)
+{
+    struct poll *poll = NK_CONTAINER_OF(request, struct poll, internal.request);
+    poll->state = POLL_COMPLETED;
+    nk_buf_clear(&poll->message);
+    if (request->err == NK_OK) {
+        nk_buf_append(&poll->message, request->response);
+    }
+    poll->feed->due_us = 0;
+    poll->feed->context->tick_due = true;
+}
+
+/* Returns the state of a shard, or NULL if the shard was never in the poll or has left it. */
+static struct feed_shard *shard_in_poll(const struct poll *poll, uint32_t shard)
+{
+    struct feed_shard *found = &poll->feed->shards[shard];
+    return found->poll == poll ? found : NULL;
+}
+
+/* Delivers the entries of a response, and records its cursors and reports in the shards. */
+static void apply_response(struct feed *feed, struct poll *poll,
+                           const watch_poll_response *response)
+{
+    for (size_t i = 0; i < response->n_entries; i++) {
+        const Norikv__Internal__V1__WatchEntry *entry = response->entries[i];
+        struct feed_shard *shard = shard_in_poll(poll, entry->shard);
+        if (shard != NULL && entry->index > shard->cursor) {
+            feed->options.entry(feed->options.ctx, entry->shard, entry->index,
+                                nk_bytes_of(entry->events.data, entry->events.len));
+            shard->cursor = entry->index;
+            shard->advanced = true;
+
+            /* If the response was full, the next poll starts with the shards that were left out. */
+            assign_shard(feed, shard, poll);
+        }
+    }
+    for (size_t i = 0; i < response->n_shard; i++) {
+        struct feed_shard *shard = shard_in_poll(poll, response->shard[i]);
+        if (shard != NULL &&
+            (shard->cursor == FEED_CURSOR_NONE || response->cursor[i] > shard->cursor)) {
+            shard->cursor = response->cursor[i];
+            shard->advanced = true;
+        }
+    }
+    for (size_t i = 0; i < response->n_reports; i++) {
+        struct feed_shard *shard = shard_in_poll(poll, response->reports[i]->shard);
+        if (shard != NULL) {
+            shard->state = response->reports[i]->state;
+            shard->commit_index = response->reports[i]->commit_index;
+        }
+    }
+}
+
+/* Records the barriers that a shard has passed. `stamp` is the latest stamp for which the commit
+ * index of a confirmed leader in the response is valid. */
+static void pass_barriers(struct feed_shard *shard, uint64_t stamp)
+{
+    if (shard->state == SHARD_STATE(CURRENT)) {
+        shard->passed_stamp = nk_max_u64(shard->passed_stamp, stamp);
+    }
+    if (shard->target_stamp != 0 && shard->cursor >= shard->target_index) {
+        shard->passed_stamp = nk_max_u64(shard->passed_stamp, shard->target_stamp);
+        shard->target_stamp = 0;
+    }
+
+    /* A busy shard may never be current. Keep the oldest target, so that the cursor reaches it. */
+    if (shard->state == SHARD_STATE(BEHIND) && shard->target_stamp == 0) {
+        shard->target_stamp = stamp;
+        shard->target_index = shard->commit_index;
+    }
+}
+
+/* Records that a node lacks the history of a shard. Returns true if all replicas lack it. */
+static bool exclude_replica(const struct feed *feed, struct feed_shard *shard, uint32_t node)
+{
+    const struct gateway_route *route =
+        gateway_router_route(feed->context->router, number_of(feed, shard));
+    shard->without_history |= node == route->leader ? LEADER_BIT : 0;
+    bool all = route->replica_count > 0;
+    for (uint32_t i = 0; i < route->replica_count; i++) {
+        shard->without_history |= route->replicas[i] == node ? (uint64_t)1 << i : 0;
+        all = all && (shard->without_history >> i & 1) != 0;
+    }
+    return all && (route->leader == GATEWAY_NODE_NONE || shard->without_history >= LEADER_BIT);
+}
+
+/* Updates a shard after the response from `node` has been applied, and schedules its next poll. */
+static void finish_shard(struct feed *feed, struct feed_shard *shard, uint32_t node, uint64_t stamp)
+{
+    uint64_t now_us = feed->context->now_us;
+    if (shard->cursor == FEED_CURSOR_NONE) {
+        shard->state = SHARD_STATE(UNAVAILABLE);
+    } else {
+        pass_barriers(shard, stamp);
+    }
+    shard->current = shard->state == SHARD_STATE(CURRENT);
+    bool progressed = shard->advanced;
+    if (feed->options.live) {
+        progressed = shard->current || (shard->advanced && shard->state == SHARD_STATE(BEHIND));
+    }
+    if (progressed) {
+        shard->progress_us = now_us;
+    }
+    if (progressed || shard->advanced) {
+        shard->attempt_count = 0;
+        shard->without_history = 0;
+    } else if (shard->attempt_count++ >= IMMEDIATE_RETRIES) {
+        shard->retry_us = now_us + nk_rpc_backoff_us(shard->attempt_count - 1 - IMMEDIATE_RETRIES);
+    }
+    if (shard->state == SHARD_STATE(HISTORY_LOST) && exclude_replica(feed, shard, node)) {
+        fail_shard(feed, shard, NK_OUT_OF_RANGE);
+    } else if (shard->advanced && feed->options.advanced != NULL) {
+        feed->options.advanced(feed->options.ctx, number_of(feed, shard), shard->cursor);
+    }
+}
+
+/* Returns the response of a completed poll, or NULL if there is no usable response. */
+static const watch_poll_response *decode_response(struct feed *feed, const struct poll *poll)
+{
+    struct feed_context *context = feed->context;
+    if (poll->internal.request.err != NK_OK) {
+        return NULL;
+    }
+    const watch_poll_response *response = watch_poll_response_decode(
+        nk_buf_bytes(&poll->message), context->total_shards, &context->arena);
+    if (response == NULL) {
+        return NULL;
+    }
+    context->recovery = nk_max_u64(context->recovery, response->recovery);
+    return response->recovery == feed->recovery ? response : NULL;
+}
+
+static void finish_poll(struct feed *feed, struct poll *poll)
+{
+    const watch_poll_response *response = decode_response(feed, poll);
+    NK_LIST_FOR_EACH (struct feed_shard, shard, &poll->shards, link) {
+        shard->state = response != NULL ? SHARD_STATE(CURRENT) : SHARD_STATE(UNAVAILABLE);
+        shard->advanced = false;
+    }
+    uint64_t stamp = 0;
+    if (response != NULL) {
+        apply_response(feed, poll, response);
+
+        /* Double the age of the lease to allow for the drift between the two clocks. */
+        uint64_t age_us = 2 * (uint64_t)response->lease_age_ms * NK_US_PER_MS;
+        stamp = poll->stamp - nk_min_u64(poll->stamp, age_us);
+    }
+    NK_LIST_FOR_EACH_SAFE (struct feed_shard, shard, &poll->shards, link) {
+        assign_shard(feed, shard, NULL);
+        finish_shard(feed, shard, poll->node, stamp);
+    }
+    poll->state = POLL_IDLE;
+    nk_buf_deinit(&poll->message);
+    nk_arena_reset(&feed->context->arena);
+}
+
+/* ---- Requests ---- */
+
+static bool is_reachable(const struct feed *feed, uint32_t node)
+{
+    return node != GATEWAY_NODE_NONE && gateway_router_node(feed->context->router, node)->reachable;
+}
+
+/* Returns the node from which to read a shard, or GATEWAY_NODE_NONE if no candidate is reachable. */
+static uint32_t pick_node(const struct feed *feed, const struct feed_shard *shard)
+{
+    const struct gateway_router *router = feed->context->router;
+    uint32_t number = number_of(feed, shard);
+    if (shard->without_history < LEADER_BIT) {
+        return gateway_router_pick(router, number, GATEWAY_NODE_NONE, shard->attempt_count);
+    }
+    const struct gateway_route *route = gateway_router_route(router, number);
+    for (uint32_t i = 0; i < route->replica_count; i++) {
+        uint32_t position = (shard->attempt_count + i) % route->replica_count;
+        if ((shard->without_history >> position & 1) == 0 &&
+            is_reachable(feed, route->replicas[position])) {
+            return route->replicas[position];
+        }
+    }
+    return GATEWAY_NODE_NONE;
+}
+
+static struct poll *poll_at(struct feed *feed, uint32_t node)
+{
+    if (node >= feed->poll_count) {
+        feed->polls = nk_realloc(feed->polls, (node + 1) * sizeof *feed->polls);
+    }
+    for (; feed->poll_count <= node; feed->poll_count++) {
+        struct poll *poll = nk_alloc_zero(1, sizeof *poll);
+        poll->feed = feed;
+        poll->node = (uint32_t)feed->poll_count;
+        nk_list_init(&poll->shards);
+        feed->polls[feed->poll_count] = poll;
+    }
+    return feed->polls[node];
+}
+
+/* Packs the request into poll->message, and decides whether the poll waits. */
+static void encode_poll(struct feed *feed, struct poll *poll)
+{
+    const struct range_cover *cover = feed->options.cover;
+    Norikv__Internal__V1__WatchRange ranges[NK_WATCH_RANGES_MAX];
+    Norikv__Internal__V1__WatchRange *range_pointers[NK_WATCH_RANGES_MAX];
+    for (size_t i = 0; i < cover->count; i++) {
+        norikv__internal__v1__watch_range__init(&ranges[i]);
+        ranges[i].start = watch_binary_data_of(cover->ranges[i].start);
+        ranges[i].end = watch_binary_data_of(cover->ranges[i].end);
+        range_pointers[i] = &ranges[i];
+    }
+    struct nk_arena *arena = &feed->context->arena;
+    size_t total_shards = feed->context->total_shards;
+    Norikv__Internal__V1__WatchPoll message = NORIKV__INTERNAL__V1__WATCH_POLL__INIT;
+    message.ranges = range_pointers;
+    message.n_ranges = cover->count;
+    message.shard = nk_arena_alloc(arena, total_shards * sizeof *message.shard);
+    message.cursor = nk_arena_alloc(arena, total_shards * sizeof *message.cursor);
+    message.new_shard = nk_arena_alloc(arena, total_shards * sizeof *message.new_shard);
+    poll->waits = feed->options.live;
+    NK_LIST_FOR_EACH (struct feed_shard, shard, &poll->shards, link) {
+        if (shard->cursor == FEED_CURSOR_NONE) {
+            message.new_shard[message.n_new_shard++] = number_of(feed, shard);
+        } else {
+            message.shard[message.n_shard++] = number_of(feed, shard);
+            message.cursor[message.n_cursor++] = shard->cursor;
+        }
+        poll->waits = poll->waits && shard->current && shard->passed_stamp >= feed->barrier_stamp;
+    }
+    message.wait_ms = poll->waits ? POLL_WAIT_MS : 0;
+    nk_buf_clear(&poll->message);
+    nk_pack(&message.base, &poll->message);
+    nk_arena_reset(arena);
+}
+
+static void send_poll(struct feed *feed, struct poll *poll)
+{
+    struct feed_context *context = feed->context;
+    encode_poll(feed, poll);
+    poll->stamp = nk_max_u64(context->now_us, feed->barrier_stamp);
+    feed->poll_stamp = poll->stamp;
+    poll->state = POLL_SENT;
+    poll->internal = (struct gateway_internal_request){
+        .request = {.op = GATEWAY_OP_WATCH_POLL,
+                    .message = nk_buf_bytes(&poll->message),
+                    .deadline_us = context->now_us + FEED_STALL_US,
+                    .done = poll_done},
+        .destination = GATEWAY_TO_NODE,
+        .node = poll->node,
+    };
+    nk_counter_add(&context->polls, 1);
+    gateway_dispatcher_submit(context->dispatcher, &poll->internal, context->now_us);
+}
+
+/* Adds each unassigned shard that is due to the poll of its node, and sends these polls. A shard
+ * whose node has a poll that does not wait remains unassigned until that poll has completed. */
+static void send_polls(struct feed *feed)
+{
+    uint64_t now_us = feed->context->now_us;
+    struct nk_list deferred;
+    nk_list_init(&deferred);
+    struct feed_shard *shard;
+    while ((shard = NK_LIST_FIRST(struct feed_shard, &feed->unassigned, link)) != NULL) {
+        uint32_t node = shard->retry_us <= now_us ? pick_node(feed, shard) : GATEWAY_NODE_NONE;
+        struct poll *poll = node != GATEWAY_NODE_NONE ? poll_at(feed, node) : NULL;
+        if (poll != NULL && poll->state == POLL_SENT && poll->waits) {
+            abandon_poll(feed, poll);
+        }
+        if (poll != NULL && poll->state == POLL_IDLE) {
+            assign_shard(feed, shard, poll);
+            continue;
+        }
+        if (shard->retry_us > now_us) {
+            feed->due_us = nk_min_u64(feed->due_us, shard->retry_us);
+        }
+        nk_list_remove(&shard->link);
+        nk_list_append(&deferred, &shard->link);
+    }
+    NK_LIST_FOR_EACH_SAFE (struct feed_shard, waiting, &deferred, link) {
+        assign_shard(feed, waiting, NULL);
+    }
+    for (size_t node = 0; node < feed->poll_count; node++) {
+        struct poll *poll = feed->polls[node];
+        if (poll->state == POLL_IDLE && !nk_list_empty(&poll->shards)) {
+            send_poll(feed, poll);
+        }
+    }
+}
+
+/* Cancels the polls that a change of the routes has made useless. The replicas without history are
+ * forgotten, because their positions may have changed. */
+static void follow_routes(struct feed *feed)
+{
+    for (size_t node = 0; node < feed->poll_count; node++) {
+        struct poll *poll = feed->polls[node];
+        bool leader_moved = false;
+        NK_LIST_FOR_EACH (struct feed_shard, shard, &poll->shards, link) {
+            shard->without_history = 0;
+            leader_moved = leader_moved || pick_node(feed, shard) != poll->node;
+        }
+        if (poll->state == POLL_SENT &&
+            (!is_reachable(feed, poll->node) || (poll->waits && leader_moved))) {
+            abandon_poll(feed, poll);
+        }
+    }
+    NK_LIST_FOR_EACH (struct feed_shard, shard, &feed->unassigned, link) {
+        shard->without_history = 0;
+        shard->retry_us = 0;
+    }
+}
+
+/* Fails the shards that have made no progress for FEED_STALL_US. If the leader lacks the history
+ * and no other replica has provided it by then, the history counts as lost, because an unreachable
+ * replica will probably lose its history in a restart. */
+static void fail_stalled_shards(struct feed *feed)
+{
+    feed->stall_check_us = UINT64_MAX;
+    for (uint32_t i = 0; i < feed->context->total_shards; i++) {
+        struct feed_shard *shard = &feed->shards[i];
+        if (!shard->active) {
+            continue;
+        }
+        uint64_t stall_us = shard->progress_us + FEED_STALL_US;
+        if (stall_us > feed->context->now_us) {
+            feed->stall_check_us = nk_min_u64(feed->stall_check_us, stall_us);
+        } else {
+            bool lost = shard->without_history >= LEADER_BIT;
+            fail_shard(feed, shard, lost ? NK_OUT_OF_RANGE : NK_INTERRUPTED);
+        }
+    }
+}
+
+bool feed_tick(struct feed *feed)
+{
+    uint64_t generation = gateway_router_generation(feed->context->router);
+    if (generation == feed->router_generation && feed->context->now_us < feed_next_us(feed)) {
+        return false;
+    }
+    bool processed = false;
+    for (size_t node = 0; node < feed->poll_count; node++) {
+        struct poll *poll = feed->polls[node];
+        if (poll->state == POLL_COMPLETED) {
+            finish_poll(feed, poll);
+            processed = true;
+        } else if (poll->state == POLL_SENT && poll->waits && poll->stamp < feed->barrier_stamp) {
+            abandon_poll(feed, poll);
+        }
+    }
+    if (feed->context->now_us >= feed->stall_check_us) {
+        fail_stalled_shards(feed);
+    }
+    if (generation != feed->router_generation) {
+        feed->router_generation = generation;
+        follow_routes(feed);
+    }
+    feed->due_us = UINT64_MAX;
+    send_polls(feed);
+    return processed;
+}
+
+uint64_t feed_next_us(const struct feed *feed)
+{
+    return nk_min_u64(feed->due_us, feed->stall_check_us);
+}

@@ -1,0 +1,691 @@
+#include "services/gateway/watch/key_watches.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/service/copy_string.h"
+#include "services/gateway/request/status.h"
+#include "services/gateway/watch/backfill.h"
+
+/* A stream that has had events gets a token after the short interval, and an idle stream after the
+ * long one. The times of idle tokens are rounded down, so that many streams share one wakeup and one
+ * encoded token. */
+#define TOKEN_INTERVAL_MIN_US  ((uint64_t)NK_US_PER_SEC)
+#define TOKEN_INTERVAL_IDLE_US ((uint64_t)(9500 * NK_US_PER_MS))
+#define TOKEN_GRANULARITY_US   ((uint64_t)(250 * NK_US_PER_MS))
+
+/* The interval between searches for stalled clients while the budget is more than half full. */
+#define BUDGET_CHECK_US        ((uint64_t)NK_US_PER_SEC)
+
+/* The longest time for which the live feed continues to read the range of a closed watch. */
+#define COVER_REBUILD_US       ((uint64_t)(10 * NK_US_PER_SEC))
+
+/* A request stays in memory while its watch is open, so it may exceed the largest token of the
+ * cluster by no more than this size. */
+#define REQUEST_BYTES_BASE     ((size_t)(8 * NK_KIB))
+
+#define ARENA_CHUNK_BYTES      ((size_t)(64 * NK_KIB))
+#define ARENA_BYTES_MAX        (4 * NK_FRAME_BYTES_MAX)
+
+static const char stopping_text[] =
+    "the gateway is shutting down; resume the watch at another gateway with its last token";
+
+/* The values of the "reason" label of the failure counter. */
+enum failure_reason {
+    FAILURE_OUT_OF_RANGE,
+    FAILURE_UNAVAILABLE,
+    FAILURE_OVERLOADED,
+    FAILURE_DENIED,
+    FAILURE_INVALID,
+    FAILURE_REASON_COUNT,
+};
+
+struct key_watches {
+    struct key_watches_options options;
+    struct subscription_context context;
+    struct backfill backfill;
+
+    /* The recovery counter under which the positions of the subscriptions are valid. */
+    uint64_t recovery;
+
+    /* Every subscription is in `subscriptions` and in `index`. It is also in `in_all_shards`, or in
+     * the element of `in_one_shard` for its shard. */
+    struct nk_list subscriptions;
+    size_t count;
+    struct range_index index;
+    struct nk_list in_all_shards;
+    struct nk_list *in_one_shard;
+
+    /* The ranges that the live feed reads. `removed_count` subscriptions have been removed since the
+     * cover was built, and it is built again at `cover_rebuild_us`. */
+    struct range_cover cover;
+    size_t removed_count;
+    uint64_t cover_rebuild_us;
+
+    /* The synced subscriptions, ordered by the time of their next token. */
+    struct nk_heap token_timers;
+
+    /* The token of the subscriptions that are attached in all shards. It is built on first use in
+     * each tick, and is empty before that. */
+    struct nk_buf shared_token;
+    uint64_t budget_check_us;
+
+    struct nk_gauge open_gauge;
+    struct nk_gauge bytes_gauge;
+    struct nk_counter failures[FAILURE_REASON_COUNT];
+};
+
+/* ---- Metrics ---- */
+
+static void register_metrics(struct key_watches *watches, struct nk_registry *registry)
+{
+    static const char *const reasons[FAILURE_REASON_COUNT] = {
+        "out_of_range", "unavailable", "overloaded", "denied", "invalid",
+    };
+    nk_registry_gauge(registry, "gateway_key_watches", "Number of open watches of keys or ranges.",
+                      &watches->open_gauge);
+    nk_registry_gauge(registry, "gateway_key_watches_lagging",
+                      "Number of key watches that have missed events and must catch up.",
+                      &watches->context.lagging);
+    nk_registry_gauge(registry, "gateway_key_watch_buffered_bytes",
+                      "Total size of the watch responses that have not been sent to clients yet, "
+                      "in bytes.",
+                      &watches->bytes_gauge);
+    nk_registry_counter(registry, "gateway_key_watch_events_total",
+                        "Total number of events delivered to key watches, including their initial "
+                        "state.",
+                        &watches->context.events);
+    nk_registry_counter(registry, "gateway_key_watch_polls_total",
+                        "Total number of requests for events sent to shardhosts.",
+                        &watches->context.feeds.polls);
+    for (size_t i = 0; i < FAILURE_REASON_COUNT; i++) {
+        struct nk_metric metric = {
+            .name = "gateway_key_watch_failures_total",
+            .help = "Total number of key watches that the gateway rejected or ended with an error, "
+                    "by reason.",
+            .labels = {{"reason", reasons[i]}},
+        };
+        nk_registry_add_counter(registry, &metric, &watches->failures[i]);
+    }
+}
+
+static void count_failure(struct key_watches *watches, enum nk_err err)
+{
+    enum failure_reason reason = FAILURE_INVALID;
+    if (err == NK_OUT_OF_RANGE) {
+        reason = FAILURE_OUT_OF_RANGE;
+    } else if (err == NK_INTERRUPTED || err == NK_UNAVAILABLE) {
+        reason = FAILURE_UNAVAILABLE;
+    } else if (err == NK_BUSY) {
+        reason = FAILURE_OVERLOADED;
+    } else if (err == NK_DENIED || err == NK_UNAUTHENTICATED) {
+        reason = FAILURE_DENIED;
+    }
+    nk_counter_add(&watches->failures[reason], 1);
+}
+
+/* ---- The live feed ---- */
+
+/* Decides whether a subscription receives the entry at `index`. If the subscription is attached but
+ * cannot accept the entry, detaches the shard just before the entry. */
+static void offer_entry(struct subscription *subscription, uint32_t shard, uint64_t index)
+{
+    if (subscription_cursor(subscription, shard) != FEED_CURSOR_NONE) {
+        return;
+    }
+    if (subscription->state == SUBSCRIPTION_SCANNING || subscription_is_full(subscription)) {
+        subscription_set_cursor(subscription, shard, index - 1);
+    } else {
+        subscription_begin_entry(subscription);
+    }
+}
+
+static bool follows_shard(const struct subscription *subscription, uint32_t shard)
+{
+    return subscription->state != SUBSCRIPTION_OPENING &&
+           subscription->state != SUBSCRIPTION_FAILED &&
+           shard - subscription->shards.first < subscription->shards.count;
+}
+
+static void deliver_entry(void *ctx, uint32_t shard, uint64_t index, struct nk_bytes events)
+{
+    struct key_watches *watches = ctx;
+    uint64_t entry_number = ++watches->context.entry_number;
+    size_t position = 0;
+    struct watch_event event;
+    while (watch_event_next(events, &position, &event) == NK_OK) {
+        for (struct range_node *node = range_index_first(&watches->index, event.key); node != NULL;
+             node = range_index_next(node, event.key)) {
+            struct subscription *subscription =
+                NK_CONTAINER_OF(node, struct subscription, index_node);
+            if (follows_shard(subscription, shard) && subscription->entry_number != entry_number) {
+                subscription->entry_number = entry_number;
+                offer_entry(subscription, shard, index);
+            }
+            if (follows_shard(subscription, shard) &&
+                subscription_cursor(subscription, shard) == FEED_CURSOR_NONE) {
+                subscription_add_event(subscription, &event);
+            }
+        }
+    }
+}
+
+/* Fails the subscriptions of a shard. A subscription without a position cannot have lost events. */
+static void fail_shard(void *ctx, uint32_t shard, enum nk_err err)
+{
+    struct key_watches *watches = ctx;
+    struct nk_list *lists[] = {&watches->in_one_shard[shard], &watches->in_all_shards};
+    for (size_t i = 0; i < NK_COUNT_OF(lists); i++) {
+        NK_LIST_FOR_EACH (struct subscription, subscription, lists[i], shard_link) {
+            if (err == NK_INTERRUPTED ? subscription->state != SUBSCRIPTION_FAILED
+                                      : follows_shard(subscription, shard)) {
+                subscription_fail_shard(subscription, shard, err);
+            }
+        }
+    }
+}
+
+static struct shard_span shards_of_range(const struct key_watches *watches,
+                                         struct nk_key_range range)
+{
+    uint32_t shard;
+    if (gateway_router_shard_of_range(watches->context.feeds.router, range, &shard)) {
+        return (struct shard_span){shard, 1};
+    }
+    return (struct shard_span){0, watches->options.total_shards};
+}
+
+static struct nk_list *list_of_shards(struct key_watches *watches, struct shard_span shards)
+{
+    return shards.count == 1 ? &watches->in_one_shard[shards.first] : &watches->in_all_shards;
+}
+
+/* Makes the live feed read exactly those of `shards` that have subscriptions. */
+static void update_live_shards(struct key_watches *watches, struct shard_span shards)
+{
+    bool all_watched = !nk_list_empty(&watches->in_all_shards);
+    for (uint32_t shard = shards.first; shard < shards.first + shards.count; shard++) {
+        if (all_watched || !nk_list_empty(&watches->in_one_shard[shard])) {
+            feed_add_shard(watches->context.live, shard, FEED_CURSOR_NONE);
+        } else {
+            feed_remove_shard(watches->context.live, shard);
+        }
+    }
+}
+
+/* Changes the shards of a subscription that has no cursors. A count of 0 means no shards. */
+static void set_shards(struct key_watches *watches, struct subscription *subscription,
+                       struct shard_span shards)
+{
+    struct shard_span previous = subscription->shards;
+    subscription->shards = shards;
+    nk_list_remove(&subscription->shard_link);
+    if (shards.count > 0) {
+        struct nk_list *list = list_of_shards(watches, shards);
+        bool is_first = nk_list_empty(list);
+        nk_list_append(list, &subscription->shard_link);
+        if (is_first) {
+            update_live_shards(watches, shards);
+        }
+    }
+    if (previous.count > 0 && nk_list_empty(list_of_shards(watches, previous))) {
+        update_live_shards(watches, previous);
+    }
+}
+
+/* Drops the ranges of closed watches. The cost is linear, so the cover is rebuilt early only if as
+ * many subscriptions have been removed as remain. */
+static void rebuild_cover_if_due(struct key_watches *watches)
+{
+    if (watches->removed_count == 0 ||
+        (watches->removed_count < watches->count &&
+         watches->context.feeds.now_us < watches->cover_rebuild_us)) {
+        return;
+    }
+    watches->removed_count = 0;
+    range_cover_clear(&watches->cover);
+    NK_LIST_FOR_EACH (struct subscription, subscription, &watches->subscriptions, link) {
+        range_cover_add(&watches->cover, subscription->request.range);
+    }
+}
+
+/* Invalidates all positions if a shardhost has reported a new recovery counter. */
+static void follow_recovery(struct key_watches *watches)
+{
+    if (watches->recovery == watches->context.feeds.recovery) {
+        return;
+    }
+    watches->recovery = watches->context.feeds.recovery;
+    feed_restart(watches->context.live);
+    NK_LIST_FOR_EACH (struct subscription, subscription, &watches->subscriptions, link) {
+        if (subscription->state != SUBSCRIPTION_OPENING) {
+            subscription_fail(subscription, NK_OUT_OF_RANGE,
+                              "the cluster has been recovered from a loss of quorum; start a new "
+                              "watch with send_initial_state");
+        }
+    }
+}
+
+/* ---- Opening ---- */
+
+/* Detaches the shards in which the token is behind the live feed. The live feed has passed a
+ * barrier since the token was issued, so a genuine token cannot be ahead of it. */
+static void resume_from_token(struct key_watches *watches, struct subscription *subscription)
+{
+    static const char foreign_text[] = "resume_token is from another cluster, or from before a "
+                                       "restore or recovery; start a new watch with "
+                                       "send_initial_state";
+    const struct resume_token *token = &subscription->request.token;
+    if (memcmp(token->cluster_id, watches->options.cluster_id, NK_CLUSTER_ID_BYTES) != 0 ||
+        token->recovery != watches->recovery) {
+        subscription_fail(subscription, NK_OUT_OF_RANGE, foreign_text);
+        return;
+    }
+    struct shard_span shards = subscription->shards;
+    uint32_t token_limit = token->shards.first + token->shards.count;
+    if (token->shards.first > shards.first || token_limit < shards.first + shards.count ||
+        token_limit > watches->options.total_shards) {
+        subscription_fail(subscription, NK_INVALID,
+                          "resume_token was issued for a different key or range");
+        return;
+    }
+    struct nk_reader cursors = subscription->request.cursors;
+    for (uint32_t shard = token->shards.first; shard < token_limit; shard++) {
+        uint64_t cursor = nk_read_varint(&cursors);
+        if (!follows_shard(subscription, shard)) {
+            continue;
+        }
+        uint64_t live_cursor = feed_cursor(watches->context.live, shard);
+        if (cursor > live_cursor) {
+            subscription_fail(subscription, NK_OUT_OF_RANGE, foreign_text);
+        } else if (cursor < live_cursor) {
+            subscription_set_cursor(subscription, shard, cursor);
+        }
+    }
+}
+
+/* Gives a subscription its first position, which is that of the live feed or of its token. */
+static void start_subscription(struct key_watches *watches, struct subscription *subscription)
+{
+    /* A gateway that had just started may have learned since then that hash tags are enabled. */
+    if (subscription->shards.count > 1) {
+        set_shards(watches, subscription, shards_of_range(watches, subscription->request.range));
+    }
+    subscription->state =
+        subscription->request.send_initial_state ? SUBSCRIPTION_SCANNING : SUBSCRIPTION_SYNCING;
+    if (subscription->request.resumes) {
+        resume_from_token(watches, subscription);
+    }
+}
+
+static uint64_t last_barrier_of(const struct key_watches *watches, struct shard_span shards)
+{
+    uint64_t barrier = UINT64_MAX;
+    for (uint32_t i = 0; i < shards.count && barrier > 0; i++) {
+        barrier = nk_min_u64(barrier, feed_last_barrier(watches->context.live, shards.first + i));
+    }
+    return barrier;
+}
+
+/* Continues the subscriptions whose barrier the live feed has passed in all of their shards. */
+static void complete_barriers(struct key_watches *watches)
+{
+    struct nk_list *waiting = &watches->context.awaiting_barrier;
+    if (nk_list_empty(waiting)) {
+        return;
+    }
+    uint64_t passed_in_all_shards =
+        last_barrier_of(watches, (struct shard_span){0, watches->options.total_shards});
+    NK_LIST_FOR_EACH_SAFE (struct subscription, subscription, waiting, barrier_link) {
+        uint64_t passed = subscription->shards.count == 1
+                              ? last_barrier_of(watches, subscription->shards)
+                              : passed_in_all_shards;
+        if (passed >= subscription->barrier) {
+            nk_list_remove(&subscription->barrier_link);
+            subscription_mark_changed(subscription);
+            if (subscription->state == SUBSCRIPTION_OPENING) {
+                start_subscription(watches, subscription);
+            }
+        }
+    }
+}
+
+/* ---- Tokens ---- */
+
+static void encode_token(const struct key_watches *watches, const struct subscription *subscription,
+                         struct nk_buf *out)
+{
+    struct resume_token token = {.recovery = watches->recovery, .shards = subscription->shards};
+    memcpy(token.cluster_id, watches->options.cluster_id, sizeof token.cluster_id);
+    uint64_t *cursors = nk_alloc(token.shards.count * sizeof *cursors);
+    for (uint32_t i = 0; i < token.shards.count; i++) {
+        uint32_t shard = token.shards.first + i;
+        cursors[i] = nk_min_u64(subscription_cursor(subscription, shard),
+                                feed_cursor(watches->context.live, shard));
+    }
+    resume_token_encode(&token, cursors, out);
+    nk_free(cursors);
+}
+
+static void add_token(struct key_watches *watches, struct subscription *subscription, bool synced)
+{
+    struct nk_buf own_token = {0};
+    bool is_shared = subscription->shards.count > 1 && subscription->detached_count == 0;
+    struct nk_buf *token = is_shared ? &watches->shared_token : &own_token;
+    if (token->size == 0) {
+        encode_token(watches, subscription, token);
+    }
+    subscription_add_token(subscription, nk_buf_bytes(token), synced);
+    nk_buf_deinit(&own_token);
+}
+
+static uint64_t token_due_us(const struct subscription *subscription)
+{
+    if (subscription->has_new_events) {
+        return subscription->token_sent_us + TOKEN_INTERVAL_MIN_US;
+    }
+    uint64_t due_us = subscription->token_sent_us + TOKEN_INTERVAL_IDLE_US;
+    return due_us - due_us % TOKEN_GRANULARITY_US;
+}
+
+/* Adds `synced` or a token to the response if one is due, and sets the timer for the next token. */
+static void update_token(struct key_watches *watches, struct subscription *subscription)
+{
+    uint64_t now_us = watches->context.feeds.now_us;
+    if (subscription->state == SUBSCRIPTION_SYNCING && subscription->detached_count == 0 &&
+        !nk_list_linked(&subscription->barrier_link)) {
+        subscription->state = SUBSCRIPTION_SYNCED;
+        subscription->token_sent_us = now_us;
+        add_token(watches, subscription, true);
+    }
+    if (subscription->state != SUBSCRIPTION_SYNCED) {
+        return;
+    }
+    if (now_us >= token_due_us(subscription)) {
+        subscription->token_sent_us = now_us;
+
+        /* Tokens must not accumulate for a client that has stopped reading. */
+        if (subscription->has_new_events ||
+            subscription_backlog_bytes(subscription) < watch_window_bytes(subscription->watch)) {
+            add_token(watches, subscription, false);
+        }
+    }
+    struct nk_heap_node *timer = &subscription->token_timer;
+    if (!nk_heap_contains(timer) || timer->order != token_due_us(subscription)) {
+        nk_heap_remove(&watches->token_timers, timer);
+        timer->order = token_due_us(subscription);
+        nk_heap_push(&watches->token_timers, timer);
+    }
+}
+
+/* ---- Ticks ---- */
+
+/* While more than half of the budget is in use, fails the subscriptions that hold more than an equal
+ * share of it and have not consumed the output that they had at the previous check. Otherwise,
+ * stalled clients could fill the budget and delay all other clients. */
+static void evict_stalled_clients(struct key_watches *watches)
+{
+    uint64_t now_us = watches->context.feeds.now_us;
+    if (atomic_load(&watches->context.response_bytes) < RESPONSES_BYTES_MAX / 2 ||
+        now_us < watches->budget_check_us) {
+        return;
+    }
+    watches->budget_check_us = now_us + BUDGET_CHECK_US;
+    NK_LIST_FOR_EACH (struct subscription, subscription, &watches->subscriptions, link) {
+        uint64_t backlog_bytes = (uint64_t)subscription_backlog_bytes(subscription);
+        if (backlog_bytes * watches->count >= (uint64_t)RESPONSES_BYTES_MAX / 2 &&
+            backlog_bytes > subscription->output_bytes - subscription->checked_output_bytes) {
+            subscription_fail(subscription, NK_OUT_OF_RANGE,
+                              "the client is reading too slowly, and the gateway has no more "
+                              "memory for its events; start a new watch with send_initial_state");
+        }
+        subscription->checked_output_bytes = subscription->output_bytes;
+    }
+}
+
+/* Sends the responses of the changed subscriptions, and closes the failed ones. */
+static void process_changes(struct key_watches *watches)
+{
+    nk_buf_clear(&watches->shared_token);
+    struct subscription *subscription;
+    while ((subscription = NK_LIST_FIRST(struct subscription, &watches->context.changed,
+                                         changed_link)) != NULL) {
+        if (subscription->state == SUBSCRIPTION_FAILED) {
+            struct gateway_watch *watch = subscription->watch;
+            enum nk_err err = subscription->err;
+            count_failure(watches, err);
+            key_watches_remove(watches, watch);
+            watches->options.failed(watches->options.ctx, watch, err);
+            continue;
+        }
+        update_token(watches, subscription);
+        subscription_flush(subscription);
+        backfill_schedule(&watches->backfill, subscription);
+        nk_list_remove(&subscription->changed_link);
+    }
+}
+
+void key_watches_tick(struct key_watches *watches, uint64_t now_us)
+{
+    struct subscription_context *context = &watches->context;
+    context->feeds.now_us = now_us;
+    context->feeds.tick_due = false;
+    rebuild_cover_if_due(watches);
+
+    /* The jobs run first, because a shard is attached when its job has reached the live feed. */
+    backfill_run_jobs(&watches->backfill);
+    bool live_advanced = feed_tick(context->live);
+    follow_recovery(watches);
+    if (live_advanced) {
+        complete_barriers(watches);
+    }
+    struct nk_heap_node *timer;
+    while ((timer = nk_heap_peek(&watches->token_timers)) != NULL && timer->order <= now_us) {
+        nk_heap_remove(&watches->token_timers, timer);
+        subscription_mark_changed(NK_CONTAINER_OF(timer, struct subscription, token_timer));
+    }
+    evict_stalled_clients(watches);
+    process_changes(watches);
+    backfill_start_jobs(&watches->backfill);
+    nk_gauge_set(&watches->bytes_gauge, atomic_load(&context->response_bytes));
+}
+
+uint64_t key_watches_next_us(const struct key_watches *watches)
+{
+    const struct subscription_context *context = &watches->context;
+    if (context->feeds.tick_due) {
+        return context->feeds.now_us;
+    }
+    const struct nk_heap_node *timer = nk_heap_peek(&watches->token_timers);
+    uint64_t next_us =
+        nk_min_u64(feed_next_us(context->live), backfill_next_us(&watches->backfill));
+    next_us = nk_min_u64(next_us, timer != NULL ? timer->order : UINT64_MAX);
+    return nk_max_u64(next_us, context->feeds.now_us);
+}
+
+/* ---- The set of watches ---- */
+
+void key_watches_open(const struct key_watches_options *options, struct key_watches **out_watches)
+{
+    struct key_watches *watches = nk_alloc_zero(1, sizeof *watches);
+    watches->options = *options;
+    struct subscription_context *context = &watches->context;
+    context->feeds.dispatcher = options->dispatcher;
+    context->feeds.router = gateway_dispatcher_router(options->dispatcher);
+    context->feeds.total_shards = options->total_shards;
+    nk_arena_init(&context->feeds.arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
+    nk_list_init(&context->awaiting_barrier);
+    nk_list_init(&context->changed);
+    struct feed_options live = {
+        .context = &context->feeds,
+        .live = true,
+        .cover = &watches->cover,
+        .entry = deliver_entry,
+        .failed = fail_shard,
+        .ctx = watches,
+    };
+    feed_open(&live, &context->live);
+    backfill_init(&watches->backfill, context, &watches->options);
+    nk_list_init(&watches->subscriptions);
+    range_index_init(&watches->index, options->random_seed);
+    nk_list_init(&watches->in_all_shards);
+    watches->in_one_shard = nk_alloc_zero(options->total_shards, sizeof *watches->in_one_shard);
+    for (uint32_t shard = 0; shard < options->total_shards; shard++) {
+        nk_list_init(&watches->in_one_shard[shard]);
+    }
+    nk_heap_init(&watches->token_timers);
+    register_metrics(watches, options->metrics);
+    *out_watches = watches;
+}
+
+void key_watches_close(struct key_watches **watches)
+{
+    NK_ASSERT((*watches)->count == 0);
+    feed_close(&(*watches)->context.live);
+    nk_arena_deinit(&(*watches)->context.feeds.arena);
+    range_cover_clear(&(*watches)->cover);
+    nk_heap_deinit(&(*watches)->token_timers);
+    nk_buf_deinit(&(*watches)->shared_token);
+    nk_free((*watches)->in_one_shard);
+    nk_free(*watches);
+    *watches = NULL;
+}
+
+static enum nk_err admit_watch(struct key_watches *watches, const struct gateway_watch *watch,
+                               struct nk_key_bound *storage, struct watch_request *out_request,
+                               struct nk_text *text)
+{
+    size_t bytes_max = REQUEST_BYTES_BASE + watches->options.total_shards * NK_VARINT_BYTES_MAX;
+    if (watch->message.size > bytes_max) {
+        nk_text_printf(text, "the watch request has %zu bytes; the limit is %zu",
+                       watch->message.size, bytes_max);
+        return NK_TOO_LARGE;
+    }
+    enum nk_err err = watch_request_decode(watch->message, watches->options.key_bytes_max, storage,
+                                           out_request, text);
+    if (err == NK_OK) {
+        err = gateway_authorizer_check_range(watches->options.authorizer, &watch->caller,
+                                             out_request->range, text);
+    }
+    if (err == NK_OK) {
+        uint32_t since_version = gateway_operation_of(GATEWAY_OP_WATCH_POLL)->since_version;
+        err = gateway_router_check_version(watches->context.feeds.router, since_version, text);
+    }
+    if (err == NK_OK && watches->count == watches->options.count_max) {
+        nk_text_printf(text, "this gateway already has %zu watches", watches->count);
+        err = NK_BUSY;
+    }
+    return err;
+}
+
+static struct subscription *new_subscription(struct subscription_context *context,
+                                             struct gateway_watch *watch,
+                                             const struct watch_request *request)
+{
+    struct nk_bytes end = request->range.end;
+    struct subscription *subscription = nk_alloc_zero(1, sizeof *subscription + end.size);
+    subscription->context = context;
+    subscription->watch = watch;
+    subscription->request = *request;
+    if (end.size > 0) {
+        subscription->request.range.end.data = memcpy(subscription->range_end, end.data, end.size);
+    }
+    subscription->index_node.range = subscription->request.range;
+    nk_list_init(&subscription->barrier_link);
+    nk_list_init(&subscription->changed_link);
+    nk_list_init(&subscription->shard_link);
+    nk_list_init(&subscription->backfill_link);
+    return subscription;
+}
+
+enum nk_err key_watches_add(struct key_watches *watches, struct gateway_watch *watch,
+                            uint64_t now_us)
+{
+    char message[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, message, sizeof message);
+    struct nk_key_bound storage;
+    struct watch_request request;
+    enum nk_err err = admit_watch(watches, watch, &storage, &request, &text);
+    if (err != NK_OK) {
+        nk_text_init(&text, watch->text, sizeof watch->text);
+        gateway_status_text(gateway_status_of(err), message, &text);
+        count_failure(watches, err);
+        return err;
+    }
+    watches->context.feeds.now_us = now_us;
+    struct subscription *subscription = new_subscription(&watches->context, watch, &request);
+    watch->entry = subscription;
+    nk_list_append(&watches->subscriptions, &subscription->link);
+    nk_gauge_set(&watches->open_gauge, (int64_t)++watches->count);
+    range_index_insert(&watches->index, &subscription->index_node);
+    range_cover_add(&watches->cover, request.range);
+    set_shards(watches, subscription, shards_of_range(watches, request.range));
+    subscription_await_barrier(subscription);
+    return NK_OK;
+}
+
+void key_watches_remove(struct key_watches *watches, struct gateway_watch *watch)
+{
+    struct subscription *subscription = watch->entry;
+    if (subscription == NULL) {
+        return;
+    }
+    watch->entry = NULL;
+    backfill_remove(&watches->backfill, subscription);
+    subscription_release(subscription);
+    set_shards(watches, subscription, (struct shard_span){0});
+    range_index_remove(&watches->index, &subscription->index_node);
+    nk_heap_remove(&watches->token_timers, &subscription->token_timer);
+    nk_list_remove(&subscription->barrier_link);
+    nk_list_remove(&subscription->changed_link);
+    nk_list_remove(&subscription->link);
+    nk_free(subscription);
+    nk_gauge_set(&watches->open_gauge, (int64_t)--watches->count);
+    if (watches->removed_count++ == 0) {
+        watches->cover_rebuild_us = watches->context.feeds.now_us + COVER_REBUILD_US;
+    }
+}
+
+bool key_watches_consumed(struct key_watches *watches, struct gateway_watch *watch, size_t size)
+{
+    int64_t resume_bytes = watch_resume_bytes(watch);
+    int64_t previous = atomic_fetch_sub(&watch->backlog_bytes, (int64_t)size);
+    if (previous <= 0) {
+        /* The watch has been removed, and its backlog was returned to the budget then. */
+        return false;
+    }
+    atomic_fetch_sub(&watches->context.response_bytes, (int64_t)size);
+    if (previous < resume_bytes || previous - (int64_t)size >= resume_bytes) {
+        return false;
+    }
+    return !atomic_exchange(&watches->backfill.backlog_consumed, true);
+}
+
+void key_watches_reauthorize(struct key_watches *watches)
+{
+    NK_LIST_FOR_EACH (struct subscription, subscription, &watches->subscriptions, link) {
+        char message[GATEWAY_TEXT_BYTES_MAX];
+        struct nk_text text;
+        nk_text_init(&text, message, sizeof message);
+        enum nk_err err = gateway_authorizer_check_range(watches->options.authorizer,
+                                                         &subscription->watch->caller,
+                                                         subscription->request.range, &text);
+        if (err != NK_OK) {
+            subscription_fail(subscription, err, message);
+        }
+    }
+}
+
+enum nk_err key_watches_reject_stopping(struct gateway_watch *watch)
+{
+    nk_copy_string(watch->text, sizeof watch->text, stopping_text);
+    return NK_INTERRUPTED;
+}
+
+void key_watches_stop(struct key_watches *watches)
+{
+    NK_LIST_FOR_EACH (struct subscription, subscription, &watches->subscriptions, link) {
+        subscription_fail(subscription, NK_INTERRUPTED, stopping_text);
+    }
+    process_changes(watches);
+}
