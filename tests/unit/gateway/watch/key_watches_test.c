@@ -1,0 +1,461 @@
+/* Tests the guarantees of key watches against model shardhosts. */
+
+#include <criterion/criterion.h>
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "services/gateway/watch/resume_token.h"
+#include "tests/unit/gateway/watch/rig.h"
+
+#define OPTIONS(...) ((struct client_options){__VA_ARGS__})
+
+static struct rig rig;
+
+static void open_rig(void)
+{
+    rig_open(&rig);
+}
+
+TestSuite(gateway_key_watches, .init = open_rig, .timeout = 120);
+
+static void open_synced(struct client *client, struct client_options options)
+{
+    client_open(client, &rig, options);
+    rig_settle(&rig);
+    client_expect(client, "synced |");
+}
+
+static void write_and_settle(const char *keys, size_t value_size)
+{
+    (void)rig_write(&rig, keys, value_size);
+    rig_settle(&rig);
+}
+
+static void finish(struct client *client)
+{
+    client_close(client);
+    rig_close(&rig);
+}
+
+Test(gateway_key_watches, delivers_matching_writes_that_follow_synced)
+{
+    struct client first;
+    struct client second;
+    open_synced(&first, OPTIONS(.prefix = "b"));
+
+    /* The held poll has not reported this write, so the live feed is still before it. */
+    write_and_settle("a", 1);
+    open_synced(&second, OPTIONS(.key = "a"));
+    write_and_settle("a b1 b2", 1);
+    client_expect(&first, "b1@2 b2@2 |");
+    client_expect(&second, "a@2 |");
+    client_close(&first);
+    finish(&second);
+}
+
+Test(gateway_key_watches, keys_only_omits_the_values_of_one_watch)
+{
+    struct client with_values;
+    struct client keys_only;
+    open_synced(&with_values, OPTIONS(.key = "a"));
+    open_synced(&keys_only, OPTIONS(.key = "a", .keys_only = true));
+    write_and_settle("a", 300);
+    client_expect(&keys_only, "a@1 |");
+    cr_expect_eq(keys_only.value_bytes, 0);
+    cr_expect_eq(with_values.value_bytes, 300);
+    client_close(&with_values);
+    finish(&keys_only);
+}
+
+Test(gateway_key_watches, idle_watches_share_one_poll_per_second)
+{
+    struct client *clients = nk_alloc_zero(1001, sizeof *clients);
+    for (size_t i = 0; i <= 1000; i++) {
+        char prefix[16];
+        (void)snprintf(prefix, sizeof prefix, "p%zu/", i);
+        client_open(&clients[i], &rig, OPTIONS(.prefix = prefix));
+    }
+    cr_expect_eq(clients[1000].err, NK_BUSY);
+    rig_run(&rig, 20000);
+    cr_expect_leq(fake_env_metric(&rig.fake, "gateway_key_watch_polls_total"), 22);
+    write_and_settle("p617/x", 1);
+    for (size_t i = 0; i < 1000; i++) {
+        client_expect(&clients[i], i == 617 ? "synced | p617/x@1 |" : "synced |");
+        client_close(&clients[i]);
+    }
+    client_close(&clients[1000]);
+    nk_free(clients);
+
+    rig_run(&rig, 1000);
+    uint64_t poll_count = fake_env_metric(&rig.fake, "gateway_key_watch_polls_total");
+    rig_run(&rig, 3000);
+    cr_expect_eq(fake_env_metric(&rig.fake, "gateway_key_watch_polls_total"), poll_count);
+    rig_close(&rig);
+}
+
+Test(gateway_key_watches, sends_tokens_every_ten_seconds_and_at_most_every_second)
+{
+    struct client client;
+    open_synced(&client, OPTIONS(.key = "a"));
+    cr_expect_eq(client.token_count, 1);
+    rig_run(&rig, 10000);
+    cr_expect_eq(client.token_count, 2);
+    rig_run(&rig, 1000);
+    for (size_t i = 0; i < 50; i++) {
+        (void)rig_write(&rig, "a", 1);
+        rig_run(&rig, 100);
+    }
+    cr_expect_eq(client.token_count, 7);
+    finish(&client);
+}
+
+Test(gateway_key_watches, resumes_after_the_token)
+{
+    struct client first;
+    struct client second;
+    open_synced(&first, OPTIONS(.prefix = "a"));
+    write_and_settle("a", 1);
+    rig_run(&rig, 1000);
+    write_and_settle("a", 1);
+    client_open(&second, &rig, OPTIONS(.prefix = "a", .token = nk_buf_bytes(&first.token)));
+    client_close(&first);
+    write_and_settle("a", 1);
+    client_expect(&second, "a@2 a@3 synced |");
+    write_and_settle("a", 1);
+    client_expect(&second, "a@4 |");
+    finish(&second);
+}
+
+Test(gateway_key_watches, rejects_tokens_that_the_cluster_did_not_issue)
+{
+    uint32_t shard = rig_shard_of("a");
+    const struct {
+        struct resume_token token;
+        uint64_t cursor;
+        enum nk_err err;
+    } cases[] = {
+        {{.cluster_id = {1}, .shards = {shard, 1}}, 0, NK_OK},
+        {{.cluster_id = {2}, .shards = {shard, 1}}, 0, NK_OUT_OF_RANGE},
+        {{.cluster_id = {1}, .recovery = 1, .shards = {shard, 1}}, 0, NK_OUT_OF_RANGE},
+        {{.cluster_id = {1}, .shards = {shard, 1}}, 1, NK_OUT_OF_RANGE},
+        {{.cluster_id = {1}, .shards = {shard, 1}}, UINT64_MAX, NK_OUT_OF_RANGE},
+        {{.cluster_id = {1}, .shards = {(shard + 1) % RIG_SHARDS, 1}}, 0, NK_INVALID},
+        {{.cluster_id = {1}, .shards = {RIG_SHARDS, 1}}, 0, NK_INVALID},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct nk_buf token = {0};
+        resume_token_encode(&cases[i].token, &cases[i].cursor, &token);
+        struct client client;
+        client_open(&client, &rig, OPTIONS(.key = "a", .token = nk_buf_bytes(&token)));
+        rig_settle(&rig);
+        cr_expect_eq(client.err, cases[i].err, "case %zu", i);
+        client_close(&client);
+        nk_buf_deinit(&token);
+    }
+    rig_close(&rig);
+}
+
+Test(gateway_key_watches, replays_the_writes_that_raced_with_the_initial_state)
+{
+    (void)rig_write(&rig, "a", 1);
+    struct client client;
+    client_open(&client, &rig, OPTIONS(.prefix = "a", .send_initial_state = true));
+    rig_settle(&rig);
+
+    /* The event must not precede the page, which still has the older version. */
+    write_and_settle("a", 1);
+    rig_complete_scan(&rig, "a", 1, false);
+    rig_settle(&rig);
+    client_expect(&client, "a@1 |");
+
+    /* The last page has a version that the live feed has not seen yet. */
+    rig.hosts[0].unapplied[rig_shard_of("a")] = 1;
+    (void)rig_write(&rig, "a ab", 1);
+    rig_complete_scan(&rig, "ab", 3, true);
+    rig_run(&rig, 500);
+    client_expect(&client, "ab@3 | a@2 |");
+    rig.hosts[0].unapplied[rig_shard_of("a")] = 0;
+    rig_run(&rig, 200);
+    client_expect(&client, "a@3 ab@3 synced |");
+    finish(&client);
+}
+
+Test(gateway_key_watches, a_failed_scan_interrupts_the_watch)
+{
+    struct client client;
+    client_open(&client, &rig, OPTIONS(.prefix = "", .send_initial_state = true));
+    rig_settle(&rig);
+    rig.scan->err = NK_NO_QUORUM;
+    rig_complete_scan(&rig, NULL, 0, true);
+    rig_settle(&rig);
+    cr_expect_eq(client.err, NK_INTERRUPTED);
+    cr_expect_eq(client.synced_count, 0);
+    client_close(&client);
+
+    client_open(&client, &rig, OPTIONS(.prefix = "", .send_initial_state = true));
+    rig_settle(&rig);
+    client_close(&client);
+    cr_expect_null(rig.scan);
+    rig_close(&rig);
+}
+
+Test(gateway_key_watches, an_expired_lease_delays_synced)
+{
+    rig.hosts[0].lease_age_ms = 100;
+    struct client client;
+    client_open(&client, &rig, OPTIONS(.key = "a"));
+    rig_run(&rig, 100);
+    client_expect(&client, "");
+    rig_run(&rig, 200);
+    client_expect(&client, "synced |");
+    finish(&client);
+}
+
+Test(gateway_key_watches, reads_from_a_follower_if_the_leader_lacks_the_history)
+{
+    struct client client;
+    open_synced(&client, OPTIONS(.key = "a"));
+    (void)rig_write(&rig, "a", 1);
+    rig_discard_history(&rig, 0);
+    rig_discard_history(&rig, 1);
+    rig_run(&rig, 100);
+    client_expect(&client, "a@1 |");
+
+    /* The feed returns to the leader, which alone can confirm progress. */
+    rig_run(&rig, 6000);
+    write_and_settle("a", 1);
+    client_expect(&client, "a@2 |");
+    finish(&client);
+}
+
+Test(gateway_key_watches, fails_only_the_watches_of_a_shard_whose_history_is_lost)
+{
+    cr_assert_neq(rig_shard_of("a"), rig_shard_of("b"));
+    struct client lost;
+    struct client other;
+    open_synced(&lost, OPTIONS(.key = "a"));
+    open_synced(&other, OPTIONS(.key = "b"));
+    (void)rig_write(&rig, "a", 1);
+    for (size_t host = 0; host < RIG_HOSTS; host++) {
+        rig_discard_history(&rig, host);
+    }
+    rig_run(&rig, 100);
+    cr_expect_eq(lost.err, NK_OUT_OF_RANGE);
+    client_expect(&other, "");
+    cr_expect_eq(
+        fake_env_metric(&rig.fake, "gateway_key_watch_failures_total{reason=\"out_of_range\"}"), 1);
+    client_close(&lost);
+    finish(&other);
+}
+
+Test(gateway_key_watches, history_that_only_an_offline_replica_may_have_is_lost)
+{
+    struct client client;
+    open_synced(&client, OPTIONS(.key = "a"));
+    rig.hosts[2].silent = true;
+    rig_run(&rig, 2000);
+    (void)rig_write(&rig, "a", 1);
+    rig_discard_history(&rig, 0);
+    rig_discard_history(&rig, 1);
+    rig_run(&rig, 5000);
+    cr_expect_eq(client.err, NK_OUT_OF_RANGE);
+    finish(&client);
+}
+
+Test(gateway_key_watches, follows_a_new_leader)
+{
+    struct client client;
+    open_synced(&client, OPTIONS(.key = "a"));
+    rig.hosts[0].silent = true;
+    (void)rig_write(&rig, "a", 1);
+    rig_elect(&rig, 1);
+    rig_settle(&rig);
+    client_expect(&client, "a@1 |");
+    rig_run(&rig, 8000);
+    client_expect(&client, "");
+    finish(&client);
+}
+
+Test(gateway_key_watches, a_leader_without_a_lease_fails_the_watch_after_five_seconds)
+{
+    struct client client;
+    open_synced(&client, OPTIONS(.key = "a"));
+    rig.hosts[0].without_lease = true;
+    rig_run(&rig, 4900);
+    client_expect(&client, "");
+    rig_run(&rig, 100);
+    cr_expect_eq(client.err, NK_INTERRUPTED);
+    finish(&client);
+}
+
+Test(gateway_key_watches, a_partition_fails_the_watch_after_five_seconds)
+{
+    struct client client;
+    open_synced(&client, OPTIONS(.prefix = ""));
+    for (size_t host = 0; host < RIG_HOSTS; host++) {
+        rig.hosts[host].silent = true;
+    }
+    rig_run(&rig, 5000);
+    cr_expect_eq(client.err, NK_INTERRUPTED);
+    finish(&client);
+}
+
+Test(gateway_key_watches, a_recovery_invalidates_streams_and_tokens)
+{
+    struct client first;
+    struct client second;
+    open_synced(&first, OPTIONS(.key = "a"));
+    rig.recovery = 1;
+    write_and_settle("a", 1);
+    cr_expect_eq(first.err, NK_OUT_OF_RANGE);
+    cr_expect_eq(first.trace.size, 0);
+    client_open(&second, &rig, OPTIONS(.key = "a", .token = nk_buf_bytes(&first.token)));
+    rig_settle(&rig);
+    cr_expect_eq(second.err, NK_OUT_OF_RANGE);
+    client_close(&first);
+    client_close(&second);
+    open_synced(&second, OPTIONS(.key = "a"));
+    finish(&second);
+}
+
+Test(gateway_key_watches, a_stalled_client_has_a_bounded_backlog_and_catches_up)
+{
+    struct client slow;
+    struct client fast;
+    open_synced(&slow, OPTIONS(.key = "a"));
+    open_synced(&fast, OPTIONS(.key = "a"));
+    slow.stalled = true;
+    for (size_t i = 0; i < 40; i++) {
+        write_and_settle("a", 100 * NK_KIB);
+    }
+    cr_expect_eq(fast.value_bytes, 4000 * NK_KIB);
+    cr_expect_leq(slow.backlog_bytes, NK_MIB + 101 * NK_KIB);
+    cr_expect_eq(fake_env_metric(&rig.fake, "gateway_key_watches_lagging"), 1);
+    slow.stalled = false;
+    client_consume(&slow);
+    rig_settle(&rig);
+    uint32_t shard = rig_shard_of("a");
+    cr_expect(
+        nk_bytes_equal(nk_buf_bytes(&slow.indexes[shard]), nk_buf_bytes(&fast.indexes[shard])));
+    cr_expect_eq(fake_env_metric(&rig.fake, "gateway_key_watches_lagging"), 0);
+    client_close(&slow);
+    finish(&fast);
+}
+
+Test(gateway_key_watches, a_client_that_falls_out_of_the_history_fails_alone)
+{
+    struct client slow;
+    struct client fast;
+    open_synced(&slow, OPTIONS(.key = "a", .window_bytes = 1));
+    open_synced(&fast, OPTIONS(.key = "a"));
+    slow.stalled = true;
+    write_and_settle("a", 1);
+    write_and_settle("a", 1);
+    for (size_t host = 0; host < RIG_HOSTS; host++) {
+        rig_discard_history(&rig, host);
+    }
+    client_consume(&slow);
+    rig_run(&rig, 100);
+    cr_expect_eq(slow.err, NK_OUT_OF_RANGE);
+    client_expect(&fast, "a@1 | a@2 |");
+    client_close(&slow);
+    finish(&fast);
+}
+
+Test(gateway_key_watches, stalled_clients_cannot_keep_the_budget)
+{
+    enum { STALLED_COUNT = 140 };
+    struct client *stalled = nk_alloc_zero(STALLED_COUNT, sizeof *stalled);
+    for (size_t i = 0; i < STALLED_COUNT; i++) {
+        open_synced(&stalled[i], OPTIONS(.key = "a"));
+        stalled[i].stalled = true;
+    }
+    struct client healthy;
+    open_synced(&healthy, OPTIONS(.key = "b"));
+    write_and_settle("a", NK_MIB);
+    cr_expect_leq(fake_env_metric(&rig.fake, "gateway_key_watch_buffered_bytes"), 130 * NK_MIB);
+    write_and_settle("b", 1);
+    rig_run(&rig, 1100);
+    client_expect(&healthy, "b@1 |");
+    cr_expect_eq(stalled[0].err, NK_OUT_OF_RANGE);
+    for (size_t i = 0; i < STALLED_COUNT; i++) {
+        client_close(&stalled[i]);
+    }
+    nk_free(stalled);
+    finish(&healthy);
+}
+
+Test(gateway_key_watches, shutdown_interrupts_all_watches)
+{
+    struct client synced;
+    struct client opening;
+    open_synced(&synced, OPTIONS(.key = "a"));
+    client_open(&opening, &rig, OPTIONS(.prefix = ""));
+    key_watches_stop(rig.watches);
+    cr_expect_eq(synced.err, NK_INTERRUPTED);
+    cr_expect_eq(opening.err, NK_INTERRUPTED);
+    client_close(&opening);
+    finish(&synced);
+}
+
+/* Checks that a client has received exactly the entries of a shard whose key starts with "a". */
+static void expect_all_entries(const struct client *client, uint32_t shard)
+{
+    struct nk_buf expected = {0};
+    for (uint64_t index = 1; index <= rig.log_sizes[shard]; index++) {
+        if (rig.logs[shard][index - 1].keys[0][0] == 'a') {
+            nk_buf_append(&expected, nk_bytes_of(&index, sizeof index));
+        }
+    }
+    cr_expect(nk_bytes_equal(nk_buf_bytes(&client->indexes[shard]), nk_buf_bytes(&expected)));
+    nk_buf_deinit(&expected);
+}
+
+Test(gateway_key_watches, never_skips_or_repeats_with_random_delays)
+{
+    struct nk_prng prng;
+    nk_prng_init(&prng, 1);
+    struct client clients[12];
+    open_synced(&clients[0], OPTIONS(.prefix = "a"));
+    struct nk_buf first_token = {0};
+    nk_buf_append(&first_token, nk_buf_bytes(&clients[0].token));
+    size_t count = 1;
+    for (size_t step = 1; step <= 3000; step++) {
+        for (uint64_t i = nk_prng_below(&prng, 4); i > 0; i--) {
+            char key[] = {nk_prng_below(&prng, 4) == 0 ? 'b' : 'a',
+                          (char)('a' + nk_prng_below(&prng, 26)), '\0'};
+            (void)rig_write(&rig, key, 1);
+        }
+        struct rig_host *host = &rig.hosts[nk_prng_below(&prng, RIG_HOSTS)];
+        host->unapplied[nk_prng_below(&prng, RIG_SHARDS)] = nk_prng_below(&prng, 3);
+        if (step % 97 == 0) {
+            rig_elect(&rig, nk_prng_below(&prng, RIG_HOSTS));
+        }
+        if (step % 250 == 0 && count < NK_COUNT_OF(clients)) {
+            client_open(&clients[count++], &rig,
+                        OPTIONS(.prefix = "a", .token = nk_buf_bytes(&first_token),
+                                .window_bytes = (uint32_t)nk_prng_between(&prng, 1, 2000)));
+        }
+        struct client *client = &clients[nk_prng_below(&prng, count)];
+        client->stalled = nk_prng_below(&prng, 3) == 0;
+        client_consume(client);
+        rig_run(&rig, nk_prng_below(&prng, 20));
+    }
+    for (size_t host = 0; host < RIG_HOSTS; host++) {
+        memset(rig.hosts[host].unapplied, 0, sizeof rig.hosts[host].unapplied);
+    }
+    for (size_t i = 0; i < count; i++) {
+        clients[i].stalled = false;
+        client_consume(&clients[i]);
+    }
+    rig_run(&rig, 1000);
+    for (size_t i = 0; i < count; i++) {
+        cr_expect(clients[i].err == NK_OK && clients[i].synced_count == 1, "client %zu", i);
+        for (uint32_t shard = 0; shard < RIG_SHARDS; shard++) {
+            expect_all_entries(&clients[i], shard);
+        }
+        client_close(&clients[i]);
+    }
+    nk_buf_deinit(&first_token);
+    rig_close(&rig);
+}
