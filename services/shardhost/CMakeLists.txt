@@ -18,6 +18,7 @@ nk_library(shardhost LAYER 5
       cluster/joins.c cluster/leader_balance.c cluster/registry_leader.c cluster/registry_seed.c
       cluster/replica_repair.c cluster/survey.c
     maintenance/compaction.c maintenance/log_truncation.c maintenance/scrub.c
+      maintenance/sweeper.c
     lifecycle/destroy.c lifecycle/lifecycle.c lifecycle/readiness.c lifecycle/recovery.c
       lifecycle/data_dir.c lifecycle/replay.c lifecycle/replica_id_writer.c lifecycle/store_reset.c
     catchup/log_sender.c catchup/snapshot_links.c catchup/snapshot_installer.c

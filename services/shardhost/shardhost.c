@@ -47,6 +47,7 @@
 #include "services/shardhost/cluster/bootstrap/initial_replicas.h"
 #include "services/shardhost/lifecycle/readiness.h"
 #include "services/shardhost/maintenance/scrub.h"
+#include "services/shardhost/maintenance/sweeper.h"
 #include "services/shardhost/role/housekeeping.h"
 #include "services/shardhost/role/shutdown.h"
 
@@ -96,6 +97,7 @@ static const struct host_hooks hooks = {
     .repair_needed = replica_repair_wake,
     .stopped_serving = compaction_clear_disk_full,
     .write_completed = backup_ops_record_latency,
+    .entries_applied = sweeper_schedule,
     .change_recorded = watch_poll_observe,
     .store_activated = replica_repair_await_store,
     .registry_changed = handle_registry_change,
@@ -345,6 +347,7 @@ static const struct module modules[] = {
      .close = log_sender_close},
     {.tick = compaction_begin, .deadline = compaction_next_us},
     {.open = scrub_open, .tick = scrub_tick, .close = scrub_close},
+    {.open = sweeper_open, .tick = sweeper_tick, .close = sweeper_close},
 
     /* Send the messages that this tick has produced, and publish the state. */
     {.tick = peer_messages_flush},

@@ -32,6 +32,9 @@ struct host_hooks {
     /* A write was applied, and its response was queued. */
     void (*write_completed)(const struct request *write);
 
+    /* A replica has applied a batch of entries. */
+    void (*entries_applied)(struct replica *replica);
+
     /* A change of a data shard was recorded in the change history. */
     void (*change_recorded)(const struct replica *replica, const struct kv_change *change);
 
@@ -142,6 +145,7 @@ struct host {
     struct snapshot_installer *snapshot_installer;
     struct snapshot_source *snapshot_source;
     struct store_reset *store_reset;
+    struct sweeper *sweeper;
     struct watch_poll *watch_poll;
     struct work_queues *work_queues;
     struct write *write;

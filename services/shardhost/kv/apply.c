@@ -20,6 +20,7 @@
 #include "common/base/hash.h"
 
 #include "command.h"
+#include "expiration_index.h"
 #include "expire.h"
 #include "key_ops.h"
 #include "restore.h"
@@ -47,6 +48,7 @@ enum nk_err kv_apply(struct kv *kv, struct lsm_sequence version, struct nk_bytes
         }
         struct kv_time before = kv->time;
         kv_time_raise(&kv->time, command.stamp.time);
+        kv->index.enabled = command.stamp.index_expirations;
         err = execute_once(kv, version, &command, &result);
         if (err != NK_OK) {
             NK_ASSERT(nk_err_is_fault(err) || err == NK_BUSY || err == NK_WOULD_BLOCK);
@@ -86,6 +88,9 @@ static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
         struct kv_result rejected = {.err = NK_INVALID};
         *result = rejected;
         return NK_OK;
+    }
+    if (command->op == KV_OP_SWEEP) {
+        return kv_sweep_execute(kv, version, &command->sweep, result);
     }
     if (command->op == KV_OP_RESTORE) {
         return kv_restore_execute(kv, version, command, result);

@@ -1,5 +1,6 @@
 #include "change.h"
 
+#include "expiration_index.h"
 #include "expire.h"
 
 static void write_key(struct kv *kv, const struct kv_change *change, uint64_t expire_at_ms)
@@ -21,7 +22,11 @@ static void write_key(struct kv *kv, const struct kv_change *change, uint64_t ex
 void kv_put_key(struct kv *kv, struct lsm_sequence version, struct nk_bytes key,
                 struct nk_bytes value, uint64_t ttl_ms)
 {
-    kv_update_key(kv, version, key, value, ttl_ms > 0 ? kv_expire_at(kv->time.log_ms, ttl_ms) : 0);
+    uint64_t expire_at_ms = ttl_ms > 0 ? kv_expire_at(kv->time.log_ms, ttl_ms) : 0;
+    kv_update_key(kv, version, key, value, expire_at_ms);
+    if (ttl_ms > 0 && kv->index.enabled) {
+        kv_index_add(kv, version, key, expire_at_ms);
+    }
 }
 
 void kv_update_key(struct kv *kv, struct lsm_sequence version, struct nk_bytes key,

@@ -15,11 +15,12 @@
 
 #include "expire.h"
 
-#define COMMAND_VERSION      2
-#define COMMAND_HEADER_BYTES ((size_t)30)
+#define COMMAND_VERSION           2
+#define COMMAND_HEADER_BYTES      ((size_t)30)
 
-/* This bit of the operation byte holds kv_stamp.hash_tags. */
-#define COMMAND_HASH_TAGS    0x80
+/* These bits of the operation byte hold kv_stamp.hash_tags and kv_stamp.index_expirations. */
+#define COMMAND_HASH_TAGS         0x80
+#define COMMAND_INDEX_EXPIRATIONS 0x40
 
 void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_bytes request,
                        struct nk_buf *out)
@@ -30,7 +31,8 @@ void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_by
     nk_buf_reserve(out, COMMAND_HEADER_BYTES + request.size);
     uint8_t *header = nk_buf_extend(out, COMMAND_HEADER_BYTES);
     header[0] = COMMAND_VERSION;
-    header[1] = (uint8_t)(op | (stamp->hash_tags ? COMMAND_HASH_TAGS : 0));
+    header[1] = (uint8_t)(op | (stamp->hash_tags ? COMMAND_HASH_TAGS : 0) |
+                          (stamp->index_expirations ? COMMAND_INDEX_EXPIRATIONS : 0));
     nk_put_u64(header + 2, stamp->time.log_ms);
     nk_put_u64(header + 10, stamp->time.wall_ms);
     nk_put_u64(header + 18, stamp->session_ttl_ms);
@@ -75,9 +77,10 @@ static enum nk_err decode_header(struct nk_bytes payload, struct kv_command *out
         return NK_FORMAT_TOO_NEW;
     }
     uint8_t op = nk_read_u8(&reader);
-    out_command->op = (enum kv_op)(op & ~COMMAND_HASH_TAGS);
+    out_command->op = (enum kv_op)(op & ~(COMMAND_HASH_TAGS | COMMAND_INDEX_EXPIRATIONS));
     struct kv_stamp *stamp = &out_command->stamp;
     stamp->hash_tags = (op & COMMAND_HASH_TAGS) != 0;
+    stamp->index_expirations = (op & COMMAND_INDEX_EXPIRATIONS) != 0;
     stamp->time.log_ms = nk_read_u64(&reader);
     stamp->time.wall_ms = nk_read_u64(&reader);
     stamp->session_ttl_ms = nk_read_u64(&reader);
@@ -219,6 +222,8 @@ bool kv_request_decode(enum kv_op op, struct nk_bytes request, struct nk_arena *
         return decode_txn(request, arena, command);
     case KV_OP_CLOCK:
         return request.size == 0;
+    case KV_OP_SWEEP:
+        return kv_sweep_request_decode(request, &command->sweep);
     case KV_OP_RESTORE:
         command->restore = (const Norikv__Internal__V1__RestoreCommand *)nk_unpack(
             &norikv__internal__v1__restore_command__descriptor, request, arena);
@@ -256,6 +261,10 @@ static bool writes_key_again(const struct kv_key_op *ops, size_t i)
 
 bool kv_request_within_limits(const struct kv_command *command)
 {
+    if (command->op == KV_OP_SWEEP) {
+        /* The limits of a sweep are part of its encoding. */
+        return true;
+    }
     if (command->restore != NULL) {
         return restore_within_limits(command->restore);
     }

@@ -7,6 +7,8 @@
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/shardhost/kv/kv.h"
 
+#include "expiration_index.h"
+
 /* An operation on one key. Fields that do not apply to the operation are zero. */
 struct kv_key_op {
     enum kv_key_op_type type;
@@ -39,6 +41,9 @@ struct kv_command {
 
     /* NULL unless the operation is KV_OP_RESTORE. */
     const Norikv__Internal__V1__RestoreCommand *restore;
+
+    /* Valid only if the operation is KV_OP_SWEEP. It points into the payload. */
+    struct kv_sweep_request sweep;
 };
 
 /* The maximum number of records in one restore command. */

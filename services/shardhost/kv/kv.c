@@ -11,8 +11,9 @@
 #include "expire.h"
 #include "state.h"
 
-#define STATE_VERSION     4
-#define STATE_BYTES       ((size_t)79)
+#define STATE_VERSION     5
+#define STATE_BYTES       ((size_t)111)
+#define STATE_BYTES_4     ((size_t)79)
 #define STATE_BYTES_3     ((size_t)61)
 #define ARENA_CHUNK_BYTES ((size_t)(64 * NK_KIB))
 
@@ -33,6 +34,7 @@ enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options, struct 
     kv->db = db;
     kv->shard = options->shard;
     kv->digest.first = 1;
+    kv->index.earliest_added_ms = UINT64_MAX;
     kv->arena = options->arena;
     nk_buf_init(&kv->scratch);
     struct lsm_sequence applied;
@@ -106,10 +108,12 @@ struct kv_digest kv_digest(const struct kv *kv)
     return kv->digest;
 }
 
-uint64_t kv_session_record_count(const struct kv *kv)
+uint64_t kv_user_key_count(const struct kv *kv, const struct lsm_shape *shape)
 {
     /* Each session has a result record and a queue entry. */
-    return 2 * (kv->queue.next - kv->queue.first);
+    uint64_t internal =
+        2 * (kv->queue.next - kv->queue.first) + kv->index.added - kv->index.removed;
+    return shape->key_count - nk_min_u64(shape->key_count, internal);
 }
 
 /* Converts the result of a tree lookup into the result of a get at log time `time_ms`. */
@@ -226,9 +230,16 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
     kv->restore.restored = version >= 4 && nk_read_u8(&reader) != 0;
     kv->restore.operation = version < 4 ? 0 : nk_read_u64(&reader);
     kv->restore.backup = version < 4 ? 0 : nk_read_u64(&reader);
+    if (version >= 5) {
+        kv->index.added = nk_read_u64(&reader);
+        kv->index.removed = nk_read_u64(&reader);
+        kv->index.cursor.expire_at_ms = nk_read_u64(&reader);
+        kv->index.cursor.serial = nk_read_u64(&reader);
+    }
     bool complete = !reader.failed && nk_reader_remaining(&reader) == 0;
     bool valid = shard == kv->shard && kv->queue.first <= kv->queue.next && kv->digest.first > 0 &&
-                 kv->digest.first <= applied + 1 && phase <= KV_PHASE_FILLING;
+                 kv->digest.first <= applied + 1 && phase <= KV_PHASE_FILLING &&
+                 kv->index.removed <= kv->index.added;
     return version >= 3 && complete && valid ? NK_OK : NK_CORRUPT;
 }
 
@@ -236,10 +247,10 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
 {
     NK_ASSERT(kv->queue.first <= kv->queue.next);
     uint8_t image[STATE_BYTES];
-    /* Version 3 of the state image has no restore fields. It is written until a restore operation
-     * sets those fields. */
-    bool has_restore = kv->restore.operation != 0;
-    image[0] = has_restore ? STATE_VERSION : 3;
+    /* Each version appends fields to the previous one. The oldest version that can hold the state is
+     * written, so that earlier releases can read it for as long as possible. */
+    static const size_t sizes[] = {[3] = STATE_BYTES_3, [4] = STATE_BYTES_4, [5] = STATE_BYTES};
+    image[0] = kv->index.added > 0 ? 5 : kv->restore.operation != 0 ? 4 : 3;
     nk_put_u32(image + 1, kv->shard);
     nk_put_u64(image + 5, kv->time.log_ms);
     nk_put_u64(image + 13, kv->time.wall_ms);
@@ -252,6 +263,9 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
     image[62] = kv->restore.restored;
     nk_put_u64(image + 63, kv->restore.operation);
     nk_put_u64(image + 71, kv->restore.backup);
-    lsm_commit(kv->db, version, kv->time.log_ms,
-               nk_bytes_of(image, has_restore ? STATE_BYTES : STATE_BYTES_3));
+    nk_put_u64(image + 79, kv->index.added);
+    nk_put_u64(image + 87, kv->index.removed);
+    nk_put_u64(image + 95, kv->index.cursor.expire_at_ms);
+    nk_put_u64(image + 103, kv->index.cursor.serial);
+    lsm_commit(kv->db, version, kv->time.log_ms, nk_bytes_of(image, sizes[image[0]]));
 }

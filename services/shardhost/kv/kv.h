@@ -34,6 +34,8 @@ enum kv_op {
     KV_OP_INCREMENT = 5,
     /* The request is a norikv.v1.TxnRequest that contains no gets. */
     KV_OP_TXN = 6,
+    /* The request comes from kv_sweep_plan (sweep.h). */
+    KV_OP_SWEEP = 7,
 };
 
 /* A log time, paired with the leader's wall clock at the same instant. */
@@ -55,6 +57,10 @@ struct kv_stamp {
 
     /* The value of cluster.hash_tags, which determines the routing key that a session records. */
     bool hash_tags;
+
+    /* Whether keys that the command writes with a TTL are added to the expiration index (sweep.h).
+     * It must not be set before the cluster version has reached NK_DATA_API_SINCE_VERSION. */
+    bool index_expirations;
 };
 
 /* Appends a command to `out`, consisting of a header (FORMAT.md) and the unmodified client
@@ -255,8 +261,9 @@ struct kv_digest {
 };
 struct kv_digest kv_digest(const struct kv *kv);
 
-/* Returns the number of records in the tree that belong to sessions rather than to user keys. */
-uint64_t kv_session_record_count(const struct kv *kv);
+/* Estimates the number of user keys from the current shape of the tree, whose count also includes
+ * the records of sessions and of the expiration index. */
+uint64_t kv_user_key_count(const struct kv *kv, const struct lsm_shape *shape);
 
 /* Returns the log time at which the oldest session expires, if the shard has at least `count_max`
  * sessions and therefore evicts sessions early. Otherwise, returns 0. The result is also 0 from

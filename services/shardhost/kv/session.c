@@ -97,11 +97,8 @@ static void write_queue_entry(struct kv *kv, struct lsm_sequence version,
 
 void kv_session_queue_key(struct kv_key *key, uint64_t position)
 {
-    /* Use big-endian encoding so that the keys sort by position. */
     uint8_t name[8];
-    for (size_t i = 0; i < sizeof name; i++) {
-        name[i] = (uint8_t)(position >> (8 * (sizeof name - 1 - i)));
-    }
+    kv_put_ordered_u64(name, position);
     kv_key_make(key, KV_SPACE_QUEUE, nk_bytes_of(name, sizeof name));
 }
 

@@ -5,8 +5,10 @@
 
 #include "common/base/arena.h"
 #include "common/base/assert.h"
+#include "common/base/codec.h"
 #include "common/base/limits.h"
 #include "services/shardhost/kv/kv.h"
+#include "services/shardhost/kv/sweep.h"
 
 /* An entry in the session queue. */
 struct kv_queue_entry {
@@ -31,6 +33,23 @@ struct kv_queue {
     uint64_t checked;
 };
 
+/* The expiration index (sweep.h). */
+struct kv_index {
+    /* The total numbers of records that have been added and removed. */
+    uint64_t added;
+    uint64_t removed;
+
+    /* All records before this position have been removed. A sweep starts here, and therefore does
+     * not read the tombstones of earlier sweeps. */
+    struct kv_index_position cursor;
+
+    /* See kv_index_take_earliest_ms. It is not persisted. */
+    uint64_t earliest_added_ms;
+
+    /* During kv_apply, the command's kv_stamp.index_expirations. */
+    bool enabled;
+};
+
 struct kv {
     struct lsm_db *db;
     uint32_t shard;
@@ -45,6 +64,7 @@ struct kv {
     /* See kv_expire_max_ms. */
     uint64_t expire_max_ms;
     struct kv_queue queue;
+    struct kv_index index;
     struct kv_digest digest;
     struct kv_restore restore;
 
@@ -67,6 +87,7 @@ enum kv_space {
     KV_SPACE_USER = 'k',
     KV_SPACE_QUEUE = 'q',
     KV_SPACE_SESSION = 's',
+    KV_SPACE_EXPIRATION = 'x',
 };
 
 struct kv_key {
@@ -83,6 +104,17 @@ void kv_key_make(struct kv_key *key, enum kv_space space, struct nk_bytes name);
 static inline struct nk_bytes kv_key_bytes(const struct kv_key *key)
 {
     return nk_bytes_of(key->bytes, key->size);
+}
+
+/* These functions encode and decode a number in big-endian order, so that keys sort by its value. */
+static inline void kv_put_ordered_u64(uint8_t *out, uint64_t value)
+{
+    nk_put_u64(out, __builtin_bswap64(value));
+}
+
+static inline uint64_t kv_get_ordered_u64(const uint8_t *in)
+{
+    return __builtin_bswap64(nk_get_u64(in));
 }
 
 /* Reads a record during kv_apply. Returns NK_WOULD_BLOCK if it must be fetched from disk first. */

@@ -49,6 +49,28 @@ static void add_compaction_times(struct nk_registry *registry, struct lsm_stats 
     }
 }
 
+static void add_expiration_metrics(struct metrics *metrics, struct nk_registry *registry)
+{
+    nk_registry_gauge(registry, "kv_expiration_index_records",
+                      "Number of records in the expiration indexes of the replicas hosted by this "
+                      "process. Each write with a TTL adds one record.",
+                      &metrics->expiration_records);
+    struct nk_metric lag = {
+        .name = "kv_expiration_lag_seconds",
+        .help = "Time by which the oldest pending expiration is overdue in the shards that this "
+                "process leads, in seconds. It is normally below one second.",
+        .scale = NK_SCALE_US_AS_SECONDS,
+    };
+    (void)nk_registry_add_gauge(registry, &lag, &metrics->expiration_lag);
+    nk_registry_counter(registry, "kv_expired_keys_total",
+                        "Number of EXPIRE events recorded by the replicas hosted by this process.",
+                        &metrics->expired_keys);
+    nk_registry_counter(registry, "kv_expiration_sweeps_total",
+                        "Number of log entries that this process has proposed to remove records "
+                        "from an expiration index.",
+                        &metrics->sweeps);
+}
+
 static void add_watch_metrics(struct metrics *metrics, struct nk_registry *registry)
 {
     nk_registry_gauge(registry, "shardhost_watch_polls",
@@ -70,6 +92,7 @@ static void add_watch_metrics(struct metrics *metrics, struct nk_registry *regis
 
 void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct lsm_stats *lsm)
 {
+    add_expiration_metrics(metrics, registry);
     add_watch_metrics(metrics, registry);
     nk_registry_latency(
         registry, "raft_commit_ms",

@@ -55,6 +55,10 @@ struct metrics {
     struct nk_gauge scans;
     struct nk_counter scanned_records;
     struct nk_gauge quarantined_shards;
+    struct nk_gauge expiration_records;
+    struct nk_gauge expiration_lag;
+    struct nk_counter expired_keys;
+    struct nk_counter sweeps;
     struct nk_gauge watch_polls;
     struct nk_gauge watch_history_bytes;
     struct nk_gauge watch_history_age;

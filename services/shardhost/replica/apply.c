@@ -26,6 +26,10 @@
  * is checked between batches. */
 #define TIME_SLICE_US         (5 * NK_US_PER_MS)
 
+/* A batch ends early at this size, because one sweep, restore or transaction can change many
+ * keys. */
+#define BATCH_BYTES_MAX       ((size_t)(256 * NK_KIB))
+
 /* The retry delay when the read workers are busy or compaction is behind. */
 #define RETRY_READ_US         (10 * NK_US_PER_MS)
 
@@ -107,8 +111,10 @@ static void apply_batch(struct replica *replica)
     replica_record_commit(replica, started_us);
     size_t done = 0;
     enum nk_err err = NK_OK;
-    while (done < count && (err = apply_entry(replica, &entries[done])) == NK_OK) {
-        done++;
+    size_t bytes = 0;
+    while (done < count && bytes < BATCH_BYTES_MAX &&
+           (err = apply_entry(replica, &entries[done])) == NK_OK) {
+        bytes += entries[done++].payload.size;
     }
     if (err == NK_WOULD_BLOCK) {
         start_prefetch(replica, &entries[done + 1],
@@ -127,6 +133,7 @@ static void apply_batch(struct replica *replica)
         struct raft_event applied = {.type = RAFT_EVENT_APPLIED,
                                      .u.applied = entries[done - 1].index};
         (void)replica_step(replica, &applied, NULL);
+        host->hooks->entries_applied(replica);
     }
 }
 

@@ -5,6 +5,8 @@
 #include "services/shardhost/replica/replica_internal.h"
 
 #include "common/base/injected_bug.h"
+#include "common/service/version.h"
+#include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/membership/membership.h"
 
 static enum nk_err propose_command(struct replica *replica, enum kv_op op,
@@ -71,6 +73,7 @@ struct kv_stamp replica_stamp(const struct replica *replica)
         .session_ttl_ms = settings.idempotency_ttl_ms,
         .session_count_max = (uint32_t)settings.idempotency_max_per_shard,
         .hash_tags = membership_hash_tags(host),
+        .index_expirations = cluster_version_current(host) >= NK_DATA_API_SINCE_VERSION,
     };
 }
 

@@ -7,6 +7,7 @@
 #include "services/shardhost/lifecycle/store_reset.h"
 #include "services/shardhost/maintenance/compaction.h"
 #include "services/shardhost/maintenance/log_truncation.h"
+#include "services/shardhost/maintenance/sweeper.h"
 #include "services/shardhost/membership/clock_offsets.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/membership/membership.h"
@@ -62,11 +63,10 @@ static void update_size_metrics(struct host *host)
         if (replica->kv != NULL && replica->metrics != NULL) {
             struct lsm_shape shape;
             lsm_get_shape(replica->db, &shape);
-            uint64_t session_records = kv_session_record_count(replica->kv);
 
             /* The keys of the system shard are not counted. */
             if (replica->shard_id < host->total_shards) {
-                uint64_t count = shape.key_count - nk_min_u64(shape.key_count, session_records);
+                uint64_t count = kv_user_key_count(replica->kv, &shape);
                 keys += count;
                 if (nk_health_row(host->context->health, replica->shard_id)->is_leader) {
                     leader_keys += count;
@@ -113,6 +113,7 @@ static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t 
     compaction_retry(host);
     update_size_metrics(host);
     update_idempotency_window(host);
+    sweeper_update_metrics(host);
 }
 
 /* Returns whether per-shard housekeeping is due. It is skipped while the host is idle, because

@@ -171,3 +171,29 @@ Test(kv_restore, exports_and_imports_live_keys_and_sessions)
     store_stop(&old);
     store_stop(&new);
 }
+
+static void append_change_type(void *ctx, const struct kv_change *change)
+{
+    char *types = ctx;
+    types[strlen(types)] = "PDER"[change->type];
+}
+
+Test(kv_restore, range_restore_reports_puts_and_full_restore_reports_resets)
+{
+    struct store store;
+    char types[16] = "";
+    store_start(&store);
+    store.stamp.index_expirations = true;
+    kv_set_observer(store.kv, (struct kv_observer){append_change_type, types});
+    cr_expect_eq(import_key(&store, 0, "a").written, 1);
+    cr_expect_eq(import_key(&store, 0, "a").written, 0);
+    cr_expect_str_eq(types, "P");
+    struct kv_exported expiring = {.key = nk_bytes_of_string("b"), .ttl_ms = 100};
+    cr_expect_eq(step(&store, STEP(CLOSE), 1), NK_OK);
+    cr_expect_eq(import_record(&store, 1, &expiring, 0).written, 1);
+    cr_expect_eq(step(&store, STEP(OPEN), 1), NK_OK);
+    cr_expect_eq(step(&store, STEP(OPEN), 1), NK_OK);
+    cr_expect_str_eq(types, "PRRR");
+    cr_expect_eq(store_count(&store, 'x'), 1);
+    store_stop(&store);
+}

@@ -1,0 +1,199 @@
+#include "expiration_index.h"
+
+#include "common/base/codec.h"
+
+#include "expire.h"
+
+#define INDEX_KEY_BYTES      ((size_t)17)
+#define REQUEST_HEADER_BYTES ((size_t)32)
+#define RECORD_HEADER_BYTES  ((size_t)18)
+
+/* ---- Index records ---- */
+
+void kv_index_key(struct kv_key *key, struct kv_index_position position)
+{
+    key->bytes[0] = KV_SPACE_EXPIRATION;
+    kv_put_ordered_u64(key->bytes + 1, position.expire_at_ms);
+    kv_put_ordered_u64(key->bytes + 9, position.serial);
+    key->size = INDEX_KEY_BYTES;
+}
+
+bool kv_index_key_decode(struct nk_bytes key, struct kv_index_position *out_position)
+{
+    if (key.size != INDEX_KEY_BYTES) {
+        return false;
+    }
+    out_position->expire_at_ms = kv_get_ordered_u64(key.data + 1);
+    out_position->serial = kv_get_ordered_u64(key.data + 9);
+    return true;
+}
+
+void kv_index_add(struct kv *kv, struct lsm_sequence version, struct nk_bytes key,
+                  uint64_t expire_at_ms)
+{
+    struct kv_key name;
+    kv_index_key(&name, (struct kv_index_position){expire_at_ms, kv->index.added++});
+    kv_write(kv,
+             &(struct lsm_record){.key = kv_key_bytes(&name), .value = key, .sequence = version});
+    kv->index.earliest_added_ms = nk_min_u64(kv->index.earliest_added_ms, expire_at_ms);
+}
+
+uint64_t kv_index_record_count(const struct kv *kv)
+{
+    return kv->index.added - kv->index.removed;
+}
+
+uint64_t kv_index_take_earliest_ms(struct kv *kv)
+{
+    uint64_t earliest_ms = kv->index.earliest_added_ms;
+    kv->index.earliest_added_ms = UINT64_MAX;
+    return earliest_ms;
+}
+
+/* ---- The encoding of sweeps ---- */
+
+static void put_position(uint8_t *out, struct kv_index_position position)
+{
+    nk_put_u64(out, position.expire_at_ms);
+    nk_put_u64(out + 8, position.serial);
+}
+
+static struct kv_index_position read_position(struct nk_reader *reader)
+{
+    uint64_t expire_at_ms = nk_read_u64(reader);
+    return (struct kv_index_position){expire_at_ms, nk_read_u64(reader)};
+}
+
+void kv_swept_record_encode(const struct kv_swept_record *record, struct nk_buf *out)
+{
+    uint8_t *header = nk_buf_extend(out, RECORD_HEADER_BYTES);
+    put_position(header, record->position);
+    nk_put_u16(header + 16, (uint16_t)record->key.size);
+    nk_buf_append(out, record->key);
+}
+
+/* Reads the next record. Returns false at the end, or if the record is truncated. */
+static bool read_swept_record(struct nk_reader *reader, struct kv_swept_record *out_record)
+{
+    if (nk_reader_remaining(reader) == 0) {
+        return false;
+    }
+    out_record->position = read_position(reader);
+    out_record->key = nk_read_bytes(reader, nk_read_u16(reader));
+    return !reader->failed;
+}
+
+void kv_sweep_request_encode(const struct kv_sweep_request *request, struct nk_buf *out)
+{
+    uint8_t *header = nk_buf_extend(out, REQUEST_HEADER_BYTES);
+    nk_put_u64(header, request->applied);
+    nk_put_u64(header + 8, request->removed_total);
+    put_position(header + 16, request->cursor);
+    nk_buf_append(out, request->records);
+}
+
+bool kv_sweep_request_decode(struct nk_bytes bytes, struct kv_sweep_request *out_request)
+{
+    struct nk_reader reader = nk_reader_of(bytes);
+    out_request->applied = nk_read_u64(&reader);
+    out_request->removed_total = nk_read_u64(&reader);
+    out_request->cursor = read_position(&reader);
+    out_request->records = nk_bytes_of(reader.next, nk_reader_remaining(&reader));
+    struct kv_swept_record record;
+    for (size_t count = 1; read_swept_record(&reader, &record); count++) {
+        if (count > KV_SWEEP_RECORDS_MAX || record.key.size > NK_KEY_BYTES_MAX) {
+            return false;
+        }
+    }
+    return !reader.failed;
+}
+
+/* ---- Applying a sweep ---- */
+
+/* Returns whether the records of a sweep are still in the index, and its keys are due. Only sweeps
+ * remove records, so it is sufficient that the total of removed records is unchanged. */
+static bool sweep_is_current(const struct kv *kv, const struct kv_sweep_request *request)
+{
+    bool current = request->removed_total == kv->index.removed &&
+                   !kv_index_is_before(request->cursor, kv->index.cursor) &&
+                   request->cursor.expire_at_ms <= kv->time.log_ms;
+    struct nk_reader reader = nk_reader_of(request->records);
+    struct kv_swept_record record;
+    for (uint64_t count = 1; current && read_swept_record(&reader, &record); count++) {
+        current = count <= kv_index_record_count(kv) &&
+                  (record.key.size == 0 || record.position.expire_at_ms <= kv->time.log_ms);
+    }
+    return current;
+}
+
+/* Determines whether a key that the leader found to be expiring has been written again since. */
+static enum nk_err check_rewritten(struct kv *kv, const struct kv_sweep_request *request,
+                                   struct nk_bytes user_key, bool *out_rewritten)
+{
+    struct kv_key key;
+    struct lsm_entry entry;
+    kv_key_make(&key, KV_SPACE_USER, user_key);
+    enum nk_err err;
+    if (lsm_durable(kv->db).index <= request->applied) {
+        /* All later writes are still in the memtables, so a record that is only on disk is the one
+         * that the leader has seen. Followers therefore rarely read from disk for a sweep. */
+        err = lsm_get(kv->db, kv_key_bytes(&key), LSM_MEMORY, &entry, NULL);
+        err = err == NK_WOULD_BLOCK ? NK_NOT_FOUND : err;
+    } else {
+        err = kv_read(kv, &key, &entry, NULL);
+    }
+    *out_rewritten = err == NK_OK && kv_entry_is_live(&entry, kv->time.log_ms);
+    return err == NK_NOT_FOUND ? NK_OK : err;
+}
+
+/* Determines which records of a sweep produce an event. Continues after NK_WOULD_BLOCK so that a
+ * single fetch can load all required blocks. */
+static enum nk_err find_expired(struct kv *kv, const struct kv_sweep_request *request,
+                                bool out_expired[static KV_SWEEP_RECORDS_MAX])
+{
+    enum nk_err outcome = NK_OK;
+    struct nk_reader reader = nk_reader_of(request->records);
+    struct kv_swept_record record;
+    for (size_t i = 0; read_swept_record(&reader, &record); i++) {
+        bool rewritten = false;
+        enum nk_err err =
+            record.key.size > 0 ? check_rewritten(kv, request, record.key, &rewritten) : NK_OK;
+        if (err == NK_WOULD_BLOCK) {
+            outcome = err;
+        } else if (err != NK_OK) {
+            return err;
+        }
+        out_expired[i] = record.key.size > 0 && !rewritten;
+    }
+    return outcome;
+}
+
+enum nk_err kv_sweep_execute(struct kv *kv, struct lsm_sequence version,
+                             const struct kv_sweep_request *request, struct kv_result *result)
+{
+    if (!sweep_is_current(kv, request)) {
+        *result = (struct kv_result){.err = NK_CONFLICT};
+        return NK_OK;
+    }
+    bool expired[KV_SWEEP_RECORDS_MAX];
+    enum nk_err err = find_expired(kv, request, expired);
+    if (err != NK_OK) {
+        return err;
+    }
+    struct nk_reader reader = nk_reader_of(request->records);
+    struct kv_swept_record record;
+    for (size_t i = 0; read_swept_record(&reader, &record); i++) {
+        struct kv_key key;
+        kv_index_key(&key, record.position);
+        kv_write(kv, &(struct lsm_record){
+                         .key = kv_key_bytes(&key), .sequence = version, .tombstone = true});
+        kv->index.removed++;
+        if (expired[i]) {
+            kv_report_change(kv, &(struct kv_change){.type = KV_CHANGE_EXPIRE,
+                                                     .version = version,
+                                                     .key = record.key});
+        }
+    }
+    kv->index.cursor = request->cursor;
+    return NK_OK;
+}

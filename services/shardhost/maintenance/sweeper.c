@@ -1,0 +1,442 @@
+/* A shard has at most one sweep in progress:
+ *
+ *   WAITING --timer--> PLANNING --worker done--> PROPOSED --applied--> WAITING
+ *
+ * Sweeps are paced by a window rather than by a rate, because a fixed rate could be lower than the
+ * rate at which clients write keys with a TTL. The window limits the records that are planned or
+ * proposed but not applied, across all shards. However many keys expire at once, a client's write
+ * therefore waits behind a few milliseconds of sweeping at most. Shards with a backlog take turns.
+ *
+ * Nothing here is persisted. A new leader assumes that its index has a record that is due, and its
+ * first plan finds the actual time without writing to the log. */
+
+#include "services/shardhost/maintenance/sweeper.h"
+
+#include "common/base/alloc.h"
+#include "services/shardhost/kv/sweep.h"
+#include "services/shardhost/replica/admission.h"
+
+/* The minimum time between two sweeps of a shard without a backlog, so that one log entry covers
+ * many keys. It is also the retry delay. It leaves half of a second for the commit, because an
+ * event is due within one second. */
+#define SWEEP_INTERVAL_US   (500 * NK_US_PER_MS)
+
+/* No job starts while this many records are proposed, counting JOB_RECORDS for each running job. */
+#define WINDOW_RECORDS      ((size_t)4096)
+
+/* A job plans the sweeps of several shards, and stops once it has examined JOB_RECORDS records. The
+ * number of jobs is low because they share the read workers with gets. */
+#define JOBS_MAX            ((size_t)2)
+#define JOB_SHARDS_MAX      ((size_t)32)
+#define JOB_RECORDS         KV_SWEEP_RECORDS_MAX
+
+/* An index is pruned when it has this many records more than twice the shard's keys. */
+#define PRUNE_SLACK_RECORDS ((uint64_t)1024)
+
+/* Later times are clamped to this delay, so that they do not overflow. */
+#define DELAY_MS_MAX        ((uint64_t)3600000)
+
+enum sweep_state {
+    SWEEP_WAITING,
+    SWEEP_PLANNING,
+    SWEEP_PROPOSED,
+};
+
+/* The state of one shard. It outlives the replica, and is reset when this host leads a new term. */
+struct shard_sweeps {
+    uint32_t id;
+    raft_term term;
+    enum sweep_state state;
+
+    /* The node in sweeper->timers while the shard is waiting for a sweep that will be needed. */
+    struct nk_heap_node timer;
+
+    /* The log time of the first index record, or an earlier time. */
+    uint64_t due_ms;
+
+    /* The earliest log time of the records that the sweep in progress has not seen. */
+    uint64_t added_ms;
+
+    /* The monotonic time before which no sweep starts, unless it prunes. */
+    uint64_t not_before_us;
+
+    /* Whether the index is being pruned, and the position that pruning has reached. */
+    bool pruning;
+    struct kv_index_position prune_position;
+
+    /* The number of index records at which to check whether pruning is needed. */
+    uint64_t prune_check_count;
+
+    /* The sweep in progress. `link` is its node in sweeper->proposed. */
+    struct {
+        struct nk_list link;
+        enum kv_sweep_goal goal;
+        raft_index index;
+        size_t record_count;
+        struct kv_index_position next;
+        bool has_more;
+    } current;
+};
+
+struct sweeper {
+    /* Indexed by shard ID. */
+    struct shard_sweeps *shards;
+    struct nk_heap timers;
+    struct nk_list proposed;
+    size_t proposed_record_count;
+    size_t job_count;
+};
+
+struct planned_sweep {
+    struct replica *replica;
+    struct kv_sweep sweep;
+    enum nk_err err;
+};
+
+struct sweep_job {
+    struct nk_job job;
+    struct host *host;
+    struct planned_sweep sweeps[JOB_SHARDS_MAX];
+    size_t count;
+
+    /* The worker has planned this many of the sweeps. */
+    size_t planned_count;
+};
+
+static struct lsm_sequence applied_position(const struct replica *replica)
+{
+    struct lsm_sequence applied;
+    struct nk_bytes state;
+    lsm_applied(replica->db, &applied, &state);
+    return applied;
+}
+
+/* Returns the replica of the shard if it is still the leader in shard->term, or NULL. */
+static struct replica *leading_replica(const struct host *host, const struct shard_sweeps *shard)
+{
+    struct replica *replica = host->by_shard[shard->id];
+    return replica != NULL && replica->is_leader && replica->term == shard->term ? replica : NULL;
+}
+
+/* ---- Scheduling ---- */
+
+static void check_need_for_pruning(struct shard_sweeps *shard, const struct replica *replica)
+{
+    uint64_t count = kv_index_record_count(replica->kv);
+    shard->prune_check_count =
+        nk_min_u64(shard->prune_check_count, 2 * count + PRUNE_SLACK_RECORDS);
+    if (!shard->pruning && count >= shard->prune_check_count) {
+        struct lsm_shape shape;
+        lsm_get_shape(replica->db, &shape);
+        shard->pruning = count >= 2 * kv_user_key_count(replica->kv, &shape) + PRUNE_SLACK_RECORDS;
+        shard->prune_position = (struct kv_index_position){0};
+        shard->prune_check_count = count + PRUNE_SLACK_RECORDS;
+    }
+}
+
+/* Returns the monotonic time at which a sweep should remove the records that are due. */
+static uint64_t expiration_time_us(const struct shard_sweeps *shard, const struct replica *replica,
+                                   uint64_t now_us)
+{
+    uint64_t log_ms = log_clock_now_ms(&replica->clock, now_us);
+    uint64_t delay_ms = nk_min_u64(shard->due_ms - nk_min_u64(shard->due_ms, log_ms), DELAY_MS_MAX);
+    return nk_max_u64(now_us + delay_ms * NK_US_PER_MS, shard->not_before_us);
+}
+
+/* Sets the shard's timer, unless it is already set to an earlier time. */
+static void set_timer(struct sweeper *sweeper, struct shard_sweeps *shard, uint64_t due_us)
+{
+    if (!nk_heap_contains(&shard->timer) || due_us < shard->timer.order) {
+        nk_heap_remove(&sweeper->timers, &shard->timer);
+        shard->timer.order = due_us;
+        nk_heap_push(&sweeper->timers, &shard->timer);
+    }
+}
+
+void sweeper_schedule(struct replica *replica)
+{
+    struct host *host = replica->host;
+    struct shard_sweeps *shard = &host->sweeper->shards[replica->shard_id];
+    if (!replica->is_leader || kv_index_record_count(replica->kv) == 0) {
+        return;
+    }
+    if (shard->term != replica->term) {
+        /* Wait until the sweeps of earlier leaders have been applied. From then on, no sweep of
+         * this term can conflict with another. */
+        if (shard->state != SWEEP_WAITING || applied_position(replica).term != replica->term) {
+            return;
+        }
+        shard->term = replica->term;
+        shard->due_ms = replica_time_ms(replica);
+        shard->added_ms = UINT64_MAX;
+        shard->pruning = false;
+        shard->prune_check_count = 0;
+        (void)kv_index_take_earliest_ms(replica->kv);
+    }
+    shard->added_ms = nk_min_u64(shard->added_ms, kv_index_take_earliest_ms(replica->kv));
+    shard->due_ms = nk_min_u64(shard->due_ms, shard->added_ms);
+    if (shard->state == SWEEP_WAITING) {
+        uint64_t now_us = host_now_us(host);
+        check_need_for_pruning(shard, replica);
+        set_timer(host->sweeper, shard,
+                  shard->pruning ? now_us : expiration_time_us(shard, replica, now_us));
+    }
+}
+
+/* Ends the sweep in progress, if any, and schedules the next one. */
+static void end_sweep(struct host *host, struct shard_sweeps *shard)
+{
+    shard->state = SWEEP_WAITING;
+    if (host->by_shard[shard->id] != NULL) {
+        sweeper_schedule(host->by_shard[shard->id]);
+    }
+}
+
+static void retry_sweep_later(struct host *host, struct shard_sweeps *shard)
+{
+    shard->state = SWEEP_WAITING;
+    set_timer(host->sweeper, shard, host_now_us(host) + SWEEP_INTERVAL_US);
+}
+
+/* Ends a sweep that has been applied or had nothing to remove. */
+static void complete_sweep(struct replica *replica, struct shard_sweeps *shard)
+{
+    if (shard->current.goal == KV_SWEEP_EXPIRE) {
+        shard->due_ms = nk_min_u64(shard->current.next.expire_at_ms, shard->added_ms);
+    } else {
+        shard->prune_position = shard->current.next;
+        shard->pruning = shard->current.has_more;
+
+        /* Let the index double before the next check, in case the number of keys was
+         * underestimated. */
+        shard->prune_check_count = UINT64_MAX;
+    }
+    end_sweep(replica->host, shard);
+}
+
+/* ---- Planning and proposing ---- */
+
+/* Returns whether the leader should write to the log. A sweep is admitted like a delete, because it
+ * frees space. */
+static bool may_propose(struct replica *replica)
+{
+    struct host *host = replica->host;
+    const char *message;
+    uint64_t now_us = host_now_us(host);
+    return !host->stopping && !replica->transferring &&
+           admission_check_write(replica, false, &message) == NK_OK &&
+           group_commit_check_writable(host->group_commit, &message) == NK_OK &&
+           lsm_write_wait_us(replica->db, 0, now_us) < LSM_WRITE_WAIT_US_MAX &&
+           lsm_engine_write_wait_us(host->engine, 0, now_us) < LSM_WRITE_WAIT_US_MAX;
+}
+
+static void propose_sweep(struct replica *replica, struct shard_sweeps *shard,
+                          const struct kv_sweep *sweep)
+{
+    struct host *host = replica->host;
+    shard->current.goal = sweep->goal;
+    shard->current.next = sweep->next;
+    shard->current.record_count = sweep->removed_count;
+    shard->current.has_more = sweep->has_more;
+    if (sweep->request.size == 0) {
+        complete_sweep(replica, shard);
+        return;
+    }
+    if (!may_propose(replica) ||
+        replica_propose_internal(replica, KV_OP_SWEEP, nk_buf_bytes(&sweep->request),
+                                 &shard->current.index) != NK_OK) {
+        retry_sweep_later(host, shard);
+        return;
+    }
+    if (sweep->goal == KV_SWEEP_EXPIRE && !shard->current.has_more) {
+        shard->not_before_us = host_now_us(host) + SWEEP_INTERVAL_US;
+    }
+    shard->state = SWEEP_PROPOSED;
+    nk_list_append(&host->sweeper->proposed, &shard->current.link);
+    host->sweeper->proposed_record_count += sweep->removed_count;
+    nk_counter_add(&host->metrics.sweeps, 1);
+}
+
+static void plan_sweeps_run(struct nk_job *nk_job)
+{
+    struct sweep_job *job = NK_CONTAINER_OF(nk_job, struct sweep_job, job);
+    size_t examined_count = 0;
+    while (job->planned_count < job->count && examined_count < JOB_RECORDS) {
+        struct planned_sweep *planned = &job->sweeps[job->planned_count++];
+        planned->err = kv_sweep_plan(&planned->sweep);
+        examined_count += planned->sweep.examined_count;
+    }
+}
+
+static void finish_plan(struct planned_sweep *planned, bool was_planned)
+{
+    struct replica *replica = planned->replica;
+    struct host *host = replica->host;
+    struct shard_sweeps *shard = &host->sweeper->shards[replica->shard_id];
+    if (planned->err == NK_BUSY) {
+        disk_report_shortage(&host->disk, "read");
+    } else if (planned->err != NK_OK) {
+        replica_quarantine(replica, planned->err, "reading the expiration index",
+                           lsm_last_fault(replica->db));
+    }
+    if (leading_replica(host, shard) == NULL) {
+        end_sweep(host, shard);
+    } else if (planned->err != NK_OK) {
+        retry_sweep_later(host, shard);
+    } else if (was_planned) {
+        propose_sweep(replica, shard, &planned->sweep);
+    } else {
+        /* The job ended before the shard's turn, so the shard retains its place in the queue. */
+        shard->state = SWEEP_WAITING;
+        set_timer(host->sweeper, shard, shard->timer.order);
+    }
+    kv_sweep_end(&planned->sweep);
+    replica_unpin_tables(replica);
+}
+
+static void plan_sweeps_done(struct nk_job *nk_job)
+{
+    struct sweep_job *job = NK_CONTAINER_OF(nk_job, struct sweep_job, job);
+    for (size_t i = 0; i < job->count; i++) {
+        finish_plan(&job->sweeps[i], i < job->planned_count);
+    }
+    job->host->sweeper->job_count--;
+    job_counter_end(&job->host->jobs);
+    nk_free(job);
+}
+
+/* Adds the sweep of a shard whose timer has fired to the job, unless no sweep is needed yet. */
+static void add_sweep_to_job(struct sweep_job *job, struct shard_sweeps *shard)
+{
+    struct host *host = job->host;
+    struct replica *replica = leading_replica(host, shard);
+    if (replica == NULL || kv_index_record_count(replica->kv) == 0) {
+        end_sweep(host, shard);
+        return;
+    }
+    uint64_t now_us = host_now_us(host);
+    bool expires = expiration_time_us(shard, replica, now_us) <= now_us;
+    if (!expires && !shard->pruning) {
+        end_sweep(host, shard);
+        return;
+    }
+    if (!may_propose(replica)) {
+        retry_sweep_later(host, shard);
+        return;
+    }
+    struct planned_sweep *planned = &job->sweeps[job->count++];
+    planned->replica = replica;
+    planned->sweep.goal = expires ? KV_SWEEP_EXPIRE : KV_SWEEP_PRUNE;
+    planned->sweep.now_ms = replica_time_ms(replica);
+    planned->sweep.start = shard->prune_position;
+    kv_sweep_begin(replica->kv, &planned->sweep);
+    replica_pin_tables(replica);
+    shard->state = SWEEP_PLANNING;
+    shard->added_ms = UINT64_MAX;
+}
+
+static struct nk_heap_node *first_due_timer(const struct host *host)
+{
+    struct nk_heap_node *first = nk_heap_peek(&host->sweeper->timers);
+    return first != NULL && first->order <= host->tick_us ? first : NULL;
+}
+
+static void start_job(struct host *host)
+{
+    struct sweeper *sweeper = host->sweeper;
+    struct sweep_job *job = nk_alloc_zero(1, sizeof *job);
+    job->job = (struct nk_job){.run = plan_sweeps_run, .done = plan_sweeps_done};
+    job->host = host;
+    struct nk_heap_node *timer;
+    while (job->count < JOB_SHARDS_MAX && (timer = first_due_timer(host)) != NULL) {
+        nk_heap_remove(&sweeper->timers, timer);
+        add_sweep_to_job(job, NK_CONTAINER_OF(timer, struct shard_sweeps, timer));
+    }
+    if (job->count > 0 && nk_worker_submit(&host->env->worker, NK_LANE_READ, &job->job) == NK_OK) {
+        job_counter_begin(&host->jobs);
+        sweeper->job_count++;
+        return;
+    }
+    for (size_t i = 0; i < job->count; i++) {
+        struct replica *replica = job->sweeps[i].replica;
+        kv_sweep_end(&job->sweeps[i].sweep);
+        replica_unpin_tables(replica);
+        retry_sweep_later(host, &sweeper->shards[replica->shard_id]);
+    }
+    nk_free(job);
+}
+
+/* Ends the proposed sweeps that have been applied, or whose leader has stepped down. */
+static void review_proposed_sweeps(struct host *host)
+{
+    struct sweeper *sweeper = host->sweeper;
+    NK_LIST_FOR_EACH_SAFE (struct shard_sweeps, shard, &sweeper->proposed, current.link) {
+        struct replica *replica = leading_replica(host, shard);
+        if (replica != NULL && applied_position(replica).index < shard->current.index) {
+            continue;
+        }
+        nk_list_remove(&shard->current.link);
+        sweeper->proposed_record_count -= shard->current.record_count;
+        if (replica != NULL) {
+            complete_sweep(replica, shard);
+        } else {
+            end_sweep(host, shard);
+        }
+    }
+}
+
+static bool window_is_open(const struct sweeper *sweeper)
+{
+    return sweeper->job_count < JOBS_MAX &&
+           sweeper->proposed_record_count + sweeper->job_count * JOB_RECORDS < WINDOW_RECORDS;
+}
+
+uint64_t sweeper_tick(struct host *host)
+{
+    struct sweeper *sweeper = host->sweeper;
+    review_proposed_sweeps(host);
+    while (window_is_open(sweeper) && first_due_timer(host) != NULL) {
+        start_job(host);
+    }
+
+    /* The window opens only when a job ends or a replica makes progress, which causes a tick. */
+    const struct nk_heap_node *first = nk_heap_peek(&sweeper->timers);
+    return first != NULL && window_is_open(sweeper) ? first->order : UINT64_MAX;
+}
+
+void sweeper_update_metrics(struct host *host)
+{
+    uint64_t record_count = 0;
+    uint64_t lag_ms = 0;
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
+        const struct shard_sweeps *shard = &host->sweeper->shards[replica->shard_id];
+        uint64_t count = replica->kv != NULL ? kv_index_record_count(replica->kv) : 0;
+        record_count += count;
+        if (count > 0 && leading_replica(host, shard) != NULL) {
+            uint64_t log_ms = replica_time_ms(replica);
+            lag_ms = nk_max_u64(lag_ms, log_ms - nk_min_u64(log_ms, shard->due_ms));
+        }
+    }
+    nk_gauge_set(&host->metrics.expiration_records, (int64_t)record_count);
+    nk_gauge_set(&host->metrics.expiration_lag, (int64_t)(lag_ms * NK_US_PER_MS));
+}
+
+void sweeper_open(struct host *host)
+{
+    struct sweeper *sweeper = nk_alloc_zero(1, sizeof *sweeper);
+    sweeper->shards = nk_alloc_zero(host->shard_count, sizeof *sweeper->shards);
+    for (uint32_t id = 0; id < host->shard_count; id++) {
+        sweeper->shards[id].id = id;
+    }
+    nk_heap_init(&sweeper->timers);
+    nk_list_init(&sweeper->proposed);
+    host->sweeper = sweeper;
+}
+
+void sweeper_close(struct host *host)
+{
+    nk_heap_deinit(&host->sweeper->timers);
+    nk_free(host->sweeper->shards);
+    nk_free(host->sweeper);
+    host->sweeper = NULL;
+}
