@@ -71,8 +71,13 @@ static void open_with_expiring_keys(struct test_host *node)
     test_host_open(node);
     (void)test_host_send_put_with_ttl(node, "early", 500);
     (void)test_host_send_put_with_ttl(node, "late", 900);
+
+    /* The sweep of this key postpones the next sweep until after the test. */
+    (void)test_host_send_put_with_ttl(node, "swept", 490);
     test_host_settle(node);
-    fake_env_advance(&node->fake, 600);
+    fake_env_advance(&node->fake, 490);
+    test_host_settle(node);
+    fake_env_advance(&node->fake, 110);
     test_host_settle(node);
 }
 

@@ -286,6 +286,9 @@ Test(shardhost_replication, former_leader_redirects_get_of_an_expired_key)
     } cases[] = {{"linearizable", NK_NOT_LEADER}, {"", NK_NOT_LEADER}, {"stale_ok", NK_OK}};
     struct test_cluster cluster;
     test_cluster_open(&cluster);
+
+    /* The sweep of the first key postpones the sweep of the second until after the test. */
+    (void)test_host_send_put_with_ttl(&cluster.hosts[0], "swept", 50);
     uint64_t put = test_host_send_put_with_ttl(&cluster.hosts[0], "a", 100);
     test_cluster_run(&cluster, 300);
     cr_assert_eq(test_host_err(&cluster.hosts[0], put), NK_OK);
