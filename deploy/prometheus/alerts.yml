@@ -70,6 +70,15 @@ groups:
           runbook: deploy/docs/troubleshooting.md#a-gateway-is-relaying-requests
 
       # A node is named if it disagrees with most of its peers, so correct nodes are not reported.
+      - alert: NorikvExpirationLagging
+        expr: kv_expiration_lag_seconds > 10
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "expiration events on {{ $labels.node_id }} are {{ $value | humanizeDuration }} late"
+          action: "Check the disks of that node, and whether many keys are expiring at once."
+          runbook: deploy/docs/troubleshooting.md#expiration-events-are-late
+
       - alert: NorikvClockOffset
         expr: avg without (peer) (abs(shardhost_clock_offset_seconds) > bool 1) > 0.5
         for: 5m

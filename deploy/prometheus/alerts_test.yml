@@ -103,6 +103,23 @@ tests:
               runbook: deploy/docs/troubleshooting.md#a-gateway-is-relaying-requests
 
   - interval: 1m
+    name: NorikvExpirationLagging
+    input_series:
+      - {series: 'kv_expiration_lag_seconds{node_id="node0"}', values: '0.4x5 90x20'}
+      - {series: 'kv_expiration_lag_seconds{node_id="node1"}', values: '0.4x12 30x2 0.4x10'}
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: NorikvExpirationLagging
+      - eval_time: 15m
+        alertname: NorikvExpirationLagging
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: node0}
+            exp_annotations:
+              summary: "expiration events on node0 are 1m 30s late"
+              action: "Check the disks of that node, and whether many keys are expiring at once."
+              runbook: deploy/docs/troubleshooting.md#expiration-events-are-late
+
+  - interval: 1m
     name: NorikvClockOffset
     input_series:
       - {series: 'shardhost_clock_offset_seconds{node_id="node0",peer="node1"}', values: '0.2x40'}

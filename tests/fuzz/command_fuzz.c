@@ -1,11 +1,14 @@
 /* Splits the input into log entries with two-byte length prefixes and applies them to a new state
  * machine. kv_apply must either produce a result or reject the entry as corrupt or too new. It must
- * never reject a request that kv_request_check accepts. */
+ * never reject a request that kv_request_check accepts.
+ *
+ * At the end, the expiration index is swept. Every planned sweep must be a valid request. */
 
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/units.h"
 #include "services/shardhost/kv/kv.h"
+#include "services/shardhost/kv/sweep.h"
 #include "tests/sim/env/fs.h"
 
 /* The size of the command header in each format version (see services/shardhost/kv/FORMAT.md). */
@@ -49,6 +52,23 @@ static bool apply_entry(struct kv *kv, uint64_t index, struct nk_bytes payload)
     return true;
 }
 
+static void apply_sweep(struct kv *kv, uint64_t index, enum kv_sweep_goal goal)
+{
+    struct kv_sweep sweep = {.goal = goal, .now_ms = UINT64_MAX};
+    kv_sweep_begin(kv, &sweep);
+    enum nk_err err = kv_sweep_plan(&sweep);
+    NK_ASSERT(err == NK_OK);
+    if (sweep.request.size > 0) {
+        struct nk_buf payload = {0};
+        struct kv_stamp stamp = {.time.log_ms = sweep.now_ms};
+        kv_command_encode(KV_OP_SWEEP, &stamp, nk_buf_bytes(&sweep.request), &payload);
+        bool applied = apply_entry(kv, index, nk_buf_bytes(&payload));
+        NK_ASSERT(applied);
+        nk_buf_deinit(&payload);
+    }
+    kv_sweep_end(&sweep);
+}
+
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
     struct sim_fs *sim = sim_fs_new(1);
@@ -72,11 +92,14 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 
     struct nk_reader reader = nk_reader_of(nk_bytes_of(data, size));
     bool running = true;
-    for (uint64_t index = 1; running && nk_reader_remaining(&reader) >= 2; index++) {
+    uint64_t index = 1;
+    for (; running && nk_reader_remaining(&reader) >= 2; index++) {
         size_t length = nk_read_u16(&reader);
         length = nk_min_size(length, nk_reader_remaining(&reader));
         running = apply_entry(kv, index, nk_read_bytes(&reader, length));
     }
+    apply_sweep(kv, index, KV_SWEEP_PRUNE);
+    apply_sweep(kv, index + 1, KV_SWEEP_EXPIRE);
     kv_close(&kv);
     nk_arena_deinit(&arena);
     lsm_close(&db);

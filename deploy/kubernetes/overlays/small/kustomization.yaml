@@ -10,6 +10,7 @@ configMapGenerator:
       - NORIKV_LSM_MEMTABLE_BYTES=16MiB
       - NORIKV_LSM_BLOCK_CACHE_BYTES=64MiB
       - NORIKV_RAFT_SNAPSHOT_LOG_BYTES=64MiB
+      - NORIKV_WATCH_HISTORY_BYTES=16MiB
 patches:
   - target: {kind: StatefulSet, name: norikv-shardhost}
     patch: |
