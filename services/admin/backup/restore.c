@@ -59,6 +59,9 @@ struct restore {
     uint64_t cluster_wall_ms;
     uint64_t cluster_wall_at_us;
 
+    /* Whether this cluster uses hash tags. The cluster that made the backup may differ. */
+    bool hash_tags;
+
     /* The bounds of the key range, intersected with its prefix. */
     struct nk_buf start;
     struct nk_buf limit;
@@ -106,7 +109,7 @@ static const Norikv__V1__RestoreRange *range_of(const struct job *job)
     return job->record->restore->range;
 }
 
-/* ---- The time of this cluster ----
+/* ---- The time and the settings of this cluster ----
  *
  * The age of the backup is subtracted from every TTL. It is computed from the median of the nodes'
  * wall clocks, because keys would expire early if the clock of this node were ahead. */
@@ -125,6 +128,7 @@ static void receive_cluster_time(struct task *task)
     if (point != NULL) {
         restore->cluster_wall_ms = point->wall_low_ms != 0 ? point->wall_low_ms : point->wall_ms;
         restore->cluster_wall_at_us = nk_mono_us(&task->job->admin->env->clock);
+        restore->hash_tags = point->hash_tags;
     }
 }
 
@@ -186,6 +190,12 @@ static void handle_manifest_loaded(struct task *task)
     if (!summary->whole && summary->total_shards > 1 && range_of(task->job) == NULL) {
         job_fail(task->job, "%s contains only one shard; restore it as a range with --prefix \"\"",
                  summary->id);
+    }
+    if (summary->hash_tags != restore->hash_tags && range_of(task->job) == NULL) {
+        message_set_text(
+            &task->job->operation->warning,
+            "cluster.hash_tags differs from the backup, so earlier writes to keys that "
+            "contain braces are no longer safe to retry with their idempotency keys");
     }
     restore->term_min = cluster_wall_ms(task->job) / NK_MS_PER_SEC;
     for (size_t i = 0; i < restore->manifest->n_shards; i++) {
@@ -325,14 +335,30 @@ static ProtobufCBinaryData concatenate(struct nk_arena *arena, struct nk_bytes h
     return (ProtobufCBinaryData){head.size + tail.size, data};
 }
 
+static uint32_t shard_of_key(const struct task *task, struct nk_bytes key)
+{
+    const struct restore *restore = task->job->state;
+    return nk_shard_of_key(nk_routing_key(key, restore->hash_tags),
+                           task->job->admin->identity.total_shards);
+}
+
+/* A session holds the hash of its routing key, but not the key. If only one of the two clusters uses
+ * hash tags, the session of a tagged key therefore cannot follow the key to its new shard. */
+static uint32_t shard_of_session(const struct task *task, const struct kv_exported *session)
+{
+    const Norikv__Internal__V1__Manifest *manifest = ((struct restore *)task->job->state)->manifest;
+    uint32_t total_shards = task->job->admin->identity.total_shards;
+    return manifest->summary->total_shards == total_shards
+               ? manifest->shards[manifest_index(task)]->summary->id
+               : nk_jump_hash(session->key_hash, total_shards);
+}
+
 /* Adds a record to the batch. Returns NK_TOO_LARGE if the key is too long with its new prefix. */
 static enum nk_err add_item(struct task *task, const struct kv_exported *exported)
 {
     const struct restore *restore = task->job->state;
     const Norikv__V1__RestoreRange *range = range_of(task->job);
     struct import *import = task->state;
-    uint32_t total_shards = task->job->admin->identity.total_shards;
-    bool same_shards = restore->manifest->summary->total_shards == total_shards;
     struct nk_bytes head = {0};
     struct nk_bytes tail = exported->key;
     if (range != NULL && range->new_prefix.len > 0) {
@@ -345,9 +371,8 @@ static enum nk_err add_item(struct task *task, const struct kv_exported *exporte
     record->value = concatenate(&import->arena, exported->value, (struct nk_bytes){0});
     record->ttl_ms = exported->ttl_ms;
     record->session = exported->session;
-    uint32_t shard = !exported->session ? nk_shard_of_key(bytes_of(record->key), total_shards)
-                     : same_shards ? restore->manifest->shards[manifest_index(task)]->summary->id
-                                   : nk_jump_hash(exported->key_hash, total_shards);
+    uint32_t shard = exported->session ? shard_of_session(task, exported)
+                                       : shard_of_key(task, bytes_of(record->key));
     import->items[import->count] = (struct item){shard, import->count, record};
     import->count++;
     restore->shard_progress[manifest_index(task)].keys += !exported->session;

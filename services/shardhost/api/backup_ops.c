@@ -9,6 +9,8 @@
 #include "common/base/latency.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
+#include "services/shardhost/api/ownership.h"
+#include "services/shardhost/membership/membership.h"
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/membership/clock_offsets.h"
 #include "services/shardhost/replica/table_read.h"
@@ -52,6 +54,7 @@ static void reply_read_point(const struct request *request, bool has_keys)
     point.n_nodes = info.replica_count;
     point.history = kv_digest(replica->kv).hash;
     point.has_keys = has_keys;
+    point.hash_tags = membership_hash_tags(replica->host);
     point.never_written = !replica_is_written(replica);
     point.closed = replica_restore_error(replica) != NULL;
     point.restoring_backup = restore.phase == KV_PHASE_FILLING ? restore.backup : 0;
@@ -87,6 +90,9 @@ static void find_keys_done(struct nk_job *job)
 void backup_ops_respond_read_point(const struct request *request)
 {
     struct host *host = request->replica->host;
+    if (!ownership_require_hash_tags_known(request)) {
+        return;
+    }
     const Norikv__Internal__V1__ReadPointRequest *query =
         (const Norikv__Internal__V1__ReadPointRequest *)unpack_request(
             host, &norikv__internal__v1__read_point_request__descriptor, request->bytes);
@@ -110,7 +116,13 @@ bool backup_ops_admit_restore(const struct request *request)
         replies_add(host->replies, request->caller, NK_INVALID, "invalid restore command", NULL);
         return false;
     }
-
+    for (size_t i = 0; i < command->n_records; i++) {
+        const Norikv__Internal__V1__RestoredRecord *record = command->records[i];
+        if (!record->session &&
+            !ownership_require_key(request, nk_bytes_of(record->key.data, record->key.len))) {
+            return false;
+        }
+    }
     if (command->operation == 0 && replica_restore_error(replica) != NULL) {
         replies_add(host->replies, request->caller, NK_RESTORING,
                     "cannot restore a key range while the cluster is waiting for a full restore",

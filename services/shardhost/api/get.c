@@ -9,6 +9,7 @@
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/shardhost/api/backup_ops.h"
+#include "services/shardhost/api/ownership.h"
 #include "services/shardhost/api/read.h"
 #include "services/shardhost/api/scan.h"
 #include "services/shardhost/replica/table_read.h"
@@ -84,7 +85,7 @@ static void look_up_value(const struct request *get, struct nk_bytes key)
         backup_ops_respond_read_point(get);
         return;
     }
-    if (!read_ensure_open(get)) {
+    if (!ownership_require_key(get, key) || !read_ensure_open(get)) {
         return;
     }
     struct kv_value value;

@@ -17,6 +17,7 @@
 #include "common/base/codec.h"
 #include "proto/frame.h"
 #include "services/shardhost/api/get.h"
+#include "services/shardhost/api/ownership.h"
 #include "services/shardhost/api/read.h"
 #include "services/shardhost/replica/table_read.h"
 
@@ -181,6 +182,15 @@ static bool find_strongest_mode(const Norikv__V1__TxnRequest *request, enum read
     return request->n_ops >= 1 && request->n_ops <= NK_TXN_OPS_MAX;
 }
 
+static bool require_own_keys(const struct request *txn, const Norikv__V1__TxnRequest *request)
+{
+    struct nk_bytes keys[NK_TXN_OPS_MAX];
+    for (size_t i = 0; i < request->n_ops; i++) {
+        keys[i] = nk_bytes_of(request->ops[i]->get->key.data, request->ops[i]->get->key.len);
+    }
+    return ownership_require_keys(txn, keys, request->n_ops);
+}
+
 void txn_read_serve(const struct request *txn)
 {
     struct nk_arena *arena = &txn->replica->host->decode;
@@ -190,7 +200,8 @@ void txn_read_serve(const struct request *txn)
     enum read_mode mode;
     if (request == NULL || !find_strongest_mode(request, &mode)) {
         read_reject(txn, NK_INVALID, "malformed read-only TxnRequest");
-    } else if (read_ensure_consistent(txn, mode) && read_ensure_open(txn)) {
+    } else if (read_ensure_consistent(txn, mode) && read_ensure_open(txn) &&
+               require_own_keys(txn, request)) {
         read_keys(txn, request, mode);
     }
 }

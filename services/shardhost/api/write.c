@@ -13,6 +13,7 @@
 #include "common/base/round_trip.h"
 #include "common/service/version.h"
 #include "services/shardhost/membership/cluster_version.h"
+#include "services/shardhost/api/ownership.h"
 #include "services/shardhost/replica/admission.h"
 #include "services/shardhost/replica/table_read.h"
 #include "common/base/alloc.h"
@@ -264,6 +265,11 @@ static void propose_write(const struct request *write)
     enum nk_err err = write->blocks_prefetched ? kv_request_check(replica->kv, op, write->bytes)
                                                : kv_prefetch(replica->kv, op, &stamp, write->bytes,
                                                              &host->prefetch_keys);
+    struct nk_bytes keys[NK_TXN_OPS_MAX];
+    if (err != NK_INVALID &&
+        !ownership_require_keys(write, keys, kv_checked_keys(replica->kv, keys))) {
+        return;
+    }
     if (err == NK_OK) {
         err = replica_propose(write, op, &stamp);
 

@@ -83,7 +83,18 @@ enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes reque
     if (!kv_request_decode(op, request, kv->arena, &command)) {
         return NK_INVALID;
     }
+    kv->checked_ops = command.ops;
+    kv->checked_op_count = command.op_count;
     return op == KV_OP_CLOCK || kv_request_within_limits(&command) ? NK_OK : NK_INVALID;
+}
+
+size_t kv_checked_keys(const struct kv *kv, struct nk_bytes out_keys[NK_TXN_OPS_MAX])
+{
+    NK_ASSERT(kv->checked_op_count <= NK_TXN_OPS_MAX);
+    for (size_t i = 0; i < kv->checked_op_count; i++) {
+        out_keys[i] = kv->checked_ops[i].key;
+    }
+    return kv->checked_op_count;
 }
 
 /* ---- Reading ---- */

@@ -19,6 +19,7 @@
 #include "common/base/arena.h"
 #include "common/base/buf.h"
 #include "common/base/err.h"
+#include "common/base/limits.h"
 #include "services/shardhost/lsm/lsm.h"
 
 enum kv_op {
@@ -151,6 +152,10 @@ NK_MUST_CHECK enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct 
  * apply. */
 NK_MUST_CHECK enum nk_err kv_prefetch(struct kv *kv, enum kv_op op, const struct kv_stamp *stamp,
                                       struct nk_bytes request, struct nk_buf *out_keys);
+
+/* Lists the keys of the request that kv_request_check or kv_prefetch has just accepted, and returns
+ * their number. The keys are valid until the shared arena is reset. */
+size_t kv_checked_keys(const struct kv *kv, struct nk_bytes out_keys[NK_TXN_OPS_MAX]);
 
 /* The operations on a single key. The values are stored in sessions. */
 enum kv_key_op_type {

@@ -42,6 +42,8 @@ enum nk_err kv_prefetch(struct kv *kv, enum kv_op op, const struct kv_stamp *sta
     if (!kv_request_decode(op, request, kv->arena, &command)) {
         return NK_INVALID;
     }
+    kv->checked_ops = command.ops;
+    kv->checked_op_count = command.op_count;
     if (op == KV_OP_CLOCK) {
         return NK_OK;
     }

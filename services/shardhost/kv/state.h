@@ -75,6 +75,10 @@ struct kv {
     /* The shared arena that holds the decoded request during apply. */
     struct nk_arena *arena;
 
+    /* The operations of the request that was validated last. They point into the arena. */
+    const struct kv_key_op *checked_ops;
+    size_t checked_op_count;
+
     /* A buffer for the record that is being read or encoded. */
     struct nk_buf scratch;
 

@@ -5,6 +5,7 @@
  * have taken effect. */
 
 #include "common/base/alloc.h"
+#include "common/base/hash.h"
 #include "common/base/assert.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
@@ -457,7 +458,12 @@ void clients_open(struct tier2 *tier2)
     for (size_t i = 0; i < KEYS; i++) {
         struct key *key = &clients->histories[i].key;
         key->shard = (uint32_t)i % TIER2_SHARDS;
-        key->name_size = (size_t)snprintf((char *)key->name, sizeof key->name, "key%zu", i);
+        unsigned suffix = 0;
+        do {
+            key->name_size =
+                (size_t)snprintf((char *)key->name, sizeof key->name, "k%zu%02x", i, suffix++);
+        } while (nk_shard_of_key(nk_bytes_of(key->name, key->name_size), TIER2_SHARDS) !=
+                 key->shard);
     }
     for (size_t i = 0; i < CLIENTS; i++) {
         struct tier2_client *client = &clients->list[i];

@@ -6,6 +6,7 @@
 #include "common/base/limits.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "services/shardhost/cluster/bootstrap/bootstrap.h"
+#include "services/shardhost/host/host.h"
 #include "services/shardhost/shardhost.h"
 
 static const struct nk_role_ops *const ops = &shardhost_role_ops;
@@ -20,6 +21,8 @@ enum nk_err test_host_try_start(struct test_host *node, const char **out_reason)
     enum nk_err err = ops->init(&node->fake.context, &node->role, &reason);
     if (err != NK_OK) {
         fake_env_restart(&node->fake);
+    } else {
+        ((struct host *)node->role)->accepts_any_key = true;
     }
     return err;
 }
