@@ -34,6 +34,7 @@ struct nk_health {
     /* An enum nk_health_status value. */
     _Atomic int status;
     _Atomic uint32_t cluster_version;
+    _Atomic bool hash_tags;
     _Atomic(const char *) reason;
     _Atomic bool ready;
     _Atomic(const char *) ready_reason;
@@ -136,8 +137,9 @@ struct nk_health_row *nk_health_row(struct nk_health *health, uint32_t shard)
     return &health->rows[shard];
 }
 
-void nk_health_set_cluster_version(struct nk_health *health, uint32_t version)
+void nk_health_set_cluster_version(struct nk_health *health, uint32_t version, bool hash_tags)
 {
+    atomic_store(&health->hash_tags, hash_tags);
     atomic_store(&health->cluster_version, version);
 }
 
@@ -363,6 +365,8 @@ static void write_row(struct nk_json *json, uint32_t shard, struct nk_health_row
     nk_json_number(json, atomic_load_explicit(&row->commit_index, memory_order_relaxed));
     nk_json_name(json, "last_applied");
     nk_json_number(json, atomic_load_explicit(&row->last_applied, memory_order_relaxed));
+    nk_json_name(json, "data_bytes");
+    nk_json_number(json, atomic_load_explicit(&row->data_bytes, memory_order_relaxed));
     nk_json_close(json, '}');
 }
 
@@ -388,8 +392,9 @@ static void write_shards(struct nk_json *json, struct nk_health *health)
     nk_json_close(json, ']');
 }
 
-static void write_version(struct nk_json *json, uint32_t version)
+static void write_version(struct nk_json *json, struct nk_health *health)
 {
+    uint32_t version = atomic_load(&health->cluster_version);
     char memory[16];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
@@ -397,6 +402,8 @@ static void write_version(struct nk_json *json, uint32_t version)
     if (version != NK_VERSION_UNKNOWN) {
         nk_json_name(json, "cluster_version");
         nk_json_text(json, memory);
+        nk_json_name(json, "hash_tags");
+        nk_json_bool(json, atomic_load(&health->hash_tags));
     }
 }
 
@@ -424,7 +431,7 @@ void nk_health_json(struct nk_health *health, struct nk_buf *out)
     nk_json_text(&json, health->node_id);
     nk_json_name(&json, "uptime_seconds");
     nk_json_number(&json, (nk_mono_us(&health->clock) - health->opened_us) / NK_US_PER_SEC);
-    write_version(&json, atomic_load(&health->cluster_version));
+    write_version(&json, health);
     nk_json_name(&json, "total_shards");
     nk_json_number(&json, health->total_shards);
     nk_json_name(&json, "active_shards");

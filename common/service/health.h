@@ -32,6 +32,9 @@ struct nk_health_row {
     _Atomic uint64_t raft_term;
     _Atomic uint64_t commit_index;
     _Atomic uint64_t last_applied;
+
+    /* The size of one replica's tables and memtables. */
+    _Atomic uint64_t data_bytes;
 };
 
 #define NK_HEALTH_DETAIL_BYTES ((size_t)128)
@@ -142,7 +145,9 @@ void nk_health_set_shard0(struct nk_health *health, bool responsive);
 
 /* Returns the row of a shard. `shard` must be less than total_shards. */
 struct nk_health_row *nk_health_row(struct nk_health *health, uint32_t shard);
-void nk_health_set_cluster_version(struct nk_health *health, uint32_t version);
+
+/* Sets the cluster version and cluster.hash_tags. Neither is reported if `version` is 0. */
+void nk_health_set_cluster_version(struct nk_health *health, uint32_t version, bool hash_tags);
 void nk_health_set_nodes(struct nk_health *health, const struct nk_health_node *nodes,
                          size_t count);
 

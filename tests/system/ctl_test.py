@@ -187,7 +187,7 @@ class Cluster(unittest.TestCase):
         self.assertEqual(sum(each["leads"] for each in nodes), 1)
         node_columns = "NODE ADDRESS STATE LEADERS REPLICAS SYNC DEGRADED"
         for words, headers, rows in ((("nodes",), node_columns, 3),
-                                     (("shards",), "SHARD HEALTH LEADER REPLICAS", 1),
+                                     (("shards",), "SHARD HEALTH SIZE LEADER REPLICAS", 1),
                                      (("shards", "--by", "node"), "NODE LEADS FOLLOWS", 3)):
             code, out, error = self.ctl(*words)
             lines = out.decode().splitlines()

@@ -282,7 +282,8 @@ size_t health_monitor_update_routes(struct health_monitor *monitor,
         }
     }
     monitor->cluster_version = nk_cluster_version(cluster);
-    nk_health_set_cluster_version(monitor->context->health, monitor->cluster_version);
+    nk_health_set_cluster_version(monitor->context->health, monitor->cluster_version,
+                                  nk_cluster_hash_tags(cluster));
     monitor->changed = true;
     return monitor->reachable_count;
 }
@@ -309,6 +310,9 @@ static void record_positions(struct health_monitor *monitor, const char *node_id
             atomic_store_explicit(&row->commit_index, positions->commit_index[i],
                                   memory_order_relaxed);
             atomic_store_explicit(&row->last_applied, positions->last_applied[i],
+                                  memory_order_relaxed);
+            atomic_store_explicit(&row->data_bytes,
+                                  i < positions->n_data_bytes ? positions->data_bytes[i] : 0,
                                   memory_order_relaxed);
         }
     }

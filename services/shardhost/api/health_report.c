@@ -215,18 +215,21 @@ static void send_positions(struct host *host, struct caller caller,
     struct nk_buf shards = {0};
     struct nk_buf committed = {0};
     struct nk_buf applied = {0};
+    struct nk_buf sizes = {0};
     for (uint32_t i = 0; i < host->total_shards; i++) {
         struct nk_health_row *row = nk_health_row(host->context->health, i);
         if (row->is_leader) {
             append_u32(&shards, i);
             append_u64(&committed, row->commit_index);
             append_u64(&applied, row->last_applied);
+            append_u64(&sizes, row->data_bytes);
         }
     }
     Norikv__Internal__V1__ShardPositions positions = NORIKV__INTERNAL__V1__SHARD_POSITIONS__INIT;
     positions.shard = as_u32(&shards, &positions.n_shard);
     positions.commit_index = as_u64(&committed, &positions.n_commit_index);
     positions.last_applied = as_u64(&applied, &positions.n_last_applied);
+    positions.data_bytes = as_u64(&sizes, &positions.n_data_bytes);
     positions.disk_full = host->disk.full;
     positions.disk_free_bytes = host->disk.free_bytes;
     positions.disk_stalled = disk_stalled(&host->disk);
@@ -251,6 +254,7 @@ static void send_positions(struct host *host, struct caller caller,
     nk_buf_deinit(&shards);
     nk_buf_deinit(&committed);
     nk_buf_deinit(&applied);
+    nk_buf_deinit(&sizes);
 }
 
 void health_report_serve(struct host *host, struct caller caller, struct nk_bytes request)

@@ -372,6 +372,8 @@ void metrics_shard_raft(struct shard_metrics *metrics, const struct raft_status 
 void metrics_shard_tree(struct shard_metrics *metrics, const struct lsm_shape *shape)
 {
     nk_gauge_set(&metrics->memtable_bytes, (int64_t)shape->memtable_bytes);
+    atomic_store_explicit(&metrics->health->data_bytes, shape->table_bytes + shape->memtable_bytes,
+                          memory_order_relaxed);
     for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
         nk_gauge_set(&metrics->table_count[i], (int64_t)shape->levels[i].table_count);
     }

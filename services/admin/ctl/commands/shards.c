@@ -1,5 +1,7 @@
 /* Implements "norikvctl shards". */
 
+#include <stdlib.h>
+
 #include "common/base/arena.h"
 #include "common/base/limits.h"
 #include "common/base/units.h"
@@ -17,12 +19,24 @@ static const char help[] =
     "If a shard has a leader but has never received a write, its health is shown as \"-\". Use\n"
     "the status command to check the health of such shards.\n"
     "\n"
-    "  --by node         list the shards that each node leads and follows\n" CTL_WATCH_HELP
-        CTL_COMMON_HELP "\n"
+    "  --by node         list the shards that each node leads and follows\n"
+    "  --sort size       list the largest shards first\n" CTL_WATCH_HELP CTL_COMMON_HELP "\n"
     "Exit status: 0 if every shard has a leader; 1 if a shard has no leader; 2 on any error.\n"
     "\n"
     "Examples:\n"
-    "  norikvctl shards --by node\n";
+    "  norikvctl shards --by node\n"
+    "  norikvctl shards --sort size | head\n";
+
+/* The values of the options, or NULL for an option that was not given. */
+struct shards_options {
+    const char *by;
+    const char *sort;
+};
+
+struct sized_shard {
+    uint64_t bytes;
+    Norikv__V1__ShardInfo *shard;
+};
 
 enum replica_role { ROLE_LEADER, ROLE_FOLLOWER };
 
@@ -61,6 +75,7 @@ static void print_shards_json(const Norikv__V1__ClusterView *cluster,
         ctl_json_text(&json, "leader", ctl_view_leader(shard));
         const char *status = shard_status(health, shard);
         ctl_json_text(&json, "health", status);
+        ctl_json_number(&json, "bytes", ctl_health_shard_bytes(health, shard->id));
         nk_json_name(&json, "replicas");
         nk_json_open(&json, '[');
         for (size_t k = 0; k < shard->n_replicas; k++) {
@@ -76,9 +91,10 @@ static void print_shards_json(const Norikv__V1__ClusterView *cluster,
 static void print_shards(const Norikv__V1__ClusterView *cluster, const struct ctl_health *health)
 {
     struct ctl_table table;
-    ctl_table_init(&table, 4);
+    ctl_table_init(&table, 5);
     ctl_table_add(&table, "SHARD");
     ctl_table_add(&table, "HEALTH");
+    ctl_table_add(&table, "SIZE");
     ctl_table_add(&table, "LEADER");
     ctl_table_add(&table, "REPLICAS");
     struct nk_buf replicas;
@@ -95,11 +111,41 @@ static void print_shards(const Norikv__V1__ClusterView *cluster, const struct ct
         const char *status = shard_status(health, shard);
         ctl_table_add_number(&table, shard->id);
         ctl_table_add(&table, status);
+        char size[CTL_CELL_SIZE];
+        uint64_t bytes = ctl_health_shard_bytes(health, shard->id);
+        ctl_table_add(&table, bytes > 0 ? ctl_bytes(bytes, size) : "-");
         ctl_table_add(&table, leader[0] != '\0' ? leader : "-");
         ctl_table_add(&table, (const char *)replicas.data);
     }
     nk_buf_deinit(&replicas);
     ctl_table_end(&table);
+}
+
+static int compare_by_descending_size(const void *a, const void *b)
+{
+    const struct sized_shard *left = a;
+    const struct sized_shard *right = b;
+    if (left->bytes != right->bytes) {
+        return left->bytes > right->bytes ? -1 : 1;
+    }
+    return (left->shard->id > right->shard->id) - (left->shard->id < right->shard->id);
+}
+
+/* Replaces the view's list of shards with a sorted copy in `arena`. */
+static void sort_by_size(Norikv__V1__ClusterView *cluster, const struct ctl_health *health,
+                         struct nk_arena *arena)
+{
+    size_t count = cluster->n_shards;
+    struct sized_shard *sized = nk_arena_alloc(arena, (count + 1) * sizeof *sized);
+    for (size_t i = 0; i < count; i++) {
+        Norikv__V1__ShardInfo *shard = cluster->shards[i];
+        sized[i] = (struct sized_shard){ctl_health_shard_bytes(health, shard->id), shard};
+    }
+    qsort(sized, count, sizeof *sized, compare_by_descending_size);
+    cluster->shards = nk_arena_alloc(arena, (count + 1) * sizeof(void *));
+    for (size_t i = 0; i < count; i++) {
+        cluster->shards[i] = sized[i].shard;
+    }
 }
 
 /* ---- By node ---- */
@@ -185,13 +231,16 @@ static void add_missing_shards(Norikv__V1__ClusterView *cluster, uint32_t total_
 static enum ctl_exit print_shard_list(const struct ctl_view_command *command,
                                       const struct ctl_view *view)
 {
-    const char *by = *(const char *const *)command->ctx;
+    const struct shards_options *options = command->ctx;
     const struct ctl_health *health = view->health;
     struct nk_arena arena;
     nk_arena_init(&arena, 4 * NK_KIB, SIZE_MAX);
     Norikv__V1__ClusterView cluster = view->cluster;
     add_missing_shards(&cluster, health->has_replication ? health->total_shards : 0, &arena);
-    if (by != NULL) {
+    if (options->sort != NULL) {
+        sort_by_size(&cluster, health, &arena);
+    }
+    if (options->by != NULL) {
         (command->common.json ? print_nodes_json : print_nodes)(&cluster);
     } else {
         (command->common.json ? print_shards_json : print_shards)(&cluster, health);
@@ -203,19 +252,26 @@ static enum ctl_exit print_shard_list(const struct ctl_view_command *command,
 
 enum ctl_exit ctl_shards(int argc, char **argv)
 {
-    const char *by = NULL;
+    struct shards_options given = {0};
     struct ctl_view_command command = {
-        .name = "shards", .help = help, .print = print_shard_list, .ctx = &by};
+        .name = "shards", .help = help, .print = print_shard_list, .ctx = &given};
     const struct ctl_option options[] = {
-        {"--by", CTL_OPTION_TEXT, &by},
+        {"--by", CTL_OPTION_TEXT, &given.by},
+        {"--sort", CTL_OPTION_TEXT, &given.sort},
         CTL_VIEW_OPTIONS(&command),
     };
     enum ctl_exit code;
     if (!ctl_view_begin(&command, options, NK_COUNT_OF(options), argc, argv, &code)) {
         return code;
     }
-    if (by != NULL && strcmp(by, "node") != 0) {
+    if (given.by != NULL && strcmp(given.by, "node") != 0) {
         return ctl_fail(command.name, "the only valid value for --by is node");
+    }
+    if (given.sort != NULL && strcmp(given.sort, "size") != 0) {
+        return ctl_fail(command.name, "the only valid value for --sort is size");
+    }
+    if (given.sort != NULL && given.by != NULL) {
+        return ctl_fail(command.name, "--sort cannot be combined with --by");
     }
     return ctl_view_show(&command);
 }

@@ -83,6 +83,7 @@ void ctl_health_parse(struct nk_bytes page, struct ctl_health *out_health)
         .keys = (uint64_t)json_integer_value(json_object_get(document, "keys_estimated")),
         .data_bytes = (uint64_t)json_integer_value(json_object_get(document, "data_bytes")),
         .cluster_version = text_field(document, "cluster_version", ""),
+        .hash_tags = json_is_true(json_object_get(document, "hash_tags")),
         .total_shards = (uint32_t)nk_min_u64(count_field(document, "total_shards"), NK_SHARDS_MAX),
         .active_shards = count_field(document, "active_shards"),
         .node_count = nk_min_size(json_array_size(nodes), NK_HEALTH_NODES_MAX),
@@ -95,11 +96,14 @@ void ctl_health_parse(struct nk_bytes page, struct ctl_health *out_health)
         health.nodes[i] = parse_node(json_array_get(nodes, i));
     }
     health.shard_statuses = nk_alloc_zero(health.total_shards + 1, sizeof *health.shard_statuses);
+    health.shard_bytes = nk_alloc_zero(health.total_shards + 1, sizeof *health.shard_bytes);
     for (size_t i = 0; i < json_array_size(shards); i++) {
         const json_t *shard = json_array_get(shards, i);
         uint32_t id;
         if (read_count(json_object_get(shard, "id"), &id) && id < health.total_shards) {
             health.shard_statuses[id] = text_field(shard, "status", NULL);
+            health.shard_bytes[id] =
+                (uint64_t)json_integer_value(json_object_get(shard, "data_bytes"));
         }
     }
     *out_health = health;
@@ -110,6 +114,7 @@ void ctl_health_deinit(struct ctl_health *health)
     json_decref(health->document);
     nk_free(health->nodes);
     nk_free(health->shard_statuses);
+    nk_free(health->shard_bytes);
     *health = (struct ctl_health){0};
 }
 
@@ -147,4 +152,9 @@ const char *ctl_health_shard_status(const struct ctl_health *health, uint32_t sh
 {
     const char *status = shard < health->total_shards ? health->shard_statuses[shard] : NULL;
     return status != NULL ? status : "-";
+}
+
+uint64_t ctl_health_shard_bytes(const struct ctl_health *health, uint32_t shard)
+{
+    return shard < health->total_shards ? health->shard_bytes[shard] : 0;
 }

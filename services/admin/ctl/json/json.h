@@ -43,6 +43,9 @@ struct ctl_health {
     /* The node that served the document. */
     const char *node_id;
     const char *cluster_version;
+
+    /* Valid if `cluster_version` is not empty. */
+    bool hash_tags;
     uint32_t total_shards;
     uint32_t active_shards;
 
@@ -60,6 +63,7 @@ struct ctl_health {
 
     /* Private to health_page.c. */
     const char **shard_statuses;
+    uint64_t *shard_bytes;
     void *document;
 };
 
@@ -77,6 +81,9 @@ void ctl_health_node_write(const struct ctl_health_node *node, struct nk_json *j
 
 /* Returns "healthy", "degraded" or "unavailable", or "-" if the shard is not listed. */
 const char *ctl_health_shard_status(const struct ctl_health *health, uint32_t shard);
+
+/* Returns the size of one replica of a shard, or 0 if the shard is empty or its size is unknown. */
+uint64_t ctl_health_shard_bytes(const struct ctl_health *health, uint32_t shard);
 
 /* ---- The /meta/targets document, which lists the HTTP addresses of all processes ---- */
 
