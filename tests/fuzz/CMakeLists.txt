@@ -19,6 +19,7 @@ endfunction()
 
 nk_fuzz(access SOURCES ${PROJECT_SOURCE_DIR}/services/gateway/grpc/compat/frames.c DEPS gateway)
 nk_fuzz(backup DEPS admin)
+nk_fuzz(batch SOURCES ../unit/fake_env/fake_env.c DEPS gateway sim_env)
 nk_fuzz(block DEPS lsm)
 nk_fuzz(command DEPS kv sim_fs)
 nk_fuzz(config DEPS nk_config)

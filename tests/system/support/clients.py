@@ -100,6 +100,9 @@ class Client:
     def delete(self, timeout=30, **fields):
         return self._call("Kv", "Delete", fields, timeout)
 
+    def batch(self, timeout=30, **fields):
+        return self._call("Kv", "Batch", fields, timeout)
+
     def scan(self, timeout=30, **fields):
         return self._call("Kv", "Scan", fields, timeout)
 

@@ -27,8 +27,14 @@ def xxhash64(data):
     return result ^ result >> 32
 
 
-def shard_of(key, total):
-    number, shard, next_shard = xxhash64(key), 0, 0
+def routing_key(key):
+    """Returns the hash tag of a key, or the whole key if it has no tag."""
+    tag, closed, _ = key.partition(b"{")[2].partition(b"}")
+    return tag if closed and tag else key
+
+
+def shard_of(key, total, hash_tags=True):
+    number, shard, next_shard = xxhash64(routing_key(key) if hash_tags else key), 0, 0
     while next_shard < total:
         shard = next_shard
         number = (number * 2862933555777941757 + 1) & MASK

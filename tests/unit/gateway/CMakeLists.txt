@@ -1,6 +1,6 @@
 nk_unit_test(gateway
   SOURCES gateway_test.c metrics_test.c nodes.c
-    api/cluster_watch_test.c
+    api/batch_test.c api/cluster_watch_test.c
     health/cluster_health_test.c health/monitor_test.c health/reports.c
     routing/dispatcher_test.c routing/inflight_test.c
     routing/retry_test.c routing/router_test.c

@@ -1,0 +1,133 @@
+"""Tests the data API during and after a rolling upgrade from version 0.5.0, and after a backup has
+been restored into a new cluster."""
+
+import unittest
+
+import grpc
+
+from support import backups, clients, harness, network, operated_cluster, previous_release
+
+SHARDS = 8
+BRACED = {b"cart/{42}/item%d" % i: b"value %d" % i for i in range(24)}
+TWO_KEYS = [{"put": {"key": key, "value": BRACED[key]}} for key in list(BRACED)[:2]]
+
+
+def start_watch(client, **fields):
+    """Returns a stream that has been read up to its `synced` response."""
+    stream = client.method("Kv", "Watch")(client.request("Kv", "Watch", fields),
+                                          timeout=harness.TIMEOUT_S)
+    next(response for response in stream if response.synced)
+    return stream
+
+
+def next_event(stream):
+    """Returns the name of the type and the key of the stream's next event, and closes it."""
+    event = next(event for response in stream for event in response.events)
+    stream.cancel()
+    return event.Type.Name(event.type), event.kv.key
+
+
+NEW_CALLS = {
+    "Batch": lambda client: client.batch(ops=[{"put": {"key": b"batch"}}]),
+    "Increment": lambda client: client.increment(key=b"counter", delta=1),
+    "Scan": lambda client: client.scan(range={"prefix": b"cart/"}),
+    "Txn": lambda client: client.txn(ops=TWO_KEYS[:1]),
+    "Watch": lambda client: start_watch(client, key=b"watched").cancel(),
+}
+
+
+class RollingUpgrade(unittest.TestCase):
+    def connect(self, node):
+        client = clients.StubClient(clients.channel(f"{node.address}:{network.RPC_PORT}"))
+        self.addCleanup(client.close)
+        return client
+
+    @staticmethod
+    def outcome(call, client):
+        """Repeats a call until it has a lasting result, and returns its status and message."""
+        def attempt():
+            try:
+                call(client)
+                return "OK", ""
+            except grpc.RpcError as error:
+                return error.code() not in backups.TRANSIENT_CODES and (error.code().name,
+                                                                        error.details())
+        return harness.wait_for(attempt, "a call to complete")
+
+    def expect_braced_keys(self, nodes):
+        for node in nodes:
+            for key, value in BRACED.items():
+                self.assertEqual(node.value_of(key.decode()), value, (node.node_id, key))
+
+    def test_keys_with_braces_stay_in_place_and_new_calls_wait_for_the_upgrade(self):
+        cluster = operated_cluster.Cluster(self, shards=SHARDS)
+        for number in range(3):
+            cluster.add_node(number).command_path = previous_release.server()
+        nodes = cluster.nodes
+        cluster.start(*nodes)
+        first = self.connect(nodes[0])
+        for key, value in BRACED.items():
+            self.assertEqual(self.outcome(lambda c, k=key, v=value: c.put(key=k, value=v), first),
+                             ("OK", ""))
+
+        for node in nodes:
+            self.assertEqual(node.stop(), 0, node.log_tail())
+            node.command_path = None
+            node.start()
+            self.expect_braced_keys(nodes)
+            for name, call in NEW_CALLS.items() if node is not nodes[-1] else ():
+                status, message = self.outcome(call, self.connect(node))
+                self.assertEqual(status, "FAILED_PRECONDITION", (name, message))
+                self.assertIn("upgraded", message)
+
+        for node in nodes:
+            harness.wait_for(lambda n=node: operated_cluster.page(n, "gateway", "/health")
+                             .get("cluster_version") not in (None, previous_release.VERSION),
+                             "the upgrade to finish")
+        cluster.wait_healthy()
+        self.assertIs(cluster.ctl("status")[1]["hash_tags"], False)
+        self.assertEqual([node.metric("shardhost_mismatched_settings") for node in nodes], [0] * 3)
+        self.expect_braced_keys(nodes)
+
+        client = self.connect(nodes[0])
+        self.assertFalse(client.get(key=b"batch").HasField("version"))
+        self.assertFalse(client.get(key=b"counter").HasField("version"))
+        for name, call in NEW_CALLS.items():
+            self.assertEqual(self.outcome(call, client), ("OK", ""), name)
+        self.assertEqual({item.key: item.value
+                          for item in client.scan(range={"prefix": b"cart/{42}/"}).items}, BRACED)
+        status, message = self.outcome(lambda c: c.txn(ops=TWO_KEYS), client)
+        self.assertEqual(status, "INVALID_ARGUMENT")
+        self.assertIn("cluster.hash_tags is disabled", message)
+
+        stream = start_watch(client, range={"prefix": b"cart/{42}/"})
+        client.delete(key=b"cart/{42}/item7")
+        self.assertEqual(next_event(stream), ("DELETE", b"cart/{42}/item7"))
+
+
+class Restore(backups.Test):
+    def test_tagged_keys_counters_and_expirations_survive(self):
+        source = self.cluster("source", 1, SHARDS)
+        source.fill(BRACED)
+        increment = {"key": b"{42}/counter", "delta": 5, "idempotency_key": "increment"}
+        incremented = source.call("increment", **increment)
+        txn = {"ops": TWO_KEYS, "idempotency_key": "txn"}
+        committed = source.call("txn", **txn)
+
+        # The target is started first, so that little of the TTL is spent before the watch starts.
+        target = self.cluster("target", 1, SHARDS - 3)
+        source.call("put", key=b"{42}/lease", ttl_ms=12_000)
+        target.json("restore", source.back_up())
+        stream = start_watch(target.client(), key=b"{42}/lease")
+        self.assertTrue(target.call("get", key=b"{42}/lease").HasField("version"))
+
+        self.assertEqual(target.mismatched_keys(BRACED), [])
+        self.assertEqual(target.call("increment", **increment), incremented)
+        self.assertEqual(target.call("txn", **txn), committed)
+        self.assertEqual(target.call("increment", key=b"{42}/counter", delta=1).value, 6)
+        self.assertTrue(target.call("txn", ops=TWO_KEYS).succeeded)
+        self.assertEqual(next_event(stream), ("EXPIRE", b"{42}/lease"))
+
+
+if __name__ == "__main__":
+    network.main()
