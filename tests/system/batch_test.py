@@ -94,6 +94,15 @@ class OneNode(BatchTest, harness.NodeTest):
         self.assertEqual(retried.put.version, version)
         self.assertEqual(self.client.get(key=b"once").value, b"later")
 
+    def test_increments_count_once_and_fail_separately(self):
+        self.client.put(key=b"count/text", value=b"text")
+        ops = [{"increment": {"key": key, "delta": 7, "idempotency_key": key.decode()}}
+               for key in (b"count/number", b"count/text")]
+        for _ in range(2):
+            results = self.batch(self.client, ops)
+            self.expect_codes(results, "OK", "FAILED_PRECONDITION")
+            self.assertEqual(results[0].increment.value, 7)
+
     def test_an_invalid_batch_executes_nothing(self):
         first = put(b"rejected")
         for ops, text in (([], "must have 1 to 1000"),

@@ -8,16 +8,20 @@ import grpc
 from support import backups, clients, harness, network, operated_cluster, previous_release
 
 SHARDS = 8
+HOUR_S = 60 * 60
 BRACED = {b"cart/{42}/item%d" % i: b"value %d" % i for i in range(24)}
 TWO_KEYS = [{"put": {"key": key, "value": BRACED[key]}} for key in list(BRACED)[:2]]
 
 
+def open_watch(client, **fields):
+    return client.method("Kv", "Watch")(client.request("Kv", "Watch", fields),
+                                        timeout=harness.TIMEOUT_S)
+
+
 def start_watch(client, **fields):
-    """Returns a stream that has been read up to its `synced` response."""
-    stream = client.method("Kv", "Watch")(client.request("Kv", "Watch", fields),
-                                          timeout=harness.TIMEOUT_S)
-    next(response for response in stream if response.synced)
-    return stream
+    """Returns a stream that has been read up to its `synced` response, and the resume token."""
+    stream = open_watch(client, **fields)
+    return stream, next(response for response in stream if response.synced).resume_token
 
 
 def next_event(stream):
@@ -32,7 +36,7 @@ NEW_CALLS = {
     "Increment": lambda client: client.increment(key=b"counter", delta=1),
     "Scan": lambda client: client.scan(range={"prefix": b"cart/"}),
     "Txn": lambda client: client.txn(ops=TWO_KEYS[:1]),
-    "Watch": lambda client: start_watch(client, key=b"watched").cancel(),
+    "Watch": lambda client: start_watch(client, key=b"watched")[0].cancel(),
 }
 
 
@@ -100,7 +104,7 @@ class RollingUpgrade(unittest.TestCase):
         self.assertEqual(status, "INVALID_ARGUMENT")
         self.assertIn("cluster.hash_tags is disabled", message)
 
-        stream = start_watch(client, range={"prefix": b"cart/{42}/"})
+        stream, _ = start_watch(client, range={"prefix": b"cart/{42}/"})
         client.delete(key=b"cart/{42}/item7")
         self.assertEqual(next_event(stream), ("DELETE", b"cart/{42}/item7"))
 
@@ -113,19 +117,27 @@ class Restore(backups.Test):
         incremented = source.call("increment", **increment)
         txn = {"ops": TWO_KEYS, "idempotency_key": "txn"}
         committed = source.call("txn", **txn)
-
-        # The target is started first, so that little of the TTL is spent before the watch starts.
+        source.call("put", key=b"{42}/lease", ttl_ms=HOUR_S * 1000)
         target = self.cluster("target", 1, SHARDS - 3)
-        source.call("put", key=b"{42}/lease", ttl_ms=12_000)
         target.json("restore", source.back_up())
-        stream = start_watch(target.client(), key=b"{42}/lease")
-        self.assertTrue(target.call("get", key=b"{42}/lease").HasField("version"))
 
         self.assertEqual(target.mismatched_keys(BRACED), [])
         self.assertEqual(target.call("increment", **increment), incremented)
         self.assertEqual(target.call("txn", **txn), committed)
         self.assertEqual(target.call("increment", key=b"{42}/counter", delta=1).value, 6)
         self.assertTrue(target.call("txn", ops=TWO_KEYS).succeeded)
+
+        # The restored key expires during a simulated outage, and the watch resumes afterward.
+        stream, token = start_watch(target.client(), key=b"{42}/lease")
+        stream.cancel()
+        node, = target.nodes
+        node.kill()
+        node.environment = {"LD_PRELOAD": str(harness.BUILD / "tests/system/libshifted_clock.so"),
+                            "NK_CLOCK_SHIFT_SECONDS": str(2 * HOUR_S),
+                            "ASAN_OPTIONS": "verify_asan_link_order=0"}
+        node.start()
+        self.assertEqual(target.mismatched_keys(BRACED), [])
+        stream = open_watch(target.client(), key=b"{42}/lease", resume_token=token)
         self.assertEqual(next_event(stream), ("EXPIRE", b"{42}/lease"))
 
 

@@ -184,11 +184,11 @@ Test(service_health, json_includes_all_fields)
                 "{\"id\":\"n2\",\"addr\":\"\",\"role\":\"follower\",\"sync_us\":9000,"
                 "\"degraded_reason\":\"disk slow\",\"corrupt_shards\":\"1, 7\",\"conditions\":[]}],"
                 "\"shards\":[{\"id\":0,\"status\":\"healthy\",\"is_leader\":false,\"raft_term\":10,"
-                "\"commit_index\":20,\"last_applied\":30},"
+                "\"commit_index\":20,\"last_applied\":30,\"data_bytes\":0},"
                 "{\"id\":2,\"status\":\"degraded\",\"is_leader\":true,\"raft_term\":12,"
-                "\"commit_index\":22,\"last_applied\":32},"
+                "\"commit_index\":22,\"last_applied\":32,\"data_bytes\":0},"
                 "{\"id\":3,\"status\":\"unavailable\",\"is_leader\":false,\"raft_term\":13,"
-                "\"commit_index\":23,\"last_applied\":33}]}\n");
+                "\"commit_index\":23,\"last_applied\":33,\"data_bytes\":0}]}\n");
     nk_health_close(&health);
 }
 
