@@ -11,7 +11,7 @@ _norikvctl_candidates() {
         fi
         case $word in
         :) pending=$word ;;
-        --addr|--by|--ca-file|--cert-file|--consistency|--end|--from|--http|--if-version|--keep-daily|--keep-last|--keep-weekly|--key-file|--metrics-token-file|--output|--prefix|--read|--secret-file|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--wait|--write) pending=$word ;;
+        --addr|--by|--ca-file|--cert-file|--consistency|--end|--from|--http|--if-version|--keep-daily|--keep-last|--keep-weekly|--key-file|--metrics-token-file|--output|--prefix|--read|--secret-file|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--wait|--write) pending=$word ;;
         -*) ;;
         *)
             if [ -z "$command" ]; then
@@ -28,6 +28,7 @@ _norikvctl_candidates() {
         case $pending in
         '--consistency') candidates='lease linearizable bounded_staleness stale_ok' ;;
         '--by') candidates='node' ;;
+        '--sort') candidates='size' ;;
         esac
         [[ $pending != *-file && $pending != --output ]]
     elif [[ $current == -* ]]; then
@@ -36,9 +37,11 @@ _norikvctl_candidates() {
         'put') candidates='--addr --ca-file --cert-file --help --if-version --json --key-base64 --key-file --secret-file --timeout --tls --token-file --ttl' ;;
         'get') candidates='--addr --ca-file --cert-file --consistency --help --json --key-base64 --key-file --secret-file --timeout --tls --token-file' ;;
         'delete') candidates='--addr --ca-file --cert-file --help --if-version --json --key-base64 --key-file --secret-file --timeout --tls --token-file' ;;
+        'watch') candidates='--addr --ca-file --cert-file --help --initial-state --json --key-base64 --key-file --keys-only --prefix --secret-file --timeout --tls --token-file' ;;
+        'lock') candidates='--addr --ca-file --cert-file --help --json --key-base64 --key-file --no-wait --secret-file --timeout --tls --token-file --ttl --wait' ;;
         'status') candidates='--addr --ca-file --cert-file --help --http --json --key-file --secret-file --timeout --tls --token-file --watch' ;;
         'nodes') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file --watch' ;;
-        'shards') candidates='--addr --by --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file --watch' ;;
+        'shards') candidates='--addr --by --ca-file --cert-file --help --json --key-file --secret-file --sort --timeout --tls --token-file --watch' ;;
         'ok-to-stop') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file --wait' ;;
         'transfer') candidates='--addr --ca-file --cert-file --from --help --json --key-file --secret-file --timeout --tls --to --token-file' ;;
         'move') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
@@ -58,8 +61,8 @@ _norikvctl_candidates() {
         esac
     elif [ -z "$has_arguments" ]; then
         case $command in
-        '') candidates='put get delete del status nodes shards ok-to-stop transfer move remove flush compact snapshot backup restore operations user debug-bundle inspect version help' ;;
-        'help') candidates='put get delete del status nodes shards ok-to-stop transfer move remove flush compact snapshot backup restore operations user debug-bundle inspect version' ;;
+        '') candidates='put get delete del watch lock status nodes shards ok-to-stop transfer move remove flush compact snapshot backup restore operations user debug-bundle inspect version help' ;;
+        'help') candidates='put get delete del watch lock status nodes shards ok-to-stop transfer move remove flush compact snapshot backup restore operations user debug-bundle inspect version' ;;
         'backup') candidates='create list show verify delete resume-deletion schedule' ;;
         'user') candidates='list add set rotate remove' ;;
         'inspect') candidates='sst manifest shard log' ;;
