@@ -110,6 +110,15 @@ struct nk_http_exchange_ops {
     struct nk_http_stream *(*respond_stream)(struct nk_http_exchange *exchange,
                                              const struct nk_http_response *response,
                                              const struct nk_http_stream_source *source);
+
+    /* Schedules `build` on the HTTP thread, so that the calling thread does not have to encode a
+     * large response. `build` is called exactly once, even if the client has disconnected, and must
+     * call respond() or respond_error(). May be called on any thread, but not from begin().
+     *
+     * If clients have left too much data unread, the server discards a large response. It then
+     * returns 429 for a GET or HEAD request, and closes the connection for any other request. */
+    void (*defer)(struct nk_http_exchange *exchange,
+                  void (*build)(struct nk_http_exchange *exchange));
 };
 
 /* The callbacks run on the HTTP thread and must not block. */

@@ -87,7 +87,9 @@ static void respond(struct nk_http_exchange *base, const struct nk_http_response
     struct MHD_Response *response = MHD_create_response_from_buffer(
         reply->body.size, (void *)(uintptr_t)reply->body.data, MHD_RESPMEM_MUST_COPY);
     NK_ASSERT(response != NULL);
-    send_reply((struct exchange *)base, reply, response);
+    struct exchange *exchange = (struct exchange *)base;
+    exchange->response_bytes = reply->body.size;
+    send_reply(exchange, reply, response);
 }
 
 static struct nk_http_stream *respond_stream(struct nk_http_exchange *base,
@@ -143,11 +145,37 @@ static void retry_request(struct nk_http_exchange *base)
     return_to_server(exchange);
 }
 
+static void defer_response(struct nk_http_exchange *base,
+                           void (*build)(struct nk_http_exchange *exchange))
+{
+    struct exchange *exchange = (struct exchange *)base;
+    NK_ASSERT(exchange->stage == EXCHANGE_SERVED);
+    exchange->build = build;
+    return_to_server(exchange);
+}
+
+void exchange_build_response(struct exchange *exchange)
+{
+    void (*build)(struct nk_http_exchange *) = exchange->build;
+    exchange->build = NULL;
+    exchange->stage = EXCHANGE_BUILDING;
+    build(&exchange->base);
+    NK_ASSERT(exchange->response != NULL);
+}
+
+void exchange_discard_response(struct exchange *exchange)
+{
+    NK_ASSERT(exchange->stage == EXCHANGE_BUILDING);
+    MHD_destroy_response(exchange->response);
+    exchange->response = NULL;
+}
+
 struct exchange *exchange_new(struct exchanges *all, struct MHD_Connection *connection,
                               char *target)
 {
-    static const struct nk_http_exchange_ops ops = {get_header,   respond,       respond_error,
-                                                    join_headers, retry_request, respond_stream};
+    static const struct nk_http_exchange_ops ops = {get_header,    respond,       respond_error,
+                                                    join_headers,  retry_request, respond_stream,
+                                                    defer_response};
     struct exchange *exchange = nk_alloc_zero(1, sizeof *exchange);
     exchange->all = all;
     exchange->connection = connection;

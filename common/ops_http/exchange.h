@@ -31,6 +31,8 @@ enum exchange_stage {
     EXCHANGE_BODY,
     /* request() has been called, and the handler must respond. */
     EXCHANGE_SERVED,
+    /* The callback of defer() is running or has returned. */
+    EXCHANGE_BUILDING,
 };
 
 enum response_state {
@@ -77,10 +79,18 @@ struct exchange {
     uint64_t discarded_bytes;
     _Atomic int response_state;
 
-    /* Set before response_state becomes RESPONSE_READY. The response is NULL after retry(). */
+    /* Set before response_state becomes RESPONSE_READY. The response is NULL after retry() and
+     * defer(). */
     struct MHD_Response *response;
     unsigned status;
     bool is_streamed;
+    size_t response_bytes;
+
+    /* The callback of defer() until it has been called. */
+    void (*build)(struct nk_http_exchange *exchange);
+
+    /* The part of the budget for deferred responses that this exchange holds. */
+    size_t reserved_bytes;
 
     /* The raw path and query, with the '?' replaced by a NUL. */
     char *target;
@@ -92,6 +102,12 @@ struct exchange *exchange_new(struct exchanges *all, struct MHD_Connection *conn
 void exchange_free(struct exchange **exchange);
 
 bool exchange_has_response(const struct exchange *exchange);
+
+/* Calls the callback of defer(), which produces the response. */
+void exchange_build_response(struct exchange *exchange);
+
+/* Destroys the response that exchange_build_response produced, so that another can be set. */
+void exchange_discard_response(struct exchange *exchange);
 
 /* Sends a response, taking ownership of the memory in `body` and leaving it empty. */
 void exchange_respond_owned(struct exchange *exchange, unsigned status, const char *content_type,

@@ -21,6 +21,7 @@ struct MHD_Connection;
 struct host {
     struct nk_host links;
     size_t body_bytes;
+    size_t response_bytes;
 };
 
 struct link {

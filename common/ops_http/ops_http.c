@@ -41,6 +41,9 @@
 
 /* The largest body that is read and discarded in order to deliver an error response. */
 #define DISCARD_BYTES_MAX       ((uint64_t)NK_REQUEST_BYTES_MAX)
+
+/* Responses up to this size are bounded by the number of connections instead of a budget. */
+#define SMALL_RESPONSE_BYTES    ((size_t)(64 * NK_KIB))
 #define CLOSE_GRACE_MS          1000
 
 /* The buffer size for a host name, brackets and a port. */
@@ -64,6 +67,7 @@ struct ops_http {
 
     /* Only the HTTP thread accesses the remaining fields. */
     size_t body_total_bytes;
+    size_t response_total_bytes;
     size_t link_count;
 
     /* The connections that are waiting for their clients, oldest first. */
@@ -121,6 +125,9 @@ enum nk_err ops_http_open(const struct ops_http_options *options, struct ops_htt
     }
     if (options->body_total_bytes_max == 0) {
         http->options.body_total_bytes_max = OPS_HTTP_BODY_TOTAL_BYTES;
+    }
+    if (options->response_total_bytes_max == 0) {
+        http->options.response_total_bytes_max = OPS_HTTP_RESPONSE_TOTAL_BYTES;
     }
 
     /* Streams are never evicted, so they must leave connections for probes and other requests. */
@@ -339,6 +346,12 @@ static void end_exchange(void *ctx, struct MHD_Connection *connection, void **ex
     if (exchange == NULL) {
         return;
     }
+    if (exchange->build != NULL) {
+        /* The connection has closed, but the handler still has to release its state. */
+        exchange_build_response(exchange);
+    }
+    http->response_total_bytes -= exchange->reserved_bytes;
+    exchange->link->host->response_bytes -= exchange->reserved_bytes;
     NK_ASSERT(http->body_total_bytes >= exchange->body.size);
     http->body_total_bytes -= exchange->body.size;
     exchange->link->host->body_bytes -= exchange->body.size;
@@ -509,9 +522,40 @@ static enum MHD_Result dispatch_request(struct ops_http *http, struct exchange *
     return MHD_YES;
 }
 
+/* Builds and sends a deferred response. A large response counts toward a budget until it has been
+ * sent, because JSON escapes can expand it to over 20 MiB and the client may never read it. */
+static enum MHD_Result queue_deferred_response(struct ops_http *http, struct exchange *exchange)
+{
+    exchange_build_response(exchange);
+    if (exchange->response_bytes <= SMALL_RESPONSE_BYTES) {
+        return queue_response(http, exchange);
+    }
+    struct link *link = exchange->link;
+    size_t budget = http->options.response_total_bytes_max;
+    if (http->response_total_bytes < budget &&
+        (link->host->response_bytes < budget / 2 || nk_endpoint_is_localhost(&link->peer))) {
+        exchange->reserved_bytes = exchange->response_bytes;
+        http->response_total_bytes += exchange->reserved_bytes;
+        link->host->response_bytes += exchange->reserved_bytes;
+        return queue_response(http, exchange);
+    }
+
+    /* OVERLOADED means that the request had no effect, which is certain only for a read. */
+    if (strcmp(exchange->base.method, "GET") != 0 && strcmp(exchange->base.method, "HEAD") != 0) {
+        return MHD_NO;
+    }
+    exchange_discard_response(exchange);
+    exchange_respond_error(exchange, MHD_HTTP_TOO_MANY_REQUESTS, "RESOURCE_EXHAUSTED",
+                           "OVERLOADED: too much response data has not been read yet");
+    return queue_response(http, exchange);
+}
+
 /* Sends the handler's response, or routes the request again if the handler called retry(). */
 static enum MHD_Result continue_exchange(struct ops_http *http, struct exchange *exchange)
 {
+    if (exchange->build != NULL) {
+        return queue_deferred_response(http, exchange);
+    }
     if (exchange->response == NULL) {
         exchange->stage = EXCHANGE_BODY;
         exchange->must_wait = false;
