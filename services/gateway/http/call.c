@@ -8,8 +8,8 @@
 
 #include "common/base/alloc.h"
 #include "common/base/units.h"
+#include "common/data_json/data_json.h"
 #include "common/env/http.h"
-#include "common/service/json.h"
 #include "services/gateway/request/status.h"
 
 #include "services/gateway/http/message.h"
@@ -29,8 +29,7 @@ struct call {
 
 static void call_done(struct gateway_request *request);
 static void respond_to_read(const struct call *call, const struct http_result *result);
-static void respond_to_write(struct nk_http_exchange *exchange, enum gateway_op op,
-                             const struct http_result *result);
+static void respond_to_write(const struct call *call, const struct http_result *result);
 
 void http_call_read_caller(struct nk_http_exchange *exchange, struct gateway_caller *out_caller)
 {
@@ -93,7 +92,7 @@ static void call_done(struct gateway_request *request)
         if (request->op == GATEWAY_OP_GET) {
             respond_to_read(call, &result);
         } else {
-            respond_to_write(call->exchange, request->op, &result);
+            respond_to_write(call, &result);
         }
     } else {
         http_call_reject_response(call->gateway, call->exchange);
@@ -129,35 +128,44 @@ static void respond_to_read(const struct call *call, const struct http_result *r
     exchange->ops->respond(exchange, &response);
 }
 
-static void respond_to_write(struct nk_http_exchange *exchange, enum gateway_op op,
-                             const struct http_result *result)
+static void respond_to_write(const struct call *call, const struct http_result *result)
+{
+    static const ProtobufCMessageDescriptor *const types[] = {
+        [GATEWAY_OP_PUT] = &norikv__v1__put_response__descriptor,
+        [GATEWAY_OP_DELETE] = &norikv__v1__delete_response__descriptor,
+        [GATEWAY_OP_INCREMENT] = &norikv__v1__increment_response__descriptor,
+    };
+    const struct gateway_request *request = &call->request;
+    ProtobufCMessage *response = protobuf_c_message_unpack(
+        types[request->op], NULL, request->response.size, request->response.data);
+    if (response == NULL) {
+        http_call_reject_response(call->gateway, call->exchange);
+        return;
+    }
+
+    /* A deleted key has no entity tag. */
+    char etag[HTTP_ETAG_BYTES];
+    http_etag_write(&result->version, etag);
+    http_call_respond_message(call->exchange, 200, response, 0,
+                              request->op == GATEWAY_OP_DELETE ? NULL : etag);
+    protobuf_c_message_free_unpacked(response, NULL);
+}
+
+void http_call_respond_message(struct nk_http_exchange *exchange, unsigned status,
+                               const ProtobufCMessage *message, unsigned json_flags,
+                               const char *etag)
 {
     struct nk_buf body = {0};
     struct nk_json json;
     nk_json_init(&json, &body);
-    nk_json_open(&json, '{');
-    if (op == GATEWAY_OP_DELETE) {
-        nk_json_name(&json, "tombstoned");
-        nk_json_bool(&json, result->found);
-    }
-    nk_json_name(&json, "version");
-    nk_json_open(&json, '{');
-    nk_json_name(&json, "term");
-    nk_json_number(&json, result->version.term);
-    nk_json_name(&json, "index");
-    nk_json_number(&json, result->version.index);
-    nk_json_close(&json, '}');
-    nk_json_close(&json, '}');
+    nk_data_json_write(&json, message, json_flags);
     nk_buf_append_u8(&body, '\n');
-    char etag[HTTP_ETAG_BYTES];
-    http_etag_write(&result->version, etag);
     const struct nk_http_field fields[] = {no_store, {"ETag", etag}};
     const struct nk_http_response response = {
-        .status = 200,
+        .status = status,
         .content_type = "application/json",
         .fields = fields,
-        /* Omit the ETag for a delete, because a deleted key has no entity tag. */
-        .field_count = op == GATEWAY_OP_PUT ? 2 : 1,
+        .field_count = etag != NULL ? 2 : 1,
         .body = nk_buf_bytes(&body),
     };
     exchange->ops->respond(exchange, &response);

@@ -14,6 +14,12 @@ void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange
 /* Reads the client's address and credentials. Must be called on the HTTP thread. */
 void http_call_read_caller(struct nk_http_exchange *exchange, struct gateway_caller *out_caller);
 
+/* Sends a message of the key-value API as JSON. `json_flags` are those of nk_data_json_write, and
+ * `etag` may be NULL. Thread-safe. */
+void http_call_respond_message(struct nk_http_exchange *exchange, unsigned status,
+                               const ProtobufCMessage *message, unsigned json_flags,
+                               const char *etag);
+
 /* Sends the error response for `err`. Thread-safe. */
 void http_call_respond_error(struct nk_http_exchange *exchange, enum nk_err err, const char *text);
 

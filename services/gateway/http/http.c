@@ -4,6 +4,8 @@
 #include "common/base/units.h"
 
 #include "services/gateway/http/call.h"
+#include "services/gateway/http/json_call.h"
+#include "services/gateway/http/origin.h"
 #include "services/gateway/http/pages.h"
 #include "services/gateway/http/watch.h"
 
@@ -12,12 +14,19 @@
 
 static bool begin_kv_request(struct gateway *gateway, struct nk_http_exchange *exchange,
                              size_t *out_body_max);
+static void begin_json_request(struct gateway *gateway, struct nk_http_exchange *exchange,
+                               const struct http_json_route *route, size_t *out_body_max);
+static void serve_json_request(struct gateway *gateway, struct nk_http_exchange *exchange,
+                               const struct http_json_route *route);
+static bool check_origin(struct nk_http_exchange *exchange);
+static struct http_parts get_parts(struct nk_http_exchange *exchange, enum gateway_op op);
 static bool parse_kv_request(struct gateway *gateway, struct nk_http_exchange *exchange,
                              enum gateway_op op, struct http_request *out_request);
+static const char *method_of(const struct nk_http_exchange *exchange);
 static enum gateway_op find_operation(const struct nk_http_exchange *exchange);
 static struct http_header get_header(struct nk_http_exchange *exchange, const char *name);
 static bool authorize_before_body(struct gateway *gateway, struct nk_http_exchange *exchange,
-                                  const struct http_request *request);
+                                  enum gateway_permission permission, struct nk_bytes key);
 static void reject_method(struct nk_http_exchange *exchange, const char *allowed);
 
 /* Authorizes a route that the HTTP server itself serves. Returns false without responding if the
@@ -53,6 +62,11 @@ static bool route_request(void *ctx, struct nk_http_exchange *exchange, size_t *
         }
         return true;
     }
+    const struct http_json_route *route = http_json_route_find(exchange->path);
+    if (route != NULL) {
+        begin_json_request(gateway, exchange, route, out_body_max);
+        return true;
+    }
     if (strncmp(exchange->path, KV_PREFIX, strlen(KV_PREFIX)) == 0) {
         return begin_kv_request(gateway, exchange, out_body_max);
     }
@@ -68,10 +82,11 @@ static bool begin_kv_request(struct gateway *gateway, struct nk_http_exchange *e
     enum gateway_op op = find_operation(exchange);
     struct http_request request;
     if (op == GATEWAY_OP_NONE) {
-        reject_method(exchange, "GET, HEAD, PUT, DELETE");
-    } else if (parse_kv_request(gateway, exchange, op, &request) &&
+        reject_method(exchange, "GET, HEAD, PUT, POST, DELETE");
+    } else if (check_origin(exchange) && parse_kv_request(gateway, exchange, op, &request) &&
                gateway_operation_of(op)->fields.value != 0 &&
-               authorize_before_body(gateway, exchange, &request)) {
+               authorize_before_body(gateway, exchange, gateway_operation_of(op)->permission,
+                                     nk_bytes_of(request.key, request.key_size))) {
         /* This only bounds the body. The gateway enforces the value size limit and reports the
          * error. */
         *out_body_max = gateway_config(gateway)->limits.request_max_bytes;
@@ -79,16 +94,45 @@ static bool begin_kv_request(struct gateway *gateway, struct nk_http_exchange *e
     return true;
 }
 
+/* Checks the method and the client. The permissions for the keys of a batch or a transaction can be
+ * checked only after the body has been parsed, but an unauthenticated client must not be able to
+ * occupy the HTTP thread with parsing. Every user has the view permission. */
+static void begin_json_request(struct gateway *gateway, struct nk_http_exchange *exchange,
+                               const struct http_json_route *route, size_t *out_body_max)
+{
+    bool has_body = route->body_type != NULL;
+    if (strcmp(method_of(exchange), has_body ? "POST" : "GET") != 0) {
+        reject_method(exchange, has_body ? "POST" : "GET, HEAD");
+    } else if (has_body && check_origin(exchange) &&
+               authorize_before_body(gateway, exchange, GATEWAY_PERMISSION_VIEW,
+                                     (struct nk_bytes){0})) {
+        *out_body_max = gateway_config(gateway)->limits.request_max_bytes;
+    }
+}
+
+/* Rejects a POST that a page from another origin sent, and returns false in that case. */
+static bool check_origin(struct nk_http_exchange *exchange)
+{
+    if (strcmp(exchange->method, "POST") != 0 ||
+        !http_is_cross_origin(get_header(exchange, "Sec-Fetch-Site").value,
+                              get_header(exchange, "Origin").value,
+                              get_header(exchange, "Host").value)) {
+        return true;
+    }
+    http_call_respond_error(exchange, NK_DENIED,
+                            "cross-origin requests from web pages are not allowed");
+    return false;
+}
+
 /* Rejects an unauthorized client early, and returns false in that case. A request that must wait
  * for the user list is authorized only after it has been submitted. */
 static bool authorize_before_body(struct gateway *gateway, struct nk_http_exchange *exchange,
-                                  const struct http_request *request)
+                                  enum gateway_permission permission, struct nk_bytes key)
 {
     struct gateway_caller caller;
     http_call_read_caller(exchange, &caller);
     return gateway_must_wait(gateway, &caller) ||
-           http_call_authorize(gateway, exchange, gateway_operation_of(request->op)->permission,
-                               nk_bytes_of(request->key, request->key_size));
+           http_call_authorize(gateway, exchange, permission, key);
 }
 
 static void serve_request(void *ctx, struct nk_http_exchange *exchange)
@@ -103,6 +147,11 @@ static void serve_request(void *ctx, struct nk_http_exchange *exchange)
         http_watch_serve(gateway, exchange);
         return;
     }
+    const struct http_json_route *route = http_json_route_find(exchange->path);
+    if (route != NULL) {
+        serve_json_request(gateway, exchange, route);
+        return;
+    }
     struct http_request request;
     bool read = parse_kv_request(gateway, exchange, find_operation(exchange), &request);
 
@@ -111,18 +160,38 @@ static void serve_request(void *ctx, struct nk_http_exchange *exchange)
     http_call_submit(gateway, exchange, &request);
 }
 
-/* Parses a /kv request. If it is invalid, sends an error response and returns false. */
-static bool parse_kv_request(struct gateway *gateway, struct nk_http_exchange *exchange,
-                             enum gateway_op op, struct http_request *out_request)
+static void serve_json_request(struct gateway *gateway, struct nk_http_exchange *exchange,
+                               const struct http_json_route *route)
 {
-    const struct http_parts parts = {
+    const struct http_parts parts = get_parts(exchange, route->op);
+    char message[REASON_BYTES_MAX];
+    struct nk_text reason;
+    nk_text_init(&reason, message, sizeof message);
+    struct http_json_request request = {0};
+    if (http_json_request_read(route, &parts, exchange->body, &request, &reason)) {
+        http_json_call_submit(gateway, exchange, &request);
+    } else {
+        http_call_respond_error(exchange, NK_INVALID, message);
+    }
+}
+
+static struct http_parts get_parts(struct nk_http_exchange *exchange, enum gateway_op op)
+{
+    return (struct http_parts){
         .op = op,
-        .key = nk_bytes_of_string(exchange->path + strlen(KV_PREFIX)),
         .query = nk_bytes_of_string(exchange->query),
         .if_match = get_header(exchange, "If-Match"),
         .if_none_match = get_header(exchange, "If-None-Match"),
         .idempotency_key = get_header(exchange, "Idempotency-Key"),
     };
+}
+
+/* Parses a /kv request. If it is invalid, sends an error response and returns false. */
+static bool parse_kv_request(struct gateway *gateway, struct nk_http_exchange *exchange,
+                             enum gateway_op op, struct http_request *out_request)
+{
+    struct http_parts parts = get_parts(exchange, op);
+    parts.key = nk_bytes_of_string(exchange->path + strlen(KV_PREFIX));
     char message[REASON_BYTES_MAX];
     struct nk_text reason;
     nk_text_init(&reason, message, sizeof message);
@@ -135,9 +204,15 @@ static bool parse_kv_request(struct gateway *gateway, struct nk_http_exchange *e
     return err == NK_OK;
 }
 
+/* Returns the method, treating HEAD as GET. */
+static const char *method_of(const struct nk_http_exchange *exchange)
+{
+    return strcmp(exchange->method, "HEAD") == 0 ? "GET" : exchange->method;
+}
+
 static enum gateway_op find_operation(const struct nk_http_exchange *exchange)
 {
-    const char *method = strcmp(exchange->method, "HEAD") == 0 ? "GET" : exchange->method;
+    const char *method = method_of(exchange);
     for (enum gateway_op op = GATEWAY_OP_FIRST; op < GATEWAY_OP_END; op++) {
         const char *candidate = gateway_operation_of(op)->http_method;
         if (candidate != NULL && strcmp(candidate, method) == 0) {

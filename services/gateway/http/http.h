@@ -12,6 +12,12 @@
  *   HEAD   /kv/{key}   same as GET, without the body
  *   DELETE /kv/{key}   If-Match, Idempotency-Key
  *                      200, {"tombstoned":true,"version":{…}}; false if the key did not exist
+ *   POST   /kv/{key}   ?increment=, ?ttl_ms=; Idempotency-Key
+ *                      200, ETag, {"value":7,"version":{…}}
+ *   GET    /kv         the fields of a ScanRequest as query parameters; 200, a ScanResponse
+ *   POST   /batch      body: a BatchRequest; 200, a BatchResponse
+ *   POST   /txn        body: a TxnRequest; Idempotency-Key
+ *                      200, a TxnResponse; 412 with the same body if it did not succeed
  *   GET    /watch      ?key= or ?prefix=&start=&end=; Last-Event-ID
  *                      200, server-sent events
  *   GET    /meta/cluster, /meta/targets, /meta/backup   JSON
@@ -20,6 +26,8 @@
  * {key} is the path after "/kv/", percent-decoded once. It may contain any bytes, including '/' and
  * "..". An ETag is the key's version as "term.index", and If-Match accepts exactly one ETag. Reads
  * ignore If-Match and idempotency keys. Unknown and duplicate query parameters are rejected.
+ *
+ * Messages are encoded as described in common/data_json/README.md.
  *
  * Errors are mapped as in services/gateway/request/status.h, except that an oversized key returns
  * 414. */

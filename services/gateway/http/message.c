@@ -22,6 +22,7 @@ void http_message_write(const struct http_request *request, struct nk_bytes valu
     Norikv__V1__PutRequest put = NORIKV__V1__PUT_REQUEST__INIT;
     Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
     Norikv__V1__DeleteRequest delete = NORIKV__V1__DELETE_REQUEST__INIT;
+    Norikv__V1__IncrementRequest increment = NORIKV__V1__INCREMENT_REQUEST__INIT;
     if (request->op == GATEWAY_OP_PUT) {
         put.key = key;
         put.value.data = (uint8_t *)(uintptr_t)value.data;
@@ -34,6 +35,12 @@ void http_message_write(const struct http_request *request, struct nk_bytes valu
         get.key = key;
         get.consistency = (char *)(uintptr_t)request->consistency;
         nk_pack(&get.base, out_message);
+    } else if (request->op == GATEWAY_OP_INCREMENT) {
+        increment.key = key;
+        increment.delta = request->delta;
+        increment.ttl_ms = request->ttl_ms;
+        increment.idempotency_key = idempotency_key;
+        nk_pack(&increment.base, out_message);
     } else {
         NK_ASSERT(request->op == GATEWAY_OP_DELETE);
         delete.key = key;
@@ -52,6 +59,7 @@ bool http_message_read(enum gateway_op op, struct nk_bytes response, struct http
         [GATEWAY_OP_PUT] = {OTHER, VERSION, OTHER, OTHER},
         [GATEWAY_OP_GET] = {OTHER, VALUE, VERSION, META},
         [GATEWAY_OP_DELETE] = {OTHER, TOMBSTONED, VERSION, OTHER},
+        [GATEWAY_OP_INCREMENT] = {OTHER, OTHER, VERSION, OTHER},
     };
     NK_ASSERT((size_t)op < NK_COUNT_OF(field_roles));
     memset(out_result, 0, sizeof *out_result);

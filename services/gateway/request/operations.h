@@ -147,6 +147,7 @@ struct gateway_operation {
         .found_field = 1) \
     ROW(INCREMENT, READ_WRITE, NEEDS_KEY, DISPATCHER, GATEWAY_METHOD(Kv, Increment), \
         .since_version = NK_DATA_API_SINCE_VERSION, .validation = GATEWAY_VALIDATE_KEY_VALUE, \
+        .http_method = "POST", \
         .fields = {.key = 1, .delta = 2, .ttl_ms = 3, .idempotency_key = 4}, \
         .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(INCREMENT), .metric_label = "increment") \
     \

@@ -1,0 +1,89 @@
+#include "services/gateway/http/json_call.h"
+
+#include "common/base/alloc.h"
+#include "common/base/units.h"
+#include "common/env/http.h"
+#include "proto/frame.h"
+#include "proto/norikv/v1/kv.pb-c.h"
+
+#include "services/gateway/http/call.h"
+
+#define ARENA_CHUNK_BYTES ((size_t)(64 * NK_KIB))
+
+/* This is enough for the values of the largest response and the structs of its items. */
+#define ARENA_BYTES_MAX   (4 * NK_RESPONSE_BYTES_MAX)
+
+struct json_call {
+    struct gateway_request request;
+    struct nk_http_exchange *exchange;
+    const struct http_json_route *route;
+    unsigned json_flags;
+
+    /* The packed request until the gateway completes it, and then the packed response. */
+    struct nk_buf message;
+};
+
+static void free_call(struct json_call *call)
+{
+    nk_buf_deinit(&call->message);
+    nk_free(call);
+}
+
+static unsigned status_of(const ProtobufCMessage *response)
+{
+    bool failed = response->descriptor == &norikv__v1__txn_response__descriptor &&
+                  !((const Norikv__V1__TxnResponse *)response)->succeeded;
+    return failed ? 412 : 200;
+}
+
+/* Runs on the HTTP thread. */
+static void encode_response(struct nk_http_exchange *exchange)
+{
+    struct json_call *call = exchange->user;
+    struct nk_arena arena;
+    nk_arena_init(&arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
+    const ProtobufCMessage *response =
+        nk_unpack(call->route->response_type, nk_buf_bytes(&call->message), &arena);
+    if (response != NULL) {
+        http_call_respond_message(exchange, status_of(response), response, call->json_flags, NULL);
+    } else {
+        http_call_respond_error(exchange, NK_CORRUPT, "failed to decode the response");
+    }
+    nk_arena_deinit(&arena);
+    free_call(call);
+}
+
+/* Runs on the event loop thread, or on the HTTP thread if the gateway is shutting down. */
+static void finish_json_call(struct gateway_request *request)
+{
+    struct json_call *call = NK_CONTAINER_OF(request, struct json_call, request);
+    struct nk_http_exchange *exchange = call->exchange;
+    if (request->err != NK_OK) {
+        http_call_respond_error(exchange, request->err, request->text);
+        free_call(call);
+        return;
+    }
+    nk_buf_clear(&call->message);
+    nk_buf_append(&call->message, request->response);
+    exchange->user = call;
+    exchange->ops->defer(exchange, encode_response);
+}
+
+void http_json_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange,
+                           struct http_json_request *request)
+{
+    struct json_call *call = nk_alloc_zero(1, sizeof *call);
+    call->exchange = exchange;
+    call->route = request->route;
+    call->json_flags = request->json_flags;
+    call->message = request->message;
+    nk_buf_init(&request->message);
+    http_call_read_caller(exchange, &call->request.caller);
+    call->request.op = request->route->op;
+    call->request.message = nk_buf_bytes(&call->message);
+
+    /* Use the configured request timeout. */
+    call->request.deadline_us = UINT64_MAX;
+    call->request.done = finish_json_call;
+    gateway_submit(gateway, &call->request);
+}
