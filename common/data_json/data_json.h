@@ -30,6 +30,9 @@ void nk_data_json_write_bytes(struct nk_json *json, const char *name, struct nk_
 /* Writes a string value that contains `bytes` in base64. */
 void nk_data_json_write_base64(struct nk_json *json, struct nk_bytes bytes);
 
+/* Returns the remaining lifetime that is stored in `meta`, or 0 if the key never expires. */
+uint64_t nk_data_json_ttl_ms(const Norikv__V1__GetResponse *response);
+
 /* The largest number of JSON values and member names in a document. The largest valid batch has
  * about 17,000. */
 #define NK_DATA_JSON_ELEMENTS_MAX ((size_t)32768)

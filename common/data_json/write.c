@@ -59,18 +59,16 @@ static void write_enum(struct nk_json *json, const ProtobufCEnumDescriptor *type
     }
 }
 
-/* Writes the only entry of a `meta` map that the API defines, as the number `ttl_ms`. */
-static void write_get_ttl(struct nk_json *json, const Norikv__V1__GetResponse *response)
+uint64_t nk_data_json_ttl_ms(const Norikv__V1__GetResponse *response)
 {
     for (size_t i = 0; i < response->n_meta; i++) {
         uint64_t ttl_ms;
         if (strcmp(response->meta[i]->key, "ttl_ms") == 0 &&
             nk_text_parse_u64(nk_bytes_of_string(response->meta[i]->value), &ttl_ms)) {
-            nk_json_name(json, "ttl_ms");
-            nk_json_number(json, ttl_ms);
-            return;
+            return ttl_ms;
         }
     }
+    return 0;
 }
 
 static bool is_omitted(const ProtobufCMessage *message, const ProtobufCFieldDescriptor *field,
@@ -175,8 +173,12 @@ void nk_data_json_write_fields(struct nk_json *json, const ProtobufCMessage *mes
             write_value(json, field, member, flags);
         }
     }
-    if (message->descriptor == &norikv__v1__get_response__descriptor) {
-        write_get_ttl(json, (const Norikv__V1__GetResponse *)message);
+    uint64_t ttl_ms = message->descriptor == &norikv__v1__get_response__descriptor
+                          ? nk_data_json_ttl_ms((const Norikv__V1__GetResponse *)message)
+                          : 0;
+    if (ttl_ms != 0) {
+        nk_json_name(json, "ttl_ms");
+        nk_json_number(json, ttl_ms);
     }
 }
 

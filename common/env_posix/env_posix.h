@@ -80,6 +80,11 @@ struct nk_process env_posix_process(struct env_posix_process *process);
 
 /* ---- Files ---- */
 
+/* Opens a file or a named pipe for reading. The caller closes the descriptor. Returns NK_INVALID
+ * and appends to `reason` on failure. */
+NK_MUST_CHECK enum nk_err env_posix_open_input(const char *path, int *out_fd,
+                                               struct nk_text *reason);
+
 /* Appends the contents of the file at `path` to *out. Returns NK_INVALID if the file cannot be read
  * or is larger than `bytes_max`, in which case *out may contain partial data. */
 NK_MUST_CHECK enum nk_err env_posix_read_file(const char *path, size_t bytes_max,

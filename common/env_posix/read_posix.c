@@ -57,6 +57,17 @@ enum nk_err env_posix_read_file(const char *path, size_t bytes_max, struct nk_bu
     return NK_INVALID;
 }
 
+enum nk_err env_posix_open_input(const char *path, int *out_fd, struct nk_text *reason)
+{
+    int fd = open(path, O_RDONLY | O_CLOEXEC);
+    if (fd < 0) {
+        nk_text_printf(reason, "%s: %s", path, strerror(errno));
+        return NK_INVALID;
+    }
+    *out_fd = fd;
+    return NK_OK;
+}
+
 static dev_t device_of(const char *path)
 {
     char memory[PATH_MAX];

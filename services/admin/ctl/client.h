@@ -63,6 +63,12 @@ enum client_result {
     CLIENT_UNKNOWN,
 };
 
+/* Returns whether a call that had this result may succeed if it is repeated. */
+static inline bool client_result_is_transient(enum client_result result)
+{
+    return result == CLIENT_UNAVAILABLE || result == CLIENT_UNKNOWN;
+}
+
 struct client_method {
     /* The full method name, such as "/norikv.v1.Kv/Put". */
     const char *path;

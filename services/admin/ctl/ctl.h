@@ -19,6 +19,9 @@ enum ctl_exit {
 /* Prints "norikvctl COMMAND: MESSAGE" to standard error and returns CTL_FAILURE. */
 enum ctl_exit ctl_fail(const char *command, const char *message);
 
+/* Reports that standard output failed with the errno value `error`, and returns CTL_FAILURE. */
+enum ctl_exit ctl_fail_output(const char *command, int error);
+
 /* Returns whether `word` is one of `subcommands`, which ends with NULL. */
 bool ctl_is_subcommand(const char *word, const char *const *subcommands);
 
@@ -34,6 +37,12 @@ bool ctl_skip_leading_options(const char *command, int *argc, char ***argv);
 enum ctl_exit ctl_put(int argc, char **argv);
 enum ctl_exit ctl_get(int argc, char **argv);
 enum ctl_exit ctl_delete(int argc, char **argv);
+enum ctl_exit ctl_incr(int argc, char **argv);
+enum ctl_exit ctl_txn(int argc, char **argv);
+enum ctl_exit ctl_scan(int argc, char **argv);
+enum ctl_exit ctl_count(int argc, char **argv);
+enum ctl_exit ctl_export(int argc, char **argv);
+enum ctl_exit ctl_import(int argc, char **argv);
 enum ctl_exit ctl_watch(int argc, char **argv);
 enum ctl_exit ctl_lock(int argc, char **argv);
 enum ctl_exit ctl_status(int argc, char **argv);

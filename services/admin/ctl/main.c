@@ -19,9 +19,15 @@ static const struct command {
     enum ctl_exit (*run)(int argc, char **argv);
 } commands[] = {
     {"put", "KEY [VALUE]", "write a key", ctl_put},
-    {"get", "KEY", "print the value of a key", ctl_get},
-    {"delete", "KEY", "delete a key", ctl_delete},
+    {"get", "KEY...", "print the values of keys", ctl_get},
+    {"delete", "KEY", "delete a key, or all keys with a prefix", ctl_delete},
     {"del", "KEY", "alias for delete", ctl_delete},
+    {"incr", "KEY [N]", "add to a counter", ctl_incr},
+    {"txn", "", "execute a transaction that is given as JSON", ctl_txn},
+    {"scan", "[PREFIX]", "list keys and their values", ctl_scan},
+    {"count", "[PREFIX]", "count keys", ctl_count},
+    {"export", "[PREFIX]", "write keys to standard output as JSON lines", ctl_export},
+    {"import", "[FILE]", "load keys from the output of export", ctl_import},
     {"watch", "KEY", "print the changes of a key or a prefix", ctl_watch},
     {"lock", "NAME -- COMMAND", "run a command while holding a lock", ctl_lock},
     {"status", "", "show the cluster's health", ctl_status},
@@ -43,6 +49,27 @@ static const struct command {
     {"debug-bundle", "", "collect diagnostics from all nodes", ctl_debug_bundle},
     {"inspect", "sst|manifest|shard|log PATH", "print the contents of storage files", ctl_inspect},
     {"version", "", "print the version of norikvctl", ctl_print_version},
+};
+
+/* The names that other tools or the API use for a command. */
+static const struct {
+    const char *name;
+    const char *suggestion;
+} synonyms[] = {
+    {"list", "scan"},
+    {"ls", "scan"},
+    {"keys", "scan"},
+    {"range", "scan"},
+    {"batch", "import, or get with several keys"},
+    {"load", "import"},
+    {"dump", "export"},
+    {"increment", "incr"},
+    {"decr", "incr KEY -1"},
+    {"decrement", "incr KEY -1"},
+    {"transaction", "txn"},
+    {"set", "put"},
+    {"mget", "get"},
+    {"rm", "delete"},
 };
 
 static const char help_after_commands[] =
@@ -100,6 +127,11 @@ static enum ctl_exit run_command(const char *name, int argc, char **argv)
         ctl_suggestion_consider(&suggestion, commands[i].name);
     }
     ctl_suggestion_consider(&suggestion, "help");
+    for (size_t i = 0; i < NK_COUNT_OF(synonyms); i++) {
+        if (strcmp(name, synonyms[i].name) == 0) {
+            suggestion.best = synonyms[i].suggestion;
+        }
+    }
     if (suggestion.best != NULL) {
         (void)fprintf(stderr, CTL_PROGRAM ": unknown command: %s; did you mean %s?\n", name,
                       suggestion.best);
@@ -159,6 +191,14 @@ enum ctl_exit ctl_fail(const char *command, const char *message)
     (void)fprintf(stderr, CTL_PROGRAM "%s%s: %s\n", command[0] != '\0' ? " " : "", command,
                   message);
     return CTL_FAILURE;
+}
+
+enum ctl_exit ctl_fail_output(const char *command, int error)
+{
+    char message[TEXT_BYTES_MAX];
+    (void)snprintf(message, sizeof message, "failed to write to standard output: %s",
+                   strerror(error));
+    return ctl_fail(command, message);
 }
 
 bool ctl_is_subcommand(const char *word, const char *const *subcommands)

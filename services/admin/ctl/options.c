@@ -23,7 +23,7 @@ bool ctl_options_parse(const struct ctl_option *options, size_t count, int argc,
     bool options_ended = false;
     for (int i = 0; i < argc; i++) {
         char *word = argv[i];
-        if (options_ended || word[0] != '-' || word[1] == '\0') {
+        if (options_ended || word[0] != '-' || word[1 + strspn(word + 1, "0123456789")] == '\0') {
             argv[positional_count++] = word;
         } else if (strcmp(word, "--") == 0) {
             options_ended = true;
@@ -243,6 +243,13 @@ struct client ctl_client(const struct ctl_common *common, struct nk_arena *arena
         .files = common->files,
         .arena = arena,
     };
+}
+
+struct client ctl_bulk_client(const struct ctl_common *common, struct nk_arena *arena)
+{
+    struct client client = ctl_client(common, arena);
+    client.timeout_ms = common->timeout_ms != 0 ? common->timeout_ms : CTL_BULK_TIMEOUT_MS_DEFAULT;
+    return client;
 }
 
 void ctl_new_idempotency_key(char out_key[CTL_IDEMPOTENCY_KEY_SIZE])

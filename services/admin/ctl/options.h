@@ -1,16 +1,21 @@
 #pragma once
 
-/* Parses the command line. Options may appear anywhere before "--". */
+/* Parses the command line. Options may appear anywhere before "--". A negative number is not an
+ * option. */
 
 #include "services/admin/ctl/client.h"
 
-#define CTL_ADDRESS_DEFAULT    "127.0.0.1:7447"
-#define CTL_ADDRESS_VARIABLE   "NORIKV_ADDR"
-#define CTL_TIMEOUT_MS_DEFAULT ((uint64_t)5000)
+#define CTL_ADDRESS_DEFAULT         "127.0.0.1:7447"
+#define CTL_ADDRESS_VARIABLE        "NORIKV_ADDR"
+#define CTL_TIMEOUT_MS_DEFAULT      ((uint64_t)5000)
+
+/* The default timeout of each request of a command that processes many keys. It is long enough for
+ * a node to restart, so that a restart does not abort the command. */
+#define CTL_BULK_TIMEOUT_MS_DEFAULT ((uint64_t)30000)
 
 /* How long to retry a refused connection. The value is long enough for a gateway to restart, and
  * short enough to report a wrong address promptly. */
-#define CTL_CONNECT_MS_DEFAULT ((uint64_t)2000)
+#define CTL_CONNECT_MS_DEFAULT      ((uint64_t)2000)
 
 enum ctl_option_type {
     /* Sets a bool and takes no value. */
@@ -92,6 +97,11 @@ struct ctl_common {
     "  --timeout TIME    how long to retry; default 5s, or 2s if all connections are "             \
     "refused\n" CTL_JSON_HELP CTL_CREDENTIALS_HELP
 
+#define CTL_BULK_HELP                                                                              \
+    CTL_ADDRESS_HELP                                                                               \
+    "  --timeout TIME    how long to retry each request; default 30s\n"                            \
+    "  --json            print the result as JSON\n" CTL_CREDENTIALS_HELP
+
 /* Initializes the options from the environment and from the options that preceded the command. */
 void ctl_common_init(struct ctl_common *common);
 
@@ -103,6 +113,9 @@ bool ctl_common_parse_leading(int argc, char **argv, int *out_count, struct nk_t
 /* Returns a client for the addresses of `common`. All clients of the process share one list of
  * nodes, so that a command continues with the node that responded last. */
 struct client ctl_client(const struct ctl_common *common, struct nk_arena *arena);
+
+/* Returns a client whose default timeout is CTL_BULK_TIMEOUT_MS_DEFAULT. */
+struct client ctl_bulk_client(const struct ctl_common *common, struct nk_arena *arena);
 
 #define CTL_IDEMPOTENCY_KEY_SIZE ((size_t)33)
 

@@ -1,6 +1,7 @@
 #include "services/admin/ctl/output.h"
 
 #include <ctype.h>
+#include <errno.h>
 #include <stdio.h>
 #include <time.h>
 
@@ -117,7 +118,36 @@ void ctl_table_end(struct ctl_table *table)
     nk_buf_deinit(&table->cells);
 }
 
+int ctl_write_output(struct nk_bytes bytes)
+{
+    bool written = bytes.size == 0 || fwrite(bytes.data, 1, bytes.size, stdout) == bytes.size;
+    return written && fflush(stdout) == 0 ? 0 : errno;
+}
+
 /* ---- Values ---- */
+
+/* Returns whether a byte of valid UTF-8 belongs to one of the C1 control characters, U+0080 to
+ * U+009F, which some terminals interpret. */
+static bool is_c1_control(struct nk_bytes text, size_t i)
+{
+    size_t first = text.data[i] == 0xc2 || i == 0 ? i : i - 1;
+    return text.data[first] == 0xc2 && text.data[first + 1] <= 0x9f;
+}
+
+void ctl_append_printable(struct nk_buf *out, struct nk_bytes bytes)
+{
+    bool is_text = nk_utf8_valid(bytes);
+    for (size_t i = 0; i < bytes.size; i++) {
+        uint8_t byte = bytes.data[i];
+        bool is_printable = byte < 0x80 ? byte >= 0x20 && byte != 0x7f && byte != '\\'
+                                        : is_text && !is_c1_control(bytes, i);
+        if (is_printable) {
+            nk_buf_append_u8(out, byte);
+        } else {
+            nk_buf_printf(out, "\\x%02x", byte);
+        }
+    }
+}
 
 const char *ctl_bytes(uint64_t bytes, char out[CTL_CELL_SIZE])
 {

@@ -20,6 +20,13 @@ void ctl_json_numbers(struct nk_json *json, const char *name, const uint32_t *nu
  * integer, boolean, string, enum and message fields. */
 void ctl_json_message(const ProtobufCMessage *message);
 
+/* Appends `bytes` in a form that occupies one line and is safe to print on a terminal. Backslashes
+ * and control characters become \xNN, and so do all non-ASCII bytes unless `bytes` is valid UTF-8. */
+void ctl_append_printable(struct nk_buf *out, struct nk_bytes bytes);
+
+/* Writes to standard output and flushes it. Returns 0 or an errno value. */
+int ctl_write_output(struct nk_bytes bytes);
+
 #define CTL_CELL_SIZE ((size_t)32)
 
 /* These functions format a value for display and return `out`. Examples are "1.5 GiB", "2026-12-26

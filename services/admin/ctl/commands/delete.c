@@ -4,23 +4,35 @@
 
 #include "common/base/units.h"
 
-#include "services/admin/ctl/kv.h"
+#include "services/admin/ctl/commands/delete_prefix.h"
 
 static const char help[] =
     "Usage: norikvctl delete [OPTION...] KEY\n"
+    "       norikvctl delete [OPTION...] --prefix PREFIX\n"
     "\n"
-    "Delete a key. The command prints 1 if the key existed, and 0 if it did not. It can be\n"
-    "abbreviated to del.\n"
+    "Delete a key, or all keys that start with PREFIX. The command prints the number of keys that\n"
+    "it deleted. It can be abbreviated to del.\n"
+    "\n"
+    "Deleting a prefix is not atomic. The command scans the keys and deletes each one only if it\n"
+    "has not changed since it was scanned. If standard input is a terminal, the command first "
+    "asks\n"
+    "for confirmation. The timeout applies to each request, and its default is 30s.\n"
     "\n"
     "  --if-version VERSION\n"
-    "                    delete only if the key has this version (see get --json)\n" KV_HELP "\n"
-    "Exit status: 0 on success, even if the key did not exist; 1 if the key's version does not\n"
-    "match --if-version; 2 on any other error.\n"
+    "                    delete KEY only if it has this version (see get --json)\n"
+    "  --prefix PREFIX   delete all keys that start with PREFIX, which must not be empty\n"
+    "  --all             delete every key in the cluster\n"
+    "  --dry-run         with --prefix or --all, print the keys instead of deleting them\n"
+    "  --yes             do not ask for confirmation\n" KV_HELP "\n"
+    "Exit status: 0 on success, even if no key existed; 1 if the key's version does not match\n"
+    "--if-version; 2 on any other error.\n"
     "\n"
     "Examples:\n"
-    "  norikvctl delete --if-version 3.14 greeting\n";
+    "  norikvctl delete --if-version 3.14 greeting\n"
+    "  norikvctl delete --prefix sessions/ --dry-run\n";
 
-static enum ctl_exit delete_key(struct ctl_kv *command, const struct ctl_version *if_version)
+static enum ctl_exit delete_key(struct ctl_kv *command, const char *key,
+                                const struct ctl_version *if_version)
 {
     static const struct client_method method = {
         .path = "/norikv.v1.Kv/Delete",
@@ -31,7 +43,9 @@ static enum ctl_exit delete_key(struct ctl_kv *command, const struct ctl_version
     version.term = if_version->term;
     version.index = if_version->index;
     Norikv__V1__DeleteRequest request = NORIKV__V1__DELETE_REQUEST__INIT;
-    request.key = (ProtobufCBinaryData){command->key.size, command->key.data};
+    if (!ctl_kv_decode_key(command, key, &request.key)) {
+        return CTL_FAILURE;
+    }
     request.idempotency_key = command->idempotency_key;
     request.if_match = if_version->given ? &version : NULL;
 
@@ -39,13 +53,7 @@ static enum ctl_exit delete_key(struct ctl_kv *command, const struct ctl_version
     const Norikv__V1__DeleteResponse *response =
         (const Norikv__V1__DeleteResponse *)ctl_kv_call(command, &method, &request.base, &code);
     if (response != NULL && command->common.json) {
-        struct nk_buf memory;
-        struct nk_json json;
-        ctl_json_begin(&json, &memory);
-        nk_json_name(&json, "tombstoned");
-        nk_json_bool(&json, response->tombstoned);
-        ctl_kv_json_version(&json, response->version);
-        ctl_json_end(&json);
+        ctl_kv_print_json(&response->base);
     } else if (response != NULL) {
         (void)puts(response->tombstoned ? "1" : "0");
     }
@@ -56,14 +64,31 @@ enum ctl_exit ctl_delete(int argc, char **argv)
 {
     struct ctl_kv command = {0};
     struct ctl_version if_version = {0};
+    struct ctl_delete_prefix range = {0};
     const struct ctl_option options[] = {
         {"--if-version", CTL_OPTION_VERSION, &if_version},
+        {"--prefix", CTL_OPTION_TEXT, &range.prefix},
+        {"--all", CTL_OPTION_FLAG, &range.all},
+        {"--dry-run", CTL_OPTION_FLAG, &range.dry_run},
+        {"--yes", CTL_OPTION_FLAG, &range.yes},
         KV_OPTIONS(&command),
     };
     enum ctl_exit code;
-    if (ctl_kv_begin(&command, "delete", help, options, NK_COUNT_OF(options), argc, argv, 0,
+    if (ctl_kv_parse(&command, "delete", help, options, NK_COUNT_OF(options), argc, argv, 1,
                      &code)) {
-        code = delete_key(&command, &if_version);
+        bool is_range = range.prefix != NULL || range.all;
+        if (is_range && (command.argument_count > 0 || if_version.given)) {
+            code = ctl_fail(command.name,
+                            "--prefix and --all cannot be used with a key or with --if-version");
+        } else if (is_range) {
+            code = ctl_delete_prefix(&command, &range);
+        } else if (command.argument_count == 0) {
+            code = ctl_fail(command.name, "missing key; see --help");
+        } else if (range.dry_run) {
+            code = ctl_fail(command.name, "--dry-run requires --prefix or --all");
+        } else {
+            code = delete_key(&command, argv[0], &if_version);
+        }
     }
     ctl_kv_end(&command);
     return code;

@@ -1,7 +1,6 @@
 /* Implements "norikvctl put". */
 
 #include <stdio.h>
-#include <unistd.h>
 
 #include "common/base/limits.h"
 #include "common/base/units.h"
@@ -25,22 +24,6 @@ static const char help[] =
     "  norikvctl put --if-version none --ttl 30s lock owner1\n"
     "  norikvctl put --if-version \"$(norikvctl get --json lock | jq -r .version)\" lock owner2\n";
 
-/* Reads standard input until EOF, or until the value exceeds the maximum size by one byte. */
-static bool read_value(struct nk_buf *value)
-{
-    if (isatty(STDIN_FILENO)) {
-        (void)fputs("Enter the value, then press Ctrl-D:\n", stderr);
-    }
-    size_t size = 1;
-    while (size > 0 && value->size <= NK_VALUE_BYTES_MAX) {
-        nk_buf_reserve(value, 64 * NK_KIB);
-        size = fread(value->data + value->size, 1,
-                     nk_min_size(64 * NK_KIB, NK_VALUE_BYTES_MAX + 1 - value->size), stdin);
-        value->size += size;
-    }
-    return ferror(stdin) == 0;
-}
-
 static enum ctl_exit put_key(struct ctl_kv *command, uint64_t ttl_ms,
                              const struct ctl_version *if_version, struct nk_bytes value)
 {
@@ -63,11 +46,7 @@ static enum ctl_exit put_key(struct ctl_kv *command, uint64_t ttl_ms,
     const Norikv__V1__PutResponse *response =
         (const Norikv__V1__PutResponse *)ctl_kv_call(command, &method, &request.base, &code);
     if (response != NULL && command->common.json) {
-        struct nk_buf memory;
-        struct nk_json json;
-        ctl_json_begin(&json, &memory);
-        ctl_kv_json_version(&json, response->version);
-        ctl_json_end(&json);
+        ctl_kv_print_json(&response->base);
     } else if (response != NULL) {
         (void)puts("OK");
     }
@@ -90,11 +69,7 @@ enum ctl_exit ctl_put(int argc, char **argv)
     if (ctl_kv_begin(&command, "put", help, options, NK_COUNT_OF(options), argc, argv, 1, &code)) {
         if (command.value != NULL) {
             code = put_key(&command, ttl_ms, &if_version, nk_bytes_of_string(command.value));
-        } else if (!read_value(&input)) {
-            code = ctl_fail(command.name, "failed to read standard input");
-        } else if (input.size > NK_VALUE_BYTES_MAX) {
-            code = ctl_fail(command.name, "the value is longer than 1 MiB");
-        } else {
+        } else if (ctl_kv_read_input(&command, "the value", NK_VALUE_BYTES_MAX, &input)) {
             code = put_key(&command, ttl_ms, &if_version, nk_buf_bytes(&input));
         }
     }

@@ -1,0 +1,30 @@
+#include "services/admin/ctl/json/import_line.h"
+
+#include "common/base/limits.h"
+
+const Norikv__V1__KeyValue *ctl_import_line_parse(struct nk_bytes line, struct nk_arena *arena,
+                                                  struct nk_text *reason)
+{
+    const Norikv__V1__KeyValue *item = (const Norikv__V1__KeyValue *)nk_data_json_read(
+        &norikv__v1__key_value__descriptor, line, arena, reason);
+    if (item == NULL) {
+        return NULL;
+    }
+
+    /* A missing value is not treated as empty, because importing the output of "scan --keys-only"
+     * would then erase the values. */
+    if (item->key.data == NULL) {
+        nk_text_add(reason, "missing field key or key_base64");
+    } else if (item->value.data == NULL) {
+        nk_text_add(reason, "missing field value or value_base64");
+    } else if (item->key.len == 0 || item->key.len > NK_KEY_BYTES_MAX) {
+        nk_text_printf(reason, "the key has %zu bytes; expected 1 to %zu", item->key.len,
+                       NK_KEY_BYTES_MAX);
+    } else if (item->value.len > NK_VALUE_BYTES_MAX) {
+        nk_text_printf(reason, "the value has %zu bytes; the limit is %zu", item->value.len,
+                       NK_VALUE_BYTES_MAX);
+    } else {
+        return item;
+    }
+    return NULL;
+}

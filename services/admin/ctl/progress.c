@@ -1,0 +1,56 @@
+#include "services/admin/ctl/progress.h"
+
+#include <stdio.h>
+#include <unistd.h>
+
+#include "common/base/text.h"
+#include "common/base/units.h"
+#include "common/env_posix/env_posix.h"
+
+#define DRAW_INTERVAL_US (200 * NK_US_PER_MS)
+#define ERASE_LINE       "\r\033[K"
+
+void ctl_progress_init(struct ctl_progress *progress, const char *verb, bool prints_keys)
+{
+    struct nk_clock clock = env_posix_clock();
+    *progress = (struct ctl_progress){
+        .verb = verb,
+        .enabled = isatty(STDERR_FILENO) && !(prints_keys && isatty(STDOUT_FILENO)),
+        .started_us = nk_mono_us(&clock),
+    };
+}
+
+void ctl_progress_update(struct ctl_progress *progress, uint64_t keys, int percent)
+{
+    if (!progress->enabled) {
+        return;
+    }
+    struct nk_clock clock = env_posix_clock();
+    uint64_t now_us = nk_mono_us(&clock);
+    if (now_us < progress->next_draw_us) {
+        return;
+    }
+    progress->next_draw_us = now_us + DRAW_INTERVAL_US;
+    progress->visible = true;
+
+    char memory[128];
+    struct nk_text line;
+    nk_text_init(&line, memory, sizeof memory);
+    nk_text_printf(&line, ERASE_LINE "%s %" PRIu64 " keys", progress->verb, keys);
+    if (percent >= 0) {
+        nk_text_printf(&line, " (%d%%)", percent);
+    }
+    uint64_t elapsed_ms = (now_us - progress->started_us) / NK_US_PER_MS;
+    if (elapsed_ms >= NK_MS_PER_SEC) {
+        nk_text_printf(&line, ", %" PRIu64 " keys/s", keys * NK_MS_PER_SEC / elapsed_ms);
+    }
+    (void)fputs(memory, stderr);
+}
+
+void ctl_progress_clear(struct ctl_progress *progress)
+{
+    if (progress->visible) {
+        (void)fputs(ERASE_LINE, stderr);
+        progress->visible = false;
+    }
+}
