@@ -4,10 +4,15 @@
  *   usage: load --target ADDRESS... [--etcd] [--callers 64] [--connections 4] [--put-percent 100]
  *               [--keys 100000] [--value-bytes 256] [--seconds 5] [--warmup 1] [--seed 1] [--fill]
  *               [--pid N]... [--ca-file FILE] [--token-file FILE]
+ *               [--batch N] [--ttl-ms N] [--tagged] [--list | --scan]
  *
  * Requests are sent to the targets round-robin. --etcd uses the etcd API. --fill writes every key
  * once, in order, and exits. --pid adds a server process whose CPU time per request is reported.
- * SIGINT stops a timed run early, and the result is still printed. */
+ * SIGINT stops a timed run early, and the result is still printed.
+ *
+ * --batch sends N operations per request, in a Batch or an etcd transaction. --list makes each read
+ * list the 100 keys that share a random prefix, and --tagged makes those prefixes hash tags. --scan
+ * makes the reads page through all keys, and is meant for one caller. */
 
 #include <grpc/byte_buffer.h>
 #include <grpc/byte_buffer_reader.h>
@@ -25,11 +30,12 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "tests/bench/workload.h"
+
 #define CONNECTIONS_MAX 64
 #define CALLERS_MAX     4096
 #define PIDS_MAX        16
 #define TARGETS_MAX     8
-#define KEY_BYTES       16
 
 /* The latency histogram has 10 us buckets. The last bucket counts everything from 4 s upward. */
 #define BUCKETS         400000
@@ -63,7 +69,6 @@ struct connection {
 static struct {
     const char *targets[TARGETS_MAX];
     size_t target_count;
-    bool etcd;
 
     /* The CA certificate in PEM format, or "" to disable TLS. */
     char ca_pem[8192];
@@ -73,32 +78,26 @@ static struct {
     size_t callers;
     size_t connections;
     unsigned put_percent;
-    uint64_t keys;
-    size_t value_bytes;
     double seconds;
     double warmup;
-    bool fill;
-    uint64_t random;
+    uint64_t seed;
     long pids[PIDS_MAX];
     size_t pid_count;
-} options = {.callers = 64,
-             .connections = 4,
-             .put_percent = 100,
-             .keys = 100000,
-             .value_bytes = 256,
-             .seconds = 5,
-             .warmup = 1,
-             .random = 1};
+} options = {
+    .callers = 64, .connections = 4, .put_percent = 100, .seconds = 5, .warmup = 1, .seed = 1};
+
+static struct workload workload = {.keys = 100000, .value_bytes = 256};
 
 static struct connection connections[CONNECTIONS_MAX];
 static struct caller callers[CALLERS_MAX];
 static grpc_completion_queue *queue;
-static uint8_t *value;
 static uint64_t sent;
-static uint64_t next_fill;
 static struct latency latency;
 static uint64_t errors[32];
 static uint64_t hits;
+
+/* The number of keys that the measured requests have read or written. */
+static uint64_t key_count;
 
 static uint64_t now_ns(void)
 {
@@ -107,58 +106,42 @@ static uint64_t now_ns(void)
     return (uint64_t)now.tv_sec * UINT64_C(1000000000) + (uint64_t)now.tv_nsec;
 }
 
-static uint64_t random_below(uint64_t limit)
+static grpc_byte_buffer *make_request(bool is_put)
 {
-    uint64_t z = (options.random += UINT64_C(0x9E3779B97F4A7C15));
-    z = (z ^ (z >> 30)) * UINT64_C(0xBF58476D1CE4E5B9);
-    z = (z ^ (z >> 27)) * UINT64_C(0x94D049BB133111EB);
-    return (z ^ (z >> 31)) % limit;
-}
-
-static size_t put_field(uint8_t *out, uint8_t tag, size_t size)
-{
-    size_t at = 0;
-    out[at++] = tag;
-    while (size >= 0x80) {
-        out[at++] = (uint8_t)(size | 0x80);
-        size >>= 7;
-    }
-    out[at++] = (uint8_t)size;
-    return at;
-}
-
-/* Encodes a PutRequest or GetRequest, with the key in field 1 and the value in field 2. etcd's
- * PutRequest and RangeRequest use the same fields. */
-static grpc_byte_buffer *make_request(uint64_t key, bool is_put)
-{
-    uint8_t head[8];
-    uint8_t middle[8];
-    size_t head_size = put_field(head, 0x0a, KEY_BYTES);
-    size_t middle_size = is_put ? put_field(middle, 0x12, options.value_bytes) : 0;
-    size_t size = head_size + KEY_BYTES + middle_size + (is_put ? options.value_bytes : 0);
-    grpc_slice slice = grpc_slice_malloc(size);
-    uint8_t *out = GRPC_SLICE_START_PTR(slice);
-    memcpy(out, head, head_size);
-    out += head_size;
-    char text[KEY_BYTES + 8];
-    (void)snprintf(text, sizeof text, "k%015" PRIu64, key % UINT64_C(1000000000000000));
-    memcpy(out, text, KEY_BYTES);
-    out += KEY_BYTES;
-    if (is_put) {
-        memcpy(out, middle, middle_size);
-        memcpy(out + middle_size, value + random_below(1 << 16), options.value_bytes);
-    }
+    struct nk_bytes request = workload_next_request(&workload, is_put);
+    grpc_slice slice = grpc_slice_from_copied_buffer((const char *)request.data, request.size);
     grpc_byte_buffer *buffer = grpc_raw_byte_buffer_create(&slice, 1);
     grpc_slice_unref(slice);
     return buffer;
 }
 
+/* Returns the number of keys that a successful call has read or written. Failed operations of a
+ * batch are counted as errors with the status UNKNOWN. */
+static uint64_t inspect_response(const struct caller *caller)
+{
+    grpc_byte_buffer_reader reader;
+    if (!workload_needs_responses(&workload)) {
+        return 1;
+    }
+    if (caller->response == NULL || !grpc_byte_buffer_reader_init(&reader, caller->response)) {
+        return 0;
+    }
+    grpc_slice slice = grpc_byte_buffer_reader_readall(&reader);
+    uint64_t failed;
+    uint64_t keys = workload_inspect_response(
+        &workload, caller->is_put,
+        nk_bytes_of(GRPC_SLICE_START_PTR(slice), GRPC_SLICE_LENGTH(slice)), &failed);
+    errors[GRPC_STATUS_UNKNOWN] += failed;
+    grpc_slice_unref(slice);
+    grpc_byte_buffer_reader_destroy(&reader);
+    return keys;
+}
+
 static void start_call(struct caller *caller)
 {
     struct connection *connection = &connections[sent % options.connections];
-    caller->is_put = options.fill || random_below(100) < options.put_percent;
-    caller->request =
-        make_request(options.fill ? next_fill++ : random_below(options.keys), caller->is_put);
+    caller->is_put = workload.fill || nk_prng_below(&workload.prng, 100) < options.put_percent;
+    caller->request = make_request(caller->is_put);
     caller->response = NULL;
     caller->started_ns = now_ns();
     gpr_timespec deadline =
@@ -195,14 +178,16 @@ static void start_call(struct caller *caller)
 static void finish_call(struct caller *caller, bool measured)
 {
     uint64_t took_ns = now_ns() - caller->started_ns;
+    uint64_t keys = caller->status == GRPC_STATUS_OK ? inspect_response(caller) : 0;
     if (measured) {
         if (caller->status == GRPC_STATUS_OK) {
             uint64_t bucket = took_ns / BUCKET_NS;
             latency.buckets[bucket < BUCKETS ? bucket : BUCKETS - 1]++;
             latency.count++;
+            key_count += keys;
             latency.max_ns = took_ns > latency.max_ns ? took_ns : latency.max_ns;
             hits += !caller->is_put && caller->response != NULL &&
-                    grpc_byte_buffer_length(caller->response) > options.value_bytes;
+                    grpc_byte_buffer_length(caller->response) > workload.value_bytes;
         } else {
             errors[caller->status < 17 ? caller->status : 17]++;
         }
@@ -293,22 +278,21 @@ static void connect_all(void)
             grpc_channel_create(options.targets[i % options.target_count], credentials, &args);
         grpc_channel_credentials_release(credentials);
         connections[i].put = grpc_channel_register_call(
-            connections[i].channel, options.etcd ? "/etcdserverpb.KV/Put" : "/norikv.v1.Kv/Put",
-            NULL, NULL);
+            connections[i].channel, workload_method(&workload, true), NULL, NULL);
         connections[i].get = grpc_channel_register_call(
-            connections[i].channel, options.etcd ? "/etcdserverpb.KV/Range" : "/norikv.v1.Kv/Get",
-            NULL, NULL);
+            connections[i].channel, workload_method(&workload, false), NULL, NULL);
     }
 }
 
 static void print_report(double elapsed, const double *cpu_before, double own_before)
 {
     (void)printf("{\"callers\":%zu,\"put_percent\":%u,\"requests\":%" PRIu64
-                 ",\"per_second\":%.0f,\"hits\":%" PRIu64 ",\"p50_ms\":%.2f,\"p99_ms\":%.2f,"
+                 ",\"per_second\":%.0f,\"keys_per_second\":%.0f,\"hits\":%" PRIu64
+                 ",\"p50_ms\":%.2f,\"p99_ms\":%.2f,"
                  "\"max_ms\":%.2f,\"generator_cpu_us\":%.2f,\"server_cpu_us\":{",
                  options.callers, options.put_percent, latency.count,
-                 (double)latency.count / elapsed, hits, percentile_ms(0.5), percentile_ms(0.99),
-                 (double)latency.max_ns / 1e6,
+                 (double)latency.count / elapsed, (double)key_count / elapsed, hits,
+                 percentile_ms(0.5), percentile_ms(0.99), (double)latency.max_ns / 1e6,
                  (own_cpu_seconds() - own_before) * 1e6 / (double)(latency.count + 1));
     char names[PIDS_MAX][64];
     double cpu[PIDS_MAX];
@@ -359,7 +343,7 @@ static void run(void)
     double own_before = 0;
     uint64_t first_ns = begun_ns;
     char name[64];
-    if (options.fill) {
+    if (workload.fill) {
         measuring = true;
         end_ns = UINT64_MAX;
         own_before = own_cpu_seconds();
@@ -381,7 +365,7 @@ static void run(void)
                 cpu_before[i] = cpu_seconds(options.pids[i], name, sizeof name);
             }
         }
-        bool over = options.fill ? next_fill >= options.keys : now >= end_ns;
+        bool over = workload.fill ? workload.next_fill >= workload.keys : now >= end_ns;
         finish_call(event.tag, measuring && now < end_ns);
         if (over || interrupted) {
             running--;
@@ -390,20 +374,34 @@ static void run(void)
         start_call(event.tag);
     }
     uint64_t last_ns = now_ns();
-    print_report((double)((options.fill || last_ns < end_ns ? last_ns : end_ns) - first_ns) / 1e9,
+    print_report((double)((workload.fill || last_ns < end_ns ? last_ns : end_ns) - first_ns) / 1e9,
                  cpu_before, own_before);
+}
+
+/* Applies an option that takes no value. Returns false if `flag` is not such an option. */
+static bool parse_switch(const char *flag)
+{
+    if (strcmp(flag, "--fill") == 0) {
+        workload.fill = true;
+    } else if (strcmp(flag, "--etcd") == 0) {
+        workload.etcd = true;
+    } else if (strcmp(flag, "--tagged") == 0) {
+        workload.tagged = true;
+    } else if (strcmp(flag, "--list") == 0) {
+        workload.read = WORKLOAD_READ_LIST;
+    } else if (strcmp(flag, "--scan") == 0) {
+        workload.read = WORKLOAD_READ_SCAN;
+    } else {
+        return false;
+    }
+    return true;
 }
 
 static void parse_options(int argc, char **argv)
 {
     for (int i = 1; i < argc; i++) {
         const char *flag = argv[i];
-        if (strcmp(flag, "--fill") == 0) {
-            options.fill = true;
-            continue;
-        }
-        if (strcmp(flag, "--etcd") == 0) {
-            options.etcd = true;
+        if (parse_switch(flag)) {
             continue;
         }
         if (i + 1 == argc) {
@@ -421,9 +419,13 @@ static void parse_options(int argc, char **argv)
         } else if (strcmp(flag, "--put-percent") == 0 && number >= 0 && number <= 100) {
             options.put_percent = (unsigned)number;
         } else if (strcmp(flag, "--keys") == 0 && number >= 1) {
-            options.keys = (uint64_t)number;
+            workload.keys = (uint64_t)number;
         } else if (strcmp(flag, "--value-bytes") == 0 && number >= 0 && number <= 1 << 20) {
-            options.value_bytes = (size_t)number;
+            workload.value_bytes = (size_t)number;
+        } else if (strcmp(flag, "--batch") == 0 && number >= 0) {
+            workload.batch = (size_t)number;
+        } else if (strcmp(flag, "--ttl-ms") == 0 && number >= 0) {
+            workload.ttl_ms = (uint64_t)number;
         } else if (strcmp(flag, "--ca-file") == 0) {
             read_text(text, options.ca_pem, sizeof options.ca_pem);
         } else if (strcmp(flag, "--token-file") == 0) {
@@ -434,7 +436,7 @@ static void parse_options(int argc, char **argv)
         } else if (strcmp(flag, "--warmup") == 0) {
             options.warmup = number;
         } else if (strcmp(flag, "--seed") == 0) {
-            options.random = (uint64_t)number;
+            options.seed = (uint64_t)number;
         } else if (strcmp(flag, "--pid") == 0 && options.pid_count < PIDS_MAX) {
             options.pids[options.pid_count++] = (long)number;
         } else {
@@ -444,6 +446,10 @@ static void parse_options(int argc, char **argv)
     }
     if (options.target_count == 0) {
         (void)fprintf(stderr, "load: --target is required\n");
+        exit(2);
+    }
+    if (workload.batch > workload.keys) {
+        (void)fprintf(stderr, "load: --batch must not exceed --keys\n");
         exit(2);
     }
     options.connections =
@@ -456,14 +462,7 @@ static void parse_options(int argc, char **argv)
 int main(int argc, char **argv)
 {
     parse_options(argc, argv);
-    size_t pool = options.value_bytes + (1 << 16);
-    value = malloc(pool);
-    if (value == NULL) {
-        return 1;
-    }
-    for (size_t i = 0; i < pool; i++) {
-        value[i] = (uint8_t)random_below(256);
-    }
+    workload_init(&workload, options.seed);
     (void)signal(SIGINT, handle_interrupt);
     grpc_init();
     queue = grpc_completion_queue_create_for_next(NULL);
@@ -478,7 +477,7 @@ int main(int argc, char **argv)
     }
     grpc_completion_queue_destroy(queue);
     grpc_shutdown_blocking();
-    free(value);
+    workload_deinit(&workload);
     for (size_t i = 0; i < 18; i++) {
         if (errors[i] > 0) {
             return 1;

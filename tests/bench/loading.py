@@ -55,6 +55,22 @@ def start_nodes(build, directory, processes, *flags):
     return addresses, pids
 
 
+def start_etcd(program, directory, processes):
+    """Starts three etcd members with default timeouts. Returns their addresses and PIDs."""
+    clients, peers = free_ports(NODES), free_ports(NODES)
+    members = ",".join(f"e{i}=http://127.0.0.1:{port}" for i, port in enumerate(peers))
+    with open(directory / "etcd.log", "wb") as log:
+        for i in range(NODES):
+            client, peer = f"http://127.0.0.1:{clients[i]}", f"http://127.0.0.1:{peers[i]}"
+            processes.append(subprocess.Popen(
+                [program, "--name", f"e{i}", "--data-dir", str(directory / f"e{i}"),
+                 "--listen-client-urls", client, "--advertise-client-urls", client,
+                 "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
+                 "--initial-cluster", members, "--quota-backend-bytes", str(8 << 30)],
+                stdout=log, stderr=log))
+    return [f"127.0.0.1:{port}" for port in clients], [each.pid for each in processes[-NODES:]]
+
+
 def load(build, targets, pids, *args, **flags):
     """Runs the load generator and returns its result. `args` are passed through unchanged."""
     command = [str(build / "tests/bench/bench_load"), "--value-bytes", str(VALUE_BYTES),
@@ -69,6 +85,15 @@ def load(build, targets, pids, *args, **flags):
     if not result.stdout:
         sys.exit(f"load failed: {result.stderr}")
     return json.loads(result.stdout)
+
+
+def fill(build, addresses, *args):
+    """Writes every key. Retries after errors, because the cluster may still be bootstrapping."""
+    for _ in range(10):
+        if not load(build, addresses, [], "--fill", *args, callers=64)["errors"]:
+            return
+        time.sleep(1)
+    sys.exit(f"failed to write the initial keys to {addresses}")
 
 
 def spread(rows, key):
