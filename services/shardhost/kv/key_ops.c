@@ -16,6 +16,9 @@
 /* The length of "-9223372036854775808". */
 #define COUNTER_BYTES_MAX ((size_t)20)
 
+static_assert(COUNTER_BYTES_MAX < KV_READ_VALUE_BYTES_MAX,
+              "a truncated value must not be mistaken for a counter");
+
 /* Parses an optional minus sign and decimal digits. Returns false for any other text, and for a
  * number outside the range of int64_t. */
 static bool parse_counter(struct nk_bytes text, int64_t *out_counter)

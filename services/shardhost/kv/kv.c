@@ -67,6 +67,7 @@ void kv_close(struct kv **kv)
         return;
     }
     nk_buf_deinit(&(*kv)->scratch);
+    nk_buf_deinit(&(*kv)->provided);
     nk_free(*kv);
     *kv = NULL;
 }
@@ -194,6 +195,9 @@ enum nk_err kv_read(struct kv *kv, const struct kv_key *key, struct lsm_entry *o
     enum lsm_reach reach = kv->missing != NULL ? LSM_MEMORY : LSM_DISK;
     enum nk_err err = lsm_get(kv->db, kv_key_bytes(key), reach, out_entry, out_value);
     if (err == NK_WOULD_BLOCK) {
+        err = kv_find_provided(kv, kv_key_bytes(key), out_entry, out_value);
+    }
+    if (err == NK_WOULD_BLOCK) {
         kv_key_list_add(kv->missing, key);
     }
     return err;
@@ -257,6 +261,9 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
 void kv_commit(struct kv *kv, struct lsm_sequence version)
 {
     NK_ASSERT(kv->queue.first <= kv->queue.next);
+    if (kv->provided.size > 0) {
+        nk_buf_deinit(&kv->provided);
+    }
     uint8_t image[STATE_BYTES];
     /* Each version appends fields to the previous one. The oldest version that can hold the state is
      * written, so that earlier releases can read it for as long as possible. */

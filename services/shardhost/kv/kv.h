@@ -236,8 +236,9 @@ struct kv_result {
  * applied too, with an empty payload. The state is unchanged unless the call returns NK_OK.
  *
  * Returns NK_WOULD_BLOCK if a required record is not in memory, and appends its key to *out_keys.
- * The caller must run kv_reader_fetch on a worker and then retry. If `out_keys` is NULL, the record
- * is read from disk instead. NK_BUSY means that the process is out of file descriptors or kernel
+ * The caller must run kv_reader_copy on a worker, pass the copies to kv_provide_records, and retry.
+ * Each retry gets further, regardless of the size of the block cache. If `out_keys` is NULL, the
+ * record is read from disk instead. NK_BUSY means that the process is out of file descriptors or kernel
  * memory, and the call can be retried later.
  *
  * After NK_CORRUPT, NK_FORMAT_TOO_NEW or NK_IO, the shard must stop, because skipping an entry
@@ -301,10 +302,19 @@ NK_MUST_CHECK
 enum nk_err kv_reader_get(const struct kv_reader *reader, struct nk_bytes key,
                           struct kv_value *out_value, struct nk_buf *out_bytes);
 
-/* Loads the records that kv_prefetch or kv_apply requested into the block cache. Returns the first
+/* Loads the records that kv_prefetch or kv_prefetch_command requested into the block cache. Returns the first
  * read error, if any. */
 NK_MUST_CHECK
 enum nk_err kv_reader_fetch(const struct kv_reader *reader, struct nk_bytes keys);
+
+/* Appends copies of the records that kv_apply requested to `out_records`. Returns the first read
+ * error, if any. */
+NK_MUST_CHECK enum nk_err kv_reader_copy(const struct kv_reader *reader, struct nk_bytes keys,
+                                         struct nk_buf *out_records);
+
+/* Makes the result of kv_reader_copy available to kv_apply until an entry has been applied. No
+ * entry may have been applied since the reader was acquired. */
+void kv_provide_records(struct kv *kv, struct nk_bytes records);
 
 /* Determines whether the shard has any live key, scanning until it finds one. May be called on any
  * thread. Returns NK_BUSY or a read error on failure. */

@@ -4,6 +4,8 @@
 #include "common/base/codec.h"
 #include "common/base/hash.h"
 
+#include "state.h"
+
 /* Version 2 consists of the header. Version 3 appends the results of the operations. */
 #define OUTCOME_VERSION_SINGLE 2
 #define OUTCOME_VERSION_OPS    3
@@ -12,9 +14,13 @@
 #define FINGERPRINT_OFFSET     ((size_t)4)
 #define FINGERPRINT_BYTES      ((size_t)16)
 #define KEY_HASH_OFFSET        ((size_t)68)
+#define OP_RESULT_BYTES_MAX    ((size_t)18)
+
+static_assert(OUTCOME_HEADER_BYTES + NK_TXN_OPS_MAX * OP_RESULT_BYTES_MAX < KV_READ_VALUE_BYTES_MAX,
+              "kv_read must not truncate an outcome");
 
 /* Distinguishes a transaction of one operation from the corresponding single command. */
-#define FINGERPRINT_IN_TXN     0x80
+#define FINGERPRINT_IN_TXN 0x80
 
 static void put_version(uint8_t *out, struct lsm_sequence version)
 {

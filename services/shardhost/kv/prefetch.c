@@ -3,7 +3,8 @@
  *
  * The result is only a hint. Earlier commands have not been applied yet and may add or remove
  * sessions, and a cached block may be evicted. If a record is still missing during apply, kv_apply
- * reports its key. */
+ * reports its key, and a worker copies the record itself. A copy cannot be evicted, so a command
+ * can be applied even if its blocks do not fit in the cache together. */
 
 #include "services/shardhost/kv/kv.h"
 
@@ -16,13 +17,10 @@
 #include "session.h"
 #include "state.h"
 
-/* The size of the length prefix that kv_key_list_add writes. */
-#define KEY_SIZE_BYTES ((size_t)2)
-
 /* The number of session queue entries to check ahead. Each command evicts about one session, and a
  * group commit rarely contains this many commands. */
-#define QUEUE_AHEAD    ((uint64_t)512)
-#define QUEUE_STEP     8
+#define QUEUE_AHEAD ((uint64_t)512)
+#define QUEUE_STEP  8
 
 static_assert(1 + NK_KEY_BYTES_MAX <= UINT16_MAX, "a key size must fit in 16 bits");
 static_assert(QUEUE_STEP * (NK_IDEMPOTENCY_KEY_BYTES_MAX + 64) < 4 * NK_KIB,
@@ -89,20 +87,79 @@ static void check_command(struct kv *kv, const struct kv_command *command, struc
     }
 }
 
+/* Reads the next key of a list that kv_key_list_add has built. */
+static struct nk_bytes read_key(struct nk_reader *list)
+{
+    return nk_read_bytes(list, nk_read_u16(list));
+}
+
 enum nk_err kv_reader_fetch(const struct kv_reader *reader, struct nk_bytes keys)
 {
-    while (keys.size > 0) {
-        size_t size = nk_get_u16(keys.data);
-        struct nk_bytes key = nk_bytes_of(keys.data + KEY_SIZE_BYTES, size);
+    for (struct nk_reader list = nk_reader_of(keys); nk_reader_remaining(&list) > 0;) {
         struct lsm_entry entry;
-        enum nk_err err = lsm_snapshot_get(reader->snapshot, key, LSM_DISK, &entry, NULL);
+        enum nk_err err =
+            lsm_snapshot_get(reader->snapshot, read_key(&list), LSM_DISK, &entry, NULL);
         if (err != NK_OK && err != NK_NOT_FOUND) {
             return err;
         }
-        size_t passed = KEY_SIZE_BYTES + size;
-        keys = nk_bytes_of(keys.data + passed, keys.size - passed);
     }
     return NK_OK;
+}
+
+/* The header of a copied record, which is followed by the key and the value. */
+struct copied_record {
+    bool exists;
+    struct lsm_entry entry;
+    size_t key_size;
+    size_t value_size;
+};
+
+enum nk_err kv_reader_copy(const struct kv_reader *reader, struct nk_bytes keys,
+                           struct nk_buf *out_records)
+{
+    struct nk_buf value = {0};
+    enum nk_err err = NK_OK;
+    struct nk_reader list = nk_reader_of(keys);
+    while (err == NK_OK && nk_reader_remaining(&list) > 0) {
+        struct nk_bytes key = read_key(&list);
+        struct copied_record record = {.key_size = key.size};
+        err = lsm_snapshot_get(reader->snapshot, key, LSM_DISK, &record.entry, &value);
+        record.exists = err == NK_OK;
+        record.value_size = record.exists ? nk_min_size(value.size, KV_READ_VALUE_BYTES_MAX) : 0;
+        nk_buf_append(out_records, nk_bytes_of(&record, sizeof record));
+        nk_buf_append(out_records, key);
+        nk_buf_append(out_records, nk_bytes_of(value.data, record.value_size));
+        err = err == NK_NOT_FOUND ? NK_OK : err;
+    }
+    nk_buf_deinit(&value);
+    return err;
+}
+
+void kv_provide_records(struct kv *kv, struct nk_bytes records)
+{
+    nk_buf_append(&kv->provided, records);
+}
+
+enum nk_err kv_find_provided(const struct kv *kv, struct nk_bytes key, struct lsm_entry *out_entry,
+                             struct nk_buf *out_value)
+{
+    struct nk_reader records = nk_reader_of(nk_buf_bytes(&kv->provided));
+    while (nk_reader_remaining(&records) > 0) {
+        struct copied_record record;
+        memcpy(&record, nk_read_bytes(&records, sizeof record).data, sizeof record);
+        bool matches = nk_bytes_equal(nk_read_bytes(&records, record.key_size), key);
+        struct nk_bytes value = nk_read_bytes(&records, record.value_size);
+        if (!matches) {
+            continue;
+        }
+        *out_entry = record.entry;
+        if (out_value != NULL) {
+            nk_buf_clear(out_value);
+            nk_buf_append(out_value, value);
+        }
+        return record.exists ? NK_OK : NK_NOT_FOUND;
+    }
+    return NK_WOULD_BLOCK;
 }
 
 /* Looks up a record in memory, and appends its key to *out_keys unless the lookup is conclusive.

@@ -14,13 +14,9 @@
 #include "services/shardhost/replica/write_response.h"
 
 /* The maximum number of subsequent entries whose keys are included in a prefetch. The limit is
- * independent of raft.apply_batch_size, because prefetching more blocks could evict the blocks that
- * the next entry needs. */
+ * independent of raft.apply_batch_size, because prefetching more blocks could evict them before
+ * their entries are applied. */
 #define LOOKAHEAD_ENTRIES_MAX ((size_t)63)
-
-/* The maximum number of prefetches for one entry. It is higher than the number of records that any
- * entry reads. */
-#define PREFETCHES_MAX        ((uint32_t)16)
 
 /* The time after which apply_run returns, so that the event loop can process frames and timers. It
  * is checked between batches. */
@@ -41,12 +37,15 @@ struct apply {
     uint64_t retry_us;
 };
 
-/* A job that prefetches the blocks needed by a shard's next entries. */
+/* A job that copies the records that a shard's next entry needs, and prefetches the blocks of the
+ * entries after it. */
 struct prefetch {
     struct nk_job job;
     struct replica *replica;
     struct kv_reader reader;
-    struct nk_buf keys;
+    struct nk_buf needed_keys;
+    struct nk_buf later_keys;
+    struct nk_buf records;
     enum nk_err err;
 };
 
@@ -129,7 +128,6 @@ static void apply_batch(struct replica *replica)
     nk_histogram_observe(&host->metrics.apply, host_now_us(host) - started_us);
     log_clock_set_applied(&replica->clock, kv_time(replica->kv));
     if (done > 0) {
-        replica->apply.fetch_count = err == NK_WOULD_BLOCK ? 1 : 0;
         struct raft_event applied = {.type = RAFT_EVENT_APPLIED,
                                      .u.applied = entries[done - 1].index};
         (void)replica_step(replica, &applied, NULL);
@@ -143,10 +141,8 @@ static enum nk_err apply_entry(struct replica *replica, const struct raft_entry 
     struct nk_bytes command =
         entry->kind == RAFT_ENTRY_COMMAND ? entry->payload : nk_bytes_of(NULL, 0);
     struct kv_result result = {0};
-    /* If the cache is too small to retain the prefetched blocks, fall back to a blocking read. */
-    struct nk_buf *keys =
-        replica->apply.fetch_count < PREFETCHES_MAX ? &replica->host->prefetch_keys : NULL;
-    nk_buf_clear(&replica->host->prefetch_keys);
+    struct nk_buf *keys = &replica->host->prefetch_keys;
+    nk_buf_clear(keys);
     enum nk_err err = kv_apply(replica->kv, version, command, keys, &result);
     if (err == NK_OK) {
         log_configuration_change(replica, entry);
@@ -198,13 +194,19 @@ static void resume_applying(struct replica *replica)
 static void apply_prefetch_run(struct nk_job *job)
 {
     struct prefetch *prefetch = NK_CONTAINER_OF(job, struct prefetch, job);
-    prefetch->err = kv_reader_fetch(&prefetch->reader, nk_buf_bytes(&prefetch->keys));
+    prefetch->err =
+        kv_reader_copy(&prefetch->reader, nk_buf_bytes(&prefetch->needed_keys), &prefetch->records);
+    if (prefetch->err == NK_OK) {
+        prefetch->err = kv_reader_fetch(&prefetch->reader, nk_buf_bytes(&prefetch->later_keys));
+    }
 }
 
 static void free_prefetch(struct prefetch *prefetch)
 {
     kv_reader_release(&prefetch->reader);
-    nk_buf_deinit(&prefetch->keys);
+    nk_buf_deinit(&prefetch->needed_keys);
+    nk_buf_deinit(&prefetch->later_keys);
+    nk_buf_deinit(&prefetch->records);
     nk_free(prefetch);
 }
 
@@ -213,6 +215,10 @@ static void apply_prefetch_done(struct nk_job *job)
     struct prefetch *prefetch = NK_CONTAINER_OF(job, struct prefetch, job);
     struct replica *replica = prefetch->replica;
     enum nk_err err = prefetch->err;
+    if (err == NK_OK && replica->state == REPLICA_RUNNING) {
+        /* The copies are current, because the replica has been paused since the job began. */
+        kv_provide_records(replica->kv, nk_buf_bytes(&prefetch->records));
+    }
     free_prefetch(prefetch);
     job_counter_end(&replica->host->jobs);
     replica->apply.fetching = false;
@@ -231,16 +237,16 @@ static void apply_prefetch_done(struct nk_job *job)
 static void start_prefetch(struct replica *replica, const struct raft_entry *next, size_t count)
 {
     struct host *host = replica->host;
+    struct prefetch *prefetch = nk_alloc_zero(1, sizeof *prefetch);
     for (size_t i = 0; i < count; i++) {
         if (next[i].kind == RAFT_ENTRY_COMMAND) {
-            kv_prefetch_command(replica->kv, next[i].payload, &host->prefetch_keys);
+            kv_prefetch_command(replica->kv, next[i].payload, &prefetch->later_keys);
         }
     }
-    struct prefetch *prefetch = nk_alloc_zero(1, sizeof *prefetch);
     prefetch->job.run = apply_prefetch_run;
     prefetch->job.done = apply_prefetch_done;
     prefetch->replica = replica;
-    nk_buf_append(&prefetch->keys, nk_buf_bytes(&host->prefetch_keys));
+    nk_buf_append(&prefetch->needed_keys, nk_buf_bytes(&host->prefetch_keys));
     kv_reader_acquire(replica->kv, &prefetch->reader);
     if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &prefetch->job) != NK_OK) {
         free_prefetch(prefetch);
@@ -250,7 +256,6 @@ static void start_prefetch(struct replica *replica, const struct raft_entry *nex
     job_counter_begin(&host->jobs);
     replica->apply.paused = true;
     replica->apply.fetching = true;
-    replica->apply.fetch_count++;
 }
 
 /* ---- Responses ---- */

@@ -108,9 +108,6 @@ struct replica_apply {
     /* Whether the next entry has to wait, and whether a worker is reading blocks for it. */
     bool paused;
     bool fetching;
-
-    /* The number of reads so far for the next entry. */
-    uint32_t fetch_count;
 };
 
 /* The workers that are reading the tables (replica_pin_tables). */

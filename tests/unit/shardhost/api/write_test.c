@@ -446,8 +446,8 @@ Test(shardhost_writes, compaction_read_error_quarantines_the_shard)
     test_host_close(&node);
 }
 
-/* Blocks that are evicted while the write is deferred are prefetched again when it is applied. If
- * the cache retains nothing, the event loop falls back to a blocking read. */
+/* Blocks that are evicted while the write is deferred are prefetched again when it is applied. The
+ * event loop does not read from disk even if the cache retains nothing. */
 Test(shardhost_writes, applies_deferred_write_without_a_block_cache)
 {
     struct test_host node;
@@ -464,7 +464,7 @@ Test(shardhost_writes, applies_deferred_write_without_a_block_cache)
     test_host_settle(&node);
     cr_expect_eq(test_host_err(&node, write), NK_OK);
     cr_expect_gt(node.tables.worker_calls, reads);
-    cr_expect_gt(node.tables.loop_calls, 0);
+    cr_expect_eq(node.tables.loop_calls, 0);
     expect_cold(&node, "");
     test_host_close(&node);
 }

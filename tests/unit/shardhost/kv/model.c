@@ -1,6 +1,8 @@
 #include "model.h"
 
 #include <criterion/criterion.h>
+#include <stdio.h>
+#include <stdlib.h>
 
 const char *const model_key_names[MODEL_KEYS] = {"a", "b", "ba", "c", "k", "q", "s", "zz"};
 const char *const model_session_names[MODEL_SESSIONS] = {"1", "2", "3", "4", "5",  "6",
@@ -17,11 +19,21 @@ static bool text_equal(const char *a, const char *b)
     return strcmp(a == NULL ? "" : a, b == NULL ? "" : b) == 0;
 }
 
+static bool op_equal(const struct request *a, const struct request *b)
+{
+    return a->op == b->op && a->is_check == b->is_check && a->delta == b->delta &&
+           text_equal(a->key, b->key) && text_equal(a->value, b->value) && a->ttl_ms == b->ttl_ms &&
+           a->has_if_match == b->has_if_match &&
+           (!a->has_if_match || version_equal(a->if_match, b->if_match));
+}
+
 static bool request_equal(const struct request *a, const struct request *b)
 {
-    return a->op == b->op && text_equal(a->key, b->key) && text_equal(a->value, b->value) &&
-           a->ttl_ms == b->ttl_ms && a->has_if_match == b->has_if_match &&
-           (!a->has_if_match || version_equal(a->if_match, b->if_match));
+    bool equal = op_equal(a, b) && a->op_count == b->op_count;
+    for (size_t i = 0; equal && i < a->op_count; i++) {
+        equal = op_equal(&a->ops[i], &b->ops[i]);
+    }
+    return equal;
 }
 
 static struct model_session *find_session(struct model *model, const char *name)
@@ -47,8 +59,8 @@ static struct model_key *find_key(struct model *model, const char *name)
     return NULL;
 }
 
-static struct kv_result execute(struct model *model, const struct request *request,
-                                struct lsm_sequence version)
+static struct kv_result execute_put_or_delete(struct model *model, const struct request *request,
+                                              struct lsm_sequence version)
 {
     struct kv_result result = {.err = NK_OK, .version = version};
     struct model_key *key = find_key(model, request->key);
@@ -75,6 +87,87 @@ static struct kv_result execute(struct model *model, const struct request *reque
     key->version = version;
     key->expire_at_ms = request->ttl_ms == 0 ? 0 : model->time_ms + request->ttl_ms;
     return result;
+}
+
+/* Evaluates one operation of a transaction without changing the model. */
+static struct kv_op_result evaluate(struct model *model, const struct request *op)
+{
+    const struct model_key *key = find_key(model, op->key);
+    bool is_live = model_key_is_live(model, (size_t)(key - model->keys));
+    struct kv_op_result result = {
+        .type = op->is_check             ? KV_KEY_CHECK
+                : op->op == KV_OP_PUT    ? KV_KEY_PUT
+                : op->op == KV_OP_DELETE ? KV_KEY_DELETE
+                                         : KV_KEY_INCREMENT,
+        .expected = op->if_match,
+        .found = is_live ? key->version : (struct lsm_sequence){0, 0},
+    };
+    if (op->has_if_match && !version_equal(op->if_match, result.found)) {
+        result.status = op->if_match.index == 0 ? KV_STATUS_EXISTS : KV_STATUS_MISMATCH;
+    } else if (op->is_check && !op->has_if_match && !is_live) {
+        result.status = KV_STATUS_MISSING;
+    } else if (result.type == KV_KEY_INCREMENT && is_live) {
+        char *end;
+        int64_t counter = strtoll(key->value, &end, 10);
+        if (end == key->value) {
+            result.status = KV_STATUS_NOT_INTEGER;
+        } else if (op->delta > 0 ? counter > INT64_MAX - op->delta
+                                 : counter < INT64_MIN - op->delta) {
+            result.status = KV_STATUS_OVERFLOW;
+        }
+    }
+    return result;
+}
+
+static void increment(struct model *model, const struct request *op, struct lsm_sequence version,
+                      struct kv_op_result *result)
+{
+    struct model_key *key = find_key(model, op->key);
+    if (!model_key_is_live(model, (size_t)(key - model->keys))) {
+        *key = (struct model_key){
+            .is_live = true,
+            .expire_at_ms = op->ttl_ms == 0 ? 0 : model->time_ms + op->ttl_ms,
+        };
+    }
+    result->counter = strtoll(key->value, NULL, 10) + op->delta;
+    result->ttl_ms = key->expire_at_ms == 0 ? 0 : key->expire_at_ms - model->time_ms;
+    (void)snprintf(key->value, sizeof key->value, "%lld", (long long)result->counter);
+    key->version = version;
+}
+
+static struct kv_result execute_ops(struct model *model, const struct request *ops, size_t count,
+                                    struct lsm_sequence version)
+{
+    struct kv_op_result *results = &model->results[model->result_count];
+    model->result_count += count;
+    cr_assert_leq(model->result_count, MODEL_OPS);
+    bool failed = false;
+    for (size_t i = 0; i < count; i++) {
+        results[i] = evaluate(model, &ops[i]);
+        failed |= results[i].status != KV_STATUS_OK;
+    }
+    if (failed) {
+        return (struct kv_result){.err = NK_CONFLICT, .ops = results, .op_count = count};
+    }
+    for (size_t i = 0; i < count; i++) {
+        results[i].found = (struct lsm_sequence){0, 0};
+        if (results[i].type == KV_KEY_INCREMENT) {
+            increment(model, &ops[i], version, &results[i]);
+        } else if (results[i].type != KV_KEY_CHECK) {
+            results[i].tombstoned = execute_put_or_delete(model, &ops[i], version).tombstoned;
+        }
+    }
+    return (struct kv_result){.err = NK_OK, .version = version, .ops = results, .op_count = count};
+}
+
+static struct kv_result execute(struct model *model, const struct request *request,
+                                struct lsm_sequence version)
+{
+    if (request->op == KV_OP_TXN) {
+        return execute_ops(model, request->ops, request->op_count, version);
+    }
+    return request->op == KV_OP_INCREMENT ? execute_ops(model, request, 1, version)
+                                          : execute_put_or_delete(model, request, version);
 }
 
 /* Evicts up to eight sessions from the front of the queue, as long as they have expired or the

@@ -8,10 +8,11 @@
 #define MODEL_KEYS     8
 #define MODEL_SESSIONS 12
 #define MODEL_QUEUE    4096
+#define MODEL_OPS      8192
 
 struct model_key {
     bool is_live;
-    char value[16];
+    char value[24];
     struct lsm_sequence version;
 
     /* Zero if the key never expires. */
@@ -33,6 +34,12 @@ struct model {
     struct model_session sessions[MODEL_QUEUE];
     size_t first;
     size_t limit;
+
+    /* Storage for the operations of transactions and for their results. It is never reused. */
+    struct request ops[MODEL_OPS];
+    size_t op_count;
+    struct kv_op_result results[MODEL_OPS];
+    size_t result_count;
 };
 
 /* The keys and idempotency keys that tests choose from. */

@@ -17,28 +17,62 @@ TestSuite(kv_model, .timeout = 240);
 #define STEPS 500
 
 static const char *const values[] = {"", "1", "2", "three"};
+static const int64_t deltas[] = {1, 1, -3, 0, INT64_MAX, INT64_MIN};
 
-/* Generates a random request. Preconditions often use the key's latest version so that they can
- * succeed. */
-static struct request random_request(struct nk_prng *prng, const struct model *model)
+/* Generates an operation on key number `key`. Preconditions often use the key's latest version so
+ * that they can succeed. */
+static struct request random_op(struct nk_prng *prng, const struct model *model, size_t key,
+                                bool is_check)
 {
-    size_t key = (size_t)nk_prng_below(prng, MODEL_KEYS);
-    struct request request = {
-        .op = nk_prng_chance(prng, 700000) ? KV_OP_PUT : KV_OP_DELETE,
-        .key = model_key_names[key],
-    };
-    if (request.op == KV_OP_PUT) {
-        request.value = values[nk_prng_below(prng, NK_COUNT_OF(values))];
-        request.ttl_ms = nk_prng_chance(prng, 400000) ? nk_prng_between(prng, 1, 300) : 0;
+    static const enum kv_op kinds[] = {KV_OP_PUT, KV_OP_PUT, KV_OP_DELETE, KV_OP_INCREMENT};
+    struct request op = {.key = model_key_names[key], .is_check = is_check};
+    if (!is_check) {
+        op.op = kinds[nk_prng_below(prng, NK_COUNT_OF(kinds))];
     }
+    if (op.op == KV_OP_PUT || op.op == KV_OP_INCREMENT) {
+        op.ttl_ms = nk_prng_chance(prng, 400000) ? nk_prng_between(prng, 1, 300) : 0;
+    }
+    if (op.op == KV_OP_INCREMENT) {
+        op.delta = deltas[nk_prng_below(prng, NK_COUNT_OF(deltas))];
+        return op;
+    }
+    if (op.op == KV_OP_PUT) {
+        op.value = values[nk_prng_below(prng, NK_COUNT_OF(values))];
+    }
+    op.has_if_match = nk_prng_chance(prng, 400000);
+    if (op.has_if_match && nk_prng_chance(prng, 600000)) {
+        op.if_match = model->keys[key].version;
+    } else if (op.has_if_match && nk_prng_chance(prng, 300000)) {
+        op.if_match = (struct lsm_sequence){3, nk_prng_between(prng, 1, 50)};
+    }
+    return op;
+}
+
+/* Generates a transaction that writes distinct keys, and that may check any key. */
+static struct request random_txn(struct nk_prng *prng, struct model *model)
+{
+    struct request txn = {.op = KV_OP_TXN,
+                          .ops = &model->ops[model->op_count],
+                          .op_count = (size_t)nk_prng_between(prng, 1, 4)};
+    size_t first_key = (size_t)nk_prng_below(prng, MODEL_KEYS);
+    cr_assert_leq(model->op_count + txn.op_count, MODEL_OPS);
+    for (size_t i = 0; i < txn.op_count; i++) {
+        bool is_check = nk_prng_chance(prng, 250000);
+        size_t offset = is_check ? (size_t)nk_prng_below(prng, txn.op_count) : i;
+        model->ops[model->op_count++] =
+            random_op(prng, model, (first_key + offset) % MODEL_KEYS, is_check);
+    }
+    return txn;
+}
+
+static struct request random_request(struct nk_prng *prng, struct model *model)
+{
+    struct request request =
+        nk_prng_chance(prng, 300000)
+            ? random_txn(prng, model)
+            : random_op(prng, model, (size_t)nk_prng_below(prng, MODEL_KEYS), false);
     if (nk_prng_chance(prng, 600000)) {
         request.idempotency_key = model_session_names[nk_prng_below(prng, MODEL_SESSIONS)];
-    }
-    request.has_if_match = nk_prng_chance(prng, 400000);
-    if (request.has_if_match && nk_prng_chance(prng, 600000)) {
-        request.if_match = model->keys[key].version;
-    } else if (request.has_if_match && nk_prng_chance(prng, 300000)) {
-        request.if_match = (struct lsm_sequence){3, nk_prng_between(prng, 1, 50)};
     }
     if (request.idempotency_key != NULL && nk_prng_chance(prng, 500000)) {
         /* Turn the request into a retry of an earlier one. */

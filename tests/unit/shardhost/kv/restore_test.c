@@ -2,6 +2,7 @@
 
 #include <criterion/criterion.h>
 
+#include "common/base/hash.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 
@@ -196,4 +197,35 @@ Test(kv_restore, range_restore_reports_puts_and_full_restore_reports_resets)
     cr_expect_str_eq(types, "PRRR");
     cr_expect_eq(store_count(&store, 'x'), 1);
     store_stop(&store);
+}
+
+Test(kv_restore, restores_the_outcome_of_a_transaction_with_its_routing_key)
+{
+    static const struct request ops[] = {{.op = KV_OP_INCREMENT, .key = "a{tag}", .delta = 4},
+                                         {.op = KV_OP_PUT, .key = "b{tag}", .value = "1"}};
+    struct request txn = {.op = KV_OP_TXN, .ops = ops, .op_count = 2, .idempotency_key = "x"};
+    for (int hash_tags = 0; hash_tags <= 1; hash_tags++) {
+        struct store source;
+        struct store target;
+        store_start(&source);
+        store_start(&target);
+        source.stamp.hash_tags = hash_tags;
+        struct kv_result original = store_apply(&source, &txn);
+        struct kv_export *export;
+        struct kv_exported record;
+        kv_export_open(source.db, (struct nk_bytes){0}, (struct nk_bytes){0}, true, &export);
+        uint64_t key_hash = 0;
+        while (kv_export_next(export, 0, &record) == NK_OK) {
+            cr_expect_eq(import_record(&target, 0, &record, 0).err, NK_OK);
+            key_hash = record.key_hash;
+        }
+        kv_export_close(&export);
+        cr_expect_eq(key_hash, nk_xxh64(nk_bytes_of_string(hash_tags ? "tag" : "a{tag}"), 0));
+        struct kv_result retry = store_apply(&target, &txn);
+        original.replayed = true;
+        cr_expect(result_equal(&retry, &original));
+        cr_expect_str_eq(store_get(&target, "a{tag}"), "4");
+        store_stop(&source);
+        store_stop(&target);
+    }
 }

@@ -3,7 +3,7 @@
 #include <criterion/criterion.h>
 
 #include "common/base/alloc.h"
-#include "common/base/units.h"
+#include "common/base/limits.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/shardhost/kv/expire.h"
 
@@ -49,6 +49,7 @@ void store_stop(struct store *store)
     sim_fs_free(&store->fs);
     for (size_t i = 0; i < store->entry_count; i++) {
         nk_buf_deinit(&store->entries[i].payload);
+        nk_free(store->entries[i].op_results);
     }
     nk_free(store->entries);
 }
@@ -67,26 +68,89 @@ static void pack(const ProtobufCMessage *message, struct nk_buf *out)
     protobuf_c_message_pack(message, nk_buf_extend(out, size));
 }
 
+/* A request message and the storage for the fields that it points to. */
+struct packed_op {
+    Norikv__V1__Op op;
+    Norikv__V1__Version if_match;
+    union {
+        ProtobufCMessage base;
+        Norikv__V1__PutRequest put;
+        Norikv__V1__DeleteRequest drop;
+        Norikv__V1__IncrementRequest increment;
+        Norikv__V1__CheckRequest check;
+    };
+};
+
+static char *idempotency_key_of(const struct request *request)
+{
+    return (char *)(uintptr_t)(request->idempotency_key != NULL ? request->idempotency_key : "");
+}
+
+static void build_op(const struct request *request, struct packed_op *out)
+{
+    norikv__v1__op__init(&out->op);
+    norikv__v1__version__init(&out->if_match);
+    out->if_match.term = request->if_match.term;
+    out->if_match.index = request->if_match.index;
+    Norikv__V1__Version *if_match = request->has_if_match ? &out->if_match : NULL;
+    if (request->is_check) {
+        norikv__v1__check_request__init(&out->check);
+        out->check.key = binary(request->key);
+        out->check.if_match = if_match;
+        out->op.op_case = NORIKV__V1__OP__OP_CHECK;
+        out->op.check = &out->check;
+    } else if (request->op == KV_OP_PUT) {
+        norikv__v1__put_request__init(&out->put);
+        out->put.key = binary(request->key);
+        out->put.value = binary(request->value);
+        out->put.ttl_ms = request->ttl_ms;
+        out->put.idempotency_key = idempotency_key_of(request);
+        out->put.if_match = if_match;
+        out->op.op_case = NORIKV__V1__OP__OP_PUT;
+        out->op.put = &out->put;
+    } else if (request->op == KV_OP_DELETE) {
+        norikv__v1__delete_request__init(&out->drop);
+        out->drop.key = binary(request->key);
+        out->drop.idempotency_key = idempotency_key_of(request);
+        out->drop.if_match = if_match;
+        out->op.op_case = NORIKV__V1__OP__OP_DELETE;
+        out->op.delete_ = &out->drop;
+    } else {
+        cr_assert_eq(request->op, KV_OP_INCREMENT);
+        norikv__v1__increment_request__init(&out->increment);
+        out->increment.key = binary(request->key);
+        out->increment.delta = request->delta;
+        out->increment.ttl_ms = request->ttl_ms;
+        out->increment.idempotency_key = idempotency_key_of(request);
+        out->op.op_case = NORIKV__V1__OP__OP_INCREMENT;
+        out->op.increment = &out->increment;
+    }
+}
+
+static void pack_txn(const struct request *request, struct nk_buf *out)
+{
+    struct packed_op storage[NK_TXN_OPS_MAX + 1];
+    Norikv__V1__Op *ops[NK_COUNT_OF(storage)];
+    cr_assert_leq(request->op_count, NK_COUNT_OF(storage));
+    for (size_t i = 0; i < request->op_count; i++) {
+        build_op(&request->ops[i], &storage[i]);
+        ops[i] = &storage[i].op;
+    }
+    Norikv__V1__TxnRequest txn = NORIKV__V1__TXN_REQUEST__INIT;
+    txn.ops = ops;
+    txn.n_ops = request->op_count;
+    txn.idempotency_key = idempotency_key_of(request);
+    pack(&txn.base, out);
+}
+
 void request_pack(const struct request *request, struct nk_buf *out)
 {
-    Norikv__V1__Version if_match = NORIKV__V1__VERSION__INIT;
-    if_match.term = request->if_match.term;
-    if_match.index = request->if_match.index;
-    char *idempotency_key = (char *)(uintptr_t)request->idempotency_key;
-    if (request->op == KV_OP_PUT) {
-        Norikv__V1__PutRequest put = NORIKV__V1__PUT_REQUEST__INIT;
-        put.key = binary(request->key);
-        put.value = binary(request->value);
-        put.ttl_ms = request->ttl_ms;
-        put.idempotency_key = idempotency_key == NULL ? put.idempotency_key : idempotency_key;
-        put.if_match = request->has_if_match ? &if_match : NULL;
-        pack(&put.base, out);
-    } else if (request->op == KV_OP_DELETE) {
-        Norikv__V1__DeleteRequest drop = NORIKV__V1__DELETE_REQUEST__INIT;
-        drop.key = binary(request->key);
-        drop.idempotency_key = idempotency_key == NULL ? drop.idempotency_key : idempotency_key;
-        drop.if_match = request->has_if_match ? &if_match : NULL;
-        pack(&drop.base, out);
+    if (request->op == KV_OP_TXN) {
+        pack_txn(request, out);
+    } else if (request->op != KV_OP_CLOCK) {
+        struct packed_op op;
+        build_op(request, &op);
+        pack(&op.base, out);
     }
 }
 
@@ -107,6 +171,11 @@ struct kv_result store_apply_payload(struct store *store, struct nk_bytes payloa
     store->entry_count++;
     enum nk_err err = kv_apply(store->kv, entry->version, payload, NULL, &entry->result);
     cr_assert_eq(err, NK_OK, "kv_apply: %s", nk_err_name(err));
+    if (entry->result.op_count > 0) {
+        size_t size = entry->result.op_count * sizeof *entry->op_results;
+        entry->op_results = memcpy(nk_alloc(size), entry->result.ops, size);
+        entry->result.ops = entry->op_results;
+    }
     return entry->result;
 }
 
@@ -287,9 +356,20 @@ bool version_equal(struct lsm_sequence a, struct lsm_sequence b)
     return a.term == b.term && a.index == b.index;
 }
 
+static bool op_result_equal(const struct kv_op_result *a, const struct kv_op_result *b)
+{
+    return a->type == b->type && a->status == b->status && version_equal(a->found, b->found) &&
+           version_equal(a->expected, b->expected) && a->tombstoned == b->tombstoned &&
+           a->counter == b->counter && a->ttl_ms == b->ttl_ms;
+}
+
 bool result_equal(const struct kv_result *a, const struct kv_result *b)
 {
-    return a->err == b->err && version_equal(a->version, b->version) &&
+    bool equal = a->op_count == b->op_count;
+    for (size_t i = 0; equal && i < a->op_count; i++) {
+        equal = op_result_equal(&a->ops[i], &b->ops[i]);
+    }
+    return equal && a->err == b->err && version_equal(a->version, b->version) &&
            version_equal(a->found, b->found) && version_equal(a->expected, b->expected) &&
            a->tombstoned == b->tombstoned && a->replayed == b->replayed;
 }

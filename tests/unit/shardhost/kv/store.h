@@ -17,6 +17,13 @@ struct request {
     uint64_t ttl_ms;
     bool has_if_match;
     struct lsm_sequence if_match;
+    int64_t delta;
+
+    /* The operations of a KV_OP_TXN. An operation with `is_check` set is a check, regardless of its
+     * `op`. */
+    const struct request *ops;
+    size_t op_count;
+    bool is_check;
 };
 
 /* A committed log entry and the result of applying it. */
@@ -24,6 +31,9 @@ struct store_entry {
     struct lsm_sequence version;
     struct nk_buf payload;
     struct kv_result result;
+
+    /* The copy of the results of the operations that `result` points to. */
+    struct kv_op_result *op_results;
 };
 
 struct store {
