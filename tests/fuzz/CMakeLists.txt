@@ -40,6 +40,7 @@ nk_fuzz(resolver DEPS gossip)
 nk_fuzz(role DEPS gateway shardhost gossip sim_env)
 nk_fuzz(swim DEPS swim)
 nk_fuzz(table SOURCES ../unit/shardhost/lsm/table_rig.c DEPS lsm_inspect lsm sim_fs)
+nk_fuzz(txn DEPS gateway kv nk_proto)
 nk_fuzz(watch DEPS gateway)
 
 # Regenerates the seed inputs of the block, filter, manifest and table targets. It is run manually.

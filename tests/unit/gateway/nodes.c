@@ -3,6 +3,8 @@
 #include <criterion/criterion.h>
 #include <stdio.h>
 
+#include "common/service/version.h"
+
 static void put(struct nk_cluster *cluster, const struct nk_cluster_member *member)
 {
     cr_assert_eq(nk_cluster_put_member(cluster, member), NK_OK);
@@ -11,8 +13,10 @@ static void put(struct nk_cluster *cluster, const struct nk_cluster_member *memb
 void nodes_put(struct nk_cluster *cluster, const char *node_id, uint64_t incarnation,
                enum nk_member_state state, const char *gateway)
 {
-    struct nk_cluster_member member = {
-        .incarnation = incarnation, .state = state, .role = "shardhost"};
+    struct nk_cluster_member member = {.incarnation = incarnation,
+                                       .state = state,
+                                       .role = "shardhost",
+                                       .version = NK_DATA_API_SINCE_VERSION};
     (void)snprintf(member.node_id, sizeof member.node_id, "%s", node_id);
     (void)snprintf(member.bus_address, sizeof member.bus_address, "fake://%s", node_id);
     put(cluster, &member);

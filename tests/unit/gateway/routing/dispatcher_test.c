@@ -582,6 +582,40 @@ Test(gateway_dispatcher, retries_only_idempotent_requests_after_a_crash)
     }
 }
 
+Test(gateway_dispatcher, resends_a_transaction_only_if_it_is_read_only_or_has_an_idempotency_key)
+{
+    static const struct {
+        enum gateway_op op;
+        const char *message;
+        enum gateway_op sent_as;
+        bool retried;
+    } cases[] = {
+        {GATEWAY_OP_TXN, "\x0a\x05\x0a\x03\x0a\x01k", GATEWAY_OP_TXN_READ, true},
+        {GATEWAY_OP_TXN, "\x0a\x05\x12\x03\x0a\x01k", GATEWAY_OP_TXN, false},
+        {GATEWAY_OP_TXN, "\x0a\x05\x12\x03\x0a\x01k\x12\x02id", GATEWAY_OP_TXN, true},
+        {GATEWAY_OP_INCREMENT, "\x0a\x01k\x10\x02", GATEWAY_OP_INCREMENT, false},
+        {GATEWAY_OP_INCREMENT, "\x0a\x01k\x10\x02\x22\x02id", GATEWAY_OP_INCREMENT, true},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct fixture fixture;
+        open_single(&fixture);
+        struct test_request test_request = {
+            .request = {.op = cases[i].op,
+                        .message = nk_bytes_of_string(cases[i].message),
+                        .deadline_us = UINT64_MAX}};
+        dispatch(&fixture, &test_request);
+        cr_expect_eq(last_batch(&fixture)->requests[0]->op,
+                     gateway_operation_of(cases[i].sent_as)->shard_op, "case %zu", i);
+        announce_single_node(&fixture, 8);
+        tick(&fixture);
+        cr_expect_eq(batches(&fixture), cases[i].retried ? 2 : 1, "case %zu", i);
+        if (!cases[i].retried) {
+            expect_completion(&test_request, NK_TIMEOUT, LOST);
+        }
+        close_dispatcher(&fixture);
+    }
+}
+
 Test(gateway_dispatcher, write_outcome_stays_unknown_after_a_lost_attempt)
 {
     static const enum nk_err errs[] = {NK_BUSY, NK_NO_SPACE, NK_NO_QUORUM, NK_EXPIRED};
