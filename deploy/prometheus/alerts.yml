@@ -88,6 +88,15 @@ groups:
           action: "Check time synchronization on that node. It is safe to set the clock while the node runs."
           runbook: deploy/docs/troubleshooting.md#a-clock-is-wrong
 
+      - alert: NorikvIdempotencyWindowShort
+        expr: kv_idempotency_window_seconds < 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "a shard on {{ $labels.node_id }} detects retried writes for less than a minute"
+          action: "Spread the writes with idempotency keys over more shards, or shorten the clients' retry period."
+          runbook: deploy/docs/troubleshooting.md#the-idempotency-window-is-short
+
       - alert: NorikvNodeMissing
         expr: max(cluster_absent_nodes) > 0
         for: 5m

@@ -141,6 +141,23 @@ tests:
               runbook: deploy/docs/troubleshooting.md#a-clock-is-wrong
 
   - interval: 1m
+    name: NorikvIdempotencyWindowShort
+    input_series:
+      - {series: 'kv_idempotency_window_seconds{node_id="node0"}', values: '86400x5 12x15'}
+      - {series: 'kv_idempotency_window_seconds{node_id="node1"}', values: '100x20'}
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: NorikvIdempotencyWindowShort
+      - eval_time: 15m
+        alertname: NorikvIdempotencyWindowShort
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: node0}
+            exp_annotations:
+              summary: "a shard on node0 detects retried writes for less than a minute"
+              action: "Spread the writes with idempotency keys over more shards, or shorten the clients' retry period."
+              runbook: deploy/docs/troubleshooting.md#the-idempotency-window-is-short
+
+  - interval: 1m
     name: NorikvNodeMissing
     input_series:
       - {series: 'cluster_absent_nodes{node_id="node0"}', values: '0x10 1x20'}
