@@ -121,6 +121,10 @@ static void check_response(const Norikv__Internal__V1__ShardReply *reply,
         [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET] = &norikv__v1__get_response__descriptor,
         [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE] =
             &norikv__v1__delete_response__descriptor,
+        [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_INCREMENT] =
+            &norikv__v1__increment_response__descriptor,
+        [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN] = &norikv__v1__txn_response__descriptor,
+        [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN_READ] = &norikv__v1__txn_response__descriptor,
         [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_POSITIONS] =
             &norikv__internal__v1__shard_positions__descriptor,
         [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TRANSFER] = &norikv__v1__shard_info__descriptor,
@@ -281,7 +285,10 @@ static void inject_request(struct fixture *fixture, struct nk_reader *input, con
     Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
     request.id = nk_read_u8(input);
     request.shard = nk_read_u8(input) % (TOTAL_SHARDS + 1);
-    request.op = (Norikv__Internal__V1__ShardOp)(nk_read_u8(input) % 8);
+    uint8_t op = nk_read_u8(input);
+    bool is_atomic_op = op >= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_INCREMENT &&
+                        op <= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN_READ;
+    request.op = (Norikv__Internal__V1__ShardOp)(is_atomic_op ? op : op % 8);
     request.timeout_ms = (uint32_t)nk_read_u8(input) * 16;
     struct nk_bytes message = read_chunk(input);
     request.request.data = (uint8_t *)(uintptr_t)message.data;

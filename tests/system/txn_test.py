@@ -226,7 +226,8 @@ class Settings(Case):
         grants = ("--read", "{t}r", "--write", "{t}w", "--read", "{t}both", "--write", "{t}both")
         tokens = {name: keys.user(node, "add", name, *grants) for name in ("alice", "bob")}
         harness.wait_for(lambda: node.http("gateway", "GET", "/kv/%7Bt%7Dr",
-                                           headers=bearer(tokens["bob"])).status == 404, "the users")
+                                           headers=bearer(tokens["bob"])).status == 404,
+                         "the gateway to load the users")
 
         def call(method, user="alice", **fields):
             return client.method("Kv", method)(client.request("Kv", method, fields), timeout=30,
@@ -247,8 +248,9 @@ class Settings(Case):
                           ops=[op("put", b"{t}both"), op("put", b"{t}r")])
         self.assertFalse(call("Get", key=b"{t}both").HasField("version"))
         add = op("increment", b"{t}both", delta=1)
-        self.assertEqual([call("Txn", user, ops=[add], idempotency_key="a").results[0].increment.value
-                          for user in ("alice", "bob", "alice")], [1, 2, 1])
+        responses = [call("Txn", user, ops=[add], idempotency_key="a")
+                     for user in ("alice", "bob", "alice")]
+        self.assertEqual([each.results[0].increment.value for each in responses], [1, 2, 1])
         self.assertEqual([call("Increment", user, **add["increment"], idempotency_key="b").value
                           for user in ("alice", "bob", "alice")], [3, 4, 3])
 

@@ -140,11 +140,13 @@ void kv_skip_to(struct kv *kv, struct lsm_sequence position);
 
 /* Validates a request. This check must pass before the request is proposed, because a command that
  * cannot be decoded stops the shard on every replica. Returns NK_INVALID if the request is
- * malformed or exceeds the limits in common/base/limits.h, or if a transaction writes a key twice. */
+ * malformed or exceeds the limits in common/base/limits.h, or if a transaction writes a key
+ * twice. */
 NK_MUST_CHECK enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes request);
 
 /* Validates a request like kv_request_check, and checks whether the records that kv_apply will read
- * are in memory. These are the records of its keys, its session and the sessions that it will evict.
+ * are in memory. These are the records of its keys, its session and the sessions that it will
+ * evict.
  *
  * Returns NK_WOULD_BLOCK if some records are not in memory, and replaces the contents of *out_keys
  * with their keys. The caller should then run kv_reader_fetch on a worker before proposing the
@@ -238,8 +240,8 @@ struct kv_result {
  * Returns NK_WOULD_BLOCK if a required record is not in memory, and appends its key to *out_keys.
  * The caller must run kv_reader_copy on a worker, pass the copies to kv_provide_records, and retry.
  * Each retry gets further, regardless of the size of the block cache. If `out_keys` is NULL, the
- * record is read from disk instead. NK_BUSY means that the process is out of file descriptors or kernel
- * memory, and the call can be retried later.
+ * record is read from disk instead. NK_BUSY means that the process is out of file descriptors or
+ * kernel memory, and the call can be retried later.
  *
  * After NK_CORRUPT, NK_FORMAT_TOO_NEW or NK_IO, the shard must stop, because skipping an entry
  * would make the replicas diverge. */
@@ -302,8 +304,8 @@ NK_MUST_CHECK
 enum nk_err kv_reader_get(const struct kv_reader *reader, struct nk_bytes key,
                           struct kv_value *out_value, struct nk_buf *out_bytes);
 
-/* Loads the records that kv_prefetch or kv_prefetch_command requested into the block cache. Returns the first
- * read error, if any. */
+/* Loads the records that kv_prefetch or kv_prefetch_command requested into the block cache. Returns
+ * the first read error, if any. */
 NK_MUST_CHECK
 enum nk_err kv_reader_fetch(const struct kv_reader *reader, struct nk_bytes keys);
 
