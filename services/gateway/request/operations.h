@@ -174,6 +174,7 @@ struct gateway_operation {
     /* Key watches (watch/feed.h) submit polls as internal requests. */ \
     ROW(WATCH_POLL, READ, IDEMPOTENT, DISPATCHER, .since_version = NK_DATA_API_SINCE_VERSION, \
         GATEWAY_SHARD_OP(WATCH_POLL)) \
+    ROW(WATCH_WAKE, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(WATCH_WAKE)) \
     \
     /* Only the gateway itself submits the probe of shard 0, so the probe skips authorization. */ \
     ROW(PROBE, VIEW, IDEMPOTENT, DISPATCHER, \

@@ -67,10 +67,10 @@ struct poll {
     struct nk_list shards;
     uint64_t stamp;
 
-    /* Whether the shardhost may hold the poll. Only such a poll is canceled to make way for a new
-     * one, and its successor does not wait, so frequent changes cannot starve the feed. */
+    /* Set if the shardhost may hold the poll, and has not been asked to respond with `wake`. */
     bool waits;
     struct gateway_internal_request internal;
+    struct gateway_internal_request wake;
 
     /* The request message while the poll is sent, and then the response. */
     struct nk_buf message;
@@ -114,19 +114,6 @@ static void assign_shard(struct feed *feed, struct feed_shard *shard, struct pol
     shard->poll = poll;
 }
 
-/* Returns a poll to the idle state without a result. */
-static void abandon_poll(struct feed *feed, struct poll *poll)
-{
-    if (poll->state == POLL_SENT) {
-        gateway_dispatcher_cancel(feed->context->dispatcher, &poll->internal.request);
-    }
-    poll->state = POLL_IDLE;
-    NK_LIST_FOR_EACH_SAFE (struct feed_shard, shard, &poll->shards, link) {
-        shard->current = false;
-        assign_shard(feed, shard, NULL);
-    }
-}
-
 void feed_open(const struct feed_options *options, struct feed **out_feed)
 {
     struct feed *feed = nk_alloc(sizeof *feed);
@@ -148,9 +135,11 @@ void feed_close(struct feed **feed)
         return;
     }
     for (size_t node = 0; node < (*feed)->poll_count; node++) {
-        abandon_poll(*feed, (*feed)->polls[node]);
-        nk_buf_deinit(&(*feed)->polls[node]->message);
-        nk_free((*feed)->polls[node]);
+        struct poll *poll = (*feed)->polls[node];
+        gateway_dispatcher_cancel((*feed)->context->dispatcher, &poll->internal.request);
+        gateway_dispatcher_cancel((*feed)->context->dispatcher, &poll->wake.request);
+        nk_buf_deinit(&poll->message);
+        nk_free(poll);
     }
     nk_free((*feed)->polls);
     nk_free((*feed)->shards);
@@ -481,32 +470,53 @@ static void send_poll(struct feed *feed, struct poll *poll)
     gateway_dispatcher_submit(context->dispatcher, &poll->internal, context->now_us);
 }
 
-/* Adds each unassigned shard that is due to the poll of its node, and sends these polls. A shard
- * whose node has a poll that does not wait remains unassigned until that poll has completed. */
+/* The result is irrelevant, because the poll completes anyway when its wait ends or its link fails. */
+static void wake_done(struct gateway_request *request)
+{
+    (void)request;
+}
+
+/* Asks the shardhost to respond now if it may be holding the poll. Canceling the poll would discard
+ * the progress that its cursors have made, and other keys may have displaced that part of the
+ * history. */
+static void wake_poll(struct feed *feed, struct poll *poll)
+{
+    if (poll->state != POLL_SENT || !poll->waits) {
+        return;
+    }
+    struct feed_context *context = feed->context;
+    poll->waits = false;
+    gateway_dispatcher_cancel(context->dispatcher, &poll->wake.request);
+    poll->wake = (struct gateway_internal_request){
+        .request = {.op = GATEWAY_OP_WATCH_WAKE,
+                    .deadline_us = context->now_us + POLL_WAIT_MS * NK_US_PER_MS,
+                    .done = wake_done},
+        .destination = GATEWAY_TO_NODE,
+        .node = poll->node,
+    };
+    gateway_dispatcher_submit(context->dispatcher, &poll->wake, context->now_us);
+}
+
+/* Adds each unassigned shard that is due to the poll of its node, and sends these polls. If the node
+ * already has a poll, the shard remains unassigned until that poll has completed. */
 static void send_polls(struct feed *feed)
 {
     uint64_t now_us = feed->context->now_us;
-    struct nk_list deferred;
-    nk_list_init(&deferred);
-    struct feed_shard *shard;
-    while ((shard = NK_LIST_FIRST(struct feed_shard, &feed->unassigned, link)) != NULL) {
-        uint32_t node = shard->retry_us <= now_us ? pick_node(feed, shard) : GATEWAY_NODE_NONE;
-        struct poll *poll = node != GATEWAY_NODE_NONE ? poll_at(feed, node) : NULL;
-        if (poll != NULL && poll->state == POLL_SENT && poll->waits) {
-            abandon_poll(feed, poll);
-        }
-        if (poll != NULL && poll->state == POLL_IDLE) {
-            assign_shard(feed, shard, poll);
-            continue;
-        }
+    NK_LIST_FOR_EACH_SAFE (struct feed_shard, shard, &feed->unassigned, link) {
         if (shard->retry_us > now_us) {
             feed->due_us = nk_min_u64(feed->due_us, shard->retry_us);
+            continue;
         }
-        nk_list_remove(&shard->link);
-        nk_list_append(&deferred, &shard->link);
-    }
-    NK_LIST_FOR_EACH_SAFE (struct feed_shard, waiting, &deferred, link) {
-        assign_shard(feed, waiting, NULL);
+        uint32_t node = pick_node(feed, shard);
+        if (node == GATEWAY_NODE_NONE) {
+            continue;
+        }
+        struct poll *poll = poll_at(feed, node);
+        if (poll->state == POLL_IDLE) {
+            assign_shard(feed, shard, poll);
+        } else {
+            wake_poll(feed, poll);
+        }
     }
     for (size_t node = 0; node < feed->poll_count; node++) {
         struct poll *poll = feed->polls[node];
@@ -516,7 +526,7 @@ static void send_polls(struct feed *feed)
     }
 }
 
-/* Cancels the polls that a change of the routes has made useless. The replicas without history are
+/* Wakes the polls that include a shard whose leader has moved. The replicas without history are
  * forgotten, because their positions may have changed. */
 static void follow_routes(struct feed *feed)
 {
@@ -527,9 +537,8 @@ static void follow_routes(struct feed *feed)
             shard->without_history = 0;
             leader_moved = leader_moved || pick_node(feed, shard) != poll->node;
         }
-        if (poll->state == POLL_SENT &&
-            (!is_reachable(feed, poll->node) || (poll->waits && leader_moved))) {
-            abandon_poll(feed, poll);
+        if (leader_moved) {
+            wake_poll(feed, poll);
         }
     }
     NK_LIST_FOR_EACH (struct feed_shard, shard, &feed->unassigned, link) {
@@ -571,8 +580,8 @@ bool feed_tick(struct feed *feed)
         if (poll->state == POLL_COMPLETED) {
             finish_poll(feed, poll);
             processed = true;
-        } else if (poll->state == POLL_SENT && poll->waits && poll->stamp < feed->barrier_stamp) {
-            abandon_poll(feed, poll);
+        } else if (poll->stamp < feed->barrier_stamp) {
+            wake_poll(feed, poll);
         }
     }
     if (feed->context->now_us >= feed->stall_check_us) {

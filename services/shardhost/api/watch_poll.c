@@ -375,6 +375,19 @@ void watch_poll_serve(struct host *host, struct caller caller,
     free_poll(poll);
 }
 
+void watch_poll_wake(struct host *host, struct caller caller,
+                     const Norikv__Internal__V1__ShardRequest *request)
+{
+    (void)request;
+    NK_LIST_FOR_EACH (struct poll, poll, &host->watch_poll->held, link) {
+        if (poll->caller.peer == caller.peer) {
+            poll->due_us = 0;
+            host->watch_poll->due_us = 0;
+        }
+    }
+    replies_add(host->replies, caller, NK_OK, NULL, NULL);
+}
+
 void watch_poll_cancel(struct host *host, struct caller caller)
 {
     NK_LIST_FOR_EACH (struct poll, poll, &host->watch_poll->held, link) {

@@ -14,6 +14,10 @@ void watch_poll_close(struct host *host);
 void watch_poll_serve(struct host *host, struct caller caller,
                       const Norikv__Internal__V1__ShardRequest *request);
 
+/* Serves SHARD_OP_WATCH_WAKE. The polls are completed by the next watch_poll_tick. */
+void watch_poll_wake(struct host *host, struct caller caller,
+                     const Norikv__Internal__V1__ShardRequest *request);
+
 /* Drops the held poll of `caller`, if there is one. */
 void watch_poll_cancel(struct host *host, struct caller caller);
 

@@ -228,6 +228,22 @@ Test(gateway_key_watches, reads_from_a_follower_if_the_leader_lacks_the_history)
     finish(&client);
 }
 
+Test(gateway_key_watches, a_quiet_watch_survives_the_eviction_of_other_keys_when_a_watch_opens)
+{
+    struct client quiet;
+    struct client opened;
+    open_synced(&quiet, OPTIONS(.prefix = "quiet"));
+    write_and_settle("a", 1);
+    for (size_t host = 0; host < RIG_HOSTS; host++) {
+        rig_discard_history(&rig, host);
+    }
+    open_synced(&opened, OPTIONS(.key = "b"));
+    rig_run(&rig, 100);
+    client_expect(&quiet, "");
+    client_close(&opened);
+    finish(&quiet);
+}
+
 Test(gateway_key_watches, fails_only_the_watches_of_a_shard_whose_history_is_lost)
 {
     cr_assert_neq(rig_shard_of("a"), rig_shard_of("b"));
@@ -269,8 +285,15 @@ Test(gateway_key_watches, follows_a_new_leader)
     rig.hosts[0].silent = true;
     (void)rig_write(&rig, "a", 1);
     rig_elect(&rig, 1);
-    rig_settle(&rig);
+    rig_run(&rig, 600);
     client_expect(&client, "a@1 |");
+
+    /* A former leader that is still reachable causes no delay. */
+    rig.hosts[1].unapplied[rig_shard_of("a")] = 1;
+    (void)rig_write(&rig, "a", 1);
+    rig_elect(&rig, 2);
+    rig_settle(&rig);
+    client_expect(&client, "a@2 |");
     rig_run(&rig, 8000);
     client_expect(&client, "");
     finish(&client);

@@ -187,8 +187,20 @@ static void send_frame(struct rig *rig, size_t number, Norikv__Internal__V1__Sha
     nk_buf_deinit(&packed);
 }
 
+static void send_reply(struct rig *rig, size_t host, uint64_t id, struct nk_bytes response)
+{
+    Norikv__Internal__V1__ShardReply reply = NORIKV__INTERNAL__V1__SHARD_REPLY__INIT;
+    reply.id = id;
+    reply.response = watch_binary_data_of(response);
+    Norikv__Internal__V1__ShardReply *replies = &reply;
+    Norikv__Internal__V1__ShardReplies frame = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
+    frame.replies = &replies;
+    frame.n_replies = 1;
+    send_frame(rig, host, &frame);
+}
+
 /* Responds to a poll unless the host must hold it. Returns true if it has responded. */
-static bool serve_poll(struct rig *rig, size_t host, const struct rig_poll *held)
+static bool serve_poll(struct rig *rig, size_t host, struct rig_poll *held)
 {
     nk_arena_reset(&rig->arena);
     const poll_message *poll = (const poll_message *)nk_unpack(
@@ -197,32 +209,49 @@ static bool serve_poll(struct rig *rig, size_t host, const struct rig_poll *held
     cr_assert(poll != NULL && poll->n_ranges >= 1 && poll->n_ranges <= NK_WATCH_RANGES_MAX);
     struct model_response response = {0};
     for (size_t i = 0; i < poll->n_shard; i++) {
-        read_shard(rig, host, poll, poll->shard[i], poll->cursor[i], &response);
+        uint32_t shard = poll->shard[i];
+        if (held->quiet_indexes[shard] > poll->cursor[i]) {
+            add_cursor(&response, shard, held->quiet_indexes[shard]);
+        }
+        read_shard(rig, host, poll, shard, nk_max_u64(poll->cursor[i], held->quiet_indexes[shard]),
+                   &response);
     }
     for (size_t i = 0; i < poll->n_new_shard; i++) {
         read_shard(rig, host, poll, poll->new_shard[i], UINT64_MAX, &response);
     }
     bool responds = response.entry_count + response.report_count + poll->n_new_shard > 0 ||
+                    held->woken ||
                     rig->fake.now_us >= held->received_us + poll->wait_ms * NK_US_PER_MS;
     if (responds) {
         watch_poll_response part = NORIKV__INTERNAL__V1__WATCH_POLL_RESPONSE__INIT;
         part.recovery = rig->recovery;
         part.lease_age_ms = rig->hosts[host].lease_age_ms;
         nk_pack(&part.base, &response.packed);
-        Norikv__Internal__V1__ShardReply reply = NORIKV__INTERNAL__V1__SHARD_REPLY__INIT;
-        reply.id = held->request->id;
-        reply.response = watch_binary_data_of(nk_buf_bytes(&response.packed));
-        Norikv__Internal__V1__ShardReply *replies = &reply;
-        Norikv__Internal__V1__ShardReplies frame = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
-        frame.replies = &replies;
-        frame.n_replies = 1;
-        send_frame(rig, host, &frame);
+        send_reply(rig, host, held->request->id, nk_buf_bytes(&response.packed));
+    } else {
+        memcpy(held->quiet_indexes, rig->log_sizes, sizeof held->quiet_indexes);
     }
     nk_buf_deinit(&response.packed);
     return responds;
 }
 
-/* Cancellations are ignored, so that the gateway also receives responses to canceled polls. */
+static void receive_request(struct rig *rig, size_t number,
+                            const Norikv__Internal__V1__ShardRequest *request)
+{
+    struct rig_host *host = &rig->hosts[number];
+    if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_WATCH_WAKE) {
+        for (size_t i = 0; i < host->poll_count; i++) {
+            host->polls[i].woken = true;
+        }
+        return;
+    }
+    cr_assert_lt(host->poll_count, RIG_POLLS);
+    host->polls[host->poll_count++] =
+        (struct rig_poll){.request = request, .received_us = rig->fake.now_us};
+}
+
+/* Cancellations are ignored, so that the gateway also receives responses to canceled polls. Wake
+ * requests get no response, which the gateway must tolerate. */
 static void receive_polls(struct rig *rig)
 {
     for (size_t i = 0; i < rig->fake.frame_count; i++) {
@@ -233,9 +262,7 @@ static void receive_polls(struct rig *rig)
             struct rig_host *host = &rig->hosts[number];
             for (size_t j = 0; host->peer == frame->to && !host->silent && j < batch->n_requests;
                  j++) {
-                cr_assert_lt(host->poll_count, RIG_POLLS);
-                host->polls[host->poll_count++] =
-                    (struct rig_poll){batch->requests[j], rig->fake.now_us};
+                receive_request(rig, number, batch->requests[j]);
             }
         }
     }

@@ -21,6 +21,10 @@ struct rig_entry {
 struct rig_poll {
     const Norikv__Internal__V1__ShardRequest *request;
     uint64_t received_us;
+    bool woken;
+
+    /* The indexes up to which the held poll is known to have no matching entry. */
+    size_t quiet_indexes[RIG_SHARDS];
 };
 
 struct rig_host {

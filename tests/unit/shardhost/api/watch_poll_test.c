@@ -62,6 +62,21 @@ Test(shardhost_watch, holds_a_poll_until_a_key_matches_or_the_time_has_passed)
     test_host_close(&node);
 }
 
+Test(shardhost_watch, a_woken_poll_returns_its_advanced_cursor)
+{
+    struct test_host node;
+    test_host_open(&node);
+    uint64_t held = test_watch_send(&node, "a", 0, 1000);
+    put_key(&node, "b", "x");
+    cr_expect_null(test_host_reply(&node, held));
+    uint64_t wake = test_host_send(&node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_WATCH_WAKE,
+                                   nk_bytes_of(NULL, 0));
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, wake), NK_OK);
+    cr_expect_eq(test_watch_result(&node, held).cursor, test_watch_poll(&node, "a", 0).cursor);
+    test_host_close(&node);
+}
+
 Test(shardhost_watch, a_held_poll_survives_the_eviction_of_other_keys)
 {
     struct test_host node;
