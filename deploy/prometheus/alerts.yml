@@ -69,6 +69,15 @@ groups:
           action: "The gateway's log names the nodes. Check the firewall and the MTU between them."
           runbook: deploy/docs/troubleshooting.md#a-gateway-is-relaying-requests
 
+      - alert: NorikvWatchesLosingEvents
+        expr: increase(gateway_key_watch_failures_total{reason="out_of_range"}[5m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "watches on {{ $labels.node_id }} keep failing with OUT_OF_RANGE"
+          action: "Look for clients that read slowly, or increase watch.history_bytes."
+          runbook: deploy/docs/troubleshooting.md#watches-fail-with-out_of_range
+
       # A node is named if it disagrees with most of its peers, so correct nodes are not reported.
       - alert: NorikvExpirationLagging
         expr: kv_expiration_lag_seconds > 10

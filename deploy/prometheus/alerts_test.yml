@@ -120,6 +120,24 @@ tests:
               runbook: deploy/docs/troubleshooting.md#expiration-events-are-late
 
   - interval: 1m
+    name: NorikvWatchesLosingEvents
+    input_series:
+      - {series: 'gateway_key_watch_failures_total{node_id="node0",reason="out_of_range"}', values: '0+1x40'}
+      - {series: 'gateway_key_watch_failures_total{node_id="node1",reason="out_of_range"}', values: '0x2 500x38'}
+      - {series: 'gateway_key_watch_failures_total{node_id="node1",reason="invalid"}', values: '0+1x40'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: NorikvWatchesLosingEvents
+      - eval_time: 20m
+        alertname: NorikvWatchesLosingEvents
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: node0, reason: out_of_range}
+            exp_annotations:
+              summary: "watches on node0 keep failing with OUT_OF_RANGE"
+              action: "Look for clients that read slowly, or increase watch.history_bytes."
+              runbook: deploy/docs/troubleshooting.md#watches-fail-with-out_of_range
+
+  - interval: 1m
     name: NorikvClockOffset
     input_series:
       - {series: 'shardhost_clock_offset_seconds{node_id="node0",peer="node1"}', values: '0.2x40'}
