@@ -139,6 +139,16 @@ static bool accepts_entries(const struct backfill_job *job)
     return !job->window_full && job->subscription->state != SUBSCRIPTION_FAILED;
 }
 
+/* Records that the subscription has received a shard's entries up to `cursor`. Attaches the shard and
+ * returns true if the cursor has reached the live feed. A detached shard is therefore always behind
+ * the live feed, so that a later job can make progress. */
+static bool move_cursor(struct subscription *subscription, uint32_t shard, uint64_t cursor)
+{
+    bool caught_up = cursor >= feed_cursor(subscription->context->live, shard);
+    subscription_set_cursor(subscription, shard, caught_up ? FEED_CURSOR_NONE : cursor);
+    return caught_up;
+}
+
 /* Delivers an entry unless the live feed has yet to reach it. In that case, the shard is attached
  * after this response, and the live feed delivers the entry. */
 static void deliver_entry(void *ctx, uint32_t shard, uint64_t index, struct nk_bytes events)
@@ -160,20 +170,15 @@ static void deliver_entry(void *ctx, uint32_t shard, uint64_t index, struct nk_b
             subscription_add_event(subscription, &event);
         }
     }
-    subscription_set_cursor(subscription, shard, index);
+    (void)move_cursor(subscription, shard, index);
 }
 
 static void advance_shard(void *ctx, uint32_t shard, uint64_t cursor)
 {
     struct backfill_job *job = ctx;
-    if (!accepts_entries(job)) {
-        return;
-    }
-    if (cursor >= feed_cursor(job->subscription->context->live, shard)) {
+    if (accepts_entries(job) && move_cursor(job->subscription, shard, cursor)) {
         feed_remove_shard(job->feed, shard);
-        cursor = FEED_CURSOR_NONE;
     }
-    subscription_set_cursor(job->subscription, shard, cursor);
 }
 
 static void fail_shard(void *ctx, uint32_t shard, enum nk_err err)

@@ -55,6 +55,9 @@ struct key_watches {
     struct nk_list in_all_shards;
     struct nk_list *in_one_shard;
 
+    /* The error with which `in_all_shards` has been failed in this tick, or NK_OK. */
+    enum nk_err all_shards_err;
+
     /* The ranges that the live feed reads. `removed_count` subscriptions have been removed since the
      * cover was built, and it is built again at `cover_rebuild_us`. */
     struct range_cover cover;
@@ -169,18 +172,25 @@ static void deliver_entry(void *ctx, uint32_t shard, uint64_t index, struct nk_b
     }
 }
 
-/* Fails the subscriptions of a shard. A subscription without a position cannot have lost events. */
+/* Fails the subscriptions in a list. A subscription without a position cannot have lost events. */
+static void fail_subscriptions(struct nk_list *list, uint32_t shard, enum nk_err err)
+{
+    NK_LIST_FOR_EACH (struct subscription, subscription, list, shard_link) {
+        if (err == NK_INTERRUPTED || subscription->state != SUBSCRIPTION_OPENING) {
+            subscription_fail_shard(subscription, shard, err);
+        }
+    }
+}
+
 static void fail_shard(void *ctx, uint32_t shard, enum nk_err err)
 {
     struct key_watches *watches = ctx;
-    struct nk_list *lists[] = {&watches->in_one_shard[shard], &watches->in_all_shards};
-    for (size_t i = 0; i < NK_COUNT_OF(lists); i++) {
-        NK_LIST_FOR_EACH (struct subscription, subscription, lists[i], shard_link) {
-            if (err == NK_INTERRUPTED ? subscription->state != SUBSCRIPTION_FAILED
-                                      : follows_shard(subscription, shard)) {
-                subscription_fail_shard(subscription, shard, err);
-            }
-        }
+    fail_subscriptions(&watches->in_one_shard[shard], shard, err);
+
+    /* In a partition, all shards fail at once. Visit the watches that span them only once. */
+    if (watches->all_shards_err != err && watches->all_shards_err != NK_INTERRUPTED) {
+        watches->all_shards_err = err;
+        fail_subscriptions(&watches->in_all_shards, shard, err);
     }
 }
 
@@ -469,6 +479,7 @@ void key_watches_tick(struct key_watches *watches, uint64_t now_us)
     struct subscription_context *context = &watches->context;
     context->feeds.now_us = now_us;
     context->feeds.tick_due = false;
+    watches->all_shards_err = NK_OK;
     rebuild_cover_if_due(watches);
 
     /* The jobs run first, because a shard is attached when its job has reached the live feed. */

@@ -5,7 +5,7 @@
  *
  * A subscription is normally *attached* to the live feed in all of its shards. Its position is then
  * the feed's position, so it needs no state per shard. If it cannot accept a matching entry, it is
- * *detached* from that shard and gets its own cursor, which is never ahead of the live feed.
+ * *detached* from that shard and gets its own cursor, which is always behind the live feed.
  * backfill.c reads the missed entries and attaches the shard again. */
 
 #include "common/base/heap.h"

@@ -365,6 +365,26 @@ Test(gateway_key_watches, a_stalled_client_has_a_bounded_backlog_and_catches_up)
     finish(&fast);
 }
 
+Test(gateway_key_watches, a_shard_that_has_caught_up_is_attached_even_if_the_window_is_full)
+{
+    struct client client;
+    open_synced(&client, OPTIONS(.prefix = "", .window_bytes = 1));
+    client.stalled = true;
+    write_and_settle("a", 1);
+    write_and_settle("a", 1);
+    write_and_settle("b", 1);
+
+    /* The window is full again after the last entry of the first shard. */
+    client_consume(&client);
+    rig_settle(&rig);
+    client.stalled = false;
+    client_consume(&client);
+    rig_run(&rig, 6000);
+    cr_expect_eq(client.err, NK_OK);
+    cr_expect_eq(fake_env_metric(&rig.fake, "gateway_key_watch_events_total"), 3);
+    finish(&client);
+}
+
 Test(gateway_key_watches, a_client_that_falls_out_of_the_history_fails_alone)
 {
     struct client slow;
@@ -471,7 +491,7 @@ Test(gateway_key_watches, never_skips_or_repeats_with_random_delays)
         clients[i].stalled = false;
         client_consume(&clients[i]);
     }
-    rig_run(&rig, 1000);
+    rig_run(&rig, 6000);
     for (size_t i = 0; i < count; i++) {
         cr_expect(clients[i].err == NK_OK && clients[i].synced_count == 1, "client %zu", i);
         for (uint32_t shard = 0; shard < RIG_SHARDS; shard++) {
