@@ -137,7 +137,7 @@ class Routes(harness.NodeTest):
         self.assertEqual(health["active_shards"], len(health["shards"]))
         for shard in health["shards"]:
             self.assertEqual(set(shard), {"id", "status", "is_leader", "raft_term", "commit_index",
-                                          "last_applied"})
+                                          "last_applied", "data_bytes"})
             self.assertEqual((shard["status"], shard["is_leader"]), ("healthy", True))
             self.assertGreater(shard["raft_term"], 0)
             self.assertGreaterEqual(shard["commit_index"], shard["last_applied"])

@@ -525,14 +525,14 @@ enum nk_err gateway_authorizer_check_key_value(struct gateway_authorizer *author
                                                struct nk_bytes idempotency_key,
                                                struct nk_text *text)
 {
-    enum gateway_permission permission = gateway_operation_of(request->op)->permission;
     struct access_check check = {.caller = &request->caller,
-                                 .permission = permission,
-                                 .key = key,
-                                 .action = actions[permission]};
-    enum nk_err err = authenticate_and_authorize(authorizer, &check, text);
-    if (err == NK_OK && idempotency_key.size > 0 && strcmp(check.user, NK_USER_ANONYMOUS) != 0) {
-        replace_idempotency_key(request, check.user, idempotency_key);
+                                 .action = actions[gateway_operation_of(request->op)->permission]};
+    struct gateway_identity identity = {0};
+    enum nk_err err = authenticate(authorizer, &check, &identity, text);
+    if (err == NK_OK) {
+        err = gateway_authorizer_check_key_value_as(authorizer, &identity, request, key,
+                                                    idempotency_key, text);
+        gateway_identity_release(&identity);
     }
     return err;
 }

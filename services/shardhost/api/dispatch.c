@@ -172,11 +172,12 @@ static void dispatch_request(struct host *host, struct caller caller,
         /* The request has already expired, and the gateway reports the timeout itself. */
         return;
     }
+    uint64_t now_us = host_now_us(host);
     struct request accepted = {
         .caller = caller,
         .op = request->op,
-        .received_us = host_now_us(host),
-        .deadline_us = host_now_us(host) + (uint64_t)request->timeout_ms * NK_US_PER_MS,
+        .received_us = now_us,
+        .deadline_us = now_us + (uint64_t)request->timeout_ms * NK_US_PER_MS,
         .bytes = nk_bytes_of(request->request.data, request->request.len),
     };
     const char *leader =
