@@ -28,6 +28,7 @@ void kv_sweep_begin(struct kv *kv, struct kv_sweep *sweep)
     lsm_applied(kv->db, &applied, &image);
     kv_reader_acquire(kv, &sweep->reader);
     sweep->applied = applied.index;
+    sweep->durable = lsm_durable(kv->db).index;
     sweep->removed_total = kv->index.removed;
     sweep->cursor = kv->index.cursor;
     nk_buf_init(&sweep->request);
@@ -51,9 +52,10 @@ static enum nk_err check_obsolete(struct plan *plan, const struct kv_swept_recor
     kv_key_make(&key, KV_SPACE_USER, record->key);
     enum nk_err err =
         lsm_snapshot_get(reader->snapshot, kv_key_bytes(&key), LSM_DISK, &entry, &plan->value);
-    if (err == NK_NOT_FOUND) {
-        /* Compaction has dropped either a tombstone or an expired record. Once the index record is
-         * due, the two cannot be told apart, so the key is reported. */
+    if (err == NK_NOT_FOUND ||
+        (err == NK_OK && entry.tombstone && entry.sequence.index <= plan->sweep->durable)) {
+        /* Compaction drops an expired record or replaces it with a tombstone. Once the index record
+         * is due, the result cannot be told apart from a deletion, so the key is reported. */
         *out_obsolete = record->position.expire_at_ms > reader->time_ms;
         return NK_OK;
     }

@@ -61,6 +61,7 @@ struct kv_sweep {
     /* The state of the shard at kv_sweep_begin. These fields are private. */
     struct kv_reader reader;
     uint64_t applied;
+    uint64_t durable;
     uint64_t removed_total;
     struct kv_index_position cursor;
 };

@@ -168,6 +168,41 @@ Test(kv_sweep, reports_only_keys_that_end_by_expiring)
     stop_observed(&observed);
 }
 
+/* Compaction must leave a tombstone for an expired record if a deeper level may have the key. */
+Test(kv_sweep, reports_a_key_whose_expired_record_has_become_a_tombstone)
+{
+    struct observed observed;
+    struct store *store = start_observed(&observed);
+
+    /* Small tables give the tree several levels. */
+    store->options.table_bytes = 64 * NK_KIB;
+    store_close(store);
+    store_recover(store);
+    observe(&observed);
+    static char value[4000];
+    memset(value, 'v', sizeof value - 1);
+    for (size_t i = 0; i < 1000; i++) {
+        char key[16];
+        (void)snprintf(key, sizeof key, "%zu", i);
+        (void)store_put(store, key, value);
+    }
+    compact(store);
+    put_with_ttl(store, "500", 100);
+    store_clock(store, 1100);
+    for (size_t i = 0; i < 4; i++) {
+        (void)store_put(store, "400", "1");
+        (void)store_put(store, "600", "1");
+        store_flush(store);
+    }
+    struct lsm_entry entry;
+    cr_assert_eq(lsm_get(store->db, nk_bytes_of_string("k500"), LSM_DISK, &entry, NULL), NK_OK);
+    cr_assert(entry.tombstone);
+    (void)take_changes(&observed);
+    cr_expect_eq(sweep_at(store, 1100), UINT64_MAX);
+    cr_expect_str_eq(take_changes(&observed), "EXPIRE 500;");
+    stop_observed(&observed);
+}
+
 Test(kv_sweep, a_command_from_before_the_upgrade_leaves_the_format_unchanged)
 {
     struct store store;
