@@ -18,8 +18,8 @@ uint32_t nk_jump_hash(uint64_t key, uint32_t bucket_count);
  * whole key if either brace is missing or nothing is between them. The result borrows `key`. */
 struct nk_bytes nk_routing_key(struct nk_bytes key, bool hash_tags);
 
-/* Finds the routing key that all keys in `range` have in common. That is the case for a range of one
- * key, and for a range within a prefix that contains a complete hash tag. Returns false for any
+/* Finds the routing key that all keys in `range` have in common. That is the case for a range of
+ * one key, and for a range within a prefix that contains a complete hash tag. Returns false for any
  * other range. The routing key borrows `range.start`. */
 bool nk_routing_key_of_range(struct nk_key_range range, bool hash_tags,
                              struct nk_bytes *out_routing_key);

@@ -342,8 +342,8 @@ static uint32_t shard_of_key(const struct task *task, struct nk_bytes key)
                            task->job->admin->identity.total_shards);
 }
 
-/* A session holds the hash of its routing key, but not the key. If only one of the two clusters uses
- * hash tags, the session of a tagged key therefore cannot follow the key to its new shard. */
+/* A session holds the hash of its routing key, but not the key. If only one of the two clusters
+ * uses hash tags, the session of a tagged key therefore cannot follow the key to its new shard. */
 static uint32_t shard_of_session(const struct task *task, const struct kv_exported *session)
 {
     const Norikv__Internal__V1__Manifest *manifest = ((struct restore *)task->job->state)->manifest;

@@ -133,8 +133,8 @@ static uint32_t response_field_of(enum gateway_op op)
     return fields[op];
 }
 
-/* Encodes the result of an operation, and replaces the operation's reservation with the actual size.
- * `payload` is the packed response if `err` is NK_OK, and the error message otherwise. */
+/* Encodes the result of an operation, and replaces the operation's reservation with the actual
+ * size. `payload` is the packed response if `err` is NK_OK, and the error message otherwise. */
 static void store_result(struct batch_op *op, enum nk_err err, struct nk_bytes payload)
 {
     struct batch *batch = op->batch;

@@ -3,9 +3,9 @@
 /* Implements GATEWAY_OP_BATCH (Kv.Batch).
  *
  * Each operation of a batch is validated and authorized like the corresponding single call, and is
- * then submitted to the dispatcher as an internal request. The dispatcher completes every request by
- * its deadline, so an unavailable shard fails only its own operations. The batch responds when the
- * last operation has completed.
+ * then submitted to the dispatcher as an internal request. The dispatcher completes every request
+ * by its deadline, so an unavailable shard fails only its own operations. The batch responds when
+ * the last operation has completed.
  *
  * All functions must be called on the event loop thread. */
 

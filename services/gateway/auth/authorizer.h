@@ -88,8 +88,8 @@ NK_MUST_CHECK enum nk_err gateway_authorizer_check_txn(struct gateway_authorizer
                                                        struct nk_text *text);
 
 /* Authenticates a caller once, for a call that needs many checks. The identity borrows `caller`.
- * Returns NK_UNAUTHENTICATED if the credentials are invalid or the caller is anonymous and has no permissions, or NK_UNAVAILABLE if the user list is
- * stale. */
+ * Returns NK_UNAUTHENTICATED if the credentials are invalid or the caller is anonymous and has no
+ * permissions, or NK_UNAVAILABLE if the user list is stale. */
 NK_MUST_CHECK enum nk_err gateway_authorizer_identify(struct gateway_authorizer *authorizer,
                                                       const struct gateway_caller *caller,
                                                       struct gateway_identity *out_identity,

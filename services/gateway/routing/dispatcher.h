@@ -55,8 +55,8 @@ enum gateway_destination {
     /* The request goes to `shard`, and is retried like a client's request. */
     GATEWAY_TO_SHARD,
 
-    /* The request is sent once to `node`. It fails with NK_UNAVAILABLE if the node is unreachable or
-     * if the link fails or stops responding. The operation must be idempotent. */
+    /* The request is sent once to `node`. It fails with NK_UNAVAILABLE if the node is unreachable
+     * or if the link fails or stops responding. The operation must be idempotent. */
     GATEWAY_TO_NODE,
 };
 
@@ -98,8 +98,8 @@ void gateway_dispatcher_close(struct gateway_dispatcher **dispatcher);
 void gateway_dispatcher_accept(struct gateway_dispatcher *dispatcher,
                                struct gateway_request *request, uint64_t now_us);
 
-/* Accepts an internal request, which is borrowed until it completes or is canceled. It counts toward
- * the in-flight limits, and its `done` callback may run before this function returns. */
+/* Accepts an internal request, which is borrowed until it completes or is canceled. It counts
+ * toward the in-flight limits, and its `done` callback may run before this function returns. */
 void gateway_dispatcher_submit(struct gateway_dispatcher *dispatcher,
                                struct gateway_internal_request *internal, uint64_t now_us);
 

@@ -3,8 +3,9 @@
 /* Rejects requests for keys that belong to another shard.
  *
  * A key that is written to the wrong shard can never be read again, and a read from the wrong shard
- * reports an existing key as missing. The shardhost therefore does not rely on the sender to use the
- * cluster's value of cluster.hash_tags. All functions must be called on the event loop thread. */
+ * reports an existing key as missing. The shardhost therefore does not rely on the sender to use
+ * the cluster's value of cluster.hash_tags. All functions must be called on the event loop
+ * thread. */
 
 #include "services/shardhost/replica/replica.h"
 

@@ -32,8 +32,8 @@ bool cluster_version_upgrade_in_progress(const struct host *host);
 const struct nk_cluster_member *cluster_version_find_older(const struct host *host,
                                                            uint32_t version);
 
-/* Announces the cluster version and the value of cluster.hash_tags through gossip. `registry` is the
- * host's copy, or NULL. */
+/* Announces the cluster version and the value of cluster.hash_tags through gossip. `registry` is
+ * the host's copy, or NULL. */
 void cluster_version_announce(struct host *host, const struct nk_cluster_registry *registry);
 
 /* Upgrades the format of the identity in the background, so that release 0.5 rejects the data

@@ -47,8 +47,8 @@ enum nk_store_state membership_store_state(const struct host *host, uint64_t sto
  * configuration if there is no registry. */
 struct nk_cluster_settings membership_settings(const struct host *host);
 
-/* Returns whether the cluster uses hash tags, according to the registry or else to gossip. The local
- * configuration is never used. The result is valid only if the cluster version is known
+/* Returns whether the cluster uses hash tags, according to the registry or else to gossip. The
+ * local configuration is never used. The result is valid only if the cluster version is known
  * (cluster_version_current), and is false until then. */
 bool membership_hash_tags(const struct host *host);
 
