@@ -5,26 +5,20 @@
 #include "common/service/copy_string.h"
 #include "services/gateway/request/status.h"
 #include "services/gateway/watch/backfill.h"
-
-/* A stream that has had events gets a token after the short interval, and an idle stream after the
- * long one. The times of idle tokens are rounded down, so that many streams share one wakeup and one
- * encoded token. */
-#define TOKEN_INTERVAL_MIN_US  ((uint64_t)NK_US_PER_SEC)
-#define TOKEN_INTERVAL_IDLE_US ((uint64_t)(9500 * NK_US_PER_MS))
-#define TOKEN_GRANULARITY_US   ((uint64_t)(250 * NK_US_PER_MS))
+#include "services/gateway/watch/token_issuer.h"
 
 /* The interval between searches for stalled clients while the budget is more than half full. */
-#define BUDGET_CHECK_US        ((uint64_t)NK_US_PER_SEC)
+#define BUDGET_CHECK_US    ((uint64_t)NK_US_PER_SEC)
 
 /* The longest time for which the live feed continues to read the range of a closed watch. */
-#define COVER_REBUILD_US       ((uint64_t)(10 * NK_US_PER_SEC))
+#define COVER_REBUILD_US   ((uint64_t)(10 * NK_US_PER_SEC))
 
 /* A request stays in memory while its watch is open, so it may exceed the largest token of the
  * cluster by no more than this size. */
-#define REQUEST_BYTES_BASE     ((size_t)(8 * NK_KIB))
+#define REQUEST_BYTES_BASE ((size_t)(8 * NK_KIB))
 
-#define ARENA_CHUNK_BYTES      ((size_t)(64 * NK_KIB))
-#define ARENA_BYTES_MAX        (4 * NK_FRAME_BYTES_MAX)
+#define ARENA_CHUNK_BYTES  ((size_t)(64 * NK_KIB))
+#define ARENA_BYTES_MAX    (4 * NK_FRAME_BYTES_MAX)
 
 static const char stopping_text[] =
     "the gateway is shutting down; resume the watch at another gateway with its last token";
@@ -43,9 +37,7 @@ struct key_watches {
     struct key_watches_options options;
     struct subscription_context context;
     struct backfill backfill;
-
-    /* The recovery counter under which the positions of the subscriptions are valid. */
-    uint64_t recovery;
+    struct token_issuer tokens;
 
     /* Every subscription is in `subscriptions` and in `index`. It is also in `in_all_shards`, or in
      * the element of `in_one_shard` for its shard. */
@@ -64,12 +56,7 @@ struct key_watches {
     size_t removed_count;
     uint64_t cover_rebuild_us;
 
-    /* The synced subscriptions, ordered by the time of their next token. */
-    struct nk_heap token_timers;
-
-    /* The token of the subscriptions that are attached in all shards. It is built on first use in
-     * each tick, and is empty before that. */
-    struct nk_buf shared_token;
+    /* The earliest time of the next search for stalled clients. */
     uint64_t budget_check_us;
 
     struct nk_gauge open_gauge;
@@ -261,10 +248,10 @@ static void rebuild_cover_if_due(struct key_watches *watches)
 /* Invalidates all positions if a shardhost has reported a new recovery counter. */
 static void follow_recovery(struct key_watches *watches)
 {
-    if (watches->recovery == watches->context.feeds.recovery) {
+    if (watches->context.recovery == watches->context.feeds.recovery) {
         return;
     }
-    watches->recovery = watches->context.feeds.recovery;
+    watches->context.recovery = watches->context.feeds.recovery;
     feed_restart(watches->context.live);
     NK_LIST_FOR_EACH (struct subscription, subscription, &watches->subscriptions, link) {
         if (subscription->state != SUBSCRIPTION_OPENING) {
@@ -277,42 +264,6 @@ static void follow_recovery(struct key_watches *watches)
 
 /* ---- Opening ---- */
 
-/* Detaches the shards in which the token is behind the live feed. The live feed has passed a
- * barrier since the token was issued, so a genuine token cannot be ahead of it. */
-static void resume_from_token(struct key_watches *watches, struct subscription *subscription)
-{
-    static const char foreign_text[] = "resume_token is from another cluster, or from before a "
-                                       "restore or recovery; start a new watch with "
-                                       "send_initial_state";
-    const struct resume_token *token = &subscription->request.token;
-    if (memcmp(token->cluster_id, watches->options.cluster_id, NK_CLUSTER_ID_BYTES) != 0 ||
-        token->recovery != watches->recovery) {
-        subscription_fail(subscription, NK_OUT_OF_RANGE, foreign_text);
-        return;
-    }
-    struct shard_span shards = subscription->shards;
-    uint32_t token_limit = token->shards.first + token->shards.count;
-    if (token->shards.first > shards.first || token_limit < shards.first + shards.count ||
-        token_limit > watches->options.total_shards) {
-        subscription_fail(subscription, NK_INVALID,
-                          "resume_token was issued for a different key or range");
-        return;
-    }
-    struct nk_reader cursors = subscription->request.cursors;
-    for (uint32_t shard = token->shards.first; shard < token_limit; shard++) {
-        uint64_t cursor = nk_read_varint(&cursors);
-        if (!follows_shard(subscription, shard)) {
-            continue;
-        }
-        uint64_t live_cursor = feed_cursor(watches->context.live, shard);
-        if (cursor > live_cursor) {
-            subscription_fail(subscription, NK_OUT_OF_RANGE, foreign_text);
-        } else if (cursor < live_cursor) {
-            subscription_set_cursor(subscription, shard, cursor);
-        }
-    }
-}
-
 /* Gives a subscription its first position, which is that of the live feed or of its token. */
 static void start_subscription(struct key_watches *watches, struct subscription *subscription)
 {
@@ -323,7 +274,7 @@ static void start_subscription(struct key_watches *watches, struct subscription 
     subscription->state =
         subscription->request.send_initial_state ? SUBSCRIPTION_SCANNING : SUBSCRIPTION_SYNCING;
     if (subscription->request.resumes) {
-        resume_from_token(watches, subscription);
+        token_issuer_resume(&watches->tokens, subscription);
     }
 }
 
@@ -359,74 +310,6 @@ static void complete_barriers(struct key_watches *watches)
     }
 }
 
-/* ---- Tokens ---- */
-
-static void encode_token(const struct key_watches *watches, const struct subscription *subscription,
-                         struct nk_buf *out)
-{
-    struct resume_token token = {.recovery = watches->recovery, .shards = subscription->shards};
-    memcpy(token.cluster_id, watches->options.cluster_id, sizeof token.cluster_id);
-    uint64_t *cursors = nk_alloc(token.shards.count * sizeof *cursors);
-    for (uint32_t i = 0; i < token.shards.count; i++) {
-        uint32_t shard = token.shards.first + i;
-        cursors[i] = nk_min_u64(subscription_cursor(subscription, shard),
-                                feed_cursor(watches->context.live, shard));
-    }
-    resume_token_encode(&token, cursors, out);
-    nk_free(cursors);
-}
-
-static void add_token(struct key_watches *watches, struct subscription *subscription, bool synced)
-{
-    struct nk_buf own_token = {0};
-    bool is_shared = subscription->shards.count > 1 && subscription->detached_count == 0;
-    struct nk_buf *token = is_shared ? &watches->shared_token : &own_token;
-    if (token->size == 0) {
-        encode_token(watches, subscription, token);
-    }
-    subscription_add_token(subscription, nk_buf_bytes(token), synced);
-    nk_buf_deinit(&own_token);
-}
-
-static uint64_t token_due_us(const struct subscription *subscription)
-{
-    if (subscription->has_new_events) {
-        return subscription->token_sent_us + TOKEN_INTERVAL_MIN_US;
-    }
-    uint64_t due_us = subscription->token_sent_us + TOKEN_INTERVAL_IDLE_US;
-    return due_us - due_us % TOKEN_GRANULARITY_US;
-}
-
-/* Adds `synced` or a token to the response if one is due, and sets the timer for the next token. */
-static void update_token(struct key_watches *watches, struct subscription *subscription)
-{
-    uint64_t now_us = watches->context.feeds.now_us;
-    if (subscription->state == SUBSCRIPTION_SYNCING && subscription->detached_count == 0 &&
-        !nk_list_linked(&subscription->barrier_link)) {
-        subscription->state = SUBSCRIPTION_SYNCED;
-        subscription->token_sent_us = now_us;
-        add_token(watches, subscription, true);
-    }
-    if (subscription->state != SUBSCRIPTION_SYNCED) {
-        return;
-    }
-    if (now_us >= token_due_us(subscription)) {
-        subscription->token_sent_us = now_us;
-
-        /* Tokens must not accumulate for a client that has stopped reading. */
-        if (subscription->has_new_events ||
-            subscription_backlog_bytes(subscription) < watch_window_bytes(subscription->watch)) {
-            add_token(watches, subscription, false);
-        }
-    }
-    struct nk_heap_node *timer = &subscription->token_timer;
-    if (!nk_heap_contains(timer) || timer->order != token_due_us(subscription)) {
-        nk_heap_remove(&watches->token_timers, timer);
-        timer->order = token_due_us(subscription);
-        nk_heap_push(&watches->token_timers, timer);
-    }
-}
-
 /* ---- Ticks ---- */
 
 /* While more than half of the budget is in use, fails the subscriptions that hold more than an equal
@@ -455,7 +338,6 @@ static void evict_stalled_clients(struct key_watches *watches)
 /* Sends the responses of the changed subscriptions, and closes the failed ones. */
 static void process_changes(struct key_watches *watches)
 {
-    nk_buf_clear(&watches->shared_token);
     struct subscription *subscription;
     while ((subscription = NK_LIST_FIRST(struct subscription, &watches->context.changed,
                                          changed_link)) != NULL) {
@@ -467,7 +349,7 @@ static void process_changes(struct key_watches *watches)
             watches->options.failed(watches->options.ctx, watch, err);
             continue;
         }
-        update_token(watches, subscription);
+        token_issuer_update(&watches->tokens, subscription);
         subscription_flush(subscription);
         backfill_schedule(&watches->backfill, subscription);
         nk_list_remove(&subscription->changed_link);
@@ -489,11 +371,7 @@ void key_watches_tick(struct key_watches *watches, uint64_t now_us)
     if (live_advanced) {
         complete_barriers(watches);
     }
-    struct nk_heap_node *timer;
-    while ((timer = nk_heap_peek(&watches->token_timers)) != NULL && timer->order <= now_us) {
-        nk_heap_remove(&watches->token_timers, timer);
-        subscription_mark_changed(NK_CONTAINER_OF(timer, struct subscription, token_timer));
-    }
+    token_issuer_tick(&watches->tokens);
     evict_stalled_clients(watches);
     process_changes(watches);
     backfill_start_jobs(&watches->backfill);
@@ -506,10 +384,9 @@ uint64_t key_watches_next_us(const struct key_watches *watches)
     if (context->feeds.tick_due) {
         return context->feeds.now_us;
     }
-    const struct nk_heap_node *timer = nk_heap_peek(&watches->token_timers);
     uint64_t next_us =
         nk_min_u64(feed_next_us(context->live), backfill_next_us(&watches->backfill));
-    next_us = nk_min_u64(next_us, timer != NULL ? timer->order : UINT64_MAX);
+    next_us = nk_min_u64(next_us, token_issuer_next_us(&watches->tokens));
     return nk_max_u64(next_us, context->feeds.now_us);
 }
 
@@ -543,7 +420,7 @@ void key_watches_open(const struct key_watches_options *options, struct key_watc
     for (uint32_t shard = 0; shard < options->total_shards; shard++) {
         nk_list_init(&watches->in_one_shard[shard]);
     }
-    nk_heap_init(&watches->token_timers);
+    token_issuer_init(&watches->tokens, context, options->cluster_id);
     register_metrics(watches, options->metrics);
     *out_watches = watches;
 }
@@ -554,8 +431,7 @@ void key_watches_close(struct key_watches **watches)
     feed_close(&(*watches)->context.live);
     nk_arena_deinit(&(*watches)->context.feeds.arena);
     range_cover_clear(&(*watches)->cover);
-    nk_heap_deinit(&(*watches)->token_timers);
-    nk_buf_deinit(&(*watches)->shared_token);
+    token_issuer_deinit(&(*watches)->tokens);
     nk_free((*watches)->in_one_shard);
     nk_free(*watches);
     *watches = NULL;
@@ -646,7 +522,7 @@ void key_watches_remove(struct key_watches *watches, struct gateway_watch *watch
     subscription_release(subscription);
     set_shards(watches, subscription, (struct shard_span){0});
     range_index_remove(&watches->index, &subscription->index_node);
-    nk_heap_remove(&watches->token_timers, &subscription->token_timer);
+    token_issuer_remove(&watches->tokens, subscription);
     nk_list_remove(&subscription->barrier_link);
     nk_list_remove(&subscription->changed_link);
     nk_list_remove(&subscription->link);

@@ -38,6 +38,9 @@ struct subscription_context {
     struct feed_context feeds;
     struct feed *live;
 
+    /* The recovery counter under which the positions of the subscriptions are valid. */
+    uint64_t recovery;
+
     /* The subscriptions that wait for a barrier, and those whose output, state or cursors have
      * changed in this tick. */
     struct nk_list awaiting_barrier;
@@ -87,9 +90,11 @@ struct subscription {
     struct nk_list link;
     struct nk_list shard_link;
     struct range_node index_node;
+    uint64_t checked_output_bytes;
+
+    /* The fields in this group belong to token_issuer.c. */
     struct nk_heap_node token_timer;
     uint64_t token_sent_us;
-    uint64_t checked_output_bytes;
 
     /* The fields in this group belong to backfill.c. */
     struct nk_list backfill_link;
