@@ -149,6 +149,33 @@ Test(shardhost_watch, only_a_leader_with_a_lease_confirms_a_cursor)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_watch, the_history_of_a_follower_restarts_at_a_snapshot)
+{
+    static struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "before", "1"), NK_OK);
+    test_cluster_run(&cluster, 200);
+    uint64_t before = poll_cluster(&cluster, 2, 0).cursor;
+    cr_assert_gt(before, 0);
+
+    /* The leader does not retain the entries that the follower misses. */
+    cluster.hosts[0].fake.config.raft.snapshot_log_bytes = 1;
+    test_cluster_isolate(&cluster, 2, true);
+    test_cluster_run(&cluster, 2000);
+    for (size_t i = 0; i < 10; i++) {
+        cr_assert_eq(test_cluster_put(&cluster, 0, "missed", test_host_long_value()), NK_OK);
+    }
+    test_cluster_isolate(&cluster, 2, false);
+    test_cluster_run(&cluster, 3000);
+    cr_assert_eq(fake_env_metric(&cluster.hosts[2].fake, "shardhost_snapshots_installed_total"), 1);
+    uint64_t after = poll_cluster(&cluster, 0, before).cursor;
+    cr_assert_eq(test_cluster_put(&cluster, 0, "after", "1"), NK_OK);
+    test_cluster_run(&cluster, 200);
+    cr_expect_eq(poll_cluster(&cluster, 2, before).state, WATCH_STATE(HISTORY_LOST));
+    cr_expect_str_eq(poll_cluster(&cluster, 2, after).events, "PUT after");
+    test_cluster_close(&cluster);
+}
+
 static enum nk_err send_poll(struct test_host *node, const Norikv__Internal__V1__WatchPoll *poll)
 {
     uint64_t id = test_host_send_message(node, WATCH_POLL, &poll->base);
