@@ -2,8 +2,8 @@
 and partitioned. Commands must never overlap, and fencing tokens must only increase.
 
 Each command and its children hold a kernel file lock for as long as they live, so an overlap is
-detected without comparing times. The file `hold` keeps the current command running, so that every
-fault hits a lock that is held."""
+detected without comparing times. A command that finds the file `hold` keeps running until the file
+is removed, so that every fault hits a lock that is held."""
 
 import pathlib
 import signal
@@ -25,9 +25,12 @@ COMMAND = """
 [ $(($1 / 2 % 2)) = 0 ] || trap '' TERM
 exec 9>>mutex
 flock --nonblock 9 || echo "$NORIKV_FENCING_TOKEN" >>overlaps
-echo "$NORIKV_FENCING_TOKEN $1 $$" >>holders
-(while [ -e hold ]; do sleep 0.1; done) &
-wait
+echo "$NORIKV_FENCING_TOKEN" >>tokens
+if [ -e hold ]; then
+    echo "$1 $$ $NORIKV_FENCING_TOKEN" >>holders
+    (while [ -e hold ]; do sleep 0.1; done) &
+    wait
+fi
 """
 
 # Success, no reachable node at startup, a lost lock, and the signals that the test sends.
@@ -76,7 +79,7 @@ class Contention(unittest.TestCase):
         self.driver = faults.Driver(self, nodes=4 if harness.LONG else 3, shards=SHARDS)
         self.driver.shards = [sharding.shard_of(KEY.encode(), SHARDS)]
         self.directory = harness.make_directory("contenders")
-        for name in ("holders", "overlaps"):
+        for name in ("holders", "overlaps", "tokens"):
             (self.directory / name).touch()
         machines = [self.driver.cluster.network.machine(number) for number in CLIENT_MACHINES]
         self.contenders = []
@@ -85,49 +88,48 @@ class Contention(unittest.TestCase):
                                              self.driver.nodes, self.directory))
             self.addCleanup(self.contenders[-1].stop)
 
-    def holders(self):
-        """Returns the token, the contender number and the PID of every command so far."""
-        lines = (self.directory / "holders").read_text("utf-8").split("\n")[:-1]
-        return [line.split() for line in lines]
+    def lines_of(self, name):
+        return (self.directory / name).read_text("utf-8").split("\n")[:-1]
 
-    def wait_for_holders(self, count):
-        harness.wait_for(lambda: len(self.holders()) >= count, f"{count} commands to have started")
+    def wait_for_successor(self, token):
+        harness.wait_for(lambda: self.lines_of("tokens")[-1] != token, "another command to start")
 
     def pass_the_lock_on(self):
         """Lets a few commands run to completion, and makes the next command keep the lock."""
         (self.directory / "hold").unlink(missing_ok=True)
-        self.wait_for_holders(len(self.holders()) + 3)
+        count = len(self.lines_of("tokens")) + 3
+        harness.wait_for(lambda: len(self.lines_of("tokens")) >= count, "three commands to start")
         (self.directory / "hold").touch()
         self.current_holder()
 
     def current_holder(self):
-        """Waits for a running command, and returns its contender, its norikvctl process and the
-        number of commands so far."""
+        """Waits for a command that keeps the lock, and returns its contender, its norikvctl process
+        and its token."""
         def find():
-            holders = self.holders()
-            contender = self.contenders[int(holders[-1][1])]
-            process = contender.process
-            is_held = pathlib.Path("/proc", holders[-1][2]).exists()
-            if is_held and holders == self.holders() and process.poll() is None:
-                return contender, process, len(holders)
+            for line in self.lines_of("holders")[-1:]:
+                number, pid, token = line.split()
+                contender = self.contenders[int(number)]
+                process = contender.process
+                if pathlib.Path("/proc", pid).exists():
+                    return contender, process, token
             return None
-        return harness.wait_for(find, "a command to hold the lock")
+        return harness.wait_for(find, "a command to keep the lock")
 
     def kill_holder(self, _node):
-        _, process, count = self.current_holder()
+        _, process, token = self.current_holder()
         process.kill()
-        self.wait_for_holders(count + 1)
+        self.wait_for_successor(token)
 
     def pause_holder(self, _node):
-        _, process, count = self.current_holder()
+        _, process, token = self.current_holder()
         process.send_signal(signal.SIGSTOP)
-        self.wait_for_holders(count + 1)
+        self.wait_for_successor(token)
         process.send_signal(signal.SIGCONT)
 
     def isolate_holder(self, _node):
-        holder, _, count = self.current_holder()
+        holder, _, token = self.current_holder()
         network.cut(holder, *self.driver.nodes)
-        self.wait_for_holders(count + 1)
+        self.wait_for_successor(token)
         network.heal(holder, *self.driver.nodes)
 
     def kill_gateways(self, _node):
@@ -140,8 +142,8 @@ class Contention(unittest.TestCase):
                                self.kill_gateways])
         for contender in self.contenders:
             contender.stop()
-        self.assertEqual((self.directory / "overlaps").read_text("utf-8"), "")
-        tokens = [token for token, *_ in self.holders()]
+        self.assertEqual(self.lines_of("overlaps"), [])
+        tokens = self.lines_of("tokens")
         self.assertEqual(tokens, sorted(set(tokens)))
         statuses = [status for contender in self.contenders for status in contender.statuses]
         self.assertLessEqual(set(statuses), set(EXPECTED_STATUSES))
