@@ -9,12 +9,14 @@
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/grpc/batch.h"
-#include "services/gateway/grpc/compat/connections.h"
 
-#define ARENA_CHUNK_BYTES ((size_t)NK_KIB)
+#define ARENA_CHUNK_BYTES    ((size_t)NK_KIB)
 
 /* Bounds the memory that a malicious request can use when it is decoded. */
-#define ARENA_BYTES_MAX   (2 * NK_REQUEST_BYTES_MAX)
+#define ARENA_BYTES_MAX      (2 * NK_REQUEST_BYTES_MAX)
+
+/* The size of the flag and the length that precede each gRPC message. */
+#define MESSAGE_PREFIX_BYTES ((size_t)5)
 
 /* The receiving side of a MultiWatch call. */
 struct request_reader {
@@ -23,10 +25,6 @@ struct request_reader {
     struct gateway_caller caller;
     struct rpc_tag received_tag;
     grpc_byte_buffer *payload;
-
-    /* The call's connection, and the size of the requests that have been reported as freed. */
-    struct connection_id connection;
-    int64_t freed_bytes;
 };
 
 /* Admits a call and reads its credentials. Returns NULL if no call arrived or it was rejected. */
@@ -114,7 +112,6 @@ static void request_received(struct rpc_tag *tag, bool ok)
     (void)ok;
     struct request_reader *reader = NK_CONTAINER_OF(tag, struct request_reader, received_tag);
     if (reader->payload == NULL) {
-        connections_credit(reader->connection, -reader->freed_bytes);
         watch_call_release(reader->call);
         nk_free(reader);
         return;
@@ -132,10 +129,7 @@ static void request_received(struct rpc_tag *tag, bool ok)
     grpc_slice_unref(slice);
     grpc_byte_buffer_destroy(reader->payload);
     reader->payload = NULL;
-
-    int64_t size = (int64_t)(CONNECTIONS_MESSAGE_PREFIX_BYTES + bytes.size);
-    reader->freed_bytes += size;
-    connections_credit(reader->connection, size);
+    watch_call_credit(reader->call, MESSAGE_PREFIX_BYTES + bytes.size);
     rpc_receive_message(reader->grpc_call, &reader->payload, &reader->received_tag);
 }
 
@@ -149,8 +143,7 @@ static void multi_watch_arrived(struct rpc_tag *tag, bool ok)
         *reader = (struct request_reader){.call = call,
                                           .grpc_call = incoming->call,
                                           .caller = caller,
-                                          .received_tag.event = request_received,
-                                          .connection = connections_find_peer(&incoming->peer)};
+                                          .received_tag.event = request_received};
         rpc_receive_message(reader->grpc_call, &reader->payload, &reader->received_tag);
     }
     rpc_incoming_release(incoming);

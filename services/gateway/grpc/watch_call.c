@@ -12,6 +12,7 @@
 #include "common/base/units.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/grpc/batch.h"
+#include "services/gateway/grpc/compat/connections.h"
 #include "services/gateway/request/status.h"
 #include "services/gateway/request/wire.h"
 
@@ -20,6 +21,10 @@
  * exceeds the second limit is canceled. */
 #define ORPHANED_BYTES_MAX      ((size_t)(64 * NK_MIB))
 #define CALL_ORPHANED_BYTES_MAX ((size_t)(16 * NK_KIB))
+
+/* FRAMES_STREAM_BYTES allows for a call with a pending request. An established watch call needs
+ * about 14 KiB, so the difference is credited, which lets one host open 10,000 calls. */
+#define CALL_CREDIT_BYTES       ((size_t)(10 * NK_KIB))
 
 /* The field numbers of norikv.v1.MultiWatchResponse. */
 #define FIELD_WATCH_ID          1
@@ -71,6 +76,10 @@ struct watch_call {
 
     /* Randomizes the keys of `by_id`, so that a client cannot choose IDs that collide. */
     uint64_t id_salt;
+
+    /* The call's connection, and the total that has been passed to connections_credit. */
+    struct connection_id connection;
+    int64_t credit_bytes;
 
     /* Protects the remaining fields and the watches. */
     pthread_mutex_t lock;
@@ -268,6 +277,7 @@ static void flush_and_unlock(struct watch_call *call)
     }
     struct gateway_grpc *frontend = call->frontend;
     NK_ASSERT(call->orphaned_bytes == 0);
+    connections_credit(call->connection, -call->credit_bytes);
     (void)pthread_mutex_destroy(&call->lock);
     nk_map_deinit(&call->by_id);
     grpc_slice_unref(call->status_text);
@@ -375,6 +385,7 @@ struct watch_call *watch_call_start(const struct rpc_incoming *incoming, bool is
         .sent_tag.event = batch_sent,
         .deadline_us = rpc_deadline_us(frontend, incoming->deadline),
         .id_salt = nk_mono_us(&frontend->options.clock) ^ (uintptr_t)call,
+        .connection = connections_find_peer(&incoming->peer),
         .lock = PTHREAD_RECURSIVE_MUTEX_INITIALIZER_NP,
         .status_text = grpc_empty_slice(),
     };
@@ -383,6 +394,7 @@ struct watch_call *watch_call_start(const struct rpc_incoming *incoming, bool is
     nk_list_init(&call->endings);
     nk_map_init(&call->by_id);
     frontend->watch_call_count++;
+    watch_call_credit(call, CALL_CREDIT_BYTES);
     rpc_receive_close(call->call, &call->canceled, &call->closed_tag);
     lock_call(call);
     flush_and_unlock(call);
@@ -430,6 +442,12 @@ void watch_call_cancel(struct watch_call *call, uint64_t id)
         cancel_watch(watch);
     }
     flush_and_unlock(call);
+}
+
+void watch_call_credit(struct watch_call *call, size_t bytes)
+{
+    call->credit_bytes += (int64_t)bytes;
+    connections_credit(call->connection, (int64_t)bytes);
 }
 
 void watch_call_fail(struct watch_call *call, enum nk_err err, const char *text)

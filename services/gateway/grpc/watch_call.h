@@ -24,6 +24,10 @@ void watch_call_add(struct watch_call *call, uint64_t id, const struct gateway_c
  * while the request was in transit. */
 void watch_call_cancel(struct watch_call *call, uint64_t id);
 
+/* Reports that `bytes` of received data have been freed, so that they no longer count toward the
+ * memory limit of the client's host. */
+void watch_call_credit(struct watch_call *call, size_t bytes);
+
 /* Cancels all watches and finishes the call with a copy of `text`, unless it has already
  * finished. */
 void watch_call_fail(struct watch_call *call, enum nk_err err, const char *text);

@@ -40,12 +40,9 @@ struct connection_id {
 /* Returns the ID of the most recent connection from `peer`, or a zeroed ID if there is none. */
 struct connection_id connections_find_peer(const struct nk_endpoint *peer);
 
-/* The size of the flag and the length that precede each gRPC message. */
-#define CONNECTIONS_MESSAGE_PREFIX_BYTES ((size_t)5)
-
-/* Subtracts `bytes` from the estimated memory of a connection. The estimate includes all data that
- * an open stream has ever received, so a long-lived stream must report the messages that it has
- * freed, and must revoke the total with a negative value when it receives no more. */
+/* Subtracts `bytes` from the estimated memory of a connection. A long-lived call uses this function
+ * to report memory that it has freed, because the estimate includes all data that an open stream
+ * has ever received. When the call ends, it must revoke its total with a negative value. */
 void connections_credit(struct connection_id id, int64_t bytes);
 
 /* ---- Functions for hooks.c, which ignore descriptors that are not gRPC connections ---- */
