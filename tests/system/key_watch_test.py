@@ -13,7 +13,7 @@ import unittest
 
 import grpc
 
-from support import clients, harness, keys, members, operated_cluster
+from support import clients, harness, keys, members, network, operated_cluster
 
 kv = clients.stub_module("norikv.v1.kv_pb2")
 
@@ -268,28 +268,6 @@ class Frontends(Watches, harness.NodeTest):
             self.assertEqual(final_status(multi.call), status, actions)
         self.wait_for_open_watches(0)
 
-    def test_many_watches_are_admitted_and_released(self):
-        count = 10000 if harness.LONG else 1000
-        multi = self.multi_watch()
-        for number in range(count):
-            multi.send(number, create={"key": b"many/%d" % number})
-
-        # A connection carries at most 1,024 calls.
-        connections = [self.connect() for _ in range(count // 1000)]
-        streams = [self.watch(connections[number // 1000], key=b"many/%d" % number)
-                   for number in range(count)]
-        for number, stream in enumerate(streams):
-            read_until_synced(stream)
-            read_until_synced(multi.responses(number))
-        self.wait_for_open_watches(2 * count)
-        self.client.put(key=b"many/7", value=b"v")
-        for stream in (streams[7], multi.responses(7)):
-            self.assertEqual(read_events(stream, 1), [("PUT", b"many/7", b"v")])
-        multi.close()
-        for connection in connections:
-            connection.close()
-        self.wait_for_open_watches(0)
-
     def test_server_sent_events(self):
         self.client.put(key=b"sse/a b", value=b"line 1\n\nline 2")
         query = "prefix=sse%2F&send_initial_state=true"
@@ -335,11 +313,31 @@ class Frontends(Watches, harness.NodeTest):
         self.client.put(key=b"disconnected")
         self.wait_for_open_watches(0)
 
-    def test_watches_need_and_can_lose_permission(self):
-        token = self.secrets.user(self.node, "add", "alice", "--read", "a/", "--read", "b/")
-        harness.wait_for(lambda: self.node.http("gateway", "GET", "/kv/a/1",
-                                                headers=keys.bearer(token)).status == 404,
+    def add_user(self, name, *grants):
+        token = self.secrets.user(self.node, "add", name, *grants)
+        harness.wait_for(lambda: self.node.http("gateway", "GET", "/meta/cluster",
+                                                headers=keys.bearer(token)).status == 200,
                          "the gateway to load the user")
+        return token
+
+    def test_the_unread_responses_of_ended_watches_are_limited(self):
+        token = self.add_user("bob", "--read", "unread")
+        client = self.connect(SMALL_WINDOW)
+        streams = [self.watch(client, token, key=b"unread") for _ in range(80)]
+        for stream in streams:
+            read_until_synced(stream)
+        self.client.put(key=b"unread", value=bytes(MIB))
+        harness.wait_for(lambda: operated_cluster.metric(
+            self.node, "gateway_key_watch_buffered_bytes") >= 80 * MIB, "the calls to stall")
+        self.secrets.user(self.node, "remove", "bob")
+        self.wait_for_open_watches(0)
+
+        # The limit of 64 MiB has room for 63 responses.
+        self.assertEqual(sorted(map(final_status, streams)),
+                         ["RESOURCE_EXHAUSTED"] * 17 + ["UNAUTHENTICATED"] * 63)
+
+    def test_watches_need_and_can_lose_permission(self):
+        token = self.add_user("alice", "--read", "a/", "--read", "b/")
         self.assertEqual(final_status(self.watch(token=token, range={"prefix": b"a"})),
                          "PERMISSION_DENIED")
         self.assertEqual(final_status(self.multi_watch(token="wrong").call), "UNAUTHENTICATED")
@@ -374,6 +372,43 @@ class Frontends(Watches, harness.NodeTest):
              {"type": "DELETE", "key": "cli/new", "version": f"{delete.term}.{delete.index}"}])
         for words in ([], ["a", "--prefix", "b"], ["a", "b"], [""]):
             self.assertEqual(self.ctl_watch(*words).wait(), 2, words)
+
+
+class RemoteClient(Watches, unittest.TestCase):
+    """The client is on another machine, so the gateway's limits per host apply to it."""
+
+    def setUp(self):
+        self.node = network.Network(self).add_node(0, *FLAGS).start()
+        self.client = self.connect()
+
+    def test_many_watches_are_admitted_and_released(self):
+        count = 10000 if harness.LONG else 1000
+        multi = self.multi_watch()
+        for number in range(count):
+            multi.send(number, create={"key": b"many/%d" % number})
+
+        # A connection carries at most 1,024 calls.
+        connections = [self.connect() for _ in range(count // 1000)]
+        streams = [self.watch(connections[number // 1000], key=b"many/%d" % number)
+                   for number in range(count)]
+        for number, stream in enumerate(streams):
+            read_until_synced(stream)
+            read_until_synced(multi.responses(number))
+        self.wait_for_open_watches(2 * count)
+        self.client.put(key=b"many/7", value=b"v")
+        for stream in (streams[7], multi.responses(7)):
+            self.assertEqual(read_events(stream, 1), [("PUT", b"many/7", b"v")])
+        multi.close()
+        for connection in connections:
+            connection.close()
+        self.wait_for_open_watches(0)
+
+    def test_consumed_requests_do_not_count_toward_the_memory_limit(self):
+        # Field 15 is unknown, and pads the request to 1 MiB. The limit is 320 MiB.
+        padded = kv.MultiWatchRequest(cancel={}).SerializeToString() + b"\x7a\x80\x80\x40" + \
+            bytes(MIB)
+        call = self.client.channel.stream_stream("/norikv.v1.Kv/MultiWatch")
+        self.assertEqual(final_status(call(iter([padded] * 340), timeout=harness.TIMEOUT_S)), "OK")
 
 
 class Interruptions(Watches, unittest.TestCase):
@@ -474,4 +509,4 @@ class Interruptions(Watches, unittest.TestCase):
 
 
 if __name__ == "__main__":
-    harness.main()
+    network.main()
