@@ -19,6 +19,7 @@
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
+#include "proto/norikv/internal/v1/scan.pb-c.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "proto/norikv/v1/kv.pb-c.h"
@@ -132,6 +133,8 @@ static void check_response(const Norikv__Internal__V1__ShardReply *reply,
             &norikv__v1__transfer_node_response__descriptor,
         [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_REMOVE_NODE] =
             &norikv__v1__remove_node_response__descriptor,
+        [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_SCAN] =
+            &norikv__internal__v1__shard_scan_response__descriptor,
     };
     NK_ASSERT(strcmp(nk_err_name((enum nk_err)reply->err), "unknown") != 0);
     NK_ASSERT(!nk_err_is_fault((enum nk_err)reply->err));
@@ -286,9 +289,9 @@ static void inject_request(struct fixture *fixture, struct nk_reader *input, con
     request.id = nk_read_u8(input);
     request.shard = nk_read_u8(input) % (TOTAL_SHARDS + 1);
     uint8_t op = nk_read_u8(input);
-    bool is_atomic_op = op >= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_INCREMENT &&
-                        op <= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN_READ;
-    request.op = (Norikv__Internal__V1__ShardOp)(is_atomic_op ? op : op % 8);
+    bool is_data_api_op = op >= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_INCREMENT &&
+                          op <= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_SCAN;
+    request.op = (Norikv__Internal__V1__ShardOp)(is_data_api_op ? op : op % 8);
     request.timeout_ms = (uint32_t)nk_read_u8(input) * 16;
     struct nk_bytes message = read_chunk(input);
     request.request.data = (uint8_t *)(uintptr_t)message.data;
@@ -371,7 +374,8 @@ static void submit(struct fixture *fixture, struct nk_reader *input)
     }
     struct request *request = &fixture->requests[fixture->request_count++];
     uint8_t flags = nk_read_u8(input);
-    request->request.op = (enum gateway_op)(GATEWAY_OP_PUT + flags % 3);
+    request->request.op =
+        flags % 64 == 63 ? GATEWAY_OP_SCAN : (enum gateway_op)(GATEWAY_OP_PUT + flags % 3);
     request->request.deadline_us =
         flags & 0x80 ? UINT64_MAX : fixture->now_us + (uint64_t)(flags >> 2) * 100000;
     request->request.done = request_done;

@@ -80,6 +80,24 @@ Test(lsm_cache, scan_does_not_evict_hot_blocks, .init = setup, .fini = teardown)
     cr_expect_eq(left, 20);
 }
 
+Test(lsm_cache, repeated_reads_by_iterators_do_not_evict_hot_blocks, .init = setup,
+     .fini = teardown)
+{
+    for (uint64_t offset = 0; offset < 20; offset++) {
+        insert_block(1, offset, LSM_CACHE_LOW_PRIORITY);
+        cr_expect(is_cached(1, offset));
+    }
+    for (uint64_t offset = 0; offset < 2000; offset++) {
+        insert_block(2, offset, LSM_CACHE_TRANSIENT);
+        struct lsm_cached *block = lsm_cache_peek(cache, 2, offset);
+        cr_expect_not_null(block);
+        lsm_cached_release(&block);
+    }
+    for (uint64_t offset = 0; offset < 20; offset++) {
+        cr_expect(is_cached(1, offset));
+    }
+}
+
 Test(lsm_cache, referenced_block_survives_erase, .init = setup, .fini = teardown)
 {
     insert_block(1, 1, LSM_CACHE_LOW_PRIORITY);

@@ -1,0 +1,69 @@
+/* Tests the authorization of key ranges against the authorization of single keys. */
+
+#include <criterion/criterion.h>
+
+#include "common/base/prng.h"
+#include "services/gateway/auth/users.h"
+
+TestSuite(gateway_users, .timeout = 20);
+
+/* Prefixes and bounds consist of the first SYMBOLS bytes. The other bytes are their successors, so
+ * every gap between two grants starts at a key that is made of these bytes. */
+static const uint8_t alphabet[] = {0x00, 'a', 'b', 0xFF, 0x01, 'c'};
+#define SYMBOLS   4
+#define KEY_BYTES 2
+
+static ProtobufCBinaryData random_key(struct nk_prng *prng, uint8_t *storage)
+{
+    size_t size = nk_prng_below(prng, 8) == 0 ? 0 : (size_t)nk_prng_between(prng, 1, KEY_BYTES);
+    for (size_t i = 0; i < size; i++) {
+        storage[i] = alphabet[nk_prng_below(prng, SYMBOLS)];
+    }
+    return (ProtobufCBinaryData){size, storage};
+}
+
+static bool may_read_each_key(const struct gateway_user *user, struct nk_key_range range)
+{
+    const size_t base = NK_COUNT_OF(alphabet);
+    for (size_t i = 0; i < base * base * (KEY_BYTES + 1); i++) {
+        const uint8_t bytes[KEY_BYTES] = {alphabet[i % base], alphabet[i / base % base]};
+        struct nk_bytes key = nk_bytes_of(bytes, i / (base * base));
+        if (nk_key_range_contains(range, key) &&
+            !gateway_user_has_permission(user, GATEWAY_PERMISSION_READ, key)) {
+            return false;
+        }
+    }
+    return true;
+}
+
+Test(gateway_users, a_range_is_allowed_if_and_only_if_each_of_its_keys_is)
+{
+    struct nk_prng prng;
+    nk_prng_init(&prng, 1);
+    size_t allowed_count = 0;
+    for (size_t round = 0; round < 20000; round++) {
+        uint8_t storage[8][KEY_BYTES];
+        ProtobufCBinaryData keys[8];
+        for (size_t i = 0; i < NK_COUNT_OF(keys); i++) {
+            keys[i] = random_key(&prng, storage[i]);
+        }
+        Norikv__V1__User message = NORIKV__V1__USER__INIT;
+        message.name = (char *)"u";
+        message.certificate = true;
+        message.write = &keys[2];
+        message.n_write = 1;
+        message.read = &keys[3];
+        message.n_read = round % 6;
+        struct nk_buf table = {0};
+        gateway_users_build((Norikv__V1__User *[]){&message}, 1, true, &table);
+        const struct gateway_user *user = gateway_users_find(
+            nk_buf_bytes(&table), &(struct gateway_caller){.certificate_name = "u"});
+        struct nk_key_range range = {nk_bytes_of(keys[0].data, keys[0].len),
+                                     nk_bytes_of(keys[1].data, keys[1].len)};
+        bool allowed = gateway_user_may_read_range(user, range);
+        cr_assert_eq(allowed, may_read_each_key(user, range), "round %zu", round);
+        allowed_count += allowed && !nk_key_range_is_empty(range);
+        nk_buf_deinit(&table);
+    }
+    cr_expect_gt(allowed_count, 1000);
+}
