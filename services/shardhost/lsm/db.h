@@ -132,6 +132,10 @@ struct lsm_db {
     struct lsm_superversion *superversion;
     size_t snapshot_count;
 
+    /* Storage for one snapshot, which is in use while it has a superversion. It saves an allocation
+     * per shard when a scan takes snapshots of hundreds of shards on the event loop thread. */
+    struct lsm_snapshot spare_snapshot;
+
     /* Set if the memtable must be switched at the next commit. */
     bool flush_requested;
 

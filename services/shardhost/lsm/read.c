@@ -84,7 +84,8 @@ static enum nk_err get_from_tables(const struct lsm_version *version, struct nk_
 
 struct lsm_snapshot *lsm_snapshot_acquire(struct lsm_db *db)
 {
-    struct lsm_snapshot *snapshot = nk_alloc_zero(1, sizeof *snapshot);
+    struct lsm_snapshot *snapshot =
+        db->spare_snapshot.superversion == NULL ? &db->spare_snapshot : nk_alloc(sizeof *snapshot);
     snapshot->db = db;
     snapshot->superversion = db->superversion;
     snapshot->superversion->references++;
@@ -106,7 +107,9 @@ void lsm_snapshot_release(struct lsm_snapshot **snapshot)
         lsm_db_changed(db);
     }
     lsm_superversion_release(&(*snapshot)->superversion);
-    nk_free(*snapshot);
+    if (*snapshot != &db->spare_snapshot) {
+        nk_free(*snapshot);
+    }
     *snapshot = NULL;
 }
 
