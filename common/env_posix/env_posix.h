@@ -212,7 +212,7 @@ struct env_posix_worker_options {
     /* Both thread counts must be positive. The scan lane has as many threads as the read lane. */
     unsigned read_threads;
 
-    /* Background and scan threads run with a nice value that is 10 higher than that of the process. */
+    /* The nice value of background and scan threads is 10 higher than that of the process. */
     unsigned background_threads;
 };
 

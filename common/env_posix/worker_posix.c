@@ -325,9 +325,10 @@ struct thread_sched_attr {
 };
 
 /* Sets the scheduling parameters of the calling thread. Clients wait for reads and log writes, so
- * those lanes get short time slices. Background work and scans can run for a long time, so they get a low
- * priority and long slices. Since Linux 6.12, the waking thread with the shorter slice runs first,
- * and older kernels ignore the slice. If the call fails, the thread retains the defaults. */
+ * those lanes get short time slices. Background work and scans can run for a long time, so they
+ * get a low priority and long slices. Since Linux 6.12, the waking thread with the shorter slice
+ * runs first, and older kernels ignore the slice. If the call fails, the thread retains the
+ * defaults. */
 static void set_thread_scheduling(enum nk_lane lane)
 {
     struct thread_sched_attr attr = {.size = sizeof attr, .policy = SCHED_OTHER};

@@ -163,8 +163,8 @@ class Permissions(Assertions):
     def test_the_grants_must_cover_the_whole_range(self):
         secrets = keys.Keys()
         node = harness.Node(harness.make_directory("permissions"), "--total-shards", "4",
-                            *secrets.secret, *keys.settings(auth__required="true",
-                                                            auth__admin_token_file=secrets.root_file))
+                            *secrets.secret, *keys.settings(
+                                auth__required="true", auth__admin_token_file=secrets.root_file))
         self.addCleanup(node.kill)
         client = clients.StubClient(clients.channel(node.start().rpc_address))
         self.addCleanup(client.close)
@@ -224,8 +224,8 @@ class Clusters(backups.Test, Assertions):
         harness.wait_for(lambda: keys_of(scan, consistency="stale_ok") == list(self.VALUES),
                          "the remaining followers to catch up")
         cluster.nodes[1].kill()
-        self.assertIn(keys.status_of(cluster.client().scan, consistency="linearizable", timeout=None),
-                      ("UNAVAILABLE", "DEADLINE_EXCEEDED"))
+        status = keys.status_of(cluster.client().scan, consistency="linearizable", timeout=None)
+        self.assertIn(status, ("UNAVAILABLE", "DEADLINE_EXCEEDED"))
         harness.wait_for(lambda: keys_of(scan, consistency="stale_ok") == list(self.VALUES),
                          "the last node to serve a stale scan")
 

@@ -35,7 +35,7 @@ void gateway_scans_close(struct gateway_scans **scans);
 void gateway_scans_accept(struct gateway_scans *scans, struct gateway_request *request,
                           uint64_t now_us);
 
-/* Drops a canceled request without calling `completed`. Does nothing if it has already completed. */
+/* Drops a canceled request without calling `completed`. Does nothing if it has completed. */
 void gateway_scans_cancel(struct gateway_request *request);
 
 /* Processes the parts that the dispatcher has completed. It may submit further parts, so it must be

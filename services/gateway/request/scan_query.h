@@ -40,8 +40,9 @@ struct scan_query {
     struct nk_key_bound resume_key;
 };
 
-/* Validates a request into *query. Returns NK_INVALID if the message, a field or the page token is malformed,
- * or NK_TOO_LARGE if a bound is too long. On failure, appends the reason to `text`. */
+/* Validates a request into *query. Returns NK_INVALID if the message, a field or the page token
+ * is malformed, or NK_TOO_LARGE if a bound is too long. On failure, appends the reason to
+ * `text`. */
 NK_MUST_CHECK enum nk_err scan_query_parse(struct nk_bytes message, struct scan_query *query,
                                            struct nk_text *text);
 

@@ -1,5 +1,5 @@
 /* A scan waits until its shards are ready (scan_shards.h), and then merges their snapshots on a
- * worker (kv/scan.h), one slice at a time. It returns to waiting if the merge must be repeated.
+ * worker (kv/scan.c), one slice at a time. It returns to waiting if the merge must be repeated.
  *
  * The first page of a scan is often the only one, and a client is waiting for it, so it runs in the
  * read lane. Later pages belong to a long scan, which must not slow down gets. They run in the scan
@@ -22,7 +22,7 @@
 #define RUNNING_MAX        ((size_t)16)
 #define ITERATOR_BYTES_MAX ((size_t)(16 * NK_MIB))
 
-/* The work of a slice and of a page, in the units of kv/scan.h. A slice takes about a millisecond
+/* The work of a slice and of a page, in the units of kv_scan_run. A slice takes about a millisecond
  * if its blocks are cached. */
 #define SLICE_WORK         ((size_t)4096)
 #define PAGE_WORK          ((size_t)32768)

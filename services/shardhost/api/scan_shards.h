@@ -11,7 +11,6 @@
  * functions must be called on the event loop thread. */
 
 #include "services/shardhost/api/read.h"
-#include "services/shardhost/kv/scan.h"
 
 struct scan_shards;
 

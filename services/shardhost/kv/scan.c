@@ -4,7 +4,7 @@
  * An open iterator holds one block of each sorted run, and a block is as large as its largest
  * value. To bound the memory, a cursor can be parked: it then retains only its key. */
 
-#include "services/shardhost/kv/scan.h"
+#include "services/shardhost/kv/kv.h"
 
 #include "common/base/alloc.h"
 #include "proto/frame.h"

@@ -3,8 +3,9 @@
  * A new data block enters the small queue, which has a tenth of the capacity. If the block reaches
  * the end of that queue without being accessed again, it is evicted and its key is recorded in the
  * ghost table. A block that was accessed again, or that is reinserted while its ghost entry exists,
- * enters the main queue, where each access defers its eviction by one pass. The accesses of iterators are not
- * recorded, so a scan passes through the small queue without displacing the main queue.
+ * enters the main queue, where each access defers its eviction by one pass. The accesses of
+ * iterators are not recorded, so a scan passes through the small queue without displacing the main
+ * queue.
  *
  * Each shard is protected by a latch, an atomic flag that is held for a few dozen instructions. A
  * thread spins on the latch a bounded number of times and then bypasses the cache, so it never

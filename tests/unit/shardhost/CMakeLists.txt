@@ -10,7 +10,7 @@ nk_unit_test(shardhost
   SOURCES
     test_host.c shardhost_test.c test_cluster.c test_watch.c
     api/deferred_write_test.c api/dispatch_test.c api/get_test.c api/write_test.c
-      api/ownership_test.c api/watch_poll_test.c
+      api/ownership_test.c api/scan_test.c api/watch_poll_test.c
     cluster/bootstrap/bootstrap_test.c cluster/leader_balance_test.c
     lifecycle/readiness_test.c lifecycle/recovery_test.c lifecycle/replay_test.c
     catchup/catchup_test.c catchup/snapshot_source_test.c

@@ -6,7 +6,6 @@
 #include "common/base/prng.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
-#include "services/shardhost/kv/scan.h"
 
 #include "store.h"
 
