@@ -44,7 +44,8 @@ class ScanFaults(unittest.TestCase):
     def check_scan(self, reverse):
         expiring = self.expiring.copy()
         fields = {"range": {"prefix": b"data/"}, "reverse": reverse,
-                  "limit": random.randint(10, 70), "consistency": random.choice(("", "linearizable"))}
+                  "limit": random.randint(10, 70),
+                  "consistency": random.choice(("", "linearizable"))}
         items = []
         while True:
             gone = self.deleted.copy() | self.expired.copy()
