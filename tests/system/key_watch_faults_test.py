@@ -30,8 +30,8 @@ def open_watch(client, prefix, **fields):
 
 
 class Watcher:
-    """Keeps a copy of a prefix on its own thread, and checks every response. If `reconnects` is set,
-    it also abandons healthy streams, so that it often resumes from a token."""
+    """Keeps a copy of a prefix on its own thread, and checks every response. If `reconnects` is
+    set, it also abandons healthy streams, so that it often resumes from a token."""
 
     def __init__(self, case, gateways, prefix, reconnects=False):
         self.case = case
@@ -159,7 +159,8 @@ class WatchFaults(unittest.TestCase):
             return complete and {item.key: item.value for item in page.items}
         store = harness.wait_for(read_store, "the keys with a TTL to expire")
         for watcher in watchers:
-            expected = {key: value for key, value in store.items() if key.startswith(watcher.prefix)}
+            expected = {key: value for key, value in store.items()
+                        if key.startswith(watcher.prefix)}
             harness.wait_for(lambda: watcher.synced_copy() == expected,
                              f"the copy of {watcher.prefix} to equal the store")
 

@@ -38,7 +38,8 @@ class WatchRestore(backups.Test):
         cluster.json("restore", backup)
         self.expect_out_of_range(stream)
         self.expect_out_of_range(open_watch(cluster, resume_token=token))
-        self.assertEqual(next_event(open_watch(cluster, send_initial_state=True)).kv.value, b"saved")
+        stream = open_watch(cluster, send_initial_state=True)
+        self.assertEqual(next_event(stream).kv.value, b"saved")
 
         cluster.destroy()
         self.expect_out_of_range(open_watch(self.cluster("new"), resume_token=token))

@@ -122,8 +122,8 @@ struct gateway_watch {
     uint64_t deadline_us;
     struct gateway_caller caller;
 
-    /* Delivers a response, which is valid during the call. It runs on the event loop thread and must
-     * not block. It may call gateway_watch_consumed and gateway_watch_close. */
+    /* Delivers a response, which is valid during the call. It runs on the event loop thread and
+     * must not block. It may call gateway_watch_consumed and gateway_watch_close. */
     void (*changed)(struct gateway_watch *watch, struct nk_bytes response);
 
     /* The final callback. It may free the watch, subject to the rules of gateway_watch_close and

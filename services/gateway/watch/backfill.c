@@ -16,8 +16,8 @@ enum scan_response_field { SCAN_ITEMS = 1, SCAN_NEXT_PAGE_TOKEN };
 /* A job either scans one page, or reads entries with its own feed until the subscription has caught
  * up or its window is full. */
 struct backfill_job {
-    /* NULL if the job was stopped while its scan was in progress. The job then frees itself when the
-     * scan completes. */
+    /* NULL if the job was stopped while its scan was in progress. The job then frees itself when
+     * the scan completes. */
     struct subscription *subscription;
 
     /* NULL for a scan. */
@@ -139,9 +139,9 @@ static bool accepts_entries(const struct backfill_job *job)
     return !job->window_full && job->subscription->state != SUBSCRIPTION_FAILED;
 }
 
-/* Records that the subscription has received a shard's entries up to `cursor`. Attaches the shard and
- * returns true if the cursor has reached the live feed. A detached shard is therefore always behind
- * the live feed, so that a later job can make progress. */
+/* Records that the subscription has received a shard's entries up to `cursor`. Attaches the shard
+ * and returns true if the cursor has reached the live feed. A detached shard is therefore always
+ * behind the live feed, so that a later job can make progress. */
 static bool move_cursor(struct subscription *subscription, uint32_t shard, uint64_t cursor)
 {
     bool caught_up = cursor >= feed_cursor(subscription->context->live, shard);

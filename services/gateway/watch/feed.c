@@ -381,7 +381,8 @@ static bool is_reachable(const struct feed *feed, uint32_t node)
     return node != GATEWAY_NODE_NONE && gateway_router_node(feed->context->router, node)->reachable;
 }
 
-/* Returns the node from which to read a shard, or GATEWAY_NODE_NONE if no candidate is reachable. */
+/* Returns the node from which to read a shard, or GATEWAY_NODE_NONE if no candidate is
+ * reachable. */
 static uint32_t pick_node(const struct feed *feed, const struct feed_shard *shard)
 {
     const struct gateway_router *router = feed->context->router;
@@ -470,7 +471,8 @@ static void send_poll(struct feed *feed, struct poll *poll)
     gateway_dispatcher_submit(context->dispatcher, &poll->internal, context->now_us);
 }
 
-/* The result is irrelevant, because the poll completes anyway when its wait ends or its link fails. */
+/* The result is irrelevant, because the poll completes anyway when its wait ends or its link
+ * fails. */
 static void wake_done(struct gateway_request *request)
 {
     (void)request;
@@ -497,8 +499,8 @@ static void wake_poll(struct feed *feed, struct poll *poll)
     gateway_dispatcher_submit(context->dispatcher, &poll->wake, context->now_us);
 }
 
-/* Adds each unassigned shard that is due to the poll of its node, and sends these polls. If the node
- * already has a poll, the shard remains unassigned until that poll has completed. */
+/* Adds each unassigned shard that is due to the poll of its node, and sends these polls. If the
+ * node already has a poll, the shard remains unassigned until that poll has completed. */
 static void send_polls(struct feed *feed)
 {
     uint64_t now_us = feed->context->now_us;

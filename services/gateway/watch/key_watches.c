@@ -50,8 +50,8 @@ struct key_watches {
     /* The error with which `in_all_shards` has been failed in this tick, or NK_OK. */
     enum nk_err all_shards_err;
 
-    /* The ranges that the live feed reads. `removed_count` subscriptions have been removed since the
-     * cover was built, and it is built again at `cover_rebuild_us`. */
+    /* The ranges that the live feed reads. `removed_count` subscriptions have been removed since
+     * the cover was built, and it is built again at `cover_rebuild_us`. */
     struct range_cover cover;
     size_t removed_count;
     uint64_t cover_rebuild_us;
@@ -312,9 +312,9 @@ static void complete_barriers(struct key_watches *watches)
 
 /* ---- Ticks ---- */
 
-/* While more than half of the budget is in use, fails the subscriptions that hold more than an equal
- * share of it and have not consumed the output that they had at the previous check. Otherwise,
- * stalled clients could fill the budget and delay all other clients. */
+/* While more than half of the budget is in use, fails the subscriptions that hold more than an
+ * equal share of it and have not consumed the output that they had at the previous check.
+ * Otherwise, stalled clients could fill the budget and delay all other clients. */
 static void evict_stalled_clients(struct key_watches *watches)
 {
     uint64_t now_us = watches->context.feeds.now_us;

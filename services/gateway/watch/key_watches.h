@@ -52,7 +52,8 @@ void key_watches_reauthorize(struct key_watches *watches);
 /* Fails all watches with NK_INTERRUPTED, because the gateway is shutting down. */
 void key_watches_stop(struct key_watches *watches);
 
-/* Sets the message of a watch that was opened during shutdown, and returns its error. Thread-safe. */
+/* Sets the message of a watch that was opened during shutdown, and returns its error.
+ * Thread-safe. */
 enum nk_err key_watches_reject_stopping(struct gateway_watch *watch);
 
 /* Processes the responses of shardhosts, delivers events and tokens, and submits new requests. Call

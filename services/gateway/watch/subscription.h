@@ -25,7 +25,8 @@ enum subscription_state {
     /* The initial state is being sent. Matching entries detach their shards. */
     SUBSCRIPTION_SCANNING,
 
-    /* Events are delivered. `synced` is sent when no barrier is pending and no shard is detached. */
+    /* Events are delivered. `synced` is sent when no barrier is pending and no shard is
+     * detached. */
     SUBSCRIPTION_SYNCING,
     SUBSCRIPTION_SYNCED,
 
@@ -73,8 +74,8 @@ struct subscription {
     struct nk_list barrier_link;
     struct nk_list changed_link;
 
-    /* One cursor for each of `shards`, which is FEED_CURSOR_NONE if the shard is attached. The array
-     * is NULL if no shard is detached. */
+    /* One cursor for each of `shards`, which is FEED_CURSOR_NONE if the shard is attached. The
+     * array is NULL if no shard is detached. */
     uint64_t *cursors;
     uint32_t detached_count;
 
@@ -128,8 +129,8 @@ void subscription_set_cursor(struct subscription *subscription, uint32_t shard, 
 
 /* ---- Output ---- */
 
-/* Returns the backlog at which a watch accepts no more events, and the backlog below which it starts
- * to catch up. Thread-safe. */
+/* Returns the backlog at which a watch accepts no more events, and the backlog below which it
+ * starts to catch up. Thread-safe. */
 int64_t watch_window_bytes(const struct gateway_watch *watch);
 int64_t watch_resume_bytes(const struct gateway_watch *watch);
 

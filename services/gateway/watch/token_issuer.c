@@ -3,8 +3,8 @@
 #include "common/base/alloc.h"
 
 /* A stream that has had events gets a token after the short interval, and an idle stream after the
- * long one. The times of idle tokens are rounded down, so that many streams share one wakeup and one
- * encoded token. */
+ * long one. The times of idle tokens are rounded down, so that many streams share one wakeup and
+ * one encoded token. */
 #define TOKEN_INTERVAL_MIN_US  ((uint64_t)NK_US_PER_SEC)
 #define TOKEN_INTERVAL_IDLE_US ((uint64_t)(9500 * NK_US_PER_MS))
 #define TOKEN_GRANULARITY_US   ((uint64_t)(250 * NK_US_PER_MS))

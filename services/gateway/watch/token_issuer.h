@@ -27,8 +27,8 @@ void token_issuer_deinit(struct token_issuer *issuer);
  * first barrier, so that a genuine token cannot be ahead of it. */
 void token_issuer_resume(struct token_issuer *issuer, struct subscription *subscription);
 
-/* Marks the subscriptions whose token is due as changed. Call it in every tick, after the feeds have
- * run and before token_issuer_update. */
+/* Marks the subscriptions whose token is due as changed. Call it in every tick, after the feeds
+ * have run and before token_issuer_update. */
 void token_issuer_tick(struct token_issuer *issuer);
 
 /* Adds `synced` or a token to the response if one is due, and sets the timer for the next token. */

@@ -1,8 +1,8 @@
 #pragma once
 
 /* Runs the key watches and the dispatcher of a gateway against three model shardhosts. The model
- * implements watch.proto over one committed log per shard, and lets a test control what each replica
- * has applied and retained. */
+ * implements watch.proto over one committed log per shard, and lets a test control what each
+ * replica has applied and retained. */
 
 #include "services/gateway/watch/key_watches.h"
 #include "tests/unit/fake_env/fake_env.h"
@@ -31,8 +31,8 @@ struct rig_host {
     nk_peer peer;
     uint64_t frame_number;
 
-    /* A silent host neither receives nor sends frames. A host without a lease is never the confirmed
-     * leader. */
+    /* A silent host neither receives nor sends frames. A host without a lease is never the
+     * confirmed leader. */
     bool silent;
     bool without_lease;
     uint32_t lease_age_ms;
