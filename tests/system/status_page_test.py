@@ -3,6 +3,7 @@
 The long run also requires the page to show the failure within 2 seconds, and saves screenshots in
 tests/system/screenshots in the build directory."""
 
+import json
 import os
 import re
 import shutil
@@ -124,6 +125,69 @@ class Page(members.Cluster):
         self.wait_for_text("state", "healthy")
         self.wait_for_text("security", "not encrypted")
         self.assertNotIn("credentials", self.text("security"))
+
+    def list_keys(self, prefix, status):
+        field = self.browser.find_element("id", "prefix")
+        field.clear()
+        field.send_keys(prefix, Keys.ENTER)
+        self.wait_for_text("browse-status", status)
+        return self.listed_keys()
+
+    def listed_keys(self):
+        return self.browser.execute_script(
+            "return [...items.rows].map(row => [...row.cells].map(cell => cell.textContent))")
+
+    def turn_page(self, button, status):
+        self.browser.find_element("id", button).click()
+        self.wait_for_text("browse-status", status)
+        return [row[0] for row in self.listed_keys()]
+
+    def test_browses_keys(self):
+        markup = "<img src=x onerror=document.title='xss'>"
+        keys = [f"page/{i:02}" for i in range(45)]
+        puts = [{"key": "odd/" + markup, "value": markup, "ttl_ms": 3 * 3600000},
+                {"key": "odd/a +&é\n\u202e\\", "value": "é" * 1000},
+                {"key_base64": "b2RkL/8=", "value_base64": "AEFc/w=="},
+                *({"key": key, "value": "v"} for key in keys)]
+        body = json.dumps({"ops": [{"put": put} for put in puts]})
+        response = self.nodes[0].http("gateway", "POST", "/batch", body)
+        self.assertEqual(json.loads(response.body)["failed_count"], 0)
+
+        self.assertEqual([row[0] for row in self.list_keys("page/", "Keys 1 to 20.")], keys[:20])
+        self.assertFalse(self.browser.find_element("id", "previous").is_enabled())
+        self.assertEqual(self.turn_page("next", "Keys 21 to 40."), keys[20:40])
+        self.assertEqual(self.turn_page("next", "Keys 41 to 45 of 45."), keys[40:])
+        self.assertFalse(self.browser.find_element("id", "next").is_enabled())
+        self.assertEqual(self.turn_page("previous", "Keys 21 to 40."), keys[20:40])
+
+        self.assertEqual(len(self.list_keys("odd/a +&é\\x0a", "of 1.")), 1)
+        self.assertEqual(self.list_keys("odd/\\xfe", "No keys match."), [])
+        rows = self.list_keys("odd/", "of 3.")
+        self.assertRegex(rows[0][3], r"\A\d+\.\d+\Z")
+        self.assertEqual([row[:3] + row[4:] for row in rows], [
+            ["odd/" + markup, markup, "40 B", "3 hours"],
+            [r"odd/a +&é\x0a\xe2\x80\xae\x5c", "é" * 120 + "…", "2.0 KiB", "–"],
+            [r"odd/\xff", r"\x00A\x5c\xff", "4 B", "–"]])
+        self.assertEqual(self.browser.find_elements("tag name", "img"), [])
+        self.browser.execute_script("items.scrollIntoView()")
+        self.screenshot("keys")
+        self.expect_narrow_and_dark()
+        self.browser.execute_script("items.scrollIntoView()")
+        self.screenshot("keys-narrow")
+
+    def test_browses_only_the_keys_that_the_user_may_read(self):
+        keys = Secrets()
+        node = harness.Node(harness.make_directory("reader"), *keys.secret).start()
+        self.addCleanup(node.kill)
+        for key in ("app/visible", "secret/hidden"):
+            self.assertEqual(keys.ctl(node, "put", key, "v").returncode, 0)
+        token = keys.user(node, "add", "reader", "--read", "app/")
+        keys.user(node, "remove", "anonymous")
+        harness.wait_for(lambda: node.http("gateway", "GET", "/").status == 401, "the new users")
+        self.browser.get(f"http://any:{token}@{node.http_address()}/")
+        self.assertEqual(self.list_keys("app/", "of 1.")[0][0], "app/visible")
+        self.assertEqual(self.list_keys("", "Permission denied: reader may not"), [])
+        self.screenshot("keys-denied")
 
 
 if __name__ == "__main__":

@@ -1,0 +1,97 @@
+#include <criterion/criterion.h>
+#include <poll.h>
+#include <sys/socket.h>
+#include <unistd.h>
+
+#include "common/base/alloc.h"
+
+#include "fixture.h"
+
+/* This is more than the socket buffers can hold, so the response stays in the server's memory. */
+#define LARGE_BYTES ((size_t)(32 * NK_MIB))
+
+static struct fixture fixture;
+static struct reply reply;
+static pthread_t test_thread;
+static _Atomic unsigned build_count;
+
+static void open_fixture(void)
+{
+    test_thread = pthread_self();
+    fixture_open(&fixture, &(struct fixture_limits){.response_total_bytes_max = NK_MIB});
+}
+
+static void close_fixture(void)
+{
+    fixture_close(&fixture);
+}
+
+TestSuite(defer, .init = open_fixture, .fini = close_fixture, .timeout = 60);
+
+/* Responds with as many bytes as `user` specifies, or with 500 on the wrong thread. */
+static void build_response(struct nk_http_exchange *exchange)
+{
+    size_t size = (size_t)(uintptr_t)exchange->user;
+    void *body = nk_alloc_zero(size, 1);
+    const struct nk_http_response response = {
+        .status = pthread_equal(pthread_self(), test_thread) ? 500 : 200,
+        .body = nk_bytes_of(body, size)};
+    build_count++;
+    exchange->ops->respond(exchange, &response);
+    nk_free(body);
+}
+
+static struct nk_http_exchange *hold_request(const char *method, size_t response_bytes, int *out_fd)
+{
+    *out_fd = fixture_connect(&fixture);
+    fixture_send(*out_fd, method);
+    fixture_send(*out_fd, " /held HTTP/1.1\r\nHost: a\r\n\r\n");
+    struct nk_http_exchange *exchange = fixture_take_held(&fixture);
+    exchange->user = (void *)(uintptr_t)response_bytes;
+    return exchange;
+}
+
+/* Returns the status of a deferred response, or 0 if the connection was closed. The body is not
+ * read. */
+static unsigned deferred_status(const char *method, size_t response_bytes, int *out_fd)
+{
+    struct nk_http_exchange *exchange = hold_request(method, response_bytes, out_fd);
+    exchange->ops->defer(exchange, build_response);
+    fixture_receive_head(*out_fd, &reply);
+    return reply.status;
+}
+
+static unsigned status_on_new_connection(const char *method, size_t response_bytes)
+{
+    int fd;
+    unsigned status = deferred_status(method, response_bytes, &fd);
+    (void)close(fd);
+    return status;
+}
+
+Test(defer, the_callback_runs_once_even_if_the_client_has_disconnected)
+{
+    int fd;
+    struct nk_http_exchange *exchange = hold_request("GET", 10, &fd);
+    const struct linger reset = {.l_onoff = 1};
+    cr_assert_eq(setsockopt(fd, SOL_SOCKET, SO_LINGER, &reset, sizeof reset), 0);
+    (void)close(fd);
+    exchange->ops->defer(exchange, build_response);
+    ops_http_close(&fixture.http);
+    cr_assert_eq(build_count, 1);
+}
+
+Test(defer, unread_responses_are_limited)
+{
+    int slow;
+    cr_assert_eq(deferred_status("GET", LARGE_BYTES, &slow), 200);
+    cr_expect_eq(status_on_new_connection("GET", NK_MIB), 429);
+    cr_expect_eq(status_on_new_connection("POST", NK_MIB), 0, "429 would deny a possible write");
+    cr_expect_eq(status_on_new_connection("POST", 100), 200);
+
+    /* The suite's timeout detects a budget that is never released. */
+    (void)close(slow);
+    while (status_on_new_connection("GET", NK_MIB) != 200) {
+        (void)poll(NULL, 0, 1);
+    }
+}
