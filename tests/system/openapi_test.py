@@ -10,7 +10,7 @@ from support import harness
 
 REFERENCE = harness.SOURCE / "deploy/docs/reference"
 SPEC = yaml.safe_load((REFERENCE / "openapi.yaml").read_text("utf-8"))
-METHODS = ("get", "head", "put", "delete")
+METHODS = ("get", "head", "put", "post", "delete")
 
 
 def expand(item):
@@ -40,6 +40,10 @@ class Responses(harness.NodeTest):
         parameters = {parameter["name"] for parameter in operation.get("parameters", ())}
         self.assertLessEqual({*re.findall(r"(\w+)=", query), *(headers or ())} - {"Accept"},
                              parameters)
+        if isinstance(body, dict):
+            jsonschema.validate(
+                body, operation["requestBody"]["content"]["application/json"]["schema"])
+            body = json.dumps(body).encode()
         response = (node or self.node).http("gateway", method, target, body, headers)
         self.assertEqual(response.status, status, response.body)
         described = operation["responses"].get(str(status)) or operation["responses"]["default"]
@@ -79,6 +83,23 @@ class Responses(harness.NodeTest):
         self.check(200, "DELETE", "/kv/a%2Fb", headers={"Idempotency-Key": "second"})
         self.check(200, "DELETE", "/kv/missing")
 
+    def test_scans_batches_transactions_and_increments(self):
+        self.check(200, "POST", "/kv/%7Bt%7Dn?increment=-2&ttl_ms=3600000", None,
+                   {"Idempotency-Key": "third"})
+        writes = [{"put": {"key": "{t}a", "value_base64": "/w==", "ttl_ms": 3600000,
+                           "if_match": "0.0"}},
+                  {"delete": {"key_base64": "e3R9/w=="}}, {"increment": {"key": "{t}n", "delta": 1}}]
+        gets = [{"get": {"key": "{t}a"}}, {"get": {"key": "{t}missing", "consistency": "lease"}}]
+        self.check(200, "POST", "/txn", {"ops": [*writes, {"check": {"key": "{t}n"}}]})
+        self.check(412, "POST", "/txn", {"ops": writes}, {"Idempotency-Key": "fourth"})
+        self.check(200, "POST", "/txn", {"ops": gets})
+        self.check(200, "POST", "/batch", {"ops": writes})
+        self.check(200, "POST", "/batch", {"ops": gets})
+        self.check(400, "POST", "/batch", b"{")
+        self.check(412, "POST", "/kv/%7Bt%7Da?increment=1")
+        self.check(200, "GET", "/kv?prefix=%7Bt%7D&limit=1&page_token=&consistency=lease")
+        self.check(200, "GET", "/kv?start=a&end=~&reverse=true&keys_only=true&segment=0&total_segments=1")
+
     def test_every_documented_read_level_is_accepted(self):
         self.check(200, "PUT", "/kv/level", b"")
         for level in SPEC["components"]["parameters"]["Consistency"]["schema"]["enum"]:
@@ -92,7 +113,7 @@ class Responses(harness.NodeTest):
 
     def test_monitoring_routes(self):
         self.check(200, "PUT", "/kv/monitored", b"1")
-        for path in PATHS.keys() - {"/kv/{key}"}:
+        for path in PATHS.keys() - {"/kv/{key}", "/batch", "/txn"}:
             with self.subTest(path):
                 harness.wait_for(lambda p=path: self.node.http("gateway", "GET", p).status == 200,
                                  f"{path} to succeed")

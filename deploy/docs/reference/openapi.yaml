@@ -78,12 +78,36 @@ paths:
             ETag: {$ref: "#/components/headers/ETag"}
           content:
             application/json:
-              schema:
-                type: object
-                required: [version]
-                properties:
-                  version: {$ref: "#/components/schemas/Version"}
+              schema: {$ref: "#/components/schemas/PutResponse"}
         "412": {$ref: "#/components/responses/Conflict"}
+        default: {$ref: "#/components/responses/Error"}
+    post:
+      operationId: incrementKey
+      summary: Add to a counter
+      parameters:
+        - name: increment
+          in: query
+          required: true
+          description: The amount to add, which may be negative. A missing key counts as 0.
+          schema: {type: integer, format: int64}
+        - name: ttl_ms
+          in: query
+          description: The key's lifetime in milliseconds, if the request creates the key.
+          schema: {type: integer, minimum: 0, default: 0}
+        - $ref: "#/components/parameters/IdempotencyKey"
+      responses:
+        "200":
+          description: The new value.
+          headers:
+            ETag: {$ref: "#/components/headers/ETag"}
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/IncrementResponse"}
+        "412":
+          description: The value is not an integer, or the sum would overflow.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/Error"}
         default: {$ref: "#/components/responses/Error"}
     delete:
       operationId: deleteKey
@@ -96,13 +120,104 @@ paths:
           description: The key no longer exists.
           content:
             application/json:
-              schema:
-                type: object
-                required: [tombstoned, version]
-                properties:
-                  tombstoned: {type: boolean, description: Whether the key existed.}
-                  version: {$ref: "#/components/schemas/Version"}
+              schema: {$ref: "#/components/schemas/DeleteResponse"}
         "412": {$ref: "#/components/responses/Conflict"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /kv:
+    get:
+      operationId: scanKeys
+      summary: List a range of keys
+      parameters:
+        - name: prefix
+          in: query
+          description: Selects the keys that start with these bytes.
+          schema: {type: string}
+        - name: start
+          in: query
+          description: Skips the keys that sort before this key.
+          schema: {type: string}
+        - name: end
+          in: query
+          description: Skips this key and the keys that sort after it.
+          schema: {type: string}
+        - name: limit
+          in: query
+          description: The maximum number of items in the page. A page never has more than 10,000.
+          schema: {type: integer, minimum: 0, default: 1000}
+        - name: page_token
+          in: query
+          description: The next_page_token of the previous page.
+          schema: {type: string}
+        - name: reverse
+          in: query
+          description: Returns the keys in descending order.
+          schema: {type: boolean, default: false}
+        - name: keys_only
+          in: query
+          description: Omits the values.
+          schema: {type: boolean, default: false}
+        - $ref: "#/components/parameters/Consistency"
+        - name: segment
+          in: query
+          description: Selects one of total_segments subsets of the shards, counting from 0.
+          schema: {type: integer, minimum: 0}
+        - name: total_segments
+          in: query
+          description: The number of workers that scan the range in parallel.
+          schema: {type: integer, minimum: 0}
+      responses:
+        "200":
+          description: One page of keys.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/ScanResponse"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /batch:
+    post:
+      operationId: executeBatch
+      summary: Execute independent operations
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: "#/components/schemas/BatchRequest"}
+      responses:
+        "200":
+          description: The result of each operation. Check failed_count.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/BatchResponse"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /txn:
+    post:
+      operationId: executeTransaction
+      summary: Execute operations atomically
+      parameters:
+        - $ref: "#/components/parameters/IdempotencyKey"
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: "#/components/schemas/TxnRequest"}
+      responses:
+        "200":
+          description: The transaction succeeded.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/TxnResponse"}
+        "412":
+          description: >-
+            A condition or an increment failed, and nothing was written. The body is an error if the
+            cluster does not support transactions yet because an upgrade is in progress.
+          content:
+            application/json:
+              schema:
+                oneOf:
+                  - $ref: "#/components/schemas/TxnResponse"
+                  - $ref: "#/components/schemas/Error"
         default: {$ref: "#/components/responses/Error"}
 
   /health:
@@ -318,6 +433,156 @@ components:
       properties:
         term: {type: integer}
         index: {type: integer}
+    Text:
+      description: A key or value that is valid UTF-8.
+      type: string
+    Base64:
+      description: A key or value in base64. Responses use it only if the bytes are not valid UTF-8.
+      type: string
+      contentEncoding: base64
+    Condition:
+      description: The version that the key must have. Version 0.0 requires that the key not exist.
+      oneOf:
+        - $ref: "#/components/schemas/Version"
+        - {type: string, pattern: '^[0-9]+\.[0-9]+$'}
+    KeyValue:
+      type: object
+      required: [version]
+      properties:
+        key: {$ref: "#/components/schemas/Text"}
+        key_base64: {$ref: "#/components/schemas/Base64"}
+        value: {$ref: "#/components/schemas/Text"}
+        value_base64: {$ref: "#/components/schemas/Base64"}
+        version: {$ref: "#/components/schemas/Version"}
+        ttl_ms: {type: integer, description: "The remaining lifetime, if the key has a TTL."}
+    ScanResponse:
+      type: object
+      required: [items, next_page_token]
+      properties:
+        items:
+          type: array
+          items: {$ref: "#/components/schemas/KeyValue"}
+        next_page_token: {type: string, description: Empty only on the last page.}
+    GetRequest:
+      type: object
+      properties:
+        key: {$ref: "#/components/schemas/Text"}
+        key_base64: {$ref: "#/components/schemas/Base64"}
+        consistency: {type: string, description: The read level.}
+    GetResponse:
+      description: The object is empty if the key does not exist.
+      type: object
+      properties:
+        value: {$ref: "#/components/schemas/Text"}
+        value_base64: {$ref: "#/components/schemas/Base64"}
+        version: {$ref: "#/components/schemas/Version"}
+        ttl_ms: {type: integer, description: "The remaining lifetime, if the key has a TTL."}
+    PutRequest:
+      type: object
+      properties:
+        key: {$ref: "#/components/schemas/Text"}
+        key_base64: {$ref: "#/components/schemas/Base64"}
+        value: {$ref: "#/components/schemas/Text"}
+        value_base64: {$ref: "#/components/schemas/Base64"}
+        ttl_ms: {type: integer, minimum: 0}
+        idempotency_key: {type: string, maxLength: 128}
+        if_match: {$ref: "#/components/schemas/Condition"}
+    PutResponse:
+      type: object
+      required: [version]
+      properties:
+        version: {$ref: "#/components/schemas/Version"}
+    DeleteRequest:
+      type: object
+      properties:
+        key: {$ref: "#/components/schemas/Text"}
+        key_base64: {$ref: "#/components/schemas/Base64"}
+        idempotency_key: {type: string, maxLength: 128}
+        if_match: {$ref: "#/components/schemas/Condition"}
+    DeleteResponse:
+      type: object
+      required: [tombstoned, version]
+      properties:
+        tombstoned: {type: boolean, description: Whether the key existed.}
+        version: {$ref: "#/components/schemas/Version"}
+    IncrementRequest:
+      type: object
+      properties:
+        key: {$ref: "#/components/schemas/Text"}
+        key_base64: {$ref: "#/components/schemas/Base64"}
+        delta: {type: [integer, string], format: int64}
+        ttl_ms: {type: integer, minimum: 0}
+        idempotency_key: {type: string, maxLength: 128}
+    IncrementResponse:
+      type: object
+      required: [value, version]
+      properties:
+        value: {type: integer, format: int64}
+        version: {$ref: "#/components/schemas/Version"}
+        ttl_ms: {type: integer, description: "The remaining lifetime, if the key has a TTL."}
+    CheckRequest:
+      description: Allowed only in a transaction. Without if_match, the key must exist.
+      type: object
+      properties:
+        key: {$ref: "#/components/schemas/Text"}
+        key_base64: {$ref: "#/components/schemas/Base64"}
+        if_match: {$ref: "#/components/schemas/Condition"}
+    Op:
+      type: object
+      minProperties: 1
+      maxProperties: 1
+      properties:
+        get: {$ref: "#/components/schemas/GetRequest"}
+        put: {$ref: "#/components/schemas/PutRequest"}
+        delete: {$ref: "#/components/schemas/DeleteRequest"}
+        increment: {$ref: "#/components/schemas/IncrementRequest"}
+        check: {$ref: "#/components/schemas/CheckRequest"}
+    OpResult:
+      type: object
+      required: [code]
+      properties:
+        code: {type: integer, description: The gRPC status code. 0 means success.}
+        message: {type: string}
+        get: {$ref: "#/components/schemas/GetResponse"}
+        put: {$ref: "#/components/schemas/PutResponse"}
+        delete: {$ref: "#/components/schemas/DeleteResponse"}
+        increment: {$ref: "#/components/schemas/IncrementResponse"}
+        check: {type: object}
+        current_version: {$ref: "#/components/schemas/Version"}
+    BatchRequest:
+      type: object
+      required: [ops]
+      properties:
+        ops:
+          type: array
+          maxItems: 1000
+          items: {$ref: "#/components/schemas/Op"}
+    BatchResponse:
+      type: object
+      required: [results, failed_count]
+      properties:
+        results:
+          type: array
+          items: {$ref: "#/components/schemas/OpResult"}
+        failed_count: {type: integer}
+    TxnRequest:
+      type: object
+      required: [ops]
+      properties:
+        ops:
+          type: array
+          maxItems: 128
+          items: {$ref: "#/components/schemas/Op"}
+        idempotency_key: {type: string, maxLength: 128}
+    TxnResponse:
+      type: object
+      required: [succeeded, results]
+      properties:
+        succeeded: {type: boolean}
+        version: {$ref: "#/components/schemas/Version"}
+        results:
+          type: array
+          items: {$ref: "#/components/schemas/OpResult"}
     Error:
       type: object
       required: [error, code]
