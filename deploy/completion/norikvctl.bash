@@ -11,7 +11,7 @@ _norikvctl_candidates() {
         fi
         case $word in
         :) pending=$word ;;
-        --addr|--by|--ca-file|--cert-file|--consistency|--end|--from|--http|--if-version|--keep-daily|--keep-last|--keep-weekly|--key-file|--metrics-token-file|--output|--prefix|--read|--secret-file|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--wait|--write) pending=$word ;;
+        --addr|--by|--ca-file|--cert-file|--consistency|--end|--from|--http|--if-version|--keep-daily|--keep-last|--keep-weekly|--key-file|--limit|--metrics-token-file|--output|--prefix|--read|--secret-file|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--wait|--write) pending=$word ;;
         -*) ;;
         *)
             if [ -z "$command" ]; then
@@ -36,7 +36,13 @@ _norikvctl_candidates() {
         '') candidates='--addr --timeout --json --ca-file --tls --cert-file --key-file --token-file --secret-file --help --version' ;;
         'put') candidates='--addr --ca-file --cert-file --help --if-version --json --key-base64 --key-file --secret-file --timeout --tls --token-file --ttl' ;;
         'get') candidates='--addr --ca-file --cert-file --consistency --help --json --key-base64 --key-file --secret-file --timeout --tls --token-file' ;;
-        'delete') candidates='--addr --ca-file --cert-file --help --if-version --json --key-base64 --key-file --secret-file --timeout --tls --token-file' ;;
+        'delete') candidates='--addr --all --ca-file --cert-file --dry-run --help --if-version --json --key-base64 --key-file --prefix --secret-file --timeout --tls --token-file --yes' ;;
+        'incr') candidates='--addr --ca-file --cert-file --help --json --key-base64 --key-file --secret-file --timeout --tls --token-file --ttl' ;;
+        'txn') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
+        'scan') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --keys-only --limit --prefix --reverse --secret-file --start --timeout --tls --token-file' ;;
+        'count') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --prefix --secret-file --start --timeout --tls --token-file' ;;
+        'export') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --prefix --secret-file --start --timeout --tls --token-file' ;;
+        'import') candidates='--addr --ca-file --cert-file --dry-run --help --json --key-file --secret-file --timeout --tls --token-file' ;;
         'watch') candidates='--addr --ca-file --cert-file --help --initial-state --json --key-base64 --key-file --keys-only --prefix --secret-file --timeout --tls --token-file' ;;
         'lock') candidates='--addr --ca-file --cert-file --help --json --key-base64 --key-file --no-wait --secret-file --timeout --tls --token-file --ttl --wait' ;;
         'status') candidates='--addr --ca-file --cert-file --help --http --json --key-file --secret-file --timeout --tls --token-file --watch' ;;
@@ -57,12 +63,12 @@ _norikvctl_candidates() {
         'debug-bundle') candidates='--addr --ca-file --cert-file --help --json --key-file --metrics-token-file --output --secret-file --timeout --tls --token-file' ;;
         'inspect') candidates='--check --entries --full-keys --help --values' ;;
         'version') candidates='--help --json' ;;
-        'del') candidates='--addr --ca-file --cert-file --help --if-version --json --key-base64 --key-file --secret-file --timeout --tls --token-file' ;;
+        'del') candidates='--addr --all --ca-file --cert-file --dry-run --help --if-version --json --key-base64 --key-file --prefix --secret-file --timeout --tls --token-file --yes' ;;
         esac
     elif [ -z "$has_arguments" ]; then
         case $command in
-        '') candidates='put get delete del watch lock status nodes shards ok-to-stop transfer move remove flush compact snapshot backup restore operations user debug-bundle inspect version help' ;;
-        'help') candidates='put get delete del watch lock status nodes shards ok-to-stop transfer move remove flush compact snapshot backup restore operations user debug-bundle inspect version' ;;
+        '') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move remove flush compact snapshot backup restore operations user debug-bundle inspect version help' ;;
+        'help') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move remove flush compact snapshot backup restore operations user debug-bundle inspect version' ;;
         'backup') candidates='create list show verify delete resume-deletion schedule' ;;
         'user') candidates='list add set rotate remove' ;;
         'inspect') candidates='sst manifest shard log' ;;
