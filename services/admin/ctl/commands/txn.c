@@ -18,7 +18,7 @@ static const char help[] =
     "Read a transaction as JSON from standard input, execute it atomically, and print the\n"
     "response as JSON. The input is the same as the body of POST /txn: an object whose field ops\n"
     "lists up to 128 operations. They are either all get, or any of put, delete, increment and\n"
-    "check. All keys must have the same hash tag, such as {42} in cart/{42}/total.\n"
+    "check. All keys must have the same hash tag, which is the part of a key between braces.\n"
     "\n"
     "A put, delete or check may have the condition if_match, which is a version as printed by\n"
     "get --json, or \"0.0\" if the key must not exist.\n"

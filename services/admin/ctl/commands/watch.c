@@ -2,7 +2,6 @@
 
 #include <stdio.h>
 
-#include "common/base/alloc.h"
 #include "common/base/units.h"
 #include "common/data_json/data_json.h"
 
@@ -52,12 +51,11 @@ struct watch_output {
 
 static void print_escaped(struct nk_bytes bytes)
 {
-    size_t capacity = 4 * bytes.size + 1;
-    struct nk_text text;
-    nk_text_init(&text, nk_alloc(capacity), capacity);
-    nk_text_add_escaped(&text, bytes);
-    (void)printf(" %s", text.data);
-    nk_free(text.data);
+    struct nk_buf text = {0};
+    nk_buf_append_u8(&text, ' ');
+    ctl_append_printable(&text, bytes);
+    (void)fwrite(text.data, 1, text.size, stdout);
+    nk_buf_deinit(&text);
 }
 
 /* Prints one line. `kv` is NULL for SYNCED and RESET. */
