@@ -6,7 +6,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/limits.h"
-#include "services/admin/ctl/json/import_line.h"
+#include "services/admin/ctl/json/json.h"
 #include "services/admin/ctl/lines.h"
 
 /* This limit is low enough for the fuzzer to reach it. */

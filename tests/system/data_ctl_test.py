@@ -106,7 +106,8 @@ class Commands(DataCtlTest):
                   "value_base64": base64.b64encode(bytes(range(256))).decode()}]
         path = harness.make_directory("import") / "keys.jsonl"
         path.write_bytes(b"\n" + jsonl(items).replace(b"\n", b"\r\n").rstrip())
-        self.assertEqual(self.output("import", "--dry-run", path), f"would import {len(items)} keys\n")
+        self.assertEqual(self.output("import", "--dry-run", path),
+                         f"would import {len(items)} keys\n")
         self.assertEqual(self.output("count", "copy/"), "0\n")
         self.assertEqual(self.output("import", path), f"imported {len(items)} keys\n")
         self.assertTrue(self.export("copy/") == items)
@@ -244,8 +245,8 @@ class Commands(DataCtlTest):
 class OnATerminal(DataCtlTest):
     def test_delete_prefix_asks_for_confirmation(self):
         self.load(numbered("ask/", 3))
-        for answer, result, count in (("\n", (2, ""), 3), ("no\n", (2, ""), 3), ("\x04", (2, ""), 3),
-                                      ("y\n", (0, "3\n"), 0)):
+        for answer, result, count in (("\n", (2, ""), 3), ("no\n", (2, ""), 3),
+                                      ("\x04", (2, ""), 3), ("y\n", (0, "3\n"), 0)):
             terminal = Terminal(self, ("delete", "--prefix", "ask/"), ("stdin", "stderr"))
             terminal.answer('Delete 3 keys with the prefix "ask/"? [y/N] ', answer)
             self.assertEqual(terminal.finish(), result)
@@ -288,7 +289,8 @@ class Permissions(DataCtlTest):
 
     def test_import_reports_exactly_the_lines_that_were_not_written(self):
         token_file = harness.make_directory("token") / "token"
-        token_file.write_text(self.secrets.user(self.node, "add", "app", "--write", "app/"), "utf-8")
+        token = self.secrets.user(self.node, "add", "app", "--write", "app/")
+        token_file.write_text(token, "utf-8")
         user = ("--token-file", token_file)
         harness.wait_for(lambda: self.ctl("delete", *user, "app/")[0] == 0, "the user to exist")
         items = numbered("app/", MANY)
@@ -335,7 +337,8 @@ class Failures(CliTest):
         self.assertIn("lines not imported: 4001 to the end\n", error)
         self.assertIn("lines that may or may not have been imported: 1-4000\n", error)
 
-        code, _, error = ctl(self.unused_address(), "import", "--timeout", "200ms", stdin=jsonl(items))
+        code, _, error = ctl(self.unused_address(), "import", "--timeout", "200ms",
+                             stdin=jsonl(items))
         self.assertEqual(code, 2)
         self.assertRegex(error, r"line 1: cannot connect.*\n.*lines not imported: 1 to the end\n\Z")
 

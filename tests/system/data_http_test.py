@@ -98,8 +98,9 @@ class Operations(DataHttpTest):
         self.assertEqual(response["failed_count"], 1)
 
     def test_the_largest_batch_is_accepted(self):
-        response = self.batch(*(put(f"full/{i}", "v" * 1900, ttl_ms=3600000, idempotency_key=f"f{i}",
-                                    if_match={"term": 0, "index": 0}) for i in range(1000)))
+        response = self.batch(*(put(f"full/{i}", "v" * 1900, ttl_ms=3600000,
+                                    idempotency_key=f"f{i}", if_match={"term": 0, "index": 0})
+                                for i in range(1000)))
         self.assertEqual((len(response["results"]), response["failed_count"]), (1000, 0))
 
     def test_txn_returns_412_with_the_current_versions(self):
@@ -144,7 +145,8 @@ class Operations(DataHttpTest):
                 (400, "POST", "/batch", b'{"ops":\n[', None, "line 2"),
                 (400, "POST", "/batch", {"ops": [valid, put("k", "v", ifmatch="1.1")]}, None,
                  'ops[1].put: unknown field "ifmatch"; the valid fields are key, key_base64, '),
-                (400, "POST", "/batch", {"ops": [valid]}, {"Idempotency-Key": "k"}, "each operation"),
+                (400, "POST", "/batch", {"ops": [valid]}, {"Idempotency-Key": "k"},
+                 "each operation"),
                 (400, "POST", "/batch", {"ops": [valid, valid]}, None, "key"),
                 (400, "POST", "/batch", b'{"ops":[' + b"{}," * 690000 + b"{}]}", None, "elements"),
                 (400, "POST", "/batch", b"[" * 30000, None, "depth"),
@@ -174,7 +176,8 @@ class Operations(DataHttpTest):
         for _ in range(20):
             with socket.create_connection((host, int(port))) as connection:
                 connection.sendall(b"GET /kv?prefix=zeros/ HTTP/1.1\r\nHost: a\r\n\r\n")
-        self.assertEqual([item["value"] for item in self.scan(prefix="zeros/")], ["\0" * 300000] * 3)
+        self.assertEqual([item["value"] for item in self.scan(prefix="zeros/")],
+                         ["\0" * 300000] * 3)
 
 
 class Permissions(DataHttpTest):

@@ -88,7 +88,8 @@ class Responses(harness.NodeTest):
                    {"Idempotency-Key": "third"})
         writes = [{"put": {"key": "{t}a", "value_base64": "/w==", "ttl_ms": 3600000,
                            "if_match": "0.0"}},
-                  {"delete": {"key_base64": "e3R9/w=="}}, {"increment": {"key": "{t}n", "delta": 1}}]
+                  {"delete": {"key_base64": "e3R9/w=="}},
+                  {"increment": {"key": "{t}n", "delta": 1}}]
         gets = [{"get": {"key": "{t}a"}}, {"get": {"key": "{t}missing", "consistency": "lease"}}]
         self.check(200, "POST", "/txn", {"ops": [*writes, {"check": {"key": "{t}n"}}]})
         self.check(412, "POST", "/txn", {"ops": writes}, {"Idempotency-Key": "fourth"})
@@ -98,7 +99,8 @@ class Responses(harness.NodeTest):
         self.check(400, "POST", "/batch", b"{")
         self.check(412, "POST", "/kv/%7Bt%7Da?increment=1")
         self.check(200, "GET", "/kv?prefix=%7Bt%7D&limit=1&page_token=&consistency=lease")
-        self.check(200, "GET", "/kv?start=a&end=~&reverse=true&keys_only=true&segment=0&total_segments=1")
+        self.check(200, "GET", "/kv?start=a&end=~&reverse=true&keys_only=true")
+        self.check(200, "GET", "/kv?segment=0&total_segments=2")
 
     def test_every_documented_read_level_is_accepted(self):
         self.check(200, "PUT", "/kv/level", b"")

@@ -31,9 +31,9 @@ typedef void ctl_op_done_fn(void *ctx, const struct ctl_op_outcome *outcome);
 /* The batcher does not use the client's arena. */
 struct ctl_batcher *ctl_batcher_open(const struct client *client, ctl_op_done_fn *done, void *ctx);
 
-/* Queues a copy of `op`, and blocks while the pipeline is full. Once a write has failed for a reason
- * other than its condition, the batcher sends no further writes, and this function returns false
- * without accepting the operation.
+/* Queues a copy of `op`, and blocks while the pipeline is full. Once a write has failed for a
+ * reason other than its condition, the batcher sends no further writes, and this function returns
+ * false without accepting the operation.
  *
  * If a queued put has not been sent when another put of the same key is added, only the later put
  * is sent, and its outcome is reported for both. */

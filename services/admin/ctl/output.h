@@ -21,7 +21,8 @@ void ctl_json_numbers(struct nk_json *json, const char *name, const uint32_t *nu
 void ctl_json_message(const ProtobufCMessage *message);
 
 /* Appends `bytes` in a form that occupies one line and is safe to print on a terminal. Backslashes
- * and control characters become \xNN, and so do all non-ASCII bytes unless `bytes` is valid UTF-8. */
+ * and control characters become \xNN, and so do all non-ASCII bytes unless `bytes` is valid
+ * UTF-8. */
 void ctl_append_printable(struct nk_buf *out, struct nk_bytes bytes);
 
 /* Writes to standard output and flushes it. Returns 0 or an errno value. */

@@ -57,9 +57,11 @@ static const struct {
     /* Text and base64 */
     {JSON({"get":{"key":"a\u0000\n\"\\é\u001f"}}), JSON({"get":{"key":"a\u0000\n\"\\é\u001f"}})},
     {JSON({"get":{"key_base64":"w6k="}}), JSON({"get":{"key":"é"}})},
-    {JSON({"put":{"value_base64":"7aCA","key":"k"}}), JSON({"put":{"key":"k","value_base64":"7aCA"}})},
+    {JSON({"put":{"value_base64":"7aCA","key":"k"}}),
+     JSON({"put":{"key":"k","value_base64":"7aCA"}})},
     {JSON({"get":{"key_base64":"w6k"}}), "ops[0].get.key_base64: expected base64 with padding"},
-    {JSON({"get":{"key_base64":"w6k=\u0000"}}), "ops[0].get.key_base64: expected base64 with padding"},
+    {JSON({"get":{"key_base64":"w6k=\u0000"}}),
+     "ops[0].get.key_base64: expected base64 with padding"},
     {JSON({"get":{"key":"","key_base64":""}}),
      "ops[0].get.key_base64: the field must not be given both as text and as base64"},
     {JSON({"get":{"consistency":"lease\u0000"}}),
@@ -76,7 +78,8 @@ static const struct {
     {JSON({"increment":{"ttl_ms":-1}}), "ops[0].increment.ttl_ms: expected a non-negative integer"},
 
     /* Versions */
-    {JSON({"check":{"if_match":"3.14"}}), JSON({"check":{"key":"","if_match":{"term":3,"index":14}}})},
+    {JSON({"check":{"if_match":"3.14"}}),
+     JSON({"check":{"key":"","if_match":{"term":3,"index":14}}})},
     {JSON({"check":{"if_match":null}}),
      "ops[0].check.if_match: expected a version such as " JSON({"term":1,"index":42} or "1.42")},
     {JSON({"check":{"if_match":3.14}}),

@@ -4,7 +4,7 @@
 
 #include "common/base/units.h"
 
-#include "services/admin/ctl/commands/delete_prefix.h"
+#include "delete_prefix.h"
 
 static const char help[] =
     "Usage: norikvctl delete [OPTION...] KEY\n"
@@ -14,9 +14,8 @@ static const char help[] =
     "it deleted. It can be abbreviated to del.\n"
     "\n"
     "Deleting a prefix is not atomic. The command scans the keys and deletes each one only if it\n"
-    "has not changed since it was scanned. If standard input is a terminal, the command first "
-    "asks\n"
-    "for confirmation. The timeout applies to each request, and its default is 30s.\n"
+    "has not changed since it was scanned. If standard input is a terminal, the command asks for\n"
+    "confirmation. The timeout applies to each request, and its default is 30s.\n"
     "\n"
     "  --if-version VERSION\n"
     "                    delete KEY only if it has this version (see get --json)\n"

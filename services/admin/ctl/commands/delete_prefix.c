@@ -1,4 +1,4 @@
-#include "services/admin/ctl/commands/delete_prefix.h"
+#include "delete_prefix.h"
 
 #include <stdio.h>
 #include <strings.h>

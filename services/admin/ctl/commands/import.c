@@ -10,7 +10,7 @@
 #include "common/env_posix/env_posix.h"
 
 #include "services/admin/ctl/batcher.h"
-#include "services/admin/ctl/json/import_line.h"
+#include "services/admin/ctl/json/json.h"
 #include "services/admin/ctl/kv.h"
 #include "services/admin/ctl/lines.h"
 #include "services/admin/ctl/progress.h"
@@ -32,8 +32,7 @@ static const char help[] =
     "An import is not atomic. It retries transient failures, and stops at the first invalid line\n"
     "or failed write. It then reports which lines were not imported. An import can be repeated.\n"
     "\n"
-    "  --dry-run         check the input and report the invalid lines, but write "
-    "nothing\n" CTL_BULK_HELP "\n"
+    "  --dry-run         report the invalid lines, but write nothing\n" CTL_BULK_HELP "\n"
     "Exit status: 0 if every line was imported; 2 otherwise.\n"
     "\n"
     "Examples:\n"

@@ -23,14 +23,12 @@ static const char help[] =
     "A put, delete or check may have the condition if_match, which is a version as printed by\n"
     "get --json, or \"0.0\" if the key must not exist.\n"
     "\n" CTL_COMMON_HELP "\n"
-    "Exit status: 0 on success; 1 if a condition or an increment failed, in which case nothing "
-    "was\n"
-    "written; 2 on any other error.\n"
+    "Exit status: 0 on success; 1 if a condition or an increment failed, in which case nothing\n"
+    "was written; 2 on any other error.\n"
     "\n"
     "Examples:\n"
     "  norikvctl txn < transfer.json\n"
-    "  norikvctl txn <<< "
-    "'{\"ops\":[{\"get\":{\"key\":\"{42}/a\"}},{\"get\":{\"key\":\"{42}/b\"}}]}'\n";
+    "  norikvctl txn <<< '{\"ops\":[{\"check\":{\"key\":\"a\",\"if_match\":\"1.2\"}}]}'\n";
 
 static void report_failed_operations(const char *command, const Norikv__V1__TxnResponse *response)
 {

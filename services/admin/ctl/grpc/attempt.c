@@ -1,4 +1,4 @@
-#include "services/admin/ctl/grpc/attempt.h"
+#include "attempt.h"
 
 #include <grpc/byte_buffer_reader.h>
 #include <grpc/grpc_security.h>

@@ -11,7 +11,7 @@
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
 
-#include "services/admin/ctl/grpc/attempt.h"
+#include "attempt.h"
 
 /* An attempt gets at least this much time, unless less remains before the timeout. */
 #define ATTEMPT_MIN_MS  ((uint64_t)100)

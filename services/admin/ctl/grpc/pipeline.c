@@ -7,7 +7,7 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 
-#include "services/admin/ctl/grpc/attempt.h"
+#include "attempt.h"
 
 #define ERROR_BYTES_MAX 1024
 

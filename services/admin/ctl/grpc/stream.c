@@ -4,7 +4,7 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 
-#include "services/admin/ctl/grpc/attempt.h"
+#include "attempt.h"
 
 struct client_stream {
     /* A copy of the client whose current node remains the node of this stream. */

@@ -1,4 +1,4 @@
-#include "services/admin/ctl/json/import_line.h"
+#include "json.h"
 
 #include "common/base/limits.h"
 

@@ -1,8 +1,10 @@
 #pragma once
 
-/* Parses the JSON documents of a node, and encodes text as JSON. This is the only part of norikvctl
- * that calls Jansson. */
+/* Parses the JSON documents of a node and the input of an import. This is the only part of
+ * norikvctl that calls Jansson. */
 
+#include "common/base/units.h"
+#include "common/data_json/data_json.h"
 #include "common/service/health.h"
 #include "common/service/json.h"
 
@@ -99,3 +101,14 @@ struct ctl_target {
  * that call. */
 void ctl_targets_visit(struct nk_bytes page,
                        void (*visit)(void *ctx, const struct ctl_target *target), void *ctx);
+
+/* ---- The lines that "norikvctl export" writes and "norikvctl import" reads ---- */
+
+/* The longest line. In the worst case, each byte of a key or value takes six bytes in JSON. */
+#define CTL_IMPORT_LINE_BYTES_MAX ((size_t)(8 * NK_MIB))
+
+/* Returns the key, the value and the TTL, allocated from `arena`, which must not have a limit.
+ * Returns NULL and appends the cause to `reason` if the line is malformed, lacks the key or the
+ * value, or exceeds the size limits of a put. */
+const Norikv__V1__KeyValue *ctl_import_line_parse(struct nk_bytes line, struct nk_arena *arena,
+                                                  struct nk_text *reason);
