@@ -21,6 +21,7 @@
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "proto/norikv/internal/v1/scan.pb-c.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
+#include "proto/norikv/internal/v1/watch.pb-c.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "proto/norikv/v1/meta.pb-c.h"
@@ -135,6 +136,8 @@ static void check_response(const Norikv__Internal__V1__ShardReply *reply,
             &norikv__v1__remove_node_response__descriptor,
         [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_SCAN] =
             &norikv__internal__v1__shard_scan_response__descriptor,
+        [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_WATCH_POLL] =
+            &norikv__internal__v1__watch_poll_response__descriptor,
     };
     NK_ASSERT(strcmp(nk_err_name((enum nk_err)reply->err), "unknown") != 0);
     NK_ASSERT(!nk_err_is_fault((enum nk_err)reply->err));
@@ -142,7 +145,8 @@ static void check_response(const Norikv__Internal__V1__ShardReply *reply,
         NK_ASSERT(reply->response.len == 0);
     } else if (outstanding->several_ops) {
         return;
-    } else if (op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PROBE) {
+    } else if (op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PROBE ||
+               op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_WATCH_WAKE) {
         NK_ASSERT(reply->response.len == 0);
     } else {
         struct nk_arena arena;
@@ -290,7 +294,7 @@ static void inject_request(struct fixture *fixture, struct nk_reader *input, con
     request.shard = nk_read_u8(input) % (TOTAL_SHARDS + 1);
     uint8_t op = nk_read_u8(input);
     bool is_data_api_op = op >= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_INCREMENT &&
-                          op <= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_SCAN;
+                          op <= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_WATCH_WAKE;
     request.op = (Norikv__Internal__V1__ShardOp)(is_data_api_op ? op : op % 8);
     request.timeout_ms = (uint32_t)nk_read_u8(input) * 16;
     struct nk_bytes message = read_chunk(input);
