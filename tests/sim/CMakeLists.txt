@@ -20,7 +20,11 @@ set(sim_sources
   env/links.c env/meta.c env/net.c env/node.c env/process.c env/udp.c env/worker.c env/world.c
   raft/directed.c raft/leader_races.c raft/run.c raft/single_fault.c shardhost/clients.c
   shardhost/disk_faults.c shardhost/faults.c shardhost/invariants.c shardhost/run.c
-  shardhost/setup.c)
+  shardhost/setup.c cluster/workload/record.c cluster/data_api/actor.c cluster/data_api/bank.c
+  cluster/data_api/batcher.c cluster/data_api/counters.c cluster/data_api/items.c
+  cluster/data_api/locks.c cluster/data_api/messages.c cluster/data_api/replicas.c
+  cluster/data_api/run.c cluster/data_api/scanner.c cluster/data_api/stream.c
+  cluster/data_api/subscriber.c cluster/data_api/writer.c)
 set(sim_deps gateway shardhost gossip admin archive nk_cluster nk_service nk_proto nk_config nk_observe sim_env sim_consensus)
 
 nk_program(norikv-sim OWN_ASSERT SOURCES ${sim_sources} DEPS ${sim_deps})
@@ -71,6 +75,10 @@ nk_sim_test(operator --operator --seeds 50 --keep-going)
 nk_sim_test(operator.regression_seeds
   --operator --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/operator/seeds.txt)
 nk_sim_test(operator.same_trace --operator --first 50001 --seeds 3 --twice)
+nk_sim_test(data_api --data-api --seeds 40 --keep-going)
+nk_sim_test(data_api.regression_seeds
+  --data-api --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/data_api/seeds.txt)
+nk_sim_test(data_api.same_trace --data-api --first 50001 --seeds 3 --twice)
 
 nk_sim_test(directed --tier 1 --directed --seeds 400 --keep-going)
 

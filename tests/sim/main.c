@@ -16,6 +16,7 @@ static const char usage[] =
     "  --operator       stop, wipe, replace and add nodes, relying on ok-to-stop (tier 3)\n"
     "  --slow-network   use high-latency or low-bandwidth links as the only fault (tier 3)\n"
     "  --wrong-clock    give one of three nodes an incorrect wall clock (tier 3)\n"
+    "  --data-api       run transactions, batches, scans, watches and locks under faults (tier 3)\n"
     "  --seeds N        run N seeds (default 100)\n"
     "  --first N        start at seed N (default 1)\n"
     "  --seed N         run only seed N\n"
@@ -111,6 +112,7 @@ int main(int argc, char **argv)
                    !parse_boolean_option(argv[i], "--slow-network",
                                          &command.options.slow_network) &&
                    !parse_boolean_option(argv[i], "--wrong-clock", &command.options.wrong_clock) &&
+                   !parse_boolean_option(argv[i], "--data-api", &command.options.data_api) &&
                    !parse_boolean_option(argv[i], "--directed", &command.directed) &&
                    !parse_boolean_option(argv[i], "--twice", &command.twice) &&
                    !parse_boolean_option(argv[i], "--hashes", &command.print_hashes) &&
@@ -165,6 +167,13 @@ int main(int argc, char **argv)
             stderr,
             "norikv-sim: --wrong-clock requires tier 3 and cannot be combined with --backups, "
             "--operator, --slow-network and --nodes\n");
+        return 2;
+    }
+    if (command.options.data_api &&
+        (command.tier != 3 || command.backups || command.options.with_operator ||
+         command.options.slow_network || command.options.wrong_clock)) {
+        (void)fprintf(stderr, "norikv-sim: --data-api requires tier 3 and cannot be combined with "
+                              "another scenario\n");
         return 2;
     }
     if (command.options.run_ms == 0) {

@@ -11,3 +11,11 @@ struct sim_result {
     uint64_t trace_hash;
     uint64_t events;
 };
+
+#define SIM_COVERAGE_MAX 80
+
+/* The number of times that each event of a scenario has occurred in a batch of seeds. The scenario
+ * defines the meaning of the indexes. */
+struct sim_coverage {
+    uint64_t counts[SIM_COVERAGE_MAX];
+};

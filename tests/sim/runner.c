@@ -15,6 +15,7 @@
 #include "common/base/text.h"
 #include "tests/sim/raft/directed.h"
 #include "tests/sim/raft/run.h"
+#include "tests/sim/cluster/data_api/run.h"
 #include "tests/sim/cluster/operator/run.h"
 #include "tests/sim/shardhost/tier2.h"
 #include "tests/sim/cluster/slow_network.h"
@@ -24,7 +25,7 @@
 /* A seed that uses more CPU time than this is assumed to hang. */
 #define SEED_CPU_SECONDS_MAX 120
 
-/* A batch with at least this many operator seeds fails unless every kind of action has occurred. */
+/* A batch with at least this many seeds fails unless every event of its scenario has occurred. */
 #define COVERAGE_SEEDS_MIN   40
 
 struct job {
@@ -33,7 +34,7 @@ struct job {
     uint64_t seeds_run;
     uint64_t events;
     uint64_t failed;
-    struct scenario_counts counts;
+    struct sim_coverage coverage;
 };
 
 struct results {
@@ -71,6 +72,9 @@ static void print_command(void)
     }
     if (command->options.wrong_clock) {
         (void)printf(" --wrong-clock");
+    }
+    if (command->options.data_api) {
+        (void)printf(" --data-api");
     }
     if (command->options.nodes != 0) {
         (void)printf(" --nodes %llu", (unsigned long long)command->options.nodes);
@@ -135,7 +139,7 @@ static void set_cpu_limit(int seconds)
 }
 
 static bool run_once(uint64_t seed, const struct run_command *command,
-                     struct scenario_counts *counts, uint64_t *out_hash, uint64_t *out_events)
+                     struct sim_coverage *coverage, uint64_t *out_hash, uint64_t *out_events)
 {
     current_seed = seed;
     set_cpu_limit(SEED_CPU_SECONDS_MAX);
@@ -150,7 +154,9 @@ static bool run_once(uint64_t seed, const struct run_command *command,
     } else if (command->tier == 2) {
         tier2_run_seed(seed, &command->options, &result);
     } else if (command->options.with_operator) {
-        scenario_run_seed(seed, &command->options, counts, &result);
+        scenario_run_seed(seed, &command->options, coverage, &result);
+    } else if (command->options.data_api) {
+        data_api_run_seed(seed, &command->options, coverage, &result);
     } else if (command->options.slow_network) {
         slow_network_run_seed(seed, &command->options, &result);
     } else {
@@ -172,11 +178,11 @@ static bool run_seed(const struct run_command *command, uint64_t seed, struct jo
 {
     uint64_t hash;
     uint64_t count;
-    bool passed = run_once(seed, command, &job->counts, &hash, &count);
+    bool passed = run_once(seed, command, &job->coverage, &hash, &count);
     job->events += count;
     if (command->twice) {
         uint64_t second_hash;
-        passed = run_once(seed, command, &job->counts, &second_hash, &count) && passed;
+        passed = run_once(seed, command, &job->coverage, &second_hash, &count) && passed;
         if (hash != second_hash) {
             (void)printf("seed %llu: nondeterministic: trace hashes %016llx and %016llx\n",
                          (unsigned long long)seed, (unsigned long long)hash,
@@ -260,19 +266,20 @@ static bool run_jobs(const struct run_command *command)
     return true;
 }
 
-/* Prints how often each action of the operator occurred. Returns false if an action never occurred
- * in a batch that is large enough to cover all actions. */
-static bool report_coverage(const struct run_command *command, uint64_t seeds_run)
+/* Prints how often each of a scenario's `event_count` events occurred. Returns false if an event
+ * never occurred in a batch that is large enough to cover all events. */
+static bool report_coverage(const struct run_command *command, uint64_t seeds_run,
+                            size_t event_count, const char *(*name_of)(size_t event))
 {
     bool required = seeds_run >= COVERAGE_SEEDS_MIN && command->options.nodes == 0;
     bool covered = true;
-    for (enum scenario_action action = 0; action < ACTION_COUNT; action++) {
+    for (size_t event = 0; event < event_count; event++) {
         uint64_t total = 0;
         for (uint64_t i = 0; i < command->jobs; i++) {
-            total += current_results->jobs[i].counts.actions[action];
+            total += current_results->jobs[i].coverage.counts[event];
         }
         bool missing = required && total == 0;
-        (void)printf("%8llu %s%s\n", (unsigned long long)total, scenario_action_name(action),
+        (void)printf("%8llu %s%s\n", (unsigned long long)total, name_of(event),
                      missing ? ": NEVER OCCURRED" : "");
         covered = covered && !missing;
     }
@@ -291,7 +298,10 @@ static int print_summary(const struct run_command *command)
     }
     bool passed = command->expected == NULL ? failed == 0 : current_results->found > 0;
     if (command->options.with_operator && command->expected == NULL) {
-        passed = report_coverage(command, seeds_run) && passed;
+        passed = report_coverage(command, seeds_run, ACTION_COUNT, scenario_action_name) && passed;
+    } else if (command->options.data_api && command->expected == NULL) {
+        passed = report_coverage(command, seeds_run, data_api_event_count(), data_api_event_name) &&
+                 passed;
     }
     const char *verdict = command->expected == NULL ? (passed ? "PASSED" : "FAILED")
                           : passed                  ? "DETECTED"

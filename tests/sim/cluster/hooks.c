@@ -3,6 +3,7 @@
 
 #include "services/shardhost/shardhost.h"
 #include "tests/sim/cluster/tier3.h"
+#include "tests/sim/cluster/data_api/run.h"
 #include "tests/sim/cluster/operator/run.h"
 #include "tests/sim/cluster/slow_network.h"
 
@@ -125,6 +126,9 @@ static void on_ticked(struct sim_process *process)
     if (process->world->scenario != NULL && process->role_type == SIM_SHARDHOST) {
         scenario_observe_shardhost(process);
     }
+    if (process->world->data_api != NULL && process->role_type == SIM_SHARDHOST) {
+        data_api_observe_shardhost(process);
+    }
 }
 
 static void on_exiting(struct sim_process *process)
@@ -168,6 +172,7 @@ static void on_event_handled(struct sim_world *world)
 
 static void close_tier(struct sim_world *world)
 {
+    data_api_close(world);
     sim_nemesis_close(world);
     sim_workload_close(world);
     sim_wire_close(world);

@@ -85,6 +85,7 @@ struct sim_nemesis {
     /* The faults to draw from. A fault that is listed twice is twice as likely. */
     enum fault enabled[2 * FAULT_COUNT + 8];
     size_t enabled_count;
+    uint64_t injected[FAULT_COUNT];
     uint64_t interval_us_max;
 
     /* The maximum time for which a process stays down. */
@@ -395,6 +396,7 @@ static void inject_next_fault(struct sim_event *event)
         sim_clock_record_fault(world, world->now_us + FAULT_US_MAX);
     }
     inject_fault(world, fault);
+    nemesis->injected[fault]++;
     sim_schedule(world, world->now_us + nk_prng_between(prng, 1000, nemesis->interval_us_max),
                  event);
 }
@@ -455,6 +457,11 @@ void sim_nemesis_open(struct sim_world *world)
     }
     static const uint64_t jumps_ms[] = {10, 2000, 10000, 24 * HOUR_MS, 60 * YEAR_MS};
     nemesis->jump_ms_max = jumps_ms[nk_prng_below(prng, NK_COUNT_OF(jumps_ms))];
+    if (world->options.data_api) {
+        /* The checks require that no idempotency key expires. The seeds in which only one wall
+         * clock is wrong cover larger jumps. */
+        nemesis->jump_ms_max = nk_min_u64(nemesis->jump_ms_max, 10000);
+    }
     nemesis->long_outages = nk_prng_chance(prng, 200000);
     if (world->options.wrong_clock) {
         plan_restarts(nemesis);
@@ -481,6 +488,21 @@ void sim_nemesis_open(struct sim_world *world)
 bool sim_nemesis_stopped(const struct sim_world *world)
 {
     return world->nemesis == NULL || world->nemesis->stopped;
+}
+
+size_t sim_nemesis_kind_count(void)
+{
+    return FAULT_COUNT;
+}
+
+const char *sim_nemesis_kind_name(size_t kind)
+{
+    return fault_names[kind];
+}
+
+uint64_t sim_nemesis_injected(const struct sim_world *world, size_t kind)
+{
+    return world->nemesis->injected[kind];
 }
 
 /* Stops the disk faults. A shardhost that has encountered an I/O error is restarted, because the

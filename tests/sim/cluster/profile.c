@@ -156,6 +156,40 @@ static void draw_for_wrong_clock(struct sim_world *world, struct nk_prng *prng)
     profile->startup_crash_chance /= 10;
 }
 
+/* Chooses the cluster size for --data-api. Replicas can move only if there are more than three
+ * nodes. Some three-node clusters use the clock faults of --wrong-clock. */
+static void draw_nodes_for_data_api(struct sim_world *world, struct nk_prng *prng)
+{
+    static const size_t counts[] = {1, 1, 2, 3, 3, 3, 3, 4, 4, 4, 4, 5};
+    if (world->options.nodes == 0) {
+        world->node_count = counts[nk_prng_below(prng, NK_COUNT_OF(counts))];
+    }
+    world->options.wrong_clock = world->node_count == 3 && nk_prng_chance(prng, 300000);
+}
+
+/* Adjusts the settings for --data-api. Idempotency keys are retained for the whole run, so that a
+ * client can learn the outcome of every write. */
+static void draw_for_data_api(struct sim_world *world, struct nk_prng *prng)
+{
+    struct nk_config *config = &world->config;
+    struct nk_config defaults;
+    nk_config_defaults(&defaults);
+    if (world->node_count == 1) {
+        config->cluster.total_shards = (uint32_t)nk_prng_between(prng, 1, 32);
+    }
+    config->limits.idempotency_ttl_ms = defaults.limits.idempotency_ttl_ms;
+    config->limits.idempotency_max_per_shard = defaults.limits.idempotency_max_per_shard;
+
+    config->cluster.hash_tags = nk_prng_chance(prng, 900000);
+    if (nk_prng_chance(prng, 400000)) {
+        config->watch.history_bytes = nk_prng_between(prng, 4, 16) * NK_KIB;
+    }
+
+    /* Every operation of a batch counts toward the in-flight limit. */
+    config->limits.inflight_max = (uint32_t)nk_max_u64(config->limits.inflight_max, 12);
+    world->profile.focus_deep_trees = false;
+}
+
 void sim_profile_draw(struct sim_world *world)
 {
     if (world->options.slow_network) {
@@ -175,6 +209,9 @@ void sim_profile_draw(struct sim_world *world)
     if (world->options.wrong_clock) {
         world->node_count = 3;
     }
+    if (world->options.data_api) {
+        draw_nodes_for_data_api(world, &prng);
+    }
     draw_speeds(world);
     world->profile.focus_deep_trees = world->profile.focus_deep_trees && world->node_count == 1;
     draw_settings(world);
@@ -186,6 +223,9 @@ void sim_profile_draw(struct sim_world *world)
     }
     if (world->options.wrong_clock) {
         draw_for_wrong_clock(world, &prng);
+    }
+    if (world->options.data_api) {
+        draw_for_data_api(world, &prng);
     }
     if (world->options.backups != NULL) {
         backups_configure(world->options.backups, &world->config);

@@ -27,8 +27,7 @@ struct sim_world *tier3_open(uint64_t seed, const struct sim_options *options)
     return world;
 }
 
-/* Lets all clients finish and read every key, and then waits for the cluster to become idle. */
-static void verify_recovery(struct sim_world *world, const char *after)
+void tier3_verify_recovery(struct sim_world *world, const char *after)
 {
     sim_trace(world, "verify", after, 0);
     sim_workload_begin_verification(world);
@@ -120,7 +119,7 @@ static void run_churn(struct sim_world *world, const char *after)
             sim_node_kill(sim_draw_node(world, prng), sim_nemesis_down_us(world));
         }
     }
-    verify_recovery(world, after);
+    tier3_verify_recovery(world, after);
     await_full_replication(world, after);
 }
 
@@ -151,8 +150,7 @@ static bool is_bootstrapped(const struct sim_world *world)
     return ready;
 }
 
-/* Starts the nodes. The workload and the faults begin either immediately or after the bootstrap. */
-static void start_cluster(struct sim_world *world)
+void tier3_start_cluster(struct sim_world *world)
 {
     if (!world->profile.fault_free_bootstrap) {
         sim_workload_open(world);
@@ -176,10 +174,10 @@ static void start_cluster(struct sim_world *world)
 void tier3_run_seed(uint64_t seed, const struct sim_options *options, struct sim_result *out_result)
 {
     struct sim_world *world = tier3_open(seed, options);
-    start_cluster(world);
+    tier3_start_cluster(world);
     sim_world_advance(world, world->options.run_ms * NK_US_PER_MS);
     sim_nemesis_stop(world);
-    verify_recovery(world, "the faults stopped");
+    tier3_verify_recovery(world, "the faults stopped");
     if (!world->failed && world->profile.focus_clocks) {
         /* Give the shardhosts time to log every clock jump before the final restart. */
         sim_world_advance(world, 10 * NK_US_PER_SEC);
@@ -189,7 +187,7 @@ void tier3_run_seed(uint64_t seed, const struct sim_options *options, struct sim
         for (size_t i = 0; i < world->node_count; i++) {
             sim_node_power_loss(&world->nodes[i], 10 * NK_US_PER_MS);
         }
-        verify_recovery(world, "the final power loss");
+        tier3_verify_recovery(world, "the final power loss");
     }
     if (!world->failed && world->profile.flip_bit_at_end) {
         read_after_bit_flip(world);

@@ -12,6 +12,14 @@
  * releases the world with sim_world_close. */
 struct sim_world *tier3_open(uint64_t seed, const struct sim_options *options);
 
+/* Starts the nodes, the workload and the faults. In most seeds with several nodes, the bootstrap
+ * finishes before the workload and the faults start. */
+void tier3_start_cluster(struct sim_world *world);
+
+/* Lets all clients finish and read every key, and then waits for the cluster to become idle.
+ * `after` names the preceding event for the failure message. */
+void tier3_verify_recovery(struct sim_world *world, const char *after);
+
 /* Runs the default scenario: the workload, random faults, the recovery and the checks. */
 void tier3_run_seed(uint64_t seed, const struct sim_options *options,
                     struct sim_result *out_result);
@@ -97,6 +105,12 @@ uint64_t sim_nemesis_down_us(struct sim_world *world);
 
 bool sim_nemesis_stopped(const struct sim_world *world);
 
+/* The kinds of faults are numbered from 0. These functions return the number of kinds, the name of
+ * a kind, and the number of times that it has been injected. */
+size_t sim_nemesis_kind_count(void);
+const char *sim_nemesis_kind_name(size_t kind);
+uint64_t sim_nemesis_injected(const struct sim_world *world, size_t kind);
+
 /* Schedules a crash after `operations` more disk operations. If `power` is set, the node loses
  * power. Otherwise, only the shardhost is killed. */
 void sim_nemesis_schedule_crash(struct sim_node *node, uint64_t operations, bool power);
@@ -112,6 +126,10 @@ void sim_partial_partition_run(struct sim_world *world);
 /* Requests a random leader transfer through the node's gateway. Does nothing if the gateway is not
  * running. */
 void sim_transfer_leader(struct sim_node *via);
+
+/* Like sim_transfer_leader, but requests that a replica be moved to a node that has no replica of
+ * the shard. Does nothing if there is no such node. */
+void sim_move_replica(struct sim_node *via);
 
 /* ---- check/ ---- */
 

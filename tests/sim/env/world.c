@@ -47,6 +47,14 @@ static const char *const check_names[SIM_CHECK_COUNT] = {
     [SIM_CHECK_FAILOVER] = "failover",
     [SIM_CHECK_ROUTING] = "routing",
     [SIM_CHECK_SNAPSHOT] = "snapshot",
+    [SIM_CHECK_TXN] = "txn",
+    [SIM_CHECK_COUNTER] = "counter",
+    [SIM_CHECK_BATCH] = "batch",
+    [SIM_CHECK_SCAN] = "scan",
+    [SIM_CHECK_WATCH] = "watch",
+    [SIM_CHECK_EXPIRE] = "expire",
+    [SIM_CHECK_STALL] = "stall",
+    [SIM_CHECK_LOCK] = "lock",
 };
 
 void sim_trace(struct sim_world *world, const char *label, const char *detail, uint64_t number)

@@ -55,10 +55,10 @@ enum sim_check {
     SIM_CHECK_QUIESCENCE,
     SIM_CHECK_ROUTING,
     SIM_CHECK_REPAIR,
+    SIM_CHECK_DIVERGENCE,
 
     /* These checks run only in tier 2. */
     SIM_CHECK_CONVERGENCE,
-    SIM_CHECK_DIVERGENCE,
     SIM_CHECK_EVENT_LOOP,
     SIM_CHECK_DEGRADED,
 
@@ -75,6 +75,16 @@ enum sim_check {
     SIM_CHECK_ELECTION,
     SIM_CHECK_FAILOVER,
     SIM_CHECK_SNAPSHOT,
+
+    /* These checks run only with --data-api. */
+    SIM_CHECK_TXN,
+    SIM_CHECK_COUNTER,
+    SIM_CHECK_BATCH,
+    SIM_CHECK_SCAN,
+    SIM_CHECK_WATCH,
+    SIM_CHECK_EXPIRE,
+    SIM_CHECK_STALL,
+    SIM_CHECK_LOCK,
     SIM_CHECK_COUNT,
 };
 
@@ -274,6 +284,7 @@ struct sim_options {
     bool with_operator;
     bool slow_network;
     bool wrong_clock;
+    bool data_api;
 };
 
 /* The parameters of one seed. Probabilities are in parts per million. */
@@ -447,6 +458,9 @@ struct sim_world {
 
     /* The state of --operator, or NULL. */
     struct scenario *scenario;
+
+    /* The state of --data-api, or NULL. */
+    struct data_api *data_api;
     struct sim_workload *workload;
     struct sim_nemesis *nemesis;
     struct sim_wire *wire;

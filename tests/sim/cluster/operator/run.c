@@ -39,14 +39,14 @@ static const char *const action_names[ACTION_COUNT] = {
     [ACTION_HEALTHY_REPORT] = "healthy status verified",
 };
 
-const char *scenario_action_name(enum scenario_action action)
+const char *scenario_action_name(size_t action)
 {
     return action_names[action];
 }
 
 void scenario_count(struct scenario *scenario, enum scenario_action action)
 {
-    scenario->counts->actions[action]++;
+    scenario->coverage->counts[action]++;
     if (action != ACTION_HEALTHY_REPORT) {
         sim_trace(scenario->world, "operator", action_names[action], 0);
     }
@@ -264,10 +264,10 @@ static void recover_cluster(struct scenario *scenario)
 }
 
 void scenario_run_seed(uint64_t seed, const struct sim_options *options,
-                       struct scenario_counts *counts, struct sim_result *out_result)
+                       struct sim_coverage *coverage, struct sim_result *out_result)
 {
     struct sim_world *world = tier3_open(seed, options);
-    struct scenario scenario = {.world = world, .prng = &world->prng_faults, .counts = counts};
+    struct scenario scenario = {.world = world, .prng = &world->prng_faults, .coverage = coverage};
     world->scenario = &scenario;
     machines_open(&scenario);
     scenario.oracle = oracle_open(&scenario);

@@ -49,16 +49,14 @@ enum scenario_action {
     ACTION_COUNT,
 };
 
-struct scenario_counts {
-    uint64_t actions[ACTION_COUNT];
-};
+_Static_assert(ACTION_COUNT <= SIM_COVERAGE_MAX, "too many coverage counters");
 
 /* Returns a static description of the action. */
-const char *scenario_action_name(enum scenario_action action);
+const char *scenario_action_name(size_t action);
 
-/* Runs one seed and adds its actions to `counts`. */
+/* Runs one seed and adds its actions to `coverage`. */
 void scenario_run_seed(uint64_t seed, const struct sim_options *options,
-                       struct scenario_counts *counts, struct sim_result *out_result);
+                       struct sim_coverage *coverage, struct sim_result *out_result);
 
 /* ---- Hooks for ../hooks.c, which calls them only if world->scenario is set ---- */
 

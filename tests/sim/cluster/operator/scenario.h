@@ -21,7 +21,7 @@ struct scenario {
 
     /* The random number generator for all decisions of the operator and of faults.c. */
     struct nk_prng *prng;
-    struct scenario_counts *counts;
+    struct sim_coverage *coverage;
     struct machine machines[SIM_NODES_MAX];
     struct oracle *oracle;
     struct faults *faults;

@@ -86,30 +86,12 @@ static uint64_t count_concurrent_idempotent_writes(const struct client *client)
 
 static void begin_task(struct client *client)
 {
-    struct sim_world *world = client->world;
-    struct request *request = &client->request;
     client->uncertain_attempts = 0;
     client->attempted_before =
         idempotency_counters_of(client)->attempted - count_concurrent_idempotent_writes(client);
     client->added_before = idempotency_counters_of(client)->added;
     client->deliveries = 0;
-    client->record = (struct record){
-        .op = {.kind = request->kind,
-               .invoked = workload_next_timestamp(world->workload),
-               .returned = UINT64_MAX,
-               .value = request->kind == HISTORY_GET ? 0 : request->value,
-               .expected = request->expected,
-               .invoked_ms = sim_slow_clock_ms(world),
-               .returned_ms = UINT64_MAX},
-        .invoked_us = world->now_us,
-        .invoked_fast_ms = sim_fast_clock_ms(world),
-        .ttl_ms = request->ttl_ms,
-        .staleness = request->staleness,
-    };
-    if (request->ttl_ms != 0) {
-        client->record.op.earliest_expiry_ms = client->record.invoked_fast_ms + request->ttl_ms - 1;
-        client->record.op.latest_expiry_ms = UINT64_MAX;
-    }
+    client->record = record_begin(workload_of(client), &client->request);
 }
 
 static uint64_t choose_deadline(struct client *client)
@@ -213,21 +195,6 @@ static void end_task(struct client *client)
                               : nk_prng_below(prng_of(client), workload_of(client)->think_us_max));
 }
 
-/* Adds `count` indeterminate copies of the current operation to the history. */
-static void add_indeterminate_records(struct client *client, size_t count)
-{
-    struct record unknown = client->record;
-    unknown.op.outcome = HISTORY_UNKNOWN;
-    unknown.op.returned = UINT64_MAX;
-    unknown.op.returned_ms = UINT64_MAX;
-    unknown.op.version = (struct history_version){0, 0};
-    unknown.op.latest_expiry_ms = unknown.op.earliest_expiry_ms != 0 ? UINT64_MAX : 0;
-    workload_key(client)->unknown_count += count;
-    for (size_t i = 0; i < count; i++) {
-        workload_add_record(workload_of(client), client->request.key, &unknown);
-    }
-}
-
 void client_delivered(struct client *client, struct nk_bytes message)
 {
     const char *idempotency_key = client->request.idempotency_key;
@@ -249,7 +216,8 @@ static void abandon_task(struct client *client)
             has_idempotency_key(&client->request) && idempotency_key_may_have_expired(client);
 
         /* One more copy of the request may still be in flight. */
-        add_indeterminate_records(client, repeated ? client->deliveries + 1 : 1);
+        record_add_unknown(workload_of(client), client->request.key, &client->record,
+                           repeated ? client->deliveries + 1 : 1);
     }
     if (client->saved != NULL) {
         client->saved->valid = false;
@@ -257,49 +225,22 @@ static void abandon_task(struct client *client)
     end_task(client);
 }
 
-/* Checks that no other write to the shard has received the same version. */
-static void check_version(struct client *client)
-{
-    struct sim_world *world = client->world;
-    const struct history_version *version = &client->record.op.version;
-    uint64_t id[3] = {workload_key(client)->shard, version->term, version->index};
-    if (nk_map_put(&world->workload->versions, nk_bytes_of(id, sizeof id), client) != NULL) {
-        sim_fail(world, SIM_CHECK_VERSION, "version %llu.%llu of shard %llu was assigned twice",
-                 (unsigned long long)version->term, (unsigned long long)version->index,
-                 (unsigned long long)id[0]);
-    }
-}
-
-static void complete_record(struct client *client)
-{
-    struct sim_world *world = client->world;
-    struct history_op *op = &client->record.op;
-    op->returned = workload_next_timestamp(world->workload);
-    op->returned_ms = sim_fast_clock_ms(world);
-    if (op->earliest_expiry_ms != 0) {
-        op->latest_expiry_ms = sim_slow_clock_max_ms(world) + client->record.ttl_ms + 1;
-    }
-}
-
 static void finish_operation(struct client *client)
 {
     struct history_op *op = &client->record.op;
     bool may_have_run_twice = client->deliveries > 1 && idempotency_key_may_have_expired(client);
-    complete_record(client);
+    record_add(workload_of(client), client->request.key, &client->record);
     if (op->outcome == HISTORY_OK && (op->kind != HISTORY_GET || op->value != 0)) {
         client->last_versions[client->request.key] = op->version;
     }
-    if (op->outcome == HISTORY_OK && op->kind != HISTORY_GET) {
-        check_version(client);
-    }
-    workload_add_record(workload_of(client), client->request.key, &client->record);
     if (client->saved != NULL) {
         /* The idempotency key now refers to this operation. */
         client->saved->valid = false;
     }
     if (has_idempotency_key(&client->request)) {
         if (may_have_run_twice) {
-            add_indeterminate_records(client, client->deliveries - 1);
+            record_add_unknown(workload_of(client), client->request.key, &client->record,
+                               client->deliveries - 1);
         } else {
             idempotency_counters_of(client)->added++;
             idempotency_save_write(client);
@@ -377,13 +318,6 @@ static void complete_task(struct client *client)
 }
 
 /* ---- Responses ---- */
-
-/* Returns whether the error guarantees that the attempt had no effect. */
-static bool guarantees_no_effect(enum nk_err err)
-{
-    return err == NK_NOT_LEADER || err == NK_UNAVAILABLE || err == NK_BUSY || err == NK_NO_SPACE ||
-           err == NK_NO_QUORUM || err == NK_EXPIRED || err == NK_QUARANTINED;
-}
 
 /* Returns whether any node has run out of disk space or had a metadata failure. */
 static bool was_disk_full(const struct sim_world *world)
@@ -487,7 +421,7 @@ static void handle_response(struct client *client, const struct attempt *attempt
                  is_write(&client->request) ? "a write" : "a read", nk_err_name(response->err),
                  response->text);
     }
-    retry_or_abandon(client, guarantees_no_effect(response->err));
+    retry_or_abandon(client, request_had_no_effect(response->err));
 }
 
 static void on_attempt_done(struct gateway_request *request)

@@ -30,16 +30,18 @@ static size_t choose_key(struct client *client)
     return (size_t)nk_prng_below(prng_of(client), hot ? workload->hot_count : workload->key_count);
 }
 
-static void choose_kind(struct client *client, struct request *request)
+static void choose_kind(struct sim_workload *workload, struct history_version last_version,
+                        struct request *request)
 {
+    struct nk_prng *prng = &workload->world->prng_clients;
     static const enum history_kind kinds[] = {HISTORY_GET,    HISTORY_PUT,    HISTORY_CAS,
                                               HISTORY_CREATE, HISTORY_DELETE, HISTORY_DELETE};
-    const uint32_t *weights = workload_of(client)->weights;
+    const uint32_t *weights = workload->weights;
     uint32_t total = 0;
     for (size_t i = 0; i < NK_COUNT_OF(kinds); i++) {
         total += weights[i];
     }
-    uint32_t draw = (uint32_t)nk_prng_below(prng_of(client), total);
+    uint32_t draw = (uint32_t)nk_prng_below(prng, total);
     size_t i = 0;
     while (draw >= weights[i]) {
         draw -= weights[i];
@@ -48,7 +50,7 @@ static void choose_kind(struct client *client, struct request *request)
     request->kind = kinds[i];
     request->conditional = i == 2 || i == 3 || i == 5;
     if (i == 2 || i == 5) {
-        request->expected = client->last_versions[request->key];
+        request->expected = last_version;
 
         /* The client has not seen a version yet, so the write is unconditional. */
         if (request->expected.index == 0) {
@@ -58,29 +60,44 @@ static void choose_kind(struct client *client, struct request *request)
     }
 }
 
-static void choose_value(struct client *client, struct request *request)
+static void choose_value(struct sim_workload *workload, struct request *request)
 {
-    struct sim_workload *workload = workload_of(client);
+    struct nk_prng *prng = &workload->world->prng_clients;
     request->value = ++workload->last_value;
-    request->value_bytes = (size_t)nk_prng_between(prng_of(client), 8, workload->value_bytes_max);
-    if (nk_prng_chance(prng_of(client), workload->ttl_chance)) {
-        request->ttl_ms = nk_prng_between(prng_of(client), 1, workload->ttl_ms_max);
+    request->value_bytes = (size_t)nk_prng_between(prng, 8, workload->value_bytes_max);
+    if (nk_prng_chance(prng, workload->ttl_chance)) {
+        request->ttl_ms = nk_prng_between(prng, 1, workload->ttl_ms_max);
 
         /* Some TTLs last minutes or days. */
-        request->ttl_ms *= nk_prng_chance(prng_of(client), 200000) ? 100000 : 1;
+        request->ttl_ms *= nk_prng_chance(prng, 200000) ? 100000 : 1;
     }
 }
 
-static void choose_consistency(struct client *client, struct request *request)
+static void choose_consistency(struct sim_workload *workload, struct request *request)
 {
+    struct nk_prng *prng = &workload->world->prng_clients;
     static const char *const levels[] = {"", "lease", "linearizable", "strong"};
-    request->consistency = levels[nk_prng_below(prng_of(client), NK_COUNT_OF(levels))];
-    if (nk_prng_chance(prng_of(client), workload_of(client)->stale_chance)) {
+    request->consistency = levels[nk_prng_below(prng, NK_COUNT_OF(levels))];
+    if (nk_prng_chance(prng, workload->stale_chance)) {
         static const char *const stale[] = {"stale_ok", "eventual"};
-        request->staleness = nk_prng_chance(prng_of(client), 500000) ? READ_BOUNDED : READ_ANY;
+        request->staleness = nk_prng_chance(prng, 500000) ? READ_BOUNDED : READ_ANY;
         request->consistency = request->staleness == READ_BOUNDED
                                    ? "bounded_staleness"
-                                   : stale[nk_prng_below(prng_of(client), NK_COUNT_OF(stale))];
+                                   : stale[nk_prng_below(prng, NK_COUNT_OF(stale))];
+    }
+}
+
+void choose_key_operation(struct sim_workload *workload, size_t key,
+                          struct history_version last_version, struct request *out_request)
+{
+    *out_request = (struct request){.key = key, .consistency = ""};
+    if (workload->keys[key].unknown_count < UNKNOWN_MAX) {
+        choose_kind(workload, last_version, out_request);
+    }
+    if (out_request->kind == HISTORY_GET) {
+        choose_consistency(workload, out_request);
+    } else if (out_request->kind != HISTORY_DELETE) {
+        choose_value(workload, out_request);
     }
 }
 
@@ -95,15 +112,8 @@ static void choose_request(struct client *client)
 {
     struct sim_workload *workload = workload_of(client);
     struct request *request = &client->request;
-    *request = (struct request){.key = choose_key(client), .consistency = ""};
-    if (workload->keys[request->key].unknown_count < UNKNOWN_MAX) {
-        choose_kind(client, request);
-    }
-    if (request->kind == HISTORY_GET) {
-        choose_consistency(client, request);
-    } else if (request->kind != HISTORY_DELETE) {
-        choose_value(client, request);
-    }
+    size_t key = choose_key(client);
+    choose_key_operation(workload, key, client->last_versions[key], request);
     if (is_write(request) && nk_prng_chance(prng_of(client), workload->idempotency_key_chance)) {
         assign_idempotency_key(client);
     }
@@ -128,7 +138,7 @@ static void choose_key_reuse(struct client *client)
     client->request.expected = (struct history_version){0, 0};
     client->request.ttl_ms = 0;
     client->request.encoding = ENCODING_CANONICAL;
-    choose_value(client, &client->request);
+    choose_value(workload_of(client), &client->request);
 }
 
 void choose_task(struct client *client)
@@ -172,7 +182,7 @@ static void choose_final_write(struct client *client)
     client->task = TASK_OPERATION;
     client->request = (struct request){.kind = HISTORY_PUT, .consistency = ""};
     client->request.key = client->number % workload_of(client)->key_count;
-    choose_value(client, &client->request);
+    choose_value(workload_of(client), &client->request);
     assign_idempotency_key(client);
 }
 

@@ -157,8 +157,13 @@ void request_pack_move(const struct move_request *move, struct nk_buf *out)
 
 /* ---- Responses ---- */
 
-/* Returns the number that the value encodes, or 0 if no client could have written the value. */
-static uint64_t value_number(struct nk_bytes value)
+bool request_had_no_effect(enum nk_err err)
+{
+    return err == NK_NOT_LEADER || err == NK_UNAVAILABLE || err == NK_BUSY || err == NK_NO_SPACE ||
+           err == NK_NO_QUORUM || err == NK_EXPIRED || err == NK_QUARANTINED;
+}
+
+uint64_t request_value_number(struct nk_bytes value)
 {
     if (value.size < 8 || value.size % 8 != 0) {
         return 0;
@@ -191,7 +196,7 @@ static bool decode_get(struct nk_bytes bytes, struct history_op *op)
         valid = response->value.len == 0;
     } else {
         op->version = version_of(response->version);
-        op->value = value_number(nk_bytes_of(response->value.data, response->value.len));
+        op->value = request_value_number(nk_bytes_of(response->value.data, response->value.len));
         valid = op->value != 0 && op->version.term > 0 && op->version.index > 0;
     }
     norikv__v1__get_response__free_unpacked(response, NULL);

@@ -63,6 +63,10 @@ static void draw_parameters(struct sim_workload *workload, struct nk_prng *prng)
         workload->idempotency_key_chance = 500000;
         workload->operations_remaining = 3000;
     }
+    if (workload->world->options.data_api) {
+        workload->key_count = nk_max_size(workload->hot_count / 4, 6);
+        workload->hot_count = nk_min_size(workload->hot_count, workload->key_count);
+    }
     if (workload->world->profile.focus_deep_trees) {
         workload->operations_remaining = 3000;
         workload->think_us_max = 5 * NK_US_PER_MS;
@@ -107,6 +111,11 @@ void sim_workload_open(struct sim_world *world)
         workload->operations_remaining = UINT64_MAX;
         workload->think_us_max = nk_prng_between(prng, 50, 600) * NK_US_PER_MS;
         workload->watcher_count = 0;
+    }
+    if (world->options.data_api) {
+        /* The clients mainly provide contention for the batches, which use the same keys. */
+        workload->client_count = nk_min_size(workload->client_count, 2);
+        workload->think_us_max = 200 * NK_US_PER_MS;
     }
     bulk_open(world);
     for (size_t i = 0; i < workload->client_count; i++) {
@@ -165,13 +174,6 @@ struct sim_process *workload_gateway(struct sim_workload *workload)
         node = sim_draw_node(world, &world->prng_clients);
     } while (node->kind != SIM_NODE_MEMBER);
     return &node->processes[SIM_GATEWAY];
-}
-
-void workload_add_record(struct sim_workload *workload, size_t number, const struct record *record)
-{
-    struct key *key = &workload->keys[number];
-    key->records = nk_grow(key->records, key->count, &key->capacity, sizeof *key->records);
-    key->records[key->count++] = *record;
 }
 
 void sim_workload_shardhost_starts(struct sim_world *world)

@@ -5,6 +5,7 @@
  *   workload.c      setup, the verification phase and the history check
  *   generator.c     the choice of each client's next task
  *   client.c        attempts, retries and response handling
+ *   record.c        the records from which the history is built
  *   bulk_keys.c     uncontended keys that make the LSM trees grow
  *   request.c       request encoding and response decoding
  *   idempotency.c   the retention bounds of idempotency keys
@@ -291,9 +292,26 @@ struct key *workload_key(const struct client *client);
 
 /* Returns the gateway of a random member node. */
 struct sim_process *workload_gateway(struct sim_workload *workload);
-void workload_add_record(struct sim_workload *workload, size_t key, const struct record *record);
+
+/* ---- record.c ---- */
+
+/* Returns the record of an operation that is invoked now. */
+struct record record_begin(struct sim_workload *workload, const struct request *request);
+
+/* Completes the record of an operation that has just received a definite response, and adds it to
+ * the history of the key with the number `key`. */
+void record_add(struct sim_workload *workload, size_t key, struct record *record);
+
+/* Adds `count` indeterminate copies of an operation to the history of a key. */
+void record_add_unknown(struct sim_workload *workload, size_t key, const struct record *record,
+                        size_t count);
 
 /* ---- generator.c ---- */
+
+/* Chooses an operation on the key with the number `key`. A conditional write expects the version
+ * `last_version`. */
+void choose_key_operation(struct sim_workload *workload, size_t key,
+                          struct history_version last_version, struct request *out_request);
 
 /* Chooses the client's next task and request. */
 void choose_task(struct client *client);
@@ -354,6 +372,12 @@ struct move_request {
 };
 
 void request_pack_move(const struct move_request *move, struct nk_buf *out);
+
+/* Returns whether the error guarantees that the attempt had no effect. */
+bool request_had_no_effect(enum nk_err err);
+
+/* Returns the number that the value encodes, or 0 if no client could have written the value. */
+uint64_t request_value_number(struct nk_bytes value);
 
 /* Decodes a definite response into `op`. Returns false if the API does not allow the response. */
 bool request_decode_response(const struct request *request, const struct gateway_request *response,

@@ -1,0 +1,285 @@
+/* The phases of a data API run: load under faults, recovery, the isolation of a gateway, a power
+ * loss, and the check for leaks. */
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "tests/sim/cluster/data_api/actor.h"
+#include "tests/sim/cluster/data_api/items.h"
+
+/* The longest time between two requests to move a leader or a replica. */
+#define MOVE_INTERVAL_US_MAX (1500 * NK_US_PER_MS)
+
+/* An isolated gateway must fail its streams within this time. */
+#define ISOLATION_US         (6 * NK_US_PER_SEC)
+
+/* The time for which a cluster without watches is observed. It exceeds the interval of polls. */
+#define IDLE_US              (1100 * NK_US_PER_MS)
+
+static const char *const event_names[EVENT_COUNT] = {
+    [EVENT_LEADER_CHANGED] = "leader changed",
+    [EVENT_REPLICA_MOVED] = "replica moved",
+    [EVENT_DIGESTS_COMPARED] = "digests of two replicas compared",
+    [EVENT_RESPONSE_REPLAYED] = "retry returned the original response",
+    [EVENT_TRANSFER_COMMITTED] = "transfer between accounts committed",
+    [EVENT_TRANSFER_REJECTED] = "transfer between accounts failed a condition",
+    [EVENT_AUDIT_BY_TXN] = "total verified by a read-only Txn",
+    [EVENT_AUDIT_BY_SCAN] = "total verified by a single-page scan",
+    [EVENT_INCREMENT_KEYED] = "increment with an idempotency key",
+    [EVENT_INCREMENT_UNKEYED] = "increment without an idempotency key",
+    [EVENT_INCREMENT_UNKNOWN] = "increment with an unknown outcome",
+    [EVENT_BATCH_OP_DEFINITE] = "batch operation executed",
+    [EVENT_BATCH_OP_NO_EFFECT] = "batch operation failed without effect",
+    [EVENT_BATCH_OP_UNKNOWN] = "batch operation with an unknown outcome",
+    [EVENT_SCAN_FORWARD] = "forward scan completed",
+    [EVENT_SCAN_REVERSE] = "reverse scan completed",
+    [EVENT_SCAN_SEGMENT] = "scan continued with the next segment",
+    [EVENT_SCAN_CHANGED_GATEWAY] = "page token used at another gateway",
+    [EVENT_WATCH_INITIAL_STATE] = "initial state verified",
+    [EVENT_WATCH_RESUMED] = "watch resumed with a token",
+    [EVENT_WATCH_PUT] = "PUT event verified",
+    [EVENT_WATCH_DELETE] = "DELETE event verified",
+    [EVENT_WATCH_EXPIRE] = "EXPIRE event verified",
+    [EVENT_WATCH_TXN] = "events of a transaction received together",
+    [EVENT_WATCH_WINDOW_FULL] = "slow reader filled its window",
+    [EVENT_WATCH_OUT_OF_RANGE] = "watch failed because its history was lost",
+    [EVENT_WATCH_INTERRUPTED] = "watch interrupted by a running gateway",
+    [EVENT_GATEWAY_ISOLATED] = "isolated gateway failed its streams",
+    [EVENT_LOCK_ACQUIRED] = "lock acquired",
+    [EVENT_LOCK_RENEWED] = "lock renewed",
+    [EVENT_LOCK_ABANDONED] = "lock abandoned",
+    [EVENT_LOCK_LOST] = "lock lost because its lease ended",
+};
+
+/* The counters of the faults follow those of enum data_api_event. */
+size_t data_api_event_count(void)
+{
+    size_t count = EVENT_COUNT + sim_nemesis_kind_count();
+    NK_ASSERT(count <= SIM_COVERAGE_MAX);
+    return count;
+}
+
+const char *data_api_event_name(size_t event)
+{
+    return event < EVENT_COUNT ? event_names[event] : sim_nemesis_kind_name(event - EVENT_COUNT);
+}
+
+/* ---- Setup ---- */
+
+void *data_api_alloc(struct data_api *api, size_t size)
+{
+    return memset(nk_arena_alloc(&api->shared, size), 0, size);
+}
+
+uint64_t data_api_draw_think_us(struct data_api *api, uint64_t client_count)
+{
+    static const uint64_t think_ms[] = {12, 40, 100, 200};
+    return think_ms[nk_prng_below(api->prng, NK_COUNT_OF(think_ms))] * client_count * NK_US_PER_MS;
+}
+
+static void request_move(struct sim_event *event)
+{
+    struct data_api *api = NK_CONTAINER_OF(event, struct data_api, move_event);
+    struct sim_world *world = api->world;
+    struct nk_prng *prng = &world->prng_faults;
+    struct sim_node *via = sim_draw_node(world, prng);
+    if (nk_prng_chance(prng, 500000)) {
+        sim_transfer_leader(via);
+    } else {
+        sim_move_replica(via);
+    }
+    sim_schedule(world, world->now_us + nk_prng_below(prng, MOVE_INTERVAL_US_MAX), event);
+}
+
+static struct data_api *open_scenario(struct sim_world *world, struct sim_coverage *coverage)
+{
+    struct data_api *api = nk_alloc_zero(1, sizeof *api);
+    api->world = world;
+    api->prng = &world->prng_clients;
+    api->coverage = coverage;
+    api->move_event = (struct sim_event){.name = "move", .fire = request_move};
+    nk_arena_init(&api->arena, 64 * NK_KIB, 0);
+    nk_arena_init(&api->shared, 16 * NK_KIB, 0);
+    nk_list_init(&api->actors);
+    world->data_api = api;
+    replicas_open(api);
+    items_open(api);
+    if (world->config.cluster.hash_tags) {
+        bank_open(api);
+    }
+    counters_open(api);
+    batchers_open(api);
+    writers_open(api);
+    scanners_open(api);
+    subscribers_open(api);
+    locks_open(api);
+    if (world->node_count >= 3 && data_api_chance(api, 70)) {
+        sim_schedule(world, world->now_us, &api->move_event);
+    }
+    return api;
+}
+
+void data_api_close(struct sim_world *world)
+{
+    struct data_api *api = world->data_api;
+    if (api == NULL) {
+        return;
+    }
+    for (size_t kind = 0; kind < sim_nemesis_kind_count(); kind++) {
+        api->coverage->counts[EVENT_COUNT + kind] += sim_nemesis_injected(world, kind);
+    }
+    NK_LIST_FOR_EACH_SAFE (struct actor, actor, &api->actors, link) {
+        actor_close(actor);
+    }
+    sim_cancel(world, &api->move_event);
+    items_close(api);
+    replicas_close(api);
+    nk_arena_deinit(&api->arena);
+    nk_arena_deinit(&api->shared);
+    nk_free(api);
+    world->data_api = NULL;
+}
+
+/* ---- Phases ---- */
+
+static bool is_phase_complete(struct sim_world *world, struct nk_text *reason)
+{
+    NK_LIST_FOR_EACH (struct actor, actor, &world->data_api->actors, link) {
+        nk_text_init(reason, reason->data, reason->capacity);
+        nk_text_printf(reason, "a %s has not finished", actor->ops->name);
+        if (actor->ops->is_done != NULL ? !actor->ops->is_done(actor, reason)
+                                        : !actor_is_idle(actor)) {
+            return false;
+        }
+    }
+    return true;
+}
+
+static uint64_t recovery_deadline_us(const struct sim_world *world)
+{
+    return world->now_us + world->options.recovery_ms * NK_US_PER_MS;
+}
+
+/* Starts a phase, and fails `check` unless every client completes it. */
+static void run_phase(struct data_api *api, enum data_api_phase phase, enum sim_check check,
+                      const char *after)
+{
+    if (api->world->failed) {
+        return;
+    }
+    sim_trace(api->world, "phase", after, phase);
+    api->phase = phase;
+    NK_LIST_FOR_EACH (struct actor, actor, &api->actors, link) {
+        actor->verified = false;
+        actor_wake(actor, 0);
+    }
+    sim_world_require(api->world, recovery_deadline_us(api->world), is_phase_complete, check,
+                      after);
+}
+
+/* Partitions a node from all others. Its gateway can still reach the node's own replicas, but they
+ * cannot confirm that they are up to date, so all streams must fail. */
+static void isolate_gateway(struct data_api *api)
+{
+    struct sim_world *world = api->world;
+    struct sim_node *node;
+    const struct sim_process *gateway;
+    do {
+        /* All subscribers are synced at the end of PHASE_VERIFY. */
+        node = sim_draw_node(world, &world->prng_faults);
+        gateway = &node->processes[SIM_GATEWAY];
+    } while (subscribers_synced_at(api, gateway) == 0);
+    if (sim_process_paused(gateway)) {
+        /* The last pause has outlasted the other faults, and would delay the failure. */
+        return;
+    }
+    sim_trace(world, "isolate", node->node_id, 0);
+    for (size_t other = 0; other < world->node_count; other++) {
+        world->partitioned[node->number][other] = other != node->number;
+        world->partitioned[other][node->number] = other != node->number;
+    }
+    sim_world_advance(world, ISOLATION_US);
+    if (subscribers_synced_at(api, gateway) > 0) {
+        sim_fail(world, SIM_CHECK_STALL, "%s still serves a watch six seconds after a partition",
+                 gateway->name);
+    }
+    data_api_count(api, EVENT_GATEWAY_ISOLATED);
+    sim_net_heal(world);
+}
+
+static bool has_no_watches(struct sim_world *world, struct nk_text *reason)
+{
+    static const struct {
+        enum sim_role role;
+        const char *name;
+    } gauges[] = {
+        {SIM_GATEWAY, "gateway_key_watches"},
+        {SIM_GATEWAY, "gateway_key_watches_lagging"},
+        {SIM_GATEWAY, "gateway_key_watch_buffered_bytes"},
+        {SIM_SHARDHOST, "shardhost_watch_polls"},
+    };
+    for (size_t i = 0; i < world->node_count; i++) {
+        for (size_t j = 0; j < NK_COUNT_OF(gauges); j++) {
+            struct sim_process *process = &world->nodes[i].processes[gauges[j].role];
+            if (process->role == NULL || sim_metric(process, gauges[j].name) != 0) {
+                nk_text_printf(reason, "%s of %s is not 0", gauges[j].name, process->name);
+                return false;
+            }
+        }
+    }
+    return true;
+}
+
+static double count_polls(struct sim_world *world)
+{
+    double count = 0;
+    for (size_t i = 0; i < world->node_count && !world->failed; i++) {
+        count +=
+            sim_metric(&world->nodes[i].processes[SIM_GATEWAY], "gateway_key_watch_polls_total");
+    }
+    return count;
+}
+
+/* Closes all watches, after which the cluster must become idle and release their state. */
+static void check_for_leaks(struct data_api *api, const char *after)
+{
+    struct sim_world *world = api->world;
+    run_phase(api, PHASE_DISCONNECT, SIM_CHECK_QUIESCENCE, after);
+    sim_world_require(world, recovery_deadline_us(world), has_no_watches, SIM_CHECK_QUIESCENCE,
+                      after);
+    tier3_verify_recovery(world, after);
+    double polls = count_polls(world);
+    sim_world_advance(world, IDLE_US);
+    if (count_polls(world) != polls) {
+        sim_fail(world, SIM_CHECK_QUIESCENCE, "a gateway without watches is polling for events");
+    }
+}
+
+void data_api_run_seed(uint64_t seed, const struct sim_options *options,
+                       struct sim_coverage *coverage, struct sim_result *out_result)
+{
+    struct sim_world *world = tier3_open(seed, options);
+    tier3_start_cluster(world);
+    struct data_api *api = open_scenario(world, coverage);
+    sim_world_advance(world, world->options.run_ms * NK_US_PER_MS);
+
+    sim_nemesis_stop(world);
+    sim_cancel(world, &api->move_event);
+    sim_workload_begin_verification(world);
+    run_phase(api, PHASE_DRAIN, SIM_CHECK_AVAILABILITY, "the faults stopped");
+    run_phase(api, PHASE_VERIFY, SIM_CHECK_STALL, "the faults stopped");
+    if (!world->failed && world->node_count >= 3 && data_api_chance(api, 60)) {
+        isolate_gateway(api);
+    }
+
+    /* Leaks must be found before the restart, which would hide them. */
+    check_for_leaks(api, "the faults stopped");
+    for (size_t i = 0; i < world->node_count && !world->failed; i++) {
+        sim_node_power_loss(&world->nodes[i], 10 * NK_US_PER_MS);
+    }
+    run_phase(api, PHASE_VERIFY, SIM_CHECK_STALL, "the final power loss");
+    check_for_leaks(api, "the final power loss");
+    if (!world->failed) {
+        sim_workload_check(world);
+    }
+    sim_world_close(&world, out_result);
+}

@@ -1,0 +1,84 @@
+#include "tests/sim/cluster/data_api/stream.h"
+
+#include "common/base/assert.h"
+
+static void on_response(struct gateway_watch *watch, struct nk_bytes packed)
+{
+    struct stream *stream = NK_CONTAINER_OF(watch, struct stream, watch);
+    if (stream->state != STREAM_OPEN || stream->gateway->terminating) {
+        return;
+    }
+    stream->unconsumed_bytes += packed.size;
+    const Norikv__V1__WatchResponse *response =
+        message_unpack(stream->api, &norikv__v1__watch_response__descriptor, packed);
+    if (response != NULL) {
+        stream->received(stream, response);
+    }
+}
+
+static void on_closed(struct gateway_watch *watch, enum nk_err err)
+{
+    struct stream *stream = NK_CONTAINER_OF(watch, struct stream, watch);
+    struct sim_world *world = stream->api->world;
+    if (stream->gateway->terminating) {
+        err = NK_INTERRUPTED;
+    }
+    bool allowed = err == NK_INTERRUPTED || err == NK_OUT_OF_RANGE || err == NK_BUSY ||
+                   err == NK_UNAVAILABLE ||
+                   (err == NK_CANCELLED && stream->state == STREAM_CLOSING);
+    if (!allowed) {
+        sim_fail(world, SIM_CHECK_RESPONSE, "a watch failed with the error %s \"%s\"",
+                 nk_err_name(err), watch->text);
+    }
+    stream->state = STREAM_CLOSED;
+    stream->unconsumed_bytes = 0;
+    if (!world->closing) {
+        sim_trace(world, "stream-closed", watch->text, err);
+        stream->closed(stream, err);
+    }
+}
+
+bool stream_open(struct stream *stream, const Norikv__V1__WatchRequest *request)
+{
+    NK_ASSERT(stream->state == STREAM_CLOSED);
+    struct sim_world *world = stream->api->world;
+    stream->gateway = workload_gateway(world->workload);
+    if (stream->gateway->role == NULL) {
+        return false;
+    }
+    nk_buf_clear(&stream->request);
+    nk_pack(&request->base, &stream->request);
+    stream->watch = (struct gateway_watch){
+        .kind = GATEWAY_WATCH_KEYS,
+        .message = nk_buf_bytes(&stream->request),
+        .window_bytes = stream->window_bytes,
+        .changed = on_response,
+        .closed = on_closed,
+    };
+    stream->state = STREAM_OPEN;
+    sim_trace(world, "stream-opened", stream->gateway->name, request->resume_token.len);
+    gateway_watch_open(stream->gateway->role, &stream->watch);
+    return true;
+}
+
+void stream_close(struct stream *stream)
+{
+    if (stream->state == STREAM_OPEN) {
+        stream->state = STREAM_CLOSING;
+        gateway_watch_close(stream->gateway->role, &stream->watch);
+    }
+}
+
+void stream_consume(struct stream *stream)
+{
+    if (stream->state == STREAM_OPEN && stream->unconsumed_bytes > 0) {
+        gateway_watch_consumed(stream->gateway->role, &stream->watch, stream->unconsumed_bytes);
+        stream->unconsumed_bytes = 0;
+    }
+}
+
+void stream_deinit(struct stream *stream)
+{
+    NK_ASSERT(stream->state == STREAM_CLOSED);
+    nk_buf_deinit(&stream->request);
+}
