@@ -189,7 +189,57 @@
     /* A replica that lost its log rejoins with the same ID. */                                    \
     X(replica_id_reused_after_log_loss)                                                            \
     /* A replica is deleted because of an outdated configuration. */                               \
-    X(replica_removed_by_stale_configuration)
+    X(replica_removed_by_stale_configuration)                                                      \
+    /* A Txn writes the keys that precede a failed condition. */                                   \
+    X(failed_txn_partly_applied)                                                                   \
+    /* A failed check does not abort a Txn. */                                                     \
+    X(txn_check_ignored)                                                                           \
+    /* A read-only Txn is served without confirming the leadership. */                             \
+    X(txn_read_uses_weakest_consistency)                                                           \
+    /* The outcome of a Txn with an idempotency key is not stored. */                              \
+    X(txn_outcome_not_stored)                                                                      \
+    /* The gateway resends an increment that has no idempotency key. */                            \
+    X(increment_resent)                                                                            \
+    /* An increment replaces the expiration time of an existing key. */                            \
+    X(increment_renews_ttl)                                                                        \
+    /* An increment treats a record that is not in memory as missing. */                           \
+    X(uncached_counter_missing)                                                                    \
+    /* A condition treats a key that is about to expire as missing. */                             \
+    X(condition_expires_key_early)                                                                 \
+    /* A Batch returns its results in the order of completion. */                                  \
+    X(batch_results_unordered)                                                                     \
+    /* A Batch reports a write with an unknown outcome as having had no effect. */                 \
+    X(batch_timeout_reported_as_failure)                                                           \
+    /* A range is routed by the hash tag of its first key, even if it has other tags. */           \
+    X(range_routed_by_first_tag)                                                                   \
+    /* A page starts at the last key of the previous page. */                                      \
+    X(page_token_repeats_key)                                                                      \
+    /* A page omits the shards that a shardhost could not read. */                                 \
+    X(scan_omits_uncovered_shards)                                                                 \
+    /* A page continues beyond the key at which a shardhost stopped. */                            \
+    X(scan_passes_last_key_of_host)                                                                \
+    /* A scan returns expired keys until compaction removes them. */                               \
+    X(scan_returns_expired_keys)                                                                   \
+    /* A shardhost checks its leadership only for the first shard of a scan. */                    \
+    X(scan_checks_only_first_leader)                                                               \
+    /* The watch history evicts events without raising its floor. */                               \
+    X(history_eviction_not_recorded)                                                               \
+    /* A replica that is not the leader confirms the progress of a watch. */                       \
+    X(follower_confirms_watch)                                                                     \
+    /* A resume token ignores the events that a slow client has not received. */                   \
+    X(resume_token_skips_backlog)                                                                  \
+    /* A watch delivers events during its initial scan, whose older values then follow. */         \
+    X(initial_state_overwrites_events)                                                             \
+    /* A watch that is catching up receives entries that the live feed will repeat. */             \
+    X(backfill_overtakes_live_feed)                                                                \
+    /* The events of a Txn are sent in separate responses. */                                      \
+    X(txn_events_split)                                                                            \
+    /* The gateway keeps polling a shard after its last watch has been closed. */                  \
+    X(unwatched_shards_polled)                                                                     \
+    /* A sweep reports a key that was written again after the sweep was planned. */                \
+    X(sweep_ignores_later_write)                                                                   \
+    /* A new leader sweeps only after it has applied a write with a TTL. */                        \
+    X(new_leader_does_not_sweep)
 
 #define NK_BUG_MEMBER(name) NK_BUG_##name,
 enum nk_bug { NK_BUG_none, NK_BUGS(NK_BUG_MEMBER) NK_BUG_COUNT };

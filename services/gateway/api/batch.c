@@ -10,6 +10,7 @@
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/hash.h"
+#include "common/base/injected_bug.h"
 #include "common/base/utf8.h"
 #include "services/gateway/request/op_list.h"
 #include "services/gateway/request/status.h"
@@ -185,6 +186,9 @@ static void respond(struct batch *batch)
         nk_buf_append(&response,
                       nk_bytes_of(batch->results.data + op->result_offset, op->result_bytes));
     }
+    if (NK_BUG_INJECTED(batch_results_unordered)) {
+        memcpy(response.data, batch->results.data, batch->results.size);
+    }
     if (batch->failed_count > 0) {
         size_t size =
             wire_put_header(trailer, FAILED_COUNT_FIELD, WIRE_VARINT, batch->failed_count);
@@ -237,6 +241,9 @@ static void complete_op(struct gateway_request *request)
                   "key in another request");
     } else if (bytes > RESULT_RESERVED_BYTES && !has_memory_for(op->batch->batches, bytes)) {
         set_error(request, NK_BUSY, "too many batches in progress on this gateway");
+    }
+    if (request->err == NK_TIMEOUT && NK_BUG_INJECTED(batch_timeout_reported_as_failure)) {
+        set_error(request, NK_EXPIRED, "the deadline has passed");
     }
     store_result(op, request->err,
                  request->err == NK_OK ? request->response : nk_bytes_of_string(request->text));

@@ -4,6 +4,7 @@
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/hash.h"
+#include "common/base/injected_bug.h"
 #include "common/base/limits.h"
 #include "common/base/map.h"
 #include "common/cluster/cluster_registry.h"
@@ -196,6 +197,10 @@ bool gateway_router_shard_of_range(const struct gateway_router *router, struct n
                                    uint32_t *out_shard)
 {
     struct nk_bytes routing_key;
+    if (NK_BUG_INJECTED(range_routed_by_first_tag) &&
+        nk_routing_key(range.start, router->hash_tags).size < range.start.size) {
+        return gateway_router_shard_of_key(router, range.start, out_shard);
+    }
     return nk_routing_key_of_range(range, router->hash_tags, &routing_key) &&
            gateway_router_shard_of_key(router, range.start, out_shard);
 }

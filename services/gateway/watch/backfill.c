@@ -1,6 +1,7 @@
 #include "services/gateway/watch/backfill.h"
 
 #include "common/base/alloc.h"
+#include "common/base/injected_bug.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/request/wire.h"
@@ -155,7 +156,8 @@ static void deliver_entry(void *ctx, uint32_t shard, uint64_t index, struct nk_b
 {
     struct backfill_job *job = ctx;
     struct subscription *subscription = job->subscription;
-    if (!accepts_entries(job) || index > feed_cursor(subscription->context->live, shard)) {
+    if (!accepts_entries(job) || (index > feed_cursor(subscription->context->live, shard) &&
+                                  !NK_BUG_INJECTED(backfill_overtakes_live_feed))) {
         return;
     }
     if (subscription_is_full(subscription)) {

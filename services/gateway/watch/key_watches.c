@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/injected_bug.h"
 #include "common/service/copy_string.h"
 #include "services/gateway/request/status.h"
 #include "services/gateway/watch/backfill.h"
@@ -122,7 +123,9 @@ static void offer_entry(struct subscription *subscription, uint32_t shard, uint6
     if (subscription_cursor(subscription, shard) != FEED_CURSOR_NONE) {
         return;
     }
-    if (subscription->state == SUBSCRIPTION_SCANNING || subscription_is_full(subscription)) {
+    if ((subscription->state == SUBSCRIPTION_SCANNING &&
+         !NK_BUG_INJECTED(initial_state_overwrites_events)) ||
+        subscription_is_full(subscription)) {
         subscription_set_cursor(subscription, shard, index - 1);
     } else {
         subscription_begin_entry(subscription);
@@ -203,7 +206,7 @@ static void update_live_shards(struct key_watches *watches, struct shard_span sh
     for (uint32_t shard = shards.first; shard < shards.first + shards.count; shard++) {
         if (all_watched || !nk_list_empty(&watches->in_one_shard[shard])) {
             feed_add_shard(watches->context.live, shard, FEED_CURSOR_NONE);
-        } else {
+        } else if (!NK_BUG_INJECTED(unwatched_shards_polled)) {
             feed_remove_shard(watches->context.live, shard);
         }
     }

@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/injected_bug.h"
 #include "services/gateway/request/status.h"
 
 #define DEFAULT_WINDOW_BYTES ((int64_t)NK_MIB)
@@ -160,6 +161,9 @@ void subscription_begin_entry(struct subscription *subscription)
 
 void subscription_add_event(struct subscription *subscription, const struct watch_event *event)
 {
+    if (NK_BUG_INJECTED(txn_events_split)) {
+        subscription_flush(subscription);
+    }
     size_t previous_size = subscription->response.size;
     watch_response_add_event(&subscription->response, event, subscription->request.keys_only);
     count_output(subscription, previous_size);

@@ -1,6 +1,7 @@
 #include "services/gateway/watch/token_issuer.h"
 
 #include "common/base/alloc.h"
+#include "common/base/injected_bug.h"
 
 /* A stream that has had events gets a token after the short interval, and an idle stream after the
  * long one. The times of idle tokens are rounded down, so that many streams share one wakeup and
@@ -67,6 +68,9 @@ static void encode_token(const struct token_issuer *issuer, const struct subscri
         uint32_t shard = token.shards.first + i;
         cursors[i] = nk_min_u64(subscription_cursor(subscription, shard),
                                 feed_cursor(issuer->context->live, shard));
+        if (NK_BUG_INJECTED(resume_token_skips_backlog)) {
+            cursors[i] = feed_cursor(issuer->context->live, shard);
+        }
     }
     resume_token_encode(&token, cursors, out);
     nk_free(cursors);

@@ -91,7 +91,8 @@ static void begin_shard(struct scan_shards *set, struct shard *shard)
         return;
     }
     enum nk_err err = NK_OK;
-    switch (read_wait_of(replica, set->mode)) {
+    bool unchecked = shard != set->shards && NK_BUG_INJECTED(scan_checks_only_first_leader);
+    switch (unchecked ? READ_WAIT_NONE : read_wait_of(replica, set->mode)) {
     case READ_WAIT_NONE:
         shard->state = SHARD_READY;
         shard->read.index = applied_index(replica);

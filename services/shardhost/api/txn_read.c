@@ -15,6 +15,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/codec.h"
+#include "common/base/injected_bug.h"
 #include "proto/frame.h"
 #include "services/shardhost/api/get.h"
 #include "services/shardhost/api/ownership.h"
@@ -177,7 +178,9 @@ static bool find_strongest_mode(const Norikv__V1__TxnRequest *request, enum read
             !read_mode_parse(op->get->consistency, &mode)) {
             return false;
         }
-        *out_mode = mode < *out_mode ? mode : *out_mode;
+        *out_mode = mode < *out_mode && !NK_BUG_INJECTED(txn_read_uses_weakest_consistency)
+                        ? mode
+                        : *out_mode;
     }
     return request->n_ops >= 1 && request->n_ops <= NK_TXN_OPS_MAX;
 }

@@ -9,6 +9,7 @@
 #include "services/shardhost/api/watch_poll.h"
 
 #include "common/base/alloc.h"
+#include "common/base/injected_bug.h"
 #include "common/base/key_range.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/watch.pb-c.h"
@@ -297,7 +298,7 @@ static void add_shard(struct response *response, const struct poll *poll,
     if (shard->has_cursor ? shard->cursor > shard->sent_cursor : status.confirmed) {
         add_cursor(response, shard);
     }
-    if (!status.confirmed) {
+    if (!status.confirmed && !NK_BUG_INJECTED(follower_confirms_watch)) {
         add_report(response, shard->id, STATE(UNCONFIRMED), 0);
         return;
     }

@@ -18,6 +18,7 @@
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/hash.h"
+#include "common/base/injected_bug.h"
 
 #include "command.h"
 #include "expiration_index.h"
@@ -99,7 +100,8 @@ static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
         *result = (struct kv_result){.err = NK_RESTORING};
         return NK_OK;
     }
-    if (!kv_session_wanted(command)) {
+    if (!kv_session_wanted(command) ||
+        (command->op == KV_OP_TXN && NK_BUG_INJECTED(txn_outcome_not_stored))) {
         return kv_key_ops_execute(kv, version, command, result);
     }
     enum nk_err err = kv_session_find(kv, command, result);

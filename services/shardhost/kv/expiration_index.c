@@ -1,6 +1,7 @@
 #include "expiration_index.h"
 
 #include "common/base/codec.h"
+#include "common/base/injected_bug.h"
 
 #include "expire.h"
 
@@ -163,7 +164,8 @@ static enum nk_err find_expired(struct kv *kv, const struct kv_sweep_request *re
         } else if (err != NK_OK) {
             return err;
         }
-        out_expired[i] = record.key.size > 0 && !rewritten;
+        out_expired[i] =
+            record.key.size > 0 && (!rewritten || NK_BUG_INJECTED(sweep_ignores_later_write));
     }
     return outcome;
 }

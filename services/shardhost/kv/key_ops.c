@@ -8,6 +8,7 @@
 #include <inttypes.h>
 #include <stdio.h>
 
+#include "common/base/injected_bug.h"
 #include "common/base/text.h"
 
 #include "change.h"
@@ -45,7 +46,7 @@ static bool was_live(const struct kv_op_result *result)
 static enum kv_op_status check_precondition(const struct kv_key_op *op,
                                             const struct kv_op_result *result)
 {
-    if (!op->has_if_match) {
+    if (!op->has_if_match || (op->type == KV_KEY_CHECK && NK_BUG_INJECTED(txn_check_ignored))) {
         return op->type == KV_KEY_CHECK && !was_live(result) ? KV_STATUS_MISSING : KV_STATUS_OK;
     }
     if (op->if_match.term == result->found.term && op->if_match.index == result->found.index) {
@@ -74,6 +75,9 @@ static enum kv_op_status add_to_counter(const struct kv *kv, const struct kv_key
         return KV_STATUS_OVERFLOW;
     }
     result->ttl_ms = entry->expire_at_ms != 0 ? entry->expire_at_ms - kv->time.log_ms : 0;
+    if (NK_BUG_INJECTED(increment_renews_ttl)) {
+        result->ttl_ms = op->ttl_ms;
+    }
     return KV_STATUS_OK;
 }
 
@@ -86,10 +90,14 @@ static enum nk_err evaluate_op(struct kv *kv, const struct kv_key_op *op,
     bool is_increment = op->type == KV_KEY_INCREMENT;
     kv_key_make(&key, KV_SPACE_USER, op->key);
     enum nk_err err = kv_read(kv, &key, &entry, is_increment ? &kv->scratch : NULL);
+    if (err == NK_WOULD_BLOCK && is_increment && NK_BUG_INJECTED(uncached_counter_missing)) {
+        err = NK_NOT_FOUND;
+    }
     if (err != NK_OK && err != NK_NOT_FOUND) {
         return err;
     }
-    if (err == NK_OK && kv_entry_is_live(&entry, kv->time.log_ms)) {
+    uint64_t margin_ms = op->has_if_match && NK_BUG_INJECTED(condition_expires_key_early) ? 300 : 0;
+    if (err == NK_OK && kv_entry_is_live(&entry, kv->time.log_ms + margin_ms)) {
         result->found = entry.sequence;
     }
     result->status = is_increment
@@ -187,6 +195,11 @@ enum nk_err kv_key_ops_execute(struct kv *kv, struct lsm_sequence version,
         err = evaluate_ops(kv, command, false);
         if (err != NK_OK) {
             return err;
+        }
+        for (size_t i = 0; NK_BUG_INJECTED(failed_txn_partly_applied) &&
+                           command->results[i].status == KV_STATUS_OK;
+             i++) {
+            write_op(kv, version, &command->ops[i], &command->results[i]);
         }
         report_failure(command, result);
     } else {

@@ -7,6 +7,7 @@
 #include "services/shardhost/kv/kv.h"
 
 #include "common/base/alloc.h"
+#include "common/base/injected_bug.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 
@@ -219,7 +220,8 @@ static enum nk_err merge_next_record(struct kv_scan *scan)
     if (err != NK_OK) {
         return err;
     }
-    if (kv_entry_is_live(&cursor->entry, cursor->source->now_ms)) {
+    if (kv_entry_is_live(&cursor->entry,
+                         NK_BUG_INJECTED(scan_returns_expired_keys) ? 0 : cursor->source->now_ms)) {
         add_item(scan, cursor);
     } else if (kv_entry_is_live(&cursor->entry, cursor->source->reader.time_ms)) {
         cursor->source->omitted_live_key = true;

@@ -13,6 +13,7 @@
 #include "services/shardhost/maintenance/sweeper.h"
 
 #include "common/base/alloc.h"
+#include "common/base/injected_bug.h"
 #include "services/shardhost/kv/sweep.h"
 #include "services/shardhost/replica/admission.h"
 
@@ -167,7 +168,8 @@ void sweeper_schedule(struct replica *replica)
             return;
         }
         shard->term = replica->term;
-        shard->due_ms = replica_time_ms(replica);
+        shard->due_ms =
+            NK_BUG_INJECTED(new_leader_does_not_sweep) ? UINT64_MAX : replica_time_ms(replica);
         shard->added_ms = UINT64_MAX;
         shard->pruning = false;
         shard->prune_check_count = 0;

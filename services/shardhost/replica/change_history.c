@@ -6,6 +6,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/injected_bug.h"
 #include "common/base/limits.h"
 
 #define NO_POSITION UINT64_MAX
@@ -103,7 +104,7 @@ static void evict_oldest_record(struct change_history *history)
 {
     const struct record *record = record_at(history, history->tail);
     struct shard_history *shard = &history->shards[record->shard];
-    if (history->tail >= shard->start) {
+    if (history->tail >= shard->start && !NK_BUG_INJECTED(history_eviction_not_recorded)) {
         shard->floor = nk_max_u64(shard->floor, record->version.index);
     }
     history->tail += record_bytes(record->key_size, record->value_size);
