@@ -4,9 +4,9 @@
  * lsm/write.c. A session is the stored result of a command that has an idempotency key.
  *
  * Applying a command advances log time and then checks for a session. A retry returns the stored
- * result. A new request is evaluated and written (key_ops.c),
- * and has its result stored in a session. All records of a command carry the command's version, and
- * become visible and durable with a single lsm_commit.
+ * result. A new request is evaluated and written (key_ops.c), and has its result stored in a
+ * session. All records of a command carry the command's version, and become visible and durable
+ * with a single lsm_commit.
  *
  * All reads happen before the first write, so a command that fails to read has no effect.
  *

@@ -193,7 +193,8 @@ enum nk_err kv_read(struct kv *kv, const struct kv_key *key, struct lsm_entry *o
                     struct nk_buf *out_value)
 {
     enum lsm_reach reach = kv->missing != NULL ? LSM_MEMORY : LSM_DISK;
-    enum nk_err err = lsm_get(kv->db, kv_key_bytes(key), reach, out_entry, out_value);
+    enum nk_err err = lsm_get_truncated(kv->db, kv_key_bytes(key), reach, KV_READ_VALUE_BYTES_MAX,
+                                        out_entry, out_value);
     if (err == NK_WOULD_BLOCK) {
         err = kv_find_provided(kv, kv_key_bytes(key), out_entry, out_value);
     }

@@ -128,8 +128,8 @@ static inline uint64_t kv_get_ordered_u64(const uint8_t *in)
 #define KV_READ_VALUE_BYTES_MAX ((size_t)(4 * NK_KIB))
 
 /* Reads a record during kv_apply. Returns NK_WOULD_BLOCK if it must be fetched from disk first. A
- * value may be truncated to KV_READ_VALUE_BYTES_MAX, so the result of a command must not depend on
- * any further bytes. */
+ * value is truncated to KV_READ_VALUE_BYTES_MAX, so that the time and the memory for applying a
+ * command do not depend on the sizes of the values that it reads. */
 NK_MUST_CHECK enum nk_err kv_read(struct kv *kv, const struct kv_key *key,
                                   struct lsm_entry *out_entry, struct nk_buf *out_value);
 

@@ -357,6 +357,13 @@ NK_MUST_CHECK
 enum nk_err lsm_get(struct lsm_db *db, struct nk_bytes key, enum lsm_reach reach,
                     struct lsm_entry *out_entry, struct nk_buf *out_value);
 
+/* Looks up a key like lsm_get, but copies at most `value_bytes_max` bytes of its value. The limit
+ * must not be 0. */
+NK_MUST_CHECK
+enum nk_err lsm_get_truncated(struct lsm_db *db, struct nk_bytes key, enum lsm_reach reach,
+                              size_t value_bytes_max, struct lsm_entry *out_entry,
+                              struct nk_buf *out_value);
+
 /* A consistent view of the records that were committed when the snapshot was acquired. Snapshots
  * must be acquired and released on the event loop thread. */
 struct lsm_snapshot;

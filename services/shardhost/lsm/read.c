@@ -11,7 +11,7 @@
 static enum nk_err get_from_superversion(const struct lsm_db *db,
                                          const struct lsm_superversion *superversion,
                                          struct nk_bytes key, uint64_t index_max,
-                                         enum lsm_reach reach, struct lsm_entry *out_entry,
+                                         struct lsm_lookup lookup, struct lsm_entry *out_entry,
                                          struct nk_buf *out_value);
 static enum nk_err get_from_tables(const struct lsm_version *version, struct nk_bytes key,
                                    struct lsm_lookup *lookup, struct lsm_entry *out_entry,
@@ -20,7 +20,17 @@ static enum nk_err get_from_tables(const struct lsm_version *version, struct nk_
 enum nk_err lsm_get(struct lsm_db *db, struct nk_bytes key, enum lsm_reach reach,
                     struct lsm_entry *out_entry, struct nk_buf *out_value)
 {
-    return get_from_superversion(db, db->superversion, key, UINT64_MAX, reach, out_entry,
+    struct lsm_lookup lookup = {.reach = reach};
+    return get_from_superversion(db, db->superversion, key, UINT64_MAX, lookup, out_entry,
+                                 out_value);
+}
+
+enum nk_err lsm_get_truncated(struct lsm_db *db, struct nk_bytes key, enum lsm_reach reach,
+                              size_t value_bytes_max, struct lsm_entry *out_entry,
+                              struct nk_buf *out_value)
+{
+    struct lsm_lookup lookup = {.reach = reach, .value_bytes_max = value_bytes_max};
+    return get_from_superversion(db, db->superversion, key, UINT64_MAX, lookup, out_entry,
                                  out_value);
 }
 
@@ -28,27 +38,24 @@ enum nk_err lsm_snapshot_get(struct lsm_snapshot *snapshot, struct nk_bytes key,
                              enum lsm_reach reach, struct lsm_entry *out_entry,
                              struct nk_buf *out_value)
 {
+    struct lsm_lookup lookup = {.reach = reach};
     return get_from_superversion(snapshot->db, snapshot->superversion, key, snapshot->index_max,
-                                 reach, out_entry, out_value);
+                                 lookup, out_entry, out_value);
 }
 
 static enum nk_err get_from_superversion(const struct lsm_db *db,
                                          const struct lsm_superversion *superversion,
                                          struct nk_bytes key, uint64_t index_max,
-                                         enum lsm_reach reach, struct lsm_entry *out_entry,
+                                         struct lsm_lookup lookup, struct lsm_entry *out_entry,
                                          struct nk_buf *out_value)
 {
     struct nk_bytes value;
     for (size_t i = 0; i < superversion->memtable_count; i++) {
         if (lsm_memtable_get(superversion->memtables[i], key, index_max, out_entry, &value)) {
-            if (out_value != NULL) {
-                nk_buf_clear(out_value);
-                nk_buf_append(out_value, value);
-            }
+            lsm_lookup_copy_value(&lookup, value, out_value);
             return NK_OK;
         }
     }
-    struct lsm_lookup lookup = {.reach = reach};
     enum nk_err err = get_from_tables(superversion->version, key, &lookup, out_entry, out_value);
     lsm_lookup_end(&lookup, err, db->engine->io.stats);
     return err;

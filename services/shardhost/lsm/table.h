@@ -76,10 +76,26 @@ struct lsm_lookup {
     /* If set, blocks that are read are neither counted nor inserted into the cache. */
     bool bypass_cache;
 
+    /* The size to which a value is truncated, or 0 for no limit. */
+    size_t value_bytes_max;
+
     /* The number of blocks that were found in memory and read from disk. */
     uint32_t hits;
     uint32_t misses;
 };
+
+/* Replaces the contents of *out_value with the value that a read has found, unless it is NULL. */
+static inline void lsm_lookup_copy_value(const struct lsm_lookup *lookup, struct nk_bytes value,
+                                         struct nk_buf *out_value)
+{
+    if (lookup->value_bytes_max != 0 && value.size > lookup->value_bytes_max) {
+        value.size = lookup->value_bytes_max;
+    }
+    if (out_value != NULL) {
+        nk_buf_clear(out_value);
+        nk_buf_append(out_value, value);
+    }
+}
 
 /* Adds the hits and misses of a read that returned `err` to the statistics. A read that returned
  * NK_WOULD_BLOCK is not counted, because its retry with LSM_DISK accesses the same blocks. */

@@ -53,10 +53,7 @@ enum nk_err lsm_table_get(struct lsm_table *table, struct nk_bytes key, uint64_t
     }
     if (err == NK_OK) {
         *out_entry = cursor.entry;
-        if (out_value != NULL) {
-            nk_buf_clear(out_value);
-            nk_buf_append(out_value, cursor.value);
-        }
+        lsm_lookup_copy_value(lookup, cursor.value, out_value);
     }
     lsm_table_cursor_deinit(&cursor);
     return err;

@@ -7,6 +7,7 @@
 #include "common/base/alloc.h"
 #include "common/base/codec.h"
 #include "common/base/limits.h"
+#include "services/shardhost/kv/state.h"
 
 #include "store.h"
 
@@ -60,6 +61,25 @@ Test(kv_txn, increment_accepts_only_decimal_integers_in_range)
         cr_expect_str_eq(store_get(&store, "n"),
                          cases[i].after != NULL ? cases[i].after : cases[i].before, "case %zu", i);
     }
+    store_stop(&store);
+}
+
+/* Every shard has its own buffer, which would otherwise grow to the size of the largest value. */
+Test(kv_txn, increment_does_not_copy_a_large_value)
+{
+    struct store store;
+    store_start(&store);
+    char *value = nk_alloc_zero(NK_VALUE_BYTES_MAX + 1, 1);
+    memset(value, '1', NK_VALUE_BYTES_MAX);
+    (void)store_put(&store, "n", value);
+    struct request increment = {.op = KV_OP_INCREMENT, .key = "n", .delta = 1};
+    for (int flushed = 0; flushed <= 1; flushed++) {
+        cr_expect_eq(store_apply(&store, &increment).ops[0].status, KV_STATUS_NOT_INTEGER);
+        cr_expect_leq(store.kv->scratch.capacity, 2 * KV_READ_VALUE_BYTES_MAX, "flushed %d",
+                      flushed);
+        store_flush(&store);
+    }
+    nk_free(value);
     store_stop(&store);
 }
 
