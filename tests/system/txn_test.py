@@ -254,6 +254,28 @@ class Settings(Case):
         self.assertEqual([call("Increment", user, **add["increment"], idempotency_key="b").value
                           for user in ("alice", "bob", "alice")], [3, 4, 3])
 
+    def test_a_reader_cannot_evict_the_outcomes_of_writers(self):
+        keys = Keys()
+        node = self.start(*keys.secret, *settings(limits__idempotency_max_per_shard=2))
+        client = self.connect(node)
+        writer = keys.user(node, "add", "writer", "--read", "{t}", "--write", "{t}")
+        reader = keys.user(node, "add", "reader", "--read", "{t}")
+        harness.wait_for(lambda: node.http("gateway", "GET", "/kv/%7Bt%7D",
+                                           headers=bearer(reader)).status == 404,
+                         "the gateway to load the users")
+
+        def txn(token, idempotency_key, operation):
+            fields = {"ops": [operation], "idempotency_key": idempotency_key}
+            return client.method("Kv", "Txn")(client.request("Kv", "Txn", fields), timeout=30,
+                                              metadata=bearer(token).items())
+        check, add = op("check", b"{t}n"), op("increment", b"{t}n", delta=1)
+        self.assertFalse(txn(writer, "check", check).succeeded)
+        added = txn(writer, "add", add)
+        for number in range(3):
+            self.assertTrue(txn(reader, str(number), check).succeeded)
+        self.assertEqual(txn(writer, "add", add), added)
+        self.assertFalse(txn(writer, "check", check).succeeded)
+
 
 class ThreeNodes(members.Cluster):
     def test_replicates_a_transaction_of_the_maximum_size(self):

@@ -495,29 +495,37 @@ enum nk_err gateway_authorizer_check_admin(struct gateway_authorizer *authorizer
     return err;
 }
 
-/* Scopes the idempotency key to the user. The field is appended to the message a second time,
- * because protobuf parsers use the last occurrence of a field. The new key is the byte 0xFF
- * followed by a hash of the user name and the original key. A client cannot forge such a key,
- * because 0xFF is not valid UTF-8. */
-static void replace_idempotency_key(struct gateway_request *request, const char *user,
-                                    struct nk_bytes key)
+/* Replaces the idempotency key of a request with `key`, which must be shorter than 128 bytes. The
+ * field is appended to the message a second time, because protobuf parsers use the last occurrence
+ * of a field. */
+static void replace_idempotency_key(struct gateway_request *request, struct nk_bytes key)
+{
+    uint8_t number = gateway_operation_of(request->op)->fields.idempotency_key;
+
+    /* The tag and the length are each encoded in a single byte. */
+    NK_ASSERT(number > 0 && number < 16 && key.size < 128);
+    const uint8_t head[] = {(uint8_t)(number << 3 | WIRE_BYTES), (uint8_t)key.size};
+    nk_buf_reserve(&request->rewritten, request->message.size + sizeof head + key.size);
+    nk_buf_append(&request->rewritten, request->message);
+    nk_buf_append(&request->rewritten, nk_bytes_of(head, sizeof head));
+    nk_buf_append(&request->rewritten, key);
+    request->message = nk_buf_bytes(&request->rewritten);
+}
+
+/* Scopes the idempotency key to the user. The new key is the byte 0xFF followed by a hash of the
+ * user name and the original key. A client cannot forge such a key, because 0xFF is not valid
+ * UTF-8. */
+static void scope_idempotency_key(struct gateway_request *request, const char *user,
+                                  struct nk_bytes key)
 {
     char scoped_key[NK_USER_NAME_BYTES_MAX + 1 + NK_IDEMPOTENCY_KEY_BYTES_MAX + 1];
     uint8_t hash[NK_TOKEN_HASH_BYTES];
-    char digits[2 * sizeof hash + 1];
+    char new_key[1 + 2 * sizeof hash + 1] = "\xFF";
     (void)snprintf(scoped_key, sizeof scoped_key, "%s %.*s", user, (int)key.size,
                    (const char *)key.data);
     nk_token_hash(nk_bytes_of_string(scoped_key), hash);
-    uint8_t number = gateway_operation_of(request->op)->fields.idempotency_key;
-    /* The tag is encoded in a single byte. */
-    NK_ASSERT(number > 0 && number < 16);
-    const uint8_t head[] = {(uint8_t)(number << 3 | WIRE_BYTES), 1 + 2 * sizeof hash, 0xFF};
-    nk_hex_encode(nk_bytes_of(hash, sizeof hash), digits);
-    nk_buf_reserve(&request->rewritten, request->message.size + sizeof head + 2 * sizeof hash);
-    nk_buf_append(&request->rewritten, request->message);
-    nk_buf_append(&request->rewritten, nk_bytes_of(head, sizeof head));
-    nk_buf_append_string(&request->rewritten, digits);
-    request->message = nk_buf_bytes(&request->rewritten);
+    nk_hex_encode(nk_bytes_of(hash, sizeof hash), new_key + 1);
+    replace_idempotency_key(request, nk_bytes_of_string(new_key));
 }
 
 enum nk_err gateway_authorizer_check_key_value(struct gateway_authorizer *authorizer,
@@ -551,7 +559,7 @@ enum nk_err gateway_authorizer_check_key_value_as(struct gateway_authorizer *aut
                                  .action = actions[permission]};
     enum nk_err err = authorize_user(authorizer, &check, identity->user, text);
     if (err == NK_OK && idempotency_key.size > 0 && !identity->user->anonymous) {
-        replace_idempotency_key(request, check.user, idempotency_key);
+        scope_idempotency_key(request, check.user, idempotency_key);
     }
     return err;
 }
@@ -566,6 +574,7 @@ enum nk_err gateway_authorizer_check_txn(struct gateway_authorizer *authorizer,
     if (err != NK_OK) {
         return err;
     }
+    bool may_write = false;
     for (size_t i = 0; i < txn->count && err == NK_OK; i++) {
         enum gateway_permission permission = gateway_operation_of(txn->ops[i].op)->permission;
         struct access_check check = {.caller = &request->caller,
@@ -576,9 +585,17 @@ enum nk_err gateway_authorizer_check_txn(struct gateway_authorizer *authorizer,
         if (err != NK_OK) {
             nk_text_printf(text, " (ops[%zu])", i);
         }
+        may_write = may_write ||
+                    gateway_user_has_permission(identity.user, GATEWAY_PERMISSION_WRITE, check.key);
     }
-    if (err == NK_OK && idempotency_key.size > 0 && !identity.user->anonymous) {
-        replace_idempotency_key(request, identity.user->name, idempotency_key);
+    if (err == NK_OK && idempotency_key.size > 0) {
+        if (!may_write) {
+            /* The transaction consists of checks, so it is safe to repeat. Storing its outcome
+             * would let a reader evict the outcomes of writes, whose retries would apply twice. */
+            replace_idempotency_key(request, (struct nk_bytes){0});
+        } else if (!identity.user->anonymous) {
+            scope_idempotency_key(request, identity.user->name, idempotency_key);
+        }
     }
     gateway_identity_release(&identity);
     return err;

@@ -80,7 +80,8 @@ NK_MUST_CHECK enum nk_err gateway_authorizer_check_key_value(struct gateway_auth
                                                              struct nk_text *text);
 
 /* Authorizes every operation of a validated transaction against one version of the user list. The
- * idempotency key and the errors are handled as in gateway_authorizer_check_key_value. */
+ * idempotency key and the errors are handled as in gateway_authorizer_check_key_value, except that
+ * the idempotency key is removed if the user may not write any key of the transaction. */
 NK_MUST_CHECK enum nk_err gateway_authorizer_check_txn(struct gateway_authorizer *authorizer,
                                                        struct gateway_request *request,
                                                        const struct gateway_txn *txn,
