@@ -14,7 +14,7 @@ from cli_test import LONG_TIMEOUT, PROGRAM, CliTest, addresses_of, ctl, ctl_json
 from support import harness
 from support.keys import Keys
 
-# This many lines fill the pipeline of an import several times.
+# This many lines are more than an import has in flight.
 MANY = 12000
 
 
@@ -123,9 +123,9 @@ class Commands(DataCtlTest):
 
     def test_import_keeps_the_last_value_of_a_key(self):
         # The duplicates are adjacent, in the same batch, in flight and already written.
-        for period in (1, 7, 1500, 5000):
-            items = [{"key": f"dup/{period}/{i % period}", "value": str(i)} for i in range(6000)]
-            self.assertEqual(self.output("import", stdin=jsonl(items)), "imported 6000 keys\n")
+        for period in (1, 7, 1500, 8500):
+            items = [{"key": f"dup/{period}/{i % period}", "value": str(i)} for i in range(9000)]
+            self.assertEqual(self.output("import", stdin=jsonl(items)), "imported 9000 keys\n")
             self.assertTrue({item["key"]: item["value"] for item in self.export(f"dup/{period}/")}
                             == {item["key"]: item["value"] for item in items}, period)
 
@@ -152,14 +152,14 @@ class Commands(DataCtlTest):
     def test_an_interrupted_import_reports_where_it_stopped(self):
         process = start(self, self.node.rpc_address, "import", stdin=subprocess.PIPE,
                         stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-        process.stdin.write(jsonl(numbered("interrupt/", 5500)))
+        process.stdin.write(jsonl(numbered("interrupt/", 9500)))
         process.stdin.flush()
         harness.wait_for(lambda: self.output("count", "interrupt/") != "0\n", "the first batch")
         process.send_signal(signal.SIGINT)
         output, error = process.communicate(b"\n", timeout=harness.TIMEOUT_S)
         count = int(self.output("count", "interrupt/"))
         self.assertEqual((process.returncode, output.decode()), (2, f"imported {count} keys\n"))
-        self.assertRegex(error.decode(), f"lines not imported: ({count + 1}|5502) to the end")
+        self.assertRegex(error.decode(), f"lines not imported: ({count + 1}|9502) to the end")
 
     def test_scan_formats_and_ranges(self):
         self.load([{"key": "scan/a", "value": "é\t\\\x1b\x9b"}, {"key": "scan/b\n", "value": ""},
@@ -334,8 +334,8 @@ class Failures(CliTest):
             code, output, error = ctl(node.rpc_address, "import", "--timeout", "500ms",
                                       stdin=jsonl(items))
         self.assertEqual((code, output), (2, "imported 0 keys\n"))
-        self.assertIn("lines not imported: 4001 to the end\n", error)
-        self.assertIn("lines that may or may not have been imported: 1-4000\n", error)
+        self.assertIn("lines not imported: 8001 to the end\n", error)
+        self.assertIn("lines that may or may not have been imported: 1-8000\n", error)
 
         code, _, error = ctl(self.unused_address(), "import", "--timeout", "200ms",
                              stdin=jsonl(items))

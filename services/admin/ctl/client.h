@@ -116,7 +116,9 @@ enum client_result client_result_of_status(int code, const char *message);
  * current node. The caller retries with client_call. */
 struct client_pipeline;
 
-#define CLIENT_PIPELINE_DEPTH ((size_t)4)
+/* A deeper pipeline puts more writes into each Raft message. Eight full batches occupy about half
+ * of a gateway's in-flight limit, which leaves the rest for other clients. */
+#define CLIENT_PIPELINE_DEPTH ((size_t)8)
 
 /* `method` is borrowed until the pipeline is closed. */
 struct client_pipeline *client_pipeline_open(const struct client *client,
