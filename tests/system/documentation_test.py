@@ -145,7 +145,8 @@ class Names(unittest.TestCase):
         files = (".c", ".h", ".key", ".log", ".pem", ".secret", ".token")
         self.assertEqual({key for key in used - keys if not key.endswith(files)}, set())
         variables = {"NORIKV_" + key.upper().replace(".", "_") for key in keys}
-        variables |= set(re.findall(r"NORIKV_\w+", server_help() + output(CTL, "--help")))
+        variables |= set(re.findall(r"NORIKV_\w+", server_help() + output(CTL, "--help")
+                                    + output(CTL, "lock", "--help")))
         self.assertEqual(named(r"\bNORIKV_[A-Z0-9_]*[A-Z0-9]\b") - variables,
                          # Kubernetes sets these variables.
                          {"NORIKV_PORT", "NORIKV_SERVICE_HOST"})
@@ -181,6 +182,10 @@ class RunningNode(harness.NodeTest):
             r"(?:^|(?:GET|HEAD|PUT|DELETE) |https?://[\w.]+:8\d+)"
             r"(/(?!etc/|proc/|run/|tmp|usr|var/)[\w/{}]*)")}
         self.assertLessEqual({"/", "/health/quick", "/meta/targets", "/kv/greeting"}, routes)
+
+        # A watch never completes, so check that the route exists by omitting its parameters.
+        routes.remove("/watch")
+        self.assertEqual(self.node.http("gateway", "GET", "/watch").status, 400)
         for route in routes:
             if route.startswith("/kv/"):
                 self.assertEqual(self.node.http("gateway", "PUT", route, b"x").status, 200)

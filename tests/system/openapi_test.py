@@ -2,6 +2,7 @@
 
 import json
 import re
+import urllib.request
 
 import jsonschema
 import yaml
@@ -102,6 +103,18 @@ class Responses(harness.NodeTest):
         self.check(200, "GET", "/kv?start=a&end=~&reverse=true&keys_only=true")
         self.check(200, "GET", "/kv?segment=0&total_segments=2")
 
+    def test_watches(self):
+        self.check(200, "PUT", "/kv/watched?ttl_ms=3600000", b"1")
+        self.check(400, "GET", "/watch?key=a&prefix=a&start=a&end=b&keys_only=1&send_initial_state=1",
+                   headers={"Last-Event-ID": "x"})
+        url = f"http://{self.node.http_address()}/watch?key=watched&send_initial_state=true"
+        with urllib.request.urlopen(url, timeout=harness.TIMEOUT_S) as stream:
+            self.assertIn(stream.headers.get_content_type(),
+                          PATHS["/watch"]["get"]["responses"]["200"]["content"])
+            response = json.loads(next(line[5:] for line in stream if line.startswith(b"data:")))
+        self.assertEqual(len(response["events"]), 1)
+        jsonschema.validate(response, expand(SPEC["components"]["schemas"]["WatchResponse"]))
+
     def test_every_documented_read_level_is_accepted(self):
         self.check(200, "PUT", "/kv/level", b"")
         for level in SPEC["components"]["parameters"]["Consistency"]["schema"]["enum"]:
@@ -115,7 +128,7 @@ class Responses(harness.NodeTest):
 
     def test_monitoring_routes(self):
         self.check(200, "PUT", "/kv/monitored", b"1")
-        for path in PATHS.keys() - {"/kv/{key}", "/batch", "/txn"}:
+        for path in PATHS.keys() - {"/kv/{key}", "/batch", "/txn", "/watch"}:
             with self.subTest(path):
                 harness.wait_for(lambda p=path: self.node.http("gateway", "GET", p).status == 200,
                                  f"{path} to succeed")

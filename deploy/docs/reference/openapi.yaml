@@ -220,6 +220,49 @@ paths:
                   - $ref: "#/components/schemas/Error"
         default: {$ref: "#/components/responses/Error"}
 
+  /watch:
+    get:
+      operationId: watchKeys
+      summary: Stream the changes of a key or a range
+      description: Requires either key, or at least one of prefix, start and end.
+      parameters:
+        - name: key
+          in: query
+          description: Selects one key.
+          schema: {type: string}
+        - name: prefix
+          in: query
+          description: Selects the keys that start with these bytes.
+          schema: {type: string}
+        - name: start
+          in: query
+          description: Skips the keys that sort before this key.
+          schema: {type: string}
+        - name: end
+          in: query
+          description: Skips this key and the keys that sort after it.
+          schema: {type: string}
+        - name: send_initial_state
+          in: query
+          description: Sends a PUT event for every existing key. Ignored with Last-Event-ID.
+          schema: {type: boolean, default: false}
+        - name: keys_only
+          in: query
+          description: Omits the values.
+          schema: {type: boolean, default: false}
+        - name: Last-Event-ID
+          in: header
+          description: Resumes an earlier stream after the server-sent event with this ID.
+          schema: {type: string}
+      responses:
+        "200":
+          description: >-
+            Server-sent events. The data of each event is a WatchResponse, and its ID, if present,
+            is a resume token. The data of the final event, whose type is "error", is an Error.
+          content:
+            text/event-stream: {}
+        default: {$ref: "#/components/responses/Error"}
+
   /health:
     get:
       operationId: getHealth
@@ -455,6 +498,21 @@ components:
         value_base64: {$ref: "#/components/schemas/Base64"}
         version: {$ref: "#/components/schemas/Version"}
         ttl_ms: {type: integer, description: "The remaining lifetime, if the key has a TTL."}
+    WatchResponse:
+      type: object
+      required: [events, synced]
+      properties:
+        events:
+          type: array
+          items:
+            type: object
+            required: [type, kv]
+            properties:
+              type: {enum: [PUT, DELETE, EXPIRE]}
+              kv: {$ref: "#/components/schemas/KeyValue"}
+        synced:
+          type: boolean
+          description: True in exactly one response. Every later write is delivered.
     ScanResponse:
       type: object
       required: [items, next_page_token]
