@@ -148,9 +148,16 @@ static enum guard_result supervise_command(struct supervision *supervision)
                                {.fd = supervision->signal_fd, .events = POLLIN}};
         uint64_t next_us = result == GUARD_EXITED ? deadlines->terminate_us : deadlines->kill_us;
         (void)poll(fds, NK_COUNT_OF(fds), poll_timeout_ms(next_us));
-        if (fds[0].revents != 0 && !receive_message(fds[0].fd, &supervision->instruction,
-                                                    sizeof supervision->instruction)) {
-            return GUARD_EXPIRED;
+        if (fds[0].revents != 0) {
+            struct instruction instruction;
+            if (!receive_message(fds[0].fd, &instruction, sizeof instruction)) {
+                return GUARD_EXPIRED;
+            }
+
+            /* A late renewal must not postpone the SIGKILL that follows a SIGTERM. */
+            if (result == GUARD_EXITED) {
+                supervision->instruction.deadlines = instruction.deadlines;
+            }
         }
         struct signalfd_siginfo info;
         if (fds[1].revents != 0 && read(fds[1].fd, &info, sizeof info) == (ssize_t)sizeof info &&

@@ -45,7 +45,7 @@ struct guard *guard_open(char *const *command, struct nk_text *reason);
  * user signals that this process receives are forwarded to the command's process group. */
 void guard_start(struct guard *guard, const char *token, const struct guard_deadlines *deadlines);
 
-/* Replaces the deadlines. A command that has already received SIGTERM still counts as expired. */
+/* Replaces the deadlines, unless the old ones have already caused a SIGTERM. */
 void guard_set_deadlines(struct guard *guard, const struct guard_deadlines *deadlines);
 
 /* Waits for the command until `deadline_us`. On GUARD_EXITED, sets *out_status as a shell would:
