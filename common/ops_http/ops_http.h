@@ -86,5 +86,6 @@ void ops_http_add(struct ops_http *http, int fd);
 void ops_http_stop(struct ops_http *http);
 
 /* Stops the server, waits briefly for responses to be sent, and frees it. The handler must have
- * responded to every request and released every stream. Sets *http to NULL, and does nothing if it is already NULL. */
+ * responded to every request and released every stream. Sets *http to NULL, and does nothing if
+ * it is already NULL. */
 void ops_http_close(struct ops_http **http);

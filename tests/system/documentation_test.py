@@ -183,9 +183,10 @@ class RunningNode(harness.NodeTest):
             r"(/(?!etc/|proc/|run/|tmp|usr|var/)[\w/{}]*)")}
         self.assertLessEqual({"/", "/health/quick", "/meta/targets", "/kv/greeting"}, routes)
 
-        # A watch never completes, so check that the route exists by omitting its parameters.
-        routes.remove("/watch")
-        self.assertEqual(self.node.http("gateway", "GET", "/watch").status, 400)
+        # These routes need a body or parameters, but their errors show that they exist.
+        for method, route in (("POST", "/batch"), ("POST", "/txn"), ("GET", "/watch")):
+            routes.remove(route)
+            self.assertEqual(self.node.http("gateway", method, route).status, 400)
         for route in routes:
             if route.startswith("/kv/"):
                 self.assertEqual(self.node.http("gateway", "PUT", route, b"x").status, 200)

@@ -131,7 +131,7 @@ class EventStream:
         return events
 
     def error_code(self):
-        """Discards events up to the error, checks that it is the last event, and returns its code."""
+        """Returns the code of the error event, and checks that no event follows it."""
         while (fields := self.next()).get("event") != "error":
             pass
         assert self.response.read() == b""
@@ -166,9 +166,9 @@ class Watches:
     def ctl_watch(self, *words):
         # pylint: disable-next=consider-using-with
         process = subprocess.Popen(
-            harness.with_parent_death_signal("timeout", str(harness.TIMEOUT_S), members.CTL, "watch",
-                                             "--addr", self.node.rpc_address, "--timeout", "100s",
-                                             *words),
+            harness.with_parent_death_signal("timeout", str(harness.TIMEOUT_S), members.CTL,
+                                             "watch", "--addr", self.node.rpc_address, "--timeout",
+                                             "100s", *words),
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
         self.addCleanup(process.__exit__, None, None, None)
         self.addCleanup(process.terminate)
@@ -288,10 +288,11 @@ class Frontends(Watches, harness.NodeTest):
         # A browser resumes with the same URL, and must not receive the initial state again.
         self.assertEqual(self.event_stream(query, {"Last-Event-ID": last_id}).events(2), expected)
         token = base64.urlsafe_b64decode(last_id + "==")
-        self.assertEqual(read_events(self.watch(range={"prefix": b"sse/"}, resume_token=token), 1)[0],
-                         ("PUT", b"sse/\xff", b"\xfe"))
+        resumed = self.watch(range={"prefix": b"sse/"}, resume_token=token)
+        self.assertEqual(read_events(resumed, 1)[0], ("PUT", b"sse/\xff", b"\xfe"))
         for query in ("key=sse/a+b", "start=sse/a&end=sse/b"):
-            events, _ = self.event_stream(f"{query}&keys_only=1&send_initial_state=1").until_synced()
+            stream = self.event_stream(f"{query}&keys_only=1&send_initial_state=1")
+            events, _ = stream.until_synced()
             self.assertEqual(set(events[0]["kv"]), {"key", "version"})
 
     def test_an_early_http_error_is_an_ordinary_response(self):
@@ -368,7 +369,8 @@ class Frontends(Watches, harness.NodeTest):
                          ["PUT cli/new a\\x0ab\n", "DELETE cli/new\n"])
         self.assertEqual(
             [json.loads(lines.stdout.readline()) for _ in range(2)],
-            [{"type": "PUT", "key": "cli/new", "value": "a\nb", "version": f"{put.term}.{put.index}"},
+            [{"type": "PUT", "key": "cli/new", "value": "a\nb",
+              "version": f"{put.term}.{put.index}"},
              {"type": "DELETE", "key": "cli/new", "version": f"{delete.term}.{delete.index}"}])
         for words in ([], ["a", "--prefix", "b"], ["a", "b"], [""]):
             self.assertEqual(self.ctl_watch(*words).wait(), 2, words)

@@ -105,7 +105,8 @@ class Responses(harness.NodeTest):
 
     def test_watches(self):
         self.check(200, "PUT", "/kv/watched?ttl_ms=3600000", b"1")
-        self.check(400, "GET", "/watch?key=a&prefix=a&start=a&end=b&keys_only=1&send_initial_state=1",
+        self.check(400, "GET",
+                   "/watch?key=a&prefix=a&start=a&end=b&keys_only=1&send_initial_state=1",
                    headers={"Last-Event-ID": "x"})
         url = f"http://{self.node.http_address()}/watch?key=watched&send_initial_state=true"
         with urllib.request.urlopen(url, timeout=harness.TIMEOUT_S) as stream:
