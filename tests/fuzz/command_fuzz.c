@@ -8,7 +8,6 @@
 #include "common/base/codec.h"
 #include "common/base/units.h"
 #include "services/shardhost/kv/kv.h"
-#include "services/shardhost/kv/sweep.h"
 #include "tests/sim/env/fs.h"
 
 /* The size of the command header in each format version (see services/shardhost/kv/FORMAT.md). */

@@ -309,8 +309,8 @@ static void add_shard(struct response *response, const struct poll *poll,
     }
 }
 
-/* Evaluates all shards and responds. If `may_hold` is set and there are neither entries nor reports,
- * returns false instead of responding. */
+/* Evaluates all shards and responds. If `may_hold` is set and there are neither entries nor
+ * reports, returns false instead of responding. */
 static bool respond_to_poll(struct host *host, struct poll *poll, bool may_hold)
 {
     struct nk_arena *arena = &host->watch_poll->arena;

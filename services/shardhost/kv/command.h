@@ -7,7 +7,7 @@
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/shardhost/kv/kv.h"
 
-#include "expiration_index.h"
+#include "sweep_request.h"
 
 /* An operation on one key. Fields that do not apply to the operation are zero. */
 struct kv_key_op {

@@ -5,9 +5,7 @@
 
 #include "expire.h"
 
-#define INDEX_KEY_BYTES      ((size_t)17)
-#define REQUEST_HEADER_BYTES ((size_t)32)
-#define RECORD_HEADER_BYTES  ((size_t)18)
+#define INDEX_KEY_BYTES ((size_t)17)
 
 /* ---- Index records ---- */
 
@@ -51,64 +49,6 @@ uint64_t kv_index_take_earliest_ms(struct kv *kv)
     return earliest_ms;
 }
 
-/* ---- The encoding of sweeps ---- */
-
-static void put_position(uint8_t *out, struct kv_index_position position)
-{
-    nk_put_u64(out, position.expire_at_ms);
-    nk_put_u64(out + 8, position.serial);
-}
-
-static struct kv_index_position read_position(struct nk_reader *reader)
-{
-    uint64_t expire_at_ms = nk_read_u64(reader);
-    return (struct kv_index_position){expire_at_ms, nk_read_u64(reader)};
-}
-
-void kv_swept_record_encode(const struct kv_swept_record *record, struct nk_buf *out)
-{
-    uint8_t *header = nk_buf_extend(out, RECORD_HEADER_BYTES);
-    put_position(header, record->position);
-    nk_put_u16(header + 16, (uint16_t)record->key.size);
-    nk_buf_append(out, record->key);
-}
-
-/* Reads the next record. Returns false at the end, or if the record is truncated. */
-static bool read_swept_record(struct nk_reader *reader, struct kv_swept_record *out_record)
-{
-    if (nk_reader_remaining(reader) == 0) {
-        return false;
-    }
-    out_record->position = read_position(reader);
-    out_record->key = nk_read_bytes(reader, nk_read_u16(reader));
-    return !reader->failed;
-}
-
-void kv_sweep_request_encode(const struct kv_sweep_request *request, struct nk_buf *out)
-{
-    uint8_t *header = nk_buf_extend(out, REQUEST_HEADER_BYTES);
-    nk_put_u64(header, request->applied);
-    nk_put_u64(header + 8, request->removed_total);
-    put_position(header + 16, request->cursor);
-    nk_buf_append(out, request->records);
-}
-
-bool kv_sweep_request_decode(struct nk_bytes bytes, struct kv_sweep_request *out_request)
-{
-    struct nk_reader reader = nk_reader_of(bytes);
-    out_request->applied = nk_read_u64(&reader);
-    out_request->removed_total = nk_read_u64(&reader);
-    out_request->cursor = read_position(&reader);
-    out_request->records = nk_bytes_of(reader.next, nk_reader_remaining(&reader));
-    struct kv_swept_record record;
-    for (size_t count = 1; read_swept_record(&reader, &record); count++) {
-        if (count > KV_SWEEP_RECORDS_MAX || record.key.size > NK_KEY_BYTES_MAX) {
-            return false;
-        }
-    }
-    return !reader.failed;
-}
-
 /* ---- Applying a sweep ---- */
 
 /* Returns whether the records of a sweep are still in the index, and its keys are due. Only sweeps
@@ -120,7 +60,7 @@ static bool sweep_is_current(const struct kv *kv, const struct kv_sweep_request 
                    request->cursor.expire_at_ms <= kv->time.log_ms;
     struct nk_reader reader = nk_reader_of(request->records);
     struct kv_swept_record record;
-    for (uint64_t count = 1; current && read_swept_record(&reader, &record); count++) {
+    for (uint64_t count = 1; current && kv_swept_record_read(&reader, &record); count++) {
         current = count <= kv_index_record_count(kv) &&
                   (record.key.size == 0 || record.position.expire_at_ms <= kv->time.log_ms);
     }
@@ -155,7 +95,7 @@ static enum nk_err find_expired(struct kv *kv, const struct kv_sweep_request *re
     enum nk_err outcome = NK_OK;
     struct nk_reader reader = nk_reader_of(request->records);
     struct kv_swept_record record;
-    for (size_t i = 0; read_swept_record(&reader, &record); i++) {
+    for (size_t i = 0; kv_swept_record_read(&reader, &record); i++) {
         bool rewritten = false;
         enum nk_err err =
             record.key.size > 0 ? check_rewritten(kv, request, record.key, &rewritten) : NK_OK;
@@ -184,7 +124,7 @@ enum nk_err kv_sweep_execute(struct kv *kv, struct lsm_sequence version,
     }
     struct nk_reader reader = nk_reader_of(request->records);
     struct kv_swept_record record;
-    for (size_t i = 0; read_swept_record(&reader, &record); i++) {
+    for (size_t i = 0; kv_swept_record_read(&reader, &record); i++) {
         struct kv_key key;
         kv_index_key(&key, record.position);
         kv_write(kv, &(struct lsm_record){

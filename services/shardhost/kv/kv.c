@@ -266,8 +266,8 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
         nk_buf_deinit(&kv->provided);
     }
     uint8_t image[STATE_BYTES];
-    /* Each version appends fields to the previous one. The oldest version that can hold the state is
-     * written, so that earlier releases can read it for as long as possible. */
+    /* Each version appends fields to the previous one. The oldest version that can hold the state
+     * is written, so that earlier releases can read it for as long as possible. */
     static const size_t sizes[] = {[3] = STATE_BYTES_3, [4] = STATE_BYTES_4, [5] = STATE_BYTES};
     image[0] = kv->index.added > 0 ? 5 : kv->restore.operation != 0 ? 4 : 3;
     nk_put_u32(image + 1, kv->shard);

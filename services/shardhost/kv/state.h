@@ -8,7 +8,6 @@
 #include "common/base/codec.h"
 #include "common/base/limits.h"
 #include "services/shardhost/kv/kv.h"
-#include "services/shardhost/kv/sweep.h"
 
 /* An entry in the session queue. */
 struct kv_queue_entry {
@@ -33,7 +32,7 @@ struct kv_queue {
     uint64_t checked;
 };
 
-/* The expiration index (sweep.h). */
+/* The expiration index (kv.h, "Sweeps"). */
 struct kv_index {
     /* The total numbers of records that have been added and removed. */
     uint64_t added;
@@ -113,7 +112,7 @@ static inline struct nk_bytes kv_key_bytes(const struct kv_key *key)
     return nk_bytes_of(key->bytes, key->size);
 }
 
-/* These functions encode and decode a number in big-endian order, so that keys sort by its value. */
+/* These functions encode and decode a big-endian number, so that keys sort by its value. */
 static inline void kv_put_ordered_u64(uint8_t *out, uint64_t value)
 {
     nk_put_u64(out, __builtin_bswap64(value));

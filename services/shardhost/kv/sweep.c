@@ -1,4 +1,6 @@
-#include "services/shardhost/kv/sweep.h"
+/* Plans sweeps from a snapshot. expiration_index.c applies them. */
+
+#include "services/shardhost/kv/kv.h"
 
 #include "expiration_index.h"
 

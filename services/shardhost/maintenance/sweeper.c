@@ -14,7 +14,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
-#include "services/shardhost/kv/sweep.h"
 #include "services/shardhost/replica/admission.h"
 
 /* The minimum time between two sweeps of a shard without a backlog, so that one log entry covers

@@ -1,6 +1,6 @@
 #pragma once
 
-/* Proposes the sweeps (kv/sweep.h) of the shards that this host leads. A shard is swept when a
+/* Proposes the sweeps (kv/kv.h) of the shards that this host leads. A shard is swept when a
  * record of its expiration index is due, or when most of the index is obsolete. Otherwise it costs
  * nothing. All functions must be called on the event loop thread. */
 

@@ -1,8 +1,6 @@
 /* Tests the changes that the state machine reports, and the expiration index that produces the
  * changes of expired keys. */
 
-#include "services/shardhost/kv/sweep.h"
-
 #include <criterion/criterion.h>
 #include <stdio.h>
 
