@@ -304,8 +304,10 @@ static bool exclude_replica(const struct feed *feed, struct feed_shard *shard, u
     return all && (route->leader == GATEWAY_NODE_NONE || shard->without_history >= LEADER_BIT);
 }
 
-/* Updates a shard after the response from `node` has been applied, and schedules its next poll. */
-static void finish_shard(struct feed *feed, struct feed_shard *shard, uint32_t node, uint64_t stamp)
+/* Updates a shard after the response from `node` has been applied, and schedules its next poll.
+ * `lease_age_us` is the time since the leases of the confirmed leaders in the response expired. */
+static void finish_shard(struct feed *feed, struct feed_shard *shard, uint32_t node, uint64_t stamp,
+                         uint64_t lease_age_us)
 {
     uint64_t now_us = feed->context->now_us;
     if (shard->cursor == FEED_CURSOR_NONE) {
@@ -319,7 +321,9 @@ static void finish_shard(struct feed *feed, struct feed_shard *shard, uint32_t n
         progressed = shard->current || (shard->advanced && shard->state == SHARD_STATE(BEHIND));
     }
     if (progressed) {
-        shard->progress_us = now_us;
+        /* A leader whose lease has expired proves only that the shard was current at that time. */
+        uint64_t age_us = feed->options.live ? nk_min_u64(lease_age_us, now_us) : 0;
+        shard->progress_us = nk_max_u64(shard->progress_us, now_us - age_us);
     }
     if (progressed || shard->advanced) {
         shard->attempt_count = 0;
@@ -358,16 +362,17 @@ static void finish_poll(struct feed *feed, struct poll *poll)
         shard->advanced = false;
     }
     uint64_t stamp = 0;
+    uint64_t lease_age_us = 0;
     if (response != NULL) {
         apply_response(feed, poll, response);
+        lease_age_us = (uint64_t)response->lease_age_ms * NK_US_PER_MS;
 
         /* Double the age of the lease to allow for the drift between the two clocks. */
-        uint64_t age_us = 2 * (uint64_t)response->lease_age_ms * NK_US_PER_MS;
-        stamp = poll->stamp - nk_min_u64(poll->stamp, age_us);
+        stamp = poll->stamp - nk_min_u64(poll->stamp, 2 * lease_age_us);
     }
     NK_LIST_FOR_EACH_SAFE (struct feed_shard, shard, &poll->shards, link) {
         assign_shard(feed, shard, NULL);
-        finish_shard(feed, shard, poll->node, stamp);
+        finish_shard(feed, shard, poll->node, stamp, lease_age_us);
     }
     poll->state = POLL_IDLE;
     nk_buf_deinit(&poll->message);

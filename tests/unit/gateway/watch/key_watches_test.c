@@ -311,6 +311,22 @@ Test(gateway_key_watches, a_leader_without_a_lease_fails_the_watch_after_five_se
     finish(&client);
 }
 
+Test(gateway_key_watches, the_five_seconds_start_when_the_lease_expires)
+{
+    struct client client;
+    open_synced(&client, OPTIONS(.key = "a"));
+    for (uint32_t age_ms = 100; age_ms <= 3000; age_ms += 100) {
+        rig.hosts[0].lease_age_ms = age_ms;
+        rig_run(&rig, 100);
+    }
+    rig.hosts[0].without_lease = true;
+    rig_run(&rig, 1500);
+    cr_expect_eq(client.err, NK_OK);
+    rig_run(&rig, 1000);
+    cr_expect_eq(client.err, NK_INTERRUPTED);
+    finish(&client);
+}
+
 Test(gateway_key_watches, a_partition_fails_the_watch_after_five_seconds)
 {
     struct client client;
