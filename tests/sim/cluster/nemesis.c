@@ -522,6 +522,7 @@ void sim_nemesis_stop(struct sim_world *world)
 {
     world->nemesis->stopped = true;
     sim_cancel(world, &world->nemesis->reshape_event);
+    sim_cancel(world, &world->nemesis->heal_event);
     if (world->links != NULL) {
         sim_net_set_shape(world, (struct links_shape){0});
     }
