@@ -1,1 +1,1 @@
-nk_library(placement LAYER 2 PURE SOURCES placement.c DEPS nk_base)
+nk_library(placement LAYER 2 PURE SOURCES placement.c planner.c projection.c DEPS nk_base)

@@ -1,0 +1,230 @@
+#pragma once
+
+/* The planner decides which replicas to add, move and remove across the whole cluster. README.md
+ * describes the rules.
+ *
+ * The planner is pure and keeps no state between calls, so its functions may be called from any
+ * thread. The caller runs a level-triggered loop:
+ *
+ * 1. Describe the observed cluster in a planner_cluster, and call planner_plan.
+ * 2. Send every step that is not queued to the leader of its shard.
+ * 3. Discard the plan, and repeat when the observed state has changed or the requests must be
+ *    renewed.
+ *
+ * Nodes and shards are identified by their positions in the arrays of the planner_cluster. The
+ * planner asserts that its input is well-formed, so the caller must validate the shard reports. */
+
+#include <stdbool.h>
+
+#include "common/base/limits.h"
+
+#define PLANNER_NO_NODE      UINT16_MAX
+
+/* A move temporarily adds one replica. */
+#define PLANNER_REPLICAS_MAX (NK_REPLICAS_MAX + 1)
+
+/* ---- Input ---- */
+
+enum planner_node_state {
+    PLANNER_NODE_ACTIVE,
+
+    /* The node receives no new replicas, and its replicas are moved to other nodes. */
+    PLANNER_NODE_DECOMMISSIONING,
+
+    /* The store has been replaced or removed. Its replicas are replaced without a delay. */
+    PLANNER_NODE_LOST,
+};
+
+/* A store in the cluster registry, and the observed state of its node. */
+struct planner_node {
+    /* The failure domain. A node whose zone is NULL or "" is its own zone. */
+    const char *zone;
+    enum planner_node_state state;
+
+    /* Whether the node is unreachable, and since when, on the clock of planner_cluster.now_ms. */
+    bool down;
+    uint64_t down_since_ms;
+
+    /* A node whose capacity is unknown (0) keeps its learners but receives no new replicas. */
+    uint64_t disk_capacity_bytes;
+    uint64_t disk_used_bytes;
+
+    /* The space that must remain free even after a repair. */
+    uint64_t disk_reserve_bytes;
+};
+
+struct planner_replica {
+    uint16_t node;
+
+    /* True for a voter, and false for a learner. */
+    bool voter;
+
+    /* Set if the replica is not following the leader, for example because it is still copying the
+     * shard's data. */
+    bool lagging;
+};
+
+/* The most recent report about a shard. */
+struct planner_shard {
+    /* The log index of the configuration. The planner only copies it into the shard's step. */
+    uint64_t configuration_index;
+
+    /* The disk space that one replica uses. */
+    uint64_t size_bytes;
+
+    /* The replicas, each on a different node. The count is 0 if the shard has not been reported. */
+    struct planner_replica replicas[PLANNER_REPLICAS_MAX];
+    uint8_t replica_count;
+
+    /* Set if the group is in a joint configuration. `replicas` then describes the new half. */
+    bool joint;
+
+    /* The node that leads the shard, or PLANNER_NO_NODE if there is no current report from a
+     * leader. */
+    uint16_t leader;
+};
+
+struct planner_settings {
+    /* The number of replicas of a data shard, from 1 to NK_REPLICAS_MAX. */
+    uint32_t replication_factor;
+
+    /* A node that has been down for this long is dead, and its replicas are replaced. */
+    uint64_t dead_after_ms;
+
+    /* While placement is paused, steps in progress are completed, and new steps remain queued. */
+    bool paused;
+
+    /* The maximum number of shards that a node sends and receives concurrently. The source of a
+     * copy is the shard's leader. Both limits must be positive. */
+    uint32_t copies_per_source;
+    uint32_t copies_per_target;
+};
+
+struct planner_cluster {
+    struct planner_settings settings;
+    uint64_t now_ms;
+
+    /* At most NK_STORES_MAX nodes. */
+    const struct planner_node *nodes;
+    size_t node_count;
+
+    /* The data shards in the order of their IDs, followed by the system shard. */
+    const struct planner_shard *shards;
+    size_t shard_count;
+};
+
+/* ---- Output ---- */
+
+/* The reasons for a step, in the order in which they appear in a plan. */
+enum planner_reason {
+    /* The group has a learner that is not needed, or whose node cannot host the replica. */
+    PLANNER_REASON_CANCEL_LEARNER,
+
+    /* The group has a learner from an earlier step or from a repair by its leader. */
+    PLANNER_REASON_COMPLETE_LEARNER,
+
+    /* The replica is on a dead or lost node. This reason and the next one have equal priority. */
+    PLANNER_REASON_DEAD_NODE,
+    PLANNER_REASON_UNDER_REPLICATED,
+    PLANNER_REASON_OVER_REPLICATED,
+    PLANNER_REASON_ZONE_SPREAD,
+    PLANNER_REASON_DECOMMISSION,
+    PLANNER_REASON_DISK_FULL,
+    PLANNER_REASON_BALANCE,
+};
+
+enum planner_step_state {
+    /* The target already has a learner. The caller repeats the request until the step is done. */
+    PLANNER_STEP_RUNNING,
+
+    /* The caller should start the step. */
+    PLANNER_STEP_READY,
+
+    /* The step must wait, because placement is paused or earlier steps exhaust a copy limit. */
+    PLANNER_STEP_QUEUED,
+};
+
+/* Adds a replica on `to`, removes the replica on `from`, or does both, which is a move. An unused
+ * field is PLANNER_NO_NODE. A move must not remove the old replica before the new replica has
+ * caught up. The leader assigns the roles as described in placement.h. */
+struct planner_step {
+    uint32_t shard;
+    uint16_t from;
+    uint16_t to;
+
+    /* The leader must reject the step if its configuration has a different index. */
+    uint64_t configuration_index;
+    enum planner_reason reason;
+    enum planner_step_state state;
+};
+
+/* The reasons why a shard cannot make progress. */
+enum planner_blocker {
+    PLANNER_NOT_BLOCKED,
+
+    /* These blockers rule out every step, and are reported even if the shard needs no step. */
+    PLANNER_BLOCKED_NO_REPORT,
+    PLANNER_BLOCKED_NO_QUORUM,
+    PLANNER_BLOCKED_NO_LEADER,
+    PLANNER_BLOCKED_JOINT_CONFIGURATION,
+
+    /* A healthy replica must be removed, but another replica is down or lagging. */
+    PLANNER_BLOCKED_REPLICA_UNAVAILABLE,
+
+    /* A repair or a decommission needs a target, but every active node already has a replica, all
+     * other active nodes are down, or the nodes that are up lack disk space. */
+    PLANNER_BLOCKED_TOO_FEW_NODES,
+    PLANNER_BLOCKED_TARGETS_DOWN,
+    PLANNER_BLOCKED_NO_SPACE,
+
+    /* The shard has a step, but placement is paused. */
+    PLANNER_BLOCKED_PAUSED,
+};
+
+/* The progress of a node's decommission. The node can be removed when no replica remains. */
+struct planner_drain {
+    /* The number and total size of the shards that have a replica on the node. Shards that are
+     * unreported or in a joint configuration are included, because they may have one. */
+    uint32_t remaining_count;
+    uint64_t remaining_bytes;
+
+    /* The number of those shards that are blocked, and the blocker of the first one. */
+    uint32_t blocked_count;
+    enum planner_blocker blocker;
+};
+
+struct planner_plan {
+    /* The steps in order of priority. A shard has at most one step, so a shard that needs several
+     * changes receives the others from later plans. */
+    struct planner_step *steps;
+    size_t step_count;
+
+    /* One entry per shard. */
+    enum planner_blocker *blockers;
+
+    /* One entry per node. The entry is zero unless the node is being decommissioned. */
+    struct planner_drain *drains;
+
+    /* The number of shards that would be without a quorum after the loss of some node, or of some
+     * zone. A shard without a leader is counted too. The cluster tolerates the loss of any single
+     * node or zone if the respective count is 0. */
+    size_t shards_at_node_risk;
+    size_t shards_at_zone_risk;
+};
+
+/* Computes the next steps. The same input always produces the same plan. The caller must release
+ * the plan with planner_plan_deinit. */
+void planner_plan(const struct planner_cluster *cluster, struct planner_plan *out_plan);
+void planner_plan_deinit(struct planner_plan *plan);
+
+/* Returns the number of replicas that the system shard should have. The result depends only on the
+ * zones and administrative states of the nodes, so it does not change when a node fails. */
+size_t planner_system_replicas(const struct planner_node *nodes, size_t node_count);
+
+/* Returns whether the other nodes that are active and not dead can satisfy the replication factor.
+ * If they cannot, a request to decommission `node` should be rejected. */
+bool planner_can_decommission(const struct planner_cluster *cluster, uint16_t node);
+
+/* Return stable identifiers for machine-readable output, such as "zone_spread". */
+const char *planner_reason_name(enum planner_reason reason);
+const char *planner_blocker_name(enum planner_blocker blocker);
