@@ -1,1 +1,2 @@
-nk_unit_test(placement SOURCES placement_test.c DEPS placement nk_base)
+nk_unit_test(placement SOURCES placement_test.c planner_test.c cluster_model.c
+  DEPS placement nk_base)
