@@ -1,10 +1,11 @@
 # Script tests. `run_script --rewrite LANGUAGE FILE...` regenerates the expected output.
 nk_program(run_script
-  SOURCES run_script.c liveness.c lsm.c raft.c swim.c
+  SOURCES run_script.c liveness.c lsm.c placement.c raft.c swim.c
     ${PROJECT_SOURCE_DIR}/tests/unit/shardhost/liveness/mesh.c
     ${PROJECT_SOURCE_DIR}/tests/unit/gossip/swim/lan.c
-  DEPS lsm sim_consensus swim)
-foreach(language liveness lsm raft swim)
+    ${PROJECT_SOURCE_DIR}/tests/unit/placement/cluster_model.c
+  DEPS lsm placement sim_consensus swim)
+foreach(language liveness lsm placement raft swim)
   file(GLOB scripts CONFIGURE_DEPENDS ${language}/*.txt)
   add_test(NAME script.${language} COMMAND run_script ${language} ${scripts})
   set_tests_properties(script.${language} PROPERTIES LABELS script TIMEOUT 60)

@@ -259,8 +259,8 @@ bool script_parse_option(const char *word, const char *name, uint64_t *out_numbe
 
 static const struct script_language *language_of(const char *name)
 {
-    static const struct script_language *const languages[] = {&script_liveness, &script_raft,
-                                                              &script_lsm, &script_swim};
+    static const struct script_language *const languages[] = {
+        &script_liveness, &script_raft, &script_lsm, &script_swim, &script_placement};
     for (size_t i = 0; i < NK_COUNT_OF(languages); i++) {
         if (strcmp(languages[i]->name, name) == 0) {
             return languages[i];

@@ -45,3 +45,4 @@ extern const struct script_language script_liveness;
 extern const struct script_language script_raft;
 extern const struct script_language script_lsm;
 extern const struct script_language script_swim;
+extern const struct script_language script_placement;
