@@ -52,8 +52,8 @@ EXTERNAL_APIS = (
 )
 
 PURE_SYMBOLS = {
-    "memcpy", "memmove", "memset", "memcmp", "malloc", "calloc", "realloc", "free", "strlen",
-    "strcmp", "strncmp", "nk_assert_fail",
+    "memcpy", "memmove", "memset", "memcmp", "memchr", "malloc", "calloc", "realloc", "free",
+    "strlen", "strcmp", "strncmp", "nk_assert_fail",
     # Formatting into memory is deterministic because no NoriKV program sets a locale.
     "vsnprintf", "__vsnprintf_chk",
     # The compiler emits these for stack protection, position-independent code and CPU detection.
