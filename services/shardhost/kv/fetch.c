@@ -13,6 +13,15 @@ static struct nk_bytes read_key(struct nk_reader *list)
     return nk_read_bytes(list, nk_read_u16(list));
 }
 
+size_t kv_key_list_count(struct nk_bytes keys)
+{
+    size_t count = 0;
+    for (struct nk_reader list = nk_reader_of(keys); nk_reader_remaining(&list) > 0; count++) {
+        (void)read_key(&list);
+    }
+    return count;
+}
+
 enum nk_err kv_reader_fetch(const struct kv_reader *reader, struct nk_bytes keys)
 {
     for (struct nk_reader list = nk_reader_of(keys); nk_reader_remaining(&list) > 0;) {

@@ -254,6 +254,9 @@ enum nk_err kv_apply(struct kv *kv, struct lsm_sequence version, struct nk_bytes
  * fetch can serve several commands. */
 void kv_prefetch_command(struct kv *kv, struct nk_bytes payload, struct nk_buf *out_keys);
 
+/* Returns the number of keys in a list that kv_prefetch_command has built. */
+size_t kv_key_list_count(struct nk_bytes keys);
+
 /* Returns the highest timestamp of all applied commands, or {0,0} if no command has been
  * applied. */
 struct kv_time kv_time(const struct kv *kv);

@@ -13,10 +13,11 @@
 #include "common/base/injected_bug.h"
 #include "services/shardhost/replica/write_response.h"
 
-/* The maximum number of subsequent entries whose keys are included in a prefetch. The limit is
+/* A prefetch includes the keys of subsequent entries until it reaches one of these limits. They are
  * independent of raft.apply_batch_size, because prefetching more blocks could evict them before
  * their entries are applied. */
 #define LOOKAHEAD_ENTRIES_MAX ((size_t)63)
+#define LOOKAHEAD_KEYS_MAX    ((size_t)256)
 
 /* The time after which apply_run returns, so that the event loop can process frames and timers. It
  * is checked between batches. */
@@ -232,15 +233,17 @@ static void apply_prefetch_done(struct nk_job *job)
     }
 }
 
-/* Prefetches the keys in host->prefetch_keys, which the next entry needs, and the keys of the
- * following `count` entries. A follower has had no opportunity to prefetch them earlier. */
+/* Prefetches the keys in host->prefetch_keys, which the next entry needs, and the keys of up to
+ * `count` following entries. A follower has had no opportunity to prefetch them earlier. */
 static void start_prefetch(struct replica *replica, const struct raft_entry *next, size_t count)
 {
     struct host *host = replica->host;
     struct prefetch *prefetch = nk_alloc_zero(1, sizeof *prefetch);
-    for (size_t i = 0; i < count; i++) {
+    size_t key_count = 0;
+    for (size_t i = 0; i < count && key_count < LOOKAHEAD_KEYS_MAX; i++) {
         if (next[i].kind == RAFT_ENTRY_COMMAND) {
             kv_prefetch_command(replica->kv, next[i].payload, &prefetch->later_keys);
+            key_count = kv_key_list_count(nk_buf_bytes(&prefetch->later_keys));
         }
     }
     prefetch->job.run = apply_prefetch_run;

@@ -469,6 +469,42 @@ Test(shardhost_writes, applies_deferred_write_without_a_block_cache)
     test_host_close(&node);
 }
 
+/* Commits `count` transactions together, each of which checks a key on disk as often as possible.
+ * Returns the number of disk reads. */
+static size_t count_reads_of_transactions(struct test_host *node, size_t count)
+{
+    struct nk_buf txn = {0};
+    for (size_t i = 0; i < NK_TXN_OPS_MAX; i++) {
+        nk_buf_append_string(&txn, "\x0a\x06\x2a\x04\x0a\x02k0");
+    }
+    node->tables.worker_calls = 0;
+    uint64_t last = 0;
+    for (size_t i = 0; i < count; i++) {
+        last =
+            test_host_send(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN, nk_buf_bytes(&txn));
+    }
+    test_host_settle(node);
+    cr_expect_eq(test_host_err(node, last), NK_OK);
+    nk_buf_deinit(&txn);
+    return node->tables.worker_calls;
+}
+
+/* Blocks that are prefetched for later entries are read again if the cache cannot retain them. */
+Test(shardhost_writes, disk_reads_grow_linearly_with_a_backlog_of_transactions)
+{
+    struct test_host node;
+    open_cold(&node);
+    node.fake.config.lsm.block_cache_bytes = 0;
+    node.fake.config.lsm.memtable_bytes = 64 * NK_MIB;
+    node.fake.config.raft.segment_bytes = 64 * NK_MIB;
+    test_host_restart_cold(&node);
+    size_t reads_of_one = count_reads_of_transactions(&node, 1);
+    size_t reads = count_reads_of_transactions(&node, 24);
+    cr_expect_gt(reads_of_one, 0);
+    cr_expect_leq(reads, 2 * 24 * reads_of_one, "%zu reads, and %zu for one", reads, reads_of_one);
+    test_host_close(&node);
+}
+
 Test(shardhost_writes, commit_timeout_grows_with_the_round_trip_time)
 {
     static const struct {
