@@ -298,8 +298,10 @@ static void add_shard(struct response *response, const struct poll *poll,
     if (shard->has_cursor ? shard->cursor > shard->sent_cursor : status.confirmed) {
         add_cursor(response, shard);
     }
-    if (!status.confirmed && !NK_BUG_INJECTED(follower_confirms_watch)) {
-        add_report(response, shard->id, STATE(UNCONFIRMED), 0);
+    if (!status.confirmed) {
+        if (!NK_BUG_INJECTED(follower_confirms_watch)) {
+            add_report(response, shard->id, STATE(UNCONFIRMED), 0);
+        }
         return;
     }
     response->message.lease_age_ms =

@@ -28,7 +28,8 @@ static int compare_items(const void *left, const void *right)
 {
     const struct item *a = left;
     const struct item *b = right;
-    return nk_bytes_compare(nk_bytes_of(a->name, a->key.size), nk_bytes_of(b->name, b->key.size));
+    return nk_bytes_compare(nk_bytes_of(a->storage, a->key.size),
+                            nk_bytes_of(b->storage, b->key.size));
 }
 
 static struct change *append_change(struct item *item)
@@ -48,7 +49,7 @@ void items_open(struct data_api *api)
     for (size_t i = 0; i < items->count; i++) {
         struct item *item = &items->list[i];
         const char *group = groups[i / suffix_count];
-        memcpy(stpcpy(item->name, group), suffixes[i % suffix_count].bytes,
+        memcpy(stpcpy(item->storage, group), suffixes[i % suffix_count].bytes,
                suffixes[i % suffix_count].size);
         item->key.size = strlen(group) + suffixes[i % suffix_count].size;
     }
@@ -57,14 +58,17 @@ void items_open(struct data_api *api)
      * and stops before the others. */
     for (bool skewed = data_api_chance(api, 35); skewed && items->count < ITEMS_MAX;) {
         struct item *item = &items->list[items->count];
-        item->key.size =
-            (size_t)snprintf(item->name, sizeof item->name, "item/{a}/x%u", (uint8_t)items->count);
+        item->key.size = (size_t)snprintf(item->storage, sizeof item->storage, "item/{a}/x%u",
+                                          (uint8_t)items->count);
         items->count++;
     }
     qsort(items->list, items->count, sizeof *items->list, compare_items);
     for (size_t i = 0; i < items->count; i++) {
         struct item *item = &items->list[i];
-        item->key.data = (const uint8_t *)item->name;
+        item->key.data = (const uint8_t *)item->storage;
+        struct nk_text name;
+        nk_text_init(&name, item->name, sizeof item->name);
+        nk_text_add_escaped(&name, item->key);
         item->shard = nk_shard_of_key(nk_routing_key(item->key, config->cluster.hash_tags),
                                       config->cluster.total_shards);
         (void)append_change(item);

@@ -43,9 +43,10 @@ struct change {
 };
 
 struct item {
-    /* The key, which is followed by a NUL for use in messages. */
-    char name[24];
+    /* The key, its storage, and its printable form. */
     struct nk_bytes key;
+    char storage[24];
+    char name[32];
     uint32_t shard;
 
     /* The changes in log order. The first one is a delete that stands for the initial state. */

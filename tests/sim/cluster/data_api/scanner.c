@@ -45,10 +45,14 @@ static size_t in_scan_order(const struct scanner *scanner, size_t position)
 static void fail_scan(const struct scanner *scanner, const char *key, const char *defect)
 {
     const Norikv__V1__ScanRequest *request = &scanner->request;
+    char prefix[32];
+    struct nk_text text;
+    nk_text_init(&text, prefix, sizeof prefix);
+    nk_text_add_escaped(&text, bytes_of_field(request->range->prefix));
     sim_fail(scanner->actor.api->world, SIM_CHECK_SCAN,
-             "%s %s (prefix %s, limit %u, %s, segment %u of %u)", key, defect,
-             (const char *)request->range->prefix.data, request->limit,
-             request->reverse ? "reverse" : "forward", request->segment, request->total_segments);
+             "%s %s (prefix %s, limit %u, %s, segment %u of %u)", key, defect, prefix,
+             request->limit, request->reverse ? "reverse" : "forward", request->segment,
+             request->total_segments);
 }
 
 /* ---- Requests ---- */
