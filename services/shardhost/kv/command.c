@@ -15,12 +15,12 @@
 
 #include "expire.h"
 
-#define COMMAND_VERSION           2
-#define COMMAND_HEADER_BYTES      ((size_t)30)
+#define COMMAND_VERSION      2
+#define COMMAND_HEADER_BYTES ((size_t)30)
 
-/* These bits of the operation byte hold kv_stamp.hash_tags and kv_stamp.index_expirations. */
-#define COMMAND_HASH_TAGS         0x80
-#define COMMAND_INDEX_EXPIRATIONS 0x40
+/* These bits of the operation byte hold kv_stamp.hash_tags and kv_stamp.data_api. */
+#define COMMAND_HASH_TAGS    0x80
+#define COMMAND_DATA_API     0x40
 
 void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_bytes request,
                        struct nk_buf *out)
@@ -32,7 +32,7 @@ void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_by
     uint8_t *header = nk_buf_extend(out, COMMAND_HEADER_BYTES);
     header[0] = COMMAND_VERSION;
     header[1] = (uint8_t)(op | (stamp->hash_tags ? COMMAND_HASH_TAGS : 0) |
-                          (stamp->index_expirations ? COMMAND_INDEX_EXPIRATIONS : 0));
+                          (stamp->data_api ? COMMAND_DATA_API : 0));
     nk_put_u64(header + 2, stamp->time.log_ms);
     nk_put_u64(header + 10, stamp->time.wall_ms);
     nk_put_u64(header + 18, stamp->session_ttl_ms);
@@ -77,10 +77,10 @@ static enum nk_err decode_header(struct nk_bytes payload, struct kv_command *out
         return NK_FORMAT_TOO_NEW;
     }
     uint8_t op = nk_read_u8(&reader);
-    out_command->op = (enum kv_op)(op & ~(COMMAND_HASH_TAGS | COMMAND_INDEX_EXPIRATIONS));
+    out_command->op = (enum kv_op)(op & ~(COMMAND_HASH_TAGS | COMMAND_DATA_API));
     struct kv_stamp *stamp = &out_command->stamp;
     stamp->hash_tags = (op & COMMAND_HASH_TAGS) != 0;
-    stamp->index_expirations = (op & COMMAND_INDEX_EXPIRATIONS) != 0;
+    stamp->data_api = (op & COMMAND_DATA_API) != 0;
     stamp->time.log_ms = nk_read_u64(&reader);
     stamp->time.wall_ms = nk_read_u64(&reader);
     stamp->session_ttl_ms = nk_read_u64(&reader);

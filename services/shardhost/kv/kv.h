@@ -60,9 +60,10 @@ struct kv_stamp {
     /* The value of cluster.hash_tags, which determines the routing key that a session records. */
     bool hash_tags;
 
-    /* Whether keys that the command writes with a TTL are added to the expiration index.
-     * It must not be set before the cluster version has reached NK_DATA_API_SINCE_VERSION. */
-    bool index_expirations;
+    /* Whether the cluster version has reached NK_DATA_API_SINCE_VERSION. Only then may a command
+     * write records that an older replica would not write, such as those of the expiration
+     * index. */
+    bool data_api;
 };
 
 /* Appends a command to `out`, consisting of a header (FORMAT.md) and the unmodified client

@@ -185,3 +185,8 @@ bool kv_outcome_check(struct nk_bytes record, uint64_t *out_key_hash)
     *out_key_hash = nk_get_u64(record.data + KEY_HASH_OFFSET);
     return true;
 }
+
+bool kv_outcome_requires_data_api(struct nk_bytes record)
+{
+    return record.data[0] >= OUTCOME_VERSION_OPS;
+}

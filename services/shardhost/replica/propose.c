@@ -73,7 +73,7 @@ struct kv_stamp replica_stamp(const struct replica *replica)
         .session_ttl_ms = settings.idempotency_ttl_ms,
         .session_count_max = (uint32_t)settings.idempotency_max_per_shard,
         .hash_tags = membership_hash_tags(host),
-        .index_expirations = cluster_version_current(host) >= NK_DATA_API_SINCE_VERSION,
+        .data_api = cluster_version_current(host) >= NK_DATA_API_SINCE_VERSION,
     };
 }
 

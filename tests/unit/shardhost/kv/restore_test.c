@@ -173,6 +173,29 @@ Test(kv_restore, exports_and_imports_live_keys_and_sessions)
     store_stop(&new);
 }
 
+Test(kv_restore, skips_outcomes_that_older_replicas_cannot_decode)
+{
+    struct store old;
+    struct store new;
+    store_start(&old);
+    store_start(&new);
+    (void)store_apply(&old, &(struct request){KV_OP_INCREMENT, "n", .idempotency_key = "x"});
+    struct kv_export *export;
+    struct kv_exported record = {0};
+    kv_export_open(old.db, (struct nk_bytes){0}, (struct nk_bytes){0}, true, &export);
+    while (!record.session) {
+        cr_assert_eq(kv_export_next(export, 1000, &record), NK_OK);
+    }
+    cr_expect_eq(import_record(&new, 0, &record, 0).err, NK_OK);
+    cr_expect_eq(store_count(&new, 's'), 0);
+    new.stamp.data_api = true;
+    cr_expect_eq(import_record(&new, 0, &record, 0).err, NK_OK);
+    cr_expect_eq(store_count(&new, 's'), 1);
+    kv_export_close(&export);
+    store_stop(&old);
+    store_stop(&new);
+}
+
 static void append_change_type(void *ctx, const struct kv_change *change)
 {
     char *types = ctx;
@@ -184,7 +207,7 @@ Test(kv_restore, range_restore_reports_puts_and_full_restore_reports_resets)
     struct store store;
     char types[16] = "";
     store_start(&store);
-    store.stamp.index_expirations = true;
+    store.stamp.data_api = true;
     kv_set_observer(store.kv, (struct kv_observer){append_change_type, types});
     cr_expect_eq(import_key(&store, 0, "a").written, 1);
     cr_expect_eq(import_key(&store, 0, "a").written, 0);

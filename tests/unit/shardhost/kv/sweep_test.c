@@ -33,7 +33,7 @@ static void observe(struct observed *observed)
 static struct store *start_observed(struct observed *observed)
 {
     store_start(&observed->store);
-    observed->store.stamp.index_expirations = true;
+    observed->store.stamp.data_api = true;
     nk_buf_init(&observed->changes);
     observe(observed);
     return &observed->store;
