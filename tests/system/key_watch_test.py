@@ -341,6 +341,9 @@ class Frontends(Watches, harness.NodeTest):
         token = self.add_user("alice", "--read", "a/", "--read", "b/")
         self.assertEqual(final_status(self.watch(token=token, range={"prefix": b"a"})),
                          "PERMISSION_DENIED")
+        denied = self.watch(token=token, key=b"c")
+        self.assertEqual((final_status(denied), denied.details()),
+                         ("PERMISSION_DENIED", "alice may not read this key"))
         self.assertEqual(final_status(self.multi_watch(token="wrong").call), "UNAUTHENTICATED")
         stream = self.watch(token=token, key=b"a/1")
         events = self.event_stream("prefix=a/", keys.bearer(token))

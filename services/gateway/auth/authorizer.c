@@ -393,6 +393,13 @@ enum nk_err gateway_authorizer_check(struct gateway_authorizer *authorizer,
     return authenticate_and_authorize(authorizer, &check, text);
 }
 
+/* Returns whether the range can contain only one key, like that of a watch on a key. */
+static bool is_single_key(struct nk_key_range range)
+{
+    return range.end.size == range.start.size + 1 && range.end.data[range.start.size] == 0 &&
+           nk_bytes_starts_with(range.end, range.start);
+}
+
 enum nk_err gateway_authorizer_check_range(struct gateway_authorizer *authorizer,
                                            const struct gateway_caller *caller,
                                            struct nk_key_range range, struct nk_text *text)
@@ -400,7 +407,8 @@ enum nk_err gateway_authorizer_check_range(struct gateway_authorizer *authorizer
     struct access_check check = {.caller = caller,
                                  .permission = GATEWAY_PERMISSION_READ,
                                  .range = &range,
-                                 .action = "read this entire range"};
+                                 .action = is_single_key(range) ? actions[GATEWAY_PERMISSION_READ]
+                                                                : "read this entire range"};
     check.denied_action = check.action;
     return authenticate_and_authorize(authorizer, &check, text);
 }
