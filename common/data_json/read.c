@@ -262,7 +262,8 @@ static bool read_members(const struct reader *reader, const struct position *pos
     if (type == &norikv__v1__version__descriptor && !json_is_object(object)) {
         return parse_version(string_of(object), (Norikv__V1__Version *)message) ||
                reject_value(reader, position,
-                            "expected a version such as {\"term\":1,\"index\":42} or \"1.42\"");
+                            "expected a version such as {\"term\":1,\"index\":42} or \"1.42\", "
+                            "or \"0.0\" for a missing key");
     }
     if (!json_is_object(object)) {
         return reject_value(reader, position, "expected an object");

@@ -480,8 +480,12 @@ static bool body_fits(struct ops_http *http, struct exchange *exchange, uint64_t
         char message[64];
         struct nk_text text;
         nk_text_init(&text, message, sizeof message);
-        nk_text_printf(&text, "request body exceeds the limit of %" PRIu64 " bytes",
-                       exchange->body_max);
+        if (exchange->body_max == 0) {
+            nk_text_add(&text, "this request must not have a body");
+        } else {
+            nk_text_printf(&text, "request body exceeds the limit of %" PRIu64 " bytes",
+                           exchange->body_max);
+        }
         exchange_respond_error(exchange, MHD_HTTP_CONTENT_TOO_LARGE, "INVALID_ARGUMENT", message);
         return false;
     }

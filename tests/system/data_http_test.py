@@ -140,6 +140,7 @@ class Operations(DataHttpTest):
                 (400, "GET", "/kv?limit=-1", None, None, 'limit "-1" is not'),
                 (400, "GET", "/kv?page_token=AAAAAAAAAAAAAAAA", None, None, "token"),
                 (400, "POST", "/kv/bad/key", None, None, "increment=N"),
+                (413, "POST", "/kv/bad/key?increment=1", b"5", None, "must not have a body"),
                 (400, "POST", "/kv/bad/key?increment=1", None, {"If-Match": '"1.1"'}, "If-Match"),
                 (400, "POST", "/batch", b"", None, "empty"),
                 (400, "POST", "/batch", b'{"ops":\n[', None, "line 2"),

@@ -6,6 +6,10 @@
 /* Turns its arguments into a string, so that JSON can be written without escaping the quotes. */
 #define JSON(...) #__VA_ARGS__
 
+#define EXPECTED_VERSION                                                                           \
+    "expected a version such as {\"term\":1,\"index\":42} or \"1.42\", or \"0.0\" for a missing "  \
+    "key"
+
 static struct nk_arena arena;
 static struct nk_buf output;
 static char error[256];
@@ -81,9 +85,9 @@ static const struct {
     {JSON({"check":{"if_match":"3.14"}}),
      JSON({"check":{"key":"","if_match":{"term":3,"index":14}}})},
     {JSON({"check":{"if_match":null}}),
-     "ops[0].check.if_match: expected a version such as " JSON({"term":1,"index":42} or "1.42")},
+     "ops[0].check.if_match: " EXPECTED_VERSION},
     {JSON({"check":{"if_match":3.14}}),
-     "ops[0].check.if_match: expected a version such as " JSON({"term":1,"index":42} or "1.42")},
+     "ops[0].check.if_match: " EXPECTED_VERSION},
 
     /* Structure */
     {JSON({"check":{"keys":"a"}}),
