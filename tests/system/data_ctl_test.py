@@ -237,9 +237,13 @@ class Commands(DataCtlTest):
 
     def test_suggests_commands_for_the_names_of_other_tools(self):
         for word, suggestion in (("ls", "scan"), ("list", "scan"), ("increment", "incr"),
-                                 ("batch", "import, or get with several keys")):
+                                 ("batch", "import, or get with several keys"),
+                                 ("lease", "put --ttl")):
             self.assertEqual(self.ctl(word)[2],
                              f"norikvctl: unknown command: {word}; did you mean {suggestion}?\n")
+        for words in (("--prefix", "a/"), ("a/", "--prefix")):
+            self.assertEqual(self.ctl("get", *words),
+                             (2, "", "norikvctl get: --prefix is not supported; use scan PREFIX\n"))
 
 
 class OnATerminal(DataCtlTest):

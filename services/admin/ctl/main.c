@@ -70,6 +70,12 @@ static const struct {
     {"set", "put"},
     {"mget", "get"},
     {"rm", "delete"},
+    {"lease", "put --ttl"},
+    {"elect", "lock"},
+    {"member", "nodes"},
+    {"endpoint", "status"},
+    {"role", "user"},
+    {"auth", "user"},
 };
 
 static const char help_after_commands[] =

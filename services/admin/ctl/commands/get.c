@@ -22,7 +22,8 @@ static const char help[] =
     "base64-encoded and printed in the field value_base64.\n"
     "\n"
     "With several keys, each key that exists is printed on one line in the format of scan. The\n"
-    "keys are read independently; use txn to read them atomically.\n"
+    "keys are read independently; use txn to read them atomically. To read a prefix or a range\n"
+    "of keys, use scan.\n"
     "\n" KV_CONSISTENCY_HELP KV_HELP "\n"
     "Exit status: 0 on success; 1 if a key does not exist; 2 on any other error.\n"
     "\n"
@@ -135,14 +136,19 @@ enum ctl_exit ctl_get(int argc, char **argv)
 {
     struct ctl_kv command = {0};
     const char *consistency = "";
+
+    /* The option --prefix is recognized only to refer users of etcdctl to scan. */
+    bool has_prefix = false;
     const struct ctl_option options[] = {
         {"--consistency", CTL_OPTION_TEXT, &consistency},
+        {"--prefix", CTL_OPTION_FLAG, &has_prefix},
         KV_OPTIONS(&command),
     };
     enum ctl_exit code;
     if (ctl_kv_parse(&command, "get", help, options, NK_COUNT_OF(options), argc, argv, INT_MAX,
                      &code)) {
-        code = get_keys(&command, argv, consistency);
+        code = has_prefix ? ctl_fail(command.name, "--prefix is not supported; use scan PREFIX")
+                          : get_keys(&command, argv, consistency);
     }
     ctl_kv_end(&command);
     return code;

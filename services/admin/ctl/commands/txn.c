@@ -20,15 +20,19 @@ static const char help[] =
     "lists up to 128 operations. They are either all get, or any of put, delete, increment and\n"
     "check. All keys must have the same hash tag, which is the part of a key between braces.\n"
     "\n"
-    "A put, delete or check may have the condition if_match, which is a version as printed by\n"
-    "get --json, or \"0.0\" if the key must not exist.\n"
+    "Every operation has a key. A put also has a value, an increment has a delta, and both may\n"
+    "have ttl_ms. A put, delete or check may have the condition if_match, which is a version as\n"
+    "printed by get --json, or \"0.0\" if the key must not exist.\n"
     "\n" CTL_COMMON_HELP "\n"
     "Exit status: 0 on success; 1 if a condition or an increment failed, in which case nothing\n"
     "was written; 2 on any other error.\n"
     "\n"
     "Examples:\n"
     "  norikvctl txn < transfer.json\n"
-    "  norikvctl txn <<< '{\"ops\":[{\"check\":{\"key\":\"a\",\"if_match\":\"1.2\"}}]}'\n";
+    "  norikvctl txn <<< '{\"ops\":[{\"get\":{\"key\":\"{42}/a\"}},"
+    "{\"get\":{\"key\":\"{42}/b\"}}]}'\n"
+    "  norikvctl txn <<< '{\"ops\":[{\"put\":{\"key\":\"a\",\"value\":\"1\","
+    "\"if_match\":\"0.0\"}}]}'\n";
 
 static void report_failed_operations(const char *command, const Norikv__V1__TxnResponse *response)
 {
