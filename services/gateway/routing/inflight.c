@@ -8,17 +8,47 @@
 /* An ID is (generation << 32) | slot. Generations start at 1, so an ID is never 0. */
 #define GENERATION_ONE ((uint64_t)1 << 32)
 
+/* The entries for the polls of key watches. The live feed needs two for each shardhost, and a watch
+ * that is catching up needs one. */
+#define POLLS_MAX      ((size_t)1024)
+#define RESERVED_COUNT (POLLS_MAX + 1)
+
+static bool is_poll(const struct gateway_request *request)
+{
+    return request->op == GATEWAY_OP_WATCH_POLL || request->op == GATEWAY_OP_WATCH_WAKE;
+}
+
+static size_t charged_bytes(const struct gateway_request *request)
+{
+    return is_poll(request) ? 0 : request->message.size;
+}
+
+static bool has_space_for(const struct gateway_inflight *inflight,
+                          const struct gateway_request *request)
+{
+    if (request->op == GATEWAY_OP_PROBE) {
+        NK_ASSERT(!inflight->has_probe);
+        return true;
+    }
+    if (is_poll(request)) {
+        return inflight->poll_count < POLLS_MAX;
+    }
+    size_t others = inflight->count - inflight->poll_count - (inflight->has_probe ? 1 : 0);
+    return others < inflight->capacity &&
+           request->message.size <= inflight->bytes_max - inflight->bytes;
+}
+
 void gateway_inflight_init(struct gateway_inflight *inflight, size_t count_max, size_t bytes_max)
 {
     NK_ASSERT(count_max > 0);
-    NK_ASSERT(count_max < UINT32_MAX);
+    NK_ASSERT(count_max < UINT32_MAX - RESERVED_COUNT);
     *inflight = (struct gateway_inflight){
-        .entries = nk_alloc_zero(count_max + 1, sizeof *inflight->entries),
+        .entries = nk_alloc_zero(count_max + RESERVED_COUNT, sizeof *inflight->entries),
         .capacity = count_max,
         .bytes_max = bytes_max,
     };
     nk_list_init(&inflight->unused);
-    for (size_t i = 0; i <= count_max; i++) {
+    for (size_t i = 0; i < count_max + RESERVED_COUNT; i++) {
         struct gateway_entry *entry = &inflight->entries[i];
         entry->rpc.id = GENERATION_ONE | i;
         nk_list_init(&entry->place);
@@ -41,15 +71,12 @@ void gateway_inflight_deinit(struct gateway_inflight *inflight)
 enum nk_err gateway_inflight_add(struct gateway_inflight *inflight, struct gateway_request *request,
                                  uint64_t deadline_us, struct gateway_entry **out_entry)
 {
-    bool probe = request->op == GATEWAY_OP_PROBE;
-    size_t others = inflight->count - (inflight->has_probe ? 1 : 0);
-    if (probe) {
-        NK_ASSERT(!inflight->has_probe);
-    } else if (others == inflight->capacity ||
-               request->message.size > inflight->bytes_max - inflight->bytes) {
+    if (!has_space_for(inflight, request)) {
         return NK_BUSY;
     }
-    inflight->has_probe = inflight->has_probe || probe;
+    inflight->has_probe = inflight->has_probe || request->op == GATEWAY_OP_PROBE;
+    inflight->poll_count += is_poll(request) ? 1 : 0;
+
     /* Reuse the most recently freed slot, because it is likely to be in the CPU cache. */
     struct gateway_entry *entry =
         NK_CONTAINER_OF(inflight->unused.next, struct gateway_entry, place);
@@ -71,7 +98,7 @@ enum nk_err gateway_inflight_add(struct gateway_inflight *inflight, struct gatew
     entry->rpc.deadline_us = deadline_us;
     nk_heap_push(&inflight->deadlines, &entry->deadline);
     inflight->count++;
-    inflight->bytes += request->message.size;
+    inflight->bytes += charged_bytes(request);
     request->entry = entry;
     *out_entry = entry;
     return NK_OK;
@@ -80,7 +107,7 @@ enum nk_err gateway_inflight_add(struct gateway_inflight *inflight, struct gatew
 struct gateway_entry *gateway_inflight_find(struct gateway_inflight *inflight, uint64_t id)
 {
     uint64_t slot = id & (GENERATION_ONE - 1);
-    if (slot > inflight->capacity) {
+    if (slot >= inflight->capacity + RESERVED_COUNT) {
         return NULL;
     }
     struct gateway_entry *entry = &inflight->entries[slot];
@@ -91,12 +118,13 @@ void gateway_inflight_remove(struct gateway_inflight *inflight, struct gateway_e
 {
     NK_ASSERT(entry->request != NULL);
     NK_ASSERT(inflight->count > 0);
-    NK_ASSERT(inflight->bytes >= entry->request->message.size);
+    NK_ASSERT(inflight->bytes >= charged_bytes(entry->request));
     inflight->count--;
     if (entry->request->op == GATEWAY_OP_PROBE) {
         inflight->has_probe = false;
     }
-    inflight->bytes -= entry->request->message.size;
+    inflight->poll_count -= is_poll(entry->request) ? 1 : 0;
+    inflight->bytes -= charged_bytes(entry->request);
     nk_heap_remove(&inflight->deadlines, &entry->deadline);
     nk_heap_remove(&inflight->retries, &entry->retry);
     nk_rpc_detach(&entry->rpc);

@@ -3,9 +3,10 @@
 /* The in-flight table holds every request that has been accepted but has not completed.
  *
  * The table limits both the number of requests and their total size. One entry is reserved for the
- * gateway's own probe, so that a full table is not mistaken for a failure of shard 0. An entry's ID
- * combines its slot with a generation number, so a late reply never matches a newer request in the
- * same slot.
+ * gateway's own probe, so that a full table is not mistaken for a failure of shard 0. The polls of
+ * key watches also have their own entries, so that an overload does not end every watch. An entry's
+ * ID combines its slot with a generation number, so a late reply never matches a newer request in
+ * the same slot.
  *
  * All functions must be called on the event loop thread. */
 
@@ -65,13 +66,16 @@ static inline void gateway_entry_set_op(struct gateway_entry *entry, enum gatewa
 }
 
 struct gateway_inflight {
-    /* The array has capacity + 1 entries, because one entry is reserved for the probe. */
+    /* The array has `capacity` entries plus those that are reserved for the probe and the polls. */
     struct gateway_entry *entries;
     size_t capacity;
 
-    /* The number of entries in use, including the probe. */
+    /* The number of entries in use, including the probe and the polls. */
     size_t count;
     bool has_probe;
+    size_t poll_count;
+
+    /* The total size of the messages, excluding those of the polls. */
     size_t bytes;
     size_t bytes_max;
     struct nk_list unused;

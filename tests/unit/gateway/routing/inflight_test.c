@@ -37,6 +37,30 @@ Test(gateway_inflight, enforces_count_and_byte_limits)
     gateway_inflight_deinit(&inflight);
 }
 
+Test(gateway_inflight, clients_cannot_displace_watch_polls)
+{
+    struct gateway_inflight inflight;
+    gateway_inflight_init(&inflight, 1, BYTES_MAX);
+    struct gateway_request put = request_of(GATEWAY_OP_PUT, BYTES_MAX);
+    struct gateway_request get = request_of(GATEWAY_OP_GET, 1);
+    struct gateway_request poll = request_of(GATEWAY_OP_WATCH_POLL, BYTES_MAX + 1);
+    struct gateway_request wake = request_of(GATEWAY_OP_WATCH_WAKE, 0);
+    struct gateway_entry *entry = NULL;
+    cr_assert_eq(gateway_inflight_add(&inflight, &put, 1, &entry), NK_OK);
+    cr_assert_eq(gateway_inflight_add(&inflight, &poll, 1, &entry), NK_OK);
+    cr_assert_eq(gateway_inflight_add(&inflight, &wake, 1, &entry), NK_OK);
+    cr_assert_eq(gateway_inflight_find(&inflight, entry->rpc.id), entry);
+    cr_assert_eq(gateway_inflight_add(&inflight, &get, 1, &entry), NK_BUSY);
+
+    /* Polls do not displace clients either. */
+    gateway_inflight_remove(&inflight, put.entry);
+    cr_assert_eq(gateway_inflight_add(&inflight, &get, 1, &entry), NK_OK);
+    gateway_inflight_remove(&inflight, get.entry);
+    gateway_inflight_remove(&inflight, poll.entry);
+    gateway_inflight_remove(&inflight, wake.entry);
+    gateway_inflight_deinit(&inflight);
+}
+
 Test(gateway_inflight, probe_has_a_reserved_slot)
 {
     struct gateway_inflight inflight;
