@@ -1,6 +1,10 @@
 /* Records are addressed by *positions*, which count the bytes that have passed through the ring and
  * never wrap. Each record links to the previous record of its shard. Recording a change therefore
- * touches only the two ends of the ring, and readers pay for finding the records of a shard. */
+ * touches only the two ends of the ring, and readers pay for finding the records of a shard.
+ *
+ * The links point backward, but changes are read forward. To avoid visiting all later records
+ * first, a reader divides a shard's records into *runs* of RUN_RECORDS. Each record also links to
+ * the end of the previous run, so the reader finds the runs quickly and reverses one at a time. */
 
 #include "services/shardhost/replica/change_history.h"
 
@@ -10,10 +14,13 @@
 #include "common/base/limits.h"
 
 #define NO_POSITION UINT64_MAX
+#define RUN_RECORDS 256
 
 struct record {
-    /* The position of the shard's previous record, which may have been evicted, or NO_POSITION. */
+    /* The positions of the shard's previous record and of the last record of its previous run.
+     * Either may have been evicted or be NO_POSITION. */
     uint64_t previous;
+    uint64_t previous_run;
     struct lsm_sequence version;
     uint64_t ttl_ms;
     uint32_t recorded_s;
@@ -34,6 +41,10 @@ struct shard_history {
     /* The position of the newest record, which may have been evicted, or NO_POSITION. */
     uint64_t newest;
 
+    /* The end of the last complete run or NO_POSITION, and the number of records after it. */
+    uint64_t previous_run;
+    uint32_t run_length;
+
     /* The shard's records before this position were discarded by a reset. */
     uint64_t start;
 };
@@ -52,11 +63,22 @@ struct change_history {
 
     struct shard_history *shards;
 
-    /* The positions of the records that the current read has yet to return, newest first. */
-    uint64_t *unread;
+    /* The current read returns the changes after the log index `after`. `runs` holds the positions
+     * of the last records of the runs that it has not started, and `unread` holds the positions of
+     * the remaining records of the current run. Both are ordered from newest to oldest. */
+    uint64_t after;
+    uint64_t *runs;
+    size_t run_count;
+    size_t run_capacity;
+    uint64_t unread[RUN_RECORDS];
     size_t unread_count;
-    size_t unread_capacity;
 };
+
+static struct shard_history empty_shard_history(uint64_t floor, uint64_t start)
+{
+    return (struct shard_history){
+        .floor = floor, .newest = NO_POSITION, .previous_run = NO_POSITION, .start = start};
+}
 
 struct change_history *change_history_new(uint32_t shard_count, size_t capacity_bytes)
 {
@@ -65,7 +87,7 @@ struct change_history *change_history_new(uint32_t shard_count, size_t capacity_
     history->gap = NO_POSITION;
     history->shards = nk_alloc_zero(shard_count, sizeof *history->shards);
     for (uint32_t i = 0; i < shard_count; i++) {
-        history->shards[i].newest = NO_POSITION;
+        history->shards[i] = empty_shard_history(0, 0);
     }
     return history;
 }
@@ -77,7 +99,7 @@ void change_history_free(struct change_history **history)
     }
     nk_free((*history)->ring);
     nk_free((*history)->shards);
-    nk_free((*history)->unread);
+    nk_free((*history)->runs);
     nk_free(*history);
     *history = NULL;
 }
@@ -138,16 +160,17 @@ void change_history_record(struct change_history *history, uint32_t shard_id,
 {
     struct shard_history *shard = &history->shards[shard_id];
     size_t size = record_bytes(change->key.size, change->value.size);
+    history->run_count = 0;
     history->unread_count = 0;
     if (change->type == KV_CHANGE_RESET || size > history->capacity) {
-        *shard = (struct shard_history){
-            .floor = change->version.index, .newest = NO_POSITION, .start = history->head};
+        *shard = empty_shard_history(change->version.index, history->head);
         return;
     }
     uint64_t position = allocate_record(history, size);
     struct record *record = record_at(history, position);
     *record = (struct record){
         .previous = shard->newest,
+        .previous_run = shard->previous_run,
         .version = change->version,
         .ttl_ms = change->ttl_ms,
         .recorded_s = (uint32_t)(now_us / NK_US_PER_SEC),
@@ -161,6 +184,10 @@ void change_history_record(struct change_history *history, uint32_t shard_id,
         memcpy(record->bytes + change->key.size, change->value.data, change->value.size);
     }
     shard->newest = position;
+    if (++shard->run_length == RUN_RECORDS) {
+        shard->previous_run = position;
+        shard->run_length = 0;
+    }
 }
 
 /* ---- Reading ---- */
@@ -170,24 +197,46 @@ uint64_t change_history_floor(const struct change_history *history, uint32_t sha
     return history->shards[shard].floor;
 }
 
-void change_history_seek(struct change_history *history, uint32_t shard, uint64_t after)
+/* Returns whether the current read includes the record at `position`. */
+static bool is_in_read(const struct change_history *history, uint64_t position)
+{
+    return position != NO_POSITION && position >= history->tail &&
+           record_at(history, position)->version.index > history->after;
+}
+
+bool change_history_seek(struct change_history *history, uint32_t shard, uint64_t after)
 {
     NK_ASSERT(after >= history->shards[shard].floor);
+    history->after = after;
+    history->run_count = 0;
     history->unread_count = 0;
-    uint64_t position = history->shards[shard].newest;
-    while (position != NO_POSITION && position >= history->tail &&
-           record_at(history, position)->version.index > after) {
-        history->unread = nk_grow(history->unread, history->unread_count, &history->unread_capacity,
-                                  sizeof *history->unread);
+    for (uint64_t position = history->shards[shard].newest; is_in_read(history, position);
+         position = record_at(history, position)->previous_run) {
+        history->runs = nk_grow(history->runs, history->run_count, &history->run_capacity,
+                                sizeof *history->runs);
+        history->runs[history->run_count++] = position;
+    }
+    return history->run_count > 0;
+}
+
+static void start_next_run(struct change_history *history)
+{
+    uint64_t position = history->runs[--history->run_count];
+    uint64_t previous_run = record_at(history, position)->previous_run;
+    for (; position != previous_run && is_in_read(history, position);
+         position = record_at(history, position)->previous) {
+        NK_ASSERT(history->unread_count < RUN_RECORDS);
         history->unread[history->unread_count++] = position;
-        position = record_at(history, position)->previous;
     }
 }
 
 bool change_history_next(struct change_history *history, struct kv_change *out_change)
 {
     if (history->unread_count == 0) {
-        return false;
+        if (history->run_count == 0) {
+            return false;
+        }
+        start_next_run(history);
     }
     const struct record *record = record_at(history, history->unread[--history->unread_count]);
     *out_change = (struct kv_change){

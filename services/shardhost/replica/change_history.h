@@ -28,9 +28,10 @@ void change_history_record(struct change_history *history, uint32_t shard,
 uint64_t change_history_floor(const struct change_history *history, uint32_t shard);
 
 /* Starts reading the changes of a shard after the log index `after`, which must not be below the
- * floor. The cost is proportional to the number of those changes. There is only one read at a time,
- * and recording a change ends it. */
-void change_history_seek(struct change_history *history, uint32_t shard, uint64_t after);
+ * floor. Returns false if there are no such changes. The call visits one in 256 of those changes,
+ * so a read that is abandoned early is cheap. There is only one read at a time, and recording a
+ * change ends it. */
+bool change_history_seek(struct change_history *history, uint32_t shard, uint64_t after);
 
 /* Returns the next change in log order, or false at the end. The key and the value are valid until
  * the next change is recorded. */

@@ -58,6 +58,31 @@ Test(change_history, reports_the_age_of_the_oldest_change)
     change_history_free(&history);
 }
 
+Test(change_history, reads_a_long_history_from_any_position)
+{
+    enum { INDEX_MAX = 1500 };
+    struct change_history *history = change_history_new(SHARDS, 200 * CAPACITY);
+    for (uint64_t index = 1; index <= INDEX_MAX; index++) {
+        record_put(history, 0, index, 0, 0);
+        record_put(history, 0, index, 1, 0);
+        record_put(history, 0, index, 2, 0);
+        record_put(history, 1, index, 0, 0);
+    }
+    cr_assert_gt(change_history_floor(history, 0), 0);
+    for (uint64_t after = change_history_floor(history, 0); after <= INDEX_MAX; after++) {
+        change_history_seek(history, 0, after);
+        size_t count = 0;
+        struct kv_change change;
+        while (change_history_next(history, &change) &&
+               change.version.index == after + 1 + count / 3 && change.value.size == count % 3) {
+            count++;
+        }
+        cr_assert_eq(count, 3 * (INDEX_MAX - after));
+        cr_assert_not(change_history_next(history, &change));
+    }
+    change_history_free(&history);
+}
+
 /* The changes of a shard since its last reset. */
 struct model {
     uint64_t reset_index;
