@@ -82,8 +82,8 @@ struct response {
     size_t entry_capacity;
     size_t entry_bytes;
 
-    /* Set once an entry did not fit. */
-    bool full;
+    /* The number of changes that have been read from the history. */
+    size_t change_count;
 };
 
 /* ---- Parsing ---- */
@@ -204,8 +204,8 @@ static bool add_entry(struct response *response, uint32_t shard, uint64_t index,
 {
     Norikv__Internal__V1__WatchPollResponse *message = &response->message;
     size_t bytes = response->entry_bytes + ENTRY_OVERHEAD_BYTES + events.size;
-    response->full = message->n_entries > 0 && bytes > NK_WATCH_POLL_BYTES_SOFT;
-    if (response->full) {
+    if (message->n_entries > 0 && bytes > NK_WATCH_POLL_BYTES_SOFT) {
+        message->full = true;
         return false;
     }
     struct nk_arena *arena = &response->host->watch_poll->arena;
@@ -222,24 +222,38 @@ static bool add_entry(struct response *response, uint32_t shard, uint64_t index,
     return true;
 }
 
+/* Marks the response as full and returns true if the poll may examine no more changes. */
+static bool stop_if_over_budget(struct response *response)
+{
+    bool exhausted = response->change_count >= WATCH_POLL_CHANGES_SOFT;
+    response->message.full = response->message.full || exhausted;
+    return exhausted;
+}
+
 /* Adds the shard's matching entries after its cursor, and returns the new cursor. */
 static uint64_t add_entries(struct response *response, const struct poll *poll,
                             const struct polled_shard *shard, uint64_t applied)
 {
     struct change_history *history = response->host->change_history;
     struct nk_buf *events = &response->host->scratch;
+    if (change_history_seek(history, shard->id, shard->cursor) && stop_if_over_budget(response)) {
+        return shard->cursor;
+    }
     struct kv_change change;
-    change_history_seek(history, shard->id, shard->cursor);
     bool more = change_history_next(history, &change);
     while (more) {
         uint64_t index = change.version.index;
+        if (stop_if_over_budget(response)) {
+            return index - 1;
+        }
         nk_buf_clear(events);
         for (; more && change.version.index == index;
              more = change_history_next(history, &change)) {
+            response->change_count++;
             if (!poll_contains_key(poll, change.key)) {
                 continue;
             }
-            if (response->full) {
+            if (response->message.full) {
                 return index - 1;
             }
             pack_event(&change, events);

@@ -5,6 +5,11 @@
 
 #include "services/shardhost/replica/replica.h"
 
+/* A poll stops reading the history after the log entry with which it has examined this many
+ * changes, whether or not they match. Any client can request the entire history with an old resume
+ * token, and reading it at once would block the event loop for too long. */
+#define WATCH_POLL_CHANGES_SOFT ((size_t)16384)
+
 void watch_poll_open(struct host *host);
 
 /* Drops the held polls without responding. */

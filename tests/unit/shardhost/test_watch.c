@@ -54,6 +54,7 @@ struct test_watch_result test_watch_result(struct test_host *node, uint64_t id)
     struct test_watch_result result = {
         .state = response->n_reports > 0 ? response->reports[0]->state : WATCH_STATE(CURRENT),
         .cursor = response->n_cursor > 0 ? response->cursor[0] : 0,
+        .full = response->full,
     };
     struct nk_text events;
     nk_text_init(&events, result.events, sizeof result.events);

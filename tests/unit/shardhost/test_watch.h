@@ -18,6 +18,7 @@ struct test_watch_result {
 
     /* The new cursor, or 0 if it has not advanced. */
     uint64_t cursor;
+    bool full;
 
     /* The events, as in "PUT a, DELETE a, EXPIRE b". */
     char events[512];

@@ -1,6 +1,7 @@
 #include <criterion/criterion.h>
 
 #include "proto/frame.h"
+#include "services/shardhost/api/watch_poll.h"
 #include "tests/unit/shardhost/test_cluster.h"
 #include "tests/unit/shardhost/test_watch.h"
 
@@ -102,9 +103,32 @@ Test(shardhost_watch, a_full_response_ends_between_entries)
     struct test_watch_result first = test_watch_poll(&node, "", 0);
     cr_expect_str_eq(first.events, "PUT a");
     cr_expect_eq(first.state, WATCH_STATE(BEHIND));
+    cr_expect(first.full);
     struct test_watch_result second = test_watch_poll(&node, "", first.cursor);
     cr_expect_str_eq(second.events, "PUT b");
     cr_expect_eq(second.state, WATCH_STATE(CURRENT));
+    test_host_close(&node);
+}
+
+Test(shardhost_watch, a_poll_examines_a_limited_number_of_changes)
+{
+    struct test_host node;
+    test_host_open(&node);
+    for (size_t i = 1; i <= WATCH_POLL_CHANGES_SOFT + 1; i++) {
+        (void)test_host_send_put(&node, "other", "x");
+        if (i % 128 == 0) {
+            test_host_settle(&node);
+        }
+    }
+    put_key(&node, "a", "x");
+    struct test_watch_result first = test_watch_poll(&node, "a", 0);
+    cr_expect_str_eq(first.events, "");
+    cr_expect_eq(first.state, WATCH_STATE(BEHIND));
+    cr_expect(first.full);
+    struct test_watch_result second = test_watch_poll(&node, "a", first.cursor);
+    cr_expect_str_eq(second.events, "PUT a");
+    cr_expect_eq(second.state, WATCH_STATE(CURRENT));
+    cr_expect_not(second.full);
     test_host_close(&node);
 }
 
