@@ -51,10 +51,12 @@ struct feed_shard {
     uint64_t target_stamp;
     uint64_t target_index;
 
-    /* The results from the response that is being processed. */
+    /* The results from the response that is being processed. `left_out` is set if the replica may
+     * have further entries that did not fit, which is no reason to delay the next poll. */
     Norikv__Internal__V1__WatchShardState state;
     uint64_t commit_index;
     bool advanced;
+    bool left_out;
 };
 
 enum poll_state { POLL_IDLE, POLL_SENT, POLL_COMPLETED };
@@ -237,6 +239,15 @@ static struct feed_shard *shard_in_poll(const struct poll *poll, uint32_t shard)
     return found->poll == poll ? found : NULL;
 }
 
+/* Advances a cursor and moves the shard to the end of its poll. If the response was full, the next
+ * poll therefore starts with the shards that were left out. */
+static void advance_cursor(struct feed *feed, struct feed_shard *shard, uint64_t cursor)
+{
+    shard->cursor = cursor;
+    shard->advanced = true;
+    assign_shard(feed, shard, shard->poll);
+}
+
 /* Delivers the entries of a response, and records its cursors and reports in the shards. */
 static void apply_response(struct feed *feed, struct poll *poll,
                            const watch_poll_response *response)
@@ -247,19 +258,14 @@ static void apply_response(struct feed *feed, struct poll *poll,
         if (shard != NULL && entry->index > shard->cursor) {
             feed->options.entry(feed->options.ctx, entry->shard, entry->index,
                                 nk_bytes_of(entry->events.data, entry->events.len));
-            shard->cursor = entry->index;
-            shard->advanced = true;
-
-            /* If the response was full, the next poll starts with the shards that were left out. */
-            assign_shard(feed, shard, poll);
+            advance_cursor(feed, shard, entry->index);
         }
     }
     for (size_t i = 0; i < response->n_shard; i++) {
         struct feed_shard *shard = shard_in_poll(poll, response->shard[i]);
         if (shard != NULL &&
             (shard->cursor == FEED_CURSOR_NONE || response->cursor[i] > shard->cursor)) {
-            shard->cursor = response->cursor[i];
-            shard->advanced = true;
+            advance_cursor(feed, shard, response->cursor[i]);
         }
     }
     for (size_t i = 0; i < response->n_reports; i++) {
@@ -267,6 +273,8 @@ static void apply_response(struct feed *feed, struct poll *poll,
         if (shard != NULL) {
             shard->state = response->reports[i]->state;
             shard->commit_index = response->reports[i]->commit_index;
+            shard->left_out = response->full && (shard->state == SHARD_STATE(BEHIND) ||
+                                                 shard->state == SHARD_STATE(UNCONFIRMED));
         }
     }
 }
@@ -320,7 +328,7 @@ static void finish_shard(struct feed *feed, struct feed_shard *shard, uint32_t n
     if (feed->options.live) {
         progressed = shard->current || (shard->advanced && shard->state == SHARD_STATE(BEHIND));
     }
-    if (progressed) {
+    if (progressed || (shard->left_out && !feed->options.live)) {
         /* A leader whose lease has expired proves only that the shard was current at that time. */
         uint64_t age_us = feed->options.live ? nk_min_u64(lease_age_us, now_us) : 0;
         shard->progress_us = nk_max_u64(shard->progress_us, now_us - age_us);
@@ -328,7 +336,7 @@ static void finish_shard(struct feed *feed, struct feed_shard *shard, uint32_t n
     if (progressed || shard->advanced) {
         shard->attempt_count = 0;
         shard->without_history = 0;
-    } else if (shard->attempt_count++ >= IMMEDIATE_RETRIES) {
+    } else if (!shard->left_out && shard->attempt_count++ >= IMMEDIATE_RETRIES) {
         shard->retry_us = now_us + nk_rpc_backoff_us(shard->attempt_count - 1 - IMMEDIATE_RETRIES);
     }
     if (shard->state == SHARD_STATE(HISTORY_LOST) && exclude_replica(feed, shard, node)) {
@@ -360,6 +368,7 @@ static void finish_poll(struct feed *feed, struct poll *poll)
     NK_LIST_FOR_EACH (struct feed_shard, shard, &poll->shards, link) {
         shard->state = response != NULL ? SHARD_STATE(CURRENT) : SHARD_STATE(UNAVAILABLE);
         shard->advanced = false;
+        shard->left_out = false;
     }
     uint64_t stamp = 0;
     uint64_t lease_age_us = 0;

@@ -7,7 +7,8 @@
  *
  * A *live* feed follows its shards indefinitely with long polls. It considers a shard to be making
  * progress only while a confirmed leader responds, so a deposed leader cannot stall it unnoticed.
- * Any other feed only reads existing history, and makes progress when a cursor advances.
+ * Any other feed only reads existing history, and makes progress when a cursor advances or other
+ * shards have filled the response.
  *
  * Responses are processed in feed_tick, so the callbacks never run inside the dispatcher. All
  * functions must be called on the event loop thread. */

@@ -278,6 +278,22 @@ Test(gateway_key_watches, history_that_only_an_offline_replica_may_have_is_lost)
     finish(&client);
 }
 
+Test(gateway_key_watches, shards_that_did_not_fit_in_a_response_are_polled_without_a_delay)
+{
+    struct client client;
+    open_synced(&client, OPTIONS(.prefix = ""));
+    for (size_t i = 0; i < 400; i++) {
+        char key[16];
+        (void)snprintf(key, sizeof key, "k%zu", i);
+        (void)rig_write(&rig, key, 1);
+    }
+
+    /* The clock does not advance, so a shard that backs off is not polled again. */
+    rig_settle(&rig);
+    cr_expect_eq(fake_env_metric(&rig.fake, "gateway_key_watch_events_total"), 400);
+    finish(&client);
+}
+
 Test(gateway_key_watches, follows_a_new_leader)
 {
     struct client client;

@@ -97,6 +97,12 @@ struct model_response {
     size_t report_count;
 };
 
+static bool is_full(const struct model_response *response)
+{
+    return response->entry_count >= RESPONSE_ENTRIES_MAX ||
+           response->packed.size >= NK_WATCH_POLL_BYTES_SOFT;
+}
+
 static void add_cursor(struct model_response *response, uint32_t shard, uint64_t cursor)
 {
     watch_poll_response part = NORIKV__INTERNAL__V1__WATCH_POLL_RESPONSE__INIT;
@@ -148,8 +154,7 @@ static void read_shard(const struct rig *rig, size_t host, const poll_message *p
         return;
     }
     uint64_t next = cursor == UINT64_MAX && confirmed ? applied : cursor;
-    while (next < applied && response->entry_count < RESPONSE_ENTRIES_MAX &&
-           response->packed.size < NK_WATCH_POLL_BYTES_SOFT) {
+    while (next < applied && !is_full(response)) {
         struct nk_buf events = {0};
         pack_events(rig, poll, shard, ++next, &events);
         if (events.size > 0) {
@@ -225,6 +230,7 @@ static bool serve_poll(struct rig *rig, size_t host, struct rig_poll *held)
     if (responds) {
         watch_poll_response part = NORIKV__INTERNAL__V1__WATCH_POLL_RESPONSE__INIT;
         part.recovery = rig->recovery;
+        part.full = is_full(&response);
         part.lease_age_ms = rig->hosts[host].lease_age_ms;
         nk_pack(&part.base, &response.packed);
         send_reply(rig, host, held->request->id, nk_buf_bytes(&response.packed));
