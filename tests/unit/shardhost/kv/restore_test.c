@@ -233,6 +233,7 @@ Test(kv_restore, restores_the_outcome_of_a_transaction_with_its_routing_key)
         store_start(&source);
         store_start(&target);
         source.stamp.hash_tags = hash_tags;
+        target.stamp.data_api = true;
         struct kv_result original = store_apply(&source, &txn);
         struct kv_export *export;
         struct kv_exported record;
