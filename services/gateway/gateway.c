@@ -20,6 +20,7 @@
 #include "services/gateway/auth/wait_queue.h"
 #include "services/gateway/health/monitor.h"
 #include "services/gateway/metrics.h"
+#include "services/gateway/request/status.h"
 #include "services/gateway/routing/dispatcher.h"
 #include "services/gateway/api/ok_to_stop.h"
 #include "services/gateway/api/cluster_watch.h"
@@ -766,9 +767,8 @@ static void delay_request(struct gateway *gateway, struct gateway_request *reque
     }
     if (wait_queue_add(gateway->waiting_requests, &request->waiter, request->message.size,
                        deadline_us) != NK_OK) {
-        request->err = NK_BUSY;
-        (void)snprintf(request->text, sizeof request->text,
-                       "OVERLOADED: too many requests are waiting for the user list");
+        gateway_request_set_error(request, NK_BUSY,
+                                  "too many requests are waiting for the user list");
         handle_request_completed(gateway, request);
     }
 }

@@ -11,7 +11,6 @@
 #include "common/base/codec.h"
 #include "common/base/hash.h"
 #include "common/base/injected_bug.h"
-#include "common/base/utf8.h"
 #include "services/gateway/request/op_list.h"
 #include "services/gateway/request/status.h"
 #include "services/gateway/request/wire.h"
@@ -166,16 +165,6 @@ static void store_result(struct batch_op *op, enum nk_err err, struct nk_bytes p
     batch->batches->options.operation_completed(batch->batches->options.ctx, kind, err);
 }
 
-/* Formats an error like the dispatcher does. `reason` must not point into request->text. */
-static void set_error(struct gateway_request *request, enum nk_err err, const char *reason)
-{
-    struct nk_text text;
-    nk_text_init(&text, request->text, sizeof request->text);
-    gateway_status_text(gateway_status_of(err), reason, &text);
-    nk_utf8_sanitize(request->text);
-    request->err = err;
-}
-
 static void respond(struct batch *batch)
 {
     uint8_t trailer[1 + NK_VARINT_BYTES_MAX];
@@ -236,14 +225,15 @@ static void complete_op(struct gateway_request *request)
         /* The status of a write must be reported unchanged, because the write has taken effect. */
         request->response.size = response_fits(op, bytes) ? bytes : 0;
     } else if (request->err == NK_RESPONSE_FULL || !response_fits(op, bytes)) {
-        set_error(request, NK_RESPONSE_FULL,
-                  "the value does not fit into the response, which is limited to 4 MiB; read the "
-                  "key in another request");
+        gateway_request_set_error(
+            request, NK_RESPONSE_FULL,
+            "the value does not fit into the response, which is limited to 4 MiB; read the "
+            "key in another request");
     } else if (bytes > RESULT_RESERVED_BYTES && !has_memory_for(op->batch->batches, bytes)) {
-        set_error(request, NK_BUSY, "too many batches in progress on this gateway");
+        gateway_request_set_error(request, NK_BUSY, "too many batches in progress on this gateway");
     }
     if (request->err == NK_TIMEOUT && NK_BUG_INJECTED(batch_timeout_reported_as_failure)) {
-        set_error(request, NK_EXPIRED, "the deadline has passed");
+        gateway_request_set_error(request, NK_EXPIRED, "the deadline has passed");
     }
     store_result(op, request->err,
                  request->err == NK_OK ? request->response : nk_bytes_of_string(request->text));
@@ -269,7 +259,7 @@ static void init_op(struct batch *batch, struct batch_op *op, struct gateway_nes
     enum nk_err err = gateway_validate_key_value(nested.op, nested.message,
                                                  &batch->batches->options.limits, &checked, &text);
     if (err != NK_OK) {
-        set_error(&op->internal.request, err, reason);
+        gateway_request_set_error(&op->internal.request, err, reason);
         return;
     }
     op->internal.key = checked.key;
@@ -385,7 +375,7 @@ static void authorize_op(struct batch_op *op, const struct gateway_identity *ide
         op->batch->batches->options.authorizer, identity, &op->internal.request, op->internal.key,
         op->idempotency_key, &text);
     if (err != NK_OK) {
-        set_error(&op->internal.request, err, reason);
+        gateway_request_set_error(&op->internal.request, err, reason);
     }
 }
 
@@ -433,7 +423,7 @@ void gateway_batches_accept(struct gateway_batches *batches, struct gateway_requ
     if (err == NK_OK) {
         submit_ops(batch, &identity, now_us);
     } else {
-        set_error(request, err, reason);
+        gateway_request_set_error(request, err, reason);
         batches->options.completed(batches->options.ctx, request);
     }
     gateway_identity_release(&identity);

@@ -69,14 +69,6 @@ static const char overloaded_text[] = "too many scans in progress on this gatewa
 
 /* ---- Completion ---- */
 
-static void set_error(struct gateway_request *request, enum nk_err err, const char *message)
-{
-    struct nk_text text;
-    nk_text_init(&text, request->text, sizeof request->text);
-    request->err = err;
-    gateway_status_text(gateway_status_of(err), message, &text);
-}
-
 static void free_scan(struct scan *scan)
 {
     struct gateway_scans *scans = scan->scans;
@@ -162,7 +154,7 @@ static void handle_part_done(struct gateway_request *request)
     struct gateway_scans *scans = part->scan->scans;
     if (request->err == NK_OK &&
         scans->bytes + request->response.size > NK_GATEWAY_SCAN_BYTES_MAX) {
-        set_error(request, NK_BUSY, overloaded_text);
+        gateway_request_set_error(request, NK_BUSY, overloaded_text);
     } else if (request->err == NK_OK) {
         part->response =
             (const part_response *)nk_unpack(&norikv__internal__v1__shard_scan_response__descriptor,
@@ -379,7 +371,7 @@ void gateway_scans_accept(struct gateway_scans *scans, struct gateway_request *r
     nk_text_init(&text, memory, sizeof memory);
     enum nk_err err = admit_scan(scan, &text);
     if (err != NK_OK) {
-        set_error(request, err, memory);
+        gateway_request_set_error(request, err, memory);
         complete_scan(scan);
         return;
     }

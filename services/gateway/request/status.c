@@ -1,6 +1,7 @@
 #include "services/gateway/request/status.h"
 
 #include "common/base/units.h"
+#include "common/base/utf8.h"
 
 static const struct gateway_status statuses[] = {
     {NK_OK, 0, "OK", 200, ""},
@@ -46,4 +47,14 @@ void gateway_status_text(const struct gateway_status *status, const char *messag
         nk_text_printf(text, "%s%s", status->prefix, message[0] != '\0' ? ": " : "");
     }
     nk_text_add(text, message);
+}
+
+void gateway_request_set_error(struct gateway_request *request, enum nk_err err,
+                               const char *message)
+{
+    struct nk_text text;
+    nk_text_init(&text, request->text, sizeof request->text);
+    gateway_status_text(gateway_status_of(err), message, &text);
+    nk_utf8_sanitize(request->text);
+    request->err = err;
 }

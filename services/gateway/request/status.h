@@ -5,6 +5,7 @@
 
 #include "common/base/err.h"
 #include "common/base/text.h"
+#include "services/gateway/request/request.h"
 
 /* The details of an internal error are logged instead of being sent to the client. */
 #define GATEWAY_GRPC_INTERNAL 13
@@ -28,3 +29,8 @@ const struct gateway_status *gateway_status_of(enum nk_err err);
  * it. */
 void gateway_status_text(const struct gateway_status *status, const char *message,
                          struct nk_text *text);
+
+/* Stores `err` and its status message as the request's result, without completing the request.
+ * `message` may contain invalid UTF-8, and must not point into request->text. */
+void gateway_request_set_error(struct gateway_request *request, enum nk_err err,
+                               const char *message);

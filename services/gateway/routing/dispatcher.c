@@ -13,7 +13,6 @@
 #include "common/base/limits.h"
 #include "common/base/prng.h"
 #include "common/base/round_trip.h"
-#include "common/base/utf8.h"
 #include "common/service/copy_string.h"
 #include "services/gateway/request/status.h"
 #include "services/gateway/routing/inflight.h"
@@ -378,10 +377,7 @@ void gateway_dispatcher_abort_all(struct gateway_dispatcher *dispatcher)
 
 void gateway_dispatcher_reject_stopping(struct gateway_request *request)
 {
-    struct nk_text text;
-    nk_text_init(&text, request->text, sizeof request->text);
-    request->err = NK_UNAVAILABLE;
-    gateway_status_text(gateway_status_of(request->err), stopping_text, &text);
+    gateway_request_set_error(request, NK_UNAVAILABLE, stopping_text);
 }
 
 void gateway_dispatcher_fault(struct gateway_dispatcher *dispatcher, enum nk_err err,
@@ -814,14 +810,14 @@ static void complete_entry(struct gateway_dispatcher *dispatcher, struct gateway
 static void set_result(struct gateway_dispatcher *dispatcher, struct gateway_request *request,
                        enum nk_err err, const char *message)
 {
+    if (err != NK_OK && gateway_status_of(err)->grpc != GATEWAY_GRPC_INTERNAL) {
+        gateway_request_set_error(request, err, message);
+        return;
+    }
     struct nk_text text;
     nk_text_init(&text, request->text, sizeof request->text);
-    const struct gateway_status *status = gateway_status_of(err);
     request->err = err;
-    if (err != NK_OK && status->grpc != GATEWAY_GRPC_INTERNAL) {
-        gateway_status_text(status, message, &text);
-        nk_utf8_sanitize(request->text);
-    } else if (err != NK_OK) {
+    if (err != NK_OK) {
         gateway_dispatcher_fault(dispatcher, err, message, &text);
     }
 }
