@@ -139,7 +139,7 @@ static void store_result(struct batch_op *op, enum nk_err err, struct nk_bytes p
 {
     struct batch *batch = op->batch;
     enum gateway_op kind = op->internal.request.op;
-    uint8_t inner[2 * (1 + NK_VARINT_BYTES_MAX)];
+    uint8_t inner[2 * WIRE_HEADER_BYTES_MAX];
     size_t inner_size = 0;
     if (err != NK_OK) {
         inner_size =
@@ -149,12 +149,9 @@ static void store_result(struct batch_op *op, enum nk_err err, struct nk_bytes p
     inner_size +=
         wire_put_header(inner + inner_size, err != NK_OK ? MESSAGE_FIELD : response_field_of(kind),
                         WIRE_BYTES, payload.size);
-    uint8_t outer[1 + NK_VARINT_BYTES_MAX];
-    size_t outer_size =
-        wire_put_header(outer, RESULTS_FIELD, WIRE_BYTES, inner_size + payload.size);
 
     op->result_offset = batch->results.size;
-    nk_buf_append(&batch->results, nk_bytes_of(outer, outer_size));
+    wire_add_header(&batch->results, RESULTS_FIELD, WIRE_BYTES, inner_size + payload.size);
     nk_buf_append(&batch->results, nk_bytes_of(inner, inner_size));
     nk_buf_append(&batch->results, payload);
     op->result_bytes = batch->results.size - op->result_offset;
@@ -167,9 +164,8 @@ static void store_result(struct batch_op *op, enum nk_err err, struct nk_bytes p
 
 static void respond(struct batch *batch)
 {
-    uint8_t trailer[1 + NK_VARINT_BYTES_MAX];
     struct nk_buf response = {0};
-    nk_buf_reserve(&response, batch->results.size + sizeof trailer);
+    nk_buf_reserve(&response, batch->results.size + WIRE_HEADER_BYTES_MAX);
     for (size_t i = 0; i < batch->count; i++) {
         const struct batch_op *op = &batch->ops[i];
         nk_buf_append(&response,
@@ -179,9 +175,7 @@ static void respond(struct batch *batch)
         memcpy(response.data, batch->results.data, batch->results.size);
     }
     if (batch->failed_count > 0) {
-        size_t size =
-            wire_put_header(trailer, FAILED_COUNT_FIELD, WIRE_VARINT, batch->failed_count);
-        nk_buf_append(&response, nk_bytes_of(trailer, size));
+        wire_add_header(&response, FAILED_COUNT_FIELD, WIRE_VARINT, batch->failed_count);
     }
     const struct gateway_batches_options *options = &batch->batches->options;
     struct gateway_request *request = batch->request;

@@ -8,7 +8,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/codec.h"
 #include "common/base/units.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/grpc/batch.h"
@@ -128,13 +127,12 @@ static struct response *new_response(size_t message_size)
 /* Copies a packed WatchResponse, and wraps it in a MultiWatchResponse if necessary. */
 static struct response *new_watch_response(struct key_watch *watch, struct nk_bytes packed)
 {
-    uint8_t header[2 * (1 + NK_VARINT_BYTES_MAX)];
+    uint8_t header[2 * WIRE_HEADER_BYTES_MAX];
     size_t header_size = 0;
     if (watch->call->is_multiplexed) {
-        header[header_size++] = FIELD_WATCH_ID << 3 | WIRE_VARINT;
-        header_size += nk_put_varint(header + header_size, watch->id);
-        header[header_size++] = FIELD_RESPONSE << 3 | WIRE_BYTES;
-        header_size += nk_put_varint(header + header_size, packed.size);
+        header_size = wire_put_header(header, FIELD_WATCH_ID, WIRE_VARINT, watch->id);
+        header_size +=
+            wire_put_header(header + header_size, FIELD_RESPONSE, WIRE_BYTES, packed.size);
     }
     struct response *response = new_response(header_size + packed.size);
     uint8_t *out = GRPC_SLICE_START_PTR(response->message);
