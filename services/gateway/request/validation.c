@@ -1,5 +1,6 @@
 #include "services/gateway/request/validation.h"
 
+#include "common/base/consistency.h"
 #include "common/base/limits.h"
 #include "common/base/utf8.h"
 #include "common/cluster/cluster.h"
@@ -207,17 +208,10 @@ static enum nk_err check_size(const char *name, size_t size, size_t limit, struc
 enum nk_err gateway_validate_consistency(struct nk_bytes name, bool *out_any_replica,
                                          struct nk_text *text)
 {
-    static const struct {
-        const char *name;
-        bool any_replica;
-    } levels[] = {
-        {"", false},        {"lease", false},   {"linearizable", false},    {"strong", false},
-        {"stale_ok", true}, {"eventual", true}, {"bounded_staleness", true}};
-    for (size_t i = 0; i < NK_COUNT_OF(levels); i++) {
-        if (nk_bytes_equal(name, nk_bytes_of_string(levels[i].name))) {
-            *out_any_replica = levels[i].any_replica;
-            return NK_OK;
-        }
+    enum nk_consistency level;
+    if (nk_consistency_parse(name, &level)) {
+        *out_any_replica = nk_consistency_allows_followers(level);
+        return NK_OK;
     }
     nk_text_add(text, "consistency \"");
     nk_text_add_escaped(text, nk_bytes_of(name.data, nk_min_size(name.size, 32)));

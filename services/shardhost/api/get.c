@@ -15,7 +15,7 @@
 #include "services/shardhost/replica/table_read.h"
 
 static bool parse_get(const struct request *get, struct nk_bytes *out_key,
-                      enum read_mode *out_mode);
+                      enum nk_consistency *out_mode);
 static void look_up_value(const struct request *get, struct nk_bytes key);
 static void complete_get(const struct request *get, enum nk_err err, const struct kv_value *value,
                          struct nk_bytes bytes);
@@ -26,7 +26,7 @@ void get_serve(const struct request *get)
         scan_record_get(get->replica->host);
     }
     struct nk_bytes key;
-    enum read_mode mode;
+    enum nk_consistency mode;
     if (!parse_get(get, &key, &mode)) {
         read_reject(get, NK_INVALID, "malformed GetRequest");
     } else if (read_ensure_consistent(get, mode)) {
@@ -35,10 +35,11 @@ void get_serve(const struct request *get)
 }
 
 /* Decodes the key and the read mode. The key is borrowed from host->decode. */
-static bool parse_get(const struct request *get, struct nk_bytes *out_key, enum read_mode *out_mode)
+static bool parse_get(const struct request *get, struct nk_bytes *out_key,
+                      enum nk_consistency *out_mode)
 {
     *out_key = nk_bytes_of(NULL, 0);
-    *out_mode = READ_LEASE;
+    *out_mode = NK_CONSISTENCY_LEASE;
     if (get->op != NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET) {
         /* Only gets have a key. */
         return true;
@@ -51,7 +52,7 @@ static bool parse_get(const struct request *get, struct nk_bytes *out_key, enum 
         return false;
     }
     *out_key = nk_bytes_of(request->key.data, request->key.len);
-    return read_mode_parse(request->consistency, out_mode);
+    return nk_consistency_parse(nk_bytes_of_string(request->consistency), out_mode);
 }
 
 /* ---- Value lookup ---- */
@@ -157,7 +158,7 @@ static void complete_get(const struct request *get, enum nk_err err, const struc
 
     /* Only a follower's clock depends on the mode. */
     struct nk_bytes key;
-    enum read_mode mode = READ_LEASE;
+    enum nk_consistency mode = NK_CONSISTENCY_LEASE;
     if (!replica->is_leader) {
         (void)parse_get(get, &key, &mode);
     }

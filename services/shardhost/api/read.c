@@ -2,29 +2,6 @@
 
 #include "common/base/injected_bug.h"
 
-bool read_mode_parse(const char *name, enum read_mode *out_mode)
-{
-    static const struct {
-        const char *name;
-        enum read_mode mode;
-    } modes[] = {
-        {"", READ_LEASE},
-        {"lease", READ_LEASE},
-        {"linearizable", READ_LINEARIZABLE},
-        {"strong", READ_LINEARIZABLE},
-        {"bounded_staleness", READ_BOUNDED_STALENESS},
-        {"stale_ok", READ_STALE},
-        {"eventual", READ_STALE},
-    };
-    for (size_t i = 0; i < NK_COUNT_OF(modes); i++) {
-        if (strcmp(name, modes[i].name) == 0) {
-            *out_mode = modes[i].mode;
-            return true;
-        }
-    }
-    return false;
-}
-
 void read_reject(const struct request *read, enum nk_err err, const char *message)
 {
     replies_add(read->replica->host->replies, read->caller, err, message, NULL);
@@ -69,23 +46,23 @@ static struct raft_status status_of(const struct replica *replica)
     return status;
 }
 
-enum read_wait read_wait_of(const struct replica *replica, enum read_mode mode)
+enum read_wait read_wait_of(const struct replica *replica, enum nk_consistency mode)
 {
     struct raft_status status = status_of(replica);
 
     /* A new replica has no data yet, so it cannot serve even stale reads. */
     bool is_new = status.applied == 0 && status.persisted == 0;
-    if ((mode == READ_STALE && !is_new) ||
-        (mode == READ_BOUNDED_STALENESS && !replica->is_leader && is_fresh(replica))) {
+    if ((mode == NK_CONSISTENCY_STALE && !is_new) ||
+        (mode == NK_CONSISTENCY_BOUNDED_STALENESS && !replica->is_leader && is_fresh(replica))) {
         return READ_WAIT_NONE;
     }
-    if (mode == READ_LINEARIZABLE || !status.lease_valid) {
+    if (mode == NK_CONSISTENCY_LINEARIZABLE || !status.lease_valid) {
         return READ_WAIT_READ_INDEX;
     }
     return status.applied < status.commit ? READ_WAIT_APPLY : READ_WAIT_NONE;
 }
 
-bool read_ensure_consistent(const struct request *read, enum read_mode mode)
+bool read_ensure_consistent(const struct request *read, enum nk_consistency mode)
 {
     struct replica *replica = read->replica;
     enum read_wait wait = read->read_index_applied ? READ_WAIT_NONE : read_wait_of(replica, mode);
@@ -133,17 +110,18 @@ static uint64_t expiry_check_time_ms(const struct replica *replica, bool stale)
     return status.last > status.applied ? nk_min_u64(log_ms, kv_time(replica->kv).log_ms) : log_ms;
 }
 
-struct read_clock read_clock_now(const struct replica *replica, enum read_mode mode)
+struct read_clock read_clock_now(const struct replica *replica, enum nk_consistency mode)
 {
     if (NK_BUG_INJECTED(ttl_by_reader_clock)) {
         return (struct read_clock){.now_ms = nk_wall_ms(&replica->host->env->clock), .stale = true};
     }
-    bool stale = !replica->is_leader &&
-                 (mode == READ_STALE || (mode == READ_BOUNDED_STALENESS && is_fresh(replica)));
+    bool stale =
+        !replica->is_leader && (mode == NK_CONSISTENCY_STALE ||
+                                (mode == NK_CONSISTENCY_BOUNDED_STALENESS && is_fresh(replica)));
     return (struct read_clock){.now_ms = expiry_check_time_ms(replica, stale), .stale = stale};
 }
 
-struct read_clock read_clock_of_snapshot(const struct replica *replica, enum read_mode mode,
+struct read_clock read_clock_of_snapshot(const struct replica *replica, enum nk_consistency mode,
                                          uint64_t received_us)
 {
     struct read_clock clock = read_clock_now(replica, mode);

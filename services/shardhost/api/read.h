@@ -17,18 +17,8 @@
  *
  * All functions must be called on the event loop thread. */
 
+#include "common/base/consistency.h"
 #include "services/shardhost/replica/replica.h"
-
-/* The consistency levels, from the strongest to the weakest. */
-enum read_mode {
-    READ_LINEARIZABLE,
-    READ_LEASE,
-    READ_BOUNDED_STALENESS,
-    READ_STALE,
-};
-
-/* Parses the `consistency` field of a request. Returns false if the name is unknown. */
-bool read_mode_parse(const char *name, enum read_mode *out_mode);
 
 /* What a read must wait for before it may use the replica's applied state. */
 enum read_wait {
@@ -40,11 +30,11 @@ enum read_wait {
 };
 
 /* Returns what a read that arrives now must wait for. Has no side effects. */
-enum read_wait read_wait_of(const struct replica *replica, enum read_mode mode);
+enum read_wait read_wait_of(const struct replica *replica, enum nk_consistency mode);
 
 /* Returns true if the request may read the applied state now. Otherwise, the request has either
  * been rejected, or it waits and is passed to its handler again later. */
-bool read_ensure_consistent(const struct request *read, enum read_mode mode);
+bool read_ensure_consistent(const struct request *read, enum nk_consistency mode);
 
 /* Returns true if the shard serves clients. Otherwise, rejects the request with NK_RESTORING. */
 bool read_ensure_open(const struct request *read);
@@ -60,13 +50,13 @@ struct read_clock {
 };
 
 /* Returns the clock for a read of one key. */
-struct read_clock read_clock_now(const struct replica *replica, enum read_mode mode);
+struct read_clock read_clock_now(const struct replica *replica, enum nk_consistency mode);
 
 /* Returns the clock for a read of many keys from a snapshot that is taken now. Its time is the
  * arrival of the request, `received_us`, or the state machine's time if that is later. Otherwise,
  * another key could expire during each wait for a CLOCK command, and the read might never
  * complete. */
-struct read_clock read_clock_of_snapshot(const struct replica *replica, enum read_mode mode,
+struct read_clock read_clock_of_snapshot(const struct replica *replica, enum nk_consistency mode,
                                          uint64_t received_us);
 
 /* Passes the request to its handler again once the state machine's time has caught up with the

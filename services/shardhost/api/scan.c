@@ -307,9 +307,9 @@ void scan_serve(const struct request *request)
     nk_arena_reset(&host->decode);
     const scan_request *message = (const scan_request *)nk_unpack(
         &norikv__internal__v1__shard_scan_request__descriptor, request->bytes, &host->decode);
-    enum read_mode mode;
+    enum nk_consistency mode;
     if (message == NULL || !is_valid_request(message, request->replica) ||
-        !read_mode_parse(message->consistency, &mode)) {
+        !nk_consistency_parse(nk_bytes_of_string(message->consistency), &mode)) {
         read_reject(request, NK_INVALID, "malformed ShardScanRequest");
         return;
     }

@@ -32,7 +32,7 @@ struct shard {
 
 struct scan_shards {
     struct host *host;
-    enum read_mode mode;
+    enum nk_consistency mode;
     uint64_t received_us;
 
     /* The reason why the first shard was excluded, or NK_OK. */
@@ -278,8 +278,8 @@ bool scan_shards_reject_if_failed(const struct scan_shards *set, struct caller c
 
 /* ---- Open and close ---- */
 
-void scan_shards_open(struct host *host, const uint32_t *ids, size_t count, enum read_mode mode,
-                      uint64_t received_us, struct scan_shards **out_set)
+void scan_shards_open(struct host *host, const uint32_t *ids, size_t count,
+                      enum nk_consistency mode, uint64_t received_us, struct scan_shards **out_set)
 {
     NK_ASSERT(count > 0);
     struct scan_shards *set = nk_alloc_zero(1, sizeof *set + count * sizeof *set->shards);

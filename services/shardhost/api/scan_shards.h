@@ -16,8 +16,8 @@ struct scan_shards;
 
 /* Creates the set and requests the read indexes that `mode` requires. `ids` is copied, and must
  * list at least one data shard. `received_us` is the arrival time of the request. */
-void scan_shards_open(struct host *host, const uint32_t *ids, size_t count, enum read_mode mode,
-                      uint64_t received_us, struct scan_shards **out_set);
+void scan_shards_open(struct host *host, const uint32_t *ids, size_t count,
+                      enum nk_consistency mode, uint64_t received_us, struct scan_shards **out_set);
 
 /* Frees the set, which must not hold snapshots. */
 void scan_shards_close(struct scan_shards **set);

@@ -145,7 +145,7 @@ static void txn_read_done(struct nk_job *job)
 }
 
 static void read_keys(const struct request *txn, const Norikv__V1__TxnRequest *request,
-                      enum read_mode mode)
+                      enum nk_consistency mode)
 {
     struct nk_buf plan = {0};
     struct read_clock clock = read_clock_of_snapshot(txn->replica, mode, txn->received_us);
@@ -168,14 +168,15 @@ static void read_keys(const struct request *txn, const Norikv__V1__TxnRequest *r
 
 /* Finds the strongest consistency level of a transaction. Returns false unless the transaction
  * consists of 1 to NK_TXN_OPS_MAX valid gets. */
-static bool find_strongest_mode(const Norikv__V1__TxnRequest *request, enum read_mode *out_mode)
+static bool find_strongest_mode(const Norikv__V1__TxnRequest *request,
+                                enum nk_consistency *out_mode)
 {
-    *out_mode = READ_STALE;
+    *out_mode = NK_CONSISTENCY_STALE;
     for (size_t i = 0; i < request->n_ops; i++) {
         const Norikv__V1__Op *op = request->ops[i];
-        enum read_mode mode;
+        enum nk_consistency mode;
         if (op->op_case != NORIKV__V1__OP__OP_GET ||
-            !read_mode_parse(op->get->consistency, &mode)) {
+            !nk_consistency_parse(nk_bytes_of_string(op->get->consistency), &mode)) {
             return false;
         }
         *out_mode = mode < *out_mode && !NK_BUG_INJECTED(txn_read_uses_weakest_consistency)
@@ -200,7 +201,7 @@ void txn_read_serve(const struct request *txn)
     nk_arena_reset(arena);
     const Norikv__V1__TxnRequest *request = (const Norikv__V1__TxnRequest *)nk_unpack(
         &norikv__v1__txn_request__descriptor, txn->bytes, arena);
-    enum read_mode mode;
+    enum nk_consistency mode;
     if (request == NULL || !find_strongest_mode(request, &mode)) {
         read_reject(txn, NK_INVALID, "malformed read-only TxnRequest");
     } else if (read_ensure_consistent(txn, mode) && read_ensure_open(txn) &&
