@@ -6,6 +6,7 @@
 #include "common/base/arena.h"
 #include "common/base/text.h"
 #include "common/service/json.h"
+#include "proto/binary.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 
 /* Options for writing, which may be combined. */
@@ -23,9 +24,6 @@ void nk_data_json_write(struct nk_json *json, const ProtobufCMessage *message, u
 /* Writes the fields of a message as members of the object that is currently open. */
 void nk_data_json_write_fields(struct nk_json *json, const ProtobufCMessage *message,
                                unsigned flags);
-
-/* Writes the member `name` if the bytes are valid UTF-8, and `name`_base64 otherwise. */
-void nk_data_json_write_bytes(struct nk_json *json, const char *name, struct nk_bytes bytes);
 
 /* Writes a string value that contains `bytes` in base64. */
 void nk_data_json_write_base64(struct nk_json *json, struct nk_bytes bytes);
@@ -49,8 +47,3 @@ ProtobufCMessage *nk_data_json_read(const ProtobufCMessageDescriptor *type, stru
 /* Parses a decimal integer that may start with '-'. Returns false if the text is malformed or the
  * number does not fit. */
 bool nk_data_json_parse_signed(struct nk_bytes text, int64_t *out_number);
-
-static inline struct nk_bytes nk_bytes_of_binary(ProtobufCBinaryData binary)
-{
-    return nk_bytes_of(binary.data, binary.len);
-}

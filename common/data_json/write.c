@@ -23,7 +23,8 @@ void nk_data_json_write_base64(struct nk_json *json, struct nk_bytes bytes)
     write_encoded(json, bytes, nk_base64_encode);
 }
 
-void nk_data_json_write_bytes(struct nk_json *json, const char *name, struct nk_bytes bytes)
+/* Writes the member `name` if the bytes are valid UTF-8, and `name`_base64 otherwise. */
+static void write_bytes_member(struct nk_json *json, const char *name, struct nk_bytes bytes)
 {
     if (nk_utf8_valid(bytes)) {
         nk_json_name(json, name);
@@ -104,7 +105,7 @@ static void write_bytes_field(struct nk_json *json, const char *name, struct nk_
         nk_json_name(json, name);
         write_encoded(json, bytes, nk_base64url_encode);
     } else {
-        nk_data_json_write_bytes(json, name, bytes);
+        write_bytes_member(json, name, bytes);
     }
 }
 

@@ -9,6 +9,7 @@
  *
  * A restore of a key range only verifies and imports. */
 
+#include "proto/binary.h"
 #include "services/admin/backup/job_types.h"
 
 #include <inttypes.h>
@@ -99,11 +100,6 @@ struct import {
     bool at_end;
 };
 
-static struct nk_bytes bytes_of(ProtobufCBinaryData data)
-{
-    return nk_bytes_of(data.data, data.len);
-}
-
 static const Norikv__V1__RestoreRange *range_of(const struct job *job)
 {
     return job->record->restore->range;
@@ -150,18 +146,18 @@ static uint64_t cluster_wall_ms(const struct job *job)
 /* Intersects the requested range with the keys that start with its prefix. */
 static void set_bounds(struct restore *restore, const Norikv__V1__RestoreRange *range)
 {
-    struct nk_bytes prefix = bytes_of(range->prefix);
-    struct nk_bytes start = bytes_of(range->start);
+    struct nk_bytes prefix = nk_bytes_of_binary(range->prefix);
+    struct nk_bytes start = nk_bytes_of_binary(range->start);
     nk_buf_append(&restore->start, nk_bytes_compare(start, prefix) > 0 ? start : prefix);
     struct nk_buf *limit = &restore->limit;
     nk_buf_append(limit, prefix);
     while (limit->size > 0 && ++limit->data[limit->size - 1] == 0) {
         limit->size--;
     }
-    if (range->end.len > 0 &&
-        (limit->size == 0 || nk_bytes_compare(bytes_of(range->end), nk_buf_bytes(limit)) < 0)) {
+    if (range->end.len > 0 && (limit->size == 0 || nk_bytes_compare(nk_bytes_of_binary(range->end),
+                                                                    nk_buf_bytes(limit)) < 0)) {
         nk_buf_clear(limit);
-        nk_buf_append(limit, bytes_of(range->end));
+        nk_buf_append(limit, nk_bytes_of_binary(range->end));
     }
 }
 
@@ -362,7 +358,7 @@ static enum nk_err add_item(struct task *task, const struct kv_exported *exporte
     struct nk_bytes head = {0};
     struct nk_bytes tail = exported->key;
     if (range != NULL && range->new_prefix.len > 0) {
-        head = bytes_of(range->new_prefix);
+        head = nk_bytes_of_binary(range->new_prefix);
         tail = nk_bytes_of(tail.data + range->prefix.len, tail.size - range->prefix.len);
     }
     Norikv__Internal__V1__RestoredRecord *record = nk_arena_alloc(&import->arena, sizeof *record);
@@ -372,7 +368,7 @@ static enum nk_err add_item(struct task *task, const struct kv_exported *exporte
     record->ttl_ms = exported->ttl_ms;
     record->session = exported->session;
     uint32_t shard = exported->session ? shard_of_session(task, exported)
-                                       : shard_of_key(task, bytes_of(record->key));
+                                       : shard_of_key(task, nk_bytes_of_binary(record->key));
     import->items[import->count] = (struct item){shard, import->count, record};
     import->count++;
     restore->shard_progress[manifest_index(task)].keys += !exported->session;

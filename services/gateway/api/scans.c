@@ -4,6 +4,7 @@
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
 #include "common/base/utf8.h"
+#include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/scan.pb-c.h"
 #include "services/gateway/api/scan_merge.h"
@@ -185,8 +186,8 @@ static void pack_part_request(struct part *part)
     Norikv__Internal__V1__ShardScanRequest request = NORIKV__INTERNAL__V1__SHARD_SCAN_REQUEST__INIT;
     request.shards = part->shards;
     request.n_shards = part->shard_count;
-    request.start = (ProtobufCBinaryData){range.start.size, (uint8_t *)range.start.data};
-    request.end = (ProtobufCBinaryData){range.end.size, (uint8_t *)range.end.data};
+    request.start = nk_binary_of(range.start);
+    request.end = nk_binary_of(range.end);
     request.reverse = query->reverse;
     request.keys_only = query->keys_only;
     request.consistency = query->consistency;

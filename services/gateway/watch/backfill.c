@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
+#include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/request/wire.h"
@@ -101,11 +102,11 @@ static void start_scan(struct backfill *backfill, struct backfill_job *job)
 {
     const struct subscription *subscription = job->subscription;
     Norikv__V1__KeyRange range = NORIKV__V1__KEY_RANGE__INIT;
-    range.start = watch_binary_data_of(subscription->request.range.start);
-    range.end = watch_binary_data_of(subscription->request.range.end);
+    range.start = nk_binary_of(subscription->request.range.start);
+    range.end = nk_binary_of(subscription->request.range.end);
     Norikv__V1__ScanRequest request = NORIKV__V1__SCAN_REQUEST__INIT;
     request.range = &range;
-    request.page_token = watch_binary_data_of(nk_buf_bytes(&subscription->page_token));
+    request.page_token = nk_binary_of(nk_buf_bytes(&subscription->page_token));
     request.keys_only = subscription->request.keys_only;
     nk_pack(&request.base, &job->scan_message);
     job->scan = (struct gateway_request){

@@ -3,6 +3,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/cluster/rpc_client.h"
+#include "proto/binary.h"
 #include "proto/frame.h"
 #include "services/gateway/watch/messages.h"
 
@@ -438,8 +439,8 @@ static void encode_poll(struct feed *feed, struct poll *poll)
     Norikv__Internal__V1__WatchRange *range_pointers[NK_WATCH_RANGES_MAX];
     for (size_t i = 0; i < cover->count; i++) {
         norikv__internal__v1__watch_range__init(&ranges[i]);
-        ranges[i].start = watch_binary_data_of(cover->ranges[i].start);
-        ranges[i].end = watch_binary_data_of(cover->ranges[i].end);
+        ranges[i].start = nk_binary_of(cover->ranges[i].start);
+        ranges[i].end = nk_binary_of(cover->ranges[i].end);
         range_pointers[i] = &ranges[i];
     }
     struct nk_arena *arena = &feed->context->arena;

@@ -10,12 +10,6 @@
 
 typedef Norikv__Internal__V1__WatchPollResponse watch_poll_response;
 
-/* Borrows `bytes` for a field of a message that is about to be packed. */
-static inline ProtobufCBinaryData watch_binary_data_of(struct nk_bytes bytes)
-{
-    return (ProtobufCBinaryData){.len = bytes.size, .data = (uint8_t *)(uintptr_t)bytes.data};
-}
-
 struct watch_request {
     /* The watched keys. The range is not empty. */
     struct nk_key_range range;

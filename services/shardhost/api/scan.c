@@ -10,6 +10,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/scan.pb-c.h"
 #include "services/shardhost/api/scan_shards.h"
@@ -120,8 +121,8 @@ static void respond_with_page(const struct scan *scan)
         NORIKV__INTERNAL__V1__SHARD_SCAN_RESPONSE__INIT;
     response.shards = nk_alloc(scan->shard_count * sizeof *response.shards);
     response.n_shards = scan_shards_included(scan->shards, response.shards);
-    response.items = (ProtobufCBinaryData){page.items.size, (uint8_t *)page.items.data};
-    response.last_key = (ProtobufCBinaryData){page.last_key.size, (uint8_t *)page.last_key.data};
+    response.items = nk_binary_of(page.items);
+    response.last_key = nk_binary_of(page.last_key);
     replies_add(host->replies, scan->pending->request.caller, NK_OK, NULL, &response.base);
     nk_free(response.shards);
     nk_counter_add(&host->metrics.scanned_records, page.record_count);

@@ -11,6 +11,7 @@
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
 #include "common/base/key_range.h"
+#include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/watch.pb-c.h"
 #include "proto/norikv/v1/kv.pb-c.h"
@@ -169,11 +170,6 @@ static bool poll_contains_key(const struct poll *poll, struct nk_bytes key)
 
 /* ---- Building a response ---- */
 
-static ProtobufCBinaryData binary_of(struct nk_bytes bytes)
-{
-    return (ProtobufCBinaryData){.len = bytes.size, .data = (uint8_t *)(uintptr_t)bytes.data};
-}
-
 /* Appends a WatchResponse with one event. Concatenated messages decode as one message with all of
  * their events. */
 static void pack_event(const struct kv_change *change, struct nk_buf *out)
@@ -182,8 +178,8 @@ static void pack_event(const struct kv_change *change, struct nk_buf *out)
     version.term = change->version.term;
     version.index = change->version.index;
     Norikv__V1__KeyValue kv = NORIKV__V1__KEY_VALUE__INIT;
-    kv.key = binary_of(change->key);
-    kv.value = binary_of(change->value);
+    kv.key = nk_binary_of(change->key);
+    kv.value = nk_binary_of(change->value);
     kv.version = &version;
     kv.ttl_ms = change->ttl_ms;
     Norikv__V1__Event event = NORIKV__V1__EVENT__INIT;

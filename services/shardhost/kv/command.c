@@ -10,6 +10,7 @@
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/limits.h"
+#include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 
@@ -89,15 +90,11 @@ static enum nk_err decode_header(struct nk_bytes payload, struct kv_command *out
     return reader.failed || version != COMMAND_VERSION ? NK_CORRUPT : NK_OK;
 }
 
-static struct nk_bytes bytes_of(ProtobufCBinaryData data)
-{
-    return nk_bytes_of(data.data, data.len);
-}
-
 static struct kv_key_op conditional_op(enum kv_key_op_type type, ProtobufCBinaryData key,
                                        const Norikv__V1__Version *if_match)
 {
-    struct kv_key_op op = {.type = type, .key = bytes_of(key), .has_if_match = if_match != NULL};
+    struct kv_key_op op = {
+        .type = type, .key = nk_bytes_of_binary(key), .has_if_match = if_match != NULL};
     if (if_match != NULL) {
         op.if_match = (struct lsm_sequence){if_match->term, if_match->index};
     }
@@ -107,7 +104,7 @@ static struct kv_key_op conditional_op(enum kv_key_op_type type, ProtobufCBinary
 static struct kv_key_op put_op(const Norikv__V1__PutRequest *put)
 {
     struct kv_key_op op = conditional_op(KV_KEY_PUT, put->key, put->if_match);
-    op.value = bytes_of(put->value);
+    op.value = nk_bytes_of_binary(put->value);
     op.ttl_ms = put->ttl_ms;
     return op;
 }
@@ -120,7 +117,7 @@ static struct kv_key_op delete_op(const Norikv__V1__DeleteRequest *delete_reques
 static struct kv_key_op increment_op(const Norikv__V1__IncrementRequest *increment)
 {
     return (struct kv_key_op){.type = KV_KEY_INCREMENT,
-                              .key = bytes_of(increment->key),
+                              .key = nk_bytes_of_binary(increment->key),
                               .delta = increment->delta,
                               .ttl_ms = increment->ttl_ms};
 }

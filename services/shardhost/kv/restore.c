@@ -12,6 +12,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/units.h"
+#include "proto/binary.h"
 
 #include "change.h"
 #include "expire.h"
@@ -21,16 +22,12 @@
 typedef Norikv__Internal__V1__RestoreCommand restore_command;
 typedef Norikv__Internal__V1__RestoredRecord restored_record;
 
-static struct nk_bytes bytes_of(ProtobufCBinaryData data)
-{
-    return nk_bytes_of(data.data, data.len);
-}
-
 /* ---- Commands ---- */
 
 void kv_restore_key(struct kv_key *key, const restored_record *record)
 {
-    kv_key_make(key, record->session ? KV_SPACE_SESSION : KV_SPACE_USER, bytes_of(record->key));
+    kv_key_make(key, record->session ? KV_SPACE_SESSION : KV_SPACE_USER,
+                nk_bytes_of_binary(record->key));
 }
 
 struct kv_restore kv_restore(const struct kv *kv)
@@ -62,10 +59,11 @@ static void write_record(struct kv *kv, struct lsm_sequence version, const resto
                          uint64_t ttl_ms)
 {
     if (record->session) {
-        kv_session_add(kv, version, bytes_of(record->key), bytes_of(record->value),
-                       kv_expire_at(kv->time.log_ms, ttl_ms));
+        kv_session_add(kv, version, nk_bytes_of_binary(record->key),
+                       nk_bytes_of_binary(record->value), kv_expire_at(kv->time.log_ms, ttl_ms));
     } else {
-        kv_put_key(kv, version, bytes_of(record->key), bytes_of(record->value), ttl_ms);
+        kv_put_key(kv, version, nk_bytes_of_binary(record->key), nk_bytes_of_binary(record->value),
+                   ttl_ms);
     }
 }
 
@@ -103,7 +101,8 @@ static enum nk_err import_records(struct kv *kv, struct lsm_sequence version,
     uint64_t elapsed_ms = stamp->time.wall_ms - nk_min_u64(command->wall_ms, stamp->time.wall_ms);
     for (size_t i = 0; i < command->n_records; i++) {
         const restored_record *record = command->records[i];
-        bool valid = !record->session || may_import_outcome(bytes_of(record->value), stamp);
+        bool valid =
+            !record->session || may_import_outcome(nk_bytes_of_binary(record->value), stamp);
         if (missing[i] && valid && (record->ttl_ms == 0 || record->ttl_ms > elapsed_ms)) {
             write_record(kv, version, record, record->ttl_ms > 0 ? record->ttl_ms - elapsed_ms : 0);
             result->written += !record->session;

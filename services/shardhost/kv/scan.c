@@ -4,6 +4,7 @@
  * An open iterator holds one block of each sorted run, and a block is as large as its largest
  * value. To bound the memory, a cursor can be parked: it then retains only its key. */
 
+#include "proto/binary.h"
 #include "services/shardhost/kv/kv.h"
 
 #include "common/base/alloc.h"
@@ -173,10 +174,10 @@ static void add_item(struct kv_scan *scan, const struct cursor *cursor)
     version.index = cursor->entry.sequence.index;
     struct nk_bytes key = user_key_of(cursor);
     Norikv__V1__KeyValue item = NORIKV__V1__KEY_VALUE__INIT;
-    item.key = (ProtobufCBinaryData){key.size, (uint8_t *)key.data};
+    item.key = nk_binary_of(key);
     item.version = &version;
     if (!scan->options.keys_only) {
-        item.value = (ProtobufCBinaryData){cursor->value.size, (uint8_t *)cursor->value.data};
+        item.value = nk_binary_of(cursor->value);
     }
     if (cursor->entry.expire_at_ms != 0) {
         item.ttl_ms = cursor->entry.expire_at_ms - cursor->source->now_ms;

@@ -8,6 +8,7 @@
 #include "common/base/units.h"
 #include "common/data_json/data_json.h"
 
+#include "proto/binary.h"
 #include "services/admin/ctl/batcher.h"
 #include "services/admin/ctl/kv.h"
 
@@ -87,7 +88,7 @@ static void print_outcome(void *ctx, const struct ctl_op_outcome *outcome)
         return;
     }
     Norikv__V1__KeyValue item = NORIKV__V1__KEY_VALUE__INIT;
-    item.key = (ProtobufCBinaryData){outcome->key.size, (uint8_t *)(uintptr_t)outcome->key.data};
+    item.key = nk_binary_of(outcome->key);
     item.value = response->value;
     item.version = response->version;
     item.ttl_ms = nk_data_json_ttl_ms(response);

@@ -151,7 +151,7 @@ static void finish_audit_by_scan(struct teller *teller, const Norikv__V1__ScanRe
     for (size_t i = 0; i < response->n_items; i++) {
         const Norikv__V1__KeyValue *item = response->items[i];
         for (size_t number = 0; number <= teller->bank->account_count; number++) {
-            if (nk_bytes_equal(bytes_of_field(item->key), bank_key(teller, number))) {
+            if (nk_bytes_equal(nk_bytes_of_binary(item->key), bank_key(teller, number))) {
                 record_balance(teller, number, item->value, item->version);
             }
         }

@@ -184,7 +184,7 @@ size_t item_identify(struct item *item, const Norikv__V1__KeyValue *kv, bool del
     struct change *change = &item->changes[position];
     bool value_matches = deleted || keys_only
                              ? kv->value.len == 0
-                             : request_value_number(bytes_of_field(kv->value)) == change->value;
+                             : request_value_number(nk_bytes_of_binary(kv->value)) == change->value;
     if (position == 0 || deleted != (change->value == 0) || !value_matches ||
         (kv->ttl_ms != 0) != (change->ttl_ms != 0)) {
         return 0;

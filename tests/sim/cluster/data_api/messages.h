@@ -3,6 +3,7 @@
 /* Builds and decodes the messages of kv.proto. Every result is allocated in api->arena, borrows its
  * arguments, and is valid until the end of the current event. */
 
+#include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "tests/sim/cluster/data_api/scenario.h"
@@ -10,11 +11,6 @@
 static inline ProtobufCBinaryData field_of_bytes(struct nk_bytes bytes)
 {
     return (ProtobufCBinaryData){bytes.size, (uint8_t *)(uintptr_t)bytes.data};
-}
-
-static inline struct nk_bytes bytes_of_field(ProtobufCBinaryData field)
-{
-    return nk_bytes_of(field.data, field.len);
 }
 
 /* Returns {0, 0} if `version` is NULL. */

@@ -48,7 +48,7 @@ static void fail_scan(const struct scanner *scanner, const char *key, const char
     char prefix[32];
     struct nk_text text;
     nk_text_init(&text, prefix, sizeof prefix);
-    nk_text_add_escaped(&text, bytes_of_field(request->range->prefix));
+    nk_text_add_escaped(&text, nk_bytes_of_binary(request->range->prefix));
     sim_fail(scanner->actor.api->world, SIM_CHECK_SCAN,
              "%s %s (prefix %s, limit %u, %s, segment %u of %u)", key, defect, prefix,
              request->limit, request->reverse ? "reverse" : "forward", request->segment,
@@ -135,7 +135,7 @@ static void pass_items(struct scanner *scanner, size_t limit)
 static void check_returned_key(struct scanner *scanner, const Norikv__V1__KeyValue *kv)
 {
     struct data_api *api = scanner->actor.api;
-    struct item *item = items_find(api->items, bytes_of_field(kv->key));
+    struct item *item = items_find(api->items, nk_bytes_of_binary(kv->key));
     if (item == NULL || !nk_key_range_contains(scanner->range.bounds, item->key)) {
         fail_scan(scanner, item != NULL ? item->name : "a key", "is outside the range");
         return;
@@ -190,7 +190,7 @@ static void finish_page(struct actor *actor, enum outcome outcome, const void *m
         check_returned_key(scanner, response->items[i]);
     }
     nk_buf_clear(&scanner->page_token);
-    nk_buf_append(&scanner->page_token, bytes_of_field(response->next_page_token));
+    nk_buf_append(&scanner->page_token, nk_bytes_of_binary(response->next_page_token));
     if (scanner->page_token.size > 0) {
         return;
     }

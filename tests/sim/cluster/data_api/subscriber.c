@@ -188,7 +188,7 @@ static void apply_event(struct subscriber *subscriber, const struct copy *earlie
 {
     struct data_api *api = subscriber->actor.api;
     struct item *item =
-        event->kv != NULL ? items_find(api->items, bytes_of_field(event->kv->key)) : NULL;
+        event->kv != NULL ? items_find(api->items, nk_bytes_of_binary(event->kv->key)) : NULL;
     if (item == NULL || !is_watched(subscriber, item)) {
         fail_subscriber(subscriber, SIM_CHECK_WATCH, "an event is outside the range");
         return;
@@ -279,7 +279,7 @@ static void on_response(struct stream *stream, const Norikv__V1__WatchResponse *
             fail_subscriber(subscriber, SIM_CHECK_WATCH, "the stream sent a token before `synced`");
         }
         nk_buf_clear(&subscriber->token);
-        nk_buf_append(&subscriber->token, bytes_of_field(response->resume_token));
+        nk_buf_append(&subscriber->token, nk_bytes_of_binary(response->resume_token));
         subscriber->copy_at_token = subscriber->copy;
         subscriber->token_us = api->world->now_us;
     }

@@ -6,6 +6,7 @@
 #include "common/base/alloc.h"
 #include "common/base/hash.h"
 #include "common/base/map.h"
+#include "proto/binary.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/watch/messages.h"
 #include "tests/unit/gateway/nodes.h"
@@ -19,7 +20,7 @@ typedef Norikv__Internal__V1__WatchPoll poll_message;
 
 static ProtobufCBinaryData binary_of(const char *text)
 {
-    return watch_binary_data_of(nk_bytes_of_string(text));
+    return nk_binary_of(nk_bytes_of_string(text));
 }
 
 /* ---- The model shardhosts ---- */
@@ -133,7 +134,7 @@ static void add_entry(struct model_response *response, uint32_t shard, uint64_t 
     Norikv__Internal__V1__WatchEntry entry = NORIKV__INTERNAL__V1__WATCH_ENTRY__INIT;
     entry.shard = shard;
     entry.index = index;
-    entry.events = watch_binary_data_of(events);
+    entry.events = nk_binary_of(events);
     Norikv__Internal__V1__WatchEntry *entries = &entry;
     watch_poll_response part = NORIKV__INTERNAL__V1__WATCH_POLL_RESPONSE__INIT;
     part.entries = &entries;
@@ -196,7 +197,7 @@ static void send_reply(struct rig *rig, size_t host, uint64_t id, struct nk_byte
 {
     Norikv__Internal__V1__ShardReply reply = NORIKV__INTERNAL__V1__SHARD_REPLY__INIT;
     reply.id = id;
-    reply.response = watch_binary_data_of(response);
+    reply.response = nk_binary_of(response);
     Norikv__Internal__V1__ShardReply *replies = &reply;
     Norikv__Internal__V1__ShardReplies frame = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
     frame.replies = &replies;
@@ -511,7 +512,7 @@ void client_open(struct client *client, struct rig *rig, struct client_options o
     }
     request.send_initial_state = options.send_initial_state;
     request.keys_only = options.keys_only;
-    request.resume_token = watch_binary_data_of(options.token);
+    request.resume_token = nk_binary_of(options.token);
     *client = (struct client){.rig = rig};
     nk_pack(&request.base, &client->request);
     client->watch.kind = GATEWAY_WATCH_KEYS;
