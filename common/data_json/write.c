@@ -40,16 +40,6 @@ static void write_bytes_member(struct nk_json *json, const char *name, struct nk
     nk_data_json_write_base64(json, bytes);
 }
 
-/* Writes a string field. protobuf-c does not validate strings, so the text may be invalid UTF-8. */
-static void write_string(struct nk_json *json, const char *text)
-{
-    if (nk_utf8_valid(nk_bytes_of_string(text))) {
-        nk_json_string(json, nk_bytes_of_string(text));
-    } else {
-        nk_json_text(json, text);
-    }
-}
-
 static void write_enum(struct nk_json *json, const ProtobufCEnumDescriptor *type, int number)
 {
     const ProtobufCEnumValue *value = protobuf_c_enum_descriptor_get_value(type, number);
@@ -132,7 +122,7 @@ static void write_value(struct nk_json *json, const ProtobufCFieldDescriptor *fi
         nk_data_json_write(json, *(ProtobufCMessage *const *)member, flags);
         break;
     case PROTOBUF_C_TYPE_STRING:
-        write_string(json, *(char *const *)member);
+        nk_json_unchecked_string(json, *(char *const *)member);
         break;
     case PROTOBUF_C_TYPE_BOOL:
         nk_json_bool(json, *(const protobuf_c_boolean *)member);

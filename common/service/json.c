@@ -2,6 +2,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/text.h"
+#include "common/base/utf8.h"
 
 static void begin_value(struct nk_json *json)
 {
@@ -113,6 +114,15 @@ void nk_json_string(struct nk_json *json, struct nk_bytes text)
         nk_buf_append(json->out, nk_bytes_of(text.data + copied, text.size - copied));
     }
     nk_buf_append_u8(json->out, '"');
+}
+
+void nk_json_unchecked_string(struct nk_json *json, const char *text)
+{
+    if (nk_utf8_valid(nk_bytes_of_string(text))) {
+        nk_json_string(json, nk_bytes_of_string(text));
+    } else {
+        nk_json_text(json, text);
+    }
 }
 
 struct nk_buf *nk_json_raw(struct nk_json *json)

@@ -36,5 +36,8 @@ void nk_json_text(struct nk_json *json, const char *text);
  * UTF-8. */
 void nk_json_string(struct nk_json *json, struct nk_bytes text);
 
+/* Writes `text` with nk_json_string if it is valid UTF-8, and with nk_json_text otherwise. */
+void nk_json_unchecked_string(struct nk_json *json, const char *text);
+
 /* Starts a value and returns the buffer, to which the caller must append the encoded value. */
 struct nk_buf *nk_json_raw(struct nk_json *json);

@@ -11,6 +11,7 @@
 #include "common/data_json/data_json.h"
 #include "common/env_posix/env_posix.h"
 #include "proto/frame.h"
+#include "services/admin/ctl/clock.h"
 
 /* The packed size of a batch that has more than one operation. */
 #define BATCH_BYTES_MAX         ((size_t)(512 * NK_KIB))
@@ -20,7 +21,6 @@
 #define RESPONSES_BYTES_MAX     (2 * BATCH_GETS_MAX * NK_VALUE_BYTES_MAX)
 
 #define ARENA_CHUNK_BYTES       ((size_t)(256 * NK_KIB))
-#define ERROR_BYTES_MAX         1024
 
 /* Two 64-bit numbers in hexadecimal, and a NUL. */
 #define IDEMPOTENCY_KEY_BYTES   33
@@ -212,11 +212,10 @@ static bool record_response(struct ctl_batcher *batcher, const struct batch_atte
  * the timeout expires. */
 static void complete_batch(struct ctl_batcher *batcher, struct batch *batch)
 {
-    char error[ERROR_BYTES_MAX];
+    char error[CLIENT_ERROR_BYTES_MAX];
     struct nk_text reason;
     nk_text_init(&reason, error, sizeof error);
-    struct nk_clock clock = env_posix_clock();
-    uint64_t started_us = nk_mono_us(&clock);
+    uint64_t started_us = ctl_now_us();
     struct batch_attempt attempt;
     prepare_attempt(batch, &attempt);
     ProtobufCMessage *response = NULL;
@@ -226,7 +225,7 @@ static void complete_batch(struct ctl_batcher *batcher, struct batch *batch)
         if (result != CLIENT_OK) {
             record_failed_call(batcher, &attempt, result, error);
         } else if (record_response(batcher, &attempt, (Norikv__V1__BatchResponse *)response)) {
-            started_us = nk_mono_us(&clock);
+            started_us = ctl_now_us();
             pause_ms = 0;
         }
         prepare_attempt(batch, &attempt);
@@ -234,7 +233,7 @@ static void complete_batch(struct ctl_batcher *batcher, struct batch *batch)
             return;
         }
         struct client client = batcher->client;
-        uint64_t elapsed_ms = (nk_mono_us(&clock) - started_us) / NK_US_PER_MS + pause_ms;
+        uint64_t elapsed_ms = (ctl_now_us() - started_us) / NK_US_PER_MS + pause_ms;
         uint64_t limit_ms = result == CLIENT_UNAVAILABLE ? client.connect_ms : client.timeout_ms;
         batcher->has_timed_out |= elapsed_ms >= limit_ms;
         if (batcher->has_timed_out) {

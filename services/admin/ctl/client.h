@@ -16,6 +16,9 @@
 #define CLIENT_BACKOFF_FIRST_MS ((uint64_t)20)
 #define CLIENT_BACKOFF_MAX_MS   ((uint64_t)500)
 
+/* The size of a buffer for the error message of a call. */
+#define CLIENT_ERROR_BYTES_MAX  1024
+
 struct client_node {
     /* The HOST:PORT of a gateway. */
     const char *address;

@@ -18,6 +18,7 @@
 #include "common/base/alloc.h"
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
+#include "services/admin/ctl/clock.h"
 
 /* The timeout of poll() does not advance while the machine is suspended, so the clock is read at
  * least this often. */
@@ -40,15 +41,9 @@ struct report {
     int status;
 };
 
-static uint64_t now_us(void)
-{
-    struct nk_clock clock = env_posix_clock();
-    return nk_mono_us(&clock);
-}
-
 static int poll_timeout_ms(uint64_t deadline_us)
 {
-    uint64_t remaining_us = deadline_us - nk_min_u64(deadline_us, now_us());
+    uint64_t remaining_us = deadline_us - nk_min_u64(deadline_us, ctl_now_us());
     return (int)nk_min_u64(remaining_us / NK_US_PER_MS + (remaining_us > 0), POLL_MS_MAX);
 }
 
@@ -164,10 +159,10 @@ static enum guard_result supervise_command(struct supervision *supervision)
             info.ssi_signo != SIGCHLD) {
             signal_group(supervision, (int)info.ssi_signo);
         }
-        if (now_us() >= deadlines->kill_us) {
+        if (ctl_now_us() >= deadlines->kill_us) {
             return GUARD_EXPIRED;
         }
-        if (result == GUARD_EXITED && now_us() >= deadlines->terminate_us) {
+        if (result == GUARD_EXITED && ctl_now_us() >= deadlines->terminate_us) {
             signal_group(supervision, SIGTERM);
             result = GUARD_EXPIRED;
         }
@@ -193,7 +188,7 @@ static int clear_group(const struct supervision *supervision)
 
 static struct report run_command(struct supervision *supervision)
 {
-    if (now_us() >= supervision->instruction.deadlines.terminate_us) {
+    if (ctl_now_us() >= supervision->instruction.deadlines.terminate_us) {
         return (struct report){.result = GUARD_EXPIRED};
     }
     pid_t guard_pid = getpid();
@@ -335,7 +330,7 @@ enum guard_result guard_wait(struct guard *guard, uint64_t deadline_us, int *out
             *out_status = report.status;
             return report.result;
         }
-    } while (now_us() < deadline_us);
+    } while (ctl_now_us() < deadline_us);
     return GUARD_RUNNING;
 }
 

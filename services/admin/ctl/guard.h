@@ -18,7 +18,7 @@
 
 struct guard;
 
-/* The times on env_posix_clock at which the command's process group receives SIGTERM and
+/* The times (ctl_now_us) at which the command's process group receives SIGTERM and
  * SIGKILL. */
 struct guard_deadlines {
     uint64_t terminate_us;

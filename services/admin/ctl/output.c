@@ -25,20 +25,10 @@ void ctl_json_end(struct nk_json *json)
     nk_buf_deinit(json->out);
 }
 
-/* Writes a string value. Only invalid UTF-8 is subject to the substitutions of nk_json_text. */
-static void write_string(struct nk_json *json, const char *text)
-{
-    if (nk_utf8_valid(nk_bytes_of_string(text))) {
-        nk_json_string(json, nk_bytes_of_string(text));
-    } else {
-        nk_json_text(json, text);
-    }
-}
-
 void ctl_json_text(struct nk_json *json, const char *name, const char *text)
 {
     nk_json_name(json, name);
-    write_string(json, text);
+    nk_json_unchecked_string(json, text);
 }
 
 void ctl_json_number(struct nk_json *json, const char *name, uint64_t number)
@@ -202,7 +192,7 @@ static void json_value(struct nk_json *json, const ProtobufCFieldDescriptor *fie
         nk_json_text(json, ctl_enum(field->descriptor, ((const int *)values)[i], cell));
         break;
     case PROTOBUF_C_TYPE_STRING:
-        write_string(json, ((char *const *)values)[i]);
+        nk_json_unchecked_string(json, ((char *const *)values)[i]);
         break;
     case PROTOBUF_C_TYPE_MESSAGE:
         nk_json_open(json, '{');

@@ -5,18 +5,17 @@
 
 #include "common/base/text.h"
 #include "common/base/units.h"
-#include "common/env_posix/env_posix.h"
+#include "services/admin/ctl/clock.h"
 
 #define DRAW_INTERVAL_US (200 * NK_US_PER_MS)
 #define ERASE_LINE       "\r\033[K"
 
 void ctl_progress_init(struct ctl_progress *progress, const char *verb, bool prints_keys)
 {
-    struct nk_clock clock = env_posix_clock();
     *progress = (struct ctl_progress){
         .verb = verb,
         .enabled = isatty(STDERR_FILENO) && !(prints_keys && isatty(STDOUT_FILENO)),
-        .started_us = nk_mono_us(&clock),
+        .started_us = ctl_now_us(),
     };
 }
 
@@ -25,8 +24,7 @@ void ctl_progress_update(struct ctl_progress *progress, uint64_t keys, int perce
     if (!progress->enabled) {
         return;
     }
-    struct nk_clock clock = env_posix_clock();
-    uint64_t now_us = nk_mono_us(&clock);
+    uint64_t now_us = ctl_now_us();
     if (now_us < progress->next_draw_us) {
         return;
     }

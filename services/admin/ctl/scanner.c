@@ -4,8 +4,8 @@
 #include "common/base/limits.h"
 #include "common/base/units.h"
 #include "common/data_json/data_json.h"
-#include "common/env_posix/env_posix.h"
 
+#include "services/admin/ctl/clock.h"
 #include "services/admin/ctl/progress.h"
 
 /* The gateway reduces a page size that exceeds its own limit. */
@@ -14,8 +14,6 @@
 /* The arena holds the values of one page and the structs of its items. */
 #define ARENA_CHUNK_BYTES ((size_t)(256 * NK_KIB))
 #define ARENA_BYTES_MAX   (4 * NK_RESPONSE_BYTES_MAX)
-
-#define ERROR_BYTES_MAX   1024
 
 enum scanner_state {
     /* A request is outstanding. */
@@ -36,7 +34,7 @@ struct ctl_scanner {
 
     /* The number of keys that may still be returned. */
     uint64_t remaining;
-    char error[ERROR_BYTES_MAX];
+    char error[CLIENT_ERROR_BYTES_MAX];
 };
 
 static const struct client_method scan_method = {
@@ -71,11 +69,10 @@ static const Norikv__V1__ScanResponse *receive_page(struct ctl_scanner *scanner)
 {
     struct nk_text reason;
     nk_text_init(&reason, scanner->error, sizeof scanner->error);
-    struct nk_clock clock = env_posix_clock();
-    uint64_t started_us = nk_mono_us(&clock);
+    uint64_t started_us = ctl_now_us();
     ProtobufCMessage *response = NULL;
     enum client_result result = client_pipeline_receive(scanner->pipeline, &response, &reason);
-    uint64_t elapsed_ms = (nk_mono_us(&clock) - started_us) / NK_US_PER_MS;
+    uint64_t elapsed_ms = (ctl_now_us() - started_us) / NK_US_PER_MS;
     if (client_result_is_transient(result) && elapsed_ms < scanner->client.timeout_ms) {
         struct client client = scanner->client;
         client.timeout_ms -= elapsed_ms;

@@ -6,8 +6,8 @@
 
 #include "common/base/alloc.h"
 #include "common/base/units.h"
-#include "common/env_posix/env_posix.h"
 
+#include "services/admin/ctl/clock.h"
 #include "services/admin/ctl/http.h"
 #include "services/admin/ctl/json/json.h"
 #include "services/admin/ctl/output.h"
@@ -84,9 +84,7 @@ static void fetch_health(const struct client *client, const char *http_address, 
 /* Returns the time that is left until the deadline, but at least 1 ms. */
 static uint64_t remaining_ms(uint64_t deadline_us)
 {
-    struct nk_clock clock = env_posix_clock();
-    return nk_max_u64((deadline_us - nk_min_u64(nk_mono_us(&clock), deadline_us)) / NK_US_PER_MS,
-                      1);
+    return nk_max_u64((deadline_us - nk_min_u64(ctl_now_us(), deadline_us)) / NK_US_PER_MS, 1);
 }
 
 /* Fetches the view and the health from the first node that responds. */
@@ -138,18 +136,15 @@ static enum report_quality rate_report(const struct ctl_health *health)
 bool ctl_view_fetch(const struct client *client, const char *http_address,
                     struct ctl_view *out_view, struct nk_text *reason)
 {
-    struct nk_clock clock = env_posix_clock();
-    uint64_t deadline_us =
-        nk_mono_us(&clock) + nk_min_u64(client->timeout_ms, UINT32_MAX) * NK_US_PER_MS;
+    uint64_t deadline_us = ctl_now_us() + nk_min_u64(client->timeout_ms, UINT32_MAX) * NK_US_PER_MS;
     if (!fetch_from_one_node(*client, http_address, deadline_us, out_view, reason)) {
         return false;
     }
     struct client_nodes *nodes = client->nodes;
     size_t first = nodes->current;
     size_t best = first;
-    for (size_t i = 1;
-         i < nodes->count && http_address == NULL &&
-         rate_report(out_view->health) != REPORT_USABLE && nk_mono_us(&clock) < deadline_us;
+    for (size_t i = 1; i < nodes->count && http_address == NULL &&
+                       rate_report(out_view->health) != REPORT_USABLE && ctl_now_us() < deadline_us;
          i++) {
         size_t index = (first + i) % nodes->count;
         struct client_nodes one_node = {.items = &nodes->items[index], .count = 1};
@@ -158,7 +153,7 @@ bool ctl_view_fetch(const struct client *client, const char *http_address,
         single.timeout_ms = client_attempt_timeout_ms(client, remaining_ms(deadline_us));
         single.connect_ms = 0;
         struct ctl_view view;
-        if (fetch_from_one_node(single, NULL, nk_mono_us(&clock) + single.timeout_ms * NK_US_PER_MS,
+        if (fetch_from_one_node(single, NULL, ctl_now_us() + single.timeout_ms * NK_US_PER_MS,
                                 &view, reason) &&
             rate_report(view.health) > rate_report(out_view->health)) {
             ctl_view_deinit(out_view);

@@ -5,7 +5,7 @@
 #include "common/base/alloc.h"
 #include "common/base/backoff.h"
 #include "common/base/limits.h"
-#include "common/env_posix/env_posix.h"
+#include "services/admin/ctl/clock.h"
 
 /* A gateway sends a token at least every ten seconds, so a longer silence means that the gateway or
  * the connection is hung. */
@@ -45,8 +45,7 @@ struct ctl_watcher {
 
 static uint64_t now_ms(void)
 {
-    struct nk_clock clock = env_posix_clock();
-    return nk_mono_us(&clock) / NK_US_PER_MS;
+    return ctl_now_us() / NK_US_PER_MS;
 }
 
 static uint64_t subtract_or_zero(uint64_t a, uint64_t b)

@@ -26,7 +26,7 @@ struct ctl_watcher *ctl_watcher_open(const struct ctl_common *common,
                                      const Norikv__V1__WatchRequest *request, uint64_t outage_ms);
 void ctl_watcher_close(struct ctl_watcher **watcher);
 
-/* Waits for the next response until `deadline_us` on env_posix_clock. The response is valid until
+/* Waits for the next response until `deadline_us` (ctl_now_us). The response is valid until
  * the next call. Each new stream sends `synced` again. On CTL_WATCHER_GAP and CTL_WATCHER_FAILED,
  * sets `reason`. */
 enum ctl_watcher_result ctl_watcher_next(struct ctl_watcher *watcher, uint64_t deadline_us,

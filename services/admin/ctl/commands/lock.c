@@ -11,6 +11,7 @@
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
 
+#include "services/admin/ctl/clock.h"
 #include "services/admin/ctl/guard.h"
 #include "services/admin/ctl/kv.h"
 #include "services/admin/ctl/watcher.h"
@@ -82,12 +83,6 @@ struct lock {
     struct nk_text reason;
 };
 
-static uint64_t now_us(void)
-{
-    struct nk_clock clock = env_posix_clock();
-    return nk_mono_us(&clock);
-}
-
 static uint64_t percent_of_ttl_us(const struct lock *lock, uint64_t percent)
 {
     return lock->ttl_ms * NK_US_PER_MS * percent / 100;
@@ -117,7 +112,7 @@ static enum client_result write_lock(struct lock *lock, uint64_t timeout_ms)
     struct ctl_kv *command = &lock->command;
     if (lock->pending_us == 0) {
         ctl_new_idempotency_key(command->idempotency_key);
-        lock->pending_us = now_us();
+        lock->pending_us = ctl_now_us();
     }
     Norikv__V1__PutRequest request = NORIKV__V1__PUT_REQUEST__INIT;
     request.key = (ProtobufCBinaryData){command->key.size, command->key.data};
@@ -181,14 +176,14 @@ static enum client_result try_to_acquire(struct lock *lock, uint64_t deadline_us
 {
     for (;;) {
         enum client_result result = write_lock(lock, UINT64_MAX);
-        bool is_fresh = result == CLIENT_OK && now_us() < scheduled_us(lock, START_PERCENT);
+        bool is_fresh = result == CLIENT_OK && ctl_now_us() < scheduled_us(lock, START_PERCENT);
         if (is_fresh || result == CLIENT_CONDITION || result == CLIENT_REJECTED) {
             return result;
         }
         if (result == CLIENT_OK) {
             nk_text_add(&lock->reason, "a write took more than half of the TTL; increase --ttl");
         }
-        if (now_us() >= deadline_us) {
+        if (ctl_now_us() >= deadline_us) {
             return CLIENT_UNAVAILABLE;
         }
         (void)poll(NULL, 0, result == CLIENT_OK ? 0 : RETRY_PAUSE_MS);
@@ -243,7 +238,7 @@ static enum ctl_exit acquire_lock(struct lock *lock, uint64_t deadline_us)
 static uint64_t renew_lock(struct lock *lock, struct guard *guard)
 {
     struct guard_deadlines deadlines = deadlines_of(lock);
-    uint64_t start_us = now_us();
+    uint64_t start_us = ctl_now_us();
     if (start_us >= deadlines.terminate_us) {
         return UINT64_MAX;
     }
@@ -255,11 +250,11 @@ static uint64_t renew_lock(struct lock *lock, struct guard *guard)
         return scheduled_us(lock, RENEW_PERCENT);
     }
     if (result != CLIENT_CONDITION) {
-        return now_us() + RETRY_PAUSE_MS * NK_US_PER_MS;
+        return ctl_now_us() + RETRY_PAUSE_MS * NK_US_PER_MS;
     }
     nk_text_init(&lock->reason, lock->error, sizeof lock->error);
     nk_text_add(&lock->reason, "another client deleted or overwrote the key");
-    deadlines.terminate_us = now_us();
+    deadlines.terminate_us = ctl_now_us();
     deadlines.kill_us = nk_min_u64(deadlines.kill_us,
                                    deadlines.terminate_us +
                                        percent_of_ttl_us(lock, KILL_PERCENT - TERMINATE_PERCENT));
@@ -343,7 +338,7 @@ enum ctl_exit ctl_lock(int argc, char **argv)
         code = ctl_fail("lock", "--wait and --no-wait cannot be combined");
     } else {
         bool is_bounded = no_wait || (wait_ms != 0 && wait_ms < INT64_MAX / NK_US_PER_MS);
-        code = lock_and_run(&lock, is_bounded ? now_us() + wait_ms * NK_US_PER_MS : UINT64_MAX,
+        code = lock_and_run(&lock, is_bounded ? ctl_now_us() + wait_ms * NK_US_PER_MS : UINT64_MAX,
                             argv + separator + 1);
     }
     ctl_kv_end(&lock.command);

@@ -4,9 +4,9 @@
 #include <stdio.h>
 
 #include "common/base/units.h"
-#include "common/env_posix/env_posix.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 
+#include "services/admin/ctl/clock.h"
 #include "services/admin/ctl/ctl.h"
 #include "services/admin/ctl/options.h"
 #include "services/admin/ctl/output.h"
@@ -148,8 +148,7 @@ static const Norikv__V1__OkToStopResponse *check_nodes(const struct client *clie
         .path = "/norikv.v1.Admin/OkToStop",
         .response = &norikv__v1__ok_to_stop_response__descriptor,
     };
-    const struct nk_clock clock = env_posix_clock();
-    uint64_t start_us = nk_mono_us(&clock);
+    uint64_t start_us = ctl_now_us();
     for (;;) {
         ProtobufCMessage *message = NULL;
         nk_arena_reset(client->arena);
@@ -157,7 +156,7 @@ static const Norikv__V1__OkToStopResponse *check_nodes(const struct client *clie
         const Norikv__V1__OkToStopResponse *response =
             result == CLIENT_OK ? (const Norikv__V1__OkToStopResponse *)message : NULL;
         bool retry = response != NULL ? !response->ok : result == CLIENT_CONDITION;
-        if (!retry || (nk_mono_us(&clock) - start_us) / NK_US_PER_MS >= wait_ms) {
+        if (!retry || (ctl_now_us() - start_us) / NK_US_PER_MS >= wait_ms) {
             return response;
         }
         (void)poll(NULL, 0, RETRY_PAUSE_MS);

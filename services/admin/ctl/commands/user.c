@@ -5,11 +5,11 @@
 
 #include "common/base/limits.h"
 #include "common/base/utf8.h"
-#include "common/env_posix/env_posix.h"
 #include "common/cluster/users.h"
 #include "common/data_json/data_json.h"
 
 #include "services/admin/ctl/admin_call.h"
+#include "services/admin/ctl/clock.h"
 
 static const char help[] =
     "Usage: norikvctl user COMMAND [OPTION...]\n"
@@ -172,11 +172,10 @@ static void change_user(struct ctl_admin *command, const struct verb *verb,
 
     /* A repeated removal would report that the user does not exist. */
     command->at_most_once = strcmp(verb->name, "remove") == 0;
-    struct nk_clock clock = env_posix_clock();
-    uint64_t start_us = nk_mono_us(&clock);
+    uint64_t start_us = ctl_now_us();
     Norikv__V1__User *user =
         ctl_admin_call(command, verb->method, &request.base, &norikv__v1__user__descriptor);
-    uint64_t call_us = nk_mono_us(&clock) - start_us;
+    uint64_t call_us = ctl_now_us() - start_us;
     if (user == NULL) {
         return;
     }

@@ -9,14 +9,12 @@
 #include "common/base/alloc.h"
 #include "common/base/backoff.h"
 #include "common/base/units.h"
-#include "common/env_posix/env_posix.h"
+#include "services/admin/ctl/clock.h"
 
 #include "attempt.h"
 
 /* An attempt gets at least this much time, unless less remains before the timeout. */
-#define ATTEMPT_MIN_MS  ((uint64_t)100)
-
-#define ERROR_BYTES_MAX 1024
+#define ATTEMPT_MIN_MS ((uint64_t)100)
 
 uint64_t client_attempt_timeout_ms(const struct client *client, uint64_t remaining_ms)
 {
@@ -27,7 +25,7 @@ uint64_t client_attempt_timeout_ms(const struct client *client, uint64_t remaini
 
 /* The last error of one node. */
 struct node_error {
-    char memory[ERROR_BYTES_MAX];
+    char memory[CLIENT_ERROR_BYTES_MAX];
     struct nk_text text;
 };
 
@@ -54,8 +52,7 @@ static enum client_result call_with_retries(const struct client *client,
     for (size_t i = 0; i < node_count; i++) {
         nk_text_init(&errors[i].text, errors[i].memory, sizeof errors[i].memory);
     }
-    struct nk_clock clock = env_posix_clock();
-    uint64_t start_us = nk_mono_us(&clock);
+    uint64_t start_us = ctl_now_us();
     uint64_t elapsed_ms = 0;
     size_t consecutive_connect_failures = 0;
 
@@ -94,7 +91,7 @@ static enum client_result call_with_retries(const struct client *client,
         uint64_t pause_ms = (attempts + 1) % node_count == 0
                                 ? nk_backoff(CLIENT_BACKOFF_FIRST_MS, CLIENT_BACKOFF_MAX_MS, pass)
                                 : 0;
-        elapsed_ms = (nk_mono_us(&clock) - start_us) / NK_US_PER_MS + pause_ms;
+        elapsed_ms = (ctl_now_us() - start_us) / NK_US_PER_MS + pause_ms;
         if (failure < FAILURE_TRANSIENT || (outcome_unknown && method->at_most_once) ||
             elapsed_ms >= client->timeout_ms ||
             (consecutive_connect_failures >= node_count && elapsed_ms >= client->connect_ms)) {

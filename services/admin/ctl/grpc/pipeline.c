@@ -9,8 +9,6 @@
 
 #include "attempt.h"
 
-#define ERROR_BYTES_MAX 1024
-
 struct outstanding_call {
     struct attempt attempt;
 
@@ -22,7 +20,7 @@ struct outstanding_call {
     size_t node;
 
     /* The reason why the call could not be started, or an empty string. */
-    char error[ERROR_BYTES_MAX];
+    char error[CLIENT_ERROR_BYTES_MAX];
 };
 
 struct client_pipeline {
