@@ -20,7 +20,7 @@ bool ownership_require_key(const struct request *request, struct nk_bytes key)
 {
     struct host *host = request->replica->host;
     uint32_t shard = request->replica->shard_id;
-    if (shard == host->total_shards || host->accepts_any_key) {
+    if (shard == host->total_shards) {
         return true;
     }
     struct nk_bytes routing_key = nk_routing_key(key, true);
@@ -44,7 +44,7 @@ bool ownership_require_keys(const struct request *request, const struct nk_bytes
                             size_t count)
 {
     struct host *host = request->replica->host;
-    if (count > 1 && !host->accepts_any_key) {
+    if (count > 1) {
         if (!ownership_require_hash_tags_known(request)) {
             return false;
         }

@@ -75,10 +75,6 @@ struct host {
     /* Whether a graceful shutdown has started. Only shutdown_start sets it. */
     bool stopping;
 
-    /* Disables the check of api/ownership.h. Only unit tests set it, so that they can write any key
-     * to the shard under test. */
-    bool accepts_any_key;
-
     /* The storage services. Each one is modified only through the functions of its own header.
      * `identity_value` writes the identity once the store belongs to a cluster. */
     struct identity identity;

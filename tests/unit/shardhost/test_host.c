@@ -3,10 +3,11 @@
 #include <criterion/criterion.h>
 #include <stdio.h>
 
+#include "common/base/hash.h"
 #include "common/base/limits.h"
+#include "proto/binary.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "services/shardhost/cluster/bootstrap/bootstrap.h"
-#include "services/shardhost/host/host.h"
 #include "services/shardhost/shardhost.h"
 
 static const struct nk_role_ops *const ops = &shardhost_role_ops;
@@ -21,8 +22,6 @@ enum nk_err test_host_try_start(struct test_host *node, const char **out_reason)
     enum nk_err err = ops->init(&node->fake.context, &node->role, &reason);
     if (err != NK_OK) {
         fake_env_restart(&node->fake);
-    } else {
-        ((struct host *)node->role)->accepts_any_key = true;
     }
     return err;
 }
@@ -242,9 +241,26 @@ uint64_t test_host_send_message(struct test_host *node, Norikv__Internal__V1__Sh
     return id;
 }
 
-static ProtobufCBinaryData binary_data_of(const char *text)
+uint32_t test_host_owner_of(const struct test_host *node, struct nk_bytes key)
 {
-    return (ProtobufCBinaryData){strlen(text), (uint8_t *)(uintptr_t)text};
+    const struct nk_config *config = &node->fake.config;
+    return nk_shard_of_key(nk_routing_key(key, config->cluster.hash_tags),
+                           config->cluster.total_shards);
+}
+
+ProtobufCBinaryData test_host_key(struct test_host *node, const char *name)
+{
+    if (node->sends_exact_keys || node->shard >= node->fake.config.cluster.total_shards) {
+        return nk_binary_of(nk_bytes_of_string(name));
+    }
+    cr_assert_null(strchr(name, '{'), "a suffix cannot move a key that has a hash tag");
+    size_t capacity = strlen(name) + sizeof "#4294967295";
+    char *key = nk_arena_alloc(&node->fake.unpacked, capacity);
+    unsigned number = 0;
+    do {
+        (void)snprintf(key, capacity, "%s%c%u", name, TEST_HOST_KEY_SEPARATOR, number++);
+    } while (test_host_owner_of(node, nk_bytes_of_string(key)) != node->shard);
+    return nk_binary_of(nk_bytes_of_string(key));
 }
 
 const char *test_host_long_value(void)
@@ -257,16 +273,16 @@ const char *test_host_long_value(void)
 uint64_t test_host_send_put(struct test_host *node, const char *key, const char *value)
 {
     Norikv__V1__PutRequest put = NORIKV__V1__PUT_REQUEST__INIT;
-    put.key = binary_data_of(key);
-    put.value = binary_data_of(value);
+    put.key = test_host_key(node, key);
+    put.value = nk_binary_of(nk_bytes_of_string(value));
     return test_host_send_message(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT, &put.base);
 }
 
 uint64_t test_host_send_put_with_ttl(struct test_host *node, const char *key, uint64_t ttl_ms)
 {
     Norikv__V1__PutRequest put = NORIKV__V1__PUT_REQUEST__INIT;
-    put.key = binary_data_of(key);
-    put.value = binary_data_of("for a while");
+    put.key = test_host_key(node, key);
+    put.value = nk_binary_of(nk_bytes_of_string("for a while"));
     put.ttl_ms = ttl_ms;
     return test_host_send_message(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT, &put.base);
 }
@@ -274,7 +290,7 @@ uint64_t test_host_send_put_with_ttl(struct test_host *node, const char *key, ui
 uint64_t test_host_send_delete(struct test_host *node, const char *key)
 {
     Norikv__V1__DeleteRequest message = NORIKV__V1__DELETE_REQUEST__INIT;
-    message.key = binary_data_of(key);
+    message.key = test_host_key(node, key);
     return test_host_send_message(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE,
                                   &message.base);
 }
@@ -282,7 +298,7 @@ uint64_t test_host_send_delete(struct test_host *node, const char *key)
 uint64_t test_host_send_get(struct test_host *node, const char *key, const char *consistency)
 {
     Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
-    get.key = binary_data_of(key);
+    get.key = test_host_key(node, key);
     get.consistency = (char *)(uintptr_t)consistency;
     return test_host_send_message(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET, &get.base);
 }

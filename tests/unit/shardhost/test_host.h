@@ -10,7 +10,10 @@
 struct test_host;
 
 /* The default shard for requests. */
-#define TEST_HOST_SHARD ((uint32_t)3)
+#define TEST_HOST_SHARD         ((uint32_t)3)
+
+/* Separates the name from the suffix in a key of test_host_key. */
+#define TEST_HOST_KEY_SEPARATOR '#'
 
 /* Returns a 3,999-byte value. Two of them fill a memtable of test_host_open. */
 const char *test_host_long_value(void);
@@ -41,6 +44,9 @@ struct test_host {
 
     /* The shard to which requests are sent. */
     uint32_t shard;
+
+    /* Makes test_host_key return names unchanged, even if they belong to another shard. */
+    bool sends_exact_keys;
 
     /* The incarnation to which requests are addressed. */
     uint64_t incarnation;
@@ -81,7 +87,15 @@ void test_host_connect_gateway(struct test_host *node);
 /* Makes gossip accept the role's registration, so that it starts sending reports. */
 void test_host_register(struct test_host *node);
 
-/* Sends a request and returns its ID. */
+/* Returns the shard that owns `key` according to the host's configuration. */
+uint32_t test_host_owner_of(const struct test_host *node, struct nk_bytes key);
+
+/* Returns the key that stands for `name` in node->shard. A data shard rejects the keys of other
+ * shards, so the key is the name followed by a suffix, such as "#12", that makes it hash to the
+ * shard. The key is valid until test_host_close. */
+ProtobufCBinaryData test_host_key(struct test_host *node, const char *name);
+
+/* Sends a request and returns its ID. The functions that take a `key` apply test_host_key to it. */
 uint64_t test_host_send(struct test_host *node, Norikv__Internal__V1__ShardOp op,
                         struct nk_bytes request);
 uint64_t test_host_send_message(struct test_host *node, Norikv__Internal__V1__ShardOp op,

@@ -34,9 +34,12 @@ static void describe_entry(const Norikv__Internal__V1__WatchEntry *entry, struct
     for (size_t i = 0; i < response->n_events; i++) {
         const Norikv__V1__Event *event = response->events[i];
         cr_assert_eq(event->kv->version->index, entry->index);
+        const uint8_t *key = event->kv->key.data;
+        const uint8_t *suffix = memchr(key, TEST_HOST_KEY_SEPARATOR, event->kv->key.len);
+        cr_assert_not_null(suffix);
         nk_text_printf(out, "%s%s %.*s", out->size > 0 ? ", " : "",
                        norikv__v1__event__type__descriptor.values[event->type].name,
-                       (int)event->kv->key.len, (const char *)event->kv->key.data);
+                       (int)(suffix - key), (const char *)key);
     }
 }
 

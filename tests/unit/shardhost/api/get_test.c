@@ -54,6 +54,7 @@ Test(shardhost_get, rejects_malformed_get)
     };
     struct test_host node;
     test_host_open(&node);
+    node.shard = test_host_owner_of(&node, nk_bytes_of_string("a"));
     for (size_t i = 0; i < NK_COUNT_OF(requests); i++) {
         uint64_t get =
             test_host_send(&node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET, requests[i]);

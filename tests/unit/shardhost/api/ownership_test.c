@@ -3,17 +3,16 @@
 #include <criterion/criterion.h>
 
 #include "common/base/hash.h"
-#include "services/shardhost/host/host.h"
 #include "tests/unit/shardhost/test_host.h"
 
 TestSuite(shardhost_ownership, .timeout = 20);
 
-static void open_checking_host(struct test_host *node, bool hash_tags)
+static void open_host(struct test_host *node, bool hash_tags)
 {
     test_host_open_without_groups(node);
     node->fake.config.cluster.hash_tags = hash_tags;
     test_host_settle(node);
-    ((struct host *)node->role)->accepts_any_key = false;
+    node->sends_exact_keys = true;
 }
 
 /* Checks that `key` can be written, read and deleted only in the shard of `routing_key`. */
@@ -37,7 +36,7 @@ Test(shardhost_ownership, follows_the_registry_and_not_the_configuration)
     static const char tagged[] = "cart/{42}/items";
     for (int hash_tags = 0; hash_tags <= 1; hash_tags++) {
         struct test_host node;
-        open_checking_host(&node, hash_tags);
+        open_host(&node, hash_tags);
         node.fake.config.cluster.hash_tags = !hash_tags;
         uint32_t total_shards = node.fake.config.cluster.total_shards;
         cr_assert_neq(nk_shard_of_key(nk_bytes_of_string(tagged), total_shards),
@@ -51,7 +50,7 @@ Test(shardhost_ownership, follows_the_registry_and_not_the_configuration)
 Test(shardhost_ownership, system_shard_accepts_any_key)
 {
     struct test_host node;
-    open_checking_host(&node, true);
+    open_host(&node, true);
     node.shard = node.fake.config.cluster.total_shards;
     uint64_t put = test_host_send_put(&node, "any/{key}", "value");
     test_host_settle(&node);
@@ -83,10 +82,7 @@ static enum nk_err run_txn(struct test_host *node, bool writes, const char *firs
     Norikv__V1__TxnRequest txn = NORIKV__V1__TXN_REQUEST__INIT;
     txn.ops = (Norikv__V1__Op *[]){&ops[0], &ops[1]};
     txn.n_ops = 2;
-    const struct nk_config *config = &node->fake.config;
-    node->shard =
-        nk_shard_of_key(nk_routing_key(nk_bytes_of_string(first), config->cluster.hash_tags),
-                        config->cluster.total_shards);
+    node->shard = test_host_owner_of(node, nk_bytes_of_string(first));
     uint64_t id = test_host_send_message(node,
                                          writes ? NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN
                                                 : NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN_READ,
@@ -99,7 +95,7 @@ Test(shardhost_ownership, transaction_needs_one_routing_key)
 {
     for (int hash_tags = 0; hash_tags <= 1; hash_tags++) {
         struct test_host node;
-        open_checking_host(&node, hash_tags);
+        open_host(&node, hash_tags);
         for (int writes = 0; writes <= 1; writes++) {
             cr_expect_eq(run_txn(&node, writes, "{a}1", "{a}2"), hash_tags ? NK_OK : NK_INVALID);
             cr_expect_eq(run_txn(&node, writes, "{a}1", "{b}1"), NK_INVALID);

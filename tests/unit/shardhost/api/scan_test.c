@@ -1,9 +1,7 @@
 /* Tests how a shardhost waits for the shards of a scan, and which shards it reports as covered. */
 
 #include <criterion/criterion.h>
-#include <stdio.h>
 
-#include "common/base/hash.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/scan.pb-c.h"
 #include "tests/unit/shardhost/test_cluster.h"
@@ -50,22 +48,10 @@ static void expect_page(struct test_host *node, uint64_t id, size_t shard_count,
     nk_arena_deinit(&arena);
 }
 
-/* Returns a key that belongs to `shard`. It is valid until the next call. */
-static const char *key_of_shard(const struct test_host *node, uint32_t shard)
-{
-    static char key[16];
-    unsigned number = 0;
-    do {
-        (void)snprintf(key, sizeof key, "key%u", number++);
-    } while (nk_shard_of_key(nk_bytes_of_string(key), node->fake.config.cluster.total_shards) !=
-             shard);
-    return key;
-}
-
 static void put_with_ttl(struct test_host *node, uint32_t shard, uint64_t ttl_ms)
 {
     node->shard = shard;
-    uint64_t put = test_host_send_put_with_ttl(node, key_of_shard(node, shard), ttl_ms);
+    uint64_t put = test_host_send_put_with_ttl(node, "key", ttl_ms);
     test_host_settle(node);
     cr_assert_eq(test_host_err(node, put), NK_OK);
 }
@@ -78,7 +64,7 @@ Test(shardhost_scan, an_uncommitted_write_that_extends_a_ttl_is_not_missed)
     put_with_ttl(&node, TEST_HOST_SHARD + 2, 10);
 
     /* The write is stamped before the key expires, but is applied after the scan has started. */
-    (void)test_host_send_put(&node, key_of_shard(&node, node.shard), "renewed");
+    (void)test_host_send_put(&node, "key", "renewed");
     fake_env_advance(&node.fake, 20);
     uint64_t scan = send_scan(&node, request_for(3, ""));
     test_host_settle(&node);
@@ -140,7 +126,7 @@ Test(shardhost_scan, only_later_pages_pause_and_only_after_gets)
         uint64_t slow = send_scan(&node, later_page);
         test_host_tick(&node);
         if (with_get) {
-            (void)test_host_send_get(&node, key_of_shard(&node, TEST_HOST_SHARD), "");
+            (void)test_host_send_get(&node, "key", "");
         }
         fake_env_advance(&node.fake, 50);
         test_host_settle(&node);
@@ -164,7 +150,7 @@ Test(shardhost_scan, each_consistency_level_has_the_rules_of_a_get)
     test_cluster_open(&cluster);
     struct test_host *leader = &cluster.hosts[0];
     struct test_host *follower = &cluster.hosts[1];
-    cr_assert_eq(test_cluster_put(&cluster, 0, key_of_shard(leader, TEST_HOST_SHARD), "v"), NK_OK);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "key", "v"), NK_OK);
     test_cluster_run(&cluster, 500);
     uint64_t confirmed = send_scan(leader, request_for(1, "linearizable"));
     uint64_t redirected = send_scan(follower, request_for(1, "lease"));

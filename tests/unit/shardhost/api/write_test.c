@@ -50,13 +50,13 @@ static uint64_t send_write(struct test_host *node, const struct write *write)
         write->idempotency_key != NULL ? (char *)(uintptr_t)write->idempotency_key : none;
     if (write->op == DELETE) {
         Norikv__V1__DeleteRequest message = NORIKV__V1__DELETE_REQUEST__INIT;
-        message.key = data_of(write->key);
+        message.key = test_host_key(node, write->key);
         message.idempotency_key = idempotency_key;
         message.if_match = write->has_if_match ? &if_match : NULL;
         return test_host_send_message(node, DELETE, &message.base);
     }
     Norikv__V1__PutRequest message = NORIKV__V1__PUT_REQUEST__INIT;
-    message.key = data_of(write->key);
+    message.key = test_host_key(node, write->key);
     message.value = data_of(write->value);
     message.idempotency_key = idempotency_key;
     message.if_match = write->has_if_match ? &if_match : NULL;
@@ -473,19 +473,26 @@ Test(shardhost_writes, applies_deferred_write_without_a_block_cache)
  * Returns the number of disk reads. */
 static size_t count_reads_of_transactions(struct test_host *node, size_t count)
 {
-    struct nk_buf txn = {0};
+    Norikv__V1__CheckRequest check = NORIKV__V1__CHECK_REQUEST__INIT;
+    check.key = test_host_key(node, "k0");
+    Norikv__V1__Op op = NORIKV__V1__OP__INIT;
+    op.op_case = NORIKV__V1__OP__OP_CHECK;
+    op.check = &check;
+    Norikv__V1__Op *checks[NK_TXN_OPS_MAX];
     for (size_t i = 0; i < NK_TXN_OPS_MAX; i++) {
-        nk_buf_append_string(&txn, "\x0a\x06\x2a\x04\x0a\x02k0");
+        checks[i] = &op;
     }
+    Norikv__V1__TxnRequest txn = NORIKV__V1__TXN_REQUEST__INIT;
+    txn.ops = checks;
+    txn.n_ops = NK_TXN_OPS_MAX;
     node->tables.worker_calls = 0;
     uint64_t last = 0;
     for (size_t i = 0; i < count; i++) {
         last =
-            test_host_send(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN, nk_buf_bytes(&txn));
+            test_host_send_message(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN, &txn.base);
     }
     test_host_settle(node);
     cr_expect_eq(test_host_err(node, last), NK_OK);
-    nk_buf_deinit(&txn);
     return node->tables.worker_calls;
 }
 

@@ -132,6 +132,11 @@ Test(shardhost_replica, rejects_invalid_request_without_logging_it)
     struct test_host node;
     test_host_open(&node);
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        /* Address the key's own shard, so that the request is not rejected as misrouted. */
+        node.shard = test_host_owner_of(&node, cases[i].request.data == long_key
+                                                   ? nk_bytes_of(long_key + 3, sizeof long_key - 3)
+                                                   : nk_bytes_of_string("a"));
+
         /* The first request arrives before the election and waits for it. */
         uint64_t bad = test_host_send(&node, cases[i].op, cases[i].request);
         test_host_settle(&node);
@@ -152,7 +157,7 @@ Test(shardhost_replica, rejects_invalid_request_without_logging_it)
 static uint64_t send_put_with_ttl(struct test_host *node, const char *key, uint64_t ttl_ms)
 {
     Norikv__V1__PutRequest put = NORIKV__V1__PUT_REQUEST__INIT;
-    put.key = (ProtobufCBinaryData){strlen(key), (uint8_t *)(uintptr_t)key};
+    put.key = test_host_key(node, key);
     put.ttl_ms = ttl_ms;
     uint8_t packed[64];
     cr_assert_leq(norikv__v1__put_request__get_packed_size(&put), sizeof packed);

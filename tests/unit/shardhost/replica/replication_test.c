@@ -296,7 +296,7 @@ Test(shardhost_replication, former_leader_redirects_get_of_an_expired_key)
     const struct host *host = follower->role;
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         Norikv__V1__GetRequest message = NORIKV__V1__GET_REQUEST__INIT;
-        message.key = (ProtobufCBinaryData){1, (uint8_t *)(uintptr_t) "a"};
+        message.key = test_host_key(follower, "a");
         message.consistency = (char *)(uintptr_t)cases[i].consistency;
         uint8_t packed[64];
         const struct request get = {

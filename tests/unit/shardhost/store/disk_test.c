@@ -43,8 +43,7 @@ Test(shardhost_disk, rejects_only_puts_below_the_reserve)
     cr_expect_eq(nk_health_status(node.fake.context.health), NK_DEGRADED);
     uint64_t put = test_host_send_put(&node, "k0", "other");
     uint64_t get = test_host_send_get(&node, "k0", "");
-    uint64_t deleted = test_host_send(&node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE,
-                                      nk_bytes_of_string("\x0a\x01x"));
+    uint64_t deleted = test_host_send_delete(&node, "x");
     test_host_settle(&node);
     cr_expect_eq(test_host_err(&node, put), NK_NO_SPACE);
     cr_expect_str_eq(test_host_value(&node, get), test_host_long_value());
