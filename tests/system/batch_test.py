@@ -24,11 +24,6 @@ def delete(key, **fields):
 
 
 class BatchTest(unittest.TestCase):
-    def connect(self, node):
-        client = clients.StubClient(clients.channel(node.rpc_address))
-        self.addCleanup(client.close)
-        return client
-
     def batch(self, client, ops, token=None, timeout=60):
         """Sends a batch, checks what must hold for every response, and returns the results."""
         response = client.method("Kv", "Batch")(client.request("Kv", "Batch", {"ops": ops}),
@@ -56,7 +51,7 @@ class OneNode(BatchTest, harness.NodeTest):
     flags = ("--total-shards", "8")
 
     def setUp(self):
-        self.client = self.connect(self.node)
+        self.client = clients.connect(self, self.node.rpc_address)
 
     def test_results_are_in_request_order(self):
         names = [b"order/%d" % i for i in range(1000)]
@@ -142,7 +137,7 @@ class Limits(BatchTest, harness.NodeTest):
     flags = ("--total-shards", "2", *keys.settings(limits__inflight_max=10))
 
     def test_each_operation_counts_toward_the_in_flight_limit(self):
-        client = self.connect(self.node)
+        client = clients.connect(self, self.node.rpc_address)
         results = self.batch(client, [put(b"%d" % i) for i in range(12)])
         self.expect_codes(results, *["OK"] * 10, *["RESOURCE_EXHAUSTED"] * 2)
         self.assertRegex(results[-1].message, "^OVERLOADED")
@@ -155,7 +150,7 @@ class Permissions(BatchTest):
         node = harness.Node(harness.make_directory("permissions"), "--total-shards", "2",
                             *secrets.secret, *keys.settings(auth__required="true")).start()
         self.addCleanup(node.stop)
-        client = self.connect(node)
+        client = clients.connect(self, node.rpc_address)
         alice, bob = (secrets.user(node, "add", name, "--read", "r/", "--write", "w/")
                       for name in ("alice", "bob"))
         harness.wait_for(lambda: keys.status_of(self.batch, client, [get(b"r/1")], bob) == "OK",
@@ -187,7 +182,7 @@ class UnavailableShards(BatchTest):
         operated_cluster.Cluster.start(*nodes)
         for node in nodes:
             self.addCleanup(node.kill)
-        self.client = self.connect(nodes[0])
+        self.client = clients.connect(self, nodes[0].rpc_address)
         self.keys = sharding.one_key_per_shard(self.SHARDS)
         self.expect_codes(self.batch(self.client, [put(key) for key in self.keys.values()]),
                           *["OK"] * self.SHARDS)
@@ -201,10 +196,6 @@ class UnavailableShards(BatchTest):
         self.node, self.other = nodes
         self.local, self.remote = ([self.keys[shard] for shard in owners
                                     if owners[shard] == node.node_id] for node in nodes)
-
-    def gauge(self, name):
-        page = self.node.http("gateway", "GET", "/metrics").body.decode()
-        return next(int(line.split()[-1]) for line in page.splitlines() if line.startswith(name))
 
     def test_only_the_operations_of_an_unavailable_shard_fail(self):
         ops = [put(self.local[0], b"new"), put(self.remote[0], b"new"), get(self.local[1]),
@@ -225,12 +216,14 @@ class UnavailableShards(BatchTest):
             request = self.client.request("Kv", "Batch", {"ops": [put(self.local[0]),
                                                                   get(self.remote[0])]})
             call = self.client.method("Kv", "Batch").future(request, timeout=600)
-            harness.wait_for(lambda: self.gauge("gateway_batch_bytes") > 0, "the batch to arrive")
+            harness.wait_for(lambda: operated_cluster.metric(self.node, "gateway_batch_bytes") > 0,
+                             "the batch to arrive")
             return call
 
         self.other.kill()
         start_waiting_batch().cancel()
-        harness.wait_for(lambda: self.gauge("gateway_batch_bytes") == 0, "the batch to be released")
+        harness.wait_for(lambda: operated_cluster.metric(self.node, "gateway_batch_bytes") == 0,
+                         "the batch to be released")
 
         call = start_waiting_batch()
         self.assertEqual(self.node.stop(), 0, self.node.log_tail())

@@ -13,14 +13,9 @@ BRACED = {b"cart/{42}/item%d" % i: b"value %d" % i for i in range(24)}
 TWO_KEYS = [{"put": {"key": key, "value": BRACED[key]}} for key in list(BRACED)[:2]]
 
 
-def open_watch(client, **fields):
-    return client.method("Kv", "Watch")(client.request("Kv", "Watch", fields),
-                                        timeout=harness.TIMEOUT_S)
-
-
 def start_watch(client, **fields):
     """Returns a stream that has been read up to its `synced` response, and the resume token."""
-    stream = open_watch(client, **fields)
+    stream = client.watch(**fields)
     return stream, next(response for response in stream if response.synced).resume_token
 
 
@@ -42,9 +37,7 @@ NEW_CALLS = {
 
 class RollingUpgrade(unittest.TestCase):
     def connect(self, node):
-        client = clients.StubClient(clients.channel(f"{node.address}:{network.RPC_PORT}"))
-        self.addCleanup(client.close)
-        return client
+        return clients.connect(self, f"{node.address}:{network.RPC_PORT}")
 
     @staticmethod
     def outcome(call, client):
@@ -137,7 +130,7 @@ class Restore(backups.Test):
                             "ASAN_OPTIONS": "verify_asan_link_order=0"}
         node.start()
         self.assertEqual(target.mismatched_keys(BRACED), [])
-        stream = open_watch(target.client(), key=b"{42}/lease", resume_token=token)
+        stream = target.client().watch(key=b"{42}/lease", resume_token=token)
         self.assertEqual(next_event(stream), ("EXPIRE", b"{42}/lease"))
 
 

@@ -191,10 +191,6 @@ class Model(UsersTest):
             return
         self.assertEqual([item.key for item in page.items if not user.may("get", item.key)], [])
 
-    def open_watch(self, token, **fields):
-        return self.stub.method("Kv", "Watch")(self.stub.request("Kv", "Watch", fields), timeout=60,
-                                               metadata=bearer(token).items())
-
     def watch(self, user):
         """Checks the initial state, and then writes to keys inside and outside the target."""
         key = self.rng.choice(KEYS)
@@ -204,7 +200,8 @@ class Model(UsersTest):
         else:
             key_range = self.random_range()
             target, is_allowed = {"range": key_range}, user.may_read_range(key_range)
-        stream = self.open_watch(user.token, send_initial_state=True, **target)
+        stream = self.stub.watch(timeout=60, metadata=bearer(user.token).items(),
+                                 send_initial_state=True, **target)
         self.addCleanup(stream.cancel)
         copy = {}
 

@@ -19,14 +19,7 @@ def start_gateway(case, cluster):
     """Starts a standalone gateway, and returns it and a client."""
     gateway = cluster.network.add_gateway(9, *network.seed_flags(range(3)), *cluster.flags)
     cluster.start(gateway)
-    client = clients.StubClient(clients.channel(f"{gateway.address}:{network.RPC_PORT}"))
-    case.addCleanup(client.close)
-    return gateway, client
-
-
-def open_watch(client, prefix, **fields):
-    request = client.request("Kv", "Watch", {"range": {"prefix": prefix}, **fields})
-    return client.method("Kv", "Watch")(request)
+    return gateway, clients.connect(case, f"{gateway.address}:{network.RPC_PORT}")
 
 
 class Watcher:
@@ -80,8 +73,9 @@ class Watcher:
                 return False
             token, copy = self._checkpoint or (b"", {})
             self._copy, self._synced = dict(copy), False
-            self._stream = open_watch(random.choice(self._gateways), self.prefix,
-                                      resume_token=token, send_initial_state=not token)
+            self._stream = random.choice(self._gateways).watch(
+                timeout=None, range={"prefix": self.prefix}, resume_token=token,
+                send_initial_state=not token)
             return True
 
     def _read(self):

@@ -6,9 +6,7 @@ from support import backups, harness
 
 
 def open_watch(cluster, **fields):
-    client = cluster.client()
-    request = client.request("Kv", "Watch", {"range": {"prefix": b"key"}, **fields})
-    return client.method("Kv", "Watch")(request, timeout=harness.TIMEOUT_S)
+    return cluster.client().watch(range={"prefix": b"key"}, **fields)
 
 
 def next_event(stream):

@@ -142,9 +142,7 @@ class Watches:
     """Opens watches on self.node and closes them when the test case ends."""
 
     def connect(self, *options):
-        client = clients.StubClient(clients.channel(self.node.rpc_address, *options))
-        self.addCleanup(client.close)
-        return client
+        return clients.connect(self, self.node.rpc_address, *options)
 
     def watch(self, client=None, token=None, **fields):
         stream = (client or self.client).method("Kv", "Watch")(

@@ -4,7 +4,6 @@ import concurrent.futures
 import hashlib
 import random
 import time
-import unittest
 
 import grpc
 
@@ -36,15 +35,7 @@ def forge_token(token, last_key):
     return body + (crc ^ 0xFFFFFFFF).to_bytes(4, "little")
 
 
-class Assertions(unittest.TestCase):
-    def expect_status(self, code, text, call, **fields):
-        with self.assertRaises(grpc.RpcError) as caught:
-            call(**fields)
-        self.assertEqual(caught.exception.code().name, code, caught.exception.details())
-        self.assertIn(text, caught.exception.details())
-
-
-class OneNode(harness.NodeTest, Assertions):
+class OneNode(harness.NodeTest, clients.Assertions):
     # Small memtables spread the keys over memtables and tables.
     flags = ("--total-shards", str(SHARDS), *keys.settings(lsm__memtable_bytes="64KiB"))
 
@@ -159,7 +150,7 @@ class OneNode(harness.NodeTest, Assertions):
         harness.wait_for(lambda: self.node.metric("shardhost_scans") == 0, "all scans to end")
 
 
-class Permissions(Assertions):
+class Permissions(clients.Assertions):
     def test_the_grants_must_cover_the_whole_range(self):
         secrets = keys.Keys()
         node = harness.Node(harness.make_directory("permissions"), "--total-shards", "4",
@@ -201,7 +192,7 @@ class Permissions(Assertions):
                                reverse=reverse, page_token=forge_token(token, position))
 
 
-class Clusters(backups.Test, Assertions):
+class Clusters(backups.Test, clients.Assertions):
     VALUES = {b"key%03d" % i: b"%d" % i * 2000 for i in range(100)}
 
     def test_three_nodes_serve_every_level_and_fail_without_a_quorum(self):

@@ -1,9 +1,6 @@
 """Tests Increment and Txn over gRPC: their results, retries, validation, limits and permissions."""
 
 import re
-import unittest
-
-import grpc
 
 from support import clients, harness, members, sharding
 from support.keys import Keys, bearer, settings
@@ -25,29 +22,18 @@ def pair(version):
     return version.term, version.index
 
 
-class Case(unittest.TestCase):
-    def connect(self, node):
-        client = clients.StubClient(clients.channel(node.rpc_address))
-        self.addCleanup(client.close)
-        return client
-
+class Case(clients.Assertions):
     def start(self, *flags):
         node = harness.Node(harness.make_directory(self._testMethodName[5:25]), *SHARDS, *flags)
         self.addCleanup(node.kill)
         return node.start()
-
-    def expect_error(self, code, message, call, **fields):
-        with self.assertRaises(grpc.RpcError) as raised:
-            call(**fields)
-        self.assertEqual(raised.exception.code().name, code, raised.exception.details())
-        self.assertIn(message, raised.exception.details())
 
 
 class SharedNode(Case, harness.NodeTest):
     flags = (*SHARDS, *settings(lsm__block_cache_bytes="1MiB"))
 
     def setUp(self):
-        self.client = self.connect(self.node)
+        self.client = clients.connect(self, self.node.rpc_address)
 
     def values(self, *keys):
         """Reads the keys in one transaction. The value of a missing key is None."""
@@ -78,8 +64,8 @@ class SharedNode(Case, harness.NodeTest):
     def test_a_failed_increment_changes_nothing(self):
         for value, message in ((b"ten", "not a signed 64-bit"), (b"%d" % INT64_MAX, "overflow")):
             version = self.client.put(key=b"bad", value=value).version
-            self.expect_error("FAILED_PRECONDITION", message, self.client.increment, key=b"bad",
-                              delta=1)
+            self.expect_status("FAILED_PRECONDITION", message, self.client.increment, key=b"bad",
+                               delta=1)
             self.assertEqual(self.client.get(key=b"bad").version, version)
 
     def test_writes_share_one_version_and_conditions_see_the_earlier_state(self):
@@ -142,7 +128,7 @@ class SharedNode(Case, harness.NodeTest):
                 ([put, op("put", b"{j}a")], "cart/{42}/items"),
                 ([op("get", b"a"), op("get", neighbor)], "same hash tag"),
                 ([put, op("put", b"{i}b", value=bytes(MIB + 1))], "ops[1]: value has")):
-            self.expect_error("INVALID_ARGUMENT", message, self.client.txn, ops=ops)
+            self.expect_status("INVALID_ARGUMENT", message, self.client.txn, ops=ops)
         self.assertEqual(self.values(b"{i}a"), [None])
 
     def test_serves_transactions_that_do_not_fit_in_the_block_cache(self):
@@ -152,7 +138,7 @@ class SharedNode(Case, harness.NodeTest):
         self.client.method("Admin", "FlushShard")(self.client.request(
             "Admin", "FlushShard", {"id": sharding.shard_of(b"big", 4)}), timeout=60)
         self.assertEqual(self.node.stop(), 0)
-        self.client = self.connect(self.node.start())
+        self.client = clients.connect(self, self.node.start().rpc_address)
         self.assertEqual(self.values(*keys), [value] * 128)
         failed = self.client.txn(ops=[op("increment", keys[0]),
                                       *(op("put", key) for key in keys[1:])])
@@ -167,14 +153,14 @@ class SharedNode(Case, harness.NodeTest):
         self.assertLessEqual(self.client.txn(ops=[*three, op("get", b"{l}smaller")]).ByteSize(),
                              4 * MIB)
         for count in (4, 128):
-            self.expect_error("RESOURCE_EXHAUSTED", "read fewer keys", self.client.txn,
-                              ops=[op("get", b"{l}large")] * count)
+            self.expect_status("RESOURCE_EXHAUSTED", "read fewer keys", self.client.txn,
+                               ops=[op("get", b"{l}large")] * count)
 
 
 class Retries(Case):
     def test_a_retry_returns_the_original_response_after_a_crash(self):
         node = self.start()
-        client = self.connect(node)
+        client = clients.connect(self, node.rpc_address)
         requests = (
             ("increment", {"key": b"{r}n", "delta": 2, "ttl_ms": 10**7}),
             ("txn", {"ops": [op("check", b"{r}a", if_match=(9, 9)), op("put", b"{r}n")]}),
@@ -188,15 +174,15 @@ class Retries(Case):
         self.assertEqual([each.succeeded for each in responses[1:]], [False, True, True])
         self.assertEqual(send_all(client), responses)
         node.kill()
-        client = self.connect(node.start())
+        client = clients.connect(self, node.start().rpc_address)
         self.assertEqual(send_all(client), responses)
         self.assertEqual(client.get(key=b"{r}n").value, b"5")
-        self.expect_error("INVALID_ARGUMENT", "a different request", client.increment,
-                          **{**requests[0][1], "delta": 3}, idempotency_key="request 0")
+        self.expect_status("INVALID_ARGUMENT", "a different request", client.increment,
+                           **{**requests[0][1], "delta": 3}, idempotency_key="request 0")
 
     def test_exports_the_shortened_idempotency_window(self):
         node = self.start(*settings(limits__idempotency_max_per_shard=3))
-        client = self.connect(node)
+        client = clients.connect(self, node.rpc_address)
 
         def window_s():
             page = node.http("shardhost", "GET", "/metrics").body.decode()
@@ -213,16 +199,17 @@ class Retries(Case):
 
 class Settings(Case):
     def test_a_transaction_has_one_key_without_hash_tags(self):
-        client = self.connect(self.start(*settings(cluster__hash_tags="false")))
+        node = self.start(*settings(cluster__hash_tags="false"))
+        client = clients.connect(self, node.rpc_address)
         self.assertTrue(client.txn(ops=[op("check", b"{t}a", if_match=(0, 0)),
                                         op("increment", b"{t}a", delta=1)]).succeeded)
-        self.expect_error("INVALID_ARGUMENT", "cluster.hash_tags is disabled", client.txn,
-                          ops=[op("put", b"{t}a"), op("put", b"{t}b")])
+        self.expect_status("INVALID_ARGUMENT", "cluster.hash_tags is disabled", client.txn,
+                           ops=[op("put", b"{t}a"), op("put", b"{t}b")])
 
     def test_authorizes_every_operation_and_scopes_idempotency_keys(self):
         keys = Keys()
         node = self.start(*keys.secret)
-        client = self.connect(node)
+        client = clients.connect(self, node.rpc_address)
         grants = ("--read", "{t}r", "--write", "{t}w", "--read", "{t}both", "--write", "{t}both")
         tokens = {name: keys.user(node, "add", name, *grants) for name in ("alice", "bob")}
         harness.wait_for(lambda: node.http("gateway", "GET", "/kv/%7Bt%7Dr",
@@ -239,13 +226,13 @@ class Settings(Case):
                 if key[3] in allowed:
                     call("Txn", ops=[first, op(kind, key)])
                 else:
-                    self.expect_error("PERMISSION_DENIED", "ops[1]", call, method="Txn",
-                                      ops=[first, op(kind, key)])
+                    self.expect_status("PERMISSION_DENIED", "ops[1]", call, method="Txn",
+                                       ops=[first, op(kind, key)])
         for key in (b"{t}r", b"{t}w"):
-            self.expect_error("PERMISSION_DENIED", "both read and write", call, method="Increment",
-                              key=key)
-        self.expect_error("PERMISSION_DENIED", "may not write", call, method="Txn",
-                          ops=[op("put", b"{t}both"), op("put", b"{t}r")])
+            self.expect_status("PERMISSION_DENIED", "both read and write", call, method="Increment",
+                               key=key)
+        self.expect_status("PERMISSION_DENIED", "may not write", call, method="Txn",
+                           ops=[op("put", b"{t}both"), op("put", b"{t}r")])
         self.assertFalse(call("Get", key=b"{t}both").HasField("version"))
         add = op("increment", b"{t}both", delta=1)
         responses = [call("Txn", user, ops=[add], idempotency_key="a")
@@ -257,7 +244,7 @@ class Settings(Case):
     def test_a_reader_cannot_evict_the_outcomes_of_writers(self):
         keys = Keys()
         node = self.start(*keys.secret, *settings(limits__idempotency_max_per_shard=2))
-        client = self.connect(node)
+        client = clients.connect(self, node.rpc_address)
         writer = keys.user(node, "add", "writer", "--read", "{t}", "--write", "{t}")
         reader = keys.user(node, "add", "reader", "--read", "{t}")
         harness.wait_for(lambda: node.http("gateway", "GET", "/kv/%7Bt%7D",

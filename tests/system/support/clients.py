@@ -13,6 +13,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import unittest
 
 import grpc
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
@@ -112,6 +113,11 @@ class Client:
     def txn(self, timeout=30, **fields):
         return self._call("Kv", "Txn", fields, timeout)
 
+    def watch(self, timeout=harness.TIMEOUT_S, metadata=None, **fields):
+        """Returns the stream of responses. A `timeout` of None keeps the stream open forever."""
+        return self.method("Kv", "Watch")(self.request("Kv", "Watch", fields), timeout=timeout,
+                                          metadata=metadata)
+
     def _call(self, service, method, fields, timeout):
         return self.method(service, method)(self.request(service, method, fields), timeout=timeout)
 
@@ -155,6 +161,22 @@ class StubClient(Client):
 
     def request(self, service, method, fields):
         return self._requests[service, method](**self._convert_version(fields))
+
+
+def connect(case, address, *options):
+    """Returns a StubClient that is closed at the end of the test `case`."""
+    client = StubClient(channel(address, *options))
+    case.addCleanup(client.close)
+    return client
+
+
+class Assertions(unittest.TestCase):
+    def expect_status(self, code, text, call, **fields):
+        """Checks that call(**fields) fails with the named status and a message with `text`."""
+        with self.assertRaises(grpc.RpcError) as raised:
+            call(**fields)
+        self.assertEqual(raised.exception.code().name, code, raised.exception.details())
+        self.assertIn(text, raised.exception.details())
 
 
 class ReflectionClient(Client):
