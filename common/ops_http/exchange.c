@@ -108,8 +108,7 @@ static struct nk_http_stream *respond_stream(struct nk_http_exchange *base,
     exchange->is_streamed = true;
     struct nk_http_stream *stream = NULL;
     send_reply(exchange, reply,
-               stream_create_response(exchange->connection, exchange->link->fd, source,
-                                      &all->stream_count, &stream));
+               stream_create_response(exchange->link, source, &all->stream_count, &stream));
     return stream;
 }
 

@@ -89,9 +89,6 @@ struct exchange {
     /* The callback of defer() until it has been called. */
     void (*build)(struct nk_http_exchange *exchange);
 
-    /* The part of the budget for deferred responses that this exchange holds. */
-    size_t reserved_bytes;
-
     /* The raw path and query, with the '?' replaced by a NUL. */
     char *target;
 };

@@ -8,6 +8,9 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 
+/* Responses up to this size are bounded by the number of connections instead of the budget. */
+#define SMALL_RESPONSE_BYTES ((size_t)(64 * NK_KIB))
+
 struct link *link_new(struct MHD_Connection *connection, struct nk_list *queue, int fd,
                       uint64_t now_us)
 {
@@ -29,6 +32,31 @@ void link_free(struct link **link)
     nk_free((*link)->target);
     nk_free(*link);
     *link = NULL;
+}
+
+bool link_reserve_response(struct link *link, size_t size)
+{
+    NK_ASSERT(link->reserved_bytes == 0);
+    if (size <= SMALL_RESPONSE_BYTES) {
+        return true;
+    }
+    struct response_budget *budget = link->budget;
+    if (budget->bytes >= budget->bytes_max ||
+        (link->host->response_bytes >= budget->bytes_max / 2 &&
+         !nk_endpoint_is_localhost(&link->peer))) {
+        return false;
+    }
+    link->reserved_bytes = size;
+    budget->bytes += size;
+    link->host->response_bytes += size;
+    return true;
+}
+
+void link_release_response(struct link *link)
+{
+    link->budget->bytes -= link->reserved_bytes;
+    link->host->response_bytes -= link->reserved_bytes;
+    link->reserved_bytes = 0;
 }
 
 void link_set_target(struct link *link, const char *target)

@@ -41,9 +41,6 @@
 
 /* The largest body that is read and discarded in order to deliver an error response. */
 #define DISCARD_BYTES_MAX       ((uint64_t)NK_REQUEST_BYTES_MAX)
-
-/* Responses up to this size are bounded by the number of connections instead of a budget. */
-#define SMALL_RESPONSE_BYTES    ((size_t)(64 * NK_KIB))
 #define CLOSE_GRACE_MS          1000
 
 /* The buffer size for a host name, brackets and a port. */
@@ -67,7 +64,7 @@ struct ops_http {
 
     /* Only the HTTP thread accesses the remaining fields. */
     size_t body_total_bytes;
-    size_t response_total_bytes;
+    struct response_budget response_budget;
     size_t link_count;
 
     /* The connections that are waiting for their clients, oldest first. */
@@ -126,9 +123,9 @@ enum nk_err ops_http_open(const struct ops_http_options *options, struct ops_htt
     if (options->body_total_bytes_max == 0) {
         http->options.body_total_bytes_max = OPS_HTTP_BODY_TOTAL_BYTES;
     }
-    if (options->response_total_bytes_max == 0) {
-        http->options.response_total_bytes_max = OPS_HTTP_RESPONSE_TOTAL_BYTES;
-    }
+    http->response_budget.bytes_max = options->response_total_bytes_max != 0
+                                          ? options->response_total_bytes_max
+                                          : OPS_HTTP_RESPONSE_TOTAL_BYTES;
 
     /* Streams are never evicted, so they must leave connections for probes and other requests. */
     http->exchanges.stream_max = http->options.connection_max / 2;
@@ -234,6 +231,7 @@ static struct link *open_link(struct ops_http *http, struct MHD_Connection *conn
         link_evict_one(&http->waiting);
     }
     struct link *link = link_new(connection, &http->waiting, fd, nk_mono_us(&http->options.clock));
+    link->budget = &http->response_budget;
     link->peer = nk_endpoint_of(
         MHD_get_connection_info(connection, MHD_CONNECTION_INFO_CLIENT_ADDRESS)->client_addr);
     link->host = nk_host_table_acquire(&http->hosts, &link->peer);
@@ -350,8 +348,7 @@ static void end_exchange(void *ctx, struct MHD_Connection *connection, void **ex
         /* The connection has closed, but the handler still has to release its state. */
         exchange_build_response(exchange);
     }
-    http->response_total_bytes -= exchange->reserved_bytes;
-    exchange->link->host->response_bytes -= exchange->reserved_bytes;
+    link_release_response(exchange->link);
     NK_ASSERT(http->body_total_bytes >= exchange->body.size);
     http->body_total_bytes -= exchange->body.size;
     exchange->link->host->body_bytes -= exchange->body.size;
@@ -531,16 +528,7 @@ static enum MHD_Result dispatch_request(struct ops_http *http, struct exchange *
 static enum MHD_Result queue_deferred_response(struct ops_http *http, struct exchange *exchange)
 {
     exchange_build_response(exchange);
-    if (exchange->response_bytes <= SMALL_RESPONSE_BYTES) {
-        return queue_response(http, exchange);
-    }
-    struct link *link = exchange->link;
-    size_t budget = http->options.response_total_bytes_max;
-    if (http->response_total_bytes < budget &&
-        (link->host->response_bytes < budget / 2 || nk_endpoint_is_localhost(&link->peer))) {
-        exchange->reserved_bytes = exchange->response_bytes;
-        http->response_total_bytes += exchange->reserved_bytes;
-        link->host->response_bytes += exchange->reserved_bytes;
+    if (link_reserve_response(exchange->link, exchange->response_bytes)) {
         return queue_response(http, exchange);
     }
 

@@ -54,7 +54,7 @@ struct ops_http_options {
     /* The memory budget for request bodies, or 0 for OPS_HTTP_BODY_TOTAL_BYTES. */
     size_t body_total_bytes_max;
 
-    /* The memory budget for deferred responses, or 0 for OPS_HTTP_RESPONSE_TOTAL_BYTES. */
+    /* The memory budget for unsent responses, or 0 for OPS_HTTP_RESPONSE_TOTAL_BYTES. */
     size_t response_total_bytes_max;
 
     /* These fields are optional, and must remain valid until the server is closed. See access.h. */

@@ -23,13 +23,13 @@ struct stream {
     struct nk_http_stream base;
     struct nk_http_stream_source source;
     struct MHD_Connection *connection;
-    int fd;
     _Atomic size_t *open_count;
     _Atomic int ref_count;
     _Atomic int state;
 
     /* Only the HTTP thread accesses the remaining fields. `offset` is the number of bytes of
      * `chunk` that libmicrohttpd has taken. */
+    struct link *link;
     struct nk_buf chunk;
     size_t offset;
     bool is_complete;
@@ -60,7 +60,7 @@ static void release_stream(struct nk_http_stream *base)
 
 static bool client_has_disconnected(const struct stream *stream)
 {
-    struct pollfd socket = {.fd = stream->fd, .events = POLLRDHUP};
+    struct pollfd socket = {.fd = stream->link->fd, .events = POLLRDHUP};
     return poll(&socket, 1, 0) > 0;
 }
 
@@ -80,6 +80,9 @@ static ssize_t read_body(void *ctx, uint64_t position, char *out, size_t capacit
     if (stream->chunk.size == 0 && !stream->is_complete) {
         (void)atomic_exchange(&stream->state, STREAM_READING);
         stream->is_complete = !stream->source.read(stream->source.ctx, &stream->chunk);
+        if (!link_reserve_response(stream->link, stream->chunk.size)) {
+            return MHD_CONTENT_READER_END_WITH_ERROR;
+        }
     }
     if (stream->chunk.size > 0) {
         size_t size = nk_min_size(stream->chunk.size - stream->offset, capacity);
@@ -88,6 +91,7 @@ static ssize_t read_body(void *ctx, uint64_t position, char *out, size_t capacit
         if (stream->offset == stream->chunk.size) {
             stream->offset = 0;
             nk_buf_deinit(&stream->chunk);
+            link_release_response(stream->link);
         }
         return (ssize_t)size;
     }
@@ -112,7 +116,7 @@ static void close_body(void *ctx)
     unref_stream(stream);
 }
 
-struct MHD_Response *stream_create_response(struct MHD_Connection *connection, int fd,
+struct MHD_Response *stream_create_response(struct link *link,
                                             const struct nk_http_stream_source *source,
                                             _Atomic size_t *open_count,
                                             struct nk_http_stream **out_stream)
@@ -120,8 +124,8 @@ struct MHD_Response *stream_create_response(struct MHD_Connection *connection, i
     struct stream *stream = nk_alloc_zero(1, sizeof *stream);
     stream->base = (struct nk_http_stream){.wake = wake_stream, .release = release_stream};
     stream->source = *source;
-    stream->connection = connection;
-    stream->fd = fd;
+    stream->connection = link->connection;
+    stream->link = link;
     stream->open_count = open_count;
     atomic_init(&stream->ref_count, 2);
     struct MHD_Response *response = MHD_create_response_from_callback(

@@ -11,10 +11,12 @@
 
 #include "common/env/http.h"
 
+#include "link.h"
+
 /* Returns a response that reads its body from `source`, and sets *out_stream to the handler's
- * reference. `fd` is the connection's socket. *open_count is decremented when the response is
+ * reference. *open_count is decremented when the response is
  * destroyed. May be called on any thread. */
-struct MHD_Response *stream_create_response(struct MHD_Connection *connection, int fd,
+struct MHD_Response *stream_create_response(struct link *link,
                                             const struct nk_http_stream_source *source,
                                             _Atomic size_t *open_count,
                                             struct nk_http_stream **out_stream);
