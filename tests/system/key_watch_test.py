@@ -320,20 +320,18 @@ class Frontends(Watches, harness.NodeTest):
         return token
 
     def test_the_unread_responses_of_ended_watches_are_limited(self):
-        token = self.add_user("bob", "--read", "unread")
         client = self.connect(SMALL_WINDOW)
-        streams = [self.watch(client, token, key=b"unread") for _ in range(80)]
+        streams = [self.watch(client, key=b"unread") for _ in range(80)]
         for stream in streams:
             read_until_synced(stream)
+
+        # The gateway ends these watches, because they hold more than half of its budget for events.
         self.client.put(key=b"unread", value=bytes(MIB))
-        harness.wait_for(lambda: operated_cluster.metric(
-            self.node, "gateway_key_watch_buffered_bytes") >= 80 * MIB, "the calls to stall")
-        self.secrets.user(self.node, "remove", "bob")
         self.wait_for_open_watches(0)
 
         # The limit of 64 MiB has room for 63 responses.
         self.assertEqual(sorted(map(final_status, streams)),
-                         ["RESOURCE_EXHAUSTED"] * 17 + ["UNAUTHENTICATED"] * 63)
+                         ["OUT_OF_RANGE"] * 63 + ["RESOURCE_EXHAUSTED"] * 17)
 
     def test_watches_need_and_can_lose_permission(self):
         token = self.add_user("alice", "--read", "a/", "--read", "b/")
