@@ -356,11 +356,25 @@ class Frontends(Watches, harness.NodeTest):
         self.client.put(key=b"b/1", value=b"v")
         self.assertEqual(read_events(multi.responses(2), 1), [("PUT", b"b/1", b"v")])
 
+    def test_norikvctl_reads_its_credentials_again_before_it_gives_up(self):
+        token_file = self.node.directory / "rotated.token"
+        token_file.write_text(self.add_user("old", "--read", "rotated"), "utf-8")
+        command = self.ctl_watch("rotated", "--token-file", token_file)
+        self.assertEqual(command.stdout.readline(), "SYNCED\n")
+        token_file.write_text(self.add_user("new", "--read", "rotated"), "utf-8")
+        self.secrets.user(self.node, "remove", "old")
+        self.add_user("marker", "--read", "marker")
+        self.client.put(key=b"rotated", value=b"v")
+        self.assertEqual(command.stdout.readline(), "PUT rotated v\n")
+        self.secrets.user(self.node, "remove", "new")
+        self.assertEqual(command.wait(), 2)
+
     def test_norikvctl_prints_text_and_json(self):
-        self.client.put(key=b"cli/old", value=b"1")
+        self.client.put(key=b"cli/old key", value=b"1 2")
         text = self.ctl_watch("--prefix", "cli/", "--initial-state")
         lines = self.ctl_watch("cli/new", "--json")
-        self.assertEqual(set(iter(text.stdout.readline, "SYNCED\n")), {"PUT cli/old 1\n"})
+        self.assertEqual(set(iter(text.stdout.readline, "SYNCED\n")),
+                         {"PUT cli/old\\x20key 1 2\n"})
         self.assertEqual(json.loads(lines.stdout.readline()), {"type": "SYNCED"})
         put = self.client.put(key=b"cli/new", value=b"a\nb").version
         delete = self.client.delete(key=b"cli/new").version

@@ -155,6 +155,8 @@ enum client_stream_result {
     CLIENT_STREAM_INTERRUPTED,
     /* The server no longer has the data at the position of the stream. */
     CLIENT_STREAM_OUT_OF_RANGE,
+    /* The credentials with which the stream was opened are not valid, or no longer valid. */
+    CLIENT_STREAM_UNAUTHENTICATED,
     /* A new stream would fail in the same way. */
     CLIENT_STREAM_REJECTED,
 };

@@ -147,7 +147,12 @@ enum ctl_watcher_result ctl_watcher_next(struct ctl_watcher *watcher, uint64_t d
             record_response(watcher, *out_response);
             return CTL_WATCHER_RESPONSE;
         }
-        if (result == CLIENT_STREAM_REJECTED) {
+
+        /* The credentials of an established stream may only be out of date. For example, a token
+         * that is derived from the cluster secret expires after five minutes. A new stream reads
+         * the credentials again. */
+        if (result == CLIENT_STREAM_REJECTED ||
+            (result == CLIENT_STREAM_UNAUTHENTICATED && !watcher->has_responded)) {
             return CTL_WATCHER_FAILED;
         }
         if (result == CLIENT_STREAM_IDLE && wait_ms < silence_ms) {

@@ -20,9 +20,9 @@ static const char help[] =
     "Print the changes of a key, or of all keys with a prefix, until interrupted.\n"
     "\n"
     "Each line starts with PUT, DELETE or EXPIRE, followed by the key and, for PUT, the value.\n"
-    "Backslashes, control characters and binary data are printed as \\xNN. The line SYNCED\n"
-    "means that every later write will be printed. With --json, each line is an object with the\n"
-    "field type and, for a change, the fields that scan --json prints.\n"
+    "Backslashes, control characters, binary data and spaces in keys are printed as \\xNN. The\n"
+    "line SYNCED means that every later write will be printed. With --json, each line is an\n"
+    "object with the field type and, for a change, the fields that scan --json prints.\n"
     "\n"
     "If the connection fails, the watch resumes on the next node and may repeat the most recent\n"
     "events. If events have been lost, the command fails. With --initial-state, it instead prints\n"
@@ -49,12 +49,22 @@ struct watch_output {
     bool is_synced;
 };
 
-static void print_escaped(struct nk_bytes bytes)
+/* Prints a space and a field. Spaces in a key are escaped, so that a reader can tell where the key
+ * ends. */
+static void print_field(ProtobufCBinaryData bytes, bool is_key)
 {
     struct nk_buf text = {0};
     nk_buf_append_u8(&text, ' ');
-    ctl_append_printable(&text, bytes);
-    (void)fwrite(text.data, 1, text.size, stdout);
+    ctl_append_printable(&text, nk_bytes_of_binary(bytes));
+    size_t printed = 0;
+    for (size_t i = 1; is_key && i < text.size; i++) {
+        if (text.data[i] == ' ') {
+            (void)fwrite(text.data + printed, 1, i - printed, stdout);
+            (void)fputs("\\x20", stdout);
+            printed = i + 1;
+        }
+    }
+    (void)fwrite(text.data + printed, 1, text.size - printed, stdout);
     nk_buf_deinit(&text);
 }
 
@@ -77,9 +87,9 @@ static void print_line(const struct watch_output *output, const char *type,
     }
     (void)fputs(type, stdout);
     if (kv != NULL) {
-        print_escaped(nk_bytes_of_binary(kv->key));
+        print_field(kv->key, true);
         if (has_value) {
-            print_escaped(nk_bytes_of_binary(kv->value));
+            print_field(kv->value, false);
         }
     }
     (void)putchar('\n');
@@ -132,10 +142,26 @@ static enum ctl_exit print_changes(const struct ctl_common *common,
     return ctl_fail("watch", error);
 }
 
+/* Sets the target of `request` to `prefix`, or to `key` if `prefix` is NULL, and watches it. */
+static enum ctl_exit watch_target(struct ctl_kv *command, const char *key, const char *prefix,
+                                  Norikv__V1__WatchRequest request)
+{
+    Norikv__V1__KeyRange range = NORIKV__V1__KEY_RANGE__INIT;
+    bool valid;
+    if (prefix != NULL) {
+        request.target_case = NORIKV__V1__WATCH_REQUEST__TARGET_RANGE;
+        request.range = &range;
+        valid = ctl_kv_decode_key(command, prefix, &range.prefix);
+    } else {
+        request.target_case = NORIKV__V1__WATCH_REQUEST__TARGET_KEY;
+        valid = ctl_kv_decode_key(command, key, &request.key);
+    }
+    return valid ? print_changes(&command->common, &request) : CTL_FAILURE;
+}
+
 enum ctl_exit ctl_watch(int argc, char **argv)
 {
     struct ctl_kv command = {0};
-    ctl_common_init(&command.common);
     const char *prefix = NULL;
     bool initial_state = false;
     bool keys_only = false;
@@ -145,41 +171,17 @@ enum ctl_exit ctl_watch(int argc, char **argv)
         {"--keys-only", CTL_OPTION_FLAG, &keys_only},
         KV_OPTIONS(&command),
     };
-    char line[TEXT_BYTES_MAX];
-    struct nk_text reason;
-    nk_text_init(&reason, line, sizeof line);
-    int count = 0;
-    if (!ctl_options_parse(options, NK_COUNT_OF(options), argc, argv, &count, &reason)) {
-        return ctl_fail("watch", line);
+    enum ctl_exit code;
+    if (ctl_kv_parse(&command, "watch", help, options, NK_COUNT_OF(options), argc, argv, 1,
+                     &code)) {
+        Norikv__V1__WatchRequest request;
+        norikv__v1__watch_request__init(&request);
+        request.send_initial_state = initial_state;
+        request.keys_only = keys_only;
+        code = command.argument_count == (prefix == NULL ? 1 : 0)
+                   ? watch_target(&command, argv[0], prefix, request)
+                   : ctl_fail(command.name, "expected either one KEY or --prefix; see --help");
     }
-    if (command.common.help) {
-        (void)fputs(help, stdout);
-        return CTL_OK;
-    }
-    if (count != (prefix == NULL ? 1 : 0)) {
-        return ctl_fail("watch", "expected either one KEY or --prefix; see --help");
-    }
-    const char *target = prefix != NULL ? prefix : argv[0];
-    if (!command.key_base64) {
-        nk_buf_append_string(&command.key, target);
-    } else if (!nk_base64_decode(target, &command.key)) {
-        nk_buf_deinit(&command.key);
-        return ctl_fail("watch", "the key is not valid base64");
-    }
-    Norikv__V1__KeyRange range = NORIKV__V1__KEY_RANGE__INIT;
-    Norikv__V1__WatchRequest request;
-    norikv__v1__watch_request__init(&request);
-    if (prefix != NULL) {
-        range.prefix = (ProtobufCBinaryData){command.key.size, command.key.data};
-        request.target_case = NORIKV__V1__WATCH_REQUEST__TARGET_RANGE;
-        request.range = &range;
-    } else {
-        request.target_case = NORIKV__V1__WATCH_REQUEST__TARGET_KEY;
-        request.key = (ProtobufCBinaryData){command.key.size, command.key.data};
-    }
-    request.send_initial_state = initial_state;
-    request.keys_only = keys_only;
-    enum ctl_exit code = print_changes(&command.common, &request);
-    nk_buf_deinit(&command.key);
+    ctl_kv_end(&command);
     return code;
 }

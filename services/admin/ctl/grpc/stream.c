@@ -106,10 +106,12 @@ static enum client_stream_result report_stream_end(struct client_stream *stream,
     }
     enum failure failure = attempt_classify(&stream->attempt);
     attempt_describe(&stream->client, &stream->attempt, failure, reason);
-    return stream->attempt.status == GRPC_STATUS_OUT_OF_RANGE ? CLIENT_STREAM_OUT_OF_RANGE
-           : failure == FAILURE_CONNECT                       ? CLIENT_STREAM_UNREACHABLE
-           : failure >= FAILURE_TRANSIENT                     ? CLIENT_STREAM_INTERRUPTED
-                                                              : CLIENT_STREAM_REJECTED;
+    grpc_status_code status = stream->attempt.status;
+    return status == GRPC_STATUS_OUT_OF_RANGE      ? CLIENT_STREAM_OUT_OF_RANGE
+           : status == GRPC_STATUS_UNAUTHENTICATED ? CLIENT_STREAM_UNAUTHENTICATED
+           : failure == FAILURE_CONNECT            ? CLIENT_STREAM_UNREACHABLE
+           : failure >= FAILURE_TRANSIENT          ? CLIENT_STREAM_INTERRUPTED
+                                                   : CLIENT_STREAM_REJECTED;
 }
 
 enum client_stream_result client_stream_receive(struct client_stream *stream, uint64_t timeout_ms,
