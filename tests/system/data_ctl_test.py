@@ -121,6 +121,13 @@ class Commands(DataCtlTest):
         self.load([{"key": "ttl/a", "value": "1", "ttl_ms": 3600000}])
         self.assertTrue(3000000 < self.export("ttl/")[0]["ttl_ms"] <= 3600000)
 
+    def test_a_key_with_the_largest_ttl_can_be_imported_again(self):
+        self.load([{"key": "forever/a", "value": "1", "ttl_ms": str(2**64 - 1)}])
+        for words in (("export",), ("scan", "--json")):
+            lines = self.output(*words, "forever/").encode()
+            self.assertEqual(self.output("import", "--dry-run", stdin=lines),
+                             "would import 1 key\n")
+
     def test_import_keeps_the_last_value_of_a_key(self):
         # The duplicates are adjacent, in the same batch, in flight and already written.
         for period in (1, 7, 1500, 8500):

@@ -144,10 +144,13 @@ bool ctl_list_keys(const struct ctl_kv *command, const Norikv__V1__ScanRequest *
     while (write_error == 0 && (page = ctl_scanner_next(scanner)) != NULL) {
         nk_buf_clear(&output);
         for (size_t i = 0; i < page->n_items; i++) {
+            /* Import reads only signed 64-bit numbers. The limit is 292 million years. */
+            Norikv__V1__KeyValue *item = page->items[i];
+            item->ttl_ms = nk_min_u64(item->ttl_ms, INT64_MAX);
             if (listing->is_export) {
-                format_exported_item(page->items[i], &output);
+                format_exported_item(item, &output);
             } else {
-                ctl_kv_format_item(command, page->items[i], request->keys_only, &output);
+                ctl_kv_format_item(command, item, request->keys_only, &output);
             }
         }
         write_error = ctl_write_output(nk_buf_bytes(&output));
