@@ -11,7 +11,7 @@ import subprocess
 import termios
 
 from cli_test import LONG_TIMEOUT, PROGRAM, CliTest, addresses_of, ctl, ctl_json
-from support import harness
+from support import harness, operated_cluster
 from support.keys import Keys
 
 # This many lines are more than an import has in flight.
@@ -265,6 +265,24 @@ class OnATerminal(DataCtlTest):
         self.load(numbered("ask/", 3))
         terminal = Terminal(self, ("delete", "--prefix", "ask/", "--yes"), ("stdin", "stderr"))
         self.assertEqual(terminal.finish(), (0, "3\n"))
+
+    def test_delete_prefix_deletes_nothing_without_asking(self):
+        def count_scans():
+            return operated_cluster.metric(self.node, "kv_requests_total", operation="scan")
+
+        # The command finds no keys, and then blocks when it draws its progress.
+        master, slave = pty.openpty()
+        self.addCleanup(os.close, master)
+        self.addCleanup(os.close, slave)
+        termios.tcflow(slave, termios.TCOOFF)
+        scans = count_scans()
+        process = start(self, self.node.rpc_address, "delete", "--prefix", "unasked/", stdin=slave,
+                        stdout=subprocess.PIPE, stderr=slave)
+        harness.wait_for(lambda: count_scans() > scans, "the keys to be counted")
+        self.load(numbered("unasked/", 1))
+        termios.tcflow(slave, termios.TCOON)
+        self.assertEqual(process.communicate(timeout=harness.TIMEOUT_S)[0], b"0\n")
+        self.assertEqual(self.output("count", "unasked/"), "1\n")
 
     def test_progress_is_shown_on_standard_error_and_erased(self):
         items = numbered("progress/", 50)

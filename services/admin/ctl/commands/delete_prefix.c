@@ -32,15 +32,9 @@ static enum ctl_exit list_keys(const struct ctl_kv *command, const Norikv__V1__S
 
 /* Shows the number of keys and asks whether to delete them. Prints an error and returns false
  * unless the user agrees. */
-static bool confirm_deletion(const struct ctl_kv *command, const Norikv__V1__ScanRequest *request)
+static bool confirm_deletion(const struct ctl_kv *command, const Norikv__V1__ScanRequest *request,
+                             uint64_t count)
 {
-    uint64_t count;
-    if (!ctl_count_keys(command, request, &count)) {
-        return false;
-    }
-    if (count == 0) {
-        return true;
-    }
     struct nk_buf prefix = {0};
     ctl_append_printable(&prefix, nk_bytes_of_binary(request->range->prefix));
     if (prefix.size == 0) {
@@ -147,8 +141,18 @@ enum ctl_exit ctl_delete_prefix(struct ctl_kv *command, const struct ctl_delete_
     if (options->dry_run) {
         return list_keys(command, &request);
     }
-    if (!options->yes && isatty(STDIN_FILENO) && !confirm_deletion(command, &request)) {
+    if (options->yes || !isatty(STDIN_FILENO)) {
+        return delete_keys(command, &request);
+    }
+    uint64_t count;
+    if (!ctl_count_keys(command, &request, &count)) {
         return CTL_FAILURE;
     }
-    return delete_keys(command, &request);
+    if (count == 0) {
+        /* Another scan could find new keys, whose deletion the user has not confirmed. */
+        print_deletion(&(struct deletion){0}, command->common.json);
+        return CTL_OK;
+    }
+    return confirm_deletion(command, &request, count) ? delete_keys(command, &request)
+                                                      : CTL_FAILURE;
 }
