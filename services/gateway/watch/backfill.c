@@ -108,6 +108,7 @@ static void start_scan(struct backfill *backfill, struct backfill_job *job)
     request.range = &range;
     request.page_token = nk_binary_of(nk_buf_bytes(&subscription->page_token));
     request.keys_only = subscription->request.keys_only;
+    request.limit = NK_SCAN_ITEMS_MAX;
     nk_pack(&request.base, &job->scan_message);
     job->scan = (struct gateway_request){
         .op = GATEWAY_OP_SCAN,
