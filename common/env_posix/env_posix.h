@@ -58,10 +58,24 @@ unsigned env_posix_cpu_count(void);
 /* Raises the soft limit on open file descriptors to the hard limit, and returns the limit. */
 uint64_t env_posix_raise_file_limit(void);
 
+/* The addresses that have been added to the main thread's heap since env_posix_tune_allocator. */
+struct env_posix_heap {
+    uintptr_t start;
+    uintptr_t end;
+};
+
 /* Configures malloc to grow and trim the heap rarely and in large steps. On a busy machine, each
  * such system call can stall the event loop for 100 ms. Must be called before any thread is
  * started. */
-void env_posix_tune_allocator(void);
+void env_posix_tune_allocator(struct env_posix_heap *out_heap);
+
+/* Asks the kernel to back the main thread's heap with transparent huge pages once the heap is
+ * large. An event loop that serves many shards touches memory at random, and huge pages avoid most
+ * of the resulting TLB misses.
+ *
+ * The request does not cover memory that is added to the heap later, so call this function often
+ * from the main thread. It makes a system call only if the heap has grown. */
+void env_posix_use_huge_pages(struct env_posix_heap *heap);
 
 #define ENV_POSIX_HOST_NAME_BYTES 65
 

@@ -13,6 +13,7 @@
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <sys/mman.h>
 #include <sys/random.h>
 #include <sys/resource.h>
 #include <sys/signalfd.h>
@@ -29,6 +30,10 @@
 
 /* Larger allocations use mmap. This is the highest threshold that glibc accepts. */
 #define MMAP_THRESHOLD_BYTES (32 * (int)NK_MIB)
+
+/* A smaller heap uses regular pages, because huge pages would increase the memory of an idle
+ * process. */
+#define HUGE_HEAP_BYTES_MIN  ((size_t)(32 * NK_MIB))
 
 struct stat_line {
     uint64_t user_ticks;
@@ -193,11 +198,26 @@ uint64_t env_posix_raise_file_limit(void)
     return setrlimit(RLIMIT_NOFILE, &raised) == 0 ? raised.rlim_cur : files.rlim_cur;
 }
 
-void env_posix_tune_allocator(void)
+void env_posix_tune_allocator(struct env_posix_heap *out_heap)
 {
+    out_heap->start = out_heap->end = (uintptr_t)sbrk(0);
     (void)mallopt(M_TOP_PAD, HEAP_STEP_BYTES);
     (void)mallopt(M_TRIM_THRESHOLD, HEAP_SPARE_BYTES_MAX);
     (void)mallopt(M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES);
+}
+
+void env_posix_use_huge_pages(struct env_posix_heap *heap)
+{
+    /* With an argument of 0, sbrk() returns a cached value. */
+    uintptr_t end = (uintptr_t)sbrk(0);
+    if (end > heap->end && end - heap->start >= HUGE_HEAP_BYTES_MIN) {
+        uintptr_t page_bytes = (uintptr_t)sysconf(_SC_PAGESIZE);
+        uintptr_t start = (heap->start + page_bytes - 1) / page_bytes * page_bytes;
+
+        /* The call fails harmlessly if the kernel does not support huge pages. */
+        (void)madvise((void *)start, end - start, MADV_HUGEPAGE);
+    }
+    heap->end = end;
 }
 
 void env_posix_host_name(char out_name[static ENV_POSIX_HOST_NAME_BYTES])

@@ -98,6 +98,9 @@ struct nk_run_options {
      * accepting requests. May be NULL. */
     void (*stopping)(void *ctx);
 
+    /* Called after each tick of the role. May be NULL. */
+    void (*after_tick)(void *ctx);
+
     /* Called about once a second until the role has stopped. May be NULL. */
     void (*each_second)(void *ctx);
     void *ctx;

@@ -133,6 +133,9 @@ static enum nk_err run_iteration(struct loop *loop, bool *out_end, struct nk_tex
     if (event_count > 0 || wakeups != loop->ticked_wakeups || now_us >= loop->next_tick_us) {
         loop->next_tick_us = options->ops->tick(options->role);
         loop->ticked_wakeups = wakeups;
+        if (options->after_tick != NULL) {
+            options->after_tick(options->ctx);
+        }
         enum nk_err err = options->ops->fault(options->role, reason);
         if (err != NK_OK) {
             return err;

@@ -45,6 +45,7 @@ struct process {
     struct program_base base;
     uint64_t http_connection_max;
     struct env_posix_worker *worker;
+    struct env_posix_heap heap;
     struct nk_meta_lmdb *meta;
     struct env_posix_process usage;
     struct nk_process usage_source;
@@ -102,6 +103,7 @@ static void close_all(struct process *process);
 static enum nk_err run_event_loop(struct process *process, struct nk_text *reason);
 static void each_second(void *ctx);
 static void stopping(void *ctx);
+static void after_tick(void *ctx);
 
 /* Exits the process immediately if a call on a detached thread is still hung. Such a call still
  * references the role and its environment, so they cannot be closed safely. The exit status is
@@ -236,7 +238,7 @@ static enum nk_err open_workers(struct process *process, struct nk_text *reason)
         .background_threads = (unsigned)nk_max_u64(process->program->background_threads, 1),
     };
     if (process->program->scales_workers) {
-        env_posix_tune_allocator();
+        env_posix_tune_allocator(&process->heap);
         workers.read_threads = core_count < WORKER_READ_MAX ? core_count : WORKER_READ_MAX;
         workers.background_threads = jobs > 0 ? jobs : core_count;
     }
@@ -750,6 +752,7 @@ static enum nk_err run_event_loop(struct process *process, struct nk_text *reaso
         .stop_timeout_ms = STOP_TIMEOUT_MS,
         .finish_timeout_ms = FINISH_TIMEOUT_MS,
         .stopping = stopping,
+        .after_tick = process->program->scales_workers ? after_tick : NULL,
         .each_second = each_second,
         .ctx = process,
     };
@@ -778,6 +781,12 @@ static void stopping(void *ctx)
     }
     env_posix_accept_stop(&process->http_acceptor);
     ops_http_stop(process->http);
+}
+
+static void after_tick(void *ctx)
+{
+    struct process *process = ctx;
+    env_posix_use_huge_pages(&process->heap);
 }
 
 static void close_all(struct process *process)
