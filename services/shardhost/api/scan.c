@@ -105,7 +105,7 @@ static void free_scan(struct scan *scan)
     nk_free(scan);
 }
 
-/* Returns whether nobody is waiting for the response any longer. */
+/* Returns whether the gateway has stopped waiting for the response. */
 static bool is_abandoned(const struct scan *scan, uint64_t now_us)
 {
     return scan->pending == NULL || scan->pending->request.deadline_us <= now_us;
