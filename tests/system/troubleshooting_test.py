@@ -19,6 +19,7 @@ CTL = str(harness.BUILD / "services/admin/ctl/norikvctl")
 # Maps each symptom that is tested elsewhere to the test file and a string in that file.
 ELSEWHERE = {
     "Requests are slow": ("degraded_node_test.py", "test_tolerates_a_slow_disk"),
+    "One shard is much larger": ("hash_tags_test.py", "listed_first_by_size"),
     "data.mdb: corrupt": ("metadata_test.py", ": corrupt"),
     "DISK_FULL": ("full_disk_test.py", "DISK_FULL"),
     "disk full; rejecting puts": ("full_disk_test.py", "disk-full"),
