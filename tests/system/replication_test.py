@@ -133,6 +133,9 @@ class ThreeNodes(unittest.TestCase):
             shutil.rmtree(empty.data_dir)
             empty.start(wait=False)
             empty.wait_ready()
+            # The gateway's last reports may predate the moment at which the node became ready.
+            # This call returns after the gateway has collected new reports.
+            harness.ok_to_stop(empty)
             self.assertEqual(self.degraded(empty), 0)
         for node in self.nodes:
             self.expect_values(node, "first")
