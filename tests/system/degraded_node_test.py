@@ -19,7 +19,8 @@ from support import harness, network
 from support.slow_disk import HANG, SlowDisk
 
 FAULT_SECONDS = 30 if harness.LONG else 8
-# The time allowed for the degraded node to transfer leadership of all its shards.
+# The time allowed for the degraded node to transfer leadership of all its shards. Only the long
+# run enforces it, because it depends on the load of the machine and on which packets are lost.
 TRANSFER_SECONDS = 5
 SHARDS = 6
 FLAGS = ("--total-shards", str(SHARDS), "--set", "limits.request_timeout_ms=15000")
@@ -112,6 +113,9 @@ class DegradedNode(unittest.TestCase):
             started = time.monotonic()
             with fault:
                 time.sleep(TRANSFER_SECONDS)
+                if not harness.LONG:
+                    harness.wait_for(lambda: leader_count(self.nodes, degraded) == 0,
+                                     "the degraded node to transfer its shards")
                 transferred = time.monotonic()
                 seen = self.watch(degraded, FAULT_SECONDS)
             finished = time.monotonic()
