@@ -31,7 +31,7 @@
 /* If a get arrives while a page of a long scan is being read, the next such page is delayed by this
  * multiple of the time that the page took. No page is delayed for longer than PAUSE_US_MAX. */
 #define PAUSE_FACTOR       48
-#define PAUSE_US_MAX       (100 * NK_US_PER_MS)
+#define PAUSE_US_MAX       (250 * NK_US_PER_MS)
 
 typedef Norikv__Internal__V1__ShardScanRequest scan_request;
 
