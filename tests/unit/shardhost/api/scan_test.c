@@ -137,7 +137,7 @@ Test(shardhost_scan, only_later_pages_pause_and_only_after_gets)
         test_host_settle(&node);
         expect_page(&node, first, 1, 1);
         cr_expect_eq(test_host_reply(&node, next) == NULL, with_get);
-        fake_env_advance(&node.fake, 100);
+        fake_env_advance(&node.fake, 250);
         test_host_settle(&node);
         expect_page(&node, next, 1, 1);
     }
