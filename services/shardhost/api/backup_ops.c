@@ -90,7 +90,7 @@ static void find_keys_done(struct nk_job *job)
 void backup_ops_respond_read_point(const struct request *request)
 {
     struct host *host = request->replica->host;
-    if (!ownership_require_hash_tags_known(request)) {
+    if (!ownership_require_settings(request)) {
         return;
     }
     const Norikv__Internal__V1__ReadPointRequest *query =

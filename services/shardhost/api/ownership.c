@@ -5,7 +5,7 @@
 #include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/membership/membership.h"
 
-bool ownership_require_hash_tags_known(const struct request *request)
+bool ownership_require_settings(const struct request *request)
 {
     struct host *host = request->replica->host;
     if (membership_registry(host) != NULL || cluster_version_current(host) != NK_VERSION_UNKNOWN) {
@@ -25,7 +25,7 @@ bool ownership_require_key(const struct request *request, struct nk_bytes key)
     }
     struct nk_bytes routing_key = nk_routing_key(key, true);
     if (routing_key.size != key.size) {
-        if (!ownership_require_hash_tags_known(request)) {
+        if (!ownership_require_settings(request)) {
             return false;
         }
         routing_key = membership_hash_tags(host) ? routing_key : key;
@@ -45,7 +45,7 @@ bool ownership_require_keys(const struct request *request, const struct nk_bytes
 {
     struct host *host = request->replica->host;
     if (count > 1) {
-        if (!ownership_require_hash_tags_known(request)) {
+        if (!ownership_require_settings(request)) {
             return false;
         }
         bool hash_tags = membership_hash_tags(host);

@@ -20,6 +20,6 @@ NK_MUST_CHECK bool ownership_require_key(const struct request *request, struct n
 NK_MUST_CHECK bool ownership_require_keys(const struct request *request,
                                           const struct nk_bytes *keys, size_t count);
 
-/* Returns true if membership_hash_tags is valid. Otherwise, responds to the request with
- * NK_UNAVAILABLE and returns false. */
-NK_MUST_CHECK bool ownership_require_hash_tags_known(const struct request *request);
+/* Returns true if the host knows the cluster version, and membership_hash_tags is therefore valid.
+ * Otherwise, responds to the request with NK_UNAVAILABLE and returns false. */
+NK_MUST_CHECK bool ownership_require_settings(const struct request *request);

@@ -270,6 +270,14 @@ static void propose_write(const struct request *write)
         !ownership_require_keys(write, keys, kv_checked_keys(replica->kv, keys))) {
         return;
     }
+
+    /* The cluster version determines whether a TTL is added to the expiration index. If the host
+     * guessed the version, the key could expire without an event. */
+    bool may_set_ttl =
+        op == KV_OP_RESTORE || (err != NK_INVALID && kv_checked_has_ttl(replica->kv));
+    if (may_set_ttl && !ownership_require_settings(write)) {
+        return;
+    }
     if (err == NK_OK) {
         err = replica_propose(write, op, &stamp);
 

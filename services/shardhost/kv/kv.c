@@ -98,6 +98,16 @@ size_t kv_checked_keys(const struct kv *kv, struct nk_bytes out_keys[NK_TXN_OPS_
     return kv->checked_op_count;
 }
 
+bool kv_checked_has_ttl(const struct kv *kv)
+{
+    for (size_t i = 0; i < kv->checked_op_count; i++) {
+        if (kv->checked_ops[i].ttl_ms > 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* ---- Reading ---- */
 
 bool kv_is_written(const struct kv *kv)

@@ -161,6 +161,9 @@ NK_MUST_CHECK enum nk_err kv_prefetch(struct kv *kv, enum kv_op op, const struct
  * their number. The keys are valid until the shared arena is reset. */
 size_t kv_checked_keys(const struct kv *kv, struct nk_bytes out_keys[NK_TXN_OPS_MAX]);
 
+/* Returns whether the request that has just been accepted sets a TTL. See kv_checked_keys. */
+bool kv_checked_has_ttl(const struct kv *kv);
+
 /* The operations on a single key. The values are stored in sessions. */
 enum kv_key_op_type {
     KV_KEY_PUT = 1,
