@@ -282,10 +282,17 @@ class Symptoms(unittest.TestCase):
         self.expect_reported(victim, "replicas-corrupt")
         victim.kill()
         shutil.rmtree(victim.data_dir)
+        # The symptom lasts only until the replicas have been copied, which can take less time than
+        # one poll. Stall the copies by forcing the use of snapshots and throttling them.
+        flags = victim.flags
         for node in nodes:
+            node.flags += ("--set", "raft.retained_log_bytes=0",
+                           "--set", "raft.snapshot_rate_limit_bytes_per_s=1")
             node.start(wait=False)
         self.expect_reported(victim, "replicas-lost")
-        victim.wait_ready()
+        victim.kill()
+        victim.flags = flags
+        victim.start()
 
 
 if __name__ == "__main__":
