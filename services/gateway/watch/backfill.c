@@ -9,7 +9,7 @@
 
 #define JOBS_MAX          ((size_t)32)
 
-/* How often queued subscriptions check whether the gateway's budget has space again. */
+/* How often throttled subscriptions check whether the gateway's budget has space again. */
 #define BUDGET_RECHECK_US ((uint64_t)(20 * NK_US_PER_MS))
 
 /* The field numbers of norikv.v1.ScanResponse. */
@@ -127,10 +127,13 @@ static bool run_scan(struct backfill_job *job)
     if (job->scan_in_progress) {
         return false;
     }
-    if (job->scan.err == NK_OK) {
-        deliver_page(job->subscription, nk_buf_bytes(&job->scan_message));
-    } else {
+
+    /* A throttled subscription discards its page and reads it again later, because the concurrent
+     * scans of one client could otherwise fill the reserved part of the budget. */
+    if (job->scan.err != NK_OK) {
         fail_scan(job->subscription, &job->scan);
+    } else if (!subscription_is_throttled(job->subscription)) {
+        deliver_page(job->subscription, nk_buf_bytes(&job->scan_message));
     }
     return true;
 }
@@ -230,6 +233,7 @@ void backfill_init(struct backfill *backfill, struct subscription_context *conte
     *backfill = (struct backfill){.context = context, .options = options};
     nk_list_init(&backfill->paused);
     nk_list_init(&backfill->ready);
+    nk_list_init(&backfill->throttled);
     nk_list_init(&backfill->running);
 }
 
@@ -276,8 +280,25 @@ void backfill_run_jobs(struct backfill *backfill)
     }
 }
 
+static void recheck_throttled(struct backfill *backfill)
+{
+    uint64_t now_us = backfill->context->feeds.now_us;
+    if (nk_list_empty(&backfill->throttled) || now_us < backfill->recheck_us) {
+        return;
+    }
+    backfill->recheck_us = now_us + BUDGET_RECHECK_US;
+    usage_refresh(&backfill->context->usage);
+    NK_LIST_FOR_EACH_SAFE (struct subscription, subscription, &backfill->throttled, backfill_link) {
+        if (!subscription_is_throttled(subscription)) {
+            nk_list_remove(&subscription->backfill_link);
+            nk_list_append(&backfill->ready, &subscription->backfill_link);
+        }
+    }
+}
+
 void backfill_start_jobs(struct backfill *backfill)
 {
+    recheck_throttled(backfill);
     if (atomic_exchange(&backfill->backlog_consumed, false)) {
         NK_LIST_FOR_EACH_SAFE (struct subscription, paused, &backfill->paused, backfill_link) {
             if (is_client_ready(paused)) {
@@ -287,11 +308,14 @@ void backfill_start_jobs(struct backfill *backfill)
         }
     }
     NK_LIST_FOR_EACH_SAFE (struct subscription, subscription, &backfill->ready, backfill_link) {
-        if (backfill->running_count == JOBS_MAX ||
-            atomic_load(&backfill->context->response_bytes) >= RESPONSES_BYTES_MAX) {
+        if (backfill->running_count == JOBS_MAX) {
             break;
         }
         nk_list_remove(&subscription->backfill_link);
+        if (subscription_is_throttled(subscription)) {
+            nk_list_append(&backfill->throttled, &subscription->backfill_link);
+            continue;
+        }
         nk_list_append(&backfill->running, &subscription->backfill_link);
         backfill->running_count++;
         subscription->job = nk_alloc_zero(1, sizeof *subscription->job);
@@ -306,9 +330,9 @@ void backfill_start_jobs(struct backfill *backfill)
 
 uint64_t backfill_next_us(const struct backfill *backfill)
 {
-    uint64_t next_us = UINT64_MAX;
+    uint64_t next_us = nk_list_empty(&backfill->throttled) ? UINT64_MAX : backfill->recheck_us;
     if (!nk_list_empty(&backfill->ready) && backfill->running_count < JOBS_MAX) {
-        next_us = backfill->context->feeds.now_us + BUDGET_RECHECK_US;
+        next_us = nk_min_u64(next_us, backfill->context->feeds.now_us + BUDGET_RECHECK_US);
     }
     NK_LIST_FOR_EACH (struct subscription, subscription, &backfill->running, backfill_link) {
         if (subscription->job->feed != NULL) {

@@ -18,6 +18,10 @@ struct backfill {
     struct nk_list running;
     size_t running_count;
 
+    /* The subscriptions that wait for the gateway's budget, and the time of their next attempt. */
+    struct nk_list throttled;
+    uint64_t recheck_us;
+
     /* Set by a frontend thread when a paused subscription may be able to continue. */
     _Atomic bool backlog_consumed;
 };

@@ -406,6 +406,7 @@ void key_watches_open(const struct key_watches_options *options, struct key_watc
     nk_arena_init(&context->feeds.arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
     nk_list_init(&context->awaiting_barrier);
     nk_list_init(&context->changed);
+    usage_init(&context->usage);
     struct feed_options live = {
         .context = &context->feeds,
         .live = true,
@@ -433,6 +434,7 @@ void key_watches_close(struct key_watches **watches)
     NK_ASSERT((*watches)->count == 0);
     feed_close(&(*watches)->context.live);
     nk_arena_deinit(&(*watches)->context.feeds.arena);
+    usage_deinit(&(*watches)->context.usage);
     range_cover_clear(&(*watches)->cover);
     token_issuer_deinit(&(*watches)->tokens);
     nk_free((*watches)->in_one_shard);
@@ -480,6 +482,7 @@ static struct subscription *new_subscription(struct subscription_context *contex
         subscription->request.range.end.data = memcpy(subscription->range_end, end.data, end.size);
     }
     subscription->index_node.range = subscription->request.range;
+    usage_add(&context->usage, &subscription->usage, watch);
     nk_list_init(&subscription->barrier_link);
     nk_list_init(&subscription->changed_link);
     nk_list_init(&subscription->shard_link);

@@ -5,13 +5,20 @@
 #include "common/base/injected_bug.h"
 #include "services/gateway/request/status.h"
 
-#define DEFAULT_WINDOW_BYTES ((int64_t)NK_MIB)
+#define DEFAULT_WINDOW_BYTES     ((int64_t)NK_MIB)
+
+/* The last quarter of the budget is reserved for connections whose backlog is less than
+ * SMALL_BACKLOG_BYTES, and the last eighth for such hosts. A client that stops reading therefore
+ * cannot fill the budget, regardless of its number of watches. */
+#define CONNECTION_RESERVE_BYTES (RESPONSES_BYTES_MAX / 4)
+#define HOST_RESERVE_BYTES       (RESPONSES_BYTES_MAX / 8)
+#define SMALL_BACKLOG_BYTES      ((int64_t)NK_MIB)
 
 /* A response of this size is sent before another entry is added. */
-#define RESPONSE_BYTES_SOFT  ((size_t)(256 * NK_KIB))
+#define RESPONSE_BYTES_SOFT      ((size_t)(256 * NK_KIB))
 
 /* The largest token and the framing around it. */
-#define TOKEN_BYTES_MAX      (NK_SHARDS_MAX * NK_VARINT_BYTES_MAX + NK_KIB)
+#define TOKEN_BYTES_MAX          (NK_SHARDS_MAX * NK_VARINT_BYTES_MAX + NK_KIB)
 static_assert(RESPONSE_BYTES_SOFT + NK_WATCH_ENTRY_BYTES_MAX + TOKEN_BYTES_MAX <=
                   NK_RESPONSE_BYTES_MAX,
               "a response must have space for an entry and a token");
@@ -143,13 +150,26 @@ static void count_output(struct subscription *subscription, size_t previous_size
     subscription->output_bytes += size;
     atomic_fetch_add(&subscription->watch->backlog_bytes, (int64_t)size);
     atomic_fetch_add(&subscription->context->response_bytes, (int64_t)size);
+    usage_update(&subscription->context->usage, &subscription->usage);
     subscription_mark_changed(subscription);
+}
+
+bool subscription_is_throttled(const struct subscription *subscription)
+{
+    int64_t reserved_bytes = 0;
+    if (subscription->usage.connection->bytes >= SMALL_BACKLOG_BYTES) {
+        reserved_bytes = CONNECTION_RESERVE_BYTES;
+    } else if (subscription->usage.host->bytes >= SMALL_BACKLOG_BYTES) {
+        reserved_bytes = HOST_RESERVE_BYTES;
+    }
+    return atomic_load(&subscription->context->response_bytes) >=
+           RESPONSES_BYTES_MAX - reserved_bytes;
 }
 
 bool subscription_is_full(const struct subscription *subscription)
 {
     return subscription_backlog_bytes(subscription) >= watch_window_bytes(subscription->watch) ||
-           atomic_load(&subscription->context->response_bytes) >= RESPONSES_BYTES_MAX;
+           subscription_is_throttled(subscription);
 }
 
 void subscription_begin_entry(struct subscription *subscription)
@@ -195,6 +215,7 @@ void subscription_release(struct subscription *subscription)
     free_cursors(subscription);
     nk_buf_deinit(&subscription->response);
     nk_buf_deinit(&subscription->page_token);
+    usage_remove(&subscription->context->usage, &subscription->usage);
 
     /* From now on, key_watches_consumed finds no backlog and leaves the budget unchanged. */
     int64_t backlog_bytes = atomic_exchange(&subscription->watch->backlog_bytes, 0);

@@ -12,6 +12,7 @@
 #include "services/gateway/watch/feed.h"
 #include "services/gateway/watch/messages.h"
 #include "services/gateway/watch/range_index.h"
+#include "services/gateway/watch/usage.h"
 
 /* Responses and cursors have separate budgets, because a subscription needs cursors precisely when
  * there is no memory for its responses. */
@@ -52,6 +53,7 @@ struct subscription_context {
 
     /* The sum of the backlogs. Frontend threads decrease it. */
     _Atomic int64_t response_bytes;
+    struct usage_table usage;
     size_t cursor_bytes;
     struct nk_counter events;
     struct nk_gauge lagging;
@@ -60,6 +62,7 @@ struct subscription_context {
 struct subscription {
     struct subscription_context *context;
     struct gateway_watch *watch;
+    struct watch_usage usage;
     enum subscription_state state;
 
     /* The error, if the state is SUBSCRIPTION_FAILED. The message is in `watch->text`. */
@@ -137,7 +140,10 @@ int64_t watch_resume_bytes(const struct gateway_watch *watch);
 /* Returns the size of the output that the frontend has not consumed. */
 int64_t subscription_backlog_bytes(const struct subscription *subscription);
 
-/* Returns whether the subscription's window or the gateway's budget is full. */
+/* Returns whether the gateway's budget is full, or its remainder is reserved for other clients. */
+bool subscription_is_throttled(const struct subscription *subscription);
+
+/* Returns whether the subscription's window is full or the subscription is throttled. */
 bool subscription_is_full(const struct subscription *subscription);
 
 /* These functions add the events of one entry, which are sent in one response. */

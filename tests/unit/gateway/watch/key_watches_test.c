@@ -475,6 +475,47 @@ Test(gateway_key_watches, stalled_clients_cannot_keep_the_budget)
     finish(&healthy);
 }
 
+/* Stalls enough watches from one host to fill the budget, and checks that a client at `address`
+ * receives an event while the clock stands still. */
+static void expect_no_delay(size_t connection_count, struct nk_endpoint address)
+{
+    enum { STALLED_COUNT = 140 };
+    struct client *stalled = nk_alloc_zero(STALLED_COUNT, sizeof *stalled);
+    for (size_t i = 0; i < STALLED_COUNT; i++) {
+        uint16_t port = (uint16_t)(1 + i % connection_count);
+        open_synced(&stalled[i], OPTIONS(.key = "a", .address.port = port));
+        stalled[i].stalled = true;
+    }
+    struct client healthy;
+    open_synced(&healthy, OPTIONS(.key = "b", .address = address));
+    write_and_settle("a", NK_MIB);
+    write_and_settle("b", 1);
+    client_expect(&healthy, "b@1 |");
+
+    /* The throttled watches catch up when their client reads again. */
+    for (size_t i = 0; i < STALLED_COUNT; i++) {
+        stalled[i].stalled = false;
+        client_consume(&stalled[i]);
+    }
+    rig_run(&rig, 100);
+    for (size_t i = 0; i < STALLED_COUNT; i++) {
+        client_expect(&stalled[i], "a@1 |");
+        client_close(&stalled[i]);
+    }
+    nk_free(stalled);
+    finish(&healthy);
+}
+
+Test(gateway_key_watches, a_stalled_connection_does_not_delay_another_connection)
+{
+    expect_no_delay(1, (struct nk_endpoint){.port = 2});
+}
+
+Test(gateway_key_watches, a_stalled_host_does_not_delay_another_host)
+{
+    expect_no_delay(SIZE_MAX, (struct nk_endpoint){.ip = {1}, .port = 1});
+}
+
 Test(gateway_key_watches, shutdown_interrupts_all_watches)
 {
     struct client synced;

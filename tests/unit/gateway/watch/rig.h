@@ -101,6 +101,7 @@ struct client_options {
     bool keys_only;
     struct nk_bytes token;
     uint32_t window_bytes;
+    struct nk_endpoint address;
 };
 
 void rig_open(struct rig *rig);
