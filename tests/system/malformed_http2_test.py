@@ -147,9 +147,10 @@ class Connection:
     """An HTTP/2 connection that has completed the SETTINGS exchange. Received frames are stored as
     (kind, flags, stream, body) tuples."""
 
-    def __init__(self, address):
+    def __init__(self, address, source=None):
         host, port = address.rsplit(":", 1)
-        self.socket = socket.create_connection((host, int(port)), timeout=harness.TIMEOUT_S)
+        self.socket = socket.create_connection((host, int(port)), timeout=harness.TIMEOUT_S,
+                                               source_address=source and (source, 0))
         self.socket.setblocking(False)
         # The bytes that have not been sent yet.
         self.unsent = PREFACE + frame(SETTINGS, 0, 0)
@@ -289,8 +290,8 @@ class MisbehavingClients(harness.NodeTest):
         self.assertEqual(self.client.get(key=b"a").value, b"1")
         self.assertEqual(self.node.pid("gateway"), self.gateway, "the gateway was restarted")
 
-    def connection(self):
-        connection = Connection(self.node.rpc_address)
+    def connection(self, source=None):
+        connection = Connection(self.node.rpc_address, source)
         self.addCleanup(connection.socket.close)
         return connection
 
@@ -326,6 +327,39 @@ class MisbehavingClients(harness.NodeTest):
         harness.wait_for(self.is_serving, "other clients to be served")
         for hog in hogs:
             hog.close(reset=False)
+        self.expect_service()
+
+    def leave_unread(self, source, method, request, count):
+        """Makes calls on a new connection whose flow control window admits no response data."""
+        connection = self.connection(source)
+        connection.send(frame(SETTINGS, 0, 0, struct.pack(">HI", INITIAL_WINDOW_SIZE, 0)))
+        body = message(self.client.request("Kv", method, request).SerializeToString())
+        for stream in range(1, 2 * count, 2):
+            connection.frames.clear()
+            connection.send(call(stream, f"/norikv.v1.Kv/{method}", body))
+            while connection.open and not any(kind == HEADERS and number == stream
+                                              for kind, _, number, _ in connection.frames):
+                self.assertTrue(select.select([connection.socket], [], [], harness.TIMEOUT_S)[0])
+                connection.pump()
+        return connection
+
+    def test_unread_responses_are_limited(self):
+        get = {"key": b"big"}
+        self.client.put(**get, value=bytes(1 << 20))
+
+        # Only the gateway's limit applies to localhost. A batch may have written keys, so the
+        # gateway closes the connection instead of rejecting the call.
+        self.assertFalse(self.leave_unread(None, "Batch", {"ops": [{"get": get}] * 3}, 171).open)
+
+        stalled = self.leave_unread("127.0.0.2", "Get", get, 256)
+        self.assertEqual(stalled.status(511), RESOURCE_EXHAUSTED)
+
+        # Another connection from the same host displaces the stalled connection.
+        other = self.leave_unread("127.0.0.2", "Get", get, 1)
+        harness.wait_for(lambda: stalled.pump() or not stalled.open, "the connection to close")
+        other.send(b"".join(frame(WINDOW_UPDATE, 0, stream, struct.pack(">I", 2 << 20))
+                            for stream in (0, 1)))
+        self.assertEqual(other.status(1), OK)
         self.expect_service()
 
     def is_serving(self):

@@ -17,9 +17,14 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 #include "services/gateway/grpc/batch.h"
+#include "services/gateway/grpc/compat/connections.h"
+#include "services/gateway/request/status.h"
 
 /* The size of the pool of recycled calls. Reusing them improves cache locality. */
-#define FREE_CALLS_MAX ((size_t)2048)
+#define FREE_CALLS_MAX       ((size_t)2048)
+
+/* Responses up to this size are bounded by the number of open calls, and are not charged. */
+#define SMALL_RESPONSE_BYTES ((size_t)(8 * NK_KIB))
 
 struct call {
     /* The link in gateway_grpc.free_calls. */
@@ -40,6 +45,10 @@ struct call {
     grpc_byte_buffer *response;
     grpc_metadata hint;
     bool has_hint;
+
+    /* The size that is charged to `connection` until the response has been sent, or 0. */
+    size_t charged_bytes;
+    struct connection_id connection;
 };
 
 static void call_arrived(struct rpc_tag *tag, bool ok);
@@ -100,6 +109,7 @@ static void submit_call(struct gateway_grpc *frontend, struct call *call)
     call->pending = 2;
     call->response = NULL;
     call->has_hint = false;
+    call->charged_bytes = 0;
     call->closed_tag.event = call_closed;
     call->sent_tag.event = call_response_sent;
     rpc_receive_close(call->incoming.call, &call->canceled, &call->closed_tag);
@@ -112,11 +122,29 @@ static void submit_call(struct gateway_grpc *frontend, struct call *call)
     gateway_submit(frontend->gateway, request);
 }
 
+/* Charges the response to its connection, or replaces the response with an error. Only reads are
+ * rejected, because OVERLOADED means that the request had no effect. */
+static void charge_response(struct call *call)
+{
+    struct gateway_request *request = &call->request;
+    bool is_read = request->op == GATEWAY_OP_GET || request->op == GATEWAY_OP_SCAN;
+    call->connection = connections_find_peer(&call->incoming.peer);
+    if (connections_charge_response(call->connection, request->response.size, is_read)) {
+        call->charged_bytes = request->response.size;
+    } else {
+        gateway_request_set_error(request, NK_BUSY,
+                                  "this connection has too many unread responses");
+    }
+}
+
 /* Sends the response. Runs on the event loop thread, or on the completion queue thread if the
  * gateway rejects the request immediately. */
 static void call_done(struct gateway_request *request)
 {
     struct call *call = NK_CONTAINER_OF(request, struct call, request);
+    if (request->err == NK_OK && request->response.size > SMALL_RESPONSE_BYTES) {
+        charge_response(call);
+    }
     struct rpc_batch batch = {0};
     rpc_batch_send_metadata(&batch, NULL);
     grpc_slice text = grpc_empty_slice();
@@ -169,6 +197,9 @@ static void call_release_if_done(struct call *call)
     grpc_slice_unref(call->message);
     if (call->response != NULL) {
         grpc_byte_buffer_destroy(call->response);
+    }
+    if (call->charged_bytes > 0) {
+        connections_release_response(call->connection, call->charged_bytes);
     }
     if (call->has_hint) {
         grpc_slice_unref(call->hint.value);

@@ -22,6 +22,10 @@
 #define COST_BYTES_MAX                ((size_t)(320 * NK_MIB))
 #define SWEEP_US                      (100 * NK_US_PER_MS)
 
+/* The limits on unsent unary responses, which gRPC's memory quota does not cover. */
+#define UNSENT_BYTES_MAX              ((size_t)(512 * NK_MIB))
+#define HOST_UNSENT_BYTES_MAX         (UNSENT_BYTES_MAX / 2)
+
 /* The offset of the ClientHello random, after the record header, the handshake header and the
  * version (RFC 8446, sections 5.1 and 4.1.2). */
 #define RANDOM_OFFSET                 ((size_t)11)
@@ -31,6 +35,7 @@ struct host {
     struct nk_list connections;
     size_t without_calls_count;
     size_t cost_bytes;
+    size_t unsent_bytes;
 
     /* The earliest time of the next sweep. */
     uint64_t sweep_us;
@@ -50,6 +55,9 @@ struct connection {
 
     /* The sum of the values passed to connections_credit. */
     int64_t credit_bytes;
+
+    /* The total size of the charged responses, or 0 once the connection has been rejected. */
+    size_t unsent_bytes;
 
     /* `has_no_calls` and `cost_bytes` are this connection's current contribution to the host's
      * totals. */
@@ -73,6 +81,7 @@ static struct {
     struct nk_host_table hosts;
     uint64_t last_number;
     uint64_t stream_count;
+    size_t unsent_bytes;
     bool closing;
 } port = {.lock = PTHREAD_MUTEX_INITIALIZER};
 
@@ -128,6 +137,13 @@ static void update_host_totals(struct connection *connection)
     connection->cost_bytes = cost_bytes;
 }
 
+static void set_unsent_bytes(struct connection *connection, size_t bytes)
+{
+    port.unsent_bytes += bytes - connection->unsent_bytes;
+    connection->host->unsent_bytes += bytes - connection->unsent_bytes;
+    connection->unsent_bytes = bytes;
+}
+
 /* Frees a connection, and also its host if this was the last connection. Accepts NULL. */
 static void remove_connection(struct connection *connection)
 {
@@ -137,6 +153,7 @@ static void remove_connection(struct connection *connection)
     struct host *host = connection->host;
     host->without_calls_count -= connection->has_no_calls;
     host->cost_bytes -= connection->cost_bytes;
+    set_unsent_bytes(connection, 0);
     nk_list_remove(&connection->link);
     nk_host_table_release(&port.hosts, &connection->peer);
     (void)nk_map_remove(&port.by_fd, fd_key(&connection->id.fd));
@@ -303,6 +320,7 @@ static void reject_connection(struct connection *connection, enum nk_audit_check
 {
     connection->frames.violation = reason;
     update_host_totals(connection);
+    set_unsent_bytes(connection, 0);
     audit_rejection(connection, check, reason);
     (void)shutdown(connection->id.fd, SHUT_RDWR);
 }
@@ -430,6 +448,60 @@ void connections_audit_tls_failure(struct connection_id id, const char *reason)
     lock();
     if (port.options != NULL) {
         audit_rejection(find_connection(id), NK_AUDIT_TLS, reason);
+    }
+    unlock();
+}
+
+/* ---- Unsent responses ---- */
+
+/* Returns the connection to close before `bytes` are charged to `sender`, or NULL if they fit. */
+static struct connection *find_connection_to_evict(struct connection *sender, size_t bytes)
+{
+    bool host_is_full = sender->host->unsent_bytes + bytes > HOST_UNSENT_BYTES_MAX &&
+                        !nk_endpoint_is_localhost(&sender->peer);
+    if (!host_is_full && port.unsent_bytes + bytes <= UNSENT_BYTES_MAX) {
+        return NULL;
+    }
+    struct connection *largest = sender;
+    size_t position = 0;
+    const struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&port.by_fd, &position)) != NULL) {
+        struct connection *other = entry->value;
+        if (other->unsent_bytes > largest->unsent_bytes &&
+            (!host_is_full || other->host == sender->host)) {
+            largest = other;
+        }
+    }
+    return largest;
+}
+
+bool connections_charge_response(struct connection_id id, size_t bytes, bool may_reject)
+{
+    bool accepted = true;
+    lock();
+    struct connection *connection = find_connection(id);
+    while (connection != NULL && connection->frames.violation == NULL) {
+        struct connection *victim = find_connection_to_evict(connection, bytes);
+        if (victim == NULL) {
+            set_unsent_bytes(connection, connection->unsent_bytes + bytes);
+            break;
+        }
+        if (victim == connection && may_reject) {
+            accepted = false;
+            break;
+        }
+        reject_connection(victim, NK_AUDIT_LIMIT, "unread responses exceed the memory limit");
+    }
+    unlock();
+    return accepted;
+}
+
+void connections_release_response(struct connection_id id, size_t bytes)
+{
+    lock();
+    struct connection *connection = find_connection(id);
+    if (connection != NULL && connection->frames.violation == NULL) {
+        set_unsent_bytes(connection, connection->unsent_bytes - bytes);
     }
     unlock();
 }

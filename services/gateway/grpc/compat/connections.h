@@ -6,7 +6,8 @@
  *   - half of the port's connections;
  *   - 1,024 connections that have not started a call, including incomplete handshakes;
  *   - 320 MiB of estimated stream memory (see frames.h). Above this limit, the host's most
- *     expensive connection is closed.
+ *     expensive connection is closed;
+ *   - 256 MiB of unsent unary responses, out of 512 MiB for all hosts including localhost.
  *
  * The table is global, because the hooks have no context argument. All functions are
  * thread-safe. */
@@ -44,6 +45,14 @@ struct connection_id connections_find_peer(const struct nk_endpoint *peer);
  * to report memory that it has freed, because the estimate includes all data that an open stream
  * has ever received. When the call ends, it must revoke its total with a negative value. */
 void connections_credit(struct connection_id id, int64_t bytes);
+
+/* Charges an unsent response to a connection. While the response would exceed the limit of the host
+ * or the port, closes the connection with the most unsent bytes within that scope. If that is the
+ * response's own connection and `may_reject` is set, charges nothing and returns false instead. */
+bool connections_charge_response(struct connection_id id, size_t bytes, bool may_reject);
+
+/* Releases a charge. Call it before releasing the gRPC call, which keeps the descriptor open. */
+void connections_release_response(struct connection_id id, size_t bytes);
 
 /* ---- Functions for hooks.c, which ignore descriptors that are not gRPC connections ---- */
 
