@@ -20,6 +20,10 @@ def is_alive(pid):
         return False
 
 
+def guard_of(process):
+    return int(pathlib.Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text("utf-8"))
+
+
 class LockCommand(harness.NodeTest):
     @classmethod
     def setUpClass(cls):
@@ -121,11 +125,25 @@ class LockCommand(harness.NodeTest):
             self.key += victim
             process = self.start(STUBBORN)
             grandchild = int(process.stdout.readline())
-            guard = int(pathlib.Path(f"/proc/{process.pid}/task/{process.pid}/children")
-                        .read_text("utf-8"))
+            guard = guard_of(process)
             os.kill(process.pid if victim == "norikvctl" else guard, signal.SIGKILL)
             self.assertEqual(self.finish(process)[0], 2 if victim == "guard" else -signal.SIGKILL)
             harness.wait_for(lambda pid=grandchild: not is_alive(pid), "the grandchild to exit")
+
+    def test_descendants_in_other_process_groups_are_killed(self):
+        script = "setsid timeout 300 sh -c 'echo $$; exec sleep 300' 2>&- & read line"
+        for victim in ("nobody", "norikvctl", "guard"):
+            self.key += victim
+            process = self.start(script)
+            descendant = int(process.stdout.readline())
+            if victim == "nobody":
+                process.stdin.close()
+            else:
+                os.kill(guard_of(process) if victim == "guard" else process.pid, signal.SIGKILL)
+
+            # The pipe closes when both norikvctl and the guard have exited.
+            process.stderr.read()
+            self.assertFalse(is_alive(descendant), victim)
 
     def test_a_hung_renewal_terminates_the_command(self):
         process = self.start(STUBBORN, "--ttl", "4s")

@@ -1,6 +1,6 @@
 /* norikvctl and the guard communicate over a socket pair that preserves message boundaries. The
  * first instruction starts the command, and later instructions replace the deadlines. The guard
- * sends one report when the command has started and another when its process group is empty. */
+ * sends one report when the command has started and another when all its processes have exited. */
 
 #include "services/admin/ctl/guard.h"
 
@@ -23,6 +23,9 @@
 /* The timeout of poll() does not advance while the machine is suspended, so the clock is read at
  * least this often. */
 #define POLL_MS_MAX         ((uint64_t)100)
+
+/* The number of children that are killed before they are reaped. */
+#define KILL_BATCH_MAX      ((size_t)1024)
 
 #define STATUS_NOT_EXECUTED 126
 #define STATUS_NOT_FOUND    127
@@ -64,6 +67,46 @@ static bool receive_message(int fd, void *out_message, size_t size)
 static void send_message(int fd, const void *message, size_t size)
 {
     (void)send(fd, message, size, MSG_NOSIGNAL);
+}
+
+/* Returns whether a child matches the arguments, which are those of waitid(). Reaps nothing. */
+static bool has_child(idtype_t type, pid_t pid)
+{
+    siginfo_t info;
+    return waitid(type, (id_t)pid, &info, WEXITED | WNOHANG | WNOWAIT) == 0;
+}
+
+/* Sends SIGKILL to children of the calling thread, and returns the number that were signaled. */
+static size_t kill_children(pid_t out_pids[static KILL_BATCH_MAX])
+{
+    FILE *file = fopen("/proc/thread-self/children", "re");
+    if (file == NULL) {
+        return 0;
+    }
+    size_t count = 0;
+    char word[16];
+    while (count < KILL_BATCH_MAX && fscanf(file, "%15s", word) == 1) {
+        /* The ID is verified, because /proc may belong to another PID namespace. */
+        pid_t pid = (pid_t)strtol(word, NULL, 10);
+        if (has_child(P_PID, pid) && kill(pid, SIGKILL) == 0) {
+            out_pids[count++] = pid;
+        }
+    }
+    (void)fclose(file);
+    return count;
+}
+
+/* Kills and reaps the descendants in all process groups and sessions. The caller must be the main
+ * thread of a subreaper, so that it inherits the children of each process that it kills. */
+static void kill_descendants(void)
+{
+    pid_t pids[KILL_BATCH_MAX];
+    size_t count;
+    while ((count = kill_children(pids)) > 0) {
+        for (size_t i = 0; i < count; i++) {
+            (void)waitpid(pids[i], NULL, 0);
+        }
+    }
 }
 
 /* ---- The guard process ---- */
@@ -170,14 +213,14 @@ static enum guard_result supervise_command(struct supervision *supervision)
     return result;
 }
 
-/* Kills what remains of the process group, waits until the group is empty, and returns the status
- * of the command. */
-static int clear_group(const struct supervision *supervision)
+/* Kills the command and its descendants, waits for them, and returns the command's status. */
+static int kill_command(const struct supervision *supervision)
 {
     (void)kill(-supervision->group, SIGKILL);
     (void)kill(supervision->group, SIGKILL);
     int status = 0;
     (void)waitpid(supervision->group, &status, 0);
+    kill_descendants();
     while (waitpid(-supervision->group, NULL, 0) > 0) {
     }
     if (tcgetpgrp(STDIN_FILENO) == supervision->group) {
@@ -206,7 +249,7 @@ static struct report run_command(struct supervision *supervision)
     struct report report = {.result = GUARD_RUNNING, .group = supervision->group};
     send_message(supervision->socket_fd, &report, sizeof report);
     report.result = supervise_command(supervision);
-    report.status = clear_group(supervision);
+    report.status = kill_command(supervision);
     return report;
 }
 
@@ -249,6 +292,9 @@ struct guard {
 
     /* The command's process group, or 0 until the guard has reported it. */
     pid_t group;
+
+    /* Whether this process inherits the command's descendants if the guard dies. */
+    bool is_subreaper;
 };
 
 /* The process to which the signal handler forwards signals, or 0 after guard_close. */
@@ -272,6 +318,9 @@ struct guard *guard_open(char *const *command, struct nk_text *reason)
         nk_text_printf(reason, "failed to create a socket: %s", strerror(errno));
         return NULL;
     }
+
+    /* Children from before exec() could not be distinguished from the command's descendants. */
+    bool is_subreaper = !has_child(P_ALL, 0) && prctl(PR_SET_CHILD_SUBREAPER, 1) == 0;
     pid_t pid = fork();
     if (pid == 0) {
         (void)close(fds[0]);
@@ -285,7 +334,7 @@ struct guard *guard_open(char *const *command, struct nk_text *reason)
     }
     (void)close(fds[1]);
     struct guard *guard = nk_alloc(sizeof *guard);
-    *guard = (struct guard){.pid = pid, .socket_fd = fds[0]};
+    *guard = (struct guard){.pid = pid, .socket_fd = fds[0], .is_subreaper = is_subreaper};
     return guard;
 }
 
@@ -322,6 +371,10 @@ enum guard_result guard_wait(struct guard *guard, uint64_t deadline_us, int *out
         if (!receive_message(guard->socket_fd, &report, sizeof report)) {
             if (guard->group > 0) {
                 (void)kill(-guard->group, SIGKILL);
+            }
+            if (guard->is_subreaper) {
+                forwarding_target = 0;
+                kill_descendants();
             }
             return GUARD_DIED;
         }

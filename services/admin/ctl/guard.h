@@ -27,10 +27,10 @@ struct guard_deadlines {
 
 enum guard_result {
     GUARD_RUNNING,
-    /* The command exited before its deadline, and its process group is empty. */
+    /* The command exited before its deadline, and no descendant remains. */
     GUARD_EXITED,
-    /* The command was terminated or never started because of its deadline, and its process group is
-     * empty. */
+    /* The command was terminated or never started because of its deadline, and no descendant
+     * remains. */
     GUARD_EXPIRED,
     /* The guard process died. The command's process group has been sent SIGKILL. */
     GUARD_DIED,

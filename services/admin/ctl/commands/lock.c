@@ -42,7 +42,7 @@ static const char help[] =
     "write permission for the key.\n"
     "\n"
     "If the lock cannot be renewed, the command's process group receives SIGTERM and then SIGKILL\n"
-    "before the TTL runs out. The process group is also killed when the command or norikvctl\n"
+    "before the TTL runs out. All descendants are killed when the command or norikvctl\n"
     "exits. Signals such as SIGINT and SIGTERM are forwarded to the process group.\n"
     "\n"
     "The command receives a fencing token in the environment variable " GUARD_TOKEN_VARIABLE ".\n"
