@@ -145,6 +145,14 @@ class LockCommand(harness.NodeTest):
             process.stderr.read()
             self.assertFalse(is_alive(descendant), victim)
 
+    def test_the_guard_is_not_named_norikvctl(self):
+        process = self.start("echo ready; cat")
+        process.stdout.readline()
+        for file in ("comm", "cmdline"):
+            self.assertRegex(pathlib.Path(f"/proc/{guard_of(process)}/{file}").read_bytes(),
+                             b"^lockguard[\n\0]")
+        self.assertEqual(self.finish(process)[0], 0)
+
     def test_a_hung_renewal_terminates_the_command(self):
         process = self.start(STUBBORN, "--ttl", "4s")
         grandchild = int(process.stdout.readline())

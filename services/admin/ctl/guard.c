@@ -253,6 +253,17 @@ static struct report run_command(struct supervision *supervision)
     return report;
 }
 
+/* Changes both the process name, which pkill and killall match, and argv[0], which pidof matches.
+ * The new name is no longer than "norikvctl", because argv[0] is overwritten in place. */
+static void rename_guard(void)
+{
+    static const char name[] = "lockguard";
+    (void)prctl(PR_SET_NAME, name);
+    size_t size = strlen(program_invocation_name);
+    memset(program_invocation_name, 0, size);
+    memcpy(program_invocation_name, name, nk_min_size(size, sizeof name - 1));
+}
+
 static _Noreturn void run_guard(char *const *command, int socket_fd)
 {
     struct supervision supervision = {
@@ -260,7 +271,7 @@ static _Noreturn void run_guard(char *const *command, int socket_fd)
 
     /* The guard must survive a signal that is sent to norikvctl's process group or by name. */
     (void)setpgid(0, 0);
-    (void)prctl(PR_SET_NAME, "lock-guard");
+    rename_guard();
 
     /* Orphaned descendants become children of the guard, which can then wait for them. */
     (void)prctl(PR_SET_CHILD_SUBREAPER, 1);
