@@ -175,6 +175,16 @@ class LockCommand(harness.NodeTest):
         self.assertIn("overwrote the key", errors)
         self.assertEqual(self.read_key().body, b"successor")
 
+    def test_a_loss_after_the_last_renewal_is_reported(self):
+        for method, body in (("DELETE", None), ("PUT", b"successor")):
+            process = self.start("echo ready; cat")
+            process.stdout.readline()
+            self.node.http("gateway", method, f"/kv/{self.key}", body)
+            status, _, errors = self.finish(process)
+            self.assertEqual(status, 125)
+            self.assertIn("lost the lock", errors)
+        self.assertEqual(self.read_key().body, b"successor")
+
     def test_an_interactive_command_can_read_the_terminal(self):
         controller, terminal = pty.openpty()
         self.addCleanup(os.close, controller)

@@ -145,13 +145,20 @@ static enum client_result write_lock(struct lock *lock, uint64_t timeout_ms)
     return result;
 }
 
-static void release_lock(struct lock *lock)
+/* Deletes the key. Returns CLIENT_CONDITION if the key no longer belongs to this holder. */
+static enum client_result release_lock(struct lock *lock)
 {
     static const struct client_method method = {
         .path = "/norikv.v1.Kv/Delete",
         .response = &norikv__v1__delete_response__descriptor,
         .writes = true,
     };
+
+    /* A renewal with an unknown outcome may have changed the version. */
+    enum client_result result = lock->pending_us != 0 ? write_lock(lock, UINT64_MAX) : CLIENT_OK;
+    if (result != CLIENT_OK) {
+        return result;
+    }
     struct ctl_kv *command = &lock->command;
     ctl_new_idempotency_key(command->idempotency_key);
     Norikv__V1__DeleteRequest request = NORIKV__V1__DELETE_REQUEST__INIT;
@@ -160,12 +167,7 @@ static void release_lock(struct lock *lock)
     request.if_match = &lock->version;
     struct client client = ctl_client(&command->common, &command->arena);
     ProtobufCMessage *response = NULL;
-    if (client_call(&client, &method, &request.base, &response, &lock->reason) != CLIENT_OK) {
-        (void)fprintf(stderr,
-                      CTL_PROGRAM " lock: failed to release the lock, which expires after "
-                                  "its TTL: %s\n",
-                      lock->error);
-    }
+    return client_call(&client, &method, &request.base, &response, &lock->reason);
 }
 
 /* ---- Acquiring ---- */
@@ -283,8 +285,22 @@ static enum ctl_exit run_under_lock(struct lock *lock, struct guard *guard)
                       lock->reason.size > 0 ? lock->error : "the renewal was too late");
         return EXIT_LOST;
     }
-    if (lock->version.index != 0) {
-        release_lock(lock);
+    enum client_result released = lock->version.index != 0 ? release_lock(lock) : CLIENT_CONDITION;
+
+    /* Once the TTL may have run out, a mismatch does not indicate a loss, because the key may have
+     * expired after the command exited. */
+    if (released == CLIENT_CONDITION && ctl_now_us() < scheduled_us(lock, KILL_PERCENT)) {
+        (void)fprintf(stderr,
+                      CTL_PROGRAM " lock: lost the lock: another client deleted or overwrote the "
+                                  "key; the command exited with status %d\n",
+                      status);
+        return EXIT_LOST;
+    }
+    if (released != CLIENT_OK) {
+        (void)fprintf(stderr,
+                      CTL_PROGRAM
+                      " lock: failed to release the lock, which expires after its TTL: %s\n",
+                      lock->error);
     }
     return (enum ctl_exit)status;
 }
