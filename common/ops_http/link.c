@@ -18,6 +18,7 @@ struct link *link_new(struct MHD_Connection *connection, struct nk_list *queue, 
     link->connection = connection;
     link->fd = fd;
     nk_list_init(&link->queue_node);
+    nk_list_init(&link->holder_node);
     link_mark_waiting(link, queue, now_us);
     return link;
 }
@@ -34,6 +35,12 @@ void link_free(struct link **link)
     *link = NULL;
 }
 
+static bool host_budget_is_full(const struct link *link)
+{
+    return link->host->response_bytes >= link->budget->bytes_max / 2 &&
+           !nk_endpoint_is_localhost(&link->peer);
+}
+
 bool link_reserve_response(struct link *link, size_t size)
 {
     NK_ASSERT(link->reserved_bytes == 0);
@@ -41,14 +48,13 @@ bool link_reserve_response(struct link *link, size_t size)
         return true;
     }
     struct response_budget *budget = link->budget;
-    if (budget->bytes >= budget->bytes_max ||
-        (link->host->response_bytes >= budget->bytes_max / 2 &&
-         !nk_endpoint_is_localhost(&link->peer))) {
+    if (budget->bytes >= budget->bytes_max || host_budget_is_full(link)) {
         return false;
     }
     link->reserved_bytes = size;
     budget->bytes += size;
     link->host->response_bytes += size;
+    nk_list_append(&budget->holders, &link->holder_node);
     return true;
 }
 
@@ -57,6 +63,8 @@ void link_release_response(struct link *link)
     link->budget->bytes -= link->reserved_bytes;
     link->host->response_bytes -= link->reserved_bytes;
     link->reserved_bytes = 0;
+    nk_list_remove(&link->holder_node);
+    nk_buf_deinit(&link->chunk);
 }
 
 void link_set_target(struct link *link, const char *target)
@@ -106,6 +114,36 @@ static void close_link(struct link *link)
     /* Dequeue the connection so that it is not chosen again. */
     nk_list_remove(&link->queue_node);
     (void)shutdown(link->fd, SHUT_RDWR);
+}
+
+/* Returns the least recently active holder of the limit that `link` has reached. */
+static struct link *find_stalled_holder(const struct link *link)
+{
+    NK_LIST_FOR_EACH (struct link, holder, &link->budget->holders, holder_node) {
+        if (holder->host == link->host || !host_budget_is_full(link)) {
+            return holder;
+        }
+    }
+    return NULL;
+}
+
+void link_reserve_chunk(struct link *link)
+{
+    while (!link_reserve_response(link, link->chunk.size)) {
+        struct link *stalled = find_stalled_holder(link);
+        NK_ASSERT(stalled != NULL);
+        stalled->is_evicted = true;
+        link_release_response(stalled);
+        close_link(stalled);
+    }
+}
+
+void link_record_progress(struct link *link)
+{
+    if (link->reserved_bytes > 0) {
+        nk_list_remove(&link->holder_node);
+        nk_list_append(&link->budget->holders, &link->holder_node);
+    }
 }
 
 void link_evict_one(struct nk_list *queue)

@@ -123,6 +123,7 @@ enum nk_err ops_http_open(const struct ops_http_options *options, struct ops_htt
     if (options->body_total_bytes_max == 0) {
         http->options.body_total_bytes_max = OPS_HTTP_BODY_TOTAL_BYTES;
     }
+    nk_list_init(&http->response_budget.holders);
     http->response_budget.bytes_max = options->response_total_bytes_max != 0
                                           ? options->response_total_bytes_max
                                           : OPS_HTTP_RESPONSE_TOTAL_BYTES;

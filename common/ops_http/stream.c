@@ -28,9 +28,8 @@ struct stream {
     _Atomic int state;
 
     /* Only the HTTP thread accesses the remaining fields. `offset` is the number of bytes of
-     * `chunk` that libmicrohttpd has taken. */
+     * `link->chunk` that libmicrohttpd has taken. */
     struct link *link;
-    struct nk_buf chunk;
     size_t offset;
     bool is_complete;
 };
@@ -77,21 +76,23 @@ static ssize_t read_body(void *ctx, uint64_t position, char *out, size_t capacit
 {
     (void)position;
     struct stream *stream = ctx;
-    if (stream->chunk.size == 0 && !stream->is_complete) {
-        (void)atomic_exchange(&stream->state, STREAM_READING);
-        stream->is_complete = !stream->source.read(stream->source.ctx, &stream->chunk);
-        if (!link_reserve_response(stream->link, stream->chunk.size)) {
-            return MHD_CONTENT_READER_END_WITH_ERROR;
-        }
+    struct link *link = stream->link;
+    if (link->is_evicted) {
+        return MHD_CONTENT_READER_END_WITH_ERROR;
     }
-    if (stream->chunk.size > 0) {
-        size_t size = nk_min_size(stream->chunk.size - stream->offset, capacity);
-        memcpy(out, stream->chunk.data + stream->offset, size);
+    if (link->chunk.size == 0 && !stream->is_complete) {
+        (void)atomic_exchange(&stream->state, STREAM_READING);
+        stream->is_complete = !stream->source.read(stream->source.ctx, &link->chunk);
+        link_reserve_chunk(link);
+    }
+    if (link->chunk.size > 0) {
+        size_t size = nk_min_size(link->chunk.size - stream->offset, capacity);
+        memcpy(out, link->chunk.data + stream->offset, size);
         stream->offset += size;
-        if (stream->offset == stream->chunk.size) {
+        link_record_progress(link);
+        if (stream->offset == link->chunk.size) {
             stream->offset = 0;
-            nk_buf_deinit(&stream->chunk);
-            link_release_response(stream->link);
+            link_release_response(link);
         }
         return (ssize_t)size;
     }
@@ -110,7 +111,6 @@ static ssize_t read_body(void *ctx, uint64_t position, char *out, size_t capacit
 static void close_body(void *ctx)
 {
     struct stream *stream = ctx;
-    nk_buf_deinit(&stream->chunk);
     atomic_fetch_sub(stream->open_count, 1);
     stream->source.closed(stream->source.ctx);
     unref_stream(stream);

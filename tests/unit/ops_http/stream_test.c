@@ -160,33 +160,36 @@ Test(stream, an_idle_stream_outlives_the_request_timeout)
     (void)close(subject.fd);
 }
 
-Test(stream, unsent_chunks_are_limited)
+Test(stream, a_stalled_stream_is_closed_when_another_needs_the_budget)
 {
     fixture_open(&fixture, &(struct fixture_limits){.response_total_bytes_max = NK_MIB});
 
     /* This is more than the socket buffers can hold, so the chunk stays in the server's memory. */
     size_t size = 32 * NK_MIB;
     char *chunk = memset(nk_alloc_zero(size + 1, 1), 'x', size);
-    struct subject stalled, rejected, small, later;
+    struct subject stalled, healthy, small, later;
     cr_assert_eq(start_stream(&stalled, chunk), 200);
     await_count(&stalled.chunk_count, 1);
-    cr_assert_eq(start_stream(&rejected, chunk), 200);
-    await_count(&rejected.closed_count, 1);
+    cr_assert_eq(start_stream(&healthy, chunk), 200);
+    await_count(&stalled.closed_count, 1);
     cr_assert_eq(start_stream(&small, "one"), 200);
     expect_bytes(small.fd, "3\r\none\r\n");
 
     /* The budget is released when a chunk has been sent, although its stream remains open. */
     char byte = 0;
-    write_chunk(&stalled, "!");
+    write_chunk(&healthy, "!");
     while (byte != '!') {
-        ssize_t received = recv(stalled.fd, chunk, size, 0);
+        ssize_t received = recv(healthy.fd, chunk, size, 0);
         cr_assert_gt(received, 0);
         byte = memchr(chunk, '!', (size_t)received) != NULL ? '!' : 0;
     }
     cr_assert_eq(start_stream(&later, memset(chunk, 'x', size)), 200);
     cr_assert_eq(recv(later.fd, &byte, 1, 0), 1);
+    write_chunk(&healthy, "open");
+    await_count(&healthy.chunk_count, 3);
+    cr_assert_eq(healthy.closed_count, 0);
 
-    struct subject *subjects[] = {&stalled, &rejected, &small, &later};
+    struct subject *subjects[] = {&stalled, &healthy, &small, &later};
     for (size_t i = 0; i < NK_COUNT_OF(subjects); i++) {
         (void)close(subjects[i]->fd);
         end_stream(subjects[i], "");
