@@ -263,6 +263,35 @@ class Settings(Case):
         self.assertEqual(txn(writer, "add", add), added)
         self.assertFalse(txn(writer, "check", check).succeeded)
 
+    def test_the_checks_of_a_reader_create_no_log_entry(self):
+        keys = Keys()
+        node = self.start(*keys.secret)
+        client = clients.connect(self, node.rpc_address)
+        reader = keys.user(node, "add", "reader", "--read", "{t}")
+        harness.wait_for(lambda: node.http("gateway", "GET", "/kv/%7Bt%7D",
+                                           headers=bearer(reader)).status == 404,
+                         "the gateway to load the user")
+        version = pair(client.put(key=b"{t}a", value=bytes(MIB)).version)
+        client.put(key=b"{t}deleted")
+        client.delete(key=b"{t}deleted")
+        checks = [op("check", key, **condition) for key in (b"{t}a", b"{t}missing", b"{t}deleted")
+                  for condition in ({}, {"if_match": version}, {"if_match": (0, 0)})]
+        cases = [[check] for check in checks] + [checks, checks[:2] * 4]
+
+        # A writer's checks with an idempotency key go through the log and serve as the reference.
+        expected = [client.txn(ops=ops, idempotency_key=str(i)) for i, ops in enumerate(cases)]
+        before = client.put(key=b"{t}marker").version.index
+        for ops, logged in zip(cases, expected):
+            for idempotency_key in ("", "id"):
+                fields = {"ops": ops, "idempotency_key": idempotency_key}
+                response = client.method("Kv", "Txn")(client.request("Kv", "Txn", fields),
+                                                      timeout=30, metadata=bearer(reader).items())
+                self.assertEqual((response.succeeded, response.results),
+                                 (logged.succeeded, logged.results))
+
+        # The leader may append a few entries of its own.
+        self.assertLess(client.put(key=b"{t}marker").version.index - before, len(cases))
+
 
 class ThreeNodes(members.Cluster):
     def test_replicates_a_transaction_of_the_maximum_size(self):

@@ -575,7 +575,7 @@ enum nk_err gateway_authorizer_check_key_value_as(struct gateway_authorizer *aut
 enum nk_err gateway_authorizer_check_txn(struct gateway_authorizer *authorizer,
                                          struct gateway_request *request,
                                          const struct gateway_txn *txn,
-                                         struct nk_bytes idempotency_key, struct nk_text *text)
+                                         struct nk_bytes *idempotency_key, struct nk_text *text)
 {
     struct gateway_identity identity = {0};
     enum nk_err err = gateway_authorizer_identify(authorizer, &request->caller, &identity, text);
@@ -596,13 +596,13 @@ enum nk_err gateway_authorizer_check_txn(struct gateway_authorizer *authorizer,
         may_write = may_write ||
                     gateway_user_has_permission(identity.user, GATEWAY_PERMISSION_WRITE, check.key);
     }
-    if (err == NK_OK && idempotency_key.size > 0) {
+    if (err == NK_OK && idempotency_key->size > 0) {
         if (!may_write) {
             /* The transaction consists of checks, so it is safe to repeat. Storing its outcome
              * would let a reader evict the outcomes of writes, whose retries would apply twice. */
-            replace_idempotency_key(request, (struct nk_bytes){0});
+            *idempotency_key = (struct nk_bytes){0};
         } else if (!identity.user->anonymous) {
-            scope_idempotency_key(request, identity.user->name, idempotency_key);
+            scope_idempotency_key(request, identity.user->name, *idempotency_key);
         }
     }
     gateway_identity_release(&identity);

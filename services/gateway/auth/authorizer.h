@@ -81,11 +81,11 @@ NK_MUST_CHECK enum nk_err gateway_authorizer_check_key_value(struct gateway_auth
 
 /* Authorizes every operation of a validated transaction against one version of the user list. The
  * idempotency key and the errors are handled as in gateway_authorizer_check_key_value, except that
- * the idempotency key is removed if the user may not write any key of the transaction. */
+ * *idempotency_key is cleared if the user may not write any key of the transaction. */
 NK_MUST_CHECK enum nk_err gateway_authorizer_check_txn(struct gateway_authorizer *authorizer,
                                                        struct gateway_request *request,
                                                        const struct gateway_txn *txn,
-                                                       struct nk_bytes idempotency_key,
+                                                       struct nk_bytes *idempotency_key,
                                                        struct nk_text *text);
 
 /* Authenticates a caller once, for a call that needs many checks. The identity borrows `caller`.

@@ -152,7 +152,7 @@ struct gateway_operation {
         .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(INCREMENT), .metric_label = "increment") \
     \
     /* Each operation of a Txn is authorized by its own row. The dispatcher serves a Txn that */ \
-    /* consists of gets as a TXN_READ, which clients cannot submit directly. */ \
+    /* stores nothing as a TXN_READ, which clients cannot submit directly. */ \
     ROW(TXN, READ_WRITE, NEEDS_KEY, DISPATCHER, GATEWAY_METHOD(Kv, Txn), \
         .since_version = NK_DATA_API_SINCE_VERSION, .validation = GATEWAY_VALIDATE_TXN, \
         .fields = {.idempotency_key = 2}, .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(TXN), \

@@ -25,6 +25,16 @@ static bool writes_key(enum gateway_op op)
     return op != GATEWAY_OP_GET && op != GATEWAY_OP_CHECK;
 }
 
+bool gateway_txn_writes_keys(const struct gateway_txn *txn)
+{
+    for (size_t i = 0; i < txn->count; i++) {
+        if (writes_key(txn->ops[i].op)) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* Checks whether the last operation of `txn` may be combined with the earlier operations. */
 static enum nk_err check_combination(const struct gateway_txn *txn, bool hash_tags,
                                      struct nk_text *text)

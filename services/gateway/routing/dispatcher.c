@@ -463,7 +463,7 @@ static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
     bool is_txn = request->op == GATEWAY_OP_TXN;
     if (err == NK_OK && needs_authorization && is_txn) {
         err = gateway_authorizer_check_txn(authorizer, request, &dispatcher->txn,
-                                           checked.idempotency_key, text);
+                                           &checked.idempotency_key, text);
     } else if (err == NK_OK && needs_authorization && !is_admin) {
         err = gateway_authorizer_check_key_value(authorizer, request, checked.key,
                                                  checked.idempotency_key, text);
@@ -475,7 +475,9 @@ static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
     if (err != NK_OK) {
         return err;
     }
-    if (is_txn && gateway_txn_is_read_only(&dispatcher->txn)) {
+
+    /* A transaction needs a log entry only to write keys or to store its outcome. */
+    if (is_txn && !gateway_txn_writes_keys(&dispatcher->txn) && checked.idempotency_key.size == 0) {
         gateway_entry_set_op(entry, GATEWAY_OP_TXN_READ);
     }
     entry->rpc.shard = shard;

@@ -8,7 +8,7 @@
  * A lookup reads a plan and produces a list of values. Both are flat buffers, which a table_read
  * carries to the worker and back:
  *
- *   plan     a struct read_clock, followed by a size_t and the bytes of each key
+ *   plan     a struct read_clock, followed by a struct planned_key and the bytes of each key
  *   values   a struct found_value and the bytes of the value for each key */
 
 #include "services/shardhost/api/txn_read.h"
@@ -16,13 +16,23 @@
 #include "common/base/alloc.h"
 #include "common/base/codec.h"
 #include "common/base/injected_bug.h"
+#include "proto/binary.h"
 #include "proto/frame.h"
 #include "services/shardhost/api/get.h"
 #include "services/shardhost/api/ownership.h"
 #include "services/shardhost/api/read.h"
 #include "services/shardhost/replica/table_read.h"
+#include "services/shardhost/replica/write_response.h"
+
+struct planned_key {
+    size_t size;
+    bool is_check;
+    bool has_if_match;
+    struct lsm_sequence if_match;
+};
 
 struct found_value {
+    struct planned_key key;
     bool exists;
     struct lsm_sequence version;
 
@@ -58,13 +68,14 @@ static enum nk_err look_up_keys(struct kv *kv, const struct kv_reader *snapshot,
     size_t total_bytes = 0;
     enum nk_err err = NK_OK;
     while (err == NK_OK && nk_reader_remaining(&reader) > 0) {
-        size_t key_size;
-        read_struct(&reader, &key_size, sizeof key_size);
-        struct nk_bytes key = nk_read_bytes(&reader, key_size);
+        struct planned_key planned;
+        read_struct(&reader, &planned, sizeof planned);
+        struct nk_bytes key = nk_read_bytes(&reader, planned.size);
+        struct nk_buf *out_bytes = planned.is_check ? NULL : &bytes;
         struct kv_value value;
         struct found_value found = {.exists = false};
-        err = snapshot != NULL ? kv_reader_get(snapshot, key, &value, &bytes)
-                               : kv_get(kv, key, LSM_MEMORY, &value, &bytes);
+        err = snapshot != NULL ? kv_reader_get(snapshot, key, &value, out_bytes)
+                               : kv_get(kv, key, LSM_MEMORY, &value, out_bytes);
         if (err == NK_OK && (value.expire_at_ms == 0 || value.expire_at_ms > clock.now_ms)) {
             found = (struct found_value){
                 .exists = true,
@@ -80,6 +91,7 @@ static enum nk_err look_up_keys(struct kv *kv, const struct kv_reader *snapshot,
             err = NK_OK;
         }
         if (err == NK_OK) {
+            found.key = planned;
             nk_buf_append(out_values, nk_bytes_of(&found, sizeof found));
             nk_buf_append(out_values, nk_bytes_of(bytes.data, found.size));
         }
@@ -114,11 +126,31 @@ static void respond_with_values(const struct request *txn, struct nk_bytes value
     nk_free(storage);
 }
 
+static void respond_to_checks(const struct request *txn, struct nk_bytes values)
+{
+    struct kv_op_result checks[NK_TXN_OPS_MAX];
+    struct kv_result result = {.err = NK_OK, .ops = checks};
+    for (struct nk_reader reader = nk_reader_of(values); nk_reader_remaining(&reader) > 0;) {
+        struct found_value found;
+        read_struct(&reader, &found, sizeof found);
+        struct kv_op_result *check = &checks[result.op_count++];
+        *check = (struct kv_op_result){
+            .type = KV_KEY_CHECK, .expected = found.key.if_match, .found = found.version};
+        check->status = kv_evaluate_condition(check, found.key.has_if_match);
+        if (check->status != KV_STATUS_OK) {
+            result.err = NK_CONFLICT;
+        }
+    }
+    write_response_send_txn(txn, &result);
+}
+
 /* Completes a transaction with the result of look_up_keys. */
 static void complete_txn_read(const struct request *txn, enum nk_err err, struct nk_bytes values)
 {
     if (err == NK_OK) {
-        respond_with_values(txn, values);
+        struct found_value first;
+        memcpy(&first, values.data, sizeof first);
+        (first.key.is_check ? respond_to_checks : respond_with_values)(txn, values);
     } else if (err == NK_EXPIRED) {
         read_await_expiry(txn);
     } else if (err == NK_RESPONSE_FULL) {
@@ -144,6 +176,26 @@ static void txn_read_done(struct nk_job *job)
     table_read_end(read);
 }
 
+static struct nk_bytes key_of_op(const Norikv__V1__Op *op)
+{
+    return nk_bytes_of_binary(op->op_case == NORIKV__V1__OP__OP_CHECK ? op->check->key
+                                                                      : op->get->key);
+}
+
+static void add_to_plan(struct nk_buf *plan, const Norikv__V1__Op *op)
+{
+    struct nk_bytes key = key_of_op(op);
+    struct planned_key planned = {.size = key.size,
+                                  .is_check = op->op_case == NORIKV__V1__OP__OP_CHECK};
+    if (planned.is_check && op->check->if_match != NULL) {
+        planned.has_if_match = true;
+        planned.if_match =
+            (struct lsm_sequence){op->check->if_match->term, op->check->if_match->index};
+    }
+    nk_buf_append(plan, nk_bytes_of(&planned, sizeof planned));
+    nk_buf_append(plan, key);
+}
+
 static void read_keys(const struct request *txn, const Norikv__V1__TxnRequest *request,
                       enum nk_consistency mode)
 {
@@ -151,9 +203,7 @@ static void read_keys(const struct request *txn, const Norikv__V1__TxnRequest *r
     struct read_clock clock = read_clock_of_snapshot(txn->replica, mode, txn->received_us);
     nk_buf_append(&plan, nk_bytes_of(&clock, sizeof clock));
     for (size_t i = 0; i < request->n_ops; i++) {
-        const ProtobufCBinaryData *key = &request->ops[i]->get->key;
-        nk_buf_append(&plan, nk_bytes_of(&key->len, sizeof key->len));
-        nk_buf_append(&plan, nk_bytes_of(key->data, key->len));
+        add_to_plan(&plan, request->ops[i]);
     }
     struct nk_buf values = {0};
     enum nk_err err = look_up_keys(txn->replica->kv, NULL, nk_buf_bytes(&plan), &values);
@@ -167,16 +217,18 @@ static void read_keys(const struct request *txn, const Norikv__V1__TxnRequest *r
 }
 
 /* Finds the strongest consistency level of a transaction. Returns false unless the transaction
- * consists of 1 to NK_TXN_OPS_MAX valid gets. */
+ * consists of 1 to NK_TXN_OPS_MAX valid gets, or of as many checks. */
 static bool find_strongest_mode(const Norikv__V1__TxnRequest *request,
                                 enum nk_consistency *out_mode)
 {
     *out_mode = NK_CONSISTENCY_STALE;
     for (size_t i = 0; i < request->n_ops; i++) {
         const Norikv__V1__Op *op = request->ops[i];
-        enum nk_consistency mode;
-        if (op->op_case != NORIKV__V1__OP__OP_GET ||
-            !nk_consistency_parse(nk_bytes_of_string(op->get->consistency), &mode)) {
+        enum nk_consistency mode = NK_CONSISTENCY_LINEARIZABLE;
+        bool is_valid = op->op_case == NORIKV__V1__OP__OP_GET
+                            ? nk_consistency_parse(nk_bytes_of_string(op->get->consistency), &mode)
+                            : op->op_case == NORIKV__V1__OP__OP_CHECK;
+        if (!is_valid || op->op_case != request->ops[0]->op_case) {
             return false;
         }
         *out_mode = mode < *out_mode && !NK_BUG_INJECTED(txn_read_uses_weakest_consistency)
@@ -190,7 +242,7 @@ static bool require_own_keys(const struct request *txn, const Norikv__V1__TxnReq
 {
     struct nk_bytes keys[NK_TXN_OPS_MAX];
     for (size_t i = 0; i < request->n_ops; i++) {
-        keys[i] = nk_bytes_of(request->ops[i]->get->key.data, request->ops[i]->get->key.len);
+        keys[i] = key_of_op(request->ops[i]);
     }
     return ownership_require_keys(txn, keys, request->n_ops);
 }

@@ -43,16 +43,16 @@ static bool was_live(const struct kv_op_result *result)
     return result->found.index != 0;
 }
 
-static enum kv_op_status check_precondition(const struct kv_key_op *op,
-                                            const struct kv_op_result *result)
+enum kv_op_status kv_evaluate_condition(const struct kv_op_result *result, bool has_if_match)
 {
-    if (!op->has_if_match || (op->type == KV_KEY_CHECK && NK_BUG_INJECTED(txn_check_ignored))) {
-        return op->type == KV_KEY_CHECK && !was_live(result) ? KV_STATUS_MISSING : KV_STATUS_OK;
+    if (!has_if_match || (result->type == KV_KEY_CHECK && NK_BUG_INJECTED(txn_check_ignored))) {
+        return result->type == KV_KEY_CHECK && !was_live(result) ? KV_STATUS_MISSING : KV_STATUS_OK;
     }
-    if (op->if_match.term == result->found.term && op->if_match.index == result->found.index) {
+    if (result->expected.term == result->found.term &&
+        result->expected.index == result->found.index) {
         return KV_STATUS_OK;
     }
-    bool must_not_exist = op->if_match.term == 0 && op->if_match.index == 0;
+    bool must_not_exist = result->expected.term == 0 && result->expected.index == 0;
     return must_not_exist ? KV_STATUS_EXISTS : KV_STATUS_MISMATCH;
 }
 
@@ -102,7 +102,7 @@ static enum nk_err evaluate_op(struct kv *kv, const struct kv_key_op *op,
     }
     result->status = is_increment
                          ? add_to_counter(kv, op, &entry, nk_buf_bytes(&kv->scratch), result)
-                         : check_precondition(op, result);
+                         : kv_evaluate_condition(result, op->has_if_match);
     return NK_OK;
 }
 

@@ -146,7 +146,9 @@ static enum nk_err read_entry(enum nk_err err, const struct lsm_entry *entry, ui
         return err;
     }
     if (!kv_entry_is_live(entry, time_ms)) {
-        nk_buf_clear(out_bytes);
+        if (out_bytes != NULL) {
+            nk_buf_clear(out_bytes);
+        }
         return NK_NOT_FOUND;
     }
     out_value->version = entry->sequence;

@@ -207,6 +207,10 @@ struct kv_op_result {
     uint64_t ttl_ms;
 };
 
+/* Evaluates the condition of a put, delete or check from the `type`, `expected` and `found` fields
+ * of its result. Thread-safe. */
+enum kv_op_status kv_evaluate_condition(const struct kv_op_result *result, bool has_if_match);
+
 struct kv_result {
     /* NK_OK, NK_CONFLICT or NK_EXISTS for a command that was evaluated. NK_INVALID if the
      * idempotency key belongs to a different request or the request exceeds the size limits, and
@@ -295,7 +299,7 @@ struct kv_value {
 
 /* Reads the live value of `key` at the current log time. Returns NK_NOT_FOUND if the key is
  * missing, deleted or expired. With LSM_MEMORY, may return NK_WOULD_BLOCK, in which case the caller
- * should repeat the read on a worker with a kv_reader. */
+ * should repeat the read on a worker with a kv_reader. `out_bytes` may be NULL. */
 NK_MUST_CHECK
 enum nk_err kv_get(struct kv *kv, struct nk_bytes key, enum lsm_reach reach,
                    struct kv_value *out_value, struct nk_buf *out_bytes);

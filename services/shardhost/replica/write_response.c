@@ -140,14 +140,14 @@ static void respond_to_single_op(const struct request *write, const struct kv_re
 }
 
 /* A transaction that did not succeed is not an error, because its response has the details. */
-static void respond_to_txn(const struct request *write, const struct kv_result *result)
+void write_response_send_txn(const struct request *write, const struct kv_result *result)
 {
     struct txn_result *storage = nk_alloc_zero(result->op_count, sizeof *storage);
     Norikv__V1__OpResult *results[NK_TXN_OPS_MAX];
     Norikv__V1__Version version = version_message(result->version);
     Norikv__V1__TxnResponse response = NORIKV__V1__TXN_RESPONSE__INIT;
     response.succeeded = result->err == NK_OK;
-    response.version = response.succeeded ? &version : NULL;
+    response.version = response.succeeded && version.index != 0 ? &version : NULL;
     response.results = results;
     response.n_results = result->op_count;
     for (size_t i = 0; i < result->op_count; i++) {
@@ -194,6 +194,6 @@ void write_response_send(const struct request *write, const struct kv_result *re
     } else {
         NK_ASSERT(result->err == NK_OK || result->err == NK_CONFLICT || result->err == NK_EXISTS);
         bool is_txn = write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN;
-        (is_txn ? respond_to_txn : respond_to_single_op)(write, result);
+        (is_txn ? write_response_send_txn : respond_to_single_op)(write, result);
     }
 }

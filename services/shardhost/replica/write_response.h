@@ -7,3 +7,7 @@
 /* Responds to a write whose entry has been applied. The response depends only on the operation and
  * on `result`, so a retry receives the same response as the first attempt. */
 void write_response_send(const struct request *write, const struct kv_result *result);
+
+/* Responds to a transaction that has been evaluated. The version in `result` is {0,0} if the
+ * transaction consists of checks and has no log entry. */
+void write_response_send_txn(const struct request *write, const struct kv_result *result);
