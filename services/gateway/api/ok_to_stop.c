@@ -134,11 +134,11 @@ void ok_to_stop_accept(struct ok_to_stop *checks, struct gateway_request *reques
 }
 
 /* Returns the first requested node that is neither a member nor joining, or NULL. */
-static const char *find_unknown_node(const struct evidence *evidence,
+static const char *find_unknown_node(const struct nk_evidence *evidence,
                                      const Norikv__V1__OkToStopRequest *message)
 {
     for (size_t i = 0; i < message->n_node_ids; i++) {
-        const struct evidence_host *host = evidence_find_host(evidence, message->node_ids[i]);
+        const struct nk_evidence_host *host = nk_evidence_find_host(evidence, message->node_ids[i]);
         bool known = host != NULL && nk_cluster_registry_state(&evidence->registry, host->store) !=
                                          NK_STORE_REMOVED;
         for (size_t k = 0; !known && k < evidence->registry.store_count; k++) {
@@ -155,7 +155,7 @@ static const char *find_unknown_node(const struct evidence *evidence,
 
 /* Returns the IDs of the nodes that have not reported recently or that host lagging replicas,
  * without duplicates. The caller must free the array. The strings are owned by the registry. */
-static char **list_lagging_nodes(const struct evidence *evidence,
+static char **list_lagging_nodes(const struct nk_evidence *evidence,
                                  const struct cluster_health *health, size_t *out_count)
 {
     char **nodes = nk_alloc_zero(health->store_count + 1, sizeof *nodes);
@@ -175,7 +175,7 @@ static char **list_lagging_nodes(const struct evidence *evidence,
     return nodes;
 }
 
-static void pack_response(const struct evidence *evidence, const struct cluster_health *health,
+static void pack_response(const struct nk_evidence *evidence, const struct cluster_health *health,
                           struct nk_buf *out)
 {
     static const Norikv__V1__ShardsAtRisk__Reason reasons[SHARD_RISK_COUNT] = {
@@ -222,7 +222,7 @@ static void pack_response(const struct evidence *evidence, const struct cluster_
 static void evaluate_check(struct ok_to_stop *checks, struct stop_check *check, bool upgrading,
                            bool final, uint64_t now_us)
 {
-    const struct evidence *evidence = checks->options.evidence;
+    const struct nk_evidence *evidence = checks->options.evidence;
     struct gateway_request *request = check->request;
     const char *unknown = find_unknown_node(evidence, check->message);
     if (evidence->registry.store_count == 0) {

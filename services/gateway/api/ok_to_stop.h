@@ -11,14 +11,14 @@
  * All functions must be called on the event loop thread. */
 
 #include "services/gateway/auth/authorizer.h"
-#include "services/gateway/health/evidence.h"
+#include "common/cluster/evidence.h"
 
 struct ok_to_stop;
 
 struct ok_to_stop_options {
     /* These pointers are borrowed until ok_to_stop_close. */
     struct gateway_authorizer *authorizer;
-    const struct evidence *evidence;
+    const struct nk_evidence *evidence;
 
     /* How long a check waits for shardhost reports before it responds that it is unsafe to stop the
      * nodes. */

@@ -14,7 +14,7 @@ typedef uint32_t member_set;
 
 struct store_view {
     /* The store's report, or NULL if there is no recent report. */
-    const struct evidence_host *host;
+    const struct nk_evidence_host *host;
 
     /* The index of the first registry record that has the same node ID as this store. */
     uint16_t node;
@@ -22,7 +22,7 @@ struct store_view {
 };
 
 struct evaluation {
-    const struct evidence *evidence;
+    const struct nk_evidence *evidence;
     const struct health_query *query;
     struct cluster_health *health;
 
@@ -49,7 +49,7 @@ struct group {
 
     /* For each member that is following the leader, the set of members to which it has a working
      * link. The set includes the member itself. */
-    member_set linked[EVIDENCE_MEMBERS_MAX];
+    member_set linked[NK_EVIDENCE_MEMBERS_MAX];
 };
 
 static size_t set_size(member_set set)
@@ -70,11 +70,11 @@ static bool contains(member_set set, size_t member)
 
 static void build_store_views(struct evaluation *evaluation)
 {
-    const struct evidence *evidence = evaluation->evidence;
+    const struct nk_evidence *evidence = evaluation->evidence;
     const struct nk_store_record *records = evidence->registry.stores;
     for (size_t i = 0; i < evidence->registry.store_count; i++) {
         struct store_view *store = &evaluation->stores[i];
-        const struct evidence_host *host = evidence_find_host(evidence, records[i].node_id);
+        const struct nk_evidence_host *host = nk_evidence_find_host(evidence, records[i].node_id);
         if (host != NULL && host->store == records[i].store &&
             host->reported_us > evaluation->cutoff_us && records[i].state != NK_STORE_REMOVED) {
             store->host = host;
@@ -92,10 +92,10 @@ static void build_store_views(struct evaluation *evaluation)
  * working, so the age of a link probe is checked only if the query sets `since_us`. */
 static void build_link_matrix(struct evaluation *evaluation)
 {
-    const struct evidence *evidence = evaluation->evidence;
+    const struct nk_evidence *evidence = evaluation->evidence;
     uint64_t since_us = evaluation->query->since_us;
     for (size_t from = 0; from < evidence->host_count; from++) {
-        const struct evidence_host *host = &evidence->hosts[from];
+        const struct nk_evidence_host *host = &evidence->hosts[from];
         for (size_t i = 0; i < host->link_count; i++) {
             bool fresh = since_us == 0 || host->links[i].probed_us > since_us;
             for (size_t to = 0; fresh && to < evidence->host_count; to++) {
@@ -108,7 +108,7 @@ static void build_link_matrix(struct evaluation *evaluation)
 
 static bool are_linked(const struct evaluation *evaluation, size_t a, size_t b)
 {
-    const struct evidence *evidence = evaluation->evidence;
+    const struct nk_evidence *evidence = evaluation->evidence;
     if (NK_BUG_INJECTED(live_voter_assumed_replicating)) {
         return true;
     }
@@ -121,7 +121,7 @@ static bool are_linked(const struct evaluation *evaluation, size_t a, size_t b)
                       evaluation->probed[to * evidence->host_count + from]);
 }
 
-static bool is_corrupt(const struct evidence_host *host, uint32_t shard)
+static bool is_corrupt(const struct nk_evidence_host *host, uint32_t shard)
 {
     size_t low = 0;
     size_t high = host->corrupt_count;
@@ -139,12 +139,12 @@ static bool is_corrupt(const struct evidence_host *host, uint32_t shard)
 /* ---- Groups ---- */
 
 static bool has_recent_leader(const struct evaluation *evaluation,
-                              const struct evidence_shard *shard)
+                              const struct nk_evidence_shard *shard)
 {
     if (shard->reported_us <= evaluation->cutoff_us) {
         return false;
     }
-    const struct evidence_host *leader = evaluation->stores[shard->leader].host;
+    const struct nk_evidence_host *leader = evaluation->stores[shard->leader].host;
     uint64_t transfer_us = HEALTH_LEADER_TRANSFER_US +
                            HEALTH_LEADER_TRANSFER_ROUND_TRIPS * evaluation->evidence->round_trip_us;
     return leader != NULL && leader->reported_us <= shard->reported_us + transfer_us;
@@ -156,7 +156,7 @@ static bool has_recent_leader(const struct evaluation *evaluation,
 static uint64_t progress_cutoff_us(const struct evaluation *evaluation, uint32_t id,
                                    uint64_t follower)
 {
-    const struct evidence_host *leader =
+    const struct nk_evidence_host *leader =
         evaluation->stores[evaluation->evidence->shards[id].leader].host;
     uint64_t delay_us = 0;
     for (size_t i = 0; i < leader->link_count; i++) {
@@ -170,16 +170,16 @@ static uint64_t progress_cutoff_us(const struct evaluation *evaluation, uint32_t
 }
 
 static bool is_following(const struct evaluation *evaluation, uint32_t id,
-                         const struct evidence_member *member)
+                         const struct nk_evidence_member *member)
 {
-    if (member->store == EVIDENCE_UNKNOWN_STORE ||
-        (member->flags & EVIDENCE_FLAG(REPLICATING)) == 0) {
+    if (member->store == NK_EVIDENCE_UNKNOWN_STORE ||
+        (member->flags & NK_EVIDENCE_FLAG(REPLICATING)) == 0) {
         return false;
     }
     if (NK_BUG_INJECTED(live_voter_assumed_replicating)) {
         return true;
     }
-    const struct evidence_host *host = evaluation->stores[member->store].host;
+    const struct nk_evidence_host *host = evaluation->stores[member->store].host;
     uint64_t store = evaluation->evidence->registry.stores[member->store].store;
     return member->caught_up_us > progress_cutoff_us(evaluation, id, store) &&
            are_linked(evaluation, member->store, evaluation->evidence->shards[id].leader) &&
@@ -188,17 +188,17 @@ static bool is_following(const struct evaluation *evaluation, uint32_t id,
 
 static void build_group(const struct evaluation *evaluation, uint32_t id, struct group *group)
 {
-    const struct evidence *evidence = evaluation->evidence;
-    const struct evidence_shard *shard = &evidence->shards[id];
+    const struct nk_evidence *evidence = evaluation->evidence;
+    const struct nk_evidence_shard *shard = &evidence->shards[id];
     group->count = shard->member_count;
     for (size_t i = 0; i < group->count; i++) {
-        const struct evidence_member *member = &shard->members[i];
+        const struct nk_evidence_member *member = &shard->members[i];
         member_set bit = (member_set)1 << i;
-        bool lost = member->store != EVIDENCE_UNKNOWN_STORE &&
+        bool lost = member->store != NK_EVIDENCE_UNKNOWN_STORE &&
                     nk_store_is_lost(evidence->registry.stores[member->store].state);
-        group->old_voters |= (member->flags & EVIDENCE_FLAG(OLD_VOTER)) != 0 ? bit : 0;
-        group->new_voters |= (member->flags & EVIDENCE_FLAG(NEW_VOTER)) != 0 ? bit : 0;
-        group->learners |= (member->flags & EVIDENCE_FLAG(LEARNER)) != 0 ? bit : 0;
+        group->old_voters |= (member->flags & NK_EVIDENCE_FLAG(OLD_VOTER)) != 0 ? bit : 0;
+        group->new_voters |= (member->flags & NK_EVIDENCE_FLAG(NEW_VOTER)) != 0 ? bit : 0;
+        group->learners |= (member->flags & NK_EVIDENCE_FLAG(LEARNER)) != 0 ? bit : 0;
         group->lost |= lost ? bit : 0;
         group->following |= is_following(evaluation, id, member) ? bit : 0;
     }
@@ -308,13 +308,13 @@ static enum shard_risk risk_without(const struct group *group, member_set stoppe
 /* Returns the members that share a node with the given member. Returns 0 if an earlier member is on
  * that node, so that each node is considered only once. */
 static member_set members_on_node(const struct evaluation *evaluation,
-                                  const struct evidence_shard *shard, size_t member_index)
+                                  const struct nk_evidence_shard *shard, size_t member_index)
 {
     uint16_t node = evaluation->stores[shard->members[member_index].store].node;
     member_set members = 0;
     for (size_t i = 0; i < shard->member_count; i++) {
         uint16_t store = shard->members[i].store;
-        if (store != EVIDENCE_UNKNOWN_STORE && evaluation->stores[store].node == node) {
+        if (store != NK_EVIDENCE_UNKNOWN_STORE && evaluation->stores[store].node == node) {
             if (i < member_index) {
                 return 0;
             }
@@ -325,10 +325,10 @@ static member_set members_on_node(const struct evaluation *evaluation,
 }
 
 static bool has_live_replica(const struct evaluation *evaluation,
-                             const struct evidence_shard *shard, const char *node_id)
+                             const struct nk_evidence_shard *shard, const char *node_id)
 {
     for (size_t i = 0; i < shard->member_count; i++) {
-        if (shard->members[i].store == EVIDENCE_UNKNOWN_STORE) {
+        if (shard->members[i].store == NK_EVIDENCE_UNKNOWN_STORE) {
             continue;
         }
         const struct nk_store_record *record =
@@ -346,11 +346,11 @@ static bool has_live_replica(const struct evaluation *evaluation,
 static void add_possible_learners(const struct evaluation *evaluation, uint32_t id,
                                   struct group *group)
 {
-    const struct evidence *evidence = evaluation->evidence;
+    const struct nk_evidence *evidence = evaluation->evidence;
     size_t factor = nk_cluster_registry_replication_factor(&evidence->registry, id);
     size_t live = set_size((group->new_voters | group->learners) & ~group->lost);
     for (size_t i = 0; i < evaluation->query->stopping_count && live < factor &&
-                       group->count < EVIDENCE_MEMBERS_MAX;
+                       group->count < NK_EVIDENCE_MEMBERS_MAX;
          i++) {
         if (!has_live_replica(evaluation, &evidence->shards[id], evaluation->query->stopping[i])) {
             group->learners |= (member_set)1 << group->count++;
@@ -363,7 +363,7 @@ static void add_possible_learners(const struct evaluation *evaluation, uint32_t 
 static struct shard_health evaluate_shard(struct evaluation *evaluation, uint32_t id,
                                           size_t expected_replicas)
 {
-    const struct evidence_shard *shard = &evaluation->evidence->shards[id];
+    const struct nk_evidence_shard *shard = &evaluation->evidence->shards[id];
     if (!has_recent_leader(evaluation, shard)) {
         return (struct shard_health){SHARD_REPLICATION_UNREPORTED, SHARD_RISK_NO_LEADER};
     }
@@ -372,7 +372,7 @@ static struct shard_health evaluate_shard(struct evaluation *evaluation, uint32_
     member_set stopped = 0;
     for (size_t i = 0; i < group.count; i++) {
         uint16_t store = shard->members[i].store;
-        if (store != EVIDENCE_UNKNOWN_STORE) {
+        if (store != NK_EVIDENCE_UNKNOWN_STORE) {
             stopped |= (member_set)evaluation->stores[store].stopping << i;
             evaluation->health->stores[store].following += contains(group.following, i);
             evaluation->health->stores[store].not_following += !contains(group.following, i);
@@ -385,7 +385,7 @@ static struct shard_health evaluate_shard(struct evaluation *evaluation, uint32_
     for (size_t i = 0; i < group.count && risk == SHARD_RISK_NONE; i++) {
         uint16_t store = shard->members[i].store;
         member_set node =
-            store != EVIDENCE_UNKNOWN_STORE ? members_on_node(evaluation, shard, i) : 0;
+            store != NK_EVIDENCE_UNKNOWN_STORE ? members_on_node(evaluation, shard, i) : 0;
         if (node != 0 && risk_without(&group, stopped | node) != SHARD_RISK_NONE) {
             evaluation->added_risk[evaluation->stores[store].node]++;
         }
@@ -400,7 +400,7 @@ static struct shard_health evaluate_shard(struct evaluation *evaluation, uint32_
  * even if its network works. */
 static bool should_be_linked(const struct evaluation *evaluation, size_t store)
 {
-    const struct evidence_host *host = evaluation->stores[store].host;
+    const struct nk_evidence_host *host = evaluation->stores[store].host;
     return nk_store_in_service(evaluation->evidence->registry.stores[store].state) &&
            host != NULL && (host->conditions & NK_CONDITION(STORE_FENCED)) == 0;
 }
@@ -429,7 +429,7 @@ static void summarize_stores(const struct evaluation *evaluation)
     }
 }
 
-void cluster_health_evaluate(const struct evidence *evidence, const struct health_query *query,
+void cluster_health_evaluate(const struct nk_evidence *evidence, const struct health_query *query,
                              struct cluster_health *out_health)
 {
     const struct nk_cluster_registry *registry = &evidence->registry;

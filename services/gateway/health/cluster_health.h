@@ -12,7 +12,7 @@
  *
  * Missing or stale evidence never counts in favor of a replica. README.md explains the design. */
 
-#include "services/gateway/health/evidence.h"
+#include "common/cluster/evidence.h"
 
 /* Reports older than this are stale. While the gateway's links are congested, the limit is extended
  * by twice `congestion_us`, because two reports are needed to observe a follower's progress. */
@@ -129,7 +129,7 @@ struct cluster_health {
 /* Computes the cluster's health from the stored reports. The caller must release the result with
  * cluster_health_deinit. If no registry has been received, every shard is considered unreported and
  * at risk. */
-void cluster_health_evaluate(const struct evidence *evidence, const struct health_query *query,
+void cluster_health_evaluate(const struct nk_evidence *evidence, const struct health_query *query,
                              struct cluster_health *out_health);
 
 /* Releases a result. A zeroed struct is also accepted. */

@@ -38,7 +38,7 @@ struct health_metrics {
 struct health_monitor {
     const struct nk_service_context *context;
     uint32_t total_shards;
-    struct evidence evidence;
+    struct nk_evidence evidence;
     struct health_events *events;
     struct health_metrics metrics;
 
@@ -100,7 +100,7 @@ void health_monitor_open(const struct nk_service_context *context,
     monitor->changed = true;
     monitor->status = NK_DEGRADED;
     monitor->reason = "no-registry";
-    evidence_init(&monitor->evidence, monitor->total_shards);
+    nk_evidence_init(&monitor->evidence, monitor->total_shards);
     health_events_open(&context->env->log, &monitor->events);
     struct health_metrics *metrics = &monitor->metrics;
     add_shard_gauge(context->metrics, "healthy", &metrics->healthy);
@@ -123,13 +123,13 @@ void health_monitor_open(const struct nk_service_context *context,
 void health_monitor_close(struct health_monitor **monitor)
 {
     health_events_close(&(*monitor)->events);
-    evidence_deinit(&(*monitor)->evidence);
+    nk_evidence_deinit(&(*monitor)->evidence);
     nk_free((*monitor)->routes);
     nk_free(*monitor);
     *monitor = NULL;
 }
 
-const struct evidence *health_monitor_evidence(const struct health_monitor *monitor)
+const struct nk_evidence *health_monitor_evidence(const struct health_monitor *monitor)
 {
     return &monitor->evidence;
 }
@@ -145,7 +145,7 @@ bool health_monitor_upgrading(const struct health_monitor *monitor)
         monitor->cluster_version != 0 && monitor->cluster_version < NK_REGISTRY_SINCE_VERSION;
     for (size_t i = 0; i < monitor->listed_count; i++) {
         has_old_version |= monitor->nodes[i].has_details &&
-                           evidence_find_host(&monitor->evidence, monitor->nodes[i].id) == NULL;
+                           nk_evidence_find_host(&monitor->evidence, monitor->nodes[i].id) == NULL;
     }
     return has_old_version && !has_registry(monitor);
 }
@@ -266,7 +266,7 @@ size_t health_monitor_update_routes(struct health_monitor *monitor,
     update_shard_routes(monitor, cluster, router);
     for (size_t i = monitor->evidence.host_count; i-- > 0;) {
         if (!is_node_reachable(router, monitor->evidence.hosts[i].node_id)) {
-            evidence_forget_host(&monitor->evidence, monitor->evidence.hosts[i].node_id);
+            nk_evidence_forget_host(&monitor->evidence, monitor->evidence.hosts[i].node_id);
         }
     }
     monitor->reachable_count = 0;
@@ -347,9 +347,9 @@ bool health_monitor_add_report(struct health_monitor *monitor, const char *node_
     bool valid = positions != NULL && positions->n_commit_index == positions->n_shard &&
                  positions->n_last_applied == positions->n_shard;
     if (valid && positions->report != NULL) {
-        valid = evidence_add_report(&monitor->evidence, node_id, positions->report, now_us);
+        valid = nk_evidence_add_report(&monitor->evidence, node_id, positions->report, now_us);
     } else if (valid) {
-        evidence_forget_host(&monitor->evidence, node_id);
+        nk_evidence_forget_host(&monitor->evidence, node_id);
     }
     if (valid) {
         record_positions(monitor, node_id, positions);
@@ -417,10 +417,10 @@ static struct nk_health_replication publish_shards(struct health_monitor *monito
 
 /* Returns whether the registry lists a replaced store for this node, or the node is running a store
  * that has not been added to the registry yet. */
-static bool needs_previous_store(const struct evidence *evidence,
+static bool needs_previous_store(const struct nk_evidence *evidence,
                                  const struct nk_store_record *current)
 {
-    const struct evidence_host *host = evidence_find_host(evidence, current->node_id);
+    const struct nk_evidence_host *host = nk_evidence_find_host(evidence, current->node_id);
     bool needed = host != NULL &&
                   nk_cluster_registry_state(&evidence->registry, host->store) == NK_STORE_UNKNOWN;
     for (size_t i = 0; i < evidence->registry.store_count; i++) {

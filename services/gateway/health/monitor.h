@@ -8,7 +8,7 @@
  * the gateway out of service. All functions must be called on the event loop thread. */
 
 #include "common/service/service.h"
-#include "services/gateway/health/evidence.h"
+#include "common/cluster/evidence.h"
 #include "services/gateway/routing/router.h"
 
 struct health_monitor;
@@ -31,7 +31,7 @@ bool health_monitor_add_report(struct health_monitor *monitor, const char *node_
                                struct nk_bytes message, uint64_t now_us);
 
 /* Returns the stored reports. The pointer is valid until health_monitor_close. */
-const struct evidence *health_monitor_evidence(const struct health_monitor *monitor);
+const struct nk_evidence *health_monitor_evidence(const struct health_monitor *monitor);
 
 /* Returns whether the cluster has no registry because an upgrade from 0.5.0 is in progress. */
 bool health_monitor_upgrading(const struct health_monitor *monitor);

@@ -10,20 +10,20 @@
 #define ALL_SHARDS (REPORTS_SHARDS + 1)
 
 static struct reports reports;
-static struct evidence evidence;
+static struct nk_evidence evidence;
 static struct cluster_health health;
 static uint64_t now_us;
 
 static void set_up(void)
 {
-    evidence_init(&evidence, REPORTS_SHARDS);
+    nk_evidence_init(&evidence, REPORTS_SHARDS);
     now_us = 100 * NK_US_PER_SEC;
 }
 
 static void tear_down(void)
 {
     cluster_health_deinit(&health);
-    evidence_deinit(&evidence);
+    nk_evidence_deinit(&evidence);
     reports_deinit(&reports);
 }
 

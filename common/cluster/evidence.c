@@ -1,43 +1,43 @@
-#include "services/gateway/health/evidence.h"
+#include "common/cluster/evidence.h"
 
 #include <stdio.h>
 
 #include "common/base/alloc.h"
 
 /* The age of a probe is measured on the shardhost's clock. It is increased by this fraction in case
- * that clock runs slower than the gateway's. */
+ * that clock runs slower than the caller's. */
 #define DRIFT_DIVISOR  8
 
 /* How long reports with a lower term are ignored after a higher term was last reported. The limit
  * prevents a single incorrect report from permanently masking a shard's real leader. */
 #define TERM_MEMORY_US (10 * NK_US_PER_SEC)
 
-#define ROLE_FLAGS     (~(uint32_t)EVIDENCE_FLAG(REPLICATING) % EVIDENCE_FLAG(LIMIT))
+#define ROLE_FLAGS     (~(uint32_t)NK_EVIDENCE_FLAG(REPLICATING) % NK_EVIDENCE_FLAG(LIMIT))
 
 typedef Norikv__Internal__V1__ReplicationReport replication_report;
 
-static_assert(NK_STORES_MAX < EVIDENCE_UNKNOWN_STORE, "registry positions fit in 16 bits");
+static_assert(NK_STORES_MAX < NK_EVIDENCE_UNKNOWN_STORE, "registry positions fit in 16 bits");
 
-void evidence_init(struct evidence *evidence, uint32_t total_shards)
+void nk_evidence_init(struct nk_evidence *evidence, uint32_t total_shards)
 {
-    *evidence = (struct evidence){
+    *evidence = (struct nk_evidence){
         .total_shards = total_shards,
         .shards = nk_alloc_zero(total_shards + 1, sizeof *evidence->shards),
     };
 }
 
-static void clear_shards(struct evidence *evidence)
+static void clear_shards(struct nk_evidence *evidence)
 {
     for (uint32_t i = 0; i <= evidence->total_shards; i++) {
         nk_free(evidence->shards[i].members);
-        evidence->shards[i] = (struct evidence_shard){0};
+        evidence->shards[i] = (struct nk_evidence_shard){0};
     }
 }
 
-void evidence_deinit(struct evidence *evidence)
+void nk_evidence_deinit(struct nk_evidence *evidence)
 {
     while (evidence->host_count > 0) {
-        evidence_forget_host(evidence, evidence->hosts[0].node_id);
+        nk_evidence_forget_host(evidence, evidence->hosts[0].node_id);
     }
     clear_shards(evidence);
     nk_free(evidence->shards);
@@ -45,7 +45,8 @@ void evidence_deinit(struct evidence *evidence)
     nk_cluster_registry_deinit(&evidence->registry);
 }
 
-const struct evidence_host *evidence_find_host(const struct evidence *evidence, const char *node_id)
+const struct nk_evidence_host *nk_evidence_find_host(const struct nk_evidence *evidence,
+                                                     const char *node_id)
 {
     for (size_t i = 0; i < evidence->host_count; i++) {
         if (strcmp(evidence->hosts[i].node_id, node_id) == 0) {
@@ -55,9 +56,9 @@ const struct evidence_host *evidence_find_host(const struct evidence *evidence, 
     return NULL;
 }
 
-void evidence_forget_host(struct evidence *evidence, const char *node_id)
+void nk_evidence_forget_host(struct nk_evidence *evidence, const char *node_id)
 {
-    const struct evidence_host *host = evidence_find_host(evidence, node_id);
+    const struct nk_evidence_host *host = nk_evidence_find_host(evidence, node_id);
     if (host != NULL) {
         nk_free(host->links);
         nk_free(host->corrupt_shards);
@@ -65,11 +66,12 @@ void evidence_forget_host(struct evidence *evidence, const char *node_id)
     }
 }
 
-/* Returns the position of a store in the registry, or EVIDENCE_UNKNOWN_STORE. */
-static uint16_t find_store_position(const struct evidence *evidence, uint64_t store)
+/* Returns the position of a store in the registry, or NK_EVIDENCE_UNKNOWN_STORE. */
+static uint16_t find_store_position(const struct nk_evidence *evidence, uint64_t store)
 {
     const struct nk_store_record *record = nk_cluster_registry_find(&evidence->registry, store);
-    return record != NULL ? (uint16_t)(record - evidence->registry.stores) : EVIDENCE_UNKNOWN_STORE;
+    return record != NULL ? (uint16_t)(record - evidence->registry.stores)
+                          : NK_EVIDENCE_UNKNOWN_STORE;
 }
 
 static bool is_well_formed(const replication_report *report, uint32_t total_shards, uint64_t now_us)
@@ -85,13 +87,13 @@ static bool is_well_formed(const replication_report *report, uint32_t total_shar
     size_t members = 0;
     for (size_t i = 0; i < report->n_shard; i++) {
         if (report->shard[i] > total_shards || report->member_count[i] == 0 ||
-            report->member_count[i] > EVIDENCE_MEMBERS_MAX) {
+            report->member_count[i] > NK_EVIDENCE_MEMBERS_MAX) {
             return false;
         }
         members += report->member_count[i];
     }
     for (size_t i = 0; i < report->n_member; i++) {
-        if (report->member[i] / EVIDENCE_FLAG(LIMIT) >= report->n_stores) {
+        if (report->member[i] / NK_EVIDENCE_FLAG(LIMIT) >= report->n_stores) {
             return false;
         }
     }
@@ -105,7 +107,7 @@ static bool is_well_formed(const replication_report *report, uint32_t total_shar
 }
 
 /* Adopts the reported registry if it is newer. Returns false if it is malformed. */
-static bool update_registry(struct evidence *evidence, struct nk_bytes bytes)
+static bool update_registry(struct nk_evidence *evidence, struct nk_bytes bytes)
 {
     struct nk_cluster_registry registry;
     if (nk_cluster_registry_decode(bytes, NK_REGISTRY_SUMMARY, &registry) != NK_OK) {
@@ -131,10 +133,10 @@ static bool update_registry(struct evidence *evidence, struct nk_bytes bytes)
     return true;
 }
 
-static void record_host(struct evidence *evidence, const char *node_id,
+static void record_host(struct nk_evidence *evidence, const char *node_id,
                         const replication_report *report)
 {
-    struct evidence_host host = {
+    struct nk_evidence_host host = {
         .store = report->store,
         .reported_us = report->request_sent_us,
         .conditions = report->conditions,
@@ -149,19 +151,19 @@ static void record_host(struct evidence *evidence, const char *node_id,
          * gives a lower bound on the time of the probe. */
         uint64_t age_us = nk_min_u64(report->link_age_us[i], report->request_sent_us);
         age_us = nk_min_u64(age_us + age_us / DRIFT_DIVISOR, report->request_sent_us);
-        host.links[i] = (struct evidence_link){
+        host.links[i] = (struct nk_evidence_link){
             report->link_store[i], report->request_sent_us - age_us, report->link_delay_us[i]};
     }
     for (size_t i = 0; i < host.corrupt_count; i++) {
         host.corrupt_shards[i] = report->corrupt_shards[i];
     }
-    evidence_forget_host(evidence, node_id);
+    nk_evidence_forget_host(evidence, node_id);
     evidence->hosts = nk_grow(evidence->hosts, evidence->host_count, &evidence->host_capacity,
                               sizeof *evidence->hosts);
     evidence->hosts[evidence->host_count++] = host;
 }
 
-static void track_progress(struct evidence_member *member, uint64_t last_index, uint64_t lag,
+static void track_progress(struct nk_evidence_member *member, uint64_t last_index, uint64_t lag,
                            uint64_t reported_us)
 {
     uint64_t match = last_index - nk_min_u64(lag, last_index);
@@ -176,14 +178,14 @@ static void track_progress(struct evidence_member *member, uint64_t last_index, 
 
 /* Stores the Raft group at index `group` of the report. Its members start at index `first`.
  * `positions` maps the report's store indexes to registry indexes. */
-static void record_group(struct evidence_shard *shard, const replication_report *report,
+static void record_group(struct nk_evidence_shard *shard, const replication_report *report,
                          size_t group, size_t first, const uint16_t *positions)
 {
     uint8_t count = (uint8_t)report->member_count[group];
     const uint32_t *members = &report->member[first];
     bool unchanged = shard->member_count == count;
     for (size_t i = 0; unchanged && i < count; i++) {
-        unchanged = shard->members[i].store == positions[members[i] / EVIDENCE_FLAG(LIMIT)] &&
+        unchanged = shard->members[i].store == positions[members[i] / NK_EVIDENCE_FLAG(LIMIT)] &&
                     ((shard->members[i].flags ^ members[i]) & ROLE_FLAGS) == 0;
     }
     /* Reset the members' progress after a configuration change, because earlier progress does not
@@ -194,9 +196,9 @@ static void record_group(struct evidence_shard *shard, const replication_report 
         shard->member_count = count;
     }
     for (size_t i = 0; i < count; i++) {
-        struct evidence_member *member = &shard->members[i];
-        member->store = positions[members[i] / EVIDENCE_FLAG(LIMIT)];
-        member->flags = (uint8_t)(members[i] % EVIDENCE_FLAG(LIMIT));
+        struct nk_evidence_member *member = &shard->members[i];
+        member->store = positions[members[i] / NK_EVIDENCE_FLAG(LIMIT)];
+        member->flags = (uint8_t)(members[i] % NK_EVIDENCE_FLAG(LIMIT));
         /* A new leader may have discarded uncommitted entries at the end of the previous leader's
          * log. */
         member->target_index = nk_min_u64(member->target_index, report->last_index[group]);
@@ -207,8 +209,8 @@ static void record_group(struct evidence_shard *shard, const replication_report 
     shard->reported_us = report->request_sent_us;
 }
 
-bool evidence_add_report(struct evidence *evidence, const char *node_id,
-                         const replication_report *report, uint64_t now_us)
+bool nk_evidence_add_report(struct nk_evidence *evidence, const char *node_id,
+                            const replication_report *report, uint64_t now_us)
 {
     struct nk_bytes registry = nk_bytes_of(report->registry.data, report->registry.len);
     if (!is_well_formed(report, evidence->total_shards, now_us) ||
@@ -217,7 +219,7 @@ bool evidence_add_report(struct evidence *evidence, const char *node_id,
     }
     record_host(evidence, node_id, report);
     uint16_t leader = find_store_position(evidence, report->store);
-    if (leader == EVIDENCE_UNKNOWN_STORE) {
+    if (leader == NK_EVIDENCE_UNKNOWN_STORE) {
         return true;
     }
     uint16_t positions[NK_STORES_MAX];
@@ -226,7 +228,7 @@ bool evidence_add_report(struct evidence *evidence, const char *node_id,
     }
     size_t first = 0;
     for (size_t i = 0; i < report->n_shard; first += report->member_count[i++]) {
-        struct evidence_shard *shard = &evidence->shards[report->shard[i]];
+        struct nk_evidence_shard *shard = &evidence->shards[report->shard[i]];
         /* A delayed report must not replace the report of a later leader. */
         if (report->term[i] >= shard->term ||
             report->request_sent_us > shard->reported_us + TERM_MEMORY_US) {
