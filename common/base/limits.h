@@ -41,6 +41,9 @@
 /* The number of records in the cluster registry, including replaced and removed stores. */
 #define NK_STORES_MAX                 ((size_t)2048)
 
+/* The maximum length of node.zone. */
+#define NK_ZONE_BYTES_MAX             ((size_t)64)
+
 /* The size limits of a frame, which carries a batch of requests or replies between processes. A
  * sender closes a batch at the soft limit, but a single request may be as large as the hard
  * limit. */

@@ -103,7 +103,7 @@ struct nk_cluster_member {
      * has not yet received any of that cluster's member records. */
     bool fetching_cluster;
 
-    /* The next four fields are used for bootstrap (see services/shardhost/cluster/bootstrap). Only
+    /* The next five fields are used for bootstrap (see services/shardhost/cluster/bootstrap). Only
      * shardhosts set `promised_to`. It is the ID of the store whose new cluster this shardhost has
      * committed to joining, or 0 if there is no such store. */
     uint64_t promised_to;
@@ -119,6 +119,9 @@ struct nk_cluster_member {
     /* The cluster settings from a shardhost's local configuration. They are zero for other roles
      * and for older releases. */
     struct nk_cluster_settings settings;
+
+    /* A shardhost's node.zone setting, or "". */
+    char zone[NK_ZONE_BYTES_MAX + 1];
 };
 
 struct nk_cluster_shard {
@@ -317,6 +320,7 @@ void nk_cluster_member_configure(struct nk_cluster_member *member, const struct 
 
 /* Returns whether `node_id` consists of 1 to 64 characters from [A-Za-z0-9._-]. */
 bool nk_cluster_node_id_valid(const char *node_id);
+bool nk_cluster_zone_valid(const char *zone);
 
 /* Returns whether `role` consists of 1 to 15 lowercase letters. */
 bool nk_cluster_role_valid(const char *role);

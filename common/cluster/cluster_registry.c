@@ -168,6 +168,17 @@ enum nk_err nk_cluster_registry_join(struct nk_cluster_registry *registry, uint6
     return NK_OK;
 }
 
+bool nk_cluster_registry_set_zone(struct nk_cluster_registry *registry, uint64_t store,
+                                  const char *zone)
+{
+    const struct nk_store_record *record = nk_cluster_registry_find(registry, store);
+    if (record == NULL || !nk_store_in_service(record->state) || strcmp(record->zone, zone) == 0) {
+        return false;
+    }
+    nk_copy_string(registry->stores[record - registry->stores].zone, sizeof record->zone, zone);
+    return true;
+}
+
 size_t nk_cluster_registry_remove_node(struct nk_cluster_registry *registry, const char *node_id)
 {
     size_t changed = 0;
@@ -260,7 +271,7 @@ static bool decode_store(const Norikv__Internal__V1__StoreRecord *message,
 {
     if (message->state < NORIKV__INTERNAL__V1__STORE_STATE__STORE_STATE_ACTIVE ||
         message->state > NORIKV__INTERNAL__V1__STORE_STATE__STORE_STATE_REMOVED ||
-        strlen(message->zone) > NK_ZONE_BYTES_MAX ||
+        !nk_cluster_zone_valid(message->zone) ||
         nk_cluster_registry_add(registry, message->store, message->node_id,
                                 (enum nk_store_state)message->state) != NK_OK) {
         return false;

@@ -21,8 +21,6 @@
 /* The first release that has a registry, in the format of version.h. */
 #define NK_REGISTRY_SINCE_VERSION ((uint32_t)0x000600)
 
-#define NK_ZONE_BYTES_MAX         ((size_t)64)
-
 enum nk_store_state {
     /* The registry has no record of the store. */
     NK_STORE_UNKNOWN = 0,
@@ -157,6 +155,10 @@ NK_MUST_CHECK enum nk_err nk_cluster_registry_add(struct nk_cluster_registry *re
  * another node, or any error from nk_cluster_registry_add. On error, the registry is unchanged. */
 NK_MUST_CHECK enum nk_err nk_cluster_registry_join(struct nk_cluster_registry *registry,
                                                    uint64_t store, const char *node_id);
+
+/* Records the zone of a store that is in service. Returns whether the registry changed. */
+bool nk_cluster_registry_set_zone(struct nk_cluster_registry *registry, uint64_t store,
+                                  const char *zone);
 
 /* Writes the placeholder node ID that is used for a store whose node is unknown. The placeholder is
  * replaced with the real node ID when the store joins. */

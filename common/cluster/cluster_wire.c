@@ -23,6 +23,12 @@ bool nk_cluster_node_id_valid(const char *node_id)
     return size > 0 && size <= NK_NODE_ID_BYTES_MAX && node_id[size] == '\0';
 }
 
+bool nk_cluster_zone_valid(const char *zone)
+{
+    static_assert(NK_ZONE_BYTES_MAX == NK_NODE_ID_BYTES_MAX, "zones have the syntax of node IDs");
+    return zone[0] == '\0' || nk_cluster_node_id_valid(zone);
+}
+
 bool nk_cluster_role_valid(const char *role)
 {
     size_t size = strspn(role, "abcdefghijklmnopqrstuvwxyz");
@@ -109,6 +115,7 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
         message->total_shards > NK_SHARDS_MAX || message->bus_port > UINT16_MAX ||
         !gossip_address_valid(message) || !host_valid(message) || !seeds_valid(message) ||
         message->n_removed_stores > NK_CLUSTER_REMOVED_MAX ||
+        !nk_cluster_zone_valid(message->zone) ||
         (message->cluster_id.len != 0 &&
          message->cluster_id.len != sizeof out_member->cluster_id)) {
         return NK_INVALID;
@@ -133,6 +140,7 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
     out_member->cluster_version = message->cluster_version;
     out_member->hash_tags = message->hash_tags;
     out_member->promised_to = message->promised_to;
+    nk_copy_string(out_member->zone, sizeof out_member->zone, message->zone);
     if (message->n_settings > 0) {
         /* An older release sends fewer settings, and the others remain 0. */
         memcpy(&out_member->settings, message->settings,
@@ -230,6 +238,7 @@ void nk_cluster_member_write(const struct nk_cluster_member *member,
     out_message->seeds_missing = (char *)member->seeds_missing;
     out_message->advertise_host = (char *)member->advertise_host;
     out_message->seed_host = (char *)member->seed_host;
+    out_message->zone = (char *)member->zone;
     if (nk_endpoint_has_ip(&member->host_ip)) {
         out_message->host_ip.data = (uint8_t *)member->host_ip.ip;
         out_message->host_ip.len = sizeof member->host_ip.ip;

@@ -53,6 +53,9 @@ struct nk_config {
     const char *advertise_host;
     const char *data_dir;
     struct {
+        const char *zone;
+    } node;
+    struct {
         uint32_t port;
     } bus;
     struct {

@@ -14,7 +14,7 @@
 #include "value.h"
 
 #define DEPTH_MAX    ((size_t)8)
-#define SECTIONS_MAX ((size_t)16)
+#define SECTIONS_MAX ((size_t)32)
 
 /* The state of the parser. */
 struct walk {

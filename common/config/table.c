@@ -63,6 +63,16 @@ static const struct config_key keys[] = {
      .help = "Directory in which the node stores its data. It is created if it does not exist. The "
              "path is limited to 88 bytes, because the directory contains Unix sockets"},
 
+    {.name = "node.zone",
+     .type = CONFIG_NODE_ID,
+     FIELD(node.zone),
+     .default_text = "",
+     .min = 1,
+     .max = NK_ZONE_BYTES_MAX,
+     .help = "Failure domain of this node, such as an availability zone or a rack. The replicas of "
+             "each shard are spread over as many zones as possible. If empty, the node is its own "
+             "zone"},
+
     {.name = "bus.port",
      .type = CONFIG_NUMBER,
      FIELD(bus.port),

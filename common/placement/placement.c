@@ -1,6 +1,7 @@
-/* Each shard ranks the stores by a hash of the shard ID and the store ID. This is rendezvous
- * hashing (Thaler and Ravishankar, "A Name-Based Mapping Scheme for Rendezvous", 1996). It spreads
- * replicas evenly, and adding a store does not change the relative order of the existing stores. */
+/* A new replica is placed in the zone that has the fewest replicas of its shard, and there on the
+ * store with the fewest replicas. Ties are broken by a hash of the shard ID and the store ID, so
+ * that different shards choose different stores. This is rendezvous hashing (Thaler and
+ * Ravishankar, "A Name-Based Mapping Scheme for Rendezvous", 1996). */
 
 #include "common/placement/placement.h"
 
@@ -17,28 +18,61 @@ static uint64_t rendezvous_weight(uint32_t shard, uint64_t store)
     return nk_xxh64(nk_bytes_of(pair, sizeof pair), 0);
 }
 
-static bool plan_has_store(const struct placement_plan *plan, uint64_t store)
+const struct placement_replica *placement_find(const struct placement_plan *plan, uint64_t store)
 {
     for (size_t i = 0; i < plan->count; i++) {
         if (plan->replicas[i].store == store) {
-            return true;
+            return &plan->replicas[i];
         }
     }
-    return false;
+    return NULL;
 }
 
-/* Adds a replica on the highest-ranked store that does not have one. Returns false if there is no
- * such store. */
-static bool add_best_store(struct placement_plan *plan, uint32_t shard, const uint64_t *stores,
-                           size_t store_count, bool voter)
+/* The named zones of a group's replicas, with one entry for each replica that is not lost. */
+struct zones {
+    const char *names[PLACEMENT_REPLICAS_MAX];
+    size_t count;
+};
+
+static struct zones list_zones(const struct placement_plan *plan,
+                               const struct placement_store *stores, size_t store_count)
 {
-    uint64_t best = 0;
-    uint64_t best_weight = 0;
+    struct zones zones = {0};
     for (size_t i = 0; i < store_count; i++) {
-        uint64_t weight = rendezvous_weight(shard, stores[i]);
-        if (!plan_has_store(plan, stores[i]) && (best == 0 || weight > best_weight)) {
-            best = stores[i];
-            best_weight = weight;
+        const struct placement_replica *replica = placement_find(plan, stores[i].id);
+        if (replica != NULL && !replica->lost && stores[i].zone != NULL &&
+            stores[i].zone[0] != '\0') {
+            zones.names[zones.count++] = stores[i].zone;
+        }
+    }
+    return zones;
+}
+
+/* The store with the lowest rank receives the replica. */
+static uint64_t store_rank(const struct placement_store *store, uint32_t shard,
+                           const struct zones *zones)
+{
+    uint64_t peers = 0;
+    for (size_t i = 0; store->zone != NULL && i < zones->count; i++) {
+        peers += strcmp(zones->names[i], store->zone) == 0;
+    }
+    return peers << 56 | (uint64_t)store->replica_count << 32 |
+           ~rendezvous_weight(shard, store->id) >> 32;
+}
+
+/* Adds a replica on the best store that does not have one. Returns false if there is no such
+ * store. */
+static bool add_best_store(struct placement_plan *plan, uint32_t shard,
+                           const struct placement_store *stores, size_t store_count, bool voter)
+{
+    struct zones zones = list_zones(plan, stores, store_count);
+    uint64_t best = 0;
+    uint64_t best_rank = UINT64_MAX;
+    for (size_t i = 0; i < store_count; i++) {
+        uint64_t rank = store_rank(&stores[i], shard, &zones);
+        if (rank < best_rank && !stores[i].excluded && placement_find(plan, stores[i].id) == NULL) {
+            best = stores[i].id;
+            best_rank = rank;
         }
     }
     if (best == 0) {
@@ -53,23 +87,26 @@ static size_t target_count(uint32_t factor)
     return nk_min_size(factor, PLACEMENT_REPLICAS_MAX);
 }
 
-struct placement_plan placement_initial(uint32_t shard, uint32_t factor, uint64_t first,
-                                        const uint64_t *stores, size_t store_count)
+struct placement_plan placement_initial(uint32_t shard, uint32_t factor, size_t first,
+                                        struct placement_store *stores, size_t store_count)
 {
-    struct placement_plan plan = {.replicas = {{first, true, true, false}}, .count = 1};
+    struct placement_plan plan = {.replicas = {{stores[first].id, true, true, false}}, .count = 1};
     while (plan.count < target_count(factor) &&
            add_best_store(&plan, shard, stores, store_count, true)) {
     }
     if (plan.count == 2) {
         plan.replicas[1].voter = false;
     }
+    for (size_t i = 0; i < store_count; i++) {
+        stores[i].replica_count += placement_find(&plan, stores[i].id) != NULL;
+    }
     plan.reason = "initial configuration";
     return plan;
 }
 
-struct placement_plan placement_grow(uint32_t shard, uint32_t factor, const uint64_t *stores,
-                                     size_t store_count, const struct placement_replica *current,
-                                     size_t current_count)
+struct placement_plan placement_grow(uint32_t shard, uint32_t factor,
+                                     const struct placement_store *stores, size_t store_count,
+                                     const struct placement_replica *current, size_t current_count)
 {
     NK_ASSERT(current_count <= PLACEMENT_REPLICAS_MAX);
 

@@ -15,6 +15,19 @@
 /* The replication factor of the system shard. */
 #define PLACEMENT_SYSTEM_REPLICAS ((uint32_t)5)
 
+/* A store that hosts replicas or could host them. */
+struct placement_store {
+    uint64_t id;
+
+    /* The failure domain. A store whose zone is NULL or "" is its own zone. */
+    const char *zone;
+    size_t replica_count;
+
+    /* Set if the store cannot accept a replica now, for example because it is unreachable. Its zone
+     * still counts in the groups that it belongs to. */
+    bool excluded;
+};
+
 struct placement_replica {
     uint64_t store;
 
@@ -36,11 +49,14 @@ struct placement_plan {
     const char *reason;
 };
 
-/* Returns the initial replicas of a Raft group. The first replica is placed on the store `first`
- * and is always a voter. `stores` lists the eligible stores in any order, including `first`.
- * `factor` is the replication factor. */
-struct placement_plan placement_initial(uint32_t shard, uint32_t factor, uint64_t first,
-                                        const uint64_t *stores, size_t store_count);
+/* Returns the plan's replica on a store, or NULL. */
+const struct placement_replica *placement_find(const struct placement_plan *plan, uint64_t store);
+
+/* Returns the initial replicas of a Raft group, and adds them to the replica counts in `stores`.
+ * The first replica is placed on stores[first] and is always a voter. `factor` is the replication
+ * factor. */
+struct placement_plan placement_initial(uint32_t shard, uint32_t factor, size_t first,
+                                        struct placement_store *stores, size_t store_count);
 
 /* Returns the next membership change needed to bring a group from its `current` replicas to
  * `factor` replicas. `current_count` is at most PLACEMENT_REPLICAS_MAX. The caller must commit each
@@ -49,9 +65,9 @@ struct placement_plan placement_initial(uint32_t shard, uint32_t factor, uint64_
  * A lost voter is removed after a replacement has been added. If no store is available for a
  * replacement, the lost voter is still removed, provided that the remaining voters form a quorum.
  * Surplus learners, such as those left behind by an interrupted move, are also removed. */
-struct placement_plan placement_grow(uint32_t shard, uint32_t factor, const uint64_t *stores,
-                                     size_t store_count, const struct placement_replica *current,
-                                     size_t current_count);
+struct placement_plan placement_grow(uint32_t shard, uint32_t factor,
+                                     const struct placement_store *stores, size_t store_count,
+                                     const struct placement_replica *current, size_t current_count);
 
 /* Returns the next step in moving a replica from the store `from` to the store `to`. The old
  * replica is removed in the same configuration change that promotes the new one. */

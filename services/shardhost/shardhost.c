@@ -606,6 +606,7 @@ static void open_member(struct shardhost *shardhost)
     memcpy(self.cluster_id, host->identity.cluster_id, sizeof self.cluster_id);
     self.promised_to = host->identity.promised_to;
     self.settings = nk_cluster_settings_of(host->config);
+    (void)snprintf(self.zone, sizeof self.zone, "%s", host->config->node.zone);
     nk_gossip_client_open(host->context, &self, &host->member);
 }
 

@@ -91,10 +91,12 @@ bool joins_receive(struct host *host, uint64_t store,
     struct joins *joins = host->joins;
     struct join_request request = {.store = store, .received_us = host_now_us(host)};
     if (!nk_cluster_node_id_valid(message->node_id) || !known_stores_are_valid(message) ||
+        !nk_cluster_zone_valid(message->zone) ||
         !nk_cluster_settings_read(message->settings, &request.settings)) {
         return false;
     }
     (void)snprintf(request.node_id, sizeof request.node_id, "%s", message->node_id);
+    (void)snprintf(request.zone, sizeof request.zone, "%s", message->zone);
     request.known_store_count = message->n_known_stores;
     request.known_stores = nk_alloc_zero(message->n_known_stores, sizeof *request.known_stores);
     for (size_t i = 0; i < message->n_known_stores; i++) {
@@ -236,6 +238,7 @@ static void send_request(struct host *host)
     nk_cluster_settings_write(&configured, &settings);
     Norikv__Internal__V1__JoinRequest request = NORIKV__INTERNAL__V1__JOIN_REQUEST__INIT;
     request.node_id = (char *)host->config->node_id;
+    request.zone = (char *)host->config->node.zone;
     request.settings = &settings;
     request.known_stores = list;
     request.n_known_stores = count;
@@ -257,7 +260,8 @@ static bool needs_to_join(const struct host *host)
     }
     const struct nk_store_record *record =
         nk_cluster_registry_find_node(registry, host->config->node_id);
-    return (record == NULL || record->store != host->identity.store) &&
+    return (record == NULL || record->store != host->identity.store ||
+            strcmp(record->zone, host->config->node.zone) != 0) &&
            nk_cluster_registry_state(registry, host->identity.store) != NK_STORE_REMOVED;
 }
 

@@ -4,7 +4,7 @@
  * as the current store of its node, and repeats the request until the join is recorded. The request
  * is sent to every peer, because the store may not know which peer leads the system shard. Each
  * host retains the latest request from each store, and the leader processes the requests
- * (registry_leader.h).
+ * (registry_leader.h). A store announces a change of its zone in the same way.
  *
  * While a cluster is being upgraded from 0.5, no store is listed yet. The requests then show which
  * stores run this release, and carry the information from which the registry is initialized.
@@ -19,6 +19,7 @@ struct host;
 struct join_request {
     uint64_t store;
     char node_id[NK_NODE_ID_BYTES_MAX + 1];
+    char zone[NK_ZONE_BYTES_MAX + 1];
     struct nk_cluster_settings settings;
 
     /* The stores that the sender knows, as described in membership.proto. */

@@ -266,14 +266,17 @@ static bool record_joins(struct host *host, struct nk_cluster_registry *registry
             nk_cluster_registry_find_node(registry, request->node_id);
         bool running = request->store == host->identity.store ||
                        peers_is_reachable(host->peers, request->store);
-        if (!running || (current != NULL && seems_alive(host, current))) {
+        if (!running) {
             continue;
         }
-        enum nk_err err = nk_cluster_registry_join(registry, request->store, request->node_id);
-        if (err == NK_BUSY) {
-            log_blocked(host, "cannot record a new store", "the cluster registry is full");
+        if (current == NULL || !seems_alive(host, current)) {
+            enum nk_err err = nk_cluster_registry_join(registry, request->store, request->node_id);
+            if (err == NK_BUSY) {
+                log_blocked(host, "cannot record a new store", "the cluster registry is full");
+            }
+            changed |= err == NK_OK;
         }
-        changed |= err == NK_OK;
+        changed |= nk_cluster_registry_set_zone(registry, request->store, request->zone);
     }
     return changed;
 }

@@ -160,6 +160,16 @@ static enum nk_err add_upgraded_stores(const struct host *host,
     return err;
 }
 
+/* Records the zones that gossip reports. Any other store announces its zone later. */
+static void record_zones(const struct host *host, struct nk_cluster_registry *registry)
+{
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->member);
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        (void)nk_cluster_registry_set_zone(registry, member->store, member->zone);
+    }
+}
+
 /* ---- First configurations ---- */
 
 static uint16_t position_of(const struct nk_cluster_registry *registry, uint64_t store)
@@ -214,11 +224,14 @@ static enum nk_err copy_first_configurations(struct nk_cluster_registry *registr
  * store, so that the cluster tolerates the failure of the other store. */
 static void place_new_shards(const struct host *host, struct nk_cluster_registry *registry)
 {
-    uint64_t stores[NK_STORES_MAX];
+    struct placement_store *stores = nk_alloc_zero(registry->store_count, sizeof *stores);
     size_t count = 0;
+    size_t local = 0;
     for (size_t i = 0; i < registry->store_count; i++) {
-        if (registry->stores[i].state == NK_STORE_ACTIVE) {
-            stores[count++] = registry->stores[i].store;
+        const struct nk_store_record *record = &registry->stores[i];
+        if (record->state == NK_STORE_ACTIVE) {
+            local = record->store == host->identity.store ? count : local;
+            stores[count++] = (struct placement_store){.id = record->store, .zone = record->zone};
         }
     }
     uint32_t factor = (uint32_t)registry->settings.replication_factor;
@@ -232,17 +245,17 @@ static void place_new_shards(const struct host *host, struct nk_cluster_registry
         if (host->by_shard[shard] != NULL) {
             /* The group already exists although no configuration was recorded, so no other store
              * may create it. */
-            plan = placement_initial(shard, 1, host->identity.store, stores, count);
+            plan = placement_initial(shard, 1, local, stores, count);
         } else {
             bool pair = count == 2 && factor > 1;
-            plan = placement_initial(
-                shard, factor, pair ? host->identity.store : stores[shard % count], stores, count);
+            plan = placement_initial(shard, factor, pair ? local : shard % count, stores, count);
         }
         for (size_t i = 0; i < plan.count; i++) {
             first->members[first->member_count++] = position_of(registry, plan.replicas[i].store);
             first->voter_count += plan.replicas[i].voter;
         }
     }
+    nk_free(stores);
 }
 
 /* ---- The registry ---- */
@@ -266,6 +279,7 @@ static enum nk_err fill_registry(const struct host *host, const struct legacy_re
         nk_text_add(reason, "the node that leads the system shard was removed");
         return NK_WOULD_BLOCK;
     }
+    record_zones(host, registry);
     registry->first_configurations =
         nk_alloc_zero(host->total_shards, sizeof *registry->first_configurations);
     err = copy_first_configurations(registry, legacy);

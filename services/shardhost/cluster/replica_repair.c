@@ -68,15 +68,15 @@ struct replica_repair {
     uint64_t log_due_us;
 };
 
-/* The active stores that this host can reach, including itself. The arrays are parallel. */
 struct stores {
+    /* The active stores that this host can reach, including itself. */
     struct placement_load loads[NK_MEMBERS_MAX];
-    bool has_space[NK_MEMBERS_MAX];
-
-    /* For each store, the number of replicas that it has in the groups that also have a replica on
-     * this host. */
-    size_t replicas[NK_MEMBERS_MAX];
     size_t count;
+
+    /* The stores of `loads` in the same order, followed by the other stores in service. The replica
+     * counts cover only the groups that also have a replica on this host. */
+    struct placement_store all[NK_STORES_MAX];
+    size_t all_count;
 };
 
 /* The number and total size of the shard copies that are in progress, including the copies started
@@ -104,6 +104,31 @@ static bool is_active(const struct host *host, uint64_t store)
                      !peer_addresses_is_removed(host, store);
 }
 
+static struct placement_load *load_of(struct stores *stores, uint64_t store)
+{
+    for (size_t i = 0; i < stores->count; i++) {
+        if (stores->loads[i].store == store) {
+            return &stores->loads[i];
+        }
+    }
+    return NULL;
+}
+
+/* Sets the zones of the listed stores, and appends the other stores that are in service. */
+static void add_zones(const struct nk_cluster_registry *registry, struct stores *stores)
+{
+    for (size_t i = 0; registry != NULL && i < registry->store_count; i++) {
+        const struct nk_store_record *record = &registry->stores[i];
+        const struct placement_load *load = load_of(stores, record->store);
+        if (load != NULL) {
+            stores->all[load - stores->loads].zone = record->zone;
+        } else if (nk_store_in_service(record->state)) {
+            stores->all[stores->all_count++] = (struct placement_store){
+                .id = record->store, .zone = record->zone, .excluded = true};
+        }
+    }
+}
+
 static void list_stores(const struct host *host, struct stores *out_stores)
 {
     size_t peer_count = peers_count(host->peers);
@@ -115,27 +140,19 @@ static void list_stores(const struct host *host, struct stores *out_stores)
             (i == peer_count || peers_state_of(host->peers, store, &state))) {
             out_stores->loads[out_stores->count] =
                 (struct placement_load){store, state.leader_count};
-            out_stores->has_space[out_stores->count] = has_disk_space(host, store);
-            out_stores->replicas[out_stores->count++] = 0;
+            out_stores->all[out_stores->count++] =
+                (struct placement_store){.id = store, .excluded = !has_disk_space(host, store)};
         }
     }
-}
-
-static struct placement_load *load_of(struct stores *stores, uint64_t store)
-{
-    for (size_t i = 0; i < stores->count; i++) {
-        if (stores->loads[i].store == store) {
-            return &stores->loads[i];
-        }
-    }
-    return NULL;
+    out_stores->all_count = out_stores->count;
+    add_zones(membership_registry(host), out_stores);
 }
 
 static void count_replica(struct stores *stores, uint64_t store)
 {
     const struct placement_load *load = load_of(stores, store);
     if (load != NULL) {
-        stores->replicas[load - stores->loads]++;
+        stores->all[load - stores->loads].replica_count++;
     }
 }
 
@@ -202,34 +219,6 @@ static bool awaits_move(const struct replica *replica, const struct placement_pl
            (replica->repair.move.to != 0 || current->count > replica_replication_factor(replica));
 }
 
-static bool plan_includes_store(const struct placement_plan *plan, uint64_t store)
-{
-    size_t i = 0;
-    while (i < plan->count && plan->replicas[i].store != store) {
-        i++;
-    }
-    return i < plan->count;
-}
-
-/* Lists the stores that have the fewest replicas among the stores that could accept a replica of
- * this shard. As a result, a node whose data was wiped regains its share of the replicas, and a new
- * node receives the replicas of a removed node. */
-static size_t list_targets(const struct stores *stores, const struct placement_plan *current,
-                           uint64_t out_targets[NK_MEMBERS_MAX])
-{
-    size_t count = 0;
-    size_t fewest = SIZE_MAX;
-    for (size_t i = 0; i < stores->count; i++) {
-        if (stores->has_space[i] && stores->replicas[i] <= fewest &&
-            !plan_includes_store(current, stores->loads[i].store)) {
-            count = stores->replicas[i] < fewest ? 0 : count;
-            fewest = stores->replicas[i];
-            out_targets[count++] = stores->loads[i].store;
-        }
-    }
-    return count;
-}
-
 /* Returns the group's next configuration change, if any. */
 static struct placement_plan plan_next(const struct replica *replica,
                                        const struct placement_plan *current,
@@ -243,10 +232,8 @@ static struct placement_plan plan_next(const struct replica *replica,
         plan = placement_move(move->from, move->to, current->replicas, current->count);
     }
     if (plan.reason == NULL && !awaits_move(replica, current)) {
-        uint64_t targets[NK_MEMBERS_MAX];
-        size_t target_count = list_targets(stores, current, targets);
-        plan = placement_grow(replica->shard_id, factor, targets, target_count, current->replicas,
-                              current->count);
+        plan = placement_grow(replica->shard_id, factor, stores->all, stores->all_count,
+                              current->replicas, current->count);
     }
     return plan;
 }
@@ -322,7 +309,7 @@ static bool propose_next_change(struct replica *replica, const struct placement_
     if (plan.reason == NULL) {
         return false;
     }
-    if (!plan_includes_store(&plan, host->identity.store) &&
+    if (placement_find(&plan, host->identity.store) == NULL &&
         replica_transfer_leadership(replica, 0) == NK_OK) {
         /* Transfer leadership before removing this replica, so that clients do not wait for an
          * election. */

@@ -6,7 +6,8 @@ TestSuite(placement, .timeout = 10);
 
 #define SHARDS 1024
 
-static const uint64_t five[] = {11, 22, 33, 44, 55};
+/* Criterion runs each test in its own process, so the replica counts always start at 0. */
+static struct placement_store five[] = {{.id = 11}, {.id = 22}, {.id = 33}, {.id = 44}, {.id = 55}};
 
 static size_t voters_in(const struct placement_plan *plan)
 {
@@ -28,7 +29,7 @@ Test(placement, initial_replica_count_is_limited_by_stores_and_factor)
                  {3, 5, 3, 3}, {1, 5, 1, 1}, {5, 5, 5, 5}};
     for (size_t i = 0; i < sizeof cases / sizeof cases[0]; i++) {
         struct placement_plan plan =
-            placement_initial(7, cases[i].factor, 11, five, cases[i].stores);
+            placement_initial(7, cases[i].factor, 0, five, cases[i].stores);
         cr_expect_eq(plan.count, cases[i].replicas, "case %zu", i);
         cr_expect_eq(voters_in(&plan), cases[i].voters, "case %zu", i);
         cr_expect_eq(plan.replicas[0].store, 11, "case %zu", i);
@@ -40,7 +41,7 @@ Test(placement, spreads_replicas_over_stores)
 {
     size_t held[5] = {0};
     for (uint32_t shard = 0; shard < SHARDS; shard++) {
-        struct placement_plan plan = placement_initial(shard, 3, five[shard % 5], five, 5);
+        struct placement_plan plan = placement_initial(shard, 3, shard % 5, five, 5);
         for (size_t i = 0; i < plan.count; i++) {
             held[plan.replicas[i].store / 11 - 1]++;
         }
@@ -48,8 +49,32 @@ Test(placement, spreads_replicas_over_stores)
 
     /* The expected number of replicas per store is 614. */
     for (size_t i = 0; i < 5; i++) {
-        cr_expect(held[i] > 550 && held[i] < 680, "store %zu has %zu replicas", i, held[i]);
+        cr_expect(held[i] >= 613 && held[i] <= 616, "store %zu has %zu replicas", i, held[i]);
     }
+}
+
+Test(placement, initial_replicas_cover_all_zones)
+{
+    five[0].zone = five[1].zone = five[2].zone = "a";
+    five[3].zone = "b";
+    for (uint32_t shard = 0; shard < SHARDS; shard++) {
+        struct placement_plan plan = placement_initial(shard, 3, shard % 5, five, 5);
+        cr_assert(placement_find(&plan, 44) != NULL && placement_find(&plan, 55) != NULL);
+    }
+}
+
+Test(placement, repair_prefers_the_zone_of_the_lost_replica_to_an_emptier_store)
+{
+    const struct placement_store stores[] = {{11, "a", 9, false},
+                                             {22, "b", 9, true},
+                                             {33, "c", 9, true},
+                                             {44, "b", 0, false},
+                                             {55, "c", 9, false}};
+    const struct placement_replica group[] = {
+        {11, true, true, false}, {22, true, true, false}, {33, true, true, true}};
+    cr_expect_eq(placement_grow(7, 3, stores, 5, group, 3).replicas[3].store, 55);
+    cr_expect_eq(placement_grow(7, 3, stores, 4, group, 3).replicas[3].store, 44,
+                 "a repair takes precedence over the zone spread");
 }
 
 /* Applies plans until no change is needed, and returns the number of steps. */
@@ -71,7 +96,7 @@ static size_t grow(struct placement_plan *group, uint32_t factor, size_t stores)
 
 Test(placement, group_grows_without_having_two_voters)
 {
-    struct placement_plan group = placement_initial(7, 3, 11, five, 1);
+    struct placement_plan group = placement_initial(7, 3, 0, five, 1);
     cr_expect_eq(grow(&group, 3, 1), 0);
     cr_expect_eq(grow(&group, 3, 2), 1, "a learner");
     cr_expect_eq(voters_in(&group), 1);
@@ -108,7 +133,7 @@ Test(placement, replaces_lost_replica)
     cr_expect_eq(voters_in(&smaller), 2, "both survivors must remain voters");
     cr_expect_eq(grow(&smaller, 3, 3), 2, "a new store must restore the third replica");
     cr_expect_eq(voters_in(&smaller), 3);
-    const uint64_t stores[] = {11, 22, 44};
+    const struct placement_store stores[] = {{.id = 11}, {.id = 22}, {.id = 44}};
     struct placement_plan plan = placement_grow(7, 3, stores, 3, group.replicas, 3);
     cr_assert_eq(plan.count, 4);
     cr_expect_eq(plan.replicas[3].store, 44);
@@ -166,7 +191,7 @@ static size_t move(struct placement_plan *group, uint64_t from, uint64_t to)
 
 Test(placement, move_replaces_a_voter)
 {
-    struct placement_plan group = placement_initial(7, 3, 11, five, 3);
+    struct placement_plan group = placement_initial(7, 3, 0, five, 3);
     cr_expect_eq(placement_displaced(7, 55, group.replicas, group.count),
                  placement_displaced(7, 44, group.replicas, group.count));
     cr_expect_eq(move(&group, 22, 55), 2, "expected one addition and one replacement step");
@@ -176,7 +201,7 @@ Test(placement, move_replaces_a_voter)
         cr_expect_neq(group.replicas[i].store, 22);
     }
     cr_expect_eq(move(&group, 22, 44), 0, "store 22 has no replica");
-    struct placement_plan two = placement_initial(7, 3, 11, five, 2);
+    struct placement_plan two = placement_initial(7, 3, 0, five, 2);
     (void)move(&two, 11, 44);
     cr_expect_eq(two.count, 2);
     cr_expect_eq(voters_in(&two), 1, "the replica on 22 must remain a learner");
@@ -184,7 +209,7 @@ Test(placement, move_replaces_a_voter)
 
 Test(placement, removes_learner_of_abandoned_move)
 {
-    struct placement_plan group = placement_initial(7, 3, 11, five, 3);
+    struct placement_plan group = placement_initial(7, 3, 0, five, 3);
     struct placement_plan more = placement_move(22, 55, group.replicas, group.count);
     more.replicas[3].caught_up = true;
     struct placement_plan plan = placement_grow(7, 3, five, 5, more.replicas, more.count);

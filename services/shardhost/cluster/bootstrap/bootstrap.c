@@ -140,8 +140,13 @@ enum nk_err bootstrap_new_cluster(const struct nk_service_context *context,
 {
     NK_ASSERT(store_count > 0 && stores[0] == identity->store);
     uint32_t system = context->config->cluster.total_shards;
+    struct placement_store *candidates = nk_alloc_zero(store_count, sizeof *candidates);
+    for (size_t i = 0; i < store_count; i++) {
+        candidates[i].id = stores[i];
+    }
     struct placement_plan plan =
-        placement_initial(system, PLACEMENT_SYSTEM_REPLICAS, stores[0], stores, store_count);
+        placement_initial(system, PLACEMENT_SYSTEM_REPLICAS, 0, candidates, store_count);
+    nk_free(candidates);
     struct bootstrap_record record = {.first = group_plan_initial(&plan, 1)};
     enum nk_err err = bootstrap_record_write(&context->env->meta, &record);
     if (err != NK_OK) {
