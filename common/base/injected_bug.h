@@ -48,6 +48,16 @@
     X(group_waits_for_client)                                                                      \
     /* The local settings override the cluster's settings. */                                      \
     X(local_replication_factor)                                                                    \
+    /* A move removes a voter before its replacement exists. */                                    \
+    X(move_removes_replica_first)                                                                  \
+    /* Membership changes disregard a recent ok-to-stop request. */                                \
+    X(stop_guard_ignored)                                                                          \
+    /* A decommissioning store is removed while it has replicas. */                                \
+    X(decommission_removes_early)                                                                  \
+    /* A decommission may leave fewer nodes than the replication factor. */                        \
+    X(decommission_below_factor)                                                                   \
+    /* The placement loop treats every node as its own zone. */                                    \
+    X(zones_ignored)                                                                               \
     /* An installed snapshot is mistaken for corruption at startup. */                             \
     X(snapshot_mistaken_for_corruption)                                                            \
     /* Log catch-up sends entries that were overwritten. */                                        \

@@ -1,7 +1,6 @@
 #include "common/cluster/cluster_registry.h"
 
 #include "common/base/alloc.h"
-#include "common/placement/placement.h"
 #include "common/cluster/cluster.h"
 #include "proto/frame.h"
 #include "common/service/copy_string.h"
@@ -86,11 +85,29 @@ size_t nk_cluster_registry_count(const struct nk_cluster_registry *registry,
     return count;
 }
 
+struct planner_node *nk_cluster_registry_planner_nodes(const struct nk_cluster_registry *registry)
+{
+    struct planner_node *nodes = nk_alloc_zero(registry->store_count, sizeof *nodes);
+    for (size_t i = 0; i < registry->store_count; i++) {
+        enum nk_store_state state = registry->stores[i].state;
+        nodes[i].zone = registry->stores[i].zone;
+        nodes[i].state = state == NK_STORE_ACTIVE            ? PLANNER_NODE_ACTIVE
+                         : state == NK_STORE_DECOMMISSIONING ? PLANNER_NODE_DECOMMISSIONING
+                                                             : PLANNER_NODE_LOST;
+    }
+    return nodes;
+}
+
 size_t nk_cluster_registry_replication_factor(const struct nk_cluster_registry *registry,
                                               uint32_t shard)
 {
-    return shard == registry->settings.total_shards ? PLACEMENT_SYSTEM_REPLICAS
-                                                    : (size_t)registry->settings.replication_factor;
+    if (shard != registry->settings.total_shards) {
+        return (size_t)registry->settings.replication_factor;
+    }
+    struct planner_node *nodes = nk_cluster_registry_planner_nodes(registry);
+    size_t count = planner_system_replicas(nodes, registry->store_count);
+    nk_free(nodes);
+    return count;
 }
 
 size_t nk_cluster_registry_expected_replicas(const struct nk_cluster_registry *registry,
@@ -149,6 +166,8 @@ static enum nk_err check_rejoin(const struct nk_store_record *record, const char
 enum nk_err nk_cluster_registry_join(struct nk_cluster_registry *registry, uint64_t store,
                                      const char *node_id)
 {
+    const struct nk_store_record *previous = nk_cluster_registry_find_node(registry, node_id);
+    enum nk_store_state state = previous != NULL ? previous->state : NK_STORE_ACTIVE;
     const struct nk_store_record *known = nk_cluster_registry_find(registry, store);
     enum nk_err err = known != NULL
                           ? check_rejoin(known, node_id)
@@ -159,7 +178,7 @@ enum nk_err nk_cluster_registry_join(struct nk_cluster_registry *registry, uint6
     for (size_t i = 0; i < registry->store_count; i++) {
         struct nk_store_record *record = &registry->stores[i];
         if (record->store == store) {
-            record->state = NK_STORE_ACTIVE;
+            record->state = state;
             nk_copy_string(record->node_id, sizeof record->node_id, node_id);
         } else if (nk_store_in_service(record->state) && strcmp(record->node_id, node_id) == 0) {
             record->state = NK_STORE_REPLACED;
@@ -192,11 +211,11 @@ size_t nk_cluster_registry_remove_node(struct nk_cluster_registry *registry, con
     return changed;
 }
 
-size_t nk_cluster_registry_retire_replaced(struct nk_cluster_registry *registry)
+size_t nk_cluster_registry_retire(struct nk_cluster_registry *registry, enum nk_store_state state)
 {
     size_t changed = 0;
     for (size_t i = 0; i < registry->store_count; i++) {
-        if (registry->stores[i].state == NK_STORE_REPLACED) {
+        if (registry->stores[i].state == state) {
             registry->stores[i].state = NK_STORE_REMOVED;
             changed++;
         }
@@ -256,6 +275,7 @@ void nk_cluster_registry_encode(const struct nk_cluster_registry *registry,
     head.recovery = registry->version.recovery;
     head.index = registry->version.index;
     head.cluster_version = registry->cluster_version;
+    head.paused_until_ms = registry->paused_until_ms;
     head.settings = &settings;
     nk_pack(&head.base, out);
     for (size_t i = 0; i < registry->store_count; i++) {
@@ -318,6 +338,7 @@ static bool decode_message(const Norikv__Internal__V1__ClusterRegistry *message,
     memcpy(registry->cluster_id, message->cluster_id.data, sizeof registry->cluster_id);
     registry->version = (struct nk_registry_version){message->recovery, message->index};
     registry->cluster_version = message->cluster_version;
+    registry->paused_until_ms = message->paused_until_ms;
     for (size_t i = 0; i < message->n_stores; i++) {
         if (!decode_store(message->stores[i], registry)) {
             return false;

@@ -17,6 +17,7 @@
 #include "common/base/err.h"
 #include "common/base/limits.h"
 #include "common/cluster/cluster_settings.h"
+#include "common/placement/planner.h"
 
 /* The first release that has a registry, in the format of version.h. */
 #define NK_REGISTRY_SINCE_VERSION ((uint32_t)0x000600)
@@ -78,6 +79,9 @@ struct nk_cluster_registry {
     uint32_t cluster_version;
     struct nk_cluster_settings settings;
 
+    /* Placement is paused until this time, in milliseconds since the Unix epoch. */
+    uint64_t paused_until_ms;
+
     /* Records are never deleted or reordered. Each node has at most one store that is in service
      * (active or decommissioning). */
     struct nk_store_record *stores;
@@ -129,7 +133,12 @@ enum nk_store_state nk_cluster_registry_state(const struct nk_cluster_registry *
 size_t nk_cluster_registry_count(const struct nk_cluster_registry *registry,
                                  enum nk_store_state state);
 
-/* Returns the shard's target number of replicas, assuming that enough stores are available. */
+/* Returns one planner node for each record, with only the zone and the state set. The caller must
+ * free the array, which borrows the zones from the registry. */
+struct planner_node *nk_cluster_registry_planner_nodes(const struct nk_cluster_registry *registry);
+
+/* Returns the shard's target number of replicas. For a data shard, the number may exceed the number
+ * of stores. For the system shard, it follows from the active stores and their zones. */
 size_t nk_cluster_registry_replication_factor(const struct nk_cluster_registry *registry,
                                               uint32_t shard);
 
@@ -149,7 +158,7 @@ NK_MUST_CHECK enum nk_err nk_cluster_registry_add(struct nk_cluster_registry *re
 
 /* Makes `store` the node's active store, and marks the node's previous store as replaced. `store`
  * may be new, or it may have been replaced earlier, for example if the node's original disk has
- * been reattached.
+ * been reattached. If the node is being decommissioned, the decommission continues.
  *
  * Returns NK_EXISTS if the store is already in service, NK_CONFLICT if it was removed or belongs to
  * another node, or any error from nk_cluster_registry_add. On error, the registry is unchanged. */
@@ -167,9 +176,9 @@ void nk_store_placeholder_name(uint64_t store, char out_name[NK_NODE_ID_BYTES_MA
 /* Marks every store of a node as removed. Returns the number of records that changed. */
 size_t nk_cluster_registry_remove_node(struct nk_cluster_registry *registry, const char *node_id);
 
-/* Marks every replaced store as removed. The caller must ensure that none of these stores is still
- * a member of a Raft group. Returns the number of records that changed. */
-size_t nk_cluster_registry_retire_replaced(struct nk_cluster_registry *registry);
+/* Marks every store in the given state as removed. The caller must ensure that none of these stores
+ * is still a member of a Raft group. Returns the number of records that changed. */
+size_t nk_cluster_registry_retire(struct nk_cluster_registry *registry, enum nk_store_state state);
 
 /* ---- Encoding ---- */
 

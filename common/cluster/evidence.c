@@ -84,6 +84,11 @@ static bool is_well_formed(const replication_report *report, uint32_t total_shar
         report->n_member_lag != report->n_member) {
         return false;
     }
+    const Norikv__Internal__V1__PlacementReport *placement = report->placement;
+    if (placement != NULL && (placement->n_configuration_id != report->n_shard ||
+                              placement->n_size_bytes != report->n_shard)) {
+        return false;
+    }
     size_t members = 0;
     for (size_t i = 0; i < report->n_shard; i++) {
         if (report->shard[i] > total_shards || report->member_count[i] == 0 ||
@@ -146,6 +151,12 @@ static void record_host(struct nk_evidence *evidence, const char *node_id,
         .corrupt_count = report->n_corrupt_shards,
     };
     (void)snprintf(host.node_id, sizeof host.node_id, "%s", node_id);
+    if (report->placement != NULL) {
+        host.disk_capacity_bytes = report->placement->disk_capacity_bytes;
+        host.disk_free_bytes =
+            nk_min_u64(report->placement->disk_free_bytes, host.disk_capacity_bytes);
+        host.disk_reserve_bytes = report->placement->disk_reserve_bytes;
+    }
     for (size_t i = 0; i < host.link_count; i++) {
         /* The report was produced after `request_sent_us`, so subtracting the age from that time
          * gives a lower bound on the time of the probe. */
@@ -205,6 +216,9 @@ static void record_group(struct nk_evidence_shard *shard, const replication_repo
         track_progress(member, report->last_index[group], report->member_lag[first + i],
                        report->request_sent_us);
     }
+    const Norikv__Internal__V1__PlacementReport *placement = report->placement;
+    shard->configuration_id = placement != NULL ? placement->configuration_id[group] : 0;
+    shard->size_bytes = placement != NULL ? placement->size_bytes[group] : 0;
     shard->term = report->term[group];
     shard->reported_us = report->request_sent_us;
 }

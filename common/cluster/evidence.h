@@ -45,6 +45,11 @@ struct nk_evidence_host {
     /* The shards whose replica on this host is corrupt, in ascending order. */
     uint32_t *corrupt_shards;
     size_t corrupt_count;
+
+    /* The file system of the store. The values are 0 unless the report had a PlacementReport. */
+    uint64_t disk_capacity_bytes;
+    uint64_t disk_free_bytes;
+    uint64_t disk_reserve_bytes;
 };
 
 struct nk_evidence_member {
@@ -79,6 +84,10 @@ struct nk_evidence_shard {
     uint16_t leader;
     uint8_t member_count;
     struct nk_evidence_member *members;
+
+    /* These values are 0 unless the report had a PlacementReport. */
+    uint64_t configuration_id;
+    uint64_t size_bytes;
 };
 
 struct nk_evidence {

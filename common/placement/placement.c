@@ -8,6 +8,7 @@
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/hash.h"
+#include "common/base/injected_bug.h"
 #include "common/base/units.h"
 
 static uint64_t rendezvous_weight(uint32_t shard, uint64_t store)
@@ -84,7 +85,7 @@ static bool add_best_store(struct placement_plan *plan, uint32_t shard,
 
 static size_t target_count(uint32_t factor)
 {
-    return nk_min_size(factor, PLACEMENT_REPLICAS_MAX);
+    return nk_min_size(factor, NK_REPLICAS_MAX);
 }
 
 struct placement_plan placement_initial(uint32_t shard, uint32_t factor, size_t first,
@@ -176,12 +177,47 @@ struct placement_plan placement_move(uint64_t from, uint64_t to,
         joining = current[i].store == to ? &current[i] : joining;
     }
     if (joining == NULL && leaving != NULL && next.count < PLACEMENT_REPLICAS_MAX) {
+        next.count -= NK_BUG_INJECTED(move_removes_replica_first) && next.count > 2;
         next.replicas[next.count++] = (struct placement_replica){.store = to};
         next.reason = "adding a learner for a replica move";
     } else if (joining != NULL && leaving != NULL && joining->caught_up) {
         next.replicas[joining - current].voter |= leaving->voter;
         next.replicas[leaving - current] = next.replicas[--next.count];
         next.reason = "replacing the moved replica with its caught-up learner";
+    }
+    return next;
+}
+
+struct placement_plan placement_shrink(uint64_t from, uint32_t factor, uint64_t leader,
+                                       const struct placement_plan *current)
+{
+    const struct placement_replica *leaving = placement_find(current, from);
+    struct placement_plan next = {0};
+    size_t voters = 0;
+    size_t caught_up_voters = 0;
+    size_t caught_up = 0;
+    for (size_t i = 0; i < current->count; i++) {
+        const struct placement_replica *replica = &current->replicas[i];
+        if (replica != leaving) {
+            next.replicas[next.count++] = *replica;
+            voters += replica->voter;
+            caught_up_voters += replica->voter && replica->caught_up;
+            caught_up += replica->caught_up;
+        }
+    }
+    if (leaving == NULL) {
+        return next;
+    }
+    if (!leaving->voter) {
+        next.reason = !leaving->caught_up || caught_up >= factor ? "canceling a copy" : NULL;
+        return next;
+    }
+    size_t required = leaving->caught_up ? voters : voters / 2 + 1;
+    if (voters >= factor && caught_up_voters >= required) {
+        next.reason = "removing a surplus replica";
+        if (next.count == 2 && voters == 2) {
+            next.replicas[next.replicas[1].store == leader ? 0 : 1].voter = false;
+        }
     }
     return next;
 }

@@ -9,10 +9,12 @@
  * replica would block writes. */
 
 #include "common/base/bytes.h"
+#include "common/base/limits.h"
 
-#define PLACEMENT_REPLICAS_MAX    ((size_t)7)
+/* A move temporarily adds one replica. */
+#define PLACEMENT_REPLICAS_MAX    (NK_REPLICAS_MAX + 1)
 
-/* The replication factor of the system shard. */
+/* The replication factor of the system shard until the cluster has a registry. */
 #define PLACEMENT_SYSTEM_REPLICAS ((uint32_t)5)
 
 /* A store that hosts replicas or could host them. */
@@ -73,6 +75,12 @@ struct placement_plan placement_grow(uint32_t shard, uint32_t factor,
  * replica is removed in the same configuration change that promotes the new one. */
 struct placement_plan placement_move(uint64_t from, uint64_t to,
                                      const struct placement_replica *current, size_t current_count);
+
+/* Returns the group without the replica on the store `from`. The plan has no reason if the group
+ * needs that replica to reach `factor`, or if the replica has caught up and another voter has not.
+ * If two replicas remain, one of them becomes a learner, but never the replica on `leader`. */
+struct placement_plan placement_shrink(uint64_t from, uint32_t factor, uint64_t leader,
+                                       const struct placement_plan *current);
 
 /* Chooses the source store for a replica move to `to` when the request does not specify a source.
  * Returns the store of the voter with the lowest rendezvous weight, so the result does not change

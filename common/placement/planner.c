@@ -42,7 +42,7 @@ static void add_step(struct planner *planner, struct group *group, uint16_t from
         .shard = shard_id_of(planner, group),
         .from = from,
         .to = to,
-        .configuration_index = group->shard->configuration_index,
+        .configuration_id = group->shard->configuration_id,
         .reason = reason,
     };
 }
@@ -446,6 +446,7 @@ static void report_drain(struct planner *planner, size_t node)
         drain->remaining_count++;
         drain->remaining_bytes += shard->size_bytes;
         if (blocker != PLANNER_NOT_BLOCKED && drain->blocked_count++ == 0) {
+            drain->blocked_shard = (uint32_t)i;
             drain->blocker = blocker;
         }
     }

@@ -66,8 +66,8 @@ struct planner_replica {
 
 /* The most recent report about a shard. */
 struct planner_shard {
-    /* The log index of the configuration. The planner only copies it into the shard's step. */
-    uint64_t configuration_index;
+    /* Identifies the configuration. The planner only copies it into the shard's step. */
+    uint64_t configuration_id;
 
     /* The disk space that one replica uses. */
     uint64_t size_bytes;
@@ -152,8 +152,8 @@ struct planner_step {
     uint16_t from;
     uint16_t to;
 
-    /* The leader must reject the step if its configuration has a different index. */
-    uint64_t configuration_index;
+    /* The leader must reject the step if its configuration has a different ID. */
+    uint64_t configuration_id;
     enum planner_reason reason;
     enum planner_step_state state;
 };
@@ -188,8 +188,9 @@ struct planner_drain {
     uint32_t remaining_count;
     uint64_t remaining_bytes;
 
-    /* The number of those shards that are blocked, and the blocker of the first one. */
+    /* The number of those shards that are blocked, and the ID and blocker of the first one. */
     uint32_t blocked_count;
+    uint32_t blocked_shard;
     enum planner_blocker blocker;
 };
 

@@ -4,11 +4,14 @@
 
 #include "common/base/text.h"
 
-#define NK_VERSION_UNKNOWN        ((uint32_t)0)
+#define NK_VERSION_UNKNOWN         ((uint32_t)0)
 
 /* The first version that supports hash tags, Increment, Txn, Scan, Watch and expiration events.
  * These features require the cluster version to have reached it. */
-#define NK_DATA_API_SINCE_VERSION ((uint32_t)0x000800)
+#define NK_DATA_API_SINCE_VERSION  ((uint32_t)0x000800)
+
+/* The first version that supports automatic placement and decommissioning. */
+#define NK_PLACEMENT_SINCE_VERSION ((uint32_t)0x000801)
 
 /* Returns the version of this program. */
 uint32_t nk_version_current(void);

@@ -955,7 +955,7 @@ static void poll_reports(struct gateway *gateway, uint64_t now)
     struct nk_registry_version known = health_monitor_evidence(gateway->monitor)->registry.version;
     Norikv__Internal__V1__ReportRequest request = NORIKV__INTERNAL__V1__REPORT_REQUEST__INIT;
     request.request_sent_us = now;
-    request.probe_links = ok_to_stop_pending(gateway->ok_to_stop);
+    ok_to_stop_prepare_poll(gateway->ok_to_stop, &request);
     request.registry_recovery = known.recovery;
     request.registry_index = known.index;
     struct nk_buf packed = {0};

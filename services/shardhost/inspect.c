@@ -32,6 +32,8 @@ bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *
     for (size_t i = 0; i < members->count; i++) {
         out_replica->stores[out_replica->store_count++] = members->members[i].store;
         out_replica->voter_count += members->members[i].after == RAFT_VOTER;
+        bool lost = replica->is_leader && replica_member_is_lost(replica, &members->members[i]);
+        out_replica->lost |= (uint32_t)lost << i;
     }
     uint64_t now_us = host_now_us(host);
     if (replica->is_leader && members->count > replica_replication_factor(replica)) {

@@ -20,6 +20,7 @@
 #include "services/shardhost/catchup/log_sender.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/cluster/replica_repair.h"
+#include "services/shardhost/cluster/stop_guard.h"
 #include "services/shardhost/cluster/joins.h"
 #include "services/shardhost/replica/leader_events.h"
 #include "services/shardhost/cluster/leader_balance.h"
@@ -317,6 +318,7 @@ static const struct module modules[] = {
     {.open = bootstrap_open, .tick = bootstrap_tick, .close = bootstrap_close},
     {.open = joins_open, .tick = joins_tick, .close = joins_close},
     {.open = initial_replicas_open, .tick = initial_replicas_tick, .close = initial_replicas_close},
+    {.open = stop_guard_open, .close = stop_guard_close},
     {.open = replica_repair_open,
      .tick = review_groups,
      .deadline = replica_repair_next_us,

@@ -39,6 +39,9 @@ struct shardhost_replica {
 
     /* The number of voters among those members. */
     size_t voter_count;
+
+    /* Bit i is set if this replica is the leader and considers the data of member i lost. */
+    uint32_t lost;
     uint64_t commit;
 
     /* The last configuration in the log. It is valid until the role runs again. */

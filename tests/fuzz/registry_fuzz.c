@@ -30,7 +30,7 @@ static void fuzz_registry(struct nk_bytes input, enum nk_registry_extent extent)
         NK_ASSERT(nk_cluster_registry_find_node(&registry, "a")->store == 1);
         check_round_trip(&registry, extent);
     }
-    (void)nk_cluster_registry_retire_replaced(&registry);
+    (void)nk_cluster_registry_retire(&registry, NK_STORE_REPLACED);
     (void)nk_cluster_registry_remove_node(&registry, "b");
     check_round_trip(&registry, extent);
     nk_cluster_registry_deinit(&registry);

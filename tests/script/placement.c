@@ -180,7 +180,7 @@ static bool set_shard(struct script *script, size_t id, struct arguments argumen
     }
     model_clear_shard(script->model, id);
     shard->size_bytes = size_gib * NK_GIB;
-    shard->configuration_index = 1;
+    shard->configuration_id = 1;
     shard->joint = false;
     for (size_t i = 1; i < arguments.count; i++) {
         if (strcmp(arguments.words[i], "joint") == 0) {
@@ -257,7 +257,7 @@ static void print_step(const struct script *script, const struct planner_step *s
         nk_buf_printf(script->out, " move %s -> %s", script->names[step->from],
                       script->names[step->to]);
     }
-    nk_buf_printf(script->out, " at index %" PRIu64 " (%s%s)\n", step->configuration_index,
+    nk_buf_printf(script->out, " at index %" PRIu64 " (%s%s)\n", step->configuration_id,
                   planner_reason_name(step->reason), states[step->state]);
 }
 

@@ -56,6 +56,16 @@ bool ok_to_stop_pending(const struct ok_to_stop *checks)
     return checks->count > 0;
 }
 
+void ok_to_stop_prepare_poll(const struct ok_to_stop *checks,
+                             Norikv__Internal__V1__ReportRequest *request)
+{
+    NK_LIST_FOR_EACH (const struct stop_check, check, &checks->pending, link) {
+        request->probe_links = true;
+        request->stopping_nodes = check->message->node_ids;
+        request->n_stopping_nodes = check->message->n_node_ids;
+    }
+}
+
 void ok_to_stop_cancel(struct ok_to_stop *checks, struct gateway_request *request)
 {
     struct stop_check *check = request->entry;

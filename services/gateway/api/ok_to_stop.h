@@ -49,6 +49,11 @@ void ok_to_stop_abort_all(struct ok_to_stop *checks);
 
 bool ok_to_stop_pending(const struct ok_to_stop *checks);
 
+/* If a check is pending, makes `request` probe the links and name the nodes of the newest check.
+ * The request borrows the names until that check completes. */
+void ok_to_stop_prepare_poll(const struct ok_to_stop *checks,
+                             Norikv__Internal__V1__ReportRequest *request);
+
 /* Evaluates the checks that are due. `upgrading` is true if any shardhost runs an older release
  * that does not send replication reports. Returns the time of the next evaluation, or UINT64_MAX if
  * no check is pending. */

@@ -194,6 +194,18 @@ struct gateway_operation {
         GATEWAY_SHARD_OP(REMOVE_NODE), .audit_field = 1) \
     ROW(OK_TO_STOP, ADMIN, IDEMPOTENT, OK_TO_STOP, GATEWAY_METHOD(Admin, OkToStop)) \
     \
+    ROW(DECOMMISSION_NODE, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, DecommissionNode), \
+        .since_version = NK_PLACEMENT_SINCE_VERSION, .validation = GATEWAY_VALIDATE_NODE, \
+        .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(DECOMMISSION_NODE), .audit_field = 1) \
+    ROW(SET_REPLICATION_FACTOR, ADMIN, IDEMPOTENT, DISPATCHER, \
+        GATEWAY_METHOD(Admin, SetReplicationFactor), .since_version = NK_PLACEMENT_SINCE_VERSION, \
+        .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(SET_REPLICATION_FACTOR), .audit_field = 1) \
+    ROW(PAUSE_PLACEMENT, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, PausePlacement), \
+        .since_version = NK_PLACEMENT_SINCE_VERSION, .routing = GATEWAY_ROUTE_ANY, \
+        GATEWAY_SHARD_OP(PAUSE_PLACEMENT), .audit_field = 1) \
+    ROW(GET_PLACEMENT, VIEW, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, GetPlacement), \
+        .since_version = NK_PLACEMENT_SINCE_VERSION) \
+    \
     ROW(SNAPSHOT_SHARD, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, SnapshotShard), .audit_field = 1) \
     ROW(CREATE_BACKUP, ADMIN, NEEDS_KEY, ADMIN_PROXY, \

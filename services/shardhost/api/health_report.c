@@ -7,6 +7,8 @@
 #include "services/shardhost/api/backup_ops.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/cluster/leader_balance.h"
+#include "services/shardhost/cluster/group_plan.h"
+#include "services/shardhost/cluster/stop_guard.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/replica/replica.h"
@@ -31,6 +33,8 @@ struct report_arrays {
     struct nk_buf member;
     struct nk_buf member_lag;
     struct nk_buf registry;
+    struct nk_buf configuration_id;
+    struct nk_buf size_bytes;
 };
 
 static void append_u32(struct nk_buf *array, uint32_t value)
@@ -197,12 +201,43 @@ static void build_report(const struct host *host,
     out->member_lag = as_u64(&arrays->member_lag, &out->n_member_lag);
 }
 
+/* Describes the disk, and the groups that build_report has listed. */
+static void build_placement_report(const struct host *host, struct report_arrays *arrays,
+                                   Norikv__Internal__V1__PlacementReport *out)
+{
+    size_t count;
+    const uint32_t *shards = as_u32(&arrays->shard, &count);
+    for (size_t i = 0; i < count; i++) {
+        const struct replica *replica = host->by_shard[shards[i]];
+        struct lsm_shape shape;
+        lsm_get_shape(replica->db, &shape);
+        append_u64(&arrays->size_bytes, shape.table_bytes + shape.memtable_bytes);
+        append_u64(&arrays->configuration_id,
+                   group_plan_configuration_id(raft_current_configuration(replica->raft)));
+    }
+    out->configuration_id = as_u64(&arrays->configuration_id, &out->n_configuration_id);
+    out->size_bytes = as_u64(&arrays->size_bytes, &out->n_size_bytes);
+    out->disk_capacity_bytes = host->disk.total_bytes;
+    out->disk_free_bytes = host->disk.free_bytes;
+    out->disk_reserve_bytes = host->disk.reserve_bytes;
+}
+
 static void free_arrays(struct report_arrays *arrays)
 {
-    struct nk_buf *all[] = {&arrays->stores,        &arrays->link_store,     &arrays->link_age_us,
-                            &arrays->link_delay_us, &arrays->corrupt_shards, &arrays->shard,
-                            &arrays->term,          &arrays->last_index,     &arrays->member_count,
-                            &arrays->member,        &arrays->member_lag,     &arrays->registry};
+    struct nk_buf *all[] = {&arrays->stores,
+                            &arrays->link_store,
+                            &arrays->link_age_us,
+                            &arrays->link_delay_us,
+                            &arrays->corrupt_shards,
+                            &arrays->shard,
+                            &arrays->term,
+                            &arrays->last_index,
+                            &arrays->member_count,
+                            &arrays->member,
+                            &arrays->member_lag,
+                            &arrays->registry,
+                            &arrays->configuration_id,
+                            &arrays->size_bytes};
     for (size_t i = 0; i < NK_COUNT_OF(all); i++) {
         nk_buf_deinit(all[i]);
     }
@@ -271,12 +306,20 @@ void health_report_serve(struct host *host, struct caller caller, struct nk_byte
         replies_add(host->replies, caller, NK_INVALID, "malformed ReportRequest", NULL);
         return;
     }
+    if (query->n_stopping_nodes > 0) {
+        stop_guard_announce(host, query->stopping_nodes, query->n_stopping_nodes);
+    }
     if (query->probe_links) {
         peers_probe_links(host->peers);
     }
     struct report_arrays arrays = {0};
     Norikv__Internal__V1__ReplicationReport report = NORIKV__INTERNAL__V1__REPLICATION_REPORT__INIT;
     build_report(host, query, &arrays, &report);
+    Norikv__Internal__V1__PlacementReport placement = NORIKV__INTERNAL__V1__PLACEMENT_REPORT__INIT;
+    if (query->placement) {
+        build_placement_report(host, &arrays, &placement);
+        report.placement = &placement;
+    }
     send_positions(host, caller, &report);
     free_arrays(&arrays);
 }

@@ -3,6 +3,7 @@
 #include "services/shardhost/api/backup_ops.h"
 #include "services/shardhost/api/get.h"
 #include "services/shardhost/api/health_report.h"
+#include "services/shardhost/api/placement_ops.h"
 #include "services/shardhost/api/remove_node.h"
 #include "services/shardhost/api/scan.h"
 #include "services/shardhost/api/leader_transfer.h"
@@ -64,6 +65,10 @@ static const struct operation operations[] = {
     [OP(TRANSFER)] = {.serve_replica = leader_transfer_serve_shard},
     [OP(TRANSFER_NODE)] = {.serve_host = serve_transfer_node},
     [OP(REMOVE_NODE)] = {.serve_host = serve_remove_node},
+    [OP(DECOMMISSION_NODE)] = {.serve_host = placement_ops_decommission},
+    [OP(SET_REPLICATION_FACTOR)] = {.serve_host = placement_ops_set_replication_factor},
+    [OP(PAUSE_PLACEMENT)] = {.serve_host = placement_ops_pause},
+    [OP(PLACEMENT_STEPS)] = {.serve_host = placement_ops_execute_steps},
     [OP(FLUSH)] = {.serve_host = backup_ops_serve},
     [OP(COMPACT)] = {.serve_host = backup_ops_serve},
     [OP(TAKE_CHECKPOINT)] = {.serve_host = backup_ops_serve},

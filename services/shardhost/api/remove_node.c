@@ -141,17 +141,6 @@ static void remove_without_registry(struct host *host, struct caller caller, con
 
 /* ---- Removal through the registry ---- */
 
-static const char *system_leader_node(const struct host *host)
-{
-    const struct replica *system = host->by_shard[host->total_shards];
-    const struct nk_cluster_shard *gossiped =
-        nk_cluster_shard(nk_gossip_client_cluster(host->member), host->total_shards);
-    if (system != NULL && replica_is_participating(system)) {
-        return replica_leader_node(system);
-    }
-    return gossiped != NULL ? gossiped->leader_node : "";
-}
-
 /* Removes a node by updating the cluster registry. While the removal is in progress, the response
  * redirects the gateway to the leader of the system shard, and the gateway retries until the
  * removal is committed or rejected. */
@@ -167,7 +156,7 @@ static void remove_through_registry(struct host *host, struct caller caller, con
         replies_add(host->replies, caller, NK_OK, NULL, &response.base);
     } else if (err == NK_CONFLICT) {
         replies_add(host->replies, caller, err, memory, NULL);
-    } else if (system_leader_node(host)[0] == '\0' && peers_unreachable_count(host->peers) > 0) {
+    } else if (registry_leader_node(host)[0] == '\0' && peers_unreachable_count(host->peers) > 0) {
         /* The request is rejected in any case. The gossip state is used only to choose a more
          * specific error message. */
         nk_text_init(&reason, memory, sizeof memory);
@@ -177,7 +166,7 @@ static void remove_through_registry(struct host *host, struct caller caller, con
         }
         replies_add(host->replies, caller, NK_CONFLICT, memory, NULL);
     } else {
-        replies_not_leader(host->replies, caller, system_leader_node(host));
+        replies_not_leader(host->replies, caller, registry_leader_node(host));
     }
 }
 

@@ -1,5 +1,6 @@
 #include "services/shardhost/cluster/group_plan.h"
 
+#include "common/base/hash.h"
 #include "common/base/units.h"
 
 /* A replica is considered caught up if it lags by at most this many entries. */
@@ -66,4 +67,13 @@ struct raft_configuration group_plan_next(const struct placement_plan *plan,
         next.members[i] = member_of(member != NULL ? member->id : id, &plan->replicas[i]);
     }
     return next;
+}
+
+uint64_t group_plan_configuration_id(const struct raft_configuration *configuration)
+{
+    struct nk_buf encoded = {0};
+    raft_configuration_encode(configuration, &encoded);
+    uint64_t id = nk_xxh64(nk_buf_bytes(&encoded), 0);
+    nk_buf_deinit(&encoded);
+    return id;
 }

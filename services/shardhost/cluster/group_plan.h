@@ -16,3 +16,7 @@ bool group_plan_current(const struct raft_node *raft, struct placement_plan *out
  * most one replica, which receives the ID `id`. */
 struct raft_configuration group_plan_next(const struct placement_plan *plan,
                                           const struct raft_configuration *current, raft_id id);
+
+/* Returns a hash that identifies a configuration. The log index cannot serve this purpose, because
+ * a replica that starts from a snapshot does not know the index of its configuration. */
+uint64_t group_plan_configuration_id(const struct raft_configuration *configuration);

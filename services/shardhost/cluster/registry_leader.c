@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/injected_bug.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/shardhost/cluster/joins.h"
@@ -51,6 +52,7 @@ struct registry_leader {
     uint64_t review_due_us;
 
     struct survey replaced_survey;
+    struct survey decommission_survey;
     struct survey removal_survey;
 
     /* The most recently logged reason why the registry cannot be updated. It is used to suppress
@@ -72,6 +74,7 @@ void registry_leader_close(struct host *host)
     NK_ASSERT(!leader->reading);
     nk_buf_deinit(&leader->state.legacy.first_configurations);
     survey_deinit(&leader->replaced_survey);
+    survey_deinit(&leader->decommission_survey);
     survey_deinit(&leader->removal_survey);
     nk_free(leader);
     host->registry_leader = NULL;
@@ -113,6 +116,10 @@ static enum nk_err adopt_stored_registry(struct host *host, const struct system_
         nk_cluster_registry_decode(nk_buf_bytes(&read->registry), NK_REGISTRY_COMPLETE, &registry);
     if (err == NK_OK) {
         registry.version.index = read->state.key_version.index;
+        if (nk_registry_version_compare(registry.version, membership_version(host)) != 0) {
+            /* A store may have received replicas if its decommission was briefly canceled. */
+            survey_deinit(&host->registry_leader->decommission_survey);
+        }
         membership_adopt(host, &registry);
     } else {
         log_blocked(host, "failed to decode the cluster registry", nk_err_name(err));
@@ -193,11 +200,9 @@ static bool state_is_current(const struct registry_leader *leader, const struct 
 
 /* ---- Changing the registry ---- */
 
-/* Proposes `registry` and frees it. If the proposal is rejected or lost, the next periodic check
- * detects that the change is still needed and proposes it again. */
-static void propose_registry(struct replica *system, struct nk_cluster_registry *registry)
+void registry_leader_propose(struct host *host, struct nk_cluster_registry *registry)
 {
-    struct host *host = system->host;
+    struct replica *system = host->by_shard[host->total_shards];
     struct registry_leader *leader = host->registry_leader;
     struct nk_buf value = {0};
     struct nk_buf request = {0};
@@ -236,7 +241,7 @@ static void seed_registry(struct replica *system, const struct raft_status *stat
         return;
     }
     if (registry_seed_build(host, &host->registry_leader->state.legacy, &registry, &reason)) {
-        propose_registry(system, &registry);
+        registry_leader_propose(host, &registry);
     } else {
         log_blocked(host, "cannot create the cluster registry yet", memory);
     }
@@ -281,15 +286,15 @@ static bool record_joins(struct host *host, struct nk_cluster_registry *registry
     return changed;
 }
 
-/* Marks replaced stores as removed once the leader of every shard has confirmed that the shard is
- * fully replicated without those stores. */
-static bool retire_replaced_stores(struct host *host, struct nk_cluster_registry *registry)
+/* Marks the stores in the given state as removed once the leader of every shard has confirmed that
+ * the shard is fully replicated without those stores. */
+static bool retire_stores(struct host *host, struct nk_cluster_registry *registry,
+                          enum nk_store_state state, struct survey *survey)
 {
-    struct survey *survey = &host->registry_leader->replaced_survey;
     uint64_t stores[NK_STORES_MAX];
     size_t count = 0;
     for (size_t i = 0; i < registry->store_count; i++) {
-        if (registry->stores[i].state == NK_STORE_REPLACED) {
+        if (registry->stores[i].state == state) {
             stores[count++] = registry->stores[i].store;
         }
     }
@@ -299,9 +304,12 @@ static bool retire_replaced_stores(struct host *host, struct nk_cluster_registry
     }
     survey_refresh(host, survey, stores, count);
     uint32_t first;
-    return survey_count_unconfirmed(survey, SURVEY_STORES_REPLACED, host->shard_count, &first) ==
-               0 &&
-           nk_cluster_registry_retire_replaced(registry) > 0;
+    enum survey_question question =
+        state == NK_STORE_DECOMMISSIONING && NK_BUG_INJECTED(decommission_removes_early)
+            ? SURVEY_STORES_NOT_NEEDED
+            : SURVEY_STORES_REPLACED;
+    return survey_count_unconfirmed(survey, question, host->shard_count, &first) == 0 &&
+           nk_cluster_registry_retire(registry, state) > 0;
 }
 
 /* Raises the cluster version to this program's version once every store in service, and every other
@@ -332,7 +340,8 @@ static bool has_work(const struct host *host)
     (void)joins_pending(host, &requests);
     return registry == NULL || requests > 0 ||
            registry->cluster_version < cluster_version_of_build() ||
-           nk_cluster_registry_count(registry, NK_STORE_REPLACED) > 0;
+           nk_cluster_registry_count(registry, NK_STORE_REPLACED) > 0 ||
+           nk_cluster_registry_count(registry, NK_STORE_DECOMMISSIONING) > 0;
 }
 
 static void review_registry(struct replica *system)
@@ -340,9 +349,12 @@ static void review_registry(struct replica *system)
     struct host *host = system->host;
     struct nk_cluster_registry registry;
     nk_cluster_registry_copy(membership_registry(host), &registry);
-    if (record_joins(host, &registry) || retire_replaced_stores(host, &registry) ||
+    struct registry_leader *leader = host->registry_leader;
+    if (record_joins(host, &registry) ||
+        retire_stores(host, &registry, NK_STORE_REPLACED, &leader->replaced_survey) ||
+        retire_stores(host, &registry, NK_STORE_DECOMMISSIONING, &leader->decommission_survey) ||
         raise_cluster_version(host, &registry)) {
-        propose_registry(system, &registry);
+        registry_leader_propose(host, &registry);
     }
     nk_cluster_registry_deinit(&registry);
 }
@@ -387,7 +399,33 @@ void registry_leader_receive_survey(struct host *host,
                                     const Norikv__Internal__V1__SurveyResponse *response)
 {
     survey_receive(&host->registry_leader->replaced_survey, response);
+    survey_receive(&host->registry_leader->decommission_survey, response);
     survey_receive(&host->registry_leader->removal_survey, response);
+}
+
+/* ---- Changes that an operator requests ---- */
+
+const char *registry_leader_node(const struct host *host)
+{
+    const struct replica *system = host->by_shard[host->total_shards];
+    const struct nk_cluster_shard *gossiped =
+        nk_cluster_shard(nk_gossip_client_cluster(host->member), host->total_shards);
+    if (system != NULL && replica_is_participating(system)) {
+        return replica_leader_node(system);
+    }
+    return gossiped != NULL ? gossiped->leader_node : "";
+}
+
+enum nk_err registry_leader_check_current(const struct host *host)
+{
+    struct raft_status status;
+    if (led_system_shard(host, &status) == NULL) {
+        return NK_NOT_LEADER;
+    }
+    return membership_registry(host) != NULL && status.confirmed &&
+                   state_is_current(host->registry_leader, &status) && copy_matches_state(host)
+               ? NK_OK
+               : NK_WOULD_BLOCK;
 }
 
 /* ---- Removing a node ---- */
@@ -442,14 +480,10 @@ enum nk_err registry_leader_remove_node(struct host *host, const char *node_id, 
                                         struct nk_text *reason)
 {
     struct registry_leader *leader = host->registry_leader;
-    struct raft_status status;
-    struct replica *system = led_system_shard(host, &status);
     const struct nk_cluster_registry *current = membership_registry(host);
-    if (system == NULL) {
-        return NK_NOT_LEADER;
-    }
-    if (current == NULL || !state_is_current(leader, &status) || !copy_matches_state(host)) {
-        return NK_WOULD_BLOCK;
+    enum nk_err err = registry_leader_check_current(host);
+    if (err != NK_OK) {
+        return err;
     }
     uint64_t stores[NK_STORES_MAX];
     size_t count = 0;
@@ -474,13 +508,14 @@ enum nk_err registry_leader_remove_node(struct host *host, const char *node_id, 
     if (count == 0) {
         return NK_OK;
     }
-    if (nk_cluster_registry_find_node(current, node_id) != NULL &&
+    const struct nk_store_record *in_service = nk_cluster_registry_find_node(current, node_id);
+    if (in_service != NULL && in_service->state == NK_STORE_ACTIVE &&
         nk_cluster_registry_count(current, NK_STORE_ACTIVE) == 1) {
         nk_text_add(reason, "cannot remove the only node of the cluster");
         return NK_CONFLICT;
     }
     survey_refresh(host, &leader->removal_survey, stores, count);
-    enum nk_err err = check_removal(host, node_id, alive, reason);
+    err = check_removal(host, node_id, alive, reason);
     if (err != NK_OK) {
         return err;
     }
@@ -491,6 +526,6 @@ enum nk_err registry_leader_remove_node(struct host *host, const char *node_id, 
         NK_ASSERT(err == NK_OK);
     }
     (void)nk_cluster_registry_remove_node(&registry, node_id);
-    propose_registry(system, &registry);
+    registry_leader_propose(host, &registry);
     return NK_WOULD_BLOCK;
 }

@@ -2,8 +2,8 @@
 
 /* Maintains the cluster registry on the host that leads the system shard. That host is the only
  * writer of the cluster registry, which is the value of the key "registry" in that shard. It
- * creates the registry, records joins, marks replaced stores as removed once they are no longer
- * members of any Raft group, and raises the cluster version.
+ * creates the registry, records joins, marks replaced and decommissioning stores as removed once
+ * they are no longer members of any Raft group, and raises the cluster version.
  *
  * Every change is a conditional put on the version that was read, so a former leader cannot
  * overwrite a newer registry. A change takes effect only when it has been applied and read back.
@@ -23,6 +23,17 @@ uint64_t registry_leader_tick(struct host *host);
 
 void registry_leader_receive_survey(struct host *host,
                                     const Norikv__Internal__V1__SurveyResponse *response);
+
+/* Returns the node that is believed to lead the system shard, or "". */
+const char *registry_leader_node(const struct host *host);
+
+/* Returns NK_OK if this host leads the system shard and its copy of the registry is the latest
+ * version. Otherwise, returns NK_NOT_LEADER, or NK_WOULD_BLOCK if a change may be in progress. */
+NK_MUST_CHECK enum nk_err registry_leader_check_current(const struct host *host);
+
+/* Proposes a modified copy of the latest registry, and releases the copy. The proposal may be lost,
+ * so the caller must check later whether the change is still needed. */
+void registry_leader_propose(struct host *host, struct nk_cluster_registry *registry);
 
 /* Performs the next step of a node removal. `alive` indicates whether the node appears to be
  * running.

@@ -14,6 +14,7 @@
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/membership/peer_addresses.h"
 #include "services/shardhost/cluster/group_plan.h"
+#include "services/shardhost/cluster/stop_guard.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/membership/cluster_version.h"
 
@@ -38,9 +39,13 @@
 #define BUSY_INTERVAL_US           (1 * NK_US_PER_SEC)
 #define IDLE_INTERVAL_US           (5 * NK_US_PER_SEC)
 
+/* A new leader rejects placement steps for this long. An operator's move that was in progress is
+ * repeated within that time, and takes precedence. */
+#define OPERATOR_GRACE_US          (500 * NK_US_PER_MS)
+
 #define LOG_INTERVAL_US            (2 * NK_US_PER_SEC)
 
-#define REPLICA_REPAIR_REASONS_MAX ((size_t)12)
+#define REPLICA_REPAIR_REASONS_MAX ((size_t)16)
 
 /* Times are on the monotonic clock. */
 struct replica_repair {
@@ -66,6 +71,8 @@ struct replica_repair {
         size_t count;
     } unlogged[REPLICA_REPAIR_REASONS_MAX];
     uint64_t log_due_us;
+
+    struct nk_counter moves;
 };
 
 struct stores {
@@ -228,7 +235,7 @@ static struct placement_plan plan_next(const struct replica *replica,
     const struct host *host = replica->host;
     uint32_t factor = replica_replication_factor(replica);
     struct placement_plan plan = {0};
-    if (host_now_us(host) < move->until_us && move->to != 0) {
+    if (host_now_us(host) < move->until_us && move->to != 0 && is_active(host, move->to)) {
         plan = placement_move(move->from, move->to, current->replicas, current->count);
     }
     if (plan.reason == NULL && !awaits_move(replica, current)) {
@@ -300,33 +307,40 @@ static void log_changes(struct host *host)
     memset(repair->unlogged, 0, sizeof repair->unlogged);
 }
 
+/* Proposes `plan` as the group's configuration. Returns false if the caller must retry later. */
+static bool propose_plan(struct replica *replica, const struct placement_plan *current,
+                         const struct placement_plan *plan)
+{
+    struct host *host = replica->host;
+    if (!stop_guard_allows(host, current, plan)) {
+        return false;
+    }
+    if (placement_find(plan, host->identity.store) == NULL &&
+        replica_transfer_leadership(replica, 0) == NK_OK) {
+        /* Transfer leadership before removing this replica, so that clients do not wait for an
+         * election. */
+        return false;
+    }
+    struct raft_configuration configuration =
+        group_plan_next(plan, raft_current_configuration(replica->raft), next_replica_id(replica));
+    if (replica_configure(replica, &configuration) != NK_OK) {
+        return false;
+    }
+    replica->repair.assigned_ids++;
+    record_change(host, plan->reason);
+    return true;
+}
+
 /* Proposes the group's next configuration change. Returns false if no change is needed. */
 static bool propose_next_change(struct replica *replica, const struct placement_plan *current,
                                 struct stores *stores)
 {
-    struct host *host = replica->host;
     struct placement_plan plan = plan_next(replica, current, stores);
-    if (plan.reason == NULL) {
-        return false;
+    if (plan.reason != NULL && propose_plan(replica, current, &plan) &&
+        plan.count > current->count) {
+        count_replica(stores, plan.replicas[plan.count - 1].store);
     }
-    if (placement_find(&plan, host->identity.store) == NULL &&
-        replica_transfer_leadership(replica, 0) == NK_OK) {
-        /* Transfer leadership before removing this replica, so that clients do not wait for an
-         * election. */
-        return true;
-    }
-    struct raft_configuration configuration =
-        group_plan_next(&plan, raft_current_configuration(replica->raft), next_replica_id(replica));
-
-    /* If the proposal is rejected, the next review retries it. */
-    if (replica_configure(replica, &configuration) == NK_OK) {
-        replica->repair.assigned_ids++;
-        record_change(host, plan.reason);
-        if (plan.count > current->count) {
-            count_replica(stores, plan.replicas[plan.count - 1].store);
-        }
-    }
-    return true;
+    return plan.reason != NULL;
 }
 
 /* Makes the replica on the store `successor` the sole voter, in place of the local replica. */
@@ -397,6 +411,64 @@ static bool restore_sole_vote(struct replica *replica, const struct placement_pl
                        "making the voter of the system shard the sole voter again");
     }
     return true;
+}
+
+/* ---- Steps of the placement loop ---- */
+
+/* Describes the group for a placement step. A replica counts as caught up only if it is also
+ * reachable and intact, because a failed replica of an idle shard never falls behind. Returns false
+ * if the group is being changed or repaired. */
+static bool describe_for_step(const struct replica *replica, struct placement_plan *out_current)
+{
+    const struct host *host = replica->host;
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    bool settled = group_plan_current(replica->raft, out_current);
+    for (size_t i = 0; settled && i < members->count; i++) {
+        const struct raft_member *member = &members->members[i];
+        bool reachable =
+            member->store == host->identity.store || peers_is_reachable(host->peers, member->store);
+        out_current->replicas[i].caught_up &=
+            reachable && raft_is_replicating(replica->raft, member->id);
+        settled = !replica_member_is_lost(replica, member);
+    }
+    return settled;
+}
+
+static bool operator_may_be_moving(const struct replica *replica)
+{
+    uint64_t now_us = host_now_us(replica->host);
+    return now_us < replica->repair.elected_us + OPERATOR_GRACE_US ||
+           (now_us < replica->repair.move.until_us && replica->repair.move.to != 0);
+}
+
+static bool is_valid_target(const struct host *host, const struct placement_plan *current,
+                            uint64_t to)
+{
+    const struct placement_replica *existing = placement_find(current, to);
+    return (existing == NULL || !existing->voter) && is_active(host, to) &&
+           has_disk_space(host, to) && peers_is_reachable(host->peers, to);
+}
+
+void replica_repair_step(struct replica *replica, uint64_t from, uint64_t to)
+{
+    struct host *host = replica->host;
+    struct placement_plan current;
+    if (operator_may_be_moving(replica) || !describe_for_step(replica, &current)) {
+        return;
+    }
+    struct placement_plan plan = {0};
+    if (to == 0) {
+        plan = placement_shrink(from, replica_replication_factor(replica), host->identity.store,
+                                &current);
+    } else if (to != from && is_valid_target(host, &current, to)) {
+        plan = placement_move(from, to, current.replicas, current.count);
+        replica->repair.move =
+            (struct replica_move){.until_us = host_now_us(host) + REPLICA_MOVE_US};
+    }
+    if (plan.reason != NULL && propose_plan(replica, &current, &plan)) {
+        nk_counter_add(&host->replica_repair->moves, to != 0 && plan.count < current.count);
+        replica_repair_wake(host);
+    }
 }
 
 /* ---- Leader balancing ---- */
@@ -595,6 +667,11 @@ void replica_repair_wake_now(struct host *host)
 void replica_repair_open(struct host *host)
 {
     host->replica_repair = nk_alloc_zero(1, sizeof *host->replica_repair);
+    nk_registry_counter(
+        host->context->metrics, "shardhost_replica_moves_total",
+        "Total number of replica moves that leaders on this node have carried out for "
+        "automatic placement.",
+        &host->replica_repair->moves);
 }
 
 void replica_repair_close(struct host *host)
@@ -614,6 +691,7 @@ void replica_repair_leadership_changed(struct replica *replica, bool new_term)
         replica->repair.assigned_ids = 0;
     }
     if (replica->is_leader) {
+        replica->repair.elected_us = host_now_us(replica->host);
         replica->repair.move =
             (struct replica_move){.until_us = host_now_us(replica->host) + REPLICA_MOVE_US};
         replica_repair_wake(replica->host);

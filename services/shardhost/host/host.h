@@ -142,6 +142,7 @@ struct host {
     struct scans *scans;
     struct scrub *scrub;
     struct shutdown *shutdown;
+    struct stop_guard *stop_guard;
     struct snapshot_installer *snapshot_installer;
     struct snapshot_source *snapshot_source;
     struct store_reset *store_reset;

@@ -199,11 +199,14 @@ bool replica_member_is_lost(const struct replica *replica, const struct raft_mem
 uint32_t replica_replication_factor(const struct replica *replica)
 {
     const struct host *host = replica->host;
+    const struct nk_cluster_registry *registry = membership_registry(host);
     if (replica->shard_id == host->total_shards) {
-        return PLACEMENT_SYSTEM_REPLICAS;
+        return registry != NULL
+                   ? (uint32_t)nk_cluster_registry_replication_factor(registry, replica->shard_id)
+                   : PLACEMENT_SYSTEM_REPLICAS;
     }
     uint32_t factor = (uint32_t)membership_settings(host).replication_factor;
-    if (membership_registry(host) != NULL) {
+    if (registry != NULL) {
         return factor;
     }
 

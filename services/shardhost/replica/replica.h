@@ -26,8 +26,9 @@ enum replica_state {
     REPLICA_REMOVED,
 };
 
-/* A request to move a replica between two stores, which expires at `until_us`. `to` is 0 on a new
- * leader, which cannot know whether a move is in progress. */
+/* An operator's request to move a replica between two stores, which expires at `until_us`. If `to`
+ * is 0, the leader only retains a surplus learner until then. That applies to the moves of the
+ * placement loop, and to a new leader, which cannot know whether a move is in progress. */
 struct replica_move {
     uint64_t from;
     uint64_t to;
@@ -131,6 +132,9 @@ struct replica_backup {
 /* The state of replica_repair.c. */
 struct replica_repair_state {
     struct replica_move move;
+
+    /* The monotonic time at which this replica last became the leader. */
+    uint64_t elected_us;
 
     /* The number of replica IDs that were assigned in this term. */
     uint32_t assigned_ids;

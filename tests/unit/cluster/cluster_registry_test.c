@@ -63,7 +63,7 @@ Test(cluster_registry, a_replaced_store_can_return_until_it_is_removed)
     cr_assert_eq(nk_cluster_registry_join(&registry, 22, "b"), NK_OK);
     cr_assert_eq(nk_cluster_registry_join(&registry, 12, "b"), NK_OK);
     cr_expect_eq(nk_cluster_registry_state(&registry, 12), NK_STORE_ACTIVE);
-    cr_expect_eq(nk_cluster_registry_retire_replaced(&registry), 1);
+    cr_expect_eq(nk_cluster_registry_retire(&registry, NK_STORE_REPLACED), 1);
     cr_expect_eq(nk_cluster_registry_join(&registry, 22, "b"), NK_CONFLICT);
     cr_expect_eq(nk_cluster_registry_find_node(&registry, "b")->store, 12);
 }

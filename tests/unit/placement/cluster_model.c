@@ -202,7 +202,7 @@ static void advance_step(struct model *model, const struct planner_step *step)
 {
     const struct planner_cluster *cluster = &model->cluster;
     struct planner_shard *shard = &model->shards[step->shard];
-    require(model, step->configuration_index == shard->configuration_index,
+    require(model, step->configuration_id == shard->configuration_id,
             "the step names the wrong configuration, or the shard has two steps");
     require(model, shard->leader != PLANNER_NO_NODE, "the shard has no leader");
 
@@ -220,7 +220,7 @@ static void advance_step(struct model *model, const struct planner_step *step)
     } else {
         finish_step(model, step);
     }
-    shard->configuration_index++;
+    shard->configuration_id++;
 
     size_t wanted = step->shard + 1 < cluster->shard_count
                         ? cluster->settings.replication_factor

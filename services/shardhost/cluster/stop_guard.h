@@ -1,0 +1,24 @@
+#pragma once
+
+/* Keeps the result of ok-to-stop valid while replicas move.
+ *
+ * Suppose that nodes A and B share no shard, so that ok-to-stop allows both to stop. A move that
+ * starts afterward could give them two of a shard's three voters. The gateway therefore names the
+ * nodes in its report requests, and leaders postpone such a change. Only the most recent request is
+ * protected, for one minute, and the protection does not survive a restart of this host.
+ *
+ * All functions must be called on the event loop thread. */
+
+#include "common/placement/placement.h"
+
+struct host;
+
+void stop_guard_open(struct host *host);
+void stop_guard_close(struct host *host);
+
+/* Records that an operator is about to stop the nodes. The IDs are copied. */
+void stop_guard_announce(struct host *host, char *const *node_ids, size_t count);
+
+/* Returns false if `current` has a quorum without the announced nodes and `next` might not. */
+bool stop_guard_allows(const struct host *host, const struct placement_plan *current,
+                       const struct placement_plan *next);
