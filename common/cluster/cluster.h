@@ -320,6 +320,8 @@ void nk_cluster_member_configure(struct nk_cluster_member *member, const struct 
 
 /* Returns whether `node_id` consists of 1 to 64 characters from [A-Za-z0-9._-]. */
 bool nk_cluster_node_id_valid(const char *node_id);
+
+/* Returns whether `zone` is empty or has the syntax of a node ID. */
 bool nk_cluster_zone_valid(const char *zone);
 
 /* Returns whether `role` consists of 1 to 15 lowercase letters. */

@@ -145,6 +145,9 @@ struct nk_config {
         uint64_t history_bytes;
     } watch;
     struct {
+        uint64_t dead_after_ms;
+    } placement;
+    struct {
         uint64_t reserve_bytes;
     } disk;
     struct {

@@ -123,8 +123,8 @@ static const struct config_key keys[] = {
      .max = 7,
      .flag = "--replication-factor",
      .variable_alias = "NORIKV_REPLICATION_FACTOR",
-     .help =
-         "Number of replicas of each shard. Cannot be changed after the cluster is bootstrapped"},
+     .help = "Number of replicas of each shard in a new cluster. To change the number later, use "
+             "norikvctl placement set-replication-factor"},
     {.name = "cluster.secret_file",
      .type = CONFIG_PATH,
      FIELD(cluster.secret_file),
@@ -497,6 +497,15 @@ static const struct config_key keys[] = {
      .max = 1024 * NK_MIB,
      .help = "Memory for the recent events of all shards in the process. A watch fails with "
              "OUT_OF_RANGE if it needs an event that no replica still has"},
+
+    {.name = "placement.dead_after_ms",
+     .type = CONFIG_MS,
+     FIELD(placement.dead_after_ms),
+     .default_text = "600000",
+     .min = 1000,
+     .max = (uint64_t)30 * 24 * 60 * 60 * 1000,
+     .help = "How long a node must be down before its replicas are re-created on other nodes. The "
+             "value of the active admin process applies"},
 
     {.name = "disk.reserve_bytes",
      .type = CONFIG_BYTES,

@@ -1,5 +1,6 @@
 /* Implements the admin role. Every admin process tracks the cluster state. The active process also
- * loads the admin state, starts scheduled operations and runs the job queue. */
+ * loads the admin state, starts scheduled operations, and runs the job queue and the placement
+ * loop. */
 
 #include "services/admin/admin.h"
 
@@ -15,6 +16,7 @@
 #include "services/admin/backup/schedules.h"
 #include "services/admin/jobs/maintenance.h"
 #include "services/admin/backup/queue_hooks.h"
+#include "services/admin/placement/loop.h"
 #include "services/admin/state/user_store.h"
 
 /* The maximum interval between ticks, which update the health and check the schedules. */
@@ -102,6 +104,7 @@ static void admin_deinit(void **ctx)
     }
     struct admin *admin = &role->admin;
     api_free(&admin->api);
+    placement_loop_free(&admin->placement);
     job_queue_free(&admin->queue);
     ownership_free(&admin->ownership);
     backup_manager_free(&admin->backups);
@@ -146,6 +149,7 @@ static enum nk_err admin_init(const struct nk_service_context *context, void **o
     admin->backups = backup_manager_new(admin);
     admin->ownership = ownership_new();
     admin->queue = job_queue_new(admin, job_types, &backup_queue_hooks);
+    admin->placement = placement_loop_new(admin);
     admin->api = api_new();
     register_role_metrics(role);
     return NK_OK;
@@ -270,6 +274,8 @@ static uint64_t admin_tick(void *ctx)
         role->next_schedule_check_us = now_us + TICK_INTERVAL_US / 2;
         schedules_enqueue_due(admin);
     }
+
+    next_us = nk_min_u64(next_us, placement_loop_tick(admin->placement));
 
     /* The user store is ticked twice. The first tick may complete a migration that API requests are
      * waiting for. The second tick sends the reads and writes that those requests then issue. */

@@ -13,10 +13,12 @@
 #include "common/base/alloc.h"
 #include "common/cluster/bus.h"
 #include "common/base/hash.h"
+#include "common/service/version.h"
 #include "services/admin/backup/locations.h"
 #include "services/admin/jobs/queue.h"
 #include "services/admin/backup/ownership.h"
 #include "services/admin/backup/schedules.h"
+#include "services/admin/placement/loop.h"
 #include "services/admin/state/users.h"
 #include "services/admin/backup/manager.h"
 
@@ -522,6 +524,22 @@ static void add_location_hint(struct request *request)
     }
 }
 
+/* Returns NK_WOULD_BLOCK until a plan is available that is newer than the request. */
+static enum nk_err get_placement(struct request *request)
+{
+    const struct admin *admin = request->admin;
+    if (nk_cluster_version(nk_gossip_client_cluster(admin->member)) < NK_PLACEMENT_SINCE_VERSION) {
+        return reject_request(request, NK_CONFLICT,
+                              "placement is unavailable until the cluster has started and every "
+                              "node has been upgraded");
+    }
+    const Norikv__V1__GetPlacementRequest *parameters = (void *)request->message;
+    return placement_loop_describe(admin->placement, request->ticket, parameters->limit,
+                                   &request->response)
+               ? NK_OK
+               : NK_WOULD_BLOCK;
+}
+
 static const struct method marker_method = {"", &norikv__internal__v1__storage_request__descriptor,
                                             read_marker, true};
 
@@ -536,6 +554,7 @@ static const struct method methods[] = {
      resume_backup_deletion, false},
     {"GetBackupStatus", &norikv__v1__get_backup_status_request__descriptor, get_backup_status,
      false},
+    {"GetPlacement", &norikv__v1__get_placement_request__descriptor, get_placement, false},
     {"Restore", &norikv__v1__restore_request__descriptor, start_restore, false},
     {"FlushShard", &norikv__v1__shard_info__descriptor, flush_shard, false},
     {"CompactShard", &norikv__v1__shard_info__descriptor, compact_shard, false},
@@ -733,6 +752,9 @@ void api_tick(struct admin *admin)
             /* The cached state is sufficient, and is available even if the system shard is not. */
             run_method(request);
             request->state = COMPLETE;
+        } else if (request->method->run == get_placement) {
+            run_method(request);
+            request->state = request->err == NK_WOULD_BLOCK ? CHECKING : COMPLETE;
         } else if (!reads_target && admin->active) {
             advance_state_request(request);
         }
@@ -804,6 +826,9 @@ static enum nk_err add_request(struct admin *admin, nk_peer from, uint64_t id,
         request->method = method;
         request->message = message;
         request->worker_job = (struct nk_job){.run = run_on_worker, .done = finish_worker_job};
+        if (method->run == get_placement) {
+            request->ticket = placement_loop_refresh(admin->placement);
+        }
         nk_list_append(&admin->api->requests, &request->link);
     }
     request->peer = from;

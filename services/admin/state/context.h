@@ -33,6 +33,7 @@ struct admin {
     struct job_queue *queue;
     struct backup_manager *backups;
     struct ownership *ownership;
+    struct placement_loop *placement;
     struct api *api;
 };
 

@@ -82,6 +82,7 @@ void placement_ops_decommission(struct host *host, struct caller caller,
         nk_cluster_registry_find_node(registry, message->node_id);
     enum nk_store_state state = message->cancel ? NK_STORE_ACTIVE : NK_STORE_DECOMMISSIONING;
     Norikv__V1__DecommissionNodeResponse response = NORIKV__V1__DECOMMISSION_NODE_RESPONSE__INIT;
+    response.registry_index = registry->version.index;
     response.removed = record == NULL && was_removed(registry, message->node_id);
     if (record == NULL && !response.removed) {
         replies_add(host->replies, caller, NK_CONFLICT, "the cluster has no node with that ID",
@@ -117,7 +118,10 @@ void placement_ops_set_replication_factor(struct host *host, struct caller calle
         replies_add(host->replies, caller, NK_INVALID, "the replication factor must be from 1 to 7",
                     NULL);
     } else if (factor == registry->settings.replication_factor) {
-        replies_add(host->replies, caller, NK_OK, NULL, NULL);
+        Norikv__V1__SetReplicationFactorResponse response =
+            NORIKV__V1__SET_REPLICATION_FACTOR_RESPONSE__INIT;
+        response.registry_index = registry->version.index;
+        replies_add(host->replies, caller, NK_OK, NULL, &response.base);
     } else if (nk_cluster_registry_count(registry, NK_STORE_DECOMMISSIONING) > 0 &&
                nk_cluster_registry_count(registry, NK_STORE_ACTIVE) < factor) {
         replies_add(host->replies, caller, NK_CONFLICT,

@@ -1,0 +1,287 @@
+#include "services/admin/placement/observer.h"
+
+#include "common/base/alloc.h"
+#include "common/base/injected_bug.h"
+#include "common/cluster/evidence.h"
+#include "common/service/copy_string.h"
+#include "common/service/node_condition.h"
+#include "proto/frame.h"
+
+#define REPORT_TIMEOUT_US (5 * NK_US_PER_SEC)
+
+/* After this time, a plan uses a host's previous report instead of waiting for the new one. */
+#define REPORT_WAIT_US    NK_US_PER_SEC
+
+/* A replica is lagging if it lacks entries that its leader had this long before the report. */
+#define LAG_US_MAX        (5 * NK_US_PER_SEC)
+
+/* The polling of one shardhost, whose node ID is in `call`. */
+struct report_source {
+    struct nk_list link;
+    struct observer *observer;
+    struct nk_call call;
+    struct nk_buf request;
+    bool pending;
+    enum { SOURCE_NEW, SOURCE_REPORTING, SOURCE_FAILED } state;
+};
+
+struct observer {
+    struct admin *admin;
+    struct nk_evidence evidence;
+    struct nk_list sources;
+    uint64_t polled_us;
+
+    /* For each position in the registry, the monotonic time at which the store was first found to
+     * be down, or 0 if it is up. */
+    uint64_t down_since_us[NK_STORES_MAX];
+};
+
+struct observer *observer_new(struct admin *admin)
+{
+    struct observer *observer = nk_alloc_zero(1, sizeof *observer);
+    observer->admin = admin;
+    nk_evidence_init(&observer->evidence, admin->identity.total_shards);
+    nk_list_init(&observer->sources);
+    return observer;
+}
+
+static void free_source(struct report_source *source)
+{
+    if (source->pending) {
+        nk_call_cancel(&source->call);
+    }
+    nk_evidence_forget_host(&source->observer->evidence, source->call.node_id);
+    nk_list_remove(&source->link);
+    nk_buf_deinit(&source->request);
+    nk_free(source);
+}
+
+void observer_free(struct observer **observer)
+{
+    if (*observer == NULL) {
+        return;
+    }
+    NK_LIST_FOR_EACH_SAFE (struct report_source, source, &(*observer)->sources, link) {
+        free_source(source);
+    }
+    nk_evidence_deinit(&(*observer)->evidence);
+    nk_free(*observer);
+    *observer = NULL;
+}
+
+/* ---- Polling ---- */
+
+static bool store_report(struct observer *observer, const char *node_id, struct nk_bytes response)
+{
+    struct nk_arena arena;
+    nk_arena_init(&arena, 64 * NK_KIB, 4 * NK_FRAME_BYTES_MAX);
+    const Norikv__Internal__V1__ShardPositions *positions =
+        (const Norikv__Internal__V1__ShardPositions *)nk_unpack(
+            &norikv__internal__v1__shard_positions__descriptor, response, &arena);
+    bool stored = positions != NULL && positions->report != NULL &&
+                  nk_evidence_add_report(&observer->evidence, node_id, positions->report,
+                                         admin_now_us(observer->admin));
+    nk_arena_deinit(&arena);
+    return stored;
+}
+
+static void receive_report(struct nk_call *call, enum nk_err err, const char *text,
+                           struct nk_bytes response)
+{
+    (void)text;
+    struct report_source *source = NK_CONTAINER_OF(call, struct report_source, call);
+    source->pending = false;
+    if (err == NK_OK && store_report(source->observer, call->node_id, response)) {
+        source->state = SOURCE_REPORTING;
+    } else {
+        source->state = SOURCE_FAILED;
+        nk_evidence_forget_host(&source->observer->evidence, call->node_id);
+    }
+}
+
+static void add_source(struct observer *observer, const char *node_id)
+{
+    NK_LIST_FOR_EACH (const struct report_source, source, &observer->sources, link) {
+        if (strcmp(source->call.node_id, node_id) == 0) {
+            return;
+        }
+    }
+    struct report_source *source = nk_alloc_zero(1, sizeof *source);
+    source->observer = observer;
+    source->call = (struct nk_call){
+        .callee = NK_CALLEE_SHARDHOST,
+        .op = SHARD_OP(POSITIONS),
+        .timeout_us = REPORT_TIMEOUT_US,
+        .done = receive_report,
+    };
+    nk_copy_string(source->call.node_id, sizeof source->call.node_id, node_id);
+    nk_list_append(&observer->sources, &source->link);
+}
+
+static void request_report(struct report_source *source)
+{
+    const struct observer *observer = source->observer;
+    Norikv__Internal__V1__ReportRequest request = NORIKV__INTERNAL__V1__REPORT_REQUEST__INIT;
+    request.request_sent_us = observer->polled_us;
+    request.registry_recovery = observer->evidence.registry.version.recovery;
+    request.registry_index = observer->evidence.registry.version.index;
+    request.placement = true;
+    nk_buf_clear(&source->request);
+    nk_pack(&request.base, &source->request);
+    source->call.request = nk_buf_bytes(&source->request);
+    source->pending = true;
+    nk_call_begin(observer->admin->calls, &source->call);
+}
+
+static bool is_listed(const struct nk_cluster_member *member)
+{
+    return member != NULL && member->store != 0 && member->state != NK_MEMBER_FAILED;
+}
+
+void observer_poll(struct observer *observer)
+{
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(observer->admin->member);
+    observer->polled_us = admin_now_us(observer->admin);
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        if (is_listed(nk_cluster_member_at(cluster, i))) {
+            add_source(observer, nk_cluster_member_at(cluster, i)->node_id);
+        }
+    }
+    NK_LIST_FOR_EACH_SAFE (struct report_source, source, &observer->sources, link) {
+        if (!is_listed(nk_cluster_member(cluster, source->call.node_id, "shardhost"))) {
+            free_source(source);
+        } else if (!source->pending) {
+            request_report(source);
+        }
+    }
+}
+
+/* The first report of a host is awaited until its request times out. The host would otherwise appear
+ * to be down, and the plan would cancel the copies that it is receiving. */
+uint64_t observer_wait_until_us(const struct observer *observer)
+{
+    uint64_t until_us = 0;
+    NK_LIST_FOR_EACH (const struct report_source, source, &observer->sources, link) {
+        if (source->pending && source->state != SOURCE_FAILED) {
+            uint64_t wait_us = source->state == SOURCE_NEW ? REPORT_TIMEOUT_US : REPORT_WAIT_US;
+            until_us = nk_max_u64(until_us, observer->polled_us + wait_us);
+        }
+    }
+    return until_us;
+}
+
+/* ---- The planner's input ---- */
+
+/* Returns the last report of a store, or NULL if the store is down. A full disk does not count as a
+ * failure, because the planner has separate rules for it. */
+static const struct nk_evidence_host *find_working_host(const struct nk_evidence *evidence,
+                                                        size_t position)
+{
+    const struct nk_store_record *record = &evidence->registry.stores[position];
+    const struct nk_evidence_host *host = nk_evidence_find_host(evidence, record->node_id);
+    bool working = host != NULL && host->store == record->store &&
+                   !nk_node_conditions_block(host->conditions & ~NK_CONDITION(DISK_FULL));
+    return working ? host : NULL;
+}
+
+static void capture_node(struct observer *observer, size_t position, struct planner_node *node)
+{
+    const struct nk_evidence_host *host = find_working_host(&observer->evidence, position);
+    uint64_t *down_since_us = &observer->down_since_us[position];
+    if (NK_BUG_INJECTED(zones_ignored)) {
+        node->zone = NULL;
+    }
+    if (host == NULL) {
+        *down_since_us = *down_since_us != 0 ? *down_since_us : admin_now_us(observer->admin);
+        node->down = true;
+        node->down_since_ms = *down_since_us / NK_US_PER_MS;
+        return;
+    }
+    *down_since_us = 0;
+    node->disk_capacity_bytes = host->disk_capacity_bytes;
+    node->disk_used_bytes = host->disk_capacity_bytes - host->disk_free_bytes;
+    node->disk_reserve_bytes = host->disk_reserve_bytes;
+}
+
+/* Returns false if the planner cannot represent the member. */
+static bool add_replica(const struct nk_evidence_shard *reported,
+                        const struct nk_evidence_member *member, struct planner_shard *shard)
+{
+    bool voter = (member->flags & NK_EVIDENCE_FLAG(NEW_VOTER)) != 0;
+    shard->joint |= voter != ((member->flags & NK_EVIDENCE_FLAG(OLD_VOTER)) != 0);
+    if (!voter && (member->flags & NK_EVIDENCE_FLAG(LEARNER)) == 0) {
+        return true;
+    }
+    for (size_t i = 0; i < shard->replica_count; i++) {
+        if (shard->replicas[i].node == member->store) {
+            return false;
+        }
+    }
+    if (member->store == NK_EVIDENCE_UNKNOWN_STORE ||
+        shard->replica_count == PLANNER_REPLICAS_MAX) {
+        return false;
+    }
+    bool current =
+        member->caught_up_us != 0 && member->caught_up_us + LAG_US_MAX >= reported->reported_us;
+    shard->replicas[shard->replica_count++] = (struct planner_replica){
+        .node = member->store,
+        .voter = voter,
+        .lagging = !current || (member->flags & NK_EVIDENCE_FLAG(REPLICATING)) == 0,
+    };
+    return true;
+}
+
+static struct planner_shard capture_shard(const struct nk_evidence *evidence, uint32_t id)
+{
+    const struct nk_evidence_shard *reported = &evidence->shards[id];
+    struct planner_shard shard = {
+        .configuration_id = reported->configuration_id,
+        .size_bytes = reported->size_bytes,
+        .leader = PLANNER_NO_NODE,
+    };
+    for (size_t i = 0; i < reported->member_count; i++) {
+        if (!add_replica(reported, &reported->members[i], &shard)) {
+            return (struct planner_shard){.leader = PLANNER_NO_NODE};
+        }
+    }
+
+    /* The host still leads the shard only if its latest report included the shard. */
+    const struct nk_evidence_host *leader = find_working_host(evidence, reported->leader);
+    if (shard.replica_count > 0 && leader != NULL && leader->reported_us == reported->reported_us) {
+        shard.leader = reported->leader;
+    }
+    return shard;
+}
+
+bool observer_capture(struct observer *observer, struct observation *out_observation)
+{
+    const struct nk_evidence *evidence = &observer->evidence;
+    if (evidence->registry.store_count == 0) {
+        return false;
+    }
+    nk_cluster_registry_copy(&evidence->registry, &out_observation->registry);
+    struct planner_node *nodes = nk_cluster_registry_planner_nodes(&out_observation->registry);
+    for (size_t i = 0; i < evidence->registry.store_count; i++) {
+        capture_node(observer, i, &nodes[i]);
+    }
+    struct planner_shard *shards = nk_alloc_zero(evidence->total_shards + 1, sizeof *shards);
+    for (uint32_t id = 0; id <= evidence->total_shards; id++) {
+        shards[id] = capture_shard(evidence, id);
+    }
+    out_observation->cluster = (struct planner_cluster){
+        .now_ms = admin_now_us(observer->admin) / NK_US_PER_MS,
+        .nodes = nodes,
+        .node_count = evidence->registry.store_count,
+        .shards = shards,
+        .shard_count = evidence->total_shards + 1,
+    };
+    return true;
+}
+
+void observation_deinit(struct observation *observation)
+{
+    nk_free((void *)observation->cluster.nodes);
+    nk_free((void *)observation->cluster.shards);
+    nk_cluster_registry_deinit(&observation->registry);
+    *observation = (struct observation){0};
+}
