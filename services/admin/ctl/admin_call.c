@@ -52,9 +52,8 @@ void ctl_admin_usage_error(struct ctl_admin *command, const char *message)
     command->exit = ctl_fail(command->name, message);
 }
 
-static void *call_admin_method(struct ctl_admin *command, struct client client, const char *name,
-                               const ProtobufCMessage *request,
-                               const ProtobufCMessageDescriptor *type)
+void *ctl_admin_call(struct ctl_admin *command, const char *name, const ProtobufCMessage *request,
+                     const ProtobufCMessageDescriptor *type)
 {
     char path[64];
     (void)snprintf(path, sizeof path, "/norikv.v1.Admin/%s", name);
@@ -63,6 +62,8 @@ static void *call_admin_method(struct ctl_admin *command, struct client client, 
     char line[TEXT_BYTES_MAX];
     struct nk_text reason;
     nk_text_init(&reason, line, sizeof line);
+    struct client client = ctl_client(&command->common, &command->arena);
+    client.connect_ms = nk_max_u64(client.connect_ms, command->waiting ? TIMEOUT_MS : 0);
     client.timeout_ms =
         command->common.timeout_ms != 0 ? client.timeout_ms : command->default_timeout_ms;
     ProtobufCMessage *response = NULL;
@@ -72,13 +73,6 @@ static void *call_admin_method(struct ctl_admin *command, struct client client, 
         command->exit = result == CLIENT_CONDITION ? CTL_BAD : CTL_FAILURE;
     }
     return result == CLIENT_OK ? response : NULL;
-}
-
-void *ctl_admin_call(struct ctl_admin *command, const char *method, const ProtobufCMessage *request,
-                     const ProtobufCMessageDescriptor *response)
-{
-    return call_admin_method(command, ctl_client(&command->common, &command->arena), method,
-                             request, response);
 }
 
 /* ---- Operations ---- */
@@ -140,10 +134,7 @@ void ctl_admin_follow(struct ctl_admin *command, const Norikv__V1__Operation *op
     bool show_progress = isatty(STDERR_FILENO) != 0;
     Norikv__V1__OperationRequest request = NORIKV__V1__OPERATION_REQUEST__INIT;
     request.id = operation->id;
-    struct client client = ctl_client(&command->common, &command->arena);
-
-    /* Allow time for the node to restart while the operation runs. */
-    client.connect_ms = nk_max_u64(client.connect_ms, TIMEOUT_MS);
+    command->waiting = true;
     char retry_reason[TEXT_BYTES_MAX] = "";
     for (uint64_t polls = 0; operation != NULL && !command->no_wait &&
                              operation->state < NORIKV__V1__OPERATION__STATE__DONE;
@@ -154,8 +145,8 @@ void ctl_admin_follow(struct ctl_admin *command, const Norikv__V1__Operation *op
         }
         (void)poll(NULL, 0, (int)nk_backoff(POLL_INTERVAL_MIN_MS, POLL_INTERVAL_MAX_MS, polls));
         nk_arena_reset(&command->arena);
-        operation = call_admin_method(command, client, "GetOperation", &request.base,
-                                      &norikv__v1__operation__descriptor);
+        operation = ctl_admin_call(command, "GetOperation", &request.base,
+                                   &norikv__v1__operation__descriptor);
     }
     if (show_progress) {
         (void)fputs("\r\033[K", stderr);

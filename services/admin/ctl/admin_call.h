@@ -20,6 +20,10 @@ struct ctl_admin {
     /* Set while the command calls a method that must not be repeated. See struct client_method. */
     bool at_most_once;
 
+    /* Set once the command is waiting for a result. Refused connections are then retried long
+     * enough for the node to restart. */
+    bool waiting;
+
     /* The timeout to use if --timeout is not given. */
     uint64_t default_timeout_ms;
     int argument_count;

@@ -52,6 +52,8 @@ enum ctl_exit ctl_transfer(int argc, char **argv);
 enum ctl_exit ctl_move(int argc, char **argv);
 enum ctl_exit ctl_ok_to_stop(int argc, char **argv);
 enum ctl_exit ctl_remove(int argc, char **argv);
+enum ctl_exit ctl_decommission(int argc, char **argv);
+enum ctl_exit ctl_placement(int argc, char **argv);
 
 enum ctl_exit ctl_snapshot(int argc, char **argv);
 enum ctl_exit ctl_backup(int argc, char **argv);

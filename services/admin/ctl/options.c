@@ -233,6 +233,13 @@ static struct client_nodes *shared_nodes(const char *addresses)
     return &nodes;
 }
 
+void ctl_client_add_node(const struct ctl_common *common, const char *address)
+{
+    struct client_nodes *nodes = shared_nodes(common->addresses);
+    nodes->items = nk_realloc(nodes->items, (nodes->count + 1) * sizeof *nodes->items);
+    nodes->items[nodes->count++] = (struct client_node){.address = address};
+}
+
 struct client ctl_client(const struct ctl_common *common, struct nk_arena *arena)
 {
     bool given = common->timeout_ms != 0;

@@ -114,6 +114,9 @@ bool ctl_common_parse_leading(int argc, char **argv, int *out_count, struct nk_t
  * nodes, so that a command continues with the node that responded last. */
 struct client ctl_client(const struct ctl_common *common, struct nk_arena *arena);
 
+/* Appends a node to the shared list. `address` must remain valid while clients are in use. */
+void ctl_client_add_node(const struct ctl_common *common, const char *address);
+
 /* Returns a client whose default timeout is CTL_BULK_TIMEOUT_MS_DEFAULT. */
 struct client ctl_bulk_client(const struct ctl_common *common, struct nk_arena *arena);
 

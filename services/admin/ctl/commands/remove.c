@@ -24,7 +24,7 @@ static const char help[] =
     "\n"
     "A running node can be removed only if it hosts no replicas. Its processes exit once it has\n"
     "been removed. The cluster rejects the removal if any shard would lack a quorum without the\n"
-    "node.\n"
+    "node. To move the replicas off a running node first, use norikvctl decommission.\n"
     "\n" CTL_COMMON_HELP "\n"
     "Exit status: 0 if the node was removed; 1 if the removal was rejected; 2 on any error.\n"
     "\n"

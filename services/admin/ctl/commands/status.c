@@ -1,6 +1,6 @@
 /* Implements "norikvctl status".
  *
- * Nodes and shards come from Meta.WatchCluster, the backup status from Admin.GetBackupStatus, and
+ * Nodes and shards come from Meta.WatchCluster, backups and placement from the Admin service, and
  * everything else from /health. The WatchCluster response includes the node's HTTP
  * port, so the user needs to specify only the gRPC address. */
 
@@ -15,7 +15,7 @@
 #include "services/admin/ctl/repair.h"
 #include "services/admin/ctl/view.h"
 
-#define BACKUP_STATUS_TIMEOUT_MS ((uint64_t)2000)
+#define ADMIN_TIMEOUT_MS ((uint64_t)2000)
 
 static const char help[] =
     "Usage: norikvctl status [OPTION...]\n"
@@ -42,8 +42,9 @@ struct status {
     const Norikv__V1__ClusterView *view;
     const struct ctl_health *health;
 
-    /* NULL if the active admin process did not report the backup status. */
+    /* NULL if the active admin process did not respond. */
     const Norikv__V1__BackupStatus *backup;
+    const Norikv__V1__Placement *placement;
 };
 
 static enum ctl_exit print_status(const struct ctl_view_command *command,
@@ -52,22 +53,20 @@ static void print_text(const struct status *status);
 
 /* Returns NULL on any error. The timeout is short, because the rest of the status must not be
  * delayed for long if no admin process is running. */
-static const Norikv__V1__BackupStatus *fetch_backup_status(const struct ctl_common *common,
-                                                           struct nk_arena *arena)
+static const void *query_admin(const struct ctl_common *common, const char *path,
+                               const ProtobufCMessage *request,
+                               const ProtobufCMessageDescriptor *response_type,
+                               struct nk_arena *arena)
 {
-    static const struct client_method method = {
-        .path = "/norikv.v1.Admin/GetBackupStatus",
-        .response = &norikv__v1__backup_status__descriptor,
-    };
+    const struct client_method method = {.path = path, .response = response_type};
     char memory[1];
     struct nk_text ignored;
     nk_text_init(&ignored, memory, sizeof memory);
     struct client client = ctl_client(common, arena);
-    client.timeout_ms = nk_min_u64(client.timeout_ms, BACKUP_STATUS_TIMEOUT_MS);
-    Norikv__V1__GetBackupStatusRequest request = NORIKV__V1__GET_BACKUP_STATUS_REQUEST__INIT;
+    client.timeout_ms = nk_min_u64(client.timeout_ms, ADMIN_TIMEOUT_MS);
     ProtobufCMessage *response = NULL;
-    enum client_result result = client_call(&client, &method, &request.base, &response, &ignored);
-    return result == CLIENT_OK ? (const Norikv__V1__BackupStatus *)response : NULL;
+    return client_call(&client, &method, request, &response, &ignored) == CLIENT_OK ? response
+                                                                                    : NULL;
 }
 
 static bool is_bootstrapped(const struct ctl_health *health)
@@ -80,11 +79,18 @@ static struct status collect_status(const struct ctl_common *common, const struc
                                     struct nk_arena *out_arena)
 {
     nk_arena_init(out_arena, 4 * NK_KIB, NK_MIB);
-    return (struct status){
-        .view = &view->cluster,
-        .health = view->health,
-        .backup = is_bootstrapped(view->health) ? fetch_backup_status(common, out_arena) : NULL,
-    };
+    struct status status = {.view = &view->cluster, .health = view->health};
+    if (is_bootstrapped(view->health)) {
+        Norikv__V1__GetBackupStatusRequest request = NORIKV__V1__GET_BACKUP_STATUS_REQUEST__INIT;
+        status.backup = query_admin(common, "/norikv.v1.Admin/GetBackupStatus", &request.base,
+                                    &norikv__v1__backup_status__descriptor, out_arena);
+    }
+    if (status.backup != NULL) {
+        Norikv__V1__GetPlacementRequest request = NORIKV__V1__GET_PLACEMENT_REQUEST__INIT;
+        status.placement = query_admin(common, "/norikv.v1.Admin/GetPlacement", &request.base,
+                                       &norikv__v1__placement__descriptor, out_arena);
+    }
+    return status;
 }
 
 enum ctl_exit ctl_status(int argc, char **argv)
@@ -194,6 +200,27 @@ static void print_risk(const struct ctl_health *health)
                          format_shard_count(health, replication->single_copy, cell));
         }
         (void)putchar('\n');
+    }
+}
+
+static void print_placement(const struct status *status)
+{
+    const Norikv__V1__Placement *placement = status->placement;
+    bool has_zones = false;
+    for (size_t i = 0; i < placement->n_nodes; i++) {
+        has_zones |= placement->nodes[i]->zone[0] != '\0';
+    }
+    char cell[CTL_CELL_SIZE];
+    if (has_zones && placement->shards_at_zone_risk > 0) {
+        (void)printf("zones   %s shards would not tolerate the loss of one of their zones\n",
+                     format_shard_count(status->health, placement->shards_at_zone_risk, cell));
+    } else if (has_zones && status->health->has_replication &&
+               status->health->replication.at_risk_if_a_node_fails == 0) {
+        (void)puts("zones   any one zone may fail without a loss of quorum");
+    }
+    if (placement->paused || placement->step_count > 0) {
+        (void)printf("moves   %" PRIu32 " pending%s (see " CTL_PROGRAM " placement plan)\n",
+                     placement->step_count, placement->paused ? "; placement is paused" : "");
     }
 }
 
@@ -325,6 +352,9 @@ static void print_text(const struct status *status)
     print_corrupt_shards(status);
     print_repairs(status);
     print_risk(status->health);
+    if (status->placement != NULL) {
+        print_placement(status);
+    }
     print_backup_warnings(status->backup);
     print_size(status);
 }
@@ -372,6 +402,15 @@ void ctl_status_json(const struct ctl_common *common, const struct ctl_view *vie
     if (status->health->has_replication) {
         ctl_json_number(&json, "at_risk_if_a_node_fails", replication->at_risk_if_a_node_fails);
         ctl_json_number(&json, "single_copy", replication->single_copy);
+    }
+    if (status->placement != NULL) {
+        nk_json_name(&json, "placement");
+        nk_json_open(&json, '{');
+        ctl_json_number(&json, "step_count", status->placement->step_count);
+        ctl_json_number(&json, "shards_at_zone_risk", status->placement->shards_at_zone_risk);
+        nk_json_name(&json, "paused");
+        nk_json_bool(&json, status->placement->paused);
+        nk_json_close(&json, '}');
     }
     if (status->backup != NULL) {
         char cell[CTL_CELL_SIZE];
