@@ -20,7 +20,7 @@
  *                      200, a TxnResponse; 412 with the same body if it did not succeed
  *   GET    /watch      ?key= or ?prefix=&start=&end=; Last-Event-ID
  *                      200, server-sent events
- *   GET    /meta/cluster, /meta/targets, /meta/backup   JSON
+ *   GET    /meta/cluster, /meta/targets, /meta/backup, /meta/placement   JSON
  *   GET    /           the status page
  *
  * {key} is the path after "/kv/", percent-decoded once. It may contain any bytes, including '/' and

@@ -117,12 +117,26 @@ static void respond_with_backup_status(struct page_call *call)
     respond_with_json(call, &body);
 }
 
+static void respond_with_placement(struct page_call *call)
+{
+    struct nk_bytes packed = call->request.response;
+    Norikv__V1__Placement *placement =
+        norikv__v1__placement__unpack(NULL, packed.size, packed.data);
+    if (placement == NULL) {
+        http_call_reject_response(call->gateway, call->exchange);
+        return;
+    }
+    http_call_respond_message(call->exchange, 200, &placement->base, 0, NULL);
+    norikv__v1__placement__free_unpacked(placement, NULL);
+}
+
 const struct http_page *http_page_find(const char *path)
 {
     static const struct http_page pages[] = {
         {"/", GATEWAY_OP_AUTHORIZE_VIEW, respond_with_status_page},
         {"/meta/backup", GATEWAY_OP_GET_BACKUP_STATUS, respond_with_backup_status},
         {"/meta/cluster", GATEWAY_OP_AUTHORIZE_VIEW, respond_with_cluster_view},
+        {"/meta/placement", GATEWAY_OP_GET_PLACEMENT, respond_with_placement},
         {"/meta/targets", GATEWAY_OP_NONE, respond_with_targets},
     };
     for (size_t i = 0; i < NK_COUNT_OF(pages); i++) {
