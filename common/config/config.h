@@ -146,6 +146,7 @@ struct nk_config {
     } watch;
     struct {
         uint64_t dead_after_ms;
+        uint32_t stop_guard_ms;
     } placement;
     struct {
         uint64_t reserve_bytes;

@@ -506,6 +506,14 @@ static const struct config_key keys[] = {
      .max = (uint64_t)30 * 24 * 60 * 60 * 1000,
      .help = "How long a node must be down before its replicas are re-created on other nodes. The "
              "value of the active admin process applies"},
+    {.name = "placement.stop_guard_ms",
+     .type = CONFIG_MS,
+     FIELD(placement.stop_guard_ms),
+     .default_text = "60000",
+     .min = 1000,
+     .max = MS_MAX,
+     .help = "How long leaders postpone the membership changes that could invalidate the result of "
+             "the last ok-to-stop request"},
 
     {.name = "disk.reserve_bytes",
      .type = CONFIG_BYTES,

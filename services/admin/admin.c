@@ -322,6 +322,11 @@ static enum nk_err admin_fault(void *ctx, struct nk_text *reason)
     return err;
 }
 
+bool admin_is_active(const void *role)
+{
+    return ((const struct role *)role)->admin.active;
+}
+
 const struct nk_role_ops admin_role_ops = {
     .name = "admin",
     .init = admin_init,

@@ -441,12 +441,29 @@ static bool operator_may_be_moving(const struct replica *replica)
            (now_us < replica->repair.move.until_us && replica->repair.move.to != 0);
 }
 
-static bool is_valid_target(const struct host *host, const struct placement_plan *current,
-                            uint64_t to)
+/* Returns whether a step must wait because nodes are about to stop. `result` is the group after the
+ * replica on `from` has left. The replacement of a failed replica is not optional. */
+static bool awaits_stop(const struct host *host, const struct placement_plan *current,
+                        uint64_t from, const struct placement_plan *result)
 {
+    const struct placement_replica *leaving = placement_find(current, from);
+    bool optional = leaving != NULL && leaving->voter && leaving->caught_up;
+    return (optional && stop_guard_affects(host, result)) ||
+           !stop_guard_allows(host, current, result);
+}
+
+/* Returns whether a move could be completed once its learner has caught up. */
+static bool can_complete_move(const struct host *host, const struct placement_plan *current,
+                              uint64_t from, uint64_t to)
+{
+    struct placement_plan result = *current;
+    for (size_t i = 0; i < result.count; i++) {
+        result.replicas[i].store = result.replicas[i].store == from ? to : result.replicas[i].store;
+    }
     const struct placement_replica *existing = placement_find(current, to);
-    return (existing == NULL || !existing->voter) && is_active(host, to) &&
-           has_disk_space(host, to) && peers_is_reachable(host->peers, to);
+    return to != from && (existing == NULL || !existing->voter) && is_active(host, to) &&
+           has_disk_space(host, to) && peers_is_reachable(host->peers, to) &&
+           !awaits_stop(host, current, from, &result);
 }
 
 void replica_repair_step(struct replica *replica, uint64_t from, uint64_t to)
@@ -460,7 +477,8 @@ void replica_repair_step(struct replica *replica, uint64_t from, uint64_t to)
     if (to == 0) {
         plan = placement_shrink(from, replica_replication_factor(replica), host->identity.store,
                                 &current);
-    } else if (to != from && is_valid_target(host, &current, to)) {
+        plan.reason = awaits_stop(host, &current, from, &plan) ? NULL : plan.reason;
+    } else if (can_complete_move(host, &current, from, to)) {
         plan = placement_move(from, to, current.replicas, current.count);
         replica->repair.move =
             (struct replica_move){.until_us = host_now_us(host) + REPLICA_MOVE_US};

@@ -5,8 +5,6 @@
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/membership/peer_addresses.h"
 
-#define PROTECTION_US (60 * NK_US_PER_SEC)
-
 struct stop_guard {
     /* The concatenated, NUL-terminated node IDs. */
     struct nk_buf node_ids;
@@ -42,7 +40,12 @@ void stop_guard_announce(struct host *host, char *const *node_ids, size_t count)
     }
     nk_buf_deinit(&guard->node_ids);
     guard->node_ids = announced;
-    guard->until_us = now_us + PROTECTION_US;
+    guard->until_us = now_us + host->config->placement.stop_guard_ms * NK_US_PER_MS;
+}
+
+static bool is_in_effect(const struct host *host)
+{
+    return host_now_us(host) < host->stop_guard->until_us && !NK_BUG_INJECTED(stop_guard_ignored);
 }
 
 static bool is_announced(const struct host *host, uint64_t store)
@@ -90,7 +93,16 @@ static bool survives_stop(const struct host *host, const struct placement_plan *
 bool stop_guard_allows(const struct host *host, const struct placement_plan *current,
                        const struct placement_plan *next)
 {
-    const struct stop_guard *guard = host->stop_guard;
-    return host_now_us(host) >= guard->until_us || NK_BUG_INJECTED(stop_guard_ignored) ||
-           !survives_stop(host, current, 0) || survives_stop(host, next, guard->since_us);
+    return !is_in_effect(host) || !survives_stop(host, current, 0) ||
+           survives_stop(host, next, host->stop_guard->since_us);
+}
+
+bool stop_guard_affects(const struct host *host, const struct placement_plan *plan)
+{
+    for (size_t i = 0; is_in_effect(host) && i < plan->count; i++) {
+        if (plan->replicas[i].voter && is_announced(host, plan->replicas[i].store)) {
+            return true;
+        }
+    }
+    return false;
 }

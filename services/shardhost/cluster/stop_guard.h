@@ -5,7 +5,7 @@
  * Suppose that nodes A and B share no shard, so that ok-to-stop allows both to stop. A move that
  * starts afterward could give them two of a shard's three voters. The gateway therefore names the
  * nodes in its report requests, and leaders postpone such a change. Only the most recent request is
- * protected, for one minute, and the protection does not survive a restart of this host.
+ * protected, for placement.stop_guard_ms, and the protection does not survive a restart of this host.
  *
  * All functions must be called on the event loop thread. */
 
@@ -22,3 +22,8 @@ void stop_guard_announce(struct host *host, char *const *node_ids, size_t count)
 /* Returns false if `current` has a quorum without the announced nodes and `next` might not. */
 bool stop_guard_allows(const struct host *host, const struct placement_plan *current,
                        const struct placement_plan *next);
+
+/* Returns whether a voter of the plan is on an announced node. Optional changes must not produce
+ * such a group, because its quorum would depend on links between followers, which the leader cannot
+ * observe. */
+bool stop_guard_affects(const struct host *host, const struct placement_plan *plan);
