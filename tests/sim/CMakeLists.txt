@@ -13,6 +13,7 @@ set(sim_sources
   check/visited_set.c check/wire.c cluster/backups.c cluster/hooks.c cluster/nemesis.c
   cluster/operator/calls.c cluster/operator/faults.c cluster/operator/incidents.c
   cluster/operator/machines.c cluster/operator/operator.c cluster/operator/oracle.c
+  cluster/operator/placement.c
   cluster/operator/run.c cluster/partial_partition.c cluster/profile.c cluster/leader_transfers.c
   cluster/run.c cluster/slow_network.c cluster/wall_clock.c cluster/workload/bulk_keys.c
   cluster/workload/client.c cluster/workload/generator.c cluster/workload/idempotency.c

@@ -87,6 +87,22 @@ struct call *call_remove_node(struct machine *via, const char *node_id)
     return submit_call(via, GATEWAY_OP_REMOVE_NODE, &request.base);
 }
 
+struct call *call_decommission(struct machine *via, const char *node_id, bool cancel)
+{
+    Norikv__V1__DecommissionNodeRequest request = NORIKV__V1__DECOMMISSION_NODE_REQUEST__INIT;
+    request.node_id = (char *)(uintptr_t)node_id;
+    request.cancel = cancel;
+    return submit_call(via, GATEWAY_OP_DECOMMISSION_NODE, &request.base);
+}
+
+struct call *call_set_replication_factor(struct machine *via, uint32_t factor)
+{
+    Norikv__V1__SetReplicationFactorRequest request =
+        NORIKV__V1__SET_REPLICATION_FACTOR_REQUEST__INIT;
+    request.replication_factor = factor;
+    return submit_call(via, GATEWAY_OP_SET_REPLICATION_FACTOR, &request.base);
+}
+
 enum call_result call_result(const struct call *call)
 {
     return call->result;

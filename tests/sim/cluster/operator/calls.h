@@ -8,7 +8,7 @@
 enum call_result {
     CALL_PENDING,
 
-    /* The nodes may be stopped, or the node was removed. */
+    /* The nodes may be stopped, or the change was committed. */
     CALL_SUCCEEDED,
 
     /* The nodes must not be stopped. */
@@ -22,6 +22,8 @@ enum call_result {
  * releases the result with call_close. */
 struct call *call_ok_to_stop(struct machine *via, machine_set targets);
 struct call *call_remove_node(struct machine *via, const char *node_id);
+struct call *call_decommission(struct machine *via, const char *node_id, bool cancel);
+struct call *call_set_replication_factor(struct machine *via, uint32_t factor);
 
 enum call_result call_result(const struct call *call);
 

@@ -128,7 +128,7 @@ void faults_step(struct faults *faults)
 void faults_inject(struct faults *faults)
 {
     struct scenario *scenario = faults->scenario;
-    struct machine *victim = machines_draw(scenario, machines_members_in(scenario, MACHINE_ON));
+    struct machine *victim = machines_draw_running(scenario);
     if (victim == NULL) {
         return;
     }

@@ -12,11 +12,6 @@
 /* The time for which the operator retries ok-to-stop before it abandons an incident. */
 #define OK_TO_STOP_TIMEOUT_MS 2000
 
-static struct machine *draw_running_member(struct scenario *scenario)
-{
-    return machines_draw(scenario, machines_members_in(scenario, MACHINE_ON));
-}
-
 /* Suspends the faults and waits until the cluster is healthy. Returns false if the cluster is too
  * small to tolerate a node failure, or if a check has failed. */
 static bool prepare_healthy_cluster(struct scenario *scenario)
@@ -70,7 +65,7 @@ static void clone_node(struct scenario *scenario)
     if (!prepare_healthy_cluster(scenario)) {
         return;
     }
-    struct machine *original = draw_running_member(scenario);
+    struct machine *original = machines_draw_running(scenario);
     uint64_t copied_indexes = sum_log_indexes(original);
     struct machine *clone = machine_provision(scenario, SIM_NODE_CLONE);
     memcpy(clone->node->node_id, original->node->node_id, sizeof clone->node->node_id);
@@ -129,7 +124,7 @@ static void roll_back_disk(struct scenario *scenario)
     if (!prepare_healthy_cluster(scenario)) {
         return;
     }
-    struct machine *machine = draw_running_member(scenario);
+    struct machine *machine = machines_draw_running(scenario);
     uint64_t store = machine->store;
     uint64_t copied_indexes = sum_log_indexes(machine);
     struct disk_image *snapshot = machine_copy_disk(machine);
@@ -222,7 +217,7 @@ static bool all_have_cluster_ids(struct scenario *scenario)
 /* Reboots a member and a node of the second cluster with each other's addresses. */
 static void swap_addresses(struct scenario *scenario, struct machine *foreign)
 {
-    struct machine *member = draw_running_member(scenario);
+    struct machine *member = machines_draw_running(scenario);
     if (member == NULL ||
         !operator_check_stop_until(scenario, machine_bit(member), OK_TO_STOP_TIMEOUT_MS) ||
         !all_have_cluster_ids(scenario)) {

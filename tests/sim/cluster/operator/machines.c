@@ -130,6 +130,11 @@ struct machine *machines_draw(struct scenario *scenario, machine_set set)
     return machines_pop(scenario, &set);
 }
 
+struct machine *machines_draw_running(struct scenario *scenario)
+{
+    return machines_draw(scenario, machines_members_in(scenario, MACHINE_ON));
+}
+
 /* ---- Lifecycle ---- */
 
 void *machine_shardhost(const struct machine *machine)
@@ -199,6 +204,7 @@ void machine_start(struct machine *machine)
         assign_unused_address(machine);
     }
     configure_seed_nodes(machine);
+    placement_configure(machine);
     machine->state = MACHINE_ON;
     machine->start_us = 0;
     sim_trace(scenario->world, "power-on", node->node_id, node->host);

@@ -88,6 +88,9 @@ struct machine *machines_pop(struct scenario *scenario, machine_set *set);
 /* Returns a random machine of the set, or NULL if the set is empty. */
 struct machine *machines_draw(struct scenario *scenario, machine_set set);
 
+/* Returns a random member that is powered on, or NULL. */
+struct machine *machines_draw_running(struct scenario *scenario);
+
 /* ---- Lifecycle ---- */
 
 /* Prepares a spare machine by assigning it a new node ID, an unused address, an empty disk and the

@@ -14,16 +14,11 @@ static size_t member_count(const struct scenario *scenario)
     return machine_set_size(machines_of_kind(scenario, SIM_NODE_MEMBER));
 }
 
-static struct machine *draw_running_member(struct scenario *scenario)
-{
-    return machines_draw(scenario, machines_members_in(scenario, MACHINE_ON));
-}
-
 /* ---- ok-to-stop ---- */
 
 bool operator_check_stop(struct scenario *scenario, machine_set targets)
 {
-    struct machine *via = draw_running_member(scenario);
+    struct machine *via = machines_draw_running(scenario);
     if (via == NULL) {
         return false;
     }
@@ -178,6 +173,7 @@ static machine_set choose_targets(struct scenario *scenario)
 
 void operator_perform_action(struct scenario *scenario)
 {
+    placement_request_change(scenario);
     size_t members = member_count(scenario);
     uint32_t add_chance = members < SCENARIO_MEMBERS_MIN   ? 600000
                           : members < SCENARIO_MEMBERS_MAX ? 80000
@@ -243,7 +239,7 @@ static void remove_retired_nodes(struct scenario *scenario)
     }
     const char *node_id = find_retired_node(scenario);
     if (node_id != NULL && nk_prng_chance(scenario->prng, 50000)) {
-        struct machine *via = draw_running_member(scenario);
+        struct machine *via = machines_draw_running(scenario);
         scenario->removal = via != NULL ? call_remove_node(via, node_id) : NULL;
     }
 }

@@ -50,6 +50,9 @@ struct oracle {
     uint8_t cluster_id[16];
     struct nk_cluster_registry registry;
 
+    /* The lowest replication factor that any version of the registry has had. */
+    size_t lowest_factor;
+
     /* Element [i][j] is the last time at which machine i could replicate to machine j, or 0.
      * Element [i][i] is the last time at which the shardhost of machine i was running. */
     uint64_t linked_us[SIM_NODES_MAX][SIM_NODES_MAX];
@@ -63,6 +66,7 @@ struct oracle *oracle_open(struct scenario *scenario)
     struct oracle *oracle = nk_alloc_zero(1, sizeof *oracle);
     oracle->scenario = scenario;
     oracle->world = scenario->world;
+    oracle->lowest_factor = scenario->world->config.cluster.replication_factor;
     oracle->group_count = scenario->world->config.cluster.total_shards + 1;
     oracle->groups = nk_alloc_zero(oracle->group_count, sizeof *oracle->groups);
     nk_map_init(&oracle->leaders);
@@ -124,14 +128,65 @@ static void observe_cluster_id(struct oracle *oracle, const struct machine *mach
     }
 }
 
+static bool lists_store(const struct raft_configuration *configuration, uint64_t store)
+{
+    for (size_t i = 0; i < configuration->count; i++) {
+        if (configuration->members[i].store == store) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Checks a store's transitions into and out of the decommissioning state. A store that no group
+ * lists anymore may be removed although its disk is still mounted. */
+static void observe_decommission(struct oracle *oracle, const struct nk_cluster_registry *registry,
+                                 const struct nk_store_record *record)
+{
+    enum nk_store_state previous = nk_cluster_registry_state(&oracle->registry, record->store);
+    if (previous == NK_STORE_ACTIVE && record->state == NK_STORE_DECOMMISSIONING) {
+        scenario_count(oracle->scenario, ACTION_DECOMMISSION);
+        if (nk_cluster_registry_count(registry, NK_STORE_ACTIVE) <
+            registry->settings.replication_factor) {
+            sim_fail(oracle->world, SIM_CHECK_EVICTION, "too few nodes remain to decommission %s",
+                     record->node_id);
+        }
+    } else if (previous == NK_STORE_DECOMMISSIONING && record->state == NK_STORE_ACTIVE) {
+        scenario_count(oracle->scenario, ACTION_CANCEL_DECOMMISSION);
+    } else if (previous == NK_STORE_DECOMMISSIONING && record->state == NK_STORE_REMOVED) {
+        for (uint32_t shard = 0; shard < oracle->group_count; shard++) {
+            if (lists_store(&oracle->groups[shard].configuration, record->store)) {
+                return;
+            }
+        }
+        scenario_count(oracle->scenario, ACTION_DECOMMISSIONED);
+        oracle_record_detached(oracle, record->store);
+    }
+}
+
+static void observe_replication_factor(struct oracle *oracle, uint64_t factor)
+{
+    if ((oracle->scenario->requested_factors >> factor & 1) == 0) {
+        sim_fail(oracle->world, SIM_CHECK_REPAIR,
+                 "the operator never requested a replication factor of %" PRIu64, factor);
+    }
+    if (oracle->registry.store_count > 0 &&
+        factor != oracle->registry.settings.replication_factor) {
+        scenario_count(oracle->scenario, ACTION_SET_FACTOR);
+    }
+    oracle->lowest_factor = nk_min_size(oracle->lowest_factor, factor);
+}
+
 static void observe_registry(struct oracle *oracle, const struct nk_cluster_registry *registry)
 {
     if (nk_registry_version_compare(registry->version, oracle->registry.version) <= 0) {
         return;
     }
     sim_trace(oracle->world, "registry", "", registry->version.index);
+    observe_replication_factor(oracle, registry->settings.replication_factor);
     for (size_t i = 0; i < registry->store_count; i++) {
         const struct nk_store_record *record = &registry->stores[i];
+        observe_decommission(oracle, registry, record);
         if (!nk_store_is_lost(record->state)) {
             if (nk_cluster_registry_state(&oracle->registry, record->store) == NK_STORE_REPLACED) {
                 scenario_count(oracle->scenario, ACTION_REMOUNT_REPLACED);
@@ -164,19 +219,41 @@ static bool was_being_evicted(const struct group *group, raft_id id)
     return false;
 }
 
-/* Checks that every removal of a voter is justified. The scenario neither moves replicas nor
- * corrupts files, so the only valid reason is that the registry has marked the voter's store as
- * replaced or removed. */
-static void check_evictions(struct oracle *oracle, const struct machine *leader, uint32_t shard,
-                            const struct raft_configuration *configuration)
+/* Returns whether a joint configuration keeps as many replicas as the group had or needs. A member
+ * that the same change adds does not count, because it has no data yet. */
+static bool preserves_redundancy(const struct oracle *oracle, uint32_t shard,
+                                 const struct raft_configuration *configuration)
 {
+    size_t old_voters = 0;
+    size_t remaining = 0;
+    for (size_t i = 0; i < configuration->count; i++) {
+        const struct raft_member *member = &configuration->members[i];
+        old_voters += member->before == RAFT_VOTER;
+        remaining += member->before != RAFT_NO_MEMBER && member->after != RAFT_NO_MEMBER;
+    }
+    size_t needed = shard + 1 < oracle->group_count
+                        ? oracle->lowest_factor
+                        : nk_min_size(nk_cluster_registry_count(&oracle->registry, NK_STORE_ACTIVE),
+                                      nk_min_size(oracle->lowest_factor, 3));
+    return remaining >= nk_min_size(old_voters, needed);
+}
+
+/* Checks that every removal of a voter is justified. The scenario corrupts no files, so a leader may
+ * treat a voter as lost only if the registry has marked its store as replaced or removed. Any other
+ * voter must be surplus or have a replacement. */
+static void check_evictions(struct oracle *oracle, const struct machine *leader, uint32_t shard,
+                            const struct shardhost_replica *replica)
+{
+    const struct raft_configuration *configuration = replica->configuration;
     for (size_t i = 0; i < configuration->count; i++) {
         const struct raft_member *member = &configuration->members[i];
         if (!is_being_evicted(member) || was_being_evicted(&oracle->groups[shard], member->id)) {
             continue;
         }
         scenario_count(oracle->scenario, ACTION_EVICTION);
-        if (!has_store(&oracle->marked_lost, member->store)) {
+        if (!has_store(&oracle->marked_lost, member->store) &&
+            ((replica->lost >> i & 1) != 0 ||
+             !preserves_redundancy(oracle, shard, configuration))) {
             sim_fail(oracle->world, SIM_CHECK_EVICTION,
                      "%s evicted the voter on store %" PRIx64
                      " from shard %u, but the registry does not mark the store as lost",
@@ -213,7 +290,7 @@ static void observe_leader(struct oracle *oracle, const struct machine *machine,
         }
         return;
     }
-    check_evictions(oracle, machine, shard, replica->configuration);
+    check_evictions(oracle, machine, shard, replica);
     group->term = replica->term;
     group->leader_store = replica->store;
     group->configuration = *replica->configuration;
@@ -323,16 +400,6 @@ static bool can_replicate(const struct oracle *oracle, const struct machine *lea
            !world->drops_large[from][to];
 }
 
-/* Returns the number of replicas that a shard should have. The calculation uses the replication
- * factor from the scenario's bootstrap configuration, because the value that the product has
- * recorded is under test. */
-static size_t expected_replicas(const struct oracle *oracle, uint32_t shard)
-{
-    struct nk_cluster_registry registry = oracle->registry;
-    registry.settings = nk_cluster_settings_of(&oracle->world->config);
-    return nk_cluster_registry_expected_replicas(&registry, shard);
-}
-
 /* ---- Quorums ---- */
 
 static void check_operator_preserves_quorum(struct oracle *oracle, uint32_t shard)
@@ -433,7 +500,7 @@ static uint64_t find_healthy_us(const struct oracle *oracle, uint32_t shard)
         linked_us[i] =
             member != NULL ? oracle->linked_us[leader->node->number][member->node->number] : 0;
     }
-    size_t expected = expected_replicas(oracle, shard);
+    size_t expected = nk_cluster_registry_expected_replicas(&oracle->registry, shard);
     uint64_t healthy_us = 0;
     for (size_t i = 0; i < count; i++) {
         size_t linked_since = 0;
@@ -476,7 +543,7 @@ static const char *find_replication_defect(const struct oracle *oracle, uint32_t
 {
     const struct group *group = &oracle->groups[shard];
     const struct raft_configuration *configuration = &group->configuration;
-    size_t expected = expected_replicas(oracle, shard);
+    size_t expected = nk_cluster_registry_expected_replicas(&oracle->registry, shard);
     if (group->term == 0) {
         return " has never had a leader";
     }
@@ -505,6 +572,41 @@ static const char *find_replication_defect(const struct oracle *oracle, uint32_t
     return NULL;
 }
 
+/* Returns the number of zones in the configuration files of the machines. */
+static size_t count_zones(const struct oracle *oracle, machine_set machines)
+{
+    size_t count = 0;
+    for (struct machine *machine; (machine = machines_pop(oracle->scenario, &machines)) != NULL;) {
+        const char *zone = machine->node->config.node.zone;
+        bool repeated = false;
+        machine_set rest = zone[0] != '\0' ? machines : 0;
+        for (struct machine *other; (other = machines_pop(oracle->scenario, &rest)) != NULL;) {
+            repeated |= strcmp(zone, other->node->config.node.zone) == 0;
+        }
+        count += !repeated;
+    }
+    return count;
+}
+
+/* Returns why a fully replicated shard is not placed correctly, or NULL if it is. */
+static const char *find_placement_defect(const struct oracle *oracle, uint32_t shard)
+{
+    const struct raft_configuration *configuration = &oracle->groups[shard].configuration;
+    machine_set members = machines_of_kind(oracle->scenario, SIM_NODE_MEMBER);
+    size_t possible_zones = nk_min_size(count_zones(oracle, members), configuration->count);
+    machine_set hosts = 0;
+    for (struct machine *machine; (machine = machines_pop(oracle->scenario, &members)) != NULL;) {
+        struct shardhost_replica replica;
+        if (lists_store(configuration, machine->store)) {
+            hosts |= machine_bit(machine);
+        } else if (machine_shardhost(machine) != NULL &&
+                   shardhost_inspect(machine_shardhost(machine), shard, &replica)) {
+            return " has an orphaned replica";
+        }
+    }
+    return count_zones(oracle, hosts) < possible_zones ? " is in too few zones" : NULL;
+}
+
 bool oracle_fully_replicated(struct oracle *oracle, struct nk_text *reason)
 {
     machine_set members = machines_of_kind(oracle->scenario, SIM_NODE_MEMBER);
@@ -521,6 +623,7 @@ bool oracle_fully_replicated(struct oracle *oracle, struct nk_text *reason)
     }
     for (uint32_t shard = 0; shard < oracle->group_count; shard++) {
         const char *defect = find_replication_defect(oracle, shard);
+        defect = defect != NULL ? defect : find_placement_defect(oracle, shard);
         if (defect != NULL) {
             nk_text_printf(reason, "shard %u%s", shard, defect);
             return false;

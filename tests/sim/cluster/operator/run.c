@@ -21,6 +21,12 @@ static const char *const action_names[ACTION_COUNT] = {
     [ACTION_REMOVE] = "remove succeeded",
     [ACTION_ADD] = "node added",
     [ACTION_ADD_DURING_FAULT] = "node added during a network fault",
+    [ACTION_DECOMMISSION] = "decommission started",
+    [ACTION_DECOMMISSIONED] = "decommissioned store removed",
+    [ACTION_CANCEL_DECOMMISSION] = "decommission canceled",
+    [ACTION_SET_FACTOR] = "replication factor set",
+    [ACTION_CHANGE_ZONE] = "zone assigned",
+    [ACTION_TWO_ADMINS] = "two admin processes active",
     [ACTION_MISCONFIGURE] = "node configured with another replication factor",
     [ACTION_CANCEL] = "ok-to-stop or remove canceled",
     [ACTION_UNMOUNT] = "disk unmounted after ok-to-stop",
@@ -91,7 +97,7 @@ bool scenario_accept_exit(struct sim_process *process)
 
 static void check_one_health_report(struct scenario *scenario)
 {
-    struct machine *machine = machines_draw(scenario, machines_members_in(scenario, MACHINE_ON));
+    struct machine *machine = machines_draw_running(scenario);
     if (machine != NULL && call_reports_healthy(machine)) {
         scenario_count(scenario, ACTION_HEALTHY_REPORT);
         oracle_check_healthy_report(scenario->oracle, machine);
@@ -105,6 +111,7 @@ bool scenario_wait(struct scenario *scenario, uint64_t duration_us)
     while (!world->failed && world->now_us < end_us) {
         machines_step(scenario);
         operator_step(scenario);
+        placement_step(scenario);
         faults_step(scenario->faults);
         oracle_sample(scenario->oracle);
         sim_world_advance(world, SCENARIO_STEP_US);
@@ -142,6 +149,10 @@ static bool member_is_healthy(struct machine *machine, struct nk_text *reason)
 
 static bool cluster_is_healthy(struct scenario *scenario, struct nk_text *reason)
 {
+    if (scenario->placement_call != NULL) {
+        nk_text_add(reason, "a placement request is pending");
+        return false;
+    }
     bool healthy = oracle_fully_replicated(scenario->oracle, reason);
     machine_set members = machines_of_kind(scenario, SIM_NODE_MEMBER);
     for (struct machine *machine;
@@ -269,6 +280,8 @@ void scenario_run_seed(uint64_t seed, const struct sim_options *options,
     struct sim_world *world = tier3_open(seed, options);
     struct scenario scenario = {.world = world, .prng = &world->prng_faults, .coverage = coverage};
     world->scenario = &scenario;
+    scenario.changes_placement = seed % 2 == 1;
+    scenario.requested_factors = (uint32_t)1 << world->config.cluster.replication_factor;
     machines_open(&scenario);
     scenario.oracle = oracle_open(&scenario);
     scenario.faults = faults_open(&scenario);
@@ -283,6 +296,7 @@ void scenario_run_seed(uint64_t seed, const struct sim_options *options,
     }
 
     call_close(&scenario.removal);
+    call_close(&scenario.placement_call);
     sim_world_close(&world, out_result);
     faults_close(&scenario.faults);
     oracle_close(&scenario.oracle);

@@ -6,6 +6,7 @@
  *
  *   run.c         the phases of a run, and the work that continues while the operator waits
  *   operator.c    routine maintenance: stop, restart, wipe, replace, remove and add nodes
+ *   placement.c   decommissions, replication factors and zones
  *   incidents.c   clones, rolled-back disks, unmounted disks and a second cluster
  *   faults.c      partitions and crashes
  *   machines.c    machines, their addresses, configuration files and disks
@@ -30,6 +31,12 @@ enum scenario_action {
     ACTION_REMOVE,
     ACTION_ADD,
     ACTION_ADD_DURING_FAULT,
+    ACTION_DECOMMISSION,
+    ACTION_DECOMMISSIONED,
+    ACTION_CANCEL_DECOMMISSION,
+    ACTION_SET_FACTOR,
+    ACTION_CHANGE_ZONE,
+    ACTION_TWO_ADMINS,
     ACTION_MISCONFIGURE,
     ACTION_CANCEL,
     ACTION_UNMOUNT,

@@ -29,6 +29,17 @@ struct scenario {
     /* The pending `norikvctl remove`, or NULL. */
     struct call *removal;
 
+    /* Set in the seeds in which the operator also assigns zones, decommissions nodes and changes the
+     * replication factor. */
+    bool changes_placement;
+
+    /* The pending request of placement.c, or NULL. */
+    struct call *placement_call;
+
+    /* Bit N is set if the operator has ever asked for a replication factor of N. */
+    uint32_t requested_factors;
+    bool had_two_admins;
+
     /* Counters for generating node IDs and addresses, so that neither is reused by accident. */
     unsigned next_node_number;
     uint8_t next_host;
@@ -71,6 +82,17 @@ void operator_stop(struct scenario *scenario, machine_set targets);
 /* Runs `norikvctl remove` for nodes that no longer exist, and wipes nodes that have exited because
  * their store was removed. Must be called at every step. */
 void operator_step(struct scenario *scenario);
+
+/* ---- placement.c ---- */
+
+/* Draws the zone and the placement settings of a machine that is about to start. */
+void placement_configure(struct machine *machine);
+
+/* Sometimes requests a decommission or a replication factor, without waiting for the result. */
+void placement_request_change(struct scenario *scenario);
+
+/* Cancels the decommissions that cannot finish, and some others. Must be called at every step. */
+void placement_step(struct scenario *scenario);
 
 /* ---- incidents.c ---- */
 
