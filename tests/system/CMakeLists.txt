@@ -52,7 +52,8 @@ set_tests_properties(system.backup system.backup_target system.cluster_upgrade s
 set_tests_properties(system.backup_clone system.backup_faults system.bandwidth system.clone
   system.cluster system.decommission system.full_disk system.latency system.memory
   system.monitoring system.ok_to_stop system.ops system.random_operations system.replication
-  system.routing system.startup system.troubleshooting system.users PROPERTIES COST 500)
+  system.placement system.routing system.startup system.troubleshooting system.users
+  PROPERTIES COST 500)
 
 # This test gets a whole core, because a failover must finish within its 3-second request timeout.
 set_tests_properties(system.partition PROPERTIES PROCESSORS ${NK_SLOTS_PER_CORE})
