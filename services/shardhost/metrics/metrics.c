@@ -76,6 +76,10 @@ static void add_watch_metrics(struct metrics *metrics, struct nk_registry *regis
     nk_registry_gauge(registry, "shardhost_watch_polls",
                       "Number of requests from gateways that are waiting for watch events.",
                       &metrics->watch_polls);
+    nk_registry_gauge(
+        registry, "shardhost_replicas",
+        "Number of replicas on this node, including those that are being copied or deleted.",
+        &metrics->replicas);
     nk_registry_gauge(registry, "shardhost_watch_history_bytes",
                       "Size in bytes of the events in the watch history. The limit is "
                       "watch.history_bytes.",

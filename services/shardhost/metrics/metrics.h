@@ -61,6 +61,7 @@ struct metrics {
     struct nk_counter sweeps;
     struct nk_gauge watch_polls;
     struct nk_gauge watch_history_bytes;
+    struct nk_gauge replicas;
     struct nk_gauge watch_history_age;
     struct nk_counter watch_history_misses;
     struct nk_histogram commit;

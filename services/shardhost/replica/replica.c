@@ -22,6 +22,7 @@ struct replica *replica_new(struct host *host, uint32_t shard)
     host->by_shard[shard] = replica;
     nk_list_append(&host->replicas, &replica->link);
     host->replica_count++;
+    nk_gauge_set(&host->metrics.replicas, (int64_t)host->replica_count);
     return replica;
 }
 
@@ -67,6 +68,7 @@ void replica_free(struct replica *replica)
     nk_list_remove(&replica->link);
     host->by_shard[replica->shard_id] = NULL;
     host->replica_count--;
+    nk_gauge_set(&host->metrics.replicas, (int64_t)host->replica_count);
     nk_free(replica);
 }
 
