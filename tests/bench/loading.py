@@ -39,14 +39,18 @@ def free_ports(count):
     return ports
 
 
+def start_node(build, directory, number, address, seeds, *flags):
+    return subprocess.Popen(
+        [str(build / "services/server/norikv-server"), "--node-id", f"n{number}",
+         "--rpc-addr", address, "--http-addr", "127.0.0.1:0", "--log-level", "warn",
+         "--data-dir", str(directory / f"n{number}"), "--seed-nodes", ",".join(seeds), *flags])
+
+
 def start_nodes(build, directory, processes, *flags):
     """Starts three nodes. Returns their addresses and the PIDs of all their roles."""
     addresses = [f"127.0.0.1:{port}" for port in free_ports(NODES)]
     for i, address in enumerate(addresses):
-        processes.append(subprocess.Popen(
-            [str(build / "services/server/norikv-server"), "--node-id", f"n{i}",
-             "--rpc-addr", address, "--http-addr", "127.0.0.1:0", "--log-level", "warn",
-             "--data-dir", str(directory / f"n{i}"), "--seed-nodes", ",".join(addresses), *flags]))
+        processes.append(start_node(build, directory, i, address, addresses, *flags))
     pids = []
     for i, process in enumerate(processes[-NODES:]):
         wait_for(directory / f"n{i}/run/server.json", process)

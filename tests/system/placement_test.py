@@ -52,14 +52,13 @@ class PlacementTest(unittest.TestCase):
         running = self.cluster.running()
 
         def is_settled(plan):
-            up = [node["node_id"] for node in plan["nodes"] if not node["down"]]
-            if plan["step_count"] or plan["blocked_count"] or len(up) != len(running):
+            planned = {node["node_id"]: node["replica_count"] for node in plan["nodes"]
+                       if node["replica_count"] or not node["down"]}
+            if plan["step_count"] or plan["blocked_count"]:
                 return False
-            stored = {shard: sorted(node.node_id for node in running
-                                    if members.Cluster.has_tables(node, shard))
-                      for shard in range(SHARDS)}
-            return (stored == self.cluster.replicas() and
-                    all(len(names) == factor for names in stored.values()))
+            stored = {node.node_id: node.metric("shardhost_replicas") for node in running}
+            return (stored == planned and
+                    list(map(len, self.cluster.replicas().values())) == [factor] * SHARDS)
         return self.wait_for_plan(is_settled, "the placement to settle")
 
     def wait_balanced(self, factor=3):
@@ -89,8 +88,7 @@ class Scaling(PlacementTest):
 
             # n0 runs the active admin process, and also serves the command.
             self.decommission(nodes[0], via=nodes[0])
-            self.assertEqual({len(names) >= 3 for names in self.cluster.replicas().values()},
-                             {True})
+            self.wait_balanced()
             self.assertEqual(self.ctl("decommission", "n0")["state"], "removed")
             self.expect_rejected("already been removed", "decommission", "n0", "--cancel")
             self.ctl("placement", "set-replication-factor", "1")
@@ -137,8 +135,8 @@ class Scaling(PlacementTest):
                                        "part of the decommission")
                     self.ctl("decommission", "n4", "--cancel")
                     self.ctl("placement", "plan", "--wait")
-                self.wait_balanced()
                 self.cluster.wait_healthy()
+                self.wait_balanced()
         self.cluster.expect_acknowledged_writes()
 
 
@@ -173,14 +171,14 @@ class DeadNodes(PlacementTest):
         self.wait_settled()
         nodes[3].kill()
         command = [members.CTL, "decommission", "n2", "--addr", nodes[0].rpc_address]
-        with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as waiting:
-            self.addCleanup(waiting.kill)
-            self.assertRegex(waiting.stderr.readline(), r"^waiting: shard \w+ is blocked")
-            self.expect_rejected("decommission is in progress",
-                                 "placement", "set-replication-factor", "4")
-            self.ctl("decommission", "n2", "--cancel")
-            self.assertIn("canceled", waiting.stderr.read())
-        self.assertEqual(waiting.returncode, 1)
+        waiting = self.enterContext(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
+        self.addCleanup(waiting.kill)
+        self.assertRegex(waiting.stderr.readline(), r"^waiting: shard \w+ is blocked")
+        self.expect_rejected("decommission is in progress",
+                             "placement", "set-replication-factor", "4")
+        self.ctl("decommission", "n2", "--cancel")
+        self.assertIn("canceled", waiting.stderr.read())
+        self.assertEqual(waiting.wait(), 1)
         self.cluster.expect_acknowledged_writes()
 
 

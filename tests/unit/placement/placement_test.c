@@ -216,3 +216,45 @@ Test(placement, removes_learner_of_abandoned_move)
     cr_assert_eq(plan.count, 3);
     cr_expect_eq(voters_in(&plan), 3);
 }
+
+Test(placement, group_of_seven_can_move_a_replica)
+{
+    struct placement_plan group = {.count = 7};
+    for (size_t i = 0; i < group.count; i++) {
+        group.replicas[i] = (struct placement_replica){i + 1, true, true, false};
+    }
+    group = placement_move(1, 8, group.replicas, group.count);
+    cr_assert_eq(group.count, 8);
+    group.replicas[7].caught_up = true;
+    group = placement_move(1, 8, group.replicas, group.count);
+    cr_expect_eq(voters_in(&group), 7);
+    cr_expect_null(placement_find(&group, 1));
+}
+
+Test(placement, shrink_removes_only_a_surplus_replica)
+{
+    struct placement_plan group = {.replicas = {{11, true, true, false},
+                                                {22, true, true, false},
+                                                {33, true, true, false},
+                                                {44, false, false, false}},
+                                   .count = 4};
+    cr_expect_null(placement_shrink(33, 3, 11, &group).reason, "a learner is not a replacement");
+    cr_expect_null(placement_shrink(55, 1, 11, &group).reason);
+    cr_expect_not_null(placement_shrink(44, 3, 11, &group).reason);
+    group.replicas[3].voter = true;
+    cr_expect_null(placement_shrink(33, 3, 11, &group).reason, "another voter is unavailable");
+    cr_expect_not_null(placement_shrink(44, 3, 11, &group).reason);
+}
+
+Test(placement, shrink_to_two_replicas_leaves_the_vote_with_the_leader)
+{
+    const struct placement_plan group = {
+        .replicas = {{11, true, true, false}, {22, true, true, false}, {33, true, true, false}},
+        .count = 3};
+    for (uint64_t leader = 11; leader <= 22; leader += 11) {
+        struct placement_plan pair = placement_shrink(33, 2, leader, &group);
+        cr_expect_eq(voters_in(&pair), 1);
+        cr_expect(placement_find(&pair, leader)->voter);
+        cr_expect_null(placement_shrink(33 - leader, 2, leader, &pair).reason);
+    }
+}
