@@ -69,6 +69,24 @@ groups:
           action: "The gateway's log names the nodes. Check the firewall and the MTU between them."
           runbook: deploy/docs/troubleshooting.md#a-gateway-is-relaying-requests
 
+      - alert: NorikvPlacementBlocked
+        expr: admin_placement_blocked_shards > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "replicas cannot be moved or replaced"
+          action: "Run norikvctl placement plan, which lists the shards and the reasons."
+          runbook: deploy/docs/troubleshooting.md#replicas-are-not-moving
+
+      - alert: NorikvPlacementPaused
+        expr: admin_placement_paused > 0
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: "placement has been paused for six hours"
+          action: "Run norikvctl placement resume if the maintenance is over."
+          runbook: deploy/docs/troubleshooting.md#replicas-are-not-moving
+
       - alert: NorikvWatchesLosingEvents
         expr: increase(gateway_key_watch_failures_total{reason="out_of_range"}[5m]) > 0
         for: 15m
@@ -78,7 +96,6 @@ groups:
           action: "Look for clients that read slowly, or increase watch.history_bytes."
           runbook: deploy/docs/troubleshooting.md#watches-fail-with-out_of_range
 
-      # A node is named if it disagrees with most of its peers, so correct nodes are not reported.
       - alert: NorikvExpirationLagging
         expr: kv_expiration_lag_seconds > 10
         for: 5m
@@ -88,6 +105,7 @@ groups:
           action: "Check the disks of that node, and whether many keys are expiring at once."
           runbook: deploy/docs/troubleshooting.md#expiration-events-are-late
 
+      # A node is named if it disagrees with most of its peers, so correct nodes are not reported.
       - alert: NorikvClockOffset
         expr: avg without (peer) (abs(shardhost_clock_offset_seconds) > bool 1) > 0.5
         for: 5m

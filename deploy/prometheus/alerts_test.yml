@@ -120,6 +120,40 @@ tests:
               runbook: deploy/docs/troubleshooting.md#expiration-events-are-late
 
   - interval: 1m
+    name: NorikvPlacementBlocked
+    input_series:
+      - {series: 'admin_placement_blocked_shards{node_id="node0"}', values: '1x450'}
+      - {series: 'admin_placement_blocked_shards{node_id="node1"}', values: '0x450'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: NorikvPlacementBlocked
+      - eval_time: 40m
+        alertname: NorikvPlacementBlocked
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: node0}
+            exp_annotations:
+              summary: "replicas cannot be moved or replaced"
+              action: "Run norikvctl placement plan, which lists the shards and the reasons."
+              runbook: deploy/docs/troubleshooting.md#replicas-are-not-moving
+
+  - interval: 1m
+    name: NorikvPlacementPaused
+    input_series:
+      - {series: 'admin_placement_paused{node_id="node0"}', values: '1x450'}
+      - {series: 'admin_placement_paused{node_id="node1"}', values: '0x450'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: NorikvPlacementPaused
+      - eval_time: 7h
+        alertname: NorikvPlacementPaused
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: node0}
+            exp_annotations:
+              summary: "placement has been paused for six hours"
+              action: "Run norikvctl placement resume if the maintenance is over."
+              runbook: deploy/docs/troubleshooting.md#replicas-are-not-moving
+
+  - interval: 1m
     name: NorikvWatchesLosingEvents
     input_series:
       - {series: 'gateway_key_watch_failures_total{node_id="node0",reason="out_of_range"}', values: '0+1x40'}

@@ -377,6 +377,20 @@ paths:
               schema: {$ref: "#/components/schemas/BackupStatus"}
         default: {$ref: "#/components/responses/Error"}
 
+  /meta/placement:
+    get:
+      operationId: getPlacement
+      summary: Report the distribution of the replicas
+      responses:
+        "200":
+          description: The Placement message of admin.proto. The lists `steps` and `blocked` are always empty.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [replication_factor, paused, nodes, step_count, blocked_count, shards_at_zone_risk]
+        default: {$ref: "#/components/responses/Error"}
+
   /:
     get:
       operationId: getStatusPage
