@@ -17,7 +17,7 @@
 #include "common/base/err.h"
 #include "common/base/limits.h"
 #include "common/cluster/cluster_settings.h"
-#include "common/placement/planner.h"
+#include "common/placement/placement.h"
 
 /* The first release that has a registry, in the format of version.h. */
 #define NK_REGISTRY_SINCE_VERSION ((uint32_t)0x000600)

@@ -9,10 +9,9 @@
  * replica would block writes. */
 
 #include "common/base/bytes.h"
-#include "common/base/limits.h"
+#include "common/placement/planner.h"
 
-/* A move temporarily adds one replica. */
-#define PLACEMENT_REPLICAS_MAX    (NK_REPLICAS_MAX + 1)
+#define PLACEMENT_REPLICAS_MAX    PLANNER_REPLICAS_MAX
 
 /* The replication factor of the system shard until the cluster has a registry. */
 #define PLACEMENT_SYSTEM_REPLICAS ((uint32_t)5)

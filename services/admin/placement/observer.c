@@ -156,8 +156,8 @@ void observer_poll(struct observer *observer)
     }
 }
 
-/* The first report of a host is awaited until its request times out. The host would otherwise appear
- * to be down, and the plan would cancel the copies that it is receiving. */
+/* The first report of a host is awaited until its request times out. The host would otherwise
+ * appear to be down, and the plan would cancel the copies that it is receiving. */
 uint64_t observer_wait_until_us(const struct observer *observer)
 {
     uint64_t until_us = 0;

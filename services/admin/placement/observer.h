@@ -2,17 +2,17 @@
 
 /* Collects the shardhosts' reports and converts them into the planner's input.
  *
- * A node is down if gossip considers it failed, if a request for its report has timed out, or if it reports that it cannot
- * replicate. Downtime is measured only while the observer exists, so a failover of the admin process
- * can delay the replacement of a dead node but never hastens it.
+ * A node is down if gossip considers it failed, if a request for its report has timed out, or if it
+ * reports that it cannot replicate. Downtime is measured only while the observer exists, so a
+ * failover of the admin process can delay the replacement of a dead node but never hastens it.
  *
  * All functions must be called on the event loop thread. */
 
 #include "common/cluster/cluster_registry.h"
 #include "services/admin/state/context.h"
 
-/* The state of the cluster at one time. The positions of the nodes in `cluster` are the positions of
- * the stores in `registry`. */
+/* The state of the cluster at one time. The positions of the nodes in `cluster` are the positions
+ * of the stores in `registry`. */
 struct observation {
     struct nk_cluster_registry registry;
     struct planner_cluster cluster;
@@ -25,8 +25,9 @@ void observer_free(struct observer **observer);
 /* Requests a report from every shardhost that has no request pending. */
 void observer_poll(struct observer *observer);
 
-/* Returns the monotonic time in microseconds until which the caller should wait for the reports. The
- * time is 0 if no report is outstanding, except from nodes that are already known to be down. */
+/* Returns the monotonic time in microseconds until which the caller should wait for the reports.
+ * The time is 0 if no report is outstanding, except from nodes that are already known to be
+ * down. */
 uint64_t observer_wait_until_us(const struct observer *observer);
 
 /* Describes the cluster, leaving the planner's settings at zero. Returns false if no registry has

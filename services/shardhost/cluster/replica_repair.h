@@ -28,10 +28,10 @@ void replica_repair_tick(struct host *host);
 void replica_repair_move(struct replica *replica, uint64_t from, uint64_t to);
 
 /* Advances a step of the placement loop by at most one configuration change. The step moves the
- * replica on the store `from` to the store `to`, or removes it if `to` is 0. This host must lead the
- * shard. Nothing happens if the change would reduce the group's redundancy below the replication
- * factor or endanger its quorum. A new learner is removed after REPLICA_MOVE_US unless the step is
- * repeated. */
+ * replica on the store `from` to the store `to`, or removes it if `to` is 0. This host must lead
+ * the shard. Nothing happens if the change would reduce the group's redundancy below the
+ * replication factor or endanger its quorum. A new learner is removed after REPLICA_MOVE_US unless
+ * the step is repeated. */
 void replica_repair_step(struct replica *replica, uint64_t from, uint64_t to);
 
 /* Reports that the registry has a new active store. Replica placement is paused until this host has

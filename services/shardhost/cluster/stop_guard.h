@@ -5,7 +5,8 @@
  * Suppose that nodes A and B share no shard, so that ok-to-stop allows both to stop. A move that
  * starts afterward could give them two of a shard's three voters. The gateway therefore names the
  * nodes in its report requests, and leaders postpone such a change. Only the most recent request is
- * protected, for placement.stop_guard_ms, and the protection does not survive a restart of this host.
+ * protected, for placement.stop_guard_ms, and the protection does not survive a restart of this
+ * host.
  *
  * All functions must be called on the event loop thread. */
 

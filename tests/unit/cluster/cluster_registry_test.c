@@ -104,7 +104,17 @@ Test(cluster_registry, the_system_shard_has_its_own_replication_factor)
 {
     cr_assert_eq(nk_cluster_registry_join(&registry, 14, "d"), NK_OK);
     cr_expect_eq(nk_cluster_registry_expected_replicas(&registry, SHARDS - 1), 3);
-    cr_expect_eq(nk_cluster_registry_expected_replicas(&registry, SHARDS), 4);
+    cr_expect_eq(nk_cluster_registry_expected_replicas(&registry, SHARDS), 3);
+    cr_assert_eq(nk_cluster_registry_join(&registry, 15, "e"), NK_OK);
+    cr_expect_eq(nk_cluster_registry_expected_replicas(&registry, SHARDS - 1), 3);
+    cr_expect_eq(nk_cluster_registry_expected_replicas(&registry, SHARDS), 5);
+}
+
+Test(cluster_registry, a_decommission_continues_after_the_disk_is_replaced)
+{
+    registry.stores[1].state = NK_STORE_DECOMMISSIONING;
+    cr_assert_eq(nk_cluster_registry_join(&registry, 22, "b"), NK_OK);
+    cr_expect_eq(nk_cluster_registry_state(&registry, 22), NK_STORE_DECOMMISSIONING);
 }
 
 Test(cluster_registry, orders_versions_by_recovery_before_index)

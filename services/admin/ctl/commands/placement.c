@@ -129,8 +129,8 @@ static void print_plan(const struct ctl_admin *command, const Norikv__V1__Placem
     }
 }
 
-/* `ctx` points to the oldest registry index that the plan may be based on. A shard has only one step
- * at a time, so the number of missing or surplus replicas can exceed the number of steps. */
+/* `ctx` points to the oldest registry index that the plan may be based on. A shard has only one
+ * step at a time, so the number of missing or surplus replicas can exceed the number of steps. */
 static struct ctl_placement_work measure_plan(const Norikv__V1__Placement *placement,
                                               const void *ctx)
 {

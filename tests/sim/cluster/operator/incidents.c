@@ -12,15 +12,19 @@
 /* The time for which the operator retries ok-to-stop before it abandons an incident. */
 #define OK_TO_STOP_TIMEOUT_MS 2000
 
-/* Suspends the faults and waits until the cluster is healthy. Returns false if the cluster is too
- * small to tolerate a node failure, or if a check has failed. */
+/* The time for which the operator retries ok-to-stop before it remounts a second disk. */
+#define REMOUNT_TIMEOUT_MS    30000
+
+/* Suspends the faults and waits until the cluster is healthy. Returns false if the cluster or its
+ * replication factor is too small to tolerate a node failure, or if a check has failed. */
 static bool prepare_healthy_cluster(struct scenario *scenario)
 {
     if (machine_set_size(machines_of_kind(scenario, SIM_NODE_MEMBER)) < SCENARIO_MEMBERS_MIN) {
         return false;
     }
     faults_suspend(scenario->faults);
-    return scenario_await_health(scenario, SIM_CHECK_REPAIR, "the faults were suspended");
+    return scenario_await_health(scenario, SIM_CHECK_REPAIR, "the faults were suspended") &&
+           oracle_registry(scenario->oracle)->settings.replication_factor >= SCENARIO_MEMBERS_MIN;
 }
 
 /* Returns the sum of the last log indexes of the machine's replicas. The sum grows whenever the
@@ -180,6 +184,12 @@ static void unmount_by_accident(struct scenario *scenario)
         machine->missing_store = 0;
         machine_start(machine);
         (void)scenario_wait_random(scenario, 0, 500);
+
+        /* Remounting discards the interim store, and both interim stores may have received replicas
+         * of the same shard. */
+        if (victims != 0) {
+            (void)operator_check_stop_until(scenario, victims, REMOUNT_TIMEOUT_MS);
+        }
     }
 }
 

@@ -238,9 +238,9 @@ static bool preserves_redundancy(const struct oracle *oracle, uint32_t shard,
     return remaining >= nk_min_size(old_voters, needed);
 }
 
-/* Checks that every removal of a voter is justified. The scenario corrupts no files, so a leader may
- * treat a voter as lost only if the registry has marked its store as replaced or removed. Any other
- * voter must be surplus or have a replacement. */
+/* Checks that every removal of a voter is justified. The scenario corrupts no files, so a leader
+ * may treat a voter as lost only if the registry has marked its store as replaced or removed. Any
+ * other voter must be surplus or have a replacement. */
 static void check_evictions(struct oracle *oracle, const struct machine *leader, uint32_t shard,
                             const struct shardhost_replica *replica)
 {

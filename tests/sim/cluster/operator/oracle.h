@@ -45,6 +45,6 @@ void oracle_check_stop_allowed(struct oracle *oracle, machine_set targets);
 void oracle_check_healthy_report(struct oracle *oracle, const struct machine *reporter);
 
 /* Returns whether the registry's active stores match the stores of the member machines, and every
- * shard has exactly the expected replicas, all running, caught up and spread over the zones. Otherwise, appends the
- * reason. */
+ * shard has exactly the expected replicas, all running, caught up and spread over the zones.
+ * Otherwise, appends the reason. */
 bool oracle_fully_replicated(struct oracle *oracle, struct nk_text *reason);

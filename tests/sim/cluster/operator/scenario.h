@@ -29,8 +29,8 @@ struct scenario {
     /* The pending `norikvctl remove`, or NULL. */
     struct call *removal;
 
-    /* Set in the seeds in which the operator also assigns zones, decommissions nodes and changes the
-     * replication factor. */
+    /* Set in the seeds in which the operator also assigns zones, decommissions nodes and changes
+     * the replication factor. */
     bool changes_placement;
 
     /* The pending request of placement.c, or NULL. */
