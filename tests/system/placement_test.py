@@ -181,6 +181,24 @@ class DeadNodes(PlacementTest):
         self.assertEqual(waiting.wait(), 1)
         self.cluster.expect_acknowledged_writes()
 
+    def test_sole_voter_keeps_a_corrupt_log_while_the_replication_factor_rises(self):
+        nodes = self.create_cluster(3, "--replication-factor", "1")
+        self.cluster.write_every_shard(b"Q" * 500)
+
+        # Without a third node, the new replicas remain learners.
+        nodes[1].kill()
+        self.ctl("placement", "set-replication-factor", "3", "--no-wait")
+        harness.wait_for(lambda: nodes[2].metric("shardhost_mismatched_settings"), "the new factor")
+        for shard, leader in self.cluster.leaders().items():
+            if leader == "n2":
+                self.cluster.create(shard)
+        nodes[2].kill()
+        for path in nodes[2].data_dir.glob("raft/*.log"):
+            path.write_bytes(path.read_bytes().replace(b"Q" * 50, b"R" * 50, 1))
+        nodes[2].start(wait=False)
+        self.assertNotEqual(nodes[2].wait_for_exit(), 0)
+        self.assertFalse((nodes[2].data_dir / "lost").exists())
+
 
 class Zones(PlacementTest):
     def expect_zone_tolerance(self, nodes):

@@ -5,6 +5,7 @@
 #include "common/base/alloc.h"
 #include "services/shardhost/store/bootstrap_record.h"
 #include "services/shardhost/membership/membership.h"
+#include "services/shardhost/replica/replica.h"
 #include "services/shardhost/membership/peer_addresses.h"
 
 #include "services/shardhost/lifecycle/readiness.h"
@@ -95,9 +96,21 @@ static bool has_other_copies(const struct host *host)
            membership_settings(host).replication_factor >= REPLICATION_FACTOR_MIN;
 }
 
+/* Returns whether a shard depends on this store alone. That remains the case for a while after
+ * nodes have been added or the replication factor has been raised. */
+static bool is_sole_voter_of_any_shard(const struct host *host)
+{
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
+        if (replica_is_participating(replica) && replica_is_sole_voter(replica)) {
+            return true;
+        }
+    }
+    return false;
+}
+
 void store_reset_update_marker(struct host *host)
 {
-    bool should_exist = has_other_copies(host);
+    bool should_exist = has_other_copies(host) && !is_sole_voter_of_any_shard(host);
     if (should_exist == host->store_reset->has_marker || host->store_reset->marker_job_running ||
         host->stopping || !identity_has_cluster(&host->identity)) {
         return;
@@ -115,11 +128,12 @@ void store_reset_update_marker(struct host *host)
     }
 }
 
-/* A store that has lost its identity knows no peers and relies on the marker file. */
+/* The marker file is required, because a corrupt log cannot show the actual members of the groups.
+ * A store that has lost its identity knows no peers, and relies on the marker file alone. */
 bool store_reset_has_copies(const struct host *host)
 {
     return identity_has_cluster(&host->identity)
-               ? has_other_copies(host)
+               ? has_other_copies(host) && marker_exists(&host->env->fs)
                : store_reset_is_replaceable(host->config, &host->env->fs);
 }
 
