@@ -114,7 +114,8 @@ size_t nk_cluster_registry_expected_replicas(const struct nk_cluster_registry *r
                                              uint32_t shard)
 {
     return nk_min_size(nk_cluster_registry_replication_factor(registry, shard),
-                       nk_cluster_registry_count(registry, NK_STORE_ACTIVE));
+                       nk_cluster_registry_count(registry, NK_STORE_ACTIVE) +
+                           nk_cluster_registry_count(registry, NK_STORE_DECOMMISSIONING));
 }
 
 /* ---- State transitions ---- */

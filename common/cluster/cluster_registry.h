@@ -143,7 +143,7 @@ size_t nk_cluster_registry_replication_factor(const struct nk_cluster_registry *
                                               uint32_t shard);
 
 /* Returns the number of replicas that a shard should have, which is the smaller of its replication
- * factor and the number of active stores. The system shard's ID is settings.total_shards. */
+ * factor and the number of stores in service. The system shard's ID is settings.total_shards. */
 size_t nk_cluster_registry_expected_replicas(const struct nk_cluster_registry *registry,
                                              uint32_t shard);
 

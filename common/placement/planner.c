@@ -226,6 +226,23 @@ static void repair_groups(struct planner *planner)
     }
 }
 
+/* Keeps the system shard at three members while decommissioning nodes still have data replicas,
+ * because the decommission may be blocked or canceled. */
+static void defer_system_shrink(struct planner *planner)
+{
+    const struct planner_cluster *cluster = planner->cluster;
+    struct group *system = &planner->projection.groups[cluster->shard_count - 1];
+    if (system->member_count > 3 || system->member_count <= system->wanted_count) {
+        return;
+    }
+    for (size_t id = 0; id + 1 < cluster->shard_count; id++) {
+        const struct planner_shard *shard = &cluster->shards[id];
+        for (size_t i = 0; i < shard->replica_count; i++) {
+            system->decided |= node_at(planner, shard->replicas[i].node)->decommissioning;
+        }
+    }
+}
+
 /* This is the only rule that reduces the number of members. */
 static void remove_surplus_member(struct planner *planner, struct group *group)
 {
@@ -263,6 +280,26 @@ static void spread_across_zones(struct planner *planner, struct group *group)
 
 /* ---- Priority 3: decommissioning ---- */
 
+/* Returns the blocker of a node that would preserve the zone spread, if the move to `to` does
+ * not. */
+static enum planner_blocker find_better_zone(const struct planner *planner,
+                                             const struct group *group, uint16_t from, uint16_t to)
+{
+    const struct projection *projection = &planner->projection;
+    size_t peers = projection_zone_peers(projection, group, from, from);
+    if (projection_zone_peers(projection, group, to, from) <= peers) {
+        return PLANNER_NOT_BLOCKED;
+    }
+    for (uint16_t i = 0; i < planner->cluster->node_count; i++) {
+        const struct projected_node *node = node_at(planner, i);
+        if (!node->dead && !node->decommissioning && !projection_has_replica(group->shard, i) &&
+            projection_zone_peers(projection, group, i, from) <= peers) {
+            return node->up ? PLANNER_BLOCKED_NO_SPACE : PLANNER_BLOCKED_TARGETS_DOWN;
+        }
+    }
+    return PLANNER_NOT_BLOCKED;
+}
+
 static void drain_member(struct planner *planner, struct group *group)
 {
     bool needs_drain = false;
@@ -274,10 +311,12 @@ static void drain_member(struct planner *planner, struct group *group)
     }
     uint16_t from = choose_source(planner, group);
     uint16_t to = projection_choose_target(&planner->projection, group, from, COPY_FOR_MOVE);
-    if (!node_at(planner, from)->decommissioning) {
-        block_group(planner, group, PLANNER_BLOCKED_REPLICA_UNAVAILABLE);
-    } else if (to == PLANNER_NO_NODE) {
-        block_group(planner, group, explain_missing_target(planner, group));
+    enum planner_blocker blocker =
+        !node_at(planner, from)->decommissioning ? PLANNER_BLOCKED_REPLICA_UNAVAILABLE
+        : to == PLANNER_NO_NODE                  ? explain_missing_target(planner, group)
+                                                 : find_better_zone(planner, group, from, to);
+    if (blocker != PLANNER_NOT_BLOCKED) {
+        block_group(planner, group, blocker);
     } else {
         add_step(planner, group, from, to, PLANNER_REASON_DECOMMISSION);
     }
@@ -472,6 +511,7 @@ void planner_plan(const struct planner_cluster *cluster, struct planner_plan *ou
     run_pass(&planner, cancel_learner);
     run_pass(&planner, complete_learner);
     repair_groups(&planner);
+    defer_system_shrink(&planner);
     run_pass(&planner, remove_surplus_member);
     run_pass(&planner, spread_across_zones);
     run_pass(&planner, drain_member);

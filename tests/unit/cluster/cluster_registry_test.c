@@ -115,6 +115,7 @@ Test(cluster_registry, a_decommission_continues_after_the_disk_is_replaced)
     registry.stores[1].state = NK_STORE_DECOMMISSIONING;
     cr_assert_eq(nk_cluster_registry_join(&registry, 22, "b"), NK_OK);
     cr_expect_eq(nk_cluster_registry_state(&registry, 22), NK_STORE_DECOMMISSIONING);
+    cr_expect_eq(nk_cluster_registry_expected_replicas(&registry, 0), 3);
 }
 
 Test(cluster_registry, orders_versions_by_recovery_before_index)
