@@ -152,6 +152,7 @@ static void record_host(struct nk_evidence *evidence, const char *node_id,
     };
     (void)snprintf(host.node_id, sizeof host.node_id, "%s", node_id);
     if (report->placement != NULL) {
+        host.postpones_moves = report->placement->postpones_moves;
         host.disk_capacity_bytes = report->placement->disk_capacity_bytes;
         host.disk_free_bytes =
             nk_min_u64(report->placement->disk_free_bytes, host.disk_capacity_bytes);

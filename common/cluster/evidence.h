@@ -46,10 +46,11 @@ struct nk_evidence_host {
     uint32_t *corrupt_shards;
     size_t corrupt_count;
 
-    /* The file system of the store. The values are 0 unless the report had a PlacementReport. */
+    /* These values are 0 unless the report had a PlacementReport. */
     uint64_t disk_capacity_bytes;
     uint64_t disk_free_bytes;
     uint64_t disk_reserve_bytes;
+    bool postpones_moves;
 };
 
 struct nk_evidence_member {

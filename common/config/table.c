@@ -513,7 +513,7 @@ static const struct config_key keys[] = {
      .min = 1000,
      .max = MS_MAX,
      .help = "How long leaders postpone the membership changes that could invalidate the result of "
-             "the last ok-to-stop request"},
+             "an ok-to-stop request"},
 
     {.name = "disk.reserve_bytes",
      .type = CONFIG_BYTES,

@@ -91,7 +91,7 @@ class Scaling(PlacementTest):
             self.wait_balanced()
             self.assertEqual(self.ctl("decommission", "n0")["state"], "removed")
             self.expect_rejected("already been removed", "decommission", "n0", "--cancel")
-            self.ctl("placement", "set-replication-factor", "1")
+            self.ctl("placement", "set-replication-factor", "1", "--yes")
             for node in nodes[1:4]:
                 self.decommission(node, via=nodes[4])
         self.wait_settled(factor=1)
@@ -99,6 +99,19 @@ class Scaling(PlacementTest):
         nodes[4].start()
         self.cluster.wait_healthy()
         self.cluster.expect_acknowledged_writes()
+
+    def test_ok_to_stop_postpones_moves_even_after_a_later_check_fails(self):
+        nodes = self.create_cluster(3, *keys.settings(placement__stop_guard_ms=600000))
+        self.cluster.wait_ok_to_stop(nodes[1])
+        self.cluster.wait_ok_to_stop(nodes[2])
+        self.ctl("ok-to-stop", "n9", status=2)
+        self.cluster.start(self.add_node(3))
+        self.wait_for_plan(lambda plan: plan["step_count"], "moves to be planned")
+
+        # Each request starts another round of the placement loop.
+        for _ in range(10):
+            plan = self.ctl("placement")
+            self.assertEqual((plan["postponed"], plan["nodes"][3]["replica_count"]), (True, 0))
 
     @contextlib.contextmanager
     def killing_processes(self, nodes, kills):

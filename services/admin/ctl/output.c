@@ -108,6 +108,13 @@ void ctl_table_end(struct ctl_table *table)
     nk_buf_deinit(&table->cells);
 }
 
+bool ctl_read_confirmation(void)
+{
+    char answer[16];
+    return fgets(answer, sizeof answer, stdin) != NULL &&
+           (strcasecmp(answer, "y\n") == 0 || strcasecmp(answer, "yes\n") == 0);
+}
+
 int ctl_write_output(struct nk_bytes bytes)
 {
     bool written = bytes.size == 0 || fwrite(bytes.data, 1, bytes.size, stdout) == bytes.size;

@@ -50,7 +50,8 @@ const char *ctl_placement_explain(const char *reason)
         {"no_leader", "the shard has no leader"},
         {"joint_configuration", "a membership change is in progress"},
         {"replica_unavailable", "another replica is down or lagging"},
-        {"too_few_nodes", "every active node already has a replica; add a node"},
+        {"too_few_nodes", "no other node can take the replica; add a node, or remove the dead node "
+                          "or cancel the decommission"},
         {"targets_down", "the nodes that could receive the replica are down"},
         {"no_space", "the nodes that could receive the replica have too little disk space"},
     };
@@ -79,6 +80,8 @@ static void explain_stall(struct wait_progress *progress, const Norikv__V1__Plac
         (void)snprintf(stall, sizeof stall, "shard %s is blocked (%" PRIu32 " in total): %s",
                        ctl_placement_shard(placement, work->first_blocked->shard, cell),
                        work->blocked_count, ctl_placement_explain(work->first_blocked->reason));
+    } else if (placement->postponed) {
+        (void)snprintf(stall, sizeof stall, CTL_POSTPONED_TEXT);
     }
     if (stall[0] != '\0' && strcmp(stall, progress->stall) != 0) {
         clear_progress(progress);
@@ -95,7 +98,7 @@ static void show_progress(struct wait_progress *progress, const Norikv__V1__Plac
         progress->remaining = work->remaining;
         progress->total = nk_max_u64(progress->total, work->remaining);
         progress->changed_us = now_us;
-    } else if (now_us - progress->changed_us >= STALL_US) {
+    } else if (placement->paused || now_us - progress->changed_us >= STALL_US) {
         explain_stall(progress, placement, work);
     }
     if (!progress->on_terminal) {

@@ -4,6 +4,9 @@
 
 #include "services/admin/ctl/admin_call.h"
 
+#define CTL_POSTPONED_TEXT                                                                         \
+    "moves are postponed after a recent ok-to-stop check (see placement.stop_guard_ms)"
+
 /* Calls Admin.GetPlacement, and invalidates the command's earlier responses. On failure, prints the
  * error and returns NULL. */
 const Norikv__V1__Placement *ctl_placement_fetch(struct ctl_admin *command, uint32_t limit);

@@ -43,6 +43,23 @@ static void count_replicas(const struct planner_cluster *cluster, Norikv__V1__Pl
     }
 }
 
+static uint32_t count_replica_difference(const struct observation *observation)
+{
+    size_t expected = nk_cluster_registry_expected_replicas(&observation->registry, 0);
+    size_t difference = 0;
+    for (size_t id = 0; id + 1 < observation->cluster.shard_count; id++) {
+        const struct planner_shard *shard = &observation->cluster.shards[id];
+        size_t present = 0;
+        for (size_t i = 0; i < shard->replica_count; i++) {
+            /* The second replica in a group of two is a permanent learner. */
+            present += shard->replicas[i].voter || (expected <= 2 && !shard->replicas[i].lagging);
+        }
+        difference +=
+            nk_max_size(present > expected ? present - expected : expected - present, shard->joint);
+    }
+    return (uint32_t)difference;
+}
+
 static void pack_nodes(const struct observation *observation, const struct planner_plan *plan,
                        struct nk_buf *out)
 {
@@ -109,6 +126,8 @@ void describe_placement(const struct observation *observation, const struct plan
     head.shards_at_zone_risk = (uint32_t)plan->shards_at_zone_risk;
     head.system_shard = (uint32_t)cluster->shard_count - 1;
     head.registry_index = observation->registry.version.index;
+    head.postponed = observation->postponed;
+    head.replica_difference = count_replica_difference(observation);
     nk_pack(&head.base, out);
     pack_nodes(observation, plan, out);
     for (size_t i = 0; i < plan->step_count && i < limit; i++) {

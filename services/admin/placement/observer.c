@@ -268,6 +268,10 @@ bool observer_capture(struct observer *observer, struct observation *out_observa
     for (uint32_t id = 0; id <= evidence->total_shards; id++) {
         shards[id] = capture_shard(evidence, id);
     }
+    out_observation->postponed = false;
+    for (size_t i = 0; i < evidence->host_count; i++) {
+        out_observation->postponed |= evidence->hosts[i].postpones_moves;
+    }
     out_observation->cluster = (struct planner_cluster){
         .now_ms = admin_now_us(observer->admin) / NK_US_PER_MS,
         .nodes = nodes,

@@ -16,6 +16,9 @@
 struct observation {
     struct nk_cluster_registry registry;
     struct planner_cluster cluster;
+
+    /* Set if any host postpones moves because of a recent ok-to-stop request. */
+    bool postponed;
 };
 
 /* The admin process must know the cluster's identity. observer_free cancels pending requests. */

@@ -217,6 +217,7 @@ static void build_placement_report(const struct host *host, struct report_arrays
     }
     out->configuration_id = as_u64(&arrays->configuration_id, &out->n_configuration_id);
     out->size_bytes = as_u64(&arrays->size_bytes, &out->n_size_bytes);
+    out->postpones_moves = stop_guard_is_active(host);
     out->disk_capacity_bytes = host->disk.total_bytes;
     out->disk_free_bytes = host->disk.free_bytes;
     out->disk_reserve_bytes = host->disk.reserve_bytes;

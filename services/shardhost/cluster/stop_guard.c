@@ -5,13 +5,19 @@
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/membership/peer_addresses.h"
 
-struct stop_guard {
+#define ANNOUNCEMENTS_MAX ((size_t)16)
+
+struct announcement {
     /* The concatenated, NUL-terminated node IDs. */
     struct nk_buf node_ids;
 
     /* The monotonic times at which the protection of these nodes began and ends. */
     uint64_t since_us;
     uint64_t until_us;
+};
+
+struct stop_guard {
+    struct announcement announcements[ANNOUNCEMENTS_MAX];
 };
 
 void stop_guard_open(struct host *host)
@@ -21,36 +27,54 @@ void stop_guard_open(struct host *host)
 
 void stop_guard_close(struct host *host)
 {
-    nk_buf_deinit(&host->stop_guard->node_ids);
+    for (size_t i = 0; i < ANNOUNCEMENTS_MAX; i++) {
+        nk_buf_deinit(&host->stop_guard->announcements[i].node_ids);
+    }
     nk_free(host->stop_guard);
     host->stop_guard = NULL;
 }
 
+/* Returns the entry for the nodes. If there is none, returns the oldest entry after expiring it. */
+static struct announcement *claim_announcement(struct stop_guard *guard, struct nk_bytes node_ids)
+{
+    struct announcement *oldest = &guard->announcements[0];
+    for (size_t i = 0; i < ANNOUNCEMENTS_MAX; i++) {
+        struct announcement *announcement = &guard->announcements[i];
+        if (nk_bytes_equal(nk_buf_bytes(&announcement->node_ids), node_ids)) {
+            return announcement;
+        }
+        oldest = announcement->until_us < oldest->until_us ? announcement : oldest;
+    }
+    oldest->until_us = 0;
+    return oldest;
+}
+
+static bool is_in_effect(const struct host *host, const struct announcement *announcement)
+{
+    return host_now_us(host) < announcement->until_us && !NK_BUG_INJECTED(stop_guard_ignored);
+}
+
 void stop_guard_announce(struct host *host, char *const *node_ids, size_t count)
 {
-    struct stop_guard *guard = host->stop_guard;
-    uint64_t now_us = host_now_us(host);
     struct nk_buf announced = {0};
     for (size_t i = 0; i < count; i++) {
         nk_buf_append(&announced, nk_bytes_of(node_ids[i], strlen(node_ids[i]) + 1));
     }
-    if (now_us >= guard->until_us ||
-        !nk_bytes_equal(nk_buf_bytes(&announced), nk_buf_bytes(&guard->node_ids))) {
-        guard->since_us = now_us;
+    struct announcement *announcement =
+        claim_announcement(host->stop_guard, nk_buf_bytes(&announced));
+    if (!is_in_effect(host, announcement)) {
+        announcement->since_us = host_now_us(host);
     }
-    nk_buf_deinit(&guard->node_ids);
-    guard->node_ids = announced;
-    guard->until_us = now_us + host->config->placement.stop_guard_ms * NK_US_PER_MS;
+    nk_buf_deinit(&announcement->node_ids);
+    announcement->node_ids = announced;
+    announcement->until_us =
+        host_now_us(host) + host->config->placement.stop_guard_ms * NK_US_PER_MS;
 }
 
-static bool is_in_effect(const struct host *host)
+static bool is_announced(const struct host *host, const struct announcement *announcement,
+                         uint64_t store)
 {
-    return host_now_us(host) < host->stop_guard->until_us && !NK_BUG_INJECTED(stop_guard_ignored);
-}
-
-static bool is_announced(const struct host *host, uint64_t store)
-{
-    const struct nk_buf *node_ids = &host->stop_guard->node_ids;
+    const struct nk_buf *node_ids = &announcement->node_ids;
     const char *node_id = peer_addresses_resolve_node(host, store);
     for (size_t offset = 0; offset < node_ids->size;) {
         const char *announced = (const char *)node_ids->data + offset;
@@ -74,15 +98,15 @@ static bool was_probed_since(const struct host *host, uint64_t store, uint64_t s
     return store == host->identity.store;
 }
 
-static bool survives_stop(const struct host *host, const struct placement_plan *plan,
-                          uint64_t probed_since_us)
+static bool survives_stop(const struct host *host, const struct announcement *announcement,
+                          const struct placement_plan *plan, uint64_t probed_since_us)
 {
     size_t voters = 0;
     size_t remaining = 0;
     for (size_t i = 0; i < plan->count; i++) {
         const struct placement_replica *replica = &plan->replicas[i];
         voters += replica->voter;
-        remaining += replica->voter && !is_announced(host, replica->store) &&
+        remaining += replica->voter && !is_announced(host, announcement, replica->store) &&
                      was_probed_since(host, replica->store, probed_since_us);
     }
     return remaining > voters / 2;
@@ -93,16 +117,35 @@ static bool survives_stop(const struct host *host, const struct placement_plan *
 bool stop_guard_allows(const struct host *host, const struct placement_plan *current,
                        const struct placement_plan *next)
 {
-    return !is_in_effect(host) || !survives_stop(host, current, 0) ||
-           survives_stop(host, next, host->stop_guard->since_us);
+    for (size_t i = 0; i < ANNOUNCEMENTS_MAX; i++) {
+        const struct announcement *announcement = &host->stop_guard->announcements[i];
+        if (is_in_effect(host, announcement) && survives_stop(host, announcement, current, 0) &&
+            !survives_stop(host, announcement, next, announcement->since_us)) {
+            return false;
+        }
+    }
+    return true;
 }
 
 bool stop_guard_affects(const struct host *host, const struct placement_plan *plan)
 {
-    for (size_t i = 0; is_in_effect(host) && i < plan->count; i++) {
-        if (plan->replicas[i].voter && is_announced(host, plan->replicas[i].store)) {
-            return true;
+    for (size_t i = 0; i < ANNOUNCEMENTS_MAX; i++) {
+        const struct announcement *announcement = &host->stop_guard->announcements[i];
+        for (size_t k = 0; k < plan->count && is_in_effect(host, announcement); k++) {
+            if (plan->replicas[k].voter &&
+                is_announced(host, announcement, plan->replicas[k].store)) {
+                return true;
+            }
         }
     }
     return false;
+}
+
+bool stop_guard_is_active(const struct host *host)
+{
+    bool active = false;
+    for (size_t i = 0; i < ANNOUNCEMENTS_MAX; i++) {
+        active |= is_in_effect(host, &host->stop_guard->announcements[i]);
+    }
+    return active;
 }

@@ -4,9 +4,9 @@
  *
  * Suppose that nodes A and B share no shard, so that ok-to-stop allows both to stop. A move that
  * starts afterward could give them two of a shard's three voters. The gateway therefore names the
- * nodes in its report requests, and leaders postpone such a change. Only the most recent request is
- * protected, for placement.stop_guard_ms, and the protection does not survive a restart of this
- * host.
+ * nodes in its report requests, and leaders postpone such a change. The 16 most recent sets of
+ * nodes are protected, each for placement.stop_guard_ms. The protection does not survive a restart
+ * of this host.
  *
  * All functions must be called on the event loop thread. */
 
@@ -20,7 +20,8 @@ void stop_guard_close(struct host *host);
 /* Records that an operator is about to stop the nodes. The IDs are copied. */
 void stop_guard_announce(struct host *host, char *const *node_ids, size_t count);
 
-/* Returns false if `current` has a quorum without the announced nodes and `next` might not. */
+/* Returns false if `current` has a quorum without an announced set of nodes and `next` might
+ * not. */
 bool stop_guard_allows(const struct host *host, const struct placement_plan *current,
                        const struct placement_plan *next);
 
@@ -28,3 +29,6 @@ bool stop_guard_allows(const struct host *host, const struct placement_plan *cur
  * such a group, because its quorum would depend on links between followers, which the leader cannot
  * observe. */
 bool stop_guard_affects(const struct host *host, const struct placement_plan *plan);
+
+/* Returns whether any set of nodes is currently protected. */
+bool stop_guard_is_active(const struct host *host);

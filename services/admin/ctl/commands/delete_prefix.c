@@ -44,9 +44,7 @@ static bool confirm_deletion(const struct ctl_kv *command, const Norikv__V1__Sca
                       count == 1 ? "key" : "keys", (int)prefix.size, (const char *)prefix.data);
     }
     nk_buf_deinit(&prefix);
-    char answer[16];
-    bool agreed = fgets(answer, sizeof answer, stdin) != NULL &&
-                  (strcasecmp(answer, "y\n") == 0 || strcasecmp(answer, "yes\n") == 0);
+    bool agreed = ctl_read_confirmation();
     if (!agreed) {
         (void)ctl_fail(command->name, "canceled; nothing was deleted");
     }

@@ -1,7 +1,9 @@
 /* Implements "norikvctl placement". */
 
 #include <stdio.h>
+#include <stdlib.h>
 #include <time.h>
+#include <unistd.h>
 
 #include "common/base/limits.h"
 
@@ -21,11 +23,12 @@ static const char help[] =
     "\n"
     "The cluster places replicas automatically. During a pause, it still completes the moves\n"
     "in progress and adds missing replicas. With a replication factor below 3, the loss of one\n"
-    "node can lose data.\n"
+    "node can lose data. The counts in a plan include the system shard.\n"
     "\n"
     "  --all             plan: list all steps instead of the first 20\n"
     "  --wait            plan: first wait until no step is pending and no shard is blocked\n"
     "  --for TIME        pause: resume automatically after this time, such as 1h\n"
+    "  --yes             set-replication-factor: do not ask for confirmation of a value below 3\n"
     "  --no-wait         set-replication-factor: exit once the value is recorded\n" CTL_ADMIN_HELP
     "\n"
     "Exit status: 0 on success; 1 if the request was rejected; 2 on any other error.\n"
@@ -51,10 +54,17 @@ static const char *or_dash(const char *text)
     return text[0] != '\0' ? text : "-";
 }
 
+static int compare_nodes(const void *a, const void *b)
+{
+    return strverscmp((*(Norikv__V1__PlacementNode *const *)a)->node_id,
+                      (*(Norikv__V1__PlacementNode *const *)b)->node_id);
+}
+
 static void print_nodes(const Norikv__V1__Placement *placement)
 {
     static const char *const headers[] = {"NODE", "ZONE", "STATE", "REPLICAS", "LEADERS", "SIZE"};
     struct ctl_table table;
+    qsort(placement->nodes, placement->n_nodes, sizeof *placement->nodes, compare_nodes);
     begin_table(&table, headers, NK_COUNT_OF(headers));
     for (size_t i = 0; i < placement->n_nodes; i++) {
         const Norikv__V1__PlacementNode *node = placement->nodes[i];
@@ -123,27 +133,22 @@ static void print_plan(const struct ctl_admin *command, const Norikv__V1__Placem
     if (placement->paused) {
         print_pause(placement->paused_until_ms);
     }
+    if (placement->postponed && placement->step_count > 0) {
+        (void)puts(CTL_POSTPONED_TEXT);
+    }
     print_nodes(placement);
     if (placement->step_count + placement->blocked_count > 0) {
         print_steps(placement);
     }
 }
 
-/* `ctx` points to the oldest registry index that the plan may be based on. A shard has only one
- * step at a time, so the number of missing or surplus replicas can exceed the number of steps. */
 static struct ctl_placement_work measure_plan(const Norikv__V1__Placement *placement,
                                               const void *ctx)
 {
-    uint64_t actual = 0;
-    for (size_t i = 0; i < placement->n_nodes; i++) {
-        actual += placement->nodes[i]->replica_count;
-    }
-    uint64_t wanted = nk_min_u64(placement->replication_factor, placement->n_nodes) *
-                      (placement->system_shard + 1);
-    uint64_t pending = placement->step_count + placement->blocked_count;
+    (void)ctx;
     return (struct ctl_placement_work){
-        .finished = pending == 0 && placement->registry_index >= *(const uint64_t *)ctx,
-        .remaining = nk_max_u64(pending, actual > wanted ? actual - wanted : wanted - actual),
+        .finished = placement->step_count + placement->blocked_count == 0,
+        .remaining = placement->step_count + placement->blocked_count,
         .blocked_count = placement->blocked_count,
         .first_blocked = placement->n_blocked > 0 ? placement->blocked[0] : NULL,
     };
@@ -152,7 +157,7 @@ static struct ctl_placement_work measure_plan(const Norikv__V1__Placement *place
 static void show_plan(struct ctl_admin *command, bool all, bool wait)
 {
     const Norikv__V1__Placement *placement =
-        wait ? ctl_placement_wait(command, measure_plan, &(uint64_t){0})
+        wait ? ctl_placement_wait(command, measure_plan, NULL)
              : ctl_placement_fetch(command, all ? UINT32_MAX : LISTED_MAX);
     if (placement != NULL) {
         print_plan(command, placement);
@@ -181,13 +186,32 @@ static void set_paused(struct ctl_admin *command, bool paused, uint64_t duration
     }
 }
 
-static void set_replication_factor(struct ctl_admin *command, const char *text)
+/* `ctx` points to the oldest registry index that the plan may be based on. */
+static struct ctl_placement_work measure_replication(const Norikv__V1__Placement *placement,
+                                                     const void *ctx)
+{
+    struct ctl_placement_work work = measure_plan(placement, NULL);
+    work.remaining = placement->replica_difference;
+    work.finished = work.remaining == 0 && placement->registry_index >= *(const uint64_t *)ctx;
+    return work;
+}
+
+static void set_replication_factor(struct ctl_admin *command, const char *text, bool yes)
 {
     uint64_t factor;
     if (!nk_text_parse_u64(nk_bytes_of_string(text), &factor) || factor == 0 ||
         factor > NK_REPLICAS_MAX) {
         ctl_admin_usage_error(command, "the replication factor must be from 1 to 7");
         return;
+    }
+    if (factor < 3 && !yes && isatty(STDIN_FILENO)) {
+        (void)fputs(
+            "With fewer than 3 replicas, the loss of one disk can lose data. Continue? [y/N] ",
+            stderr);
+        if (!ctl_read_confirmation()) {
+            ctl_admin_usage_error(command, "canceled; nothing was changed");
+            return;
+        }
     }
     Norikv__V1__SetReplicationFactorRequest request =
         NORIKV__V1__SET_REPLICATION_FACTOR_REQUEST__INIT;
@@ -200,7 +224,7 @@ static void set_replication_factor(struct ctl_admin *command, const char *text)
     }
     if (!command->no_wait) {
         const Norikv__V1__Placement *placement =
-            ctl_placement_wait(command, measure_plan, &(uint64_t){response->registry_index});
+            ctl_placement_wait(command, measure_replication, &(uint64_t){response->registry_index});
         if (placement == NULL) {
             return;
         }
@@ -225,13 +249,12 @@ enum ctl_exit ctl_placement(int argc, char **argv)
     struct ctl_admin command = {.name = "placement"};
     bool all = false;
     bool wait = false;
+    bool yes = false;
     uint64_t duration_ms = 0;
     const struct ctl_option options[] = {
-        CTL_COMMON_OPTIONS(&command.common),
-        CTL_NO_WAIT_OPTION(&command),
-        {"--all", CTL_OPTION_FLAG, &all},
-        {"--wait", CTL_OPTION_FLAG, &wait},
-        {"--for", CTL_OPTION_DURATION, &duration_ms},
+        CTL_COMMON_OPTIONS(&command.common), CTL_NO_WAIT_OPTION(&command),
+        {"--all", CTL_OPTION_FLAG, &all},    {"--wait", CTL_OPTION_FLAG, &wait},
+        {"--yes", CTL_OPTION_FLAG, &yes},    {"--for", CTL_OPTION_DURATION, &duration_ms},
     };
     if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 0, 2)) {
         return ctl_admin_end(&command);
@@ -247,12 +270,12 @@ enum ctl_exit ctl_placement(int argc, char **argv)
     } else if (sets_factor != (command.argument_count == 2)) {
         ctl_admin_usage_error(&command, "expected plan, pause, resume or set-replication-factor N");
     } else if (((all || wait) && !is_plan) || (duration_ms != 0 && !is_pause) ||
-               (command.no_wait && !sets_factor)) {
+               ((command.no_wait || yes) && !sets_factor)) {
         ctl_admin_usage_error(&command, "an option does not apply to this command; see --help");
     } else if (is_plan) {
         show_plan(&command, all, wait);
     } else if (sets_factor) {
-        set_replication_factor(&command, argv[1]);
+        set_replication_factor(&command, argv[1], yes);
     } else {
         set_paused(&command, is_pause, duration_ms);
     }

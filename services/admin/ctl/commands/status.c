@@ -209,6 +209,9 @@ static void print_placement(const struct status *status)
     bool has_zones = false;
     for (size_t i = 0; i < placement->n_nodes; i++) {
         has_zones |= placement->nodes[i]->zone[0] != '\0';
+        if (placement->nodes[i]->decommissioning) {
+            (void)printf("moves   %s is being decommissioned\n", placement->nodes[i]->node_id);
+        }
     }
     char cell[CTL_CELL_SIZE];
     if (has_zones && placement->shards_at_zone_risk > 0) {
