@@ -431,6 +431,14 @@ static bool needs_previous_store(const struct nk_evidence *evidence,
     return needed;
 }
 
+/* Returns whether a node is about to exit because it has been removed. */
+static bool runs_removed_store(const struct health_monitor *monitor, const char *node_id)
+{
+    const struct nk_evidence_host *host = nk_evidence_find_host(&monitor->evidence, node_id);
+    return host != NULL &&
+           nk_cluster_registry_state(&monitor->evidence.registry, host->store) == NK_STORE_REMOVED;
+}
+
 /* Adds the state of each registered store to its node. Returns how many links are down. */
 static uint32_t publish_nodes(struct health_monitor *monitor, const struct cluster_health *health)
 {
@@ -493,7 +501,8 @@ static void select_status(struct health_monitor *monitor, const struct cluster_h
         /* Gossip may list a dead node that never joined. No shard depends on such a node. */
         bool registered = monitor->nodes[i].registered;
         node_down |= monitor->suspected[i] && (registered || !has_registry(monitor));
-        joining |= !monitor->suspected[i] && !registered;
+        joining |= !monitor->suspected[i] && !registered &&
+                   !runs_removed_store(monitor, monitor->nodes[i].id);
     }
     const struct {
         bool applies;
