@@ -113,6 +113,19 @@ class Scaling(PlacementTest):
             plan = self.ctl("placement")
             self.assertEqual((plan["postponed"], plan["nodes"][3]["replica_count"]), (True, 0))
 
+    def test_new_node_is_ready_while_it_receives_replicas(self):
+        # Stall the copies by forcing the use of snapshots and throttling them.
+        nodes = self.create_cluster(3, *keys.settings(raft__retained_log_bytes=0,
+                                                      raft__snapshot_rate_limit_bytes_per_s=1))
+        for node in nodes:
+            node.stop()
+        self.cluster.start(*nodes)
+        node = self.add_node(3).start()
+        harness.wait_for(lambda: node.metric("shardhost_replicas"), "the first learner")
+        node.kill()
+        node.start()
+        self.wait_for_plan(lambda plan: plan["step_count"], "the unfinished moves")
+
     @contextlib.contextmanager
     def killing_processes(self, nodes, kills):
         """Kills shardhosts and admin processes at random times, and appends them to `kills`."""

@@ -74,6 +74,24 @@ static bool is_fully_promoted(const struct replica *replica)
     return false;
 }
 
+/* Returns whether the shard is fully replicated without this node. A replica that is being moved to
+ * or from this node then does not affect readiness, because rebalancing can continue for hours. */
+static bool is_complete_elsewhere(const struct host *host, uint32_t id)
+{
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    const struct nk_cluster_shard *shard =
+        nk_cluster_shard(nk_gossip_client_cluster(host->member), id);
+    if (registry == NULL || shard == NULL || shard->leader_node[0] == '\0' || shard->lost != 0) {
+        return false;
+    }
+    size_t others = 0;
+    for (size_t i = 0; i < shard->replica_count; i++) {
+        others += (shard->copying >> i & 1) == 0 &&
+                  strcmp(shard->replica_nodes[i], host->config->node_id) != 0;
+    }
+    return others >= nk_cluster_registry_replication_factor(registry, id);
+}
+
 /* Returns whether the replica has caught up. For a follower, raft_fresh_ms is nonzero only after
  * the follower has applied the entries up to a commit index received from the leader. */
 static bool is_caught_up(const struct replica *replica)
@@ -100,7 +118,8 @@ static bool is_caught_up(const struct replica *replica)
 static bool is_replica_missing(const struct host *host, const struct nk_cluster_shard *shard)
 {
     bool missing = !host->readiness->in_sync && shard->shard < host->shard_count &&
-                   host->by_shard[shard->shard] == NULL;
+                   host->by_shard[shard->shard] == NULL &&
+                   !is_complete_elsewhere(host, shard->shard);
     if (!missing && shard->lost == 0) {
         return false;
     }
@@ -189,7 +208,8 @@ static const char *check_replicas(const struct host *host)
             corrupt++;
             first = replica->shard_id < first ? replica->shard_id : first;
         }
-        caught_up = caught_up && (host->readiness->in_sync || is_caught_up(replica));
+        caught_up = caught_up && (host->readiness->in_sync || is_caught_up(replica) ||
+                                  is_complete_elsewhere(host, replica->shard_id));
     }
     for (size_t i = 0; i < nk_cluster_shard_count(cluster); i++) {
         const struct nk_cluster_shard *shard = nk_cluster_shard_at(cluster, i);
