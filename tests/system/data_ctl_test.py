@@ -212,6 +212,7 @@ class Commands(DataCtlTest):
     def test_delete_prefix_has_safeguards(self):
         self.load(numbered("safe/", 2))
         for words in (("--prefix", ""), ("--prefix", "safe/", "--all"), ("--all", "safe/0000000"),
+                      ("--prefix", "--dry-run"),
                       ("--dry-run", "safe/0000000"), ("--prefix", "safe/", "--if-version", "1.1")):
             self.assertEqual(self.ctl("delete", *words)[:2], (2, ""), words)
         self.assertEqual(self.ctl("delete", "--prefix", "safe/", "--dry-run"),

@@ -98,6 +98,12 @@ static bool parse_option(const struct ctl_option *options, size_t count, const c
         *(bool *)option->value = true;
         return true;
     }
+    if (value == NULL && next != NULL && strncmp(next, "--", 2) == 0) {
+        /* If $P is empty, "delete --prefix $P --dry-run" must not delete anything. */
+        nk_text_printf(reason, "%s requires a value; write %s=VALUE if the value starts with --",
+                       option->name, option->name);
+        return false;
+    }
     if (value == NULL) {
         value = next;
         *out_consumed_next = true;
