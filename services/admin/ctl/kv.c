@@ -34,10 +34,10 @@ bool ctl_kv_parse(struct ctl_kv *command, const char *name, const char *help,
         (void)fputs(help, stdout);
         *out_exit = CTL_OK;
     } else if (command->argument_count > argument_count_max) {
-        (void)ctl_fail(command->name,
-                       argument_count_max == 0
-                           ? "too many arguments; see --help"
-                           : "too many arguments; quote keys and values that contain spaces");
+        (void)ctl_fail(command->name, argument_count_max == 0
+                                          ? "too many arguments; the command reads standard input"
+                                          : "too many arguments; quote keys and values that "
+                                            "contain spaces, and use < or > for files");
     } else {
         return true;
     }

@@ -127,7 +127,7 @@ enum nk_err gateway_validate_node(struct nk_bytes message, struct nk_text *text)
         }
     }
     if (err != NK_NOT_FOUND || !nk_cluster_node_id_valid(node_id)) {
-        nk_text_add(text, "the node ID is missing or invalid");
+        nk_text_add(text, "the node ID is missing or invalid; norikvctl nodes lists the IDs");
         return NK_INVALID;
     }
     return NK_OK;

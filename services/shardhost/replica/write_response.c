@@ -65,7 +65,8 @@ static void describe_failure(const struct kv_op_result *op, char out_message[sta
         nk_text_add(&text, "the key does not exist");
         break;
     case KV_STATUS_NOT_INTEGER:
-        nk_text_add(&text, "the value is not a signed 64-bit decimal integer");
+        nk_text_add(&text,
+                    "the value is not a signed 64-bit decimal integer without spaces or newlines");
         break;
     case KV_STATUS_OVERFLOW:
         nk_text_add(&text, "the increment would overflow a signed 64-bit integer");

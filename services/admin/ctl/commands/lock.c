@@ -214,6 +214,7 @@ static enum ctl_exit acquire_lock(struct lock *lock, uint64_t deadline_us)
 
     /* The deadline does not apply before the first response, so there is at least one attempt. */
     uint64_t watch_deadline_us = UINT64_MAX;
+    bool announces_wait = isatty(STDERR_FILENO) != 0;
     while (result == CLIENT_CONDITION && event != CTL_WATCHER_DEADLINE) {
         const Norikv__V1__WatchResponse *response = NULL;
         event = ctl_watcher_next(watcher, watch_deadline_us, &response, &lock->reason);
@@ -222,12 +223,19 @@ static enum ctl_exit acquire_lock(struct lock *lock, uint64_t deadline_us)
             result = CLIENT_REJECTED;
         } else if (event == CTL_WATCHER_RESPONSE && may_be_free(response)) {
             result = try_to_acquire(lock, deadline_us);
+            if (result == CLIENT_CONDITION && announces_wait && ctl_now_us() < deadline_us) {
+                (void)fputs(CTL_PROGRAM " lock: waiting for the key to be deleted or to expire\n",
+                            stderr);
+                announces_wait = false;
+            }
         }
     }
     ctl_watcher_close(&watcher);
     if (result == CLIENT_CONDITION || result == CLIENT_UNAVAILABLE) {
         (void)fprintf(stderr, CTL_PROGRAM " lock: failed to acquire the lock in time: %s\n",
-                      lock->reason.size > 0 ? lock->error : "another process holds it");
+                      lock->reason.size > 0
+                          ? lock->error
+                          : "another process holds it, or an ordinary key has the same name");
         return EXIT_NOT_ACQUIRED;
     }
     return result == CLIENT_OK ? CTL_OK : ctl_fail("lock", lock->error);

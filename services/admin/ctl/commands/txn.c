@@ -22,7 +22,7 @@ static const char help[] =
     "\n"
     "Every operation has a key. A put also has a value, an increment has a delta, and both may\n"
     "have ttl_ms. A put, delete or check may have the condition if_match, which is a version as\n"
-    "printed by get --json, or \"0.0\" if the key must not exist.\n"
+    "printed by get --json, or \"0.0\" if the key must not exist. An omitted delta is 0.\n"
     "\n" CTL_COMMON_HELP "\n"
     "Exit status: 0 on success; 1 if a condition or an increment failed, in which case nothing\n"
     "was written; 2 on any other error.\n"

@@ -8,6 +8,9 @@ const Norikv__V1__KeyValue *ctl_import_line_parse(struct nk_bytes line, struct n
     const Norikv__V1__KeyValue *item = (const Norikv__V1__KeyValue *)nk_data_json_read(
         &norikv__v1__key_value__descriptor, line, arena, reason);
     if (item == NULL) {
+        if (!nk_bytes_starts_with(line, nk_bytes_of_string("{"))) {
+            nk_text_add(reason, "; each line must contain one JSON object");
+        }
         return NULL;
     }
 
