@@ -51,7 +51,7 @@ _norikvctl_candidates() {
         'ok-to-stop') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file --wait' ;;
         'transfer') candidates='--addr --ca-file --cert-file --from --help --json --key-file --secret-file --timeout --tls --to --token-file' ;;
         'move') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
-        'placement') candidates='--addr --all --ca-file --cert-file --for --help --json --key-file --no-wait --secret-file --timeout --tls --token-file --wait' ;;
+        'placement') candidates='--addr --all --ca-file --cert-file --for --help --json --key-file --no-wait --secret-file --timeout --tls --token-file --wait --yes' ;;
         'decommission') candidates='--addr --ca-file --cancel --cert-file --help --json --key-file --no-wait --secret-file --timeout --tls --token-file' ;;
         'remove') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
         'flush') candidates='--addr --all --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
