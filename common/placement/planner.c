@@ -82,6 +82,14 @@ static uint16_t choose_removable_source(const struct planner *planner, const str
     return removable ? group->members[index] : PLANNER_NO_NODE;
 }
 
+/* Returns why an active node cannot receive a replica. */
+static enum planner_blocker explain_ineligible_node(const struct planner *planner, size_t node)
+{
+    return node_at(planner, node)->up && !planner->cluster->nodes[node].repairs_only
+               ? PLANNER_BLOCKED_NO_SPACE
+               : PLANNER_BLOCKED_TARGETS_DOWN;
+}
+
 static enum planner_blocker explain_missing_target(const struct planner *planner,
                                                    const struct group *group)
 {
@@ -89,10 +97,10 @@ static enum planner_blocker explain_missing_target(const struct planner *planner
     for (size_t i = 0; i < planner->cluster->node_count; i++) {
         if (planner->cluster->nodes[i].state == PLANNER_NODE_ACTIVE &&
             !projection_has_replica(group->shard, i)) {
-            if (node_at(planner, i)->up) {
-                return PLANNER_BLOCKED_NO_SPACE;
+            blocker = explain_ineligible_node(planner, i);
+            if (blocker == PLANNER_BLOCKED_NO_SPACE) {
+                break;
             }
-            blocker = PLANNER_BLOCKED_TARGETS_DOWN;
         }
     }
     return blocker;
@@ -294,7 +302,7 @@ static enum planner_blocker find_better_zone(const struct planner *planner,
         const struct projected_node *node = node_at(planner, i);
         if (!node->dead && !node->decommissioning && !projection_has_replica(group->shard, i) &&
             projection_zone_peers(projection, group, i, from) <= peers) {
-            return node->up ? PLANNER_BLOCKED_NO_SPACE : PLANNER_BLOCKED_TARGETS_DOWN;
+            return explain_ineligible_node(planner, i);
         }
     }
     return PLANNER_NOT_BLOCKED;

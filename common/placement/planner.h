@@ -45,6 +45,10 @@ struct planner_node {
     bool down;
     uint64_t down_since_ms;
 
+    /* Set if a replica on this node would be less reliable than the one that it replaces. The node
+     * then receives replicas only for repairs. */
+    bool repairs_only;
+
     /* A node whose capacity is unknown (0) keeps its learners but receives no new replicas. */
     uint64_t disk_capacity_bytes;
     uint64_t disk_used_bytes;

@@ -52,8 +52,10 @@ static struct projected_node project_node(const struct planner_cluster *cluster,
     bool at_reserve = capacity > 0 && node.repair_space_bytes == 0;
     node.accepts_replicas = node.up && !node.decommissioning && !at_reserve;
     node.move_space_bytes =
-        nk_min_u64(saturating_subtract(percent_of(capacity, MOVE_DISK_PERCENT), used),
-                   node.repair_space_bytes);
+        input->repairs_only
+            ? 0
+            : nk_min_u64(saturating_subtract(percent_of(capacity, MOVE_DISK_PERCENT), used),
+                         node.repair_space_bytes);
     node.disk_full = capacity > 0 && used > percent_of(capacity, SHED_DISK_PERCENT);
     node.excess_bytes = node.disk_full ? used - percent_of(capacity, SHED_DISK_PERCENT) : 0;
     return node;

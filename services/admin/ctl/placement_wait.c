@@ -52,7 +52,8 @@ const char *ctl_placement_explain(const char *reason)
         {"replica_unavailable", "another replica is down or lagging"},
         {"too_few_nodes", "no other node can take the replica; add a node, or remove the dead node "
                           "or cancel the decommission"},
-        {"targets_down", "the nodes that could receive the replica are down"},
+        {"targets_down",
+         "the nodes that could receive the replica are down, partitioned or being rebuilt"},
         {"no_space", "the nodes that could receive the replica have too little disk space"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(explanations); i++) {

@@ -184,6 +184,35 @@ static const struct nk_evidence_host *find_working_host(const struct nk_evidence
     return working ? host : NULL;
 }
 
+static bool has_link(const struct nk_evidence_host *host, uint64_t store)
+{
+    for (size_t i = 0; i < host->link_count; i++) {
+        if (host->links[i].store == store) {
+            return true;
+        }
+    }
+    return store == host->store;
+}
+
+/* Returns whether healthy replicas may be moved to a store. The store must have a link to every
+ * other store that is up. Its node's previous store must also have been removed, because the
+ * operator may otherwise have to restore the previous disk and discard this one. */
+static bool is_reliable_target(const struct nk_evidence *evidence, const struct planner_node *nodes,
+                               size_t position)
+{
+    const struct nk_evidence_host *host = find_working_host(evidence, position);
+    for (size_t i = 0; host != NULL && i < evidence->registry.store_count; i++) {
+        const struct nk_store_record *other = &evidence->registry.stores[i];
+        if (other->state == NK_STORE_REPLACED && strcmp(other->node_id, host->node_id) == 0) {
+            return false;
+        }
+        if (nk_store_in_service(other->state) && !nodes[i].down && !has_link(host, other->store)) {
+            return false;
+        }
+    }
+    return host != NULL;
+}
+
 static void capture_node(struct observer *observer, size_t position, struct planner_node *node)
 {
     const struct nk_evidence_host *host = find_working_host(&observer->evidence, position);
@@ -263,6 +292,9 @@ bool observer_capture(struct observer *observer, struct observation *out_observa
     struct planner_node *nodes = nk_cluster_registry_planner_nodes(&out_observation->registry);
     for (size_t i = 0; i < evidence->registry.store_count; i++) {
         capture_node(observer, i, &nodes[i]);
+    }
+    for (size_t i = 0; i < evidence->registry.store_count; i++) {
+        nodes[i].repairs_only = !is_reliable_target(evidence, nodes, i);
     }
     struct planner_shard *shards = nk_alloc_zero(evidence->total_shards + 1, sizeof *shards);
     for (uint32_t id = 0; id <= evidence->total_shards; id++) {
