@@ -386,9 +386,7 @@ paths:
           description: The Placement message of admin.proto. The lists `steps` and `blocked` are always empty.
           content:
             application/json:
-              schema:
-                type: object
-                required: [replication_factor, paused, nodes, step_count, blocked_count, shards_at_zone_risk]
+              schema: {$ref: "#/components/schemas/Placement"}
         default: {$ref: "#/components/responses/Error"}
 
   /:
@@ -788,6 +786,42 @@ components:
           properties:
             node_id: {type: string}
             role: {type: string, description: Present only for a standalone process.}
+    Placement:
+      type: object
+      required: [replication_factor, paused, nodes, step_count, blocked_count, shards_at_zone_risk]
+      properties:
+        replication_factor: {type: integer}
+        replica_difference: {type: integer}
+        step_count: {type: integer}
+        blocked_count: {type: integer}
+        shards_at_zone_risk: {type: integer}
+        system_shard: {type: integer}
+        registry_index: {type: integer}
+        paused_until_ms: {type: integer}
+        paused: {type: boolean}
+        postponed: {type: boolean}
+        steps: {type: array, maxItems: 0}
+        blocked: {type: array, maxItems: 0}
+        nodes:
+          type: array
+          items:
+            type: object
+            required: [node_id]
+            properties:
+              node_id: {type: string}
+              zone: {type: string}
+              decommissioning: {type: boolean}
+              down: {type: boolean}
+              replica_count: {type: integer}
+              leader_count: {type: integer}
+              replica_bytes: {type: integer}
+              blocked_count: {type: integer}
+              first_blocked:
+                type: object
+                properties:
+                  shard: {type: integer}
+                  reason: {type: string}
+
     BackupStatus:
       type: object
       required: [target, deletion_suspended]
