@@ -130,7 +130,7 @@ class CommandLine(unittest.TestCase):
     def test_bash_completion(self):
         script = ('source "$0"; COMP_WORDS=(norikvctl "$@"); COMP_CWORD=$#; _norikvctl; '
                   'echo "${COMPREPLY[@]}"')
-        for line, expected in (("de", "delete del debug-bundle"),
+        for line, expected in (("de", "delete del decommission debug-bundle"),
                                ("--addr db1 : 7447 --json fl", "flush"),
                                ("put --t", "--timeout --tls --token-file --ttl"),
                                ("get --consistency l", "lease linearizable"),

@@ -182,7 +182,8 @@ class DeadNodes(PlacementTest):
         for _ in range(5):
             self.assertTrue(all(step["queued"] for step in self.ctl("placement")["steps"]))
         harness.wait_for(lambda: self.cluster.replicas() == before, "an unchanged placement")
-        self.assertEqual(operated_cluster.metric(self.cluster.nodes[0], "admin_placement_paused"), 1)
+        self.assertEqual(operated_cluster.metric(self.cluster.nodes[0], "admin_placement_paused"),
+                         1)
 
         self.ctl("placement", "resume")
         self.wait_settled()

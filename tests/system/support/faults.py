@@ -92,6 +92,9 @@ class Driver(NodeFaults):
         self.cluster = operated_cluster.Cluster(
             case, *keys.settings(limits__request_timeout_ms=2000), *flags, shards=shards)
         super().__init__(case, self.cluster.bootstrap(range(nodes)))
+
+        # Rebalancing would race with move_replica.
+        self.cluster.wait_for_success("placement", "pause")
         self.gateways = [clients.StubClient(clients.channel(f"{node.address}:{network.RPC_PORT}"))
                          for node in self.nodes]
         for gateway in self.gateways:

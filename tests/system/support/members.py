@@ -35,6 +35,11 @@ class Cluster(unittest.TestCase):
         replicas = min(self.COUNT, 3)
         harness.wait_for(lambda: list(map(len, self.members().values())) == [replicas] * SHARDS,
                          f"all shards to have {replicas} replicas")
+        if self.COUNT > replicas:
+            # The tests move replicas by hand, and rebalancing would undo those moves.
+            for words in (("plan", "--wait"), ("pause",)):
+                harness.wait_for(lambda words=words: self.run_ctl("placement", *words)[0] == 0,
+                                 f"norikvctl placement {words[0]}")
 
     def kill_all(self):
         for node in self.nodes:
