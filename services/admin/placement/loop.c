@@ -123,8 +123,14 @@ static void send_batch(struct placement_loop *loop, const char *node_id,
     nk_call_begin(loop->admin->calls, &batch->call);
 }
 
-/* Sends the runnable steps of the shards that one node leads. Steps that only add a replica are
- * omitted, because every leader adds missing replicas by itself. */
+/* Returns whether a step adds a missing replica or replaces a lost one. Leaders make these changes
+ * by themselves, so sending them would only add traffic during a repair. */
+static bool is_leader_repair(const struct planner_cluster *cluster, const struct planner_step *step)
+{
+    return step->from == PLANNER_NO_NODE || cluster->nodes[step->from].state == PLANNER_NODE_LOST;
+}
+
+/* Sends the runnable steps of the shards that one node leads. */
 static void send_steps(struct placement_loop *loop, size_t node)
 {
     const struct nk_cluster_registry *registry = &loop->observation.registry;
@@ -136,7 +142,8 @@ static void send_steps(struct placement_loop *loop, size_t node)
     steps.steps = list;
     for (size_t i = 0; i < loop->plan.step_count && steps.n_steps < STEPS_PER_HOST; i++) {
         const struct planner_step *step = &loop->plan.steps[i];
-        if (step->state == PLANNER_STEP_QUEUED || step->from == PLANNER_NO_NODE ||
+        if (step->state == PLANNER_STEP_QUEUED ||
+            is_leader_repair(&loop->observation.cluster, step) ||
             loop->observation.cluster.shards[step->shard].leader != node) {
             continue;
         }
