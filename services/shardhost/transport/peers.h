@@ -232,11 +232,15 @@ enum peers_saturation {
     /* The host was saturated within the last 30 seconds. */
     PEERS_RECENTLY_SATURATED,
 
-    /* The links to all reachable peers have been saturated almost continuously for five seconds. */
+    /* The links to all reachable peers have been saturated almost continuously for five seconds, or
+     * for 30 seconds while the host is sending snapshots. */
     PEERS_SATURATED,
 };
 
 enum peers_saturation peers_saturation(const struct peers *peers);
+
+/* Reports that a snapshot chunk is about to share the network with the links to the peers. */
+void peers_record_snapshot_chunk(struct peers *peers);
 
 /* Sends the queued messages. Call it at the end of each event loop iteration. */
 void peers_flush(struct peers *peers);

@@ -7,8 +7,14 @@
  * shrinks SATURATION_DECAY times as fast. The host is considered saturated from when the counter
  * reaches the limit until it returns to 0. Bursty traffic that leaves the links idle for a fifth of
  * the time is therefore never reported as saturation. */
-#define SATURATION_LIMIT_MS 5000
+#define SATURATION_LIMIT_US (5 * NK_US_PER_SEC)
 #define SATURATION_DECAY    4
+
+/* The counter grows this many times more slowly for SNAPSHOT_EFFECT_MS after a snapshot chunk has
+ * been sent. Snapshots are meant to use the spare bandwidth, and transferring leadership because of
+ * them would make the new leaders send them again. */
+#define SNAPSHOT_DISCOUNT   6
+#define SNAPSHOT_EFFECT_MS  2000
 
 void peers_set_local_state(struct peers *peers, struct peers_state state)
 {
@@ -131,18 +137,25 @@ static bool all_links_saturated(const struct peers *peers)
     return any;
 }
 
+void peers_record_snapshot_chunk(struct peers *peers)
+{
+    peers->snapshot_effect_end_ms = peers_now_ms(peers) + SNAPSHOT_EFFECT_MS;
+}
+
 void peers_track_saturation(struct peers *peers)
 {
     uint64_t now = peers_now_ms(peers);
-    uint64_t elapsed_ms = nk_min_u64(now - peers->flushed_ms, peers->config->raft.heartbeat_ms);
+    uint64_t elapsed_us =
+        nk_min_u64(now - peers->flushed_ms, peers->config->raft.heartbeat_ms) * NK_US_PER_MS;
     peers->flushed_ms = now;
     if (all_links_saturated(peers)) {
-        peers->saturation_ms = nk_min_u64(peers->saturation_ms + elapsed_ms, SATURATION_LIMIT_MS);
+        elapsed_us /= now < peers->snapshot_effect_end_ms ? SNAPSHOT_DISCOUNT : 1;
+        peers->saturation_us = nk_min_u64(peers->saturation_us + elapsed_us, SATURATION_LIMIT_US);
     } else {
-        peers->saturation_ms -= nk_min_u64(peers->saturation_ms, SATURATION_DECAY * elapsed_ms);
+        peers->saturation_us -= nk_min_u64(peers->saturation_us, SATURATION_DECAY * elapsed_us);
     }
-    peers->saturated = peers->saturation_ms == SATURATION_LIMIT_MS ||
-                       (peers->saturated && peers->saturation_ms > 0);
+    peers->saturated = peers->saturation_us == SATURATION_LIMIT_US ||
+                       (peers->saturated && peers->saturation_us > 0);
     condition_observe(&peers->recent_saturation, now * NK_US_PER_MS, peers->saturated);
 }
 
