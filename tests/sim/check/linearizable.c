@@ -17,8 +17,8 @@
  * operations.
  *
  * Rule 4: Any other indeterminate write is placed only directly before an operation that would be
- * illegal without it. The write has no response, so it can always be postponed. If no operation
- * needs it, it is assumed never to have taken effect.
+ * illegal without it, or legal only if the value has expired. The write has no response, so it can
+ * always be postponed. If no operation needs it, it is assumed never to have taken effect.
  *
  * Rule 5: Indeterminate writes with the same effect are interchangeable, because their values were
  * never read. They are placed in order of invocation.
@@ -413,7 +413,8 @@ static bool can_place(const struct search *search, const struct item *item, uint
     struct history_register state_without_write;
     if (search->after_indeterminate &&
         (has_known_version(&search->base) || !depends_on_version(&item->op)) &&
-        history_apply(&search->base, &item->op, &state_without_write)) {
+        history_apply(&search->base, &item->op, &state_without_write) &&
+        (search->base.expired || !state_without_write.expired)) {
         /* The operation would also be legal without the preceding indeterminate write (rule 4). */
         return false;
     }

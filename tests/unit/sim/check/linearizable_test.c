@@ -158,6 +158,18 @@ Test(linearizable, rejects_reappearing_expired_value)
                  HISTORY_VIOLATION);
 }
 
+Test(linearizable, indeterminate_delete_may_explain_a_read_that_expiration_could_explain)
+{
+    struct history_op delete = make_op(HISTORY_DELETE, 3, UINT64_MAX);
+    delete.expected = expiring_put().version;
+    struct history_op read = get(4, 8, 0, 0);
+    struct history_op create = put(5, 6, 9, 3);
+    create.kind = HISTORY_CREATE;
+    create.returned_ms = 400;
+    cr_expect_eq(CHECK(expiring_put(), delete, read, create), HISTORY_LINEARIZABLE);
+    cr_expect_eq(CHECK(expiring_put(), read, create), HISTORY_VIOLATION);
+}
+
 /* ---- Comparison with a brute-force checker ---- */
 
 enum { SMALL_OPS = 7 };
