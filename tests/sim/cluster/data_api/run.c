@@ -3,6 +3,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "services/shardhost/shardhost.h"
 #include "tests/sim/cluster/data_api/actor.h"
 #include "tests/sim/cluster/data_api/items.h"
 
@@ -176,6 +177,22 @@ static void run_phase(struct data_api *api, enum data_api_phase phase, enum sim_
                       after);
 }
 
+/* Returns whether the node leads a shard without other voters, as it does briefly after two nodes
+ * have bootstrapped the cluster. A partition does not affect such a shard. */
+static bool has_sole_voter(const struct sim_node *node)
+{
+    const void *shardhost = node->processes[SIM_SHARDHOST].role;
+    for (uint32_t shard = 0; shardhost != NULL && shard < node->config.cluster.total_shards;
+         shard++) {
+        struct shardhost_replica replica;
+        if (shardhost_inspect(shardhost, shard, &replica) && replica.is_leader &&
+            replica.voter_count == 1) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* Partitions a node from all others. Its gateway can still reach the node's own replicas, but they
  * cannot confirm that they are up to date, so all streams must fail. */
 static void isolate_gateway(struct data_api *api)
@@ -190,6 +207,9 @@ static void isolate_gateway(struct data_api *api)
     } while (subscribers_synced_at(api, gateway) == 0);
     if (sim_process_paused(gateway)) {
         /* The last pause has outlasted the other faults, and would delay the failure. */
+        return;
+    }
+    if (has_sole_voter(node)) {
         return;
     }
     sim_trace(world, "isolate", node->node_id, 0);
