@@ -132,11 +132,11 @@ class LockCommand(harness.NodeTest):
 
     def test_descendants_in_other_process_groups_are_killed(self):
         script = "setsid timeout 300 sh -c 'echo $$; exec sleep 300' 2>&- & read line"
-        for victim in ("nobody", "norikvctl", "guard"):
+        for victim in ("neither", "norikvctl", "guard"):
             self.key += victim
             process = self.start(script)
             descendant = int(process.stdout.readline())
-            if victim == "nobody":
+            if victim == "neither":
                 process.stdin.close()
             else:
                 os.kill(guard_of(process) if victim == "guard" else process.pid, signal.SIGKILL)
