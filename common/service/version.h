@@ -10,8 +10,9 @@
  * These features require the cluster version to have reached it. */
 #define NK_DATA_API_SINCE_VERSION  ((uint32_t)0x000800)
 
-/* The first version that supports automatic placement and decommissioning. */
-#define NK_PLACEMENT_SINCE_VERSION ((uint32_t)0x000801)
+/* The first version that supports automatic placement, decommissioning, the recovery from the loss
+ * of a majority and the comparison of replicas. */
+#define NK_PLACEMENT_SINCE_VERSION ((uint32_t)0x000802)
 
 /* Returns the version of this program. */
 uint32_t nk_version_current(void);
