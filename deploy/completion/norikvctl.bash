@@ -11,7 +11,7 @@ _norikvctl_candidates() {
         fi
         case $word in
         :) pending=$word ;;
-        --addr|--by|--ca-file|--cert-file|--consistency|--end|--for|--from|--http|--if-version|--keep-daily|--keep-last|--keep-weekly|--key-file|--limit|--metrics-token-file|--output|--prefix|--read|--secret-file|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--wait|--write) pending=$word ;;
+        --addr|--by|--ca-file|--cert-file|--consistency|--end|--for|--from|--http|--if-version|--keep-daily|--keep-last|--keep-weekly|--key-file|--limit|--metrics-token-file|--output|--prefix|--read|--secret-file|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--wait|--write) pending=$word ;;
         -*) ;;
         *)
             if [ -z "$command" ]; then
@@ -59,7 +59,7 @@ _norikvctl_candidates() {
         'snapshot') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
         'backup') candidates='--addr --ca-file --cert-file --help --json --key-file --no-wait --secret-file --shards --timeout --tls --token-file' ;;
         'backup schedule') candidates='--addr --ca-file --cert-file --help --json --keep-daily --keep-last --keep-weekly --key-file --secret-file --timeout --tls --token-file --verify' ;;
-        'restore') candidates='--addr --ca-file --cert-file --end --help --json --key-file --no-wait --prefix --secret-file --skip-corrupt --start --timeout --tls --to-prefix --token-file' ;;
+        'restore') candidates='--addr --ca-file --cert-file --end --help --json --keep-existing --key-file --no-wait --prefix --secret-file --shards --skip-corrupt --start --timeout --tls --to-prefix --token-file' ;;
         'operations') candidates='--addr --ca-file --cancel --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
         'user') candidates='--addr --admin --ca-file --cert-file --certificate --help --json --key-file --read --secret-file --timeout --tls --token-file --write' ;;
         'debug-bundle') candidates='--addr --ca-file --cert-file --help --json --key-file --metrics-token-file --output --secret-file --timeout --tls --token-file' ;;

@@ -22,12 +22,15 @@
 #include "services/admin/state/users.h"
 #include "services/admin/backup/manager.h"
 
-#define REQUESTS_MAX      ((size_t)256)
+#define REQUESTS_MAX        ((size_t)256)
 
 /* A request is dropped if its gateway has not resent it for this long. */
-#define REQUEST_EXPIRY_US (10 * NK_US_PER_SEC)
+#define REQUEST_EXPIRY_US   (10 * NK_US_PER_SEC)
 
-#define STATE_WAIT_US     (10 * NK_US_PER_SEC)
+#define STATE_WAIT_US       (10 * NK_US_PER_SEC)
+
+/* The total size of the RestoreShards requests of all unfinished operations. */
+#define SELECTION_BYTES_MAX ((size_t)(256 * NK_KIB))
 
 typedef Norikv__Internal__V1__JobRecord job_record;
 
@@ -87,7 +90,41 @@ static enum nk_err validate_backup_id(struct request *request, const char *id)
                      "invalid backup ID; expected an ID such as 20261226-023000-1a2b3c4d-7");
 }
 
+static enum nk_err validate_shard_id(struct request *request, uint32_t shard)
+{
+    uint32_t total_shards = request->admin->identity.total_shards;
+    if (shard < total_shards) {
+        return NK_OK;
+    }
+    nk_text_printf(&request->text, "no such shard; the highest shard ID is %u", total_shards - 1);
+    return NK_INVALID;
+}
+
 /* ---- Operations ---- */
+
+static bool is_same_restore(const job_record *left, const job_record *right)
+{
+    if (left->restore != NULL && right->restore != NULL) {
+        return message_equal(&left->restore->base, &right->restore->base);
+    }
+    return left->restore_shards != NULL && right->restore_shards != NULL &&
+           message_equal(&left->restore_shards->base, &right->restore_shards->base);
+}
+
+/* Returns whether the admin state has space for the shard list of a new restore. The state is
+ * stored as a single value, and only finished operations can be pruned from it. */
+static bool shard_list_fits(const Norikv__Internal__V1__AdminState *state,
+                            const Norikv__V1__RestoreShardsRequest *selection)
+{
+    size_t bytes = protobuf_c_message_get_packed_size(&selection->base);
+    for (size_t i = 0; i < state->n_jobs; i++) {
+        const job_record *entry = state->jobs[i];
+        if (entry->restore_shards != NULL && !operation_is_finished(entry->operation)) {
+            bytes += protobuf_c_message_get_packed_size(&entry->restore_shards->base);
+        }
+    }
+    return bytes <= SELECTION_BYTES_MAX;
+}
 
 /* Returns the operation that an earlier attempt of this request added, or adds a new operation with
  * the parameters in `job_template`. */
@@ -106,8 +143,7 @@ static enum nk_err find_or_add_job(struct request *request, Norikv__V1__Operatio
             bool same = operation->kind == kind &&
                         (kind == KIND(BACKUP) || strcmp(operation->backup_id, backup_id) == 0);
             if (same && kind == KIND(RESTORE)) {
-                same = record->jobs[i]->restore != NULL &&
-                       message_equal(&record->jobs[i]->restore->base, &job_template->restore->base);
+                same = is_same_restore(record->jobs[i], job_template);
             }
             return same ? NK_OK
                         : reject_request(
@@ -118,6 +154,12 @@ static enum nk_err find_or_add_job(struct request *request, Norikv__V1__Operatio
     if (kind == KIND(BACKUP) &&
         locations_check_target(request->admin, job_template != NULL, &request->text) != NK_OK) {
         return NK_CONFLICT;
+    }
+    const Norikv__V1__RestoreShardsRequest *selection =
+        job_template != NULL ? job_template->restore_shards : NULL;
+    if (selection != NULL && !shard_list_fits(record, selection)) {
+        return reject_request(request, NK_BUSY,
+                              "OVERLOADED: too many shards are already waiting to be restored");
     }
     job_record *entry = job_queue_add(request->admin, kind, token | 1);
     if (entry == NULL) {
@@ -131,6 +173,7 @@ static enum nk_err find_or_add_job(struct request *request, Norikv__V1__Operatio
         entry->shard = job_template->shard;
         entry->restore =
             job_template->restore != NULL ? message_copy(&job_template->restore->base) : NULL;
+        entry->restore_shards = selection != NULL ? message_copy(&selection->base) : NULL;
     }
     *out_record = entry;
     return NK_OK;
@@ -148,15 +191,10 @@ static enum nk_err start_operation(struct request *request, Norikv__V1__Operatio
 
 static enum nk_err parse_shard_request(struct request *request, job_record *out_template)
 {
-    uint32_t total_shards = request->admin->identity.total_shards;
     *out_template = (job_record)NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
     out_template->one_shard = true;
     out_template->shard = ((const Norikv__V1__ShardInfo *)request->message)->id;
-    if (out_template->shard < total_shards) {
-        return NK_OK;
-    }
-    nk_text_printf(&request->text, "no such shard; the highest shard ID is %u", total_shards - 1);
-    return NK_INVALID;
+    return validate_shard_id(request, out_template->shard);
 }
 
 static enum nk_err snapshot_shard(struct request *request)
@@ -271,6 +309,42 @@ static enum nk_err start_restore(struct request *request)
     }
     job_record job_template = NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
     job_template.restore = parameters;
+    return err == NK_OK ? start_operation(request, KIND(RESTORE), parameters->idempotency_key,
+                                          parameters->backup_id, &job_template)
+                        : err;
+}
+
+static enum nk_err validate_shard_list(struct request *request, const uint32_t *shards,
+                                       size_t count)
+{
+    if (count == 0) {
+        return reject_request(request, NK_INVALID, "shards must not be empty");
+    }
+    for (size_t i = 1; i < count; i++) {
+        if (shards[i] <= shards[i - 1]) {
+            return reject_request(request, NK_INVALID,
+                                  "shards must be in ascending order, without duplicates");
+        }
+    }
+    return validate_shard_id(request, shards[count - 1]);
+}
+
+static enum nk_err start_shard_restore(struct request *request)
+{
+    /* An older admin process could not resume the operation after a failover. */
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(request->admin->member);
+    if (nk_cluster_version(cluster) < NK_PLACEMENT_SINCE_VERSION) {
+        return reject_request(request, NK_CONFLICT,
+                              "cannot restore individual shards until the cluster has started and "
+                              "every node has been upgraded");
+    }
+    Norikv__V1__RestoreShardsRequest *parameters = (void *)request->message;
+    enum nk_err err = validate_backup_id(request, parameters->backup_id);
+    if (err == NK_OK) {
+        err = validate_shard_list(request, parameters->shards, parameters->n_shards);
+    }
+    job_record job_template = NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
+    job_template.restore_shards = parameters;
     return err == NK_OK ? start_operation(request, KIND(RESTORE), parameters->idempotency_key,
                                           parameters->backup_id, &job_template)
                         : err;
@@ -556,6 +630,7 @@ static const struct method methods[] = {
      false},
     {"GetPlacement", &norikv__v1__get_placement_request__descriptor, get_placement, false},
     {"Restore", &norikv__v1__restore_request__descriptor, start_restore, false},
+    {"RestoreShards", &norikv__v1__restore_shards_request__descriptor, start_shard_restore, false},
     {"FlushShard", &norikv__v1__shard_info__descriptor, flush_shard, false},
     {"CompactShard", &norikv__v1__shard_info__descriptor, compact_shard, false},
     {"GetOperation", &norikv__v1__operation_request__descriptor, get_operation, false},

@@ -7,7 +7,8 @@
  *   3. Import the missing records, followed by the users and schedules.
  *   4. Wait until the gateways have loaded the users, and open the shards.
  *
- * A restore of a key range only verifies and imports. */
+ * A restore of selected shards applies these stages to those shards only, and omits the users and
+ * schedules. A restore of a key range only verifies and imports. */
 
 #include "proto/binary.h"
 #include "services/admin/backup/job_types.h"
@@ -102,7 +103,39 @@ struct import {
 
 static const Norikv__V1__RestoreRange *range_of(const struct job *job)
 {
-    return job->record->restore->range;
+    return job->record->restore != NULL ? job->record->restore->range : NULL;
+}
+
+/* Returns NULL unless the job restores selected shards. */
+static const Norikv__V1__RestoreShardsRequest *selection_of(const struct job *job)
+{
+    return job->record->restore_shards;
+}
+
+static bool is_full_restore(const struct job *job)
+{
+    return range_of(job) == NULL && selection_of(job) == NULL;
+}
+
+static bool skips_corrupt_shards(const struct job *job)
+{
+    return selection_of(job) != NULL ? selection_of(job)->skip_corrupt
+                                     : job->record->restore->skip_corrupt;
+}
+
+static int compare_shard_ids(const void *a, const void *b)
+{
+    uint32_t left = *(const uint32_t *)a;
+    uint32_t right = *(const uint32_t *)b;
+    return (left > right) - (left < right);
+}
+
+/* Returns whether the job may write to a shard of this cluster. May be called on any thread. */
+static bool is_destination(const struct job *job, uint32_t shard)
+{
+    const Norikv__V1__RestoreShardsRequest *selection = selection_of(job);
+    return selection == NULL || bsearch(&shard, selection->shards, selection->n_shards,
+                                        sizeof shard, compare_shard_ids) != NULL;
 }
 
 /* ---- The time and the settings of this cluster ----
@@ -161,6 +194,29 @@ static void set_bounds(struct restore *restore, const Norikv__V1__RestoreRange *
     }
 }
 
+/* Returns whether every key belongs to the same shard in the backup and in this cluster. */
+static bool has_same_sharding(const struct job *job)
+{
+    const struct restore *restore = job->state;
+    const Norikv__V1__Backup *summary = restore->manifest->summary;
+    return summary->total_shards == job->admin->identity.total_shards &&
+           summary->hash_tags == restore->hash_tags;
+}
+
+/* Removes the shards that are not selected from the loaded manifest, so that they are neither
+ * verified nor read. Every admin process computes the same list, so `shards_done` remains valid
+ * after a failover. */
+static void drop_unselected_shards(const struct job *job, Norikv__Internal__V1__Manifest *manifest)
+{
+    size_t count = 0;
+    for (size_t i = 0; i < manifest->n_shards; i++) {
+        if (is_destination(job, manifest->shards[i]->summary->id)) {
+            manifest->shards[count++] = manifest->shards[i];
+        }
+    }
+    manifest->n_shards = count;
+}
+
 static void load_run(struct task *task)
 {
     struct restore *restore = task->job->state;
@@ -170,10 +226,24 @@ static void load_run(struct task *task)
         task->err = archive_manifest_get(&restore->archive, id, &restore->arena, &restore->manifest,
                                          &task->reason);
     }
+    if (task->err == NK_OK && has_same_sharding(task->job)) {
+        drop_unselected_shards(task->job, restore->manifest);
+    }
     if (task->err == NK_OK) {
         restore->verifier.archive = &restore->archive;
         verifier_add_backup(&restore->verifier, restore->manifest);
     }
+}
+
+/* Returns whether the backup covers all the shards that the job closes and refills. */
+static bool backup_covers_destinations(const struct job *job)
+{
+    const Norikv__Internal__V1__Manifest *manifest = ((struct restore *)job->state)->manifest;
+    if (manifest->summary->whole || manifest->summary->total_shards <= 1) {
+        return true;
+    }
+    return selection_of(job) != NULL && has_same_sharding(job) &&
+           manifest->n_shards == selection_of(job)->n_shards;
 }
 
 static void handle_manifest_loaded(struct task *task)
@@ -183,7 +253,7 @@ static void handle_manifest_loaded(struct task *task)
         return;
     }
     const Norikv__V1__Backup *summary = restore->manifest->summary;
-    if (!summary->whole && summary->total_shards > 1 && range_of(task->job) == NULL) {
+    if (!backup_covers_destinations(task->job) && range_of(task->job) == NULL) {
         job_fail(task->job, "%s contains only one shard; restore it as a range with --prefix \"\"",
                  summary->id);
     }
@@ -193,6 +263,9 @@ static void handle_manifest_loaded(struct task *task)
             "cluster.hash_tags differs from the backup, so earlier writes to keys that "
             "contain braces are no longer safe to retry with their idempotency keys");
     }
+
+    /* This is only a lower bound. A shard whose term is already higher keeps its term and its log,
+     * so its versions continue to increase. */
     restore->term_min = cluster_wall_ms(task->job) / NK_MS_PER_SEC;
     for (size_t i = 0; i < restore->manifest->n_shards; i++) {
         restore->term_min =
@@ -229,11 +302,11 @@ static void report_corruption(struct job *job)
     char memory[ADMIN_TEXT_SIZE];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    nk_text_add(&text, job->record->restore->skip_corrupt
+    nk_text_add(&text, skips_corrupt_shards(job)
                            ? "some keys were not restored because the backup is corrupt in "
                            : "nothing was restored because the backup is corrupt in ");
     job_format_shards(operation->corrupt_shards, operation->n_corrupt_shards, &text);
-    if (corrupt && job->record->restore->skip_corrupt) {
+    if (corrupt && skips_corrupt_shards(job)) {
         message_set_text(&job->operation->warning, memory);
     } else if (corrupt) {
         job_fail(job, "%s", memory);
@@ -244,7 +317,17 @@ static void report_corruption(struct job *job)
 
 static size_t count_shards(struct job *job)
 {
+    if (selection_of(job) != NULL) {
+        return selection_of(job)->n_shards;
+    }
     return range_of(job) == NULL ? job->admin->identity.total_shards : 0;
+}
+
+/* Returns the shard that a task handles in a step that is counted by count_shards. */
+static uint32_t shard_of_task(const struct task *task)
+{
+    const Norikv__V1__RestoreShardsRequest *selection = selection_of(task->job);
+    return selection != NULL ? selection->shards[task->index] : (uint32_t)task->index;
 }
 
 static void handle_empty_check(struct task *task)
@@ -258,18 +341,31 @@ static void handle_empty_check(struct task *task)
         return;
     }
     job->record->resumes |= point->restoring_backup != 0;
-    if (point->restoring_backup != 0 && point->restoring_backup != restore->backup_hash) {
+    bool has_other_backup =
+        point->restoring_backup != 0 && point->restoring_backup != restore->backup_hash;
+    bool has_client_keys = point->restoring_backup == 0 && point->has_keys;
+    if (has_other_backup && is_full_restore(job)) {
         job_fail(job, "an unfinished restore of another backup has written keys; restore that "
                       "backup again, or restart the nodes with empty data directories");
-    } else if (point->restoring_backup == 0 && point->has_keys) {
+    } else if (has_other_backup) {
+        job_fail(job,
+                 "an unfinished restore of another backup has written keys to shard %" PRIu32
+                 "; restore that backup again",
+                 shard_of_task(task));
+    } else if (has_client_keys && is_full_restore(job)) {
         job_fail(job, "the cluster is not empty; restore into a new cluster, or restore a range "
                       "with --prefix");
+    } else if (has_client_keys && !selection_of(job)->keep_existing) {
+        job_fail(job,
+                 "shard %" PRIu32 " is not empty; check the list of shards, or use --keep-existing "
+                 "to restore only the missing keys",
+                 shard_of_task(task));
     }
 }
 
 static void check_shard_is_empty(struct task *task)
 {
-    task_read_point(task, (uint32_t)task->index, true, handle_empty_check);
+    task_read_point(task, shard_of_task(task), true, handle_empty_check);
 }
 
 static restore_command command_of(const struct job *job,
@@ -302,13 +398,13 @@ static void send_command(struct task *task, uint32_t shard, const restore_comman
 static void close_shard(struct task *task)
 {
     restore_command command = command_of(task->job, STEP(CLOSE));
-    send_command(task, (uint32_t)task->index, &command, task_finish);
+    send_command(task, shard_of_task(task), &command, task_finish);
 }
 
 static void open_shard(struct task *task)
 {
     restore_command command = command_of(task->job, STEP(OPEN));
-    send_command(task, (uint32_t)task->index, &command, task_finish);
+    send_command(task, shard_of_task(task), &command, task_finish);
 }
 
 /* ---- Importing ---- */
@@ -349,7 +445,8 @@ static uint32_t shard_of_session(const struct task *task, const struct kv_export
                : nk_jump_hash(session->key_hash, total_shards);
 }
 
-/* Adds a record to the batch. Returns NK_TOO_LARGE if the key is too long with its new prefix. */
+/* Adds a record to the batch, unless its shard is not selected. Returns NK_TOO_LARGE if the key is
+ * too long with its new prefix. */
 static enum nk_err add_item(struct task *task, const struct kv_exported *exported)
 {
     const struct restore *restore = task->job->state;
@@ -369,6 +466,11 @@ static enum nk_err add_item(struct task *task, const struct kv_exported *exporte
     record->session = exported->session;
     uint32_t shard = exported->session ? shard_of_session(task, exported)
                                        : shard_of_key(task, nk_bytes_of_binary(record->key));
+    if (!is_destination(task->job, shard)) {
+        /* The record still counts toward BATCH_BYTES, which bounds the duration of a worker
+         * call. */
+        return NK_OK;
+    }
     import->items[import->count] = (struct item){shard, import->count, record};
     import->count++;
     restore->shard_progress[manifest_index(task)].keys += !exported->session;
@@ -535,7 +637,7 @@ static void save_progress(struct job *job)
 static void restore_schedules(struct job *job)
 {
     const struct restore *restore = job->state;
-    for (size_t i = 0; i < restore->manifest->n_schedules && range_of(job) == NULL; i++) {
+    for (size_t i = 0; i < restore->manifest->n_schedules && is_full_restore(job); i++) {
         Norikv__V1__Schedule schedule = *restore->manifest->schedules[i];
         char memory[1];
         struct nk_text ignored;
@@ -550,7 +652,7 @@ static void restore_schedules(struct job *job)
 static size_t count_user_restores(struct job *job)
 {
     const struct restore *restore = job->state;
-    return range_of(job) == NULL && restore->manifest->n_users > 0;
+    return is_full_restore(job) && restore->manifest->n_users > 0;
 }
 
 /* Adds the users from the backup exactly once. If the user list is stored in the admin state, it is
@@ -589,7 +691,7 @@ static void restore_users(struct task *task)
 
 static size_t count_waits(struct job *job)
 {
-    return range_of(job) == NULL;
+    return is_full_restore(job);
 }
 
 static void pause_if_users_exist(struct task *task)
@@ -610,7 +712,11 @@ static void wait_for_gateways(struct task *task)
 static void report_restore_result(struct job *job)
 {
     const Norikv__V1__Operation *operation = job->operation;
-    if (range_of(job) == NULL) {
+    if (selection_of(job) != NULL) {
+        job_set_message(job,
+                        "the selected shards were restored from %s; shards: %zu, keys: %" PRIu64,
+                        operation->backup_id, selection_of(job)->n_shards, operation->keys);
+    } else if (is_full_restore(job)) {
         job_set_message(job, "%s was restored; keys: %" PRIu64, operation->backup_id,
                         operation->keys);
     } else {
@@ -624,7 +730,11 @@ static void report_restore_result(struct job *job)
 static size_t count_shards_to_reopen(struct job *job)
 {
     bool may_have_imported = job->record->resumes || job->record->stage > STAGE_CLOSE;
-    if (range_of(job) == NULL && may_have_imported) {
+    if (selection_of(job) != NULL && may_have_imported) {
+        message_set_text(
+            &job->operation->warning,
+            "the selected shards reject clients until you restore them from the same backup again");
+    } else if (is_full_restore(job) && may_have_imported) {
         message_set_text(&job->operation->warning,
                          "the cluster rejects clients until you restore the same backup again or "
                          "restart its nodes with empty data directories");
@@ -635,7 +745,7 @@ static size_t count_shards_to_reopen(struct job *job)
 static void abandon_shard(struct task *task)
 {
     restore_command command = command_of(task->job, STEP(ABANDON));
-    send_command(task, (uint32_t)task->index, &command, task_finish);
+    send_command(task, shard_of_task(task), &command, task_finish);
 }
 
 static void release_task(struct task *task)

@@ -2,7 +2,7 @@ add_subdirectory(json)
 nk_program(norikvctl
   SOURCES
     admin_call.c batcher.c clock.c credentials.c guard.c http.c kv.c lines.c main.c options.c
-    output.c placement_wait.c progress.c repair.c scanner.c tar.c view.c watcher.c
+    output.c placement_wait.c progress.c repair.c scanner.c shard_list.c tar.c view.c watcher.c
     grpc/attempt.c grpc/call.c grpc/pipeline.c grpc/stream.c
     commands/backup.c commands/debug_bundle.c commands/delete.c commands/delete_prefix.c
     commands/get.c commands/import.c commands/incr.c commands/inspect.c commands/lock.c

@@ -6,8 +6,11 @@
 #include "common/base/utf8.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 
-#define CALLS_MAX         ((size_t)64)
-#define REQUEST_BYTES_MAX ((size_t)(16 * NK_KIB))
+#define CALLS_MAX            ((size_t)64)
+#define REQUEST_BYTES_MAX    ((size_t)(16 * NK_KIB))
+
+/* A shard ID occupies up to three bytes in a packed list. */
+#define SHARD_LIST_BYTES_MAX ((size_t)3 * NK_SHARDS_MAX)
 
 struct admin_proxy {
     struct admin_proxy_options options;
@@ -74,13 +77,16 @@ static void handle_admin_response(struct nk_call *rpc, enum nk_err err, const ch
 
 void admin_proxy_accept(struct admin_proxy *proxy, struct gateway_request *request, uint64_t now_us)
 {
-    if (request->message.size > REQUEST_BYTES_MAX) {
-        complete_request(proxy, request, NK_TOO_LARGE, "the request exceeds 16384 bytes");
-        return;
-    }
     char memory[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
+    size_t bytes_max =
+        REQUEST_BYTES_MAX + (request->op == GATEWAY_OP_RESTORE_SHARDS ? SHARD_LIST_BYTES_MAX : 0);
+    if (request->message.size > bytes_max) {
+        nk_text_printf(&text, "the request exceeds %zu bytes", bytes_max);
+        complete_request(proxy, request, NK_TOO_LARGE, memory);
+        return;
+    }
     enum nk_err err = gateway_authorizer_check_admin(proxy->options.authorizer, request, &text);
     if (err != NK_OK) {
         complete_request(proxy, request, err, memory);

@@ -220,6 +220,8 @@ struct gateway_operation {
         GATEWAY_METHOD(Admin, ResumeBackupDeletion)) \
     ROW(GET_BACKUP_STATUS, VIEW, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, GetBackupStatus)) \
     ROW(RESTORE, ADMIN, NEEDS_KEY, ADMIN_PROXY, GATEWAY_METHOD(Admin, Restore), .audit_field = 2) \
+    ROW(RESTORE_SHARDS, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+        GATEWAY_METHOD(Admin, RestoreShards), .audit_field = 2) \
     ROW(FLUSH_SHARD, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, FlushShard), .audit_field = 1) \
     ROW(COMPACT_SHARD, ADMIN, NEEDS_KEY, ADMIN_PROXY, \

@@ -11,6 +11,6 @@ target_link_options(unit_admin_user_store PRIVATE
 # This program replaces the gRPC and HTTP clients of norikvctl with stubs.
 set(ctl ${PROJECT_SOURCE_DIR}/services/admin/ctl)
 nk_unit_test(ctl
-  SOURCES ctl/view_test.c ${ctl}/commands/nodes.c ${ctl}/credentials.c ${ctl}/options.c
-    ${ctl}/output.c ${ctl}/clock.c ${ctl}/view.c
+  SOURCES ctl/shard_list_test.c ctl/view_test.c ${ctl}/commands/nodes.c ${ctl}/credentials.c
+    ${ctl}/options.c ${ctl}/output.c ${ctl}/clock.c ${ctl}/shard_list.c ${ctl}/view.c
   DEPS ctl_json nk_env_posix nk_secret nk_cluster nk_service nk_proto nk_config nk_env nk_base)

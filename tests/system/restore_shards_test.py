@@ -1,0 +1,166 @@
+"""Tests restoring selected shards into a cluster that keeps serving its other shards."""
+
+import collections
+import contextlib
+import time
+
+import grpc
+
+from support import backups, harness
+from support.faulty_s3 import FaultyS3
+from support.sharding import shard_of
+
+SHARDS = 8
+VALUES = {b"key%d" % i: b"value%d" % i for i in range(64)}
+
+
+def values_in(*shards):
+    return {key: value for key, value in VALUES.items() if shard_of(key, SHARDS) in shards}
+
+
+def key_in(shard):
+    return min(values_in(shard))
+
+
+def version_of(response):
+    return response.version.term, response.version.index
+
+
+def contents(cluster):
+    return {item.key: item.value for item in cluster.call("scan", range={"prefix": b"key"}).items}
+
+
+def delete_keys(cluster, keys):
+    for key in keys:
+        cluster.call("delete", key=key)
+
+
+class RestoreShards(backups.Test):
+    def filled_cluster(self, name, count=1):
+        """Returns a cluster that contains VALUES, and the ID of its backup."""
+        cluster = self.cluster(name, count, SHARDS)
+        cluster.fill(VALUES)
+        return cluster, cluster.back_up()
+
+    def test_keys_are_selected_from_a_backup_with_another_shard_count(self):
+        secret = harness.make_directory("secret") / "secret"
+        secret.write_text("5a" * 32 + "\n")
+        setting, credentials = f"cluster.secret_file={secret}", ("--secret-file", secret)
+        old = self.cluster("old", 1, 3, setting)
+        old.fill(VALUES)
+        old.json("backup", "schedule", "set", "daily", "@every 24h", *credentials)
+        old.json("user", "add", "reader", *credentials)
+        backup = old.json("backup", "create", *credentials)["backup_id"]
+        old.destroy()
+
+        new = self.cluster("new", 1, SHARDS, setting)
+        operation = new.json("restore", backup, "--shards", "5-7,1,6", *credentials)
+        self.assertEqual(contents(new), values_in(1, 5, 6, 7))
+        self.assertEqual(operation["keys"], len(values_in(1, 5, 6, 7)))
+        users = new.json("user", "list", *credentials)["users"]
+        self.assertEqual([user["name"] for user in users], ["anonymous"])
+        self.assertEqual(new.json("backup", "schedule", *credentials)["schedules"], [])
+
+    def test_existing_keys_are_rejected_or_kept(self):
+        cluster, backup = self.filled_cluster("one")
+        delete_keys(cluster, VALUES)
+        written = {key_in(2): b"new"}
+        cluster.fill(written)
+        self.expect_error(cluster.ctl("restore", backup, "--shards", "1-2"), 1,
+                          "shard 2 is not empty")
+        self.assertEqual(contents(cluster), written)
+        cluster.json("restore", backup, "--shards", "1-2", "--keep-existing")
+        self.assertEqual(contents(cluster), values_in(1, 2) | written)
+
+        # A snapshot can refill only its own shard.
+        snapshot = cluster.admin("SnapshotShard", id=1).backup_id
+        delete_keys(cluster, values_in(1))
+        for shards in ("0", "0-1"):
+            self.expect_error(cluster.ctl("restore", snapshot, "--shards", shards), 1,
+                              "contains only one shard")
+        cluster.json("restore", snapshot, "--shards", "1")
+        self.assertEqual(contents(cluster), values_in(1, 2) | written)
+
+    def test_invalid_requests_are_rejected(self):
+        cluster, backup = self.filled_cluster("one")
+        for words, text in ((("--shards", ""), "requires a list"),
+                            (("--shards", "0-65535"), "highest shard ID is 7"),
+                            (("--shards", "1", "--prefix", ""), "cannot be combined"),
+                            (("--keep-existing",), "requires --shards")):
+            self.expect_error(cluster.ctl("restore", backup, *words), 2, text)
+
+        request = {"backup_id": backup, "shards": [1], "idempotency_key": "once"}
+        self.assertEqual(cluster.admin("RestoreShards", **request).id,
+                         cluster.admin("RestoreShards", **request).id)
+        for shards, key in (([], ""), ([2, 1], ""), ([1, 1], ""), ([SHARDS], ""), ([2], "once")):
+            with self.assertRaises(grpc.RpcError) as caught:
+                cluster.admin("RestoreShards", backup_id=backup, shards=shards, idempotency_key=key)
+            self.assertEqual(caught.exception.code(), grpc.StatusCode.INVALID_ARGUMENT, shards)
+
+    def test_versions_increase_if_the_term_is_above_the_unix_time(self):
+        cluster, backup = self.filled_cluster("one")
+        node, = cluster.nodes
+        key = key_in(3)
+
+        # The first restore runs with a clock that is ahead, and raises the term accordingly.
+        for shift_s in (1 << 21, 0):
+            node.kill()
+            node.environment = {
+                "LD_PRELOAD": str(harness.BUILD / "tests/system/libshifted_clock.so"),
+                "NK_CLOCK_SHIFT_SECONDS": str(shift_s), "ASAN_OPTIONS": "verify_asan_link_order=0"}
+            node.start()
+            before = version_of(cluster.call("put", key=key, value=b"before"))
+            delete_keys(cluster, values_in(3))
+            cluster.json("restore", backup, "--shards", "3")
+            restored = version_of(cluster.call("get", key=key))
+            self.assertGreater(restored[0], time.time() + (1 << 20))
+            self.assertGreater(restored, before)
+            self.assertGreater(version_of(cluster.call("put", key=key, value=b"after")), restored)
+
+    @contextlib.contextmanager
+    def stalled_restore(self, cluster, s3, *words):
+        """Starts a restore whose import stalls until the `with` block exits. Yields its ID."""
+        reads = collections.Counter()
+
+        def fail_after_verification(method, path):
+            reads[path] += 1
+            return 503 if method == "GET" and "/objects/" in path and reads[path] > 1 else None
+
+        with s3.injecting(fail_after_verification):
+            operation = cluster.json("restore", *words, "--no-wait")["id"]
+
+            def is_stalled():
+                current = cluster.admin("GetOperation", id=operation)
+                self.assertEqual(current.ended_ms, 0, current)
+                return current.step == "restoring shards" and current.retry_reason
+            harness.wait_for(is_stalled, "the import to stall")
+            yield operation
+
+    def test_other_shards_are_served_across_a_cancellation_and_a_failover(self):
+        s3 = FaultyS3(self)
+        self.settings = s3.settings
+        cluster, backup = self.filled_cluster("three", 3)
+        delete_keys(cluster, VALUES)
+        written = {key_in(shard): b"new" for shard in (0, 1, 3, 4, 7)}
+        words = (backup, "--shards", "2,5-6")
+
+        with self.stalled_restore(cluster, s3, *words) as operation:
+            cluster.admin("CancelOperation", id=operation)
+            self.assertIn("selected shards reject clients",
+                          cluster.json("operations", operation, code=1)["warning"])
+        self.expect_error(cluster.ctl("get", key_in(5).decode()), 2, "RESTORING")
+
+        with self.stalled_restore(cluster, s3, *words) as operation:
+            cluster.fill(written)
+            self.assertEqual(cluster.mismatched_keys(written), [])
+            for node in cluster.nodes:
+                node.wait_ready()
+
+            # The first node runs the active admin process.
+            cluster.nodes[0].kill()
+        self.assertEqual(cluster.json("operations", operation)["keys"], len(values_in(2, 5, 6)))
+        self.assertEqual(contents(cluster), values_in(2, 5, 6) | written)
+
+
+if __name__ == "__main__":
+    harness.main()
