@@ -159,6 +159,12 @@ void raft_election_stream_began(struct raft_node *node, uint64_t store)
 
 /* ---- Candidates ---- */
 
+bool raft_may_campaign(const struct raft_node *node)
+{
+    return raft_is_voter(&node->configuration, node->options.id) ||
+           node->configuration_index > node->log.commit;
+}
+
 void raft_campaign(struct raft_node *node)
 {
     if (node->role == RAFT_ROLE_LEADER || node->following.leader.id != 0) {
@@ -183,8 +189,7 @@ void raft_campaign(struct raft_node *node)
         return;
     }
     request_votes(node, RAFT_MESSAGE_PRE_VOTE, false);
-    if (!raft_is_voter(&node->configuration, node->options.id) &&
-        node->configuration_index <= node->log.commit) {
+    if (!raft_may_campaign(node)) {
         /* A learner, or a replica whose removal is committed, cannot become leader. It sends
          * pre-votes only so that the leader responds with an append. */
         return;
@@ -212,6 +217,24 @@ void raft_skip_terms(struct raft_node *node, raft_term term)
     if (raft_is_voter(&node->configuration, node->options.id)) {
         become_candidate(node, false);
     }
+}
+
+/* The new configuration is an ordinary entry, as if a leader of `term` - 1 had appended it. It
+ * therefore survives a restart and reaches later members like any other membership change. */
+enum nk_err raft_force_sole_voter(struct raft_node *node, raft_term term)
+{
+    if (term <= node->term + 1 || term >= RAFT_NUMBER_LIMIT) {
+        return NK_INVALID;
+    }
+    const struct raft_configuration sole_voter = {
+        .members = {{node->options.id, node->options.store, RAFT_VOTER, RAFT_VOTER}},
+        .count = 1,
+    };
+    raft_enter_term(node, term - 1);
+    raft_set_snapshot(node, NULL);
+    raft_configuration_append(node, &sole_voter);
+    become_candidate(node, false);
+    return NK_OK;
 }
 
 /* Returns whether this replica is the only voter in every configuration from the last applied one

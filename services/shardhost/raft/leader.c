@@ -106,13 +106,7 @@ enum nk_err raft_propose(struct raft_node *node, const struct nk_bytes *payloads
 static void append_configuration(struct raft_node *node,
                                  const struct raft_configuration *configuration)
 {
-    struct nk_buf payload = {0};
-    raft_configuration_encode(configuration, &payload);
-    struct nk_bytes bytes = nk_buf_bytes(&payload);
-    raft_index index = raft_log_last(&node->log) + 1;
-    raft_log_append_payloads(&node->log, node->term, RAFT_ENTRY_CONFIGURATION, &bytes, 1);
-    nk_buf_deinit(&payload);
-    raft_configuration_update(node, index);
+    raft_configuration_append(node, configuration);
     raft_followers_update(node);
 }
 

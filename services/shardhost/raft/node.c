@@ -102,6 +102,7 @@ void raft_get_status(const struct raft_node *node, uint64_t now_ms, struct raft_
         .leader_store = leads ? node->options.store : node->following.leader.store,
         .leader_epoch = node->following.epoch,
         .last = raft_log_last(&node->log),
+        .last_term = raft_log_last_term(&node->log),
         .persisted = node->log.persisted,
         .commit = node->log.commit,
         .applied = node->log.applied,
@@ -158,6 +159,17 @@ void raft_configuration_update(struct raft_node *node, raft_index first)
             node->configuration_index = index;
         }
     }
+}
+
+void raft_configuration_append(struct raft_node *node,
+                               const struct raft_configuration *configuration)
+{
+    struct nk_buf payload = {0};
+    raft_configuration_encode(configuration, &payload);
+    struct nk_bytes bytes = nk_buf_bytes(&payload);
+    raft_log_append_payloads(&node->log, node->term, RAFT_ENTRY_CONFIGURATION, &bytes, 1);
+    nk_buf_deinit(&payload);
+    raft_configuration_update(node, raft_log_last(&node->log));
 }
 
 void raft_set_snapshot(struct raft_node *node, const struct raft_snapshot *snapshot)

@@ -189,6 +189,7 @@ void raft_campaign_succeeded(struct raft_node *node);
 
 void raft_campaign(struct raft_node *node);
 void raft_skip_terms(struct raft_node *node, raft_term term);
+enum nk_err raft_force_sole_voter(struct raft_node *node, raft_term term);
 void raft_election_persisted(struct raft_node *node);
 void raft_election_stream_began(struct raft_node *node, uint64_t store);
 void raft_receive_pre_vote(struct raft_node *node, const struct raft_message *message);
@@ -290,5 +291,9 @@ void raft_freshness_applied(struct raft_node *node);
 
 /* Recomputes the configuration in effect after the entries at and after `first` have changed. */
 void raft_configuration_update(struct raft_node *node, raft_index first);
+
+/* Appends a configuration entry in the current term, which takes effect immediately. */
+void raft_configuration_append(struct raft_node *node,
+                               const struct raft_configuration *configuration);
 void raft_set_snapshot(struct raft_node *node, const struct raft_snapshot *snapshot);
 bool raft_node_check(const struct raft_node *node);

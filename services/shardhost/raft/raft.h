@@ -134,6 +134,10 @@ enum raft_event_type {
     RAFT_EVENT_RESIGN,
     /* Makes a leader whose term is below u.term resign and campaign in that term. */
     RAFT_EVENT_SKIP_TERMS,
+    /* Makes this replica the only member of its group, and campaigns in u.term. Its whole log is
+     * then committed. This gives up Raft's guarantees, because entries that only other replicas
+     * had are lost. The host must ensure that the old group can never elect a leader again. */
+    RAFT_EVENT_FORCE_SOLE_VOTER,
 
     /* The leader's host has started a snapshot in response to ready.snapshot_wanted. The snapshot
      * will contain all entries applied so far. */
@@ -263,7 +267,8 @@ struct raft_ready {
  *     not the leader.
  *   - NK_BUSY if a transfer is in progress, a proposal exceeds the memory budget, the previous
  *     membership change is not committed, or the new voters do not support the leader yet.
- *   - NK_INVALID if a configuration has no voters or too many, or the successor is not a voter.
+ *   - NK_INVALID if a configuration has no voters or too many, the successor is not a voter, or
+ *     a forced term does not exceed the current term by at least two.
  *
  * While an fsync of its log has been pending for more than one second, the host must not deliver
  * ticks to followers, so that they do not campaign. */
@@ -336,7 +341,10 @@ struct raft_status {
 
     /* On a follower, the epoch of this store's support for the leader's store. */
     uint64_t leader_epoch;
+
+    /* The index and term of the last entry. */
     raft_index last;
+    raft_term last_term;
 
     /* The last locally persisted entry. It may be lower than `commit`. */
     raft_index persisted;
@@ -367,6 +375,10 @@ struct raft_status {
 };
 
 void raft_get_status(const struct raft_node *node, uint64_t now_ms, struct raft_status *out_status);
+
+/* Returns whether this replica may become a candidate. A replica that is not a voter may do so only
+ * while its latest configuration is uncommitted (dissertation section 4.2.2). */
+bool raft_may_campaign(const struct raft_node *node);
 
 /* Returns whether a follower on a live store is missing entries that this leader has applied. */
 bool raft_has_lagging_follower(const struct raft_node *node);

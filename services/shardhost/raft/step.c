@@ -110,6 +110,8 @@ static enum nk_err dispatch_event(struct raft_node *node, const struct raft_even
     case RAFT_EVENT_SKIP_TERMS:
         raft_skip_terms(node, event->u.term);
         break;
+    case RAFT_EVENT_FORCE_SOLE_VOTER:
+        return raft_force_sole_voter(node, event->u.term);
     case RAFT_EVENT_SNAPSHOT_STARTED:
         if (node->role == RAFT_ROLE_LEADER) {
             node->leading.pending_snapshot_index = node->log.applied;

@@ -453,3 +453,28 @@ Test(raft_election, skip_terms_resigns_and_campaigns_in_requested_term)
     cr_assert_eq(solo_status(&solo).role, RAFT_ROLE_LEADER);
     solo_close(&solo);
 }
+
+Test(raft_election, forced_sole_voter_commits_its_whole_log_once_it_is_durable)
+{
+    struct solo solo;
+    solo_open(&solo, 3);
+    solo_establish(&solo);
+    const struct nk_bytes payload = nk_bytes_of_string("uncommitted");
+    struct raft_event propose = {.type = RAFT_EVENT_PROPOSE, .u.propose = {&payload, 1}};
+    cr_assert_eq(solo_step(&solo, &propose), NK_OK);
+    struct raft_status before = solo_status(&solo);
+
+    struct raft_event force = {.type = RAFT_EVENT_FORCE_SOLE_VOTER, .u.term = before.term + 1};
+    cr_assert_eq(solo_step(&solo, &force), NK_INVALID);
+    force.u.term = 1000;
+    cr_assert_eq(solo_step(&solo, &force), NK_OK);
+    cr_assert_eq(solo_status(&solo).role, RAFT_ROLE_CANDIDATE);
+    cr_assert_eq(solo_status(&solo).commit, before.commit);
+    solo_persisted(&solo);
+    solo_persisted(&solo);
+    cr_assert(solo_status(&solo).established);
+    cr_assert_eq(solo_status(&solo).term, 1000);
+    cr_assert_eq(solo_status(&solo).commit, before.last + 2);
+    cr_assert_eq(solo_step(&solo, &force), NK_INVALID, "a repeated event must have no effect");
+    solo_close(&solo);
+}
