@@ -4,7 +4,8 @@ set(proto_files
   norikv/v1/kv.proto norikv/v1/meta.proto norikv/v1/admin.proto
   norikv/internal/v1/shard.proto norikv/internal/v1/gossip.proto norikv/internal/v1/peer.proto
   norikv/internal/v1/backup.proto norikv/internal/v1/registry.proto norikv/internal/v1/scan.proto
-  norikv/internal/v1/membership.proto norikv/internal/v1/watch.proto)
+  norikv/internal/v1/membership.proto norikv/internal/v1/recovery.proto
+  norikv/internal/v1/watch.proto)
 set(generated)
 foreach(file ${proto_files})
   string(REPLACE ".proto" ".pb-c.c" source ${file})

@@ -20,6 +20,7 @@
 #include "common/secret/secret.h"
 #include "common/service/meta_writer.h"
 #include "common/service/relocation.h"
+#include "proto/norikv/internal/v1/recovery.pb-c.h"
 
 #define STATE_VERSION 1
 #define SAVE_RETRY_US (5 * NK_US_PER_SEC)
@@ -44,6 +45,9 @@ struct nk_bus {
     struct nk_frame_identity self;
     bool identity_required;
     struct nk_frame_identity last_accepted;
+
+    /* The set of banned store IDs. */
+    struct nk_map banned_stores;
 
     /* Maps an nk_peer to its struct remote. */
     struct nk_map remotes;
@@ -81,6 +85,8 @@ static const struct {
                              "rejected peer: unexpected process at this address"},
     [NK_BUS_NO_IDENTITY] = {"no_identity", NK_LOG_WARN,
                             "rejected peer: frame has no identity; upgrade the sender"},
+    [NK_BUS_BANNED_STORE] = {"banned_store", NK_LOG_WARN,
+                             "rejected peer: its store was declared lost; wipe its data directory"},
     [NK_BUS_NOT_JOINED] = {"not_joined", NK_LOG_INFO,
                            "dropped frame: sender or receiver has not joined a cluster yet"},
     [NK_BUS_UNKNOWN_STORE] = {"unknown_store", NK_LOG_INFO, "dropped frame from an unknown store"},
@@ -135,6 +141,15 @@ void nk_bus_set_cluster_version(struct nk_bus *bus, uint32_t version)
         nk_bus_has_cluster(bus)) {
         bus->identity_required = true;
         bus->unsaved = true;
+    }
+}
+
+void nk_bus_ban_stores(struct nk_bus *bus, const struct nk_cluster_registry *registry)
+{
+    for (size_t i = 0; i < registry->store_count; i++) {
+        if (registry->stores[i].banned) {
+            (void)nk_map_put(&bus->banned_stores, nk_map_key_u64(&registry->stores[i].store), bus);
+        }
     }
 }
 
@@ -289,6 +304,17 @@ static void remove_incoming_remotes(struct nk_bus *bus)
     }
 }
 
+/* Returns a copy of `frame` with an identity. The copy is valid until the next call. */
+static struct nk_bytes add_identity(struct nk_bus *bus, const struct remote *remote,
+                                    struct nk_bytes frame)
+{
+    static const struct nk_process_name any_process;
+    bus->self.receiver = remote != NULL ? remote->name : any_process;
+    nk_buf_clear(&bus->frame);
+    nk_frame_add_identity(frame, &bus->self, &bus->frame);
+    return nk_buf_bytes(&bus->frame);
+}
+
 /* ---- Receiving ---- */
 
 static bool texts_conflict(const char *a, const char *b)
@@ -317,6 +343,9 @@ static bool find_mismatch(const struct nk_bus *bus, const struct remote *remote,
 {
     if (nk_bus_is_foreign(bus, identity->cluster_id)) {
         *out_rejection = NK_BUS_WRONG_CLUSTER;
+    } else if (bus->banned_stores.count > 0 &&
+               nk_map_get(&bus->banned_stores, nk_map_key_u64(&identity->sender.store)) != NULL) {
+        *out_rejection = NK_BUS_BANNED_STORE;
     } else if (names_conflict(&identity->receiver, &bus->self.sender)) {
         *out_rejection = NK_BUS_WRONG_RECEIVER;
     } else if (remote != NULL && remote->outgoing &&
@@ -347,6 +376,19 @@ static void record_sender(struct nk_bus *bus, nk_peer from, struct remote *remot
     }
 }
 
+static void send_ban_notice(struct nk_bus *bus, nk_peer peer, const struct nk_process_name *banned)
+{
+    struct nk_buf frame = {0};
+    const Norikv__Internal__V1__Banned notice = NORIKV__INTERNAL__V1__BANNED__INIT;
+    nk_frame_pack(&frame, NK_FRAME_BANNED, &notice.base);
+    const struct remote receiver = {.name = *banned};
+
+    /* If the notice is lost, the next frame from the store triggers another one. */
+    (void)!bus->transport.ops->send(bus->transport.ctx, peer,
+                                    add_identity(bus, &receiver, nk_buf_bytes(&frame)));
+    nk_buf_deinit(&frame);
+}
+
 enum nk_err nk_bus_accept(struct nk_bus *bus, nk_peer from, struct nk_bytes frame,
                           enum nk_frame_type *out_type, struct nk_bytes *out_message)
 {
@@ -365,6 +407,11 @@ enum nk_err nk_bus_accept(struct nk_bus *bus, nk_peer from, struct nk_bytes fram
             parsed.identity.sender = remote->name;
         }
         nk_bus_reject(bus, rejection, &parsed.identity);
+
+        /* Two stores that have banned each other must not exchange notices forever. */
+        if (rejection == NK_BUS_BANNED_STORE && parsed.type != NK_FRAME_BANNED) {
+            send_ban_notice(bus, from, &parsed.identity.sender);
+        }
         return NK_CONFLICT;
     }
     if (parsed.has_identity) {
@@ -404,17 +451,6 @@ static void net_close(void *ctx, nk_peer peer)
     struct nk_bus *bus = ctx;
     remove_remote(bus, peer);
     bus->transport.ops->close(bus->transport.ctx, peer);
-}
-
-/* Returns a copy of `frame` with an identity. The copy is valid until the next call. */
-static struct nk_bytes add_identity(struct nk_bus *bus, const struct remote *remote,
-                                    struct nk_bytes frame)
-{
-    static const struct nk_process_name any_process;
-    bus->self.receiver = remote != NULL ? remote->name : any_process;
-    nk_buf_clear(&bus->frame);
-    nk_frame_add_identity(frame, &bus->self, &bus->frame);
-    return nk_buf_bytes(&bus->frame);
 }
 
 static enum nk_err net_send(void *ctx, nk_peer peer, struct nk_bytes frame)
@@ -570,6 +606,7 @@ enum nk_err nk_bus_open(const struct nk_service_context *context, const char *ro
     bus->context.bus = bus;
     bus->self.sender = nk_process_name_of(role, context->config->node_id, 0);
     nk_map_init(&bus->remotes);
+    nk_map_init(&bus->banned_stores);
     nk_meta_writer_init(&bus->writer, &bus->env, NK_LANE_BACKGROUND, on_state_saved, bus);
     enum nk_err err = load_state(bus);
     if (err != NK_OK) {
@@ -603,6 +640,7 @@ void nk_bus_close(struct nk_bus **bus)
         nk_free(entry->value);
     }
     nk_map_deinit(&(*bus)->remotes);
+    nk_map_deinit(&(*bus)->banned_stores);
     nk_buf_deinit(&(*bus)->frame);
     nk_buf_deinit(&(*bus)->record);
     nk_meta_writer_deinit(&(*bus)->writer);

@@ -28,6 +28,8 @@ enum nk_bus_rejection {
     NK_BUS_WRONG_SENDER,
     /* The frame has no identity, and the cluster version requires one. */
     NK_BUS_NO_IDENTITY,
+    /* The sending store was declared lost in a recovery. */
+    NK_BUS_BANNED_STORE,
     /* The sender or the receiver has not joined a cluster yet, and the frame is not a discovery
      * message. */
     NK_BUS_NOT_JOINED,
@@ -39,6 +41,7 @@ enum nk_bus_rejection {
 };
 
 struct nk_bus;
+struct nk_cluster_registry;
 
 /* Opens the bus and loads the cluster ID saved by a previous run. This function reads from disk, so
  * it must be called during startup. `context` is copied, and everything that it points to is
@@ -97,6 +100,10 @@ void nk_bus_set_store(struct nk_bus *bus, uint64_t store,
  * later, the bus rejects frames without an identity and starts persisting its state. A later call
  * with a lower version does not revert this. */
 void nk_bus_set_cluster_version(struct nk_bus *bus, uint32_t version);
+
+/* Rejects all further frames from the stores that `registry` bans. The bus responds to each of
+ * those frames with NK_FRAME_BANNED, which makes the sender stop serving and exit. */
+void nk_bus_ban_stores(struct nk_bus *bus, const struct nk_cluster_registry *registry);
 
 /* Replaces the remembered UDP addresses of gossip processes with a copy of `addresses`. `count`
  * must not exceed NK_BUS_GOSSIP_ADDRESSES_MAX. */

@@ -14,6 +14,7 @@
 void nk_cluster_registry_deinit(struct nk_cluster_registry *registry)
 {
     nk_free(registry->stores);
+    nk_free(registry->recreated_shards);
     nk_free(registry->first_configurations);
     *registry = (struct nk_cluster_registry){0};
 }
@@ -30,6 +31,8 @@ void nk_cluster_registry_copy(const struct nk_cluster_registry *registry,
     *out_copy = *registry;
     out_copy->stores =
         duplicate_array(registry->stores, registry->store_count, sizeof *registry->stores);
+    out_copy->recreated_shards =
+        duplicate_array(registry->recreated_shards, registry->recreated_count, sizeof(uint32_t));
     out_copy->first_configurations =
         duplicate_array(registry->first_configurations, registry->settings.total_shards,
                         sizeof *registry->first_configurations);
@@ -73,6 +76,12 @@ enum nk_store_state nk_cluster_registry_state(const struct nk_cluster_registry *
 {
     const struct nk_store_record *record = nk_cluster_registry_find(registry, store);
     return record != NULL ? record->state : NK_STORE_UNKNOWN;
+}
+
+bool nk_cluster_registry_is_banned(const struct nk_cluster_registry *registry, uint64_t store)
+{
+    const struct nk_store_record *record = nk_cluster_registry_find(registry, store);
+    return record != NULL && record->banned;
 }
 
 size_t nk_cluster_registry_count(const struct nk_cluster_registry *registry,
@@ -224,6 +233,20 @@ size_t nk_cluster_registry_retire(struct nk_cluster_registry *registry, enum nk_
     return changed;
 }
 
+enum nk_err nk_cluster_registry_ban(struct nk_cluster_registry *registry, uint64_t store,
+                                    const char *node_id)
+{
+    enum nk_err err = nk_cluster_registry_add(registry, store, node_id, NK_STORE_REMOVED);
+    if (err != NK_OK && err != NK_EXISTS) {
+        return err;
+    }
+    struct nk_store_record *record =
+        &registry->stores[nk_cluster_registry_find(registry, store) - registry->stores];
+    record->state = NK_STORE_REMOVED;
+    record->banned = true;
+    return NK_OK;
+}
+
 /* ---- Encoding ----
  *
  * Protobuf merges the repeated fields of concatenated messages, so each record is packed
@@ -236,6 +259,7 @@ static void encode_store(const struct nk_store_record *record, struct nk_buf *ou
     message.node_id = (char *)record->node_id;
     message.zone = (char *)record->zone;
     message.state = (Norikv__Internal__V1__StoreState)record->state;
+    message.banned = record->banned;
     Norikv__Internal__V1__StoreRecord *list[] = {&message};
     Norikv__Internal__V1__ClusterRegistry part = NORIKV__INTERNAL__V1__CLUSTER_REGISTRY__INIT;
     part.stores = list;
@@ -277,6 +301,9 @@ void nk_cluster_registry_encode(const struct nk_cluster_registry *registry,
     head.index = registry->version.index;
     head.cluster_version = registry->cluster_version;
     head.paused_until_ms = registry->paused_until_ms;
+    head.recovery_term = registry->recovery_term;
+    head.recreated_shards = registry->recreated_shards;
+    head.n_recreated_shards = extent == NK_REGISTRY_COMPLETE ? registry->recreated_count : 0;
     head.settings = &settings;
     nk_pack(&head.base, out);
     for (size_t i = 0; i < registry->store_count; i++) {
@@ -299,6 +326,21 @@ static bool decode_store(const Norikv__Internal__V1__StoreRecord *message,
     }
     struct nk_store_record *record = &registry->stores[registry->store_count - 1];
     nk_copy_string(record->zone, sizeof record->zone, message->zone);
+    record->banned = message->banned;
+    return !record->banned || record->state == NK_STORE_REMOVED;
+}
+
+static bool decode_recreated_shards(const Norikv__Internal__V1__ClusterRegistry *message,
+                                    struct nk_cluster_registry *registry)
+{
+    const uint32_t *shards = message->recreated_shards;
+    for (size_t i = 0; i < message->n_recreated_shards; i++) {
+        if (shards[i] > registry->settings.total_shards || (i > 0 && shards[i] <= shards[i - 1])) {
+            return false;
+        }
+    }
+    registry->recreated_count = message->n_recreated_shards;
+    registry->recreated_shards = duplicate_array(shards, registry->recreated_count, sizeof *shards);
     return true;
 }
 
@@ -340,6 +382,7 @@ static bool decode_message(const Norikv__Internal__V1__ClusterRegistry *message,
     registry->version = (struct nk_registry_version){message->recovery, message->index};
     registry->cluster_version = message->cluster_version;
     registry->paused_until_ms = message->paused_until_ms;
+    registry->recovery_term = message->recovery_term;
     for (size_t i = 0; i < message->n_stores; i++) {
         if (!decode_store(message->stores[i], registry)) {
             return false;
@@ -348,7 +391,8 @@ static bool decode_message(const Norikv__Internal__V1__ClusterRegistry *message,
     if (extent == NK_REGISTRY_SUMMARY) {
         return true;
     }
-    if (message->n_first_configurations != registry->settings.total_shards) {
+    if (message->n_first_configurations != registry->settings.total_shards ||
+        !decode_recreated_shards(message, registry)) {
         return false;
     }
     registry->first_configurations =

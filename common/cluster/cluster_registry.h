@@ -48,14 +48,19 @@ struct nk_store_record {
     /* The failure domain of the node, or "" if it has none. */
     char zone[NK_ZONE_BYTES_MAX + 1];
     enum nk_store_state state;
+
+    /* Set on a removed store that was declared lost in a recovery. Its Raft groups may have been
+     * restarted without it, so no process accepts its frames (see bus.h). */
+    bool banned;
 };
 
 /* Orders the committed versions of a registry. The zero value is older than every version. */
 struct nk_registry_version {
-    /* The number of times that the system shard was rebuilt after losing its quorum. */
+    /* The number of versions that `norikvctl recover` has issued without the system shard. */
     uint64_t recovery;
 
-    /* The index of the system shard's log entry that wrote this version. */
+    /* The index of the system shard's log entry that wrote this version, or 0 for a version that
+     * a recovery has issued. */
     uint64_t index;
 };
 
@@ -81,6 +86,12 @@ struct nk_cluster_registry {
 
     /* Placement is paused until this time, in milliseconds since the Unix epoch. */
     uint64_t paused_until_ms;
+
+    /* The Raft term in which the latest recovery restarts groups, or 0, and the shards that it
+     * re-creates empty, in ascending order. A summary omits the shards. */
+    uint32_t recovery_term;
+    uint32_t *recreated_shards;
+    size_t recreated_count;
 
     /* Records are never deleted or reordered. Each node has at most one store that is in service
      * (active or decommissioning). */
@@ -128,6 +139,8 @@ nk_cluster_registry_find_node(const struct nk_cluster_registry *registry, const 
 
 enum nk_store_state nk_cluster_registry_state(const struct nk_cluster_registry *registry,
                                               uint64_t store);
+
+bool nk_cluster_registry_is_banned(const struct nk_cluster_registry *registry, uint64_t store);
 
 /* Returns the number of stores in the given state. */
 size_t nk_cluster_registry_count(const struct nk_cluster_registry *registry,
@@ -179,6 +192,11 @@ size_t nk_cluster_registry_remove_node(struct nk_cluster_registry *registry, con
 /* Marks every store in the given state as removed. The caller must ensure that none of these stores
  * is still a member of a Raft group. Returns the number of records that changed. */
 size_t nk_cluster_registry_retire(struct nk_cluster_registry *registry, enum nk_store_state state);
+
+/* Removes and bans a store. If the store has no record, one is added for the node `node_id`, which
+ * can fail like nk_cluster_registry_add. */
+NK_MUST_CHECK enum nk_err nk_cluster_registry_ban(struct nk_cluster_registry *registry,
+                                                  uint64_t store, const char *node_id);
 
 /* ---- Encoding ---- */
 

@@ -874,6 +874,7 @@ static void handle_shard_positions(void *ctx, const char *node_id, struct nk_byt
     if (!health_monitor_add_report(gateway->monitor, node_id, message, now_us(gateway))) {
         nk_counter_add(&gateway->metrics.invalid_frames, 1);
     }
+    nk_bus_ban_stores(gateway->context.bus, &health_monitor_evidence(gateway->monitor)->registry);
 }
 
 static void release_request(struct gateway *gateway, struct gateway_request *request)

@@ -12,6 +12,7 @@
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
+#include "proto/norikv/internal/v1/recovery.pb-c.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "proto/norikv/v1/meta.pb-c.h"
@@ -34,6 +35,7 @@ static const ProtobufCMessageDescriptor *const types[] = {
     &norikv__internal__v1__peer_frame__descriptor,
     &norikv__internal__v1__checkpoint_request__descriptor,
     &norikv__internal__v1__checkpoint_chunk__descriptor,
+    &norikv__internal__v1__banned__descriptor,
     &norikv__v1__put_request__descriptor,
     &norikv__v1__put_response__descriptor,
     &norikv__v1__get_request__descriptor,
@@ -45,8 +47,8 @@ static const ProtobufCMessageDescriptor *const types[] = {
 
 /* The first elements of `types` correspond to the frame types in numeric order. */
 static_assert(NK_FRAME_SHARD_REQUESTS == 1, "types[0]");
-static_assert(NK_FRAME_CHECKPOINT_CHUNK == 12, "types[11]");
-static_assert(NK_FRAME_TYPE_LIMIT == 13, "add the new frame type to types[]");
+static_assert(NK_FRAME_BANNED == 13, "types[12]");
+static_assert(NK_FRAME_TYPE_LIMIT == 14, "add the new frame type to types[]");
 
 static void pack(const ProtobufCMessage *message, struct nk_buf *out)
 {

@@ -19,6 +19,7 @@
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
+#include "proto/norikv/internal/v1/recovery.pb-c.h"
 #include "proto/norikv/internal/v1/scan.pb-c.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 #include "proto/norikv/internal/v1/watch.pb-c.h"
@@ -109,6 +110,7 @@ static const ProtobufCMessageDescriptor *const frame_types[] = {
     [NK_FRAME_PEER] = &norikv__internal__v1__peer_frame__descriptor,
     [NK_FRAME_CHECKPOINT_REQUEST] = &norikv__internal__v1__checkpoint_request__descriptor,
     [NK_FRAME_CHECKPOINT_CHUNK] = &norikv__internal__v1__checkpoint_chunk__descriptor,
+    [NK_FRAME_BANNED] = &norikv__internal__v1__banned__descriptor,
 };
 
 static_assert(NK_COUNT_OF(frame_types) == NK_FRAME_TYPE_LIMIT,

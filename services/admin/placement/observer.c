@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
+#include "common/cluster/bus.h"
 #include "common/cluster/evidence.h"
 #include "common/service/copy_string.h"
 #include "common/service/node_condition.h"
@@ -81,6 +82,7 @@ static bool store_report(struct observer *observer, const char *node_id, struct 
     bool stored = positions != NULL && positions->report != NULL &&
                   nk_evidence_add_report(&observer->evidence, node_id, positions->report,
                                          admin_now_us(observer->admin));
+    nk_bus_ban_stores(observer->admin->context->bus, &observer->evidence.registry);
     nk_arena_deinit(&arena);
     return stored;
 }

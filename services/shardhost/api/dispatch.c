@@ -62,6 +62,11 @@ void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
         peer_messages_receive(host, from, message);
         return;
     }
+    if (type == NK_FRAME_BANNED &&
+        nk_bus_last_identity(bus)->receiver.store == host->identity.store) {
+        lineage_receive_ban(fencing_lineage(host), nk_bus_last_identity(bus)->sender.store);
+        return;
+    }
     if (type == NK_FRAME_CHECKPOINT_REQUEST) {
         snapshot_source_serve(host, from, message);
         return;

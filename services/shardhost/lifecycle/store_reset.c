@@ -330,7 +330,8 @@ static bool earlier_stores_are_replaced(const struct host *host)
     for (size_t i = 0; i < registry->store_count; i++) {
         const struct nk_store_record *record = &registry->stores[i];
         if (strcmp(record->node_id, host->config->node_id) == 0) {
-            if (record->state == NK_STORE_REPLACED) {
+            /* A banned store may hold the only copy of writes that a recovery has lost. */
+            if (record->state == NK_STORE_REPLACED || record->banned) {
                 return false;
             }
             any_removed |= record->state == NK_STORE_REMOVED;

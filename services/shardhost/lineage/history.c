@@ -91,7 +91,7 @@ enum nk_err history_decode(struct nk_bytes bytes, struct history *out_history)
         run->run = nk_read_u64(&reader);
         run->end_position = nk_read_u64(&reader);
     }
-    if (reader.failed || nk_reader_remaining(&reader) > 0 || verdict > HISTORY_DUPLICATE) {
+    if (reader.failed || nk_reader_remaining(&reader) > 0 || verdict > HISTORY_BANNED) {
         return NK_CORRUPT;
     }
     history.verdict = (enum history_verdict)verdict;

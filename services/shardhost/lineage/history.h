@@ -33,6 +33,9 @@ enum history_verdict {
     /* A peer has seen another process running with the same store ID while this process was
      * running. */
     HISTORY_DUPLICATE = 2,
+
+    /* The store was declared lost, and the cluster was recovered without it. */
+    HISTORY_BANNED = 3,
 };
 
 struct history_run {

@@ -125,6 +125,11 @@ void lineage_receive_duplicate(struct lineage *lineage, uint64_t reporter, uint6
     }
 }
 
+void lineage_receive_ban(struct lineage *lineage, uint64_t reporter)
+{
+    raise_verdict(lineage, HISTORY_BANNED, reporter);
+}
+
 /* Checks the state of this store that the sender has recorded against the local history, and
  * prepares an admission request if the sender has not admitted this process. The check is valid
  * even if the sender is not admitted, because an outdated copy of the sender's store can only have

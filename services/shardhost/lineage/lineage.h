@@ -101,6 +101,9 @@ struct lineage_decision lineage_receive(struct lineage *lineage, uint64_t store,
  * ignored unless `run` identifies this process. */
 void lineage_receive_duplicate(struct lineage *lineage, uint64_t reporter, uint64_t run);
 
+/* Processes a report that this store is banned. `reporter` is 0 if the sender has no store. */
+void lineage_receive_ban(struct lineage *lineage, uint64_t reporter);
+
 /* Returns whether a store has an admitted process that is alive and has a run ID. */
 bool lineage_is_alive(const struct lineage *lineage, uint64_t store, uint64_t now_ms);
 

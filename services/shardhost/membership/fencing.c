@@ -29,7 +29,15 @@ static const char *const explanations[] = {
                              "the node with an empty data directory"),
     [HISTORY_DUPLICATE] = ("the data directory is a copy of a running node; delete the copy, or "
                            "start it with an empty data directory and another node_id"),
+    [HISTORY_BANNED] = ("this node was declared lost, and the cluster was recovered without it; "
+                        "to rejoin as a new node, start it with an empty data directory"),
 };
+
+/* Returns whether the data directory can never be used again, so that the process must exit. */
+static bool is_fatal(enum history_verdict verdict)
+{
+    return verdict == HISTORY_DUPLICATE || verdict == HISTORY_BANNED;
+}
 
 /* ---- Startup ---- */
 
@@ -83,8 +91,8 @@ static enum nk_err start_run(struct host *host, struct history *history, struct 
     if (err != NK_OK) {
         return explain_failure(err, "failed to read the store history (meta/shardhost)", reason);
     }
-    if (history->verdict == HISTORY_DUPLICATE) {
-        nk_text_add(reason, explanations[HISTORY_DUPLICATE]);
+    if (is_fatal(history->verdict)) {
+        nk_text_add(reason, explanations[history->verdict]);
         return NK_CONFLICT;
     }
     history_start_run(history, host->identity.incarnation, new_run_id(host),
@@ -200,9 +208,9 @@ const char *fencing_explanation(const struct host *host)
 enum nk_err fencing_fault(const struct host *host, struct nk_text *reason)
 {
     const struct fencing *fencing = host->fencing;
-    if (fencing->logged_verdict != HISTORY_DUPLICATE || meta_value_is_writing(&fencing->history)) {
+    if (!is_fatal(fencing->logged_verdict) || meta_value_is_writing(&fencing->history)) {
         return NK_OK;
     }
-    nk_text_add(reason, explanations[HISTORY_DUPLICATE]);
+    nk_text_add(reason, explanations[fencing->logged_verdict]);
     return NK_CONFLICT;
 }

@@ -5,6 +5,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
+#include "common/cluster/bus.h"
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/membership/registry_file.h"
 #include "services/shardhost/membership/cluster_version.h"
@@ -47,6 +48,11 @@ const struct nk_cluster_registry *membership_registry(const struct host *host)
 struct nk_registry_version membership_version(const struct host *host)
 {
     return host->membership->registry.version;
+}
+
+bool membership_is_saved(const struct host *host)
+{
+    return !host->membership->saving && host->membership->save_due_us == UINT64_MAX;
 }
 
 enum nk_store_state membership_store_state(const struct host *host, uint64_t store)
@@ -133,6 +139,7 @@ static void install_registry(struct membership *membership, struct nk_cluster_re
     *registry = (struct nk_cluster_registry){0};
     nk_buf_clear(&membership->encoded);
     nk_cluster_registry_encode(&membership->registry, NK_REGISTRY_COMPLETE, &membership->encoded);
+    nk_bus_ban_stores(membership->host->context->bus, &membership->registry);
     nk_gauge_set(&membership->index_gauge, (int64_t)membership->registry.version.index);
     if (!same_settings) {
         warn_about_settings(membership);

@@ -39,6 +39,9 @@ const struct nk_cluster_registry *membership_registry(const struct host *host);
 /* Returns the version of this host's copy of the registry, or zero if there is no copy. */
 struct nk_registry_version membership_version(const struct host *host);
 
+/* Returns whether this host's copy of the registry is durable. */
+bool membership_is_saved(const struct host *host);
+
 /* Returns the state of a store according to this host's copy of the registry, or
  * NK_STORE_UNKNOWN. */
 enum nk_store_state membership_store_state(const struct host *host, uint64_t store);
