@@ -13,7 +13,8 @@ nk_library(shardhost LAYER 5
     role/housekeeping.c role/shutdown.c
     api/backup_ops.c api/dispatch.c api/get.c api/read.c api/health_report.c api/peer_messages.c
       api/operations.c api/remove_node.c api/leader_transfer.c api/watch_poll.c
-      api/ownership.c api/placement_ops.c api/scan.c api/scan_shards.c api/txn_read.c api/write.c
+      api/ownership.c api/placement_ops.c api/recovery_ops.c
+      api/scan.c api/scan_shards.c api/txn_read.c api/write.c
     cluster/bootstrap/bootstrap.c cluster/bootstrap/initial_replicas.c cluster/group_plan.c
       cluster/joins.c cluster/leader_balance.c cluster/registry_leader.c cluster/registry_seed.c
       cluster/replica_repair.c cluster/stop_guard.c cluster/survey.c

@@ -4,6 +4,7 @@
 #include "services/shardhost/api/get.h"
 #include "services/shardhost/api/health_report.h"
 #include "services/shardhost/api/placement_ops.h"
+#include "services/shardhost/api/recovery_ops.h"
 #include "services/shardhost/api/remove_node.h"
 #include "services/shardhost/api/scan.h"
 #include "services/shardhost/api/leader_transfer.h"
@@ -69,6 +70,8 @@ static const struct operation operations[] = {
     [OP(SET_REPLICATION_FACTOR)] = {.serve_host = placement_ops_set_replication_factor},
     [OP(PAUSE_PLACEMENT)] = {.serve_host = placement_ops_pause},
     [OP(PLACEMENT_STEPS)] = {.serve_host = placement_ops_execute_steps},
+    [OP(RECOVERY_REPORT)] = {.serve_host = recovery_ops_report, .always_served = true},
+    [OP(RECOVERY_STEPS)] = {.serve_host = recovery_ops_execute_steps},
     [OP(FLUSH)] = {.serve_host = backup_ops_serve},
     [OP(COMPACT)] = {.serve_host = backup_ops_serve},
     [OP(TAKE_CHECKPOINT)] = {.serve_host = backup_ops_serve},

@@ -1,10 +1,22 @@
 #include "services/shardhost/cluster/group_plan.h"
 
+#include "common/base/assert.h"
 #include "common/base/hash.h"
 #include "common/base/units.h"
 
 /* A replica is considered caught up if it lags by at most this many entries. */
-#define CAUGHT_UP_LAG_MAX ((raft_index)100)
+#define CAUGHT_UP_LAG_MAX    ((raft_index)100)
+
+/* The IDs of added replicas start here, as they do in release 0.5. The value must never be lowered,
+ * because a store accepts only increasing IDs. */
+#define ADDED_REPLICA_ID_MIN ((raft_id)1 << 41)
+#define IDS_PER_TERM         ((raft_id)1 << 24)
+
+raft_id group_plan_replica_id(raft_term term, uint32_t number)
+{
+    NK_ASSERT(number < IDS_PER_TERM);
+    return ADDED_REPLICA_ID_MIN + term * IDS_PER_TERM + number;
+}
 
 static struct raft_member member_of(raft_id id, const struct placement_replica *replica)
 {

@@ -5,6 +5,10 @@
 #include "common/placement/placement.h"
 #include "services/shardhost/raft/raft.h"
 
+/* Returns the ID for the replica with the given sequence number among those added in `term`. The ID
+ * is unique because a term has only one leader. */
+raft_id group_plan_replica_id(raft_term term, uint32_t number);
+
 /* Returns the initial configuration of a group. Replica IDs are assigned starting at `id`. */
 struct raft_configuration group_plan_initial(const struct placement_plan *plan, raft_id id);
 

@@ -25,6 +25,9 @@ struct system_state {
     /* The version of the registry key, or zero if the key does not exist. */
     struct lsm_sequence key_version;
 
+    /* The version of the registry that is stored under the key. */
+    struct nk_registry_version registry_version;
+
     /* Read only if the registry key does not exist. */
     struct legacy_records legacy;
 };
@@ -109,13 +112,14 @@ static void read_registry_run(struct nk_job *job)
 
 /* The version of a registry is the index of its log entry, which is not known when the entry is
  * proposed. It is therefore filled in here. */
-static enum nk_err adopt_stored_registry(struct host *host, const struct system_read *read)
+static enum nk_err adopt_stored_registry(struct host *host, struct system_read *read)
 {
     struct nk_cluster_registry registry;
     enum nk_err err =
         nk_cluster_registry_decode(nk_buf_bytes(&read->registry), NK_REGISTRY_COMPLETE, &registry);
     if (err == NK_OK) {
         registry.version.index = read->state.key_version.index;
+        read->state.registry_version = registry.version;
         if (nk_registry_version_compare(registry.version, membership_version(host)) != 0) {
             /* A store may have received replicas if its decommission was briefly canceled. */
             survey_deinit(&host->registry_leader->decommission_survey);
@@ -344,13 +348,21 @@ static bool has_work(const struct host *host)
            nk_cluster_registry_count(registry, NK_STORE_DECOMMISSIONING) > 0;
 }
 
+/* A recovery sends its registry directly to the hosts, because the system shard may have no quorum.
+ * Returns whether that registry has yet to be written to the system shard. */
+static bool state_predates_recovery(const struct host *host)
+{
+    return host->registry_leader->state.registry_version.recovery <
+           membership_version(host).recovery;
+}
+
 static void review_registry(struct replica *system)
 {
     struct host *host = system->host;
     struct nk_cluster_registry registry;
     nk_cluster_registry_copy(membership_registry(host), &registry);
     struct registry_leader *leader = host->registry_leader;
-    if (record_joins(host, &registry) ||
+    if (state_predates_recovery(host) || record_joins(host, &registry) ||
         retire_stores(host, &registry, NK_STORE_REPLACED, &leader->replaced_survey) ||
         retire_stores(host, &registry, NK_STORE_DECOMMISSIONING, &leader->decommission_survey) ||
         raise_cluster_version(host, &registry)) {
@@ -363,7 +375,8 @@ static void review_registry(struct replica *system)
  * shard. The copy can be newer if this host has lost leadership but has not detected that yet. */
 static bool copy_matches_state(const struct host *host)
 {
-    return membership_version(host).index == host->registry_leader->state.key_version.index;
+    return nk_registry_version_compare(membership_version(host),
+                                       host->registry_leader->state.registry_version) == 0;
 }
 
 uint64_t registry_leader_tick(struct host *host)
@@ -381,7 +394,8 @@ uint64_t registry_leader_tick(struct host *host)
         }
         return leader->reading ? UINT64_MAX : leader->read_due_us;
     }
-    if (!state_is_current(leader, &status) || !copy_matches_state(host) || !has_work(host)) {
+    bool needs_review = copy_matches_state(host) ? has_work(host) : state_predates_recovery(host);
+    if (!state_is_current(leader, &status) || !needs_review) {
         return UINT64_MAX;
     }
     if (now_us >= leader->review_due_us) {

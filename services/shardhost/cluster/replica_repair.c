@@ -28,11 +28,6 @@
  * its shard. */
 #define TRANSFERS_MAX              ((size_t)256)
 
-/* The IDs of added replicas start here, as they do in release 0.5. The value must never be lowered,
- * because a store accepts only increasing IDs. */
-#define ADDED_REPLICA_ID_MIN       ((raft_id)1 << 41)
-#define IDS_PER_TERM               ((raft_id)1 << 24)
-
 /* The intervals between reviews while configurations change, while other work is pending, and
  * while there is nothing to do. Leaders are balanced at most once per BUSY_INTERVAL_US. */
 #define STEP_INTERVAL_US           (50 * NK_US_PER_MS)
@@ -245,14 +240,6 @@ static struct placement_plan plan_next(const struct replica *replica,
     return plan;
 }
 
-/* Returns a new replica ID. It is unique because it combines the term, which has only one leader,
- * with that leader's counter. */
-static raft_id next_replica_id(const struct replica *replica)
-{
-    NK_ASSERT(replica->repair.assigned_ids < IDS_PER_TERM);
-    return ADDED_REPLICA_ID_MIN + replica->term * IDS_PER_TERM + replica->repair.assigned_ids;
-}
-
 /* Returns a mask in which bit i is set if replica i is still catching up or waiting for promotion.
  * In a group of two, the second replica is a permanent learner and does not wait for promotion. */
 static uint32_t copying_mask(const struct placement_plan *current)
@@ -322,7 +309,8 @@ static bool propose_plan(struct replica *replica, const struct placement_plan *c
         return false;
     }
     struct raft_configuration configuration =
-        group_plan_next(plan, raft_current_configuration(replica->raft), next_replica_id(replica));
+        group_plan_next(plan, raft_current_configuration(replica->raft),
+                        group_plan_replica_id(replica->term, replica->repair.assigned_ids));
     if (replica_configure(replica, &configuration) != NK_OK) {
         return false;
     }

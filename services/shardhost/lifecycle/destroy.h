@@ -5,6 +5,7 @@
  * A host destroys a replica only after an established leader has sent a committed configuration
  * that omits the replica (raft_message_removes_replica). An older configuration is not sufficient,
  * because the replica may have become a member since then and may have the last copy of the data.
+ * The only exception is a corrupt replica that an operator discards (api/recovery_ops.h).
  * All functions must be called on the event loop thread. */
 
 #include "services/shardhost/replica/replica.h"

@@ -1,0 +1,187 @@
+#include "services/shardhost/api/recovery_ops.h"
+
+#include "proto/binary.h"
+#include "proto/frame.h"
+#include "proto/norikv/internal/v1/recovery.pb-c.h"
+#include "services/shardhost/cluster/group_plan.h"
+#include "services/shardhost/lifecycle/destroy.h"
+#include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/membership/fencing.h"
+#include "services/shardhost/membership/membership.h"
+
+#define ACTION(name) NORIKV__INTERNAL__V1__RECOVERY_STEP__ACTION__ACTION_##name
+
+static const char log_target[] = "shardhost.membership";
+
+/* Returns zeros for a replica that has no Raft node. */
+static struct raft_status status_of(const struct replica *replica)
+{
+    struct raft_status status = {0};
+    if (replica->raft != NULL) {
+        raft_get_status(replica->raft, host_now_us(replica->host) / NK_US_PER_MS, &status);
+    }
+    return status;
+}
+
+/* ---- Reports ---- */
+
+static ProtobufCBinaryData move_to_arena(struct nk_buf *buffer, struct nk_arena *arena)
+{
+    ProtobufCBinaryData copy = {buffer->size, nk_arena_alloc(arena, buffer->size)};
+    memcpy(copy.data, buffer->data, copy.len);
+    nk_buf_deinit(buffer);
+    return copy;
+}
+
+static Norikv__Internal__V1__RecoveryReplica *describe_replica(const struct replica *replica,
+                                                               struct nk_arena *arena)
+{
+    struct raft_status status = status_of(replica);
+    Norikv__Internal__V1__RecoveryReplica *message = nk_arena_alloc(arena, sizeof *message);
+    norikv__internal__v1__recovery_replica__init(message);
+    message->shard = replica->shard_id;
+    message->id = replica->replica_id;
+    message->term = status.term;
+    message->last_term = status.last_term;
+    message->last_index = status.last;
+    message->corrupt = replica->state != REPLICA_RUNNING;
+    message->may_vote = replica_is_participating(replica);
+    message->leads = replica->is_leader && status.confirmed;
+    if (message->may_vote && raft_current_configuration(replica->raft)->count > 0) {
+        struct nk_buf encoded = {0};
+        raft_configuration_encode(raft_current_configuration(replica->raft), &encoded);
+        message->configuration = move_to_arena(&encoded, arena);
+        message->may_campaign = raft_may_campaign(replica->raft);
+    }
+    return message;
+}
+
+void recovery_ops_report(struct host *host, struct caller caller,
+                         const Norikv__Internal__V1__ShardRequest *request)
+{
+    (void)request;
+    if (fencing_is_fenced(host)) {
+        replies_add(host->replies, caller, NK_CONFLICT, "its store is fenced", NULL);
+        return;
+    }
+    struct nk_arena arena;
+    nk_arena_init(&arena, 64 * NK_KIB, 0);
+    Norikv__Internal__V1__RecoveryReport report = NORIKV__INTERNAL__V1__RECOVERY_REPORT__INIT;
+    report.store = host->identity.store;
+    report.highest_replica_ids = host->replica_ids.highest;
+    report.n_highest_replica_ids = host->shard_count;
+    if (membership_registry(host) != NULL) {
+        struct nk_buf encoded = {0};
+        nk_cluster_registry_encode(membership_registry(host), NK_REGISTRY_COMPLETE, &encoded);
+        report.registry = move_to_arena(&encoded, &arena);
+        report.registry_saved = membership_is_saved(host);
+    }
+    report.reachable_stores = nk_arena_alloc(&arena, peers_count(host->peers) * sizeof(uint64_t));
+    for (size_t i = 0; i < peers_count(host->peers); i++) {
+        if (peers_is_reachable(host->peers, peers_store_at(host->peers, i))) {
+            report.reachable_stores[report.n_reachable_stores++] = peers_store_at(host->peers, i);
+        }
+    }
+    report.replicas = nk_arena_alloc(&arena, host->replica_count * sizeof *report.replicas);
+    for (uint32_t shard = 0; shard < host->shard_count; shard++) {
+        const struct replica *replica = host->by_shard[shard];
+        if (replica != NULL && replica->state != REPLICA_REMOVED) {
+            report.replicas[report.n_replicas++] = describe_replica(replica, &arena);
+        }
+    }
+    replies_add(host->replies, caller, NK_OK, NULL, &report.base);
+    nk_arena_deinit(&arena);
+}
+
+/* ---- Steps ---- */
+
+static bool is_unchanged(const struct replica *replica,
+                         const Norikv__Internal__V1__RecoveryStep *step)
+{
+    struct raft_status status = status_of(replica);
+    return replica->replica_id == step->replica_id && status.last_term == step->last_term &&
+           status.last == step->last_index && !replica->is_leader && !replica->installer.installing;
+}
+
+/* Returns the new replica, or NULL if it cannot be created. The ID belongs to the term before
+ * `term`, which never has a leader that could assign the same ID. */
+static struct replica *create_empty_replica(struct host *host, uint32_t shard, raft_term term)
+{
+    raft_id id = group_plan_replica_id(term - 1, 0);
+    struct replica *replica;
+    return id > host->replica_ids.highest[shard] &&
+                   lifecycle_create_replica(host, shard, id, NULL, &replica) == NK_OK
+               ? replica
+               : NULL;
+}
+
+static bool promote_replica(struct replica *replica, raft_term term)
+{
+    const struct raft_event event = {.type = RAFT_EVENT_FORCE_SOLE_VOTER, .u.term = term};
+    return replica != NULL && replica->state == REPLICA_RUNNING &&
+           replica_step(replica, &event, NULL) == NK_OK;
+}
+
+/* Returns whether the step has restarted a group. */
+static bool execute_recovery_step(struct host *host, const Norikv__Internal__V1__RecoveryStep *step,
+                                  raft_term term)
+{
+    if (step->shard >= host->shard_count) {
+        return false;
+    }
+    struct replica *replica = host->by_shard[step->shard];
+    if (replica != NULL ? !is_unchanged(replica, step) : step->replica_id != 0) {
+        return false;
+    }
+    if (step->action == ACTION(PROMOTE)) {
+        return promote_replica(
+            replica != NULL ? replica : create_empty_replica(host, step->shard, term), term);
+    }
+    if (step->action == ACTION(DISCARD) && replica != NULL && replica->state != REPLICA_RUNNING) {
+        nk_log_warn(&host->env->log, log_target, "discarding a corrupt replica for a recovery",
+                    NK_LOG_NUMBER("shard", step->shard));
+        destroy_begin(replica);
+    }
+    return false;
+}
+
+static void execute_recovery_steps(struct host *host,
+                                   const Norikv__Internal__V1__RecoverySteps *steps)
+{
+    raft_term term = membership_registry(host)->recovery_term;
+    size_t restarted = 0;
+    for (size_t i = 0; i < steps->n_steps; i++) {
+        restarted += execute_recovery_step(host, steps->steps[i], term);
+    }
+    if (restarted > 0) {
+        nk_log_warn(&host->env->log, log_target, "restarted shards that had lost their quorum",
+                    NK_LOG_NUMBER("shards", restarted), NK_LOG_NUMBER("term", term));
+    }
+}
+
+void recovery_ops_execute_steps(struct host *host, struct caller caller,
+                                const Norikv__Internal__V1__ShardRequest *request)
+{
+    struct nk_arena arena;
+    nk_arena_init(&arena, 64 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
+    const Norikv__Internal__V1__RecoverySteps *steps =
+        (const void *)nk_unpack(&norikv__internal__v1__recovery_steps__descriptor,
+                                nk_bytes_of_binary(request->request), &arena);
+    struct nk_cluster_registry registry = {0};
+    if (steps == NULL ||
+        nk_cluster_registry_decode(nk_bytes_of_binary(steps->registry), NK_REGISTRY_COMPLETE,
+                                   &registry) != NK_OK ||
+        registry.version.recovery == 0 || registry.recovery_term == 0) {
+        replies_add(host->replies, caller, NK_INVALID, "malformed RecoverySteps", NULL);
+    } else {
+        struct nk_registry_version version = registry.version;
+        membership_adopt(host, &registry);
+        if (!host->stopping &&
+            nk_registry_version_compare(version, membership_version(host)) == 0) {
+            execute_recovery_steps(host, steps);
+        }
+        replies_add(host->replies, caller, NK_OK, NULL, NULL);
+    }
+    nk_cluster_registry_deinit(&registry);
+    nk_arena_deinit(&arena);
+}
