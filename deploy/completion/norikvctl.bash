@@ -11,7 +11,7 @@ _norikvctl_candidates() {
         fi
         case $word in
         :) pending=$word ;;
-        --addr|--by|--ca-file|--cert-file|--consistency|--end|--for|--from|--http|--if-version|--keep-daily|--keep-last|--keep-weekly|--key-file|--limit|--metrics-token-file|--output|--prefix|--read|--secret-file|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--wait|--write) pending=$word ;;
+        --addr|--by|--ca-file|--cert-file|--consistency|--discard-corrupt|--end|--for|--from|--http|--if-version|--keep-daily|--keep-last|--keep-weekly|--key-file|--limit|--lost|--metrics-token-file|--output|--prefix|--read|--secret-file|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--wait|--write) pending=$word ;;
         -*) ;;
         *)
             if [ -z "$command" ]; then
@@ -29,6 +29,7 @@ _norikvctl_candidates() {
         '--consistency') candidates='lease linearizable bounded_staleness stale_ok' ;;
         '--by') candidates='node' ;;
         '--sort') candidates='size' ;;
+        '--discard-corrupt') candidates='if all surviving replicas of a shard are corrupt, delete them and' ;;
         esac
         [[ $pending != *-file && $pending != --output ]]
     elif [[ $current == -* ]]; then
@@ -52,6 +53,7 @@ _norikvctl_candidates() {
         'transfer') candidates='--addr --ca-file --cert-file --from --help --json --key-file --secret-file --timeout --tls --to --token-file' ;;
         'move') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
         'placement') candidates='--addr --all --ca-file --cert-file --for --help --json --key-file --no-wait --secret-file --timeout --tls --token-file --wait --yes' ;;
+        'recover') candidates='--addr --ca-file --cert-file --confirm --discard-corrupt --help --json --key-file --lost --secret-file --timeout --tls --token-file' ;;
         'decommission') candidates='--addr --ca-file --cancel --cert-file --help --json --key-file --no-wait --secret-file --timeout --tls --token-file' ;;
         'remove') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
         'flush') candidates='--addr --all --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
@@ -69,8 +71,8 @@ _norikvctl_candidates() {
         esac
     elif [ -z "$has_arguments" ]; then
         case $command in
-        '') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement decommission remove flush compact snapshot backup restore operations user debug-bundle inspect version help' ;;
-        'help') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement decommission remove flush compact snapshot backup restore operations user debug-bundle inspect version' ;;
+        '') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement recover decommission remove flush compact snapshot backup restore operations user debug-bundle inspect version help' ;;
+        'help') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement recover decommission remove flush compact snapshot backup restore operations user debug-bundle inspect version' ;;
         'placement') candidates='plan pause resume set-replication-factor' ;;
         'backup') candidates='create list show verify delete resume-deletion schedule' ;;
         'user') candidates='list add set rotate remove' ;;

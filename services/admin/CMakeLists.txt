@@ -6,10 +6,12 @@ nk_library(admin LAYER 5
     backup/schedules.c backup/target_guard.c backup/throttle.c backup/verify.c
     jobs/maintenance.c jobs/queue.c jobs/runner.c
     placement/describe.c placement/loop.c placement/observer.c
+    recovery/lost_stores.c recovery/plan.c recovery/reports.c recovery/round.c
+    recovery/shard_plan.c
     state/admin_state.c state/identity.c state/messages.c state/system_record.c
     state/user_store.c state/users.c
-  DEPS archive kv lsm placement nk_secret nk_cluster nk_service nk_observe nk_config nk_proto
+  DEPS archive kv lsm placement raft nk_secret nk_cluster nk_service nk_observe nk_config nk_proto
     nk_env nk_base)
-nk_layers(admin .,ctl placement backup jobs state)
+nk_layers(admin .,ctl placement,recovery backup jobs state)
 add_subdirectory(backup/target)
 add_subdirectory(ctl)

@@ -19,6 +19,7 @@
 #include "services/admin/backup/ownership.h"
 #include "services/admin/backup/schedules.h"
 #include "services/admin/placement/loop.h"
+#include "services/admin/recovery/round.h"
 #include "services/admin/state/users.h"
 #include "services/admin/backup/manager.h"
 
@@ -55,6 +56,7 @@ struct request {
     uint64_t ticket;
     uint64_t epoch;
     struct nk_job worker_job;
+    struct recovery_round *recovery;
 
     enum nk_err err;
     struct nk_text text;
@@ -614,6 +616,14 @@ static enum nk_err get_placement(struct request *request)
                : NK_WOULD_BLOCK;
 }
 
+static enum nk_err recover_cluster(struct request *request)
+{
+    if (request->recovery == NULL) {
+        request->recovery = recovery_round_new(request->admin, (const void *)request->message);
+    }
+    return recovery_round_advance(request->recovery, &request->response, &request->text);
+}
+
 static const struct method marker_method = {"", &norikv__internal__v1__storage_request__descriptor,
                                             read_marker, true};
 
@@ -633,6 +643,7 @@ static const struct method methods[] = {
     {"RestoreShards", &norikv__v1__restore_shards_request__descriptor, start_shard_restore, false},
     {"FlushShard", &norikv__v1__shard_info__descriptor, flush_shard, false},
     {"CompactShard", &norikv__v1__shard_info__descriptor, compact_shard, false},
+    {"Recover", &norikv__v1__recover_request__descriptor, recover_cluster, false},
     {"GetOperation", &norikv__v1__operation_request__descriptor, get_operation, false},
     {"ListOperations", &norikv__v1__list_operations_request__descriptor, list_operations, false},
     {"CancelOperation", &norikv__v1__operation_request__descriptor, cancel_operation, false},
@@ -685,6 +696,7 @@ static void send_reply(const struct admin *admin, nk_peer peer, uint64_t id, enu
 static void free_request(struct request *request)
 {
     nk_list_remove(&request->link);
+    recovery_round_free(&request->recovery);
     message_free(request->message);
     nk_buf_deinit(&request->response);
     nk_free(request);
@@ -827,7 +839,9 @@ void api_tick(struct admin *admin)
             /* The cached state is sufficient, and is available even if the system shard is not. */
             run_method(request);
             request->state = COMPLETE;
-        } else if (request->method->run == get_placement) {
+        } else if (request->method->run == get_placement ||
+                   request->method->run == recover_cluster) {
+            /* These methods poll the shardhosts, and do not need the system shard. */
             run_method(request);
             request->state = request->err == NK_WOULD_BLOCK ? CHECKING : COMPLETE;
         } else if (!reads_target && admin->active) {

@@ -39,6 +39,8 @@ static const struct command {
     {"move", "SHARD FROM TO", "move a replica to another node", ctl_move},
     {"placement", "plan|pause|resume|set-replication-factor", "control the placement of replicas",
      ctl_placement},
+    {"recover", "--lost NODES", "recover shards that have lost a majority of their replicas",
+     ctl_recover},
     {"decommission", "NODE", "move all replicas off a node, and remove it", ctl_decommission},
     {"remove", "NODE", "permanently remove a node from the cluster", ctl_remove},
     {"flush", "SHARD...", "write the memtables of shards to disk", ctl_flush},

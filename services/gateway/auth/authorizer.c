@@ -427,14 +427,19 @@ static void append_audit_field(struct nk_text *text, const char *label,
     }
 }
 
-/* Appends the permission fields of a norikv.v1.User message. */
-static void append_user_permissions(struct nk_bytes message, struct nk_text *text)
+/* The audited fields of User and RecoverRequest, indexed by field number. */
+static const char *const user_labels[] = {[2] = " admin=", [3] = " read=", [4] = " write="};
+static const char *const recover_labels[] = {
+    [1] = " lost=", [2] = " confirm=", [3] = " discard_corrupt="};
+
+/* Appends every occurrence of the fields that have a label. */
+static void append_labeled_fields(struct nk_bytes message, const char *const *labels, size_t count,
+                                  struct nk_text *text)
 {
-    static const char *const labels[] = {[2] = " admin=", [3] = " read=", [4] = " write="};
-    for (uint32_t number = 2; number < NK_COUNT_OF(labels); number++) {
+    for (uint32_t number = 1; number < count; number++) {
         size_t position = 0;
         struct wire_field field;
-        while (wire_next(message, &position, &field) == NK_OK) {
+        while (labels[number] != NULL && wire_next(message, &position, &field) == NK_OK) {
             if (field.number == number) {
                 append_audit_field(text, labels[number], &field);
             }
@@ -467,7 +472,9 @@ static bool describe_admin_call(const struct gateway_authorizer *authorizer,
         append_audit_field(text, " ", &subject);
     }
     if (operation->permission == GATEWAY_PERMISSION_MANAGE_USERS) {
-        append_user_permissions(request->message, text);
+        append_labeled_fields(request->message, user_labels, NK_COUNT_OF(user_labels), text);
+    } else if (request->op == GATEWAY_OP_RECOVER) {
+        append_labeled_fields(request->message, recover_labels, NK_COUNT_OF(recover_labels), text);
     }
     bool restores_users =
         request->op == GATEWAY_OP_RESTORE && !has_range && authorizer->context->secret != NULL;

@@ -204,6 +204,7 @@ struct gateway_operation {
         .since_version = NK_PLACEMENT_SINCE_VERSION, .routing = GATEWAY_ROUTE_ANY, \
         GATEWAY_SHARD_OP(PAUSE_PLACEMENT), .audit_field = 1) \
     ROW(GET_PLACEMENT, VIEW, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, GetPlacement)) \
+    ROW(RECOVER, ADMIN, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, Recover)) \
     \
     ROW(SNAPSHOT_SHARD, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, SnapshotShard), .audit_field = 1) \

@@ -1,0 +1,342 @@
+#include "services/admin/recovery/plan.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/service/version.h"
+#include "proto/binary.h"
+#include "proto/frame.h"
+
+/* The lost replicas are assumed to be fewer than this many terms ahead of the survivors. */
+#define TERM_MARGIN  ((raft_term)1 << 20)
+
+#define STEP(name)   NORIKV__INTERNAL__V1__RECOVERY_STEP__ACTION__ACTION_##name
+#define ACTION(name) NORIKV__V1__UNAVAILABLE_SHARD__ACTION__##name
+
+static uint32_t system_shard(const struct recovery_plan *plan)
+{
+    return plan->input.current->total_shards;
+}
+
+static bool is_discarded(const struct recovery_plan *plan, uint32_t shard)
+{
+    return plan->shards[shard].verdict == SHARD_CORRUPT && plan->input.request->discard_corrupt;
+}
+
+static bool is_recreated(const struct recovery_plan *plan, uint32_t shard)
+{
+    return plan->shards[shard].verdict == SHARD_DATA_LOST || is_discarded(plan, shard);
+}
+
+static bool needs_restart(const struct recovery_plan *plan, uint32_t shard)
+{
+    return plan->shards[shard].verdict == SHARD_QUORUM_LOST || is_recreated(plan, shard);
+}
+
+/* The hosts report at different times, so a live group that is moving can appear to have no
+ * replicas. A verdict is therefore trusted only if both sets of reports show the same state, which
+ * must then have existed at one instant (the "double collect" of Afek et al., "Atomic Snapshots of
+ * Shared Memory", 1993). */
+static void plan_shards(struct recovery_plan *plan)
+{
+    struct shard_plan *previous = recovery_reports_plan_shards(plan->input.previous);
+    plan->shards = recovery_reports_plan_shards(plan->input.current);
+    for (uint32_t id = 0; id <= system_shard(plan); id++) {
+        struct shard_plan *shard = &plan->shards[id];
+        if (shard->verdict != SHARD_AVAILABLE && (shard->verdict != previous[id].verdict ||
+                                                  shard->fingerprint != previous[id].fingerprint)) {
+            shard->verdict = SHARD_ELECTABLE;
+        }
+    }
+    nk_free(previous);
+}
+
+/* ---- The registry ---- */
+
+static bool has_all_bans(const struct recovery_plan *plan, const struct nk_cluster_registry *other)
+{
+    for (size_t i = 0; i < plan->registry.store_count; i++) {
+        const struct nk_store_record *record = &plan->registry.stores[i];
+        if (record->banned && !nk_cluster_registry_is_banned(other, record->store)) {
+            return false;
+        }
+    }
+    return true;
+}
+
+/* Adds the shards without survivors to the registry. Returns whether any of them is new. */
+static bool record_recreated_shards(struct recovery_plan *plan)
+{
+    struct nk_cluster_registry *registry = &plan->registry;
+    uint32_t *merged = nk_alloc_zero(system_shard(plan) + 1, sizeof *merged);
+    size_t count = 0;
+    size_t recorded_count = 0;
+    for (uint32_t id = 0; id <= system_shard(plan); id++) {
+        bool recorded = recorded_count < registry->recreated_count &&
+                        registry->recreated_shards[recorded_count] == id;
+        recorded_count += recorded;
+        if (recorded || is_recreated(plan, id)) {
+            merged[count++] = id;
+        }
+    }
+    nk_free(registry->recreated_shards);
+    registry->recreated_shards = merged;
+    registry->recreated_count = count;
+    return count > recorded_count;
+}
+
+/* Returns whether the newest registry was issued for this recovery and is still usable. */
+static bool can_reuse_registry(const struct recovery_plan *plan)
+{
+    const struct nk_cluster_registry *registry = &plan->registry;
+    for (uint32_t id = 0; id <= system_shard(plan); id++) {
+        if (needs_restart(plan, id) &&
+            plan->shards[id].highest_term + 1 >= registry->recovery_term) {
+            return false;
+        }
+    }
+
+    /* Two admin processes may have issued different registries with the same version. */
+    for (size_t i = 0; i < plan->input.current->count; i++) {
+        const struct nk_cluster_registry *copy = &plan->input.current->items[i].registry;
+        if (nk_registry_version_compare(copy->version, registry->version) == 0 &&
+            (!has_all_bans(plan, copy) || copy->recovery_term != registry->recovery_term)) {
+            return false;
+        }
+    }
+
+    /* A restarted system shard may reuse log indexes, which order the versions of the registry. */
+    return registry->version.index == 0 || !needs_restart(plan, system_shard(plan));
+}
+
+/* Returns every surviving member to normal service, because the recovered shards need all remaining
+ * stores. This cancels decommissions, and reactivates a store whose replacement was lost. */
+static void activate_survivors(struct nk_cluster_registry *registry)
+{
+    for (size_t i = 0; i < registry->store_count; i++) {
+        struct nk_store_record *record = &registry->stores[i];
+        if (record->state == NK_STORE_DECOMMISSIONING ||
+            (record->state == NK_STORE_REPLACED &&
+             nk_cluster_registry_find_node(registry, record->node_id) == NULL)) {
+            record->state = NK_STORE_ACTIVE;
+        }
+    }
+}
+
+/* Turns the plan's registry into a version that supersedes every version that the lost nodes could
+ * have committed. All shards restart in the same term, because the last term of a shard without
+ * survivors is unknown. */
+static enum nk_err issue_registry(struct recovery_plan *plan, struct nk_text *reason)
+{
+    struct nk_cluster_registry *registry = &plan->registry;
+    raft_term highest = registry->recovery_term;
+    for (uint32_t id = 0; id <= system_shard(plan); id++) {
+        highest = nk_max_u64(highest, plan->shards[id].highest_term);
+    }
+
+    /* A restore raises terms to the Unix time, which the survivors may not have seen. */
+    raft_term term =
+        nk_max_u64(plan->input.wall_ms / 1000, nk_min_u64(highest, UINT32_MAX) + TERM_MARGIN);
+    if (term > UINT32_MAX) {
+        nk_text_add(reason,
+                    "the new Raft term would exceed 2^32; check the clock of the admin process");
+        return NK_CONFLICT;
+    }
+    registry->recovery_term = (uint32_t)term;
+    registry->version = (struct nk_registry_version){.recovery = registry->version.recovery + 1};
+    activate_survivors(registry);
+    return NK_OK;
+}
+
+static bool all_have_saved_registry(const struct recovery_plan *plan,
+                                    const struct recovery_reports *reports)
+{
+    for (size_t i = 0; i < reports->count; i++) {
+        const struct recovery_report *report = &reports->items[i];
+        if (!report->message->registry_saved ||
+            nk_registry_version_compare(report->registry.version, plan->registry.version) != 0) {
+            return false;
+        }
+    }
+    return true;
+}
+
+static bool has_shards_to_restart(const struct recovery_plan *plan)
+{
+    for (uint32_t id = 0; id <= system_shard(plan); id++) {
+        if (needs_restart(plan, id)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static enum nk_err choose_stage(struct recovery_plan *plan, struct nk_text *reason)
+{
+    if (!has_all_bans(plan, recovery_reports_registry(plan->input.current))) {
+        /* The recorded shards belong to an earlier recovery. */
+        plan->registry.recreated_count = 0;
+    }
+    if (!has_shards_to_restart(plan)) {
+        plan->stage = RECOVERY_IDLE;
+        return NK_OK;
+    }
+    if ((record_recreated_shards(plan) || !can_reuse_registry(plan)) &&
+        issue_registry(plan, reason) != NK_OK) {
+        return NK_CONFLICT;
+    }
+    if (nk_cluster_registry_count(&plan->registry, NK_STORE_ACTIVE) == 0) {
+        nk_text_add(reason,
+                    "no member of the cluster has survived; restore a backup into a new cluster");
+        return NK_CONFLICT;
+    }
+
+    /* Until every survivor rejects the lost stores, a lost store that returns could complete the
+     * quorum of a group that is being restarted. */
+    bool banned = all_have_saved_registry(plan, plan->input.previous) &&
+                  all_have_saved_registry(plan, plan->input.current);
+    plan->stage = banned ? RECOVERY_RESTART : RECOVERY_BAN;
+    return NK_OK;
+}
+
+enum nk_err recovery_plan_init(const struct recovery_input *input, struct recovery_plan *out_plan,
+                               struct nk_text *reason)
+{
+    const struct nk_cluster_registry *newest = recovery_reports_registry(input->current);
+    if (newest == NULL || newest->cluster_version < NK_PLACEMENT_SINCE_VERSION) {
+        nk_text_add(reason, "recovery requires a running node of a cluster that has finished its "
+                            "bootstrap or upgrade");
+        return NK_CONFLICT;
+    }
+    struct recovery_plan plan = {.input = *input};
+    nk_cluster_registry_copy(newest, &plan.registry);
+    enum nk_err err =
+        lost_stores_ban(input->request, input->current, input->gossip, &plan.registry, reason);
+    if (err == NK_OK) {
+        plan_shards(&plan);
+        err = choose_stage(&plan, reason);
+    }
+    if (err == NK_OK) {
+        *out_plan = plan;
+    } else {
+        recovery_plan_deinit(&plan);
+    }
+    return err;
+}
+
+void recovery_plan_deinit(struct recovery_plan *plan)
+{
+    nk_cluster_registry_deinit(&plan->registry);
+    nk_free(plan->shards);
+    plan->shards = NULL;
+}
+
+/* ---- Encoding ----
+ *
+ * Protobuf merges concatenated messages, so each element of a list is packed separately. */
+
+static void describe_shard(const struct recovery_plan *plan, uint32_t id, struct nk_buf *out)
+{
+    const struct shard_plan *shard = &plan->shards[id];
+    Norikv__V1__UnavailableShard message = NORIKV__V1__UNAVAILABLE_SHARD__INIT;
+    message.shard = id;
+    if (is_recreated(plan, id)) {
+        message.action = ACTION(RECREATE);
+    } else if (shard->verdict == SHARD_CORRUPT) {
+        message.action = ACTION(SKIP_CORRUPT);
+    } else if (shard->verdict == SHARD_QUORUM_LOST) {
+        message.action = ACTION(PROMOTE);
+        message.node_id =
+            (char *)recovery_reports_find(plan->input.current, shard->best.store)->node_id;
+        message.last_term = shard->best.replica->last_term;
+        message.last_index = shard->best.replica->last_index;
+        message.learner = !shard->best_is_voter;
+    }
+    Norikv__V1__RecoverResponse part = NORIKV__V1__RECOVER_RESPONSE__INIT;
+    part.unavailable = (Norikv__V1__UnavailableShard *[]){&message};
+    part.n_unavailable = 1;
+    nk_pack(&part.base, out);
+}
+
+void recovery_plan_describe(const struct recovery_plan *plan, struct nk_buf *out)
+{
+    const struct nk_cluster_registry *newest = recovery_reports_registry(plan->input.current);
+    Norikv__V1__RecoverResponse head = NORIKV__V1__RECOVER_RESPONSE__INIT;
+    head.total_shards = system_shard(plan);
+    head.recreated_shards = plan->registry.recreated_shards;
+    head.n_recreated_shards = plan->registry.recreated_count;
+    head.banned = has_all_bans(plan, newest);
+    nk_pack(&head.base, out);
+    for (uint32_t id = 0; id <= system_shard(plan); id++) {
+        if (plan->shards[id].verdict != SHARD_AVAILABLE) {
+            describe_shard(plan, id, out);
+        }
+    }
+}
+
+/* Returns the store on which a shard without any replica is re-created. The choice depends only on
+ * the registry, and a step is valid only for one version of the registry, so a delayed step cannot
+ * create a second group on another store. */
+static uint64_t choose_new_store(const struct nk_cluster_registry *registry, uint32_t shard)
+{
+    size_t skipped = shard % nk_cluster_registry_count(registry, NK_STORE_ACTIVE);
+    const struct nk_store_record *record = registry->stores;
+    while (record->state != NK_STORE_ACTIVE || skipped > 0) {
+        skipped -= record->state == NK_STORE_ACTIVE;
+        record++;
+    }
+    return record->store;
+}
+
+/* `replica` is NULL if the store has no replica of the shard. */
+static void encode_step(uint32_t shard, Norikv__Internal__V1__RecoveryStep__Action action,
+                        const Norikv__Internal__V1__RecoveryReplica *replica, struct nk_buf *out)
+{
+    Norikv__Internal__V1__RecoveryStep step = NORIKV__INTERNAL__V1__RECOVERY_STEP__INIT;
+    step.shard = shard;
+    step.action = action;
+    if (replica != NULL) {
+        step.replica_id = replica->id;
+        step.last_term = replica->last_term;
+        step.last_index = replica->last_index;
+    }
+    Norikv__Internal__V1__RecoverySteps part = NORIKV__INTERNAL__V1__RECOVERY_STEPS__INIT;
+    part.steps = (Norikv__Internal__V1__RecoveryStep *[]){&step};
+    part.n_steps = 1;
+    nk_pack(&part.base, out);
+}
+
+/* A discarded shard is re-created by a later plan, once its corrupt replicas have been deleted. */
+static void encode_restart_steps(const struct recovery_plan *plan,
+                                 const Norikv__Internal__V1__RecoveryReport *report,
+                                 struct nk_buf *out)
+{
+    for (size_t i = 0; i < report->n_replicas; i++) {
+        const Norikv__Internal__V1__RecoveryReplica *replica = report->replicas[i];
+        if (replica->corrupt && is_discarded(plan, replica->shard)) {
+            encode_step(replica->shard, STEP(DISCARD), replica, out);
+        }
+    }
+    for (uint32_t id = 0; id <= system_shard(plan); id++) {
+        const struct shard_survivor *best = &plan->shards[id].best;
+        if (needs_restart(plan, id) && !is_discarded(plan, id) &&
+            report->store ==
+                (best->replica != NULL ? best->store : choose_new_store(&plan->registry, id))) {
+            encode_step(id, STEP(PROMOTE), best->replica, out);
+        }
+    }
+}
+
+void recovery_plan_encode_steps(const struct recovery_plan *plan,
+                                const struct recovery_report *report, struct nk_buf *out)
+{
+    NK_ASSERT(plan->stage != RECOVERY_IDLE);
+    struct nk_buf registry = {0};
+    nk_cluster_registry_encode(&plan->registry, NK_REGISTRY_COMPLETE, &registry);
+    Norikv__Internal__V1__RecoverySteps head = NORIKV__INTERNAL__V1__RECOVERY_STEPS__INIT;
+    head.registry = nk_binary_of(nk_buf_bytes(&registry));
+    nk_pack(&head.base, out);
+    nk_buf_deinit(&registry);
+    if (plan->stage == RECOVERY_RESTART) {
+        encode_restart_steps(plan, report->message, out);
+    }
+}

@@ -1,0 +1,23 @@
+#pragma once
+
+/* Serves one Admin.Recover call. A round collects two reports from every running shardhost, makes a
+ * plan and, if the request is confirmed, sends the plan's steps. No state is kept between rounds.
+ * All functions must be called on the event loop thread. */
+
+#include "proto/norikv/v1/admin.pb-c.h"
+#include "services/admin/state/context.h"
+
+struct recovery_round;
+
+/* Creates a round, which borrows both arguments. The cluster's identity must be known. */
+struct recovery_round *recovery_round_new(struct admin *admin,
+                                          const Norikv__V1__RecoverRequest *request);
+
+/* Cancels the round's calls and frees it. Does nothing if *round is NULL. */
+void recovery_round_free(struct recovery_round **round);
+
+/* Advances the round. Returns NK_WOULD_BLOCK if it must be called again in the next tick. On
+ * success, appends a RecoverResponse to `response`. Returns NK_INVALID or NK_CONFLICT and fills in
+ * `reason` if the request is malformed or the recovery is not allowed. */
+NK_MUST_CHECK enum nk_err recovery_round_advance(struct recovery_round *round,
+                                                 struct nk_buf *response, struct nk_text *reason);

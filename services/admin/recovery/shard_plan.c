@@ -1,0 +1,109 @@
+#include "services/admin/recovery/shard_plan.h"
+
+#include "common/base/hash.h"
+#include "common/base/units.h"
+#include "proto/binary.h"
+
+typedef Norikv__Internal__V1__RecoveryReplica recovery_replica;
+
+struct raft_configuration shard_plan_configuration(const recovery_replica *replica)
+{
+    struct raft_configuration configuration;
+    return raft_configuration_decode(nk_bytes_of_binary(replica->configuration), &configuration)
+               ? configuration
+               : (struct raft_configuration){0};
+}
+
+/* Returns whether the log of `a` is more up to date than the log of `b` (Ongaro's dissertation,
+ * section 3.6.1). */
+static bool has_newer_log(const recovery_replica *a, const recovery_replica *b)
+{
+    return a->last_term != b->last_term ? a->last_term > b->last_term
+                                        : a->last_index > b->last_index;
+}
+
+static bool would_grant_vote(const struct shard_survivor *voter, raft_id id,
+                             const recovery_replica *candidate)
+{
+    if (voter->replica == NULL) {
+        /* A vote request creates a replica that has never existed on the store. */
+        return id > voter->highest_id;
+    }
+    return voter->replica->id == id && voter->replica->may_vote &&
+           !has_newer_log(voter->replica, candidate);
+}
+
+static bool can_win_election(const recovery_replica *candidate,
+                             const struct shard_survivor *survivors, size_t count)
+{
+    struct raft_configuration configuration = shard_plan_configuration(candidate);
+    bool votes[RAFT_MEMBERS_MAX] = {false};
+    for (size_t i = 0; i < configuration.count; i++) {
+        const struct raft_member *member = &configuration.members[i];
+        for (size_t j = 0; j < count; j++) {
+            votes[i] |= survivors[j].store == member->store &&
+                        would_grant_vote(&survivors[j], member->id, candidate);
+        }
+    }
+    return candidate->may_campaign && configuration.count > 0 &&
+           raft_has_quorum(&configuration, votes);
+}
+
+static bool is_voter(const recovery_replica *replica)
+{
+    struct raft_configuration configuration = shard_plan_configuration(replica);
+    for (size_t i = 0; i < configuration.count; i++) {
+        const struct raft_member *member = &configuration.members[i];
+        if (member->id == replica->id) {
+            return member->before == RAFT_VOTER || member->after == RAFT_VOTER;
+        }
+    }
+    return false;
+}
+
+/* Ties are broken by the replica ID, so that every admin process chooses the same replica. */
+static bool is_better_survivor(const recovery_replica *replica, const recovery_replica *best)
+{
+    return best == NULL || has_newer_log(replica, best) ||
+           (!has_newer_log(best, replica) && replica->id < best->id);
+}
+
+static uint64_t hash_survivor(const struct shard_survivor *survivor)
+{
+    static const recovery_replica none;
+    const recovery_replica *replica = survivor->replica != NULL ? survivor->replica : &none;
+    const uint64_t fields[] = {survivor->store,     survivor->highest_id,
+                               replica->id,         replica->last_term,
+                               replica->last_index, (uint64_t)replica->corrupt};
+    return nk_xxh64(nk_bytes_of(fields, sizeof fields), 0);
+}
+
+struct shard_plan shard_plan_make(const struct shard_survivor *survivors, size_t count)
+{
+    struct shard_plan plan = {0};
+    bool has_leader = false;
+    bool has_corrupt = false;
+    bool electable = false;
+    for (size_t i = 0; i < count; i++) {
+        const recovery_replica *replica = survivors[i].replica;
+        plan.fingerprint += hash_survivor(&survivors[i]);
+        if (replica == NULL) {
+            continue;
+        }
+        plan.highest_term = nk_max_u64(plan.highest_term, replica->term);
+        has_leader |= replica->leads;
+        has_corrupt |= replica->corrupt;
+        electable = electable || can_win_election(replica, survivors, count);
+        if (!replica->corrupt && is_better_survivor(replica, plan.best.replica)) {
+            plan.best = survivors[i];
+        }
+    }
+    bool has_data = plan.best.replica != NULL && plan.best.replica->last_index > 0;
+    plan.best_is_voter = has_data && is_voter(plan.best.replica);
+    plan.verdict = has_leader                 ? SHARD_AVAILABLE
+                   : has_corrupt && !has_data ? SHARD_CORRUPT
+                   : electable                ? SHARD_ELECTABLE
+                   : has_data                 ? SHARD_QUORUM_LOST
+                                              : SHARD_DATA_LOST;
+    return plan;
+}

@@ -1,0 +1,60 @@
+#pragma once
+
+/* Decides how one shard is recovered from its surviving replicas. README.md explains the rules. The
+ * functions are pure, and may be called on any thread. */
+
+#include "proto/norikv/internal/v1/recovery.pb-c.h"
+#include "services/shardhost/raft/raft.h"
+
+/* The state of one shard on one surviving store. */
+struct shard_survivor {
+    uint64_t store;
+
+    /* The highest replica ID that the shard has ever had on the store, or 0. */
+    raft_id highest_id;
+
+    /* The store's replica, which is borrowed, or NULL if it has none. */
+    const Norikv__Internal__V1__RecoveryReplica *replica;
+};
+
+enum shard_verdict {
+    /* The shard has a leader. */
+    SHARD_AVAILABLE,
+
+    /* The survivors can elect a leader by the rules of Raft. */
+    SHARD_ELECTABLE,
+
+    /* The quorum is lost, but an intact replica has survived. */
+    SHARD_QUORUM_LOST,
+
+    /* No survivor has any log entry. */
+    SHARD_DATA_LOST,
+
+    /* Only corrupt replicas may have log entries. */
+    SHARD_CORRUPT,
+};
+
+struct shard_plan {
+    enum shard_verdict verdict;
+
+    /* The intact replica with the most up-to-date log. `best.replica` is NULL if there is none. */
+    struct shard_survivor best;
+
+    /* Whether that replica is a voter in its own configuration. */
+    bool best_is_voter;
+
+    /* The highest term that any survivor has reached. */
+    raft_term highest_term;
+
+    /* A hash of the survivors' replica IDs and logs. */
+    uint64_t fingerprint;
+};
+
+/* `survivors` must have an element for every surviving store. The result does not depend on their
+ * order. */
+struct shard_plan shard_plan_make(const struct shard_survivor *survivors, size_t count);
+
+/* Returns the replica's latest configuration, which has no members if it is missing or
+ * malformed. */
+struct raft_configuration
+shard_plan_configuration(const Norikv__Internal__V1__RecoveryReplica *replica);
