@@ -23,8 +23,8 @@ set(threaded_subjects backup cluster contract ctl data_http http malformed_http2
 # These tests spend most of their time waiting for timeouts, and use less than a sixth of a core.
 # They occupy one slot instead of two, except in sanitizer builds, which need more CPU time and
 # memory.
-set(idle_subjects backup backup_target clone decommission membership ok_to_stop routing
-  troubleshooting)
+set(idle_subjects backup backup_target clone decommission disaster_recovery membership
+  ok_to_stop routing troubleshooting)
 
 file(GLOB test_files RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS *_test.py)
 foreach(test_file ${test_files})

@@ -1,0 +1,190 @@
+"""Checks `norikvctl recover` after the permanent loss of a majority of the nodes."""
+
+import json
+import os
+import shutil
+import unittest
+
+from support import harness, keys, network, operated_cluster, sharding
+
+SHARDS = 1024 if harness.LONG else 16
+BANNED = "declared lost"
+
+
+class DisasterRecovery(unittest.TestCase):
+    def create_cluster(self, count, *flags):
+        self.cluster = operated_cluster.Cluster(self, *flags, shards=SHARDS)
+        nodes = self.cluster.bootstrap(range(count))
+        self.cluster.write_every_shard()
+        return nodes
+
+    def ctl(self, *words, status=0):
+        actual, output = self.cluster.ctl(*words)
+        self.assertEqual(actual, status, self.cluster.last_command)
+        return output
+
+    def expect_rejected(self, lost, text, status=1):
+        self.ctl("recover", "--lost", lost, "--confirm", status=status)
+        self.assertIn(text, self.cluster.last_command.stderr)
+
+    def lose(self, *nodes):
+        """Kills the nodes once every replica is up to date. Returns the plan of the recovery."""
+        for node in self.cluster.running():
+            self.cluster.wait_ok_to_stop(node)
+        for node in nodes:
+            node.kill()
+        return self.wait_for_plan(",".join(node.node_id for node in nodes))
+
+    def wait_for_plan(self, lost):
+        """Waits until gossip has detected the failures and the elections have finished."""
+        def settled_plan():
+            status, plan = self.cluster.ctl("recover", "--lost", lost)
+            return status == 0 and not self.shards_with(plan, "await_election") and plan
+        return harness.wait_for(settled_plan, "the plan of the recovery")
+
+    @staticmethod
+    def shards_with(plan, action):
+        return [shard["shard"] for shard in plan["unavailable"] if shard["action"] == action]
+
+    @staticmethod
+    def version(node, key):
+        node.value_of(key)
+        tag = node.http("gateway", "GET", f"/kv/{key}").headers["ETag"]
+        return tuple(map(int, tag.strip('"').split(".")))
+
+    def expect_banned(self, *nodes):
+        earlier_counts = [node.log_path.read_text().count(BANNED) for node in nodes]
+        for node in nodes:
+            node.start(wait=False)
+        for node, count in zip(nodes, earlier_counts):
+            self.assertEqual(node.wait_for_exit(), os.EX_CONFIG)
+            self.assertGreater(node.log_path.read_text().count(BANNED), count)
+
+    def test_sole_survivor_keeps_all_keys_and_users(self):
+        secret = harness.make_directory("secret") / "secret"
+        secret.write_text("5a" * 32 + "\n")
+        credentials = ("--secret-file", secret)
+        *lost, survivor = self.create_cluster(3, *keys.settings(cluster__secret_file=secret))
+        token = self.ctl("user", "add", "reader", "--read", "key", *credentials)["token"]
+        self.expect_rejected("n0,n1", "n0 is named as lost, but it is reachable")
+        self.cluster.wait_ok_to_stop(lost[0])
+        self.cluster.wait_ok_to_stop(lost[1])
+
+        # The survivor misses one write. After its restart, it cannot load the users.
+        survivor.kill()
+        missed_key = self.cluster.create(0)
+        missed_version = self.version(lost[0], missed_key)
+        del self.cluster.acknowledged[missed_key]
+        for node in lost:
+            node.kill()
+        survivor.start(wait=False)
+        recover = ("recover", "--lost", "n0,n1", *credentials)
+        self.cluster.wait_for_success(*recover)
+        plan = json.loads(self.cluster.last_command.stdout)
+        self.assertEqual(self.shards_with(plan, "promote"), list(range(SHARDS + 1)))
+        self.assertEqual(self.ctl(*recover), plan)
+
+        for _ in range(2):
+            self.assertEqual(self.ctl(*recover, "--confirm"), {
+                "total_shards": SHARDS, "unavailable": [], "recreated_shards": [], "banned": True})
+        self.cluster.wait_healthy()
+        key = self.cluster.create(0)
+        self.assertGreater(self.version(survivor, key), missed_version)
+        reader = {"Authorization": f"Bearer {token}"}
+        self.assertEqual(operated_cluster.request(survivor, "GET", key, None, reader)[0], 200)
+        self.assertEqual(operated_cluster.request(survivor, "PUT", key, b"", reader)[0], 403)
+
+        # The ban is durable on the survivor, and then on the lost nodes, which have a quorum.
+        survivor.kill()
+        survivor.start()
+        self.expect_banned(*lost)
+        self.assertEqual(operated_cluster.request(survivor, "GET", missed_key)[0], 404)
+        survivor.kill()
+        self.expect_banned(*lost)
+
+        for node in lost:
+            shutil.rmtree(node.data_dir)
+        self.cluster.start(survivor)
+        self.cluster.start(*lost)
+        self.cluster.wait_replicas_on(survivor, *lost)
+        self.cluster.stop(survivor)
+        self.cluster.expect_acknowledged_writes()
+
+    def test_shards_without_survivors_are_refilled_from_a_backup(self):
+        target = harness.make_directory("backups")
+        nodes = self.create_cluster(5, *keys.settings(backup__target=target))
+        self.ctl("placement", "pause", "--for", "1h")
+        backup = self.ctl("backup", "create")["backup_id"]
+        backed_up = set(self.cluster.acknowledged)
+        self.cluster.write_every_shard()
+        replicas = self.cluster.replicas()
+        lost_ids = replicas[0]
+        lost = [node for node in nodes if node.node_id in lost_ids]
+        versions = {key: self.version(nodes[0], key) for key in self.cluster.acknowledged}
+
+        def shards_with_survivors(count):
+            return [shard for shard in range(SHARDS)
+                    if len(set(replicas[shard]) - set(lost_ids)) == count]
+
+        plan = self.lose(*lost)
+        empty = shards_with_survivors(0)
+        self.assertEqual(self.shards_with(plan, "recreate"), empty)
+        self.assertEqual(self.shards_with(plan, "promote"), shards_with_survivors(1) + [SHARDS])
+        self.expect_rejected(",".join(lost_ids[:2]), f"{lost_ids[2]} is down but is not named")
+        self.expect_rejected(",".join(lost_ids + ["n9"]), "not a member of the cluster")
+        self.expect_rejected("n0,,n1", "valid node IDs", status=2)
+        for _ in range(2):
+            result = self.ctl("recover", "--lost", ",".join(lost_ids), "--confirm")
+            self.assertEqual(result["recreated_shards"], empty)
+        restored = self.ctl("restore", backup, "--shards", ",".join(map(str, empty)))
+        self.assertEqual(restored["keys"], len(empty))
+        self.cluster.wait_healthy()
+
+        survivors = self.cluster.running()
+        self.expect_banned(*lost)
+        for key, version in versions.items():
+            if sharding.shard_of(key.encode(), SHARDS) not in empty:
+                self.assertEqual(self.version(survivors[0], key), version)
+            elif key in backed_up:
+                self.assertGreater(self.version(survivors[0], key), max(versions.values()))
+            else:
+                del self.cluster.acknowledged[key]
+        self.cluster.wait_replicas_on(*survivors)
+        self.cluster.write_every_shard()
+        self.cluster.expect_acknowledged_writes()
+
+    def test_nodes_may_already_be_running_with_empty_disks(self):
+        survivor, *lost = self.create_cluster(3)
+        self.lose(*lost)
+        for node in lost:
+            shutil.rmtree(node.data_dir)
+            node.start(wait=False)
+        harness.wait_for(lambda: self.cluster.ctl("recover", "--lost", "n1") and
+                         "n2 is running without its previous" in self.cluster.last_command.stderr,
+                         "the new store to report")
+        self.wait_for_plan("n1,n2")
+        self.ctl("recover", "--lost", "n1,n2", "--confirm")
+        self.cluster.wait_replicas_on(survivor, *lost)
+        self.cluster.wait_healthy()
+        self.cluster.expect_acknowledged_writes()
+
+    def test_corrupt_survivor_is_discarded_only_on_request(self):
+        survivor, *lost = self.create_cluster(3, *keys.settings(raft__retained_log_bytes=0))
+        self.ctl("flush", "3")
+        self.lose(*lost)
+        self.assertEqual(survivor.stop(), 0)
+        manifest = survivor.data_dir / "lsm/shard-3/manifest"
+        manifest.write_bytes(b"corrupt" * 100)
+        survivor.start(wait=False)
+        self.assertEqual(self.shards_with(self.wait_for_plan("n1,n2"), "skip_corrupt"), [3])
+        self.expect_rejected("n1,n2", "add --discard-corrupt")
+        self.assertTrue(manifest.exists())
+        self.cluster.create(2)
+        result = self.ctl("recover", "--lost", "n1,n2", "--confirm", "--discard-corrupt")
+        self.assertEqual(result["recreated_shards"], [3])
+        self.cluster.create(3)
+        self.cluster.wait_healthy()
+
+
+if __name__ == "__main__":
+    network.main()
