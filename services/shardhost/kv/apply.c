@@ -85,6 +85,10 @@ static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
     if (command->op == KV_OP_CLOCK) {
         return NK_OK;
     }
+    if (command->op == KV_OP_RESTART_DIGEST) {
+        kv->digest = (struct kv_digest){.first = version.index};
+        return NK_OK;
+    }
     if (!kv_request_within_limits(command)) {
         struct kv_result rejected = {.err = NK_INVALID};
         *result = rejected;

@@ -26,7 +26,7 @@
 void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_bytes request,
                        struct nk_buf *out)
 {
-    if (op == KV_OP_CLOCK) {
+    if (!kv_op_has_request(op)) {
         NK_ASSERT(request.size == 0);
     }
     nk_buf_reserve(out, COMMAND_HEADER_BYTES + request.size);
@@ -218,6 +218,7 @@ bool kv_request_decode(enum kv_op op, struct nk_bytes request, struct nk_arena *
     case KV_OP_TXN:
         return decode_txn(request, arena, command);
     case KV_OP_CLOCK:
+    case KV_OP_RESTART_DIGEST:
         return request.size == 0;
     case KV_OP_SWEEP:
         return kv_sweep_request_decode(request, &command->sweep);

@@ -78,3 +78,9 @@ static inline bool kv_has_op_results(const struct kv_command *command)
 /* Returns whether the request is within the size limits of common/base/limits.h and writes no key
  * twice. */
 bool kv_request_within_limits(const struct kv_command *command);
+
+/* Returns whether a request follows the header in commands of this type. */
+static inline bool kv_op_has_request(enum kv_op op)
+{
+    return op != KV_OP_CLOCK && op != KV_OP_RESTART_DIGEST;
+}

@@ -86,7 +86,7 @@ enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes reque
     }
     kv->checked_ops = command.ops;
     kv->checked_op_count = command.op_count;
-    return op == KV_OP_CLOCK || kv_request_within_limits(&command) ? NK_OK : NK_INVALID;
+    return !kv_op_has_request(op) || kv_request_within_limits(&command) ? NK_OK : NK_INVALID;
 }
 
 size_t kv_checked_keys(const struct kv *kv, struct nk_bytes out_keys[NK_TXN_OPS_MAX])

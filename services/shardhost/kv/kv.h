@@ -38,6 +38,9 @@ enum kv_op {
     KV_OP_TXN = 6,
     /* The request comes from kv_sweep_plan. */
     KV_OP_SWEEP = 7,
+
+    /* Restarts the digest at this entry. It has no request, and requires cluster version 0.8.2. */
+    KV_OP_RESTART_DIGEST = 8,
 };
 
 /* A log time, paired with the leader's wall clock at the same instant. */

@@ -41,7 +41,7 @@ enum nk_err kv_prefetch(struct kv *kv, enum kv_op op, const struct kv_stamp *sta
     }
     kv->checked_ops = command.ops;
     kv->checked_op_count = command.op_count;
-    if (op == KV_OP_CLOCK) {
+    if (!kv_op_has_request(op)) {
         return NK_OK;
     }
     if (!kv_request_within_limits(&command)) {
@@ -55,7 +55,7 @@ void kv_prefetch_command(struct kv *kv, struct nk_bytes payload, struct nk_buf *
 {
     struct kv_command command;
     nk_arena_reset(kv->arena);
-    if (kv_command_decode(payload, kv->arena, &command) == NK_OK && command.op != KV_OP_CLOCK &&
+    if (kv_command_decode(payload, kv->arena, &command) == NK_OK && kv_op_has_request(command.op) &&
         kv_request_within_limits(&command)) {
         check_command(kv, &command, out_keys);
     }
