@@ -214,6 +214,10 @@
     X(increment_renews_ttl)                                                                        \
     /* An increment treats a record that is not in memory as missing. */                           \
     X(uncached_counter_missing)                                                                    \
+    /* A replica skips a delete if the key's block is not in its cache. */                         \
+    X(uncached_key_not_deleted)                                                                    \
+    /* Replicas compare digests that end at different indexes. */                                  \
+    X(digests_of_different_ranges_compared)                                                        \
     /* A condition treats a key that is about to expire as missing. */                             \
     X(condition_expires_key_early)                                                                 \
     /* A Batch returns its results in the order of completion. */                                  \

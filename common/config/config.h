@@ -113,6 +113,7 @@ struct nk_config {
         uint64_t snapshot_rate_limit_bytes_per_s;
         uint32_t max_pending_read_index;
         uint32_t apply_batch_size;
+        uint32_t verify_interval_ms;
         uint64_t segment_bytes;
     } raft;
     struct {

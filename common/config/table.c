@@ -268,6 +268,14 @@ static const struct config_key keys[] = {
      .max = 100000,
      .help = "Maximum number of committed entries that a shard applies before it yields to other "
              "shards. Large values can delay other requests and heartbeats"},
+    {.name = "raft.verify_interval_ms",
+     .type = CONFIG_MS,
+     FIELD(raft.verify_interval_ms),
+     .default_text = "30000",
+     .min = 100,
+     .max = 3600000,
+     .help = "Interval at which the replicas of a shard compare their digests to detect "
+             "divergence. Shards without new log entries are skipped"},
     {.name = "raft.segment_bytes",
      .type = CONFIG_BYTES,
      FIELD(raft.segment_bytes),

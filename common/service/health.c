@@ -299,6 +299,10 @@ void nk_health_write_nodes(struct nk_json *json, const struct nk_health_node *no
             nk_json_text(json, nodes[i].degraded_reason);
             nk_json_name(json, "corrupt_shards");
             nk_json_text(json, nodes[i].corrupt_shards);
+            if (nodes[i].diverged_shards[0] != '\0') {
+                nk_json_name(json, "diverged_shards");
+                nk_json_text(json, nodes[i].diverged_shards);
+            }
             write_conditions(json, nodes[i].conditions);
         }
         if (nodes[i].registered) {

@@ -37,7 +37,8 @@ struct nk_health_row {
     _Atomic uint64_t data_bytes;
 };
 
-#define NK_HEALTH_DETAIL_BYTES ((size_t)128)
+#define NK_HEALTH_DETAIL_BYTES   ((size_t)128)
+#define NK_HEALTH_DIVERGED_BYTES ((size_t)256)
 
 struct nk_health_node {
     char id[65];
@@ -62,6 +63,10 @@ struct nk_health_node {
 
     /* A human-readable list of the shards whose only replica is on this node and is corrupt. */
     char corrupt_shards[NK_HEALTH_DETAIL_BYTES];
+
+    /* A human-readable list of the shards whose replica on this node differs from other replicas,
+     * with the nodes that host those replicas. */
+    char diverged_shards[NK_HEALTH_DIVERGED_BYTES];
 
     /* A set of conditions (node_condition.h). Valid if `has_details` is set. */
     uint32_t conditions;

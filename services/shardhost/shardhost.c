@@ -51,6 +51,7 @@
 #include "services/shardhost/maintenance/sweeper.h"
 #include "services/shardhost/role/housekeeping.h"
 #include "services/shardhost/role/shutdown.h"
+#include "services/shardhost/replica/verification.h"
 
 /* The delay before retrying an election that is currently not allowed. */
 #define CAMPAIGN_RETRY_US   (100 * NK_US_PER_MS)
@@ -97,6 +98,7 @@ static const struct host_hooks hooks = {
     .leadership_changed = replica_repair_leadership_changed,
     .repair_needed = replica_repair_wake,
     .stopped_serving = compaction_clear_disk_full,
+    .replica_closed = verification_forget,
     .write_completed = backup_ops_record_latency,
     .entries_applied = sweeper_schedule,
     .change_recorded = watch_poll_observe,
@@ -213,6 +215,8 @@ static uint64_t update_health(struct host *host)
         nk_health_set(health, NK_DEGRADED, "disk-stalled");
     } else if (host->disk.full) {
         nk_health_set(health, NK_DEGRADED, "disk-full");
+    } else if (verification_mismatch_count(host) > 0) {
+        nk_health_set(health, NK_DEGRADED, "replicas-diverged");
     } else {
         nk_health_set(health, NK_HEALTHY, "");
     }
@@ -326,6 +330,9 @@ static const struct module modules[] = {
     {.open = snapshot_source_open, .close = snapshot_source_close},
     {.open = snapshot_installer_open, .close = snapshot_installer_close},
     {.tick = run_snapshots, .deadline = snapshots_next_us},
+
+    /* Verification can propose a command, so it precedes the group commit. */
+    {.open = verification_open, .tick = verification_tick, .close = verification_close},
 
     /* Commit, apply and propose. `advance_replicas` runs these modules in a loop, because each can
      * create work for the others. */

@@ -722,6 +722,9 @@ components:
         disk_free_bytes: {type: integer}
         degraded_reason: {type: string, description: Text for display.}
         corrupt_shards: {type: string, description: Text for display.}
+        diverged_shards:
+          type: string
+          description: Text for display. Present only with the condition replicas-diverged.
         conditions:
           description: Codes such as disk-full, disk-slow, disk-stalled or store-fenced.
           type: array

@@ -199,6 +199,8 @@ static void update_nodes(struct health_monitor *monitor, const struct nk_cluster
                    sizeof previous->degraded_reason);
             memcpy(nodes[i].corrupt_shards, previous->corrupt_shards,
                    sizeof previous->corrupt_shards);
+            memcpy(nodes[i].diverged_shards, previous->diverged_shards,
+                   sizeof previous->diverged_shards);
         }
     }
     memcpy(monitor->nodes, nodes, count * sizeof *nodes);
@@ -333,6 +335,9 @@ static void record_positions(struct health_monitor *monitor, const char *node_id
         (void)snprintf(node->corrupt_shards, sizeof node->corrupt_shards, "%s",
                        positions->corrupt_shards);
         nk_utf8_sanitize(node->corrupt_shards);
+        (void)snprintf(node->diverged_shards, sizeof node->diverged_shards, "%s",
+                       positions->diverged_shards);
+        nk_utf8_sanitize(node->diverged_shards);
     }
 }
 
@@ -521,6 +526,7 @@ static void select_status(struct health_monitor *monitor, const struct cluster_h
         {!monitor->bootstrapped && !has_registry(monitor), NK_DEGRADED, "not-bootstrapped"},
         {!has_registry(monitor), NK_DEGRADED, "no-registry"},
         {summary->unavailable > 0, NK_DEGRADED, "shards-unavailable"},
+        {(conditions & NK_CONDITION(REPLICAS_DIVERGED)) != 0, NK_DEGRADED, "replicas-diverged"},
         {health->links_down, NK_DEGRADED, "link-down"},
         {summary->under_replicated > 0, NK_DEGRADED, "under-replicated"},
         {summary->unknown > 0, NK_DEGRADED, "replication-unknown"},

@@ -26,6 +26,7 @@
 #include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/cluster/replica_repair.h"
+#include "services/shardhost/replica/verification.h"
 
 /* Higher replica IDs are rejected, so that the ID space cannot be exhausted. */
 #define ID_LIMIT     ((raft_id)1 << 60)
@@ -88,6 +89,9 @@ static void process_peer_events(struct host *host)
             break;
         case PEERS_MEMBERSHIP_MESSAGE:
             receive_membership_message(host, event.store, event.membership);
+            break;
+        case PEERS_DIGEST:
+            verification_receive(host, event.store, event.digest);
             break;
         case PEERS_STREAM_BEGAN:
             nk_counter_add(&host->metrics.peer_losses, 1);

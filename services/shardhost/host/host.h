@@ -29,6 +29,9 @@ struct host_hooks {
     /* A replica was quarantined or removed. */
     void (*stopped_serving)(struct replica *replica);
 
+    /* A replica has been closed and is about to be freed. */
+    void (*replica_closed)(struct replica *replica);
+
     /* A write was applied, and its response was queued. */
     void (*write_completed)(const struct request *write);
 
@@ -147,6 +150,7 @@ struct host {
     struct snapshot_source *snapshot_source;
     struct store_reset *store_reset;
     struct sweeper *sweeper;
+    struct verification *verification;
     struct watch_poll *watch_poll;
     struct work_queues *work_queues;
     struct write *write;

@@ -93,6 +93,10 @@ static enum nk_err evaluate_op(struct kv *kv, const struct kv_key_op *op,
     if (err == NK_WOULD_BLOCK && is_increment && NK_BUG_INJECTED(uncached_counter_missing)) {
         err = NK_NOT_FOUND;
     }
+    if (err == NK_WOULD_BLOCK && op->type == KV_KEY_DELETE &&
+        NK_BUG_INJECTED(uncached_key_not_deleted)) {
+        err = NK_NOT_FOUND;
+    }
     if (err != NK_OK && err != NK_NOT_FOUND) {
         return err;
     }

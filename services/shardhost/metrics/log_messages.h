@@ -9,3 +9,4 @@
 #define SHARDHOST_LOG_QUARANTINED                                                                  \
     "the shard is quarantined because its data is corrupt or unreadable"
 #define SHARDHOST_LOG_DISK_STALLED "disk stalled: an I/O call has not returned"
+#define SHARDHOST_LOG_DIVERGED     "replica digests differ"

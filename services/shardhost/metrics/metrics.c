@@ -172,6 +172,17 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
         registry, "shardhost_scrubbed_bytes_total",
         "Total number of bytes in table files verified by the background checksum scan.",
         &metrics->scrubbed_bytes);
+    nk_registry_counter(registry, "shardhost_digest_matches_total",
+                        "Total number of comparisons in which another replica had the same digest.",
+                        &metrics->digest_matches);
+    nk_registry_counter(
+        registry, "shardhost_digest_mismatches_total",
+        "Total number of comparisons in which another replica had a different digest.",
+        &metrics->digest_mismatches);
+    nk_registry_gauge(
+        registry, "shardhost_diverged_shards",
+        "Number of shards whose local replica differs from at least one other replica.",
+        &metrics->diverged_shards);
     nk_registry_counter(
         registry, "shardhost_log_sent_bytes_total",
         "Total size in bytes of the entries sent to lagging followers from the on-disk Raft log.",

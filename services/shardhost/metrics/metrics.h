@@ -55,6 +55,9 @@ struct metrics {
     struct nk_gauge scans;
     struct nk_counter scanned_records;
     struct nk_gauge quarantined_shards;
+    struct nk_gauge diverged_shards;
+    struct nk_counter digest_matches;
+    struct nk_counter digest_mismatches;
     struct nk_gauge expiration_records;
     struct nk_gauge expiration_lag;
     struct nk_counter expired_keys;

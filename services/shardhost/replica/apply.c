@@ -11,6 +11,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
+#include "services/shardhost/replica/verification.h"
 #include "services/shardhost/replica/write_response.h"
 
 /* A prefetch includes the keys of subsequent entries until it reaches one of these limits. They are
@@ -148,6 +149,9 @@ static enum nk_err apply_entry(struct replica *replica, const struct raft_entry 
     if (err == NK_OK) {
         log_configuration_change(replica, entry);
         complete_waiting_requests(replica, entry, &result);
+        if (entry->index == replica->verification.requested_index) {
+            verification_publish_digest(replica);
+        }
     }
     return err;
 }

@@ -69,6 +69,7 @@ void replica_free(struct replica *replica)
     host->by_shard[replica->shard_id] = NULL;
     host->replica_count--;
     nk_gauge_set(&host->metrics.replicas, (int64_t)host->replica_count);
+    replica->host->hooks->replica_closed(replica);
     nk_free(replica);
 }
 

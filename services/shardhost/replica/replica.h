@@ -183,6 +183,19 @@ struct replica_installer {
     bool installing;
 };
 
+/* The state of verification.c. */
+struct replica_verification {
+    /* The replica publishes its digest when it applies the entry at this index. */
+    raft_index requested_index;
+
+    /* The last digest of each member that has published one. */
+    struct digest_sample *samples;
+    size_t sample_count;
+
+    /* Whether this replica differs from at least one other member. */
+    bool mismatch;
+};
+
 struct replica {
     struct host *host;
     uint32_t shard_id;
@@ -230,6 +243,7 @@ struct replica {
     struct replica_id_writer_state id_writer;
     struct replica_source source;
     struct replica_installer installer;
+    struct replica_verification verification;
 };
 
 /* Proposals are rejected while a replica has this many bytes of unapplied entries. */

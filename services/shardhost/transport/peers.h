@@ -22,6 +22,7 @@
 
 #include "common/cluster/cluster_registry.h"
 #include "proto/norikv/internal/v1/membership.pb-c.h"
+#include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/store/identity.h"
 #include "services/shardhost/lineage/lineage.h"
 #include "services/shardhost/liveness/liveness.h"
@@ -146,6 +147,7 @@ enum peers_event_type {
     /* A Raft message for the replica of `shard`. */
     PEERS_MESSAGE,
     PEERS_MEMBERSHIP_MESSAGE,
+    PEERS_DIGEST,
 
     /* Liveness events for the peer, as described in liveness.h. */
     PEERS_STREAM_BEGAN,
@@ -171,6 +173,9 @@ struct peers_event {
 
     /* For PEERS_MEMBERSHIP_MESSAGE. It is valid until the next peers_receive. */
     const Norikv__Internal__V1__MembershipMessage *membership;
+
+    /* For PEERS_DIGEST. It is valid until the next peers_receive. */
+    const Norikv__Internal__V1__PeerDigest *digest;
 };
 
 /* Processes a received frame. Returns false if it is not a valid peer frame. The caller must then
@@ -203,6 +208,10 @@ void peers_send_membership(struct peers *peers, uint64_t store,
                            const Norikv__Internal__V1__MembershipMessage *message);
 void peers_broadcast_membership(struct peers *peers,
                                 const Norikv__Internal__V1__MembershipMessage *message);
+
+/* Queues a copy of the message, in order with the Raft messages. Delivery is not guaranteed. */
+void peers_send_digest(struct peers *peers, uint64_t store,
+                       const Norikv__Internal__V1__PeerDigest *message);
 
 /* Requests an immediate heartbeat to the peer, which the next peers_next sends. A linearizable read
  * needs the response to a heartbeat that was sent after the read arrived. */

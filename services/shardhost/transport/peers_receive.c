@@ -231,6 +231,10 @@ static bool next_frame_event(struct peers *peers, struct peers_event *out_event)
             *out_event = (struct peers_event){
                 .type = PEERS_MEMBERSHIP_MESSAGE, .store = from, .membership = message->membership};
             return true;
+        case NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_DIGEST:
+            *out_event = (struct peers_event){
+                .type = PEERS_DIGEST, .store = from, .digest = message->digest};
+            return true;
 
         /* Ignore message types from newer versions. */
         default:

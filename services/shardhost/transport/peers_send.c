@@ -55,6 +55,18 @@ void peers_broadcast_membership(struct peers *peers,
     }
 }
 
+void peers_send_digest(struct peers *peers, uint64_t store,
+                       const Norikv__Internal__V1__PeerDigest *message)
+{
+    struct peer *peer = peers_find(peers, store);
+    if (peer != NULL) {
+        Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;
+        packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_DIGEST;
+        packed.digest = (Norikv__Internal__V1__PeerDigest *)message;
+        peers_queue_message(peers, peer, &packed);
+    }
+}
+
 void peers_queue_message(struct peers *peers, struct peer *peer,
                          Norikv__Internal__V1__PeerMessage *message)
 {

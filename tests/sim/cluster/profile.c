@@ -75,6 +75,7 @@ static void draw_settings(struct sim_world *world)
     config->lsm.filter_bits_per_key = nk_prng_chance(prng, 200000) ? 0 : 10;
     config->lsm.compression = (enum nk_config_compression)nk_prng_below(prng, 3);
     config->raft.segment_bytes = nk_prng_between(prng, 4, 64) * NK_KIB;
+    config->raft.verify_interval_ms = 500;
     config->disk.reserve_bytes = nk_prng_chance(prng, 500000) ? 0 : 32 * NK_KIB;
     config->limits.max_value_bytes = 16 * NK_KIB;
     config->limits.request_timeout_ms = (uint32_t)nk_prng_between(prng, 50, 3000);

@@ -50,6 +50,9 @@ static void log_event(void *ctx, enum nk_log_level level, const char *target, co
     }
     if (process->node->corrupted && strcmp(message, SHARDHOST_LOG_FENCED) == 0) {
         process->node->wipe_pending = true;
+    } else if (strcmp(message, SHARDHOST_LOG_DIVERGED) == 0) {
+        /* No injected fault may cause a mismatch, in any scenario. */
+        sim_fail(process->world, SIM_CHECK_DIGEST, "%s: %s", process->name, message);
     } else {
         process->world->hooks->logged(process, level, message, fields, field_count);
     }

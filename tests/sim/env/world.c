@@ -34,6 +34,7 @@ static const char *const check_names[SIM_CHECK_COUNT] = {
     [SIM_CHECK_REPAIR] = "repair",
     [SIM_CHECK_CONVERGENCE] = "convergence",
     [SIM_CHECK_DIVERGENCE] = "divergence",
+    [SIM_CHECK_DIGEST] = "digest",
     [SIM_CHECK_EVENT_LOOP] = "event_loop",
     [SIM_CHECK_DEGRADED] = "degraded",
     [SIM_CHECK_QUORUM] = "quorum",

@@ -56,6 +56,7 @@ enum sim_check {
     SIM_CHECK_ROUTING,
     SIM_CHECK_REPAIR,
     SIM_CHECK_DIVERGENCE,
+    SIM_CHECK_DIGEST,
 
     /* These checks run only in tier 2. */
     SIM_CHECK_CONVERGENCE,

@@ -146,6 +146,7 @@ static void draw_settings(struct nk_prng *prng, struct nk_config *config)
     config->cluster.total_shards = TIER2_SHARDS;
     config->lsm.memtable_bytes = nk_prng_between(prng, 4, 32) * NK_KIB;
     config->raft.segment_bytes = nk_prng_between(prng, 4, 64) * NK_KIB;
+    config->raft.verify_interval_ms = 500;
     config->disk.reserve_bytes = 0;
 
     /* Small chunks make snapshot transfers last long enough to overlap with faults. */

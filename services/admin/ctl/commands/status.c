@@ -285,6 +285,22 @@ static void print_corrupt_shards(const struct status *status)
     }
 }
 
+static void print_diverged_shards(const struct ctl_health *health)
+{
+    bool diverged = false;
+    for (size_t i = 0; i < health->node_count; i++) {
+        const struct ctl_health_node *node = &health->nodes[i];
+        if (node->diverged_shards[0] != '\0') {
+            (void)printf("digest  %s differs from other nodes in these shards: %s\n", node->id,
+                         node->diverged_shards);
+            diverged = true;
+        }
+    }
+    if (diverged) {
+        (void)puts("        See \"Replicas have diverged\" in the troubleshooting guide.");
+    }
+}
+
 static void print_backup_warnings(const Norikv__V1__BackupStatus *backup)
 {
     if (backup == NULL) {
@@ -353,6 +369,7 @@ static void print_text(const struct status *status)
     }
     print_shards(status);
     print_corrupt_shards(status);
+    print_diverged_shards(status->health);
     print_repairs(status);
     print_risk(status->health);
     if (status->placement != NULL) {

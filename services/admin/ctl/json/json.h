@@ -15,12 +15,12 @@ struct ctl_health_node {
     const char *id;
 
     /* Whether the gateway has received details from the node's shardhost. If not, the following
-     * fields are zero or empty. `degraded_reason` and `corrupt_shards` are intended for display
-     * only. */
+     * fields are zero or empty. The strings are intended for display only. */
     bool described;
     uint64_t sync_us;
     const char *degraded_reason;
     const char *corrupt_shards;
+    const char *diverged_shards;
 
     /* Whether the cluster registry lists the node. If not, the next fields are zero. */
     bool registered;
