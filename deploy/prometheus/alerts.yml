@@ -141,6 +141,14 @@ groups:
           action: "Check the disk. Do not stop another node until the replicas have been repaired."
           runbook: deploy/docs/troubleshooting.md#a-replica-is-corrupt
 
+      - alert: NorikvReplicasDiverged
+        expr: shardhost_diverged_shards > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} replicas on {{ $labels.node_id }} differ from other replicas"
+          action: "Run `norikvctl status`, and rebuild the replica that differs from the majority."
+          runbook: deploy/docs/troubleshooting.md#replicas-have-diverged
+
       - alert: NorikvStoreFenced
         expr: shardhost_store_fenced > 0
         labels: {severity: critical}

@@ -240,6 +240,21 @@ tests:
               runbook: deploy/docs/troubleshooting.md#a-replica-is-corrupt
 
   - interval: 1m
+    name: NorikvReplicasDiverged
+    input_series:
+      - {series: 'shardhost_diverged_shards{node_id="node0"}', values: '2x20'}
+      - {series: 'shardhost_diverged_shards{node_id="node1"}', values: '0x20'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: NorikvReplicasDiverged
+        exp_alerts:
+          - exp_labels: {severity: critical, node_id: node0}
+            exp_annotations:
+              summary: "2 replicas on node0 differ from other replicas"
+              action: "Run `norikvctl status`, and rebuild the replica that differs from the majority."
+              runbook: deploy/docs/troubleshooting.md#replicas-have-diverged
+
+  - interval: 1m
     name: NorikvStoreFenced
     input_series:
       - {series: 'shardhost_store_fenced{node_id="node0"}', values: '1x20'}
