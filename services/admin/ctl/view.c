@@ -22,7 +22,25 @@
 /* The timeout for fetching /health after a failed call. */
 #define DIAGNOSIS_TIMEOUT_MS ((uint64_t)1000)
 
+#define ADMIN_TIMEOUT_MS     ((uint64_t)2000)
+
 /* ---- Fetching ---- */
+
+const void *ctl_view_query_admin(const struct ctl_common *common, const char *path,
+                                 const ProtobufCMessage *request,
+                                 const ProtobufCMessageDescriptor *response_type,
+                                 struct nk_arena *arena)
+{
+    const struct client_method method = {.path = path, .response = response_type};
+    char memory[1];
+    struct nk_text ignored;
+    nk_text_init(&ignored, memory, sizeof memory);
+    struct client client = ctl_client(common, arena);
+    client.timeout_ms = nk_min_u64(client.timeout_ms, ADMIN_TIMEOUT_MS);
+    ProtobufCMessage *response = NULL;
+    return client_call(&client, &method, request, &response, &ignored) == CLIENT_OK ? response
+                                                                                    : NULL;
+}
 
 static bool lists_node(const Norikv__V1__ClusterView *cluster, const char *node_id)
 {

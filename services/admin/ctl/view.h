@@ -35,6 +35,14 @@ bool ctl_view_fetch(const struct client *client, const char *http_address,
                     struct ctl_view *out_view, struct nk_text *reason);
 void ctl_view_deinit(struct ctl_view *view);
 
+/* Calls an Admin method for details that supplement the view. Returns the response, which is
+ * allocated from `arena`, or NULL on any error. The timeout is short, because the rest of the
+ * output must not be delayed for long if no admin process is running. */
+const void *ctl_view_query_admin(const struct ctl_common *common, const char *path,
+                                 const ProtobufCMessage *request,
+                                 const ProtobufCMessageDescriptor *response_type,
+                                 struct nk_arena *arena);
+
 /* Returns the HTTP address of the client's current node, or false if no response has reported
  * it. */
 bool ctl_view_http_address(const struct client *client, struct nk_config_address *out_address);

@@ -1,6 +1,9 @@
 /* Implements "norikvctl nodes". */
 
+#include <stdio.h>
+
 #include "common/base/units.h"
+#include "proto/norikv/v1/admin.pb-c.h"
 
 #include "services/admin/ctl/json/json.h"
 #include "services/admin/ctl/output.h"
@@ -16,6 +19,9 @@ static const char help[] =
     "average time that the node takes to sync its Raft log, which helps to identify slow disks.\n"
     "If a node has a problem that makes it a poor leader, the DEGRADED column names the\n"
     "problem.\n"
+    "\n"
+    "While a node is being decommissioned, its state is followed by \",decommissioning\". This\n"
+    "detail is omitted if the active admin process does not respond.\n"
     "\n" CTL_WATCH_HELP CTL_COMMON_HELP "\n"
     "Exit status: 0 if all nodes are up; 1 if a node is suspect or down; 2 on any other error.\n"
     "\n"
@@ -38,7 +44,18 @@ static void count_shards(const Norikv__V1__ClusterView *cluster, const char *nod
     }
 }
 
-static void print_json(const struct ctl_view *view)
+/* `placement` is NULL if the active admin process did not respond. */
+static bool is_decommissioning(const Norikv__V1__Placement *placement, const char *node_id)
+{
+    for (size_t i = 0; placement != NULL && i < placement->n_nodes; i++) {
+        if (strcmp(placement->nodes[i]->node_id, node_id) == 0) {
+            return placement->nodes[i]->decommissioning;
+        }
+    }
+    return false;
+}
+
+static void print_json(const struct ctl_view *view, const Norikv__V1__Placement *placement)
 {
     const Norikv__V1__ClusterView *cluster = &view->cluster;
     struct nk_buf memory;
@@ -55,13 +72,17 @@ static void print_json(const struct ctl_view *view)
         ctl_view_node_json(&json, view, node);
         ctl_json_number(&json, "leads", leads);
         ctl_json_number(&json, "replicas", replicas);
+        if (placement != NULL) {
+            nk_json_name(&json, "decommissioning");
+            nk_json_bool(&json, is_decommissioning(placement, node->id));
+        }
         nk_json_close(&json, '}');
     }
     nk_json_close(&json, ']');
     ctl_json_end(&json);
 }
 
-static void print_table(const struct ctl_view *view)
+static void print_table(const struct ctl_view *view, const Norikv__V1__Placement *placement)
 {
     const Norikv__V1__ClusterView *cluster = &view->cluster;
     static const char *const headers[] = {"NODE",     "ADDRESS", "STATE",   "LEADERS",
@@ -78,7 +99,10 @@ static void print_table(const struct ctl_view *view)
         count_shards(cluster, node->id, &leads, &replicas);
         ctl_table_add(&table, node->id);
         ctl_table_add(&table, ctl_view_address(node));
-        ctl_table_add(&table, ctl_view_node_state(node));
+        char cell[CTL_CELL_SIZE];
+        (void)snprintf(cell, sizeof cell, "%s%s", ctl_view_node_state(node),
+                       is_decommissioning(placement, node->id) ? ",decommissioning" : "");
+        ctl_table_add(&table, cell);
         ctl_table_add_number(&table, leads);
         ctl_table_add_number(&table, replicas);
         const struct ctl_health_node *state = ctl_health_node(view->health, node->id);
@@ -93,7 +117,14 @@ static void print_table(const struct ctl_view *view)
 static enum ctl_exit print_node_list(const struct ctl_view_command *command,
                                      const struct ctl_view *view)
 {
-    (command->common.json ? print_json : print_table)(view);
+    struct nk_arena arena;
+    nk_arena_init(&arena, 4 * NK_KIB, NK_MIB);
+    Norikv__V1__GetPlacementRequest request = NORIKV__V1__GET_PLACEMENT_REQUEST__INIT;
+    const Norikv__V1__Placement *placement =
+        ctl_view_query_admin(&command->common, "/norikv.v1.Admin/GetPlacement", &request.base,
+                             &norikv__v1__placement__descriptor, &arena);
+    (command->common.json ? print_json : print_table)(view, placement);
+    nk_arena_deinit(&arena);
     return view->cluster.n_nodes > 0 && ctl_view_all_nodes_up(&view->cluster) ? CTL_OK : CTL_BAD;
 }
 

@@ -15,8 +15,6 @@
 #include "services/admin/ctl/repair.h"
 #include "services/admin/ctl/view.h"
 
-#define ADMIN_TIMEOUT_MS ((uint64_t)2000)
-
 static const char help[] =
     "Usage: norikvctl status [OPTION...]\n"
     "\n"
@@ -51,24 +49,6 @@ static enum ctl_exit print_status(const struct ctl_view_command *command,
                                   const struct ctl_view *view);
 static void print_text(const struct status *status);
 
-/* Returns NULL on any error. The timeout is short, because the rest of the status must not be
- * delayed for long if no admin process is running. */
-static const void *query_admin(const struct ctl_common *common, const char *path,
-                               const ProtobufCMessage *request,
-                               const ProtobufCMessageDescriptor *response_type,
-                               struct nk_arena *arena)
-{
-    const struct client_method method = {.path = path, .response = response_type};
-    char memory[1];
-    struct nk_text ignored;
-    nk_text_init(&ignored, memory, sizeof memory);
-    struct client client = ctl_client(common, arena);
-    client.timeout_ms = nk_min_u64(client.timeout_ms, ADMIN_TIMEOUT_MS);
-    ProtobufCMessage *response = NULL;
-    return client_call(&client, &method, request, &response, &ignored) == CLIENT_OK ? response
-                                                                                    : NULL;
-}
-
 static bool is_bootstrapped(const struct ctl_health *health)
 {
     return strcmp(health->reason, "not-bootstrapped") != 0;
@@ -82,13 +62,15 @@ static struct status collect_status(const struct ctl_common *common, const struc
     struct status status = {.view = &view->cluster, .health = view->health};
     if (is_bootstrapped(view->health)) {
         Norikv__V1__GetBackupStatusRequest request = NORIKV__V1__GET_BACKUP_STATUS_REQUEST__INIT;
-        status.backup = query_admin(common, "/norikv.v1.Admin/GetBackupStatus", &request.base,
-                                    &norikv__v1__backup_status__descriptor, out_arena);
+        status.backup =
+            ctl_view_query_admin(common, "/norikv.v1.Admin/GetBackupStatus", &request.base,
+                                 &norikv__v1__backup_status__descriptor, out_arena);
     }
     if (status.backup != NULL) {
         Norikv__V1__GetPlacementRequest request = NORIKV__V1__GET_PLACEMENT_REQUEST__INIT;
-        status.placement = query_admin(common, "/norikv.v1.Admin/GetPlacement", &request.base,
-                                       &norikv__v1__placement__descriptor, out_arena);
+        status.placement =
+            ctl_view_query_admin(common, "/norikv.v1.Admin/GetPlacement", &request.base,
+                                 &norikv__v1__placement__descriptor, out_arena);
     }
     return status;
 }

@@ -32,14 +32,16 @@ static struct {
     size_t call_count;
 } cluster = {.last_role = "follower"};
 
-/* Returns a view whose epoch is the index of the node that served it. */
+/* Returns a view whose epoch is the index of the node that served it. Rejects all other calls. */
 enum client_result client_call(const struct client *client, const struct client_method *method,
                                const ProtobufCMessage *request, ProtobufCMessage **out_response,
                                struct nk_text *reason)
 {
-    (void)method;
     (void)request;
     (void)reason;
+    if (method->response != &norikv__v1__cluster_view__descriptor) {
+        return CLIENT_CONDITION;
+    }
     static Norikv__V1__ClusterNode nodes[NODE_COUNT];
     static Norikv__V1__ClusterNode *list[NODE_COUNT];
     static Norikv__V1__ClusterView view = NORIKV__V1__CLUSTER_VIEW__INIT;
