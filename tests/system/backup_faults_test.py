@@ -1,5 +1,5 @@
-"""Tests backups and restores under load and while processes are killed. Only the long run checks
-the effect of a backup on latency."""
+"""Tests backups and restores under load, while processes are killed, and while replicas move. Only
+the long run checks the effect of a backup on latency."""
 
 import contextlib
 import json
@@ -12,7 +12,8 @@ import grpc
 
 from support import backups, harness
 from support.backups import Values, repeating
-from support.sharding import shard_of
+from support.faulty_s3 import FaultyS3
+from support.sharding import one_key_per_shard, shard_of
 
 BYTES = 1 << 30 if harness.LONG else 16 << 20
 KILLS = 50 if harness.LONG else 4
@@ -171,6 +172,49 @@ class Kills(backups.Test):
             self.assertEqual(new.mismatched_keys(values), [])
             new.destroy()
         print(f"{self.kills} kills, {len(backup_ids)} backups")
+
+
+class ReplicaMoves(backups.Test):
+    def test_backup_and_restore_continue_while_replicas_move(self):
+        s3 = FaultyS3(self)
+        self.settings = s3.settings
+        cluster = self.cluster("four", 4, 24, "raft.retained_log_bytes=0")
+        values = Values(200, 2000)
+        cluster.fill(values)
+
+        def decommission_last_node():
+            node = cluster.nodes.pop()
+            self.addCleanup(node.kill)
+            cluster.json("decommission", node.node_id)
+
+        def set_factor(factor, *flags):
+            cluster.json("placement", "set-replication-factor", factor, "--yes", *flags)
+
+        def fail_uploads(method, path):
+            return 503 if method == "PUT" and "/objects/" in path and "marker" not in path else None
+
+        # Most replicas that hold the backup's checkpoints are removed, along with a whole node.
+        # Further replicas are being added when the backup continues.
+        with s3.injecting(fail_uploads):
+            operation = cluster.admin("CreateBackup").id
+            cluster.wait_until_stalled(operation, "copying shards")
+            decommission_last_node()
+            set_factor(1)
+            set_factor(3, "--no-wait")
+        backup = cluster.json("operations", operation)["backup_id"]
+        self.assertIn("retrying shard on another replica", cluster.nodes[0].log_path.read_text())
+
+        # Closed shards move, both before and after they have received their keys.
+        cluster.json("delete", "--prefix", "key", "--yes")
+        with cluster.stalled_restore(s3, backup, after_objects=24) as operation:
+            set_factor(1)
+            decommission_last_node()
+            for key in one_key_per_shard(24).values():
+                with self.assertRaisesRegex(grpc.RpcError, "RESTORING"):
+                    cluster.client().get(key=key)
+            set_factor(2, "--no-wait")
+        self.assertEqual(cluster.json("operations", operation)["keys"], len(values))
+        self.assertEqual(cluster.mismatched_keys(values), [])
 
 
 if __name__ == "__main__":

@@ -1,7 +1,5 @@
 """Tests restoring selected shards into a cluster that keeps serving its other shards."""
 
-import collections
-import contextlib
 import time
 
 import grpc
@@ -117,25 +115,6 @@ class RestoreShards(backups.Test):
             self.assertGreater(restored, before)
             self.assertGreater(version_of(cluster.call("put", key=key, value=b"after")), restored)
 
-    @contextlib.contextmanager
-    def stalled_restore(self, cluster, s3, *words):
-        """Starts a restore whose import stalls until the `with` block exits. Yields its ID."""
-        reads = collections.Counter()
-
-        def fail_after_verification(method, path):
-            reads[path] += 1
-            return 503 if method == "GET" and "/objects/" in path and reads[path] > 1 else None
-
-        with s3.injecting(fail_after_verification):
-            operation = cluster.json("restore", *words, "--no-wait")["id"]
-
-            def is_stalled():
-                current = cluster.admin("GetOperation", id=operation)
-                self.assertEqual(current.ended_ms, 0, current)
-                return current.step == "restoring shards" and current.retry_reason
-            harness.wait_for(is_stalled, "the import to stall")
-            yield operation
-
     def test_other_shards_are_served_across_a_cancellation_and_a_failover(self):
         s3 = FaultyS3(self)
         self.settings = s3.settings
@@ -144,13 +123,13 @@ class RestoreShards(backups.Test):
         written = {key_in(shard): b"new" for shard in (0, 1, 3, 4, 7)}
         words = (backup, "--shards", "2,5-6")
 
-        with self.stalled_restore(cluster, s3, *words) as operation:
+        with cluster.stalled_restore(s3, *words) as operation:
             cluster.admin("CancelOperation", id=operation)
             self.assertIn("selected shards reject clients",
                           cluster.json("operations", operation, code=1)["warning"])
         self.expect_error(cluster.ctl("get", key_in(5).decode()), 2, "RESTORING")
 
-        with self.stalled_restore(cluster, s3, *words) as operation:
+        with cluster.stalled_restore(s3, *words) as operation:
             cluster.fill(written)
             self.assertEqual(cluster.mismatched_keys(written), [])
             for node in cluster.nodes:

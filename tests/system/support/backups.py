@@ -1,5 +1,6 @@
 """Helpers for tests of clusters that share a backup target."""
 
+import collections
 import concurrent.futures
 import contextlib
 import json
@@ -105,6 +106,35 @@ class Cluster:
 
     def back_up(self):
         return self.json("backup", "create")["backup_id"]
+
+    def wait_until_stalled(self, operation, step):
+        """Waits until the operation with this ID is retrying a call to the target in `step`."""
+        def is_stalled():
+            current = self.admin("GetOperation", id=operation)
+            assert current.ended_ms == 0, current
+            return current.step == step and current.retry_reason
+        harness.wait_for(is_stalled, f"the operation to stall while {step}")
+
+    @contextlib.contextmanager
+    def stalled_restore(self, s3, *words, after_objects=0):
+        """Starts a restore from a FaultyS3, and yields its operation ID. The import reads
+        `after_objects` objects, and then stalls until the `with` block exits."""
+        reads = collections.Counter()
+        lock = threading.Lock()
+
+        def choose_fault(method, path):
+            if method != "GET" or "/objects/" not in path:
+                return None
+
+            # The first read of each object belongs to the verification.
+            with lock:
+                reads[path] += 1
+                return 503 if reads.total() - len(reads) > after_objects else None
+
+        with s3.injecting(choose_fault):
+            operation = self.json("restore", *words, "--no-wait")["id"]
+            self.wait_until_stalled(operation, "restoring shards")
+            yield operation
 
     def backups(self):
         return {backup["id"]: backup for backup in self.json("backup", "list")["backups"]}
