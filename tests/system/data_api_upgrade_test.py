@@ -76,6 +76,9 @@ class RollingUpgrade(unittest.TestCase):
                 status, message = self.outcome(call, self.connect(node))
                 self.assertEqual(status, "FAILED_PRECONDITION", (name, message))
                 self.assertIn("upgraded", message)
+            if node is not nodes[-1]:
+                cluster.ctl("restore", "20261226-023000-1a2b3c4d-7", "--shards", "1", via=node)
+                self.assertRegex(cluster.last_command.stderr, "has been upgraded|does not support")
 
         for node in nodes:
             harness.wait_for(lambda n=node: operated_cluster.page(n, "gateway", "/health")
