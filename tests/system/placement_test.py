@@ -1,17 +1,17 @@
 """Checks rebalancing, zones, the replacement of dead nodes and decommissioning under load."""
 
-import contextlib
-import random
+import collections
+import itertools
 import subprocess
-import threading
-import unittest
 
-from support import harness, keys, members, network, operated_cluster
+from support import harness, keys, members, network, operated_cluster, placement
+from support.backups import repeating
+from support.watched_copy import WatchedCopy
 
 SHARDS = 256 if harness.LONG else 16
 
 
-class PlacementTest(unittest.TestCase):
+class PlacementTest(placement.Test):
     def create_cluster(self, count, *flags, zones=""):
         self.cluster = operated_cluster.Cluster(self, *flags, shards=SHARDS)
         nodes = [self.add_node(number, range(count)) for number in range(count)]
@@ -31,53 +31,37 @@ class PlacementTest(unittest.TestCase):
         self.addCleanup(subprocess.run, ["umount", "--lazy", node.data_dir], check=True)
         return node
 
-    def ctl(self, *words, status=0, via=None):
-        actual, output = self.cluster.ctl(*words, via=via)
-        self.assertEqual(actual, status, self.cluster.last_command)
-        return output
-
     def expect_rejected(self, text, *words):
         self.ctl(*words, status=1)
         self.assertIn(text, self.cluster.last_command.stderr)
 
-    def wait_for_plan(self, condition, description):
-        def matching_plan():
-            plan = self.ctl("placement", "plan", "--all")
-            return condition(plan) and plan
-        return harness.wait_for(matching_plan, description)
-
-    def wait_settled(self, factor=3):
-        """Waits until the plan is empty, and the running nodes hold `factor` copies of each shard
-        and no orphaned replica. Returns the plan."""
-        running = self.cluster.running()
-
-        def is_settled(plan):
-            planned = {node["node_id"]: node["replica_count"] for node in plan["nodes"]
-                       if node["replica_count"] or not node["down"]}
-            if plan["step_count"] or plan["blocked_count"]:
-                return False
-            stored = {node.node_id: node.metric("shardhost_replicas") for node in running}
-            return (stored == planned and
-                    list(map(len, self.cluster.replicas().values())) == [factor] * SHARDS)
-        return self.wait_for_plan(is_settled, "the placement to settle")
-
-    def wait_balanced(self, factor=3):
-        def is_balanced():
-            counts = [node["replica_count"] for node in self.wait_settled(factor)["nodes"]]
-            return max(counts) - min(counts) <= max(2, min(counts) // 20)
-        harness.wait_for(is_balanced, "the replica counts to be balanced")
-
-    def decommission(self, node, via=None):
-        self.assertEqual(self.ctl("decommission", node.node_id, via=via)["state"], "removed")
-        self.cluster.nodes.remove(node)
-        node.wait_for_exit()
-
 
 class Scaling(PlacementTest):
+    def decommission_keeping_voters(self, node, factor, via):
+        """Decommissions a node, and checks that every data shard keeps `factor` voters.
+
+        The cluster view is sampled throughout. It does not identify voters, and a sample can miss
+        a brief change, so the configurations in the leaders' debug logs are checked as well."""
+        log_lengths = {each: len(operated_cluster.read_log(each)) for each in self.cluster.nodes}
+        remaining = self.cluster.nodes[-1]
+        samples = []
+
+        def sample():
+            view = operated_cluster.page(remaining, "gateway", "/meta/cluster")
+            samples.extend((len(shard["replicas"]), shard["id"]) for shard in view["shards"])
+        with repeating(sample):
+            self.decommission(node, via=via)
+        self.assertGreaterEqual(min(samples), (factor, 0))
+        voters = [(change["voters"], change["shard"]) for each, skip in log_lengths.items()
+                  for change in operated_cluster.log_fields(each, "shard membership changed", skip)
+                  if change["shard"] < SHARDS]
+        self.assertGreaterEqual(min(voters), (factor, 0))
+
     def test_cluster_grows_to_five_nodes_and_shrinks_to_one(self):
-        nodes = self.create_cluster(3)
+        nodes = self.create_cluster(3, "--log-level", "debug")
         self.expect_rejected("cannot satisfy the replication factor", "decommission", "n0")
         self.expect_rejected("no node with that ID", "decommission", "n9")
+        copy = self.enterContext(WatchedCopy(self.cluster, {"prefix": b"key"}))
         with self.cluster.load(writers=1):
             nodes += [self.add_node(3), self.add_node(4)]
             self.cluster.start(*nodes[3:])
@@ -87,18 +71,33 @@ class Scaling(PlacementTest):
                 self.wait_balanced(factor)
 
             # n0 runs the active admin process, and also serves the command.
-            self.decommission(nodes[0], via=nodes[0])
+            self.decommission_keeping_voters(nodes[0], 3, via=nodes[0])
             self.wait_balanced()
             self.assertEqual(self.ctl("decommission", "n0")["state"], "removed")
             self.expect_rejected("already been removed", "decommission", "n0", "--cancel")
             self.ctl("placement", "set-replication-factor", "1", "--yes")
             for node in nodes[1:4]:
-                self.decommission(node, via=nodes[4])
+                self.decommission_keeping_voters(node, 1, via=nodes[4])
         self.wait_settled(factor=1)
+        copy.expect_complete()
         nodes[4].kill()
         nodes[4].start()
         self.cluster.wait_healthy()
         self.cluster.expect_acknowledged_writes()
+
+    @harness.long_only("placement")
+    def test_open_watch_survives_moves_of_sole_replicas(self):
+        # A replica that starts from a snapshot has no history of earlier changes.
+        nodes = self.create_cluster(3, "--replication-factor", "1",
+                                    *keys.settings(raft__retained_log_bytes=0))
+        for node in nodes:
+            node.stop()
+        self.cluster.start(*nodes)
+        with WatchedCopy(self.cluster, {"prefix": b"key"}) as copy:
+            self.decommission(nodes[2])
+            with self.cluster.load():
+                self.decommission(nodes[1])
+            copy.expect_complete()
 
     def test_ok_to_stop_postpones_moves_even_after_a_later_check_fails(self):
         nodes = self.create_cluster(3, *keys.settings(placement__stop_guard_ms=600000))
@@ -126,43 +125,61 @@ class Scaling(PlacementTest):
         node.start()
         self.wait_for_plan(lambda plan: plan["step_count"], "the unfinished moves")
 
-    @contextlib.contextmanager
-    def killing_processes(self, nodes, kills):
-        """Kills shardhosts and admin processes at random times, and appends them to `kills`."""
-        stopping = threading.Event()
-        rng = random.Random(harness.SEED + len(kills))
 
-        def kill_repeatedly():
-            while not stopping.wait(rng.uniform(0.5, 2.5)):
-                # The first node runs the active admin process.
-                node, role = rng.choice([(nodes[0], "admin"),
-                                         *((node, "shardhost") for node in nodes)])
-                node.kill_role(role)
-                kills.append(role)
-        thread = threading.Thread(target=kill_repeatedly)
-        thread.start()
-        try:
-            yield
-        finally:
-            stopping.set()
-            thread.join()
+class Kills(PlacementTest):
+    PHASES = ("growth", "factor 5", "factor 3", "canceled decommission", "decommission", "factor 1",
+              "shrink")
+
+    def setUp(self):
+        harness.print_replay_command()
+        self.kills = collections.Counter()
+
+    def kill_until(self, phase, is_finished):
+        self.kills[phase] += len(self.kill_during_moves(is_finished, limit=5))
+
+    def converge_with_kills(self, phase, factor):
+        self.kill_until(phase, lambda plan: plan["replication_factor"] == factor and
+                        len(plan["nodes"]) == len(self.cluster.nodes) and
+                        placement.is_balanced(plan))
+        self.expect_converged(factor)
+
+    def change_factor(self, factor):
+        self.ctl("placement", "set-replication-factor", str(factor), "--yes", "--no-wait")
+        self.converge_with_kills(f"factor {factor}", factor)
+
+    def cancel_decommission(self):
+        node_id = self.cluster.nodes[-1].node_id
+        self.ctl("decommission", node_id, "--no-wait")
+        self.wait_for_plan(lambda plan: 0 < plan["step_count"] < SHARDS // 2,
+                           "part of the decommission")
+        self.ctl("decommission", node_id, "--cancel")
+        self.converge_with_kills("canceled decommission", 3)
+
+    def remove_last_node(self, phase, factor):
+        node = self.cluster.nodes[-1]
+        self.ctl("decommission", node.node_id, "--no-wait")
+        self.kill_until(phase, lambda plan: len(plan["nodes"]) < len(self.cluster.nodes))
+        self.decommission(node)
+        self.expect_converged(factor)
 
     @harness.long_only("placement")
     def test_moves_converge_while_processes_are_killed(self):
-        nodes = self.create_cluster(5)
-        kills = []
+        self.create_cluster(3)
+        numbers = itertools.count(3)
         with self.cluster.load():
-            while len(kills) < 50:
-                with self.killing_processes(nodes, kills):
-                    for factor in (5, 3):
-                        self.ctl("placement", "set-replication-factor", str(factor))
-                    self.ctl("decommission", "n4", "--no-wait")
-                    self.wait_for_plan(lambda plan: plan["step_count"] < SHARDS // 3,
-                                       "part of the decommission")
-                    self.ctl("decommission", "n4", "--cancel")
-                    self.ctl("placement", "plan", "--wait")
-                self.cluster.wait_healthy()
-                self.wait_balanced()
+            while self.kills.total() < 50 or not all(self.kills[phase] for phase in self.PHASES):
+                self.ctl("placement", "set-replication-factor", "3", "--no-wait")
+                while len(self.cluster.nodes) < 5:
+                    self.add_node(next(numbers), seeds=[0]).start(wait=False)
+                self.converge_with_kills("growth", 3)
+                self.change_factor(5)
+                self.change_factor(3)
+                self.cancel_decommission()
+                self.remove_last_node("decommission", 3)
+                self.change_factor(1)
+                while len(self.cluster.nodes) > 1:
+                    self.remove_last_node("shrink", 1)
+                print(f"kills so far: {dict(self.kills)}", flush=True)
         self.cluster.expect_acknowledged_writes()
 
 
@@ -201,6 +218,11 @@ class DeadNodes(PlacementTest):
         waiting = self.enterContext(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
         self.addCleanup(waiting.kill)
         self.assertRegex(waiting.stderr.readline(), r"^waiting: shard \w+ is blocked")
+        self.assertEqual([node["id"] for node in self.cluster.ctl("nodes")[1]["nodes"]
+                          if node["decommissioning"]], ["n2"])
+        table = subprocess.run([members.CTL, "nodes", "--addr", nodes[0].rpc_address],
+                               capture_output=True, text=True, check=False).stdout
+        self.assertRegex(table, r"\nn2 +\S+ +up,decommissioning ")
         self.expect_rejected("decommission is in progress",
                              "placement", "set-replication-factor", "4")
         self.ctl("decommission", "n2", "--cancel")
