@@ -56,6 +56,17 @@ class RollingUpgrade(unittest.TestCase):
             for key, value in BRACED.items():
                 self.assertEqual(node.value_of(key.decode()), value, (node.node_id, key))
 
+    def write_with_every_result(self, client, name):
+        """Applies commands whose results both versions must add to their digests identically."""
+        key = name.encode()
+        for call in (lambda c: c.put(key=key, idempotency_key=name),
+                     lambda c: c.put(key=key, if_match=(0, 0)),
+                     lambda c: c.put(key=key, if_match=(1, 1),
+                                     idempotency_key=f"{name}-conflict"),
+                     lambda c: c.delete(key=key)):
+            self.outcome(call, client)
+            self.outcome(call, client)
+
     def test_keys_with_braces_stay_in_place_and_new_calls_wait_for_the_upgrade(self):
         cluster = operated_cluster.Cluster(self, shards=SHARDS)
         for number in range(3):
@@ -70,8 +81,10 @@ class RollingUpgrade(unittest.TestCase):
         for node in nodes:
             self.assertEqual(node.stop(), 0, node.log_tail())
             node.command_path = None
+            node.flags = (*node.flags, "--set", "raft.verify_interval_ms=200")
             node.start()
             self.expect_braced_keys(nodes)
+            self.write_with_every_result(self.connect(node), node.node_id)
             for name, call in NEW_CALLS.items() if node is not nodes[-1] else ():
                 status, message = self.outcome(call, self.connect(node))
                 self.assertEqual(status, "FAILED_PRECONDITION", (name, message))
@@ -103,6 +116,12 @@ class RollingUpgrade(unittest.TestCase):
         stream, _ = start_watch(client, range={"prefix": b"cart/{42}/"})
         client.delete(key=b"cart/{42}/item7")
         self.assertEqual(next_event(stream), ("DELETE", b"cart/{42}/item7"))
+
+        for node in nodes:
+            harness.wait_for(
+                lambda n=node: n.metric("shardhost_digest_matches_total") >= 2 * SHARDS,
+                "the replicas to compare their digests")
+            self.assertEqual(node.metric("shardhost_digest_mismatches_total"), 0)
 
 
 class Restore(backups.Test):
