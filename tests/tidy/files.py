@@ -10,6 +10,7 @@ COLUMNS_MAX = 100
 TEXT_SUFFIXES = (".c", ".h", ".S", ".py", ".sh", ".proto", ".md", ".txt", ".yaml", ".yml", ".json",
                  ".cmake", ".in")
 CODE_SUFFIXES = (".c", ".h", ".S", ".py", ".proto")
+GENERATED_SUFFIX = "_pb2.py"
 
 # The patterns are split into pieces so that this file does not match them.
 FORBIDDEN = {
@@ -93,7 +94,7 @@ def check_simulator_messages(tree):
 def check_columns(tree):
     problems = []
     for file in tree.files:
-        if file.endswith(CODE_SUFFIXES):
+        if file.endswith(CODE_SUFFIXES) and not file.endswith(GENERATED_SUFFIX):
             for number, line in enumerate(tree.read(file).splitlines(), 1):
                 if len(line) > COLUMNS_MAX:
                     problems.append(f"{file}:{number}: line has {len(line)} columns; "

@@ -1,0 +1,164 @@
+"""Connections to gateways, failover between them, and the pacing of retries."""
+
+import itertools
+import logging
+import random
+import threading
+import time
+import weakref
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TypeVar
+
+import grpc
+from google.protobuf.message import Message
+
+from . import kv_pb2 as pb
+from ._errors import Error, UnavailableError, status_error
+
+Response = TypeVar("Response", bound=Message)
+
+logger = logging.getLogger("norikv_client")
+
+_CHANNEL_OPTIONS = {
+    # A new channel must not reuse the TCP connection of the channel that it replaces.
+    "grpc.use_local_subchannel_pool": 1,
+    # Watches have no deadline, so they rely on pings to detect an unresponsive gateway. The name
+    # of the timeout option depends on the gRPC release.
+    "grpc.keepalive_time_ms": 10_000,
+    "grpc.keepalive_timeout_ms": 10_000,
+    "grpc.http2.ping_timeout_ms": 10_000,
+    "grpc.http2.max_pings_without_data": 0,
+}
+
+
+@dataclass(frozen=True)
+class TLS:
+    """TLS settings. The PEM files are read for each new connection, so they can be rotated."""
+
+    # The authority that issued the server certificates. The default is gRPC's trust store.
+    ca_file: str | Path | None = None
+    # The client certificate and its private key, if the cluster requires them.
+    cert_file: str | Path | None = None
+    key_file: str | Path | None = None
+    # The name to verify in server certificates. The default is the host of the endpoint.
+    server_name: str | None = None
+
+    def __post_init__(self) -> None:
+        if (self.cert_file is None) != (self.key_file is None):
+            raise ValueError("cert_file and key_file must be set together")
+
+
+def _open_channel(endpoint: str, tls: TLS | None) -> grpc.Channel:
+    options: list[tuple[str, int | str]] = list(_CHANNEL_OPTIONS.items())
+    if tls is None:
+        return grpc.insecure_channel(endpoint, options)
+    if tls.server_name:
+        options.append(("grpc.default_authority", tls.server_name))
+    files = [None if path is None else Path(path).read_bytes()
+             for path in (tls.ca_file, tls.key_file, tls.cert_file)]
+    return grpc.secure_channel(endpoint, grpc.ssl_channel_credentials(*files), options)
+
+
+class Connection:
+    """A channel to one endpoint. gRPC closes the channel when it is garbage collected."""
+
+    def __init__(self, endpoint: str, tls: TLS | None, token: str | None) -> None:
+        self.endpoint = endpoint
+        self.channel = _open_channel(endpoint, tls)
+        self.metadata = () if token is None else (("authorization", f"Bearer {token.strip()}"),)
+        self.failed = False
+
+    def call(self, method: str, request: Message, response_type: type[Response],
+             timeout: float) -> Response:
+        """Sends a request once. Returns its response or raises Error."""
+        send: Callable[..., Response] = self.channel.unary_unary(
+            f"/norikv.v1.Kv/{method}", response_deserializer=response_type.FromString)
+        try:
+            return send(request.SerializeToString(), timeout=timeout, metadata=self.metadata)
+        except grpc.RpcError as status:
+            raise self.report(status_error(status.code(), status.details() or "")) from None
+
+    def report(self, error: Error) -> Error:
+        """Marks the connection as failed if another gateway may avoid the error, and returns the
+        error. Overload does not count, because new connections would add to the load."""
+        if (isinstance(error, UnavailableError) and not self.failed
+                and error.code != grpc.StatusCode.RESOURCE_EXHAUSTED):
+            logger.info("request to %s failed: %s", self.endpoint, error)
+            self.failed = True
+        return error
+
+
+class WatchStream:
+    """One Watch call. Any thread may cancel it."""
+
+    def __init__(self, connection: Connection, request: pb.WatchRequest) -> None:
+        self._connection = connection
+        start = connection.channel.unary_stream("/norikv.v1.Kv/Watch")
+        self._call = start(request.SerializeToString(), metadata=connection.metadata)
+
+    def receive(self) -> pb.WatchResponse:
+        """Waits for the next response, or raises Error if the call has ended."""
+        try:
+            response: pb.WatchResponse = pb.WatchResponse.FromString(next(self._call))
+            return response
+        except grpc.RpcError as status:
+            error = status_error(status.code(), status.details() or "")
+            raise (error if self._call.cancelled() else self._connection.report(error)) from None
+
+    def cancel(self) -> None:
+        self._call.cancel()
+
+
+class Endpoints:
+    """Provides the connection that all threads of a client share."""
+
+    def __init__(self, endpoints: Sequence[str], tls: TLS | None, token: str | None) -> None:
+        if not endpoints or not all(endpoints):
+            raise ValueError("endpoints must be one or more addresses of the form host:port")
+        self._endpoints = itertools.cycle(endpoints)
+        self._tls = tls
+        self._token = token
+        # The mutex protects the attributes below.
+        self._mutex = threading.Lock()
+        self._current = Connection(next(self._endpoints), tls, token)
+        # A connection that has been replaced remains open while calls still use it.
+        self._connections = weakref.WeakSet([self._current])
+        self._closed = False
+
+    def connection(self) -> Connection:
+        """Returns the current connection, or connects to the next endpoint if it has failed."""
+        with self._mutex:
+            if self._closed:
+                raise Error(grpc.StatusCode.CANCELLED, "the client is closed")
+            if self._current.failed:
+                self._current = Connection(next(self._endpoints), self._tls, self._token)
+                self._connections.add(self._current)
+            return self._current
+
+    def close(self) -> None:
+        with self._mutex:
+            self._closed = True
+            for connection in self._connections:
+                connection.channel.close()
+
+
+class Backoff:
+    """Paces retries with exponential backoff and jitter until a timeout expires."""
+
+    def __init__(self, timeout: float) -> None:
+        self._deadline = time.monotonic() + timeout
+        self._max_delay = 0.02
+
+    def remaining(self) -> float:
+        return self._deadline - time.monotonic()
+
+    def wait(self) -> bool:
+        """Sleeps until the next attempt is due. Returns False if no time would remain for it."""
+        delay = random.uniform(self._max_delay / 2, self._max_delay)
+        self._max_delay = min(2 * self._max_delay, 1.0)
+        if delay >= self.remaining():
+            return False
+        time.sleep(delay)
+        return True

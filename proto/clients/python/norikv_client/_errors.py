@@ -1,0 +1,97 @@
+"""The client's exceptions, and the classification of gRPC statuses."""
+
+from grpc import StatusCode
+
+from . import kv_pb2 as pb
+from ._values import Result, Version, decode_version
+
+
+class Error(Exception):
+    """A failed request, with its gRPC status. This is the base class of the other exceptions."""
+
+    def __init__(self, code: StatusCode, message: str) -> None:
+        super().__init__(code, message)
+        self.code = code
+        self.message = message
+
+    def __str__(self) -> str:
+        return f"{self.code.name}: {self.message}"
+
+
+class UnavailableError(Error):
+    """A transient failure outlasted the timeout. A write may or may not have been applied."""
+
+
+class ConflictError(Error):
+    """A condition was not met, and nothing was written."""
+
+
+class TxnConflictError(ConflictError):
+    """A condition of a transaction was not met, and nothing was written."""
+
+    # Maps the position of each failed operation to the current version of its key.
+    conflicts: dict[int, Version]
+
+
+class BatchError(Error):
+    """Some operations of a batch failed. The status is that of the first failed operation."""
+
+    # The result or the error of each operation, in request order.
+    results: list[Result | Error]
+
+
+class LockTimeoutError(Error):
+    """A lock was not acquired in time."""
+
+
+class LockLostError(Error):
+    """A lock could not be renewed, or another client deleted or overwrote its key."""
+
+
+_CODES_BY_NUMBER = {code.value[0]: code for code in StatusCode}
+
+# Depending on the timing, gRPC can report a broken connection with any of these codes.
+_TRANSIENT_CODES = {StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED,
+                    StatusCode.INTERNAL, StatusCode.UNKNOWN}
+
+
+def status_error(code: StatusCode, message: str) -> Error:
+    """Returns the exception for a status. The message prefixes are a stable part of the API."""
+    if code in _TRANSIENT_CODES or message.startswith(("OVERLOADED", "DISK_FULL")):
+        return UnavailableError(code, message)
+    if code == StatusCode.ALREADY_EXISTS or message.startswith("version mismatch"):
+        return ConflictError(code, message)
+    return Error(code, message)
+
+
+def result_error(result: pb.OpResult) -> Error:
+    return status_error(_CODES_BY_NUMBER[result.code], result.message)
+
+
+def txn_error(request: pb.TxnRequest, response: pb.TxnResponse) -> Error:
+    """Returns the exception for a transaction that did not succeed.
+
+    A failed increment is not a conflict, because a caller that retries conflicts would then loop
+    forever.
+    """
+    failed = {i: result for i, result in enumerate(response.results) if result.code}
+    message = "; ".join(f"ops[{i}]: {result.message}" for i, result in failed.items())
+    conflicts = {i: decode_version(result.current_version) for i, result in failed.items()
+                 if not request.ops[i].HasField("increment")}
+    if not conflicts:
+        return Error(StatusCode.FAILED_PRECONDITION, message)
+    error = TxnConflictError(StatusCode.FAILED_PRECONDITION, message)
+    error.conflicts = conflicts
+    return error
+
+
+def check_batch(outcomes: list[Result | Error]) -> list[Result]:
+    """Returns the results of a batch, or raises BatchError if any operation failed."""
+    results = []
+    for i, outcome in enumerate(outcomes):
+        if isinstance(outcome, Error):
+            error = BatchError(outcome.code, f"ops[{i}]: {outcome.message}")
+            error.results = outcomes
+            raise error
+        results.append(outcome)
+    return results

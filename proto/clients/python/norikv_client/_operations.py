@@ -1,0 +1,99 @@
+"""The operations of batches and transactions, and their conversion to protobuf messages."""
+
+import math
+from dataclasses import KW_ONLY, dataclass
+
+from . import kv_pb2 as pb
+from ._values import Consistency, Data, Version
+
+
+@dataclass(frozen=True)
+class Get:
+    """Reads a key. See `Client.get`."""
+
+    key: Data
+    _: KW_ONLY
+    consistency: Consistency = "lease"
+
+
+@dataclass(frozen=True)
+class Put:
+    """Writes a key. See `Client.put`."""
+
+    key: Data
+    value: Data
+    _: KW_ONLY
+    ttl: float | None = None
+    if_match: Version | None = None
+
+
+@dataclass(frozen=True)
+class Delete:
+    """Deletes a key. See `Client.delete`."""
+
+    key: Data
+    _: KW_ONLY
+    if_match: Version | None = None
+
+
+@dataclass(frozen=True)
+class Increment:
+    """Adds to a counter. See `Client.increment`."""
+
+    key: Data
+    delta: int = 1
+    _: KW_ONLY
+    ttl: float | None = None
+
+
+@dataclass(frozen=True)
+class Check:
+    """Requires a key to have the version `if_match`, or to exist if no version is given."""
+
+    key: Data
+    _: KW_ONLY
+    if_match: Version | None = None
+
+
+Write = Put | Delete | Increment
+
+
+def encode_data(data: Data) -> bytes:
+    return data.encode() if isinstance(data, str) else data
+
+
+def encode_version(version: Version | None) -> pb.Version | None:
+    return None if version is None else pb.Version(term=version.term, index=version.index)
+
+
+def encode_ttl(ttl: float | None) -> int:
+    """Converts a TTL to milliseconds. Rounds up, because 0 would make the key permanent."""
+    if ttl is None:
+        return 0
+    if ttl <= 0:
+        raise ValueError("ttl must be positive; use None for a key that never expires")
+    return math.ceil(ttl * 1000)
+
+
+def encode_range(prefix: Data, start: Data, end: Data) -> pb.KeyRange:
+    return pb.KeyRange(prefix=encode_data(prefix), start=encode_data(start), end=encode_data(end))
+
+
+def encode_op(op: Get | Write | Check, idempotency_key: str = "") -> pb.Op:
+    key = encode_data(op.key)
+    match op:
+        case Get():
+            return pb.Op(get=pb.GetRequest(key=key, consistency=op.consistency))
+        case Put():
+            return pb.Op(put=pb.PutRequest(
+                key=key, value=encode_data(op.value), ttl_ms=encode_ttl(op.ttl),
+                if_match=encode_version(op.if_match), idempotency_key=idempotency_key))
+        case Delete():
+            return pb.Op(delete=pb.DeleteRequest(
+                key=key, if_match=encode_version(op.if_match), idempotency_key=idempotency_key))
+        case Increment():
+            return pb.Op(increment=pb.IncrementRequest(
+                key=key, delta=op.delta, ttl_ms=encode_ttl(op.ttl),
+                idempotency_key=idempotency_key))
+        case Check():
+            return pb.Op(check=pb.CheckRequest(key=key, if_match=encode_version(op.if_match)))

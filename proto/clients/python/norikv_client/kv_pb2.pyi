@@ -1,0 +1,306 @@
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class BatchRequest(_message.Message):
+    __slots__ = ["ops"]
+    OPS_FIELD_NUMBER: _ClassVar[int]
+    ops: _containers.RepeatedCompositeFieldContainer[Op]
+    def __init__(self, ops: _Optional[_Iterable[_Union[Op, _Mapping]]] = ...) -> None: ...
+
+class BatchResponse(_message.Message):
+    __slots__ = ["failed_count", "results"]
+    FAILED_COUNT_FIELD_NUMBER: _ClassVar[int]
+    RESULTS_FIELD_NUMBER: _ClassVar[int]
+    failed_count: int
+    results: _containers.RepeatedCompositeFieldContainer[OpResult]
+    def __init__(self, results: _Optional[_Iterable[_Union[OpResult, _Mapping]]] = ..., failed_count: _Optional[int] = ...) -> None: ...
+
+class CheckRequest(_message.Message):
+    __slots__ = ["if_match", "key"]
+    IF_MATCH_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    if_match: Version
+    key: bytes
+    def __init__(self, key: _Optional[bytes] = ..., if_match: _Optional[_Union[Version, _Mapping]] = ...) -> None: ...
+
+class CheckResponse(_message.Message):
+    __slots__ = []
+    def __init__(self) -> None: ...
+
+class DeleteRequest(_message.Message):
+    __slots__ = ["idempotency_key", "if_match", "key"]
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _ClassVar[int]
+    IF_MATCH_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    idempotency_key: str
+    if_match: Version
+    key: bytes
+    def __init__(self, key: _Optional[bytes] = ..., idempotency_key: _Optional[str] = ..., if_match: _Optional[_Union[Version, _Mapping]] = ...) -> None: ...
+
+class DeleteResponse(_message.Message):
+    __slots__ = ["tombstoned", "version"]
+    TOMBSTONED_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    tombstoned: bool
+    version: Version
+    def __init__(self, tombstoned: bool = ..., version: _Optional[_Union[Version, _Mapping]] = ...) -> None: ...
+
+class Event(_message.Message):
+    __slots__ = ["kv", "type"]
+    class Type(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = []
+    DELETE: Event.Type
+    EXPIRE: Event.Type
+    KV_FIELD_NUMBER: _ClassVar[int]
+    PUT: Event.Type
+    TYPE_FIELD_NUMBER: _ClassVar[int]
+    kv: KeyValue
+    type: Event.Type
+    def __init__(self, type: _Optional[_Union[Event.Type, str]] = ..., kv: _Optional[_Union[KeyValue, _Mapping]] = ...) -> None: ...
+
+class GetRequest(_message.Message):
+    __slots__ = ["consistency", "key"]
+    CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    consistency: str
+    key: bytes
+    def __init__(self, key: _Optional[bytes] = ..., consistency: _Optional[str] = ...) -> None: ...
+
+class GetResponse(_message.Message):
+    __slots__ = ["meta", "value", "version"]
+    class MetaEntry(_message.Message):
+        __slots__ = ["key", "value"]
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    META_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    meta: _containers.ScalarMap[str, str]
+    value: bytes
+    version: Version
+    def __init__(self, value: _Optional[bytes] = ..., version: _Optional[_Union[Version, _Mapping]] = ..., meta: _Optional[_Mapping[str, str]] = ...) -> None: ...
+
+class IncrementRequest(_message.Message):
+    __slots__ = ["delta", "idempotency_key", "key", "ttl_ms"]
+    DELTA_FIELD_NUMBER: _ClassVar[int]
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    delta: int
+    idempotency_key: str
+    key: bytes
+    ttl_ms: int
+    def __init__(self, key: _Optional[bytes] = ..., delta: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., idempotency_key: _Optional[str] = ...) -> None: ...
+
+class IncrementResponse(_message.Message):
+    __slots__ = ["ttl_ms", "value", "version"]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    ttl_ms: int
+    value: int
+    version: Version
+    def __init__(self, value: _Optional[int] = ..., version: _Optional[_Union[Version, _Mapping]] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
+
+class KeyRange(_message.Message):
+    __slots__ = ["end", "prefix", "start"]
+    END_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    end: bytes
+    prefix: bytes
+    start: bytes
+    def __init__(self, prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ...) -> None: ...
+
+class KeyValue(_message.Message):
+    __slots__ = ["key", "ttl_ms", "value", "version"]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    ttl_ms: int
+    value: bytes
+    version: Version
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., version: _Optional[_Union[Version, _Mapping]] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
+
+class MultiWatchRequest(_message.Message):
+    __slots__ = ["cancel", "create", "watch_id"]
+    CANCEL_FIELD_NUMBER: _ClassVar[int]
+    CREATE_FIELD_NUMBER: _ClassVar[int]
+    WATCH_ID_FIELD_NUMBER: _ClassVar[int]
+    cancel: WatchCancel
+    create: WatchRequest
+    watch_id: int
+    def __init__(self, watch_id: _Optional[int] = ..., create: _Optional[_Union[WatchRequest, _Mapping]] = ..., cancel: _Optional[_Union[WatchCancel, _Mapping]] = ...) -> None: ...
+
+class MultiWatchResponse(_message.Message):
+    __slots__ = ["end", "response", "watch_id"]
+    END_FIELD_NUMBER: _ClassVar[int]
+    RESPONSE_FIELD_NUMBER: _ClassVar[int]
+    WATCH_ID_FIELD_NUMBER: _ClassVar[int]
+    end: WatchEnd
+    response: WatchResponse
+    watch_id: int
+    def __init__(self, watch_id: _Optional[int] = ..., response: _Optional[_Union[WatchResponse, _Mapping]] = ..., end: _Optional[_Union[WatchEnd, _Mapping]] = ...) -> None: ...
+
+class Op(_message.Message):
+    __slots__ = ["check", "delete", "get", "increment", "put"]
+    CHECK_FIELD_NUMBER: _ClassVar[int]
+    DELETE_FIELD_NUMBER: _ClassVar[int]
+    GET_FIELD_NUMBER: _ClassVar[int]
+    INCREMENT_FIELD_NUMBER: _ClassVar[int]
+    PUT_FIELD_NUMBER: _ClassVar[int]
+    check: CheckRequest
+    delete: DeleteRequest
+    get: GetRequest
+    increment: IncrementRequest
+    put: PutRequest
+    def __init__(self, get: _Optional[_Union[GetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., increment: _Optional[_Union[IncrementRequest, _Mapping]] = ..., check: _Optional[_Union[CheckRequest, _Mapping]] = ...) -> None: ...
+
+class OpResult(_message.Message):
+    __slots__ = ["check", "code", "current_version", "delete", "get", "increment", "message", "put"]
+    CHECK_FIELD_NUMBER: _ClassVar[int]
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    CURRENT_VERSION_FIELD_NUMBER: _ClassVar[int]
+    DELETE_FIELD_NUMBER: _ClassVar[int]
+    GET_FIELD_NUMBER: _ClassVar[int]
+    INCREMENT_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    PUT_FIELD_NUMBER: _ClassVar[int]
+    check: CheckResponse
+    code: int
+    current_version: Version
+    delete: DeleteResponse
+    get: GetResponse
+    increment: IncrementResponse
+    message: str
+    put: PutResponse
+    def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., increment: _Optional[_Union[IncrementResponse, _Mapping]] = ..., check: _Optional[_Union[CheckResponse, _Mapping]] = ..., current_version: _Optional[_Union[Version, _Mapping]] = ...) -> None: ...
+
+class PutRequest(_message.Message):
+    __slots__ = ["idempotency_key", "if_match", "key", "ttl_ms", "value"]
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _ClassVar[int]
+    IF_MATCH_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    idempotency_key: str
+    if_match: Version
+    key: bytes
+    ttl_ms: int
+    value: bytes
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., idempotency_key: _Optional[str] = ..., if_match: _Optional[_Union[Version, _Mapping]] = ...) -> None: ...
+
+class PutResponse(_message.Message):
+    __slots__ = ["meta", "version"]
+    class MetaEntry(_message.Message):
+        __slots__ = ["key", "value"]
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    META_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    meta: _containers.ScalarMap[str, str]
+    version: Version
+    def __init__(self, version: _Optional[_Union[Version, _Mapping]] = ..., meta: _Optional[_Mapping[str, str]] = ...) -> None: ...
+
+class ScanRequest(_message.Message):
+    __slots__ = ["consistency", "keys_only", "limit", "page_token", "range", "reverse", "segment", "total_segments"]
+    CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    KEYS_ONLY_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    RANGE_FIELD_NUMBER: _ClassVar[int]
+    REVERSE_FIELD_NUMBER: _ClassVar[int]
+    SEGMENT_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_SEGMENTS_FIELD_NUMBER: _ClassVar[int]
+    consistency: str
+    keys_only: bool
+    limit: int
+    page_token: bytes
+    range: KeyRange
+    reverse: bool
+    segment: int
+    total_segments: int
+    def __init__(self, range: _Optional[_Union[KeyRange, _Mapping]] = ..., limit: _Optional[int] = ..., page_token: _Optional[bytes] = ..., reverse: bool = ..., keys_only: bool = ..., consistency: _Optional[str] = ..., segment: _Optional[int] = ..., total_segments: _Optional[int] = ...) -> None: ...
+
+class ScanResponse(_message.Message):
+    __slots__ = ["items", "next_page_token"]
+    ITEMS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    items: _containers.RepeatedCompositeFieldContainer[KeyValue]
+    next_page_token: bytes
+    def __init__(self, items: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., next_page_token: _Optional[bytes] = ...) -> None: ...
+
+class TxnRequest(_message.Message):
+    __slots__ = ["idempotency_key", "ops"]
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _ClassVar[int]
+    OPS_FIELD_NUMBER: _ClassVar[int]
+    idempotency_key: str
+    ops: _containers.RepeatedCompositeFieldContainer[Op]
+    def __init__(self, ops: _Optional[_Iterable[_Union[Op, _Mapping]]] = ..., idempotency_key: _Optional[str] = ...) -> None: ...
+
+class TxnResponse(_message.Message):
+    __slots__ = ["results", "succeeded", "version"]
+    RESULTS_FIELD_NUMBER: _ClassVar[int]
+    SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    results: _containers.RepeatedCompositeFieldContainer[OpResult]
+    succeeded: bool
+    version: Version
+    def __init__(self, succeeded: bool = ..., version: _Optional[_Union[Version, _Mapping]] = ..., results: _Optional[_Iterable[_Union[OpResult, _Mapping]]] = ...) -> None: ...
+
+class Version(_message.Message):
+    __slots__ = ["index", "term"]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    index: int
+    term: int
+    def __init__(self, term: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
+
+class WatchCancel(_message.Message):
+    __slots__ = []
+    def __init__(self) -> None: ...
+
+class WatchEnd(_message.Message):
+    __slots__ = ["code", "message"]
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    code: int
+    message: str
+    def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ...) -> None: ...
+
+class WatchRequest(_message.Message):
+    __slots__ = ["key", "keys_only", "range", "resume_token", "send_initial_state"]
+    KEYS_ONLY_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    RANGE_FIELD_NUMBER: _ClassVar[int]
+    RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    SEND_INITIAL_STATE_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    keys_only: bool
+    range: KeyRange
+    resume_token: bytes
+    send_initial_state: bool
+    def __init__(self, key: _Optional[bytes] = ..., range: _Optional[_Union[KeyRange, _Mapping]] = ..., send_initial_state: bool = ..., resume_token: _Optional[bytes] = ..., keys_only: bool = ...) -> None: ...
+
+class WatchResponse(_message.Message):
+    __slots__ = ["events", "resume_token", "synced"]
+    EVENTS_FIELD_NUMBER: _ClassVar[int]
+    RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    SYNCED_FIELD_NUMBER: _ClassVar[int]
+    events: _containers.RepeatedCompositeFieldContainer[Event]
+    resume_token: bytes
+    synced: bool
+    def __init__(self, events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ..., synced: bool = ..., resume_token: _Optional[bytes] = ...) -> None: ...
