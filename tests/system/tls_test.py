@@ -130,7 +130,7 @@ class Certificates(unittest.TestCase):
         self.expect_counted(lambda: responds_to_ping(first, b""), False)
 
     def test_typescript(self):
-        packages = manifests.npm_packages(TYPESCRIPT)
+        packages = manifests.npm_packages(harness.SOURCE / "proto/clients/node")
         directory = harness.make_directory("typescript")
         (directory / "node_modules").symlink_to(packages)
         shutil.copy(TYPESCRIPT / "client.ts", directory)
