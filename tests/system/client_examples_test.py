@@ -1,0 +1,46 @@
+"""Builds the Node.js and Go examples, and runs them against a secured cluster before and after
+their first gateway is killed."""
+
+import os
+import shutil
+import subprocess
+
+from support import harness, manifests, secure_cluster
+
+CLIENTS = harness.SOURCE / "proto/clients"
+GO_LIBRARIES = "/usr/share/gocode/src/google.golang.org"
+
+
+@harness.long_only("client-examples")
+class Examples(secure_cluster.SecureCluster):
+    def check_example(self, key, *command):
+        def run():
+            return subprocess.check_output(
+                [*command, ",".join(self.addresses), self.keys.ca, self.keys.root_file],
+                text=True, timeout=harness.TIMEOUT_S)
+        self.assertEqual(run(), f"counter: 1\nevent: PUT {key} 1\n")
+        self.nodes[0].kill()
+        self.assertEqual(run(), f"counter: 2\nevent: PUT {key} 2\n")
+
+    def test_go(self):
+        if not (all(map(shutil.which, ("go", "protoc-gen-go", "protoc-gen-go-grpc")))
+                and all(os.path.isdir(f"{GO_LIBRARIES}/{name}") for name in ("grpc", "protobuf"))):
+            self.skipTest("Go or its gRPC packages are missing; run deploy/install-deps go")
+        directory = harness.make_directory("go")
+        subprocess.run([CLIENTS / "go/build", directory], check=True)
+        self.check_example("visits/go", directory / "example")
+
+    def test_node(self):
+        if not shutil.which("npm"):
+            self.skipTest("npm is missing; run deploy/install-deps test")
+        proto = harness.make_directory("node")
+        (proto / "norikv").symlink_to(harness.SOURCE / "proto/norikv")
+        directory = shutil.copytree(CLIENTS / "node", proto / "clients/node",
+                                    ignore=shutil.ignore_patterns("node_modules"))
+        (directory / "node_modules").symlink_to(manifests.npm_packages(directory))
+        subprocess.run(["npm", "run", "--silent", "build"], cwd=directory, check=True)
+        self.check_example("visits/node", "node", directory / "example.js")
+
+
+if __name__ == "__main__":
+    harness.main()

@@ -1,0 +1,396 @@
+"""Tests the Python client against a secured three-node cluster whose nodes are killed, and checks
+its package, its types and its generated code."""
+
+import concurrent.futures
+import contextlib
+import gc
+import itertools
+import os
+import select
+import shutil
+import socket
+import subprocess
+import sys
+import threading
+import unittest
+
+from grpc import StatusCode
+
+from support import harness, members, secure_cluster
+
+PACKAGE = harness.SOURCE / "proto/clients/python"
+sys.path.insert(0, str(PACKAGE))
+
+from norikv_client import (ABSENT, TLS, BatchError, Check, Client, ConflictError, Counter, Delete,
+                           Entry, Error, EventType, Get, Increment, LockLostError,
+                           LockTimeoutError, Put, TxnConflictError, UnavailableError)
+
+HISTORY_MIB = 4
+
+
+def in_background(function, *arguments):
+    """Calls a function in a daemon thread, and returns a function that waits for the result."""
+    future = concurrent.futures.Future()
+
+    def run():
+        try:
+            future.set_result(function(*arguments))
+        except Exception as error:
+            future.set_exception(error)
+    threading.Thread(target=run, daemon=True).start()
+    return lambda: future.result(harness.TIMEOUT_S)
+
+
+def next_changes(watch):
+    """Returns whether the next update is a reset, and the type, key and value of its events."""
+    update = in_background(next, watch)()
+    return update.reset, [(event.type.name, event.key, event.value) for event in update.events]
+
+
+class LossyProxy:
+    """Forwards one TCP connection to a node, and discards responses once `lossy` is set."""
+
+    def __init__(self, node):
+        self.lossy = False
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._server = socket.create_connection(("127.0.0.1", node.rpc_port))
+        self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
+        in_background(self._forward)
+
+    def _forward(self):
+        with self._listener, self._server, self._listener.accept()[0] as client:
+            while True:
+                source = select.select([client, self._server], [], [])[0][0]
+                if not (data := source.recv(65536)):
+                    return
+                if source is client:
+                    self._server.sendall(data)
+                elif not self.lossy:
+                    client.sendall(data)
+
+    def disconnect(self):
+        self._server.shutdown(socket.SHUT_RDWR)
+
+
+class Package(unittest.TestCase):
+    def setUp(self):
+        self.directory = harness.make_directory(self._testMethodName)
+
+    def python(self, *arguments, cwd):
+        result = subprocess.run([sys.executable, *arguments], cwd=cwd, capture_output=True,
+                                text=True, check=False)
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
+        return result.stdout
+
+    def test_generated_code_is_current(self):
+        subprocess.run([PACKAGE / "generate", self.directory], check=True)
+        for name in ("kv_pb2.py", "kv_pb2.pyi"):
+            self.assertTrue((self.directory / name).read_bytes()
+                            == (PACKAGE / "norikv_client" / name).read_bytes(),
+                            f"{name} is out of date; run proto/clients/python/generate")
+
+    def test_mypy_strict(self):
+        self.python("-m", "mypy", "--strict", "--cache-dir", self.directory, "norikv_client",
+                    cwd=PACKAGE)
+
+    def test_pip_installs_a_typed_package_with_the_version_of_the_server(self):
+        # pip writes to the source directory, so it gets a copy.
+        source, target = self.directory / "source", self.directory / "target"
+        shutil.copytree(PACKAGE, source)
+        self.python("-m", "pip", "install", "--no-index", "--no-deps", "--no-build-isolation",
+                    "--target", target, ".", cwd=source)
+        version = self.python("-c", "import importlib.metadata, norikv_client; "
+                              "print(importlib.metadata.version('norikv-client'))", cwd=target)
+        self.assertIn(version.strip(), subprocess.check_output(
+            [harness.program("server"), "--version"], text=True).split(),
+            "update the version in proto/clients/python/pyproject.toml")
+        self.assertLessEqual({"py.typed", "kv_pb2.pyi"}, set(os.listdir(target / "norikv_client")))
+
+
+class Cluster(secure_cluster.SecureCluster):
+    flags = ("--set", f"watch.history_bytes={HISTORY_MIB}MiB")
+
+    def setUp(self):
+        super().setUp()
+        self.kv = self.client()
+
+    def client(self, addresses=None, **options):
+        defaults = {"tls": TLS(self.keys.ca), "token": self.keys.root, "timeout": harness.TIMEOUT_S}
+        return self.enterContext(Client(addresses or self.addresses, **{**defaults, **options}))
+
+    @contextlib.contextmanager
+    def assert_rejected(self, code):
+        """Expects an error that is neither a conflict nor transient."""
+        with self.assertRaises(Error) as caught:
+            yield
+        self.assertEqual((type(caught.exception), caught.exception.code), (Error, code))
+
+    def test_single_keys(self):
+        kv = self.kv
+        self.assertIsNone(kv.get("clé"))
+        first = kv.put("clé", b"", if_match=ABSENT)
+        self.assertEqual(kv.get("clé"), Entry("clé".encode(), b"", first, None))
+        self.assertRaises(ConflictError, kv.put, "clé", "x", if_match=ABSENT)
+        second = kv.put("clé", b"\xff", ttl=3600, if_match=first)
+        self.assertGreater(second, first)
+        self.assertAlmostEqual(kv.get("clé", consistency="linearizable").ttl, 3600, delta=600)
+        self.assertRaises(ConflictError, kv.delete, "clé", if_match=first)
+        with self.assert_rejected(StatusCode.FAILED_PRECONDITION):
+            kv.increment("clé")
+        self.assertEqual([kv.delete("clé", if_match=second), kv.delete("clé")], [True, False])
+        self.assertEqual([kv.increment("clé", -2, idempotency_key=name).value for name in "aab"],
+                         [-2, -2, -4])
+
+    def test_invalid_requests_are_not_retried(self):
+        self.assertRaises(ValueError, self.kv.put, "a", "b", ttl=0)
+        with self.assert_rejected(StatusCode.INVALID_ARGUMENT):
+            self.kv.get("a", consistency="unknown")
+        with self.assert_rejected(StatusCode.RESOURCE_EXHAUSTED):
+            self.kv.put("a", bytes(3 << 20))
+        with self.assert_rejected(StatusCode.INVALID_ARGUMENT):
+            self.kv.watch("a", resume_token=b"corrupt")
+
+    def test_credentials(self):
+        with self.assert_rejected(StatusCode.UNAUTHENTICATED):
+            self.client(token="wrong").get("a")
+        with self.assert_rejected(StatusCode.UNAUTHENTICATED):
+            self.client(token=None).watch("a")
+        self.assertIsNone(self.client(",".join(self.addresses), token=self.keys.root + "\n",
+                                      tls=TLS(self.keys.ca, server_name="norikv")).get("a"))
+        for tls in (None, TLS(), TLS(self.keys.ca, server_name="other")):
+            self.assertRaises(UnavailableError, self.client(tls=tls, timeout=0.3).get, "a")
+
+    def test_client_certificate(self):
+        node = harness.Node(harness.make_directory("mutual"), "--total-shards", "1",
+                            "--set", f"tls.client_ca_file={self.keys.ca}", *self.keys.secure_flags)
+        self.addCleanup(node.kill)
+        tls = TLS(self.keys.ca, *self.keys.issue("client", "shop"))
+        self.assertIsNone(self.client(node.start().rpc_address, tls=tls).get("a"))
+
+    def test_transactions(self):
+        kv = self.kv
+        commit = kv.txn([Put("{t}a", "x"), Increment("{t}b", 2), Delete("{t}c"),
+                         Check("{t}d", if_match=ABSENT)])
+        version = commit.version
+        self.assertEqual(commit.results, [version, Counter(2, version, None), False, None])
+        with self.assertRaises(TxnConflictError) as caught:
+            kv.txn([Put("{t}c", "x"), Put("{t}a", "y", if_match=ABSENT), Check("{t}d")])
+        self.assertEqual(caught.exception.conflicts, {1: version, 2: ABSENT})
+        with self.assert_rejected(StatusCode.FAILED_PRECONDITION):
+            kv.txn([Put("{t}c", "x"), Increment("{t}a")])
+        self.assertEqual(kv.snapshot("{t}a", "{t}c"), [Entry(b"{t}a", b"x", version, None), None])
+
+    def test_batch_reports_partial_failure(self):
+        self.assertEqual(self.kv.batch([]), [])
+        self.kv.put("batch/a", "x")
+        with self.assertRaises(BatchError) as caught:
+            self.kv.batch([Increment("batch/b"), Put("batch/a", "y", if_match=ABSENT), Get("none")])
+        self.assertEqual(list(map(type, caught.exception.results)),
+                         [Counter, ConflictError, type(None)])
+
+    def test_batch_reads_more_than_fits_into_one_response(self):
+        self.kv.put("large", bytes(1 << 20))
+        entries = self.kv.batch([Get("large")] * 7)
+        self.assertEqual([len(entry.value) for entry in entries], [1 << 20] * 7)
+
+    def test_scan_continues_after_its_gateway_is_killed(self):
+        def scan(**options):
+            return (entry.key for entry in self.kv.scan("scan/", page_size=7, **options))
+        keys = [b"scan/%02d" % i for i in range(40)]
+        self.kv.batch(Put(key, "x") for key in keys)
+        self.assertEqual(list(scan(start=keys[5], end=keys[20], reverse=True)), keys[19:4:-1])
+        self.assertCountEqual([*scan(total_segments=2), *scan(segment=1, total_segments=2)], keys)
+        self.assertEqual(next(self.kv.scan("scan/", keys_only=True)).value, b"")
+        iterator = scan()
+        first = next(iterator)
+        self.nodes[0].kill()
+        self.assertEqual([first, *iterator], keys)
+
+    def test_a_write_whose_response_is_lost_is_applied_once(self):
+        writes = [(lambda kv: kv.put("lost", "1", if_match=ABSENT), b"1"),
+                  (lambda kv: kv.increment("lost"), b"2"),
+                  (lambda kv: kv.txn([Increment("lost")]), b"3"),
+                  (lambda kv: kv.batch([Increment("lost")]), b"4"),
+                  (lambda kv: kv.delete("lost"), None)]
+        for write, expected in writes:
+            proxy = LossyProxy(self.nodes[0])
+            kv = self.client([proxy.address, self.addresses[1]], attempt_timeout=harness.TIMEOUT_S)
+            before = kv.get("lost")
+            proxy.lossy = True
+            result = in_background(write, kv)
+            harness.wait_for(lambda: self.kv.get("lost") != before, "the write to be applied")
+            proxy.disconnect()
+            self.assertTrue(result())
+            after = kv.get("lost")
+            self.assertEqual(after and after.value, expected)
+
+    def test_call_leaves_a_frozen_gateway(self):
+        self.kv.increment("frozen")
+        with self.nodes[0].paused("gateway"):
+            impatient = self.kv.with_timeout(harness.TIMEOUT_S, attempt_timeout=1)
+            self.assertEqual(impatient.increment("frozen").value, 2)
+
+    @harness.long_only("python-client")
+    def test_watch_leaves_a_frozen_gateway(self):
+        watch = self.kv.watch("silent", initial_state=False)
+        with self.nodes[0].paused("gateway"):
+            self.client(self.addresses[1]).put("silent", "x")
+            self.assertEqual(next_changes(watch), (False, [("PUT", b"silent", b"x")]))
+
+    def test_watch_events(self):
+        self.kv.put("{w}a", "1")
+        with self.kv.watch(prefix="{w}") as watch:
+            token = next(watch).resume_token
+            self.kv.txn([Delete("{w}a"), Put("{w}b", "2", ttl=0.0001)])
+            events = (event for update in watch for event in update.events)
+            self.assertEqual([(event.type, event.key) for event in itertools.islice(events, 3)],
+                             [(EventType.DELETE, b"{w}a"), (EventType.PUT, b"{w}b"),
+                              (EventType.EXPIRE, b"{w}b")])
+            remaining = in_background(list, watch)
+        self.assertEqual(remaining(), [])
+        with self.kv.watch(prefix="{w}", resume_token=token) as watch:
+            self.assertEqual(next(watch).events[0].type, EventType.DELETE)
+
+    def test_closing_the_client_fails_its_watches(self):
+        watch = self.kv.watch("closed", initial_state=False)
+        self.kv.close()
+        with self.assert_rejected(StatusCode.CANCELLED):
+            next_changes(watch)
+
+    def test_watch_resynchronizes_after_missing_more_than_the_history(self):
+        self.kv.txn([Put("{s}/a", "1"), Put("{s}/b", "2")])
+        watch = self.client(self.addresses[0], timeout=0.2).watch(prefix="{s}/")
+        copies = self.kv.follow("{s}/")
+        self.assertEqual(next_changes(watch),
+                         (True, [("PUT", b"{s}/a", b"1"), ("PUT", b"{s}/b", b"2")]))
+        self.assertEqual(next(copies), {b"{s}/a": b"1", b"{s}/b": b"2"})
+        self.nodes[0].kill()
+        self.assertRaises(UnavailableError, next_changes, watch)
+        self.kv.txn([Delete("{s}/a"), Put("{s}/b", "3")])
+        for _ in range(HISTORY_MIB + 1):
+            self.kv.put("{s}filler", bytes(1 << 20))
+        self.start_stopped_nodes()
+        # A replica that lags behind could still have the missed events in its history.
+        version = self.kv.put("{s}filler", "")
+        for kv in map(self.client, self.addresses):
+            harness.wait_for(lambda: (entry := kv.get("{s}filler", consistency="stale_ok"))
+                             and entry.version == version, "the replica to catch up")
+        self.assertEqual(next(copies), {b"{s}/b": b"3"})
+
+        def continue_watch():
+            with contextlib.suppress(UnavailableError):
+                return next_changes(watch)
+            return None
+        self.assertEqual(harness.wait_for(continue_watch, "the watch to continue"),
+                         (True, [("PUT", b"{s}/b", b"3")]))
+
+    def test_without_a_quorum_calls_fail_and_locks_are_lost(self):
+        def count_descriptors():
+            gc.collect()
+            return len(os.listdir("/proc/self/fd"))
+        kv = self.client(self.addresses[0])
+        with self.assertRaises(LockLostError), kv.lock("quorum", ttl=2) as lock:
+            for node in self.nodes[1:]:
+                node.kill()
+            before = count_descriptors()
+            for _ in range(10):
+                self.assertRaises(UnavailableError, kv.with_timeout(0.1).put, "quorum/a", "x")
+            with self.assertRaises(BatchError) as caught:
+                kv.with_timeout(0.5).batch([Put("quorum/a", "x")])
+            self.assertIsInstance(caught.exception.results[0], UnavailableError)
+            harness.wait_for(lambda: not lock.held, "the lease to end")
+        harness.wait_for(lambda: count_descriptors() < before + 5, "old connections to be closed")
+
+    def test_lock_is_renewed_and_excludes_other_clients(self):
+        def run_ctl_lock():
+            return subprocess.run(
+                [members.CTL, "lock", "--addr", self.addresses[0], "--ca-file", self.keys.ca,
+                 "--token-file", self.keys.root_file, "--no-wait", "held", "--", "printenv",
+                 "NORIKV_FENCING_TOKEN"], capture_output=True, text=True, check=False)
+        earlier_token = run_ctl_lock().stdout.strip()
+        with self.kv.lock("held", ttl=8) as lock:
+            version = self.kv.get("held").version
+            self.assertEqual(run_ctl_lock().returncode, 124)
+            for wait in (0, 0.3):
+                self.assertRaises(LockTimeoutError, self.kv.lock("held", wait=wait).__enter__)
+            harness.wait_for(lambda: self.kv.get("held").version > version, "a renewal")
+            self.assertTrue(lock.held)
+        self.assertFalse(lock.held)
+        self.assertTrue("" < earlier_token < lock.fencing_token < run_ctl_lock().stdout)
+
+    def test_lock_is_acquired_after_expiration_and_released_after_an_exception(self):
+        self.kv.put("abandoned", "a holder that has crashed", ttl=0.3)
+        with self.assertRaises(KeyError), self.kv.lock("abandoned", wait=harness.TIMEOUT_S):
+            raise KeyError
+        self.assertIsNone(self.kv.get("abandoned"))
+
+    def test_former_holder_can_neither_write_nor_release(self):
+        with self.assertRaises(LockLostError), self.kv.lock("{f}1") as lock:
+            self.assertRaises(TxnConflictError, lock.txn, [Check("{f}data")])
+            commit = lock.txn([Put("{f}data", "held")])
+            self.assertEqual(commit.results, [commit.version])
+            self.kv.put("{f}1", "successor")
+            self.assertRaises(LockLostError, lock.txn, [Put("{f}data", "lost")])
+        with self.assertRaises(LockLostError), self.kv.lock("{f}2"):
+            self.kv.put("{f}2", "successor")
+        self.assertEqual([entry.value for entry in self.kv.scan("{f}")],
+                         [b"successor", b"successor", b"held"])
+
+    def test_no_call_fails_or_is_repeated_while_each_node_is_killed(self):
+        kv, stopped = self.kv, threading.Event()
+        self.addCleanup(stopped.set)
+
+        def increment_under_lock():
+            with kv.lock("kill-lock", ttl=harness.TIMEOUT_S):
+                entry = kv.get("kill/locked")
+                kv.put("kill/locked", str(int(entry.value) + 1 if entry else 1))
+        actions = [lambda: kv.increment("kill/single"), lambda: kv.txn([Increment("kill/txn")]),
+                   lambda: kv.batch(Increment(f"kill/batch{i}") for i in range(8)),
+                   increment_under_lock, increment_under_lock]
+        counts = [0] * len(actions)
+        watch, seen = kv.watch(prefix="kill/", initial_state=False), {}
+
+        def repeat(number):
+            try:
+                while not stopped.wait(0.01):
+                    actions[number]()
+                    counts[number] += 1
+            finally:
+                stopped.set()
+
+        def record_events():
+            for update in watch:
+                for event in update.events:
+                    seen.setdefault(event.key, []).append(int(event.value))
+
+        def expected_values():
+            return {b"kill/single": counts[0], b"kill/txn": counts[1],
+                    b"kill/locked": counts[3] + counts[4],
+                    **{b"kill/batch%d" % i: counts[2] for i in range(8)}}
+
+        def wait_for_events(values):
+            harness.wait_for(lambda: all(seen.get(key, [0])[-1] >= values[key] for key in values),
+                             "the writers and the watch to make progress")
+
+        threads = [in_background(repeat, number) for number in range(len(actions))]
+        watcher = in_background(record_events)
+        try:
+            for node in self.nodes * (10 if harness.LONG else 1):
+                for step in (node.kill, self.start_stopped_nodes):
+                    wait_for_events({key: value + 3 for key, value in expected_values().items()})
+                    step()
+        finally:
+            stopped.set()
+            for result in threads:
+                result()
+        expected = expected_values()
+        self.assertEqual({entry.key: int(entry.value) for entry in kv.scan("kill/")}, expected)
+        wait_for_events(expected)
+        watch.close()
+        watcher()
+        for key, value in expected.items():
+            self.assertEqual(seen[key], list(range(1, value + 1)), key)
+
+
+if __name__ == "__main__":
+    harness.main()
