@@ -16,7 +16,7 @@ foreach(file ${proto_files})
     DEPENDS ${file} WORKING_DIRECTORY ${CMAKE_CURRENT_SOURCE_DIR} VERBATIM)
   list(APPEND generated ${PROJECT_BINARY_DIR}/proto/${source} ${PROJECT_BINARY_DIR}/proto/${header})
 endforeach()
-nk_library(nk_proto LAYER 2 SOURCES frame.c locate.c ${generated} DEPS nk_base)
+nk_library(nk_proto LAYER 2 SOURCES frame.c locate.c wire.c ${generated} DEPS nk_base)
 # Generated files include each other as "norikv/...", whereas our code uses "proto/norikv/...".
 target_include_directories(nk_proto PUBLIC ${PROJECT_BINARY_DIR} PRIVATE ${PROJECT_BINARY_DIR}/proto)
 target_include_directories(nk_proto SYSTEM PUBLIC ${PROJECT_BINARY_DIR}/proto)

@@ -4,7 +4,7 @@
 #include <stdio.h>
 
 #include "common/base/units.h"
-#include "services/gateway/request/wire.h"
+#include "proto/wire.h"
 
 /* Values are taken from a pool of random bytes, at one of this many offsets. */
 #define VALUE_OFFSETS ((size_t)(64 * NK_KIB))

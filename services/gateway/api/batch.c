@@ -13,7 +13,7 @@
 #include "common/base/injected_bug.h"
 #include "services/gateway/request/op_list.h"
 #include "services/gateway/request/status.h"
-#include "services/gateway/request/wire.h"
+#include "proto/wire.h"
 
 /* The field numbers of BatchResponse and OpResult. */
 #define RESULTS_FIELD           1

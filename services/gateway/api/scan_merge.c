@@ -4,7 +4,7 @@
 #include "common/base/injected_bug.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
-#include "services/gateway/request/wire.h"
+#include "proto/wire.h"
 
 /* The numbers of ScanResponse.items and KeyValue.key. */
 #define ITEMS_FIELD    1

@@ -11,7 +11,7 @@
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/auth/users.h"
-#include "services/gateway/request/wire.h"
+#include "proto/wire.h"
 
 /* The key range in a Restore request. A restore without a range also replaces the users. */
 #define RESTORE_RANGE_FIELD 4

@@ -9,7 +9,7 @@
 #include "common/base/limits.h"
 #include "common/base/units.h"
 #include "services/gateway/grpc/batch.h"
-#include "services/gateway/request/wire.h"
+#include "proto/wire.h"
 
 /* The field number of the epoch in norikv.v1.ClusterView. */
 #define FIELD_EPOCH 1

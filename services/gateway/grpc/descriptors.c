@@ -2,7 +2,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/units.h"
-#include "services/gateway/request/wire.h"
+#include "proto/wire.h"
 
 extern const uint8_t descriptor_set_begin[];
 extern const uint8_t descriptor_set_end[];

@@ -13,7 +13,7 @@
 #include "services/gateway/grpc/batch.h"
 #include "services/gateway/grpc/compat/connections.h"
 #include "services/gateway/request/status.h"
-#include "services/gateway/request/wire.h"
+#include "proto/wire.h"
 
 /* A response is orphaned if its watch has ended, so that it no longer counts toward the gateway's
  * memory limit. Once the orphaned responses of all calls exceed the first limit, each call that

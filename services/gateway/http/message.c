@@ -4,7 +4,7 @@
 #include "common/base/units.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
-#include "services/gateway/request/wire.h"
+#include "proto/wire.h"
 
 static bool read_version(struct nk_bytes message, struct http_version *out_version);
 static bool read_meta(struct nk_bytes entry, struct http_result *result);

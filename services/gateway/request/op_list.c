@@ -1,7 +1,7 @@
 #include "services/gateway/request/op_list.h"
 
 #include "common/base/assert.h"
-#include "services/gateway/request/wire.h"
+#include "proto/wire.h"
 
 #define OPS_FIELD 1
 

@@ -1,6 +1,6 @@
 #include "services/gateway/request/range.h"
 
-#include "services/gateway/request/wire.h"
+#include "proto/wire.h"
 
 /* The field numbers of norikv.v1.KeyRange. */
 enum range_field { RANGE_PREFIX = 1, RANGE_START, RANGE_END, RANGE_FIELD_END };

@@ -6,7 +6,7 @@
 #include "common/base/injected_bug.h"
 #include "services/gateway/request/token.h"
 #include "services/gateway/request/validation.h"
-#include "services/gateway/request/wire.h"
+#include "proto/wire.h"
 
 #define FINGERPRINT_BYTES ((size_t)8)
 

@@ -1,7 +1,7 @@
 #include "services/gateway/request/txn.h"
 
 #include "common/base/hash.h"
-#include "services/gateway/request/wire.h"
+#include "proto/wire.h"
 
 static enum nk_err read_idempotency_key(struct nk_bytes message, struct nk_bytes *out_key,
                                         struct nk_text *text)

@@ -6,7 +6,7 @@
 #include "common/cluster/cluster.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/meta.pb-c.h"
-#include "services/gateway/request/wire.h"
+#include "proto/wire.h"
 
 /* The request fields that the gateway inspects (proto/norikv/v1/kv.proto). As in every protobuf
  * parser, the last occurrence of a field wins. Repeated Version fields are merged by the decoder,

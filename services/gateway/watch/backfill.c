@@ -5,7 +5,7 @@
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
-#include "services/gateway/request/wire.h"
+#include "proto/wire.h"
 
 #define JOBS_MAX          ((size_t)32)
 

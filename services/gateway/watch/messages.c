@@ -3,7 +3,7 @@
 #include "proto/frame.h"
 #include "services/gateway/request/range.h"
 #include "services/gateway/request/validation.h"
-#include "services/gateway/request/wire.h"
+#include "proto/wire.h"
 
 /* The field numbers of the messages in proto/norikv/v1/kv.proto. */
 enum request_field {

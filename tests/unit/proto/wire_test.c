@@ -5,7 +5,7 @@
 #include <stdlib.h>
 
 #include "common/base/units.h"
-#include "services/gateway/request/wire.h"
+#include "proto/wire.h"
 
 TestSuite(gateway_wire, .timeout = 10);
 

@@ -1,4 +1,4 @@
-#include "services/gateway/request/wire.h"
+#include "proto/wire.h"
 
 #include "common/base/assert.h"
 #include "common/base/units.h"
