@@ -11,7 +11,7 @@ _norikvctl_candidates() {
         fi
         case $word in
         :) pending=$word ;;
-        --addr|--by|--ca-file|--cert-file|--consistency|--discard-corrupt|--end|--for|--from|--http|--if-version|--keep-daily|--keep-last|--keep-weekly|--key-file|--limit|--lost|--metrics-token-file|--output|--prefix|--read|--secret-file|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--wait|--write) pending=$word ;;
+        --addr|--batch|--by|--ca-file|--callers|--cert-file|--connections|--consistency|--discard-corrupt|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--limit|--lost|--metrics-token-file|--output|--prefix|--rate|--read|--secret-file|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value-bytes|--wait|--warmup|--write) pending=$word ;;
         -*) ;;
         *)
             if [ -z "$command" ]; then
@@ -64,6 +64,7 @@ _norikvctl_candidates() {
         'restore') candidates='--addr --ca-file --cert-file --end --help --json --keep-existing --key-file --no-wait --prefix --secret-file --shards --skip-corrupt --start --timeout --tls --to-prefix --token-file' ;;
         'operations') candidates='--addr --ca-file --cancel --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
         'user') candidates='--addr --admin --ca-file --cert-file --certificate --help --json --key-file --read --secret-file --timeout --tls --token-file --write' ;;
+        'bench') candidates='--addr --batch --ca-file --callers --cert-file --connections --duration --help --interval --json --key-file --keys --prefix --rate --secret-file --timeout --tls --token-file --value-bytes --warmup' ;;
         'debug-bundle') candidates='--addr --ca-file --cert-file --help --json --key-file --metrics-token-file --output --secret-file --timeout --tls --token-file' ;;
         'inspect') candidates='--check --entries --full-keys --help --values' ;;
         'version') candidates='--help --json' ;;
@@ -71,8 +72,8 @@ _norikvctl_candidates() {
         esac
     elif [ -z "$has_arguments" ]; then
         case $command in
-        '') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement recover decommission remove flush compact snapshot backup restore operations user debug-bundle inspect version help' ;;
-        'help') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement recover decommission remove flush compact snapshot backup restore operations user debug-bundle inspect version' ;;
+        '') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement recover decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version help' ;;
+        'help') candidates='put get delete del incr txn scan count export import watch lock status nodes shards ok-to-stop transfer move placement recover decommission remove flush compact snapshot backup restore operations user bench debug-bundle inspect version' ;;
         'placement') candidates='plan pause resume set-replication-factor' ;;
         'backup') candidates='create list show verify delete resume-deletion schedule' ;;
         'user') candidates='list add set rotate remove' ;;

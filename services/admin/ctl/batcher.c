@@ -73,6 +73,7 @@ struct ctl_batcher {
     /* An idempotency key consists of `session` and a sequence number. */
     uint64_t session;
     uint64_t sequence;
+    bool omits_idempotency_keys;
 
     /* Set after a write has failed. */
     bool is_stopped;
@@ -132,6 +133,11 @@ struct ctl_batcher *ctl_batcher_open(const struct client *client, ctl_op_done_fn
         nk_arena_init(&batcher->batches[i].arena, ARENA_CHUNK_BYTES, 0);
     }
     return batcher;
+}
+
+void ctl_batcher_omit_idempotency_keys(struct ctl_batcher *batcher)
+{
+    batcher->omits_idempotency_keys = true;
 }
 
 /* ---- Attempts ---- */
@@ -365,7 +371,9 @@ bool ctl_batcher_add(struct ctl_batcher *batcher, const Norikv__V1__Op *op, uint
     if (is_write(copy)) {
         char **key = copy->op_case == NORIKV__V1__OP__OP_PUT ? &copy->put->idempotency_key
                                                              : &copy->delete_->idempotency_key;
-        *key = new_idempotency_key(batcher, &batch->arena);
+        if (!batcher->omits_idempotency_keys) {
+            *key = new_idempotency_key(batcher, &batch->arena);
+        }
         (void)nk_map_put(&batcher->written_keys, key_of(copy), queued);
     }
     if (replaced != NULL) {

@@ -31,6 +31,10 @@ typedef void ctl_op_done_fn(void *ctx, const struct ctl_op_outcome *outcome);
 /* The batcher does not use the client's arena. */
 struct ctl_batcher *ctl_batcher_open(const struct client *client, ctl_op_done_fn *done, void *ctx);
 
+/* Sends writes without idempotency keys, so that they do not evict the idempotency records of other
+ * clients. A retried write may then be applied twice or out of order. */
+void ctl_batcher_omit_idempotency_keys(struct ctl_batcher *batcher);
+
 /* Queues a copy of `op`, and blocks while the pipeline is full. Once a write has failed for a
  * reason other than its condition, the batcher sends no further writes, and this function returns
  * false without accepting the operation.

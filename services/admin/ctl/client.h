@@ -139,6 +139,40 @@ enum client_result client_pipeline_receive(struct client_pipeline *pipeline,
  * *pipeline is NULL. */
 void client_pipeline_close(struct client_pipeline **pipeline);
 
+/* ---- Pools ---- */
+
+/* Sends any number of concurrent calls over persistent connections to all nodes, and returns the
+ * results in the order of their arrival. Each call is attempted once, with the client's timeout. */
+struct client_pool;
+
+struct client_completion {
+    /* The value that was passed to client_pool_send. */
+    const void *tag;
+
+    /* The gRPC status code. */
+    uint32_t status;
+
+    /* The encoded response if `status` is 0, and the error message otherwise. It is valid until the
+     * next call of client_pool_receive. */
+    struct nk_bytes payload;
+};
+
+/* Opens a pool whose connections are assigned to the nodes round-robin. Returns NULL and appends to
+ * `reason` if an address is invalid or the credentials cannot be read. */
+struct client_pool *client_pool_open(const struct client *client, size_t connection_count,
+                                     struct nk_text *reason);
+
+/* Starts a call on the next connection. `path` must be a string constant. */
+void client_pool_send(struct client_pool *pool, const char *path, struct nk_bytes request,
+                      const void *tag);
+
+/* Waits for any call to complete. Returns false if the timeout expires first. */
+bool client_pool_receive(struct client_pool *pool, uint64_t timeout_us,
+                         struct client_completion *out_completion);
+
+/* Frees the pool and sets *pool to NULL. No calls may be outstanding. */
+void client_pool_close(struct client_pool **pool);
+
 /* ---- Server streams ---- */
 
 /* A server-streaming call to one node. It has no deadline and is never retried. */

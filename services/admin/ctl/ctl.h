@@ -67,6 +67,7 @@ enum ctl_exit ctl_compact(int argc, char **argv);
 
 enum ctl_exit ctl_user(int argc, char **argv);
 
+enum ctl_exit ctl_bench(int argc, char **argv);
 enum ctl_exit ctl_debug_bundle(int argc, char **argv);
 enum ctl_exit ctl_inspect(int argc, char **argv);
 enum ctl_exit ctl_print_version(int argc, char **argv);

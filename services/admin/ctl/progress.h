@@ -21,5 +21,10 @@ void ctl_progress_init(struct ctl_progress *progress, const char *verb, bool pri
 /* Redraws the line, at most five times per second. `percent` is negative if it is unknown. */
 void ctl_progress_update(struct ctl_progress *progress, uint64_t keys, int percent);
 
+/* Returns whether the line should be redrawn now. A command that formats its own line then calls
+ * ctl_progress_draw, and needs no `verb`. */
+bool ctl_progress_is_due(const struct ctl_progress *progress);
+void ctl_progress_draw(struct ctl_progress *progress, const char *line);
+
 /* Erases the line. Call this function before printing a message and before exiting. */
 void ctl_progress_clear(struct ctl_progress *progress);

@@ -1,7 +1,7 @@
 # Measures the memory and latency bounds of the storage engine (see tests/bench/README.md).
 nk_program(bench_bounds
-  SOURCES bounds.c instances.c storm.c checkpoint.c store.c env.c data.c latency.c process.c
-  DEPS lsm nk_env_posix nk_env nk_base)
+  SOURCES bounds.c instances.c storm.c checkpoint.c store.c env.c data.c process.c
+  DEPS loadgen lsm nk_env_posix nk_env nk_base)
 # Sanitizers distort the memory usage that this test measures.
 if(NOT NK_SANITIZE)
   add_test(NAME bench.bounds COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/bounds_test.py)
@@ -25,8 +25,8 @@ elseif(NOT (NK_ROCKSDB_INCLUDE AND NK_ROCKSDB AND NK_LEVELDB_INCLUDE AND NK_LEVE
   return()
 endif()
 nk_program(bench_engine
-  SOURCES main.c workload.c data.c latency.c process.c env.c norikv.c rocksdb.c leveldb.c
-  DEPS lsm raftlog nk_env_posix nk_env nk_base
+  SOURCES main.c workload.c data.c process.c env.c norikv.c rocksdb.c leveldb.c
+  DEPS loadgen lsm raftlog nk_env_posix nk_env nk_base
   SYSTEM ${NK_ROCKSDB} ${NK_LEVELDB} pthread)
 add_test(NAME bench.engine COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/engine_test.py)
 set_tests_properties(bench.engine PROPERTIES

@@ -15,3 +15,5 @@ nk_unit_test(ctl
   SOURCES ctl/shard_list_test.c ctl/view_test.c ${ctl}/commands/nodes.c ${ctl}/credentials.c
     ${ctl}/options.c ${ctl}/output.c ${ctl}/clock.c ${ctl}/shard_list.c ${ctl}/view.c
   DEPS ctl_json nk_env_posix nk_secret nk_cluster nk_service nk_proto nk_config nk_env nk_base)
+
+nk_unit_test(loadgen SOURCES ctl/loadgen_test.c DEPS loadgen)

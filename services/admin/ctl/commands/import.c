@@ -1,7 +1,6 @@
 /* Implements "norikvctl import". */
 
 #include <errno.h>
-#include <signal.h>
 #include <stdio.h>
 #include <sys/stat.h>
 #include <unistd.h>
@@ -10,6 +9,7 @@
 #include "common/env_posix/env_posix.h"
 
 #include "services/admin/ctl/batcher.h"
+#include "services/admin/ctl/interrupt.h"
 #include "services/admin/ctl/json/json.h"
 #include "services/admin/ctl/kv.h"
 #include "services/admin/ctl/lines.h"
@@ -73,23 +73,6 @@ struct import {
     /* The line of the latest outcome. */
     uint64_t previous_line;
 };
-
-static volatile sig_atomic_t interrupted;
-
-static void record_interrupt(int signal_number)
-{
-    (void)signal_number;
-    interrupted = 1;
-}
-
-/* Makes the first SIGINT or SIGTERM stop the import with a report. A second one kills the
- * process. */
-static void handle_interrupts(void)
-{
-    const struct sigaction action = {.sa_handler = record_interrupt, .sa_flags = (int)SA_RESETHAND};
-    (void)sigaction(SIGINT, &action, NULL);
-    (void)sigaction(SIGTERM, &action, NULL);
-}
 
 /* ---- Reporting ---- */
 
@@ -229,13 +212,13 @@ static void import_lines(struct import *import)
         uint64_t number = import->lines.number + 1;
         struct nk_bytes line;
         enum ctl_line_result result =
-            interrupted ? CTL_LINE_ERROR : ctl_lines_next(&import->lines, &line);
+            ctl_is_interrupted() ? CTL_LINE_ERROR : ctl_lines_next(&import->lines, &line);
         if (result == CTL_LINE_END) {
             break;
         }
         if (result != CTL_LINE_OK) {
             report_line(import, number,
-                        interrupted                   ? "interrupted"
+                        ctl_is_interrupted()          ? "interrupted"
                         : result == CTL_LINE_TOO_LONG ? "the line is longer than 8 MiB"
                                                       : strerror(errno));
             import->stop_line = number;
@@ -260,7 +243,7 @@ static enum ctl_exit import_file(struct ctl_kv *command, int fd, bool dry_run)
         (void)fputs("Enter one JSON object per line, then press Ctrl-D:\n", stderr);
     }
     if (!dry_run) {
-        handle_interrupts();
+        ctl_handle_interrupts();
         struct client client = ctl_bulk_client(&command->common, NULL);
         import.batcher = ctl_batcher_open(&client, record_outcome, &import);
     }

@@ -130,6 +130,42 @@ static grpc_completion_type wait_for_event(const struct attempt *attempt)
         .type;
 }
 
+void attempt_prepare_request(struct attempt *attempt, grpc_slice authorization, grpc_slice request,
+                             grpc_op out_ops[ATTEMPT_REQUEST_OPS])
+{
+    attempt->request = grpc_raw_byte_buffer_create(&request, 1);
+    attempt->authorization.key = grpc_slice_from_static_string("authorization");
+    attempt->authorization.value = authorization;
+    const grpc_op ops[ATTEMPT_REQUEST_OPS] = {
+        {.op = GRPC_OP_SEND_INITIAL_METADATA,
+         .data.send_initial_metadata = {.count = !GRPC_SLICE_IS_EMPTY(authorization),
+                                        .metadata = &attempt->authorization}},
+        {.op = GRPC_OP_SEND_MESSAGE, .data.send_message.send_message = attempt->request},
+        {.op = GRPC_OP_SEND_CLOSE_FROM_CLIENT},
+        {.op = GRPC_OP_RECV_INITIAL_METADATA,
+         .data.recv_initial_metadata.recv_initial_metadata = &attempt->initial_metadata},
+        {.op = GRPC_OP_RECV_MESSAGE, .data.recv_message.recv_message = &attempt->message},
+    };
+    memcpy(out_ops, ops, sizeof ops);
+}
+
+grpc_op attempt_status_op(struct attempt *attempt, grpc_metadata_array *trailing)
+{
+    return (grpc_op){.op = GRPC_OP_RECV_STATUS_ON_CLIENT,
+                     .data.recv_status_on_client = {.trailing_metadata = trailing,
+                                                    .status = &attempt->status,
+                                                    .status_details = &attempt->details}};
+}
+
+void attempt_destroy_call(struct attempt *attempt, grpc_metadata_array *trailing)
+{
+    grpc_byte_buffer_destroy(attempt->request);
+    grpc_metadata_array_destroy(&attempt->initial_metadata);
+    grpc_metadata_array_destroy(trailing);
+    grpc_call_unref(attempt->call);
+    grpc_slice_unref(attempt->authorization.value);
+}
+
 void attempt_start(struct attempt *attempt, grpc_channel *channel,
                    const struct credentials *credentials, const struct client_method *method,
                    grpc_slice request)
@@ -144,19 +180,9 @@ void attempt_start(struct attempt *attempt, grpc_channel *channel,
     attempt->call =
         grpc_channel_create_call(channel, NULL, GRPC_PROPAGATE_DEFAULTS, attempt->queue,
                                  grpc_slice_from_static_string(method->path), NULL, deadline, NULL);
-    attempt->request = grpc_raw_byte_buffer_create(&request, 1);
-    attempt->authorization.key = grpc_slice_from_static_string("authorization");
-    attempt->authorization.value = grpc_slice_from_static_string(credentials->authorization);
-    const grpc_op ops[] = {
-        {.op = GRPC_OP_SEND_INITIAL_METADATA,
-         .data.send_initial_metadata = {.count = credentials->authorization[0] != '\0',
-                                        .metadata = &attempt->authorization}},
-        {.op = GRPC_OP_SEND_MESSAGE, .data.send_message.send_message = attempt->request},
-        {.op = GRPC_OP_SEND_CLOSE_FROM_CLIENT},
-        {.op = GRPC_OP_RECV_INITIAL_METADATA,
-         .data.recv_initial_metadata.recv_initial_metadata = &attempt->initial_metadata},
-        {.op = GRPC_OP_RECV_MESSAGE, .data.recv_message.recv_message = &attempt->message},
-    };
+    grpc_op ops[ATTEMPT_REQUEST_OPS];
+    attempt_prepare_request(attempt, grpc_slice_from_static_string(credentials->authorization),
+                            request, ops);
     start_batch(attempt, ops, NK_COUNT_OF(ops));
 }
 
@@ -173,17 +199,10 @@ static void finish_call(struct attempt *attempt, const struct client_method *met
     }
     grpc_metadata_array trailing;
     grpc_metadata_array_init(&trailing);
-    const grpc_op op = {.op = GRPC_OP_RECV_STATUS_ON_CLIENT,
-                        .data.recv_status_on_client = {.trailing_metadata = &trailing,
-                                                       .status = &attempt->status,
-                                                       .status_details = &attempt->details}};
+    const grpc_op op = attempt_status_op(attempt, &trailing);
     start_batch(attempt, &op, 1);
     (void)wait_for_event(attempt);
-
-    grpc_byte_buffer_destroy(attempt->request);
-    grpc_metadata_array_destroy(&attempt->initial_metadata);
-    grpc_metadata_array_destroy(&trailing);
-    grpc_call_unref(attempt->call);
+    attempt_destroy_call(attempt, &trailing);
 }
 
 void attempt_finish(struct attempt *attempt, const struct client_method *method,

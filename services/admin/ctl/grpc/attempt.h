@@ -63,6 +63,19 @@ grpc_channel *attempt_open_channel(const char *address, const struct credentials
 /* Returns the packed message, which the caller releases with grpc_slice_unref. */
 grpc_slice attempt_pack(const ProtobufCMessage *message);
 
+#define ATTEMPT_REQUEST_OPS 5
+
+/* Prepares the operations that send a request and receive the response into `attempt`. Takes
+ * ownership of `authorization`, which is the value of the header or empty. */
+void attempt_prepare_request(struct attempt *attempt, grpc_slice authorization, grpc_slice request,
+                             grpc_op out_ops[ATTEMPT_REQUEST_OPS]);
+
+/* Returns the operation that receives the status into `attempt`. */
+grpc_op attempt_status_op(struct attempt *attempt, grpc_metadata_array *trailing);
+
+/* Frees a completed call, except for the results that attempt_release frees. */
+void attempt_destroy_call(struct attempt *attempt, grpc_metadata_array *trailing);
+
 /* Sends the request without waiting for the response. If `handshake_ms` is set, first waits for the
  * channel to connect. `attempt` and `credentials` must not move until attempt_finish returns. */
 void attempt_start(struct attempt *attempt, grpc_channel *channel,

@@ -1,4 +1,4 @@
-#include "tests/bench/engine/latency.h"
+#include "services/admin/ctl/loadgen/latency.h"
 
 #define SUB ((size_t)1 << LATENCY_SUB_BITS)
 
