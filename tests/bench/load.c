@@ -1,226 +1,68 @@
-/* A single-threaded, closed-loop gRPC load generator. Each caller sends its next request when the
- * previous request completes. The result is printed as one JSON object.
+/* Runs the load generator of "norikvctl bench" against NoriKV or etcd, and prints the result as one
+ * JSON object. Unlike that command, this program uses fixed keys and does not delete them, so that
+ * a script can interleave runs on several clusters. Use it only on disposable clusters.
  *
- *   usage: load --target ADDRESS... [--etcd] [--callers 64] [--connections 4] [--put-percent 100]
- *               [--keys 100000] [--value-bytes 256] [--seconds 5] [--warmup 1] [--seed 1] [--fill]
+ *   usage: load --target ADDRESS... [--etcd] [--callers 64] [--connections 4] [--rate N]
+ *               [--put-percent 100 | --workload NAME | --fill] [--keys 100000] [--value-bytes 256]
+ *               [--seconds 5] [--warmup 1] [--interval TIME] [--timeout 10s] [--seed 1]
  *               [--pid N]... [--ca-file FILE] [--token-file FILE]
  *               [--batch N] [--ttl-ms N] [--tagged] [--list | --scan]
  *
- * Requests are sent to the targets round-robin. --etcd uses the etcd API. --fill writes every key
- * once, in order, and exits. --pid adds a server process whose CPU time per request is reported.
- * SIGINT stops a timed run early, and the result is still printed.
+ * Requests are sent over the connections round-robin. --fill writes every key once, in order, and
+ * exits. --pid adds a server process whose CPU time per request is reported. SIGINT stops a run
+ * early, and the result is still printed. The exit status is 1 if a request failed.
  *
  * --batch sends N operations per request, in a Batch or an etcd transaction. --list makes each read
  * list the 100 keys that share a random prefix, and --tagged makes those prefixes hash tags. --scan
  * makes the reads page through all keys, and is meant for one caller. */
 
-#include <grpc/byte_buffer.h>
-#include <grpc/byte_buffer_reader.h>
-#include <grpc/grpc.h>
-#include <grpc/grpc_security.h>
-#include <grpc/slice.h>
-#include <grpc/support/time.h>
-#include <inttypes.h>
-#include <signal.h>
-#include <stdbool.h>
 #include <stdio.h>
 #include <stdlib.h>
-#include <string.h>
-#include <sys/resource.h>
-#include <time.h>
 #include <unistd.h>
 
-#include "tests/bench/workload.h"
-
-#define CONNECTIONS_MAX 64
-#define CALLERS_MAX     4096
-#define PIDS_MAX        16
-#define TARGETS_MAX     8
-
-/* The latency histogram has 10 us buckets. The last bucket counts everything from 4 s upward. */
-#define BUCKETS         400000
-#define BUCKET_NS       UINT64_C(10000)
-
-struct caller {
-    grpc_call *call;
-    grpc_metadata authorization;
-    grpc_metadata_array initial;
-    grpc_metadata_array trailing;
-    grpc_status_code status;
-    grpc_slice details;
-    grpc_byte_buffer *request;
-    grpc_byte_buffer *response;
-    uint64_t started_ns;
-    bool is_put;
-};
-
-struct latency {
-    uint64_t count;
-    uint64_t max_ns;
-    uint64_t buckets[BUCKETS];
-};
-
-struct connection {
-    grpc_channel *channel;
-    void *put;
-    void *get;
-};
+#include "common/base/units.h"
+#include "services/admin/ctl/clock.h"
+#include "services/admin/ctl/interrupt.h"
+#include "services/admin/ctl/load_driver.h"
+#include "services/admin/ctl/options.h"
+#include "services/admin/ctl/output.h"
+#include "tests/bench/protocols.h"
 
 static struct {
-    const char *targets[TARGETS_MAX];
-    size_t target_count;
-
-    /* The CA certificate in PEM format, or "" to disable TLS. */
-    char ca_pem[8192];
-
-    /* The value of the authorization header, or "" to omit it. */
-    char authorization[256];
-    size_t callers;
-    size_t connections;
-    unsigned put_percent;
-    double seconds;
-    double warmup;
-    uint64_t seed;
-    long pids[PIDS_MAX];
-    size_t pid_count;
+    struct ctl_texts targets;
+    struct ctl_texts pids;
+    struct credential_files files;
+    const char *workload;
+    const char *seconds;
+    const char *warmup;
+    uint32_t connections;
+    uint32_t put_percent;
+    uint32_t keys;
+    uint32_t ttl_ms;
+    uint32_t seed;
+    bool etcd;
+    bool fill;
+    bool tagged;
+    bool list;
+    bool scan;
 } options = {
-    .callers = 64, .connections = 4, .put_percent = 100, .seconds = 5, .warmup = 1, .seed = 1};
+    .seconds = "5", .warmup = "1", .connections = 4, .put_percent = 100, .keys = 100000, .seed = 1};
 
-static struct workload workload = {.keys = 100000, .value_bytes = 256};
+static struct loadgen_config config = {.callers = 64, .batch = 1, .timeout_ms = 10000};
+static struct loadgen_dataset dataset = {.prefix = "k", .value_bytes = 256};
 
-static struct connection connections[CONNECTIONS_MAX];
-static struct caller callers[CALLERS_MAX];
-static grpc_completion_queue *queue;
-static uint64_t sent;
-static struct latency latency;
-static uint64_t errors[32];
-static uint64_t hits;
+/* The CPU time that this process and each process of --pid have used. */
+struct cpu_sample {
+    uint64_t own_us;
+    double seconds[NK_COUNT_OF(options.pids.items)];
+    char names[NK_COUNT_OF(options.pids.items)][64];
+};
 
-/* The number of keys that the measured requests have read or written. */
-static uint64_t key_count;
-
-static uint64_t now_ns(void)
-{
-    struct timespec now;
-    (void)clock_gettime(CLOCK_MONOTONIC, &now);
-    return (uint64_t)now.tv_sec * UINT64_C(1000000000) + (uint64_t)now.tv_nsec;
-}
-
-static grpc_byte_buffer *make_request(bool is_put)
-{
-    struct nk_bytes request = workload_next_request(&workload, is_put);
-    grpc_slice slice = grpc_slice_from_copied_buffer((const char *)request.data, request.size);
-    grpc_byte_buffer *buffer = grpc_raw_byte_buffer_create(&slice, 1);
-    grpc_slice_unref(slice);
-    return buffer;
-}
-
-/* Returns the number of keys that a successful call has read or written. Failed operations of a
- * batch are counted as errors with the status UNKNOWN. */
-static uint64_t inspect_response(const struct caller *caller)
-{
-    grpc_byte_buffer_reader reader;
-    if (!workload_needs_responses(&workload)) {
-        return 1;
-    }
-    if (caller->response == NULL || !grpc_byte_buffer_reader_init(&reader, caller->response)) {
-        return 0;
-    }
-    grpc_slice slice = grpc_byte_buffer_reader_readall(&reader);
-    uint64_t failed;
-    uint64_t keys = workload_inspect_response(
-        &workload, caller->is_put,
-        nk_bytes_of(GRPC_SLICE_START_PTR(slice), GRPC_SLICE_LENGTH(slice)), &failed);
-    errors[GRPC_STATUS_UNKNOWN] += failed;
-    grpc_slice_unref(slice);
-    grpc_byte_buffer_reader_destroy(&reader);
-    return keys;
-}
-
-static void start_call(struct caller *caller)
-{
-    struct connection *connection = &connections[sent % options.connections];
-    caller->is_put = workload.fill || nk_prng_below(&workload.prng, 100) < options.put_percent;
-    caller->request = make_request(caller->is_put);
-    caller->response = NULL;
-    caller->started_ns = now_ns();
-    gpr_timespec deadline =
-        gpr_time_add(gpr_now(GPR_CLOCK_MONOTONIC), gpr_time_from_seconds(10, GPR_TIMESPAN));
-    caller->call = grpc_channel_create_registered_call(
-        connection->channel, NULL, GRPC_PROPAGATE_DEFAULTS, queue,
-        caller->is_put ? connection->put : connection->get, deadline, NULL);
-    grpc_metadata_array_init(&caller->initial);
-    grpc_metadata_array_init(&caller->trailing);
-    grpc_op ops[6];
-    memset(ops, 0, sizeof ops);
-    caller->authorization.key = grpc_slice_from_static_string("authorization");
-    caller->authorization.value = grpc_slice_from_static_string(options.authorization);
-    ops[0].op = GRPC_OP_SEND_INITIAL_METADATA;
-    ops[0].data.send_initial_metadata.metadata = &caller->authorization;
-    ops[0].data.send_initial_metadata.count = options.authorization[0] != '\0';
-    ops[1].op = GRPC_OP_SEND_MESSAGE;
-    ops[1].data.send_message.send_message = caller->request;
-    ops[2].op = GRPC_OP_SEND_CLOSE_FROM_CLIENT;
-    ops[3].op = GRPC_OP_RECV_INITIAL_METADATA;
-    ops[3].data.recv_initial_metadata.recv_initial_metadata = &caller->initial;
-    ops[4].op = GRPC_OP_RECV_MESSAGE;
-    ops[4].data.recv_message.recv_message = &caller->response;
-    ops[5].op = GRPC_OP_RECV_STATUS_ON_CLIENT;
-    ops[5].data.recv_status_on_client.trailing_metadata = &caller->trailing;
-    ops[5].data.recv_status_on_client.status = &caller->status;
-    ops[5].data.recv_status_on_client.status_details = &caller->details;
-    if (grpc_call_start_batch(caller->call, ops, 6, caller, NULL) != GRPC_CALL_OK) {
-        abort();
-    }
-    sent++;
-}
-
-static void finish_call(struct caller *caller, bool measured)
-{
-    uint64_t took_ns = now_ns() - caller->started_ns;
-    uint64_t keys = caller->status == GRPC_STATUS_OK ? inspect_response(caller) : 0;
-    if (measured) {
-        if (caller->status == GRPC_STATUS_OK) {
-            uint64_t bucket = took_ns / BUCKET_NS;
-            latency.buckets[bucket < BUCKETS ? bucket : BUCKETS - 1]++;
-            latency.count++;
-            key_count += keys;
-            latency.max_ns = took_ns > latency.max_ns ? took_ns : latency.max_ns;
-            hits += !caller->is_put && caller->response != NULL &&
-                    grpc_byte_buffer_length(caller->response) > workload.value_bytes;
-        } else {
-            errors[caller->status < 17 ? caller->status : 17]++;
-        }
-    }
-    grpc_metadata_array_destroy(&caller->initial);
-    grpc_metadata_array_destroy(&caller->trailing);
-    grpc_slice_unref(caller->details);
-    grpc_byte_buffer_destroy(caller->request);
-    if (caller->response != NULL) {
-        grpc_byte_buffer_destroy(caller->response);
-    }
-    grpc_call_unref(caller->call);
-    caller->call = NULL;
-}
-
-static double percentile_ms(double share)
-{
-    uint64_t want = (uint64_t)(share * (double)latency.count);
-    uint64_t seen = 0;
-    for (size_t i = 0; i + 1 < BUCKETS; i++) {
-        seen += latency.buckets[i];
-        if (seen > want) {
-            return (double)((i + 1) * BUCKET_NS) / 1e6;
-        }
-    }
-    return (double)latency.max_ns / 1e6;
-}
-
-static double cpu_seconds(long pid, char *name, size_t name_size)
+static double cpu_seconds(const char *pid, char *name, size_t name_size)
 {
     char path[64];
     char line[1024];
-    (void)snprintf(path, sizeof path, "/proc/%ld/stat", pid);
+    (void)snprintf(path, sizeof path, "/proc/%s/stat", pid);
     FILE *file = fopen(path, "r");
     if (file == NULL) {
         return 0;
@@ -241,247 +83,201 @@ static double cpu_seconds(long pid, char *name, size_t name_size)
     return (double)(user + system) / (double)sysconf(_SC_CLK_TCK);
 }
 
-static double own_cpu_seconds(void)
+static struct cpu_sample sample_cpu(void)
 {
-    struct rusage usage;
-    (void)getrusage(RUSAGE_SELF, &usage);
-    return (double)(usage.ru_utime.tv_sec + usage.ru_stime.tv_sec) +
-           (double)(usage.ru_utime.tv_usec + usage.ru_stime.tv_usec) / 1e6;
+    struct cpu_sample sample = {.own_us = ctl_cpu_time_us()};
+    for (size_t i = 0; i < options.pids.count; i++) {
+        sample.seconds[i] =
+            cpu_seconds(options.pids.items[i], sample.names[i], sizeof sample.names[i]);
+    }
+    return sample;
 }
 
-/* Appends the contents of a file to `text`, without the trailing newline. */
-static void read_text(const char *path, char *text, size_t capacity)
+/* Writes the CPU time per request. Processes with the same name are reported together. */
+static void write_cpu_time(struct nk_json *json, const struct cpu_sample *before, double requests)
 {
-    size_t size = strlen(text);
-    FILE *file = fopen(path, "r");
-    if (file == NULL) {
-        perror(path);
-        exit(2);
-    }
-    size += fread(text + size, 1, capacity - size - 1, file);
-    text[size - (size > 0 && text[size - 1] == '\n')] = '\0';
-    (void)fclose(file);
-}
-
-static void connect_all(void)
-{
-    for (size_t i = 0; i < options.connections; i++) {
-        /* Channels with equal arguments would share one connection. */
-        grpc_arg arg = {.type = GRPC_ARG_INTEGER, .key = (char *)(uintptr_t) "load.connection"};
-        arg.value.integer = (int)i;
-        grpc_channel_args args = {1, &arg};
-        grpc_channel_credentials *credentials =
-            options.ca_pem[0] != '\0'
-                ? grpc_ssl_credentials_create(options.ca_pem, NULL, NULL, NULL)
-                : grpc_insecure_credentials_create();
-        connections[i].channel =
-            grpc_channel_create(options.targets[i % options.target_count], credentials, &args);
-        grpc_channel_credentials_release(credentials);
-        connections[i].put = grpc_channel_register_call(
-            connections[i].channel, workload_method(&workload, true), NULL, NULL);
-        connections[i].get = grpc_channel_register_call(
-            connections[i].channel, workload_method(&workload, false), NULL, NULL);
-    }
-}
-
-static void print_report(double elapsed, const double *cpu_before, double own_before)
-{
-    (void)printf("{\"callers\":%zu,\"put_percent\":%u,\"requests\":%" PRIu64
-                 ",\"per_second\":%.0f,\"keys_per_second\":%.0f,\"hits\":%" PRIu64
-                 ",\"p50_ms\":%.2f,\"p99_ms\":%.2f,"
-                 "\"max_ms\":%.2f,\"generator_cpu_us\":%.2f,\"server_cpu_us\":{",
-                 options.callers, options.put_percent, latency.count,
-                 (double)latency.count / elapsed, (double)key_count / elapsed, hits,
-                 percentile_ms(0.5), percentile_ms(0.99), (double)latency.max_ns / 1e6,
-                 (own_cpu_seconds() - own_before) * 1e6 / (double)(latency.count + 1));
-    char names[PIDS_MAX][64];
-    double cpu[PIDS_MAX];
-
-    /* Processes with the same name are reported together. */
-    size_t name_count = 0;
-    for (size_t i = 0; i < options.pid_count; i++) {
-        char *name = names[name_count];
-        (void)snprintf(name, sizeof names[0], "?");
-        double used = cpu_seconds(options.pids[i], name, sizeof names[0]) - cpu_before[i];
-        size_t at = 0;
-        while (at < name_count && strcmp(names[at], name) != 0) {
-            at++;
-        }
-        cpu[at] = at < name_count ? cpu[at] + used : used;
-        name_count += at == name_count ? 1 : 0;
-    }
-    for (size_t i = 0; i < name_count; i++) {
-        (void)printf("%s\"%s\":%.2f", i > 0 ? "," : "", names[i],
-                     cpu[i] * 1e6 / (double)(latency.count + 1));
-    }
-    (void)printf("},\"errors\":{");
-    bool first = true;
-    for (size_t i = 0; i < 18; i++) {
-        if (errors[i] > 0) {
-            (void)printf("%s\"%zu\":%" PRIu64, first ? "" : ",", i, errors[i]);
-            first = false;
-        }
-    }
-    (void)printf("}}\n");
-}
-
-static volatile sig_atomic_t interrupted;
-
-static void handle_interrupt(int signal_number)
-{
-    (void)signal_number;
-    interrupted = 1;
-}
-
-static void run(void)
-{
-    uint64_t begun_ns = now_ns();
-    uint64_t measure_ns = begun_ns + (uint64_t)(options.warmup * 1e9);
-    uint64_t end_ns = measure_ns + (uint64_t)(options.seconds * 1e9);
-    bool measuring = false;
-    double cpu_before[PIDS_MAX] = {0};
-    double own_before = 0;
-    uint64_t first_ns = begun_ns;
-    char name[64];
-    if (workload.fill) {
-        measuring = true;
-        end_ns = UINT64_MAX;
-        own_before = own_cpu_seconds();
-    }
-    size_t running = 0;
-    for (size_t i = 0; i < options.callers; i++) {
-        start_call(&callers[i]);
-        running++;
-    }
-    while (running > 0) {
-        grpc_event event =
-            grpc_completion_queue_next(queue, gpr_inf_future(GPR_CLOCK_MONOTONIC), NULL);
-        uint64_t now = now_ns();
-        if (!measuring && now >= measure_ns) {
-            measuring = true;
-            first_ns = now;
-            own_before = own_cpu_seconds();
-            for (size_t i = 0; i < options.pid_count; i++) {
-                cpu_before[i] = cpu_seconds(options.pids[i], name, sizeof name);
+    struct cpu_sample after = sample_cpu();
+    loadgen_json_decimal(json, "generator_cpu_us",
+                         (double)(after.own_us - before->own_us) / requests);
+    nk_json_name(json, "server_cpu_us");
+    nk_json_open(json, '{');
+    for (size_t i = 0; i < options.pids.count; i++) {
+        double seconds = 0;
+        size_t last = i;
+        for (size_t j = 0; j < options.pids.count; j++) {
+            if (strcmp(after.names[i], after.names[j]) == 0) {
+                seconds += after.seconds[j] - before->seconds[j];
+                last = j;
             }
         }
-        bool over = workload.fill ? workload.next_fill >= workload.keys : now >= end_ns;
-        finish_call(event.tag, measuring && now < end_ns);
-        if (over || interrupted) {
-            running--;
-            continue;
+        if (last == i) {
+            loadgen_json_decimal(json, after.names[i], seconds * NK_US_PER_SEC / requests);
         }
-        start_call(event.tag);
     }
-    uint64_t last_ns = now_ns();
-    print_report((double)((workload.fill || last_ns < end_ns ? last_ns : end_ns) - first_ns) / 1e9,
-                 cpu_before, own_before);
+    nk_json_close(json, '}');
 }
 
-/* Applies an option that takes no value. Returns false if `flag` is not such an option. */
-static bool parse_switch(const char *flag)
+static void print_report(const struct loadgen_results *results, const struct cpu_sample *before)
 {
-    if (strcmp(flag, "--fill") == 0) {
-        workload.fill = true;
-    } else if (strcmp(flag, "--etcd") == 0) {
-        workload.etcd = true;
-    } else if (strcmp(flag, "--tagged") == 0) {
-        workload.tagged = true;
-    } else if (strcmp(flag, "--list") == 0) {
-        workload.read = WORKLOAD_READ_LIST;
-    } else if (strcmp(flag, "--scan") == 0) {
-        workload.read = WORKLOAD_READ_SCAN;
+    struct nk_buf memory;
+    struct nk_json json;
+    ctl_json_begin(&json, &memory);
+    ctl_json_number(&json, "callers", config.callers);
+    ctl_json_number(&json, "final_keys", dataset.key_count);
+    write_cpu_time(&json, before, (double)nk_max_u64(results->total.latency.count, 1));
+    loadgen_results_write_json(results, &json);
+    ctl_json_end(&json);
+}
+
+static void exit_unless(bool condition, const char *message)
+{
+    if (!condition) {
+        (void)fprintf(stderr, "load: %s\n", message);
+        exit(2);
+    }
+}
+
+static uint64_t parse_seconds_as_ms(const char *text)
+{
+    char *end;
+    double seconds = strtod(text, &end);
+    exit_unless(*end == '\0' && seconds >= 0 && seconds < 1e6, "invalid number of seconds");
+    return (uint64_t)(seconds * NK_MS_PER_SEC);
+}
+
+static void parse_options(int argc, char **argv, struct nk_text *reason)
+{
+    const struct ctl_option table[] = {
+        {"--target", CTL_OPTION_TEXTS, &options.targets},
+        {"--pid", CTL_OPTION_TEXTS, &options.pids},
+        {"--ca-file", CTL_OPTION_TEXT, &options.files.ca},
+        {"--token-file", CTL_OPTION_TEXT, &options.files.token},
+        {"--workload", CTL_OPTION_TEXT, &options.workload},
+        {"--seconds", CTL_OPTION_TEXT, &options.seconds},
+        {"--warmup", CTL_OPTION_TEXT, &options.warmup},
+        {"--interval", CTL_OPTION_DURATION, &config.interval_ms},
+        {"--timeout", CTL_OPTION_DURATION, &config.timeout_ms},
+        {"--callers", CTL_OPTION_COUNT, &config.callers},
+        {"--rate", CTL_OPTION_COUNT, &config.rate},
+        {"--batch", CTL_OPTION_COUNT, &config.batch},
+        {"--value-bytes", CTL_OPTION_COUNT, &dataset.value_bytes},
+        {"--connections", CTL_OPTION_COUNT, &options.connections},
+        {"--put-percent", CTL_OPTION_COUNT, &options.put_percent},
+        {"--keys", CTL_OPTION_COUNT, &options.keys},
+        {"--ttl-ms", CTL_OPTION_COUNT, &options.ttl_ms},
+        {"--seed", CTL_OPTION_COUNT, &options.seed},
+        {"--etcd", CTL_OPTION_FLAG, &options.etcd},
+        {"--fill", CTL_OPTION_FLAG, &options.fill},
+        {"--tagged", CTL_OPTION_FLAG, &options.tagged},
+        {"--list", CTL_OPTION_FLAG, &options.list},
+        {"--scan", CTL_OPTION_FLAG, &options.scan},
+    };
+    int argument_count;
+    bool parsed =
+        ctl_options_parse(table, NK_COUNT_OF(table), argc - 1, argv + 1, &argument_count, reason);
+    exit_unless(parsed, reason->data);
+    exit_unless(argument_count == 0, "unexpected argument");
+    exit_unless(options.targets.count > 0, "--target is required");
+    exit_unless(config.callers > 0 && config.callers <= LOADGEN_CALLERS_MAX, "invalid --callers");
+    exit_unless(config.rate <= LOADGEN_RATE_MAX, "invalid --rate");
+    exit_unless(config.batch > 0 && config.batch <= options.keys,
+                "--batch must be from 1 to --keys");
+    exit_unless(options.put_percent <= 100, "invalid --put-percent");
+    exit_unless(!options.etcd || (!options.scan && options.ttl_ms == 0),
+                "--etcd supports neither --scan nor --ttl-ms");
+}
+
+static void format_tagged_key(uint64_t number, struct nk_buf *out)
+{
+    nk_buf_printf(out, "{%012" PRIu64 "}%02" PRIu64, number / 100, number % 100);
+}
+
+static void configure_workload(void)
+{
+    if (options.tagged) {
+        dataset.prefix = "{";
+        dataset.format_key = format_tagged_key;
+    }
+    if (options.fill) {
+        config.workload.percent[LOADGEN_INSERT] = 100;
+        config.key_count_max = options.keys;
+        config.duration_ms = UINT32_MAX;
+        return;
+    }
+    dataset.key_count = options.keys;
+    config.warmup_ms = parse_seconds_as_ms(options.warmup);
+    config.duration_ms = parse_seconds_as_ms(options.seconds);
+    if (options.workload != NULL) {
+        const struct loadgen_workload *workload = loadgen_find_workload(options.workload);
+        exit_unless(workload != NULL, "unknown workload");
+        config.workload = *workload;
     } else {
-        return false;
+        config.workload.percent[LOADGEN_PUT] = options.put_percent;
+        config.workload.percent[options.list || options.scan ? LOADGEN_SCAN : LOADGEN_GET] =
+            100 - options.put_percent;
     }
-    return true;
 }
 
-static void parse_options(int argc, char **argv)
+static const struct loadgen_protocol *select_protocol(void)
 {
-    for (int i = 1; i < argc; i++) {
-        const char *flag = argv[i];
-        if (parse_switch(flag)) {
-            continue;
-        }
-        if (i + 1 == argc) {
-            (void)fprintf(stderr, "load: unknown option or missing value: %s\n", flag);
-            exit(2);
-        }
-        const char *text = argv[++i];
-        double number = strtod(text, NULL);
-        if (strcmp(flag, "--target") == 0 && options.target_count < TARGETS_MAX) {
-            options.targets[options.target_count++] = text;
-        } else if (strcmp(flag, "--callers") == 0 && number >= 1 && number <= CALLERS_MAX) {
-            options.callers = (size_t)number;
-        } else if (strcmp(flag, "--connections") == 0 && number >= 1 && number <= CONNECTIONS_MAX) {
-            options.connections = (size_t)number;
-        } else if (strcmp(flag, "--put-percent") == 0 && number >= 0 && number <= 100) {
-            options.put_percent = (unsigned)number;
-        } else if (strcmp(flag, "--keys") == 0 && number >= 1) {
-            workload.keys = (uint64_t)number;
-        } else if (strcmp(flag, "--value-bytes") == 0 && number >= 0 && number <= 1 << 20) {
-            workload.value_bytes = (size_t)number;
-        } else if (strcmp(flag, "--batch") == 0 && number >= 0) {
-            workload.batch = (size_t)number;
-        } else if (strcmp(flag, "--ttl-ms") == 0 && number >= 0) {
-            workload.ttl_ms = (uint64_t)number;
-        } else if (strcmp(flag, "--ca-file") == 0) {
-            read_text(text, options.ca_pem, sizeof options.ca_pem);
-        } else if (strcmp(flag, "--token-file") == 0) {
-            strcpy(options.authorization, "Bearer ");
-            read_text(text, options.authorization, sizeof options.authorization);
-        } else if (strcmp(flag, "--seconds") == 0) {
-            options.seconds = number;
-        } else if (strcmp(flag, "--warmup") == 0) {
-            options.warmup = number;
-        } else if (strcmp(flag, "--seed") == 0) {
-            options.seed = (uint64_t)number;
-        } else if (strcmp(flag, "--pid") == 0 && options.pid_count < PIDS_MAX) {
-            options.pids[options.pid_count++] = (long)number;
-        } else {
-            (void)fprintf(stderr, "load: invalid option: %s %s\n", flag, text);
-            exit(2);
-        }
+    if (options.etcd) {
+        return options.list ? &etcd_list_protocol : &etcd_protocol;
     }
-    if (options.target_count == 0) {
-        (void)fprintf(stderr, "load: --target is required\n");
-        exit(2);
+    if (options.scan) {
+        return &norikv_full_scan_protocol;
     }
-    if (workload.batch > workload.keys) {
-        (void)fprintf(stderr, "load: --batch must not exceed --keys\n");
-        exit(2);
+    return options.list ? &norikv_list_protocol : &loadgen_norikv_protocol;
+}
+
+/* Runs the workload and prints the result. Returns whether every measured request succeeded. */
+static bool run_load(struct client_pool *pool)
+{
+    struct loadgen_codec codec = {.dataset = &dataset, .ttl_ms = options.ttl_ms};
+    struct ctl_load_driver driver = {
+        .generator = loadgen_new(&config, &dataset, ctl_now_us()),
+        .pool = pool,
+        .protocol = select_protocol(),
+        .codec = &codec,
+    };
+    bool running = true;
+    while (loadgen_phase(driver.generator) == LOADGEN_WARMING_UP) {
+        running = ctl_load_driver_step(&driver);
     }
-    options.connections =
-        options.connections < options.callers ? options.connections : options.callers;
-    if (options.connections < options.target_count) {
-        options.connections = options.target_count;
+    struct cpu_sample before = sample_cpu();
+    while (running) {
+        running = ctl_load_driver_step(&driver);
     }
+    const struct loadgen_results *results = loadgen_results(driver.generator);
+    print_report(results, &before);
+    bool succeeded = results->total.failed == 0;
+    loadgen_free(&driver.generator);
+    loadgen_codec_deinit(&codec);
+    return succeeded;
 }
 
 int main(int argc, char **argv)
 {
-    parse_options(argc, argv);
-    workload_init(&workload, options.seed);
-    (void)signal(SIGINT, handle_interrupt);
-    grpc_init();
-    queue = grpc_completion_queue_create_for_next(NULL);
-    connect_all();
-    run();
-    for (size_t i = 0; i < options.connections; i++) {
-        grpc_channel_destroy(connections[i].channel);
+    char error[CLIENT_ERROR_BYTES_MAX];
+    struct nk_text reason;
+    nk_text_init(&reason, error, sizeof error);
+    parse_options(argc, argv, &reason);
+    configure_workload();
+    ctl_handle_interrupts();
+
+    struct client_node targets[NK_COUNT_OF(options.targets.items)];
+    struct client_nodes nodes = {.items = targets, .count = options.targets.count};
+    for (size_t i = 0; i < nodes.count; i++) {
+        targets[i] = (struct client_node){.address = options.targets.items[i]};
     }
-    grpc_completion_queue_shutdown(queue);
-    while (grpc_completion_queue_next(queue, gpr_inf_future(GPR_CLOCK_MONOTONIC), NULL).type !=
-           GRPC_QUEUE_SHUTDOWN) {
-    }
-    grpc_completion_queue_destroy(queue);
-    grpc_shutdown_blocking();
-    workload_deinit(&workload);
-    for (size_t i = 0; i < 18; i++) {
-        if (errors[i] > 0) {
-            return 1;
-        }
-    }
-    return 0;
+    struct client client = {
+        .nodes = &nodes, .timeout_ms = config.timeout_ms, .files = options.files};
+    size_t connections = nk_max_size(nk_min_size(options.connections, config.callers), nodes.count);
+    struct client_pool *pool = client_pool_open(&client, connections, &reason);
+    exit_unless(pool != NULL, error);
+
+    loadgen_dataset_init(&dataset, options.seed);
+    bool succeeded = run_load(pool);
+    loadgen_dataset_deinit(&dataset);
+    client_pool_close(&pool);
+    return succeeded ? 0 : 1;
 }

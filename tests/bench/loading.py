@@ -111,6 +111,33 @@ def cpu_us(rows):
             for name in rows[0]["server_cpu_us"]}
 
 
+def summarize(operation, callers, ours, theirs):
+    """Summarizes the rounds of one configuration."""
+    return {"operation": operation, "callers": callers,
+            "norikv": {key: spread(ours, key) for key in ("per_second", "p50_ms", "p99_ms")},
+            "etcd": {key: spread(theirs, key) for key in ("per_second", "p50_ms", "p99_ms")},
+            "ratio": round(statistics.median(a["per_second"] / b["per_second"]
+                                             for a, b in zip(ours, theirs)), 2),
+            "norikv_cpu_us": cpu_us(ours), "etcd_cpu_us": cpu_us(theirs),
+            "errors": [each["errors"] for each in ours + theirs if each["errors"]]}
+
+
+def format_header(ours, theirs):
+    """Formats the header of a table that compares the two named systems."""
+    columns = "/s   p50 ms  p99 ms  cpu us"
+    return f"{ours:>26}: {columns}   {theirs}: {columns}  ratio"
+
+
+def format_row(numbers):
+    """Formats a summary as a table row."""
+    cells = [f"{numbers['operation']:9} {numbers['callers']:7}"]
+    for name in ("norikv", "etcd"):
+        cells.append("{:8.0f} {:7.2f} {:7.2f} {:7.0f}".format(
+            *(numbers[name][key]["median"] for key in ("per_second", "p50_ms", "p99_ms")),
+            sum(numbers[f"{name}_cpu_us"].values())))
+    return "  ".join([*cells, f"{numbers['ratio']:5.2f}", str(numbers["errors"] or "")]).rstrip()
+
+
 def stop(processes):
     for process in processes:
         process.send_signal(signal.SIGTERM)

@@ -1,0 +1,121 @@
+"""Tests norikvctl bench, and the bench_load program that shares its load generator."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+
+from cli_test import LONG_TIMEOUT
+from data_ctl_test import DataCtlTest, Terminal, parse_jsonl, start
+from support import harness
+from support.keys import Keys
+
+# An open loop makes the same number of requests however slow the machine is.
+SHORT = ("bench", "--keys", "200", "--rate", "1000", "--warmup", "1ms", "--duration", "200ms")
+
+
+class Bench(DataCtlTest):
+    def test_every_workload_runs_and_leaves_no_keys(self):
+        expected = {"put": {"put"}, "get": {"get"}, "a": {"get", "put"}, "b": {"get", "put"},
+                    "c": {"get"}, "d": {"get", "insert"}, "e": {"scan", "insert"},
+                    "f": {"get", "read_modify_write"}}
+        for batch in (1, 3):
+            code, output, error = self.ctl(*SHORT, "--json", "--interval", "50ms",
+                                           "--batch", str(batch), *expected)
+            self.assertEqual(code, 0, (output, error))
+            results = parse_jsonl(output)
+            self.assertEqual([result["workload"] for result in results], list(expected))
+            for result in results:
+                # The request that is due during the warmup may complete after it.
+                self.assertIn(result["requests"], (200, 201))
+                self.assertLessEqual(set(result["operations"]), expected[result["workload"]])
+                self.assertEqual(len(result["windows"]), 4)
+                for parts in (result["windows"], result["operations"].values()):
+                    self.assertEqual(sum(part["requests"] for part in parts), result["requests"])
+                self.assertTrue(0 < result["p50_ms"] <= result["p99_ms"] <= result["max_ms"])
+                keys_per_request = result["keys_per_second"] / result["per_second"]
+                if result["workload"] == "e":
+                    self.assertTrue(20 < keys_per_request < 70, result)
+                else:
+                    self.assertAlmostEqual(keys_per_request, batch, places=2)
+            self.assertGreater(results[-1]["keys"], 200)
+            self.assertEqual(self.export("norikv-bench/"), [])
+
+    def test_an_interrupt_deletes_only_the_keys_of_the_run(self):
+        process = start(self, self.node.rpc_address, "bench", "--prefix", "shared/", "--keys", "10",
+                        "--callers", "2", "--duration", "1h", "--json", "d", "a",
+                        stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+        prefix = process.stderr.readline().split()[-1]
+        foreign = [{"key": key, "value": "v"} for key in (f"shared/{0:015}", f"{prefix}other")]
+        self.load(foreign)
+        harness.wait_for(lambda: self.ctl("count", f"{prefix}{10:015}")[1] == "1\n", "an insert")
+        process.send_signal(signal.SIGINT)
+        output, _ = process.communicate(timeout=harness.TIMEOUT_S)
+        self.assertEqual((process.returncode, json.loads(output)["interrupted"]), (2, True))
+        self.assertCountEqual(self.export("shared/"), foreign)
+
+    def test_a_closed_pipe_does_not_prevent_the_deletion(self):
+        reader, writer = os.pipe()
+        os.close(reader)
+        process = start(self, self.node.rpc_address, *SHORT, "get", stdout=writer,
+                        stderr=subprocess.DEVNULL)
+        os.close(writer)
+        self.assertEqual(process.wait(harness.TIMEOUT_S), 2)
+        self.assertEqual(self.export("norikv-bench/"), [])
+
+    def test_table_and_progress(self):
+        terminal = Terminal(self, (*SHORT, "a"), ("stderr",))
+        code, output = terminal.finish()
+        self.assertEqual(code, 0)
+        self.assertEqual(re.findall(r"(?m)^(\w+) +\d+ +0 +\d+ +\d+(?: +[\d.]+ms){5}$", output),
+                         ["get", "put", "total"])
+        self.assertRegex(terminal.screen, r"(?s)Loaded .*Workload a: .*Deleted .*\r\x1b\[K$")
+
+    def test_invalid_arguments(self):
+        for words, message in (((), "one or more of the workloads"),
+                               (("a", "g"), "one or more of the workloads"),
+                               (("a", "--batch", "0"), "--batch must"),
+                               (("a", "--batch", "9", "--keys", "8"), "--keys must"),
+                               (("a", "--batch", "3", "--value-bytes", "1000000"), "2 MiB"),
+                               (("a", "--addr", f"{self.node.rpc_address},x"), "invalid address")):
+            code, output, error = self.ctl("bench", *words)
+            self.assertEqual((code, output), (2, ""))
+            self.assertIn(message, error)
+
+    def test_requests_are_spread_over_the_addresses_and_errors_are_counted(self):
+        result = subprocess.run(
+            [harness.BUILD / "tests/bench/bench_load", "--fill", "--keys", "20", "--timeout", "60s",
+             "--target", self.node.rpc_address, "--target", f"127.0.0.1:{harness.free_port()}"],
+            stdout=subprocess.PIPE, check=False, timeout=harness.TIMEOUT_S)
+        self.assertEqual((result.returncode, json.loads(result.stdout)["errors"]),
+                         (1, {"UNAVAILABLE": 10}))
+        self.assertEqual(self.output("count", "k"), "10\n")
+
+
+class SecuredCluster(DataCtlTest):
+    @classmethod
+    def setUpClass(cls):
+        cls.keys = Keys()
+        cls.flags = (*DataCtlTest.flags, *cls.keys.secure_flags)
+        super().setUpClass()
+
+    def test_cluster_secret(self):
+        result = self.keys.ctl(self.node, *SHORT, *LONG_TIMEOUT, "a")
+        self.assertEqual(result.returncode, 0, result)
+
+    def test_a_user_needs_permissions_only_for_the_prefix(self):
+        token_file = harness.make_directory("token") / "token"
+        token_file.write_text(self.keys.user(self.node, "add", "app", "--read", "app/",
+                                             "--write", "app/rw/"), "utf-8")
+        user = ("--ca-file", self.keys.ca, "--token-file", token_file)
+        harness.wait_for(lambda: self.ctl(*user, "count", "app/")[0] == 0, "the user to exist")
+        self.assertEqual(self.ctl(*user, *SHORT, "--prefix", "app/rw/", "a", "e")[0], 0)
+        for prefix, message in (("other/", "may not read"), ("app/", "may not write")):
+            code, output, error = self.ctl(*user, *SHORT, "--prefix", prefix, "a")
+            self.assertEqual((code, output), (2, ""))
+            self.assertIn(message, error.splitlines()[-1])
+
+
+if __name__ == "__main__":
+    harness.main()
