@@ -402,6 +402,10 @@ static void balance_node(struct planner *planner, uint16_t from, size_t *cursor)
             !projection_has_replica(group->shard, from)) {
             continue;
         }
+        if (node_at(planner, from)->excess_bytes > 0 && group->shard->size_bytes > 0) {
+            /* shed_full_disks has already failed to find a target for this replica. */
+            continue;
+        }
         uint16_t to = choose_equivalent_target(planner, group, from);
         if (to != PLANNER_NO_NODE && is_imbalanced(node_at(planner, from)->replica_count,
                                                    node_at(planner, to)->replica_count)) {
