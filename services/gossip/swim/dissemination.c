@@ -2,11 +2,15 @@
  * 3 log(n) outgoing packets, so that it reaches every member with high probability. The updates
  * with the fewest transmissions are sent first.
  *
+ * Suspicions and refutations are urgent because they start and stop timeouts. They are therefore
+ * also sent in bursts of dedicated packets.
+ *
  * A process does not queue its own state for transmission, because every packet header contains
  * it. */
 #include "internal.h"
 
 #define RETRANSMIT_MULTIPLIER 3
+#define BURSTS_PER_UPDATE     3
 
 void swim_broadcast_enqueue(struct swim *swim, struct swim_entry *entry)
 {
@@ -17,6 +21,12 @@ void swim_broadcast_enqueue(struct swim *swim, struct swim_entry *entry)
     entry->transmits_left = RETRANSMIT_MULTIPLIER * log;
     nk_list_remove(&entry->broadcasts);
     nk_list_prepend(&swim->broadcasts, &entry->broadcasts);
+}
+
+void swim_broadcast_expedite(struct swim *swim)
+{
+    swim->bursts_left = BURSTS_PER_UPDATE;
+    swim->burst_due_us = nk_max_u64(swim->burst_due_us, swim->now_us);
 }
 
 void swim_broadcast_write(struct swim *swim, struct swim_writer *writer)

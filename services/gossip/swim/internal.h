@@ -131,6 +131,13 @@ struct swim {
     /* The broadcast queue. Entries with the fewest transmissions come first. */
     struct nk_list broadcasts;
 
+    /* The number of remaining bursts, and the earliest time of the next burst. */
+    uint32_t bursts_left;
+    uint64_t burst_due_us;
+
+    /* When the suspicion timeouts are checked next, or UINT64_MAX if there is no suspect. */
+    uint64_t suspicion_due_us;
+
     /* The member table entry of this process, or NULL while the process has not claimed its node
      * ID. */
     struct swim_entry *self;
@@ -215,6 +222,9 @@ void swim_cluster_record_seed(struct swim *swim, const struct swim_header *heade
 
 void swim_suspicion_start(struct swim *swim, struct swim_entry *entry);
 void swim_suspicion_refute(struct swim *swim, const struct swim_member *report);
+
+/* Fails the suspects whose timeout has expired, removes the members that failed long ago, and
+ * updates suspicion_due_us. */
 void swim_suspicion_expire(struct swim *swim);
 
 /* Extends all suspicion timeouts after a local pause, during which no refutation could be
@@ -249,6 +259,9 @@ uint64_t swim_suspicion_timeout_us(const struct swim *swim, const struct swim_en
 void swim_broadcast_enqueue(struct swim *swim, struct swim_entry *entry);
 void swim_broadcast_write(struct swim *swim, struct swim_writer *writer);
 
+/* Schedules bursts, which send the queued updates without waiting for the next probe. */
+void swim_broadcast_expedite(struct swim *swim);
+
 /* ---- push_pull.c ---- */
 
 void swim_push_pull_start(struct swim *swim);
@@ -263,6 +276,9 @@ void swim_push_pull_receive_response(struct swim *swim, const struct swim_header
 void swim_push_pull_record_seed(struct swim *swim, const struct swim_header *header);
 
 /* ---- send.c ---- */
+
+/* Sends the queued updates to a few random members if a burst is due. */
+void swim_send_burst(struct swim *swim);
 
 /* Starts building a packet for `to`. Only the address, node ID and incarnation of `to` are used. If
  * the member table lists the receiver as suspect or failed, or with a different incarnation, that

@@ -57,6 +57,15 @@ static struct swim_entry *add_entry(struct swim *swim, const char *node_id)
     return entry;
 }
 
+/* Returns whether the update raises a suspicion, or ends one by a refutation or a restart. */
+static bool is_urgent(const struct swim_member *update, const struct swim_member *known)
+{
+    bool refutes =
+        update->incarnation == known->incarnation && update->refutations > known->refutations;
+    return update->state == SWIM_STATE_SUSPECT || refutes ||
+           (update->state == SWIM_STATE_ALIVE && known->state == SWIM_STATE_SUSPECT);
+}
+
 struct swim_entry *swim_members_put(struct swim *swim, const struct swim_member *member)
 {
     struct swim_entry *entry = swim_members_find(swim, member->node_id);
@@ -65,6 +74,13 @@ struct swim_entry *swim_members_put(struct swim *swim, const struct swim_member 
     }
     if (!nk_endpoint_same_host(&entry->member.address, &member->address)) {
         entry->round_trip = (struct nk_round_trip){0};
+    }
+    if (member->state == SWIM_STATE_SUSPECT) {
+        swim->suspicion_due_us = nk_min_u64(swim->suspicion_due_us,
+                                            swim->now_us + swim_suspicion_timeout_us(swim, entry));
+    }
+    if (swim->self != NULL && is_urgent(member, &entry->member)) {
+        swim_broadcast_expedite(swim);
     }
     entry->member = *member;
     entry->since_us = swim->now_us;

@@ -29,7 +29,8 @@ enum swim_packet_type {
     SWIM_PING = 1,
     /* The node ID in the header identifies the member to probe. */
     SWIM_PING_REQUEST = 2,
-    /* The node ID in the header identifies the member that was probed. */
+    /* The node ID in the header identifies the member that was probed. An ack with an empty
+     * node ID and sequence number 0 only carries updates. */
     SWIM_ACK = 3,
     /* Sends the members that sort after the node ID in the header, and requests the same range from
      * the receiver. */

@@ -1,8 +1,12 @@
 /* Writes the common prefix of all packets, which identifies the sender and carries any suspicion
- * that the receiver must refute. */
+ * that the receiver must refute, and sends bursts of updates. */
 #include "internal.h"
 
 #include "common/base/alloc.h"
+
+/* The number of receivers of a burst, and the minimum time between two bursts. */
+#define BURST_FANOUT      3
+#define BURST_INTERVAL_US (100 * NK_US_PER_MS)
 
 static struct swim_packet *next_packet(struct swim *swim)
 {
@@ -32,5 +36,30 @@ void swim_start_packet(struct swim *swim, enum swim_packet_type type, uint32_t s
     if (known != NULL && known != swim->self &&
         (known->member.state != SWIM_STATE_ALIVE || known->member.incarnation != to->incarnation)) {
         (void)swim_packet_add(out_writer, &known->member);
+    }
+}
+
+static bool is_burst_receiver(const struct swim *swim, const struct swim_entry *entry)
+{
+    return entry != swim->self && entry->member.state != SWIM_STATE_FAILED;
+}
+
+/* A burst consists of acks that match no probe, because every release applies the updates in such
+ * an ack and sends no response. */
+void swim_send_burst(struct swim *swim)
+{
+    if (swim->bursts_left == 0 || swim->now_us < swim->burst_due_us) {
+        return;
+    }
+    swim->bursts_left--;
+    swim->burst_due_us = swim->now_us + BURST_INTERVAL_US;
+    struct swim_entry *receivers[BURST_FANOUT];
+    size_t count = swim_members_pick(swim, is_burst_receiver, receivers, BURST_FANOUT);
+    for (size_t i = 0; i < count; i++) {
+        struct swim_writer writer;
+        swim_start_packet(swim, SWIM_ACK, 0, "", &receivers[i]->member, SWIM_PACKET_BYTES_MAX,
+                          &writer);
+        swim_broadcast_write(swim, &writer);
+        swim_packet_end(&writer, false);
     }
 }

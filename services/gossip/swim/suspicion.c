@@ -37,12 +37,17 @@ void swim_suspicion_refute(struct swim *swim, const struct swim_member *report)
 
 void swim_suspicion_expire(struct swim *swim)
 {
+    swim->suspicion_due_us = UINT64_MAX;
     for (size_t i = swim->entry_count; i > 0; i--) {
         struct swim_entry *entry = swim->entries[i - 1];
         uint64_t age_us = swim->now_us - entry->since_us;
-        if (entry->member.state == SWIM_STATE_SUSPECT &&
-            age_us >= swim_suspicion_timeout_us(swim, entry)) {
-            put_state(swim, entry, SWIM_STATE_FAILED);
+        if (entry->member.state == SWIM_STATE_SUSPECT) {
+            uint64_t deadline_us = entry->since_us + swim_suspicion_timeout_us(swim, entry);
+            if (swim->now_us >= deadline_us) {
+                put_state(swim, entry, SWIM_STATE_FAILED);
+            } else {
+                swim->suspicion_due_us = nk_min_u64(swim->suspicion_due_us, deadline_us);
+            }
         } else if (entry->member.state == SWIM_STATE_FAILED && age_us >= SWIM_FORGET_US) {
             swim_members_remove(swim, entry);
         }

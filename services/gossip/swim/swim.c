@@ -1,5 +1,5 @@
 /* The entry points of the state machine. All timers are evaluated at the start of a protocol
- * period, except for the ack timeout that triggers indirect probes. */
+ * period, except for the ack timeout, the suspicion timeouts and the interval between bursts. */
 #include "internal.h"
 
 #include "common/base/alloc.h"
@@ -28,6 +28,7 @@ void swim_open(const struct swim_options *options, struct swim **out_swim)
     swim->claim_after_us = options->has_seeds ? UINT64_MAX : 0;
     swim->round = 1;
     swim->next_tick_us = UINT64_MAX;
+    swim->suspicion_due_us = UINT64_MAX;
     nk_prng_init(&swim->prng, options->seed);
     swim->last_sequence = (uint32_t)nk_prng_next(&swim->prng);
     nk_list_init(&swim->broadcasts);
@@ -114,10 +115,16 @@ static void begin_step(struct swim *swim, uint64_t now_us)
 static void end_step(struct swim *swim, struct swim_output *out_output)
 {
     const struct swim_probe *probe = &swim->probe;
-    swim->next_tick_us = swim->period_due_us;
+    swim->next_tick_us = nk_min_u64(swim->period_due_us, swim->suspicion_due_us);
+    if (swim->bursts_left > 0) {
+        swim->next_tick_us = nk_min_u64(swim->next_tick_us, swim->burst_due_us);
+    }
     if (probe->target != NULL) {
         swim->next_tick_us = nk_min_u64(swim->next_tick_us, probe->retry_us);
     }
+
+    /* A deadline in the past would make the next step count the same pause again. */
+    swim->next_tick_us = nk_max_u64(swim->next_tick_us, swim->now_us);
     *out_output = (struct swim_output){
         .packets = swim->packets,
         .packet_count = swim->packet_count,
@@ -145,7 +152,9 @@ void swim_tick(struct swim *swim, uint64_t now_us, struct swim_output *out_outpu
         swim_push_pull_start(swim);
     } else {
         swim_probe_indirect(swim);
+        swim_suspicion_expire(swim);
     }
+    swim_send_burst(swim);
     end_step(swim, out_output);
 }
 

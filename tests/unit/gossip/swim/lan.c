@@ -47,6 +47,7 @@ struct lan {
     uint64_t hash;
     uint64_t packet_count;
     uint64_t suspicion_count;
+    uint64_t failure_count;
     struct nk_heap events;
     struct machine machines[LAN_MACHINES_MAX];
 };
@@ -174,6 +175,7 @@ static void apply_output(struct lan *lan, size_t machine, const struct swim_outp
     for (size_t i = 0; i < output->event_count; i++) {
         trace_event(lan, machine, &output->events[i]);
         lan->suspicion_count += output->events[i].state == SWIM_STATE_SUSPECT;
+        lan->failure_count += output->events[i].state == SWIM_STATE_FAILED;
     }
     lan->packet_count += output->packet_count;
     for (size_t i = 0; i < output->packet_count; i++) {
@@ -261,6 +263,11 @@ void lan_set_distance(struct lan *lan, size_t machine, uint32_t delay_ms)
 uint64_t lan_suspicion_count(const struct lan *lan)
 {
     return lan->suspicion_count;
+}
+
+uint64_t lan_failure_count(const struct lan *lan)
+{
+    return lan->failure_count;
 }
 
 /* ---- Processes ---- */

@@ -68,6 +68,9 @@ void lan_set_distance(struct lan *lan, size_t machine, uint32_t delay_ms);
 /* Returns how often any process has reported a member as suspect. */
 uint64_t lan_suspicion_count(const struct lan *lan);
 
+/* Returns how often any process has reported a member as failed. */
+uint64_t lan_failure_count(const struct lan *lan);
+
 /* Delivers a forged packet. */
 void lan_inject(struct lan *lan, size_t from, size_t to, struct nk_bytes packet);
 

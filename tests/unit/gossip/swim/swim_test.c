@@ -190,6 +190,33 @@ Test(swim, limits_responses_to_three_times_the_request_size)
     swim_close(&swim);
 }
 
+Test(swim, limits_the_rate_of_bursts_under_forged_suspicions)
+{
+    struct swim *swim = open_alone();
+    struct swim_member sender = member_at("n2", 1);
+    size_t packet_count = 0;
+    for (uint32_t ms = 1; ms <= 1000; ms++) {
+        char name[16];
+        (void)snprintf(name, sizeof name, "m%u", ms % 50);
+        struct swim_member suspect = member_at(name, 2 + ms % 50);
+        suspect.state = SWIM_STATE_SUSPECT;
+        suspect.refutations = ms;
+        struct forged packet;
+        forge_begin(&packet, FORGE_ACK, 0, &sender, "");
+        forge_add(&packet, &suspect);
+        forge_end(&packet);
+        struct swim_output output;
+        swim_receive(swim, &sender.address, &sender.address, nk_bytes_of(packet.bytes, packet.size),
+                     ms * NK_US_PER_MS, &output);
+        cr_assert_eq(output.packet_count, 0);
+        swim_tick(swim, ms * NK_US_PER_MS, &output);
+        packet_count += output.packet_count;
+    }
+    cr_expect_gt(packet_count, 0);
+    cr_expect_leq(packet_count, 30);
+    swim_close(&swim);
+}
+
 Test(swim, probes_indirectly_only_known_members)
 {
     struct swim *swim = open_alone();
