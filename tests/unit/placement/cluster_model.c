@@ -65,6 +65,21 @@ void model_add_replica(struct model *model, size_t id, struct planner_replica re
     }
 }
 
+void model_place_randomly(struct model *model, struct nk_prng *prng, size_t id, size_t voters,
+                          size_t learners)
+{
+    struct planner_shard *shard = &model->shards[id];
+    size_t count = nk_min_size(voters + learners, model->cluster.node_count);
+    while (shard->replica_count < nk_min_size(count, PLANNER_REPLICAS_MAX)) {
+        uint16_t node = (uint16_t)nk_prng_below(prng, model->cluster.node_count);
+        bool voter = shard->replica_count < voters;
+        if (find_replica(shard, node) == NULL) {
+            bool lagging = !voter && nk_prng_below(prng, 2) == 0;
+            model_add_replica(model, id, (struct planner_replica){node, voter, lagging});
+        }
+    }
+}
+
 static void remove_replica(struct model *model, struct planner_shard *shard, size_t node)
 {
     struct planner_replica *replica = find_replica(shard, node);

@@ -35,6 +35,10 @@ uint16_t model_add_node(struct model *model, const char *zone);
 /* Adds a replica and accounts for its size. The first voter becomes the leader. */
 void model_add_replica(struct model *model, size_t shard, struct planner_replica replica);
 
+/* Adds replicas on random nodes, regardless of zones, as far as there are nodes. */
+void model_place_randomly(struct model *model, struct nk_prng *prng, size_t id, size_t voters,
+                          size_t learners);
+
 /* Removes all replicas of a shard. */
 void model_clear_shard(struct model *model, size_t shard);
 

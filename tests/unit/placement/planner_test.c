@@ -5,6 +5,7 @@
 #include "common/placement/planner.h"
 
 #include <criterion/criterion.h>
+#include <stdlib.h>
 
 #include "cluster_model.h"
 
@@ -33,22 +34,6 @@ static bool has_replica(const struct planner_shard *shard, size_t node)
     return false;
 }
 
-/* Adds replicas on random nodes, regardless of zones, as far as there are nodes. */
-static void place_randomly(struct model *model, struct nk_prng *prng, size_t id, size_t voters,
-                           size_t learners)
-{
-    struct planner_shard *shard = &model->shards[id];
-    size_t count = nk_min_size(voters + learners, model->cluster.node_count);
-    while (shard->replica_count < nk_min_size(count, PLANNER_REPLICAS_MAX)) {
-        uint16_t node = (uint16_t)nk_prng_below(prng, model->cluster.node_count);
-        bool voter = shard->replica_count < voters;
-        if (!has_replica(shard, node)) {
-            bool lagging = !voter && nk_prng_below(prng, 2) == 0;
-            model_add_replica(model, id, (struct planner_replica){node, voter, lagging});
-        }
-    }
-}
-
 /* Returns a cluster in which every shard has three voters on random nodes. */
 static struct model *new_cluster(struct nk_prng *prng, size_t nodes, size_t zones, size_t shards)
 {
@@ -56,7 +41,7 @@ static struct model *new_cluster(struct nk_prng *prng, size_t nodes, size_t zone
     add_nodes(model, nodes, zones);
     for (size_t i = 0; i <= shards; i++) {
         model->shards[i].size_bytes = NK_MIB;
-        place_randomly(model, prng, i, 3, 0);
+        model_place_randomly(model, prng, i, 3, 0);
     }
     return model;
 }
@@ -163,8 +148,8 @@ static struct model *new_random_cluster(struct nk_prng *prng)
         model_add_node(model, has_zone ? zone_names[nk_prng_below(prng, zone_count)] : NULL);
         for (size_t id = 0; i + 1 == filled_count && id < model->cluster.shard_count; id++) {
             model->shards[id].size_bytes = nk_prng_below(prng, 10) * NK_GIB;
-            place_randomly(model, prng, id, nk_prng_between(prng, 1, NK_REPLICAS_MAX),
-                           nk_prng_below(prng, 3));
+            model_place_randomly(model, prng, id, nk_prng_between(prng, 1, NK_REPLICAS_MAX),
+                                 nk_prng_below(prng, 3));
         }
     }
     return model;
@@ -264,6 +249,35 @@ Test(planner, a_hundred_nodes_converge_from_a_random_state)
     assert_well_placed(model, 1);
     cr_assert(tolerates_zone_loss(model));
     model_free(model);
+}
+
+/* Varies the zone sizes, the replication factor, the replica counts and the number of empty nodes,
+ * and uses the copy limits of the placement loop for every tenth seed. */
+Test(planner, a_hundred_nodes_converge_from_many_random_states, .timeout = 3600)
+{
+    if (getenv("NK_LONG") == NULL) {
+        cr_skip_test("runs in `tests/run long planner-scale`");
+    }
+    for (uint64_t seed = 0; seed < 30; seed++) {
+        struct nk_prng prng;
+        nk_prng_init(&prng, seed);
+        struct model *model = model_new(16384, (uint32_t)(seed + 2) % NK_REPLICAS_MAX + 1);
+        model->cluster.settings.copies_per_source = seed % 10 == 0 ? 8 : 1024;
+        model->cluster.settings.copies_per_target = model->cluster.settings.copies_per_source;
+        add_nodes(model, nk_prng_between(&prng, 30, 95), nk_prng_between(&prng, 3, 5));
+        for (size_t id = 0; id < model->cluster.shard_count; id++) {
+            model->shards[id].size_bytes = nk_prng_below(&prng, 32) * NK_MIB;
+            model_place_randomly(model, &prng, id, nk_prng_between(&prng, 1, NK_REPLICAS_MAX),
+                                 nk_prng_below(&prng, 3));
+        }
+        add_nodes(model, 100 - model->cluster.node_count, 5);
+        for (size_t i = nk_prng_below(&prng, 10); i > 0; i--) {
+            model->nodes[nk_prng_below(&prng, 100)].state = PLANNER_NODE_DECOMMISSIONING;
+        }
+        converge(model, &prng, seed);
+        assert_well_placed(model, seed);
+        model_free(model);
+    }
 }
 
 /* ---- Numbers of copies ---- */
