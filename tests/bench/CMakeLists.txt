@@ -9,4 +9,19 @@ nk_program(bench_load
 if(NOT NK_SANITIZE)
   nk_program(bench_echo_server SOURCES echo_server.c SYSTEM grpc gpr)
 endif()
+
+# Measures the planning time for a large cluster.
+nk_program(bench_planner
+  SOURCES planner.c ${PROJECT_SOURCE_DIR}/tests/unit/placement/cluster_model.c
+  DEPS placement nk_base)
+
+# Measures idle clusters in the simulator, whose runtime is compiled again to allow more nodes.
+if(TARGET norikv-sim AND NOT NK_SANITIZE)
+  set(runtime check/replication.c env/corruption.c env/links.c env/meta.c env/net.c env/node.c
+    env/process.c env/udp.c env/worker.c env/world.c)
+  list(TRANSFORM runtime PREPEND ${PROJECT_SOURCE_DIR}/tests/sim/)
+  nk_program(bench_simulated_scale SOURCES simulated_scale.c ${runtime}
+    DEPS gateway shardhost gossip admin nk_cluster nk_service nk_proto nk_config nk_observe sim_env)
+  target_compile_definitions(bench_simulated_scale PRIVATE SIM_NODES_MAX=100)
+endif()
 add_subdirectory(engine)

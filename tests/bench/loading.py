@@ -1,13 +1,16 @@
 """Helpers for starting nodes and running the load generator in the cluster benchmarks."""
 
 import json
+import os
 import pathlib
+import re
 import signal
 import socket
 import statistics
 import subprocess
 import sys
 import time
+import urllib.request
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 VALUE_BYTES = 256
@@ -98,6 +101,25 @@ def fill(build, addresses, *args):
             return
         time.sleep(1)
     sys.exit(f"failed to write the initial keys to {addresses}")
+
+
+def resource_usage(pid):
+    """Returns the CPU time of a process in seconds and its resident memory in MiB."""
+    fields = pathlib.Path(f"/proc/{pid}/stat").read_text("utf-8").rsplit(")", 1)[1].split()
+    status = pathlib.Path(f"/proc/{pid}/status").read_text("utf-8")
+    return ((int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK"),
+            int(re.search(r"VmRSS:\s+(\d+)", status).group(1)) / 1024)
+
+
+def shardhost_metric(data, name):
+    """Returns the sum of a metric over all shards and shardhosts."""
+    total = 0
+    for run in data.glob("n*/run/shardhost.json"):
+        address = json.loads(run.read_text())["http_addr"]
+        with urllib.request.urlopen(f"http://{address}/metrics") as page:
+            rows = re.findall(rf"^{name}(?:{{.*}})? (\S+)$", page.read().decode(), re.M)
+        total += sum(float(row) for row in rows)
+    return int(total)
 
 
 def spread(rows, key):

@@ -169,6 +169,14 @@ void sim_net_heal(struct sim_world *world)
     memset(world->partitioned, 0, sizeof world->partitioned);
 }
 
+void sim_net_count(const struct sim_process *from, const struct sim_process *to, size_t size)
+{
+    if (from->node != to->node) {
+        to->world->traffic[to->role_type].messages++;
+        to->world->traffic[to->role_type].bytes += size;
+    }
+}
+
 uint64_t sim_net_delay_us(struct sim_world *world)
 {
     const struct sim_profile *profile = &world->profile;
@@ -303,6 +311,7 @@ static void send_frame(struct sim_process *from, nk_peer from_link, struct sim_p
         memcpy(frame->data, bytes.data, bytes.size);
     }
     world->in_flight[from->number][to->number]++;
+    sim_net_count(from, to, bytes.size);
     if (uses_slow_link(from, to)) {
         frame->from_peer = peer->number;
         send_over_link(frame);

@@ -61,6 +61,7 @@ static void send_copy(struct sim_process *from, struct sim_process *to, struct n
     datagram->to = to;
     datagram->size = bytes.size;
     memcpy(datagram->data, bytes.data, bytes.size);
+    sim_net_count(from, to, bytes.size);
     uint64_t arrival_us = world->now_us;
     if (world->links != NULL && from->node != to->node) {
         arrival_us = links_send_datagram(world->links, from->node->number, to->node->number,

@@ -20,8 +20,12 @@
 #include "tests/sim/env/links.h"
 #include "tests/sim/result.h"
 
-/* The number of machines in a world, and the size of the largest cluster that a run starts with. */
-#define SIM_NODES_MAX         9
+/* The number of machines in a world. bench_simulated_scale is compiled with a higher limit. */
+#ifndef SIM_NODES_MAX
+#define SIM_NODES_MAX 9
+#endif
+
+/* The size of the largest cluster that a run starts with. */
 #define SIM_INITIAL_NODES_MAX 5
 
 /* A delay that outlasts every run. */
@@ -401,6 +405,11 @@ struct sim_hooks {
     void (*close)(struct sim_world *world);
 };
 
+struct sim_traffic {
+    uint64_t messages;
+    uint64_t bytes;
+};
+
 struct sim_world {
     uint64_t seed;
     const struct sim_hooks *hooks;
@@ -445,6 +454,9 @@ struct sim_world {
     /* Element [i][j] is set if frames from node i to node j are dropped when they exceed
      * SIM_SMALL_FRAME_BYTES. */
     bool drops_large[SIM_NODES_MAX][SIM_NODES_MAX];
+
+    /* The frames and datagrams that were sent between nodes, by the role of the receiver. */
+    struct sim_traffic traffic[SIM_ROLE_COUNT];
 
     /* The slow links, or NULL unless the seed has a slow network. The event fires when a bottleneck
      * queue can accept another packet. */
@@ -602,6 +614,9 @@ void sim_net_disconnect(struct sim_process *a, struct sim_process *b, uint64_t d
 
 /* Ends all partitions between nodes. */
 void sim_net_heal(struct sim_world *world);
+
+/* Adds a frame or a datagram to the traffic of the world, unless it stays within a node. */
+void sim_net_count(const struct sim_process *from, const struct sim_process *to, size_t size);
 
 /* Returns a random delay for a frame or a datagram. */
 uint64_t sim_net_delay_us(struct sim_world *world);
