@@ -153,6 +153,28 @@ class DisasterRecovery(unittest.TestCase):
         self.cluster.write_every_shard()
         self.cluster.expect_acknowledged_writes()
 
+    def test_restores_and_backups_work_after_the_system_shard_is_lost(self):
+        target = harness.make_directory("earlier-backups")
+        lost = self.create_cluster(3, *keys.settings(backup__target=target))
+        self.ctl("placement", "pause", "--for", "1h")
+        survivor = self.cluster.add_node(3)
+        self.cluster.start(survivor)
+        self.cluster.wait_for_success("move", "0", "n0", "n3")
+        harness.wait_for(lambda: self.cluster.replicas()[0] == ["n1", "n2", "n3"], "the move")
+        backup = self.ctl("backup", "create")["backup_id"]
+        restore = ("restore", backup, "--keep-existing", "--shards")
+        earlier_id = self.ctl(*restore, "0")["id"]
+        self.lose(*lost)
+        result = self.ctl("recover", "--lost", "n0,n1,n2", "--confirm")
+        self.assertEqual(result["recreated_shards"], list(range(1, SHARDS + 1)))
+
+        # Operation IDs start at 1 again, but shard 0 has recorded the ID of the first restore.
+        self.assertLess(self.ctl(*restore, f"0-{SHARDS - 1}")["id"], earlier_id)
+        self.ctl(*restore, "0")
+        self.cluster.expect_acknowledged_writes()
+        self.ctl("backup", "verify", self.ctl("backup", "create")["backup_id"])
+        self.ctl("backup", "verify", backup)
+
     def test_nodes_may_already_be_running_with_empty_disks(self):
         survivor, *lost = self.create_cluster(3)
         self.lose(*lost)

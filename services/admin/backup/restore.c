@@ -340,6 +340,10 @@ static void handle_empty_check(struct task *task)
     if (point == NULL) {
         return;
     }
+    if (job->record->stage == STAGE_CHECK_EMPTY) {
+        job->record->previous_restore_operation =
+            nk_max_u64(job->record->previous_restore_operation, point->restore_operation);
+    }
     job->record->resumes |= point->restoring_backup != 0;
     bool has_other_backup =
         point->restoring_backup != 0 && point->restoring_backup != restore->backup_hash;
@@ -368,13 +372,21 @@ static void check_shard_is_empty(struct task *task)
     task_read_point(task, shard_of_task(task), true, handle_empty_check);
 }
 
+/* Returns the number by which the shards order this restore after all earlier restores. The
+ * operation ID alone is not sufficient, because a recovery of the system shard can cause IDs to be
+ * reused. The number is saved before any shard is closed, so it is the same after a failover. */
+static uint64_t fencing_number(const struct job *job)
+{
+    return nk_max_u64(job->operation->id, job->record->previous_restore_operation + 1);
+}
+
 static restore_command command_of(const struct job *job,
                                   Norikv__Internal__V1__RestoreCommand__Step step)
 {
     const struct restore *restore = job->state;
     restore_command command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
     command.step = step;
-    command.operation = range_of(job) == NULL ? job->operation->id : 0;
+    command.operation = range_of(job) == NULL ? fencing_number(job) : 0;
     command.backup = restore->backup_hash;
     command.term_min = step == STEP(CLOSE) ? restore->term_min : 0;
     return command;

@@ -58,6 +58,7 @@ static void reply_read_point(const struct request *request, bool has_keys)
     point.never_written = !replica_is_written(replica);
     point.closed = replica_restore_error(replica) != NULL;
     point.restoring_backup = restore.phase == KV_PHASE_FILLING ? restore.backup : 0;
+    point.restore_operation = restore.operation;
     replies_add(replica->host->replies, request->caller, NK_OK, NULL, &point.base);
 }
 
