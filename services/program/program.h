@@ -183,7 +183,7 @@ struct program {
     bool uses_meta;
     /* Returns whether corrupt metadata can be discarded because the cluster can rebuild it. If this
      * is NULL, the metadata can always be discarded. */
-    bool (*meta_is_replaceable)(const struct nk_config *config, const struct nk_fs *fs);
+    bool (*meta_is_replaceable)(const struct nk_fs *fs);
 
     /* Whether the worker pools are sized by the CPU count. Otherwise the role gets one read thread
      * and `background_threads` background threads (at least one). */

@@ -260,8 +260,7 @@ static bool quarantine_meta(const struct process *process, const char *reason)
     (void)snprintf(file, sizeof file, "meta/%s/data.mdb", role);
     (void)snprintf(renamed, sizeof renamed, "meta/%s/damaged.mdb", role);
     const struct program *program = process->program;
-    if ((program->meta_is_replaceable != NULL &&
-         !program->meta_is_replaceable(process->base.config, &fs)) ||
+    if ((program->meta_is_replaceable != NULL && !program->meta_is_replaceable(&fs)) ||
         nk_fs_rename(&fs, file, renamed) != NK_OK) {
         return false;
     }

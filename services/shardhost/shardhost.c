@@ -668,7 +668,7 @@ const struct nk_role_ops shardhost_role_ops = {
     .fault = shardhost_fault,
 };
 
-bool shardhost_is_replaceable(const struct nk_config *config, const struct nk_fs *fs)
+bool shardhost_is_replaceable(const struct nk_fs *fs)
 {
-    return store_reset_is_replaceable(config, fs);
+    return store_reset_is_replaceable(fs);
 }

@@ -68,4 +68,4 @@ void shardhost_inspect_store(const void *role, struct shardhost_store *out_store
 void shardhost_describe(const void *role, uint32_t shard, struct nk_text *out);
 
 /* Returns whether other nodes have copies of this store's data. It does not read the metadata. */
-bool shardhost_is_replaceable(const struct nk_config *config, const struct nk_fs *fs);
+bool shardhost_is_replaceable(const struct nk_fs *fs);

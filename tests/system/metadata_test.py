@@ -34,12 +34,13 @@ class ThreeNodes(members.Cluster):
         for field in ("node offset", "version", "transaction"):
             self.expect_repair(self.nodes[2], field)
 
-    def test_node_without_seeds_recovers_from_corrupt_metadata(self):
+    def test_recovery_does_not_depend_on_configured_seeds_or_replication_factor(self):
         node = self.nodes[0]
         node.kill()
-        node.flags = ("--total-shards", str(members.SHARDS))
+        node.flags = ("--total-shards", str(members.SHARDS),
+                      "--set", "cluster.replication_factor=1")
         node.start()
-        harness.wait_for((node.data_dir / "replicated").exists,
+        harness.wait_for((node.data_dir / "replaceable").exists,
                          "the node to record that it has peers")
         self.expect_repair(node, "version")
 

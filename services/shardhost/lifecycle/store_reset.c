@@ -11,7 +11,10 @@
 #include "services/shardhost/lifecycle/readiness.h"
 
 #define DIRECTORY              "lost"
-#define MARKER_FILE            "replicated"
+
+/* The file `replicated` of release 0.5 is ignored, because that release creates it regardless of
+ * the replication factor. */
+#define MARKER_FILE            "replaceable"
 
 /* The deepest directory has the form lost/1/lsm/shard-7. */
 #define DEPTH_MAX              ((size_t)4)
@@ -37,17 +40,12 @@ struct store_reset {
 
 /* ---- Other copies ---- */
 
-static bool marker_exists(const struct nk_fs *fs)
+bool store_reset_is_replaceable(const struct nk_fs *fs)
 {
     struct nk_file *marker = NULL;
     enum nk_err err = nk_fs_open(fs, MARKER_FILE, NK_FS_READ, &marker);
     nk_fs_close(fs, &marker);
     return err == NK_OK;
-}
-
-bool store_reset_is_replaceable(const struct nk_config *config, const struct nk_fs *fs)
-{
-    return config->cluster.replication_factor >= REPLICATION_FACTOR_MIN && marker_exists(fs);
 }
 
 struct marker_job {
@@ -132,9 +130,8 @@ void store_reset_update_marker(struct host *host)
  * A store that has lost its identity knows no peers, and relies on the marker file alone. */
 bool store_reset_has_copies(const struct host *host)
 {
-    return identity_has_cluster(&host->identity)
-               ? has_other_copies(host) && marker_exists(&host->env->fs)
-               : store_reset_is_replaceable(host->config, &host->env->fs);
+    return (!identity_has_cluster(&host->identity) || has_other_copies(host)) &&
+           store_reset_is_replaceable(&host->env->fs);
 }
 
 /* ---- Moving data to lost/ ---- */
@@ -306,7 +303,7 @@ static void ignore_name(void *visitor, const char *name)
 
 void store_reset_load(struct host *host)
 {
-    host->store_reset->has_marker = marker_exists(&host->env->fs);
+    host->store_reset->has_marker = store_reset_is_replaceable(&host->env->fs);
     host->store_reset->lost_data_present =
         nk_fs_list(&host->env->fs, DIRECTORY, ignore_name, NULL) == NK_OK;
     if (host->store_reset->lost_data_present) {

@@ -24,18 +24,18 @@ bool store_reset_set_aside(struct host *host, struct nk_text *reason);
 /* Initializes the module after a successful recovery. */
 void store_reset_load(struct host *host);
 
-/* Creates or removes the marker file `replicated` on a worker. The file exists while other stores
+/* Creates or removes the marker file `replaceable` on a worker. The file exists while other stores
  * have at least two more copies of the data. A store whose identity has been lost checks for the
  * file to determine whether it can safely be replaced. */
 void store_reset_update_marker(struct host *host);
 
-/* Updates the `replicated` file, and deletes the old data in the background once that is safe. Call
- * it once per second. */
+/* Updates the `replaceable` file, and deletes the old data in the background once that is safe.
+ * Call it once per second. */
 void store_reset_tick(struct host *host);
 
 /* Returns whether other nodes have copies of this store's data. Does not read the store's
  * metadata. */
-bool store_reset_is_replaceable(const struct nk_config *config, const struct nk_fs *fs);
+bool store_reset_is_replaceable(const struct nk_fs *fs);
 
 void store_reset_open(struct host *host);
 void store_reset_close(struct host *host);
