@@ -58,6 +58,16 @@
     X(decommission_below_factor)                                                                   \
     /* The placement loop treats every node as its own zone. */                                    \
     X(zones_ignored)                                                                               \
+    /* A recovery promotes the survivor with the oldest log. */                                    \
+    X(recovery_promotes_oldest_log)                                                                \
+    /* A recovery raises the term only slightly above the terms of the survivors. */               \
+    X(recovery_term_not_raised)                                                                    \
+    /* A recovery restarts a group that can still elect a leader. */                               \
+    X(recovery_restarts_electable_group)                                                           \
+    /* A repeated recovery omits the shards that it has already re-created. */                     \
+    X(recreated_shards_forgotten)                                                                  \
+    /* The bus accepts frames from banned stores. */                                               \
+    X(ban_not_enforced)                                                                            \
     /* An installed snapshot is mistaken for corruption at startup. */                             \
     X(snapshot_mistaken_for_corruption)                                                            \
     /* Log catch-up sends entries that were overwritten. */                                        \

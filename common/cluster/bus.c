@@ -147,7 +147,7 @@ void nk_bus_set_cluster_version(struct nk_bus *bus, uint32_t version)
 void nk_bus_ban_stores(struct nk_bus *bus, const struct nk_cluster_registry *registry)
 {
     for (size_t i = 0; i < registry->store_count; i++) {
-        if (registry->stores[i].banned) {
+        if (registry->stores[i].banned && !NK_BUG_INJECTED(ban_not_enforced)) {
             (void)nk_map_put(&bus->banned_stores, nk_map_key_u64(&registry->stores[i].store), bus);
         }
     }

@@ -17,10 +17,12 @@ bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *
     struct kv_digest digest = kv_digest(replica->kv);
     *out_replica = (struct shardhost_replica){
         .store = host->identity.store,
+        .replica_id = replica->replica_id,
         .is_leader = status.role == RAFT_ROLE_LEADER,
         .lease_valid = status.lease_valid,
         .term = status.term,
         .last = status.last,
+        .last_term = status.last_term,
         .applied = status.applied,
         .awaits_clock = replica->log.clock_index != 0,
         .digest_first = digest.first,

@@ -14,12 +14,14 @@ extern const struct nk_role_ops shardhost_role_ops;
 struct shardhost_replica {
     /* The store ID of this process. */
     uint64_t store;
+    uint64_t replica_id;
     bool is_leader;
     bool lease_valid;
     uint64_t term;
 
-    /* The index of the last log entry. */
+    /* The index and the term of the last log entry. */
     uint64_t last;
+    uint64_t last_term;
     uint64_t applied;
 
     /* Whether gets of expired keys are waiting for a CLOCK command. */

@@ -13,7 +13,8 @@ set(sim_sources
   check/visited_set.c check/wire.c cluster/backups.c cluster/hooks.c cluster/nemesis.c
   cluster/operator/calls.c cluster/operator/faults.c cluster/operator/incidents.c
   cluster/operator/machines.c cluster/operator/operator.c cluster/operator/oracle.c
-  cluster/operator/placement.c
+  cluster/operator/placement.c cluster/disaster/restarts.c cluster/disaster/run.c
+  cluster/disaster/writers.c
   cluster/operator/run.c cluster/partial_partition.c cluster/profile.c cluster/leader_transfers.c
   cluster/run.c cluster/slow_network.c cluster/wall_clock.c cluster/workload/bulk_keys.c
   cluster/workload/client.c cluster/workload/generator.c cluster/workload/idempotency.c
@@ -76,6 +77,8 @@ nk_sim_test(operator --operator --seeds 50 --keep-going)
 nk_sim_test(operator.regression_seeds
   --operator --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/operator/seeds.txt)
 nk_sim_test(operator.same_trace --operator --first 50001 --seeds 3 --twice)
+nk_sim_test(disaster --disaster --seeds 10 --keep-going)
+nk_sim_test(disaster.same_trace --disaster --first 50001 --seeds 1 --twice)
 nk_sim_test(data_api --data-api --seeds 40 --keep-going)
 nk_sim_test(data_api.regression_seeds
   --data-api --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/data_api/seeds.txt)

@@ -16,6 +16,7 @@
 #include "tests/sim/raft/directed.h"
 #include "tests/sim/raft/run.h"
 #include "tests/sim/cluster/data_api/run.h"
+#include "tests/sim/cluster/disaster/run.h"
 #include "tests/sim/cluster/operator/run.h"
 #include "tests/sim/shardhost/tier2.h"
 #include "tests/sim/cluster/slow_network.h"
@@ -65,7 +66,7 @@ static void print_command(void)
         (void)printf(" --backups");
     }
     if (command->options.with_operator) {
-        (void)printf(" --operator");
+        (void)printf(command->options.disaster ? " --disaster" : " --operator");
     }
     if (command->options.slow_network) {
         (void)printf(" --slow-network");
@@ -153,6 +154,8 @@ static bool run_once(uint64_t seed, const struct run_command *command,
         tier1_run_seed(seed, command->options.trace, &result);
     } else if (command->tier == 2) {
         tier2_run_seed(seed, &command->options, &result);
+    } else if (command->options.disaster) {
+        disaster_run_seed(seed, &command->options, coverage, &result);
     } else if (command->options.with_operator) {
         scenario_run_seed(seed, &command->options, coverage, &result);
     } else if (command->options.data_api) {
@@ -297,7 +300,10 @@ static int print_summary(const struct run_command *command)
         failed += current_results->jobs[i].failed;
     }
     bool passed = command->expected == NULL ? failed == 0 : current_results->found > 0;
-    if (command->options.with_operator && command->expected == NULL) {
+    if (command->options.disaster && command->expected == NULL) {
+        passed = report_coverage(command, seeds_run, DISASTER_EVENT_COUNT, disaster_event_name) &&
+                 passed;
+    } else if (command->options.with_operator && command->expected == NULL) {
         passed = report_coverage(command, seeds_run, ACTION_COUNT, scenario_action_name) && passed;
     } else if (command->options.data_api && command->expected == NULL) {
         passed = report_coverage(command, seeds_run, data_api_event_count(), data_api_event_name) &&

@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/injected_bug.h"
 #include "common/service/version.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
@@ -136,6 +137,9 @@ static enum nk_err issue_registry(struct recovery_plan *plan, struct nk_text *re
     /* A restore raises terms to the Unix time, which the survivors may not have seen. */
     raft_term term =
         nk_max_u64(plan->input.wall_ms / 1000, nk_min_u64(highest, UINT32_MAX) + TERM_MARGIN);
+    if (NK_BUG_INJECTED(recovery_term_not_raised)) {
+        term = highest + 2;
+    }
     if (term > UINT32_MAX) {
         nk_text_add(reason,
                     "the new Raft term would exceed 2^32; check the clock of the admin process");
@@ -172,7 +176,8 @@ static bool has_shards_to_restart(const struct recovery_plan *plan)
 
 static enum nk_err choose_stage(struct recovery_plan *plan, struct nk_text *reason)
 {
-    if (!has_all_bans(plan, recovery_reports_registry(plan->input.current))) {
+    if (!has_all_bans(plan, recovery_reports_registry(plan->input.current)) ||
+        (NK_BUG_INJECTED(recreated_shards_forgotten) && !has_shards_to_restart(plan))) {
         /* The recorded shards belong to an earlier recovery. */
         plan->registry.recreated_count = 0;
     }

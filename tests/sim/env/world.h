@@ -76,6 +76,11 @@ enum sim_check {
     SIM_CHECK_CLONE,
     SIM_CHECK_ROLLBACK,
 
+    /* These checks run only with --disaster. */
+    SIM_CHECK_DURABILITY,
+    SIM_CHECK_RECOVERY,
+    SIM_CHECK_BAN,
+
     /* These checks run only with --slow-network. */
     SIM_CHECK_ELECTION,
     SIM_CHECK_FAILOVER,
@@ -213,6 +218,9 @@ enum sim_node_kind {
 
     /* The machine belongs to a second cluster. */
     SIM_NODE_FOREIGN,
+
+    /* The operator considers the machine lost, but it may start again with its data. */
+    SIM_NODE_LOST,
 };
 
 /* The state that the processes of a node share. */
@@ -290,6 +298,9 @@ struct sim_options {
     bool slow_network;
     bool wrong_clock;
     bool data_api;
+
+    /* Selects the disaster variant of the operator scenario. Requires `with_operator`. */
+    bool disaster;
 };
 
 /* The parameters of one seed. Probabilities are in parts per million. */

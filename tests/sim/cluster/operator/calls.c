@@ -4,7 +4,6 @@
 #include "common/base/assert.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/admin.pb-c.h"
-#include "services/gateway/gateway.h"
 
 #define TIMEOUT_US (5 * NK_US_PER_SEC)
 
@@ -13,6 +12,7 @@ struct call {
     struct sim_process *gateway;
     struct nk_buf message;
     enum call_result result;
+    struct nk_buf response;
 
     /* Set if the caller has closed a pending call, which is then freed when it completes. */
     bool closed;
@@ -21,6 +21,7 @@ struct call {
 static void free_call(struct call *call)
 {
     nk_buf_deinit(&call->message);
+    nk_buf_deinit(&call->response);
     nk_free(call);
 }
 
@@ -41,7 +42,11 @@ static void complete_call(struct gateway_request *request)
         free_call(call);
         return;
     }
-    if (request->err != NK_OK) {
+    nk_buf_append(&call->response,
+                  request->err == NK_OK ? request->response : nk_bytes_of_string(request->text));
+    if (request->op == GATEWAY_OP_GET && request->err == NK_NOT_FOUND) {
+        call->result = CALL_NOT_FOUND;
+    } else if (request->err != NK_OK) {
         call->result = CALL_FAILED;
     } else if (request->op == GATEWAY_OP_OK_TO_STOP) {
         call->result = read_stop_response(request->response);
@@ -51,8 +56,7 @@ static void complete_call(struct gateway_request *request)
     sim_trace(call->gateway->world, "call-completed", request->text, call->result);
 }
 
-static struct call *submit_call(struct machine *via, enum gateway_op op,
-                                const ProtobufCMessage *message)
+struct call *call_submit(struct machine *via, enum gateway_op op, const ProtobufCMessage *message)
 {
     struct call *call = nk_alloc_zero(1, sizeof *call);
     call->gateway = &via->node->processes[SIM_GATEWAY];
@@ -77,14 +81,14 @@ struct call *call_ok_to_stop(struct machine *via, machine_set targets)
     for (struct machine *target; (target = machines_pop(via->scenario, &targets)) != NULL;) {
         node_ids[request.n_node_ids++] = target->node->node_id;
     }
-    return submit_call(via, GATEWAY_OP_OK_TO_STOP, &request.base);
+    return call_submit(via, GATEWAY_OP_OK_TO_STOP, &request.base);
 }
 
 struct call *call_remove_node(struct machine *via, const char *node_id)
 {
     Norikv__V1__RemoveNodeRequest request = NORIKV__V1__REMOVE_NODE_REQUEST__INIT;
     request.node_id = (char *)(uintptr_t)node_id;
-    return submit_call(via, GATEWAY_OP_REMOVE_NODE, &request.base);
+    return call_submit(via, GATEWAY_OP_REMOVE_NODE, &request.base);
 }
 
 struct call *call_decommission(struct machine *via, const char *node_id, bool cancel)
@@ -92,7 +96,7 @@ struct call *call_decommission(struct machine *via, const char *node_id, bool ca
     Norikv__V1__DecommissionNodeRequest request = NORIKV__V1__DECOMMISSION_NODE_REQUEST__INIT;
     request.node_id = (char *)(uintptr_t)node_id;
     request.cancel = cancel;
-    return submit_call(via, GATEWAY_OP_DECOMMISSION_NODE, &request.base);
+    return call_submit(via, GATEWAY_OP_DECOMMISSION_NODE, &request.base);
 }
 
 struct call *call_set_replication_factor(struct machine *via, uint32_t factor)
@@ -100,12 +104,17 @@ struct call *call_set_replication_factor(struct machine *via, uint32_t factor)
     Norikv__V1__SetReplicationFactorRequest request =
         NORIKV__V1__SET_REPLICATION_FACTOR_REQUEST__INIT;
     request.replication_factor = factor;
-    return submit_call(via, GATEWAY_OP_SET_REPLICATION_FACTOR, &request.base);
+    return call_submit(via, GATEWAY_OP_SET_REPLICATION_FACTOR, &request.base);
 }
 
 enum call_result call_result(const struct call *call)
 {
     return call->result;
+}
+
+struct nk_bytes call_response(const struct call *call)
+{
+    return nk_buf_bytes(&call->response);
 }
 
 void call_close(struct call **call)

@@ -87,7 +87,7 @@ static void break_links(struct faults *faults, struct machine *victim)
     }
 }
 
-static void crash_machine(struct faults *faults, struct machine *victim)
+void faults_crash(struct faults *faults, struct machine *victim)
 {
     struct scenario *scenario = faults->scenario;
     uint64_t down_us = nk_prng_between(scenario->prng, 1, CRASH_MS_MAX) * NK_US_PER_MS;
@@ -97,6 +97,17 @@ static void crash_machine(struct faults *faults, struct machine *victim)
     } else {
         sim_process_kill(&victim->node->processes[nk_prng_below(scenario->prng, SIM_ROLE_COUNT)],
                          down_us);
+    }
+}
+
+void faults_isolate(struct faults *faults, machine_set victims)
+{
+    for (size_t from = 0; from < SIM_NODES_MAX; from++) {
+        for (size_t to = 0; to < SIM_NODES_MAX; to++) {
+            if ((victims >> from & 1) != (victims >> to & 1)) {
+                break_link(faults, from, to, false, SIM_NEVER_US);
+            }
+        }
     }
 }
 
@@ -133,7 +144,7 @@ void faults_inject(struct faults *faults)
         return;
     }
     if (nk_prng_chance(scenario->prng, 200000)) {
-        crash_machine(faults, victim);
+        faults_crash(faults, victim);
     } else {
         break_links(faults, victim);
     }

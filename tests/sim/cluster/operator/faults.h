@@ -16,6 +16,12 @@ void faults_step(struct faults *faults);
 /* Injects one random fault immediately, in addition to the scheduled faults. */
 void faults_inject(struct faults *faults);
 
+/* Cuts the power of the machine or kills one of its processes. The processes restart later. */
+void faults_crash(struct faults *faults, struct machine *victim);
+
+/* Partitions the victims from all other machines until faults_suspend is called. */
+void faults_isolate(struct faults *faults, machine_set victims);
+
 /* Heals the network and injects no further faults until faults_resume is called. Processes that
  * have crashed restart as scheduled. */
 void faults_suspend(struct faults *faults);

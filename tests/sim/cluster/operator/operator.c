@@ -244,9 +244,8 @@ static void remove_retired_nodes(struct scenario *scenario)
     }
 }
 
-void operator_step(struct scenario *scenario)
+void operator_wipe_rejected(struct scenario *scenario)
 {
-    remove_retired_nodes(scenario);
     machine_set rejected = machines_members_in(scenario, MACHINE_REJECTED);
     for (struct machine *machine; (machine = machines_pop(scenario, &rejected)) != NULL;) {
         machine_power_off(machine);
@@ -254,4 +253,10 @@ void operator_step(struct scenario *scenario)
         machine_start(machine);
         scenario_count(scenario, ACTION_REMOUNT_REMOVED);
     }
+}
+
+void operator_step(struct scenario *scenario)
+{
+    remove_retired_nodes(scenario);
+    operator_wipe_rejected(scenario);
 }

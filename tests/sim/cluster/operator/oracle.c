@@ -24,6 +24,9 @@ struct group {
     uint64_t commit;
     uint64_t commit_term;
 
+    /* The term in which a recovery last restarted the group, or 0. */
+    uint64_t restart_term;
+
     /* The last time at which the group had a leader and its expected number of connected replicas,
      * or 0. */
     uint64_t healthy_us;
@@ -99,6 +102,12 @@ static bool has_store(struct nk_map *set, uint64_t store)
 void oracle_record_detached(struct oracle *oracle, uint64_t store)
 {
     add_store(&oracle->detached, store);
+}
+
+void oracle_record_restart(struct oracle *oracle, uint32_t shard, uint64_t term)
+{
+    oracle->groups[shard].restart_term = term;
+    oracle->groups[shard].commit = 0;
 }
 
 const struct nk_cluster_registry *oracle_registry(const struct oracle *oracle)
@@ -348,7 +357,7 @@ void oracle_observe(struct oracle *oracle, struct machine *machine)
         if (replica.is_leader) {
             observe_leader(oracle, machine, shard, &replica);
         }
-        if (replica.commit > group->commit) {
+        if (replica.commit > group->commit && replica.last_term >= group->restart_term) {
             group->commit = replica.commit;
             group->commit_term = replica.term;
         }
@@ -533,7 +542,9 @@ void oracle_sample(struct oracle *oracle)
         if (group->term == 0) {
             continue;
         }
-        check_operator_preserves_quorum(oracle, shard);
+        if (oracle->scenario->disaster == NULL) {
+            check_operator_preserves_quorum(oracle, shard);
+        }
         group->healthy_us = nk_max_u64(group->healthy_us, find_healthy_us(oracle, shard));
     }
 }

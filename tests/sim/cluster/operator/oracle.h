@@ -24,6 +24,10 @@ void oracle_sample(struct oracle *oracle);
  * as replaced or removed. */
 void oracle_record_detached(struct oracle *oracle, uint64_t store);
 
+/* Records that a recovery has restarted the shard in `term`, which may discard committed
+ * entries. */
+void oracle_record_restart(struct oracle *oracle, uint32_t shard, uint64_t term);
+
 /* Returns the newest registry observed on any member. The registry is empty before the bootstrap.
  * The result is valid until simulated time advances. */
 const struct nk_cluster_registry *oracle_registry(const struct oracle *oracle);

@@ -17,9 +17,18 @@ void placement_configure(struct machine *machine)
     }
 }
 
-void placement_request_change(struct scenario *scenario)
+void placement_request_factor(struct machine *via)
 {
     static const uint32_t factors[] = {1, 2, 3, 3, 3, 4, 5};
+    struct scenario *scenario = via->scenario;
+    uint32_t factor = factors[nk_prng_below(scenario->prng, NK_COUNT_OF(factors))];
+    scenario->requested_factors |= (uint32_t)1 << factor;
+    call_close(&scenario->placement_call);
+    scenario->placement_call = call_set_replication_factor(via, factor);
+}
+
+void placement_request_change(struct scenario *scenario)
+{
     if (!scenario->changes_placement || !nk_prng_chance(scenario->prng, 300000)) {
         return;
     }
@@ -33,9 +42,7 @@ void placement_request_change(struct scenario *scenario)
             machines_draw(scenario, machines_of_kind(scenario, SIM_NODE_MEMBER));
         scenario->placement_call = call_decommission(via, target->node->node_id, false);
     } else {
-        uint32_t factor = factors[nk_prng_below(scenario->prng, NK_COUNT_OF(factors))];
-        scenario->requested_factors |= (uint32_t)1 << factor;
-        scenario->placement_call = call_set_replication_factor(via, factor);
+        placement_request_factor(via);
     }
 }
 

@@ -4,6 +4,7 @@
 
 #include <inttypes.h>
 
+#include "tests/sim/cluster/disaster/run.h"
 #include "tests/sim/cluster/operator/calls.h"
 #include "tests/sim/cluster/operator/faults.h"
 #include "tests/sim/cluster/operator/scenario.h"
@@ -65,28 +66,50 @@ static struct machine *machine_of(const struct sim_process *process)
     return &process->world->scenario->machines[process->node->number];
 }
 
-static bool has_removed_store(const struct machine *machine)
+/* Returns whether the machine is lost, or has the node ID of a lost machine. */
+static bool has_lost_node_id(const struct machine *machine)
 {
+    machine_set lost = machines_of_kind(machine->scenario, SIM_NODE_LOST);
+    for (struct machine *other; (other = machines_pop(machine->scenario, &lost)) != NULL;) {
+        if (strcmp(other->node->node_id, machine->node->node_id) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Gossip is unaware of bans, so a lost node may win a node ID conflict with its replacement. */
+static bool may_be_rejected(const struct sim_process *process)
+{
+    const struct machine *machine = machine_of(process);
     const struct nk_cluster_registry *registry = oracle_registry(machine->scenario->oracle);
-    return nk_cluster_registry_state(registry, machine->store) == NK_STORE_REMOVED;
+    return machine->node->kind == SIM_NODE_CLONE || machine->node->kind == SIM_NODE_LOST ||
+           (process->role_type == SIM_GOSSIP && has_lost_node_id(machine)) ||
+           nk_cluster_registry_state(registry, machine->store) == NK_STORE_REMOVED;
 }
 
 void scenario_observe_shardhost(struct sim_process *shardhost)
 {
-    oracle_observe(shardhost->world->scenario->oracle, machine_of(shardhost));
+    struct scenario *scenario = shardhost->world->scenario;
+    if (shardhost->node->kind == SIM_NODE_LOST) {
+        return;
+    }
+    if (scenario->disaster != NULL) {
+        disaster_observe(scenario->disaster, machine_of(shardhost));
+    }
+    oracle_observe(scenario->oracle, machine_of(shardhost));
 }
 
 bool scenario_expects_errors(const struct sim_process *process)
 {
     const struct machine *machine = machine_of(process);
-    return process->node->kind == SIM_NODE_CLONE || machine->rolled_back ||
-           has_removed_store(machine);
+    return machine->rolled_back || may_be_rejected(process);
 }
 
 bool scenario_accept_exit(struct sim_process *process)
 {
     struct machine *machine = machine_of(process);
-    bool expected = process->node->kind == SIM_NODE_CLONE || has_removed_store(machine);
+    bool expected = may_be_rejected(process);
     if (expected && machine->state == MACHINE_ON) {
         machine->state = MACHINE_REJECTED;
     }
@@ -98,7 +121,7 @@ bool scenario_accept_exit(struct sim_process *process)
 static void check_one_health_report(struct scenario *scenario)
 {
     struct machine *machine = machines_draw_running(scenario);
-    if (machine != NULL && call_reports_healthy(machine)) {
+    if (scenario->disaster == NULL && machine != NULL && call_reports_healthy(machine)) {
         scenario_count(scenario, ACTION_HEALTHY_REPORT);
         oracle_check_healthy_report(scenario->oracle, machine);
     }
@@ -110,7 +133,11 @@ bool scenario_wait(struct scenario *scenario, uint64_t duration_us)
     uint64_t end_us = world->now_us + duration_us;
     while (!world->failed && world->now_us < end_us) {
         machines_step(scenario);
-        operator_step(scenario);
+        if (scenario->disaster != NULL) {
+            disaster_step(scenario->disaster);
+        } else {
+            operator_step(scenario);
+        }
         placement_step(scenario);
         faults_step(scenario->faults);
         oracle_sample(scenario->oracle);
@@ -183,7 +210,7 @@ bool scenario_await_health(struct scenario *scenario, enum sim_check check, cons
 
 /* ---- Phases ---- */
 
-static void start_members(struct scenario *scenario)
+void scenario_start_members(struct scenario *scenario)
 {
     machine_set stopped = machines_members_in(scenario, MACHINE_OFF);
     for (struct machine *machine; (machine = machines_pop(scenario, &stopped)) != NULL;) {
@@ -201,7 +228,7 @@ static void bootstrap_cluster(struct scenario *scenario)
     for (uint64_t i = 0; i < (world->options.nodes != 0 ? world->options.nodes : size); i++) {
         (void)machine_provision(scenario, SIM_NODE_MEMBER);
     }
-    start_members(scenario);
+    scenario_start_members(scenario);
     if (nk_prng_chance(scenario->prng, 200000)) {
         incidents_start_foreign_cluster(scenario);
     }
@@ -268,37 +295,49 @@ static void recover_cluster(struct scenario *scenario)
             machine_power_off(machine);
         }
     }
-    start_members(scenario);
+    scenario_start_members(scenario);
     if (scenario_await_health(scenario, SIM_CHECK_REPAIR, "the faults stopped")) {
         verify_data(scenario);
     }
 }
 
-void scenario_run_seed(uint64_t seed, const struct sim_options *options,
-                       struct sim_coverage *coverage, struct sim_result *out_result)
+void scenario_init(struct scenario *scenario, uint64_t seed, const struct sim_options *options,
+                   struct sim_coverage *coverage)
 {
     struct sim_world *world = tier3_open(seed, options);
-    struct scenario scenario = {.world = world, .prng = &world->prng_faults, .coverage = coverage};
-    world->scenario = &scenario;
-    scenario.changes_placement = seed % 2 == 1;
-    scenario.requested_factors = (uint32_t)1 << world->config.cluster.replication_factor;
-    machines_open(&scenario);
-    scenario.oracle = oracle_open(&scenario);
-    scenario.faults = faults_open(&scenario);
+    *scenario =
+        (struct scenario){.world = world, .prng = &world->prng_faults, .coverage = coverage};
+    world->scenario = scenario;
+    scenario->changes_placement = seed % 2 == 1;
+    scenario->requested_factors = (uint32_t)1 << world->config.cluster.replication_factor;
+    machines_open(scenario);
+    scenario->oracle = oracle_open(scenario);
+    scenario->faults = faults_open(scenario);
+}
 
-    bootstrap_cluster(&scenario);
-    run_maintenance(&scenario);
-    if (!world->failed) {
-        recover_cluster(&scenario);
-    }
+void scenario_deinit(struct scenario *scenario, struct sim_result *out_result)
+{
+    struct sim_world *world = scenario->world;
     if (world->failed) {
         sim_world_trace_replicas(world);
     }
-
-    call_close(&scenario.removal);
-    call_close(&scenario.placement_call);
+    call_close(&scenario->removal);
+    call_close(&scenario->placement_call);
     sim_world_close(&world, out_result);
-    faults_close(&scenario.faults);
-    oracle_close(&scenario.oracle);
-    machines_close(&scenario);
+    faults_close(&scenario->faults);
+    oracle_close(&scenario->oracle);
+    machines_close(scenario);
+}
+
+void scenario_run_seed(uint64_t seed, const struct sim_options *options,
+                       struct sim_coverage *coverage, struct sim_result *out_result)
+{
+    struct scenario scenario;
+    scenario_init(&scenario, seed, options, coverage);
+    bootstrap_cluster(&scenario);
+    run_maintenance(&scenario);
+    if (!scenario.world->failed) {
+        recover_cluster(&scenario);
+    }
+    scenario_deinit(&scenario, out_result);
 }

@@ -26,6 +26,9 @@ struct scenario {
     struct oracle *oracle;
     struct faults *faults;
 
+    /* The state of --disaster, or NULL. */
+    struct disaster *disaster;
+
     /* The pending `norikvctl remove`, or NULL. */
     struct call *removal;
 
@@ -49,6 +52,15 @@ struct scenario {
 };
 
 /* ---- run.c ---- */
+
+/* Creates the world of the seed, in which all machines are spares. scenario_deinit releases the
+ * world and stores the result of the run. */
+void scenario_init(struct scenario *scenario, uint64_t seed, const struct sim_options *options,
+                   struct sim_coverage *coverage);
+void scenario_deinit(struct scenario *scenario, struct sim_result *out_result);
+
+/* Starts all members that are powered off. */
+void scenario_start_members(struct scenario *scenario);
 
 void scenario_count(struct scenario *scenario, enum scenario_action action);
 
@@ -83,6 +95,9 @@ void operator_stop(struct scenario *scenario, machine_set targets);
  * their store was removed. Must be called at every step. */
 void operator_step(struct scenario *scenario);
 
+/* Restarts the members that the cluster has rejected with empty disks. */
+void operator_wipe_rejected(struct scenario *scenario);
+
 /* ---- placement.c ---- */
 
 /* Draws the zone and the placement settings of a machine that is about to start. */
@@ -90,6 +105,9 @@ void placement_configure(struct machine *machine);
 
 /* Sometimes requests a decommission or a replication factor, without waiting for the result. */
 void placement_request_change(struct scenario *scenario);
+
+/* Requests a random replication factor through `via`, without waiting for the result. */
+void placement_request_factor(struct machine *via);
 
 /* Cancels the decommissions that cannot finish, and some others. Must be called at every step. */
 void placement_step(struct scenario *scenario);
