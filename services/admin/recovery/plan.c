@@ -176,9 +176,12 @@ static bool has_shards_to_restart(const struct recovery_plan *plan)
 
 static enum nk_err choose_stage(struct recovery_plan *plan, struct nk_text *reason)
 {
-    if (!has_all_bans(plan, recovery_reports_registry(plan->input.current)) ||
+    /* A recovery is unfinished until the system shard has stored the registry that it issued. */
+    const struct nk_cluster_registry *newest = recovery_reports_registry(plan->input.current);
+    bool unfinished = newest->version.recovery > 0 && newest->version.index == 0;
+    if ((!has_all_bans(plan, newest) && !unfinished) ||
         (NK_BUG_INJECTED(recreated_shards_forgotten) && !has_shards_to_restart(plan))) {
-        /* The recorded shards belong to an earlier recovery. */
+        /* The recorded shards belong to an earlier, finished recovery. */
         plan->registry.recreated_count = 0;
     }
     if (!has_shards_to_restart(plan)) {

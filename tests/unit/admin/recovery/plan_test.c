@@ -1,0 +1,74 @@
+#include "services/admin/recovery/plan.h"
+
+#include <criterion/criterion.h>
+
+#include "common/service/version.h"
+#include "proto/binary.h"
+
+/* Plans a recovery from the loss of n2, which had the only replica of the system shard. An earlier
+ * recovery has re-created shard 0 on n1. Returns the number of shards listed as re-created. */
+static size_t count_recreated_shards(uint64_t registry_index)
+{
+    struct nk_buf configuration = {0};
+    const struct raft_configuration sole_voter = {.count = 1,
+                                                  .members = {{1, 1, RAFT_VOTER, RAFT_VOTER}}};
+    raft_configuration_encode(&sole_voter, &configuration);
+    Norikv__Internal__V1__RecoveryReplica replica = {
+        .id = 1,
+        .last_term = 1,
+        .last_index = 1,
+        .configuration = nk_binary_of(nk_buf_bytes(&configuration)),
+    };
+    const Norikv__Internal__V1__RecoveryReport message = {
+        .store = 1,
+        .n_replicas = 1,
+        .replicas = (Norikv__Internal__V1__RecoveryReplica *[]){&replica},
+        .n_highest_replica_ids = 2,
+        .highest_replica_ids = (uint64_t[]){1, 0},
+    };
+    struct nk_store_record stores[] = {
+        {.store = 1, .node_id = "n1", .state = NK_STORE_ACTIVE},
+        {.store = 2, .node_id = "n2", .state = NK_STORE_ACTIVE},
+    };
+    struct nk_first_configuration first = {
+        .first_replica_id = 1, .member_count = 1, .voter_count = 1};
+    struct recovery_report report = {.node_id = "n1", .message = &message};
+    report.registry = (struct nk_cluster_registry){
+        .version = {.recovery = 1, .index = registry_index},
+        .cluster_version = NK_PLACEMENT_SINCE_VERSION,
+        .settings.total_shards = 1,
+        .recreated_shards = (uint32_t[]){0},
+        .recreated_count = 1,
+        .stores = stores,
+        .store_count = 2,
+        .first_configurations = &first,
+    };
+    const struct recovery_reports reports = {.total_shards = 1, .items = &report, .count = 1};
+    const Norikv__V1__RecoverRequest request = {.n_lost_nodes = 1,
+                                                .lost_nodes = (char *[]){stores[1].node_id}};
+    struct nk_cluster *gossip;
+    nk_cluster_new(&gossip);
+    const struct recovery_input input = {
+        .request = &request, .previous = &reports, .current = &reports, .gossip = gossip};
+
+    char text[256];
+    struct nk_text reason;
+    nk_text_init(&reason, text, sizeof text);
+    struct recovery_plan plan;
+    cr_assert_eq(recovery_plan_init(&input, &plan, &reason), NK_OK, "%s", text);
+    size_t count = plan.registry.recreated_count;
+    recovery_plan_deinit(&plan);
+    nk_cluster_free(&gossip);
+    nk_buf_deinit(&configuration);
+    return count;
+}
+
+Test(recovery_plan, keeps_the_recreated_shards_of_an_unfinished_recovery)
+{
+    cr_expect_eq(count_recreated_shards(0), 2);
+}
+
+Test(recovery_plan, replaces_the_recreated_shards_of_a_finished_recovery)
+{
+    cr_expect_eq(count_recreated_shards(7), 1);
+}
