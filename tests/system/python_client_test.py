@@ -143,6 +143,11 @@ class Cluster(secure_cluster.SecureCluster):
 
     def test_invalid_requests_are_not_retried(self):
         self.assertRaises(ValueError, self.kv.put, "a", "b", ttl=0)
+        self.assertRaisesRegex(TypeError, "seconds", self.kv.put, "a", "b", ttl="30s")
+        self.assertRaisesRegex(TypeError, "seconds", self.kv.lock, "a", ttl="30s")
+        self.assertRaisesRegex(TypeError, "ABSENT", self.kv.put, "a", "b", if_match=0)
+        for endpoint in ("http://127.0.0.1:7447", "127.0.0.1", ""):
+            self.assertRaisesRegex(ValueError, "host:port", Client, endpoint)
         with self.assert_rejected(StatusCode.INVALID_ARGUMENT):
             self.kv.get("a", consistency="unknown")
         with self.assert_rejected(StatusCode.RESOURCE_EXHAUSTED):

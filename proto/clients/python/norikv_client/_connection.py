@@ -3,6 +3,7 @@
 import itertools
 import logging
 import random
+import re
 import threading
 import time
 import weakref
@@ -115,8 +116,12 @@ class Endpoints:
     """Provides the connection that all threads of a client share."""
 
     def __init__(self, endpoints: Sequence[str], tls: TLS | None, token: str | None) -> None:
-        if not endpoints or not all(endpoints):
+        if not endpoints:
             raise ValueError("endpoints must be one or more addresses of the form host:port")
+        for endpoint in endpoints:
+            if not re.fullmatch(r"[^/]+:\d+", endpoint):
+                raise ValueError(f"invalid endpoint {endpoint!r}; expected host:port without a "
+                                 "scheme, such as 127.0.0.1:7447")
         self._endpoints = itertools.cycle(endpoints)
         self._tls = tls
         self._token = token

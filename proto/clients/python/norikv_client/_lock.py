@@ -20,7 +20,7 @@ from grpc import StatusCode
 from ._connection import logger
 from ._errors import (ConflictError, Error, LockLostError, LockTimeoutError, TxnConflictError,
                       UnavailableError)
-from ._operations import Check, Put, Write
+from ._operations import Check, Put, Write, check_ttl_type
 from ._values import ABSENT, Commit, Data
 from ._watch import EventType
 
@@ -41,6 +41,7 @@ class Lock:
     fencing_token: str
 
     def __init__(self, client: Client, key: Data, ttl: float) -> None:
+        check_ttl_type(ttl)
         if ttl < 1:
             raise ValueError("the ttl of a lock must be at least one second")
         self._client = client

@@ -1,6 +1,7 @@
 """The operations of batches and transactions, and their conversion to protobuf messages."""
 
 import math
+import numbers
 from dataclasses import KW_ONLY, dataclass
 
 from . import kv_pb2 as pb
@@ -63,13 +64,22 @@ def encode_data(data: Data) -> bytes:
 
 
 def encode_version(version: Version | None) -> pb.Version | None:
+    if not isinstance(version, Version | None):
+        raise TypeError("if_match must be a Version, or ABSENT for a key that must not exist; "
+                        f"got {version!r}")
     return None if version is None else pb.Version(term=version.term, index=version.index)
+
+
+def check_ttl_type(ttl: object) -> None:
+    if not isinstance(ttl, numbers.Real):
+        raise TypeError(f"ttl must be a number of seconds, such as 30; got {ttl!r}")
 
 
 def encode_ttl(ttl: float | None) -> int:
     """Converts a TTL to milliseconds. Rounds up, because 0 would make the key permanent."""
     if ttl is None:
         return 0
+    check_ttl_type(ttl)
     if ttl <= 0:
         raise ValueError("ttl must be positive; use None for a key that never expires")
     return math.ceil(ttl * 1000)
