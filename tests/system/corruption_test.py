@@ -166,7 +166,7 @@ class ThreeNodes(members.Cluster):
         node.kill()
         wait_for_status(
             f"in use of {members.SHARDS}, all under-replicated",
-            "n2 is not reporting: all shards continue without its replicas",
+            "n2 is not reporting: all shards are under-replicated",
             "risk    if a node fails now, all shards may become unavailable")
         shutil.rmtree(node.data_dir)
         node.start(wait=False)

@@ -141,7 +141,7 @@ class Commands(harness.NodeTest):
                                        r"node    node0  \S+  up  sync [\d.]+ ms(: .+)?\n"
                                        r"shards  \d+ in use of 1024\n"
                                        r"risk    if a node fails now, all shards may "
-                                       r"become unavailable; all have only one replica\n"
+                                       r"become unavailable; every shard has only one replica\n"
                                        r"keys    about \d+\n"
                                        r"bytes   [\d.]+ \w+\n\Z")
 

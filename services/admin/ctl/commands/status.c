@@ -133,11 +133,10 @@ static void print_repairs(const struct status *status)
     for (size_t i = 0; i < status->health->node_count; i++) {
         const struct ctl_health_node *node = &status->health->nodes[i];
         if (node->registered && !node->reporting && node->replicas_not_following == 0) {
-            (void)printf("repair  the registered store of %s is not reporting\n", node->id);
+            (void)printf("repair  %s is not reporting: its replicas are unavailable\n", node->id);
         } else if (node->registered && !node->reporting) {
             char cell[CTL_CELL_SIZE];
-            (void)printf("repair  %s is not reporting: %s shards continue without its replicas\n",
-                         node->id,
+            (void)printf("repair  %s is not reporting: %s shards are under-replicated\n", node->id,
                          format_shard_count(status->health, node->replicas_not_following, cell));
         } else if (node->replicas_not_following > 0) {
             (void)printf("repair  %s has %u replicas that are not following their leaders\n",
@@ -176,10 +175,10 @@ static void print_risk(const struct ctl_health *health)
             (void)printf("risk    if a node fails now, up to %u shards become unavailable",
                          replication->at_risk_if_a_node_fails);
         }
-        if (replication->single_copy > 0) {
-            char cell[CTL_CELL_SIZE];
-            (void)printf("; %s have only one replica",
-                         format_shard_count(health, replication->single_copy, cell));
+        if (covers_all_shards(health, replication->single_copy)) {
+            (void)fputs("; every shard has only one replica", stdout);
+        } else if (replication->single_copy > 0) {
+            (void)printf("; %u have only one replica", replication->single_copy);
         }
         (void)putchar('\n');
     }
@@ -222,14 +221,29 @@ static size_t shards_without_leader(const struct status *status)
                                            : ctl_view_leaderless(status->view);
 }
 
+/* Returns whether no shard has a leader. Usage is then unknown, because only leaders report it. */
+static bool is_full_outage(const struct status *status)
+{
+    return covers_all_shards(status->health, shards_without_leader(status));
+}
+
+/* Returns whether a count of affected shards is printed as a number. */
+static bool covers_some_shards(const struct ctl_health *health, size_t count)
+{
+    return count > 0 && !covers_all_shards(health, count);
+}
+
 static void print_shards(const struct status *status)
 {
     const struct ctl_health *health = status->health;
     const struct nk_health_replication *replication = &health->replication;
     char cell[CTL_CELL_SIZE];
-    (void)printf("shards  %zu in use", shards_in_use(status));
-    if (health->total_shards > 0) {
-        (void)printf(" of %u", health->total_shards);
+    if (is_full_outage(status)) {
+        (void)printf("shards  %u (usage unknown)", health->total_shards);
+    } else if (health->total_shards > 0) {
+        (void)printf("shards  %zu in use of %u", shards_in_use(status), health->total_shards);
+    } else {
+        (void)printf("shards  %zu in use", shards_in_use(status));
     }
     if (shards_without_leader(status) > 0) {
         (void)printf(", %s without a leader",
@@ -250,6 +264,16 @@ static void print_shards(const struct status *status)
                      format_shard_count(health, replication->under_replicated, cell));
     }
     (void)putchar('\n');
+    if (covers_some_shards(health, replication->unavailable) ||
+        covers_some_shards(health, replication->under_replicated)) {
+        (void)printf(
+            "        Counts of affected shards cover the %u data shards and the system shard.\n",
+            health->total_shards);
+    }
+    if (shards_without_leader(status) > 0 && !ctl_view_all_nodes_up(status->view)) {
+        (void)puts("        Start the nodes that are down. If their data is permanently lost, see\n"
+                   "        \"" CTL_PROGRAM " recover --help\".");
+    }
 }
 
 /* Prints the corrupt shards that have no other replica from which they could be repaired. */
@@ -303,6 +327,10 @@ static void print_backup_warnings(const Norikv__V1__BackupStatus *backup)
 static void print_size(const struct status *status)
 {
     const struct ctl_health *health = status->health;
+    if (is_full_outage(status)) {
+        (void)puts("keys    unknown: no shard has a leader");
+        return;
+    }
     if (!health->has_size) {
         (void)puts(strcmp(health->status, "unknown") == 0
                        ? "keys    unknown: cannot fetch /health from the node (see --http)"
