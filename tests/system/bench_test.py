@@ -12,7 +12,7 @@ from support import harness
 from support.keys import Keys
 
 # An open loop makes the same number of requests however slow the machine is.
-SHORT = ("bench", "--keys", "200", "--rate", "1000", "--warmup", "1ms", "--duration", "200ms")
+SHORT = ("bench", "--keys", "200", "--rate", "1000", "--warmup", "0s", "--duration", "200ms")
 
 
 class Bench(DataCtlTest):
@@ -27,8 +27,7 @@ class Bench(DataCtlTest):
             results = parse_jsonl(output)
             self.assertEqual([result["workload"] for result in results], list(expected))
             for result in results:
-                # The request that is due during the warmup may complete after it.
-                self.assertIn(result["requests"], (200, 201))
+                self.assertEqual(result["requests"], 200)
                 self.assertLessEqual(set(result["operations"]), expected[result["workload"]])
                 self.assertEqual(len(result["windows"]), 4)
                 for parts in (result["windows"], result["operations"].values()):

@@ -53,7 +53,7 @@ static const char help[] =
     "  --callers N       maximum number of requests in flight; default 64, or 1024 with --rate\n"
     "  --connections N   connections to each address; default 1\n"
     "  --duration TIME   how long to measure each workload; default 10s\n"
-    "  --warmup TIME     how long to run each workload before measuring; default 1s\n"
+    "  --warmup TIME     how long to run each workload before measuring, or 0s; default 1s\n"
     "  --interval TIME   length of the windows in the JSON output; default 1s\n"
     "  --prefix PREFIX   create the random prefix under PREFIX; default "
     "norikv-bench/\n" CTL_ADDRESS_HELP
@@ -71,6 +71,7 @@ struct bench {
     struct ctl_kv command;
     char **workloads;
     const char *parent_prefix;
+    const char *warmup;
     uint32_t initial_keys;
     uint32_t connections;
     struct loadgen_config config;
@@ -296,8 +297,24 @@ static enum ctl_exit run_benchmark(struct bench *bench, const struct client *cli
     return code;
 }
 
+/* Parses --warmup, which may be zero, unlike other durations. Returns false if it is invalid. */
+static bool parse_warmup(struct bench *bench, struct nk_text *reason)
+{
+    const struct ctl_option option = {"--warmup", CTL_OPTION_DURATION, &bench->config.warmup_ms};
+    char *words[] = {(char *)option.name, (char *)bench->warmup};
+    int argument_count;
+    return strcmp(bench->warmup, "0s") == 0 || strcmp(bench->warmup, "0ms") == 0 ||
+           ctl_options_parse(&option, 1, NK_COUNT_OF(words), words, &argument_count, reason);
+}
+
 static enum ctl_exit configure_and_run(struct bench *bench)
 {
+    char message[256];
+    struct nk_text reason;
+    nk_text_init(&reason, message, sizeof message);
+    if (!parse_warmup(bench, &reason)) {
+        return ctl_fail(bench->command.name, message);
+    }
     struct client client = ctl_client(&bench->command.common, &bench->command.arena);
     bench->config.timeout_ms = client.timeout_ms;
     if (bench->config.callers == 0) {
@@ -322,9 +339,10 @@ enum ctl_exit ctl_bench(int argc, char **argv)
     struct bench bench = {
         .workloads = argv,
         .parent_prefix = "norikv-bench/",
+        .warmup = "1s",
         .initial_keys = 100000,
         .connections = 1,
-        .config = {.batch = 1, .warmup_ms = 1000, .duration_ms = 10000, .interval_ms = 1000},
+        .config = {.batch = 1, .duration_ms = 10000, .interval_ms = 1000},
         .dataset.value_bytes = 256,
     };
     const struct ctl_option options[] = {
@@ -336,7 +354,7 @@ enum ctl_exit ctl_bench(int argc, char **argv)
         {"--callers", CTL_OPTION_COUNT, &bench.config.callers},
         {"--connections", CTL_OPTION_COUNT, &bench.connections},
         {"--duration", CTL_OPTION_DURATION, &bench.config.duration_ms},
-        {"--warmup", CTL_OPTION_DURATION, &bench.config.warmup_ms},
+        {"--warmup", CTL_OPTION_TEXT, &bench.warmup},
         {"--interval", CTL_OPTION_DURATION, &bench.config.interval_ms},
         {"--prefix", CTL_OPTION_TEXT, &bench.parent_prefix},
     };
