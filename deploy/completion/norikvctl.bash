@@ -11,7 +11,7 @@ _norikvctl_candidates() {
         fi
         case $word in
         :) pending=$word ;;
-        --addr|--batch|--by|--ca-file|--callers|--cert-file|--connections|--consistency|--discard-corrupt|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--limit|--lost|--metrics-token-file|--output|--prefix|--rate|--read|--secret-file|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value-bytes|--wait|--warmup|--write) pending=$word ;;
+        --addr|--batch|--by|--ca-file|--callers|--cert-file|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--limit|--lost|--metrics-token-file|--output|--prefix|--rate|--read|--secret-file|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value-bytes|--wait|--warmup|--write) pending=$word ;;
         -*) ;;
         *)
             if [ -z "$command" ]; then
@@ -29,7 +29,6 @@ _norikvctl_candidates() {
         '--consistency') candidates='lease linearizable bounded_staleness stale_ok' ;;
         '--by') candidates='node' ;;
         '--sort') candidates='size' ;;
-        '--discard-corrupt') candidates='if all surviving replicas of a shard are corrupt, delete them and' ;;
         esac
         [[ $pending != *-file && $pending != --output ]]
     elif [[ $current == -* ]]; then

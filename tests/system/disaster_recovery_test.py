@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import subprocess
 import unittest
 
 from support import harness, keys, network, operated_cluster, sharding
@@ -22,6 +23,12 @@ class DisasterRecovery(unittest.TestCase):
         actual, output = self.cluster.ctl(*words)
         self.assertEqual(actual, status, self.cluster.last_command)
         return output
+
+    @staticmethod
+    def text_output(node, *words):
+        return subprocess.run([harness.BUILD / "services/admin/ctl/norikvctl", *words, "--addr",
+                               node.rpc_address], stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+                              text=True, check=False).stdout
 
     def expect_rejected(self, lost, text, status=1):
         self.ctl("recover", "--lost", lost, "--confirm", status=status)
@@ -66,7 +73,7 @@ class DisasterRecovery(unittest.TestCase):
         credentials = ("--secret-file", secret)
         *lost, survivor = self.create_cluster(3, *keys.settings(cluster__secret_file=secret))
         token = self.ctl("user", "add", "reader", "--read", "key", *credentials)["token"]
-        self.expect_rejected("n0,n1", "n0 is named as lost, but it is reachable")
+        self.expect_rejected("n0,n1", "n0 is listed as lost, but it is reachable")
         self.cluster.wait_ok_to_stop(lost[0])
         self.cluster.wait_ok_to_stop(lost[1])
 
@@ -130,7 +137,8 @@ class DisasterRecovery(unittest.TestCase):
         empty = shards_with_survivors(0)
         self.assertEqual(self.shards_with(plan, "recreate"), empty)
         self.assertEqual(self.shards_with(plan, "promote"), shards_with_survivors(1) + [SHARDS])
-        self.expect_rejected(",".join(lost_ids[:2]), f"{lost_ids[2]} is down but is not named")
+        self.expect_rejected(",".join(lost_ids[:2]), f"{lost_ids[2]} is down but is not listed")
+        self.expect_rejected(",".join(lost_ids[:2] + ["n9"]), "n9 is listed as lost, but it is not")
         self.expect_rejected(",".join(lost_ids + ["n9"]), "not a member of the cluster")
         self.expect_rejected("n0,,n1", "valid node IDs", status=2)
         for _ in range(2):
@@ -138,6 +146,8 @@ class DisasterRecovery(unittest.TestCase):
             self.assertEqual(result["recreated_shards"], empty)
         restored = self.ctl("restore", backup, "--shards", ",".join(map(str, empty)))
         self.assertEqual(restored["keys"], len(empty))
+        self.assertRegex(self.text_output(self.cluster.running()[0], "restore", backup),
+                         r"the cluster is not empty.*--shards\n$")
         self.cluster.wait_healthy()
 
         survivors = self.cluster.running()
@@ -178,6 +188,11 @@ class DisasterRecovery(unittest.TestCase):
     def test_nodes_may_already_be_running_with_empty_disks(self):
         survivor, *lost = self.create_cluster(3)
         self.lose(*lost)
+        harness.wait_for(lambda: "keys    unknown: no shard has a leader" in
+                         self.text_output(survivor, "status"), "the outage to be reported")
+        self.assertRegex(self.text_output(survivor, "status"),
+                         r"(?s)usage unknown.*Start the nodes.*norikvctl recover --help")
+        self.assertIn("with commas", self.text_output(survivor, "recover", "--lost", "n1", "n2"))
         for node in lost:
             shutil.rmtree(node.data_dir)
             node.start(wait=False)
@@ -188,6 +203,9 @@ class DisasterRecovery(unittest.TestCase):
         self.ctl("recover", "--lost", "n1,n2", "--confirm")
         self.cluster.wait_replicas_on(survivor, *lost)
         self.cluster.wait_healthy()
+        harness.wait_for(lambda: self.text_output(survivor, "recover", "--lost", "n1,n2") ==
+                         "The recovery is already complete, and every shard is available.\n",
+                         "every shard to have a leader")
         self.cluster.expect_acknowledged_writes()
 
     def test_corrupt_survivor_is_discarded_only_on_request(self):

@@ -2,6 +2,7 @@
 
 #include <stdio.h>
 
+#include "services/admin/backup/job_types.h"
 #include "services/admin/backup/locations.h"
 #include "services/admin/backup/manager.h"
 #include "services/admin/backup/ownership.h"
@@ -50,6 +51,10 @@ static void record_location(struct admin *admin, struct job *job)
     if (operation->kind == KIND(BACKUP) && operation->state == STATE(DONE)) {
         struct archive archive = ownership_current_archive(admin);
         locations_add(admin, job->record, archive.cluster_id);
+        return;
+    }
+    if (job->kind == &restore_job_type && restore_has_manifest(job)) {
+        /* The backup was found, so its location does not explain a failure. */
         return;
     }
     const char *location = locations_find_foreign(admin, operation->backup_id);

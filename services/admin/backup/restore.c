@@ -291,6 +291,12 @@ static void load_manifest(struct task *task)
     task_run_on_worker(task, load_run, handle_manifest_loaded);
 }
 
+bool restore_has_manifest(const struct job *job)
+{
+    const struct restore *restore = job->state;
+    return restore->manifest != NULL;
+}
+
 static void report_corruption(struct job *job)
 {
     const struct restore *restore = job->state;
@@ -357,8 +363,8 @@ static void handle_empty_check(struct task *task)
                  "; restore that backup again",
                  shard_of_task(task));
     } else if (has_client_keys && is_full_restore(job)) {
-        job_fail(job, "the cluster is not empty; restore into a new cluster, or restore a range "
-                      "with --prefix");
+        job_fail(job, "the cluster is not empty; restore into a new cluster, restore a range with "
+                      "--prefix, or restore individual shards with --shards");
     } else if (has_client_keys && !selection_of(job)->keep_existing) {
         job_fail(job,
                  "shard %" PRIu32 " is not empty; check the list of shards, or use --keep-existing "

@@ -42,17 +42,45 @@ static bool node_has_reported(const struct search *search, const char *node_id)
     return false;
 }
 
+/* Returns whether the ID is in the registry or in gossip, or may be the placeholder of a store. */
+static bool is_known_node(const struct search *search, const char *node_id)
+{
+    bool known = strncmp(node_id, "unknown-", strlen("unknown-")) == 0;
+    for (size_t i = 0; i < search->registry->store_count; i++) {
+        known |= strcmp(search->registry->stores[i].node_id, node_id) == 0;
+    }
+    for (size_t i = 0; i < nk_cluster_member_count(search->gossip); i++) {
+        known |= strcmp(nk_cluster_member_at(search->gossip, i)->node_id, node_id) == 0;
+    }
+    return known;
+}
+
+static void explain_wrongly_named_node(const struct search *search, const char *node_id)
+{
+    nk_text_printf(search->reason, "%s is listed as lost, but %s", node_id,
+                   node_has_reported(search, node_id) ? "it is reachable and has its data"
+                                                      : "it is not a member of the cluster");
+}
+
+/* Reports an unknown ID in the request first, because it is probably a misspelling of `node_id`. */
 static void explain_unnamed_node(const struct search *search, const char *node_id)
 {
+    for (size_t i = 0; i < search->request->n_lost_nodes; i++) {
+        if (!is_known_node(search, search->request->lost_nodes[i])) {
+            explain_wrongly_named_node(search, search->request->lost_nodes[i]);
+            return;
+        }
+    }
     if (node_has_reported(search, node_id)) {
         nk_text_printf(search->reason,
                        "%s is running without its previous data directory; restore that directory, "
-                       "or name the node as lost",
+                       "or add the node to the lost nodes",
                        node_id);
     } else {
-        nk_text_printf(search->reason,
-                       "%s is down but is not named as lost; start the node, or name it as lost",
-                       node_id);
+        nk_text_printf(
+            search->reason,
+            "%s is down but is not listed as lost; start the node, or add it to the lost nodes",
+            node_id);
     }
 }
 
@@ -131,9 +159,7 @@ static bool check_named_node(const struct search *search, const char *node_id)
             return true;
         }
     }
-    nk_text_printf(search->reason, "%s is named as lost, but %s", node_id,
-                   node_has_reported(search, node_id) ? "it is reachable and has its data"
-                                                      : "it is not a member of the cluster");
+    explain_wrongly_named_node(search, node_id);
     return false;
 }
 

@@ -49,10 +49,17 @@ static void handle_host_response(struct nk_call *rpc, enum nk_err err, const cha
     if (err != NK_OK && round->failure[0] == '\0') {
         struct nk_text failure;
         nk_text_init(&failure, round->failure, sizeof round->failure);
-        nk_text_printf(&failure,
-                       "%s cannot take part in the recovery: %s; if it is lost, stop it and retry "
-                       "when it is listed as failed",
-                       rpc->node_id, err == NK_UNAVAILABLE ? "it did not respond" : text);
+        if (err == NK_UNAVAILABLE) {
+            nk_text_printf(&failure,
+                           "%s did not respond and is not yet listed as down; if it is lost, make "
+                           "sure that it is stopped, and retry in a few seconds",
+                           rpc->node_id);
+        } else {
+            nk_text_printf(&failure,
+                           "%s cannot take part in the recovery: %s; if it is lost, stop it and "
+                           "retry when it is listed as down",
+                           rpc->node_id, text);
+        }
     }
     free_host_call(call);
 }

@@ -329,6 +329,8 @@ static enum nk_err authenticate(struct gateway_authorizer *authorizer,
         nk_text_add(text, gateway_authorizer_is_loading(authorizer)
                               ? "NOT_LEADER: this gateway has not loaded the user list yet"
                               : "NOT_LEADER: this gateway's user list is stale");
+        nk_text_add(text,
+                    "; the token of root and the cluster secret work without the system shard");
         return NK_UNAVAILABLE;
     }
     struct nk_shared_bytes_block *block;

@@ -458,7 +458,8 @@ void registry_leader_explain_quorum(const char *node_id, size_t shard_count, uin
 {
     nk_text_printf(reason,
                    "%zu shards have no majority without %s (first: shard %" PRIu32
-                   "); start that node or other nodes that have replicas of these shards",
+                   "); start that node or other nodes that have replicas of these shards, or see "
+                   "\"norikvctl recover --help\" if their data is permanently lost",
                    shard_count, node_id, first);
 }
 

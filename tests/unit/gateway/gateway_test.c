@@ -484,7 +484,8 @@ Test(gateway_role, requests_wait_for_the_user_list_until_their_deadline)
     cr_expect_eq(early.done, 1);
     cr_expect_eq(early.request.err, NK_UNAVAILABLE);
     cr_expect_str_eq(early.request.text,
-                     "NOT_LEADER: this gateway has not loaded the user list yet");
+                     "NOT_LEADER: this gateway has not loaded the user list yet; the token of root "
+                     "and the cluster secret work without the system shard");
     cr_expect_eq(without_deadline.done + subscriber.closed, 0);
 
     fake_env_advance(&fixture.fake, fixture.fake.config.limits.request_timeout_ms - 100);

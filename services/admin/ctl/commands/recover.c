@@ -1,5 +1,6 @@
 /* Implements "norikvctl recover". */
 
+#include <limits.h>
 #include <poll.h>
 #include <stdio.h>
 
@@ -28,12 +29,16 @@ static const char help[] =
     "used again. If a lost node can be repaired, start it instead.\n"
     "\n"
     "Without --confirm, the command only prints the plan. All other nodes must be running. If\n"
-    "the command is interrupted, repeat it. On a secured cluster, use the admin token or the\n"
-    "cluster secret, because other users cannot be authenticated without the system shard.\n"
+    "the command is interrupted, repeat it.\n"
+    "\n"
+    "On a secured cluster, use the token of root (auth.admin_token_file) or the cluster secret.\n"
+    "Without the system shard, a gateway accepts other users only until it restarts or its\n"
+    "cached user list expires, which takes ten minutes by default (auth.users_max_age_ms).\n"
     "\n"
     "  --lost NODES      the comma-separated IDs of the nodes whose data is lost\n"
     "  --confirm         carry out the plan, and wait until the shards are available\n"
-    "  --discard-corrupt if all surviving replicas of a shard are corrupt, delete them and\n"
+    "  --discard-corrupt\n"
+    "                    if all surviving replicas of a shard are corrupt, delete them and\n"
     "                    re-create the shard empty\n" CTL_ADMIN_HELP "\n"
     "Exit status: 0 on success; 1 if the request was rejected, or if shards are still\n"
     "unavailable after --confirm; 2 on any other error.\n"
@@ -55,6 +60,11 @@ static size_t count_action(const recover_response *plan,
 static bool has_changes(const recover_response *plan)
 {
     return count_action(plan, ACTION(PROMOTE)) + count_action(plan, ACTION(RECREATE)) > 0;
+}
+
+static bool is_complete(const recover_response *plan)
+{
+    return plan->banned && plan->n_unavailable == 0;
 }
 
 /* ---- Output ---- */
@@ -79,7 +89,7 @@ static void print_action(const Norikv__V1__UnavailableShard *shard)
         (void)printf("Restart from the replica on %s%s", shard->node_id,
                      shard->learner ? ", which was not a voter and may be incomplete" : "");
     } else if (shard->action == ACTION(RECREATE)) {
-        (void)fputs("Re-create empty, because no intact replica has survived", stdout);
+        (void)fputs("Re-create as empty shards, because no intact replica has survived", stdout);
     } else if (shard->action == ACTION(SKIP_CORRUPT)) {
         (void)fputs("Leave unavailable, because only corrupt replicas have survived", stdout);
     } else {
@@ -142,7 +152,10 @@ static void print_warnings(const recover_response *plan)
 static void print_plan(const recover_response *plan)
 {
     print_actions(plan);
-    if (has_changes(plan) || plan->banned) {
+    if (is_complete(plan)) {
+        /* The warnings are omitted, because healthy replacements may now have the same node IDs. */
+        (void)puts("The recovery is already complete, and every shard is available.");
+    } else if (has_changes(plan) || plan->banned) {
         print_warnings(plan);
     } else if (count_action(plan, ACTION(SKIP_CORRUPT)) == 0) {
         (void)puts(
@@ -151,12 +164,12 @@ static void print_plan(const recover_response *plan)
     (void)fflush(stdout);
 }
 
-static void print_outcome(const recover_response *result)
+static void print_outcome(const recover_response *result, bool was_complete)
 {
     if (!result->banned) {
         return;
     }
-    if (result->n_unavailable == 0) {
+    if (is_complete(result) && !was_complete) {
         (void)puts("\nThe recovery is complete, and every shard is available.");
     }
     size_t count = count_data_shards(result, result->recreated_shards, result->n_recreated_shards);
@@ -207,10 +220,11 @@ static const recover_response *run_recovery(struct ctl_admin *command,
 static void recover(struct ctl_admin *command, Norikv__V1__RecoverRequest *request, bool confirm)
 {
     const recover_response *response = call_recover(command, request);
+    bool was_complete = response != NULL && is_complete(response);
     if (response != NULL && !command->common.json) {
         print_plan(response);
     }
-    if (response != NULL && confirm) {
+    if (response != NULL && confirm && !was_complete) {
         response = run_recovery(command, request);
     }
     if (response == NULL) {
@@ -221,7 +235,7 @@ static void recover(struct ctl_admin *command, Norikv__V1__RecoverRequest *reque
     } else if (!confirm && has_changes(response)) {
         (void)puts("\nNothing was changed. To carry out this plan, add --confirm.");
     } else {
-        print_outcome(response);
+        print_outcome(response, was_complete);
     }
     if (confirm && response->n_unavailable > 0) {
         (void)fflush(stdout);
@@ -259,11 +273,16 @@ enum ctl_exit ctl_recover(int argc, char **argv)
         {"--confirm", CTL_OPTION_FLAG, &confirm},
         {"--discard-corrupt", CTL_OPTION_FLAG, &discard_corrupt},
     };
-    if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 0, 0)) {
+    if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 0, INT_MAX)) {
         return ctl_admin_end(&command);
     }
     if (lost.count == 0) {
         ctl_admin_usage_error(&command, "--lost is required");
+        return ctl_admin_end(&command);
+    }
+    if (command.argument_count > 0) {
+        ctl_admin_usage_error(
+            &command, "unexpected argument; separate node IDs with commas, as in --lost n2,n3");
         return ctl_admin_end(&command);
     }
     struct nk_arena names;
