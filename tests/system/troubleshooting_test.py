@@ -34,6 +34,7 @@ ELSEWHERE = {
         ("replication_test.py", "the cluster has 16 shards"),
     "this node was removed from the cluster":
         ("decommission_test.py", "this node was removed from the cluster"),
+    "this node was declared lost": ("disaster_recovery_test.py", "declared lost"),
     "written by a newer version":
         ("../unit/shardhost/lifecycle/recovery_test.c", "written by a newer version"),
     "the shard is quarantined": ("misconfiguration_test.py", "the shard is quarantined"),
