@@ -3,6 +3,7 @@
 #include "services/shardhost/transport/peers_internal.h"
 
 #include "common/base/assert.h"
+#include "proto/binary.h"
 #include "proto/frame.h"
 
 static Norikv__Internal__V1__PeerFrame *unpack_frame(struct peers *peers, struct nk_bytes bytes);
@@ -216,14 +217,13 @@ static bool next_frame_event(struct peers *peers, struct peers_event *out_event)
             peers_receive_probe(peers, from, message->probe);
             break;
         case NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_GROUP:
-            if (raft_codec_decode(&peers->codec, message->group, from, peers->store)) {
+            if (raft_codec_decode(&peers->codec, nk_bytes_of_binary(message->group), from,
+                                  peers->store)) {
                 *out_event = (struct peers_event){.type = PEERS_MESSAGE,
                                                   .store = from,
-                                                  .shard = message->group->shard,
+                                                  .shard = peers->codec.shard,
                                                   .message = &peers->codec.message,
-                                                  .time = {message->group->log_ms,
-                                                           message->group->log_ms_term,
-                                                           message->group->log_ms_known}};
+                                                  .time = peers->codec.time};
                 return true;
             }
             break;

@@ -3,6 +3,7 @@
 #include "services/shardhost/transport/peers_internal.h"
 
 #include "common/base/injected_bug.h"
+#include "proto/binary.h"
 #include "proto/frame.h"
 
 /* A queue that reaches this size is discarded, and its messages are treated as lost. */
@@ -29,7 +30,7 @@ void peers_send(struct peers *peers, uint32_t shard, const struct raft_message *
     }
     Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;
     packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_GROUP;
-    packed.group = raft_codec_encode(&peers->codec, shard, message, time);
+    packed.group = nk_binary_of(raft_codec_encode(&peers->codec, shard, message, time));
     peers_queue_message(peers, peer, &packed);
 }
 

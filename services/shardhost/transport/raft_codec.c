@@ -1,27 +1,108 @@
 #include "services/shardhost/transport/raft_codec.h"
 
 #include "common/base/alloc.h"
+#include "proto/binary.h"
+#include "proto/frame.h"
+#include "proto/norikv/internal/v1/peer.pb-c.h"
+#include "proto/wire.h"
 #include "services/shardhost/raftlog/raftlog.h"
+
+/* The field numbers of PeerGroupMessage. */
+enum field {
+    FIELD_SHARD = 1,
+    FIELD_TYPE = 2,
+    FIELD_FROM = 3,
+    FIELD_TO = 4,
+    FIELD_TERM = 5,
+    FIELD_REJECT = 6,
+    FIELD_LEADER_RESIGNED = 7,
+    FIELD_SUCCESSOR = 8,
+    FIELD_INDEX = 9,
+    FIELD_INDEX_TERM = 10,
+    FIELD_COMMIT = 11,
+    FIELD_REJECTED_INDEX = 12,
+    FIELD_DURABLE = 13,
+    FIELD_EPOCH = 14,
+    FIELD_FOLLOWER_FULL = 15,
+    FIELD_NOT_FOUND = 16,
+    FIELD_SEND_APPEND = 17,
+    FIELD_SNAPSHOT_MIN_INDEX = 18,
+    FIELD_FIRST_CONFIGURATION = 19,
+    FIELD_CHECKPOINT = 20,
+    FIELD_ENTRIES = 21,
+    FIELD_LOG_MS = 22,
+    FIELD_LOG_MS_KNOWN = 23,
+    FIELD_MEMBERS = 24,
+    FIELD_LOG_MS_TERM = 30,
+    FIELD_LIMIT,
+};
+
+/* The size of a tag, and of the value or length that follows it. */
+#define FIELD_HEADER_BYTES_MAX (2 + NK_VARINT_BYTES_MAX)
 
 void raft_codec_deinit(struct raft_codec *codec)
 {
     nk_free(codec->entries);
-    nk_buf_deinit(&codec->encoded_configuration);
-    nk_buf_deinit(&codec->encoded_members);
-    nk_buf_deinit(&codec->entry_records);
+    nk_buf_deinit(&codec->encoded);
+    nk_buf_deinit(&codec->field);
 }
 
 /* ---- Encoding ---- */
 
-static ProtobufCBinaryData binary_data_of(const struct nk_buf *buf)
+static size_t put_field_header(uint8_t *out, enum field field, enum wire_type type, uint64_t value)
 {
-    return (ProtobufCBinaryData){.len = buf->size, .data = buf->data};
+    size_t size = nk_put_varint(out, field << 3 | type);
+    return size + nk_put_varint(out + size, value);
 }
 
-static void pack_entries(struct raft_codec *codec, uint32_t shard,
-                         const struct raft_message *message)
+static void encode_numbers(struct raft_codec *codec, uint32_t shard,
+                           const struct raft_message *message, struct peers_time time)
 {
-    nk_buf_clear(&codec->entry_records);
+    const uint64_t numbers[FIELD_LIMIT] = {
+        [FIELD_SHARD] = shard,
+        [FIELD_TYPE] = message->type,
+        [FIELD_FROM] = message->from,
+        [FIELD_TO] = message->to,
+        [FIELD_TERM] = message->term,
+        [FIELD_REJECT] = message->reject,
+        [FIELD_LEADER_RESIGNED] = message->leader_resigned,
+        [FIELD_SUCCESSOR] = message->successor,
+        [FIELD_INDEX] = message->index,
+        [FIELD_INDEX_TERM] = message->index_term,
+        [FIELD_COMMIT] = message->commit,
+        [FIELD_REJECTED_INDEX] = message->rejected_index,
+        [FIELD_DURABLE] = message->durable,
+        [FIELD_EPOCH] = message->epoch,
+        [FIELD_FOLLOWER_FULL] = message->follower_full,
+        [FIELD_NOT_FOUND] = message->not_found,
+        [FIELD_SEND_APPEND] = message->send_append,
+        [FIELD_SNAPSHOT_MIN_INDEX] = message->snapshot_min_index,
+        [FIELD_LOG_MS] = time.log_ms,
+        [FIELD_LOG_MS_KNOWN] = time.known,
+        [FIELD_LOG_MS_TERM] = time.term,
+    };
+    uint8_t bytes[FIELD_LIMIT * FIELD_HEADER_BYTES_MAX];
+    size_t size = 0;
+    for (enum field field = FIELD_SHARD; field < FIELD_LIMIT; field++) {
+        if (numbers[field] != 0) {
+            size += put_field_header(bytes + size, field, WIRE_VARINT, numbers[field]);
+        }
+    }
+    nk_buf_append(&codec->encoded, nk_bytes_of(bytes, size));
+}
+
+/* Moves the contents of codec->field into the message. */
+static void finish_field(struct raft_codec *codec, enum field field)
+{
+    uint8_t header[FIELD_HEADER_BYTES_MAX];
+    size_t size = put_field_header(header, field, WIRE_BYTES, codec->field.size);
+    nk_buf_append(&codec->encoded, nk_bytes_of(header, size));
+    nk_buf_append(&codec->encoded, nk_buf_bytes(&codec->field));
+    nk_buf_clear(&codec->field);
+}
+
+static void encode_entries(uint32_t shard, const struct raft_message *message, struct nk_buf *out)
+{
     for (size_t i = 0; i < message->entry_count; i++) {
         const struct raft_entry *entry = &message->entries[i];
         struct raftlog_record record = {
@@ -32,75 +113,57 @@ static void pack_entries(struct raft_codec *codec, uint32_t shard,
             .entry_kind = (uint8_t)entry->kind,
             .payload = entry->payload,
         };
-        raftlog_record_encode(&record, &codec->entry_records);
+        raftlog_record_encode(&record, out);
     }
 }
 
-Norikv__Internal__V1__PeerGroupMessage *raft_codec_encode(struct raft_codec *codec, uint32_t shard,
-                                                          const struct raft_message *message,
-                                                          struct peers_time time)
+static void encode_snapshot(const struct raft_snapshot *snapshot, struct nk_buf *out)
 {
-    Norikv__Internal__V1__PeerGroupMessage *group = &codec->packed;
-    norikv__internal__v1__peer_group_message__init(group);
-    group->shard = shard;
-    group->type = message->type;
-    group->from = message->from;
-    group->to = message->to;
-    group->term = message->term;
-    group->reject = message->reject;
-    group->leader_resigned = message->leader_resigned;
-    group->successor = message->successor;
-    group->index = message->index;
-    group->index_term = message->index_term;
-    group->commit = message->commit;
-    group->rejected_index = message->rejected_index;
-    group->durable = message->durable;
-    group->epoch = message->epoch;
-    group->follower_full = message->follower_full;
-    group->not_found = message->not_found;
-    group->send_append = message->send_append;
-    group->snapshot_min_index = message->snapshot_min_index;
-    group->log_ms = time.log_ms;
-    group->log_ms_term = time.term;
-    group->log_ms_known = time.known;
-    Norikv__Internal__V1__PeerCheckpoint *checkpoint = &codec->packed_snapshot;
-    norikv__internal__v1__peer_checkpoint__init(checkpoint);
-    nk_buf_clear(&codec->encoded_configuration);
+    struct nk_buf configuration = {0};
+    raft_configuration_encode(&snapshot->configuration, &configuration);
+    Norikv__Internal__V1__PeerCheckpoint checkpoint = NORIKV__INTERNAL__V1__PEER_CHECKPOINT__INIT;
+    checkpoint.id = snapshot->id;
+    checkpoint.index = snapshot->index;
+    checkpoint.term = snapshot->term;
+    checkpoint.size_bytes = snapshot->size_bytes;
+    checkpoint.never_written = snapshot->never_written;
+    checkpoint.configuration = nk_binary_of(nk_buf_bytes(&configuration));
+    nk_pack(&checkpoint.base, out);
+    nk_buf_deinit(&configuration);
+}
+
+struct nk_bytes raft_codec_encode(struct raft_codec *codec, uint32_t shard,
+                                  const struct raft_message *message, struct peers_time time)
+{
+    nk_buf_clear(&codec->encoded);
+    encode_numbers(codec, shard, message, time);
     if (message->first_configuration != NULL) {
-        raft_configuration_encode(message->first_configuration, &codec->encoded_configuration);
-        group->first_configuration = binary_data_of(&codec->encoded_configuration);
+        raft_configuration_encode(message->first_configuration, &codec->field);
+        finish_field(codec, FIELD_FIRST_CONFIGURATION);
     } else if (message->snapshot != NULL) {
-        raft_configuration_encode(&message->snapshot->configuration, &codec->encoded_configuration);
-        checkpoint->id = message->snapshot->id;
-        checkpoint->index = message->snapshot->index;
-        checkpoint->term = message->snapshot->term;
-        checkpoint->size_bytes = message->snapshot->size_bytes;
-        checkpoint->never_written = message->snapshot->never_written;
-        checkpoint->configuration = binary_data_of(&codec->encoded_configuration);
-        group->checkpoint = checkpoint;
+        encode_snapshot(message->snapshot, &codec->field);
+        finish_field(codec, FIELD_CHECKPOINT);
     }
-    nk_buf_clear(&codec->encoded_members);
     if (message->members != NULL) {
-        raft_configuration_encode(message->members, &codec->encoded_members);
-        group->members = binary_data_of(&codec->encoded_members);
+        raft_configuration_encode(message->members, &codec->field);
+        finish_field(codec, FIELD_MEMBERS);
     }
-    pack_entries(codec, shard, message);
-    group->entries = binary_data_of(&codec->entry_records);
-    return group;
+    if (message->entry_count > 0) {
+        encode_entries(shard, message, &codec->field);
+        finish_field(codec, FIELD_ENTRIES);
+    }
+    return nk_buf_bytes(&codec->encoded);
 }
 
 /* ---- Decoding ---- */
 
-/* Decodes the entries of an append. Returns false if they are malformed. */
-static bool unpack_entries(struct raft_codec *codec,
-                           const Norikv__Internal__V1__PeerGroupMessage *from)
+static bool decode_entries(struct raft_codec *codec, struct nk_bytes remaining)
 {
-    struct nk_bytes remaining = nk_bytes_of(from->entries.data, from->entries.len);
     size_t count = 0;
     while (remaining.size > 0) {
         struct raftlog_record record;
         if (raftlog_record_decode(&remaining, &record) != NK_OK || record.kind != RAFTLOG_ENTRY ||
-            record.shard != from->shard) {
+            record.shard != codec->shard) {
             return false;
         }
         codec->entries =
@@ -117,60 +180,87 @@ static bool unpack_entries(struct raft_codec *codec,
     return true;
 }
 
-static bool unpack_configuration(const ProtobufCBinaryData *bytes,
-                                 struct raft_configuration *out_configuration)
+static bool decode_snapshot(struct nk_bytes encoded, struct raft_snapshot *snapshot)
 {
-    return raft_configuration_decode(nk_bytes_of(bytes->data, bytes->len), out_configuration);
+    struct nk_arena arena;
+    nk_arena_init(&arena, NK_KIB, 64 * NK_KIB);
+    const Norikv__Internal__V1__PeerCheckpoint *checkpoint = (const void *)nk_unpack(
+        &norikv__internal__v1__peer_checkpoint__descriptor, encoded, &arena);
+    bool valid = checkpoint != NULL &&
+                 raft_configuration_decode(nk_bytes_of_binary(checkpoint->configuration),
+                                           &snapshot->configuration);
+    if (valid) {
+        snapshot->id = checkpoint->id;
+        snapshot->index = checkpoint->index;
+        snapshot->term = checkpoint->term;
+        snapshot->size_bytes = checkpoint->size_bytes;
+        snapshot->never_written = checkpoint->never_written;
+    }
+    nk_arena_deinit(&arena);
+    return valid;
 }
 
-bool raft_codec_decode(struct raft_codec *codec, const Norikv__Internal__V1__PeerGroupMessage *from,
-                       uint64_t from_store, uint64_t to_store)
+/* Decodes a length-delimited field other than the entries. Unknown fields are ignored. */
+static bool decode_attachment(struct raft_codec *codec, const struct wire_field *field)
+{
+    switch (field->number) {
+    case FIELD_FIRST_CONFIGURATION:
+        codec->message.first_configuration = &codec->first_configuration;
+        return raft_configuration_decode(field->bytes, &codec->first_configuration);
+    case FIELD_MEMBERS:
+        codec->message.members = &codec->members;
+        return raft_configuration_decode(field->bytes, &codec->members);
+    case FIELD_CHECKPOINT:
+        codec->message.snapshot = &codec->snapshot;
+        return decode_snapshot(field->bytes, &codec->snapshot);
+    default:
+        return true;
+    }
+}
+
+static void store_numbers(struct raft_codec *codec, const uint64_t numbers[FIELD_LIMIT])
 {
     struct raft_message *message = &codec->message;
-    *message = (struct raft_message){
-        .type = (enum raft_message_type)from->type,
-        .from = from->from,
-        .to = from->to,
-        .from_store = from_store,
-        .to_store = to_store,
-        .term = from->term,
-        .reject = from->reject,
-        .leader_resigned = from->leader_resigned,
-        .successor = from->successor,
-        .index = from->index,
-        .index_term = from->index_term,
-        .commit = from->commit,
-        .rejected_index = from->rejected_index,
-        .durable = from->durable,
-        .epoch = from->epoch,
-        .follower_full = from->follower_full,
-        .not_found = from->not_found,
-        .send_append = from->send_append,
-        .snapshot_min_index = from->snapshot_min_index,
-    };
-    if (from->first_configuration.len > 0) {
-        message->first_configuration = &codec->first_configuration;
-        if (!unpack_configuration(&from->first_configuration, &codec->first_configuration)) {
+    codec->shard = (uint32_t)numbers[FIELD_SHARD];
+    codec->time = (struct peers_time){numbers[FIELD_LOG_MS], numbers[FIELD_LOG_MS_TERM],
+                                      numbers[FIELD_LOG_MS_KNOWN]};
+    message->type = (enum raft_message_type)numbers[FIELD_TYPE];
+    message->from = numbers[FIELD_FROM];
+    message->to = numbers[FIELD_TO];
+    message->term = numbers[FIELD_TERM];
+    message->reject = numbers[FIELD_REJECT];
+    message->leader_resigned = numbers[FIELD_LEADER_RESIGNED];
+    message->successor = numbers[FIELD_SUCCESSOR];
+    message->index = numbers[FIELD_INDEX];
+    message->index_term = numbers[FIELD_INDEX_TERM];
+    message->commit = numbers[FIELD_COMMIT];
+    message->rejected_index = numbers[FIELD_REJECTED_INDEX];
+    message->durable = numbers[FIELD_DURABLE];
+    message->epoch = numbers[FIELD_EPOCH];
+    message->follower_full = numbers[FIELD_FOLLOWER_FULL];
+    message->not_found = numbers[FIELD_NOT_FOUND];
+    message->send_append = numbers[FIELD_SEND_APPEND];
+    message->snapshot_min_index = numbers[FIELD_SNAPSHOT_MIN_INDEX];
+}
+
+bool raft_codec_decode(struct raft_codec *codec, struct nk_bytes encoded, uint64_t from_store,
+                       uint64_t to_store)
+{
+    codec->message = (struct raft_message){.from_store = from_store, .to_store = to_store};
+    uint64_t numbers[FIELD_LIMIT] = {0};
+    struct nk_bytes entries = {0};
+    size_t position = 0;
+    struct wire_field field;
+    enum nk_err err;
+    while ((err = wire_next(encoded, &position, &field)) == NK_OK) {
+        if (field.type == WIRE_VARINT && field.number < FIELD_LIMIT) {
+            numbers[field.number] = field.value;
+        } else if (field.type == WIRE_BYTES && field.number == FIELD_ENTRIES) {
+            entries = field.bytes;
+        } else if (field.type == WIRE_BYTES && !decode_attachment(codec, &field)) {
             return false;
         }
     }
-    if (from->members.len > 0) {
-        message->members = &codec->members;
-        if (!unpack_configuration(&from->members, &codec->members)) {
-            return false;
-        }
-    }
-    if (from->checkpoint != NULL) {
-        message->snapshot = &codec->snapshot;
-        codec->snapshot.id = from->checkpoint->id;
-        codec->snapshot.index = from->checkpoint->index;
-        codec->snapshot.term = from->checkpoint->term;
-        codec->snapshot.size_bytes = from->checkpoint->size_bytes;
-        codec->snapshot.never_written = from->checkpoint->never_written;
-        if (!unpack_configuration(&from->checkpoint->configuration,
-                                  &codec->snapshot.configuration)) {
-            return false;
-        }
-    }
-    return unpack_entries(codec, from);
+    store_numbers(codec, numbers);
+    return err == NK_NOT_FOUND && decode_entries(codec, entries);
 }
