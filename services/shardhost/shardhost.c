@@ -143,7 +143,7 @@ static uint64_t run_snapshots(struct host *host)
         snapshot_source_run(replica);
         snapshot_installer_run(replica);
         if (!replica->last_step.snapshot_wanted && replica->last_step.offered_snapshot == NULL &&
-            replica->source.checkpoint == NULL && replica->installer.fetch == NULL) {
+            replica->source.checkpoint == NULL && !snapshot_installer_is_busy(replica)) {
             work_queue_remove(replica, WORK_SNAPSHOT);
         }
     }

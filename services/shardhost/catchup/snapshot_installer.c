@@ -541,6 +541,19 @@ void snapshot_installer_run(struct replica *replica)
     }
 }
 
+bool snapshot_installer_is_busy(const struct replica *replica)
+{
+    return replica->installer.fetch != NULL &&
+           (replica->installer.fetch->stage != STAGE_RETAIN || replica->state == REPLICA_REMOVED);
+}
+
+void snapshot_installer_review_copy(struct replica *replica)
+{
+    if (replica->installer.fetch != NULL) {
+        work_queue_add(replica, WORK_SNAPSHOT);
+    }
+}
+
 /* ---- Startup and shutdown ---- */
 
 /* The directory of a copy that a previous process left behind. */

@@ -13,6 +13,14 @@ void snapshot_installer_recover(struct host *host);
  * snapshot or cleaning up. */
 void snapshot_installer_run(struct replica *replica);
 
+/* Returns whether snapshot_installer_run must be called in every tick. A copy that is only retained
+ * does not count, because a node that is being filled retains hundreds of them. */
+bool snapshot_installer_is_busy(const struct replica *replica);
+
+/* Makes the next tick delete the replica's retained copy if it is no longer needed. Call it
+ * periodically, and when the replica is removed. */
+void snapshot_installer_review_copy(struct replica *replica);
+
 /* Processes a packed CheckpointChunk message. */
 void snapshot_installer_receive(struct host *host, struct nk_bytes chunk);
 

@@ -31,6 +31,10 @@
 
 #define SEND_RETRY_US        (50 * NK_US_PER_MS)
 
+/* An unused link is kept for this long. A series of small snapshots would otherwise pay for a new
+ * connection and for the growth of its window each time. */
+#define LINGER_US            (2 * NK_US_PER_SEC)
+
 /* The rate limit is enforced on average over this time. */
 #define BURST_US             (100 * NK_US_PER_MS)
 
@@ -39,6 +43,9 @@ struct snapshot_link {
     struct snapshot_links *links;
     uint64_t store;
     size_t references;
+
+    /* The time at which a reference was last released. */
+    uint64_t released_us;
 
     /* The connection, or 0. It is established once a response has arrived on it. */
     nk_peer peer;
@@ -85,9 +92,23 @@ void snapshot_links_open(struct host *host, struct snapshot_links **out_links)
     *out_links = links;
 }
 
+static void free_link(struct snapshot_link *link)
+{
+    NK_ASSERT(link->references == 0);
+    const struct nk_net *net = &link->links->host->env->net;
+    net->ops->close(net->ctx, link->peer);
+    nk_list_remove(&link->node);
+    nk_free(link);
+}
+
 void snapshot_links_close(struct snapshot_links **links)
 {
-    NK_ASSERT(*links == NULL || nk_list_empty(&(*links)->list));
+    if (*links == NULL) {
+        return;
+    }
+    NK_LIST_FOR_EACH_SAFE (struct snapshot_link, link, &(*links)->list, node) {
+        free_link(link);
+    }
     nk_free(*links);
     *links = NULL;
 }
@@ -154,12 +175,8 @@ void snapshot_link_release(struct snapshot_link **link_p, struct chunk_request *
         return;
     }
     make_idle(link, request);
-    if (--link->references == 0) {
-        const struct nk_net *net = &link->links->host->env->net;
-        net->ops->close(net->ctx, link->peer);
-        nk_list_remove(&link->node);
-        nk_free(link);
-    }
+    link->references--;
+    link->released_us = host_now_us(link->links->host);
     *link_p = NULL;
 }
 
@@ -296,7 +313,11 @@ static void send_queued_requests(struct snapshot_link *link, uint64_t now_us)
 void snapshot_links_flush(struct snapshot_links *links)
 {
     uint64_t now_us = host_now_us(links->host);
-    NK_LIST_FOR_EACH (struct snapshot_link, link, &links->list, node) {
+    NK_LIST_FOR_EACH_SAFE (struct snapshot_link, link, &links->list, node) {
+        if (link->references == 0 && now_us - link->released_us >= LINGER_US) {
+            free_link(link);
+            continue;
+        }
         expire_requests(link, now_us);
         if (link->queued_count == 0 || now_us < link->send_retry_us ||
             now_us + BURST_US < links->paced_until_us) {

@@ -54,8 +54,8 @@ void snapshot_links_flush(struct snapshot_links *links);
  * sent. */
 struct snapshot_link *snapshot_link_acquire(struct snapshot_links *links, uint64_t store);
 
-/* Cancels `request` if it is not idle, releases the reference and sets *link to NULL. The last
- * release closes the connection. Does nothing if *link is NULL. */
+/* Cancels `request` if it is not idle, releases the reference and sets *link to NULL. The
+ * connection is closed once it has been unused for two seconds. Does nothing if *link is NULL. */
 void snapshot_link_release(struct snapshot_link **link, struct chunk_request *request);
 
 /* Queues an idle request, which must stay at its address until it is idle again. The request is

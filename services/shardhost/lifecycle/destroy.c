@@ -13,6 +13,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "services/shardhost/catchup/snapshot_installer.h"
 #include "services/shardhost/store/bootstrap_record.h"
 #include "services/shardhost/lifecycle/readiness.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
@@ -59,6 +60,7 @@ void destroy_begin(struct replica *replica)
                  NK_LOG_NUMBER("replica", replica->replica_id));
     host->destroy->unlogged_count++;
     replica_mark_removed(replica);
+    snapshot_installer_review_copy(replica);
     if (host->disk.full) {
         readiness_record_fell_behind(host);
     }

@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "services/shardhost/api/remove_node.h"
+#include "services/shardhost/catchup/snapshot_installer.h"
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/store_reset.h"
@@ -106,6 +107,7 @@ static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t 
 {
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         replica_expire_requests(replica, now_us);
+        snapshot_installer_review_copy(replica);
         if (!host->stopping) {
             replica_maintain_log_time(replica, now_us, wall_ms);
         }
@@ -125,7 +127,7 @@ static bool shard_scan_is_due(struct host *host, uint64_t now_us, uint64_t wall_
     uint64_t step_ms = nk_max_u64(offset_ms, host->housekeeping->wall_offset_ms) -
                        nk_min_u64(offset_ms, host->housekeeping->wall_offset_ms);
     if (!work_queues_take_housekeeping_request(host) && host->pending.count == 0 &&
-        !host->disk.full && step_ms < CLOCK_STEP_MS &&
+        !host->disk.full && !host->disk.nearly_full && step_ms < CLOCK_STEP_MS &&
         now_us - host->housekeeping->last_scan_us < SCAN_INTERVAL_MAX_US) {
         return false;
     }
