@@ -65,6 +65,10 @@
 #define SETTLE_POLLS              4
 #define SETTLE_US                 ((uint64_t)(5 * NK_US_PER_SEC))
 
+/* A change restarts the frequent polling only after the routes have been stable for this long,
+ * because rebalancing changes them continuously. */
+#define ROUTES_QUIET_US           NK_US_PER_SEC
+
 struct gateway {
     /* The context is constant after init. */
     struct nk_service_context context;
@@ -123,9 +127,11 @@ struct gateway {
     struct health_monitor *monitor;
     struct ok_to_stop *ok_to_stop;
 
-    /* When the shardhosts were last polled, and when the routes last changed. */
+    /* When the shardhosts were last polled, when the routes last changed, and when frequent polling
+     * ends. */
     uint64_t polled_us;
     uint64_t routes_changed_us;
+    uint64_t settle_until_us;
     struct gateway_request probe;
     bool probe_running;
     uint64_t probe_due_us;
@@ -436,6 +442,9 @@ static uint64_t gateway_tick(void *role)
         nk_rpc_stats(gateway_dispatcher_rpc(gateway->dispatcher));
     if (gateway_router_generation(router) != gateway->reported_generation) {
         gateway->reported_generation = gateway_router_generation(router);
+        if (now - gateway->routes_changed_us >= ROUTES_QUIET_US) {
+            gateway->settle_until_us = now + SETTLE_US;
+        }
         gateway->routes_changed_us = now;
         size_t reachable = health_monitor_update_routes(
             gateway->monitor, nk_gossip_client_cluster(gateway->member), router);
@@ -972,7 +981,7 @@ static uint64_t poll_reports_if_due(struct gateway *gateway, uint64_t now)
 {
     uint64_t interval_us = poll_interval_min_us(gateway);
     if (!ok_to_stop_pending(gateway->ok_to_stop)) {
-        if (now - gateway->routes_changed_us >= SETTLE_US ||
+        if (now >= gateway->settle_until_us ||
             nk_health_status(gateway->context.health) == NK_HEALTHY) {
             /* Poll even if a probe is slow to complete, so that the reports do not become stale. */
             interval_us = nk_max_u64(interval_us, PROBE_INTERVAL_US + 2 * PROBE_SLACK_US);

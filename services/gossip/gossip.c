@@ -32,29 +32,34 @@
 
 /* The maximum time for which publishing is delayed after startup. It must be longer than the
  * heartbeat interval. */
-#define STARTUP_HOLD_US      (1200 * NK_US_PER_MS)
+#define STARTUP_HOLD_US        (1200 * NK_US_PER_MS)
 
 /* The interval between attempts to persist the epoch ceiling after a failure. */
-#define EPOCH_RETRY_US       NK_US_PER_SEC
+#define EPOCH_RETRY_US         NK_US_PER_SEC
 
 /* The minimum interval between updates that contain only shard changes. */
-#define SHARDS_INTERVAL_US   (100 * NK_US_PER_MS)
+#define SHARDS_INTERVAL_US     (100 * NK_US_PER_MS)
+
+/* The longer interval applies once shards have been changing for SHARDS_BURST_US, as they do during
+ * rebalancing, because every receiver processes the whole view after each update. */
+#define SHARDS_INTERVAL_MAX_US (500 * NK_US_PER_MS)
+#define SHARDS_BURST_US        (3 * NK_US_PER_SEC)
 
 /* The minimum interval between renderings of the JSON pages. */
-#define PAGES_INTERVAL_US    (100 * NK_US_PER_MS)
+#define PAGES_INTERVAL_US      (100 * NK_US_PER_MS)
 
 /* The maximum interval between ticks, which the health check uses to detect a stalled loop. */
-#define TICK_INTERVAL_MAX_US (500 * NK_US_PER_MS)
+#define TICK_INTERVAL_MAX_US   (500 * NK_US_PER_MS)
 
 /* If a tick is this late, the process is assumed to have been paused. */
-#define PAUSE_US             (500 * NK_US_PER_MS)
+#define PAUSE_US               (500 * NK_US_PER_MS)
 
 /* Once the view has been unchanged for this long, this process adopts the highest epoch that its
  * peers have published. */
-#define CATCH_UP_US          NK_US_PER_SEC
+#define CATCH_UP_US            NK_US_PER_SEC
 
 /* The memory limit for decoding one frame. */
-#define MESSAGE_MEMORY_MAX   ((size_t)(128 * NK_MIB))
+#define MESSAGE_MEMORY_MAX     ((size_t)(128 * NK_MIB))
 
 static const char target[] = "gossip";
 
@@ -91,6 +96,9 @@ struct gossip {
 
     /* Shard changes are batched until this time. */
     uint64_t shards_due_us;
+
+    /* The start of the current series of shard changes. */
+    uint64_t shards_changing_since_us;
 
     /* The time at which this process adopts the highest epoch of its peers. Until then, its
      * published epoch may be lower than theirs. */
@@ -689,7 +697,11 @@ static void publish_delta(struct gossip *gossip, uint64_t epoch)
 static void publish_changes(struct gossip *gossip, uint64_t now)
 {
     if (gossip_view_shard_changed(view_of(gossip))) {
-        gossip->shards_due_us = now + SHARDS_INTERVAL_US;
+        if (now >= gossip->shards_due_us + SHARDS_INTERVAL_MAX_US) {
+            gossip->shards_changing_since_us = now;
+        }
+        bool sustained = now - gossip->shards_changing_since_us >= SHARDS_BURST_US;
+        gossip->shards_due_us = now + (sustained ? SHARDS_INTERVAL_MAX_US : SHARDS_INTERVAL_US);
     }
     while (gossip_view_changed(view_of(gossip))) {
         publish_delta(gossip, gossip_epoch_next(&gossip->epoch, nk_wall_ms(&gossip->env->clock)));

@@ -7,18 +7,20 @@
 #include "proto/frame.h"
 #include "services/admin/placement/describe.h"
 
-/* The pause between rounds while steps can run, and otherwise. */
-#define BUSY_INTERVAL_US (100 * NK_US_PER_MS)
-#define IDLE_INTERVAL_US (2 * NK_US_PER_SEC)
+/* The pause between rounds while steps can run, and otherwise. The first grows with the number of
+ * shards, because every round makes the shardhosts report on all of them. */
+#define BUSY_INTERVAL_US  (100 * NK_US_PER_MS)
+#define BUSY_US_PER_SHARD ((uint64_t)100)
+#define IDLE_INTERVAL_US  (2 * NK_US_PER_SEC)
 
 /* The number of shards that a node may send, and may receive, at the same time. */
-#define COPIES_PER_NODE  ((uint32_t)8)
+#define COPIES_PER_NODE   ((uint32_t)8)
 
 /* The number of steps that a leader's host receives in one round. This limit paces removals, which
  * copy no data. */
-#define STEPS_PER_HOST   ((size_t)32)
+#define STEPS_PER_HOST    ((size_t)32)
 
-#define STEPS_TIMEOUT_US NK_US_PER_SEC
+#define STEPS_TIMEOUT_US  NK_US_PER_SEC
 
 static const char log_target[] = "admin.placement";
 
@@ -40,7 +42,7 @@ struct placement_loop {
     uint64_t finished_round;
     uint64_t finished_us;
 
-    /* Rounds up to this number start after BUSY_INTERVAL_US. */
+    /* Rounds up to this number start after the shorter pause. */
     uint64_t urgent_round;
 
     /* The result of the last finished round, or zero if it had no registry. */
@@ -230,8 +232,11 @@ static uint64_t next_event_us(const struct placement_loop *loop)
     if (loop->finished_round < loop->started_round) {
         return observer_wait_until_us(loop->observer);
     }
+    uint64_t busy_us =
+        nk_min_u64(BUSY_INTERVAL_US + BUSY_US_PER_SHARD * loop->admin->identity.total_shards,
+                   IDLE_INTERVAL_US);
     return loop->finished_us +
-           (loop->finished_round < loop->urgent_round ? BUSY_INTERVAL_US : IDLE_INTERVAL_US);
+           (loop->finished_round < loop->urgent_round ? busy_us : IDLE_INTERVAL_US);
 }
 
 uint64_t placement_loop_tick(struct placement_loop *loop)

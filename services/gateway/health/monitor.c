@@ -16,7 +16,7 @@
 
 /* The minimum interval between evaluations is the number of shards divided by this value, in
  * milliseconds. This bounds the fraction of event loop time that evaluations use. */
-#define SHARDS_PER_MS              128
+#define SHARDS_PER_MS              8
 
 /* The state of a shard according to the routing table and gossip. */
 struct shard_route {

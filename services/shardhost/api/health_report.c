@@ -271,7 +271,8 @@ static void send_positions(struct host *host, struct caller caller,
     positions.disk_full = host->disk.full;
     positions.disk_free_bytes = host->disk.free_bytes;
     positions.disk_stalled = disk_stalled(&host->disk);
-    positions.restoring = backup_ops_must_reject_clients(host);
+    positions.restoring = report != NULL ? (report->conditions & NK_CONDITION(RESTORING)) != 0
+                                         : backup_ops_must_reject_clients(host);
     positions.sync_us =
         (uint32_t)nk_min_u64(disk_commit_us(&host->disk, host_now_us(host)), UINT32_MAX);
     char conditions[NK_HEALTH_DETAIL_BYTES];

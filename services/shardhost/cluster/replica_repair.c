@@ -54,7 +54,8 @@ struct replica_repair {
     uint64_t leader_counts_hash;
     uint64_t leader_counts_changed_us;
 
-    /* The time at which a configuration change was last proposed. */
+    /* The time at which a review last proposed a configuration change. Steps of the placement loop
+     * do not count, because the admin process initiates the change that follows. */
     uint64_t changed_us;
 
     /* Until this time, no replica is placed while an active store is unreachable. */
@@ -271,9 +272,8 @@ static bool should_replace_on_full_disk(const struct replica *replica, uint64_t 
 static void record_change(struct host *host, const char *reason)
 {
     struct replica_repair *repair = host->replica_repair;
-    repair->changed_us = host_now_us(host);
     if (repair->unlogged[0].reason == NULL) {
-        repair->log_due_us = repair->changed_us + LOG_INTERVAL_US;
+        repair->log_due_us = host_now_us(host) + LOG_INTERVAL_US;
     }
     size_t i = 0;
     while (repair->unlogged[i].reason != NULL && repair->unlogged[i].reason != reason) {
@@ -324,9 +324,11 @@ static bool propose_next_change(struct replica *replica, const struct placement_
                                 struct stores *stores)
 {
     struct placement_plan plan = plan_next(replica, current, stores);
-    if (plan.reason != NULL && propose_plan(replica, current, &plan) &&
-        plan.count > current->count) {
-        count_replica(stores, plan.replicas[plan.count - 1].store);
+    if (plan.reason != NULL && propose_plan(replica, current, &plan)) {
+        replica->host->replica_repair->changed_us = host_now_us(replica->host);
+        if (plan.count > current->count) {
+            count_replica(stores, plan.replicas[plan.count - 1].store);
+        }
     }
     return plan.reason != NULL;
 }
@@ -342,6 +344,7 @@ static void move_sole_vote(struct replica *replica, uint64_t successor, const ch
 
     /* If the proposal is rejected, the next review retries it. */
     if (replica_configure(replica, &configuration) == NK_OK) {
+        replica->host->replica_repair->changed_us = host_now_us(replica->host);
         record_change(replica->host, reason);
     }
 }
@@ -473,6 +476,7 @@ void replica_repair_step(struct replica *replica, uint64_t from, uint64_t to)
     }
     if (plan.reason != NULL && propose_plan(replica, &current, &plan)) {
         nk_counter_add(&host->replica_repair->moves, to != 0 && plan.count < current.count);
+        replica_report_repair(replica, plan.count > current.count ? copying_mask(&plan) : 0);
         replica_repair_wake(host);
     }
 }
