@@ -188,6 +188,26 @@ static void track_progress(struct nk_evidence_member *member, uint64_t last_inde
     }
 }
 
+/* Replaces the members after a configuration change. A member that remains in the group keeps its
+ * progress, because the shard would otherwise appear under-replicated during every move. A learner
+ * starts again, because it may be a new replica on the same store. */
+static void replace_members(struct nk_evidence_shard *shard, const uint32_t *members, uint8_t count,
+                            const uint16_t *positions)
+{
+    struct nk_evidence_member *next = nk_alloc_zero(count, sizeof *next);
+    for (size_t i = 0; i < count; i++) {
+        for (size_t old = 0; old < shard->member_count; old++) {
+            if (shard->members[old].store == positions[members[i] / NK_EVIDENCE_FLAG(LIMIT)] &&
+                (members[i] & NK_EVIDENCE_FLAG(LEARNER)) == 0) {
+                next[i] = shard->members[old];
+            }
+        }
+    }
+    nk_free(shard->members);
+    shard->members = next;
+    shard->member_count = count;
+}
+
 /* Stores the Raft group at index `group` of the report. Its members start at index `first`.
  * `positions` maps the report's store indexes to registry indexes. */
 static void record_group(struct nk_evidence_shard *shard, const replication_report *report,
@@ -200,12 +220,9 @@ static void record_group(struct nk_evidence_shard *shard, const replication_repo
         unchanged = shard->members[i].store == positions[members[i] / NK_EVIDENCE_FLAG(LIMIT)] &&
                     ((shard->members[i].flags ^ members[i]) & ROLE_FLAGS) == 0;
     }
-    /* Reset the members' progress after a configuration change, because earlier progress does not
-     * show that a member has persisted the new configuration entry. */
     if (!unchanged) {
-        nk_free(shard->members);
-        shard->members = nk_alloc_zero(count, sizeof *shard->members);
-        shard->member_count = count;
+        replace_members(shard, members, count, positions);
+        shard->configured_us = report->request_sent_us;
     }
     for (size_t i = 0; i < count; i++) {
         struct nk_evidence_member *member = &shard->members[i];

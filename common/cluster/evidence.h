@@ -81,6 +81,10 @@ struct nk_evidence_shard {
     uint64_t term;
     uint64_t reported_us;
 
+    /* The time of the first report of the current configuration. A member whose `caught_up_us` is
+     * earlier may not have persisted that configuration. */
+    uint64_t configured_us;
+
     /* The position of the leader's store in the registry. */
     uint16_t leader;
     uint8_t member_count;

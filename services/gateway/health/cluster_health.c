@@ -179,6 +179,12 @@ static bool is_following(const struct evaluation *evaluation, uint32_t id,
     if (NK_BUG_INJECTED(live_voter_assumed_replicating)) {
         return true;
     }
+
+    /* Before nodes are stopped, the remaining members must have the current configuration. */
+    if (evaluation->query->stopping_count > 0 &&
+        member->caught_up_us < evaluation->evidence->shards[id].configured_us) {
+        return false;
+    }
     const struct nk_evidence_host *host = evaluation->stores[member->store].host;
     uint64_t store = evaluation->evidence->registry.stores[member->store].store;
     return member->caught_up_us > progress_cutoff_us(evaluation, id, store) &&

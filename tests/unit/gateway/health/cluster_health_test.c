@@ -138,6 +138,21 @@ Test(cluster_health, a_follower_under_load_is_following_until_it_stops_advancing
     cr_expect_eq(health.under_replicated, ALL_SHARDS);
 }
 
+Test(cluster_health, a_move_under_load_keeps_the_shard_healthy_but_delays_a_stop_check)
+{
+    reports_init(&reports, 4, 3, "VVVL", "VVV-");
+    poll();
+    reports.groups[0] = "VV-V";
+    reports.last_index++;
+    reports.stores[1].lag = reports.stores[3].lag = 1;
+    poll();
+    cr_expect_eq(health.healthy, ALL_SHARDS);
+    cr_expect_eq(risk_of("n1"), SHARD_RISK_NO_QUORUM);
+    reports.last_index++;
+    poll();
+    cr_expect_eq(risk_of("n1"), SHARD_RISK_NONE);
+}
+
 static void delay_links_to(size_t position)
 {
     for (size_t i = 0; i < evidence.host_count; i++) {
