@@ -175,6 +175,9 @@ class Process:
 
     `flags` are appended to the command line at the next start."""
 
+    # The Popen arguments that give the program its own process group.
+    isolation = {"start_new_session": True}
+
     def __init__(self, directory, *flags, environment=None):
         self.directory = pathlib.Path(directory)
         self.data_dir = self.directory / "data"
@@ -210,7 +213,7 @@ class Process:
         with open(self.log_path, "ab") as log:
             self.process = subprocess.Popen(
                 with_parent_death_signal(*self.wrapper, *self.command()), stdin=subprocess.DEVNULL,
-                stdout=log, stderr=log, start_new_session=True,
+                stdout=log, stderr=log, **self.isolation,
                 env={**os.environ, **self.environment})
         if wait:
             self.wait_ready()
