@@ -42,14 +42,14 @@ static uint64_t sum_log_indexes(const struct machine *machine)
 }
 
 /* Runs the simulation for a while after a machine has started on a copied disk. Fails `check` if
- * the machine accepts or appends a log entry. `copied_indexes` is the result of sum_log_indexes at
- * the time of the copy. */
-static bool check_copy_does_not_replicate(struct machine *machine, uint64_t copied_indexes,
-                                          enum sim_check check)
+ * the machine accepts or appends a log entry. The baseline is taken when the shardhost has
+ * started, because a restart can bring back replicas that the original had already deleted. */
+static bool check_copy_does_not_replicate(struct machine *machine, enum sim_check check)
 {
     struct scenario *scenario = machine->scenario;
     uint64_t end_us =
         scenario->world->now_us + nk_prng_between(scenario->prng, 1500, 2500) * NK_US_PER_MS;
+    uint64_t copied_indexes = sum_log_indexes(machine);
     while (scenario->world->now_us < end_us && scenario_wait(scenario, SCENARIO_STEP_US)) {
         if (sum_log_indexes(machine) > copied_indexes) {
             sim_fail(scenario->world, check, "a copy of the disk of %s participated in replication",
@@ -70,14 +70,13 @@ static void clone_node(struct scenario *scenario)
         return;
     }
     struct machine *original = machines_draw_running(scenario);
-    uint64_t copied_indexes = sum_log_indexes(original);
     struct machine *clone = machine_provision(scenario, SIM_NODE_CLONE);
     memcpy(clone->node->node_id, original->node->node_id, sizeof clone->node->node_id);
     machine_overwrite_disk(clone, machine_copy_disk(original));
     (void)scenario_wait_random(scenario, 0, 500);
     scenario_count(scenario, ACTION_CLONE);
     machine_start(clone);
-    if (check_copy_does_not_replicate(clone, copied_indexes, SIM_CHECK_CLONE)) {
+    if (check_copy_does_not_replicate(clone, SIM_CHECK_CLONE)) {
         machine_retire(clone);
         (void)scenario_await_health(scenario, SIM_CHECK_CLONE, "a clone was shut down");
     }
@@ -143,7 +142,7 @@ static void roll_back_disk(struct scenario *scenario)
     scenario_count(scenario, ACTION_ROLLBACK);
     (void)scenario_wait_random(scenario, 0, 500);
     machine_start(machine);
-    if (check_copy_does_not_replicate(machine, copied_indexes, SIM_CHECK_ROLLBACK)) {
+    if (check_copy_does_not_replicate(machine, SIM_CHECK_ROLLBACK)) {
         check_fenced(machine, store);
         machine_power_off(machine);
         machine_overwrite_disk(machine, NULL);
