@@ -215,7 +215,7 @@ static bool deliver_replies(struct nk_rpc_client *client, struct nk_rpc_link *li
         } else if (client->handler->positions != NULL) {
             client->handler->positions(client->ctx, link->target->number,
                                        nk_bytes_of(reply->response.data, reply->response.len),
-                                       nk_rpc_link_record_positions(link, now_us));
+                                       nk_rpc_link_record_positions(client, link, now_us));
         }
     }
     return frame != NULL;

@@ -141,8 +141,9 @@ struct nk_rpc_stats {
      * check, or 0 if there is no such link. */
     uint64_t remote_round_trip_us;
 
-    /* Extra time that is added to the timeouts while large messages are transferring slowly, and
-     * otherwise 0. It applies to every link, because the links may share a bottleneck. */
+    /* Extra time that is added to the timeouts while large messages are transferring slowly or
+     * polls are delayed by network queues, and otherwise 0. It applies to every link, because the
+     * links may share a bottleneck. */
     uint64_t congestion_us;
 };
 

@@ -109,6 +109,14 @@ void nk_rpc_limit_round_trip(struct nk_rpc_link *link, uint64_t sample_us, uint6
     }
 }
 
+static void extend_timeouts(struct nk_rpc_client *client, uint64_t congestion_us, uint64_t now_us)
+{
+    if (congestion_us > 0 && congestion_us >= client->stats.congestion_us / 2) {
+        client->stats.congestion_us = nk_max_u64(client->stats.congestion_us, congestion_us);
+        client->congestion_end_us = now_us + CONGESTION_MEMORY_US;
+    }
+}
+
 /* Updates stats.congestion_us based on how long the link's large transfers have been in progress.
  * An outgoing batch is measured only when `acknowledged` advances, because a path that delivers
  * nothing has failed rather than being congested. An acknowledgment may be delayed until the next
@@ -121,11 +129,7 @@ static void measure_congestion(struct nk_rpc_client *client, const struct nk_rpc
         elapsed_us = nk_max_u64(elapsed_us, now_us - link->timed_since_us);
     }
     elapsed_us -= nk_min_u64(elapsed_us, client->timeouts.heartbeat_us);
-    uint64_t congestion_us = nk_min_u64(4 * elapsed_us, CONGESTION_US_MAX);
-    if (congestion_us > 0 && congestion_us >= client->stats.congestion_us / 2) {
-        client->stats.congestion_us = nk_max_u64(client->stats.congestion_us, congestion_us);
-        client->congestion_end_us = now_us + CONGESTION_MEMORY_US;
-    }
+    extend_timeouts(client, nk_min_u64(4 * elapsed_us, CONGESTION_US_MAX), now_us);
 }
 
 enum nk_rpc_frame_order nk_rpc_link_record_frame(struct nk_rpc_client *client,
@@ -234,7 +238,8 @@ void nk_rpc_link_confirm(struct nk_rpc_client *client, struct nk_rpc_link *link,
     }
 }
 
-uint64_t nk_rpc_link_record_positions(struct nk_rpc_link *link, uint64_t now_us)
+uint64_t nk_rpc_link_record_positions(struct nk_rpc_client *client, struct nk_rpc_link *link,
+                                      uint64_t now_us)
 {
     if (link->positions_sent_us == 0 ||
         (link->acknowledged_batch != 0 && link->acknowledged_batch < link->positions_batch)) {
@@ -243,6 +248,13 @@ uint64_t nk_rpc_link_record_positions(struct nk_rpc_link *link, uint64_t now_us)
     uint64_t round_trip_us = now_us - link->positions_sent_us;
     add_round_trip(link, round_trip_us, now_us);
     link->positions_sent_us = 0;
+
+    /* A client that transfers nothing itself can detect congestion only by its queueing delay. The
+     * senders aim for NK_SEND_WINDOW_DELAY_US, and a path can cross two of their queues. */
+    if (!nk_rpc_link_is_local(link) &&
+        round_trip_us > nk_round_trip_get(&link->round_trip) + NK_SEND_WINDOW_DELAY_US / 2) {
+        extend_timeouts(client, 2 * NK_SEND_WINDOW_DELAY_US, now_us);
+    }
     return round_trip_us;
 }
 

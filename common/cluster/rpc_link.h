@@ -215,7 +215,8 @@ void nk_rpc_link_confirm(struct nk_rpc_client *client, struct nk_rpc_link *link,
 
 /* Records a response to nk_rpc_request_positions. Returns its round-trip time, or UINT64_MAX if it
  * does not belong to the latest request. */
-uint64_t nk_rpc_link_record_positions(struct nk_rpc_link *link, uint64_t now_us);
+uint64_t nk_rpc_link_record_positions(struct nk_rpc_client *client, struct nk_rpc_link *link,
+                                      uint64_t now_us);
 
 enum nk_rpc_silence {
     NK_RPC_SILENCE_NONE,
