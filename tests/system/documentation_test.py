@@ -15,8 +15,8 @@ DOCS = harness.SOURCE / "deploy/docs"
 CTL = harness.BUILD / "services/admin/ctl/norikvctl"
 DOCUMENTS = ("README.md", ".github/*.md", "deploy/**/*.md", "deploy/prometheus/alerts.yml",
              "common/config/README.md", "services/admin/ctl/README.md")
-OTHER_PROGRAMS = r"\b(apt-get|cmake|cpack|ctest|curl|docker|kubectl|norikv-sim|podman|python3|"\
-    r"systemctl)\b"
+OTHER_PROGRAMS = r"\b(apt-get|cmake|cpack|ctest|curl|docker|etcd|kubectl|norikv-sim|podman|"\
+    r"python3|systemctl)\b"
 # The documentation mentions these flags without their command.
 COMPOSE_FLAGS = {"--volumes", "--wait"}
 
