@@ -46,8 +46,11 @@ class PartialConnectivity(unittest.TestCase):
         cluster.expect_acknowledged_writes(via=unreachable)
         cluster.start(reachable)
         cluster.wait_healthy()
-        self.assertEqual([len(nodes) for nodes in cluster.replicas().values()],
-                         [3] * cluster.shards)
+
+        # The cluster view can lag behind the health status, and also lists replicas being moved.
+        harness.wait_for(
+            lambda: list(map(len, cluster.replicas().values())) == [3] * cluster.shards,
+            "three replicas of every shard")
         cluster.expect_acknowledged_writes()
 
     def test_a_leader_keeps_a_voter_that_it_has_never_reached(self):
