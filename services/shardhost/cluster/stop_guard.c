@@ -112,6 +112,21 @@ static bool survives_stop(const struct host *host, const struct announcement *an
     return remaining > voters / 2;
 }
 
+/* Returns whether the group needs the announced nodes for a quorum even if all links work. */
+static bool depends_on_announced(const struct host *host, const struct announcement *announcement,
+                                 const struct placement_plan *plan)
+{
+    size_t voters = 0;
+    size_t others = 0;
+    for (size_t i = 0; i < plan->count; i++) {
+        const struct placement_replica *replica = &plan->replicas[i];
+        voters += replica->voter;
+        others +=
+            replica->voter && !replica->lost && !is_announced(host, announcement, replica->store);
+    }
+    return others <= voters / 2;
+}
+
 /* The new configuration may rely only on stores that have responded since the announcement, because
  * the operator may have stopped another node immediately before it. */
 bool stop_guard_allows(const struct host *host, const struct placement_plan *current,
@@ -119,8 +134,17 @@ bool stop_guard_allows(const struct host *host, const struct placement_plan *cur
 {
     for (size_t i = 0; i < ANNOUNCEMENTS_MAX; i++) {
         const struct announcement *announcement = &host->stop_guard->announcements[i];
-        if (is_in_effect(host, announcement) && survives_stop(host, announcement, current, 0) &&
+        if (!is_in_effect(host, announcement)) {
+            continue;
+        }
+        if (survives_stop(host, announcement, current, 0) &&
             !survives_stop(host, announcement, next, announcement->since_us)) {
+            return false;
+        }
+
+        /* A link failure must not lift the protection, because the link may recover. */
+        if (!depends_on_announced(host, announcement, current) &&
+            depends_on_announced(host, announcement, next)) {
             return false;
         }
     }
