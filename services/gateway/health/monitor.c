@@ -592,7 +592,7 @@ void health_monitor_publish(struct health_monitor *monitor, bool registered, uin
     monitor->registered = registered;
     uint64_t interval_us = monitor->changed ? monitor->total_shards / SHARDS_PER_MS * NK_US_PER_MS
                                             : EVALUATION_INTERVAL_MAX_US;
-    if (now_us - monitor->evaluated_us >= interval_us) {
+    if (now_us - monitor->evaluated_us >= nk_min_u64(interval_us, EVALUATION_INTERVAL_MAX_US)) {
         evaluate_health(monitor, now_us);
     }
     const char *not_ready = not_ready_reason(monitor);
