@@ -31,8 +31,8 @@
 
 #define SEND_RETRY_US        (50 * NK_US_PER_MS)
 
-/* An unused link is kept for this long. A series of small snapshots would otherwise pay for a new
- * connection and for the growth of its window each time. */
+/* An unused link is kept for this long, so that consecutive snapshots can reuse its connection and
+ * its window size. */
 #define LINGER_US            (2 * NK_US_PER_SEC)
 
 /* The rate limit is enforced on average over this time. */

@@ -348,8 +348,8 @@ static bool has_work(const struct host *host)
            nk_cluster_registry_count(registry, NK_STORE_DECOMMISSIONING) > 0;
 }
 
-/* A recovery sends its registry directly to the hosts, because the system shard may have no quorum.
- * Returns whether that registry has yet to be written to the system shard. */
+/* Returns whether the registry of a recovery has yet to be written to the system shard. A recovery
+ * sends its registry directly to the hosts, because the system shard may have no quorum. */
 static bool state_predates_recovery(const struct host *host)
 {
     return host->registry_leader->state.registry_version.recovery <

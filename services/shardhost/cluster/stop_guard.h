@@ -20,8 +20,8 @@ void stop_guard_close(struct host *host);
 /* Records that an operator is about to stop the nodes. The IDs are copied. */
 void stop_guard_announce(struct host *host, char *const *node_ids, size_t count);
 
-/* Returns false if `current` has a quorum without an announced set of nodes and `next` might
- * not. */
+/* Returns false if `current` has a quorum without an announced set of nodes and `next` might not.
+ * The check is made both for the links that currently work and for a network without failures. */
 bool stop_guard_allows(const struct host *host, const struct placement_plan *current,
                        const struct placement_plan *next);
 
