@@ -13,7 +13,7 @@ from support import harness, keys, network, operated_cluster, previous_release
 from support.operated_cluster import page, request
 
 GOLDEN = harness.SOURCE / "tests/golden/cluster"
-CURRENT_VERSION = "0.8.2"
+CURRENT_VERSION = "0.8.3"
 HOUR_MS = 60 * 60 * 1000
 
 

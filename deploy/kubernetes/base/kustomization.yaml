@@ -3,7 +3,7 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [gossip.yaml, shardhost.yaml, gateway.yaml, admin.yaml, network.yaml]
 # All pods use this image. Set newName to the location in your registry.
-images: [{name: norikv-server, newName: registry.example/norikv-server, newTag: 0.8.2}]
+images: [{name: norikv-server, newName: registry.example/norikv-server, newTag: 0.8.3}]
 labels:
   - pairs: {app.kubernetes.io/name: norikv}
     includeSelectors: true
