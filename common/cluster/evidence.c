@@ -194,12 +194,17 @@ static void track_progress(struct nk_evidence_member *member, uint64_t last_inde
 static void replace_members(struct nk_evidence_shard *shard, const uint32_t *members, uint8_t count,
                             const uint16_t *positions)
 {
+    uint64_t earlier_us = shard->configured_us - nk_min_u64(shard->configured_us, 1);
     struct nk_evidence_member *next = nk_alloc_zero(count, sizeof *next);
     for (size_t i = 0; i < count; i++) {
         for (size_t old = 0; old < shard->member_count; old++) {
             if (shard->members[old].store == positions[members[i] / NK_EVIDENCE_FLAG(LIMIT)] &&
                 (members[i] & NK_EVIDENCE_FLAG(LEARNER)) == 0) {
                 next[i] = shard->members[old];
+
+                /* A former leader may have reported the old configuration in the same poll. */
+                next[i].caught_up_us = nk_min_u64(next[i].caught_up_us, earlier_us);
+                next[i].target_us = nk_min_u64(next[i].target_us, earlier_us);
             }
         }
     }
@@ -221,8 +226,8 @@ static void record_group(struct nk_evidence_shard *shard, const replication_repo
                     ((shard->members[i].flags ^ members[i]) & ROLE_FLAGS) == 0;
     }
     if (!unchanged) {
-        replace_members(shard, members, count, positions);
         shard->configured_us = report->request_sent_us;
+        replace_members(shard, members, count, positions);
     }
     for (size_t i = 0; i < count; i++) {
         struct nk_evidence_member *member = &shard->members[i];

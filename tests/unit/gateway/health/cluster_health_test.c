@@ -153,6 +153,22 @@ Test(cluster_health, a_move_under_load_keeps_the_shard_healthy_but_delays_a_stop
     cr_expect_eq(risk_of("n1"), SHARD_RISK_NONE);
 }
 
+Test(cluster_health, a_stop_check_ignores_progress_that_a_former_leader_reports_in_the_same_poll)
+{
+    reports_init(&reports, 4, 3, "VVVL", "VVV-");
+    poll();
+    reports.groups[0] = "-VVV";
+    reports.leaders[0] = 1;
+    reports.term++;
+    reports.last_index++;
+    reports.stores[3].lag = 1;
+    reports_deliver(&reports, &evidence, evidence.shards[0].reported_us);
+    cr_expect_eq(risk_of("n2"), SHARD_RISK_NO_QUORUM);
+    reports.stores[3].lag = 0;
+    poll();
+    cr_expect_eq(risk_of("n2"), SHARD_RISK_NONE);
+}
+
 static void delay_links_to(size_t position)
 {
     for (size_t i = 0; i < evidence.host_count; i++) {
