@@ -75,6 +75,10 @@ struct health_monitor {
     bool changed;
     uint64_t evaluated_us;
 
+    /* Set if a node has become suspected since `evaluated_us`. The next evaluation is then not
+     * delayed, because the published status may still be healthy. */
+    bool urgent;
+
     /* The result of the last evaluation. The reason is a static string. */
     enum nk_health_status status;
     const char *reason;
@@ -260,6 +264,15 @@ void health_monitor_update_bootstrap(struct health_monitor *monitor,
     nk_health_explain(monitor->context->health, memory);
 }
 
+static size_t count_suspected_nodes(const struct health_monitor *monitor)
+{
+    size_t count = 0;
+    for (size_t i = 0; i < NK_HEALTH_NODES_MAX; i++) {
+        count += monitor->suspected[i];
+    }
+    return count;
+}
+
 size_t health_monitor_update_routes(struct health_monitor *monitor,
                                     const struct nk_cluster *cluster,
                                     const struct gateway_router *router)
@@ -272,6 +285,7 @@ size_t health_monitor_update_routes(struct health_monitor *monitor,
         }
     }
     monitor->reachable_count = 0;
+    size_t suspected_before = count_suspected_nodes(monitor);
     memset(monitor->suspected, 0, sizeof monitor->suspected);
     for (uint32_t i = 0; i < gateway_router_node_count(router); i++) {
         const struct gateway_node *node = gateway_router_node(router, i);
@@ -283,6 +297,7 @@ size_t health_monitor_update_routes(struct health_monitor *monitor,
                 node->state != NK_MEMBER_ALIVE || !node->reachable;
         }
     }
+    monitor->urgent |= count_suspected_nodes(monitor) > suspected_before;
     monitor->cluster_version = nk_cluster_version(cluster);
     nk_health_set_cluster_version(monitor->context->health, monitor->cluster_version,
                                   nk_cluster_hash_tags(cluster));
@@ -562,6 +577,7 @@ static void evaluate_health(struct health_monitor *monitor, uint64_t now_us)
     }
     cluster_health_deinit(&health);
     monitor->changed = false;
+    monitor->urgent = false;
     monitor->evaluated_us = now_us;
 }
 
@@ -592,7 +608,8 @@ void health_monitor_publish(struct health_monitor *monitor, bool registered, uin
     monitor->registered = registered;
     uint64_t interval_us = monitor->changed ? monitor->total_shards / SHARDS_PER_MS * NK_US_PER_MS
                                             : EVALUATION_INTERVAL_MAX_US;
-    if (now_us - monitor->evaluated_us >= nk_min_u64(interval_us, EVALUATION_INTERVAL_MAX_US)) {
+    if (monitor->urgent ||
+        now_us - monitor->evaluated_us >= nk_min_u64(interval_us, EVALUATION_INTERVAL_MAX_US)) {
         evaluate_health(monitor, now_us);
     }
     const char *not_ready = not_ready_reason(monitor);

@@ -21,16 +21,23 @@ struct fixture {
     struct reports reports;
 };
 
-/* Sets up one node, or two nodes with n1 as the only voter. */
-static void open_monitor(struct fixture *fixture, size_t node_count)
+static void open_with_shards(struct fixture *fixture, size_t node_count, uint32_t total_shards)
 {
     const char *group = node_count == 1 ? "V" : "VL";
     fake_env_open(&fixture->fake);
-    fixture->fake.config.cluster.total_shards = SHARDS;
+    fixture->fake.config.cluster.total_shards = total_shards;
+    fake_env_restart(&fixture->fake);
     fixture->health = fixture->fake.context.health;
-    gateway_router_open("n1", SHARDS, &fixture->router);
+    gateway_router_open("n1", total_shards, &fixture->router);
     health_monitor_open(&fixture->fake.context, &fixture->monitor);
     reports_init(&fixture->reports, node_count, 3, group, group);
+    fixture->reports.registry.settings.total_shards = total_shards;
+}
+
+/* Sets up one node, or two nodes with n1 as the only voter. */
+static void open_monitor(struct fixture *fixture, size_t node_count)
+{
+    open_with_shards(fixture, node_count, SHARDS);
 }
 
 static void publish(struct fixture *fixture, bool registered)
@@ -391,6 +398,43 @@ Test(health_monitor, reports_free_disk_space_and_the_total_lag_of_each_node)
     fixture.reports.stores[1].lag = ++fixture.reports.last_index;
     poll(&fixture);
     expect_health(&fixture, "\"lag_entries\":40}]", true);
+    nk_cluster_free(&cluster);
+    close_monitor(&fixture);
+}
+
+Test(health_monitor, delays_evaluations_by_shard_count_but_at_most_two_seconds)
+{
+    static const struct {
+        uint32_t shards;
+        uint64_t interval_ms;
+    } cases[] = {{1024, 128}, {16384, 2000}};
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct fixture fixture;
+        open_with_shards(&fixture, 1, cases[i].shards);
+        struct nk_cluster *cluster = nodes_single(SHARDS);
+        update_routes(&fixture, cluster);
+        fake_env_advance(&fixture.fake, 2000);
+        publish(&fixture, false);
+        fake_env_advance(&fixture.fake, cases[i].interval_ms - 1);
+        expect_health(&fixture, "no-gossip", true);
+        fake_env_advance(&fixture.fake, 1);
+        expect_health(&fixture, "no-gossip", false);
+        nk_cluster_free(&cluster);
+        close_monitor(&fixture);
+    }
+}
+
+Test(health_monitor, reports_a_failed_node_without_waiting_for_the_next_evaluation)
+{
+    struct fixture fixture;
+    open_with_shards(&fixture, 2, 1024);
+    struct nk_cluster *cluster = two_nodes();
+    update_routes(&fixture, cluster);
+    poll(&fixture);
+    expect_health(&fixture, "node-down", false);
+    nodes_put(cluster, "n2", 7, NK_MEMBER_FAILED, NULL);
+    update_routes(&fixture, cluster);
+    expect_health(&fixture, "node-down", true);
     nk_cluster_free(&cluster);
     close_monitor(&fixture);
 }
