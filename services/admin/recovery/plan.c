@@ -174,12 +174,32 @@ static bool has_shards_to_restart(const struct recovery_plan *plan)
     return false;
 }
 
+/* Returns whether the request names a node that has no store left to ban, as it does when the
+ * operator repeats an earlier command with an additional node. */
+static bool extends_earlier_request(const struct recovery_plan *plan,
+                                    const struct nk_cluster_registry *newest)
+{
+    const Norikv__V1__RecoverRequest *request = plan->input.request;
+    for (size_t i = 0; i < request->n_lost_nodes; i++) {
+        bool has_new_ban = false;
+        for (size_t k = 0; k < plan->registry.store_count; k++) {
+            const struct nk_store_record *record = &plan->registry.stores[k];
+            has_new_ban |= record->banned && strcmp(record->node_id, request->lost_nodes[i]) == 0 &&
+                           !nk_cluster_registry_is_banned(newest, record->store);
+        }
+        if (!has_new_ban) {
+            return true;
+        }
+    }
+    return false;
+}
+
 static enum nk_err choose_stage(struct recovery_plan *plan, struct nk_text *reason)
 {
     /* A recovery is unfinished until the system shard has stored the registry that it issued. */
     const struct nk_cluster_registry *newest = recovery_reports_registry(plan->input.current);
     bool unfinished = newest->version.recovery > 0 && newest->version.index == 0;
-    if ((!has_all_bans(plan, newest) && !unfinished) ||
+    if ((!has_all_bans(plan, newest) && !unfinished && !extends_earlier_request(plan, newest)) ||
         (NK_BUG_INJECTED(recreated_shards_forgotten) && !has_shards_to_restart(plan))) {
         /* The recorded shards belong to an earlier, finished recovery. */
         plan->registry.recreated_count = 0;

@@ -6,8 +6,9 @@
 #include "proto/binary.h"
 
 /* Plans a recovery from the loss of n2, which had the only replica of the system shard. An earlier
- * recovery has re-created shard 0 on n1. Returns the number of shards listed as re-created. */
-static size_t count_recreated_shards(uint64_t registry_index)
+ * recovery has banned n3 and a previous store of n2, and has re-created shard 0 on n1. Returns the
+ * number of shards listed as re-created. */
+static size_t count_recreated_shards(uint64_t registry_index, bool names_n3)
 {
     struct nk_buf configuration = {0};
     const struct raft_configuration sole_voter = {.count = 1,
@@ -29,6 +30,8 @@ static size_t count_recreated_shards(uint64_t registry_index)
     struct nk_store_record stores[] = {
         {.store = 1, .node_id = "n1", .state = NK_STORE_ACTIVE},
         {.store = 2, .node_id = "n2", .state = NK_STORE_ACTIVE},
+        {.store = 3, .node_id = "n3", .state = NK_STORE_REMOVED, .banned = true},
+        {.store = 4, .node_id = "n2", .state = NK_STORE_REMOVED, .banned = true},
     };
     struct nk_first_configuration first = {
         .first_replica_id = 1, .member_count = 1, .voter_count = 1};
@@ -40,12 +43,13 @@ static size_t count_recreated_shards(uint64_t registry_index)
         .recreated_shards = (uint32_t[]){0},
         .recreated_count = 1,
         .stores = stores,
-        .store_count = 2,
+        .store_count = 4,
         .first_configurations = &first,
     };
     const struct recovery_reports reports = {.total_shards = 1, .items = &report, .count = 1};
-    const Norikv__V1__RecoverRequest request = {.n_lost_nodes = 1,
-                                                .lost_nodes = (char *[]){stores[1].node_id}};
+    const Norikv__V1__RecoverRequest request = {
+        .n_lost_nodes = names_n3 ? 2 : 1,
+        .lost_nodes = (char *[]){stores[1].node_id, stores[2].node_id}};
     struct nk_cluster *gossip;
     nk_cluster_new(&gossip);
     const struct recovery_input input = {
@@ -65,10 +69,15 @@ static size_t count_recreated_shards(uint64_t registry_index)
 
 Test(recovery_plan, keeps_the_recreated_shards_of_an_unfinished_recovery)
 {
-    cr_expect_eq(count_recreated_shards(0), 2);
+    cr_expect_eq(count_recreated_shards(0, false), 2);
 }
 
 Test(recovery_plan, replaces_the_recreated_shards_of_a_finished_recovery)
 {
-    cr_expect_eq(count_recreated_shards(7), 1);
+    cr_expect_eq(count_recreated_shards(7, false), 1);
+}
+
+Test(recovery_plan, keeps_the_recreated_shards_if_a_node_is_added_to_the_command)
+{
+    cr_expect_eq(count_recreated_shards(7, true), 2);
 }
