@@ -163,18 +163,20 @@ class DisasterRecovery(unittest.TestCase):
         self.cluster.write_every_shard()
         self.cluster.expect_acknowledged_writes()
 
-    def test_restores_and_backups_work_after_the_system_shard_is_lost(self):
-        target = harness.make_directory("earlier-backups")
-        lost = self.create_cluster(3, *keys.settings(backup__target=target))
+    def back_up_with_shard_0_on_a_fourth_node(self, directory):
+        """Puts shard 0 on n1 to n3, and all others on n0 to n2. Returns the nodes and a backup."""
+        self.create_cluster(3, *keys.settings(backup__target=harness.make_directory(directory)))
         self.ctl("placement", "pause", "--for", "1h")
-        survivor = self.cluster.add_node(3)
-        self.cluster.start(survivor)
+        self.cluster.start(self.cluster.add_node(3))
         self.cluster.wait_for_success("move", "0", "n0", "n3")
         harness.wait_for(lambda: self.cluster.replicas()[0] == ["n1", "n2", "n3"], "the move")
-        backup = self.ctl("backup", "create")["backup_id"]
+        return self.cluster.nodes, self.ctl("backup", "create")["backup_id"]
+
+    def test_restores_and_backups_work_after_the_system_shard_is_lost(self):
+        nodes, backup = self.back_up_with_shard_0_on_a_fourth_node("earlier-backups")
         restore = ("restore", backup, "--keep-existing", "--shards")
         earlier_id = self.ctl(*restore, "0")["id"]
-        self.lose(*lost)
+        self.lose(*nodes[:3])
         result = self.ctl("recover", "--lost", "n0,n1,n2", "--confirm")
         self.assertEqual(result["recreated_shards"], list(range(1, SHARDS + 1)))
 
@@ -184,6 +186,21 @@ class DisasterRecovery(unittest.TestCase):
         self.cluster.expect_acknowledged_writes()
         self.ctl("backup", "verify", self.ctl("backup", "create")["backup_id"])
         self.ctl("backup", "verify", backup)
+
+    def test_restore_that_spans_a_recovery_fails_and_can_be_repeated(self):
+        nodes, backup = self.back_up_with_shard_0_on_a_fourth_node("interrupted-restore")
+
+        # The system shard keeps its quorum, so the restore starts and then waits for shard 0.
+        self.lose(*nodes[2:])
+        restore = ("restore", backup, "--prefix", "key")
+        operation = str(self.ctl(*restore, "--no-wait")["id"])
+        harness.wait_for(lambda: any(each.get("step") == "restoring shards"
+                                     for each in self.ctl("operations")["operations"]),
+                         "the import")
+        self.ctl("recover", "--lost", "n2,n3", "--confirm")
+        self.assertIn("a recovery may have discarded",
+                      self.ctl("operations", operation, status=1)["message"])
+        self.assertEqual(self.ctl(*restore)["keys"], SHARDS)
 
     def test_nodes_may_already_be_running_with_empty_disks(self):
         survivor, *lost = self.create_cluster(3)

@@ -158,6 +158,11 @@ static void receive_cluster_time(struct task *task)
         restore->cluster_wall_ms = point->wall_low_ms != 0 ? point->wall_low_ms : point->wall_ms;
         restore->cluster_wall_at_us = nk_mono_us(&task->job->admin->env->clock);
         restore->hash_tags = point->hash_tags;
+
+        /* A resumed job keeps its counter, so that the shards reject it after a recovery. */
+        if (task->job->record->stage == STAGE_CHECK_EMPTY) {
+            task->job->record->recovery = point->recovery;
+        }
     }
 }
 
@@ -394,6 +399,7 @@ static restore_command command_of(const struct job *job,
     command.step = step;
     command.operation = range_of(job) == NULL ? fencing_number(job) : 0;
     command.backup = restore->backup_hash;
+    command.recovery = job->record->recovery;
     command.term_min = step == STEP(CLOSE) ? restore->term_min : 0;
     return command;
 }

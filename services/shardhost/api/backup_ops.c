@@ -59,6 +59,7 @@ static void reply_read_point(const struct request *request, bool has_keys)
     point.closed = replica_restore_error(replica) != NULL;
     point.restoring_backup = restore.phase == KV_PHASE_FILLING ? restore.backup : 0;
     point.restore_operation = restore.operation;
+    point.recovery = membership_version(replica->host).recovery;
     replies_add(replica->host->replies, request->caller, NK_OK, NULL, &point.base);
 }
 
@@ -115,6 +116,17 @@ bool backup_ops_admit_restore(const struct request *request)
     if (command == NULL || replica->shard_id == host->total_shards ||
         command->term_min > UINT32_MAX) {
         replies_add(host->replies, request->caller, NK_INVALID, "invalid restore command", NULL);
+        return false;
+    }
+
+    /* Every survivor saves the registry of a recovery before any shard is rolled back, so this
+     * check also detects writes that other shards have lost. */
+    if (command->recovery < membership_version(host).recovery &&
+        command->step != NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__ABANDON) {
+        replies_add(
+            host->replies, request->caller, NK_CONFLICT,
+            "a recovery may have discarded keys that this restore had written; repeat the restore",
+            NULL);
         return false;
     }
     for (size_t i = 0; i < command->n_records; i++) {
