@@ -2,6 +2,7 @@
 
 #include <criterion/criterion.h>
 
+#include "common/cluster/rpc_link.h"
 #include "common/secret/secret.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
@@ -256,6 +257,49 @@ Test(gateway_role, becomes_ready_and_probes_shard_0)
     /* The second probe times out. */
     tick(&fixture);
     cr_expect(!nk_health_quick(health));
+    close_gateway(&fixture);
+}
+
+/* Runs for `span_ms` and returns the number of polls for reports. If `changing` is set, the
+ * shardhost restarts every 500 ms, which changes the routes. */
+static size_t count_polls(struct fixture *fixture, uint64_t span_ms, bool changing)
+{
+    fake_env_clear_sent(&fixture->fake);
+    for (uint64_t ms = 0; ms < span_ms; ms += 50) {
+        if (changing && ms % 500 == 0) {
+            connect_shardhost(fixture, fixture->incarnation + 1);
+        }
+        fake_env_advance(&fixture->fake, 50);
+        Norikv__Internal__V1__ShardReply report = NORIKV__INTERNAL__V1__SHARD_REPLY__INIT;
+        report.id = NK_RPC_POSITIONS_ID;
+        Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
+        message.replies = (Norikv__Internal__V1__ShardReply *[]){&report};
+        message.n_replies = 1;
+        deliver_replies(fixture, &message);
+    }
+    size_t count = 0;
+    for (size_t i = 0; i < fixture->fake.frame_count; i++) {
+        const struct fake_env_frame *frame = &fixture->fake.frames[i];
+        const batch_message *batch = (const void *)fake_env_message(&fixture->fake, frame);
+        for (size_t k = 0; frame->type == NK_FRAME_SHARD_REQUESTS && k < batch->n_requests; k++) {
+            count += batch->requests[k]->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_POSITIONS;
+        }
+    }
+    return count;
+}
+
+Test(gateway_role, polls_frequently_only_at_the_start_of_a_series_of_route_changes)
+{
+    struct fixture fixture;
+    open_gateway(&fixture);
+    fake_env_advance(&fixture.fake, 1000);
+    cr_expect_geq(count_polls(&fixture, 5000, true), 20);
+
+    /* Each of the ten view changes may still cause one probe, which includes a poll. */
+    size_t sustained = count_polls(&fixture, 5000, true);
+    cr_expect(sustained >= 4 && sustained <= 10, "%zu polls", sustained);
+    (void)count_polls(&fixture, 1000, false);
+    cr_expect_geq(count_polls(&fixture, 5000, true), 20);
     close_gateway(&fixture);
 }
 

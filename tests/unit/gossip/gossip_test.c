@@ -243,6 +243,35 @@ Test(gossip_role, batches_shard_changes)
     close_gossip(&gossip);
 }
 
+/* Reports a new shard every 50 ms for one second, and returns the number of published updates. */
+static size_t change_shards_for_a_second(struct fixture *gossip, uint32_t *next_shard)
+{
+    (void)send_register(gossip, "shardhost", 9, 0);
+    fake_env_clear_sent(&gossip->fake);
+    for (size_t i = 0; i < 20; i++) {
+        send_report_of(gossip, 9, (*next_shard)++);
+        tick(gossip);
+        fake_env_advance(&gossip->fake, 50);
+    }
+    return fake_env_sent_count(&gossip->fake, NK_FRAME_STATE_UPDATE);
+}
+
+Test(gossip_role, publishes_less_often_only_while_shards_keep_changing)
+{
+    struct fixture gossip;
+    open_gossip(&gossip);
+    uint32_t shard = 0;
+    for (size_t second = 0; second < 5; second++) {
+        cr_expect_eq(change_shards_for_a_second(&gossip, &shard), second < 3 ? 10 : 2, "second %zu",
+                     second);
+    }
+    tick(&gossip);
+    cr_expect_eq(last_update(&gossip)->n_shards, 9);
+    fake_env_advance(&gossip.fake, 1000);
+    cr_expect_eq(change_shards_for_a_second(&gossip, &shard), 10);
+    close_gossip(&gossip);
+}
+
 Test(gossip_role, lease_expiry_fails_the_process_and_clears_its_leaders)
 {
     struct fixture gossip;
