@@ -5,6 +5,7 @@
 #include <stdio.h>
 
 #include "services/shardhost/cluster/leader_balance.h"
+#include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/shardhost.h"
 
@@ -228,5 +229,40 @@ Test(shardhost_catchup, releases_retained_log_when_all_members_return)
     start_follower(&cluster);
     test_cluster_run(&cluster, 70000);
     cr_expect_eq(raftlog_retained(host->log, &segments), 0);
+    test_cluster_close(&cluster);
+}
+
+/* ---- Retained copies ---- */
+
+/* Makes the third host install a snapshot, and returns its replica. */
+static struct replica *open_with_retained_copy(struct test_cluster *cluster)
+{
+    open_with_cold_keys(cluster, 0);
+    start_follower(cluster);
+    while (status_of(cluster, 2).applied < status_of(cluster, 0).commit) {
+        test_cluster_run(cluster, 10);
+    }
+    const struct host *host = cluster->hosts[2].role;
+    cr_assert_not_null(host->by_shard[TEST_HOST_SHARD]->installer.fetch);
+    return host->by_shard[TEST_HOST_SHARD];
+}
+
+Test(shardhost_catchup, idle_host_deletes_an_expired_copy)
+{
+    struct test_cluster cluster;
+    const struct replica *replica = open_with_retained_copy(&cluster);
+    fake_env_advance(&cluster.hosts[2].fake, 60000);
+    test_cluster_run(&cluster, 10);
+    cr_expect_null(replica->installer.fetch);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_catchup, retained_copy_does_not_delay_the_destruction_of_its_replica)
+{
+    struct test_cluster cluster;
+    destroy_begin(open_with_retained_copy(&cluster));
+    test_cluster_run(&cluster, 20);
+    const struct host *host = cluster.hosts[2].role;
+    cr_expect_null(host->by_shard[TEST_HOST_SHARD]);
     test_cluster_close(&cluster);
 }

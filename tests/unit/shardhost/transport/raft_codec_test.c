@@ -4,6 +4,7 @@
 
 #include <criterion/criterion.h>
 
+#include "common/base/alloc.h"
 #include "common/base/prng.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
@@ -79,6 +80,29 @@ Test(raft_codec, agrees_with_protobuf_c_in_both_directions)
         expect_same_fields(packed, &codec.message, codec.time);
         nk_buf_deinit(&repacked);
         norikv__internal__v1__peer_group_message__free_unpacked(packed, NULL);
+    }
+    raft_codec_deinit(&codec);
+}
+
+Test(raft_codec, decodes_corrupt_messages_within_their_bounds)
+{
+    struct nk_prng prng;
+    nk_prng_init(&prng, 2);
+    struct raft_codec codec = {0};
+    for (size_t i = 0; i < 20000; i++) {
+        struct raft_message message = random_message(&prng);
+        struct nk_bytes encoded = raft_codec_encode(&codec, 1, &message, (struct peers_time){0});
+
+        /* The copy has the exact size, so that ASan detects a read past its end. */
+        uint8_t *copy = memcpy(nk_alloc(encoded.size), encoded.data, encoded.size);
+        copy[nk_prng_between(&prng, 0, encoded.size - 1)] = (uint8_t)nk_prng_next(&prng);
+        bool valid = raft_codec_decode(&codec, nk_bytes_of(copy, encoded.size), 1, 2);
+        for (size_t k = 0; valid && k < codec.message.entry_count; k++) {
+            struct nk_bytes payload = codec.message.entries[k].payload;
+            cr_assert(payload.size == 0 ||
+                      (payload.data >= copy && payload.data + payload.size <= copy + encoded.size));
+        }
+        nk_free(copy);
     }
     raft_codec_deinit(&codec);
 }
