@@ -135,11 +135,13 @@ def cpu_us(rows):
 
 def summarize(operation, callers, ours, theirs):
     """Summarizes the rounds of one configuration."""
+    ratios = [{"per_second": round(a["per_second"] / b["per_second"], 2),
+               "cpu": round(sum(a["server_cpu_us"].values()) / sum(b["server_cpu_us"].values()), 2)}
+              for a, b in zip(ours, theirs)]
     return {"operation": operation, "callers": callers,
             "norikv": {key: spread(ours, key) for key in ("per_second", "p50_ms", "p99_ms")},
             "etcd": {key: spread(theirs, key) for key in ("per_second", "p50_ms", "p99_ms")},
-            "ratio": round(statistics.median(a["per_second"] / b["per_second"]
-                                             for a, b in zip(ours, theirs)), 2),
+            "ratio": spread(ratios, "per_second"), "cpu_ratio": spread(ratios, "cpu"),
             "norikv_cpu_us": cpu_us(ours), "etcd_cpu_us": cpu_us(theirs),
             "errors": [each["errors"] for each in ours + theirs if each["errors"]]}
 
@@ -157,7 +159,8 @@ def format_row(numbers):
         cells.append("{:8.0f} {:7.2f} {:7.2f} {:7.0f}".format(
             *(numbers[name][key]["median"] for key in ("per_second", "p50_ms", "p99_ms")),
             sum(numbers[f"{name}_cpu_us"].values())))
-    return "  ".join([*cells, f"{numbers['ratio']:5.2f}", str(numbers["errors"] or "")]).rstrip()
+    cells.append("{median:5.2f} ({min:.2f} to {max:.2f})".format(**numbers["ratio"]))
+    return "  ".join([*cells, str(numbers["errors"] or "")]).rstrip()
 
 
 def stop(processes):
