@@ -5,6 +5,8 @@
 #include "services/gateway/grpc/compat/connections.h"
 
 #include <linux/sockios.h>
+#include <netinet/in.h>
+#include <netinet/tcp.h>
 #include <pthread.h>
 #include <sys/ioctl.h>
 #include <sys/socket.h>
@@ -59,6 +61,10 @@ struct connection {
     /* The total size of the charged responses, or 0 once the connection has been rejected. */
     size_t unsent_bytes;
 
+    /* The number of announced writes that have not ended, and whether TCP_CORK is set. */
+    size_t write_count;
+    bool corked;
+
     /* `has_no_calls` and `cost_bytes` are this connection's current contribution to the host's
      * totals. */
     bool has_no_calls;
@@ -72,6 +78,9 @@ static struct {
     /* NULL while the port is closed. */
     const struct gateway_grpc_options *options;
     struct nk_map by_fd;
+
+    /* The most recent connection from each address and port. */
+    struct nk_map by_peer;
 
     /* The connections that have not been matched to a TLS session yet, indexed by ClientHello
      * random. */
@@ -98,6 +107,11 @@ static void unlock(void)
 static struct nk_bytes fd_key(const int *fd)
 {
     return nk_bytes_of(fd, sizeof *fd);
+}
+
+static struct nk_bytes peer_key(const struct nk_endpoint *peer)
+{
+    return nk_bytes_of(peer, sizeof *peer);
 }
 
 static struct nk_bytes random_key(const struct connection *connection)
@@ -157,6 +171,9 @@ static void remove_connection(struct connection *connection)
     nk_list_remove(&connection->link);
     nk_host_table_release(&port.hosts, &connection->peer);
     (void)nk_map_remove(&port.by_fd, fd_key(&connection->id.fd));
+    if (nk_map_get(&port.by_peer, peer_key(&connection->peer)) == connection) {
+        (void)nk_map_remove(&port.by_peer, peer_key(&connection->peer));
+    }
     if (nk_map_get(&port.by_random, random_key(connection)) == connection) {
         (void)nk_map_remove(&port.by_random, random_key(connection));
     }
@@ -188,6 +205,7 @@ void connections_init(const struct gateway_grpc_options *options)
     port.stream_count = 0;
     port.closing = false;
     nk_map_init(&port.by_fd);
+    nk_map_init(&port.by_peer);
     nk_map_init(&port.by_random);
     nk_host_table_init(&port.hosts, sizeof(struct host));
     unlock();
@@ -202,6 +220,7 @@ void connections_deinit(void)
         remove_connection(entry->value);
     }
     nk_map_deinit(&port.by_fd);
+    nk_map_deinit(&port.by_peer);
     nk_map_deinit(&port.by_random);
     nk_host_table_deinit(&port.hosts);
     port.options = NULL;
@@ -238,6 +257,7 @@ static struct connection *add_connection(int fd, const struct nk_endpoint *peer)
     nk_list_append(&host->connections, &connection->link);
     update_host_totals(connection);
     (void)nk_map_put(&port.by_fd, fd_key(&fd), connection);
+    (void)nk_map_put(&port.by_peer, peer_key(peer), connection);
     return connection;
 }
 
@@ -288,15 +308,9 @@ struct connection_id connections_find(int fd, bool *out_plaintext)
 
 struct connection_id connections_find_peer(const struct nk_endpoint *peer)
 {
-    struct connection_id id = {0};
     lock();
-    const struct host *host = nk_host_table_acquire(&port.hosts, peer);
-    if (host->base.count > 1) {
-        NK_LIST_FOR_EACH (struct connection, connection, &host->connections, link) {
-            id = connection->peer.port == peer->port ? connection->id : id;
-        }
-    }
-    nk_host_table_release(&port.hosts, peer);
+    const struct connection *connection = nk_map_get(&port.by_peer, peer_key(peer));
+    struct connection_id id = connection != NULL ? connection->id : (struct connection_id){0};
     unlock();
     return id;
 }
@@ -308,6 +322,38 @@ void connections_credit(struct connection_id id, int64_t bytes)
     if (connection != NULL) {
         connection->credit_bytes += bytes;
         update_host_totals(connection);
+    }
+    unlock();
+}
+
+/* ---- Corking ---- */
+
+/* Sets or clears TCP_CORK. The call fails harmlessly if the connection has been closed. */
+static void set_cork(struct connection *connection, bool corked)
+{
+    int value = corked;
+    if (connection->corked != corked) {
+        connection->corked = corked;
+        (void)setsockopt(connection->id.fd, IPPROTO_TCP, TCP_CORK, &value, sizeof value);
+    }
+}
+
+void connections_begin_write(struct connection_id id)
+{
+    lock();
+    struct connection *connection = find_connection(id);
+    if (connection != NULL && ++connection->write_count > 1) {
+        set_cork(connection, true);
+    }
+    unlock();
+}
+
+void connections_end_write(struct connection_id id)
+{
+    lock();
+    struct connection *connection = find_connection(id);
+    if (connection != NULL && --connection->write_count == 0) {
+        set_cork(connection, false);
     }
     unlock();
 }

@@ -41,6 +41,11 @@ struct connection_id {
 /* Returns the ID of the most recent connection from `peer`, or a zeroed ID if there is none. */
 struct connection_id connections_find_peer(const struct nk_endpoint *peer);
 
+/* Announce a write and report its end. When a second write is announced, the socket is corked
+ * (TCP_CORK in tcp(7)) until all announced writes have ended, so that they share packets. */
+void connections_begin_write(struct connection_id id);
+void connections_end_write(struct connection_id id);
+
 /* Subtracts `bytes` from the estimated memory of a connection. A long-lived call uses this function
  * to report memory that it has freed, because the estimate includes all data that an open stream
  * has ever received. When the call ends, it must revoke its total with a negative value. */
