@@ -9,7 +9,7 @@ nk_library(gateway LAYER 5
     auth/authorizer.c auth/users.c auth/wait_queue.c
     request/range.c request/scan_query.c request/token.c
     request/operations.c request/status.c
-    request/op_list.c request/txn.c request/validation.c
+    request/admission.c request/op_list.c request/txn.c request/validation.c
   DEPS nk_secret nk_cluster nk_service nk_proto nk_config nk_observe nk_env nk_base)
 add_subdirectory(grpc)
 add_subdirectory(http)

@@ -1,0 +1,205 @@
+#include "services/gateway/request/admission.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "proto/wire.h"
+
+/* A connection with at least the average request rate needs this multiple of the
+ * average latency before its deadline. The margin covers the variance of the latency, and the time
+ * that the request and the response spend in socket buffers, which the gateway cannot measure. */
+#define DEADLINE_FACTOR 6
+
+/* Each sample contributes the reciprocal of this value to the average latency. */
+#define LATENCY_SAMPLES 64
+
+/* The arrival counts are halved whenever their total reaches this value, so that they reflect the
+ * current request rates. The value also bounds the number of idle connections in the table. */
+#define ARRIVALS_MAX    4096
+
+struct admission_connection {
+    struct nk_endpoint peer;
+
+    /* The number of recent requests, including rejected requests. */
+    size_t arrival_count;
+
+    /* The waiting tickets, in order of arrival. */
+    struct nk_list waiting;
+    size_t running_count;
+    size_t running_cost;
+
+    /* The total size of the running and waiting requests. */
+    size_t bytes;
+};
+
+static_assert(NK_BATCH_OPS_MAX <= ADMISSION_WINDOW, "every batch must fit into an empty window");
+
+void admission_init(struct admission *admission, admission_callback *decided)
+{
+    *admission = (struct admission){.decided = decided};
+    nk_map_init(&admission->connections);
+}
+
+void admission_deinit(struct admission *admission)
+{
+    NK_ASSERT(admission->running_count == 0);
+    size_t position = 0;
+    const struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&admission->connections, &position)) != NULL) {
+        nk_free(entry->value);
+    }
+    nk_map_deinit(&admission->connections);
+}
+
+static struct admission_connection *find_or_add_connection(struct admission *admission,
+                                                           const struct nk_endpoint *peer)
+{
+    struct nk_bytes key = nk_bytes_of(peer, sizeof *peer);
+    struct admission_connection *connection = nk_map_get(&admission->connections, key);
+    if (connection == NULL) {
+        connection = nk_alloc_zero(1, sizeof *connection);
+        connection->peer = *peer;
+        nk_list_init(&connection->waiting);
+        (void)nk_map_put(&admission->connections, key, connection);
+    }
+    return connection;
+}
+
+/* Halves the arrival counts and removes the connections that have become idle. */
+static void decay_arrivals(struct admission *admission)
+{
+    admission->arrival_count = 0;
+    size_t position = 0;
+    const struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&admission->connections, &position)) != NULL) {
+        struct admission_connection *connection = entry->value;
+        connection->arrival_count /= 2;
+        admission->arrival_count += connection->arrival_count;
+        if (connection->arrival_count == 0 && connection->running_count == 0) {
+            NK_ASSERT(nk_list_empty(&connection->waiting));
+            (void)nk_map_remove(&admission->connections,
+                                nk_bytes_of(&connection->peer, sizeof connection->peer));
+            nk_free(connection);
+        }
+    }
+}
+
+/* Returns the part of the window that a request occupies. Requests for a single shard cost nothing,
+ * because the frontend's stream limit already bounds them, and because they must not wait behind
+ * requests for an unavailable shard. */
+static size_t request_cost(const struct gateway_request *request)
+{
+    if (request->op != GATEWAY_OP_BATCH) {
+        return request->op == GATEWAY_OP_SCAN ? ADMISSION_SCAN_COST : 0;
+    }
+    size_t count = 0;
+    size_t position = 0;
+    struct wire_field field;
+    while (count < NK_BATCH_OPS_MAX && wire_next(request->message, &position, &field) == NK_OK) {
+        count++;
+    }
+    return count;
+}
+
+/* Returns whether enough time remains to start a request. The required time grows with the
+ * connection's request rate, up to the average of all connections, so the connections
+ * that cause an overload are the first to be rejected. */
+static bool has_enough_time(const struct admission *admission,
+                            const struct admission_ticket *ticket, uint64_t now_us)
+{
+    if (admission->running_count < ADMISSION_BUSY_COUNT || gateway_op_is_admin(ticket->op)) {
+        return true;
+    }
+    uint64_t share = nk_min_u64(ticket->connection->arrival_count * admission->connections.count,
+                                admission->arrival_count);
+    uint64_t latency_us = admission->latency_us[ticket->op];
+    uint64_t margin_us = (DEADLINE_FACTOR - 1) * latency_us * share / admission->arrival_count;
+    return ticket->deadline_us > now_us + latency_us + margin_us;
+}
+
+static void start_or_reject(struct admission *admission, struct admission_ticket *ticket,
+                            uint64_t now_us)
+{
+    if (!has_enough_time(admission, ticket, now_us)) {
+        admission->decided(ticket, ADMISSION_REJECT_DEADLINE);
+        return;
+    }
+    ticket->state = ADMISSION_RUNNING;
+    ticket->started_us = now_us;
+    ticket->connection->running_count++;
+    ticket->connection->running_cost += ticket->cost;
+    ticket->connection->bytes += ticket->bytes;
+    admission->running_count++;
+    admission->decided(ticket, ADMISSION_START);
+}
+
+static bool fits_into_window(const struct admission_ticket *ticket)
+{
+    return ticket->connection->running_cost + ticket->cost <= ADMISSION_WINDOW;
+}
+
+void admission_request(struct admission *admission, struct admission_ticket *ticket,
+                       const struct gateway_request *request, uint64_t now_us)
+{
+    if (admission->arrival_count == ARRIVALS_MAX) {
+        decay_arrivals(admission);
+    }
+    struct admission_connection *connection =
+        find_or_add_connection(admission, &request->caller.address);
+    connection->arrival_count++;
+    admission->arrival_count++;
+    *ticket = (struct admission_ticket){.connection = connection,
+                                        .op = request->op,
+                                        .cost = request_cost(request),
+                                        .bytes = request->message.size,
+                                        .deadline_us = request->deadline_us};
+    if (connection->bytes + ticket->bytes > ADMISSION_CONNECTION_BYTES_MAX) {
+        admission->decided(ticket, ADMISSION_REJECT_BYTES);
+    } else if (ticket->cost == 0 ||
+               (nk_list_empty(&connection->waiting) && fits_into_window(ticket))) {
+        start_or_reject(admission, ticket, now_us);
+    } else {
+        ticket->state = ADMISSION_WAITING;
+        nk_list_append(&connection->waiting, &ticket->link);
+        connection->bytes += ticket->bytes;
+        admission->waiting_count++;
+    }
+}
+
+/* Removes a running or waiting ticket from all totals. */
+static void remove_ticket(struct admission *admission, struct admission_ticket *ticket)
+{
+    if (ticket->state == ADMISSION_WAITING) {
+        nk_list_remove(&ticket->link);
+        admission->waiting_count--;
+    } else {
+        ticket->connection->running_count--;
+        ticket->connection->running_cost -= ticket->cost;
+        admission->running_count--;
+    }
+    ticket->connection->bytes -= ticket->bytes;
+    ticket->state = ADMISSION_RELEASED;
+}
+
+void admission_release(struct admission *admission, struct admission_ticket *ticket,
+                       enum nk_err err, uint64_t now_us)
+{
+    if (ticket->state == ADMISSION_RELEASED) {
+        return;
+    }
+
+    /* Failed requests are not sampled, because the timeouts of one unavailable shard would
+     * otherwise cause the rejection of requests for all other shards. */
+    if (ticket->state == ADMISSION_RUNNING && err == NK_OK) {
+        uint64_t *average_us = &admission->latency_us[ticket->op];
+        *average_us =
+            (*average_us * (LATENCY_SAMPLES - 1) + now_us - ticket->started_us) / LATENCY_SAMPLES;
+    }
+    remove_ticket(admission, ticket);
+    NK_LIST_FOR_EACH_SAFE (struct admission_ticket, next, &ticket->connection->waiting, link) {
+        if (!fits_into_window(next)) {
+            break;
+        }
+        remove_ticket(admission, next);
+        start_or_reject(admission, next, now_us);
+    }
+}

@@ -1,0 +1,86 @@
+#pragma once
+
+/* Decides whether a request starts, waits or is rejected, for a frontend whose connections carry
+ * many concurrent requests. README.md ("Admission control") explains the rules.
+ *
+ * This module performs no I/O and is not thread-safe. Times are microseconds on the monotonic
+ * clock. */
+
+#include "common/base/map.h"
+#include "services/gateway/request/request.h"
+
+/* The total cost of the batches and scans that one connection may run concurrently. A batch costs
+ * one unit per operation. */
+#define ADMISSION_WINDOW               ((size_t)2048)
+#define ADMISSION_SCAN_COST            ((size_t)64)
+
+/* The total size of the running and waiting requests of one connection. */
+#define ADMISSION_CONNECTION_BYTES_MAX (NK_GATEWAY_INFLIGHT_BYTES_MAX / 2)
+
+/* Deadlines are checked only while at least this many requests are running. With fewer requests,
+ * high latency is not caused by this gateway's load, and rejecting requests would not reduce it. */
+#define ADMISSION_BUSY_COUNT           ((size_t)32)
+
+enum admission_decision {
+    ADMISSION_START,
+
+    /* The request is unlikely to complete before its deadline. */
+    ADMISSION_REJECT_DEADLINE,
+
+    /* The request would exceed ADMISSION_CONNECTION_BYTES_MAX. */
+    ADMISSION_REJECT_BYTES,
+};
+
+enum admission_state {
+    /* The request was rejected or has finished. */
+    ADMISSION_RELEASED,
+    ADMISSION_WAITING,
+    ADMISSION_RUNNING,
+};
+
+/* The admission state of one request. The caller owns the ticket and may read `state`. */
+struct admission_ticket {
+    enum admission_state state;
+    struct admission_connection *connection;
+    struct nk_list link;
+    enum gateway_op op;
+    size_t cost;
+    size_t bytes;
+    uint64_t deadline_us;
+    uint64_t started_us;
+};
+
+/* Receives the decision for a ticket. It must not call the functions of this module. */
+typedef void admission_callback(struct admission_ticket *ticket, enum admission_decision decision);
+
+struct admission {
+    /* The number of tickets in each state. The caller may read these two fields. */
+    size_t running_count;
+    size_t waiting_count;
+    admission_callback *decided;
+
+    /* Maps the address of each recently active client to a struct admission_connection. */
+    struct nk_map connections;
+
+    /* The number of recent requests on all connections. */
+    size_t arrival_count;
+
+    /* The moving average of the latency of successful requests, indexed by enum gateway_op. */
+    uint64_t latency_us[GATEWAY_OP_END];
+};
+
+void admission_init(struct admission *admission, admission_callback *decided);
+
+/* Frees the module's memory. All tickets must have been released. */
+void admission_deinit(struct admission *admission);
+
+/* Initializes `ticket` for a request that has not been submitted or validated. The callback runs
+ * during this call or, if the ticket has to wait, during a later admission_release. The ticket must
+ * not move until it has been released. */
+void admission_request(struct admission *admission, struct admission_ticket *ticket,
+                       const struct gateway_request *request, uint64_t now_us);
+
+/* Releases a running or waiting ticket, and decides on the tickets that were waiting for it.
+ * `err` is the result of the request. Does nothing if the ticket has already been released. */
+void admission_release(struct admission *admission, struct admission_ticket *ticket,
+                       enum nk_err err, uint64_t now_us);

@@ -1,0 +1,166 @@
+/* Tests the rules by which requests start, wait or are rejected. */
+
+#include <criterion/criterion.h>
+
+#include "services/gateway/request/admission.h"
+
+#define LATENCY_US ((uint64_t)10000)
+#define LONG_US    (1000 * LATENCY_US)
+
+enum { HEAVY_PORT = 1, LIGHT_PORT = 2 };
+
+static struct admission admission;
+static struct admission_ticket tickets[16384];
+static size_t ticket_count;
+static enum admission_decision last_decision;
+static uint64_t now_us;
+
+static void record_decision(struct admission_ticket *ticket, enum admission_decision decision)
+{
+    cr_assert_eq(ticket->state == ADMISSION_RUNNING, decision == ADMISSION_START);
+    last_decision = decision;
+}
+
+static void set_up(void)
+{
+    admission_init(&admission, record_decision);
+}
+
+static void release_all(enum nk_err err)
+{
+    for (size_t i = 0; i < ticket_count; i++) {
+        admission_release(&admission, &tickets[i], err, now_us);
+    }
+    ticket_count = 0;
+}
+
+static void tear_down(void)
+{
+    release_all(NK_CANCELLED);
+    admission_deinit(&admission);
+}
+
+TestSuite(gateway_admission, .init = set_up, .fini = tear_down, .timeout = 20);
+
+static struct admission_ticket *request(uint16_t port, enum gateway_op op, struct nk_bytes message,
+                                        uint64_t timeout_us)
+{
+    const struct gateway_request request = {.op = op,
+                                            .caller.address.port = port,
+                                            .message = message,
+                                            .deadline_us = now_us + timeout_us};
+    struct admission_ticket *ticket = &tickets[ticket_count++];
+    admission_request(&admission, ticket, &request, now_us);
+    return ticket;
+}
+
+static bool starts(uint16_t port, enum gateway_op op, uint64_t timeout_us)
+{
+    return request(port, op, (struct nk_bytes){0}, timeout_us)->state == ADMISSION_RUNNING;
+}
+
+static struct admission_ticket *request_batch(uint16_t port, size_t op_count, uint64_t timeout_us)
+{
+    static uint8_t empty_ops[2 * NK_BATCH_OPS_MAX];
+    for (size_t i = 0; i < op_count; i++) {
+        empty_ops[2 * i] = 0x0A;
+    }
+    return request(port, GATEWAY_OP_BATCH, nk_bytes_of(empty_ops, 2 * op_count), timeout_us);
+}
+
+static void start_puts(size_t count)
+{
+    for (size_t i = 0; i < count; i++) {
+        cr_assert(starts(HEAVY_PORT, GATEWAY_OP_PUT, LONG_US));
+    }
+}
+
+/* Completes enough puts with `err` after LATENCY_US for the average to converge. */
+static void complete_puts(enum nk_err err)
+{
+    start_puts(500);
+    now_us += LATENCY_US;
+    release_all(err);
+}
+
+Test(gateway_admission, short_deadlines_are_rejected_only_while_the_gateway_is_busy)
+{
+    complete_puts(NK_OK);
+    start_puts(ADMISSION_BUSY_COUNT - 1);
+    cr_expect(starts(HEAVY_PORT, GATEWAY_OP_PUT, 1));
+    cr_expect_not(starts(HEAVY_PORT, GATEWAY_OP_PUT, 5 * LATENCY_US));
+    cr_expect_eq(last_decision, ADMISSION_REJECT_DEADLINE);
+    cr_expect(starts(HEAVY_PORT, GATEWAY_OP_PUT, 7 * LATENCY_US));
+    cr_expect(starts(HEAVY_PORT, GATEWAY_OP_PUT, UINT64_MAX - now_us));
+    cr_expect(starts(HEAVY_PORT, GATEWAY_OP_GET, 1), "slow puts must not affect gets");
+}
+
+Test(gateway_admission, a_light_connection_needs_less_time)
+{
+    complete_puts(NK_OK);
+    start_puts(ADMISSION_BUSY_COUNT);
+    cr_expect(starts(LIGHT_PORT, GATEWAY_OP_PUT, 2 * LATENCY_US));
+    cr_expect_not(starts(HEAVY_PORT, GATEWAY_OP_PUT, 2 * LATENCY_US));
+    cr_expect_not(starts(LIGHT_PORT, GATEWAY_OP_PUT, LATENCY_US / 2));
+}
+
+Test(gateway_admission, timeouts_do_not_cause_rejections)
+{
+    complete_puts(NK_TIMEOUT);
+    start_puts(ADMISSION_BUSY_COUNT);
+    cr_expect(starts(HEAVY_PORT, GATEWAY_OP_PUT, 1));
+}
+
+Test(gateway_admission, batches_beyond_the_window_wait_in_order)
+{
+    struct admission_ticket *first = request_batch(HEAVY_PORT, 1000, LONG_US);
+    cr_expect_eq(request_batch(HEAVY_PORT, 1000, LONG_US)->state, ADMISSION_RUNNING);
+    struct admission_ticket *third = request_batch(HEAVY_PORT, 1000, LONG_US);
+    struct admission_ticket *fourth = request_batch(HEAVY_PORT, 1000, LONG_US);
+    struct admission_ticket *small = request_batch(HEAVY_PORT, 1, LONG_US);
+    cr_expect_eq(admission.waiting_count, 3);
+    cr_expect(starts(HEAVY_PORT, GATEWAY_OP_PUT, LONG_US));
+    cr_expect_eq(request_batch(LIGHT_PORT, 1000, LONG_US)->state, ADMISSION_RUNNING);
+
+    admission_release(&admission, first, NK_OK, now_us);
+    cr_expect_eq(third->state, ADMISSION_RUNNING);
+    cr_expect_eq(small->state, ADMISSION_WAITING);
+    admission_release(&admission, fourth, NK_CANCELLED, now_us);
+    cr_expect_eq(small->state, ADMISSION_RUNNING);
+    cr_expect_eq(admission.waiting_count, 0);
+}
+
+Test(gateway_admission, the_deadline_is_checked_after_waiting)
+{
+    while (starts(HEAVY_PORT, GATEWAY_OP_SCAN, LATENCY_US)) {
+    }
+    struct admission_ticket *waiting = &tickets[ADMISSION_WINDOW / ADMISSION_SCAN_COST];
+    cr_assert_eq(waiting->state, ADMISSION_WAITING);
+    start_puts(ADMISSION_BUSY_COUNT);
+    now_us += LATENCY_US;
+    admission_release(&admission, &tickets[0], NK_OK, now_us);
+    cr_expect_eq(waiting->state, ADMISSION_RELEASED);
+    cr_expect_eq(last_decision, ADMISSION_REJECT_DEADLINE);
+}
+
+Test(gateway_admission, a_connection_cannot_use_all_request_memory)
+{
+    static uint8_t value[NK_MIB];
+    struct nk_bytes message = nk_bytes_of(value, sizeof value);
+    while (request(HEAVY_PORT, GATEWAY_OP_PUT, message, LONG_US)->state == ADMISSION_RUNNING) {
+    }
+    cr_expect_eq(last_decision, ADMISSION_REJECT_BYTES);
+    cr_expect_eq(admission.running_count, 128);
+    cr_expect_eq(request(LIGHT_PORT, GATEWAY_OP_PUT, message, LONG_US)->state, ADMISSION_RUNNING);
+    admission_release(&admission, &tickets[0], NK_OK, now_us);
+    cr_expect_eq(request(HEAVY_PORT, GATEWAY_OP_PUT, message, LONG_US)->state, ADMISSION_RUNNING);
+}
+
+Test(gateway_admission, idle_connections_are_forgotten)
+{
+    for (uint16_t port = 1; port <= 10000; port++) {
+        (void)starts(port, GATEWAY_OP_GET, LONG_US);
+        release_all(NK_OK);
+    }
+    cr_expect_leq(admission.connections.count, 4096);
+}
