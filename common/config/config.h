@@ -140,6 +140,7 @@ struct nk_config {
         uint32_t request_timeout_ms;
         uint32_t http_idle_timeout_ms;
         uint32_t connection_age_ms;
+        bool adaptive_window;
         uint32_t inflight_max;
     } limits;
     struct {

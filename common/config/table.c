@@ -433,6 +433,13 @@ static const struct config_key keys[] = {
      .max = 24 * 60 * 60 * 1000,
      .help = "Maximum age of a gRPC connection. Clients with older connections are asked to "
              "reconnect, so that a load balancer can redistribute them. 0 means no limit"},
+    {.name = "limits.adaptive_window",
+     .type = CONFIG_BOOL,
+     FIELD(limits.adaptive_window),
+     .default_text = "false",
+     .help = "Let the HTTP/2 flow control window of a gRPC connection grow beyond 64 KiB. This "
+             "increases the write throughput of distant clients, but weakens backpressure during "
+             "an overload"},
     {.name = "limits.inflight_max",
      .type = CONFIG_NUMBER,
      FIELD(limits.inflight_max),

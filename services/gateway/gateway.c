@@ -1,6 +1,6 @@
 /* The gateway role, which passes requests from the frontend threads to their handlers.
  *
- * Write path (README.md): grpc/unary.c or http/call.c -> gateway_submit -> drain_request_queues ->
+ * Write path (README.md): grpc/unary.c or http/call.c -> gateway_enqueue -> drain_request_queues ->
  * routing/dispatcher.c. The result returns through handle_request_completed. */
 
 #include "services/gateway/gateway.h"
@@ -211,16 +211,31 @@ uint64_t gateway_default_deadline_us(const struct gateway *gateway)
 
 void gateway_submit(struct gateway *gateway, struct gateway_request *request)
 {
+    wake_loop_if_first(gateway, gateway_enqueue(gateway, request));
+}
+
+bool gateway_enqueue(struct gateway *gateway, struct gateway_request *request)
+{
     NK_ASSERT(request->op != GATEWAY_OP_PROBE);
     NK_ASSERT(request->entry == NULL);
     if (register_submission(gateway)) {
         request->submitted_us = now_us(gateway);
-        wake_loop_if_first(gateway, nk_mpsc_push(&gateway->submits, &request->submit_node));
-        return;
+        return nk_mpsc_push(&gateway->submits, &request->submit_node);
     }
     atomic_store(&request->progress, GATEWAY_PROGRESS_COMPLETED);
     gateway_dispatcher_reject_stopping(request);
     request->done(request);
+    return false;
+}
+
+void gateway_wake(struct gateway *gateway)
+{
+    nk_worker_wake(&gateway->context.env->worker);
+}
+
+void gateway_count_unsubmitted(struct gateway *gateway, const struct gateway_request *request)
+{
+    gateway_metrics_count_status(&gateway->metrics, request->op, request->err);
 }
 
 void gateway_cancel(struct gateway *gateway, struct gateway_request *request)
@@ -1054,6 +1069,6 @@ static bool register_submission(struct gateway *gateway)
 static void wake_loop_if_first(struct gateway *gateway, bool first)
 {
     if (first) {
-        nk_worker_wake(&gateway->context.env->worker);
+        gateway_wake(gateway);
     }
 }

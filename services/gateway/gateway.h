@@ -45,6 +45,16 @@ uint64_t gateway_default_deadline_us(const struct gateway *gateway);
  * immediately on the calling thread with NK_UNAVAILABLE. Thread-safe. */
 void gateway_submit(struct gateway *gateway, struct gateway_request *request);
 
+/* Like gateway_submit, but leaves waking the event loop to the caller, so that several requests
+ * reach the same tick. Returns true if the caller must call gateway_wake before it blocks. Both
+ * functions are thread-safe. */
+NK_MUST_CHECK bool gateway_enqueue(struct gateway *gateway, struct gateway_request *request);
+void gateway_wake(struct gateway *gateway);
+
+/* Adds a request that the frontend has failed without submitting it to the request metrics.
+ * Thread-safe. */
+void gateway_count_unsubmitted(struct gateway *gateway, const struct gateway_request *request);
+
 /* Cancels a submitted request. `done` receives NK_CANCELLED unless the request has already
  * completed. Call this function at most once, from any thread. It may run concurrently with `done`,
  * so the request must remain valid until both have returned. */

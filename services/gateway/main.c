@@ -28,8 +28,10 @@ static enum nk_err frontend_open(const struct nk_service_context *context, struc
         .inflight_max = NK_GATEWAY_INFLIGHT_MAX + NK_GATEWAY_WATCHERS_MAX +
                         GATEWAY_GRPC_PUBLIC_STREAMS_MAX + GATEWAY_GRPC_WATCH_CALLS_MAX,
         .connection_age_ms = config->limits.connection_age_ms,
+        .adaptive_window = config->limits.adaptive_window,
         .clock = context->env->clock,
         .log = context->env->log,
+        .metrics = context->metrics,
         .health = context->health,
         .tls = tls,
         .audit = context->audit,

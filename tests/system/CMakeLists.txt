@@ -18,7 +18,7 @@ target_compile_options(slow_disk PRIVATE -fno-sanitize=thread)
 # These tests also run under ThreadSanitizer. The others generate too much load for it, measure
 # memory usage, or do not exercise threads.
 set(threaded_subjects backup cluster contract ctl data_http http malformed_http2 misconfiguration
-  ops replication startup tls users watch key_watch)
+  ops overload replication startup tls users watch key_watch)
 
 # These tests spend most of their time waiting for timeouts, and use less than a sixth of a core.
 # They occupy one slot instead of two, except in sanitizer builds, which need more CPU time and

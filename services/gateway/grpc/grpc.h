@@ -32,10 +32,15 @@ struct gateway_grpc_options {
 
     /* The maximum age of a connection, or 0 for no limit. */
     uint32_t connection_age_ms;
+
+    /* Whether gRPC may enlarge the HTTP/2 flow control window beyond 64 KiB. */
+    bool adaptive_window;
     struct nk_clock clock;
     struct nk_log log;
 
-    /* `health`, `tls` and `audit` are borrowed until gateway_grpc_close. */
+    /* `metrics`, `health`, `tls` and `audit` are borrowed until gateway_grpc_close. The metrics
+     * must not be rendered afterward. */
+    struct nk_registry *metrics;
     struct nk_health *health;
 
     /* NULL disables TLS. */

@@ -12,6 +12,7 @@
 #include "common/base/list.h"
 #include "common/base/map.h"
 #include "services/gateway/grpc/grpc.h"
+#include "services/gateway/request/admission.h"
 
 /* Identifies a gRPC operation. Each operation produces exactly one completion event with its
  * tag. */
@@ -51,6 +52,28 @@ struct rpc_endpoint {
     void *handle;
 };
 
+/* The state of unary.c. */
+struct rpc_unary {
+    /* The calls whose response is ready to be sent. The thread that adds the first call posts
+     * `responses_tag`, whose handler sets `has_responses`. */
+    struct nk_mpsc responses;
+    struct rpc_tag responses_tag;
+
+    /* The number of calls whose response has not been passed to gRPC. */
+    _Atomic size_t unanswered_count;
+
+    /* The remaining fields belong to the completion queue thread. */
+    bool has_responses;
+
+    /* Whether the event loop has to be woken for the requests of the current iteration. */
+    bool has_requests;
+    struct admission admission;
+    struct nk_gauge waiting_calls;
+    struct nk_counter rejected_calls;
+    struct nk_list free_calls;
+    size_t free_count;
+};
+
 struct gateway_grpc {
     /* These fields are constant once gateway_grpc_serve has returned. */
     struct gateway_grpc_options options;
@@ -84,6 +107,7 @@ struct gateway_grpc {
 
     /* The total size of the unsent responses of key watches that have ended. See watch_call.c. */
     _Atomic size_t orphaned_bytes;
+    struct rpc_unary unary;
 
     /* The following fields belong to the completion queue thread. */
     size_t open_count;
@@ -97,8 +121,6 @@ struct gateway_grpc {
     /* Maps each client IP address to its number of open unauthenticated streams. The count is
      * stored in the pointer value. */
     struct nk_host_table public_by_host;
-    struct nk_list free_calls;
-    size_t free_count;
     struct nk_list health_watches;
 
     /* The serving status that was last sent to the health watches. */
@@ -217,10 +239,14 @@ struct nk_endpoint rpc_peer_address(grpc_call *call);
 void rpc_read_credentials(const struct gateway_grpc *frontend, grpc_call *call,
                           const grpc_metadata_array *metadata, struct gateway_caller *out_caller);
 
+/* These two functions run on the main thread, before and after the completion queue thread. */
+void rpc_unary_init(struct rpc_unary *unary, struct nk_registry *metrics);
+void rpc_unary_deinit(struct rpc_unary *unary);
 void rpc_unary_request_call(struct rpc_endpoint *endpoint);
 
-/* Frees the pool of recycled calls. */
-void rpc_unary_free_pool(struct gateway_grpc *frontend);
+/* Passes the new requests to the event loop and sends the queued responses. Must be called before
+ * the thread blocks. */
+void rpc_unary_flush(struct gateway_grpc *frontend);
 
 /* Starts a WatchCluster stream. Takes ownership of `call`. */
 void rpc_cluster_watch_start(struct gateway_grpc *frontend, grpc_call *call,

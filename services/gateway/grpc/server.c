@@ -11,6 +11,7 @@
 #include <grpc/grpc_security.h>
 #include <grpc/support/time.h>
 #include <limits.h>
+#include <sched.h>
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
@@ -23,6 +24,9 @@
 #define CONNECTION_STREAMS_MAX  1024
 
 #define METADATA_BYTES_MAX      (16 * (int)NK_KIB)
+
+/* Without an adaptive window, gRPC would accept only frames of up to 16 KiB. */
+#define FRAME_BYTES_MAX         (4 * (int)NK_MIB)
 
 /* A connection is closed if it has not completed the HTTP/2 handshake within this time. */
 #define HANDSHAKE_TIMEOUT_MS    10000
@@ -57,10 +61,14 @@
  * immediately, but gRPC reports nothing if the client dies in between. */
 #define PARTIAL_CALL_TIMEOUT_MS 250
 
-/* The number of calls to request from gRPC in advance for each method. A burst of up to this many
- * calls is accepted without delay. */
-#define PREFETCH_MANY           64
+/* The number of calls to request from gRPC in advance for each method. Further calls wait
+ * inside gRPC until they are requested. Higher values increase the CPU time per call. */
+#define PREFETCH_MANY           8
 #define PREFETCH_FEW            4
+
+/* The number of completion events after which the thread flushes its requests and responses even
+ * though more events are ready. A unary call has three events. */
+#define ITERATION_EVENTS_MAX    512
 
 /* The key watches and the standard gRPC services. The unary methods of NoriKV come from the
  * operation table. */
@@ -115,7 +123,7 @@ enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options,
 
     /* The server holds the first reference. */
     atomic_init(&frontend->ref_count, 1);
-    nk_list_init(&frontend->free_calls);
+    rpc_unary_init(&frontend->unary, options->metrics);
     nk_host_table_init(&frontend->public_by_host, sizeof(struct nk_host));
     nk_list_init(&frontend->health_watches);
     frontend->view = grpc_empty_slice();
@@ -156,7 +164,14 @@ void gateway_grpc_serve(struct gateway_grpc *frontend, struct gateway *gateway)
     rpc_unregistered_request(frontend);
     int error = pthread_create(&frontend->thread, NULL, poll_completion_queue, frontend);
     NK_ASSERT(error == 0);
+    (void)pthread_setname_np(frontend->thread, "grpc");
     frontend->serving = true;
+}
+
+static void sleep_one_ms(void)
+{
+    gpr_sleep_until(
+        gpr_time_add(gpr_now(GPR_CLOCK_MONOTONIC), gpr_time_from_millis(1, GPR_TIMESPAN)));
 }
 
 void gateway_grpc_stop(struct gateway_grpc *frontend)
@@ -170,8 +185,7 @@ void gateway_grpc_stop(struct gateway_grpc *frontend)
     for (int ms = 0; ms < PARTIAL_CALL_TIMEOUT_MS &&
                      atomic_load(&frontend->arrived_count) < connections_stream_count();
          ms++) {
-        gpr_sleep_until(
-            gpr_time_add(gpr_now(GPR_CLOCK_MONOTONIC), gpr_time_from_millis(1, GPR_TIMESPAN)));
+        sleep_one_ms();
     }
     rpc_tsan_release(&frontend->stopped_tag);
     grpc_server_shutdown_and_notify(frontend->server, frontend->queue, &frontend->stopped_tag);
@@ -184,6 +198,11 @@ void gateway_grpc_close(struct gateway_grpc **frontend_pointer)
         return;
     }
     gateway_grpc_stop(frontend);
+
+    /* Every request has a result by now. Canceling its call first would discard that result. */
+    while (atomic_load(&frontend->unary.unanswered_count) > 0) {
+        sleep_one_ms();
+    }
     grpc_server_cancel_all_calls(frontend->server);
     if (frontend->serving) {
         int error = pthread_join(frontend->thread, NULL);
@@ -191,7 +210,7 @@ void gateway_grpc_close(struct gateway_grpc **frontend_pointer)
     } else {
         (void)poll_completion_queue(frontend);
     }
-    rpc_unary_free_pool(frontend);
+    rpc_unary_deinit(&frontend->unary);
     nk_host_table_deinit(&frontend->public_by_host);
     grpc_slice_unref(frontend->view);
     grpc_server_destroy(frontend->server);
@@ -224,6 +243,12 @@ static grpc_server *create_server(const struct gateway_grpc_options *options)
         {GRPC_ARG_MAX_CONNECTION_AGE_MS, age_ms > 0 ? (int)age_ms : INT_MAX},
         {GRPC_ARG_MAX_CONNECTION_AGE_GRACE_MS, CONNECTION_GRACE_MS},
         {GRPC_ARG_HTTP2_MIN_RECV_PING_INTERVAL_WITHOUT_DATA_MS, CLIENT_PING_INTERVAL_MS},
+        {GRPC_ARG_HTTP2_BDP_PROBE, options->adaptive_window},
+        {GRPC_ARG_HTTP2_MAX_FRAME_SIZE, FRAME_BYTES_MAX},
+
+        /* The gateway enforces deadlines itself and does not serve channelz. */
+        {GRPC_ARG_ENABLE_DEADLINE_CHECKS, 0},
+        {GRPC_ARG_ENABLE_CHANNELZ, 0},
     };
     grpc_resource_quota *quota = grpc_resource_quota_create("norikv");
     grpc_resource_quota_resize(quota, MEMORY_BYTES_MAX);
@@ -279,23 +304,37 @@ static void register_methods(struct gateway_grpc *frontend)
 
 /* ---- Completion queue thread ---- */
 
+/* Runs the thread. Each iteration waits for an event, handles all events that are ready, and then
+ * flushes their output, so batches grow with the load without a timer. */
 static void *poll_completion_queue(void *arg)
 {
     struct gateway_grpc *frontend = arg;
     for (;;) {
         send_heartbeat(frontend);
-        grpc_event event =
-            grpc_completion_queue_next(frontend->queue, next_poll_deadline(frontend), NULL);
-        if (event.type == GRPC_QUEUE_SHUTDOWN) {
-            return NULL;
-        }
-        if (event.type == GRPC_OP_COMPLETE) {
+        gpr_timespec deadline = next_poll_deadline(frontend);
+        size_t count = 0;
+        for (; count < ITERATION_EVENTS_MAX; count++) {
+            grpc_event event = grpc_completion_queue_next(frontend->queue, deadline, NULL);
+            if (event.type == GRPC_QUEUE_SHUTDOWN) {
+                return NULL;
+            }
+            if (event.type == GRPC_QUEUE_TIMEOUT) {
+                break;
+            }
             struct rpc_tag *tag = event.tag;
             rpc_tsan_acquire(tag);
             tag->event(tag, event.success != 0);
+            deadline = gpr_inf_past(GPR_CLOCK_MONOTONIC);
         }
+        rpc_unary_flush(frontend);
         if (!nk_list_empty(&frontend->health_watches)) {
             rpc_health_poll(frontend);
+        }
+
+        /* Under load, let the next batch accumulate unless events are already waiting. The event
+         * loops do the same; see common/env_zmq/README.md. */
+        if (count < ITERATION_EVENTS_MAX && frontend->unary.admission.running_count > 1) {
+            (void)sched_yield();
         }
     }
 }

@@ -4,10 +4,9 @@
  * in its own batch, so that a client disconnect is detected while the request is in progress. This
  * adds about 2% to the cost of an empty call.
  *
- * The completion queue thread receives and submits a call, and recycles it after its last event.
- * The event loop thread sends the response directly from call_done, which avoids waking another
- * thread. call_done must not access the call after starting the batch, because the call may already
- * have been recycled. */
+ * The completion queue thread receives and submits a call, sends its response, and recycles it
+ * after its last event. The event loop thread only copies the response and queues the call, because
+ * gRPC moves work to additional threads when two threads use the same connection. */
 
 #include "services/gateway/grpc/internal.h"
 
@@ -27,8 +26,11 @@
 #define SMALL_RESPONSE_BYTES ((size_t)(8 * NK_KIB))
 
 struct call {
-    /* The link in gateway_grpc.free_calls. */
+    /* The link in rpc_unary.free_calls. */
     struct nk_list list;
+
+    /* The link in rpc_unary.responses. */
+    struct nk_mpsc_node response_node;
     struct rpc_incoming incoming;
     struct rpc_tag closed_tag;
     struct rpc_tag sent_tag;
@@ -36,9 +38,13 @@ struct call {
     /* The number of outstanding events among `closed_tag` and `sent_tag`. */
     unsigned pending;
 
+    /* Whether `closed_tag` is used. A call that is rejected on arrival saves that event. */
+    bool watches_close;
+
     /* gRPC sets this before the close event. */
     int canceled;
     struct gateway_request request;
+    struct admission_ticket ticket;
 
     /* Owns the bytes of request.message if they had to be copied. */
     grpc_slice message;
@@ -52,34 +58,52 @@ struct call {
 };
 
 static void call_arrived(struct rpc_tag *tag, bool ok);
-static void submit_call(struct gateway_grpc *frontend, struct call *call);
+static void admit_call(struct gateway_grpc *frontend, struct call *call);
+static void handle_admission(struct admission_ticket *ticket, enum admission_decision decision);
+static void responses_ready(struct rpc_tag *tag, bool ok);
 static void call_done(struct gateway_request *request);
 static void call_response_sent(struct rpc_tag *tag, bool ok);
 static void call_closed(struct rpc_tag *tag, bool ok);
 static void call_release_if_done(struct call *call);
 static void call_recycle(struct gateway_grpc *frontend, struct call *call);
 
+void rpc_unary_init(struct rpc_unary *unary, struct nk_registry *metrics)
+{
+    nk_mpsc_init(&unary->responses);
+    unary->responses_tag.event = responses_ready;
+    admission_init(&unary->admission, handle_admission);
+    nk_list_init(&unary->free_calls);
+    nk_registry_gauge(metrics, "gateway_admission_waiting_requests",
+                      "Number of batches and scans that are waiting for earlier requests on the "
+                      "same connection.",
+                      &unary->waiting_calls);
+    nk_registry_counter(metrics, "gateway_admission_rejected_total",
+                        "Total number of requests that admission control rejected with OVERLOADED.",
+                        &unary->rejected_calls);
+}
+
+void rpc_unary_deinit(struct rpc_unary *unary)
+{
+    admission_deinit(&unary->admission);
+    NK_LIST_FOR_EACH_SAFE (struct call, call, &unary->free_calls, list) {
+        nk_free(call);
+    }
+}
+
+/* ---- Requests ---- */
+
 void rpc_unary_request_call(struct rpc_endpoint *endpoint)
 {
     struct gateway_grpc *frontend = endpoint->frontend;
-    struct call *call = NK_LIST_FIRST(struct call, &frontend->free_calls, list);
+    struct call *call = NK_LIST_FIRST(struct call, &frontend->unary.free_calls, list);
     if (call == NULL) {
         call = nk_alloc_zero(1, sizeof *call);
         nk_list_init(&call->list);
     } else {
         nk_list_remove(&call->list);
-        frontend->free_count--;
+        frontend->unary.free_count--;
     }
     rpc_incoming_request(&call->incoming, endpoint, call_arrived);
-}
-
-void rpc_unary_free_pool(struct gateway_grpc *frontend)
-{
-    NK_LIST_FOR_EACH_SAFE (struct call, call, &frontend->free_calls, list) {
-        nk_list_remove(&call->list);
-        nk_free(call);
-    }
-    frontend->free_count = 0;
 }
 
 static void call_arrived(struct rpc_tag *tag, bool ok)
@@ -91,10 +115,19 @@ static void call_arrived(struct rpc_tag *tag, bool ok)
         call_recycle(frontend, call);
         return;
     }
-    submit_call(frontend, call);
+    admit_call(frontend, call);
 }
 
-static void submit_call(struct gateway_grpc *frontend, struct call *call)
+static void watch_close(struct call *call)
+{
+    if (!call->watches_close) {
+        call->watches_close = true;
+        call->pending++;
+        rpc_receive_close(call->incoming.call, &call->canceled, &call->closed_tag);
+    }
+}
+
+static void admit_call(struct gateway_grpc *frontend, struct call *call)
 {
     struct gateway_request *request = &call->request;
     memset(request, 0, sizeof *request);
@@ -106,21 +139,60 @@ static void submit_call(struct gateway_grpc *frontend, struct call *call)
         call_recycle(frontend, call);
         return;
     }
-    call->pending = 2;
+    call->pending = 1;
+    call->watches_close = false;
     call->response = NULL;
     call->has_hint = false;
     call->charged_bytes = 0;
     call->closed_tag.event = call_closed;
     call->sent_tag.event = call_response_sent;
-    rpc_receive_close(call->incoming.call, &call->canceled, &call->closed_tag);
+    call->connection = connections_find_peer(&call->incoming.peer);
+    atomic_fetch_add(&frontend->unary.unanswered_count, 1);
 
     request->caller.address = call->incoming.peer;
-    rpc_read_credentials(frontend, call->incoming.call, &call->incoming.metadata, &request->caller);
     request->op = call->incoming.endpoint->method->op;
     request->deadline_us = rpc_deadline_us(frontend, call->incoming.deadline);
     request->done = call_done;
-    gateway_submit(frontend->gateway, request);
+    admission_request(&frontend->unary.admission, &call->ticket, request,
+                      nk_mono_us(&frontend->options.clock));
+    if (call->ticket.state == ADMISSION_WAITING) {
+        watch_close(call);
+    }
 }
+
+static void fail_unsubmitted_call(struct call *call, enum nk_err err, const char *text)
+{
+    gateway_request_set_error(&call->request, err, text);
+    gateway_count_unsubmitted(call->incoming.endpoint->frontend->gateway, &call->request);
+    call_done(&call->request);
+}
+
+static void handle_admission(struct admission_ticket *ticket, enum admission_decision decision)
+{
+    struct call *call = NK_CONTAINER_OF(ticket, struct call, ticket);
+    struct gateway_grpc *frontend = call->incoming.endpoint->frontend;
+    if (decision != ADMISSION_START) {
+        nk_counter_add(&frontend->unary.rejected_calls, 1);
+        fail_unsubmitted_call(call, NK_BUSY,
+                              decision == ADMISSION_REJECT_DEADLINE
+                                  ? "the request is unlikely to complete before its deadline"
+                                  : "this connection has too much request data in flight");
+        return;
+    }
+    watch_close(call);
+    rpc_read_credentials(frontend, call->incoming.call, &call->incoming.metadata,
+                         &call->request.caller);
+    frontend->unary.has_requests |= gateway_enqueue(frontend->gateway, &call->request);
+}
+
+static void release_ticket(struct call *call)
+{
+    struct gateway_grpc *frontend = call->incoming.endpoint->frontend;
+    admission_release(&frontend->unary.admission, &call->ticket, call->request.err,
+                      nk_mono_us(&frontend->options.clock));
+}
+
+/* ---- Responses ---- */
 
 /* Charges the response to its connection, or replaces the response with an error. Only reads are
  * rejected, because OVERLOADED means that the request had no effect. */
@@ -128,7 +200,6 @@ static void charge_response(struct call *call)
 {
     struct gateway_request *request = &call->request;
     bool is_read = request->op == GATEWAY_OP_GET || request->op == GATEWAY_OP_SCAN;
-    call->connection = connections_find_peer(&call->incoming.peer);
     if (connections_charge_response(call->connection, request->response.size, is_read)) {
         call->charged_bytes = request->response.size;
     } else {
@@ -137,19 +208,38 @@ static void charge_response(struct call *call)
     }
 }
 
-/* Sends the response. Runs on the event loop thread, or on the completion queue thread if the
- * gateway rejects the request immediately. */
+/* Queues the response. Runs on the event loop thread, or on the completion queue thread if
+ * the request is rejected immediately. */
 static void call_done(struct gateway_request *request)
 {
     struct call *call = NK_CONTAINER_OF(request, struct call, request);
     if (request->err == NK_OK && request->response.size > SMALL_RESPONSE_BYTES) {
         charge_response(call);
     }
+    if (request->err == NK_OK) {
+        call->response = rpc_copy_to_buffer(request->response);
+    }
+    struct rpc_unary *unary = &call->incoming.endpoint->frontend->unary;
+    if (nk_mpsc_push(&unary->responses, &call->response_node)) {
+        /* An empty batch completes immediately, which wakes the completion queue thread. The call
+         * is still valid, because the queue is not read until that event has been handled. */
+        rpc_batch_start(&(struct rpc_batch){0}, call->incoming.call, &unary->responses_tag);
+    }
+}
+
+static void responses_ready(struct rpc_tag *tag, bool ok)
+{
+    (void)ok;
+    NK_CONTAINER_OF(tag, struct rpc_unary, responses_tag)->has_responses = true;
+}
+
+static void send_response(struct call *call)
+{
+    const struct gateway_request *request = &call->request;
     struct rpc_batch batch = {0};
     rpc_batch_send_metadata(&batch, NULL);
     grpc_slice text = grpc_empty_slice();
     if (request->err == NK_OK) {
-        call->response = rpc_copy_to_buffer(request->response);
         rpc_batch_send_message(&batch, call->response);
     } else {
         text = grpc_slice_from_copied_string(request->text);
@@ -165,9 +255,47 @@ static void call_done(struct gateway_request *request)
         trailer = grpc_header_nonbin_value_is_legal(call->hint.value) ? &call->hint : NULL;
     }
     rpc_batch_send_status(&batch, request->err, request->err != NK_OK ? &text : NULL, trailer);
+    if (!call->watches_close) {
+        rpc_batch_receive_close(&batch, &call->canceled);
+    }
     rpc_batch_start(&batch, call->incoming.call, &call->sent_tag);
     grpc_slice_unref(text);
 }
+
+/* Sends the queued responses. gRPC writes each response separately, so connections with several
+ * responses are corked meanwhile, which saves packets and wakeups of the client. */
+static void send_queued_responses(struct rpc_unary *unary)
+{
+    struct nk_mpsc_node *first = nk_mpsc_take_all(&unary->responses);
+    size_t count = 0;
+    for (struct nk_mpsc_node *node = first; node != NULL; node = node->next) {
+        connections_begin_write(NK_CONTAINER_OF(node, struct call, response_node)->connection);
+        count++;
+    }
+    for (struct nk_mpsc_node *node = first; node != NULL; node = node->next) {
+        struct call *call = NK_CONTAINER_OF(node, struct call, response_node);
+        send_response(call);
+        connections_end_write(call->connection);
+        release_ticket(call);
+    }
+    atomic_fetch_sub(&unary->unanswered_count, count);
+}
+
+void rpc_unary_flush(struct gateway_grpc *frontend)
+{
+    struct rpc_unary *unary = &frontend->unary;
+    if (unary->has_responses) {
+        unary->has_responses = false;
+        send_queued_responses(unary);
+    }
+    if (unary->has_requests) {
+        unary->has_requests = false;
+        gateway_wake(frontend->gateway);
+    }
+    nk_gauge_set(&unary->waiting_calls, (int64_t)unary->admission.waiting_count);
+}
+
+/* ---- Completion ---- */
 
 static void call_response_sent(struct rpc_tag *tag, bool ok)
 {
@@ -181,7 +309,10 @@ static void call_closed(struct rpc_tag *tag, bool ok)
     /* This operation always succeeds. */
     (void)ok;
     struct call *call = NK_CONTAINER_OF(tag, struct call, closed_tag);
-    if (call->canceled != 0) {
+    if (call->ticket.state == ADMISSION_WAITING) {
+        release_ticket(call);
+        fail_unsubmitted_call(call, NK_CANCELLED, "the call was canceled");
+    } else if (call->ticket.state == ADMISSION_RUNNING && call->canceled != 0) {
         gateway_cancel(call->incoming.endpoint->frontend->gateway, &call->request);
     }
     call_release_if_done(call);
@@ -213,10 +344,10 @@ static void call_release_if_done(struct call *call)
 
 static void call_recycle(struct gateway_grpc *frontend, struct call *call)
 {
-    if (frontend->free_count >= FREE_CALLS_MAX) {
+    if (frontend->unary.free_count >= FREE_CALLS_MAX) {
         nk_free(call);
         return;
     }
-    nk_list_prepend(&frontend->free_calls, &call->list);
-    frontend->free_count++;
+    nk_list_prepend(&frontend->unary.free_calls, &call->list);
+    frontend->unary.free_count++;
 }

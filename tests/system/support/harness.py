@@ -282,9 +282,9 @@ class Process:
             response.body = response.read()
             return response
 
-    def metric(self, name):
-        """Returns the value of a shardhost metric, summed over all shards."""
-        text = self.http("shardhost", "GET", "/metrics").body.decode()
+    def metric(self, name, role="shardhost"):
+        """Returns the value of a metric of `role`, summed over all labels."""
+        text = self.http(role, "GET", "/metrics").body.decode()
         return sum(int(value) for value in re.findall(rf"(?m)^{name}(?:{{[^}}]*}})? (\d+)", text))
 
     def value_of(self, key):

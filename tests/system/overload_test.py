@@ -1,0 +1,72 @@
+"""Tests admission control. The tests freeze the shardhost to keep requests in flight."""
+
+import unittest
+
+import grpc
+
+from support import clients, harness
+
+Code = grpc.StatusCode
+LARGE_BATCH = {"ops": [{"get": {"key": b"%d" % i}} for i in range(1000)]}
+
+
+def start_calls(client, method, fields, count):
+    request = client.request("Kv", method, fields)
+    return [client.method("Kv", method).future(request, timeout=600) for _ in range(count)]
+
+
+class Admission(unittest.TestCase):
+    def setUp(self):
+        self.node = harness.Node(harness.make_directory(self._testMethodName),
+                                 "--total-shards", "2").start()
+        self.addCleanup(self.node.stop)
+        self.client = self.connect()
+        self.client.put(key=b"key", value=b"value")
+
+    def connect(self):
+        return clients.connect(self, self.node.rpc_address)
+
+    def wait_for_metric(self, name, value):
+        harness.wait_for(lambda: self.node.metric(name, "gateway") == value, f"{name} to be {value}")
+
+    def test_batches_of_one_connection_do_not_exhaust_the_gateway(self):
+        with self.node.paused("shardhost"):
+            calls = start_calls(self.client, "Batch", LARGE_BATCH, 20)
+            self.wait_for_metric("gateway_admission_waiting_requests", 18)
+            calls += start_calls(self.connect(), "Batch", LARGE_BATCH, 1)
+            self.wait_for_metric("gateway_inflight_requests", 3000)
+        self.assertEqual([call.result().failed_count for call in calls], [0] * 21)
+
+    def test_a_batch_that_is_canceled_while_waiting_has_no_effect(self):
+        with self.node.paused("shardhost"):
+            calls = start_calls(self.client, "Batch", LARGE_BATCH, 3)
+            self.wait_for_metric("gateway_admission_waiting_requests", 1)
+            [delete] = start_calls(self.client, "Batch", {"ops": [{"delete": {"key": b"key"}}]}, 1)
+            self.wait_for_metric("gateway_admission_waiting_requests", 2)
+            delete.cancel()
+            self.wait_for_metric("gateway_admission_waiting_requests", 1)
+        self.assertEqual([call.code() for call in calls], [Code.OK] * 3)
+        self.assertEqual(self.client.get(key=b"key").value, b"value")
+
+    def test_a_call_that_would_miss_its_deadline_is_rejected(self):
+        # These gets raise the average latency to at least one second.
+        with self.node.paused("shardhost"):
+            calls = start_calls(self.client, "Get", {"key": b"key"}, 300)
+            self.wait_for_metric("gateway_inflight_requests", 300)
+            self.assertRaises(grpc.RpcError, self.client.get, key=b"key", timeout=1)
+        self.assertEqual({call.code() for call in calls}, {Code.OK})
+
+        with self.node.paused("shardhost"):
+            calls = start_calls(self.client, "Get", {"key": b"key"}, 40)
+            self.wait_for_metric("gateway_inflight_requests", 40)
+            with self.assertRaises(grpc.RpcError) as raised:
+                self.client.get(key=b"key", timeout=5)
+        self.assertEqual(raised.exception.code(), Code.RESOURCE_EXHAUSTED)
+        self.assertRegex(raised.exception.details(), "^OVERLOADED: .* deadline")
+        self.assertEqual(self.node.metric("gateway_admission_rejected_total", "gateway"), 1)
+        self.assertEqual({call.code() for call in calls}, {Code.OK})
+        self.assertEqual(self.client.get(key=b"key", timeout=5).value, b"value")
+
+
+if __name__ == "__main__":
+    harness.main()
