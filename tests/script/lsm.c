@@ -324,6 +324,9 @@ static void describe_reason(const struct lsm_pick_settings *settings,
     case LSM_PICK_FREE_SPACE:
         nk_text_add(out, "to reclaim space");
         break;
+    case LSM_PICK_SMALL_TABLES:
+        nk_text_add(out, "too many small tables");
+        break;
     case LSM_PICK_REQUEST:
         nk_text_add(out, "manual compaction");
         break;

@@ -75,6 +75,7 @@ static void build_pick_input(const struct lsm_db *db, const struct lsm_table_met
     input->time_ms = db->versions.durable.time_ms;
     input->subcompactions_max = 1;
     input->request = db->request;
+    input->stagger = db->stagger;
     input->upper_max = (db->engine->free_bytes + FREE_SHARE - 1) / FREE_SHARE;
     input->overwrites = db->engine->space_short;
     input->cost_max = db->engine->space_short ? LSM_RECLAIM_COST_MAX_SHORT : LSM_RECLAIM_COST_MAX;

@@ -41,6 +41,9 @@ struct lsm_engine {
     _Atomic size_t database_count;
     struct nk_list databases;
 
+    /* The number of databases that have ever been added to `databases`. */
+    uint32_t adopted_count;
+
     /* Databases whose membership in the work queues below must be reevaluated. */
     struct nk_list changed;
 
@@ -142,6 +145,9 @@ struct lsm_db {
     /* The running compactions. */
     struct nk_list compactions;
     size_t compaction_count;
+
+    /* See lsm_pick_input.stagger. */
+    uint32_t stagger;
 
     /* The pending manual compaction, if any. */
     struct lsm_pick_request request;

@@ -136,6 +136,7 @@ void lsm_engine_adopt_opened(struct lsm_engine *engine)
         struct lsm_db *db = NK_CONTAINER_OF(node, struct lsm_db, opened_node);
         node = node->next;
         nk_list_append(&engine->databases, &db->databases_node);
+        db->stagger = engine->adopted_count++;
         lsm_db_update_score(db);
     }
 }

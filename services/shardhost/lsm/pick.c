@@ -7,6 +7,7 @@
  *   2. If no level is due, tables with many dead records are compacted, provided that the reclaimed
  *      space justifies the writes. They are rewritten in place if no deeper table overlaps them.
  *   3. A manual compaction proceeds regardless of cost.
+ *   4. A long run of small tables in the last level is merged in place.
  *
  * A compaction reserves the key range of all its inputs in every level from `from` to `to`.
  * Concurrent compactions therefore never overlap, and data below the output level of one compaction
@@ -43,6 +44,10 @@
 /* If more than 1/DEAD_SHARE_MOVE of a table's records could be dropped at the destination, the
  * table is rewritten instead of moved. */
 #define DEAD_SHARE_MOVE          8
+
+/* The minimum length of a run of small tables that is merged. A table is small if this many tables
+ * of its size fit in table_bytes. */
+#define SMALL_RUN_MIN            (LSM_PICK_UPPER_MAX / 2)
 
 /* The approximate size of a record, excluding its key and value. */
 #define RECORD_OVERHEAD_BYTES    16
@@ -363,6 +368,15 @@ static bool pick_l0(const struct picker *picker, struct lsm_pick *out_pick)
     return found;
 }
 
+/* Returns the number of tables at which level 0 is compacted. The first compaction of a database
+ * may start early, which shifts all of its later compactions relative to other databases. */
+static uint32_t staggered_l0_trigger(const struct picker *picker)
+{
+    uint32_t trigger = picker->settings->l0_trigger;
+    bool is_first = picker->input->levels[picker->targets.bottom].count == 0;
+    return is_first ? trigger - picker->input->stagger % trigger : trigger;
+}
+
 static uint64_t l0_score(const struct picker *picker)
 {
     const struct lsm_pick_level *level = &picker->input->levels[0];
@@ -370,7 +384,7 @@ static uint64_t l0_score(const struct picker *picker)
     for (size_t i = 0; i < level->count; i++) {
         count += !range_is_reserved(picker, 0, 0, range_of(level->tables[i]));
     }
-    uint64_t score = count * 1000 / picker->settings->l0_trigger;
+    uint64_t score = count * 1000 / staggered_l0_trigger(picker);
     return level->count >= picker->settings->l0_slowdown && score >= SCORE_DUE
                ? score + SCORE_URGENT
                : score;
@@ -649,6 +663,32 @@ static bool pick_requested(const struct picker *picker, struct lsm_pick *out_pic
     return false;
 }
 
+/* ---- Small tables ---- */
+
+/* Picks a run of adjacent small tables in the last level. If keys are written in ascending order,
+ * tables reach that level by trivial moves, so every flush would otherwise leave a file forever. */
+static bool pick_small_tables(const struct picker *picker, struct lsm_pick *out_pick)
+{
+    uint32_t bottom = picker->targets.bottom;
+    const struct lsm_pick_level *level = &picker->input->levels[bottom];
+    size_t run_length = SMALL_RUN_MIN + picker->input->stagger % SMALL_RUN_MIN;
+    *out_pick = (struct lsm_pick){.from = bottom, .to = bottom};
+    for (uint32_t i = 0; i < level->count; i++) {
+        if (level->tables[i]->size_bytes > picker->settings->table_bytes / SMALL_RUN_MIN) {
+            out_pick->upper_count = 0;
+            continue;
+        }
+        out_pick->upper[out_pick->upper_count++] = i;
+        if (out_pick->upper_count == run_length) {
+            struct range range = {level->tables[out_pick->upper[0]]->smallest,
+                                  level->tables[i]->largest};
+            return fits_upper_limit(picker, upper_bytes(picker, out_pick)) &&
+                   add_lower_inputs(picker, range, out_pick);
+        }
+    }
+    return false;
+}
+
 /* ---- Choosing a compaction ---- */
 
 static bool pick_due(struct picker *picker, struct lsm_pick *out_pick)
@@ -740,6 +780,12 @@ void lsm_pick_next(const struct lsm_pick_settings *settings, const struct lsm_pi
     if (input->request.index > 0 && !picker.l0_blocked && pick_requested(&picker, out_pick)) {
         complete_pick(&picker, out_pick);
         out_pick->reason = LSM_PICK_REQUEST;
+        out_pick->score = SCORE_DUE;
+        return;
+    }
+    if (!picker.l0_blocked && pick_small_tables(&picker, out_pick)) {
+        complete_pick(&picker, out_pick);
+        out_pick->reason = LSM_PICK_SMALL_TABLES;
         out_pick->score = SCORE_DUE;
         return;
     }

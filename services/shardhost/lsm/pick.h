@@ -59,6 +59,10 @@ struct lsm_pick_input {
     /* The maximum number of subcompactions, at least 1. */
     size_t subcompactions_max;
     struct lsm_pick_request request;
+
+    /* A number that differs among the databases of an engine. It varies the table counts that
+     * trigger compactions, so that equally loaded databases do not all compact at the same time. */
+    uint32_t stagger;
 };
 
 enum lsm_pick_kind {
@@ -75,6 +79,7 @@ enum lsm_pick_reason {
     LSM_PICK_LEVEL_SIZE,
     LSM_PICK_FREE_SPACE,
     LSM_PICK_REQUEST,
+    LSM_PICK_SMALL_TABLES,
 };
 
 /* A compaction that merges tables of level `from` with the overlapping tables of level `to`, and

@@ -160,6 +160,7 @@ static void create_store(struct test_cluster *cluster, size_t at, uint64_t retai
     fake->config.disk.reserve_bytes = 0;
     fake->config.raft.retained_log_bytes = retained_log_bytes;
     fake->config.lsm.memtable_bytes = 8 * NK_KIB;
+    fake->config.lsm.table_bytes = 64 * NK_KIB;
     char address[24];
     address_of(at, address);
     (void)snprintf(fake->net.bus_address, sizeof fake->net.bus_address, "%s", address);

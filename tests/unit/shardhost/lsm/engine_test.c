@@ -315,3 +315,59 @@ Test(lsm_engine, flushes_do_not_starve_compactions)
         close_all();
     }
 }
+
+/* Flushes the first `count` databases, and runs all background work. */
+static void flush_databases(size_t count)
+{
+    for (size_t i = 0; i < count; i++) {
+        lsm_request_flush(databases[i]);
+    }
+    for (struct lsm_db *db; (db = lsm_engine_pick(engine, 0)) != NULL; lsm_work_ended(db, 0)) {
+        bool more;
+        cr_assert_eq(lsm_work(db, SIZE_MAX, &more), NK_OK);
+    }
+}
+
+Test(lsm_engine, equally_loaded_databases_compact_in_different_rounds)
+{
+    const size_t count = 16;
+    struct lsm_options options = rig_options();
+    options.memtable_bytes = NK_MIB;
+    options.write_buffer_total_bytes = 16 * NK_MIB;
+    options.table_bytes = 16 * NK_MIB;
+    open_all(&options);
+    struct nk_prng prng;
+    nk_prng_init(&prng, 1);
+    for (size_t round = 1; round <= 8; round++) {
+        for (size_t i = 0; i < 20 * count; i++) {
+            write_record(i % count, &prng);
+        }
+        flush_databases(count);
+        cr_expect_eq(nk_counter_get(&lsm_engine_stats(engine)->compactions), round * count / 4);
+    }
+    close_all();
+}
+
+/* Tables with ascending keys never overlap, so they reach the last level without being merged. */
+Test(lsm_engine, ascending_keys_do_not_accumulate_small_tables)
+{
+    struct rig rig;
+    struct lsm_options options = rig_options();
+    options.table_bytes = 16 * NK_MIB;
+    rig_init(&rig, 1, &options);
+    rig_must_open(&rig);
+    char keys[100][8];
+    for (unsigned i = 0; i < NK_COUNT_OF(keys); i++) {
+        (void)snprintf(keys[i], sizeof keys[i], "%03u", i);
+        rig_put(&rig, i + 1, keys[i], keys[i]);
+        rig_flush(&rig);
+    }
+    rig_reopen(&rig);
+    struct lsm_shape shape;
+    lsm_get_shape(rig.db, &shape);
+    cr_expect_lt(shape.table_count, 20);
+    for (size_t i = 0; i < NK_COUNT_OF(keys); i++) {
+        cr_expect_str_eq(rig_get(&rig, keys[i]), keys[i]);
+    }
+    rig_deinit(&rig);
+}
