@@ -6,35 +6,42 @@
 #include "services/shardhost/membership/cluster_version.h"
 #include "common/base/alloc.h"
 
-#define FLUSH_TRIGGER_SEGMENTS ((int64_t)4)
-#define RECYCLED_MAX           2
-#define CHECK_US               (60 * NK_US_PER_SEC)
+/* The size limit of the log, and the amount of log growth over which the flushes of all shards are
+ * spread. They differ by one because only a closed segment causes flushes. */
+#define SEGMENTS_MAX          4
+#define ROUND_SEGMENTS        (SEGMENTS_MAX - 1)
+
+#define RECYCLED_MAX          2
+#define CHECK_US              (60 * NK_US_PER_SEC)
 
 /* The check interval while the disk is nearly full. */
-#define CHECK_FULL_US          (5 * NK_US_PER_SEC)
+#define CHECK_FULL_US         (5 * NK_US_PER_SEC)
 
 /* The log is considered idle if less than a tenth of its size was written during a check
  * interval. */
-#define QUIET_SHARE            10
+#define QUIET_SHARE           10
+
+/* The interval between the flushes of an idle log, which may still be serving a light load. */
+#define IDLE_FLUSH_US         (50 * NK_US_PER_MS)
 
 /* The active segment is closed early if its size is at least CLOSE_BYTES and at least an eighth of
  * the total table size. */
-#define CLOSE_BYTES            ((uint64_t)(16 * NK_MIB))
-#define CLOSE_SHARE            8
-#define CLOSE_BYTES_FULL       ((uint64_t)NK_MIB)
+#define CLOSE_BYTES           ((uint64_t)(16 * NK_MIB))
+#define CLOSE_SHARE           8
+#define CLOSE_BYTES_FULL      ((uint64_t)NK_MIB)
 
 /* The log may use half of the free space above the reserve or an eighth of the reserve, whichever
  * is larger. */
-#define LOG_SHARE              2
-#define LOG_RESERVE_SHARE      8
+#define LOG_SHARE             2
+#define LOG_RESERVE_SHARE     8
 
 /* Segments are recycled only if the disk has space for this many more. */
-#define RECYCLE_FREE_SEGMENTS  16
-#define RETAIN_US              (60 * NK_US_PER_SEC)
-#define RETAIN_DISK_SHARE      10
+#define RECYCLE_FREE_SEGMENTS 16
+#define RETAIN_US             (60 * NK_US_PER_SEC)
+#define RETAIN_DISK_SHARE     10
 
 /* The maximum number of flushes requested per tick. */
-#define FLUSH_REQUESTS_MAX     16
+#define FLUSH_REQUESTS_MAX    16
 
 struct log_truncation {
     /* The time of the last growth check, and the bytes written to the log until then. */
@@ -49,6 +56,9 @@ struct log_truncation {
 
     /* Whether memtables are being flushed until no memtable pins a closed segment. */
     bool flushing;
+
+    /* The time of the next flush of an idle log, or UINT64_MAX if no such flush is scheduled. */
+    uint64_t idle_flush_us;
 };
 
 /* ---- Flushes ---- */
@@ -149,6 +159,27 @@ static void limit_log_to_free_space(struct host *host)
     }
 }
 
+/* Returns whether the next flush must start now, so that evenly spaced flushes keep the log within
+ * its limit. The segments are also counted, because a segment can be closed before it is full. */
+static bool is_paced_flush_due(const struct host *host)
+{
+    uint64_t segment_bytes = host->config->raft.segment_bytes;
+    return needed_segments(host) > SEGMENTS_MAX ||
+           raftlog_projected_bytes(host->log, ROUND_SEGMENTS * segment_bytes) >
+               SEGMENTS_MAX * segment_bytes;
+}
+
+/* Requests the next flush of an idle log if it is due. Returns the time of the following flush. */
+static uint64_t flush_idle_log(struct host *host)
+{
+    struct log_truncation *truncation = host->log_truncation;
+    if (host->tick_us >= truncation->idle_flush_us) {
+        bool pinned = flush_oldest(host, is_quarantined_or_flushing);
+        truncation->idle_flush_us = pinned ? host->tick_us + IDLE_FLUSH_US : UINT64_MAX;
+    }
+    return truncation->idle_flush_us;
+}
+
 uint64_t log_truncation_tick(struct host *host)
 {
     if (!host->log_truncation->flushing) {
@@ -164,10 +195,10 @@ uint64_t log_truncation_tick(struct host *host)
             count++;
         }
         host->log_truncation->flushing = count > 0;
-    } else if (needed_segments(host) > FLUSH_TRIGGER_SEGMENTS) {
+    } else if (is_paced_flush_due(host)) {
         (void)flush_oldest(host, is_quarantined);
     }
-    return UINT64_MAX;
+    return flush_idle_log(host);
 }
 
 uint64_t log_truncation_reclaimable_bytes(const struct host *host, uint64_t memtable_bytes)
@@ -251,6 +282,7 @@ void log_truncation_check(struct host *host, uint64_t now_us)
     }
     truncation->checked_us = now_us;
     truncation->checked_bytes += written;
+    truncation->idle_flush_us = UINT64_MAX;
     uint64_t newest_bytes = raftlog_newest_bytes(host->log);
     if (!full && written > needed_bytes(host) / QUIET_SHARE) {
         return;
@@ -260,13 +292,18 @@ void log_truncation_check(struct host *host, uint64_t now_us)
         (full ? CLOSE_BYTES_FULL : nk_max_u64(CLOSE_BYTES, table_bytes / CLOSE_SHARE))) {
         raftlog_close_segment(host->log);
     }
-    log_truncation_request_flush(host);
+    if (full) {
+        log_truncation_request_flush(host);
+    } else {
+        truncation->idle_flush_us = now_us;
+    }
 }
 
 void log_truncation_open(struct host *host)
 {
     host->log_truncation = nk_alloc_zero(1, sizeof *host->log_truncation);
     host->log_truncation->checked_us = host_now_us(host);
+    host->log_truncation->idle_flush_us = UINT64_MAX;
 }
 
 void log_truncation_close(struct host *host)

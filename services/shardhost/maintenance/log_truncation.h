@@ -7,14 +7,16 @@
  * never fills up would pin its segments forever, so this module requests flushes according to three
  * rules:
  *
- *   1. While there are more than four segments, flush the memtables that pin the oldest segment.
- *   2. After a minute with few writes, flush all memtables that pin a closed segment. The active
- *      segment is closed first if it is large relative to the tables. Flushing a small segment
- *      would cost more in compactions than it frees.
+ *   1. Keep the log within four segments by flushing the memtables that pin the oldest segment. The
+ *      flushes start early and are paced by the growth of the log, because flushing a thousand
+ *      memtables in a row would delay the syncs of the log for many seconds.
+ *   2. After a minute with few writes, flush all memtables that pin a closed segment, at 20 per
+ *      second. The active segment is closed first if it is large relative to the tables. Flushing a
+ *      small segment would cost more in compactions than it frees.
  *   3. When the log uses more than half of the free space above the reserve, apply rule 2
- *      immediately. This keeps the log small as the disk fills up.
+ *      immediately and at full speed. This keeps the log small as the disk fills up.
  *
- * While the disk is nearly full, rule 2 applies every few seconds regardless of load. Obsolete
+ * While the disk is nearly full, rule 3 applies every few seconds regardless of load. Obsolete
  * segments are recycled only under load, and only if the disk has space for many more.
  *
  * Segments that an offline member needs (log_sender.h) are retained while it is offline and for one
@@ -34,7 +36,8 @@ void log_truncation_update_retention(struct host *host, uint64_t now_us);
 /* Evaluates the flush and retention rules. Call it once per second. */
 void log_truncation_check(struct host *host, uint64_t now_us);
 
-/* Flushes the memtables that the rules select. Call it once per tick. */
+/* Flushes the memtables that the rules select. Call it once per tick. Returns the monotonic time
+ * in microseconds at which it must be called again, or UINT64_MAX if no timer is needed. */
 uint64_t log_truncation_tick(struct host *host);
 
 /* Returns the number of bytes that flushing all memtables would free. This is the size of the log

@@ -344,6 +344,11 @@ bool raftlog_oldest_holder(const struct raftlog *log, bool (*skip)(void *ctx, ui
     return true;
 }
 
+uint64_t raftlog_projected_bytes(const struct raftlog *log, uint64_t round_bytes)
+{
+    return raftlog_index_projected_bytes(&log->segment_index, log->end.offset, round_bytes);
+}
+
 /* ---- Reading entries for lagging followers ---- */
 
 void raftlog_set_retained_max(struct raftlog *log, uint64_t bytes)

@@ -223,6 +223,11 @@ void raftlog_forget(struct raftlog *log, uint32_t shard);
 bool raftlog_oldest_holder(const struct raftlog *log, bool (*skip)(void *ctx, uint32_t shard),
                            void *ctx, uint32_t *out_shard, uint64_t *out_index);
 
+/* Returns the size that the log would reach before its current segments can be dropped, if the
+ * shards released their entries one by one, oldest first, at a pace at which all shards take
+ * `round_bytes` of log growth. Segments that are retained only for followers are not counted. */
+uint64_t raftlog_projected_bytes(const struct raftlog *log, uint64_t round_bytes);
+
 /* ---- Reading entries for lagging followers ----
  *
  * The log can retain segments that this store no longer needs, so that followers that were offline

@@ -56,6 +56,7 @@ static void link_state(struct raftlog_shard *shard, struct raftlog_segment *segm
 
 static void hold_free(struct raftlog_hold *hold)
 {
+    hold->segment->hold_count--;
     nk_list_remove(&hold->segment_link);
     nk_list_remove(&hold->shard_link);
     nk_free(hold);
@@ -210,6 +211,7 @@ static void track_entry(struct raftlog_segment_index *segment_index, struct raft
         nk_list_init(&hold->segment_link);
         nk_list_init(&hold->shard_link);
         nk_list_append(&segment->holds, &hold->segment_link);
+        segment->hold_count++;
         nk_list_append(&shard->holds, &hold->shard_link);
     }
     hold->index_max = index;
@@ -516,6 +518,21 @@ raftlog_index_oldest_hold(const struct raftlog_segment_index *segment_index,
         }
     }
     return NULL;
+}
+
+uint64_t raftlog_index_projected_bytes(const struct raftlog_segment_index *segment_index,
+                                       uint64_t newest_bytes, uint64_t round_bytes)
+{
+    uint64_t peak_bytes = 0;
+    uint64_t bytes_to_end = segment_index->closed_bytes + newest_bytes;
+    NK_LIST_FOR_EACH (const struct raftlog_segment, segment, &segment_index->segments, link) {
+        if (segment->hold_count > 0) {
+            uint64_t growth_bytes = round_bytes * segment->hold_count / segment_index->shards.count;
+            peak_bytes = nk_max_u64(peak_bytes, bytes_to_end + growth_bytes);
+        }
+        bytes_to_end -= segment->length;
+    }
+    return peak_bytes;
 }
 
 bool raftlog_index_check(const struct raftlog_segment_index *segment_index)

@@ -28,6 +28,7 @@ struct raftlog_segment {
     /* The final length of the segment, or 0 for the newest segment. */
     uint64_t length;
     struct nk_list holds;
+    size_t hold_count;
 
     /* The shards whose STATE record must be rewritten before this segment is dropped. */
     struct nk_list states;
@@ -183,6 +184,10 @@ void raftlog_index_drop(struct raftlog_segment_index *segment_index);
 const struct raftlog_hold *
 raftlog_index_oldest_hold(const struct raftlog_segment_index *segment_index,
                           bool (*skip)(void *ctx, uint32_t shard), void *ctx);
+
+/* Implements raftlog_projected_bytes. `newest_bytes` is the length of the newest segment. */
+uint64_t raftlog_index_projected_bytes(const struct raftlog_segment_index *segment_index,
+                                       uint64_t newest_bytes, uint64_t round_bytes);
 
 /* Asserts the invariants. Always returns true, so that it can be used in NK_INVARIANT. */
 bool raftlog_index_check(const struct raftlog_segment_index *segment_index);

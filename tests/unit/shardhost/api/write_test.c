@@ -82,6 +82,9 @@ static void open_cold(struct test_host *node)
 {
     test_host_open_tables(node);
     node->fake.config.limits.idempotency_max_per_shard = 2;
+
+    /* A full group commit must fit in one segment, so that it causes no flush. */
+    node->fake.config.raft.segment_bytes = 2 * NK_GROUP_COMMIT_BYTES_MAX;
     uint64_t put = send_write(node, &idempotent_put);
     test_host_settle(node);
     first = version_of(node, put);
