@@ -6,11 +6,15 @@
  *               [--put-percent 100 | --workload NAME | --fill] [--keys 100000] [--value-bytes 256]
  *               [--seconds 5] [--warmup 1] [--interval TIME] [--timeout 10s] [--seed 1]
  *               [--pid N]... [--ca-file FILE] [--token-file FILE]
- *               [--batch N] [--ttl-ms N] [--tagged] [--list | --scan]
+ *               [--batch N] [--ttl-ms N] [--tagged | --scattered] [--list | --scan]
+ *               [--first-key 0]
  *
  * Requests are sent over the connections round-robin. --fill writes every key once, in order, and
  * exits. --pid adds a server process whose CPU time per request is reported. SIGINT stops a run
  * early, and the result is still printed. The exit status is 1 if a request failed.
+ *
+ * --first-key makes --fill skip the keys that an earlier run has written. --scattered hashes the
+ * key numbers, so that --fill inserts keys in random order.
  *
  * --batch sends N operations per request, in a Batch or an etcd transaction. --list makes each read
  * list the 100 keys that share a random prefix, and --tagged makes those prefixes hash tags. --scan
@@ -20,6 +24,7 @@
 #include <stdlib.h>
 #include <unistd.h>
 
+#include "common/base/hash.h"
 #include "common/base/units.h"
 #include "services/admin/ctl/clock.h"
 #include "services/admin/ctl/interrupt.h"
@@ -38,11 +43,13 @@ static struct {
     uint32_t connections;
     uint32_t put_percent;
     uint32_t keys;
+    uint32_t first_key;
     uint32_t ttl_ms;
     uint32_t seed;
     bool etcd;
     bool fill;
     bool tagged;
+    bool scattered;
     bool list;
     bool scan;
 } options = {
@@ -164,11 +171,13 @@ static void parse_options(int argc, char **argv, struct nk_text *reason)
         {"--connections", CTL_OPTION_COUNT, &options.connections},
         {"--put-percent", CTL_OPTION_COUNT, &options.put_percent},
         {"--keys", CTL_OPTION_COUNT, &options.keys},
+        {"--first-key", CTL_OPTION_COUNT, &options.first_key},
         {"--ttl-ms", CTL_OPTION_COUNT, &options.ttl_ms},
         {"--seed", CTL_OPTION_COUNT, &options.seed},
         {"--etcd", CTL_OPTION_FLAG, &options.etcd},
         {"--fill", CTL_OPTION_FLAG, &options.fill},
         {"--tagged", CTL_OPTION_FLAG, &options.tagged},
+        {"--scattered", CTL_OPTION_FLAG, &options.scattered},
         {"--list", CTL_OPTION_FLAG, &options.list},
         {"--scan", CTL_OPTION_FLAG, &options.scan},
     };
@@ -182,6 +191,7 @@ static void parse_options(int argc, char **argv, struct nk_text *reason)
     exit_unless(config.rate <= LOADGEN_RATE_MAX, "invalid --rate");
     exit_unless(config.batch > 0 && config.batch <= options.keys,
                 "--batch must be from 1 to --keys");
+    exit_unless(options.first_key < options.keys, "--first-key must be less than --keys");
     exit_unless(options.put_percent <= 100, "invalid --put-percent");
     exit_unless(!options.etcd || (!options.scan && options.ttl_ms == 0),
                 "--etcd supports neither --scan nor --ttl-ms");
@@ -192,14 +202,22 @@ static void format_tagged_key(uint64_t number, struct nk_buf *out)
     nk_buf_printf(out, "{%012" PRIu64 "}%02" PRIu64, number / 100, number % 100);
 }
 
+static void format_scattered_key(uint64_t number, struct nk_buf *out)
+{
+    nk_buf_printf(out, "k%016" PRIx64, nk_xxh64(nk_bytes_of(&number, sizeof number), 0));
+}
+
 static void configure_workload(void)
 {
     if (options.tagged) {
         dataset.prefix = "{";
         dataset.format_key = format_tagged_key;
+    } else if (options.scattered) {
+        dataset.format_key = format_scattered_key;
     }
     if (options.fill) {
         config.workload.percent[LOADGEN_INSERT] = 100;
+        dataset.key_count = options.first_key;
         config.key_count_max = options.keys;
         config.duration_ms = UINT32_MAX;
         return;

@@ -43,10 +43,16 @@ def free_ports(count):
 
 
 def start_node(build, directory, number, address, seeds, *flags):
+    """Starts a node. Without seeds, it bootstraps a single-node cluster."""
+    seed_flags = ["--seed-nodes", ",".join(seeds)] if seeds else []
     return subprocess.Popen(
         [str(build / "services/server/norikv-server"), "--node-id", f"n{number}",
          "--rpc-addr", address, "--http-addr", "127.0.0.1:0", "--log-level", "warn",
-         "--data-dir", str(directory / f"n{number}"), "--seed-nodes", ",".join(seeds), *flags])
+         "--data-dir", str(directory / f"n{number}"), *seed_flags, *flags])
+
+
+def role_pids(data_dir):
+    return [json.loads((data_dir / f"run/{role}.json").read_text())["pid"] for role in ROLES]
 
 
 def start_nodes(build, directory, processes, *flags):
@@ -57,8 +63,7 @@ def start_nodes(build, directory, processes, *flags):
     pids = []
     for i, process in enumerate(processes[-NODES:]):
         wait_for(directory / f"n{i}/run/server.json", process)
-        pids += [json.loads((directory / f"n{i}/run/{role}.json").read_text())["pid"]
-                 for role in ROLES]
+        pids += role_pids(directory / f"n{i}")
     return addresses, pids
 
 
@@ -111,15 +116,18 @@ def resource_usage(pid):
             int(re.search(r"VmRSS:\s+(\d+)", status).group(1)) / 1024)
 
 
-def shardhost_metric(data, name):
-    """Returns the sum of a metric over all shards and shardhosts."""
-    total = 0
+def shardhost_metrics(data, *names):
+    """Returns the sum of each metric over all shards and shardhosts."""
+    text = ""
     for run in data.glob("n*/run/shardhost.json"):
         address = json.loads(run.read_text())["http_addr"]
         with urllib.request.urlopen(f"http://{address}/metrics") as page:
-            rows = re.findall(rf"^{name}(?:{{.*}})? (\S+)$", page.read().decode(), re.M)
-        total += sum(float(row) for row in rows)
-    return int(total)
+            text += page.read().decode()
+    return [int(sum(map(float, re.findall(rf"\n{name}(?:{{.*}})? (\S+)", text)))) for name in names]
+
+
+def shardhost_metric(data, name):
+    return shardhost_metrics(data, name)[0]
 
 
 def spread(rows, key):
@@ -161,6 +169,11 @@ def format_row(numbers):
             sum(numbers[f"{name}_cpu_us"].values())))
     cells.append("{median:5.2f} ({min:.2f} to {max:.2f})".format(**numbers["ratio"]))
     return "  ".join([*cells, str(numbers["errors"] or "")]).rstrip()
+
+
+def format_columns(columns, row):
+    """Aligns values under their names. `columns` maps each name to its number of decimal places."""
+    return "  ".join(f"{row[name]:{len(name)}.{places}f}" for name, places in columns.items())
 
 
 def stop(processes):
