@@ -17,16 +17,14 @@ static inline void nk_put_u16(uint8_t *out, uint16_t value)
 
 static inline void nk_put_u32(uint8_t *out, uint32_t value)
 {
-    for (size_t i = 0; i < 4; i++) {
-        out[i] = (uint8_t)(value >> (8 * i));
-    }
+    nk_put_u16(out, (uint16_t)value);
+    nk_put_u16(out + 2, (uint16_t)(value >> 16));
 }
 
 static inline void nk_put_u64(uint8_t *out, uint64_t value)
 {
-    for (size_t i = 0; i < 8; i++) {
-        out[i] = (uint8_t)(value >> (8 * i));
-    }
+    nk_put_u32(out, (uint32_t)value);
+    nk_put_u32(out + 4, (uint32_t)(value >> 32));
 }
 
 static inline uint16_t nk_get_u16(const uint8_t *in)
@@ -45,7 +43,16 @@ static inline uint64_t nk_get_u64(const uint8_t *in)
 }
 
 /* Writes a varint and returns its length, which is at most NK_VARINT_BYTES_MAX. */
-size_t nk_put_varint(uint8_t *out, uint64_t value);
+static inline size_t nk_put_varint(uint8_t *out, uint64_t value)
+{
+    size_t size = 0;
+    while (value >= 0x80) {
+        out[size++] = (uint8_t)(value | 0x80);
+        value >>= 7;
+    }
+    out[size++] = (uint8_t)value;
+    return size;
+}
 
 struct nk_reader {
     const uint8_t *next;
@@ -69,13 +76,44 @@ static inline size_t nk_reader_remaining(const struct nk_reader *reader)
     return (size_t)(reader->end - reader->next);
 }
 
-uint8_t nk_read_u8(struct nk_reader *reader);
-uint16_t nk_read_u16(struct nk_reader *reader);
-uint32_t nk_read_u32(struct nk_reader *reader);
-uint64_t nk_read_u64(struct nk_reader *reader);
+/* Returns a view of the next `size` bytes of the input. */
+static inline struct nk_bytes nk_read_bytes(struct nk_reader *reader, uint64_t size)
+{
+    if (reader->failed || size > nk_reader_remaining(reader)) {
+        reader->failed = true;
+        return nk_bytes_of(NULL, 0);
+    }
+    if (size == 0) {
+        return nk_bytes_of(reader->next, 0);
+    }
+    struct nk_bytes bytes = nk_bytes_of(reader->next, (size_t)size);
+    reader->next += size;
+    return bytes;
+}
+
+static inline uint8_t nk_read_u8(struct nk_reader *reader)
+{
+    struct nk_bytes bytes = nk_read_bytes(reader, 1);
+    return bytes.size == 1 ? bytes.data[0] : 0;
+}
+
+static inline uint16_t nk_read_u16(struct nk_reader *reader)
+{
+    struct nk_bytes bytes = nk_read_bytes(reader, 2);
+    return bytes.size == 2 ? nk_get_u16(bytes.data) : 0;
+}
+
+static inline uint32_t nk_read_u32(struct nk_reader *reader)
+{
+    struct nk_bytes bytes = nk_read_bytes(reader, 4);
+    return bytes.size == 4 ? nk_get_u32(bytes.data) : 0;
+}
+
+static inline uint64_t nk_read_u64(struct nk_reader *reader)
+{
+    struct nk_bytes bytes = nk_read_bytes(reader, 8);
+    return bytes.size == 8 ? nk_get_u64(bytes.data) : 0;
+}
 
 /* Reads a varint. Fails if the value overflows or the encoding is not the shortest possible. */
 uint64_t nk_read_varint(struct nk_reader *reader);
-
-/* Returns a view of the next `size` bytes of the input. */
-struct nk_bytes nk_read_bytes(struct nk_reader *reader, uint64_t size);
