@@ -7,8 +7,9 @@
  * least one term.
  *
  * A reply reports the matching prefix of the log separately from the part of it that is durable. An
- * append without new entries is acknowledged immediately. New entries are acknowledged when the
- * host reports that they are persisted, with one reply per fsync. */
+ * append without new entries is acknowledged immediately, unless the leader needs no reply. New
+ * entries are acknowledged when the host reports that they are persisted, with one reply per
+ * fsync. */
 
 #include "node.h"
 
@@ -17,7 +18,8 @@
 #include "common/base/units.h"
 
 static void follow_sender(struct raft_node *node, const struct raft_message *append);
-static void accept_entries(struct raft_node *node, const struct raft_message *append);
+static void accept_entries(struct raft_node *node, const struct raft_message *append,
+                           bool must_reply);
 static bool previous_entry_matches(const struct raft_node *node, const struct raft_message *append);
 static bool contradicts_commit(const struct raft_node *node, const struct raft_message *append);
 static size_t count_existing_entries(const struct raft_node *node,
@@ -50,6 +52,8 @@ void raft_receive_append(struct raft_node *node, const struct raft_message *mess
     raft_freshness_sample(node);
     bool leader_is_new = node->following.leader.id == 0;
     bool was_fetching = node->snapshot != NULL;
+    raft_term previous_term = node->term;
+    uint64_t previous_epoch = node->following.epoch;
     follow_sender(node, message);
     update_snapshot_fetch(node, message);
     bool fetch_canceled = was_fetching && node->snapshot == NULL;
@@ -58,7 +62,11 @@ void raft_receive_append(struct raft_node *node, const struct raft_message *mess
          * more. Request that the leader resume replication. */
         raft_request_append(node);
     } else if (previous_entry_matches(node, message)) {
-        accept_entries(node, message);
+        /* The leader's lease depends on the epoch, and a follower without a leader does not
+         * acknowledge the entries that it persists, so any change must be reported (G10). */
+        bool changed =
+            leader_is_new || node->term != previous_term || node->following.epoch != previous_epoch;
+        accept_entries(node, message, changed || !message->reply_optional);
     } else if (node->snapshot != NULL) {
         /* Pause replication until the snapshot is installed. */
         reply_buffer_full(node, message);
@@ -92,8 +100,10 @@ static void follow_sender(struct raft_node *node, const struct raft_message *app
     following->stream = raft_stream(node, append->from_store);
 }
 
-/* Processes an append whose preceding entry matches the local log. */
-static void accept_entries(struct raft_node *node, const struct raft_message *append)
+/* Processes an append whose preceding entry matches the local log. An append without new
+ * entries is acknowledged only if `must_reply` is set. */
+static void accept_entries(struct raft_node *node, const struct raft_message *append,
+                           bool must_reply)
 {
     struct raft_log *log = &node->log;
     struct raft_follower_state *following = &node->following;
@@ -112,6 +122,7 @@ static void accept_entries(struct raft_node *node, const struct raft_message *ap
         existing += count;
     }
     following->matched = nk_max_u64(following->matched, append->index + existing);
+    following->replicated = append->replicated;
     raft_index commit = nk_min_u64(append->commit, following->matched);
     if (commit > log->commit) {
         log->commit = commit;
@@ -122,7 +133,7 @@ static void accept_entries(struct raft_node *node, const struct raft_message *ap
     following->full |= full;
     if (full) {
         reply_buffer_full(node, append);
-    } else if (count == 0) {
+    } else if (count == 0 && must_reply) {
         (void)reply_to_leader(node);
     }
 }

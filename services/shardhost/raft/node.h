@@ -41,6 +41,9 @@ struct raft_follower_state {
     /* The local log is known to match the leader's log up to this index. */
     raft_index matched;
 
+    /* The leader has reported that every replica has persisted the log up to this index. */
+    raft_index replicated;
+
     /* The last commit index received from the leader, and the number of the stream in which it
      * arrived. Follower reads must not use the index after a new stream has begun, because a
      * message with a newer commit index may have been lost. */

@@ -204,6 +204,26 @@ static const struct raft_configuration *members_for(const struct raft_node *node
                : NULL;
 }
 
+/* Returns the last entry that the leader and all of its followers have persisted. */
+static raft_index last_replicated_index(const struct raft_node *node)
+{
+    raft_index index = node->log.persisted;
+    for (size_t i = 0; i < node->leading.count; i++) {
+        const struct raft_progress *follower = &node->leading.followers[i];
+        index = follower->not_found ? index : nk_min_u64(index, follower->match);
+    }
+    return index;
+}
+
+/* Returns whether the leader knows the follower's position in the current stream, and is not
+ * waiting for any change in the follower's state. */
+static bool is_in_steady_state(const struct raft_progress *follower)
+{
+    return follower->responded && !follower->probing && !follower->append_requested &&
+           !follower->catching_up && follower->snapshot_min_index == 0 &&
+           raft_progress_can_send(follower);
+}
+
 /* Queues an append with `count` entries that follow the entry at `previous`. */
 static struct raft_message *queue_append(struct raft_node *node, struct raft_progress *follower,
                                          raft_index previous, raft_term previous_term, size_t count)
@@ -213,6 +233,9 @@ static struct raft_message *queue_append(struct raft_node *node, struct raft_pro
     append->index = previous;
     append->index_term = previous_term;
     append->commit = node->log.commit;
+    append->replicated = last_replicated_index(node);
+    append->reply_optional =
+        count == 0 && previous < follower->next && is_in_steady_state(follower);
     append->entry_count = count;
     append->members = members_for(node, follower);
     follower->sent_commit = node->log.commit;
@@ -469,7 +492,8 @@ static raft_index last_unneeded_index(const struct raft_node *node,
 }
 
 /* A leader releases the entries that all followers have. As far as the budget allows, it retains
- * the entries after a snapshot for the followers that are installing it. */
+ * the entries after a snapshot for the followers that are installing it. A follower retains the
+ * entries that another replica may lack, in case it becomes the leader. */
 void raft_release_entries(struct raft_node *node)
 {
     const struct raft_log *log = &node->log;
@@ -477,7 +501,8 @@ void raft_release_entries(struct raft_node *node)
         raft_log_release(&node->log, log->applied, 0);
         return;
     }
-    raft_index unneeded = node->role == RAFT_ROLE_LEADER ? log->applied : 0;
+    raft_index unneeded =
+        node->role == RAFT_ROLE_LEADER ? log->applied : node->following.replicated;
     for (size_t i = 0; i < node->leading.count; i++) {
         const struct raft_progress *follower = &node->leading.followers[i];
         raft_index last_unneeded = last_unneeded_index(node, follower);

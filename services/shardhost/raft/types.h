@@ -140,6 +140,14 @@ struct raft_message {
     /* In an append, the leader's commit index. */
     raft_index commit;
 
+    /* In an append, the last entry that every replica has persisted, or 0 if it is unknown. The
+     * follower need not retain the entries up to this index for other replicas. */
+    raft_index replicated;
+
+    /* Set in an append whose only purpose is to announce the commit index. The follower replies
+     * only if it has something new to report. */
+    bool reply_optional;
+
     /* In an append reply, the index of the append's preceding entry if the follower's log does not
      * contain that entry, and otherwise 0. */
     raft_index rejected_index;

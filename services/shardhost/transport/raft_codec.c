@@ -33,6 +33,8 @@ enum field {
     FIELD_LOG_MS = 22,
     FIELD_LOG_MS_KNOWN = 23,
     FIELD_MEMBERS = 24,
+    FIELD_REPLICATED = 25,
+    FIELD_REPLY_OPTIONAL = 26,
     FIELD_LOG_MS_TERM = 30,
     FIELD_LIMIT,
 };
@@ -79,6 +81,8 @@ static void encode_numbers(struct raft_codec *codec, uint32_t shard,
         [FIELD_SNAPSHOT_MIN_INDEX] = message->snapshot_min_index,
         [FIELD_LOG_MS] = time.log_ms,
         [FIELD_LOG_MS_KNOWN] = time.known,
+        [FIELD_REPLICATED] = message->replicated,
+        [FIELD_REPLY_OPTIONAL] = message->reply_optional,
         [FIELD_LOG_MS_TERM] = time.term,
     };
     uint8_t bytes[FIELD_LIMIT * FIELD_HEADER_BYTES_MAX];
@@ -234,6 +238,8 @@ static void store_numbers(struct raft_codec *codec, const uint64_t numbers[FIELD
     message->index = numbers[FIELD_INDEX];
     message->index_term = numbers[FIELD_INDEX_TERM];
     message->commit = numbers[FIELD_COMMIT];
+    message->replicated = numbers[FIELD_REPLICATED];
+    message->reply_optional = numbers[FIELD_REPLY_OPTIONAL];
     message->rejected_index = numbers[FIELD_REJECTED_INDEX];
     message->durable = numbers[FIELD_DURABLE];
     message->epoch = numbers[FIELD_EPOCH];

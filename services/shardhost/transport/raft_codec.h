@@ -3,8 +3,8 @@
 /* Converts between Raft messages and the encoded PeerGroupMessage of peer.proto. The entries of an
  * append are encoded as Raft log records. A zeroed codec is ready for use.
  *
- * Each write causes up to eight of these messages, so the codec does not use protobuf-c, which
- * would visit all 25 fields several times per message. This saves about 5% of the event loop's time
+ * Each write causes up to six of these messages, so the codec does not use protobuf-c, which
+ * would visit all 27 fields several times per message. This saves about 5% of the event loop's time
  * for batched puts. */
 
 #include "services/shardhost/transport/peers.h"
