@@ -154,7 +154,9 @@ static void receive_log_time_report(struct replica *replica, const struct peers_
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
     struct log_time time = {event->time.log_ms, event->time.term};
     uint64_t now_us = host_now_us(replica->host);
-    log_clock_receive_report(&replica->clock, members, event->message->from, time, now_us);
+    if (!replica->is_leader || !log_clock_is_stamped(&replica->clock)) {
+        log_clock_receive_report(&replica->clock, members, event->message->from, time, now_us);
+    }
     if (replica->is_leader) {
         log_clock_catch_up(&replica->clock, members, replica->replica_id, now_us);
     }

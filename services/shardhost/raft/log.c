@@ -177,11 +177,14 @@ void raft_log_set_applied(struct raft_log *log, raft_index index)
 
 void raft_log_release(struct raft_log *log, raft_index unneeded, size_t retained_bytes_max)
 {
+    raft_index base = log->base;
     while (log->base < log->applied &&
            (log->base < unneeded || log->retained_bytes > retained_bytes_max)) {
         drop_oldest(log);
     }
-    free_blocks(log);
+    if (log->base != base || log->count == 0) {
+        free_blocks(log);
+    }
 }
 
 bool raft_log_install(struct raft_log *log, raft_index index, raft_term term)

@@ -89,12 +89,9 @@ void raft_set_budget(struct raft_node *node, size_t unapplied_bytes, size_t reta
     node->options.retained_bytes_max = retained_bytes;
 }
 
-void raft_get_status(const struct raft_node *node, uint64_t now_ms, struct raft_status *out_status)
+void raft_get_status_without_lease(const struct raft_node *node, struct raft_status *out_status)
 {
     bool leads = node->role == RAFT_ROLE_LEADER;
-    bool established = raft_established(node);
-    uint64_t lease_until_ms = established ? raft_lease_until_ms(node) : 0;
-    bool lease_valid = now_ms < lease_until_ms;
     *out_status = (struct raft_status){
         .role = node->role,
         .term = node->term,
@@ -106,15 +103,21 @@ void raft_get_status(const struct raft_node *node, uint64_t now_ms, struct raft_
         .persisted = node->log.persisted,
         .commit = node->log.commit,
         .applied = node->log.applied,
-        .established = established,
-        .lease_valid = lease_valid,
-        .confirmed = lease_valid ||
-                     (lease_until_ms != 0 && now_ms - lease_until_ms < raft_allowance_ms(node)),
-        .lease_age_ms = lease_valid ? 0 : now_ms - lease_until_ms,
+        .established = raft_established(node),
         .transferring = leads && node->leading.successor != 0,
         .unapplied_bytes = node->log.unapplied_bytes,
         .retained_bytes = node->log.retained_bytes,
     };
+}
+
+void raft_get_status(const struct raft_node *node, uint64_t now_ms, struct raft_status *out_status)
+{
+    raft_get_status_without_lease(node, out_status);
+    uint64_t until_ms = out_status->established ? raft_lease_until_ms(node) : 0;
+    bool valid = now_ms < until_ms;
+    out_status->lease_valid = valid;
+    out_status->confirmed = valid || (until_ms != 0 && now_ms - until_ms < raft_allowance_ms(node));
+    out_status->lease_age_ms = valid ? 0 : now_ms - until_ms;
 }
 
 size_t raft_committed_entries(const struct raft_node *node, size_t count_max,

@@ -29,6 +29,9 @@ raft_index raft_persists_report(struct raft_persists *persists, uint64_t id)
         persists->first = (persists->first + 1) % RAFT_PERSISTS_MAX;
         persists->count--;
     }
+
+    /* Restart an empty ring, so that a group normally uses only one cache line of it. */
+    persists->first = persists->count == 0 ? 0 : persists->first;
     persists->done = nk_max_u64(persists->done, id);
     return last;
 }

@@ -376,6 +376,10 @@ struct raft_status {
 
 void raft_get_status(const struct raft_node *node, uint64_t now_ms, struct raft_status *out_status);
 
+/* Works like raft_get_status, but leaves `lease_valid`, `confirmed` and `lease_age_ms` at zero,
+ * because evaluating the lease is the expensive part. */
+void raft_get_status_without_lease(const struct raft_node *node, struct raft_status *out_status);
+
 /* Returns whether this replica may become a candidate. A replica that is not a voter may do so only
  * while its latest configuration is uncommitted (dissertation section 4.2.2). */
 bool raft_may_campaign(const struct raft_node *node);

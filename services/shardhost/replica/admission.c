@@ -116,7 +116,8 @@ enum nk_err admission_check_write(const struct replica *replica, bool is_put,
 bool admission_withholds_entries(const struct replica *replica, uint64_t store)
 {
     struct peers_state state;
-    return peers_state_of(replica->host->peers, store, &state) &&
+    return peers_any_disk_restricted(replica->host->peers) &&
+           peers_state_of(replica->host->peers, store, &state) &&
            (state.disk_state == DISK_CRITICAL || state.disk_state == DISK_EXHAUSTED) &&
            has_quorum(replica, DISK_FULL);
 }

@@ -259,10 +259,15 @@ void log_clock_follow(struct log_clock *clock, struct log_time time, uint64_t no
     }
 }
 
+bool log_clock_is_stamped(const struct log_clock *clock)
+{
+    return clock->last_stamp_term == clock->terms[0];
+}
+
 void log_clock_catch_up(struct log_clock *clock, const struct raft_configuration *members,
                         raft_id self, uint64_t now_us)
 {
-    if (clock->reports == NULL || clock->last_stamp_term == clock->terms[0]) {
+    if (clock->reports == NULL || log_clock_is_stamped(clock)) {
         discard_reports(clock);
         return;
     }

@@ -100,6 +100,10 @@ void log_clock_follow(struct log_clock *clock, struct log_time time, uint64_t no
 void log_clock_receive_report(struct log_clock *clock, const struct raft_configuration *members,
                               raft_id from, struct log_time time, uint64_t now_us);
 
+/* Returns whether the log has a timestamp from the term of its last entry. The leader of that term
+ * then has no use for reports. */
+bool log_clock_is_stamped(const struct log_clock *clock);
+
 /* Moves the clock of the leader `self` forward to the time that a majority has reported. Does
  * nothing once the leader has appended a timestamp in its term, because moving the clock would then
  * shorten the TTLs of the writes that the leader has accepted. */

@@ -12,7 +12,7 @@ void replica_update_status(struct replica *replica)
 {
     struct host *host = replica->host;
     struct raft_status status;
-    raft_get_status(replica->raft, host_now_us(host) / NK_US_PER_MS, &status);
+    raft_get_status_without_lease(replica->raft, &status);
     replica_set_entry_bytes(replica, status.unapplied_bytes, status.retained_bytes);
     const struct raft_entry *entry;
     work_queue_set(replica, WORK_APPLY,
@@ -33,7 +33,7 @@ void replica_update_status(struct replica *replica)
     replica->leader_store = status.leader_store;
     replica->may_lead = is_leader || raft_current_configuration(replica->raft)->count == 1 ||
                         (status.role != RAFT_ROLE_FOLLOWER && status.last == 0);
-    if (replica_is_written(replica)) {
+    if (replica->metrics == NULL && replica_is_written(replica)) {
         replica_open_metrics(replica);
     }
     if (replica->metrics != NULL && status.leader != 0 &&
@@ -45,7 +45,7 @@ void replica_update_status(struct replica *replica)
         handle_leader_change(replica, is_leader, status.term);
     } else if (is_leader && (raft_current_configuration(replica->raft)->count !=
                                  replica->reported.member_count ||
-                             replica_is_written(replica) != replica->reported.written)) {
+                             (!replica->reported.written && replica_is_written(replica)))) {
         replica_report_leader(replica);
     }
     if (replica->state == REPLICA_REPAIRING) {

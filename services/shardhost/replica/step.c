@@ -18,24 +18,25 @@
 static void stage_records(struct replica *replica, const struct raft_ready *ready);
 static void queue_pending_appends(struct replica *replica, const struct raft_ready *ready);
 static void update_log_clock(struct replica *replica, const struct raft_event *event,
-                             const struct raft_ready *ready);
+                             const struct raft_ready *ready, uint64_t now_us);
 static struct peers_time log_time_for_message(const struct replica *replica,
-                                              enum raft_message_type type);
+                                              enum raft_message_type type, uint64_t now_us);
 
 enum nk_err replica_step(struct replica *replica, const struct raft_event *event,
                          raft_index *out_proposed)
 {
     struct host *host = replica->host;
     NK_ASSERT(replica_is_participating(replica));
+    uint64_t now_us = host_now_us(host);
     struct raft_ready ready;
-    enum nk_err err = raft_step(replica->raft, event, host_now_us(host) / NK_US_PER_MS, &ready);
+    enum nk_err err = raft_step(replica->raft, event, now_us / NK_US_PER_MS, &ready);
     if (out_proposed != NULL) {
         *out_proposed = ready.proposed_first;
     }
-    update_log_clock(replica, event, &ready);
+    update_log_clock(replica, event, &ready, now_us);
     for (size_t i = 0; i < ready.message_count; i++) {
         peers_send(host->peers, replica->shard_id, &ready.messages[i],
-                   log_time_for_message(replica, ready.messages[i].type));
+                   log_time_for_message(replica, ready.messages[i].type, now_us));
     }
     if (ready.persist_id != 0) {
         stage_records(replica, &ready);
@@ -145,7 +146,7 @@ void replica_campaign(struct replica *replica)
 /* Passes the log changes of one Raft step to the log clock, and starts the clock if the replica has
  * become the leader. */
 static void update_log_clock(struct replica *replica, const struct raft_event *event,
-                             const struct raft_ready *ready)
+                             const struct raft_ready *ready, uint64_t now_us)
 {
     bool installed = event->type == RAFT_EVENT_SNAPSHOT_INSTALLED;
     log_clock_append(&replica->clock, ready->entries, ready->entry_count);
@@ -153,9 +154,8 @@ static void update_log_clock(struct replica *replica, const struct raft_event *e
         (ready->entry_count == 0 || (replica->is_leader && ready->term == replica->term))) {
         return;
     }
-    uint64_t now_us = host_now_us(replica->host);
     struct raft_status status;
-    raft_get_status(replica->raft, now_us / NK_US_PER_MS, &status);
+    raft_get_status_without_lease(replica->raft, &status);
     if (installed && replica->kv != NULL) {
         log_clock_set_applied(&replica->clock, kv_time(replica->kv));
     }
@@ -171,9 +171,8 @@ static void update_log_clock(struct replica *replica, const struct raft_event *e
 /* Returns the log time to include in an outgoing message. An append carries the leader's log time,
  * and every other message carries the result of log_clock_report. */
 static struct peers_time log_time_for_message(const struct replica *replica,
-                                              enum raft_message_type type)
+                                              enum raft_message_type type, uint64_t now_us)
 {
-    uint64_t now_us = host_now_us(replica->host);
     struct log_time synced = log_clock_synced(&replica->clock, now_us);
     struct log_time time =
         type == RAFT_MESSAGE_APPEND ? synced : log_clock_report(&replica->clock, now_us);
