@@ -59,9 +59,13 @@ enum nk_err wire_next(struct nk_bytes message, size_t *position, struct wire_fie
     return NK_OK;
 }
 
-static bool read_varint(struct nk_bytes message, size_t *position, size_t bytes_max,
-                        uint64_t *out_value)
+static inline bool read_varint(struct nk_bytes message, size_t *position, size_t bytes_max,
+                               uint64_t *out_value)
 {
+    if (*position < message.size && message.data[*position] < 0x80) {
+        *out_value = message.data[(*position)++];
+        return true;
+    }
     uint64_t value = 0;
     size_t remaining = nk_min_size(message.size - *position, bytes_max);
     for (size_t i = 0; i < remaining; i++) {

@@ -13,6 +13,7 @@
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
+#include "proto/wire.h"
 
 #include "expire.h"
 
@@ -22,6 +23,10 @@
 /* These bits of the operation byte hold kv_stamp.hash_tags and kv_stamp.data_api. */
 #define COMMAND_HASH_TAGS    0x80
 #define COMMAND_DATA_API     0x40
+
+/* The field numbers of PutRequest. Every request for a single key has the same key field. */
+#define FIELD_KEY            1
+#define FIELD_VALUE          2
 
 void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_bytes request,
                        struct nk_buf *out)
@@ -167,8 +172,28 @@ static bool set_only_op(struct kv_command *command, struct kv_key_op op,
     return true;
 }
 
+/* Reads the field at *position. Returns false unless it is the length-delimited field `number`. */
+static bool read_bytes_field(struct nk_bytes request, size_t *position, uint32_t number,
+                             struct nk_bytes *out_bytes)
+{
+    struct wire_field field;
+    if (wire_next(request, position, &field) != NK_OK || field.number != number ||
+        field.type != WIRE_BYTES) {
+        return false;
+    }
+    *out_bytes = field.bytes;
+    return true;
+}
+
 static bool decode_put(struct nk_bytes request, struct nk_arena *arena, struct kv_command *command)
 {
+    /* Most puts consist of only a key and a value, which need not be copied. */
+    struct kv_key_op op = {.type = KV_KEY_PUT};
+    size_t position = 0;
+    if (read_bytes_field(request, &position, FIELD_KEY, &op.key) &&
+        read_bytes_field(request, &position, FIELD_VALUE, &op.value) && position == request.size) {
+        return set_only_op(command, op, "", arena);
+    }
     const Norikv__V1__PutRequest *put = (const Norikv__V1__PutRequest *)nk_unpack(
         &norikv__v1__put_request__descriptor, request, arena);
     return put != NULL && set_only_op(command, put_op(put), put->idempotency_key, arena);

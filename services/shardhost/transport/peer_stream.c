@@ -6,6 +6,7 @@
 #include "common/base/limits.h"
 #include "common/base/send_window.h"
 #include "proto/frame.h"
+#include "proto/wire.h"
 
 /* A fragment is a quarter of the window, within these limits. */
 #define FRAGMENT_BYTES_MIN ((size_t)(16 * NK_KIB))
@@ -22,8 +23,9 @@
 
 #define FLIGHTS_MAX        256
 
-/* The protobuf key of PeerFrame.messages: field 8, length-delimited. */
-#define MESSAGE_KEY        (8 << 3 | 2)
+/* The field number and the protobuf key of PeerFrame.messages. */
+#define MESSAGE_FIELD      8
+#define MESSAGE_KEY        (MESSAGE_FIELD << 3 | WIRE_BYTES)
 
 /* An unacknowledged frame. If more than FLIGHTS_MAX frames are in flight, the newest frames are
  * merged into one entry. */
@@ -143,6 +145,16 @@ void peer_stream_add(struct peer_stream *stream, const Norikv__Internal__V1__Pee
     part.messages = (Norikv__Internal__V1__PeerMessage **)&message;
     part.n_messages = 1;
     nk_pack(&part.base, &stream->queue);
+}
+
+void peer_stream_add_group(struct peer_stream *stream, struct nk_bytes group)
+{
+    uint8_t header[WIRE_HEADER_BYTES_MAX];
+    size_t size = wire_put_header(header, NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_GROUP,
+                                  WIRE_BYTES, group.size);
+    wire_add_header(&stream->queue, MESSAGE_FIELD, WIRE_BYTES, size + group.size);
+    nk_buf_append(&stream->queue, nk_bytes_of(header, size));
+    nk_buf_append(&stream->queue, group);
 }
 
 size_t peer_stream_queued_bytes(const struct peer_stream *stream)

@@ -36,6 +36,9 @@ void peer_stream_reconnect(struct peer_stream *stream);
 /* Queues a copy of a message. */
 void peer_stream_add(struct peer_stream *stream, const Norikv__Internal__V1__PeerMessage *message);
 
+/* Queues a copy of an encoded PeerGroupMessage. This is a faster equivalent of peer_stream_add. */
+void peer_stream_add_group(struct peer_stream *stream, struct nk_bytes group);
+
 /* Returns the number of bytes that are queued and not yet sent. */
 size_t peer_stream_queued_bytes(const struct peer_stream *stream);
 

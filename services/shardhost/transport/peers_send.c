@@ -3,12 +3,12 @@
 #include "services/shardhost/transport/peers_internal.h"
 
 #include "common/base/injected_bug.h"
-#include "proto/binary.h"
 #include "proto/frame.h"
 
 /* A queue that reaches this size is discarded, and its messages are treated as lost. */
 #define QUEUE_BYTES_MAX NK_FRAME_BYTES_MAX
 
+static void limit_queue(struct peers *peers, struct peer *peer);
 static void send_heartbeat(struct peers *peers, struct peer *peer,
                            const struct liveness_heartbeat *from, bool express);
 static void send_heartbeat_reply(struct peers *peers, struct peer *peer,
@@ -28,10 +28,8 @@ void peers_send(struct peers *peers, uint32_t shard, const struct raft_message *
     if (peer == NULL) {
         return;
     }
-    Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;
-    packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_GROUP;
-    packed.group = nk_binary_of(raft_codec_encode(&peers->codec, shard, message, time));
-    peers_queue_message(peers, peer, &packed);
+    limit_queue(peers, peer);
+    peer_stream_add_group(peer->stream, raft_codec_encode(&peers->codec, shard, message, time));
 }
 
 void peers_send_membership(struct peers *peers, uint64_t store,
@@ -71,6 +69,13 @@ void peers_send_digest(struct peers *peers, uint64_t store,
 void peers_queue_message(struct peers *peers, struct peer *peer,
                          Norikv__Internal__V1__PeerMessage *message)
 {
+    limit_queue(peers, peer);
+    peer_stream_add(peer->stream, message);
+}
+
+/* Sends or discards a long queue, so that another message can be added. */
+static void limit_queue(struct peers *peers, struct peer *peer)
+{
     if (peer_stream_queued_bytes(peer->stream) >= NK_FRAME_BYTES_MAX / 2) {
         flush_stream(peers, peer);
     }
@@ -80,7 +85,6 @@ void peers_queue_message(struct peers *peers, struct peer *peer,
         (void)liveness_send(peers->liveness, peer->store, &skipped);
         peer_stream_discard_queue(peer->stream);
     }
-    peer_stream_add(peer->stream, message);
 }
 
 /* ---- Heartbeats ---- */

@@ -51,7 +51,8 @@ void raft_codec_deinit(struct raft_codec *codec)
 
 /* ---- Encoding ---- */
 
-static size_t put_field_header(uint8_t *out, enum field field, enum wire_type type, uint64_t value)
+static inline size_t put_field_header(uint8_t *out, enum field field, enum wire_type type,
+                                      uint64_t value)
 {
     size_t size = nk_put_varint(out, field << 3 | type);
     return size + nk_put_varint(out + size, value);
@@ -87,6 +88,9 @@ static void encode_numbers(struct raft_codec *codec, uint32_t shard,
     };
     uint8_t bytes[FIELD_LIMIT * FIELD_HEADER_BYTES_MAX];
     size_t size = 0;
+
+    /* Unrolling turns the tags into constants and gives each field its own branch history. */
+#pragma GCC unroll 32
     for (enum field field = FIELD_SHARD; field < FIELD_LIMIT; field++) {
         if (numbers[field] != 0) {
             size += put_field_header(bytes + size, field, WIRE_VARINT, numbers[field]);
