@@ -29,7 +29,7 @@ nk_library(shardhost LAYER 5
       replica/leader_events.c replica/log_clock.c replica/propose.c replica/quarantine.c
       replica/read_index.c replica/replica.c replica/report.c replica/requests.c replica/status.c
       replica/step.c replica/table_read.c replica/work_queues.c replica/write_response.c
-      replica/verification.c
+      replica/verification.c replica/warming.c
     membership/clock_offsets.c membership/cluster_version.c membership/fencing.c
       membership/membership.c membership/peer_addresses.c membership/registry_file.c
     transport/peer_link.c transport/peer_stream.c transport/peers.c transport/peers_admission.c

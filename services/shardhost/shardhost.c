@@ -52,6 +52,7 @@
 #include "services/shardhost/role/housekeeping.h"
 #include "services/shardhost/role/shutdown.h"
 #include "services/shardhost/replica/verification.h"
+#include "services/shardhost/replica/warming.h"
 
 /* The delay before retrying an election that is currently not allowed. */
 #define CAMPAIGN_RETRY_US   (100 * NK_US_PER_MS)
@@ -175,12 +176,22 @@ static uint64_t advance_replicas(struct host *host)
  * whether any replica was notified. */
 static bool notify_durable_replicas(struct host *host)
 {
-    uint32_t shard;
-    uint64_t persist_id;
     bool notified = false;
-    while (group_commit_take_durable(host->group_commit, &shard, &persist_id)) {
-        notified |= replica_id_writer_forward_persisted(host->by_shard[shard], persist_id);
-    }
+    size_t count;
+    do {
+        uint32_t shards[NK_WARM_GROUP_MAX];
+        uint64_t persist_ids[NK_WARM_GROUP_MAX];
+        count = 0;
+        while (count < NK_WARM_GROUP_MAX &&
+               group_commit_take_durable(host->group_commit, &shards[count], &persist_ids[count])) {
+            count++;
+        }
+        warming_load_shards(host, shards, count, WARM_RAFT_ONLY);
+        for (size_t i = 0; i < count; i++) {
+            notified |=
+                replica_id_writer_forward_persisted(host->by_shard[shards[i]], persist_ids[i]);
+        }
+    } while (count == NK_WARM_GROUP_MAX);
     replica_id_writer_run(host);
     return notified;
 }

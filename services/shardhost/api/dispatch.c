@@ -20,6 +20,7 @@
 #include "services/shardhost/lifecycle/replica_id_writer.h"
 #include "services/shardhost/api/operations.h"
 #include "services/shardhost/api/watch_poll.h"
+#include "services/shardhost/replica/warming.h"
 
 static void dispatch_request(struct host *host, struct caller caller,
                              const Norikv__Internal__V1__ShardRequest *request);
@@ -43,6 +44,21 @@ reassemble_batch(struct host *host, nk_peer from, const Norikv__Internal__V1__Sh
     nk_buf_deinit(&packed);
     nk_counter_add(&host->metrics.dropped_frames, batch == NULL);
     return (const Norikv__Internal__V1__ShardRequests *)batch;
+}
+
+/* Warms the replicas of the group of requests that starts at `first`. */
+static void warm_requests(const struct host *host, const Norikv__Internal__V1__ShardRequests *batch,
+                          size_t first)
+{
+    uint32_t shards[NK_WARM_GROUP_MAX] = {0};
+    size_t count = nk_min_size(batch->n_requests - first, NK_WARM_GROUP_MAX);
+    unsigned parts = WARM_STATE;
+    for (size_t i = 0; i < count; i++) {
+        const Norikv__Internal__V1__ShardRequest *request = batch->requests[first + i];
+        shards[i] = request->shard;
+        parts |= request->op != NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET ? WARM_LOG : 0;
+    }
+    warming_load_shards(host, shards, count, parts);
 }
 
 void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
@@ -120,6 +136,9 @@ void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
             replies_cancel(host->replies, caller);
         }
         for (size_t i = 0; i < batch->n_requests; i++) {
+            if (i % NK_WARM_GROUP_MAX == 0) {
+                warm_requests(host, batch, i);
+            }
             const Norikv__Internal__V1__ShardRequest *request = batch->requests[i];
             bool is_client =
                 operation_of(request->op)->from_client && request->shard < host->total_shards;

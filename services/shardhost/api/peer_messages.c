@@ -27,6 +27,7 @@
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/cluster/replica_repair.h"
 #include "services/shardhost/replica/verification.h"
+#include "services/shardhost/replica/warming.h"
 
 /* Higher replica IDs are rejected, so that the ID space cannot be exhausted. */
 #define ID_LIMIT     ((raft_id)1 << 60)
@@ -79,12 +80,25 @@ static void receive_membership_message(struct host *host, uint64_t store,
     nk_counter_add(&host->metrics.dropped_frames, !valid);
 }
 
+/* Warms the replicas of the current Raft message and of the messages that follow it. */
+static void warm_recipients(const struct host *host, const struct peers_event *event)
+{
+    uint32_t shards[NK_WARM_GROUP_MAX] = {event->shard};
+    size_t count = 1 + peers_peek_shards(host->peers, NK_WARM_GROUP_MAX - 1, &shards[1]);
+    warming_load_shards(host, shards, count,
+                        event->message->entry_count > 0 ? WARM_LOG : WARM_RAFT_ONLY);
+}
+
 static void process_peer_events(struct host *host)
 {
+    size_t message_count = 0;
     struct peers_event event;
     while (peers_next(host->peers, &event)) {
         switch (event.type) {
         case PEERS_MESSAGE:
+            if (message_count++ % NK_WARM_GROUP_MAX == 0) {
+                warm_recipients(host, &event);
+            }
             receive_raft_message(host, &event);
             break;
         case PEERS_MEMBERSHIP_MESSAGE:
@@ -259,7 +273,7 @@ static void send_commit_indexes(struct host *host, enum work_queue queue, uint64
     struct work_batch batch;
     work_queue_take_all(host, queue, &batch);
     struct replica *replica;
-    while ((replica = work_batch_pop(&batch)) != NULL) {
+    while ((replica = warming_pop(&batch)) != NULL) {
         work_queue_add(replica, queue);
         for (size_t i = 0; i < replica->last_step.pending_append_count; i++) {
             if (replica->last_step.pending_appends[i].store == store) {

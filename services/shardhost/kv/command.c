@@ -185,6 +185,14 @@ static bool read_bytes_field(struct nk_bytes request, size_t *position, uint32_t
     return true;
 }
 
+struct nk_bytes kv_command_peek_key(struct nk_bytes payload)
+{
+    struct nk_bytes key = {0};
+    size_t position = nk_min_size(COMMAND_HEADER_BYTES, payload.size);
+    (void)read_bytes_field(payload, &position, FIELD_KEY, &key);
+    return key;
+}
+
 static bool decode_put(struct nk_bytes request, struct nk_arena *arena, struct kv_command *command)
 {
     /* Most puts consist of only a key and a value, which need not be copied. */

@@ -84,3 +84,7 @@ static inline bool kv_op_has_request(enum kv_op op)
 {
     return op != KV_OP_CLOCK && op != KV_OP_RESTART_DIGEST;
 }
+
+/* Returns the first field of a command's request without validating the command. For a command on
+ * a single key, that is normally the key. The result is only a hint, and may be empty. */
+struct nk_bytes kv_command_peek_key(struct nk_bytes payload);

@@ -6,16 +6,20 @@
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/injected_bug.h"
+#include "common/base/warm.h"
 
 #include "command.h"
 #include "expire.h"
 #include "state.h"
 
-#define STATE_VERSION     5
-#define STATE_BYTES       ((size_t)111)
-#define STATE_BYTES_4     ((size_t)79)
-#define STATE_BYTES_3     ((size_t)61)
-#define ARENA_CHUNK_BYTES ((size_t)(64 * NK_KIB))
+#define STATE_VERSION      5
+#define STATE_BYTES        ((size_t)111)
+#define STATE_BYTES_4      ((size_t)79)
+#define STATE_BYTES_3      ((size_t)61)
+#define ARENA_CHUNK_BYTES  ((size_t)(64 * NK_KIB))
+
+/* A longer key is warmed by this prefix, which leads to nearly the same nodes. */
+#define WARM_KEY_BYTES_MAX ((size_t)127)
 
 static_assert(STATE_BYTES <= LSM_STATE_BYTES_MAX, "the state image must fit in a commit");
 
@@ -197,6 +201,33 @@ enum nk_err kv_reader_get(const struct kv_reader *reader, struct nk_bytes key,
     enum nk_err err =
         lsm_snapshot_get(reader->snapshot, kv_key_bytes(&name), LSM_DISK, &entry, out_bytes);
     return read_entry(err, &entry, reader->time_ms, out_value, out_bytes);
+}
+
+/* ---- Warming ---- */
+
+void kv_warm(const struct kv *kv)
+{
+    nk_warm(kv, offsetof(struct kv, queue.head));
+    nk_warm(&kv->index, sizeof *kv - offsetof(struct kv, index));
+}
+
+void kv_warm_commands(const struct kv *const *kvs, const struct nk_bytes *commands, size_t count)
+{
+    NK_ASSERT(count <= NK_WARM_GROUP_MAX);
+    uint8_t bytes[NK_WARM_GROUP_MAX][1 + WARM_KEY_BYTES_MAX];
+    struct nk_bytes keys[NK_WARM_GROUP_MAX] = {0};
+    const struct lsm_db *dbs[NK_WARM_GROUP_MAX] = {0};
+    for (size_t i = 0; i < count; i++) {
+        struct nk_bytes key = kv_command_peek_key(commands[i]);
+        size_t size = nk_min_size(key.size, WARM_KEY_BYTES_MAX);
+        bytes[i][0] = KV_SPACE_USER;
+        if (size > 0) {
+            memcpy(&bytes[i][1], key.data, size);
+        }
+        keys[i] = nk_bytes_of(bytes[i], 1 + size);
+        dbs[i] = kvs[i]->db;
+    }
+    lsm_warm_keys(dbs, keys, count);
 }
 
 /* ---- Internal record access and the state image ---- */

@@ -533,3 +533,12 @@ void kv_sweep_end(struct kv_sweep *sweep);
  * Returns NK_BUSY if the process is out of file descriptors or kernel memory, or NK_CORRUPT or
  * NK_IO. Blocks on disk I/O, and may be called on any thread. */
 NK_MUST_CHECK enum nk_err kv_sweep_plan(struct kv_sweep *sweep);
+
+/* ---- Warming (common/base/warm.h) ---- */
+
+/* Warms the state machine's own fields, but not its LSM tree. */
+void kv_warm(const struct kv *kv);
+
+/* Warms the memtable for the key of commands[i] in kvs[i], for up to NK_WARM_GROUP_MAX commands.
+ * Commands that are malformed or have no key are harmless. */
+void kv_warm_commands(const struct kv *const *kvs, const struct nk_bytes *commands, size_t count);

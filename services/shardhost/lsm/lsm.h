@@ -189,6 +189,13 @@ struct lsm_record {
  * and index, the one that was written later wins. */
 void lsm_write(struct lsm_db *db, const struct lsm_record *record);
 
+/* Warms the memory that reads, writes and commits use (common/base/warm.h). */
+void lsm_warm(const struct lsm_db *db, unsigned depth);
+
+/* Warms the search path of keys[i] in the active memtable of dbs[i], for up to NK_WARM_GROUP_MAX
+ * keys. */
+void lsm_warm_keys(const struct lsm_db *const *dbs, const struct nk_bytes *keys, size_t count);
+
 /* Declares that all records up to `applied` have been written. Must be called once for each log
  * entry, including entries that wrote no records.
  *

@@ -48,6 +48,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/limits.h"
+#include "common/base/warm.h"
 
 #define HEIGHT_MAX      20
 #define UNIT_BYTES      ((size_t)16)
@@ -310,6 +311,76 @@ bool lsm_memtable_get(const struct lsm_memtable *memtable, struct nk_bytes key, 
     *out_entry = entry_of(node);
     *out_value = value_of(node);
     return true;
+}
+
+/* ---- Warming ---- */
+
+/* A search that is suspended whenever it needs another node, so that several searches can wait for
+ * memory at the same time. */
+struct warm_search {
+    const struct lsm_memtable *memtable;
+    struct nk_bytes key;
+
+    /* The next link to examine, and its level. */
+    const _Atomic uint64_t *link;
+    size_t level;
+    size_t match;
+
+    /* The node that was requested last. */
+    const struct lsm_memtable_node *requested;
+};
+
+/* Continues a search until it has requested another node. Returns false if it has finished. */
+static bool continue_warm_search(struct warm_search *search)
+{
+    for (;;) {
+        uint64_t word = atomic_load_explicit(search->link, memory_order_relaxed);
+        const struct lsm_memtable_node *next = next_of(search->memtable, word);
+        if (next != NULL && next != search->requested) {
+            search->requested = next;
+            nk_warm(link_of(next, search->level), 2 * NK_CACHE_LINE_BYTES);
+            return true;
+        }
+        size_t match_next;
+        if (next != NULL && should_advance(search->memtable, word, search->key, UINT64_MAX,
+                                           &search->match, &match_next)) {
+            search->link = link_of(next, search->level);
+        } else if (search->level == 0) {
+            return false;
+        } else {
+            search->level--;
+            search->link++;
+        }
+    }
+}
+
+void lsm_memtable_warm_keys(const struct lsm_memtable *const *memtables,
+                            const struct nk_bytes *keys, size_t count)
+{
+    NK_ASSERT(count <= NK_WARM_GROUP_MAX);
+    for (size_t i = 0; i < count; i++) {
+        nk_warm(memtables[i], sizeof *memtables[i]);
+    }
+    struct warm_search searches[NK_WARM_GROUP_MAX];
+    for (size_t i = 0; i < count; i++) {
+        const struct lsm_memtable *memtable = memtables[i];
+        size_t level = atomic_load_explicit(&memtable->height, memory_order_relaxed) - 1;
+        searches[i] = (struct warm_search){.memtable = memtable,
+                                           .key = keys[i],
+                                           .link = head_link(memtable, level),
+                                           .level = level};
+        nk_warm(atomic_load_explicit(&memtable->chunks, memory_order_relaxed),
+                3 * NK_CACHE_LINE_BYTES);
+        nk_warm(memtable->tails[0], NK_CACHE_LINE_BYTES);
+        nk_warm(memtable->next, 5 * NK_CACHE_LINE_BYTES);
+    }
+    while (count > 0) {
+        for (size_t i = count; i-- > 0;) {
+            if (!continue_warm_search(&searches[i])) {
+                searches[i] = searches[--count];
+            }
+        }
+    }
 }
 
 /* ---- Memory ---- */

@@ -29,6 +29,11 @@ void lsm_memtable_add(struct lsm_memtable *memtable, const struct lsm_record *re
 bool lsm_memtable_get(const struct lsm_memtable *memtable, struct nk_bytes key, uint64_t index_max,
                       struct lsm_entry *out_entry, struct nk_bytes *out_value);
 
+/* Warms the search path of keys[i] in memtables[i], for up to NK_WARM_GROUP_MAX keys
+ * (common/base/warm.h). Must be called by the writer. */
+void lsm_memtable_warm_keys(const struct lsm_memtable *const *memtables,
+                            const struct nk_bytes *keys, size_t count);
+
 /* Returns the amount of memory taken from the pool. Must be called by the writer. */
 size_t lsm_memtable_bytes(const struct lsm_memtable *memtable);
 

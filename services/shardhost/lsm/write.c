@@ -10,6 +10,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/warm.h"
 
 void lsm_write(struct lsm_db *db, const struct lsm_record *record)
 {
@@ -25,6 +26,31 @@ void lsm_write(struct lsm_db *db, const struct lsm_record *record)
     lsm_throttle_charge(&db->throttle, record->key.size + record->value.size);
     lsm_throttle_charge(&db->engine->throttle, record->key.size + record->value.size);
     db->index_written = record->sequence.index;
+}
+
+void lsm_warm(const struct lsm_db *db, unsigned depth)
+{
+    if (depth == 0) {
+        nk_warm(&db->engine, sizeof db->engine);
+        nk_warm(&db->versions.current, sizeof db->versions.current);
+        nk_warm(&db->active, 2 * NK_CACHE_LINE_BYTES);
+        nk_warm(&db->index_written,
+                offsetof(struct lsm_db, compactions) - offsetof(struct lsm_db, index_written));
+        nk_warm(&db->throttle, sizeof db->throttle);
+    } else if (depth == 1) {
+        nk_warm(db->versions.current, offsetof(struct lsm_version, levels[1]));
+        nk_warm(db->superversion, sizeof *db->superversion);
+    }
+}
+
+void lsm_warm_keys(const struct lsm_db *const *dbs, const struct nk_bytes *keys, size_t count)
+{
+    NK_ASSERT(count <= NK_WARM_GROUP_MAX);
+    const struct lsm_memtable *memtables[NK_WARM_GROUP_MAX] = {0};
+    for (size_t i = 0; i < count; i++) {
+        memtables[i] = dbs[i]->active;
+    }
+    lsm_memtable_warm_keys(memtables, keys, count);
 }
 
 bool lsm_db_has_uncommitted(const struct lsm_db *db)

@@ -4,6 +4,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/warm.h"
 
 #define SERIES_COUNT (5 + LSM_LEVEL_COUNT)
 
@@ -382,6 +383,15 @@ void metrics_shard_raft(struct shard_metrics *metrics, const struct raft_status 
     atomic_store_explicit(&row->raft_term, status->term, memory_order_relaxed);
     atomic_store_explicit(&row->commit_index, status->commit, memory_order_relaxed);
     atomic_store_explicit(&row->last_applied, status->applied, memory_order_relaxed);
+}
+
+void metrics_shard_warm(const struct shard_metrics *metrics, unsigned depth)
+{
+    if (depth == 0) {
+        nk_warm(metrics, offsetof(struct shard_metrics, memtable_bytes));
+    } else if (depth == 1) {
+        nk_warm(metrics->health, sizeof *metrics->health);
+    }
 }
 
 void metrics_shard_tree(struct shard_metrics *metrics, const struct lsm_shape *shape)

@@ -91,5 +91,8 @@ void metrics_shard_close(struct shard_metrics **metrics);
 
 void metrics_shard_raft(struct shard_metrics *metrics, const struct raft_status *status);
 void metrics_shard_tree(struct shard_metrics *metrics, const struct lsm_shape *shape);
+
+/* Warms the memory that metrics_shard_raft writes (common/base/warm.h). */
+void metrics_shard_warm(const struct shard_metrics *metrics, unsigned depth);
 void metrics_shard_elected(struct shard_metrics *metrics);
 void metrics_shard_quarantined(struct shard_metrics *metrics);

@@ -5,6 +5,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
+#include "common/base/warm.h"
 
 static void check_options(const struct raft_options *options);
 static void restore_log(struct raft_node *node, const struct raft_restore *restore);
@@ -128,6 +129,27 @@ size_t raft_committed_entries(const struct raft_node *node, size_t count_max,
     count = node->corrupt ? 0 : count < count_max ? count : count_max;
     *out_entries = count > 0 ? raft_log_at(log, log->applied + 1) : NULL;
     return count;
+}
+
+void raft_warm(const struct raft_node *node, unsigned depth)
+{
+    const struct raft_log *log = &node->log;
+    const struct raft_leader_state *leading = &node->leading;
+    if (depth == 0) {
+        nk_warm(node, offsetof(struct raft_node, persists.ring[1]));
+        nk_warm(node->configuration.members, NK_CACHE_LINE_BYTES);
+        nk_warm(&node->configuration.count, sizeof node->configuration.count);
+    } else if (depth == 1) {
+        nk_warm(leading->followers, leading->count * sizeof *leading->followers);
+        nk_warm(leading->pending_appends, leading->count * sizeof *leading->pending_appends);
+        nk_warm(node->messages, sizeof *node->messages);
+        nk_warm(log->blocks.next, sizeof log->blocks);
+        nk_warm(log->blocks.prev, sizeof log->blocks);
+        if (log->slots != NULL) {
+            nk_warm(&log->slots[log->head], 2 * RAFT_ENTRY_BYTES);
+            nk_warm(&log->slots[log->head + log->count], RAFT_ENTRY_BYTES);
+        }
+    }
 }
 
 /* ---- Configurations ---- */

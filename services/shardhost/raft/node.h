@@ -112,20 +112,11 @@ struct raft_node {
     /* The persist ID that covers the current `term` and `voted_for`. */
     uint64_t hard_state_id;
     struct raft_log log;
-    struct raft_persists persists;
 
     /* Set if the state machine is corrupt. No entries are applied until it is replaced by a
      * snapshot that ends at or after `snapshot_min_index`. */
     bool corrupt;
     raft_index snapshot_min_index;
-
-    /* The configuration as of log.applied. */
-    struct raft_configuration applied_configuration;
-
-    /* The configuration in effect, which is the latest one in the log, and the index of its entry.
-     * The index is 0 if the configuration predates the log. */
-    struct raft_configuration configuration;
-    raft_index configuration_index;
 
     enum raft_role role;
     struct raft_follower_state following;
@@ -163,6 +154,17 @@ struct raft_node {
     struct raft_message *messages;
     size_t message_count;
     size_t message_capacity;
+
+    /* The large fields come last, because a typical step reads only their beginnings. */
+    struct raft_persists persists;
+
+    /* The configuration as of log.applied. */
+    struct raft_configuration applied_configuration;
+
+    /* The configuration in effect, which is the latest one in the log, and the index of its entry.
+     * The index is 0 if the configuration predates the log. */
+    struct raft_configuration configuration;
+    raft_index configuration_index;
 };
 
 /* ---- step.c ---- */

@@ -276,6 +276,9 @@ NK_MUST_CHECK
 enum nk_err raft_step(struct raft_node *node, const struct raft_event *event, uint64_t now_ms,
                       struct raft_ready *out_ready);
 
+/* Warms the memory that a typical step uses (common/base/warm.h). */
+void raft_warm(const struct raft_node *node, unsigned depth);
+
 /* ---- Apply ---- */
 
 /* Returns the number of entries that are ready to be applied, at most `count_max`, and points

@@ -128,6 +128,11 @@ void raftlog_stage(struct raftlog *log, const struct raftlog_record *record)
     stage_record(log, record);
 }
 
+void raftlog_warm(const struct raftlog *log, uint32_t shard, unsigned depth)
+{
+    raftlog_index_warm(&log->segment_index, shard, depth);
+}
+
 size_t raftlog_staged_bytes(const struct raftlog *log)
 {
     return log->staged->bytes.size;

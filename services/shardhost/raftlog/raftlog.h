@@ -157,6 +157,9 @@ void raftlog_close(struct raftlog **log);
 /* Adds a copy of the record to the next group commit. */
 void raftlog_stage(struct raftlog *log, const struct raftlog_record *record);
 
+/* Warms the memory that staging an entry of the shard uses (common/base/warm.h). */
+void raftlog_warm(const struct raftlog *log, uint32_t shard, unsigned depth);
+
 /* Returns the number of bytes staged for the next group commit. */
 size_t raftlog_staged_bytes(const struct raftlog *log);
 

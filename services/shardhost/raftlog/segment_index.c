@@ -3,6 +3,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/units.h"
+#include "common/base/warm.h"
 #include "services/shardhost/raftlog/format.h"
 
 static struct raftlog_segment *segment_of(const struct nk_list *link)
@@ -35,6 +36,10 @@ static struct nk_bytes key_of(const uint32_t *id)
 
 static struct raftlog_shard *shard_get(struct raftlog_segment_index *segment_index, uint32_t id)
 {
+    struct raftlog_shard **recent = &segment_index->recent[id % RAFTLOG_RECENT_SHARDS];
+    if (*recent != NULL && (*recent)->id == id) {
+        return *recent;
+    }
     struct raftlog_shard *shard = nk_map_get(&segment_index->shards, key_of(&id));
     if (shard == NULL) {
         shard = nk_alloc_zero(1, sizeof *shard);
@@ -44,7 +49,25 @@ static struct raftlog_shard *shard_get(struct raftlog_segment_index *segment_ind
         nk_list_init(&shard->configurations);
         (void)nk_map_put(&segment_index->shards, key_of(&id), shard);
     }
+    *recent = shard;
     return shard;
+}
+
+void raftlog_index_warm(const struct raftlog_segment_index *segment_index, uint32_t shard_id,
+                        unsigned depth)
+{
+    struct raftlog_shard *const *recent = &segment_index->recent[shard_id % RAFTLOG_RECENT_SHARDS];
+    if (depth == 0) {
+        nk_warm(recent, sizeof *recent);
+    } else if (depth == 1) {
+        nk_warm(*recent, sizeof **recent);
+    } else if (*recent != NULL && (*recent)->spans.count > 0) {
+        const struct raftlog_shard *shard = *recent;
+        nk_warm(shard->spans.items, sizeof *shard->spans.items);
+        nk_warm(&shard->spans.items[shard->spans.count - 1], sizeof *shard->spans.items);
+        nk_warm(shard->holds.prev, sizeof(struct raftlog_hold));
+        nk_warm(shard->configurations.prev, sizeof(struct raftlog_configuration));
+    }
 }
 
 static void link_state(struct raftlog_shard *shard, struct raftlog_segment *segment)
@@ -272,6 +295,7 @@ void raftlog_index_add_record(struct raftlog_segment_index *segment_index,
     if (record->kind == RAFTLOG_FORGET) {
         struct raftlog_shard *shard = nk_map_remove(&segment_index->shards, key_of(&record->shard));
         if (shard != NULL) {
+            segment_index->recent[shard->id % RAFTLOG_RECENT_SHARDS] = NULL;
             shard_free(shard);
         }
         return;

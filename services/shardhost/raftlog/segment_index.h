@@ -85,8 +85,13 @@ struct raftlog_hold {
     uint64_t term;
 };
 
+#define RAFTLOG_RECENT_SHARDS 2048
+
 struct raftlog_segment_index {
     struct nk_map shards;
+
+    /* A direct-mapped cache of `shards`, because a lookup in the map takes three cache misses. */
+    struct raftlog_shard *recent[RAFTLOG_RECENT_SHARDS];
 
     /* The segments, oldest first. */
     struct nk_list segments;
@@ -191,3 +196,7 @@ uint64_t raftlog_index_projected_bytes(const struct raftlog_segment_index *segme
 
 /* Asserts the invariants. Always returns true, so that it can be used in NK_INVARIANT. */
 bool raftlog_index_check(const struct raftlog_segment_index *segment_index);
+
+/* Warms the memory that adding an entry of the shard uses (common/base/warm.h). */
+void raftlog_index_warm(const struct raftlog_segment_index *segment_index, uint32_t shard_id,
+                        unsigned depth);

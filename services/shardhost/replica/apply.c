@@ -12,6 +12,7 @@
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
 #include "services/shardhost/replica/verification.h"
+#include "services/shardhost/replica/warming.h"
 #include "services/shardhost/replica/write_response.h"
 
 /* A prefetch includes the keys of subsequent entries until it reaches one of these limits. They are
@@ -70,8 +71,13 @@ void apply_run(struct host *host)
             resume_applying(replica);
         }
     }
+    size_t warm_count = 0;
     struct replica *replica;
     while ((replica = work_queue_next(host, WORK_APPLY, NULL)) != NULL) {
+        if (warm_count == 0) {
+            warm_count = warming_load_apply_queue(host);
+        }
+        warm_count--;
         work_queue_remove(replica, WORK_APPLY);
 
         /* This requeues the replica if it has more entries to apply. */

@@ -97,15 +97,24 @@ void work_queue_take_all(struct host *host, enum work_queue queue, struct work_b
 {
     struct nk_list *head = &host->work_queues->replicas[queue];
     out_batch->queue = queue;
+    out_batch->popped_count = 0;
     nk_list_insert_before(head, &out_batch->replicas);
     nk_list_remove(head);
 }
 
+struct replica *work_batch_next(const struct work_batch *batch, const struct replica *after)
+{
+    const struct nk_list *node =
+        after != NULL ? &after->work.nodes[batch->queue] : &batch->replicas;
+    return replica_of_node(&batch->replicas, node->next, batch->queue);
+}
+
 struct replica *work_batch_pop(struct work_batch *batch)
 {
-    struct replica *replica = replica_of_node(&batch->replicas, batch->replicas.next, batch->queue);
+    struct replica *replica = work_batch_next(batch, NULL);
     if (replica != NULL) {
         work_queue_remove(replica, batch->queue);
+        batch->popped_count++;
     }
     return replica;
 }

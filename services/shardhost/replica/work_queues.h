@@ -84,10 +84,14 @@ struct replica *work_queue_next(const struct host *host, enum work_queue queue,
 struct work_batch {
     enum work_queue queue;
     struct nk_list replicas;
+    size_t popped_count;
 };
 
 /* Moves all replicas from the queue to *out_batch, which the caller must then drain. */
 void work_queue_take_all(struct host *host, enum work_queue queue, struct work_batch *out_batch);
+
+/* Works like work_queue_next, but on a batch. */
+struct replica *work_batch_next(const struct work_batch *batch, const struct replica *after);
 
 /* Removes and returns the first replica of the batch, or returns NULL if the batch is empty. */
 struct replica *work_batch_pop(struct work_batch *batch);

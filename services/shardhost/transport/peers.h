@@ -195,6 +195,10 @@ uint64_t peers_next_tick_us(const struct peers *peers);
  * there are no more events. */
 bool peers_next(struct peers *peers, struct peers_event *out_event);
 
+/* Stores the shard IDs of up to `count_max` of the next Raft messages in the current frame, and
+ * returns their number. The IDs are not validated. The last event must be a PEERS_MESSAGE. */
+size_t peers_peek_shards(const struct peers *peers, size_t count_max, uint32_t *out_shards);
+
 /* ---- Sending ---- */
 
 /* Queues a copy of a Raft message for message->to_store. The message is dropped if that store is

@@ -156,6 +156,18 @@ bool peers_next(struct peers *peers, struct peers_event *out_event)
     return false;
 }
 
+size_t peers_peek_shards(const struct peers *peers, size_t count_max, uint32_t *out_shards)
+{
+    size_t count = 0;
+    for (size_t i = peers->frame_taken; i < peers->frame->n_messages && count < count_max; i++) {
+        const Norikv__Internal__V1__PeerMessage *message = peers->frame->messages[i];
+        if (message->body_case == NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_GROUP) {
+            out_shards[count++] = raft_codec_peek_shard(nk_bytes_of_binary(message->group));
+        }
+    }
+    return count;
+}
+
 /* Returns the next liveness event. Events are delivered before messages are queued, as liveness.h
  * requires. */
 static bool next_liveness_event(struct peers *peers, struct peers_event *out_event)

@@ -274,3 +274,11 @@ bool raft_codec_decode(struct raft_codec *codec, struct nk_bytes encoded, uint64
     store_numbers(codec, numbers);
     return err == NK_NOT_FOUND && decode_entries(codec, entries);
 }
+
+uint32_t raft_codec_peek_shard(struct nk_bytes encoded)
+{
+    size_t position = 0;
+    struct wire_field field;
+    bool found = wire_next(encoded, &position, &field) == NK_OK && field.number == FIELD_SHARD;
+    return found ? (uint32_t)field.value : 0;
+}

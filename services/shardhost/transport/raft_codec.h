@@ -35,3 +35,6 @@ struct nk_bytes raft_codec_encode(struct raft_codec *codec, uint32_t shard,
  * are borrowed from `encoded`. Returns false if the message is malformed. */
 bool raft_codec_decode(struct raft_codec *codec, struct nk_bytes encoded, uint64_t from_store,
                        uint64_t to_store);
+
+/* Returns the shard ID if it is the first field of an encoded message, and 0 otherwise. */
+uint32_t raft_codec_peek_shard(struct nk_bytes encoded);
