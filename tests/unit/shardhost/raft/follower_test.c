@@ -284,3 +284,55 @@ Test(raft_follower, never_overwrites_committed_entries)
     cr_assert_eq(solo.ready.entry_count, 0);
     solo_close(&solo);
 }
+
+/* Delivers an empty append from replica 2 that commits the entries up to `index`. */
+static void announce_commit(struct solo *solo, raft_term term, raft_index index,
+                            raft_index replicated)
+{
+    solo_receive(solo, (struct raft_message){.type = RAFT_MESSAGE_APPEND,
+                                             .from = 2,
+                                             .to = 1,
+                                             .term = term,
+                                             .index = index,
+                                             .index_term = 1,
+                                             .commit = index,
+                                             .replicated = replicated,
+                                             .reply_optional = true});
+}
+
+Test(raft_follower, optional_reply_is_sent_only_to_report_a_change)
+{
+    static const raft_term terms[] = {1, 1, 1};
+    struct solo solo;
+    solo_open_log(&solo, 3, 1, terms, 3);
+    announce_commit(&solo, 1, 1, 0);
+    cr_assert_neq(reply_to(&solo, 2)->epoch, 0);
+    announce_commit(&solo, 1, 2, 0);
+    cr_assert_eq(solo.ready.message_count, 0);
+    cr_assert_eq(solo_status(&solo).commit, 2);
+
+    solo_store_event(&solo, RAFT_EVENT_SUPPORT_GIVEN_ENDED, 2);
+    announce_commit(&solo, 1, 3, 0);
+    cr_assert_eq(reply_to(&solo, 2)->durable, 3);
+    announce_commit(&solo, 2, 3, 0);
+    cr_assert_eq(reply_to(&solo, 2)->term, 2);
+    announce_commit(&solo, 2, 4, 0);
+    cr_assert_eq(reply_to(&solo, 2)->rejected_index, 4);
+    solo_close(&solo);
+}
+
+Test(raft_follower, retains_only_entries_that_another_replica_may_lack)
+{
+    static const raft_term terms[] = {1, 1, 1};
+    struct solo solo;
+    solo_open_log(&solo, 3, 1, terms, 3);
+    announce_commit(&solo, 1, 3, 0);
+    solo_apply(&solo);
+    solo_tick(&solo, 0);
+    size_t entry_bytes = solo_status(&solo).retained_bytes / 3;
+    cr_assert_gt(entry_bytes, 0);
+    announce_commit(&solo, 1, 3, 2);
+    solo_tick(&solo, 0);
+    cr_assert_eq(solo_status(&solo).retained_bytes, entry_bytes);
+    solo_close(&solo);
+}

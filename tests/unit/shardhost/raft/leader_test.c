@@ -521,3 +521,20 @@ Test(raft_leader, retains_applied_entries_within_entry_limit)
     cr_assert_not(raft_has_lagging_follower(solo.node));
     solo_close(&solo);
 }
+
+Test(raft_leader, commit_announcement_needs_no_reply_and_reports_the_slowest_replica)
+{
+    struct solo solo;
+    solo_open(&solo, 3);
+    solo_establish(&solo);
+    raft_index last = solo_status(&solo).last;
+    cr_assert_eq(solo_propose(&solo, 1, 1), NK_OK);
+    solo_persisted(&solo);
+    cr_assert_not(solo_append_to(&solo, 2)->reply_optional);
+    solo_acked(&solo, 2, last + 1);
+    const struct raft_message *append = solo_append_to(&solo, 2);
+    cr_assert(append->reply_optional);
+    cr_assert_eq(append->commit, last + 1);
+    cr_assert_eq(append->replicated, last);
+    solo_close(&solo);
+}
