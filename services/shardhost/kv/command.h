@@ -54,12 +54,12 @@ struct kv_command {
 #define KV_REQUEST_ARENA_BYTES_MAX ((size_t)(2 * NK_REQUEST_BYTES_MAX))
 
 /* Decodes a command. Returns NK_CORRUPT if the payload is malformed, or NK_FORMAT_TOO_NEW if a
- * newer version wrote it. */
+ * newer version wrote it. The command may point into `payload`. */
 NK_MUST_CHECK enum nk_err kv_command_decode(struct nk_bytes payload, struct nk_arena *arena,
                                             struct kv_command *out_command);
 
 /* Decodes a client request into the request fields of *command. Returns false if it is
- * malformed. */
+ * malformed. The fields may point into `request`. */
 bool kv_request_decode(enum kv_op op, struct nk_bytes request, struct nk_arena *arena,
                        struct kv_command *command);
 

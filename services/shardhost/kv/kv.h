@@ -161,7 +161,7 @@ NK_MUST_CHECK enum nk_err kv_prefetch(struct kv *kv, enum kv_op op, const struct
                                       struct nk_bytes request, struct nk_buf *out_keys);
 
 /* Lists the keys of the request that kv_request_check or kv_prefetch has just accepted, and returns
- * their number. The keys are valid until the shared arena is reset. */
+ * their number. The keys are valid until the request is freed or the shared arena is reset. */
 size_t kv_checked_keys(const struct kv *kv, struct nk_bytes out_keys[NK_TXN_OPS_MAX]);
 
 /* Returns whether the request that has just been accepted sets a TTL. See kv_checked_keys. */

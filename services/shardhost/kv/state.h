@@ -74,7 +74,8 @@ struct kv {
     /* The shared arena that holds the decoded request during apply. */
     struct nk_arena *arena;
 
-    /* The operations of the request that was validated last. They point into the arena. */
+    /* The operations of the request that was validated last. They point into the arena and
+     * into that request. */
     const struct kv_key_op *checked_ops;
     size_t checked_op_count;
 
