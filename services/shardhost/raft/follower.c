@@ -122,7 +122,10 @@ static void accept_entries(struct raft_node *node, const struct raft_message *ap
         existing += count;
     }
     following->matched = nk_max_u64(following->matched, append->index + existing);
-    following->replicated = append->replicated;
+
+    /* A corrupt replica keeps its entries, because releasing them could leave a gap after the
+     * snapshot that it is fetching. */
+    following->replicated = node->corrupt ? 0 : append->replicated;
     raft_index commit = nk_min_u64(append->commit, following->matched);
     if (commit > log->commit) {
         log->commit = commit;
