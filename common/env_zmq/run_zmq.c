@@ -29,6 +29,11 @@
 #define SLOW_ITERATION_US (200 * NK_US_PER_MS)
 #define LOG_INTERVAL_US   (10 * NK_US_PER_SEC)
 
+/* After an iteration with this many frames and jobs, which a lone client rarely causes, the loop
+ * yields after every wakeup for BUSY_US. */
+#define BUSY_EVENT_COUNT  3
+#define BUSY_US           (5 * NK_US_PER_MS)
+
 /* The time spent in each phase of an iteration. */
 struct iteration {
     /* The wakeup delay, caused by CPU contention or by the process being suspended. */
@@ -54,6 +59,9 @@ struct loop {
 
     /* Whether the last iteration handled more than one frame or job. */
     bool loaded;
+
+    /* Until this time, the loop also yields after it has slept. */
+    uint64_t busy_until_us;
 
     /* The wakeup delay of the next iteration. */
     uint64_t late_us;
@@ -125,6 +133,9 @@ static enum nk_err run_iteration(struct loop *loop, bool *out_end, struct nk_tex
     event_count += jobs->ops->run_done(jobs->ctx);
     loop->loaded = event_count > 1;
     uint64_t now_us = nk_mono_us(&options->clock);
+    if (event_count >= BUSY_EVENT_COUNT) {
+        loop->busy_until_us = now_us + BUSY_US;
+    }
     struct iteration iteration = {.late_us = loop->late_us,
                                   .frames_us = pumped_us - loop->woken_us,
                                   .jobs_us = now_us - pumped_us};
@@ -201,8 +212,11 @@ static void wait_for_events(struct loop *loop, uint64_t wakeups, uint64_t now_us
     if (asleep) {
         jobs->ops->awake(jobs->ctx, (wakes & ENV_ZMQ_WAKE_JOBS) != 0);
     }
-    if (loop->loaded) {
+    if (loop->loaded || (asleep && now_us < loop->busy_until_us)) {
         (void)sched_yield();
+
+        /* Include the sockets that became readable while other threads were running. */
+        wakes |= env_zmq_wait(options->zmq, 0);
     }
     uint64_t wanted_us = now_us + (asleep ? (uint64_t)timeout_ms * NK_US_PER_MS : 0);
     uint64_t woken_us = nk_mono_us(&options->clock);
