@@ -24,6 +24,10 @@
 /* The retry interval for registrations and state requests that get no response. */
 #define RETRY_US           (100 * NK_US_PER_MS)
 
+/* The first retry interval for a registration that could not be sent. It is short, because the
+ * first attempt of every process fails while the link is still connecting. */
+#define CONNECT_RETRY_US   (2 * NK_US_PER_MS)
+
 /* The retry interval after gossip rejects a registration, for example because it is busy. */
 #define REJECTED_RETRY_US  NK_US_PER_SEC
 
@@ -88,6 +92,9 @@ struct nk_gossip_client {
 
     /* When the next Register or Heartbeat is due. */
     uint64_t send_due_us;
+
+    /* The number of consecutive registrations that could not be sent. */
+    uint32_t send_failures;
 
     /* The current heartbeat interval. */
     uint64_t heartbeat_us;
@@ -670,8 +677,10 @@ static void renew_lease(struct nk_gossip_client *client, uint64_t now)
         return;
     }
     if (!client->confirmed) {
-        (void)send_register(client);
-        client->send_due_us = now + RETRY_US;
+        bool sent = send_register(client) == NK_OK;
+        client->send_due_us =
+            now + (sent ? RETRY_US : nk_backoff(CONNECT_RETRY_US, RETRY_US, client->send_failures));
+        client->send_failures = sent ? 0 : client->send_failures + 1;
     } else if (send_heartbeat(client) == NK_OK) {
         client->send_due_us = now + client->heartbeat_us;
         client->heartbeat_us = nk_backoff(client->heartbeat_us, client->lease_us / 3, 1);

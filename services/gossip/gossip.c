@@ -810,8 +810,10 @@ static uint64_t run_timers(struct gossip *gossip, uint64_t now)
     if (gossip->tick_due_us != 0 && now > gossip->tick_due_us + PAUSE_US) {
         gossip_registry_extend(&gossip->processes.registry, now - gossip->tick_due_us);
     }
-    gossip_membership_probe_known(gossip->membership, gossip_view_cluster(view_of(gossip)), now);
-    uint64_t next_us = gossip_membership_tick(gossip->membership, now, node_changed, gossip);
+    uint64_t next_us = gossip_membership_probe_known(gossip->membership,
+                                                     gossip_view_cluster(view_of(gossip)), now);
+    next_us =
+        nk_min_u64(next_us, gossip_membership_tick(gossip->membership, now, node_changed, gossip));
     if (gossip_peers_connecting(gossip->peers, now)) {
         /* Connecting to a distant peer can take longer than a lease period. Extend the leases of
          * the registrations that were restored from disk, so that they do not expire in the

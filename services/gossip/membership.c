@@ -14,6 +14,11 @@
 #define LOOKUP_INITIAL_INTERVAL_US NK_US_PER_SEC
 #define LOOKUP_INTERVAL_US         (30 * NK_US_PER_SEC)
 
+/* Known peers are probed more often right after startup. When all nodes restart together, the first
+ * probes are lost because the peers are not listening yet. */
+#define INITIAL_PROBE_INTERVAL_US  (100 * NK_US_PER_MS)
+#define INITIAL_PROBE_ROUNDS       8
+
 /* The polling interval while a lookup is in progress. */
 #define LOOKUP_POLL_US             (5 * NK_US_PER_MS)
 
@@ -70,6 +75,9 @@ struct gossip_membership {
     /* The time at which the known peers are probed next, and the sequence number of the last
      * probe. */
     uint64_t known_due_us;
+
+    /* The number of times that the known peers have been probed. */
+    uint64_t known_rounds;
     uint32_t known_probe;
 
     /* The cluster ID of the most recent sender whose host name had not been resolved yet, and the
@@ -292,27 +300,49 @@ static bool is_swim_member(const struct gossip_membership *membership, const cha
 /* The probe is deliberately not a SWIM packet. The peer's address may have been reassigned to a new
  * node that is meant for another cluster, and a SWIM packet could cause that node to join this
  * cluster instead. The probe contains no membership information, and only processes of this cluster
- * respond to it. */
-void gossip_membership_probe_known(struct gossip_membership *membership,
-                                   const struct nk_cluster *known, uint64_t now_us)
+ * respond to it.
+ *
+ * Peers that are SWIM members need no probe. However, until this process is a member itself, it
+ * probes all known peers, because it needs a response before it can claim its node ID. */
+static void send_known_probes(struct gossip_membership *membership, const struct nk_cluster *known)
 {
     const struct nk_bus *bus = membership->context->bus;
-    if (now_us < membership->known_due_us || membership->udp->ops == NULL ||
-        !nk_bus_has_cluster(bus)) {
-        return;
-    }
-    membership->known_due_us = now_us + SWIM_PERIOD_US;
+    bool joined = is_swim_member(membership, membership->context->config->node_id);
     struct nk_locate_filter filter = {.members_only = true};
     memcpy(filter.cluster_id, nk_bus_cluster_id(bus), sizeof filter.cluster_id);
     uint8_t request[NK_LOCATE_BYTES];
-    nk_locate_encode_request(++membership->known_probe, &filter, request);
+    nk_locate_encode_request(membership->known_probe, &filter, request);
     for (size_t i = 0; i < nk_cluster_member_count(known); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(known, i);
-        if (member->gossip_address.port != 0 && !is_swim_member(membership, member->node_id)) {
+        if (member->gossip_address.port != 0 &&
+            !(joined && is_swim_member(membership, member->node_id))) {
             membership->udp->ops->send(membership->udp->ctx, &member->gossip_address,
                                        nk_bytes_of(request, sizeof request));
         }
     }
+}
+
+static bool in_initial_probes(const struct gossip_membership *membership)
+{
+    return membership->known_rounds < INITIAL_PROBE_ROUNDS;
+}
+
+uint64_t gossip_membership_probe_known(struct gossip_membership *membership,
+                                       const struct nk_cluster *known, uint64_t now_us)
+{
+    const struct nk_bus *bus = membership->context->bus;
+    if (membership->udp->ops == NULL || !nk_bus_has_cluster(bus)) {
+        return UINT64_MAX;
+    }
+    if (now_us >= membership->known_due_us) {
+        /* The initial probes share one number, so that slow responses are still accepted. */
+        membership->known_probe += membership->known_rounds == 0 || !in_initial_probes(membership);
+        membership->known_rounds++;
+        membership->known_due_us =
+            now_us + (in_initial_probes(membership) ? INITIAL_PROBE_INTERVAL_US : SWIM_PERIOD_US);
+        send_known_probes(membership, known);
+    }
+    return in_initial_probes(membership) ? membership->known_due_us : UINT64_MAX;
 }
 
 /* ---- Seeds ---- */

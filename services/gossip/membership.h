@@ -60,11 +60,12 @@ void gossip_membership_seed_host(const struct gossip_membership *membership,
 bool gossip_membership_sees_unknown_cluster(const struct gossip_membership *membership,
                                             const struct nk_cluster *known, uint64_t now_us);
 
-/* Probes the gossip processes that are in `known` but not in the SWIM member table, at most once
- * per second. If a process responds and belongs to this cluster, SWIM contacts it. Previously known
- * peers thus act as additional seeds. */
-void gossip_membership_probe_known(struct gossip_membership *membership,
-                                   const struct nk_cluster *known, uint64_t now_us);
+/* Probes the gossip processes that are in `known` but not in the SWIM member table, once per second
+ * and more often right after startup. If a process responds and belongs to this cluster, SWIM
+ * contacts it. Previously known peers thus act as additional seeds. Returns the deadline for the
+ * next call, or UINT64_MAX if the regular ticks are sufficient. */
+uint64_t gossip_membership_probe_known(struct gossip_membership *membership,
+                                       const struct nk_cluster *known, uint64_t now_us);
 
 /* Processes received datagrams and expired timers, and calls `changed` for each peer that is new or
  * has changed. Returns the time of the next tick. */

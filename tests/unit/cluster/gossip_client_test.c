@@ -145,6 +145,19 @@ Test(gossip_client, retries_registration_until_accepted)
     tear_down(&fixture);
 }
 
+Test(gossip_client, backs_off_from_a_short_delay_while_the_link_is_connecting)
+{
+    struct fixture fixture;
+    set_up(&fixture, "shardhost");
+    fake_env_fail_from(&fixture.fake, FAKE_ENV_NET_SEND, 1, NK_UNAVAILABLE);
+    static const uint64_t delays_ms[] = {2, 4, 8, 16, 32, 64, 100, 100};
+    for (size_t i = 0; i < NK_COUNT_OF(delays_ms); i++) {
+        cr_expect_eq(tick(&fixture), delays_ms[i]);
+        fake_env_advance(&fixture.fake, delays_ms[i]);
+    }
+    tear_down(&fixture);
+}
+
 Test(gossip_client, subscribes_and_requests_a_snapshot)
 {
     struct fixture fixture;

@@ -584,6 +584,26 @@ Test(gossip_nodes, known_peers_serve_as_seeds_after_a_restart)
     close_cluster(cluster);
 }
 
+/* The first probes of node 0 are lost, because the other nodes are not running yet. */
+Test(gossip_nodes, nodes_that_restart_together_connect_within_the_first_protocol_period)
+{
+    struct cluster *cluster = open_stopped_cluster_without_seeds();
+    for (size_t i = 0; i < NODES; i++) {
+        start(&cluster->nodes[i]);
+        advance(cluster, 40);
+    }
+    advance(cluster, 400);
+    for (size_t i = 0; i < NODES; i++) {
+        for (size_t j = 0; j < NODES; j++) {
+            char address[32];
+            bus_of(j, address);
+            cr_expect(i == j || fake_env_link(&cluster->nodes[i].fake, address) != 0,
+                      "node %zu has no link to node %zu", i, j);
+        }
+    }
+    close_cluster(cluster);
+}
+
 Test(gossip_nodes, new_node_at_a_known_address_does_not_join)
 {
     /* The new node has no cluster in the first iteration and belongs to another cluster in the
