@@ -328,14 +328,27 @@ static bool extend_queued_probe(struct gateway_dispatcher *dispatcher, struct ga
     return true;
 }
 
+/* Returns when to redirect the requests that former leaders have not responded to, or UINT64_MAX.
+ * A healthy former leader responds as soon as it receives its successor's commit index, which takes
+ * longer on a slow network. */
+static uint64_t redirect_due_us(const struct gateway_dispatcher *dispatcher)
+{
+    if (dispatcher->leader_changed_us == 0) {
+        return UINT64_MAX;
+    }
+    uint64_t silent_us = dispatcher->options.timeouts.silent_us;
+    uint64_t network_us = 2 * nk_rpc_longest_round_trip_us(dispatcher->rpc) +
+                          nk_rpc_stats(dispatcher->rpc)->congestion_us;
+    return dispatcher->leader_changed_us + nk_min_u64(silent_us / 3 + network_us, silent_us);
+}
+
 uint64_t gateway_dispatcher_tick(struct gateway_dispatcher *dispatcher, uint64_t now_us)
 {
     dispatcher->now_us = now_us;
     uint64_t next_check_us = nk_rpc_check(dispatcher->rpc, now_us);
     nk_counter_add(&dispatcher->losses,
                    nk_rpc_stats(dispatcher->rpc)->losses - nk_counter_get(&dispatcher->losses));
-    if (dispatcher->leader_changed_us != 0 &&
-        now_us >= dispatcher->leader_changed_us + dispatcher->options.timeouts.silent_us) {
+    if (now_us >= redirect_due_us(dispatcher)) {
         dispatcher->leader_changed_us = 0;
         nk_rpc_for_each(dispatcher->rpc, NK_RPC_SENT, redirect_from_former_leader);
     }
@@ -349,6 +362,9 @@ uint64_t gateway_dispatcher_tick(struct gateway_dispatcher *dispatcher, uint64_t
         dispatch_entry(dispatcher, entry);
     }
     nk_rpc_flush(dispatcher->rpc, now_us);
+    if (dispatcher->inflight.count > 0) {
+        next_check_us = nk_min_u64(next_check_us, redirect_due_us(dispatcher));
+    }
     return nk_min_u64(gateway_inflight_next_us(&dispatcher->inflight), next_check_us);
 }
 

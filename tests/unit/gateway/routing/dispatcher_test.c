@@ -713,6 +713,8 @@ Test(gateway_dispatcher, retries_on_the_new_leader_if_the_old_one_hangs)
         announce_leader(&fixture, "n2", true);
         advance(&fixture, 100);
         cr_expect_eq(batches(&fixture), 1, "the former leader must get time to respond");
+        advance(&fixture, 100);
+        cr_expect_eq(batches(&fixture), idempotency_key ? 2 : 1);
         for (size_t ms = 0; ms < 600; ms += 100) {
             advance(&fixture, 100);
         }
