@@ -260,7 +260,7 @@ static uint64_t check_disk(struct host *host)
 {
     disk_check_calls(&host->disk, host->tick_us);
     estimate_space(host);
-    return UINT64_MAX;
+    return disk_next_check_us(&host->disk, host->tick_us);
 }
 
 static uint64_t review_groups(struct host *host)

@@ -103,7 +103,25 @@ static raft_id find_better_leader(const struct replica *replica)
     return successor;
 }
 
-static void evacuate_leaders(struct host *host, uint64_t now_us)
+/* Returns whether the hosts of all other members report that their logs are responsive. */
+static bool other_logs_are_responsive(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    for (size_t i = 0; i < members->count; i++) {
+        uint64_t store = members->members[i].store;
+        struct peers_state state;
+        if (store != host->identity.store &&
+            !(peers_state_of(host->peers, store, &state) && state.log_responsive)) {
+            return false;
+        }
+    }
+    return true;
+}
+
+/* Starts the transfers to hosts with lower penalties. If `early` is set, the other hosts may not
+ * have detected a stall of their own yet, so groups that could be affected are skipped. */
+static void evacuate_leaders(struct host *host, uint64_t now_us, bool early)
 {
     /* On a slow link, a leadership transfer would time out while queued behind the backlog, and the
      * leader would then accept new writes again. Repeating the request extends the transfer until
@@ -113,7 +131,8 @@ static void evacuate_leaders(struct host *host, uint64_t now_us)
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         bool in_progress = replica->transferring;
         if (!replica->is_leader ||
-            (in_progress ? !congested : now_us < replica->balance.retry_us)) {
+            (in_progress ? !congested : now_us < replica->balance.retry_us) ||
+            (early && !other_logs_are_responsive(replica))) {
             continue;
         }
         raft_id successor = find_better_leader(replica);
@@ -137,13 +156,30 @@ static void evacuate_leaders(struct host *host, uint64_t now_us)
     }
 }
 
-/* Returns how long this host's penalty must exceed another host's before leadership is transferred.
+/* Transfers leadership once this host's penalty has exceeded another host's for long enough.
+ * Returns the time at which that delay ends, or UINT64_MAX if it has ended.
+ *
  * The delay grows with the round-trip time, because a distant host detects a peer's recovery later
- * than other hosts do. It needs up to six round trips to connect to the peer and receive a
- * reply. */
-static uint64_t transfer_delay_us(const struct host *host)
+ * than other hosts do. It needs up to six round trips to connect to the peer and receive a reply.
+ *
+ * A stalled log blocks all writes, so it has a shorter delay. This is sufficient to recognize a
+ * shared stall, because the other hosts stop reporting a responsive log after
+ * DISK_RESPONSIVE_US. */
+static uint64_t evacuate_when_due(struct host *host, uint64_t now_us)
 {
-    return TRANSFER_DELAY_US + 6 * peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
+    struct leader_balance *balance = host->leader_balance;
+    uint64_t from_us = balance->worse_since_us +
+                       6 * peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
+    uint64_t due_us =
+        from_us + (disk_log_is_slow(&host->disk, now_us) ? DISK_RESPONSIVE_US : TRANSFER_DELAY_US);
+    if (now_us < due_us) {
+        return due_us;
+    }
+    if (now_us >= balance->transfer_due_us && !host->stopping) {
+        balance->transfer_due_us = now_us + TRANSFER_INTERVAL_US;
+        evacuate_leaders(host, now_us, now_us < from_us + TRANSFER_DELAY_US);
+    }
+    return UINT64_MAX;
 }
 
 /* Writes one record to a log that was slow and is now idle, to measure whether the log has
@@ -188,7 +224,8 @@ uint64_t leader_balance_tick(struct host *host)
                           (struct peers_state){disk_reported_state(&host->disk, now_us), reported,
                                                admission_replica_capacity_bytes(host),
                                                membership_version(host),
-                                               (uint32_t)host->totals.leader_count});
+                                               (uint32_t)host->totals.leader_count,
+                                               disk_log_is_responsive(&host->disk, now_us)});
 
     /* The penalty for recent saturation prevents transfers to this host, but does not cause
      * transfers away from it. Otherwise, after a burst that saturated every host, the last host to
@@ -196,14 +233,12 @@ uint64_t leader_balance_tick(struct host *host)
     bool recovering = peers_saturation(host->peers) == PEERS_RECENTLY_SATURATED;
     if (peers_lowest_penalty(host->peers) >= penalty - recovering * LEADER_BALANCE_SATURATED) {
         host->leader_balance->worse_since_us = 0;
-    } else if (host->leader_balance->worse_since_us == 0) {
-        host->leader_balance->worse_since_us = now_us;
-    } else if (now_us >= host->leader_balance->worse_since_us + transfer_delay_us(host) &&
-               now_us >= host->leader_balance->transfer_due_us && !host->stopping) {
-        host->leader_balance->transfer_due_us = now_us + TRANSFER_INTERVAL_US;
-        evacuate_leaders(host, now_us);
+        return UINT64_MAX;
     }
-    return UINT64_MAX;
+    if (host->leader_balance->worse_since_us == 0) {
+        host->leader_balance->worse_since_us = now_us;
+    }
+    return evacuate_when_due(host, now_us);
 }
 
 bool leader_balance_is_eligible(const struct host *host, uint64_t store)

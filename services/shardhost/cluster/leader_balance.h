@@ -45,7 +45,7 @@ enum {
 };
 
 /* Updates the penalty and starts leader transfers. Call it in every tick, before heartbeats are
- * sent. */
+ * sent. Returns the deadline for the next call. */
 uint64_t leader_balance_tick(struct host *host);
 
 /* Returns a human-readable reason why the shard's leadership has not been transferred yet. */

@@ -157,6 +157,18 @@ bool disk_log_is_slow(const struct disk *disk, uint64_t now_us)
     return disk->commit_since_us != 0 && now_us >= disk->commit_since_us + SLOW_COMMIT_US;
 }
 
+uint64_t disk_next_check_us(const struct disk *disk, uint64_t now_us)
+{
+    return disk->commit_since_us == 0 || disk_log_is_slow(disk, now_us)
+               ? UINT64_MAX
+               : disk->commit_since_us + SLOW_COMMIT_US;
+}
+
+bool disk_log_is_responsive(const struct disk *disk, uint64_t now_us)
+{
+    return disk->commit_since_us == 0 || now_us < disk->commit_since_us + DISK_RESPONSIVE_US;
+}
+
 void disk_set_log_full(struct disk *disk, bool full)
 {
     disk->log_full = full;

@@ -6,6 +6,7 @@
  * condition, because a smaller write may succeed while the disk is still full. All functions must
  * be called on the event loop thread. */
 
+#include "common/base/units.h"
 #include "services/shardhost/store/disk_stall.h"
 #include "services/shardhost/metrics/metrics.h"
 #include "services/shardhost/store/condition.h"
@@ -136,6 +137,15 @@ uint64_t disk_commit_us(const struct disk *disk, uint64_t now_us);
 
 /* Returns whether the current group commit has been running for a second or more. */
 bool disk_log_is_slow(const struct disk *disk, uint64_t now_us);
+
+/* Returns the time after `now_us` at which the current group commit becomes slow, or UINT64_MAX. */
+uint64_t disk_next_check_us(const struct disk *disk, uint64_t now_us);
+
+#define DISK_RESPONSIVE_US (100 * NK_US_PER_MS)
+
+/* Returns false if the current group commit has been running for DISK_RESPONSIVE_US or more, which
+ * may be the beginning of a stall. */
+bool disk_log_is_responsive(const struct disk *disk, uint64_t now_us);
 
 /* Records whether the last group commit failed for lack of space. */
 void disk_set_log_full(struct disk *disk, bool full);

@@ -73,6 +73,9 @@ struct peers_state {
 
     /* The number of data shards that the host leads. Release 0.5 does not send it. */
     uint32_t leader_count;
+
+    /* The result of disk_log_is_responsive. It is always false for release 0.5. */
+    bool log_responsive;
 };
 
 /* Sets the state that this host reports in its heartbeats. */

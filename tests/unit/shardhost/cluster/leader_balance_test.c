@@ -284,6 +284,47 @@ Test(shardhost_leader_balance, stalled_leader_stays_if_no_successor_can_be_elect
     test_cluster_close(&cluster);
 }
 
+/* Opens a cluster in which the leader, host 0, is blocked in a group commit. */
+static void open_with_stalled_leader(struct test_cluster *cluster)
+{
+    test_cluster_open(cluster);
+    test_cluster_run(cluster, 500);
+    cluster->disk_stalled[0] = true;
+    (void)test_host_send_put(&cluster->hosts[0], "a", "1");
+}
+
+Test(shardhost_leader_balance, stalled_leader_is_replaced_early_if_the_other_logs_respond)
+{
+    struct test_cluster cluster;
+    open_with_stalled_leader(&cluster);
+    test_cluster_run(&cluster, 1000);
+    cr_expect_eq(test_cluster_leader(&cluster, 0), 0);
+    test_cluster_run(&cluster, 200);
+    size_t leader = test_cluster_leader(&cluster, 0);
+    cr_assert_neq(leader, 0);
+    cr_expect_eq(test_cluster_put(&cluster, leader, "a", "2"), NK_OK);
+    test_cluster_close(&cluster);
+}
+
+/* Hosts that share a storage system notice its stall only when they next write. */
+Test(shardhost_leader_balance, staggered_stall_of_all_disks_causes_no_transfers)
+{
+    for (uint64_t lag_ms = 0; lag_ms <= 800; lag_ms += 200) {
+        struct test_cluster cluster;
+        open_with_stalled_leader(&cluster);
+        test_cluster_run(&cluster, lag_ms);
+        cluster.disk_stalled[1] = cluster.disk_stalled[2] = true;
+        (void)test_host_send_put(&cluster.hosts[0], "a", "2");
+        test_cluster_run(&cluster, 3000);
+        memset(cluster.disk_stalled, 0, sizeof cluster.disk_stalled);
+        test_cluster_run(&cluster, 2000);
+        cr_expect_eq(fake_env_metric(&cluster.hosts[0].fake, "shardhost_leader_evacuations_total"),
+                     0, "lag %" PRIu64 " ms", lag_ms);
+        cr_expect_eq(test_cluster_put(&cluster, 0, "a", "3"), NK_OK);
+        test_cluster_close(&cluster);
+    }
+}
+
 Test(shardhost_leader_balance, uniformly_slow_disks_cause_no_transfers)
 {
     struct test_cluster cluster;
