@@ -42,13 +42,13 @@ def free_ports(count):
     return ports
 
 
-def start_node(build, directory, number, address, seeds, *flags):
+def start_node(build, directory, number, address, seeds, *flags, log_level="warn", env=None):
     """Starts a node. Without seeds, it bootstraps a single-node cluster."""
     seed_flags = ["--seed-nodes", ",".join(seeds)] if seeds else []
     return subprocess.Popen(
         [str(build / "services/server/norikv-server"), "--node-id", f"n{number}",
-         "--rpc-addr", address, "--http-addr", "127.0.0.1:0", "--log-level", "warn",
-         "--data-dir", str(directory / f"n{number}"), *seed_flags, *flags])
+         "--rpc-addr", address, "--http-addr", "127.0.0.1:0", "--log-level", log_level,
+         "--data-dir", str(directory / f"n{number}"), *seed_flags, *flags], env=env)
 
 
 def role_pids(data_dir):
@@ -116,10 +116,10 @@ def resource_usage(pid):
             int(re.search(r"VmRSS:\s+(\d+)", status).group(1)) / 1024)
 
 
-def shardhost_metrics(data, *names):
-    """Returns the sum of each metric over all shards and shardhosts."""
+def shardhost_metrics(data, *names, nodes="n*"):
+    """Returns the sum of each metric over all shards of the nodes that match a glob pattern."""
     text = ""
-    for run in data.glob("n*/run/shardhost.json"):
+    for run in data.glob(f"{nodes}/run/shardhost.json"):
         address = json.loads(run.read_text())["http_addr"]
         with urllib.request.urlopen(f"http://{address}/metrics") as page:
             text += page.read().decode()
