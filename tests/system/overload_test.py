@@ -26,25 +26,34 @@ class Admission(unittest.TestCase):
     def connect(self):
         return clients.connect(self, self.node.rpc_address)
 
-    def wait_for_metric(self, name, value):
-        harness.wait_for(lambda: self.node.metric(name, "gateway") == value, f"{name} to be {value}")
+    def metric(self, name):
+        return self.node.metric(f"gateway_{name}", "gateway")
+
+    def wait_for_waiting(self, count):
+        harness.wait_for(lambda: self.metric("admission_waiting_requests") == count,
+                         f"{count} waiting requests")
+
+    def wait_for_inflight(self, count):
+        """Allows for one more request, because the metric includes the gateway's probe."""
+        harness.wait_for(lambda: self.metric("inflight_requests") in (count, count + 1),
+                         f"{count} requests in flight")
 
     def test_batches_of_one_connection_do_not_exhaust_the_gateway(self):
         with self.node.paused("shardhost"):
             calls = start_calls(self.client, "Batch", LARGE_BATCH, 20)
-            self.wait_for_metric("gateway_admission_waiting_requests", 18)
+            self.wait_for_waiting(18)
             calls += start_calls(self.connect(), "Batch", LARGE_BATCH, 1)
-            self.wait_for_metric("gateway_inflight_requests", 3000)
+            self.wait_for_inflight(3000)
         self.assertEqual([call.result().failed_count for call in calls], [0] * 21)
 
     def test_a_batch_that_is_canceled_while_waiting_has_no_effect(self):
         with self.node.paused("shardhost"):
             calls = start_calls(self.client, "Batch", LARGE_BATCH, 3)
-            self.wait_for_metric("gateway_admission_waiting_requests", 1)
+            self.wait_for_waiting(1)
             [delete] = start_calls(self.client, "Batch", {"ops": [{"delete": {"key": b"key"}}]}, 1)
-            self.wait_for_metric("gateway_admission_waiting_requests", 2)
+            self.wait_for_waiting(2)
             delete.cancel()
-            self.wait_for_metric("gateway_admission_waiting_requests", 1)
+            self.wait_for_waiting(1)
         self.assertEqual([call.code() for call in calls], [Code.OK] * 3)
         self.assertEqual(self.client.get(key=b"key").value, b"value")
 
@@ -52,18 +61,18 @@ class Admission(unittest.TestCase):
         # These gets raise the average latency to at least one second.
         with self.node.paused("shardhost"):
             calls = start_calls(self.client, "Get", {"key": b"key"}, 300)
-            self.wait_for_metric("gateway_inflight_requests", 300)
+            self.wait_for_inflight(300)
             self.assertRaises(grpc.RpcError, self.client.get, key=b"key", timeout=1)
         self.assertEqual({call.code() for call in calls}, {Code.OK})
 
         with self.node.paused("shardhost"):
             calls = start_calls(self.client, "Get", {"key": b"key"}, 40)
-            self.wait_for_metric("gateway_inflight_requests", 40)
+            self.wait_for_inflight(40)
             with self.assertRaises(grpc.RpcError) as raised:
                 self.client.get(key=b"key", timeout=5)
         self.assertEqual(raised.exception.code(), Code.RESOURCE_EXHAUSTED)
         self.assertRegex(raised.exception.details(), "^OVERLOADED: .* deadline")
-        self.assertEqual(self.node.metric("gateway_admission_rejected_total", "gateway"), 1)
+        self.assertEqual(self.metric("admission_rejected_total"), 1)
         self.assertEqual({call.code() for call in calls}, {Code.OK})
         self.assertEqual(self.client.get(key=b"key", timeout=5).value, b"value")
 
