@@ -331,7 +331,8 @@ struct thread_sched_attr {
  * defaults. */
 static void set_thread_scheduling(enum nk_lane lane)
 {
-    struct thread_sched_attr attr = {.size = sizeof attr, .policy = SCHED_OTHER};
+    struct thread_sched_attr attr = {.size = sizeof attr,
+                                     .policy = (uint32_t)sched_getscheduler(0)};
     errno = 0;
 
     /* On Linux, this returns the nice value of the calling thread. */

@@ -21,6 +21,8 @@
 
 #include "common/base/units.h"
 
+#include "scheduling.h"
+
 /* The maximum sleep time. It must be less than one second, so that the loop reports a heartbeat to
  * the health check at least once a second. */
 #define SLEEP_US_MAX      (500 * NK_US_PER_MS)
@@ -62,6 +64,7 @@ struct loop {
 
     /* Until this time, the loop also yields after it has slept. */
     uint64_t busy_until_us;
+    struct scheduling scheduling;
 
     /* The wakeup delay of the next iteration. */
     uint64_t late_us;
@@ -110,6 +113,7 @@ enum nk_err nk_run(const struct nk_run_options *options, bool *out_stuck, struct
         return err;
     }
     bool end = false;
+    scheduling_init(&loop.scheduling);
     loop.woken_us = nk_mono_us(&options->clock);
     while (!end && err == NK_OK) {
         err = run_iteration(&loop, &end, reason);
@@ -133,6 +137,7 @@ static enum nk_err run_iteration(struct loop *loop, bool *out_end, struct nk_tex
     event_count += jobs->ops->run_done(jobs->ctx);
     loop->loaded = event_count > 1;
     uint64_t now_us = nk_mono_us(&options->clock);
+    scheduling_update(&loop->scheduling, event_count, now_us);
     if (event_count >= BUSY_EVENT_COUNT) {
         loop->busy_until_us = now_us + BUSY_US;
     }
