@@ -12,10 +12,13 @@ void raft_progress_init(struct raft_progress *progress, raft_id id, uint64_t sto
     *progress = (struct raft_progress){.id = id, .store = store, .stream = stream, .next = next};
 }
 
-void raft_progress_restart(struct raft_progress *progress, uint64_t stream)
+void raft_progress_restart(struct raft_progress *progress, uint64_t stream, raft_index first)
 {
     progress->stream = stream;
-    progress->next = progress->match + 1;
+
+    /* A `match` of 0 means that the follower's position is unknown, not that its log is empty. A
+     * probe at the start of the log would succeed, and the leader would then resend every entry. */
+    progress->next = progress->match > 0 ? progress->match + 1 : nk_min_u64(progress->next, first);
     progress->sent_commit = 0;
     progress->responded = false;
     progress->probing = true;

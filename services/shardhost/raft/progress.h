@@ -73,8 +73,9 @@ void raft_progress_init(struct raft_progress *progress, raft_id id, uint64_t sto
                         raft_index next);
 
 /* Resets the progress for a new stream, treating all appends in flight as lost. Replication pauses
- * until the follower replies or requests an append. */
-void raft_progress_restart(struct raft_progress *progress, uint64_t stream);
+ * until the follower replies or requests an append. `first` is the first entry of the leader's
+ * term. */
+void raft_progress_restart(struct raft_progress *progress, uint64_t stream, raft_index first);
 
 /* Records that an append with `count` entries following index `previous` was sent. */
 void raft_progress_sent(struct raft_progress *progress, raft_index previous, size_t count);

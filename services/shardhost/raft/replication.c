@@ -278,7 +278,7 @@ static void check_stream(const struct raft_node *node, struct raft_progress *fol
 {
     uint64_t stream = raft_stream(node, follower->store);
     if (follower->stream != stream) {
-        raft_progress_restart(follower, stream);
+        raft_progress_restart(follower, stream, node->leading.first);
     }
 }
 

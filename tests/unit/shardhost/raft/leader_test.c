@@ -538,3 +538,44 @@ Test(raft_leader, commit_announcement_needs_no_reply_and_reports_the_slowest_rep
     cr_assert_eq(append->replicated, last);
     solo_close(&solo);
 }
+
+/* Elects the replica with four entries from an earlier term, and then begins a new stream to
+ * replica 3, which has not replied yet. */
+static void lead_before_follower_connects(struct solo *solo)
+{
+    solo_open_log(solo, 3, 1, (raft_term[]){1, 1, 1, 1}, 4);
+    solo_lead(solo);
+    (void)solo_append_to(solo, 3);
+    struct liveness_header header = {.from = SOLO_STORE(3),
+                                     .to = SOLO_STORE(1),
+                                     .from_incarnation = 1,
+                                     .to_incarnation = 1,
+                                     .stream = 100,
+                                     .number = 1};
+    struct liveness_ready ready;
+    cr_assert(liveness_receive(solo->liveness, &header, solo->now_ms, &ready));
+    solo_store_event(solo, RAFT_EVENT_STREAM_BEGAN, 3);
+}
+
+Test(raft_leader, does_not_resend_the_log_to_a_follower_that_connects_late)
+{
+    struct solo solo;
+    lead_before_follower_connects(&solo);
+    solo_acked(&solo, 3, solo_append_to(&solo, 3)->index);
+    const struct raft_message *append = solo_append_to(&solo, 3);
+    cr_assert_eq(append->entry_count, 1);
+    cr_assert_eq(append->index, 4);
+    solo_close(&solo);
+}
+
+Test(raft_leader, sends_only_the_missing_entries_to_a_follower_that_connects_late)
+{
+    struct solo solo;
+    lead_before_follower_connects(&solo);
+    cr_assert_eq(solo_append_to(&solo, 3)->index, 4);
+    solo_rejected(&solo, 3, 4, 2, 1);
+    const struct raft_message *append = solo_append_to(&solo, 3);
+    cr_assert_eq(append->index, 2);
+    cr_assert_eq(append->entry_count, 3);
+    solo_close(&solo);
+}

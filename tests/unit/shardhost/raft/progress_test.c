@@ -58,7 +58,7 @@ Test(raft_progress, new_stream_pauses_until_follower_requests_append)
     progress.match = 4;
     raft_progress_sent(&progress, 4, 6);
     progress.responded = true;
-    raft_progress_restart(&progress, 2);
+    raft_progress_restart(&progress, 2, 1);
     cr_assert_eq(progress.next, 5, "appends in flight must be treated as lost");
     cr_assert_not(progress.responded);
     cr_assert_not(raft_progress_can_send(&progress));
@@ -66,7 +66,7 @@ Test(raft_progress, new_stream_pauses_until_follower_requests_append)
     cr_assert(progress.append_requested);
     cr_assert(raft_progress_can_send(&progress));
     cr_assert_eq(progress.next, 8);
-    raft_progress_restart(&progress, 3);
+    raft_progress_restart(&progress, 3, 1);
     raft_progress_resume(&progress, 2);
     cr_assert_eq(progress.next, 5, "the next index must not fall below the match index");
 }
@@ -122,7 +122,7 @@ Test(raft_progress, resends_acknowledged_entries_that_follower_lost)
 {
     struct raft_progress progress = new_progress(10);
     progress.match = 9;
-    raft_progress_restart(&progress, 2);
+    raft_progress_restart(&progress, 2, 1);
     raft_progress_sent(&progress, 9, 0);
     raft_progress_rejected(&progress, 9, 6, 0, false);
     cr_assert_eq(progress.next, 7);
