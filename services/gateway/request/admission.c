@@ -106,7 +106,8 @@ static size_t request_cost(const struct gateway_request *request)
 static bool has_enough_time(const struct admission *admission,
                             const struct admission_ticket *ticket, uint64_t now_us)
 {
-    if (admission->running_count < ADMISSION_BUSY_COUNT || gateway_op_is_admin(ticket->op)) {
+    if (admission->running_by_op[ticket->op] < ADMISSION_BUSY_COUNT ||
+        gateway_op_is_admin(ticket->op)) {
         return true;
     }
     uint64_t share = nk_min_u64(ticket->connection->arrival_count * admission->connections.count,
@@ -129,6 +130,7 @@ static void start_or_reject(struct admission *admission, struct admission_ticket
     ticket->connection->running_cost += ticket->cost;
     ticket->connection->bytes += ticket->bytes;
     admission->running_count++;
+    admission->running_by_op[ticket->op]++;
     admission->decided(ticket, ADMISSION_START);
 }
 
@@ -175,6 +177,7 @@ static void remove_ticket(struct admission *admission, struct admission_ticket *
         ticket->connection->running_count--;
         ticket->connection->running_cost -= ticket->cost;
         admission->running_count--;
+        admission->running_by_op[ticket->op]--;
     }
     ticket->connection->bytes -= ticket->bytes;
     ticket->state = ADMISSION_RELEASED;

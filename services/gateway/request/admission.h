@@ -17,8 +17,9 @@
 /* The total size of the running and waiting requests of one connection. */
 #define ADMISSION_CONNECTION_BYTES_MAX (NK_GATEWAY_INFLIGHT_BYTES_MAX / 2)
 
-/* Deadlines are checked only while at least this many requests are running. With fewer requests,
- * high latency is not caused by this gateway's load, and rejecting requests would not reduce it. */
+/* Deadlines are checked only while at least this many requests of the same operation are running.
+ * With fewer requests, rejections would hardly reduce the load. Operations are counted separately
+ * because only admitted requests can lower an operation's average latency after a stall. */
 #define ADMISSION_BUSY_COUNT           ((size_t)32)
 
 enum admission_decision {
@@ -64,6 +65,9 @@ struct admission {
 
     /* The number of recent requests on all connections. */
     size_t arrival_count;
+
+    /* The number of running tickets, indexed by enum gateway_op. */
+    size_t running_by_op[GATEWAY_OP_END];
 
     /* The moving average of the latency of successful requests, indexed by enum gateway_op. */
     uint64_t latency_us[GATEWAY_OP_END];

@@ -92,7 +92,9 @@ Test(gateway_admission, short_deadlines_are_rejected_only_while_the_gateway_is_b
     cr_expect_eq(last_decision, ADMISSION_REJECT_DEADLINE);
     cr_expect(starts(HEAVY_PORT, GATEWAY_OP_PUT, 7 * LATENCY_US));
     cr_expect(starts(HEAVY_PORT, GATEWAY_OP_PUT, UINT64_MAX - now_us));
-    cr_expect(starts(HEAVY_PORT, GATEWAY_OP_GET, 1), "slow puts must not affect gets");
+    for (size_t i = 0; i <= ADMISSION_BUSY_COUNT; i++) {
+        cr_expect(starts(HEAVY_PORT, GATEWAY_OP_GET, 1), "slow puts must not affect gets");
+    }
 }
 
 Test(gateway_admission, a_light_connection_needs_less_time)
@@ -109,6 +111,21 @@ Test(gateway_admission, timeouts_do_not_cause_rejections)
     complete_puts(NK_TIMEOUT);
     start_puts(ADMISSION_BUSY_COUNT);
     cr_expect(starts(HEAVY_PORT, GATEWAY_OP_PUT, 1));
+}
+
+Test(gateway_admission, puts_recover_from_a_stall_while_gets_keep_the_gateway_busy)
+{
+    complete_puts(NK_OK);
+    for (size_t i = 0; i < ADMISSION_BUSY_COUNT; i++) {
+        cr_assert(starts(HEAVY_PORT, GATEWAY_OP_GET, LONG_US));
+    }
+    for (size_t i = 0; i < 500; i++) {
+        (void)starts(HEAVY_PORT, GATEWAY_OP_PUT, 2 * LATENCY_US);
+        now_us += LATENCY_US / 100;
+        admission_release(&admission, &tickets[ticket_count - 1], NK_OK, now_us);
+    }
+    start_puts(ADMISSION_BUSY_COUNT);
+    cr_expect(starts(HEAVY_PORT, GATEWAY_OP_PUT, 2 * LATENCY_US));
 }
 
 Test(gateway_admission, batches_beyond_the_window_wait_in_order)
@@ -136,7 +153,7 @@ Test(gateway_admission, the_deadline_is_checked_after_waiting)
     }
     struct admission_ticket *waiting = &tickets[ADMISSION_WINDOW / ADMISSION_SCAN_COST];
     cr_assert_eq(waiting->state, ADMISSION_WAITING);
-    start_puts(ADMISSION_BUSY_COUNT);
+    cr_assert(starts(LIGHT_PORT, GATEWAY_OP_SCAN, LONG_US));
     now_us += LATENCY_US;
     admission_release(&admission, &tickets[0], NK_OK, now_us);
     cr_expect_eq(waiting->state, ADMISSION_RELEASED);
