@@ -106,10 +106,6 @@ static size_t request_cost(const struct gateway_request *request)
 static bool has_enough_time(const struct admission *admission,
                             const struct admission_ticket *ticket, uint64_t now_us)
 {
-    if (admission->running_by_op[ticket->op] < ADMISSION_BUSY_COUNT ||
-        gateway_op_is_admin(ticket->op)) {
-        return true;
-    }
     uint64_t share = nk_min_u64(ticket->connection->arrival_count * admission->connections.count,
                                 admission->arrival_count);
     uint64_t latency_us = admission->latency_us[ticket->op];
@@ -117,10 +113,14 @@ static bool has_enough_time(const struct admission *admission,
     return ticket->deadline_us > now_us + latency_us + margin_us;
 }
 
+/* Decides on a ticket that fits into the window. The deadline of a ticket that has waited is always
+ * checked, because a long queue would otherwise start every request just before it expires. */
 static void start_or_reject(struct admission *admission, struct admission_ticket *ticket,
-                            uint64_t now_us)
+                            bool has_waited, uint64_t now_us)
 {
-    if (!has_enough_time(admission, ticket, now_us)) {
+    bool is_busy = has_waited || admission->running_by_op[ticket->op] >= ADMISSION_BUSY_COUNT;
+    if (is_busy && !gateway_op_is_admin(ticket->op) &&
+        !has_enough_time(admission, ticket, now_us)) {
         admission->decided(ticket, ADMISSION_REJECT_DEADLINE);
         return;
     }
@@ -158,7 +158,7 @@ void admission_request(struct admission *admission, struct admission_ticket *tic
         admission->decided(ticket, ADMISSION_REJECT_BYTES);
     } else if (ticket->cost == 0 ||
                (nk_list_empty(&connection->waiting) && fits_into_window(ticket))) {
-        start_or_reject(admission, ticket, now_us);
+        start_or_reject(admission, ticket, false, now_us);
     } else {
         ticket->state = ADMISSION_WAITING;
         nk_list_append(&connection->waiting, &ticket->link);
@@ -203,6 +203,6 @@ void admission_release(struct admission *admission, struct admission_ticket *tic
             break;
         }
         remove_ticket(admission, next);
-        start_or_reject(admission, next, now_us);
+        start_or_reject(admission, next, true, now_us);
     }
 }

@@ -17,7 +17,7 @@
 /* The total size of the running and waiting requests of one connection. */
 #define ADMISSION_CONNECTION_BYTES_MAX (NK_GATEWAY_INFLIGHT_BYTES_MAX / 2)
 
-/* Deadlines are checked only while at least this many requests of the same operation are running.
+/* A new request's deadline is checked only if this many requests of its operation are running.
  * With fewer requests, rejections would hardly reduce the load. Operations are counted separately
  * because only admitted requests can lower an operation's average latency after a stall. */
 #define ADMISSION_BUSY_COUNT           ((size_t)32)

@@ -153,11 +153,22 @@ Test(gateway_admission, the_deadline_is_checked_after_waiting)
     }
     struct admission_ticket *waiting = &tickets[ADMISSION_WINDOW / ADMISSION_SCAN_COST];
     cr_assert_eq(waiting->state, ADMISSION_WAITING);
-    cr_assert(starts(LIGHT_PORT, GATEWAY_OP_SCAN, LONG_US));
     now_us += LATENCY_US;
     admission_release(&admission, &tickets[0], NK_OK, now_us);
     cr_expect_eq(waiting->state, ADMISSION_RELEASED);
     cr_expect_eq(last_decision, ADMISSION_REJECT_DEADLINE);
+}
+
+Test(gateway_admission, a_batch_that_has_waited_too_long_does_not_occupy_the_window)
+{
+    struct admission_ticket *first = request_batch(HEAVY_PORT, 1000, LONG_US);
+    (void)request_batch(HEAVY_PORT, 1000, LONG_US);
+    struct admission_ticket *late = request_batch(HEAVY_PORT, 1000, LATENCY_US + 1);
+    struct admission_ticket *next = request_batch(HEAVY_PORT, 1000, LONG_US);
+    now_us += LATENCY_US;
+    admission_release(&admission, first, NK_OK, now_us);
+    cr_expect_eq(late->state, ADMISSION_RELEASED);
+    cr_expect_eq(next->state, ADMISSION_RUNNING);
 }
 
 Test(gateway_admission, a_connection_cannot_use_all_request_memory)
