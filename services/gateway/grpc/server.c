@@ -246,8 +246,11 @@ static grpc_server *create_server(const struct gateway_grpc_options *options)
         {GRPC_ARG_HTTP2_BDP_PROBE, options->adaptive_window},
         {GRPC_ARG_HTTP2_MAX_FRAME_SIZE, FRAME_BYTES_MAX},
 
-        /* The gateway enforces deadlines itself and does not serve channelz. */
+        /* The gateway enforces the deadlines of running requests itself. Streams and requests that
+         * wait for admission rely on the client, which cancels a call when it expires. */
         {GRPC_ARG_ENABLE_DEADLINE_CHECKS, 0},
+
+        /* The gateway does not serve channelz. */
         {GRPC_ARG_ENABLE_CHANNELZ, 0},
     };
     grpc_resource_quota *quota = grpc_resource_quota_create("norikv");
