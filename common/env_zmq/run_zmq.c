@@ -137,7 +137,8 @@ static enum nk_err run_iteration(struct loop *loop, bool *out_end, struct nk_tex
     event_count += jobs->ops->run_done(jobs->ctx);
     loop->loaded = event_count > 1;
     uint64_t now_us = nk_mono_us(&options->clock);
-    scheduling_update(&loop->scheduling, event_count, now_us);
+    bool woken = wakeups != loop->ticked_wakeups;
+    scheduling_update(&loop->scheduling, event_count + woken, now_us);
     if (event_count >= BUSY_EVENT_COUNT) {
         loop->busy_until_us = now_us + BUSY_US;
     }
@@ -146,7 +147,7 @@ static enum nk_err run_iteration(struct loop *loop, bool *out_end, struct nk_tex
                                   .jobs_us = now_us - pumped_us};
     uint64_t done_us = now_us;
     nk_health_heartbeat(options->health);
-    if (event_count > 0 || wakeups != loop->ticked_wakeups || now_us >= loop->next_tick_us) {
+    if (event_count > 0 || woken || now_us >= loop->next_tick_us) {
         loop->next_tick_us = options->ops->tick(options->role);
         loop->ticked_wakeups = wakeups;
         if (options->after_tick != NULL) {

@@ -23,7 +23,7 @@ struct scheduling {
 /* Initializes the state. A policy that the operator has chosen for the process is never changed. */
 void scheduling_init(struct scheduling *scheduling);
 
-/* Records an iteration that handled `event_count` frames and jobs, and changes the policy if
- * necessary. `now_us` is the monotonic time. Failures are ignored, because the policy affects only
- * performance. */
+/* Records an iteration that handled `event_count` frames, jobs and wakeups, and changes the policy
+ * if necessary. `now_us` is the monotonic time. Failures are ignored, because the policy affects
+ * only performance. */
 void scheduling_update(struct scheduling *scheduling, size_t event_count, uint64_t now_us);
