@@ -201,11 +201,16 @@ static size_t fragment_bytes(const struct peer_stream *stream)
                        nk_min_size(stream->window.bytes / 4, FRAGMENT_BYTES_MAX));
 }
 
+/* Takes the next fragment, shortened to the free part of the window. On a slow link, a fragment is
+ * up to half of the window, and the excess of several streams would make heartbeats time out. */
 static void take_fragment(struct peer_stream *stream, struct nk_buf *frame)
 {
+    size_t bytes_max =
+        nk_min_size(fragment_bytes(stream), nk_max_size(stream->window.bytes - stream->in_flight,
+                                                        fragment_bytes(stream) / 4));
     Norikv__Internal__V1__PeerFrame part = NORIKV__INTERNAL__V1__PEER_FRAME__INIT;
     part.fragment.data = stream->queue.data + stream->queue_sent;
-    part.fragment.len = nk_min_size(peer_stream_queued_bytes(stream), fragment_bytes(stream));
+    part.fragment.len = nk_min_size(peer_stream_queued_bytes(stream), bytes_max);
     nk_frame_add(frame, &part.base);
     stream->queue_sent += part.fragment.len;
 
