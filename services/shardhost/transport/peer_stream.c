@@ -250,10 +250,15 @@ bool peer_stream_take(struct peer_stream *stream, struct nk_buf *frame)
 
 bool peer_stream_track(struct peer_stream *stream, uint64_t number, size_t size, uint64_t now_us)
 {
+    /* The frame that fills the window is always sampled, even if it is a shortened fragment,
+     * because the window grows in proportion to the sampled bytes in flight. */
+    bool fills_window = stream->in_flight < stream->window.bytes &&
+                        stream->in_flight + size >= stream->window.bytes;
     stream->in_flight += size;
     stream->bytes_since_request += size;
-    bool request = stream->flow_control && (stream->bytes_since_request >= fragment_bytes(stream) ||
-                                            now_us - stream->requested_us >= SAMPLE_INTERVAL_US);
+    bool request = stream->flow_control &&
+                   (fills_window || stream->bytes_since_request >= fragment_bytes(stream) ||
+                    now_us - stream->requested_us >= SAMPLE_INTERVAL_US);
     if (request) {
         stream->requested_us = now_us;
         stream->bytes_since_request = 0;
