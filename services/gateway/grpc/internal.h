@@ -67,7 +67,7 @@ struct rpc_unary {
 
     /* Whether the event loop has to be woken for the requests of the current iteration. */
     bool has_requests;
-    struct admission admission;
+    struct gateway_admission admission;
     struct nk_gauge waiting_calls;
     struct nk_counter rejected_calls;
     struct nk_list free_calls;

@@ -44,7 +44,7 @@ struct call {
     /* gRPC sets this before the close event. */
     int canceled;
     struct gateway_request request;
-    struct admission_ticket ticket;
+    struct gateway_admission_ticket ticket;
 
     /* Owns the bytes of request.message if they had to be copied. */
     grpc_slice message;
@@ -59,7 +59,8 @@ struct call {
 
 static void call_arrived(struct rpc_tag *tag, bool ok);
 static void admit_call(struct gateway_grpc *frontend, struct call *call);
-static void handle_admission(struct admission_ticket *ticket, enum admission_decision decision);
+static void handle_admission(struct gateway_admission_ticket *ticket,
+                             enum gateway_admission_decision decision);
 static void responses_ready(struct rpc_tag *tag, bool ok);
 static void call_done(struct gateway_request *request);
 static void call_response_sent(struct rpc_tag *tag, bool ok);
@@ -71,7 +72,7 @@ void rpc_unary_init(struct rpc_unary *unary, struct nk_registry *metrics)
 {
     nk_mpsc_init(&unary->responses);
     unary->responses_tag.event = responses_ready;
-    admission_init(&unary->admission, handle_admission);
+    gateway_admission_init(&unary->admission, handle_admission);
     nk_list_init(&unary->free_calls);
     nk_registry_gauge(metrics, "gateway_admission_waiting_requests",
                       "Number of batches and scans that are waiting for earlier requests on the "
@@ -84,7 +85,7 @@ void rpc_unary_init(struct rpc_unary *unary, struct nk_registry *metrics)
 
 void rpc_unary_deinit(struct rpc_unary *unary)
 {
-    admission_deinit(&unary->admission);
+    gateway_admission_deinit(&unary->admission);
     NK_LIST_FOR_EACH_SAFE (struct call, call, &unary->free_calls, list) {
         nk_free(call);
     }
@@ -153,8 +154,8 @@ static void admit_call(struct gateway_grpc *frontend, struct call *call)
     request->op = call->incoming.endpoint->method->op;
     request->deadline_us = rpc_deadline_us(frontend, call->incoming.deadline);
     request->done = call_done;
-    admission_request(&frontend->unary.admission, &call->ticket, request,
-                      nk_mono_us(&frontend->options.clock));
+    gateway_admission_request(&frontend->unary.admission, &call->ticket, request,
+                              nk_mono_us(&frontend->options.clock));
     if (call->ticket.state == ADMISSION_WAITING) {
         watch_close(call);
     }
@@ -167,7 +168,8 @@ static void fail_unsubmitted_call(struct call *call, enum nk_err err, const char
     call_done(&call->request);
 }
 
-static void handle_admission(struct admission_ticket *ticket, enum admission_decision decision)
+static void handle_admission(struct gateway_admission_ticket *ticket,
+                             enum gateway_admission_decision decision)
 {
     struct call *call = NK_CONTAINER_OF(ticket, struct call, ticket);
     struct gateway_grpc *frontend = call->incoming.endpoint->frontend;
@@ -188,8 +190,8 @@ static void handle_admission(struct admission_ticket *ticket, enum admission_dec
 static void release_ticket(struct call *call)
 {
     struct gateway_grpc *frontend = call->incoming.endpoint->frontend;
-    admission_release(&frontend->unary.admission, &call->ticket, call->request.err,
-                      nk_mono_us(&frontend->options.clock));
+    gateway_admission_release(&frontend->unary.admission, &call->ticket, call->request.err,
+                              nk_mono_us(&frontend->options.clock));
 }
 
 /* ---- Responses ---- */

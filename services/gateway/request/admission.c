@@ -33,13 +33,14 @@ struct admission_connection {
 
 static_assert(NK_BATCH_OPS_MAX <= ADMISSION_WINDOW, "every batch must fit into an empty window");
 
-void admission_init(struct admission *admission, admission_callback *decided)
+void gateway_admission_init(struct gateway_admission *admission,
+                            gateway_admission_callback *decided)
 {
-    *admission = (struct admission){.decided = decided};
+    *admission = (struct gateway_admission){.decided = decided};
     nk_map_init(&admission->connections);
 }
 
-void admission_deinit(struct admission *admission)
+void gateway_admission_deinit(struct gateway_admission *admission)
 {
     NK_ASSERT(admission->running_count == 0);
     size_t position = 0;
@@ -50,7 +51,7 @@ void admission_deinit(struct admission *admission)
     nk_map_deinit(&admission->connections);
 }
 
-static struct admission_connection *find_or_add_connection(struct admission *admission,
+static struct admission_connection *find_or_add_connection(struct gateway_admission *admission,
                                                            const struct nk_endpoint *peer)
 {
     struct nk_bytes key = nk_bytes_of(peer, sizeof *peer);
@@ -65,7 +66,7 @@ static struct admission_connection *find_or_add_connection(struct admission *adm
 }
 
 /* Halves the arrival counts and removes the connections that have become idle. */
-static void decay_arrivals(struct admission *admission)
+static void decay_arrivals(struct gateway_admission *admission)
 {
     admission->arrival_count = 0;
     size_t position = 0;
@@ -103,8 +104,8 @@ static size_t request_cost(const struct gateway_request *request)
 /* Returns whether enough time remains to start a request. The required time grows with the
  * connection's request rate, up to the average of all connections, so the connections
  * that cause an overload are the first to be rejected. */
-static bool has_enough_time(const struct admission *admission,
-                            const struct admission_ticket *ticket, uint64_t now_us)
+static bool has_enough_time(const struct gateway_admission *admission,
+                            const struct gateway_admission_ticket *ticket, uint64_t now_us)
 {
     uint64_t share = nk_min_u64(ticket->connection->arrival_count * admission->connections.count,
                                 admission->arrival_count);
@@ -115,8 +116,9 @@ static bool has_enough_time(const struct admission *admission,
 
 /* Decides on a ticket that fits into the window. The deadline of a ticket that has waited is always
  * checked, because a long queue would otherwise start every request just before it expires. */
-static void start_or_reject(struct admission *admission, struct admission_ticket *ticket,
-                            bool has_waited, uint64_t now_us)
+static void start_or_reject(struct gateway_admission *admission,
+                            struct gateway_admission_ticket *ticket, bool has_waited,
+                            uint64_t now_us)
 {
     bool is_busy = has_waited || admission->running_by_op[ticket->op] >= ADMISSION_BUSY_COUNT;
     if (is_busy && !gateway_op_is_admin(ticket->op) &&
@@ -134,13 +136,14 @@ static void start_or_reject(struct admission *admission, struct admission_ticket
     admission->decided(ticket, ADMISSION_START);
 }
 
-static bool fits_into_window(const struct admission_ticket *ticket)
+static bool fits_into_window(const struct gateway_admission_ticket *ticket)
 {
     return ticket->connection->running_cost + ticket->cost <= ADMISSION_WINDOW;
 }
 
-void admission_request(struct admission *admission, struct admission_ticket *ticket,
-                       const struct gateway_request *request, uint64_t now_us)
+void gateway_admission_request(struct gateway_admission *admission,
+                               struct gateway_admission_ticket *ticket,
+                               const struct gateway_request *request, uint64_t now_us)
 {
     if (admission->arrival_count == ARRIVALS_MAX) {
         decay_arrivals(admission);
@@ -149,11 +152,11 @@ void admission_request(struct admission *admission, struct admission_ticket *tic
         find_or_add_connection(admission, &request->caller.address);
     connection->arrival_count++;
     admission->arrival_count++;
-    *ticket = (struct admission_ticket){.connection = connection,
-                                        .op = request->op,
-                                        .cost = request_cost(request),
-                                        .bytes = request->message.size,
-                                        .deadline_us = request->deadline_us};
+    *ticket = (struct gateway_admission_ticket){.connection = connection,
+                                                .op = request->op,
+                                                .cost = request_cost(request),
+                                                .bytes = request->message.size,
+                                                .deadline_us = request->deadline_us};
     if (connection->bytes + ticket->bytes > ADMISSION_CONNECTION_BYTES_MAX) {
         admission->decided(ticket, ADMISSION_REJECT_BYTES);
     } else if (ticket->cost == 0 ||
@@ -168,7 +171,8 @@ void admission_request(struct admission *admission, struct admission_ticket *tic
 }
 
 /* Removes a running or waiting ticket from all totals. */
-static void remove_ticket(struct admission *admission, struct admission_ticket *ticket)
+static void remove_ticket(struct gateway_admission *admission,
+                          struct gateway_admission_ticket *ticket)
 {
     if (ticket->state == ADMISSION_WAITING) {
         nk_list_remove(&ticket->link);
@@ -183,8 +187,9 @@ static void remove_ticket(struct admission *admission, struct admission_ticket *
     ticket->state = ADMISSION_RELEASED;
 }
 
-void admission_release(struct admission *admission, struct admission_ticket *ticket,
-                       enum nk_err err, uint64_t now_us)
+void gateway_admission_release(struct gateway_admission *admission,
+                               struct gateway_admission_ticket *ticket, enum nk_err err,
+                               uint64_t now_us)
 {
     if (ticket->state == ADMISSION_RELEASED) {
         return;
@@ -198,7 +203,8 @@ void admission_release(struct admission *admission, struct admission_ticket *tic
             (*average_us * (LATENCY_SAMPLES - 1) + now_us - ticket->started_us) / LATENCY_SAMPLES;
     }
     remove_ticket(admission, ticket);
-    NK_LIST_FOR_EACH_SAFE (struct admission_ticket, next, &ticket->connection->waiting, link) {
+    NK_LIST_FOR_EACH_SAFE (struct gateway_admission_ticket, next, &ticket->connection->waiting,
+                           link) {
         if (!fits_into_window(next)) {
             break;
         }

@@ -22,7 +22,7 @@
  * because only admitted requests can lower an operation's average latency after a stall. */
 #define ADMISSION_BUSY_COUNT           ((size_t)32)
 
-enum admission_decision {
+enum gateway_admission_decision {
     ADMISSION_START,
 
     /* The request is unlikely to complete before its deadline. */
@@ -32,7 +32,7 @@ enum admission_decision {
     ADMISSION_REJECT_BYTES,
 };
 
-enum admission_state {
+enum gateway_admission_state {
     /* The request was rejected or has finished. */
     ADMISSION_RELEASED,
     ADMISSION_WAITING,
@@ -40,8 +40,8 @@ enum admission_state {
 };
 
 /* The admission state of one request. The caller owns the ticket and may read `state`. */
-struct admission_ticket {
-    enum admission_state state;
+struct gateway_admission_ticket {
+    enum gateway_admission_state state;
     struct admission_connection *connection;
     struct nk_list link;
     enum gateway_op op;
@@ -52,13 +52,14 @@ struct admission_ticket {
 };
 
 /* Receives the decision for a ticket. It must not call the functions of this module. */
-typedef void admission_callback(struct admission_ticket *ticket, enum admission_decision decision);
+typedef void gateway_admission_callback(struct gateway_admission_ticket *ticket,
+                                        enum gateway_admission_decision decision);
 
-struct admission {
+struct gateway_admission {
     /* The number of tickets in each state. The caller may read these two fields. */
     size_t running_count;
     size_t waiting_count;
-    admission_callback *decided;
+    gateway_admission_callback *decided;
 
     /* Maps the address of each recently active client to a struct admission_connection. */
     struct nk_map connections;
@@ -73,18 +74,21 @@ struct admission {
     uint64_t latency_us[GATEWAY_OP_END];
 };
 
-void admission_init(struct admission *admission, admission_callback *decided);
+void gateway_admission_init(struct gateway_admission *admission,
+                            gateway_admission_callback *decided);
 
 /* Frees the module's memory. All tickets must have been released. */
-void admission_deinit(struct admission *admission);
+void gateway_admission_deinit(struct gateway_admission *admission);
 
 /* Initializes `ticket` for a request that has not been submitted or validated. The callback runs
- * during this call or, if the ticket has to wait, during a later admission_release. The ticket must
- * not move until it has been released. */
-void admission_request(struct admission *admission, struct admission_ticket *ticket,
-                       const struct gateway_request *request, uint64_t now_us);
+ * during this call or, if the ticket has to wait, during a later gateway_admission_release. The
+ * ticket must not move until it has been released. */
+void gateway_admission_request(struct gateway_admission *admission,
+                               struct gateway_admission_ticket *ticket,
+                               const struct gateway_request *request, uint64_t now_us);
 
 /* Releases a running or waiting ticket, and decides on the tickets that were waiting for it.
  * `err` is the result of the request. Does nothing if the ticket has already been released. */
-void admission_release(struct admission *admission, struct admission_ticket *ticket,
-                       enum nk_err err, uint64_t now_us);
+void gateway_admission_release(struct gateway_admission *admission,
+                               struct gateway_admission_ticket *ticket, enum nk_err err,
+                               uint64_t now_us);

@@ -9,13 +9,14 @@
 
 enum { HEAVY_PORT = 1, LIGHT_PORT = 2 };
 
-static struct admission admission;
-static struct admission_ticket tickets[16384];
+static struct gateway_admission admission;
+static struct gateway_admission_ticket tickets[16384];
 static size_t ticket_count;
-static enum admission_decision last_decision;
+static enum gateway_admission_decision last_decision;
 static uint64_t now_us;
 
-static void record_decision(struct admission_ticket *ticket, enum admission_decision decision)
+static void record_decision(struct gateway_admission_ticket *ticket,
+                            enum gateway_admission_decision decision)
 {
     cr_assert_eq(ticket->state == ADMISSION_RUNNING, decision == ADMISSION_START);
     last_decision = decision;
@@ -23,13 +24,13 @@ static void record_decision(struct admission_ticket *ticket, enum admission_deci
 
 static void set_up(void)
 {
-    admission_init(&admission, record_decision);
+    gateway_admission_init(&admission, record_decision);
 }
 
 static void release_all(enum nk_err err)
 {
     for (size_t i = 0; i < ticket_count; i++) {
-        admission_release(&admission, &tickets[i], err, now_us);
+        gateway_admission_release(&admission, &tickets[i], err, now_us);
     }
     ticket_count = 0;
 }
@@ -37,20 +38,20 @@ static void release_all(enum nk_err err)
 static void tear_down(void)
 {
     release_all(NK_CANCELLED);
-    admission_deinit(&admission);
+    gateway_admission_deinit(&admission);
 }
 
 TestSuite(gateway_admission, .init = set_up, .fini = tear_down, .timeout = 20);
 
-static struct admission_ticket *request(uint16_t port, enum gateway_op op, struct nk_bytes message,
-                                        uint64_t timeout_us)
+static struct gateway_admission_ticket *request(uint16_t port, enum gateway_op op,
+                                                struct nk_bytes message, uint64_t timeout_us)
 {
     const struct gateway_request request = {.op = op,
                                             .caller.address.port = port,
                                             .message = message,
                                             .deadline_us = now_us + timeout_us};
-    struct admission_ticket *ticket = &tickets[ticket_count++];
-    admission_request(&admission, ticket, &request, now_us);
+    struct gateway_admission_ticket *ticket = &tickets[ticket_count++];
+    gateway_admission_request(&admission, ticket, &request, now_us);
     return ticket;
 }
 
@@ -59,7 +60,8 @@ static bool starts(uint16_t port, enum gateway_op op, uint64_t timeout_us)
     return request(port, op, (struct nk_bytes){0}, timeout_us)->state == ADMISSION_RUNNING;
 }
 
-static struct admission_ticket *request_batch(uint16_t port, size_t op_count, uint64_t timeout_us)
+static struct gateway_admission_ticket *request_batch(uint16_t port, size_t op_count,
+                                                      uint64_t timeout_us)
 {
     static uint8_t empty_ops[2 * NK_BATCH_OPS_MAX];
     for (size_t i = 0; i < op_count; i++) {
@@ -122,7 +124,7 @@ Test(gateway_admission, puts_recover_from_a_stall_while_gets_keep_the_gateway_bu
     for (size_t i = 0; i < 500; i++) {
         (void)starts(HEAVY_PORT, GATEWAY_OP_PUT, 2 * LATENCY_US);
         now_us += LATENCY_US / 100;
-        admission_release(&admission, &tickets[ticket_count - 1], NK_OK, now_us);
+        gateway_admission_release(&admission, &tickets[ticket_count - 1], NK_OK, now_us);
     }
     start_puts(ADMISSION_BUSY_COUNT);
     cr_expect(starts(HEAVY_PORT, GATEWAY_OP_PUT, 2 * LATENCY_US));
@@ -130,19 +132,19 @@ Test(gateway_admission, puts_recover_from_a_stall_while_gets_keep_the_gateway_bu
 
 Test(gateway_admission, batches_beyond_the_window_wait_in_order)
 {
-    struct admission_ticket *first = request_batch(HEAVY_PORT, 1000, LONG_US);
+    struct gateway_admission_ticket *first = request_batch(HEAVY_PORT, 1000, LONG_US);
     cr_expect_eq(request_batch(HEAVY_PORT, 1000, LONG_US)->state, ADMISSION_RUNNING);
-    struct admission_ticket *third = request_batch(HEAVY_PORT, 1000, LONG_US);
-    struct admission_ticket *fourth = request_batch(HEAVY_PORT, 1000, LONG_US);
-    struct admission_ticket *small = request_batch(HEAVY_PORT, 1, LONG_US);
+    struct gateway_admission_ticket *third = request_batch(HEAVY_PORT, 1000, LONG_US);
+    struct gateway_admission_ticket *fourth = request_batch(HEAVY_PORT, 1000, LONG_US);
+    struct gateway_admission_ticket *small = request_batch(HEAVY_PORT, 1, LONG_US);
     cr_expect_eq(admission.waiting_count, 3);
     cr_expect(starts(HEAVY_PORT, GATEWAY_OP_PUT, LONG_US));
     cr_expect_eq(request_batch(LIGHT_PORT, 1000, LONG_US)->state, ADMISSION_RUNNING);
 
-    admission_release(&admission, first, NK_OK, now_us);
+    gateway_admission_release(&admission, first, NK_OK, now_us);
     cr_expect_eq(third->state, ADMISSION_RUNNING);
     cr_expect_eq(small->state, ADMISSION_WAITING);
-    admission_release(&admission, fourth, NK_CANCELLED, now_us);
+    gateway_admission_release(&admission, fourth, NK_CANCELLED, now_us);
     cr_expect_eq(small->state, ADMISSION_RUNNING);
     cr_expect_eq(admission.waiting_count, 0);
 }
@@ -151,22 +153,22 @@ Test(gateway_admission, the_deadline_is_checked_after_waiting)
 {
     while (starts(HEAVY_PORT, GATEWAY_OP_SCAN, LATENCY_US)) {
     }
-    struct admission_ticket *waiting = &tickets[ADMISSION_WINDOW / ADMISSION_SCAN_COST];
+    struct gateway_admission_ticket *waiting = &tickets[ADMISSION_WINDOW / ADMISSION_SCAN_COST];
     cr_assert_eq(waiting->state, ADMISSION_WAITING);
     now_us += LATENCY_US;
-    admission_release(&admission, &tickets[0], NK_OK, now_us);
+    gateway_admission_release(&admission, &tickets[0], NK_OK, now_us);
     cr_expect_eq(waiting->state, ADMISSION_RELEASED);
     cr_expect_eq(last_decision, ADMISSION_REJECT_DEADLINE);
 }
 
 Test(gateway_admission, a_batch_that_has_waited_too_long_does_not_occupy_the_window)
 {
-    struct admission_ticket *first = request_batch(HEAVY_PORT, 1000, LONG_US);
+    struct gateway_admission_ticket *first = request_batch(HEAVY_PORT, 1000, LONG_US);
     (void)request_batch(HEAVY_PORT, 1000, LONG_US);
-    struct admission_ticket *late = request_batch(HEAVY_PORT, 1000, LATENCY_US + 1);
-    struct admission_ticket *next = request_batch(HEAVY_PORT, 1000, LONG_US);
+    struct gateway_admission_ticket *late = request_batch(HEAVY_PORT, 1000, LATENCY_US + 1);
+    struct gateway_admission_ticket *next = request_batch(HEAVY_PORT, 1000, LONG_US);
     now_us += LATENCY_US;
-    admission_release(&admission, first, NK_OK, now_us);
+    gateway_admission_release(&admission, first, NK_OK, now_us);
     cr_expect_eq(late->state, ADMISSION_RELEASED);
     cr_expect_eq(next->state, ADMISSION_RUNNING);
 }
@@ -180,7 +182,7 @@ Test(gateway_admission, a_connection_cannot_use_all_request_memory)
     cr_expect_eq(last_decision, ADMISSION_REJECT_BYTES);
     cr_expect_eq(admission.running_count, 128);
     cr_expect_eq(request(LIGHT_PORT, GATEWAY_OP_PUT, message, LONG_US)->state, ADMISSION_RUNNING);
-    admission_release(&admission, &tickets[0], NK_OK, now_us);
+    gateway_admission_release(&admission, &tickets[0], NK_OK, now_us);
     cr_expect_eq(request(HEAVY_PORT, GATEWAY_OP_PUT, message, LONG_US)->state, ADMISSION_RUNNING);
 }
 
