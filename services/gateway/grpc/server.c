@@ -199,7 +199,8 @@ void gateway_grpc_close(struct gateway_grpc **frontend_pointer)
     }
     gateway_grpc_stop(frontend);
 
-    /* Every request has a result by now. Canceling its call first would discard that result. */
+    /* Wait until the completion queue thread has sent the queued responses, because canceling the
+     * calls would discard them. */
     while (atomic_load(&frontend->unary.unanswered_count) > 0) {
         sleep_one_ms();
     }

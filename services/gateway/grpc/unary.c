@@ -38,7 +38,8 @@ struct call {
     /* The number of outstanding events among `closed_tag` and `sent_tag`. */
     unsigned pending;
 
-    /* Whether `closed_tag` is used. A call that is rejected on arrival saves that event. */
+    /* Whether `closed_tag` is used. A call that is rejected on arrival needs no separate close
+     * event, because it has no request to cancel. */
     bool watches_close;
 
     /* gRPC sets this before the close event. */

@@ -201,8 +201,9 @@ static size_t fragment_bytes(const struct peer_stream *stream)
                        nk_min_size(stream->window.bytes / 4, FRAGMENT_BYTES_MAX));
 }
 
-/* Takes the next fragment, shortened to the free part of the window. On a slow link, a fragment is
- * up to half of the window, and the excess of several streams would make heartbeats time out. */
+/* Takes the next fragment. The fragment is shortened to fit into the window, but not below a
+ * quarter of its normal size. On a slow link, heartbeats could time out if several streams each
+ * exceeded their window by a whole fragment. */
 static void take_fragment(struct peer_stream *stream, struct nk_buf *frame)
 {
     size_t bytes_max =
