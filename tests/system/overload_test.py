@@ -1,12 +1,16 @@
-"""Tests admission control. The tests freeze the shardhost to keep requests in flight."""
+"""Tests admission control. Most tests freeze the shardhost to keep requests in flight."""
 
+import itertools
+import time
 import unittest
 
 import grpc
 
+import malformed_http2_test as http2
 from support import clients, harness
 
 Code = grpc.StatusCode
+SHORTEST_PAUSE_S = 0.25
 LARGE_BATCH = {"ops": [{"get": {"key": b"%d" % i}} for i in range(1000)]}
 
 
@@ -75,6 +79,30 @@ class Admission(unittest.TestCase):
         self.assertEqual(self.metric("admission_rejected_total"), 1)
         self.assertEqual({call.code() for call in calls}, {Code.OK})
         self.assertEqual(self.client.get(key=b"key", timeout=5).value, b"value")
+
+    def test_a_connection_that_cancels_its_calls_is_paused_and_resumed(self):
+        connection = http2.Connection(self.node.rpc_address)
+        self.addCleanup(connection.socket.close)
+        streams = itertools.count(1, 2)
+
+        def send_canceled_calls():
+            """Returns the time until the gateway responded again if it paused the connection."""
+            started = time.monotonic()
+            connection.send(b"".join(
+                http2.open_stream(stream, http2.PUT)
+                + http2.frame(http2.RST_STREAM, 0, stream, http2.CANCEL)
+                for stream in itertools.islice(streams, 600)))
+            # gRPC may read the first ping together with the calls, but not the second ping.
+            for _ in range(2):
+                self.assertEqual(self.client.get(key=b"key").value, b"value")
+                connection.frames.clear()
+                connection.sync()
+            return self.metric("admission_pauses_total") > 0 and time.monotonic() - started
+
+        self.assertGreaterEqual(harness.wait_for(send_canceled_calls, "a pause"), SHORTEST_PAUSE_S)
+        stream = next(streams)
+        connection.send(http2.call(stream, http2.PUT, http2.message(http2.VALID_PUT)))
+        self.assertEqual(connection.status(stream), http2.OK)
 
 
 if __name__ == "__main__":

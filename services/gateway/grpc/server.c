@@ -51,8 +51,9 @@
  * resets streams, and clients receive RESOURCE_EXHAUSTED. */
 #define MEMORY_BYTES_MAX        (2 * NK_GATEWAY_INFLIGHT_BYTES_MAX)
 
-/* The maximum delay before a health change is sent to the watches. */
-#define HEALTH_POLL_MS          100
+/* The maximum duration of a poll. It bounds the delay in handling a health change or a newly paused
+ * connection, because neither produces a completion event. */
+#define POLL_US_MAX             (100 * NK_US_PER_MS)
 
 /* The interval between heartbeats to the gateway. */
 #define HEARTBEAT_MS            500
@@ -104,7 +105,7 @@ static_assert(GATEWAY_OP_END + NK_COUNT_OF(methods) <= RPC_METHODS_MAX,
 static grpc_server *create_server(const struct gateway_grpc_options *options);
 static void register_methods(struct gateway_grpc *frontend);
 static void *poll_completion_queue(void *arg);
-static gpr_timespec next_poll_deadline(const struct gateway_grpc *frontend);
+static gpr_timespec prepare_poll(const struct gateway_grpc *frontend);
 static void send_heartbeat(struct gateway_grpc *frontend);
 static void server_stopped(struct rpc_tag *tag, bool ok);
 
@@ -315,7 +316,7 @@ static void *poll_completion_queue(void *arg)
     struct gateway_grpc *frontend = arg;
     for (;;) {
         send_heartbeat(frontend);
-        gpr_timespec deadline = next_poll_deadline(frontend);
+        gpr_timespec deadline = prepare_poll(frontend);
         size_t count = 0;
         for (; count < ITERATION_EVENTS_MAX; count++) {
             grpc_event event = grpc_completion_queue_next(frontend->queue, deadline, NULL);
@@ -343,12 +344,13 @@ static void *poll_completion_queue(void *arg)
     }
 }
 
-/* Returns the deadline of the next poll. The interval is shorter while health watches are open,
- * because a health change does not wake this thread. */
-static gpr_timespec next_poll_deadline(const struct gateway_grpc *frontend)
+/* Unblocks the connections that are due, and returns the deadline of the next poll. */
+static gpr_timespec prepare_poll(const struct gateway_grpc *frontend)
 {
-    int64_t ms = nk_list_empty(&frontend->health_watches) ? HEARTBEAT_MS : HEALTH_POLL_MS;
-    return gpr_time_add(gpr_now(GPR_CLOCK_MONOTONIC), gpr_time_from_millis(ms, GPR_TIMESPAN));
+    uint64_t now_us = nk_mono_us(&frontend->options.clock);
+    uint64_t timeout_us = nk_min_u64(connections_tick(now_us) - now_us, POLL_US_MAX);
+    return gpr_time_add(gpr_now(GPR_CLOCK_MONOTONIC),
+                        gpr_time_from_micros((int64_t)timeout_us, GPR_TIMESPAN));
 }
 
 /* Sends a heartbeat to the gateway if one is due and the port is accepting connections. */

@@ -176,6 +176,7 @@ static void handle_admission(struct gateway_admission_ticket *ticket,
     struct gateway_grpc *frontend = call->incoming.endpoint->frontend;
     if (decision != ADMISSION_START) {
         nk_counter_add(&frontend->unary.rejected_calls, 1);
+        connections_record_rejection(call->connection);
         fail_unsubmitted_call(call, NK_BUSY,
                               decision == ADMISSION_REJECT_DEADLINE
                                   ? "the request is unlikely to complete before its deadline"

@@ -16,6 +16,7 @@
 #include "common/base/list.h"
 
 #include "services/gateway/grpc/compat/frames.h"
+#include "services/gateway/grpc/compat/throttle.h"
 
 #define CONNECTIONS_WITHOUT_CALLS_MAX ((size_t)1024)
 
@@ -27,6 +28,10 @@
 /* The limits on unsent unary responses, which gRPC's memory quota does not cover. */
 #define UNSENT_BYTES_MAX              ((size_t)(512 * NK_MIB))
 #define HOST_UNSENT_BYTES_MAX         (UNSENT_BYTES_MAX / 2)
+
+/* A blocked socket becomes readable only if it holds this much data, which is far more than the
+ * HTTP/2 flow control window allows for small requests. */
+#define BLOCKED_READ_BYTES            ((int)NK_MIB)
 
 /* The offset of the ClientHello random, after the record header, the handshake header and the
  * version (RFC 8446, sections 5.1 and 4.1.2). */
@@ -54,6 +59,7 @@ struct connection {
     uint8_t hello[RANDOM_OFFSET + CONNECTIONS_RANDOM_BYTES];
     size_t hello_size;
     struct frames frames;
+    struct throttle_connection throttle;
 
     /* The sum of the values passed to connections_credit. */
     int64_t credit_bytes;
@@ -92,7 +98,11 @@ static struct {
     uint64_t stream_count;
     size_t unsent_bytes;
     bool closing;
+    struct throttle throttle;
+    struct nk_counter pauses;
 } port = {.lock = PTHREAD_MUTEX_INITIALIZER};
+
+static throttle_callback apply_throttle_mode;
 
 static void lock(void)
 {
@@ -169,6 +179,7 @@ static void remove_connection(struct connection *connection)
     host->cost_bytes -= connection->cost_bytes;
     set_unsent_bytes(connection, 0);
     nk_list_remove(&connection->link);
+    throttle_remove(&port.throttle, &connection->throttle);
     nk_host_table_release(&port.hosts, &connection->peer);
     (void)nk_map_remove(&port.by_fd, fd_key(&connection->id.fd));
     if (nk_map_get(&port.by_peer, peer_key(&connection->peer)) == connection) {
@@ -208,6 +219,11 @@ void connections_init(const struct gateway_grpc_options *options)
     nk_map_init(&port.by_peer);
     nk_map_init(&port.by_random);
     nk_host_table_init(&port.hosts, sizeof(struct host));
+    throttle_init(&port.throttle, apply_throttle_mode, nk_mono_us(&options->clock));
+    nk_registry_counter(options->metrics, "gateway_admission_pauses_total",
+                        "Total number of times that the gateway stopped reading from a gRPC "
+                        "connection because too many of its calls were rejected or canceled.",
+                        &port.pauses);
     unlock();
 }
 
@@ -254,6 +270,7 @@ static struct connection *add_connection(int fd, const struct nk_endpoint *peer)
         .host = host, .id = {fd, ++port.last_number}, .peer = *peer, .expires_us = UINT64_MAX};
     frames_init(&connection->frames);
     nk_list_init(&connection->link);
+    throttle_connection_init(&connection->throttle);
     nk_list_append(&host->connections, &connection->link);
     update_host_totals(connection);
     (void)nk_map_put(&port.by_fd, fd_key(&fd), connection);
@@ -271,15 +288,24 @@ static const char *exceeded_limit(const struct connection *connection, size_t co
                : NULL;
 }
 
-bool connections_add(int fd, size_t count_max)
+/* Gets the remote address of a socket. Returns false if the socket is not connected. */
+static bool read_peer(int fd, struct nk_endpoint *out_peer)
 {
     struct sockaddr_storage address = {0};
     socklen_t size = sizeof address;
     if (getpeername(fd, (struct sockaddr *)&address, &size) != 0) {
-        /* The client has already disconnected. */
         return false;
     }
-    struct nk_endpoint peer = nk_endpoint_of(&address);
+    *out_peer = nk_endpoint_of(&address);
+    return true;
+}
+
+bool connections_add(int fd, size_t count_max)
+{
+    struct nk_endpoint peer;
+    if (!read_peer(fd, &peer)) {
+        return false;
+    }
     lock();
     struct connection *connection = add_connection(fd, &peer);
     uint64_t now_us = nk_mono_us(&port.options->clock);
@@ -329,8 +355,10 @@ void connections_credit(struct connection_id id, int64_t bytes)
 /* ---- Corking ---- */
 
 /* Sets or clears TCP_CORK. The call fails harmlessly if the connection has been closed. */
-static void set_cork(struct connection *connection, bool corked)
+static void update_cork(struct connection *connection)
 {
+    bool corked = connection->throttle.mode == THROTTLE_DRAINING ||
+                  connection->write_count > (connection->corked ? 0 : 1);
     int value = corked;
     if (connection->corked != corked) {
         connection->corked = corked;
@@ -342,8 +370,9 @@ void connections_begin_write(struct connection_id id)
 {
     lock();
     struct connection *connection = find_connection(id);
-    if (connection != NULL && ++connection->write_count > 1) {
-        set_cork(connection, true);
+    if (connection != NULL) {
+        connection->write_count++;
+        update_cork(connection);
     }
     unlock();
 }
@@ -352,10 +381,65 @@ void connections_end_write(struct connection_id id)
 {
     lock();
     struct connection *connection = find_connection(id);
-    if (connection != NULL && --connection->write_count == 0) {
-        set_cork(connection, false);
+    if (connection != NULL) {
+        connection->write_count--;
+        update_cork(connection);
     }
     unlock();
+}
+
+/* ---- Throttling ---- */
+
+/* Returns whether the descriptor still belongs to the connection. gRPC may have closed it while it
+ * was blocked, and another part of the process may have reused it. */
+static bool owns_descriptor(const struct connection *connection)
+{
+    struct nk_endpoint peer;
+    return read_peer(connection->id.fd, &peer) &&
+           nk_bytes_equal(peer_key(&peer), peer_key(&connection->peer));
+}
+
+/* Implements throttle_callback by setting the amount of data at which the socket becomes readable
+ * (SO_RCVLOWAT in socket(7)). Lowering the amount wakes gRPC if data is waiting. */
+static bool apply_throttle_mode(struct throttle_connection *throttled)
+{
+    struct connection *connection = NK_CONTAINER_OF(throttled, struct connection, throttle);
+    if (!owns_descriptor(connection)) {
+        return false;
+    }
+    update_cork(connection);
+    int unread_bytes = 0;
+    (void)ioctl(connection->id.fd, SIOCINQ, &unread_bytes);
+    int threshold = throttled->mode == THROTTLE_BLOCKED ? BLOCKED_READ_BYTES : 1;
+    (void)setsockopt(connection->id.fd, SOL_SOCKET, SO_RCVLOWAT, &threshold, sizeof threshold);
+    return unread_bytes > 0;
+}
+
+static void record_calls(struct connection *connection, struct throttle_calls calls,
+                         uint64_t now_us)
+{
+    if (throttle_record(&port.throttle, &connection->throttle, calls, now_us)) {
+        nk_counter_add(&port.pauses, 1);
+    }
+}
+
+void connections_record_rejection(struct connection_id id)
+{
+    lock();
+    struct connection *connection = find_connection(id);
+    if (connection != NULL) {
+        record_calls(connection, (struct throttle_calls){.rejected = 1},
+                     nk_mono_us(&port.options->clock));
+    }
+    unlock();
+}
+
+uint64_t connections_tick(uint64_t now_us)
+{
+    lock();
+    uint64_t next_us = throttle_tick(&port.throttle, now_us);
+    unlock();
+    return next_us;
 }
 
 /* ---- Traffic inspection ---- */
@@ -434,6 +518,7 @@ static void inspect_received(struct connection *connection, uint8_t *data, size_
         return;
     }
     uint64_t streams_before = frames->stream_count;
+    uint64_t canceled_before = frames->canceled_count;
     frames->closing = port.closing;
     frames_received(frames, data, size, now_us);
     update_host_totals(connection);
@@ -442,6 +527,10 @@ static void inspect_received(struct connection *connection, uint8_t *data, size_
         return;
     }
     port.stream_count += frames->stream_count - streams_before;
+    record_calls(connection,
+                 (struct throttle_calls){.opened = frames->stream_count - streams_before,
+                                         .canceled = frames->canceled_count - canceled_before},
+                 now_us);
     const struct host *host = connection->host;
     if (host->cost_bytes > COST_BYTES_MAX && !nk_endpoint_is_localhost(&connection->peer)) {
         sweep_host_connections(connection);

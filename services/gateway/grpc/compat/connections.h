@@ -46,6 +46,12 @@ struct connection_id connections_find_peer(const struct nk_endpoint *peer);
 void connections_begin_write(struct connection_id id);
 void connections_end_write(struct connection_id id);
 
+/* Records that admission control rejected a call, which may pause its connection (throttle.h). */
+void connections_record_rejection(struct connection_id id);
+
+/* Calls throttle_tick, which unblocks connections, and returns its result. */
+uint64_t connections_tick(uint64_t now_us);
+
 /* Subtracts `bytes` from the estimated memory of a connection. A long-lived call uses this function
  * to report memory that it has freed, because the estimate includes all data that an open stream
  * has ever received. When the call ends, it must revoke its total with a negative value. */

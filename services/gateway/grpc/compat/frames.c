@@ -131,7 +131,9 @@ static void process_non_request_frame(struct frames *frames, const struct header
                                       uint64_t now_us)
 {
     if (header->type == RST_STREAM) {
-        frames->reset_bytes += close_stream(frames, header->stream);
+        size_t cost_bytes = close_stream(frames, header->stream);
+        frames->reset_bytes += cost_bytes;
+        frames->canceled_count += cost_bytes > 0;
     } else if (header->type == SETTINGS && (header->flags & ACK) != 0) {
         frames->settings_acknowledged = frames->settings_sent;
     }

@@ -44,8 +44,9 @@ struct frames {
     /* The estimated memory used by the streams. */
     size_t cost_bytes;
 
-    /* The total number of streams opened. */
+    /* The total number of streams opened, and of those that the client reset before they ended. */
     uint64_t stream_count;
+    uint64_t canceled_count;
 
     /* Set by the caller during shutdown. The frames of new streams are then rewritten to an unknown
      * type, so that gRPC ignores them. The GOAWAY frame that gRPC sends informs the client that

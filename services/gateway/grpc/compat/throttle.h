@@ -1,0 +1,124 @@
+#pragma once
+
+/* Decides from which connections gRPC may read during an overload. The gateway's README
+ * ("Admission control") explains the reasons for the two rules:
+ *
+ *   - Connections that deliver bursts of calls take turns, so that any other connection waits for
+ *     at most a few bursts. This resembles the priority of sparse flows in FQ-CoDel (RFC 8290).
+ *   - A connection is paused if most of its calls are *wasted*, which means that admission control
+ *     rejects them or the client cancels them.
+ *
+ * This module performs no I/O and is not thread-safe. Times are microseconds on the monotonic
+ * clock. */
+
+#include "common/base/list.h"
+#include "common/base/prng.h"
+#include "common/base/units.h"
+
+/* A connection that opens this many calls between two ticks has to wait for its next turn. */
+#define THROTTLE_BURST_CALLS      ((size_t)128)
+
+/* Calls are counted in periods of this length. It also limits the duration of a turn. */
+#define THROTTLE_PERIOD_US        (100 * NK_US_PER_MS)
+
+/* No connection is paused unless all connections together have recently wasted this many calls. */
+#define THROTTLE_TOTAL_WASTED_MIN ((size_t)256)
+
+/* A period is *wasteful* for a connection if it wasted at least this many calls, and they were more
+ * than half of its calls. */
+#define THROTTLE_WASTED_MIN       ((size_t)32)
+
+/* A connection is paused after this many consecutive wasteful periods, or as soon as cancellations
+ * alone make a period wasteful. */
+#define THROTTLE_WASTEFUL_PERIODS 4
+
+/* A pause lasts between half of the backoff and the whole backoff. The backoff doubles with each
+ * pause and is halved by each period that is not wasteful. */
+#define THROTTLE_BACKOFF_US_MIN   (500 * NK_US_PER_MS)
+#define THROTTLE_BACKOFF_US_MAX   (1500 * NK_US_PER_MS)
+
+enum throttle_mode {
+    THROTTLE_READING,
+
+    /* The connection is paused or waiting for its turn. Responses are still sent. */
+    THROTTLE_BLOCKED,
+
+    /* gRPC is reading the requests that expired in the socket during a pause. Output is withheld,
+     * because the flow control update would make the client send its next requests, and they would
+     * also expire while gRPC processes the cancellations. */
+    THROTTLE_DRAINING,
+};
+
+/* Numbers of calls on one connection. */
+struct throttle_calls {
+    size_t opened;
+
+    /* The calls that admission control rejected. */
+    size_t rejected;
+
+    /* The calls that the client canceled before they had ended. */
+    size_t canceled;
+};
+
+/* The state of one connection. The caller owns the struct and may read `mode`. */
+struct throttle_connection {
+    enum throttle_mode mode;
+
+    /* The link in throttle.blocked. */
+    struct nk_list link;
+
+    /* The end of the pause, or 0 if the connection is not paused. */
+    uint64_t pause_end_us;
+    uint64_t backoff_us;
+
+    /* The number of calls opened since tick number `burst_tick`. */
+    size_t burst_count;
+    uint64_t burst_tick;
+
+    /* The end of the current period, and the calls that have been recorded during it. */
+    uint64_t period_end_us;
+    struct throttle_calls calls;
+
+    /* The number of consecutive wasteful periods before the current one. */
+    unsigned wasteful_periods;
+};
+
+/* Applies a connection's new mode to its socket, and returns whether the socket has unread data. It
+ * must not call the functions of this module. */
+typedef bool throttle_callback(struct throttle_connection *connection);
+
+struct throttle {
+    throttle_callback *mode_changed;
+    struct nk_prng prng;
+    uint64_t tick_count;
+
+    /* The blocked connections, in the order in which they were blocked. */
+    struct nk_list blocked;
+
+    /* The connection that was unblocked last, or NULL if its turn is over. The turn ends at the
+     * first tick at or after `turn_end_us`. */
+    struct throttle_connection *turn;
+    uint64_t turn_end_us;
+
+    /* The number of wasted calls, which is halved in each period, and the current period number. */
+    size_t wasted_count;
+    uint64_t period;
+};
+
+/* `seed` must differ between gateways, so that they do not resume their connections together. */
+void throttle_init(struct throttle *throttle, throttle_callback *mode_changed, uint64_t seed);
+
+/* Initializes a connection, which must not move until it has been removed. */
+void throttle_connection_init(struct throttle_connection *connection);
+
+/* Forgets a closed connection without calling the callback. */
+void throttle_remove(struct throttle *throttle, struct throttle_connection *connection);
+
+/* Records the calls that a read has opened or canceled, even if there are none, or a rejection.
+ * Returns true if this starts a pause. */
+bool throttle_record(struct throttle *throttle, struct throttle_connection *connection,
+                     struct throttle_calls calls, uint64_t now_us);
+
+/* Ends the current turn if its data has been read, and starts the next one. Call it after each
+ * batch of gRPC events. Returns the time by which it must be called again, or UINT64_MAX. */
+uint64_t throttle_tick(struct throttle *throttle, uint64_t now_us);
