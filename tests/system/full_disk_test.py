@@ -16,6 +16,11 @@ from support import clients, harness
 VALUE = os.urandom(100000)
 FLAGS = ("--set", "disk.reserve_bytes=16MiB", "--set", "raft.segment_bytes=8MiB")
 
+# The exit status and the first line of `norikvctl status`. The exit status alone does not identify
+# a full disk, because every other degraded condition also causes status 1.
+HEALTHY_STATUS = (0, "health  healthy")
+DISK_FULL_STATUS = (1, "health  degraded: disk-full")
+
 
 @unittest.skipUnless(os.geteuid() == 0, "mounting a file system requires root")
 class FullDisk(unittest.TestCase):
@@ -118,7 +123,7 @@ class FullDisk(unittest.TestCase):
             client.put(key=b"b", value=b"1")
             other = node.data_dir / "other"
             other.write_bytes(bytes(50 << 20))
-            harness.wait_for(lambda: self.status(node)[0] == 1, "the disk to be reported as full")
+            self.wait_for_status(node, DISK_FULL_STATUS)
             with self.assertRaises(grpc.RpcError) as rejected:
                 client.put(key=b"a", value=b"2")
             self.assertEqual(rejected.exception.code(), grpc.StatusCode.RESOURCE_EXHAUSTED)
@@ -126,7 +131,7 @@ class FullDisk(unittest.TestCase):
             self.assertEqual(client.get(key=b"a").value, b"1")
             self.assertTrue(client.delete(key=b"b").tombstoned)
             other.unlink()
-            harness.wait_for(lambda: self.status(node)[0] == 0, "the disk to have free space")
+            self.wait_for_status(node, HEALTHY_STATUS)
             client.put(key=b"a", value=b"3")
             self.assertEqual(client.get(key=b"a").value, b"3")
 
@@ -134,14 +139,15 @@ class FullDisk(unittest.TestCase):
         node = self.start("64m", "--set", "disk.reserve_bytes=16MiB")
         other = node.data_dir / "other"
         self.fill_remaining_space(other)
-        harness.wait_for(lambda: self.status(node) == (1, "health  degraded: disk-full"),
-                         "the status to report the full disk")
+        self.wait_for_status(node, DISK_FULL_STATUS)
         response = node.http("gateway", "PUT", "/kv/k", b"value")
         self.assertEqual(response.status, 507)
         self.assertRegex(response.body, rb"DISK_FULL: \d+ bytes are free, the reserve is 16777216")
         other.unlink()
-        harness.wait_for(lambda: self.status(node) == (0, "health  healthy"),
-                         "the node to be healthy")
+        self.wait_for_status(node, HEALTHY_STATUS)
+
+    def wait_for_status(self, node, expected):
+        harness.wait_for(lambda: self.status(node) == expected, f"the status {expected}")
 
     @staticmethod
     def status(node):
