@@ -4,7 +4,11 @@
 services:
   prometheus:
     image: docker.io/prom/prometheus:v2.53.4
-    volumes: ["../prometheus:/etc/prometheus:ro", "prometheus:/prometheus", "secrets:/etc/norikv/secrets:ro"]
+    volumes:
+      - ../prometheus:/etc/prometheus:ro
+      - prometheus:/prometheus
+      - prometheus-secrets:/etc/norikv/secrets:ro
+    depends_on: {secrets: {condition: service_completed_successfully}}
     ports: ["127.0.0.1:9090:9090"]
     restart: unless-stopped
 

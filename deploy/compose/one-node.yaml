@@ -4,12 +4,17 @@
 name: norikv
 
 services:
-  # Creates the secret, the certificates and the token on the first start, and then exits.
+  # Creates the secrets on the first start, copies them to the other containers' volumes, and exits.
+  # Only this container mounts the volume "secrets", which holds the private key of the CA.
   secrets:
     image: norikv-secrets
     build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: secrets}
-    command: [make-secrets, /etc/norikv/secrets, norikv, localhost, 127.0.0.1]
-    volumes: ["secrets:/etc/norikv/secrets"]
+    command: [distribute-secrets, norikv, localhost, 127.0.0.1]
+    volumes:
+      - secrets:/etc/norikv/secrets
+      - gateway-secrets:/etc/norikv/volumes/gateway
+      - backend-secrets:/etc/norikv/volumes/backend
+      - prometheus-secrets:/etc/norikv/volumes/prometheus
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
@@ -20,7 +25,7 @@ services:
     environment:
       NORIKV_NODE_ID: node0
     ports: ["127.0.0.1:7447:7447", "127.0.0.1:8080:8080"]
-    volumes: ["data:/var/lib/norikv", "secrets:/etc/norikv/secrets:ro"]
+    volumes: ["data:/var/lib/norikv", "gateway-secrets:/etc/norikv/secrets:ro"]
     env_file: ["${CLIENTS:-secure}.env"]
     depends_on: {secrets: {condition: service_completed_successfully}}
     read_only: true
@@ -32,3 +37,6 @@ services:
 volumes:
   data:
   secrets:
+  gateway-secrets:
+  backend-secrets:
+  prometheus-secrets:

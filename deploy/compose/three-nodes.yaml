@@ -10,9 +10,11 @@ x-settings: &settings
   NORIKV_SEED_NODES: gossip0:7447,gossip1:7447,gossip2:7447
 
 x-process: &process
-  env_file: ["${CLIENTS:-secure}.env"]
+  # The first service of each role builds the image, and the other two must not try to pull it.
+  pull_policy: never
+  env_file: [backend.env]
   depends_on: {secrets: {condition: service_completed_successfully}}
-  volumes: ["secrets:/etc/norikv/secrets:ro"]
+  volumes: ["backend-secrets:/etc/norikv/secrets:ro"]
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -22,38 +24,42 @@ x-process: &process
 x-gateway: &gateway
   <<: *process
   image: norikv-gateway
-  build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: gateway}
+  env_file: ["${CLIENTS:-secure}.env"]
+  volumes: ["gateway-secrets:/etc/norikv/secrets:ro"]
 
 x-shardhost: &shardhost
   <<: *process
   image: norikv-shardhost
-  build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: shardhost}
 
 x-gossip: &gossip
   <<: *process
   image: norikv-gossip
-  build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: gossip}
 
 x-admin: &admin
   <<: *process
   image: norikv-admin
-  build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: admin}
   # Any admin process may become the active one, so all of them share the backup volume.
-  volumes: ["backups:/var/lib/norikv-backups", "secrets:/etc/norikv/secrets:ro"]
+  volumes: ["backups:/var/lib/norikv-backups", "backend-secrets:/etc/norikv/secrets:ro"]
 
 services:
-  # Creates the secret, the certificates and the token on the first start, and then exits.
+  # Creates the secrets on the first start, copies them to the other containers' volumes, and exits.
+  # Only this container mounts the volume "secrets", which holds the private key of the CA.
   secrets:
     image: norikv-secrets
     build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: secrets}
-    command: [make-secrets, /etc/norikv/secrets, norikv, gateway0, gateway1, gateway2, localhost, 127.0.0.1]
-    volumes: ["secrets:/etc/norikv/secrets"]
+    command: [distribute-secrets, norikv, gateway0, gateway1, gateway2, localhost, 127.0.0.1]
+    volumes:
+      - secrets:/etc/norikv/secrets
+      - gateway-secrets:/etc/norikv/volumes/gateway
+      - backend-secrets:/etc/norikv/volumes/backend
+      - prometheus-secrets:/etc/norikv/volumes/prometheus
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
 
   gateway0:
     <<: *gateway
+    build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: gateway}
     environment:
       <<: *settings
       NORIKV_NODE_ID: node0
@@ -81,11 +87,12 @@ services:
 
   shardhost0:
     <<: *shardhost
+    build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: shardhost}
     environment:
       <<: *settings
       NORIKV_NODE_ID: node0
       NORIKV_ADVERTISE_HOST: shardhost0
-    volumes: ["data0:/var/lib/norikv", "secrets:/etc/norikv/secrets:ro"]
+    volumes: ["data0:/var/lib/norikv", "backend-secrets:/etc/norikv/secrets:ro"]
 
   shardhost1:
     <<: *shardhost
@@ -93,7 +100,7 @@ services:
       <<: *settings
       NORIKV_NODE_ID: node1
       NORIKV_ADVERTISE_HOST: shardhost1
-    volumes: ["data1:/var/lib/norikv", "secrets:/etc/norikv/secrets:ro"]
+    volumes: ["data1:/var/lib/norikv", "backend-secrets:/etc/norikv/secrets:ro"]
 
   shardhost2:
     <<: *shardhost
@@ -101,10 +108,11 @@ services:
       <<: *settings
       NORIKV_NODE_ID: node2
       NORIKV_ADVERTISE_HOST: shardhost2
-    volumes: ["data2:/var/lib/norikv", "secrets:/etc/norikv/secrets:ro"]
+    volumes: ["data2:/var/lib/norikv", "backend-secrets:/etc/norikv/secrets:ro"]
 
   gossip0:
     <<: *gossip
+    build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: gossip}
     environment:
       <<: *settings
       NORIKV_NODE_ID: node0
@@ -126,6 +134,7 @@ services:
 
   admin0:
     <<: *admin
+    build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: admin}
     environment:
       <<: *settings
       NORIKV_NODE_ID: node0
@@ -154,3 +163,6 @@ volumes:
   data1:
   data2:
   secrets:
+  gateway-secrets:
+  backend-secrets:
+  prometheus-secrets:

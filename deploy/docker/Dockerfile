@@ -7,8 +7,8 @@
 #   --build-arg SOURCE=URL_OF_THE_REPOSITORY --build-arg REVISION="$(git rev-parse HEAD)"
 #
 # These images share their layers and differ only in the program that they start. They contain the
-# programs and their libraries, but no shell. The separate image "secrets" runs deploy/make-secrets
-# for the Compose files.
+# programs and their libraries, but no shell. The separate image "secrets" runs
+# distribute-secrets for the Compose files.
 
 FROM debian:12-slim AS build
 COPY deploy/install-deps /src/deploy/install-deps

@@ -12,11 +12,17 @@ scrape_configs:
     # The labels node_id and role have the same meaning in targets and in metrics.
     honor_labels: true
     tls_config: &tls {ca_file: /etc/norikv/secrets/ca.pem, server_name: norikv}
+    # The type is explicit, because Prometheus 2.42 does not apply its default to service discovery.
+    authorization: &token {type: Bearer, credentials_file: /etc/norikv/secrets/metrics.token}
     # Only gateways and complete nodes use TLS.
     relabel_configs:
       - {source_labels: [role], regex: "|gateway", target_label: __scheme__, replacement: https}
     http_sd_configs:
-      - {url: "https://norikv:8080/meta/targets", refresh_interval: 15s, tls_config: *tls}
-      - {url: "https://gateway0:8080/meta/targets", refresh_interval: 15s, tls_config: *tls}
-      - {url: "https://gateway1:8080/meta/targets", refresh_interval: 15s, tls_config: *tls}
-      - {url: "https://gateway2:8080/meta/targets", refresh_interval: 15s, tls_config: *tls}
+      - &discovery
+        url: https://norikv:8080/meta/targets
+        refresh_interval: 15s
+        tls_config: *tls
+        authorization: *token
+      - {<<: *discovery, url: "https://gateway0:8080/meta/targets"}
+      - {<<: *discovery, url: "https://gateway1:8080/meta/targets"}
+      - {<<: *discovery, url: "https://gateway2:8080/meta/targets"}

@@ -63,7 +63,7 @@ class ComposeTest(podman.Test):
         self.keys = Keys(copy / "secrets")
         self.wait_healthy(*self.containers)
         self.expect_confined(*self.containers)
-        self.expect_secured("127.0.0.1")
+        self.expect_secured("127.0.0.1", self.keys.metrics_token_file.read_text("utf-8").strip())
 
     def http(self, port, path, *options):
         return podman.command("curl", "-sS", "--fail-with-body", "--cacert", self.keys.ca,

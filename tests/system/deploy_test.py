@@ -83,6 +83,22 @@ class Files(unittest.TestCase):
             self.assertEqual(len(volumes), 1, name)
             self.assertIn(volumes.pop(), file["volumes"], name)
 
+    def test_compose_builds_each_image_once_and_never_pulls_it(self):
+        for name in ("one-node", "three-nodes"):
+            services = yaml.safe_load(self.compose[f"compose/{name}.yaml"])["services"].values()
+            self.assertCountEqual([each["image"] for each in services if "build" in each],
+                                  {each["image"] for each in services}, name)
+            for service in services:
+                if "build" not in service:
+                    self.assertEqual(service["pull_policy"], "never", service)
+
+    def test_only_the_secrets_container_mounts_the_volume_with_the_ca_key(self):
+        for name in ("one-node", "three-nodes", "monitoring"):
+            services = yaml.safe_load(self.compose[f"compose/{name}.yaml"])["services"]
+            for service, definition in services.items():
+                volumes = [each.split(":")[0] for each in definition["volumes"]]
+                self.assertEqual("secrets" in volumes, service == "secrets", f"{name}: {service}")
+
     def test_grafana_finds_prometheus_and_the_dashboards(self):
         services = yaml.safe_load(self.compose["compose/monitoring.yaml"])["services"]
         mounted = {inner: DEPLOY / "compose" / outer for service in services.values()

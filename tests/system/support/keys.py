@@ -54,6 +54,7 @@ class Keys:
         self.secret_file = self.directory / "cluster.secret"
         self.root_file = self.directory / "admin.token"
         self.root = self.root_file.read_text("utf-8").strip()
+        self.metrics_token_file = self.directory / "metrics.token"
         self.secret = settings(cluster__secret_file=self.secret_file)
         self.tls = settings(tls__cert_file=self.directory / "server.pem",
                             tls__key_file=self.directory / "server.key")

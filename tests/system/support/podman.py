@@ -22,7 +22,7 @@ import threading
 import time
 import unittest
 
-from support import harness
+from support import harness, keys
 
 TOTAL_SHARDS = 1024 if harness.LONG else 16
 FAULT_SECONDS = 60 if harness.LONG else 4
@@ -75,14 +75,14 @@ def inspect(*containers):
     return json.loads(run("container", "inspect", *containers).stdout)
 
 
-def http_get(address, port, path, timeout, tls=False):
+def http_get(address, port, path, timeout, tls=False, token=None):
     """Returns (status, body), or (None, error message) if there is no response."""
     connection = http.client.HTTPSConnection(address, port, timeout=timeout,
                                              context=harness.UNVERIFIED_TLS) \
         if tls else http.client.HTTPConnection(address, port, timeout=timeout)
     try:
         with contextlib.closing(connection):
-            connection.request("GET", path)
+            connection.request("GET", path, headers=keys.bearer(token))
             response = connection.getresponse()
             return response.status, response.read().decode()
     except (OSError, http.client.HTTPException) as error:
@@ -270,13 +270,15 @@ class Test(unittest.TestCase):
         concurrently(check_key, self.acknowledged)
         report(f"verified all {len(self.acknowledged)} acknowledged keys")
 
-    def expect_secured(self, address):
+    def expect_secured(self, address, metrics_token=None):
         """Checks that the gateway at `address` requires TLS and authentication and reports no
-        insecure listeners."""
+        insecure listeners. If `metrics_token` is given, the metrics must require a token."""
         self.assertIsNone(http_get(address, 8080, "/kv/a", 5)[0])
         self.assertEqual(http_get(address, 8080, "/kv/a", 5, tls=True)[0], 401)
-        insecure_listeners = re.findall(r"(?m)^norikv_insecure_listener{.*} (\d)$",
-                                        http_get(address, 8080, "/metrics", 5, tls=True)[1])
+        if metrics_token is not None:
+            self.assertEqual(http_get(address, 8080, "/metrics", 5, tls=True)[0], 401)
+        metrics = http_get(address, 8080, "/metrics", 5, tls=True, token=metrics_token)[1]
+        insecure_listeners = re.findall(r"(?m)^norikv_insecure_listener{.*} (\d)$", metrics)
         self.assertEqual(insecure_listeners, ["0"] * 3)
 
     def expect_confined(self, *containers):
