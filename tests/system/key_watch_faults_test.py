@@ -125,10 +125,11 @@ class Watcher:
             self.case.assertGreater(event.kv.version.index, previous.version.index)
 
 
-class WatchFaults(unittest.TestCase):
-    def setUp(self):
-        self.driver = faults.Driver(self)
-        self.numbers = itertools.count()
+class WatchWorkload(unittest.TestCase):
+    """The writes that a Watcher expects. Subclasses set `driver` and the counter `numbers`."""
+
+    driver = None
+    numbers = None
 
     def write(self, method, **fields):
         # The idempotency key prevents a delayed attempt from changing a key after the writers stop.
@@ -157,6 +158,12 @@ class WatchFaults(unittest.TestCase):
                         if key.startswith(watcher.prefix)}
             harness.wait_for(lambda: watcher.synced_copy() == expected,
                              f"the copy of {watcher.prefix} to equal the store")
+
+
+class WatchFaults(WatchWorkload):
+    def setUp(self):
+        self.driver = faults.Driver(self)
+        self.numbers = itertools.count()
 
     def test_copies_equal_the_store_after_faults(self):
         gateways = self.driver.gateways

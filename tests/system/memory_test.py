@@ -2,11 +2,7 @@
 including in the middle of a request.
 
 Write buffers, caches and the idempotency table are configured with small limits and are filled
-before the first measurement, so any later growth indicates a leak.
-
-  NK_SOAK_SECONDS  Minimum duration of the measured load. The default is 0, which sends a fixed
-                   number of requests.
-  NK_CONNECTIONS   Number of connections to abandon. The default is 1000; a long run uses 10000."""
+before the first measurement, so any later growth indicates a leak."""
 
 import os
 import pathlib

@@ -124,12 +124,17 @@ class Driver(NodeFaults):
         self.cluster.wait_for_success("transfer", str(self._shard), self.rng.choice(followers))
 
     def move_replica(self, node):
-        """Moves the replica of the target shard from `node` to a node that has no replica."""
+        """Moves the replica of the target shard from `node` to a node that has no replica. Returns
+        the IDs of the source and the target."""
         replicas = self._replicas()
         source = node.node_id if node.node_id in replicas else replicas[0]
         target = self.rng.choice([each.node_id for each in self.nodes
                                   if each.node_id not in replicas])
+        self.move(source, target)
+        return source, target
 
+    def move(self, source, target):
+        """Moves the replica of the target shard between the nodes with these IDs."""
         def moved():
             # A move continues after its command has timed out, and repeating it then fails.
             self.cluster.ctl("move", str(self._shard), source, target)
