@@ -1,0 +1,81 @@
+# Publishes a release when a version tag is pushed. See "Making a release" in CONTRIBUTING.md.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+jobs:
+  check:
+    runs-on: ubuntu-latest
+    timeout-minutes: 5
+    steps:
+      - uses: actions/checkout@v4
+      - name: Check that the tag matches the version
+        run: deploy/release check "$GITHUB_REF_NAME"
+
+  test:
+    needs: check
+    uses: ./.github/workflows/ci.yml
+
+  package:
+    needs: check
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    container: debian:12
+    steps:
+      - uses: actions/checkout@v4
+      - name: Build the Debian package
+        run: |
+          deploy/install-deps package
+          deploy/release package build/dist
+      - name: Check that the package can be installed
+        run: |
+          apt-get install -y ./build/dist/norikv_*.deb
+          test "$(norikv-server --version)" = "norikv-server ${GITHUB_REF_NAME#v}"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: package
+          path: build/dist
+          if-no-files-found: error
+
+  publish:
+    needs: [test, package]
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    permissions:
+      contents: write
+      packages: write
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v4
+        with:
+          name: package
+          path: build/dist
+      # The runner image includes Docker, Helm and the GitHub CLI.
+      - name: Build the chart, the images and the checksums
+        env:
+          SOURCE_URL: ${{ github.server_url }}/${{ github.repository }}
+        run: |
+          deploy/release chart build/dist
+          deploy/release images build/dist
+          deploy/release checksums build/dist
+          deploy/release notes build/notes.md
+      - name: Push the images
+        env:
+          GH_TOKEN: ${{ github.token }}
+        # Image names must be lowercase.
+        run: |
+          echo "$GH_TOKEN" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
+          deploy/release push "ghcr.io/${GITHUB_REPOSITORY_OWNER,,}"
+      - name: Create the release
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: >
+          gh release create "$GITHUB_REF_NAME" --verify-tag --title "NoriKV ${GITHUB_REF_NAME#v}"
+          --notes-file build/notes.md build/dist/*

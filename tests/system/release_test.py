@@ -1,0 +1,95 @@
+"""Checks the GitHub workflows with actionlint, and runs deploy/release in a small sample tree."""
+
+import shutil
+import subprocess
+import unittest
+
+from support import harness
+
+CHANGELOG = "# Changelog\n\n## 1.2.3\n\n### Fixed\n\n- New entry.\n\n## 1.2.2\n\n- Old entry.\n"
+CHART = 'apiVersion: v2\nname: norikv\nversion: 1.2.3\nappVersion: "1.2.3"\n'
+
+
+def run(*words, cwd):
+    return subprocess.run(words, cwd=cwd, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+                          text=True, timeout=harness.TIMEOUT_S, check=False)
+
+
+def requires(program, package):
+    return unittest.skipUnless(
+        shutil.which(program), f"requires {program}; run `micromamba create -p DIR -c conda-forge "
+        f"{package}` and add DIR/bin to PATH")
+
+
+class Workflows(unittest.TestCase):
+    @requires("actionlint", "actionlint")
+    def test_actionlint_accepts_the_workflows(self):
+        workflows = sorted((harness.SOURCE / ".github/workflows").iterdir())
+        self.assertIn("release.yml", [path.name for path in workflows])
+        result = run("actionlint", *workflows, cwd=harness.SOURCE)
+        self.assertEqual(result.returncode, 0, result.stdout)
+
+
+class ReleaseScript(unittest.TestCase):
+    def setUp(self):
+        self.root = harness.make_directory(self.id().rsplit(".", 1)[-1])
+        (self.root / "deploy/helm/norikv/templates").mkdir(parents=True)
+        shutil.copy(harness.SOURCE / "deploy/release", self.root / "deploy")
+        self.write("CMakeLists.txt", "project(norikv VERSION 1.2.3 LANGUAGES C ASM)\n")
+        self.write("deploy/CHANGELOG.md", CHANGELOG)
+        self.write("deploy/helm/norikv/Chart.yaml", CHART)
+
+    def write(self, name, text):
+        (self.root / name).write_text(text, encoding="utf-8")
+
+    def expect_success(self, *words):
+        result = run("deploy/release", *words, cwd=self.root)
+        self.assertEqual(result.returncode, 0, result.stdout)
+
+    def expect_failure(self, message, *words):
+        result = run("deploy/release", *words, cwd=self.root)
+        self.assertEqual(result.returncode, 1, result.stdout)
+        self.assertIn(message, result.stdout)
+
+    def test_the_tag_must_match_the_version(self):
+        self.expect_success("check", "v1.2.3")
+        for tag in ("v1.2.4", "1.2.3", "v1.2.30", "v1.2.3-rc1", ""):
+            self.expect_failure("requires the tag v1.2.3", "check", tag)
+
+    def test_the_chart_must_match_the_version(self):
+        for field, line in (("version", "version: 1.2.3"), ("appVersion", 'appVersion: "1.2.3"')):
+            self.write("deploy/helm/norikv/Chart.yaml", CHART.replace(line, f"{field}: 1.2.2"))
+            self.expect_failure(f" {field} in deploy/helm/norikv/Chart.yaml", "check", "v1.2.3")
+
+    def test_the_changelog_must_describe_the_version(self):
+        self.write("deploy/CHANGELOG.md", CHANGELOG.replace("1.2.3", "1.2.30"))
+        self.expect_failure("no entries for 1.2.3", "check", "v1.2.3")
+        self.write("deploy/CHANGELOG.md", f"## Unreleased\n\n- Pending entry.\n\n{CHANGELOG}")
+        self.expect_failure("Unreleased section", "check", "v1.2.3")
+
+    def test_the_notes_contain_only_the_entries_of_the_version(self):
+        self.expect_success("notes", "notes.md")
+        self.assertEqual((self.root / "notes.md").read_text("utf-8").strip(),
+                         "### Fixed\n\n- New entry.")
+
+    def test_the_checksums_detect_a_modified_file(self):
+        dist = self.root / "dist"
+        dist.mkdir()
+        self.expect_failure("No such file", "checksums", "dist")
+        for name in ("norikv_1.2.3_amd64.deb", "norikv-1.2.3.tgz"):
+            self.write(f"dist/{name}", name)
+        self.expect_success("checksums", "dist")
+        verify = ("sha256sum", "--check", "SHA256SUMS")
+        self.assertEqual(run(*verify, cwd=dist).stdout.count(": OK"), 2)
+        self.write("dist/norikv-1.2.3.tgz", "modified")
+        self.assertEqual(run(*verify, cwd=dist).returncode, 1)
+
+    @requires("helm", "kubernetes-helm")
+    def test_the_chart_is_packaged_under_its_version(self):
+        self.expect_success("chart", "dist")
+        self.assertEqual([path.name for path in (self.root / "dist").iterdir()],
+                         ["norikv-1.2.3.tgz"])
+
+
+if __name__ == "__main__":
+    harness.main()
