@@ -94,6 +94,9 @@ struct nk_run_options {
     /* How long to wait for running jobs before returning. */
     uint32_t finish_timeout_ms;
 
+    /* Called once when the shutdown delay begins, if there is a delay. May be NULL. */
+    void (*leaving)(void *ctx);
+
     /* Called once at the start of shutdown, before the role's stop(), so that frontends can stop
      * accepting requests. May be NULL. */
     void (*stopping)(void *ctx);

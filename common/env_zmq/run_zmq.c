@@ -271,6 +271,9 @@ static void announce_shutdown(struct loop *loop, uint64_t now_us)
     loop->shutdown_due_us = now_us + delay_us;
     if (delay_us > 0) {
         loop->next_tick_us = 0;
+        if (options->leaving != NULL) {
+            options->leaving(options->ctx);
+        }
         nk_health_leave(options->health);
         nk_log_info(&options->log, options->ops->name,
                     "reporting not ready; serving until the shutdown delay expires",

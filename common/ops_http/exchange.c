@@ -260,7 +260,7 @@ static void set_response(struct exchange *exchange, unsigned status, const char 
     if (status == MHD_HTTP_UNAUTHORIZED) {
         add_field(response, MHD_HTTP_HEADER_WWW_AUTHENTICATE, "Basic realm=\"NoriKV\"");
     }
-    if (atomic_load_explicit(&exchange->all->stopping, memory_order_relaxed)) {
+    if (atomic_load_explicit(&exchange->all->draining, memory_order_relaxed)) {
         add_field(response, MHD_HTTP_HEADER_CONNECTION, "close");
     }
 

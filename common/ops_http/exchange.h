@@ -45,7 +45,7 @@ enum response_state {
 /* State shared by all exchanges of a server. It may be accessed from any thread. */
 struct exchanges {
     /* If set, each connection is closed after its next response. */
-    _Atomic bool stopping;
+    _Atomic bool draining;
 
     /* The number of exchanges whose response has not been sent completely. */
     _Atomic size_t count;

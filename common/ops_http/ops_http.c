@@ -161,11 +161,17 @@ void ops_http_add(struct ops_http *http, int fd)
     (void)MHD_add_connection(http->daemon, fd, (const struct sockaddr *)&peer, size);
 }
 
+void ops_http_drain(struct ops_http *http)
+{
+    atomic_store_explicit(&http->exchanges.draining, true, memory_order_relaxed);
+}
+
 void ops_http_stop(struct ops_http *http)
 {
-    if (atomic_exchange_explicit(&http->exchanges.stopping, true, memory_order_relaxed)) {
+    if (http->listen_fd < 0) {
         return;
     }
+    ops_http_drain(http);
     MHD_socket listener = MHD_quiesce_daemon(http->daemon);
     NK_ASSERT(listener == http->listen_fd);
     (void)close(listener);

@@ -81,6 +81,9 @@ const char *ops_http_address(const struct ops_http *http);
  * called on any thread, but not after ops_http_stop. */
 void ops_http_add(struct ops_http *http, int fd);
 
+/* Closes each connection after its next response from now on, but still accepts connections. */
+void ops_http_drain(struct ops_http *http);
+
 /* Stops accepting connections, and closes each existing connection after its next response.
  * Requests in progress are still served. Does not block. */
 void ops_http_stop(struct ops_http *http);

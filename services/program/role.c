@@ -102,6 +102,7 @@ static enum nk_err write_run_file(struct process *process, struct nk_text *reaso
 static void close_all(struct process *process);
 static enum nk_err run_event_loop(struct process *process, struct nk_text *reason);
 static void each_second(void *ctx);
+static void leaving(void *ctx);
 static void stopping(void *ctx);
 static void after_tick(void *ctx);
 
@@ -750,6 +751,7 @@ static enum nk_err run_event_loop(struct process *process, struct nk_text *reaso
             process->program->frontend != NULL ? process->base.config->server.stop_delay_ms : 0,
         .stop_timeout_ms = STOP_TIMEOUT_MS,
         .finish_timeout_ms = FINISH_TIMEOUT_MS,
+        .leaving = leaving,
         .stopping = stopping,
         .after_tick = process->program->scales_workers ? after_tick : NULL,
         .each_second = each_second,
@@ -770,6 +772,14 @@ static enum nk_err run_event_loop(struct process *process, struct nk_text *reaso
                     NK_LOG_TEXT("node_id", process->context.config->node_id));
     }
     return err;
+}
+
+/* A load balancer redirects only new connections. Clients must therefore reconnect during the
+ * shutdown delay, or their next request would fail when the process exits. */
+static void leaving(void *ctx)
+{
+    struct process *process = ctx;
+    ops_http_drain(process->http);
 }
 
 static void stopping(void *ctx)

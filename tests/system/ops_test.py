@@ -1,6 +1,8 @@
 """Tests the operational interfaces of all four processes: HTTP endpoints, metrics, logs, the
 command line, graceful shutdown and cleanup on exit."""
 
+import contextlib
+import http.client
 import json
 import os
 import pathlib
@@ -512,6 +514,22 @@ class Lifecycle(unittest.TestCase):
         self.assertEqual(node.http("gateway", "GET", "/readyz").body, b"stopping\n")
         self.put_and_get(node)
         self.assertEqual(node.wait_for_exit(), 0)
+
+    def test_http_clients_are_asked_to_reconnect_during_the_shutdown_delay(self):
+        """A load balancer cannot move an established connection to another gateway."""
+        node = self.node("--set", "server.stop_delay_ms=600000").start()
+        with contextlib.closing(http.client.HTTPConnection(node.http_address())) as connection:
+            def put():
+                connection.request("PUT", "/kv/key", "value")
+                with connection.getresponse() as response:
+                    response.read()
+                    return response.status, response.getheader("Connection", "").lower()
+            self.assertNotEqual(put()[1], "close")
+            node.process.send_signal(signal.SIGTERM)
+            harness.wait_for(lambda: node.http("gateway", "GET", "/readyz").status == 503,
+                             "the gateway to become unready")
+            self.assertEqual(put(), (200, "close"))
+        node.kill()
 
     def test_sends_goaway_at_the_maximum_connection_age(self):
         node = self.node("--set", "limits.connection_age_ms=500").start()
