@@ -34,6 +34,10 @@
 /* How long to wait for a gossip process before searching for another. */
 #define GOSSIP_TIMEOUT_US  NK_US_PER_SEC
 
+/* How long a search may fail before the first warning, and the interval between warnings. */
+#define WARNING_DELAY_US   (5 * NK_US_PER_SEC)
+#define WARNING_REPEAT_US  (60 * NK_US_PER_SEC)
+
 /* The first heartbeat interval. It doubles up to one third of the lease. */
 #define FIRST_HEARTBEAT_US (25 * NK_US_PER_MS)
 #define LEASE_MS_MIN       ((uint32_t)100)
@@ -69,6 +73,10 @@ struct nk_gossip_client {
     struct nk_gossip_search search;
     bool searching;
     bool loopback_logged;
+
+    /* When to warn that the search is failing, or 0 if no search has begun since the last
+     * successful registration. */
+    uint64_t search_warning_us;
 
     /* Each link is 0 while it is closed. */
     nk_peer request_link;
@@ -311,6 +319,7 @@ static void handle_acceptance(struct nk_gossip_client *client,
     client->lease_us = lease_ms * NK_US_PER_MS;
     client->renewed_us = now_us(client);
     client->conflict_us = 0;
+    client->search_warning_us = 0;
     client->accepted_once = true;
     client->confirmed = response->revision == client->self.revision;
     subscribe_to(client, response->publish_address);
@@ -618,6 +627,25 @@ static void report_loopback_only(struct nk_gossip_client *client)
     }
 }
 
+/* Warns periodically while a standalone process cannot find a gossip process through its seeds. */
+static void report_failing_search(struct nk_gossip_client *client, uint64_t now)
+{
+    const struct nk_service_context *context = client->context;
+    if (context->config->server.supervised || context->config->cluster.seed_nodes.count == 0) {
+        return;
+    }
+    if (client->search_warning_us == 0) {
+        client->search_warning_us = now + WARNING_DELAY_US;
+    } else if (now >= client->search_warning_us) {
+        client->search_warning_us = now + WARNING_REPEAT_US;
+        nk_log_warn(&context->env->log, client->self.role, "no gossip process is reachable",
+                    NK_LOG_TEXT("first_seed", context->config->cluster.seed_nodes.items[0]),
+                    NK_LOG_TEXT("reason", client->search.seed_address_count == 0
+                                              ? "no seed name resolves to an address"
+                                              : "no seed responds"));
+    }
+}
+
 /* Starts a search through the seeds if the lease has expired or a new gossip process has not
  * responded in time. The local gossip process is tried while the search runs. */
 static void check_gossip_timeout(struct nk_gossip_client *client, uint64_t now)
@@ -632,6 +660,7 @@ static void check_gossip_timeout(struct nk_gossip_client *client, uint64_t now)
     }
     if (client->publisher == 0 && now - client->attempt_started_us >= timeout_us) {
         report_loopback_only(client);
+        report_failing_search(client, now);
         client->attempt_started_us = now;
         client->searching = true;
         nk_gossip_search_begin(&client->search, client->context);

@@ -68,6 +68,7 @@ bool nk_gossip_search_run(struct nk_gossip_search *search, uint64_t now_us,
     }
     if (search->resolving && udp->ops->collect_lookup(udp->ctx, addresses, ADDRESSES_MAX, &count)) {
         search->resolving = false;
+        search->seed_address_count = count;
         search->seeds_are_remote = count > 0;
         for (size_t i = 0; i < count; i++) {
             search->seeds_are_remote &= !nk_endpoint_is_loopback(&addresses[i]);

@@ -30,6 +30,9 @@ struct nk_gossip_search {
     /* The time from the first query to the last response. It is at least one round trip. */
     uint64_t response_us;
 
+    /* The number of addresses that the last name lookup found. */
+    size_t seed_address_count;
+
     /* Set if the last name lookup found seeds, and none of them is on a loopback address. */
     bool seeds_are_remote;
 };

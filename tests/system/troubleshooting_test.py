@@ -180,7 +180,7 @@ class Symptoms(unittest.TestCase):
                              "missing: another store, because this node is the only seed")
 
     def test_seed_name_resolves_to_several_nodes(self):
-        """The seed name resolves to several nodes, as it does in Kubernetes."""
+        """The seed name resolves to several nodes, as that of a headless Service does."""
         hosts = harness.make_directory("hosts") / "hosts"
         hosts.write_text("127.0.0.1 localhost\n127.0.0.1 db.example\n127.0.0.2 db.example\n")
         nodes = [self.node(f"several-n{i}") for i in range(2)]
@@ -193,6 +193,19 @@ class Symptoms(unittest.TestCase):
             node.flags += ("--seed-nodes", f"db.example:{port}")
             node.start(wait=False)
         self.expect_reported(nodes[0], "several nodes: set cluster.bootstrap_expect")
+
+    def test_standalone_process_cannot_find_gossip(self):
+        # The resolver rejects a name with an empty label without sending a query.
+        seeds = {"no seed name resolves to an address": "gossip..example:7447",
+                 "no seed responds": f"127.0.0.1:{harness.free_port()}"}
+        processes = {reason: harness.Role(harness.make_directory(f"search-{i}"), "admin",
+                                          "--seed-nodes", seed)
+                     for i, (reason, seed) in enumerate(seeds.items())}
+        for process in processes.values():
+            self.addCleanup(process.kill)
+            process.start(wait=False)
+        for reason, process in processes.items():
+            self.expect_reported(process, "no gossip process is reachable", reason, seeds[reason])
 
     def test_shard_count_mismatch_and_unreachable_seed(self):
         one, other = harness.make_cluster("shards", 2, "--total-shards", "4")
