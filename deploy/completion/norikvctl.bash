@@ -11,7 +11,7 @@ _norikvctl_candidates() {
         fi
         case $word in
         :) pending=$word ;;
-        --addr|--batch|--by|--ca-file|--callers|--cert-file|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--limit|--lost|--metrics-token-file|--output|--prefix|--rate|--read|--secret-file|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value-bytes|--wait|--warmup|--write) pending=$word ;;
+        --addr|--batch|--by|--ca-file|--callers|--cert-file|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--limit|--lost|--metrics-token-file|--only-nodes|--output|--prefix|--rate|--read|--secret-file|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value-bytes|--wait|--warmup|--write) pending=$word ;;
         -*) ;;
         *)
             if [ -z "$command" ]; then
@@ -48,10 +48,10 @@ _norikvctl_candidates() {
         'status') candidates='--addr --ca-file --cert-file --help --http --json --key-file --secret-file --timeout --tls --token-file --watch' ;;
         'nodes') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file --watch' ;;
         'shards') candidates='--addr --by --ca-file --cert-file --help --json --key-file --secret-file --sort --timeout --tls --token-file --watch' ;;
-        'ok-to-stop') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file --wait' ;;
+        'ok-to-stop') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --self --timeout --tls --token-file --wait' ;;
         'transfer') candidates='--addr --ca-file --cert-file --from --help --json --key-file --secret-file --timeout --tls --to --token-file' ;;
         'move') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;
-        'placement') candidates='--addr --all --ca-file --cert-file --for --help --json --key-file --no-wait --secret-file --timeout --tls --token-file --wait --yes' ;;
+        'placement') candidates='--addr --all --ca-file --cert-file --for --help --json --key-file --no-wait --only-nodes --secret-file --timeout --tls --token-file --wait --yes' ;;
         'recover') candidates='--addr --ca-file --cert-file --confirm --discard-corrupt --help --json --key-file --lost --secret-file --timeout --tls --token-file' ;;
         'decommission') candidates='--addr --ca-file --cancel --cert-file --help --json --key-file --no-wait --secret-file --timeout --tls --token-file' ;;
         'remove') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --timeout --tls --token-file' ;;

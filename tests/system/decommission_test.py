@@ -3,6 +3,7 @@ cluster."""
 
 import contextlib
 import json
+import re
 import shutil
 
 from support import harness, members
@@ -110,9 +111,13 @@ class NodeRemoval(members.Cluster):
             if "n3" in nodes:
                 other = next(node for node in self.by_id if node not in nodes)
                 self.assertEqual(self.run_ctl("move", str(shard), "n3", other), (0, "OK\n"))
+        check_members = ("placement", "plan", "--only-nodes", "n0,n1,n2,n30")
+        code, out = self.run_ctl(*check_members)
+        self.assertEqual((code, re.findall(r"(\w+) is still a member", out)), (1, ["n3"]))
         self.remove("n3")
         self.assertEqual(self.by_id["n3"].wait_for_exit(), 78)
         self.expect_fully_removed("n3")
+        harness.wait_for(lambda: self.run_ctl(*check_members)[0] == 0, "n3 to leave the plan")
 
 
 class ThreeNodes(NodeRemoval):

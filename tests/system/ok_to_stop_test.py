@@ -2,6 +2,7 @@
 failures."""
 
 import json
+import os
 import subprocess
 import unittest
 
@@ -12,9 +13,10 @@ SHARDS = 64
 CTL = str(harness.BUILD / "services/admin/ctl/norikvctl")
 
 
-def ctl(node, *words):
+def ctl(node, *words, **variables):
     return subprocess.run([CTL, *words, "--addr", node.rpc_address], capture_output=True,
-                          text=True, check=False, timeout=2 * harness.TIMEOUT_S)
+                          text=True, check=False, timeout=2 * harness.TIMEOUT_S,
+                          env={**os.environ, **variables})
 
 
 def health(node):
@@ -59,10 +61,12 @@ class OkToStop(unittest.TestCase):
         self.assertIn(f"system, 0-{SHARDS - 1}\n",
                       ctl(self.nodes[0], "ok-to-stop", "n1", "n2").stdout)
         for words, error in ((("n1", "n7"), "unknown node: n7"), (("n 1",), "valid node IDs"),
-                             ((), "at least one")):
+                             ((), "at least one"), (("--self",), "requires NORIKV_NODE_ID")):
             result = ctl(self.nodes[0], "ok-to-stop", *words)
             self.assertEqual(result.returncode, 2, words)
             self.assertIn(error, result.stderr)
+        result = ctl(self.nodes[0], "ok-to-stop", "--self", "--wait", "30s", NORIKV_NODE_ID="n2")
+        self.assertEqual(result.stdout, "ok to stop n2: every shard keeps a quorum\n")
 
     def test_a_node_that_was_just_killed_does_not_count(self):
         first, second, victim = self.nodes

@@ -2,6 +2,7 @@
 
 #include <poll.h>
 #include <stdio.h>
+#include <stdlib.h>
 
 #include "common/base/units.h"
 #include "proto/norikv/v1/admin.pb-c.h"
@@ -21,7 +22,7 @@
 #define RANGES_MAX      16
 
 static const char help[] =
-    "Usage: " CTL_PROGRAM " ok-to-stop [OPTION...] NODE...\n"
+    "Usage: " CTL_PROGRAM " ok-to-stop [OPTION...] NODE... | --self\n"
     "\n"
     "Check whether every shard would still have a quorum if the given nodes were stopped at the\n"
     "same time. Run this command before you stop, restart, wipe or replace a node.\n"
@@ -29,6 +30,7 @@ static const char help[] =
     "The result reflects only the current state of the cluster. The command does not take a\n"
     "lock, so do not perform maintenance on other nodes at the same time.\n"
     "\n"
+    "  --self            check the node that the variable NORIKV_NODE_ID names\n"
     "  --wait TIME       repeat the check for up to TIME while shards are at "
     "risk\n" CTL_ADDRESS_HELP
     "  --timeout TIME    time limit for each check; default 15s\n" CTL_JSON_HELP
@@ -167,7 +169,9 @@ enum ctl_exit ctl_ok_to_stop(int argc, char **argv)
 {
     struct ctl_common common;
     uint64_t wait_ms = 0;
+    bool self = false;
     const struct ctl_option options[] = {{"--wait", CTL_OPTION_DURATION, &wait_ms},
+                                         {"--self", CTL_OPTION_FLAG, &self},
                                          CTL_COMMON_OPTIONS(&common)};
     char line[TEXT_BYTES_MAX];
     struct nk_text reason;
@@ -181,12 +185,16 @@ enum ctl_exit ctl_ok_to_stop(int argc, char **argv)
         (void)fputs(help, stdout);
         return CTL_OK;
     }
-    if (count == 0) {
+    char *own_id = getenv("NORIKV_NODE_ID");
+    if (self && (count > 0 || own_id == NULL)) {
+        return ctl_fail(COMMAND, "--self requires NORIKV_NODE_ID and accepts no other node IDs");
+    }
+    if (!self && count == 0) {
         return ctl_fail(COMMAND, "specify at least one node ID; see --help");
     }
     Norikv__V1__OkToStopRequest request = NORIKV__V1__OK_TO_STOP_REQUEST__INIT;
-    request.node_ids = argv;
-    request.n_node_ids = (size_t)count;
+    request.node_ids = self ? &own_id : argv;
+    request.n_node_ids = self ? 1 : (size_t)count;
     struct nk_arena arena;
     nk_arena_init(&arena, 64 * NK_KIB, ARENA_BYTES_MAX);
     struct client client = ctl_client(&common, &arena);

@@ -27,11 +27,14 @@ static const char help[] =
     "\n"
     "  --all             plan: list all steps instead of the first 20\n"
     "  --wait            plan: first wait until no step is pending and no shard is blocked\n"
+    "  --only-nodes LIST plan: fail if the cluster has a member that is not in the\n"
+    "                    comma-separated LIST; use it before you delete the other machines\n"
     "  --for TIME        pause: resume automatically after this time, such as 1h\n"
     "  --yes             set-replication-factor: do not ask for confirmation of a value below 3\n"
     "  --no-wait         set-replication-factor: exit once the value is recorded\n" CTL_ADMIN_HELP
     "\n"
-    "Exit status: 0 on success; 1 if the request was rejected; 2 on any other error.\n"
+    "Exit status: 0 on success; 1 if the request was rejected or a member is not listed in\n"
+    "--only-nodes; 2 on any other error.\n"
     "\n"
     "Examples:\n"
     "  norikvctl placement plan --wait\n"
@@ -154,13 +157,50 @@ static struct ctl_placement_work measure_plan(const Norikv__V1__Placement *place
     };
 }
 
-static void show_plan(struct ctl_admin *command, bool all, bool wait)
+/* Returns whether the comma-separated list contains the node ID. */
+static bool is_listed(const char *list, const char *node_id)
+{
+    for (;;) {
+        size_t size = strcspn(list, ",");
+        if (size == strlen(node_id) && memcmp(list, node_id, size) == 0) {
+            return true;
+        }
+        if (list[size] == '\0') {
+            return false;
+        }
+        list += size + 1;
+    }
+}
+
+/* Prints an error and sets the exit status for each member that is not in the list. */
+static void reject_unlisted_members(struct ctl_admin *command,
+                                    const Norikv__V1__Placement *placement, const char *list)
+{
+    for (size_t i = 0; i < placement->n_nodes; i++) {
+        const Norikv__V1__PlacementNode *node = placement->nodes[i];
+        if (!is_listed(list, node->node_id)) {
+            char message[256];
+            (void)snprintf(message, sizeof message,
+                           "%s is still a member and has %" PRIu32
+                           " replicas; run \"norikvctl decommission %s\" first",
+                           node->node_id, node->replica_count, node->node_id);
+            (void)ctl_fail(command->name, message);
+            command->exit = CTL_BAD;
+        }
+    }
+}
+
+/* `only_nodes` is NULL if the members are not checked. */
+static void show_plan(struct ctl_admin *command, bool all, bool wait, const char *only_nodes)
 {
     const Norikv__V1__Placement *placement =
         wait ? ctl_placement_wait(command, measure_plan, NULL)
              : ctl_placement_fetch(command, all ? UINT32_MAX : LISTED_MAX);
     if (placement != NULL) {
         print_plan(command, placement);
+    }
+    if (placement != NULL && only_nodes != NULL) {
+        reject_unlisted_members(command, placement, only_nodes);
     }
 }
 
@@ -251,10 +291,15 @@ enum ctl_exit ctl_placement(int argc, char **argv)
     bool wait = false;
     bool yes = false;
     uint64_t duration_ms = 0;
+    const char *only_nodes = NULL;
     const struct ctl_option options[] = {
-        CTL_COMMON_OPTIONS(&command.common), CTL_NO_WAIT_OPTION(&command),
-        {"--all", CTL_OPTION_FLAG, &all},    {"--wait", CTL_OPTION_FLAG, &wait},
-        {"--yes", CTL_OPTION_FLAG, &yes},    {"--for", CTL_OPTION_DURATION, &duration_ms},
+        CTL_COMMON_OPTIONS(&command.common),
+        CTL_NO_WAIT_OPTION(&command),
+        {"--all", CTL_OPTION_FLAG, &all},
+        {"--wait", CTL_OPTION_FLAG, &wait},
+        {"--yes", CTL_OPTION_FLAG, &yes},
+        {"--for", CTL_OPTION_DURATION, &duration_ms},
+        {"--only-nodes", CTL_OPTION_TEXT, &only_nodes},
     };
     if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 0, 2)) {
         return ctl_admin_end(&command);
@@ -269,11 +314,11 @@ enum ctl_exit ctl_placement(int argc, char **argv)
         command.exit = ctl_fail_subcommand(command.name, verb, subcommands);
     } else if (sets_factor != (command.argument_count == 2)) {
         ctl_admin_usage_error(&command, "expected plan, pause, resume or set-replication-factor N");
-    } else if (((all || wait) && !is_plan) || (duration_ms != 0 && !is_pause) ||
-               ((command.no_wait || yes) && !sets_factor)) {
+    } else if (((all || wait || only_nodes != NULL) && !is_plan) ||
+               (duration_ms != 0 && !is_pause) || ((command.no_wait || yes) && !sets_factor)) {
         ctl_admin_usage_error(&command, "an option does not apply to this command; see --help");
     } else if (is_plan) {
-        show_plan(&command, all, wait);
+        show_plan(&command, all, wait, only_nodes);
     } else if (sets_factor) {
         set_replication_factor(&command, argv[1], yes);
     } else {
