@@ -1,0 +1,18 @@
+{{- /* Rejects the combinations of values that values.schema.json cannot explain well. */ -}}
+{{- with .Values -}}
+{{- if and .tls.existingSecret .tls.certManager.enabled -}}
+{{- fail "tls.existingSecret and tls.certManager.enabled are mutually exclusive" -}}
+{{- end -}}
+{{- if and .plaintext (or .tls.existingSecret .tls.certManager.enabled) -}}
+{{- fail "plaintext disables TLS; unset tls.existingSecret and tls.certManager.enabled" -}}
+{{- end -}}
+{{- if and .backup.volume.enabled .backup.s3.url -}}
+{{- fail "backup.volume.enabled and backup.s3.url are mutually exclusive" -}}
+{{- end -}}
+{{- if and .backup.schedule (not (or .backup.volume.enabled .backup.s3.url)) -}}
+{{- fail "backup.schedule requires backup.volume.enabled or backup.s3.url" -}}
+{{- end -}}
+{{- if and .zones.enabled (semverCompare "<1.34.0-0" $.Capabilities.KubeVersion.Version) -}}
+{{- fail "zones.enabled requires Kubernetes 1.35, or 1.34 with PodTopologyLabelsAdmission" -}}
+{{- end -}}
+{{- end -}}
