@@ -15,8 +15,8 @@ DOCS = harness.SOURCE / "deploy/docs"
 CTL = harness.BUILD / "services/admin/ctl/norikvctl"
 DOCUMENTS = ("README.md", ".github/*.md", "deploy/**/*.md", "deploy/prometheus/alerts.yml",
              "common/config/README.md", "services/admin/ctl/README.md")
-OTHER_PROGRAMS = r"\b(apt-get|cmake|cpack|ctest|curl|docker|etcd|kubectl|norikv-sim|podman|"\
-    r"python3|systemctl)\b"
+OTHER_PROGRAMS = r"\b(apt-get|cmake|cpack|ctest|curl|docker|etcd|helm|kubectl|norikv-sim|"\
+    r"podman|python3|systemctl)\b"
 # The documentation mentions these flags without their command.
 COMPOSE_FLAGS = {"--volumes", "--wait"}
 
@@ -142,7 +142,10 @@ class Names(unittest.TestCase):
         sections = "|".join({key.split(".")[0] for key in keys if "." in key})
         used = named(rf"(?<![\w./-])(?:{sections})\.[a-z_0-9]+(?![\w./-])")
         self.assertGreater(len(used), 20)
-        files = (".c", ".h", ".key", ".log", ".pem", ".secret", ".token")
+        files = (".c", ".crt", ".h", ".key", ".log", ".pem", ".secret", ".token")
+        values = yaml.safe_load((DOCS.parent / "helm/norikv/values.yaml").read_text("utf-8"))
+        used -= {f"{section}.{key}" for section, nested in values.items()
+                 if isinstance(nested, dict) for key in nested}
         self.assertEqual({key for key in used - keys if not key.endswith(files)}, set())
         variables = {"NORIKV_" + key.upper().replace(".", "_") for key in keys}
         variables |= set(re.findall(r"NORIKV_\w+", server_help() + output(CTL, "--help")
@@ -152,13 +155,11 @@ class Names(unittest.TestCase):
                          {"NORIKV_PORT", "NORIKV_SERVICE_HOST"})
 
     def test_each_file_exists(self):
-        tops = "base|common|components|deploy|grafana|overlays|prometheus|proto|services|tests"
+        tops = "base|common|deploy|grafana|prometheus|proto|services|tests"
         for path, snippet in code():
             for name in re.findall(rf"(?<![\w./-])(?:{tops})/[\w./*-]*\w", snippet):
-                # In a kubectl command, this name refers to a Deployment rather than a file.
-                if name != "deploy/norikv-gateway":
-                    self.assertTrue([*harness.SOURCE.glob(name), *path.parent.glob(name)],
-                                    f"{path}: {name}")
+                self.assertTrue([*harness.SOURCE.glob(name), *path.parent.glob(name)],
+                                f"{path}: {name}")
 
     def test_each_container_image_and_port_exists(self):
         services = {}
